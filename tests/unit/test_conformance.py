@@ -5,6 +5,7 @@ The table says which check must notice a pool of ``broken_pools``, and how it mu
 """
 
 import threading
+import time
 import types
 
 import pytest
@@ -112,7 +113,7 @@ CASES = [
     ("check_deadline", NoDeadline, "a store past its deadline ended"),
     ("check_deadline", NoLoadDeadline, "a load past its deadline ended"),
     # If several messages are possible, several time limits end together.
-    ("check_full_queue", EndlessQueue, "no answer to jobs|the queue full ended|blocked while"),
+    ("check_full_queue", EndlessQueue, "no answer to jobs"),
     ("check_full_queue", BlocksWhenFull, "blocked while a job was running"),
     ("check_wait", WaitsTooLong, "wait did not return although"),
     ("check_wait", WaitsForNothing, "wait returned although"),
@@ -123,7 +124,7 @@ CASES = [
     ("check_arrival", BreaksItsWord, "a load that was announced ended"),
     ("check_close_while_busy", CloseWaits, "blocked while a job was running"),
     ("check_close_while_busy", CloseLosesJobs, "no answer to jobs"),
-    ("check_close_while_busy", CloseRunsJobs, "no answer to jobs|found waiting ended"),
+    ("check_close_while_busy", CloseRunsJobs, "no answer to jobs"),
     ("check_any_key", IgnoresCase, "key b'A' is found before it was stored"),
     ("check_unknown_group", RaisesOnUnknownGroup, "starting a job raised KeyError"),
     ("check_wrong_size", LoadsTooShort, "a load of an object that is too short ended"),
@@ -183,6 +184,21 @@ class PausedEvent(threading.Event):
 def test_a_pause_of_the_machine_is_not_the_fault_of_the_pool(monkeypatch):
     monkeypatch.setattr(conformance_rig, "threading", types.SimpleNamespace(Event=PausedEvent))
     conformance_jobs.check_close_while_busy(Broken)
+
+
+def test_a_pause_between_two_polls_is_not_the_fault_of_the_pool(monkeypatch):
+    clock = types.SimpleNamespace(monotonic=time.monotonic)
+    monkeypatch.setattr(conformance_rig, "time", clock)
+    with conformance_rig.Rig(Broken, 30.0) as rig:
+
+        def sleep(seconds):
+            clock.monotonic = lambda: time.monotonic() + 60
+            rig.open_gate()
+            time.sleep(seconds)
+
+        clock.sleep = sleep
+        store = rig.store({conformance_rig.BIG: {b"key": 0}}, fence=rig.gate)
+        assert rig.finish(store).bytes_moved
 
 
 def test_all_checks_run_at_once():

@@ -3,7 +3,7 @@
 
 import threading
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final
 
 import attrs
@@ -37,8 +37,8 @@ _GROUPS: Final = (
 _BLOCK_COUNT: Final = 10
 _PAUSE_S: Final = 0.0005
 _DEADLINE_S: Final = 3600.0
-"""Time until the deadline of a job, unless a check sets its own deadline. No job misses such a late
-deadline, even if the machine pauses."""
+"""Default time until the deadline of a job. It is much longer than any check waits, so that no job
+expires just when the check gives up."""
 
 Objects = Mapping[int, Mapping[bytes, int]]
 """Content of a job: for each group, the block id of each key."""
@@ -70,6 +70,19 @@ def require(condition: bool, message: str) -> None:
     """Raises ``ConformanceError`` unless the condition is true."""
     if not condition:
         raise ConformanceError(message)
+
+
+def attempts(patience_s: float) -> Iterator[float]:
+    """Yields how long the next attempt may wait, until ``patience_s`` seconds have passed.
+
+    The machine or the garbage collector may pause all threads. That is not the backend's fault, so
+    one attempt counts as at most a tenth of ``patience_s``.
+    """
+    step_s = patience_s / 10
+    while patience_s > 0:
+        begun_s = time.monotonic()
+        yield min(step_s, patience_s)
+        patience_s -= min(step_s, time.monotonic() - begun_s)
 
 
 class Rig:
@@ -201,12 +214,12 @@ class Rig:
 
     def poll_until(self, satisfied: Callable[[Mapping[int, JobResult]], bool]) -> list[JobResult]:
         """Polls until ``satisfied`` returns True, and returns all results so far."""
-        give_up_s = time.monotonic() + self._patience_s
-        while not satisfied(self._results):
-            require(time.monotonic() < give_up_s, f"no answer to jobs {sorted(self._unanswered)}")
+        for _ in attempts(self._patience_s):
+            if satisfied(self._results):
+                return list(self._results.values())
             self._poll()
             time.sleep(_PAUSE_S)
-        return list(self._results.values())
+        raise ConformanceError(f"no answer to jobs {sorted(self._unanswered)}")
 
     def wait_in_pool(self, timeout_s: float) -> None:
         """Calls the pool's ``wait``."""
@@ -230,24 +243,19 @@ class Rig:
     def gate(self) -> None:
         """Blocks until ``open_gate`` is called. Checks use this function as the fence of a job."""
         self._gated.set()
-        if not self._wait_for(self._gate_open):
+        # Wait longer than the check does. Otherwise, chance would decide which gives up first.
+        if not any(map(self._gate_open.wait, attempts(2 * self._patience_s))):
             self._gate_gave_up = True
 
     def wait_until_gated(self) -> None:
         """Waits until the pool has called the fence ``gate``."""
-        require(self._wait_for(self._gated), "the fence of a job is never called")
+        is_gated = any(map(self._gated.wait, attempts(self._patience_s)))
+        require(is_gated, "the fence of a job is never called")
 
     def open_gate(self) -> None:
         """Lets the fence ``gate`` return, so that its job continues."""
         self._require_unblocked()
         self._gate_open.set()
-
-    def _wait_for(self, event: threading.Event) -> bool:
-        """Waits for an event in short steps. A pause of the whole machine cuts only one step short.
-
-        Returns False if the event does not come in time.
-        """
-        return any(event.wait(self._patience_s / 100) for _ in range(100))
 
     def _job(self, objects: Objects, **details: Any) -> TransferJob:
         parts = tuple(

@@ -11,10 +11,11 @@ import queue
 import threading
 import weakref
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any, TypeVar, cast
 
 from umbp.backends.base import LookupAnswer, LookupClient, LookupQuestion, WorkerPool
-from umbp.testing.conformance_rig import ConformanceError, MakePool
+from umbp.testing.conformance_rig import ConformanceError, MakePool, attempts
 
 _Result = TypeVar("_Result")
 _Calls = queue.SimpleQueue[Callable[[], None] | None]
@@ -48,12 +49,14 @@ class CallThread:
                 outcome.put((None, error))
 
         self._calls.put(run)
-        try:
-            result, error = outcome.get(timeout=wait_s + self._patience_s)
-        except queue.Empty:
+        for timeout_s in attempts(wait_s + self._patience_s):
+            with suppress(queue.Empty):
+                result, error = outcome.get(timeout=timeout_s)
+                break
+        else:
             name = getattr(function, "__name__", repr(function))
             self._hung = ConformanceError(f"{name} does not return")
-            raise self._hung from None
+            raise self._hung
         if error is not None:
             raise error
         returned: _Result = result
