@@ -2,6 +2,7 @@
 """The benchmark of conversations: all engines get the same load, and ratios are judged."""
 
 import importlib
+import random
 import sys
 from collections.abc import Iterator
 from contextlib import ExitStack
@@ -10,6 +11,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+
+from umbp import sizing
 
 BENCHMARKS = Path(__file__).parents[2] / "benchmarks"
 
@@ -20,7 +23,7 @@ def modules(monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
     monkeypatch.syspath_prepend(str(BENCHMARKS))
     monkeypatch.syspath_prepend(str(BENCHMARKS / "conversations"))
     yield importlib.import_module
-    for name in ("_engines", "_measure", "chat_load", "chat_report"):
+    for name in ("_engines", "_measure", "chat_load", "chat_report", "policies"):
         sys.modules.pop(name, None)
 
 
@@ -98,3 +101,38 @@ def test_a_connector_may_have_options(modules: Any) -> None:
     options = plain.transfer_config["kv_connector_extra_config"]
     changed = options | {"lazy_offload": True, "timeout_ms": 9}
     assert lazy.transfer_config["kv_connector_extra_config"] == changed
+
+
+def log_of(prompts: str, blocks: int = 1) -> sizing.Log:
+    """Each letter is a prompt. It has full blocks of two tokens, and one more token."""
+    tokens = 2 * blocks + 1
+    keys = [[f"{name}{index}".encode() for index in range(blocks)] for name in prompts]
+    return sizing.Log(2, [sizing.Request(tokens, tokens, own) for own in keys])
+
+
+def test_lru_restores_as_much_as_a_real_pool_that_protects_nothing(
+    modules: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(sizing, "ObjectIndex", partial(sizing.ObjectIndex, protected_share_max=0))
+    policies = modules("policies")
+    log = log_of("".join(random.Random(1).choices("abcdefgh", k=300)), blocks=3)
+    hits = sizing.gpu_hits(log, 8)
+    real = sizing.restored_tokens(log, hits, pool_bytes=14 * 4096, block_bytes=4096)
+    assert policies.restored_tokens(log, hits, 14, policies.Policy()) == real > 0
+
+
+@pytest.mark.parametrize(
+    ("changes", "prompts", "default_hits", "own_hits"),
+    [
+        ({"min_prompt_tokens": 4}, "aa", 1, 0),
+        ({"only_repeated": True}, "aabcadea", 1, 2),
+        ({"evicts_oldest": True}, "abaca", 2, 1),
+    ],
+)
+def test_policies_differ_in_a_pool_of_two_blocks(
+    modules: Any, changes: dict[str, Any], prompts: str, default_hits: int, own_hits: int
+) -> None:
+    policies = modules("policies")
+    restored = partial(policies.restored_tokens, log_of(prompts), [0] * len(prompts), 2)
+    assert restored(policies.Policy()) == 2 * default_hits
+    assert restored(policies.Policy(**changes)) == 2 * own_hits

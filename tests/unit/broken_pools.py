@@ -4,13 +4,13 @@
 import contextlib
 import threading
 import time
-from collections import OrderedDict
 
 import attrs
 import numpy as np
 
 from umbp.backends.base import JobResult, TransferOutcome, TransferPart
 from umbp.backends.memory import MemoryOptions, MemoryPool
+from umbp.backends.pool.object_index import ObjectIndex
 from umbp.errors import UsageError
 
 PATIENCE_S = 1.0
@@ -165,19 +165,19 @@ class ReportsEvictionsThatDidNotHappen(Broken):
 
 
 class FirstInFirstOut(Broken):
-    class Objects(OrderedDict):
-        def move_to_end(self, key, last=True):
+    class Index(ObjectIndex):
+        def _use(self, keys):
             pass
 
     def register(self, memory):
         super().register(memory)
-        self._index._objects = self.Objects()
+        self._index = self.Index(self._arena)
 
 
 class LookupIsAUse(Broken):
     def contains(self, keys):
         for key in set(keys) & set(self._index._objects):
-            self._index._objects.move_to_end(key)
+            self._index._use([key])
         return super().contains(keys)
 
 

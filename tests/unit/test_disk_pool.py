@@ -12,6 +12,7 @@ from umbp.backends.memory import MemoryBackend, MemoryOptions, MemoryPool
 from umbp.backends.pool import object_files
 from umbp.testing.conformance import CHECKS, FILE_CHECKS, PoolCase
 from umbp.testing.conformance_files import check_files_when_killed
+from umbp.testing.conformance_rig import BIG, PATIENCE_S, Rig
 
 
 def open_in(case: PoolCase, folder: Path) -> MemoryPool:
@@ -48,6 +49,15 @@ def test_conformance(check: Callable[..., None], tmp_path: Path) -> None:
 @pytest.mark.parametrize("check", FILE_CHECKS, ids=lambda check: check.__name__)
 def test_files_outlast_the_process(check: Callable[..., None]) -> None:
     check(open_in)
+
+
+def test_new_objects_may_fill_host_memory_while_they_wait_for_the_disk(tmp_path: Path) -> None:
+    with Rig(lambda case: open_in(case, tmp_path), PATIENCE_S) as rig:
+        index, size = rig.pool._index, rig.object_bytes(BIG)
+        for turn in range(8):
+            for key in (b"comes back", *(b"%d-%d" % (turn, new) for new in range(16))):
+                index.publish(index.reserve([key], size))
+        assert index.contains([b"comes back"]) == [False]
 
 
 def test_a_pool_that_finds_objects_but_cannot_load_them_fails(

@@ -1,13 +1,17 @@
 # SPDX-License-Identifier: Apache-2.0
 """ObjectIndex: what is found, what is evicted, and that room is neither lost nor used twice."""
 
+import itertools
+
 import pytest
 
 from umbp.backends.pool import object_index
 from umbp.backends.pool.arena import Arena
+from umbp.backends.pool.history import EvictionHistory
 from umbp.backends.pool.object_index import ObjectIndex
 
 SIZE = 64
+NUMBERS = itertools.count()
 
 
 @pytest.fixture
@@ -183,3 +187,81 @@ def test_clear_forgets_every_object_and_reports_no_eviction(index):
     index.clear()
     assert index.stats().used_bytes == index.stats().object_count == 0
     assert index.take_evictions() == []
+
+
+def ask(index, *keys):
+    """Loads each object, or stores it if it is missing. Returns the number of hits."""
+    hits = 0
+    for key in keys:
+        if load(index, key).missing_keys:
+            store(index, key)
+        else:
+            hits += 1
+    return hits
+
+
+def new_keys(count):
+    return [b"new %d" % next(NUMBERS) for _ in range(count)]
+
+
+def hits_between_floods(index, keys):
+    """Returns the hits of each round. Between two rounds come enough objects to fill the pool."""
+    return [ask(index, *keys, *new_keys(16)) for _ in range(8)]
+
+
+def test_a_pool_protects_nothing_until_an_eviction_was_a_mistake(index):
+    ask(index, b"a", b"a", *new_keys(4))
+    assert index.take_evictions() == [b"a"]
+
+
+def test_objects_that_keep_coming_back_outlive_objects_that_are_used_once():
+    index = ObjectIndex(Arena(16 * SIZE))
+    assert hits_between_floods(index, new_keys(8)) == [0, 0, 0, 8, 8, 8, 8, 8]
+
+
+def test_new_objects_keep_a_quarter_of_the_pool():
+    index = ObjectIndex(Arena(16 * SIZE))
+    hits_between_floods(index, new_keys(16))
+    new = new_keys(32)
+    ask(index, *new)
+    assert found(index, *new) == new[-4:]
+
+
+def test_protection_ends_when_the_traffic_changes():
+    index = ObjectIndex(Arena(16 * SIZE))
+    hits_between_floods(index, new_keys(12))
+    # Now each object comes back exactly once, after twelve other requests.
+    keys = new_keys(100)
+    hits = [ask(index, new, old) for old, new in zip(keys, keys[6:], strict=False)]
+    assert sum(hits[:12]) < 12
+    assert sum(hits[-40:]) == 40
+
+
+def test_a_large_store_evicts_protected_objects_unless_they_are_pinned():
+    index = ObjectIndex(Arena(16 * SIZE))
+    keys = new_keys(8)
+    hits_between_floods(index, keys)
+    pins = index.pin_present(keys[:1], SIZE, is_use=False)
+    assert len(store(index, *new_keys(16)).keys) == 15
+    assert found(index, *keys) == keys[:1]
+    index.unpin(pins)
+    assert len(store(index, *new_keys(16)).keys) == 16
+
+
+def test_the_history_forgets_old_evictions():
+    history = EvictionHistory()
+    keys = new_keys(100)
+    for key in keys:
+        history.add({key: False}, pool_objects=10)
+    assert list(filter(history.recall, keys)) == keys[-40:]
+
+
+def test_a_mistake_weighs_more_if_few_such_objects_were_evicted():
+    history = EvictionHistory()
+    keys = new_keys(100)
+    for key in keys:
+        history.add({key: key == keys[-1]}, pool_objects=10)
+    history.recall(keys[-1])
+    assert history.target == 39
+    history.recall(keys[-2])
+    assert history.target == 38

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from umbp import sizing
+from umbp.backends.pool.history import EvictionHistory
 from umbp.cli.main import EXIT_USAGE, main
 from umbp.errors import ConfigError
 
@@ -38,9 +39,57 @@ def log_file(tmp_path):
 # ---------------------------------------------------------------- replay
 
 
+class SlowPool:
+    """Evicts like backend ``memory``. Lists hold the block to evict next first."""
+
+    def __init__(self, size):
+        self.size, self.recent, self.protected, self.reused = size, [], [], set()
+        self.history = EvictionHistory()
+
+    def __contains__(self, block):
+        return block in self.recent + self.protected
+
+    def __len__(self):
+        return len(self.recent + self.protected)
+
+    def load(self, blocks):
+        self.protected = [block for block in self.protected if block not in blocks]
+        self.recent = [block for block in self.recent if block not in blocks] + blocks[::-1]
+        self.reused.update(blocks)
+
+    def store(self, blocks):
+        # Blocks that are in the pool already stay, and count neither as used nor as new.
+        new = [block for block in blocks if block not in self]
+        while (excess := len(self) + len(new) - self.size) > 0:
+            if not self.evict(excess, blocks):
+                del new[-excess:]
+        self.recent += new[::-1]
+        self.reused = self.reused - set(new) | set(filter(self.history.recall, new[::-1]))
+
+    def evict(self, count, kept):
+        held, victims = len(self), {}
+        self.history.target = min(self.history.target, 0.75 * held)
+        while len(victims) < count:
+            recent = [block for block in self.recent if block not in kept]
+            protected = [block for block in self.protected if block not in kept]
+            if protected and (not recent or len(self.protected) > self.history.target):
+                self.protected.remove(protected[0])
+                victims[protected[0]] = True
+            elif recent:
+                self.recent.remove(recent[0])
+                if recent[0] in self.reused:
+                    self.protected.append(recent[0])
+                else:
+                    victims[recent[0]] = False
+            else:
+                break
+        self.history.add(victims, held)
+        return victims
+
+
 def replay_slowly(prompts, gpu_blocks, pool_blocks):
     """Returns the blocks that GPU and pool serve. Lists hold the block to evict next first."""
-    gpu, pool, served = [], [], [0, 0]
+    gpu, pool, served = [], SlowPool(pool_blocks), [0, 0]
     for prompt in prompts:
         blocks = [tuple(prompt[: end + 1]) for end in range(len(prompt))]
         on_gpu = 0
@@ -50,17 +99,8 @@ def replay_slowly(prompts, gpu_blocks, pool_blocks):
         while in_pool < len(blocks) and blocks[in_pool] in pool:
             in_pool += 1
         served = [served[0] + on_gpu, served[1] + in_pool - on_gpu]
-        restored, computed = blocks[on_gpu:in_pool], blocks[in_pool:]
-        pool = [block for block in pool if block not in restored] + restored[::-1]
-        # Blocks that are in the pool already stay, and count neither as used nor as new.
-        new = [block for block in computed if block not in pool]
-        while new and len(pool) + len(new) > pool_blocks:
-            victim = next((block for block in pool if block not in computed), None)
-            if victim is None:
-                new.pop()
-            else:
-                pool.remove(victim)
-        pool += new[::-1]
+        pool.load(blocks[on_gpu:in_pool])
+        pool.store(blocks[in_pool:])
         # The last token is in a block of its own, which is free again when the request ends.
         gpu = [block for block in gpu if block not in blocks] + blocks[::-1]
         gpu = gpu[max(len(gpu) - gpu_blocks + 1, 0) :]

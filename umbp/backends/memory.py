@@ -35,7 +35,7 @@ from umbp.backends.lookup.sockets import claim
 from umbp.backends.pool.arena import DEFAULT_ALIGNMENT_BYTES, Arena
 from umbp.backends.pool.disk import DiskTier
 from umbp.backends.pool.object_files import PAGE_BYTES, ObjectFiles
-from umbp.backends.pool.object_index import ObjectIndex
+from umbp.backends.pool.object_index import PROTECTED_SHARE_MAX, ObjectIndex
 from umbp.backends.pool.one_pool import Guest, Owner, find_memory
 from umbp.backends.pool.options import PoolOptions, dedup_option
 from umbp.backends.shared_epoch import SharedEpoch
@@ -92,9 +92,10 @@ class MemoryOptions(PoolOptions):
 
 
 class MemoryPool(JobPool):
-    """Keeps objects in host memory. Evicts the least recently loaded objects first."""
+    """Keeps objects in host memory. ``ObjectIndex`` decides which of them to evict."""
 
     _alignment_bytes: ClassVar[int] = DEFAULT_ALIGNMENT_BYTES
+    _protected_share_max: ClassVar[float] = PROTECTED_SHARE_MAX
 
     def __init__(self, options: PoolOptions, site: WorkerSite) -> None:
         super().__init__(self._open_runner(options, site))
@@ -105,7 +106,7 @@ class MemoryPool(JobPool):
             self._capacity_bytes *= site.rank_count
         self._transfer_threads = options.transfer_threads
         self._arena = Arena(self._capacity_bytes, self._alignment_bytes)
-        self._index = ObjectIndex(self._arena)
+        self._index = ObjectIndex(self._arena, self._protected_share_max)
         self._owner: Owner | None = None
         file, is_guest = None, bool(site.pool_socket and site.rank)
         if site.pool_socket and is_guest:
@@ -249,6 +250,7 @@ class DiskPool(MemoryPool):
     """A ``MemoryPool`` that also writes objects to disk, and can load them from there."""
 
     _alignment_bytes = PAGE_BYTES
+    _protected_share_max = 0.0  # New objects need the room until they are written to disk.
 
     def __init__(self, options: MemoryOptions, site: WorkerSite) -> None:
         ranks, rank = (1, 0) if site.pool_socket else (site.rank_count, site.rank)

@@ -9,7 +9,6 @@ Lookups and evictions see an object only after ``publish``.
 import threading
 from collections import OrderedDict, deque
 from collections.abc import Collection, Iterable, Sequence
-from operator import attrgetter
 from typing import Final
 
 import attrs
@@ -18,9 +17,13 @@ import numpy as np
 
 from umbp.backends.base import Int64Array, PoolStats
 from umbp.backends.pool.arena import Arena
+from umbp.backends.pool.history import EvictionHistory
 
 EVICTIONS_KEPT_MAX: Final = 65_536
 """How many evicted keys are kept for ``take_evictions``. Beyond that, the oldest are dropped."""
+
+PROTECTED_SHARE_MAX: Final = 0.75
+"""Protected objects take at most this share of a pool, so that new prompts have room."""
 
 
 @attrs.define(eq=False)
@@ -29,10 +32,8 @@ class _Object:
 
     offset: int
     object_bytes: int
+    is_reused: bool  # It was loaded, or stored again after an eviction.
     reader_count: int = 0
-
-
-_offset_of = attrgetter("offset")
 
 
 class Reservation(msgspec.Struct, frozen=True, eq=False, tag=True):
@@ -65,11 +66,19 @@ class Pins(msgspec.Struct, frozen=True, eq=False, tag=True):
 
 @attrs.define(eq=False)
 class ObjectIndex:
-    """Finds objects by key. Evicts the least recently loaded objects first. Thread-safe."""
+    """Finds objects by key, and evicts the least recently used objects first. Thread-safe.
+
+    A reused object gets a second chance: it moves from the queue ``_recent`` to ``_protected``.
+    ``EvictionHistory`` decides how long this second queue may be.
+    """
 
     _arena: Arena
+    _protected_share_max: float = PROTECTED_SHARE_MAX
+    _history: EvictionHistory = attrs.field(factory=EvictionHistory, init=False)
     _lock: threading.Lock = attrs.field(factory=threading.Lock, init=False)
-    _objects: OrderedDict[bytes, _Object] = attrs.field(factory=OrderedDict, init=False)
+    _objects: dict[bytes, _Object] = attrs.field(factory=dict, init=False)
+    _recent: OrderedDict[bytes, _Object] = attrs.field(factory=OrderedDict, init=False)
+    _protected: OrderedDict[bytes, _Object] = attrs.field(factory=OrderedDict, init=False)
     _evicted_keys: deque[bytes] = attrs.field(
         factory=lambda: deque(maxlen=EVICTIONS_KEPT_MAX), init=False
     )
@@ -115,7 +124,9 @@ class ObjectIndex:
                     # Another thread has stored this key in the meantime. Keep its bytes.
                     self._arena.free_many((offset,))
                 else:
-                    self._objects[key] = _Object(offset, reservation.object_bytes)
+                    is_reused = self._evicted_count > 0 and self._history.recall(key)
+                    stored = _Object(offset, reservation.object_bytes, is_reused)
+                    self._objects[key] = self._recent[key] = stored
 
     def abandon(self, reservation: Reservation) -> None:
         """Frees the room of a store that failed."""
@@ -135,10 +146,10 @@ class ObjectIndex:
                     objects.append(found)
             if missing:
                 return Pins((), _int64(()), tuple(missing))
-            for key, pinned in zip(reversed(keys), reversed(objects), strict=True):
+            for pinned in objects:
                 pinned.reader_count += 1
-                self._objects.move_to_end(key)
-        return Pins(tuple(keys), _int64(map(_offset_of, objects)))
+            self._use(keys)
+        return Pins(tuple(keys), _int64(pinned.offset for pinned in objects))
 
     def pin_present(self, keys: Sequence[bytes], object_bytes: int, *, is_use: bool) -> Pins:
         """Pins those objects that the pool has. ``is_use`` also marks them as just used."""
@@ -148,10 +159,10 @@ class ObjectIndex:
                 for key in keys
                 if (pinned := self._objects.get(key)) and pinned.object_bytes == object_bytes
             ]
-            for key, pinned in reversed(found):
+            for _, pinned in found:
                 pinned.reader_count += 1
-                if is_use:
-                    self._objects.move_to_end(key)
+            if is_use:
+                self._use([key for key, _ in found])
         return Pins(tuple(key for key, _ in found), _int64(pinned.offset for _, pinned in found))
 
     def unpin(self, pins: Pins) -> None:
@@ -178,7 +189,16 @@ class ObjectIndex:
         """Removes every object. Call this only while no object is pinned or reserved."""
         with self._lock:
             self._arena.free_many([gone.offset for gone in self._objects.values()])
-            self._objects.clear()
+            for objects in (self._objects, self._recent, self._protected):
+                objects.clear()
+
+    def _use(self, keys: Sequence[bytes]) -> None:
+        """Marks objects as just used. The last key will be evicted before the first."""
+        for key in reversed(keys):
+            self._protected.pop(key, None)
+            self._recent[key] = used = self._objects[key]
+            self._recent.move_to_end(key)
+            used.is_reused = True
 
     def _take_room(self, object_bytes: int, count: int, kept: Collection[bytes]) -> list[int]:
         """Returns up to ``count`` offsets. May evict objects whose key is not in ``kept``."""
@@ -196,22 +216,32 @@ class ObjectIndex:
         return offsets
 
     def _evict(self, size_bytes: int, kept: Collection[bytes]) -> list[_Object]:
-        """Evicts and returns the least recently loaded objects whose key is not in ``kept``."""
-        keys: list[bytes] = []
-        victims: list[_Object] = []
-        for key, candidate in self._objects.items():
-            if size_bytes <= 0:
-                break
+        """Evicts and returns objects. Skips pinned objects and those whose key is in ``kept``."""
+        victims: dict[bytes, _Object] = {}
+        skipped = []
+        history, pool_objects = self._history, len(self._objects)
+        history.target = min(history.target, self._protected_share_max * pool_objects)
+        recent, protected = self._recent, self._protected
+        room = int(history.target) - len(protected)
+        while size_bytes > 0 and (recent or protected):
+            queue = protected if protected and (room < 0 or not recent) else recent
+            key, candidate = queue.popitem(last=False)
             if candidate.reader_count or key in kept:
-                continue
-            size_bytes -= candidate.object_bytes
-            keys.append(key)
-            victims.append(candidate)
-        for key in keys:
-            del self._objects[key]
-        self._evicted_keys.extend(keys)
-        self._evicted_count += len(keys)
-        return victims
+                skipped.append((queue, key))
+            elif candidate.is_reused and queue is recent:
+                protected[key] = candidate
+                room -= 1
+            else:
+                room += queue is protected
+                size_bytes -= candidate.object_bytes
+                victims[key] = self._objects.pop(key)
+        for queue, key in reversed(skipped):
+            queue[key] = self._objects[key]
+            queue.move_to_end(key, last=False)
+        history.add({key: victim.is_reused for key, victim in victims.items()}, pool_objects)
+        self._evicted_keys.extend(victims)
+        self._evicted_count += len(victims)
+        return list(victims.values())
 
 
 def _int64(numbers: Iterable[int]) -> Int64Array:
