@@ -22,8 +22,17 @@ except ImportError:
 
 ROOT: Final = Path(__file__).resolve().parents[1]
 RESULTS: Final = ROOT / "benchmarks/results"
-STAGES: Final = {"cold": "#b0b7c3", "prefix hit": "#6c9bd2", "restored": "#d9733a"}
-FIELDS: Final = {"cold": "cold_s", "prefix hit": "hit_s", "restored": "restored_s"}
+STAGES: Final = {
+    "cold_s": ("new prompt", "#b0b7c3"),
+    "hit_s": ("still in GPU memory", "#6c9bd2"),
+    "restored_s": ("evicted from GPU memory", "#d9733a"),
+}
+NAMES: Final = {
+    "none": "no connector",
+    "SimpleCPUOffload": "vLLM's SimpleCPUOffload",
+    "Offloading": "vLLM's Offloading",
+    "v1/umbp": "vLLM's UMBPStore",
+}
 BAR_HEIGHT: Final = 0.26
 
 
@@ -52,13 +61,15 @@ def draw_conversations(record: Mapping[str, Any]) -> Figure:
             1e3 * one for sample in rounds for turn in sample["first_s"][1:] for one in turn
         )
         shares = [100 * (index + 1) / len(waits_ms) for index in range(len(waits_ms))]
-        axes.step(waits_ms, shares, where="post", label=engine)
+        axes.step(waits_ms, shares, where="post", label=NAMES.get(engine, engine))
     axes.set_xscale("log")
+    limits = axes.get_xlim()
     ticks = [one * power for power in (10, 100, 1000) for one in (1, 2, 5)]
     axes.set_xticks(ticks, [f"{tick:,}" for tick in ticks])
     axes.set_xticks([], minor=True)
+    axes.set_xlim(limits)
     axes.set_xlabel("milliseconds to the first token")
-    axes.set_ylabel("% of turns, without first turns")
+    axes.set_ylabel("% of follow-up questions that waited at most this long")
     axes.set_title(
         f"{record['load']['conversations']} conversations that do not fit into GPU memory"
     )
@@ -72,12 +83,12 @@ def draw_restores(record: Mapping[str, Any]) -> Figure:
     figure = new_figure(4.6)
     axes = figure.add_subplot()
     engines = list(record["samples"])
-    for index, (stage, colour) in enumerate(STAGES.items()):
+    for index, (field, (stage, colour)) in enumerate(STAGES.items()):
         found = [
-            spread([1e3 * sample[FIELDS[stage]] for sample in record["samples"][engine]])
+            spread([1e3 * sample[field] for sample in record["samples"][engine]])
             for engine in engines
         ]
-        axes.barh(
+        bars = axes.barh(
             [row + (index - 1) * BAR_HEIGHT for row in range(len(engines))],
             [middle for middle, _, _ in found],
             BAR_HEIGHT,
@@ -86,10 +97,12 @@ def draw_restores(record: Mapping[str, Any]) -> Figure:
             label=stage,
             error_kw={"elinewidth": 1},
         )
-    axes.set_yticks(range(len(engines)), engines)
+        axes.bar_label(bars, fmt="%.1f", padding=3, fontsize=9)
+    axes.margins(x=0.08)
+    axes.set_yticks(range(len(engines)), [NAMES.get(engine, engine) for engine in engines])
     axes.invert_yaxis()
     axes.set_xlabel("milliseconds to the first token: median, with quartiles")
-    axes.set_title(f"A prompt of which {record['prompt_tokens']:,} tokens are stored")
+    axes.set_title(f"A prompt of {record['prompt_tokens']:,} tokens")
     figure.legend(loc="outside lower center", ncols=len(STAGES))
     return figure
 
