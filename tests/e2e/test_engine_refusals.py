@@ -1,9 +1,16 @@
 # SPDX-License-Identifier: Apache-2.0
 """A configuration that cannot work ends the start of vLLM with one line that says what to do."""
 
+import json
+import subprocess
+import sys
+from pathlib import Path
+
 import pytest
 from engine import EngineSettings
 from engine_process import EngineError, Engines
+from random_model import write_config
+from tiny_models import LLAMA
 
 
 @pytest.mark.parametrize(
@@ -20,6 +27,19 @@ def test_a_mistake_is_found_before_vllm_starts_a_worker(
 ) -> None:
     refused = assert_refused(engines, settings, *words)
     assert "v1/engine/core.py" not in str(refused)
+
+
+def test_the_last_line_of_vllm_serve_names_the_mistake(tmp_path: Path) -> None:
+    write_config(tmp_path, LLAMA)
+    transfer = {
+        "kv_connector": "UMBPConnector",
+        "kv_role": "kv_both",
+        "kv_connector_extra_config": {"backend": "memry"},
+    }
+    command = [sys.executable, "-m", "vllm.entrypoints.cli.main", "serve", str(tmp_path)]
+    command += ["--port", "0", "--kv-transfer-config", json.dumps(transfer)]
+    ended = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert "did you mean memory" in ended.stderr.splitlines()[-1], ended.stderr
 
 
 def test_the_embedded_backend_where_mori_is_missing(
