@@ -343,7 +343,8 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
         labelnames: list[str],
         per_engine_labelvalues: dict[int, list[object]],
     ) -> UMBPPromMetrics:
-        register_class(cls)
+        # ``MultiConnector`` looks this name up when metrics arrive. Without it, the frontend stops.
+        register_class(cls.__name__, cls.__module__)
         return UMBPPromMetrics(vllm_config, metric_types, labelnames, per_engine_labelvalues)
 
     def shutdown(self) -> None:

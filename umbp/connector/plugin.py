@@ -19,37 +19,36 @@ logger = logging.getLogger(__name__)
 def register() -> None:
     """Adds the connector to vLLM's registry. vLLM calls this in each of its processes."""
     for name in (CONNECTOR, OLD_CONNECTOR):
-        _register(name, "umbp.connector", name)
+        register_class(name, "umbp.connector")
     check_each_engine_config(_check_configuration)
 
 
 def _check_configuration(vllm_config: Any) -> None:
-    """Raises an error if umbp's connector is configured but cannot work."""
+    """Raises an error if umbp's connector is configured but cannot work. Warns of mistakes."""
     from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory
 
     transfer = vllm_config.kv_transfer_config
     if transfer is None or transfer.kv_connector not in (CONNECTOR, OLD_CONNECTOR):
         return
     connector: Any = KVConnectorFactory.get_connector_class(transfer)
-    if connector.__name__ == CONNECTOR:  # Not vLLM's connector with the old name.
-        connector.check_engine(vllm_config)
+    if connector.__name__ != CONNECTOR:
+        log_with_vllm()
+        logger.warning(
+            '%s is vLLM\'s own connector; for umbp, set "kv_connector": "UMBPConnector"',
+            OLD_CONNECTOR,
+        )
+        return
+    config, role = connector.check_engine(vllm_config), transfer.kv_role
+    if role != "kv_both" and not config.backend.is_lasting(config.backend_options):
+        logger.warning('kv_role is %r, so umbp restores nothing; set "kv_role": "kv_both"', role)
 
 
-def register_class(connector: type[Any]) -> None:
-    """Adds a connector's class to vLLM's registry under the name of the class.
-
-    vLLM's ``MultiConnector`` looks for this name when vLLM's frontend receives metrics. If the name
-    were missing, the frontend would stop.
-    """
-    _register(connector.__name__, connector.__module__, connector.__name__)
-
-
-def _register(name: str, module: str, class_name: str) -> None:
-    """Registers a connector, unless vLLM already has a connector with this name."""
+def register_class(name: str, module: str) -> None:
+    """Registers a connector's class, unless vLLM already has a connector with this name."""
     from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory
 
     if name not in KVConnectorFactory._registry:
-        KVConnectorFactory.register_connector(name, module, class_name)
+        KVConnectorFactory.register_connector(name, module, name)
 
 
 class _VllmLog(logging.Handler):

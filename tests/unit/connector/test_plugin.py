@@ -15,6 +15,7 @@ from vllm.distributed.kv_transfer.kv_connector.v1.multi_connector import MultiCo
 from vllm.engine.arg_utils import EngineArgs
 from vllm.logging_utils import NewLineFormatter
 
+from umbp.backends.memory import MemoryBackend, MemoryOptions
 from umbp.connector import UMBPConnector, plugin
 from umbp.connector.reporting.stats import report
 from umbp.connector.vllm_compat import has_own_umbp
@@ -134,3 +135,31 @@ def test_the_old_name_is_advised_against_once(
         plugin.advise_new_name(transfer(name, MODULE))
     assert len(caplog.records) == lines
     assert not lines or '"kv_connector": "UMBPConnector"' in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("name", "role", "has_disk", "advice"),
+    [
+        ("UMBPConnector", "kv_both", False, ""),
+        ("UMBPConnector", "kv_producer", False, '"kv_role": "kv_both"'),
+        ("UMBPConnector", "kv_consumer", False, '"kv_role": "kv_both"'),
+        ("UMBPConnector", "kv_producer", True, ""),
+        (
+            "UMBPStoreConnector",
+            "kv_both",
+            False,
+            '"kv_connector": "UMBPConnector"' if has_own_umbp(vllm.__version__) else "",
+        ),
+    ],
+)
+def test_the_engine_warns_if_umbp_will_restore_nothing(
+    name: str, role: str, has_disk: bool, advice: str, vllm_log: io.StringIO
+) -> None:
+    options = MemoryOptions(disk_path="kv", disk_capacity_bytes=1) if has_disk else MemoryOptions()
+    config = types.SimpleNamespace(backend=MemoryBackend, backend_options=options)
+    given = KVTransferConfig(kv_connector=name, kv_role=role)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(UMBPConnector, "check_engine", lambda _: config)
+        EngineArgs.create_engine_config(None, types.SimpleNamespace(kv_transfer_config=given))
+    lines = [line for line in vllm_log.getvalue().splitlines() if "[umbp/" in line]
+    assert [line.partition(" set ")[2] for line in lines] == ([advice] if advice else [])
