@@ -156,7 +156,7 @@ def open_reports(
 
 
 def load_async(wanted: bool, vllm_config: Any, kv_cache_config: Any) -> bool:
-    """Returns ``wanted``, or True if this engine can load KV only asynchronously."""
+    """Returns True if this engine requires asynchronous loads. Otherwise returns ``wanted``."""
     reason = None if wanted else why_load_async(vllm_config, kv_cache_config)
     if reason is None:
         return wanted

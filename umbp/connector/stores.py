@@ -107,7 +107,7 @@ class StorePlanner:
     def _missing_tokens(self, context: RequestContext, computed: int) -> int:
         """Returns how many tokens a request must still decode before umbp stores its next blocks.
 
-        Returns 0 while umbp still stores blocks of the prompt.
+        Returns 0 if some blocks of the prompt are not stored yet.
         """
         size = self._block_tokens
         stored_blocks = context.planned_tokens // size

@@ -25,7 +25,7 @@ _REASON_CHARS_MAX: Final = 300
 
 @attrs.frozen
 class Probed:
-    """The facts that a child process reports about a library, or the problem in one line."""
+    """The result of probing a library in a child process: either facts or a one-line error."""
 
     values: Mapping[str, Any]
     problem: str = ""

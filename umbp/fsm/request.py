@@ -42,7 +42,7 @@ NOT_ADMITTED: Final = (RequestState.QUEUED, RequestState.ASKING, RequestState.AN
 class RequestContext(Timed):
     """Everything that the core knows about one request.
 
-    A preempted request keeps its context and begins a new life.
+    A *life* is one attempt to run the request. After a preemption, a new life reuses this object.
 
     Attributes:
         source: The engine's request object. The core does not read it.

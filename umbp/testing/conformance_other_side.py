@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Checks that kill the backend's other side: the process that keeps the objects.
+"""These checks kill the backend's server, which holds the objects.
 
 No call may hang, and no lookup or load may succeed with wrong bytes.
 """

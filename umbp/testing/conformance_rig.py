@@ -143,7 +143,7 @@ class Rig:
         self.pool.close(self._patience_s)
 
     def move_kv_memory(self) -> None:
-        """Registers zeroed KV memory of the same layout at other addresses."""
+        """Registers new, zeroed KV memory. It has the same layout as the old memory."""
         self.kv = make_kv_memory(self._shape, _GROUPS, block_count=_BLOCK_COUNT)
         self.pool.register(self.kv.memory)
 

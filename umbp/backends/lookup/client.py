@@ -140,7 +140,7 @@ class SocketLookupClient(LookupClient):
         return ready
 
     def forget(self, question_id: int) -> None:
-        """Drops a question. If the question timed out, notes which ranks were silent."""
+        """Drops a lookup. If it timed out, the client records which ranks did not answer."""
         self._ready = [answer for answer in self._ready if answer.question_id != question_id]
         dropped = self._open.pop(question_id, None)
         if dropped is None or self._clock() - dropped.asked_s < self._timeout_s:

@@ -124,7 +124,7 @@ class MoriClient:
         put_retries: How often to retry a put that failed.
         objects_per_put: Function that returns how many objects of a given size fit in one put.
         read_lease_ms: How long a get protects its objects from eviction. None for a private pool,
-            where only this client's puts evict.
+            which evicts objects only when this client writes.
         master: Address of the master, if the client joins one. Before you create or close the
             client, check that the master answers. MORI's constructor and destructor wait for the
             master without a timeout, and hold the GIL. ``abandon`` runs no destructor.

@@ -63,7 +63,7 @@ class Arena:
         return offsets
 
     def free_many(self, offsets: Sequence[int]) -> None:
-        """Frees the extents at these offsets. They are reused in this order.
+        """Frees the extents at these offsets. Later allocations reuse them in the same order.
 
         Stops with a ``UsageError`` at the first offset where no extent is allocated.
         """

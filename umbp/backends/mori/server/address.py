@@ -1,8 +1,8 @@
 # SPDX-License-Identifier: Apache-2.0
 """The address of a standalone server: a Unix socket in a private directory.
 
-A call to a server that hangs never returns. So this module finds out from the socket, without a
-call, whether a server listens, and whether it is still the same server. A server creates its socket
+Calling a hung server would block forever. So this module only checks the socket. That shows whether
+a server is listening, and whether it has restarted. A server creates its socket
 file when it starts. A new file means a new server, with an empty pool and no registered memory.
 """
 
