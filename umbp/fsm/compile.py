@@ -51,7 +51,7 @@ def build_machine(states: type[enum.Enum], table: Sequence[Row]) -> EffectMachin
 
 
 def compile_dispatch(machine: EffectMachine, states: type[enum.Enum]) -> Dispatch:
-    """Returns the dispatch dictionary of a machine. Raises ``ValueError`` if a row is wrong."""
+    """Turns a state machine's table into a dictionary. Raises ``ValueError`` for a wrong row."""
     dispatch: dict[Any, dict[type[Any], tuple[Any, Row]]] = {state: {} for state in states}
     for source, dest, row in _rows(machine):
         for name in (source, dest):

@@ -62,7 +62,7 @@ STAY: Final = "="
 
 @attrs.frozen
 class Deadline:
-    """The event for a state that lasts too long. ``limit`` names a field of ``CoreLimits``."""
+    """Says which event fires if a state times out, and which limit in ``CoreLimits`` applies."""
 
     limit: str
     event: type[Any]

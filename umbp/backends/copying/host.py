@@ -37,7 +37,7 @@ Announce: TypeAlias = Callable[[Arrival], None]
 
 
 class Copier(Protocol):
-    """Copies the objects of one worker. Thread-safe if no two calls use the same object."""
+    """Copies one worker's KV. Thread-safe if concurrent calls copy different blocks."""
 
     def store(self, group_index: int, block_ids: Int64Array, offsets: Int64Array) -> None:
         """Copies each block from KV memory to its offset in the pool."""
