@@ -57,6 +57,8 @@ def test_new_objects_may_fill_host_memory_while_they_wait_for_the_disk(tmp_path:
         for turn in range(8):
             for key in (b"comes back", *(b"%d-%d" % (turn, new) for new in range(16))):
                 index.publish(index.reserve([key], size))
+                if key == b"comes back":
+                    index.unpin(index.pin([key], [size]))
         assert index.contains([b"comes back"]) == [False]
 
 

@@ -205,7 +205,11 @@ def new_keys(count):
 
 
 def hits_between_floods(index, keys):
-    """Returns the hits of each round. Between two rounds come enough objects to fill the pool."""
+    """Stores objects, and then asks for them in rounds. Returns the hits of each round.
+
+    Between two rounds, new objects fill the pool.
+    """
+    store(index, *keys)
     return [ask(index, *keys, *new_keys(16)) for _ in range(8)]
 
 
@@ -216,12 +220,13 @@ def test_a_pool_protects_nothing_until_an_eviction_was_a_mistake(index):
 
 def test_objects_that_keep_coming_back_outlive_objects_that_are_used_once():
     index = ObjectIndex(Arena(16 * SIZE))
-    assert hits_between_floods(index, new_keys(8)) == [0, 0, 0, 8, 8, 8, 8, 8]
+    assert hits_between_floods(index, new_keys(8)) == [8, 0, 8, 8, 8, 8, 8, 8]
 
 
 def test_new_objects_keep_a_quarter_of_the_pool():
     index = ObjectIndex(Arena(16 * SIZE))
-    hits_between_floods(index, new_keys(16))
+    keys = new_keys(16)
+    ask(index, *keys, *keys, *new_keys(16), *keys)
     new = new_keys(32)
     ask(index, *new)
     assert found(index, *new) == new[-4:]
@@ -235,6 +240,16 @@ def test_protection_ends_when_the_traffic_changes():
     hits = [ask(index, new, old) for old, new in zip(keys, keys[6:], strict=False)]
     assert sum(hits[:12]) < 12
     assert sum(hits[-40:]) == 40
+
+
+def test_a_loop_that_never_hits_takes_no_room_from_new_objects():
+    index = ObjectIndex(Arena(64 * SIZE))
+    loop, keys = itertools.cycle(new_keys(64)), new_keys(500)
+    hits = [
+        ask(index, *itertools.islice(loop, 3), *new_keys(3), new, old)
+        for old, new in zip(keys, keys[4:], strict=False)
+    ]
+    assert sum(hits[-100:]) == 100
 
 
 def test_a_large_store_evicts_protected_objects_unless_they_are_pinned():

@@ -44,6 +44,7 @@ class SlowPool:
 
     def __init__(self, size):
         self.size, self.recent, self.protected, self.reused = size, [], [], set()
+        self.loaded = set()
         self.history = EvictionHistory()
 
     def __contains__(self, block):
@@ -56,6 +57,7 @@ class SlowPool:
         self.protected = [block for block in self.protected if block not in blocks]
         self.recent = [block for block in self.recent if block not in blocks] + blocks[::-1]
         self.reused.update(blocks)
+        self.loaded.update(blocks)
 
     def store(self, blocks):
         # Blocks that are in the pool already stay, and count neither as used nor as new.
@@ -74,7 +76,7 @@ class SlowPool:
             protected = [block for block in self.protected if block not in kept]
             if protected and (not recent or len(self.protected) > self.history.target):
                 self.protected.remove(protected[0])
-                victims[protected[0]] = True
+                victims[protected[0]] = protected[0] in self.loaded
             elif recent:
                 self.recent.remove(recent[0])
                 if recent[0] in self.reused:
@@ -83,6 +85,7 @@ class SlowPool:
                     victims[recent[0]] = False
             else:
                 break
+        self.loaded -= set(victims)
         self.history.add(victims, held)
         return victims
 

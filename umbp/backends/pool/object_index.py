@@ -23,7 +23,7 @@ EVICTIONS_KEPT_MAX: Final = 65_536
 """How many evicted keys are kept for ``take_evictions``. Beyond that, the oldest are dropped."""
 
 PROTECTED_SHARE_MAX: Final = 0.75
-"""Protected objects take at most this share of a pool, so that new prompts have room."""
+"""A pool protects at most this share of its objects, so that new prompts have room."""
 
 
 @attrs.define(eq=False)
@@ -33,6 +33,7 @@ class _Object:
     offset: int
     object_bytes: int
     is_reused: bool  # It was loaded, or stored again after an eviction.
+    was_loaded: bool = False
     reader_count: int = 0
 
 
@@ -198,7 +199,7 @@ class ObjectIndex:
             self._protected.pop(key, None)
             self._recent[key] = used = self._objects[key]
             self._recent.move_to_end(key)
-            used.is_reused = True
+            used.is_reused = used.was_loaded = True
 
     def _take_room(self, object_bytes: int, count: int, kept: Collection[bytes]) -> list[int]:
         """Returns up to ``count`` offsets. May evict objects whose key is not in ``kept``."""
@@ -238,7 +239,8 @@ class ObjectIndex:
         for queue, key in reversed(skipped):
             queue[key] = self._objects[key]
             queue.move_to_end(key, last=False)
-        history.add({key: victim.is_reused for key, victim in victims.items()}, pool_objects)
+        if self._protected_share_max:
+            history.add({key: victim.was_loaded for key, victim in victims.items()}, pool_objects)
         self._evicted_keys.extend(victims)
         self._evicted_count += len(victims)
         return list(victims.values())
