@@ -7,9 +7,9 @@ python3 tools/run.py -- python tests/faults/kill_disk.py 200
 import sys
 from pathlib import Path
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "unit"))
+sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "support"))
 
-from test_disk_pool import open_in
+from disk_pools import open_in
 
 from umbp.testing.conformance_files import check_files_when_killed
 

@@ -13,8 +13,8 @@ SEARCH: Final = "tests/property/test_exhaustive.py"
 SCHEDULER: Final = "tests/property/test_scheduler_machine.py"
 LAZY: Final = "tests/unit/connector/test_lazy.py"
 WORKER: Final = "tests/property/test_exhaustive_worker.py"
-DISK: Final = "tests/unit/test_disk_faults.py"
-EPOCH: Final = "tests/unit/test_shared_epoch.py"
+DISK: Final = "tests/unit/backends/cache/test_disk_faults.py"
+EPOCH: Final = "tests/unit/backends/test_shared_epoch.py"
 ARRIVALS: Final = "tests/unit/connector/test_worker_arrivals.py"
 
 
@@ -167,7 +167,7 @@ MUTANTS: Final = (
         "umbp/backends/lookup/local.py",
         "os.register_at_fork(after_in_child=LOCAL_POOLS.clear)\n",
         "",
-        ("tests/unit/test_local_lookups.py",),
+        ("tests/unit/backends/lookup/test_local_lookups.py",),
     ),
     Mutant(
         "null blocks are stored like others",

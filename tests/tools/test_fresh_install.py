@@ -10,8 +10,8 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from test_explain import write
-from test_trace import traced, whole_life
+from manifest_files import write
+from traced_cores import traced, whole_life
 
 import umbp
 from umbp.cli.main import app

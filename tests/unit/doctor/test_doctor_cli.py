@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from cli_calls import usage_error
 from fake_host import FakeHost, healthy_host
-from test_cli import usage_error
 
 from umbp.cli.main import main
 from umbp.doctor import host as host_module

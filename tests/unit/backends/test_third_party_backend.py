@@ -19,9 +19,9 @@ from umbp.testing.conformance import (
     check_epoch,
 )
 
-THIRD_PARTY = Path(__file__).parents[1] / "third_party"
+THIRD_PARTY = Path(__file__).parents[2] / "third_party"
 SOURCE = THIRD_PARTY / "umbp_example_backend"
-GUIDE = Path(__file__).parents[2] / "docs" / "write-a-backend.md"
+GUIDE = Path(__file__).parents[3] / "docs" / "write-a-backend.md"
 USE = THIRD_PARTY / "use_directory_backend.py"
 
 FIND = """

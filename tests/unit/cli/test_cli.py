@@ -9,6 +9,7 @@ from pathlib import Path
 
 import attrs
 import pytest
+from cli_calls import usage_error
 
 import umbp
 from umbp.backends import registry
@@ -18,19 +19,6 @@ from umbp.backends.registry import InstalledBackend
 from umbp.cli import engine, listing
 from umbp.cli.main import EXIT_USAGE, main
 from umbp.errors import BackendUnavailable, ConfigError
-
-
-def usage_error(capsys: pytest.CaptureFixture[str], *arguments: str) -> str:
-    """Runs a command that must be refused, and returns the one line that it says."""
-    try:
-        status: object = main(arguments)
-    except SystemExit as ending:
-        status = ending.code
-    output, error = capsys.readouterr()
-    assert (status, output) == (EXIT_USAGE, "")
-    assert error.endswith("\n")
-    assert error.count("\n") == 1
-    return error.strip()
 
 
 @pytest.mark.parametrize("arguments", [[], ["-h"], ["--help"], ["help"]])

@@ -6,26 +6,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from test_cli import usage_error
+from cli_calls import usage_error
+from manifest_files import MANIFEST, write
 
 from umbp.cli.main import main
 from umbp.explain.lookups import read_lookups
 from umbp.explain.manifests import compare
 from umbp.explain.meanings import MEANINGS, meaning_of
-
-MANIFEST = {
-    "format": 1,
-    "hash": {"algorithm": "sha256", "seed": ""},
-    "draft_model": None,
-    "groups": [{"block_size": 16, "specs": ["Full(16)"]}],
-    "writer": {"attention_by_kind": {}},
-}
-
-
-def write(path: Path, **changes: Any) -> Path:
-    report = {"instance": path.name.partition(".")[0], "manifest": MANIFEST | changes}
-    path.write_text(json.dumps(report))
-    return path
 
 
 def rows(capsys: pytest.CaptureFixture[str], status: int, *arguments: Any) -> Any:

@@ -8,15 +8,16 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from fake_host import GIB, FakeHost, healthy_host
+from doctor_findings import assert_found, found
+from fake_host import GIB, FakeHost
 
 from umbp.backends.lookup.sockets import PATH_BYTES_MAX
 from umbp.backends.mori.master.address import Presence
 from umbp.connector import vllm_compat
 from umbp.doctor import software
-from umbp.doctor.finding import Finding, Level
-from umbp.doctor.host import Host, Probed
-from umbp.doctor.plan import EnginePlan, read_plan
+from umbp.doctor.finding import Level
+from umbp.doctor.host import Probed
+from umbp.doctor.plan import read_plan
 from umbp.doctor.table import CHECKS, examine
 from umbp.errors import ConfigError
 
@@ -25,36 +26,6 @@ TRANSFER = {
     "kv_connector": "UMBPConnector",
     "kv_role": "kv_both",
 }
-
-
-@pytest.fixture
-def host(tmp_path: Path) -> FakeHost:
-    found = healthy_host(tmp_path / "root")
-    found.environment["VLLM_RPC_BASE_PATH"] = str(tmp_path)
-    return found
-
-
-def look(subject: str, host: Host, plan: EnginePlan) -> Finding:
-    """Makes one check."""
-    (finding,) = examine(host, plan, [check for check in CHECKS if check.subject == subject])
-    return finding
-
-
-def found(
-    subject: str, host: Host, config: dict[str, Any] | None = None, **how: Any
-) -> tuple[str, str]:
-    """Makes one check; returns its level, and all that it says."""
-    result = look(subject, host, read_plan(config or {}, **how))
-    assert "\n" not in result.what + result.advice
-    if result.level is Level.WARN:
-        assert result.advice
-    return result.level.value, f"{result.what}; {result.advice}"
-
-
-def assert_found(outcome: tuple[str, str], level: str, *words: str) -> None:
-    assert outcome[0] == level, outcome
-    for word in words:
-        assert word in outcome[1]
 
 
 def test_a_healthy_machine_has_no_findings(host: FakeHost) -> None:
@@ -133,7 +104,7 @@ def test_missing_vllm_names_what_an_old_python_can_have(host: FakeHost) -> None:
 
 
 def test_the_supported_range_is_that_of_the_package() -> None:
-    text = (Path(__file__).parents[2] / "pyproject.toml").read_text()
+    text = (Path(__file__).parents[3] / "pyproject.toml").read_text()
     (_, first), (_, last) = vllm_compat.OLDEST, vllm_compat.NEWEST
     assert f'"vllm>=0.{first},<0.{last + 1}"' in text
     assert f'requires-python = ">=3.{software.PYTHON_FIRST[1]}"' in text

@@ -6,8 +6,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from doctor_findings import assert_found, found
 from fake_host import FakeHost, healthy_host
-from test_doctor import assert_found, found
 
 
 @pytest.fixture

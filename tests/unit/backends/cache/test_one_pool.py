@@ -8,8 +8,8 @@ from multiprocessing.connection import Client
 
 import attrs
 import pytest
-from test_disk_faults import until
-from test_memory_backend import SITE
+from waiting import until
+from worker_sites import SITE
 
 from umbp.backends.base import TransferJob, TransferOutcome, TransferPart
 from umbp.backends.memory import MemoryBackend, MemoryOptions

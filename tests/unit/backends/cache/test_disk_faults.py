@@ -12,7 +12,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from test_disk_pool import open_in
+from disk_pools import open_in
+from waiting import PATIENCE_S, until
 
 from umbp.backends.base import TransferOutcome
 from umbp.backends.memory import DiskPool, MemoryBackend, MemoryOptions, MemoryPool
@@ -27,7 +28,6 @@ from umbp.testing.conformance_files import require_intact
 from umbp.testing.conformance_rig import BIG, Rig
 
 DONE, FAILED = TransferOutcome.DONE, TransferOutcome.FAILED
-PATIENCE_S = 30.0
 HOST_OBJECTS = 8
 
 
@@ -38,13 +38,6 @@ def open_rig(folder: Path) -> Rig:
 def tier(rig: Rig) -> disk.DiskTier:
     assert isinstance(rig.pool, DiskPool)
     return rig.pool._disk
-
-
-def until(condition: Callable[[], bool]) -> None:
-    give_up_s = time.monotonic() + PATIENCE_S
-    while not condition():
-        assert time.monotonic() < give_up_s
-        time.sleep(0.002)
 
 
 def store(rig: Rig, numbers: range) -> dict[bytes, bytes]:

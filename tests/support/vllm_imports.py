@@ -13,7 +13,9 @@ from typing import Final
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 # Where tests import the project's modules from, beside their own folder.
-_FOLDERS: Final = tuple(ROOT / name for name in (".", "tests", "tests/unit", "tools", "benchmarks"))
+_FOLDERS: Final = tuple(
+    ROOT / name for name in (".", "tests", "tests/support", "tests/unit", "tools", "benchmarks")
+)
 
 
 @functools.cache

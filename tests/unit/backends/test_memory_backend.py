@@ -7,6 +7,7 @@ import time
 
 import attrs
 import pytest
+from worker_sites import PATIENCE_S, SITE
 
 from umbp.backends.base import (
     BACKEND_API,
@@ -15,7 +16,6 @@ from umbp.backends.base import (
     TransferOutcome,
     TransferPart,
     WorkerPool,
-    WorkerSite,
 )
 from umbp.backends.memory import MemoryBackend, MemoryOptions, MemoryPool
 from umbp.backends.registry import find_backend
@@ -23,19 +23,10 @@ from umbp.errors import BackendError, BackendStalled, ConfigError
 from umbp.testing.conformance import CHECKS
 from umbp.testing.kv_memory import GroupShape, KVShape, make_kv_memory
 
-PATIENCE_S = 30.0
 DONE = TransferOutcome.DONE
 FAILED = TransferOutcome.FAILED
 GROUP = GroupShape(head_count=2, plane_bytes=(192, 320))
 SIZE = GROUP.object_bytes
-SITE = WorkerSite(
-    rank=0,
-    rank_count=1,
-    device_type="cpu",
-    device_index=None,
-    instance="test",
-    transfer_timeout_ms=int(PATIENCE_S * 1000),
-)
 
 
 def make(case):

@@ -7,24 +7,13 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
+from disk_pools import open_in
 
-from umbp.backends.memory import MemoryBackend, MemoryOptions, MemoryPool
+from umbp.backends.memory import MemoryPool
 from umbp.backends.pool import object_files
 from umbp.testing.conformance import CHECKS, FILE_CHECKS, PoolCase
 from umbp.testing.conformance_files import check_files_when_killed
 from umbp.testing.conformance_rig import BIG, PATIENCE_S, Rig
-
-
-def open_in(case: PoolCase, folder: Path) -> MemoryPool:
-    options = MemoryOptions(
-        capacity_bytes=case.capacity_bytes,
-        queue_limit=case.queue_limit,
-        transfer_threads=case.transfer_threads,
-        disk_path=str(folder / "umbp"),
-        disk_capacity_bytes=4 * case.capacity_bytes,
-    )
-    return MemoryBackend.open_worker(options, case.site)
-
 
 ONLY_MEMORY = ("check_capacity", "check_load_order_evicts")
 """What these say holds for host memory, and the disk keeps more."""
