@@ -78,7 +78,7 @@ def test_no_other_module_asks_which_vllm_it_runs_on() -> None:
     found = [
         f"{path.relative_to(PACKAGE)}: {match.group()}"
         for path in sorted(PACKAGE.rglob("*.py"))
-        if path.name != "vllm_compat.py"
+        if path.parent.name != "vllm_compat"
         for match in PROBES.finditer(path.read_text(encoding="utf-8"))
     ]
     assert found == []

@@ -1,0 +1,95 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Hides the differences between releases of vLLM.
+
+No code outside this package asks which release it runs on. If only some releases need a piece of
+code, a comment names these releases. Delete the code when umbp no longer supports them.
+
+This package imports vLLM only inside functions, because ``umbp doctor`` also runs without vLLM.
+"""
+
+from umbp.connector.vllm_compat.engine import (
+    announces_sleep,
+    check_each_engine_config,
+    hit_source,
+    hub_commit,
+    kv_cache_access,
+    may_change_weights,
+    may_read_external_kv,
+    model_runner,
+)
+from umbp.connector.vllm_compat.events import event_fields, hash_extra_keys, lookahead_fields
+from umbp.connector.vllm_compat.free_queue import can_insert_free_blocks, insert_free_blocks
+from umbp.connector.vllm_compat.groups import (
+    block_tokens,
+    blocks_of_longest_request,
+    is_cacheable,
+    is_sparse,
+    layer_specs,
+    manager_config,
+    ranks_hold_equal_kv,
+    state_modes,
+    tokens_per_block,
+    why_not_storable,
+)
+from umbp.connector.vllm_compat.manager import (
+    KeptState,
+    find_hit,
+    groups_that_drop_a_unit,
+    kept_state,
+    reachable_blocks,
+    reachable_share,
+)
+from umbp.connector.vllm_compat.release import (
+    ALLOW_ANY,
+    NEWEST,
+    OLDEST,
+    SUPPORTED,
+    VLLM_DISTRIBUTIONS,
+    check_release,
+    has_own_umbp,
+    release_of,
+    release_text,
+    why_unsupported,
+)
+
+__all__ = [
+    "ALLOW_ANY",
+    "KeptState",
+    "NEWEST",
+    "OLDEST",
+    "SUPPORTED",
+    "VLLM_DISTRIBUTIONS",
+    "announces_sleep",
+    "block_tokens",
+    "blocks_of_longest_request",
+    "can_insert_free_blocks",
+    "check_each_engine_config",
+    "check_release",
+    "event_fields",
+    "find_hit",
+    "groups_that_drop_a_unit",
+    "has_own_umbp",
+    "hash_extra_keys",
+    "hit_source",
+    "hub_commit",
+    "insert_free_blocks",
+    "is_cacheable",
+    "is_sparse",
+    "kept_state",
+    "kv_cache_access",
+    "layer_specs",
+    "lookahead_fields",
+    "manager_config",
+    "may_change_weights",
+    "may_read_external_kv",
+    "model_runner",
+    "ranks_hold_equal_kv",
+    "reachable_blocks",
+    "reachable_share",
+    "release_of",
+    "release_text",
+    "state_modes",
+    "tokens_per_block",
+    "why_not_storable",
+    "why_unsupported",
+]

@@ -1,0 +1,154 @@
+# SPDX-License-Identifier: Apache-2.0
+"""vLLM's KV cache groups.
+
+Before 0.35, a group has one ``kv_cache_spec``. Its class implies how vLLM manages the blocks, and
+it contains the specs of the layers if they differ. Since 0.35, a group names its manager, and the
+specs only describe the pages of each layer.
+"""
+
+import types
+from typing import Any, Final
+
+_KINDS_BEFORE_0_35: Final = frozenset(
+    {"FullAttentionSpec", "MLAAttentionSpec", "MambaSpec", "SlidingWindowSpec"}
+)
+"""The classes of specs that umbp supports before vLLM 0.35. The set has names, because the classes
+move between modules, and because a subclass may manage blocks differently."""
+
+
+def is_cacheable(group: Any) -> bool:
+    """Returns whether requests can share the blocks of a group through the prefix cache."""
+    return bool(_manager_settings(group).prefix_cacheable)
+
+
+def block_tokens(group: Any) -> int:
+    """Returns how many tokens a block of a group covers on one rank."""
+    return int(_manager_settings(group).block_size)
+
+
+def tokens_per_block(group: Any, parallel: Any) -> int:
+    """Returns how many tokens a block covers, on all ranks of context parallelism together."""
+    settings = _manager_settings(group)
+    if not getattr(settings, "dcp_sharded", True):
+        return block_tokens(group)
+    ranks = parallel.decode_context_parallel_size
+    if has_one_spec(group):
+        # Since 0.35, ``decode_context_parallel_size`` includes the ranks of prefill.
+        ranks *= parallel.prefill_context_parallel_size
+    return int(block_tokens(group) * ranks)
+
+
+def layer_specs(group: Any) -> list[Any]:
+    """Returns the specs of a group's layers. Layers with equal specs may share one entry."""
+    settings = _manager_settings(group)
+    by_layer = getattr(settings, "kv_cache_specs", None)
+    return list(by_layer.values()) if by_layer else [settings]
+
+
+def why_not_storable(group: Any) -> str | None:
+    """Returns why umbp cannot store the blocks of a KV cache group, or None if it can."""
+    if has_one_spec(group):
+        unknown = {type(spec).__name__ for spec in layer_specs(group)} - _KINDS_BEFORE_0_35
+        names = ", ".join(sorted(unknown))
+        return (
+            f"umbp supports layers of kind {names} only with vLLM 0.35 or later" if names else None
+        )
+    if group.host_resident or not group.enable_kv_transfer:
+        return "vLLM's HiSparse moves its blocks between GPU and host memory"
+    raw = {type(spec).__name__ for spec in group.distinct_specs if not spec.has_layer_views}
+    if raw:
+        return f"vLLM does not say how {', '.join(sorted(raw))} arranges its blocks"
+    name = group.manager_cls.__name__
+    if _moves_blocks(group.manager_cls) and name != "MambaManager":
+        return f"{name} moves the blocks of a running request"
+    return None if _finds_blocks(group) else f"{name} does not find blocks by their hashes"
+
+
+def _moves_blocks(manager: Any) -> bool:
+    """Returns whether a cache manager may move blocks within a request's block table."""
+    from vllm.v1.core.single_type_kv_cache_manager import SingleTypeKVCacheManager
+
+    name = "has_positionally_stable_blocks"
+    return getattr(manager, name) is not getattr(SingleTypeKVCacheManager, name)
+
+
+def _finds_blocks(group: Any) -> bool:
+    """Returns whether a group's cache manager finds blocks by their hashes."""
+    pool = types.SimpleNamespace(
+        hash_block_size=group.block_size, null_block=None, get_cached_block=lambda _, ids: ids
+    )
+    try:
+        _, hit_tokens = group.manager_cls.find_longest_cache_hit(
+            block_hashes=[b""],
+            max_length=group.block_size,
+            kv_cache_group_ids=[0],
+            block_pool=pool,
+            block_size=group.block_size,
+            manager_config=group.manager_config,
+            alignment_tokens=group.block_size,
+        )
+    except Exception:  # A manager without a prefix cache may raise anything.
+        return False
+    return bool(hit_tokens == group.block_size)
+
+
+def state_modes(group: Any) -> set[str]:
+    """Returns how vLLM caches a group's recurrent state. umbp supports only mode "align"."""
+    if has_one_spec(group):
+        modes = (getattr(spec, "mamba_cache_mode", None) for spec in layer_specs(group))
+        return {mode for mode in modes if mode is not None}
+    caching = getattr(group.manager_config.params, "enable_prefix_caching", None)
+    return set() if caching is None else {"align" if caching else "none"}
+
+
+def is_sparse(spec: Any) -> bool:
+    """Returns whether a layer's blocks are valid only when they are full.
+
+    Such layers keep one KV entry for several tokens, or are indexers of sparse attention.
+    """
+    if type(spec).__name__ == "MambaSpec":
+        return False
+    role = getattr(getattr(spec, "cache_role", None), "value", None)
+    return role == "indexer" or getattr(spec, "tokens_per_state", 1) != 1
+
+
+def blocks_of_longest_request(group: Any, vllm_config: Any) -> int:
+    if has_one_spec(group):
+        spec = group.kv_cache_spec
+        return int(-(-spec.max_memory_usage_bytes(vllm_config) // spec.page_size_bytes))
+    return int(group.max_allocated_blocks_per_request(vllm_config))
+
+
+def manager_config(group: Any) -> Any:
+    """Returns how vLLM manages a group's blocks, or None before vLLM 0.35."""
+    return None if has_one_spec(group) else group.manager_config
+
+
+def has_one_spec(group: Any) -> bool:
+    return hasattr(group, "kv_cache_spec")
+
+
+def _manager_settings(group: Any) -> Any:
+    return group.kv_cache_spec if has_one_spec(group) else group
+
+
+def ranks_hold_equal_kv(vllm_config: Any, kv_cache_config: Any) -> bool:
+    """Returns whether all tensor-parallel ranks hold the same bytes of a block, as with MLA.
+
+    Since 0.35 each layer says into how many parts tensor parallelism splits its KV.
+    """
+    parallel = vllm_config.parallel_config
+    ranks = parallel.tensor_parallel_size
+    # With context parallelism, each rank has different tokens.
+    if ranks == 1 or parallel.world_size != ranks or parallel.decode_context_parallel_size > 1:
+        return False
+    groups = [group for group in kv_cache_config.kv_cache_groups if is_cacheable(group)]
+    if all(map(has_one_spec, groups)):
+        return all(
+            type(spec).__name__ == "MLAAttentionSpec"
+            for group in groups
+            for spec in layer_specs(group)
+        )
+    return all(
+        getattr(spec, "max_tp_shards", None) == 1 for group in groups for spec in layer_specs(group)
+    )
