@@ -36,7 +36,6 @@ from umbp.connector.reporting.reports import SchedulerReports, WorkerReports
 from umbp.connector.reporting.stats import UMBPStats
 from umbp.connector.scheduler import SchedulerSide
 from umbp.connector.setup import (
-    WorkerParts,
     open_reports,
     open_scheduler_side,
     open_worker_parts,
@@ -50,6 +49,7 @@ from umbp.connector.support import (
     warn_of_random_hashes,
 )
 from umbp.connector.worker import WorkerSide
+from umbp.connector.worker_parts import WorkerParts
 from umbp.keys import KeySpace
 from umbp.trace.otel import open_spans
 

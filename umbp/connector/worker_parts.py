@@ -1,0 +1,134 @@
+# SPDX-License-Identifier: Apache-2.0
+"""The lifetime of umbp in a worker: registering KV memory, sleep, and shutdown."""
+
+import logging
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import attrs
+import torch
+
+import umbp
+from umbp.backends.base import (
+    KVMemory,
+    WorkerPool,
+)
+from umbp.backends.lookup.server import LookupServer
+from umbp.connector.config import ConnectorConfig, wants_kv_events
+from umbp.connector.layout import kv_memory
+from umbp.connector.support import (
+    frees_wait_for_steps,
+    loads_may_arrive,
+    recomputes_failed_loads,
+)
+from umbp.connector.vllm_compat import reachable_share, tokens_per_block
+from umbp.connector.worker import WorkerSide
+from umbp.keys import KeySpace
+from umbp.options import format_size
+
+logger = logging.getLogger(__name__)
+
+
+@attrs.define(eq=False, slots=False)
+class WorkerParts:
+    """What umbp opens in a worker: the backend's pool, a lookup server, and a ``WorkerSide``."""
+
+    _config: ConnectorConfig
+    _keyspace: KeySpace
+    _rank: int
+    _pool: WorkerPool
+    _vllm_config: Any
+    _server: LookupServer | None = attrs.field(default=None, init=False)
+    _memory: KVMemory = attrs.field(default=KVMemory((), ()), init=False)
+    _side: WorkerSide | None = attrs.field(default=None, init=False)
+
+    def register(self, kv_caches: Mapping[str, Any], kv_cache_config: Any) -> WorkerSide:
+        """Registers KV memory with the backend. Some then answer the scheduler's lookups."""
+        self._memory = memory = kv_memory(kv_caches, kv_cache_config)
+        self._pool.register(memory)
+        paths = self._config.socket_paths(self._keyspace)
+        if self._config.backend.pool_in_worker and self._rank < len(paths):
+            self._server = LookupServer(
+                self._pool.contains,
+                keyspace=self._keyspace,
+                rank=self._rank,
+                path=paths[self._rank],
+                contains_is_local=self._config.backend.contains_is_local,
+            )
+        make_fence = _fence_maker(memory.regions[0].device_type)
+        is_ordered = frees_wait_for_steps(self._vllm_config, kv_cache_config)
+        self._side = WorkerSide(
+            self._pool,
+            keyspace=self._keyspace,
+            rank=self._rank,
+            storing_ranks=self._config.rank_count if self._config.one_copy else 1,
+            timeout_ms=self._config.options.timeout_ms,
+            make_fence=make_fence,
+            make_load_fence=None if is_ordered else make_fence,
+            shared_epoch=self._config.backend.open_epoch(self._config.backend_options),
+            tell_evictions=wants_kv_events(self._vllm_config),
+            loads_may_arrive=loads_may_arrive(self._vllm_config, kv_cache_config),
+        )
+        if self._rank == 0:
+            logger.info("%s", self._summary(self._side, kv_cache_config))
+        return self._side
+
+    def _summary(self, side: WorkerSide, kv_cache_config: Any) -> str:
+        """Returns the line that umbp logs when the engine is ready."""
+        summary = f"umbp {umbp.__version__}: {self._config.options.backend}"
+        stats, ranks = side.pool_stats(), self._config.rank_count
+        if stats.capacity_bytes:
+            capacity_bytes = stats.capacity_bytes * (1 if self._config.has_one_pool else ranks)
+            token_bytes = self._token_bytes(kv_cache_config) * self._config.objects_per_block
+            tokens = capacity_bytes / token_bytes
+            summary += (
+                f", {format_size(capacity_bytes)} on {ranks} "
+                f"rank{'s' if ranks > 1 else ''} = {int(tokens):,} tokens of this model"
+            )
+        recomputes = recomputes_failed_loads(self._vllm_config)
+        return f"{summary}, {'recompute' if recomputes else 'error'} on failure"
+
+    def _token_bytes(self, kv_cache_config: Any) -> float:
+        """Returns how many bytes this rank stores for each token."""
+        size = 0.0
+        for layout in self._memory.layouts:
+            group = kv_cache_config.kv_cache_groups[layout.group_index]
+            tokens = tokens_per_block(group, self._vllm_config.parallel_config)
+            size += layout.object_bytes * reachable_share(group, kv_cache_config) / tokens
+        return size
+
+    def unregister(self) -> None:
+        """Releases KV memory before vLLM unmaps it. Idempotent.
+
+        vLLM unmaps it when the engine sleeps and, since 0.34, to make room for new weights.
+        """
+        if self._side is None or self._side.is_asleep:
+            return
+        self._side.fall_asleep()
+        self._pool.unregister()
+
+    def restore(self) -> None:
+        """Registers KV memory that vLLM has mapped again. Idempotent."""
+        if self._side is None or not self._side.is_asleep:
+            return
+        self._pool.register(self._memory)
+        self._side.wake_up()
+
+    def close(self, timeout_s: float) -> None:
+        """Closes the lookup server, which uses the pool, and then the pool."""
+        if self._server is not None:
+            self._server.close()
+        self._pool.close(timeout_s)
+
+
+def _fence_maker(device_type: str) -> Callable[[], Callable[[], None]] | None:
+    """Returns a function that creates a fence. A fence waits for GPU work submitted before it."""
+    if device_type == "cpu":
+        return None
+
+    def make_fence() -> Callable[[], None]:
+        event = torch.Event(device_type)
+        event.record()
+        return event.synchronize
+
+    return make_fence
