@@ -59,24 +59,21 @@ nav:
       - models.md
   - Modes:
       - disk.md
+      - mori.md
       - standalone.md
       - distributed.md
       - write-a-backend.md
   - Operations:
       - operations.md
+      - sizing.md
       - deploy.md
-      - doctor.md
       - troubleshooting.md
-      - explain.md
       - metrics.md
-      - dashboard.md
-      - kv-events.md
       - trace.md
       - security.md
   - How it works:
       - architecture.md
       - lifecycle.md
-      - vocabulary.md
       - speed.md
   - Why it is right:
       - proof.md

@@ -9,7 +9,7 @@
 #
 # The backend memory needs nothing else. The other backends need MORI: vLLM's images for ROCm may
 # contain it, and `umbp backends` in the container shows whether umbp can use it. If not, install
-# amd-mori>=1.2.4 here, which needs an image with Ubuntu 24.04 (docs/setup.md).
+# amd-mori>=1.2.4 here, which needs an image with Ubuntu 24.04 (docs/mori.md).
 ARG VLLM_IMAGE=vllm/vllm-openai:v0.34.0
 
 FROM ${VLLM_IMAGE} AS wheel

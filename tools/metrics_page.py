@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Generates docs/metrics.md from the table of metrics.
+"""Generates the lists at the end of docs/metrics.md from the table of metrics.
 
 python tools/metrics_page.py docs/metrics.md
 """
@@ -11,26 +11,8 @@ from typing import Final
 
 from umbp.connector.reporting.metric_table import BUCKETS_S, METRICS, Kind, Metric
 
-_INTRODUCTION: Final = """\
-# Metrics
-
-umbp adds these metrics to vLLM's endpoint (`/metrics` of `vllm serve`). Every metric has vLLM's
-labels (`model_name`, `engine`) and the label `backend`, the name of umbp's backend.
-
-* While an engine works, umbp reports at most once per second, and once more when the last transfer
-  has ended. While it is idle, gauges keep their last value. With `--disable-log-stats`, umbp
-  reports nothing.
-* vLLM's log line `KV Transfer metrics` shows the sums of an interval, without zeros. Times are
-  averages.
-* The label `source` says where the KV was: `p2p` for backend `distributed`, otherwise `host`. vLLM
-  0.32 and later use it, too, in `vllm:prompt_tokens_cached_by_source_total`.
-* Ray stores all of vLLM's metrics with `_` instead of `:`. So does Prometheus before 3.0, if it
-  scrapes the server of `prometheus_client` and not `vllm serve`.
-* [dashboards/umbp.json](../dashboards/umbp.json) is a Grafana dashboard for either name. [Its
-  page](dashboard.md) explains the panels.
-
-`python tools/metrics_page.py docs/metrics.md` generates this page from the code.
-"""
+_PAGE: Final = Path(__file__).parents[1] / "docs" / "metrics.md"
+_MARKER: Final = "<!-- `make docs` generates the rest of this page from the code. -->\n"
 
 _HEADINGS: Final = {
     Kind.COUNTER: "Counters",
@@ -44,7 +26,8 @@ def metrics_page() -> str:
 
 
 def _sections() -> Iterator[str]:
-    yield _INTRODUCTION
+    page = _PAGE.read_text(encoding="utf-8")
+    yield page[: page.index(_MARKER)] + _MARKER
     for kind, heading in _HEADINGS.items():
         yield f"## {heading}\n"
         if kind is Kind.HISTOGRAM:

@@ -22,7 +22,8 @@ _INTRODUCTION: Final = f"""\
 Write all options into one JSON object, `{DEFAULT_WHERE}` in vLLM's
 `--kv-transfer-config`. An unknown name, a wrong type or a value out of range stops the engine
 before it loads the model. Options in bytes also take a size such as `"32GiB"`. An *object* is the
-stored KV of one block on one rank ([more terms](vocabulary.md)). MORI is the library behind the
+stored KV of one block on one rank ([more terms](architecture.md#vocabulary)).
+MORI is the library behind the
 backends `embedded`, `standalone` and `distributed`.
 
 `umbp options` prints the same list, with the options of other installed backends.

@@ -84,7 +84,7 @@ def read_log(path: Path, block_tokens: int | None = None) -> Log:
     except TypeError as error:
         raise ConfigError(f"{path}: write all timestamps as numbers, or all as text") from error
     if not lines:
-        raise ConfigError(f"{path} has no requests; docs/operations.md lists the formats")
+        raise ConfigError(f"{path} has no requests; docs/sizing.md lists the formats")
     block_tokens = block_tokens or _tokens_per_hash(lines) or DEFAULT_BLOCK_TOKENS
     builder = _Builder(block_tokens)
     return Log(block_tokens, [builder.request(line) for line in lines])

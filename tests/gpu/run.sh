@@ -3,7 +3,7 @@
 # Runs the tests that need a GPU: tests/gpu/run.sh [arguments of pytest]
 #
 # On an NVIDIA GPU it builds the HIP runtime on CUDA first, with which MORI runs there. vLLM, PyTorch,
-# MORI and the libraries that MORI links to must be found already (docs/setup.md).
+# MORI and the libraries that MORI links to must be found already (docs/mori.md).
 set -eu
 root=$(CDPATH='' cd -- "$(dirname -- "$0")/../.." && pwd)
 python=${PYTHON:-python3}

@@ -168,6 +168,6 @@ def _why_not_loaded(error: Exception) -> str:
     if library is not None and "cannot open shared object file" in text:
         return (
             f"MORI is installed but its shared library {library.group()} is missing: install it "
-            "or add its folder to LD_LIBRARY_PATH (docs/setup.md says how without ROCm)"
+            "or add its folder to LD_LIBRARY_PATH (docs/mori.md says how without ROCm)"
         )
     return f"MORI is installed but cannot be loaded: {text}"
