@@ -47,7 +47,7 @@ _ENGINES_OF_ALL = ("test_engine_restore.py", "test_hybrid_restore.py")
 @pytest.fixture(scope="module")
 def quiet_simulation() -> Iterator[None]:
     """Silences vLLM and umbp while a module's simulations run, and leaves loggers as they were."""
-    from sim.driver import quiet
+    from umbp.sim.driver import quiet
 
     loggers = [logging.getLogger(name) for name in ("vllm", "umbp")]
     levels = [logger.level for logger in loggers]

@@ -16,9 +16,6 @@ from typing import Any
 import attrs
 import torch
 from held_pool import PATIENCE_S, HeldPool
-from sim.cache_groups import Layer, cache_config
-from sim.releases import supported_arguments
-from sim.workers import runner_output
 from vllm.config import (
     CacheConfig,
     DeviceConfig,
@@ -45,6 +42,9 @@ from umbp.connector.layout import kv_memory
 from umbp.connector.namespace import digest
 from umbp.connector.worker import WorkerSide
 from umbp.keys import KeySpace
+from umbp.sim.cache_groups import Layer, cache_config
+from umbp.sim.releases import supported_arguments
+from umbp.sim.workers import runner_output
 
 BLOCK_TOKENS = 16
 TOKENS_MAX = 512

@@ -13,16 +13,16 @@ from typing import Any
 
 import pytest
 import torch
-from sim.actions import random_actions
-from sim.driver import run, settle
-from sim.engine import SimEngine
-from sim.families import FAMILIES
-from sim.models import family_model
-from sim.releases import vllm_is_before
-from sim.site import SimWorld
+from families import FAMILIES
 
 from umbp.connector.layout import kv_memory
 from umbp.connector.vllm_compat import reachable_share
+from umbp.sim.actions import random_actions
+from umbp.sim.driver import run, settle
+from umbp.sim.engine import SimEngine
+from umbp.sim.models import family_model
+from umbp.sim.releases import vllm_is_before
+from umbp.sim.site import SimWorld
 
 pytestmark = [
     pytest.mark.usefixtures("quiet_simulation"),
@@ -36,10 +36,10 @@ SEEDS = 6
 def cache_configs(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
     """vLLM's ``KVCacheConfig`` of each family."""
     folder = tmp_path_factory.mktemp("families")
-    path = [str(Path(__file__).parents[1]), os.environ.get("PYTHONPATH", "")]
+    path = [str(Path(__file__).parents[1] / "support"), os.environ.get("PYTHONPATH", "")]
     variables = {**os.environ, "PYTHONPATH": os.pathsep.join(path)}
     # Not in this process, because vLLM must believe that it has a GPU.
-    subprocess.run([sys.executable, "-m", "sim.families", folder], env=variables, check=True)
+    subprocess.run([sys.executable, "-m", "families", folder], env=variables, check=True)
     return {name: pickle.loads((folder / f"{name}.pickle").read_bytes()) for name in FAMILIES}
 
 

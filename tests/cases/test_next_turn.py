@@ -4,12 +4,12 @@
 import itertools
 
 import pytest
-from sim.engine import STEP_S, SimEngine
-from sim.models import EngineOptions, ModelKind, sim_model
-from sim.releases import hybrid_may_run_ahead, vllm_is_before
-from sim.site import SimWorld
 
 from umbp.connector.vllm_compat import kept_state
+from umbp.sim.engine import STEP_S, SimEngine
+from umbp.sim.models import EngineOptions, ModelKind, sim_model
+from umbp.sim.releases import hybrid_may_run_ahead, vllm_is_before
+from umbp.sim.site import SimWorld
 
 pytestmark = pytest.mark.usefixtures("quiet_simulation")
 

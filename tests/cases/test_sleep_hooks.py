@@ -8,11 +8,11 @@ from types import SimpleNamespace
 import pytest
 import torch
 from scheduler_rig import Engine
-from sim.releases import vllm_is_before
 from vllm.distributed.kv_transfer import kv_transfer_state
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorRole
 
 from umbp.connector.connector import UMBPConnector
+from umbp.sim.releases import vllm_is_before
 
 pytestmark = pytest.mark.skipif(
     vllm_is_before(0, 33),

@@ -9,13 +9,13 @@ import pytest
 from connector.bench import Bench
 from connector.fakes import FakeRequest, block_hash, step_output
 from connector.group_bench import HASHES, config_of, find, full, make_manager, state, window
-from sim.cache_groups import Layer
 
 from umbp.backends.pool.arena import Arena
 from umbp.backends.pool.object_index import ObjectIndex
 from umbp.connector.groups import GroupRules, GroupsHit
 from umbp.connector.metadata import unpack_ids
 from umbp.connector.setup import load_async
+from umbp.sim.cache_groups import Layer
 
 # An engine that could load within a step.
 IN_STEP = SimpleNamespace(scheduler_config=SimpleNamespace(async_scheduling=False))

@@ -8,11 +8,11 @@ from typing import Any
 
 import pytest
 from scheduler_rig import BLOCK_TOKENS, Engine, Rig
-from sim.releases import vllm_is_before
-from sim.workers import runner_output
 
 from umbp.connector.connector import UMBPConnector
 from umbp.connector.worker import WorkerSide
+from umbp.sim.releases import vllm_is_before
+from umbp.sim.workers import runner_output
 
 pytestmark = pytest.mark.skipif(
     vllm_is_before(0, 35),

@@ -13,7 +13,8 @@ import pytest
 from engine import EngineSettings
 from engine_process import EngineError, EngineProcess, Engines, load_mori
 from hybrids import HYBRIDS, MORE_HYBRIDS, Hybrid
-from sim.releases import vllm_is_before
+
+from umbp.sim.releases import vllm_is_before
 
 HERE = Path(__file__).parent
 

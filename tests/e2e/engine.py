@@ -18,8 +18,8 @@ from unittest import mock
 
 import attrs
 import engine_worker
+from families import FAMILIES
 from random_model import make_model, register_random_loader, write_config
-from sim.families import FAMILIES
 from tiny_models import CONFIGS
 
 BLOCK_TOKENS: Final = 32
@@ -71,7 +71,7 @@ class EngineSettings:
     """Settings of an engine.
 
     Attributes:
-        model: Name of a model in ``tiny_models`` or ``sim.families``.
+        model: Name of a model in ``tiny_models`` or ``families``.
         backend: Name of the backend; None for an engine without a connector.
         options: Further ``kv_connector_extra_config``. The value None removes an option.
         arguments: Further arguments of vLLM's engine.

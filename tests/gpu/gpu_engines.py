@@ -16,8 +16,8 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "e2e"))
 import engine_process
 from engine import ENVIRONMENT, EngineSettings
 from engine_process import Engines
+from families import FAMILIES
 from hybrids import ALIGNED
-from sim.families import FAMILIES
 
 _ON_A_GPU: Final[dict[str, Any]] = {
     "dtype": "bfloat16",
@@ -89,7 +89,7 @@ def on_a_gpu(
 
     Args:
         backend: Name of the backend.
-        model: ``"llama_wide"``, ``"llama_8b"``, one of ``HYBRIDS`` or of ``sim.families``.
+        model: ``"llama_wide"``, ``"llama_8b"``, one of ``HYBRIDS`` or of ``families``.
         ranks: 1 or 2.
         is_measured: Whether vLLM measures how much KV memory there is.
         changes: Further fields of ``EngineSettings``; variables are added to those that all have.

@@ -12,8 +12,8 @@ import pytest
 import torch
 from engine import Answer, full_blocks, prompt
 from engine_process import EngineProcess, Engines
+from families import FAMILIES
 from gpu_engines import on_a_gpu
-from sim.families import FAMILIES
 
 pytestmark = [
     pytest.mark.gpu,

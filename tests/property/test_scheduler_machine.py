@@ -16,18 +16,19 @@ import pytest
 from hypothesis import given, note, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule
-from sim.actions import Action, ActionKind, apply
-from sim.driver import LAZY_MAX_TOKENS, run, run_random, settle
-from sim.engine import SimEngine
-from sim.faults import LATE_ARRIVALS
-from sim.models import (
+
+from umbp.sim.actions import Action, ActionKind, apply
+from umbp.sim.driver import LAZY_MAX_TOKENS, run, run_random, settle
+from umbp.sim.engine import SimEngine
+from umbp.sim.faults import LATE_ARRIVALS
+from umbp.sim.models import (
     MAX_TOKENS,
     EngineOptions,
     ModelKind,
     sim_model,
 )
-from sim.releases import hybrid_may_run_ahead
-from sim.site import SimWorld
+from umbp.sim.releases import hybrid_may_run_ahead
+from umbp.sim.site import SimWorld
 
 pytestmark = pytest.mark.usefixtures("quiet_simulation")
 

@@ -8,12 +8,12 @@ from typing import Any
 
 import attrs
 import numpy as np
-from sim.cache_groups import Layer, cache_config
 from vllm.v1.core.kv_cache_manager import KVCacheManager
 
 from umbp.backends.base import EpochSource, LookupAnswer, LookupClient, LookupQuestion
 from umbp.connector.groups import GroupRules
 from umbp.errors import BackendError
+from umbp.sim.cache_groups import Layer, cache_config
 
 UNIT_TOKENS = 16
 

@@ -4,11 +4,11 @@
 from typing import Any
 
 import numpy as np
-from sim.cache_groups import Layer, cache_config
-from sim.releases import vllm_is_before
 from vllm.v1.core.kv_cache_manager import KVCacheManager
 
 from umbp.connector.groups import GroupRules, Hit
+from umbp.sim.cache_groups import Layer, cache_config
+from umbp.sim.releases import vllm_is_before
 
 from .fakes import block_hash
 

@@ -14,11 +14,11 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from sim.cache_groups import Layer, cache_config
-from sim.releases import vllm_is_before
 
 from umbp.backends.copying.device import DeviceCopier
 from umbp.connector.layout import kv_memory
+from umbp.sim.cache_groups import Layer, cache_config
+from umbp.sim.releases import vllm_is_before
 
 pytestmark = pytest.mark.skipif(
     vllm_is_before(0, 35), reason="the configuration below is that of vLLM 0.35"

@@ -7,11 +7,11 @@ from typing import Any
 
 import attrs
 import pytest
-from sim.cache_groups import Layer
 
 from umbp.connector.groups import GroupRules, GroupsHit, Hit, RunHit
 from umbp.connector.support import sparse_groups
 from umbp.errors import ConfigError
+from umbp.sim.cache_groups import Layer
 
 from .group_bench import DROPS, HASHES, config_of, find, full, make_manager, state, window
 

@@ -6,7 +6,6 @@ from typing import Any, get_args
 
 import pytest
 import torch
-from sim.releases import vllm_is_before
 from vllm.config import CompilationConfig, KVTransferConfig, VllmConfig
 from vllm.platforms import current_platform
 
@@ -14,6 +13,7 @@ from umbp.backends.base import KVCacheAccess
 from umbp.connector.config import kv_cache_access, read_options
 from umbp.connector.connector import UMBPConnector
 from umbp.errors import ConfigError
+from umbp.sim.releases import vllm_is_before
 
 STANDALONE = {"backend": "standalone", "address": "unix:///run/umbp/s.grpc.sock"}
 DISTRIBUTED = {

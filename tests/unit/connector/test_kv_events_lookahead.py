@@ -5,7 +5,6 @@ from typing import Any
 
 import msgspec
 import pytest
-from sim.releases import vllm_is_before
 from vllm.multimodal.inputs import MultiModalFeatureSpec, PlaceholderRange
 from vllm.sampling_params import SamplingParams
 from vllm.utils.hashing import get_hash_fn_by_name
@@ -16,6 +15,7 @@ from vllm.v1.request import Request
 from umbp.connector.metadata import WorkerMetadata
 from umbp.connector.reporting.kv_events import EventGroup, KVEvents
 from umbp.fsm import LeaseKind, LeasePart, RequestContext, TransferLease
+from umbp.sim.releases import vllm_is_before
 
 from .bench import Bench
 from .fakes import UNIT_TOKENS

@@ -6,7 +6,6 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from sim.releases import vllm_is_before
 from vllm.v1.core.block_pool import BlockPool
 from vllm.v1.core.kv_cache_utils import make_block_hash_with_group_id
 
@@ -24,6 +23,7 @@ from umbp.fsm import (
     StartStore,
     TransferLease,
 )
+from umbp.sim.releases import vllm_is_before
 
 STEP = 3
 """Blocks that a step may take."""

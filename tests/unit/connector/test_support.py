@@ -7,7 +7,6 @@ from typing import Any
 import pytest
 import torch
 import vllm.config
-from sim.releases import vllm_is_before
 
 from umbp.connector.setup import load_async
 from umbp.connector.support import (
@@ -20,6 +19,7 @@ from umbp.connector.support import (
     why_load_async,
 )
 from umbp.errors import ConfigError
+from umbp.sim.releases import vllm_is_before
 
 
 def ns(**fields: Any) -> types.SimpleNamespace:

@@ -10,12 +10,12 @@ from types import SimpleNamespace
 
 import pytest
 import vllm
-from sim.cache_groups import Layer
 from vllm.v1.core.block_pool import BlockPool
 
 import umbp
 from umbp.connector import vllm_compat
 from umbp.errors import ConfigError
+from umbp.sim.cache_groups import Layer
 
 from .group_bench import config_of
 

@@ -11,8 +11,6 @@ from typing import Any
 
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorRole
 
-from sim.lookup import SimLookupClient
-from sim.site import SimSite, current_site
 from umbp.backends.base import LookupClient
 from umbp.backends.registry import find_backend
 from umbp.connector.config import ConnectorConfig
@@ -22,6 +20,8 @@ from umbp.connector.setup import WorkerParts, open_scheduler_side
 from umbp.connector.support import loads_may_arrive
 from umbp.connector.worker import WorkerSide
 from umbp.keys import KeySpace
+from umbp.sim.lookup import SimLookupClient
+from umbp.sim.site import SimSite, current_site
 
 
 class SimStoreConnector(UMBPConnector):

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Differences between vLLM releases that matter only to tests."""
+"""Differences between vLLM releases that matter only to the simulator and to tests."""
 
 import functools
 import importlib.metadata

@@ -7,7 +7,7 @@ import attrs
 import torch
 from vllm.v1 import kv_cache_interface as interface
 
-from sim.releases import vllm_is_before
+from umbp.sim.releases import vllm_is_before
 
 _IS_NEW = not vllm_is_before(0, 35)
 

@@ -3,10 +3,10 @@
 
 from collections.abc import Sequence
 
-from sim.memory import OracleError, StoredPage, page_label
-from sim.models import SimModel
-from sim.text import Text
 from umbp.keys import PREFIX_BYTES, split_prefix
+from umbp.sim.memory import OracleError, StoredPage, page_label
+from umbp.sim.models import SimModel
+from umbp.sim.text import Text
 
 
 class ObjectOracle:

@@ -11,8 +11,8 @@ from typing import Final
 
 import attrs
 
-from sim.models import GroupShape
-from sim.text import Text
+from umbp.sim.models import GroupShape
+from umbp.sim.text import Text
 
 EMPTY: Final = 0
 SCRIBBLED: Final = -1

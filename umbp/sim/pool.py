@@ -11,10 +11,6 @@ from collections.abc import Callable, Sequence
 
 import attrs
 
-from sim.clock import VirtualClock
-from sim.faults import FaultSource, TransferFault
-from sim.memory import RankMemory, StoredPage
-from sim.store import SimStore
 from umbp.backends.base import (
     JobResult,
     KVMemory,
@@ -24,6 +20,10 @@ from umbp.backends.base import (
     WorkerPool,
 )
 from umbp.errors import BackendStalled
+from umbp.sim.clock import VirtualClock
+from umbp.sim.faults import FaultSource, TransferFault
+from umbp.sim.memory import RankMemory, StoredPage
+from umbp.sim.store import SimStore
 
 OBJECT_BYTES = 1
 """What each object adds to ``bytes_moved``."""
@@ -85,7 +85,7 @@ class SimPool(WorkerPool):
             ``BackendStalled``, or the worker would wait for ever.
     """
 
-    def __init__(
+    def __init__(  # noqa: PLR0913 - keyword-only
         self,
         *,
         memory: RankMemory,

@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 
 import attrs
 
-from sim.memory import StoredPage
+from umbp.sim.memory import StoredPage
 
 
 class SimStore:

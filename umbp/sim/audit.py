@@ -4,13 +4,13 @@
 from collections import Counter
 from typing import Any, Final
 
-from sim.clock import VirtualClock
-from sim.connector import SimStoreConnector
-from sim.memory import OracleError
-from sim.workers import Batch
 from umbp.connector.metadata import RankAnswer, WorkerMetadata
 from umbp.fsm import LeaseKind, RequestContext, RequestState, TransferLease
 from umbp.fsm.request import NOT_ADMITTED
+from umbp.sim.clock import VirtualClock
+from umbp.sim.connector import SimStoreConnector
+from umbp.sim.memory import OracleError
+from umbp.sim.workers import Batch
 
 _GAUGES: Final = frozenset({"requests_live", "leases_open", "blocks_pinned"})
 

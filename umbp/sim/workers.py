@@ -10,13 +10,13 @@ from vllm.distributed.kv_transfer.kv_connector.utils import KVOutputAggregator
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorRole
 from vllm.v1.outputs import KVConnectorOutput, ModelRunnerOutput
 
-from sim.connector import SimStoreConnector
-from sim.memory import OracleError, Work
-from sim.polling import HeldResults, transfer_results
-from sim.releases import supported_arguments
-from sim.site import SimSite
 from umbp.connector.metadata import StepMetadata, TransferPlan, unpack_ids
 from umbp.errors import BackendStalled
+from umbp.sim.connector import SimStoreConnector
+from umbp.sim.memory import OracleError, Work
+from umbp.sim.polling import HeldResults, transfer_results
+from umbp.sim.releases import supported_arguments
+from umbp.sim.site import SimSite
 
 POISON: Final = 511
 """The token that a request gets if it has read wrong KV. It occurs in no text."""

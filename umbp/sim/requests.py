@@ -5,7 +5,7 @@ from typing import Any
 
 import attrs
 
-from sim.text import Text
+from umbp.sim.text import Text
 
 
 @attrs.define(eq=False)

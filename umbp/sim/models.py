@@ -29,8 +29,8 @@ from vllm.v1.core.kv_cache_utils import (
 )
 from vllm.v1.structured_output import StructuredOutputManager
 
-from sim.cache_groups import Layer, cache_config
-from sim.releases import align_recurrent_state
+from umbp.sim.cache_groups import Layer, cache_config
+from umbp.sim.releases import align_recurrent_state
 
 MAX_TOKENS: Final = 128
 """Default limit for a prompt and its answer together."""
@@ -232,7 +232,7 @@ def family_model(
     """Builds a model from the cache groups of a real one.
 
     Args:
-        groups: The model's ``KVCacheConfig``, see ``sim.families``.
+        groups: The model's ``KVCacheConfig``.
         requests: How many of the longest requests fit into KV memory.
         match_unit: vLLM's ``--prefix-match-unit``. Hits of a hybrid model end at its multiples.
         options: Further fields of ``EngineOptions``.
@@ -337,7 +337,7 @@ def _vllm_configs(options: EngineOptions) -> tuple[Any, tuple[Any, ...]]:
     base = _vllm_config(options.kind, options.ranks, options.async_scheduling, limits)
     transfer = KVTransferConfig(
         kv_connector="SimStoreConnector",
-        kv_connector_module_path="sim.connector",
+        kv_connector_module_path="umbp.sim.connector",
         kv_role="kv_both",
         kv_connector_extra_config=options.extra_config(),
     )

@@ -7,17 +7,17 @@ from collections.abc import Iterator, Sequence
 
 import attrs
 
-from sim.clock import VirtualClock
-from sim.faults import FaultSource
-from sim.memory import RankMemory
-from sim.models import SimModel
-from sim.oracle import ObjectOracle
-from sim.pool import SimPool
-from sim.store import SimStore
 from umbp.connector.support import why_load_async
 from umbp.connector.vllm_compat import ranks_hold_equal_kv
 from umbp.errors import UsageError
 from umbp.fsm import Core, CoreLimits
+from umbp.sim.clock import VirtualClock
+from umbp.sim.faults import FaultSource
+from umbp.sim.memory import RankMemory
+from umbp.sim.models import SimModel
+from umbp.sim.oracle import ObjectOracle
+from umbp.sim.pool import SimPool
+from umbp.sim.store import SimStore
 
 
 class SimWorld:

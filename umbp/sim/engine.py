@@ -16,14 +16,14 @@ from vllm.v1.core.sched.async_scheduler import AsyncScheduler
 from vllm.v1.core.sched.scheduler import Scheduler
 from vllm.v1.request import Request, RequestStatus
 
-from sim.audit import Audit
-from sim.connector import SimStoreConnector
-from sim.memory import OracleError, Work
-from sim.requests import RequestId, SimRequest
-from sim.site import SimSite, SimWorld, building_at
-from sim.text import text_of
-from sim.workers import Batch, Workers
 from umbp.errors import BackendStalled
+from umbp.sim.audit import Audit
+from umbp.sim.connector import SimStoreConnector
+from umbp.sim.memory import OracleError, Work
+from umbp.sim.requests import RequestId, SimRequest
+from umbp.sim.site import SimSite, SimWorld, building_at
+from umbp.sim.text import text_of
+from umbp.sim.workers import Batch, Workers
 
 STEP_S: Final = 0.01
 """How long a step takes."""

@@ -5,16 +5,16 @@ import random
 
 import attrs
 import pytest
-from sim.driver import random_options, run_random, settle
-from sim.engine import SimEngine
-from sim.faults import CALM, LATE_ARRIVALS, TransferFault
-from sim.memory import OracleError
-from sim.models import EngineOptions, ModelKind, sim_model
-from sim.releases import vllm_is_before
-from sim.requests import SimRequest
-from sim.site import SimWorld
 
 from umbp.connector.worker import WorkerSide
+from umbp.sim.driver import random_options, run_random, settle
+from umbp.sim.engine import SimEngine
+from umbp.sim.faults import CALM, LATE_ARRIVALS, TransferFault
+from umbp.sim.memory import OracleError
+from umbp.sim.models import EngineOptions, ModelKind, sim_model
+from umbp.sim.releases import vllm_is_before
+from umbp.sim.requests import SimRequest
+from umbp.sim.site import SimWorld
 
 pytestmark = pytest.mark.usefixtures("quiet_simulation")
 

@@ -5,12 +5,12 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from sim.clock import VirtualClock
-from sim.faults import FaultSource, LookupFault
-from sim.store import SimStore
 from umbp.backends.base import LookupAnswer, LookupClient, LookupQuestion, WorkerPool
 from umbp.errors import BackendError
 from umbp.keys import KeySpace
+from umbp.sim.clock import VirtualClock
+from umbp.sim.faults import FaultSource, LookupFault
+from umbp.sim.store import SimStore
 
 
 class SimLookupClient(LookupClient):
@@ -25,7 +25,7 @@ class SimLookupClient(LookupClient):
         timeout_s: How long the scheduler waits for an answer.
     """
 
-    def __init__(
+    def __init__(  # noqa: PLR0913 - keyword-only
         self,
         *,
         pools: Sequence[WorkerPool],

@@ -13,18 +13,18 @@ from typing import Final
 
 import attrs
 
-from sim.actions import Action, apply, random_actions
-from sim.engine import SimEngine
-from sim.faults import CALM, LATE_ARRIVALS
-from sim.models import (
+from umbp.sim.actions import Action, apply, random_actions
+from umbp.sim.engine import SimEngine
+from umbp.sim.faults import CALM, LATE_ARRIVALS
+from umbp.sim.models import (
     MAX_TOKENS,
     EngineOptions,
     ModelKind,
     SimModel,
     sim_model,
 )
-from sim.releases import hybrid_may_run_ahead
-from sim.site import SimWorld
+from umbp.sim.releases import hybrid_may_run_ahead
+from umbp.sim.site import SimWorld
 
 _BLOCKS: Final = {
     # The first number is the smallest with which the longest request can run alone.

@@ -12,10 +12,10 @@ from typing import Final
 
 import attrs
 
-from sim.engine import SimEngine
-from sim.faults import LookupFault, TransferFault
-from sim.models import SimModel
-from sim.requests import SimRequest
+from umbp.sim.engine import SimEngine
+from umbp.sim.faults import LookupFault, TransferFault
+from umbp.sim.models import SimModel
+from umbp.sim.requests import SimRequest
 
 
 class ActionKind(enum.Enum):
