@@ -143,7 +143,7 @@ def chosen_connectors(
     if unknown:
         raise ValueError(f"--connectors has {unknown}, expected some of {[*known, STANDALONE]}")
     if any(base == STANDALONE for base, *_ in wanted):
-        from _server import standalone_server
+        from benchmarks.common.server import standalone_server
 
         options = stack.enter_context(standalone_server(capacity_bytes))
         known[STANDALONE] = Connector(STANDALONE, umbp("standalone", **options))

@@ -13,7 +13,7 @@ from typing import Any
 
 import attrs
 
-REPOSITORY = Path(__file__).resolve().parents[1]
+REPOSITORY = Path(__file__).resolve().parents[2]
 
 Operation = Callable[[int], None]
 """Runs an operation this many times."""

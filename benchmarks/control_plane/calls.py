@@ -17,10 +17,9 @@ from pathlib import Path
 from types import CodeType, FrameType
 from typing import Any
 
-from _plane_engine import BLOCK_TOKENS, MATCH, PlaneEngine, Shape
-from _plane_umbp import UmbpInProcess
-
 import umbp
+from benchmarks.control_plane.engine import BLOCK_TOKENS, MATCH, PlaneEngine, Shape
+from benchmarks.control_plane.ours import UmbpInProcess
 
 LOOKUP = "lookup"
 WHOLE = "lookup and store"

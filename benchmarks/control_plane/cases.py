@@ -14,8 +14,17 @@ from typing import Any, TypeAlias
 
 import attrs
 import numpy as np
-from _plane_engine import ADMIT, ANSWER, MATCH, PLAN, Connector, PlaneEngine, Shape
-from _plane_umbp import UmbpOnSockets
+
+from benchmarks.control_plane.engine import (
+    ADMIT,
+    ANSWER,
+    MATCH,
+    PLAN,
+    Connector,
+    PlaneEngine,
+    Shape,
+)
+from benchmarks.control_plane.ours import UmbpOnSockets
 
 MISS = "lookup, nothing found"
 HIT = "lookup, all found"

@@ -16,9 +16,9 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
-from _measure import Operation, Timing, merge, origin, time_operations
 from transitions import Machine
 
+from benchmarks.common.measure import Operation, Timing, merge, origin, time_operations
 from umbp.fsm import (
     BlocksFilled,
     ComputeAdmitted,

@@ -15,14 +15,15 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-import _plane_cases as cases
 import attrs
 import vllm
-from _measure import origin
-from _plane_engine import Shape
-from _plane_peers import PEERS, InTree, SimpleCpu, usable
-from _plane_report import Judged, bars, bound, ratio, ratio_of_sums, table
-from _plane_umbp import Umbp, UmbpInProcess, UmbpOnSockets
+
+from benchmarks.common.measure import origin
+from benchmarks.control_plane import cases
+from benchmarks.control_plane.engine import Shape
+from benchmarks.control_plane.ours import Umbp, UmbpInProcess, UmbpOnSockets
+from benchmarks.control_plane.peers import PEERS, InTree, SimpleCpu, usable
+from benchmarks.control_plane.report import Judged, bars, bound, ratio, ratio_of_sums, table
 
 SHORT, MIDDLE, LONG = 8_192, 32_768, 131_072
 GROWTH_MAX = 18.0

@@ -5,10 +5,10 @@ import time
 from typing import Any, ClassVar
 
 import numpy as np
-from _plane_engine import PlaneEngine, Shape
-from _plane_peers import Played
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorRole
 
+from benchmarks.control_plane.engine import PlaneEngine, Shape
+from benchmarks.control_plane.peers import Played
 from umbp.backends.base import LookupAnswer, LookupClient, LookupQuestion
 from umbp.backends.memory import MemoryBackend
 from umbp.connector import UMBPConnector

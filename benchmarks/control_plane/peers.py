@@ -8,8 +8,9 @@ import importlib
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from _plane_engine import Connector, PlaneEngine, Shape, kv_cache_config_of
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorRole
+
+from benchmarks.control_plane.engine import Connector, PlaneEngine, Shape, kv_cache_config_of
 
 _V1 = "vllm.distributed.kv_transfer.kv_connector.v1"
 _HOST_BLOCKS = 4

@@ -11,11 +11,11 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from _measure import Operation, Timing, origin, time_operations
-from lifecycle import UNIT_TOKENS, live_through
 from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import BatchSpanProcessor, SpanExporter, SpanExportResult
 
+from benchmarks.common.measure import Operation, Timing, origin, time_operations
+from benchmarks.control_plane.lifecycle import UNIT_TOKENS, live_through
 from umbp.fsm import Core, CoreLimits
 from umbp.trace.otel import send, wall_offset_s
 from umbp.trace.recorder import ObservedCore

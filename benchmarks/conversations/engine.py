@@ -8,13 +8,14 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 import attrs
-from _engines import Connector, EngineShape
-from chat_load import Load, Turn, conversations
 from vllm import SamplingParams
 from vllm.engine.arg_utils import AsyncEngineArgs
 from vllm.sampling_params import RequestOutputKind
 from vllm.v1.engine.async_llm import AsyncLLM
 from vllm.v1.metrics.loggers import StatLoggerBase
+
+from benchmarks.common.engines import Connector, EngineShape
+from benchmarks.conversations.load import Load, Turn, conversations
 
 UTILISATION_INTERVAL_S: Final = 0.1
 WARM_UP_SEED: Final = -1

@@ -15,11 +15,10 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
-
 import attrs
 import vllm
-from _engines import (
+
+from benchmarks.common.engines import (
     EngineShape,
     checkout,
     chosen_connectors,
@@ -32,10 +31,10 @@ from _engines import (
     started,
     take_turns,
 )
-from _measure import origin
-from chat_engine import ChatEngine
-from chat_load import Load
-from chat_report import failures, print_report
+from benchmarks.common.measure import origin
+from benchmarks.conversations.engine import ChatEngine
+from benchmarks.conversations.load import Load
+from benchmarks.conversations.report import failures, print_report
 
 SMALL_LOAD: Final = Load(
     conversations=12,

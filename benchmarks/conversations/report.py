@@ -6,9 +6,10 @@ import statistics
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
-from _measure import percentile
 from rich.console import Console
 from rich.table import Table
+
+from benchmarks.common.measure import percentile
 
 OURS: Final = "umbp memory"
 PEERS: Final = ("SimpleCPUOffload", "Offloading", "v1/umbp")

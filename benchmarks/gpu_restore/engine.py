@@ -7,7 +7,7 @@ import time
 from collections.abc import Sequence
 from typing import Any, Final
 
-from _engines import Connector, EngineShape
+from benchmarks.common.engines import Connector, EngineShape
 
 VOCABULARY: Final = 120_000
 BLOCK_TOKENS: Final = 16

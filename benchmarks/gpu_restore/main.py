@@ -16,10 +16,9 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
-
 import vllm
-from _engines import (
+
+from benchmarks.common.engines import (
     Child,
     EngineShape,
     chosen_connectors,
@@ -31,9 +30,9 @@ from _engines import (
     started,
     take_turns,
 )
-from _measure import origin
-from engine_child import MeasuredEngine
-from restore_report import failures, print_report
+from benchmarks.common.measure import origin
+from benchmarks.gpu_restore.engine import MeasuredEngine
+from benchmarks.gpu_restore.report import failures, print_report
 
 POOL_BYTES = 8 << 30
 WARM_UP_ROUNDS = 2

@@ -5,9 +5,10 @@ import statistics
 from collections.abc import Mapping
 from typing import Any
 
-from _measure import percentile
 from rich.console import Console
 from rich.table import Table
+
+from benchmarks.common.measure import percentile
 
 PEERS = ("SimpleCPUOffload", "Offloading", "v1/umbp")
 RESTORE_RATIO = "restore, of the best peer"

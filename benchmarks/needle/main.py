@@ -13,10 +13,9 @@ import time
 from pathlib import Path
 from typing import Any
 
-from needle_outcome import Outcome
-from needle_prompts import make_cases
-from needle_run import answer_all
-
+from benchmarks.needle.outcome import Outcome
+from benchmarks.needle.prompts import make_cases
+from benchmarks.needle.run import answer_all
 from umbp.cli import engine
 from umbp.cli.chat_model import MODEL, fetch_model
 from umbp.cli.console import RunFailed, print_rows, run_with_log, step

@@ -5,8 +5,8 @@ from collections.abc import Sequence
 from typing import Any
 
 import attrs
-from needle_prompts import Prompt
 
+from benchmarks.needle.prompts import Prompt
 from umbp.cli.engine import RequestRecord
 
 

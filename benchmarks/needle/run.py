@@ -7,9 +7,9 @@ from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Any
 
 import attrs
-from needle_outcome import Outcome, Pair
-from needle_prompts import Case, Prompt, make_prompt
 
+from benchmarks.needle.outcome import Outcome, Pair
+from benchmarks.needle.prompts import Case, Prompt, make_prompt
 from umbp.cli.console import RunFailed
 from umbp.cli.engine import DemoEngine, RequestRecord
 from umbp.errors import ConfigError

@@ -21,11 +21,11 @@ from typing import Any
 import attrs
 import numpy as np
 import torch
-from _measure import origin
-from _server import standalone_server
 from rich.console import Console
 from rich.table import Table
 
+from benchmarks.common.measure import origin
+from benchmarks.common.server import standalone_server
 from umbp.backends.base import (
     KVMemory,
     MemoryRegion,

@@ -11,13 +11,10 @@ import pytest
 
 from umbp.fsm import Core, CoreLimits, LeaseState, RequestState
 
-FOLDER = Path(__file__).parents[2] / "benchmarks"
-
 
 @pytest.fixture
-def lifecycle(monkeypatch: pytest.MonkeyPatch) -> ModuleType:
-    monkeypatch.syspath_prepend(str(FOLDER))
-    return importlib.import_module("lifecycle")
+def lifecycle() -> ModuleType:
+    return importlib.import_module("benchmarks.control_plane.lifecycle")
 
 
 def test_the_lifecycle_that_is_timed_is_a_whole_one(lifecycle: ModuleType) -> None:
@@ -124,9 +121,8 @@ def test_results_say_where_they_come_from(
 
 
 @pytest.fixture
-def spans(monkeypatch: pytest.MonkeyPatch) -> ModuleType:
-    monkeypatch.syspath_prepend(str(FOLDER))
-    return importlib.import_module("spans")
+def spans() -> ModuleType:
+    return importlib.import_module("benchmarks.control_plane.spans")
 
 
 def test_what_is_sent_is_a_whole_lifecycle(spans: ModuleType) -> None:
@@ -156,8 +152,7 @@ def test_a_transfer_is_noticed_when_it_ends(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """The benchmark once waited for two minutes after each of the two stores."""
-    monkeypatch.syspath_prepend(str(FOLDER))
-    transfers = importlib.import_module("transfers")
+    transfers = importlib.import_module("benchmarks.transfers.main")
     monkeypatch.setattr(transfers, "SCENARIOS", transfers.SCENARIOS[:1])
     monkeypatch.setattr(transfers, "ROUNDS", 1)
     monkeypatch.setattr(sys, "argv", ["transfers.py", "--backends", "memory", "--mib", "64"])

@@ -10,24 +10,20 @@ from typing import Any
 
 import pytest
 
-FOLDER = Path(__file__).parents[2] / "benchmarks"
+
+@pytest.fixture
+def plane() -> ModuleType:
+    return importlib.import_module("benchmarks.control_plane.main")
 
 
 @pytest.fixture
-def plane(monkeypatch: pytest.MonkeyPatch) -> ModuleType:
-    monkeypatch.syspath_prepend(str(FOLDER))
-    return importlib.import_module("control_plane")
-
-
-@pytest.fixture
-def report(monkeypatch: pytest.MonkeyPatch) -> ModuleType:
-    monkeypatch.syspath_prepend(str(FOLDER))
-    return importlib.import_module("_plane_report")
+def report() -> ModuleType:
+    return importlib.import_module("benchmarks.control_plane.report")
 
 
 @pytest.fixture
 def cases(plane: ModuleType) -> ModuleType:
-    return importlib.import_module("_plane_cases")
+    return importlib.import_module("benchmarks.control_plane.cases")
 
 
 # Numbers and words.

@@ -3,8 +3,6 @@
 
 import importlib
 import random
-import sys
-from collections.abc import Iterator
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
@@ -12,31 +10,21 @@ from typing import Any
 
 import pytest
 
+from benchmarks.common import engines
+from benchmarks.conversations import load as chat_load
+from benchmarks.conversations import policies
+from benchmarks.conversations import report as chat_report
 from umbp import sizing
 
-BENCHMARKS = Path(__file__).parents[2] / "benchmarks"
 
-
-@pytest.fixture
-def modules(monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
-    """Imports modules of the benchmark, which is no package."""
-    monkeypatch.syspath_prepend(str(BENCHMARKS))
-    monkeypatch.syspath_prepend(str(BENCHMARKS / "conversations"))
-    yield importlib.import_module
-    for name in ("_engines", "_measure", "chat_load", "chat_report", "policies"):
-        sys.modules.pop(name, None)
-
-
-def test_a_seed_gives_every_engine_the_same_conversations(modules: Any) -> None:
-    chat_load = modules("chat_load")
+def test_a_seed_gives_every_engine_the_same_conversations() -> None:
     load = chat_load.Load(conversations=3, turns=2)
     found = chat_load.conversations(load, 1, 1024)
     assert found == chat_load.conversations(load, 1, 1024)
     assert found != chat_load.conversations(load, 2, 1024)
 
 
-def test_conversations_share_only_the_system_prompt_and_fit_the_limit(modules: Any) -> None:
-    chat_load = modules("chat_load")
+def test_conversations_share_only_the_system_prompt_and_fit_the_limit() -> None:
     load = chat_load.Load(conversations=20)
     found = chat_load.conversations(load, 1, 1024)
     first, second = found[0][0].question, found[1][0].question
@@ -53,8 +41,7 @@ def sample(first_s: float, gap_s: float, total_s: float) -> dict[str, Any]:
     return {"first_s": [[9.0], [first_s], [first_s]], "gaps_s": [gap_s], "total_s": total_s}
 
 
-def test_ratios_compare_with_the_best_other_connector(modules: Any) -> None:
-    chat_report = modules("chat_report")
+def test_ratios_compare_with_the_best_other_connector() -> None:
     samples = {
         "none": [sample(0.4, 0.01, 20)],
         "umbp memory": [sample(0.04, 0.01, 9), sample(0.05, 0.01, 9), sample(9.0, 0.01, 9)],
@@ -67,15 +54,13 @@ def test_ratios_compare_with_the_best_other_connector(modules: Any) -> None:
     assert missed == "p99 between tokens, against the best other connector: 2.000, at most 1.0"
 
 
-def test_an_engine_that_did_not_start_is_not_compared(modules: Any) -> None:
-    chat_report = modules("chat_report")
+def test_an_engine_that_did_not_start_is_not_compared() -> None:
     only_ours = {"samples": {"umbp memory": [sample(0.1, 0.01, 9)]}}
     assert chat_report.ratios(only_ours) == {}
     assert chat_report.ratios({"samples": {"none": [sample(0.1, 0.01, 9)]}}) == {}
 
 
-def test_an_engine_may_use_another_checkout(modules: Any, tmp_path: Path) -> None:
-    engines = modules("_engines")
+def test_an_engine_may_use_another_checkout(tmp_path: Path) -> None:
     (tmp_path / "umbp").mkdir()
     (tmp_path / "umbp" / "__init__.py").write_text("old = True")
     connector = engines.checkout(tmp_path, 0)
@@ -90,8 +75,7 @@ def test_an_engine_may_use_another_checkout(modules: Any, tmp_path: Path) -> Non
         child.end()
 
 
-def test_a_connector_may_have_options(modules: Any) -> None:
-    engines = modules("_engines")
+def test_a_connector_may_have_options() -> None:
     names = "none,umbp memory,umbp memory:lazy_offload=true:timeout_ms=9"
     with ExitStack() as stack:
         none, plain, lazy = engines.chosen_connectors(stack, names, 1)
@@ -111,10 +95,9 @@ def log_of(prompts: str, blocks: int = 1) -> sizing.Log:
 
 
 def test_lru_restores_as_much_as_a_real_pool_that_protects_nothing(
-    modules: Any, monkeypatch: pytest.MonkeyPatch
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(sizing, "ObjectIndex", partial(sizing.ObjectIndex, protected_share_max=0))
-    policies = modules("policies")
     log = log_of("".join(random.Random(1).choices("abcdefgh", k=300)), blocks=3)
     hits = sizing.gpu_hits(log, 8)
     real = sizing.restored_tokens(log, hits, pool_bytes=14 * 4096, block_bytes=4096)
@@ -130,9 +113,8 @@ def test_lru_restores_as_much_as_a_real_pool_that_protects_nothing(
     ],
 )
 def test_policies_differ_in_a_pool_of_two_blocks(
-    modules: Any, changes: dict[str, Any], prompts: str, default_hits: int, own_hits: int
+    changes: dict[str, Any], prompts: str, default_hits: int, own_hits: int
 ) -> None:
-    policies = modules("policies")
     restored = partial(policies.restored_tokens, log_of(prompts), [0] * len(prompts), 2)
     assert restored(policies.Policy()) == 2 * default_hits
     assert restored(policies.Policy(**changes)) == 2 * own_hits

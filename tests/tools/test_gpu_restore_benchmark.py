@@ -2,31 +2,17 @@
 """The benchmark of restores: vLLM takes its connectors' configurations, and an engine may fail."""
 
 import importlib
-import sys
-from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
 
 import pytest
 from sim.releases import vllm_is_before
 
 pytest.importorskip("vllm")
-FOLDER = Path(__file__).parents[2] / "benchmarks" / "gpu_restore"
 
 
 @pytest.fixture
-def benchmark_module(monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
-    monkeypatch.syspath_prepend(str(FOLDER.parent))
-    monkeypatch.syspath_prepend(str(FOLDER))
-    name = "gpu_restore_main"
-    spec = importlib.util.spec_from_file_location(name, FOLDER / "__main__.py")
-    assert spec is not None
-    assert spec.loader is not None
-    module = importlib.util.module_from_spec(spec)
-    spec.loader.exec_module(module)
-    yield module
-    for used in (name, "_engines", "_measure", "engine_child", "restore_report"):
-        sys.modules.pop(used, None)
+def benchmark_module() -> Any:
+    return importlib.import_module("benchmarks.gpu_restore.main")
 
 
 TYPES = {

@@ -12,19 +12,14 @@ import attrs
 import pytest
 from rich.console import Console
 
+from benchmarks.needle import main as needle_main
+from benchmarks.needle import outcome as needle_outcome
+from benchmarks.needle import prompts as needle_prompts
+from benchmarks.needle import run as needle_run
 from umbp.cli import engine
 from umbp.cli.console import RunFailed
 from umbp.cli.engine import RequestRecord
 from umbp.errors import ConfigError
-
-FOLDER = Path(__file__).parents[2] / "benchmarks" / "needle"
-sys.path.insert(0, str(FOLDER))
-try:
-    import needle_outcome
-    import needle_prompts
-    import needle_run
-finally:
-    sys.path.remove(str(FOLDER))
 
 BLOCK = 32
 
@@ -199,12 +194,8 @@ class TestCommand:
 
     @pytest.fixture
     def main(self, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Any:
-        monkeypatch.syspath_prepend(str(FOLDER))
         monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
         monkeypatch.setattr(engine, "check_installed", lambda: None)
-        source = (FOLDER / "__main__.py").read_text(encoding="utf-8")
-        names: dict[str, Any] = {"__name__": "needle", "__file__": str(FOLDER / "__main__.py")}
-        exec(compile(source, "needle", "exec"), names)
 
         def run(*arguments: str, faults: Sequence[str] = ()) -> int:
             monkeypatch.setattr(engine, "DemoEngine", lambda *given: FakeEngine(frozenset(faults)))
@@ -213,7 +204,7 @@ class TestCommand:
                 "argv",
                 ["needle", "--model", str(tmp_path), "--lengths", "3000", *arguments],
             )
-            status: int = names["main"]()
+            status: int = needle_main.main()
             return status
 
         return run
