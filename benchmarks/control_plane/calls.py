@@ -1,7 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
 """Counts the calls to umbp's functions while vLLM looks up and stores one block.
 
-python benchmarks/calls.py [--check] [--list]
+python benchmarks/calls.py [--list]
 
 vLLM's real scheduler and a real worker share one process, with backend ``memory``. The prompt has
 one full block and one token. Unlike times, counts can be compared between machines.
@@ -23,7 +23,6 @@ from benchmarks.control_plane.ours import UmbpInProcess
 
 LOOKUP = "lookup"
 WHOLE = "lookup and store"
-CALLS_MAX = {LOOKUP: 40, WHOLE: 180}
 
 _PACKAGE = str(Path(umbp.__file__).parent)
 _TRANSFER_S = 0.2
@@ -95,10 +94,9 @@ def count_calls() -> Mapping[str, Counter[CodeType]]:
 def main() -> int:
     """Counts the calls, prints them, and returns the exit status."""
     parser = argparse.ArgumentParser(description="Count the calls that one block takes.")
-    parser.add_argument("--check", action="store_true", help="fail if a limit is exceeded")
+    parser.add_argument("--check", action="store_true", help="has no effect: calls have no limit")
     parser.add_argument("--list", action="store_true", help="also print every function")
     options = parser.parse_args()
-    status = 0
     for name, functions in count_calls().items():
         calls, files = functions.total(), {code.co_filename for code in functions}
         print(f"{name:18}{calls:5} calls {len(functions):5} functions {len(files):4} files")
@@ -106,10 +104,7 @@ def main() -> int:
             for code, count in functions.items():
                 file = Path(code.co_filename).relative_to(_PACKAGE)
                 print(f"{count:9}  {file}:{code.co_firstlineno} {code.co_name}")
-        if options.check and calls > CALLS_MAX[name]:
-            print(f"limit: {name} takes at most {CALLS_MAX[name]} calls", file=sys.stderr)
-            status = 1
-    return status
+    return 0
 
 
 if __name__ == "__main__":

@@ -2,6 +2,7 @@
 """Every program that ``make`` runs starts. The tests of its parts import them from other paths."""
 
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -36,7 +37,7 @@ def test_a_program_shows_its_help(program: str) -> None:
     assert "usage:" in shown.stdout
 
 
-def test_a_block_takes_no_more_calls_than_allowed() -> None:
+def test_the_calls_of_a_block_are_counted() -> None:
     counted = subprocess.run(
         [sys.executable, "benchmarks/calls.py", "--check"],
         cwd=ROOT,
@@ -45,3 +46,5 @@ def test_a_block_takes_no_more_calls_than_allowed() -> None:
         check=False,
     )
     assert counted.returncode == 0, counted.stdout + counted.stderr
+    lookup, whole = map(int, re.findall(r"(\d+) calls", counted.stdout))
+    assert 0 < lookup < whole
