@@ -1,23 +1,12 @@
 # SPDX-License-Identifier: Apache-2.0
 """Reads the doctor's findings."""
 
-from pathlib import Path
 from typing import Any
-
-import pytest
-from fake_host import FakeHost, healthy_host
 
 from umbp.doctor.finding import Finding, Level
 from umbp.doctor.host import Host
 from umbp.doctor.plan import EnginePlan, read_plan
 from umbp.doctor.table import CHECKS, examine
-
-
-@pytest.fixture
-def host(tmp_path: Path) -> FakeHost:
-    found = healthy_host(tmp_path / "root")
-    found.environment["VLLM_RPC_BASE_PATH"] = str(tmp_path)
-    return found
 
 
 def look(subject: str, host: Host, plan: EnginePlan) -> Finding:

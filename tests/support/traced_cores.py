@@ -3,8 +3,6 @@
 
 from pathlib import Path
 
-import pytest
-
 from umbp.fsm import (
     BlocksFilled,
     ComputeAdmitted,
@@ -22,11 +20,6 @@ from umbp.trace.recorder import ObservedCore, TraceFile
 PARTS = (LeasePart(0, (b"",) * 4, (4, 5, 6, 9)),)
 
 LARGE = 1 << 20
-
-
-@pytest.fixture
-def path(tmp_path: Path) -> Path:
-    return tmp_path / "engine.trace.jsonl"
 
 
 def traced(path: Path, bytes_max: int = LARGE, epoch: int = 0) -> Core:

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 from doctor_findings import assert_found, found
-from fake_host import GIB, FakeHost
+from fake_host import GIB, FakeHost, healthy_host
 
 from umbp.backends.lookup.sockets import PATH_BYTES_MAX
 from umbp.backends.mori.master.address import Presence
@@ -26,6 +26,13 @@ TRANSFER = {
     "kv_connector": "UMBPConnector",
     "kv_role": "kv_both",
 }
+
+
+@pytest.fixture
+def host(tmp_path: Path) -> FakeHost:
+    found = healthy_host(tmp_path / "root")
+    found.environment["VLLM_RPC_BASE_PATH"] = str(tmp_path)
+    return found
 
 
 def test_a_healthy_machine_has_no_findings(host: FakeHost) -> None:

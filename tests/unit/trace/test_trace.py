@@ -39,6 +39,11 @@ from umbp.trace.replay import Played, play
 from umbp.trace.story import tell
 
 
+@pytest.fixture
+def path(tmp_path: Path) -> Path:
+    return tmp_path / "engine.trace.jsonl"
+
+
 def played(path: Path) -> list[Played]:
     return list(play(path.read_text().splitlines(), str(path)))
 
