@@ -4,7 +4,6 @@
 import copy
 import functools
 import json
-import sys
 import tempfile
 import time
 from collections import defaultdict
@@ -33,10 +32,8 @@ from vllm.v1.outputs import KVConnectorOutput
 from vllm.v1.request import Request
 from vllm.v1.structured_output import StructuredOutputManager
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "tests"))
-
-from sim.cache_groups import Layer
-from sim.workers import runner_output
+from umbp.sim.cache_groups import Layer
+from umbp.sim.workers import runner_output
 
 BLOCK_TOKENS = 16
 WINDOW_TOKENS = 1024

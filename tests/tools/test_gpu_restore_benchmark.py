@@ -5,7 +5,8 @@ import importlib
 from typing import Any
 
 import pytest
-from sim.releases import vllm_is_before
+
+from umbp.sim.releases import vllm_is_before
 
 pytest.importorskip("vllm")
 
