@@ -15,8 +15,8 @@ from connector.worker_bench import KEYS, make_side, plan, step
 from scheduler_rig import Engine, MakeRig
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorBase_V1, KVConnectorRole
 
+from umbp.backends.host.buffer import open_buffer
 from umbp.backends.lookup.sockets import SocketClaim, claim, socket_path
-from umbp.backends.pool.host_buffer import open_buffer
 from umbp.backends.registry import find_backend
 from umbp.connector.connector import UMBPConnector
 from umbp.connector.metadata import StepMetadata, TransferPlan

@@ -13,9 +13,9 @@ from connector.bench import Bench
 from connector.fakes import FakeRequest, step_output
 
 from umbp.backends.base import WorkerSite
+from umbp.backends.host.buffer import open_buffer
+from umbp.backends.host.options import PoolOptions
 from umbp.backends.memory import MemoryOptions, MemoryPool
-from umbp.backends.pool.host_buffer import open_buffer
-from umbp.backends.pool.options import PoolOptions
 
 
 def resident_bytes() -> int:

@@ -10,6 +10,7 @@ from typing import Final
 import attrs
 
 from umbp.backends.base import BACKEND_API, WorkerSite
+from umbp.backends.host.options import PoolOptions
 from umbp.backends.job_runner import JobLanes
 from umbp.backends.mori.client import MoriClient, pool_config
 from umbp.backends.mori.library import MoriLibrary, load_mori
@@ -22,7 +23,6 @@ from umbp.backends.mori.options import (
 )
 from umbp.backends.mori.pages import plan_pool
 from umbp.backends.mori.pool import ClientPool
-from umbp.backends.pool.options import PoolOptions
 from umbp.errors import ConfigError
 from umbp.options import option
 

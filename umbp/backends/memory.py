@@ -30,6 +30,7 @@ from umbp.backends.base import (
 )
 from umbp.backends.copying.host import Copier, HostCopier
 from umbp.backends.copying.layouts import check_parts, cut
+from umbp.backends.host.options import PoolOptions, dedup_option
 from umbp.backends.job_runner import JobLanes, JobPool, JobQueue, JobRunner, TransferKind
 from umbp.backends.lookup.sockets import claim
 from umbp.backends.pool.arena import DEFAULT_ALIGNMENT_BYTES, Arena
@@ -37,7 +38,6 @@ from umbp.backends.pool.disk import DiskTier
 from umbp.backends.pool.object_files import PAGE_BYTES, ObjectFiles
 from umbp.backends.pool.object_index import PROTECTED_SHARE_MAX, ObjectIndex
 from umbp.backends.pool.one_pool import Guest, Owner, find_memory
-from umbp.backends.pool.options import PoolOptions, dedup_option
 from umbp.backends.shared_epoch import SharedEpoch
 from umbp.errors import BackendError, BackendUnavailable, ConfigError
 from umbp.options import format_size, option
@@ -99,7 +99,7 @@ class MemoryPool(JobPool):
 
     def __init__(self, options: PoolOptions, site: WorkerSite) -> None:
         super().__init__(self._open_runner(options, site))
-        from umbp.backends.pool.host_buffer import open_buffer  # Imports torch.
+        from umbp.backends.host.buffer import open_buffer  # Imports torch.
 
         self._capacity_bytes = options.resolve_capacity_bytes(site.rank_count)
         if site.pool_socket:

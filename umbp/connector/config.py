@@ -10,9 +10,9 @@ from typing import Any, Final
 import attrs
 
 from umbp.backends.base import Backend
+from umbp.backends.host.options import PoolOptions
 from umbp.backends.lookup.sockets import private_directory_of, socket_path
 from umbp.backends.mori.options import MoriBackend
-from umbp.backends.pool.options import PoolOptions
 from umbp.backends.registry import find_backend
 from umbp.errors import ConfigError
 from umbp.fsm import CoreLimits

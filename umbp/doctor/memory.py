@@ -4,10 +4,10 @@
 import re
 from typing import Final
 
+from umbp.backends.host.limits import memory_limits
+from umbp.backends.host.options import PoolOptions
 from umbp.backends.mori.master.options import DistributedOptions
 from umbp.backends.mori.server.options import StandaloneOptions
-from umbp.backends.pool.host_limits import memory_limits
-from umbp.backends.pool.options import PoolOptions
 from umbp.doctor.finding import Finding, fail, ok, skip, warn
 from umbp.doctor.host import Host
 from umbp.doctor.plan import EnginePlan

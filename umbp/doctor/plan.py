@@ -9,8 +9,8 @@ from typing import Any, Final
 import attrs
 
 from umbp.backends.base import Backend
+from umbp.backends.host.options import PoolOptions
 from umbp.backends.lookup.sockets import private_directory_of
-from umbp.backends.pool.options import PoolOptions
 from umbp.connector.config import ConnectorOptions, read_options
 from umbp.connector.plugin import CONNECTOR, OLD_CONNECTOR
 from umbp.errors import ConfigError, UsageError

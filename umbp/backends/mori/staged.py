@@ -33,11 +33,11 @@ import torch
 from umbp.backends.base import Int64Array, KVMemory, MemoryRegion, ObjectLayout, TransferPart
 from umbp.backends.copying.device import StreamArrival, lent
 from umbp.backends.copying.gather import Blocks, DeviceGather, device_buffer
+from umbp.backends.host.buffer import pin
 from umbp.backends.mori.client import Moved
 from umbp.backends.mori.columns import GroupColumns
 from umbp.backends.mori.crew import Crew
 from umbp.backends.mori.transfers import Batch
-from umbp.backends.pool.host_buffer import pin
 from umbp.errors import BackendError
 
 T = TypeVar("T")

@@ -9,7 +9,7 @@ import os
 import pytest
 import torch
 
-from umbp.backends.pool.host_buffer import open_buffer
+from umbp.backends.host.buffer import open_buffer
 from umbp.errors import ConfigError
 
 SIZE = 32 << 20

@@ -3,7 +3,7 @@
 
 import pytest
 
-from umbp.backends.pool.host_limits import MemoryLimits, memory_limits
+from umbp.backends.host.limits import MemoryLimits, memory_limits
 
 GIB = 1 << 30
 

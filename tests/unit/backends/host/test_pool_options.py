@@ -5,8 +5,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from umbp.backends.pool.host_limits import MemoryLimits
-from umbp.backends.pool.options import DEFAULT_TOTAL_CAPACITY_BYTES, PoolOptions
+from umbp.backends.host.limits import MemoryLimits
+from umbp.backends.host.options import DEFAULT_TOTAL_CAPACITY_BYTES, PoolOptions
 from umbp.errors import ConfigError
 from umbp.options import parse_options
 
@@ -76,7 +76,7 @@ def test_what_a_refusal_recommends_is_accepted():
 
 
 def test_a_system_that_does_not_tell_refuses_nothing(monkeypatch):
-    monkeypatch.setattr("umbp.backends.pool.options.memory_limits", lambda: None)
+    monkeypatch.setattr("umbp.backends.host.options.memory_limits", lambda: None)
     assert PoolOptions(capacity_bytes=1 << 60).resolve_capacity_bytes(1) == 1 << 60
 
 

@@ -5,9 +5,9 @@ from typing import Final
 
 import attrs
 
+from umbp.backends.host.options import PoolOptions, dedup_option
 from umbp.backends.mori.master.address import PORT_MAX, MasterAddress, parse_master_address
 from umbp.backends.mori.options import device_staging_option, log_level_option, put_retries_option
-from umbp.backends.pool.options import PoolOptions, dedup_option
 from umbp.errors import ConfigError
 from umbp.options import REQUIRED, format_size, option
 

@@ -3,10 +3,10 @@
 
 import attrs
 
+from umbp.backends.host.options import dedup_option, queue_limit_option, transfer_threads_option
 from umbp.backends.mori.library import DEFAULT_READ_LEASE_MS
 from umbp.backends.mori.options import device_staging_option, log_level_option, put_retries_option
 from umbp.backends.mori.server.address import ServerAddress, parse_address
-from umbp.backends.pool.options import dedup_option, queue_limit_option, transfer_threads_option
 from umbp.errors import ConfigError
 from umbp.options import format_size, option
 

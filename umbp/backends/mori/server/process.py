@@ -19,6 +19,7 @@ from typing import Final
 
 import attrs
 
+from umbp.backends.host.limits import memory_limits
 from umbp.backends.lookup.sockets import lock_file
 from umbp.backends.mori.child_process import (
     ChildProcess,
@@ -37,7 +38,6 @@ from umbp.backends.mori.library import (
     server_binary,
 )
 from umbp.backends.mori.server.address import ServerAddress, how_to_start
-from umbp.backends.pool.host_limits import memory_limits
 from umbp.errors import BackendUnavailable, ConfigError
 from umbp.options import format_size
 from umbp.timeouts import wait_until_solved

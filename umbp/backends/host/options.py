@@ -6,7 +6,7 @@ from typing import Any, Final
 
 import attrs
 
-from umbp.backends.pool.host_limits import MemoryLimits, memory_limits
+from umbp.backends.host.limits import MemoryLimits, memory_limits
 from umbp.errors import ConfigError
 from umbp.options import format_size, option
 
