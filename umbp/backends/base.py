@@ -16,7 +16,8 @@ in the group ``umbp.backends`` names this class. A backend has up to two parts:
 2. An object never changes. Storing an existing key changes nothing and succeeds.
 3. ``poll`` returns one result for every job given to ``load`` or ``store``, even if the job is
    cancelled or a server is gone. The job may use its KV memory until ``poll`` returns this result.
-4. ``load``, ``store``, ``poll``, ``cancel`` and ``take_evictions`` never wait for I/O.
+4. ``load``, ``store``, ``poll``, ``cancel``, ``refresh``, ``drop_epoch`` and ``take_evictions``
+   never wait for I/O.
 5. After ``register``, methods raise only ``BackendError``, or ``UsageError`` for duplicate job ids.
 
 Optional methods and attributes have defaults here. umbp refuses subclasses that misspell them.
@@ -26,6 +27,7 @@ import abc
 import difflib
 import time
 from collections.abc import Mapping, Sequence
+from concurrent.futures import Future
 from typing import Any, ClassVar, Final, Literal, get_args
 
 import attrs
@@ -40,6 +42,8 @@ from umbp.backends.records import LookupQuestion as LookupQuestion
 from umbp.backends.records import MemoryRegion as MemoryRegion
 from umbp.backends.records import ObjectLayout as ObjectLayout
 from umbp.backends.records import PoolStats as PoolStats
+from umbp.backends.records import Prefix as Prefix
+from umbp.backends.records import PrefixUse as PrefixUse
 from umbp.backends.records import SchedulerSite as SchedulerSite
 from umbp.backends.records import TransferJob as TransferJob
 from umbp.backends.records import TransferOutcome as TransferOutcome
@@ -134,6 +138,20 @@ class WorkerPool(_Contract, abc.ABC):
         The default implementation sleeps for ``timeout_s``, which is at most a millisecond.
         """
         time.sleep(timeout_s)
+
+    def refresh(self, prefix: Prefix) -> Future[Sequence[bool]] | None:
+        """Marks the objects of a prefix as just used. Refreshes take effect in order.
+
+        The result says, for each key, whether it exists. umbp then stores missing blocks again if
+        they are in KV memory. If the pool cannot tell, it returns None or cancels the future.
+        """
+        return None
+
+    def drop_epoch(self, epoch: int) -> None:
+        """Frees the objects of an epoch that has ended. See ``umbp.keys.split_prefix``.
+
+        Jobs of this epoch may still run. umbp calls this method again after each such store.
+        """
 
     def take_evictions(self) -> list[bytes]:
         """Returns keys evicted since the last call. The list may be incomplete."""
@@ -276,6 +294,15 @@ class Backend(_Contract, abc.ABC):
         If ``pool_in_worker`` is True, the scheduler asks only rank 0 which objects exist.
         """
         return False
+
+    @classmethod
+    def exclusive_bytes(cls, options: Any, rank_count: int) -> int:
+        """Returns the capacity of all ranks together if the pool follows ``PrefixUse.SPARE``.
+
+        The default is 0, which keeps copies of the blocks in KV memory. A pool that other engines
+        use, now or later, must return 0.
+        """
+        return 0
 
     @classmethod
     def is_lasting(cls, options: Any) -> bool:

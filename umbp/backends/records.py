@@ -80,11 +80,17 @@ class KVMemory:
 
 @attrs.frozen(eq=False)
 class TransferPart:
-    """The blocks that a job moves for one cache group. Each block has its own key."""
+    """The blocks that a job moves for one cache group. Each block has its own key.
+
+    Attributes:
+        parent: For a store, the key of the block before ``keys[0]`` in the prompt. None if there is
+            no such block, if the group needs no earlier blocks, or if umbp does not know it.
+    """
 
     group_index: int
     keys: Sequence[bytes]
     block_ids: Int64Array = attrs.field(converter=_int64)
+    parent: bytes | None = None
 
 
 @attrs.frozen(eq=False)
@@ -160,6 +166,38 @@ class JobResult:
     failed_keys: tuple[bytes, ...] = ()
     reason: str = ""
     arrival: Arrival | None = None
+
+
+class PrefixUse(enum.Enum):
+    """Why umbp refreshes a prefix. A backend may treat all values alike."""
+
+    WAITING = "waiting"
+    """A request in vLLM's queue will load it. Evict it last, until the next refresh of its id."""
+    RUNNING = "running"
+    """A request has begun to compute, and has found the prefix in KV memory."""
+    IDLE = "idle"
+    """Its request and all stores of this request have ended."""
+    SPARE = "spare"
+    """Evict it first: it is in KV memory, and umbp will store it again before vLLM drops it. Only
+    backends with ``Backend.exclusive_bytes`` get this value."""
+
+
+@attrs.frozen(eq=False)
+class Prefix:
+    """The objects of a prompt, for ``WorkerPool.refresh``.
+
+    Attributes:
+        keys: Keys of all cache groups, in the order of the prompt. The pool should evict the last
+            key first. Many keys may have no object, and the list may be empty.
+        prefix_id: The same in all refreshes for one request.
+        priority: For ``IDLE``: the pool should evict lower priorities first. Priorities rise with
+            time, and are higher for prompts that are likely to come back.
+    """
+
+    keys: Sequence[bytes]
+    use: PrefixUse = PrefixUse.RUNNING
+    prefix_id: str = ""
+    priority: float = 0.0
 
 
 @attrs.frozen
