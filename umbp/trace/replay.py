@@ -8,6 +8,7 @@ from typing import Any
 
 import attrs
 
+from umbp.compat.traces import current_limits
 from umbp.errors import ConfigError, UmbpError
 from umbp.fsm import Core, CoreLimits, TransferLease
 from umbp.trace.codec import decode_event, encode_command
@@ -84,7 +85,8 @@ def _new_core(header: Mapping[str, Any], observer: Observer) -> Core:
             f"the trace has format {header['umbp_trace']}, and this umbp plays {FORMAT}; use "
             f"umbp {header.get('umbp', 'of another version')}"
         )
-    core = ObservedCore(CoreLimits(**header["limits"]), header["epoch"], observer=observer)
+    limits = CoreLimits(**current_limits(header["limits"]))
+    core = ObservedCore(limits, header["epoch"], observer=observer)
     core.local_cache_tainted = header["local_cache_tainted"]
     core.next_id = itertools.count(header["last_id"] + 1).__next__
     return core
@@ -107,5 +109,8 @@ def _give(core: Core, line: Mapping[str, Any]) -> str:
         return f"no error, recorded {line['error']}"
     commands = [encode_command(command) for command in out]
     if commands == line["commands"]:
+        return ""
+    # Deadlines of the same moment fire in any order.
+    if event is None and sorted(commands, key=str) == sorted(line["commands"], key=str):
         return ""
     return f"{json.dumps(commands)}, recorded {json.dumps(line['commands'])}"
