@@ -21,10 +21,20 @@ _INTRODUCTION: Final = f"""\
 
 Write all options into one JSON object, `{DEFAULT_WHERE}` in vLLM's
 `--kv-transfer-config`. An unknown name, a wrong type or a value out of range stops the engine
-before it loads the model. Options in bytes also take a size such as `"32GiB"`. An *object* is the
-stored KV of one block on one rank ([more terms](architecture.md#vocabulary)).
-MORI is the library behind the
-backends `embedded`, `standalone` and `distributed`.
+before it loads the model. An *object* is the stored KV of one block on one rank
+([more terms](architecture.md#vocabulary)). MORI is the library behind the backends `embedded`,
+`standalone` and `distributed`.
+
+umbp accepts any spelling of a value that has one meaning:
+
+| value | spellings |
+| --- | --- |
+| 32 times 1024³ bytes | `"32GiB"`, `"32Gi"`, and `"32G"` as in vLLM (not as in Kubernetes) |
+| 32 times 1000³ bytes | `"32GB"`, `32e9`, and `"32g"` as in vLLM |
+| a time in ms | `30000`, `"30s"` |
+| a number | `1000000`, `"1,000,000"` |
+| true | `true`, `"true"`, `"yes"`, `"on"`, `1` |
+| a path | `"/home/kim/kv"`, `"~/kv"` |
 
 `umbp options` prints the same list, with the options of other installed backends.
 `python tools/options_page.py docs/options.md` generates this page from the code.

@@ -12,11 +12,10 @@ Users write one flat JSON object with the options of the connector and of the ba
 user's object is wrong, and ``UsageError`` if an option class is wrong.
 """
 
-import contextlib
 import difflib
 import json
 import math
-import re
+import os
 import reprlib
 import types
 import typing
@@ -26,6 +25,8 @@ from typing import Any, Final
 import attrs
 
 from umbp.errors import ConfigError, UsageError
+from umbp.values import AmbiguousValue, parse_bool, parse_count, parse_milliseconds, parse_number
+from umbp.values import parse_size as parse_size
 
 DEFAULT_WHERE: Final = "kv_connector_extra_config"
 """Error messages use this name for the JSON object in which users write options."""
@@ -36,8 +37,11 @@ REQUIRED: Final[Any] = attrs.NOTHING
 SIZE: Final = "bytes"
 """Unit of options that are a number of bytes. Users can also write a size such as "32GiB"."""
 
+PATH: Final = "path"
+"""Unit of options that name a file or a folder. A leading ``~`` means the user's home."""
+
 _PREFIXES: Final = "KMGT"
-_SIZE: Final = re.compile(rf"(\d+(?:\.\d+)?) ?(?:([{_PREFIXES}]?)(i?)B)?", re.ASCII)
+_NULLS: Final = ("null", "none")
 _REMOVED: Final = {
     "cache_remote_fetches": "MORI always keeps a copy of what it loads from another worker",
     "use_shared_memory": "it had no effect",
@@ -62,7 +66,8 @@ def option(  # noqa: PLR0913 - one keyword for each column of the table
     """Declares one option as a keyword-only attrs field.
 
     Set ``default`` to ``REQUIRED`` if users must choose a value. ``help`` has one or two sentences.
-    If ``unit`` is "bytes", users can also write a size such as "32GiB".
+    If ``unit`` is "bytes", users can also write a size such as "32GiB". If it is "ms", they can
+    write a time such as "30s". If it is "path", ``~`` means their home.
     """
     metadata = {
         "help": help,
@@ -83,15 +88,6 @@ def parse_options(
     owners = _owners(option_types)
     _refuse_unknown(raw, owners, where)
     return tuple(_build(option_type, raw, where) for option_type in option_types)
-
-
-def parse_size(text: str) -> int:
-    """Converts a size such as "32GiB", "1.5 TB" or "4096" to bytes, or raises ``ValueError``."""
-    found = _SIZE.fullmatch(text.strip())
-    if found is None or (found[3] and not found[2]):
-        raise ValueError(f'{text!r} is not a size such as "32GiB"')
-    power = _PREFIXES.index(found[2]) + 1 if found[2] else 0
-    return int(float(found[1]) * (1024 if found[3] else 1000) ** power)
 
 
 def format_size(count: int, *, round_up: bool = False) -> str:
@@ -208,9 +204,12 @@ def _typed(
     value: Any, attribute: "attrs.Attribute[Any]", kinds: tuple[type, ...], where: str
 ) -> Any:
     """Converts a value to the option's type. For example, the size "1KiB" becomes 1024."""
-    if type(value) is str and attribute.metadata["unit"] == SIZE:
-        with contextlib.suppress(ValueError):
-            value = parse_size(value)
+    try:
+        value = _converted(value, attribute.metadata, kinds)
+    except AmbiguousValue as error:
+        raise ConfigError(f"{where}: option {attribute.name}: {error}") from None
+    except (ValueError, OverflowError):
+        pass  # Refused below, unless the option takes the value as it is.
     # Not isinstance(), because in Python a bool is an int.
     if type(value) in kinds:
         if isinstance(value, float) and not math.isfinite(value):
@@ -222,6 +221,40 @@ def _typed(
         except OverflowError:
             raise _refusal(value, attribute, "a smaller number", where) from None
     raise _refusal(value, attribute, _expectation(attribute, kinds), where)
+
+
+def _converted(value: Any, metadata: Mapping[str, Any], kinds: tuple[type, ...]) -> Any:
+    """Returns what a value means for an option. YAML, templates and vLLM's flags change types."""
+    if type(value) is str:
+        return _from_text(value, metadata, kinds)
+    if type(value) in kinds:
+        return value
+    if type(value) is float and int in kinds and value.is_integer():
+        return int(value)
+    if type(value) is int and float not in kinds:
+        # A float never becomes text, because 1.10 would equal 1.1.
+        return str(value) if str in kinds else parse_bool(str(value)) if bool in kinds else value
+    return value
+
+
+def _from_text(text: str, metadata: Mapping[str, Any], kinds: tuple[type, ...]) -> Any:
+    unit, word = metadata["unit"], text.strip().lower()
+    if word in _NULLS and types.NoneType in kinds and str not in kinds:
+        return None
+    if unit == SIZE:
+        return parse_size(text)
+    if unit == PATH:
+        return os.path.expanduser(text)
+    if str in kinds:
+        alike = [choice for choice in metadata.get("choices") or () if str(choice).lower() == word]
+        return alike[0] if len(alike) == 1 else text
+    if int not in kinds and float not in kinds:
+        return parse_bool(text)
+    if unit == "ms":
+        number = parse_milliseconds(text)
+        return int(number) if number.denominator == 1 else float(number)
+    text = text.strip().removesuffix(unit)
+    return float(parse_number(text)) if float in kinds else parse_count(text)
 
 
 def _check_range(

@@ -74,6 +74,60 @@ def test_a_size_may_have_a_unit(text: str, size: int) -> None:
     assert "option node is '1KiB'" in refusal({"node": "1KiB"})
 
 
+@pytest.mark.parametrize(
+    ("typed", "size"),
+    [
+        *((text, 32 << 30) for text in ("32Gi", "32G", "32 gib", " 32GiB ", "32,768 MiB")),
+        *((text, 32 * 10**9) for text in ("32g", "32gb", "32e9", 32e9, "32_000_000_000")),
+        *((text, 10**6) for text in ("1,000,000", "1.000.000", "1 000 000", "1000000 bytes")),
+        *((text, 3 << 29) for text in ("1.5G", "1,5 GiB", "1.500GiB")),
+        ("4.35GB", 4_350_000_000),
+        ("None", None),
+    ],
+)
+def test_a_size_is_read_as_people_type_it(typed, size):
+    @attrs.frozen
+    class Big:
+        size: int | None = option(1, help="Size.", unit="bytes")
+
+    assert parse_options({"size": typed}, Big)[0].size == size
+
+
+@pytest.mark.parametrize(
+    ("name", "typed", "value"),
+    [
+        *(("lookup_async", typed, True) for typed in ("true", "True", "yes", "1", 1)),
+        *(("lookup_async", typed, False) for typed in ("false", "OFF", "0", 0)),
+        *(("lookup_timeout_ms", typed, 1500) for typed in ("1500", 1.5e3, "1.5s", "1,500 ms")),
+        ("node", "4", 4),
+        ("node", "null", None),
+        ("backend", 20261225, "20261225"),
+        ("backend", "none", "none"),
+        ("high", "0.5", 0.5),
+        ("mode", "Safe", "safe"),
+    ],
+)
+def test_a_value_with_one_meaning_is_accepted(name, typed, value):
+    engine, pool = parse_options({name: typed}, Engine, Pool)
+    found = (attrs.asdict(engine) | attrs.asdict(pool))[name]
+    assert (found, type(found)) == (value, type(value))
+
+
+def test_a_value_with_two_meanings_is_refused_with_both():
+    assert "'1Kb' can mean bits or bytes; write KB or KiB" in refusal({"capacity_bytes": "1Kb"})
+    assert "'5.000' can mean 5 or 5000" in refusal({"lookup_timeout_ms": "5.000"})
+
+
+def test_only_in_a_path_a_tilde_is_the_home(monkeypatch):
+    @attrs.frozen
+    class Files:
+        folder: str = option("", help="Where.", unit="path")
+
+    monkeypatch.setenv("HOME", "/home/kim")
+    files, engine = parse_options({"folder": "~/kv", "backend": "~/kv"}, Files, Engine)
+    assert (files.folder, engine.backend) == ("/home/kim/kv", "~/kv")
+
+
 def test_sizes_are_rounded_down_for_people() -> None:
     sizes = [0, 1023, 1024, (32 << 30) - 1, 32 << 30, 23_391_375_360]
     shown = ["0 bytes", "1023 bytes", "1 KiB", "31.9 GiB", "32 GiB", "21.7 GiB"]
@@ -95,25 +149,25 @@ def test_null_is_taken_where_the_annotation_has_it() -> None:
     ("name", "value", "expected"),
     [
         ("lookup_timeout_ms", True, "is true, expected int at least 1 (ms)"),
-        ("lookup_timeout_ms", 1.0, "is 1.0, expected int at least 1 (ms)"),
-        ("lookup_timeout_ms", "1", "is '1', expected int at least 1 (ms)"),
+        ("lookup_timeout_ms", 1.5, "is 1.5, expected int at least 1 (ms)"),
+        ("lookup_timeout_ms", "1m", "is '1m', expected int at least 1 (ms)"),
         ("lookup_timeout_ms", 0, "is 0, expected at least 1 (ms)"),
-        ("lookup_async", 1, "is 1, expected bool"),
-        ("lookup_async", "false", "is 'false', expected bool"),
+        ("lookup_async", 2, "is 2, expected bool"),
+        ("lookup_async", "maybe", "is 'maybe', expected bool"),
         ("backend", b"memory", "is b'memory', expected str"),
         ("backend", ["memory"], "is ['memory'], expected str"),
         ("node", -1, "is -1, expected at least 0"),
-        ("node", "0", "is '0', expected int at least 0, or null"),
+        ("node", "0-1", "is '0-1', expected int at least 0, or null"),
         ("capacity_bytes", -4, "is -4, expected from 1 to 1000" + SIZE),
         ("capacity_bytes", 1001, "is 1001, expected from 1 to 1000" + SIZE),
         ("capacity_bytes", "1KiB", "is 1024, expected from 1 to 1000" + SIZE),
-        ("capacity_bytes", "1Kb", "is '1Kb', expected int from 1 to 1000" + SIZE),
+        ("capacity_bytes", "1XB", "is '1XB', expected int from 1 to 1000" + SIZE),
         ("high", 1.5, "is 1.5, expected from 0 to 1"),
         ("high", math.nan, "is nan, expected a finite number"),
         ("high", math.inf, "is inf, expected a finite number"),
         ("high", 10**400, "expected a smaller number"),
         ("mode", "slow", 'is \'slow\', expected one of "fast", "safe"'),
-        ("mode", 3, 'is 3, expected one of "fast", "safe"'),
+        ("mode", 3.5, 'is 3.5, expected one of "fast", "safe"'),
     ],
 )
 def test_a_wrong_value_is_refused_with_what_is_expected(

@@ -79,7 +79,7 @@ def test_every_option_is_in_the_table() -> None:
             "low_watermark is 0.9, expected less than high_watermark, which is 0.8; lower it",
         ),
         ({"page_size_bytes": 0}, "page_size_bytes is 0, expected"),
-        ({"page_size_bytes": 4096.0}, "page_size_bytes is 4096.0, expected int"),
+        ({"page_size_bytes": 4096.5}, "page_size_bytes is 4096.5, expected int"),
         ({"put_retries": 17}, "put_retries is 17, expected"),
         ({"log_level": "warning"}, "log_level is 'warning', expected one of"),
         ({"capacity_bytes": -1}, "capacity_bytes is -1, expected"),

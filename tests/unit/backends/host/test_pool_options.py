@@ -94,7 +94,7 @@ def test_this_system_is_asked_by_default():
         ("transfer_threads", 17),
         ("queue_limit", 0),
         ("numa_node", -1),
-        ("prefault", 1),
+        ("prefault", 2),
         ("capacity_bytes", "4 gigs"),
     ],
 )
