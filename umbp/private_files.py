@@ -5,6 +5,7 @@ import contextlib
 import fcntl
 import os
 import stat
+import tempfile
 import time
 from pathlib import Path
 from typing import Final
@@ -39,6 +40,21 @@ def private_directory(
         problem = "is not writable"
     if problem:
         raise ConfigError(f"{what} {path} {problem}; {advice}")
+
+
+def check_private_directory(
+    path: Path, *, what: str = "lookup socket directory", advice: str = _ADVICE
+) -> None:
+    """Raises ``ConfigError`` if ``private_directory`` would, but leaves nothing behind."""
+    if os.path.lexists(path):
+        private_directory(path, what=what, advice=advice)
+        return
+    try:
+        # Not ``path`` itself, which another engine may be about to use.
+        with tempfile.TemporaryDirectory(prefix=".umbp-", dir=path.parent) as folder:
+            Path(folder, path.name).mkdir()
+    except OSError as error:
+        raise ConfigError(f"{what} {path} cannot be made: {error.strerror}; {advice}") from error
 
 
 def open_locked(path: Path, give_up_s: float = 0.0) -> int:

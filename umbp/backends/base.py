@@ -33,6 +33,7 @@ from typing import Any, ClassVar, Final, Literal, get_args
 import attrs
 
 from umbp.backends.records import Arrival as Arrival
+from umbp.backends.records import HostSite as HostSite
 from umbp.backends.records import Int64Array as Int64Array
 from umbp.backends.records import JobResult as JobResult
 from umbp.backends.records import KVMemory as KVMemory
@@ -276,6 +277,14 @@ class Backend(_Contract, abc.ABC):
     @classmethod
     def check_available(cls) -> None:
         """Raises ``BackendUnavailable`` if a library that the backend needs is missing."""
+
+    @classmethod
+    def check_host(cls, options: Any, site: HostSite) -> None:
+        """Raises ``ConfigError`` or ``BackendUnavailable`` if these options cannot work here.
+
+        The engine calls this before it loads the model, and ``umbp doctor`` calls it, too. It must
+        be quick, leave nothing behind, and load no native library.
+        """
 
     @classmethod
     def stages_kv(cls, options: Any) -> bool:

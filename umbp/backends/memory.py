@@ -18,6 +18,7 @@ import numpy as np
 from umbp.backends.base import (
     BACKEND_API,
     Backend,
+    HostSite,
     Int64Array,
     JobResult,
     KVMemory,
@@ -63,6 +64,7 @@ class MemoryOptions(PoolOptions):
         "",
         help="Directory for objects that outlast host memory and the engine. Only this user may "
         "have access to it. Empty: umbp uses no disk.",
+        unit="path",
     )
     disk_capacity_bytes: int | None = option(
         None,
@@ -414,6 +416,15 @@ class MemoryBackend(Backend):
     def check_available(cls) -> None:
         if importlib.util.find_spec("torch") is None:
             raise BackendUnavailable("PyTorch is not installed; it comes with vLLM")
+
+    @classmethod
+    def check_host(cls, options: MemoryOptions, site: HostSite) -> None:
+        if options.disk_path and not site.load_async:
+            raise ConfigError(
+                "option load_async is false and disk_path is set: a step would wait for the disk; "
+                "remove load_async"
+            )
+        options.check_host(site)
 
     @classmethod
     def keeps_one_copy(cls, options: MemoryOptions) -> bool:

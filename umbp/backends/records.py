@@ -290,3 +290,18 @@ class SchedulerSite:
     rank_count: int
     instance: str
     lookup_timeout_ms: int
+
+
+@attrs.frozen(kw_only=True)
+class HostSite:
+    """Describes an engine that is about to start, for ``Backend.check_host``.
+
+    Attributes:
+        has_workers: The engine's workers will run on this host, and have opened no pool yet. If
+            False, this host says nothing about what they will find: check only values.
+        load_async: The connector's option. If False, a forward pass waits for each load.
+    """
+
+    rank_count: int
+    has_workers: bool = True
+    load_async: bool = True

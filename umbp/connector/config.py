@@ -9,16 +9,15 @@ from typing import Any, Final
 
 import attrs
 
-from umbp.backends.base import Backend
-from umbp.backends.host.options import PoolOptions
+from umbp.backends.base import Backend, HostSite
 from umbp.backends.lookup.sockets import private_directory_of, socket_path
 from umbp.backends.mori.options import MoriBackend
 from umbp.backends.registry import find_backend
 from umbp.errors import ConfigError
 from umbp.fsm import CoreLimits
-from umbp.keys import KeySpace
+from umbp.keys import NAMESPACE_BYTES, KeySpace
 from umbp.options import option, parse_options
-from umbp.private_files import private_directory
+from umbp.private_files import check_private_directory
 
 ENGINE_DIGITS: Final = 8
 """Hex digits in the digest of an engine's id. Engines on one host need different digests."""
@@ -89,12 +88,14 @@ class ConnectorOptions:
         "",
         help="Where umbp creates a private directory for its lookup sockets. Default: vLLM's RPC "
         "base path.",
+        unit="path",
     )
     report_dir: str = option(
         "",
         help="Directory for reports, with access for the engine's user only (`chmod 700`). The "
         "engine writes a manifest there: what must be equal for engines to share KV. "
         "`umbp explain` reads it. Empty: umbp writes no reports.",
+        unit="path",
     )
     explain_lookups: int = option(
         0,
@@ -139,11 +140,6 @@ def read_options(
         raise ConfigError(
             f"option load_async is false, but the pool of backend {name!r} is another process: if "
             "that hangs, the engine would hang, too; remove load_async"
-        )
-    if getattr(backend_options, "disk_path", "") and not options.load_async:
-        raise ConfigError(
-            "option load_async is false and disk_path is set: a step would wait for the disk; "
-            "remove load_async"
         )
     return options, backend, backend_options
 
@@ -202,23 +198,46 @@ class ConnectorConfig:
             socket_directory=_socket_directory(options.socket_dir),
         )
 
-    def check_host(self, parallel: Any) -> None:
+    def check_host(self, parallel: Any, *, has_started: bool = False) -> None:
         """Raises an error if this host cannot run umbp, for example for lack of memory.
 
-        Skips most checks if the workers may run on other hosts.
+        Checks only values if the workers may run on other hosts, or may have started.
         """
-        if isinstance(self.backend_options, PoolOptions):
-            self.backend_options.share_bytes(self.rank_count)
-        backends = (parallel.distributed_executor_backend, parallel.data_parallel_backend)
-        if parallel.nnodes > 1 or not parallel.data_parallel_size_local or "ray" in backends:
+        executors = (parallel.distributed_executor_backend, parallel.data_parallel_backend)
+        is_local = parallel.nnodes == 1 and "ray" not in executors
+        # Each of several API servers makes a configuration of its own while the workers start.
+        is_one_of_many = (
+            getattr(parallel, "_api_process_count", 1) > 1 and parallel._api_process_rank >= 0
+        )
+        is_early = not has_started and not is_one_of_many
+        self.check_start(
+            has_workers=is_early and is_local and parallel.data_parallel_size_local > 0
+        )
+
+    def check_start(self, *, has_workers: bool) -> None:
+        """Checks the backend and the connector's folders, for the engine and for the doctor."""
+        options = self.options
+        site = HostSite(
+            rank_count=self.rank_count, has_workers=has_workers, load_async=options.load_async
+        )
+        self.backend.check_host(self.backend_options, site)
+        if not has_workers:
             return
-        # Only a worker may load MORI, because MORI loads the GPU's runtime.
         if issubclass(self.backend, MoriBackend) and importlib.util.find_spec("mori") is None:
             self.backend.check_available()
-        if isinstance(self.backend_options, PoolOptions):
-            self.backend_options.resolve_capacity_bytes(self.rank_count, is_plan=True)
+        self.check_sockets()
+        if options.report_dir:
+            check_private_directory(
+                Path(options.report_dir),
+                what="report directory",
+                advice="set option report_dir to a directory that only this user can enter",
+            )
+
+    def check_sockets(self) -> None:
+        """Raises ``ConfigError`` if the engine needs lookup sockets and cannot create them."""
         if self.backend.pool_in_worker:
-            private_directory(private_directory_of(self.socket_directory))
+            self.socket_paths(KeySpace(bytes(NAMESPACE_BYTES)))
+            check_private_directory(private_directory_of(self.socket_directory))
 
     @property
     def objects_per_block(self) -> int:

@@ -126,7 +126,7 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
         """Returns umbp's configuration. Raises an error if umbp cannot serve this engine."""
         check_supported(vllm_config, kv_cache_config)
         config = ConnectorConfig.from_vllm(vllm_config, cls._find_backend)
-        config.check_host(vllm_config.parallel_config)
+        config.check_host(vllm_config.parallel_config, has_started=kv_cache_config is not None)
         name, is_lasting = config.options.backend, config.backend.is_lasting(config.backend_options)
         refuse_sleep_mode(vllm_config, name, config.backend, is_lasting=is_lasting)
         refuse_random_hashes(vllm_config, is_shared=not config.backend.pool_in_worker)

@@ -8,8 +8,7 @@ from typing import Any, Final
 
 import attrs
 
-from umbp.backends.base import Backend
-from umbp.backends.host.options import PoolOptions
+from umbp.backends.base import Backend, HostSite
 from umbp.backends.lookup.sockets import private_directory_of
 from umbp.connector.config import ConnectorOptions, read_options
 from umbp.connector.plugin import CONNECTOR, OLD_CONNECTOR
@@ -85,8 +84,8 @@ def read_plan(
     checked, problem = None, ""
     try:
         checked = Checked(*read_options(raw))
-        if isinstance(checked.backend_options, PoolOptions):
-            checked.backend_options.share_bytes(ranks)
+        site = HostSite(rank_count=ranks, has_workers=False, load_async=checked.options.load_async)
+        checked.backend.check_host(checked.backend_options, site)
     except ConfigError as error:
         checked = None
         problem = " ".join(str(error).split())

@@ -7,6 +7,7 @@ from typing import Any, Final
 import attrs
 
 from umbp.backends.host.limits import MemoryLimits, memory_limits
+from umbp.backends.records import HostSite
 from umbp.errors import ConfigError
 from umbp.options import format_size, option
 
@@ -83,6 +84,13 @@ class PoolOptions:
                 f"total_capacity_bytes is {format_size(self.total_capacity_bytes)}; remove one of "
                 "them"
             )
+
+    def check_host(self, site: HostSite) -> None:
+        """Raises ``ConfigError`` if this host cannot give the engine its pools."""
+        self.share_bytes(site.rank_count)
+        if site.has_workers:
+            self.require_numa_node()
+            self.resolve_capacity_bytes(site.rank_count, is_plan=True)
 
     def require_numa_node(self) -> None:
         """Raises ``ConfigError`` if this machine lacks the NUMA node in option ``numa_node``."""
