@@ -65,3 +65,8 @@ def split_prefix(key: bytes) -> tuple[int, int, int]:
     """Returns (epoch, group index, rank) of a key."""
     _, epoch, group_index, rank = _PREFIX.unpack_from(key)
     return epoch, group_index, rank
+
+
+def has_epoch(key: bytes, epoch: int) -> bool:
+    """Returns whether a key belongs to an epoch. Accepts any bytes."""
+    return key.startswith(epoch.to_bytes(8, "big"), NAMESPACE_BYTES)

@@ -1,0 +1,214 @@
+# SPDX-License-Identifier: Apache-2.0
+"""LocalManager with plain LRU: what is found, what is evicted, and who gets the space."""
+
+import gc
+import random
+import sys
+
+import numpy as np
+import pytest
+from managers import SIZE, found, load, new_keys, open_manager, pin, reserve, store
+
+from umbp.backends.base import Prefix
+from umbp.backends.cache.base import Chain
+from umbp.errors import BackendError
+
+
+@pytest.fixture
+def manager():
+    return open_manager(4)
+
+
+def test_a_reserved_object_is_found_only_once_its_store_is_complete(manager):
+    placement = reserve(manager, b"a", b"b")
+    assert found(manager, b"a", b"b") == []
+    manager.complete_store(placement.ticket)
+    assert found(manager, b"b", b"a", b"c") == [b"b", b"a"]
+
+
+def test_no_call_of_a_step_waits_for_a_busy_manager(manager):
+    store(manager, b"a")
+    with manager._lock:
+        assert found(manager, b"a", b"b") == [b"a"]
+        assert (manager.stats().object_count, manager.take_evictions()) == (1, [])
+        with pytest.raises(BackendError, match="busy"):
+            manager.prepare_load([Chain([b"a"], SIZE)], timeout_s=0.001)
+        with pytest.raises(BackendError, match="busy"):
+            manager.touch(Prefix([b"a"]), timeout_s=0)
+
+
+def test_neighbours_in_a_store_are_neighbours_in_the_pool_also_after_evictions(manager):
+    store(manager, b"a", b"b", b"c", b"d")
+    assert store(manager, b"e", b"f", b"g").offsets[0].tolist() == [64, 128, 192]
+    assert manager.take_evictions() == [b"d", b"c", b"b"]
+
+
+@pytest.mark.parametrize("use", [load, store, lambda manager, *keys: manager.touch(Prefix(keys))])
+def test_every_use_refreshes_a_prompt_with_its_end_as_the_oldest(manager, use):
+    store(manager, b"a", b"b", b"c", b"d")
+    use(manager, b"c", b"d")
+    store(manager, b"e", b"f", b"g")
+    assert manager.take_evictions() == [b"b", b"a", b"d"]
+
+
+def test_a_prompt_that_is_stored_in_steps_loses_its_end_first(manager):
+    store(manager, b"a", b"b")
+    store(manager, b"c", parent=b"b")
+    store(manager, b"d", parent=b"c")
+    store(manager, *new_keys(4))
+    assert manager.take_evictions() == [b"d", b"c", b"b", b"a"]
+
+
+def test_lookups_and_pins_without_a_load_are_no_use(manager):
+    store(manager, b"a", b"b", b"c", b"d")
+    manager.lookup([b"d"])
+    manager.complete_load(pin(manager, b"d").ticket, is_use=False)
+    store(manager, b"e")
+    assert manager.take_evictions() == [b"d"]
+
+
+def test_a_store_does_not_evict_what_it_finds_there(manager):
+    store(manager, b"a", b"b", b"c", b"d")
+    placement = store(manager, b"d", b"e", b"f", b"g", b"h")
+    assert (placement.positions[0].tolist(), placement.missing_keys) == ([1, 2, 3], (b"h",))
+    assert manager.take_evictions() == [b"c", b"b", b"a"]
+
+
+def test_an_object_that_two_loads_read_is_pinned_until_both_have_ended(manager):
+    store(manager, b"a")
+    first, second = (pin(manager, b"a") for _ in range(2))
+    for _ in range(2):
+        manager.complete_load(first.ticket)
+    store(manager, *new_keys(4))
+    assert found(manager, b"a") == [b"a"]
+    manager.complete_load(second.ticket)
+    store(manager, *new_keys(4))
+    assert found(manager, b"a") == []
+
+
+def test_a_load_with_a_missing_or_differently_sized_object_pins_nothing(manager):
+    store(manager, b"a", b"b")
+    chains = [Chain([b"a", b"c"], SIZE), Chain([b"b"], SIZE - 1)]
+    assert manager.prepare_load(chains).missing_keys == (b"c", b"b")
+    store(manager, *new_keys(4))
+    assert found(manager, b"a", b"b") == []
+
+
+def test_the_first_of_two_stores_of_one_key_stays(manager):
+    first, second = (reserve(manager, b"a") for _ in range(2))
+    manager.complete_store(first.ticket)
+    manager.complete_store(second.ticket)
+    assert load(manager, b"a").offsets[0].tolist() == first.offsets[0].tolist()
+    assert manager.stats().used_bytes == SIZE
+
+
+def test_objects_that_are_awaited_stay_from_the_moment_of_their_store(manager):
+    store(manager, b"a")
+    with manager.keeping([b"a", b"b"]):
+        store(manager, b"b", b"c")
+        store(manager, *new_keys(4))
+        assert found(manager, b"a", b"b", b"c") == [b"a", b"b"]
+    assert not store(manager, *new_keys(4)).missing_keys
+
+
+def test_an_ended_epoch_frees_its_space_but_not_under_a_transfer(manager):
+    idle, loading, storing = new_keys(3, epoch=7)
+    (live,) = new_keys(1, epoch=8)
+    store(manager, idle, loading, live)
+    pinned, reserved = pin(manager, loading), reserve(manager, storing)
+    manager.drop_epoch(7)
+    assert manager.stats().used_bytes == 3 * SIZE
+    manager.complete_load(pinned.ticket)
+    manager.complete_store(reserved.ticket)
+    assert found(manager, idle, loading, storing, live) == [live]
+    assert (manager.stats().used_bytes, manager.take_evictions()) == (SIZE, [])
+
+
+def test_evictions_are_kept_up_to_a_limit_and_counted_beyond(monkeypatch):
+    monkeypatch.setattr("umbp.backends.cache.manager.EVICTIONS_KEPT_MAX", 3)
+    manager = open_manager(1)
+    for number in range(6):
+        store(manager, b"%d" % number)
+    assert manager.take_evictions() == [b"2", b"3", b"4"]
+    assert (manager.take_evictions(), manager.stats().evicted_count) == ([], 5)
+
+
+def test_a_size_without_a_class_is_refused(manager):
+    manager.register([SIZE])
+    with pytest.raises(BackendError, match=r"has 65 bytes, but .* classes \[64\]"):
+        manager.register([65])
+    with pytest.raises(BackendError, match="has 65 bytes"):
+        store(manager, b"a", size=65)
+
+
+def test_no_object_and_no_run_crosses_a_piece():
+    manager = open_manager(12, piece_bytes=4 * SIZE)
+    offsets = store(manager, *new_keys(12)).offsets[0] // SIZE
+    assert offsets.tolist() == [0, 1, 2, 4, 5, 6, 8, 9, 10, 11]
+
+
+def test_an_object_does_not_get_a_slab_that_is_too_short():
+    manager = open_manager(12, sizes=(SIZE, 4 * SIZE), piece_bytes=6 * SIZE)
+    assert store(manager, *new_keys(3), size=4 * SIZE).offsets[0].tolist() == [0, 6 * SIZE]
+    assert len(store(manager, *new_keys(3)).offsets[0]) == 3
+    assert manager.take_evictions() == []
+
+
+def scattered_pool():
+    """Returns a pool full of small objects whose ages are unrelated to their places."""
+    manager = open_manager(4000, sizes=(SIZE, 16 * SIZE))
+    keys = new_keys(4000)
+    store(manager, *keys)
+    manager.touch(Prefix(random.Random(1).sample(keys, len(keys))))
+    return manager, keys
+
+
+def test_slabs_move_when_the_mix_of_sizes_changes():
+    manager, _ = scattered_pool()
+    for _ in range(250):
+        assert not store(manager, *new_keys(1), size=16 * SIZE).missing_keys
+        assert manager.stats().used_bytes >= 0.95 * 4000 * SIZE
+
+
+def test_a_slab_with_a_pinned_object_does_not_move():
+    manager, keys = scattered_pool()
+    pin(manager, *keys[16::16])
+    assert store(manager, *new_keys(2), size=16 * SIZE).offsets[0].tolist() == [0]
+    assert found(manager, *keys) == keys[16::16]
+
+
+@pytest.mark.parametrize(
+    "groups",
+    [[(69, 1), (55, 4), (37, 2), (60, 2), (48, 16)], [(72, 1), (67, 3)]],
+    ids=["DeepSeek-V4", "Qwen 3.5"],
+)
+def test_an_old_pool_of_mixed_sizes_stays_full_and_evicts_little_for_a_store(groups):
+    capacity = 20_000 * 50
+    manager = open_manager(capacity, sizes=[size * SIZE for size, _ in groups])
+    chance, prompts, shares = random.Random(1), [], []
+    while (before := manager.stats().evicted_count) < 60_000:
+        blocks = chance.choice([1, 1, chance.randint(1, 32)])
+        chains = [Chain(new_keys(blocks * count), size * SIZE) for size, count in groups]
+        manager.complete_store(manager.prepare_store(chains).ticket)
+        prompts.append(chains[0].keys)
+        manager.touch(Prefix(chance.choice(prompts[-100:])))
+        assert manager.stats().evicted_count - before < 2000
+        if before:
+            shares.append(manager.stats().used_bytes / (capacity * SIZE))
+    assert np.mean(shares) >= 0.95
+
+
+def test_a_large_pool_has_no_large_container_to_rebuild_or_collect():
+    manager = open_manager(50_000)
+    for _ in range(200):
+        store(manager, *new_keys(500))
+    manager.take_evictions()
+    seen, waiting = {}, [manager]
+    while waiting:
+        if id(one := waiting.pop()) not in seen and not callable(one):
+            seen[id(one)] = one
+            waiting += gc.get_referents(one)
+    assert sum(isinstance(one, bytes) for one in seen.values()) >= 50_000
+    assert max(len(one) for one in seen.values() if isinstance(one, dict | list | set)) < 10_000
+    assert sum(map(gc.is_tracked, seen.values())) < 5000
+    assert sum(map(sys.getsizeof, seen.values())) < 300 * 50_000

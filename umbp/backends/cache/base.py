@@ -1,0 +1,162 @@
+# SPDX-License-Identifier: Apache-2.0
+"""The interfaces of a cache manager, and of a tier below host memory.
+
+A manager moves no bytes. It hands out offsets in the pool's memory, and its callers copy:
+
+    store: ``prepare_store``, copy, ``complete_store``
+    load:  ``prepare_load``, copy, ``complete_load``
+
+Between the two calls, the objects are pinned: nothing else gets their memory. No lock is held.
+"""
+
+from collections.abc import Mapping, Sequence
+from typing import Final, Protocol
+
+import attrs
+
+from umbp.backends.base import Int64Array, PoolStats, Prefix
+
+EVICTIONS_KEPT_MAX: Final = 65_536
+"""How many evicted keys are kept for ``take_evictions``. Beyond that, the oldest are dropped."""
+
+NO_TICKET: Final = 0
+"""The ticket of a ``Placement`` that pins nothing. Completing it does nothing."""
+
+
+@attrs.frozen(eq=False)
+class Chain:
+    """Objects of one cache group, in the order of their blocks in a prompt.
+
+    Attributes:
+        parent: Key of the block before the first one. None if there is none, or if it is unknown.
+    """
+
+    keys: Sequence[bytes]
+    object_bytes: int
+    parent: bytes | None = None
+
+    def cut(self, piece: slice) -> "Chain":
+        """Returns consecutive objects of this chain, with their parent."""
+        parent = self.keys[piece.start - 1] if piece.start else self.parent
+        return attrs.evolve(self, keys=self.keys[piece], parent=parent)
+
+
+@attrs.frozen(eq=False)
+class Placement:
+    """Where the objects of a transfer are in the pool. They stay there until it is completed.
+
+    Attributes:
+        ticket: Names the transfer in ``complete_store`` or ``complete_load``.
+        positions: For each chain, the indices of the objects to copy, in ascending order.
+        offsets: For each chain, where each of these objects begins in the pool, in bytes.
+        missing_keys: Objects that a load did not find, or for which a store found no space.
+    """
+
+    ticket: int
+    positions: tuple[Int64Array, ...] = ()
+    offsets: tuple[Int64Array, ...] = ()
+    missing_keys: tuple[bytes, ...] = ()
+
+
+class CacheManager(Protocol):
+    """Finds, places and evicts objects. Thread-safe.
+
+    If the manager is in another process, a call raises ``BackendError`` when its deadline passes.
+    """
+
+    def register(self, object_sizes: Sequence[int]) -> None:
+        """Makes a size class for each size, before any transfer. Later calls cannot add sizes."""
+
+    def lookup(self, keys: Sequence[bytes]) -> list[bool]:
+        """Returns, for each key, whether a tier has its object. Takes no lock, and is no use."""
+
+    def prepare_store(self, chains: Sequence[Chain]) -> Placement:
+        """Reserves space for the objects that the cache lacks. May evict objects of other chains.
+
+        If there is too little space, the last objects get none.
+        """
+
+    def complete_store(self, ticket: int, *, is_written: bool = True) -> None:
+        """Publishes the new objects and refreshes the others, or frees the reserved space."""
+
+    def prepare_load(self, chains: Sequence[Chain], timeout_s: float | None = None) -> Placement:
+        """Pins all objects if host memory has them all. Otherwise, pins none. Uses no lower tier.
+
+        Raises ``BackendError`` if the manager is busy for longer than ``timeout_s``.
+        """
+
+    def pin_present(self, chains: Sequence[Chain]) -> Placement:
+        """Pins those objects that host memory has. ``complete_load`` unpins them."""
+
+    def promote(self, chain: Chain, timeout_s: float) -> Placement:
+        """Acts like ``prepare_load``, but first reads missing objects from the lower tier.
+
+        Raises ``BackendError`` if that tier fails or is late.
+        """
+
+    def complete_load(self, ticket: int, *, is_use: bool = True) -> None:
+        """Unpins objects. With ``is_use``, they count as loaded. Ignores a completed ticket."""
+
+    def touch(self, prefix: Prefix, timeout_s: float | None = None) -> list[bool]:
+        """Refreshes the objects of one prompt in every tier. Returns what ``lookup`` would.
+
+        Raises ``BackendError`` if the manager is busy for longer than ``timeout_s``.
+        """
+
+    def drop_epoch(self, epoch: int) -> None:
+        """Removes the objects of an epoch. Pinned ones keep their memory for now.
+
+        This takes about a second for a million objects. Other calls go on in the meantime.
+        """
+
+    def take_evictions(self) -> list[bytes]:
+        """Returns keys that have left every tier since the last call. Never waits."""
+
+    def stats(self) -> PoolStats:
+        """Returns how full the cache is. Never waits."""
+
+    def stop_persisting(self) -> None:
+        """Keeps all later objects out of tiers that outlive the engine."""
+
+    def close(self, timeout_s: float) -> bool:
+        """Returns whether the manager has stopped using the pool's memory. May be called again."""
+
+
+class Tier(Protocol):
+    """Storage below host memory. Thread-safe. Only ``promote`` and ``close`` may wait for I/O.
+
+    A tier copies to and from host memory itself, as a caller of that memory's ``LocalManager``.
+    """
+
+    def contains(self, keys: Sequence[bytes]) -> list[bool]:
+        """Returns, for each key, whether ``promote`` would find its object."""
+
+    def write_behind(self, chains: Sequence[Chain]) -> None:
+        """Refreshes the objects that the tier has, and queues the others for writing.
+
+        The manager calls this after each store and load. Host memory may lack any object.
+        """
+
+    def touch(self, keys: Sequence[bytes]) -> None:
+        """Refreshes those objects of a prompt that the tier has. See ``Prefix.keys``."""
+
+    def promote(self, chain: Chain, deadline_s: float) -> None:
+        """Reads the objects that host memory lacks, as many as fit, or raises ``BackendError``.
+
+        Until this returns, the manager keeps the chain's objects from being evicted again.
+        """
+
+    def drop_epoch(self, epoch: int) -> None:
+        """Lets the objects of an epoch give way to all others."""
+
+    def take_evictions(self) -> list[bytes]:
+        """Returns keys deleted since the last call. The list may be incomplete."""
+
+    def counts(self) -> Mapping[str, int]:
+        """Returns counters and gauges. See ``PoolStats.disk``."""
+
+    def stop_writing(self) -> None:
+        """Makes ``write_behind`` queue nothing from now on."""
+
+    def close(self, timeout_s: float) -> bool:
+        """Writes what is queued. Returns whether the tier has stopped using host memory."""

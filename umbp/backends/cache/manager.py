@@ -1,0 +1,328 @@
+# SPDX-License-Identifier: Apache-2.0
+"""The cache manager of host memory: an index, a slab allocator and a policy behind one lock.
+
+A slot stays allocated while it has a key in the index, or a pin. So reserved space is a pinned slot
+without a key, and so is an object that was dropped during its load.
+"""
+
+import contextlib
+import itertools
+import threading
+import time
+from collections import deque
+from collections.abc import Iterator, Sequence
+from typing import Final
+
+import attrs
+import numpy as np
+
+from umbp.backends.base import PoolStats, Prefix
+from umbp.backends.cache.base import EVICTIONS_KEPT_MAX, NO_TICKET, CacheManager, Chain, Placement
+from umbp.backends.cache.columns import column
+from umbp.backends.cache.index import Index
+from umbp.backends.cache.policies.base import ABSENT, Access, PolicyFactory
+from umbp.backends.cache.policies.lru import LruPolicy
+from umbp.backends.cache.slabs import DEFAULT_ALIGNMENT_BYTES, SizeClass, Slabs
+from umbp.errors import BackendError
+from umbp.keys import has_epoch
+
+_STRANDED_SHARE_MAX: Final = 0.02
+"""If this share of the pool is free in the slabs of other classes, a slab changes its class."""
+
+_VICTIMS_PER_ROUND: Final = 256
+_ROUNDS_MAX: Final = 16
+"""After this many rounds that gain nothing for its class, a store takes a slab of another class."""
+
+_SWEEP_SLOTS: Final = 1024
+_SWEEP_PAUSE_S: Final = 0.0001
+"""Python's locks are not fair: without a pause, a sweep would take the lock again at once."""
+
+
+@attrs.define(eq=False)
+class _Transfer:
+    """What a ticket holds. ``new_keys`` are not published yet, and will get ``new_slots``."""
+
+    chains: Sequence[Chain]
+    pinned: list[int] = attrs.field(factory=list)
+    new_keys: list[bytes] = attrs.field(factory=list)
+    new_slots: list[int] = attrs.field(factory=list)
+
+
+class LocalManager(CacheManager):
+    """A ``CacheManager`` without a lower tier. See ``Slabs`` for the arguments."""
+
+    def __init__(
+        self,
+        capacity_bytes: int,
+        policy: PolicyFactory = LruPolicy,
+        *,
+        alignment_bytes: int = DEFAULT_ALIGNMENT_BYTES,
+        piece_bytes: int | None = None,
+    ) -> None:
+        self._capacity_bytes = capacity_bytes
+        self._make_policy = policy
+        self._alignment_bytes = alignment_bytes
+        self._piece_bytes = piece_bytes
+        self._lock = threading.Lock()
+        self._tickets = itertools.count(NO_TICKET + 1)
+        self._evicted_keys: deque[bytes] = deque(maxlen=EVICTIONS_KEPT_MAX)
+        self._evicted_count = 0
+        self._lay_out(Slabs(0, ()))
+
+    def _lay_out(self, slabs: Slabs) -> None:
+        self._slabs = slabs
+        self._index = Index(slabs.slot_count)
+        self._policy = self._make_policy(slabs.slot_count)
+        self._pin_counts = column(slabs.slot_count, np.int32)
+        self._transfers: dict[int, _Transfer] = {}
+        self._awaited: dict[_Transfer, frozenset[bytes]] = {}
+
+    def register(self, object_sizes: Sequence[int]) -> None:
+        with self._lock:
+            if not self._slabs.classes:
+                self._lay_out(
+                    Slabs(
+                        self._capacity_bytes, object_sizes, self._alignment_bytes, self._piece_bytes
+                    )
+                )
+            self._require_classes(object_sizes)
+
+    def lookup(self, keys: Sequence[bytes]) -> list[bool]:
+        return self._index.contains(keys)
+
+    def prepare_store(
+        self, chains: Sequence[Chain], skipped: frozenset[bytes] = frozenset()
+    ) -> Placement:
+        """See ``CacheManager.prepare_store``. Objects in ``skipped`` need no space."""
+        transfer = _Transfer(chains)
+        positions, places, rejected = [], [], []
+        with self._lock:
+            self._require_classes([chain.object_bytes for chain in chains])
+            found = [self._index.find(chain.keys) for chain in chains]
+            self._pin(transfer, [slot for slots in found for slot in slots if slot != ABSENT])
+            for chain, slots in zip(chains, found, strict=True):
+                keys = chain.keys
+                new = [
+                    at
+                    for at, slot in enumerate(slots)
+                    if slot == ABSENT and keys[at] not in skipped
+                ]
+                reserved = self._allocate(chain.object_bytes, len(new))
+                self._pin(transfer, reserved)
+                positions.append(new[: len(reserved)])
+                places.append(reserved)
+                transfer.new_keys += [keys[at] for at in positions[-1]]
+                transfer.new_slots += reserved
+                rejected += [keys[at] for at in new[len(reserved) :]]
+            return self._place(transfer, positions, places, rejected)
+
+    def complete_store(self, ticket: int, *, is_written: bool = True) -> None:
+        with self._lock:
+            if (transfer := self._transfers.pop(ticket, None)) is None:
+                return
+            if is_written:
+                self._index.add(transfer.new_keys, transfer.new_slots)
+                self._policy.on_store(self._accesses(transfer.chains))
+                for holder, keys in self._awaited.items():
+                    self._pin(holder, self._index.find(keys.intersection(transfer.new_keys)))
+            self._unpin(transfer)
+
+    def prepare_load(self, chains: Sequence[Chain], timeout_s: float | None = None) -> Placement:
+        with self._locked_within(timeout_s):
+            return self._pin_chains(chains, needs_all=True)
+
+    def pin_present(self, chains: Sequence[Chain]) -> Placement:
+        with self._lock:
+            return self._pin_chains(chains, needs_all=False)
+
+    def promote(self, chain: Chain, timeout_s: float) -> Placement:
+        return self.prepare_load([chain], timeout_s)
+
+    def complete_load(self, ticket: int, *, is_use: bool = True) -> None:
+        with self._lock:
+            if (transfer := self._transfers.pop(ticket, None)) is None:
+                return
+            if is_use:
+                self._policy.on_load(self._accesses(transfer.chains))
+            self._unpin(transfer)
+
+    @contextlib.contextmanager
+    def keeping(self, keys: Sequence[bytes]) -> Iterator[None]:
+        """Pins objects within a ``with`` block, also those that are stored in the meantime."""
+        holder = _Transfer(())
+        with self._lock:
+            self._awaited[holder] = frozenset(keys)
+            self._pin(holder, [slot for slot in self._index.find(keys) if slot != ABSENT])
+        try:
+            yield
+        finally:
+            with self._lock:
+                if self._awaited.pop(holder, None):
+                    self._unpin(holder)
+
+    def touch(self, prefix: Prefix, timeout_s: float | None = None) -> list[bool]:
+        with self._locked_within(timeout_s):
+            slots = self._index.find(prefix.keys)
+            self._policy.on_touch(slots, prefix)
+        return [slot != ABSENT for slot in slots]
+
+    def drop_epoch(self, epoch: int) -> None:
+        with self._lock:
+            for transfer in self._transfers.values():
+                stays = [not has_epoch(key, epoch) for key in transfer.new_keys]
+                transfer.new_keys = list(itertools.compress(transfer.new_keys, stays))
+                transfer.new_slots = list(itertools.compress(transfer.new_slots, stays))
+        for first in range(0, self._slabs.slot_count, _SWEEP_SLOTS):
+            with self._lock:
+                objects = self._index.items(range(first, first + _SWEEP_SLOTS))
+                slots = [slot for slot, key in objects if has_epoch(key, epoch)]
+                self._policy.remove(slots, self._index.remove(slots), is_eviction=False)
+                self._free_unpinned(slots)
+            time.sleep(_SWEEP_PAUSE_S)
+
+    def take_evictions(self) -> list[bytes]:
+        # Needs no lock: one thread takes keys, and the others only add some.
+        return [self._evicted_keys.popleft() for _ in range(len(self._evicted_keys))]
+
+    def stats(self) -> PoolStats:
+        return PoolStats(
+            capacity_bytes=self._capacity_bytes,
+            used_bytes=self._slabs.used_bytes,
+            object_count=len(self._index),
+            evicted_count=self._evicted_count,
+        )
+
+    def stop_persisting(self) -> None:
+        """Does nothing, because host memory ends with the engine."""
+
+    def close(self, timeout_s: float) -> bool:
+        with self._lock:
+            self._lay_out(Slabs(0, ()))
+        return True
+
+    @contextlib.contextmanager
+    def _locked_within(self, timeout_s: float | None) -> Iterator[None]:
+        if not self._lock.acquire(timeout=-1 if timeout_s is None else max(0.0, timeout_s)):
+            raise BackendError(f"the cache has been busy for {timeout_s:g} s")
+        try:
+            yield
+        finally:
+            self._lock.release()
+
+    def _require_classes(self, object_sizes: Sequence[int]) -> None:
+        for size in object_sizes:
+            if size not in self._slabs.classes:
+                raise BackendError(
+                    f"an object has {size} bytes, but the pool has the size classes "
+                    f"{sorted(self._slabs.classes)}"
+                )
+
+    def _accesses(self, chains: Sequence[Chain]) -> list[Access]:
+        find = self._index.find
+        return [
+            Access(one, find(one.keys), ABSENT if one.parent is None else find([one.parent])[0])
+            for one in chains
+        ]
+
+    def _pin_chains(self, chains: Sequence[Chain], *, needs_all: bool) -> Placement:
+        sizes = self._slabs.sizes
+        positions, places, missing = [], [], []
+        for chain in chains:
+            slots, size = self._index.find(chain.keys), chain.object_bytes
+            fits = [slot != ABSENT and sizes[slot] == size for slot in slots]
+            positions.append(list(itertools.compress(itertools.count(), fits)))
+            places.append(list(itertools.compress(slots, fits)))
+            if not all(fits):
+                missing += [
+                    key for key, is_here in zip(chain.keys, fits, strict=True) if not is_here
+                ]
+        if missing and needs_all:
+            return Placement(NO_TICKET, missing_keys=tuple(missing))
+        transfer = _Transfer(chains)
+        for slots in places:
+            self._pin(transfer, slots)
+        return self._place(transfer, positions, places, missing)
+
+    def _place(
+        self,
+        transfer: _Transfer,
+        positions: list[list[int]],
+        places: list[list[int]],
+        missing: list[bytes],
+    ) -> Placement:
+        ticket, offsets = next(self._tickets), self._slabs.offsets
+        self._transfers[ticket] = transfer
+        return Placement(
+            ticket,
+            tuple(np.array(some, np.int64) for some in positions),
+            # numpy's own indexing would give up the GIL, and wait for it with the lock held.
+            tuple(np.array([offsets[slot] for slot in slots], np.int64) for slots in places),
+            tuple(missing),
+        )
+
+    def _pin(self, transfer: _Transfer, slots: list[int]) -> None:
+        pin_counts = self._pin_counts
+        for slot in slots:
+            pin_counts[slot] += 1
+        transfer.pinned += slots
+
+    def _unpin(self, transfer: _Transfer) -> None:
+        pin_counts = self._pin_counts
+        for slot in transfer.pinned:
+            pin_counts[slot] -= 1
+        # A transfer may name an object twice.
+        self._free_unpinned(sorted(set(self._index.vacant(transfer.pinned))))
+
+    def _free_unpinned(self, slots: Sequence[int]) -> None:
+        for slot in slots:
+            if not self._pin_counts[slot]:
+                self._slabs.free(slot)
+
+    def _allocate(self, object_bytes: int, count: int) -> list[int]:
+        """Returns up to ``count`` slots. Evicts in the policy's order, whatever the victims' class.
+
+        Other classes soon use the space that this frees for them. If they do not, the mix of sizes
+        has changed, and whole slabs move.
+        """
+        slabs, needy = self._slabs, self._slabs.classes[object_bytes]
+        futile_rounds = 0
+        while (free_count := needy.spare_count + needy.empty_count) < count:
+            share = _STRANDED_SHARE_MAX if futile_rounds < _ROUNDS_MAX else 0
+            if slabs.stranded_bytes(needy) > share * self._capacity_bytes and self._vacate_slab(
+                needy
+            ):
+                continue
+            if not self._evict(needy, count):
+                break
+            futile_rounds += needy.spare_count + needy.empty_count == free_count
+        return slabs.allocate(object_bytes, count)
+
+    def _evict(self, needy: SizeClass, count: int) -> bool:
+        """Evicts for one round, or until ``count`` objects fit. Returns whether it evicted any."""
+        victims = []
+        free, pin_counts = self._slabs.free, self._pin_counts
+        limit = count + min(_VICTIMS_PER_ROUND, int(_STRANDED_SHARE_MAX * len(self._index)))
+        for slot in self._policy.victims():
+            if not pin_counts[slot]:
+                free(slot)
+                victims.append(slot)
+                if needy.spare_count + needy.empty_count >= count or len(victims) == limit:
+                    break
+        self._forget(victims)
+        return bool(victims)
+
+    def _vacate_slab(self, needy: SizeClass) -> bool:
+        """Evicts all objects of one slab of another class. Returns whether it found such a slab."""
+        for slots in self._slabs.donors(needy):
+            if not any(self._pin_counts[slots.start : slots.stop]):
+                victims = [slot for slot, _ in self._index.items(slots)]
+                self._forget(victims)
+                self._free_unpinned(victims)
+                return True
+        return False
+
+    def _forget(self, victims: list[int]) -> None:
+        keys = self._index.remove(victims)
+        self._policy.remove(victims, keys, is_eviction=True)
+        self._evicted_keys.extend(keys)
+        self._evicted_count += len(keys)

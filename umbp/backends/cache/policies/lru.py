@@ -1,0 +1,61 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Evicts the least recently used object, and the end of a prompt before its beginning."""
+
+from collections.abc import Iterator, Sequence
+
+import numpy as np
+
+from umbp.backends.base import Prefix
+from umbp.backends.cache.columns import column
+from umbp.backends.cache.policies.base import ABSENT, Access, EvictionPolicy
+
+
+class LruPolicy(EvictionPolicy):
+    """A circular, doubly linked list of slots. Each block counts as older than the one before."""
+
+    def __init__(self, slot_count: int) -> None:
+        self._root = slot_count  # Lies between the newest slot and the oldest.
+        self._older = column(slot_count + 1, np.int32)
+        self._newer = column(slot_count + 1, np.int32)
+        self._is_linked = column(slot_count, np.int8)
+        self._older[self._root] = self._newer[self._root] = self._root
+
+    def on_store(self, accesses: Sequence[Access]) -> None:
+        for access in reversed(accesses):
+            # A block is useless without its parent, so it must not outlive it.
+            parent = access.parent_slot
+            has_parent = parent != ABSENT and self._is_linked[parent]
+            self._link_behind(parent if has_parent else self._root, access.slots)
+
+    def on_load(self, accesses: Sequence[Access]) -> None:
+        for access in reversed(accesses):
+            self._link_behind(self._root, access.slots)
+
+    def on_touch(self, slots: Sequence[int], prefix: Prefix) -> None:
+        self._link_behind(self._root, slots)
+
+    def victims(self) -> Iterator[int]:
+        newer = self._newer
+        slot = root = self._root
+        while (slot := newer[slot]) != root:
+            yield slot
+
+    def remove(self, slots: Sequence[int], keys: Sequence[bytes], *, is_eviction: bool) -> None:
+        for slot in slots:
+            self._unlink(slot)
+
+    def _link_behind(self, anchor: int, slots: Sequence[int]) -> None:
+        older, newer, is_linked = self._older, self._newer, self._is_linked
+        for slot in slots:
+            if slot in (ABSENT, anchor):
+                continue
+            if (behind := older[anchor]) != slot:
+                if is_linked[slot]:
+                    self._unlink(slot)
+                older[slot], newer[slot], is_linked[slot] = behind, anchor, True
+                older[anchor] = newer[behind] = slot
+            anchor = slot
+
+    def _unlink(self, slot: int) -> None:
+        behind, ahead = self._older[slot], self._newer[slot]
+        self._newer[behind], self._older[ahead], self._is_linked[slot] = ahead, behind, False

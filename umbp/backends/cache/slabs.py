@@ -1,0 +1,205 @@
+# SPDX-License-Identifier: Apache-2.0
+"""A slab allocator for the pool's memory. Keeps records only, and never touches the memory.
+
+The memory is cut into slabs. A slab holds objects of one size class, side by side. When its last
+object has left, any class can take it. So the free space never falls into slivers.
+
+An object's *slot* is its offset divided by the smallest size. No two objects have the same slot.
+"""
+
+import heapq
+import math
+from collections.abc import Collection, Iterator, Sequence
+from typing import Final
+
+import attrs
+import numpy as np
+
+from umbp.backends.cache.columns import column
+
+DEFAULT_ALIGNMENT_BYTES: Final = 64
+"""Size of a cache line, so that two objects never share a line."""
+
+_SLAB_COUNT_MAX: Final = 8192
+"""A pool has at most about this many slabs, so that a pass over them takes a few milliseconds."""
+
+_SLAB_CHOICES: Final = 64
+
+
+@attrs.define(eq=False)
+class SizeClass:
+    """The objects of one size.
+
+    Attributes:
+        stride: The size, rounded up to the alignment.
+        partial: The slabs of this class that have free space, by number.
+        spare_count: How many more objects fit into those slabs.
+        empty_count: How many objects would fit into the slabs that no class has.
+    """
+
+    stride: int
+    partial: dict[int, "_Slab"] = attrs.field(factory=dict)
+    spare_count: int = 0
+    empty_count: int = 0
+
+
+@attrs.define(eq=False)
+class _Slab:
+    begin: int
+    size_bytes: int
+    size_class: SizeClass  # Has no meaning while the slab is empty.
+    free_slots: list[int] = attrs.field(factory=list)
+    used_count: int = 0
+
+
+class Slabs:
+    """Allocates slots in ``[0, capacity_bytes)``. Not thread-safe.
+
+    No object, and no run of adjacent objects, crosses a multiple of ``piece_bytes``.
+
+    Attributes:
+        offsets: Where the object of each allocated slot begins.
+        sizes: The size that each allocated slot was asked for.
+        used_bytes: Bytes of all allocated slots, with their rounding.
+    """
+
+    def __init__(
+        self,
+        capacity_bytes: int,
+        object_sizes: Collection[int],
+        alignment_bytes: int = DEFAULT_ALIGNMENT_BYTES,
+        piece_bytes: int | None = None,
+    ) -> None:
+        strides = {size: rounded(size, alignment_bytes) for size in object_sizes}
+        by_stride = {stride: SizeClass(stride) for stride in sorted(strides.values())}
+        self.classes = {size: by_stride[stride] for size, stride in strides.items()}
+        self._distinct = list(by_stride.values())
+        self._unit = min(by_stride, default=alignment_bytes)
+        self.slot_count = capacity_bytes // self._unit
+        self.slab_bytes = _best_slab_bytes(capacity_bytes, list(by_stride) or [self._unit])
+        self._slabs = [
+            _Slab(begin, size_bytes, self._distinct[0])
+            for begin, size_bytes in _cut(capacity_bytes, piece_bytes, self.slab_bytes)
+            if size_bytes >= self._unit
+        ]
+        self._empty = list(range(len(self._slabs)))  # A heap, so that a store ascends.
+        for slab in self._slabs:
+            self._count_empty(slab, 1)
+        self.offsets = column(self.slot_count, np.int64)
+        self.sizes = column(self.slot_count, np.uint32)
+        self._slab_of = column(self.slot_count, np.int32)
+        self.used_bytes = 0
+
+    def allocate(self, object_bytes: int, count: int) -> list[int]:
+        """Returns ``count`` slots, or as many as are free, in the order of their offsets."""
+        size_class = self.classes[object_bytes]
+        count = min(count, size_class.spare_count + size_class.empty_count)
+        slots: list[int] = []
+        while (wanted := count - len(slots)) > 0:
+            if not size_class.partial:
+                self._assign(size_class)
+            # The slab that got its free space last may still be draining, so it comes last.
+            number, slab = next(iter(size_class.partial.items()))
+            slab.free_slots.sort()
+            taken, slab.free_slots = slab.free_slots[:wanted], slab.free_slots[wanted:]
+            if not slab.free_slots:
+                del size_class.partial[number]
+            slab.used_count += len(taken)
+            slots += taken
+        size_class.spare_count -= count
+        self.used_bytes += count * size_class.stride
+        sizes = self.sizes
+        for slot in slots:
+            sizes[slot] = object_bytes
+        return sorted(slots)
+
+    def free(self, slot: int) -> None:
+        """Frees an allocated slot."""
+        number = self._slab_of[slot]
+        slab = self._slabs[number]
+        size_class = slab.size_class
+        slab.free_slots.append(slot)
+        slab.used_count -= 1
+        size_class.partial[number] = slab
+        size_class.spare_count += 1
+        self.used_bytes -= size_class.stride
+        if not slab.used_count:
+            del size_class.partial[number]
+            size_class.spare_count -= len(slab.free_slots)
+            slab.free_slots = []
+            self._count_empty(slab, 1)
+            heapq.heappush(self._empty, number)
+
+    def stranded_bytes(self, needy: SizeClass) -> int:
+        """Returns the free space in the slabs of other classes, less one slab for each class."""
+        return sum(
+            max(0, other.spare_count * other.stride - self.slab_bytes)
+            for other in self._distinct
+            if other is not needy
+        )
+
+    def donors(self, needy: SizeClass) -> Iterator[range]:
+        """Yields the slots of each slab that could move to a class, the emptiest slab first.
+
+        The slabs are those of the class that has the most free space.
+        """
+        others = [other for other in self._distinct if other is not needy]
+        richest = max(others, key=lambda other: other.spare_count * other.stride)
+        for slab in sorted(richest.partial.values(), key=lambda slab: slab.used_count):
+            if slab.size_bytes >= needy.stride:
+                yield range(slab.begin // self._unit, (slab.begin + slab.size_bytes) // self._unit)
+
+    def _assign(self, size_class: SizeClass) -> None:
+        """Gives a class the first empty slab that is large enough. There must be one."""
+        stride, too_short = size_class.stride, []
+        while self._slabs[number := heapq.heappop(self._empty)].size_bytes < stride:
+            too_short.append(number)
+        for other in too_short:
+            heapq.heappush(self._empty, other)
+        slab = size_class.partial[number] = self._slabs[number]
+        slab.size_class = size_class
+        self._count_empty(slab, -1)
+        offsets = range(slab.begin, slab.begin + slab.size_bytes - stride + 1, stride)
+        slab.free_slots = [offset // self._unit for offset in offsets]
+        for slot, offset in zip(slab.free_slots, offsets, strict=True):
+            self.offsets[slot], self._slab_of[slot] = offset, number
+        size_class.spare_count += len(offsets)
+
+    def _count_empty(self, slab: _Slab, sign: int) -> None:
+        for size_class in self._distinct:
+            size_class.empty_count += sign * (slab.size_bytes // size_class.stride)
+
+
+def rounded(size_bytes: int, alignment_bytes: int) -> int:
+    """Returns a size, rounded up to a multiple of ``alignment_bytes``."""
+    return -(-size_bytes // alignment_bytes) * alignment_bytes
+
+
+def _best_slab_bytes(capacity_bytes: int, strides: Sequence[int]) -> int:
+    """Returns the multiple of the largest size that wastes the least memory.
+
+    Small slabs waste their ends. Large slabs waste the one that each class has begun to fill.
+    """
+    largest = max(strides)
+    least = max(1, math.ceil(capacity_bytes / largest / _SLAB_COUNT_MAX))
+
+    def waste(slab_bytes: int) -> float:
+        ends = max(slab_bytes % stride for stride in strides) / slab_bytes
+        return ends * capacity_bytes + (len(strides) - 1) * slab_bytes
+
+    # Among equals, the largest wins: fewer slabs are less work.
+    return min(
+        (count * largest for count in reversed(range(least, least + _SLAB_CHOICES))), key=waste
+    )
+
+
+def _cut(
+    capacity_bytes: int, piece_bytes: int | None, slab_bytes: int
+) -> Iterator[tuple[int, int]]:
+    """Yields (begin, size) of each slab. The last slab of a piece may be shorter."""
+    step = piece_bytes or max(1, capacity_bytes)
+    for piece in range(0, capacity_bytes, step):
+        # A gap before the next piece ends every run there: one copy cannot span two pieces.
+        end = piece + step - 1 if piece + step < capacity_bytes else capacity_bytes
+        for begin in range(piece, end, slab_bytes):
+            yield begin, min(slab_bytes, end - begin)

@@ -1,0 +1,106 @@
+# SPDX-License-Identifier: Apache-2.0
+"""A cache manager with a tier below host memory, such as a disk."""
+
+import itertools
+import threading
+import time
+from collections import Counter
+from collections.abc import Sequence
+
+import attrs
+
+from umbp.backends.base import PoolStats, Prefix
+from umbp.backends.cache.base import NO_TICKET, CacheManager, Chain, Placement, Tier
+from umbp.backends.cache.manager import LocalManager
+
+
+@attrs.frozen
+class _Load:
+    """An open ticket. ``counter`` names the counter that its objects go to."""
+
+    chains: Sequence[Chain]
+    counter: str
+    object_count: int
+
+
+class TieredManager(CacheManager):
+    """Tells ``tier`` of every use, and promotes its objects to ``host`` for a load."""
+
+    def __init__(self, host: LocalManager, tier: Tier) -> None:
+        self.host = host
+        self.tier = tier
+        self._stores: dict[int, Sequence[Chain]] = {}
+        self._loads: dict[int, _Load] = {}
+        self._counts: Counter[str] = Counter()
+        self._counts_lock = threading.Lock()
+
+    def register(self, object_sizes: Sequence[int]) -> None:
+        self.host.register(object_sizes)
+
+    def lookup(self, keys: Sequence[bytes]) -> list[bool]:
+        return self._in_any_tier(keys, self.host.lookup(keys))
+
+    def _in_any_tier(self, keys: Sequence[bytes], in_host: list[bool]) -> list[bool]:
+        if all(in_host):
+            return in_host
+        return [one or other for one, other in zip(in_host, self.tier.contains(keys), strict=True)]
+
+    def prepare_store(self, chains: Sequence[Chain]) -> Placement:
+        # The first bytes under a key stay, so objects of the lower tier are not stored again.
+        keys = [key for chain in chains for key in chain.keys]
+        below = frozenset(itertools.compress(keys, self.tier.contains(keys)))
+        placement = self.host.prepare_store(chains, below)
+        self._stores[placement.ticket] = chains
+        return placement
+
+    def complete_store(self, ticket: int, *, is_written: bool = True) -> None:
+        self.host.complete_store(ticket, is_written=is_written)
+        if (chains := self._stores.pop(ticket, None)) and is_written:
+            self.tier.write_behind(chains)
+
+    def prepare_load(self, chains: Sequence[Chain], timeout_s: float | None = None) -> Placement:
+        return self._note(self.host.prepare_load(chains, timeout_s), chains, "objects_from_host")
+
+    def pin_present(self, chains: Sequence[Chain]) -> Placement:
+        return self._note(self.host.pin_present(chains), chains, "objects_from_host")
+
+    def promote(self, chain: Chain, timeout_s: float) -> Placement:
+        with self.host.keeping(chain.keys):
+            self.tier.promote(chain, time.monotonic() + timeout_s)
+            return self._note(self.host.prepare_load([chain]), [chain], "objects_from_disk")
+
+    def complete_load(self, ticket: int, *, is_use: bool = True) -> None:
+        self.host.complete_load(ticket, is_use=is_use)
+        if (load := self._loads.pop(ticket, None)) and is_use:
+            self.tier.write_behind(load.chains)
+            with self._counts_lock:
+                self._counts[load.counter] += load.object_count
+
+    def touch(self, prefix: Prefix, timeout_s: float | None = None) -> list[bool]:
+        in_host = self.host.touch(prefix, timeout_s)
+        self.tier.touch(prefix.keys)
+        return self._in_any_tier(prefix.keys, in_host)
+
+    def drop_epoch(self, epoch: int) -> None:
+        self.host.drop_epoch(epoch)
+        self.tier.drop_epoch(epoch)
+
+    def take_evictions(self) -> list[bytes]:
+        # An object may have left one tier and still be in the other.
+        gone = list(dict.fromkeys(self.host.take_evictions() + self.tier.take_evictions()))
+        return [key for key, is_here in zip(gone, self.lookup(gone), strict=True) if not is_here]
+
+    def stats(self) -> PoolStats:
+        return attrs.evolve(self.host.stats(), disk={**self.tier.counts(), **self._counts})
+
+    def stop_persisting(self) -> None:
+        self.tier.stop_writing()
+
+    def close(self, timeout_s: float) -> bool:
+        return self.tier.close(timeout_s) and self.host.close(timeout_s)
+
+    def _note(self, placement: Placement, chains: Sequence[Chain], counter: str) -> Placement:
+        if placement.ticket != NO_TICKET:
+            count = sum(map(len, placement.offsets))
+            self._loads[placement.ticket] = _Load(chains, counter, count)
+        return placement
