@@ -18,7 +18,7 @@ import threading
 import time
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, Protocol, TypeAlias
 
 import attrs
 
@@ -50,6 +50,12 @@ class StallPolicy(enum.Enum):
     """Reports ``STALLED`` once. No other job starts until the stalled job has ended."""
 
 
+class AnnounceJob(Protocol):
+    """Reports one load as ``ARRIVING``. ``JobResult`` explains the arguments."""
+
+    def __call__(self, arrival: Arrival, bytes_left: int | None = None) -> None: ...
+
+
 @attrs.define
 class _Running:
     kind: TransferKind
@@ -69,11 +75,12 @@ class JobRunner:
 
     Args:
         run: Executes one job on a thread and returns its result. If ``run`` raises, the job fails.
+            It returns None if it has passed the job on to another runner.
         timeout_ms: How long ``run`` may take before the job counts as stalled.
         clock: Returns the time in seconds, by the same clock as ``TransferJob.deadline_s``.
     """
 
-    _run: Callable[[TransferKind, TransferJob], JobResult]
+    _run: Callable[[TransferKind, TransferJob], JobResult | None]
     _thread_count: int = attrs.field(kw_only=True)
     _queue_limit: int = attrs.field(kw_only=True)
     _timeout_ms: int = attrs.field(kw_only=True)
@@ -107,10 +114,12 @@ class JobRunner:
             self._next_deadline_s = min(self._next_deadline_s, job.deadline_s)
             self._changed.notify()
 
-    def announce(self, job_id: int, arrival: Arrival) -> None:
+    def announce(self, job_id: int, arrival: Arrival, bytes_left: int | None = None) -> None:
         """Reports a running load as ``ARRIVING``. Call this at most once for each load."""
         with self._changed:
-            self._answer(JobResult(job_id, TransferOutcome.ARRIVING, arrival=arrival))
+            self._answer(
+                JobResult(job_id, TransferOutcome.ARRIVING, arrival=arrival, bytes_left=bytes_left)
+            )
 
     def poll(self) -> list[JobResult]:
         """Returns new results. Drops waiting jobs whose deadline has passed."""
@@ -140,7 +149,8 @@ class JobRunner:
     @property
     def is_stalled(self) -> bool:
         """Whether a stalled job is still running."""
-        return any(running.stalled for running in self._running.values())
+        with self._changed:
+            return any(running.stalled for running in self._running.values())
 
     def cancel(self, job_id: int) -> None:
         """Drops a job that has not started. Ignores running and unknown jobs."""
@@ -241,7 +251,8 @@ class JobRunner:
             result = failure or self._execute(kind, job)
             with self._changed:
                 del self._running[job.job_id]
-                self._answer(result)
+                if result is not None:
+                    self._answer(result)
 
     def _refuse_late(self, job: TransferJob) -> bool:
         """Drops a job if its deadline has passed. Returns whether it dropped the job."""
@@ -260,7 +271,7 @@ class JobRunner:
             self._loads_before_store += 1
         return TransferKind.LOAD, self._loads.popitem(last=False)[1]
 
-    def _execute(self, kind: TransferKind, job: TransferJob) -> JobResult:
+    def _execute(self, kind: TransferKind, job: TransferJob) -> JobResult | None:
         try:
             return self._run(kind, job)
         except Exception as error:  # A native library may raise anything.
@@ -281,7 +292,11 @@ class JobLanes:
 
     @classmethod
     def by_kind(
-        cls, run: Callable[[TransferKind, TransferJob], JobResult], *, name: str, **settings: Any
+        cls,
+        run: Callable[[TransferKind, TransferJob], JobResult | None],
+        *,
+        name: str,
+        **settings: Any,
     ) -> "JobLanes":
         """Creates a ``JobRunner`` for loads and another for stores, with the same settings.
 
@@ -295,8 +310,8 @@ class JobLanes:
     def submit(self, kind: TransferKind, job: TransferJob) -> None:
         self._lanes[self._choose(kind, job)].submit(kind, job)
 
-    def announce(self, job_id: int, arrival: Arrival) -> None:
-        self._lanes[0].announce(job_id, arrival)
+    def announce(self, job_id: int, arrival: Arrival, bytes_left: int | None = None) -> None:
+        self._lanes[0].announce(job_id, arrival, bytes_left)
 
     def poll(self) -> list[JobResult]:
         return [result for lane in self._lanes for result in lane.poll()]
@@ -304,6 +319,10 @@ class JobLanes:
     def wait(self, timeout_s: float) -> None:
         """Returns when runner 0 has a result, or after ``timeout_s``. Ignores other runners."""
         self._lanes[0].wait(timeout_s)
+
+    @property
+    def is_stalled(self) -> bool:
+        return any(lane.is_stalled for lane in self._lanes)
 
     def cancel(self, job_id: int) -> None:
         for lane in self._lanes:
@@ -348,12 +367,17 @@ class JobPool(WorkerPool):
     def cancel(self, job_id: int) -> None:
         self._runner.cancel(job_id)
 
-    def _announce(self, job: TransferJob) -> Callable[[Arrival], None] | None:
-        """Returns a function that reports a load as ``ARRIVING``, or None if that is forbidden."""
-        if not job.may_arrive or len(job.parts) > 1:
-            # The first part may arrive while the last can still fail.
-            return None
-        return functools.partial(self._runner.announce, job.job_id)
+    def _announce(self, job: TransferJob) -> AnnounceJob | None:
+        """Like ``_announce_job``, for pools that load one part after the other."""
+        # The first part may arrive while the last can still fail.
+        return None if len(job.parts) > 1 else self._announce_job(job)
+
+    def _announce_job(self, job: TransferJob) -> AnnounceJob | None:
+        """Returns a function that reports a load as ``ARRIVING``, or None if that is forbidden.
+
+        Call that function only when no part can fail, with an ``Arrival`` for all parts.
+        """
+        return functools.partial(self._runner.announce, job.job_id) if job.may_arrive else None
 
 
 def _wait_at_fence(job: TransferJob) -> JobResult | None:

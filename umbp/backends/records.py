@@ -158,6 +158,8 @@ class JobResult:
         failed_keys: Keys that were missing, unreadable or not stored.
         reason: One line for the log. Empty if the outcome is ``DONE`` or ``ARRIVING``.
         arrival: Lets the GPU wait for the load. Set if the outcome is ``ARRIVING``.
+        bytes_left: With ``ARRIVING``, at most this many bytes have not reached the GPU yet. None if
+            the pool does not know.
     """
 
     job_id: int
@@ -166,6 +168,7 @@ class JobResult:
     failed_keys: tuple[bytes, ...] = ()
     reason: str = ""
     arrival: Arrival | None = None
+    bytes_left: int | None = None
 
 
 class PrefixUse(enum.Enum):
