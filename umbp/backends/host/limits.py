@@ -7,8 +7,15 @@ control groups v2, and ``memory.limit_in_bytes`` and ``memory.usage_in_bytes`` o
 
 from collections.abc import Iterator
 from pathlib import Path, PurePosixPath
+from typing import Final
 
 import attrs
+
+PIECE_BYTES: Final = 16 << 30
+"""The GPU driver registers a pool in pieces that begin at multiples of this.
+
+No object and no copy may cross two pieces. One call for 512 GiB fails (vLLM issue 51080).
+"""
 
 
 @attrs.frozen
@@ -45,11 +52,11 @@ def _group_limits(root: Path) -> Iterator[tuple[int, int]]:
     for line in lines:
         _, controllers, path = line.split(":", 2)
         if not controllers:
-            mount, names = "sys/fs/cgroup", ("memory.max", "memory.current", "inactive_file")
+            mount, names = "sys/fs/cgroup", ("memory.max", "memory.current", "")
         elif "memory" in controllers.split(","):
             mount, names = (
                 "sys/fs/cgroup/memory",
-                ("memory.limit_in_bytes", "memory.usage_in_bytes", "total_inactive_file"),
+                ("memory.limit_in_bytes", "memory.usage_in_bytes", "total_"),
             )
         else:
             continue
@@ -60,16 +67,17 @@ def _group_limits(root: Path) -> Iterator[tuple[int, int]]:
 
 
 def _group_limit(
-    folder: Path, limit_name: str, used_name: str, reclaimable_name: str
+    folder: Path, limit_name: str, used_name: str, stat_prefix: str
 ) -> Iterator[tuple[int, int]]:
     try:
         limit = int((folder / limit_name).read_text())
         used = int((folder / used_name).read_text())
-        # The page cache counts as used, but the kernel frees it when memory is needed.
-        reclaimable = _fields(folder / "memory.stat").get(reclaimable_name, 0)
+        stat = _fields(folder / "memory.stat")
     except (OSError, ValueError):
         return  # No such file, or "max": no limit.
-    yield limit, used - reclaimable
+    # The page cache counts as used, but the kernel frees it when memory is needed.
+    cached = sum(stat.get(stat_prefix + name, 0) for name in ("active_file", "inactive_file"))
+    yield limit, used - cached
 
 
 def _fields(path: Path) -> dict[str, int]:
