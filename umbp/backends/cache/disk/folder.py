@@ -1,0 +1,246 @@
+# SPDX-License-Identifier: Apache-2.0
+"""umbp's private folder in ``disk_path``. The volume around it may have any owner and mode.
+
+    umbp-UID/
+        format                    the number of the newest format in here, as text
+        epoch                     see ``umbp.backends.shared_epoch``
+        manifests/NAMESPACE.json  the model and the configuration that a namespace stands for
+        dpD-rankR/                the segments of one pool, and its ``lock``
+
+In format 1, ``disk_path`` itself was this folder. Such a folder stays where it is.
+"""
+
+import contextlib
+import errno
+import json
+import logging
+import os
+import re
+import stat
+import tempfile
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Any, Final
+
+import attrs
+
+from umbp.backends.cache.disk import segments
+from umbp.backends.cache.disk.formats import FORMAT, NewerFormat
+from umbp.errors import ConfigError
+from umbp.private_files import open_locked
+
+logger = logging.getLogger(__name__)
+
+FULL: Final = (errno.ENOSPC, errno.EDQUOT)
+"""The errors of a volume without free space."""
+
+
+@attrs.frozen
+class DiskFolder:
+    """The folder that holds the KV of all ranks."""
+
+    path: Path
+
+    @property
+    def format(self) -> int:
+        try:
+            return int((self.path / "format").read_text())
+        except (FileNotFoundError, ValueError):
+            return 1
+
+    @property
+    def is_newer(self) -> bool:
+        """Whether a later release owns the folder. Nothing in it may be changed then."""
+        return self.format > FORMAT
+
+    @property
+    def epoch_path(self) -> Path:
+        return self.path / "epoch"
+
+    def rank_folder(self, dp_index: int, rank: int) -> Path:
+        return self.path / f"dp{dp_index}-rank{rank}"
+
+    def rank_folders(self) -> dict[tuple[int, int], Path]:
+        """Returns the folders that exist, by (data-parallel index, rank)."""
+        found = (re.fullmatch(r"dp(\d+)-rank(\d+)", path.name) for path in self.path.iterdir())
+        return dict(
+            sorted(((int(one[1]), int(one[2])), self.path / one[0]) for one in found if one)
+        )
+
+    def save_manifest(self, namespace: bytes, manifest: Mapping[str, Any], model: str) -> None:
+        """Records what a namespace stands for. ``umbp disk`` shows ``model``."""
+        path = self._manifest_path(namespace)
+        try:
+            if not self.is_newer:
+                path.parent.mkdir(0o700, exist_ok=True)
+                _replace(path, json.dumps({"model": model, "manifest": manifest}, sort_keys=True))
+        except OSError as error:
+            logger.warning("%s cannot be written: %s", path, error.strerror)
+
+    def load_manifest(self, namespace: bytes) -> tuple[str, dict[str, Any] | None]:
+        """Returns (model, manifest), or ("", None) if they are unknown."""
+        try:
+            saved = json.loads(self._manifest_path(namespace).read_bytes())
+            return str(saved["model"]), dict(saved["manifest"])
+        except (OSError, ValueError, KeyError, TypeError):
+            return "", None
+
+    def claim(self, dp_index: int, rank: int, rank_count: int) -> int:
+        """Locks the folder of one rank. Returns the descriptor that holds the lock.
+
+        Takes over the segments of ranks that no longer exist, so that they count against a
+        capacity. Raises ``BlockingIOError`` while another engine runs, and ``NewerFormat``.
+        """
+        if self.is_newer:
+            raise NewerFormat(self.format)
+        own = self.rank_folder(dp_index, rank)
+        own.mkdir(0o700, exist_ok=True)
+        left = [
+            path
+            for (dp, other), path in self.rank_folders().items()
+            if dp == dp_index and other != rank and other % rank_count == rank
+        ]
+        with contextlib.ExitStack() as stack:
+            locks = [stack.enter_context(locked(path)) for path in (own, *left)]
+            for path in (own, *left):
+                segments.require_known(path)
+            last = max((int(stem.name) for stem in segments.stems(own)), default=0)
+            stems = [stem for path in left for stem in segments.stems(path)]
+            for number, stem in enumerate(stems, last + 1):
+                for suffix in segments.SUFFIXES:
+                    with contextlib.suppress(FileNotFoundError):
+                        stem.with_suffix(suffix).rename(own / f"{number}{suffix}")
+            return os.dup(locks[0])
+
+    def _manifest_path(self, namespace: bytes) -> Path:
+        return self.path / "manifests" / f"{namespace.hex()}.json"
+
+
+@contextlib.contextmanager
+def locked(rank_folder: Path) -> Iterator[int]:
+    """Holds the lock of a rank's folder, or raises ``BlockingIOError``."""
+    lock = open_locked(rank_folder / "lock")
+    try:
+        yield lock
+    finally:
+        os.close(lock)
+
+
+def find_folders(disk_path: str | Path) -> list[DiskFolder]:
+    """Returns the folders of all users in ``disk_path``. Changes nothing."""
+    volume = Path(disk_path).resolve()
+    paths = sorted(path for path in volume.glob("umbp-*") if path.name[5:].isdecimal())
+    if any(volume.glob("dp*-rank*/lock")):
+        paths.append(volume)
+    return [DiskFolder(path) for path in paths]
+
+
+def own_folder(disk_path: str | Path) -> DiskFolder:
+    """Returns the folder that an engine of this user takes. It may not exist yet."""
+    usual = DiskFolder(Path(disk_path).resolve() / f"umbp-{os.geteuid()}")
+    found = find_folders(disk_path)
+    if usual in found:
+        return usual
+    return next((one for one in found if one.path.lstat().st_uid == os.geteuid()), usual)
+
+
+def open_folder(disk_path: str | Path) -> DiskFolder:
+    """Creates this user's folder, or makes it private again. Raises ``ConfigError``."""
+    with _explained(disk_path):
+        folder = own_folder(disk_path)
+        # Not its parents: if they are missing, the volume is probably not mounted.
+        folder.path.parent.mkdir(0o700, exist_ok=True)
+        folder.path.mkdir(0o700, exist_ok=True)
+        _require_ours(folder.path)
+        _make_private(folder.path)
+        if folder.format < FORMAT:
+            with _unless_full():
+                _replace(folder.path / "format", f"{FORMAT}\n")
+    return folder
+
+
+def check_folder(disk_path: str | Path) -> Path:
+    """Raises the ``ConfigError`` that ``open_folder`` would, and leaves nothing behind.
+
+    Returns the innermost directory that exists already.
+    """
+    with _explained(disk_path):
+        folder = own_folder(disk_path)
+        path = folder.path
+        if os.path.lexists(path):
+            _require_ours(path)
+            if not folder.is_newer:
+                with _unless_full():  # The engine makes room by evicting.
+                    _try_private_folder(path)
+            return path
+        place = path.parent if path.parent.exists() else path.parent.parent
+        _try_private_folder(place)
+        return place
+
+
+def _try_private_folder(place: Path) -> None:
+    with tempfile.TemporaryDirectory(prefix=".umbp-", dir=place) as name:
+        _make_private(Path(name))
+
+
+def _require_ours(path: Path) -> None:
+    found = path.lstat()
+    if not stat.S_ISDIR(found.st_mode):
+        raise ConfigError(f"{path} is not a directory; remove it")
+    if found.st_uid != os.geteuid():
+        # A network file system may give our files another owner, as NFS does for root.
+        with tempfile.TemporaryFile(dir=path.parent) as file:
+            if os.fstat(file.fileno()).st_uid != found.st_uid:
+                raise ConfigError(
+                    f"{path} belongs to user {found.st_uid}; run chown -R {os.geteuid()} on it"
+                )
+
+
+def _make_private(path: Path) -> None:
+    # With fsGroup, Kubernetes opens every folder of a volume to the group at each mount.
+    if path.stat().st_mode & 0o077:
+        with contextlib.suppress(PermissionError):
+            path.chmod(0o700)
+    if (mode := stat.S_IMODE(path.stat().st_mode)) & 0o077:
+        raise ConfigError(
+            f"its volume gives folders the mode {mode:04o}, so others could read the KV; mount it "
+            "with the mode 0700"
+        )
+
+
+@contextlib.contextmanager
+def _explained(disk_path: str | Path) -> Iterator[None]:
+    """Turns errors into one line that names the option."""
+    begin = f"option disk_path is {str(disk_path)!r}, but"
+    try:
+        yield
+    except ConfigError as error:
+        raise ConfigError(f"{begin} {error}") from error
+    except FileNotFoundError as error:
+        parent = Path(disk_path).resolve().parent
+        raise ConfigError(f"{begin} {parent} does not exist; mount or create it") from error
+    except (OSError, RuntimeError) as error:  # Before Python 3.13, a loop of links is the latter.
+        raise ConfigError(
+            f"{begin} umbp cannot make a folder there ({getattr(error, 'strerror', error)}); name "
+            f"a directory in which user {os.geteuid()} may write"
+        ) from error
+
+
+@contextlib.contextmanager
+def _unless_full() -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        if error.errno not in FULL:
+            raise
+
+
+def _replace(path: Path, text: str) -> None:
+    """Writes a file so that other processes see all of it or nothing."""
+    file, name = tempfile.mkstemp(prefix=".umbp-", dir=path.parent)
+    try:
+        with open(file, "w", encoding="utf-8") as opened:
+            opened.write(text)
+        os.replace(name, path)
+    finally:
+        Path(name).unlink(missing_ok=True)

@@ -1,0 +1,145 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Finds objects on disk, and decides which one to evict.
+
+Each object names its parent, the block before it in its prompt. Only leaves of this tree are
+evicted, the least recently used one first. So a prompt loses its end first, also after a restart.
+"""
+
+import heapq
+from collections.abc import Iterable
+from typing import Final
+
+import numpy as np
+
+from umbp.backends.cache.disk.formats import NO_PARENT
+from umbp.backends.cache.disk.segments import Segment
+
+_SHARD_MASK: Final = 1023
+"""Python stops all threads while it rebuilds a dictionary, so there are many small ones."""
+
+_SLOTS: Final = 1 << 24
+_IDS: Final = 1 << 64
+
+Place = tuple[Segment, int]
+"""A segment and a slot."""
+
+
+class DiskIndex:
+    """Maps ids to places. Does no I/O. One thread may change it while others look things up."""
+
+    def __init__(self) -> None:
+        self.segments: dict[int, Segment] = {}
+        self.object_count = 0
+        # Pairs are packed into one number, because there are millions.
+        self._shards: list[dict[int, int]] = [{} for _ in range(_SHARD_MASK + 1)]
+        # A heap of (time of use, id). Entries are corrected when they reach the top.
+        self._leaves: list[int] = []
+        # The child counts of parents that are not on disk. They may come later, or again.
+        self._absent_parents: dict[int, int] = {}
+
+    def contains(self, ids: Iterable[int]) -> list[bool]:
+        shards = self._shards
+        return [id_ in shards[id_ & _SHARD_MASK] for id_ in ids]
+
+    def find(self, id_: int) -> Place | None:
+        packed = self._shards[id_ & _SHARD_MASK].get(id_)
+        if packed is None or (segment := self.segments.get(packed // _SLOTS)) is None:
+            return None
+        return segment, packed % _SLOTS
+
+    def ends(self, ids: Iterable[int]) -> list[Place]:
+        """Returns those of the objects that are not the parent of another one of them."""
+        shards = self._shards
+        packed = np.sort([shards[id_ & _SHARD_MASK].get(id_, -1) for id_ in ids])
+        packed = packed[packed >= 0]
+        found: set[int] = set()
+        parents: set[int] = set()
+        for some in np.split(packed, np.flatnonzero(np.diff(packed // _SLOTS)) + 1):
+            if len(some) and (segment := self.segments[some[0] // _SLOTS]).is_writable:
+                found.update(segment.ids[some % _SLOTS].tolist())
+                parents.update(segment.parents[some % _SLOTS].tolist())
+        return [place for id_ in found - parents if (place := self.find(id_))]
+
+    def load(self, segment: Segment) -> None:
+        """Adds a segment from an earlier process. Call ``link_loaded`` after the last one."""
+        self.segments[segment.number] = segment
+        shards = self._shards
+        for packed, id_ in enumerate(segment.ids.tolist(), segment.number * _SLOTS):
+            if id_ and shards[id_ & _SHARD_MASK].setdefault(id_, packed) != packed:
+                segment.clear(packed % _SLOTS)  # A second copy.
+        self.object_count += int(np.count_nonzero(segment.ids))
+
+    def link_loaded(self) -> None:
+        """Builds the tree of all loaded objects."""
+        for segment in self.segments.values():
+            has_parent = (segment.ids != 0) & (segment.parents != NO_PARENT)
+            # Most objects lie right behind their parent.
+            follows = has_parent[1:] & (segment.parents[1:] == segment.ids[:-1])
+            segment.child_counts[:-1] += follows
+            has_parent[1:] &= ~follows
+            for parent in segment.parents[has_parent].tolist():
+                self.retain(parent)
+        for segment in self.segments.values():
+            if segment.is_writable:
+                is_leaf = (segment.ids != 0) & (segment.child_counts == 0)
+                for slot in np.flatnonzero(is_leaf).tolist():
+                    self._queue_if_leaf(segment, slot)
+
+    def add(self, segment: Segment, slots: list[int]) -> None:
+        """Adds objects that were just written."""
+        for slot, id_ in zip(slots, segment.ids[slots].tolist(), strict=True):
+            self._shards[id_ & _SHARD_MASK][id_] = segment.number * _SLOTS + slot
+            segment.child_counts[slot] = self._absent_parents.pop(id_, 0)
+            self.retain(segment.parents.item(slot))
+        self.object_count += len(slots)
+        for slot in slots:
+            self._queue_if_leaf(segment, slot)
+
+    def move(self, source: Place, target: Place) -> None:
+        """Replaces an object with its copy."""
+        (old, old_slot), (new, new_slot) = source, target
+        id_ = new.ids.item(new_slot)
+        new.child_counts[new_slot] = old.child_counts[old_slot]
+        self._shards[id_ & _SHARD_MASK][id_] = new.number * _SLOTS + new_slot
+        old.clear(old_slot)
+
+    def remove(self, segment: Segment, slot: int) -> None:
+        id_, parent = segment.ids.item(slot), segment.parents.item(slot)
+        del self._shards[id_ & _SHARD_MASK][id_]
+        self.object_count -= 1
+        if children := segment.child_counts.item(slot):
+            self._absent_parents[id_] = children
+        segment.clear(slot)
+        self.release(parent)
+
+    def retain(self, parent: int) -> None:
+        """Counts one more child of an object. This keeps it from eviction."""
+        if place := self.find(parent):
+            place[0].child_counts[place[1]] += 1
+        elif parent != NO_PARENT:
+            self._absent_parents[parent] = self._absent_parents.get(parent, 0) + 1
+
+    def release(self, parent: int) -> None:
+        """Undoes ``retain``."""
+        if place := self.find(parent):
+            place[0].child_counts[place[1]] -= 1
+            self._queue_if_leaf(*place)
+        elif parent != NO_PARENT and (children := self._absent_parents.pop(parent) - 1):
+            self._absent_parents[parent] = children
+
+    def oldest_leaf(self) -> Place | None:
+        """Returns the object to evict next."""
+        while self._leaves:
+            queued_ns, id_ = divmod(self._leaves[0], _IDS)
+            place = self.find(id_)
+            if place is None or place[0].child_counts.item(place[1]):
+                heapq.heappop(self._leaves)
+            elif (used_ns := place[0].used_ns.item(place[1])) != queued_ns:
+                heapq.heapreplace(self._leaves, used_ns * _IDS + id_)
+            else:
+                return place
+        return None
+
+    def _queue_if_leaf(self, segment: Segment, slot: int) -> None:
+        if segment.is_writable and not segment.child_counts.item(slot):
+            heapq.heappush(self._leaves, segment.used_ns.item(slot) * _IDS + segment.ids.item(slot))

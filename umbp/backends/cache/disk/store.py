@@ -1,0 +1,357 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Keeps the objects of one pool in segments, within a capacity.
+
+A new object takes the slot of an evicted one, so eviction copies nothing. Objects move only if the
+mix of sizes changes or the capacity shrinks: a segment then fills its gaps from its end.
+"""
+
+import contextlib
+import time
+from collections import Counter, defaultdict, deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from pathlib import Path
+from typing import Final
+
+import numpy as np
+import numpy.typing as npt
+
+from umbp.backends.cache.base import EVICTIONS_KEPT_MAX
+from umbp.backends.cache.disk import formats, segments
+from umbp.backends.cache.disk.formats import HEADER_BYTES, NO_PARENT, Shape, id_of, padded
+from umbp.backends.cache.disk.index import DiskIndex, Place
+from umbp.backends.cache.disk.segments import DataIO, Entry, Segment, new_pages
+from umbp.backends.cache.disk.survey import epochs
+from umbp.errors import BackendError
+
+_SEGMENT_BYTES_MAX: Final = 1 << 30
+_SEGMENT_SLOTS_MAX: Final = 8192
+"""Work on all records of one segment stops other threads, so there must not be too many."""
+_SEGMENTS_MIN: Final = 16
+
+_EVICTIONS_PER_SEGMENT: Final = 4
+"""One eviction frees this fraction of a segment's size, so that later writes find adjacent slots."""
+
+_STRANDED_SHARE_MAX: Final = 0.03
+"""If this share of the capacity is free in slots of other sizes, their segments shrink."""
+
+_MOVED_AT_START_BYTES_MAX: Final = 4 << 30
+"""If a folder is further above its capacity than this, whole segments go instead of ends."""
+
+
+class Damaged(BackendError):
+    """An object cannot be read, or has wrong bytes."""
+
+    def __init__(self, segment: Segment, reason: str) -> None:
+        super().__init__(f"an object in {segment.data_path} is lost: {reason}")
+        self.segment = segment
+
+
+class _FreeSlots:
+    """The free slots of all segments, by shape, in ascending order."""
+
+    def __init__(self) -> None:
+        self.slots: defaultdict[Shape, dict[Segment, npt.NDArray[np.intp]]] = defaultdict(dict)
+        self.counts: Counter[Shape] = Counter()
+
+    def update(self, segment: Segment) -> None:
+        self.forget(segment)
+        if len(free := np.flatnonzero(segment.ids[: segment.slot_count] == 0)):
+            self.slots[segment.shape][segment] = free
+            self.counts[segment.shape] += len(free)
+
+    def forget(self, segment: Segment) -> None:
+        self.counts[segment.shape] -= len(self.slots[segment.shape].pop(segment, ()))
+
+    def take(self, segment: Segment, count: int) -> list[int]:
+        free = self.slots[segment.shape][segment]
+        if len(free) > count:
+            self.slots[segment.shape][segment] = free[count:]
+            self.counts[segment.shape] -= count
+        else:
+            self.forget(segment)
+        taken: list[int] = free[:count].tolist()
+        return taken
+
+
+class SegmentStore:
+    """The objects in one folder. Any thread may call ``read``; one thread does everything else.
+
+    Buffers must begin on a page, and be padded to whole pages. Long work calls ``on_progress``.
+
+    Attributes:
+        capacity_bytes: Limit for all files together. A change takes effect at the next write.
+        gone: The keys of objects that were evicted or lost.
+    """
+
+    def __init__(
+        self, folder: Path, capacity_bytes: int, on_progress: Callable[[], None] = lambda: None
+    ) -> None:
+        self.capacity_bytes = capacity_bytes
+        self.used_bytes = 0
+        self.index = DiskIndex()
+        self.gone: deque[bytes] = deque(maxlen=EVICTIONS_KEPT_MAX)
+        self.segment_bytes = min(_SEGMENT_BYTES_MAX, capacity_bytes // _SEGMENTS_MIN)
+        self._folder = folder
+        self._on_progress = on_progress
+        self._io = DataIO()
+        self._free = _FreeSlots()
+        self._growing: dict[Shape, Segment] = {}
+        # Segments of other formats go before anything else, the last of this list first.
+        self._read_only: list[Segment] = []
+        self._last_ns = 0
+        self._last_number = 0
+
+    def open(self) -> None:
+        """Finds what earlier processes have left. Evicts only if that exceeds the capacity."""
+        for stem in reversed(segments.stems(self._folder)):
+            segment = Segment.open(stem, self._slots_max)
+            self.index.load(segment)
+            self.used_bytes += segment.size_bytes
+            self._last_number = max(self._last_number, segment.number)
+            if segment.is_writable:
+                self._free.update(segment)
+            else:
+                self._read_only.append(segment)
+        self._read_only.sort(key=Segment.written_s, reverse=True)
+        self.index.link_loaded()
+        if self.used_bytes > self.capacity_bytes:
+            for segment in sorted(self.index.segments.values(), key=Segment.written_s):
+                if self.used_bytes > self.capacity_bytes + _MOVED_AT_START_BYTES_MAX:
+                    self._drop(segment)
+            self._make_room(Shape.of(0), 0)
+
+    def write(
+        self,
+        keys: Sequence[bytes],
+        objects: Sequence[memoryview],
+        object_bytes: int,
+        parent: bytes | None = None,
+    ) -> int:
+        """Writes consecutive blocks of a prompt, none of which is here. Returns how many fit.
+
+        After an ``OSError``, the first ones may be stored.
+        """
+        shape = Shape.of(object_bytes, max(map(len, keys)))
+        parent_id = NO_PARENT if parent is None else id_of(parent)
+        ids = list(map(id_of, keys))
+        now_ns = self._now_ns()
+        rows = [
+            (now_ns, 0, id_, before, formats.checksum(key, pages), len(key), key)
+            for id_, before, key, pages in zip(ids, [parent_id, *ids], keys, objects, strict=False)
+        ]
+        records = np.array(rows, shape.record_type)
+        records["crc"] = formats.crcs(records)
+        self.index.retain(parent_id)  # A prompt must not displace its own beginning.
+        try:
+            count, first = self._make_room(shape, len(keys)), 0
+            while first < count:
+                with self._allocated(shape, count - first) as (segment, slots):
+                    part = slice(first, first + len(slots))
+                    segment.write(self._io, slots, records[part], objects[part])
+                self.index.add(segment, slots)
+                first = part.stop
+        finally:
+            self.index.release(parent_id)
+        return count
+
+    def read(self, keys: Sequence[bytes], targets: Sequence[memoryview], object_bytes: int) -> None:
+        """Reads objects. Raises ``Damaged``, or ``BackendError`` if one is not here."""
+        entries = [self._entry(key, object_bytes) for key in keys]
+        while True:
+            try:
+                return self._read_entries(entries, targets)
+            except Damaged:
+                # Nothing is damaged if the writer has evicted or moved an object meanwhile.
+                before, entries = entries, [self._entry(key, object_bytes) for key in keys]
+                if entries == before:
+                    raise
+
+    def touch(self, ids: Iterable[int]) -> None:
+        """Marks objects as used now. That keeps the blocks before them, too."""
+        now_ns = self._now_ns()
+        for segment, slots in _by_segment(self.index.ends(ids)).items():
+            segment.used_ns[slots] = now_ns
+            segment.save(slots)
+
+    def verify(self, id_: int) -> bool:
+        """Reads an object, and removes it if it is damaged. Returns False in that case."""
+        if place := self.index.find(id_):
+            entry = place[0].entry(place[1])
+            try:
+                self._read_entries([entry], [new_pages(entry.size_bytes)])
+            except Damaged:
+                self._remove([place])
+                return False
+        return True
+
+    def drop_epoch(self, epoch: int) -> None:
+        for segment in list(self.index.segments.values()):
+            slots = np.flatnonzero((segment.ids != 0) & (epochs(segment.records) == epoch))
+            self._remove(((segment, slot) for slot in slots.tolist()), is_reported=False)
+        self.index.oldest_leaf()  # Forgets the dropped leaves.
+
+    def _entry(self, key: bytes, object_bytes: int) -> Entry:
+        place = self.index.find(id_of(key))
+        if place is None or (entry := place[0].entry(place[1])).key != key:
+            raise BackendError("an object is no longer on disk")
+        if entry.size_bytes != object_bytes:
+            raise BackendError(
+                f"an object on disk has {entry.size_bytes} bytes, not {object_bytes}"
+            )
+        return entry
+
+    def _read_entries(self, entries: Sequence[Entry], targets: Sequence[memoryview]) -> None:
+        """Reads adjacent objects in one call, and compares all checksums."""
+        first = 0
+        for end, (last, after) in enumerate(zip(entries, [*entries[1:], None], strict=True), 1):
+            behind = last.offset + padded(last.size_bytes)
+            if after is None or after.segment is not last.segment or after.offset != behind:
+                try:
+                    self._io.read(last.segment.data_path, targets[first:end], entries[first].offset)
+                except OSError as error:
+                    raise Damaged(last.segment, error.strerror or str(error)) from error
+                first = end
+        for entry, target in zip(entries, targets, strict=True):
+            if formats.checksum(entry.key, target, entry.segment.format) != entry.checksum:
+                raise Damaged(entry.segment, "wrong checksum")
+
+    def _make_room(self, shape: Shape, count: int) -> int:
+        """Makes room for ``count`` objects within the capacity. Returns for how many it has."""
+        while self.used_bytes + self._growth_bytes(shape, count) > self.capacity_bytes:
+            self._on_progress()
+            is_over = self.used_bytes > self.capacity_bytes
+            donors = [one for one in +self._free.counts if is_over or one != shape]
+            stranded_bytes = sum(self._free.counts[one] * one.disk_bytes for one in donors)
+            can_evict = self.index.oldest_leaf() is not None
+            if self._read_only:
+                self._drop(self._read_only[-1])
+            elif stranded_bytes > can_evict * _STRANDED_SHARE_MAX * self.capacity_bytes:
+                gaps = (item for one in donors for item in self._free.slots[one].items())
+                self._shrink(max(gaps, key=lambda item: len(item[1]) / item[0].slot_count)[0])
+            elif can_evict:
+                self._remove(self._victims())
+            elif count:
+                count -= 1
+            else:
+                break
+        return count
+
+    def _growth_bytes(self, shape: Shape, count: int) -> int:
+        """Returns by how much the files may grow if ``count`` objects are written now."""
+        new = max(0, count - self._free.counts[shape])
+        return new * shape.disk_bytes + -(-new // self._slots_max(shape)) * HEADER_BYTES
+
+    def _victims(self) -> Iterator[Place]:
+        """Yields the objects of one eviction. The caller removes each before it takes the next."""
+        share = 0.0
+        while share * _EVICTIONS_PER_SEGMENT < 1 and (place := self.index.oldest_leaf()):
+            share += 1 / self._slots_max(place[0].shape)
+            yield place
+
+    def _remove(self, places: Iterable[Place], *, is_reported: bool = True) -> None:
+        removed = []
+        for segment, slot in places:
+            if is_reported:
+                self.gone.append(segment.entry(slot).key)
+            self.index.remove(segment, slot)
+            removed.append((segment, slot))
+        for segment, slots in _by_segment(removed).items():
+            if not segment.ids.any():
+                self._delete(segment)
+            elif segment.is_writable:
+                segment.save(slots)
+                self._free.update(segment)
+            self._on_progress()
+
+    def _shrink(self, segment: Segment) -> None:
+        """Shortens a segment that has a free slot."""
+        last = segment.slot_count - 1
+        if segment.ids[last]:
+            (slot,) = self._free.take(segment, 1)
+            entry, pages = segment.entry(last), [new_pages(segment.shape.object_bytes)]
+            try:
+                self._read_entries([entry], pages)
+                segment.write(self._io, [slot], segment.records[[last]], pages)
+                self.index.move((segment, last), (segment, slot))
+            except (Damaged, OSError):  # A full volume may refuse even this write.
+                self.gone.append(entry.key)
+                self.index.remove(segment, last)
+        self._trim(segment)
+
+    def _trim(self, segment: Segment) -> None:
+        """Cuts the free slots off a segment's end, and lists the others anew."""
+        used = np.flatnonzero(segment.ids)
+        if not len(used):
+            self._delete(segment)
+            return
+        before = segment.size_bytes
+        segment.truncate(int(used[-1]) + 1)
+        self.used_bytes -= before - segment.size_bytes
+        self._free.update(segment)
+
+    def _drop(self, segment: Segment) -> None:
+        self._remove((segment, slot) for slot in segment.used_slots())
+        self._delete(segment)
+
+    def _delete(self, segment: Segment) -> None:
+        """Deletes a segment that has no objects. May be called again."""
+        if segment.number not in self.index.segments:
+            return
+        segments.delete(segment.data_path)
+        del self.index.segments[segment.number]
+        self.used_bytes -= segment.size_bytes
+        self._free.forget(segment)
+        self._growing.pop(segment.shape, None)
+        if not segment.is_writable:
+            self._read_only.remove(segment)
+
+    @contextlib.contextmanager
+    def _allocated(self, shape: Shape, count: int) -> Iterator[tuple[Segment, list[int]]]:
+        """Yields up to ``count`` slots of one segment, and takes them back if the write fails."""
+        if self._free.slots[shape]:
+            segment = next(iter(self._free.slots[shape]))
+            slots = self._free.take(segment, count)
+        else:
+            segment = self._segment_to_grow(shape)
+            slots = list(range(segment.slot_count, len(segment.records))[:count])
+            segment.slot_count += len(slots)
+            self.used_bytes += len(slots) * shape.disk_bytes
+        try:
+            yield segment, slots
+        except (FileNotFoundError, PermissionError):
+            self._drop(segment)  # Otherwise, every later write would try this file again.
+            raise
+        except OSError:
+            self._trim(segment)
+            raise
+
+    def _segment_to_grow(self, shape: Shape) -> Segment:
+        def can_grow(one: Segment) -> bool:
+            return one.shape == shape and one.slot_count < len(one.records)
+
+        segment = self._growing.get(shape)
+        if segment is None or not can_grow(segment):
+            segment = next(filter(can_grow, self.index.segments.values()), None)
+        if segment is None:
+            self._last_number += 1
+            stem = self._folder / str(self._last_number)
+            segment = Segment.create(stem, shape, self._slots_max(shape))
+            self.index.segments[segment.number] = segment
+            self.used_bytes += segment.size_bytes
+        self._growing[shape] = segment
+        return segment
+
+    def _slots_max(self, shape: Shape) -> int:
+        slots = self.segment_bytes // padded(max(1, shape.object_bytes))
+        return min(max(1, slots), _SEGMENT_SLOTS_MAX)
+
+    def _now_ns(self) -> int:
+        self._last_ns = max(self._last_ns + 1, time.time_ns())
+        return self._last_ns
+
+
+def _by_segment(places: Iterable[Place]) -> dict[Segment, list[int]]:
+    slots: dict[Segment, list[int]] = {}
+    for segment, slot in places:
+        slots.setdefault(segment, []).append(slot)
+    return slots

@@ -1,0 +1,88 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Says whose KV is on a disk. Changes nothing and takes no lock, so engines may run meanwhile."""
+
+from collections import Counter
+from pathlib import Path
+from typing import Any
+
+import attrs
+import numpy as np
+import numpy.typing as npt
+
+from umbp.backends.cache.disk import segments
+from umbp.backends.cache.disk.folder import DiskFolder
+from umbp.backends.cache.disk.formats import UNREADABLE, NewerFormat, Records
+from umbp.keys import NAMESPACE_BYTES
+
+
+@attrs.frozen
+class StoredKV:
+    """The objects of one namespace in one format.
+
+    Attributes:
+        namespace: Empty for files that this release cannot read.
+        is_current: False if no engine can find the objects, for example after a reset.
+        model: Empty, and ``manifest`` is None, if the disk has no manifest. Format 1 had none.
+    """
+
+    namespace: bytes
+    format: int
+    is_current: bool
+    model: str
+    manifest: dict[str, Any] | None
+    object_count: int
+    size_bytes: int
+
+
+def survey(folder: DiskFolder, dp_index: int | None = None) -> list[StoredKV]:
+    """Returns the KV of the current epoch, summed over ranks, the largest first."""
+    if folder.is_newer:
+        return []
+    paths = [path for (dp, _), path in folder.rank_folders().items() if dp_index in (None, dp)]
+    return [one for one in survey_ranks(folder, paths) if one.is_current]
+
+
+def survey_ranks(folder: DiskFolder, rank_folders: list[Path]) -> list[StoredKV]:
+    """Returns everything in the folders of these ranks, the largest first."""
+    epoch = saved_epoch(folder)
+    counts: Counter[tuple[bytes, int, bool]] = Counter()
+    sizes: Counter[tuple[bytes, int, bool]] = Counter()
+    for stem in (stem for path in rank_folders for stem in segments.stems(path)):
+        try:
+            table = segments.read_table(stem)
+        except NewerFormat as error:
+            sizes[b"", error.number, False] += segments.file_bytes(stem)
+            continue
+        if table.format == UNREADABLE:
+            sizes[b"", UNREADABLE, False] += segments.file_bytes(stem)
+            continue
+        records = table.records
+        each = table.shape.object_bytes if table.extents is None else table.extents[:, 1]
+        namespaces = records["key"].astype(f"V{NAMESPACE_BYTES}")
+        is_current = np.full(len(records), True) if epoch is None else epochs(records) == epoch
+        is_left = records["id"] != 0
+        while is_left.any():
+            first = is_left.argmax()
+            is_like = (
+                is_left & (namespaces == namespaces[first]) & (is_current == is_current[first])
+            )
+            kind = (namespaces[first].tobytes(), table.format, bool(is_current[first]))
+            counts[kind] += int(is_like.sum())
+            sizes[kind] += int((is_like * each).sum())
+            is_left &= ~is_like
+    return [
+        StoredKV(*kind, *folder.load_manifest(kind[0]), counts[kind], size_bytes)
+        for kind, size_bytes in sizes.most_common()
+    ]
+
+
+def epochs(records: Records) -> npt.NDArray[np.uint64]:
+    """Returns the epoch in the key of each record. See ``umbp.keys``."""
+    return records["key"].getfield(np.dtype(">u8"), NAMESPACE_BYTES).astype(np.uint64)
+
+
+def saved_epoch(folder: DiskFolder) -> int | None:
+    try:
+        return int.from_bytes(folder.epoch_path.read_bytes()[:8], "little")
+    except FileNotFoundError:
+        return None

@@ -1,0 +1,199 @@
+# SPDX-License-Identifier: Apache-2.0
+"""The disk as a tier of the cache.
+
+Objects in host memory are written to disk in the background. A load from disk first promotes
+objects to host memory, where they stay as normal objects of the pool.
+
+Only the tier's own threads use the disk. If a read or write takes too long, the disk is *late*.
+Lookups then find nothing on disk until this read or write ends.
+"""
+
+import contextlib
+import logging
+import math
+import queue
+import threading
+import time
+from collections.abc import Iterator, Sequence
+from concurrent.futures import FIRST_EXCEPTION, Future, wait
+from typing import Final
+
+from umbp.backends.cache.base import CacheManager, Chain, Tier
+from umbp.backends.cache.disk.formats import id_of
+from umbp.backends.cache.disk.staging import Staging, objects_per_call
+from umbp.backends.cache.disk.store import Damaged
+from umbp.backends.cache.disk.writer import RETRY_S, DiskShare, Writer
+from umbp.errors import BackendError
+
+logger = logging.getLogger(__name__)
+
+LATE_S: Final = 2.0
+"""How long one read or write may take. A working disk needs far less time."""
+
+_READERS: Final = 4
+_LOOK_S: Final = 0.1
+"""How often a waiting load checks whether the disk is late."""
+
+_START_S: Final = 10.0
+
+
+class DiskTier(Tier):
+    """Keeps the objects of ``host`` in files. ``memory`` is its memory, and begins on a page."""
+
+    def __init__(self, share: DiskShare, host: CacheManager, memory: memoryview) -> None:
+        self._host = host
+        self._writer = Writer(share, host, lambda: bool(self._reads_begun_s))
+        self._store = self._writer.store
+        self._is_read_only = False
+        self._reads: queue.SimpleQueue[tuple[Future[None], Chain] | None] = queue.SimpleQueue()
+        self._lock = threading.Lock()
+        self._reads_begun_s: tuple[float, ...] = ()
+        self._read_bytes = 0
+        self._reading_s = 0.0
+        self._reading_counted_s = 0.0
+        # Only the threads refer to the memory, so the system can free it when they have ended.
+        self._threads = [
+            threading.Thread(
+                target=work, args=(Staging(memory),), name=f"umbp-disk-{number}", daemon=True
+            )
+            for number, work in enumerate([self._writer.run] + [self._read_all] * _READERS)
+        ]
+        for thread in self._threads:
+            thread.start()
+        if not self._writer.has_started.wait(_START_S):
+            logger.warning(
+                "the disk's index is not read after %d s; until it is, some KV there is not found",
+                _START_S,
+            )
+
+    @property
+    def is_late(self) -> bool:
+        """Whether a read or write has been running for too long."""
+        return time.monotonic() - min((self._writer.begun_s, *self._reads_begun_s)) > LATE_S
+
+    def contains(self, keys: Sequence[bytes]) -> list[bool]:
+        if self._writer.is_off or self.is_late:
+            return [False] * len(keys)
+        if doubted := self._writer.doubted:
+            return self._store.index.contains(
+                0 if id_ in doubted else id_ for id_ in map(id_of, keys)
+            )
+        return self._store.index.contains(map(id_of, keys))
+
+    def write_behind(self, chains: Sequence[Chain]) -> None:
+        if self._is_read_only or self._writer.is_off:
+            return
+        for chain in chains:
+            present = self.contains(chain.keys)
+            if any(present):
+                self._writer.touch(chain.keys)
+            if not all(present):
+                self._writer.write(chain.cut(slice(present.index(False), None)))
+
+    def touch(self, keys: Sequence[bytes]) -> None:
+        if keys and not self._writer.is_off:
+            self._writer.touch(keys)
+
+    def promote(self, chain: Chain, deadline_s: float) -> None:
+        if self.is_late or time.monotonic() > deadline_s:
+            raise BackendError("the disk is late")
+        step = objects_per_call(chain.object_bytes)
+        pending: set[Future[None]] = set()
+        for first in range(0, len(chain.keys), step):
+            future: Future[None] = Future()
+            pending.add(future)
+            self._reads.put((future, chain.cut(slice(first, first + step))))
+        try:
+            while pending:
+                done, pending = wait(
+                    pending, min(_LOOK_S, deadline_s - time.monotonic()), FIRST_EXCEPTION
+                )
+                for future in done:
+                    future.result()
+                # Even if reads end all the time, they may be too slow for the deadline.
+                if (not done and self.is_late) or (pending and time.monotonic() > deadline_s):
+                    raise BackendError("the disk is late")
+        except Damaged as error:
+            # vLLM now computes all these blocks. Their store must not take any of them as present.
+            self._writer.doubt(error.segment, chain.keys)
+            raise
+        finally:
+            for future in pending:
+                future.cancel()
+
+    def drop_epoch(self, epoch: int) -> None:
+        self._writer.drop_epoch(epoch)
+
+    def take_evictions(self) -> list[bytes]:
+        gone = self._store.gone
+        return [gone.popleft() for _ in range(len(gone))]
+
+    def counts(self) -> dict[str, int]:
+        return {
+            "bytes_written_to_disk": self._writer.written_bytes,
+            "objects_not_written": self._writer.skipped_count,
+            "bytes_read_from_disk": self._read_bytes,
+            "disk_reading_us": math.ceil(self._reading_s * 1e6),
+            "disk_used_bytes": self._store.used_bytes,
+            "disk_objects": self._store.index.object_count,
+        }
+
+    def stop_writing(self) -> None:
+        self._is_read_only = True
+
+    def close(self, timeout_s: float) -> bool:
+        self._writer.finish()
+        for _ in range(_READERS):
+            self._reads.put(None)
+        has_ended = self._join(timeout_s)
+        self._writer.is_off = True
+        return has_ended or self._join(RETRY_S)
+
+    def _join(self, timeout_s: float) -> bool:
+        give_up_s = time.monotonic() + timeout_s
+        while any(thread.is_alive() for thread in self._threads):
+            if self.is_late or time.monotonic() > give_up_s:
+                return False
+            time.sleep(0.005)
+        return True
+
+    def _read_all(self, staging: Staging) -> None:
+        """Reads queued objects until ``close``. Each reading thread executes this."""
+        while (read := self._reads.get()) is not None:
+            future, chain = read
+            if future.set_running_or_notify_cancel():
+                try:
+                    self._read(chain, staging)
+                    future.set_result(None)
+                except Exception as error:  # ``promote`` raises it.
+                    future.set_exception(error)
+
+    def _read(self, chain: Chain, staging: Staging) -> None:
+        size, is_written = chain.object_bytes, False
+        placement = self._host.prepare_store([chain])
+        try:
+            if keys := [chain.keys[at] for at in placement.positions[0].tolist()]:
+                offsets = placement.offsets[0].tolist()
+                with self._reading(size * len(keys)):
+                    self._store.read(keys, staging.pages(offsets, size), size)
+                    staging.deliver(offsets, size)
+            is_written = True
+        finally:
+            self._host.complete_store(placement.ticket, is_written=is_written)
+
+    @contextlib.contextmanager
+    def _reading(self, size_bytes: int) -> Iterator[None]:
+        """Notes a read while it runs. Reads that overlap count their time only once."""
+        with self._lock:
+            begun_s = time.monotonic()
+            self._reads_begun_s += (begun_s,)
+        try:
+            yield
+        finally:
+            with self._lock:
+                now_s, running = time.monotonic(), list(self._reads_begun_s)
+                self._reading_s += now_s - max(running[0], self._reading_counted_s)
+                self._reading_counted_s = now_s
+                self._read_bytes += size_bytes
+                running.remove(begun_s)
+                self._reads_begun_s = tuple(running)

@@ -1,0 +1,281 @@
+# SPDX-License-Identifier: Apache-2.0
+"""The one thread that changes a disk: it writes behind the pool, refreshes, and checks for damage.
+
+A block is useless without the blocks before it. So if one cannot be written, the rest of its prompt
+is skipped, too, and a disk that falls behind spends its time on KV that can be restored.
+"""
+
+import logging
+import math
+import os
+import threading
+import time
+from collections import OrderedDict, deque
+from collections.abc import Callable, Sequence
+from typing import Final
+
+import attrs
+
+from umbp.backends.cache.base import CacheManager, Chain
+from umbp.backends.cache.disk.folder import FULL, DiskFolder
+from umbp.backends.cache.disk.formats import NewerFormat, Shape, id_of
+from umbp.backends.cache.disk.segments import Segment
+from umbp.backends.cache.disk.staging import Staging, objects_per_call
+from umbp.backends.cache.disk.store import SegmentStore
+from umbp.backends.cache.disk.survey import saved_epoch
+from umbp.errors import BackendError
+
+logger = logging.getLogger(__name__)
+
+RETRY_S: Final = 1.0
+_ATTEMPTS: Final = 3
+_FULL_FOR_S: Final = 60.0
+"""After the volume was full, the files do not try to grow for this long."""
+
+_LOADS_FIRST_S: Final = 0.1
+"""How long a write waits for reads to end. Without this limit, a busy engine would never write."""
+
+_CHAINS_MAX: Final = 4096
+_TOUCHES_MAX: Final = 1024
+
+
+@attrs.frozen(kw_only=True)
+class DiskShare:
+    """One pool's part of a disk. The capacity and the rate are this pool's own."""
+
+    folder: DiskFolder
+    capacity_bytes: int
+    write_bytes_per_s: float = math.inf
+    dp_index: int = 0
+    rank: int = 0
+    rank_count: int = 1
+
+
+class Writer:
+    """Owns a ``SegmentStore``. ``run`` does the work; the other methods only queue it.
+
+    Attributes:
+        begun_s: When the current use of the disk began. Infinite if there is none.
+        doubted: Ids of objects that may be damaged. They count as missing until they are checked.
+    """
+
+    def __init__(
+        self, share: DiskShare, host: CacheManager, is_reading: Callable[[], bool]
+    ) -> None:
+        folder = share.folder.rank_folder(share.dp_index, share.rank)
+        self.store = SegmentStore(folder, share.capacity_bytes, self._note_progress)
+        self.has_started = threading.Event()
+        self.is_off = False
+        self.begun_s = math.inf
+        self.doubted: set[int] = set()
+        self.written_bytes = 0
+        self.skipped_count = 0
+        self._share = share
+        self._host = host
+        self._is_reading = is_reading
+        self._chains: deque[Chain] = deque()
+        self._touches: deque[Sequence[bytes]] = deque(maxlen=_TOUCHES_MAX)
+        self._ended_epochs: deque[int] = deque()
+        self._to_verify: deque[int] = deque()
+        self._to_sample: deque[Segment] | None = None
+        # The last keys of skipped chains. Another parent that the disk lacks may still come.
+        self._skipped: OrderedDict[bytes, None] = OrderedDict()
+        self._lock = threading.Lock()
+        self._has_news = threading.Event()
+        self._is_closing = threading.Event()
+        self._has_failed = False
+        self._next_write_s = 0.0
+        self._full_until_s = 0.0
+
+    def write(self, chain: Chain) -> None:
+        if len(self._chains) >= _CHAINS_MAX:
+            self._skip(chain)
+            return
+        self._chains.append(chain)
+        self._has_news.set()
+
+    def touch(self, keys: Sequence[bytes]) -> None:
+        self._touches.append(keys)
+        self._has_news.set()
+
+    def drop_epoch(self, epoch: int) -> None:
+        self._ended_epochs.append(epoch)
+        self._has_news.set()
+
+    def doubt(self, segment: Segment, keys: Sequence[bytes] = ()) -> None:
+        """Hides a damaged segment and these objects until each object has been checked.
+
+        Damage seldom comes alone, so the first time, one object of every other segment is read.
+        """
+        ids = dict.fromkeys([*map(id_of, keys), *segment.ids.tolist()])
+        with self._lock:
+            new = [id_ for id_ in ids if id_ and id_ not in self.doubted]
+            self.doubted.update(new)
+            self._to_verify.extend(new)
+            if self._to_sample is None:
+                self._to_sample = deque(self.store.index.segments.copy().values())
+        self._has_news.set()
+
+    def finish(self) -> None:
+        """Makes ``run`` do what is queued at full speed, and return."""
+        self._is_closing.set()
+        self._has_news.set()
+
+    def run(self, staging: Staging) -> None:
+        lock = None
+        try:
+            if (lock := self._claim()) is not None:
+                self.store.open()
+                self.has_started.set()
+                self._work(staging, lock)
+        except NewerFormat as error:
+            logger.warning(
+                "the disk is off: %s %s; upgrade umbp, or set another disk_path",
+                self._share.folder.path,
+                error,
+            )
+        except (OSError, BackendError) as error:
+            logger.warning("the disk is off: %s", error)
+        finally:
+            self.is_off = True
+            self.begun_s = math.inf
+            self.has_started.set()
+            if lock is not None:
+                os.close(lock)
+
+    def _claim(self) -> int | None:
+        """Locks the folder when no other engine uses it. Returns None if ``finish`` came first."""
+        share = self._share
+        while True:
+            try:
+                return share.folder.claim(share.dp_index, share.rank, share.rank_count)
+            except BlockingIOError:
+                if not self.has_started.is_set():
+                    logger.warning(
+                        "another engine uses option disk_path; this one uses host memory until the "
+                        "other has ended; give each engine its own disk_path"
+                    )
+                    self.has_started.set()
+            if self._is_closing.wait(RETRY_S):
+                return None
+
+    def _work(self, staging: Staging, lock: int) -> None:
+        while not self.is_off:
+            self._has_news.clear()
+            is_closing = self._is_closing.is_set()
+            self._note_progress()
+            if not os.fstat(lock).st_nlink:
+                raise BackendError(f"{self._share.folder.path} was deleted")
+            # Only as many as are there now, so that touches cannot keep all writes waiting.
+            for _ in range(len(self._touches)):
+                self.store.touch(map(id_of, self._touches.popleft()))
+                self._note_progress()
+            if self._maintain():
+                continue
+            self.begun_s = math.inf
+            pause_s = 0.0 if is_closing else self._next_write_s - time.monotonic()
+            if self._chains and pause_s <= 0:
+                self._let_reads_end()
+                self._write_next(staging)
+            elif is_closing:
+                return
+            else:
+                self._has_news.wait(pause_s if self._chains else None)
+
+    def _maintain(self) -> bool:
+        """Does one piece of the work that goes before writes. Returns whether there was any."""
+        if self._ended_epochs:
+            # If only this engine has left the epoch, the next engine still needs its objects.
+            if (epoch := self._ended_epochs.popleft()) != saved_epoch(self._share.folder):
+                self.store.drop_epoch(epoch)
+        elif self._to_verify:
+            self.store.verify(id_ := self._to_verify.popleft())
+            self.doubted.discard(id_)
+        elif self._to_sample:
+            segment = self._to_sample.popleft()
+            slots = segment.used_slots()
+            if slots and not self.store.verify(segment.ids.item(slots[-1])):
+                self.doubt(segment)
+        else:
+            return False
+        return True
+
+    def _write_next(self, staging: Staging) -> None:
+        """Writes the beginning of the oldest chain, as much as one call takes."""
+        chain = self._chains.popleft()
+        step = objects_per_call(chain.object_bytes, self.store.segment_bytes)
+        for attempt in range(1, _ATTEMPTS + 1):
+            present = self._has(chain.keys[:step])
+            first = [*present, False].index(False)
+            end = [*present, True].index(True, first)
+            try:
+                done = first + self._write(chain.cut(slice(first, end)), staging)
+                break
+            except OSError as error:
+                done = first
+                self._note_failure(error, step * Shape.of(chain.object_bytes).disk_bytes)
+                if attempt == _ATTEMPTS:
+                    self._next_write_s = self._full_until_s = time.monotonic() + RETRY_S
+        rest = chain.cut(slice(done, None))
+        if done < end:
+            self._skip(rest)
+        elif rest.keys:
+            self._chains.appendleft(rest)
+
+    def _write(self, chain: Chain, staging: Staging) -> int:
+        """Writes objects up to the first one that host memory has lost. Returns how many."""
+        parent = chain.parent
+        if not chain.keys or (parent and parent in self._skipped and not self._has([parent])[0]):
+            return 0
+        pinned = self._host.pin_present([chain])
+        try:
+            positions = pinned.positions[0].tolist()
+            count = sum(at == position for at, position in enumerate(positions))
+            if not count:
+                return 0
+            begun_s = self.begun_s = time.monotonic()
+            if begun_s > self._full_until_s:
+                self.store.capacity_bytes = self._share.capacity_bytes
+            # A job may name an object twice.
+            offsets = dict(zip(chain.keys[:count], pinned.offsets[0].tolist(), strict=False))
+            objects = staging.collect(list(offsets.values()), chain.object_bytes)
+            written = self.store.write(list(offsets), objects, chain.object_bytes, parent)
+        finally:
+            self._host.complete_load(pinned.ticket, is_use=False)
+        self.written_bytes += written * chain.object_bytes
+        self._next_write_s = begun_s + written * chain.object_bytes / self._share.write_bytes_per_s
+        if begun_s > self._full_until_s + _FULL_FOR_S:
+            self._has_failed = False
+        return count if written == len(offsets) else written
+
+    def _note_failure(self, error: OSError, call_bytes: int) -> None:
+        """Logs the first of a series of errors. On a full volume, lowers the capacity."""
+        is_full = error.errno in FULL
+        if not self._has_failed:
+            advice = "; umbp evicts older ones; lower option disk_capacity_bytes" if is_full else ""
+            logger.warning("objects cannot be written to disk: %s%s", error, advice)
+        self._has_failed = True
+        if is_full:
+            # Below what is in use: a copy-on-write file system needs space even to overwrite.
+            self.store.capacity_bytes = max(self.store.used_bytes - call_bytes, 2 * call_bytes)
+            self.store.capacity_bytes = min(self.store.capacity_bytes, self._share.capacity_bytes)
+            self._full_until_s = time.monotonic() + _FULL_FOR_S
+
+    def _skip(self, chain: Chain) -> None:
+        missing_count = self._has(chain.keys).count(False)
+        with self._lock:
+            self.skipped_count += missing_count
+            self._skipped[chain.keys[-1]] = None
+            if len(self._skipped) > 4 * _CHAINS_MAX:
+                self._skipped.popitem(last=False)
+
+    def _has(self, keys: Sequence[bytes]) -> list[bool]:
+        return self.store.index.contains(map(id_of, keys))
+
+    def _let_reads_end(self) -> None:
+        give_up_s = time.monotonic() + _LOADS_FIRST_S
+        while self._is_reading() and time.monotonic() < give_up_s:
+            time.sleep(0.001)
+
+    def _note_progress(self) -> None:
+        self.begun_s = time.monotonic()
