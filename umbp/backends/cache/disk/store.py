@@ -29,7 +29,7 @@ _SEGMENT_SLOTS_MAX: Final = 8192
 _SEGMENTS_MIN: Final = 16
 
 _EVICTIONS_PER_SEGMENT: Final = 4
-"""One eviction frees this fraction of a segment's size, so that later writes find adjacent slots."""
+"""One eviction frees a quarter of a segment's size, so that later writes find adjacent slots."""
 
 _STRANDED_SHARE_MAX: Final = 0.03
 """If this share of the capacity is free in slots of other sizes, their segments shrink."""
