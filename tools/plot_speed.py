@@ -1,7 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
 """Draws the charts of docs/speed.md from the samples in benchmarks/results.
 
-python tools/plot_speed.py [--into docs]
+python tools/plot_speed.py [--into docs] [--summary FILE]
 
 Only this script needs matplotlib: pip install matplotlib.
 """
@@ -16,6 +16,7 @@ from typing import Any, Final
 
 try:
     import matplotlib as mpl
+    from matplotlib.axes import Axes
     from matplotlib.figure import Figure
 except ImportError:
     sys.exit("tools/plot_speed.py needs matplotlib: pip install matplotlib")
@@ -29,9 +30,22 @@ STAGES: Final = {
 }
 NAMES: Final = {
     "none": "no connector",
+    "floor": "all KV fits on the GPU",
     "SimpleCPUOffload": "vLLM's SimpleCPUOffload",
     "Offloading": "vLLM's Offloading",
     "v1/umbp": "vLLM's UMBPStore",
+}
+TITLES: Final = {
+    "chat": "{conversations} chats",
+    "agent": "{conversations} agents with long prompts",
+    "small_pool": "{conversations} chats, with a small pool",
+}
+COLOURS: Final = {
+    "umbp memory": "#d9733a",
+    "floor": "#333333",
+    "none": "#b0b7c3",
+    "SimpleCPUOffload": "#3f7fc4",
+    "Offloading": "#4a9c6d",
 }
 BAR_HEIGHT: Final = 0.26
 
@@ -43,6 +57,8 @@ def read(name: str) -> Any:
 
 def spread(values: Sequence[float]) -> tuple[float, float, float]:
     """Returns the median, and its distance to both quartiles."""
+    if len(values) == 1:
+        return values[0], 0.0, 0.0
     first, middle, third = statistics.quantiles(values, n=4)
     return middle, middle - first, third - middle
 
@@ -52,30 +68,47 @@ def new_figure(height: float) -> Figure:
     return Figure(figsize=(10, height), layout="constrained")
 
 
-def draw_conversations(record: Mapping[str, Any]) -> Figure:
-    """Draws each engine's times to the first token. Leaves out each conversation's first turn."""
+def draw_conversations(cases: Mapping[str, Any]) -> Figure:
+    """Draws a panel for each case that has follow-up questions."""
     figure = new_figure(4.6)
-    axes = figure.add_subplot()
+    shown = [case for case in TITLES if case in cases]
+    (panels,) = figure.subplots(1, len(shown), sharey=True, squeeze=False)
+    engines = dict.fromkeys(engine for case in shown for engine in cases[case]["samples"])
+    others = [engine for engine in engines if engine not in COLOURS]
+    colours = COLOURS | {engine: f"C{3 + index}" for index, engine in enumerate(others)}
+    for case, axes in zip(shown, panels, strict=True):
+        draw_waits(axes, cases[case], colours)
+        axes.set_title(TITLES[case].format(**cases[case]["load"]))
+    panels[0].set_ylabel("% of follow-up questions that waited at most this long")
+    lines = {line.get_label(): line for axes in panels for line in axes.lines}
+    figure.legend(handles=list(lines.values()), loc="outside lower center", ncols=5, fontsize=9)
+    return figure
+
+
+def draw_waits(axes: Axes, record: Mapping[str, Any], colours: Mapping[str, str]) -> None:
+    """Draws each engine's times to the first token. Leaves out each conversation's first turn."""
     for engine, rounds in record["samples"].items():
         waits_ms = sorted(
             1e3 * one for sample in rounds for turn in sample["first_s"][1:] for one in turn
         )
         shares = [100 * (index + 1) / len(waits_ms) for index in range(len(waits_ms))]
-        axes.step(waits_ms, shares, where="post", label=NAMES.get(engine, engine))
+        axes.step(
+            waits_ms,
+            shares,
+            where="post",
+            label=NAMES.get(engine, engine),
+            color=colours[engine],
+            linestyle=":" if engine == "floor" else "-",
+            linewidth=2.5 if engine == "umbp memory" else 1.5,
+        )
     axes.set_xscale("log")
     limits = axes.get_xlim()
-    ticks = [one * power for power in (10, 100, 1000) for one in (1, 2, 5)]
+    ticks = [one * power for power in (10, 100, 1000, 10000) for one in (1, 3)]
     axes.set_xticks(ticks, [f"{tick:,}" for tick in ticks])
     axes.set_xticks([], minor=True)
     axes.set_xlim(limits)
     axes.set_xlabel("milliseconds to the first token")
-    axes.set_ylabel("% of follow-up questions that waited at most this long")
-    axes.set_title(
-        f"{record['load']['conversations']} conversations that do not fit into GPU memory"
-    )
     axes.grid(alpha=0.3)
-    figure.legend(loc="outside lower center", ncols=len(record["samples"]))
-    return figure
 
 
 def draw_restores(record: Mapping[str, Any]) -> Figure:
@@ -102,7 +135,7 @@ def draw_restores(record: Mapping[str, Any]) -> Figure:
     axes.set_yticks(range(len(engines)), [NAMES.get(engine, engine) for engine in engines])
     axes.invert_yaxis()
     axes.set_xlabel("milliseconds to the first token: median, with quartiles")
-    axes.set_title(f"A prompt of {record['prompt_tokens']:,} tokens")
+    axes.set_title(f"A prompt of {record['load']['first_tokens'][0]:,} tokens")
     figure.legend(loc="outside lower center", ncols=len(STAGES))
     return figure
 
@@ -112,7 +145,7 @@ def draw_transfers(record: Mapping[str, Any]) -> Figure:
     figure = new_figure(4.6)
     axes = figure.add_subplot()
     rows = [(result, direction) for result in record["results"] for direction in ("store", "load")]
-    colours = {"memory": "#d9733a", "embedded": "#8a63b8"}
+    colours = {"memory": "#d9733a", "embedded": "#8a63b8", "standalone": "#4a9c6d"}
     for row, (result, direction) in enumerate(rows):
         of = result["directions"][direction]
         rates = [rate / 1e9 for rate in of["bytes_per_second"]]
@@ -133,15 +166,24 @@ def main() -> int:
     """Draws all charts."""
     parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
     parser.add_argument("--into", type=Path, default=ROOT / "docs", help="a folder")
-    into = parser.parse_args().into
+    parser.add_argument(
+        "--summary",
+        type=Path,
+        default=RESULTS / "conversations_h200.json",
+        help="the samples of benchmarks/conversations --summary",
+    )
+    arguments = parser.parse_args()
+    record = json.loads(arguments.summary.read_text(encoding="utf-8"))
+    cases = record.get("cases", {"chat": record})
     # With a fixed salt, equal samples give equal files.
     mpl.rcParams["svg.hashsalt"] = "umbp"
-    for name, figure in (
-        ("speed_conversations", draw_conversations(read("conversations_h200"))),
-        ("speed_restore", draw_restores(read("gpu_restore_h200"))),
-        ("speed_transfers", draw_transfers(read("transfers_h200"))),
-    ):
-        path = into / f"{name}.svg"
+    figures = {"speed_transfers": draw_transfers(read("transfers_h200"))}
+    if cases.keys() & TITLES.keys():
+        figures["speed_conversations"] = draw_conversations(cases)
+    if "restore" in cases:
+        figures["speed_restore"] = draw_restores(cases["restore"])
+    for name, figure in figures.items():
+        path = arguments.into / f"{name}.svg"
         figure.savefig(path, metadata={"Date": None})
         print(path)
     return 0

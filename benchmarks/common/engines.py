@@ -1,26 +1,15 @@
 # SPDX-License-Identifier: Apache-2.0
-"""vLLM engines that differ only in their connector, each in its own process.
-
-They all stay up and take turns, so that other load on the machine affects every one of them.
-"""
+"""Configurations of vLLM engines that differ only in their connector."""
 
 import contextlib
 import json
-import multiprocessing
 import os
-import re
-import signal
-import sys
 import tempfile
-import traceback
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import suppress
-from multiprocessing.connection import Connection
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, Final
 
 import attrs
-import torch
 
 LLAMA_8B: Final = {
     "architectures": ["LlamaForCausalLM"],
@@ -48,8 +37,8 @@ SMALL: Final = LLAMA_8B | {
     "head_dim": 64,
     "vocab_size": 1024,
 }
-PATIENCE_S: Final = 300.0
-CLOSING_S: Final = 20.0
+GRAPH_TOKENS: Final = (1, 2, 4, 8, 16, 24, 32, 64, 96, 128, 192, 256, 320, 384, 512)
+"""Sizes of the steps that run as captured graphs. vLLM's default has more, and starts slowly."""
 
 
 @attrs.frozen
@@ -71,14 +60,23 @@ class Connector:
         if not changes or self.transfer_config is None:
             return self
         key = "kv_connector_extra_config"
-        pairs = (change.partition("=") for change in changes)
-        options = {name: json.loads(value) for name, _, value in pairs}
+        options = dict(map(read_option, changes))
         config = self.transfer_config | {key: self.transfer_config[key] | options}
         return attrs.evolve(self, name=":".join([self.name, *changes]), transfer_config=config)
 
 
+def read_option(text: str) -> tuple[str, Any]:
+    """Returns the name and the value in a text such as ``lazy_offload=true``."""
+    name, _, value = text.partition("=")
+    try:
+        return name, json.loads(value)
+    except ValueError:
+        raise ValueError(f"option {text!r} must be NAME=JSON, such as lazy_offload=true") from None
+
+
 STANDALONE: Final = "umbp standalone"
-"""Measured only if the user names it, because a seventh engine would not fit on the GPU."""
+FLOOR: Final = "floor"
+"""An engine without a connector, whose KV memory holds everything."""
 
 
 def umbp(backend: str, **options: Any) -> dict[str, Any]:
@@ -135,17 +133,21 @@ def chosen_connectors(
     Starts MORI's server if a connector needs it. The server stops when ``stack`` is closed.
 
     Raises:
-        ValueError: A name is unknown.
+        ValueError: A name is unknown, or the server does not start.
     """
-    known = connectors(capacity_bytes)
+    known = connectors(capacity_bytes) | {FLOOR: Connector(FLOOR, None)}
     wanted = [name.split(":") for name in names.split(",")]
     unknown = sorted({base for base, *_ in wanted} - {*known, STANDALONE})
     if unknown:
         raise ValueError(f"--connectors has {unknown}, expected some of {[*known, STANDALONE]}")
     if any(base == STANDALONE for base, *_ in wanted):
         from benchmarks.common.server import standalone_server
+        from umbp.errors import UmbpError
 
-        options = stack.enter_context(standalone_server(capacity_bytes))
+        try:
+            options = stack.enter_context(standalone_server(capacity_bytes))
+        except UmbpError as error:
+            raise ValueError(f"{error}; or leave {STANDALONE!r} out of --connectors") from None
         known[STANDALONE] = Connector(STANDALONE, umbp("standalone", **options))
     return [known[base].with_options(changes) for base, *changes in wanted]
 
@@ -157,9 +159,10 @@ class EngineShape:
     Attributes:
         model: Folder of the model. Its weights are dummies, because only times matter.
         device: ``"cuda"`` or ``"cpu"``.
-        max_tokens: Highest number of tokens in a request, and in a step.
+        max_tokens: Highest number of tokens in a request.
         kv_tokens: Tokens that fit into the engine's KV memory.
         tensor_parallel: Number of ranks.
+        step_tokens: Highest number of tokens in a step. None: ``max_tokens``.
     """
 
     model: str
@@ -167,6 +170,7 @@ class EngineShape:
     max_tokens: int
     kv_tokens: int
     tensor_parallel: int = 1
+    step_tokens: int | None = None
 
     @property
     def block_tokens(self) -> int:
@@ -184,9 +188,13 @@ class EngineShape:
 
         keywords: dict[str, Any] = {}
         if self.device == "cuda":
-            # Captured decode graphs without torch.compile, which would take minutes.
-            keywords["compilation_config"] = {"mode": 0, "cudagraph_mode": "FULL_DECODE_ONLY"}
-            # The share of GPU memory that must be free when this engine starts, beside the others.
+            # Graphs for decoding and short prefills, without torch.compile, which takes minutes.
+            keywords["compilation_config"] = {
+                "mode": 0,
+                "cudagraph_mode": "FULL_AND_PIECEWISE",
+                "cudagraph_capture_sizes": list(GRAPH_TOKENS),
+            }
+            # With a fixed size of KV memory, this is only the share that must be free at the start.
             keywords["gpu_memory_utilization"] = 0.05
             kv_bytes = self.kv_tokens * self.token_bytes
             keywords["kv_cache_memory_bytes"] = kv_bytes // self.tensor_parallel
@@ -202,7 +210,8 @@ class EngineShape:
             "dtype": self.dtype,
             "block_size": self.block_tokens,
             "max_model_len": self.max_tokens,
-            "max_num_batched_tokens": self.max_tokens,
+            "worker_cls": "benchmarks.common.worker.WaitingWorker",
+            "max_num_batched_tokens": self.step_tokens or self.max_tokens,
             "max_num_seqs": 64,
             "seed": 0,
             "tensor_parallel_size": self.tensor_parallel,
@@ -227,161 +236,13 @@ def model_folder(*, small: bool) -> Iterator[str]:
         yield folder
 
 
-def serve(
-    connection: Connection, open_engine: Callable[[Connector], Any], connector: Connector, log: str
-) -> None:
-    """Starts an engine. Then executes each method call that arrives through ``connection``."""
-    # vLLM's own processes join this group, and end with it.
-    os.setsid()
-    descriptor = os.open(log, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
-    os.dup2(descriptor, 1)
-    os.dup2(descriptor, 2)
-    if connector.source:
-        # For this process, and for those that vLLM starts.
-        sys.path.insert(0, connector.source)
-        os.environ["PYTHONPATH"] = f"{connector.source}:{os.environ.get('PYTHONPATH', '')}"
-    try:
-        engine = open_engine(connector)
-        connection.send((None, None))
-        while True:
-            method, arguments = connection.recv()
-            connection.send((None, getattr(engine, method)(*arguments)))
-            if method == "close":
-                return
-    except BaseException as error:
-        traceback.print_exc()
-        sys.stdout.flush()
-        with suppress(OSError):  # The benchmark may have been killed.
-            connection.send((f"{type(error).__name__}: {error}", None))
-        # An engine that has failed might not let its processes end.
-        os.killpg(0, signal.SIGKILL)
-
-
-class Child:
-    """An engine's process.
-
-    Args:
-        open_engine: Creates the engine. The new process calls this function.
-        connector: The connector of this engine.
-        log_path: The file for its output.
-    """
-
-    def __init__(
-        self, open_engine: Callable[[Connector], Any], connector: Connector, log_path: Path
-    ) -> None:
-        context = multiprocessing.get_context("spawn")
-        self.name = connector.name
-        self.log_path = log_path
-        self._connection, theirs = context.Pipe()
-        self._process = context.Process(
-            target=serve, args=(theirs, open_engine, connector, str(log_path)), daemon=False
-        )
-        self._process.start()
-        theirs.close()
-
-    def wait(self, patience_s: float = PATIENCE_S) -> Any:
-        """Waits until the engine has started, or has finished a call. Returns the call's result."""
-        if not self._connection.poll(patience_s):
-            raise RuntimeError(f"{self.name} did not answer; see {self.log_path}")
-        try:
-            failure, result = self._connection.recv()
-        except EOFError:
-            failure, result = "the process ended", None
-        if failure is not None:
-            # The cause is often in another process of the engine, and far above the end of the log.
-            log = self.log_path.read_text(errors="replace")
-            causes = dict.fromkeys(re.findall(r"\w*Error: .+", log))
-            raise RuntimeError("\n  ".join([f"{self.name}: {failure}", *causes]))
-        return result
-
-    def call(self, method: str, *arguments: Any) -> Any:
-        """Calls a method of the engine."""
-        self._connection.send((method, arguments))
-        return self.wait()
-
-    def ask_to_end(self) -> None:
-        """Asks the engine to end, but does not wait, so that all engines end at the same time."""
-        with suppress(OSError):
-            self._connection.send(("close", ()))
-
-    def end(self) -> None:
-        """Waits until the process has ended, and kills the processes that it has left behind."""
-        self._process.join(CLOSING_S)
-        assert self._process.pid is not None
-        with suppress(ProcessLookupError):
-            os.killpg(self._process.pid, signal.SIGKILL)
-
-
-@contextlib.contextmanager
-def started(
-    open_engine: Callable[[Connector], Any], chosen: Sequence[Connector]
-) -> Iterator[list[Child]]:
-    """Starts all engines at once, and yields those that have started."""
-    if torch.version.cuda:
+def set_environment(device: str) -> None:
+    """Sets the variables that engines inherit. vLLM reads some of them when it is imported."""
+    if device == "cuda":
+        os.environ["VLLM_USE_BREAKABLE_CUDAGRAPH"] = "1"
+    if not Path("/dev/kfd").exists():
         # MORI's gather kernel runs only on AMD GPUs. umbp turns it off elsewhere, v1/umbp does not.
         os.environ.setdefault("UMBP_DRAM_GATHER_KERNEL", "0")
     # On a CPU, vLLM would bind threads differently if an engine has a connector.
     os.environ.setdefault("VLLM_CPU_OMP_THREADS_BIND", "nobind")
-    logs = Path(tempfile.mkdtemp(prefix="umbp-benchmark-"))
-    children: list[Child] = []
-    try:
-        for connector in chosen:
-            log_path = logs / f"{re.sub(r'[^a-zA-Z0-9]+', '-', connector.name)}.log"
-            children.append(Child(open_engine, connector, log_path))
-        up = list(children)
-        take_turns(up, Child.wait)
-        yield up
-    finally:
-        for child in children:
-            child.ask_to_end()
-        for child in children:
-            child.end()
-
-
-def take_turns(children: list[Child], turn: Callable[[Child], Any]) -> dict[str, Any]:
-    """Returns the result of ``turn`` for each engine. Removes failed engines from ``children``."""
-    results = {}
-    for child in list(children):
-        try:
-            results[child.name] = turn(child)
-        except (RuntimeError, OSError) as error:
-            print(f"left out: {error}", flush=True)
-            children.remove(child)
-    return results
-
-
-def missing_umbp(chosen: Sequence[Connector], children: Sequence[Child]) -> list[str]:
-    """Returns a line for each failed engine that uses umbp."""
-    up = {child.name for child in children}
-    return [
-        f"{connector.name} failed"
-        for connector in chosen
-        if connector.name.startswith("umbp") and connector.name not in up
-    ]
-
-
-def report_missed(missed: Sequence[str], *, check: bool) -> int:
-    """Prints each missed target and each failed engine, and returns the exit status."""
-    for line in missed:
-        print(f"missed: {line}")
-    return 1 if missed and check else 0
-
-
-def rounded(value: Any) -> Any:
-    """Rounds all seconds in nested lists and dictionaries to microseconds."""
-    if isinstance(value, float):
-        return round(value, 6)
-    if isinstance(value, dict):
-        return {name: rounded(one) for name, one in value.items()}
-    return [rounded(one) for one in value] if isinstance(value, list) else value
-
-
-def save(path: Path | None, record: Mapping[str, Any]) -> None:
-    """Writes the record of all measurements so far, if the user has named a file."""
-    if path is not None:
-        path.write_text(json.dumps(rounded(record)) + "\n", encoding="utf-8")
-
-
-def note(text: str) -> None:
-    """Prints the progress of the benchmark to stderr."""
-    print(text, file=sys.stderr, flush=True)
+    os.environ.setdefault("VLLM_NO_USAGE_STATS", "1")

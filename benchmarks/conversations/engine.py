@@ -3,11 +3,13 @@
 
 import asyncio
 import contextlib
+import gc
 import time
 from collections.abc import Sequence
 from typing import Any, Final
 
 import attrs
+import vllm
 from vllm import SamplingParams
 from vllm.engine.arg_utils import AsyncEngineArgs
 from vllm.sampling_params import RequestOutputKind
@@ -16,9 +18,10 @@ from vllm.v1.metrics.loggers import StatLoggerBase
 
 from benchmarks.common.engines import Connector, EngineShape
 from benchmarks.conversations.load import Load, Turn, conversations
+from benchmarks.gpu_restore.engine import QUIET_STEPS, SETTLE_S
 
 UTILISATION_INTERVAL_S: Final = 0.1
-WARM_UP_SEED: Final = -1
+WARM_UP_TOKENS: Final = 3000
 
 
 class CacheTotals(StatLoggerBase):  # type: ignore[misc]
@@ -56,12 +59,10 @@ class ChatEngine:
 
     Args:
         shape: The configuration that all engines share.
-        load: The conversations of a round.
         connector: The connector of this engine.
     """
 
-    def __init__(self, shape: EngineShape, load: Load, connector: Connector) -> None:
-        self._load = load
+    def __init__(self, shape: EngineShape, connector: Connector) -> None:
         self._loop = asyncio.new_event_loop()
         self._totals = CacheTotals()
         self._gpu = _gpu(shape.device)
@@ -69,26 +70,62 @@ class ChatEngine:
         arguments = AsyncEngineArgs(**shape.arguments(connector), disable_log_stats=True)
         self._engine = AsyncLLM.from_engine_args(arguments, stat_loggers=[lambda *_: self._totals])
         self._vocabulary = self._engine.model_config.get_vocab_size()
-        self._loop.run_until_complete(self._warm_up())
+        self._loop.run_until_complete(self._warm_up(min(shape.max_tokens // 2, WARM_UP_TOKENS)))
+        # A full collection of vLLM's modules would stop all simulated users.
+        gc.freeze()
 
-    def round(self, seed: int) -> dict[str, Any]:
+    def release(self) -> str:
+        """Returns vLLM's version."""
+        return str(vllm.__version__)
+
+    def round(self, load: Load, seed: str) -> dict[str, Any]:
         """Makes conversations from a seed, runs them, and returns the measurements."""
-        return self._loop.run_until_complete(self._round(self._load, seed))
+        return self._loop.run_until_complete(self._round(load, seed))
+
+    def restore(self, load: Load, seed: str) -> dict[str, Any]:
+        """Times one prompt without cached KV, with the prefix cache, and with restored KV."""
+        (turns,) = conversations(load, seed, self._vocabulary)
+        taken: dict[str, Any] = {}
+        for stage in ("cold", "hit", "restored"):
+            self._loop.run_until_complete(self._settle() if stage == "hit" else self._forget())
+            samples = Samples([[]])
+            self._loop.run_until_complete(self._talk(turns, samples))
+            taken |= {f"{stage}_s": samples.first_s[0][0], f"{stage}_cached": samples.cached_tokens}
+        return taken
 
     def close(self) -> None:
         """Ends the engine."""
         self._engine.shutdown()
 
-    async def _warm_up(self) -> None:
-        """Runs a few conversations, because vLLM compiles and allocates at the first use."""
-        load = attrs.evolve(self._load, conversations=4, turns=2, pause_s=0.0)
-        await self._round(load, WARM_UP_SEED)
-        # Wait until the stores have ended.
-        await asyncio.sleep(1.0)
-        await self._engine.reset_prefix_cache()
-        await self._round(load, WARM_UP_SEED)
+    async def _warm_up(self, tokens: int) -> None:
+        """Stores and restores a few prompts, because the first use compiles and allocates."""
+        load = Load(
+            conversations=4,
+            turns=2,
+            system_tokens=0,
+            first_tokens=(tokens // 2, tokens),
+            answer_tokens=(15, 25),
+            pause_s=0.05,
+        )
+        for _ in range(2):
+            await self._round(load, "warm-up")
+            await self._forget()
 
-    async def _round(self, load: Load, seed: int) -> dict[str, Any]:
+    async def _settle(self) -> None:
+        """Runs a few steps, because some connectors notice the end of a store only in a step."""
+        await self._talk([Turn([10], 1, 0.01)] * QUIET_STEPS, Samples([[]] * QUIET_STEPS))
+        await asyncio.sleep(0.02)
+
+    async def _forget(self) -> None:
+        """Empties vLLM's own prefix cache."""
+        give_up_s = time.monotonic() + SETTLE_S
+        while time.monotonic() < give_up_s:
+            await self._settle()
+            if await self._engine.reset_prefix_cache():
+                return
+        raise RuntimeError("the prefix cache cannot be emptied: blocks stay in use")
+
+    async def _round(self, load: Load, seed: str) -> dict[str, Any]:
         everybody = conversations(load, seed, self._vocabulary)
         samples = Samples([[] for _ in range(load.turns)])
         restored_before = self._totals.restored_tokens

@@ -18,6 +18,7 @@ class Load:
         question_tokens: Minimum and maximum length of a later question.
         answer_tokens: Minimum and maximum length of an answer.
         pause_s: Mean time between an answer and the next question.
+        interval_s: Time between the beginnings of two conversations. None: they begin at random.
     """
 
     conversations: int = 24
@@ -27,6 +28,7 @@ class Load:
     question_tokens: tuple[int, int] = (20, 300)
     answer_tokens: tuple[int, int] = (40, 120)
     pause_s: float = 2.5
+    interval_s: float | None = None
 
     @property
     def tokens(self) -> int:
@@ -53,7 +55,7 @@ class Turn:
     pause_s: float
 
 
-def conversations(load: Load, seed: int, vocabulary: int) -> list[list[Turn]]:
+def conversations(load: Load, seed: int | str, vocabulary: int) -> list[list[Turn]]:
     """Returns the turns of each conversation. The first turn starts with the system prompt."""
     source = random.Random(seed)
 
@@ -62,12 +64,14 @@ def conversations(load: Load, seed: int, vocabulary: int) -> list[list[Turn]]:
 
     system = text(load.system_tokens)
     found = []
-    for _ in range(load.conversations):
+    for number in range(load.conversations):
         turns = []
         for index in range(load.turns):
             question = text(source.randint(*(load.question_tokens if index else load.first_tokens)))
             # Conversations begin within one mean pause.
             pause_s = load.pause_s * source.uniform(*((0.5, 1.5) if index else (0, 1)))
+            if not index and load.interval_s is not None:
+                pause_s = number * load.interval_s
             turns.append(
                 Turn(
                     question if index else [*system, *question],

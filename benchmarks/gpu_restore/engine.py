@@ -45,6 +45,12 @@ class MeasuredEngine:
         self._core = self._llm.llm_engine.engine_core.engine_core
         self._next_id = 0
 
+    def release(self) -> str:
+        """Returns vLLM's version."""
+        import vllm
+
+        return str(vllm.__version__)
+
     def prompt(self, seed: int) -> list[int]:
         """Makes a long prompt from a seed."""
         return prompt_of(self._prompt_tokens + LEFT_TOKENS, seed, self._vocabulary)

@@ -10,29 +10,22 @@ A second part measures how much long prompts delay other requests that decode at
 
 import argparse
 import sys
-from collections.abc import Iterator
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 from typing import Any
 
-import vllm
-
 from benchmarks.common.engines import (
-    Child,
     EngineShape,
     chosen_connectors,
     connectors,
-    missing_umbp,
     model_folder,
-    report_missed,
-    save,
-    started,
-    take_turns,
+    set_environment,
 )
 from benchmarks.common.measure import origin
-from benchmarks.gpu_restore.engine import MeasuredEngine
-from benchmarks.gpu_restore.report import failures, print_report
+from benchmarks.common.processes import Child, Run, run_alone
+from benchmarks.common.results import note, report_missed, save
+from benchmarks.gpu_restore.report import failures, print_report, round_line
 
 POOL_BYTES = 8 << 30
 WARM_UP_ROUNDS = 2
@@ -42,38 +35,28 @@ RUNNING = 16
 """Number of requests that decode while long prompts arrive."""
 ARRIVALS = 4
 KV_TOKENS = 40960
-"""Enough for the arriving prompts and the running requests. Six such engines fit on 141 GB."""
+"""Enough for the arriving prompts and the running requests."""
 
 
-def take_rounds(children: list[Child], rounds: int) -> dict[str, list[Any]]:
-    """Lets the engines answer prompts in turn, and returns the samples of each engine."""
-    taken = []
-    for index in range(WARM_UP_ROUNDS + rounds):
-        taken.append(
-            take_turns(children, lambda child, seed=100 + index: child.call("round", seed))
-        )
-        print(f"round {index + 1} of {WARM_UP_ROUNDS + rounds}", file=sys.stderr, flush=True)
-    return {
-        child.name: [samples[child.name] for samples in taken[WARM_UP_ROUNDS:]]
-        for child in children
-    }
+def measure(arguments: argparse.Namespace, record: dict[str, Any], child: Child) -> None:
+    """Adds an engine's rounds to ``record``, and saves it after each.
 
-
-def take_gaps(
-    children: list[Child], rounds: int, output_tokens: int
-) -> Iterator[dict[str, dict[str, list[list[float]]]]]:
-    """Measures times between tokens. After each round, yields the results of all rounds so far.
-
-    The result is ``gaps[engine][kind][round]``. The kind is ``quiet``, ``hits`` or ``restores``.
+    Times between tokens are in ``record["gaps"][engine][kind][round]``.
     """
-    gaps: dict[str, dict[str, list[list[float]]]] = {child.name: {} for child in children}
-    for index in range(GAP_WARM_UPS + rounds):
-        taken = take_turns(children, lambda child: gaps_of_a_round(child, output_tokens))
-        for name, kinds in taken.items() if index >= GAP_WARM_UPS else ():
-            for kind, of_round in kinds.items():
-                gaps[name].setdefault(kind, []).append(of_round)
-        print(f"gaps {index + 1} of {GAP_WARM_UPS + rounds}", file=sys.stderr, flush=True)
-        yield gaps
+    record["vllm"] = child.call("release")
+    for index in range(-WARM_UP_ROUNDS, arguments.rounds):
+        sample = child.call("round", 100 + index)
+        if index >= 0:
+            record["samples"].setdefault(child.name, []).append(sample)
+            save(arguments.json, record)
+            print(f"{child.name}: {round_line(sample)}", flush=True)
+    for index in range(-GAP_WARM_UPS, arguments.gap_rounds) if arguments.gap_rounds else ():
+        kinds = gaps_of_a_round(child, arguments.output_tokens)
+        if index >= 0:
+            for kind, gaps in kinds.items():
+                record["gaps"].setdefault(child.name, {}).setdefault(kind, []).append(gaps)
+            save(arguments.json, record)
+            note(f"gaps {index + 1} of {arguments.gap_rounds}")
 
 
 def gaps_of_a_round(child: Child, output_tokens: int) -> dict[str, list[float]]:
@@ -102,7 +85,7 @@ def main() -> int:
     parser.add_argument("--output-tokens", type=int, default=200, help="of each running request")
     parser.add_argument("--tensor-parallel", type=int, default=1, help="ranks of each engine")
     parser.add_argument("--small", action="store_true", help="a tiny model, to try the program")
-    parser.add_argument("--json", type=Path, help="file for all samples")
+    parser.add_argument("--json", type=Path, help="file for all samples, written after each round")
     parser.add_argument("--check", action="store_true", help="fail when a ratio is missed")
     arguments = parser.parse_args()
     capacity = POOL_BYTES >> 4 if arguments.small else POOL_BYTES
@@ -118,27 +101,25 @@ def main() -> int:
             KV_TOKENS,
             arguments.tensor_parallel,
         )
-        open_engine = partial(MeasuredEngine, shape, arguments.tokens)
-        up = stack.enter_context(started(open_engine, chosen))
-        if not up:
-            print("no engine started")
-            return 1
         record: dict[str, Any] = {
             "benchmark": "gpu_restore",
             "origin": origin(["torch", "numpy"], sys.argv[1:]),
-            "vllm": vllm.__version__,
             "prompt_tokens": arguments.tokens,
             "tensor_parallel": arguments.tensor_parallel,
-            "samples": take_rounds(up, arguments.rounds),
+            "samples": {},
             "gaps": {},
         }
-        save(arguments.json, record)
-        print_report(record)
-        if arguments.gap_rounds:
-            for record["gaps"] in take_gaps(up, arguments.gap_rounds, arguments.output_tokens):
-                save(arguments.json, record)
-            print_report(record)
-    missed = failures(record) + missing_umbp(chosen, up)
+        set_environment(arguments.device)
+        factory = "benchmarks.gpu_restore.engine:MeasuredEngine"
+        take = partial(measure, arguments, record)
+        failed = run_alone(
+            [Run(one.name, factory, (shape, arguments.tokens, one), take) for one in chosen]
+        )
+    if not record["samples"]:
+        print("no engine was measured")
+        return 1
+    print_report(record)
+    missed = failures(record) + [f"{name} failed" for name in failed if name.startswith("umbp")]
     return report_missed(missed, check=arguments.check)
 
 

@@ -14,6 +14,7 @@ PEERS = ("SimpleCPUOffload", "Offloading", "v1/umbp")
 RESTORE_RATIO = "restore, of the best peer"
 COLD_RATIO = "cold prefill with stores, of without"
 GAP_RATIO = "99th percentile of gaps, restores of hits"
+GAP_KINDS = {"quiet": "gaps p99: quiet", "hits": "with hits", "restores": "with restores"}
 OF_MEMORY = {
     "umbp embedded": "restore with embedded, of memory",
     "umbp standalone": "restore with standalone, of memory",
@@ -77,14 +78,16 @@ def gap_ratios(record: Mapping[str, Any], name: str) -> list[float]:
 
     Returns one ratio for each round. A ratio above 1 means that restores cause longer delays.
     """
-    rounds = record["gaps"].get(name, {})
+    rounds = record.get("gaps", {}).get(name, {})
     pairs = zip(rounds.get("restores", []), rounds.get("hits", []), strict=False)
     return [percentile(restores, 0.99) / percentile(hits, 0.99) for restores, hits in pairs]
 
 
 def pooled(record: Mapping[str, Any], name: str, kind: str) -> list[float]:
     """Collects the times between tokens from all rounds in one list."""
-    return [gap for of_round in record["gaps"].get(name, {}).get(kind, []) for gap in of_round]
+    return [
+        gap for of_round in record.get("gaps", {}).get(name, {}).get(kind, []) for gap in of_round
+    ]
 
 
 def failures(record: Mapping[str, Any]) -> list[str]:
@@ -102,12 +105,19 @@ def failures(record: Mapping[str, Any]) -> list[str]:
     return missed
 
 
+def round_line(sample: Mapping[str, Any]) -> str:
+    """Returns the times of one round, in one line."""
+    times = (f"{stage} {1e3 * sample[f'{stage}_s']:.1f}" for stage in ("cold", "hit", "restored"))
+    return f"{', '.join(times)} ms"
+
+
 def print_report(record: Mapping[str, Any]) -> None:
     """Prints a row for each engine, and the ratios."""
     table = Table(title=f"{record['prompt_tokens']} tokens, milliseconds: median (quartiles)")
     table.add_column("engine")
     fields = {"cold": "cold_s", "prefix hit": "hit_s", "restored": "restored_s"}
-    for title in (*fields, "tokens restored", "gaps p99: quiet", "with hits", "with restores"):
+    kinds = GAP_KINDS if record.get("gaps") else {}
+    for title in (*fields, "tokens restored", *kinds.values()):
         table.add_column(title, justify="right")
     for name, samples in record["samples"].items():
         cells = []
@@ -116,7 +126,7 @@ def print_report(record: Mapping[str, Any]) -> None:
             middle = median_s(record, name, field)
             cells.append(f"{middle * 1e3:.1f} ({first * 1e3:.1f}..{third * 1e3:.1f})")
         cells.append(str(min(sample["restored_cached"] for sample in samples)))
-        for kind in ("quiet", "hits", "restores"):
+        for kind in kinds:
             taken = pooled(record, name, kind)
             cells.append(f"{percentile(taken, 0.99) * 1e3:.2f}" if taken else "")
         table.add_row(name, *cells)

@@ -9,7 +9,6 @@ scenario stores objects, loads them into other blocks, and compares the bytes.
 """
 
 import argparse
-import json
 import statistics
 import sys
 import time
@@ -25,6 +24,7 @@ from rich.console import Console
 from rich.table import Table
 
 from benchmarks.common.measure import origin
+from benchmarks.common.results import note, save
 from benchmarks.common.server import standalone_server
 from umbp.backends.base import (
     KVMemory,
@@ -279,24 +279,24 @@ def main() -> int:
     has_gpu = torch.cuda.is_available()
     device = torch.device("cuda", torch.cuda.current_device()) if has_gpu else torch.device("cpu")
     size = (arguments.mib or (1024 if has_gpu else 64)) << 20
-    results = []
+    results: list[dict[str, Any]] = []
+    record = {
+        "benchmark": "transfers",
+        "origin": origin(["torch", "numpy"], sys.argv[1:]),
+        "device": torch.cuda.get_device_name(device) if has_gpu else "cpu",
+        "results": results,
+    }
     for backend_name in arguments.backends.split(","):
         try:
             for scenario in SCENARIOS:
                 results.append(measure(scenario, backend_name, size, device))
+                save(arguments.json, record)
+                note(f"measured {backend_name}, {results[-1]['scenario']}")
         except UmbpError as error:
             print(f"{backend_name} was left out: {error}")
             if arguments.check and backend_name == "memory":
                 return 1
     print_report(results)
-    if arguments.json:
-        record = {
-            "benchmark": "transfers",
-            "origin": origin(["torch", "numpy"], sys.argv[1:]),
-            "device": torch.cuda.get_device_name(device) if has_gpu else "cpu",
-            "results": results,
-        }
-        arguments.json.write_text(json.dumps(record, indent=1) + "\n", encoding="utf-8")
     shares = {
         f"{result['scenario']}, {direction}": of["share"]
         for result in results

@@ -1,18 +1,16 @@
 # SPDX-License-Identifier: Apache-2.0
 """The benchmark of conversations: all engines get the same load, and ratios are judged."""
 
-import importlib
 import random
 from contextlib import ExitStack
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 import pytest
 
 from benchmarks.common import engines
 from benchmarks.conversations import load as chat_load
-from benchmarks.conversations import policies
+from benchmarks.conversations import main, policies
 from benchmarks.conversations import report as chat_report
 from umbp import sizing
 
@@ -36,43 +34,62 @@ def test_conversations_share_only_the_system_prompt_and_fit_the_limit() -> None:
     assert load.system_tokens + own == pytest.approx(load.tokens, rel=0.2)
 
 
-def sample(first_s: float, gap_s: float, total_s: float) -> dict[str, Any]:
+def sample(first_s: float, gap_s: float) -> dict[str, Any]:
     """A round in which the first turn was slow, as it is for everybody."""
-    return {"first_s": [[9.0], [first_s], [first_s]], "gaps_s": [gap_s], "total_s": total_s}
+    return {"first_s": [[9.0], [first_s], [first_s]], "gaps_s": [gap_s]}
+
+
+SAMPLES = {
+    "floor": [sample(0.025, 0.01)],
+    "umbp memory": [sample(0.04, 0.01), sample(0.05, 0.01), sample(9.0, 0.01)],
+    "SimpleCPUOffload": [sample(0.1, 0.02)],
+    "Offloading": [sample(0.2, 0.005)],
+}
 
 
 def test_ratios_compare_with_the_best_other_connector() -> None:
-    samples = {
-        "none": [sample(0.4, 0.01, 20)],
-        "umbp memory": [sample(0.04, 0.01, 9), sample(0.05, 0.01, 9), sample(9.0, 0.01, 9)],
-        "SimpleCPUOffload": [sample(0.1, 0.02, 10)],
-        "Offloading": [sample(0.2, 0.005, 11)],
-    }
-    ratios = chat_report.ratios({"samples": samples})
-    assert list(ratios.values()) == pytest.approx([0.5, 0.9, 2.0, 0.125])
-    (missed,) = chat_report.failures({"samples": samples})
-    assert missed == "p99 between tokens, against the best other connector: 2.000, at most 1.0"
+    ratios = chat_report.ratios("chat", SAMPLES)
+    assert (ratios["TTFT p50"], ratios["ITL mean"]) == pytest.approx((0.5, 2.0))
+    assert chat_report.failures({"chat": {"samples": SAMPLES}}) == [
+        "chat, ITL mean, against the best other connector: 2.000, at most 1.02",
+        "chat, ITL p99, against the best other connector: 2.000, at most 1.05",
+    ]
 
 
-def test_an_engine_that_did_not_start_is_not_compared() -> None:
-    only_ours = {"samples": {"umbp memory": [sample(0.1, 0.01, 9)]}}
-    assert chat_report.ratios(only_ours) == {}
-    assert chat_report.ratios({"samples": {"none": [sample(0.1, 0.01, 9)]}}) == {}
+def test_without_hits_ratios_compare_with_no_connector() -> None:
+    ratios = chat_report.ratios("no_hits", SAMPLES)
+    assert (ratios["TTFT mean"], ratios["ITL mean"]) == pytest.approx((2.0, 1.0))
 
 
-def test_an_engine_may_use_another_checkout(tmp_path: Path) -> None:
-    (tmp_path / "umbp").mkdir()
-    (tmp_path / "umbp" / "__init__.py").write_text("old = True")
-    connector = engines.checkout(tmp_path, 0)
-    # Stands in for an engine: it can say what a package contains.
-    open_engine = partial(importlib.import_module, "pkgutil")
-    child = engines.Child(open_engine, connector, tmp_path / "log")
-    try:
-        assert child.wait() is None
-        assert child.call("get_data", "umbp", "__init__.py") == b"old = True"
-    finally:
-        child.ask_to_end()
-        child.end()
+@pytest.mark.parametrize("name", ["umbp memory", "Offloading"])
+def test_an_engine_that_did_not_start_is_not_compared(name) -> None:
+    assert chat_report.ratios("chat", {name: SAMPLES[name]}) == {}
+
+
+def starts(*arguments):
+    """Returns the shape and the connector of each engine that a command would start."""
+    with ExitStack() as stack:
+        runs = main.make_runs(stack, main.make_parser().parse_args(arguments), {})
+        return [run.arguments for run in runs]
+
+
+def test_an_engine_starts_again_only_for_other_sizes_of_memory() -> None:
+    found = starts("--connectors=umbp memory,floor", f"--cases={','.join(main.LOADS)}")
+    (loaded, _), (small, connector), (no_hits, _), (floor, _) = found
+    for case in ("chat", "agent"):
+        assert main.LOADS[case].tokens / loaded.kv_tokens == pytest.approx(3, rel=0.05)
+        assert floor.kv_tokens > main.LOADS[case].tokens
+    assert no_hits.kv_tokens > main.LOADS["no_hits"].tokens
+    options = connector.transfer_config["kv_connector_extra_config"]
+    assert options["total_capacity_bytes"] == small.kv_tokens * (128 << 10)
+
+
+def test_an_option_reaches_each_umbp_engine_that_does_not_set_it() -> None:
+    found = starts(
+        "--connectors=umbp memory,umbp memory:timeout_ms=2,Offloading", "--option=timeout_ms=1"
+    )
+    options = [connector.transfer_config["kv_connector_extra_config"] for _, connector in found]
+    assert [one.get("timeout_ms") for one in options] == [1, 2, None]
 
 
 def test_a_connector_may_have_options() -> None:

@@ -2,7 +2,10 @@
 """The benchmark of restores: vLLM takes its connectors' configurations, and an engine may fail."""
 
 import importlib
+import json
+from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -41,26 +44,11 @@ def test_vllm_finds_the_connector_that_is_meant(benchmark_module: Any, name: str
     assert f"{found.__module__}.{found.__name__}".endswith(TYPES[name])
 
 
-class Engine:
-    """Stands in for an engine's process; fails at some turn."""
-
-    def __init__(self, name: str, fails_at: int | None = None) -> None:
-        self.name = name
-        self._left = fails_at
-
-    def call(self, *_: Any) -> str:
-        if self._left is not None:
-            self._left -= 1
-            if self._left < 0:
-                raise RuntimeError(f"{self.name}: broken")
-        return self.name
-
-
-def test_an_engine_that_fails_leaves_and_the_others_go_on(
-    benchmark_module: Any, capsys: pytest.CaptureFixture[str]
-) -> None:
-    engines = [Engine("a"), Engine("b", fails_at=3), Engine("c")]
-    samples = benchmark_module.take_rounds(engines, 2)
-    assert samples == {"a": ["a", "a"], "c": ["c", "c"]}
-    assert [engine.name for engine in engines] == ["a", "c"]
-    assert capsys.readouterr().out == "left out: b: broken\n"
+def test_each_round_is_saved_before_the_next(benchmark_module: Any, tmp_path) -> None:
+    sample = {"cold_s": 0.2, "hit_s": 0.02, "restored_s": 0.03}
+    answers = ["0.35", *[sample] * (benchmark_module.WARM_UP_ROUNDS + 1), RuntimeError("broken")]
+    child = SimpleNamespace(name="a", call=mock.Mock(side_effect=answers))
+    arguments = SimpleNamespace(rounds=2, json=tmp_path / "samples.json")
+    with pytest.raises(RuntimeError):
+        benchmark_module.measure(arguments, {"samples": {}}, child)
+    assert json.loads(arguments.json.read_text())["samples"] == {"a": [sample]}
