@@ -14,10 +14,10 @@ import tempfile
 import time
 from pathlib import Path
 
-from umbp.backends.pool.arena import Arena
+from umbp.backends.cache.base import Chain
+from umbp.backends.cache.manager import LocalManager
 from umbp.backends.pool.disk import DiskTier
 from umbp.backends.pool.object_files import PAGE_BYTES, ObjectFiles
-from umbp.backends.pool.object_index import ObjectIndex
 
 SHARE_MIN = 0.8
 """Lowest allowed speed, as a share of the plain copy's speed."""
@@ -40,16 +40,18 @@ def plain(folder: Path, memory: memoryview, object_bytes: int) -> tuple[float, f
 
 def tier(folder: Path, memory: memoryview, object_bytes: int) -> tuple[float, float]:
     """Writes objects with umbp's disk tier, then reads them. Returns both times in seconds."""
-    index = ObjectIndex(Arena(len(memory), PAGE_BYTES))
+    index = LocalManager(len(memory), alignment_bytes=PAGE_BYTES)
+    index.register([object_bytes])
     disk = DiskTier(ObjectFiles(folder, 8 * len(memory)), index, memory, float("inf"))
     keys = [b"%060d" % number for number in range(len(memory) // object_bytes)]
-    index.publish(index.reserve(keys, object_bytes))
+    index.complete_store(index.prepare_store([Chain(keys, object_bytes)]).ticket)
     times = [time.perf_counter()]
     disk.note_use(keys, object_bytes)
     while not disk.contains(keys[-1:])[0]:
         time.sleep(0.001)
     times.append(time.perf_counter())
-    index.clear()
+    index.close(0)
+    index.register([object_bytes])
     disk.bring(keys, object_bytes, time.monotonic() + 600)
     times.append(time.perf_counter())
     disk.close(10)

@@ -7,6 +7,8 @@
 import time
 from collections.abc import Sequence
 
+import managers
+
 from umbp.backends.base import (
     JobResult,
     KVMemory,
@@ -149,7 +151,8 @@ class HeldPool(WorkerPool):
     def evict_all(self) -> None:
         """Removes every object."""
         assert isinstance(self._inner, MemoryPool)
-        self._inner._index.clear()
+        managers.evict(self._inner._manager, managers.held_keys(self._inner._manager))
+        self._inner.take_evictions()
 
     def take_evictions(self) -> list[bytes]:
         return self._inner.take_evictions()

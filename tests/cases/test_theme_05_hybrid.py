@@ -5,13 +5,13 @@ import itertools
 from types import SimpleNamespace
 from typing import Any
 
+import managers
 import pytest
 from connector.bench import Bench
 from connector.fakes import FakeRequest, block_hash, step_output
 from connector.group_bench import HASHES, config_of, find, full, make_manager, state, window
 
-from umbp.backends.pool.arena import Arena
-from umbp.backends.pool.object_index import ObjectIndex
+from umbp.backends.cache.manager import LocalManager
 from umbp.connector.groups import GroupRules, GroupsHit
 from umbp.connector.metadata import unpack_ids
 from umbp.connector.setup import load_async
@@ -142,25 +142,25 @@ def test_case_5_7_block_that_is_offered_twice_is_pinned_once() -> None:
 class Listed:
     """The hashes that an index of objects lists, as a lookup sees them."""
 
-    def __init__(self, index: ObjectIndex) -> None:
+    def __init__(self, index: LocalManager) -> None:
         self.index = index
 
     def __contains__(self, hash_: bytes) -> bool:
-        return self.index.contains([hash_])[0]
+        return self.index.lookup([hash_])[0]
 
 
 def test_case_5_9_unfinished_object_is_a_miss_and_no_request_waits_for_it() -> None:
     """Every pattern of four blocks that are stored, missing, being stored, or in quarantine."""
     rules = GroupRules(make_manager(window(32), block=16, unit=16))
     for pattern in itertools.product("SMPQ", repeat=4):
-        index = ObjectIndex(Arena(1 << 12))
+        index = managers.open_manager(64)
         bench = Bench(rules=rules, quarantine_s=30.0)
         bench.lookups.stored = Listed(index)  # type: ignore[assignment]
         for at, kind in enumerate(pattern):
             if kind in "SQ":
-                index.publish(index.reserve([block_hash(at)], 64))
+                managers.store(index, block_hash(at))
             elif kind == "P":
-                index.reserve([block_hash(at)], 64)
+                managers.reserve(index, block_hash(at))
         quarantined = [block_hash(at) for at, kind in enumerate(pattern) if kind == "Q"]
         bench.core.quarantine.add(quarantined, 0.0)
         expected = 0

@@ -132,7 +132,9 @@ def held_hashes(_: Any, epoch: int) -> set[Any]:
     from vllm.v1.core.kv_cache_utils import maybe_convert_block_hash
 
     pool: Any = worker_pool()
-    keys = [key for key in list(pool._index._objects) if split_prefix(key)[0] == epoch]
+    host = getattr(pool._manager, "host", pool._manager)
+    objects = host._index.items(range(host._slabs.slot_count))
+    keys = [key for _, key in objects if split_prefix(key)[0] == epoch]
     return {maybe_convert_block_hash(key[PREFIX_BYTES:]) for key in keys}
 
 

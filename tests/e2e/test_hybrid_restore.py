@@ -7,6 +7,7 @@ Before a prompt is restored, vLLM's prefix cache is emptied and all KV memory is
 
 from typing import Any
 
+import managers
 import pytest
 from engine import Engine, EngineSettings, prompt
 from engine_process import EngineProcess
@@ -79,15 +80,15 @@ def spoil_objects(engine: Engine, group: int) -> int:
     from vllm.distributed.kv_transfer import get_kv_transfer_group
 
     pool: Any = get_kv_transfer_group().worker_side._pool
-    objects = [
-        found
-        for key, found in pool._index._objects.items()
+    keys = [
+        key
+        for key in managers.held_keys(pool._manager)
         if int.from_bytes(key[24:26], "big") == group
     ]
-    for found in objects:
-        view = pool._buffer[found.offset : found.offset + found.object_bytes]
-        view.bitwise_not_()
-    return len(objects)
+    size = pool._layouts[group].object_bytes if keys else 0
+    for offset in managers.load(pool._manager, *keys, size=size).offsets[0]:
+        pool._buffer[offset : offset + size].bitwise_not_()
+    return len(keys)
 
 
 @pytest.mark.parametrize("group", range(4))

@@ -6,11 +6,11 @@ import threading
 import time
 
 import attrs
+import managers
 import numpy as np
 
 from umbp.backends.base import JobResult, TransferOutcome, TransferPart
 from umbp.backends.memory import MemoryOptions, MemoryPool
-from umbp.backends.pool.object_index import ObjectIndex
 from umbp.errors import UsageError
 
 PATIENCE_S = 1.0
@@ -58,9 +58,10 @@ class Overwrites(Broken):
         for part in job.parts:
             for key, block_id in zip(part.keys, part.block_ids, strict=True):
                 if self.contains([key])[0]:
-                    pins = self._index.pin([key], [self._layouts[part.group_index].object_bytes])
-                    copier.store(part.group_index, np.array([block_id]), pins.offsets)
-                    self._index.unpin(pins)
+                    pins = managers.load(
+                        self._manager, key, size=self._chains([part])[0].object_bytes
+                    )
+                    copier.store(part.group_index, np.array([block_id]), pins.offsets[0])
         return super()._store(copier, job)
 
 
@@ -161,23 +162,20 @@ class ReportsEvictionsTwice(Broken):
 
 class ReportsEvictionsThatDidNotHappen(Broken):
     def take_evictions(self):
-        return list(self._index._objects)[:1]
+        return managers.held_keys(self._manager)[:1]
 
 
 class FirstInFirstOut(Broken):
-    class Index(ObjectIndex):
-        def _use(self, keys):
-            pass
-
     def register(self, memory):
         super().register(memory)
-        self._index = self.Index(self._arena)
+        self._manager._policy.on_load = lambda accesses: None
 
 
 class LookupIsAUse(Broken):
     def contains(self, keys):
-        for key in set(keys) & set(self._index._objects):
-            self._index._use([key])
+        for layout in self._layouts.values():
+            for key in keys:
+                managers.load(self._manager, key, size=layout.object_bytes)
         return super().contains(keys)
 
 
@@ -353,10 +351,9 @@ class LoadsTooLong(IgnoresSize):
 class ReplacesOtherSize(Broken):
     def _store(self, copier, job):
         for part in job.parts:
-            pins = self._index.pin(part.keys, [self._layouts[part.group_index].object_bytes])
-            self._index.unpin(pins)
-            for key in pins.missing_keys:
-                self._index._objects.pop(key, None)
+            pins = self._manager.pin_present(self._chains([part]))
+            self._manager.complete_load(pins.ticket)
+            managers.evict(self._manager, pins.missing_keys)
         return super()._store(copier, job)
 
 
@@ -421,10 +418,9 @@ class ServesWhatWasEvicted(Broken):
     def _store(self, copier, job):
         result = super()._store(copier, job)
         for part in job.parts:
-            sizes = [self._layouts[part.group_index].object_bytes] * len(part.keys)
-            pins = self._index.pin(part.keys, sizes)
-            self._index.unpin(pins)
-            self.offsets.update(zip(part.keys, pins.offsets, strict=False))
+            pins = self._manager.pin_present(self._chains([part]))
+            self._manager.complete_load(pins.ticket)
+            self.offsets.update(zip(part.keys, pins.offsets[0], strict=False))
         return result
 
     def _load(self, copier, job):
@@ -467,7 +463,7 @@ class TakesAnId(Broken):
 class LosesObjects(Broken):
     def unregister(self):
         super().unregister()
-        self._index.clear()
+        managers.evict(self._manager, managers.held_keys(self._manager))
 
 
 class KeepsOldMemory(Broken):

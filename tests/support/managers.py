@@ -44,3 +44,13 @@ def load(manager, *keys, size=SIZE):
 
 def found(manager, *keys):
     return list(itertools.compress(keys, manager.lookup(keys)))
+
+
+def held_keys(manager):
+    return [key for _, key in manager._index.items(range(manager._slabs.slot_count))]
+
+
+def evict(manager, keys):
+    """Evicts those of these objects that the manager has."""
+    with manager._lock:
+        manager._evict_slots(manager._index.find(found(manager, *keys)))

@@ -5,52 +5,36 @@ It needs only PyTorch, so it runs wherever vLLM runs. It is also the reference i
 contract in ``umbp.backends.base``.
 """
 
+import contextlib
 import importlib.util
-import logging
-import time
-from collections.abc import Sequence
+from collections.abc import Callable
 from pathlib import Path
-from typing import ClassVar, Final, cast
+from typing import Final, TypeAlias
 
 import attrs
-import numpy as np
 
 from umbp.backends.base import (
     BACKEND_API,
     Backend,
     HostSite,
-    Int64Array,
-    JobResult,
     KVMemory,
-    ObjectLayout,
-    PoolStats,
-    TransferJob,
-    TransferOutcome,
-    TransferPart,
     WorkerSite,
 )
-from umbp.backends.copying.host import Copier, HostCopier
-from umbp.backends.copying.layouts import check_parts, cut
+from umbp.backends.cache.base import CacheManager, Tier
+from umbp.backends.cache.client import CacheClient
+from umbp.backends.cache.manager import LocalManager
+from umbp.backends.cache.server import CacheServer
+from umbp.backends.cache.slabs import DEFAULT_ALIGNMENT_BYTES, rounded
+from umbp.backends.cache.tiered import TieredManager
+from umbp.backends.host import limits
 from umbp.backends.host.options import PoolOptions, dedup_option
-from umbp.backends.job_runner import JobLanes, JobPool, JobQueue, JobRunner, TransferKind
-from umbp.backends.lookup.sockets import claim
-from umbp.backends.pool.arena import DEFAULT_ALIGNMENT_BYTES, Arena
+from umbp.backends.host.pool import HostCache, HostPool
 from umbp.backends.pool.disk import DiskTier
 from umbp.backends.pool.object_files import PAGE_BYTES, ObjectFiles
-from umbp.backends.pool.object_index import PROTECTED_SHARE_MAX, ObjectIndex
-from umbp.backends.pool.one_pool import Guest, Owner, find_memory
 from umbp.backends.shared_epoch import SharedEpoch
-from umbp.errors import BackendError, BackendUnavailable, ConfigError
+from umbp.errors import BackendUnavailable, ConfigError
 from umbp.options import format_size, option
 from umbp.private_files import private_directory
-
-logger = logging.getLogger(__name__)
-
-_DISK_LOADS: Final = 2
-"""How many loads from disk run at the same time. Loads from host memory do not wait for them."""
-
-_DISK_PIECES: Final = 8
-"""Loads from disk have pieces of up to 1/8 of the pool. So a load may be larger than the pool."""
 
 _DISK_ADVICE: Final = "set option disk_path to a directory that umbp may make for itself alone"
 
@@ -93,313 +77,88 @@ class MemoryOptions(PoolOptions):
             )
 
 
-class MemoryPool(JobPool):
-    """Keeps objects in host memory. ``ObjectIndex`` decides which of them to evict."""
+_OpenTier: TypeAlias = Callable[[LocalManager, memoryview], Tier]
 
-    _alignment_bytes: ClassVar[int] = DEFAULT_ALIGNMENT_BYTES
-    _protected_share_max: ClassVar[float] = PROTECTED_SHARE_MAX
 
-    def __init__(self, options: PoolOptions, site: WorkerSite) -> None:
-        super().__init__(self._open_runner(options, site))
-        from umbp.backends.host.buffer import open_buffer  # Imports torch.
+def _open_cache(options: PoolOptions, site: WorkerSite, open_tier: _OpenTier | None) -> HostCache:
+    """Opens this rank's own cache, or the one that all ranks share. Rank 0 manages that one."""
+    from umbp.backends.host.buffer import open_buffer  # Imports torch.
 
-        self._capacity_bytes = options.resolve_capacity_bytes(site.rank_count)
-        if site.pool_socket:
-            self._capacity_bytes *= site.rank_count
-        self._transfer_threads = options.transfer_threads
-        self._arena = Arena(self._capacity_bytes, self._alignment_bytes)
-        self._index = ObjectIndex(self._arena, self._protected_share_max)
-        self._owner: Owner | None = None
-        file, is_guest = None, bool(site.pool_socket and site.rank)
-        if site.pool_socket and is_guest:
-            file = find_memory(site.pool_socket)
-            self._index = cast(ObjectIndex, Guest(site.pool_socket, "index"))
+    client, server, file = None, None, None
+    with contextlib.ExitStack() as on_error:
+        if site.pool_socket and site.rank:
+            # All calls of a job must end before the runner considers it stalled.
+            client = CacheClient(site.pool_socket, timeout_s=site.transfer_timeout_ms / 4000)
+            on_error.callback(client.close, 0.0)
+            file = client.memory_file
+            capacity_bytes = file.stat().st_size
         elif site.pool_socket:
-            self._claim = claim(site.pool_socket)
-            self._owner = Owner(site.pool_socket, self._capacity_bytes, index=self._index)
-            file = Path(self._owner.memory_file())
-        self._buffer = open_buffer(
-            self._capacity_bytes,
+            capacity_bytes = options.resolve_capacity_bytes(site.rank_count) * site.rank_count
+            server = CacheServer(site.pool_socket, capacity_bytes)
+            on_error.callback(server.close)
+            file = server.memory_file
+        else:
+            capacity_bytes = options.resolve_capacity_bytes(site.rank_count)
+        buffer = open_buffer(
+            capacity_bytes,
             numa_node=options.numa_node,
-            prefault=options.prefault and not is_guest,
+            prefault=options.prefault and client is None,
             device_type=site.device_type,
             device_index=site.device_index,
             file=file,
         )
-        self._layouts: dict[int, ObjectLayout] = {}
-        self._copier: Copier | None = None
+        manager = client or _open_manager(buffer.numpy().data, open_tier)
+        on_error.pop_all()
+    if server is not None:
+        server.serve(manager)
+    return HostCache(
+        manager, buffer, is_local=client is None, has_tier=open_tier is not None, server=server
+    )
 
-    def _open_runner(self, options: PoolOptions, site: WorkerSite) -> JobQueue:
-        return JobLanes.by_kind(
-            self._run,
-            thread_count=options.transfer_threads,
-            queue_limit=options.queue_limit,
-            timeout_ms=site.transfer_timeout_ms,
-            name=f"umbp-memory-{site.rank}",
-        )
 
-    def register(self, memory: KVMemory) -> None:
-        if self._copier is not None:
-            raise BackendError("KV memory is already registered")
-        if self._buffer is None:
-            raise BackendError("the pool is closed")
-        device_types = {region.device_type for region in memory.regions}
-        if len(device_types) != 1:
-            raise BackendError(f"KV memory must be on one device type, got {sorted(device_types)}")
-        for layout in memory.layouts:
-            if self._arena.rounded(layout.object_bytes) > self._capacity_bytes:
-                raise BackendError(
-                    f"a pool of {format_size(self._capacity_bytes)} per rank cannot hold one KV "
-                    f"block, {format_size(layout.object_bytes, round_up=True)}; raise option "
-                    "total_capacity_bytes or capacity_bytes"
-                )
-        if device_types == {"cpu"}:
-            self._copier = HostCopier(memory, self._buffer)
-        else:
-            from umbp.backends.copying.device import DeviceCopier  # Imports torch.
+def _open_manager(memory: memoryview, open_tier: _OpenTier | None) -> CacheManager:
+    host = LocalManager(
+        len(memory),
+        alignment_bytes=PAGE_BYTES if open_tier else DEFAULT_ALIGNMENT_BYTES,
+        piece_bytes=limits.PIECE_BYTES,
+    )
+    return TieredManager(host, open_tier(host, memory)) if open_tier else host
 
-            self._copier = DeviceCopier(memory, self._buffer, 2 * self._transfer_threads)
-        self._layouts = {layout.group_index: layout for layout in memory.layouts}
 
-    def unregister(self) -> None:
-        self._copier = None
+class MemoryPool(HostPool):
+    """Keeps objects in host memory. ``open_tier`` opens the tier below it."""
 
-    def contains(self, keys: Sequence[bytes]) -> list[bool]:
-        return self._index.contains(keys)
-
-    def take_evictions(self) -> list[bytes]:
-        return self._index.take_evictions()
-
-    def stats(self) -> PoolStats:
-        return self._index.stats()
-
-    def close(self, timeout_s: float) -> None:
-        if not self._end_threads(timeout_s):
-            logger.warning("a transfer still runs; its pool memory stays allocated")
-            return
-        if self._owner is not None:
-            self._owner.close()
-            self._claim.release()
-        self._index.clear()
-        self._copier = None
-        self._buffer = None
-
-    def _end_threads(self, timeout_s: float) -> bool:
-        """Ends the pool's threads. Returns whether the pool's memory can now be freed."""
-        return self._runner.close(timeout_s)
-
-    def _run(self, kind: TransferKind, job: TransferJob) -> JobResult:
-        """Executes one job, on a thread of the runner."""
-        copier = self._checked(job)
-        return self._load(copier, job) if kind is TransferKind.LOAD else self._store(copier, job)
-
-    def _checked(self, job: TransferJob) -> Copier:
-        """Returns the copier. Raises an error if a block of the job is not in KV memory."""
-        if self._copier is None:
-            raise BackendError("no KV memory is registered")
-        check_parts(job, self._layouts)
-        return self._copier
-
-    def _load(self, copier: Copier, job: TransferJob) -> JobResult:
-        keys = [key for part in job.parts for key in part.keys]
-        sizes = [
-            self._layouts[part.group_index].object_bytes for part in job.parts for _ in part.keys
-        ]
-        pins = self._index.pin(keys, sizes)
-        if pins.missing_keys:
-            return JobResult(
-                job.job_id,
-                TransferOutcome.FAILED,
-                failed_keys=pins.missing_keys,
-                reason=f"{len(pins.missing_keys)} of {len(keys)} objects are missing",
-            )
-        begin = 0
-        try:
-            for part in job.parts:
-                offsets = pins.offsets[begin : begin + len(part.keys)]
-                copier.load(part.group_index, part.block_ids, offsets, self._announce(job))
-                begin += len(part.keys)
-        finally:
-            self._index.unpin(pins)
-        return JobResult(job.job_id, TransferOutcome.DONE, bytes_moved=sum(sizes))
-
-    def _store(self, copier: Copier, job: TransferJob) -> JobResult:
-        rejected: list[bytes] = []
-        bytes_moved = 0
-        for part in job.parts:
-            object_bytes = self._layouts[part.group_index].object_bytes
-            room = self._index.reserve(part.keys, object_bytes)
-            try:
-                copier.store(part.group_index, part.block_ids[room.positions], room.offsets)
-            except BaseException:
-                self._index.abandon(room)
-                raise
-            self._index.publish(room)
-            bytes_moved += object_bytes * len(room.keys)
-            rejected.extend(room.rejected_keys)
-        if not rejected:
-            return JobResult(job.job_id, TransferOutcome.DONE, bytes_moved=bytes_moved)
-        return JobResult(
-            job.job_id,
-            TransferOutcome.FAILED,
-            bytes_moved=bytes_moved,
-            failed_keys=tuple(rejected),
-            reason=f"no room for {len(rejected)} of {job.object_count} objects: all is in use",
-        )
+    def __init__(
+        self, options: PoolOptions, site: WorkerSite, open_tier: _OpenTier | None = None
+    ) -> None:
+        super().__init__(_open_cache(options, site, open_tier), options, site)
 
 
 class DiskPool(MemoryPool):
-    """A ``MemoryPool`` that also writes objects to disk, and can load them from there."""
-
-    _alignment_bytes = PAGE_BYTES
-    _protected_share_max = 0.0  # New objects need the room until they are written to disk.
+    """A ``MemoryPool`` with a disk as its lower tier."""
 
     def __init__(self, options: MemoryOptions, site: WorkerSite) -> None:
         ranks, rank = (1, 0) if site.pool_socket else (site.rank_count, site.rank)
         folder = Path(options.disk_path) / f"dp{site.dp_index}-rank{rank}"
         for path in (folder.parent, folder):
             private_directory(path, what="directory", advice=_DISK_ADVICE)
-        super().__init__(options, site)
-        # A load must give up before the runner considers it stalled. That would end the engine.
-        self._load_timeout_s = site.transfer_timeout_ms / 2000
         self._disk_capacity_bytes = (options.disk_capacity_bytes or 0) // ranks
-        if site.pool_socket and site.rank:
-            self._disk = cast(DiskTier, Guest(site.pool_socket, "disk"))
-            return
-        self._disk = DiskTier(
-            ObjectFiles(folder, self._disk_capacity_bytes),
-            self._index,
-            memoryview(self._buffer.numpy()),
-            options.disk_write_bytes_per_s / ranks,
-        )
-        if self._owner is not None:
-            self._owner.served["disk"] = self._disk
 
-    def _open_runner(self, options: PoolOptions, site: WorkerSite) -> JobQueue:
-        from_disk = JobRunner(
-            self._run_from_disk,
-            thread_count=_DISK_LOADS,
-            queue_limit=options.queue_limit,
-            timeout_ms=site.transfer_timeout_ms,
-            name=f"umbp-disk-load-{site.rank}",
-        )
-        return JobLanes([super()._open_runner(options, site), from_disk], self._choose_lane)
+        def open_disk(host: LocalManager, memory: memoryview) -> Tier:
+            files = ObjectFiles(folder, self._disk_capacity_bytes)
+            return DiskTier(files, host, memory, options.disk_write_bytes_per_s / ranks)
 
-    def _choose_lane(self, kind: TransferKind, job: TransferJob) -> int:
-        """Returns the index of the runner: 1 for loads that need the disk, 0 for all other jobs."""
-        return int(
-            kind is TransferKind.LOAD
-            and not all(all(self._index.contains(part.keys)) for part in job.parts)
-        )
+        super().__init__(options, site, open_disk)
 
     def register(self, memory: KVMemory) -> None:
         largest = max(layout.object_bytes for layout in memory.layouts)
-        if self._arena.rounded(largest) > self._disk_capacity_bytes:
+        if rounded(largest, PAGE_BYTES) > self._disk_capacity_bytes:
             share = format_size(self._disk_capacity_bytes)
             raise ConfigError(
                 f"option disk_capacity_bytes gives each rank {share}, less than one KV block, "
                 f"{format_size(largest, round_up=True)}; raise it"
             )
         super().register(memory)
-
-    def unregister(self) -> None:
-        super().unregister()
-        # vLLM may now change the weights, and engines that start later must not find the new KV.
-        self._disk.is_read_only = True
-
-    def contains(self, keys: Sequence[bytes]) -> list[bool]:
-        in_memory = self._index.contains(keys)
-        if all(in_memory):
-            return in_memory
-        return [
-            one or other for one, other in zip(in_memory, self._disk.contains(keys), strict=True)
-        ]
-
-    def take_evictions(self) -> list[bytes]:
-        gone = self._index.take_evictions() + self._disk.take_evictions()
-        # An object may be gone from host memory and still be on disk, or the other way round.
-        present = self.contains(gone) if gone else []
-        return [key for key, is_there in zip(gone, present, strict=True) if not is_there]
-
-    def stats(self) -> PoolStats:
-        return attrs.evolve(self._index.stats(), disk=self._disk.counts())
-
-    def _end_threads(self, timeout_s: float) -> bool:
-        give_up_s = time.monotonic() + timeout_s
-        has_ended = super()._end_threads(timeout_s)
-        return self._disk.close(max(0.0, give_up_s - time.monotonic())) and has_ended
-
-    def _load(self, copier: Copier, job: TransferJob) -> JobResult:
-        result = super()._load(copier, job)
-        if result.outcome is TransferOutcome.DONE:
-            self._disk.count("objects_from_host", job.object_count)
-            self._keep(job)
-        return result
-
-    def _store(self, copier: Copier, job: TransferJob) -> JobResult:
-        # The first bytes under a key stay, so do not store objects that are already on disk.
-        job = attrs.evolve(job, parts=tuple(map(self._without_disk, job.parts)))
-        result = super()._store(copier, job)
-        self._keep(job)
-        return result
-
-    def _without_disk(self, part: TransferPart) -> TransferPart:
-        """Returns ``part`` without the objects that are already on disk."""
-        on_disk = self._disk.contains(part.keys)
-        return _select(part, np.flatnonzero(~np.array(on_disk))) if any(on_disk) else part
-
-    def _keep(self, job: TransferJob) -> None:
-        """Queues objects for writing if they are not on disk, or will soon be evicted from disk."""
-        for part in job.parts:
-            self._disk.note_use(part.keys, self._layouts[part.group_index].object_bytes)
-
-    def _run_from_disk(self, _: TransferKind, job: TransferJob) -> JobResult:
-        """Executes a load that needs the disk, on a thread that only runs such loads."""
-        copier = self._checked(job)
-        give_up_s = time.monotonic() + self._load_timeout_s
-        # Load from host memory first, because objects from disk may evict objects there.
-        on_disk = [self._load_present(copier, part) for part in job.parts]
-        from_disk = sum(len(part.keys) for part in on_disk)
-        for part in on_disk:
-            size = self._layouts[part.group_index].object_bytes
-            for piece in cut(len(part.keys), self._capacity_bytes // _DISK_PIECES // size):
-                keys, reason = part.keys[piece], "host memory is in use"
-                try:
-                    self._disk.bring(keys, size, give_up_s)
-                except BackendError as error:
-                    reason = str(error)
-                brought = TransferPart(part.group_index, keys, part.block_ids[piece])
-                missing = tuple(self._load_present(copier, brought).keys)
-                if missing:
-                    return JobResult(
-                        job.job_id, TransferOutcome.FAILED, failed_keys=missing, reason=reason
-                    )
-        self._disk.count("objects_from_disk", from_disk)
-        self._disk.count("objects_from_host", job.object_count - from_disk)
-        self._keep(job)
-        bytes_moved = sum(
-            len(part.keys) * self._layouts[part.group_index].object_bytes for part in job.parts
-        )
-        return JobResult(job.job_id, TransferOutcome.DONE, bytes_moved)
-
-    def _load_present(self, copier: Copier, part: TransferPart) -> TransferPart:
-        """Loads the objects of ``part`` that are in host memory. Returns the other objects."""
-        size = self._layouts[part.group_index].object_bytes
-        pins = self._index.pin_present(part.keys, size, is_use=True)
-        pinned = frozenset(pins.keys)
-        is_here = np.array([key in pinned for key in part.keys], dtype=np.bool_)
-        try:
-            if pinned:
-                copier.load(part.group_index, part.block_ids[is_here], pins.offsets)
-        finally:
-            self._index.unpin(pins)
-        return _select(part, np.flatnonzero(~is_here))
-
-
-def _select(part: TransferPart, positions: Int64Array) -> TransferPart:
-    """Returns ``part`` with only the objects at these positions."""
-    keys = tuple(part.keys[position] for position in positions)
-    return TransferPart(part.group_index, keys, part.block_ids[positions])
 
 
 class MemoryBackend(Backend):
@@ -409,7 +168,7 @@ class MemoryBackend(Backend):
     options_type = MemoryOptions
     follows_sleep_mode = True
     restores_canonical_kv = True
-    # ``ObjectIndex.contains`` takes no lock and about 0.05 microseconds a key.
+    # ``CacheManager.lookup`` takes no lock and about 0.1 microseconds a key.
     contains_is_local = True
 
     @classmethod

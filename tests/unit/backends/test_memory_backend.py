@@ -6,6 +6,7 @@ import threading
 import time
 
 import attrs
+import managers
 import pytest
 from worker_sites import PATIENCE_S, SITE
 
@@ -154,10 +155,10 @@ def test_an_object_being_loaded_is_not_evicted(bench):
     loaded = bench.pool._copier = HeldCopier(bench.pool._copier)
     bench.start("load", keys, range(8))
     assert loaded.entered.wait(PATIENCE_S)
-    assert bench.pool._index.reserve([b"new"], SIZE).rejected_keys == (b"new",)
+    assert managers.reserve(bench.pool._manager, b"new", size=SIZE).missing_keys == (b"new",)
     loaded.leave.set()
     assert bench.answer().outcome is DONE
-    assert bench.pool._index.reserve([b"new"], SIZE).keys == (b"new",)
+    assert managers.reserve(bench.pool._manager, b"new", size=SIZE).missing_keys == ()
 
 
 def test_storing_existing_objects_copies_only_the_others(bench):

@@ -37,8 +37,12 @@ class Chain:
 
     def cut(self, piece: slice) -> "Chain":
         """Returns consecutive objects of this chain, with their parent."""
-        parent = self.keys[piece.start - 1] if piece.start else self.parent
-        return attrs.evolve(self, keys=self.keys[piece], parent=parent)
+        return self.select(range(len(self.keys))[piece])
+
+    def select(self, positions: Sequence[int]) -> "Chain":
+        """Returns the objects at these ascending positions, with the parent of the first."""
+        parent = self.keys[positions[0] - 1] if positions and positions[0] else self.parent
+        return attrs.evolve(self, keys=[self.keys[at] for at in positions], parent=parent)
 
 
 @attrs.frozen(eq=False)

@@ -315,11 +315,13 @@ class LocalManager(CacheManager):
         """Evicts all objects of one slab of another class. Returns whether it found such a slab."""
         for slots in self._slabs.donors(needy):
             if not any(self._pin_counts[slots.start : slots.stop]):
-                victims = [slot for slot, _ in self._index.items(slots)]
-                self._forget(victims)
-                self._free_unpinned(victims)
+                self._evict_slots([slot for slot, _ in self._index.items(slots)])
                 return True
         return False
+
+    def _evict_slots(self, victims: list[int]) -> None:
+        self._forget(victims)
+        self._free_unpinned(victims)
 
     def _forget(self, victims: list[int]) -> None:
         keys = self._index.remove(victims)

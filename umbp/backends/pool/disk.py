@@ -19,8 +19,9 @@ from collections.abc import Sequence
 from concurrent.futures import FIRST_COMPLETED, Future, wait
 from typing import Final
 
+from umbp.backends.cache.base import EVICTIONS_KEPT_MAX, Chain
+from umbp.backends.cache.manager import LocalManager
 from umbp.backends.pool.object_files import PAGE_BYTES, ObjectFiles
-from umbp.backends.pool.object_index import EVICTIONS_KEPT_MAX, ObjectIndex
 from umbp.errors import BackendError
 
 logger = logging.getLogger(__name__)
@@ -51,7 +52,7 @@ class DiskTier:
     """
 
     def __init__(
-        self, files: ObjectFiles, index: ObjectIndex, memory: memoryview, write_bytes_per_s: float
+        self, files: ObjectFiles, index: LocalManager, memory: memoryview, write_bytes_per_s: float
     ) -> None:
         self._files = files
         self._index = index
@@ -92,6 +93,22 @@ class DiskTier:
     def is_late(self) -> bool:
         """Whether a read or write has been running for too long."""
         return time.monotonic() - min(self._begun_s) > LATE_S
+
+    def write_behind(self, chains: Sequence[Chain]) -> None:
+        for chain in chains:
+            self.note_use(chain.keys, chain.object_bytes)
+
+    def promote(self, chain: Chain, deadline_s: float) -> None:
+        self.bring(chain.keys, chain.object_bytes, deadline_s)
+
+    def touch(self, keys: Sequence[bytes]) -> None:
+        """Does nothing: files are deleted in the order in which they were written."""
+
+    def drop_epoch(self, epoch: int) -> None:
+        """Does nothing: the files of an ended epoch are the oldest."""
+
+    def stop_writing(self) -> None:
+        self.is_read_only = True
 
     def note_use(self, keys: Sequence[bytes], object_bytes: int) -> None:
         """Queues objects for writing if the disk lacks them or will soon delete its copies."""
@@ -201,13 +218,13 @@ class DiskTier:
                 return
             self._let_reads_end()
             wanted = [key for key in keys[first : first + step] if not self._files.keeps(key)]
-            pins = self._index.pin_present(wanted, object_bytes, is_use=False)
-            found = pins.keys
+            pins = self._index.pin_present([Chain(wanted, object_bytes)])
+            found = [wanted[at] for at in pins.positions[0]]
             self.count("objects_not_written", len(wanted) - len(found))
             begun_s = self._begun_s[0] = time.monotonic()
             try:
                 if found:
-                    objects = [self._view(int(offset), object_bytes) for offset in pins.offsets]
+                    objects = [self._view(int(offset), object_bytes) for offset in pins.offsets[0]]
                     self._gone.extend(self._files.append(found, objects, object_bytes))
                     self.count("bytes_written_to_disk", object_bytes * len(found))
                     self._has_failed = False
@@ -215,7 +232,7 @@ class DiskTier:
                 self._note_failure(error)
             finally:
                 self._begun_s[0] = math.inf
-                self._index.unpin(pins)
+                self._index.complete_load(pins.ticket, is_use=False)
             pause_s = object_bytes * len(found) / self._write_bytes_per_s
             self._is_closing.wait(max(0.0, begun_s + pause_s - time.monotonic()))
 
@@ -249,14 +266,14 @@ class DiskTier:
                 self._begun_s[number] = math.inf
 
     def _read(self, keys: Sequence[bytes], object_bytes: int) -> None:
-        room = self._index.reserve(keys, object_bytes)
+        room = self._index.prepare_store([Chain(keys, object_bytes)])
         try:
-            for key, offset in zip(room.keys, room.offsets, strict=True):
-                self._files.read(key, object_bytes, self._view(int(offset), object_bytes))
+            for at, offset in zip(room.positions[0], room.offsets[0], strict=True):
+                self._files.read(keys[at], object_bytes, self._view(int(offset), object_bytes))
         except BaseException:
-            self._index.abandon(room)
+            self._index.complete_store(room.ticket, is_written=False)
             raise
-        self._index.publish(room)
+        self._index.complete_store(room.ticket)
 
     def _view(self, offset: int, object_bytes: int) -> memoryview:
         """Returns the pages of an object in host memory."""

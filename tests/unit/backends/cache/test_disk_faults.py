@@ -11,16 +11,16 @@ from mmap import mmap
 from pathlib import Path
 from typing import Any
 
+import managers
 import pytest
 from disk_pools import open_in
 from waiting import PATIENCE_S, until
 
 from umbp.backends.base import TransferOutcome
+from umbp.backends.cache.manager import LocalManager
 from umbp.backends.memory import DiskPool, MemoryBackend, MemoryOptions, MemoryPool
 from umbp.backends.pool import disk
-from umbp.backends.pool.arena import Arena
 from umbp.backends.pool.object_files import PAGE_BYTES, ObjectFiles
-from umbp.backends.pool.object_index import ObjectIndex
 from umbp.cli.main import main
 from umbp.errors import BackendError, ConfigError
 from umbp.testing.conformance import PoolCase, check_epoch
@@ -37,7 +37,7 @@ def open_rig(folder: Path) -> Rig:
 
 def tier(rig: Rig) -> disk.DiskTier:
     assert isinstance(rig.pool, DiskPool)
-    return rig.pool._disk
+    return rig.pool._manager.tier
 
 
 def store(rig: Rig, numbers: range) -> dict[bytes, bytes]:
@@ -204,11 +204,12 @@ def test_closing_does_not_wait_for_a_disk_that_hangs(
 
 
 def test_a_store_may_have_thousands_of_small_objects(tmp_path: Path) -> None:
-    index = ObjectIndex(Arena(3000 * PAGE_BYTES, PAGE_BYTES))
+    index = LocalManager(3000 * PAGE_BYTES, alignment_bytes=PAGE_BYTES)
+    index.register([100])
     keys = [b"%d" % number for number in range(3000)]
     files = ObjectFiles(tmp_path, 1 << 30)
     small = disk.DiskTier(files, index, memoryview(mmap(-1, 3000 * PAGE_BYTES)), 1 << 40)
-    index.publish(index.reserve(keys, 100))
+    managers.store(index, *keys, size=100)
     small.note_use(keys, 100)
     until(lambda: all(small.contains(keys)))
     assert small.close(PATIENCE_S)
@@ -367,7 +368,7 @@ def test_objects_from_disk_do_not_displace_others_of_the_same_load(tmp_path: Pat
     with open_rig(tmp_path) as rig:
         contents = store(rig, range(10))
         assert isinstance(rig.pool, DiskPool)
-        present = rig.pool._index.contains(list(contents))
+        present = rig.pool._manager.host.lookup(list(contents))
         oldest = next(key for key, is_there in zip(contents, present, strict=True) if is_there)
         assert not present[0]
         # If it leaves host memory, it is gone.

@@ -6,6 +6,7 @@ import os
 from collections.abc import Callable
 from pathlib import Path
 
+import managers
 import pytest
 from disk_pools import open_in
 
@@ -42,13 +43,13 @@ def test_files_outlast_the_process(check: Callable[..., None]) -> None:
 
 def test_new_objects_may_fill_host_memory_while_they_wait_for_the_disk(tmp_path: Path) -> None:
     with Rig(lambda case: open_in(case, tmp_path), PATIENCE_S) as rig:
-        index, size = rig.pool._index, rig.object_bytes(BIG)
+        index, size = rig.pool._manager.host, rig.object_bytes(BIG)
         for turn in range(8):
             for key in (b"comes back", *(b"%d-%d" % (turn, new) for new in range(16))):
-                index.publish(index.reserve([key], size))
+                managers.store(index, key, size=size)
                 if key == b"comes back":
-                    index.unpin(index.pin([key], [size]))
-        assert index.contains([b"comes back"]) == [False]
+                    managers.load(index, key, size=size)
+        assert index.lookup([b"comes back"]) == [False]
 
 
 def test_a_pool_that_finds_objects_but_cannot_load_them_fails(

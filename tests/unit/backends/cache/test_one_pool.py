@@ -2,6 +2,7 @@
 """One pool in host memory for all ranks of an engine, if they hold the same KV."""
 
 import multiprocessing
+import os
 import pickle
 import time
 from multiprocessing.connection import Client
@@ -12,8 +13,8 @@ from waiting import until
 from worker_sites import SITE
 
 from umbp.backends.base import TransferJob, TransferOutcome, TransferPart
+from umbp.backends.cache import client, protocol
 from umbp.backends.memory import MemoryBackend, MemoryOptions
-from umbp.backends.pool import one_pool
 from umbp.errors import BackendUnavailable
 from umbp.testing.conformance import CHECKS
 from umbp.testing.kv_memory import GroupShape, KVShape, make_kv_memory
@@ -146,15 +147,18 @@ def test_what_no_rank_would_send_is_dropped(path):
     owner = Rank(path, 0)
     for message in (b"", b"noise", pickle.dumps(print)):
         with Client(str(path)) as connection:
+            os.read(connection.fileno(), protocol.GREETING.size)
             connection.send_bytes(message)
             with pytest.raises(EOFError):
                 connection.recv_bytes()
-    assert Rank(path, 1).run("store", KEYS, range(8)) is DONE
+    other = Rank(path, 1)
+    assert other.run("store", KEYS, range(8)) is DONE
+    other.pool.close(PATIENCE_S)
     owner.pool.close(PATIENCE_S)
 
 
 def test_a_rank_does_not_wait_for_ever_for_rank_0(path, monkeypatch):
-    monkeypatch.setattr(one_pool, "_START_S", 0.1)
+    monkeypatch.setattr(client, "_START_S", 0.1)
     with pytest.raises(BackendUnavailable, match=r"rank 0 has not opened its pool in 0\.1 s"):
         Rank(path, 1)
 
@@ -172,7 +176,9 @@ def test_every_rank_finds_what_is_on_disk_after_a_restart(path, tmp_path):
                     for block in range(8):
                         rank.kv.fill(0, block, seed=begin + block)
                     assert rank.run("store", keys, range(8)) is DONE
-                    until(lambda pool=rank.pool, keys=keys: all(pool._disk.contains(keys)))
+                    until(
+                        lambda pool=ranks[0].pool, keys=keys: all(pool._manager.tier.contains(keys))
+                    )
                     rank.kv.wipe()
                 assert rank.run("load", keys, range(8)) is DONE
                 contents = [rank.kv.fill(0, 8 + block, seed=begin + block) for block in range(8)]

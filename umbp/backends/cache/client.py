@@ -1,0 +1,198 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Calls the cache manager of another process. Every call has a deadline.
+
+A call that misses its deadline still reaches the server. So a thread waits for its late reply, and
+gives back what the call has pinned or reserved.
+"""
+
+import os
+import queue
+import secrets
+import socket
+import threading
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from umbp.backends.base import PoolStats, Prefix
+from umbp.backends.cache import protocol
+from umbp.backends.cache.base import NO_TICKET, CacheManager, Chain, Placement
+from umbp.errors import BackendError, BackendUnavailable
+
+_START_S: Final = 60.0
+"""How long a rank waits for rank 0 to create the pool."""
+
+_READY_S: Final = 1800.0
+"""How long it then waits for rank 0 to serve the pool. Pinning terabytes takes minutes."""
+
+_UNPIN_S: Final = 0.01
+"""How long ``complete_load`` waits. The call then goes on in the background."""
+
+_LATE_CALLS_MAX: Final = 16
+"""With this many late calls, new ones fail at once, unless they give a ticket back."""
+
+
+class _LateError(BackendError):
+    """The server has not answered in time."""
+
+
+class CacheClient(CacheManager):
+    """Waits for the ``CacheServer`` at ``path``. ``timeout_s`` is the default limit of a call.
+
+    ``memory_file`` has the pool's memory until ``close``. Only the server's process reports
+    evictions and statistics, so that nothing counts twice.
+    """
+
+    def __init__(self, path: Path, timeout_s: float) -> None:
+        self._path = os.fspath(path)
+        self._timeout_s = timeout_s
+        self._id = secrets.randbits(63)
+        self._channels: list[protocol.Channel] = []
+        self._idle: queue.SimpleQueue[protocol.Channel] = queue.SimpleQueue()
+        self._late: set[protocol.Channel] = set()
+        self._is_cut_off = False
+        self._generation, descriptor = self._await_greeting()
+        self._memory = os.fdopen(descriptor, "rb")
+        self.memory_file = Path(f"/proc/self/fd/{descriptor}")
+
+    def register(self, object_sizes: Sequence[int]) -> None:
+        self._call(protocol.Register(object_sizes), _READY_S)
+
+    def lookup(self, keys: Sequence[bytes]) -> list[bool]:
+        return self._find(protocol.Lookup(keys))
+
+    def prepare_store(self, chains: Sequence[Chain]) -> Placement:
+        return self._place(protocol.PrepareStore(chains))
+
+    def complete_store(self, ticket: int, *, is_written: bool = True) -> None:
+        self._call(protocol.CompleteStore(ticket, is_written))
+
+    def prepare_load(self, chains: Sequence[Chain], timeout_s: float | None = None) -> Placement:
+        return self._place(protocol.PrepareLoad(chains), timeout_s)
+
+    def pin_present(self, chains: Sequence[Chain]) -> Placement:
+        return self._place(protocol.PinPresent(chains))
+
+    def promote(self, chain: Chain, timeout_s: float) -> Placement:
+        return self._place(protocol.Promote(chain, timeout_s), timeout_s + self._timeout_s)
+
+    def complete_load(self, ticket: int, *, is_use: bool = True) -> None:
+        # The bytes have arrived, so a slow server must not fail the load.
+        if ticket != NO_TICKET:
+            with suppress(_LateError):
+                self._call(protocol.CompleteLoad(ticket, is_use), _UNPIN_S)
+
+    def touch(self, prefix: Prefix, timeout_s: float | None = None) -> list[bool]:
+        return self._find(protocol.Touch(prefix), timeout_s)
+
+    def drop_epoch(self, epoch: int) -> None:
+        self._call(protocol.DropEpoch(epoch))
+
+    def take_evictions(self) -> list[bytes]:
+        return []
+
+    def stats(self) -> PoolStats:
+        return PoolStats(0)
+
+    def stop_persisting(self) -> None:
+        self._call(protocol.StopPersisting())
+
+    def close(self, timeout_s: float) -> bool:
+        self._is_cut_off = True
+        for channel in self._channels:
+            with suppress(OSError):  # Unlike ``close``, this also ends a forked child's copy.
+                channel.socket.shutdown(socket.SHUT_RDWR)
+            channel.socket.close()
+        self._memory.close()
+        return True
+
+    def _await_greeting(self) -> tuple[int, int]:
+        """Waits for the server. Returns its generation, and the file descriptor of its memory."""
+        give_up_s = time.monotonic() + _START_S
+        while time.monotonic() < give_up_s:
+            with suppress(OSError), self._connect(_START_S) as connection:
+                greeting, descriptors, _, _ = socket.recv_fds(connection, protocol.GREETING.size, 1)
+                if descriptors and greeting[0] == protocol.VERSION:
+                    os.set_inheritable(descriptors[0], False)
+                    return protocol.GREETING.unpack(greeting)[1], descriptors[0]
+                if descriptors:
+                    os.close(descriptors[0])
+                    raise BackendUnavailable(
+                        f"rank 0 uses version {greeting[0]} of the pool's protocol, and this rank "
+                        f"version {protocol.VERSION}; install the same umbp for all ranks"
+                    )
+            time.sleep(0.02)
+        raise BackendUnavailable(
+            f"rank 0 has not opened its pool in {_START_S:g} s; its log says why"
+        )
+
+    def _connect(self, timeout_s: float) -> socket.socket:
+        connection = socket.socket(socket.AF_UNIX)
+        try:
+            connection.settimeout(max(0.0, timeout_s))
+            connection.connect(self._path)
+        except OSError:
+            connection.close()
+            raise
+        return connection
+
+    def _find(self, request: protocol.Request, timeout_s: float | None = None) -> list[bool]:
+        result = self._call(request, timeout_s)
+        assert isinstance(result, list)
+        return result
+
+    def _place(self, request: protocol.Request, timeout_s: float | None = None) -> Placement:
+        result = self._call(request, timeout_s)
+        assert isinstance(result, Placement)
+        return result
+
+    def _call(self, request: protocol.Request, timeout_s: float | None = None) -> protocol.Result:
+        if len(self._late) >= _LATE_CALLS_MAX and not isinstance(request, protocol.Completion):
+            raise _LateError(f"rank 0 has not answered the last {_LATE_CALLS_MAX} calls")
+        timeout_s = self._timeout_s if timeout_s is None else timeout_s
+        deadline_s = time.monotonic() + timeout_s
+        channel = self._take_channel(timeout_s)
+        channel.put(protocol.Call(self._generation, self._id, request))
+        try:
+            reply = protocol.REPLIES.decode(channel.exchange(deadline_s))
+        except TimeoutError:
+            self._late.add(channel)
+            threading.Thread(
+                target=self._finish, args=(channel, request), name="umbp-cache-late", daemon=True
+            ).start()
+            raise _LateError(f"rank 0 has not answered within {timeout_s:g} s") from None
+        except OSError as error:
+            self._is_cut_off = True
+            raise BackendError(f"rank 0 has closed the pool: {error}") from error
+        self._idle.put(channel)
+        if reply.error:
+            raise BackendError(reply.error)
+        return reply.result
+
+    def _take_channel(self, timeout_s: float) -> protocol.Channel:
+        """Returns a connection that no other call uses, so that none waits behind the disk."""
+        if self._is_cut_off:
+            raise BackendError("the pool is closed")
+        with suppress(queue.Empty):
+            return self._idle.get_nowait()
+        try:
+            channel = protocol.Channel(self._connect(timeout_s), protocol.GREETING.size)
+        except OSError as error:
+            raise BackendError(f"rank 0's pool cannot be reached: {error}") from error
+        self._channels.append(channel)
+        return channel
+
+    def _finish(self, channel: protocol.Channel, request: protocol.Request) -> None:
+        with suppress(OSError):  # The channel's next call reports it.
+            result = protocol.REPLIES.decode(channel.exchange()).result
+            if isinstance(result, Placement):
+                channel.put(
+                    protocol.Call(
+                        self._generation, self._id, protocol.undoing(request, result.ticket)
+                    )
+                )
+                channel.exchange()
+        self._late.discard(channel)
+        self._idle.put(channel)

@@ -1,0 +1,166 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Lets other processes use a cache manager and map its memory. They copy the bytes themselves.
+
+A client's pins and reservations end when its last connection closes, and never after a timeout: a
+client that was only paused may still copy.
+"""
+
+import os
+import secrets
+import socket
+import threading
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+import attrs
+import msgspec
+
+from umbp.backends.cache import protocol
+from umbp.backends.cache.base import CacheManager, Placement
+from umbp.backends.lookup.sockets import claim
+
+_RETRY_S: Final = 0.05
+
+
+@attrs.define(eq=False)
+class _Client:
+    """The connections of one client, and how to give back each ticket that it holds."""
+
+    connection_count: int = 0
+    tickets: dict[int, protocol.Completion] = attrs.field(factory=dict)
+
+
+class CacheServer:
+    """Creates ``size_bytes`` of shared memory, and listens at ``path``. One thread a connection.
+
+    Clients get the memory at once, so that all ranks can register it with their GPUs at the same
+    time. Their calls wait for ``serve``. ``memory_file`` is valid until ``close``.
+    """
+
+    def __init__(self, path: Path, size_bytes: int) -> None:
+        self._claim = claim(path)
+        self._memory = os.memfd_create("umbp")
+        os.ftruncate(self._memory, size_bytes)
+        self.memory_file = Path(f"/proc/self/fd/{self._memory}")
+        self._generation = secrets.randbits(63)
+        self._manager: CacheManager | None = None
+        self._has_started = threading.Event()
+        self._is_closed = threading.Event()
+        self._lock = threading.Lock()
+        self._clients: dict[int, _Client] = {}
+        self._connections: set[socket.socket] = set()
+        self._listener = socket.socket(socket.AF_UNIX)
+        self._listener.bind(os.fspath(path))
+        self._listener.listen(socket.SOMAXCONN)
+        self._thread = threading.Thread(target=self._accept, name="umbp-cache", daemon=True)
+        self._thread.start()
+
+    def serve(self, manager: CacheManager) -> None:
+        """Starts to answer calls."""
+        self._manager = manager
+        self._has_started.set()
+
+    def close(self) -> None:
+        """Ends all connections. May be called again."""
+        if self._is_closed.is_set():
+            return
+        self._is_closed.set()
+        self._has_started.set()
+        # Not every kernel wakes ``accept`` at a shutdown, and the socket's file may be gone.
+        with suppress(OSError), socket.socket(socket.AF_UNIX) as waker:
+            waker.connect(os.fspath(self._claim.path))
+        with suppress(OSError):
+            self._listener.shutdown(socket.SHUT_RDWR)
+        self._thread.join(1.0)
+        self._listener.close()
+        for connection in tuple(self._connections):
+            with suppress(OSError):
+                connection.shutdown(socket.SHUT_RDWR)
+        os.close(self._memory)
+        self._claim.release()
+
+    def _accept(self) -> None:
+        greeting = protocol.GREETING.pack(protocol.VERSION, self._generation)
+        while not self._is_closed.is_set():
+            try:
+                self._greet(self._listener.accept()[0], greeting)
+            except (OSError, RuntimeError):  # The client has left, or the process is at a limit.
+                self._is_closed.wait(_RETRY_S)
+
+    def _greet(self, connection: socket.socket, greeting: bytes) -> None:
+        self._connections.add(connection)
+        try:
+            socket.send_fds(connection, [greeting], [self._memory])
+            threading.Thread(
+                target=self._talk, args=(connection,), name="umbp-cache-call", daemon=True
+            ).start()
+        except BaseException:
+            self._connections.discard(connection)
+            connection.close()
+            raise
+
+    def _talk(self, connection: socket.socket) -> None:
+        with connection, suppress(OSError, msgspec.MsgspecError):
+            self._has_started.wait()
+            if self._manager is not None:
+                self._answer_all(self._manager, protocol.Channel(connection))
+        self._connections.discard(connection)
+
+    def _answer_all(self, manager: CacheManager, channel: protocol.Channel) -> None:
+        call = protocol.CALLS.decode(channel.exchange())
+        client_id = call.client_id
+        with self._lock:
+            client = self._clients.setdefault(client_id, _Client())
+            client.connection_count += 1
+        try:
+            while call.generation == self._generation and not self._is_closed.is_set():
+                channel.put(_answer(manager, client, call.request))
+                call = protocol.CALLS.decode(channel.exchange())
+        finally:
+            with self._lock:
+                client.connection_count -= 1
+                # If the server has hung up, the client may still copy.
+                if not client.connection_count and not self._is_closed.is_set():
+                    for undo in self._clients.pop(client_id).tickets.values():
+                        _execute(manager, undo)
+
+
+def _answer(manager: CacheManager, client: _Client, request: protocol.Request) -> protocol.Reply:
+    if isinstance(request, protocol.Completion) and not client.tickets.pop(request.ticket, None):
+        return protocol.Reply()
+    try:
+        result = _execute(manager, request)
+    except Exception as error:  # The client raises it.
+        return protocol.Reply(error=str(error) or type(error).__name__)
+    if isinstance(result, Placement):
+        client.tickets[result.ticket] = protocol.undoing(request, result.ticket)
+    return protocol.Reply(result)
+
+
+def _execute(manager: CacheManager, request: protocol.Request) -> protocol.Result:
+    result: protocol.Result = None
+    match request:
+        case protocol.Register(object_sizes):
+            manager.register(object_sizes)
+        case protocol.Lookup(keys):
+            result = manager.lookup(keys)
+        case protocol.PrepareStore(chains):
+            result = manager.prepare_store(chains)
+        case protocol.CompleteStore(ticket, is_written):
+            manager.complete_store(ticket, is_written=is_written)
+        case protocol.PrepareLoad(chains):
+            result = manager.prepare_load(chains)
+        case protocol.PinPresent(chains):
+            result = manager.pin_present(chains)
+        case protocol.Promote(chain, timeout_s):
+            result = manager.promote(chain, timeout_s)
+        case protocol.CompleteLoad(ticket, is_use):
+            manager.complete_load(ticket, is_use=is_use)
+        case protocol.Touch(prefix):
+            result = manager.touch(prefix)
+        case protocol.DropEpoch(epoch):
+            manager.drop_epoch(epoch)
+        case protocol.StopPersisting():
+            manager.stop_persisting()
+    return result

@@ -1,0 +1,257 @@
+# SPDX-License-Identifier: Apache-2.0
+"""The ``WorkerPool`` over host memory: a cache manager decides, and a copier moves the bytes."""
+
+import logging
+import time
+from collections.abc import Callable, Sequence
+from concurrent.futures import Future
+from typing import TYPE_CHECKING, Final
+
+import attrs
+import numpy as np
+
+from umbp.backends.base import (
+    JobResult,
+    KVMemory,
+    ObjectLayout,
+    PoolStats,
+    Prefix,
+    TransferJob,
+    TransferOutcome,
+    TransferPart,
+    WorkerSite,
+)
+from umbp.backends.cache.base import CacheManager, Chain, Placement
+from umbp.backends.cache.server import CacheServer
+from umbp.backends.cache.slabs import DEFAULT_ALIGNMENT_BYTES, rounded
+from umbp.backends.copying.host import Announce, Copier, HostCopier
+from umbp.backends.copying.layouts import check_parts, cut
+from umbp.backends.host.options import PoolOptions
+from umbp.backends.host.upkeep import Upkeep
+from umbp.backends.job_runner import JobLanes, JobPool, JobRunner, TransferKind
+from umbp.errors import BackendError
+from umbp.options import format_size
+
+if TYPE_CHECKING:
+    import torch
+
+logger = logging.getLogger(__name__)
+
+_TIER_LOADS: Final = 2
+"""How many loads from the lower tier run at the same time. Other loads do not wait for them."""
+
+_TIER_PIECES: Final = 8
+"""Such loads have pieces of up to 1/8 of the pool. So a load may be larger than the pool."""
+
+
+@attrs.frozen(eq=False)
+class HostCache:
+    """Host memory, and its manager.
+
+    Attributes:
+        is_local: Whether the manager runs in this process.
+        has_tier: Whether the manager has a tier below host memory.
+        server: Shares the cache with the other ranks.
+    """
+
+    manager: CacheManager
+    buffer: "torch.Tensor"
+    is_local: bool = True
+    has_tier: bool = False
+    server: CacheServer | None = None
+
+
+class HostPool(JobPool):
+    """Copies between one rank's KV memory and a ``HostCache``, which it closes in the end."""
+
+    def __init__(self, cache: HostCache, options: PoolOptions, site: WorkerSite) -> None:
+        def lane(
+            name: str, run: Callable[[TransferKind, TransferJob], JobResult | None], threads: int
+        ) -> JobRunner:
+            return JobRunner(
+                run,
+                thread_count=threads,
+                queue_limit=options.queue_limit,
+                timeout_ms=site.transfer_timeout_ms,
+                name=f"umbp-memory-{site.rank}-{name}",
+            )
+
+        lanes = [lane(kind.value, self._run, options.transfer_threads) for kind in TransferKind]
+        self._tier_lane = None
+        if cache.has_tier:
+            self._tier_lane = lane("promote", self._run_from_tier, _TIER_LOADS)
+            lanes.append(self._tier_lane)
+        super().__init__(JobLanes(lanes, lambda kind, _: int(kind is TransferKind.STORE)))
+        self._manager = cache.manager
+        self._is_local = cache.is_local
+        self._server = cache.server
+        self._buffer: torch.Tensor | None = cache.buffer
+        self._capacity_bytes = len(cache.buffer)
+        self._upkeep = Upkeep(cache.manager, is_local=cache.is_local)
+        self._transfer_threads = options.transfer_threads
+        # A load must give up before the runner considers it stalled. That would end the engine.
+        self._tier_timeout_s = site.transfer_timeout_ms / 2000
+        self._layouts: dict[int, ObjectLayout] = {}
+        self._copier: Copier | None = None
+
+    def register(self, memory: KVMemory) -> None:
+        if self._copier is not None:
+            raise BackendError("KV memory is already registered")
+        if self._buffer is None:
+            raise BackendError("the pool is closed")
+        device_types = {region.device_type for region in memory.regions}
+        if len(device_types) != 1:
+            raise BackendError(f"KV memory must be on one device type, got {sorted(device_types)}")
+        sizes = [layout.object_bytes for layout in memory.layouts]
+        if rounded(max(sizes), DEFAULT_ALIGNMENT_BYTES) > self._capacity_bytes:
+            raise BackendError(
+                f"a pool of {format_size(self._capacity_bytes)} per rank cannot hold one KV "
+                f"block, {format_size(max(sizes), round_up=True)}; raise option "
+                "total_capacity_bytes or capacity_bytes"
+            )
+        copier: Copier
+        if device_types == {"cpu"}:
+            copier = HostCopier(memory, self._buffer)
+        else:
+            from umbp.backends.copying.device import DeviceCopier  # Imports torch.
+
+            copier = DeviceCopier(memory, self._buffer, 2 * self._transfer_threads)
+        self._manager.register(sizes)
+        self._layouts = {layout.group_index: layout for layout in memory.layouts}
+        self._copier = copier
+
+    def unregister(self) -> None:
+        self._copier = None
+        if self._tier_lane is not None:
+            # vLLM may now change the weights, and later engines must not find the new KV.
+            self._manager.stop_persisting()
+
+    def contains(self, keys: Sequence[bytes]) -> list[bool]:
+        return self._manager.lookup(keys)
+
+    def refresh(self, prefix: Prefix) -> Future[Sequence[bool]]:
+        return self._upkeep.refresh(prefix)
+
+    def drop_epoch(self, epoch: int) -> None:
+        self._upkeep.drop_epoch(epoch)
+
+    def take_evictions(self) -> list[bytes]:
+        return self._manager.take_evictions()
+
+    def stats(self) -> PoolStats:
+        return self._manager.stats()
+
+    def close(self, timeout_s: float) -> None:
+        give_up_s = time.monotonic() + timeout_s
+        self._upkeep.close()
+        has_ended = self._runner.close(timeout_s)
+        if self._server is not None:
+            self._server.close()
+        # Closing a client ends its pins, so none of its copies may still run.
+        if has_ended or self._is_local:
+            has_ended &= self._manager.close(max(0.0, give_up_s - time.monotonic()))
+        if not has_ended:
+            logger.warning("a transfer still runs; its pool memory stays allocated")
+            return
+        self._copier = None
+        self._buffer = None
+
+    def _run(self, kind: TransferKind, job: TransferJob) -> JobResult | None:
+        """Executes one job on a thread of the runner, or passes it on to the tier's lane."""
+        copier = self._checked(job)
+        if kind is TransferKind.STORE:
+            return self._store(copier, job)
+        result = self._load(copier, job)
+        if result.failed_keys and self._tier_lane is not None:
+            self._tier_lane.submit(kind, attrs.evolve(job, fence=None))
+            return None
+        return result
+
+    def _checked(self, job: TransferJob) -> Copier:
+        """Returns the copier. Raises an error if a block of the job is not in KV memory."""
+        if self._copier is None:
+            raise BackendError("no KV memory is registered")
+        check_parts(job, self._layouts)
+        return self._copier
+
+    def _chains(self, parts: Sequence[TransferPart]) -> list[Chain]:
+        return [
+            Chain(part.keys, self._layouts[part.group_index].object_bytes, part.parent)
+            for part in parts
+        ]
+
+    def _store(self, copier: Copier, job: TransferJob) -> JobResult:
+        self._upkeep.catch_up()
+        chains = self._chains(job.parts)
+        space = self._manager.prepare_store(chains)
+        is_written = False
+        try:
+            for part, new, offsets in zip(job.parts, space.positions, space.offsets, strict=True):
+                if len(new):
+                    copier.store(part.group_index, part.block_ids[new], offsets)
+            is_written = True
+        finally:
+            self._manager.complete_store(space.ticket, is_written=is_written)
+        moved = sum(
+            len(new) * one.object_bytes for one, new in zip(chains, space.positions, strict=True)
+        )
+        if rejected := space.missing_keys:
+            reason = f"no room for {len(rejected)} of {job.object_count} objects: all is in use"
+            return JobResult(job.job_id, TransferOutcome.FAILED, moved, rejected, reason)
+        return JobResult(job.job_id, TransferOutcome.DONE, moved)
+
+    def _load(self, copier: Copier, job: TransferJob) -> JobResult:
+        """Loads from host memory. Copies nothing if an object is not there."""
+        chains = self._chains(job.parts)
+        pins = self._manager.prepare_load(chains)
+        if missing := pins.missing_keys:
+            return _failed(
+                job, missing, f"{len(missing)} of {job.object_count} objects are missing"
+            )
+        self._copy_pinned(copier, job.parts, pins, self._announce(job))
+        return _loaded(job, chains)
+
+    def _run_from_tier(self, _: TransferKind, job: TransferJob) -> JobResult:
+        """Executes a load that needs the lower tier, on a thread that only runs such loads."""
+        copier, chains = self._checked(job), self._chains(job.parts)
+        give_up_s = time.monotonic() + self._tier_timeout_s
+        # Load from host memory first, because promoted objects may evict objects there.
+        present = self._manager.pin_present(chains)
+        self._copy_pinned(copier, job.parts, present)
+        for part, chain, done in zip(job.parts, chains, present.positions, strict=True):
+            rest = np.delete(np.arange(len(part.keys)), done)
+            for piece in cut(len(rest), self._capacity_bytes // _TIER_PIECES // chain.object_bytes):
+                wanted = chain.select(rest[piece].tolist())
+                try:
+                    pins = self._manager.promote(wanted, give_up_s - time.monotonic())
+                except BackendError as error:
+                    return _failed(job, wanted.keys, str(error))
+                if pins.missing_keys:
+                    return _failed(job, pins.missing_keys, "host memory is in use")
+                target = TransferPart(part.group_index, wanted.keys, part.block_ids[rest[piece]])
+                self._copy_pinned(copier, [target], pins)
+        return _loaded(job, chains)
+
+    def _copy_pinned(
+        self,
+        copier: Copier,
+        parts: Sequence[TransferPart],
+        pins: Placement,
+        announce: Announce | None = None,
+    ) -> None:
+        """Copies pinned objects into their blocks, and unpins them."""
+        try:
+            for part, here, offsets in zip(parts, pins.positions, pins.offsets, strict=True):
+                if len(here):
+                    copier.load(part.group_index, part.block_ids[here], offsets, announce)
+        finally:
+            self._manager.complete_load(pins.ticket)
+
+
+def _loaded(job: TransferJob, chains: Sequence[Chain]) -> JobResult:
+    moved = sum(len(chain.keys) * chain.object_bytes for chain in chains)
+    return JobResult(job.job_id, TransferOutcome.DONE, moved)
+
+
+def _failed(job: TransferJob, keys: Sequence[bytes], reason: str) -> JobResult:
+    return JobResult(job.job_id, TransferOutcome.FAILED, failed_keys=tuple(keys), reason=reason)

@@ -1,0 +1,68 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Passes refreshes and ended epochs to a cache manager, without making vLLM's step wait for it."""
+
+from collections import deque
+from collections.abc import Sequence
+from concurrent.futures import Future, ThreadPoolExecutor, wait
+from contextlib import suppress
+from typing import Final
+
+from umbp.backends.base import Prefix
+from umbp.backends.cache.base import CacheManager
+from umbp.errors import BackendError
+
+_BACKLOG_MAX: Final = 4096
+_CATCH_UP_S: Final = 0.1
+
+
+class Upkeep:
+    """Used by the worker's thread. Any thread may call ``catch_up``."""
+
+    def __init__(self, manager: CacheManager, *, is_local: bool) -> None:
+        self._manager = manager
+        self._is_local = is_local
+        self._refresher = ThreadPoolExecutor(1, "umbp-refresh")
+        self._backlog: deque[Future[None]] = deque()
+        self._sweeper = ThreadPoolExecutor(1, "umbp-sweep")
+        self._ended_epochs: set[int] = set()
+
+    def refresh(self, prefix: Prefix) -> Future[Sequence[bool]]:
+        """Refreshes at once if the manager is local and free, else later. Keeps the order."""
+        answer: Future[Sequence[bool]] = Future()
+        while self._backlog and self._backlog[0].done():
+            self._backlog.popleft()
+        if self._is_local and not self._backlog:
+            with suppress(BackendError):
+                answer.set_result(self._manager.touch(prefix, timeout_s=0.0))
+                return answer
+        if len(self._backlog) < _BACKLOG_MAX:
+            with suppress(RuntimeError):  # The executor is shut down.
+                task = self._refresher.submit(
+                    lambda: answer.set_result(self._manager.touch(prefix))
+                )
+                task.add_done_callback(lambda _: answer.cancel())  # Only if it has no result.
+                self._backlog.append(task)
+                return answer
+        answer.cancel()
+        return answer
+
+    def catch_up(self) -> None:
+        """Waits briefly for earlier refreshes, so that a store does not evict their objects."""
+        if tasks := tuple(self._backlog):
+            wait(tasks[-1:], _CATCH_UP_S)
+
+    def drop_epoch(self, epoch: int) -> None:
+        """Starts a sweep, unless one waits already. Every rank hears of a reset, so one sweeps."""
+        if self._is_local and epoch not in self._ended_epochs:
+            self._ended_epochs.add(epoch)
+            with suppress(RuntimeError):
+                self._sweeper.submit(self._sweep, epoch)
+
+    def close(self) -> None:
+        """Drops the work that has not begun."""
+        for executor in (self._refresher, self._sweeper):
+            executor.shutdown(wait=False, cancel_futures=True)
+
+    def _sweep(self, epoch: int) -> None:
+        self._ended_epochs.discard(epoch)
+        self._manager.drop_epoch(epoch)
