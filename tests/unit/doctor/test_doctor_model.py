@@ -41,7 +41,7 @@ MLA = {"num_hidden_layers": 27, "kv_lora_rank": 512, "qk_rope_head_dim": 64}
         (QWEN3_8B | {"is_encoder_decoder": True}, 1, "fail", "cross attention"),
         (QWEN3_8B | {"compress_ratios": [4]}, 1, "fail", "DeepSeek-V4"),
         ({"model_type": "new"}, 1, "warn", "does not say how large its KV is"),
-        ([], 1, "warn", "does not say how large its KV is"),
+        ([], 1, "warn", "is not a JSON object"),
     ],
 )
 def test_a_model_is_judged_by_its_configuration(

@@ -1,0 +1,177 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Calculates from a model's config.json how many bytes of a pool one token takes.
+
+``umbp doctor`` and ``umbp size`` use this before there is an engine. The result must equal what the
+engine finds in its KV memory. If config.json does not settle it, this module says so.
+"""
+
+import json
+import os
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any, Final
+
+from umbp.text_files import read_settings
+
+Config = Mapping[str, Any]
+
+_TEXT_PARTS: Final = ("thinker_config", "text_config", "llm_config", "language_config")
+_LAYERS: Final = ("num_hidden_layers", "n_layer", "n_layers", "num_layers")
+_HEADS: Final = ("num_attention_heads", "n_head", "n_heads", "num_heads")
+_KV_HEADS: Final = (
+    *("num_key_value_heads", "n_head_kv", "num_kv_heads", "n_kv_heads", "kv_n_heads"),
+    *("multi_query_group_num", "num_attention_groups"),
+)
+_HEAD_SIZE: Final = ("head_dim", "hidden_size_per_head", "kv_channels")
+_WIDTH: Final = ("hidden_size", "n_embd", "n_embed", "d_model", "dim")
+
+_ATTENTION: Final = frozenset(
+    {
+        *("attention", "full_attention", "sliding_attention"),
+        *("indexed_attention", "chunked_attention"),
+    }
+)
+_STATE_WORDS: Final = (
+    *("mamba", "ssm", "state_size", "linear_attn", "linear_num", "block_type", "attn_type"),
+    "conv_L_cache",  # LFM2
+    "compress_r",  # DeepSeek-V4
+)
+"""If a field name in config.json contains one of these words, the model has recurrent state."""
+_UNEQUAL_LAYERS: Final = (
+    *("per_layer_config", "block_configs", "global_head_dim", "swa_num_key_value_heads"),
+    *("num_key_value_heads_per_layer", "num_kv_shared_layers", "cross_attention_layers"),
+    *("total_ut_steps", "zero_expert_num"),  # Ouro and LongCat attend several times in a layer.
+)
+"""With one of these fields, the size depends on how vLLM groups and pads the layers."""
+
+_VALUE_BYTES: Final = {
+    **dict.fromkeys(("float16", "bfloat16"), 2),
+    **dict.fromkeys(("fp8", "fp8_e4m3", "fp8_e5m2", "fp8_inc"), 1),
+}
+
+
+class UnknownSize(ValueError):
+    """config.json does not say how large the KV of a token is. The message says why."""
+
+
+def config_path(model: str | Path) -> Path:
+    """Finds config.json from its own path, its folder, or a name in Hugging Face's local cache."""
+    path = Path(os.path.expanduser(model))
+    if os.path.isfile(path) or path.suffix == ".json":
+        return path
+    if not os.path.exists(path):
+        try:
+            from huggingface_hub import try_to_load_from_cache
+
+            if isinstance(cached := try_to_load_from_cache(str(model), "config.json"), str):
+                return Path(cached)
+        except (ImportError, OSError, ValueError):
+            pass
+    return path / "config.json"
+
+
+def read_model(path: Path) -> tuple[Config, Config]:
+    """Returns all of config.json, and its language model's part. Raises ``UnknownSize``."""
+    try:
+        config = text = json.loads(read_settings(path)[0])
+    except (ValueError, RecursionError) as error:
+        raise UnknownSize(f"{path}: {error}") from error
+    if not isinstance(config, dict):
+        raise UnknownSize(f"{path} is not a JSON object")
+    for name in _TEXT_PARTS:
+        if isinstance(text.get(name), dict):
+            text = text[name]
+    if text is not config:
+        text = {"quantization_config": config.get("quantization_config"), **_completed(text)}
+    return config, text
+
+
+def _completed(text: Config) -> Config:
+    """Adds the defaults that Transformers leaves out of the parts of a multimodal model."""
+    is_whole = all(names[0] in text for names in (_LAYERS, _KV_HEADS, _HEAD_SIZE))
+    if is_whole or "model_type" not in text:
+        return text
+    try:
+        from transformers import AutoConfig
+    except ImportError as error:
+        raise UnknownSize("it relies on defaults of Transformers, which is missing") from error
+    try:
+        return dict(AutoConfig.for_model(**text).to_dict())
+    except Exception:  # A model with its own code. Transformers has many classes of errors.
+        return text
+
+
+def has_state(text: Config) -> bool:
+    """Returns whether the model has recurrent state. config.json does not give the state's size."""
+    layers = set(layer_types(text))
+    return bool(layers - _ATTENTION) or any(word in key for key in text for word in _STATE_WORDS)
+
+
+def layer_types(text: Config) -> list[str]:
+    types = text.get("layer_types")
+    return list(map(str, types)) if isinstance(types, list) else []
+
+
+def token_bytes(
+    text: Config, ranks: int, *, keeps_one_copy: bool = False, kv_cache_dtype: str = "auto"
+) -> int:
+    """Returns the bytes of one token in the pools of all ranks. Raises ``UnknownSize``.
+
+    With ``keeps_one_copy``, the backend stores MLA's KV once, although every rank holds it.
+    """
+    if has_state(text):
+        raise UnknownSize("it has recurrent state")
+    for name in filter(text.get, _UNEQUAL_LAYERS):
+        raise UnknownSize(f"its layers differ: it has {name}")
+    value_bytes = _value_bytes(text, kv_cache_dtype)
+    if text.get("kv_lora_rank"):
+        layer_bytes = _mla_bytes(text, value_bytes) * (1 if keeps_one_copy else ranks)
+    else:
+        size = _count(text, _HEAD_SIZE, 0) or _count(text, _WIDTH) // _count(text, _HEADS) or 1
+        values = size + _count(text, ("v_head_dim",), size)
+        # With more ranks than heads, several ranks have the same head.
+        layer_bytes = values * value_bytes * max(_kv_heads(text), ranks)
+    return _count(text, _LAYERS) * layer_bytes
+
+
+def _mla_bytes(text: Config, value_bytes: int) -> int:
+    values = _count(text, ("kv_lora_rank",)) + _count(text, ("qk_rope_head_dim",), 0)
+    index = _count(text, ("index_head_dim",), 0)
+    if index and value_bytes == 1:
+        raise UnknownSize("the layout of sparse attention in fp8 depends on the GPU")
+    # The indexer of sparse attention keeps its keys in fp8, with a float32 for every 128.
+    return values * value_bytes + index + index // 128 * 4
+
+
+def _kv_heads(text: Config) -> int:
+    if text.get("multi_query") and not text.get("new_decoder_architecture"):
+        return 1
+    inner = text.get("attn_config")
+    fields = {**inner, **text} if isinstance(inner, dict) else text
+    return _count(fields, _KV_HEADS, 0) or _count(text, _HEADS)
+
+
+def _value_bytes(text: Config, dtype: str) -> int:
+    if dtype != "auto":
+        if dtype not in _VALUE_BYTES:
+            raise UnknownSize(f"umbp does not know the layout of --kv-cache-dtype {dtype}")
+        return _VALUE_BYTES[dtype]
+    quantization = text.get("quantization_config")
+    if isinstance(quantization, dict):
+        inner = quantization.get("quantization")
+        fields = {**inner, **quantization} if isinstance(inner, dict) else quantization
+        if fields.get("kv_cache_scheme") or fields.get("kv_cache_quant_algo"):
+            raise UnknownSize("its KV may be quantized, and --kv-cache-dtype is not given")
+    return 2  # vLLM uses 16 bits even for float32 models.
+
+
+def _count(text: Config, names: tuple[str, ...], default: int | None = None) -> int:
+    """Returns the first of these fields that is set."""
+    for name in filter(text.get, names):
+        value = text[name]
+        if type(value) not in (int, float) or not 0 < value < 1 << 24 or value % 1:
+            raise UnknownSize(f"its {name} is {value!r:.40}")
+        return int(value)
+    if default is None:
+        raise UnknownSize(f"it has no {names[0]}")
+    return default
