@@ -114,7 +114,9 @@ def log_of(prompts: str, blocks: int = 1) -> sizing.Log:
 def test_lru_restores_as_much_as_a_real_pool_that_protects_nothing(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(sizing, "ObjectIndex", partial(sizing.ObjectIndex, protected_share_max=0))
+    monkeypatch.setattr(
+        sizing.replay, "ObjectIndex", partial(sizing.replay.ObjectIndex, protected_share_max=0)
+    )
     log = log_of("".join(random.Random(1).choices("abcdefgh", k=300)), blocks=3)
     hits = sizing.gpu_hits(log, 8)
     real = sizing.restored_tokens(log, hits, pool_bytes=14 * 4096, block_bytes=4096)

@@ -75,6 +75,31 @@ def step(console: "Console", title: str) -> Iterator[None]:
         console.print(f"{ending}{time.monotonic() - begun_s:.1f} s")
 
 
+@contextlib.contextmanager
+def progress_line(
+    stream: TextIO, clock: Callable[[], float] = time.monotonic
+) -> Iterator[Callable[[str], None]]:
+    """Yields a function that shows how far long work has come. Work of a second shows nothing.
+
+    On a terminal, one line changes and vanishes at the end. A file gets a line every five seconds.
+    """
+    is_terminal = stream.isatty()
+    due_s, width = clock() + 1, 0
+
+    def show(text: str) -> None:
+        nonlocal due_s, width
+        if clock() >= due_s:
+            due_s, width = clock() + (0.1 if is_terminal else 5), max(width, len(text))
+            stream.write(f"\r{text:<{width}}" if is_terminal else f"{text}\n")
+            stream.flush()
+
+    try:
+        yield show
+    finally:
+        if is_terminal and width:
+            print(f"\r{'':<{width}}\r", end="", file=stream, flush=True)
+
+
 def cache_directory() -> Path:
     """Returns umbp's folder in the user's cache, as the XDG base directory specification says."""
     configured = os.environ.get("XDG_CACHE_HOME", "")

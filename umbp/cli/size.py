@@ -3,6 +3,7 @@
 
 import functools
 import json
+import re
 import sys
 from bisect import bisect_left
 from collections.abc import Callable, Sequence
@@ -11,8 +12,10 @@ from typing import Annotated, Any, Final
 
 import typer
 
+from umbp.cli.console import open_console, print_rows, progress_line
 from umbp.errors import ConfigError
-from umbp.options import format_size, parse_size
+from umbp.options import format_size
+from umbp.values import parse_count, parse_number, parse_size
 
 _ENOUGH: Final = 0.95
 """A pool is large enough if it restores this share of what an unlimited pool would restore."""
@@ -20,22 +23,28 @@ _ROWS: Final = 8
 _BAR_COLUMNS: Final = 25
 
 
+def _field(what: str) -> Any:
+    return typer.Option(metavar="NAME", help=f"The log's own name for {what}.")
+
+
 def size(
     log_file: Annotated[
         Path,
         typer.Argument(
-            metavar="LOG", exists=True, dir_okay=False, help="A trace, an access log or vLLM's log."
+            metavar="LOG",
+            help="JSON Lines, CSV or vLLM's log, also compressed. - is standard input.",
         ),
     ],
     gpu_tokens: Annotated[
-        int, typer.Option(min=0, metavar="N", help="GPU KV cache size, as vLLM logs it at start.")
+        str, typer.Option(metavar="N", help="GPU KV cache size, as vLLM logs it at start.")
     ],
     model: Annotated[
-        Path | None, typer.Option(metavar="DIR", help="Folder of the model, for its KV size.")
+        Path | None,
+        typer.Option(metavar="PATH", help="The model's folder or config.json, for its KV size."),
     ] = None,
     bytes_per_token: Annotated[
-        int | None,
-        typer.Option(min=1, metavar="N", help="KV bytes per token on all GPUs, if no --model."),
+        str | None,
+        typer.Option(metavar="SIZE", help="What a token takes in the pool, if no --model."),
     ] = None,
     tensor_parallel_size: Annotated[
         int, typer.Option(min=1, metavar="N", help="As for vLLM; used with --model.")
@@ -44,9 +53,24 @@ def size(
         str, typer.Option(metavar="SIZES", help="Sizes to compare, such as 8GiB,32GiB.")
     ] = "",
     prefill_tokens_per_second: Annotated[
-        float | None, typer.Option(min=1, metavar="N", help="Also show the prefill time saved.")
+        str | None, typer.Option(metavar="N", help="Also show the prefill time saved.")
     ] = None,
     as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False,
+    kv_cache_dtype: Annotated[
+        str, typer.Option(metavar="TYPE", help="As for vLLM; used with --model.")
+    ] = "auto",
+    block_tokens: Annotated[
+        int | None,
+        typer.Option(min=1, metavar="N", help="Tokens in a block, and for each hash in the log."),
+    ] = None,
+    time_field: Annotated[str, _field("timestamp")] = "",
+    input_field: Annotated[str, _field("input_length, such as usage.prompt")] = "",
+    output_field: Annotated[str, _field("output_length")] = "",
+    session_field: Annotated[str, _field("session_id")] = "",
+    hashes_field: Annotated[str, _field("hash_ids")] = "",
+    time_format: Annotated[
+        str, typer.Option(metavar="FORMAT", help="For unusual times, such as '%d/%m/%Y %H:%M'.")
+    ] = "",
 ) -> int:
     """Find out how large a pool your traffic needs.
 
@@ -55,10 +79,33 @@ def size(
     """
     from umbp import sizing
 
-    token_bytes = bytes_per_token or _token_bytes(model, tensor_parallel_size)
+    room = int(_flag("--gpu-tokens", gpu_tokens, _parse_tokens, least=0))
+    speed = None
+    if prefill_tokens_per_second is not None:
+        speed = _flag("--prefill-tokens-per-second", prefill_tokens_per_second, _parse_speed)
+    if bytes_per_token is None:
+        token_bytes = _token_bytes(model, tensor_parallel_size, kv_cache_dtype)
+    else:
+        token_bytes = int(_flag("--bytes-per-token", bytes_per_token, parse_size))
     sizes = _parse_sizes(pool)
-    log = sizing.read_log(log_file)
-    hits = sizing.gpu_hits(log, gpu_tokens)
+    fields = {
+        "time": time_field,
+        "input": input_field,
+        "output": output_field,
+        "session": session_field,
+        "hashes": hashes_field,
+    }
+    with progress_line(sys.stderr) as progress:
+        log = sizing.read_log(
+            log_file,
+            block_tokens,
+            fields={field: name for field, name in fields.items() if name},
+            time_format=time_format,
+            progress=progress,
+        )
+    for note in log.notes.lines():
+        print(f"warning: {note}", file=sys.stderr)
+    hits = sizing.gpu_hits(log, room)
 
     @functools.cache
     def restored(pool_bytes: int) -> int:
@@ -75,7 +122,7 @@ def size(
             "gpu_tokens": on_gpu,
             "restored_tokens": tokens,
             "computed_tokens": log.prompt_tokens - on_gpu - tokens,
-            "prefill_seconds_saved": tokens / (prefill_tokens_per_second or float("inf")),
+            "prefill_seconds_saved": tokens / (speed or float("inf")),
         }
         for size, tokens in [(0, 0), *((size, restored(size)) for size in sizes), (None, best)]
     ]
@@ -83,7 +130,7 @@ def size(
         print(json.dumps({"recommended_pool_bytes": enough, "pools": rows}, indent=2))
         return 0
     print(f"{len(log.requests):,} requests with {log.prompt_tokens:,} prompt tokens\n")
-    _print_table(rows, log.prompt_tokens, has_time=prefill_tokens_per_second is not None)
+    _print_table(rows, log.prompt_tokens, has_time=speed is not None)
     print(f"\n{_advice(enough, restored(enough) / best if enough else 0, best)}")
     return 0
 
@@ -96,9 +143,30 @@ def _advice(enough: int | None, share: float, best: int) -> str:
     return f"Use {format_size(enough)}: it restores {share:.0%} of what an unlimited pool would."
 
 
-def _parse_sizes(text: str) -> Sequence[int]:
+def _flag(name: str, given: object, parse: Callable[[str], float], least: int = 1) -> float:
     try:
-        return sorted({parse_size(part) for part in text.split(",")} if text else ())
+        value = parse(str(given))
+    except ValueError as error:
+        raise ConfigError(f"{name}: {error}") from error
+    if not least <= value < 1 << 63:
+        raise ConfigError(f"{name} is {given}, expected a number from {least} to 2**63")
+    return value
+
+
+def _parse_tokens(text: str) -> int:
+    return parse_count(text.strip().removesuffix("tokens"))
+
+
+def _parse_speed(text: str) -> float:
+    return parse_count(text) if text[-1:].isalpha() else float(parse_number(text))
+
+
+def _parse_sizes(text: str) -> Sequence[int]:
+    # In 1,000,000 and in 1,024GiB, the commas separate no sizes.
+    is_one = re.fullmatch(r"\d{1,3}(,\d{3})+|\d,\d{3} ?[a-zA-Z]+", text.strip())
+    parts = [text] if is_one else [part for part in text.split(",") if part.strip()]
+    try:
+        return sorted(set(map(parse_size, parts)))
     except ValueError as error:
         raise ConfigError(f"--pool {text}: {error}") from error
 
@@ -110,37 +178,36 @@ def _sizes_up_to_enough(restored: Callable[[int], int], best: int) -> Sequence[i
     return sizes[max(last - _ROWS + 1, 0) : last + 1]
 
 
-def _token_bytes(model: Path | None, ranks: int) -> int:
-    from umbp.doctor.model import has_state, token_bytes
+def _token_bytes(model: Path | None, ranks: int, kv_cache_dtype: str) -> int:
+    from umbp.model_config import UnknownSize, config_path, read_model, token_bytes
 
     if model is None:
         raise ConfigError("say how large the KV of a token is: --model DIR or --bytes-per-token N")
     try:
-        config = json.loads((model / "config.json").read_text(encoding="utf-8"))
-        text = config.get("text_config", config)
-        if has_state(text):
-            raise ValueError("it has recurrent state")
-        return token_bytes(text, ranks)
-    except (OSError, ValueError, TypeError, KeyError, AttributeError) as error:
+        _, text = read_model(config_path(model))
+        return token_bytes(text, ranks, keeps_one_copy=True, kv_cache_dtype=kv_cache_dtype)
+    except UnknownSize as error:
         raise ConfigError(
-            f"--model {model}: cannot tell the KV size ({error!r}); use --bytes-per-token"
+            f"--model {model}: cannot tell the KV size ({error}); use --bytes-per-token, with the "
+            "pool's size divided by its tokens, which umbp logs when an engine starts"
         ) from error
 
 
 def _print_table(rows: Sequence[dict[str, Any]], prompt_tokens: int, *, has_time: bool) -> None:
-    from umbp.cli.console import open_console, print_rows
-
-    columns = ["pool", "on GPU", "restored", "computed", "█ GPU ▒ restored · computed"]
+    console = open_console(sys.stdout)
+    gpu, restored, computed = "#+." if console.options.ascii_only else "█▒·"
+    legend = f"{gpu} GPU {restored} restored {computed} computed"
+    columns = ["pool", "on GPU", "restored", "computed", legend]
     if has_time:
         columns.append("prefill saved")
     cells = []
     for row in rows:
         shares = [row[f"{name}_tokens"] / prompt_tokens for name in ("gpu", "restored", "computed")]
         gpu_end, end = (round(sum(shares[:n]) * _BAR_COLUMNS) for n in (1, 2))
-        bar = "█" * gpu_end + "▒" * (end - gpu_end) + "·" * (_BAR_COLUMNS - end)
+        bar = gpu * gpu_end + restored * (end - gpu_end) + computed * (_BAR_COLUMNS - end)
         pool = row["pool_bytes"]
         name = "unlimited" if pool is None else format_size(pool) if pool else "none"
         cells.append([name, *(f"{share:.1%}" for share in shares), bar])
         if has_time:
             cells[-1].append(f"{row['prefill_seconds_saved']:,.0f} s")
-    print_rows(open_console(sys.stdout), columns, cells, numbers=True)
+    print_rows(console, columns, cells, numbers=True)

@@ -1,0 +1,28 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Replays a log of requests, and finds out how many prompt tokens a pool would restore.
+
+A file passes through these modules in order:
+
+    lines     bytes to lines: compression, encodings, the logs of containers
+    records   lines to records: JSON, tables, vLLM's log
+    fields    a record to the lengths and ids of a request
+    times     the order of the requests
+    reader    all requests, with a key for each block
+    replay    hits on the GPU and in a pool
+"""
+
+from umbp.sizing.fields import Line
+from umbp.sizing.log import Log, Request
+from umbp.sizing.reader import DEFAULT_BLOCK_TOKENS, read_log
+from umbp.sizing.replay import UNLIMITED_BYTES, gpu_hits, restored_tokens
+
+__all__ = [
+    "DEFAULT_BLOCK_TOKENS",
+    "Line",
+    "Log",
+    "Request",
+    "UNLIMITED_BYTES",
+    "gpu_hits",
+    "read_log",
+    "restored_tokens",
+]

@@ -1,0 +1,267 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Finds the time, the lengths and the ids of a request among the fields of a record."""
+
+import functools
+import re
+import reprlib
+import textwrap
+import unicodedata
+from collections.abc import Mapping, Sequence
+from typing import Annotated, Any, Final
+
+import attrs
+import msgspec
+
+from umbp.errors import UsageError
+from umbp.sizing.log import BadLog, Notes
+from umbp.values import AmbiguousValue, parse_count
+
+REQUEST_TOKENS_MAX: Final = 100_000_000
+
+NAMES: Final = {
+    "time": (
+        *("timestamp", "start_time", "started_at", "arrival_time", "created_at", "created"),
+        *("datetime", "time_local", "time_iso8601", "asctime", "ts", "time", "date"),
+    ),
+    "input": (
+        *("input_length", "input_len", "input_tokens", "prompt_tokens", "prompt_length"),
+        *("prompt_len", "context_tokens", "request_tokens"),
+    ),
+    "output": (
+        *("output_length", "output_len", "output_tokens", "completion_tokens"),
+        *("generated_tokens", "response_tokens"),
+    ),
+    "session": ("session_id", "session", "conversation_id", "conversation", "conv_id", "chat_id"),
+    "hashes": ("hash_ids", "block_hashes", "prefix_block_hashes"),
+}
+"""Usual names of each field. The first is umbp's own. The flag ``--KEY-field`` names another."""
+
+_CACHED_TOKENS: Final = ("cache_read_input_tokens", "cache_creation_input_tokens")
+"""Anthropic's API does not count these in ``input_tokens``."""
+_STATUS: Final = ("status", "status_code", "http_status")
+_FAILED: Final = re.compile(r"[45]\d\d\b|fail|error", re.IGNORECASE)
+_NOTHING: Final = re.compile(
+    r"[-\u2013\u2014?]*|-1|[(<]?(null|none|nil|nan|#?n/?a|unknown|undefined|anonymous)[>)]?|\\N"
+    r"|0{8}[-0]{24,28}",
+    re.IGNORECASE,
+)
+"""What logs write if there is no value."""
+_ROUNDED_ID: Final = re.compile(r"\d([.,]\d{1,6})?[eE]\+\d\d")
+_HASH: Final = re.compile(r"""[^\s,;|'"\[\]{}()]+""")
+
+
+class Line(msgspec.Struct):
+    """One request of a log. ``hash_ids`` or ``session_id`` shows which requests share a prefix.
+
+    ``hash_ids`` has a hash for each block of the prompt. Requests with the same ``session_id`` are
+    one conversation, in which each prompt begins with the previous prompt.
+    """
+
+    timestamp: float | str
+    input_length: Annotated[int, msgspec.Meta(ge=1)]
+    output_length: Annotated[int, msgspec.Meta(ge=0)]
+    hash_ids: list[int | str] | None = None
+    session_id: int | str | None = None
+
+
+class BadLine(Exception):
+    """A line is skipped. The message is the same for all lines with this fault."""
+
+
+@attrs.frozen(kw_only=True)
+class Columns:
+    """Where a record has each field: at no position, at one, or at several that must agree."""
+
+    names: Sequence[str]
+    positions: Mapping[str, Sequence[int]]
+    date: Sequence[int]  # If the date has a field apart from the time of day.
+    cached: Sequence[int]
+    status: Sequence[int]
+
+
+@attrs.frozen
+class Record:
+    """A JSON object, or a row of a table."""
+
+    columns: Columns
+    values: Sequence[Any]
+    has_decimal_comma: bool = False
+
+    def line(self) -> Line:
+        """Returns the request. Raises ``BadLine``, or ``BadLog`` if only the user can decide."""
+        columns, values = self.columns, self.values
+        if any(_FAILED.match(str(values[at])) for at in columns.status):
+            raise BadLine("the request failed")
+        prompt = self._length(self._value("input"), "prompt")
+        prompt += sum(self._length(values[at] or 0, "prompt") for at in columns.cached)
+        if not prompt:
+            raise BadLine("the prompt has no tokens")
+        answer = self._length(self._value("output"), "answer") if columns.positions["output"] else 0
+        time = self._value("time")
+        if columns.date and isinstance(time, str) and re.match(r"\d\d?:", time):
+            time = f"{values[columns.date[0]]} {time}"
+        if type(time) not in (int, float, str):
+            time = ""
+        hashes, session = _hashes(self._value("hashes")), _session(self._value("session"))
+        return Line(time, prompt, answer, hashes, session)
+
+    def _value(self, field: str) -> Any:
+        positions = self.columns.positions[field]
+        if len(positions) == 1:
+            return self.values[positions[0]]
+        given = [at for at in positions if not _is_nothing(self.values[at])]
+        for at in given[1:]:
+            if self.values[at] != self.values[given[0]]:
+                first, second = self.columns.names[given[0]], self.columns.names[at]
+                fix = "rename one" if first == second else f"choose one with --{field}-field"
+                raise BadLog(f"the fields {first!r} and {second!r} differ; {fix}")
+        return self.values[given[0]] if given else None
+
+    def _length(self, value: Any, part: str) -> int:
+        if type(value) is not int:
+            if _is_nothing(value):
+                raise BadLine(no_length(part))
+            value = self._count(value)
+        if value is None or value < 0:
+            raise BadLine(f"the length of the {part} is not a number of tokens")
+        if value > REQUEST_TOKENS_MAX:
+            raise BadLog(
+                f"the {part} has {reprlib.repr(value)} tokens, and the limit is "
+                f"{REQUEST_TOKENS_MAX:,}; remove the line, or name the field that counts tokens"
+            )
+        return int(value)
+
+    def _count(self, value: Any) -> int | None:
+        if isinstance(value, float):
+            return int(value) if value.is_integer() else None
+        if not isinstance(value, str):
+            return None
+        try:
+            return int(value) if value.isdecimal() else parse_count(_without_text_mark(value))
+        except AmbiguousValue as error:
+            # There are no parts of tokens, so only a number like 1.000 has two meanings.
+            digits = _without_text_mark(value).replace(".", "")
+            if self.has_decimal_comma or not digits.endswith("000"):
+                return int(digits)
+            raise BadLog(f"the length {error}; write it without a point") from None
+        except ValueError:
+            return None
+
+
+class Fields:
+    """Matches the names in a log with umbp's fields. ``chosen`` has names that the user gave."""
+
+    def __init__(self, chosen: Mapping[str, str], notes: Notes) -> None:
+        if unknown := chosen.keys() - NAMES.keys():
+            raise UsageError(f"there is no field {min(unknown)!r}, only {', '.join(NAMES)}")
+        self.chosen = chosen
+        self.seen: set[str] = set()
+        """The fields that any record has."""
+        self._notes = notes
+        self.columns = functools.lru_cache(1024)(self._columns)
+
+    def is_header(self, names: Sequence[str], least: int = 2) -> bool:
+        """Returns whether these cells name at least ``least`` fields, with the prompt's length."""
+        if not self._positions("input", names):
+            return False
+        return least <= 2 <= len(names) or least <= sum(
+            bool(self._positions(field, names)) for field in NAMES
+        )
+
+    def missing(self, field: str, names: Sequence[str]) -> str:
+        """Says that no record has a field, and which names there are."""
+        if field in self.chosen:
+            return f"has no field {self.chosen[field]!r} for --{field}-field; {listed(names)}"
+        return (
+            f"has no field with the {field}'s length in tokens, such as {NAMES[field][0]}; name it "
+            f"with --{field}-field; {listed(names)}"
+        )
+
+    def _columns(self, names: tuple[str, ...]) -> Columns | None:
+        """Returns where records with these names have each field. None: they are no requests."""
+        positions = {field: self._positions(field, names) for field in NAMES}
+        if not positions["input"]:
+            return None
+        for field, found in positions.items():
+            if found and field not in self.seen:
+                self.seen.add(field)
+                name, own = names[found[0]], NAMES[field][0]
+                if field not in self.chosen and _plain(name) != _plain(own):
+                    self._notes.warn(f"read the field {name!r} as {own}")
+        prefix, is_split, _ = names[positions["input"][0]].rpartition("input_tokens")
+        cached = [prefix + name for name in _CACHED_TOKENS if is_split and prefix + name in names]
+        if cached:
+            self._notes.warn(f"added {' and '.join(cached)} to the length of each prompt")
+        return Columns(
+            names=names,
+            positions=positions,
+            date=_matches(names, ["date"]),
+            cached=[names.index(name) for name in cached],
+            status=_matches(names, _STATUS),
+        )
+
+    def _positions(self, field: str, names: Sequence[str]) -> list[int]:
+        if chosen := self.chosen.get(field):
+            exact = [at for at, name in enumerate(names) if name == chosen.removeprefix(".")]
+            return exact or _matches(names, [chosen])
+        if field == "time":
+            # A request has several times, and any of them will do.
+            return next(filter(None, (_matches(names, [name]) for name in NAMES[field])), [])[:1]
+        return _matches(names, NAMES[field][:1]) or _matches(names, NAMES[field])
+
+
+def no_length(part: str) -> str:
+    return f"the {part} has no length, as if the request failed"
+
+
+def listed(names: Sequence[str]) -> str:
+    printable = [name for name in names if name and name.isprintable()]
+    return "its fields are " + textwrap.shorten(", ".join(printable), 300)
+
+
+def _matches(names: Sequence[str], wanted: Sequence[str]) -> list[int]:
+    """Returns the positions of the wanted names. If there are none, looks into nested objects."""
+    plain = set(map(_plain, wanted))
+    return [at for at, name in enumerate(names) if _plain(name) in plain] or [
+        at for at, name in enumerate(names) if _plain(name.rpartition(".")[2]) in plain
+    ]
+
+
+def _plain(name: str) -> str:
+    """Makes "Input Length (tokens)", "inputLength" and "input_length" equal."""
+    return re.sub(r"[(\[].*|_[mun]?s$|[\W_]", "", name[:200].lower())
+
+
+def _is_nothing(value: Any) -> bool:
+    return isinstance(value, bool) or _NOTHING.fullmatch(str(value).strip()) is not None
+
+
+def _without_text_mark(text: str) -> str:
+    """Removes what makes a cell of a spreadsheet text: '12 or ="12"."""
+    return text.strip().lstrip("'=").strip("'\"")
+
+
+def _session(value: Any) -> str | None:
+    if isinstance(value, list | dict) or _is_nothing(value):
+        return None
+    text = str(value).strip()
+    if _ROUNDED_ID.fullmatch(text):
+        raise BadLog(
+            f"the session id {text} was rounded, so conversations look equal; export ids as text"
+        )
+    return unicodedata.normalize("NFC", text.removesuffix(".0") if type(value) is float else text)
+
+
+def _hashes(value: Any) -> list[int | str] | None:
+    if isinstance(value, list):
+        kinds = set(map(type, value))
+        if not kinds <= {int, str, float}:
+            raise BadLine("the list of hashes is damaged")
+        return [str(one).removesuffix(".0") for one in value] if float in kinds else value
+    if _is_nothing(value):
+        return None
+    text = str(value).strip()
+    # NumPy and pandas print a long list with "..." for its middle.
+    if "..." in text or text.startswith(tuple("[({")) != text.endswith(tuple("])}")):
+        raise BadLine("the list of hashes is damaged")
+    return _HASH.findall(text)

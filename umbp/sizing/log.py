@@ -1,0 +1,90 @@
+# SPDX-License-Identifier: Apache-2.0
+"""A log of requests as the simulated caches see it, and what was left out of it."""
+
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from typing import overload
+
+import attrs
+import numpy as np
+
+Progress = Callable[[str], None]
+"""Called often during long work, with a short line that says how far the work has come."""
+
+
+def quiet(_: str) -> None:
+    """Shows no progress."""
+
+
+class BadLog(Exception):
+    """The whole log is refused. The message says why, but does not name the file."""
+
+
+@attrs.frozen
+class PackedKeys(Sequence[bytes]):
+    """Keys of 8 bytes in one string. A list would take six times the memory."""
+
+    packed: bytes
+
+    def __len__(self) -> int:
+        return len(self.packed) // 8
+
+    def __iter__(self) -> Iterator[bytes]:
+        return iter(self[:])
+
+    @overload
+    def __getitem__(self, index: int) -> bytes: ...
+    @overload
+    def __getitem__(self, index: slice) -> list[bytes]: ...
+    def __getitem__(self, index: int | slice) -> bytes | list[bytes]:
+        found: bytes | list[bytes] = np.frombuffer(self.packed, "V8")[index].tolist()
+        return found
+
+
+@attrs.frozen
+class Request:
+    """One request, as the simulated caches see it."""
+
+    prompt_tokens: int
+    kv_tokens: int  # Tokens with KV when the request ends: all but the last of the answer.
+    keys: Sequence[bytes]  # One key for each full block of KV. Equal keys mean equal prefixes.
+
+
+@attrs.define
+class Notes:
+    """What a user must know about how the log was read. ``skipped`` counts lines by reason."""
+
+    skipped: Counter[str] = attrs.field(factory=Counter)
+    warnings: list[str] = attrs.field(factory=list)
+    _first_lines: dict[str, int] = attrs.field(factory=dict)
+
+    def skip(self, number: int, reason: str, count: int = 1) -> None:
+        self.skipped[reason] += count
+        self._first_lines[reason] = min(number, self._first_lines.get(reason, number))
+
+    def warn(self, text: str) -> None:
+        if text not in self.warnings:
+            self.warnings.append(text)
+
+    def lines(self) -> list[str]:
+        """Returns one line for each reason to skip lines, and for each warning."""
+        skips = [
+            f"skipped 1 line (line {self._first_lines[reason]}): {reason}"
+            if count == 1
+            else f"skipped {count:,} lines (from line {self._first_lines[reason]}): {reason}"
+            for reason, count in self.skipped.most_common()
+        ]
+        return skips + self.warnings
+
+
+@attrs.frozen
+class Log:
+    """All requests of a log, in order."""
+
+    block_tokens: int
+    requests: Sequence[Request]
+    notes: Notes = attrs.field(factory=Notes, eq=False)
+
+    @property
+    def prompt_tokens(self) -> int:
+        return sum(request.prompt_tokens for request in self.requests)

@@ -1,0 +1,239 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Reads a log, and gives equal keys to the blocks of requests that have equal prefixes."""
+
+import heapq
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Final
+
+import msgspec
+import numpy as np
+import xxhash
+
+from umbp.errors import ConfigError
+from umbp.sizing.fields import BadLine, Fields, listed, no_length
+from umbp.sizing.lines import STANDARD_INPUT, NumberedLine, read_lines
+from umbp.sizing.log import BadLog, Log, Notes, PackedKeys, Progress, Request, quiet
+from umbp.sizing.records import NO_REQUEST, Prompt, Records
+from umbp.sizing.times import order_by_time
+
+DEFAULT_BLOCK_TOKENS: Final = 64
+
+_BLOCKS_MAX: Final = 2_000_000
+_REQUEST_BLOCKS_MIN: Final = 128
+"""In a log with more than ``_BLOCKS_MAX`` blocks, blocks are joined while the average request keeps
+this many. A hit loses half a block on average, so this costs at most 0.4 % of the tokens."""
+
+
+class _Entry(msgspec.Struct, gc=False):
+    """A request in little memory. ``keys`` has 8 bytes for each hash."""
+
+    number: int
+    time: float | str
+    input_length: int
+    output_length: int | None
+    keys: bytes
+    session: int | str | None = None
+
+
+def read_log(
+    path: Path,
+    block_tokens: int | None = None,
+    *,
+    fields: Mapping[str, str] | None = None,
+    time_format: str = "",
+    progress: Progress = quiet,
+) -> Log:
+    """Reads a trace with hashes, an access log with session ids, or vLLM's own log.
+
+    Raises ``ConfigError`` if the log cannot be replayed. ``Log.notes`` says what was skipped.
+
+    Args:
+        path: A file, or "-" for standard input.
+        block_tokens: Tokens in a block, and for each hash of the log. None: the log decides.
+        fields: The log's own names for "time", "input", "output", "session" or "hashes".
+        time_format: How the log writes times, as for ``strptime``. Empty: in any usual way.
+    """
+    notes = Notes()
+    known = Fields(fields or {}, notes)
+    try:
+        lines = _with_progress(read_lines(path, notes), progress)
+        records = Records(known, notes)
+        entries, prompts = _entries(records, lines, block_tokens or DEFAULT_BLOCK_TOKENS, notes)
+        # vLLM's log may quote JSON, and a prompt in JSON may quote vLLM's log.
+        is_vllm = len(prompts) >= max(len(entries), 1)
+        for stray in entries if is_vllm else prompts:
+            notes.skip(stray.number, NO_REQUEST)
+        if is_vllm:
+            entries, hash_tokens = prompts, block_tokens or DEFAULT_BLOCK_TOKENS
+        else:
+            entries = _complete(entries, known, records, notes)
+            if "time" in known.seen:
+                stamps = [(entry.number, entry.time) for entry in entries]
+                entries = [
+                    entries[at] for at in order_by_time(stamps, time_format, notes, progress)
+                ]
+            hash_tokens = block_tokens or _tokens_per_hash(entries, notes)
+            _warn_of_sessions(entries, notes)
+    except BadLog as error:
+        name = "standard input" if path == STANDARD_INPUT else path
+        message = " ".join(str(error).split())
+        raise ConfigError(f"{name}{',' if message.startswith('line') else ''} {message}") from error
+    builder = _Builder(hash_tokens, 1 if block_tokens else _hashes_per_block(entries, hash_tokens))
+    return Log(builder.block_tokens, [builder.request(entry) for entry in entries], notes)
+
+
+def _with_progress(lines: Iterable[NumberedLine], progress: Progress) -> Iterator[NumberedLine]:
+    for count, line in enumerate(lines):
+        if count % 64 == 0:
+            progress(f"reading line {line[0]:,}")
+        yield line
+
+
+def _entries(
+    records: Records, lines: Iterator[NumberedLine], block_tokens: int, notes: Notes
+) -> tuple[list[_Entry], list[_Entry]]:
+    """Returns the requests in JSON or in a table, and those in lines of vLLM."""
+    entries, prompts = [], []
+    for number, record in records.read(lines):
+        if isinstance(record, Prompt):
+            tokens = record.token_ids
+            begins = range(0, len(tokens), block_tokens)
+            keys = _chain(" ".join(tokens[begin : begin + block_tokens]) for begin in begins)
+            prompts.append(_Entry(number, 0, len(tokens), 0, keys))
+            continue
+        try:
+            line = record.line()
+        except BadLine as reason:
+            notes.skip(number, str(reason))
+        except BadLog as error:
+            raise BadLog(f"line {number}: {error}") from error
+        else:
+            answer = line.output_length if record.columns.positions["output"] else None
+            keys = _chain(line.hash_ids or ())
+            entries.append(
+                _Entry(number, line.timestamp, line.input_length, answer, keys, line.session_id)
+            )
+    return entries, prompts
+
+
+def _chain(blocks: Iterable[int | str]) -> bytes:
+    """Returns a key for each block that depends on all blocks up to it."""
+    key, digest = b"", xxhash.xxh3_64_digest
+    return b"".join(
+        [key := digest(key + str(one).encode(errors="surrogatepass")) for one in blocks]
+    )
+
+
+def _complete(entries: list[_Entry], known: Fields, records: Records, notes: Notes) -> list[_Entry]:
+    """Checks that the log has the fields for a replay. Returns the requests that have them."""
+    if not known.seen:
+        raise BadLog(records.why_none())
+    for field in sorted(known.chosen.keys() - known.seen):
+        raise BadLog(known.missing(field, records.names))
+    if not known.seen & {"session", "hashes"}:
+        raise BadLog(
+            "has nothing that shows which requests share a prefix, such as session_id or hash_ids; "
+            f"name such a field with --session-field or --hashes-field; {listed(records.names)}"
+        )
+    if "output" in known.seen:
+        for entry in entries:
+            if entry.output_length is None:
+                notes.skip(entry.number, no_length("answer"))
+        entries = [entry for entry in entries if entry.output_length is not None]
+    if not entries:
+        raise BadLog("; ".join(["has no requests", *notes.lines()]))
+    if "output" not in known.seen:
+        notes.warn("found no output_length, so answers are not counted; see --output-field")
+    if "time" not in known.seen:
+        notes.warn("found no timestamp, so requests keep the order of the file; see --time-field")
+    return entries
+
+
+def _tokens_per_hash(entries: Sequence[_Entry], notes: Notes) -> int:
+    """Finds out how many tokens a hash covers. The longest prompts vote, as one may be damaged."""
+    hashed = ((len(entry.keys) // 8, entry.input_length) for entry in entries if entry.keys)
+    longest = heapq.nlargest(100, hashed)
+    if not longest:
+        return DEFAULT_BLOCK_TOKENS
+
+    def votes(size: int) -> int:
+        # Some traces also have a hash for the last, partly filled block of a prompt.
+        return sum(count in (length // size, -(-length // size)) for count, length in longest)
+
+    bits = max(length for _, length in longest).bit_length()
+    powers = [1 << power for power in reversed(range(bits))]
+    ratios = [max(round(length / count), 1) for count, length in longest]
+    size = max(powers + ratios, key=votes)
+    if votes(size) * 2 <= len(longest):
+        notes.warn(
+            f"the numbers of hashes do not fit the lengths; assumed {size} tokens for each "
+            "hash; see --block-tokens"
+        )
+    return size
+
+
+def _warn_of_sessions(entries: Sequence[_Entry], notes: Notes) -> None:
+    """Warns if the session ids do not look like conversations."""
+    lengths: dict[int | str, int] = {}
+    alone = turns = shorter = 0
+    for entry in (entry for entry in entries if not entry.keys):
+        if entry.session is None:
+            alone += 1
+            continue
+        turns += entry.session in lengths
+        shorter += entry.input_length < lengths.get(entry.session, 0)
+        lengths[entry.session] = entry.input_length
+    if alone:
+        notes.warn(
+            f"{alone:,} of {len(entries):,} requests have no conversation and no hashes, so they "
+            "share nothing"
+        )
+    if len(lengths) == len(entries):
+        notes.warn("no session id comes twice; if these are ids of requests, see --session-field")
+    if shorter * 4 > turns:
+        notes.warn(
+            f"{shorter:,} of {turns:,} later turns are shorter than the turn before; if a session "
+            "id covers several conversations, the result is wrong; see --session-field"
+        )
+
+
+def _hashes_per_block(entries: Sequence[_Entry], hash_tokens: int) -> int:
+    tokens = sum(entry.input_length + (entry.output_length or 0) for entry in entries)
+    return max(1, tokens // hash_tokens // max(_BLOCKS_MAX, len(entries) * _REQUEST_BLOCKS_MIN))
+
+
+class _Builder:
+    """Builds requests from a log. Blocks with the same prefix get the same key."""
+
+    def __init__(self, hash_tokens: int, hashes_per_block: int) -> None:
+        self.block_tokens = hash_tokens * hashes_per_block
+        self._step = hashes_per_block
+        self._new_keys = 0
+        self._sessions: dict[int | str | None, tuple[_Entry, bytes]] = {}
+
+    def request(self, entry: _Entry) -> Request:
+        keys = self._known_keys(entry)
+        # All further blocks are new: they equal no earlier block.
+        kv_tokens = entry.input_length + max((entry.output_length or 0) - 1, 0)
+        first = self._new_keys
+        self._new_keys += kv_tokens // self.block_tokens - len(keys) // 8
+        keys += np.arange(first, self._new_keys, dtype=np.int64).tobytes()
+        if entry.session is not None:
+            self._sessions[entry.session] = entry, keys
+        return Request(entry.input_length, kv_tokens, PackedKeys(keys))
+
+    def _known_keys(self, entry: _Entry) -> bytes:
+        """Returns the keys at the start of a prompt that earlier requests may share."""
+        size, length = self.block_tokens, entry.input_length
+        if entry.keys:
+            ends = np.frombuffer(entry.keys, np.int64)[self._step - 1 :: self._step]
+            return ends[: length // size].tobytes()
+        if entry.session not in self._sessions:
+            return b""
+        last, keys = self._sessions[entry.session]
+        if length >= last.input_length + (last.output_length or 0):
+            return keys
+        # If the prompt is too short to contain the last answer, the chat template has removed
+        # reasoning. If it is shorter than the last prompt, a new conversation begins.
+        return keys[: last.input_length // size * 8] if length >= last.input_length else b""

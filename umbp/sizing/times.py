@@ -1,0 +1,206 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Puts the requests of a log in the order of their times.
+
+Only the order matters. So a spelling with two meanings, such as 01/02/2026, is refused only if both
+meanings fit the whole log and give different orders.
+"""
+
+import functools
+import itertools
+import math
+import re
+from collections import Counter
+from collections.abc import Callable, Sequence
+from datetime import datetime, timezone
+from typing import Final, NamedTuple
+
+from dateutil import parser
+
+from umbp.sizing.log import BadLog, Notes, Progress
+from umbp.values import parse_number
+
+_NUMBER: Final = "a number"
+_ABSOLUTE: Final = "a date with a time zone"
+_LOCAL: Final = "a date without a time zone"
+_NO_YEAR: Final = "a date without a year"
+_NO_DATE: Final = "a time without a date"
+_PERIODS_S: Final = {_NO_YEAR: 366 * 86_400, _NO_DATE: 86_400}
+
+_UNSET: Final = datetime(1904, 7, 31)
+"""Fills in what a time leaves out. It is in a leap year, and before any log."""
+_ZONE_HOURS: Final = {
+    **{"WET": 0, "WEST": 1, "BST": 1, "CET": 1, "CEST": 2, "EET": 2, "EEST": 3, "JST": 9},
+    **{"EST": -5, "EDT": -4, "CST": -6, "CDT": -5, "MST": -7, "MDT": -6, "PST": -8, "PDT": -7},
+    **{"AEST": 10, "AEDT": 11},
+}
+_SHORT_DATE: Final = re.compile(r"(?<![\d/.:-])(\d\d?)([/.-])(\d\d?)\2(\d{4}|\d\d)(?!\d)")
+_WEB_SERVER: Final = re.compile(r"(/\d{4}):")
+"""Web servers write 25/Dec/2026:10:00:00."""
+_STRAYS_MAX: Final = 0.01
+"""If fewer times than this share, or only one, are of another kind, their lines are damaged."""
+
+
+class _Time(NamedTuple):
+    value: float
+    kind: str  # Only times of one kind can be compared.
+
+
+_Reading = Callable[[str], _Time]
+
+
+def order_by_time(
+    stamps: Sequence[tuple[int, float | str]], time_format: str, notes: Notes, progress: Progress
+) -> list[int]:
+    """Sorts (line number, time) pairs. Returns their indexes, without those of unreadable times."""
+    texts = list({stamp.strip(): None for _, stamp in stamps if isinstance(stamp, str)})
+    readings = [_read_all(stamps, reading, progress) for reading in _readings(texts, time_format)]
+    times, *rivals = (found for found in readings if len(found) == max(map(len, readings)))
+    if len(times) * 2 < len(stamps):
+        number, stamp = next(pair for index, pair in enumerate(stamps) if index not in times)
+        raise BadLog(
+            f"line {number}: the time {stamp!r:.60} cannot be read; describe it with "
+            "--time-format, such as '%d/%m/%Y %H:%M', or name another field with --time-field"
+        )
+    times = _of_one_kind(times, stamps)
+    order = _sorted(times)
+    for rival in rivals:
+        for index, other in zip(order, _sorted(_of_one_kind(rival, stamps)), strict=False):
+            if index != other:
+                raise _ambiguous(*stamps[index])
+    _refuse_turnover(times, stamps)
+    for index, (number, _) in enumerate(stamps):
+        if index not in times:
+            notes.skip(number, "the time is missing or cannot be read")
+    return order
+
+
+def _readings(texts: Sequence[str], time_format: str) -> list[_Reading]:
+    """Returns the ways in which these times may be meant."""
+    if time_format:
+        return [lambda text: _of_date(datetime.strptime(text, time_format))]
+    if short := next(filter(None, map(_SHORT_DATE.search, texts)), None):
+        orders = ["dmy"] if short[2] == "." else ["dmy", "mdy"]
+        # With a year of two digits, every order may fit. A log does not cover several years.
+        if len(short[4]) == 2:
+            dates = list(filter(None, map(_SHORT_DATE.search, texts)))
+            first, last = ({int(date[part]) for date in dates} for part in (1, 4))
+            if max(first) - min(first) <= 1:
+                orders = ["ymd"] if max(last) - min(last) > 1 else [*orders, "ymd"]
+        return [functools.partial(_read, order=order) for order in orders]
+    if any(re.fullmatch(r"[\d.]+,\d+", text) for text in texts):
+        return [_read_with_thousands, _read_with_decimal_comma]
+    return [_read]
+
+
+def _read_all(
+    stamps: Sequence[tuple[int, float | str]], reading: _Reading, progress: Progress
+) -> dict[int, _Time]:
+    times = {}
+    reading = functools.lru_cache(64)(reading)
+    for index, (_, stamp) in enumerate(stamps):
+        if index % 4096 == 0:
+            progress(f"reading times: {index / len(stamps):.0%}")
+        try:
+            time = reading(stamp.strip()) if isinstance(stamp, str) else _Time(stamp, _NUMBER)
+            if math.isfinite(time.value):
+                times[index] = time
+        except (ValueError, ArithmeticError, re.error):
+            continue
+    # Numbers that are all Unix times can be compared with dates, in whichever unit each of them is.
+    unix = {at: _unix_s(time.value) for at, time in times.items() if time.kind == _NUMBER}
+    if all(unix.values()):
+        times |= {index: _Time(seconds, _ABSOLUTE) for index, seconds in unix.items()}
+    return times
+
+
+def _unix_s(number: float) -> float:
+    """Converts a Unix time of this century, in s, ms, us or ns, to seconds. Otherwise returns 0."""
+    return next((number / unit for unit in (1, 1e3, 1e6, 1e9) if 1e9 <= number / unit < 4e9), 0)
+
+
+def _read(text: str, order: str = "dmy") -> _Time:
+    text = text.strip("[]'\"=").replace(" @ ", " ")
+    if len(text) > 100 or not re.search(r"\d", text):
+        raise ValueError(text)
+    if short := _SHORT_DATE.search(text):
+        parts = dict(zip(order, map(int, short.group(1, 3, 4)), strict=True))
+        date = datetime(parts["y"] + 2000 * (parts["y"] < 100), parts["m"], parts["d"]).date()
+        text = text.replace(short[0], date.isoformat())
+    if ":" not in text:
+        for convert in (float, parse_number):
+            try:
+                return _Time(float(convert(text.removesuffix("s"))), _NUMBER)
+            except ValueError:
+                continue
+    try:
+        # Fifty times as fast as dateutil.
+        return _of_date(datetime.fromisoformat(text.replace("Z", "+00:00")))
+    except ValueError:
+        return _of_date(parser.parse(_WEB_SERVER.sub(r"\1 ", text), default=_UNSET, tzinfos=_zone))
+
+
+def _read_with_thousands(text: str) -> _Time:
+    return _Time(float(re.sub(r"(?<!^0),(?=\d{3}\b)", "", text)), _NUMBER)
+
+
+def _read_with_decimal_comma(text: str) -> _Time:
+    return _Time(float(re.sub(r"[.\s](?=\d{3}\b)", "", text).replace(",", ".")), _NUMBER)
+
+
+def _zone(name: str | None, offset_s: int | None) -> int | None:
+    return _ZONE_HOURS[name] * 3600 if offset_s is None and name in _ZONE_HOURS else offset_s
+
+
+def _of_date(date: datetime) -> _Time:
+    seconds = (date if date.tzinfo else date.replace(tzinfo=timezone.utc)).timestamp()
+    if date.year <= _UNSET.year:
+        return _Time(seconds, _NO_YEAR)
+    return _Time(seconds, _ABSOLUTE if date.tzinfo else _LOCAL)
+
+
+def _of_one_kind(
+    times: dict[int, _Time], stamps: Sequence[tuple[int, float | str]]
+) -> dict[int, _Time]:
+    ((kind, count),) = Counter(time.kind for time in times.values()).most_common(1)
+    strays = [index for index, time in times.items() if time.kind != kind]
+    if len(strays) >= count or len(strays) > max(1, _STRAYS_MAX * count):
+        number, stamp = stamps[strays[0]]
+        other = next(stamps[index][1] for index, time in times.items() if time.kind == kind)
+        raise BadLog(
+            f"line {number}: the time {stamp!r} cannot be compared with {other!r}, which is "
+            f"{kind}; write all times in one way"
+        )
+    return {index: time for index, time in times.items() if time.kind == kind}
+
+
+def _sorted(times: dict[int, _Time]) -> list[int]:
+    """Sorts by time. Equal times keep their order, unless the file has its newest line first."""
+    steps = list(itertools.pairwise(times.values()))
+    is_backwards = all(a >= b for a, b in steps) and any(a > b for a, b in steps)
+    return sorted(reversed(times) if is_backwards else times, key=times.__getitem__)
+
+
+def _refuse_turnover(times: dict[int, _Time], stamps: Sequence[tuple[int, float | str]]) -> None:
+    """Refuses times without a date that pass midnight, and dates without a year that pass one."""
+    if next(iter(times.values())).kind != _NO_YEAR:
+        return
+    values = [time.value for time in times.values()]
+    kind = _NO_DATE if max(values) - min(values) < _PERIODS_S[_NO_DATE] else _NO_YEAR
+    for before, after in itertools.pairwise(times):
+        if times[before].value - times[after].value > _PERIODS_S[kind] / 2:
+            raise BadLog(
+                f"line {stamps[after][0]}: {stamps[after][1]!r} is {kind}, and may be before or "
+                f"after {stamps[before][1]!r}; write whole dates"
+            )
+
+
+def _ambiguous(number: int, stamp: float | str) -> BadLog:
+    if _SHORT_DATE.search(str(stamp)):
+        return BadLog(
+            f"line {number}: in {stamp!r}, the day or the month may come first; say which with "
+            "--time-format, such as '%d/%m/%Y %H:%M' or '%m/%d/%Y %H:%M'"
+        )
+    return BadLog(
+        f"line {number}: the place of the time {stamp!r} depends on whether commas mark thousands "
+        "or decimals; write times without commas"
+    )
