@@ -15,6 +15,7 @@ from typing import Final
 
 import attrs
 
+from umbp.compat.metrics import OLD_STATES
 from umbp.fsm import LeaseKind, RequestState
 
 PREFIX: Final = "vllm:umbp_"
@@ -257,8 +258,9 @@ METRICS: Final = (
     ),
     _gauge(
         "requests",
-        {f"requests_{state.value}": state.value for state in LIVE_STATES},
-        "Requests in each state of the lifecycle.",
+        {f"requests_{state.value}": state.value for state in LIVE_STATES} | OLD_STATES,
+        "Requests in each state of the lifecycle. `lookup` is the sum of the first three. "
+        "`lookup_offset` is its negative, so that sums count each request once.",
         labels="state",
     ),
     _gauge(

@@ -11,6 +11,7 @@ from collections.abc import Callable
 from typing import Final
 
 from umbp.backends.base import PoolStats
+from umbp.compat.metrics import old_state_gauges
 from umbp.connector.reporting.kv_events import KVEvents
 from umbp.connector.reporting.metric_table import COUNTED, LIVE_STATES, MEASURED
 from umbp.connector.reporting.samples import Samples
@@ -111,6 +112,7 @@ class SchedulerReports:
         loads = sum(lease.kind is LeaseKind.LOAD for lease in core.leases.values())
         gauges = {
             **states,
+            **old_state_gauges(states),
             "leases_load": loads,
             "leases_store": len(core.leases) - loads,
             "blocks_pinned": core.pinned_blocks,
