@@ -19,12 +19,8 @@ class UmbpError(Exception):
     """Base class of all errors of umbp. umbp never raises it directly."""
 
 
-class ConfigError(UmbpError):
-    """The configuration cannot work. The message names the option, its value and what to do.
-
-    This is not a ``ValueError``. pydantic, which checks vLLM's configuration, would wrap a
-    ``ValueError`` in its own error and hide the message.
-    """
+class ConfigError(UmbpError, ValueError):
+    """The configuration cannot work. The message names the option, its value and what to do."""
 
 
 class UsageError(UmbpError, ValueError):

@@ -20,7 +20,25 @@ def register() -> None:
     """Adds the connector to vLLM's registry. vLLM calls this in each of its processes."""
     for name in (CONNECTOR, OLD_CONNECTOR):
         register_class(name, "umbp.connector")
-    check_each_engine_config(_check_configuration)
+    check_each_engine_config(_check_configuration, _check_arguments)
+
+
+def _check_arguments(engine_args: Any) -> None:
+    """Warns if vLLM is about to replace umbp's connector."""
+    size = getattr(engine_args, "kv_offloading_size", None)
+    transfer = None if size is None else engine_args.kv_transfer_config
+    if transfer is None:
+        return
+    given = transfer if isinstance(transfer, dict) else vars(transfer)
+    children = given.get("kv_connector_extra_config", {}).get("connectors", ())
+    if any(one.get("kv_connector") in (CONNECTOR, OLD_CONNECTOR) for one in (given, *children)):
+        log_with_vllm()
+        logger.warning(
+            "--kv-offloading-size is %g, so vLLM replaces umbp with another connector; to use "
+            'umbp, remove the flag and set option total_capacity_bytes to "%gGiB"',
+            size,
+            size,
+        )
 
 
 def _check_configuration(vllm_config: Any) -> None:

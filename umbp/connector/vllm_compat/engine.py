@@ -6,9 +6,15 @@ import sys
 from collections.abc import Callable
 from typing import Any
 
+from umbp.errors import ConfigError
 
-def check_each_engine_config(check: Callable[[Any], None]) -> None:
+
+def check_each_engine_config(
+    check: Callable[[Any], None], check_arguments: Callable[[Any], None] = lambda _: None
+) -> None:
     """Makes vLLM call ``check`` with each engine configuration as soon as it exists.
+
+    Before that, ``check_arguments`` gets the ``EngineArgs``, which vLLM has not changed yet.
 
     vLLM has no hook for this before it loads the model, which may take minutes. So this function
     wraps ``EngineArgs.create_engine_config``. It does nothing in a process that has not imported
@@ -20,8 +26,18 @@ def check_each_engine_config(check: Callable[[Any], None]) -> None:
         return
 
     @functools.wraps(create)
-    def create_and_check(*args: Any, **kwargs: Any) -> Any:
-        vllm_config = create(*args, **kwargs)
+    def create_and_check(self: Any, *args: Any, **kwargs: Any) -> Any:
+        from pydantic import ValidationError
+
+        check_arguments(self)
+        try:
+            vllm_config = create(self, *args, **kwargs)
+        except ValidationError as wrapped:
+            # pydantic wraps each ValueError, and ends the log with a link instead of our message.
+            for detail in wrapped.errors():
+                if isinstance(error := detail.get("ctx", {}).get("error"), ConfigError):
+                    raise error from None
+            raise
         check(vllm_config)
         return vllm_config
 
