@@ -1,6 +1,10 @@
 # SPDX-License-Identifier: Apache-2.0
 """umbp: a vLLM KV connector that offloads KV blocks to host memory and restores them."""
 
-__version__ = "0.1.0"
+from umbp.compat.imports import keep_old_modules
+
+__version__ = "0.2.0"
 
 __all__ = ["__version__"]
+
+keep_old_modules()

@@ -19,6 +19,8 @@ from typing import Final
 
 import attrs
 
+from umbp.compat.imports import keep_old_names
+
 NAMESPACE_BYTES: Final = 16
 _PREFIX: Final = struct.Struct(f">{NAMESPACE_BYTES}sQHH")
 PREFIX_BYTES: Final = _PREFIX.size
@@ -39,6 +41,10 @@ class KeySpace:
 
     namespace: bytes = attrs.field(validator=_check_namespace)
 
+    def prefix(self, *, epoch: int, group_index: int, rank: int) -> bytes:
+        """Returns the bytes that come before the block hash in a key."""
+        return _PREFIX.pack(self.namespace, epoch, group_index, rank)
+
     def keys(
         self, block_hashes: Iterable[bytes], *, epoch: int, group_index: int, rank: int
     ) -> list[bytes]:
@@ -56,7 +62,7 @@ class KeySpace:
         """
         if hash_bytes <= 0 or len(packed) % hash_bytes:
             raise ValueError(f"{len(packed)} bytes are no whole number of {hash_bytes}-byte hashes")
-        (prefix,) = self.keys((b"",), epoch=epoch, group_index=group_index, rank=rank)
+        prefix = self.prefix(epoch=epoch, group_index=group_index, rank=rank)
         # This takes a third less time than slicing or another iterator.
         return [prefix + one for (one,) in struct.iter_unpack(f"{hash_bytes}s", packed)]
 
@@ -70,3 +76,6 @@ def split_prefix(key: bytes) -> tuple[int, int, int]:
 def has_epoch(key: bytes, epoch: int) -> bool:
     """Returns whether a key belongs to an epoch. Accepts any bytes."""
     return key.startswith(epoch.to_bytes(8, "big"), NAMESPACE_BYTES)
+
+
+keep_old_names(__name__)

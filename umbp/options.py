@@ -24,6 +24,8 @@ from typing import Any, Final
 
 import attrs
 
+from umbp.compat.imports import keep_old_names
+from umbp.compat.options import drop_retired
 from umbp.errors import ConfigError, UsageError
 from umbp.values import AmbiguousValue, parse_bool, parse_count, parse_milliseconds, parse_number
 from umbp.values import parse_size as parse_size
@@ -42,11 +44,6 @@ PATH: Final = "path"
 
 _PREFIXES: Final = "KMGT"
 _NULLS: Final = ("null", "none")
-_REMOVED: Final = {
-    "cache_remote_fetches": "MORI always keeps a copy of what it loads from another worker",
-    "use_shared_memory": "it had no effect",
-}
-"""Options of earlier versions, and why they were removed."""
 
 _SCALARS: Final = (bool, int, float, str)
 
@@ -86,6 +83,7 @@ def parse_options(
     if not isinstance(raw, Mapping):
         raise ConfigError(f"{where} is {_show(raw)}, expected an object with option names as keys")
     owners = _owners(option_types)
+    raw = drop_retired(raw, owners)
     _refuse_unknown(raw, owners, where)
     return tuple(_build(option_type, raw, where) for option_type in option_types)
 
@@ -177,9 +175,6 @@ def _owners(option_types: Iterable[type[Any]]) -> dict[str, type[Any]]:
 def _refuse_unknown(raw: Mapping[str, Any], known: Iterable[str], where: str) -> None:
     names = sorted(known)
     unknown = [name for name in raw if name not in names]
-    for name in unknown:
-        if name in _REMOVED:
-            raise ConfigError(f"{where}: option {name} was removed, {_REMOVED[name]}; delete it")
     if not unknown:
         return
     shown = ", ".join(_show(name) for name in unknown)
@@ -316,3 +311,6 @@ def _show(value: Any) -> str:
     if value is None or isinstance(value, bool):
         return json.dumps(value)
     return _shown.repr(value).replace("\n", " ")
+
+
+keep_old_names(__name__)

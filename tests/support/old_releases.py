@@ -1,7 +1,25 @@
 # SPDX-License-Identifier: Apache-2.0
 """Where the files of earlier releases are (``tests/releases/README.md``)."""
 
+import importlib.util
 from pathlib import Path
+from types import ModuleType
 
 RELEASES = Path(__file__).resolve().parents[1] / "releases"
 NAMES = ("fde7e0c", "367c53d")
+
+
+def install_backend(site: Path, name: str, target: str) -> None:
+    """Writes the metadata with which Python finds a backend, once ``site`` is on its path."""
+    metadata = site / f"old_{name}-0.1.dist-info"
+    metadata.mkdir()
+    (metadata / "METADATA").write_text(f"Metadata-Version: 2.1\nName: old-{name}\nVersion: 0.1\n")
+    (metadata / "entry_points.txt").write_text(f"[umbp.backends]\n{name} = {target}\n")
+
+
+def old_module(path: str) -> ModuleType:
+    """Runs a Python file of a release. Releases use the same names, so it is not imported."""
+    spec = importlib.util.spec_from_file_location(Path(path).stem, RELEASES / path)
+    module = importlib.util.module_from_spec(spec)
+    spec.loader.exec_module(module)
+    return module

@@ -105,6 +105,8 @@ class JobRunner:
     def submit(self, kind: TransferKind, job: TransferJob) -> None:
         """Queues a job. If this is impossible, ``poll`` returns a result that says why."""
         with self._changed:
+            if self.is_open(job.job_id):
+                raise UsageError(f"job {job.job_id} is already waiting or running")
             refusal = self._refusal()
             if refusal is not None:
                 self._answer(_not_attempted(job.job_id, refusal))
@@ -113,6 +115,11 @@ class JobRunner:
             queue[job.job_id] = job
             self._next_deadline_s = min(self._next_deadline_s, job.deadline_s)
             self._changed.notify()
+
+    def is_open(self, job_id: int) -> bool:
+        """Returns whether a job with this id is waiting or running."""
+        with self._changed:
+            return any(job_id in jobs for jobs in (*self._not_begun, self._running))
 
     def announce(self, job_id: int, arrival: Arrival, bytes_left: int | None = None) -> None:
         """Reports a running load as ``ARRIVING``. Call this at most once for each load."""

@@ -10,6 +10,8 @@ import attrs
 import numpy as np
 import numpy.typing as npt
 
+from umbp.compat.lookups import accept_joined_hashes
+
 Int64Array = npt.NDArray[np.int64]
 
 
@@ -247,6 +249,7 @@ class WorkerSite:
     pool_socket: Path | None = None
 
 
+@accept_joined_hashes
 @attrs.frozen(eq=False)
 class LookupPart:
     """The block hashes of a ``LookupQuestion`` for one cache group. ``hashes`` may be empty."""

@@ -13,6 +13,8 @@ from typing import Any, Final, cast
 import attrs
 
 from umbp.backends.base import BACKEND_API, Backend
+from umbp.compat.api1 import adapt_backend
+from umbp.compat.imports import keep_old_names
 from umbp.errors import ConfigError
 
 ENTRY_POINT_GROUP: Final = "umbp.backends"
@@ -72,7 +74,7 @@ def _entries() -> list[tuple[InstalledBackend, importlib.metadata.EntryPoint]]:
 
 def _load(backend: InstalledBackend, entry: importlib.metadata.EntryPoint) -> Any:
     try:
-        return entry.load()
+        return adapt_backend(entry.load())
     except ImportError as error:
         what = f"the module {error.name}" if error.name else "what is missing"
         raise ConfigError(
@@ -106,3 +108,6 @@ def _check(backend: InstalledBackend, loaded: Any) -> None:
 
 def _one_line(error: BaseException) -> str:
     return " ".join(str(error).split())
+
+
+keep_old_names(__name__)

@@ -6,7 +6,8 @@ import time
 from collections.abc import Iterable
 from typing import Final
 
-from umbp.backends.base import JobResult, TransferJob, TransferOutcome, TransferPart, WorkerPool
+from umbp.backends.base import JobResult, TransferJob, TransferOutcome, TransferPart
+from umbp.compat.pools import implements, is_of_api_1
 from umbp.errors import UsageError
 from umbp.testing.conformance_rig import BIG, PATIENCE_S, ConformanceError, MakePool, Rig, require
 
@@ -138,6 +139,8 @@ def check_deadline(make: MakePool, patience_s: float = PATIENCE_S) -> None:
         load = rig.finish(rig.load({BIG: {b"here": 1}}, deadline_s=past_s))
         require(load.outcome is _NOT_ATTEMPTED, f"a load past its deadline ended {load}")
         require(rig.kv.snapshot() == before, "a load past its deadline wrote to KV memory")
+        if is_of_api_1(rig.pool):
+            return
         soon_s = time.monotonic() + 0.05
         hung = rig.store({BIG: {b"hung": 0}}, deadline_s=soon_s, fence=rig.gate)
         behind = rig.store({BIG: {b"behind": 0}}, deadline_s=soon_s)
@@ -164,7 +167,7 @@ def check_full_queue(make: MakePool, patience_s: float = PATIENCE_S) -> None:
 def check_wait(make: MakePool, patience_s: float = PATIENCE_S) -> None:
     """``wait`` returns when a load has ended, or after the timeout."""
     with Rig(make, patience_s) as rig:
-        if type(rig.pool).wait is WorkerPool.wait:
+        if not implements(rig.pool, "wait"):
             return  # The default only sleeps.
         rig.kv.fill(BIG, 0, 1)
         rig.store_done({b"here": 0})
@@ -189,7 +192,7 @@ def check_arrival(make: MakePool, patience_s: float = PATIENCE_S) -> None:
         rig.store_done({b"here": 0})
         for blocks in ({b"here": 1}, {b"here": 2}):
             (block,) = blocks.values()
-            load = rig.load({BIG: blocks}, may_arrive=True)
+            load = rig.load_that_may_arrive({BIG: blocks})
             arrival = rig.arrival(load)
             if arrival is not None:
                 arrival.wait()

@@ -7,11 +7,14 @@ from typing import Final
 
 from umbp.backends.base import (
     LookupAnswer,
+    LookupClient,
     LookupPart,
     LookupQuestion,
     SchedulerSite,
     TransferOutcome,
 )
+from umbp.compat.api1 import OldClient
+from umbp.compat.pools import is_of_api_1
 from umbp.keys import KeySpace
 from umbp.testing.conformance_rig import BIG, INSTANCE, PATIENCE_S, SMALL, Rig, require
 from umbp.testing.harness import Harness
@@ -39,7 +42,9 @@ class LookupRig:
                 for rank in range(rank_count)
             ]
             site = SchedulerSite(_SPACE.namespace, rank_count, INSTANCE, int(patience_s * 1000))
-            self.client = WatchedClient(harness.open_lookup(site), patience_s)
+            client = harness.open_lookup(site)
+            is_old = is_of_api_1(self.ranks[0].pool) or not isinstance(client, LookupClient)
+            self.client = WatchedClient(OldClient(client) if is_old else client, patience_s)
             opening.callback(self.client.close)
             self._opened = opening.pop_all()
 

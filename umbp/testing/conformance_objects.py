@@ -5,6 +5,7 @@ import random
 from typing import Final
 
 from umbp.backends.base import TransferOutcome
+from umbp.compat.pools import implements
 from umbp.keys import KeySpace
 from umbp.testing.conformance_rig import BIG, PATIENCE_S, SMALL, MakePool, Rig, require
 from umbp.testing.kv_memory import KVShape
@@ -161,6 +162,8 @@ def check_reset_by_epoch(make: MakePool, patience_s: float = PATIENCE_S) -> None
 def check_memory_moves(make: MakePool, patience_s: float = PATIENCE_S) -> None:
     """If vLLM allocates new KV memory, the pool keeps its objects and loads them there."""
     with Rig(make, patience_s) as rig:
+        if not implements(rig.pool, "unregister"):
+            return  # Api 1 did not demand it.
         content = rig.kv.fill(BIG, 0, 1)
         rig.store_done({b"before": 0})
         rig.pool.unregister()

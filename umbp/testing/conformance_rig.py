@@ -18,6 +18,7 @@ from umbp.backends.base import (
     WorkerPool,
     WorkerSite,
 )
+from umbp.compat.pools import adapt_pool
 from umbp.errors import BackendError
 from umbp.testing.kv_memory import GroupShape, KVShape, make_kv_memory
 
@@ -130,7 +131,7 @@ class Rig:
         self._gate_open = threading.Event()
         self._gate_gave_up = False
         self.other_side_is_gone = False
-        self.pool = make(self.case)
+        self.pool = adapt_pool(make(self.case))
         kind = type(self.pool).__name__
         require(isinstance(self.pool, WorkerPool), f"{kind} is not derived from WorkerPool")
         self.pool.register(self.kv.memory)
@@ -158,6 +159,10 @@ class Rig:
     def load(self, objects: Objects, **details: Any) -> int:
         """Starts a load and returns its job id. ``details`` are fields of ``TransferJob``."""
         return self._start(self.pool.load, self._job(objects, **details))
+
+    def load_that_may_arrive(self, objects: Objects) -> int:
+        """Starts a load that the pool may report early, and returns its job id."""
+        return self.load(objects, may_arrive=True)
 
     def arrival(self, job_id: int) -> Arrival | None:
         """Waits for the early report of a load. Returns None if the load ended without one."""

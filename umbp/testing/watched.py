@@ -15,6 +15,7 @@ from contextlib import suppress
 from typing import Any, TypeVar, cast
 
 from umbp.backends.base import LookupAnswer, LookupClient, LookupQuestion, WorkerPool
+from umbp.compat.pools import adapt_pool
 from umbp.testing.conformance_rig import ConformanceError, MakePool, attempts
 
 _Result = TypeVar("_Result")
@@ -68,11 +69,11 @@ def _work(calls: _Calls) -> None:
         run()
 
 
-class _WatchedPool:
+class WatchedPool:
     """A pool whose calls cannot hang the caller."""
 
     def __init__(self, pool: WorkerPool, patience_s: float) -> None:
-        self._pool = pool
+        self._pool = self.__wrapped__ = adapt_pool(pool)
         self._calls = CallThread(patience_s)
         self._lookups = CallThread(patience_s)
 
@@ -88,12 +89,12 @@ class _WatchedPool:
 
 
 # Makes it a subclass of ``WorkerPool``, whose own method ``register`` hides that of ``ABCMeta``.
-abc.ABCMeta.register(WorkerPool, _WatchedPool)
+abc.ABCMeta.register(WorkerPool, WatchedPool)
 
 
 def watched(make: MakePool, patience_s: float) -> MakePool:
     """Adds a time limit to all calls of the pools that ``make`` opens."""
-    return lambda case: cast(WorkerPool, _WatchedPool(make(case), patience_s))
+    return lambda case: cast(WorkerPool, WatchedPool(make(case), patience_s))
 
 
 class WatchedClient(LookupClient):

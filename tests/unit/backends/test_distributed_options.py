@@ -56,7 +56,6 @@ def test_it_is_a_backend_whose_lookups_are_the_master_s() -> None:
         ({"trust_network": False}, "option trust_network is false, but MORI opens a port on every"),
         ({"peer_service_port": 0}, "option peer_service_port is 0, expected from 1 to 65535"),
         ({"peer_service_port": 65536}, "option peer_service_port is 65536"),
-        ({"cache_remote_fetches": True}, "cache_remote_fetches was removed, MORI always keeps a"),
         ({"ranged_scratch_bytes": 5}, "option ranged_scratch_bytes is 5 bytes, but has no effect"),
         ({"capacity_bytes": 1, "total_capacity_bytes": 2}, "remove one of them"),
         ({"high_watermark": 0.5}, "no option 'high_watermark'"),

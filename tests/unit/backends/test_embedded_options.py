@@ -85,7 +85,6 @@ def test_every_option_is_in_the_table() -> None:
         ({"capacity_bytes": -1}, "capacity_bytes is -1, expected"),
         ({"capacity_bytes": 1, "total_capacity_bytes": 1}, "remove one of them"),
         ({"hugepages": True}, "did you mean use_hugepages"),
-        ({"use_shared_memory": False}, "use_shared_memory was removed, it had no effect; delete"),
     ],
 )
 def test_a_bad_option_is_one_line(raw: dict[str, Any], message: str) -> None:

@@ -136,8 +136,7 @@ def test_a_module_that_fails_otherwise_is_refused(
     [
         (f"api = {BACKEND_API}", f"api = {BACKEND_API + 1}", BACKEND_API + 1),
         (f"api = {BACKEND_API}", "pass", 0),
-        # Backends for api 1 had no base class.
-        (f"(Backend):\n    api = {BACKEND_API}", ":\n    api = 1", 1),
+        ("(Backend):", ":", BACKEND_API),
         ("class Sample", "Sample = 5\nclass Other", None),
     ],
 )
