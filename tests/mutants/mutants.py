@@ -67,8 +67,8 @@ MUTANTS: Final = (
     Mutant(
         "a transfer ends without the last rank",
         "umbp/fsm/core.py",
-        "        self.all_ranks = (1 << limits.rank_count) - 1\n",
-        "        self.all_ranks = (1 << max(1, limits.rank_count - 1)) - 1\n",
+        "        self._all_ranks = (1 << limits.rank_count) - 1\n",
+        "        self._all_ranks = (1 << max(1, limits.rank_count - 1)) - 1\n",
         (SEARCH,),
     ),
     Mutant(

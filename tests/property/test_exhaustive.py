@@ -139,5 +139,5 @@ LEASE_FIELDS = (
 )
 CORE_FIELDS = (
     "limits epoch requests leases filling counters quarantine deadlines pinned_blocks sync_loads "
-    "local_cache_tainted now_s all_ranks _table submitted_s _out emit next_id _handlers"
+    "local_cache_tainted now_s _all_ranks _table _submitted_s _out emit next_id _handlers"
 )

@@ -82,7 +82,6 @@ class Core(StoreRules):
         filling: Contexts that may still have blocks to store, by request id.
         pinned_blocks: Number of blocks that open leases pin. A block counts once for each lease.
         local_cache_tainted: The engine's own cache may hold KV from before the last reset.
-        submitted_s: Seconds that a transfer may wait before it is sent to the workers.
         emit: Adds a command to the list that the current call returns.
     """
 
@@ -99,10 +98,10 @@ class Core(StoreRules):
         self.sync_loads = 0
         self.local_cache_tainted = False
         self.now_s = 0.0
-        self.all_ranks = (1 << limits.rank_count) - 1
+        self._all_ranks = (1 << limits.rank_count) - 1
         self._table = compile_steps(_DISPATCH, _DEADLINES, limits)
         # A lease begins in this state, so no row sets its first deadline.
-        self.submitted_s: float = getattr(limits, LEASE_DEADLINES[_SUBMITTED].limit)
+        self._submitted_s: float = getattr(limits, LEASE_DEADLINES[_SUBMITTED].limit)
         # These two are called most often, so they are methods of C objects.
         self._out: Commands = []
         self.emit: Callable[[commands.Command], None] = self._out.append
@@ -178,12 +177,47 @@ class Core(StoreRules):
             return NoHitYet.ASK
         return max(0, request.hit_end_tokens - local_tokens)
 
+    @property
+    def all_ranks(self) -> int:
+        """Bit mask of the ranks that must answer a transfer."""
+        return self._all_ranks
+
+    @property
+    def submitted_s(self) -> float:
+        """Seconds that a transfer may wait before it is sent to the workers."""
+        return self._submitted_s
+
     def may_lookup(self, request_id: str) -> bool:
         """Returns whether a request may be looked up. After a failed load, it may not."""
         request = self.requests.get(request_id)
         return request is None or not request.load_barred
 
     # ------------------------------------------------------------ for the effects
+
+    def open_lease(
+        self,
+        request: RequestContext,
+        kind: LeaseKind,
+        event: "events.LoadAdmitted | events.BlocksFilled | events.BoundaryOffered",
+        block_count: int,
+    ) -> TransferLease:
+        """Opens the lease for a transfer of ``block_count`` blocks."""
+        lease = TransferLease(
+            self.next_id(),
+            request,
+            request.generation,
+            kind,
+            request.epoch,
+            event.parts,
+            block_count,
+            event.begin_tokens,
+            event.end_tokens,
+            self._all_ranks,
+        )
+        self.leases[lease.job_id] = lease
+        request.open_leases += 1
+        self.deadlines.set(lease, self.now_s + self._submitted_s)
+        return lease
 
     def note_filling(self, request: RequestContext) -> None:
         """Adds a request to ``filling`` if it may still have blocks to store, else removes it."""
@@ -250,8 +284,7 @@ class Core(StoreRules):
         if request is None:
             raise IllegalTransition(f"request {event.request_id}", "UNKNOWN", type(event).__name__)
         self._fire(request, event)
-        if request.state is _STORING and not request.open_leases:
-            self._drain(request)
+        self._drain(request)
 
     def _on_reuse_neared(self, event: events.ReuseNeared) -> None:
         # Keep the lease only if the event is legal.
@@ -265,7 +298,7 @@ class Core(StoreRules):
             0,
             0,
             0,
-            self.all_ranks,
+            self._all_ranks,
         )
         self._fire(lease, event)
         self.leases[lease.job_id] = lease

@@ -50,8 +50,7 @@ def skip_lookup(core: "Core", request: RequestContext, event: events.LookupSkipp
 
 def _begin_question(core: "Core", request: RequestContext, event: events.LookupAsked) -> None:
     if request.state in NOT_ADMITTED:
-        if request.question_id is not None:
-            _drop_question(core, request)
+        _drop_question(core, request)
     else:
         if request.state is _RUNNING or request.state is _LOADING:
             preempt(core, request, event)
@@ -67,9 +66,9 @@ def _begin_question(core: "Core", request: RequestContext, event: events.LookupA
 
 
 def _drop_question(core: "Core", request: RequestContext) -> None:
-    assert request.question_id is not None
-    core.emit(commands.DropLookup(request.question_id))
-    request.question_id = None
+    if request.question_id is not None:
+        core.emit(commands.DropLookup(request.question_id))
+        request.question_id = None
 
 
 def take_answer(core: "Core", request: RequestContext, event: events.LookupAnswered) -> None:
@@ -94,8 +93,7 @@ def expire_lookup(core: "Core", request: RequestContext, _: events.LookupExpired
 
 def restart_lookup(core: "Core", request: RequestContext, _: events.EpochRaised) -> None:
     """Forgets a lookup from before a reset. The engine will ask again."""
-    if request.question_id is not None:
-        _drop_question(core, request)
+    _drop_question(core, request)
     request.hit = None
     request.epoch = core.epoch
 
@@ -113,8 +111,7 @@ def start_load(core: "Core", request: RequestContext, event: events.LoadAdmitted
     request.load_job_id = lease.job_id
     request.hit = None
     request.planned_tokens = event.end_tokens
-    if core.local_cache_tainted:
-        _bar_if_local(core, request, event.begin_tokens)
+    _bar_if_tainted(core, request, event.begin_tokens)
     core.counters.loads_started += 1
     core.emit(commands.StartLoad(lease))
     if event.synchronous:
@@ -128,36 +125,25 @@ def _open_lease(
     kind: LeaseKind,
     event: "events.LoadAdmitted | events.BlocksFilled | events.BoundaryOffered",
 ) -> TransferLease:
-    """Opens a lease for a load or a store. For a store, also starts the transfer."""
+    """Checks the tokens and blocks of an event, and opens a lease for them."""
     begin, end = event.begin_tokens, event.end_tokens
     if (end - begin) % core.limits.hash_tokens:
         raise UsageError(
             f"{request.identity}: tokens {begin} to {end} are not a whole number of units of "
             f"{core.limits.hash_tokens}"
         )
-    block_count = _count_blocks(event.parts, request)
-    job_id = core.next_id()
-    lease = TransferLease(
-        job_id,
-        request,
-        request.generation,
-        kind,
-        request.epoch,
-        event.parts,
-        block_count,
-        begin,
-        end,
-        core.all_ranks,
-    )
-    core.leases[job_id] = lease
-    request.open_leases += 1
-    core.deadlines.set(lease, core.now_s + core.submitted_s)
-    if kind is _STORE:
-        lease.pinned = True
-        core.pinned_blocks += block_count
-        core.counters.stores_started += 1
-        core.emit(commands.StartStore(lease))
-    return lease
+    return core.open_lease(request, kind, event, _count_blocks(event.parts, request))
+
+
+def _start_store(core: "Core", lease: TransferLease) -> None:
+    _pin(core, lease)
+    core.counters.stores_started += 1
+    core.emit(commands.StartStore(lease))
+
+
+def _pin(core: "Core", lease: TransferLease) -> None:
+    lease.pinned = True
+    core.pinned_blocks += lease.block_count
 
 
 def _count_blocks(parts: Sequence[LeasePart], owner: RequestContext | TransferLease) -> int:
@@ -177,20 +163,19 @@ def _count_blocks(parts: Sequence[LeasePart], owner: RequestContext | TransferLe
 
 def start_compute(core: "Core", request: RequestContext, event: events.ComputeAdmitted) -> None:
     """Lets the engine compute the tokens that have no KV yet."""
-    if request.question_id is not None:
-        _drop_question(core, request)
+    _drop_question(core, request)
     request.hit = None
     # If this life begins inside a block, it completes the block and stores it.
     known_tokens = event.computed_tokens - event.computed_tokens % core.limits.hash_tokens
     request.planned_tokens = max(request.planned_tokens, known_tokens)
-    if core.local_cache_tainted and request.state is not _RUNNING:
+    if request.state is not _RUNNING:
         # In state RUNNING, these tokens come from the request's own load.
-        _bar_if_local(core, request, event.computed_tokens)
+        _bar_if_tainted(core, request, event.computed_tokens)
     core.note_filling(request)
 
 
-def _bar_if_local(core: "Core", request: RequestContext, local_tokens: int) -> None:
-    if local_tokens and not request.store_barred:
+def _bar_if_tainted(core: "Core", request: RequestContext, local_tokens: int) -> None:
+    if local_tokens and core.local_cache_tainted and not request.store_barred:
         # These tokens may be from before a reset that could not empty the engine's own cache.
         request.store_barred = True
         core.counters.declined_barred += 1
@@ -199,7 +184,7 @@ def _bar_if_local(core: "Core", request: RequestContext, local_tokens: int) -> N
 def start_store(core: "Core", request: RequestContext, event: events.BlocksFilled) -> None:
     """Opens a lease to store the blocks that this step fills."""
     _check_span(request, event)
-    _open_lease(core, request, _STORE, event)
+    _start_store(core, _open_lease(core, request, _STORE, event))
     request.planned_tokens = event.end_tokens
     core.note_filling(request)
 
@@ -226,7 +211,7 @@ def defer_store(core: "Core", request: RequestContext, event: events.BlocksDefer
 
 def store_boundary(core: "Core", request: RequestContext, event: events.BoundaryOffered) -> None:
     """Opens a lease to store the blocks from which a request can resume at a boundary."""
-    _open_lease(core, request, _STORE, event)
+    _start_store(core, _open_lease(core, request, _STORE, event))
 
 
 def finish_load(core: "Core", request: RequestContext, event: events.LoadSettled) -> None:
@@ -275,8 +260,7 @@ def close_lease(_core: "Core", request: RequestContext, _: events.LeaseClosed) -
 
 def finish_request(core: "Core", request: RequestContext, _: Any) -> None:
     """Drops the request. Open transfers keep its context alive."""
-    if request.question_id is not None:
-        _drop_question(core, request)
+    _drop_question(core, request)
     core.filling.pop(request.request_id, None)
     del core.requests[request.request_id]
 
@@ -290,11 +274,8 @@ def forget_request(core: "Core", request: RequestContext, event: events.Forgotte
 def store_free_blocks(core: "Core", lease: TransferLease, event: events.ReuseNeared) -> None:
     """Pins free blocks that the engine is about to reuse, and stores their KV."""
     lease.block_count = _count_blocks(event.parts, lease)
-    lease.pinned = True
-    core.pinned_blocks += lease.block_count
-    core.counters.stores_started += 1
     core.counters.lazy_stores_started += 1
-    core.emit(commands.StartStore(lease))
+    _start_store(core, lease)
 
 
 def stall_lease(core: "Core", lease: TransferLease, _: events.LeaseExpired) -> None:
@@ -322,8 +303,7 @@ def hold_arriving(core: "Core", lease: TransferLease, event: events.RankArriving
 def _hold(core: "Core", lease: TransferLease) -> None:
     """Pins the blocks of a load, unless they are pinned already."""
     if not lease.pinned:
-        lease.pinned = True
-        core.pinned_blocks += lease.block_count
+        _pin(core, lease)
         core.emit(commands.PinBlocks(lease))
 
 
