@@ -154,6 +154,12 @@ class HeldPool(WorkerPool):
         managers.evict(self._inner._manager, managers.held_keys(self._inner._manager))
         self._inner.take_evictions()
 
+    def refresh(self, prefix):
+        return self._inner.refresh(prefix)
+
+    def drop_epoch(self, epoch):
+        self._inner.drop_epoch(epoch)
+
     def take_evictions(self) -> list[bytes]:
         return self._inner.take_evictions()
 

@@ -24,8 +24,10 @@ from umbp.fsm import (
     LeasePart,
     LeaseState,
     PinBlocks,
+    RefreshPrefix,
     ReleasePins,
     RequestContext,
+    RequestState,
     StartLoad,
     StartLookup,
     StartStore,
@@ -141,6 +143,10 @@ class Engine:
                     assert lease.kind is LeaseKind.LOAD
                     assert lease.job_id not in self.pinning
                     self.pinning.add(lease.job_id)
+                case RefreshPrefix(request=request, has_ended=has_ended):
+                    # An earlier refresh would miss the blocks of the last transfer.
+                    state = RequestState.FINISHED if has_ended else RequestState.RUNNING
+                    assert (request.state, request.epoch) == (state, self.core.epoch)
                 case CancelTransfer(lease=lease):
                     assert self.transfers[lease.job_id].sent
                     assert lease.job_id in self.core.leases

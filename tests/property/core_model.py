@@ -26,6 +26,7 @@ class Model:
         self.requests: dict[str, Any] = {}
         self.leases: dict[int, Any] = {}
         self.epoch, self.tainted, self.now_s = 0, False, 0.0
+        self.refreshes: list[tuple[str, bool]] = []
 
     # ------------------------------------------------------------ requests
 
@@ -35,7 +36,7 @@ class Model:
         self.need(skip or request is None or not request.load_barred)
         if request is None:
             request = self.requests[name] = SimpleNamespace(leases=0, load_barred=False)
-            request.state = None
+            request.name, request.state = name, None
         if request.state not in NOT_ADMITTED:
             request.planned, request.store_barred = 0, False
         request.state, request.local, request.stored = "ASKING", local, stored
@@ -78,6 +79,7 @@ class Model:
         request = self.find(name, *NOT_ADMITTED, "RUNNING")
         if request.state != "RUNNING":
             self.bar_if_tainted(request, computed)
+            self.refresh(request)
         request.state = "RUNNING"
         request.planned = max(request.planned, computed // self.unit * self.unit)
         self.bound(request, self.limits.idle_timeout_s)
@@ -148,6 +150,8 @@ class Model:
         request = self.find(name, *NOT_ADMITTED, "LOADING", "RUNNING", "PREEMPTED")
         del self.requests[name]
         request.state = "STORING" if request.leases else "FINISHED"
+        if not request.leases:
+            self.refresh(request)
 
     def reset(self, kept: bool, epoch: int | None) -> None:
         self.need(epoch != self.epoch)
@@ -226,6 +230,8 @@ class Model:
             if lease.failed:
                 request.state, request.load_barred = "QUEUED", True
                 request.planned = 0
+            else:
+                self.refresh(request)
             self.bound(request, self.limits.idle_timeout_s)
 
     def close(self, job_id: int) -> list[Any]:
@@ -242,9 +248,12 @@ class Model:
             request.state = "RUNNING"
             if lease.failed and not lease.synchronous:
                 request.state, request.planned = "QUEUED", 0
+            if not lease.failed:
+                self.refresh(request)
             self.bound(request, self.limits.idle_timeout_s)
         elif request.state == "STORING" and not request.leases:
             request.state = "FINISHED"
+            self.refresh(request)
         return [("release", job_id)] if lease.pinned else []
 
     # ------------------------------------------------------------ time
@@ -272,6 +281,10 @@ class Model:
         return commands
 
     # ------------------------------------------------------------ small things
+
+    def refresh(self, request: Any) -> None:
+        if request.epoch == self.epoch:
+            self.refreshes.append((request.name, request.state == "FINISHED"))
 
     def bound(self, subject: Any, seconds: float) -> None:
         subject.deadline_s = self.now_s + seconds

@@ -24,6 +24,7 @@ from umbp.fsm import (
     LoadAdmitted,
     LookupAnswered,
     LookupAsked,
+    LossFound,
     Preempted,
     RankArriving,
     RankFailed,
@@ -92,6 +93,7 @@ def unfit_events(world: World) -> Iterator[Unfit]:
     yield from _UNKNOWN_JOB
     yield EpochRaised(False, world.core.epoch), UsageError
     yield ReuseNeared(()), UsageError
+    yield LossFound(()), UsageError
     for name in world.names:
         request = world.core.requests.get(name)
         yield from _BY_STATE[name, request.state if request is not None else None]

@@ -22,6 +22,7 @@ _PHRASES = {
     "compute": "the engine admits {0} to compute from token {1}",
     "fill": "{0} has filled its blocks up to token {1}, and stores them",
     "defer": "{0} has filled its blocks up to token {1}, and defers their store",
+    "find_loss": "the pool has lost a block, and the engine stores it again",
     "near_reuse": "the engine is about to reuse a free block, and stores it",
     "offer_boundary": "{0} has reached a boundary, and stores its state",
     "preempt": "the engine preempts {0}",
@@ -75,7 +76,7 @@ class Story:
             words[0] = self._name_of(self._world.leases[words[0]])
         elif kind == "expire_storing":
             words[0] = self._world.storing[words[0]].identity
-        elif kind not in ("wait", "end_quarantine", "near_reuse"):
+        elif kind not in ("wait", "end_quarantine", "near_reuse", "find_loss"):
             words[0] = self._world.names[words[0]]
         if kind in _WITH_TOKENS:
             words[1] *= UNIT

@@ -32,6 +32,7 @@ from umbp.fsm import (
     LookupAnswered,
     LookupAsked,
     LookupSkipped,
+    LossFound,
     NoHitYet,
     Preempted,
     RankArriving,
@@ -116,6 +117,7 @@ class Bounds:
             open_leases_max=self.leases,
             pinned_blocks_max=self.pins,
             lazy_blocks_max=self.pins if self.lazy else 0,
+            refreshes=True,
         )
 
 
@@ -162,6 +164,8 @@ class World(Engine):
             yield from self._answers(index, lease)
         if self.bounds.lazy and self.core.decline_lazy(1) is None:
             yield ("near_reuse",)
+        if self.bounds.lazy and self.core.refill_room():
+            yield ("find_loss",)
         if self.bounds.resets:
             yield ("reset", False)
             yield ("reset", True)
@@ -335,6 +339,9 @@ class World(Engine):
     def near_reuse(self) -> None:
         blocks = self._blocks()[:1]
         self.give(ReuseNeared((LeasePart(0, HASHES[:1], tuple(blocks)),)))
+
+    def find_loss(self) -> None:
+        self.give(LossFound((LeasePart(0, HASHES[:1], tuple(self._blocks()[:1])),)))
 
     def offer_boundary(self, slot: int) -> None:
         name = self.names[slot]

@@ -32,6 +32,7 @@ from umbp.fsm import (
     LookupAnswered,
     LookupAsked,
     LookupSkipped,
+    LossFound,
     NoHitYet,
     PinBlocks,
     Preempted,
@@ -39,6 +40,7 @@ from umbp.fsm import (
     RankFailed,
     RankStalled,
     RankSucceeded,
+    RefreshPrefix,
     ReleasePins,
     RequestFinished,
     RequestState,
@@ -76,6 +78,7 @@ class Pair:
             assert expected is Refused, event
             return
         assert expected is not Refused, event
+        commands = self.without_refreshes(commands)
         self.adopt(commands, expected)
         answered = {event.question_id} if isinstance(event, LookupAnswered) else set()
         dropped = [one.question_id for one in commands if isinstance(one, DropLookup)]
@@ -83,6 +86,14 @@ class Pair:
         if isinstance(event, RankSucceeded | RankFailed | RankStalled | RankArriving):
             assert list(map(_brief, commands)) == expected
         self.compare()
+
+    def without_refreshes(self, commands: Sequence[Command]) -> list[Command]:
+        """Compares the refreshes with those of the model, and returns the other commands."""
+        refreshes = [one for one in commands if isinstance(one, RefreshPrefix)]
+        found = [(one.request.request_id, one.has_ended) for one in refreshes]
+        assert sorted(found) == sorted(self.model.refreshes)
+        self.model.refreshes.clear()
+        return [one for one in commands if not isinstance(one, RefreshPrefix)]
 
     def adopt(self, commands: Sequence[Command], opened: Any) -> None:
         """Files the model's new lease under the job id that the core has chosen."""
@@ -104,7 +115,7 @@ class Pair:
         self.now_s += seconds
         asking = {name for name in self.core.requests if self.question_of(name)}
         expected = self.model.wait(self.now_s)
-        commands = self.core.tick(self.now_s)
+        commands = self.without_refreshes(self.core.tick(self.now_s))
         dropped = [("drop", name) for name in asking if not self.question_of(name)]
         brief = [_brief(one) for one in commands if not isinstance(one, DropLookup)]
         assert sorted(brief + dropped) == sorted(expected)
@@ -236,6 +247,14 @@ def near_reuse(pair: Pair, name: str, low: int, high: int, flag: bool, number: i
     pair.give(event, lambda: pair.model.near_reuse(blocks))
 
 
+def find_loss(pair: Pair, name: str, low: int, high: int, flag: bool, number: int) -> None:
+    blocks = 1 + low % 4
+    may_store = pair.model.has_room(blocks) and not pair.model.tainted
+    assert (pair.core.refill_room() >= blocks) == may_store
+    if may_store:
+        pair.give(LossFound(_parts(blocks)), lambda: pair.model.near_reuse(blocks))
+
+
 def offer_boundary(pair: Pair, name: str, low: int, high: int, flag: bool, number: int) -> None:
     boundary, blocks = high * UNIT, low % 4
     if _runs(pair, name) and blocks and not pair.model.may_store_boundary(name, blocks):
@@ -292,6 +311,7 @@ MOVES = {
         fill,
         defer,
         near_reuse,
+        find_loss,
         offer_boundary,
         preempt,
         finish,
@@ -392,6 +412,7 @@ def test_the_core_agrees_with_a_plain_model(
             open_leases_max=leases_max,
             pinned_blocks_max=blocks_max,
             lazy_blocks_max=lazy_max,
+            refreshes=True,
         )
     )
     every_move = MOVES | {"next": what_comes_next, "work": work}

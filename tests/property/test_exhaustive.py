@@ -135,7 +135,8 @@ REQUEST_FIELDS = (
 LEASE_FIELDS = (
     "job_id request generation kind epoch parts block_count begin_tokens end_tokens ranks_left "
     "ranks_stalled ranks_arriving pinned synchronous failed attempted failed_after_success state "
-    "deadline_s wake_s"
+    # A refill differs from a store of free blocks only in a counter, so the codec merges them.
+    "deadline_s wake_s is_refill refill_source"
 )
 CORE_FIELDS = (
     "limits epoch requests leases filling counters quarantine deadlines pinned_blocks sync_loads "

@@ -274,6 +274,7 @@ class ConnectorConfig:
             quarantine_s=self.quarantine_ms / 1000,
             pinned_blocks_max=max(1, block_count * options.max_pinned_percent // 100),
             lazy_blocks_max=spare_blocks,
+            refreshes=True,
         )
 
     def instance(self, keyspace: KeySpace) -> str:

@@ -202,6 +202,10 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
             self.scheduler_side, self._backend_name, self._hit_source, self._kv_events
         )
 
+    def on_new_request(self, request: Any) -> None:
+        """Lets the pool keep the blocks of a request while it waits."""
+        self.scheduler_side.queued(request)
+
     def get_num_new_matched_tokens(
         self, request: Any, num_computed_tokens: int
     ) -> tuple[int | None, bool]:

@@ -10,6 +10,7 @@ from umbp.connector.block_pool import BlockPins
 from umbp.connector.lazy import LazyStores
 from umbp.connector.lookups import OpenLookups
 from umbp.connector.metadata import StepMetadata, TransferPlan, plan_of
+from umbp.connector.prefixes import Prefixes
 from umbp.errors import UmbpError
 from umbp.fsm import (
     CancelTransfer,
@@ -21,6 +22,7 @@ from umbp.fsm import (
     LeaseSent,
     LeaseState,
     PinBlocks,
+    RefreshPrefix,
     ReleasePins,
     StartLoad,
     StartLookup,
@@ -41,6 +43,7 @@ class CoreDriver:
     _lookups: OpenLookups | None
     _lazy: LazyStores | None
     _strict: bool
+    _prefixes: Prefixes
     # vLLM waits for these loads, so they must fail in the next step.
     refused_loads: list[TransferPlan] = attrs.field(factory=list, init=False)
     refused_events: int = attrs.field(default=0, init=False)
@@ -98,9 +101,17 @@ class CoreDriver:
                     )
                     self._cancels.append(lease.job_id)
                 case ReleasePins(lease=lease):
-                    self._pins.release(lease)
-                    if lease.request is None and self._lazy is not None:
-                        self._lazy.put_back(lease)
+                    self._release(lease)
+                case RefreshPrefix():
+                    self._prefixes.refresh(command)
+
+    def _release(self, lease: TransferLease) -> None:
+        self._pins.release(lease)
+        if lease.is_refill:
+            self._prefixes.refilled(lease)
+        elif lease.request is None and self._lazy is not None:
+            self._lazy.put_back(lease)
+            self._prefixes.offloaded(lease)
 
     def take_metadata(self) -> StepMetadata:
         """Returns a step's message for the workers. Tells the core which transfers are in it."""
@@ -108,6 +119,7 @@ class CoreDriver:
         cancels, self._cancels = self._cancels, []
         refused, self.refused_loads = self.refused_loads, []
         metadata = StepMetadata(self.core.epoch, cancels=cancels, refused=refused)
+        metadata.refreshes = self._prefixes.take_plans()
         for lease in leases:
             if lease.state is LeaseState.SUBMITTED:
                 plans = metadata.loads if lease.kind is LeaseKind.LOAD else metadata.stores

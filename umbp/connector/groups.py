@@ -12,15 +12,17 @@ and ``block_hashes[i]`` is vLLM's hash of the tokens before ``(i + 1) * hash_tok
 
 import copy
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final, TypeAlias
 
 import attrs
 import numpy as np
 import numpy.typing as npt
+from vllm.v1.core.kv_cache_utils import make_block_hash_with_group_id
 
 from umbp.backends.base import LookupPart
 from umbp.connector import vllm_compat
+from umbp.connector.metadata import HashRange
 from umbp.connector.support import NO_PREFIX_CACHING
 from umbp.errors import ConfigError
 from umbp.fsm import LeasePart
@@ -53,6 +55,11 @@ class Group:
     max_blocks: int | None = None
     step: int = 1
     window_tokens: int | None = None
+
+    @property
+    def is_full(self) -> bool:
+        """Whether a hit needs all blocks of this group from the first one."""
+        return not self.is_state and self.window_tokens is None and self.max_blocks is None
 
 
 @attrs.frozen(eq=False)
@@ -231,10 +238,11 @@ class GroupRules:
         table: Sequence[Sequence[int]],
         begin_tokens: int,
         end_tokens: int,
+        groups: Iterable[Group] | None = None,
     ) -> tuple[LeasePart, ...]:
         """Returns the attention blocks to store after a request has computed a range of tokens."""
         parts = []
-        for group in self.groups:
+        for group in self.groups if groups is None else groups:
             if group.is_state:
                 continue
             ids = table[group.index]
@@ -253,8 +261,58 @@ class GroupRules:
                 hashes = [hashes[at] for at in kept]
                 block_ids = tuple(block_ids[at] for at in kept)
             if block_ids:
-                parts.append(LeasePart(group.index, hashes, block_ids))
+                parent = self.parent_hash(group, block_hashes, (first + 1) * step - 1)
+                parts.append(LeasePart(group.index, hashes, block_ids, parent))
         return tuple(parts)
+
+    def parent_hash(self, group: Group, block_hashes: Sequence[bytes], place: int) -> bytes | None:
+        """Returns the hash of the block that the block with hash ``place`` is useless without."""
+        before = place - group.block_tokens // self.hash_tokens
+        return block_hashes[before] if group.is_full and before >= 0 else None
+
+    def block_ends(self, group: Group, end_tokens: int) -> HashRange:
+        """Returns the hashes of a group's whole blocks before ``end_tokens``."""
+        step = group.block_tokens // self.hash_tokens
+        return group.index, step - 1, end_tokens // group.block_tokens * step, step
+
+    def used_ranges(self, resumed_tokens: int, end_tokens: int) -> list[HashRange]:
+        """Returns the hashes that a request may read or store between two positions.
+
+        Earlier states and windows are left out, so that the pool can evict them. Full attention
+        comes first, because the other groups are useless without it.
+        """
+        ranges = []
+        for group in sorted(self.groups, key=lambda one: not one.is_full):
+            reach = group.window_tokens or (group.max_blocks or 0) * group.block_tokens
+            begin = max(0, resumed_tokens - (0 if group.is_state else reach) - 1)
+            begin -= begin % group.block_tokens
+            if group.is_full and not group.is_fine:
+                begin = 0
+            elif group.is_full:
+                ranges.append(self.block_ends(group, begin))
+            first = begin // self.hash_tokens + group.step - 1
+            ranges.append((group.index, first, end_tokens // self.hash_tokens, group.step))
+        return ranges
+
+    def blocks_of(self, request_id: str) -> list[list[Any]]:
+        """Returns the ``KVCacheBlock`` objects that a request holds now, for each group."""
+        return [list(one.req_to_blocks.get(request_id, ())) for one in self._managers]
+
+    def cached_blocks(
+        self,
+        group: Group,
+        block_hashes: Sequence[bytes],
+        blocks: Sequence[Any],
+        places: Iterable[int],
+    ) -> Iterator[tuple[int, int]]:
+        """Yields (place, block id) for each whole block that vLLM caches under the hash there."""
+        step = group.block_tokens // self.hash_tokens
+        for place in places:
+            if (place + 1) % step == 0 and place // step < len(blocks):
+                block = blocks[place // step]
+                key = make_block_hash_with_group_id(block_hashes[place], group.index)
+                if block.block_hash == key:
+                    yield place, block.block_id
 
     def kept_state_parts(
         self, request: Any, begin_tokens: int, end_tokens: int

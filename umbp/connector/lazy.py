@@ -42,6 +42,12 @@ _QUIET_STEPS_MAX: Final = 1024
 """umbp searches the queue at least once in this many steps, even if the queue seems unchanged. umbp
 cannot notice if a block without a hash has left the queue and come back within one step."""
 
+_LOAD_DECAY: Final = 0.9
+"""umbp also looks ahead by the largest recent load. Each load scales earlier ones by this."""
+
+_WAIT_S_MAX, _WAIT_STEPS_MAX = 1.0, 256
+"""Requests stop waiting for stores of free blocks if none has ended for this long."""
+
 
 def step_blocks(groups: Iterable[Group], step_tokens: int) -> int:
     """Estimates how many free blocks vLLM needs for a step of ``step_tokens`` tokens.
@@ -81,14 +87,34 @@ class LazyStores:
 
     umbp stores the blocks that vLLM may reuse in the next few steps. While stores are running,
     umbp looks fewer steps ahead. Otherwise, slow stores would pin more and more blocks.
+
+    Attributes:
+        is_pool_short: Defer stores even without ``always``, because the pool would evict them.
     """
 
-    def __init__(self, core: Core, block_pool: Any, step_blocks: int) -> None:
+    def __init__(
+        self,
+        core: Core,
+        block_pool: Any,
+        step_blocks: int,
+        *,
+        groups: Sequence[Group] = (),
+        always: bool = True,
+    ) -> None:
+        self._groups = groups
+        self._always = always
+        self.is_pool_short = False
         self._core = core
         self._pool = block_pool
         self._step = step_blocks
-        share = block_pool.num_gpu_blocks // _SHARE
-        self._target = max(step_blocks, min(_STEPS_AHEAD * step_blocks, share))
+        self._load_blocks = 0
+        self._open_stores = 0
+        # How far to look ahead for a request that waits in this step, and since when requests wait.
+        self._wanted = 0
+        self._wait_begin_s = 0.0
+        self._wait_steps = 0
+        # The last question to ``must_wait`` with the answer False, and the state of the queue.
+        self._cleared: tuple[str, int, int] | None = None
         self._epoch = core.epoch
         # Ids of blocks whose store was deferred, by vLLM's hash with its group.
         self._noted: dict[bytes, int] = {}
@@ -103,13 +129,76 @@ class LazyStores:
         self._quiet_steps = 0
         self.counters = LazyCounters()
 
+    @property
+    def defers(self) -> bool:
+        """Whether the stores of new blocks wait until vLLM is about to reuse the blocks."""
+        return (self._always or self.is_pool_short) and self._core.may_defer()
+
+    @property
+    def has_notes(self) -> bool:
+        """Whether any store may be outstanding."""
+        return bool(self._noted)
+
+    def must_wait(self, request: Any, local_tokens: int, load_tokens: int, now_s: float) -> bool:
+        """Returns whether a request would take blocks that are not stored. ``due`` stores them.
+
+        A load takes all its blocks at once, so it can outrun any look-ahead.
+        """
+        self._follow_epoch()
+        if not self._noted:
+            return False
+        if self._wanted:
+            return True  # Later requests would take the blocks that the first one waits for.
+        if not self._wait_steps:
+            self._wait_begin_s = now_s
+        elif self._wait_steps > _WAIT_STEPS_MAX or now_s > self._wait_begin_s + _WAIT_S_MAX:
+            return False
+        loaded, free = self._blocks_for(load_tokens), self._pool.get_num_free_blocks()
+        question = (request.request_id, loaded, free)
+        if loaded > free or question == self._cleared:
+            return False
+        computed = self._blocks_for(request.num_tokens - local_tokens - load_tokens)
+        own = request.block_hashes[: local_tokens // self._core.limits.hash_tokens]
+        self._wanted = self._depth_to_store(loaded + min(computed, self._step), set(own))
+        self._cleared = None if self._wanted else question
+        return bool(self._wanted)
+
+    def admitted(self, load_tokens: int) -> None:
+        """Notes that vLLM has given blocks to a request, possibly from anywhere in the queue."""
+        self._mark = None
+        if load_tokens:
+            earlier = int(self._load_blocks * _LOAD_DECAY)
+            self._load_blocks = max(earlier, self._blocks_for(load_tokens))
+
+    def _blocks_for(self, tokens: int) -> int:
+        count = 0
+        for group in self._groups:
+            blocks = -(-tokens // group.block_tokens)
+            count += min(blocks, group.start_blocks or group.max_blocks or blocks)
+        return count
+
+    def _depth_to_store(self, count: int, own: set[bytes]) -> int:
+        """Returns how far into the queue ``count`` new blocks reach, or 0 if all are stored.
+
+        The request keeps the blocks with its ``own`` hashes, and takes others instead.
+        """
+        depth, is_stored = 0, True
+        for block in self._pool.free_block_queue.iter_blocks_after(None):
+            if not count:
+                break
+            depth += 1
+            if not (own and block.block_hash and get_block_hash(block.block_hash) in own):
+                count -= 1
+                is_stored = is_stored and self._noted_hash(block) is None
+        return 0 if is_stored else depth
+
     def note(self, parts: Iterable[LeasePart]) -> None:
         """Notes blocks whose store is deferred."""
         self._follow_epoch()
         for part in parts:
-            for block_hash, block_id in zip(part.block_hashes, part.block_ids, strict=True):
-                key = make_block_hash_with_group_id(block_hash, part.group_index)
-                self._noted[key] = block_id
+            group = itertools.repeat(part.group_index)
+            keys = map(make_block_hash_with_group_id, part.block_hashes, group)
+            self._noted.update(zip(keys, part.block_ids, strict=True))
         if len(self._noted) > 2 * self._pool.num_gpu_blocks:
             self._drop_dead_notes()
 
@@ -129,9 +218,14 @@ class LazyStores:
         Leaves ``reserved_blocks`` blocks free, because admitted requests still need them.
         """
         self._follow_epoch()
-        if not self._noted or self._is_quiet():
+        wanted, self._wanted = self._wanted, 0
+        if wanted:
+            self._wait_steps += 1
+        elif not self._open_stores:
+            self._wait_steps = 0
+        if not self._noted or (not wanted and self._is_quiet()):
             return None
-        found = self._look()
+        found = self._look(wanted)
         if not found:
             return None
         room = self._room(reserved_blocks, len(found))
@@ -140,7 +234,10 @@ class LazyStores:
             self._mark = None
             self._beyond = self._pool.blocks[found[room][1]]
         if room <= 0:
+            if wanted and not self._open_stores:
+                self._wait_steps += _WAIT_STEPS_MAX  # There is no store to wait for.
             return None
+        self._open_stores += 1
         return ReuseNeared(self._parts(found[:room]))
 
     def put_back(self, lease: TransferLease) -> None:
@@ -148,6 +245,8 @@ class LazyStores:
 
         vLLM has put the stored blocks at the end, as if a request had just used them.
         """
+        self._open_stores -= 1
+        self._wait_steps = 0
         queue, beyond = self._pool.free_block_queue, self._beyond
         blocks = [self._pool.blocks[block] for part in lease.parts for block in part.block_ids]
         free = [block for block in blocks if not block.ref_cnt and block.block_hash is not None]
@@ -174,9 +273,16 @@ class LazyStores:
         self._quiet_steps = 0
         return False
 
-    def _look(self) -> list[tuple[bytes, int]]:
-        """Returns (block hash, block id) for each block to store, in the order of vLLM's queue."""
-        depth = max(self._step, self._target + self._step - self._core.pinned_blocks)
+    def _look(self, wanted: int) -> list[tuple[bytes, int]]:
+        """Searches the front of vLLM's queue, at least ``wanted`` blocks far.
+
+        Returns (block hash, block id) for each block to store, in the order of the queue.
+        """
+        ahead = _STEPS_AHEAD * self._step + self._load_blocks
+        target = max(self._step, min(ahead, self._pool.num_gpu_blocks // _SHARE), wanted)
+        # Other stores pin blocks that will not come back to the front of the queue.
+        pinned = self._core.pinned_blocks if self._open_stores else 0
+        depth = max(self._step, target + self._step - pinned)
         queue = self._pool.free_block_queue
         blocks = list(itertools.islice(queue.iter_blocks_after(None), depth))
         found, stored = [], 0
@@ -244,21 +350,33 @@ class LazyStores:
         self._noted = {
             key: block_id
             for key, block_id in self._noted.items()
-            if blocks[block_id].block_hash == key or key in others.get(block_id, ())
+            if blocks[block_id].block_hash == key
+            or key in others.get(block_id, ())
+            # vLLM gives loaded blocks their hashes a step later.
+            or (blocks[block_id].ref_cnt and blocks[block_id].block_hash is None)
         }
 
 
 def open_lazy_stores(
-    core: Core, groups: Iterable[Group], block_pool: Any, step_tokens: int | None
+    core: Core,
+    groups: Sequence[Group],
+    block_pool: Any,
+    step_tokens: int | None,
+    *,
+    always: bool = True,
 ) -> LazyStores | None:
     """Starts lazy offload. Returns None if it is off or does not work with this vLLM release."""
     if step_tokens is None:
         return None
     if not can_insert_free_blocks(block_pool):
+        if not always:
+            return None
         logger.warning(
             "option lazy_offload is true and is ignored: umbp does not know the queue of free "
             "blocks of vLLM %s; blocks are stored when they are computed",
             release_text(),
         )
         return None
-    return LazyStores(core, block_pool, step_blocks(groups, step_tokens))
+    return LazyStores(
+        core, block_pool, step_blocks(groups, step_tokens), groups=groups, always=always
+    )

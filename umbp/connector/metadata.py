@@ -8,6 +8,7 @@ block adds 36 bytes to a message: 32 for its hash, and 4 for its id.
 import logging
 import struct
 from collections.abc import Sequence
+from typing import TypeAlias
 
 import attrs
 import numpy as np
@@ -16,7 +17,7 @@ from vllm.distributed.kv_transfer.kv_connector.v1.base import (
     KVConnectorWorkerMetadata,
 )
 
-from umbp.backends.base import Int64Array
+from umbp.backends.base import Int64Array, PrefixUse
 from umbp.fsm import (
     Event,
     RankArriving,
@@ -47,6 +48,7 @@ class PlanPart:
     hash_bytes: int
     hashes: bytes
     block_ids: bytes
+    parent_hash: bytes | None = None
 
 
 @attrs.define
@@ -62,16 +64,44 @@ class TransferPlan:
 
 def plan_of(lease: TransferLease) -> TransferPlan:
     """Converts a lease to the ``TransferPlan`` that every worker gets."""
+    # vLLM's queue of free blocks has the end of a prompt first. Pools expect its beginning first.
+    is_backwards = lease.request is None and not lease.is_refill
     parts = [
         PlanPart(
             part.group_index,
             len(part.block_hashes[0]),
-            b"".join(part.block_hashes),
-            pack_ids(part.block_ids),
+            b"".join(part.block_hashes[::-1] if is_backwards else part.block_hashes),
+            pack_ids(part.block_ids[::-1] if is_backwards else part.block_ids),
+            part.parent_hash,
         )
         for part in lease.parts
     ]
     return TransferPlan(lease.job_id, lease.request_id, lease.epoch, parts, lease.synchronous)
+
+
+HashRange: TypeAlias = tuple[int, int, int, int]
+"""The index of a group, then start, stop and step of a range of block hashes."""
+
+
+@attrs.define
+class RefreshPlan:
+    """One refresh, in the form that every worker gets. See ``umbp.backends.base.Prefix``."""
+
+    request_id: str
+    use: str
+    hash_bytes: int
+    hashes: bytes
+    ranges: list[HashRange]
+    priority: float = 0.0
+    check_id: int = 0  # Unless 0, workers report missing blocks under this id.
+
+    @classmethod
+    def of(
+        cls, request_id: str, use: PrefixUse, hashes: Sequence[bytes], ranges: list[HashRange]
+    ) -> "RefreshPlan":
+        if not hashes:
+            return cls(request_id, use.value, 0, b"", [])
+        return cls(request_id, use.value, len(hashes[0]), b"".join(hashes), ranges)
 
 
 @attrs.define
@@ -85,6 +115,7 @@ class StepMetadata(KVConnectorMetadata):
     # Loads that must fail at once, because vLLM waits for them.
     refused: list[TransferPlan] = attrs.field(factory=list)
     is_idle: bool = False  # The step computes nothing.
+    refreshes: list[RefreshPlan] = attrs.field(factory=list)  # Come before the stores.
 
 
 @attrs.define
@@ -121,18 +152,27 @@ class RankEvictions:
 
 
 @attrs.define
+class RankLoss:
+    """The blocks of a refresh that a rank lacks: for each group, the indexes of their hashes."""
+
+    check_id: int
+    places: dict[int, list[int]]
+
+
+@attrs.define
 class WorkerMetadata(KVConnectorWorkerMetadata):
     """The message from the workers to the scheduler's side."""
 
     answers: list[RankAnswer]
     evictions: list[RankEvictions] = attrs.field(factory=list)
+    losses: list[RankLoss] = attrs.field(factory=list)
 
     def aggregate(self, other: KVConnectorWorkerMetadata) -> "WorkerMetadata":
         """Appends the metadata of another worker, or of a later step."""
         if not isinstance(other, WorkerMetadata):
             raise TypeError(f"cannot join answers with {type(other).__name__}")
         evictions = [*self._evictions_after(0), *other._evictions_after(len(self.answers))]
-        return WorkerMetadata(self.answers + other.answers, evictions)
+        return WorkerMetadata(self.answers + other.answers, evictions, self.losses + other.losses)
 
     def _evictions_after(self, earlier: int) -> list[RankEvictions]:
         """Returns the evictions as they are after ``earlier`` more answers are put before these."""

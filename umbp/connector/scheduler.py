@@ -20,6 +20,7 @@ from umbp.connector.groups import GroupRules
 from umbp.connector.lazy import LazyCounters, open_lazy_stores
 from umbp.connector.lookups import OpenLookups
 from umbp.connector.metadata import StepMetadata, WorkerMetadata, event_of
+from umbp.connector.prefixes import Prefixes
 from umbp.connector.reporting.dry_watch import DryWatch
 from umbp.connector.reporting.lookup_log import LookupLog
 from umbp.connector.reporting.samples import LookupMeter
@@ -41,7 +42,9 @@ logger = logging.getLogger(__name__)
 class SchedulerSide:
     """Tells ``Core`` what happens in vLLM's scheduler. Call ``bind`` before any other method.
 
-    ``lazy_step_tokens`` is the largest number of tokens in a step, or None if lazy offload is off.
+    ``lazy_step_tokens`` is the largest number of tokens in a step, or None if umbp never defers
+    a store. ``lazy_offload`` says whether it always does. ``exclusive_blocks`` is the capacity of
+    the pool if it can be exclusive, else 0.
     """
 
     core: Core
@@ -52,6 +55,8 @@ class SchedulerSide:
     _lookup_log: LookupLog | None = None
     _strict: bool = False
     _clock: Callable[[], float] = time.monotonic
+    _lazy_offload: bool = True
+    _exclusive_blocks: int = 0
 
     def __attrs_post_init__(self) -> None:
         self.lookup_meter = LookupMeter(self._clock)
@@ -69,7 +74,17 @@ class SchedulerSide:
                 self._lookups, rules, core.quarantine, self.lookup_meter, self._lookup_log
             )
         self._rules = rules
-        self._lazy = open_lazy_stores(core, rules.groups, block_pool, self._lazy_step_tokens)
+        self._lazy = open_lazy_stores(
+            core, rules.groups, block_pool, self._lazy_step_tokens, always=self._lazy_offload
+        )
+        self._prefixes = Prefixes(
+            core,
+            rules,
+            block_pool,
+            lazy=self._lazy,
+            pool_blocks=self._exclusive_blocks,
+            clock=self._clock,
+        )
         self._pins = BlockPins(block_pool)
         self._gate = AdmissionGate(rules, block_pool)
         self._driver = CoreDriver(
@@ -79,15 +94,28 @@ class SchedulerSide:
             lookups=lookups,
             lazy=self._lazy,
             strict=self._strict,
+            prefixes=self._prefixes,
         )
         self._admission = Admission(self._driver, rules, self._gate, lookups, self._options)
         self._planner = StorePlanner(core, rules, self._lazy)
+
+    def queued(self, request: Any) -> None:
+        """Implements ``on_new_request``."""
+        self._prefixes.queued(request)
 
     def matched_tokens(self, request: Any, local_tokens: int) -> tuple[int | None, bool]:
         """Implements ``get_num_new_matched_tokens``."""
         if self._shared_epoch is not None:
             self._follow_epoch(self._shared_epoch)
-        return self._admission.matched_tokens(request, local_tokens)
+        found, is_async = self._admission.matched_tokens(request, local_tokens)
+        if (
+            found is not None
+            and self._lazy is not None
+            and self._lazy.must_wait(request, local_tokens, found, self._clock())
+        ):
+            self._admission.put_off += 1
+            return None, False
+        return found, is_async
 
     def may_load(self, request: Any) -> bool:
         """Implements ``may_load_async``."""
@@ -95,6 +123,9 @@ class SchedulerSide:
 
     def admitted(self, request: Any, block_ids: Sequence[Sequence[int]], external: int) -> None:
         """Implements ``update_state_after_alloc``."""
+        self._prefixes.dequeued(request.request_id)
+        if self._lazy is not None:
+            self._lazy.admitted(external)
         self._admission.admit(request, block_ids, external)
         if external and not self._options.load_async:
             self._planner.watch(request.request_id)
@@ -113,13 +144,13 @@ class SchedulerSide:
     def finished(self, request: Any, block_ids: Sequence[Sequence[int]]) -> None:
         """Implements ``request_finished_all_groups``."""
         self._gate.cancel(request.request_id)
-        context = self.core.requests.get(request.request_id)
-        if context is None:
-            return
-        if self._options.save_decode_cache and context.request_id in self.core.filling:
-            self._driver.give(self._planner.filled_at_end(context, block_ids))
-        self._driver.give(RequestFinished(request.request_id))
-        self._dry_watch.look(self.core.counters)
+        filling = self.core.filling.get(request.request_id)
+        if self._options.save_decode_cache and filling is not None:
+            self._driver.give(self._planner.filled_at_end(filling, block_ids))
+        self._prefixes.finished(request, block_ids)
+        if request.request_id in self.core.requests:
+            self._driver.give(RequestFinished(request.request_id))
+            self._dry_watch.look(self.core.counters)
 
     def step_metadata(self, output: Any) -> StepMetadata:
         """Implements ``build_connector_meta``: plans the stores of a step."""
@@ -148,6 +179,7 @@ class SchedulerSide:
         if self._lazy is not None:
             first = context.planned_tokens // self.core.limits.hash_tokens
             self._lazy.forget(context.source.block_hashes[first:], self._rules.groups)
+        self._prefixes.preempted(context.source)
         self._driver.give(Preempted(request_id))
 
     def _offer_boundaries(self, output: Any) -> None:
@@ -171,6 +203,8 @@ class SchedulerSide:
                 if lease.synchronous and not answer.succeeded:
                     self._pins.uncache(lease, self._rules)
             self._driver.give(event_of(answer))
+        for loss in metadata.losses:
+            self._driver.give(self._prefixes.lost(loss))
 
     def has_open_transfers(self) -> bool:
         """Returns whether a transfer is running. Implements ``has_pending_push_work``."""

@@ -22,7 +22,7 @@ from umbp.backends.base import (
 )
 from umbp.backends.lookup.client import SocketLookupClient
 from umbp.connector.admission import AdmissionOptions
-from umbp.connector.config import ConnectorConfig
+from umbp.connector.config import ConnectorConfig, wants_kv_events
 from umbp.connector.lazy import spare_blocks
 from umbp.connector.reporting.lookup_log import LookupLog
 from umbp.connector.reporting.report_files import BoundedLines, ReportFiles, write_whole
@@ -30,7 +30,7 @@ from umbp.connector.scheduler import SchedulerSide
 from umbp.connector.support import (
     why_load_async,
 )
-from umbp.connector.vllm_compat import is_cacheable, tokens_per_block
+from umbp.connector.vllm_compat import is_cacheable, layer_specs, tokens_per_block
 from umbp.connector.worker_parts import WorkerParts
 from umbp.errors import ConfigError
 from umbp.fsm import Core, CoreLimits
@@ -75,11 +75,13 @@ def open_scheduler_side(  # noqa: PLR0913 - keyword-only
             "blocks; blocks are stored when they are computed",
             kv_cache_config.num_blocks,
         )
+    exclusive = _exclusive_blocks(config, vllm_config, kv_cache_config)
     limits = config.core_limits(
         hash_tokens=hash_tokens,
         blocks_per_unit=blocks_per_unit(vllm_config, kv_cache_config, hash_tokens),
         block_count=kv_cache_config.num_blocks,
-        spare_blocks=spare,
+        # A pool that can be exclusive is in the worker, where a store that hangs stops the engine.
+        spare_blocks=spare or (kv_cache_config.num_blocks if exclusive else 0),
     )
     lookups = None
     if options.enable_lookup and transfer.is_kv_consumer:
@@ -98,13 +100,28 @@ def open_scheduler_side(  # noqa: PLR0913 - keyword-only
             save_decode_cache=options.save_decode_cache,
         ),
         lazy_step_tokens=(
-            vllm_config.scheduler_config.max_num_batched_tokens if options.lazy_offload else None
+            vllm_config.scheduler_config.max_num_batched_tokens if spare or exclusive else None
         ),
+        lazy_offload=bool(spare),
+        exclusive_blocks=exclusive,
         shared_epoch=shared_epoch,
         lookup_log=_lookup_log(config, reports),
         strict=strict,
         clock=clock,
     )
+
+
+def _exclusive_blocks(config: ConnectorConfig, vllm_config: Any, kv_cache_config: Any) -> int:
+    """Returns how many blocks the pool holds, or 0 if this engine cannot store free blocks."""
+    # Each tensor has the size of the whole allocation.
+    block_bytes = max(
+        [tensor.size // kv_cache_config.num_blocks for tensor in kv_cache_config.kv_cache_tensors]
+        + [spec.page_size_bytes for spec in layer_specs(kv_cache_config.kv_cache_groups[0])]
+    )
+    if not config.options.load_async or wants_kv_events(vllm_config):
+        return 0
+    pool_bytes = config.backend.exclusive_bytes(config.backend_options, config.rank_count)
+    return int(pool_bytes // (block_bytes * config.objects_per_block))
 
 
 def _make_core(

@@ -95,7 +95,7 @@ class StorePlanner:
         hashes = context.source.block_hashes
         parts = self._rules.boundary_parts(hashes, table, wanted, computed)
         count = sum(len(part.block_ids) for part in parts)
-        if self._lazy is not None and self._core.may_defer():
+        if self._lazy is not None and self._lazy.defers:
             if self._core.decline_boundary(context, 0) != "declined_boundary":
                 self._lazy.note(parts)
             return None
@@ -140,7 +140,7 @@ class StorePlanner:
         request, core = context.source, self._core
         # A block needs a hash to be stored. Hashes of decoded blocks come a step later.
         computed = min(computed, len(request.block_hashes) * core.limits.hash_tokens)
-        lazy = self._lazy if self._lazy is not None and core.may_defer() else None
+        lazy = self._lazy if self._lazy is not None and self._lazy.defers else None
         if lazy is None:
             span = core.storable(context, computed)
         else:

@@ -26,11 +26,13 @@ from umbp.connector.metadata import (
     PlanPart,
     RankAnswer,
     RankEvictions,
+    RefreshPlan,
     StepMetadata,
     TransferPlan,
     WorkerMetadata,
     unpack_ids,
 )
+from umbp.connector.refreshes import Refresher
 from umbp.connector.reporting.samples import Samples
 from umbp.errors import BackendError, BackendStalled, IllegalTransition
 from umbp.fsm.jobs import (
@@ -128,13 +130,22 @@ class WorkerSide:
     load_seconds: Samples = attrs.field(factory=Samples, init=False)
     store_seconds: Samples = attrs.field(factory=Samples, init=False)
 
+    def __attrs_post_init__(self) -> None:
+        self._refresher = Refresher(self._pool, self._keys)
+        self._refreshes: list[RefreshPlan] = []
+        self._knows_epoch = False
+
     # ------------------------------------------------------------ hooks, in vLLM's order
 
     def take_metadata(self, metadata: StepMetadata) -> None:
         """Implements ``bind_connector_metadata``."""
         if self._loads or self._stores:
             self._drop_unsent()
-        self._epoch = metadata.epoch
+        self._refresh()
+        if self._knows_epoch and metadata.epoch != self._epoch:
+            self._drop_epoch(self._epoch)
+        self._epoch, self._knows_epoch = metadata.epoch, True
+        self._refreshes = metadata.refreshes
         self._is_idle = metadata.is_idle
         if self._jobs and not self._is_idle:
             self._order_arrivals()
@@ -164,6 +175,8 @@ class WorkerSide:
 
     def start_stores(self) -> None:
         """Implements ``wait_for_save``. Starts the stores, but does not wait for them to end."""
+        # The GPU is busy with the forward pass by now.
+        self._refresh()
         stores, self._stores = self._stores, []
         if not stores:
             return
@@ -174,6 +187,16 @@ class WorkerSide:
         fence = self._make_fence() if self._make_fence is not None else None
         for job in stores:
             self._begin(job, fence)
+
+    def _refresh(self) -> None:
+        plans, self._refreshes = self._refreshes, []
+        for plan in plans:
+            self._refresher.refresh(plan, self._epoch)
+
+    def _drop_epoch(self, epoch: int) -> None:
+        # Other engines may still use an epoch that this engine has left.
+        if self._shared_epoch is None or self._shared_epoch.current() != epoch:
+            self._refresher.drop_epoch(epoch)
 
     def poll(self, *, between_steps: bool = False) -> tuple[set[str], set[str]]:
         """Implements ``get_transfer_results``.
@@ -200,9 +223,10 @@ class WorkerSide:
         """Implements ``build_connector_worker_meta``."""
         answers, self._answers = self._answers, []
         gone = self._take_evictions() if self._tell_evictions else []
-        if not answers and not gone:
+        losses = self._refresher.take_losses()
+        if not answers and not gone and not losses:
             return None
-        return WorkerMetadata(answers, [RankEvictions(self.rank, gone)] if gone else [])
+        return WorkerMetadata(answers, [RankEvictions(self.rank, gone)] if gone else [], losses)
 
     def _take_evictions(self) -> list[bytes]:
         """Returns the keys of evicted objects, unless they are stored again or being stored."""
@@ -228,7 +252,7 @@ class WorkerSide:
             for job in self._jobs.values()
             if job.state is JobState.STORING
             for part in job.plan.parts
-            for key in self._keys(job.plan, part)
+            for key in self._keys(job.plan.epoch, part)
         }
 
     @property
@@ -285,13 +309,15 @@ class WorkerSide:
         ranks = self._storing_ranks if job.state is JobState.STORING else 1
         parts = []
         for part in plan.parts:
-            keys, block_ids = self._keys(plan, part), unpack_ids(part.block_ids)
+            keys, block_ids = self._keys(plan.epoch, part), unpack_ids(part.block_ids)
             if ranks > 1:
                 # All ranks use the same job id, so they take turns at storing single blocks.
                 own = slice((self.rank + plan.job_id) % ranks, None, ranks)
                 keys, block_ids = keys[own], block_ids[own]
             if keys:
-                parts.append(TransferPart(part.group_index, keys, block_ids))
+                parts.append(
+                    TransferPart(part.group_index, keys, block_ids, self._parent(plan, part))
+                )
         if not parts:
             self._move(job, JobSucceeded, JobResult(plan.job_id, TransferOutcome.DONE))
             return
@@ -310,11 +336,17 @@ class WorkerSide:
         except BackendError as error:
             self._refuse(job, str(error))
 
-    def _keys(self, plan: TransferPlan, part: PlanPart) -> list[bytes]:
+    def _parent(self, plan: TransferPlan, part: PlanPart) -> bytes | None:
+        if part.parent_hash is None:
+            return None
+        parent = PlanPart(part.group_index, part.hash_bytes, part.parent_hash, b"")
+        return self._keys(plan.epoch, parent)[0]
+
+    def _keys(self, epoch: int, part: PlanPart) -> list[bytes]:
         return self._keyspace.keys_of_joined(
             part.hashes,
             part.hash_bytes,
-            epoch=plan.epoch,
+            epoch=epoch,
             group_index=part.group_index,
             rank=self.rank if self._storing_ranks == 1 else 0,
         )
@@ -378,6 +410,8 @@ class WorkerSide:
         if event is JobSucceeded and not is_store and not self._is_present(job.plan.epoch):
             event = JobOutdated
         self._move(job, event, result)
+        if is_store and job.plan.epoch != self._epoch:
+            self._drop_epoch(job.plan.epoch)
         if event is JobArriving:
             job.arrival = result.arrival
         elif event is JobStalled:

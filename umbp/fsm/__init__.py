@@ -9,6 +9,7 @@ from umbp.fsm.commands import CancelTransfer as CancelTransfer
 from umbp.fsm.commands import Command as Command
 from umbp.fsm.commands import DropLookup as DropLookup
 from umbp.fsm.commands import PinBlocks as PinBlocks
+from umbp.fsm.commands import RefreshPrefix as RefreshPrefix
 from umbp.fsm.commands import ReleasePins as ReleasePins
 from umbp.fsm.commands import StartLoad as StartLoad
 from umbp.fsm.commands import StartLookup as StartLookup
@@ -26,6 +27,7 @@ from umbp.fsm.events import LoadAdmitted as LoadAdmitted
 from umbp.fsm.events import LookupAnswered as LookupAnswered
 from umbp.fsm.events import LookupAsked as LookupAsked
 from umbp.fsm.events import LookupSkipped as LookupSkipped
+from umbp.fsm.events import LossFound as LossFound
 from umbp.fsm.events import Preempted as Preempted
 from umbp.fsm.events import RankArriving as RankArriving
 from umbp.fsm.events import RankFailed as RankFailed

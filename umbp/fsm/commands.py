@@ -74,6 +74,25 @@ class ReleasePins:
     lease: TransferLease
 
 
+@value(eq=False)
+class RefreshPrefix:
+    """Tell the backend that a request uses its prefix. No rank has to answer.
+
+    The command comes when a life begins to compute, and again with ``has_ended`` when the request
+    and all its transfers have ended. If the pool lacks blocks of the prefix, pass ``LossFound``.
+    """
+
+    request: RequestContext
+    has_ended: bool
+
+
 Command: TypeAlias = (
-    StartLookup | DropLookup | StartLoad | StartStore | PinBlocks | CancelTransfer | ReleasePins
+    RefreshPrefix
+    | StartLookup
+    | DropLookup
+    | StartLoad
+    | StartStore
+    | PinBlocks
+    | CancelTransfer
+    | ReleasePins
 )

@@ -117,7 +117,8 @@ class Core(StoreRules):
             events.BoundaryOffered: self._on_request_event,
             events.Preempted: self._on_request_event,
             events.RequestFinished: self._on_request_event,
-            events.ReuseNeared: self._on_reuse_neared,
+            events.ReuseNeared: self._on_cached_blocks,
+            events.LossFound: self._on_cached_blocks,
             events.LeaseSent: self._on_lease_sent,
             events.RankSucceeded: self._on_rank_answered,
             events.RankFailed: self._on_rank_answered,
@@ -286,7 +287,7 @@ class Core(StoreRules):
         self._fire(request, event)
         self._drain(request)
 
-    def _on_reuse_neared(self, event: events.ReuseNeared) -> None:
+    def _on_cached_blocks(self, event: "events.ReuseNeared | events.LossFound") -> None:
         # Keep the lease only if the event is legal.
         lease = TransferLease(
             self.next_id(),

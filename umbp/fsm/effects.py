@@ -171,7 +171,18 @@ def start_compute(core: "Core", request: RequestContext, event: events.ComputeAd
     if request.state is not _RUNNING:
         # In state RUNNING, these tokens come from the request's own load.
         _bar_if_tainted(core, request, event.computed_tokens)
+        _refresh(core, request, has_ended=False)
     core.note_filling(request)
+
+
+def _refresh(core: "Core", request: RequestContext, *, has_ended: bool) -> None:
+    if core.limits.refreshes and request.epoch == core.epoch:
+        core.emit(commands.RefreshPrefix(request, has_ended))
+
+
+def refresh_ended(core: "Core", request: RequestContext, _: events.LeasesDrained) -> None:
+    """Refreshes the whole prefix, now that the pool has all its blocks."""
+    _refresh(core, request, has_ended=True)
 
 
 def _bar_if_tainted(core: "Core", request: RequestContext, local_tokens: int) -> None:
@@ -224,6 +235,7 @@ def run_ahead(core: "Core", request: RequestContext, _: Any) -> None:
     """Lets the engine plan the request's next step while the last bytes of its load arrive."""
     request.load_job_id = None
     core.note_filling(request)
+    _refresh(core, request, has_ended=False)
 
 
 def fail_load(core: "Core", request: RequestContext, event: events.LoadFailed) -> None:
@@ -278,6 +290,13 @@ def store_free_blocks(core: "Core", lease: TransferLease, event: events.ReuseNea
     _start_store(core, lease)
 
 
+def refill(core: "Core", lease: TransferLease, event: events.LossFound) -> None:
+    """Pins blocks that the pool has lost, and stores their KV again."""
+    lease.block_count = _count_blocks(event.parts, lease)
+    lease.is_refill, lease.refill_source = True, event.source
+    _start_store(core, lease)
+
+
 def stall_lease(core: "Core", lease: TransferLease, _: events.LeaseExpired) -> None:
     """Asks the workers to cancel the transfer. The lease ends when every rank has answered."""
     core.counters.leases_stalled += 1
@@ -322,7 +341,7 @@ def settle_lease(core: "Core", lease: TransferLease, _: events.AllRanksSucceeded
     else:
         core.counters.stores_settled += 1
         core.counters.tokens_stored += tokens
-        if lease.request is None:
+        if lease.request is None and not lease.is_refill:
             core.counters.lazy_blocks_stored += lease.block_count
 
 

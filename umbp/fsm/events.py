@@ -125,6 +125,17 @@ class ReuseNeared:
 
 
 @value(eq=False)
+class LossFound:
+    """The pool lacks these blocks of the engine's own cache, at most ``Core.refill_room`` of them.
+
+    ``source`` is the engine's object of a request that has hit them. This request may have ended.
+    """
+
+    parts: tuple[LeasePart, ...]
+    source: Any = None
+
+
+@value(eq=False)
 class LeaseSent:
     """A transfer is in the metadata that the workers receive next."""
 
@@ -264,6 +275,7 @@ Event: TypeAlias = (
     | BlocksDeferred
     | BoundaryOffered
     | ReuseNeared
+    | LossFound
     | Preempted
     | RequestFinished
     | LeaseSent

@@ -48,6 +48,7 @@ class LeasePart:
     group_index: int
     block_hashes: Sequence[bytes]
     block_ids: Sequence[int]
+    parent_hash: bytes | None = None  # Of the block that the first one is useless without.
 
 
 @attrs.define(eq=False, weakref_slot=False)
@@ -60,7 +61,7 @@ class TransferLease(Timed):
 
     Attributes:
         job_id: Unique among all transfers and all lives of requests.
-        request: None for a deferred store.
+        request: None for a deferred store, and for a refill.
         ranks_left: Bit mask of the ranks that have not answered.
         ranks_stalled: Bit mask of the ranks that have ever reported a stall.
         ranks_arriving: Bit mask of the ranks that have ever reported that the load is arriving.
@@ -68,6 +69,8 @@ class TransferLease(Timed):
         attempted: Whether any of the failed ranks had begun its part of the transfer.
         failed_after_success: A rank failed after the engine was told that the load had succeeded.
         state: Only ``Core`` writes it.
+        is_refill: The lease stores blocks again that the pool has lost.
+        refill_source: The engine's request object whose prefix a refill stores.
     """
 
     job_id: int
@@ -90,6 +93,8 @@ class TransferLease(Timed):
     state: LeaseState = LeaseState.SUBMITTED
     deadline_s: float = math.inf
     wake_s: float = math.inf
+    is_refill: bool = False
+    refill_source: Any = None
 
     @property
     def ranks_silent(self) -> int:
@@ -105,7 +110,7 @@ class TransferLease(Timed):
     @property
     def source(self) -> Any:
         """The engine's request object, if there is a request."""
-        return self.request.source if self.request is not None else None
+        return self.request.source if self.request is not None else self.refill_source
 
     @property
     def request_id(self) -> str:

@@ -29,6 +29,7 @@ class CoreLimits:
         open_leases_max: No store begins while this many transfers are open.
         pinned_blocks_max: No store begins if more blocks than this would be pinned.
         lazy_blocks_max: Like ``pinned_blocks_max``, but for deferred stores. 0: no lazy offload.
+        refreshes: Whether the core gives the command ``RefreshPrefix``.
     """
 
     hash_tokens: int = attrs.field(validator=_positive)
@@ -42,3 +43,4 @@ class CoreLimits:
     open_leases_max: int = attrs.field(default=4096, validator=_positive)
     pinned_blocks_max: int = attrs.field(default=1 << 40, validator=_positive)
     lazy_blocks_max: int = attrs.field(default=0, validator=attrs.validators.ge(0))
+    refreshes: bool = False

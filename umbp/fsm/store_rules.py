@@ -101,6 +101,22 @@ class StoreRules:
             return "declined_stale_epoch"
         return self._decline(block_count, self._lazy_pins_max())
 
+    def refill_room(self) -> int:
+        """Returns how many blocks that the pool has lost may be stored now."""
+        most = self.limits.pinned_blocks_max
+        if self.local_cache_tainted or self._decline(1, most) is not None:
+            return 0
+        return most - self.pinned_blocks
+
+    def may_store_again(self, request: RequestContext) -> bool:
+        """Returns whether all of a request's first ``planned_tokens`` may get a deferred store."""
+        return (
+            request.state is _RUNNING
+            and request.epoch == self.epoch
+            and not (request.store_barred or self.local_cache_tainted)
+            and request.planned_tokens <= request.store_end_tokens
+        )
+
     def _lazy_pins_max(self) -> int:
         return min(self.limits.lazy_blocks_max, self.limits.pinned_blocks_max)
 

@@ -22,6 +22,9 @@ A request waits for at most one load, and may have any number of stores.
 * A request that has ended is ``FINISHED`` once no lease of any of its lives is open.
 * A deferred store (``BlocksDeferred``) begins when the engine is about to reuse the blocks
   (``ReuseNeared``). Its lease belongs to no request.
+* The core refreshes a request's prefix when a life begins to compute, and when the request is
+  ``FINISHED``. If the pool has lost blocks of it (``LossFound``), a lease without a request stores
+  them again.
 
 **No conditions**
 
@@ -109,7 +112,7 @@ REQUEST_TABLE: Final = (
     Row(events.Forgotten, (_P.QUEUED, _P.ANSWERED, _P.RUNNING, _P.PREEMPTED), _P.STORING,
         effects.forget_request),
     Row(events.StoreExpired, (_P.STORING,), _P.STORING),
-    Row(events.LeasesDrained, (_P.STORING,), _P.FINISHED),
+    Row(events.LeasesDrained, (_P.STORING,), _P.FINISHED, effects.refresh_ended),
     # In any state.
     Row(events.LeaseClosed, (*_ALIVE, _P.STORING), STAY, effects.close_lease),
     Row(events.EpochRaised, NOT_ADMITTED, _P.QUEUED, effects.restart_lookup),
@@ -120,8 +123,9 @@ _L = LeaseState
 _SENT: Final = (_L.IN_FLIGHT, _L.STALLED)
 
 LEASE_TABLE: Final = (
-    # The rows above open the leases of requests. This row opens a lease without a request.
+    # The rows above open the leases of requests. These two open a lease without a request.
     Row(events.ReuseNeared, (_L.SUBMITTED,), _L.SUBMITTED, effects.store_free_blocks),
+    Row(events.LossFound, (_L.SUBMITTED,), _L.SUBMITTED, effects.refill),
     Row(events.LeaseSent, (_L.SUBMITTED,), _L.IN_FLIGHT),
     Row(events.RankAnswered, _SENT, STAY),
     Row(events.AllRanksSucceeded, _SENT, _L.SETTLED, effects.settle_lease),

@@ -11,7 +11,15 @@ from typing import Any, Final, get_args
 
 import attrs
 
-from umbp.fsm import Command, DropLookup, Event, LeasePart, LookupSkipped, StartLookup
+from umbp.fsm import (
+    Command,
+    DropLookup,
+    Event,
+    LeasePart,
+    LookupSkipped,
+    RefreshPrefix,
+    StartLookup,
+)
 
 EVENTS: Final[Mapping[str, Callable[..., Event]]] = {
     # ``Event`` does not list ``LookupSkipped``, because this is a subclass of ``LookupAsked``.
@@ -64,6 +72,8 @@ def encode_command(command: Command) -> dict[str, Any]:
             }
         case DropLookup(question_id=question_id):
             line["question_id"] = question_id
+        case RefreshPrefix(request=request, has_ended=has_ended):
+            line |= {"request_id": request.request_id, "has_ended": has_ended}
         case _:
             lease = command.lease
             line |= {

@@ -133,7 +133,7 @@ class KVEvents:
         self._remove(gone)
 
     def _store(self, lease: TransferLease, lost: Iterable[_Block]) -> None:
-        if lease.request is None:
+        if lease.source is None:
             # Events contain tokens, and umbp does not know the tokens of free blocks. umbp refuses
             # to start with both lazy offload and KV events.
             return

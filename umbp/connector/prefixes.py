@@ -1,0 +1,339 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Tells the pool which prefixes requests use, and stores again what it has lost of them.
+
+docs/eviction.md explains the refreshes of a request, and the exclusive mode.
+"""
+
+import itertools
+import logging
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Any, Final
+
+import attrs
+import numpy as np
+
+from umbp.backends.base import PrefixUse
+from umbp.connector.groups import GroupRules
+from umbp.connector.lazy import LazyStores
+from umbp.connector.metadata import HashRange, RankLoss, RefreshPlan
+from umbp.fsm import (
+    Core,
+    LeaseKind,
+    LeasePart,
+    LossFound,
+    RefreshPrefix,
+    RequestContext,
+    TransferLease,
+)
+from umbp.reuse import ReuseModel
+
+logger = logging.getLogger(__name__)
+
+_HELD_MAX: Final = 64
+"""The pool keeps the prefixes of at most this many waiting requests, the oldest ones."""
+
+_HOLDS_PER_STEP: Final = 4
+"""Limits the work that a burst of requests adds to one step."""
+
+_CHECK_LIFETIME_S: Final = 5.0
+"""How long after a hit in KV memory the workers may report that the pool lacks its blocks."""
+
+
+@attrs.define(eq=False)
+class _Admitted:
+    """A request that began to compute at ``resumed_tokens``. It gets its priority when it ends."""
+
+    resumed_tokens: int
+    priority: float | None = None
+    is_spare: bool = False
+
+
+@attrs.define(eq=False)
+class _Check:
+    """A hit in KV memory. Workers may report losses among its first ``end_tokens`` tokens."""
+
+    context: RequestContext
+    admitted: _Admitted
+    plan: RefreshPlan
+    blocks: Sequence[Sequence[Any]]
+    end_tokens: int
+    deadline_s: float
+
+
+class Prefixes:
+    """Plans refreshes. ``pool_blocks`` is the pool's capacity if it can be exclusive, else 0."""
+
+    def __init__(  # noqa: PLR0913 - keyword-only
+        self,
+        core: Core,
+        rules: GroupRules,
+        block_pool: Any,
+        *,
+        lazy: LazyStores | None,
+        pool_blocks: int,
+        clock: Callable[[], float],
+    ) -> None:
+        self._core = core
+        self._rules = rules
+        self._pool = block_pool
+        self._lazy = lazy
+        self._clock = clock
+        self._epoch = core.epoch
+        blocks, per_unit = block_pool.num_gpu_blocks, core.limits.blocks_per_unit
+        self._model = ReuseModel(blocks / per_unit, pool_blocks / per_unit if lazy else 0)
+        self.is_exclusive = False
+        self._full = [group for group in rules.groups if group.is_full]
+        self._plans: list[RefreshPlan] = []
+        self._waiting: dict[str, Any] = {}
+        self._held: dict[str, Any] = {}
+        self._admitted: dict[RequestContext, _Admitted] = {}
+        self._checks: dict[int, _Check] = {}
+        self._new_checks: list[_Check] = []
+        # For each block of KV memory: its priority, and the index of its hash in its prompt.
+        self._priorities = np.full(blocks, np.nan)
+        self._places = np.zeros(blocks, dtype=np.int64)
+
+    # ------------------------------------------------------------ the life of a request
+
+    def queued(self, request: Any) -> None:
+        """Notes a request that has entered vLLM's queue."""
+        if self._core.limits.refreshes and request.block_hashes:
+            self._waiting[request.request_id] = request
+
+    def dequeued(self, request_id: str) -> None:
+        """Notes that vLLM has given blocks to a request."""
+        self._waiting.pop(request_id, None)
+
+    def preempted(self, request: Any) -> None:
+        """Notes a preemption, after which blocks in vLLM's cache may have a hash, but no KV."""
+        self._checks.clear()
+        self.queued(request)
+
+    def finished(self, request: Any, table: Sequence[Sequence[int]]) -> None:
+        """Ranks a request that ends. Call this after its last store is planned."""
+        self._follow_epoch()
+        self.dequeued(request.request_id)
+        self._release(request.request_id)
+        context = self._core.requests.get(request.request_id)
+        if context is None or not self._core.limits.refreshes or context.epoch != self._epoch:
+            return
+        if context not in self._admitted and not context.is_admitted:
+            return
+        # A request with a synchronous load may end before the core hears of the load's end.
+        admitted = self._admitted.setdefault(context, _Admitted(context.planned_tokens))
+        hashes = request.block_hashes
+        prompt = hashes[: request.num_prompt_tokens // self._rules.hash_tokens]
+        admitted.priority = self._model.observe(prompt, len(hashes) - len(prompt))
+        self._choose_mode()
+        admitted.is_spare = self._promise(context, table)
+        if self._lazy is not None and self._lazy.has_notes:
+            self._rank_blocks(table, context.local_tokens, admitted.priority)
+
+    def refresh(self, command: RefreshPrefix) -> None:
+        """Carries out a command of the core."""
+        self._follow_epoch()
+        context = command.request
+        if not command.has_ended:
+            self._start(context)
+        elif (admitted := self._admitted.pop(context, None)) is not None:
+            self._end(context, admitted)
+
+    def take_plans(self) -> list[RefreshPlan]:
+        """Returns the refreshes of a step. Call this after its stores are planned."""
+        self._follow_epoch()
+        if self._waiting:
+            count = min(_HOLDS_PER_STEP, _HELD_MAX - len(self._held))
+            for request_id in list(itertools.islice(self._waiting, count)):
+                self._hold(self._waiting.pop(request_id))
+        while self._new_checks:
+            self._skip_open_stores(self._new_checks.pop())
+        plans, self._plans = self._plans, []
+        return plans
+
+    def _start(self, context: RequestContext) -> None:
+        self._admitted[context] = admitted = _Admitted(context.planned_tokens)
+        self._release(context.request_id)
+        if self.is_exclusive:
+            self._choose_mode()
+        if self.is_exclusive and context.planned_tokens:
+            blocks = self._rules.blocks_of(context.request_id)
+            if self._promise(context, [[one.block_id for one in row] for row in blocks]):
+                self._plan_spare(context)
+                return
+        end = min(context.local_tokens, context.planned_tokens)
+        if end:
+            ranges = self._rules.used_ranges(end, end)
+            self._check(context, admitted, self._plan(context.source, PrefixUse.RUNNING, ranges))
+
+    def _end(self, context: RequestContext, admitted: _Admitted) -> None:
+        if admitted.priority is None:
+            return
+        request, rules = context.source, self._rules
+        if not (admitted.is_spare and rules.is_simple):
+            end = len(request.block_hashes) * rules.hash_tokens
+            ranges = rules.used_ranges(admitted.resumed_tokens, end)
+            self._plan(request, PrefixUse.IDLE, ranges).priority = admitted.priority
+        if admitted.is_spare:
+            self._plan_spare(context)
+
+    def _hold(self, request: Any) -> None:
+        self._held[request.request_id] = request
+        end = len(request.block_hashes) * self._rules.hash_tokens
+        self._plan(request, PrefixUse.WAITING, self._rules.used_ranges(0, end))
+
+    def _release(self, request_id: str) -> None:
+        request = self._held.pop(request_id, None)
+        if request is not None:
+            self._plan(request, PrefixUse.RUNNING, [])
+
+    def _plan(self, request: Any, use: PrefixUse, ranges: list[HashRange]) -> RefreshPlan:
+        hashes = request.block_hashes[: max((stop for _, _, stop, _ in ranges), default=0)]
+        plan = RefreshPlan.of(request.request_id, use, hashes, ranges)
+        self._plans.append(plan)
+        return plan
+
+    def _follow_epoch(self) -> None:
+        if self._epoch == self._core.epoch:
+            return
+        self._epoch = self._core.epoch
+        for outdated in (self._admitted, self._checks):
+            outdated.clear()
+        # Plans without keys end a hold.
+        self._plans = [plan for plan in self._plans if not plan.ranges]
+        self._model.reset()
+        self._choose_mode()
+
+    # ------------------------------------------------------------ blocks that the pool has lost
+
+    def _check(self, context: RequestContext, admitted: _Admitted, plan: RefreshPlan) -> None:
+        """Asks the workers to report which blocks of a refresh the pool lacks."""
+        now_s = self._clock()
+        late = itertools.takewhile(lambda one: one.deadline_s < now_s, self._checks.values())
+        for check in list(late):
+            del self._checks[check.plan.check_id]
+        end = min(context.local_tokens, context.store_end_tokens)
+        if end and not context.store_barred:
+            plan.check_id = context.generation
+            blocks = self._rules.blocks_of(context.request_id)
+            check = _Check(context, admitted, plan, blocks, end, now_s + _CHECK_LIFETIME_S)
+            self._checks[plan.check_id] = check
+            self._new_checks.append(check)
+
+    def _skip_open_stores(self, check: _Check) -> None:
+        """Leaves out blocks that another request is storing. They are missing, but not lost."""
+        hashes = check.context.source.block_hashes
+        for lease in self._core.leases.values():
+            if lease.kind is LeaseKind.STORE and lease.source is not None:
+                begin = lease.begin_tokens
+                at = slice(begin // self._rules.hash_tokens, begin // self._rules.hash_tokens + 1)
+                if begin < check.end_tokens and hashes[at] == lease.source.block_hashes[at]:
+                    check.end_tokens = begin
+
+    def lost(self, loss: RankLoss) -> LossFound | None:
+        """Plans a store of the blocks that a rank lacks, if vLLM still has them."""
+        self._follow_epoch()
+        check = self._checks.get(loss.check_id)
+        if check is None or check.context.store_barred:
+            return None
+        if self._lazy is not None and self._lazy.defers:
+            self._lazy.note(self._lost_parts(check, loss, self._pool.num_gpu_blocks))
+            return None
+        parts = tuple(self._lost_parts(check, loss, self._core.refill_room()))
+        return LossFound(parts, check.context.source) if parts else None
+
+    def _lost_parts(self, check: _Check, loss: RankLoss, room: int) -> Iterator[LeasePart]:
+        # Several ranks and requests may report the same loss.
+        storing = {
+            block_id
+            for lease in self._core.leases.values()
+            if lease.request is None
+            for part in lease.parts
+            for block_id in part.block_ids
+        }
+        hashes, end = check.context.source.block_hashes, check.end_tokens // self._rules.hash_tokens
+        for group in self._rules.groups:
+            places = (at for at in loss.places.get(group.index, ()) if at < end)
+            cached = self._rules.cached_blocks(group, hashes, check.blocks[group.index], places)
+            found = [(at, block_id) for at, block_id in cached if block_id not in storing][:room]
+            if found:
+                room -= len(found)
+                yield LeasePart(
+                    group.index,
+                    [hashes[at] for at, _ in found],
+                    [block_id for _, block_id in found],
+                    self._rules.parent_hash(group, hashes, found[0][0]),
+                )
+
+    def refilled(self, lease: TransferLease) -> None:
+        """Puts blocks that were stored again in order, unless their request will do so."""
+        self._follow_epoch()
+        for check in self._checks.values():
+            if check.context.source is lease.source and check.context not in self._admitted:
+                self._end(check.context, check.admitted)
+
+    # ------------------------------------------------------------ the exclusive mode
+
+    def _choose_mode(self) -> None:
+        if self._lazy is None:
+            return
+        # Until KV memory fills up, copies only insure against a reset of vLLM's cache.
+        is_exclusive = (
+            self._model.is_exclusive
+            and 2 * len(self._pool.cached_block_hash_to_block) > self._pool.num_gpu_blocks
+        )
+        if is_exclusive != self.is_exclusive:
+            logger.debug("the pool is %s now", "exclusive" if is_exclusive else "inclusive")
+        self.is_exclusive = is_exclusive
+        self._lazy.is_pool_short = (
+            is_exclusive and self._model.is_too_small and self._rules.is_simple
+        )
+
+    def _promise(self, context: RequestContext, table: Sequence[Sequence[int]]) -> bool:
+        """Arranges to store a request's blocks before vLLM reuses them. Returns whether it has."""
+        if self._lazy is None or not self.is_exclusive or not self._core.may_store_again(context):
+            return False
+        parts = self._rules.filled_parts(
+            context.source.block_hashes, table, 0, context.planned_tokens, self._full
+        )
+        self._lazy.note(parts)
+        return bool(parts)
+
+    def _plan_spare(self, context: RequestContext) -> None:
+        ranges = [self._rules.block_ends(group, context.planned_tokens) for group in self._full]
+        self._plan(context.source, PrefixUse.SPARE, ranges)
+
+    def _rank_blocks(
+        self, table: Sequence[Sequence[int]], shared_tokens: int, priority: float
+    ) -> None:
+        for group in self._full:
+            ids = np.array(table[group.index], dtype=np.int64)
+            self._priorities[ids[shared_tokens // group.block_tokens :]] = priority
+            # A shared block must stay for as long as any block after it.
+            self._priorities[ids] = np.fmax(self._priorities[ids], priority)
+            step = group.block_tokens // self._rules.hash_tokens
+            self._places[ids] = np.arange(1, len(ids) + 1) * step - 1
+
+    def offloaded(self, lease: TransferLease) -> None:
+        """Gives free blocks that were just stored the priority of their last request."""
+        self._follow_epoch()
+        if lease.epoch != self._epoch or not self._core.limits.refreshes:
+            return
+        wanted: dict[str, Any] = {}
+        for part in lease.parts:
+            ids = list(part.block_ids)
+            priorities = np.nan_to_num(self._priorities[ids], nan=self._model.now)
+            self._priorities[ids] = np.nan
+            cuts = [0, *(np.flatnonzero(np.diff(priorities)) + 1).tolist(), len(ids)]
+            for begin, end in itertools.pairwise(cuts):
+                hashes = part.block_hashes[begin:end][::-1]
+                ranges = [(part.group_index, 0, len(hashes), 1)]
+                self._plans.append(RefreshPlan.of("", PrefixUse.IDLE, hashes, ranges))
+                self._plans[-1].priority = float(priorities[begin])
+                wanted.update(self._waiting_for(hashes[0], int(self._places[ids[end - 1]])))
+        for request in itertools.islice(wanted.values(), _HOLDS_PER_STEP):
+            self._hold(request)
+
+    def _waiting_for(self, block_hash: bytes, place: int) -> Iterable[tuple[str, Any]]:
+        for request_id, request in self._held.items():
+            if block_hash in request.block_hashes[place : place + 1]:
+                yield request_id, request

@@ -1,0 +1,96 @@
+# SPDX-License-Identifier: Apache-2.0
+"""The worker's part of refreshes: gives them to the backend, and reports what it lacks."""
+
+import logging
+from collections import deque
+from collections.abc import Callable, Sequence
+from concurrent.futures import Future
+from typing import Final
+
+import attrs
+import numpy as np
+
+from umbp.backends.base import Int64Array, Prefix, PrefixUse, WorkerPool
+from umbp.connector.metadata import PlanPart, RankLoss, RefreshPlan
+from umbp.errors import BackendError
+
+logger = logging.getLogger(__name__)
+
+_CHECKS_MAX: Final = 1024
+"""If a backend leaves more refreshes than this unanswered, the worker forgets the oldest."""
+
+
+@attrs.frozen(eq=False)
+class _Check:
+    """A refresh whose result umbp needs, with the group and the hash's index of each key."""
+
+    check_id: int
+    groups: Int64Array
+    places: Int64Array
+    present: Future[Sequence[bool]]
+
+
+class Refresher:
+    """Refreshes prefixes in one pool. ``make_keys`` takes an epoch and the blocks of one group."""
+
+    def __init__(self, pool: WorkerPool, make_keys: Callable[[int, PlanPart], list[bytes]]) -> None:
+        self._pool = pool
+        self._make_keys = make_keys
+        self._checks: deque[_Check] = deque(maxlen=_CHECKS_MAX)
+
+    def refresh(self, plan: RefreshPlan, epoch: int) -> None:
+        """Gives a refresh to the backend. A failure only costs hits."""
+        keys, groups, places = self._in_prompt_order(plan, epoch)
+        try:
+            present = self._pool.refresh(
+                Prefix(keys, PrefixUse(plan.use), plan.request_id, plan.priority)
+            )
+        except BackendError as error:
+            logger.debug("the backend did not refresh a prefix: %s", error)
+            return
+        if plan.check_id and present is not None:
+            self._checks.append(_Check(plan.check_id, groups, places, present))
+
+    def drop_epoch(self, epoch: int) -> None:
+        """Lets the backend free the objects of an epoch that has ended."""
+        try:
+            self._pool.drop_epoch(epoch)
+        except BackendError as error:
+            logger.warning("objects from before the reset stay until they are evicted: %s", error)
+
+    def take_losses(self) -> list[RankLoss]:
+        """Returns the blocks that refreshes have found missing since the last call."""
+        losses = []
+        while self._checks and self._checks[0].present.done():
+            check = self._checks.popleft()
+            if check.present.cancelled() or check.present.exception() is not None:
+                continue
+            present = check.present.result()
+            if not all(present):
+                missing = ~np.asarray(present, dtype=bool)
+                groups, places = check.groups[missing], check.places[missing]
+                by_group = {int(one): places[groups == one].tolist() for one in np.unique(groups)}
+                losses.append(RankLoss(check.check_id, by_group))
+        return losses
+
+    def _in_prompt_order(
+        self, plan: RefreshPlan, epoch: int
+    ) -> tuple[list[bytes], Int64Array, Int64Array]:
+        """Returns the keys of a plan, and the group and the hash's index of each key."""
+        if not plan.ranges:
+            return [], np.zeros(0, np.int64), np.zeros(0, np.int64)
+        hashes = np.frombuffer(plan.hashes, dtype=f"V{plan.hash_bytes}")
+        keys: list[bytes] = []
+        rows = []
+        for group_index, *bounds in plan.ranges:
+            row = np.arange(*bounds)
+            keys += self._make_keys(
+                epoch, PlanPart(group_index, plan.hash_bytes, hashes[row].tobytes(), b"")
+            )
+            rows.append(row)
+        groups = np.repeat([one[0] for one in plan.ranges], [len(row) for row in rows])
+        places = np.concatenate(rows)
+        if len(rows) == 1:
+            return keys, groups, places
+        order = np.argsort(places, kind="stable")
+        return [keys[at] for at in order.tolist()], groups[order], places[order]
