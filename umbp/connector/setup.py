@@ -17,10 +17,11 @@ from umbp.backends.base import (
     LookupClient,
     SchedulerSite,
     SharedBackend,
-    WorkerPool,
     WorkerSite,
 )
 from umbp.backends.lookup.client import SocketLookupClient
+from umbp.compat.api1 import starts_in_epoch_zero
+from umbp.compat.pools import OldPool, adapt_pool, is_of_api_1
 from umbp.connector.admission import AdmissionOptions
 from umbp.connector.config import ConnectorConfig, wants_kv_events
 from umbp.connector.lazy import spare_blocks
@@ -210,7 +211,8 @@ def _first_epoch(config: ConnectorConfig, shared_epoch: EpochSource | None) -> i
     """
     if shared_epoch is not None:
         return shared_epoch.current()
-    return secrets.randbits(52) if config.backend.pool_in_worker else 0
+    is_shared = not config.backend.pool_in_worker or starts_in_epoch_zero(config.backend)
+    return 0 if is_shared else secrets.randbits(52)
 
 
 def open_worker_parts(config: ConnectorConfig, keyspace: KeySpace, vllm_config: Any) -> WorkerParts:
@@ -232,11 +234,13 @@ def open_worker_parts(config: ConnectorConfig, keyspace: KeySpace, vllm_config: 
         ),
     )
     pool = config.backend.open_worker(config.backend_options, site)
-    if not isinstance(pool, WorkerPool):
+    if is_of_api_1(pool) and not isinstance(pool, OldPool):
         raise ConfigError(
             f"backend {config.options.backend!r} opened a {type(pool).__name__}, which is not "
-            "derived from umbp.backends.base.WorkerPool; install another version of the backend"
+            "derived from umbp.backends.base.WorkerPool or lacks unregister; install another "
+            "version of the backend"
         )
+    pool = adapt_pool(pool)
     return WorkerParts(config, keyspace, rank, pool, vllm_config)
 
 
