@@ -22,6 +22,7 @@ from umbp.fsm import (
     LeaseSent,
     LeaseState,
     LoadAdmitted,
+    LoadPromised,
     LookupAnswered,
     LookupAsked,
     LossFound,
@@ -136,10 +137,13 @@ def _unfit_for_lease(world: World, lease: TransferLease) -> Iterator[Unfit]:
             # A rank can report a load early only once.
             yield report(job_id, first), None
     if lease.state is LeaseState.SUBMITTED:
+        if not is_load(lease) or lease.synchronous:
+            yield LoadPromised(job_id), UsageError
         yield RankSucceeded(job_id, 0), IllegalTransition
         yield RankFailed(job_id, ranks - 1, True, (b"first",)), IllegalTransition
         return
     yield LeaseSent(job_id), IllegalTransition
+    yield LoadPromised(job_id), IllegalTransition
     for rank in world.transfers[job_id].answered:
         yield RankSucceeded(job_id, rank), None
         yield RankStalled(job_id, rank), None

@@ -242,7 +242,7 @@ class Step:
         ]
         self.open_before = list(world.core.leases.values())
         self.counted = fields_of(world.core.counters)
-        about_lease = action[0] in ("send", "succeed", "fail", "stall", "arrive")
+        about_lease = action[0] in ("send", "promise", "succeed", "fail", "stall", "arrive")
         self.lease = world.leases[action[1]] if about_lease else None
         self.was_broken = self.lease is not None and self.lease.failed_after_success
         owner = self.lease.request if self.lease is not None else None

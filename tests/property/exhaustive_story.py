@@ -28,6 +28,7 @@ _PHRASES = {
     "preempt": "the engine preempts {0}",
     "finish": "the engine ends {0}",
     "send": "the workers receive {0}",
+    "promise": "the workers receive {0}, whose objects they have pinned",
     "succeed": "a rank reports that {0} has succeeded",
     "fail": "a rank reports that {0} has failed",
     "stall": "a rank reports that {0} has stalled",
@@ -38,7 +39,7 @@ _PHRASES = {
     "end_quarantine": "the quarantine ends",
     "wait": "time passes",
 }
-_OF_LEASES = ("send", "succeed", "fail", "stall", "arrive", "expire_lease")
+_OF_LEASES = ("send", "promise", "succeed", "fail", "stall", "arrive", "expire_lease")
 _WITH_TOKENS = ("ask", "skip", "answer", "load", "compute", "fill", "defer")
 
 

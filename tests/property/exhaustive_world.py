@@ -29,6 +29,7 @@ from umbp.fsm import (
     LeaseSent,
     LeaseState,
     LoadAdmitted,
+    LoadPromised,
     LookupAnswered,
     LookupAsked,
     LookupSkipped,
@@ -75,6 +76,7 @@ class Bounds:
         stalls: Whether a rank may report its part of a load as stalled.
         arrivals: Whether a rank may report that its part of a load can no longer fail. It may still
             fail, because the core must not rely on such a report.
+        promises: Whether a request may run in the step that starts its load.
         quarantine: Whether umbp ignores objects for a while after they have failed to load. Workers
             may then also report failures without an attempt.
         resets: Whether an operator may reset the store.
@@ -97,6 +99,7 @@ class Bounds:
     pins: int = 100
     stalls: bool = False
     arrivals: bool = False
+    promises: bool = False
     quarantine: bool = False
     resets: bool = True
     deadlines: bool = True
@@ -160,6 +163,8 @@ class World(Engine):
         for index, lease in enumerate(self.leases):
             if lease.state is LeaseState.SUBMITTED:
                 yield ("send", index)
+                if self.bounds.promises and is_load(lease) and not lease.synchronous:
+                    yield ("promise", index)
                 continue
             yield from self._answers(index, lease)
         if self.bounds.lazy and self.core.decline_lazy(1) is None:
@@ -357,6 +362,11 @@ class World(Engine):
 
     def send(self, index: int) -> None:
         self._hand_over(self.leases[index].job_id)
+
+    def promise(self, index: int) -> None:
+        job_id = self.leases[index].job_id
+        self.give(LoadPromised(job_id))
+        self.transfers[job_id].sent = True
 
     def _hand_over(self, job_id: int) -> None:
         self.give(LeaseSent(job_id))

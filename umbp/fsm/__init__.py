@@ -24,6 +24,7 @@ from umbp.fsm.events import EpochRaised as EpochRaised
 from umbp.fsm.events import Event as Event
 from umbp.fsm.events import LeaseSent as LeaseSent
 from umbp.fsm.events import LoadAdmitted as LoadAdmitted
+from umbp.fsm.events import LoadPromised as LoadPromised
 from umbp.fsm.events import LookupAnswered as LookupAnswered
 from umbp.fsm.events import LookupAsked as LookupAsked
 from umbp.fsm.events import LookupSkipped as LookupSkipped

@@ -120,6 +120,7 @@ class Core(StoreRules):
             events.ReuseNeared: self._on_cached_blocks,
             events.LossFound: self._on_cached_blocks,
             events.LeaseSent: self._on_lease_sent,
+            events.LoadPromised: self._on_load_promised,
             events.RankSucceeded: self._on_rank_answered,
             events.RankFailed: self._on_rank_answered,
             events.RankStalled: self._on_rank_reported,
@@ -304,11 +305,15 @@ class Core(StoreRules):
         self._fire(lease, event)
         self.leases[lease.job_id] = lease
 
-    def _on_lease_sent(self, event: events.LeaseSent) -> None:
+    def _on_lease_sent(self, event: "events.LeaseSent | events.LoadPromised") -> None:
         lease = self.leases.get(event.job_id)
         if lease is None:
             raise UsageError(f"transfer {event.job_id} is not open")
         self._fire(lease, event)
+
+    def _on_load_promised(self, event: events.LoadPromised) -> None:
+        self._on_lease_sent(event)
+        self._end_wait(self.leases[event.job_id])
 
     def _on_rank_answered(self, event: "events.RankSucceeded | events.RankFailed") -> None:
         lease = self.leases.get(event.job_id)

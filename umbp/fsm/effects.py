@@ -319,6 +319,15 @@ def hold_arriving(core: "Core", lease: TransferLease, event: events.RankArriving
     _hold(core, lease)
 
 
+def hold_promised(core: "Core", lease: TransferLease, _: events.LoadPromised) -> None:
+    """Pins the blocks, because every rank writes to them while the request already runs."""
+    if lease.kind is not _LOAD or lease.synchronous:
+        raise UsageError(f"{lease.identity} cannot be promised")
+    core.counters.loads_arriving += 1
+    lease.ranks_arriving = lease.ranks_left
+    _hold(core, lease)
+
+
 def _hold(core: "Core", lease: TransferLease) -> None:
     """Pins the blocks of a load, unless they are pinned already."""
     if not lease.pinned:

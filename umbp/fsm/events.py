@@ -143,6 +143,16 @@ class LeaseSent:
 
 
 @value(eq=False)
+class LoadPromised:
+    """Takes the place of ``LeaseSent`` for a load whose request runs in the same step.
+
+    Every rank has pinned the objects, so only a failure of the GPU can stop the load.
+    """
+
+    job_id: int
+
+
+@value(eq=False)
 class RankSucceeded:
     """A rank has done its part of a transfer. It no longer touches the blocks."""
 
@@ -279,6 +289,7 @@ Event: TypeAlias = (
     | Preempted
     | RequestFinished
     | LeaseSent
+    | LoadPromised
     | RankSucceeded
     | RankFailed
     | RankStalled

@@ -97,6 +97,11 @@ class TransferLease(Timed):
     refill_source: Any = None
 
     @property
+    def is_open(self) -> bool:
+        """Whether a rank may still use the blocks."""
+        return self.state is not LeaseState.RELEASED
+
+    @property
     def ranks_silent(self) -> int:
         """Bit mask of the ranks that have reported nothing about this transfer."""
         return self.ranks_left & ~(self.ranks_stalled | self.ranks_arriving)

@@ -19,6 +19,8 @@ A request waits for at most one load, and may have any number of stores.
 * A rank may report a load early, when its copies are queued on the GPU. When no other rank is still
   loading, the request runs (``LoadArrived``), and the GPU waits for the last bytes. The lease stays
   open.
+* A load whose objects every rank has pinned may count as reported from the start
+  (``LoadPromised``). Its request runs in the step that starts the load.
 * A request that has ended is ``FINISHED`` once no lease of any of its lives is open.
 * A deferred store (``BlocksDeferred``) begins when the engine is about to reuse the blocks
   (``ReuseNeared``). Its lease belongs to no request.
@@ -127,6 +129,7 @@ LEASE_TABLE: Final = (
     Row(events.ReuseNeared, (_L.SUBMITTED,), _L.SUBMITTED, effects.store_free_blocks),
     Row(events.LossFound, (_L.SUBMITTED,), _L.SUBMITTED, effects.refill),
     Row(events.LeaseSent, (_L.SUBMITTED,), _L.IN_FLIGHT),
+    Row(events.LoadPromised, (_L.SUBMITTED,), _L.IN_FLIGHT, effects.hold_promised),
     Row(events.RankAnswered, _SENT, STAY),
     Row(events.AllRanksSucceeded, _SENT, _L.SETTLED, effects.settle_lease),
     Row(events.SomeRankFailed, _SENT, _L.FAILED, effects.fail_lease),
