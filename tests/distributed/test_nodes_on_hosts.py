@@ -9,11 +9,16 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import host_calls
+import node_calls
+import peer_calls
 import pytest
+from lookup_ranks import wait_until
+from masters import Master, free_port
 from network import Network, rdma_environment, require_hosts
 from peer_process import PeerProcess
 from test_distributed import NOT_KEPT
 
+from umbp.backends.mori.master.address import MasterAddress
 from umbp.testing.conformance import CHECKS, LOOKUP_CHECKS
 from umbp.testing.conformance_room import check_eviction_under_load
 
@@ -45,3 +50,26 @@ def test_it_keeps_the_rules_of_a_backend(
     finally:
         here.kill()
         there.kill()
+
+
+def test_a_refresh_leaves_no_copy_of_a_remote_object_but_a_load_does(network, tmp_path):
+    peers = here, there = [PeerProcess({}, rdma_environment()) for _ in range(2)]
+    address = MasterAddress(network.hosts[0].address, free_port())
+    master = Master(tmp_path / "master.log", {"trust_network": True}, address)
+    names = {"fresh": 0, "loaded": 1}
+    try:
+        with network.hosts[0].entered():
+            master.start()
+        for peer, host in zip(peers, network.hosts, strict=True):
+            peer.run(host.enter)
+            peer.run(node_calls.open_pool, master.options | {"io_engine_host": host.address})
+        there.run(peer_calls.store, names)
+        wait_until(lambda: all(here.run(peer_calls.refresh, names)))
+        here.run(peer_calls.until_done, "load", {"loaded": 1})
+        assert all(here.run(peer_calls.refresh, names))
+        master.kill()  # Now a node finds only its own objects.
+        assert here.run(peer_calls.held, names) == ["loaded"]
+    finally:
+        here.kill()
+        there.kill()
+        master.end()

@@ -97,7 +97,7 @@ def test_what_one_engine_stores_another_restores(
 def test_a_hybrid_model_s_state_is_shared_too(
     engines: Engines, address: ServerAddress, pair: tuple[EngineProcess, EngineProcess]
 ) -> None:
-    chosen = attrs.evolve(settings(address, "qwen_next"), arguments=ALIGNED)
+    chosen = attrs.evolve(settings(address, "qwen_next", device_staging=False), arguments=ALIGNED)
     first, second = start(engines, chosen), start(engines, chosen)
     tokens = prompt(1281, seed=904)
     cold = first.answer(tokens)

@@ -25,9 +25,9 @@ from device_kv import (
 
 from umbp.backends.base import JobResult, TransferJob, TransferOutcome, TransferPart
 from umbp.backends.embedded import EmbeddedBackend, EmbeddedOptions, EmbeddedPool
-from umbp.backends.mori import staged
+from umbp.backends.mori import staging
 from umbp.backends.mori.library import MoriLibrary
-from umbp.backends.mori.staged import HOST_SLOTS, SLOT_BYTES, SLOTS_PER_RING, StagedTransfers
+from umbp.backends.mori.staged import StagedTransfers
 
 pytestmark = [
     pytest.mark.gpu,
@@ -113,12 +113,14 @@ def test_a_load_that_is_done_is_seen_by_every_stream(open_pool: Open, device: to
         assert last == content[-1]
 
 
+@pytest.mark.parametrize("reaches_device", [True, False])
 def test_what_waits_for_an_announced_load_reads_every_byte(
-    open_pool: Open, device: torch.device, monkeypatch: pytest.MonkeyPatch
+    open_pool: Open, device: torch.device, monkeypatch: pytest.MonkeyPatch, reaches_device: bool
 ) -> None:
-    monkeypatch.setattr(staged, "SLOT_BYTES", 1 << 20)
+    monkeypatch.setattr(staging, "SLOT_BYTES", 1 << 20)
     kv = make_kv(device, Shape.PER_LAYER)
     pool = open_pool(kv, device_staging=True)
+    pool._opened.transfers.share(lambda _: None, lambda _: reaches_device)
     content = [kv.fill(0, block, seed=block) for block in range(OBJECT_COUNT)]
     torch.cuda.synchronize()
     names = keys(0, OBJECT_COUNT)
@@ -128,8 +130,8 @@ def test_what_waits_for_an_announced_load_reads_every_byte(
         torch.cuda.synchronize()
         order = np.random.default_rng(round_index).permutation(BLOCK_COUNT)[:OBJECT_COUNT]
         deadline_s = time.monotonic() + PATIENCE_S
-        part = TransferPart(0, names, order)
-        pool.load(TransferJob(1, (part,), deadline_s, may_arrive=True))
+        parts = TransferPart(0, names[:9], order[:9]), TransferPart(0, names[9:], order[9:])
+        pool.load(TransferJob(1, parts, deadline_s, may_arrive=True))
         results: list[JobResult] = []
         while not results:
             assert time.monotonic() < deadline_s
@@ -187,7 +189,7 @@ def test_on_an_nvidia_gpu_objects_are_gathered_in_a_bounded_part_of_its_memory(
     transfers = pool._opened.transfers
     assert isinstance(transfers, StagedTransfers)
     ring, in_host = transfers.regions
-    assert ring.size_bytes == 2 * THREADS * SLOTS_PER_RING * SLOT_BYTES
+    assert ring.size_bytes == THREADS * (64 << 20)
     assert ring.tensor.device == device
-    assert (in_host.device_type, in_host.size_bytes) == ("cpu", HOST_SLOTS * SLOT_BYTES)
+    assert (in_host.device_type, in_host.size_bytes) == ("cpu", (256 + THREADS * 32) << 20)
     assert os.environ["UMBP_DRAM_GATHER_KERNEL"] == "0"

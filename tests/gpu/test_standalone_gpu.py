@@ -17,7 +17,6 @@ from device_kv import PATIENCE_S, Shape
 from umbp.backends.mori.library import MoriLibrary
 from umbp.backends.mori.server.address import parse_address
 from umbp.backends.mori.server.process import ServerProcess, ServerSettings, wait_until_listening
-from umbp.backends.mori.staged import SLOT_BYTES, SLOTS_PER_RING
 
 pytestmark = [
     pytest.mark.gpu,
@@ -67,7 +66,6 @@ def start_peer() -> Iterator[Callable[[], Call]]:
 @pytest.mark.parametrize("device_staging", [None, False])
 def test_what_one_process_stores_another_loads_and_back(
     options: dict[str, Any],
-    mori: MoriLibrary,
     start_peer: Callable[[], Call],
     shape: Shape,
     device_staging: bool | None,
@@ -77,8 +75,8 @@ def test_what_one_process_stores_another_loads_and_back(
     device = f"cuda:{torch.cuda.current_device()}"
     for peer in (first, second):
         shared = peer(gpu_peer.open_pool, chosen, device, shape)
-        if mori.is_on_cuda and device_staging is None:
-            assert shared == (SLOTS_PER_RING * SLOT_BYTES,)
+        if device_staging is None:
+            assert shared == (96 << 20, 288 << 20)
     peer_seed = 10 * list(Shape).index(shape) + (device_staging is None)
     seeds = 100 + peer_seed, 200 + peer_seed
     blocks = list(range(COUNT, 0, -1))

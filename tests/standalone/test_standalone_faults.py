@@ -34,12 +34,13 @@ def test_a_stopped_server_stalls_one_job_and_refuses_the_others(
     server.stop()
     names = {"a": 1} if kind == "load" else B
     running = peer.run(peer_calls.begin, kind, names)
-    waiting = peer.run(peer_calls.begin, "store", {"c": 2})
+    waiting = peer.run(peer_calls.begin, kind, {"c": 2})
     first = {result.job_id: result for result in peer.run(peer_calls.results, 2)}
     assert first[running].outcome is STALLED
     assert first[waiting].outcome is NOT_ATTEMPTED
-    late = peer.run(peer_calls.move, "load", {"a": 3})
-    assert (late.outcome, late.reason) == (NOT_ATTEMPTED, "another transfer has stalled")
+    for late_kind in ("load", "store"):
+        late = peer.run(peer_calls.move, late_kind, {"a": 3})
+        assert (late.outcome, late.reason) == (NOT_ATTEMPTED, "another transfer has stalled")
     assert peer.run(peer_calls.close_pool, 30.0) < AT_ONCE_S
 
     server.go_on()
@@ -119,7 +120,7 @@ def test_a_server_that_forgot_the_memory_gets_it_again(peer: Peer, server: Serve
 
 
 def test_a_get_that_outlives_the_read_lease_has_failed(peer: Peer, server: Server) -> None:
-    options = {**server.options, "read_lease_ms": 300}
+    options = {**server.options, "read_lease_ms": 300, "device_staging": False}
     peer.run(peer_pool.open_pool, options)
     peer.run(peer_calls.fill, {0: 1})
     assert peer.run(peer_calls.store, A).outcome is DONE
@@ -208,7 +209,9 @@ def test_a_read_lease_longer_than_the_server_s_is_refused(peer: Peer, server: Se
 
 
 def test_memory_of_the_heap_is_refused(peer: Peer, server: Server) -> None:
-    kind, message, _ = peer.run(peer_pool.opening_error_of_small_memory, server.options)
+    kind, message, _ = peer.run(
+        peer_pool.opening_error_of_small_memory, server.options | {"device_staging": False}
+    )
     assert kind == "BackendError"
     assert message.startswith("4 KiB of cpu memory at 0x")
 

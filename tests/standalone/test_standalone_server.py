@@ -15,6 +15,7 @@ import peer_calls
 import peer_pool
 import pytest
 from lookup_ranks import wait_until
+from mapped_memory import shared_memory
 from peers import PATIENCE_S, SHARING, Peer, Server
 
 from umbp.backends.base import TransferOutcome
@@ -83,8 +84,12 @@ def test_umbp_serve_serves_until_it_is_told_to_stop(
     assert address.path.parent.stat().st_mode & 0o777 == 0o700
     assert address.beside(".log").stat().st_size > 0
 
-    peer.run(peer_pool.open_pool, {"address": str(address), "read_lease_ms": 7000})
+    options = {"address": str(address), "read_lease_ms": 7000, "device_staging": False}
+    peer.run(peer_pool.open_pool, options)
     assert peer.run(peer_calls.store, {"a": 0}).outcome is DONE
+    assert shared_memory(server_id)
+    peer.kill()
+    wait_until(lambda: not shared_memory(server_id))
 
     second = serve()
     _, message = second.communicate(timeout=PATIENCE_S)

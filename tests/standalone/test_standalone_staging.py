@@ -3,17 +3,26 @@
 
 from collections.abc import Callable
 
+import attrs
 import peer_calls
 import peer_pool
+import pytest
+from peer_calls import BLOCKS, GROUP
+from peer_process import PeerError
 from peers import Peer, Server
 
 from umbp.backends.base import TransferOutcome
-from umbp.backends.standalone import StandalonePool
+from umbp.backends.mori.server import facts
+from umbp.backends.mori.server.options import StandaloneOptions
+from umbp.backends.standalone import StandaloneBackend, StandalonePool
+from umbp.testing.kv_memory import KVShape, make_kv_memory
 
 DONE = TransferOutcome.DONE
 STALLED = TransferOutcome.STALLED
 STAGING = {"device_staging": True}
 A = {"a": 0}
+SERVER_GPU, OTHER_GPU = "0000:00:00.0", "0000:01:00.0"
+OTHER_NUMBERS = [(0, (OTHER_GPU,)), (1, (SERVER_GPU, OTHER_GPU))]
 
 
 def shared_bytes() -> tuple[int, ...]:
@@ -24,13 +33,31 @@ def shared_bytes() -> tuple[int, ...]:
     return tuple(region.size_bytes for region in pool._transfers.regions)
 
 
-def test_what_one_process_stores_another_loads(
-    start_peer: Callable[[], Peer], server: Server
+def open_on_gpu(options, index, bus_ids):
+    """Opens a pool whose memory passes for that of a GPU. The process sees the GPUs ``bus_ids``."""
+    facts.hip_bus_ids = lambda: bus_ids
+    kv = peer_calls.STATE["kv"] = make_kv_memory(KVShape.LBH, [GROUP], block_count=BLOCKS)
+    pool = StandaloneBackend.open_worker(StandaloneOptions(**options), peer_calls.site())
+    peer_calls.STATE["pool"] = pool
+    regions = tuple(attrs.evolve(region, device_index=index) for region in kv.memory.regions)
+    pool.register(attrs.evolve(kv.memory, regions=regions))
+
+
+@pytest.mark.parametrize(("index", "bus_ids"), OTHER_NUMBERS)
+def test_without_staging_other_gpu_numbers_are_refused(peer, server, index, bus_ids) -> None:
+    with pytest.raises(PeerError, match=f"worker's GPU {index} is not GPU {index} of the server"):
+        peer.run(open_on_gpu, server.options | {"device_staging": False}, index, bus_ids)
+
+
+@pytest.mark.parametrize(("index", "bus_ids"), OTHER_NUMBERS)
+def test_a_worker_with_other_gpu_numbers_shares_only_host_memory(
+    start_peer: Callable[[], Peer], server: Server, index, bus_ids
 ) -> None:
     first, second = start_peer(), start_peer()
-    for peer in (first, second):
-        peer.run(peer_pool.open_pool, server.options | STAGING)
-        assert peer.run(shared_bytes) == (32 << 20, 256 << 20)
+    first.run(open_on_gpu, server.options, 0, (SERVER_GPU,))
+    second.run(open_on_gpu, server.options, index, bus_ids)
+    assert first.run(shared_bytes) == (96 << 20, 288 << 20)
+    assert second.run(shared_bytes) == (288 << 20,)
     content = first.run(peer_calls.fill, {block: block for block in range(8)})
     names = {f"name-{block}": block for block in range(8)}
     assert first.run(peer_calls.store, names).outcome is DONE

@@ -1,6 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
 """Functions that tests run in a peer, on its pool, its KV memory and its lookup client."""
 
+import itertools
 import logging
 import time
 from collections.abc import Mapping
@@ -14,6 +15,7 @@ from umbp.backends.base import (
     LookupAnswer,
     LookupPart,
     LookupQuestion,
+    Prefix,
     TransferJob,
     TransferOutcome,
     TransferPart,
@@ -109,6 +111,15 @@ def store(names: Mapping[str, int]) -> JobResult:
 
 def load(names: Mapping[str, int]) -> JobResult:
     return move("load", names)
+
+
+def refresh(names: Mapping[str, int]) -> list[bool]:
+    return list(pool().refresh(Prefix(keys(names))).result(PATIENCE_S))
+
+
+def held(names: Mapping[str, int]) -> list[str]:
+    """Returns the names whose objects exist."""
+    return list(itertools.compress(names, pool().contains(keys(names))))
 
 
 def read(block: int) -> bytes:

@@ -16,6 +16,7 @@ umbp handles these faults:
 """
 
 from collections.abc import Sequence
+from itertools import compress
 
 from umbp.backends.base import (
     BACKEND_API,
@@ -35,12 +36,17 @@ from umbp.backends.mori.master.node import (
     READ_LEASE_MS,
     join_as_node,
     join_to_ask,
+    node_identity,
+    node_read_lease_ms,
     owner_of_objects,
     plan_node,
 )
 from umbp.backends.mori.master.options import DistributedOptions
+from umbp.backends.mori.master.refresh import refresh_on_nodes
 from umbp.backends.mori.options import MoriBackend, require_device
 from umbp.backends.mori.pool import ClientPool
+from umbp.backends.mori.refresh import LeaseBudget
+from umbp.backends.mori.rpc import Channel
 from umbp.errors import BackendUnavailable
 
 
@@ -66,21 +72,34 @@ class DistributedPool(ClientPool):
             runner,
             library,
             capacity_bytes=capacity_bytes,
-            thread_count=2 * options.transfer_threads,
+            thread_count=options.transfer_threads,
             device_staging=options.device_staging,
         )
         self._options = options
         self._site = site
+        self._identity = node_identity(f"rank{site.rank}", site.instance)
+        self._budget = LeaseBudget(capacity_bytes, node_read_lease_ms())
+        self._master: Channel | None = None
 
     def contains(self, keys: Sequence[bytes]) -> Sequence[bool]:
         """Returns, for each key, whether any node has the object. Blocks while the master hangs."""
         client = self._require_open().client
         return client.contains(client.names(keys))
 
+    def _refresh(self, keys: Sequence[bytes]) -> Sequence[bool]:
+        columns = self._require_open().columns
+        client = self._link.client().client
+        names = client.names(keys)
+        found = client.contains(names)
+        count = self._budget.grant(list(compress(keys, found)), columns)
+        self._master = self._master or Channel(str(self._options.master()))
+        refresh_on_nodes(self._master, client, self._identity, list(compress(names, found))[:count])
+        return found
+
     def _open_client(self, object_sizes: Sequence[int]) -> MoriClient:
         plan = plan_node(self._options, self._capacity_bytes, object_sizes)
         self._capacity_bytes = plan.capacity_bytes
-        client = join_as_node(self._library, self._options, self._site, plan)
+        client = join_as_node(self._library, self._options, self._site, plan, self._identity)
         self._link = MasterLink(self._options.master(), client)
         return client
 
@@ -91,6 +110,8 @@ class DistributedPool(ClientPool):
         The master notices later that the node is gone.
         """
         self._link.close(is_busy=is_busy)
+        if self._master is not None:
+            self._master.close()
 
     def _run(self, kind: TransferKind, job: TransferJob) -> JobResult:
         self._require_open()

@@ -93,19 +93,28 @@ class EmbeddedPool(ClientPool):
             runner,
             library,
             capacity_bytes=capacity_bytes,
-            # Loads and stores share buffers, but hold them only while MORI copies.
             thread_count=options.transfer_threads,
             device_staging=options.device_staging,
         )
         self._options = options
 
     def contains(self, keys: Sequence[bytes]) -> Sequence[bool]:
+        return list(map(bool, self._find(keys)))
+
+    def _refresh(self, keys: Sequence[bytes]) -> Sequence[bool]:
+        names = self._find(keys)
+        self._require_open().client.touch([name for name in names if name])
+        return list(map(bool, names))
+
+    def _find(self, keys: Sequence[bytes]) -> list[str]:
+        """Returns the name of each key's object, or "" if there is no such object."""
         opened = self._require_open()
         # MORI's names include the size of the object. The key does not tell the size, so try all.
-        found = [False] * len(keys)
+        found = [""] * len(keys)
         for object_bytes in {group.object_bytes for group in opened.columns.values()}:
-            of_size = opened.client.contains(opened.client.names(keys, object_bytes))
-            found = [before or now for before, now in zip(found, of_size, strict=True)]
+            names = opened.client.names(keys, object_bytes)
+            rows = zip(names, opened.client.contains(names), found, strict=True)
+            found = [name if exists else before for name, exists, before in rows]
         return found
 
     def _open_client(self, object_sizes: Sequence[int]) -> MoriClient:

@@ -1,9 +1,9 @@
 # SPDX-License-Identifier: Apache-2.0
 """The ``standalone`` backend: MORI's server has one pool of host memory for all engines of a host.
 
-``umbp_standalone_server`` owns the pool. Workers give this server access to KV memory through HIP
-memory handles, and the server copies between KV memory and its pool. The scheduler asks the server
-through a client of its own (``umbp.backends.mori.lookup``).
+``umbp_standalone_server`` owns the pool. Workers share their staging buffers with it, and it
+copies between these buffers and its pool. Only without ``device_staging`` does the server map KV
+memory. The scheduler asks the server through a client of its own (``umbp.backends.mori.lookup``).
 
 umbp handles these faults:
 
@@ -11,6 +11,7 @@ umbp handles these faults:
   blocks stay pinned, and no other job starts until the call returns.
 * If the server dies, calls fail at once. umbp attempts no jobs until a server listens again. The
   worker then registers KV memory again (``umbp.backends.mori.server.link``).
+* If a worker dies, another process frees its memory (``umbp.backends.mori.server.client_ids``).
 * If a read takes ``read_lease_ms`` or longer, MORI may return wrong bytes. The load then fails.
 """
 
@@ -18,12 +19,16 @@ import contextlib
 import logging
 import time
 from collections.abc import Sequence
+from functools import partial
+from itertools import compress
 from typing import Final
 
 from umbp.backends.base import (
     BACKEND_API,
+    HostSite,
     JobResult,
     KVMemory,
+    MemoryRegion,
     PoolStats,
     SchedulerSite,
     SharedBackend,
@@ -31,18 +36,24 @@ from umbp.backends.base import (
     TransferOutcome,
     WorkerSite,
 )
-from umbp.backends.job_runner import JobPool, JobRunner, StallPolicy, TransferKind
+from umbp.backends.job_runner import JobLanes, StallPolicy, TransferKind
 from umbp.backends.mori.client import MoriClient, server_config, shared_names
 from umbp.backends.mori.columns import GroupColumns, group_columns
 from umbp.backends.mori.library import MoriLibrary, hip_device_count, load_mori
+from umbp.backends.mori.link import LinkedClient
 from umbp.backends.mori.lookup import MoriLookup
 from umbp.backends.mori.options import DEVICE_TYPES, MoriBackend, require_device
+from umbp.backends.mori.pool import RefreshingPool
 from umbp.backends.mori.probe import prove_server_transfers
+from umbp.backends.mori.refresh import LeaseBudget
 from umbp.backends.mori.server.address import ServerAddress
-from umbp.backends.mori.server.link import LinkedClient, MoriLink
+from umbp.backends.mori.server.client_ids import ClientId, release_dead_clients
+from umbp.backends.mori.server.facts import ServerFacts
+from umbp.backends.mori.server.link import MoriLink
 from umbp.backends.mori.server.options import StandaloneOptions
 from umbp.backends.mori.server.process import (
     ServerSettings,
+    check_settings,
     ensure_started,
     server_read_lease_ms,
     wait_until_listening,
@@ -63,11 +74,11 @@ _RECONNECT_TIMEOUT_MS: Final = 2000
 """How long to wait for a restarted server, or for a server that must give back KV memory."""
 
 
-class StandalonePool(JobPool):
+class StandalonePool(RefreshingPool):
     """One worker's connection to the server."""
 
     def __init__(self, options: StandaloneOptions, site: WorkerSite, library: MoriLibrary) -> None:
-        runner = JobRunner(
+        runner = JobLanes.by_kind(
             self._run,
             thread_count=options.transfer_threads,
             queue_limit=options.queue_limit,
@@ -83,6 +94,9 @@ class StandalonePool(JobPool):
         self._connect_timeout_ms = options.startup_timeout_ms
         self._columns: dict[int, GroupColumns] = {}
         self._transfers: Transfers | None = None
+        self._client_id = ClientId(self._address)
+        self._facts = ServerFacts()
+        self._budget = LeaseBudget(0, 0)
         self._link = MoriLink(self._address, self._connect, self._share)
 
     def register(self, memory: KVMemory) -> None:
@@ -91,18 +105,23 @@ class StandalonePool(JobPool):
             raise BackendError("KV memory is already registered")
         is_first = not self._columns
         self._columns = group_columns(memory)
-        _require_devices(memory)
+        is_staged = StandaloneBackend.stages_kv(self._options)
+        _require_devices(memory, is_staged=is_staged)
         self._transfers = transfers = open_transfers(
             memory,
             self._columns,
             self._library,
-            device_staging=self._options.device_staging,
+            device_staging=is_staged,
             thread_count=self._options.transfer_threads,
         )
         if not is_first:
             # The next job gives the server access, so an engine can wake up without its server.
             self._link.prepare_again()
             return
+        try:
+            release_dead_clients(self._address)
+        except BackendUnavailable as error:
+            logger.warning("the server keeps the buffers of engines that have crashed: %s", error)
         # If the server hangs, the calls do not return.
         bounded_call(
             lambda: prove_server_transfers(self._link.client().client, transfers.regions),
@@ -116,22 +135,27 @@ class StandalonePool(JobPool):
 
         If the server does not answer, logs a warning.
         """
-        transfers, self._transfers = self._transfers, None
-        if transfers is None:
-            return
+        if self._transfers is not None:
+            self._take_back(_RECONNECT_TIMEOUT_MS / 1000)
+
+    def _take_back(self, timeout_s: float) -> bool:
+        """Returns whether the server has unmapped all memory of this worker."""
+        # Keep the buffers allocated until the server has unmapped them.
+        _transfers, self._transfers = self._transfers, None
+        client = self._link.current
+        if client is None or self._address.listener() is None:
+            return False
         try:
             bounded_call(
-                lambda: self._take_back(transfers),
-                _RECONNECT_TIMEOUT_MS / 1000,
+                # MORI drops all registrations of a client together.
+                lambda: client.deregister(client.sink),
+                timeout_s,
                 f"the server at {self._address} did not give KV memory back",
             )
-        except BackendError as error:
-            logger.warning("%s; the server may hold this memory until it stops", error)
-
-    def _take_back(self, transfers: Transfers) -> None:
-        client = self._link.client().client
-        for region in transfers.regions:
-            client.deregister(region)
+        except (BackendError, RuntimeError) as error:
+            logger.warning("%s; the server may hold this memory until the engine has ended", error)
+            return False
+        return True
 
     def contains(self, keys: Sequence[bytes]) -> Sequence[bool]:
         """Returns, for each key, whether the server has it. Waits while the server hangs."""
@@ -142,45 +166,98 @@ class StandalonePool(JobPool):
         return PoolStats((self._options.capacity_bytes or 0) // self._rank_count)
 
     def close(self, timeout_s: float) -> None:
-        """Closes the connection. Objects stay in the server."""
-        if not self._runner.close(timeout_s):
+        """Ends the server's access to memory, and the connection. Objects stay in the server."""
+        give_up_s = time.monotonic() + timeout_s
+        self._refresher.close(timeout_s)
+        is_clean = False
+        if self._runner.close(max(0.0, give_up_s - time.monotonic())):
+            left_s = max(0.0, give_up_s - time.monotonic())
+            is_clean = self._take_back(min(left_s, _RECONNECT_TIMEOUT_MS / 1000))
+        else:
             logger.warning("a transfer still runs; its KV memory stays allocated")
         self._link.close()
+        self._client_id.give_up(is_clean=is_clean)
+
+    def _refresh(self, keys: Sequence[bytes]) -> Sequence[bool]:
+        client = self._link.client().client
+        names = shared_names(keys)
+        found = client.contains(names)
+        count = self._budget.grant(list(compress(keys, found)), self._columns)
+        client.touch(list(compress(names, found))[:count])
+        return found
 
     def _connect(self, address: str) -> MoriClient:
-        # A new server may have another read lease.
-        lease_ms = min(
-            self._options.read_lease_ms,
-            server_read_lease_ms(self._address) or self._options.read_lease_ms,
+        # A new server may have other settings.
+        self._facts = facts = ServerFacts.read(self._address)
+        own_ms = self._options.read_lease_ms
+        server_ms = server_read_lease_ms(self._address)
+        self._budget = LeaseBudget(
+            facts.capacity_bytes // self._rank_count, server_ms or facts.read_lease_ms or own_ms
         )
-        return MoriClient(
-            self._library,
-            server_config(self._library, address, timeout_ms=self._connect_timeout_ms),
-            put_retries=self._options.put_retries,
-            objects_per_put=lambda object_bytes: max(1, _BYTES_PER_PUT // object_bytes),
-            read_lease_ms=lease_ms,
+        return self._client_id.claim(
+            lambda: MoriClient(
+                self._library,
+                server_config(self._library, address, timeout_ms=self._connect_timeout_ms),
+                put_retries=self._options.put_retries,
+                objects_per_put=lambda object_bytes: max(1, _BYTES_PER_PUT // object_bytes),
+                read_lease_ms=min(own_ms, server_ms or own_ms),
+            )
         )
 
     def _share(self, client: MoriClient) -> None:
-        """Gives the server access to all memory that transfers use."""
-        for region in self._transfers.regions if self._transfers is not None else ():
-            if not client.share(region):
-                if self._address.listener() is None:
-                    raise BackendUnavailable(f"no server listens at {self._address}")
-                raise BackendError(
-                    f"{format_size(region.size_bytes)} of {region.device_type} memory at "
-                    f"{region.address:#x} cannot be shared with the server: HIP shares only device "
-                    'memory with an allocation of its own; set option backend to "memory"'
-                )
+        """Gives the server access to all memory that transfers and refreshes use."""
+        transfers = self._transfers
+        if transfers is not None:
+            transfers.share(partial(self._require, client), partial(self._offer, client))
+            self._require(client, client.sink)
+
+    def _offer(self, client: MoriClient, region: MemoryRegion) -> bool:
+        """Shares a staging buffer on a GPU, if the server can reach this GPU."""
+        index = region.device_index
+        if index is None:
+            return False
+        if self._facts.has_gpu(index) and client.share(region):
+            return True
+        logger.info(
+            "the server at %s cannot reach this worker's GPU as its GPU %d; KV goes through host "
+            "memory, which takes more CPU time",
+            self._address,
+            index,
+        )
+        return False
+
+    def _require(self, client: MoriClient, region: MemoryRegion) -> None:
+        index = region.device_index
+        if index is not None and self._facts.gpus is not None and not self._facts.has_gpu(index):
+            raise BackendError(
+                f"option device_staging is false, but this worker's GPU {index} is not GPU {index} "
+                f"of the server at {self._address}; remove the option, or give both the same GPUs"
+            )
+        if client.share(region):
+            return
+        if self._address.listener() is None:
+            raise BackendUnavailable(f"no server listens at {self._address}")
+        reason = (
+            "its log says why"
+            if StandaloneBackend.stages_kv(self._options)
+            else "it needs device memory with an allocation of its own, on a GPU that has the same "
+            "number in both processes; remove option device_staging"
+        )
+        raise BackendError(
+            f"{format_size(region.size_bytes)} of {region.device_type} memory at "
+            f"{region.address:#x} cannot be shared with the server: {reason}"
+        )
 
     def _run(self, kind: TransferKind, job: TransferJob) -> JobResult:
         """Executes one job. ``JobRunner`` calls this method on its own threads."""
         try:
+            if self._runner.is_stalled:  # Loads and stores wait for the same server.
+                raise BackendUnavailable("another transfer has stalled")
             linked = self._link.client()
         except BackendUnavailable as error:
             return JobResult(job.job_id, TransferOutcome.NOT_ATTEMPTED, reason=str(error))
         result = self._move(linked, kind, job)
-        if len(result.failed_keys) == job.object_count and self._link.doubt(linked):
+        if 0 < len(result.failed_keys) == job.object_count and self._link.doubt(linked):
             # If there is no second try, the first result counts, because it may have moved bytes.
             with contextlib.suppress(BackendUnavailable):
                 result = self._move(self._link.client(), kind, job)
@@ -190,19 +267,18 @@ class StandalonePool(JobPool):
         if self._transfers is None:
             raise BackendError("the pool has no KV memory")
         return move_job(
-            kind, job, linked.client, self._columns, self._transfers, self._announce(job)
+            kind, job, linked.client, self._columns, self._transfers, self._announce_job(job)
         )
 
 
-def _require_devices(memory: KVMemory) -> None:
+def _require_devices(memory: KVMemory, *, is_staged: bool) -> None:
     kinds = {region.device_type for region in memory.regions}
     if not kinds <= set(DEVICE_TYPES):
         raise BackendError(f"MORI does not move memory of device type {', '.join(sorted(kinds))}")
-    if not hip_device_count():
+    if not is_staged and not hip_device_count():
         raise BackendUnavailable(
             f"KV memory is on {' and '.join(sorted(kinds))}, and the HIP runtime that MORI uses "
-            "sees no device, so no server can reach it: backend standalone needs a GPU with ROCm, "
-            "or with CUDA and native/hip_cuda; choose backend memory or embedded"
+            "sees no device, so no server can reach it; remove option device_staging"
         )
 
 
@@ -212,6 +288,23 @@ class StandaloneBackend(MoriBackend, SharedBackend):
     api = BACKEND_API
     options_type = StandaloneOptions
     kv_cache_access = "LEGACY_IPC"
+
+    @classmethod
+    def check_host(cls, options: StandaloneOptions, site: HostSite) -> None:
+        super().check_host(options, site)
+        if not site.has_workers:
+            return
+        address = options.server_address()
+        if options.auto_start and address.listener() is None:
+            address.check_private()
+            check_settings(_settings(options))
+        elif address.path.parent.exists():
+            address.require_private()
+
+    @classmethod
+    def stages_kv(cls, options: StandaloneOptions) -> bool:
+        """Stages on every device, because the server keeps what it maps beyond a crash."""
+        return options.device_staging is not False
 
     @classmethod
     def keeps_one_copy(cls, options: StandaloneOptions) -> bool:
@@ -259,21 +352,23 @@ class StandaloneBackend(MoriBackend, SharedBackend):
         return SharedEpoch(options.server_address().beside(".epoch"))
 
 
+def _settings(options: StandaloneOptions) -> ServerSettings:
+    """Returns the settings of the server that ``auto_start`` starts."""
+    assert options.capacity_bytes is not None
+    return ServerSettings(
+        address=options.server_address(),
+        capacity_bytes=options.capacity_bytes,
+        read_lease_ms=options.read_lease_ms,
+        log_level=options.log_level,
+    )
+
+
 def _find_server(options: StandaloneOptions) -> ServerAddress:
     """Waits for a server and returns its address. With ``auto_start``, starts a missing server."""
     address = options.server_address()
     give_up_s = time.monotonic() + options.startup_timeout_ms / 1000
     if options.auto_start:
-        assert options.capacity_bytes is not None
-        ensure_started(
-            ServerSettings(
-                address=address,
-                capacity_bytes=options.capacity_bytes,
-                read_lease_ms=options.read_lease_ms,
-                log_level=options.log_level,
-            ),
-            give_up_s,
-        )
+        ensure_started(_settings(options), give_up_s)
     wait_until_listening(address, give_up_s)
     address.require_private()
     lease_ms = server_read_lease_ms(address)

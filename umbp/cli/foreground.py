@@ -25,8 +25,12 @@ def run_in_foreground(
     await_ready: "Callable[[ChildProcess], None]",
     *,
     describe: "Callable[[ChildProcess], str]",
+    tend: Callable[[], None] = lambda: None,
 ) -> int:
-    """Runs a server. Returns 0 after a signal has stopped it, and 1 if it failed or exited."""
+    """Runs a server. Returns 0 after a signal has stopped it, and 1 if it failed or exited.
+
+    Calls ``tend`` once a second while the server runs.
+    """
     console = open_console(sys.stdout)
     with stop_on_signals():
         program = None
@@ -35,7 +39,8 @@ def run_in_foreground(
                 program = start()
                 await_ready(program)
             console.print(f"{describe(program)}; Ctrl-C ends it", soft_wrap=True)
-            program.wait()
+            while program.wait(1.0) is None:
+                tend()
             program.require_running()
         except BackendUnavailable as error:
             print(f"umbp serve: {' '.join(str(error).split())}", file=sys.stderr)

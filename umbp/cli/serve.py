@@ -1,6 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
 """``umbp serve``: runs a server that engines share, in the foreground."""
 
+import contextlib
 import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Final, Literal
@@ -8,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Final, Literal
 import typer
 
 from umbp.cli.foreground import run_in_foreground
+from umbp.errors import BackendUnavailable
 from umbp.options import format_size, parse_size
 
 if TYPE_CHECKING:
@@ -108,12 +110,18 @@ def standalone(
 def _run_server(settings: "ServerSettings", log_path: Path | None, startup_timeout_ms: int) -> int:
     from umbp.backends.mori.library import load_mori
     from umbp.backends.mori.server import process
+    from umbp.backends.mori.server.client_ids import release_dead_clients
 
     def await_ready(server: "ChildProcess") -> None:
         give_up_s = time.monotonic() + startup_timeout_ms / 1000
         process.wait_until_listening(settings.address, give_up_s, server.require_running)
         remaining_ms = max(1000, int((give_up_s - time.monotonic()) * 1000))
         process.shake_hands(load_mori(), settings.address, remaining_ms)
+
+    def release() -> None:
+        with contextlib.suppress(BackendUnavailable):  # The next engine that starts logs why.
+            if count := release_dead_clients(settings.address):
+                print(f"freed the memory of workers that have died: {count}", flush=True)
 
     with process.claimed(settings.address, time.monotonic()):
         return run_in_foreground(
@@ -124,6 +132,7 @@ def _run_server(settings: "ServerSettings", log_path: Path | None, startup_timeo
                 f"process {server.process_id} serves {format_size(settings.capacity_bytes)}, read"
                 f" lease {settings.read_lease_ms} ms, log {log_path or 'here'}"
             ),
+            tend=release,
         )
 
 

@@ -42,6 +42,7 @@ class FakeLink:
     may_do_better: bool = True
     doubts: int = 0
     is_to_prepare: bool = False
+    current: None = None
 
     def prepare_again(self) -> None:
         self.is_to_prepare = True
@@ -122,18 +123,15 @@ def test_a_job_is_not_tried_again_where_that_is_of_no_use() -> None:
     assert run(FakeLink([ALL], may_do_better=False)).failed_keys == (b"a", b"b")
 
 
-def test_kv_memory_moves_while_the_server_is_gone(
-    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_kv_memory_moves_while_the_server_is_gone(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(standalone, "hip_device_count", lambda: 1)
     options = StandaloneOptions(address=ADDRESS, device_staging=False)
     pool: Any = StandalonePool(options, site(), library=None)  # type: ignore[arg-type]
     kv = make_kv_memory(KVShape.LBH, [GroupShape(1, (64,))], block_count=2)
     pool._columns = group_columns(kv.memory)
     pool._transfers = DirectTransfers(kv.memory, pool._columns)
-    pool._link = link = FakeLink([GONE, ()])
+    pool._link = link = FakeLink([()])
     pool.unregister()
-    assert "the server may hold this memory until it stops" in caplog.text
     pool.register(kv.memory)
     assert link.is_to_prepare
     job = TransferJob(1, (TransferPart(0, [b"a", b"b"], ALL),), 0.0)

@@ -48,7 +48,8 @@ def platform(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) ->
 def test_a_backend_that_stages_kv_is_in_process(
     raw: dict[str, Any], direct: str, platform: str
 ) -> None:
-    assert kv_cache_access(raw) == ("IN_PROCESS" if platform == "cuda" else direct)
+    is_staged = platform == "cuda" or raw is STANDALONE
+    assert kv_cache_access(raw) == ("IN_PROCESS" if is_staged else direct)
     if raw.get("backend", "memory") != "memory":
         assert kv_cache_access({**raw, "device_staging": False}) == direct
         assert kv_cache_access({**raw, "device_staging": True}) == "IN_PROCESS"

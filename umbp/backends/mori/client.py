@@ -20,7 +20,7 @@ We found these problems by running MORI's wheel:
   objects. So in a private pool, umbp never runs puts and gets at the same time. In a shared pool,
   other processes may put at any time, so umbp makes small gets, and counts slow gets as failed.
 * If a client uses a standalone server, the client's destructor calls the server without a timeout,
-  and holds the GIL. So umbp never destroys such a client, and leaks about 12 KiB for each.
+  and holds the GIL. So umbp never destroys such a client, and leaks about 16 KiB for each.
 * If a process with a client forks, the child process hangs in the client's destructor when it
   exits. So in the child, umbp makes all clients unusable and never destroys them.
 * Calls have no timeout. Make them on a thread that another thread watches.
@@ -39,7 +39,7 @@ import attrs
 
 from umbp.backends.base import Int64Array, MemoryRegion
 from umbp.backends.mori.columns import GroupColumns
-from umbp.backends.mori.library import MoriLibrary
+from umbp.backends.mori.library import MoriLibrary, host_memory
 from umbp.backends.mori.pages import PoolPlan
 from umbp.backends.mori.shared_lock import SharedLock
 from umbp.errors import BackendError, BackendUnavailable
@@ -53,6 +53,9 @@ holds the GIL for about 1 ms, and vLLM's own thread must wait."""
 
 LEASED_BYTES_PER_GET: Final = 32 << 20
 """Maximum size of one get from a shared pool. Copying this much takes about 10 ms."""
+
+TOUCHES_PER_GET: Final = 512
+"""Maximum number of objects that one get refreshes. A put may have to wait for this get."""
 
 EVICTION_WAIT_S: Final = 0.001
 """How long to wait before the second retry of a put. Each further retry doubles the wait."""
@@ -150,6 +153,7 @@ class MoriClient:
         self._owner = owner
         self._clock = clock
         self._turns = SharedLock()
+        self._sink: MemoryRegion | None = None
         try:
             self._native: Any = library.client_type(config)
         except RuntimeError as error:
@@ -249,6 +253,30 @@ class MoriClient:
             indices = range(begin, begin + len(batch))
             failed.extend(_refused(indices, answers))
         return Moved(len(names) - len(failed), tuple(failed))
+
+    @property
+    def sink(self) -> MemoryRegion:
+        """The host memory that ``touch`` reads into. Register it before the first ``touch``."""
+        if self._sink is None:
+            memory = host_memory(TOUCHES_PER_GET)
+            self._sink = MemoryRegion(memory, ctypes.addressof(memory), len(memory), "cpu", None)
+        return self._sink
+
+    def touch(self, names: Sequence[str]) -> None:
+        """Reads one byte of each object. MORI will evict the last object first."""
+        address = self.sink.address
+        for end in range(len(names), 0, -TOUCHES_PER_GET):
+            batch = names[max(0, end - TOUCHES_PER_GET) : end][::-1]
+            pointers = [[address + index] for index in range(len(batch))]
+            # Without the lock: it does not matter if a put changes the byte meanwhile.
+            self._client().batch_get_ranges_into_ptr(
+                batch, pointers, [[1]] * len(batch), [[0]] * len(batch)
+            )
+
+    def take_id(self) -> None:
+        """Makes a server's client choose its id now. Does not call the server."""
+        # MORI chooses the id before it notices that the memory is not registered.
+        self._client().batch_get_into_ptr([""], [self.sink.address], [1])
 
     def publish(self) -> None:
         """Reports a node's new objects to the master now, not at the next heartbeat."""

@@ -152,6 +152,14 @@ def hip_device_count() -> int | None:
     return count.value
 
 
+def hip_bus_ids() -> tuple[str, ...]:
+    """Returns the PCI address of each device of MORI's HIP runtime, or "" if it is unknown."""
+    texts = [ctypes.create_string_buffer(64) for _ in range(hip_device_count() or 0)]
+    for index, text in enumerate(texts):
+        ctypes.CDLL(None).hipDeviceGetPCIBusId(text, len(text), index)
+    return tuple(text.value.decode().lower() for text in texts)
+
+
 def _is_on_cuda() -> bool:
     return hasattr(ctypes.CDLL(None), _ON_CUDA_MARK)
 

@@ -20,8 +20,7 @@ import numpy.typing as npt
 from umbp.backends.base import LookupAnswer, LookupClient, LookupQuestion, SchedulerSite
 from umbp.backends.lookup.local import join_ranks
 from umbp.backends.mori.client import shared_names
-from umbp.backends.mori.master.link import MasterLink
-from umbp.backends.mori.server.link import MoriLink
+from umbp.backends.mori.link import Link
 from umbp.errors import BackendError, UsageError
 from umbp.keys import KeySpace
 
@@ -95,7 +94,7 @@ class MoriLookup(LookupClient):
 
     def __init__(  # noqa: PLR0913 - all but two are named
         self,
-        link: MoriLink | MasterLink,
+        link: Link,
         site: SchedulerSite,
         *,
         asked: str = "the server",

@@ -1,9 +1,11 @@
 # SPDX-License-Identifier: Apache-2.0
 """Options and device checks for all backends that use MORI."""
 
+import importlib.util
 from typing import Any, ClassVar, Final
 
-from umbp.backends.base import Backend, KVMemory, WorkerSite
+from umbp.backends.base import Backend, HostSite, KVMemory, WorkerSite
+from umbp.backends.host.options import PoolOptions
 from umbp.backends.mori.library import LOG_LEVELS, MoriLibrary, load_mori
 from umbp.errors import ConfigError
 from umbp.options import option
@@ -39,10 +41,10 @@ def device_staging_option() -> Any:
     return option(
         None,
         help="Collect the pieces of each object in a buffer on the GPU, so that MORI copies the "
-        "object in one piece. For each of transfer_threads, this takes 32 MiB of GPU memory, or 64 "
-        "MiB with backend `distributed`, and more if an object exceeds 16 MiB. It also takes 256 "
-        "MiB of host memory. null: true on NVIDIA GPUs, which cannot run MORI's own gather kernel, "
-        "and false elsewhere.",
+        "object in one piece. This takes 96 MiB of GPU memory and 288 MiB of host memory, and more "
+        "with several transfer_threads or if an object exceeds 16 MiB. null: true with backend "
+        "`standalone`, whose server then maps no KV memory, and on NVIDIA GPUs, which cannot run "
+        "MORI's own gather kernel.",
     )
 
 
@@ -61,6 +63,13 @@ class MoriBackend(Backend):
     @classmethod
     def check_available(cls) -> None:
         load_mori(default_read_lease_ms=cls.default_read_lease_ms)
+
+    @classmethod
+    def check_host(cls, options: Any, site: HostSite) -> None:
+        if site.has_workers and importlib.util.find_spec("mori") is None:
+            cls.check_available()
+        if isinstance(options, PoolOptions):
+            options.check_host(site)
 
     @classmethod
     def stages_kv(cls, options: Any) -> bool:

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Base class for the pools of the backends ``embedded`` and ``distributed``.
+"""Base classes for the pools of MORI's backends.
 
 MORI does not report which objects it evicts, how many objects it holds, or how full the pool is.
 """
@@ -7,15 +7,17 @@ MORI does not report which objects it evicts, how many objects it holds, or how 
 import abc
 import logging
 from collections.abc import Sequence
+from concurrent.futures import Future
 
 import attrs
 
-from umbp.backends.base import JobResult, KVMemory, PoolStats, TransferJob
+from umbp.backends.base import JobResult, KVMemory, PoolStats, Prefix, TransferJob
 from umbp.backends.job_runner import JobPool, JobQueue, TransferKind
 from umbp.backends.mori.client import MoriClient
 from umbp.backends.mori.columns import GroupColumns, group_columns
 from umbp.backends.mori.library import MoriLibrary
 from umbp.backends.mori.probe import prove_transfers
+from umbp.backends.mori.refresh import Refresher
 from umbp.backends.mori.transfers import Transfers, move_job, open_transfers
 from umbp.errors import BackendError
 
@@ -31,7 +33,22 @@ class Opened:
     transfers: Transfers | None = None
 
 
-class ClientPool(JobPool):
+class RefreshingPool(JobPool):
+    """A pool that refreshes prefixes on a thread. Subclasses must close ``_refresher``."""
+
+    def __init__(self, runner: JobQueue) -> None:
+        super().__init__(runner)
+        self._refresher = Refresher(self._refresh)
+
+    def refresh(self, prefix: Prefix) -> Future[Sequence[bool]]:
+        return self._refresher.submit(prefix.keys)
+
+    @abc.abstractmethod
+    def _refresh(self, keys: Sequence[bytes]) -> Sequence[bool]:
+        """Refreshes objects, and returns which of them exist. May block."""
+
+
+class ClientPool(RefreshingPool):
     """Keeps objects in the pool of a MORI client, and registers KV memory with this client."""
 
     def __init__(
@@ -67,6 +84,7 @@ class ClientPool(JobPool):
             prove_transfers(self._library, memory)
             client = self._open_client([group.object_bytes for group in columns.values()])
             self._opened = Opened(client, columns)
+            client.register(client.sink)
         transfers = open_transfers(
             memory,
             columns,
@@ -89,13 +107,14 @@ class ClientPool(JobPool):
         return PoolStats(self._capacity_bytes)
 
     def close(self, timeout_s: float) -> None:
+        is_idle = self._refresher.close(timeout_s)
         has_ended = self._runner.close(timeout_s)
         opened, self._opened = self._opened, None
         if opened is None:
             return
         if not has_ended:
             logger.warning("a transfer still runs; its pool and KV memory stay allocated")
-        self._close_client(opened.client, is_busy=not has_ended)
+        self._close_client(opened.client, is_busy=not (has_ended and is_idle))
 
     def _require_open(self) -> Opened:
         if self._opened is None:
@@ -108,5 +127,5 @@ class ClientPool(JobPool):
         if opened.transfers is None:
             raise BackendError("KV memory is not registered")
         return move_job(
-            kind, job, opened.client, opened.columns, opened.transfers, self._announce(job)
+            kind, job, opened.client, opened.columns, opened.transfers, self._announce_job(job)
         )

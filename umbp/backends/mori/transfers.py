@@ -6,7 +6,7 @@ On an NVIDIA GPU, MORI copies the ranges one by one, which is slow. So on NVIDIA
 objects through a small buffer in the GPU's memory, where each object is in one piece.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Protocol
 
 import attrs
@@ -19,9 +19,8 @@ from umbp.backends.base import (
     TransferOutcome,
     TransferPart,
 )
-from umbp.backends.copying.host import Announce
 from umbp.backends.copying.layouts import check_parts
-from umbp.backends.job_runner import TransferKind
+from umbp.backends.job_runner import AnnounceJob, TransferKind
 from umbp.backends.mori.client import MoriClient, Moved
 from umbp.backends.mori.columns import GroupColumns
 from umbp.backends.mori.library import MoriLibrary, host_memory
@@ -30,16 +29,11 @@ from umbp.backends.mori.options import stages
 
 @attrs.frozen
 class Batch:
-    """Objects of one KV cache group, and their blocks in KV memory.
-
-    ``Transfers.load`` may call ``announce`` once, when the load can no longer fail but the device
-    still copies some of its bytes.
-    """
+    """Objects of one KV cache group, and their blocks in KV memory."""
 
     client: MoriClient
     names: Sequence[str]
     part: TransferPart
-    announce: Announce | None = None
 
 
 class Transfers(Protocol):
@@ -49,11 +43,19 @@ class Transfers(Protocol):
     def regions(self) -> tuple[MemoryRegion, ...]:
         """The memory to register with MORI."""
 
-    def store(self, batch: Batch) -> Moved:
-        """Stores only blocks that MORI lacks. ``batch.names`` must have no duplicates."""
+    def share(
+        self, require: Callable[[MemoryRegion], None], offer: Callable[[MemoryRegion], bool]
+    ) -> None:
+        """Gives memory to a server. Transfers can do without the memory that ``offer`` refuses."""
 
-    def load(self, batch: Batch) -> Moved:
-        """Copies objects into blocks, and returns when all bytes are in place."""
+    def store(self, batches: Sequence[Batch]) -> list[Moved]:
+        """Stores only blocks that MORI lacks. The names must have no duplicates."""
+
+    def load(self, batches: Sequence[Batch], announce: AnnounceJob | None = None) -> list[Moved]:
+        """Copies objects into blocks, and returns when all bytes are in place.
+
+        May call ``announce`` once, when no batch can fail any more but the device still copies.
+        """
 
 
 @attrs.frozen
@@ -67,13 +69,23 @@ class DirectTransfers:
     def regions(self) -> tuple[MemoryRegion, ...]:
         return self._memory.regions
 
-    def store(self, batch: Batch) -> Moved:
-        columns = self._columns[batch.part.group_index]
-        return batch.client.store(batch.names, columns, batch.part.block_ids)
+    def share(
+        self, require: Callable[[MemoryRegion], None], offer: Callable[[MemoryRegion], bool]
+    ) -> None:
+        for region in self.regions:
+            require(region)
 
-    def load(self, batch: Batch) -> Moved:
-        columns = self._columns[batch.part.group_index]
-        return batch.client.load(batch.names, columns, batch.part.block_ids)
+    def store(self, batches: Sequence[Batch]) -> list[Moved]:
+        return [
+            one.client.store(one.names, self._columns[one.part.group_index], one.part.block_ids)
+            for one in batches
+        ]
+
+    def load(self, batches: Sequence[Batch], announce: AnnounceJob | None = None) -> list[Moved]:
+        return [
+            one.client.load(one.names, self._columns[one.part.group_index], one.part.block_ids)
+            for one in batches
+        ]
 
 
 def open_transfers(
@@ -99,21 +111,25 @@ def move_job(  # noqa: PLR0913 - the last one is optional
     client: MoriClient,
     columns: Mapping[int, GroupColumns],
     transfers: Transfers,
-    announce: Announce | None = None,
+    announce: AnnounceJob | None = None,
 ) -> JobResult:
     """Checks a job's block ids, then loads or stores its objects. Returns the job's result."""
     check_parts(job, {index: group.layout for index, group in columns.items()})
-    move = transfers.load if kind is TransferKind.LOAD else transfers.store
+    sizes = [columns[part.group_index].object_bytes for part in job.parts]
+    batches = [
+        Batch(client, client.names(part.keys, object_bytes), part)
+        for part, object_bytes in zip(job.parts, sizes, strict=True)
+    ]
+    is_load = kind is TransferKind.LOAD
+    results = transfers.load(batches, announce) if is_load else transfers.store(batches)
     bytes_moved = 0
     failed_keys: list[bytes] = []
-    for part in job.parts:
-        object_bytes = columns[part.group_index].object_bytes
-        moved = move(Batch(client, client.names(part.keys, object_bytes), part, announce))
+    for part, object_bytes, moved in zip(job.parts, sizes, results, strict=True):
         bytes_moved += moved.object_count * object_bytes
         failed_keys.extend(part.keys[index] for index in moved.failed)
     if not failed_keys:
         return JobResult(job.job_id, TransferOutcome.DONE, bytes_moved)
-    problem = "are missing" if kind is TransferKind.LOAD else "found no room"
+    problem = "are missing" if is_load else "found no room"
     return JobResult(
         job.job_id,
         TransferOutcome.FAILED,

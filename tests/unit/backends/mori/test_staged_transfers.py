@@ -5,7 +5,6 @@ The device is the CPU, for which torch has streams, too. MORI is played by ``Fak
 copies through real addresses and says what it was asked when; ``tests/embedded`` has the real one.
 """
 
-import collections
 import ctypes
 import itertools
 import threading
@@ -24,6 +23,7 @@ from umbp.backends.base import KVMemory, TransferPart
 from umbp.backends.copying.gather import DeviceGather
 from umbp.backends.mori import options as mori_options
 from umbp.backends.mori import staged as staged_transfers
+from umbp.backends.mori import staging
 from umbp.backends.mori.client import Moved
 from umbp.backends.mori.columns import GroupColumns, group_columns
 from umbp.backends.mori.library import MoriLibrary
@@ -91,20 +91,25 @@ class Rig:
         return TransferPart(group, [b""] * len(block_ids), np.array(block_ids, dtype=np.int64))
 
     def store(self, names: Sequence[str], block_ids: Sequence[int], group: int = 0) -> Moved:
-        return self.transfers.store(Batch(self.client, names, self.part(block_ids, group)))
+        return self.transfers.store([Batch(self.client, names, self.part(block_ids, group))])[0]
 
     def load(
         self, names: Sequence[str], block_ids: Sequence[int], group: int = 0, announce: Any = None
     ) -> Moved:
         part = self.part(block_ids, group)
-        return self.transfers.load(Batch(self.client, names, part, announce))
+        return self.transfers.load([Batch(self.client, names, part)], announce)[0]
 
 
 def open_rig(
-    shape: KVShape = KVShape.LBH, groups: Sequence[GroupShape] = (GROUP,), thread_count: int = 1
+    shape: KVShape = KVShape.LBH,
+    groups: Sequence[GroupShape] = (GROUP,),
+    thread_count: int = 1,
+    reaches_device: bool = True,
 ) -> Rig:
     kv = make_kv_memory(shape, groups, block_count=BLOCK_COUNT)
     transfers = StagedTransfers(kv.memory, thread_count, bytearray)
+    transfers.share(lambda _: None, lambda _: reaches_device)
+    transfers._has_events = torch.Stream is LateStream
     room = [(region.address, region.size_bytes) for region in transfers.regions]
     return Rig(kv, transfers, FakeClient(room))
 
@@ -112,8 +117,8 @@ def open_rig(
 @pytest.fixture
 def two_in_a_slot(monkeypatch: pytest.MonkeyPatch) -> None:
     """Slots hold two objects of ``GROUP``, which are not as long as a slot's alignment."""
-    monkeypatch.setattr(staged_transfers, "SLOT_BYTES", 2 * GROUP.object_bytes)
-    monkeypatch.setattr(staged_transfers, "_SLOT_ALIGNMENT", 8)
+    monkeypatch.setattr(staging, "SLOT_BYTES", 2 * GROUP.object_bytes)
+    monkeypatch.setattr(staging, "_SLOT_ALIGNMENT", 8)
 
 
 NAMES = [f"object-{index}" for index in range(BLOCK_COUNT)]
@@ -140,6 +145,7 @@ orders = st.permutations(range(BLOCK_COUNT))
     count=st.integers(0, BLOCK_COUNT),
     sources=orders,
     targets=orders,
+    reaches_device=st.booleans(),
 )
 def test_bytes_arrive_where_they_belong_and_nowhere_else(
     shape: KVShape,
@@ -148,10 +154,11 @@ def test_bytes_arrive_where_they_belong_and_nowhere_else(
     count: int,
     sources: list[int],
     targets: list[int],
+    reaches_device: bool,
 ) -> None:
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(staged_transfers, "SLOT_BYTES", slot_bytes)
-        rig = open_rig(shape, groups)
+        patch.setattr(staging, "SLOT_BYTES", slot_bytes)
+        rig = open_rig(shape, groups, reaches_device=reaches_device)
     for group, _ in enumerate(groups):
         rig.kv.wipe()
         rig.client.objects.clear()
@@ -168,16 +175,14 @@ def test_bytes_arrive_where_they_belong_and_nowhere_else(
     assert rig.client.range_counts <= {1}, "an object is one range"
 
 
-def test_memory_that_is_taken_is_two_slots_a_thread(two_in_a_slot: None) -> None:
-    transfers = open_rig(thread_count=3).transfers
-    region, in_host = transfers.regions
-    assert region.size_bytes == 3 * 2 * 2 * GROUP.object_bytes + 3 * 2 * 4
-    assert region.tensor.numel() == region.size_bytes
-    assert in_host.size_bytes == staged_transfers.HOST_SLOTS * (2 * GROUP.object_bytes + 4)
+@pytest.mark.parametrize(("thread_count", "slots"), [(1, [6, 18]), (4, [16, 24])])
+def test_the_threads_of_loads_share_their_memory(two_in_a_slot, thread_count, slots) -> None:
+    regions = open_rig(thread_count=thread_count).transfers.regions
+    assert [region.size_bytes / (2 * GROUP.object_bytes + 4) for region in regions] == slots
 
 
 def test_an_object_longer_than_a_slot_has_one(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(staged_transfers, "SLOT_BYTES", 1)
+    monkeypatch.setattr(staging, "SLOT_BYTES", 1)
     rig = open_rig()
     content = [rig.kv.fill(0, block, block) for block in range(BLOCK_COUNT)]
     rig.store(NAMES, range(BLOCK_COUNT))
@@ -193,7 +198,8 @@ class LateStream:
     current = threading.local()
     every: ClassVar[list["LateStream"]] = []
 
-    def __init__(self, device: Any = None) -> None:
+    def __init__(self, device: Any = None, priority: int = 0) -> None:
+        self.lock = threading.Lock()
         self.queued: list[Callable[[], object]] = []
         self.every.append(self)
 
@@ -204,11 +210,18 @@ class LateStream:
         self.current.stream = None
 
     def synchronize(self) -> None:
-        while self.queued:
-            self.queued.pop(0)()
+        self.record_event().synchronize()
 
-    def record_event(self) -> "LateStream":
-        return self
+    def record_event(self) -> Any:
+        earlier = list(self.queued)
+
+        def synchronize() -> None:
+            with self.lock:
+                while self.queued and self.queued[0] in earlier:
+                    self.queued[0]()
+                    del self.queued[0]
+
+        return types.SimpleNamespace(synchronize=synchronize)
 
     @classmethod
     def delay(cls, do: Callable[..., Any]) -> Callable[..., None]:
@@ -229,6 +242,8 @@ def late_streams(monkeypatch: pytest.MonkeyPatch, two_in_a_slot: None) -> Iterat
     """A device that is as late as it may be. At the end of a test it has nothing to do."""
     monkeypatch.setattr(staged_transfers.torch, "Stream", LateStream)
     monkeypatch.setattr(LateStream, "every", [])
+    monkeypatch.setattr(staging, "LOAD_SLOTS", 2)
+    monkeypatch.setattr(staging, "LOAD_HOST_SLOTS", 2)
     monkeypatch.setattr(torch.Tensor, "copy_", LateStream.delay(torch.Tensor.copy_))
     for call in ("gather", "scatter"):
         monkeypatch.setattr(DeviceGather, call, LateStream.delay(getattr(DeviceGather, call)))
@@ -242,12 +257,13 @@ def no_lag(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(staged_transfers, "_HOST_LAG", 0)
 
 
+@pytest.mark.parametrize("reaches_device", [False, True])
 @pytest.mark.parametrize("announced", [False, True])
 def test_a_slot_is_used_again_only_when_the_device_and_mori_have_left_it(
-    late_streams: None, no_lag: None, announced: bool
+    late_streams: None, no_lag: None, announced: bool, reaches_device: bool
 ) -> None:
-    rig = open_rig()
-    announce = (lambda _: None) if announced else None
+    rig = open_rig(reaches_device=reaches_device)
+    announce = (lambda *_: None) if announced else None
     for round_index in range(20):
         names = [f"{round_index}/{name}" for name in NAMES]
         content = [rig.kv.fill(0, block, round_index + block) for block in range(BLOCK_COUNT)]
@@ -266,15 +282,21 @@ def test_mori_is_called_for_two_slots_at_once(two_in_a_slot: None, kind: str) ->
     assert getattr(rig, kind)(NAMES, range(BLOCK_COUNT)).failed == ()
 
 
-def test_a_load_is_announced_when_only_copies_from_host_memory_are_left(
-    late_streams: None, no_lag: None
+@pytest.mark.parametrize("reaches_device", [False, True])
+def test_a_load_is_announced_when_no_group_can_fail_any_more(
+    late_streams: None, no_lag: None, reaches_device: bool
 ) -> None:
-    rig = open_rig()
-    content = [rig.kv.fill(0, block, block) for block in range(BLOCK_COUNT)]
-    rig.store(NAMES, range(BLOCK_COUNT))
+    rig = open_rig(groups=(GROUP, GROUP), reaches_device=reaches_device)
+    blocks = list(itertools.product(range(2), range(BLOCK_COUNT)))
+    content = [rig.kv.fill(*block, seed) for seed, block in enumerate(blocks)]
+    batches = [
+        Batch(rig.client, [f"{group}{name}" for name in NAMES], rig.part(range(BLOCK_COUNT), group))
+        for group in range(2)
+    ]
+    rig.transfers.store(batches)
     rig.kv.wipe()
     in_host = threading.Event()
-    _, (host_begin, host_bytes) = rig.client.room
+    host_begin, host_bytes = rig.client.room[-1]
 
     def call(_: str, address: int) -> None:
         if host_begin <= address < host_begin + host_bytes:
@@ -282,37 +304,45 @@ def test_a_load_is_announced_when_only_copies_from_host_memory_are_left(
         assert in_host.wait(PATIENCE_S)
 
     rig.client.on_call = call
-    rig.transfers._device = types.SimpleNamespace(type="cuda")
     arrivals: list[Any] = []
 
-    class Slots(collections.deque[Any]):
-        def extend(self, slots: Any) -> None:
-            assert not any(stream.queued for stream in LateStream.every), "a slot is still read"
-            super().extend(slots)
-
-    rig.transfers._host_slots = Slots(rig.transfers._host_slots)
-
-    def announce(arrival: Any) -> None:
+    def announce(arrival: Any, bytes_left: int) -> None:
         arrivals.append(arrival)
-        assert [rig.kv.read(0, block) for block in range(BLOCK_COUNT)] != content
-        assert len(rig.transfers._host_slots) < staged_transfers.HOST_SLOTS
+        assert 0 < bytes_left <= host_bytes
+        assert [rig.kv.read(*block) for block in blocks] != content
         for end in arrival.ends:
             end.synchronize()
-        assert [rig.kv.read(0, block) for block in range(BLOCK_COUNT)] == content
+        assert [rig.kv.read(*block) for block in blocks] == content
 
-    rig.load(NAMES, range(BLOCK_COUNT), announce=announce)
+    rig.transfers.load(batches, announce)
     assert len(arrivals) == 1
-    assert len(rig.transfers._host_slots) == staged_transfers.HOST_SLOTS
-    rig.client.refused = {NAMES[3]}
-    assert rig.load(NAMES, range(BLOCK_COUNT), announce=announce).failed == (3,)
+    rig.client.refused = {batches[1].names[3]}
+    assert rig.transfers.load(batches, announce) == [Moved(8, ()), Moved(7, (3,))]
     assert len(arrivals) == 1, "a load that has failed was announced"
+
+
+def test_a_load_does_not_wait_for_the_buffers_of_a_store(two_in_a_slot: None) -> None:
+    rig = open_rig()
+    rig.store(NAMES, range(BLOCK_COUNT))
+    loaded = []
+    load = threading.Thread(target=lambda: loaded.append(rig.load(NAMES[:1], [1])))
+
+    def call(name: str, _: int) -> None:
+        if name == "long":
+            load.start()
+            load.join(PATIENCE_S)
+            assert loaded == [Moved(1, ())]
+
+    rig.client.on_call = call
+    assert rig.store(["long"], [0]) == Moved(1, ())
 
 
 # -- failures ----------------------------------------------------------------------------------
 
 
-def test_what_fails_is_named_and_leaves_its_block_alone(two_in_a_slot: None) -> None:
-    rig = open_rig()
+@pytest.mark.parametrize("reaches_device", [False, True])
+def test_what_fails_is_named_and_leaves_its_block_alone(two_in_a_slot, reaches_device) -> None:
+    rig = open_rig(reaches_device=reaches_device)
     content = [rig.kv.fill(0, block, block) for block in range(BLOCK_COUNT)]
     rig.store(NAMES, range(BLOCK_COUNT))
     rig.client.refused = {NAMES[0], NAMES[3], NAMES[4], NAMES[5]}
@@ -327,10 +357,11 @@ def test_what_fails_is_named_and_leaves_its_block_alone(two_in_a_slot: None) -> 
 
 
 @pytest.mark.parametrize("kind", ["store", "load"])
+@pytest.mark.parametrize("reaches_device", [False, True])
 def test_an_error_in_the_middle_waits_and_gives_the_ring_back(
-    late_streams: None, kind: str
+    late_streams: None, kind: str, reaches_device: bool
 ) -> None:
-    rig = open_rig()
+    rig = open_rig(reaches_device=reaches_device)
     content = [rig.kv.fill(0, block, block) for block in range(BLOCK_COUNT)]
     rig.store(NAMES, range(BLOCK_COUNT))
     calls: list[int] = []

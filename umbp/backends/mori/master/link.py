@@ -14,8 +14,8 @@ from collections.abc import Callable
 from typing import Final
 
 from umbp.backends.mori.client import MoriClient
+from umbp.backends.mori.link import LinkedClient
 from umbp.backends.mori.master.address import MasterAddress, Presence
-from umbp.backends.mori.server.link import LinkedClient
 from umbp.errors import BackendUnavailable
 
 logger = logging.getLogger(__name__)

@@ -98,6 +98,11 @@ def node_identity(role: str, instance: str) -> str:
     return f"{name}-{secrets.token_hex(4)}"
 
 
+def node_read_lease_ms() -> int:
+    """Returns how long a get protects objects on the node of this process."""
+    return parse_read_lease_ms(os.environ.get(READ_LEASE_VARIABLE, ""))
+
+
 def owner_of_objects(options: DistributedOptions, instance: str) -> str:
     """Returns the prefix for the names of an engine's objects. It is empty if engines use RDMA.
 
@@ -132,10 +137,14 @@ def peer_service_port(options: DistributedOptions, site: WorkerSite) -> int:
 
 
 def join_as_node(
-    library: MoriLibrary, options: DistributedOptions, site: WorkerSite, plan: NodePlan
+    library: MoriLibrary,
+    options: DistributedOptions,
+    site: WorkerSite,
+    plan: NodePlan,
+    identity: str,
 ) -> MoriClient:
     """Creates the client of a node with a pool."""
-    config = _base_config(library, options, node_identity(f"rank{site.rank}", site.instance))
+    config = _base_config(library, options, identity)
     dram = config.dram
     dram.capacity_bytes = plan.capacity_bytes
     dram.prefault = options.prefault
@@ -145,7 +154,7 @@ def join_as_node(
     node.dram_page_size = plan.page_bytes
     node.ranged_scratch_size = plan.scratch_bytes
     node.local_first = True
-    # This affects only plain gets. A ranged get always keeps a copy of objects from other nodes.
+    # This affects only plain gets. A ranged get keeps a copy of objects from other nodes.
     node.cache_remote_fetches = False
     node.peer_service_port = peer_service_port(options, site)
     if options.io_engine_host:
@@ -205,7 +214,7 @@ def _join(
         library,
         config,
         put_retries=options.put_retries,
-        read_lease_ms=parse_read_lease_ms(os.environ.get(READ_LEASE_VARIABLE, "")),
+        read_lease_ms=node_read_lease_ms(),
         master=str(master),
         owner=owner,
     )

@@ -16,7 +16,7 @@ import attrs
 
 from umbp.backends.lookup.sockets import PATH_BYTES_MAX, listener, private_directory_of
 from umbp.errors import BackendUnavailable, ConfigError
-from umbp.private_files import private_directory
+from umbp.private_files import check_private_directory, private_directory
 
 SCHEME: Final = "unix://"
 SUFFIX: Final = ".grpc.sock"
@@ -82,6 +82,10 @@ class ServerAddress:
             ) from error
         if found.st_uid != os.geteuid() or stat.S_IMODE(found.st_mode) & 0o077:
             private_directory(directory, what="server socket directory", advice=_ADVICE)
+
+    def check_private(self) -> None:
+        """Raises ``ConfigError`` if ``make_private`` would, but creates nothing."""
+        check_private_directory(self.path.parent, what="server socket directory", advice=_ADVICE)
 
     def make_private(self) -> None:
         """Creates the socket's private directory, or checks that an existing one is private."""

@@ -21,9 +21,8 @@ import time
 from collections.abc import Callable
 from typing import Final
 
-import attrs
-
 from umbp.backends.mori.client import MoriClient
+from umbp.backends.mori.link import LinkedClient
 from umbp.backends.mori.server.address import FileIdentity, ServerAddress
 from umbp.errors import BackendUnavailable
 
@@ -35,14 +34,6 @@ PREPARE_INTERVAL_S: Final = 5.0
 BACKOFF_S_MIN: Final = 0.5
 BACKOFF_S_MAX: Final = 10.0
 """While a server listens but does not answer, the wait between attempts grows up to this time."""
-
-
-@attrs.frozen
-class LinkedClient:
-    """A client. ``generation`` grows each time that the link restores the connection."""
-
-    client: MoriClient
-    generation: int
 
 
 class MoriLink:
@@ -84,6 +75,11 @@ class MoriLink:
             if client is None or self._is_doubted:
                 client = self._renew(identity, client)
             return LinkedClient(client, self._preparation_count)
+
+    @property
+    def current(self) -> MoriClient | None:
+        """The client, if the link has one of the current server. Does not connect or wait."""
+        return self._client if self._address.identity() == self._identity else None
 
     def doubt(self, used: LinkedClient) -> bool:
         """Checks the server after a failed call. Returns whether to retry that call."""

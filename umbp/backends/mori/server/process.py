@@ -32,17 +32,20 @@ from umbp.backends.mori.library import (
     DEFAULT_READ_LEASE_MS,
     READ_LEASE_VARIABLE,
     MoriLibrary,
+    hip_bus_ids,
     load_mori,
     parse_read_lease_ms,
     runtime_directories,
     server_binary,
 )
+from umbp.backends.mori.server import facts
 from umbp.backends.mori.server.address import ServerAddress, how_to_start
 from umbp.errors import BackendUnavailable, ConfigError
 from umbp.options import format_size
 from umbp.timeouts import wait_until_solved
 
 _BINARY: Final = "umbp_standalone_server"
+_CAPACITY_BYTES_MIN: Final = 64 << 10
 _LEFT_OUT: Final = (
     "UMBP_IO_ENGINE_HOST",
     "UMBP_MASTER_ADDRESS",
@@ -80,6 +83,11 @@ def check_settings(settings: ServerSettings) -> None:
         raise ConfigError(
             f"option low_watermark is {low} and option high_watermark is {high}, expected "
             "0 < low_watermark < high_watermark <= 1"
+        )
+    if settings.capacity_bytes < _CAPACITY_BYTES_MIN:
+        raise ConfigError(
+            f"option capacity_bytes is {format_size(settings.capacity_bytes)}, too little for any "
+            "KV block; give it with a unit, such as 32GiB"
         )
     limits = memory_limits()
     if limits is not None and settings.capacity_bytes > limits.available_bytes:
@@ -151,7 +159,7 @@ class ServerProcess(ChildProcess):
                 "to another one"
             )
         command, environment = _command(settings)
-        remove_sockets(self._address)
+        _clear_address(settings)
         super().__init__(command, environment, log_path, what=f"the server at {self._address}")
 
     def stop(self) -> None:
@@ -159,6 +167,7 @@ class ServerProcess(ChildProcess):
         super().stop()
         if self._address.listener() is None:
             remove_sockets(self._address)
+            self._address.beside(facts.SUFFIX).unlink(missing_ok=True)
 
 
 def ensure_started(settings: ServerSettings, give_up_s: float) -> None:
@@ -174,7 +183,7 @@ def ensure_started(settings: ServerSettings, give_up_s: float) -> None:
         if settings.address.listener() is not None:
             return  # Another rank or engine was first.
         command, environment = _command(settings)
-        remove_sockets(settings.address)
+        _clear_address(settings)
         log_path = settings.address.beside(".log")
         with open_log(log_path) as log:
             # The shell exits at once, so the server is not a child of this process: this process
@@ -230,6 +239,13 @@ def shake_hands(library: MoriLibrary, address: ServerAddress, timeout_ms: int) -
     """Raises ``BackendUnavailable`` unless a MORI server answers at this address."""
     config = server_config(library, str(address), timeout_ms=timeout_ms)
     MoriClient(library, config, put_retries=0, read_lease_ms=timeout_ms).close()
+
+
+def _clear_address(settings: ServerSettings) -> None:
+    """Replaces the files of the last server. The new server will see this process's GPUs."""
+    remove_sockets(settings.address)
+    known = facts.ServerFacts(settings.capacity_bytes, settings.read_lease_ms, hip_bus_ids())
+    known.write(settings.address)
 
 
 def _command(settings: ServerSettings) -> tuple[list[str], dict[str, str]]:

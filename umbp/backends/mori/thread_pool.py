@@ -4,16 +4,16 @@
 import queue
 import threading
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from concurrent.futures import Future, wait
 from typing import Final, TypeAlias
 
 _Tasks: TypeAlias = "queue.SimpleQueue[tuple[Future[None], Callable[[], None]] | None]"
 
-NAME: Final = "umbp-mori-crew"
+NAME: Final = "umbp-mori-copy"
 
 
-class Crew:
+class ThreadPool:
     """A thread pool. Its threads end when this object is deleted.
 
     Unlike the threads of ``ThreadPoolExecutor``, they are daemon threads. So Python can exit even
@@ -26,12 +26,15 @@ class Crew:
             threading.Thread(target=_serve, args=(self._tasks,), name=NAME, daemon=True).start()
         weakref.finalize(self, _dismiss, self._tasks, thread_count)
 
-    def run(self, own: Callable[[], None], *others: Callable[[], None]) -> None:
-        """Runs ``own`` on this thread, and ``others`` on the crew's threads at the same time.
+    def run(self, calls: Sequence[Callable[[], None]]) -> None:
+        """Runs the first call on this thread, and the others on the pool's at the same time.
 
-        When ``own`` returns, cancels the ``others`` that have not begun, and waits for the rest.
+        When the first returns, cancels the calls that have not begun, and waits for the rest.
         Raises if any call has raised.
         """
+        if not calls:
+            return
+        own, *others = calls
         tasks = [(Future[None](), call) for call in others]
         for task in tasks:
             self._tasks.put(task)

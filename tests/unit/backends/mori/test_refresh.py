@@ -1,0 +1,64 @@
+# SPDX-License-Identifier: Apache-2.0
+"""The queue of refreshes, and their limit under a read lease."""
+
+import threading
+from types import SimpleNamespace
+
+from umbp.backends.mori import refresh
+from umbp.backends.mori.refresh import LeaseBudget, Refresher
+from umbp.errors import BackendUnavailable
+from umbp.keys import KeySpace
+
+PATIENCE_S = 60.0
+
+
+def test_behind_a_call_that_hangs_the_oldest_refreshes_are_dropped(monkeypatch):
+    monkeypatch.setattr(refresh, "QUEUE_KEYS", 1)
+    is_running, may_end, seen = threading.Event(), threading.Event(), []
+
+    def run(keys):
+        is_running.set()
+        assert may_end.wait(PATIENCE_S)
+        seen.extend(keys)
+        return [True]
+
+    refresher = Refresher(run)
+    first = refresher.submit([b"a"])
+    assert is_running.wait(PATIENCE_S)
+    futures = [refresher.submit([key]) for key in (b"b", b"c", b"d")]
+    assert [future.cancelled() for future in futures] == [True, False, False]
+    first.cancel()
+    may_end.set()
+    assert futures[-1].result(PATIENCE_S) == [True]
+    assert seen == [b"a", b"c", b"d"]
+    refresher.close(PATIENCE_S)
+    assert refresher.submit([b"e"]).cancelled()
+
+
+def test_refreshes_that_fail_are_cancelled_and_logged_once(caplog):
+    def run(keys):
+        if keys == [b"bad"]:
+            raise BackendUnavailable("no server listens")
+        return [False]
+
+    refresher = Refresher(run)
+    *failed, last = [refresher.submit([key]) for key in (b"bad", b"bad", b"good")]
+    assert last.result(PATIENCE_S) == [False]
+    assert all(future.cancelled() for future in failed)
+    assert caplog.text.count("no server listens") == 1
+    refresher.close(PATIENCE_S)
+
+
+def test_a_quarter_of_the_pool_is_leased_at_a_time_and_renewals_are_free():
+    columns = {0: SimpleNamespace(object_bytes=10), 1: SimpleNamespace(object_bytes=30)}
+    hashes = [b"%d" % number for number in range(20)]
+    small, large = (
+        KeySpace(bytes(16)).keys(hashes, epoch=0, group_index=group, rank=0) for group in columns
+    )
+    now_s = 0.0
+    budget = LeaseBudget(400, 1000, lambda: now_s)
+    assert budget.grant(small, columns) == 10
+    now_s = 0.9
+    assert budget.grant(small[:4] + large, columns) == 4
+    now_s = 1.0
+    assert budget.grant(large, columns) == 2

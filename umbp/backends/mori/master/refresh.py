@@ -1,0 +1,40 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Refreshes objects on all nodes of a master, and moves no bytes between nodes.
+
+A get is not enough here. The master does not hear of a get from the node's own pool, and a get from
+another node leaves a copy of the whole object. So umbp only asks the master where the objects are,
+which it counts as a use. From MORI 1.2.5 on, nodes also evict by themselves, so umbp then reads the
+objects that this node holds.
+"""
+
+from collections.abc import Sequence
+from typing import Final
+
+from umbp.backends.copying.layouts import cut
+from umbp.backends.mori.client import MoriClient
+from umbp.backends.mori.rpc import Channel
+
+_PIECES: Final = 8
+"""The master gives all objects of a call the same time, so a prompt loses its end in pieces."""
+
+_NAMES_PER_CALL: Final = 4096
+
+
+def refresh_on_nodes(
+    master: Channel, client: MoriClient, node_id: str, names: Sequence[str]
+) -> None:
+    """Refreshes objects, so that the last one is evicted first."""
+    step = min(_NAMES_PER_CALL, -(-len(names) // _PIECES))
+    for piece in reversed(list(cut(len(names), step))):
+        client.touch(_own(master, node_id, names[piece]))
+
+
+def _own(master: Channel, node_id: str, names: Sequence[str]) -> list[str]:
+    """Returns the objects that a node holds. The master names only one holder for each call."""
+    excluded: set[str] = set()
+    while True:
+        holders = master.route(node_id, names, sorted(excluded))
+        others = set(holders) - {"", node_id} - excluded
+        if not others:
+            return [name for name, node in zip(names, holders, strict=True) if node == node_id]
+        excluded |= others

@@ -1,0 +1,145 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Moves the objects of a prefix to the end of MORI's order of eviction.
+
+MORI evicts the object that was read least recently. Lookups and puts of existing objects do not
+count, but a get of any length does. So umbp reads one byte of each object, the last object first.
+"""
+
+import collections
+import contextlib
+import logging
+import struct
+import threading
+import time
+from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import Future, InvalidStateError
+from typing import Final
+
+from umbp.backends.mori.columns import GroupColumns
+from umbp.keys import split_prefix
+
+logger = logging.getLogger(__name__)
+
+QUEUE_KEYS: Final = 1 << 18
+"""If more keys than this wait, umbp drops the oldest refreshes. That is about a second of work."""
+
+LEASED_SHARE: Final = 0.25
+"""How much of a pool an engine's refreshes may keep under the read lease."""
+
+_CLOSE_S: Final = 1.0
+
+
+class Refresher:
+    """Runs refreshes in order on a daemon thread, because calls to MORI may block.
+
+    ``run`` refreshes objects, and returns which of them exist.
+    """
+
+    def __init__(self, run: Callable[[Sequence[bytes]], Sequence[bool]]) -> None:
+        self._run = run
+        self._changed = threading.Condition()
+        self._waiting = collections.deque[tuple[Sequence[bytes], Future[Sequence[bool]]]]()
+        self._key_count = 0
+        self._thread: threading.Thread | None = None
+        self._is_closed = False
+
+    def submit(self, keys: Sequence[bytes]) -> Future[Sequence[bool]]:
+        """Queues a refresh. Its future is cancelled if the refresh is dropped or fails."""
+        future: Future[Sequence[bool]] = Future()
+        with self._changed:
+            if not keys:
+                future.set_result([])
+            elif self._is_closed or not self._has_thread():
+                future.cancel()
+            else:
+                while self._key_count > QUEUE_KEYS:
+                    self._take()[1].cancel()
+                self._waiting.append((keys, future))
+                self._key_count += len(keys)
+                self._changed.notify()
+        return future
+
+    def close(self, timeout_s: float) -> bool:
+        """Drops the refreshes that wait. Returns whether the thread has ended."""
+        with self._changed:
+            self._is_closed = True
+            while self._waiting:
+                self._take()[1].cancel()
+            self._changed.notify()
+        if self._thread is None:
+            return True
+        self._thread.join(min(timeout_s, _CLOSE_S))
+        return not self._thread.is_alive()
+
+    def _has_thread(self) -> bool:
+        if self._thread is None:
+            thread = threading.Thread(target=self._work, name="umbp-refresh", daemon=True)
+            with contextlib.suppress(RuntimeError):  # The system allows no more threads.
+                thread.start()
+                self._thread = thread
+        return self._thread is not None
+
+    def _take(self) -> tuple[Sequence[bytes], Future[Sequence[bool]]]:
+        keys, future = self._waiting.popleft()
+        self._key_count -= len(keys)
+        return keys, future
+
+    def _work(self) -> None:
+        is_failing = False
+        while True:
+            with self._changed:
+                self._changed.wait_for(lambda: self._waiting or self._is_closed)
+                if self._is_closed:
+                    return
+                keys, future = self._take()
+            try:
+                found = self._run(keys)
+            except Exception as error:  # Native code may raise anything.
+                if not (is_failing or self._is_closed):
+                    logger.warning("KV in use cannot be refreshed, and may be evicted: %s", error)
+                is_failing = True
+                future.cancel()
+            else:
+                is_failing = False
+                with contextlib.suppress(InvalidStateError):  # The caller has cancelled it.
+                    future.set_result(found)
+
+
+class LeaseBudget:
+    """Limits how many bytes of a shared pool are under the read lease because of refreshes.
+
+    MORI cannot evict an object for ``lease_ms`` after a get. If all old objects are protected like
+    this, it evicts the new ones instead.
+    """
+
+    def __init__(
+        self, capacity_bytes: int, lease_ms: int, clock: Callable[[], float] = time.monotonic
+    ) -> None:
+        self._free_bytes = int(LEASED_SHARE * capacity_bytes)
+        self._lease_s = lease_ms / 1000
+        self._clock = clock
+        self._leases = collections.OrderedDict[bytes, tuple[float, int]]()
+        """End of the lease and size of each object, earliest first."""
+
+    def grant(self, keys: Sequence[bytes], columns: Mapping[int, GroupColumns]) -> int:
+        """Returns how many of the first keys may be refreshed. Renewing a lease is free."""
+        now_s, leases = self._clock(), self._leases
+        while leases and next(iter(leases.values()))[0] <= now_s:
+            self._free_bytes += leases.popitem(last=False)[1][1]
+        for count, key in enumerate(keys):
+            if key in leases:
+                size = leases.pop(key)[1]
+            else:
+                size = _object_bytes(key, columns)
+                if size > self._free_bytes:
+                    return count
+                self._free_bytes -= size
+            leases[key] = now_s + self._lease_s, size
+        return len(keys)
+
+
+def _object_bytes(key: bytes, columns: Mapping[int, GroupColumns]) -> int:
+    try:
+        return columns[split_prefix(key)[1]].object_bytes
+    except (KeyError, struct.error):  # The contract allows any bytes as a key.
+        return max(group.object_bytes for group in columns.values())

@@ -1,0 +1,74 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Two calls that MORI's servers answer, but that MORI's Python client does not offer.
+
+Neither moves KV. Source of names and field numbers: the ``.proto`` files of MORI 1.2.4.
+"""
+
+import functools
+from collections.abc import Sequence
+from typing import Any, Final
+
+from umbp.errors import BackendUnavailable
+
+TIMEOUT_S: Final = 2.0
+
+_MESSAGES: Final = """
+name: "umbp_calls.proto" syntax: "proto3"
+message_type { name: "Client" field { name: "id" number: 1 type: TYPE_STRING } }
+message_type {
+  name: "RouteQuestion"
+  field { name: "node_id" number: 1 type: TYPE_STRING }
+  field { name: "keys" number: 2 type: TYPE_STRING label: LABEL_REPEATED }
+  field { name: "excluded" number: 3 type: TYPE_STRING label: LABEL_REPEATED }
+}
+message_type {
+  name: "Routes"
+  field { name: "nodes" number: 1 type: TYPE_MESSAGE type_name: ".Client" label: LABEL_REPEATED }
+  field { name: "node_numbers" number: 2 type: TYPE_UINT32 label: LABEL_REPEATED }
+}
+"""
+
+
+class Channel:
+    """A gRPC connection. Its calls raise ``BackendUnavailable`` after ``TIMEOUT_S``."""
+
+    def __init__(self, address: str) -> None:
+        try:
+            import grpc
+
+            self._types = _message_types()
+        except ImportError as error:
+            raise BackendUnavailable(f"{error}: pip install grpcio protobuf") from error
+        self._address = address
+        self._failure: type[Exception] = grpc.RpcError
+        settings = {"grpc.enable_http_proxy": 0, "grpc.max_reconnect_backoff_ms": 2000}
+        self._channel = grpc.insecure_channel(address, tuple(settings.items()))
+
+    def release(self, client_id: str) -> None:
+        """Makes a standalone server unmap all memory of a client."""
+        self._call("UMBPStandalone/DeregisterMemory", self._types["Client"](id=client_id))
+
+    def route(self, node_id: str, names: Sequence[str], excluded: Sequence[str]) -> list[str]:
+        """Asks a master for a node that holds each object, or "". This counts as a use."""
+        question = self._types["RouteQuestion"](node_id=node_id, keys=names, excluded=excluded)
+        routes = self._types["Routes"].FromString(self._call("UMBPMaster/BatchRouteGet", question))
+        nodes = ["", *(node.id for node in routes.nodes)]
+        return [nodes[number] for number in routes.node_numbers]
+
+    def close(self) -> None:
+        self._channel.close()
+
+    def _call(self, method: str, message: Any) -> bytes:
+        call = self._channel.unary_unary(f"/umbp.{method}")
+        try:
+            return bytes(call(message.SerializeToString(), timeout=TIMEOUT_S))
+        except self._failure as error:
+            raise BackendUnavailable(f"{self._address} did not answer {method}") from error
+
+
+@functools.cache
+def _message_types() -> dict[str, Any]:
+    from google.protobuf import descriptor_pb2, message_factory, text_format
+
+    described = text_format.Parse(_MESSAGES, descriptor_pb2.FileDescriptorProto())
+    return dict(message_factory.GetMessages([described]))

@@ -1,0 +1,136 @@
+# SPDX-License-Identifier: Apache-2.0
+"""The buffers through which ``umbp.backends.mori.staged`` moves objects."""
+
+import contextlib
+import queue
+import threading
+from collections.abc import Callable, Iterator
+from typing import Any, Final
+
+import attrs
+import torch
+
+from umbp.backends.base import KVMemory, MemoryRegion, ObjectLayout
+from umbp.backends.copying.gather import device_buffer
+from umbp.backends.host.buffer import pin
+from umbp.backends.job_runner import TransferKind
+from umbp.backends.mori.columns import GroupColumns
+
+SLOT_BYTES: Final = 16 << 20
+"""Size of a slot, unless one object is larger. MORI copies this much in a third of a millisecond.
+Starting a copy on the device takes only a small part of this time."""
+
+STORE_SLOTS: Final = 2
+"""Slots of a store in device memory. It has as many in host memory."""
+
+LOAD_SLOTS: Final = 4
+"""Slots of all loads in device memory. The link idles between two calls of one thread to MORI."""
+
+LOAD_HOST_SLOTS: Final = 16
+"""Slots of all loads in host memory. While the device reads them, the CPU submits the next step."""
+
+_SLOT_ALIGNMENT: Final = 256
+"""The size of a slot is a multiple of this, so torch can view a slot as elements of any type."""
+
+
+@attrs.frozen(eq=False)
+class Slot:
+    """A buffer for objects. ``columns`` tells MORI where the objects of each group are in it."""
+
+    buffer: torch.Tensor
+    columns: dict[int, GroupColumns]
+
+
+@attrs.frozen(eq=False)
+class DeviceSlot(Slot):
+    """A slot in device memory, with the stream that runs all work on it."""
+
+    stream: torch.Stream
+    _lock: threading.Lock = attrs.field(factory=threading.Lock)
+
+    @contextlib.contextmanager
+    def selected(self) -> Iterator[None]:
+        """Queues this thread's work on the stream, with no work of other threads in between."""
+        with self._lock, torch.inference_mode(), self.stream:
+            yield
+
+
+@attrs.frozen(eq=False)
+class Ring:
+    """The slots of one transfer."""
+
+    on_device: tuple[DeviceSlot, ...]
+    in_host: tuple[Slot, ...]
+
+
+class Staging:
+    """Has ``thread_count`` rings for loads and as many for stores, so neither waits for the other.
+
+    ``host_memory`` allocates host memory. If KV memory is on a GPU, umbp pins this host memory.
+    """
+
+    def __init__(
+        self, memory: KVMemory, thread_count: int, host_memory: Callable[[int], Any]
+    ) -> None:
+        first = memory.regions[0]
+        device = first.tensor.device
+        size = max(SLOT_BYTES, *(layout.object_bytes for layout in memory.layouts))
+        self.slot_bytes = size = -(-size // _SLOT_ALIGNMENT) * _SLOT_ALIGNMENT
+
+        def share(slots: int) -> int:
+            return max(2, slots // thread_count // (size // SLOT_BYTES))
+
+        counts = {
+            TransferKind.LOAD: (share(LOAD_SLOTS), share(LOAD_HOST_SLOTS)),
+            TransferKind.STORE: (STORE_SLOTS, STORE_SLOTS),
+        }
+        device_count, host_count = map(sum, zip(*counts.values(), strict=True))
+        # A server maps whole allocations. On a new stream, torch reuses none of the model's.
+        with torch.Stream(device=device):
+            on_device = device_buffer(thread_count * device_count * size, device)
+        host = host_memory(thread_count * host_count * size)
+        in_host = torch.frombuffer(host, dtype=torch.uint8)
+        if first.device_type == "cuda":
+            pin(host, first.device_index)
+        self.device_region = _region(on_device, first.device_type, first.device_index)
+        self.host_region = _region(in_host, "cpu", None)
+        # With priority, because MORI's next call waits for the kernel that empties its slot.
+        device_slots = (
+            DeviceSlot(piece, _columns(piece, memory), torch.Stream(device=device, priority=-1))
+            for piece in on_device.view(-1, size)
+        )
+        host_slots = (Slot(piece, _columns(piece, memory)) for piece in in_host.view(-1, size))
+        self._idle = {kind: queue.SimpleQueue[Ring]() for kind in counts}
+        for kind, (device_count, host_count) in [*counts.items()] * thread_count:
+            self._idle[kind].put(
+                Ring(
+                    tuple(next(device_slots) for _ in range(device_count)),
+                    tuple(next(host_slots) for _ in range(host_count)),
+                )
+            )
+
+    @contextlib.contextmanager
+    def ring(self, kind: TransferKind) -> Iterator[Ring]:
+        """Lends a ring to a transfer, and takes it back when all copies have ended."""
+        ring = self._idle[kind].get()
+        with contextlib.ExitStack() as ending:
+            ending.callback(self._idle[kind].put, ring)
+            # Wait after an error, too: queued copies still use the slots and KV memory.
+            for slot in ring.on_device:
+                ending.callback(slot.stream.synchronize)
+            yield ring
+
+
+def _columns(buffer: torch.Tensor, memory: KVMemory) -> dict[int, GroupColumns]:
+    sizes = {layout.group_index: layout.object_bytes for layout in memory.layouts}
+    return {
+        group: GroupColumns(
+            ObjectLayout(group, len(buffer) // size, [buffer.data_ptr()], [size], [size])
+        )
+        for group, size in sizes.items()
+    }
+
+
+def _region(buffer: torch.Tensor, device_type: str, device_index: int | None) -> MemoryRegion:
+    tensor = buffer.view(torch.int8)
+    return MemoryRegion(tensor, tensor.data_ptr(), tensor.numel(), device_type, device_index)
