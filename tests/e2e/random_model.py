@@ -8,6 +8,7 @@ stream, so the KV decides the next token. ``test_engine_corruption.py`` proves i
 
 import json
 import math
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final
 
@@ -96,11 +97,11 @@ def make_model(folder: Path, config: dict[str, Any], *, seed: int = 0, device: s
     return write_config(folder, config)
 
 
-def register_random_loader() -> str:
+def register_random_loader(fill: Callable[[Any], None] | None = None) -> str:
     """Gives vLLM a loader that fills a model without a checkpoint, and returns its load format.
 
     For models whose checkpoints transformers cannot write. Every rank gets the same shards, so
-    tests of several ranks need a checkpoint.
+    tests of several ranks need a checkpoint. ``fill`` may set other weights than the usual ones.
     """
     import torch
     from vllm.model_executor.model_loader import register_model_loader
@@ -113,6 +114,9 @@ def register_random_loader() -> str:
 
         @torch.no_grad()
         def load_weights(self, model: Any, model_config: Any) -> None:
+            if fill is not None:
+                fill(model)
+                return
             device = next(model.parameters()).device
             generator = torch.Generator(device).manual_seed(1)
             for name, parameter in model.named_parameters():

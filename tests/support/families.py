@@ -1,7 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
 """Gets the KV cache groups of model families from vLLM's own model code, without a GPU.
 
-    python -m sim.families FOLDER [FAMILY ...]
+    python tests/support/families.py FOLDER [FAMILY ...]
 
 This pickles the ``KVCacheConfig`` of each family into a folder. vLLM builds the models on PyTorch's
 meta device and plans their KV caches as if this machine had an NVIDIA H100. No kernel runs. Empty
@@ -77,7 +77,11 @@ FAMILIES: Final[dict[str, dict[str, Any]]] = {
         "qk_rope_head_dim": 64,
         "v_head_dim": 128,
         "mla_use_nope": True,
+        "mla_use_output_gate": True,
+        "attn_res_block_size": 4,
         "linear_attn_config": {
+            "use_full_rank_gate": True,  # Without it, vLLM builds the layers of Kimi-Linear.
+            "gate_lower_bound": -5.0,
             "kda_layers": [1, 2, 3, 5, 6, 7],
             "full_attn_layers": [4, 8],
             "head_dim": 128,
@@ -130,7 +134,7 @@ FAMILIES: Final[dict[str, dict[str, Any]]] = {
         "indexer_kv_heads": 1,
         "indexer_head_dim": 128,
         "indexer_budget": 2048,
-        "indexer_compress_ratio": 16,
+        "indexer_compress_ratio": 4,
     },
     "Granite 4": {
         "architectures": ["GraniteMoeHybridForCausalLM"],
