@@ -59,7 +59,7 @@ def spread(values: Sequence[float]) -> tuple[float, float, float]:
     """Returns the median, and its distance to both quartiles."""
     if len(values) == 1:
         return values[0], 0.0, 0.0
-    first, middle, third = statistics.quantiles(values, n=4)
+    first, middle, third = statistics.quantiles(values, n=4, method="inclusive")
     return middle, middle - first, third - middle
 
 

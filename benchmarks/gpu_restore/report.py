@@ -39,7 +39,7 @@ def quartiles_s(record: Mapping[str, Any], name: str, field: str) -> tuple[float
     values = [sample[field] for sample in record["samples"][name]]
     if len(values) < 2:
         return values[0], values[0]
-    first, _, third = statistics.quantiles(values, n=4)
+    first, _, third = statistics.quantiles(values, n=4, method="inclusive")
     return first, third
 
 
