@@ -12,7 +12,6 @@ import pytest
 import torch
 from engine import Answer, full_blocks, prompt
 from engine_process import EngineProcess, Engines
-from families import FAMILIES
 from gpu_engines import on_a_gpu
 
 pytestmark = [
@@ -135,11 +134,14 @@ def test_loads_into_blocks_that_ended_requests_have_just_freed(
 
 @pytest.mark.parametrize(
     ("model", "token_count"),
-    # The families have more kinds of cache groups. Those that need further packages are skipped.
+    # test_families_gpu.py has the other families. Those that need further packages are skipped.
     [
         *(("lfm", count) for count in (129, 257, 305, 1500)),
         *(("qwen_next", count) for count in (641, 657, 1281, 1900)),
-        *((family, 1900) for family in FAMILIES),
+        *(
+            (family, 1900)
+            for family in ("DeepSeek-V4", "GLM 5", "MiniMax M3", "Gemma 4", "Llama 4")
+        ),
     ],
 )
 def test_a_hybrid_is_restored_where_the_prefix_cache_ends(
