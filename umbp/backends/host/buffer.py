@@ -8,20 +8,33 @@ the capacity (vLLM issue 53042).
 """
 
 import ctypes
+import logging
 import mmap
+import time
 import weakref
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
+import numpy as np
+import numpy.typing as npt
 import torch
 
+from umbp.backends.host import limits
 from umbp.errors import ConfigError
 from umbp.options import format_size
 
+logger = logging.getLogger(__name__)
+
+_TOUCH_THREADS: Final = 8
+"""The driver faults pages in on one thread. Doing that for it makes pinning three times as fast."""
+_PROGRESS_S: Final = 5.0
+
 _MPOL_PREFERRED: Final = 1
 _WIPE_ON_FORK: Final = 18  # madvise(2). Module mmap does not name it.
-_REGISTER_PORTABLE: Final = 1
+_REGISTER_FLAGS: Final = 1 | 2  # Portable and mapped: every GPU may use it, also from kernels.
 _NODES: Final = Path("/sys/devices/system/node")
 
 
@@ -50,41 +63,82 @@ def open_buffer(  # noqa: PLR0913 - keyword-only
             f"a pool of {format_size(size_bytes)} cannot be allocated ({error}); lower option "
             "total_capacity_bytes or capacity_bytes"
         ) from error
+    # A core dump with the pool would take hours, and reveal prompts.
+    advice = [mmap.MADV_HUGEPAGE, mmap.MADV_DONTDUMP]
     if file is None:
         # Without this, the kernel would copy each page that is written after a fork. The child must
         # not lack the mapping: it would unmap what is there by then when it deletes the tensor.
+        advice.append(_WIPE_ON_FORK)
+    for one in advice:
         with suppress(OSError):  # Some kernels, such as gVisor's, do not have it.
-            mapping.madvise(_WIPE_ON_FORK)
+            mapping.madvise(one)
     # Finalizers of the ctypes array run before the memory is unmapped. Those of ``mapping`` do not.
     memory = (ctypes.c_uint8 * size_bytes).from_buffer(mapping)
     tensor = torch.frombuffer(memory, dtype=torch.uint8)
     if numa_node is not None:
         _prefer_node(tensor.data_ptr(), size_bytes, numa_node)
-    if prefault:
-        tensor.zero_()
-    if device_type == "cuda":
-        pin(memory, device_index)
+    if prefault or device_type == "cuda":
+        for piece in _touched_pieces(tensor.numpy(), is_shared=file is not None):
+            if device_type == "cuda":
+                _register(memory, piece, device_index, is_shared=file is not None)
     return tensor
 
 
 def pin(memory: Any, device_index: int | None) -> None:
-    """Registers host memory with the GPU driver until it is freed, or raises ``ConfigError``.
+    """Registers a small buffer with the GPU driver until it is freed, or raises ``ConfigError``.
 
     ``pin`` adds a finalizer to ``memory``, and Python runs the newest finalizer first. So if you
     free the memory in a finalizer of your own, add yours before you call ``pin``.
     """
-    tensor = torch.frombuffer(memory, dtype=torch.uint8)
+    _register(memory, slice(0, None), device_index, is_shared=False)
+
+
+def _touched_pieces(memory: npt.NDArray[np.uint8], *, is_shared: bool) -> Iterator[slice]:
+    """Faults the pages of each piece in, and yields the piece. Logs the progress."""
+
+    def touch(pages: npt.NDArray[np.uint8]) -> None:
+        if is_shared:
+            pages.max(initial=0)  # Another rank may have stored objects. Reading allocates, too.
+        else:
+            pages.fill(0)
+
+    begun_s = logged_s = time.monotonic()
+    with ThreadPoolExecutor(_TOUCH_THREADS, "umbp-prefault") as threads:
+        for begin in range(0, len(memory), limits.PIECE_BYTES):
+            piece = slice(begin, min(begin + limits.PIECE_BYTES, len(memory)))
+            list(
+                threads.map(touch, np.array_split(memory[piece][:: mmap.PAGESIZE], _TOUCH_THREADS))
+            )
+            yield piece
+            now_s = time.monotonic()
+            if now_s - (begun_s if piece.stop == len(memory) else logged_s) >= _PROGRESS_S:
+                logged_s = now_s
+                logger.info(
+                    "host memory: %s of %s are ready after %.0f s",
+                    format_size(piece.stop),
+                    format_size(len(memory)),
+                    now_s - begun_s,
+                )
+
+
+def _register(memory: Any, piece: slice, device_index: int | None, *, is_shared: bool) -> None:
+    whole = torch.frombuffer(memory, dtype=torch.uint8)
+    address, size_bytes = whole[piece].data_ptr(), len(whole[piece])
     cuda: Any = torch.cuda  # With ROCm, these calls go to HIP under the same names.
     runtime = cuda.cudart()
     with torch.cuda.device(device_index):
-        status = runtime.cudaHostRegister(tensor.data_ptr(), len(tensor), _REGISTER_PORTABLE)
-    if int(status) != 0:
-        raise ConfigError(
-            f"the GPU driver refuses to register {format_size(len(tensor))} of host memory (error "
-            f"{int(status)}); raise the limit of locked memory (ulimit -l) or lower option "
-            "total_capacity_bytes or capacity_bytes"
+        status = int(runtime.cudaHostRegister(address, size_bytes, _REGISTER_FLAGS))
+    if status != 0:
+        taken = f" after the first {format_size(piece.start)}" if piece.start else ""
+        own = (
+            "set option dedup_tp_replicated_kv to false (each rank then registers only its share), "
         )
-    weakref.finalize(memory, runtime.cudaHostUnregister, tensor.data_ptr()).atexit = False
+        raise ConfigError(
+            f"the GPU driver refuses to register {format_size(len(whole))} of host memory (error "
+            f"{status}{taken}); {own if is_shared else ''}lower option total_capacity_bytes or "
+            "capacity_bytes, or raise the limit of locked memory (ulimit -l)"
+        )
+    weakref.finalize(memory, runtime.cudaHostUnregister, address).atexit = False
 
 
 def _prefer_node(address: int, size_bytes: int, node: int) -> None:

@@ -90,7 +90,9 @@ class PoolOptions:
         self.share_bytes(site.rank_count)
         if site.has_workers:
             self.require_numa_node()
-            self.resolve_capacity_bytes(site.rank_count, is_plan=True)
+            # Only now can the sum be checked: later, some ranks have taken their share already.
+            pool_count = site.rank_count * site.engine_count
+            self._require_memory(site.rank_count, site.engine_count, pool_count, memory_limits())
 
     def require_numa_node(self) -> None:
         """Raises ``ConfigError`` if this machine lacks the NUMA node in option ``numa_node``."""
@@ -129,21 +131,27 @@ class PoolOptions:
         The pools of all ranks together must not be larger than the machine's memory. This rank's
         pool must also fit into the memory that is available now, unless ``is_plan`` is set.
         """
-        name, given, capacity = self._share(rank_count)
-        limits = limits or memory_limits()
+        self._require_memory(rank_count, 1, 0 if is_plan else 1, limits or memory_limits())
+        return self._share(rank_count)[2]
+
+    def _require_memory(
+        self, rank_count: int, engine_count: int, new_count: int, limits: MemoryLimits | None
+    ) -> None:
+        """Checks all pools against the whole memory, and ``new_count`` against what is free."""
         if limits is None:
-            return capacity
-        if capacity * rank_count > limits.total_bytes:
+            return
+        name, given, capacity = self._share(rank_count)
+        if capacity * rank_count * engine_count > limits.total_bytes:
             there = f"this machine has {format_size(limits.total_bytes)} in all"
-        elif capacity > limits.available_bytes and not is_plan:
+        elif capacity * new_count > limits.available_bytes:
             there = f"{format_size(limits.available_bytes)} are available"
         else:
-            return capacity
-        most = min(limits.available_bytes, limits.total_bytes)
-        each = ""
-        if name == "capacity_bytes" and rank_count > 1:
-            most //= rank_count
-            each = f" on each of {rank_count} ranks"
+            return
+        count, noun = engine_count, "data-parallel engines"
+        if name == "capacity_bytes":
+            count, noun = engine_count * rank_count, "ranks"
+        each = f" on each of {count} {noun}" if count > 1 else ""
+        most = min(limits.available_bytes, limits.total_bytes) // count
         raise ConfigError(
             f"option {name} is {format_size(given)}{each}, but {there}; set it to at most "
             f"{format_size(most)}"

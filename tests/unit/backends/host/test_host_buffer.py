@@ -3,8 +3,11 @@
 
 import contextlib
 import ctypes
+import gc
 import mmap
 import os
+import re
+from pathlib import Path
 
 import pytest
 import torch
@@ -36,30 +39,84 @@ def test_memory_is_taken_when_asked_for_and_given_back_with_its_last_view(prefau
     assert resident_bytes() - before < SIZE * 0.1
 
 
-def test_memory_of_a_gpu_s_pool_is_unregistered_before_it_is_freed(monkeypatch):
-    def is_mapped(address):
-        with open("/proc/self/maps") as maps:
-            bounds = [line.split()[0].split("-") for line in maps]
-        return any(int(first, 16) <= address < int(last, 16) for first, last in bounds)
+def mapping_flags(address):
+    """Returns the kernel's flags of the mapping at an address, or None if there is none."""
+    text = Path("/proc/self/smaps").read_text()
+    for first, last, flags in re.findall(r"(?ms)^(\w+)-(\w+) .*?^VmFlags:(.*?)$", text):
+        if int(first, 16) <= address < int(last, 16):
+            return flags.split()
+    return None
 
-    class FakeRuntime:
-        registered = None
-        was_mapped = None
 
-        def cudaHostRegister(self, address, size, _):  # noqa: N802
-            self.registered = address, size
-            return 0
+class FakeRuntime:
+    def __init__(self):
+        self.limit_bytes = SIZE
+        self.registered = {}
+        self.were_mapped = []
 
-        def cudaHostUnregister(self, address):  # noqa: N802
-            self.was_mapped = address == self.registered[0] and is_mapped(address)
+    def cudaHostRegister(self, address, size, _):  # noqa: N802
+        if sum(self.registered.values()) + size > self.limit_bytes:
+            return 2
+        self.registered[address] = size
+        return 0
 
-    runtime = FakeRuntime()
-    monkeypatch.setattr(torch.cuda, "cudart", lambda: runtime)
+    def cudaHostUnregister(self, address):  # noqa: N802
+        del self.registered[address]
+        self.were_mapped.append(mapping_flags(address) is not None)
+
+
+@pytest.fixture
+def runtime(monkeypatch):
+    fake = FakeRuntime()
+    monkeypatch.setattr(torch.cuda, "cudart", lambda: fake)
     monkeypatch.setattr(torch.cuda, "device", lambda index: contextlib.nullcontext())
+    monkeypatch.setattr("umbp.backends.host.limits.PIECE_BYTES", 12 << 20)
+    return fake
+
+
+@pytest.fixture
+def shared_file():
+    file = os.memfd_create("pool")
+    os.ftruncate(file, SIZE)
+    yield Path(f"/proc/self/fd/{file}")
+    os.close(file)
+
+
+def test_a_gpu_s_pool_is_registered_in_pieces_and_unregistered_before_it_is_freed(runtime):
     buffer = open_buffer(SIZE, device_type="cuda", device_index=0)
-    assert runtime.registered == (buffer.data_ptr(), SIZE)
+    pieces = {at - buffer.data_ptr(): size for at, size in runtime.registered.items()}
+    assert pieces == {0: 12 << 20, 12 << 20: 12 << 20, 24 << 20: 8 << 20}
     del buffer
-    assert runtime.was_mapped
+    assert runtime.were_mapped == [True] * 3
+
+
+def test_a_long_start_logs_its_progress(runtime, monkeypatch, caplog):
+    monkeypatch.setattr("umbp.backends.host.buffer._PROGRESS_S", 0)
+    caplog.set_level("INFO", "umbp")
+    open_buffer(SIZE, device_type="cuda", device_index=0)
+    assert re.findall(r"(\d+) MiB of 32 MiB", caplog.text) == ["12", "24", "32"]
+
+
+def test_a_shared_pool_that_the_driver_refuses_names_the_way_out(runtime, shared_file):
+    runtime.limit_bytes = SIZE - 1
+    with pytest.raises(ConfigError, match=r"after the first 24 MiB.*dedup_tp_replicated_kv"):
+        open_buffer(SIZE, device_type="cuda", device_index=0, file=shared_file)
+    gc.collect()
+    assert not runtime.registered
+
+
+def test_touching_shared_memory_allocates_it_and_keeps_its_content(shared_file):
+    first = open_buffer(SIZE, file=shared_file)
+    first[0] = 7
+    assert open_buffer(SIZE, file=shared_file, prefault=True)[0] == 7
+    assert shared_file.stat().st_blocks * 512 >= SIZE
+
+
+def test_a_pool_asks_for_huge_pages_and_stays_out_of_core_dumps(shared_file):
+    for buffer in (open_buffer(SIZE), open_buffer(SIZE, file=shared_file)):
+        flags = mapping_flags(buffer.data_ptr())
+        assert "dd" in flags
+        assert ("hg" in flags) == Path("/sys/kernel/mm/transparent_hugepage").exists()
 
 
 def in_a_forked_child(read):

@@ -20,11 +20,13 @@ def write(root, path, text):
     (root / path).write_text(text)
 
 
-def write_v2(root, group, *, limit, used, inactive=0):
+def write_v2(root, group, *, limit, used, inactive=0, active=0):
     folder = f"sys/fs/cgroup/{group}"
     write(root, f"{folder}/memory.max", f"{limit}\n")
     write(root, f"{folder}/memory.current", f"{used}\n")
-    write(root, f"{folder}/memory.stat", f"anon 1\ninactive_file {inactive}\n")
+    write(
+        root, f"{folder}/memory.stat", f"anon 1\ninactive_file {inactive}\nactive_file {active}\n"
+    )
 
 
 def test_without_a_limited_group_the_machine_counts(root):
@@ -34,6 +36,11 @@ def test_without_a_limited_group_the_machine_counts(root):
 
 def test_a_group_limit_counts_less_what_is_used_and_cannot_be_reclaimed(root):
     write_v2(root, "", limit=4 * GIB, used=3 * GIB, inactive=2 * GIB)
+    assert memory_limits(root) == MemoryLimits(4 * GIB, 3 * GIB)
+
+
+def test_weights_that_were_read_twice_can_be_reclaimed_too(root):
+    write_v2(root, "", limit=4 * GIB, used=3 * GIB, inactive=GIB, active=GIB)
     assert memory_limits(root) == MemoryLimits(4 * GIB, 3 * GIB)
 
 

@@ -5,6 +5,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from umbp.backends.base import HostSite
 from umbp.backends.host.limits import MemoryLimits
 from umbp.backends.host.options import DEFAULT_TOTAL_CAPACITY_BYTES, PoolOptions
 from umbp.errors import ConfigError
@@ -113,3 +114,24 @@ def test_a_plan_is_refused_only_for_memory_that_this_machine_never_has():
 def test_a_size_without_its_unit_is_refused():
     with pytest.raises(ConfigError, match=r'is 32 bytes, which holds no KV; write .* "32GiB"$'):
         PoolOptions(total_capacity_bytes=32).share_bytes(1)
+
+
+@pytest.mark.parametrize(
+    ("total_gib", "engines", "message"),
+    [
+        (800, 1, "800 GiB, but 200 GiB are available; set it to at most 200 GiB"),
+        (100, 4, "100 GiB on each of 4 data-parallel engines, but 200 GiB .* at most 50 GiB"),
+    ],
+)
+def test_all_pools_of_a_host_together_must_fit_into_free_memory(
+    monkeypatch, total_gib, engines, message
+):
+    limits = MemoryLimits(total_bytes=2 << 40, available_bytes=200 << 30)
+    monkeypatch.setattr("umbp.backends.host.options.memory_limits", lambda: limits)
+    site = HostSite(rank_count=8, engine_count=engines)
+    options = PoolOptions(total_capacity_bytes=total_gib << 30)
+    with pytest.raises(ConfigError, match=message):
+        options.check_host(site)
+    PoolOptions(total_capacity_bytes=(200 << 30) // engines).check_host(site)
+    # Once the workers run, the memory that they have taken is no longer free.
+    options.check_host(HostSite(rank_count=8, has_workers=False))
