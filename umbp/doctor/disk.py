@@ -1,18 +1,19 @@
 # SPDX-License-Identifier: Apache-2.0
 """Checks the disk that option ``disk_path`` names."""
 
-import mmap
 import os
 import tempfile
 import time
 from pathlib import Path
 from typing import Final
 
-from umbp.backends.pool.object_files import ObjectFiles
+from umbp.backends.cache.disk.folder import FULL, check_folder, own_folder
+from umbp.backends.cache.disk.segments import new_pages
+from umbp.backends.cache.disk.store import SegmentStore
 from umbp.doctor.finding import Finding, fail, ok, skip, warn
 from umbp.doctor.host import Host
 from umbp.doctor.plan import EnginePlan
-from umbp.errors import BackendError
+from umbp.errors import BackendError, ConfigError
 from umbp.options import format_size
 
 _OBJECT_BYTES: Final = 8 << 20
@@ -26,14 +27,23 @@ def disk(host: Host, plan: EnginePlan) -> Finding:
     name = plan.option("disk_path")
     if not name:
         return skip("not asked for")
-    folder = Path(name)
-    place = folder if folder.is_dir() else folder.parent
+    try:
+        place = check_folder(name)
+    except ConfigError as error:
+        what, _, advice = str(error).rpartition("; ")
+        return fail(what, advice)
+    folder = own_folder(name)
+    if folder.is_newer:
+        what = f"{place} has format {folder.format}, so this umbp would use only host memory"
+        return warn(what, "upgrade umbp, or set option disk_path to another directory")
     try:
         write_speed, read_speed = _measure(place)
     except (OSError, BackendError) as error:
+        if isinstance(error, OSError) and error.errno in FULL:
+            return warn(f"{place} is full", "free some space, or lower option disk_capacity_bytes")
         return fail(f"{place} cannot be used: {error}", "set option disk_path to another directory")
     room = (host.free_bytes(str(place)) or 0) + sum(
-        file.stat().st_size for file in folder.glob("*/*.data")
+        file.stat().st_size for file in folder.path.glob("*/*.data")
     )
     what = (
         f"{format_size(room)} for objects, writes {format_size(write_speed)}/s, "
@@ -50,18 +60,17 @@ def disk(host: Host, plan: EnginePlan) -> Finding:
 
 def _measure(place: Path) -> tuple[int, int]:
     """Writes and reads test objects. Returns (write speed, read speed) in bytes per second."""
-    target = memoryview(mmap.mmap(-1, _OBJECT_BYTES))
+    target = new_pages(_OBJECT_BYTES)
     target[:] = os.urandom(_OBJECT_BYTES)
     keys = [b"%d" % number for number in range(_OBJECTS)]
     with tempfile.TemporaryDirectory(prefix="umbp-doctor-", dir=place) as folder:
-        files = ObjectFiles(Path(folder), _OBJECT_BYTES * _OBJECTS * 2)
+        files = SegmentStore(Path(folder), 1 << 40)
         times = [time.monotonic()]
         for key in keys:
-            files.append([key], [target], _OBJECT_BYTES)
+            files.write([key], [target], _OBJECT_BYTES)
         times.append(time.monotonic())
         for key in keys:
-            files.read(key, _OBJECT_BYTES, target)
+            files.read([key], [target], _OBJECT_BYTES)
         times.append(time.monotonic())
-        files.close()
     written_s, read_s = times[1] - times[0], times[2] - times[1]
     return int(_OBJECT_BYTES * _OBJECTS / written_s), int(_OBJECT_BYTES * _OBJECTS / read_s)

@@ -1,7 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
 """umbp's private folder in ``disk_path``. The volume around it may have any owner and mode.
 
-    umbp-UID/
+    umbp-uidN/
         format                    the number of the newest format in here, as text
         epoch                     see ``umbp.backends.shared_epoch``
         manifests/NAMESPACE.json  the model and the configuration that a namespace stands for
@@ -12,6 +12,7 @@ In format 1, ``disk_path`` itself was this folder. Such a folder stays where it 
 
 import contextlib
 import errno
+import fcntl
 import json
 import logging
 import os
@@ -30,6 +31,8 @@ from umbp.errors import ConfigError
 from umbp.private_files import open_locked
 
 logger = logging.getLogger(__name__)
+
+_NAME: Final = "umbp-uid"
 
 FULL: Final = (errno.ENOSPC, errno.EDQUOT)
 """The errors of a volume without free space."""
@@ -126,10 +129,20 @@ def locked(rank_folder: Path) -> Iterator[int]:
         os.close(lock)
 
 
+def is_locked(rank_folder: Path) -> bool:
+    """Returns whether an engine uses a rank's folder. Works on a read-only volume."""
+    try:
+        with contextlib.suppress(FileNotFoundError), (rank_folder / "lock").open("rb") as file:
+            fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return True
+    return False
+
+
 def find_folders(disk_path: str | Path) -> list[DiskFolder]:
     """Returns the folders of all users in ``disk_path``. Changes nothing."""
     volume = Path(disk_path).resolve()
-    paths = sorted(path for path in volume.glob("umbp-*") if path.name[5:].isdecimal())
+    paths = sorted(path for path in volume.glob(f"{_NAME}*") if path.name[len(_NAME):].isdecimal())
     if any(volume.glob("dp*-rank*/lock")):
         paths.append(volume)
     return [DiskFolder(path) for path in paths]
@@ -137,7 +150,7 @@ def find_folders(disk_path: str | Path) -> list[DiskFolder]:
 
 def own_folder(disk_path: str | Path) -> DiskFolder:
     """Returns the folder that an engine of this user takes. It may not exist yet."""
-    usual = DiskFolder(Path(disk_path).resolve() / f"umbp-{os.geteuid()}")
+    usual = DiskFolder(Path(disk_path).resolve() / f"{_NAME}{os.geteuid()}")
     found = find_folders(disk_path)
     if usual in found:
         return usual
