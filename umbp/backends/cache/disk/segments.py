@@ -122,6 +122,9 @@ class Segment:
             return self._fixed_bytes
         return HEADER_BYTES + self.slot_count * self._disk_bytes
 
+    def index_bytes(self) -> int:
+        return _file_bytes(self._index_path)
+
     def written_s(self) -> float:
         """Returns when an object was last written to this segment."""
         with contextlib.suppress(FileNotFoundError):

@@ -114,7 +114,8 @@ class SegmentStore:
                 self._read_only.append(segment)
         self._read_only.sort(key=Segment.written_s, reverse=True)
         self.index.link_loaded()
-        if self.used_bytes > self.capacity_bytes:
+        # Format 1 did not count its index files. A full disk of that format must open whole.
+        if self.used_bytes - sum(map(Segment.index_bytes, self._read_only)) > self.capacity_bytes:
             for segment in sorted(self.index.segments.values(), key=Segment.written_s):
                 if self.used_bytes > self.capacity_bytes + _MOVED_AT_START_BYTES_MAX:
                     self._drop(segment)

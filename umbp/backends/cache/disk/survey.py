@@ -1,7 +1,8 @@
 # SPDX-License-Identifier: Apache-2.0
 """Says whose KV is on a disk. Changes nothing and takes no lock, so engines may run meanwhile."""
 
-from collections import Counter
+from collections import Counter, defaultdict
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -11,8 +12,11 @@ import numpy.typing as npt
 
 from umbp.backends.cache.disk import segments
 from umbp.backends.cache.disk.folder import DiskFolder
-from umbp.backends.cache.disk.formats import UNREADABLE, NewerFormat, Records
+from umbp.backends.cache.disk.formats import UNREADABLE, NewerFormat, Records, Table
 from umbp.keys import NAMESPACE_BYTES
+
+_Kind = tuple[bytes, int, bool]
+"""The first three fields of ``StoredKV``."""
 
 
 @attrs.frozen
@@ -45,8 +49,10 @@ def survey(folder: DiskFolder, dp_index: int | None = None) -> list[StoredKV]:
 def survey_ranks(folder: DiskFolder, rank_folders: list[Path]) -> list[StoredKV]:
     """Returns everything in the folders of these ranks, the largest first."""
     epoch = saved_epoch(folder)
-    counts: Counter[tuple[bytes, int, bool]] = Counter()
-    sizes: Counter[tuple[bytes, int, bool]] = Counter()
+    counts: Counter[_Kind] = Counter()
+    sizes: Counter[_Kind] = Counter()
+    # Format 1 may have several copies of an object. These are the ids, by kind and size.
+    copies: defaultdict[tuple[_Kind, int], list[npt.NDArray[np.uint64]]] = defaultdict(list)
     for stem in (stem for path in rank_folders for stem in segments.stems(path)):
         try:
             table = segments.read_table(stem)
@@ -56,24 +62,36 @@ def survey_ranks(folder: DiskFolder, rank_folders: list[Path]) -> list[StoredKV]
         if table.format == UNREADABLE:
             sizes[b"", UNREADABLE, False] += segments.file_bytes(stem)
             continue
-        records = table.records
-        each = table.shape.object_bytes if table.extents is None else table.extents[:, 1]
-        namespaces = records["key"].astype(f"V{NAMESPACE_BYTES}")
-        is_current = np.full(len(records), True) if epoch is None else epochs(records) == epoch
-        is_left = records["id"] != 0
-        while is_left.any():
-            first = is_left.argmax()
-            is_like = (
-                is_left & (namespaces == namespaces[first]) & (is_current == is_current[first])
-            )
-            kind = (namespaces[first].tobytes(), table.format, bool(is_current[first]))
-            counts[kind] += int(is_like.sum())
-            sizes[kind] += int((is_like * each).sum())
-            is_left &= ~is_like
+        for kind, size_bytes, ids in _kinds(table, epoch):
+            if table.format == 1:
+                copies[kind, size_bytes].append(ids)
+            else:
+                counts[kind] += len(ids)
+                sizes[kind] += len(ids) * size_bytes
+    for (kind, size_bytes), parts in copies.items():
+        count = 1 + int(np.count_nonzero(np.diff(np.sort(np.concatenate(parts)))))
+        counts[kind] += count
+        sizes[kind] += count * size_bytes
     return [
         StoredKV(*kind, *folder.load_manifest(kind[0]), counts[kind], size_bytes)
         for kind, size_bytes in sizes.most_common()
     ]
+
+
+def _kinds(table: Table, epoch: int | None) -> Iterator[tuple[_Kind, int, npt.NDArray[np.uint64]]]:
+    """Groups a segment's objects. Yields (kind, size of each object, ids)."""
+    records, count = table.records, len(table.records)
+    sizes = np.full(count, table.shape.object_bytes) if table.extents is None else table.extents[:, 1]
+    namespaces = records["key"].astype(f"V{NAMESPACE_BYTES}")
+    is_current = np.full(count, True) if epoch is None else epochs(records) == epoch
+    is_left = records["id"] != 0
+    while is_left.any():
+        at = is_left.argmax()
+        is_like = is_left & (sizes == sizes[at]) & (is_current == is_current[at])
+        is_like &= namespaces == namespaces[at]
+        kind = (namespaces[at].tobytes(), table.format, bool(is_current[at]))
+        yield kind, int(sizes[at]), records["id"][is_like]
+        is_left &= ~is_like
 
 
 def epochs(records: Records) -> npt.NDArray[np.uint64]:

@@ -36,7 +36,8 @@ _LOADS_FIRST_S: Final = 0.1
 """How long a write waits for reads to end. Without this limit, a busy engine would never write."""
 
 _CHAINS_MAX: Final = 4096
-_TOUCHES_MAX: Final = 1024
+_SKIPPED_MAX: Final = 16_384
+_TOUCHES_MAX: Final = 256
 
 
 @attrs.frozen(kw_only=True)
@@ -266,7 +267,7 @@ class Writer:
         with self._lock:
             self.skipped_count += missing_count
             self._skipped[chain.keys[-1]] = None
-            if len(self._skipped) > 4 * _CHAINS_MAX:
+            if len(self._skipped) > _SKIPPED_MAX:
                 self._skipped.popitem(last=False)
 
     def _has(self, keys: Sequence[bytes]) -> list[bool]:

@@ -38,7 +38,7 @@ def load(rig, keys):
 
 
 def hit_on_the_gpu(rig, keys):
-    assert all(rig.pool.refresh(Prefix(keys, PrefixUse.IDLE, 1)).result(PATIENCE_S))
+    assert all(rig.pool.refresh(Prefix(keys, PrefixUse.IDLE, "request")).result(PATIENCE_S))
 
 
 @pytest.mark.parametrize("use", [load, hit_on_the_gpu, DiskRig.store])
