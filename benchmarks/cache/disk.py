@@ -6,7 +6,9 @@ python benchmarks/disk.py /nvme --object-kib 128 --check
 """
 
 import argparse
+import functools
 import mmap
+import random
 import os
 import statistics
 import sys
@@ -16,8 +18,10 @@ from pathlib import Path
 
 from umbp.backends.cache.base import Chain
 from umbp.backends.cache.manager import LocalManager
-from umbp.backends.pool.disk import DiskTier
-from umbp.backends.pool.object_files import PAGE_BYTES, ObjectFiles
+from umbp.backends.cache.disk.folder import open_folder
+from umbp.backends.cache.disk.store import SegmentStore
+from umbp.backends.cache.disk.tier import DiskTier
+from umbp.backends.cache.disk.writer import DiskShare
 
 SHARE_MIN = 0.8
 """Lowest allowed speed, as a share of the plain copy's speed."""
@@ -38,21 +42,41 @@ def plain(folder: Path, memory: memoryview, object_bytes: int) -> tuple[float, f
     return times[1] - times[0], times[2] - times[1]
 
 
-def tier(folder: Path, memory: memoryview, object_bytes: int) -> tuple[float, float]:
+def age(share: DiskShare, pages: memoryview) -> None:
+    """Fills a disk three times with 16 prompts at a time, which grow by a few blocks in turn."""
+    folder = share.folder.rank_folder(0, 0)
+    folder.mkdir()
+    store, chance = SegmentStore(folder, share.capacity_bytes), random.Random(1)
+    ends: dict[int, bytes | None] = {}
+    for _ in range(3 * share.capacity_bytes // (4 * len(pages))):
+        keys = [chance.randbytes(60) for _ in range(chance.randint(1, 7))]
+        prompt = chance.randrange(16)
+        store.write(keys, [pages] * len(keys), len(pages), ends.get(prompt))
+        ends[prompt] = keys[-1] if chance.randrange(16) else None
+
+
+def tier(
+    folder: Path, memory: memoryview, object_bytes: int, *, is_aged: bool = False
+) -> tuple[float, float]:
     """Writes objects with umbp's disk tier, then reads them. Returns both times in seconds."""
-    index = LocalManager(len(memory), alignment_bytes=PAGE_BYTES)
-    index.register([object_bytes])
-    disk = DiskTier(ObjectFiles(folder, 8 * len(memory)), index, memory, float("inf"))
-    keys = [b"%060d" % number for number in range(len(memory) // object_bytes)]
-    index.complete_store(index.prepare_store([Chain(keys, object_bytes)]).ticket)
+    share = DiskShare(folder=open_folder(folder), capacity_bytes=(2 if is_aged else 8) * len(memory))
+    if is_aged:
+        age(share, memory[:object_bytes])
+    host = LocalManager(len(memory))
+    host.register([object_bytes])
+    disk = DiskTier(share, host, memory)
+    chain = Chain([b"%060d" % one for one in range(len(memory) // object_bytes)], object_bytes)
+    host.complete_store(host.prepare_store([chain]).ticket)
     times = [time.perf_counter()]
-    disk.note_use(keys, object_bytes)
-    while not disk.contains(keys[-1:])[0]:
+    disk.write_behind([chain])
+    while not disk.contains(chain.keys[-1:])[0]:
+        if disk.counts()["objects_not_written"]:
+            sys.exit(f"{folder} did not take all objects; lower --total-mib")
         time.sleep(0.001)
     times.append(time.perf_counter())
-    index.close(0)
-    index.register([object_bytes])
-    disk.bring(keys, object_bytes, time.monotonic() + 600)
+    host.close(0)
+    host.register([object_bytes])
+    disk.promote(chain, time.monotonic() + 600)
     times.append(time.perf_counter())
     disk.close(10)
     return times[1] - times[0], times[2] - times[1]
@@ -66,7 +90,9 @@ def main() -> int:
     parser.add_argument("--total-mib", type=int, default=256)
     parser.add_argument("--rounds", type=int, default=9)
     parser.add_argument("--check", action="store_true", help="fail if umbp is too slow")
+    parser.add_argument("--aged", action="store_true", help="begin with a full, fragmented disk")
     given = parser.parse_args()
+    with_tier = functools.partial(tier, is_aged=given.aged)
     memory = memoryview(mmap.mmap(-1, given.total_mib << 20))
     for offset in range(0, len(memory), 1 << 20):
         memory[offset : offset + (1 << 20)] = os.urandom(1 << 20)
@@ -74,10 +100,10 @@ def main() -> int:
     for number in range(given.rounds + 1):
         # The order alternates, because a disk may be faster or slower right after other work.
         seconds = {}
-        for copy in (plain, tier)[:: 1 if number % 2 else -1]:
+        for copy in (plain, with_tier)[:: 1 if number % 2 else -1]:
             with tempfile.TemporaryDirectory(dir=given.folder) as folder:
                 seconds[copy] = copy(Path(folder), memory, given.object_kib << 10)
-        rounds.append((*seconds[plain], *seconds[tier]))
+        rounds.append((*seconds[plain], *seconds[with_tier]))
     medians = [statistics.median(column) for column in zip(*rounds[1:], strict=True)]
     shares = []
     for name, ours, other in (("write", medians[2], medians[0]), ("read", medians[3], medians[1])):

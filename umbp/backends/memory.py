@@ -6,10 +6,11 @@ contract in ``umbp.backends.base``.
 """
 
 import contextlib
+import functools
 import importlib.util
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Final, TypeAlias
+from typing import Any, Final, TypeAlias
 
 import attrs
 
@@ -29,14 +30,15 @@ from umbp.backends.cache.tiered import TieredManager
 from umbp.backends.host import limits
 from umbp.backends.host.options import PoolOptions, dedup_option
 from umbp.backends.host.pool import HostCache, HostPool
-from umbp.backends.pool.disk import DiskTier
-from umbp.backends.pool.object_files import PAGE_BYTES, ObjectFiles
+from umbp.backends.cache.disk.folder import check_folder, open_folder
+from umbp.backends.cache.disk.formats import HEADER_BYTES, PAGE_BYTES, Shape
+from umbp.backends.cache.disk.survey import StoredKV, survey
+from umbp.backends.cache.disk.tier import DiskTier
+from umbp.backends.cache.disk.writer import DiskShare
 from umbp.backends.shared_epoch import SharedEpoch
 from umbp.errors import BackendUnavailable, ConfigError
 from umbp.options import format_size, option
 from umbp.private_files import private_directory
-
-_DISK_ADVICE: Final = "set option disk_path to a directory that umbp may make for itself alone"
 
 
 @attrs.frozen(kw_only=True)
@@ -46,8 +48,8 @@ class MemoryOptions(PoolOptions):
     dedup_tp_replicated_kv: bool = dedup_option()
     disk_path: str = option(
         "",
-        help="Directory for objects that outlast host memory and the engine. Only this user may "
-        "have access to it. Empty: umbp uses no disk.",
+        help="Directory for objects that outlast host memory and the engine. umbp makes a private "
+        "folder in it. Empty: umbp uses no disk.",
         unit="path",
     )
     disk_capacity_bytes: int | None = option(
@@ -117,11 +119,7 @@ def _open_cache(options: PoolOptions, site: WorkerSite, open_tier: _OpenTier | N
 
 
 def _open_manager(memory: memoryview, open_tier: _OpenTier | None) -> CacheManager:
-    host = LocalManager(
-        len(memory),
-        alignment_bytes=PAGE_BYTES if open_tier else DEFAULT_ALIGNMENT_BYTES,
-        piece_bytes=limits.PIECE_BYTES,
-    )
+    host = LocalManager(len(memory), piece_bytes=limits.PIECE_BYTES)
     return TieredManager(host, open_tier(host, memory)) if open_tier else host
 
 
@@ -139,21 +137,20 @@ class DiskPool(MemoryPool):
 
     def __init__(self, options: MemoryOptions, site: WorkerSite) -> None:
         ranks, rank = (1, 0) if site.pool_socket else (site.rank_count, site.rank)
-        folder = Path(options.disk_path) / f"dp{site.dp_index}-rank{rank}"
-        for path in (folder.parent, folder):
-            private_directory(path, what="directory", advice=_DISK_ADVICE)
-        self._disk_capacity_bytes = (options.disk_capacity_bytes or 0) // ranks
-
-        def open_disk(host: LocalManager, memory: memoryview) -> Tier:
-            files = ObjectFiles(folder, self._disk_capacity_bytes)
-            return DiskTier(files, host, memory, options.disk_write_bytes_per_s / ranks)
-
-        super().__init__(options, site, open_disk)
+        self._share = DiskShare(
+            folder=open_folder(options.disk_path),
+            capacity_bytes=(options.disk_capacity_bytes or 0) // ranks,
+            write_bytes_per_s=options.disk_write_bytes_per_s / ranks,
+            dp_index=site.dp_index,
+            rank=rank,
+            rank_count=ranks,
+        )
+        super().__init__(options, site, functools.partial(DiskTier, self._share))
 
     def register(self, memory: KVMemory) -> None:
-        largest = max(layout.object_bytes for layout in memory.layouts)
-        if rounded(largest, PAGE_BYTES) > self._disk_capacity_bytes:
-            share = format_size(self._disk_capacity_bytes)
+        largest = HEADER_BYTES + max(Shape.of(one.object_bytes).disk_bytes for one in memory.layouts)
+        if largest > self._share.capacity_bytes:
+            share = format_size(self._share.capacity_bytes)
             raise ConfigError(
                 f"option disk_capacity_bytes gives each rank {share}, less than one KV block, "
                 f"{format_size(largest, round_up=True)}; raise it"
@@ -183,7 +180,14 @@ class MemoryBackend(Backend):
                 "option load_async is false and disk_path is set: a step would wait for the disk; "
                 "remove load_async"
             )
+        if options.disk_capacity_bytes and options.disk_capacity_bytes <= PAGE_BYTES * site.rank_count:
+            raise ConfigError(
+                f"option disk_capacity_bytes is {format_size(options.disk_capacity_bytes)}, which "
+                'holds no KV; write a size such as "500GiB"'
+            )
         options.check_host(site)
+        if options.disk_path and site.has_workers:
+            check_folder(options.disk_path)
 
     @classmethod
     def keeps_one_copy(cls, options: MemoryOptions) -> bool:
@@ -197,8 +201,19 @@ class MemoryBackend(Backend):
     def open_epoch(cls, options: MemoryOptions) -> SharedEpoch | None:
         if not options.disk_path:
             return None
-        private_directory(Path(options.disk_path), what="directory", advice=_DISK_ADVICE)
-        return SharedEpoch(Path(options.disk_path) / "epoch")
+        folder = open_folder(options.disk_path)
+        return None if folder.is_newer else SharedEpoch(folder.epoch_path)
+
+    @classmethod
+    def list_kv_on_disk(cls, options: MemoryOptions, dp_index: int) -> list[StoredKV] | None:
+        return survey(open_folder(options.disk_path), dp_index) if options.disk_path else None
+
+    @classmethod
+    def label_kv_on_disk(
+        cls, options: MemoryOptions, namespace: bytes, manifest: Mapping[str, Any], model: str
+    ) -> None:
+        if options.disk_path:
+            open_folder(options.disk_path).save_manifest(namespace, manifest, model)
 
     @classmethod
     def open_worker(cls, options: MemoryOptions, site: WorkerSite) -> MemoryPool:

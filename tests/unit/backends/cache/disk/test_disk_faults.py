@@ -19,8 +19,13 @@ from waiting import PATIENCE_S, until
 from umbp.backends.base import TransferOutcome
 from umbp.backends.cache.manager import LocalManager
 from umbp.backends.memory import DiskPool, MemoryBackend, MemoryOptions, MemoryPool
-from umbp.backends.pool import disk
-from umbp.backends.pool.object_files import PAGE_BYTES, ObjectFiles
+from disk_rig import DiskRig, prompt, used_bytes
+from umbp.backends.cache.base import Chain
+from umbp.backends.cache.disk import staging, writer
+from umbp.backends.cache.disk import tier as disk
+from umbp.backends.cache.disk.folder import open_folder
+from umbp.backends.cache.disk.formats import PAGE_BYTES
+from umbp.backends.cache.disk.store import SegmentStore
 from umbp.cli.main import main
 from umbp.errors import BackendError, ConfigError
 from umbp.testing.conformance import PoolCase, check_epoch
@@ -95,20 +100,6 @@ def test_damaged_files_are_misses(
         rig.require_loads({b"key-0": 5}, {5: contents[b"key-0"]})
 
 
-def test_a_record_that_was_cut_short_names_no_object(tmp_path: Path) -> None:
-    files = ObjectFiles(tmp_path, 1 << 30)
-    pages = [memoryview(mmap(-1, PAGE_BYTES)) for _ in range(3)]
-    files.append([b"key-%d" % number for number in range(3)], pages, PAGE_BYTES)
-    index = tmp_path / "1.index"
-    records = index.read_bytes()
-    record_bytes = len(records) // 3
-    for length in range(record_bytes, len(records) + 1):
-        index.write_bytes(records[:length])
-        found = ObjectFiles(tmp_path, 1 << 30)
-        found.read_index()
-        assert len(dict(found.sizes())) == length // record_bytes
-
-
 def test_an_object_is_found_on_disk_only_after_it_was_written(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -131,12 +122,12 @@ def test_an_object_is_found_on_disk_only_after_it_was_written(
 
 @pytest.fixture
 def hang(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[str], threading.Event]]:
-    """Makes a method of ``ObjectFiles`` hang until the event that this returns is set."""
+    """Makes a method of ``SegmentStore`` hang until the event that this returns is set."""
     events = []
 
     def start(name: str) -> threading.Event:
         monkeypatch.setattr(disk, "LATE_S", 0.2)
-        method = getattr(ObjectFiles, name)
+        method = getattr(SegmentStore, name)
         event = threading.Event()
         events.append(event)
 
@@ -144,7 +135,7 @@ def hang(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[str], threading.
             event.wait(PATIENCE_S)
             return method(*arguments)
 
-        monkeypatch.setattr(ObjectFiles, name, hanging)
+        monkeypatch.setattr(SegmentStore, name, hanging)
         return event
 
     yield start
@@ -174,25 +165,25 @@ def test_a_disk_that_hangs_costs_misses(
 def test_a_slow_disk_does_not_keep_a_load_beyond_its_deadline(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    read = ObjectFiles.read
+    read = SegmentStore.read
 
     def slow_read(*arguments: Any) -> None:
         time.sleep(0.05)  # Some read ends in every 0.1 s.
         read(*arguments)
 
-    monkeypatch.setattr(disk, "_CALL_BYTES", 1)
+    monkeypatch.setattr(staging, "CALL_BYTES", 1)
     with open_rig(tmp_path) as rig:
         keys = list(store(rig, range(2 * HOST_OBJECTS)))
-        monkeypatch.setattr(ObjectFiles, "read", slow_read)
+        monkeypatch.setattr(SegmentStore, "read", slow_read)
         for deadline_s in (time.monotonic() + 0.03, time.monotonic()):
             with pytest.raises(BackendError, match="the disk is late"):
-                tier(rig).bring(keys[:-HOST_OBJECTS], rig.object_bytes(BIG), deadline_s)
+                tier(rig).promote(Chain(keys[:-HOST_OBJECTS], rig.object_bytes(BIG)), deadline_s)
 
 
 def test_closing_does_not_wait_for_a_disk_that_hangs(
     tmp_path: Path, hang: Callable[[str], threading.Event]
 ) -> None:
-    hang("append")
+    hang("write")
     with open_rig(tmp_path) as rig:
         for number in range(3 * HOST_OBJECTS):
             rig.store_done({b"key-%d" % number: 0})
@@ -207,10 +198,10 @@ def test_a_store_may_have_thousands_of_small_objects(tmp_path: Path) -> None:
     index = LocalManager(3000 * PAGE_BYTES, alignment_bytes=PAGE_BYTES)
     index.register([100])
     keys = [b"%d" % number for number in range(3000)]
-    files = ObjectFiles(tmp_path, 1 << 30)
-    small = disk.DiskTier(files, index, memoryview(mmap(-1, 3000 * PAGE_BYTES)), 1 << 40)
+    share = writer.DiskShare(folder=open_folder(tmp_path), capacity_bytes=1 << 30)
+    small = disk.DiskTier(share, index, memoryview(mmap(-1, 3000 * PAGE_BYTES)))
     managers.store(index, *keys, size=100)
-    small.note_use(keys, 100)
+    small.write_behind([Chain(keys, 100)])
     until(lambda: all(small.contains(keys)))
     assert small.close(PATIENCE_S)
 
@@ -242,7 +233,7 @@ def test_a_full_disk_costs_misses(
         return write(file, parts, offset)
 
     monkeypatch.setattr(os, "pwritev", full)
-    monkeypatch.setattr(disk, "_RETRY_S", 0.001)
+    monkeypatch.setattr(writer, "RETRY_S", 0.001)
     with open_rig(tmp_path) as rig:
         store(rig, range(20, 21))
         fails[0] = True
@@ -250,48 +241,29 @@ def test_a_full_disk_costs_misses(
             rig.kv.fill(BIG, 0, number)
             rig.store_done({b"key-%d" % number: 0})
         until(lambda: os.strerror(code) in caplog.text)
-        until(lambda: not tier(rig).contains([b"key-20"])[0])  # It had to make room.
+        until(lambda: tier(rig).counts()["objects_not_written"] == 4)
         assert require_intact(rig, range(4)) == 4  # In host memory.
         fails[0] = False
         store(rig, range(100, 104))
     assert caplog.text.count(os.strerror(code)) == 1
 
 
-def test_writes_that_fail_take_no_more_than_the_capacity(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    def fail(*_: Any) -> int:
-        raise OSError(errno.EIO, os.strerror(errno.EIO))
-
-    monkeypatch.setattr(os, "write", fail)
-    files = ObjectFiles(tmp_path, 32 * PAGE_BYTES)
-    for number in range(100):
-        with pytest.raises(OSError, match=os.strerror(errno.EIO)):
-            files.append([b"%d" % number], [memoryview(mmap(-1, PAGE_BYTES))], PAGE_BYTES)
-    assert sum(file.stat().st_size for file in tmp_path.iterdir()) <= 32 * PAGE_BYTES
-
-
-def test_nothing_is_found_that_was_written_to_a_deleted_folder(tmp_path: Path) -> None:
-    files = ObjectFiles(tmp_path / "rank", 1 << 30)
-
-    def write(key: bytes) -> None:
-        files.append([key], [memoryview(mmap(-1, PAGE_BYTES))], PAGE_BYTES)
-
-    files._folder.mkdir()
-    write(b"before")
-    shutil.rmtree(files._folder)
-    with pytest.raises(FileNotFoundError):
-        write(b"without")
-    assert b"without" not in files
-    files._folder.mkdir()
-    write(b"after")
-    files.read(b"after", PAGE_BYTES, memoryview(mmap(-1, PAGE_BYTES)))
+def test_nothing_is_written_to_a_folder_that_was_deleted_and_made_again(tmp_path, caplog):
+    with DiskRig(tmp_path / "kv") as first:
+        first.write(prompt(0))
+        shutil.rmtree(tmp_path / "kv")
+        with DiskRig(tmp_path / "kv"):
+            first.store(prompt(1))
+            until(lambda: not any(first.tier.contains(prompt(0))))
+        assert first.restore(prompt(1)) == 16
+    assert "was deleted" in caplog.text
+    assert used_bytes(tmp_path) == 0
 
 
 def test_a_second_engine_waits_for_the_first(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(disk, "_RETRY_S", 0.01)
+    monkeypatch.setattr(writer, "RETRY_S", 0.01)
     first = open_rig(tmp_path)
     contents = store(first, range(4))
     with open_rig(tmp_path) as second:
@@ -357,13 +329,6 @@ def test_a_disk_for_less_than_one_block_is_refused(tmp_path: Path) -> None:
         Rig(make, PATIENCE_S)
 
 
-def test_others_may_not_read_the_directory(tmp_path: Path) -> None:
-    folder = tmp_path / "umbp"
-    folder.mkdir(mode=0o755)
-    with pytest.raises(ConfigError, match=r"directory .* has mode 0755 and must have 0700"):
-        open_rig(tmp_path)
-
-
 def test_objects_from_disk_do_not_displace_others_of_the_same_load(tmp_path: Path) -> None:
     with open_rig(tmp_path) as rig:
         contents = store(rig, range(10))
@@ -371,22 +336,7 @@ def test_objects_from_disk_do_not_displace_others_of_the_same_load(tmp_path: Pat
         present = rig.pool._manager.host.lookup(list(contents))
         oldest = next(key for key, is_there in zip(contents, present, strict=True) if is_there)
         assert not present[0]
-        # If it leaves host memory, it is gone.
-        del tier(rig)._files._places[oldest]
         rig.require_loads({b"key-0": 1, oldest: 2}, {1: contents[b"key-0"], 2: contents[oldest]})
+        assert tier(rig).counts()["bytes_read_from_disk"] == rig.object_bytes(BIG)
 
 
-def test_the_command_shows_and_deletes_what_no_engine_uses(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
-    folder = str(tmp_path / "umbp")
-    assert main(["disk", folder]) == 2
-    with open_rig(tmp_path) as rig:
-        store(rig, range(4))
-        assert main(["disk", folder, "--remove"]) == 0
-        assert "in use" in capsys.readouterr().out
-    assert main(["disk", folder]) == 0
-    assert b"key-0"[:6].hex() in capsys.readouterr().out
-    assert main(["disk", folder, "--remove"]) == 0
-    with open_rig(tmp_path) as rig:
-        assert not rig.exists(b"key-0")

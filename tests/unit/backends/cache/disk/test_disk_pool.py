@@ -11,7 +11,7 @@ import pytest
 from disk_pools import open_in
 
 from umbp.backends.memory import MemoryPool
-from umbp.backends.pool import object_files
+from umbp.backends.cache.disk import formats
 from umbp.testing.conformance import CHECKS, FILE_CHECKS, PoolCase
 from umbp.testing.conformance_files import check_files_when_killed
 from umbp.testing.conformance_rig import BIG, PATIENCE_S, Rig
@@ -55,7 +55,7 @@ def test_new_objects_may_fill_host_memory_while_they_wait_for_the_disk(tmp_path:
 def test_a_pool_that_finds_objects_but_cannot_load_them_fails(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(object_files, "_digest", lambda key, content: os.urandom(16))
+    monkeypatch.setattr(formats, "checksum", lambda *_: os.urandom(16))
     with pytest.raises(AssertionError, match="no object could be loaded after a kill"):
         check_files_when_killed(open_in)
 
