@@ -8,8 +8,8 @@ python benchmarks/disk.py /nvme --object-kib 128 --check
 import argparse
 import functools
 import mmap
-import random
 import os
+import random
 import statistics
 import sys
 import tempfile
@@ -17,11 +17,11 @@ import time
 from pathlib import Path
 
 from umbp.backends.cache.base import Chain
-from umbp.backends.cache.manager import LocalManager
 from umbp.backends.cache.disk.folder import open_folder
 from umbp.backends.cache.disk.store import SegmentStore
 from umbp.backends.cache.disk.tier import DiskTier
 from umbp.backends.cache.disk.writer import DiskShare
+from umbp.backends.cache.manager import LocalManager
 
 SHARE_MIN = 0.8
 """Lowest allowed speed, as a share of the plain copy's speed."""
@@ -59,7 +59,9 @@ def tier(
     folder: Path, memory: memoryview, object_bytes: int, *, is_aged: bool = False
 ) -> tuple[float, float]:
     """Writes objects with umbp's disk tier, then reads them. Returns both times in seconds."""
-    share = DiskShare(folder=open_folder(folder), capacity_bytes=(2 if is_aged else 8) * len(memory))
+    share = DiskShare(
+        folder=open_folder(folder), capacity_bytes=(2 if is_aged else 8) * len(memory)
+    )
     if is_aged:
         age(share, memory[:object_bytes])
     host = LocalManager(len(memory))

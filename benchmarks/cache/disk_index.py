@@ -68,7 +68,6 @@ def main() -> None:
         (path := folder.rank_folder(0, 0)).mkdir()
         fill(path, segment_count)
         store = SegmentStore(path, sum(file.stat().st_size for file in path.iterdir()))
-        store.segment_bytes = SLOTS * SHAPE.object_bytes
         gc.freeze()
         before_kib = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
         measure("open", store.open)

@@ -4,6 +4,7 @@
 import ctypes
 import mmap
 import os
+import sys
 import time
 from pathlib import Path
 
@@ -60,7 +61,8 @@ def test_every_piece_is_pinned(monkeypatch):
     for name, way in ways.items():
         begun_s = time.perf_counter()
         buffer = way()
-        print(f"pinning {name}: {size / GIB / (time.perf_counter() - begun_s):.1f} GiB/s")
+        rate = size / GIB / (time.perf_counter() - begun_s)
+        sys.stdout.write(f"pinning {name}: {rate:.1f} GiB/s\n")
         # torch asks the driver about a tensor's storage, so each part needs its own.
         for at in (*range(0, size, GIB), size - 1):
             assert torch.from_numpy(buffer.numpy()[at:]).is_pinned()

@@ -13,7 +13,9 @@ SEARCH: Final = "tests/property/test_exhaustive.py"
 SCHEDULER: Final = "tests/property/test_scheduler_machine.py"
 LAZY: Final = "tests/unit/connector/test_lazy.py"
 WORKER: Final = "tests/property/test_exhaustive_worker.py"
-DISK: Final = "tests/unit/backends/cache/test_disk_faults.py"
+DISK: Final = "tests/unit/backends/cache/disk/test_disk_faults.py"
+DISK_EVICTION: Final = "tests/unit/backends/cache/disk/test_disk_eviction.py"
+SEGMENTS: Final = "tests/unit/backends/cache/disk/test_segment_store.py"
 EPOCH: Final = "tests/unit/backends/test_shared_epoch.py"
 ARRIVALS: Final = "tests/unit/connector/test_worker_arrivals.py"
 
@@ -358,26 +360,40 @@ MUTANTS: Final = (
     ),
     Mutant(
         "an object on disk is found before its bytes are written",
-        "umbp/backends/pool/object_files.py",
-        "            _require_whole(os.pwritev(",
-        "            early = _PLACE.pack(segment.number, begin, object_bytes, bytes(16))\n"
-        "            self._places.update(dict.fromkeys(keys, early))\n"
-        "            _require_whole(os.pwritev(",
-        (DISK,),
+        "umbp/backends/cache/disk/store.py",
+        "                    part = slice(first, first + len(slots))\n",
+        "                    part = slice(first, first + len(slots))\n"
+        "                    segment.records[slots] = records[part]\n"
+        "                    self.index.add(segment, slots)\n",
+        (f"{DISK}::test_an_object_is_found_on_disk_only_after_it_was_written",),
     ),
     Mutant(
         "bytes from disk are not compared with their checksum",
-        "umbp/backends/pool/object_files.py",
-        "if _digest(key, target) == digest else",
-        "if digest else",
-        (DISK,),
+        "umbp/backends/cache/disk/store.py",
+        " != entry.checksum:",
+        " is None:",
+        (SEGMENTS,),
     ),
     Mutant(
         "a record that was cut short names an object on disk",
-        "umbp/backends/pool/object_files.py",
-        "            if zlib.crc32(record) != checksum:\n",
-        "            if not record:\n",
-        (DISK,),
+        "umbp/backends/cache/disk/formats.py",
+        '    records["id"][records["crc"] != crcs(records)] = 0\n',
+        "",
+        (SEGMENTS,),
+    ),
+    Mutant(
+        "the disk evicts a block before its children",
+        "umbp/backends/cache/disk/index.py",
+        "if place is None or place[0].child_counts.item(place[1]):",
+        "if place is None:",
+        (DISK_EVICTION,),
+    ),
+    Mutant(
+        "a block is written although its parent was skipped",
+        "umbp/backends/cache/disk/writer.py",
+        "parent in self._skipped",
+        "False",
+        (DISK_EVICTION,),
     ),
     Mutant(
         "a reset is reported before it is on disk",

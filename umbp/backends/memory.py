@@ -9,8 +9,7 @@ import contextlib
 import functools
 import importlib.util
 from collections.abc import Callable, Mapping
-from pathlib import Path
-from typing import Any, Final, TypeAlias
+from typing import Any, TypeAlias
 
 import attrs
 
@@ -23,22 +22,20 @@ from umbp.backends.base import (
 )
 from umbp.backends.cache.base import CacheManager, Tier
 from umbp.backends.cache.client import CacheClient
-from umbp.backends.cache.manager import LocalManager
-from umbp.backends.cache.server import CacheServer
-from umbp.backends.cache.slabs import DEFAULT_ALIGNMENT_BYTES, rounded
-from umbp.backends.cache.tiered import TieredManager
-from umbp.backends.host import limits
-from umbp.backends.host.options import PoolOptions, dedup_option
-from umbp.backends.host.pool import HostCache, HostPool
 from umbp.backends.cache.disk.folder import check_folder, open_folder
 from umbp.backends.cache.disk.formats import HEADER_BYTES, PAGE_BYTES, Shape
 from umbp.backends.cache.disk.survey import StoredKV, survey
 from umbp.backends.cache.disk.tier import DiskTier
 from umbp.backends.cache.disk.writer import DiskShare
+from umbp.backends.cache.manager import LocalManager
+from umbp.backends.cache.server import CacheServer
+from umbp.backends.cache.tiered import TieredManager
+from umbp.backends.host import limits
+from umbp.backends.host.options import PoolOptions, dedup_option
+from umbp.backends.host.pool import HostCache, HostPool
 from umbp.backends.shared_epoch import SharedEpoch
 from umbp.errors import BackendUnavailable, ConfigError
 from umbp.options import format_size, option
-from umbp.private_files import private_directory
 
 
 @attrs.frozen(kw_only=True)
@@ -148,7 +145,9 @@ class DiskPool(MemoryPool):
         super().__init__(options, site, functools.partial(DiskTier, self._share))
 
     def register(self, memory: KVMemory) -> None:
-        largest = HEADER_BYTES + max(Shape.of(one.object_bytes).disk_bytes for one in memory.layouts)
+        largest = HEADER_BYTES + max(
+            Shape.of(one.object_bytes).disk_bytes for one in memory.layouts
+        )
         if largest > self._share.capacity_bytes:
             share = format_size(self._share.capacity_bytes)
             raise ConfigError(
@@ -180,7 +179,10 @@ class MemoryBackend(Backend):
                 "option load_async is false and disk_path is set: a step would wait for the disk; "
                 "remove load_async"
             )
-        if options.disk_capacity_bytes and options.disk_capacity_bytes <= PAGE_BYTES * site.rank_count:
+        if (
+            options.disk_capacity_bytes
+            and options.disk_capacity_bytes <= PAGE_BYTES * site.rank_count
+        ):
             raise ConfigError(
                 f"option disk_capacity_bytes is {format_size(options.disk_capacity_bytes)}, which "
                 'holds no KV; write a size such as "500GiB"'

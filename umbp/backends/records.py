@@ -306,8 +306,10 @@ class HostSite:
         has_workers: The engine's workers will run on this host, and have opened no pool yet. If
             False, this host says nothing about what they will find: check only values.
         load_async: The connector's option. If False, a forward pass waits for each load.
+        engine_count: How many data-parallel engines start together on this host.
     """
 
     rank_count: int
+    engine_count: int = 1
     has_workers: bool = True
     load_async: bool = True

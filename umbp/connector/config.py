@@ -211,14 +211,18 @@ class ConnectorConfig:
         )
         is_early = not has_started and not is_one_of_many
         self.check_start(
-            has_workers=is_early and is_local and parallel.data_parallel_size_local > 0
+            has_workers=is_early and is_local and parallel.data_parallel_size_local > 0,
+            engine_count=max(1, parallel.data_parallel_size_local),
         )
 
-    def check_start(self, *, has_workers: bool) -> None:
+    def check_start(self, *, has_workers: bool, engine_count: int = 1) -> None:
         """Checks the backend and the connector's folders, for the engine and for the doctor."""
         options = self.options
         site = HostSite(
-            rank_count=self.rank_count, has_workers=has_workers, load_async=options.load_async
+            rank_count=self.rank_count,
+            engine_count=engine_count,
+            has_workers=has_workers,
+            load_async=options.load_async,
         )
         self.backend.check_host(self.backend_options, site)
         if not has_workers:

@@ -142,7 +142,7 @@ def is_locked(rank_folder: Path) -> bool:
 def find_folders(disk_path: str | Path) -> list[DiskFolder]:
     """Returns the folders of all users in ``disk_path``. Changes nothing."""
     volume = Path(disk_path).resolve()
-    paths = sorted(path for path in volume.glob(f"{_NAME}*") if path.name[len(_NAME):].isdecimal())
+    paths = sorted(path for path in volume.glob(f"{_NAME}*") if path.name[len(_NAME) :].isdecimal())
     if any(volume.glob("dp*-rank*/lock")):
         paths.append(volume)
     return [DiskFolder(path) for path in paths]

@@ -32,13 +32,14 @@ class DataIO:
         self._direct = os.O_DIRECT
 
     def read(self, path: Path, pages: Sequence[memoryview], offset: int) -> None:
-        if self._call(path, os.O_RDONLY, lambda file: os.preadv(file, pages, offset)) != _size(
-            pages
-        ):
+        found = self._call(path, os.O_RDONLY, lambda file: os.preadv(file, pages, offset))
+        if found != _size(pages):
             raise OSError(errno.EIO, "the file is too short")
 
     def write(self, path: Path, pages: Sequence[memoryview], offset: int) -> None:
-        written = self._call(path, os.O_WRONLY, lambda file: os.pwritev(file, pages, offset))
+        written = self._call(
+            path, os.O_WRONLY | os.O_CREAT, lambda file: os.pwritev(file, pages, offset)
+        )
         _require_whole(written, _size(pages))
 
     def _call(self, path: Path, flags: int, call: Callable[[int], int]) -> int:
@@ -101,7 +102,6 @@ class Segment:
         try:
             with _opened(segment._index_path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC) as file:
                 _require_whole(os.write(file, formats.header(shape)), HEADER_BYTES)
-            segment.data_path.touch(0o600)
         except OSError:
             delete(stem)
             raise

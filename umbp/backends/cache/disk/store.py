@@ -90,7 +90,6 @@ class SegmentStore:
         self.used_bytes = 0
         self.index = DiskIndex()
         self.gone: deque[bytes] = deque(maxlen=EVICTIONS_KEPT_MAX)
-        self.segment_bytes = min(_SEGMENT_BYTES_MAX, capacity_bytes // _SEGMENTS_MIN)
         self._folder = folder
         self._on_progress = on_progress
         self._io = DataIO()
@@ -100,6 +99,11 @@ class SegmentStore:
         self._read_only: list[Segment] = []
         self._last_ns = 0
         self._last_number = 0
+
+    @property
+    def segment_bytes(self) -> int:
+        """The size that a new segment may grow to."""
+        return min(_SEGMENT_BYTES_MAX, self.capacity_bytes // _SEGMENTS_MIN)
 
     def open(self) -> None:
         """Finds what earlier processes have left. Evicts only if that exceeds the capacity."""

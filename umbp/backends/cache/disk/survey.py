@@ -81,7 +81,9 @@ def survey_ranks(folder: DiskFolder, rank_folders: list[Path]) -> list[StoredKV]
 def _kinds(table: Table, epoch: int | None) -> Iterator[tuple[_Kind, int, npt.NDArray[np.uint64]]]:
     """Groups a segment's objects. Yields (kind, size of each object, ids)."""
     records, count = table.records, len(table.records)
-    sizes = np.full(count, table.shape.object_bytes) if table.extents is None else table.extents[:, 1]
+    sizes = (
+        np.full(count, table.shape.object_bytes) if table.extents is None else table.extents[:, 1]
+    )
     namespaces = records["key"].astype(f"V{NAMESPACE_BYTES}")
     is_current = np.full(count, True) if epoch is None else epochs(records) == epoch
     is_left = records["id"] != 0

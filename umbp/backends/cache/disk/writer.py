@@ -204,8 +204,8 @@ class Writer:
     def _write_next(self, staging: Staging) -> None:
         """Writes the beginning of the oldest chain, as much as one call takes."""
         chain = self._chains.popleft()
-        step = objects_per_call(chain.object_bytes, self.store.segment_bytes)
         for attempt in range(1, _ATTEMPTS + 1):
+            step = objects_per_call(chain.object_bytes, self.store.segment_bytes)
             present = self._has(chain.keys[:step])
             first = [*present, False].index(False)
             end = [*present, True].index(True, first)
@@ -214,7 +214,7 @@ class Writer:
                 break
             except OSError as error:
                 done = first
-                self._note_failure(error, step * Shape.of(chain.object_bytes).disk_bytes)
+                self._note_failure(error, (end - first) * Shape.of(chain.object_bytes).disk_bytes)
                 if attempt == _ATTEMPTS:
                     self._next_write_s = self._full_until_s = time.monotonic() + RETRY_S
         rest = chain.cut(slice(done, None))

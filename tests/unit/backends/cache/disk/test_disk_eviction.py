@@ -184,7 +184,9 @@ def test_without_direct_io_the_page_cache_is_used(tmp_path, monkeypatch, name):
 def test_the_capacity_holds_when_the_number_of_ranks_changes(tmp_path, deployments):
     for ranks in deployments:
         for rank in range(ranks):
-            with DiskRig(tmp_path, 128, sizes=(BLOCK // ranks,), rank=rank, rank_count=ranks) as rig:
+            with DiskRig(
+                tmp_path, 128, sizes=(BLOCK // ranks,), rank=rank, rank_count=ranks
+            ) as rig:
                 for number in range(10):
                     rig.write(prompt(100 * ranks + number, rank=rank), step=16)
         assert 110 * BLOCK < used_bytes(tmp_path) <= 128 * BLOCK

@@ -14,19 +14,18 @@ from typing import Any
 import managers
 import pytest
 from disk_pools import open_in
+from disk_rig import DiskRig, prompt, used_bytes
 from waiting import PATIENCE_S, until
 
 from umbp.backends.base import TransferOutcome
-from umbp.backends.cache.manager import LocalManager
-from umbp.backends.memory import DiskPool, MemoryBackend, MemoryOptions, MemoryPool
-from disk_rig import DiskRig, prompt, used_bytes
 from umbp.backends.cache.base import Chain
 from umbp.backends.cache.disk import staging, writer
 from umbp.backends.cache.disk import tier as disk
 from umbp.backends.cache.disk.folder import open_folder
 from umbp.backends.cache.disk.formats import PAGE_BYTES
 from umbp.backends.cache.disk.store import SegmentStore
-from umbp.cli.main import main
+from umbp.backends.cache.manager import LocalManager
+from umbp.backends.memory import DiskPool, MemoryBackend, MemoryOptions, MemoryPool
 from umbp.errors import BackendError, ConfigError
 from umbp.testing.conformance import PoolCase, check_epoch
 from umbp.testing.conformance_files import require_intact
@@ -338,5 +337,3 @@ def test_objects_from_disk_do_not_displace_others_of_the_same_load(tmp_path: Pat
         assert not present[0]
         rig.require_loads({b"key-0": 1, oldest: 2}, {1: contents[b"key-0"], 2: contents[oldest]})
         assert tier(rig).counts()["bytes_read_from_disk"] == rig.object_bytes(BIG)
-
-

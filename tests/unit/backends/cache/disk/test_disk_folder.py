@@ -15,7 +15,9 @@ from umbp.errors import ConfigError
 
 
 def check_host(path, capacity=1 << 30):
-    options = MemoryOptions(capacity_bytes=1 << 20, disk_path=str(path), disk_capacity_bytes=capacity)
+    options = MemoryOptions(
+        capacity_bytes=1 << 20, disk_path=str(path), disk_capacity_bytes=capacity
+    )
     MemoryBackend.check_host(options, HostSite(rank_count=1))
 
 
@@ -77,7 +79,8 @@ def with_fixed_modes(path, monkeypatch):
 
 
 @pytest.mark.parametrize(
-    "make", [without_parent, a_file, a_link_in_place_of_the_folder, of_another_user, with_fixed_modes]
+    "make",
+    [without_parent, a_file, a_link_in_place_of_the_folder, of_another_user, with_fixed_modes],
 )
 def test_the_early_check_refuses_what_the_engine_refuses(tmp_path, monkeypatch, make):
     path, message = make(tmp_path, monkeypatch)

@@ -12,6 +12,8 @@ from umbp.backends.cache.disk.survey import saved_epoch, survey
 from umbp.backends.memory import MemoryBackend
 from umbp.cli.main import main
 
+RELEASES = Path(__file__).parents[4] / "releases"
+DISKS = {1: RELEASES / "367c53d/disk.zip", 2: RELEASES / "0.2.0/disk.zip"}
 SIZES = (8192, 5000)
 
 
@@ -21,7 +23,7 @@ def unpack(number, path):
     On each of two ranks, and for each of ``SIZES``, ``DiskRig`` has stored prompts 0 to 2 with
     four blocks. It has then loaded prompt 0, for which format 1 wrote second copies.
     """
-    shutil.unpack_archive(Path(__file__).with_name(f"format-{number}.zip"), path)
+    shutil.unpack_archive(DISKS[number], path)
     return saved_epoch(open_folder(path))
 
 
@@ -120,7 +122,7 @@ def test_an_engine_keeps_unreadable_files_until_it_needs_their_space(tmp_path):
     ],
 )
 def test_listing_changes_nothing(tmp_path, capsys, change, shown):
-    shutil.unpack_archive(Path(__file__).with_name("format-1.zip"), tmp_path)
+    shutil.unpack_archive(DISKS[1], tmp_path)
     change(tmp_path)
     before = snapshot(tmp_path)
     assert main(["disk", str(tmp_path)]) == 0

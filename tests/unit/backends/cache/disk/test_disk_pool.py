@@ -10,8 +10,8 @@ import managers
 import pytest
 from disk_pools import open_in
 
-from umbp.backends.memory import MemoryPool
 from umbp.backends.cache.disk import formats
+from umbp.backends.memory import MemoryPool
 from umbp.testing.conformance import CHECKS, FILE_CHECKS, PoolCase
 from umbp.testing.conformance_files import check_files_when_killed
 from umbp.testing.conformance_rig import BIG, PATIENCE_S, Rig

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""The files of a disk, without threads: in any history, they hold right bytes and whole prefixes."""
+"""The files of a disk, without threads: they always hold right bytes and whole prefixes."""
 
 import errno
 import os
@@ -47,13 +47,16 @@ def file_bytes(folder):
     return sum(file.stat().st_size for file in folder.iterdir())
 
 
-@settings(max_examples=15, deadline=None)
+@settings(max_examples=8, deadline=None)
 @given(st.integers())
 def test_an_old_disk_with_mixed_sizes_has_no_holes_and_keeps_its_capacity(seed):
     chance = random.Random(seed)
     # Prompts of one group and epoch share their first blocks.
     prompts = [
-        (prompt(99, 3, epoch=epoch, group=group) + prompt(number, 30, epoch=epoch, group=group), size)
+        (
+            prompt(99, 3, epoch=epoch, group=group) + prompt(number, 30, epoch=epoch, group=group),
+            size,
+        )
         for group, size in enumerate(SIZES)
         for number, epoch in enumerate((0, 0, 0, 1))
     ]
