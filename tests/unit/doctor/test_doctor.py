@@ -462,7 +462,7 @@ def test_disk(host: FakeHost, tmp_path: Path) -> None:
         return found("disk", host, {"disk_path": str(path), "disk_capacity_bytes": capacity})
 
     assert_found(found("disk", host), "skip")
-    assert_found(about(tmp_path / "no" / "umbp", 1), "fail", "No such file or directory")
+    assert_found(about(tmp_path / "no" / "umbp", 1 << 20), "fail", "does not exist")
     before = set(tmp_path.iterdir())
     assert_found(about(tmp_path / "umbp", 1 << 60), "warn", "lower option disk_capacity_bytes")
     assert set(tmp_path.iterdir()) == before

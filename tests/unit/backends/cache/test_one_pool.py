@@ -185,4 +185,4 @@ def test_every_rank_finds_what_is_on_disk_after_a_restart(path, tmp_path):
                 assert [rank.kv.read(0, block) for block in range(8)] == contents
         for rank in reversed(ranks):
             rank.pool.close(PATIENCE_S)
-    assert [path.name for path in (tmp_path / "disk").iterdir()] == ["dp0-rank0"]
+    assert [path.name for path in (tmp_path / "disk").rglob("dp*")] == ["dp0-rank0"]
