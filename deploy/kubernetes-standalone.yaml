@@ -23,14 +23,17 @@ spec:
     spec:
       # Set by AMD's GPU operator. Use a label that your GPU nodes have.
       nodeSelector: {feature.node.kubernetes.io/amd-gpu: "true"}
+      # This pod requests no GPU, so Kubernetes does not add this toleration by itself.
+      tolerations:
+        - {key: amd.com/gpu, operator: Exists, effect: NoSchedule}
       terminationGracePeriodSeconds: 30
       containers:
         - name: pool
-          image: vllm-umbp:0.34.0-rocm
+          image: vllm-umbp:0.35.0-rocm
           command: [umbp, serve, standalone]
           args:
             - --address=unix:///run/umbp/pool/server.grpc.sock
-            - --capacity-bytes=549755813888
+            - --capacity-bytes=512GiB
             - --log-file=-
           env:
             # ROCm's other way to share GPU memory between processes works only if both have the
@@ -46,7 +49,14 @@ spec:
             requests: {cpu: "2", memory: 520Gi}
             limits: {memory: 520Gi}
           readinessProbe:
-            exec: {command: [test, -S, /run/umbp/pool/server.grpc.sock]}
+            # Connects, because a server that was killed leaves its socket's file behind.
+            exec:
+              command:
+                - python3
+                - -c
+                - import socket, sys; socket.socket(socket.AF_UNIX).connect(sys.argv[1])
+                - /run/umbp/pool/server.grpc.sock
+            timeoutSeconds: 5
           volumeMounts:
             - {name: sockets, mountPath: /run/umbp}
       volumes:

@@ -1,29 +1,30 @@
 # SPDX-License-Identifier: Apache-2.0
 #
-# vLLM with umbp's backend memory, and its Service. docs/deploy.md explains the choices.
+# vLLM with umbp's backend memory and a disk, and its Service. docs/deploy.md explains the choices.
 # Replace the image with your own build of deploy/Dockerfile. Needs Kubernetes 1.30 or later.
 apiVersion: apps/v1
-kind: Deployment
+# Each engine keeps its own volume across restarts.
+kind: StatefulSet
 metadata:
-  name: vllm
+  name: qwen3-8b
   labels: {app: vllm}
 spec:
   replicas: 1
   selector:
     matchLabels: {app: vllm}
-  strategy:
-    # Replaces one engine after the other, and needs no spare GPU for that.
-    rollingUpdate: {maxSurge: 0, maxUnavailable: 1}
+  serviceName: qwen3-8b
   template:
     metadata:
       labels: {app: vllm}
     spec:
-      # The engine gets 5 s to leave the Service, 30 s to finish requests (--shutdown-timeout), and
-      # 5 s to finish umbp's transfers. The rest is reserve.
+      # Otherwise, a Service named vllm would set VLLM_PORT to a URL, and vLLM would not start.
+      enableServiceLinks: false
+      # The engine gets 5 s to leave the Service, and 30 s (--shutdown-timeout) to finish requests
+      # and write umbp's last blocks to disk. The rest is reserve.
       terminationGracePeriodSeconds: 60
       containers:
         - name: vllm
-          image: vllm-umbp:0.34.0
+          image: vllm-umbp:0.35.0
           command: [vllm, serve, Qwen/Qwen3-8B]
           args:
             - --port=8000
@@ -35,7 +36,9 @@ spec:
                 "kv_role": "kv_both",
                 "kv_connector_extra_config": {
                   "backend": "memory",
-                  "total_capacity_bytes": 68719476736
+                  "total_capacity_bytes": "64GiB",
+                  "disk_path": "/kv",
+                  "disk_capacity_bytes": "450GiB"
                 }
               }
           env:
@@ -52,6 +55,7 @@ spec:
           volumeMounts:
             - {name: shm, mountPath: /dev/shm}
             - {name: models, mountPath: /models}
+            - {name: kv, mountPath: /kv}
           # Loading the model may take up to 30 minutes.
           startupProbe:
             httpGet: {path: /health, port: http}
@@ -75,11 +79,19 @@ spec:
         # Use a PersistentVolumeClaim, so that a restart does not download the model again.
         - name: models
           emptyDir: {}
+  volumeClaimTemplates:
+    # Set storageClassName to a class of local NVMe drives. A slow disk restores more slowly than
+    # the GPU computes.
+    - metadata: {name: kv}
+      spec:
+        accessModes: [ReadWriteOnce]
+        resources:
+          requests: {storage: 500Gi}
 ---
 apiVersion: v1
 kind: Service
 metadata:
-  name: vllm
+  name: qwen3-8b
   labels: {app: vllm}
 spec:
   selector: {app: vllm}
