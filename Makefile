@@ -12,7 +12,7 @@ RUN := $(PYTHON) tools/run.py
 DEMO := $(if $(findstring --backend,$(ARGS)),mori,plain)
 
 .DEFAULT_GOAL := help
-.PHONY: help setup test next prove faults demo bench needle check lint diagram docs site \
+.PHONY: help setup quick test next prove faults demo bench needle check lint diagram docs site \
 	clean
 
 help:  ## list the targets
@@ -20,6 +20,13 @@ help:  ## list the targets
 
 setup:  ## create or update the environments (REQUIRE="mori plain newest": fail without them)
 	@$(PYTHON) tools/setup.py --require "$(REQUIRE)"
+
+quick:  ## in a few minutes: one environment, lint, and tests without engines (ARGS="..." for pytest)
+	@$(PYTHON) tools/setup.py --only plain
+	$(RUN) --profile best -- ruff format --check .
+	$(RUN) --profile best -- ruff check .
+	$(RUN) --profile best -- python -m pytest -q -m "not e2e and not mori and not gpu" \
+		-o testpaths="tests/unit tests/cases" $(ARGS)
 
 test: check  ## set up, check, and run all tests in all environments at once (ARGS="..." for pytest)
 	$(PYTHON) tools/run_tests.py $(ARGS)
