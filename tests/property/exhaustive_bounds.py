@@ -76,7 +76,7 @@ EVERY_CHANGE: Final = {
     ),
     "loads inside a step": Expected(Bounds(requests=1, leases=1, promises=True), 896, 9186, 13),
     "clock": Expected(Bounds(requests=1, leases=1, ranks=1, clock=True), 2192, 17900, 15),
-    "free blocks": Expected(Bounds(requests=1, ranks=1, lazy=True, orderly=True), 2218, 24366, 19),
+    "free blocks": Expected(Bounds(requests=1, ranks=1, lazy=True, orderly=True), 2218, 24592, 19),
 }
 """Searches for every change. They take about a minute."""
 
