@@ -71,6 +71,8 @@ class Shape:
         requests: Requests that run at once.
         layers: Layers of each group.
         blocks: KV blocks. None: enough for two of the longest prompts.
+        step_tokens: Limit for the tokens of a step. None: enough for the longest prompt.
+        model_tokens: vLLM's ``max_model_len``.
     """
 
     groups: int = 1
@@ -79,6 +81,8 @@ class Shape:
     requests: int = 8
     layers: int = 1
     blocks: int | None = None
+    step_tokens: int | None = None
+    model_tokens: int = TOKENS_MAX
 
     @property
     def block_count(self) -> int:
@@ -141,13 +145,13 @@ class NeverRunForCausalLM(torch.nn.Module):
 
 
 @functools.cache
-def _model_config() -> ModelConfig:
+def _model_config(tokens: int) -> ModelConfig:
     # vLLM would inspect the model's class in another process.
     ModelRegistry.register_model("NeverRunForCausalLM", NeverRunForCausalLM)
     with tempfile.TemporaryDirectory(prefix="umbp-bench-") as folder:
         (Path(folder) / "config.json").write_text(json.dumps(_CONFIG), encoding="utf-8")
         return ModelConfig(
-            model=folder, skip_tokenizer_init=True, dtype="bfloat16", max_model_len=TOKENS_MAX
+            model=folder, skip_tokenizer_init=True, dtype="bfloat16", max_model_len=tokens
         )
 
 
@@ -231,11 +235,15 @@ class PlaneEngine:
 
     def add(self, tokens: int, *, first_token: int | None = None, outputs: int = 2) -> Request:
         """Adds a request. Prompts with different first tokens share no block."""
+        first = PlaneEngine._serial + 1 if first_token is None else first_token
+        return self.add_prompt([first, *range(1, tokens)], outputs)
+
+    def add_prompt(self, prompt: list[int], outputs: int = 2) -> Request:
+        """Adds a request with these tokens."""
         PlaneEngine._serial += 1
-        first = PlaneEngine._serial if first_token is None else first_token
         request = Request(
             request_id=f"request-{PlaneEngine._serial:08d}",
-            prompt_token_ids=[first, *range(1, tokens)],
+            prompt_token_ids=prompt,
             sampling_params=SamplingParams(max_tokens=outputs, ignore_eos=True, temperature=0.0),
             pooling_params=None,
             block_hasher=self._hasher,
@@ -323,12 +331,13 @@ class PlaneEngine:
 
 def _vllm_config(peer: Connector, shape: Shape) -> VllmConfig:
     config = VllmConfig(
-        model_config=_model_config(),
+        model_config=_model_config(shape.model_tokens),
         cache_config=CacheConfig(block_size=BLOCK_TOKENS, enable_prefix_caching=True),
         scheduler_config=SchedulerConfig(
             max_num_seqs=shape.requests,
-            max_num_batched_tokens=max(shape.tokens, 512 * shape.requests) + shape.requests,
-            max_model_len=TOKENS_MAX,
+            max_num_batched_tokens=shape.step_tokens
+            or max(shape.tokens, 512 * shape.requests) + shape.requests,
+            max_model_len=shape.model_tokens,
             enable_chunked_prefill=True,
             is_encoder_decoder=False,
             async_scheduling=False,

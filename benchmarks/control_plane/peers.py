@@ -15,7 +15,7 @@ from benchmarks.control_plane.engine import Connector, PlaneEngine, Shape, kv_ca
 _V1 = "vllm.distributed.kv_transfer.kv_connector.v1"
 _HOST_BLOCKS = 4
 """Blocks in host memory for each block of KV memory, so that nothing is evicted."""
-_CHUNK_BYTES = 4096
+CHUNK_BYTES = 4096
 """The size to which vLLM's ``OffloadingConnector`` rounds a block up."""
 
 
@@ -82,7 +82,7 @@ class Offloading(Played):
     type_name = "OffloadingConnector"
 
     def _host_bytes(self, shape: Shape) -> int:
-        return _HOST_BLOCKS * shape.ranks * shape.block_count * _CHUNK_BYTES * shape.layers
+        return _HOST_BLOCKS * shape.ranks * shape.block_count * CHUNK_BYTES * shape.layers
 
     def execute(self, metadata: Any) -> tuple[list[Any], set[str]]:
         """See ``Connector``."""

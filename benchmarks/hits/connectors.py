@@ -1,0 +1,84 @@
+# SPDX-License-Identifier: Apache-2.0
+"""The connectors to compare, each with a pool of a given number of blocks.
+
+vLLM's connectors evict in the scheduler, so their workers are simulated. umbp evicts in the worker,
+so it runs its real worker and pool.
+"""
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final, Protocol
+
+from benchmarks.control_plane.engine import BLOCK_TOKENS, Connector, Shape
+from benchmarks.control_plane.ours import UmbpInProcess
+from benchmarks.control_plane.peers import CHUNK_BYTES, Offloading, SimpleCpu
+from umbp.sim.cache_groups import Layer
+
+LAYERS: Final = 4
+"""With fewer, small pools would be below the least capacity that umbp accepts."""
+
+_BLOCK_BYTES: Final = LAYERS * Layer(BLOCK_TOKENS).page_bytes
+
+
+class Counted(Connector, Protocol):
+    """A connector that counts the blocks that it copies."""
+
+    stored: int
+    loaded: int
+
+
+class _Umbp(UmbpInProcess):
+    def __init__(self, blocks: int, **options: Any) -> None:
+        super().__init__(total_capacity_bytes=blocks * _BLOCK_BYTES, **options)
+        self.stored = self.loaded = 0
+
+    def execute(self, metadata: Any) -> tuple[list[Any], set[str]]:
+        messages, received = super().execute(metadata)
+        loads = {plan.job_id for plan in metadata.loads}
+        for answer in (one for message in messages for one in message.answers):
+            if answer.job_id in loads:
+                self.loaded += answer.bytes_moved // _BLOCK_BYTES
+            else:
+                self.stored += answer.bytes_moved // _BLOCK_BYTES
+        return messages, received
+
+
+class _Offloading(Offloading):
+    def __init__(self, blocks: int) -> None:
+        super().__init__()
+        self._blocks = blocks
+        self.stored = self.loaded = 0
+
+    def options(self, shape: Shape) -> dict[str, Any]:
+        return {"cpu_bytes_to_use": self._blocks * CHUNK_BYTES}
+
+    def execute(self, metadata: Any) -> tuple[list[Any], set[str]]:
+        self.stored += sum(len(job.src_spec.block_ids) for job in metadata.store_jobs.values())
+        self.loaded += sum(len(job.dst_spec.block_ids) for job in metadata.load_jobs.values())
+        return super().execute(metadata)
+
+
+class _Simple(SimpleCpu):
+    def __init__(self, blocks: int, *, is_lazy: bool) -> None:
+        super().__init__()
+        # Its pool has a null block.
+        self._options = {"cpu_bytes_to_use": (blocks + 1) * _BLOCK_BYTES, "lazy_offload": is_lazy}
+        self.stored = self.loaded = 0
+
+    def options(self, shape: Shape) -> dict[str, Any]:
+        return dict(self._options)
+
+    def execute(self, metadata: Any) -> tuple[list[Any], set[str]]:
+        self.stored += len(metadata.store_gpu_blocks)
+        self.loaded += len(metadata.load_gpu_blocks)
+        return super().execute(metadata)
+
+
+CONNECTORS: Final[dict[str, Callable[[int], Counted]]] = {
+    "umbp": _Umbp,
+    "umbp-lru": partial(_Umbp, eviction_policy="lru"),
+    "umbp-lazy": partial(_Umbp, lazy_offload=True),
+    "offloading": _Offloading,
+    "simple": partial(_Simple, is_lazy=False),
+    "simple-lazy": partial(_Simple, is_lazy=True),
+}

@@ -1,0 +1,110 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Replays a trace through real connectors, and counts the prompt tokens that vLLM computes.
+
+python -m benchmarks.hits TRACE [--agents 32] [--pools 0.5 1 2 4 8]
+"""
+
+import argparse
+import importlib.metadata
+import json
+import logging
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any, Final
+
+import attrs
+
+from benchmarks.hits.trace import Traffic, read_streams
+from umbp.errors import ConfigError
+
+_BASELINE: Final = "offloading"
+_DEFAULTS: Final = (_BASELINE, "umbp", "simple", "simple-lazy")
+_AGENT_REQUESTS: Final = 3000
+_PROMPT_TOKENS_MAX: Final = 256_000
+_ROW: Final = "{:>5}  {:<12}{:>9}{:>14}{:>11}{:>11}"
+
+
+def _parser() -> argparse.ArgumentParser:
+    parser = argparse.ArgumentParser(prog="benchmarks.hits", description=__doc__.split("\n")[0])
+    add = parser.add_argument
+    add("trace", type=Path, help="a CSV file, see benchmarks/README.md")
+    add("--connectors", nargs="+", default=_DEFAULTS, choices=(*_DEFAULTS, "umbp-lru", "umbp-lazy"))
+    add("--pools", nargs="+", type=float, default=(0.5, 1, 2, 4, 8), help="times the GPU's KV")
+    add("--agents", type=int, default=32, help="conversations at a time, with several streams")
+    add("--requests", type=int, help=f"default: all of one stream, {_AGENT_REQUESTS} of several")
+    add("--gpu-tokens", type=int, default=1_000_000, help="size of the GPU's KV cache")
+    add("--block-tokens", type=int, default=512, help="larger blocks run faster")
+    add("--step-tokens", type=int, default=16_384, help="vLLM's max_num_batched_tokens")
+    add("--delay-steps", type=int, default=0, help="further steps that each transfer takes")
+    add("--token-bytes", type=int, default=131_072, help="KV of a token (default: Llama-3.1-8B)")
+    add("--seed", type=int, default=1, help="chooses the agents' conversations")
+    add("--json", type=Path, help="write the results to this file")
+    return parser
+
+
+def _traffic(given: argparse.Namespace) -> Traffic:
+    block = given.block_tokens
+    if block <= 0 or block % 16:
+        raise ConfigError(f"--block-tokens is {block}; give a multiple of 16")
+    least = {"agents": 1, "requests": 1, "step_tokens": block, "gpu_tokens": 8 * block}
+    for name, minimum in least.items():
+        if (value := getattr(given, name)) is not None and value < minimum:
+            raise ConfigError(f"--{name.replace('_', '-')} is {value}; give at least {minimum}")
+    if min(given.pools) <= 0:
+        raise ConfigError(f"--pools has {min(given.pools):g}; give sizes above 0")
+    if given.json and not given.json.parent.is_dir():
+        raise ConfigError(f"--json is {given.json}; name a file in a folder that exists")
+    tokens_max = min(_PROMPT_TOKENS_MAX, given.gpu_tokens // 2)
+    traffic = Traffic(read_streams(given.trace), block, tokens_max, given.agents, given.seed)
+    if not traffic.usable_count:
+        raise ConfigError(f"all prompts have over {tokens_max} tokens; raise --gpu-tokens")
+    return traffic
+
+
+def _measure(given: argparse.Namespace, traffic: Traffic) -> dict[str, Any]:
+    from benchmarks.control_plane.cases import settled_heap
+    from benchmarks.hits.connectors import CONNECTORS
+    from benchmarks.hits.replay import Replay, Setup
+
+    requests = given.requests or _AGENT_REQUESTS
+    if len(traffic.streams) == 1:
+        requests = min(given.requests or traffic.usable_count, traffic.usable_count)
+    setup = Setup(given.gpu_tokens, given.step_tokens, requests, given.delay_steps)
+    print(_ROW.format("pool", "connector", "computed", f"/ {_BASELINE}", "GB stored", "GB loaded"))
+    runs = []
+    for pool in given.pools:
+        shares = {}
+        for name in sorted(given.connectors, key=lambda one: one != _BASELINE):
+            connector = CONNECTORS[name](int(pool * given.gpu_tokens / given.block_tokens))
+            with settled_heap():
+                result = Replay(connector, traffic, setup).run()
+            runs.append({"pool": pool, "connector": name, **attrs.asdict(result)})
+            share = shares[name] = result.computed / max(1, result.prompt)
+            ratio = f"{share / shares[_BASELINE]:.3f}" if shares.get(_BASELINE) else ""
+            sizes = (f"{n * given.token_bytes / 1e9:,.0f}" for n in (result.stored, result.loaded))
+            print(_ROW.format(f"{pool:g}x", name, f"{share:.2%}", ratio, *sizes), flush=True)
+    return {
+        "trace": given.trace.name,
+        "vllm": importlib.metadata.version("vllm"),
+        **{name: getattr(given, name) for name in ("agents", "seed", "block_tokens")},
+        **attrs.asdict(setup),
+        "runs": runs,
+    }
+
+
+def main(arguments: Sequence[str] | None = None) -> int:
+    """Prints a row for each size of the pool and each connector."""
+    parser = _parser()
+    given = parser.parse_args(arguments)
+    try:
+        results = _measure(given, _traffic(given))
+    except ConfigError as error:
+        parser.exit(2, f"{error}\n")
+    if given.json:
+        given.json.write_text(json.dumps(results) + "\n", encoding="utf-8")
+    return 0
+
+
+if __name__ == "__main__":
+    logging.getLogger("vllm").addHandler(logging.NullHandler())
+    raise SystemExit(main())

@@ -1,0 +1,138 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Replays traffic through a connector on vLLM's real scheduler, without a model.
+
+To save time, one of the engine's blocks stands for one of the trace's larger blocks. Steps take no
+time. After its prompt, a request gets no token, so it keeps its blocks until its duration is over.
+"""
+
+import heapq
+import itertools
+from collections import deque
+from collections.abc import Iterator
+from typing import Any, Final
+
+import attrs
+import numpy as np
+from vllm.v1.outputs import KVConnectorOutput
+from vllm.v1.request import RequestStatus
+
+from benchmarks.control_plane.engine import BLOCK_TOKENS, PlaneEngine, Shape
+from benchmarks.hits.connectors import LAYERS, Counted
+from benchmarks.hits.trace import Traffic, Turn
+from umbp.sim.workers import runner_output
+
+WARM_UP: Final = 0.2
+"""This share of the requests fills the caches, and is not counted."""
+
+_RUNNING_MAX: Final = 256
+
+
+@attrs.frozen
+class Setup:
+    """The engine and the length of a run. A transfer ends ``delay_steps`` after its own step."""
+
+    gpu_tokens: int
+    step_tokens: int
+    requests: int
+    delay_steps: int = 0
+
+
+@attrs.frozen
+class Result:
+    """Numbers of the trace's tokens, after the warm-up."""
+
+    prompt: int
+    computed: int
+    stored: int
+    loaded: int
+
+
+class Replay:
+    """One run with one connector."""
+
+    def __init__(self, connector: Counted, traffic: Traffic, setup: Setup) -> None:
+        self._connector = connector
+        self._setup = setup
+        self._scale = traffic.block_tokens // BLOCK_TOKENS
+        step_tokens = setup.step_tokens // self._scale
+        shape = Shape(
+            layers=LAYERS,
+            blocks=setup.gpu_tokens // traffic.block_tokens + 1,
+            requests=min(_RUNNING_MAX, step_tokens),
+            step_tokens=step_tokens,
+            model_tokens=traffic.tokens_max // self._scale + BLOCK_TOKENS,
+        )
+        self._engine = PlaneEngine(connector, shape)
+        self._now_s = 0.0
+        # A turn arrives, or the request with this id ends.
+        self._events: list[tuple[float, int, Turn | str, Iterator[Turn]]] = []
+        self._order = itertools.count()
+        self._unstarted: dict[str, tuple[Turn, Iterator[Turn]]] = {}
+        self._answers: deque[tuple[list[Any], set[str]]] = deque()
+        self._started = self._prompt = self._computed = 0
+        for client in traffic.clients():
+            self._expect(client)
+
+    def run(self) -> Result:
+        """Replays the traffic, and closes the engine."""
+        connector, scale = self._connector, self._scale
+        try:
+            self._play(int(WARM_UP * self._setup.requests))
+            self._prompt = self._computed = connector.stored = connector.loaded = 0
+            self._play(self._setup.requests)
+        finally:
+            self._engine.close()
+        block = BLOCK_TOKENS * scale
+        return Result(
+            self._prompt * scale,
+            self._computed * scale,
+            connector.stored * block,
+            connector.loaded * block,
+        )
+
+    def _play(self, request_count: int) -> None:
+        while self._started < request_count:
+            if not self._events:
+                raise RuntimeError(f"{len(self._unstarted)} requests never start")
+            self._now_s, _, event, client = heapq.heappop(self._events)
+            if isinstance(event, Turn):
+                rest = max(1, event.tokens // self._scale % BLOCK_TOKENS)
+                tokens = np.repeat(event.blocks, BLOCK_TOKENS).tolist() + [0] * rest
+                self._unstarted[self._engine.add_prompt(tokens).request_id] = event, client
+            else:
+                self._engine.scheduler.finish_requests(event, RequestStatus.FINISHED_STOPPED)
+                self._expect(client)
+            # A connector may put a request off for a step without a transfer.
+            while self._step() or (self._unstarted and self._step()):
+                pass
+            self._engine.took_us.clear()
+
+    def _expect(self, client: Iterator[Turn]) -> None:
+        if (turn := next(client, None)) is not None:
+            self._after(turn.pause_s, turn, client)
+
+    def _after(self, seconds: float, event: Turn | str, client: Iterator[Turn]) -> None:
+        heapq.heappush(self._events, (self._now_s + seconds, next(self._order), event, client))
+
+    def _step(self) -> bool:
+        """Runs a step. Returns whether it computed anything, or a transfer was under way."""
+        scheduler = self._engine.scheduler
+        output = scheduler.schedule()
+        self._answers.append(self._connector.execute(output.kv_connector_metadata))
+        is_busy = any(answers or received for answers, received in self._answers)
+        is_due = len(self._answers) > self._setup.delay_steps
+        answers, received = self._answers.popleft() if is_due else ([], set())
+        ids = list(output.num_scheduled_tokens)
+        self._computed += output.total_num_scheduled_tokens
+        for request_id in ids:
+            if request_id in self._unstarted:
+                turn, client = self._unstarted.pop(request_id)
+                self._started += 1
+                self._prompt += scheduler.requests[request_id].num_prompt_tokens
+                self._after(turn.duration_s, request_id, client)
+        result = KVConnectorOutput(
+            kv_connector_worker_meta=answers[0] if answers else None,
+            finished_recving=received or None,
+        )
+        scheduler.update_from_output(output, runner_output(ids, [[] for _ in ids], result))
+        return is_busy or bool(ids)

@@ -1,0 +1,112 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Reads a trace, and turns it into clients. benchmarks/README.md describes the format."""
+
+import csv
+import itertools
+import lzma
+import random
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Final
+
+import attrs
+
+from umbp.errors import ConfigError
+
+PAUSE_S_MAX: Final = 300.0
+_TOKEN_S: Final = 0.02
+"""Time for each token of an answer, if the trace has no durations."""
+
+
+@attrs.frozen
+class Row:
+    """A request. Its first ``shared`` tokens are those of the prompt ``back`` rows above."""
+
+    time_s: float
+    duration_s: float
+    tokens: int
+    back: int
+    shared: int
+
+
+@attrs.frozen
+class Turn:
+    """A request that comes ``pause_s`` after its client's last answer, with an id for each block."""
+
+    pause_s: float
+    duration_s: float
+    tokens: int
+    blocks: list[int]
+
+
+def read_streams(path: Path) -> list[list[Row]]:
+    """Returns the rows of each stream of a CSV file, which may be compressed with xz."""
+    streams: dict[str, list[Row]] = defaultdict(list)
+    number = 1
+    try:
+        with lzma.open(path, "rt") if path.suffix == ".xz" else path.open() as file:
+            for line in csv.DictReader(file):
+                number += 1
+                rows = streams[line["stream"]]
+                rows.append(_row(line, len(rows)))
+    except (OSError, EOFError, lzma.LZMAError) as error:
+        raise ConfigError(f"cannot read {path}: {error}") from error
+    except (KeyError, TypeError, ValueError, csv.Error) as error:
+        raise ConfigError(
+            f"{path}, line {number}: {error!r}; a trace has the columns stream, time_s, "
+            "duration_s, input, output, back and shared"
+        ) from error
+    if not streams:
+        raise ConfigError(f"{path} has no requests; name a trace with at least one")
+    return list(streams.values())
+
+
+def _row(line: dict[str, str], earlier: int) -> Row:
+    tokens, output, back, shared = (int(line[one]) for one in ("input", "output", "back", "shared"))
+    if not 0 <= back <= earlier:
+        raise ValueError(f"back is {back}, but the stream has {earlier} earlier rows")
+    duration_s = float(line["duration_s"]) or 0.1 + output * _TOKEN_S
+    return Row(float(line["time_s"]), duration_s, tokens, back, min(shared, tokens))
+
+
+@attrs.frozen
+class Traffic:
+    """A trace, without prompts over ``tokens_max``. ``agents`` play its streams, if it has several."""
+
+    streams: Sequence[Sequence[Row]]
+    block_tokens: int
+    tokens_max: int
+    agents: int
+    seed: int
+
+    @property
+    def usable_count(self) -> int:
+        """Number of requests in the trace that are not too long."""
+        return sum(row.tokens <= self.tokens_max for rows in self.streams for row in rows)
+
+    def clients(self) -> list[Iterator[Turn]]:
+        """Returns clients, each of which sends one request at a time."""
+        ids = itertools.count(1)
+        if len(self.streams) == 1:
+            return [iter([turn]) for turn in self._turns(self.streams[0], ids)]
+        seeds = range(self.seed * 1000, self.seed * 1000 + self.agents)
+        return [self._agent(random.Random(seed), ids) for seed in seeds]
+
+    def _agent(self, rng: random.Random, ids: Iterator[int]) -> Iterator[Turn]:
+        """Joins one conversation in the middle, then plays whole conversations without end."""
+        rows = rng.choice(self.streams)
+        first = int(len(rows) * rng.uniform(0.25, 0.75))
+        while True:
+            for turn in itertools.islice(self._turns(rows, ids), first, None):
+                yield attrs.evolve(turn, pause_s=min(turn.pause_s, PAUSE_S_MAX))
+            rows, first = rng.choice(self.streams), 0
+
+    def _turns(self, rows: Sequence[Row], ids: Iterator[int]) -> Iterator[Turn]:
+        prompts: list[list[int]] = []
+        for row in rows:
+            blocks = prompts[-row.back][: row.shared // self.block_tokens] if row.back else []
+            blocks += itertools.islice(ids, row.tokens // self.block_tokens - len(blocks))
+            prompts.append(blocks)
+            if row.tokens <= self.tokens_max:
+                yield Turn(row.time_s, row.duration_s, row.tokens, blocks)
