@@ -1,0 +1,180 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Evicts prompts by the priority that refreshes give them, each from its end.
+
+From first to last, the order is: spare copies, idle and running prompts by priority, and the
+prompts of waiting requests, the newest first. A block has the highest priority of all prompts that
+contain it, so it outlives the blocks after it. Without refreshes, the policy is LRU.
+"""
+
+import bisect
+import itertools
+import math
+from collections.abc import Iterator, Sequence
+from typing import Final
+
+import numpy as np
+
+from umbp.backends.base import Int64Array, Prefix, PrefixUse
+from umbp.backends.cache.policies.base import ABSENT, Access, EvictionPolicy
+from umbp.backends.cache.policies.linked import ROOT, LinkedList
+
+_SPARE: Final = -math.inf
+_HELD: Final = 2.0**51
+"""Levels above this one belong to waiting requests."""
+
+MARKS: Final = 1 << 14
+"""How many levels the policy tells apart. Beyond that, it merges the lowest two."""
+
+_PIECE: Final = 500
+"""For longer arrays, numpy gives up the GIL. A transfer's thread would then wait for it after every
+operation, with the manager's lock held."""
+
+_HOLDS_MAX: Final = 256
+"""Beyond this number, the oldest hold ends, because its last refresh was probably lost."""
+
+
+def _pieces(slots: Sequence[int]) -> list[Sequence[int]]:
+    return [slots[at : at + _PIECE] for at in range(0, len(slots), _PIECE)]
+
+
+class PriorityPolicy(EvictionPolicy):
+    """One list of slots, sorted by level. A *mark* is a node that ends the slots of one level.
+
+    With ``keeps_new``, no prompt counts as older than it is. A disk needs the time to write it.
+    """
+
+    def __init__(self, slot_count: int, *, keeps_new: bool = False) -> None:
+        self._keeps_new = keeps_new
+        # The nodes are the root, the marks, and then the slots.
+        self._first = 1 + MARKS
+        self._list = LinkedList(self._first + slot_count)
+        self._level = np.zeros(self._first + slot_count)
+        # The highest priority that each slot has had. NaN: none yet.
+        self._earned = np.zeros(self._first + slot_count)
+        self._now = 0.0
+        self._free_marks = list(range(MARKS, 1, -1))
+        self._marks = {_SPARE: 1}
+        self._levels = [_SPARE]
+        self._list.insert_before(ROOT, np.array([1]))
+        self._holds: dict[str, tuple[float, Int64Array]] = {}
+        self._hold_levels = itertools.count(2 * _HELD, -1.0)
+
+    def on_store(self, accesses: Sequence[Access]) -> None:
+        for access in reversed(accesses):
+            parent = access.parent_slot + self._first
+            has_parent = (
+                access.parent_slot != ABSENT
+                and parent in self._list
+                and _SPARE < self._level[parent] < _HELD
+            )
+            for piece in reversed(_pieces(access.slots)):
+                nodes = self._nodes(piece)
+                new = nodes[~self._list.has(nodes)]
+                self._earned[new], self._level[new] = math.nan, self._now
+                nodes = self._not_held(nodes)
+                if has_parent:
+                    self._move(nodes[nodes != parent], self._level[parent], parent)
+                else:
+                    self._move(nodes, self._now)
+
+    def on_load(self, accesses: Sequence[Access]) -> None:
+        for access in reversed(accesses):
+            for piece in reversed(_pieces(access.slots)):
+                nodes = self._not_held(self._nodes(piece))
+                # A request may start, and declare its blocks spare, before its load has ended.
+                self._move(nodes[self._level[nodes] != _SPARE], self._now)
+
+    def on_touch(self, slots: Sequence[int], prefix: Prefix) -> None:
+        nodes = self._nodes(slots)
+        held_at = self._release(prefix.prefix_id)
+        match prefix.use:
+            case PrefixUse.WAITING:
+                self._hold(prefix.prefix_id, nodes, held_at or next(self._hold_levels))
+            case PrefixUse.RUNNING:
+                self._move(self._not_held(nodes), self._now)
+            case PrefixUse.IDLE:
+                self._now = max(self._now, prefix.priority)
+                priority = self._now if self._keeps_new else prefix.priority
+                self._earned[nodes] = np.fmax(self._earned[nodes], priority)
+                self._settle(self._not_held(nodes))
+            case PrefixUse.SPARE:
+                self._move(nodes, _SPARE)
+
+    def victims(self) -> Iterator[int]:
+        # Otherwise, every call would walk past the marks of all evicted prompts.
+        while len(self._levels) > 1 and self._is_empty(self._levels[1]):
+            self._drop_mark(self._levels[1])
+        first = self._first
+        return (node - first for node in self._list if node >= first)
+
+    def remove(self, slots: Sequence[int], keys: Sequence[bytes], *, is_eviction: bool) -> None:
+        for piece in _pieces(slots):
+            nodes = np.asarray(piece, dtype=np.int64) + self._first
+            self._list.remove(nodes)
+            self._level[nodes] = _SPARE
+
+    def _nodes(self, slots: Sequence[int]) -> Int64Array:
+        """Returns the nodes of a prompt's slots, the last first, and each only once."""
+        found = np.asarray(slots, dtype=np.int64)[::-1]
+        return self._list.distinct(found[found != ABSENT] + self._first)
+
+    def _not_held(self, nodes: Int64Array) -> Int64Array:
+        return nodes[self._level[nodes] < _HELD] if self._holds else nodes
+
+    def _hold(self, prefix_id: str, nodes: Int64Array, level: float) -> None:
+        if len(self._holds) == _HOLDS_MAX:
+            self._release(next(iter(self._holds)))
+        self._holds[prefix_id] = level, nodes
+        self._move(nodes[self._level[nodes] < level], level)
+
+    def _release(self, prefix_id: str) -> float | None:
+        """Ends a hold, if there is one, and returns its level."""
+        if prefix_id not in self._holds:
+            return None
+        level, nodes = self._holds.pop(prefix_id)
+        nodes = nodes[self._level[nodes] == level]
+        # Other waiting requests may share the beginning of the prompt.
+        for other_level, others in sorted(self._holds.values(), key=lambda hold: -hold[0]):
+            if len(others) and self._level[others[-1]] >= level:
+                self._move(others[self._level[others] == level], other_level)
+        self._move(nodes[self._level[nodes] == level], self._now)
+        if level in self._marks:
+            self._drop_mark(level)
+        return level
+
+    def _settle(self, nodes: Int64Array) -> None:
+        """Moves each node to the level that it has earned."""
+        if not len(nodes):
+            return
+        # No block may come before a later one, even if it was evicted and stored again meanwhile.
+        levels = self._earned[nodes] = np.maximum.accumulate(self._earned[nodes])
+        cuts = (np.flatnonzero(levels[1:] != levels[:-1]) + 1).tolist()
+        for begin, end in itertools.pairwise([0, *cuts, len(nodes)]):
+            self._move(nodes[begin:end], float(levels[begin]))
+
+    def _move(self, nodes: Int64Array, level: float, before: int | None = None) -> None:
+        """Puts nodes at the end of a level, or before one of its nodes."""
+        if len(nodes):
+            self._list.remove(nodes[self._list.has(nodes)])
+            self._list.insert_before(before or self._mark(level), nodes)
+            self._level[nodes] = level
+
+    def _mark(self, level: float) -> int:
+        if level not in self._marks:
+            if not self._free_marks:
+                self._drop_mark(self._levels[1])
+            at = bisect.bisect(self._levels, level)
+            mark = self._marks[level] = self._free_marks.pop()
+            below = self._marks[self._levels[at - 1]]
+            self._list.insert_before(self._list.after(below), np.array([mark]))
+            self._levels.insert(at, level)
+        return self._marks[level]
+
+    def _is_empty(self, level: float) -> bool:
+        return self._list.before(self._marks[level]) < self._first
+
+    def _drop_mark(self, level: float) -> None:
+        del self._levels[bisect.bisect_left(self._levels, level)]
+        mark = self._marks.pop(level)
+        self._list.remove(np.array([mark]))
+        self._free_marks.append(mark)
