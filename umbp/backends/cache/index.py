@@ -12,7 +12,9 @@ import numpy as np
 
 from umbp.backends.cache.policies.base import ABSENT
 
-_SHARD_SLOTS: Final = 2048
+_SHARD_SLOTS: Final = 1280
+"""When CPython rebuilds a dictionary, it takes the power of two above three times its length. A
+shard stays just below 4096 / 3 keys, where that wastes the least."""
 
 
 class Index:

@@ -279,6 +279,15 @@ class LocalManager(CacheManager):
                 self._slabs.free(slot)
 
     def _allocate(self, object_bytes: int, count: int) -> list[int]:
+        """Returns up to ``count`` slots in ascending order, and in long runs if possible."""
+        evicted_before = self._evicted_count
+        slots = self._make_space(object_bytes, count)
+        if self._evicted_count > evicted_before:
+            slots = self._slabs.without_short_runs(slots)
+            slots = sorted(slots + self._make_space(object_bytes, count - len(slots)))
+        return slots
+
+    def _make_space(self, object_bytes: int, count: int) -> list[int]:
         """Returns up to ``count`` slots. Evicts in the policy's order, whatever the victims' class.
 
         Other classes soon use the space that this frees for them. If they do not, the mix of sizes
@@ -292,7 +301,7 @@ class LocalManager(CacheManager):
                 needy
             ):
                 continue
-            if not self._evict(needy, count):
+            if not (self._evict(needy, count) or slabs.free_all_holes()):
                 break
             futile_rounds += needy.spare_count + needy.empty_count == free_count
         return slabs.allocate(object_bytes, count)

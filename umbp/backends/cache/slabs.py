@@ -9,6 +9,7 @@ An object's *slot* is its offset divided by the smallest size. No two objects ha
 
 import heapq
 import math
+from collections import Counter
 from collections.abc import Collection, Iterator, Sequence
 from typing import Final
 
@@ -24,6 +25,10 @@ _SLAB_COUNT_MAX: Final = 8192
 """A pool has at most about this many slabs, so that a pass over them takes a few milliseconds."""
 
 _SLAB_CHOICES: Final = 64
+
+_SHORT_RUN: Final = 16
+_HOLE_SHARE_MAX: Final = 0.01
+"""Runs of fewer than ``_SHORT_RUN`` slots may stay unused, up to this share of the pool."""
 
 
 @attrs.define(eq=False)
@@ -89,6 +94,9 @@ class Slabs:
         self.sizes = column(self.slot_count, np.uint32)
         self._slab_of = column(self.slot_count, np.int32)
         self.used_bytes = 0
+        self._holes: dict[int, list[int]] = {}  # By slab, in which they count as used.
+        self._hole_bytes = 0
+        self._hole_bytes_max = _HOLE_SHARE_MAX * capacity_bytes
 
     def allocate(self, object_bytes: int, count: int) -> list[int]:
         """Returns ``count`` slots, or as many as are free, in the order of their offsets."""
@@ -116,6 +124,8 @@ class Slabs:
     def free(self, slot: int) -> None:
         """Frees an allocated slot."""
         number = self._slab_of[slot]
+        if number in self._holes:
+            self._free_holes(number)
         slab = self._slabs[number]
         size_class = slab.size_class
         slab.free_slots.append(slot)
@@ -129,6 +139,35 @@ class Slabs:
             slab.free_slots = []
             self._count_empty(slab, 1)
             heapq.heappush(self._empty, number)
+
+    def without_short_runs(self, slots: list[int]) -> list[int]:
+        """Takes sorted slots that were just allocated. Leaves the shortest runs out, as *holes*.
+
+        Each run takes a copy of its own. Each store splits a run, so in a pool without any free
+        space, runs would shrink to single objects. A hole becomes free when another slot of its
+        slab does, so that the two can join.
+        """
+        if len(slots) <= _SHORT_RUN:
+            return slots
+        stride, offsets = self.classes[self.sizes[slots[0]]].stride, self.offsets
+        if offsets[slots[-1]] - offsets[slots[0]] == (len(slots) - 1) * stride:
+            return slots
+        origins = [offsets[slot] - at * stride for at, slot in enumerate(slots)]
+        kept, end = [], 0
+        for length in Counter(origins).values():  # The slots of a run have the same origin.
+            run, end = slots[end : end + length], end + length
+            # The more holes there are, the shorter the next one must be.
+            left = 1 - (self._hole_bytes + _SHORT_RUN * stride) / self._hole_bytes_max
+            is_short = length < _SHORT_RUN * left
+            kept += [slot for slot in run if not self._make_hole(slot)] if is_short else run
+        return kept
+
+    def free_all_holes(self) -> bool:
+        """Makes all holes free slots. Returns whether there were any."""
+        numbers = list(self._holes)
+        for number in numbers:
+            self._free_holes(number)
+        return bool(numbers)
 
     def stranded_bytes(self, needy: SizeClass) -> int:
         """Returns the free space in the slabs of other classes, less one slab for each class."""
@@ -148,6 +187,24 @@ class Slabs:
         for slab in sorted(richest.partial.values(), key=lambda slab: slab.used_count):
             if slab.size_bytes >= needy.stride:
                 yield range(slab.begin // self._unit, (slab.begin + slab.size_bytes) // self._unit)
+
+    def _make_hole(self, slot: int) -> bool:
+        number = self._slab_of[slot]
+        slab = self._slabs[number]
+        if slab.used_count == len(self._holes.get(number, ())) + 1:
+            return False  # No other slot would ever free it.
+        self._holes.setdefault(number, []).append(slot)
+        self._hole_bytes += slab.size_class.stride
+        self.used_bytes -= slab.size_class.stride
+        return True
+
+    def _free_holes(self, number: int) -> None:
+        holes = self._holes.pop(number)
+        size_bytes = len(holes) * self._slabs[number].size_class.stride
+        self._hole_bytes -= size_bytes
+        self.used_bytes += size_bytes
+        for slot in holes:
+            self.free(slot)
 
     def _assign(self, size_class: SizeClass) -> None:
         """Gives a class the first empty slab that is large enough. There must be one."""

@@ -7,7 +7,7 @@ import sys
 
 import numpy as np
 import pytest
-from managers import SIZE, found, load, new_keys, open_manager, pin, reserve, store
+from managers import SIZE, found, held_keys, load, new_keys, open_manager, pin, reserve, store
 
 from umbp.backends.base import Prefix
 from umbp.backends.cache.base import Chain
@@ -212,3 +212,19 @@ def test_a_large_pool_has_no_large_container_to_rebuild_or_collect():
     assert max(len(one) for one in seen.values() if isinstance(one, dict | list | set)) < 10_000
     assert sum(map(gc.is_tracked, seen.values())) < 5000
     assert sum(map(sys.getsizeof, seen.values())) < 300 * 50_000
+
+
+def test_an_old_pool_still_places_a_store_in_runs():
+    manager, chance = open_manager(5000), random.Random(1)
+    prompts, runs = [], []
+    for _ in range(4000):
+        prompts.append(new_keys(chance.randint(20, 60)))
+        (offsets,) = store(manager, *prompts[-1]).offsets
+        runs.append(1 + np.count_nonzero(np.diff(offsets) != SIZE))
+        manager.touch(Prefix(chance.choice(prompts[-100:])))
+    assert np.mean(runs[-300:]) < 8
+    assert manager.stats().object_count >= 0.99 * 5000
+    # A store gets the slots that were left out if there are no others.
+    held = held_keys(manager)
+    pin(manager, *held)
+    assert len(store(manager, *new_keys(100)).offsets[0]) == 5000 - len(held) > 0
