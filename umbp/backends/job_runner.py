@@ -66,7 +66,6 @@ class _Running:
     """Whether ``poll`` has reported the job as stalled."""
 
 
-@attrs.define(eq=False)
 class JobRunner:
     """Queues jobs and runs them on a few threads. Loads usually run before stores.
 
@@ -80,27 +79,36 @@ class JobRunner:
         clock: Returns the time in seconds, by the same clock as ``TransferJob.deadline_s``.
     """
 
-    _run: Callable[[TransferKind, TransferJob], JobResult | None]
-    _thread_count: int = attrs.field(kw_only=True)
-    _queue_limit: int = attrs.field(kw_only=True)
-    _timeout_ms: int = attrs.field(kw_only=True)
-    _name: str = attrs.field(kw_only=True)
-    _on_stall: StallPolicy = attrs.field(default=StallPolicy.RAISE, kw_only=True)
-    _clock: Callable[[], float] = attrs.field(default=time.monotonic, kw_only=True)
-
-    _changed: threading.Condition = attrs.field(factory=threading.Condition, init=False)
-    _is_answered: threading.Event = attrs.field(factory=threading.Event, init=False)
-    """Set if ``_results`` may have a result."""
-    _loads: OrderedDict[int, TransferJob] = attrs.field(factory=OrderedDict, init=False)
-    _stores: OrderedDict[int, TransferJob] = attrs.field(factory=OrderedDict, init=False)
-    _loads_before_store: int = attrs.field(default=0, init=False)
-    _at_fence: dict[int, TransferJob] = attrs.field(factory=dict, init=False)
-    _next_deadline_s: float = attrs.field(default=math.inf, init=False)
-    """Earliest deadline of jobs that have not started. Until then, no waiting job can be late."""
-    _running: dict[int, _Running] = attrs.field(factory=dict, init=False)
-    _results: list[JobResult] = attrs.field(factory=list, init=False)
-    _threads: list[threading.Thread] = attrs.field(factory=list, init=False)
-    _closed: bool = attrs.field(default=False, init=False)
+    def __init__(  # noqa: PLR0913 - keyword-only
+        self,
+        run: Callable[[TransferKind, TransferJob], JobResult | None],
+        *,
+        thread_count: int,
+        queue_limit: int,
+        timeout_ms: int,
+        name: str,
+        on_stall: StallPolicy = StallPolicy.RAISE,
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self._run = run
+        self._thread_count = thread_count
+        self._queue_limit = queue_limit
+        self._timeout_ms = timeout_ms
+        self._name = name
+        self._on_stall = on_stall
+        self._clock = clock
+        self._changed = threading.Condition()
+        self._is_answered = threading.Event()  # Set if ``_results`` may have a result.
+        self._loads: OrderedDict[int, TransferJob] = OrderedDict()
+        self._stores: OrderedDict[int, TransferJob] = OrderedDict()
+        self._loads_before_store = 0
+        self._at_fence: dict[int, TransferJob] = {}
+        # Earliest deadline of jobs that have not started. Until then, no waiting job can be late.
+        self._next_deadline_s = math.inf
+        self._running: dict[int, _Running] = {}
+        self._results: list[JobResult] = []
+        self._threads: list[threading.Thread] = []
+        self._closed = False
 
     def submit(self, kind: TransferKind, job: TransferJob) -> None:
         """Queues a job. If this is impossible, ``poll`` returns a result that says why."""
