@@ -16,6 +16,9 @@ WORKER: Final = "tests/property/test_exhaustive_worker.py"
 DISK: Final = "tests/unit/backends/cache/disk/test_disk_faults.py"
 DISK_EVICTION: Final = "tests/unit/backends/cache/disk/test_disk_eviction.py"
 SEGMENTS: Final = "tests/unit/backends/cache/disk/test_segment_store.py"
+MANAGER: Final = "tests/unit/backends/cache/test_manager.py"
+MANAGER_MODEL: Final = "tests/property/test_cache_manager_model.py"
+CLIENT: Final = "tests/unit/backends/cache/test_client.py"
 EPOCH: Final = "tests/unit/backends/test_shared_epoch.py"
 ARRIVALS: Final = "tests/unit/connector/test_worker_arrivals.py"
 
@@ -401,5 +404,90 @@ MUTANTS: Final = (
         "            os.fsync(descriptor)\n",
         "",
         (EPOCH,),
+    ),
+    Mutant(
+        "an object gets a slab that ends before it does",
+        "umbp/backends/cache/slabs.py",
+        "slab.size_bytes - stride + 1, stride)",
+        "slab.size_bytes, stride)",
+        (MANAGER_MODEL,),
+    ),
+    Mutant(
+        "a slab changes its class while it holds an object",
+        "umbp/backends/cache/slabs.py",
+        "        if not slab.used_count:\n",
+        "        if slab.used_count <= 1:\n",
+        (MANAGER_MODEL,),
+    ),
+    Mutant(
+        "a run of objects crosses two registered pieces",
+        "umbp/backends/cache/slabs.py",
+        "piece + step - 1 if",
+        "piece + step if",
+        (MANAGER,),
+    ),
+    Mutant(
+        "a second store of a key replaces the first",
+        "umbp/backends/cache/index.py",
+        "            if shards[hash(key) % count].setdefault(",
+        "            shards[hash(key) % count].pop(key, None)\n"
+        "            if shards[hash(key) % count].setdefault(",
+        (MANAGER,),
+    ),
+    Mutant(
+        "an evicted key still names its slot",
+        "umbp/backends/cache/index.py",
+        "            del shards[hash(key) % count][key]\n",
+        "",
+        (MANAGER_MODEL,),
+    ),
+    Mutant(
+        "a pinned object is evicted",
+        "umbp/backends/cache/manager.py",
+        "            if not pin_counts[slot]:\n",
+        "            if True:\n",
+        (MANAGER_MODEL,),
+    ),
+    Mutant(
+        "a slab moves with a pinned object in it",
+        "umbp/backends/cache/manager.py",
+        "if not any(self._pin_counts[slots.start : slots.stop]):",
+        "if True:",
+        (MANAGER,),
+    ),
+    Mutant(
+        "a reset frees an object during its load",
+        "umbp/backends/cache/manager.py",
+        "            if not self._pin_counts[slot]:\n",
+        "            if True:\n",
+        (MANAGER,),
+    ),
+    Mutant(
+        "a store that failed is published",
+        "umbp/backends/cache/manager.py",
+        "            if is_written:\n",
+        "            if True:\n",
+        (MANAGER_MODEL,),
+    ),
+    Mutant(
+        "LRU lets a block outlive its parent",
+        "umbp/backends/cache/policies/lru.py",
+        "parent if has_parent else self._root",
+        "self._root",
+        (MANAGER,),
+    ),
+    Mutant(
+        "LRU evicts the beginning of a prompt first",
+        "umbp/backends/cache/policies/lru.py",
+        "            anchor = slot\n",
+        "",
+        (MANAGER,),
+    ),
+    Mutant(
+        "a later server answers the clients of an earlier one",
+        "umbp/backends/cache/server.py",
+        "call.generation == self._generation and ",
+        "",
+        (CLIENT,),
     ),
 )

@@ -214,15 +214,20 @@ def test_a_large_pool_has_no_large_container_to_rebuild_or_collect():
     assert sum(map(sys.getsizeof, seen.values())) < 300 * 50_000
 
 
-def test_an_old_pool_still_places_a_store_in_runs():
-    manager, chance = open_manager(5000), random.Random(1)
-    prompts, runs = [], []
-    for _ in range(4000):
+def runs_per_store_when_old(manager):
+    chance, prompts, runs = random.Random(1), [], []
+    for _ in range(2500):
         prompts.append(new_keys(chance.randint(20, 60)))
         (offsets,) = store(manager, *prompts[-1]).offsets
         runs.append(1 + np.count_nonzero(np.diff(offsets) != SIZE))
         manager.touch(Prefix(chance.choice(prompts[-100:])))
-    assert np.mean(runs[-300:]) < 8
+    return np.mean(runs[-300:])
+
+
+def test_a_few_holes_save_an_old_pool_many_copies():
+    manager, packed = open_manager(5000), open_manager(5000)
+    packed._slabs.without_short_runs = list
+    assert runs_per_store_when_old(manager) < 0.8 * runs_per_store_when_old(packed)
     assert manager.stats().object_count >= 0.99 * 5000
     # A store gets the slots that were left out if there are no others.
     held = held_keys(manager)
