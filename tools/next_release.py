@@ -6,7 +6,7 @@
 
 Without a version, the command gets the newest vLLM on the package index. This script downloads each
 release once, and uses only the Python files of vLLM. Before the command, it prints everything that
-umbp needs from vLLM but this release lacks.
+umbp needs from vLLM but this release lacks, and the settings that this release adds.
 """
 
 from __future__ import annotations
@@ -75,6 +75,10 @@ def _with_vllm(version: str, folder: Path) -> dict[str, str]:
     variables["UMBP_ALLOW_ANY_VLLM"] = "1"
     needs = layout.ROOT / "tools" / "vllm_needs.py"
     subprocess.run([python, needs], env=variables, check=False)
+    settings = [python, layout.ROOT / "tools" / "vllm_settings.py"]
+    supported = profile_environment("newest", folder, os.environ)
+    known = subprocess.run(settings, env=supported, stdout=subprocess.PIPE, check=False).stdout
+    subprocess.run([*settings, "--new"], env=variables, input=known, check=False)
     return variables
 
 

@@ -85,6 +85,7 @@ def model_config(folder: Path) -> ModelConfig:
     """A model that never runs. For one of its own, vLLM would start a process to inspect it."""
     ModelRegistry.register_model("UnrunForCausalLM", UnrunForCausalLM)
     (folder / "config.json").write_text(json.dumps(_CONFIG))
+    (folder / "model.pt").write_bytes(b"identifies the weights for a lasting pool")
     return ModelConfig(
         model=str(folder), skip_tokenizer_init=True, dtype="bfloat16", max_model_len=TOKENS_MAX
     )

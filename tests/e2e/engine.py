@@ -179,6 +179,7 @@ class Engine:
         *,
         max_tokens: int = ANSWER_TOKENS,
         salt: str | None = None,
+        adapter: Any = None,
         **sampling: Any,
     ) -> str:
         """Adds a request with greedy sampling and a fixed length. Returns its id."""
@@ -191,7 +192,10 @@ class Engine:
             temperature=0.0, max_tokens=max_tokens, ignore_eos=True, detokenize=False, **sampling
         )
         internal_id = self._engine.add_request(
-            request_id, tokens_input(list(prompt), cache_salt=salt), parameters
+            request_id,
+            tokens_input(list(prompt), cache_salt=salt),
+            parameters,
+            lora_request=adapter,
         )
         self._internal_ids[request_id] = internal_id
         if self.settings.in_process:

@@ -29,7 +29,7 @@ import logging
 import time
 from collections.abc import Mapping, Sequence
 from concurrent.futures import Future
-from typing import Any, ClassVar, Final, Literal, get_args
+from typing import Any, ClassVar, Final, Literal, Protocol, get_args
 
 import attrs
 
@@ -230,6 +230,19 @@ class EpochSource(_Contract, abc.ABC):
         """
 
 
+class StoredNamespace(Protocol):
+    """KV of one namespace on a disk. ``manifest`` is None if the disk has none for it."""
+
+    @property
+    def namespace(self) -> bytes: ...
+
+    @property
+    def manifest(self) -> dict[str, Any] | None: ...
+
+    @property
+    def size_bytes(self) -> int: ...
+
+
 @attrs.frozen
 class NoOptions:
     """The ``options_type`` of backends without options."""
@@ -328,13 +341,24 @@ class Backend(_Contract, abc.ABC):
     def is_lasting(cls, options: Any) -> bool:
         """Returns whether other engines can find this engine's objects, now or after it has ended.
 
-        If so, umbp refuses features that change an engine's weights while it runs, because the keys
-        would stay the same.
+        If so, umbp fingerprints the engine's weights at the start, and refuses sleep mode and
+        weight transfer.
         """
         has_epoch = (
             getattr(cls.open_epoch, "__func__", None) is not vars(Backend)["open_epoch"].__func__
         )
         return has_epoch or not cls.pool_in_worker
+
+    @classmethod
+    def list_kv_on_disk(cls, options: Any, dp_index: int) -> Sequence[StoredNamespace] | None:
+        """Returns the KV on an engine's disk, for the start line. None if there is no disk."""
+        return None
+
+    @classmethod
+    def label_kv_on_disk(
+        cls, options: Any, namespace: bytes, manifest: Mapping[str, Any], model: str
+    ) -> None:
+        """Saves a namespace's manifest and model name for later calls of ``list_kv_on_disk``."""
 
     @classmethod
     def open_epoch(cls, options: Any) -> EpochSource | None:

@@ -81,8 +81,13 @@ class ConnectorOptions:
     )
     key_namespace: str = option(
         "",
-        help="Engines with different values never share KV. Change it if you replace a LoRA "
-        "adapter under the same name.",
+        help="Engines with different values never share KV. umbp asks for it if it cannot "
+        "identify the weights.",
+    )
+    disk_adopt: bool = option(
+        False,
+        help="Serve the KV that umbp 0.1 left in `disk_path`. That release did not record which "
+        "weights and settings computed it, so set this only if neither has changed.",
     )
     socket_dir: str = option(
         "",
@@ -141,6 +146,10 @@ def read_options(
             f"option load_async is false, but the pool of backend {name!r} is another process: if "
             "that hangs, the engine would hang, too; remove load_async"
         )
+    if options.disk_adopt and not backend.is_lasting(backend_options):
+        raise ConfigError(
+            "option disk_adopt is true, but there is no disk; set disk_path, or remove disk_adopt"
+        )
     return options, backend, backend_options
 
 
@@ -167,6 +176,8 @@ class ConnectorConfig:
     engine_id: str
     socket_directory: Path
     one_copy: bool = False
+    # Pools open before the weights are known, so the configuration alone names the engine.
+    named_after: KeySpace | None = None
 
     @classmethod
     def from_vllm(
@@ -283,7 +294,7 @@ class ConnectorConfig:
 
     def instance(self, keyspace: KeySpace) -> str:
         """Returns this engine's name. No other running engine on this host has the same name."""
-        return f"{self.report_name(keyspace)}-{self._engine_digest}"
+        return f"{self.report_name(self.named_after or keyspace)}-{self._engine_digest}"
 
     def report_name(self, keyspace: KeySpace) -> str:
         """Returns the prefix for this engine's report files. It is the same after a restart."""

@@ -27,6 +27,9 @@ from umbp.connector.config import (
     wants_kv_events,
 )
 from umbp.connector.groups import GroupRules
+from umbp.connector.identity.adapters import AdapterHashes
+from umbp.connector.identity.changes import ModelWatch
+from umbp.connector.identity.engine import identify_scheduler, identify_worker
 from umbp.connector.metadata import StepMetadata, WorkerMetadata
 from umbp.connector.namespace import digest, manifest
 from umbp.connector.plugin import advise_new_name, register_class
@@ -48,6 +51,7 @@ from umbp.connector.support import (
     sparse_groups,
     warn_of_random_hashes,
 )
+from umbp.connector.vllm_compat.running import calling_worker
 from umbp.connector.worker import WorkerSide
 from umbp.connector.worker_parts import WorkerParts
 from umbp.keys import KeySpace
@@ -76,6 +80,11 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
         super().__init__(vllm_config, role, kv_cache_config)
         config, self.manifest = self._configure(vllm_config, kv_cache_config)
         keyspace = KeySpace(digest(self.manifest))
+        self._config = config = attrs.evolve(config, named_after=keyspace)
+        self._is_lasting = config.backend.is_lasting(config.backend_options)
+        self._adapters: AdapterHashes | None = None
+        self._model_watch: ModelWatch | None = None
+        self._was_reset = False
         self._backend_name = config.options.backend
         self._hit_source = config.backend.hit_source
         # vLLM's base class reads this when it counts where the tokens of a prompt came from.
@@ -92,8 +101,15 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
             # By default, vLLM fails a request whose load fails. vLLM's scheduler reads this policy
             # later. A ``MultiConnector`` has its own policy, which umbp cannot change.
             vllm_config.kv_transfer_config.kv_load_failure_policy = "recompute"
-            if config.backend.is_lasting(config.backend_options):
+            if self._is_lasting:
                 warn_of_random_hashes(vllm_config)
+            if self._is_lasting and self._has_weights:
+                identity = identify_scheduler(config, self.manifest, vllm_config)
+                self.manifest, keyspace = identity.manifest, identity.keyspace
+            if vllm_config.lora_config is not None:
+                self._adapters = AdapterHashes(
+                    is_lasting=self._is_lasting, timeout_s=config.options.timeout_ms / 1000
+                )
             self._report_files = open_reports(config, keyspace, self.manifest)
             self.scheduler_side = self._open_scheduler_side(config, keyspace)
             logger.debug(
@@ -105,11 +121,12 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
             self._worker_parts = self._open_worker_parts(config, keyspace)
 
     _find_backend = staticmethod(find_backend)
+    _has_weights = True  # False in the simulator.
 
     def _configure(
         self, vllm_config: Any, kv_cache_config: Any
     ) -> tuple[ConnectorConfig, dict[str, Any]]:
-        """Returns umbp's configuration and manifest. Only engines with equal manifests share KV."""
+        """Returns umbp's configuration, and the part of the manifest that needs no weights."""
         config = self.check_engine(vllm_config, kv_cache_config)
         if config.backend.keeps_one_copy(config.backend_options):
             one_copy = vllm_compat.ranks_hold_equal_kv(vllm_config, kv_cache_config)
@@ -118,6 +135,7 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
             vllm_config,
             kv_cache_config,
             key_namespace=config.options.key_namespace,
+            reads_weights=False,
             one_copy=config.one_copy,
         )
 
@@ -204,12 +222,16 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
 
     def on_new_request(self, request: Any) -> None:
         """Lets the pool keep the blocks of a request while it waits."""
+        if self._adapters is not None and request.lora_request is not None:
+            self._adapters.add(request)
         self.scheduler_side.queued(request)
 
     def get_num_new_matched_tokens(
         self, request: Any, num_computed_tokens: int
     ) -> tuple[int | None, bool]:
         """Returns how many tokens umbp can load after vLLM's own hit. None: vLLM must ask again."""
+        if self._adapters is not None and not self._adapters.is_ready(request):
+            return None, False
         return self.scheduler_side.matched_tokens(request, num_computed_tokens)
 
     def may_load_async(self, request: Any) -> bool:
@@ -225,6 +247,10 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
         """Plans the step's stores. Returns all new transfers, which vLLM sends to the workers."""
         metadata = self.scheduler_side.step_metadata(scheduler_output)
         metadata.is_idle = not scheduler_output.total_num_scheduled_tokens
+        metadata.model_version = self.scheduler_side.model_version
+        metadata.was_reset, self._was_reset = self._was_reset, False
+        if self._adapters is not None:
+            metadata.adapters = self._adapters.end_step()
         return metadata
 
     def update_connector_output(self, connector_output: Any) -> None:
@@ -248,6 +274,8 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
         self, request: Any, block_ids: tuple[list[int], ...]
     ) -> tuple[bool, dict[str, Any] | None]:
         """Ends a request, and lets vLLM free the request's blocks."""
+        if self._adapters is not None:
+            self._adapters.forget(request.request_id)
         self.scheduler_side.finished(request, block_ids)
         return False, None
 
@@ -275,6 +303,7 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
 
     def reset_cache(self) -> bool:
         """Hides all KV stored so far from future lookups. Returns False if this failed."""
+        self._was_reset = True
         return self.scheduler_side.reset()
 
     # ------------------------------------------------------------ worker's side
@@ -282,7 +311,16 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
     def register_kv_caches(self, kv_caches: "dict[str, torch.Tensor]") -> None:
         """Registers KV memory with the backend, and starts to answer lookups."""
         assert self._worker_parts is not None
+        worker, weights = calling_worker(), None
+        if self._is_lasting and self._has_weights:
+            identity, weights = identify_worker(
+                self._config, self.manifest, self._vllm_config, worker
+            )
+            self.manifest = identity.manifest
+            self._worker_parts.identify_as(identity)
         self.worker_side = self._worker_parts.register(kv_caches, self._kv_cache_config)
+        if worker is not None:
+            self._model_watch = ModelWatch(worker, self.worker_side, weights)
         self._reports = WorkerReports(self.worker_side, self._backend_name, self._hit_source)
 
     def unregister_kv_caches(self) -> None:
@@ -297,6 +335,8 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
 
     def bind_connector_metadata(self, connector_metadata: Any) -> None:
         super().bind_connector_metadata(connector_metadata)
+        if self._model_watch is not None:
+            self._model_watch.begin_step(connector_metadata)
         self.worker_side.take_metadata(connector_metadata)
 
     def start_load_kv(self, forward_context: Any, **kwargs: Any) -> None:
@@ -327,7 +367,10 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
         return self.worker_side.take_error_blocks()
 
     def build_connector_worker_meta(self) -> WorkerMetadata | None:
-        return self.worker_side.take_answers()
+        answers = self.worker_side.take_answers()
+        if self._model_watch is not None and (change := self._model_watch.take_change()):
+            return attrs.evolve(answers or WorkerMetadata([]), changes=(change,))
+        return answers
 
     # ------------------------------------------------------------ both
 
@@ -359,6 +402,10 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
         """
         if os.getpid() != self._process_id:
             return
+        if self._adapters is not None:
+            self._adapters.close()
+        if self._model_watch is not None:
+            self._model_watch.close()
         if self._worker_parts is None:
             self.scheduler_side.close()
         if self._spans is not None:

@@ -116,6 +116,10 @@ class StepMetadata(KVConnectorMetadata):
     refused: list[TransferPlan] = attrs.field(factory=list)
     is_idle: bool = False  # The step computes nothing.
     refreshes: list[RefreshPlan] = attrs.field(factory=list)  # Come before the stores.
+    # The rest is for ``umbp.connector.identity.changes``.
+    was_reset: bool = False  # This engine has reset the cache since the last step.
+    model_version: int = 0  # Of the last ``ModelChange`` that the scheduler has heard of.
+    adapters: Sequence[tuple[int, str]] = ()  # Id and content of new adapters in block hashes.
 
 
 @attrs.define
@@ -160,19 +164,34 @@ class RankLoss:
 
 
 @attrs.define
+class ModelChange:
+    """A worker's weights or adapters have changed. ``version`` counts such changes."""
+
+    version: int
+    has_old_kv: bool  # vLLM's own cache may hold KV from before the change.
+    reason: str
+
+
+@attrs.define
 class WorkerMetadata(KVConnectorWorkerMetadata):
     """The message from the workers to the scheduler's side."""
 
     answers: list[RankAnswer]
     evictions: list[RankEvictions] = attrs.field(factory=list)
     losses: list[RankLoss] = attrs.field(factory=list)
+    changes: tuple[ModelChange, ...] = ()
 
     def aggregate(self, other: KVConnectorWorkerMetadata) -> "WorkerMetadata":
         """Appends the metadata of another worker, or of a later step."""
         if not isinstance(other, WorkerMetadata):
             raise TypeError(f"cannot join answers with {type(other).__name__}")
         evictions = [*self._evictions_after(0), *other._evictions_after(len(self.answers))]
-        return WorkerMetadata(self.answers + other.answers, evictions, self.losses + other.losses)
+        return WorkerMetadata(
+            self.answers + other.answers,
+            evictions,
+            self.losses + other.losses,
+            changes=self.changes + other.changes,
+        )
 
     def _evictions_after(self, earlier: int) -> list[RankEvictions]:
         """Returns the evictions as they are after ``earlier`` more answers are put before these."""

@@ -3,6 +3,10 @@
 
 The manifest lists all of this in a plain dictionary, which people can read and compare. Two engines
 share KV only if their manifests are equal, because the digest is part of every key.
+
+This module makes the part that follows from the configuration, which is enough for a private pool.
+``umbp.connector.identity`` adds the rest. The option ``disk_adopt`` needs this part to stay as umbp
+0.1 made it.
 """
 
 import dataclasses
@@ -11,22 +15,18 @@ import hashlib
 import json
 import numbers
 import os
-from collections.abc import Iterator
 from pathlib import Path, PurePath
 from typing import Any, Final
 
 import torch
 
 from umbp.connector import vllm_compat
+from umbp.connector.identity.files import WEIGHT_FILES, files_digest, files_in
 from umbp.errors import ConfigError
 from umbp.keys import NAMESPACE_BYTES
 
 FORMAT_VERSION: Final = 1
-"""Increase this number if the format of keys or objects changes."""
 
-_WEIGHT_SUFFIXES: Final = (".safetensors", ".bin", ".pt", ".pth", ".gguf")
-_SAMPLE_BYTES: Final = 1 << 16
-_SAMPLES: Final = 8
 _TRUE: Final = ("1", "true")
 # These fields differ between copies of a model or processes of an engine, but do not change the KV.
 # In vLLM 0.35, the worker replaces the checkpoint's dtype with the dtype in use. The manifest has
@@ -37,13 +37,18 @@ _VOLATILE: Final = frozenset(
 
 
 def manifest(
-    vllm_config: Any, kv_cache_config: Any, *, key_namespace: str, one_copy: bool = False
+    vllm_config: Any,
+    kv_cache_config: Any,
+    *,
+    key_namespace: str,
+    one_copy: bool = False,
+    reads_weights: bool = True,
 ) -> dict[str, Any]:
     """Returns the manifest of an engine. It is equal in the scheduler and in every worker."""
     cache = vllm_config.cache_config
     parallel = vllm_config.parallel_config
     speculative = vllm_config.speculative_config
-    return {
+    described = {
         "format": FORMAT_VERSION,
         "key_namespace": key_namespace,
         "vllm": vllm_compat.release_text(),
@@ -68,6 +73,20 @@ def manifest(
         "device": str(vllm_config.device_config.device_type),
         "groups": [_group(group) for group in kv_cache_config.kv_cache_groups],
     }
+    if reads_weights:
+        for part, model in model_parts(described, vllm_config).values():
+            part["weights"] = weights_digest(Path(model.model))
+    return described
+
+
+def model_parts(
+    manifest_: dict[str, Any], vllm_config: Any
+) -> dict[str, tuple[dict[str, Any], Any]]:
+    """Returns the part of a manifest and vLLM's ``ModelConfig``, for model and draft model."""
+    parts = {"model": (manifest_["model"], vllm_config.model_config)}
+    if draft := (manifest_["draft_model"] or {}).get("model"):
+        parts["draft_model"] = draft, vllm_config.speculative_config.draft_model_config
+    return parts
 
 
 def digest(manifest_: dict[str, Any]) -> bytes:
@@ -121,7 +140,7 @@ def _model(model: Any, path: str) -> dict[str, Any]:
         "quantization": str(model.quantization),
         "quantization_config": _plain(model.quantization_config, f"{path}.quantization_config"),
         "config": _digest_of(model.hf_config, f"{path}.config"),
-        "weights": weights_digest(Path(model.model)),
+        "weights": "",
     }
 
 
@@ -162,38 +181,16 @@ def _group(group: Any) -> dict[str, Any]:
 def _digest_of(config: Any, path: str) -> str:
     """Returns a fingerprint of a Hugging Face configuration."""
     values = config if hasattr(config, "to_dict") else vars(config)
-    text = _text(_without_volatile(_plain(values, path)))
+    text = _text(without_volatile(_plain(values, path)))
     return hashlib.sha256(text.encode()).hexdigest()[:32]
 
 
-def _without_volatile(value: Any) -> Any:
+def without_volatile(value: Any) -> Any:
     if isinstance(value, dict):
-        return {key: _without_volatile(one) for key, one in value.items() if key not in _VOLATILE}
-    return [_without_volatile(one) for one in value] if isinstance(value, list) else value
+        return {key: without_volatile(one) for key, one in value.items() if key not in _VOLATILE}
+    return [without_volatile(one) for one in value] if isinstance(value, list) else value
 
 
 def weights_digest(path: Path) -> str:
-    """Returns a fingerprint of the weight files in a folder.
-
-    Reads about half a MiB of each file. Returns an empty string if ``path`` is not a local folder.
-    The name and revision of the model then identify the weights.
-    """
-    if not path.is_dir():
-        return ""
-    digest_ = hashlib.sha256()
-    for file in sorted(f for f in path.iterdir() if f.suffix in _WEIGHT_SUFFIXES):
-        size = file.stat().st_size
-        digest_.update(f"{file.name}:{size};".encode())
-        for sample in _samples(file, size):
-            digest_.update(sample)
-    return digest_.hexdigest()[:32]
-
-
-def _samples(file: Path, size: int) -> Iterator[bytes]:
-    step = max(_SAMPLE_BYTES, size // _SAMPLES)
-    with file.open("rb") as stream:
-        for offset in range(0, size, step):
-            stream.seek(offset)
-            yield stream.read(_SAMPLE_BYTES)
-        stream.seek(max(0, size - _SAMPLE_BYTES))
-        yield stream.read(_SAMPLE_BYTES)
+    """Returns a fingerprint of all bytes of the weight files in a folder. Empty if it has none."""
+    return files_digest(files_in(path, WEIGHT_FILES))

@@ -5,10 +5,13 @@ umbp's connector was first called ``UMBPStoreConnector``. vLLM 0.34 and later ha
 connector with this name, and use umbp's connector only if ``kv_connector_module_path`` is set.
 """
 
+import contextlib
 import logging
 from typing import Any, Final
 
 from umbp.connector.vllm_compat import check_each_engine_config
+from umbp.connector.vllm_compat.running import around_each_load, on_each_worker
+from umbp.errors import UmbpError
 
 CONNECTOR: Final = "UMBPConnector"
 OLD_CONNECTOR: Final = "UMBPStoreConnector"
@@ -20,6 +23,7 @@ def register() -> None:
     """Adds the connector to vLLM's registry. vLLM calls this in each of its processes."""
     for name in (CONNECTOR, OLD_CONNECTOR):
         register_class(name, "umbp.connector")
+    on_each_worker(_watch_loads)
     check_each_engine_config(_check_configuration, _check_arguments)
 
 
@@ -45,6 +49,8 @@ def _check_configuration(vllm_config: Any) -> None:
     """Raises an error if umbp's connector is configured but cannot work. Warns of mistakes."""
     from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory
 
+    # vLLM may have imported its workers only after its plugins.
+    on_each_worker(_watch_loads)
     transfer = vllm_config.kv_transfer_config
     if transfer is None or transfer.kv_connector not in (CONNECTOR, OLD_CONNECTOR):
         return
@@ -59,6 +65,37 @@ def _check_configuration(vllm_config: Any) -> None:
     config, role = connector.check_engine(vllm_config), transfer.kv_role
     if role != "kv_both" and not config.backend.is_lasting(config.backend_options):
         logger.warning('kv_role is %r, so umbp restores nothing; set "kv_role": "kv_both"', role)
+
+
+def _watch_loads(vllm_config: Any) -> None:
+    if _has_lasting_pool(vllm_config.kv_transfer_config):
+        around_each_load(_watch_load)
+
+
+def _watch_load(vllm_config: Any, model: Any) -> contextlib.AbstractContextManager[None]:
+    from umbp.connector.identity.weights import loading
+
+    is_needed = _has_lasting_pool(vllm_config.kv_transfer_config)
+    return loading(model) if is_needed else contextlib.nullcontext()
+
+
+def _has_lasting_pool(transfer: Any) -> bool:
+    """Returns whether other engines may find KV that umbp stores, also in a ``MultiConnector``."""
+    if transfer is None:
+        return False
+    given = transfer if isinstance(transfer, dict) else vars(transfer)
+    extra = given.get("kv_connector_extra_config") or {}
+    if given.get("kv_connector") == "MultiConnector":
+        return any(map(_has_lasting_pool, extra.get("connectors", ())))
+    if given.get("kv_connector") not in (CONNECTOR, OLD_CONNECTOR):
+        return False
+    from umbp.connector.config import read_options
+
+    try:
+        _, backend, options = read_options(extra)
+    except UmbpError:
+        return False  # These are options of vLLM's own connector, or umbp reports them later.
+    return backend.is_lasting(options)
 
 
 def register_class(name: str, module: str) -> None:

@@ -6,6 +6,7 @@ module. If ``lookup_async`` is false, vLLM waits for each lookup, at most ``look
 """
 
 import logging
+import secrets
 import time
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -19,7 +20,7 @@ from umbp.connector.driver import CoreDriver
 from umbp.connector.groups import GroupRules
 from umbp.connector.lazy import LazyCounters, open_lazy_stores
 from umbp.connector.lookups import OpenLookups
-from umbp.connector.metadata import StepMetadata, WorkerMetadata, event_of
+from umbp.connector.metadata import ModelChange, StepMetadata, WorkerMetadata, event_of
 from umbp.connector.prefixes import Prefixes
 from umbp.connector.reporting.dry_watch import DryWatch
 from umbp.connector.reporting.lookup_log import LookupLog
@@ -62,6 +63,7 @@ class SchedulerSide:
         self.lookup_meter = LookupMeter(self._clock)
         self._bytes = {"bytes_loaded": 0, "bytes_stored": 0}
         self._dry_watch = DryWatch()
+        self.model_version = 0
 
     def bind(self, rules: GroupRules, block_pool: Any) -> None:
         """Gives umbp access to vLLM's rules for cache hits, and to vLLM's ``BlockPool``."""
@@ -195,6 +197,8 @@ class SchedulerSide:
 
     def take_worker_answers(self, metadata: WorkerMetadata) -> None:
         """Implements ``update_connector_output``."""
+        for change in metadata.changes:
+            self._model_changed(change)
         for answer in metadata.answers:
             lease = self.core.leases.get(answer.job_id)
             if lease is not None:
@@ -205,6 +209,19 @@ class SchedulerSide:
             self._driver.give(event_of(answer))
         for loss in metadata.losses:
             self._driver.give(self._prefixes.lost(loss))
+
+    def _model_changed(self, change: ModelChange) -> None:
+        """Moves to an epoch that has no objects, and that no other engine knows."""
+        if change.version <= self.model_version:
+            return  # Another rank has reported it.
+        self.model_version = change.version
+        kept = change.has_old_kv or self.core.local_cache_tainted
+        self._driver.give(EpochRaised(kept, secrets.randbits(52)))
+        logger.warning(
+            "%s: from now on, this engine restores no earlier KV and shares none with others%s",
+            change.reason,
+            "; call reset_prefix_cache with reset_connector=True to drop vLLM's old KV" * kept,
+        )
 
     def has_open_transfers(self) -> bool:
         """Returns whether a transfer is running. Implements ``has_pending_push_work``."""
@@ -235,13 +252,13 @@ class SchedulerSide:
             except BackendError as error:
                 logger.error("the store was not reset: %s", error)
                 return False
-        self._driver.give(EpochRaised(kept, epoch))
+        self._driver.give(EpochRaised(kept, None if self.model_version else epoch))
         return True
 
     def _follow_epoch(self, shared: EpochSource) -> None:
         """Checks whether another engine has reset the shared pool. If so, tells the core."""
         epoch = shared.current()
-        if epoch != self.core.epoch:
+        if epoch != self.core.epoch and not self.model_version:
             # vLLM's own cache still holds KV from before the reset.
             self._driver.give(EpochRaised(local_cache_kept=True, epoch=epoch))
 

@@ -114,6 +114,9 @@ class WorkerSide:
     _epoch: int = attrs.field(default=0, init=False)
     _is_idle: bool = attrs.field(default=False, init=False)
     is_asleep: bool = attrs.field(default=False, init=False)
+    # Why no transfer may start. ``ModelWatch`` sets this and the next attribute.
+    refusal: str | None = attrs.field(default=None, init=False)
+    follows_shared_epoch: bool = attrs.field(default=True, init=False)
     _has_slept: bool = attrs.field(default=False, init=False)
     # Jobs of this step that the backend does not have yet.
     _loads: list[_OpenJob] = attrs.field(factory=list, init=False)
@@ -302,7 +305,7 @@ class WorkerSide:
     def _begin(self, job: _OpenJob, fence: Callable[[], None] | None) -> None:
         """Gives a job to the backend. If the job is empty or cannot start, ends it at once."""
         plan = job.plan
-        reason = self._why_not_begun(plan) if self._has_slept else None
+        reason = self.refusal or (self._why_not_begun(plan) if self._has_slept else None)
         if reason is not None:
             self._refuse(job, reason)
             return
@@ -425,7 +428,8 @@ class WorkerSide:
 
     def _is_present(self, epoch: int) -> bool:
         """Returns whether ``epoch`` is still the current epoch."""
-        if self._shared_epoch is not None and self._shared_epoch.current() != epoch:
+        shared = self._shared_epoch
+        if shared is not None and self.follows_shared_epoch and shared.current() != epoch:
             # Another engine has reset the cache, and the scheduler's side does not know yet.
             return False
         return epoch == self._epoch

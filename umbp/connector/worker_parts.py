@@ -15,6 +15,7 @@ from umbp.backends.base import (
 )
 from umbp.backends.lookup.server import LookupServer
 from umbp.connector.config import ConnectorConfig, wants_kv_events
+from umbp.connector.identity.engine import Identity
 from umbp.connector.layout import kv_memory
 from umbp.connector.support import (
     frees_wait_for_steps,
@@ -41,6 +42,11 @@ class WorkerParts:
     _server: LookupServer | None = attrs.field(default=None, init=False)
     _memory: KVMemory = attrs.field(default=KVMemory((), ()), init=False)
     _side: WorkerSide | None = attrs.field(default=None, init=False)
+    _identity_summary: str = attrs.field(default="", init=False)
+
+    def identify_as(self, identity: Identity) -> None:
+        """Replaces the keys that follow from the configuration. Call it before ``register``."""
+        self._keyspace, self._identity_summary = identity.keyspace, identity.summary
 
     def register(self, kv_caches: Mapping[str, Any], kv_cache_config: Any) -> WorkerSide:
         """Registers KV memory with the backend. Some then answer the scheduler's lookups."""
@@ -70,7 +76,7 @@ class WorkerParts:
             loads_may_arrive=loads_may_arrive(self._vllm_config, kv_cache_config),
         )
         if self._rank == 0:
-            logger.info("%s", self._summary(self._side, kv_cache_config))
+            logger.info("%s%s", self._summary(self._side, kv_cache_config), self._identity_summary)
         return self._side
 
     def _summary(self, side: WorkerSide, kv_cache_config: Any) -> str:

@@ -5,12 +5,13 @@ Engines share objects only when all fields are equal (``umbp.connector.namespace
 """
 
 import json
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final
 
 import attrs
 
+from umbp.connector.identity import fields
 from umbp.errors import ConfigError
 from umbp.explain import read_report
 from umbp.explain.meanings import meaning_of
@@ -46,8 +47,8 @@ def read_manifest(path: Path) -> dict[str, Any]:
 
 def compare(first: Mapping[str, Any], second: Mapping[str, Any]) -> list[Row]:
     """Compares two manifest files. Returns a row for each field that is in either file."""
-    ours = dict(_leaves(first["manifest"]))
-    theirs = dict(_leaves(second["manifest"]))
+    ours = dict(fields.leaves(first["manifest"]))
+    theirs = dict(fields.leaves(second["manifest"]))
     is_random = _is_random(ours) or _is_random(theirs)
     rows = []
     for path in {**ours, **theirs}:
@@ -62,16 +63,3 @@ def _is_random(leaves: Mapping[str, str]) -> bool:
     """Returns whether each vLLM process hashes blocks with its own random seed."""
     algorithm = leaves.get("hash.algorithm", "")
     return algorithm.startswith('"xxhash') and leaves.get(_SEED) == '""'
-
-
-def _leaves(value: Any, path: str = "") -> Iterator[tuple[str, str]]:
-    """Yields the path and the JSON of each value that contains no other values."""
-    items: list[tuple[str, Any]] = []
-    if isinstance(value, dict):
-        items = list(value.items())
-    elif isinstance(value, list):
-        items = [(str(index), item) for index, item in enumerate(value)]
-    if not items:
-        yield path, json.dumps(value)
-    for name, item in items:
-        yield from _leaves(item, f"{path}.{name}" if path else name)

@@ -2,7 +2,7 @@
 """Says what each field of a manifest means, and what to do if it differs between two engines.
 
 If ``MEANINGS`` lacks a field, the meaning of its parent field applies.
-``umbp.connector.namespace`` makes the manifest.
+``umbp.connector.namespace`` and ``umbp.connector.identity`` make the manifest.
 """
 
 from typing import Final
@@ -23,7 +23,7 @@ _SAME_VLLM: Final = "run the same vLLM, with the same options, on the same kind 
 MEANINGS: Final = {
     "format": Meaning("umbp's format of keys and objects", "run the same version of umbp"),
     "key_namespace": Meaning("umbp's option key_namespace", "give both the same key_namespace"),
-    "vllm": Meaning("minor version of vLLM", "run the same minor version of vLLM"),
+    "vllm": Meaning("version of vLLM", "run the same version of vLLM"),
     "model": Meaning("the model", "serve the same model from equal files"),
     "model.name": Meaning("value of --model", "give both the same --model, including the path"),
     "model.revision": Meaning("value of --revision", "give both the same --revision"),
@@ -81,6 +81,25 @@ MEANINGS: Final = {
         "give both the same VLLM_ROCM_SHUFFLE_KV_CACHE_LAYOUT",
     ),
     "device": Meaning("kind of device", "run both on the same kind of device"),
+    "weights": Meaning(
+        "fingerprint of these tensors as loaded", "load the same checkpoint in both"
+    ),
+    "settings": Meaning("a field of vLLM's configuration", "start both with the same value"),
+    "environment": Meaning("a variable of vLLM", "set it to one value for both, or for neither"),
+    "platform": Meaning(
+        "the device's architecture and FP8 format", "run both on the same kind of device"
+    ),
+    "attention": Meaning("attention backends and kernel block sizes that vLLM picked", _SAME_VLLM),
+    "media": Meaning(
+        "a file or library that prepares images and sound", "give both the same version of it"
+    ),
+    "code": Meaning(
+        "fingerprint of the source code of all layers",
+        "run the same vLLM, PyTorch, plugins and remote code",
+    ),
+    "other_ranks": Meaning(
+        "where a rank differs from rank 0", "set up all hosts of an engine alike"
+    ),
     "groups": Meaning(
         "KV cache groups: layers, block sizes, shapes",
         "give both the same model and --block-size; with hybrid models, check memory settings, too",

@@ -29,6 +29,7 @@ class SimStoreConnector(UMBPConnector):
 
     # Searching the installed packages takes longer than a whole scenario.
     _find_backend = staticmethod(functools.cache(find_backend))
+    _has_weights = False
 
     def __init__(self, vllm_config: Any, role: KVConnectorRole, kv_cache_config: Any) -> None:
         self._site = current_site()

@@ -1,0 +1,171 @@
+# SPDX-License-Identifier: Apache-2.0
+"""An engine restores the KV of an earlier engine if it would compute the same KV, and only then."""
+
+import os
+import shutil
+
+import attrs
+import pytest
+from engine import EngineSettings, full_blocks, prompt
+from hybrids import ALIGNED
+from model_changes import (
+    answer_with_adapter,
+    change_tensor,
+    log_start_line,
+    reload_weights,
+    scale_first_norm,
+    write_adapter,
+)
+from random_model import make_model
+from tiny_models import CONFIGS
+
+TOKENS = prompt(205, seed=1500)
+COVERED = full_blocks(205)
+# On a CPU, vLLM moves this weight into a kernel and leaves an empty parameter.
+PROJECTION = "model.layers.1.self_attn.o_proj.weight"
+
+
+@pytest.fixture
+def start(engines, tmp_path):
+    """Ends the last engine, and starts another on the same disk."""
+
+    def start_engine(model="llama", *, folder="models", wrap=lambda one: one, **arguments):
+        engines.end_started()
+        cores = sorted(os.sched_getaffinity(0))
+        two_cores = {"VLLM_CPU_OMP_THREADS_BIND": f"{cores[0]}|{cores[-1]}"}
+        settings = EngineSettings(
+            model=model,
+            options={"disk_path": str(tmp_path / "kv"), "disk_capacity_bytes": 1 << 28},
+            arguments=arguments,
+            environment=two_cores if "tensor_parallel_size" in arguments else {},
+        )
+        engine = engines.process()
+        engine.run(log_start_line)
+        engine.start(wrap(settings), tmp_path / folder)
+        return engine
+
+    return start_engine
+
+
+def write_llama(_, folder, seed):
+    return make_model(folder, CONFIGS["llama"], seed=seed)
+
+
+def in_a_multi_connector(settings):
+    transfer = {
+        "kv_connector": "MultiConnector",
+        "kv_connector_module_path": None,
+        "kv_connector_extra_config": {"connectors": [settings.transfer_config()]},
+    }
+    variables = {"HF_HUB_OFFLINE": "0", "VLLM_RPC_BASE_PATH": "/tmp", "VLLM_API_KEY": "key"}
+    return attrs.evolve(settings, transfer=transfer, environment=variables)
+
+
+def test_only_the_same_weights_restore_wherever_they_are(start, tmp_path):
+    engine = start()
+    cold = engine.answer(TOKENS)
+    assert "no KV on disk yet" in engine.log()
+    later = prompt(205, seed=1501)
+
+    # Other weights in a running engine keep the pool, but not its KV.
+    engine.workers(reload_weights, engine.run(write_llama, tmp_path / "other", 7))
+    assert engine.reset_local()
+    assert engine.generate([TOKENS, later])[0].tokens != cold.tokens
+    assert engine.counters()["tokens_restored"] == 0
+    assert engine.reset_local()
+    reloaded = engine.answer(later)
+    assert engine.reset_local()
+    assert engine.answer(later) == attrs.evolve(reloaded, external_tokens=COVERED)
+
+    shutil.copytree(tmp_path / "models", tmp_path / "copy")
+    engine.run(change_tensor, tmp_path / "models" / "llama", PROJECTION)
+    engine = start()
+    assert engine.answer(TOKENS).external_tokens == 0
+    assert "which differs in weights.model.layers.*.self_attn.o_proj.weight\n" in engine.log()
+
+    engine = start(
+        folder="copy",
+        wrap=in_a_multi_connector,
+        served_model_name="another",
+        max_num_seqs=3,
+        max_num_batched_tokens=96,
+        num_gpu_blocks_override=50,
+        load_format="safetensors",
+        seed=5,
+    )
+    assert engine.answer(TOKENS) == attrs.evolve(cold, external_tokens=COVERED)
+    assert engine.answer(later).external_tokens == 0
+
+
+@pytest.mark.shared
+def test_the_weights_of_every_rank_count(start, tmp_path):
+    two = {"tensor_parallel_size": 2, "distributed_executor_backend": "mp"}
+    cold = start(**two).answer(TOKENS)
+    engine = start(**two)
+    assert engine.answer(TOKENS) == attrs.evolve(cold, external_tokens=COVERED)
+    # Only rank 1 loads the last element.
+    engine.run(change_tensor, tmp_path / "models" / "llama", PROJECTION)
+    engine = start(**two)
+    assert engine.answer(TOKENS).external_tokens == 0
+
+    assert engine.reset_all()
+    engine.answer(TOKENS)
+    assert "has changed" not in engine.log()
+    engine.workers(scale_first_norm, 1)
+    assert engine.reset_all()
+    stored = engine.counters()["bytes_stored"]
+    engine.answer(TOKENS[:40], max_tokens=1)
+    assert engine.counters()["bytes_stored"] == stored
+    assert "input_layernorm.weight has changed" in engine.log()
+
+
+@pytest.mark.shared
+def test_a_hybrid_mixture_of_experts_restores_after_a_restart(start):
+    tokens = prompt(641, seed=1502)
+    cold = start("qwen_next", **ALIGNED).answer(tokens)
+    engine = start("qwen_next", **ALIGNED | {"max_num_seqs": 4, "max_num_batched_tokens": 1280})
+    assert engine.answer(tokens) == attrs.evolve(cold, external_tokens=640)
+
+
+def test_an_adapter_is_known_by_its_content(start, tmp_path):
+    def ask(folder, adapter_id, **fields):
+        assert engine.reset_local()
+        return engine.run(answer_with_adapter, TOKENS, tmp_path / folder, adapter_id, **fields)
+
+    engine = start(enable_lora=True, dtype="bfloat16")
+    engine.run(write_adapter, tmp_path / "adapter", 1)
+    first = ask("adapter", 1)
+    shutil.copytree(tmp_path / "adapter", tmp_path / "copy")
+    engine.run(write_adapter, tmp_path / "adapter", 2)
+
+    engine = start(enable_lora=True, dtype="bfloat16")
+    second = ask("adapter", 1)
+    assert second[0] != first[0]
+    assert second[1] == 0
+    assert ask("copy", 2) == (first[0], COVERED)
+    assert ask("adapter", 1) == (second[0], COVERED)
+
+    # vLLM keeps the adapter that it has loaded, so the KV of the new files is not for this request.
+    engine.run(write_adapter, tmp_path / "copy", 1)
+    ask("copy", 2)
+    engine.run(write_adapter, tmp_path / "copy", 2)
+    assert ask("copy", 2)[0] == first[0]
+    assert "the LoRA adapter with id 2 has changed" in engine.log()
+    assert ask("copy", 2, load_inplace=True)[0] == second[0]
+
+
+@pytest.mark.shared
+def test_a_private_pool_takes_no_fingerprint_and_follows_new_weights(start, tmp_path):
+    engine = start(wrap=lambda one: attrs.evolve(one, options={}))
+    cold = engine.answer(TOKENS)
+    assert "on failure\n" in engine.log()
+    engine.workers(reload_weights, engine.run(write_llama, tmp_path / "other", 7))
+    assert engine.reset_all()
+    reloaded = engine.answer(TOKENS)
+    assert engine.reset_local()
+    assert engine.answer(TOKENS) == attrs.evolve(reloaded, external_tokens=COVERED)
+    assert "loaded weights again" not in engine.log()
+
+    engine.workers(reload_weights, tmp_path / "models" / "llama")
+    assert engine.reset_local()
+    assert engine.answer(TOKENS).tokens == cold.tokens != reloaded.tokens

@@ -1,0 +1,157 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Which of vLLM's real configurations share KV. Without a worker, files identify the weights."""
+
+import dataclasses
+import json
+import shutil
+
+import pytest
+import torch
+import vllm.envs
+import vllm_settings
+from vllm import EngineArgs, ModelRegistry
+from vllm.config import CacheConfig, KVTransferConfig
+from vllm.model_executor.models.llama import LlamaForCausalLM
+from vllm.platforms import current_platform
+
+from umbp.connector.config import ConnectorConfig
+from umbp.connector.identity import settings
+from umbp.connector.identity.engine import identify_worker
+from umbp.connector.identity.fields import differences
+from umbp.connector.namespace import manifest
+from umbp.errors import ConfigError
+from umbp.sim.cache_groups import Layer, cache_config
+
+from ..namespace_bench import ns
+
+CONFIG = {
+    "architectures": ["IdentifiedForCausalLM"],
+    "model_type": "llama",
+    "hidden_size": 128,
+    "num_hidden_layers": 1,
+    "num_attention_heads": 2,
+    "max_position_embeddings": 512,
+}
+
+
+@pytest.fixture
+def model(tmp_path):
+    # For one of its own names, vLLM would start a process to inspect the class.
+    ModelRegistry.register_model("IdentifiedForCausalLM", LlamaForCausalLM)
+    folder = tmp_path / "model"
+    folder.mkdir()
+    (folder / "config.json").write_text(json.dumps(CONFIG))
+    (folder / "model.pt").write_bytes(bytes(2 << 20))
+    return folder
+
+
+def configure(model, **arguments):
+    defaults = {"skip_tokenizer_init": True, "dtype": "bfloat16", "enable_prefix_caching": True}
+    return EngineArgs(model=str(model), **defaults | arguments).create_engine_config()
+
+
+def manifest_of(vllm_config, key_namespace=""):
+    vllm_config.kv_transfer_config = KVTransferConfig(
+        kv_connector_extra_config={"key_namespace": key_namespace}
+    )
+    groups = cache_config(8, [Layer(16).group("layer")])
+    configured = manifest(vllm_config, groups, key_namespace=key_namespace, reads_weights=False)
+    config = ConnectorConfig.from_vllm(vllm_config)
+    found = identify_worker(config, configured, vllm_config, None)[0].manifest
+    assert json.loads(json.dumps(found)) == found
+    return found
+
+
+@pytest.mark.parametrize(
+    ("arguments", "field"),
+    [
+        ({"load_format": "dummy"}, "weights.files of model"),
+        ({"hf_overrides": {"rms_norm_eps": 0.1}}, "model.config"),
+        ({"max_model_len": 256}, "settings.model_config.max_model_len"),
+        ({"disable_sliding_window": True}, "settings.model_config.disable_sliding_window"),
+        ({"mamba_ssm_cache_dtype": "float32"}, "settings.cache_config.mamba_ssm_cache_dtype"),
+        ({"additional_config": {"of_a_plugin": 1}}, "settings.additional_config.of_a_plugin"),
+        (
+            {"attention_config": {"use_non_causal": True}},
+            "settings.attention_config.use_non_causal",
+        ),
+    ],
+)
+def test_a_flag_separates_engines(model, arguments, field):
+    first, second = configure(model), configure(model, **arguments)
+    assert field in differences(manifest_of(first), manifest_of(second))
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        {"served_model_name": "other", "seed": 3, "hf_token": "secret", "master_port": 1234},
+        {"max_num_seqs": 3, "max_num_batched_tokens": 70},
+        {"gpu_memory_utilization": 0.3, "num_gpu_blocks_override": 99},
+        {"data_parallel_size": 2, "data_parallel_rpc_port": 1234},
+        {"distributed_executor_backend": "mp"},
+    ],
+    ids=lambda arguments: next(iter(arguments)),
+)
+def test_equal_engines_share(model, tmp_path, monkeypatch, arguments):
+    before = manifest_of(configure(model))
+    for name in ("VLLM_API_KEY", "VLLM_SERVICE_HOST", "VLLM_NIXL_SIDE_CHANNEL_PORT"):
+        monkeypatch.setenv(name, "1")
+    after = manifest_of(configure(shutil.copytree(model, tmp_path / "copy"), **arguments))
+    assert differences(before, after) == {}
+
+
+def test_settings_of_a_later_release_separate_engines(model, monkeypatch):
+    config = configure(model)
+    before = manifest_of(config)
+    later = dataclasses.make_dataclass(
+        "Later", [("rotates_keys", bool, True)], bases=(CacheConfig,)
+    )
+    config.cache_config.__class__ = later
+    monkeypatch.setitem(vllm.envs.environment_variables, "VLLM_ROTATE_KEYS", bool)
+    monkeypatch.setenv("VLLM_ROTATE_KEYS", "1")
+    assert set(differences(before, manifest_of(config))) == {
+        "settings.cache_config.rotates_keys",
+        "environment.VLLM_ROTATE_KEYS",
+    }
+
+
+def test_make_next_prints_the_settings_that_a_release_adds():
+    added = {"MultiModalConfig.mm_processor_kwargs", "VLLM_PORT"}
+    assert vllm_settings.report(vllm_settings.settings().keys() - added).splitlines() == [
+        "New settings that separate engines: MultiModalConfig.mm_processor_kwargs",
+        "New settings that count as harmless: VLLM_PORT",
+    ]
+
+
+def test_the_fp8_format_of_the_platform_counts(model, monkeypatch):
+    config = configure(model)
+    before = manifest_of(config)
+    monkeypatch.setattr(type(current_platform), "fp8_dtype", lambda _: torch.float8_e4m3fnuz)
+    assert list(differences(before, manifest_of(config))) == ["platform.fp8"]
+
+
+def test_every_byte_of_the_files_counts(model):
+    config = configure(model)
+    before = manifest_of(config)
+    with (model / "model.pt").open("r+b") as file:
+        file.seek(100_001)
+        file.write(b"\1")
+    assert list(differences(before, manifest_of(config))) == ["weights.files of model"]
+
+
+def test_weights_that_nothing_identifies_need_a_name(model):
+    (model / "model.pt").unlink()
+    config = configure(model)
+    with pytest.raises(ConfigError, match="set option key_namespace"):
+        manifest_of(config)
+    assert manifest_of(config, "march") != manifest_of(config, "april")
+
+
+def test_the_files_that_prepare_images_count(model):
+    config = ns(**vars(configure(model).model_config) | {"is_multimodal_model": True})
+    seen = []
+    for size in (112, 224):
+        (model / "preprocessor_config.json").write_text(json.dumps({"size": size}))
+        seen.append(settings.media(config))
+    assert list(differences(*seen)) == ["preprocessor_config.json"]

@@ -1,0 +1,6 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Identifies an engine as it runs, so that it restores only KV that it would compute itself.
+
+``engine`` makes the manifest from ``weights`` and ``settings``. ``stored`` compares it with the KV
+on disk. ``adapters`` and ``changes`` follow what changes after the start.
+"""

@@ -1,0 +1,189 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Makes the manifest of an engine whose KV other engines may find.
+
+Each worker describes what it has loaded. The workers exchange their descriptions, because the KV of
+one rank depends on the weights of all. vLLM creates the scheduler later, which then asks a worker.
+"""
+
+import copy
+import hashlib
+import logging
+import re
+import time
+from collections import defaultdict
+from collections.abc import Iterable, Mapping
+from typing import Any, Final
+
+import attrs
+
+from umbp.connector.config import ConnectorConfig
+from umbp.connector.identity import settings
+from umbp.connector.identity.fields import differences
+from umbp.connector.identity.stored import choose_namespace
+from umbp.connector.identity.weights import Weights, read_weights
+from umbp.connector.namespace import digest, model_parts, weights_digest
+from umbp.connector.vllm_compat import running
+from umbp.errors import ConfigError
+from umbp.keys import KeySpace
+
+logger = logging.getLogger(__name__)
+
+FORMAT_VERSION: Final = 2
+"""Increase this number if the format of keys or objects changes."""
+
+_NUMBER: Final = re.compile(r"(?<=\.)\d+(?=\.)")
+
+
+@attrs.frozen
+class Identity:
+    """An engine's manifest and keys. ``summary`` is for the start line."""
+
+    manifest: dict[str, Any]
+    keyspace: KeySpace
+    summary: str = ""
+
+
+_known: Final[dict[str, Identity]] = {}
+"""What the workers in this process have found, by the name of their engine."""
+
+
+def identify_worker(
+    config: ConnectorConfig, configured: dict[str, Any], vllm_config: Any, worker: Any
+) -> tuple[Identity, dict[str, Weights]]:
+    """Returns the engine's identity, and the weights of this rank. Every rank must call this.
+
+    ``configured`` is from ``umbp.connector.namespace.manifest``. ``worker`` is vLLM's, or None.
+    """
+    begun_s = time.monotonic()
+    parallel = vllm_config.parallel_config
+    models = {} if worker is None else running.loaded_models(worker)
+    take_turns = vllm_config.offload_config.prefetch.offload_group_size > 0
+    # Elastic ranks start one after another, so they cannot exchange the fingerprints of experts.
+    readable = {} if parallel.enable_elastic_ep else models
+    weights = {name: read_weights(one, take_turns=take_turns) for name, one in readable.items()}
+    own = {
+        "platform": settings.hardware(),
+        "settings": settings.settings(vllm_config),
+        "environment": settings.variables(),
+        "attention": None if worker is None else running.attention_kernels(worker.model_runner),
+        "media": settings.media(vllm_config.model_config),
+        "code": settings.code(models.values()),
+    }
+    ranks = [(own, _weights_by_kind(config, configured, vllm_config, weights))]
+    if worker is not None:
+        shares_experts = parallel.data_parallel_size > 1 and vllm_config.model_config.is_moe
+        ranks = running.gather(ranks[0], across_engines=bool(shares_experts and readable))
+    manifest = _manifest(configured, vllm_config, ranks)
+    seconds = time.monotonic() - begun_s + sum(one.load_seconds or 0 for one in weights.values())
+
+    chosen = b"", ""
+    if worker is None or parallel.rank % config.rank_count == 0:
+        chosen = choose_namespace(config, manifest, configured, vllm_config)
+    namespace, on_disk = chosen if worker is None else running.gather(chosen)[0]
+    summary = f"; namespace {namespace.hex()[:12]} (fingerprint in {seconds:.2f} s){on_disk}"
+    identity = _known[_name(config, configured)] = Identity(manifest, KeySpace(namespace), summary)
+    return identity, weights
+
+
+def identify_scheduler(
+    config: ConnectorConfig, configured: dict[str, Any], vllm_config: Any
+) -> Identity:
+    """Returns the identity that the workers have found. Outside an engine, reads the files."""
+    executor, name = running.calling_executor(), _name(config, configured)
+    if executor is None:
+        return identify_worker(config, configured, vllm_config, None)[0]
+    identity: Identity | None = executor.collective_rpc(_known_identity, args=(name,))[0]
+    if identity is None:
+        raise ConfigError(
+            "vLLM's workers have not identified this engine; give scheduler and workers the same "
+            "model files and environment, and a release of vLLM that umbp supports"
+        )
+    return identity
+
+
+def _known_identity(_worker: Any, name: str) -> Identity | None:
+    return _known.get(name)
+
+
+def _name(config: ConnectorConfig, configured: dict[str, Any]) -> str:
+    """Tells the connectors of one ``MultiConnector`` apart."""
+    return f"{config.options.backend}-{digest(configured).hex()}"
+
+
+def _manifest(
+    configured: dict[str, Any],
+    vllm_config: Any,
+    ranks: list[tuple[dict[str, Any], dict[str, str]]],
+) -> dict[str, Any]:
+    manifest = copy.deepcopy(configured)
+    for part, _ in model_parts(manifest, vllm_config).values():
+        # These say where the weights came from. Only the weights themselves count.
+        for field in ("name", "revision", "commit", "weights"):
+            del part[field]
+    first = ranks[0][0]
+    return manifest | {
+        "format": FORMAT_VERSION,
+        "vllm": running.full_version(),
+        **first,
+        "other_ranks": {
+            f"{rank}.{path}": value
+            for rank, (own, _) in enumerate(ranks)
+            for path, (value, _) in differences(own, first).items()
+        },
+        "weights": _joined(pair for _, by_kind in ranks for pair in by_kind.items()),
+    }
+
+
+def _weights_by_kind(
+    config: ConnectorConfig,
+    configured: dict[str, Any],
+    vllm_config: Any,
+    weights: Mapping[str, Weights],
+) -> dict[str, str]:
+    """Returns one fingerprint for each kind of tensor, such as ``layers.*.mlp.up_proj.weight``."""
+    found = _joined(
+        (_NUMBER.sub("*", f"{role}.{name}").removeprefix("model."), f"{name}={fingerprint}")
+        for role, of_model in weights.items()
+        for name, fingerprint in sorted(of_model.fingerprints.items())
+    )
+    for role, (_, model) in model_parts(configured, vllm_config).items():
+        if role == "draft_model" and role not in weights and model is vllm_config.model_config:
+            continue  # A drafter without weights, such as n-grams.
+        if unread := _unread(weights.get(role), model):
+            found[f"files of {role}"] = _files_digest(config, vllm_config, model, unread)
+    return found
+
+
+def _unread(weights: Weights | None, model: Any) -> str:
+    """Names weights that the fingerprints may lack. Empty if they are complete."""
+    if weights is None:
+        return "the weights"
+    if weights.load_seconds is None and model.quantization:
+        return "the quantized weights"
+    return weights.unread[0] if weights.unread else ""
+
+
+def _files_digest(config: ConnectorConfig, vllm_config: Any, model: Any, unread: str) -> str:
+    folder = running.local_folder(model.model_weights or model.model, model.revision)
+    load, found = vllm_config.load_config, ""
+    if folder is not None:
+        logger.info("umbp cannot read %s in memory, and hashes the files in %s", unread, folder)
+        found = weights_digest(folder)
+    if not found and not config.options.key_namespace:
+        raise ConfigError(
+            f"umbp cannot read {unread} of {model.model} in memory or in local files, and other "
+            "engines may find this engine's KV; set option key_namespace to a name for these "
+            "weights, and change it whenever they change"
+        )
+    return f"{found} {load.load_format} {load.model_loader_extra_config}"
+
+
+def _joined(pairs: Iterable[tuple[str, str]]) -> dict[str, str]:
+    """Returns, for each key, a digest of all its values in their order."""
+    values: defaultdict[str, list[str]] = defaultdict(list)
+    for key, value in pairs:
+        values[key].append(value)
+    return {
+        key: hashlib.sha256("\n".join(texts).encode()).hexdigest()[:32]
+        for key, texts in values.items()
+    }

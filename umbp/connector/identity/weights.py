@@ -1,0 +1,134 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Fingerprints the parameters and constant buffers of a loaded model.
+
+Some kernels take a weight out of its parameter and keep it where nobody can read it. vLLM does this
+to every linear layer on a CPU, and to some experts on a GPU. So umbp also fingerprints parameters
+while vLLM loads them, and uses these fingerprints for the parameters that are gone afterwards.
+"""
+
+import contextlib
+import re
+import time
+import weakref
+from collections.abc import Iterable, Iterator
+from typing import Final
+
+import attrs
+import torch
+
+from umbp.connector.identity.tensors import fingerprints
+from umbp.connector.vllm_compat.running import inner_tensors
+
+_SCRATCH: Final = re.compile(
+    r".*(_buffer|workspace|counters?|counts|_amax|_ptrs)"
+    r"|topk_indices|decode_requests|cu_seqlens_q|draft_tokens|expert_bounds|all_experts|ones"
+    r"|_zero_positions|mrope_positions|_drafter_hidden_states|deepstack_input_embeds"
+    r"|per_layer_inputs|aiter_x_scale_vec|freqs_cache|freqs_cis"
+)
+"""Names of buffers that a forward pass writes, or whose size depends on the batch. A scratch buffer
+that is missing here causes misses, and the start line names it."""
+
+_SHRINK_MAX: Final = 16
+"""Quantization shrinks a weight less than this. A smaller parameter is only a placeholder."""
+
+
+@attrs.frozen
+class _Load:
+    """What umbp saw while vLLM loaded a model. ``sizes`` has the bytes of each parameter."""
+
+    sizes: dict[str, int]
+    fingerprints: dict[str, str]
+    seconds: float
+
+
+_loads: Final["weakref.WeakKeyDictionary[torch.nn.Module, _Load]"] = weakref.WeakKeyDictionary()
+
+
+@attrs.frozen
+class Weights:
+    """The fingerprints of a model's tensors, by name.
+
+    Attributes:
+        unread: Names of weights that umbp could never read.
+        in_place: The fingerprints that ``read_again`` returns while the weights stay the same.
+        load_seconds: How long umbp has delayed vLLM's loader. None: umbp has not seen the loader.
+    """
+
+    fingerprints: dict[str, str]
+    unread: list[str]
+    in_place: dict[str, str]
+    load_seconds: float | None
+
+
+@contextlib.contextmanager
+def loading(model: torch.nn.Module) -> Iterator[None]:
+    """Fingerprints the parameters that the body fills, before kernels prepare them."""
+    sizes = {name: one.nbytes for name, one in _parameters(model).items() if one.dim() > 1}
+    yield
+    begun_s = time.monotonic()
+    readable = _readable(_parameters(model))
+    readable = {name: one for name, one in readable.items() if _holds(one, sizes.get(name, 0))}
+    sizes |= {name: one.nbytes for name, one in readable.items()}
+    _loads[model] = _Load(sizes, fingerprints(readable), time.monotonic() - begun_s)
+
+
+def read_weights(model: torch.nn.Module, *, take_turns: bool = False) -> Weights:
+    """Fingerprints a model. With ``take_turns``, its layers share the memory of parameters."""
+    parameters = _parameters(model)
+    readable = {} if take_turns else _readable(parameters)
+    in_place = {} if take_turns else read_again(model)
+    found = in_place | fingerprints(_readable(_buffers(model, saved=None if take_turns else False)))
+    load = _loads.get(model)
+    if load is None:
+        unread = [name for name in parameters if name not in readable and name.endswith("weight")]
+        return Weights(found, unread, in_place, None)
+    gone = [name for name, size in load.sizes.items() if not _holds(readable.get(name), size)]
+    found |= {name: load.fingerprints[name] for name in gone if name in load.fingerprints}
+    unread = [name for name in gone if name not in load.fingerprints]
+    return Weights(found, unread, in_place, load.seconds)
+
+
+def read_again(model: torch.nn.Module) -> dict[str, str]:
+    """Fingerprints the tensors that a checkpoint can change and that are readable now."""
+    return fingerprints(_readable(_parameters(model) | _buffers(model, saved=True)))
+
+
+def _parameters(model: torch.nn.Module) -> dict[str, torch.Tensor]:
+    return _plain_tensors(model.named_parameters(remove_duplicate=False))
+
+
+def _buffers(model: torch.nn.Module, *, saved: bool | None) -> dict[str, torch.Tensor]:
+    """Returns the constant buffers that checkpoints have, those that they lack, or both."""
+    found = []
+    for name, buffer in model.named_buffers():
+        path, _, leaf = name.rpartition(".")
+        is_saved = leaf not in model.get_submodule(path)._non_persistent_buffers_set
+        if saved in (None, is_saved) and (is_saved or not _SCRATCH.fullmatch(leaf)):
+            found.append((name, buffer))
+    return _plain_tensors(found)
+
+
+def _plain_tensors(named: Iterable[tuple[str, torch.Tensor]]) -> dict[str, torch.Tensor]:
+    # With LoRA, vLLM wraps layers after it has loaded them.
+    return {
+        name.replace(".base_layer.", ".") + suffix: inner
+        for name, tensor in named
+        for suffix, inner in inner_tensors(tensor)
+    }
+
+
+def _readable(tensors: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:
+    return {
+        name: one
+        for name, one in tensors.items()
+        if one.numel()
+        and one.layout is torch.strided
+        and not (one.is_meta or one.is_quantized)
+        and one.untyped_storage().nbytes()
+    }
+
+
+def _holds(tensor: torch.Tensor | None, size: int) -> bool:
+    """Returns whether a tensor is large enough for a weight that had ``size`` bytes."""
+    held = 0 if tensor is None else min(tensor.nbytes, tensor.untyped_storage().nbytes())
+    return held * _SHRINK_MAX >= size

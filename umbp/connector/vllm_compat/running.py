@@ -1,0 +1,268 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Reaches the parts of a running engine for which vLLM's connector interface has no hook."""
+
+import contextlib
+import copy
+import functools
+import inspect
+import sys
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any, Final, TypeVar
+
+T = TypeVar("T")
+
+_WORKERS: Final = "vllm.v1.worker.worker_base"
+_WEIGHT_WRITERS: Final = (
+    "load_model",
+    "load_weights",
+    "reload_weights",
+    "reset_weights",
+    "update_weights",
+    "finish_weight_update",
+)
+
+# ---------------------------------------------------------------- who calls the connector
+
+
+def calling_worker() -> Any:
+    """Returns the worker that is starting the connector, or None outside an engine."""
+    worker = _caller(_WORKERS, "WorkerBase")
+    return worker if getattr(worker, "model_runner", None) is not None else None
+
+
+def calling_executor() -> Any:
+    """Returns the executor of the engine that is creating its scheduler, or None.
+
+    vLLM's handshake cannot replace this. A ``MultiConnector`` passes on the handshake of only one
+    of its connectors, and NIXL needs it.
+    """
+    return getattr(_caller("vllm.v1.engine.core", "EngineCore"), "model_executor", None)
+
+
+def _caller(module: str, class_name: str) -> Any:
+    kind = getattr(sys.modules.get(module), class_name, None)
+    frame = inspect.currentframe()
+    while frame is not None and kind is not None:
+        if frame.f_code.co_varnames[:1] == ("self",):
+            owner = frame.f_locals.get("self")
+            if isinstance(owner, kind):
+                return owner
+        frame = frame.f_back
+    return None
+
+
+def gather(value: T, *, across_engines: bool = False) -> list[T]:
+    """Returns the value of every rank, in the same order on all. Every rank must call this.
+
+    With ``across_engines``, the data-parallel ranks of a mixture of experts take part, too.
+    """
+    import torch
+    from vllm.distributed import get_dp_group, get_pcp_group, get_tp_group
+
+    values = [value]
+    for group in (get_tp_group(), get_pcp_group(), *([get_dp_group()] if across_engines else [])):
+        if group.world_size > 1:
+            parts: list[list[T]] = [[] for _ in range(group.world_size)]
+            torch.distributed.all_gather_object(parts, values, group=group.cpu_group)
+            values = [one for part in parts for one in part]
+    return values
+
+
+# ---------------------------------------------------------------- hooks
+
+
+@contextlib.contextmanager
+def _intercept(owner: Any, name: str, around: Callable[..., Any]) -> Iterator[None]:
+    """Replaces a method of one object with ``around(method, ...)``."""
+    method, was_own = getattr(owner, name), name in vars(owner)
+    wrapper = functools.wraps(method)(functools.partial(around, method))
+    setattr(owner, name, wrapper)
+    try:
+        yield
+    finally:
+        if vars(owner).get(name) is wrapper:
+            delattr(owner, name)
+            if was_own:
+                setattr(owner, name, method)
+
+
+def on_each_worker(prepare: Callable[[Any], None]) -> None:
+    """Makes each new worker call ``prepare`` with its configuration, before it loads the model.
+
+    Does nothing in a process that has not imported vLLM's workers. May be called again.
+    """
+    if _WORKERS in sys.modules:
+        _wrap_workers(prepare)
+
+
+@functools.cache
+def _wrap_workers(prepare: Callable[[Any], None]) -> None:
+    base = sys.modules[_WORKERS].WorkerBase
+    create = base.__init__
+
+    @functools.wraps(create)
+    def create_and_prepare(self: Any, *args: Any, **kwargs: Any) -> None:
+        create(self, *args, **kwargs)
+        prepare(self.vllm_config)
+
+    base.__init__ = create_and_prepare
+
+
+@functools.cache
+def around_each_load(watch: Callable[[Any, Any], contextlib.AbstractContextManager[None]]) -> None:
+    """Makes vLLM's loaders fill each new model inside ``watch(vllm_config, model)``."""
+    from vllm.model_executor.model_loader.base_loader import BaseModelLoader
+
+    load_model = BaseModelLoader.load_model
+
+    @functools.wraps(load_model)
+    def load_and_watch(self: Any, vllm_config: Any, *args: Any, **kwargs: Any) -> Any:
+        def fill(load_weights: Callable[..., Any], model: Any, *more: Any, **named: Any) -> Any:
+            with watch(vllm_config, model):
+                return load_weights(model, *more, **named)
+
+        with _intercept(self, "load_weights", fill):
+            return load_model(self, vllm_config, *args, **kwargs)
+
+    BaseModelLoader.load_model = load_and_watch
+
+
+def watch_worker(
+    worker: Any,
+    *,
+    on_write: Callable[[], None],
+    on_access: Callable[[], None],
+    load_adapter: Callable[[Callable[[Any], Any], Any], Any],
+) -> contextlib.ExitStack:
+    """Follows a worker's model until the caller closes the result.
+
+    Args:
+        on_write: Runs before vLLM writes weights.
+        on_access: Runs before vLLM hands the model to a function of the user.
+        load_adapter: Gets vLLM's function that loads a LoRA adapter, and the request for it.
+    """
+
+    def after(note: Callable[[], None]) -> Callable[..., Any]:
+        def call(method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+            note()
+            return method(*args, **kwargs)
+
+        return call
+
+    hooks = contextlib.ExitStack()
+    for owner in (worker, worker.model_runner, *loaded_models(worker).values()):
+        for name in _WEIGHT_WRITERS:
+            if hasattr(owner, name):
+                hooks.enter_context(_intercept(owner, name, after(on_write)))
+    hooks.enter_context(_intercept(worker, "apply_model", after(on_access)))
+    if worker.vllm_config.lora_config is not None:
+        manager = worker.model_runner.lora_manager
+        hooks.enter_context(_intercept(manager, "_load_adapter", load_adapter))
+    return hooks
+
+
+# ---------------------------------------------------------------- the model
+
+
+def loaded_models(worker: Any) -> dict[str, Any]:
+    """Returns a worker's model and draft model, under their names in the manifest."""
+    import torch
+
+    get_draft = getattr(worker.model_runner, "get_draft_model", lambda: None)
+    models = {"model": worker.get_model(), "draft_model": get_draft()}
+    return {name: one for name, one in models.items() if isinstance(one, torch.nn.Module)}
+
+
+def inner_tensors(tensor: Any, suffix: str = "") -> Iterator[tuple[str, Any]]:
+    """Yields the plain tensors with a parameter's bytes, each with a suffix for its name."""
+    import torch
+
+    if hasattr(tensor, "__tensor_flatten__"):
+        parts = {name: getattr(tensor, name) for name in tensor.__tensor_flatten__()[0]}
+    else:
+        parts = getattr(tensor, "partitions", {})  # vLLM's ``SharedWeightParameter``.
+    for name, part in parts.items():
+        yield from inner_tensors(part, f"{suffix}.{name}")
+    if not parts and not torch.nn.parameter.is_lazy(tensor):
+        with torch._C.DisableTorchFunctionSubclass():
+            plain = tensor.detach()
+        yield suffix, plain
+
+
+def attention_kernels(runner: Any) -> list[dict[str, Any]]:
+    """Returns, for each KV cache group, the attention backends that vLLM has picked."""
+    # The first model runner, which exists before 0.34, keeps the sizes private.
+    sizes = getattr(runner, "kernel_block_sizes", None) or runner._kernel_block_sizes
+    return [
+        {
+            "kernel_block_size": sizes[index] if index < len(sizes) else None,
+            "backends": [
+                {
+                    "name": one.backend.__qualname__,
+                    "layers": " ".join(sorted(one.layer_names)),
+                    # Since 0.35, a backend may split blocks further.
+                    "kernel_block_size": getattr(one, "kernel_block_size", None),
+                }
+                for one in sorted(group, key=lambda one: sorted(one.layer_names))
+            ],
+        }
+        for index, group in enumerate(runner.attn_groups)
+    ]
+
+
+def full_version() -> str:
+    """Returns the version of vLLM, such as "0.35.1+rocm"."""
+    import vllm
+
+    return str(vllm.__version__)
+
+
+def local_folder(name: str, revision: str | None) -> Path | None:
+    """Returns where this host has the files of a model. Downloads nothing."""
+    from vllm.transformers_utils.repo_utils import try_get_local_file
+
+    if Path(name).exists():
+        return Path(name)
+    revision = getattr(revision, "resolved", revision)
+    found = (try_get_local_file(name, file, revision) for file in ("config.json", "params.json"))
+    return next((file.parent for file in found if isinstance(file, Path)), None)
+
+
+# ---------------------------------------------------------------- LoRA
+
+
+def adapter_folder(lora_path: str) -> Path:
+    """Returns the folder from which vLLM loads an adapter. May download the adapter."""
+    from vllm.lora.utils import get_adapter_absolute_path
+
+    return Path(get_adapter_absolute_path(lora_path))
+
+
+def adapter_has_files(adapter: Any) -> bool:
+    """Returns False for the subclasses of ``LoRARequest`` with which trainers pass tensors."""
+    from vllm.lora.request import LoRARequest
+
+    return type(adapter) is LoRARequest
+
+
+def hash_with_adapter(request: Any, content: str) -> None:
+    """Makes all block hashes of a request cover ``content`` in place of its adapter's path."""
+    hasher, named = request._block_hasher, copy.copy(request.lora_request)
+    named.lora_path = content
+
+    def hash_blocks(asked: Any) -> Any:
+        adapter = asked.lora_request
+        # Another connector of umbp may have put its own name there. Both must count.
+        asked.lora_request = copy.copy(named)
+        if adapter.lora_path != path:
+            asked.lora_request.lora_path += adapter.lora_path
+        try:
+            return hasher(asked)
+        finally:
+            asked.lora_request = adapter
+
+    path = request.lora_request.lora_path
+    request._block_hasher = hash_blocks
+    request.block_hashes.clear()
+    request.update_block_hashes()
