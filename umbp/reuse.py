@@ -8,7 +8,7 @@ all ranks get the same priorities and evict the same blocks. Sizes are numbers o
 import math
 from collections import deque
 from collections.abc import Hashable, Sequence
-from typing import Final
+from typing import Final, NamedTuple
 
 import attrs
 import numpy as np
@@ -93,6 +93,41 @@ class _Penalties:
         self._requests *= decay
 
 
+class Reuse(NamedTuple):
+    """A request reused ``size`` hashes at a stack distance. ``footprint``: all hashes so far."""
+
+    size: int = 0
+    distance: int = 0
+    footprint: int = 0
+
+
+@attrs.define(eq=False)
+class SizeJudge:
+    """Decides whether a pool of one size should be exclusive. See ``ReuseModel`` for the names."""
+
+    _gpu_size: float
+    _pool_size: float
+    is_too_small: bool = attrs.field(default=False, init=False)
+    is_exclusive: bool = attrs.field(default=False, init=False)
+    _in_time: float = attrs.field(default=0.0, init=False)
+    _just_late: float = attrs.field(default=0.0, init=False)
+
+    def observe(self, reuse: Reuse) -> None:
+        pool, gpu = self._pool_size, self._gpu_size
+        if reuse.distance > _NEARLY * gpu:
+            if reuse.distance <= pool:
+                self._in_time += reuse.size
+            elif reuse.distance <= pool + 2 * gpu:
+                self._just_late += reuse.size
+        self._in_time *= 1 - 1 / _RECENT
+        self._just_late *= 1 - 1 / _RECENT
+        # Two thresholds, so that the mode does not change with every request.
+        gain_min = _GAIN_MIN / 2 if self.is_too_small else _GAIN_MIN
+        self.is_too_small = pool > 0 and self._just_late > gain_min * (self._in_time + 1)
+        is_filling = _NEARLY * pool < reuse.footprint < 2 * (pool + gpu)
+        self.is_exclusive = self.is_too_small or (0 < _NEARLY * pool < 2 * gpu and is_filling)
+
+
 class ReuseModel:
     """Gives each prompt a priority, and finds out whether the pool should be exclusive.
 
@@ -104,28 +139,28 @@ class ReuseModel:
 
     Attributes:
         now: Number of requests so far. No priority is higher.
-        is_too_small: Enough prompts have come back just too late for the pool.
+        reuse: What the last request has reused. It does not depend on the two sizes.
     """
 
     def __init__(self, gpu_size: float, pool_size: float) -> None:
-        self._gpu_size = gpu_size
-        self._pool_size = pool_size
+        self._judge = SizeJudge(gpu_size, pool_size)
         self.now = 0
-        self.is_too_small = False
+        self.reuse = Reuse()
         self._penalties = _Penalties()
         self._prompts: deque[_Prompt] = deque()
         self._by_sample: dict[Hashable, _Prompt] = {}
         # A ring with the blocks that each request was the last to use. Sums are stack distances.
         self._sizes = np.zeros(_HISTORY, dtype=np.int64)
-        self._footprint = 0
-        self._in_time = self._just_late = 0.0
 
     @property
     def is_exclusive(self) -> bool:
         """Whether the pool is too small, or is so small that it need not show this first."""
-        pool, gpu = self._pool_size, self._gpu_size
-        is_filling = _NEARLY * pool < self._footprint < 2 * (pool + gpu)
-        return self.is_too_small or (0 < _NEARLY * pool < 2 * gpu and is_filling)
+        return self._judge.is_exclusive
+
+    @property
+    def is_too_small(self) -> bool:
+        """Whether enough prompts have come back just too late for the pool."""
+        return self._judge.is_too_small
 
     def observe(self, hashes: Sequence[Hashable], answer_size: int = 0) -> float:
         """Notes the prompt of a request that has ended, and returns its priority."""
@@ -133,12 +168,13 @@ class ReuseModel:
         if len(self._prompts) == _HISTORY:
             self._forget(self._prompts.popleft())
         length, known, turn = len(hashes), 0, 0
+        reused = (0, 0)
         self._sizes[self.now % _HISTORY] = 0
         sample = next(filter(self._by_sample.__contains__, reversed(hashes)), None)
         if sample is not None:
             earlier = self._by_sample[sample]
             known = earlier.samples[sample]
-            self._count_reuse(earlier, known)
+            reused = self._count_reuse(earlier, known)
             # A common system prompt alone does not make a next turn.
             if 2 * known > length or (known > earlier.known and 2 * known >= earlier.length):
                 turn = earlier.turn + 1
@@ -149,42 +185,30 @@ class ReuseModel:
         self._prompts.append(prompt)
         self._by_sample.update(dict.fromkeys(samples, prompt))
         self._sizes[self.now % _HISTORY] = length + answer_size
-        self._footprint += length + answer_size - known
+        self.reuse = Reuse(*reused, self.reuse.footprint + length + answer_size - known)
         self._penalties.count_prompt(prompt)
-        self._judge_size()
+        self._judge.observe(self.reuse)
         return self.now - self._penalties.by_kind[prompt.kind]
 
     def reset(self) -> None:
         """Forgets all prompts after the pool was emptied. Priorities keep rising."""
         self._prompts.clear()
         self._by_sample.clear()
-        self._footprint = 0
-        self._in_time = self._just_late = 0.0
-        self.is_too_small = False
+        self.reuse = Reuse()
+        self._judge = attrs.evolve(self._judge)
 
-    def _count_reuse(self, earlier: _Prompt, known: int) -> None:
+    def _count_reuse(self, earlier: _Prompt, known: int) -> tuple[int, int]:
+        """Returns how much of a prompt is reused for the first time, and its stack distance."""
         size = known - earlier.taken
         if size <= 0:
-            return
+            return 0, 0
         earlier.taken = known
         self._penalties.count_reuse(earlier, size, self.now - earlier.number)
         begin, end = earlier.number % _HISTORY, self.now % _HISTORY
         sizes = self._sizes
         distance = sizes[begin:end].sum() if begin < end else sizes.sum() - sizes[end:begin].sum()
         sizes[begin] -= size
-        if distance <= _NEARLY * self._gpu_size:
-            return
-        if distance <= self._pool_size:
-            self._in_time += size
-        elif distance <= self._pool_size + 2 * self._gpu_size:
-            self._just_late += size
-
-    def _judge_size(self) -> None:
-        self._in_time *= 1 - 1 / _RECENT
-        self._just_late *= 1 - 1 / _RECENT
-        # Two thresholds, so that the mode does not change with every request.
-        gain_min = _GAIN_MIN / 2 if self.is_too_small else _GAIN_MIN
-        self.is_too_small = self._pool_size > 0 and self._just_late > gain_min * (self._in_time + 1)
+        return size, int(distance)
 
     def _forget(self, prompt: _Prompt) -> None:
         for sample in prompt.samples:
