@@ -71,7 +71,7 @@ def _file_lines(path: Path, notes: Notes) -> Iterator[NumberedLine]:
                 if len(line) > LINE_CHARS_MAX and not line.endswith("\n"):
                     raise too_long(number)
                 # Joined files have byte order marks inside, and a crash leaves zeros.
-                yield number, line.strip("\n\ufeff\0\x1a")
+                yield number, line.strip("\n\ufeff\0\x1a").replace("\xa0", " ")
     except EOFError:
         notes.warn(f"the compressed file is cut off after line {number}")
     except _DAMAGED as error:

@@ -2,6 +2,8 @@
 """Reads a log, and gives equal keys to the blocks of requests that have equal prefixes."""
 
 import heapq
+import re
+import unicodedata
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Final
@@ -189,6 +191,15 @@ def _warn_of_sessions(entries: Sequence[_Entry], notes: Notes) -> None:
             f"{alone:,} of {len(entries):,} requests have no conversation and no hashes, so they "
             "share nothing"
         )
+    spellings: dict[str, int | str] = {}
+    for session in lengths:
+        plain = re.sub(r"\W{1,8}$", "", unicodedata.normalize("NFKC", str(session)).casefold())
+        if (other := spellings.setdefault(plain, session)) != session:
+            notes.warn(
+                f"session ids such as {other!r:.60} and {session!r:.60} look alike, but count as "
+                "different conversations"
+            )
+            break
     if len(lengths) == len(entries):
         notes.warn("no session id comes twice; if these are ids of requests, see --session-field")
     if shorter * 4 > turns:

@@ -23,6 +23,7 @@ _VLLM_PROMPT: Final = re.compile(rf"{_VLLM_MARK}\[([\d, ]+)\], prompt_embeds sha
 _VLLM_CUTS: Final = re.compile(r"non-default args: .*'max_log_len': (\d+)")
 
 _OBJECT_START: Final = re.compile(r'\{\s*"')
+_LAST_COMMA: Final = re.compile(r",\s*\}")
 _OBJECT_TRIES: Final = 8
 _MESSAGE_FIELDS: Final = ("log", "message", "MESSAGE", "msg", "textPayload", "line")
 """Where collectors of logs put the line that a program wrote."""
@@ -81,7 +82,6 @@ class Records:
     def _in_line(self, number: int, line: str) -> Iterator[Record | Prompt]:
         # The last mark, because the prompt's text may contain one.
         if (mark := line.rfind(_VLLM_MARK)) >= 0:
-            self._is_vllm = True
             if found := _VLLM_PROMPT.match(line, mark):
                 yield Prompt(found[1].split(", "))
             else:
@@ -110,6 +110,7 @@ class Records:
         else:
             return whole if isinstance(whole, list) else [whole], False
         # Text may stand around an object, and a writer that was killed leaves half of one.
+        line = _LAST_COMMA.sub("}", line)
         objects, position, failures = [], 0, 0
         while failures < _OBJECT_TRIES and (start := _OBJECT_START.search(line, position)):
             try:

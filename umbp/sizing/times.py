@@ -9,6 +9,7 @@ import functools
 import itertools
 import math
 import re
+import unicodedata
 from collections import Counter
 from collections.abc import Callable, Sequence
 from datetime import datetime, timezone
@@ -119,7 +120,7 @@ def _unix_s(number: float) -> float:
 
 
 def _read(text: str, order: str = "dmy") -> _Time:
-    text = text.strip("[]'\"=").replace(" @ ", " ")
+    text = unicodedata.normalize("NFKC", text).strip("[]'\"=").replace(" @ ", " ")
     if len(text) > 100 or not re.search(r"\d", text):
         raise ValueError(text)
     if short := _SHORT_DATE.search(text):

@@ -99,6 +99,7 @@ ORDINARY = {
     "thousands": table(changed("input_length", '"{:,}"'.format)),
     "german thousands": table(changed("input_length", "{:,}".format), ";").replace(",", "."),
     "decimal comma": table(changed("timestamp", lambda at: f"{at / 8:g}"), ";").replace(".", ","),
+    "last comma": json_lines().replace("}", ",}"),
     "array": json.dumps(ROWS),
     "indented array": json.dumps(ROWS, indent=2),
     "jq": "\n".join(json.dumps(row, indent=2) for row in ROWS),
@@ -200,6 +201,8 @@ def test_requests_without_a_conversation_share_nothing(read, nothing):
 def test_an_id_that_is_no_conversation_gets_a_warning(read):
     mixed = [ROWS[0] | {"input_length": length} for length in (900, 100, 700, 300, 800)]
     assert "2 of 4 later turns are shorter" in read(json_lines(mixed)).notes.lines()[0]
+    alike = read(table().replace("kim", "Kim", 1))
+    assert "'Kim' and 'kim' look alike" in alike.notes.lines()[0]
     assert "no session id comes twice" in read(json_lines(ROWS[:3])).notes.lines()[0]
 
 
