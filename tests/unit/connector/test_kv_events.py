@@ -240,6 +240,21 @@ def test_a_block_that_is_stored_again_after_its_eviction_stays_announced(
     assert watched.events.announced_count == is_stored_again
 
 
+@pytest.mark.parametrize(
+    ("evicted", "succeeds", "announced"),
+    [([], True, [[0, 1, 2]]), ([2], True, [[0, 1]]), ([], False, [])],
+)
+def test_blocks_of_another_engine_are_announced_when_every_rank_has_loaded_them(
+    evicted, succeeds, announced
+):
+    watched = Watched(ranks=2)
+    watched.bench.store_hashes(3)
+    watched.bench.admit(EventRequest.of("b", 3 * UNIT_TOKENS + 1))
+    (load,) = watched.bench.idle_step().loads
+    assert watched.hear(RankAnswer(load.job_id, 0, True), evictions=[(1, evicted)]) == []
+    assert hashes(watched.hear(RankAnswer(load.job_id, 1, succeeds))) == announced
+
+
 def test_what_cannot_be_loaded_is_withdrawn() -> None:
     watched = Watched()
     watched.store("a", 3)

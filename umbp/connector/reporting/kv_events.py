@@ -1,10 +1,13 @@
 # SPDX-License-Identifier: Apache-2.0
-"""KV events: tells vLLM's subscribers which blocks umbp holds in host memory.
+"""KV events: tells vLLM's subscribers which blocks umbp holds in its pool.
 
-umbp announces a block when every rank has stored it. The events are like vLLM's own, but with
-medium ``CPU``. umbp withdraws a block when any rank has evicted it, when it fails to load, and
+umbp announces a block when every rank has stored or loaded it. The events are like vLLM's own, but
+with medium ``CPU``. umbp withdraws a block when any rank has evicted it, when it fails to load, and
 after a reset. So subscribers know which blocks this engine can find. At most ``ANNOUNCED_MAX``
 blocks are announced at a time. Beyond that, umbp withdraws the oldest blocks.
+
+When vLLM clears its own cache, some routers forget umbp's blocks, too, and others keep them. So
+umbp announces these blocks again at their next transfer, and still withdraws them.
 
 A rank always answers a store before it reports the eviction of the stored objects. If one rank
 evicts a block while other ranks still store it, umbp does not announce the block.
@@ -14,7 +17,7 @@ from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final
 
 import attrs
-from vllm.distributed.kv_events import BlockRemoved, BlockStored
+from vllm.distributed.kv_events import AllBlocksCleared, BlockRemoved, BlockStored
 from vllm.v1.core.kv_cache_utils import maybe_convert_block_hash, to_event_extra_keys
 
 from umbp.connector import vllm_compat
@@ -73,10 +76,11 @@ class KVEvents:
     _groups: Mapping[int, EventGroup]
     _pool: Any = None
     _announced_max: int = ANNOUNCED_MAX
-    # Oldest first.
-    _announced: dict[_Block, None] = attrs.field(factory=dict, init=False)
+    # Oldest first, each with the value of ``_clear_count`` when it was announced.
+    _announced: dict[_Block, int] = attrs.field(factory=dict, init=False)
     # By job: blocks that one rank has stored and evicted, while other ranks have not answered.
     _lost: dict[int, set[_Block]] = attrs.field(factory=dict, init=False)
+    _clear_count: int = attrs.field(default=0, init=False)
     _events: list[Any] = attrs.field(factory=list, init=False)
     stored_count: int = attrs.field(default=0, init=False)
     removed_count: int = attrs.field(default=0, init=False)
@@ -85,6 +89,7 @@ class KVEvents:
     def __attrs_post_init__(self) -> None:
         self._unit = self._core.limits.hash_tokens
         self._epoch = self._core.epoch
+        self._watch_vllm_events()
 
     @property
     def announced_count(self) -> int:
@@ -100,6 +105,7 @@ class KVEvents:
     def follow(self, metadata: WorkerMetadata, leases: Iterable[TransferLease]) -> None:
         """Makes KV events from ``metadata``. Call this after the core gets ``metadata``."""
         self._follow_epoch()
+        self._follow_clears()
         leases = list(leases)
         failed = {
             answer.job_id: answer.failed_hashes
@@ -107,12 +113,11 @@ class KVEvents:
             if answer.attempted and answer.failed_hashes
         }
         for lease in leases:
-            is_open = lease.job_id in self._core.leases
-            if lease.kind is LeaseKind.STORE and not is_open:
+            if lease.job_id not in self._core.leases:
                 lost: Iterable[_Block] = self._lost.pop(lease.job_id, ())
                 if not lease.failed and lease.epoch == self._epoch:
                     self._store(lease, lost)
-            elif lease.kind is LeaseKind.LOAD and lease.job_id in failed:
+            if lease.kind is LeaseKind.LOAD and lease.job_id in failed:
                 self._withdraw_failed(lease, failed[lease.job_id])
         for evictions in metadata.evictions:
             self._evict(evictions, _stored_since(metadata, evictions, leases))
@@ -120,8 +125,19 @@ class KVEvents:
     def take(self) -> list[Any]:
         """Implements ``take_events``: returns the events since the last call, in order."""
         self._follow_epoch()
+        self._follow_clears()
+        self._watch_vllm_events()
         events, self._events = self._events, []
         return events
+
+    def _watch_vllm_events(self) -> None:
+        """Keeps the list to which vLLM adds its events. vLLM replaces it just before ``take``."""
+        self._vllm_events = self._pool.kv_event_queue if self._pool is not None else []
+        self._read_count = 0
+
+    def _follow_clears(self) -> None:
+        unread, self._read_count = self._vllm_events[self._read_count :], len(self._vllm_events)
+        self._clear_count += sum(isinstance(event, AllBlocksCleared) for event in unread)
 
     def _follow_epoch(self) -> None:
         """Withdraws all announced blocks after a reset."""
@@ -142,8 +158,8 @@ class KVEvents:
             fresh = []
             for block_hash in part.block_hashes:
                 block = (part.group_index, block_hash)
-                if block not in self._announced and block not in gone:
-                    self._announced[block] = None
+                if self._announced.get(block) != self._clear_count and block not in gone:
+                    self._announced[block] = self._clear_count
                     fresh.append(block_hash)
             if not fresh:
                 continue
@@ -242,7 +258,8 @@ class KVEvents:
             return
         self._withdraw(gone)
         for lease in self._core.leases.values():
-            if lease.kind is LeaseKind.STORE and not lease.ranks_left >> rank & 1:
+            # A store that this rank has not answered may bring the block back. A load cannot.
+            if lease.kind is LeaseKind.LOAD or not lease.ranks_left >> rank & 1:
                 lost = _blocks(lease).intersection(gone)
                 if lost:
                     self._lost.setdefault(lease.job_id, set()).update(lost)
