@@ -96,15 +96,21 @@ def test_a_reset_cannot_empty_the_cache_before_it_has_ended(engine: EngineProces
     assert (computed.local_tokens, computed.external_tokens, computed.tokens) == (0, 0, cold)
 
 
+# The step waits for each lookup here. Otherwise, any number of steps could pass before the answer,
+# and the running request could end meanwhile.
+@pytest.mark.parametrize(
+    "settings", [EngineSettings(backend="faulty", options={"load_async": True})]
+)
 def test_beside_a_running_request_a_load_is_not_announced(engine: EngineProcess) -> None:
     cold = engine.answer(TOKENS)
     assert engine.reset_local()
     before = arrived(engine)
     engine.set_faults(late_loads=True)
     running = engine.submit(OTHERS[0], max_tokens=60)
-    engine.step(12)
     loading = engine.submit(TOKENS)
-    engine.step(12)
+    engine.step_until(_has_begun_to_load)
+    engine.step(12)  # Nothing may happen in these steps.
+    assert engine.state(running) == "RUNNING"
     assert engine.state(loading) == "WAITING_FOR_REMOTE_KVS"
     assert arrived(engine) == before
     engine.change_faults(late_loads=False)
@@ -121,3 +127,7 @@ def step_until_arrived(engine: Engine, count: int) -> None:
 
 def _has_arrived(engine: Engine, count: int) -> bool:
     return engine.counters()["loads_arriving"] == count
+
+
+def _has_begun_to_load(engine: Engine) -> bool:
+    return engine.faults()[0]["loads"] > 0

@@ -7,7 +7,7 @@ from typing import Any
 import attrs
 import engine_worker
 import pytest
-from engine import BLOCK_TOKENS, EngineSettings, full_blocks, prompt
+from engine import BLOCK_TOKENS, Engine, EngineSettings, full_blocks, prompt
 from engine_process import EngineProcess, Engines
 
 TOKENS = prompt(205, seed=180)
@@ -99,7 +99,8 @@ def test_a_load_ends_when_the_slower_rank_has_ended_it(engines: Engines) -> None
     assert engine.reset_local()
     engine.set_faults(rank=1, hold_loads=True)
     request_id = engine.submit(TOKENS)
-    engine.step(20)
+    engine.step_until(_only_rank_1_loads)
+    engine.step(3)
     assert engine.state(request_id) == "WAITING_FOR_REMOTE_KVS"
     engine.set_faults()
     (restored,) = engine.finish(request_id)
@@ -160,3 +161,8 @@ def test_ranks_with_the_same_kv_share_one_pool(engines: Engines) -> None:
 def _pool_numbers(_: Any) -> tuple[int, int]:
     stats = engine_worker.worker_pool().stats()
     return stats.object_count or 0, stats.used_bytes or 0
+
+
+def _only_rank_1_loads(engine: Engine) -> bool:
+    leases = engine.scheduler.connector.scheduler_side.core.leases.values()
+    return [lease.ranks_left for lease in leases] == [1 << 1]

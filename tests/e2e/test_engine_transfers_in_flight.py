@@ -52,7 +52,7 @@ def test_abort_while_the_lookup_is_out(engine: EngineProcess) -> None:
     assert engine.reset_local()
     engine.set_faults(hold_lookups=True)
     request_id = engine.submit(TOKENS)
-    engine.step(3)
+    engine.run(step_until_asked)
     assert engine.state(request_id) == "WAITING"
     engine.abort(request_id)
     engine.step(3)
@@ -74,7 +74,8 @@ def test_abort_while_loading(engine: EngineProcess) -> None:
     assert not engine.run(is_idle)
     assert [engine.run(answer_beside, tokens) for tokens in OTHERS[:3]] == expected[:3]
     running = engine.submit(OTHERS[3])
-    engine.step(9)
+    engine.run(step_until_running, running)
+    engine.step(8)
     engine.change_faults(hold_loads=False)
     (beside,) = engine.finish(running)
     assert beside.tokens == expected[3]
@@ -179,7 +180,7 @@ def test_reset_while_the_lookup_is_out(engine: EngineProcess) -> None:
     assert engine.reset_local()
     engine.set_faults(hold_lookups=True)
     request_id = engine.submit(TOKENS)
-    engine.step(3)
+    engine.run(step_until_asked)
     assert engine.reset_all()
     engine.set_faults()
     (computed,) = engine.finish(request_id)
@@ -235,6 +236,11 @@ def answer_beside(engine: Engine, tokens: list[int]) -> tuple[int, ...]:
 def step_until_running(engine: Engine, request_id: str) -> None:
     """Steps until the first chunk of a prompt is computed."""
     engine.step_until(lambda engine: engine.state(request_id) == "RUNNING")
+
+
+def step_until_asked(engine: Engine) -> None:
+    """Steps until a lookup has reached the pool, on the lookup server's thread."""
+    engine.step_until(lambda engine: engine.faults()[0]["lookups"] > 0)
 
 
 def step_until_loads(engine: Engine, count: int) -> None:
