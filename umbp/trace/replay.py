@@ -80,10 +80,10 @@ def play(lines: Iterable[str], where: str) -> Iterator[Played]:
 
 
 def _new_core(header: Mapping[str, Any], observer: Observer) -> Core:
-    if header["umbp_trace"] != FORMAT:
+    if header["umbp_trace"] not in range(1, FORMAT + 1):
         raise ConfigError(
-            f"the trace has format {header['umbp_trace']}, and this umbp plays {FORMAT}; use "
-            f"umbp {header.get('umbp', 'of another version')}"
+            f"the trace has format {header['umbp_trace']}, and this umbp plays 1 to {FORMAT}; "
+            f"use umbp {header.get('umbp', 'of another version')}"
         )
     limits = CoreLimits(**current_limits(header["limits"]))
     core = ObservedCore(limits, header["epoch"], observer=observer)
