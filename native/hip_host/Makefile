@@ -7,11 +7,12 @@ endif
 CFLAGS ?= -O2 -g
 OUT ?= build
 
-FLAGS := -std=c11 -D_DEFAULT_SOURCE -fPIC -fvisibility=hidden -pthread \
+SHARED := ../../umbp/backends/mori/hip_cuda
+FLAGS := -I$(SHARED) -std=c11 -D_DEFAULT_SOURCE -fPIC -fvisibility=hidden -pthread \
 	-Wall -Wextra -Wconversion -Wshadow -Wstrict-prototypes -Werror
-HEADERS := hip_host.h internal.h
+HEADERS := $(SHARED)/hip.h $(SHARED)/status.h internal.h
 HIP_SOURCES := status.c device.c registry.c mapping.c memory.c remap.c ipc.c copy.c stream.c \
-	unsupported.c
+	$(SHARED)/unsupported.c
 HIP := $(OUT)/libamdhip64.so.7
 HSA := $(OUT)/libhsa-runtime64.so.1
 
@@ -22,10 +23,10 @@ all: $(HIP) $(HSA)
 LINK = $(CC) $(FLAGS) $(CFLAGS) -shared -Wl,-soname,$(@F) -Wl,-z,defs \
 	-Wl,--no-undefined-version -Wl,--version-script=$(filter %.map,$^) -o $@ $(filter %.c,$^)
 
-$(HIP): $(HIP_SOURCES) $(HEADERS) hip.map | $(OUT)
+$(HIP): $(HIP_SOURCES) $(HEADERS) $(SHARED)/hip.map | $(OUT)
 	$(LINK)
 
-$(HSA): hsa.c hsa.map | $(OUT)
+$(HSA): $(SHARED)/hsa.c $(SHARED)/hsa.map | $(OUT)
 	$(LINK)
 
 $(OUT):

@@ -34,6 +34,7 @@ from hip_host_library import (
 
 HERE: Final = Path(__file__).resolve().parent
 NATIVE: Final = HERE.parents[1] / "native"
+SOURCES: Final = HERE.parents[1] / "umbp/backends/mori/hip_cuda"
 HIP: Final = "libamdhip64.so.7"
 DRIVER, RUNTIME = "libcuda.so.1", "libcudart.so.13"
 OUT_OF_MEMORY, NOT_READY = 2, 600
@@ -160,11 +161,11 @@ def mapped(*maps: Path) -> set[str]:
 
 def test_it_exports_what_the_stand_in_on_host_memory_does_and_a_mark(folder: Path) -> None:
     symbols = exported(folder / "hip_cuda" / HIP)
-    own = NATIVE / "hip_cuda" / "hip_cuda.map"
-    assert symbols == mapped(NATIVE / "hip_host" / "hip.map", own)
+    own = SOURCES / "hip_cuda.map"
+    assert symbols == mapped(SOURCES / "hip.map", own)
     assert symbols - exported(folder / "hip_host" / HIP) == {"umbp_hip_on_cuda@@UMBP_1"}
     hsa = "libhsa-runtime64.so.1"
-    assert exported(folder / "hip_cuda" / hsa) == mapped(NATIVE / "hip_host" / "hsa.map")
+    assert exported(folder / "hip_cuda" / hsa) == mapped(SOURCES / "hsa.map")
 
 
 # -- finding CUDA ------------------------------------------------------------------------------

@@ -1,12 +1,12 @@
 /* SPDX-License-Identifier: Apache-2.0
  *
  * Functions that need an AMD GPU: kernels, code modules, and virtual memory of a device. Also part
- * of hip_cuda.
+ * of hip_host.
  *
  * Each of these fails, warns on stderr, and sets the error for hipGetLastError, which callers of
  * `kernel<<<...>>>` check. They ignore their arguments, so none are declared.
  */
-#include "internal.h"
+#include "status.h"
 
 #define UNSUPPORTED(call)                                                                         \
     HIP_API hip_error call(void);                                                                 \

@@ -1,11 +1,11 @@
 /* SPDX-License-Identifier: Apache-2.0
  *
- * The part of HIP's public interface that this stand-in implements. hip_cuda implements the same.
+ * The part of HIP's public interface that hip_cuda and hip_host implement.
  *
  * Numbers and layouts are those of ROCm 7's binary interface. Only the parts in use are declared.
  */
-#ifndef HIP_HOST_H
-#define HIP_HOST_H
+#ifndef HIP_H
+#define HIP_H
 
 #include <stddef.h>
 #include <stdint.h>

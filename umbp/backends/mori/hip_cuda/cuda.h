@@ -13,8 +13,7 @@
 #include <stddef.h>
 #include <stdint.h>
 
-#include "../hip_host/hip_host.h"
-#include "../hip_host/internal.h" /* hip_finish, hip_refuse, hip_env_enabled: see status.c */
+#include "status.h"
 
 /* cudaPointerAttributes. CUDA 13 made it longer, so there is room to spare. */
 typedef struct {
