@@ -131,18 +131,28 @@ def _open_rows(memory: KVMemory, layout: ObjectLayout) -> Rows:
 
 
 def _prove(rows: Rows, reference: Rows, layout: ObjectLayout, device: Any) -> None:
-    """Checks that ``rows`` gathers and scatters like ``reference``. Also compiles the kernel."""
+    """Checks that ``rows`` gathers and scatters like ``reference``. Also compiles the kernel.
+
+    Two blocks hold random bytes meanwhile, because a kernel cannot misplace zeros.
+    """
     block_ids = np.unique(np.array([0, layout.block_count - 1]))
     part = slice(0, len(block_ids))
-    size_bytes = layout.object_bytes * len(block_ids)
-    gathered = torch.full((size_bytes,), 0xA5, dtype=torch.uint8, device=device)
-    expected = torch.full((size_bytes,), 0x5A, dtype=torch.uint8, device=device)
+    noise = np.random.default_rng(0).integers(
+        0, 256, layout.object_bytes * len(block_ids), dtype=np.uint8
+    )
+    pattern = torch.from_numpy(noise).to(device)
+    kept, found = torch.empty_like(pattern), ~pattern
     located, known = rows.locate(block_ids), reference.locate(block_ids)
-    reference.gather(known, part, expected)
-    rows.gather(located, part, gathered)
-    if not torch.equal(gathered, expected):
-        raise ValueError("it gathered other bytes than torch")
-    rows.scatter(located, part, gathered)
-    reference.gather(known, part, gathered)
-    if not torch.equal(gathered, expected):
-        raise ValueError("it scattered other bytes than it had gathered")
+    reference.gather(known, part, kept)
+    try:
+        reference.scatter(known, part, pattern)
+        rows.gather(located, part, found)
+        if not torch.equal(found, pattern):
+            raise ValueError("it gathered other bytes than torch")
+        rows.scatter(located, part, pattern.bitwise_not_())
+        reference.gather(known, part, found)
+        if not torch.equal(found, pattern):
+            raise ValueError("it scattered other bytes than torch")
+    finally:
+        reference.scatter(known, part, kept)
+        kept[:1].cpu()  # Waits for the device, because transfers use other streams.
