@@ -60,10 +60,17 @@ def test_the_environment_has_no_vllm_and_no_torch(run: Run) -> None:
 def test_every_command_has_help(run: Run) -> None:
     for command in app.registered_commands:
         assert command.callback is not None
-        done = run("umbp", command.callback.__name__, "--help")
+        done = run("umbp", command.callback.__name__.replace("_", "-"), "--help")
         assert (done.returncode, done.stderr) == (0, "")
     for kind in ("standalone", "master"):
         assert run("umbp", "serve", kind, "--help").stdout.startswith("Usage: umbp serve")
+
+
+@pytest.mark.skipif(not (shutil.which("gcc") and shutil.which("make")), reason="needs gcc and make")
+def test_the_wheel_builds_the_hip_runtime_on_cuda(run: Run) -> None:
+    _, where, problem = run("umbp", "mori-setup").stdout.splitlines()
+    assert Path(where.removeprefix("it is in "), "libamdhip64.so.7").exists()
+    assert problem.startswith("MORI is not installed")
 
 
 def test_commands_work_or_say_what_is_missing(run: Run, tmp_path: Path) -> None:

@@ -24,6 +24,7 @@ from umbp.cli.disk import disk
 from umbp.cli.doctor import doctor
 from umbp.cli.explain import explain
 from umbp.cli.listing import backends, options
+from umbp.cli.mori_setup import mori_setup
 from umbp.cli.serve import serve
 from umbp.cli.size import size
 from umbp.cli.trace import trace
@@ -119,7 +120,7 @@ def _key_value(text: str) -> tuple[str, Any]:
         return name, value
 
 
-for command in (demo, doctor, disk, size, explain, trace, backends, options):
+for command in (demo, doctor, disk, size, explain, trace, backends, options, mori_setup):
     app.command()(command)
 app.add_typer(serve, name="serve")
 

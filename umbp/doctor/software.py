@@ -114,7 +114,7 @@ def hip_runtime(host: Host, plan: EnginePlan) -> Finding:
     if not count and there:
         return fail(
             f"{what}, and this machine has {there}",
-            "install ROCm and a PyTorch for it (for NVIDIA GPUs: native/hip_cuda, docs/mori.md); "
+            "install ROCm and a PyTorch for it (for NVIDIA GPUs: run `umbp mori-setup`); "
             "check HIP_VISIBLE_DEVICES, and the user's access to /dev/kfd",
         )
     return ok(what)

@@ -16,6 +16,7 @@ from typing import Any, Final
 
 import attrs
 
+from umbp.backends.mori.install import preload_hip_cuda
 from umbp.errors import BackendError, BackendUnavailable
 from umbp.options import format_size
 
@@ -38,7 +39,7 @@ _NEEDED_CALLS: Final = (
 _SHARED_LIBRARY: Final = re.compile(r"lib[\w+.-]*\.so[\w.]*")
 _RUNTIME: Final = re.compile(r"lib(amdhip64|hsa-runtime64|cudart)\.so")
 _ON_CUDA_MARK: Final = "umbp_hip_on_cuda"
-"""A symbol that only the HIP runtime of `native/hip_cuda` exports."""
+"""A symbol that only the HIP runtime in the folder ``hip_cuda`` exports."""
 _GATHER_KERNEL_VARIABLE: Final = "UMBP_DRAM_GATHER_KERNEL"
 _REASON_CHARS_MAX: Final = 300
 
@@ -75,6 +76,7 @@ def load_mori(
     if default_read_lease_ms is not None:
         os.environ.setdefault(READ_LEASE_VARIABLE, str(default_read_lease_ms))
     try:
+        preload_hip_cuda()
         mori = importlib.import_module("mori")
         native = importlib.import_module("mori.cpp")
         umbp_module = importlib.import_module("mori.umbp")
@@ -175,7 +177,7 @@ def _why_not_loaded(error: Exception) -> str:
     library = _SHARED_LIBRARY.search(text)
     if library is not None and "cannot open shared object file" in text:
         return (
-            f"MORI is installed but its shared library {library.group()} is missing: install it "
-            "or add its folder to LD_LIBRARY_PATH (docs/mori.md says how without ROCm)"
+            f"MORI is installed but its shared library {library.group()} is missing: run "
+            "`umbp mori-setup`, which lists everything that is missing"
         )
     return f"MORI is installed but cannot be loaded: {text}"

@@ -47,7 +47,7 @@ def prove_transfers(library: MoriLibrary, memory: KVMemory) -> None:
             raise BackendUnavailable(
                 f"KV memory is on a {device_type} device, but the HIP runtime that MORI uses sees "
                 "no device: MORI needs a ROCm build of PyTorch and its ROCm, or on NVIDIA GPUs the "
-                "runtime of native/hip_cuda in LD_LIBRARY_PATH (docs/mori.md)"
+                "runtime that `umbp mori-setup` builds"
             )
         device = torch.device(
             device_type if device_index is None else f"{device_type}:{device_index}"

@@ -63,7 +63,7 @@ def test_mori_that_is_not_installed_names_the_package(monkeypatch: pytest.Monkey
     [
         (
             'OSError("libpci.so.3: cannot open shared object file: No such file or directory")',
-            r"shared library libpci\.so\.3 is missing: install it or .*docs/mori\.md",
+            r"shared library libpci\.so\.3 is missing: run `umbp mori-setup`",
         ),
         (
             'ImportError("libgrpc++.so.1: cannot open shared object file: No such file")',
