@@ -66,6 +66,7 @@ nav:
   - Operations:
       - operations.md
       - sizing.md
+      - identity.md
       - deploy.md
       - troubleshooting.md
       - metrics.md
