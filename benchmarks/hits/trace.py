@@ -32,7 +32,7 @@ class Row:
 
 @attrs.frozen
 class Turn:
-    """A request that comes ``pause_s`` after its client's last answer, with an id for each block."""
+    """A request, with an id for each block. It comes ``pause_s`` after the last answer."""
 
     pause_s: float
     duration_s: float
@@ -72,7 +72,7 @@ def _row(line: dict[str, str], earlier: int) -> Row:
 
 @attrs.frozen
 class Traffic:
-    """A trace, without prompts over ``tokens_max``. ``agents`` play its streams, if it has several."""
+    """A trace, without prompts over ``tokens_max``. ``agents`` play several streams at once."""
 
     streams: Sequence[Sequence[Row]]
     block_tokens: int

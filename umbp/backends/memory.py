@@ -7,6 +7,7 @@ contract in ``umbp.backends.base``.
 
 import contextlib
 import functools
+import functools
 import importlib.util
 from collections.abc import Callable, Mapping
 from typing import Any, TypeAlias
@@ -28,6 +29,9 @@ from umbp.backends.cache.disk.survey import StoredKV, survey
 from umbp.backends.cache.disk.tier import DiskTier
 from umbp.backends.cache.disk.writer import DiskShare
 from umbp.backends.cache.manager import LocalManager
+from umbp.backends.cache.policies.base import PolicyFactory
+from umbp.backends.cache.policies.lru import LruPolicy
+from umbp.backends.cache.policies.priority import PriorityPolicy
 from umbp.backends.cache.server import CacheServer
 from umbp.backends.cache.tiered import TieredManager
 from umbp.backends.host import limits
@@ -43,6 +47,13 @@ class MemoryOptions(PoolOptions):
     """Options of the ``memory`` backend."""
 
     dedup_tp_replicated_kv: bool = dedup_option()
+    eviction_policy: str = option(
+        "prefix",
+        help="What host memory evicts first. `prefix`: prompts that are unlikely to come back, and "
+        "copies of blocks on the GPU while the pool is too small. `lru`: the least recently used "
+        "prompt. This copies less, and restores less.",
+        choices=("prefix", "lru"),
+    )
     disk_path: str = option(
         "",
         help="Directory for objects that outlast host memory and the engine. umbp makes a private "
@@ -106,7 +117,7 @@ def _open_cache(options: PoolOptions, site: WorkerSite, open_tier: _OpenTier | N
             device_index=site.device_index,
             file=file,
         )
-        manager = client or _open_manager(buffer.numpy().data, open_tier)
+        manager = client or _open_manager(buffer.numpy().data, _policy(options), open_tier)
         on_error.pop_all()
     if server is not None:
         server.serve(manager)
@@ -115,8 +126,16 @@ def _open_cache(options: PoolOptions, site: WorkerSite, open_tier: _OpenTier | N
     )
 
 
-def _open_manager(memory: memoryview, open_tier: _OpenTier | None) -> CacheManager:
-    host = LocalManager(len(memory), piece_bytes=limits.PIECE_BYTES)
+def _policy(options: PoolOptions) -> PolicyFactory:
+    if not isinstance(options, MemoryOptions) or options.eviction_policy == "lru":
+        return LruPolicy
+    return functools.partial(PriorityPolicy, keeps_new=bool(options.disk_path))
+
+
+def _open_manager(
+    memory: memoryview, policy: PolicyFactory, open_tier: _OpenTier | None
+) -> CacheManager:
+    host = LocalManager(len(memory), policy, piece_bytes=limits.PIECE_BYTES)
     return TieredManager(host, open_tier(host, memory)) if open_tier else host
 
 
@@ -194,6 +213,12 @@ class MemoryBackend(Backend):
     @classmethod
     def keeps_one_copy(cls, options: MemoryOptions) -> bool:
         return options.dedup_tp_replicated_kv
+
+    @classmethod
+    def exclusive_bytes(cls, options: MemoryOptions, rank_count: int) -> int:
+        if options.disk_path or options.eviction_policy == "lru":
+            return 0
+        return options.share_bytes(rank_count) * rank_count
 
     @classmethod
     def is_lasting(cls, options: MemoryOptions) -> bool:
