@@ -7,7 +7,6 @@ contract in ``umbp.backends.base``.
 
 import contextlib
 import functools
-import functools
 import importlib.util
 from collections.abc import Callable, Mapping
 from typing import Any, TypeAlias

@@ -1,0 +1,100 @@
+# SPDX-License-Identifier: Apache-2.0
+"""The default eviction policy: its order, and what holds for any sequence of calls."""
+
+import itertools
+from unittest import mock
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from umbp.backends.base import Prefix, PrefixUse
+from umbp.backends.cache.policies import priority
+from umbp.backends.cache.policies.base import ABSENT, Access
+from umbp.backends.cache.policies.priority import PriorityPolicy
+
+WAITING, RUNNING, IDLE, SPARE = PrefixUse
+
+
+def store(policy, slots, parent=ABSENT):
+    policy.on_store([Access(None, slots, parent)])
+
+
+def touch(policy, slots, use, name="", rank=0.0):
+    policy.on_touch(slots, Prefix((), use, name, rank))
+
+
+def filled(count, **options):
+    policy = PriorityPolicy(count, **options)
+    store(policy, range(count))
+    return policy
+
+
+def test_spares_go_first_then_low_priorities_then_the_newest_waiting_request():
+    policy = filled(10)
+    touch(policy, [0, 1], WAITING, "old")
+    touch(policy, [2, 3], WAITING, "new")
+    touch(policy, [4, 5], IDLE, rank=9)
+    touch(policy, [6, ABSENT, 7], IDLE, rank=3)
+    touch(policy, [8, 9], SPARE)
+    policy.on_load([Access(None, [0, 8, 9])])
+    assert list(policy.victims()) == list(range(9, -1, -1))
+
+
+def test_above_a_disk_new_prompts_go_last():
+    policy = filled(2, keeps_new=True)
+    touch(policy, [0], IDLE, rank=9)
+    touch(policy, [1], IDLE, rank=3)
+    assert list(policy.victims()) == [0, 1]
+
+
+def test_a_shared_beginning_is_held_until_its_last_request_starts():
+    policy = filled(4)
+    touch(policy, [0, 1], WAITING, "a")
+    touch(policy, [0, 2], WAITING, "b")
+    touch(policy, [], RUNNING, "a")
+    touch(policy, [3], IDLE, rank=1)
+    assert list(policy.victims()) == [1, 3, 2, 0]
+
+
+def test_long_stores_of_a_running_prompt_go_from_their_end():
+    policy = PriorityPolicy(2400)
+    store(policy, range(1200))
+    store(policy, range(1200, 2400), parent=1199)
+    assert list(policy.victims()) == list(range(2399, -1, -1))
+
+
+@given(st.lists(st.tuples(st.integers(1, 31), st.integers(0, 9), st.integers(0, 3)), min_size=20))
+def test_a_block_outlives_the_blocks_after_it(requests):
+    """The prompts are the paths of a binary tree, in which ``slot // 2`` comes before ``slot``."""
+    policy, present = PriorityPolicy(32), set()
+    for leaf, rank, evictions in requests:
+        path = [leaf >> up for up in reversed(range(leaf.bit_length()))]
+        store(policy, path)
+        touch(policy, path, IDLE, rank=rank)
+        victims = list(itertools.islice(policy.victims(), evictions))
+        policy.remove(victims, (), is_eviction=True)
+        present = present.union(path).difference(victims)
+        assert all(slot // 2 in present for slot in present - {1})
+
+
+_slot = st.integers(ABSENT, 7)
+_kinds = st.sampled_from(["store", "store", "load", "remove", *PrefixUse])
+
+
+@given(st.lists(st.tuples(_kinds, st.lists(_slot, max_size=6), _slot), min_size=30))
+def test_every_slot_is_a_victim_exactly_once(calls):
+    with mock.patch.object(priority, "MARKS", 4):
+        policy, present = PriorityPolicy(8), set()
+    for kind, slots, number in calls:
+        found = [slot if slot in present else ABSENT for slot in slots]
+        if kind == "store":
+            store(policy, slots, number)
+            present |= set(slots) - {ABSENT}
+        elif kind == "load":
+            policy.on_load([Access(None, found)])
+        elif kind == "remove":
+            policy.remove(list(present & set(slots)), (), is_eviction=False)
+            present -= set(slots)
+        else:
+            touch(policy, found, kind, str(number % 3), number)
+        assert sorted(itertools.islice(policy.victims(), 99)) == sorted(present)
