@@ -3,6 +3,7 @@
 
 import hashlib
 import importlib.util
+import os
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, Final
@@ -10,6 +11,7 @@ from typing import Any, Final
 import attrs
 
 from umbp.backends.base import Backend, HostSite
+from umbp.backends.host.rocm import is_rocm
 from umbp.backends.lookup.sockets import private_directory_of, socket_path
 from umbp.backends.mori.options import MoriBackend
 from umbp.backends.registry import find_backend
@@ -158,7 +160,13 @@ def kv_cache_access(
 ) -> str:
     """Returns how the backend reaches KV memory, as the name of a member of ``KVCacheAccess``."""
     _, backend, backend_options = read_options(raw, find)
-    return "IN_PROCESS" if backend.stages_kv(backend_options) else backend.kv_cache_access
+    access = "IN_PROCESS" if backend.stages_kv(backend_options) else backend.kv_cache_access
+    is_shuffled = os.environ.get("VLLM_ROCM_SHUFFLE_KV_CACHE_LAYOUT", "").lower() in ("1", "true")
+    if access == "IN_PROCESS" and is_shuffled and is_rocm():
+        # AITER then needs the layout LHBNC, which vLLM's extensible cache denies to connectors.
+        # On ROCm, this answer turns the extensible cache off.
+        return "REGISTERS"
+    return access
 
 
 @attrs.frozen

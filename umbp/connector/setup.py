@@ -19,6 +19,7 @@ from umbp.backends.base import (
     SharedBackend,
     WorkerSite,
 )
+from umbp.backends.host.rocm import index_on_host
 from umbp.backends.lookup.client import SocketLookupClient
 from umbp.compat.api1 import starts_in_epoch_zero
 from umbp.compat.pools import OldPool, adapt_pool, is_of_api_1
@@ -249,7 +250,9 @@ def _physical_index(device_index: int) -> int:
     from vllm.platforms import current_platform
 
     try:
-        return int(current_platform.visible_device_id_to_physical_device_id(device_index))
+        return index_on_host(
+            int(current_platform.visible_device_id_to_physical_device_id(device_index))
+        )
     except ValueError:
         # vLLM cannot read how the environment names devices, such as by UUID.
         return device_index

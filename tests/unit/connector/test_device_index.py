@@ -38,3 +38,19 @@ def test_a_name_that_cannot_be_read_leaves_the_visible_index(
 def test_the_platforms_of_this_vllm_can_be_asked() -> None:
     platform = vllm.platforms.interface.Platform
     assert callable(platform.visible_device_id_to_physical_device_id)
+
+
+@pytest.mark.parametrize(
+    ("hip", "visible", "index"),
+    [
+        ("7.2", "7,6,5,4,3", 3),
+        ("7.2", "4", 4),
+        ("7.2", "0,1,2,3,GPU-0a1b", 4),
+        (None, "7,6,5,4,3", 4),
+    ],
+)
+def test_rocm_hides_devices_twice(monkeypatch, hip, visible, index):
+    monkeypatch.setattr(vllm.platforms, "current_platform", Platform, raising=False)
+    monkeypatch.setattr("torch.version.hip", hip)
+    monkeypatch.setenv("ROCR_VISIBLE_DEVICES", visible)
+    assert _physical_index(0) == index

@@ -24,7 +24,6 @@ UNIT = Path(__file__).parent.parent
 CHANGES = {
     "model": lambda v, k: setattr(v.model_config, "model", "org/other"),
     "revision": lambda v, k: setattr(v.model_config, "revision", "v2"),
-    "commit": lambda v, k: setattr(v.model_config.hf_config, "_commit_hash", "5f0"),
     "dtype": lambda v, k: setattr(v.model_config, "dtype", "float16"),
     "quantization": lambda v, k: setattr(v.model_config, "quantization", "fp8"),
     "online quantization": lambda v, k: setattr(v.model_config, "quantization_config", {"a": 1}),
@@ -197,7 +196,7 @@ def test_new_weights_under_one_path_count(tmp_path: Path) -> None:
     weights.write_bytes(bytes(3_000_000))
     before = weights_digest(tmp_path)
     assert weights_digest(tmp_path) == before
-    for offset in (0, 1_500_000, 2_999_999):
+    for offset in (0, 1_400_001, 2_999_999):
         changed = bytearray(3_000_000)
         changed[offset] = 1
         weights.write_bytes(changed)

@@ -11,7 +11,11 @@ from triton.backends.compiler import GPUTarget
 
 from umbp.backends.copying import triton_rows
 
-TARGETS = (GPUTarget("cuda", 90, 32), GPUTarget("hip", "gfx942", 64))
+TARGETS = (
+    GPUTarget("cuda", 90, 32),
+    GPUTarget("hip", "gfx942", 64),
+    GPUTarget("hip", "gfx950", 64),
+)
 ELEMENTS = ("*u8", "*i64")
 FIXED = {"row_count": 3, "row_elements": 100, "tile_elements": 128}
 

@@ -10,7 +10,7 @@ import pytest
 
 HERE = Path(__file__).parent
 LAYOUT_COUNT = 19
-COMPILED_COUNT = 8
+COMPILED_COUNT = 12
 
 
 def run(program: str, **variables: str) -> list[str]:
