@@ -6,7 +6,8 @@ evicted, the least recently used one first. So a prompt loses its end first, als
 """
 
 import heapq
-from collections.abc import Iterable
+import itertools
+from collections.abc import Iterable, Sequence
 from typing import Final
 
 import numpy as np
@@ -48,28 +49,38 @@ class DiskIndex:
         return segment, packed % _SLOTS
 
     def ends(self, ids: Iterable[int]) -> list[Place]:
-        """Returns those of the objects that are not the parent of another one of them."""
-        shards = self._shards
-        packed = np.sort([shards[id_ & _SHARD_MASK].get(id_, -1) for id_ in ids])
-        packed = packed[packed >= 0]
-        found: set[int] = set()
+        """Returns, in order, those of the objects that are not the parent of another of them."""
+        shards, wanted = self._shards, list(ids)
+        packed = np.array([shards[id_ & _SHARD_MASK].get(id_, -1) for id_ in wanted], np.int64)
+        present = np.sort(packed[packed >= 0])
         parents: set[int] = set()
-        for some in np.split(packed, np.flatnonzero(np.diff(packed // _SLOTS)) + 1):
-            if len(some) and (segment := self.segments[some[0] // _SLOTS]).is_writable:
-                found.update(segment.ids[some % _SLOTS].tolist())
-                parents.update(segment.parents[some % _SLOTS].tolist())
-        return [place for id_ in found - parents if (place := self.find(id_))]
+        for some in np.split(present, np.flatnonzero(np.diff(present // _SLOTS)) + 1):
+            if len(some):
+                parents.update(self.segments[some[0] // _SLOTS].parents[some % _SLOTS].tolist())
+        found = itertools.compress(wanted, (packed >= 0).tolist())
+        return [place for id_ in found if id_ not in parents and (place := self.find(id_))]
 
-    def load(self, segment: Segment) -> None:
-        """Adds a segment from an earlier process. Call ``link_loaded`` after the last one."""
-        self.segments[segment.number] = segment
-        shards = self._shards
-        for packed, id_ in enumerate(segment.ids.tolist(), segment.number * _SLOTS):
-            if id_ and shards[id_ & _SHARD_MASK].setdefault(id_, packed) != packed:
-                segment.clear(packed % _SLOTS)  # A second copy.
-        self.object_count += int(np.count_nonzero(segment.ids))
+    def load(self, segments: Sequence[Segment]) -> None:
+        """Fills an empty index. Of several copies of an object, the last one stays."""
+        if not segments:
+            return
+        self.segments = {segment.number: segment for segment in segments}
+        ids = np.concatenate([one.ids[one.ids != 0] for one in segments])
+        places = np.concatenate([np.flatnonzero(one.ids) + one.number * _SLOTS for one in segments])
+        # One shard at a time fits into the CPU's cache.
+        numbers = ids.astype(np.uint16) & _SHARD_MASK
+        order = np.argsort(numbers, kind="stable")
+        ends = np.searchsorted(numbers[order], np.arange(1, len(self._shards), dtype=np.uint16))
+        for shard, part in zip(self._shards, np.split(order, ends), strict=True):
+            found = places[part].tolist()
+            shard.update(zip(ids[part].tolist(), found, strict=True))
+            self.object_count += len(shard)
+            if len(shard) < len(found):
+                for packed in set(found).difference(shard.values()):
+                    self.segments[packed // _SLOTS].clear(packed % _SLOTS)
+        self._link()
 
-    def link_loaded(self) -> None:
+    def _link(self) -> None:
         """Builds the tree of all loaded objects."""
         for segment in self.segments.values():
             has_parent = (segment.ids != 0) & (segment.parents != NO_PARENT)

@@ -86,7 +86,7 @@ class Segment:
         self.shape = table.shape
         self.slot_count = slot_count
         self.records = np.zeros(max(slot_count, slots_max), table.records.dtype)
-        self.records[: len(table.records)] = table.records
+        self.records[: len(table.records)].view(np.uint8)[:] = table.records.view(np.uint8)
         self.ids = self.records["id"]
         self.parents = self.records["parent"]
         self.used_ns = self.records["used_ns"]

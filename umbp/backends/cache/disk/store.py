@@ -107,9 +107,8 @@ class SegmentStore:
 
     def open(self) -> None:
         """Finds what earlier processes have left. Evicts only if that exceeds the capacity."""
-        for stem in reversed(segments.stems(self._folder)):
-            segment = Segment.open(stem, self._slots_max)
-            self.index.load(segment)
+        self.index.load([Segment.open(one, self._slots_max) for one in segments.stems(self._folder)])
+        for segment in reversed(self.index.segments.values()):
             self.used_bytes += segment.size_bytes
             self._last_number = max(self._last_number, segment.number)
             if segment.is_writable:
@@ -117,7 +116,6 @@ class SegmentStore:
             else:
                 self._read_only.append(segment)
         self._read_only.sort(key=Segment.written_s, reverse=True)
-        self.index.link_loaded()
         # Format 1 did not count its index files. A full disk of that format must open whole.
         if self.used_bytes - sum(map(Segment.index_bytes, self._read_only)) > self.capacity_bytes:
             for segment in sorted(self.index.segments.values(), key=Segment.written_s):
@@ -173,9 +171,11 @@ class SegmentStore:
 
     def touch(self, ids: Iterable[int]) -> None:
         """Marks objects as used now. That keeps the blocks before them, too."""
-        now_ns = self._now_ns()
-        for segment, slots in _by_segment(self.index.ends(ids)).items():
-            segment.used_ns[slots] = now_ns
+        ends = self.index.ends(ids)
+        # Where a store has named no parent, the times keep the order of the prompt.
+        for segment, slot in reversed(ends):
+            segment.used_ns[slot] = self._now_ns()
+        for segment, slots in _by_segment(ends).items():
             segment.save(slots)
 
     def verify(self, id_: int) -> bool:

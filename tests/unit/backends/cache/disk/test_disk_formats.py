@@ -6,13 +6,13 @@ from pathlib import Path
 
 import pytest
 from disk_rig import BLOCK, NAMESPACE, DiskRig, prompt, snapshot, used_bytes
+from old_releases import RELEASES
 
 from umbp.backends.cache.disk.folder import open_folder
 from umbp.backends.cache.disk.survey import saved_epoch, survey
 from umbp.backends.memory import MemoryBackend
 from umbp.cli.main import main
 
-RELEASES = Path(__file__).parents[4] / "releases"
 DISKS = {1: RELEASES / "367c53d/disk.zip", 2: RELEASES / "0.2.0/disk.zip"}
 SIZES = (8192, 5000)
 

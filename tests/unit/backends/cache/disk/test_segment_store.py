@@ -95,6 +95,15 @@ def test_a_parent_that_comes_after_its_children_is_evicted_after_them(tmp_path):
     assert list(store.gone) == keys[:11:-1]
 
 
+def test_a_refresh_orders_blocks_that_were_stored_without_parents(tmp_path):
+    store, keys = open_store(tmp_path, 17), prompt(0)
+    for key in keys:
+        write(store, [key])
+    store.touch(map(id_of, keys))
+    write(store, prompt(1, 4))
+    assert has(store, keys) == [True] * 12 + [False] * 4
+
+
 def test_a_slot_that_is_reused_during_a_read_is_a_miss_and_no_damage(tmp_path, monkeypatch):
     store, preadv = open_store(tmp_path, 33), os.preadv
     write(store, prompt(0, 32))
