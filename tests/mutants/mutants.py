@@ -368,7 +368,7 @@ MUTANTS: Final = (
         "                    part = slice(first, first + len(slots))\n"
         "                    segment.records[slots] = records[part]\n"
         "                    self.index.add(segment, slots)\n",
-        (f"{DISK}::test_an_object_is_found_on_disk_only_after_it_was_written",),
+        (DISK,),
     ),
     Mutant(
         "bytes from disk are not compared with their checksum",

@@ -35,7 +35,7 @@ class DiskSpeedWatch:
             return
         now_s = self._clock()
         for begun_s, before in self._steps:
-            # With asynchronous scheduling, the last step may still run. All earlier ones have ended.
+            # With asynchronous scheduling, the last step may still run, but no earlier one.
             if (ended := self._steps[-1][1] - before) and now_s > begun_s:
                 self._computed_per_s = max(self._computed_per_s, ended / (now_s - begun_s))
         self._steps.append((now_s, self._token_count))

@@ -107,7 +107,9 @@ class SegmentStore:
 
     def open(self) -> None:
         """Finds what earlier processes have left. Evicts only if that exceeds the capacity."""
-        self.index.load([Segment.open(one, self._slots_max) for one in segments.stems(self._folder)])
+        self.index.load(
+            [Segment.open(one, self._slots_max) for one in segments.stems(self._folder)]
+        )
         for segment in reversed(self.index.segments.values()):
             self.used_bytes += segment.size_bytes
             self._last_number = max(self._last_number, segment.number)
