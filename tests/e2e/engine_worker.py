@@ -39,6 +39,8 @@ def overwrite_kv_memory(worker: Any, seed: int = 7) -> None:
             for piece in flat.split(1 << 26):
                 noise = torch.randn(piece.shape, generator=generator, device=piece.device)
                 piece.copy_(noise * 3)
+            if flat.is_cuda:
+                torch.cuda.synchronize()  # Or the noise could land after the next load.
 
 
 def change_byte(worker: Any, block_id: int, layer_index: int, token_index: int) -> None:

@@ -33,6 +33,7 @@ from typing import Any, ClassVar, Final, Literal, Protocol, get_args
 
 import attrs
 
+from umbp.backends.layered import PinObjects
 from umbp.backends.records import Arrival as Arrival
 from umbp.backends.records import HostSite as HostSite
 from umbp.backends.records import Int64Array as Int64Array
@@ -164,6 +165,13 @@ class WorkerPool(_Contract, abc.ABC):
 
         Jobs of this epoch may still run. umbp calls this method again after each such store.
         """
+
+    def open_pins(self) -> PinObjects | None:
+        """Prepares loads that overlap with computing, or returns None if the pool has none.
+
+        umbp calls this once, after ``register``. See ``umbp.backends.layered``.
+        """
+        return None
 
     def take_evictions(self) -> list[bytes]:
         """Returns keys evicted since the last call. The list may be incomplete."""

@@ -12,8 +12,11 @@ from umbp.connector.block_pool import AdmissionGate, shares_open_load
 from umbp.connector.driver import CoreDriver
 from umbp.connector.groups import GroupRules
 from umbp.connector.lookups import OpenLookups
-from umbp.connector.metadata import PlanPart, TransferPlan, pack_ids
+from umbp.connector.metadata import Overlap, PlanPart, TransferPlan, pack_ids
+from umbp.connector.overlap.planner import OverlapPlanner
+from umbp.connector.shared_loads import SharedLoads
 from umbp.connector.vllm_compat import may_read_external_kv
+from umbp.errors import UsageError
 from umbp.fsm import (
     ComputeAdmitted,
     LoadAdmitted,
@@ -45,6 +48,13 @@ class Admission:
     _gate: AdmissionGate
     _lookups: OpenLookups | None
     _options: AdmissionOptions
+    _overlap: OverlapPlanner | None = None
+    # The pinned load in umbp's last answer to vLLM. If vLLM admits the request, it does so at once.
+    _promise: Overlap | None = attrs.field(default=None, init=False)
+    # Requests that vLLM did not admit after a promise, and how many blocks were free then.
+    _passed_over: dict[str, int] = attrs.field(factory=dict, init=False)
+    # Whether vLLM has admitted a request to the step that it is planning.
+    starts_requests: bool = attrs.field(default=False, init=False)
     _has_polled: bool = attrs.field(default=False, init=False)
     # How long the current step has waited for answers.
     _waited_s: float = attrs.field(default=0.0, init=False)
@@ -53,9 +63,12 @@ class Admission:
     put_off: int = attrs.field(default=0, init=False)
     lookups_put_off: int = attrs.field(default=0, init=False)
 
+    def __attrs_post_init__(self) -> None:
+        self.shared = SharedLoads(self._rules)
+
     def matched_tokens(self, request: Any, local_tokens: int) -> tuple[int | None, bool]:
         """Implements ``get_num_new_matched_tokens``."""
-        core = self._driver.core
+        core, self._promise = self._driver.core, None
         if core.sync_loads and shares_open_load(core, request, local_tokens):
             # If that load fails, vLLM lets one request compute the blocks again. Other requests
             # would read the blocks too early. So this request waits for the next step.
@@ -64,6 +77,12 @@ class Admission:
         found = self._hit_tokens(request, local_tokens)
         if found is NoHitYet.WAIT:
             return None, False
+        if (
+            self.shared.loads
+            and isinstance(found, int)
+            and self.shared.must_wait(core.requests[request.request_id], local_tokens, found)
+        ):
+            return None, False
         if self._gate.reserved_blocks and self._gate.must_wait(request):
             self.put_off += 1
             return None, False
@@ -71,6 +90,30 @@ class Admission:
             return 0, False
         core.requests[request.request_id].load_begin_tokens = local_tokens
         return found, self._options.load_async
+
+    def promise(self, request_id: str) -> bool:
+        """Returns whether the hit that was just found is pinned, and loads inside this step."""
+        if self._overlap is None or not self._overlap.is_active:
+            return False
+        free_blocks = self._gate.free_blocks
+        if free_blocks <= self._passed_over.get(request_id, -1):
+            return False  # Otherwise, a request that waits for blocks would pin in every step.
+        self._passed_over[request_id] = free_blocks
+        context = self._driver.core.requests[request_id]
+        if context.source.lora_request is not None:
+            return False  # A worker notices a changed adapter only during the step.
+        # vLLM has not given blocks yet, and a pin needs only the hashes.
+        table = [range(1, sys.maxsize)] * (self._rules.groups[-1].index + 1)
+        parts = context.hit.parts(table, context.load_begin_tokens)
+        new_tokens = context.source.num_tokens - context.hit_end_tokens
+        self._promise = self._overlap.in_step(parts, context.epoch, new_tokens)
+        return self._promise is not None
+
+    def forget(self, request_id: str) -> None:
+        """Drops what is known about a request that no longer waits."""
+        self._gate.cancel(request_id)
+        self._passed_over.pop(request_id, None)
+        self.shared.forget(request_id)
 
     def may_load(self, request: Any) -> bool:
         """Implements ``may_load_async``: returns whether umbp might find KV for this request.
@@ -89,8 +132,10 @@ class Admission:
         """Plans to load ``external`` tokens, if any. Implements ``update_state_after_alloc``."""
         request_id = request.request_id
         context = self._driver.core.requests.get(request_id)
+        promise, self._promise = self._promise, None
+        self.forget(request_id)
+        self.starts_requests |= not external or promise is not None
         if external == 0:
-            self._gate.cancel(request_id)
             if context is not None:
                 self._starting.append(request)
             return
@@ -111,9 +156,27 @@ class Admission:
         if parts is None or not self._driver.give(
             LoadAdmitted(request_id, begin, end, parts, synchronous)
         ):
+            if promise is not None:
+                raise UsageError(
+                    f"{context.identity}: vLLM changed a load that its step will read, so the "
+                    "engine stops; set option load_overlap to false, and report this"
+                )
             self._refuse(context, table)
-        if not synchronous:
+        elif not synchronous:
+            self._follow_load(context, promise)
+        if not synchronous and promise is None:
             self._gate.reserve(request, table)
+
+    def _follow_load(self, context: RequestContext, promise: Overlap | None) -> None:
+        assert context.load_job_id is not None
+        lease = self._driver.core.leases[context.load_job_id]
+        if promise is None:
+            self.shared.loads.append(lease)
+        else:
+            self._driver.promise(lease)
+            self._starting.append(context.source)
+        if self._overlap is not None:
+            self._overlap.follow(lease, context.source.num_tokens - lease.end_tokens, promise)
 
     def start(self) -> list[str]:
         """Tells the core which requests start to compute in this step, and returns their ids.
@@ -121,6 +184,9 @@ class Admission:
         ``admit`` cannot do this, because vLLM sets ``num_computed_tokens`` only after ``admit``.
         """
         self._has_polled, self._waited_s = False, 0.0
+        self.starts_requests = False
+        if self.shared.loads:
+            self.shared.prune()
         starting, self._starting = self._starting, []
         for request in starting:
             self._driver.give(ComputeAdmitted(request.request_id, request.num_computed_tokens))

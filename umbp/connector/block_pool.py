@@ -90,6 +90,10 @@ class AdmissionGate:
         self._reserved: dict[str, int] = {}
         self.reserved_blocks = 0
 
+    @property
+    def free_blocks(self) -> int:
+        return int(self._pool.get_num_free_blocks())
+
     def must_wait(self, request: Any) -> bool:
         """Returns whether a request must wait until requests with loaded KV have started."""
         reserved = self.reserved_blocks - self._reserved.get(request.request_id, 0)

@@ -33,6 +33,11 @@ class ConnectorOptions:
     enable_lookup: bool = option(
         True, help="Look for stored KV. If false, umbp stores KV but never restores it."
     )
+    load_overlap: bool | None = option(
+        None,
+        help="Lets a request compute while the last layers of its KV are still being copied. "
+        "Default: false.",
+    )
     lookup_async: bool = option(
         False,
         help="Let a request wait in vLLM's queue for its lookup. If false, the scheduling step "
@@ -312,6 +317,12 @@ class ConnectorConfig:
     def _engine_digest(self) -> str:
         """A short digest of the engine id. The id itself may be too long for a socket's name."""
         return hashlib.sha256(self.engine_id.encode()).hexdigest()[:ENGINE_DIGITS]
+
+    def pin_paths(self, keyspace: KeySpace) -> list[Path]:
+        """Returns the socket at which each rank pins objects, also if the ranks share one pool."""
+        first = self.socket_paths(keyspace)[0]
+        stem = first.stem.removesuffix("rank0")
+        return [first.with_name(f"{stem}pin{rank}.sock") for rank in range(self.rank_count)]
 
     def socket_paths(self, keyspace: KeySpace) -> list[Path]:
         """Returns the paths of this engine's lookup sockets."""

@@ -168,7 +168,7 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
 
     @classmethod
     def requires_piecewise_for_cudagraph(cls, extra_config: dict[str, Any]) -> bool:
-        """Returns False, because umbp does not copy KV layer by layer.
+        """Returns False, because a full graph waits for its loads before it starts.
 
         Also checks umbp's options, so that a wrong option stops vLLM before it loads the model.
         """
@@ -344,7 +344,12 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
         self.worker_side.start_loads()
 
     def wait_for_layer_load(self, layer_name: str) -> None:
-        """Does nothing, because ``start_load_kv`` has waited for this step's synchronous loads."""
+        """Makes the GPU wait for this layer's part of the loads that overlap with the step."""
+        self.worker_side.wait_for_layer(layer_name)
+
+    def finish_forward(self) -> None:
+        """Ends the forward pass, before a drafter runs."""
+        self.worker_side.end_pass()
 
     def save_kv_layer(
         self, layer_name: str, kv_layer: Any, attn_metadata: Any, **kwargs: Any

@@ -21,6 +21,7 @@ from umbp.fsm import (
     LeaseKind,
     LeaseSent,
     LeaseState,
+    LoadPromised,
     PinBlocks,
     RefreshPrefix,
     ReleasePins,
@@ -49,6 +50,7 @@ class CoreDriver:
     refused_events: int = attrs.field(default=0, init=False)
     # What the next message to the workers must contain.
     _leases: list[TransferLease] = attrs.field(factory=list, init=False)
+    _promised: list[TransferPlan] = attrs.field(factory=list, init=False)
     _cancels: list[int] = attrs.field(factory=list, init=False)
 
     def give(self, event: Event | None) -> bool:
@@ -69,6 +71,12 @@ class CoreDriver:
         if commands:
             self._perform(commands)
         return True
+
+    def promise(self, lease: TransferLease) -> None:
+        """Puts a new load into the step's message at once, so that no deadline can take it back."""
+        self._leases.remove(lease)
+        self._promised.append(plan_of(lease))
+        self.give(LoadPromised(lease.job_id))
 
     def tick(self) -> None:
         """Handles every deadline that has passed."""
@@ -120,6 +128,8 @@ class CoreDriver:
         refused, self.refused_loads = self.refused_loads, []
         metadata = StepMetadata(self.core.epoch, cancels=cancels, refused=refused)
         metadata.refreshes = self._prefixes.take_plans()
+        if self._promised:
+            metadata.loads, self._promised = self._promised, []
         for lease in leases:
             if lease.state is LeaseState.SUBMITTED:
                 plans = metadata.loads if lease.kind is LeaseKind.LOAD else metadata.stores

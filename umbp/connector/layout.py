@@ -12,6 +12,7 @@ from typing import Any
 import torch
 
 from umbp.backends.base import KVMemory, MemoryRegion, ObjectLayout
+from umbp.connector.overlap.stages import LayerSpan
 from umbp.connector.vllm_compat import is_cacheable
 from umbp.errors import ConfigError
 
@@ -30,6 +31,21 @@ def kv_memory(kv_caches: Mapping[str, Any], kv_cache_config: Any) -> KVMemory:
             region = _region(tensor)
             regions.setdefault(region.address, region)
     return KVMemory(tuple(regions.values()), layouts)
+
+
+def layer_spans(kv_caches: Mapping[str, Any], kv_cache_config: Any) -> dict[str, LayerSpan]:
+    """Returns which bytes of an object each layer has. Shared KV belongs to the first layer."""
+    spans = {}
+    for index, group in enumerate(kv_cache_config.kv_cache_groups):
+        ranges: set[tuple[int, int, int]] = set()
+        begin = 0
+        for name in group.layer_names if is_cacheable(group) else ():
+            for tensor in _tensors(kv_caches[name]):
+                ranges.update(_ranges(name, tensor, kv_cache_config.num_blocks))
+            end = sum(size for _, _, size in ranges)
+            if end > begin:
+                spans[name], begin = LayerSpan(index, begin, end), end
+    return spans
 
 
 def _tensors(cache: Any) -> list[torch.Tensor]:

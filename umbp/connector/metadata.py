@@ -52,6 +52,16 @@ class PlanPart:
 
 
 @attrs.define
+class Overlap:
+    """How a load whose objects every rank has pinned overlaps with computing."""
+
+    pin_id: int
+    copy_s: float  # How long it should take.
+    hide_s: float  # Its request may run when this much is left.
+    in_step: bool  # Its request runs in this step.
+
+
+@attrs.define
 class TransferPlan:
     """One load or store, in the form that the scheduler's side sends to every worker."""
 
@@ -60,6 +70,7 @@ class TransferPlan:
     epoch: int
     parts: list[PlanPart]
     synchronous: bool = False  # This step's forward pass reads the loaded blocks.
+    overlap: Overlap | None = None
 
 
 def plan_of(lease: TransferLease) -> TransferPlan:
@@ -116,6 +127,9 @@ class StepMetadata(KVConnectorMetadata):
     refused: list[TransferPlan] = attrs.field(factory=list)
     is_idle: bool = False  # The step computes nothing.
     refreshes: list[RefreshPlan] = attrs.field(factory=list)  # Come before the stores.
+    last_pin_id: int = 0  # Pins up to this one end, unless a load of this step takes them.
+    unread: list[int] = attrs.field(factory=list)  # Loads that this step need not wait for.
+    zeroes_blocks: bool = False  # Loads must come after that.
     # The rest is for ``umbp.connector.identity.changes``.
     was_reset: bool = False  # This engine has reset the cache since the last step.
     model_version: int = 0  # Of the last ``ModelChange`` that the scheduler has heard of.
@@ -139,6 +153,8 @@ class RankAnswer:
     reason: str = ""
     stalled: bool = False
     arriving: bool = False
+    seconds: float = 0.0  # How long a load took. Only ranks whose loads can overlap say so.
+    early_share: float | None = None  # Of a load in stages: the share of stage 0.
 
 
 @attrs.define

@@ -21,6 +21,7 @@ from umbp.connector.groups import GroupRules
 from umbp.connector.lazy import LazyCounters, open_lazy_stores
 from umbp.connector.lookups import OpenLookups
 from umbp.connector.metadata import ModelChange, StepMetadata, WorkerMetadata, event_of
+from umbp.connector.overlap.planner import NO_OVERLAP, OverlapPlanner
 from umbp.connector.prefixes import Prefixes
 from umbp.connector.reporting.dry_watch import DryWatch
 from umbp.connector.reporting.lookup_log import LookupLog
@@ -58,6 +59,7 @@ class SchedulerSide:
     _clock: Callable[[], float] = time.monotonic
     _lazy_offload: bool = True
     _exclusive_blocks: int = 0
+    _overlap: OverlapPlanner | None = None
 
     def __attrs_post_init__(self) -> None:
         self.lookup_meter = LookupMeter(self._clock)
@@ -98,7 +100,9 @@ class SchedulerSide:
             strict=self._strict,
             prefixes=self._prefixes,
         )
-        self._admission = Admission(self._driver, rules, self._gate, lookups, self._options)
+        self._admission = Admission(
+            self._driver, rules, self._gate, lookups, self._options, self._overlap
+        )
         self._planner = StorePlanner(core, rules, self._lazy)
 
     def queued(self, request: Any) -> None:
@@ -117,7 +121,7 @@ class SchedulerSide:
         ):
             self._admission.put_off += 1
             return None, False
-        return found, is_async
+        return found, is_async and not self._admission.promise(request.request_id)
 
     def may_load(self, request: Any) -> bool:
         """Implements ``may_load_async``."""
@@ -145,7 +149,7 @@ class SchedulerSide:
 
     def finished(self, request: Any, block_ids: Sequence[Sequence[int]]) -> None:
         """Implements ``request_finished_all_groups``."""
-        self._gate.cancel(request.request_id)
+        self._admission.forget(request.request_id)
         filling = self.core.filling.get(request.request_id)
         if self._options.save_decode_cache and filling is not None:
             self._driver.give(self._planner.filled_at_end(filling, block_ids))
@@ -159,6 +163,7 @@ class SchedulerSide:
         give = self._driver.give
         if self._shared_epoch is not None:
             self._follow_epoch(self._shared_epoch)
+        starts_requests = self._admission.starts_requests
         for request_id in self._admission.start():
             self._planner.watch(request_id)
         self._driver.tick()
@@ -171,7 +176,12 @@ class SchedulerSide:
         if self._lazy is not None:
             # This comes last, because the step has now taken its blocks from the queue.
             give(self._lazy.due(self._gate.reserved_blocks))
-        return self._driver.take_metadata()
+        metadata = self._driver.take_metadata()
+        if self._overlap is not None:
+            metadata.zeroes_blocks = bool(output.new_block_ids_to_zero)
+            tokens = output.total_num_scheduled_tokens
+            self._overlap.finish_step(metadata, tokens, starts_requests=starts_requests)
+        return metadata
 
     def _preempted(self, request_id: str) -> None:
         context = self.core.requests.get(request_id)
@@ -204,6 +214,8 @@ class SchedulerSide:
             if lease is not None:
                 name = "bytes_loaded" if lease.kind is LeaseKind.LOAD else "bytes_stored"
                 self._bytes[name] += answer.bytes_moved
+                if answer.seconds and self._overlap is not None:
+                    self._overlap.note_answer(lease, answer)
                 if lease.synchronous and not answer.succeeded:
                     self._pins.uncache(lease, self._rules)
             self._driver.give(event_of(answer))
@@ -272,6 +284,8 @@ class SchedulerSide:
             "events_refused": self._driver.refused_events,
             "admissions_put_off": self._admission.put_off,
             "lookups_put_off": self._admission.lookups_put_off,
+            "loads_shared": self._admission.shared.joins,
+            **(self._overlap.counters() if self._overlap is not None else NO_OVERLAP),
             "lookups_failed": self.lookup_meter.failed,
             "requests_live": len(self.core.requests),
             "leases_open": len(self.core.leases),
@@ -282,3 +296,5 @@ class SchedulerSide:
         """Implements ``shutdown``."""
         if self._lookups is not None:
             self._lookups.close()
+        if self._overlap is not None:
+            self._overlap.close()

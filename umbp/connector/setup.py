@@ -21,11 +21,15 @@ from umbp.backends.base import (
 )
 from umbp.backends.host.rocm import index_on_host
 from umbp.backends.lookup.client import SocketLookupClient
+from umbp.backends.lookup.pins import PinClient, Pinner
 from umbp.compat.api1 import starts_in_epoch_zero
 from umbp.compat.pools import OldPool, adapt_pool, is_of_api_1
 from umbp.connector.admission import AdmissionOptions
 from umbp.connector.config import ConnectorConfig, wants_kv_events
 from umbp.connector.lazy import spare_blocks
+from umbp.connector.overlap.engine import allows_in_step, wants_overlap
+from umbp.connector.overlap.planner import OverlapPlanner
+from umbp.connector.overlap.rates import StepTimes
 from umbp.connector.reporting.lookup_log import LookupLog
 from umbp.connector.reporting.report_files import BoundedLines, ReportFiles, write_whole
 from umbp.connector.scheduler import SchedulerSide
@@ -59,11 +63,12 @@ def open_scheduler_side(  # noqa: PLR0913 - keyword-only
     open_lookup: Callable[[ConnectorConfig, KeySpace], LookupClient] | None = None,
     clock: Callable[[], float] = time.monotonic,
     make_core: Callable[[CoreLimits, int], Core] | None = None,
+    pinner: Pinner | None = None,
 ) -> SchedulerSide:
     """Opens the scheduler's side, with a client for lookups if this engine loads KV.
 
-    ``strict``, ``open_lookup``, ``clock`` and ``make_core`` are for tests. With ``strict``, umbp
-    raises errors that it would otherwise log and count.
+    ``strict``, ``open_lookup``, ``clock``, ``make_core`` and ``pinner`` are for tests. With
+    ``strict``, umbp raises errors that it would otherwise log and count.
     """
     from vllm.v1.core.kv_cache_utils import resolve_kv_cache_block_sizes
 
@@ -90,6 +95,9 @@ def open_scheduler_side(  # noqa: PLR0913 - keyword-only
         lookups = (open_lookup or _open_lookup)(config, keyspace)
     shared_epoch = config.backend.open_epoch(config.backend_options)
     epoch = _first_epoch(config, shared_epoch)
+    if pinner is None and config.backend.pool_in_worker:
+        paths = config.pin_paths(keyspace)
+        pinner = PinClient(paths, keyspace.namespace, options.lookup_timeout_ms)
     return SchedulerSide(
         make_core(limits, epoch)
         if make_core
@@ -109,6 +117,7 @@ def open_scheduler_side(  # noqa: PLR0913 - keyword-only
         shared_epoch=shared_epoch,
         lookup_log=_lookup_log(config, reports),
         strict=strict,
+        overlap=_open_overlap(config, vllm_config, kv_cache_config, pinner, clock),
         clock=clock,
     )
 
@@ -124,6 +133,26 @@ def _exclusive_blocks(config: ConnectorConfig, vllm_config: Any, kv_cache_config
         return 0
     pool_bytes = config.backend.exclusive_bytes(config.backend_options, config.rank_count)
     return int(pool_bytes // (block_bytes * config.objects_per_block))
+
+
+def _open_overlap(
+    config: ConnectorConfig,
+    vllm_config: Any,
+    kv_cache_config: Any,
+    pinner: Pinner | None,
+    clock: Callable[[], float],
+) -> OverlapPlanner | None:
+    options, steps = config.options, vllm_config.scheduler_config
+    if not wants_overlap(options, vllm_config, kv_cache_config):
+        return None
+    return OverlapPlanner(
+        pinner,
+        StepTimes(vllm_config.max_concurrent_batches),
+        allows_in_step=allows_in_step(vllm_config, kv_cache_config),
+        step_tokens_max=steps.long_prefill_token_threshold or steps.max_num_batched_tokens,
+        pin_wait_s=0.0 if options.lookup_async else options.lookup_timeout_ms / 1000,
+        clock=clock,
+    )
 
 
 def _make_core(

@@ -153,7 +153,7 @@ def why_load_async(vllm_config: Any, kv_cache_config: Any) -> str | None:
     has failed. That step computes a wrong token, and vLLM keeps this token.
     """
     groups = kv_cache_config.kv_cache_groups
-    if len(groups) > 1 or any(_is_state(spec) for group in groups for spec in _specs(group)):
+    if len(groups) > 1 or has_state(kv_cache_config):
         return "a model with recurrent state or several KV cache groups loads between steps"
     if vllm_config.scheduler_config.async_scheduling:
         return (
@@ -171,9 +171,15 @@ def loads_may_arrive(vllm_config: Any, kv_cache_config: Any) -> bool:
     (data parallelism).
     """
     parallel = vllm_config.parallel_config
-    specs = [spec for group in kv_cache_config.kv_cache_groups for spec in _specs(group)]
     return not (
-        any(map(_is_state, specs)) or parallel.use_ubatching or parallel.data_parallel_size > 1
+        has_state(kv_cache_config) or parallel.use_ubatching or parallel.data_parallel_size > 1
+    )
+
+
+def has_state(kv_cache_config: Any) -> bool:
+    """Returns whether the model has recurrent state that umbp stores."""
+    return any(
+        _is_state(spec) for group in kv_cache_config.kv_cache_groups for spec in _specs(group)
     )
 
 

@@ -7,7 +7,7 @@ This module keeps the open jobs, and turns the backend's results into events.
 
 import logging
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 import attrs
@@ -16,13 +16,16 @@ from umbp.backends.base import (
     Arrival,
     EpochSource,
     JobResult,
+    LookupQuestion,
     PoolStats,
     TransferJob,
     TransferOutcome,
     TransferPart,
     WorkerPool,
 )
+from umbp.backends.layered import GroupKeys
 from umbp.connector.metadata import (
+    Overlap,
     PlanPart,
     RankAnswer,
     RankEvictions,
@@ -32,6 +35,7 @@ from umbp.connector.metadata import (
     WorkerMetadata,
     unpack_ids,
 )
+from umbp.connector.overlap.loads import LayerArrival, LayerLoads
 from umbp.connector.refreshes import Refresher
 from umbp.connector.reporting.samples import Samples
 from umbp.errors import BackendError, BackendStalled, IllegalTransition
@@ -47,6 +51,7 @@ from umbp.fsm.jobs import (
     JobSucceeded,
     LoadReport,
     Report,
+    RestHidden,
 )
 from umbp.keys import PREFIX_BYTES, KeySpace
 
@@ -62,6 +67,9 @@ _IDLE_WAIT_S = 0.001
 """How long a step that computes nothing waits for a transfer to end. After such a step, vLLM sleeps
 for 1 ms. If the transfer ends during the wait, umbp reports it before this sleep. The wait also
 lets the backend's threads in this process run."""
+
+_SHORT_REST_BYTES: Final = 256 << 20
+"""Running requests may wait for this much of a load that has no stages: 5 ms at 50 GB/s."""
 
 _EVENTS: Final[dict[TransferOutcome, type[Any]]] = {
     TransferOutcome.DONE: JobSucceeded,
@@ -80,9 +88,12 @@ class _OpenJob:
     state: JobState
     begun_s: float = 0.0
     arrival: Arrival | None = None
+    has_short_rest: bool = False
 
 
 def _open_load(plan: TransferPlan) -> _OpenJob:
+    if plan.overlap is not None and plan.overlap.in_step:
+        return _OpenJob(plan, JobState.REPORTED)
     return _OpenJob(plan, JobState.SYNC_LOADING if plan.synchronous else JobState.LOADING)
 
 
@@ -96,6 +107,8 @@ class WorkerSide:
         make_load_fence: Like ``make_fence``, for loads. None if loads need not wait for GPU work.
         shared_epoch: The epoch that engines share. None: this engine has its own epoch.
         loads_may_arrive: Whether to report loads to vLLM before the GPU has copied all their KV.
+        overlaps: Whether to do so beside running requests, too, if little is left.
+        layers: Runs the loads whose objects are pinned. None if the pool cannot pin.
     """
 
     _pool: WorkerPool
@@ -110,12 +123,16 @@ class WorkerSide:
     _loads_may_arrive: bool = False
     _clock: Callable[[], float] = time.monotonic
     _sleep: Callable[[float], None] = time.sleep
+    _overlaps: bool = False
+    layers: LayerLoads | None = None
 
     _epoch: int = attrs.field(default=0, init=False)
     _is_idle: bool = attrs.field(default=False, init=False)
+    _unread: Sequence[int] = attrs.field(default=(), init=False)
     is_asleep: bool = attrs.field(default=False, init=False)
-    # Why no transfer may start. ``ModelWatch`` sets this and the next attribute.
+    # Why no transfer may start. ``ModelWatch`` sets this and the next two attributes.
     refusal: str | None = attrs.field(default=None, init=False)
+    may_refuse: bool = attrs.field(default=False, init=False)  # In the next step.
     follows_shared_epoch: bool = attrs.field(default=True, init=False)
     _has_slept: bool = attrs.field(default=False, init=False)
     # Jobs of this step that the backend does not have yet.
@@ -150,9 +167,19 @@ class WorkerSide:
         self._epoch, self._knows_epoch = metadata.epoch, True
         self._refreshes = metadata.refreshes
         self._is_idle = metadata.is_idle
-        if self._jobs and not self._is_idle:
+        self._unread = metadata.unread
+        for plan in metadata.loads:
+            if plan.overlap is None:
+                self._loads.append(_open_load(plan))
+            else:
+                is_fenced = metadata.zeroes_blocks or self._make_load_fence is not None
+                self._begin_layered(_open_load(plan), plan.overlap, is_fenced=is_fenced)
+        if self.layers is not None:
+            self.layers.pins.expire(metadata.last_pin_id)
+            if not self._is_idle:
+                self.layers.begin_pass(self._read_arrivals())
+        elif self._jobs and not self._is_idle:
             self._order_arrivals()
-        self._loads = list(map(_open_load, metadata.loads))
         if self._loads and self._make_load_fence is not None:
             # An earlier step may still use a block that vLLM has freed and given to a load. This
             # step does not use it, so the load need not wait for this step.
@@ -176,8 +203,19 @@ class WorkerSide:
         if waiting:
             self._await(waiting, "loads that a forward pass waits for")
 
+    def wait_for_layer(self, name: str) -> None:
+        """Implements ``wait_for_layer_load``. Only the GPU waits."""
+        if self.layers is not None:
+            self.layers.wait_for_layer(name)
+
+    def end_pass(self) -> None:
+        """Implements ``finish_forward``, which not every model runner calls. Idempotent."""
+        if self.layers is not None:
+            self.layers.end_pass()
+
     def start_stores(self) -> None:
         """Implements ``wait_for_save``. Starts the stores, but does not wait for them to end."""
+        self.end_pass()
         # The GPU is busy with the forward pass by now.
         self._refresh()
         stores, self._stores = self._stores, []
@@ -211,7 +249,7 @@ class WorkerSide:
             if self._is_idle and not between_steps:
                 self._pool.wait(_IDLE_WAIT_S)
             self._take_results()
-            if self._is_idle:
+            if self._is_idle or self._overlaps:
                 self._report_arrivals()
         received, self._received = self._received, set()
         failed, self._failed = self._failed, set()
@@ -354,6 +392,31 @@ class WorkerSide:
             rank=self.rank if self._storing_ranks == 1 else 0,
         )
 
+    def _begin_layered(self, job: _OpenJob, overlap: Overlap, *, is_fenced: bool) -> None:
+        """Queues all copies of a load whose objects are pinned."""
+        assert self.layers is not None, "only its ``PinTable`` grants pins"
+        plan = job.plan
+        # A promised load cannot be taken back. ``keys_to_pin`` was the place to refuse it.
+        reason = None if overlap.in_step else self.refusal or self._why_not_begun(plan)
+        job.arrival = None if reason else self.layers.start(plan, overlap, is_fenced=is_fenced)
+        if job.arrival is None:
+            self._refuse(job, reason or "its objects are not pinned")
+            return
+        job.begun_s = self._clock()
+        self._jobs[plan.job_id] = job
+        if not overlap.in_step:
+            self._move(job, JobArriving, JobResult(plan.job_id, TransferOutcome.ARRIVING))
+
+    def keys_to_pin(self, question: LookupQuestion) -> GroupKeys | None:
+        """Returns the keys that this rank loads for some blocks, or None to refuse. Thread-safe."""
+        if self.may_refuse or self.refusal or self.is_asleep:
+            return None
+        parts = [
+            PlanPart(part.group_index, len(part.hashes[0]), b"".join(part.hashes), b"")
+            for part in question.parts
+        ]
+        return [(part.group_index, self._keys(question.epoch, part)) for part in parts]
+
     def _refuse(self, job: _OpenJob, reason: str) -> None:
         """Reports that a job has failed because the backend did not start it."""
         result = JobResult(job.plan.job_id, TransferOutcome.NOT_ATTEMPTED, reason=reason)
@@ -388,6 +451,8 @@ class WorkerSide:
             self._sleep(_POLL_INTERVAL_S)
 
     def _take_results(self) -> None:
+        for result in self.layers.poll() if self.layers is not None else ():
+            self._take_result(self._jobs[result.job_id], result)
         try:
             results = self._pool.poll()
         except BackendStalled:
@@ -413,10 +478,14 @@ class WorkerSide:
         if event is JobSucceeded and not is_store and not self._is_present(job.plan.epoch):
             event = JobOutdated
         self._move(job, event, result)
+        if event is JobSucceeded and not is_store and self.layers is not None:
+            self._time(job, self._answers[-1])
         if is_store and job.plan.epoch != self._epoch:
             self._drop_epoch(job.plan.epoch)
         if event is JobArriving:
             job.arrival = result.arrival
+            left = result.bytes_left
+            job.has_short_rest = left is not None and left <= _SHORT_REST_BYTES
         elif event is JobStalled:
             logger.warning(
                 "%s; no request waits for it, but its blocks stay in use until it ends",
@@ -425,6 +494,14 @@ class WorkerSide:
         elif result.outcome is not TransferOutcome.NOT_ATTEMPTED:
             samples = self.store_seconds if is_store else self.load_seconds
             samples.add(self._clock() - job.begun_s)
+
+    def _time(self, job: _OpenJob, answer: RankAnswer) -> None:
+        """Adds how long a load took to its answer."""
+        if isinstance(job.arrival, LayerArrival):
+            answer.seconds = job.arrival.copies.seconds()
+            answer.early_share = job.arrival.ends[0] / job.arrival.ends[-1]
+        else:
+            answer.seconds = self._clock() - job.begun_s
 
     def _is_present(self, epoch: int) -> bool:
         """Returns whether ``epoch`` is still the current epoch."""
@@ -435,7 +512,7 @@ class WorkerSide:
         return epoch == self._epoch
 
     def _report_arrivals(self) -> None:
-        """Reports arriving loads to vLLM. Call it only in a step that computes nothing."""
+        """Reports arriving loads to vLLM, unless running requests would wait long for them."""
         for job in self._jobs.values():
             if (
                 job.state is JobState.ARRIVING
@@ -443,13 +520,28 @@ class WorkerSide:
                 and self._is_present(job.plan.epoch)
             ):
                 result = JobResult(job.plan.job_id, TransferOutcome.ARRIVING)
-                self._move(job, EngineIdled, result)
+                if isinstance(job.arrival, LayerArrival):
+                    if job.arrival.can_hide(self._clock()):
+                        self._move(job, RestHidden, result)
+                elif self._is_idle:
+                    self._move(job, EngineIdled, result)
+                elif job.has_short_rest:
+                    self._move(job, RestHidden, result)
 
     def _order_arrivals(self) -> None:
         """Makes later work on the GPU wait for the loads that were reported early."""
-        for job in self._jobs.values():
-            if job.state is JobState.REPORTED and job.arrival is not None:
-                job.arrival.wait()
+        for arrival in self._read_arrivals():
+            arrival.wait()
+
+    def _read_arrivals(self) -> list[Arrival]:
+        """Returns the loads that vLLM believes to have finished, and that this step may read."""
+        return [
+            job.arrival
+            for job_id, job in self._jobs.items()
+            if job.state is JobState.REPORTED
+            and job.arrival is not None
+            and job_id not in self._unread
+        ]
 
     def _move(self, job: _OpenJob, event: type[Any], result: JobResult) -> None:
         """Changes the state of a job after an event, and queues the report that is due.

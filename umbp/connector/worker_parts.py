@@ -2,6 +2,7 @@
 """The lifetime of umbp in a worker: registering KV memory, sleep, and shutdown."""
 
 import logging
+import time
 from collections.abc import Callable, Mapping
 from typing import Any
 
@@ -13,12 +14,18 @@ from umbp.backends.base import (
     KVMemory,
     WorkerPool,
 )
+from umbp.backends.layered import SPAN_ALIGNMENT_BYTES
+from umbp.backends.lookup.pins import PinServer, PinTable
 from umbp.backends.lookup.server import LookupServer
 from umbp.connector.config import ConnectorConfig, wants_kv_events
 from umbp.connector.identity.engine import Identity
-from umbp.connector.layout import kv_memory
+from umbp.connector.layout import kv_memory, layer_spans
+from umbp.connector.overlap.engine import hooked_layers, pass_kind, wants_overlap
+from umbp.connector.overlap.loads import LayerLoads
+from umbp.connector.overlap.stages import LayerStages
 from umbp.connector.support import (
     frees_wait_for_steps,
+    has_state,
     loads_may_arrive,
     recomputes_failed_loads,
 )
@@ -40,6 +47,7 @@ class WorkerParts:
     _pool: WorkerPool
     _vllm_config: Any
     _server: LookupServer | None = attrs.field(default=None, init=False)
+    _pin_server: PinServer | None = attrs.field(default=None, init=False)
     _memory: KVMemory = attrs.field(default=KVMemory((), ()), init=False)
     _side: WorkerSide | None = attrs.field(default=None, init=False)
     _identity_summary: str = attrs.field(default="", init=False)
@@ -63,6 +71,7 @@ class WorkerParts:
             )
         make_fence = _fence_maker(memory.regions[0].device_type)
         is_ordered = frees_wait_for_steps(self._vllm_config, kv_cache_config)
+        overlaps = wants_overlap(self._config.options, self._vllm_config, kv_cache_config)
         self._side = WorkerSide(
             self._pool,
             keyspace=self._keyspace,
@@ -73,11 +82,32 @@ class WorkerParts:
             make_load_fence=None if is_ordered else make_fence,
             shared_epoch=self._config.backend.open_epoch(self._config.backend_options),
             tell_evictions=wants_kv_events(self._vllm_config),
+            overlaps=overlaps,
             loads_may_arrive=loads_may_arrive(self._vllm_config, kv_cache_config),
         )
+        if overlaps and self._config.backend.pool_in_worker:
+            self._side.layers = self._open_layers(self._side, kv_caches, kv_cache_config)
         if self._rank == 0:
             logger.info("%s%s", self._summary(self._side, kv_cache_config), self._identity_summary)
         return self._side
+
+    def _open_layers(
+        self, side: WorkerSide, kv_caches: Mapping[str, Any], kv_cache_config: Any
+    ) -> LayerLoads | None:
+        """Starts to serve pins, if the model and the pool allow loads layer by layer."""
+        spans = layer_spans(kv_caches, kv_cache_config)
+        known = hooked_layers(self._vllm_config, spans)
+        is_aligned = not any(span.end % SPAN_ALIGNMENT_BYTES for span in spans.values())
+        pin_objects = self._pool.open_pins() if known and is_aligned else None
+        if pin_objects is None:
+            return None
+        pins = PinTable(pin_objects, side.keys_to_pin)
+        path = self._config.pin_paths(self._keyspace)[self._rank]
+        self._pin_server = PinServer(pins, keyspace=self._keyspace, rank=self._rank, path=path)
+        stages = LayerStages(spans, known, tails_first=has_state(kv_cache_config))
+        # As for any job: it may queue for this long, and then run for as long again.
+        timeout_s = 2 * self._config.options.timeout_ms / 1000
+        return LayerLoads(pins, stages, pass_kind, timeout_s, time.monotonic)
 
     def _summary(self, side: WorkerSide, kv_cache_config: Any) -> str:
         """Returns the line that umbp logs when the engine is ready."""
@@ -124,6 +154,11 @@ class WorkerParts:
         """Closes the lookup server, which uses the pool, and then the pool."""
         if self._server is not None:
             self._server.close()
+        if self._pin_server is not None:
+            self._pin_server.close()
+            self._pin_server = None
+        if self._side is not None and not self._side.open_jobs:
+            self._side.layers = None  # It keeps the pool's memory allocated.
         self._pool.close(timeout_s)
 
 

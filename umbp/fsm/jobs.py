@@ -11,6 +11,7 @@ The worker may report a load to vLLM while the backend still works on it. A load
 is *stalled*, and reported as failed. A load whose copies are queued on the GPU is *arriving*. It is
 reported as finished, and the GPU waits for the copies. In both cases, the worker also sends the
 scheduler side an early notice, which keeps the blocks pinned until the answer.
+A load that the scheduler side has promised to vLLM starts as ``REPORTED``.
 
 If an event has no row for a state, the worker raises ``IllegalTransition`` and changes nothing.
 """
@@ -26,7 +27,7 @@ from umbp.fsm.table import STAY, Row
 
 
 class JobState(enum.Enum):
-    """State of a job. A job starts as ``STORING``, ``LOADING`` or ``SYNC_LOADING``."""
+    """State of a job. A job starts in one of ``JOB_STARTS``."""
 
     STORING = "storing"
     """The backend may read the blocks."""
@@ -68,6 +69,10 @@ class JobArriving:
 
 class EngineIdled:
     """vLLM computes nothing in this step."""
+
+
+class RestHidden:
+    """What is left of a load can hide behind the step that reads it."""
 
 
 class LoadReport(enum.Enum):
@@ -116,6 +121,7 @@ JOB_TABLE: Final = (
     Row(JobStalled, (_S.LOADING, _S.ARRIVING), _S.STALLED, _FAIL_EARLY),
     Row(JobArriving, (_S.LOADING,), _S.ARRIVING),
     Row(EngineIdled, (_S.ARRIVING,), _S.REPORTED, _FINISH_EARLY),
+    Row(RestHidden, (_S.ARRIVING,), _S.REPORTED, _FINISH_EARLY),
     # vLLM believes that the load has finished. A reset since then has emptied vLLM's cache, too.
     Row(JobSucceeded, (_S.REPORTED,), _S.ANSWERED, _ANSWER_SUCCESS),
     Row(JobOutdated, (_S.REPORTED,), _S.ANSWERED, _ANSWER_SUCCESS),
@@ -134,7 +140,7 @@ JOB_TABLE: Final = (
     Row(JobStalled, (_S.SYNC_LOADING,), _S.UNSAFE),
 )  # fmt: skip
 
-JOB_STARTS: Final = (_S.STORING, _S.LOADING, _S.SYNC_LOADING)
+JOB_STARTS: Final = (_S.STORING, _S.LOADING, _S.SYNC_LOADING, _S.REPORTED)
 
 _BACKEND_LIMIT: Final = (
     "The backend drops a job that has not begun within `timeout_ms`. If a running job takes "

@@ -49,7 +49,9 @@ class Audit:
         self._check_references()
         metadata = batch.output.kv_connector_metadata
         for plan in (*metadata.loads, *metadata.refused):
-            if not plan.synchronous:
+            if plan.overlap is not None and plan.overlap.in_step:
+                self._spoken_of |= {(plan.job_id, rank): True for rank in range(self._ranks)}
+            elif not plan.synchronous:
                 for awaited in self._awaited:
                     awaited[plan.request_id] += 1
         for plan in (*metadata.loads, *metadata.stores, *metadata.refused):

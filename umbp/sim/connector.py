@@ -12,14 +12,17 @@ from typing import Any
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorRole
 
 from umbp.backends.base import LookupClient
+from umbp.backends.lookup.pins import PinTable
 from umbp.backends.registry import find_backend
 from umbp.connector.config import ConnectorConfig
 from umbp.connector.connector import UMBPConnector
+from umbp.connector.overlap.loads import LayerLoads
 from umbp.connector.scheduler import SchedulerSide
 from umbp.connector.setup import WorkerParts, open_scheduler_side
 from umbp.connector.support import loads_may_arrive
 from umbp.connector.worker import WorkerSide
 from umbp.keys import KeySpace
+from umbp.sim.layers import SimPinner
 from umbp.sim.lookup import SimLookupClient
 from umbp.sim.site import SimSite, current_site
 
@@ -52,6 +55,7 @@ class SimStoreConnector(UMBPConnector):
             self._vllm_config,
             self._kv_cache_config,
             strict=True,
+            pinner=SimPinner(self._site.layers),
             open_lookup=functools.partial(_open_lookup, self._site),
             clock=self._site.world.clock.now,
             make_core=self._site.world.make_core,
@@ -81,9 +85,10 @@ class _SimParts(WorkerParts):
         rank = vllm_config.parallel_config.rank
         super().__init__(config, keyspace, rank, site.pools[rank], vllm_config=vllm_config)
         self._clock = site.world.clock
+        self._layers = site.layers[rank] if site.layers else None
 
     def register(self, kv_caches: Mapping[str, Any], kv_cache_config: Any) -> WorkerSide:
-        return WorkerSide(
+        side = WorkerSide(
             self._pool,
             keyspace=self._keyspace,
             rank=self._rank,
@@ -92,4 +97,12 @@ class _SimParts(WorkerParts):
             loads_may_arrive=loads_may_arrive(self._vllm_config, kv_cache_config),
             clock=self._clock.now,
             sleep=self._clock.rest,
+            overlaps=self._layers is not None,
         )
+        if (layers := self._layers) is not None:
+            layers.table = PinTable(layers, side.keys_to_pin)
+            timeout_s = 2 * self._config.options.timeout_ms / 1000
+            side.layers = LayerLoads(
+                layers.table, layers.stages(), lambda: layers.kind, timeout_s, self._clock.now
+            )
+        return side

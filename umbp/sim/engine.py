@@ -277,6 +277,8 @@ class SimEngine:
         if self._live:
             raise OracleError(f"never finished: {list(self._live)}")
         self.audit.at_rest()
+        if any(layers.open_pins for layers in self.site.layers):
+            raise OracleError("objects are still pinned at rest")
 
     def close(self) -> None:
         """Shuts the connector objects down."""

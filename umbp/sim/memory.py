@@ -87,6 +87,7 @@ class RankMemory:
         self._pages = [_Page(EMPTY, 0, [_NO_VALUE] * self._slots) for _ in range(num_blocks)]
         # Loads that write to a block now.
         self._loading: dict[int, int] = {}
+        self.zeroed: frozenset[int] = frozenset()  # By the current step.
 
     def label(self, group_index: int) -> int:
         """Returns the label of this rank's pages of a group."""
@@ -133,7 +134,8 @@ class RankMemory:
             work: The requests of the step. Their recurrent state moves to the block that the step
                 writes.
         """
-        for block_id in zeroed:
+        self.zeroed = frozenset(zeroed)
+        for block_id in self.zeroed:
             self._guard(block_id, "zeroes")
             page = self._pages[block_id]
             page.label, page.values[:] = EMPTY, [_NO_VALUE] * self._slots

@@ -91,6 +91,7 @@ class EngineOptions:
         max_requests: Limit for the requests of one step.
         transfer_polling: vLLM polls for ended transfers between steps, as 0.35 does.
         hash_lookahead_tokens: Tokens after a block that its hash covers, as with a drafter in 0.35.
+        load_overlap: umbp's option.
     """
 
     kind: ModelKind = ModelKind.DENSE
@@ -112,12 +113,14 @@ class EngineOptions:
     max_requests: int = 8
     transfer_polling: bool = False
     hash_lookahead_tokens: int = 0
+    load_overlap: bool = False
 
     def extra_config(self) -> dict[str, Any]:
         """Returns ``kv_connector_extra_config``."""
         return {
             "backend": "memory",
             "load_async": self.load_async,
+            "load_overlap": self.load_overlap,
             "lookup_async": self.lookup_async,
             "save_decode_cache": self.save_decode_cache,
             "lazy_offload": self.lazy_offload,

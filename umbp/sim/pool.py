@@ -260,7 +260,8 @@ class SimPool(WorkerPool):
     def _announce(self, job: _Job) -> None:
         arrival = _SimArrival(lambda: self._arrive(job))
         outcome = TransferOutcome.ARRIVING
-        self._results.append(JobResult(job.job.job_id, outcome, arrival=arrival))
+        left = 0 if job.job.job_id % 2 else None
+        self._results.append(JobResult(job.job.job_id, outcome, arrival=arrival, bytes_left=left))
 
     def _arrive(self, job: _Job) -> None:
         """Writes the remaining objects of a load."""

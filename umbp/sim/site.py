@@ -13,6 +13,7 @@ from umbp.errors import UsageError
 from umbp.fsm import Core, CoreLimits
 from umbp.sim.clock import VirtualClock
 from umbp.sim.faults import FaultSource
+from umbp.sim.layers import SimLayers
 from umbp.sim.memory import RankMemory
 from umbp.sim.models import SimModel
 from umbp.sim.oracle import ObjectOracle
@@ -61,11 +62,13 @@ class SimSite:
         world: Time, faults and objects.
         memories: KV memory of each rank.
         pools: The pool of each rank.
+        layers: The layers of each rank, if loads overlap with computing.
     """
 
     world: SimWorld
     memories: Sequence[RankMemory]
     pools: Sequence[SimPool]
+    layers: Sequence[SimLayers] = ()
 
     @classmethod
     def make(cls, world: SimWorld) -> "SimSite":
@@ -88,7 +91,12 @@ class SimSite:
             )
             for rank, (memory, store) in enumerate(zip(memories, world.stores, strict=True))
         ]
-        return cls(world, memories, pools)
+        layers = [
+            SimLayers(model.groups, memory, store, world.clock, world.faults_of(rank))
+            for rank, (memory, store) in enumerate(zip(memories, world.stores, strict=True))
+            if options.load_overlap and not synchronous
+        ]
+        return cls(world, memories, pools, layers)
 
 
 _sites: list[SimSite] = []

@@ -1,7 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
 """A bounded dictionary of stored objects, which ranks and engines may share."""
 
-from collections import OrderedDict
+from collections import Counter, OrderedDict
 from collections.abc import Callable, Sequence
 
 import attrs
@@ -26,6 +26,7 @@ class SimStore:
         self._objects: OrderedDict[bytes, StoredPage] = OrderedDict()
         self._on_insert = on_insert
         self.evicted_count = 0
+        self.pins: Counter[bytes] = Counter()
 
     def __len__(self) -> int:
         return len(self._objects)
@@ -48,13 +49,12 @@ class SimStore:
             self._on_insert(key, content)
         self._objects[key] = content
         if len(self._objects) > self._capacity:
-            self._objects.popitem(last=False)
-            self.evicted_count += 1
+            self.evict([next(one for one in self._objects if not self.pins[one])])
 
     def evict(self, keys: Sequence[bytes]) -> None:
-        """Removes objects."""
+        """Removes objects, unless they are pinned."""
         for key in keys:
-            if self._objects.pop(key, None) is not None:
+            if not self.pins[key] and self._objects.pop(key, None) is not None:
                 self.evicted_count += 1
 
     def spoil_newest(self, count: int) -> None:

@@ -13,6 +13,7 @@ from vllm.v1.outputs import KVConnectorOutput, ModelRunnerOutput
 from umbp.connector.metadata import StepMetadata, TransferPlan, unpack_ids
 from umbp.errors import BackendStalled
 from umbp.sim.connector import SimStoreConnector
+from umbp.sim.layers import DRAFTER, LAYERS, PASS_KINDS
 from umbp.sim.memory import OracleError, Work
 from umbp.sim.polling import HeldResults, transfer_results
 from umbp.sim.releases import supported_arguments
@@ -65,6 +66,7 @@ class Workers:
     def __init__(self, site: SimSite) -> None:
         model = site.world.model
         self._memories = site.memories
+        self._layers = site.layers
         self.connectors = []
         for config in model.rank_configs:
             connector = SimStoreConnector(config, KVConnectorRole.WORKER, model.kv_cache_config)
@@ -95,6 +97,8 @@ class Workers:
         copies = [
             (one.src_block_id, one.dst_block_id) for one in output.kv_cache_block_copies or ()
         ]
+        for layers in self._layers:
+            layers.kind = PASS_KINDS[layers.faults.index(len(PASS_KINDS))]
         for memory, connector in zip(self._memories, self.connectors, strict=True):
             own = metadata if packed is None else pickle.loads(packed)
             connector.handle_preemptions(own)
@@ -102,6 +106,11 @@ class Workers:
             connector.bind_connector_metadata(own)
             if synchronous:
                 connector.start_load_kv(None)
+        for layers, connector in zip(self._layers, self.connectors, strict=False):
+            for layer in LAYERS if batch.work else ():
+                if layer == DRAFTER:
+                    connector.finish_forward()
+                layers.run(layer, batch.work, connector.wait_for_layer_load)
         risky = _synchronous_blocks(metadata)
         for work in batch.work:
             self._compute(work, batch, risky)

@@ -25,10 +25,14 @@ from umbp.backends.cache.base import CacheManager, Chain, Placement
 from umbp.backends.cache.server import CacheServer
 from umbp.backends.cache.slabs import DEFAULT_ALIGNMENT_BYTES, rounded
 from umbp.backends.copying.host import Announce, Copier, HostCopier
+from umbp.backends.copying.layers import open_layer_copier
 from umbp.backends.copying.layouts import check_parts, cut
+from umbp.backends.host import limits
 from umbp.backends.host.options import PoolOptions
+from umbp.backends.host.pins import HostPins
 from umbp.backends.host.upkeep import Upkeep
 from umbp.backends.job_runner import JobLanes, JobPool, JobRunner, TransferKind
+from umbp.backends.layered import PinObjects
 from umbp.errors import BackendError
 from umbp.options import format_size
 
@@ -93,6 +97,7 @@ class HostPool(JobPool):
         self._tier_timeout_s = site.transfer_timeout_ms / 2000
         self._layouts: dict[int, ObjectLayout] = {}
         self._copier: Copier | None = None
+        self._memory: KVMemory | None = None
 
     def register(self, memory: KVMemory) -> None:
         if self._copier is not None:
@@ -118,10 +123,18 @@ class HostPool(JobPool):
             copier = DeviceCopier(memory, self._buffer, 2 * self._transfer_threads)
         self._manager.register(sizes)
         self._layouts = {layout.group_index: layout for layout in memory.layouts}
-        self._copier = copier
+        self._copier, self._memory = copier, memory
+
+    def open_pins(self) -> PinObjects | None:
+        if self._memory is None or self._buffer is None:
+            raise BackendError("no KV memory is registered")
+        copier = open_layer_copier(self._memory, self._buffer, limits.PIECE_BYTES)
+        if copier is None:
+            return None
+        return HostPins(self._manager, copier, self._layouts, self._upkeep.unpin)
 
     def unregister(self) -> None:
-        self._copier = None
+        self._copier = self._memory = None
         if self._tier_lane is not None:
             # vLLM may now change the weights, and later engines must not find the new KV.
             self._manager.stop_persisting()
@@ -153,7 +166,7 @@ class HostPool(JobPool):
         if not has_ended:
             logger.warning("a transfer still runs; its pool memory stays allocated")
             return
-        self._copier = None
+        self._copier = self._memory = None
         self._buffer = None
 
     def _run(self, kind: TransferKind, job: TransferJob) -> JobResult | None:

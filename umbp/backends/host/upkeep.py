@@ -16,7 +16,7 @@ _CATCH_UP_S: Final = 0.1
 
 
 class Upkeep:
-    """Used by the worker's thread. Any thread may call ``catch_up``."""
+    """Used by the worker's thread. Any thread may call ``catch_up`` and ``unpin``."""
 
     def __init__(self, manager: CacheManager, *, is_local: bool) -> None:
         self._manager = manager
@@ -45,6 +45,12 @@ class Upkeep:
                 return answer
         answer.cancel()
         return answer
+
+    def unpin(self, ticket: int, is_use: bool) -> None:
+        """Completes a load on another thread, before any later refresh."""
+        with suppress(RuntimeError):
+            task = self._refresher.submit(self._manager.complete_load, ticket, is_use=is_use)
+            self._backlog.append(task)
 
     def catch_up(self) -> None:
         """Waits briefly for earlier refreshes, so that a store does not evict their objects."""

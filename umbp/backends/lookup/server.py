@@ -13,7 +13,7 @@ from typing import Final
 
 import zmq
 
-from umbp.backends.lookup.local import LOCAL_POOLS, Contains, look_up
+from umbp.backends.lookup.local import LOCAL_POOLS, BoolArray, Contains, look_up
 from umbp.backends.lookup.messages import (
     MESSAGE_BYTES_MAX,
     PROTOCOL,
@@ -147,10 +147,12 @@ class LookupServer:
                 f"question for namespace {question.namespace.hex()}, "
                 f"this server has {self._keyspace.namespace.hex()}"
             )
-        masks = look_up(
+        return tuple(map(pack_mask, self._look_up(question)))
+
+    def _look_up(self, question: Question) -> list[BoolArray]:
+        return look_up(
             self._contains, question.parts, self._keyspace, epoch=question.epoch, rank=self._rank
         )
-        return tuple(map(pack_mask, masks))
 
 
 def _bind(context: "zmq.Context[zmq.Socket[bytes]]", path: Path) -> "zmq.Socket[bytes]":

@@ -135,6 +135,22 @@ METRICS: Final = (
         "Loads that umbp reported to vLLM while the GPU still waited for the last bytes.",
     ),
     _counter(
+        "loads_overlapped_total",
+        {"loads_in_step": "in_step", "loads_head_start": "head_start"},
+        "Loads that were copied layer by layer: inside their request's step, or with a head start.",
+        labels="kind",
+    ),
+    _counter(
+        "overlap_pauses_total",
+        "overlap_pauses",
+        "Times that a slow copy made umbp load between steps for a while.",
+    ),
+    _counter(
+        "loads_shared_total",
+        "loads_shared",
+        "Times that a request waited for another request's load instead of starting its own.",
+    ),
+    _counter(
         "stalls_total",
         {"leases_stalled": "deadline", "loads_stalled": "unreachable_rank"},
         "Transfers that missed their deadline, and loads that a rank gave up although it may still "

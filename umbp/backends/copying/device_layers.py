@@ -1,0 +1,143 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Loads objects stage by stage on CUDA and ROCm. Import this module only if Triton is installed."""
+
+import itertools
+from collections.abc import Sequence
+
+import attrs
+import numpy as np
+import torch
+
+from umbp.backends.base import Int64Array, KVMemory, ObjectLayout
+from umbp.backends.copying import triton_tiles as kernels
+from umbp.backends.copying.layers import PlacedPart, tiles_of
+from umbp.backends.copying.triton_rows import unmonitored
+from umbp.backends.layered import LayeredLoad, Spans, Stage
+from umbp.errors import BackendError
+
+
+@attrs.define(eq=False)
+class _StreamLoad:
+    """A ``LayeredLoad`` with an event after each stage."""
+
+    _begin: torch.Event
+    _ends: Sequence[torch.Event]
+    _done: int = 0
+
+    def wait_for(self, stage: int) -> None:
+        if stage >= self._done:
+            self._ends[stage].wait()
+
+    def stages_done(self) -> int:
+        while self._done < len(self._ends) and self._ends[self._done].query():
+            self._done += 1
+        return self._done
+
+    def seconds(self) -> float:
+        return self._begin.elapsed_time(self._ends[-1]) / 1000
+
+
+class DeviceLayerCopier:
+    """A ``LayerCopier`` whose kernel reads the pool. It needs no staging buffer.
+
+    The constructor compiles and checks the kernel, and raises an error if it does not work.
+    """
+
+    def __init__(self, memory: KVMemory, pool: torch.Tensor, piece_bytes: int) -> None:
+        for layout in memory.layouts:
+            numbers = np.stack([layout.base_addresses, layout.block_strides, layout.range_bytes])
+            if (numbers % kernels.UNIT_BYTES).any():
+                raise BackendError(f"group {layout.group_index} is not aligned to 16 bytes")
+        self._memory = memory
+        self._pool = pool  # Keeps the addresses valid.
+        self._device = memory.regions[0].tensor.device
+        self._piece_bytes = piece_bytes
+        # For background loads and for urgent ones. The model's kernels must not starve either.
+        self._streams = [torch.Stream(self._device, priority=-1) for _ in range(2)]
+        self._tiles: dict[tuple[bool, int, Spans], torch.Tensor] = {}
+        with unmonitored(), torch.cuda.device(self._device):
+            self._pieces = np.array([self._address(piece) for piece in pool.split(piece_bytes)])
+            for stream in self._streams:
+                with stream:
+                    self._prove()
+
+    def load(
+        self,
+        parts: Sequence[PlacedPart],
+        stages: Sequence[Stage],
+        *,
+        is_urgent: bool,
+        is_fenced: bool,
+    ) -> LayeredLoad:
+        stream = self._streams[is_urgent]
+        pieces, inside = np.divmod(
+            np.concatenate([one.offsets for one in parts]), self._piece_bytes
+        )
+        addresses = (self._pieces[pieces] + inside) // kernels.UNIT_BYTES
+        block_ids = np.concatenate([part.block_ids for part in parts])
+        firsts = [0, *itertools.accumulate(len(part.offsets) for part in parts)]
+        if is_fenced:
+            stream.wait_stream(torch.accelerator.current_stream(self._device))
+        with stream:
+            objects = self._upload(np.stack([block_ids, addresses], axis=1))
+            begin, ends = self._mark(stream), []
+            for stage in stages:
+                for cut in stage:
+                    tiles = self._tiles_of(is_urgent, parts[cut.part].group_index, cut.spans)
+                    launch(objects, firsts[cut.part] + cut.first, cut.end - cut.first, tiles)
+                ends.append(self._mark(stream))
+        return _StreamLoad(begin, ends)
+
+    def _mark(self, stream: torch.Stream) -> torch.Event:
+        event = torch.Event(self._device, enable_timing=True)
+        event.record(stream)
+        return event
+
+    def _tiles_of(self, is_urgent: bool, group_index: int, spans: Spans) -> torch.Tensor:
+        # Each stream has its own tables, because it does not wait for uploads of the other.
+        key = is_urgent, group_index, spans
+        if key not in self._tiles:
+            self._tiles[key] = self._upload(tile_table(self._memory.layout(group_index), spans))
+        return self._tiles[key]
+
+    def _upload(self, table: Int64Array) -> torch.Tensor:
+        return torch.from_numpy(table).pin_memory().to(self._device, non_blocking=True)
+
+    def _address(self, memory: torch.Tensor) -> int:
+        """Returns where the device sees host memory. Triton raises if that is not pinned."""
+        address = torch.zeros(1, dtype=torch.int64, device=self._device)
+        kernels.find_address[(1,)](memory, address)
+        return int(address)
+
+    def _prove(self) -> None:
+        """Loads two random objects into a scratch buffer, and compares every byte."""
+        size = 3 * kernels.TILE_BYTES + 5 * kernels.UNIT_BYTES
+        noise = np.random.default_rng(0).integers(1, 256, (2, size), dtype=np.uint8)
+        source = torch.from_numpy(noise).pin_memory()
+        target = torch.zeros((3, size), dtype=torch.uint8, device=self._device)
+        layout = ObjectLayout(0, 3, [target.data_ptr()], [size], [size])
+        addresses = [self._address(one) // kernels.UNIT_BYTES for one in source]
+        objects = self._upload(np.stack([[2, 0], addresses], axis=1))
+        launch(objects, 0, 2, self._upload(tile_table(layout, ((0, size),))))
+        loaded = target.cpu().numpy()
+        if (loaded[[2, 0]] != noise).any() or loaded[1].any():
+            raise BackendError("the kernel loaded other bytes than the pool holds")
+
+
+def tile_table(layout: ObjectLayout, spans: Spans) -> Int64Array:
+    """Returns the tiles of these spans, in the kernel's units."""
+    return tiles_of(layout, spans, kernels.TILE_BYTES) // kernels.UNIT_BYTES
+
+
+def launch(objects: torch.Tensor, first: int, count: int, tiles: torch.Tensor) -> None:
+    """Queues ``load_tiles`` on the current stream."""
+    kernels.load_tiles[(kernels.PROGRAMS,)](
+        objects,
+        first,
+        count,
+        tiles,
+        len(tiles),
+        kernels.TILE_BYTES // 4,
+        kernels.TILES_AT_ONCE,
+        num_warps=kernels.WARPS,
+    )

@@ -1,0 +1,61 @@
+# SPDX-License-Identifier: Apache-2.0
+"""A Triton kernel that reads pinned host memory, and writes straight into KV memory.
+
+One layer of one block has a few dozen KiB, which is too little for a call to the copy engine.
+Import this module only if Triton is installed.
+"""
+
+from typing import Final
+
+import triton
+import triton.language as tl
+
+UNIT_BYTES: Final = 16
+"""The kernel counts addresses and sizes in this unit, so that Triton emits its widest loads."""
+
+TILE_BYTES: Final = 4 << 10
+TILES_AT_ONCE: Final = 16
+WARPS: Final = 16
+PROGRAMS: Final = 4
+"""Enough reads in flight to fill the bus. Each program takes a multiprocessor from the model."""
+
+
+@triton.jit(
+    do_not_specialize=["first", "object_count", "tile_count"],
+    do_not_specialize_on_alignment=["objects", "tiles"],
+)
+def load_tiles(  # type: ignore[no-untyped-def] # noqa: PLR0913 - as Triton wants it
+    objects,
+    first,
+    object_count,
+    tiles,
+    tile_count,
+    tile_words: tl.constexpr,
+    at_once: tl.constexpr,
+):
+    """Copies the same tiles of ``object_count`` objects, from object ``first`` on.
+
+    A row of ``objects`` is (block id, address of the object). A row of ``tiles`` is (address in
+    block 0, stride between blocks, offset in the object, size).
+    """
+    total = object_count * tile_count
+    words = tl.arange(0, tile_words)[None, :]
+    begin = tl.program_id(0) * at_once
+    while begin < total:
+        # Lanes beyond the end copy the last tile again.
+        index = tl.minimum(begin + tl.arange(0, at_once), total - 1)
+        of_object = objects + 2 * (first + index // tile_count)
+        of_tile = tiles + 4 * (index % tile_count)
+        target = 16 * (tl.load(of_tile) + tl.load(of_object) * tl.load(of_tile + 1))
+        source = 16 * (tl.load(of_object + 1) + tl.load(of_tile + 2))
+        inside = words < 4 * tl.load(of_tile + 3).to(tl.int32)[:, None]
+        from_words = tl.multiple_of(source[:, None].to(tl.pointer_type(tl.int32)) + words, (16, 16))
+        to_words = tl.multiple_of(target[:, None].to(tl.pointer_type(tl.int32)) + words, (16, 16))
+        tl.store(to_words, tl.load(from_words, mask=inside), mask=inside)
+        begin += tl.num_programs(0) * at_once
+
+
+@triton.jit(do_not_specialize_on_alignment=["memory", "address"])
+def find_address(memory, address):  # type: ignore[no-untyped-def]
+    """Writes the address at which the device sees ``memory``. On ROCm, it is not the host's."""
+    tl.store(address, memory.to(tl.int64))

@@ -1,0 +1,106 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Predicts how long a copy and a step will take, from those that the engine has run."""
+
+import logging
+import math
+import statistics
+from collections import defaultdict, deque
+from typing import Final
+
+logger = logging.getLogger(__name__)
+
+DELAY_S: Final = 0.010
+"""By these predictions, a load makes a step longer by at most this much."""
+
+PAUSE_S: Final = 10.0
+_PAUSE_MAX_S: Final = 600.0
+"""Overlap pauses after a slow copy. The pause doubles while copies stay slow."""
+
+_SLOW_FACTOR: Final = 3.0
+"""Two loads that share the bus take twice as long, and that is no reason to pause."""
+
+_DECAY: Final = 0.7
+_STEPS_KEPT: Final = 9
+_STEPS_NEEDED: Final = 3
+
+
+class CopyRate:
+    """Seconds for each block, as the workers have measured them.
+
+    Attributes:
+        early_share: Share of the last load's bytes that had to arrive before the step.
+        pauses: How often overlap has paused.
+    """
+
+    def __init__(self) -> None:
+        self.early_share = 0.0
+        self.pauses = 0
+        self._best_s = math.inf
+        # Sums, so that short loads count little: they mostly measure the time to start.
+        self._seconds = self._blocks = 0.0
+        self._pause_s = PAUSE_S
+        self._resume_s = -math.inf
+
+    def is_usable(self, now_s: float) -> bool:
+        """Returns whether a load has been measured, and overlap is not paused."""
+        return self._best_s < math.inf and now_s >= self._resume_s
+
+    def predict_s(self, blocks: int) -> float:
+        return blocks * (self._seconds / self._blocks if self._blocks else self._best_s)
+
+    def note_plain(self, blocks: int, seconds: float) -> None:
+        """Records a load between steps. It may have queued or read a disk, so it is a bound."""
+        self._best_s = min(self._best_s, seconds / blocks)
+
+    def note_layered(self, blocks: int, seconds: float, now_s: float) -> None:
+        """Records a load in stages, and pauses overlap if it was slow."""
+        best_s = self._best_s * blocks
+        self.note_plain(blocks, seconds)
+        self._seconds = self._seconds * _DECAY + seconds
+        self._blocks = self._blocks * _DECAY + blocks
+        if now_s < self._resume_s:
+            return
+        if seconds <= _SLOW_FACTOR * best_s + DELAY_S:
+            self._pause_s = PAUSE_S
+            return
+        logger.warning(
+            "a load took %.0f ms instead of %.0f; loads run between steps for the next %.0f s",
+            1000 * seconds,
+            1000 * best_s,
+            self._pause_s,
+        )
+        self.pauses += 1
+        self._resume_s = now_s + self._pause_s
+        self._pause_s = min(2 * self._pause_s, _PAUSE_MAX_S)
+
+
+class StepTimes:
+    """Seconds for a step, by its tokens. ``depth`` steps are under way at a time."""
+
+    def __init__(self, depth: int) -> None:
+        self._under_way = deque([0] * (depth + 1), maxlen=depth + 1)
+        self._last_s = 0.0
+        # (tokens, seconds) of recent steps, by the power of two of their tokens.
+        self._steps: defaultdict[int, deque[tuple[int, float]]] = defaultdict(
+            lambda: deque(maxlen=_STEPS_KEPT)
+        )
+
+    def note(self, tokens: int, now_s: float) -> None:
+        """Records that vLLM plans a step. Give 0 for one that is idle or waits for a load."""
+        under_way = self._under_way
+        if all(under_way):
+            # A busy engine plans a step when the oldest one under way has ended.
+            ended = under_way[1]
+            self._steps[ended.bit_length()].append((ended, now_s - self._last_s))
+        under_way.append(tokens)
+        self._last_s = now_s
+
+    def predict_s(self, tokens: int) -> float:
+        """Returns a low estimate: the quickest kind of step, or the best rate for these tokens."""
+        kinds = [steps for steps in self._steps.values() if len(steps) >= _STEPS_NEEDED]
+        if not kinds:
+            return 0.0
+        shortest_s = min(statistics.median_low(s for _, s in steps) for steps in kinds)
+        token_s = min(statistics.median_low(s / count for count, s in steps) for steps in kinds)
+        most_tokens = max(steps[-1][0] for steps in kinds)
+        return max(shortest_s, token_s * min(tokens, most_tokens))
