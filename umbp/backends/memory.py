@@ -34,8 +34,9 @@ from umbp.backends.cache.policies.priority import PriorityPolicy
 from umbp.backends.cache.server import CacheServer
 from umbp.backends.cache.tiered import TieredManager
 from umbp.backends.host import limits
-from umbp.backends.host.options import PoolOptions, dedup_option
+from umbp.backends.host.options import PoolOptions
 from umbp.backends.host.pool import HostCache, HostPool
+from umbp.backends.host.rocm import is_rocm
 from umbp.backends.shared_epoch import SharedEpoch
 from umbp.errors import BackendUnavailable, ConfigError
 from umbp.options import format_size, option
@@ -45,7 +46,12 @@ from umbp.options import format_size, option
 class MemoryOptions(PoolOptions):
     """Options of the ``memory`` backend."""
 
-    dedup_tp_replicated_kv: bool = dedup_option()
+    dedup_tp_replicated_kv: bool | None = option(
+        None,
+        help="Keep one copy of each block for all tensor-parallel ranks if they hold the same KV, "
+        "as with MLA models. Every rank then pins the whole pool. Default: true, but false on "
+        "ROCm, where this may fail for large pools.",
+    )
     eviction_policy: str = option(
         "prefix",
         help="What host memory evicts first. `prefix`: prompts that are unlikely to come back, and "
@@ -211,7 +217,8 @@ class MemoryBackend(Backend):
 
     @classmethod
     def keeps_one_copy(cls, options: MemoryOptions) -> bool:
-        return options.dedup_tp_replicated_kv
+        chosen = options.dedup_tp_replicated_kv
+        return not is_rocm() if chosen is None else chosen
 
     @classmethod
     def exclusive_bytes(cls, options: MemoryOptions, rank_count: int) -> int:
