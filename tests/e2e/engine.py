@@ -161,7 +161,7 @@ class Engine:
         if "kv_events_config" in arguments:
             arguments["kv_events_config"] = KVEventsConfig(**arguments["kv_events_config"])
         self._engine: Any = LLMEngine.from_engine_args(
-            EngineArgs(model=str(model), kv_transfer_config=transfer, **arguments)
+            EngineArgs(kv_transfer_config=transfer, **{"model": str(model)} | arguments)
         )
         self._client: Any = self._engine.engine_core
         self._outputs: dict[str, Any] = {}

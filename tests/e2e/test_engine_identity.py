@@ -29,18 +29,19 @@ PROJECTION = "model.layers.1.self_attn.o_proj.weight"
 def start(engines, tmp_path):
     """Ends the last engine, and starts another on the same disk."""
 
-    def start_engine(model="llama", *, folder="models", wrap=lambda one: one, **arguments):
+    def start_engine(tiny="llama", *, folder="models", wrap=lambda one: one, **arguments):
         engines.end_started()
         cores = sorted(os.sched_getaffinity(0))
         two_cores = {"VLLM_CPU_OMP_THREADS_BIND": f"{cores[0]}|{cores[-1]}"}
         settings = EngineSettings(
-            model=model,
+            model=tiny,
             options={"disk_path": str(tmp_path / "kv"), "disk_capacity_bytes": 1 << 28},
             arguments=arguments,
             environment=two_cores if "tensor_parallel_size" in arguments else {},
         )
         engine = engines.process()
         engine.run(log_start_line)
+        engine.run(use_hub_cache, tmp_path / "hub")
         engine.start(wrap(settings), tmp_path / folder)
         return engine
 
@@ -49,6 +50,21 @@ def start(engines, tmp_path):
 
 def write_llama(_, folder, seed):
     return make_model(folder, CONFIGS["llama"], seed=seed)
+
+
+def use_hub_cache(_, folder):
+    from huggingface_hub import constants
+
+    constants.HF_HUB_CACHE = str(folder)
+
+
+def publish(model, cache, commit):
+    """Leaves in Hugging Face's cache what a download of a new commit does. Returns its name."""
+    repository = cache / "models--team--tuned"
+    shutil.copytree(model, repository / "snapshots" / (commit * 40))
+    (repository / "refs").mkdir(exist_ok=True)
+    (repository / "refs" / "main").write_text(commit * 40)
+    return "team/tuned"
 
 
 def in_a_multi_connector(settings):
@@ -61,8 +77,9 @@ def in_a_multi_connector(settings):
     return attrs.evolve(settings, transfer=transfer, environment=variables)
 
 
-def test_only_the_same_weights_restore_wherever_they_are(start, tmp_path):
-    engine = start()
+def test_only_the_same_weights_restore_wherever_they_are(engines, start, tmp_path):
+    model = engines.process().run(write_llama, tmp_path / "models" / "llama", 0)
+    engine = start(model=publish(model, tmp_path / "hub", "1"))
     cold = engine.answer(TOKENS)
     assert "no KV on disk yet" in engine.log()
     later = prompt(205, seed=1501)
@@ -78,8 +95,8 @@ def test_only_the_same_weights_restore_wherever_they_are(start, tmp_path):
     assert engine.answer(later) == attrs.evolve(reloaded, external_tokens=COVERED)
 
     shutil.copytree(tmp_path / "models", tmp_path / "copy")
-    engine.run(change_tensor, tmp_path / "models" / "llama", PROJECTION)
-    engine = start()
+    engine.run(change_tensor, model, PROJECTION)
+    engine = start(model=publish(model, tmp_path / "hub", "2"))
     assert engine.answer(TOKENS).external_tokens == 0
     assert "which differs in weights.model.layers.*.self_attn.o_proj.weight\n" in engine.log()
 
@@ -100,16 +117,16 @@ def test_only_the_same_weights_restore_wherever_they_are(start, tmp_path):
 @pytest.mark.shared
 def test_the_weights_of_every_rank_count(start, tmp_path):
     two = {"tensor_parallel_size": 2, "distributed_executor_backend": "mp"}
-    cold = start(**two).answer(TOKENS)
+    cold = start(**two).answer(TOKENS, max_tokens=3)
     engine = start(**two)
-    assert engine.answer(TOKENS) == attrs.evolve(cold, external_tokens=COVERED)
+    assert engine.answer(TOKENS, max_tokens=3) == attrs.evolve(cold, external_tokens=COVERED)
     # Only rank 1 loads the last element.
     engine.run(change_tensor, tmp_path / "models" / "llama", PROJECTION)
     engine = start(**two)
-    assert engine.answer(TOKENS).external_tokens == 0
+    assert engine.answer(TOKENS[:40], max_tokens=1).external_tokens == 0
 
     assert engine.reset_all()
-    engine.answer(TOKENS)
+    engine.answer(TOKENS[:40], max_tokens=1)
     assert "has changed" not in engine.log()
     engine.workers(scale_first_norm, 1)
     assert engine.reset_all()
@@ -146,12 +163,18 @@ def test_an_adapter_is_known_by_its_content(start, tmp_path):
     assert ask("adapter", 1) == (second[0], COVERED)
 
     # vLLM keeps the adapter that it has loaded, so the KV of the new files is not for this request.
-    engine.run(write_adapter, tmp_path / "copy", 1)
     ask("copy", 2)
     engine.run(write_adapter, tmp_path / "copy", 2)
     assert ask("copy", 2)[0] == first[0]
     assert "the LoRA adapter with id 2 has changed" in engine.log()
     assert ask("copy", 2, load_inplace=True)[0] == second[0]
+
+    # vLLM has room for one adapter. After an eviction, it loads the new files.
+    engine.run(write_adapter, tmp_path / "copy", 1)
+    for _ in range(2):
+        assert ask("copy", 2)[0] == second[0]
+    ask("adapter", 1)
+    assert ask("copy", 2)[0] == first[0]
 
 
 @pytest.mark.shared

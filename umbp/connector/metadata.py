@@ -133,7 +133,7 @@ class StepMetadata(KVConnectorMetadata):
     # The rest is for ``umbp.connector.identity.changes``.
     was_reset: bool = False  # This engine has reset the cache since the last step.
     model_version: int = 0  # Of the last ``ModelChange`` that the scheduler has heard of.
-    adapters: Sequence[tuple[int, str]] = ()  # Id and content of new adapters in block hashes.
+    adapters: list[tuple[int, str]] = attrs.field(factory=list)  # Id and hashed content.
 
 
 @attrs.define

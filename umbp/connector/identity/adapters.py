@@ -40,13 +40,14 @@ class AdapterFiles:
     def identify(self, adapter: Any, *, ask_hub: bool) -> str | None:
         """Returns the fingerprint for a ``LoRARequest``, or None if its files cannot be read.
 
-        Without ``ask_hub``, an adapter from a hub keeps the commit that it had the last time.
+        Without ``ask_hub``, uses the folder of the last call, or else the adapter's path.
         """
         if not running.adapter_has_files(adapter):
             return None
         key = adapter.lora_int_id, adapter.lora_path
         try:
-            if ask_hub or key not in self._folders:
+            self._folders.setdefault(key, Path(adapter.lora_path).expanduser())
+            if ask_hub:
                 self._folders[key] = running.adapter_folder(adapter.lora_path)
             versions = _versions(self._folders[key])
             if not versions:
@@ -95,8 +96,9 @@ class AdapterHashes:
         key = adapter.lora_int_id, adapter.lora_path
         reading = self._reading.get(key)
         if reading is None or reading.done():
+            ask_hub = self._is_lasting and (reading is None or adapter.load_inplace)
             reading = self._reading[key] = self._readers.submit(
-                self._files.identify, adapter, ask_hub=adapter.load_inplace
+                self._files.identify, adapter, ask_hub=ask_hub
             )
         if self._may_wait:
             self._may_wait = bool(wait([reading], _WAIT_S).done)
@@ -119,7 +121,7 @@ class AdapterHashes:
         if content is None:
             # The workers may still have the adapter. No other engine knows a random name.
             content = known or secrets.token_hex(16)
-        elif content != known:
+        elif content != known or adapter.load_inplace:
             self._untold.append((adapter.lora_int_id, content))
         self._contents[adapter.lora_int_id] = content
         if self._is_lasting or self._first_at.setdefault(adapter.lora_path, content) != content:
@@ -129,7 +131,7 @@ class AdapterHashes:
         self._waiting.pop(request_id, None)
 
     def end_step(self) -> list[tuple[int, str]]:
-        """Returns the id and content of each adapter that the workers have not heard of."""
+        """Returns the id and content of each adapter that is new, or that vLLM loads again."""
         untold, self._untold, self._may_wait = self._untold, [], True
         return untold
 

@@ -38,7 +38,7 @@ class ModelWatch:
         self._hashed: dict[int, str] = {}
         self._epoch: int | None = None
         self._has_computed = False  # In this epoch.
-        self._must_check = False
+        self._outdated: set[int] = set()  # The two differ.
         self._reason: str | None = None
         self._version = 0
         self._unreported: ModelChange | None = None
@@ -55,8 +55,13 @@ class ModelWatch:
             self._epoch, self._has_computed = metadata.epoch, False
         for adapter_id, content in metadata.adapters:
             self._note_adapter(self._hashed, adapter_id, content)
-        if metadata.was_reset or self._must_check:
+        if self._outdated:
+            # When vLLM needs an evicted adapter again, it loads the new files.
+            for adapter_id in self._outdated - self._worker.list_loras():
+                self._note_adapter(self._loaded, adapter_id, self._hashed[adapter_id])
+        if metadata.was_reset or self._side.may_refuse:
             self._check_weights()
+            self._side.may_refuse = False
         if metadata.model_version and self._is_shared:
             self._is_shared = False
             self._side.follows_shared_epoch = False
@@ -86,11 +91,10 @@ class ModelWatch:
             self._unreported = ModelChange(self._version, self._has_computed, reason)
 
     def _check_later(self) -> None:
-        self._must_check = True
+        self._side.may_refuse = self._is_shared
 
     def _check_weights(self) -> None:
         """Finds weights that were written directly. Whoever does that resets the cache, too."""
-        self._must_check = False
         if not self._is_shared or not self._fingerprints:
             return
         changed = []
@@ -104,13 +108,17 @@ class ModelWatch:
     def _load_adapter(self, load: Callable[[Any], Any], lora_request: Any) -> Any:
         before = self._files.identify(lora_request, ask_hub=True)
         loaded = load(lora_request)
-        is_steady = before == self._files.identify(lora_request, ask_hub=True)
+        is_steady = before == self._files.identify(lora_request, ask_hub=self._is_shared)
         content = before if before and is_steady else secrets.token_hex(16)
-        self._note_adapter(self._loaded, lora_request.lora_int_id, content)
+        if content != self._loaded.get(lora_request.lora_int_id):
+            self._note_adapter(self._loaded, lora_request.lora_int_id, content)
         return loaded
 
     def _note_adapter(self, contents: dict[int, str], adapter_id: int, content: str) -> None:
         known = {self._loaded.get(adapter_id), self._hashed.get(adapter_id)}
-        if contents.get(adapter_id) != content and known - {None, content}:
+        if known - {None, content}:
             self._changed(f"the LoRA adapter with id {adapter_id} has changed")
         contents[adapter_id] = content
+        self._outdated.discard(adapter_id)
+        if self._loaded.get(adapter_id, content) != self._hashed.get(adapter_id, content):
+            self._outdated.add(adapter_id)

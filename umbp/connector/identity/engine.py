@@ -147,7 +147,8 @@ def _weights_by_kind(
         for name, fingerprint in sorted(of_model.fingerprints.items())
     )
     for role, (_, model) in model_parts(configured, vllm_config).items():
-        if role == "draft_model" and role not in weights and model is vllm_config.model_config:
+        has_own_files = role == "model" or model.model != vllm_config.model_config.model
+        if role not in weights and not has_own_files:
             continue  # A drafter without weights, such as n-grams.
         if unread := _unread(weights.get(role), model):
             found[f"files of {role}"] = _files_digest(config, vllm_config, model, unread)

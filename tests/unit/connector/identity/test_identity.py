@@ -69,7 +69,7 @@ def manifest_of(vllm_config, key_namespace=""):
         ({"hf_overrides": {"rms_norm_eps": 0.1}}, "model.config"),
         ({"max_model_len": 256}, "settings.model_config.max_model_len"),
         ({"disable_sliding_window": True}, "settings.model_config.disable_sliding_window"),
-        ({"mamba_ssm_cache_dtype": "float32"}, "settings.cache_config.mamba_ssm_cache_dtype"),
+        ({"mamba_cache_dtype": "float32"}, "settings.cache_config.mamba_cache_dtype"),
         ({"additional_config": {"of_a_plugin": 1}}, "settings.additional_config.of_a_plugin"),
         (
             {"attention_config": {"use_non_causal": True}},
