@@ -43,6 +43,14 @@ def doctor(
     ] = "sha256",
     show_all: Annotated[bool, typer.Option("--all", help="Show checks that do not apply.")] = False,
     as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False,
+    gpu: Annotated[
+        bool,
+        typer.Option(
+            "--gpu",
+            help="Also store and load random blocks on each rank's GPU, compare the bytes, and"
+            " print the rates.",
+        ),
+    ] = False,
 ) -> int:
     """Check this machine and a configuration before an engine starts.
 
@@ -50,6 +58,7 @@ def doctor(
     same environment variables. Exit status 0: no check failed; 1: at least one check failed.
     """
     from umbp.doctor.finding import Level
+    from umbp.doctor.gpu import examine_gpus
     from umbp.doctor.host import Host
     from umbp.doctor.plan import read_plan
     from umbp.doctor.table import examine
@@ -60,7 +69,10 @@ def doctor(
         hash_algorithm=prefix_caching_hash_algo,
         model=model,
     )
-    findings = examine(Host(), plan)
+    host = Host()
+    findings = examine(host, plan)
+    if gpu:
+        findings += examine_gpus(host, plan, lambda text: print(text, file=sys.stderr))
     if as_json:
         print(json.dumps(to_json(findings), indent=2))
     else:
