@@ -33,6 +33,7 @@ from umbp.connector.identity.engine import identify_scheduler, identify_worker
 from umbp.connector.metadata import StepMetadata, WorkerMetadata
 from umbp.connector.namespace import digest, manifest
 from umbp.connector.plugin import advise_new_name, register_class
+from umbp.connector.reporting.disk_speed import DiskSpeedWatch
 from umbp.connector.reporting.kv_events import KVEvents, event_groups
 from umbp.connector.reporting.prom import UMBPPromMetrics
 from umbp.connector.reporting.reports import SchedulerReports, WorkerReports
@@ -91,6 +92,7 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
         self._cache_hit_source = vllm_compat.hit_source(self._hit_source)
         self._reports: SchedulerReports | WorkerReports | None = None
         self._kv_events: KVEvents | None = None
+        self._disk_speed: DiskSpeedWatch | None = None
         self._worker_parts: WorkerParts | None = None
         self._sparse_groups = sparse_groups(kv_cache_config)
         self._process_id = os.getpid()
@@ -246,6 +248,7 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
     def build_connector_meta(self, scheduler_output: Any) -> StepMetadata:
         """Plans the step's stores. Returns all new transfers, which vLLM sends to the workers."""
         metadata = self.scheduler_side.step_metadata(scheduler_output)
+        metadata.token_count = scheduler_output.total_num_scheduled_tokens
         metadata.is_idle = not scheduler_output.total_num_scheduled_tokens
         metadata.model_version = self.scheduler_side.model_version
         metadata.was_reset, self._was_reset = self._was_reset, False
@@ -321,6 +324,7 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
         self.worker_side = self._worker_parts.register(kv_caches, self._kv_cache_config)
         if worker is not None:
             self._model_watch = ModelWatch(worker, self.worker_side, weights)
+        self._disk_speed = self._worker_parts.disk_speed
         self._reports = WorkerReports(self.worker_side, self._backend_name, self._hit_source)
 
     def unregister_kv_caches(self) -> None:
@@ -337,6 +341,8 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
         super().bind_connector_metadata(connector_metadata)
         if self._model_watch is not None:
             self._model_watch.begin_step(connector_metadata)
+        if self._disk_speed is not None:
+            self._disk_speed.note_step(connector_metadata.token_count)
         self.worker_side.take_metadata(connector_metadata)
 
     def start_load_kv(self, forward_context: Any, **kwargs: Any) -> None:

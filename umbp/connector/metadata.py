@@ -126,6 +126,7 @@ class StepMetadata(KVConnectorMetadata):
     # Loads that must fail at once, because vLLM waits for them.
     refused: list[TransferPlan] = attrs.field(factory=list)
     is_idle: bool = False  # The step computes nothing.
+    token_count: int = 0  # How many tokens the step computes.
     refreshes: list[RefreshPlan] = attrs.field(factory=list)  # Come before the stores.
     last_pin_id: int = 0  # Pins up to this one end, unless a load of this step takes them.
     unread: list[int] = attrs.field(factory=list)  # Loads that this step need not wait for.

@@ -193,11 +193,11 @@ def frees_wait_for_steps(vllm_config: Any, kv_cache_config: Any) -> bool:
         vllm_config.max_concurrent_batches > 1
         and _engine_config(vllm_config).kv_transfer_config.is_kv_consumer
         and vllm_config.speculative_config is None
-        and all(map(_keeps_blocks, kv_cache_config.kv_cache_groups))
+        and all(map(keeps_blocks, kv_cache_config.kv_cache_groups))
     )
 
 
-def _keeps_blocks(group: Any) -> bool:
+def keeps_blocks(group: Any) -> bool:
     """Returns whether a running request keeps all its blocks, as with full attention."""
     # Compare names, because subclasses of these classes drop blocks.
     managed = manager_config(group)

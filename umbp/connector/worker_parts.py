@@ -23,9 +23,11 @@ from umbp.connector.layout import kv_memory, layer_spans
 from umbp.connector.overlap.engine import hooked_layers, pass_kind, wants_overlap
 from umbp.connector.overlap.loads import LayerLoads
 from umbp.connector.overlap.stages import LayerStages
+from umbp.connector.reporting.disk_speed import DiskSpeedWatch
 from umbp.connector.support import (
     frees_wait_for_steps,
     has_state,
+    keeps_blocks,
     loads_may_arrive,
     recomputes_failed_loads,
 )
@@ -50,6 +52,7 @@ class WorkerParts:
     _pin_server: PinServer | None = attrs.field(default=None, init=False)
     _memory: KVMemory = attrs.field(default=KVMemory((), ()), init=False)
     _side: WorkerSide | None = attrs.field(default=None, init=False)
+    disk_speed: DiskSpeedWatch | None = attrs.field(default=None, init=False)
     _identity_summary: str = attrs.field(default="", init=False)
 
     def identify_as(self, identity: Identity) -> None:
@@ -88,6 +91,7 @@ class WorkerParts:
         if overlaps and self._config.backend.pool_in_worker:
             self._side.layers = self._open_layers(self._side, kv_caches, kv_cache_config)
         if self._rank == 0:
+            self.disk_speed = self._watch_disk(self._side, kv_cache_config)
             logger.info("%s%s", self._summary(self._side, kv_cache_config), self._identity_summary)
         return self._side
 
@@ -108,6 +112,17 @@ class WorkerParts:
         # As for any job: it may queue for this long, and then run for as long again.
         timeout_s = 2 * self._config.options.timeout_ms / 1000
         return LayerLoads(pins, stages, pass_kind, timeout_s, time.monotonic)
+
+    def _watch_disk(self, side: WorkerSide, kv_cache_config: Any) -> DiskSpeedWatch | None:
+        if not side.pool_stats().disk:
+            return None
+        # Of a window or a recurrent state, a load reads only the end.
+        token_bytes = sum(
+            layout.object_bytes / tokens_per_block(group, self._vllm_config.parallel_config)
+            for layout in self._memory.layouts
+            if keeps_blocks(group := kv_cache_config.kv_cache_groups[layout.group_index])
+        )
+        return DiskSpeedWatch(token_bytes, lambda: side.pool_stats().disk)
 
     def _summary(self, side: WorkerSide, kv_cache_config: Any) -> str:
         """Returns the line that umbp logs when the engine is ready."""

@@ -17,12 +17,21 @@ _READING_US_MIN: Final = 1_000_000
 
 
 class DiskSpeedWatch:
-    """Compares two rates. ``token_bytes`` is how much a load reads for each token."""
+    """Compares the two rates.
 
-    def __init__(self, token_bytes: float, clock: Callable[[], float] = time.monotonic) -> None:
+    ``token_bytes`` is how much a load reads for each token. ``counts`` returns ``PoolStats.disk``.
+    """
+
+    def __init__(
+        self,
+        token_bytes: float,
+        counts: Callable[[], Mapping[str, int]],
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self._counts = counts
         self._token_bytes = token_bytes
         self._clock = clock
-        self._is_watching = token_bytes > 0
+        self._is_watching = "disk_reading_us" in counts()
         # When each of the last steps began, and how many tokens all steps before it had.
         self._steps: deque[tuple[float, int]] = deque(maxlen=_STEPS_KEPT)
         self._token_count = 0
@@ -40,13 +49,11 @@ class DiskSpeedWatch:
                 self._computed_per_s = max(self._computed_per_s, ended / (now_s - begun_s))
         self._steps.append((now_s, self._token_count))
         self._token_count += token_count
+        if self._computed_per_s:
+            self._judge(self._counts())
 
-    def note_disk(self, counts: Mapping[str, int]) -> None:
-        """Judges the reads since the last judgement. ``counts`` is ``PoolStats.disk``."""
-        if "disk_reading_us" not in counts:
-            self._is_watching = False
-        if not self._is_watching or not self._computed_per_s:
-            return
+    def _judge(self, counts: Mapping[str, int]) -> None:
+        """Judges the reads since the last judgement."""
         totals = counts["bytes_read_from_disk"], counts["disk_reading_us"]
         read_bytes, reading_us = totals[0] - self._judged[0], totals[1] - self._judged[1]
         if reading_us < _READING_US_MIN:
