@@ -7,7 +7,6 @@ from typing import Final
 
 from umbp.backends.base import (
     LookupAnswer,
-    LookupClient,
     LookupPart,
     LookupQuestion,
     SchedulerSite,
@@ -43,7 +42,7 @@ class LookupRig:
             ]
             site = SchedulerSite(_SPACE.namespace, rank_count, INSTANCE, int(patience_s * 1000))
             client = harness.open_lookup(site)
-            is_old = is_of_api_1(self.ranks[0].pool) or not isinstance(client, LookupClient)
+            is_old = is_of_api_1(self.ranks[0].pool)
             self.client = WatchedClient(OldClient(client) if is_old else client, patience_s)
             opening.callback(self.client.close)
             self._opened = opening.pop_all()
