@@ -80,3 +80,11 @@ def test_configuration_error_of_the_engine_is_one_line(tmp_path: Path) -> None:
     assert "a pool of 97.6 KiB per rank cannot hold one KV block" in done.stderr
     assert done.stderr.count("\n") == 1
     assert outcome is None
+
+
+def test_the_hybrid_demo_restores_recurrent_state(tmp_path: Path) -> None:
+    model = ("--model", "hybrid", "--model-dir", str(tmp_path / "model"))
+    done, outcome = run_demo(tmp_path, *model, "--max-tokens", "6")
+    assert done.returncode == 0, done.stdout + done.stderr
+    restored = outcome["runs"][2]
+    assert (restored["external_token_count"], len(restored["answer_token_ids"])) == (688, 6)

@@ -108,10 +108,10 @@ def cache_directory() -> Path:
     return base / "umbp"
 
 
-def run_with_log(name: str, work: Callable[["Console"], T]) -> T:
+def run_with_log(name: str, work: Callable[["Console"], T], *, keep: bool = False) -> T:
     """Calls ``work`` with a console that prints to the terminal. Other output goes to a log file.
 
-    Removes the log file if ``work`` succeeds, or if an ``UmbpError`` explains the failure.
+    Without ``keep``, removes the log if ``work`` succeeds or an ``UmbpError`` explains the failure.
     """
     directory = cache_directory()
     log_file = directory / f"{name}-{os.getpid()}.log"
@@ -132,7 +132,7 @@ def run_with_log(name: str, work: Callable[["Console"], T]) -> T:
         except Exception as error:
             mistake = _umbp_error(error)
             if mistake is not None:
-                log_file.unlink()
+                _dispose(log_file, console, keep)
                 raise mistake from error
             with log_file.open("a", encoding="utf-8") as log:
                 traceback.print_exc(file=log)
@@ -140,8 +140,15 @@ def run_with_log(name: str, work: Callable[["Console"], T]) -> T:
             console.print("\n".join(lines[-_LOG_TAIL_LINES:]), markup=False)
             message = str(error).partition("\n")[0]
             raise RunFailed(f"{type(error).__name__}: {message} (log: {log_file})") from error
-    log_file.unlink()
+        _dispose(log_file, console, keep)
     return result
+
+
+def _dispose(log_file: Path, console: "Console", keep: bool) -> None:
+    if keep:
+        console.print(f"log of the engine: {log_file}", markup=False, soft_wrap=True)
+    else:
+        log_file.unlink()
 
 
 def _umbp_error(error: BaseException | None) -> UmbpError | None:

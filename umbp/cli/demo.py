@@ -5,7 +5,6 @@ The demo empties vLLM's prefix cache before the third run. So the third run can 
 umbp restores.
 """
 
-import json
 import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -14,9 +13,9 @@ from typing import TYPE_CHECKING, Any, Final
 import attrs
 
 from umbp.cli import engine
-from umbp.cli.chat_model import fetch_model
+from umbp.cli.arguments import check_output, write_json
 from umbp.cli.console import RunFailed, new_table, run_with_log, step
-from umbp.cli.demo_text import ACCESS_CODE, QUESTION, fit_prompt
+from umbp.cli.demo_models import DemoModel
 from umbp.connector.config import read_options
 from umbp.errors import ConfigError
 from umbp.options import format_size
@@ -30,7 +29,19 @@ RESTORED: Final = "restored"
 
 _SETTLE_TIMEOUT_S: Final = 60.0
 _WARM_UP_TOKENS: Final = 64
-_ANSWER_TOKENS: Final = 48
+
+
+@attrs.frozen(kw_only=True)
+class DemoSettings:
+    """The arguments of ``umbp demo``. ``options`` is ``kv_connector_extra_config``."""
+
+    options: Mapping[str, Any]
+    model: DemoModel
+    model_directory: Path | None
+    prompt_tokens: int
+    max_tokens: int
+    json_file: Path | None
+    keep_logs: bool
 
 
 @attrs.frozen
@@ -42,59 +53,68 @@ class Run:
     stored_bytes: int
     loaded_bytes: int
 
-    def as_json(self) -> dict[str, Any]:
+    def hit_source(self, backend: str) -> str:
+        local = "GPU cache" if self.request.local_token_count else "none"
+        return backend if self.request.external_token_count else local
+
+    def as_json(self, backend: str, cold: "Run") -> dict[str, Any]:
         values = attrs.asdict(self)
         request: dict[str, Any] = values.pop("request")
+        values["hit_source"] = self.hit_source(backend)
+        values["answer_identical"] = self.request.answer_token_ids == cold.request.answer_token_ids
         return values | request
 
 
-def run_demo(
-    connector_options: Mapping[str, Any],
-    prompt_tokens: int,
-    model: str,
-    json_file: Path | None,
-) -> int:
+def run_demo(settings: DemoSettings) -> int:
+    connector_options, model, json_file = settings.options, settings.model, settings.json_file
     # Check now. Otherwise, these errors would appear only after minutes.
     engine.check_installed()
     options, backend, _ = read_options(connector_options)
     backend.check_available()
-    longest = engine.MODEL_TOKENS_MAX - _ANSWER_TOKENS
-    if prompt_tokens > longest:
-        raise ConfigError(f"--prompt-tokens is {prompt_tokens}; the model takes at most {longest}")
-    if json_file is not None and not json_file.absolute().parent.is_dir():
-        raise ConfigError(f"--json {json_file}: its folder does not exist, create it")
+    longest = max(0, engine.MODEL_TOKENS_MAX - settings.max_tokens)
+    if settings.prompt_tokens > longest:
+        raise ConfigError(
+            f"--prompt-tokens is {settings.prompt_tokens}; with --max-tokens "
+            f"{settings.max_tokens}, the model takes at most {longest}"
+        )
+    check_output("--json", json_file)
 
     def demonstrate(console: "Console") -> None:
-        folder = fetch_model(model, console)
+        folder = model.provide(settings.model_directory, console)
         has_disk = "disk_path" in connector_options
 
         def start() -> engine.DemoEngine:
             with step(console, f"starting vLLM with umbp, backend {options.backend}"):
-                return engine.DemoEngine(folder, connector_options)
+                return model.start(folder, connector_options)
 
         started = start()
         try:
             if has_disk and not started.drop_prefix_cache(reset_connector=True):
                 raise RunFailed("umbp did not forget what earlier engines have stored")
-            runs = _three_runs(started, prompt_tokens, console)
+            runs = _three_runs(started, settings, console)
             failure = failed_condition(runs)
             _print_runs(console, runs, options.backend)
+            lines = model.answer_lines([run.request for run in runs])
+            console.print("\n".join(["", *lines]), markup=False)
             if json_file is not None:
                 result = {
+                    "model": model.name,
+                    "backend": options.backend,
+                    "question": model.question,
                     "failed_condition": failure,
-                    "runs": [run.as_json() for run in runs],
+                    "runs": [run.as_json(options.backend, runs[0]) for run in runs],
                     "counters": started.counters(),
                 }
-                json_file.write_text(json.dumps(result, indent=2) + "\n", encoding="utf-8")
+                write_json(json_file, result)
         finally:
             started.close()
         if failure is not None:
             raise RunFailed(failure)
         if has_disk:
-            _restore_from_disk(start(), prompt_tokens, runs[-1], console)
+            _restore_from_disk(start(), settings, runs[-1], console)
 
     try:
-        run_with_log("demo", demonstrate)
+        run_with_log("demo", demonstrate, keep=settings.keep_logs)
     except RunFailed as error:
         print(f"umbp demo: {error}", file=sys.stderr)
         return 1
@@ -102,13 +122,13 @@ def run_demo(
 
 
 def _restore_from_disk(
-    started: engine.DemoEngine, prompt_tokens: int, expected: Run, console: "Console"
+    started: engine.DemoEngine, settings: DemoSettings, expected: Run, console: "Console"
 ) -> None:
     """Answers the prompt with a new engine, and compares the result with an earlier run."""
     try:
         with step(console, "run: restored from disk by a new engine"):
-            prompt = fit_prompt(prompt_tokens, started.encode_chat)
-            found = _run("from disk", started, prompt, _ANSWER_TOKENS).request
+            prompt = settings.model.prompt(settings.prompt_tokens, started)
+            found = _run("from disk", started, prompt, settings.max_tokens).request
     finally:
         started.close()
     if found.external_token_count != expected.request.external_token_count:
@@ -119,12 +139,14 @@ def _restore_from_disk(
 
 
 def _three_runs(
-    started: engine.DemoEngine, prompt_tokens: int, console: "Console"
+    started: engine.DemoEngine, settings: DemoSettings, console: "Console"
 ) -> Sequence[Run]:
     try:
-        prompt = fit_prompt(prompt_tokens, started.encode_chat)
+        prompt = settings.model.prompt(settings.prompt_tokens, started)
     except ValueError as error:
-        raise ConfigError(f"--prompt-tokens {prompt_tokens} is too few: {error}") from error
+        raise ConfigError(
+            f"--prompt-tokens {settings.prompt_tokens} is too few: {error}"
+        ) from error
     with step(console, "warming up"):
         # The first forward pass of a process is slow. These tokens are the end of the prompt, so no
         # later run finds them at its beginning.
@@ -134,7 +156,7 @@ def _three_runs(
         if name == RESTORED and not started.drop_prefix_cache():
             raise RunFailed("vLLM did not empty its prefix cache: a block is still in use")
         with step(console, f"run: {name}, {len(prompt)} tokens"):
-            runs.append(_run(name, started, prompt, _ANSWER_TOKENS))
+            runs.append(_run(name, started, prompt, settings.max_tokens))
     return runs
 
 
@@ -179,7 +201,6 @@ def _print_runs(console: "Console", runs: Sequence[Run], backend: str) -> None:
     for run in runs:
         request = run.request
         moved = {"stored": run.stored_bytes, "loaded": run.loaded_bytes}
-        local = "GPU cache" if request.local_token_count else "none"
         table.add_row(
             run.name,
             str(request.prompt_token_count),
@@ -188,7 +209,7 @@ def _print_runs(console: "Console", runs: Sequence[Run], backend: str) -> None:
             f"{request.first_token_s * 1000:.0f} ms",
             "\n".join(f"{format_size(size)} {what}" for what, size in moved.items() if size)
             or "none",
-            backend if request.external_token_count else local,
+            run.hit_source(backend),
             "-"
             if request is cold
             else "yes"
@@ -197,8 +218,3 @@ def _print_runs(console: "Console", runs: Sequence[Run], backend: str) -> None:
         )
     console.print()
     console.print(table)
-    console.print(f"\nQuestion: {QUESTION}")
-    for text in dict.fromkeys(run.request.answer_text.strip() for run in runs):
-        console.print(f"Answer:   {text}", markup=False)
-    if ACCESS_CODE not in runs[-1].request.answer_text:
-        console.print(f"(The document says {ACCESS_CODE}; the model is small and can be wrong.)")

@@ -8,7 +8,6 @@ Exit status: 0 if all went well; 1 if the command found a problem, such as a fai
 arguments or the configuration cannot work; 130 after Ctrl-C.
 """
 
-import json
 import os
 import platform
 import sys
@@ -19,6 +18,7 @@ from typing import Annotated, Any, Final
 import typer
 
 import umbp
+from umbp.cli.arguments import key_value
 from umbp.cli.chat_model import MODEL
 from umbp.cli.disk import disk
 from umbp.cli.doctor import doctor
@@ -26,6 +26,7 @@ from umbp.cli.explain import explain
 from umbp.cli.listing import backends, options
 from umbp.cli.mori_setup import mori_setup
 from umbp.cli.serve import serve
+from umbp.cli.sim import sim
 from umbp.cli.size import size
 from umbp.cli.trace import trace
 from umbp.errors import ConfigError, UmbpError
@@ -79,10 +80,22 @@ def demo(
     prompt_tokens: Annotated[
         int, typer.Option(min=1, metavar="N", help="Longest prompt, in tokens.")
     ] = 3000,
+    max_tokens: Annotated[
+        int, typer.Option(min=1, metavar="N", help="Longest answer, in tokens.")
+    ] = 48,
     model: Annotated[
         str,
-        typer.Option(metavar="MODEL", help="A chat model: its name on Hugging Face, or a folder."),
+        typer.Option(
+            metavar="MODEL",
+            help="A chat model: its name on Hugging Face, or a folder. `chat` is the default."
+            " `hybrid` is a tiny model with recurrent state, and needs no download.",
+        ),
     ] = MODEL,
+    model_dir: Annotated[
+        Path | None,
+        typer.Option(metavar="DIR", help="Use the model in DIR. If DIR is empty, write it there."),
+    ] = None,
+    keep_logs: Annotated[bool, typer.Option("--keep-logs", help="Keep vLLM's log.")] = False,
     json_file: Annotated[
         Path | None, typer.Option("--json", metavar="FILE", help="Also write the result as JSON.")
     ] = None,
@@ -99,28 +112,29 @@ def demo(
     from KV that umbp stored and restored. Exit status 0: the answers are equal, and umbp restored
     as many tokens as the prefix cache had.
     """
-    options = dict(_key_value(text) for text in option or ())
+    options = dict(map(key_value, option or ()))
+    if "backend" in options:
+        raise ConfigError(f"--option backend={options['backend']}: name the backend with --backend")
     if disk is not None:
         options = {"disk_capacity_bytes": 4 << 30, **options, "disk_path": str(disk.absolute())}
-    from umbp.cli.demo import run_demo
+    from umbp.cli.demo import DemoSettings, run_demo
+    from umbp.cli.demo_models import demo_model
     from umbp.cli.engine import connector_options
 
-    return run_demo(connector_options(backend, options), prompt_tokens, model, json_file)
+    return run_demo(
+        DemoSettings(
+            options=connector_options(backend, options),
+            model=demo_model(model),
+            model_directory=model_dir,
+            prompt_tokens=prompt_tokens,
+            max_tokens=max_tokens,
+            json_file=json_file,
+            keep_logs=keep_logs,
+        )
+    )
 
 
-def _key_value(text: str) -> tuple[str, Any]:
-    name, equals, value = text.partition("=")
-    if not equals or not name:
-        raise ConfigError(f"--option {text!r} is not of the form KEY=VALUE")
-    if name == "backend":
-        raise ConfigError(f"--option {text!r}: name the backend with --backend")
-    try:
-        return name, json.loads(value)
-    except ValueError:
-        return name, value
-
-
-for command in (demo, doctor, disk, size, explain, trace, backends, options, mori_setup):
+for command in (demo, doctor, disk, size, explain, trace, sim, backends, options, mori_setup):
     app.command()(command)
 app.add_typer(serve, name="serve")
 

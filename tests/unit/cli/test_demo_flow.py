@@ -13,7 +13,7 @@ from typing import Any
 import attrs
 import pytest
 
-from umbp.cli import engine
+from umbp.cli import chat_model, demo_models, engine
 from umbp.cli.demo_text import ACCESS_CODE
 from umbp.cli.engine import RequestRecord
 from umbp.cli.main import main
@@ -32,6 +32,7 @@ class FakeEngine:
     faults: frozenset[str] = frozenset()
     local: bool = False
     runs: int = 0
+    max_tokens: int = 0
     closed: bool = False
     counts: dict[str, int] = attrs.field(factory=lambda: {"bytes_stored": 0, "bytes_loaded": 0})
 
@@ -43,6 +44,7 @@ class FakeEngine:
         if "crash" in self.faults:
             raise RuntimeError("out of luck\nand more")
         self.runs += 1
+        self.max_tokens = max_tokens
         hit = (len(prompt) - 1) // BLOCK * BLOCK if self.runs > 2 else 0
         external = 0
         if not self.local:
@@ -198,6 +200,9 @@ def test_json_says_what_the_table_says(stage: Stage, tmp_path: Path) -> None:
     outcome = json.loads(file.read_text())
     assert outcome["failed_condition"] is None
     assert [run["name"] for run in outcome["runs"]] == ["cold", "GPU prefix hit", "restored"]
+    assert [run["hit_source"] for run in outcome["runs"]] == ["none", "GPU cache", "memory"]
+    assert all(run["answer_identical"] for run in outcome["runs"])
+    assert (outcome["model"], outcome["backend"]) == (str(stage.model), "memory")
     restored = outcome["runs"][2]
     assert restored["external_token_count"] == outcome["runs"][1]["local_token_count"] > 0
     assert restored["loaded_bytes"] > 0
@@ -218,3 +223,29 @@ def test_unwritable_cache_is_one_line(
     stage.cache.write_text("a file")
     assert stage.run() == 2
     assert "set XDG_CACHE_HOME" in capfd.readouterr().err
+
+
+def test_the_log_is_kept_and_the_answer_is_limited_on_request(stage, capfd):
+    assert stage.run("--keep-logs", "--max-tokens", "5") == 0
+    (log,) = stage.logs
+    assert "noise of vLLM" in log.read_text()
+    assert capfd.readouterr().out.endswith(f"log of the engine: {log}\n")
+    assert stage.engines[0].max_tokens == 5
+
+
+def test_the_chat_model_is_fetched_once_into_the_users_folder(stage, tmp_path, monkeypatch):
+    (stage.model / "config.json").write_text("{}")
+    hub = {chat_model.MODEL: stage.model}
+    monkeypatch.setattr(demo_models, "fetch_model", lambda name, _: hub.pop(name))
+    folder = tmp_path / "new" / "folder"
+    for _ in range(2):
+        assert stage.run("--model", "chat", "--model-dir", str(folder)) == 0
+        assert stage.engines[-1].model == str(folder)
+    assert os.listdir(folder) == ["config.json"]
+
+
+def test_a_folder_with_other_files_is_left_alone(stage, capfd):
+    (stage.model / "notes.txt").write_text("mine")
+    assert stage.run("--model", "hybrid", "--model-dir", str(stage.model)) == 2
+    assert "holds no model and is not empty" in capfd.readouterr().err
+    assert os.listdir(stage.model) == ["notes.txt"]

@@ -33,7 +33,7 @@ def test_options_stay_or_are_retired(release):
     assert {line.split()[-1] for line in gone} <= old_options.RETIRED.keys()
 
 
-@pytest.mark.parametrize("release", NAMES[1:])
+@each_release
 def test_commands_and_flags_stay(release):
     assert facts(release, "flag") - set(public_surface.flags()) == set()
 
