@@ -8,12 +8,54 @@ from importlib.machinery import ModuleSpec
 from types import ModuleType
 from typing import Final
 
-MOVED_MODULES: Final = {
-    "umbp.backends.lookup_client": "umbp.backends.lookup.client",
-    "umbp.backends.lookup_server": "umbp.backends.lookup.server",
-    "umbp.backends.socket_path": "umbp.backends.lookup.sockets",
-    "umbp.connector.metric_table": "umbp.connector.reporting.metric_table",
+_IN_BACKENDS: Final = {
+    "arrival": "copying.device",
+    "child_process": "mori.child_process",
+    "copiers": "copying.host",
+    "device_copier": "copying.device",
+    "device_gather": "copying.gather",
+    "distributed_options": "mori.master.options",
+    "host_buffer": "host.buffer",
+    "host_limits": "host.limits",
+    "layout_columns": "copying.layouts",
+    "lookup_client": "lookup.client",
+    "lookup_server": "lookup.server",
+    "master_address": "mori.master.address",
+    "master_link": "mori.master.link",
+    "mori_client": "mori.client",
+    "mori_columns": "mori.columns",
+    "mori_library": "mori.library",
+    "mori_link": "mori.server.link",
+    "mori_lookup": "mori.lookup",
+    "mori_master": "mori.master.process",
+    "mori_node": "mori.master.node",
+    "mori_options": "mori.options",
+    "mori_pages": "mori.pages",
+    "mori_probe": "mori.probe",
+    "mori_server": "mori.server.process",
+    "pool.host_buffer": "host.buffer",
+    "pool.host_limits": "host.limits",
+    "pool.options": "host.options",
+    "pool_options": "host.options",
+    "server_address": "mori.server.address",
+    "shared_lock": "mori.shared_lock",
+    "socket_path": "lookup.sockets",
+    "standalone_options": "mori.server.options",
+    "torch_rows": "copying.torch_rows",
+    "triton_rows": "copying.triton_rows",
 }
+_REPORTING: Final = (
+    *("dry_watch", "kv_events", "lookup_log", "metric_table", "prom"),
+    *("report_files", "reports", "samples", "stats"),
+)
+_WORKLOAD: Final = ("cluster", "journal", "meter", "plan", "run", "schedule", "summary", "traffic")
+MOVED_MODULES: Final = {
+    **{f"umbp.backends.{old}": f"umbp.backends.{new}" for old, new in _IN_BACKENDS.items()},
+    **{f"umbp.connector.{name}": f"umbp.connector.reporting.{name}" for name in _REPORTING},
+    **{f"umbp.sim.{name}": f"umbp.sim.workload.{name}" for name in _WORKLOAD},
+    "umbp.backends.bounded_call": "umbp.timeouts",
+}
+_EMPTIED_PACKAGES: Final = ("umbp.backends.pool",)
 
 _OBJECT_CHECKS: Final = (
     *("check_round_trip", "check_first_bytes_stay", "check_wrong_size", "check_unknown_group"),
@@ -65,6 +107,8 @@ class _MovedModules(Loader):
     """A finder and loader. Python asks it last, for modules that have no file."""
 
     def find_spec(self, name: str, path: object, target: object = None) -> ModuleSpec | None:
+        if name in _EMPTIED_PACKAGES:
+            return ModuleSpec(name, None, is_package=True)
         return ModuleSpec(name, self) if name in MOVED_MODULES else None
 
     def exec_module(self, module: ModuleType) -> None:
