@@ -1,0 +1,132 @@
+# SPDX-License-Identifier: Apache-2.0
+"""``vllm serve`` starts as deploy/kubernetes.yaml says, and finds its KV after a restart.
+
+Only the model, the sizes, the port and the paths of volumes differ from a cluster.
+"""
+
+import contextlib
+import http.client
+import json
+import os
+import signal
+import socket
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+import yaml
+from engine import ENVIRONMENT, full_blocks, prompt
+from random_model import make_model
+from tiny_models import LLAMA
+
+MANIFEST = Path(__file__).parents[2] / "deploy" / "kubernetes.yaml"
+WORKLOAD, SERVICE = yaml.safe_load_all(MANIFEST.read_text())
+POD = WORKLOAD["spec"]["template"]["spec"]
+(CONTAINER,) = POD["containers"]
+
+TOKENS = prompt(205, seed=410)
+START_TIMEOUT_S = 500
+ON_A_CPU = (
+    *("--host=127.0.0.1", "--skip-tokenizer-init", "--enforce-eager", "--dtype=float32"),
+    *("--max-model-len=512", "--block-size=32", "--num-gpu-blocks-override=32"),
+    *("--distributed-executor-backend=uni", "--enable-prompt-tokens-details"),
+)
+
+
+def service_links(name, port):
+    """Returns the variables that Kubernetes sets for a Service. Nothing connects to the address."""
+    name, host = name.upper().replace("-", "_"), "127.0.0.1"
+    url, link = f"tcp://{host}:{port}", f"PORT_{port}_TCP"
+    values = {"SERVICE_HOST": host, "SERVICE_PORT": port, "PORT": url, link: url}
+    values |= {f"{link}_PROTO": "tcp", f"{link}_PORT": port, f"{link}_ADDR": host}
+    return {f"{name}_{key}": str(value) for key, value in values.items()}
+
+
+def variables(root, port):
+    # Our own Service must do no harm in any case. The namespace may also have one named vllm.
+    services = ["kubernetes", SERVICE["metadata"]["name"]]
+    services += ["vllm"] if POD.get("enableServiceLinks", True) else []
+    found = {**os.environ, **ENVIRONMENT}
+    for name in services:
+        found |= service_links(name, port)
+    for one in CONTAINER["env"]:
+        found[one["name"]] = f"{root}{one['value']}" if one["value"][0] == "/" else one["value"]
+    return found
+
+
+def arguments(root, port):
+    given = [f"--port={port}" if one.startswith("--port=") else one for one in CONTAINER["args"]]
+    at = given.index("--kv-transfer-config") + 1
+    transfer = json.loads(given[at])
+    options = transfer["kv_connector_extra_config"]
+    options |= {name: "64MiB" for name in options if name.endswith("capacity_bytes")}
+    options["disk_path"] = f"{root}{options['disk_path']}"
+    options["lookup_timeout_ms"] = 10_000  # The machine may be busy.
+    given[at] = json.dumps(transfer)
+    return given
+
+
+def mount_volumes(root, claimed):
+    """Gives a new pod its folders. Only claimed volumes keep their files."""
+    claims = [one["metadata"]["name"] for one in WORKLOAD["spec"]["volumeClaimTemplates"]]
+    for mount in CONTAINER["volumeMounts"]:
+        folder = Path(f"{root}{mount['mountPath']}")
+        folder.mkdir(parents=True)
+        if mount["name"] in claims:
+            claimed[mount["name"]] = claimed.get(mount["name"], folder).rename(folder)
+            (folder / "lost+found").mkdir(exist_ok=True)
+        # As the kubelet does at each mount in a cluster that sets fsGroup.
+        for path in (folder, *folder.rglob("*")):
+            path.chmod(path.stat().st_mode | (0o2770 if path.is_dir() else 0o660))
+
+
+def request(port, path, body=None):
+    with contextlib.closing(http.client.HTTPConnection("127.0.0.1", port, timeout=120)) as link:
+        link.request("POST" if body else "GET", path, body, {"Content-Type": "application/json"})
+        response = link.getresponse()
+        content = response.read()
+    assert response.status == 200, content
+    return content
+
+
+def wait_until_ready(server, port):
+    give_up_s = time.monotonic() + START_TIMEOUT_S
+    while True:
+        assert server.poll() is None, "vllm serve has ended"
+        assert time.monotonic() < give_up_s
+        with contextlib.suppress(ConnectionError):
+            return request(port, CONTAINER["startupProbe"]["httpGet"]["path"])
+        time.sleep(0.2)
+
+
+def run_pod(root, model):
+    """Starts the container, sends one prompt, and stops the container as the kubelet does."""
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        port = free.getsockname()[1]
+    assert CONTAINER["command"][:2] == ["vllm", "serve"]
+    command = [sys.executable, "-m", "vllm.entrypoints.cli.main", "serve", model]
+    command += [*arguments(root, port), *ON_A_CPU]
+    body = {"prompt": TOKENS, "temperature": 0, "ignore_eos": True, "return_token_ids": True}
+    with subprocess.Popen(command, env=variables(root, port), start_new_session=True) as server:
+        try:
+            wait_until_ready(server, port)
+            answer = json.loads(request(port, "/v1/completions", json.dumps(body)))
+            server.terminate()
+            server.wait(POD["terminationGracePeriodSeconds"])
+        finally:
+            with contextlib.suppress(ProcessLookupError):
+                os.killpg(server.pid, signal.SIGKILL)
+    details = answer["usage"]["prompt_tokens_details"] or {}
+    return details.get("cached_tokens", 0), answer["choices"][0]["token_ids"]
+
+
+def test_the_second_pod_restores_from_the_volume_of_the_first(tmp_path):
+    model, claimed, answers = make_model(tmp_path / "model", LLAMA), {}, []
+    for root in (tmp_path / "first", tmp_path / "second"):
+        mount_volumes(root, claimed)
+        answers.append(run_pod(root, model))
+    (cold_hit, cold), (hit, restored) = answers
+    assert (cold_hit, hit) == (0, full_blocks(len(TOKENS)))
+    assert len(set(cold)) > 1
+    assert restored == cold
