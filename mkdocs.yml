@@ -72,6 +72,7 @@ nav:
       - metrics.md
       - trace.md
       - security.md
+      - compatibility.md
   - How it works:
       - architecture.md
       - lifecycle.md
@@ -79,5 +80,6 @@ nav:
   - Why it is right:
       - proof.md
       - cases.md
+      - simulator.md
   - Development:
       - setup.md
