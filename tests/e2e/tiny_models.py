@@ -141,6 +141,7 @@ CONFIGS: Final = {
     "llama_wide": LLAMA_WIDE,
     "llama_8b": LLAMA_8B,
     "gemma": GEMMA,
+    "gemma_wide": GEMMA | {"hidden_size": 256, "head_dim": 64, "query_pre_attn_scalar": 64},
     "qwen_next": QWEN_NEXT,
     "lfm": LFM,
     "gemma4": GEMMA4,

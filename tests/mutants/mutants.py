@@ -20,6 +20,8 @@ MANAGER: Final = "tests/unit/backends/cache/test_manager.py"
 MANAGER_MODEL: Final = "tests/property/test_cache_manager_model.py"
 CLIENT: Final = "tests/unit/backends/cache/test_client.py"
 EPOCH: Final = "tests/unit/backends/test_shared_epoch.py"
+OVERLAP: Final = "tests/property/test_overlap.py"
+CHOICES: Final = "tests/cases/test_overlap_choices.py"
 ARRIVALS: Final = "tests/unit/connector/test_worker_arrivals.py"
 
 
@@ -52,6 +54,76 @@ MUTANTS: Final = (
         "        if lease.request is request and lease.pinned:\n"
         "            core.emit(commands.ReleasePins(lease))\n",
         (SEARCH,),
+    ),
+    Mutant(
+        "a layer does not wait for its stage",
+        "umbp/connector/overlap/loads.py",
+        "arrival.wait(self._stages.stage_of.get(name, 0))",
+        "pass",
+        (OVERLAP,),
+    ),
+    Mutant(
+        "a full graph waits only for stage 0",
+        "umbp/connector/overlap/stages.py",
+        "self._unhooked.get(kind, STAGES_MAX)",
+        "0",
+        (OVERLAP,),
+    ),
+    Mutant(
+        "an indexer gets a stage of its own",
+        "umbp/connector/overlap/stages.py",
+        " if name in self._known]",
+        "]",
+        (OVERLAP,),
+    ),
+    Mutant(
+        "a half-filled block arrives after the step has begun",
+        "umbp/connector/overlap/stages.py",
+        "count - self._tails_first",
+        "count",
+        (OVERLAP,),
+    ),
+    Mutant(
+        "a request runs before its recurrent state has arrived",
+        "umbp/connector/overlap/loads.py",
+        "        if self.begun_s is None:\n            return False\n",
+        "        if self.begun_s is None:\n            return True\n",
+        (OVERLAP,),
+    ),
+    Mutant(
+        "a step that starts a request does not wait for open loads",
+        "umbp/connector/overlap/planner.py",
+        "        return starts_requests\n",
+        "        return False\n",
+        (OVERLAP,),
+    ),
+    Mutant(
+        "a load is promised although a rank has not pinned it",
+        "umbp/connector/overlap/planner.py",
+        "        return is_pinned\n",
+        "        return True\n",
+        (CHOICES,),
+    ),
+    Mutant(
+        "pins that no load takes never end",
+        "umbp/connector/worker.py",
+        "            self.layers.pins.expire(metadata.last_pin_id)\n",
+        "",
+        (CHOICES,),
+    ),
+    Mutant(
+        "a late question leaves a pin behind",
+        "umbp/backends/lookup/pins.py",
+        "question.question_id > self._expired_id",
+        "True",
+        (OVERLAP,),
+    ),
+    Mutant(
+        "a promised load does not pin its blocks",
+        "umbp/fsm/effects.py",
+        "lease.ranks_left\n    _hold(core, lease)\n",
+        "lease.ranks_left\n",
+        (OVERLAP,),
     ),
     Mutant(
         "an answer for an earlier life is taken for the present one's",

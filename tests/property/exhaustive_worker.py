@@ -27,9 +27,11 @@ from umbp.keys import KeySpace
 
 SIDE_FIELDS: Final = (
     "_pool _keyspace rank _timeout_ms _storing_ranks _make_fence _make_load_fence "
-    "_shared_epoch _tell_evictions _loads_may_arrive _clock _sleep _epoch _is_idle is_asleep "
+    "_shared_epoch _tell_evictions _loads_may_arrive _clock _sleep _overlaps layers _epoch "
+    "_is_idle _unread is_asleep refusal may_refuse follows_shared_epoch "
     "_has_slept _loads _stores _load_fence _jobs "
-    "_received _failed _error_blocks _answers _evicted load_seconds store_seconds"
+    "_received _failed _error_blocks _answers _evicted load_seconds store_seconds "
+    "_refresher _refreshes _knows_epoch"
 )
 """Fields of a worker side. ``World.key`` must include each one that influences the future."""
 
@@ -437,6 +439,4 @@ class WorkerSpace:
         return key
 
     def _world(self, state: Hashable) -> World:
-        world = pickle.loads(self._worlds[state])
-        assert isinstance(world, World)
-        return world
+        return pickle.loads(self._worlds[state])

@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 from exhaustive import Counterexample, Searched, note_proof, search
+from exhaustive_overlap import OverlapSpace
 from exhaustive_worker import SIDE_FIELDS, Bounds, WorkerSpace, World
 
 from umbp.connector import worker
@@ -31,6 +32,7 @@ EVERYTHING = Bounds(jobs=1, resets=True, sleeps=True, polls=True)
 SEARCHES = {
     "worker, one job": (EVERYTHING, 2285, 13154, 13),
     "worker, two jobs": (Bounds(kinds=("store", "load")), 5304, 21478, 12),
+    "worker, a load in stages": (None, 505, 3872, 9),
 }
 if os.environ.get("UMBP_HYPOTHESIS_PROFILE") == "nightly":
     SEARCHES |= {
@@ -64,7 +66,7 @@ def table(monkeypatch: pytest.MonkeyPatch) -> Iterator[pytest.MonkeyPatch]:
 @functools.cache
 def searched(name: str) -> Searched:
     bounds, states, _, _ = SEARCHES[name]
-    return search(WorkerSpace(bounds), states)
+    return search((WorkerSpace if bounds else OverlapSpace)(bounds), states)
 
 
 @pytest.mark.parametrize("name", SEARCHES)

@@ -9,7 +9,7 @@ import sys
 from triton import compiler
 from triton.backends.compiler import GPUTarget
 
-from umbp.backends.copying import triton_rows
+from umbp.backends.copying import triton_rows, triton_tiles
 
 TARGETS = (
     GPUTarget("cuda", 90, 32),
@@ -20,8 +20,21 @@ ELEMENTS = ("*u8", "*i64")
 FIXED = {"row_count": 3, "row_elements": 100, "tile_elements": 128}
 
 
+def compile_tiles(target: GPUTarget) -> None:
+    fixed = {"tile_words": triton_tiles.TILE_BYTES // 4, "at_once": triton_tiles.TILES_AT_ONCE}
+    signature = dict.fromkeys(triton_tiles.load_tiles.arg_names, "i32")
+    signature |= {"objects": "*i64", "tiles": "*i64", **dict.fromkeys(fixed, "constexpr")}
+    source = compiler.ASTSource(triton_tiles.load_tiles, signature, fixed)
+    code = compiler.compile(source, target, {"num_warps": triton_tiles.WARPS}).asm
+    # With narrow loads, the kernel would not fill the bus.
+    assert "ld.global.v4" in code["ptx"] if "ptx" in code else "load_dwordx4" in code["amdgcn"]
+    source = compiler.ASTSource(triton_tiles.find_address, {"memory": "*u8", "address": "*i64"})
+    compiler.compile(source, target)
+
+
 def main() -> int:
     for target in TARGETS:
+        compile_tiles(target)
         for element in ELEMENTS:
             for into_staging in (True, False):
                 source = compiler.ASTSource(

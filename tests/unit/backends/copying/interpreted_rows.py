@@ -12,6 +12,7 @@ import numpy as np
 import torch
 
 from umbp.backends.base import KVMemory, ObjectLayout
+from umbp.backends.copying.device_layers import launch, tile_table
 from umbp.backends.copying.layouts import merge_adjacent, split_evenly
 from umbp.backends.copying.triton_rows import TritonRows
 from umbp.testing.kv_memory import GroupShape, HostKVMemory, KVShape, make_kv_memory
@@ -55,7 +56,23 @@ def check(kv: HostKVMemory) -> None:
     assert not any(kv.snapshot())
 
 
+def check_tiles(shape: KVShape) -> None:
+    """Loads two spans that begin and end inside ranges, from all objects but the first."""
+    kv = make_kv_memory(shape, [GroupShape(2, (9024, 64))], block_count=BLOCK_COUNT)
+    layout, spans = kv.memory.layouts[0], ((32, 9056), (9104, 14000))
+    kv.wipe()
+    pool = torch.randint(1, 256, (len(CHOSEN), layout.object_bytes), dtype=torch.uint8)
+    objects = torch.from_numpy(np.stack([CHOSEN, [one.data_ptr() // 16 for one in pool]], axis=1))
+    launch(objects, 1, len(CHOSEN) - 1, torch.from_numpy(tile_table(layout, spans)))
+    expected = np.zeros((BLOCK_COUNT, layout.object_bytes), dtype=np.uint8)
+    for begin, end in spans:
+        expected[CHOSEN[1:], begin:end] = pool[1:, begin:end].numpy()
+    assert b"".join(kv.read(0, block) for block in range(BLOCK_COUNT)) == expected.tobytes()
+
+
 def main() -> int:
+    for shape in KVShape:
+        check_tiles(shape)
     for name, kv in layouts():
         check(kv)
         sys.stdout.write(f"{name}\n")

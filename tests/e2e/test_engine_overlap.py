@@ -1,0 +1,52 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Loads that vLLM's real layers wait for. On a CPU, a stage is copied only when it is asked for."""
+
+import pytest
+from engine import EngineSettings, prompt
+from hybrids import HYBRIDS
+from overlapping import (
+    HEAD_START,
+    IN_STEP,
+    hit_and_restored,
+    prepare,
+    skip_waits,
+    staged_layers,
+    with_overlap,
+)
+
+DENSE = with_overlap(EngineSettings())
+WINDOWS = with_overlap(EngineSettings(model="gemma", arguments=HYBRIDS["gemma"].arguments))
+STATE = with_overlap(EngineSettings(model="lfm", arguments=HYBRIDS["lfm"].arguments))
+TWO_RANKS = with_overlap(
+    EngineSettings(
+        model="one_head",
+        arguments={"tensor_parallel_size": 2, "distributed_executor_backend": "mp"},
+        environment={"VLLM_CPU_OMP_THREADS_BIND": "nobind"},
+    )
+)
+
+
+@pytest.mark.parametrize("settings", [DENSE], ids=["dense"])
+@pytest.mark.parametrize("kind", [IN_STEP, HEAD_START])
+def test_without_the_waits_the_answer_is_wrong(engine, kind):
+    prepare(engine, kind)
+    engine.workers(skip_waits, True)
+    hit, restored = hit_and_restored(engine, kind, prompt(300, seed=2))
+    assert restored != hit
+
+
+@pytest.mark.parametrize(
+    ("settings", "kind", "layers"),
+    [
+        pytest.param(DENSE, IN_STEP, 4, id="dense, in step"),
+        pytest.param(DENSE, HEAD_START, 4, id="dense, head start"),
+        pytest.param(WINDOWS, IN_STEP, 4, id="windows"),
+        pytest.param(STATE, HEAD_START, 1, id="state"),
+        pytest.param(TWO_RANKS, IN_STEP, 4, id="two ranks, one pool"),
+    ],
+)
+def test_three_requests_share_a_load_and_answer_as_after_a_hit(engine, kind, layers):
+    prepare(engine, kind)
+    hit, restored = hit_and_restored(engine, kind, prompt(530, seed=3), copies=3)
+    assert restored == hit
+    assert all(one == (layers, ["NONE"]) for one in engine.workers(staged_layers))
