@@ -6,9 +6,9 @@ import sys
 
 import pytest
 import torch
-from umbp.backends.copying.layers import HostLayerCopier
 
 from umbp.backends.copying.host import HostCopier
+from umbp.backends.copying.layers import HostLayerCopier
 from umbp.cli.main import main
 from umbp.doctor import copy_paths, gpu
 from umbp.doctor.finding import Level
