@@ -36,9 +36,10 @@ class _Managed:
         from umbp.backends import base
         from umbp.backends.cache.base import Chain
         from umbp.backends.cache.manager import LocalManager
+        from umbp.backends.cache.policies.priority import PriorityPolicy
         from umbp.backends.host.limits import PIECE_BYTES
 
-        self._manager = LocalManager(capacity_bytes, piece_bytes=PIECE_BYTES)
+        self._manager = LocalManager(capacity_bytes, PriorityPolicy, piece_bytes=PIECE_BYTES)
         self._manager.register(sizes)
         self._chain, self._prefix, self._idle = Chain, base.Prefix, base.PrefixUse.IDLE
         self._clock = itertools.count()

@@ -17,7 +17,6 @@ DISK: Final = "tests/unit/backends/cache/disk/test_disk_faults.py"
 DISK_EVICTION: Final = "tests/unit/backends/cache/disk/test_disk_eviction.py"
 SEGMENTS: Final = "tests/unit/backends/cache/disk/test_segment_store.py"
 MANAGER: Final = "tests/unit/backends/cache/test_manager.py"
-MANAGER_MODEL: Final = "tests/property/test_cache_manager_model.py"
 CLIENT: Final = "tests/unit/backends/cache/test_client.py"
 EPOCH: Final = "tests/unit/backends/test_shared_epoch.py"
 OVERLAP: Final = "tests/property/test_overlap.py"
@@ -482,14 +481,14 @@ MUTANTS: Final = (
         "umbp/backends/cache/slabs.py",
         "slab.size_bytes - stride + 1, stride)",
         "slab.size_bytes, stride)",
-        (MANAGER_MODEL,),
+        (MANAGER,),
     ),
     Mutant(
         "a slab changes its class while it holds an object",
         "umbp/backends/cache/slabs.py",
         "        if not slab.used_count:\n",
         "        if slab.used_count <= 1:\n",
-        (MANAGER_MODEL,),
+        (MANAGER,),
     ),
     Mutant(
         "a run of objects crosses two registered pieces",
@@ -511,14 +510,14 @@ MUTANTS: Final = (
         "umbp/backends/cache/index.py",
         "            del shards[hash(key) % count][key]\n",
         "",
-        (MANAGER_MODEL,),
+        (MANAGER,),
     ),
     Mutant(
         "a pinned object is evicted",
         "umbp/backends/cache/manager.py",
         "            if not pin_counts[slot]:\n",
         "            if True:\n",
-        (MANAGER_MODEL,),
+        (MANAGER,),
     ),
     Mutant(
         "a slab moves with a pinned object in it",
@@ -539,7 +538,7 @@ MUTANTS: Final = (
         "umbp/backends/cache/manager.py",
         "            if is_written:\n",
         "            if True:\n",
-        (MANAGER_MODEL,),
+        (MANAGER,),
     ),
     Mutant(
         "LRU lets a block outlive its parent",

@@ -16,9 +16,10 @@ from umbp.backends.base import Prefix, PrefixUse
 from umbp.backends.cache.base import Chain
 from umbp.backends.cache.manager import LocalManager
 from umbp.backends.cache.policies.lru import LruPolicy
+from umbp.backends.cache.policies.priority import PriorityPolicy
 from umbp.keys import has_epoch
 
-POLICIES = [LruPolicy]
+POLICIES = [LruPolicy, PriorityPolicy]
 KEYS = new_keys(16, epoch=0) + new_keys(16, epoch=1)
 keys = st.lists(st.sampled_from(KEYS), max_size=12)
 drafts = st.lists(

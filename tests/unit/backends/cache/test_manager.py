@@ -26,6 +26,20 @@ def test_a_reserved_object_is_found_only_once_its_store_is_complete(manager):
     assert found(manager, b"b", b"a", b"c") == [b"b", b"a"]
 
 
+def test_a_store_that_failed_publishes_nothing_and_gives_its_space_back(manager):
+    manager.complete_store(reserve(manager, b"a", b"b").ticket, is_written=False)
+    assert (found(manager, b"a", b"b"), manager.stats().used_bytes) == ([], 0)
+
+
+def test_objects_of_different_sizes_do_not_overlap():
+    manager = open_manager(6, sizes=(2 * SIZE, 3 * SIZE))
+    assert store(manager, b"a", b"b", size=2 * SIZE).offsets[0].tolist() == [0, 3 * SIZE]
+    manager = open_manager(2, sizes=(SIZE, 2 * SIZE))
+    store(manager, b"a", b"b")
+    store(manager, b"c", size=2 * SIZE)
+    assert found(manager, b"a", b"b", b"c") == [b"c"]
+
+
 def test_no_call_of_a_step_waits_for_a_busy_manager(manager):
     store(manager, b"a")
     with manager._lock:
