@@ -88,7 +88,12 @@ def main() -> None:
     table = Table("policy", *map(str, POOL_SIZES), title=title)
     console = Console()
     with console.status("replaying the log"):
-        own = [sizing.restored_tokens(log, hits, size * BLOCK_BYTES, BLOCK_BYTES) for size in sizes]
+        own = [
+            sizing.restored_tokens(
+                log, hits, size * BLOCK_BYTES, BLOCK_BYTES, gpu_tokens=arguments.gpu_tokens
+            )
+            for size in sizes
+        ]
         rows = {"backend memory": own}
         for name, policy in POLICIES.items():
             rows[name] = [restored_tokens(log, hits, size, policy) for size in sizes]

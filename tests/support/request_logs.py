@@ -1,7 +1,9 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Three conversations of three turns, in each format that ``umbp size`` reads."""
+"""Logs for ``umbp size``: three conversations in each format, and random traffic."""
 
+import itertools
 import json
+import random
 
 from umbp import sizing
 
@@ -68,3 +70,26 @@ def in_containerd(text, length=40):
         "2026-03-09T09:15:00.1Z stdout " + (f"F {piece}" if piece[-1] == "\n" else f"P {piece}\n")
         for piece in pieces(text, length)
     )
+
+
+def conversations(seed, count, users=40):
+    """Prompts as lists of block ids: a system prompt, then turns. Many users ask only once."""
+    choose, ids = random.Random(seed), itertools.count(2)
+    prompts, latest = [], {}
+    for _ in range(count):
+        user = choose.randrange(users)
+        before = latest.get(user, [1])
+        if choose.random() < (0.5 if len(before) < 8 else 0.1) or len(before) > 60:
+            before = [1]
+        latest[user] = [*before, *itertools.islice(ids, choose.randrange(2, 8))]
+        prompts.append(latest[user])
+    return prompts
+
+
+def log_of(prompts, block_tokens=16):
+    """Each prompt has these full blocks, and one more token."""
+    requests = []
+    for ids in prompts:
+        tokens = len(ids) * block_tokens + 1
+        requests.append(sizing.Request(tokens, tokens, [one.to_bytes(8, "little") for one in ids]))
+    return sizing.Log(block_tokens, requests)

@@ -111,16 +111,11 @@ def log_of(prompts: str, blocks: int = 1) -> sizing.Log:
     return sizing.Log(2, [sizing.Request(tokens, tokens, own) for own in keys])
 
 
-def test_lru_restores_as_much_as_a_real_pool_that_protects_nothing(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(
-        sizing.replay, "ObjectIndex", partial(sizing.replay.ObjectIndex, protected_share_max=0)
-    )
-    log = log_of("".join(random.Random(1).choices("abcdefgh", k=300)), blocks=3)
-    hits = sizing.gpu_hits(log, 8)
-    real = sizing.restored_tokens(log, hits, pool_bytes=14 * 4096, block_bytes=4096)
-    assert policies.restored_tokens(log, hits, 14, policies.Policy()) == real > 0
+def test_lru_restores_as_much_as_a_real_pool_that_has_not_learnt_yet() -> None:
+    log = log_of("".join(random.Random(1).choices("abcdefgh", k=60)), blocks=3)
+    hits = sizing.gpu_hits(log, 0)
+    real = sizing.restored_tokens(log, hits, pool_bytes=15 * 4096, block_bytes=4096)
+    assert policies.restored_tokens(log, hits, 15, policies.Policy()) == real > 0
 
 
 @pytest.mark.parametrize(

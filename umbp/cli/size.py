@@ -8,7 +8,7 @@ import sys
 from bisect import bisect_left
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Annotated, Any, Final
+from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
@@ -16,6 +16,9 @@ from umbp.cli.console import open_console, print_rows, progress_line
 from umbp.errors import ConfigError
 from umbp.options import format_size
 from umbp.values import parse_count, parse_number, parse_size
+
+if TYPE_CHECKING:
+    from umbp.sizing.log import Log, Progress
 
 _ENOUGH: Final = 0.95
 """A pool is large enough if it restores this share of what an unlimited pool would restore."""
@@ -71,6 +74,9 @@ def size(
     time_format: Annotated[
         str, typer.Option(metavar="FORMAT", help="For unusual times, such as '%d/%m/%Y %H:%M'.")
     ] = "",
+    exact: Annotated[
+        bool, typer.Option("--exact", help="Replay even a large log once for each size. Slow.")
+    ] = False,
 ) -> int:
     """Find out how large a pool your traffic needs.
 
@@ -105,16 +111,11 @@ def size(
         )
     for note in log.notes.lines():
         print(f"warning: {note}", file=sys.stderr)
-    hits = sizing.gpu_hits(log, room)
-
-    @functools.cache
-    def restored(pool_bytes: int) -> int:
-        return sizing.restored_tokens(log, hits, pool_bytes, token_bytes * log.block_tokens)
-
-    best = restored(sizing.UNLIMITED_BYTES)
-    if best and not sizes:
-        sizes = _sizes_up_to_enough(restored, best)
-    enough = next((size for size in sizes if best and restored(size) >= _ENOUGH * best), None)
+    exact = exact or _is_small(log)
+    with progress_line(sys.stderr) as progress:
+        hits = sizing.gpu_hits(log, room, progress)
+        restored, best = _compare(log, hits, sizes, room, token_bytes, exact, progress)
+    enough = next((size for size in restored if best and restored[size] >= _ENOUGH * best), None)
     on_gpu = sum(hits) * log.block_tokens
     rows = [
         {
@@ -124,14 +125,22 @@ def size(
             "computed_tokens": log.prompt_tokens - on_gpu - tokens,
             "prefill_seconds_saved": tokens / (speed or float("inf")),
         }
-        for size, tokens in [(0, 0), *((size, restored(size)) for size in sizes), (None, best)]
+        for size, tokens in [(0, 0), *restored.items(), (None, best)]
     ]
     if as_json:
-        print(json.dumps({"recommended_pool_bytes": enough, "pools": rows}, indent=2))
+        result = {
+            "recommended_pool_bytes": enough,
+            "pools": rows,
+            "requests": len(log.requests),
+            "skipped_lines": log.notes.skipped,
+            "warnings": log.notes.warnings,
+            "exact": exact,
+        }
+        print(json.dumps(result, indent=2))
         return 0
     print(f"{len(log.requests):,} requests with {log.prompt_tokens:,} prompt tokens\n")
     _print_table(rows, log.prompt_tokens, has_time=speed is not None)
-    print(f"\n{_advice(enough, restored(enough) / best if enough else 0, best)}")
+    print(f"\n{_advice(enough, restored[enough] / best if enough else 0, best)}")
     return 0
 
 
@@ -171,11 +180,50 @@ def _parse_sizes(text: str) -> Sequence[int]:
         raise ConfigError(f"--pool {text}: {error}") from error
 
 
-def _sizes_up_to_enough(restored: Callable[[int], int], best: int) -> Sequence[int]:
-    """Returns pool sizes to show, such as 8, 12, 16 and 24 GiB. Only the last is large enough."""
-    sizes = [half << power for power in range(60) for half in (2, 3)]
-    last = bisect_left(sizes, _ENOUGH * best, key=restored)
-    return sizes[max(last - _ROWS + 1, 0) : last + 1]
+def _is_small(log: "Log") -> bool:
+    """Returns whether a replay for each size takes only a few seconds."""
+    return len(log.requests) <= 500 and sum(len(one.keys) for one in log.requests) <= 50_000
+
+
+def _compare(
+    log: "Log",
+    hits: Sequence[int],
+    sizes: Sequence[int],
+    gpu_tokens: int,
+    token_bytes: int,
+    exact: bool,
+    progress: "Progress",
+) -> tuple[dict[int, int], int]:
+    """Returns the tokens that each size restores, and those that an unlimited pool restores."""
+    from umbp.sizing.curve import HitCurve
+    from umbp.sizing.replay import restored_tokens
+
+    curve, block_bytes = HitCurve(log, hits, gpu_tokens, progress), token_bytes * log.block_tokens
+
+    @functools.cache
+    def estimated(size: int) -> int:
+        progress(f"comparing sizes: {format_size(size)}")
+        return curve.restored_tokens(size // block_bytes)
+
+    @functools.cache
+    def replayed(size: int) -> int:
+        def show(text: str) -> None:
+            progress(f"{format_size(size)}, {text}")
+
+        return restored_tokens(log, hits, size, block_bytes, gpu_tokens=gpu_tokens, progress=show)
+
+    restored, best = replayed if exact else estimated, curve.unlimited_tokens
+    if best and not sizes:
+        # Such as 8, 12, 16 and 24 GiB. Only the last one that is shown is large enough.
+        powers = range((curve.block_count * block_bytes).bit_length() + 1)
+        steps = [half << power for power in powers for half in (2, 3)]
+        last = bisect_left(steps, _ENOUGH * best, key=estimated)
+        while last + 1 < len(steps) and restored(steps[last]) < _ENOUGH * best:
+            last += 1
+        while last and restored(steps[last - 1]) >= _ENOUGH * best:
+            last -= 1
+        sizes = steps[max(last - _ROWS + 1, 0) : last + 1]
+    return {size: restored(size) for size in sizes}, best
 
 
 def _token_bytes(model: Path | None, ranks: int, kv_cache_dtype: str) -> int:

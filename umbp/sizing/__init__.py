@@ -8,13 +8,16 @@ A file passes through these modules in order:
     fields    a record to the lengths and ids of a request
     times     the order of the requests
     reader    all requests, with a key for each block
-    replay    hits on the GPU and in a pool
+    gpu       hits in vLLM's prefix cache
+    replay    hits in a pool of one size, or
+    curve     an estimate for all sizes at once
 """
 
 from umbp.sizing.fields import Line
+from umbp.sizing.gpu import gpu_hits
 from umbp.sizing.log import Log, Request
 from umbp.sizing.reader import DEFAULT_BLOCK_TOKENS, read_log
-from umbp.sizing.replay import UNLIMITED_BYTES, gpu_hits, restored_tokens
+from umbp.sizing.replay import UNLIMITED_BYTES, restored_tokens
 
 __all__ = [
     "DEFAULT_BLOCK_TOKENS",

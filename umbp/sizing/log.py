@@ -3,10 +3,12 @@
 
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
-from typing import overload
+from typing import TypeVar, overload
 
 import attrs
 import numpy as np
+
+T = TypeVar("T")
 
 Progress = Callable[[str], None]
 """Called often during long work, with a short line that says how far the work has come."""
@@ -14,6 +16,13 @@ Progress = Callable[[str], None]
 
 def quiet(_: str) -> None:
     """Shows no progress."""
+
+
+def tracked(items: Sequence[T], work: str, progress: Progress) -> Iterator[T]:
+    """Yields the items, and reports the share of them that is done."""
+    for begin in range(0, len(items), 256):
+        progress(f"{work}: {begin / len(items):.0%}")
+        yield from items[begin : begin + 256]
 
 
 class BadLog(Exception):
@@ -88,3 +97,7 @@ class Log:
     @property
     def prompt_tokens(self) -> int:
         return sum(request.prompt_tokens for request in self.requests)
+
+    def reusable_blocks(self, request: Request) -> int:
+        """Returns the number of full blocks before the last token, which vLLM always computes."""
+        return max(request.prompt_tokens - 1, 0) // self.block_tokens

@@ -15,7 +15,7 @@ import xxhash
 from umbp.errors import ConfigError
 from umbp.sizing.fields import BadLine, Fields, listed, no_length
 from umbp.sizing.lines import STANDARD_INPUT, NumberedLine, read_lines
-from umbp.sizing.log import BadLog, Log, Notes, PackedKeys, Progress, Request, quiet
+from umbp.sizing.log import BadLog, Log, Notes, PackedKeys, Progress, Request, quiet, tracked
 from umbp.sizing.records import NO_REQUEST, Prompt, Records
 from umbp.sizing.times import order_by_time
 
@@ -82,7 +82,8 @@ def read_log(
         message = " ".join(str(error).split())
         raise ConfigError(f"{name}{',' if message.startswith('line') else ''} {message}") from error
     builder = _Builder(hash_tokens, 1 if block_tokens else _hashes_per_block(entries, hash_tokens))
-    return Log(builder.block_tokens, [builder.request(entry) for entry in entries], notes)
+    requests = list(map(builder.request, tracked(entries, "finding prefixes", progress)))
+    return Log(builder.block_tokens, requests, notes)
 
 
 def _with_progress(lines: Iterable[NumberedLine], progress: Progress) -> Iterator[NumberedLine]:

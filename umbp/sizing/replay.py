@@ -1,60 +1,96 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Replays a log of requests, and finds out how many prompt tokens a pool would restore.
+"""Replays a log on the cache manager and the eviction policy of backend ``memory``, without KV.
 
-The simulated pool evicts like backend ``memory``, but holds no KV. The simulated prefix cache of
-the GPU evicts like vLLM: the least recently used blocks first, and a request's last blocks before
-its first. The simulation runs one request at a time, so the speed of the GPU does not matter.
+It makes the calls that ``umbp.connector.prefixes`` makes in an engine, for one request at a time.
 """
 
 import itertools
-from collections import OrderedDict
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from typing import Final
 
-from umbp.backends.pool.arena import Arena
-from umbp.backends.pool.object_index import ObjectIndex
-from umbp.sizing.log import Log, Request
+from umbp.backends.base import Prefix, PrefixUse
+from umbp.backends.cache.base import Chain
+from umbp.backends.cache.manager import LocalManager
+from umbp.backends.cache.policies.priority import PriorityPolicy
+from umbp.reuse import ReuseModel
+from umbp.sizing.gpu import PrefixCache, leading, unshared_blocks
+from umbp.sizing.log import Log, Progress, quiet, tracked
 
 UNLIMITED_BYTES: Final = 1 << 62
 
-
-def gpu_hits(log: Log, gpu_tokens: int) -> list[int]:
-    """Returns, for each request, how many blocks of its prompt are in the GPU's prefix cache."""
-    room = gpu_tokens // log.block_tokens
-    cached: OrderedDict[bytes, None] = OrderedDict()
-    hits = []
-    for request in log.requests:
-        hits.append(_leading(map(cached.__contains__, _reusable(log, request))))
-        for key in request.keys[::-1]:
-            cached[key] = None
-            cached.move_to_end(key)
-        # The last block takes room while the request runs, even if it is not full.
-        has_rest = request.kv_tokens % log.block_tokens > 0
-        while len(cached) > max(room - has_rest, 0):
-            cached.popitem(last=False)
-    return hits
+_OBJECT_BYTES: Final = 4096
+"""Any size will do, because the pool holds no KV."""
 
 
-def restored_tokens(log: Log, hits: Sequence[int], pool_bytes: int, block_bytes: int) -> int:
-    """Returns how many tokens a pool restores. ``hits`` is the result of ``gpu_hits``."""
-    pool = ObjectIndex(Arena(pool_bytes))
+def restored_tokens(  # noqa: PLR0913 - keyword-only
+    log: Log,
+    hits: Sequence[int],
+    pool_bytes: int,
+    block_bytes: int,
+    *,
+    gpu_tokens: int = 0,
+    progress: Progress = quiet,
+) -> int:
+    """Returns how many tokens a pool restores. ``hits`` is the result of ``gpu_hits``.
+
+    With ``gpu_tokens``, a pool that is too small keeps no copies of what the GPU has.
+    """
+    size = log.block_tokens
+    room = min(pool_bytes // block_bytes, sum(len(request.keys) for request in log.requests))
+    if not room:
+        return 0
+    pool = _Pool(room, gpu_tokens // size, unshared_blocks(log, gpu_tokens))
     blocks = 0
-    for request, hit in zip(log.requests, hits, strict=True):
-        wanted = _reusable(log, request)[hit:]
-        found = _leading(pool.contains(wanted))
-        pool.unpin(pool.pin(wanted[:found], [block_bytes] * found))
-        # umbp stores only blocks that vLLM computes: first the prompt's, then the answer's.
-        prompt_end = request.prompt_tokens // log.block_tokens
-        for computed in (request.keys[hit + found : prompt_end], request.keys[prompt_end:]):
-            pool.publish(pool.reserve(computed, block_bytes))
+    for request, hit in zip(tracked(log.requests, "replaying", progress), hits, strict=True):
+        keys = request.keys[:]
+        found = pool.load(keys[hit : log.reusable_blocks(request)])
+        pool.run(keys, hit, hit + found, request.prompt_tokens // size)
         blocks += found
-    return blocks * log.block_tokens
+    return blocks * size
 
 
-def _reusable(log: Log, request: Request) -> Sequence[bytes]:
-    """Returns the keys of all full blocks before the last token, which vLLM always computes."""
-    return request.keys[: max(request.prompt_tokens - 1, 0) // log.block_tokens]
+class _Pool:
+    """The pool, and the part of the connector that decides what to store in it."""
 
+    def __init__(self, pool_blocks: int, gpu_blocks: int, unshared: int) -> None:
+        self._manager = LocalManager(pool_blocks * _OBJECT_BYTES, PriorityPolicy)
+        self._manager.register([_OBJECT_BYTES])
+        self._model = ReuseModel(gpu_blocks, pool_blocks)
+        self._gpu: PrefixCache[bytes] = PrefixCache(unshared)
+        # Blocks to store before the GPU drops them, with their priorities.
+        self._deferred: dict[bytes, float] = {}
 
-def _leading(present: Iterable[bool]) -> int:
-    return sum(1 for _ in itertools.takewhile(bool, present))
+    def load(self, keys: Sequence[bytes]) -> int:
+        """Loads the blocks up to the first one that the pool lacks, and returns their number."""
+        manager = self._manager
+        if found := leading(manager.lookup(keys)):
+            manager.complete_load(manager.prepare_load([Chain(keys[:found], _OBJECT_BYTES)]).ticket)
+        return found
+
+    def run(self, keys: Sequence[bytes], hit: int, resumed: int, prompt_end: int) -> None:
+        """Runs a request that has ``hit`` blocks on the GPU, and computes from ``resumed``."""
+        model, touch, deferred = self._model, self._manager.touch, self._deferred
+        is_exclusive, defers = model.is_exclusive, model.is_too_small
+        has_lost = False
+        if is_exclusive:
+            touch(Prefix(keys[:resumed], PrefixUse.SPARE))
+        elif hit:
+            has_lost = not all(touch(Prefix(keys[:hit], PrefixUse.RUNNING)))
+        if not defers:
+            self._store(keys, resumed, prompt_end)
+            self._store(keys, 0, hit if has_lost else 0)
+            self._store(keys, prompt_end, len(keys))
+        priority = model.observe(keys[:prompt_end], len(keys) - prompt_end)
+        touch(Prefix(keys, PrefixUse.SPARE if is_exclusive else PrefixUse.IDLE, priority=priority))
+        for key in keys if is_exclusive else deferred.keys() & keys:
+            deferred[key] = max(priority, deferred.get(key, priority))
+        dropped = filter(deferred.__contains__, self._gpu.use(keys))
+        for earned, run in itertools.groupby(dropped, deferred.pop):
+            due = list(run)[::-1]
+            self._store(due, 0, len(due))
+            touch(Prefix(due, PrefixUse.IDLE, priority=earned))
+
+    def _store(self, keys: Sequence[bytes], begin: int, end: int) -> None:
+        if begin < end:
+            chain = Chain(keys[begin:end], _OBJECT_BYTES, keys[begin - 1] if begin else None)
+            self._manager.complete_store(self._manager.prepare_store([chain]).ticket)

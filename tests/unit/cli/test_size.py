@@ -1,15 +1,18 @@
 # SPDX-License-Identifier: Apache-2.0
-"""``umbp size``: which logs it reads, and that its replay agrees with a slow and obvious one."""
+"""``umbp size``: what requests share, and the flags and output of the command."""
 
+import io
 import json
 import logging
-import random
+import sys
 from pathlib import Path
 
 import pytest
+from request_logs import json_lines, table
 
+from benchmarks.cache import sizing as benchmark
 from umbp import sizing
-from umbp.backends.pool.history import EvictionHistory
+from umbp.cli.console import progress_line
 from umbp.cli.main import EXIT_USAGE, main
 
 TRACE = Path(__file__).with_name("size_trace.jsonl")
@@ -33,92 +36,6 @@ def row(timestamp, length, answer=1, **identity):
 @pytest.fixture
 def log_file(tmp_path):
     return tmp_path / "log.jsonl"
-
-
-# ---------------------------------------------------------------- replay
-
-
-class SlowPool:
-    """Evicts like backend ``memory``. Lists hold the block to evict next first."""
-
-    def __init__(self, size):
-        self.size, self.recent, self.protected, self.reused = size, [], [], set()
-        self.loaded = set()
-        self.history = EvictionHistory()
-
-    def __contains__(self, block):
-        return block in self.recent + self.protected
-
-    def __len__(self):
-        return len(self.recent + self.protected)
-
-    def load(self, blocks):
-        self.protected = [block for block in self.protected if block not in blocks]
-        self.recent = [block for block in self.recent if block not in blocks] + blocks[::-1]
-        self.reused.update(blocks)
-        self.loaded.update(blocks)
-
-    def store(self, blocks):
-        # Blocks that are in the pool already stay, and count neither as used nor as new.
-        new = [block for block in blocks if block not in self]
-        while (excess := len(self) + len(new) - self.size) > 0:
-            if not self.evict(excess, blocks):
-                del new[-excess:]
-        self.recent += new[::-1]
-        self.reused = self.reused - set(new) | set(filter(self.history.recall, new[::-1]))
-
-    def evict(self, count, kept):
-        held, victims = len(self), {}
-        self.history.target = min(self.history.target, 0.75 * held)
-        while len(victims) < count:
-            recent = [block for block in self.recent if block not in kept]
-            protected = [block for block in self.protected if block not in kept]
-            if protected and (not recent or len(self.protected) > self.history.target):
-                self.protected.remove(protected[0])
-                victims[protected[0]] = protected[0] in self.loaded
-            elif recent:
-                self.recent.remove(recent[0])
-                if recent[0] in self.reused:
-                    self.protected.append(recent[0])
-                else:
-                    victims[recent[0]] = False
-            else:
-                break
-        self.loaded -= set(victims)
-        self.history.add(victims, held)
-        return victims
-
-
-def replay_slowly(prompts, gpu_blocks, pool_blocks):
-    """Returns the blocks that GPU and pool serve. Lists hold the block to evict next first."""
-    gpu, pool, served = [], SlowPool(pool_blocks), [0, 0]
-    for prompt in prompts:
-        blocks = [tuple(prompt[: end + 1]) for end in range(len(prompt))]
-        on_gpu = 0
-        while on_gpu < len(blocks) and blocks[on_gpu] in gpu:
-            on_gpu += 1
-        in_pool = on_gpu
-        while in_pool < len(blocks) and blocks[in_pool] in pool:
-            in_pool += 1
-        served = [served[0] + on_gpu, served[1] + in_pool - on_gpu]
-        pool.load(blocks[on_gpu:in_pool])
-        pool.store(blocks[in_pool:])
-        # The last token is in a block of its own, which is free again when the request ends.
-        gpu = [block for block in gpu if block not in blocks] + blocks[::-1]
-        gpu = gpu[max(len(gpu) - gpu_blocks + 1, 0) :]
-    return served
-
-
-@pytest.mark.parametrize("seed", range(40))
-def test_the_replay_agrees_with_a_slow_one(log_file, seed):
-    choose = random.Random(seed)
-    prompts = [[choose.randrange(2) for _ in range(choose.randrange(1, 9))] for _ in range(150)]
-    gpu_blocks, pool_blocks = choose.randrange(1, 20), choose.randrange(1, 40)
-    rows = [row(0, len(ids) * BLOCK + 1, hash_ids=ids) for ids in prompts]
-    log = sizing.read_log(write(log_file, *rows), BLOCK)
-    hits = sizing.gpu_hits(log, gpu_blocks * BLOCK)
-    restored = sizing.restored_tokens(log, hits, pool_blocks * 64, 64)
-    assert [sum(hits), restored // BLOCK] == replay_slowly(prompts, gpu_blocks, pool_blocks)
 
 
 # ---------------------------------------------------------------- formats
@@ -234,6 +151,53 @@ def test_it_compares_the_sizes_that_it_is_given(capsys):
     assert "Omit --pool" in run(capsys, *arguments, "--pool", "1MiB")
 
 
+def test_flags_take_values_as_vllm_and_umbp_print_them(capsys):
+    typed = ("--gpu-tokens", "20,000", "--bytes-per-token", "1 KiB", "--pool", "1,024MiB")
+    plain = ("--gpu-tokens", "20000", "--bytes-per-token", "1024", "--pool", "1073741824")
+    speed = "--prefill-tokens-per-second"
+    assert run(capsys, str(TRACE), *typed, speed, "4k") == run(
+        capsys, str(TRACE), *plain, speed, "4000"
+    )
+
+
+def test_a_piped_table_with_its_own_names_in_an_ascii_locale(capsys, monkeypatch):
+    text = "wann,wer,frage,antwort\n" + table().partition("\n")[2] + "9,kim,,\n"
+    output = io.BytesIO()
+    monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(text.encode()), "ascii"))
+    monkeypatch.setattr(sys, "stdout", io.TextIOWrapper(output, "ascii"))
+    flags = "--time-field wann --session-field wer --input-field frage --output-field antwort"
+    assert main(f"size - --gpu-tokens 0 --bytes-per-token 144KiB {flags}".split()) == 0
+    assert b"57.2% |   42.8% |  ++++" in output.getvalue()
+    assert capsys.readouterr().err.startswith("warning: skipped 1 line (line 11)")
+
+
+def test_a_large_log_is_estimated_unless_it_must_be_exact(capsys, log_file):
+    log_file.write_text(json_lines(row(at, 65, session_id=at % 10) for at in range(600)))
+    arguments = (str(log_file), "--gpu-tokens", "0", "--bytes-per-token", "1", "--pool", "640")
+    for flags in ((), ("--exact",)):
+        found = json.loads(run(capsys, *arguments, "--json", *flags))
+        assert found["exact"] == bool(flags)
+        assert found["pools"][1]["restored_tokens"] == 590 * 64
+
+
+@pytest.mark.parametrize(
+    ("is_terminal", "expected"), [(False, "at 2\nat 8\n"), (True, "\rat 2\rat 3\rat 8\r    \r")]
+)
+def test_long_work_shows_its_progress(is_terminal, expected):
+    stream, now = io.StringIO(), 0
+    stream.isatty = lambda: is_terminal
+    with progress_line(stream, lambda: now) as show:
+        for now in (0, 2, 3, 8):
+            show(f"at {now}")
+    assert stream.getvalue() == expected
+
+
+def test_the_benchmark_repeats_a_trace_without_new_hits(tmp_path, log_file):
+    write(log_file, row(0, 33, hash_ids=[1, 2]), row(5, 33, hash_ids=[1, 3]))
+    assert benchmark.write_repeated(log_file, 3, tmp_path / "long") == 6
+    assert shared_blocks(tmp_path / "long") == [0, 1] * 3
+
+
 def test_it_says_when_a_pool_is_of_no_use(capsys):
     text = run(capsys, str(TRACE), "--gpu-tokens", "10000000", "--bytes-per-token", "1024")
     assert "A pool would restore nothing" in text
@@ -252,7 +216,7 @@ def test_it_says_when_a_pool_is_of_no_use(capsys):
 def test_it_knows_the_kv_size_of_a_model(capsys, tmp_path, config, ranks, token_bytes):
     text = json.dumps({"text_config": {"num_hidden_layers": 36, **config}})
     (tmp_path / "config.json").write_text(text)
-    common = (str(TRACE), "--gpu-tokens", "20000", "--json")
+    common = (str(TRACE), "--gpu-tokens", "20000", "--pool", "8GiB", "--json")
     by_model = run(capsys, *common, "--model", str(tmp_path), "--tensor-parallel-size", str(ranks))
     assert by_model == run(capsys, *common, "--bytes-per-token", str(token_bytes))
 
@@ -260,6 +224,8 @@ def test_it_knows_the_kv_size_of_a_model(capsys, tmp_path, config, ranks, token_
 @pytest.mark.parametrize(
     ("arguments", "expected"),
     [
+        (("--bytes-per-token", "0"), "--bytes-per-token is 0"),
+        (("--gpu-tokens", "many"), "--gpu-tokens: 'many' is not a number"),
         ((), "--model DIR or --bytes-per-token N"),
         (("--model", "/nowhere"), "--model /nowhere: cannot tell the KV size"),
         (("--bytes-per-token", "9", "--pool", "1GiB,x"), "--pool 1GiB,x: 'x' is not a size such"),

@@ -1,0 +1,40 @@
+# SPDX-License-Identifier: Apache-2.0
+"""The replay on the real pool, the estimate in one pass, and a slow and obvious LRU agree."""
+
+import pytest
+from request_logs import conversations, log_of
+
+from umbp import sizing
+from umbp.sizing.curve import HitCurve
+
+
+def lru_hits(prompts, room):
+    """Returns the hit of each prompt. The list has the block to evict last first."""
+    cached, hits = [], []
+    for blocks in prompts:
+        hits.append(sum(block in cached for block in blocks))
+        cached = (blocks + [block for block in cached if block not in blocks])[:room]
+    return hits
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_until_the_policy_has_learnt_all_caches_are_lru(seed):
+    prompts = conversations(seed, 60, users=10)
+    log, room, cold = log_of(prompts), 70 + 3 * seed, [0] * 60
+    expected = lru_hits(prompts, room)
+    # On the GPU, the last token takes a block of its own.
+    assert sizing.gpu_hits(log, (room + 1) * 16) == expected
+    assert sizing.restored_tokens(log, cold, room * 100, 100) == sum(expected) * 16
+    assert HitCurve(log, cold, 0).restored_tokens(room) == sum(expected) * 16
+
+
+@pytest.mark.parametrize("gpu_blocks", [0, 300])
+def test_the_estimate_is_within_a_point_of_the_replay(gpu_blocks):
+    log, gpu_tokens = log_of(conversations(1, 1000)), gpu_blocks * 16
+    hits = sizing.gpu_hits(log, gpu_tokens)
+    curve = HitCurve(log, hits, gpu_tokens)
+    assert curve.unlimited_tokens == sizing.restored_tokens(log, hits, sizing.UNLIMITED_BYTES, 1)
+    for room in (150, 400, 1000):
+        replayed = sizing.restored_tokens(log, hits, room, 1, gpu_tokens=gpu_tokens)
+        assert 0 < replayed < curve.unlimited_tokens
+        assert curve.restored_tokens(room) == pytest.approx(replayed, abs=log.prompt_tokens / 100)

@@ -1,0 +1,150 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Finds the hits of pools of all sizes in one pass, by stack distances (Mattson et al., 1970).
+
+The pool evicts the lowest priority first, and priorities do not depend on its size. So a block is a
+hit if the blocks with a higher priority leave room for it. ``umbp.reuse`` gives the priorities and
+decides when a pool is exclusive, as in an engine. Then blocks on the GPU take no room.
+
+The result is an estimate, because a real pool forgets the priority of a block that it evicts, and
+takes time to change its mode. Tests compare it with ``replay``.
+"""
+
+import itertools
+from array import array
+from collections.abc import Iterator, Sequence
+
+import numpy as np
+
+from umbp.backends.base import Int64Array
+from umbp.reuse import Reuse, ReuseModel, SizeJudge
+from umbp.sizing.gpu import PrefixCache, unshared_blocks
+from umbp.sizing.log import Log, PackedKeys, Progress, quiet, tracked
+
+
+class _Counts:
+    """Blocks by the rank of their priority, in a Fenwick tree. Rank 1 is evicted last."""
+
+    def __init__(self, ranks: int) -> None:
+        self._tree = [0] * (ranks + 1)
+
+    def add(self, rank: int, blocks: int) -> None:
+        tree, end = self._tree, len(self._tree)
+        while rank < end:
+            tree[rank] += blocks
+            rank += rank & -rank
+
+    def before(self, rank: int) -> int:
+        """Returns how many blocks are evicted later than those of this rank."""
+        tree, total = self._tree, 0
+        rank -= 1
+        while rank:
+            total += tree[rank]
+            rank &= rank - 1
+        return total
+
+
+class HitCurve:
+    """Restored tokens as a function of the pool's size. ``hits`` is the result of ``gpu_hits``."""
+
+    def __init__(
+        self, log: Log, hits: Sequence[int], gpu_tokens: int, progress: Progress = quiet
+    ) -> None:
+        self._block_tokens = log.block_tokens
+        self._gpu_blocks = gpu_tokens // log.block_tokens
+        blocks, self.block_count = _numbered_blocks(log)
+        ranks, self._reuses = _ranks(log, blocks, progress)
+        stack = _Stack(self.block_count, len(ranks), unshared_blocks(log, gpu_tokens))
+        runs = array("q")
+        for index, request in enumerate(tracked(log.requests, "replaying the pools", progress)):
+            for run in stack.distances(blocks[index][: log.reusable_blocks(request)], hits[index]):
+                runs.extend((index, *run))
+            stack.use(blocks[index], ranks[index])
+        self._requests, self._lengths, self._inclusive, self._exclusive = (
+            np.array(runs, dtype=np.int64).reshape(-1, 4).T
+        )
+
+    @property
+    def unlimited_tokens(self) -> int:
+        """The tokens that an unlimited pool restores. This number is exact."""
+        return int(self._lengths.sum()) * self._block_tokens
+
+    def restored_tokens(self, pool_blocks: int) -> int:
+        pool_blocks = min(pool_blocks, self.block_count)
+        judge, modes = SizeJudge(self._gpu_blocks, pool_blocks), []
+        for reuse in self._reuses:
+            modes.append(judge.is_exclusive)
+            judge.observe(reuse)
+        distances = np.where(np.array(modes)[self._requests], self._exclusive, self._inclusive)
+        return int((pool_blocks - distances).clip(0, self._lengths).sum()) * self._block_tokens
+
+
+class _Stack:
+    """All blocks so far, in the order of eviction. Each has the best rank of its requests."""
+
+    def __init__(self, block_count: int, rank_count: int, gpu_blocks: int) -> None:
+        self._unseen = rank_count + 1
+        self._ranks = np.full(block_count, self._unseen, dtype=np.int32)
+        self._gpu: PrefixCache[int] = PrefixCache(gpu_blocks)
+        self._all = _Counts(rank_count)
+        self._off_gpu = _Counts(rank_count)
+
+    def distances(self, blocks: Int64Array, hit: int) -> Iterator[tuple[int, int, int]]:
+        """Yields each run of known blocks after the first ``hit``.
+
+        A run is (length, blocks that stay longer in an inclusive pool, and in an exclusive pool).
+        """
+        for rank, begin, end in self._runs(blocks):
+            if end > hit:
+                on_gpu = max(hit - begin, 0)
+                inclusive = self._all.before(rank) + on_gpu
+                yield end - begin - on_gpu, inclusive, self._off_gpu.before(rank)
+
+    def use(self, blocks: Int64Array, new_rank: int) -> None:
+        listed = blocks.tolist()
+        on_gpu, kept = self._gpu.hit(listed), 0
+        for rank, begin, end in self._runs(blocks):
+            if end > on_gpu:
+                self._off_gpu.add(rank, max(begin, on_gpu) - end)
+            if rank < new_rank:
+                kept = end
+            else:
+                self._all.add(rank, begin - end)
+        self._ranks[blocks[kept:]] = new_rank
+        self._all.add(new_rank, len(blocks) - kept)
+        for rank, begin, end in self._runs(self._gpu.use(listed)):
+            self._off_gpu.add(rank, end - begin)
+
+    def _runs(self, blocks: Int64Array | list[int]) -> Iterator[tuple[int, int, int]]:
+        """Yields (rank, begin, end) for neighbours of one rank, up to the first new block."""
+        end = 0
+        for rank, run in itertools.groupby(self._ranks[blocks].tolist()):
+            if rank == self._unseen:
+                return
+            begin, end = end, end + len(list(run))
+            yield rank, begin, end
+
+
+def _numbered_blocks(log: Log) -> tuple[list[Int64Array], int]:
+    """Numbers the different keys from 0. Returns the blocks of each request, and their count."""
+    lists = [request.keys for request in log.requests]
+    packed = b"".join(
+        keys.packed if isinstance(keys, PackedKeys) else b"".join(keys) for keys in lists
+    )
+    keys, numbers = np.unique(np.frombuffer(packed, np.int64), return_inverse=True)
+    ends = itertools.accumulate(map(len, lists), initial=0)
+    return [numbers[begin:end] for begin, end in itertools.pairwise(ends)], len(keys)
+
+
+def _ranks(
+    log: Log, blocks: Sequence[Int64Array], progress: Progress
+) -> tuple[list[int], list[Reuse]]:
+    """Returns the rank of each request's priority, and what the request has reused."""
+    model, priorities, reuses = ReuseModel(0, 0), [], []
+    for request, own in zip(
+        tracked(log.requests, "ranking prompts", progress), blocks, strict=True
+    ):
+        prompt = own[: request.prompt_tokens // log.block_tokens].tolist()
+        priorities.append(model.observe(prompt, len(own) - len(prompt)))
+        reuses.append(model.reuse)
+    ranks = len(priorities) - np.argsort(np.argsort(priorities, kind="stable"))
+    return ranks.tolist(), reuses
