@@ -225,11 +225,10 @@ class LocalManager(CacheManager):
         ]
 
     def _pin_chains(self, chains: Sequence[Chain], *, needs_all: bool) -> Placement:
-        sizes = self._slabs.sizes
         positions, places, missing = [], [], []
         for chain in chains:
-            slots, size = self._index.find(chain.keys), chain.object_bytes
-            fits = [slot != ABSENT and sizes[slot] == size for slot in slots]
+            slots = self._index.find(chain.keys)
+            fits = self._slabs.have_size(slots, chain.object_bytes)
             positions.append(list(itertools.compress(itertools.count(), fits)))
             places.append(list(itertools.compress(slots, fits)))
             if not all(fits):

@@ -17,6 +17,7 @@ import attrs
 import numpy as np
 
 from umbp.backends.cache.columns import column
+from umbp.backends.cache.policies.base import ABSENT
 
 DEFAULT_ALIGNMENT_BYTES: Final = 64
 """Size of a cache line, so that two objects never share a line."""
@@ -64,7 +65,6 @@ class Slabs:
 
     Attributes:
         offsets: Where the object of each allocated slot begins.
-        sizes: The size that each allocated slot was asked for.
         used_bytes: Bytes of all allocated slots, with their rounding.
     """
 
@@ -91,8 +91,9 @@ class Slabs:
         for slab in self._slabs:
             self._count_empty(slab, 1)
         self.offsets = column(self.slot_count, np.int64)
-        self.sizes = column(self.slot_count, np.uint32)
-        self._slab_of = column(self.slot_count, np.int32)
+        self._size_ids = {size: number for number, size in enumerate(strides)}
+        self._size_id_of = column(self.slot_count, np.min_scalar_type(len(strides)))
+        self._slab_of = column(self.slot_count, np.min_scalar_type(len(self._slabs)))
         self.used_bytes = 0
         self._holes: dict[int, list[int]] = {}  # By slab, in which they count as used.
         self._hole_bytes = 0
@@ -116,10 +117,15 @@ class Slabs:
             slots += taken
         size_class.spare_count -= count
         self.used_bytes += count * size_class.stride
-        sizes = self.sizes
+        size_id_of, size_id = self._size_id_of, self._size_ids[object_bytes]
         for slot in slots:
-            sizes[slot] = object_bytes
+            size_id_of[slot] = size_id
         return sorted(slots)
+
+    def have_size(self, slots: Sequence[int], object_bytes: int) -> list[bool]:
+        """Returns, for each slot, whether it was allocated for this size. False for ``ABSENT``."""
+        size_id_of, size_id = self._size_id_of, self._size_ids.get(object_bytes)
+        return [slot != ABSENT and size_id_of[slot] == size_id for slot in slots]
 
     def free(self, slot: int) -> None:
         """Frees an allocated slot."""
@@ -149,7 +155,7 @@ class Slabs:
         """
         if len(slots) <= _SHORT_RUN:
             return slots
-        stride, offsets = self.classes[self.sizes[slots[0]]].stride, self.offsets
+        stride, offsets = self._slabs[self._slab_of[slots[0]]].size_class.stride, self.offsets
         if offsets[slots[-1]] - offsets[slots[0]] == (len(slots) - 1) * stride:
             return slots
         origins = [offsets[slot] - at * stride for at, slot in enumerate(slots)]
