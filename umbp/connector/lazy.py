@@ -108,7 +108,9 @@ class LazyStores:
         self._pool = block_pool
         self._step = step_blocks
         self._load_blocks = 0
-        self._open_stores = 0
+        self._open_stores = self._admissions = 0
+        # Blocks that hits may have taken from the queue since the last search, and the next may.
+        self._hit_blocks = self._asked_hit_blocks = 0
         # How far to look ahead for a request that waits in this step, and since when requests wait.
         self._wanted = 0
         self._wait_begin_s = 0.0
@@ -147,6 +149,7 @@ class LazyStores:
         self._follow_epoch()
         if not self._noted:
             return False
+        self._asked_hit_blocks = self._blocks_for(local_tokens)
         if self._wanted:
             return True  # Later requests would take the blocks that the first one waits for.
         if not self._wait_steps:
@@ -165,7 +168,12 @@ class LazyStores:
 
     def admitted(self, load_tokens: int) -> None:
         """Notes that vLLM has given blocks to a request, possibly from anywhere in the queue."""
-        self._mark = None
+        self._hit_blocks += self._asked_hit_blocks
+        if self._hit_blocks >= self._step:
+            self._mark = None
+        self._admissions += 1
+        if self._admissions % _QUIET_STEPS_MAX == 0 and not self.defers:
+            self._drop_dead_notes()  # A single note would keep the searches going.
         if load_tokens:
             earlier = int(self._load_blocks * _LOAD_DECAY)
             self._load_blocks = max(earlier, self._blocks_for(load_tokens))
@@ -203,7 +211,7 @@ class LazyStores:
             self._drop_dead_notes()
 
     def forget(self, block_hashes: Sequence[bytes], groups: Iterable[Group]) -> None:
-        """Forgets a preempted request's blocks that have no KV.
+        """Forgets the notes about blocks, such as those of a preempted request that have no KV.
 
         With priority scheduling, vLLM may schedule a request and preempt it in the same step. Its
         blocks then keep their hashes in the prefix cache, but have no KV.
@@ -286,7 +294,7 @@ class LazyStores:
         queue = self._pool.free_block_queue
         blocks = list(itertools.islice(queue.iter_blocks_after(None), depth))
         found, stored = [], 0
-        self._mark = None
+        self._mark, self._hit_blocks = None, 0
         for block in blocks:
             key = self._noted_hash(block)
             if key is not None:

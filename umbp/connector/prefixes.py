@@ -218,6 +218,10 @@ class Prefixes:
             check = _Check(context, admitted, plan, blocks, end, now_s + _CHECK_LIFETIME_S)
             self._checks[plan.check_id] = check
             self._new_checks.append(check)
+            if self._lazy is not None and self._lazy.has_notes and not self._lazy.defers:
+                # The refill takes over. A hot prefix would otherwise keep its notes for ever.
+                hashes = context.source.block_hashes[: end // self._rules.hash_tokens]
+                self._lazy.forget(hashes, self._full)
 
     def _skip_open_stores(self, check: _Check) -> None:
         """Leaves out blocks that another request is storing. They are missing, but not lost."""
@@ -282,7 +286,11 @@ class Prefixes:
             and 2 * len(self._pool.cached_block_hash_to_block) > self._pool.num_gpu_blocks
         )
         if is_exclusive != self.is_exclusive:
-            logger.debug("the pool is %s now", "exclusive" if is_exclusive else "inclusive")
+            logger.info(
+                "the pool is small for this traffic, so it now evicts copies of GPU blocks first"
+                if is_exclusive
+                else "the pool keeps copies of GPU blocks again"
+            )
         self.is_exclusive = is_exclusive
         self._lazy.is_pool_short = (
             is_exclusive and self._model.is_too_small and self._rules.is_simple
