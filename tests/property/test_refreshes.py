@@ -1,0 +1,107 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Refreshes, refills and the exclusive mode in simulated engines, which check every stored byte."""
+
+from concurrent.futures import Future
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from umbp.backends.base import PrefixUse
+from umbp.connector.prefixes import Prefixes
+from umbp.keys import split_prefix
+from umbp.sim.driver import run_random
+from umbp.sim.engine import SimEngine
+from umbp.sim.models import EngineOptions, ModelKind, sim_model
+from umbp.sim.pool import SimPool
+from umbp.sim.site import SimWorld
+
+pytestmark = pytest.mark.usefixtures("quiet_simulation")
+every_kind = pytest.mark.parametrize("kind", [ModelKind.DENSE, ModelKind.HYBRID, ModelKind.WINDOW])
+PROMPT = list(range(100, 133))
+
+
+def refresh(pool, prefix):
+    """The refresh of a pool that is always short of room."""
+    if prefix.use is PrefixUse.SPARE:
+        pool._store.evict(prefix.keys)
+    for key in reversed(prefix.keys):
+        pool._store.get(key)
+    answer = Future()
+    answer.set_result(pool.contains(prefix.keys))
+    return answer
+
+
+def start_exclusive(prefixes):
+    if prefixes._lazy is not None:
+        prefixes.is_exclusive = True
+        prefixes._lazy.is_pool_short = prefixes._rules.is_simple
+
+
+@pytest.fixture(autouse=True, scope="module")
+def pools_refresh():
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(SimPool, "refresh", refresh)
+        yield
+
+
+def open_engine(kind):
+    options = EngineOptions(kind=kind, ranks=2, num_blocks=80, step_tokens=8)
+    return SimEngine(SimWorld(sim_model(options), capacity_objects=4000))
+
+
+def restored(engine, tokens):
+    before = engine.counters()["tokens_restored"]
+    engine.add(tokens, 1)
+    engine.drain()
+    return engine.counters()["tokens_restored"] - before
+
+
+@given(seed=st.integers(0, (1 << 32) - 1), is_exclusive=st.booleans())
+def test_any_scenario_stores_only_right_kv(seed, is_exclusive):
+    with pytest.MonkeyPatch.context() as patch:
+        if is_exclusive:
+            patch.setattr(Prefixes, "_choose_mode", start_exclusive)
+        run_random(seed)
+
+
+@every_kind
+def test_a_hit_on_the_gpu_refills_every_group_that_one_rank_has_lost(kind):
+    engine = open_engine(kind)
+    restored(engine, PROMPT)
+    engine.world.stores[1].evict_oldest(4000)
+    assert restored(engine, PROMPT) == 0
+    engine.forget()
+    assert restored(engine, PROMPT) == 32
+
+
+@every_kind
+def test_a_hit_on_the_gpu_keeps_all_groups_together(kind):
+    engine = open_engine(kind)
+    store = engine.world.stores[0]
+    restored(engine, PROMPT)
+    count = len(store)
+    for tokens in (PROMPT[::-1], PROMPT, [1]):
+        restored(engine, tokens)
+    store.evict_oldest(count)
+    engine.forget()
+    assert restored(engine, PROMPT) == 32
+
+
+def test_a_state_goes_before_the_attention_blocks_that_it_needs():
+    engine = open_engine(ModelKind.HYBRID)
+    for tokens in (PROMPT, [1]):
+        restored(engine, tokens)
+    oldest = list(engine.world.stores[0]._objects)[:3]
+    assert [split_prefix(key)[1] for key in oldest] == [1, 0, 2]
+    assert len({key[-32:] for key in oldest}) == 1
+
+
+@every_kind
+def test_spare_blocks_are_stored_again_before_vllm_reuses_them(kind, monkeypatch):
+    monkeypatch.setattr(Prefixes, "_choose_mode", start_exclusive)
+    engine = open_engine(kind)
+    for first in range(24):
+        restored(engine, [first, *PROMPT[1:]])
+    assert engine.world.stores[0].evicted_count
+    assert [restored(engine, [first, *PROMPT[1:]]) for first in range(24)] == [32] * 24

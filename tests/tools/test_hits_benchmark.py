@@ -1,0 +1,39 @@
+# SPDX-License-Identifier: Apache-2.0
+"""The benchmark of hits, on a trace whose right answers are known."""
+
+import json
+
+import pytest
+
+from benchmarks.hits.main import main
+
+HEADER = "stream,time_s,duration_s,input,output,back,shared\n"
+
+
+@pytest.mark.shared
+def test_only_an_exclusive_pool_holds_a_cycle_that_is_larger_than_itself(tmp_path):
+    """Twelve prompts of 16 blocks take turns. The GPU holds eight of them."""
+    trace, results = tmp_path / "trace.csv", tmp_path / "results.json"
+    rows = (f"0,{n},0.5,257,1,{12 * (n >= 12)},256\n" for n in range(60))
+    trace.write_text(HEADER + "".join(rows))
+    options = "--gpu-tokens 2048 --block-tokens 16 --step-tokens 64 --pools 1 4 --connectors "
+    options += "umbp umbp-lru offloading simple"
+    assert main([str(trace), "--json", str(results), *options.split()]) == 0
+    runs = json.loads(results.read_text())["runs"]
+    computed = {(run["pool"], run["connector"]): run["computed"] for run in runs}
+    for name in ("umbp-lru", "offloading", "simple"):
+        assert (computed[1, name], computed[4, name]) == (48 * 257, 48), name
+    assert computed[1, "umbp"] < 3 * 257
+    assert {(run["stored"], run["loaded"]) for run in runs if run["pool"] == 4} == {(0, 48 * 256)}
+
+
+@pytest.mark.parametrize(
+    ("content", "message"),
+    [("", "has no requests"), ("a,b\n1,2\n", "line 2"), (HEADER + "0,0,0,9,1,3,0\n", "back is 3")],
+)
+def test_a_bad_trace_gets_one_line(tmp_path, capsys, content, message):
+    (trace := tmp_path / "trace.csv").write_text(content)
+    with pytest.raises(SystemExit):
+        main([str(trace)])
+    (line,) = capsys.readouterr().err.splitlines()
+    assert message in line
