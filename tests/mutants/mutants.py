@@ -17,6 +17,8 @@ DISK: Final = "tests/unit/backends/cache/disk/test_disk_faults.py"
 DISK_EVICTION: Final = "tests/unit/backends/cache/disk/test_disk_eviction.py"
 SEGMENTS: Final = "tests/unit/backends/cache/disk/test_segment_store.py"
 MANAGER: Final = "tests/unit/backends/cache/test_manager.py"
+PREFIXES: Final = "tests/cases/test_prefixes.py"
+PRIORITY: Final = "tests/property/test_priority_policy.py"
 CLIENT: Final = "tests/unit/backends/cache/test_client.py"
 EPOCH: Final = "tests/unit/backends/test_shared_epoch.py"
 OVERLAP: Final = "tests/property/test_overlap.py"
@@ -553,6 +555,48 @@ MUTANTS: Final = (
         "            anchor = slot\n",
         "",
         (MANAGER,),
+    ),
+    Mutant(
+        "a refill stores a block that vLLM has reused",
+        "umbp/connector/groups.py",
+        "if block.block_hash == key:",
+        "if block.block_hash is not None:",
+        (PREFIXES,),
+    ),
+    Mutant(
+        "a long load overwrites blocks that are not stored",
+        "umbp/connector/lazy.py",
+        "return 0 if is_stored else depth",
+        "return 0",
+        (PREFIXES,),
+    ),
+    Mutant(
+        "spare blocks are never stored again",
+        "umbp/connector/prefixes.py",
+        "        self._lazy.note(parts)\n",
+        "",
+        (PREFIXES,),
+    ),
+    Mutant(
+        "a shared block takes the priority of its latest prompt",
+        "umbp/backends/cache/policies/priority.py",
+        "np.fmax(self._earned[nodes], priority)",
+        "priority",
+        (PRIORITY,),
+    ),
+    Mutant(
+        "the default policy evicts the beginning of a prompt first",
+        "umbp/backends/cache/policies/priority.py",
+        "dtype=np.int64)[::-1]",
+        "dtype=np.int64)",
+        (PRIORITY,),
+    ),
+    Mutant(
+        "a repeated key is linked twice",
+        "umbp/backends/cache/policies/linked.py",
+        "        return kept\n",
+        "        return nodes\n",
+        (PRIORITY,),
     ),
     Mutant(
         "a later server answers the clients of an earlier one",
