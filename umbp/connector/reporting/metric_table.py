@@ -199,7 +199,8 @@ METRICS: Final = (
     _counter(
         "admissions_delayed_total",
         "admissions_put_off",
-        "Times that a request waited so that loaded requests had enough blocks to start.",
+        "Times that a request waited so that loaded requests had enough blocks to start, or for "
+        "the store of blocks that it would overwrite.",
     ),
     _counter(
         "lookups_delayed_total",
