@@ -75,6 +75,7 @@ nav:
       - compatibility.md
   - How it works:
       - architecture.md
+      - overlap.md
       - eviction.md
       - lifecycle.md
       - speed.md

@@ -109,3 +109,14 @@ def test_the_pins_of_a_request_that_gets_no_blocks_end_with_the_step(then):
 def test_a_model_with_state_never_loads_inside_a_step():
     engine = measured(0.002, kind=ModelKind.HYBRID, async_scheduling=False)
     assert restore(engine) == "loads_head_start"
+
+
+@pytest.mark.parametrize("kind", ModelKind)
+@pytest.mark.parametrize("seconds", [0.002, 0.05])
+def test_equal_requests_share_one_load_whose_layers_come_late(kind, seconds):
+    engine = measured(seconds, kind=kind, async_scheduling=False, num_blocks=100)
+    before = engine.counters()["loads_started"]
+    for _ in range(4):
+        engine.add(PROMPT, 2)
+    engine.drain()
+    assert engine.counters()["loads_started"] == before + 1

@@ -36,17 +36,26 @@ def test_without_the_waits_the_answer_is_wrong(engine, kind):
 
 
 @pytest.mark.parametrize(
-    ("settings", "kind", "layers"),
+    ("settings", "kind"),
     [
-        pytest.param(DENSE, IN_STEP, 4, id="dense, in step"),
-        pytest.param(DENSE, HEAD_START, 4, id="dense, head start"),
-        pytest.param(WINDOWS, IN_STEP, 4, id="windows"),
-        pytest.param(STATE, HEAD_START, 1, id="state"),
-        pytest.param(TWO_RANKS, IN_STEP, 4, id="two ranks, one pool"),
+        pytest.param(DENSE, IN_STEP, id="dense, in step"),
+        pytest.param(DENSE, HEAD_START, id="dense, head start"),
+        pytest.param(WINDOWS, IN_STEP, id="windows"),
+        pytest.param(TWO_RANKS, IN_STEP, id="two ranks, one pool"),
     ],
 )
-def test_three_requests_share_a_load_and_answer_as_after_a_hit(engine, kind, layers):
+def test_three_requests_share_a_load_and_answer_as_after_a_hit(engine, kind):
     prepare(engine, kind)
     hit, restored = hit_and_restored(engine, kind, prompt(530, seed=3), copies=3)
     assert restored == hit
-    assert all(one == (layers, ["NONE"]) for one in engine.workers(staged_layers))
+    assert all(one == (4, ["NONE"]) for one in engine.workers(staged_layers))
+
+
+@pytest.mark.parametrize("settings", [STATE], ids=["state"])
+@pytest.mark.parametrize("token_count", [513, 530])
+def test_state_arrives_first_and_attention_overlaps(engine, token_count):
+    """One request, because this model's answer depends on the batch, even without a connector."""
+    prepare(engine, HEAD_START)
+    hit, restored = hit_and_restored(engine, HEAD_START, prompt(token_count, seed=3))
+    assert restored == hit
+    assert engine.workers(staged_layers) == [(1, ["NONE"])]

@@ -313,7 +313,7 @@ MUTANTS: Final = (
     Mutant(
         "a step reads a load whose last bytes are still to come",
         "umbp/connector/worker.py",
-        "        if self._jobs and not self._is_idle:\n            self._order_arrivals()\n",
+        "        elif self._jobs and not self._is_idle:\n            self._order_arrivals()\n",
         "",
         (WORKER,),
     ),
@@ -423,8 +423,8 @@ MUTANTS: Final = (
     Mutant(
         "what is computed beside a load waits for it",
         "umbp/connector/worker.py",
-        "            if self._is_idle:\n                self._report_arrivals()\n",
-        "            self._report_arrivals()\n",
+        "            if self._is_idle or self._overlaps:\n                self._report_arrivals()\n",
+        "            self._is_idle = True\n            self._report_arrivals()\n",
         (ARRIVALS,),
     ),
     Mutant(
