@@ -423,7 +423,8 @@ MUTANTS: Final = (
     Mutant(
         "what is computed beside a load waits for it",
         "umbp/connector/worker.py",
-        "            if self._is_idle or self._overlaps:\n                self._report_arrivals()\n",
+        "            if self._is_idle or self._overlaps:\n"
+        "                self._report_arrivals()\n",
         "            self._is_idle = True\n            self._report_arrivals()\n",
         (ARRIVALS,),
     ),
