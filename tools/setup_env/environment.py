@@ -103,7 +103,10 @@ class Environment:
             Step(
                 "project",
                 "install umbp, editable",
-                (layout.ROOT / "pyproject.toml").read_text(encoding="utf-8"),
+                "".join(
+                    (layout.ROOT / name).read_text(encoding="utf-8")
+                    for name in ("pyproject.toml", "umbp/__init__.py")
+                ),
                 self._install_project,
             ),
             Step(
