@@ -274,6 +274,8 @@ class Backend(_Contract, abc.ABC):
             this engine stored.
         contains_is_local: Promises that ``WorkerPool.contains`` does no I/O and waits for no
             transfer. The scheduler may then call it directly, without a timeout.
+        serves_one_host: Set it in a ``SharedBackend`` whose pool other hosts cannot reach. umbp
+            then refuses an engine that spans several hosts.
     """
 
     api: ClassVar[int] = 0
@@ -285,6 +287,7 @@ class Backend(_Contract, abc.ABC):
     kv_cache_access: ClassVar[KVCacheAccess] = "IN_PROCESS"
     restores_canonical_kv: ClassVar[bool] = False
     contains_is_local: ClassVar[bool] = False
+    serves_one_host: ClassVar[bool] = False
 
     def __init_subclass__(cls, **keywords: Any) -> None:
         """Refuses attributes that are misspelled or have values that umbp cannot use."""

@@ -288,6 +288,7 @@ class StandaloneBackend(MoriBackend, SharedBackend):
     api = BACKEND_API
     options_type = StandaloneOptions
     kv_cache_access = "LEGACY_IPC"
+    serves_one_host = True
 
     @classmethod
     def check_host(cls, options: StandaloneOptions, site: HostSite) -> None:

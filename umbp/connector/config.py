@@ -15,6 +15,7 @@ from umbp.backends.host.rocm import is_rocm
 from umbp.backends.lookup.sockets import private_directory_of, socket_path
 from umbp.backends.mori.options import MoriBackend
 from umbp.backends.registry import find_backend
+from umbp.connector.vllm_compat.engine import is_one_of_several_servers
 from umbp.errors import ConfigError
 from umbp.fsm import CoreLimits
 from umbp.keys import NAMESPACE_BYTES, KeySpace
@@ -78,6 +79,11 @@ class ConnectorOptions:
         "still lists the objects of a dead node for that long, and 0 with umbp's other backends.",
         unit="ms",
         minimum=0,
+    )
+    keep_load_failure_policy: bool = option(
+        False,
+        help="Leave vLLM's `kv_load_failure_policy` as it is. With its default, `fail`, a request "
+        "ends with an error if its KV cannot be loaded. If false, umbp sets it to `recompute`.",
     )
     max_pinned_percent: int = option(
         50,
@@ -206,13 +212,7 @@ class ConnectorConfig:
                 "events off"
             )
         parallel = vllm_config.parallel_config
-        if backend.pool_in_worker and parallel.nnodes > 1:
-            raise ConfigError(
-                f"option backend is {options.backend!r}, which uses Unix sockets between workers "
-                f"and scheduler, and nnodes is {parallel.nnodes}; run this engine on one node, or "
-                'set option backend to "distributed"'
-            )
-        return cls(
+        config = cls(
             options=options,
             backend=backend,
             backend_options=backend_options,
@@ -220,6 +220,26 @@ class ConnectorConfig:
             dp_index=parallel.data_parallel_index or 0,
             engine_id=transfer.engine_id,
             socket_directory=_socket_directory(options.socket_dir),
+        )
+        # A frontend without engines of its own does not know how many nodes one engine has.
+        knows_nodes = parallel.nnodes > 1 and parallel.data_parallel_size_local > 0
+        if config.needs_one_host and knows_nodes and parallel.nnodes_within_dp > 1:
+            raise config.refusal_of_hosts(
+                f"nnodes is {parallel.nnodes}, so this engine spans {parallel.nnodes_within_dp} "
+                "nodes"
+            )
+        return config
+
+    @property
+    def needs_one_host(self) -> bool:
+        """Whether lookups reach only ranks on the scheduler's host."""
+        return self.backend.pool_in_worker or self.backend.serves_one_host
+
+    def refusal_of_hosts(self, reason: str) -> ConfigError:
+        """Returns the error for an engine that ``needs_one_host`` and has several."""
+        return ConfigError(
+            f"option backend is {self.options.backend!r}, which works within one host, but "
+            f'{reason}; run each engine on one host, or set option backend to "distributed"'
         )
 
     def check_host(self, parallel: Any, *, has_started: bool = False) -> None:
@@ -230,10 +250,7 @@ class ConnectorConfig:
         executors = (parallel.distributed_executor_backend, parallel.data_parallel_backend)
         is_local = parallel.nnodes == 1 and "ray" not in executors
         # Each of several API servers makes a configuration of its own while the workers start.
-        is_one_of_many = (
-            getattr(parallel, "_api_process_count", 1) > 1 and parallel._api_process_rank >= 0
-        )
-        is_early = not has_started and not is_one_of_many
+        is_early = not has_started and not is_one_of_several_servers(parallel)
         self.check_start(
             has_workers=is_early and is_local and parallel.data_parallel_size_local > 0,
             engine_count=max(1, parallel.data_parallel_size_local),

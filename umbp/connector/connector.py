@@ -19,6 +19,7 @@ from vllm.distributed.kv_transfer.kv_connector.v1.base import (
 )
 
 from umbp.backends.registry import find_backend
+from umbp.compat.api1 import for_changing_weights
 from umbp.connector import vllm_compat
 from umbp.connector.config import (
     ConnectorConfig,
@@ -27,6 +28,7 @@ from umbp.connector.config import (
     wants_kv_events,
 )
 from umbp.connector.groups import GroupRules
+from umbp.connector.hosts import check_hosts
 from umbp.connector.identity.adapters import AdapterHashes
 from umbp.connector.identity.changes import ModelWatch
 from umbp.connector.identity.engine import identify_scheduler, identify_worker
@@ -52,6 +54,7 @@ from umbp.connector.support import (
     sparse_groups,
     warn_of_random_hashes,
 )
+from umbp.connector.vllm_compat.engine import unwrap_config_errors
 from umbp.connector.vllm_compat.running import calling_worker
 from umbp.connector.worker import WorkerSide
 from umbp.connector.worker_parts import WorkerParts
@@ -80,6 +83,7 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
     def __init__(self, vllm_config: Any, role: KVConnectorRole, kv_cache_config: Any) -> None:
         super().__init__(vllm_config, role, kv_cache_config)
         config, self.manifest = self._configure(vllm_config, kv_cache_config)
+        check_hosts(config, is_scheduler=role is KVConnectorRole.SCHEDULER)
         keyspace = KeySpace(digest(self.manifest))
         self._config = config = attrs.evolve(config, named_after=keyspace)
         self._is_lasting = config.backend.is_lasting(config.backend_options)
@@ -102,7 +106,8 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
             advise_new_name(vllm_config.kv_transfer_config)
             # By default, vLLM fails a request whose load fails. vLLM's scheduler reads this policy
             # later. A ``MultiConnector`` has its own policy, which umbp cannot change.
-            vllm_config.kv_transfer_config.kv_load_failure_policy = "recompute"
+            if not config.options.keep_load_failure_policy:
+                vllm_config.kv_transfer_config.kv_load_failure_policy = "recompute"
             if self._is_lasting:
                 warn_of_random_hashes(vllm_config)
             if self._is_lasting and self._has_weights:
@@ -146,6 +151,10 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
         """Returns umbp's configuration. Raises an error if umbp cannot serve this engine."""
         check_supported(vllm_config, kv_cache_config)
         config = ConnectorConfig.from_vllm(vllm_config, cls._find_backend)
+        if vllm_config.model_config.enable_sleep_mode or vllm_compat.may_change_weights(
+            vllm_config
+        ):
+            config = attrs.evolve(config, backend=for_changing_weights(config.backend))
         config.check_host(vllm_config.parallel_config, has_started=kv_cache_config is not None)
         name, is_lasting = config.options.backend, config.backend.is_lasting(config.backend_options)
         refuse_sleep_mode(vllm_config, name, config.backend, is_lasting=is_lasting)
@@ -428,3 +437,6 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
 # The connector's old name. This is not a subclass, because vLLM finds the class of a report by its
 # name, and vLLM 0.34 has its own connector with this name.
 UMBPStoreConnector = UMBPConnector
+
+# A program may create a ``VllmConfig`` before vLLM has loaded its plugins.
+unwrap_config_errors()

@@ -10,6 +10,7 @@ import logging
 from typing import Any, Final
 
 from umbp.connector.vllm_compat import check_each_engine_config
+from umbp.connector.vllm_compat.engine import is_killed_at_shutdown
 from umbp.connector.vllm_compat.running import around_each_load, on_each_worker
 from umbp.errors import UmbpError
 
@@ -28,21 +29,34 @@ def register() -> None:
 
 
 def _check_arguments(engine_args: Any) -> None:
-    """Warns if vLLM is about to replace umbp's connector."""
-    size = getattr(engine_args, "kv_offloading_size", None)
-    transfer = None if size is None else engine_args.kv_transfer_config
-    if transfer is None:
+    """Warns of flags of vLLM that work against umbp."""
+    ours = _our_options(getattr(engine_args, "kv_transfer_config", None))
+    if not ours:
         return
-    given = transfer if isinstance(transfer, dict) else vars(transfer)
-    children = given.get("kv_connector_extra_config", {}).get("connectors", ())
-    if any(one.get("kv_connector") in (CONNECTOR, OLD_CONNECTOR) for one in (given, *children)):
-        log_with_vllm()
+    log_with_vllm()
+    if (size := engine_args.kv_offloading_size) is not None:
         logger.warning(
             "--kv-offloading-size is %g, so vLLM replaces umbp with another connector; to use "
             'umbp, remove the flag and set option total_capacity_bytes to "%gGiB"',
             size,
             size,
         )
+    elif any(options.get("disk_path") for options in ours) and is_killed_at_shutdown(engine_args):
+        logger.warning(
+            "vLLM will kill this engine at shutdown, before umbp has written its last blocks to "
+            "disk; set --shutdown-timeout 10, or longer if requests must finish"
+        )
+
+
+def _our_options(transfer: Any) -> list[dict[str, Any]]:
+    """Returns the options of each connector of umbp, also of those in a ``MultiConnector``."""
+    if transfer is None:
+        return []
+    given = transfer if isinstance(transfer, dict) else vars(transfer)
+    extra = given.get("kv_connector_extra_config") or {}
+    if given.get("kv_connector") == "MultiConnector":
+        return [one for child in extra.get("connectors", ()) for one in _our_options(child)]
+    return [extra] if given.get("kv_connector") in (CONNECTOR, OLD_CONNECTOR) else []
 
 
 def _check_configuration(vllm_config: Any) -> None:
@@ -81,14 +95,10 @@ def _watch_load(vllm_config: Any, model: Any) -> contextlib.AbstractContextManag
 
 def _has_lasting_pool(transfer: Any) -> bool:
     """Returns whether other engines may find KV that umbp stores, also in a ``MultiConnector``."""
-    if transfer is None:
-        return False
-    given = transfer if isinstance(transfer, dict) else vars(transfer)
-    extra = given.get("kv_connector_extra_config") or {}
-    if given.get("kv_connector") == "MultiConnector":
-        return any(map(_has_lasting_pool, extra.get("connectors", ())))
-    if given.get("kv_connector") not in (CONNECTOR, OLD_CONNECTOR):
-        return False
+    return any(map(_is_lasting, _our_options(transfer)))
+
+
+def _is_lasting(extra: dict[str, Any]) -> bool:
     from umbp.connector.config import read_options
 
     try:

@@ -52,11 +52,19 @@ def check_supported(vllm_config: Any, kv_cache_config: Any = None) -> None:
         raise ConfigError("umbp cannot serve this engine: " + "; ".join(problems))
 
 
-def recomputes_failed_loads(vllm_config: Any) -> bool:
-    """Returns whether vLLM recomputes KV that fails to load. Logs a warning if it does not."""
+def recomputes_failed_loads(vllm_config: Any, *, keeps_policy: bool = False) -> bool:
+    """Returns whether vLLM recomputes KV that fails to load. Logs what may surprise the user."""
     transfer = _engine_config(vllm_config).kv_transfer_config
-    is_alone = transfer is vllm_config.kv_transfer_config
-    if is_alone or transfer.kv_load_failure_policy == "recompute":
+    if transfer.kv_load_failure_policy == "recompute":
+        return True
+    if keeps_policy:
+        return False
+    if transfer is vllm_config.kv_transfer_config:
+        # vLLM does not record whether the user wrote "fail".
+        logger.info(
+            'umbp changes kv_load_failure_policy from "fail", vLLM\'s default, to "recompute"; to '
+            'keep "fail", set option keep_load_failure_policy'
+        )
         return True
     logger.warning(
         "kv_load_failure_policy is %r: a request whose stored KV cannot be loaded ends with an "

@@ -136,7 +136,9 @@ class WorkerParts:
                 f", {format_size(capacity_bytes)} on {ranks} "
                 f"rank{'s' if ranks > 1 else ''} = {int(tokens):,} tokens of this model"
             )
-        recomputes = recomputes_failed_loads(self._vllm_config)
+        recomputes = recomputes_failed_loads(
+            self._vllm_config, keeps_policy=self._config.options.keep_load_failure_policy
+        )
         return f"{summary}, {'recompute' if recomputes else 'error'} on failure"
 
     def _token_bytes(self, kv_cache_config: Any) -> float:

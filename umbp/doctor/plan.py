@@ -89,11 +89,12 @@ def read_plan(
     except ConfigError as error:
         checked = None
         problem = " ".join(str(error).split())
-    # umbp sets kv_load_failure_policy, except in a ``MultiConnector``.
-    is_alone = config.get("kv_connector") != SEVERAL
+    # umbp sets kv_load_failure_policy, except in a ``MultiConnector`` or if told to keep it.
+    is_kept = checked is not None and checked.options.keep_load_failure_policy
+    is_set = config.get("kv_connector") != SEVERAL and not is_kept
     return EnginePlan(
         transfer=transfer,
-        failure_policy="recompute" if is_alone else config.get("kv_load_failure_policy", "fail"),
+        failure_policy="recompute" if is_set else config.get("kv_load_failure_policy", "fail"),
         raw=raw,
         ranks=ranks,
         hash_algorithm=hash_algorithm,

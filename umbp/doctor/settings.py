@@ -69,7 +69,7 @@ def failure_policy(_: Host, plan: EnginePlan) -> Finding:
     if plan.transfer is None:
         return _NO_TRANSFER
     policy = plan.failure_policy
-    if policy == "recompute":
+    if policy == "recompute" or (plan.checked and plan.checked.options.keep_load_failure_policy):
         return ok(policy)
     return warn(
         f"is {policy!r}: a request whose stored KV cannot be loaded ends with an error",

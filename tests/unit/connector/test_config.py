@@ -18,7 +18,6 @@ KEYS = KeySpace(bytes(range(16)))
 def vllm_config(
     *,
     world_size: int = 1,
-    nnodes: int = 1,
     dp_index: int = 0,
     engine_id: str = "0f1e2d3c-engine",
     **extra: Any,
@@ -28,7 +27,7 @@ def vllm_config(
             engine_id=engine_id, kv_connector_extra_config=extra
         ),
         parallel_config=types.SimpleNamespace(
-            world_size=world_size, nnodes=nnodes, data_parallel_index=dp_index
+            world_size=world_size, nnodes=1, data_parallel_index=dp_index
         ),
         kv_events_config=None,
     )
@@ -71,11 +70,6 @@ def test_refusals_are_one_line_and_name_the_option(extra: dict[str, Any], words:
     with pytest.raises(ConfigError, match=words) as refusal:
         ConnectorConfig.from_vllm(vllm_config(**extra))
     assert "\n" not in str(refusal.value)
-
-
-def test_pools_in_workers_of_several_nodes_are_refused() -> None:
-    with pytest.raises(ConfigError, match="nnodes is 2"):
-        ConnectorConfig.from_vllm(vllm_config(nnodes=2))
 
 
 def test_loads_within_a_step_are_refused_where_another_process_may_hold_them_up() -> None:

@@ -78,7 +78,8 @@ def test_no_other_module_asks_which_vllm_it_runs_on() -> None:
     found = [
         f"{path.relative_to(PACKAGE)}: {match.group()}"
         for path in sorted(PACKAGE.rglob("*.py"))
-        if path.parent.name != "vllm_compat"
+        # The simulator stands in for vLLM's workers, and umbp.compat inspects backends.
+        if path.parent.name not in ("vllm_compat", "sim", "compat")
         for match in PROBES.finditer(path.read_text(encoding="utf-8"))
     ]
     assert found == []

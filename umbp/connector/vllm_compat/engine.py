@@ -2,6 +2,7 @@
 """vLLM's connector interface, its requests and its configuration."""
 
 import functools
+import os
 import sys
 from collections.abc import Callable
 from typing import Any
@@ -27,21 +28,38 @@ def check_each_engine_config(
 
     @functools.wraps(create)
     def create_and_check(self: Any, *args: Any, **kwargs: Any) -> Any:
-        from pydantic import ValidationError
-
         check_arguments(self)
-        try:
-            vllm_config = create(self, *args, **kwargs)
-        except ValidationError as wrapped:
-            # pydantic wraps each ValueError, and ends the log with a link instead of our message.
-            for detail in wrapped.errors():
-                if isinstance(error := detail.get("ctx", {}).get("error"), ConfigError):
-                    raise error from None
-            raise
+        vllm_config = create(self, *args, **kwargs)
         check(vllm_config)
         return vllm_config
 
     engine_args.create_engine_config = create_and_check
+    unwrap_config_errors()
+
+
+@functools.cache
+def unwrap_config_errors() -> None:
+    """Makes ``VllmConfig`` raise umbp's ``ConfigError`` as it is.
+
+    vLLM calls the connector while pydantic validates this class. pydantic wraps each ``ValueError``
+    in its own error, whose last line is a link and not our message.
+    """
+    from pydantic import ValidationError
+    from vllm.config import VllmConfig
+
+    initialize = VllmConfig.__init__
+
+    @functools.wraps(initialize)
+    def initialize_and_unwrap(*args: Any, **kwargs: Any) -> None:
+        try:
+            initialize(*args, **kwargs)
+        except ValidationError as wrapped:
+            for detail in wrapped.errors():
+                if isinstance(error := detail.get("ctx", {}).get("error"), ConfigError):
+                    raise error from None
+            raise
+
+    VllmConfig.__init__ = initialize_and_unwrap
 
 
 def hub_commit(model_config: Any) -> str:
@@ -90,3 +108,18 @@ def model_runner(vllm_config: Any) -> int:
 def may_change_weights(vllm_config: Any) -> bool:
     """Returns whether the engine is set up to take new weights while it runs."""
     return getattr(vllm_config, "weight_transfer_config", None) is not None
+
+
+def is_killed_at_shutdown(engine_args: Any) -> bool:
+    """Returns whether these are the arguments of a server that gives its engine no time to end."""
+    from vllm.engine.arg_utils import AsyncEngineArgs
+    from vllm.platforms import current_platform
+
+    has_grace = current_platform.is_rocm() or "VLLM_WORKER_SHUTDOWN_TIMEOUT_SECONDS" in os.environ
+    is_server = isinstance(engine_args, AsyncEngineArgs)
+    return is_server and not engine_args.shutdown_timeout and not has_grace
+
+
+def is_one_of_several_servers(parallel: Any) -> bool:
+    """Returns whether this process is one of the API servers of ``--api-server-count``."""
+    return getattr(parallel, "_api_process_count", 1) > 1 and parallel._api_process_rank >= 0

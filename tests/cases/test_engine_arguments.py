@@ -1,0 +1,122 @@
+# SPDX-License-Identifier: Apache-2.0
+"""What umbp accepts, refuses and warns of when vLLM turns real arguments into a configuration."""
+
+import logging
+
+import pytest
+from old_releases import old_module
+from scheduler_rig import model_config
+from vllm.config import KVTransferConfig
+from vllm.engine.arg_utils import AsyncEngineArgs, EngineArgs
+from vllm.v1.request import RequestStatus
+
+from umbp.compat.api1 import adapt_backend, starts_in_epoch_zero
+from umbp.connector.connector import UMBPConnector
+from umbp.connector.support import recomputes_failed_loads
+from umbp.errors import ConfigError
+
+SMALL = {"total_capacity_bytes": "16MiB"}
+TWO_NODES = {"nnodes": 2, "distributed_executor_backend": "mp"}
+
+
+def ours(**options):
+    return {
+        "kv_connector": "UMBPConnector",
+        "kv_role": "kv_both",
+        "kv_connector_extra_config": options,
+    }
+
+
+def among_several(child):
+    return {**ours(connectors=[child]), "kv_connector": "MultiConnector"}
+
+
+@pytest.fixture
+def configure(rig_folder):
+    def create(transfer, kind=EngineArgs, **arguments):
+        return kind(
+            model=model_config(rig_folder).model,
+            skip_tokenizer_init=True,
+            hf_overrides={"num_attention_heads": 2, "num_key_value_heads": 2},
+            kv_transfer_config=transfer and KVTransferConfig(**transfer),
+            **arguments,
+        ).create_engine_config()
+
+    return create
+
+
+def our_lines(caplog):
+    return [one.getMessage() for one in caplog.records if one.name.startswith("umbp")]
+
+
+def test_a_wrong_option_is_our_own_error_and_a_value_error(configure):
+    with pytest.raises(ValueError, match=r"^kv_connector_extra_config has no option") as refused:
+        configure(ours(timeout=1))
+    assert isinstance(refused.value, ConfigError)
+
+
+def test_data_parallel_engines_may_be_on_several_nodes(configure):
+    parallel = configure(ours(**SMALL), data_parallel_size=2, **TWO_NODES).parallel_config
+    assert (parallel.nnodes, parallel.nnodes_within_dp) == (2, 1)
+
+
+@pytest.mark.parametrize("backend", ["memory", "embedded", "standalone"])
+def test_one_engine_on_several_nodes_is_told_to_use_distributed(configure, backend):
+    options = {"address": "unix:///unused/s.grpc.sock"} if backend == "standalone" else SMALL
+    with pytest.raises(ConfigError, match=r'spans 2 nodes.* backend to "distributed"$'):
+        configure(ours(backend=backend, **options), tensor_parallel_size=2, **TWO_NODES)
+
+
+@pytest.mark.parametrize("transfer", [ours(), among_several(ours()), None])
+def test_the_log_says_that_kv_offloading_size_replaces_umbp(configure, transfer, caplog):
+    config = configure(transfer, kv_offloading_size=4)
+    assert config.kv_transfer_config.kv_connector == "OffloadingConnector"
+    expected = ["--kv-offloading-size is 4, so vLLM replaces umbp with another connector"]
+    assert [line.partition(";")[0] for line in our_lines(caplog)] == (expected if transfer else [])
+
+
+@pytest.mark.parametrize(
+    ("kind", "seconds", "warns"),
+    [(AsyncEngineArgs, 0, True), (AsyncEngineArgs, 10, False), (EngineArgs, 0, False)],
+)
+def test_a_server_with_a_disk_is_told_to_leave_time_for_it(
+    configure, kind, seconds, warns, tmp_path, caplog
+):
+    transfer = ours(**SMALL, disk_path=str(tmp_path), disk_capacity_bytes="64MiB")
+    configure(transfer, kind, shutdown_timeout=seconds)
+    assert any("set --shutdown-timeout" in line for line in our_lines(caplog)) == warns
+
+
+@pytest.mark.parametrize("keeps", [False, True])
+def test_the_log_says_when_umbp_changes_the_failure_policy(configure, keeps, caplog):
+    config = configure({**ours(**SMALL), "kv_load_failure_policy": "fail"})
+    with caplog.at_level(logging.INFO, "umbp"):
+        assert recomputes_failed_loads(config, keeps_policy=keeps) != keeps
+    assert ("set option keep_load_failure_policy" in caplog.text) != keeps
+
+
+@pytest.mark.parametrize(
+    ("keeps", "status"),
+    [(False, RequestStatus.FINISHED_LENGTH_CAPPED), (True, RequestStatus.FINISHED_ERROR)],
+)
+def test_an_option_keeps_the_policy_that_fails_the_request(make_rig, keeps, status):
+    rig = make_rig(keep_load_failure_policy=keeps)
+    rig.serve("first", range(50))
+    rig.forget_local()
+    rig.pool.failing_loads = 1
+    rig.serve("second", range(50))
+    assert rig.requests["second"].status == status
+    rig.check_at_rest()
+
+
+def test_an_engine_that_takes_new_weights_runs_an_old_backend_and_shares_nothing(
+    configure, monkeypatch
+):
+    example = old_module("fde7e0c/umbp_example_backend/umbp_example_backend.py")
+    monkeypatch.setattr(
+        UMBPConnector, "_find_backend", lambda _: adapt_backend(example.DictBackend)
+    )
+    for arguments, shares in (({}, True), ({"weight_transfer_config": {"backend": "nccl"}}, False)):
+        config = UMBPConnector.check_engine(configure(ours(), **arguments))
+        assert config.backend.is_lasting(config.backend_options) == shares
+        assert starts_in_epoch_zero(config.backend) == shares
