@@ -78,7 +78,7 @@ class DistributedPool(ClientPool):
         self._options = options
         self._site = site
         self._identity = node_identity(f"rank{site.rank}", site.instance)
-        self._budget = LeaseBudget(capacity_bytes, node_read_lease_ms())
+        self._budget = LeaseBudget(capacity_bytes * site.rank_count, node_read_lease_ms(), site)
         self._master: Channel | None = None
 
     def contains(self, keys: Sequence[bytes]) -> Sequence[bool]:

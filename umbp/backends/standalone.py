@@ -88,7 +88,7 @@ class StandalonePool(RefreshingPool):
         )
         super().__init__(runner)
         self._options = options
-        self._rank_count = site.rank_count
+        self._site = site
         self._library = library
         self._address = options.server_address()
         self._connect_timeout_ms = options.startup_timeout_ms
@@ -96,7 +96,7 @@ class StandalonePool(RefreshingPool):
         self._transfers: Transfers | None = None
         self._client_id = ClientId(self._address)
         self._facts = ServerFacts()
-        self._budget = LeaseBudget(0, 0)
+        self._budget = LeaseBudget(0, 0, site)
         self._link = MoriLink(self._address, self._connect, self._share)
 
     def register(self, memory: KVMemory) -> None:
@@ -163,7 +163,7 @@ class StandalonePool(RefreshingPool):
 
     def stats(self) -> PoolStats:
         """Returns this rank's share of option ``capacity_bytes``. Does not ask the server."""
-        return PoolStats((self._options.capacity_bytes or 0) // self._rank_count)
+        return PoolStats((self._options.capacity_bytes or 0) // self._site.rank_count)
 
     def close(self, timeout_s: float) -> None:
         """Ends the server's access to memory, and the connection. Objects stay in the server."""
@@ -192,7 +192,7 @@ class StandalonePool(RefreshingPool):
         own_ms = self._options.read_lease_ms
         server_ms = server_read_lease_ms(self._address)
         self._budget = LeaseBudget(
-            facts.capacity_bytes // self._rank_count, server_ms or facts.read_lease_ms or own_ms
+            facts.capacity_bytes, server_ms or facts.read_lease_ms or own_ms, self._site
         )
         return self._client_id.claim(
             lambda: MoriClient(

@@ -119,7 +119,8 @@ def _run_server(settings: "ServerSettings", log_path: Path | None, startup_timeo
         process.shake_hands(load_mori(), settings.address, remaining_ms)
 
     def release() -> None:
-        with contextlib.suppress(BackendUnavailable):  # The next engine that starts logs why.
+        # The server must go on. The next engine that starts tries again, and logs a failure.
+        with contextlib.suppress(BackendUnavailable, OSError):
             if count := release_dead_clients(settings.address):
                 print(f"freed the memory of workers that have died: {count}", flush=True)
 

@@ -15,6 +15,7 @@ from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future, InvalidStateError
 from typing import Final
 
+from umbp.backends.base import WorkerSite
 from umbp.backends.mori.columns import GroupColumns
 from umbp.keys import split_prefix
 
@@ -109,14 +110,19 @@ class LeaseBudget:
     """Limits how many bytes of a shared pool are under the read lease because of refreshes.
 
     MORI cannot evict an object for ``lease_ms`` after a get. If all old objects are protected like
-    this, it evicts the new ones instead.
+    this, it evicts the new ones instead. ``capacity_bytes`` is for all ranks together.
     """
 
     def __init__(
-        self, capacity_bytes: int, lease_ms: int, clock: Callable[[], float] = time.monotonic
+        self,
+        capacity_bytes: int,
+        lease_ms: int,
+        site: WorkerSite,
+        clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self._free_bytes = int(LEASED_SHARE * capacity_bytes)
         self._lease_s = lease_ms / 1000
+        self._site = site
         self._clock = clock
         self._leases = collections.OrderedDict[bytes, tuple[float, int]]()
         """End of the lease and size of each object, earliest first."""
@@ -130,16 +136,18 @@ class LeaseBudget:
             if key in leases:
                 size = leases.pop(key)[1]
             else:
-                size = _object_bytes(key, columns)
+                size = self._bytes_on_all_ranks(key, columns)
                 if size > self._free_bytes:
                     return count
                 self._free_bytes -= size
             leases[key] = now_s + self._lease_s, size
         return len(keys)
 
-
-def _object_bytes(key: bytes, columns: Mapping[int, GroupColumns]) -> int:
-    try:
-        return columns[split_prefix(key)[1]].object_bytes
-    except (KeyError, struct.error):  # The contract allows any bytes as a key.
-        return max(group.object_bytes for group in columns.values())
+    def _bytes_on_all_ranks(self, key: bytes, columns: Mapping[int, GroupColumns]) -> int:
+        try:
+            _, group, rank = split_prefix(key)
+            size = columns[group].object_bytes
+        except (KeyError, struct.error):  # The contract allows any bytes as a key.
+            rank, size = self._site.rank, max(one.object_bytes for one in columns.values())
+        # A key of another rank names the one copy that all ranks share.
+        return size * self._site.rank_count if rank == self._site.rank else size

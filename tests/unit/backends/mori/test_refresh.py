@@ -56,9 +56,18 @@ def test_a_quarter_of_the_pool_is_leased_at_a_time_and_renewals_are_free():
         KeySpace(bytes(16)).keys(hashes, epoch=0, group_index=group, rank=0) for group in columns
     )
     now_s = 0.0
-    budget = LeaseBudget(400, 1000, lambda: now_s)
+    budget = LeaseBudget(400, 1000, SimpleNamespace(rank=0, rank_count=1), lambda: now_s)
     assert budget.grant(small, columns) == 10
     now_s = 0.9
     assert budget.grant(small[:4] + large, columns) == 4
     now_s = 1.0
     assert budget.grant(large, columns) == 2
+
+
+def test_a_block_counts_once_for_each_rank_unless_the_ranks_share_one_copy():
+    columns = {0: SimpleNamespace(object_bytes=10)}
+    hashes = [b"%d" % number for number in range(20)]
+    for key_rank, granted in ((3, 2), (0, 10)):
+        keys = KeySpace(bytes(16)).keys(hashes, epoch=0, group_index=0, rank=key_rank)
+        budget = LeaseBudget(400, 1000, SimpleNamespace(rank=3, rank_count=4))
+        assert budget.grant(keys, columns) == granted
