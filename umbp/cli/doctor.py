@@ -8,13 +8,10 @@ import sys
 import textwrap
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
-from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final, Literal
 
 import attrs
 import typer
-
-from umbp.errors import ConfigError
 
 if TYPE_CHECKING:
     from umbp.doctor.finding import Finding
@@ -27,20 +24,24 @@ def doctor(
         str,
         typer.Option(
             metavar="JSON|FILE",
-            help="vLLM's --kv-transfer-config, or its kv_connector_extra_config alone.",
+            help="vLLM's --kv-transfer-config, its kv_connector_extra_config alone, or the YAML "
+            "file of vllm serve --config.",
         ),
     ] = "{}",
     model: Annotated[
         str,
         typer.Option(
-            metavar="DIR",
-            help="Folder of a model. Says if umbp supports it and how many tokens fit.",
+            metavar="PATH",
+            help="A model's folder or config.json. Says if umbp supports it, and what fits.",
         ),
     ] = "",
-    tensor_parallel_size: Annotated[int, typer.Option(min=1, metavar="N", help="As for vLLM.")] = 1,
+    tensor_parallel_size: Annotated[
+        int | None, typer.Option(min=1, metavar="N", help="As for vLLM.")
+    ] = None,
     prefix_caching_hash_algo: Annotated[
-        Literal["sha256", "sha256_cbor", "xxhash", "xxhash_cbor"], typer.Option(help="As for vLLM.")
-    ] = "sha256",
+        Literal["sha256", "sha256_cbor", "xxhash", "xxhash_cbor"] | None,
+        typer.Option(help="As for vLLM."),
+    ] = None,
     show_all: Annotated[bool, typer.Option("--all", help="Show checks that do not apply.")] = False,
     as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False,
     gpu: Annotated[
@@ -51,12 +52,14 @@ def doctor(
             " print the rates.",
         ),
     ] = False,
+    kv_cache_dtype: Annotated[str, typer.Option(metavar="TYPE", help="As for vLLM.")] = "",
 ) -> int:
     """Check this machine and a configuration before an engine starts.
 
     Run this command where the engine will run: as the same user, in the same container, with the
     same environment variables. Exit status 0: no check failed; 1: at least one check failed.
     """
+    from umbp.doctor.config_file import read_config_file
     from umbp.doctor.finding import Level
     from umbp.doctor.gpu import examine_gpus
     from umbp.doctor.host import Host
@@ -64,10 +67,11 @@ def doctor(
     from umbp.doctor.table import examine
 
     plan = read_plan(
-        read_config(config),
+        read_config_file(config),
         ranks=tensor_parallel_size,
         hash_algorithm=prefix_caching_hash_algo,
         model=model,
+        kv_cache_dtype=kv_cache_dtype,
     )
     host = Host()
     findings = examine(host, plan)
@@ -85,23 +89,9 @@ def doctor(
 
 def read_config(text: str) -> Mapping[str, Any]:
     """Reads the option ``--config``: a JSON object, or a file that contains one."""
-    where = "--config"
-    if not text.lstrip().startswith("{"):
-        where = f"--config {text}"
-        try:
-            text = Path(text.removeprefix("@")).read_text(encoding="utf-8")
-        except (OSError, UnicodeDecodeError) as error:
-            reason = error.strerror if isinstance(error, OSError) else "not a text file"
-            raise ConfigError(
-                f"{where} cannot be read ({reason}); give a JSON object or the name of a file"
-            ) from error
-    try:
-        found = json.loads(text)
-    except ValueError as error:
-        raise ConfigError(f"{where} is not valid JSON: {error}; put it in single quotes") from error
-    if not isinstance(found, dict):
-        raise ConfigError(f"{where} is a JSON {type(found).__name__}, expected an object")
-    return found
+    from umbp.doctor.config_file import read_config_file
+
+    return read_config_file(text).transfer
 
 
 def to_json(findings: Sequence["Finding"]) -> dict[str, Any]:

@@ -8,6 +8,7 @@ Exit status: 0 if all went well; 1 if the command found a problem, such as a fai
 arguments or the configuration cannot work; 130 after Ctrl-C.
 """
 
+import io
 import os
 import platform
 import sys
@@ -142,6 +143,9 @@ app.add_typer(serve, name="serve")
 def main(arguments: Sequence[str] | None = None) -> int:
     """Runs the command ``umbp``, and returns the exit status."""
     given = list(sys.argv[1:] if arguments is None else arguments) or ["--help"]
+    if isinstance(sys.stdout, io.TextIOWrapper):
+        # Names from the user's files must not end a command in an ASCII locale.
+        sys.stdout.reconfigure(errors="backslashreplace")
     if given[0] == "help":
         given = [*given[1:], "--help"]
     try:

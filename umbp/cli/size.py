@@ -18,6 +18,7 @@ from umbp.options import format_size
 from umbp.values import parse_count, parse_number, parse_size
 
 if TYPE_CHECKING:
+    from umbp.doctor.plan import EnginePlan
     from umbp.sizing.log import Log, Progress
 
 _ENOUGH: Final = 0.95
@@ -50,8 +51,8 @@ def size(
         typer.Option(metavar="SIZE", help="What a token takes in the pool, if no --model."),
     ] = None,
     tensor_parallel_size: Annotated[
-        int, typer.Option(min=1, metavar="N", help="As for vLLM; used with --model.")
-    ] = 1,
+        int | None, typer.Option(min=1, metavar="N", help="As for vLLM; used with --model.")
+    ] = None,
     pool: Annotated[
         str, typer.Option(metavar="SIZES", help="Sizes to compare, such as 8GiB,32GiB.")
     ] = "",
@@ -61,7 +62,10 @@ def size(
     as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False,
     kv_cache_dtype: Annotated[
         str, typer.Option(metavar="TYPE", help="As for vLLM; used with --model.")
-    ] = "auto",
+    ] = "",
+    config: Annotated[
+        str, typer.Option(metavar="JSON|FILE", help="The engine's options, as for umbp doctor.")
+    ] = "{}",
     block_tokens: Annotated[
         int | None,
         typer.Option(min=1, metavar="N", help="Tokens in a block, and for each hash in the log."),
@@ -84,13 +88,23 @@ def size(
     are still on the GPU, how many umbp restores, and how many vLLM computes.
     """
     from umbp import sizing
+    from umbp.doctor.config_file import read_config_file
+    from umbp.doctor.plan import read_plan
 
+    plan = read_plan(
+        read_config_file(config),
+        ranks=tensor_parallel_size,
+        model=str(model or ""),
+        kv_cache_dtype=kv_cache_dtype,
+    )
+    if plan.problem:
+        raise ConfigError(plan.problem)
     room = int(_flag("--gpu-tokens", gpu_tokens, _parse_tokens, least=0))
     speed = None
     if prefill_tokens_per_second is not None:
         speed = _flag("--prefill-tokens-per-second", prefill_tokens_per_second, _parse_speed)
     if bytes_per_token is None:
-        token_bytes = _token_bytes(model, tensor_parallel_size, kv_cache_dtype)
+        token_bytes = _token_bytes(plan)
     else:
         token_bytes = int(_flag("--bytes-per-token", bytes_per_token, parse_size))
     sizes = _parse_sizes(pool)
@@ -114,7 +128,8 @@ def size(
     exact = exact or _is_small(log)
     with progress_line(sys.stderr) as progress:
         hits = sizing.gpu_hits(log, room, progress)
-        restored, best = _compare(log, hits, sizes, room, token_bytes, exact, progress)
+        beside = room if plan.may_be_exclusive else 0
+        restored, best = _compare(log, hits, sizes, beside, token_bytes, exact, progress)
     enough = next((size for size in restored if best and restored[size] >= _ENOUGH * best), None)
     on_gpu = sum(hits) * log.block_tokens
     rows = [
@@ -131,6 +146,7 @@ def size(
         result = {
             "recommended_pool_bytes": enough,
             "pools": rows,
+            "bytes_per_token": token_bytes,
             "requests": len(log.requests),
             "skipped_lines": log.notes.skipped,
             "warnings": log.notes.warnings,
@@ -226,18 +242,17 @@ def _compare(
     return {size: restored(size) for size in sizes}, best
 
 
-def _token_bytes(model: Path | None, ranks: int, kv_cache_dtype: str) -> int:
-    from umbp.model_config import UnknownSize, config_path, read_model, token_bytes
+def _token_bytes(plan: "EnginePlan") -> int:
+    from umbp.model_config import UnknownSize, config_path, read_model
 
-    if model is None:
+    if not plan.model:
         raise ConfigError("say how large the KV of a token is: --model DIR or --bytes-per-token N")
     try:
-        _, text = read_model(config_path(model))
-        return token_bytes(text, ranks, keeps_one_copy=True, kv_cache_dtype=kv_cache_dtype)
+        return plan.token_bytes(read_model(config_path(plan.model))[1])
     except UnknownSize as error:
         raise ConfigError(
-            f"--model {model}: cannot tell the KV size ({error}); use --bytes-per-token, with the "
-            "pool's size divided by its tokens, which umbp logs when an engine starts"
+            f"--model {plan.model}: cannot tell the KV size ({error}); use --bytes-per-token, with "
+            "the pool's size divided by its tokens, which umbp logs when an engine starts"
         ) from error
 
 

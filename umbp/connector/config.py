@@ -2,7 +2,6 @@
 """Reads and checks the user's configuration, in the scheduler and in every worker."""
 
 import hashlib
-import importlib.util
 import os
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -13,7 +12,6 @@ import attrs
 from umbp.backends.base import Backend, HostSite
 from umbp.backends.host.rocm import is_rocm
 from umbp.backends.lookup.sockets import private_directory_of, socket_path
-from umbp.backends.mori.options import MoriBackend
 from umbp.backends.registry import find_backend
 from umbp.connector.vllm_compat.engine import is_one_of_several_servers
 from umbp.errors import ConfigError
@@ -24,6 +22,8 @@ from umbp.private_files import check_private_directory
 
 ENGINE_DIGITS: Final = 8
 """Hex digits in the digest of an engine's id. Engines on one host need different digests."""
+
+_VLLM_KEYS: Final = {"kv_role", "kv_load_failure_policy", "kv_connector_module_path", "engine_id"}
 
 
 @attrs.frozen
@@ -147,6 +147,10 @@ def read_options(
     if not isinstance(name, str):
         raise ConfigError(f"option backend is {name!r}; give the name of a backend as a string")
     backend = find(name)
+    for key in sorted(raw.keys() & _VLLM_KEYS - attrs.fields_dict(backend.options_type).keys()):
+        raise ConfigError(
+            f"{key} is vLLM's own, and no option of umbp; move it beside kv_connector"
+        )
     options, backend_options = parse_options(raw, ConnectorOptions, backend.options_type)
     if options.lazy_offload and not options.load_async:
         # Lazy offload could store blocks that a synchronous load has not filled yet.
@@ -164,6 +168,16 @@ def read_options(
             "option disk_adopt is true, but there is no disk; set disk_path, or remove disk_adopt"
         )
     return options, backend, backend_options
+
+
+def refuse_options_beside_connectors(extra: Mapping[str, Any], backend: type[Backend]) -> None:
+    """Refuses umbp's options in the extra config of a ``MultiConnector``, which ignores them."""
+    ours = attrs.fields_dict(ConnectorOptions) | attrs.fields_dict(backend.options_type)
+    for name in sorted(extra.keys() & ours.keys()):
+        raise ConfigError(
+            f'option {name} is beside "connectors", where it has no effect; move it into the '
+            "kv_connector_extra_config of UMBPConnector"
+        )
 
 
 def kv_cache_access(
@@ -251,38 +265,26 @@ class ConnectorConfig:
         is_local = parallel.nnodes == 1 and "ray" not in executors
         # Each of several API servers makes a configuration of its own while the workers start.
         is_early = not has_started and not is_one_of_several_servers(parallel)
-        self.check_start(
-            has_workers=is_early and is_local and parallel.data_parallel_size_local > 0,
-            engine_count=max(1, parallel.data_parallel_size_local),
-        )
-
-    def check_start(self, *, has_workers: bool, engine_count: int = 1) -> None:
-        """Checks the backend and the connector's folders, for the engine and for the doctor."""
+        has_workers = is_early and is_local and parallel.data_parallel_size_local > 0
         options = self.options
         site = HostSite(
             rank_count=self.rank_count,
-            engine_count=engine_count,
+            engine_count=max(1, parallel.data_parallel_size_local),
             has_workers=has_workers,
             load_async=options.load_async,
         )
         self.backend.check_host(self.backend_options, site)
         if not has_workers:
             return
-        if issubclass(self.backend, MoriBackend) and importlib.util.find_spec("mori") is None:
-            self.backend.check_available()
-        self.check_sockets()
+        if self.backend.pool_in_worker:
+            self.socket_paths(KeySpace(bytes(NAMESPACE_BYTES)))  # They may be too long.
+            check_private_directory(private_directory_of(self.socket_directory))
         if options.report_dir:
             check_private_directory(
                 Path(options.report_dir),
                 what="report directory",
                 advice="set option report_dir to a directory that only this user can enter",
             )
-
-    def check_sockets(self) -> None:
-        """Raises ``ConfigError`` if the engine needs lookup sockets and cannot create them."""
-        if self.backend.pool_in_worker:
-            self.socket_paths(KeySpace(bytes(NAMESPACE_BYTES)))
-            check_private_directory(private_directory_of(self.socket_directory))
 
     @property
     def objects_per_block(self) -> int:

@@ -19,7 +19,6 @@ from vllm.distributed.kv_transfer.kv_connector.v1.base import (
 )
 
 from umbp.backends.registry import find_backend
-from umbp.compat.api1 import for_changing_weights
 from umbp.connector import vllm_compat
 from umbp.connector.config import (
     ConnectorConfig,
@@ -35,6 +34,7 @@ from umbp.connector.identity.engine import identify_scheduler, identify_worker
 from umbp.connector.metadata import StepMetadata, WorkerMetadata
 from umbp.connector.namespace import digest, manifest
 from umbp.connector.plugin import advise_new_name, register_class
+from umbp.connector.preflight import check_engine
 from umbp.connector.reporting.disk_speed import DiskSpeedWatch
 from umbp.connector.reporting.kv_events import KVEvents, event_groups
 from umbp.connector.reporting.prom import UMBPPromMetrics
@@ -47,10 +47,6 @@ from umbp.connector.setup import (
     open_worker_parts,
 )
 from umbp.connector.support import (
-    check_supported,
-    refuse_random_hashes,
-    refuse_sleep_mode,
-    refuse_weight_updates,
     sparse_groups,
     warn_of_random_hashes,
 )
@@ -149,18 +145,7 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
     @classmethod
     def check_engine(cls, vllm_config: Any, kv_cache_config: Any = None) -> ConnectorConfig:
         """Returns umbp's configuration. Raises an error if umbp cannot serve this engine."""
-        check_supported(vllm_config, kv_cache_config)
-        config = ConnectorConfig.from_vllm(vllm_config, cls._find_backend)
-        if vllm_config.model_config.enable_sleep_mode or vllm_compat.may_change_weights(
-            vllm_config
-        ):
-            config = attrs.evolve(config, backend=for_changing_weights(config.backend))
-        config.check_host(vllm_config.parallel_config, has_started=kv_cache_config is not None)
-        name, is_lasting = config.options.backend, config.backend.is_lasting(config.backend_options)
-        refuse_sleep_mode(vllm_config, name, config.backend, is_lasting=is_lasting)
-        refuse_random_hashes(vllm_config, is_shared=not config.backend.pool_in_worker)
-        refuse_weight_updates(vllm_config, name, is_shared=is_lasting)
-        return config
+        return check_engine(vllm_config, kv_cache_config, cls._find_backend)
 
     def _open_scheduler_side(self, config: ConnectorConfig, keyspace: KeySpace) -> SchedulerSide:
         strict = os.environ.get("UMBP_STRICT", "") == "1"

@@ -6,6 +6,7 @@ connector with this name, and use umbp's connector only if ``kv_connector_module
 """
 
 import contextlib
+import copy
 import logging
 from typing import Any, Final
 
@@ -59,13 +60,20 @@ def _our_options(transfer: Any) -> list[dict[str, Any]]:
     return [extra] if given.get("kv_connector") in (CONNECTOR, OLD_CONNECTOR) else []
 
 
-def _check_configuration(vllm_config: Any) -> None:
+def _check_configuration(vllm_config: Any, outer_extra: dict[str, Any] | None = None) -> None:
     """Raises an error if umbp's connector is configured but cannot work. Warns of mistakes."""
     from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory
 
     # vLLM may have imported its workers only after its plugins.
     on_each_worker(_watch_loads)
     transfer = vllm_config.kv_transfer_config
+    if transfer is not None and transfer.kv_connector == "MultiConnector":
+        extra = transfer.kv_connector_extra_config
+        for listed in extra.get("connectors") or ():
+            if listed.get("kv_connector") in (CONNECTOR, OLD_CONNECTOR):
+                own = copy.copy(vllm_config)
+                own.kv_transfer_config = type(transfer)(**listed)
+                _check_configuration(own, extra)
     if transfer is None or transfer.kv_connector not in (CONNECTOR, OLD_CONNECTOR):
         return
     connector: Any = KVConnectorFactory.get_connector_class(transfer)
@@ -77,6 +85,10 @@ def _check_configuration(vllm_config: Any) -> None:
         )
         return
     config, role = connector.check_engine(vllm_config), transfer.kv_role
+    if outer_extra:
+        from umbp.connector.config import refuse_options_beside_connectors
+
+        refuse_options_beside_connectors(outer_extra, config.backend)
     if role != "kv_both" and not config.backend.is_lasting(config.backend_options):
         logger.warning('kv_role is %r, so umbp restores nothing; set "kv_role": "kv_both"', role)
 

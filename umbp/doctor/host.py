@@ -2,6 +2,7 @@
 """Reads facts about the machine for all checks, in one class that tests can replace."""
 
 import importlib.metadata
+import importlib.util
 import json
 import os
 import signal
@@ -76,6 +77,10 @@ class Host:
             except importlib.metadata.PackageNotFoundError:
                 continue
         return None
+
+    def has_module(self, name: str) -> bool:
+        """Returns whether the package of a module is installed. Imports nothing."""
+        return importlib.util.find_spec(name.partition(".")[0]) is not None
 
     def why_not_bound(self, address: str, port: int) -> str | None:
         """Returns why a server cannot listen at this address and port, or None if it can.

@@ -49,7 +49,9 @@ def host_memory(host: Host, plan: EnginePlan) -> Finding:
     pools = pool_bytes(plan)
     if pools is None:
         return skip("the engine creates no pool of a known size")
-    buffers = _transfer_bytes(plan) * plan.ranks
+    if isinstance(plan.works.backend_options, PoolOptions):
+        pools *= plan.local_engines
+    buffers = _transfer_bytes(plan) * plan.ranks * plan.local_engines
     needed = pools + buffers
     limits = memory_limits(host.root)
     if limits is None:
@@ -58,7 +60,7 @@ def host_memory(host: Host, plan: EnginePlan) -> Finding:
     beside = f" and buffers {format_size(buffers)}" if buffers else ""
     what = f"pools take {format_size(pools)}{beside}, {format_size(available)} are available"
     if needed > available:
-        room = format_size(max(0, available - buffers))
+        room = format_size(max(0, available - buffers) // max(plan.local_engines, 1))
         return fail(what, f"lower the capacity to at most {room} for all ranks together")
     if needed * 100 > available * _TIGHT_PERCENT:
         return warn(what, "lower the capacity, to leave more for vLLM and the page cache")

@@ -15,7 +15,6 @@ from umbp.model_config import (
     has_state,
     layer_types,
     read_model,
-    token_bytes,
 )
 from umbp.options import format_size
 
@@ -39,14 +38,12 @@ def model(host: Host, plan: EnginePlan) -> Finding:
         return fail(f"umbp does not support {problem}", "remove --kv-transfer-config")
     if has_state(text):
         return ok("supported; how many tokens fit depends on vLLM's block size for its state")
-    checked = plan.checked
-    one_copy = checked is None or checked.backend.keeps_one_copy(checked.backend_options)
     try:
-        size = token_bytes(text, plan.ranks, keeps_one_copy=one_copy)
+        size = plan.token_bytes(text)
     except UnknownSize as error:
         advice = "read in the engine's log how many tokens the pool holds"
         return warn(f"config.json does not say how large its KV is: {error}", advice)
-    return _room(pool_bytes(plan) if checked else None, size)
+    return _room(pool_bytes(plan) if plan.checked else None, size)
 
 
 def _room(pool: int | None, size: int) -> Finding:

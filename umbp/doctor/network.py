@@ -1,7 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """Checks of RDMA devices, ports and sockets."""
 
-import os
 from typing import Final
 
 from umbp.backends.lookup.sockets import socket_path
@@ -16,7 +15,7 @@ from umbp.doctor.plan import EnginePlan
 from umbp.doctor.probe import RDMA
 from umbp.errors import BackendUnavailable, ConfigError
 from umbp.keys import NAMESPACE_BYTES
-from umbp.private_files import private_directory
+from umbp.private_files import check_private_directory
 
 _DEVICES: Final = "sys/class/infiniband"
 
@@ -128,13 +127,7 @@ def lookup_sockets(host: Host, plan: EnginePlan) -> Finding:
             instance="0" * ENGINE_DIGITS,
             rank=plan.ranks - 1,
         )
-        if os.path.lexists(directory):
-            private_directory(directory)
-        elif not os.access(directory.parent, os.W_OK | os.X_OK):
-            return fail(
-                f"{directory} cannot be created: {directory.parent} is missing or not writable",
-                f"set option socket_dir to a directory where umbp may create {directory.name}",
-            )
+        check_private_directory(directory)
     except ConfigError as error:
         return fail(str(error))
     return ok(str(directory))

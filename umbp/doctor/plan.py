@@ -10,9 +10,11 @@ import attrs
 
 from umbp.backends.base import Backend, HostSite
 from umbp.backends.lookup.sockets import private_directory_of
-from umbp.connector.config import ConnectorOptions, read_options
+from umbp.connector.config import ConnectorOptions, read_options, refuse_options_beside_connectors
 from umbp.connector.plugin import CONNECTOR, OLD_CONNECTOR
-from umbp.errors import ConfigError, UsageError
+from umbp.doctor.config_file import ConfigFile
+from umbp.errors import ConfigError, UmbpError, UsageError
+from umbp.model_config import token_bytes
 
 SEVERAL: Final = "MultiConnector"
 """vLLM's connector that combines several others. Its extra config lists them in ``connectors``."""
@@ -42,6 +44,16 @@ class EnginePlan:
     model: str
     checked: Checked | None
     problem: str
+    kv_cache_dtype: str = "auto"
+    file: ConfigFile = attrs.field(factory=lambda: ConfigFile({}))
+
+    @property
+    def local_engines(self) -> int:
+        """How many data-parallel engines run on this host. Each has pools of its own."""
+        file = self.file
+        is_single = "data-parallel-rank" in file.flags
+        each = 1 if is_single else max(file.count("data-parallel-size") // file.count("nnodes"), 1)
+        return file.count("data-parallel-size-local", each, least=0)
 
     @property
     def backend_name(self) -> str:
@@ -51,6 +63,17 @@ class EnginePlan:
     @property
     def is_shared(self) -> bool:
         return not self.works.backend.pool_in_worker
+
+    @property
+    def has_kv_events(self) -> bool:
+        return bool((self.file.section("kv-events-config") or {}).get("enable_kv_cache_events"))
+
+    @property
+    def may_be_exclusive(self) -> bool:
+        """Whether a pool that is too small drops its copies of the blocks on the GPU."""
+        works = self.works
+        is_able = works.backend.exclusive_bytes(works.backend_options, self.ranks) > 0
+        return is_able and works.options.load_async and not self.has_kv_events
 
     @property
     def works(self) -> Checked:
@@ -63,6 +86,17 @@ class EnginePlan:
         """Returns an option of the backend, or None if it has no such option."""
         return getattr(self.works.backend_options, name, None)
 
+    def token_bytes(self, text: Mapping[str, Any]) -> int:
+        """Returns what a token of this model takes in the pool. Raises ``UnknownSize``."""
+        checked = self.checked
+        return token_bytes(
+            text,
+            self.ranks,
+            keeps_one_copy=checked is None
+            or checked.backend.keeps_one_copy(checked.backend_options),
+            kv_cache_dtype=self.kv_cache_dtype,
+        )
+
     def socket_directory(self, environment: Mapping[str, str]) -> Path:
         """Returns the private directory in which the connector creates its lookup sockets."""
         # Source: VLLM_RPC_BASE_PATH in vllm/envs.py.
@@ -74,9 +108,20 @@ class EnginePlan:
 
 
 def read_plan(
-    config: Mapping[str, Any], *, ranks: int = 1, hash_algorithm: str = "sha256", model: str = ""
+    config: Mapping[str, Any] | ConfigFile,
+    *,
+    ranks: int | None = None,
+    hash_algorithm: str | None = None,
+    model: str = "",
+    kv_cache_dtype: str = "",
 ) -> EnginePlan:
-    """Reads the value of ``--kv-transfer-config``. ``config`` may also have just umbp's options."""
+    """Reads the value of ``--kv-transfer-config``. ``config`` may also have just umbp's options.
+
+    The other arguments take precedence over vLLM's YAML file, as vLLM's own flags do.
+    """
+    file = config if isinstance(config, ConfigFile) else ConfigFile(config)
+    config, flags = file.transfer, file.flags
+    ranks = ranks or file.count("tensor-parallel-size")
     transfer = _transfer(config) if any(key in config for key in _TRANSFER_KEYS) else None
     raw = config if transfer is None else transfer.get(EXTRA) or {}
     if not isinstance(raw, Mapping):
@@ -84,9 +129,11 @@ def read_plan(
     checked, problem = None, ""
     try:
         checked = Checked(*read_options(raw))
+        if transfer is not None and transfer is not config:
+            refuse_options_beside_connectors(config[EXTRA], checked.backend)
         site = HostSite(rank_count=ranks, has_workers=False, load_async=checked.options.load_async)
         checked.backend.check_host(checked.backend_options, site)
-    except ConfigError as error:
+    except UmbpError as error:
         checked = None
         problem = " ".join(str(error).split())
     # umbp sets kv_load_failure_policy, except in a ``MultiConnector`` or if told to keep it.
@@ -97,10 +144,12 @@ def read_plan(
         failure_policy="recompute" if is_set else config.get("kv_load_failure_policy", "fail"),
         raw=raw,
         ranks=ranks,
-        hash_algorithm=hash_algorithm,
-        model=model,
+        hash_algorithm=hash_algorithm or str(flags.get("prefix-caching-hash-algo", "sha256")),
+        model=model or str(flags.get("model", "")),
+        kv_cache_dtype=kv_cache_dtype or str(flags.get("kv-cache-dtype", "auto")),
         checked=checked,
         problem=problem,
+        file=file,
     )
 
 

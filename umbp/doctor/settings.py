@@ -3,6 +3,7 @@
 
 from typing import Final
 
+from umbp.compat.options import RETIRED
 from umbp.connector.plugin import CONNECTOR
 from umbp.connector.vllm_compat import VLLM_DISTRIBUTIONS, has_own_umbp
 from umbp.doctor.finding import Finding, fail, ok, skip, warn
@@ -38,6 +39,9 @@ def options(_: Host, plan: EnginePlan) -> Finding:
     """Checks names, types and ranges of the options."""
     if plan.problem:
         return fail(plan.problem)
+    for name in sorted(RETIRED.keys() & plan.raw.keys()):
+        if not hasattr(plan.works.backend_options, name):
+            return warn(f"option {name} is no longer needed: {RETIRED[name]}", "delete it")
     shown = ", ".join(f"{name}={value!r}" for name, value in sorted(plan.raw.items()))
     return ok(shown or "defaults")
 
@@ -83,8 +87,9 @@ def block_hashes(host: Host, plan: EnginePlan) -> Finding:
     if not plan.works.backend.is_lasting(plan.works.backend_options):
         return ok(f"{algorithm}; this engine shares no KV")
     if algorithm in _RANDOM_SEEDED and seed is None:
-        return fail(
-            f"{algorithm} without {HASH_SEED}: engines hash equal blocks differently, nothing hits",
+        lost = "nothing hits" if plan.is_shared else "nothing hits after a restart"
+        return (fail if plan.is_shared else warn)(
+            f"{algorithm} without {HASH_SEED}: engines hash equal blocks differently, {lost}",
             f"set {HASH_SEED} to one value in all engines, or --prefix-caching-hash-algo sha256",
         )
     same = f"{HASH_SEED} {seed}" if seed is not None else f"no {HASH_SEED}"

@@ -6,7 +6,7 @@ from typing import Final
 
 import attrs
 
-from umbp.doctor import disk, memory, model, network, settings, software
+from umbp.doctor import disk, engine, memory, model, network, settings, software
 from umbp.doctor.finding import Finding, skip
 from umbp.doctor.host import Host
 from umbp.doctor.plan import EnginePlan
@@ -26,6 +26,7 @@ CHECKS: Final = (
     Check("vLLM", software.vllm, needs_options=False),
     Check("PyTorch", software.gpus, needs_options=False),
     Check("connector", settings.connector, needs_options=False),
+    Check("configuration", engine.transfer_config, needs_options=False),
     Check("options", settings.options, needs_options=False),
     Check("backend", software.backend),
     Check("HIP runtime", software.hip_runtime),
@@ -46,6 +47,7 @@ CHECKS: Final = (
     Check("lookups", settings.lookups),
     Check("block hashes", settings.block_hashes),
     Check("allocator", settings.allocator, needs_options=False),
+    Check("start", engine.start),
 )
 
 

@@ -198,6 +198,21 @@ def test_the_benchmark_repeats_a_trace_without_new_hits(tmp_path, log_file):
     assert shared_blocks(tmp_path / "long") == [0, 1] * 3
 
 
+def test_the_engines_options_decide_how_many_copies_the_pool_keeps(capsys, tmp_path):
+    model = tmp_path / "config.json"
+    model.write_text('{"num_hidden_layers": 1, "kv_lora_rank": 512, "qk_rope_head_dim": 64}')
+
+    def result(**options):
+        flags = f"--gpu-tokens 20000 --pool 16MiB --json --tensor-parallel-size 8 --model {model}"
+        found = json.loads(run(capsys, str(TRACE), *flags.split(), "--config", json.dumps(options)))
+        return found["bytes_per_token"], found["pools"][1]["restored_tokens"]
+
+    size, restored = result()
+    assert (size, result(dedup_tp_replicated_kv=False)[0]) == (1152, 8 * 1152)
+    # With a disk, the pool keeps copies of what the GPU has.
+    assert result(disk_path="kv", disk_capacity_bytes="1TiB")[1] < restored
+
+
 def test_it_says_when_a_pool_is_of_no_use(capsys):
     text = run(capsys, str(TRACE), "--gpu-tokens", "10000000", "--bytes-per-token", "1024")
     assert "A pool would restore nothing" in text

@@ -352,7 +352,7 @@ def test_lookup_sockets_need_a_private_directory(host: FakeHost, tmp_path: Path)
     folder.write_text("")
     assert_found(found("lookup sockets", host), "fail", "File exists")
     elsewhere = {"socket_dir": "/not/there"}
-    assert_found(found("lookup sockets", host, elsewhere), "fail", "is missing or not writable")
+    assert_found(found("lookup sockets", host, elsewhere), "fail", "cannot be made: No such file")
     long = {"socket_dir": str(tmp_path / ("x" * PATH_BYTES_MAX))}
     assert_found(found("lookup sockets", host, long), "fail", "at most 107")
 

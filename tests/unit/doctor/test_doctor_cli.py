@@ -2,6 +2,7 @@
 """umbp doctor from the command line: what it prints, its status, and a run on the real machine."""
 
 import importlib.util
+import io
 import json
 import sys
 from pathlib import Path
@@ -13,6 +14,7 @@ from fake_host import FakeHost, healthy_host
 
 from umbp.cli.main import main
 from umbp.doctor import host as host_module
+from umbp.doctor.plan import EXTRA
 
 
 @pytest.fixture
@@ -79,8 +81,8 @@ def test_a_file_that_is_no_text_is_one_line(
     capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
     file = tmp_path / "config"
-    file.write_bytes(b"\xff\xfe")
-    assert "cannot be read (not a text file)" in usage_error(
+    file.write_bytes(b"\x89PNG")
+    assert "cannot be read (not a text file in UTF-8)" in usage_error(
         capsys, "doctor", "--config", f"@{file}"
     )
 
@@ -92,6 +94,59 @@ def test_a_file_without_an_object_is_one_line(
     file.write_text("[]")
     line = usage_error(capsys, "doctor", "--config", str(file))
     assert "is a JSON list, expected an object" in line
+
+
+OPTIONS = '{"total_capacity_bytes": "2Gi", "key_namespace": "é"}'
+WHOLE = f'{{"kv_connector": "UMBPConnector", "kv_role": "kv_both", "{EXTRA}": {OPTIONS}}}'
+
+
+@pytest.mark.parametrize(
+    ("text", "encoding", "level"),
+    [
+        (WHOLE, "utf-8", "ok"),
+        (WHOLE, "utf-8-sig", "warn"),
+        (WHOLE, "utf-16", "warn"),
+        (f"# Production\r\nkv-transfer-config: {WHOLE}", "utf-8-sig", "ok"),
+        (f"kv_transfer_config: '{WHOLE}'", "utf-8", "ok"),
+        (f"data-parallel-size: 2\nkv-transfer-config: {WHOLE.replace('2Gi', '1G')}", "utf-8", "ok"),
+        (
+            "tensor_parallel_size: 2\n"
+            "kv-transfer-config.kv_connector: UMBPConnector\n"
+            "kv-transfer-config.kv_role: kv_both\n"
+            f"kv-transfer-config.{EXTRA}.capacity_bytes: 1G",
+            "utf-8",
+            "ok",
+        ),
+    ],
+)
+def test_a_file_is_read_as_people_save_it(host, tmp_path, capsys, text, encoding, level):
+    (tmp_path / "config").write_text(text, encoding)
+    assert main(["doctor", "--json", "--config", str(tmp_path / "config")]) == 0
+    found = {one["subject"]: one for one in json.loads(capsys.readouterr().out)["findings"]}
+    assert found["host memory"]["what"].startswith("pools take 2 GiB")
+    assert found["configuration"]["level"] == level
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("// Production\n{}", "vLLM takes no comments"),
+        ("a: 1\n\tb: 2", "not valid YAML: line 2"),
+        ("model: a", "vLLM would run without umbp"),
+        ("kv-transfer-config:\nkv_role: kv_both", "indent its keys"),
+        ("", "has no settings"),
+    ],
+)
+def test_a_file_that_vllm_cannot_use_gets_advice_for_a_file(tmp_path, capsys, text, expected):
+    (tmp_path / "config").write_text(text)
+    assert expected in usage_error(capsys, "doctor", "--config", str(tmp_path / "config"))
+
+
+def test_an_ascii_terminal_gets_every_finding(host, monkeypatch):
+    output = io.BytesIO()
+    monkeypatch.setattr(sys, "stdout", io.TextIOWrapper(output, "ascii"))
+    assert main(["doctor", "--config", WHOLE]) == 0
+    assert rb"key_namespace='\xe9'" in output.getvalue()
 
 
 def test_checks_that_do_not_apply_are_hidden(

@@ -1,0 +1,176 @@
+# SPDX-License-Identifier: Apache-2.0
+"""The doctor and vLLM read the same file, and agree on whether the engine starts with it."""
+
+import dataclasses
+import json
+import os
+from pathlib import Path
+
+import pytest
+import vllm
+import yaml
+from vllm.config import KVTransferConfig
+from vllm.engine.arg_utils import EngineArgs
+from vllm.utils.argparse_utils import FlexibleArgumentParser
+
+from umbp.backends.base import WorkerSite
+from umbp.cli.main import main
+from umbp.connector.config import read_options
+from umbp.connector.reporting.report_files import ReportFiles
+from umbp.doctor.engine import transfer_keys
+from umbp.doctor.host import Host, Probed
+
+EXTRA = "kv_connector_extra_config"
+MODEL = {
+    "architectures": ["LlamaForCausalLM"],
+    "model_type": "llama",
+    "hidden_size": 128,
+    "num_hidden_layers": 2,
+    "num_attention_heads": 4,
+    "torch_dtype": "bfloat16",
+}
+
+
+def umbp(**options):
+    extra = {"total_capacity_bytes": "64MiB", **options}
+    return {"kv_connector": "UMBPConnector", "kv_role": "kv_both", EXTRA: extra}
+
+
+def disk(path, **options):
+    return umbp(**{"disk_path": path, "disk_capacity_bytes": "1Gi", **options})
+
+
+def several(inner, **extra):
+    return {
+        "kv_connector": "MultiConnector",
+        "kv_role": "kv_both",
+        EXTRA: {"connectors": [inner], **extra},
+    }
+
+
+GOOD = [
+    umbp(),
+    umbp(total_capacity_bytes="64Mi", lazy_offload="True", timeout_ms="30s", key_namespace=2026),
+    umbp(total_capacity_bytes=64e6, lookup_instance="a"),
+    umbp(report_dir="~/new"),
+    umbp() | {"kv_connector_module_path": "umbp.connector", "engine_id": None, "kv_port": "1"},
+    disk("~/new"),
+    disk("~/open"),
+    disk("~/link"),
+    several(umbp()),
+]
+BAD = [
+    (umbp() | {"total_capacity_bytes": "2GiB"}, "total_capacity_bytes"),
+    (umbp() | {"kv_connector_extra": {}}, "kv_connector_extra"),
+    (umbp() | {"kv_role": "both"}, "kv_role"),
+    ({"kv_connector": "UMBPConnector"}, "kv_role"),
+    (umbp() | {"kv_load_failure_policy": "retry"}, "kv_load_failure_policy"),
+    (umbp() | {"engine_id": 1}, "engine_id"),
+    (umbp() | {EXTRA: None}, EXTRA),
+    (umbp() | {"kv_connector_module_path": "umpb.connector"}, "umpb"),
+    (umbp(kv_role="kv_both"), "move it beside kv_connector"),
+    (umbp(capacity="2GiB"), "did you mean capacity_bytes"),
+    (umbp(total_capacity_bytes=32), "holds no KV"),
+    (umbp(total_capacity_bytes="1Pi"), "at most"),
+    (umbp(numa_node=999), "numa_node"),
+    (umbp(report_dir="~/no/parent"), "report_dir"),
+    (umbp(report_dir="~/open"), "chmod 700"),
+    (umbp(report_dir="~/file"), "report_dir"),
+    (umbp(socket_dir="~/missing"), "socket_dir"),
+    (umbp(socket_dir="~/" + "x" * 100), "shorter socket_dir"),
+    (disk("~/file"), "disk_path"),
+    (disk("~/file/inside"), "disk_path"),
+    (disk("~/new", disk_capacity_bytes=500), "disk_capacity_bytes"),
+    (disk("~/new", load_async=False), "load_async"),
+    (several(umbp(report_dir="~/no/parent")), "report_dir"),
+    (several(umbp() | {"backend": "memory"}), "backend"),
+    (several(umbp(), total_capacity_bytes="2GiB"), "total_capacity_bytes"),
+]
+CASES = [
+    *((transfer, {}, None) for transfer in GOOD),
+    *((transfer, {}, cause) for transfer, cause in BAD),
+    (disk("~/new"), {"prefix_caching_hash_algo": "xxhash"}, None),
+    (umbp(), {"pipeline-parallel-size": 2}, "pipeline_parallel_size is 2"),
+    (umbp(), {"no-enable-prefix-caching": True}, "--enable-prefix-caching"),
+    (umbp(), {"kv_role": "kv_both"}, "role"),
+    (umbp(total_capacity_bytes="100KiB"), {"tensor-parallel-size": 2}, "holds no KV"),
+    (umbp(lazy_offload=True), {"kv-events-config": {"enable_kv_cache_events": True}}, "KV events"),
+]
+
+
+@pytest.fixture(scope="module")
+def parser():
+    return EngineArgs.add_cli_args(FlexibleArgumentParser())
+
+
+@pytest.fixture(autouse=True)
+def home(tmp_path, monkeypatch):
+    from umbp.connector import plugin
+
+    # vLLM loads plugins once, and may have done so before it imported EngineArgs.
+    monkeypatch.setattr(EngineArgs, "create_engine_config", EngineArgs.create_engine_config)
+    plugin.register()
+    monkeypatch.setattr(os, "environ", os.environ.copy())  # vLLM sets variables.
+    os.environ.setdefault("VLLM_CACHE_ROOT", vllm.envs.VLLM_CACHE_ROOT)
+    os.environ["HOME"] = str(tmp_path)
+    os.environ.pop("PYTHONHASHSEED", None)
+    # A probe would load PyTorch in a new process for each case.
+    facts = {"version": "2", "hip": None, "cuda": None, "devices": 0}
+    monkeypatch.setattr(Host, "probe", lambda *_: Probed(facts))
+    (tmp_path / "open").mkdir()
+    (tmp_path / "open").chmod(0o755)
+    (tmp_path / "link").symlink_to("open")
+    (tmp_path / "file").touch()
+    (tmp_path / "config.json").write_text(json.dumps(MODEL))
+    return tmp_path
+
+
+def open_as_after_loading(transfer):
+    """Opens what an engine opens only after it has loaded the weights."""
+    own = transfer[EXTRA].get("connectors", [transfer])[0]
+    options, backend, backend_options = read_options(own[EXTRA])
+    backend.open_epoch(backend_options)
+    site = WorkerSite(
+        rank=0,
+        rank_count=1,
+        device_type="cpu",
+        device_index=None,
+        instance="a",
+        transfer_timeout_ms=1000,
+    )
+    backend.open_worker(backend_options, site).close(5)
+    if options.report_dir:
+        ReportFiles(Path(options.report_dir), "a")
+
+
+@pytest.mark.parametrize(("transfer", "flags", "cause"), CASES)
+def test_doctor_and_engine_agree(parser, home, capsys, transfer, flags, cause):
+    file = home / "vllm.yaml"
+    settings = {"model": str(home), "skip-tokenizer-init": True, "kv-transfer-config": transfer}
+    file.write_text(yaml.safe_dump(settings | flags))
+    before = set(home.rglob("*"))
+    status = main(["doctor", "--json", "--config", str(file)])
+    failures = [
+        one for one in json.loads(capsys.readouterr().out)["findings"] if one["level"] == "fail"
+    ]
+    assert set(home.rglob("*")) == before
+
+    def configure():
+        return EngineArgs.from_cli_args(
+            parser.parse_args(["--config", str(file)])
+        ).create_engine_config()
+
+    if cause is None:
+        assert (status, failures) == (0, [])
+        configure()
+        open_as_after_loading(transfer)
+    else:
+        assert status == 1
+        assert cause in str(failures)
+        with pytest.raises((SystemExit, ValueError, ImportError)) as refusal:
+            configure()
+        assert cause in str(refusal.value) + capsys.readouterr().err.partition("error: ")[2]
+
+
+def test_the_doctor_knows_the_keys_of_this_vllm():
+    assert set(transfer_keys(Host())) == {one.name for one in dataclasses.fields(KVTransferConfig)}

@@ -1,0 +1,44 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Everything that umbp checks before an engine loads its model. ``umbp doctor`` runs it, too.
+
+The doctor has no ``VllmConfig``. If a check reads another setting of vLLM, add this setting to
+``umbp.doctor.engine``.
+"""
+
+from collections.abc import Callable
+from typing import Any
+
+import attrs
+
+from umbp.backends.base import Backend
+from umbp.backends.registry import find_backend
+from umbp.compat.api1 import for_changing_weights
+from umbp.connector import vllm_compat
+from umbp.connector.config import ConnectorConfig
+from umbp.connector.support import (
+    check_supported,
+    refuse_random_hashes,
+    refuse_sleep_mode,
+    refuse_weight_updates,
+)
+
+
+def check_engine(
+    vllm_config: Any,
+    kv_cache_config: Any = None,
+    find: Callable[[str], type[Backend]] = find_backend,
+) -> ConnectorConfig:
+    """Returns umbp's configuration. Raises an error if umbp cannot serve this engine.
+
+    ``kv_cache_config`` is None before vLLM has loaded the model.
+    """
+    check_supported(vllm_config, kv_cache_config)
+    config = ConnectorConfig.from_vllm(vllm_config, find)
+    if vllm_config.model_config.enable_sleep_mode or vllm_compat.may_change_weights(vllm_config):
+        config = attrs.evolve(config, backend=for_changing_weights(config.backend))
+    config.check_host(vllm_config.parallel_config, has_started=kv_cache_config is not None)
+    name, is_lasting = config.options.backend, config.backend.is_lasting(config.backend_options)
+    refuse_sleep_mode(vllm_config, name, config.backend, is_lasting=is_lasting)
+    refuse_random_hashes(vllm_config, is_shared=not config.backend.pool_in_worker)
+    refuse_weight_updates(vllm_config, name, is_shared=is_lasting)
+    return config

@@ -1,0 +1,128 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Reads ``--config`` of the doctor: JSON, a file with JSON, or the YAML file of ``vllm serve``."""
+
+import contextlib
+import json
+import re
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any, Final
+
+import attrs
+import yaml
+
+from umbp.errors import ConfigError
+from umbp.text_files import read_settings
+
+TRANSFER_FLAG: Final = "kv-transfer-config"
+
+
+@attrs.frozen
+class ConfigFile:
+    """What a user has configured.
+
+    Attributes:
+        transfer: The value of ``--kv-transfer-config``, or just umbp's options.
+        flags: The other flags in vLLM's YAML file, by their names with hyphens.
+        flaw: Why vLLM cannot read this file as it is, although its meaning is clear.
+    """
+
+    transfer: Mapping[str, Any]
+    flags: Mapping[str, Any] = attrs.field(factory=dict)
+    flaw: str = ""
+
+    def count(self, flag: str, default: int = 1, least: int = 1) -> int:
+        value = self.flags.get(flag, default)
+        if not re.fullmatch(r"\d{1,9}", str(value).strip()) or int(value) < least:
+            raise ConfigError(f"{flag} is {value!r:.60}, expected a whole number from {least}")
+        return int(value)
+
+    def is_on(self, flag: str, default: bool) -> bool:
+        value = False if self.flags.get(f"no-{flag}") is True else self.flags.get(flag, default)
+        if not isinstance(value, bool):
+            raise ConfigError(f"{flag} is {value!r:.60}; vLLM takes true or false, without quotes")
+        return value
+
+    def section(self, flag: str) -> Mapping[str, Any] | None:
+        """Returns a flag whose value is an object, or None if it is not given."""
+        return _section(self.flags, flag, "--config")
+
+
+def read_config_file(given: str) -> ConfigFile:
+    """Reads a JSON object, or the file with this name. Raises ``ConfigError``."""
+    if given.lstrip().startswith("{"):
+        return ConfigFile(_json(given, "--config", "put it in single quotes"))
+    where, path = f"--config {given}", Path(given.removeprefix("@"))
+    try:
+        text, encoding = read_settings(path)
+    except ValueError as error:
+        raise ConfigError(
+            f"{where} cannot be read ({error}); give a JSON object or the name of a file"
+        ) from error
+    suffix = path.suffix.lower()
+    is_json = suffix not in (".yaml", ".yml") and bool(re.search(r"^[{\[]", text.lstrip(), re.M))
+    found = _json(text, where) if is_json else _yaml(text, where)
+    is_plain = encoding == "utf-8" or (encoding == "utf-8-sig" and not is_json)
+    flaw = "" if is_plain else "vLLM reads only UTF-8, and JSON only without a byte order mark"
+    flags = {_flag(name): value for name, value in found.items()}
+    if (transfer := _section(flags, TRANSFER_FLAG, where)) is not None:
+        return ConfigFile({"kv_connector": None, **transfer}, flags, flaw)
+    if not is_json and ("model" in found or any("-" in str(name) for name in found)):
+        raise ConfigError(f"{where} has no {TRANSFER_FLAG}, so vLLM would run without umbp; add it")
+    return ConfigFile(found, flaw=flaw)
+
+
+def _flag(name: object) -> str:
+    flag, dot, inner = str(name).partition(".")
+    return flag.replace("_", "-") + dot + inner
+
+
+def _section(flags: Mapping[str, Any], wanted: str, where: str) -> Mapping[str, Any] | None:
+    """Returns the object of a flag. As in vLLM, dotted names replace the whole value."""
+    dotted: dict[str, Any] = {}
+    for name, given in flags.items():
+        flag, *path = name.split(".")
+        if flag == wanted and path:
+            if isinstance(given, bool):
+                raise ConfigError(f"{where}: vLLM drops the value of {name}; put it in quotes")
+            inner = dotted
+            for key in path[:-1]:
+                if not isinstance(inner.get(key), dict):
+                    inner[key] = {}
+                inner = inner[key]
+            inner[path[-1]] = given if isinstance(given, dict) else str(given)
+            with contextlib.suppress(ValueError):
+                inner[path[-1]] = json.loads(str(given))
+    if not dotted and wanted not in flags:
+        return None
+    value = dotted or flags[wanted]
+    where = f"{where}: {wanted}"
+    if isinstance(value, str):
+        value = _json(value, where)
+    if not isinstance(value, dict):
+        raise ConfigError(f"{where} is {value!r:.60}, expected an object; indent its keys below it")
+    return value
+
+
+def _json(text: str, where: str, advice: str = "") -> dict[str, Any]:
+    try:
+        found = json.loads(text)
+    except (ValueError, RecursionError) as error:
+        advice = advice or "vLLM takes no comments, no comma before }, and only double quotes"
+        raise ConfigError(f"{where} is not valid JSON: {error}; {advice}") from error
+    if not isinstance(found, dict):
+        raise ConfigError(f"{where} is a JSON {type(found).__name__}, expected an object")
+    return found
+
+
+def _yaml(text: str, where: str) -> dict[str, Any]:
+    try:
+        found = yaml.safe_load(text)
+    except (yaml.YAMLError, ValueError, RecursionError) as error:
+        mark = getattr(error, "problem_mark", None)
+        place = f"line {mark.line + 1}: " if mark else ""
+        problem = getattr(error, "problem", None) or error
+        raise ConfigError(f"{where} is not valid YAML: {place}{problem}") from error
+    if not isinstance(found, dict):
+        raise ConfigError(f"{where} has no settings; write a JSON object, or vLLM's YAML file")
+    return found
