@@ -18,6 +18,7 @@ import numpy as np
 from benchmarks.control_plane.engine import (
     ADMIT,
     ANSWER,
+    FINISH,
     MATCH,
     PLAN,
     Connector,
@@ -34,7 +35,8 @@ STORE = "step that stores the prompt"
 ANSWERS = "answers of all ranks"
 LOAD = "step that loads the prompt"
 LOADED = "end of the load"
-REQUEST = "lookup, allocation, store and answers"
+END = "end of the request"
+REQUEST = "lookup, allocation, store, answers and end"
 PER_BLOCK_BYTES = "metadata, bytes a block"
 DECODE = "decode step"
 EMPTY_BYTES = "metadata of a decode step, bytes"
@@ -43,9 +45,9 @@ FIRST_WAITING = "each waiting request, asked first"
 SUBMIT = "hand-over of a store"
 REFERENCE = "plans and ranges per block"
 
-REQUEST_PARTS = (HIT, ALLOCATED, STORE, ANSWERS)
+REQUEST_PARTS = (HIT, ALLOCATED, STORE, ANSWERS, END)
 """The hooks whose times add up to ``REQUEST``."""
-GROWING = (MISS, HIT, ALLOCATED, STORE, ANSWERS, LOAD, LOADED)
+GROWING = (MISS, HIT, ALLOCATED, STORE, ANSWERS, END, LOAD, LOADED)
 """Hooks whose time may grow with the prompt, but no faster."""
 
 ASKED_AGAIN = 50
@@ -109,6 +111,7 @@ def _one_request(peer: Connector, engine: PlaneEngine, samples: Samples) -> None
         engine.complete(output, *peer.execute(engine.metadata))
     engine.run()
     store_us, answers_us = max(engine.took_us[PLAN]), max(engine.took_us[ANSWER])
+    (end_us,) = engine.took_us[FINISH]
 
     engine.forget()
     peer.expect(found=True)
@@ -128,6 +131,7 @@ def _one_request(peer: Connector, engine: PlaneEngine, samples: Samples) -> None
         ALLOCATED: allocated_us,
         STORE: store_us,
         ANSWERS: answers_us,
+        END: end_us,
         LOAD: load_us,
         LOADED: loaded_us,
         PER_BLOCK_BYTES: stored_bytes / blocks,

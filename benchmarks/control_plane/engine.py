@@ -45,7 +45,8 @@ MATCH = "get_num_new_matched_tokens"
 ADMIT = "update_state_after_alloc"
 PLAN = "build_connector_meta"
 ANSWER = "update_connector_output"
-HOOKS = (MATCH, ADMIT, PLAN, ANSWER)
+FINISH = "request_finished_all_groups"
+HOOKS = (MATCH, ADMIT, PLAN, ANSWER, FINISH)
 
 _CONFIG = {
     "architectures": ["NeverRunForCausalLM"],

@@ -67,7 +67,7 @@ class Umbp(Played):
     """umbp's scheduler side with simulated workers."""
 
     name = "umbp"
-    module = "_plane_umbp"
+    module = __name__
     type_name = "PlayedStoreConnector"
     finds_any = True
 
@@ -191,6 +191,6 @@ class UmbpOnSockets(UmbpInProcess):
     """``UmbpInProcess`` with lookups over sockets, as if each worker had its own process."""
 
     name = "umbp, sockets"
-    module = "_plane_umbp"
+    module = __name__
     type_name = "SocketStoreConnector"
     worker_type = SocketStoreConnector
