@@ -16,6 +16,7 @@ import torch
 from families import FAMILIES
 
 from umbp.connector.layout import kv_memory
+from umbp.connector.support import sparse_groups
 from umbp.connector.vllm_compat import reachable_share
 from umbp.sim.actions import random_actions
 from umbp.sim.driver import run, settle
@@ -76,18 +77,19 @@ def test_kimi_restores_with_context_parallelism(cache_configs: dict[str, Any]) -
 
 
 @pytest.mark.parametrize("lookahead", [0, 1, 3])
-def test_granite_resumes_inside_an_attention_block(
-    cache_configs: dict[str, Any], lookahead: int
+@pytest.mark.parametrize("family", ["Granite 4", "Kimi K3", "GLM 5", "Qwen3.8-Flash-Next"])
+def test_a_hybrid_resumes_inside_an_attention_block(
+    cache_configs: dict[str, Any], family: str, lookahead: int
 ) -> None:
     """Also with a drafter, whose hashes cover further tokens."""
     model = family_model(
-        cache_configs["Granite 4"],
+        cache_configs[family],
         requests=3,
         match_unit=16,
         max_tokens=1024,
         hash_lookahead_tokens=lookahead,
     )
-    assert 832 % model.groups[-1].block_tokens
+    assert 832 % model.groups[0].block_tokens
     engine = SimEngine(SimWorld(model))
     for restored in (0, 832):
         engine.add(range(840), 3)
@@ -97,9 +99,22 @@ def test_granite_resumes_inside_an_attention_block(
     settle(engine)
 
 
-@pytest.mark.parametrize("family", FAMILIES)
+@pytest.mark.parametrize(("family", "ratio"), [("GLM 5", 16), ("Qwen3.8-Flash-Next", 4)])
+def test_umbp_and_vllm_refuse_the_same_units(cache_configs, family, ratio) -> None:
+    config = cache_configs[family]
+    family_model(config, requests=3, match_unit=ratio)
+    assert not sparse_groups(config, ratio)
+    with pytest.raises(ValueError, match="compression"):
+        family_model(config, requests=3, match_unit=ratio // 2)
+    assert sparse_groups(config, ratio // 2)
+
+
+@pytest.mark.parametrize(
+    ("family", "unit"),
+    [*((name, None) for name in FAMILIES), ("GLM 5", 16), ("Qwen3.8-Flash-Next", 16)],
+)
 def test_what_is_read_is_right_under_preemptions_evictions_and_faults(
-    cache_configs: dict[str, Any], family: str
+    cache_configs: dict[str, Any], family: str, unit: int | None
 ) -> None:
     total: Counter[str] = Counter()
     for asynchronous in (False, True):
@@ -110,6 +125,7 @@ def test_what_is_read_is_right_under_preemptions_evictions_and_faults(
             lazy_offload=asynchronous,
             async_scheduling=asynchronous,
             ranks=2,
+            match_unit=unit,
         )
         for seed in range(SEEDS):
             actions = random_actions(random.Random(seed), 24)

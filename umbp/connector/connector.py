@@ -94,7 +94,6 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
         self._kv_events: KVEvents | None = None
         self._disk_speed: DiskSpeedWatch | None = None
         self._worker_parts: WorkerParts | None = None
-        self._sparse_groups = sparse_groups(kv_cache_config)
         self._process_id = os.getpid()
         self._spans = None
         if role is KVConnectorRole.SCHEDULER:
@@ -204,7 +203,8 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
     def bind_kv_cache_manager(self, kv_cache_manager: Any) -> None:
         """Gives umbp access to vLLM's ``KVCacheManager``."""
         super().bind_kv_cache_manager(kv_cache_manager)
-        rules = GroupRules(kv_cache_manager, self._sparse_groups)
+        unit_tokens = kv_cache_manager.block_pool.hash_block_size
+        rules = GroupRules(kv_cache_manager, sparse_groups(self._kv_cache_config, unit_tokens))
         self.scheduler_side.bind(rules, kv_cache_manager.block_pool)
         if wants_kv_events(self._vllm_config):
             self._kv_events = KVEvents(

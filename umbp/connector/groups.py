@@ -11,6 +11,7 @@ and ``block_hashes[i]`` is vLLM's hash of the tokens before ``(i + 1) * hash_tok
 """
 
 import copy
+import logging
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final, TypeAlias
@@ -26,6 +27,8 @@ from umbp.connector.metadata import HashRange
 from umbp.connector.support import NO_PREFIX_CACHING
 from umbp.errors import ConfigError
 from umbp.fsm import LeasePart
+
+logger = logging.getLogger(__name__)
 
 BoolArray: TypeAlias = npt.NDArray[np.bool_]
 
@@ -153,7 +156,7 @@ class _FoundBlocks:
 class GroupRules:
     """Applies vLLM's rules for KV cache groups, without changing vLLM's ``KVCacheManager``.
 
-    ``sparse_groups`` has the indexes of groups whose blocks are valid only when they are full.
+    ``sparse_groups`` has the indexes of groups that cannot resume inside a block.
     """
 
     def __init__(self, kv_cache_manager: Any, sparse_groups: frozenset[int] = frozenset()) -> None:
@@ -397,6 +400,14 @@ def _with_pool(coordinator: Any, pool: _FoundBlocks) -> Any:
 def _groups(coordinator: Any, hash_tokens: int, sparse_groups: frozenset[int]) -> tuple[Group, ...]:
     config = coordinator.kv_cache_config
     partial = bool(coordinator.enable_partial_hash_hits)
+    if partial and sparse_groups:
+        logger.warning(
+            "umbp restores whole blocks only, and may restore far less than vLLM's own cache: a "
+            "unit of %d tokens cuts the compressed entries of cache group %d; set "
+            "--prefix-match-unit to a multiple of the model's compression ratio",
+            hash_tokens,
+            min(sparse_groups),
+        )
     dropping = vllm_compat.groups_that_drop_a_unit(coordinator)
     groups = []
     for index, group in enumerate(config.kv_cache_groups):

@@ -215,12 +215,12 @@ def keeps_blocks(group: Any) -> bool:
     return names <= {"FullAttentionSpec", "MLAAttentionSpec"}
 
 
-def sparse_groups(kv_cache_config: Any) -> frozenset[int]:
-    """Returns the indexes of the groups in which a block must be full before it can be read."""
+def sparse_groups(kv_cache_config: Any, unit_tokens: int = 1) -> frozenset[int]:
+    """Returns the indexes of the groups that cannot resume at every multiple of ``unit_tokens``."""
     return frozenset(
         index
         for index, group in enumerate(kv_cache_config.kv_cache_groups)
-        if any(is_sparse(spec) for spec in _specs(group))
+        if any(is_sparse(spec, unit_tokens) for spec in _specs(group))
     )
 
 

@@ -317,9 +317,12 @@ def test_one_group_that_drops_a_block_ends_where_vllm_would() -> None:
     assert find(rules, HASHES[:6], {0: set(HASHES[:5])}, limit=95).end_tokens == 64
 
 
-def test_sparse_groups_are_restored_by_whole_blocks() -> None:
+def test_sparse_groups_are_restored_by_whole_blocks(caplog) -> None:
     manager = make_manager(state(32), full(32), block=32, unit=16)
+    GroupRules(manager)
+    assert "whole blocks" not in caplog.text
     rules = GroupRules(manager, sparse_groups=frozenset({1}))
+    assert "whole blocks only" in caplog.text
     assert [group.is_fine for group in rules.groups] == [False, False]
     assert [list(one.hashes) for one in rules.ask(HASHES[:6], 0)] == [HASHES[1:6:2]] * 2
     table = ([0, 5, 6], [1, 2, 3])

@@ -238,10 +238,10 @@ def test_option_load_async_is_overruled_with_one_warning(caplog: pytest.LogCaptu
     assert "load_async is false and is ignored" in record.getMessage()
 
 
-def test_sparse_groups_are_those_whose_blocks_mean_nothing_before_they_are_full() -> None:
+def test_sparse_groups_are_those_whose_entries_a_unit_would_cut() -> None:
     groups = engine(FULL, MLAAttentionSpec(), MLAAttentionSpec("indexer"), MambaSpec(),
                     MLAAttentionSpec(tokens_per_state=4))[1]  # fmt: skip
-    assert sparse_groups(groups) == {2, 4}
+    assert [sparse_groups(groups, unit) for unit in (2, 4, 6, 16)] == [{4}, set(), {4}, set()]
 
 
 def test_an_engine_recomputes_unless_its_multi_connector_has_another_policy(

@@ -101,15 +101,14 @@ def state_modes(group: Any) -> set[str]:
     return set() if caching is None else {"align" if caching else "none"}
 
 
-def is_sparse(spec: Any) -> bool:
-    """Returns whether a layer's blocks are valid only when they are full.
+def is_sparse(spec: Any, unit_tokens: int = 1) -> bool:
+    """Returns whether a hit that ends at a multiple of ``unit_tokens`` may cut an entry of a layer.
 
-    Such layers keep one KV entry for several tokens, or are indexers of sparse attention.
+    Sparse attention may compress several tokens into one entry. An entry never changes once it is
+    written, but until then its tokens are in a ring buffer, which no cache keeps.
     """
-    if type(spec).__name__ == "MambaSpec":
-        return False
-    role = getattr(getattr(spec, "cache_role", None), "value", None)
-    return role == "indexer" or getattr(spec, "tokens_per_state", 1) != 1
+    entry_tokens = getattr(spec, "tokens_per_state", 1)
+    return bool(entry_tokens > 1 and unit_tokens % entry_tokens)
 
 
 def blocks_of_longest_request(group: Any, vllm_config: Any) -> int:
