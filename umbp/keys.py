@@ -8,7 +8,7 @@ tokens itself. The prefix contains:
     namespace digest  16 bytes   model, dtype, layout, ... (``umbp.connector.namespace``)
     epoch              8 bytes   changed by every reset, so that lookups find no older object
     group              2 bytes   index of the KV cache group
-    rank               2 bytes   index of the worker
+    rank               2 bytes   index of the worker; 0 if one copy serves all workers
 
 All numbers are big-endian. Keys are opaque bytes to every backend.
 """
@@ -65,6 +65,11 @@ class KeySpace:
         prefix = self.prefix(epoch=epoch, group_index=group_index, rank=rank)
         # This takes a third less time than slicing or another iterator.
         return [prefix + one for (one,) in struct.iter_unpack(f"{hash_bytes}s", packed)]
+
+
+def with_rank(key: bytes, rank: int) -> bytes:
+    """Returns the key of the same block on another rank."""
+    return key[: PREFIX_BYTES - 2] + rank.to_bytes(2, "big") + key[PREFIX_BYTES:]
 
 
 def split_prefix(key: bytes) -> tuple[int, int, int]:

@@ -15,9 +15,12 @@ import pytest
 import torch
 from families import FAMILIES
 
+from umbp.backends.standalone import StandaloneBackend, StandaloneOptions
 from umbp.connector.layout import kv_memory
 from umbp.connector.support import sparse_groups
+from umbp.connector.topology import Topology
 from umbp.connector.vllm_compat import reachable_share
+from umbp.keys import split_prefix
 from umbp.sim.actions import random_actions
 from umbp.sim.driver import run, settle
 from umbp.sim.engine import SimEngine
@@ -61,6 +64,38 @@ def test_a_prompt_is_restored_to_its_last_block(cache_configs: dict[str, Any], f
             reachable_share(group, config) * tokens / group.block_size
             for group in config.kv_cache_groups
         )
+
+
+@pytest.mark.parametrize("family", ["Kimi K3", "GLM 5"])
+def test_four_ranks_keep_one_object_for_each_mla_block(cache_configs, family) -> None:
+    model = family_model(cache_configs[family], requests=3, ranks=4)
+    engine, tokens = SimEngine(SimWorld(model)), 3 * model.prompt_unit
+
+    def restored():
+        before = engine.counters()["tokens_restored"]
+        engine.add(range(tokens + 5), 3)
+        engine.drain()
+        engine.forget()
+        return engine.counters()["tokens_restored"] - before
+
+    assert [restored(), restored()] == [0, tokens]
+    (store,) = set(engine.world.stores)
+    states = {(group, rank): 1 for group in range(3) for rank in range(4)}
+    assert Counter(split_prefix(key)[1:] for key in store) == {**states, (3, 0): 3}
+    # Without one rank's state, the lookup misses, and no load is tried.
+    store.evict([key for key in store if split_prefix(key)[1:] == (1, 3)])
+    assert [restored(), restored()] == [0, tokens]
+    assert engine.counters()["loads_failed"] == 0
+    settle(engine)
+
+
+def test_only_a_server_keeps_one_copy_of_a_small_state(cache_configs) -> None:
+    model = family_model(cache_configs["Qwen3.8-Flash-Next"], requests=3, ranks=2)
+    assert SimWorld(model).topology == Topology(2)
+    found = Topology.of(
+        model.vllm_config, model.kv_cache_config, StandaloneBackend, StandaloneOptions()
+    )
+    assert found == Topology(2, frozenset({3}))
 
 
 def test_kimi_restores_with_context_parallelism(cache_configs: dict[str, Any]) -> None:

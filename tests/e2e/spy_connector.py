@@ -10,6 +10,8 @@ import attrs
 from engine_worker import REPORT_VARIABLE, describe_process
 
 from umbp.connector.connector import UMBPConnector
+from umbp.connector.topology import Topology
+from umbp.connector.vllm_compat import state_modes
 
 
 class SpyConnector(UMBPConnector):
@@ -27,7 +29,7 @@ class SpyConnector(UMBPConnector):
 
 
 class OneCopyConnector(UMBPConnector):
-    """Keeps one copy for all ranks, as for an MLA model. vLLM has no MLA on a CPU.
+    """Keeps one copy of attention for all ranks, as for MLA. vLLM has no MLA on a CPU.
 
     The model must have one KV head, which vLLM then gives to every rank.
     """
@@ -37,4 +39,9 @@ class OneCopyConnector(UMBPConnector):
 
     def _configure(self, vllm_config: Any, kv_cache_config: Any) -> Any:
         config, manifest = super()._configure(vllm_config, kv_cache_config)
-        return attrs.evolve(config, one_copy=True), manifest
+        groups = kv_cache_config.kv_cache_groups
+        equal = frozenset(index for index, group in enumerate(groups) if not state_modes(group))
+        topology = Topology(
+            config.rank_count, equal, len(equal) == len(groups), config.backend.pool_in_worker
+        )
+        return attrs.evolve(config, topology=topology), manifest

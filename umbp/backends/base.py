@@ -396,6 +396,10 @@ class SharedBackend(Backend):
 
     pool_in_worker: ClassVar[bool] = False
 
+    finds_replicated_groups: ClassVar[bool] = False
+    """Whether the lookup client follows ``SchedulerSite.replicated_groups``. If it does not,
+    ``keeps_one_copy`` applies only to models whose groups are all equal on all ranks."""
+
     @classmethod
     @abc.abstractmethod
     def open_lookup(cls, options: Any, site: SchedulerSite) -> LookupClient:

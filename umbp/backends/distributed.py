@@ -134,6 +134,7 @@ class DistributedBackend(MoriBackend, SharedBackend):
 
     api = BACKEND_API
     options_type = DistributedOptions
+    finds_replicated_groups = True
     kv_cache_access = "REGISTERS"
     default_read_lease_ms = READ_LEASE_MS
     hit_source = "p2p"

@@ -290,12 +290,17 @@ class LookupAnswer:
 
 @attrs.frozen
 class SchedulerSite:
-    """Describes the scheduler that opens a ``LookupClient``."""
+    """Describes the scheduler that opens a ``LookupClient``.
+
+    Attributes:
+        replicated_groups: Indexes of the groups whose blocks have only the object of rank 0.
+    """
 
     namespace: bytes
     rank_count: int
     instance: str
     lookup_timeout_ms: int
+    replicated_groups: frozenset[int] = frozenset()
 
 
 @attrs.frozen(kw_only=True)

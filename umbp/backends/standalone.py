@@ -287,6 +287,7 @@ class StandaloneBackend(MoriBackend, SharedBackend):
 
     api = BACKEND_API
     options_type = StandaloneOptions
+    finds_replicated_groups = True
     kv_cache_access = "LEGACY_IPC"
     serves_one_host = True
 

@@ -13,6 +13,7 @@ from umbp.backends.base import Backend, HostSite
 from umbp.backends.host.rocm import is_rocm
 from umbp.backends.lookup.sockets import private_directory_of, socket_path
 from umbp.backends.registry import find_backend
+from umbp.connector.topology import Topology
 from umbp.connector.vllm_compat.engine import is_one_of_several_servers
 from umbp.errors import ConfigError
 from umbp.fsm import CoreLimits
@@ -196,10 +197,7 @@ def kv_cache_access(
 
 @attrs.frozen
 class ConnectorConfig:
-    """What umbp needs from vLLM's configuration. It is equal in the scheduler and all workers.
-
-    If ``one_copy`` is True, all ranks hold the same KV, and the backend keeps one copy of it.
-    """
+    """What umbp needs from vLLM's configuration. It is equal in the scheduler and all workers."""
 
     options: ConnectorOptions
     backend: type[Backend]
@@ -208,7 +206,7 @@ class ConnectorConfig:
     dp_index: int
     engine_id: str
     socket_directory: Path
-    one_copy: bool = False
+    topology: Topology = attrs.Factory(lambda self: Topology(self.rank_count), takes_self=True)
     # Pools open before the weights are known, so the configuration alone names the engine.
     named_after: KeySpace | None = None
 
@@ -287,16 +285,6 @@ class ConnectorConfig:
             )
 
     @property
-    def objects_per_block(self) -> int:
-        """How many objects one block has: one if the ranks share a copy, otherwise one per rank."""
-        return 1 if self.one_copy else self.rank_count
-
-    @property
-    def has_one_pool(self) -> bool:
-        """Whether the ranks share the pool of rank 0."""
-        return self.one_copy and self.backend.pool_in_worker
-
-    @property
     def quarantine_ms(self) -> int:
         """For how many milliseconds an object counts as missing after it has failed to load."""
         chosen = self.options.load_failure_quarantine_ms
@@ -353,7 +341,7 @@ class ConnectorConfig:
                 instance=self._engine_digest,
                 rank=rank,
             )
-            for rank in range(self.objects_per_block)
+            for rank in range(self.topology.pool_count)
         ]
 
 

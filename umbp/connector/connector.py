@@ -50,6 +50,7 @@ from umbp.connector.support import (
     sparse_groups,
     warn_of_random_hashes,
 )
+from umbp.connector.topology import Topology
 from umbp.connector.vllm_compat.engine import unwrap_config_errors
 from umbp.connector.vllm_compat.running import calling_worker
 from umbp.connector.worker import WorkerSide
@@ -130,15 +131,13 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
     ) -> tuple[ConnectorConfig, dict[str, Any]]:
         """Returns umbp's configuration, and the part of the manifest that needs no weights."""
         config = self.check_engine(vllm_config, kv_cache_config)
-        if config.backend.keeps_one_copy(config.backend_options):
-            one_copy = vllm_compat.ranks_hold_equal_kv(vllm_config, kv_cache_config)
-            config = attrs.evolve(config, one_copy=one_copy)
-        return config, manifest(
+        topology = Topology.of(vllm_config, kv_cache_config, config.backend, config.backend_options)
+        return attrs.evolve(config, topology=topology), manifest(
             vllm_config,
             kv_cache_config,
             key_namespace=config.options.key_namespace,
             reads_weights=False,
-            one_copy=config.one_copy,
+            one_copy=topology.is_replicated,
         )
 
     @classmethod

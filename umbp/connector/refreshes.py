@@ -12,6 +12,7 @@ import numpy as np
 
 from umbp.backends.base import Int64Array, Prefix, PrefixUse, WorkerPool
 from umbp.connector.metadata import PlanPart, RankLoss, RefreshPlan
+from umbp.connector.topology import Topology
 from umbp.errors import BackendError
 
 logger = logging.getLogger(__name__)
@@ -33,7 +34,13 @@ class _Check:
 class Refresher:
     """Refreshes prefixes in one pool. ``make_keys`` takes an epoch and the blocks of one group."""
 
-    def __init__(self, pool: WorkerPool, make_keys: Callable[[int, PlanPart], list[bytes]]) -> None:
+    def __init__(
+        self,
+        pool: WorkerPool,
+        make_keys: Callable[[int, PlanPart], list[bytes]],
+        topology: Topology,
+    ) -> None:
+        self._topology = topology
         self._pool = pool
         self._make_keys = make_keys
         self._checks: deque[_Check] = deque(maxlen=_CHECKS_MAX)
@@ -42,6 +49,9 @@ class Refresher:
         """Gives a refresh to the backend. A failure only costs hits."""
         keys, groups, places = self._in_prompt_order(plan, epoch)
         try:
+            if self._topology.has_shards_in_one_pool and keys:
+                keys, counts = self._with_other_shards(keys)
+                groups, places = np.repeat(groups, counts), np.repeat(places, counts)
             present = self._pool.refresh(
                 Prefix(keys, PrefixUse(plan.use), plan.request_id, plan.priority)
             )
@@ -69,9 +79,19 @@ class Refresher:
             if not all(present):
                 missing = ~np.asarray(present, dtype=bool)
                 groups, places = check.groups[missing], check.places[missing]
-                by_group = {int(one): places[groups == one].tolist() for one in np.unique(groups)}
+                by_group = {
+                    int(one): np.unique(places[groups == one]).tolist() for one in np.unique(groups)
+                }
                 losses.append(RankLoss(check.check_id, by_group))
         return losses
+
+    def _with_other_shards(self, keys: list[bytes]) -> tuple[list[bytes], list[int]]:
+        """Adds the other ranks' keys of the blocks that exist. Also counts each block's keys."""
+        blocks = [
+            [key, *self._topology.other_shards(key)] if is_there else [key]
+            for key, is_there in zip(keys, self._pool.contains(keys), strict=True)
+        ]
+        return [key for block in blocks for key in block], list(map(len, blocks))
 
     def _in_prompt_order(
         self, plan: RefreshPlan, epoch: int

@@ -132,7 +132,7 @@ def _exclusive_blocks(config: ConnectorConfig, vllm_config: Any, kv_cache_config
     if not config.options.load_async or wants_kv_events(vllm_config):
         return 0
     pool_bytes = config.backend.exclusive_bytes(config.backend_options, config.rank_count)
-    return int(pool_bytes // (block_bytes * config.objects_per_block))
+    return int(pool_bytes // (block_bytes * config.topology.pool_count))
 
 
 def _open_overlap(
@@ -225,7 +225,8 @@ def _open_lookup(config: ConnectorConfig, keyspace: KeySpace) -> LookupClient:
         )
     site = SchedulerSite(
         namespace=keyspace.namespace,
-        rank_count=config.objects_per_block,
+        rank_count=1 if config.topology.is_replicated else config.rank_count,
+        replicated_groups=config.topology.replicated_groups,
         instance=config.instance(keyspace),
         lookup_timeout_ms=timeout_ms,
     )
@@ -260,7 +261,9 @@ def open_worker_parts(config: ConnectorConfig, keyspace: KeySpace, vllm_config: 
         physical_device_index=None if device_index is None else _physical_index(device_index),
         dp_index=config.dp_index,
         pool_socket=(
-            config.socket_paths(keyspace)[0].with_suffix(".pool") if config.has_one_pool else None
+            config.socket_paths(keyspace)[0].with_suffix(".pool")
+            if config.topology.has_one_pool
+            else None
         ),
     )
     pool = config.backend.open_worker(config.backend_options, site)

@@ -38,6 +38,7 @@ from umbp.connector.metadata import (
 from umbp.connector.overlap.loads import LayerArrival, LayerLoads
 from umbp.connector.refreshes import Refresher
 from umbp.connector.reporting.samples import Samples
+from umbp.connector.topology import Topology
 from umbp.errors import BackendError, BackendStalled, IllegalTransition
 from umbp.fsm.jobs import (
     JOB_STEPS,
@@ -102,7 +103,6 @@ class WorkerSide:
     """Runs the transfers of one vLLM worker.
 
     Args:
-        storing_ranks: The number of ranks if they keep only one copy of the KV. Otherwise 1.
         make_fence: Returns a function that waits for the GPU work submitted so far. None on a CPU.
         make_load_fence: Like ``make_fence``, for loads. None if loads need not wait for GPU work.
         shared_epoch: The epoch that engines share. None: this engine has its own epoch.
@@ -115,7 +115,7 @@ class WorkerSide:
     _keyspace: KeySpace
     rank: int
     _timeout_ms: int
-    _storing_ranks: int = 1
+    _topology: Topology = attrs.field(factory=Topology)
     _make_fence: Callable[[], Callable[[], None]] | None = None
     _make_load_fence: Callable[[], Callable[[], None]] | None = None
     _shared_epoch: EpochSource | None = None
@@ -151,7 +151,7 @@ class WorkerSide:
     store_seconds: Samples = attrs.field(factory=Samples, init=False)
 
     def __attrs_post_init__(self) -> None:
-        self._refresher = Refresher(self._pool, self._keys)
+        self._refresher = Refresher(self._pool, self._keys, self._topology)
         self._refreshes: list[RefreshPlan] = []
         self._knows_epoch = False
 
@@ -165,7 +165,8 @@ class WorkerSide:
         if self._knows_epoch and metadata.epoch != self._epoch:
             self._drop_epoch(self._epoch)
         self._epoch, self._knows_epoch = metadata.epoch, True
-        self._refreshes = metadata.refreshes
+        if self.rank == 0 or not self._topology.has_one_pool:
+            self._refreshes = metadata.refreshes
         self._is_idle = metadata.is_idle
         self._unread = metadata.unread
         for plan in metadata.loads:
@@ -347,18 +348,14 @@ class WorkerSide:
         if reason is not None:
             self._refuse(job, reason)
             return
-        ranks = self._storing_ranks if job.state is JobState.STORING else 1
         parts = []
         for part in plan.parts:
             keys, block_ids = self._keys(plan.epoch, part), unpack_ids(part.block_ids)
-            if ranks > 1:
-                # All ranks use the same job id, so they take turns at storing single blocks.
-                own = slice((self.rank + plan.job_id) % ranks, None, ranks)
-                keys, block_ids = keys[own], block_ids[own]
-            if keys:
-                parts.append(
-                    TransferPart(part.group_index, keys, block_ids, self._parent(plan, part))
-                )
+            own = TransferPart(part.group_index, keys, block_ids, self._parent(plan, part))
+            if job.state is JobState.STORING:
+                own = self._topology.own_run(own, self.rank, plan.job_id)
+            if own.keys:
+                parts.append(own)
         if not parts:
             self._move(job, JobSucceeded, JobResult(plan.job_id, TransferOutcome.DONE))
             return
@@ -389,7 +386,7 @@ class WorkerSide:
             part.hash_bytes,
             epoch=epoch,
             group_index=part.group_index,
-            rank=self.rank if self._storing_ranks == 1 else 0,
+            rank=self._topology.shard(part.group_index, self.rank),
         )
 
     def _begin_layered(self, job: _OpenJob, overlap: Overlap, *, is_fenced: bool) -> None:

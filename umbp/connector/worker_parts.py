@@ -66,7 +66,7 @@ class WorkerParts:
         paths = self._config.socket_paths(self._keyspace)
         if self._config.backend.pool_in_worker and self._rank < len(paths):
             self._server = LookupServer(
-                self._pool.contains,
+                self._config.topology.for_lookups(self._pool.contains),
                 keyspace=self._keyspace,
                 rank=self._rank,
                 path=paths[self._rank],
@@ -79,7 +79,7 @@ class WorkerParts:
             self._pool,
             keyspace=self._keyspace,
             rank=self._rank,
-            storing_ranks=self._config.rank_count if self._config.one_copy else 1,
+            topology=self._config.topology,
             timeout_ms=self._config.options.timeout_ms,
             make_fence=make_fence,
             make_load_fence=None if is_ordered else make_fence,
@@ -129,9 +129,8 @@ class WorkerParts:
         summary = f"umbp {umbp.__version__}: {self._config.options.backend}"
         stats, ranks = side.pool_stats(), self._config.rank_count
         if stats.capacity_bytes:
-            capacity_bytes = stats.capacity_bytes * (1 if self._config.has_one_pool else ranks)
-            token_bytes = self._token_bytes(kv_cache_config) * self._config.objects_per_block
-            tokens = capacity_bytes / token_bytes
+            capacity_bytes = stats.capacity_bytes * self._config.topology.pool_count
+            tokens = capacity_bytes / self._token_bytes(kv_cache_config)
             summary += (
                 f", {format_size(capacity_bytes)} on {ranks} "
                 f"rank{'s' if ranks > 1 else ''} = {int(tokens):,} tokens of this model"
@@ -142,12 +141,13 @@ class WorkerParts:
         return f"{summary}, {'recompute' if recomputes else 'error'} on failure"
 
     def _token_bytes(self, kv_cache_config: Any) -> float:
-        """Returns how many bytes this rank stores for each token."""
+        """Returns how many bytes all ranks store for each token."""
         size = 0.0
         for layout in self._memory.layouts:
             group = kv_cache_config.kv_cache_groups[layout.group_index]
             tokens = tokens_per_block(group, self._vllm_config.parallel_config)
-            size += layout.object_bytes * reachable_share(group, kv_cache_config) / tokens
+            shards = self._config.topology.shard_count(layout.group_index)
+            size += shards * layout.object_bytes * reachable_share(group, kv_cache_config) / tokens
         return size
 
     def unregister(self) -> None:

@@ -67,7 +67,10 @@ class SimStoreConnector(UMBPConnector):
 
 def _open_lookup(site: SimSite, config: ConnectorConfig, keyspace: KeySpace) -> LookupClient:
     return SimLookupClient(
-        pools=site.pools[: config.objects_per_block],
+        pools=[
+            config.topology.for_lookups(pool.contains)
+            for pool in site.pools[: config.topology.pool_count]
+        ],
         stores=site.world.stores,
         keyspace=keyspace,
         clock=site.world.clock,
@@ -92,7 +95,7 @@ class _SimParts(WorkerParts):
             self._pool,
             keyspace=self._keyspace,
             rank=self._rank,
-            storing_ranks=self._config.rank_count if self._config.one_copy else 1,
+            topology=self._config.topology,
             timeout_ms=self._config.options.timeout_ms,
             loads_may_arrive=loads_may_arrive(self._vllm_config, kv_cache_config),
             clock=self._clock.now,

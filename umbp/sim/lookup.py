@@ -5,7 +5,8 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from umbp.backends.base import LookupAnswer, LookupClient, LookupQuestion, WorkerPool
+from umbp.backends.base import LookupAnswer, LookupClient, LookupQuestion
+from umbp.backends.lookup.local import Contains
 from umbp.errors import BackendError
 from umbp.keys import KeySpace
 from umbp.sim.clock import VirtualClock
@@ -17,7 +18,7 @@ class SimLookupClient(LookupClient):
     """A ``LookupClient`` that asks every rank's pool.
 
     Args:
-        pools: The pool of each rank.
+        pools: ``contains`` of each pool.
         stores: The store of each rank. Faults may evict found objects from it.
         keyspace: Makes the engine's keys.
         clock: The time.
@@ -28,7 +29,7 @@ class SimLookupClient(LookupClient):
     def __init__(  # noqa: PLR0913 - keyword-only
         self,
         *,
-        pools: Sequence[WorkerPool],
+        pools: Sequence[Contains],
         stores: Sequence[SimStore],
         keyspace: KeySpace,
         clock: VirtualClock,
@@ -99,11 +100,11 @@ class SimLookupClient(LookupClient):
         masks = []
         for part in question.parts:
             mask = np.ones(len(part.hashes), dtype=bool)
-            for rank, pool in enumerate(self._pools):
+            for rank, contains in enumerate(self._pools):
                 keys = self._keyspace.keys(
                     part.hashes, epoch=question.epoch, group_index=part.group_index, rank=rank
                 )
-                mask &= np.fromiter(pool.contains(keys), dtype=bool, count=len(keys))
+                mask &= np.fromiter(contains(keys), dtype=bool, count=len(keys))
                 # A full pool may evict an object right after it has answered that it has it.
                 if self._faults.evicts():
                     self._stores[rank].evict(keys[self._faults.index(len(keys)) :][:1])

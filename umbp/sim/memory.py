@@ -78,9 +78,17 @@ class RankMemory:
         groups: KV cache groups.
         num_blocks: Blocks.
         rank: Index of the rank.
+        replicated: Indexes of the groups whose pages are equal on all ranks.
     """
 
-    def __init__(self, groups: Sequence[GroupShape], num_blocks: int, rank: int) -> None:
+    def __init__(
+        self,
+        groups: Sequence[GroupShape],
+        num_blocks: int,
+        rank: int,
+        replicated: frozenset[int] = frozenset(),
+    ) -> None:
+        self._replicated = replicated
         self._groups = groups
         self._rank = rank
         self._slots = max(group.block_tokens for group in groups)
@@ -91,7 +99,8 @@ class RankMemory:
 
     def label(self, group_index: int) -> int:
         """Returns the label of this rank's pages of a group."""
-        return page_label(self._rank, group_index, len(self._groups))
+        rank = 0 if group_index in self._replicated else self._rank
+        return page_label(rank, group_index, len(self._groups))
 
     # ------------------------------------------------------------ transfers
 

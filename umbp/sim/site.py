@@ -7,8 +7,9 @@ from collections.abc import Iterator, Sequence
 
 import attrs
 
+from umbp.backends.memory import MemoryBackend, MemoryOptions
 from umbp.connector.support import why_load_async
-from umbp.connector.vllm_compat import ranks_hold_equal_kv
+from umbp.connector.topology import Topology
 from umbp.errors import UsageError
 from umbp.fsm import Core, CoreLimits
 from umbp.sim.clock import VirtualClock
@@ -37,9 +38,15 @@ class SimWorld:
         self.clock = VirtualClock()
         self.faults = FaultSource(seed)
         self.oracle = ObjectOracle(model)
-        self.has_one_copy = ranks_hold_equal_kv(model.vllm_config, model.kv_cache_config)
-        ranks = model.options.ranks
-        store_count = 1 if self.has_one_copy else ranks
+        self.topology = Topology.of(
+            model.vllm_config,
+            model.kv_cache_config,
+            MemoryBackend,
+            MemoryOptions(dedup_tp_replicated_kv=True),
+        )
+        ranks, store_count = model.options.ranks, self.topology.pool_count
+        if self.topology.has_shards_in_one_pool:
+            capacity_objects *= ranks
         stores = [SimStore(capacity_objects, self.oracle.check) for _ in range(store_count)]
         self.stores = stores * (ranks // store_count)
         # Engines share the numbers of requests, so that each id is unique in logs.
@@ -77,7 +84,9 @@ class SimSite:
         reason = why_load_async(model.vllm_config, model.kv_cache_config)
         synchronous = not options.load_async and reason is None
         memories = [
-            RankMemory(world.model.groups, options.num_blocks, 0 if world.has_one_copy else rank)
+            RankMemory(
+                world.model.groups, options.num_blocks, rank, world.topology.replicated_groups
+            )
             for rank in range(options.ranks)
         ]
         pools = [

@@ -2,7 +2,7 @@
 """A bounded dictionary of stored objects, which ranks and engines may share."""
 
 from collections import Counter, OrderedDict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 
 import attrs
 
@@ -30,6 +30,9 @@ class SimStore:
 
     def __len__(self) -> int:
         return len(self._objects)
+
+    def __iter__(self) -> Iterator[bytes]:
+        return iter(self._objects)
 
     def __contains__(self, key: bytes) -> bool:
         return key in self._objects

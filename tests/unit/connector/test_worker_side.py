@@ -6,6 +6,7 @@ import pytest
 
 from umbp.backends.base import TransferOutcome
 from umbp.connector.metadata import RankAnswer, StepMetadata
+from umbp.connector.topology import Topology
 from umbp.connector.worker import WorkerSide
 from umbp.errors import BackendStalled
 
@@ -354,12 +355,17 @@ def test_ranks_that_hold_the_same_kv_store_each_block_once_and_load_all() -> Non
     single: list[int] = []
     for rank in range(4):
         pool = FakeWorkerPool()
-        side = WorkerSide(pool, keyspace=KEYS, rank=rank, storing_ranks=4, timeout_ms=5000)
+        side = WorkerSide(
+            pool, keyspace=KEYS, rank=rank, topology=Topology(4, frozenset({0})), timeout_ms=5000
+        )
         alone = [plan(job_id, blocks=[0]) for job_id in range(10, 14)]
         step(side, StepMetadata(0, loads=[plan(1, blocks=blocks)], stores=[plan(2, blocks=blocks)]))
         assert pool.jobs[1].parts[0].keys == keys
         (part,) = pool.jobs[2].parts
         assert [keys[block_id // 100] for block_id in part.block_ids] == part.keys
+        begin = keys.index(part.keys[0])
+        assert part.keys == keys[begin : begin + len(part.keys)]
+        assert part.parent == (keys[begin - 1] if begin else None)
         stored += part.keys
         # Of plans with one block, each rank has one to store, and says at once that it has no part
         # in the others.

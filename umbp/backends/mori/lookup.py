@@ -106,6 +106,7 @@ class MoriLookup(LookupClient):
         self._owner = owner
         self._keyspace = KeySpace(site.namespace)
         self._rank_count = site.rank_count
+        self._replicated_groups = site.replicated_groups
         self._queue_limit = queue_limit
         self._clock = clock
         self._breaker = Breaker(asked, site.lookup_timeout_ms / 1000, clock)
@@ -220,15 +221,19 @@ class MoriLookup(LookupClient):
 
     def _answer(self, question: LookupQuestion) -> LookupAnswer:
         names: list[str] = []
-        for rank in range(self._rank_count):
-            for part in question.parts:
+        shapes = []
+        for part in question.parts:
+            shards = 1 if part.group_index in self._replicated_groups else self._rank_count
+            shapes.append((shards, len(part.hashes)))
+            for rank in range(shards):
                 keys = self._keyspace.keys(
                     part.hashes, epoch=question.epoch, group_index=part.group_index, rank=rank
                 )
                 names += shared_names(keys, self._owner)
-        ends = np.cumsum([len(part.hashes) for part in question.parts])[:-1]
-        of_ranks = self._found(names).reshape(self._rank_count, -1)
-        masks = [np.split(of_rank, ends) for of_rank in of_ranks]
+        ends = np.cumsum([shards * count for shards, count in shapes])[:-1]
+        pieces = zip(np.split(self._found(names), ends), shapes, strict=True)
+        found = [piece.reshape(shape) for piece, shape in pieces]
+        masks = [[rows[rank % len(rows)] for rows in found] for rank in range(self._rank_count)]
         return join_ranks(question.question_id, masks)
 
     def _found(self, names: list[str]) -> npt.NDArray[np.bool_]:

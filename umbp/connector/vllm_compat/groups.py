@@ -131,23 +131,34 @@ def _manager_settings(group: Any) -> Any:
     return group.kv_cache_spec if has_one_spec(group) else group
 
 
-def ranks_hold_equal_kv(vllm_config: Any, kv_cache_config: Any) -> bool:
-    """Returns whether all tensor-parallel ranks hold the same bytes of a block, as with MLA.
-
-    Since 0.35 each layer says into how many parts tensor parallelism splits its KV.
-    """
+def replicated_groups(vllm_config: Any, kv_cache_config: Any) -> frozenset[int]:
+    """Returns the indexes of the cacheable groups whose blocks have the same bytes on all ranks."""
     parallel = vllm_config.parallel_config
     ranks = parallel.tensor_parallel_size
     # With context parallelism, each rank has different tokens.
     if ranks == 1 or parallel.world_size != ranks or parallel.decode_context_parallel_size > 1:
-        return False
-    groups = [group for group in kv_cache_config.kv_cache_groups if is_cacheable(group)]
-    if all(map(has_one_spec, groups)):
-        return all(
-            type(spec).__name__ == "MLAAttentionSpec"
-            for group in groups
-            for spec in layer_specs(group)
-        )
-    return all(
-        getattr(spec, "max_tp_shards", None) == 1 for group in groups for spec in layer_specs(group)
+        return frozenset()
+    groups = {
+        at: one for at, one in enumerate(kv_cache_config.kv_cache_groups) if is_cacheable(one)
+    }
+    if all(map(has_one_spec, groups.values())):
+        # Beside other attention, this class may describe an index that each rank has a part of.
+        attention = frozenset(at for at, group in groups.items() if not state_modes(group))
+        kinds = {type(spec).__name__ for at in attention for spec in layer_specs(groups[at])}
+        return attention if kinds == {"MLAAttentionSpec"} else frozenset()
+    return frozenset(at for at, one in groups.items() if all(map(_is_replicated, layer_specs(one))))
+
+
+def _is_replicated(spec: Any) -> bool:
+    """Since 0.35, each layer says how tensor parallelism splits its KV or its state."""
+    return getattr(spec, "max_tp_shards", None) == 1 or getattr(spec, "tp_replicated", False)
+
+
+def ranks_hold_equal_kv(vllm_config: Any, kv_cache_config: Any) -> bool:
+    """Returns whether all cacheable groups are replicated attention, as with MLA alone."""
+    replicated = replicated_groups(vllm_config, kv_cache_config)
+    return bool(replicated) and all(
+        index in replicated and not state_modes(group)
+        for index, group in enumerate(kv_cache_config.kv_cache_groups)
+        if is_cacheable(group)
     )

@@ -386,3 +386,17 @@ def test_questions_are_bounded_dropped_and_refused(link: MoriLink, server: FakeS
     refused = client.ask(question(5, b"aa"))
     assert refused is not None
     assert refused.reason == "client is closed"
+
+
+def test_a_replicated_group_needs_only_the_object_of_rank_0(server, link) -> None:
+    hashes = (b"a", b"b")
+    server.names.update(stored(*hashes), stored(b"a", rank=1))
+    server.names.update(shared_names(SPACE.keys([b"b"], epoch=7, group_index=1, rank=0)))
+    lookup = MoriLookup(link, SchedulerSite(SPACE.namespace, 2, "test", 10_000, frozenset({1})))
+    lookup.ask(
+        LookupQuestion(1, 7, (LookupPart(0, hashes), LookupPart(1, hashes), LookupPart(2, ())))
+    )
+    answer = one(lookup.answers(PATIENCE_S))
+    lookup.close()
+    assert [mask.tolist() for mask in answer.present] == [[True, False], [False, True], []]
+    assert answer.lacking(0, 1) == 1
