@@ -55,7 +55,8 @@ class SimLayers:
         return _SimLoad(self, parts)
 
     def stages(self) -> LayerStages:
-        spans, known = {}, []
+        spans: dict[str, LayerSpan] = {}
+        known = []
         for index, group in enumerate(self.groups):
             spans |= {f"{index}.{at}": LayerSpan(index, at, at + 1) for at in LAYERS}
             if not group.is_state:

@@ -56,7 +56,9 @@ class DeviceLayerCopier:
         self._streams = [torch.Stream(self._device, priority=-1) for _ in range(2)]
         self._tiles: dict[tuple[bool, int, Spans], torch.Tensor] = {}
         with unmonitored(), torch.cuda.device(self._device):
-            self._pieces = np.array([self._address(piece) for piece in pool.split(piece_bytes)])
+            self._pieces = np.array(
+                [self._address(piece) for piece in torch.split(pool, piece_bytes)]
+            )
             for stream in self._streams:
                 with stream:
                     self._prove()
