@@ -29,3 +29,22 @@ def test_one_line_says_what_umbp_does_for_this_engine(
         f"umbp {umbp.__version__}: memory, 1 GiB on 1 rank = {tokens:,} tokens of this model, "
         "recompute on failure"
     ]
+
+
+@pytest.mark.parametrize(
+    ("options", "times", "warns"),
+    [({"eviction_policy": "lru"}, 1, True), ({"eviction_policy": "lru"}, 2, False), ({}, 1, False)],
+)
+def test_a_pool_that_only_mirrors_kv_memory_gets_a_warning(
+    rig_folder, caplog, options, times, warns
+):
+    cache = Engine(rig_folder, blocks=1024).kv_cache()
+    engine = Engine(
+        rig_folder, blocks=1024, options={"total_capacity_bytes": times * cache.nbytes, **options}
+    )
+    connector = UMBPConnector(
+        engine.vllm_config(), KVConnectorRole.WORKER, engine.kv_cache_config()
+    )
+    connector.register_kv_caches({"layer": cache})
+    connector.shutdown()
+    assert ("the pool will restore little" in caplog.text) is warns

@@ -135,10 +135,34 @@ class WorkerParts:
                 f", {format_size(capacity_bytes)} on {ranks} "
                 f"rank{'s' if ranks > 1 else ''} = {int(tokens):,} tokens of this model"
             )
+            self._warn_of_small_pool(capacity_bytes, kv_cache_config)
         recomputes = recomputes_failed_loads(
             self._vllm_config, keeps_policy=self._config.options.keep_load_failure_policy
         )
         return f"{summary}, {'recompute' if recomputes else 'error'} on failure"
+
+    def _warn_of_small_pool(self, capacity_bytes: int, kv_cache_config: Any) -> None:
+        """Warns if the pool will hold little more than copies of the blocks in KV memory."""
+        config = self._config
+        backend, options = config.backend, config.backend_options
+        may_be_exclusive = (
+            backend.exclusive_bytes(options, config.rank_count)
+            and config.options.load_async
+            and not wants_kv_events(self._vllm_config)
+        )
+        if may_be_exclusive or config.options.lazy_offload or backend.is_lasting(options):
+            return
+        kv_bytes = kv_cache_config.num_blocks * min(
+            layout.object_bytes * config.topology.shard_count(layout.group_index)
+            for layout in self._memory.layouts
+        )
+        if capacity_bytes < 1.25 * kv_bytes:
+            logger.warning(
+                "the pool will restore little: it has %s, and copies of vLLM's own KV cache take "
+                "up to %s; raise total_capacity_bytes",
+                format_size(capacity_bytes),
+                format_size(kv_bytes),
+            )
 
     def _token_bytes(self, kv_cache_config: Any) -> float:
         """Returns how many bytes all ranks store for each token."""
