@@ -7,7 +7,7 @@ engine finds in its KV memory. If config.json does not settle it, this module sa
 
 import json
 import os
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, Final
 
@@ -38,11 +38,11 @@ _STATE_WORDS: Final = (
 )
 """If a field name in config.json contains one of these words, the model has recurrent state."""
 _UNEQUAL_LAYERS: Final = (
-    *("per_layer_config", "block_configs", "global_head_dim", "swa_num_key_value_heads"),
-    *("num_key_value_heads_per_layer", "num_kv_shared_layers", "cross_attention_layers"),
+    *("block_configs", "swa_num_key_value_heads", "num_key_value_heads_per_layer"),
+    *("cross_attention_layers", "index_topk_freq", "index_topk_pattern"),
     *("total_ut_steps", "zero_expert_num"),  # Ouro and LongCat attend several times in a layer.
 )
-"""With one of these fields, the size depends on how vLLM groups and pads the layers."""
+"""With one of these fields, only the code of the model says what each layer keeps."""
 
 _VALUE_BYTES: Final = {
     **dict.fromkeys(("float16", "bfloat16"), 2),
@@ -125,13 +125,40 @@ def token_bytes(
         raise UnknownSize(f"its layers differ: it has {name}")
     value_bytes = _value_bytes(text, kv_cache_dtype)
     if text.get("kv_lora_rank"):
-        layer_bytes = _mla_bytes(text, value_bytes) * (1 if keeps_one_copy else ranks)
-    else:
-        size = _count(text, _HEAD_SIZE, 0) or _count(text, _WIDTH) // _count(text, _HEADS) or 1
-        values = size + _count(text, ("v_head_dim",), size)
-        # With more ranks than heads, several ranks have the same head.
-        layer_bytes = values * value_bytes * max(_kv_heads(text), ranks)
-    return _count(text, _LAYERS) * layer_bytes
+        copies = 1 if keeps_one_copy else ranks
+        return copies * sum(_mla_bytes(layer, value_bytes) for layer in _layers(text))
+    return value_bytes * sum(_values(layer, ranks) for layer in _layers(text))
+
+
+def why_not_split(text: Config, ranks: int) -> str | None:
+    """Returns why vLLM cannot split this model over these ranks, if config.json shows it."""
+    heads = text.get("num_attention_heads")
+    if isinstance(heads, int) and heads % ranks:
+        return f"its {heads} attention heads cannot be split over {ranks} ranks"
+    return None
+
+
+def _layers(text: Config) -> Iterator[Config]:
+    """Yields the configuration of each layer that has KV of its own."""
+    changes = text.get("per_layer_config")
+    if changes is None and text.get("global_head_dim"):  # Gemma 4, as it was first published.
+        full = {"head_dim": text["global_head_dim"]}
+        if text.get("attention_k_eq_v") and text.get("num_global_key_value_heads"):
+            full["num_key_value_heads"] = text["num_global_key_value_heads"]
+        kinds = enumerate(layer_types(text))
+        changes = {at: full for at, kind in kinds if kind == "full_attention"}
+    try:
+        by_layer = {int(at): dict(own) for at, own in (changes or {}).items()}
+    except (AttributeError, TypeError, ValueError) as error:
+        raise UnknownSize(f"its per_layer_config is {changes!r:.40}") from error
+    for at in range(max(_count(text, _LAYERS) - _count(text, ("num_kv_shared_layers",), 0), 1)):
+        yield {**text, **by_layer.get(at, {})}
+
+
+def _values(layer: Config, ranks: int) -> int:
+    size = _count(layer, _HEAD_SIZE, 0) or _count(layer, _WIDTH) // _count(layer, _HEADS) or 1
+    # With more ranks than heads, several ranks have the same head.
+    return (size + _count(layer, ("v_head_dim",), size)) * max(_kv_heads(layer), ranks)
 
 
 def _mla_bytes(text: Config, value_bytes: int) -> int:
@@ -169,7 +196,7 @@ def _count(text: Config, names: tuple[str, ...], default: int | None = None) -> 
     """Returns the first of these fields that is set."""
     for name in filter(text.get, names):
         value = text[name]
-        if type(value) not in (int, float) or not 0 < value < 1 << 24 or value % 1:
+        if type(value) not in (int, float) or not 0 < value < 1 << 18 or value % 1:
             raise UnknownSize(f"its {name} is {value!r:.40}")
         return int(value)
     if default is None:

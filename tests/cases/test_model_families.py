@@ -2,6 +2,7 @@
 """Every family of models in ``docs/models.md``, with KV cache groups that vLLM itself has made."""
 
 import ctypes
+import json
 import os
 import pickle
 import random
@@ -21,6 +22,7 @@ from umbp.connector.support import sparse_groups
 from umbp.connector.topology import Topology
 from umbp.connector.vllm_compat import reachable_share
 from umbp.keys import split_prefix
+from umbp.model_config import UnknownSize, read_model, token_bytes
 from umbp.sim.actions import random_actions
 from umbp.sim.driver import run, settle
 from umbp.sim.engine import SimEngine
@@ -190,3 +192,24 @@ def test_an_object_has_all_bytes_of_a_block(cache_configs: dict[str, Any], famil
         for view, before in zip(views, last, strict=True):
             assert torch.equal(view[2], view[1])
             assert torch.equal(view[3], before)
+
+
+@pytest.mark.parametrize("family", FAMILIES)
+def test_config_json_gives_the_engines_size_of_a_token_or_none(cache_configs, tmp_path, family):
+    from vllm.v1.kv_cache_layout import KVCacheLayout
+    from vllm.v1.worker.utils import allocate_kv_cache
+
+    (tmp_path / "config.json").write_text(json.dumps({"text_config": FAMILIES[family]}))
+    _, text = read_model(tmp_path / "config.json")
+    if family not in ("Gemma 4", "Llama 4"):
+        with pytest.raises(UnknownSize):
+            token_bytes(text, 1)
+        return
+    config = cache_configs[family]
+    caches = allocate_kv_cache(config, torch.device("cpu"), KVCacheLayout[config.kv_cache_layout])
+    assert token_bytes(text, 1) == sum(
+        objects.object_bytes * reachable_share(group, config) / group.block_size
+        for objects, group in zip(
+            kv_memory(caches, config).layouts, config.kv_cache_groups, strict=True
+        )
+    )

@@ -15,6 +15,7 @@ from umbp.model_config import (
     has_state,
     layer_types,
     read_model,
+    why_not_split,
 )
 from umbp.options import format_size
 
@@ -36,6 +37,8 @@ def model(host: Host, plan: EnginePlan) -> Finding:
     problem = _why_unsupported(config, text, release_of(vllm))
     if problem:
         return fail(f"umbp does not support {problem}", "remove --kv-transfer-config")
+    if problem := why_not_split(text, plan.ranks):
+        return fail(problem, "choose a --tensor-parallel-size that divides them")
     if has_state(text):
         return ok("supported; how many tokens fit depends on vLLM's block size for its state")
     try:

@@ -139,13 +139,14 @@ class Records:
 
     def _header(self, line: str) -> tuple[str, list[str]] | None:
         """Returns the delimiter and the names of the columns, if a line is a table's header."""
-        if "{" in line or len(line) > 1 << 16:
+        if "{" in line or _VLLM_MARK in line or len(line) > 1 << 16:
             return None
         for delimiter in _DELIMITERS:
             names = _cells([line], delimiter) or []
             if self._fields.is_header(names, least=3 if delimiter == " " else 2):
                 return delimiter, names
-            if delimiter != " " and sum(map(bool, names)) > max(len(self.names), 1):
+            is_text = delimiter != " " and all(map(str.isprintable, names))
+            if is_text and sum(map(bool, names)) > max(len(self.names), 2):
                 self.names = names
         return None
 

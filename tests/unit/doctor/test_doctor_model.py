@@ -33,6 +33,7 @@ MLA = {"num_hidden_layers": 27, "kv_lora_rank": 512, "qk_rope_head_dim": 64}
         (QWEN3_8B, 8, "ok", "144 KiB"),
         (QWEN3_8B, 16, "ok", "288 KiB"),
         ({"text_config": QWEN3_8B}, 1, "ok", "144 KiB"),
+        (QWEN3_8B, 3, "fail", "32 attention heads cannot be split over 3 ranks"),
         (GPT2, 1, "ok", "36 KiB"),
         (MLA, 2, "ok", "30.3 KiB"),
         (QWEN3_8B | {"layer_types": ["linear_attention", "full_attention"]}, 1, "ok", "its state"),

@@ -260,6 +260,10 @@ def test_a_line_has_a_limit(read, monkeypatch, wrap):
         read(wrap(vllm_log()))
 
 
+def test_a_prompt_that_quotes_a_table_does_not_make_vllms_log_one(read):
+    assert replayed(read(vllm_log().replace("é", table().splitlines()[0]))) == REPLAYED_PROMPTS
+
+
 def test_one_wrong_length_does_not_change_the_size_of_all_blocks(read):
     wrong = ROWS[0] | {"input_length": 400, "hash_ids": list(range(100))}
     assert read(json_lines([*hashed_rows(), wrong])).block_tokens == 64
