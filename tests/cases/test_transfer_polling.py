@@ -29,6 +29,7 @@ class _WorkerConnector(UMBPConnector):
         self.worker_side = side
         self._connector_metadata = None
         self._reports = None
+        self._model_watch = None
 
     def register_kv_caches(self, kv_caches: dict[str, Any]) -> None: ...
 
