@@ -11,6 +11,7 @@ from vllm.v1.kv_cache_interface import KVCacheConfig
 from umbp.connector.config import ConnectorOptions
 from umbp.connector.support import has_state, why_load_async
 from umbp.connector.vllm_compat import is_cacheable
+from umbp.connector.vllm_compat.engine import announces_end_of_forward, has_auxiliary_outputs
 
 _LAYERS: Final = "vllm.model_executor.layers.attention"
 _HOOKED_CLASSES: Final = frozenset(
@@ -45,11 +46,10 @@ def allows_in_step(vllm_config: VllmConfig, kv_cache_config: KVCacheConfig) -> b
     vLLM copies recurrent state before it calls a connector. With scratch groups or auxiliary
     outputs, vLLM may shorten a hit after umbp has pinned it.
     """
-    auxiliary = getattr(vllm_config, "aux_output_config", None)
     return (
         not has_state(kv_cache_config)
         and all(map(is_cacheable, kv_cache_config.kv_cache_groups))
-        and not (auxiliary is not None and auxiliary.enabled)
+        and not has_auxiliary_outputs(vllm_config)
     )
 
 
@@ -58,9 +58,8 @@ def hooked_layers(vllm_config: VllmConfig, names: Iterable[str]) -> list[str]:
     from vllm.model_executor.model_loader.utils import get_model_cls
 
     layers = vllm_config.compilation_config.static_forward_context
-    # vLLM's first model runner does not tell a connector when the drafter starts.
-    hides_drafter = vllm_config.speculative_config is not None and not getattr(
-        vllm_config, "use_v2_model_runner", True
+    hides_drafter = vllm_config.speculative_config is not None and not announces_end_of_forward(
+        vllm_config
     )
     if not layers or hides_drafter or vllm_config.cache_config.kv_sharing_fast_prefill:
         return []

@@ -123,3 +123,14 @@ def is_killed_at_shutdown(engine_args: Any) -> bool:
 def is_one_of_several_servers(parallel: Any) -> bool:
     """Returns whether this process is one of the API servers of ``--api-server-count``."""
     return getattr(parallel, "_api_process_count", 1) > 1 and parallel._api_process_rank >= 0
+
+
+def has_auxiliary_outputs(vllm_config: Any) -> bool:
+    """Returns whether vLLM caches more outputs beside KV, and shortens hits that lack them."""
+    auxiliary = getattr(vllm_config, "aux_output_config", None)
+    return auxiliary is not None and bool(auxiliary.enabled)
+
+
+def announces_end_of_forward(vllm_config: Any) -> bool:
+    """Returns whether the model runner calls ``finish_forward`` before a drafter starts."""
+    return bool(getattr(vllm_config, "use_v2_model_runner", True))
