@@ -30,6 +30,7 @@ class _WorkerConnector(UMBPConnector):
         self._connector_metadata = None
         self._reports = None
         self._model_watch = None
+        self._disk_speed = None
 
     def register_kv_caches(self, kv_caches: dict[str, Any]) -> None: ...
 
