@@ -127,7 +127,7 @@ class JobRunner:
     def is_open(self, job_id: int) -> bool:
         """Returns whether a job with this id is waiting or running."""
         with self._changed:
-            return any(job_id in jobs for jobs in (*self._not_begun, self._running))
+            return job_id in self._running or any(job_id in jobs for jobs in self._not_begun)
 
     def announce(self, job_id: int, arrival: Arrival, bytes_left: int | None = None) -> None:
         """Reports a running load as ``ARRIVING``. Call this at most once for each load."""

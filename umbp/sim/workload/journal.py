@@ -18,6 +18,7 @@ from umbp.fsm import (
     RankFailed,
     RankStalled,
     RankSucceeded,
+    RefreshPrefix,
     ReleasePins,
     RequestContext,
     StartLoad,
@@ -144,7 +145,7 @@ class WatchedCore(ObservedCore):
         match command:
             case DropLookup(question_id=question_id):
                 return self._asking.pop(question_id, None)
-            case StartLookup(request=request):
+            case StartLookup(request=request) | RefreshPrefix(request=request):
                 return request
             case _:
                 return command.lease.request
