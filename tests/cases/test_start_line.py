@@ -25,6 +25,7 @@ def test_one_line_says_what_umbp_does_for_this_engine(
     connector.shutdown()
     tokens = (1 << 30) // (cache[0].nbytes // BLOCK_TOKENS)
     logged = [one.getMessage() for one in caplog.records if one.name.startswith("umbp")]
+    assert logged.pop(0).startswith('umbp changes kv_load_failure_policy from "fail"')
     assert logged == [
         f"umbp {umbp.__version__}: memory, 1 GiB on 1 rank = {tokens:,} tokens of this model, "
         "recompute on failure"
