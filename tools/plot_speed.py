@@ -162,6 +162,38 @@ def draw_transfers(record: Mapping[str, Any]) -> Figure:
     return figure
 
 
+def draw_hits(record: Mapping[str, Any]) -> Figure:
+    """Draws the share of prompt tokens that vLLM computes, against the size of the pool."""
+    figure = new_figure(4.6)
+    axes = figure.add_subplot()
+    lines = {
+        "umbp": ("umbp memory", "", "o-"),
+        "offloading": ("Offloading", "", "s-"),
+        "simple": ("SimpleCPUOffload", "", ".-"),
+        "simple-lazy": ("SimpleCPUOffload", ", lazy", ".--"),
+    }
+    for connector, (engine, variant, style) in lines.items():
+        runs = [run for run in record["runs"] if run["connector"] == connector]
+        axes.plot(
+            [run["pool"] for run in runs],
+            [100 * run["computed"] / run["prompt"] for run in runs],
+            style,
+            label=NAMES.get(engine, engine) + variant,
+            color=COLOURS[engine],
+            linewidth=2.5 if connector == "umbp" else 1.5,
+        )
+    pools = sorted({run["pool"] for run in record["runs"]})
+    axes.set_xscale("log", base=2)
+    axes.set_xticks(pools, [f"{pool:g}" for pool in pools])
+    axes.set_ylim(bottom=0)
+    axes.set_xlabel("size of the pool, in multiples of the GPU's KV cache")
+    axes.set_ylabel("% of prompt tokens that vLLM computes")
+    axes.set_title(f"{record['agents']} coding agents (lower is better)")
+    axes.grid(alpha=0.3)
+    axes.legend()
+    return figure
+
+
 def main() -> int:
     """Draws all charts."""
     parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
@@ -178,6 +210,7 @@ def main() -> int:
     # With a fixed salt, equal samples give equal files.
     mpl.rcParams["svg.hashsalt"] = "umbp"
     figures = {"speed_transfers": draw_transfers(read("transfers_h200"))}
+    figures["speed_hits"] = draw_hits(read("hits_agents"))
     if cases.keys() & TITLES.keys():
         figures["speed_conversations"] = draw_conversations(cases)
     if "restore" in cases:
