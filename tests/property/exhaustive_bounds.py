@@ -103,7 +103,7 @@ NIGHTLY: Final = {
         21,
     ),
     "free blocks, engine in any order, two ranks": Expected(
-        Bounds(requests=1, lazy=True), 23948, 320957, 20
+        Bounds(requests=1, lazy=True), 23948, 321749, 20
     ),
     "ranks that arrive, two leases": Expected(attrs.evolve(_ARRIVALS, leases=2), 26320, 354658, 27),
     "clock, two ranks, loads of both kinds": Expected(
