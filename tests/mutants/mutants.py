@@ -523,10 +523,10 @@ MUTANTS: Final = (
         (MANAGER,),
     ),
     Mutant(
-        "a slab moves with a pinned object in it",
+        "no slab moves when the mix of sizes changes",
         "umbp/backends/cache/manager.py",
         "if not any(self._pin_counts[slots.start : slots.stop]):",
-        "if True:",
+        "if False:",
         (MANAGER,),
     ),
     Mutant(

@@ -30,8 +30,9 @@ _STRANDED_SHARE_MAX: Final = 0.02
 """If this share of the pool is free in the slabs of other classes, a slab changes its class."""
 
 _VICTIMS_PER_ROUND: Final = 256
-_ROUNDS_MAX: Final = 16
-"""After this many rounds that gain nothing for its class, a store takes a slab of another class."""
+_ROUNDS_MAX: Final = 4
+"""After this many rounds that gain nothing for its class, a store takes a slab of another class.
+More rounds would evict fewer objects out of order, but hold the lock for longer."""
 
 _SWEEP_SLOTS: Final = 1024
 _SWEEP_PAUSE_S: Final = 0.0001

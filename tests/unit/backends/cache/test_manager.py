@@ -168,10 +168,10 @@ def test_an_object_does_not_get_a_slab_that_is_too_short():
     assert manager.take_evictions() == []
 
 
-def scattered_pool():
+def scattered_pool(count=4000):
     """Returns a pool full of small objects whose ages are unrelated to their places."""
-    manager = open_manager(4000, sizes=(SIZE, 16 * SIZE))
-    keys = new_keys(4000)
+    manager = open_manager(count, sizes=(SIZE, 16 * SIZE))
+    keys = new_keys(count)
     store(manager, *keys)
     manager.touch(Prefix(random.Random(1).sample(keys, len(keys))))
     return manager, keys
@@ -182,6 +182,12 @@ def test_slabs_move_when_the_mix_of_sizes_changes():
     for _ in range(250):
         assert not store(manager, *new_keys(1), size=16 * SIZE).missing_keys
         assert manager.stats().used_bytes >= 0.95 * 4000 * SIZE
+
+
+def test_a_small_store_evicts_few_objects_even_in_a_large_pool():
+    manager, _ = scattered_pool(100_000)
+    assert not store(manager, *new_keys(1), size=16 * SIZE).missing_keys
+    assert len(manager.take_evictions()) < 1200
 
 
 def test_a_slab_with_a_pinned_object_does_not_move():
