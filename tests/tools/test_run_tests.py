@@ -25,7 +25,7 @@ SKIPPED = '><skipped message="no MORI"/>'
     ("module", "meets"),
     [
         ("tests/unit/fsm/test_table.py", False),
-        ("tests/unit/backends/cache/test_arena.py", False),
+        ("tests/unit/backends/cache/test_manager.py", False),
         ("tests/unit/connector/test_lazy.py", True),
         ("tests/e2e/test_engine_restore.py", True),  # through its conftest.py
         ("tests/tools/test_control_plane_benchmark.py", True),  # through import_module
