@@ -13,8 +13,14 @@ import yaml
 
 from umbp.errors import ConfigError
 from umbp.text_files import read_settings
+from umbp.values import parse_count
 
 TRANSFER_FLAG: Final = "kv-transfer-config"
+
+_STRING_OR_SIZE: Final = re.compile(
+    r'"(\\.|[^"\\])*"?|(?<![\w.])(?P<size>[\d.]+[kmgt]|\d+[KMGT])\b'
+)
+"""In JSON, vLLM also takes a size such as 32G without quotes."""
 
 
 @attrs.frozen
@@ -106,13 +112,17 @@ def _section(flags: Mapping[str, Any], wanted: str, where: str) -> Mapping[str, 
 
 def _json(text: str, where: str, advice: str = "") -> dict[str, Any]:
     try:
-        found = json.loads(text)
+        found = json.loads(_STRING_OR_SIZE.sub(_as_json, text))
     except (ValueError, RecursionError) as error:
         advice = advice or "vLLM takes no comments, no comma before }, and only double quotes"
         raise ConfigError(f"{where} is not valid JSON: {error}; {advice}") from error
     if not isinstance(found, dict):
         raise ConfigError(f"{where} is a JSON {type(found).__name__}, expected an object")
     return found
+
+
+def _as_json(found: re.Match[str]) -> str:
+    return str(parse_count(found["size"])) if found["size"] else found[0]
 
 
 def _yaml(text: str, where: str) -> dict[str, Any]:

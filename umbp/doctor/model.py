@@ -17,6 +17,7 @@ from umbp.model_config import (
     read_model,
     why_not_split,
 )
+from umbp.model_config import token_bytes as token_bytes
 from umbp.options import format_size
 
 _BLOCK_TOKENS: Final = 16

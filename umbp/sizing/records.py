@@ -170,7 +170,7 @@ class Records:
 
 def _flattened(found: dict[str, Any], depth: int = 8) -> dict[str, Any]:
     """Names the fields of nested objects like ``usage.prompt_tokens``."""
-    flat = {}
+    flat: dict[str, Any] = {}
     for name, value in found.items():
         if isinstance(value, dict) and value and depth:
             flat |= {f"{name}.{key}": inner for key, inner in _flattened(value, depth - 1).items()}

@@ -58,6 +58,7 @@ GOOD = [
     disk("~/open"),
     disk("~/link"),
     several(umbp()),
+    json.dumps(umbp(key_namespace="1G")).replace('"64MiB"', "64M"),
 ]
 BAD = [
     (umbp() | {"total_capacity_bytes": "2GiB"}, "total_capacity_bytes"),
@@ -72,6 +73,8 @@ BAD = [
     (umbp(capacity="2GiB"), "did you mean capacity_bytes"),
     (umbp(total_capacity_bytes=32), "holds no KV"),
     (umbp(total_capacity_bytes="1Pi"), "at most"),
+    (umbp(backend="standalone"), "no option 'total_capacity_bytes'"),
+    (umbp(backend="distributed"), "master_address"),
     (umbp(numa_node=999), "numa_node"),
     (umbp(report_dir="~/no/parent"), "report_dir"),
     (umbp(report_dir="~/open"), "chmod 700"),
@@ -162,8 +165,7 @@ def test_doctor_and_engine_agree(parser, home, capsys, transfer, flags, cause):
 
     if cause is None:
         assert (status, failures) == (0, [])
-        configure()
-        open_as_after_loading(transfer)
+        open_as_after_loading(vars(configure().kv_transfer_config))
     else:
         assert status == 1
         assert cause in str(failures)
