@@ -118,7 +118,7 @@ def _fits(value: object, kind: str | tuple[str, ...]) -> bool:
 def _option_names() -> set[str]:
     """Returns the options of the connector and of umbp's own backends."""
     own = [one.name for one in installed_backends() if one.distribution == "umbp"]
-    types = [ConnectorOptions, *(find_backend(name).options_type for name in own)]
+    types: list[type] = [ConnectorOptions, *(find_backend(name).options_type for name in own)]
     return {row.name for one in types for row in option_rows(one)}
 
 
