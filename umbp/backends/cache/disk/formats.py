@@ -21,6 +21,8 @@ import xxhash
 from umbp.errors import BackendError
 
 FORMAT: Final = 2
+_FORMAT_MAX: Final = 255
+"""A higher number is damage, which must not turn the whole disk off."""
 UNREADABLE: Final = 0
 """Stands for the format of a file that has none of the known forms."""
 
@@ -116,7 +118,7 @@ def require_known(content: bytes) -> None:
     if not content.startswith(_MAGIC):
         return
     number = int.from_bytes(content[len(_MAGIC) :][:4], "little")
-    if number > FORMAT:
+    if FORMAT < number <= _FORMAT_MAX:
         raise NewerFormat(number)
 
 

@@ -176,8 +176,10 @@ class Writer:
             self.begun_s = math.inf
             pause_s = 0.0 if is_closing else self._next_write_s - time.monotonic()
             if self._chains and pause_s <= 0:
-                self._let_reads_end()
+                before = self.written_bytes
                 self._write_next(staging)
+                if self.written_bytes > before:  # Skipping must be quick, or it never catches up.
+                    self._let_reads_end()
             elif is_closing:
                 return
             else:
@@ -274,6 +276,7 @@ class Writer:
         return self.store.index.contains(map(id_of, keys))
 
     def _let_reads_end(self) -> None:
+        self.begun_s = math.inf
         give_up_s = time.monotonic() + _LOADS_FIRST_S
         while self._is_reading() and time.monotonic() < give_up_s:
             time.sleep(0.001)

@@ -103,9 +103,15 @@ def test_a_newer_format_is_left_alone(tmp_path, caplog, change):
     assert snapshot(tmp_path) == before
 
 
-def test_an_engine_keeps_unreadable_files_until_it_needs_their_space(tmp_path):
+def damaged_headers(path):
+    for file in path.rglob("*.index"):
+        file.write_bytes(file.read_bytes()[:8].ljust(500, b"\xff"))
+
+
+@pytest.mark.parametrize("change", [unknown_bytes, damaged_headers])
+def test_an_engine_keeps_unreadable_files_until_it_needs_their_space(tmp_path, change):
     unpack(2, tmp_path)
-    unknown_bytes(tmp_path)
+    change(tmp_path)
     before = used_bytes(tmp_path)
     with DiskRig(tmp_path, disk=65) as rig:
         assert rig.count("disk_used_bytes") == used_bytes(tmp_path) == before
