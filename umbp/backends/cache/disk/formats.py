@@ -108,7 +108,8 @@ def header(shape: Shape) -> bytes:
 
 def crcs(records: Records) -> list[int]:
     """Returns for each record the CRC of everything after its field ``crc``."""
-    begin = (records.dtype.fields or {})["crc"][1] + _CRC_BYTES
+    assert records.dtype.fields is not None
+    begin = records.dtype.fields["crc"][1] + _CRC_BYTES
     covered = records.getfield(np.dtype(f"V{records.itemsize - begin}"), begin)
     return list(map(zlib.crc32, covered.tolist()))
 

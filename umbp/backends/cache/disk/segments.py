@@ -13,7 +13,7 @@ import mmap
 import os
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import numpy as np
 
@@ -136,7 +136,8 @@ class Segment:
         return slots
 
     def entry(self, slot: int) -> Entry:
-        used_ns, _, _, _, checksum, key_bytes, key = self.records.item(slot)
+        record: Any = self.records.item(slot)
+        used_ns, _, _, _, checksum, key_bytes, key = record
         if self._extents is None:
             offset, size_bytes = slot * self._slot_bytes, self.shape.object_bytes
         else:
