@@ -606,4 +606,18 @@ MUTANTS: Final = (
         "",
         (CLIENT,),
     ),
+    Mutant(
+        "all ranks use the shard of rank 0",
+        "umbp/connector/topology.py",
+        "return 0 if group_index in self.replicated_groups else rank",
+        "return 0",
+        ("tests/unit/connector/test_topology.py",),
+    ),
+    Mutant(
+        "a shared pool looks up only the shard of rank 0",
+        "umbp/connector/topology.py",
+        "present[place] &= is_there",
+        "pass",
+        ("tests/unit/connector/test_topology.py",),
+    ),
 )
