@@ -7,8 +7,6 @@
 import time
 from collections.abc import Sequence
 
-import managers
-
 from umbp.backends.base import (
     JobResult,
     KVMemory,
@@ -150,6 +148,8 @@ class HeldPool(WorkerPool):
 
     def evict_all(self) -> None:
         """Removes every object."""
+        import managers  # Scripts use the rig without tests/support on their path.
+
         assert isinstance(self._inner, MemoryPool)
         managers.evict(self._inner._manager, managers.held_keys(self._inner._manager))
         self._inner.take_evictions()
