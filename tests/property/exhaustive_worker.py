@@ -227,6 +227,10 @@ class World:
     def wait(self, timeout_s: float) -> None:
         """Returns at once: no job ends while the worker waits, only by an action."""
 
+    def drop_epoch(self, epoch: int) -> None:
+        if epoch == self.shared_epoch:
+            raise Violation("the worker drops the objects of the current epoch")
+
     def stats(self) -> PoolStats:
         raise NotImplementedError
 
