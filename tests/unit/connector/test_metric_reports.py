@@ -165,6 +165,9 @@ def test_every_state_of_a_request_is_told() -> None:
     names = {f"requests_{state.value}" for state in LIVE_STATES}
     assert names <= told.keys() <= MEASURED
     assert sum(told[name] for name in names) == told["requests_answered"] == 1
+    (metric,) = (one for one in METRICS if one.name == "vllm:umbp_requests")
+    by_state = {state: told[raw] for raw, (state,) in metric.samples.items()}
+    assert by_state["lookup"] == sum(by_state.values()) == 1
 
 
 # ---------------------------------------------------------------- workers
