@@ -133,7 +133,7 @@ def spawned_engines(folder: Path) -> Iterator[Engines]:
         patch.setattr(engine_process, "_context", multiprocessing.get_context("spawn"))
         patch.setattr(engine_process, "_start_fork_server", lambda _: None)
         # Graphs are captured and kernels compiled.
-        patch.setattr(engine_process, "_CALL_TIMEOUT_S", 4 * engine_process._CALL_TIMEOUT_S)
+        patch.setattr(engine_process, "_CALL_TIMEOUT_S", 2 * engine_process._CALL_TIMEOUT_S)
         engines = Engines(folder)
         try:
             yield engines

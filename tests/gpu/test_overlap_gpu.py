@@ -28,7 +28,7 @@ PROMPTS = {"full graph": 641, "piecewise graph": 650, "no graph": 670}
 
 @pytest.fixture
 def engine(engines, model):
-    settings = with_overlap(on_a_gpu("memory", model))
+    settings = with_overlap(on_a_gpu("memory", model, is_measured=model == "gemma_wide"))
     if model != "lfm":
         settings = attrs.evolve(
             settings,

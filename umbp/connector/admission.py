@@ -184,7 +184,7 @@ class Admission:
         ``admit`` cannot do this, because vLLM sets ``num_computed_tokens`` only after ``admit``.
         """
         self._has_polled, self._waited_s = False, 0.0
-        self.starts_requests = False
+        self.starts_requests, self._promise = False, None
         if self.shared.loads:
             self.shared.prune()
         starting, self._starting = self._starting, []

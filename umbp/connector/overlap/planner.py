@@ -107,7 +107,8 @@ class OverlapPlanner:
         return copy_s, self._steps.predict_s(min(new_tokens, self._step_tokens_max)) + DELAY_S
 
     def _pin(self, parts: Sequence[LeasePart], epoch: int) -> bool:
-        if self._pinner is None:
+        # A pool in this process is asked even if the step may wait for no other process.
+        if self._pinner is None or self._waited_s > max(self._pin_wait_s, DELAY_S):
             return False
         self._last_pin_id += 1
         asked = tuple(LookupPart(part.group_index, part.block_hashes) for part in parts)
