@@ -21,7 +21,9 @@ CONVERSATIONS = 12
 def settings() -> EngineSettings:
     """An engine whose GPU and pool are too small for all conversations."""
     return EngineSettings(
-        options={"total_capacity_bytes": POOL_BYTES},
+        # An exclusive pool pins free blocks while it stores them, so its hits depend on timing.
+        # tests/cases/test_size_predicts.py covers that mode.
+        options={"total_capacity_bytes": POOL_BYTES, "eviction_policy": "lru"},
         # Each prompt is computed in one step, and stored as one.
         arguments={"num_gpu_blocks_override": GPU_BLOCKS, "max_num_batched_tokens": 1024},
     )
