@@ -177,7 +177,8 @@ def test_a_terminal_gets_short_lines_and_colours(
 
 def test_the_real_machine_is_fit_for_these_tests(capsys: pytest.CaptureFixture[str]) -> None:
     """Runs everything for real; with MORI where there is one, on its stand-in for ROCm."""
-    has_mori = importlib.util.find_spec("mori") is not None
+    # The folder tests/unit/backends/mori may be found, too, as a package without an origin.
+    has_mori = getattr(importlib.util.find_spec("mori"), "origin", None) is not None
     options = {
         "backend": "embedded" if has_mori else "memory",
         "total_capacity_bytes": 64 << 20,
