@@ -12,7 +12,6 @@ from umbp.connector.reporting.report_files import ReportFiles
 from umbp.connector.setup import _lookup_log, _make_core, open_reports
 from umbp.errors import ConfigError
 from umbp.explain.manifests import compare, read_manifest
-from umbp.explain.meanings import MEANINGS, meaning_of
 from umbp.fsm import Core, CoreLimits, LookupAsked
 from umbp.keys import KeySpace
 from umbp.trace.replay import play
@@ -95,11 +94,3 @@ def test_only_an_engine_that_is_asked_has_a_log_of_lookups(tmp_path: Path) -> No
     assert _lookup_log(plain, reports) is None
     asked = ConnectorConfig.from_vllm(vllm_config(report_dir=str(tmp_path), explain_lookups=1))
     assert _lookup_log(asked, reports) is not None
-
-
-def test_every_field_has_a_meaning_and_every_meaning_a_field() -> None:
-    paths = {row.path for row in compare({"manifest": MANIFEST}, {"manifest": MANIFEST})}
-    for path in paths:
-        assert meaning_of(path) is not None, path
-    for entry in MEANINGS:
-        assert any(f"{path}.".startswith(f"{entry}.") for path in paths), entry

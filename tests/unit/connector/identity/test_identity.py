@@ -17,9 +17,10 @@ from vllm.platforms import current_platform
 from umbp.connector.config import ConnectorConfig
 from umbp.connector.identity import settings
 from umbp.connector.identity.engine import identify_worker
-from umbp.connector.identity.fields import differences
+from umbp.connector.identity.fields import differences, leaves
 from umbp.connector.namespace import manifest
 from umbp.errors import ConfigError
+from umbp.explain.meanings import MEANINGS, meaning_of
 from umbp.sim.cache_groups import Layer, cache_config
 
 from ..namespace_bench import ns
@@ -155,3 +156,13 @@ def test_the_files_that_prepare_images_count(model):
         (model / "preprocessor_config.json").write_text(json.dumps({"size": size}))
         seen.append(settings.media(config))
     assert list(differences(*seen)) == ["preprocessor_config.json"]
+
+
+def test_every_field_has_a_meaning_and_every_meaning_a_field(model):
+    config = configure(model)
+    private = manifest(config, cache_config(8, [Layer(16).group("layer")]), key_namespace="")
+    paths = {path for one in (private, manifest_of(config)) for path, _ in leaves(one)}
+    for path in paths:
+        assert meaning_of(path).what, path
+    for entry in MEANINGS:
+        assert any(f"{path}.".startswith(f"{entry}.") for path in paths), entry
