@@ -140,28 +140,6 @@ def draw_restores(record: Mapping[str, Any]) -> Figure:
     return figure
 
 
-def draw_transfers(record: Mapping[str, Any]) -> Figure:
-    """Draws the rate of each transfer next to the rate of a plain copy."""
-    figure = new_figure(4.6)
-    axes = figure.add_subplot()
-    rows = [(result, direction) for result in record["results"] for direction in ("store", "load")]
-    colours = {"memory": "#d9733a", "embedded": "#8a63b8", "standalone": "#4a9c6d"}
-    for row, (result, direction) in enumerate(rows):
-        of = result["directions"][direction]
-        rates = [rate / 1e9 for rate in of["bytes_per_second"]]
-        plain = statistics.median(of["plain_bytes_per_second"]) / 1e9
-        middle, below, above = spread(rates)
-        axes.barh(row, middle, 0.7, xerr=[[below], [above]], color=colours[result["backend"]])
-        axes.plot([plain, plain], [row - 0.45, row + 0.45], color="black", linewidth=1.5)
-    labels = [
-        f"{result['backend']}, {result['scenario']}: {direction}" for result, direction in rows
-    ]
-    axes.set_yticks(range(len(rows)), labels, fontsize=8)
-    axes.invert_yaxis()
-    axes.set_xlabel("GB/s: median, with quartiles; black: a plain copy in the same run")
-    return figure
-
-
 def draw_hits(record: Mapping[str, Any]) -> Figure:
     """Draws the share of prompt tokens that vLLM computes, against the size of the pool."""
     figure = new_figure(4.6)
@@ -209,8 +187,7 @@ def main() -> int:
     cases = record.get("cases", {"chat": record})
     # With a fixed salt, equal samples give equal files.
     mpl.rcParams["svg.hashsalt"] = "umbp"
-    figures = {"speed_transfers": draw_transfers(read("transfers_h200"))}
-    figures["speed_hits"] = draw_hits(read("hits_agents"))
+    figures = {"speed_hits": draw_hits(read("hits_agents"))}
     if cases.keys() & TITLES.keys():
         figures["speed_conversations"] = draw_conversations(cases)
     if "restore" in cases:
