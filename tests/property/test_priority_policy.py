@@ -56,6 +56,19 @@ def test_a_shared_beginning_is_held_until_its_last_request_starts():
     assert list(policy.victims()) == [1, 3, 2, 0]
 
 
+def test_a_shared_block_keeps_its_highest_priority():
+    policy = filled(3)
+    touch(policy, [0, 1], IDLE, rank=9)
+    touch(policy, [0, 2], IDLE, rank=3)
+    assert list(policy.victims()) == [2, 1, 0]
+
+
+def test_a_slot_may_come_twice_in_a_store():
+    policy = PriorityPolicy(2)
+    store(policy, [0, 1, 0])
+    assert sorted(itertools.islice(policy.victims(), 9)) == [0, 1]
+
+
 def test_long_stores_of_a_running_prompt_go_from_their_end():
     policy = PriorityPolicy(2400)
     store(policy, range(1200))
