@@ -5,6 +5,7 @@ KV memory is so small that a few other prompts fill it. The tests compare the ou
 prompt with that of a hit in vLLM's own prefix cache.
 """
 
+import functools
 from typing import Any, Final
 
 import attrs
@@ -102,8 +103,11 @@ def test_what_other_requests_reused_is_restored(
     cold = engine.answer(tokens, max_tokens=model.answer)
     assert engine.counters()["stores_started"] == 0
     next_turn = [*tokens, *cold.tokens, *prompt(40, seed=2)]
-    expected = [engine.answer(tokens).tokens, engine.answer(next_turn).tokens]
-    cached = [cached_answer(engine, tokens), cached_answer(engine, next_turn)]
+    # The next turn has the answer in its prompt, and would store it as a hit on the GPU.
+    limit = {} if saves_decode or model.name != "llama" else {"max_offload_tokens": model.tokens}
+    turn = functools.partial(engine.answer, next_turn, extra_args={"kv_transfer_params": limit})
+    expected = [engine.answer(tokens).tokens, turn().tokens]
+    cached = [cached_answer(engine, tokens), turn()]
 
     restored = []
     for number, asked in enumerate((tokens, next_turn)):
