@@ -127,7 +127,7 @@ def test_the_command_runs_on_the_release_that_was_asked_for(
 ) -> None:
     started: list[tuple[str, list[str], dict[str, str]]] = []
     monkeypatch.setattr(os, "execvpe", lambda *arguments: started.append(arguments))
-    monkeypatch.setattr(subprocess, "run", lambda *_, **__: None)
+    monkeypatch.setattr(subprocess, "run", lambda *_, **__: types.SimpleNamespace(stdout=b""))
     monkeypatch.setattr(next_release, "read_profiles", lambda: {"newest": str(envs / "py")})
     monkeypatch.delenv("PYTHONPATH", raising=False)
     next_release.main(["--vllm", "9.9", "--", "python", "-m", "pytest"])
