@@ -11,6 +11,7 @@ import signal
 import time
 from pathlib import Path
 from typing import Any, Final
+from unittest import mock
 
 import attrs
 from peer_process import PATIENCE_S, PeerProcess
@@ -20,6 +21,8 @@ from umbp.backends.mori.server.process import ServerProcess, ServerSettings, wai
 
 SHARING: Final = {"UMBP_HIP_HOST_DEVICES": "1", "UMBP_HIP_HOST_REMAP": "1"}
 """Makes the stand-in HIP runtime treat ordinary memory as a GPU's."""
+
+SERVER_GPU: Final = "0000:00:00.0"
 
 
 class Peer(PeerProcess):
@@ -57,9 +60,11 @@ class Server:
         os.environ.update(SHARING)
         try:
             self.address.make_private()
-            self.process = ServerProcess(
-                ServerSettings(address=self.address, **settings), self.folder / "server.log"
-            )
+            # This process may have counted its GPUs already, without ``SHARING``.
+            with mock.patch(f"{ServerProcess.__module__}.hip_bus_ids", lambda: (SERVER_GPU,)):
+                self.process = ServerProcess(
+                    ServerSettings(address=self.address, **settings), self.folder / "server.log"
+                )
         finally:
             os.environ.clear()
             os.environ.update(before)

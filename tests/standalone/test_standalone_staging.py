@@ -9,7 +9,7 @@ import peer_pool
 import pytest
 from peer_calls import BLOCKS, GROUP
 from peer_process import PeerError
-from peers import Peer, Server
+from peers import SERVER_GPU, Peer, Server
 
 from umbp.backends.base import TransferOutcome
 from umbp.backends.mori.server import facts
@@ -21,7 +21,7 @@ DONE = TransferOutcome.DONE
 STALLED = TransferOutcome.STALLED
 STAGING = {"device_staging": True}
 A = {"a": 0}
-SERVER_GPU, OTHER_GPU = "0000:00:00.0", "0000:01:00.0"
+OTHER_GPU = "0000:01:00.0"
 OTHER_NUMBERS = [(0, (OTHER_GPU,)), (1, (SERVER_GPU, OTHER_GPU))]
 
 
