@@ -61,7 +61,7 @@ class Server:
         try:
             self.address.make_private()
             # This process may have counted its GPUs already, without ``SHARING``.
-            with mock.patch(f"{ServerProcess.__module__}.hip_bus_ids", lambda: (SERVER_GPU,)):
+            with mock.patch(f"{ServerProcess.__module__}.hip_bus_ids", return_value=(SERVER_GPU,)):
                 self.process = ServerProcess(
                     ServerSettings(address=self.address, **settings), self.folder / "server.log"
                 )
