@@ -31,14 +31,14 @@ def skip_waits(_worker, is_skipping):
 
 
 def slow_down(_worker):
-    """Delays each stage on a GPU by about 50 ms. A CPU copies as late as it may anyway."""
+    """Delays each stage on a GPU by about 200 ms. A CPU copies as late as it may anyway."""
     import torch
 
     if torch.cuda.is_available():
         from umbp.backends.copying import device_layers
 
         launch = vars(device_layers).setdefault("real_launch", device_layers.launch)
-        device_layers.launch = lambda *given: (torch.cuda._sleep(100_000_000), launch(*given))
+        device_layers.launch = lambda *given: (torch.cuda._sleep(400_000_000), launch(*given))
 
 
 def staged_layers(_worker):

@@ -5,6 +5,7 @@ Every stream that reads the KV must wait for these bytes, but the calling thread
 """
 
 import time
+import weakref
 
 import numpy as np
 import pytest
@@ -22,6 +23,8 @@ pytestmark = [
 
 OBJECT_COUNT = BLOCK_COUNT // 2
 CAPACITY_BYTES = 512 << 20
+_UNREAD = weakref.WeakKeyDictionary()
+"""One poll may return both results of a short load."""
 
 
 @pytest.fixture(params=[Shape.WHOLE, Shape.PER_LAYER, Shape.GROUPS], ids=lambda shape: shape.name)
@@ -51,10 +54,11 @@ def stored(request, monkeypatch):
 def next_result(pool: MemoryPool) -> JobResult:
     """Asks without a pause, as a thread that has something to submit."""
     give_up_s = time.monotonic() + PATIENCE_S
-    while not (results := pool.poll()):
+    results = _UNREAD.setdefault(pool, [])
+    while not results:
+        results += pool.poll()
         assert time.monotonic() < give_up_s
-    (result,) = results
-    return result
+    return results.pop(0)
 
 
 def begin(pool: MemoryPool, *parts: TransferPart) -> None:
