@@ -44,7 +44,7 @@ def test_a_kind_of_pass_is_trusted_only_as_far_as_its_layers_have_always_called(
 def test_a_steps_time_is_credited_to_its_own_tokens(depth):
     steps, now_s, planned = StepTimes(depth), 0.0, []
     assert steps.predict_s(1000) == 0
-    for tokens in [8, 8, 4000] * 6:
+    for tokens in [8, 8, 8, 8, 8, 4000] * 6:
         if len(planned) >= depth:
             now_s += 0.1 if planned[-depth] == 4000 else 0.006
         steps.note(tokens, now_s)
@@ -62,3 +62,12 @@ def test_the_pause_doubles_while_copies_stay_slow():
     for now_s in (0.0, 0.1, PAUSE_S):
         rate.note_layered(100, 0.2, now_s)
     assert [rate.is_usable(times * PAUSE_S) for times in (2.9, 3)] == [False, True]
+
+
+def test_a_step_that_runs_while_it_is_submitted_counts_in_full():
+    """Without a graph, vLLM plans the next step only when the GPU has done most of this one."""
+    steps, now_s = StepTimes(2), 0.0
+    for tokens, gap_s in [*[(8, 0.006)] * 6, (1000, 0.03), (8, 0.006)] * 5:
+        steps.note(tokens, now_s)
+        now_s += gap_s
+    assert steps.predict_s(700) == pytest.approx(0.021)

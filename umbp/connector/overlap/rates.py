@@ -78,8 +78,10 @@ class StepTimes:
     """Seconds for a step, by its tokens. ``depth`` steps are under way at a time."""
 
     def __init__(self, depth: int) -> None:
-        self._under_way = deque([0] * (depth + 1), maxlen=depth + 1)
-        self._last_s = 0.0
+        self._depth = depth
+        # Tokens of the last steps, and when the steps under way were planned.
+        self._tokens = deque([0] * (2 * depth - 1), maxlen=2 * depth - 1)
+        self._planned_s = deque([0.0] * depth, maxlen=depth)
         # (tokens, seconds) of recent steps, by the power of two of their tokens.
         self._steps: defaultdict[int, deque[tuple[int, float]]] = defaultdict(
             lambda: deque(maxlen=_STEPS_KEPT)
@@ -87,13 +89,23 @@ class StepTimes:
 
     def note(self, tokens: int, now_s: float) -> None:
         """Records that vLLM plans a step. Give 0 for one that is idle or waits for a load."""
-        under_way = self._under_way
-        if all(under_way):
-            # A busy engine plans a step when the oldest one under way has ended.
-            ended = under_way[1]
-            self._steps[ended.bit_length()].append((ended, now_s - self._last_s))
-        under_way.append(tokens)
-        self._last_s = now_s
+        if all(self._tokens):
+            self._measure(now_s - self._planned_s[0])
+        self._tokens.append(tokens)
+        self._planned_s.append(now_s)
+
+    def _measure(self, seconds: float) -> None:
+        """Takes the time from planning a step to its end, when a busy engine plans again.
+
+        The gap between two plans would miss the part of a step that runs while it is submitted.
+        """
+        *earlier, tokens = list(self._tokens)[: self._depth]
+        kind = tokens.bit_length()
+        if max(self._tokens).bit_length() > kind:
+            return  # A larger neighbour has taken most of this time.
+        smaller = [count for count in earlier if count.bit_length() < kind]
+        seconds -= sum(map(self.predict_s, smaller))
+        self._steps[kind].append((tokens, max(0.0, seconds) / (self._depth - len(smaller))))
 
     def predict_s(self, tokens: int) -> float:
         """Returns a low estimate: the quickest kind of step, or the best rate for these tokens."""
