@@ -76,7 +76,7 @@ def test_what_one_process_stores_another_loads_and_back(
     for peer in (first, second):
         shared = peer(gpu_peer.open_pool, chosen, device, shape)
         if device_staging is None:
-            assert shared == (96 << 20, 288 << 20)
+            assert shared == (128 << 20, 320 << 20)
     peer_seed = 10 * list(Shape).index(shape) + (device_staging is None)
     seeds = 100 + peer_seed, 200 + peer_seed
     blocks = list(range(COUNT, 0, -1))

@@ -56,8 +56,8 @@ def test_a_worker_with_other_gpu_numbers_shares_only_host_memory(
     first, second = start_peer(), start_peer()
     first.run(open_on_gpu, server.options, 0, (SERVER_GPU,))
     second.run(open_on_gpu, server.options, index, bus_ids)
-    assert first.run(shared_bytes) == (96 << 20, 288 << 20)
-    assert second.run(shared_bytes) == (288 << 20,)
+    assert first.run(shared_bytes) == (128 << 20, 320 << 20)
+    assert second.run(shared_bytes) == (320 << 20,)
     content = first.run(peer_calls.fill, {block: block for block in range(8)})
     names = {f"name-{block}": block for block in range(8)}
     assert first.run(peer_calls.store, names).outcome is DONE

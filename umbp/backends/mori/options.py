@@ -41,8 +41,8 @@ def device_staging_option() -> Any:
     return option(
         None,
         help="Collect the pieces of each object in a buffer on the GPU, so that MORI copies the "
-        "object in one piece. This takes 96 MiB of GPU memory and 288 MiB of host memory, and more "
-        "with several transfer_threads or if an object exceeds 16 MiB. null: true with backend "
+        "object in one piece. This takes 128 MiB of GPU memory and 320 MiB of host memory, and "
+        "more with several transfer_threads or if an object exceeds 16 MiB. null: true with backend "
         "`standalone`, whose server then maps no KV memory, and on NVIDIA GPUs, which cannot run "
         "MORI's own gather kernel.",
     )

@@ -44,10 +44,10 @@ from umbp.errors import BackendError
 
 T = TypeVar("T")
 
-HOST_THREADS: Final = 6
+HOST_THREADS: Final = 4
 """Threads of a load that let MORI copy to host memory. Each thread copies about 10 GB/s."""
 
-_HOST_LAG: Final = 6
+_HOST_LAG: Final = 4
 """How many chunks go to the device while one chunk goes to host memory. If fewer chunks are left, a
 copy to host memory would end last and delay the load."""
 

@@ -16,17 +16,17 @@ from umbp.backends.host.buffer import pin
 from umbp.backends.job_runner import TransferKind
 from umbp.backends.mori.columns import GroupColumns
 
-SLOT_BYTES: Final = 16 << 20
-"""Size of a slot, unless one object is larger. MORI copies this much in a third of a millisecond.
+SLOT_BYTES: Final = 32 << 20
+"""Size of a slot, unless one object is larger. MORI copies this much in less than a millisecond.
 Starting a copy on the device takes only a small part of this time."""
 
 STORE_SLOTS: Final = 2
 """Slots of a store in device memory. It has as many in host memory."""
 
-LOAD_SLOTS: Final = 4
+LOAD_SLOTS: Final = 2
 """Slots of all loads in device memory. The link idles between two calls of one thread to MORI."""
 
-LOAD_HOST_SLOTS: Final = 16
+LOAD_HOST_SLOTS: Final = 8
 """Slots of all loads in host memory. While the device reads them, the CPU submits the next step."""
 
 _SLOT_ALIGNMENT: Final = 256

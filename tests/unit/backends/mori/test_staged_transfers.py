@@ -175,7 +175,7 @@ def test_bytes_arrive_where_they_belong_and_nowhere_else(
     assert rig.client.range_counts <= {1}, "an object is one range"
 
 
-@pytest.mark.parametrize(("thread_count", "slots"), [(1, [6, 18]), (4, [16, 24])])
+@pytest.mark.parametrize(("thread_count", "slots"), [(1, [4, 10]), (4, [16, 16])])
 def test_the_threads_of_loads_share_their_memory(two_in_a_slot, thread_count, slots) -> None:
     regions = open_rig(thread_count=thread_count).transfers.regions
     assert [region.size_bytes / (2 * GROUP.object_bytes + 4) for region in regions] == slots
