@@ -13,7 +13,6 @@ from overlapping import (
     prepare,
     skip_waits,
     staged_layers,
-    with_overlap,
 )
 
 pytestmark = [
@@ -28,7 +27,7 @@ PROMPTS = {"full graph": 641, "piecewise graph": 650, "no graph": 670}
 
 @pytest.fixture
 def engine(engines, model):
-    settings = with_overlap(on_a_gpu("memory", model, is_measured=model == "gemma_wide"))
+    settings = on_a_gpu("memory", model, is_measured=model == "gemma_wide")
     if model != "lfm":
         settings = attrs.evolve(
             settings,

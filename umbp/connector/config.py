@@ -38,7 +38,7 @@ class ConnectorOptions:
     load_overlap: bool | None = option(
         None,
         help="Lets a request compute while the last layers of its KV are still being copied. "
-        "Default: false.",
+        "Default: true on a GPU, false on a CPU.",
     )
     lookup_async: bool = option(
         False,

@@ -37,7 +37,9 @@ def wants_overlap(
         return False
     if not options.load_async and why_load_async(vllm_config, kv_cache_config) is None:
         return False
-    return bool(options.load_overlap)
+    if options.load_overlap is None:
+        return bool(vllm_config.device_config.device_type == "cuda")
+    return options.load_overlap
 
 
 def allows_in_step(vllm_config: VllmConfig, kv_cache_config: KVCacheConfig) -> bool:
