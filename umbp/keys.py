@@ -49,7 +49,7 @@ class KeySpace:
         self, block_hashes: Iterable[bytes], *, epoch: int, group_index: int, rank: int
     ) -> list[bytes]:
         """Returns one key per block hash, in order."""
-        prefix = _PREFIX.pack(self.namespace, epoch, group_index, rank)
+        prefix = self.prefix(epoch=epoch, group_index=group_index, rank=rank)
         return [prefix + block_hash for block_hash in block_hashes]
 
     def keys_of_joined(

@@ -52,6 +52,8 @@ def test_a_short_load_runs_in_the_first_step_and_survives_eviction():
     engine.add(PROMPT, 1)
     (work,) = engine.schedule().work
     assert (work.begin, open_pins(engine)) == (40, [1, 1])
+    (lease,) = engine.connector.scheduler_side.core.leases.values()
+    assert engine.counters()["blocks_pinned"] == lease.block_count > 0
     for store in engine.world.stores:
         store.evict_oldest(1000)
     engine.drain()

@@ -124,7 +124,7 @@ MUTANTS: Final = (
         "umbp/fsm/effects.py",
         "lease.ranks_left\n    _hold(core, lease)\n",
         "lease.ranks_left\n",
-        (OVERLAP,),
+        (CHOICES,),
     ),
     Mutant(
         "an answer for an earlier life is taken for the present one's",
@@ -152,15 +152,15 @@ MUTANTS: Final = (
     Mutant(
         "keys do not carry the epoch",
         "umbp/keys.py",
-        "        prefix = _PREFIX.pack(self.namespace, epoch, group_index, rank)\n",
-        "        prefix = _PREFIX.pack(self.namespace, 0, group_index, rank)\n",
+        "        return _PREFIX.pack(self.namespace, epoch, group_index, rank)\n",
+        "        return _PREFIX.pack(self.namespace, 0, group_index, rank)\n",
         (SCHEDULER,),
     ),
     Mutant(
         "all ranks share one object",
         "umbp/keys.py",
-        "        prefix = _PREFIX.pack(self.namespace, epoch, group_index, rank)\n",
-        "        prefix = _PREFIX.pack(self.namespace, epoch, group_index, 0)\n",
+        "        return _PREFIX.pack(self.namespace, epoch, group_index, rank)\n",
+        "        return _PREFIX.pack(self.namespace, epoch, group_index, 0)\n",
         (SCHEDULER,),
     ),
     Mutant(

@@ -42,7 +42,7 @@ def device_staging_option() -> Any:
         None,
         help="Collect the pieces of each object in a buffer on the GPU, so that MORI copies the "
         "object in one piece. This takes 128 MiB of GPU memory and 320 MiB of host memory, and "
-        "more with several transfer_threads or if an object exceeds 16 MiB. null: true with backend "
+        "more with several transfer_threads or objects above 32 MiB. null: true with backend "
         "`standalone`, whose server then maps no KV memory, and on NVIDIA GPUs, which cannot run "
         "MORI's own gather kernel.",
     )
