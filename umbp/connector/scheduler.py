@@ -1,8 +1,9 @@
 # SPDX-License-Identifier: Apache-2.0
 """The scheduler's side of the connector: turns vLLM's calls into events for ``umbp.fsm.Core``.
 
-The core decides what to look up, load, store, cancel and release. vLLM gets no errors from this
-module. If ``lookup_async`` is false, vLLM waits for each lookup, at most ``lookup_timeout_ms``.
+The core decides what to look up, load, store, cancel and release. vLLM gets an error from this
+module only if it changes a load that umbp has promised for the same step.
+If ``lookup_async`` is false, vLLM waits for each lookup, at most ``lookup_timeout_ms``.
 """
 
 import logging

@@ -94,7 +94,7 @@ class ModelWatch:
         self._side.may_refuse = self._is_shared
 
     def _check_weights(self) -> None:
-        """Finds weights that were written directly. Whoever does that resets the cache, too."""
+        """Finds weights that were written directly. The writer must reset the cache, too."""
         if not self._is_shared or not self._fingerprints:
             return
         changed = []

@@ -1,7 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
 """Fingerprints the parameters and constant buffers of a loaded model.
 
-Some kernels take a weight out of its parameter and keep it where nobody can read it. vLLM does this
+Some kernels take a weight out of its parameter and keep it out of umbp's reach. vLLM does this
 to every linear layer on a CPU, and to some experts on a GPU. So umbp also fingerprints parameters
 while vLLM loads them, and uses these fingerprints for the parameters that are gone afterwards.
 """

@@ -127,7 +127,7 @@ class WatchedCore(ObservedCore):
         if isinstance(event, LoadAdmitted):
             self._journal.loaded[str(context.request_id)] = event.begin_tokens, event.end_tokens
         elif isinstance(event, LookupAsked):
-            # vLLM begins anew with this request.
+            # vLLM starts this request again.
             self._journal.loaded[str(context.request_id)] = None
         facts = [describe_lease(lease, event)] if lease is not None else []
         facts += [describe_command(command) for command in out]

@@ -33,7 +33,7 @@ class EffectKind(enum.Enum):
     FORGET = "forget"
     """vLLM's prefix cache loses what no request uses; the store stays."""
     EVICT = "evict"
-    """The store evicts so many of its oldest objects."""
+    """The store evicts a given number of its oldest objects."""
     SPOIL = "spoil"
     """The store's newest objects change; that must be found, and ends the run."""
 

@@ -286,7 +286,7 @@ class SegmentStore:
         self._trim(segment)
 
     def _trim(self, segment: Segment) -> None:
-        """Cuts the free slots off a segment's end, and lists the others anew."""
+        """Cuts the free slots off a segment's end, and lists the others again."""
         used = np.flatnonzero(segment.ids)
         if not len(used):
             self._delete(segment)
