@@ -607,6 +607,13 @@ MUTANTS: Final = (
         (CLIENT,),
     ),
     Mutant(
+        "the scheduler names the KV from its own copy of the configuration",
+        "umbp/connector/connector.py",
+        "return handshake.accept(config, answers)",
+        "return handshake.accept(config, answers)[0], self._name_engine()[1]",
+        ("tests/cases/test_handshake.py",),
+    ),
+    Mutant(
         "all ranks use the shard of rank 0",
         "umbp/connector/topology.py",
         "return 0 if group_index in self.replicated_groups else rank",

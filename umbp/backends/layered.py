@@ -33,7 +33,11 @@ Stage: TypeAlias = Sequence[Cut]
 
 
 class LayeredLoad(Protocol):
-    """Copies that are queued on the device, and end in the order of their stages."""
+    """Copies that are queued on the device, and end in the order of their stages.
+
+    A load that can wait behind other work should also have a method ``can_copy() -> bool``, which
+    never blocks. The time in which it returns False does not count towards ``timeout_ms``.
+    """
 
     def wait_for(self, stage: int) -> None:
         """Tells the device to finish this stage before later work of this thread. Never blocks."""

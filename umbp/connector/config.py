@@ -196,8 +196,17 @@ def kv_cache_access(
 
 
 @attrs.frozen
+class Addresses:
+    """An engine's name, and the sockets of its ranks. ``pins`` is empty unless all ranks pin."""
+
+    instance: str
+    lookups: tuple[Path, ...]
+    pins: tuple[Path, ...]
+
+
+@attrs.frozen
 class ConnectorConfig:
-    """What umbp needs from vLLM's configuration. It is equal in the scheduler and all workers."""
+    """What umbp needs from vLLM's configuration."""
 
     options: ConnectorOptions
     backend: type[Backend]
@@ -209,6 +218,8 @@ class ConnectorConfig:
     topology: Topology = attrs.Factory(lambda self: Topology(self.rank_count), takes_self=True)
     # Pools open before the weights are known, so the configuration alone names the engine.
     named_after: KeySpace | None = None
+    # Only in the scheduler, which has these and the topology from the workers.
+    addresses: Addresses | None = None
 
     @classmethod
     def from_vllm(
@@ -311,6 +322,15 @@ class ConnectorConfig:
             lazy_blocks_max=spare_blocks,
             refreshes=True,
         )
+
+    def addresses_of(self, keyspace: KeySpace) -> Addresses:
+        """Returns the addresses that the workers have told, or else those that they will take."""
+        if self.addresses is not None:
+            return self.addresses
+        if not self.backend.pool_in_worker:
+            return Addresses(self.instance(keyspace), (), ())
+        lookups, pins = self.socket_paths(keyspace), self.pin_paths(keyspace)
+        return Addresses(self.instance(keyspace), tuple(lookups), tuple(pins))
 
     def instance(self, keyspace: KeySpace) -> str:
         """Returns this engine's name. No other running engine on this host has the same name."""

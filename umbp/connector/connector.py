@@ -7,7 +7,7 @@ side for its process, and vLLM calls only the methods of that side.
 
 import logging
 import os
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Any
 
 import attrs
@@ -19,7 +19,7 @@ from vllm.distributed.kv_transfer.kv_connector.v1.base import (
 )
 
 from umbp.backends.registry import find_backend
-from umbp.connector import vllm_compat
+from umbp.connector import handshake, vllm_compat
 from umbp.connector.config import (
     ConnectorConfig,
     kv_cache_access,
@@ -30,9 +30,9 @@ from umbp.connector.groups import GroupRules
 from umbp.connector.hosts import check_hosts
 from umbp.connector.identity.adapters import AdapterHashes
 from umbp.connector.identity.changes import ModelWatch
-from umbp.connector.identity.engine import identify_scheduler, identify_worker
+from umbp.connector.identity.engine import Identity, identify_configuration, identify_worker
 from umbp.connector.metadata import StepMetadata, WorkerMetadata
-from umbp.connector.namespace import digest, manifest
+from umbp.connector.namespace import manifest
 from umbp.connector.plugin import advise_new_name, register_class
 from umbp.connector.preflight import check_engine
 from umbp.connector.reporting.disk_speed import DiskSpeedWatch
@@ -74,15 +74,15 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
     """Offloads KV blocks to host memory and restores them."""
 
     scheduler_side: SchedulerSide
-    # Exists after ``register_kv_caches``.
+    # These exist after ``register_kv_caches``.
     worker_side: WorkerSide
+    greeting: handshake.Greeting
 
     def __init__(self, vllm_config: Any, role: KVConnectorRole, kv_cache_config: Any) -> None:
         super().__init__(vllm_config, role, kv_cache_config)
-        config, self.manifest = self._configure(vllm_config, kv_cache_config)
-        check_hosts(config, is_scheduler=role is KVConnectorRole.SCHEDULER)
-        keyspace = KeySpace(digest(self.manifest))
-        self._config = config = attrs.evolve(config, named_after=keyspace)
+        is_scheduler = role is KVConnectorRole.SCHEDULER
+        config, self._identity = self._hear_workers() if is_scheduler else self._name_engine()
+        self._config, keyspace = config, self._identity.keyspace
         self._is_lasting = config.backend.is_lasting(config.backend_options)
         self._adapters: AdapterHashes | None = None
         self._model_watch: ModelWatch | None = None
@@ -97,7 +97,7 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
         self._worker_parts: WorkerParts | None = None
         self._process_id = os.getpid()
         self._spans = None
-        if role is KVConnectorRole.SCHEDULER:
+        if is_scheduler:
             self._spans = open_spans(vllm_config.observability_config.otlp_traces_endpoint)
             advise_new_name(vllm_config.kv_transfer_config)
             # By default, vLLM fails a request whose load fails. vLLM's scheduler reads this policy
@@ -106,9 +106,6 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
                 vllm_config.kv_transfer_config.kv_load_failure_policy = "recompute"
             if self._is_lasting:
                 warn_of_random_hashes(vllm_config)
-            if self._is_lasting and self._has_weights:
-                identity = identify_scheduler(config, self.manifest, vllm_config)
-                self.manifest, keyspace = identity.manifest, identity.keyspace
             if vllm_config.lora_config is not None:
                 self._adapters = AdapterHashes(
                     is_lasting=self._is_lasting, timeout_s=config.options.timeout_ms / 1000
@@ -125,6 +122,32 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
 
     _find_backend = staticmethod(find_backend)
     _has_weights = True  # False in the simulator.
+
+    @property
+    def manifest(self) -> dict[str, Any]:
+        """What must be equal for engines to share KV."""
+        return self._identity.manifest
+
+    def _name_engine(self) -> tuple[ConnectorConfig, Identity]:
+        """Returns a worker's configuration, and the identity that needs no weights."""
+        config, configured = self._configure(self._vllm_config, self._kv_cache_config)
+        check_hosts(config)
+        identity = identify_configuration(configured)
+        return attrs.evolve(config, named_after=identity.keyspace), identity
+
+    def _hear_workers(self) -> tuple[ConnectorConfig, Identity]:
+        """Returns the scheduler's configuration, and the identity that the workers have found."""
+        config = self.check_engine(self._vllm_config, self._kv_cache_config)
+        if (answers := self._ask_workers(config)) is not None:
+            return handshake.accept(config, answers)
+        # A program drives vLLM's scheduler without an engine, so no model edits the configuration.
+        config, identity = self._name_engine()
+        if config.backend.is_lasting(config.backend_options) and self._has_weights:
+            identity, _ = identify_worker(config, identity.manifest, self._vllm_config, None)
+        return config, identity
+
+    def _ask_workers(self, config: ConnectorConfig) -> Sequence[handshake.Greeting | None] | None:
+        return handshake.ask_workers(config)
 
     def _configure(
         self, vllm_config: Any, kv_cache_config: Any
@@ -309,12 +332,13 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
         assert self._worker_parts is not None
         worker, weights = calling_worker(), None
         if self._is_lasting and self._has_weights:
-            identity, weights = identify_worker(
+            self._identity, weights = identify_worker(
                 self._config, self.manifest, self._vllm_config, worker
             )
-            self.manifest = identity.manifest
-            self._worker_parts.identify_as(identity)
+            self._worker_parts.identify_as(self._identity)
         self.worker_side = self._worker_parts.register(kv_caches, self._kv_cache_config)
+        self.greeting = self._worker_parts.greeting(self._identity)
+        handshake.offer(self._config, self.greeting)
         if worker is not None:
             self._model_watch = ModelWatch(worker, self.worker_side, weights)
         self._disk_speed = self._worker_parts.disk_speed

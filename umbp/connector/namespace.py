@@ -44,7 +44,7 @@ def manifest(
     one_copy: bool = False,
     reads_weights: bool = True,
 ) -> dict[str, Any]:
-    """Returns the manifest of an engine. It is equal in the scheduler and in every worker."""
+    """Returns the manifest of an engine, from a worker's copy of the configuration."""
     cache = vllm_config.cache_config
     parallel = vllm_config.parallel_config
     speculative = vllm_config.speculative_config

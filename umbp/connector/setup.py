@@ -95,8 +95,7 @@ def open_scheduler_side(  # noqa: PLR0913 - keyword-only
         lookups = (open_lookup or _open_lookup)(config, keyspace)
     shared_epoch = config.backend.open_epoch(config.backend_options)
     epoch = _first_epoch(config, shared_epoch)
-    if pinner is None and config.backend.pool_in_worker:
-        paths = config.pin_paths(keyspace)
+    if pinner is None and (paths := config.addresses_of(keyspace).pins):
         pinner = PinClient(paths, keyspace.namespace, options.lookup_timeout_ms)
     return SchedulerSide(
         make_core(limits, epoch)
@@ -185,7 +184,7 @@ def open_reports(
     path = reports.path(MANIFEST_SUFFIX)
     report = {
         "umbp": umbp.__version__,
-        "instance": config.instance(keyspace),
+        "instance": config.addresses_of(keyspace).instance,
         "backend": config.options.backend,
         "namespace": keyspace.namespace.hex(),
         "manifest": manifest,
@@ -216,10 +215,10 @@ def blocks_per_unit(vllm_config: Any, kv_cache_config: Any, hash_tokens: int) ->
 
 
 def _open_lookup(config: ConnectorConfig, keyspace: KeySpace) -> LookupClient:
-    timeout_ms = config.options.lookup_timeout_ms
+    timeout_ms, addresses = config.options.lookup_timeout_ms, config.addresses_of(keyspace)
     if not issubclass(config.backend, SharedBackend):
         return SocketLookupClient(
-            config.socket_paths(keyspace),
+            addresses.lookups,
             namespace=keyspace.namespace,
             lookup_timeout_ms=timeout_ms,
         )
@@ -227,7 +226,7 @@ def _open_lookup(config: ConnectorConfig, keyspace: KeySpace) -> LookupClient:
         namespace=keyspace.namespace,
         rank_count=1 if config.topology.is_replicated else config.rank_count,
         replicated_groups=config.topology.replicated_groups,
-        instance=config.instance(keyspace),
+        instance=addresses.instance,
         lookup_timeout_ms=timeout_ms,
     )
     return config.backend.open_lookup(config.backend_options, site)
@@ -248,7 +247,8 @@ def _first_epoch(config: ConnectorConfig, shared_epoch: EpochSource | None) -> i
 
 def open_worker_parts(config: ConnectorConfig, keyspace: KeySpace, vllm_config: Any) -> WorkerParts:
     device = vllm_config.device_config.device
-    rank = vllm_config.parallel_config.rank
+    # torchrun numbers the ranks of all its engines together.
+    rank = vllm_config.parallel_config.rank % config.rank_count
     on_cpu = device is None or device.type == "cpu"
     device_index = None if on_cpu else torch.accelerator.current_device_index()
     site = WorkerSite(

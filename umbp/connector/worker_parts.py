@@ -18,6 +18,8 @@ from umbp.backends.layered import SPAN_ALIGNMENT_BYTES
 from umbp.backends.lookup.pins import PinServer, PinTable
 from umbp.backends.lookup.server import LookupServer
 from umbp.connector.config import ConnectorConfig, wants_kv_events
+from umbp.connector.handshake import Greeting
+from umbp.connector.hosts import this_host
 from umbp.connector.identity.engine import Identity
 from umbp.connector.layout import kv_memory, layer_spans
 from umbp.connector.overlap.engine import hooked_layers, pass_kind, wants_overlap
@@ -88,12 +90,24 @@ class WorkerParts:
             overlaps=overlaps,
             loads_may_arrive=loads_may_arrive(self._vllm_config, kv_cache_config),
         )
-        if overlaps and self._config.backend.pool_in_worker:
+        if overlaps:
             self._side.layers = self._open_layers(self._side, kv_caches, kv_cache_config)
         if self._rank == 0:
             self.disk_speed = self._watch_disk(self._side, kv_cache_config)
             logger.info("%s%s", self._summary(self._side, kv_cache_config), self._identity_summary)
         return self._side
+
+    def greeting(self, identity: Identity) -> Greeting:
+        """Returns what the scheduler must know of this rank. Call it after ``register``."""
+        return Greeting(
+            rank=self._rank,
+            host=this_host(),
+            lookup_socket=self._server.path if self._server else None,
+            pin_socket=self._pin_server.path if self._pin_server else None,
+            identity=identity,
+            topology=self._config.topology,
+            instance=self._config.instance(self._keyspace),
+        )
 
     def _open_layers(
         self, side: WorkerSide, kv_caches: Mapping[str, Any], kv_cache_config: Any

@@ -53,6 +53,7 @@ class LookupServer:
         clients in this process call it directly. Raises ``ConfigError`` if the path is in use, or
         its directory is not private.
         """
+        self.path = path
         self._contains = contains
         self._keyspace = keyspace
         self._rank = rank

@@ -2,7 +2,7 @@
 """Makes the manifest of an engine whose KV other engines may find.
 
 Each worker describes what it has loaded. The workers exchange their descriptions, because the KV of
-one rank depends on the weights of all. vLLM creates the scheduler later, which then asks a worker.
+one rank depends on the weights of all. ``umbp.connector.handshake`` tells the scheduler.
 """
 
 import copy
@@ -43,8 +43,14 @@ class Identity:
     summary: str = ""
 
 
-_known: Final[dict[str, Identity]] = {}
-"""What the workers in this process have found, by the name of their engine."""
+def identify_configuration(configured: dict[str, Any]) -> Identity:
+    """Returns the identity that is enough for a private pool. Every rank must call this.
+
+    All ranks take that of rank 0, because a model may edit each rank's configuration differently.
+    """
+    if running.calling_worker() is not None:
+        configured = running.gather(configured)[0]
+    return Identity(configured, KeySpace(digest(configured)))
 
 
 def identify_worker(
@@ -81,33 +87,7 @@ def identify_worker(
         chosen = choose_namespace(config, manifest, configured, vllm_config)
     namespace, on_disk = chosen if worker is None else running.gather(chosen)[0]
     summary = f"; namespace {namespace.hex()[:12]} (fingerprint in {seconds:.2f} s){on_disk}"
-    identity = _known[_name(config, configured)] = Identity(manifest, KeySpace(namespace), summary)
-    return identity, weights
-
-
-def identify_scheduler(
-    config: ConnectorConfig, configured: dict[str, Any], vllm_config: Any
-) -> Identity:
-    """Returns the identity that the workers have found. Outside an engine, reads the files."""
-    executor, name = running.calling_executor(), _name(config, configured)
-    if executor is None:
-        return identify_worker(config, configured, vllm_config, None)[0]
-    identity: Identity | None = executor.collective_rpc(_known_identity, args=(name,))[0]
-    if identity is None:
-        raise ConfigError(
-            "vLLM's workers have not identified this engine; give scheduler and workers the same "
-            "model files and environment, and a release of vLLM that umbp supports"
-        )
-    return identity
-
-
-def _known_identity(_worker: Any, name: str) -> Identity | None:
-    return _known.get(name)
-
-
-def _name(config: ConnectorConfig, configured: dict[str, Any]) -> str:
-    """Tells the connectors of one ``MultiConnector`` apart."""
-    return f"{config.options.backend}-{digest(configured).hex()}"
+    return Identity(manifest, KeySpace(namespace), summary), weights
 
 
 def _manifest(

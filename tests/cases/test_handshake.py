@@ -1,0 +1,129 @@
+# SPDX-License-Identifier: Apache-2.0
+"""The scheduler takes namespace and addresses from workers whose configuration differs."""
+
+import contextlib
+import copy
+import pickle
+import time
+from types import SimpleNamespace
+
+import attrs
+import pytest
+from scheduler_rig import Engine
+from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorRole
+from vllm.v1.engine.core import EngineCore
+
+from umbp.backends.base import LookupPart, LookupQuestion, TransferJob, TransferPart
+from umbp.connector import handshake, setup
+from umbp.connector.connector import UMBPConnector
+from umbp.errors import ConfigError
+from umbp.keys import KeySpace
+
+PATIENCE_S = 30
+
+
+def over_the_wire(method, timeout):
+    return [pickle.loads(pickle.dumps(pickle.loads(pickle.dumps(method))(None)))]
+
+
+class StartingCore(EngineCore):
+    def __init__(self, engine, rpc=over_the_wire):
+        self.model_executor = SimpleNamespace(collective_rpc=rpc)
+        self.connector = UMBPConnector(
+            engine.vllm_config(), KVConnectorRole.SCHEDULER, engine.kv_cache_config()
+        )
+
+
+@pytest.fixture
+def start_worker(rig_folder):
+    with contextlib.ExitStack() as stack:
+
+        def start(rank=0, **options):
+            engine = Engine(rig_folder, options={"total_capacity_bytes": 1 << 20} | options)
+            config = copy.deepcopy(engine.vllm_config())
+            config.model_config.hf_config.rope_type = "as the model has set it"
+            config.parallel_config.rank = rank
+            worker = UMBPConnector(config, KVConnectorRole.WORKER, engine.kv_cache_config())
+            stack.callback(worker.shutdown)
+            worker.register_kv_caches({"layer": engine.kv_cache()})
+            return engine, worker
+
+        yield start
+
+
+def store(worker, block_hash):
+    keys = worker.greeting.identity.keyspace.keys([block_hash], epoch=0, group_index=0, rank=0)
+    pool, give_up_s = worker._worker_parts._pool, time.monotonic() + PATIENCE_S
+    pool.store(TransferJob(1, (TransferPart(0, keys, [1]),), give_up_s))
+    while not pool.poll() and time.monotonic() < give_up_s:
+        time.sleep(0.001)
+
+
+def test_each_connector_of_an_engine_finds_the_kv_of_its_own_worker(
+    start_worker, tmp_path, monkeypatch
+):
+    clients, open_lookup = [], setup._open_lookup
+    monkeypatch.setattr(
+        setup, "_open_lookup", lambda *site: clients.append(open_lookup(*site)) or clients[-1]
+    )
+    started = [
+        start_worker(),
+        start_worker(key_namespace="other"),
+        start_worker(disk_path=str(tmp_path / "kv"), disk_capacity_bytes=1 << 20),
+    ]
+    hashes = [bytes([number]) * 32 for number in range(len(started))]
+    for own, (engine, worker) in zip(hashes, started, strict=True):
+        store(worker, own)
+        scheduler = StartingCore(engine).connector
+        answer = clients[-1].ask(LookupQuestion(1, 0, (LookupPart(0, hashes),)))
+        scheduler.shutdown()
+        assert answer.present[0].tolist() == [one == own for one in hashes]
+        assert scheduler.manifest == worker.manifest
+
+
+def test_an_engine_with_one_rank_may_be_any_process_of_torchrun(start_worker):
+    _, worker = start_worker(rank=3)
+    config, _ = handshake.accept(worker._config, [worker.greeting])
+    assert len(config.addresses.lookups) == 1
+
+
+def test_a_worker_that_hangs_stops_the_start(rig_folder):
+    def hang(method, timeout):
+        raise TimeoutError
+
+    with pytest.raises(ConfigError, match="a worker has not answered"):
+        StartingCore(Engine(rig_folder), hang)
+
+
+def test_a_rank_that_cannot_serve_stops_the_start(start_worker, rig_folder):
+    _, worker = start_worker()
+    first, config = worker.greeting, attrs.evolve(worker._config, rank_count=2)
+    second = attrs.evolve(first, rank=1)
+    stranger = attrs.evolve(first.identity, keyspace=KeySpace(bytes(16)))
+    for message, others in {
+        "reaches 1 of 2 ranks": [],
+        "not started on rank 1": [None],
+        "rank 1 names its KV differently": [attrs.evolve(second, identity=stranger)],
+        "rank 1 does not answer": [attrs.evolve(second, lookup_socket=rig_folder / "gone")],
+        "within one host": [attrs.evolve(second, host=attrs.evolve(first.host, boot_id="other"))],
+    }.items():
+        with pytest.raises(ConfigError, match=message):
+            handshake.accept(config, [first, *others])
+
+
+def test_the_scheduler_pins_only_if_every_rank_can(start_worker, tmp_path):
+    _, worker = start_worker()
+    config, paths = attrs.evolve(worker._config, rank_count=2), (tmp_path / "0", tmp_path / "1")
+    first, second = (attrs.evolve(worker.greeting, rank=at, pin_socket=paths[at]) for at in (0, 1))
+    assert handshake.accept(config, [second, first])[0].addresses.pins == paths
+    assert handshake.accept(config, [worker.greeting, second])[0].addresses.pins == ()
+
+
+def test_torchrun_with_several_ranks_is_refused_before_the_model_loads(rig_folder, monkeypatch):
+    monkeypatch.setenv("VLLM_ENABLE_V1_MULTIPROCESSING", "0")  # vLLM would set it for good.
+    config = Engine(rig_folder).vllm_config()
+    config.parallel_config = type(config.parallel_config)(
+        tensor_parallel_size=2, distributed_executor_backend="external_launcher"
+    )
+    with pytest.raises(ConfigError, match="each of 2 ranks a scheduler of its own"):
+        UMBPConnector.check_engine(config)
