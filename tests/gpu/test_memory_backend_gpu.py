@@ -18,6 +18,7 @@ from umbp.backends.base import (
     TransferPart,
     WorkerSite,
 )
+from umbp.backends.layered import Cut
 from umbp.backends.memory import MemoryOptions, MemoryPool
 
 pytestmark = [
@@ -131,3 +132,15 @@ def test_the_device_is_not_held_up_by_a_transfer(pool, layers):
     run(pool, "store", [b"a"], np.array([0]))
     assert not busy.query()
     torch.cuda.synchronize()
+
+
+def test_a_load_in_stages_can_copy_only_after_its_fence(pool):
+    run(pool, "store", [b"a"], np.array([0]))
+    objects = pool.open_pins()([(0, [b"a"])])
+    stages = [[Cut(0, 0, 1, ((0, OBJECT_BYTES),))]]
+    torch.cuda._sleep(4_000_000_000)
+    load = objects.load([np.array([1])], stages, is_urgent=False, is_fenced=True)
+    assert not load.can_copy()
+    torch.cuda.synchronize()
+    assert (load.can_copy(), load.stages_done()) == (True, 1)
+    objects.release(was_loaded=True)

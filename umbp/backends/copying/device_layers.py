@@ -28,6 +28,9 @@ class _StreamLoad:
         if stage >= self._done:
             self._ends[stage].wait()
 
+    def can_copy(self) -> bool:
+        return self._begin.query()
+
     def stages_done(self) -> int:
         while self._done < len(self._ends) and self._ends[self._done].query():
             self._done += 1

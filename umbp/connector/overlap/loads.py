@@ -2,6 +2,7 @@
 """Runs a worker's loads in stages, and makes each layer of a step wait for its own KV."""
 
 import itertools
+import math
 from collections.abc import Callable, Hashable, Sequence
 
 import attrs
@@ -20,6 +21,7 @@ class LayerArrival:
 
     Attributes:
         ends: How many bytes have arrived after each stage.
+        deadline_s: When the running stage counts as hung. Infinite while the load is queued.
         begun_s: When stage 0 was first seen to have ended. Until then, the load may be queued.
     """
 
@@ -27,7 +29,7 @@ class LayerArrival:
     objects: PinnedObjects
     copies: LayeredLoad
     ends: Sequence[int]
-    deadline_s: float
+    deadline_s: float = math.inf
     begun_s: float | None = None
     stages_done: int = 0
     _awaited: int = -1
@@ -41,6 +43,11 @@ class LayerArrival:
     @property
     def is_awaited(self) -> bool:
         return self._awaited == len(self.ends) - 1
+
+    def can_copy(self) -> bool:
+        """Returns whether the work before the load has ended. True if its backend cannot tell."""
+        ask: Callable[[], bool] | None = getattr(self.copies, "can_copy", None)
+        return ask is None or ask()
 
     def can_hide(self, now_s: float) -> bool:
         """Returns whether stage 0 has arrived, and the rest can hide behind the request's step."""
@@ -85,7 +92,7 @@ class LayerLoads:
         )
         copies = objects.load(block_ids, stages, is_urgent=overlap.in_step, is_fenced=is_fenced)
         ends = list(itertools.accumulate(map(stage_bytes, stages)))
-        arrival = LayerArrival(overlap, objects, copies, ends, self._clock() + self._timeout_s)
+        arrival = LayerArrival(overlap, objects, copies, ends)
         self._open[plan.job_id] = arrival
         return arrival
 
@@ -101,10 +108,13 @@ class LayerLoads:
                 results.append(JobResult(job_id, TransferOutcome.DONE, load.ends[-1]))
             elif load.stages_done > before:
                 load.begun_s = now_s if load.begun_s is None else load.begun_s
+                load.deadline_s = now_s + self._timeout_s
+            elif load.deadline_s == math.inf and load.can_copy():
+                load.deadline_s = now_s + self._timeout_s
             elif now_s > load.deadline_s:
                 raise BackendStalled(
-                    f"load job {job_id} has run for more than {self._timeout_s:.1f} s; it may "
-                    "still write to KV memory, so the engine stops"
+                    f"load job {job_id} has run for more than {self._timeout_s:.1f} s without "
+                    "progress; it may still write to KV memory, so the engine stops"
                 )
         return results
 
