@@ -5,6 +5,7 @@ A file passes through these modules in order:
 
     lines     bytes to lines: compression, encodings, the logs of containers
     records   lines to records: JSON, tables, vLLM's log
+    objects   JSON to records: JSON in texts, requests in lists
     fields    a record to the lengths and ids of a request
     times     the order of the requests
     reader    all requests, with a key for each block

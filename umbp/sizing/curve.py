@@ -126,13 +126,15 @@ class _Stack:
 
 def _numbered_blocks(log: Log) -> tuple[list[Int64Array], int]:
     """Numbers the different keys from 0. Returns the blocks of each request, and their count."""
-    lists = [request.keys for request in log.requests]
-    packed = b"".join(
-        keys.packed if isinstance(keys, PackedKeys) else b"".join(keys) for keys in lists
-    )
-    keys, numbers = np.unique(np.frombuffer(packed, np.int64), return_inverse=True)
-    ends = itertools.accumulate(map(len, lists), initial=0)
-    return [numbers[begin:end] for begin, end in itertools.pairwise(ends)], len(keys)
+    lists = [
+        np.frombuffer(keys.packed if isinstance(keys, PackedKeys) else b"".join(keys), np.int64)
+        for keys in (request.keys for request in log.requests)
+    ]
+    # ``np.unique`` with its inverse would take five times the memory.
+    known = np.concatenate([np.empty(0, np.int64), *lists])
+    known.sort()
+    known = known[np.append(True, known[1:] != known[:-1])[: len(known)]]
+    return [known.searchsorted(keys) for keys in lists], len(known)
 
 
 def _ranks(

@@ -36,6 +36,11 @@ NAMES: Final = {
 }
 """Usual names of each field. The first is umbp's own. The flag ``--KEY-field`` names another."""
 
+_SHORT_NAMES: Final = {"time": "t", "input": "in", "output": "out", "hashes": "hash_ids"}
+"""The names in traces of agents. They count only together, because each alone says too little."""
+_REQUEST_IDS: Final = (
+    *("request_id", "req_id", "x_request_id", "response_id", "completion_id", "message_id"),
+)
 _CACHED_TOKENS: Final = ("cache_read_input_tokens", "cache_creation_input_tokens")
 """Anthropic's API does not count these in ``input_tokens``."""
 _STATUS: Final = ("status", "status_code", "http_status")
@@ -77,6 +82,7 @@ class Columns:
     date: Sequence[int]  # If the date has a field apart from the time of day.
     cached: Sequence[int]
     status: Sequence[int]
+    request_ids: Sequence[int] = ()
 
 
 @attrs.frozen
@@ -86,6 +92,11 @@ class Record:
     columns: Columns
     values: Sequence[Any]
     has_decimal_comma: bool = False
+    scope: int = 0  # Equal hashes mean equal blocks only within one scope.
+
+    def request_id(self) -> str | None:
+        ids = (self.values[at] for at in self.columns.request_ids)
+        return next((str(one).strip() for one in ids if not _is_nothing(one)), None)
 
     def line(self) -> Line:
         """Returns the request. Raises ``BadLine``, or ``BadLog`` if only the user can decide."""
@@ -159,13 +170,17 @@ class Fields:
         """The fields that any record has."""
         self._notes = notes
         self.columns = functools.lru_cache(1024)(self._columns)
+        self._positions = functools.lru_cache(4096)(self._find)
+
+    def has(self, field: str, names: tuple[str, ...]) -> bool:
+        return bool(self._positions(field, names))
 
     def is_header(self, names: Sequence[str], least: int = 2) -> bool:
         """Returns whether these cells name at least ``least`` fields, with the prompt's length."""
-        if not self._positions("input", names):
+        if not self._find("input", names):
             return False
         return least <= 2 <= len(names) or least <= sum(
-            bool(self._positions(field, names)) for field in NAMES
+            bool(self._find(field, names)) for field in NAMES
         )
 
     def missing(self, field: str, names: Sequence[str]) -> str:
@@ -177,19 +192,34 @@ class Fields:
             f"with --{field}-field; {listed(names)}"
         )
 
-    def _columns(self, names: tuple[str, ...]) -> Columns | None:
-        """Returns where records with these names have each field. None: they are no requests."""
-        positions = {field: self._positions(field, names) for field in NAMES}
+    def _columns(
+        self, own: tuple[str, ...], texts: tuple[str, ...] = (), outer: tuple[str, ...] = ()
+    ) -> Columns | None:
+        """Returns where records with these names have each field. None: they are no requests.
+
+        What a record lacks may be in the JSON of its ``texts``. The time and the session may also
+        be in the ``outer`` objects that list the record.
+        """
+        names = own + texts + outer
+        # A text that holds JSON is no value itself.
+        opened = {name for name in own if any(one.startswith(f"{name}.") for one in texts)}
+        own = tuple("" if name in opened else name for name in own)
+        inner = own + texts
+        positions = {
+            field: self._positions(field, own)
+            or self._positions(field, inner + outer if field in ("time", "session") else inner)
+            for field in NAMES
+        }
         if not positions["input"]:
             return None
         for field, found in positions.items():
             if found and field not in self.seen:
                 self.seen.add(field)
-                name, own = names[found[0]], NAMES[field][0]
-                if field not in self.chosen and _plain(name) != _plain(own):
-                    self._notes.warn(f"read the field {name!r} as {own}")
+                name, usual = names[found[0]], NAMES[field][0]
+                if field not in self.chosen and _plain(name) != _plain(usual):
+                    self._notes.warn(f"read the field {name!r} as {usual}")
         prefix, is_split, _ = names[positions["input"][0]].rpartition("input_tokens")
-        cached = [prefix + name for name in _CACHED_TOKENS if is_split and prefix + name in names]
+        cached = [prefix + name for name in _CACHED_TOKENS if is_split and prefix + name in inner]
         if cached:
             self._notes.warn(f"added {' and '.join(cached)} to the length of each prompt")
         return Columns(
@@ -197,13 +227,16 @@ class Fields:
             positions=positions,
             date=_matches(names, ["date"]),
             cached=[names.index(name) for name in cached],
-            status=_matches(names, _STATUS),
+            status=_matches(own if self.has("input", own) else inner, _STATUS),
+            request_ids=[at for at in _request_ids(inner) if at not in positions["session"]],
         )
 
-    def _positions(self, field: str, names: Sequence[str]) -> list[int]:
+    def _find(self, field: str, names: Sequence[str]) -> list[int]:
         if chosen := self.chosen.get(field):
             exact = [at for at, name in enumerate(names) if name == chosen.removeprefix(".")]
             return exact or _matches(names, [chosen])
+        if field in _SHORT_NAMES and set(_SHORT_NAMES.values()) <= set(names):
+            return [names.index(_SHORT_NAMES[field])]
         if field == "time":
             # A request has several times, and any of them will do.
             return next(filter(None, (_matches(names, [name]) for name in NAMES[field])), [])[:1]
@@ -217,6 +250,13 @@ def no_length(part: str) -> str:
 def listed(names: Sequence[str]) -> str:
     printable = [name for name in names if name and name.isprintable()]
     return "its fields are " + textwrap.shorten(", ".join(printable), 300)
+
+
+def _request_ids(names: Sequence[str]) -> list[int]:
+    """Returns where a request's id may be, the most certain place first."""
+    found = [at for wanted in _REQUEST_IDS for at in _matches(names, [wanted])]
+    # Not a nested id, which may be that of a user or a model.
+    return found + [at for at, name in enumerate(names) if _plain(name) == "id"]
 
 
 def _matches(names: Sequence[str], wanted: Sequence[str]) -> list[int]:

@@ -4,15 +4,18 @@
 import heapq
 import re
 import unicodedata
+from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 import numpy as np
 import xxhash
 
+from umbp.backends.host.limits import memory_limits
 from umbp.errors import ConfigError
+from umbp.options import format_size
 from umbp.sizing.fields import BadLine, Fields, listed, no_length
 from umbp.sizing.lines import STANDARD_INPUT, NumberedLine, read_lines
 from umbp.sizing.log import BadLog, Log, Notes, PackedKeys, Progress, Request, quiet, tracked
@@ -25,6 +28,10 @@ _BLOCKS_MAX: Final = 2_000_000
 _REQUEST_BLOCKS_MIN: Final = 128
 """In a log with more than ``_BLOCKS_MAX`` blocks, blocks are joined while the average request keeps
 this many. A hit loses half a block on average, so this costs at most 0.4 % of the tokens."""
+_BLOCK_BYTES: Final = 24
+"""About the memory that a replay takes for each block of each request."""
+
+LESS_MEMORY: Final = "give it a shorter part of the log, or more memory"
 
 
 class _Entry(msgspec.Struct, gc=False):
@@ -36,6 +43,7 @@ class _Entry(msgspec.Struct, gc=False):
     output_length: int | None
     keys: bytes
     session: int | str | None = None
+    request_id: str | None = None
 
 
 def read_log(
@@ -75,14 +83,22 @@ def read_log(
                 entries = [
                     entries[at] for at in order_by_time(stamps, time_format, notes, progress)
                 ]
+            entries = _without_repeats(entries, notes)
             hash_tokens = block_tokens or _tokens_per_hash(entries, notes)
             _warn_of_sessions(entries, notes)
+        step = 1 if block_tokens else _hashes_per_block(entries, hash_tokens)
+        _check_memory(_tokens(entries) // (hash_tokens * step))
     except BadLog as error:
         name = "standard input" if path == STANDARD_INPUT else path
         message = " ".join(str(error).split())
         raise ConfigError(f"{name}{',' if message.startswith('line') else ''} {message}") from error
-    builder = _Builder(hash_tokens, 1 if block_tokens else _hashes_per_block(entries, hash_tokens))
+    builder = _Builder(hash_tokens, step)
     requests = list(map(builder.request, tracked(entries, "finding prefixes", progress)))
+    if builder.detours:
+        notes.warn(
+            f"took shorter prompts for side requests in {len(builder.detours):,} places (from line "
+            f"{min(builder.detours)}), because a longer conversation goes on after them"
+        )
     return Log(builder.block_tokens, requests, notes)
 
 
@@ -113,16 +129,15 @@ def _entries(
             raise BadLog(f"line {number}: {error}") from error
         else:
             answer = line.output_length if record.columns.positions["output"] else None
-            keys = _chain(line.hash_ids or ())
-            entries.append(
-                _Entry(number, line.timestamp, line.input_length, answer, keys, line.session_id)
-            )
+            keys = _chain(line.hash_ids or (), record.scope)
+            ids = line.session_id, record.request_id()
+            entries.append(_Entry(number, line.timestamp, line.input_length, answer, keys, *ids))
     return entries, prompts
 
 
-def _chain(blocks: Iterable[int | str]) -> bytes:
+def _chain(blocks: Iterable[int | str], scope: int = 0) -> bytes:
     """Returns a key for each block that depends on all blocks up to it."""
-    key, digest = b"", xxhash.xxh3_64_digest
+    key, digest = scope.to_bytes(8, "little") if scope else b"", xxhash.xxh3_64_digest
     return b"".join(
         [key := digest(key + str(one).encode(errors="surrogatepass")) for one in blocks]
     )
@@ -151,6 +166,26 @@ def _complete(entries: list[_Entry], known: Fields, records: Records, notes: Not
     if "time" not in known.seen:
         notes.warn("found no timestamp, so requests keep the order of the file; see --time-field")
     return entries
+
+
+def _without_repeats(entries: Sequence[_Entry], notes: Notes) -> list[_Entry]:
+    """Makes one request of the lines that have the same request id and the same prompt."""
+    requests: dict[object, _Entry] = {}
+    for at, entry in enumerate(entries):
+        same = entry.request_id, entry.session, entry.input_length, entry.keys
+        first = requests.setdefault(same if entry.request_id else at, entry)
+        if first is not entry:
+            notes.skip(entry.number, "the request id and the prompt repeat those of another line")
+            # Each part of an answer counts the tokens so far.
+            first.output_length = max(first.output_length or 0, entry.output_length or 0)
+    ids = Counter(entry.request_id for entry in requests.values() if entry.request_id)
+    for request_id, count in ids.most_common(1):
+        if count > 1:
+            notes.warn(
+                f"request ids such as {request_id!r:.60} repeat with another prompt or session; "
+                "each of these lines counts as a request"
+            )
+    return list(requests.values())
 
 
 def _tokens_per_hash(entries: Sequence[_Entry], notes: Notes) -> int:
@@ -210,9 +245,31 @@ def _warn_of_sessions(entries: Sequence[_Entry], notes: Notes) -> None:
         )
 
 
+def _tokens(entries: Sequence[_Entry]) -> int:
+    return sum(entry.input_length + (entry.output_length or 0) for entry in entries)
+
+
 def _hashes_per_block(entries: Sequence[_Entry], hash_tokens: int) -> int:
-    tokens = sum(entry.input_length + (entry.output_length or 0) for entry in entries)
-    return max(1, tokens // hash_tokens // max(_BLOCKS_MAX, len(entries) * _REQUEST_BLOCKS_MIN))
+    blocks_max = max(_BLOCKS_MAX, len(entries) * _REQUEST_BLOCKS_MIN)
+    return max(1, _tokens(entries) // hash_tokens // blocks_max)
+
+
+def _check_memory(blocks: int) -> None:
+    """Beyond the limit of a container, Linux would end the process without a message."""
+    needed, limits = blocks * _BLOCK_BYTES, memory_limits()
+    if limits is not None and needed > limits.available_bytes:
+        raise BadLog(
+            f"needs about {format_size(needed)} of memory, and umbp has "
+            f"{format_size(limits.available_bytes)}; {LESS_MEMORY}"
+        )
+
+
+class _Turn(NamedTuple):
+    """The last request of a conversation so far."""
+
+    entry: _Entry
+    keys: bytes
+    is_first: bool
 
 
 class _Builder:
@@ -222,30 +279,52 @@ class _Builder:
         self.block_tokens = hash_tokens * hashes_per_block
         self._step = hashes_per_block
         self._new_keys = 0
-        self._sessions: dict[int | str | None, tuple[_Entry, bytes]] = {}
+        # The conversations of a session, each with shorter prompts than the one that it interrupts.
+        self._sessions: dict[int | str, list[_Turn]] = {}
+        self.detours: list[int] = []
+        """The lines after which a session returns to an interrupted conversation."""
 
     def request(self, entry: _Entry) -> Request:
-        keys = self._known_keys(entry)
+        turns = [] if entry.session is None else self._sessions.setdefault(entry.session, [])
+        before = self._take_turn_before(entry, turns)
+        keys = self._known_keys(entry, before)
         # All further blocks are new: they equal no earlier block.
         kv_tokens = entry.input_length + max((entry.output_length or 0) - 1, 0)
         first = self._new_keys
         self._new_keys += kv_tokens // self.block_tokens - len(keys) // 8
         keys += np.arange(first, self._new_keys, dtype=np.int64).tobytes()
-        if entry.session is not None:
-            self._sessions[entry.session] = entry, keys
+        turns.append(_Turn(entry, keys, is_first=before is None))
         return Request(entry.input_length, kv_tokens, PackedKeys(keys))
 
-    def _known_keys(self, entry: _Entry) -> bytes:
+    def _take_turn_before(self, entry: _Entry, turns: list[_Turn]) -> _Turn | None:
+        """Removes the turns that a prompt could continue, and returns the most likely one."""
+        fitting = []
+        while turns and turns[-1].entry.input_length <= entry.input_length:
+            fitting.append(turns.pop())
+        if not fitting:
+            return None
+        # A conversation that has grown to nearly this length has replaced the ones before it.
+        grown = (
+            turn
+            for turn in fitting
+            if not turn.is_first and 4 * turn.entry.input_length >= 3 * entry.input_length
+        )
+        before = next(grown, fitting[-1])
+        if before is not fitting[0] and not entry.keys:
+            self.detours.append(fitting[0].entry.number)
+        return before
+
+    def _known_keys(self, entry: _Entry, before: _Turn | None) -> bytes:
         """Returns the keys at the start of a prompt that earlier requests may share."""
         size, length = self.block_tokens, entry.input_length
         if entry.keys:
             ends = np.frombuffer(entry.keys, np.int64)[self._step - 1 :: self._step]
             return ends[: length // size].tobytes()
-        if entry.session not in self._sessions:
+        if before is None:
             return b""
-        last, keys = self._sessions[entry.session]
+        last, keys, _ = before
         if length >= last.input_length + (last.output_length or 0):
             return keys
         # If the prompt is too short to contain the last answer, the chat template has removed
-        # reasoning. If it is shorter than the last prompt, a new conversation begins.
-        return keys[: last.input_length // size * 8] if length >= last.input_length else b""
+        # reasoning.
+        return keys[: last.input_length // size * 8]

@@ -2,18 +2,18 @@
 """Finds the records in lines: JSON objects, rows of a table, or prompts that vLLM logged."""
 
 import csv
-import json
+import itertools
 import re
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
-from typing import Any, Final
+from typing import Final
 
 import attrs
-import msgspec
 
-from umbp.sizing.fields import Fields, Record
+from umbp.sizing.fields import NAMES, Fields, Record
 from umbp.sizing.lines import LINE_CHARS_MAX, NumberedLine, too_long
 from umbp.sizing.log import BadLog, Notes
+from umbp.sizing.objects import Objects, is_encoded, values_in
 
 NO_REQUEST: Final = "not a request"
 
@@ -22,15 +22,10 @@ _VLLM_PROMPT: Final = re.compile(rf"{_VLLM_MARK}\[([\d, ]+)\], prompt_embeds sha
 """With ``--enable-log-requests``, vLLM logs this for each request, after the prompt's text."""
 _VLLM_CUTS: Final = re.compile(r"non-default args: .*'max_log_len': (\d+)")
 
-_OBJECT_START: Final = re.compile(r'\{\s*"')
-_LAST_COMMA: Final = re.compile(r",\s*\}")
-_OBJECT_TRIES: Final = 8
-_MESSAGE_FIELDS: Final = ("log", "message", "MESSAGE", "msg", "textPayload", "line")
-"""Where collectors of logs put the line that a program wrote."""
-
 _DELIMITERS: Final = ",;\t| "
 _HEADER_LINES: Final = 100
 """The header of a table must be among this many first lines. Titles may come before it."""
+_SAMPLE_LINES: Final = 20
 
 
 @attrs.frozen
@@ -46,20 +41,25 @@ class Records:
     def __init__(self, fields: Fields, notes: Notes) -> None:
         self._fields = fields
         self._notes = notes
-        self._json = json.JSONDecoder(strict=False)
+        self._objects = Objects(fields, notes)
         self._has_found = False
         self._is_vllm = False
-        self.names: Sequence[str] = ()
+        self._titles: Sequence[str] = ()
+
+    @property
+    def names(self) -> Sequence[str]:
         """The names of fields in the log, for a user who has to choose among them."""
+        return self._objects.names or self._titles
 
     def read(self, lines: Iterator[NumberedLine]) -> Iterator[tuple[int, Record | Prompt]]:
         """Yields each record with the number of its line."""
-        lines = _joined_objects(lines)
+        csv.field_size_limit(LINE_CHARS_MAX)
+        (lines,) = itertools.tee(_joined_objects(lines), 1)  # So that ``_header`` can look ahead.
         for number, line in lines:
             if not line.strip(" \t,;[]"):
                 continue
             may_be_header = not self._has_found and number <= _HEADER_LINES
-            if may_be_header and (header := self._header(line)):
+            if may_be_header and (header := self._header(line, lines)):
                 yield from self._table(lines, *header)
                 return
             for record in self._in_line(number, line):
@@ -87,8 +87,8 @@ class Records:
             else:
                 self._notes.skip(number, "the token ids are missing or damaged")
             return
-        objects, is_broken = self._objects(line)
-        records = [record for found in objects for record in self._in_object(found)]
+        objects, is_broken = values_in(line)
+        records = self._objects.records(objects)
         yield from records
         if is_broken:
             self._notes.skip(number, "the JSON is unfinished or damaged")
@@ -101,43 +101,7 @@ class Records:
                     "in its log; run it without this flag"
                 )
 
-    def _objects(self, line: str) -> tuple[list[Any], bool]:
-        """Returns the JSON values in a line, and whether a part of it is broken JSON."""
-        try:
-            whole = msgspec.json.decode(line)
-        except (msgspec.MsgspecError, RecursionError, UnicodeError):
-            pass
-        else:
-            return whole if isinstance(whole, list) else [whole], False
-        # Text may stand around an object, and a writer that was killed leaves half of one.
-        line = _LAST_COMMA.sub("}", line)
-        objects, position, failures = [], 0, 0
-        while failures < _OBJECT_TRIES and (start := _OBJECT_START.search(line, position)):
-            try:
-                found, position = self._json.raw_decode(line, start.start())
-            except (ValueError, RecursionError):
-                position, failures = start.end(), failures + 1
-            else:
-                objects.append(found)
-        return objects, failures > 0
-
-    def _in_object(self, found: Any, *, is_inner: bool = False) -> Iterator[Record]:
-        if not isinstance(found, dict):
-            return
-        flat = _flattened(found)
-        names = tuple(flat)
-        if columns := self._fields.columns(names):
-            self.names = names
-            yield Record(columns, tuple(flat.values()))
-            return
-        if not self._has_found and len(names) > len(self.names):
-            self.names = names
-        for name in () if is_inner else _MESSAGE_FIELDS:
-            if isinstance(message := found.get(name), str):
-                for inner in self._objects(message)[0]:
-                    yield from self._in_object(inner, is_inner=True)
-
-    def _header(self, line: str) -> tuple[str, list[str]] | None:
+    def _header(self, line: str, rest: Iterator[NumberedLine]) -> tuple[str, list[str]] | None:
         """Returns the delimiter and the names of the columns, if a line is a table's header."""
         if "{" in line or _VLLM_MARK in line or len(line) > 1 << 16:
             return None
@@ -146,15 +110,25 @@ class Records:
             if self._fields.is_header(names, least=3 if delimiter == " " else 2):
                 return delimiter, names
             is_text = delimiter != " " and all(map(str.isprintable, names))
-            if is_text and sum(map(bool, names)) > max(len(self.names), 2):
-                self.names = names
+            if is_text and self._heads_json(names, delimiter, itertools.tee(rest)[1]):
+                return delimiter, names
+            if is_text and sum(map(bool, names)) > max(len(self._titles), 2):
+                self._titles = names
         return None
+
+    def _heads_json(self, names: list[str], delimiter: str, rest: Iterator[NumberedLine]) -> bool:
+        """Returns whether rows follow that have JSON in a cell, which may hold the lengths."""
+        lines = list(itertools.islice(rest, _SAMPLE_LINES))
+        is_known = len(names) > 1 and any(self._fields.has(one, tuple(names)) for one in NAMES)
+        if not is_known and not (lines and '{""' in lines[0][1]):
+            return False
+        rows = (cells or [] for _, cells in _rows(iter(lines), delimiter, len(names)))
+        return any(len(row) == len(names) and any(map(is_encoded, row)) for row in rows)
 
     def _table(
         self, lines: Iterator[NumberedLine], delimiter: str, names: list[str]
     ) -> Iterator[tuple[int, Record]]:
-        csv.field_size_limit(LINE_CHARS_MAX)
-        self.names, self._has_found = names, True
+        self._titles, self._has_found = names, True
         columns = self._fields.columns(tuple(names))
         for number, cells in _rows(lines, delimiter, len(names)):
             if cells is None:
@@ -163,20 +137,16 @@ class Records:
                 names, columns = cells, self._fields.columns(tuple(cells))  # Joined files.
             elif any(cells[len(names) :]):
                 self._notes.skip(number, "the row has more cells than the header")
-            elif any(cells) and columns:
+            elif any(cells):
                 values = cells + [""] * (len(names) - len(cells))
-                yield number, Record(columns, values, has_decimal_comma=delimiter == ";")
-
-
-def _flattened(found: dict[str, Any], depth: int = 8) -> dict[str, Any]:
-    """Names the fields of nested objects like ``usage.prompt_tokens``."""
-    flat: dict[str, Any] = {}
-    for name, value in found.items():
-        if isinstance(value, dict) and value and depth:
-            flat |= {f"{name}.{key}": inner for key, inner in _flattened(value, depth - 1).items()}
-        else:
-            flat[name] = value
-    return flat
+                if columns and not any(map(is_encoded, cells)):
+                    yield number, Record(columns, values, has_decimal_comma=delimiter == ";")
+                    continue
+                records = self._objects.records(dict(zip(names, values, strict=False)))
+                for record in records:
+                    yield number, attrs.evolve(record, has_decimal_comma=delimiter == ";")
+                if not records:
+                    self._notes.skip(number, NO_REQUEST)
 
 
 def _joined_objects(lines: Iterable[NumberedLine]) -> Iterator[NumberedLine]:

@@ -1,0 +1,160 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Logs of gateways and agents: JSON in texts, lists, repeated ids and side requests."""
+
+import csv
+import io
+import json
+import types
+
+import pytest
+from request_logs import REPLAYED, REPLAYED_PROMPTS, ROWS, hashed_rows, json_lines, replayed
+
+from umbp import sizing
+from umbp.errors import ConfigError
+from umbp.sizing import reader
+
+LENGTHS = ("input_length", "output_length")
+
+
+@pytest.fixture
+def read(tmp_path):
+    def read(text, **how):
+        (tmp_path / "log").write_text(text, encoding="utf-8")
+        return sizing.read_log(tmp_path / "log", **how)
+
+    return read
+
+
+def quoted_table(rows):
+    text = io.StringIO()
+    csv.writer(text).writerows([rows[0], *(row.values() for row in rows)])
+    return text.getvalue()
+
+
+def without(row, *names):
+    return {name: value for name, value in row.items() if name not in names}
+
+
+def moved(rows, field, names, encode):
+    return [without(row, *names) | {field: encode({n: row[n] for n in names})} for row in rows]
+
+
+@pytest.mark.parametrize("write", [json_lines, quoted_table])
+@pytest.mark.parametrize(
+    "encode",
+    [
+        json.dumps,
+        repr,
+        lambda value: json.dumps({"inner": value}, indent=1),
+        lambda value: json.dumps(json.dumps(value)),
+        lambda value: json.dumps({"inner": json.dumps(value)}),
+    ],
+)
+def test_json_in_a_text_is_read(read, write, encode):
+    lengths = moved(ROWS, "usage", LENGTHS, encode)
+    for rows, expected in (
+        (moved(hashed_rows(), "metadata", ["hash_ids"], encode), REPLAYED_PROMPTS),
+        (lengths, REPLAYED),
+        (moved(lengths, "conversation", ["session_id"], encode), REPLAYED),
+        (moved(ROWS, "message", LENGTHS, encode), REPLAYED),
+    ):
+        log = read(write(rows))
+        assert (replayed(log), log.notes.skipped) == (expected, {})
+
+
+def test_a_table_may_have_whole_requests_in_one_column(read):
+    assert replayed(read(quoted_table(moved(ROWS, "payload", ROWS[0], json.dumps)))) == REPLAYED
+
+
+def test_json_that_a_model_wrote_changes_nothing(read):
+    said = {"status": "error", "session_id": "x", "input_length": 5}
+    texts = {"response": json.dumps(said), "prompt": json.dumps(said | {"hash_ids": [1]})}
+    log = read(json_lines(row | texts for row in ROWS))
+    assert (replayed(log), log.notes.lines()) == (REPLAYED, [])
+
+
+def test_a_text_that_was_cut_off_is_named(read):
+    rows = moved(hashed_rows(), "metadata", ["hash_ids"], lambda value: json.dumps(value)[:20])
+    assert "'metadata' has JSON that is unfinished" in read(quoted_table(rows)).notes.lines()[0]
+
+
+SESSIONS = [
+    {
+        "session_id": row["session_id"],
+        "usage": {"input_length": 4920, "output_length": 300},
+        "turns": [without(one, "session_id") for one in ROWS[at::3]],
+    }
+    for at, row in enumerate(ROWS[:3])
+]
+LISTED = {
+    "page": json.dumps({"data": ROWS, "total": 9}, indent=1),
+    "pages": json_lines([{"id": 1, "data": ROWS[:4]}, {"id": 2, "data": ROWS[4:]}]),
+    "search": json.dumps({"hits": {"hits": [{"_source": row} for row in ROWS]}}),
+    "texts": json.dumps({"result": [{"values": [["17", json.dumps(row)] for row in ROWS]}]}),
+    "list as text": json.dumps({"message": json.dumps({"data": ROWS})}),
+    "sessions with totals": json.dumps({"sessions": SESSIONS}),
+    "details": json_lines(row | {"iterations": [{"input_length": 7}]} for row in ROWS),
+}
+
+
+@pytest.mark.parametrize("kind", LISTED)
+def test_requests_in_a_list_are_read(read, kind):
+    log = read(LISTED[kind])
+    assert (replayed(log), log.notes.skipped) == (REPLAYED, {})
+
+
+def test_unknown_names_in_a_list_are_shown_and_can_be_chosen(read):
+    text = LISTED["page"].replace("input_length", "size")
+    with pytest.raises(ConfigError, match="its fields are timestamp, session_id, size"):
+        read(text)
+    assert replayed(read(text, fields={"input": "size"})) == REPLAYED
+
+
+def test_traces_with_local_hashes_share_nothing_with_each_other(read):
+    def traces(scope):
+        requests = [
+            {"t": at, "in": length, "out": answer, "hash_ids": list(range(length // 64))}
+            for at, _, length, answer in map(dict.values, ROWS)
+        ]
+        return json_lines({"hash_id_scope": scope, "requests": requests[n::3]} for n in range(3))
+
+    assert replayed(read(traces("local"))) == REPLAYED_PROMPTS
+    assert replayed(read(traces("global")))[1] == (1000, 960)
+
+
+@pytest.mark.parametrize("name", ["requestId", "id", "message.id"])
+def test_the_parts_of_an_answer_are_one_request(read, name):
+    rows = [row | {name: at} for at, row in enumerate(ROWS)]
+    log = read(json_lines([row | {"output_length": 1} for row in rows] + rows))
+    assert replayed(log) == REPLAYED
+    assert log.notes.lines()[0].startswith("skipped 9 lines (from line 10): the request id")
+
+
+def test_different_requests_with_one_id_all_count(read):
+    log = read(json_lines(row | {"request_id": "a"} for row in ROWS))
+    assert replayed(log) == REPLAYED
+    assert "request ids such as 'a' repeat" in log.notes.lines()[0]
+    assert len(read(json_lines([ROWS[0] | {"user": {"id": 1}}] * 2)).requests) == 2
+
+
+@pytest.mark.parametrize(
+    ("lengths", "shared", "line"),
+    [
+        ([200, 3, 210, 3, 220], [0, 0, 200, 0, 210], 2),
+        ([200, 9, 3, 500], [0, 0, 0, 200], 3),
+        ([200, 50, 3, 60, 210], [0, 0, 0, 50, 200], 3),  # A subagent with a side request.
+        ([200, 50, 120, 190, 210], [0, 0, 50, 120, 190], None),  # A summary replaces the history.
+    ],
+)
+def test_a_conversation_goes_on_after_side_requests(read, lengths, shared, line):
+    rows = [ROWS[0] | {"input_length": 64 * blocks, "output_length": 1} for blocks in lengths]
+    log = read(json_lines(rows))
+    assert sizing.gpu_hits(log, 1 << 30) == shared
+    notes = [note for note in log.notes.lines() if "side requests" in note]
+    assert [f"from line {line})" in note for note in notes] == [True] * bool(line)
+
+
+def test_a_log_that_cannot_fit_into_memory_is_refused_early(read, monkeypatch):
+    monkeypatch.setattr(reader, "memory_limits", lambda: types.SimpleNamespace(available_bytes=999))
+    with pytest.raises(ConfigError, match="of memory, and umbp has 999 bytes; give it a shorter"):
+        read(json_lines())

@@ -1,0 +1,144 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Finds the requests in a JSON object: in its own fields, in its texts, and in its lists."""
+
+import ast
+import contextlib
+import json
+import re
+from collections.abc import Iterator, Sequence
+from typing import Any, Final
+
+import msgspec
+
+from umbp.sizing.fields import Fields, Record
+from umbp.sizing.log import Notes
+
+Flat = dict[str, Any]
+
+_DEPTH_MAX: Final = 8
+_OBJECT_START: Final = re.compile(r'\{\s*"')
+_LAST_COMMA: Final = re.compile(r",\s*\}")
+_OBJECT_TRIES: Final = 8
+_JSON: Final = json.JSONDecoder(strict=False)
+
+_MESSAGE_FIELDS: Final = ("log", "message", "MESSAGE", "msg", "textPayload", "line")
+"""Where collectors of logs put the line that a program wrote."""
+_CHAT_FIELDS: Final = ("prompt", "question", "messages", "content", "answer", "completion")
+"""JSON in these fields of a request is what a user or a model wrote."""
+_ENCODED: Final = re.compile(r"""\s*"?(\[\s*)?\{\s*\\?["']""")
+
+
+class Objects:
+    """Makes records of objects. ``names`` has the fields among which a user may have to choose."""
+
+    def __init__(self, fields: Fields, notes: Notes) -> None:
+        self._fields = fields
+        self._notes = notes
+        self._scopes = 0
+        self.names: Sequence[str] = ()
+
+    def records(self, found: Any) -> list[Record]:
+        """Returns the requests in any JSON value."""
+        return list(self._records(found, {}, 0, _DEPTH_MAX))
+
+    def _records(self, found: Any, outer: Flat, scope: int, depth: int) -> Iterator[Record]:
+        found = _decoded(found)
+        if isinstance(found, list) and depth:
+            for item in found:
+                yield from self._records(item, outer, scope, depth - 1)
+        if not isinstance(found, dict) or not depth:
+            return
+        own = _flattened(found)
+        is_request = self._fields.has("input", tuple(own))
+        texts = self._in_texts(own, is_request=is_request)
+        if own.get("hash_id_scope") == "local":
+            scope = self._scopes = self._scopes + 1
+        has_inner = False
+        for part in self._parts(own, texts, is_request=is_request):
+            for record in self._records(part, outer | texts | own, scope, depth - 1):
+                has_inner = True
+                yield record
+        if has_inner:
+            return
+        if columns := self._fields.columns(tuple(own), tuple(texts), tuple(outer)):
+            self.names = columns.names
+            yield Record(columns, (*own.values(), *texts.values(), *outer.values()), scope=scope)
+        elif not self._fields.seen and len(names := own | texts | outer) > len(self.names):
+            self.names = tuple(names)
+
+    def _in_texts(self, own: Flat, *, is_request: bool) -> Flat:
+        """Returns the fields of the JSON that an object's fields hold as text."""
+        texts: Flat = {}
+        for name, value in own.items():
+            if not is_encoded(value) or (is_request and name.rpartition(".")[2] in _CHAT_FIELDS):
+                continue
+            if (found := _decoded(value)) is not value:
+                texts |= _flattened({name: found}, opens_texts=True)
+            elif is_request:
+                self._notes.warn(f"the field {name!r} has JSON that is unfinished or damaged")
+        return texts
+
+    def _parts(self, own: Flat, texts: Flat, *, is_request: bool) -> Iterator[list[Any]]:
+        """Yields the lists in an object that may have requests."""
+        lines = [name for name in _MESSAGE_FIELDS if isinstance(own.get(name), str)]
+        if not is_request:
+            yield from (values_in(own[name])[0] for name in lines)
+        has_length = is_request or self._fields.has("input", tuple(texts))
+        for name, value in (own | texts).items():
+            is_list = isinstance(value, list) and value and name.partition(".")[0] not in lines
+            if is_list and (not has_length or self._stands_alone(value[0])):
+                yield value
+
+    def _stands_alone(self, item: Any) -> bool:
+        """Tells a request below the totals of its list from a detail of one request."""
+        names = tuple(_flattened(item)) if isinstance(item, dict) else ()
+        return any(self._fields.has(field, names) for field in ("time", "session", "hashes"))
+
+
+def is_encoded(value: Any) -> bool:
+    """Returns whether a value is text that begins like an object, or like a list of objects."""
+    return isinstance(value, str) and "{" in value and _ENCODED.match(value) is not None
+
+
+def values_in(line: str) -> tuple[list[Any], bool]:
+    """Returns the JSON values in a line, and whether a part of it is broken JSON."""
+    try:
+        whole = msgspec.json.decode(line)
+    except (msgspec.MsgspecError, RecursionError, UnicodeError):
+        pass
+    else:
+        return whole if isinstance(whole, list) else [whole], False
+    # Text may stand around an object, and a writer that was killed leaves half of one.
+    line = _LAST_COMMA.sub("}", line)
+    objects, position, failures = [], 0, 0
+    while failures < _OBJECT_TRIES and (start := _OBJECT_START.search(line, position)):
+        try:
+            found, position = _JSON.raw_decode(line, start.start())
+        except (ValueError, RecursionError):
+            position, failures = start.end(), failures + 1
+        else:
+            objects.append(found)
+    return objects, failures > 0
+
+
+def _decoded(value: Any) -> Any:
+    """Returns what a text encodes. Any other value stays as it is."""
+    if is_encoded(value):
+        # pandas writes an object into a cell as Python prints it.
+        for decode in (_JSON.decode, ast.literal_eval):
+            with contextlib.suppress(ValueError, SyntaxError, TypeError, RecursionError):
+                return _decoded(decode(value))
+    return value
+
+
+def _flattened(found: Flat, depth: int = _DEPTH_MAX, *, opens_texts: bool = False) -> Flat:
+    """Names the fields of nested objects like ``usage.prompt_tokens``."""
+    flat: Flat = {}
+    for name, given in found.items():
+        value = _decoded(given) if opens_texts and name not in _CHAT_FIELDS else given
+        if isinstance(value, dict) and value and depth:
+            inner = _flattened(value, depth - 1, opens_texts=opens_texts)
+            flat |= {f"{name}.{key}": one for key, one in inner.items()}
+        else:
+            flat[str(name)] = value
+    return flat
