@@ -3,6 +3,7 @@
 
 import importlib
 import itertools
+import sys
 
 import numpy as np
 import pytest
@@ -38,6 +39,9 @@ def plan(monkeypatch):
     with monkeypatch.context() as patch:
         # vLLM asks the GPU for its architecture when it imports this module.
         patch.setattr(torch.cuda, "get_device_properties", lambda _: ns(gcnArchName="gfx942"))
+        # It also loads the kernels for AVX-512. On a processor for which vLLM has loaded others,
+        # PyTorch then aborts.
+        patch.setitem(sys.modules, "vllm._C", None)
         importlib.import_module("vllm.platforms.rocm")
 
     def make(name, *, shuffled=False, dtype=torch.bfloat16, options=None):
