@@ -227,6 +227,10 @@ class MemoryBackend(Backend):
         return options.share_bytes(rank_count) * rank_count
 
     @classmethod
+    def has_disk(cls, options: MemoryOptions) -> bool:
+        return bool(options.disk_path)
+
+    @classmethod
     def is_lasting(cls, options: MemoryOptions) -> bool:
         return bool(options.disk_path)
 

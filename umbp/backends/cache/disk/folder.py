@@ -107,16 +107,27 @@ class DiskFolder:
             locks = [stack.enter_context(locked(path)) for path in (own, *left)]
             for path in (own, *left):
                 segments.require_known(path)
-            last = max((int(stem.name) for stem in segments.stems(own)), default=0)
-            stems = [stem for path in left for stem in segments.stems(path)]
-            for number, stem in enumerate(stems, last + 1):
-                for suffix in segments.SUFFIXES:
-                    with contextlib.suppress(FileNotFoundError):
-                        stem.with_suffix(suffix).rename(own / f"{number}{suffix}")
+            for path in left:
+                _take_over(path, own)
             return os.dup(locks[0])
 
     def _manifest_path(self, namespace: bytes) -> Path:
         return self.path / "manifests" / f"{namespace.hex()}.json"
+
+
+def _take_over(source: Path, target: Path) -> None:
+    """Moves all segments to another folder. Completes a move that an error has interrupted."""
+    last = max((int(stem.name) for stem in segments.stems(target)), default=0)
+    stems = segments.stems(source)
+    is_half_moved = (
+        bool(last and stems)
+        and f"{last}.index" not in os.listdir(target)
+        and f"{stems[0].name}.data" not in os.listdir(source)
+    )
+    for number, stem in enumerate(stems, last if is_half_moved else last + 1):
+        for suffix in segments.SUFFIXES:
+            with segments.unless_missing(path := stem.with_suffix(suffix)):
+                path.rename(target / f"{number}{suffix}")
 
 
 @contextlib.contextmanager

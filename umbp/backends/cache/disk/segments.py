@@ -34,7 +34,7 @@ class DataIO:
     def read(self, path: Path, pages: Sequence[memoryview], offset: int) -> None:
         found = self._call(path, os.O_RDONLY, lambda file: os.preadv(file, pages, offset))
         if found != _size(pages):
-            raise OSError(errno.EIO, "the file is too short")
+            raise OSError(errno.EIO, "a read was cut short")
 
     def write(self, path: Path, pages: Sequence[memoryview], offset: int) -> None:
         written = self._call(
@@ -43,19 +43,21 @@ class DataIO:
         _require_whole(written, _size(pages))
 
     def _call(self, path: Path, flags: int, call: Callable[[int], int]) -> int:
-        if self._direct:
+        if direct := self._direct:
             try:
-                with _opened(path, flags | self._direct) as file:
+                with _opened(path, flags | direct) as file:
                     return call(file)
             except OSError as error:
                 # Some file systems refuse at the open, some at the transfer, and some only for
                 # certain memory.
                 if error.errno not in (errno.EINVAL, errno.EOPNOTSUPP, errno.EFAULT):
                     raise
+        with _opened(path, flags) as file:
+            moved_bytes = call(file)
+        if direct:
             logger.info("%s refuses direct I/O; umbp uses the page cache", path.parent)
             self._direct = 0
-        with _opened(path, flags) as file:
-            return call(file)
+        return moved_bytes
 
 
 class Entry(NamedTuple):
@@ -75,7 +77,7 @@ class Segment:
     Attributes:
         slot_count: Length of the files, in slots. They may grow to ``len(records)``.
         child_counts: For each slot, how many objects have its object as their parent.
-        is_writable: False for other formats than the current one. These only go as a whole.
+        is_writable: False for other formats, and after ``freeze``. These only go as a whole.
     """
 
     def __init__(self, stem: Path, table: Table, slot_count: int, slots_max: int) -> None:
@@ -125,9 +127,21 @@ class Segment:
     def index_bytes(self) -> int:
         return _file_bytes(self._index_path)
 
+    def data_bytes(self) -> int:
+        return _file_bytes(self.data_path)
+
+    def refuses_writes(self) -> bool:
+        """Returns whether a file is missing or protected, in a folder that takes new files."""
+        paths = (self.data_path, self._index_path)
+        is_open = all(os.access(path, os.W_OK) for path in paths)
+        return not is_open and os.access(self.data_path.parent, os.W_OK | os.X_OK)
+
+    def freeze(self) -> None:
+        self._fixed_bytes, self.is_writable = self.size_bytes, False
+
     def written_s(self) -> float:
         """Returns when an object was last written to this segment."""
-        with contextlib.suppress(FileNotFoundError):
+        with unless_missing(self.data_path):
             return self.data_path.stat().st_mtime
         return 0.0
 
@@ -166,8 +180,9 @@ class Segment:
         self.child_counts[slot] = 0
 
     def truncate(self, slot_count: int) -> None:
-        with contextlib.suppress(FileNotFoundError):
+        with unless_missing(self.data_path):
             os.truncate(self.data_path, slot_count * self._slot_bytes)
+        with unless_missing(self._index_path):
             os.truncate(self._index_path, HEADER_BYTES + slot_count * self.records.itemsize)
         self.slot_count = slot_count
 
@@ -201,10 +216,10 @@ def require_known(folder: Path) -> None:
 
 def read_table(stem: Path) -> Table:
     """Returns the records of a segment. Objects beyond the end of the data file count as free."""
-    try:
-        table = formats.parse(stem.with_suffix(".index").read_bytes())
-    except OSError:
-        return formats.parse(b"")
+    content = b""
+    with unless_missing(path := stem.with_suffix(".index")):
+        content = path.read_bytes()
+    table = formats.parse(content)
     data_bytes = _file_bytes(stem.with_suffix(".data"))
     if table.extents is None:
         table.records["id"][data_bytes // padded(table.shape.object_bytes) :] = 0
@@ -220,14 +235,24 @@ def file_bytes(stem: Path) -> int:
 
 def delete(stem: Path) -> None:
     for suffix in SUFFIXES:
-        stem.with_suffix(suffix).unlink(missing_ok=True)
+        with unless_missing(path := stem.with_suffix(suffix)):
+            path.unlink()
+
+
+@contextlib.contextmanager
+def unless_missing(path: Path) -> Iterator[None]:
+    """Suppresses the error of a missing file, but not that of a volume that is away."""
+    try:
+        yield
+    except FileNotFoundError:
+        if path.name in os.listdir(path.parent):
+            raise
 
 
 def _file_bytes(path: Path) -> int:
-    try:
+    with unless_missing(path):
         return path.stat().st_size
-    except FileNotFoundError:
-        return 0
+    return 0
 
 
 def _runs(slots: Sequence[int]) -> Iterator[slice]:

@@ -17,6 +17,7 @@ import numpy.typing as npt
 
 from umbp.backends.cache.base import EVICTIONS_KEPT_MAX
 from umbp.backends.cache.disk import formats, segments
+from umbp.backends.cache.disk.folder import FULL
 from umbp.backends.cache.disk.formats import HEADER_BYTES, NO_PARENT, Shape, id_of, padded
 from umbp.backends.cache.disk.index import DiskIndex, Place
 from umbp.backends.cache.disk.segments import DataIO, Entry, Segment, new_pages
@@ -39,7 +40,7 @@ _MOVED_AT_START_BYTES_MAX: Final = 4 << 30
 
 
 class Damaged(BackendError):
-    """An object cannot be read, or has wrong bytes."""
+    """An object has wrong bytes, or its file is too short or missing. No other error is damage."""
 
     def __init__(self, segment: Segment, reason: str) -> None:
         super().__init__(f"an object in {segment.data_path} is lost: {reason}")
@@ -77,10 +78,13 @@ class SegmentStore:
     """The objects in one folder. Any thread may call ``read``; one thread does everything else.
 
     Buffers must begin on a page, and be padded to whole pages. Long work calls ``on_progress``.
+    A call that raises ``OSError`` loses no object by it, and may be repeated.
 
     Attributes:
         capacity_bytes: Limit for all files together. A change takes effect at the next write.
         gone: The keys of objects that were evicted or lost.
+        unread: The sizes of the segments that ``open`` could not read. They stay as they are.
+        is_volume_full: Whether to evict an object that must move if the volume refuses its copy.
     """
 
     def __init__(
@@ -90,6 +94,8 @@ class SegmentStore:
         self.used_bytes = 0
         self.index = DiskIndex()
         self.gone: deque[bytes] = deque(maxlen=EVICTIONS_KEPT_MAX)
+        self.unread: dict[Path, int] = {}
+        self.is_volume_full = False
         self._folder = folder
         self._on_progress = on_progress
         self._io = DataIO()
@@ -107,16 +113,46 @@ class SegmentStore:
 
     def open(self) -> None:
         """Finds what earlier processes have left. Evicts only if that exceeds the capacity."""
-        self.index.load(
-            [Segment.open(one, self._slots_max) for one in segments.stems(self._folder)]
-        )
-        for segment in reversed(self.index.segments.values()):
-            self.used_bytes += segment.size_bytes
-            self._last_number = max(self._last_number, segment.number)
-            if segment.is_writable:
-                self._free.update(segment)
+        if not self.index.segments:
+            stems, found, unread = segments.stems(self._folder), [], {}
+            for stem in stems:
+                try:
+                    found.append(Segment.open(stem, self._slots_max))
+                except OSError:
+                    unread[stem] = segments.file_bytes(stem)
+            self.index.load(found)
+            self._last_number = int(stems[-1].name) if stems else 0
+            self.unread, self.used_bytes = unread, sum(unread.values())
+            for segment in reversed(found):
+                self._count_in(segment)
+        self._fit()
+
+    def open_next(self) -> None:
+        """Tries again to read one of the segments in ``unread``. They take turns."""
+        stem = next(iter(self.unread))
+        self.unread[stem] = self.unread.pop(stem)
+        segment = Segment.open(stem, self._slots_max)
+        self.used_bytes -= self.unread.pop(stem)
+        self.index.segments[segment.number] = segment
+        for slot in segment.used_slots():
+            if self.index.find(segment.ids.item(slot)):
+                segment.clear(slot)
             else:
-                self._read_only.append(segment)
+                self.index.add(segment, [slot])
+        self._count_in(segment)
+        self._fit()
+
+    def _count_in(self, segment: Segment) -> None:
+        self.used_bytes += segment.size_bytes
+        if segment.is_writable:
+            self._free.update(segment)
+        else:
+            self._read_only.append(segment)
+
+    def _fit(self) -> None:
+        """Meets the capacity, once it is known which objects are the oldest."""
+        if self.unread:
+            return
         self._read_only.sort(key=Segment.written_s, reverse=True)
         # Format 1 did not count its index files. A full disk of that format must open whole.
         if self.used_bytes - sum(map(Segment.index_bytes, self._read_only)) > self.capacity_bytes:
@@ -160,12 +196,12 @@ class SegmentStore:
         return count
 
     def read(self, keys: Sequence[bytes], targets: Sequence[memoryview], object_bytes: int) -> None:
-        """Reads objects. Raises ``Damaged``, or ``BackendError`` if one is not here."""
+        """Reads objects. Raises ``Damaged``, ``OSError``, or ``BackendError`` if one is gone."""
         entries = [self._entry(key, object_bytes) for key in keys]
         while True:
             try:
                 return self._read_entries(entries, targets)
-            except Damaged:
+            except (Damaged, OSError):
                 # Nothing is damaged if the writer has evicted or moved an object meanwhile.
                 before, entries = entries, [self._entry(key, object_bytes) for key in keys]
                 if entries == before:
@@ -216,7 +252,9 @@ class SegmentStore:
                 try:
                     self._io.read(last.segment.data_path, targets[first:end], entries[first].offset)
                 except OSError as error:
-                    raise Damaged(last.segment, error.strerror or str(error)) from error
+                    if last.segment.data_bytes() < behind:
+                        raise Damaged(last.segment, "the file is too short or missing") from error
+                    raise
                 first = end
         for entry, target in zip(entries, targets, strict=True):
             if formats.checksum(entry.key, target, entry.segment.format) != entry.checksum:
@@ -262,39 +300,54 @@ class SegmentStore:
                 self.gone.append(segment.entry(slot).key)
             self.index.remove(segment, slot)
             removed.append((segment, slot))
-        for segment, slots in _by_segment(removed).items():
-            if not segment.ids.any():
-                self._delete(segment)
-            elif segment.is_writable:
+        changed = _by_segment(removed)
+        for segment, slots in changed.items():
+            if segment.is_writable:
                 segment.save(slots)
                 self._free.update(segment)
             self._on_progress()
+        for segment in changed:
+            if not segment.ids.any():
+                self._delete(segment)
+                self._on_progress()
 
     def _shrink(self, segment: Segment) -> None:
         """Shortens a segment that has a free slot."""
         last = segment.slot_count - 1
         if segment.ids[last]:
-            (slot,) = self._free.take(segment, 1)
+            slot = self._free.slots[segment.shape][segment].item(0)
             entry, pages = segment.entry(last), [new_pages(segment.shape.object_bytes)]
             try:
                 self._read_entries([entry], pages)
                 segment.write(self._io, [slot], segment.records[[last]], pages)
                 self.index.move((segment, last), (segment, slot))
-            except (Damaged, OSError):  # A full volume may refuse even this write.
+            except (Damaged, OSError) as error:
+                if isinstance(error, OSError) and not (self.is_volume_full and error.errno in FULL):
+                    self._set_aside_if_protected(segment)
+                    raise
                 self.gone.append(entry.key)
                 self.index.remove(segment, last)
         self._trim(segment)
 
     def _trim(self, segment: Segment) -> None:
         """Cuts the free slots off a segment's end, and lists the others again."""
+        self._free.update(segment)  # The calls below may fail.
         used = np.flatnonzero(segment.ids)
         if not len(used):
             self._delete(segment)
-            return
-        before = segment.size_bytes
-        segment.truncate(int(used[-1]) + 1)
-        self.used_bytes -= before - segment.size_bytes
-        self._free.update(segment)
+        elif not self._set_aside_if_protected(segment):
+            before = segment.size_bytes
+            segment.truncate(int(used[-1]) + 1)
+            self.used_bytes -= before - segment.size_bytes
+            self._free.update(segment)
+
+    def _set_aside_if_protected(self, segment: Segment) -> bool:
+        """Makes a segment read-only if it would fail every later write. Returns whether it has."""
+        if segment.refuses_writes():
+            segment.freeze()
+            self._free.forget(segment)
+            self._read_only.insert(0, segment)
+        return not segment.is_writable
 
     def _drop(self, segment: Segment) -> None:
         self._remove((segment, slot) for slot in segment.used_slots())
@@ -325,16 +378,13 @@ class SegmentStore:
             self.used_bytes += len(slots) * shape.disk_bytes
         try:
             yield segment, slots
-        except (FileNotFoundError, PermissionError):
-            self._drop(segment)  # Otherwise, every later write would try this file again.
-            raise
         except OSError:
             self._trim(segment)
             raise
 
     def _segment_to_grow(self, shape: Shape) -> Segment:
         def can_grow(one: Segment) -> bool:
-            return one.shape == shape and one.slot_count < len(one.records)
+            return one.is_writable and one.shape == shape and one.slot_count < len(one.records)
 
         segment = self._growing.get(shape)
         if segment is None or not can_grow(segment):

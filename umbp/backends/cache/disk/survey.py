@@ -59,7 +59,9 @@ def survey_ranks(folder: DiskFolder, rank_folders: list[Path]) -> list[StoredKV]
         except NewerFormat as error:
             sizes[b"", error.number, False] += segments.file_bytes(stem)
             continue
-        if table.format == UNREADABLE:
+        except OSError:
+            table = None
+        if table is None or table.format == UNREADABLE:
             sizes[b"", UNREADABLE, False] += segments.file_bytes(stem)
             continue
         for kind, size_bytes, ids in _kinds(table, epoch):
@@ -102,7 +104,6 @@ def epochs(records: Records) -> npt.NDArray[np.uint64]:
 
 
 def saved_epoch(folder: DiskFolder) -> int | None:
-    try:
+    with segments.unless_missing(folder.epoch_path):
         return int.from_bytes(folder.epoch_path.read_bytes()[:8], "little")
-    except FileNotFoundError:
-        return None
+    return None

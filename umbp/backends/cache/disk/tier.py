@@ -74,7 +74,7 @@ class DiskTier(Tier):
     def contains(self, keys: Sequence[bytes]) -> list[bool]:
         if self._writer.is_off or self.is_late:
             return [False] * len(keys)
-        if doubted := self._writer.doubted:
+        if doubted := self._writer.checker.doubted:
             return self._store.index.contains(
                 0 if id_ in doubted else id_ for id_ in map(id_of, keys)
             )
@@ -117,6 +117,10 @@ class DiskTier(Tier):
             # vLLM now computes all these blocks. Their store must not take any of them as present.
             self._writer.doubt(error.segment, chain.keys)
             raise
+        except OSError as error:
+            self._writer.errors.note(error)
+            self._writer.doubt(None, chain.keys)
+            raise BackendError(f"the disk cannot be read: {error}") from error
         finally:
             for future in pending:
                 future.cancel()

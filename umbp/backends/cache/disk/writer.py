@@ -17,9 +17,12 @@ from typing import Final
 import attrs
 
 from umbp.backends.cache.base import CacheManager, Chain
+from umbp.backends.cache.disk.checker import Checker
 from umbp.backends.cache.disk.folder import FULL, DiskFolder
 from umbp.backends.cache.disk.formats import NewerFormat, Shape, id_of
+from umbp.backends.cache.disk.retries import Backoff, ErrorLog
 from umbp.backends.cache.disk.segments import Segment
+from umbp.backends.cache.disk.space import Space
 from umbp.backends.cache.disk.staging import Staging, objects_per_call
 from umbp.backends.cache.disk.store import SegmentStore
 from umbp.backends.cache.disk.survey import saved_epoch
@@ -29,8 +32,7 @@ logger = logging.getLogger(__name__)
 
 RETRY_S: Final = 1.0
 _ATTEMPTS: Final = 3
-_FULL_FOR_S: Final = 60.0
-"""After the volume was full, the files do not try to grow for this long."""
+"""A shutdown gives up after this many errors."""
 
 _LOADS_FIRST_S: Final = 0.1
 """How long a write waits for reads to end. Without this limit, a busy engine would never write."""
@@ -57,7 +59,6 @@ class Writer:
 
     Attributes:
         begun_s: When the current use of the disk began. Infinite if there is none.
-        doubted: Ids of objects that may be damaged. They count as missing until they are checked.
     """
 
     def __init__(
@@ -68,7 +69,8 @@ class Writer:
         self.has_started = threading.Event()
         self.is_off = False
         self.begun_s = math.inf
-        self.doubted: set[int] = set()
+        self.errors = ErrorLog()
+        self.checker = Checker(self.store, self.errors)
         self.written_bytes = 0
         self.skipped_count = 0
         self._share = share
@@ -77,16 +79,16 @@ class Writer:
         self._chains: deque[Chain] = deque()
         self._touches: deque[Sequence[bytes]] = deque(maxlen=_TOUCHES_MAX)
         self._ended_epochs: deque[int] = deque()
-        self._to_verify: deque[int] = deque()
-        self._to_sample: deque[Segment] | None = None
         # The last keys of skipped chains. Another parent that the disk lacks may still come.
         self._skipped: OrderedDict[bytes, None] = OrderedDict()
         self._lock = threading.Lock()
         self._has_news = threading.Event()
         self._is_closing = threading.Event()
-        self._has_failed = False
+        self._folder_lock: int | None = None
+        self._is_open = False
+        self._space = Space(self.store)
+        self._backoff = Backoff(RETRY_S)
         self._next_write_s = 0.0
-        self._full_until_s = 0.0
 
     def write(self, chain: Chain) -> None:
         if len(self._chains) >= _CHAINS_MAX:
@@ -103,18 +105,8 @@ class Writer:
         self._ended_epochs.append(epoch)
         self._has_news.set()
 
-    def doubt(self, segment: Segment, keys: Sequence[bytes] = ()) -> None:
-        """Hides a damaged segment and these objects until each object has been checked.
-
-        Damage seldom comes alone, so the first time, one object of every other segment is read.
-        """
-        ids = dict.fromkeys([*map(id_of, keys), *segment.ids.tolist()])
-        with self._lock:
-            new = [id_ for id_ in ids if id_ and id_ not in self.doubted]
-            self.doubted.update(new)
-            self._to_verify.extend(new)
-            if self._to_sample is None:
-                self._to_sample = deque(self.store.index.segments.copy().values())
+    def doubt(self, segment: Segment | None, keys: Sequence[bytes] = ()) -> None:
+        self.checker.doubt(segment, keys)
         self._has_news.set()
 
     def finish(self) -> None:
@@ -123,102 +115,105 @@ class Writer:
         self._has_news.set()
 
     def run(self, staging: Staging) -> None:
-        lock = None
         try:
-            if (lock := self._claim()) is not None:
-                self.store.open()
-                self.has_started.set()
-                self._work(staging, lock)
+            self._work(staging)
         except NewerFormat as error:
             logger.warning(
                 "the disk is off: %s %s; upgrade umbp, or set another disk_path",
                 self._share.folder.path,
                 error,
             )
-        except (OSError, BackendError) as error:
+        except BackendError as error:
             logger.warning("the disk is off: %s", error)
         finally:
             self.is_off = True
             self.begun_s = math.inf
             self.has_started.set()
-            if lock is not None:
-                os.close(lock)
+            if self._folder_lock is not None:
+                os.close(self._folder_lock)
 
-    def _claim(self) -> int | None:
-        """Locks the folder when no other engine uses it. Returns None if ``finish`` came first."""
-        share = self._share
-        while True:
-            try:
-                return share.folder.claim(share.dp_index, share.rank, share.rank_count)
-            except BlockingIOError:
-                if not self.has_started.is_set():
-                    logger.warning(
-                        "another engine uses option disk_path; this one uses host memory until the "
-                        "other has ended; give each engine its own disk_path"
-                    )
-                    self.has_started.set()
-            if self._is_closing.wait(RETRY_S):
-                return None
-
-    def _work(self, staging: Staging, lock: int) -> None:
-        while not self.is_off:
+    def _work(self, staging: Staging) -> None:
+        attempts = _ATTEMPTS
+        while not self.is_off and attempts:
             self._has_news.clear()
             is_closing = self._is_closing.is_set()
-            self._note_progress()
-            if not os.fstat(lock).st_nlink:
-                raise BackendError(f"{self._share.folder.path} was deleted")
-            # Only as many as are there now, so that touches cannot keep all writes waiting.
-            for _ in range(len(self._touches)):
-                self.store.touch(map(id_of, self._touches.popleft()))
-                self._note_progress()
-            if self._maintain():
+            try:
+                due_s = self._step(staging, is_closing) if self._is_open else self._open()
+            except OSError as error:
+                self.begun_s = math.inf
+                self.errors.note(error)
+                self.has_started.set()
+                attempts -= is_closing
+                self._backoff.fail()
+                self._is_closing.wait(self._backoff.due_s - time.monotonic())
                 continue
             self.begun_s = math.inf
-            pause_s = 0.0 if is_closing else self._next_write_s - time.monotonic()
-            if self._chains and pause_s <= 0:
-                before = self.written_bytes
-                self._write_next(staging)
-                if self.written_bytes > before:  # Skipping must be quick, or it never catches up.
-                    self._let_reads_end()
-            elif is_closing:
-                return
-            else:
-                self._has_news.wait(pause_s if self._chains else None)
+            if (pause_s := due_s - time.monotonic()) > 0:
+                if is_closing:
+                    return
+                self._has_news.wait(None if pause_s == math.inf else pause_s)
 
-    def _maintain(self) -> bool:
-        """Does one piece of the work that goes before writes. Returns whether there was any."""
-        if self._ended_epochs:
+    def _open(self) -> float:
+        """Reads the folder unless another engine uses it. Returns when to go on."""
+        share = self._share
+        try:
+            if self._folder_lock is None:
+                self._folder_lock = share.folder.claim(share.dp_index, share.rank, share.rank_count)
+        except BlockingIOError:
+            if not self.has_started.is_set():
+                logger.warning(
+                    "another engine uses option disk_path; this one uses host memory until the "
+                    "other has ended; give each engine its own disk_path"
+                )
+                self.has_started.set()
+            return math.inf if self._is_closing.wait(RETRY_S) else 0.0
+        self.store.open()
+        self._is_open = True
+        self.has_started.set()
+        return 0.0
+
+    def _step(self, staging: Staging, is_closing: bool) -> float:
+        """Does the most urgent piece of work. Returns when to go on, unless there is news."""
+        assert self._folder_lock is not None
+        self._note_progress()
+        if not os.fstat(self._folder_lock).st_nlink:
+            raise BackendError(f"{self._share.folder.path} was deleted")
+        # Only as many as are there now, so that touches cannot keep all writes waiting.
+        for _ in range(len(self._touches)):
+            self.store.touch(map(id_of, self._touches.popleft()))
+            self._note_progress()
+        if self.checker.due_s <= time.monotonic():
+            self.checker.check()
+        elif self._ended_epochs:
             # If only this engine has left the epoch, the next engine still needs its objects.
-            if (epoch := self._ended_epochs.popleft()) != saved_epoch(self._share.folder):
+            if (epoch := self._ended_epochs[0]) != saved_epoch(self._share.folder):
                 self.store.drop_epoch(epoch)
-        elif self._to_verify:
-            self.store.verify(id_ := self._to_verify.popleft())
-            self.doubted.discard(id_)
-        elif self._to_sample:
-            segment = self._to_sample.popleft()
-            slots = segment.used_slots()
-            if slots and not self.store.verify(segment.ids.item(slots[-1])):
-                self.doubt(segment)
+            self._ended_epochs.popleft()
+        elif self._chains and (is_closing or self._next_write_s <= time.monotonic()):
+            before = self.written_bytes
+            self._write_next(staging)
+            if self.written_bytes > before:  # Skipping must be quick, or it never catches up.
+                self._let_reads_end()
         else:
-            return False
-        return True
+            return min(self.checker.due_s, self._next_write_s if self._chains else math.inf)
+        return 0.0
 
     def _write_next(self, staging: Staging) -> None:
         """Writes the beginning of the oldest chain, as much as one call takes."""
-        chain = self._chains.popleft()
-        for attempt in range(1, _ATTEMPTS + 1):
-            step = objects_per_call(chain.object_bytes, self.store.segment_bytes)
-            present = self._has(chain.keys[:step])
-            first = [*present, False].index(False)
-            end = [*present, True].index(True, first)
-            try:
-                done = first + self._write(chain.cut(slice(first, end)), staging)
-                break
-            except OSError as error:
-                done = first
-                self._note_failure(error, (end - first) * Shape.of(chain.object_bytes).disk_bytes)
-                if attempt == _ATTEMPTS:
-                    self._next_write_s = self._full_until_s = time.monotonic() + RETRY_S
+        chain = self._chains[0]
+        step = objects_per_call(chain.object_bytes, self.store.segment_bytes)
+        present = self._has(chain.keys[:step])
+        first = [*present, False].index(False)
+        end = [*present, True].index(True, first)
+        try:
+            done = first + self._write(chain.cut(slice(first, end)), staging)
+        except OSError as error:
+            if error.errno in FULL:
+                advice = "if this lasts, umbp evicts older KV; lower option disk_capacity_bytes"
+                self.errors.note(error, advice)
+                self._space.note_full((end - first) * Shape.of(chain.object_bytes).disk_bytes)
+            raise
+        self._chains.popleft()
         rest = chain.cut(slice(done, None))
         if done < end:
             self._skip(rest)
@@ -237,8 +232,7 @@ class Writer:
             if not count:
                 return 0
             begun_s = self.begun_s = time.monotonic()
-            if begun_s > self._full_until_s:
-                self.store.capacity_bytes = self._share.capacity_bytes
+            self._space.before_write()
             # A job may name an object twice.
             offsets = dict(zip(chain.keys[:count], pinned.offsets[0].tolist(), strict=False))
             objects = staging.collect(list(offsets.values()), chain.object_bytes)
@@ -247,22 +241,9 @@ class Writer:
             self._host.complete_load(pinned.ticket, is_use=False)
         self.written_bytes += written * chain.object_bytes
         self._next_write_s = begun_s + written * chain.object_bytes / self._share.write_bytes_per_s
-        if begun_s > self._full_until_s + _FULL_FOR_S:
-            self._has_failed = False
+        self._space.note_written()
+        self._backoff.reset()
         return count if written == len(offsets) else written
-
-    def _note_failure(self, error: OSError, call_bytes: int) -> None:
-        """Logs the first of a series of errors. On a full volume, lowers the capacity."""
-        is_full = error.errno in FULL
-        if not self._has_failed:
-            advice = "; umbp evicts older ones; lower option disk_capacity_bytes" if is_full else ""
-            logger.warning("objects cannot be written to disk: %s%s", error, advice)
-        self._has_failed = True
-        if is_full:
-            # Below what is in use: a copy-on-write file system needs space even to overwrite.
-            self.store.capacity_bytes = max(self.store.used_bytes - call_bytes, 2 * call_bytes)
-            self.store.capacity_bytes = min(self.store.capacity_bytes, self._share.capacity_bytes)
-            self._full_until_s = time.monotonic() + _FULL_FOR_S
 
     def _skip(self, chain: Chain) -> None:
         missing_count = self._has(chain.keys).count(False)

@@ -156,6 +156,7 @@ def test_on_a_full_volume_old_prompts_make_room(tmp_path, monkeypatch, caplog, c
         return write(file, buffers, offset)
 
     monkeypatch.setattr(os, "pwritev", copy_on_write)
+    monkeypatch.setattr("umbp.backends.cache.disk.space._FULL_AFTER_S", 0.05)
     with DiskRig(tmp_path, disk) as rig:
         for number in range(20):
             rig.write(prompt(number))

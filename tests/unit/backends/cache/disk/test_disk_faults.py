@@ -240,9 +240,9 @@ def test_a_full_disk_costs_misses(
             rig.kv.fill(BIG, 0, number)
             rig.store_done({b"key-%d" % number: 0})
         until(lambda: os.strerror(code) in caplog.text)
-        until(lambda: tier(rig).counts()["objects_not_written"] == 4)
         assert require_intact(rig, range(4)) == 4  # In host memory.
         fails[0] = False
+        until(lambda: all(tier(rig).contains([b"key-%d" % number for number in (0, 1, 2, 3, 20)])))
         store(rig, range(100, 104))
     assert caplog.text.count(os.strerror(code)) == 1
 

@@ -1,0 +1,82 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Reads again what could not be read, to tell damage from an error that passes."""
+
+import math
+import threading
+from collections import deque
+from collections.abc import Sequence
+
+from umbp.backends.cache.disk.formats import id_of
+from umbp.backends.cache.disk.retries import Backoff, ErrorLog
+from umbp.backends.cache.disk.segments import Segment
+from umbp.backends.cache.disk.store import SegmentStore
+
+
+class Checker:
+    """Any thread may call ``doubt``. The thread that owns the store calls ``check``.
+
+    Attributes:
+        doubted: Ids of objects that count as missing until they have been read.
+    """
+
+    def __init__(self, store: SegmentStore, errors: ErrorLog) -> None:
+        self.doubted: set[int] = set()
+        self._store = store
+        self._errors = errors
+        self._to_verify: deque[int] = deque()
+        self._to_sample: deque[Segment] | None = None
+        self._backoff = Backoff()
+        self._lock = threading.Lock()
+
+    @property
+    def due_s(self) -> float:
+        """When to call ``check``."""
+        has_work = self._to_verify or self._to_sample or self._store.unread
+        return self._backoff.due_s if has_work else math.inf
+
+    def doubt(self, damaged: Segment | None, keys: Sequence[bytes] = ()) -> None:
+        """Hides these objects, and those of a damaged segment.
+
+        Damage seldom comes alone, so the first time, one object of every other segment is read.
+        """
+        ids = dict.fromkeys([*map(id_of, keys), *(damaged.ids.tolist() if damaged else ())])
+        with self._lock:
+            new = [id_ for id_ in ids if id_ and id_ not in self.doubted]
+            self.doubted.update(new)
+            self._to_verify.extendleft(reversed(new))
+            if damaged and self._to_sample is None:
+                self._to_sample = deque(self._store.index.segments.copy().values())
+        self._backoff.reset()
+
+    def check(self) -> None:
+        """Does one piece of each kind of work, so that a lasting error stops no other kind."""
+        has_advanced = False
+        for work, step in (
+            (self._store.unread, self._store.open_next),
+            (self._to_verify, self._verify),
+            (self._to_sample, self._sample),
+        ):
+            try:
+                if work:
+                    step()
+                    has_advanced = True
+            except OSError as error:
+                self._errors.note(error)
+        if not has_advanced:
+            self._backoff.fail()
+
+    def _verify(self) -> None:
+        id_ = self._to_verify.popleft()
+        try:
+            self._store.verify(id_)
+        except OSError:
+            self._to_verify.append(id_)
+            raise
+        self.doubted.discard(id_)
+
+    def _sample(self) -> None:
+        assert self._to_sample
+        segment = self._to_sample.popleft()
+        slots = segment.used_slots()
+        if slots and not self._store.verify(segment.ids.item(slots[-1])):
+            self.doubt(segment)

@@ -1,0 +1,45 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Says when to use a disk again after an error, and logs one line for a series of errors."""
+
+import logging
+import math
+import time
+from typing import Final
+
+logger = logging.getLogger(__name__)
+
+_PAUSE_MIN_S: Final = 0.01
+_QUIET_S: Final = 120.0
+"""A series of errors ends after this long without one."""
+
+
+class Backoff:
+    """Pauses for a quarter of the time since an error began. ``due_s`` is the end of the pause."""
+
+    def __init__(self, pause_max_s: float = _QUIET_S / 2) -> None:
+        self._pause_max_s = pause_max_s
+        self.reset()
+
+    def reset(self) -> None:
+        self.due_s = 0.0
+        self._since_s = math.inf
+
+    def fail(self) -> None:
+        now_s = time.monotonic()
+        self._since_s = min(self._since_s, now_s)
+        self.due_s = now_s + min(max(_PAUSE_MIN_S, (now_s - self._since_s) / 4), self._pause_max_s)
+
+
+class ErrorLog:
+    """Logs the first error of each kind in a series."""
+
+    def __init__(self) -> None:
+        self._last_s: dict[int | None, float] = {}
+
+    def note(
+        self, error: OSError, advice: str = "umbp keeps its files, and tries again later"
+    ) -> None:
+        now_s = time.monotonic()
+        last_s, self._last_s[error.errno] = self._last_s.get(error.errno, -math.inf), now_s
+        if now_s - last_s > _QUIET_S:
+            logger.warning("the disk has failed: %s; %s", error, advice)

@@ -1,0 +1,50 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Lowers the capacity of a disk whose volume stays full."""
+
+import math
+import time
+from typing import Final
+
+from umbp.backends.cache.disk.store import SegmentStore
+
+_FULL_AFTER_S: Final = 10.0
+"""A volume that is full for less time than this costs no object."""
+
+_FULL_FOR_S: Final = 60.0
+"""After the volume was full, the files do not try to grow for this long."""
+
+_CUTS_MAX: Final = 3
+"""If this many cuts in a row let no write succeed, something else takes the space."""
+
+
+class Space:
+    """Sets the capacity of a store. ``capacity_bytes`` is what the options allow."""
+
+    def __init__(self, store: SegmentStore) -> None:
+        self.capacity_bytes = store.capacity_bytes
+        self._store = store
+        self._full_since_s = math.inf
+        self._cut_s = -math.inf
+        self._cut_count = 0
+
+    def before_write(self) -> None:
+        if time.monotonic() > self._cut_s + _FULL_FOR_S:
+            self._store.capacity_bytes = self.capacity_bytes
+            self._store.is_volume_full = False
+
+    def note_written(self) -> None:
+        self._cut_count = 0
+        if time.monotonic() > self._cut_s + 2 * _FULL_FOR_S:
+            self._full_since_s = math.inf
+
+    def note_full(self, call_bytes: int) -> None:
+        """Notes that the volume has refused a write of this size."""
+        store, now_s = self._store, time.monotonic()
+        self._full_since_s = min(self._full_since_s, now_s)
+        if now_s >= self._full_since_s + _FULL_AFTER_S and self._cut_count < _CUTS_MAX:
+            # Below what is in use: a copy-on-write file system needs space even to overwrite.
+            lower_bytes = max(store.used_bytes - call_bytes, 2 * call_bytes)
+            store.capacity_bytes = min(lower_bytes, self.capacity_bytes)
+            store.is_volume_full = True
+            self._cut_s = now_s
+            self._cut_count += 1
