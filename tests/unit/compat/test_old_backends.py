@@ -45,8 +45,8 @@ def test_an_old_example_is_used_by_name_and_passes_its_own_tests(release, name, 
 
 
 @pytest.fixture
-def server(tmp_path_factory):
-    started = SHARED.Server(tmp_path_factory.mktemp("old"))
+def server(request, tmp_path_factory):
+    started = getattr(request, "param", SHARED).Server(tmp_path_factory.mktemp("old"))
     yield started
     started.kill()
 
@@ -55,6 +55,11 @@ def test_the_old_example_with_a_server_passes_the_kit(server):
     conformance.check_worker_pool(server.open_pool)
     conformance.check_lookup_client(server.harness())
     conformance.check_other_side(server.harness())
+
+
+@pytest.mark.parametrize("server", [old_module("0.2.0/shared_dict.py")], indirect=True)
+def test_an_example_of_api_2_with_a_server_passes_the_kit(server):
+    conformance.check_backend(server.harness())
 
 
 @pytest.mark.parametrize(("bases", "api"), [((), 1), ((), 2), ((base.SharedBackend,), 1)])
