@@ -6,6 +6,7 @@ importing vLLM takes longer than starting a tiny model, one process imports it, 
 forked from that one (``multiprocessing``'s fork server). Their output goes to files.
 """
 
+import gc
 import multiprocessing
 import os
 import signal
@@ -21,6 +22,8 @@ from engine import ENVIRONMENT, Engine, EngineSettings
 from fork_server import start_fork_server
 
 _PRELOADED: Final = [
+    "compressed_tensors",
+    "openai.types.responses",
     "vllm",
     "vllm.v1.core.sched.scheduler",
     "vllm.v1.engine.core",
@@ -243,6 +246,9 @@ def _start_fork_server(environment: Mapping[str, str]) -> None:
 
 def _serve(connection: Connection, log_path: Path) -> None:
     """Answers calls until the other side closes the connection. This is the process's main."""
+    # vLLM collects garbage several times at its start. Looking through the preloaded modules would
+    # take half of the start's time.
+    gc.freeze()
     _print_to(log_path)
     engine: Engine | None = None
     while True:
