@@ -220,6 +220,11 @@ class LazyStores:
             for block_hash in block_hashes:
                 self._noted.pop(make_block_hash_with_group_id(block_hash, group.index), None)
 
+    def take_notes(self) -> tuple[LeasePart, ...]:
+        """Forgets and returns all noted blocks."""
+        self._follow_epoch()
+        return self._parts(list(self._noted.items()))
+
     def due(self, reserved_blocks: int) -> ReuseNeared | None:
         """Returns the blocks to store now, because the next steps may reuse them.
 

@@ -5,14 +5,13 @@ docs/eviction.md explains the refreshes of a request, and the exclusive mode.
 """
 
 import itertools
-import logging
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, Final
 
 import attrs
-import numpy as np
 
 from umbp.backends.base import PrefixUse
+from umbp.connector.exclusive import ExclusiveMode
 from umbp.connector.groups import GroupRules
 from umbp.connector.lazy import LazyStores
 from umbp.connector.metadata import HashRange, RankLoss, RefreshPlan
@@ -25,9 +24,6 @@ from umbp.fsm import (
     RequestContext,
     TransferLease,
 )
-from umbp.reuse import ReuseModel
-
-logger = logging.getLogger(__name__)
 
 _HELD_MAX: Final = 64
 """The pool keeps the prefixes of at most this many waiting requests, the oldest ones."""
@@ -79,8 +75,8 @@ class Prefixes:
         self._lazy = lazy
         self._clock = clock
         self._epoch = core.epoch
-        blocks, per_unit = block_pool.num_gpu_blocks, core.limits.blocks_per_unit
-        self._model = ReuseModel(blocks / per_unit, pool_blocks / per_unit if lazy else 0)
+        per_unit = core.limits.blocks_per_unit
+        self._mode = ExclusiveMode(rules, block_pool, lazy, pool_blocks, per_unit)
         self.is_exclusive = False
         self._full = [group for group in rules.groups if group.is_full]
         self._plans: list[RefreshPlan] = []
@@ -89,9 +85,6 @@ class Prefixes:
         self._admitted: dict[RequestContext, _Admitted] = {}
         self._checks: dict[int, _Check] = {}
         self._new_checks: list[_Check] = []
-        # For each block of KV memory: its priority, and the index of its hash in its prompt.
-        self._priorities = np.full(blocks, np.nan)
-        self._places = np.zeros(blocks, dtype=np.int64)
 
     # ------------------------------------------------------------ the life of a request
 
@@ -122,12 +115,10 @@ class Prefixes:
         # A request with a synchronous load may end before the core hears of the load's end.
         admitted = self._admitted.setdefault(context, _Admitted(context.planned_tokens))
         hashes = request.block_hashes
-        prompt = hashes[: request.num_prompt_tokens // self._rules.hash_tokens]
-        admitted.priority = self._model.observe(prompt, len(hashes) - len(prompt))
+        admitted.priority = self._mode.observe(hashes, request.num_prompt_tokens, table)
         self._choose_mode()
         admitted.is_spare = self._promise(context, table)
-        if self._lazy is not None and self._lazy.has_notes:
-            self._rank_blocks(table, context.local_tokens, admitted.priority)
+        self._mode.rank_blocks(table, context.local_tokens, admitted.priority)
 
     def refresh(self, command: RefreshPrefix) -> None:
         """Carries out a command of the core."""
@@ -148,12 +139,12 @@ class Prefixes:
         while self._new_checks:
             self._skip_open_stores(self._new_checks.pop())
         plans, self._plans = self._plans, []
-        return plans
+        return plans + self._mode.take_plans()
 
     def _start(self, context: RequestContext) -> None:
         self._admitted[context] = admitted = _Admitted(context.planned_tokens)
         self._release(context.request_id)
-        if self.is_exclusive:
+        if self.is_exclusive or context.planned_tokens:
             self._choose_mode()
         if self.is_exclusive and context.planned_tokens:
             blocks = self._rules.blocks_of(context.request_id)
@@ -200,7 +191,7 @@ class Prefixes:
             outdated.clear()
         # Plans without keys end a hold.
         self._plans = [plan for plan in self._plans if not plan.ranges]
-        self._model.reset()
+        self._mode.reset()
         self._choose_mode()
 
     # ------------------------------------------------------------ blocks that the pool has lost
@@ -278,23 +269,7 @@ class Prefixes:
     # ------------------------------------------------------------ the exclusive mode
 
     def _choose_mode(self) -> None:
-        if self._lazy is None:
-            return
-        # Until KV memory fills up, copies only insure against a reset of vLLM's cache.
-        is_exclusive = (
-            self._model.is_exclusive
-            and 2 * len(self._pool.cached_block_hash_to_block) > self._pool.num_gpu_blocks
-        )
-        if is_exclusive != self.is_exclusive:
-            logger.info(
-                "the pool is small for this traffic, so it now evicts copies of GPU blocks first"
-                if is_exclusive
-                else "the pool keeps copies of GPU blocks again"
-            )
-        self.is_exclusive = is_exclusive
-        self._lazy.is_pool_short = (
-            is_exclusive and self._model.is_too_small and self._rules.is_simple
-        )
+        self.is_exclusive = self._mode.choose()
 
     def _promise(self, context: RequestContext, table: Sequence[Sequence[int]]) -> bool:
         """Arranges to store a request's blocks before vLLM reuses them. Returns whether it has."""
@@ -310,17 +285,6 @@ class Prefixes:
         ranges = [self._rules.block_ends(group, context.planned_tokens) for group in self._full]
         self._plan(context.source, PrefixUse.SPARE, ranges)
 
-    def _rank_blocks(
-        self, table: Sequence[Sequence[int]], shared_tokens: int, priority: float
-    ) -> None:
-        for group in self._full:
-            ids = np.array(table[group.index], dtype=np.int64)
-            self._priorities[ids[shared_tokens // group.block_tokens :]] = priority
-            # A shared block must stay for as long as any block after it.
-            self._priorities[ids] = np.fmax(self._priorities[ids], priority)
-            step = group.block_tokens // self._rules.hash_tokens
-            self._places[ids] = np.arange(1, len(ids) + 1) * step - 1
-
     def offloaded(self, lease: TransferLease) -> None:
         """Gives free blocks that were just stored the priority of their last request."""
         self._follow_epoch()
@@ -328,16 +292,9 @@ class Prefixes:
             return
         wanted: dict[str, Any] = {}
         for part in lease.parts:
-            ids = list(part.block_ids)
-            priorities = np.nan_to_num(self._priorities[ids], nan=self._model.now)
-            self._priorities[ids] = np.nan
-            cuts = [0, *(np.flatnonzero(np.diff(priorities)) + 1).tolist(), len(ids)]
-            for begin, end in itertools.pairwise(cuts):
-                hashes = part.block_hashes[begin:end][::-1]
-                ranges = [(part.group_index, 0, len(hashes), 1)]
-                self._plans.append(RefreshPlan.of("", PrefixUse.IDLE, hashes, ranges))
-                self._plans[-1].priority = float(priorities[begin])
-                wanted.update(self._waiting_for(hashes[0], int(self._places[ids[end - 1]])))
+            for plan, first_hash, place in self._mode.refreshes(part):
+                self._plans.append(plan)
+                wanted.update(self._waiting_for(first_hash, place))
         for request in itertools.islice(wanted.values(), _HOLDS_PER_STEP):
             self._hold(request)
 

@@ -1,0 +1,178 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Decides when the pool is exclusive, and keeps the priorities of blocks whose store is deferred.
+
+``umbp.reuse`` judges the traffic. This module adds what only the engine knows: whether vLLM has had
+to evict a block, and whether its cache was reset. docs/eviction.md gives the rules.
+"""
+
+import itertools
+import logging
+from collections.abc import Callable, Iterator, Sequence
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+from umbp.backends.base import PrefixUse
+from umbp.connector.groups import GroupRules
+from umbp.connector.lazy import LazyStores
+from umbp.connector.metadata import RefreshPlan
+from umbp.fsm import LeasePart
+from umbp.reuse import ReuseModel
+
+if TYPE_CHECKING:
+    from vllm.v1.core.block_pool import BlockPool
+
+logger = logging.getLogger(__name__)
+
+
+class _GpuWatch:
+    """Watches vLLM's prefix cache, which tells a connector of neither evictions nor resets."""
+
+    def __init__(self, block_pool: "BlockPool", on_reset: Callable[[], None]) -> None:
+        self._pool = block_pool
+        # The hash of each request's last cached block, by block id. vLLM evicts these first.
+        self._ends: dict[int, bytes] = {}
+        self._has_evicted = False
+        reset = block_pool.reset_prefix_cache
+
+        def watched_reset(*arguments: Any, **keywords: Any) -> bool:
+            is_done: bool = reset(*arguments, **keywords)
+            if is_done:
+                self._ends.clear()
+                self._has_evicted = False
+                on_reset()
+            return is_done
+
+        block_pool.reset_prefix_cache = watched_reset
+
+    def note(self, table: Sequence[Sequence[int]]) -> None:
+        """Notes the blocks of a request that ends."""
+        for row in table:
+            for block_id in reversed(row):
+                if (key := self._pool.blocks[block_id].block_hash) is not None:
+                    self._ends.setdefault(block_id, key)
+                    break
+
+    def has_evicted(self) -> bool:
+        """Returns whether vLLM has evicted a block since its last reset."""
+        if self._ends:
+            # vLLM takes blocks without a hash first, so it evicts only when none is left.
+            first = next(self._pool.free_block_queue.iter_blocks_after(None), None)
+            if (first is None or first.block_hash is not None) and any(
+                self._pool.blocks[block_id].block_hash != key
+                for block_id, key in self._ends.items()
+            ):
+                self._has_evicted = True
+                self._ends.clear()
+        return self._has_evicted
+
+
+class ExclusiveMode:
+    """Chooses the mode. ``pool_blocks`` is the pool's capacity if it can be exclusive, else 0."""
+
+    def __init__(
+        self,
+        rules: GroupRules,
+        block_pool: "BlockPool",
+        lazy: LazyStores | None,
+        pool_blocks: int,
+        blocks_per_unit: int,
+    ) -> None:
+        self._rules = rules
+        self._pool = block_pool
+        self._lazy = lazy
+        blocks = block_pool.num_gpu_blocks
+        self._model = ReuseModel(blocks / blocks_per_unit, pool_blocks / blocks_per_unit)
+        is_able = lazy is not None and pool_blocks and block_pool.enable_caching
+        self._gpu = _GpuWatch(block_pool, self._on_gpu_reset) if is_able else None
+        self._is_on = self._has_spares = False
+        self._plans: list[RefreshPlan] = []
+        # For each block of KV memory: its priority, and the index of its hash in its prompt.
+        self._priorities = np.full(blocks, np.nan)
+        self._places = np.zeros(blocks, dtype=np.int64)
+
+    def observe(
+        self, hashes: Sequence[bytes], prompt_tokens: int, table: Sequence[Sequence[int]]
+    ) -> float:
+        """Notes a request that ends, and returns its priority."""
+        prompt = hashes[: prompt_tokens // self._rules.hash_tokens]
+        priority = self._model.observe(prompt, len(hashes) - len(prompt))
+        if self._gpu is None or self._gpu.has_evicted():
+            return priority
+        # Until vLLM evicts, the pool only insures against a reset, and stays plain LRU.
+        self._gpu.note(table)
+        return float(self._model.now)
+
+    def choose(self) -> bool:
+        """Returns whether the pool is exclusive. Call this when a request starts or ends."""
+        if self._gpu is not None:
+            self._switch(is_on=self._gpu.has_evicted() and self._model.is_exclusive)
+        return self._is_on
+
+    def reset(self) -> None:
+        """Forgets all prompts after the pool was emptied."""
+        self._model.reset()
+        self._plans.clear()
+        self._has_spares = False
+
+    def take_plans(self) -> list[RefreshPlan]:
+        """Returns the refreshes that go after all others of a step."""
+        plans, self._plans = self._plans, []
+        return plans
+
+    def rank_blocks(
+        self, table: Sequence[Sequence[int]], shared_tokens: int, priority: float
+    ) -> None:
+        """Keeps the priority of a request that ends, for the deferred stores of its blocks."""
+        if self._lazy is None or not self._lazy.has_notes:
+            return
+        for group in self._rules.groups:
+            if group.is_full:
+                ids = np.array(table[group.index], dtype=np.int64)
+                self._priorities[ids[shared_tokens // group.block_tokens :]] = priority
+                # A shared block must stay for as long as any block after it.
+                self._priorities[ids] = np.fmax(self._priorities[ids], priority)
+                step = group.block_tokens // self._rules.hash_tokens
+                self._places[ids] = np.arange(1, len(ids) + 1) * step - 1
+
+    def refreshes(self, part: LeasePart) -> Iterator[tuple[RefreshPlan, bytes, int]]:
+        """Gives blocks, in vLLM's order of eviction, the priority of their last request.
+
+        Yields each refresh with its first hash, and the index of that hash in its prompt.
+        """
+        ids = list(part.block_ids)
+        priorities = np.nan_to_num(self._priorities[ids], nan=self._model.now)
+        self._priorities[ids] = np.nan
+        cuts = [0, *(np.flatnonzero(np.diff(priorities)) + 1).tolist(), len(ids)]
+        for begin, end in itertools.pairwise(cuts):
+            hashes = part.block_hashes[begin:end][::-1]
+            ranges = [(part.group_index, 0, len(hashes), 1)]
+            plan = RefreshPlan.of("", PrefixUse.IDLE, hashes, ranges)
+            plan.priority = float(priorities[begin])
+            yield plan, hashes[0], int(self._places[ids[end - 1]])
+
+    def _switch(self, *, is_on: bool) -> None:
+        if is_on != self._is_on:
+            logger.info(
+                "the pool is small for this traffic, so it now evicts copies of GPU blocks first"
+                if is_on
+                else "the pool keeps copies of GPU blocks again"
+            )
+        self._is_on = is_on
+        self._has_spares |= is_on
+        if self._lazy is not None:
+            self._lazy.is_pool_short = is_on and self._model.is_too_small and self._rules.is_simple
+
+    def _on_gpu_reset(self) -> None:
+        self._switch(is_on=False)
+        if self._has_spares and self._lazy is not None:
+            # Spare copies that the pool still has are now the only ones.
+            for part in self._lazy.take_notes():
+                self._plans += (plan for plan, _, _ in self.refreshes(self._last_first(part)))
+        self._has_spares = False
+
+    def _last_first(self, part: LeasePart) -> LeasePart:
+        ids = np.array(part.block_ids)
+        order = np.lexsort((-self._places[ids], self._priorities[ids]))
+        hashes = [part.block_hashes[at] for at in order]
+        return LeasePart(part.group_index, hashes, ids[order].tolist())
