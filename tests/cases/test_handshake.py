@@ -4,6 +4,7 @@
 import contextlib
 import copy
 import pickle
+import sys
 import time
 from types import SimpleNamespace
 
@@ -13,7 +14,9 @@ from scheduler_rig import Engine
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorRole
 from vllm.v1.engine.core import EngineCore
 
-from umbp.backends.base import LookupPart, LookupQuestion, TransferJob, TransferPart
+from umbp.backends.base import LookupPart, LookupQuestion, SharedBackend, TransferJob, TransferPart
+from umbp.backends.lookup.pins import PinClient
+from umbp.backends.memory import MemoryBackend, MemoryOptions
 from umbp.connector import handshake, setup
 from umbp.connector.connector import UMBPConnector
 from umbp.errors import ConfigError
@@ -119,11 +122,20 @@ def test_the_scheduler_pins_only_if_every_rank_can(start_worker, tmp_path):
     assert handshake.accept(config, [worker.greeting, second])[0].addresses.pins == ()
 
 
-def test_torchrun_with_several_ranks_is_refused_before_the_model_loads(rig_folder, monkeypatch):
-    monkeypatch.setenv("VLLM_ENABLE_V1_MULTIPROCESSING", "0")  # vLLM would set it for good.
-    config = Engine(rig_folder).vllm_config()
-    config.parallel_config = type(config.parallel_config)(
-        tensor_parallel_size=2, distributed_executor_backend="external_launcher"
+class PinsOnAServer(SharedBackend):
+    options_type = MemoryOptions
+    open_worker = MemoryBackend.open_worker
+    open_lookup = None
+
+
+def test_a_shared_backend_may_offer_pins(start_worker, monkeypatch):
+    monkeypatch.setattr(UMBPConnector, "_find_backend", staticmethod(lambda _: PinsOnAServer))
+    monkeypatch.setattr(
+        sys.modules[setup.WorkerParts.__module__], "hooked_layers", lambda *_: ["layer"]
     )
-    with pytest.raises(ConfigError, match="each of 2 ranks a scheduler of its own"):
-        UMBPConnector.check_engine(config)
+    _, worker = start_worker(load_overlap=True)
+    store(worker, bytes(32))
+    config, identity = handshake.accept(worker._config, [worker.greeting])
+    assert (len(config.addresses.lookups), len(config.addresses.pins)) == (0, 1)
+    pins = PinClient(config.addresses.pins, identity.keyspace.namespace, 1000)
+    assert pins.pin(LookupQuestion(1, 0, (LookupPart(0, [bytes(32)]),)), 1)

@@ -173,6 +173,14 @@ class WorkerPool(_Contract, abc.ABC):
         """
         return None
 
+    def adopt_namespaces(self, own: bytes, earlier: Sequence[bytes]) -> None:
+        """Also serves, under keys that begin with ``own``, the objects of ``earlier`` namespaces.
+
+        umbp calls this at most once, before ``register``, with namespaces that
+        ``Backend.list_kv_on_disk`` has returned. New objects belong to ``own`` alone. Without this
+        method, the engine uses only the first of ``earlier``.
+        """
+
     def take_evictions(self) -> list[bytes]:
         """Returns keys evicted since the last call. The list may be incomplete."""
         return []
@@ -359,6 +367,11 @@ class Backend(_Contract, abc.ABC):
             getattr(cls.open_epoch, "__func__", None) is not vars(Backend)["open_epoch"].__func__
         )
         return has_epoch or not cls.pool_in_worker
+
+    @classmethod
+    def has_disk(cls, options: Any) -> bool:
+        """Returns whether ``close`` needs time to write. umbp warns if vLLM will give it none."""
+        return False
 
     @classmethod
     def list_kv_on_disk(cls, options: Any, dp_index: int) -> Sequence[StoredNamespace] | None:

@@ -21,7 +21,7 @@ def explain(
             metavar="FILE",
             exists=True,
             dir_okay=False,
-            help="Two files *.manifest.json, or one *.lookups.jsonl.",
+            help="Two files *.manifest.json, or *.lookups.jsonl, of which the newest counts.",
         ),
     ],
     last: Annotated[int, typer.Option(min=1, metavar="N", help="How many lookups to show.")] = 20,
@@ -39,9 +39,12 @@ def explain(
     for path in files:
         if path.read_bytes().startswith(_TRACE.encode()):
             raise ConfigError(f"{path} is a trace; show it with `umbp trace {path}`")
+    if all(path.name.endswith(".jsonl") for path in files):
+        newest = max(files, key=lambda path: path.stat().st_mtime_ns)
+        if len(files) > 1:
+            print(f"{newest} is the newest of {len(files)} logs", file=sys.stderr)
+        return _explain_lookups(newest, last, as_json=as_json)
     match files:
-        case [path] if path.name.endswith(".jsonl"):
-            return _explain_lookups(path, last, as_json=as_json)
         case [first, second]:
             return _explain_manifests(first, second, show_all=show_all, as_json=as_json)
     raise ConfigError("name two files *.manifest.json, or one *.lookups.jsonl")
@@ -58,6 +61,13 @@ def _explain_manifests(first: Path, second: Path, *, show_all: bool, as_json: bo
     if as_json:
         print(json.dumps([attrs.asdict(row) for row in shown], indent=2))
         return 1 if different else 0
+    formats = next((row for row in different if row.path == "format"), None)
+    if formats is not None and not show_all:
+        print(
+            f"the manifests have formats {formats.first} and {formats.second}: the engines share "
+            f"no KV; {formats.advice}"
+        )
+        return 1
     if shown:
         names = [
             str(one.get("instance", path.name)) for one, path in ((ours, first), (theirs, second))

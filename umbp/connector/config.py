@@ -100,8 +100,8 @@ class ConnectorOptions:
     )
     disk_adopt: bool = option(
         False,
-        help="Serve the KV that umbp 0.1 left in `disk_path`. That release did not record which "
-        "weights and settings computed it, so set this only if neither has changed.",
+        help="Also serve KV on disk for which an earlier umbp, such as 0.1, did not record all "
+        "weights and settings. Set this only if neither has changed.",
     )
     socket_dir: str = option(
         "",
@@ -166,19 +166,16 @@ def read_options(
         )
     if options.disk_adopt and not backend.is_lasting(backend_options):
         raise ConfigError(
-            "option disk_adopt is true, but there is no disk; set disk_path, or remove disk_adopt"
+            "option disk_adopt is true, but there is no disk; give the backend one, or remove "
+            "disk_adopt"
         )
     return options, backend, backend_options
 
 
-def refuse_options_beside_connectors(extra: Mapping[str, Any], backend: type[Backend]) -> None:
-    """Refuses umbp's options in the extra config of a ``MultiConnector``, which ignores them."""
+def options_beside_connectors(extra: Mapping[str, Any], backend: type[Backend]) -> list[str]:
+    """Returns umbp's options in the extra config of a ``MultiConnector``, which ignores them."""
     ours = attrs.fields_dict(ConnectorOptions) | attrs.fields_dict(backend.options_type)
-    for name in sorted(extra.keys() & ours.keys()):
-        raise ConfigError(
-            f'option {name} is beside "connectors", where it has no effect; move it into the '
-            "kv_connector_extra_config of UMBPConnector"
-        )
+    return sorted(extra.keys() & ours.keys())
 
 
 def kv_cache_access(

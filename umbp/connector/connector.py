@@ -332,10 +332,10 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
         assert self._worker_parts is not None
         worker, weights = calling_worker(), None
         if self._is_lasting and self._has_weights:
-            self._identity, weights = identify_worker(
+            identity, weights = identify_worker(
                 self._config, self.manifest, self._vllm_config, worker
             )
-            self._worker_parts.identify_as(self._identity)
+            self._identity = self._worker_parts.identify_as(identity)
         self.worker_side = self._worker_parts.register(kv_caches, self._kv_cache_config)
         self.greeting = self._worker_parts.greeting(self._identity)
         handshake.offer(self._config, self.greeting)

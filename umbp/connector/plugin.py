@@ -8,12 +8,16 @@ connector with this name, and use umbp's connector only if ``kv_connector_module
 import contextlib
 import copy
 import logging
-from typing import Any, Final
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Any, Final
 
 from umbp.connector.vllm_compat import check_each_engine_config
 from umbp.connector.vllm_compat.engine import is_killed_at_shutdown
 from umbp.connector.vllm_compat.running import around_each_load, on_each_worker
 from umbp.errors import UmbpError
+
+if TYPE_CHECKING:
+    from umbp.backends.base import Backend
 
 CONNECTOR: Final = "UMBPConnector"
 OLD_CONNECTOR: Final = "UMBPStoreConnector"
@@ -42,7 +46,9 @@ def _check_arguments(engine_args: Any) -> None:
             size,
             size,
         )
-    elif any(options.get("disk_path") for options in ours) and is_killed_at_shutdown(engine_args):
+    elif is_killed_at_shutdown(engine_args) and any(
+        backend.has_disk(options) for backend, options in _backends(ours)
+    ):
         logger.warning(
             "vLLM will kill this engine at shutdown, before umbp has written its last blocks to "
             "disk; set --shutdown-timeout 10, or longer if requests must finish"
@@ -86,9 +92,14 @@ def _check_configuration(vllm_config: Any, outer_extra: dict[str, Any] | None = 
         return
     config, role = connector.check_engine(vllm_config), transfer.kv_role
     if outer_extra:
-        from umbp.connector.config import refuse_options_beside_connectors
+        from umbp.connector.config import options_beside_connectors
 
-        refuse_options_beside_connectors(outer_extra, config.backend)
+        for name in options_beside_connectors(outer_extra, config.backend):
+            logger.warning(
+                'option %s is beside "connectors", where it has no effect; move it into the '
+                "kv_connector_extra_config of UMBPConnector",
+                name,
+            )
     if role != "kv_both" and not config.backend.is_lasting(config.backend_options):
         logger.warning('kv_role is %r, so umbp restores nothing; set "kv_role": "kv_both"', role)
 
@@ -107,17 +118,18 @@ def _watch_load(vllm_config: Any, model: Any) -> contextlib.AbstractContextManag
 
 def _has_lasting_pool(transfer: Any) -> bool:
     """Returns whether other engines may find KV that umbp stores, also in a ``MultiConnector``."""
-    return any(map(_is_lasting, _our_options(transfer)))
+    ours = _backends(_our_options(transfer))
+    return any(backend.is_lasting(options) for backend, options in ours)
 
 
-def _is_lasting(extra: dict[str, Any]) -> bool:
-    from umbp.connector.config import read_options
+def _backends(extras: list[dict[str, Any]]) -> Iterator[tuple["type[Backend]", Any]]:
+    """Yields the backend of each connector, and the backend's options."""
+    for extra in extras:
+        from umbp.connector.config import read_options  # Only engines with umbp pay for this.
 
-    try:
-        _, backend, options = read_options(extra)
-    except UmbpError:
-        return False  # These are options of vLLM's own connector, or umbp reports them later.
-    return backend.is_lasting(options)
+        # Wrong options are those of vLLM's own connector, or umbp reports them later.
+        with contextlib.suppress(UmbpError):
+            yield read_options(extra)[1:]
 
 
 def register_class(name: str, module: str) -> None:

@@ -17,6 +17,7 @@ from umbp.backends.base import (
 from umbp.backends.layered import SPAN_ALIGNMENT_BYTES
 from umbp.backends.lookup.pins import PinServer, PinTable
 from umbp.backends.lookup.server import LookupServer
+from umbp.compat.pools import implements
 from umbp.connector.config import ConnectorConfig, wants_kv_events
 from umbp.connector.handshake import Greeting
 from umbp.connector.hosts import this_host
@@ -57,9 +58,17 @@ class WorkerParts:
     disk_speed: DiskSpeedWatch | None = attrs.field(default=None, init=False)
     _identity_summary: str = attrs.field(default="", init=False)
 
-    def identify_as(self, identity: Identity) -> None:
-        """Replaces the keys that follow from the configuration. Call it before ``register``."""
+    def identify_as(self, identity: Identity) -> Identity:
+        """Replaces the keys that follow from the configuration. Call it before ``register``.
+
+        Returns the identity in use. A pool that cannot serve several namespaces keeps its old one.
+        """
+        if identity.earlier and implements(self._pool, "adopt_namespaces"):
+            self._pool.adopt_namespaces(identity.keyspace.namespace, identity.earlier)
+        elif identity.earlier:
+            identity = attrs.evolve(identity, keyspace=KeySpace(identity.earlier[0]))
         self._keyspace, self._identity_summary = identity.keyspace, identity.summary
+        return identity
 
     def register(self, kv_caches: Mapping[str, Any], kv_cache_config: Any) -> WorkerSide:
         """Registers KV memory with the backend. Some then answer the scheduler's lookups."""

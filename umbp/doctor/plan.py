@@ -10,7 +10,7 @@ import attrs
 
 from umbp.backends.base import Backend, HostSite
 from umbp.backends.lookup.sockets import private_directory_of
-from umbp.connector.config import ConnectorOptions, read_options, refuse_options_beside_connectors
+from umbp.connector.config import ConnectorOptions, read_options
 from umbp.connector.plugin import CONNECTOR, OLD_CONNECTOR
 from umbp.doctor.config_file import ConfigFile
 from umbp.errors import ConfigError, UmbpError, UsageError
@@ -129,8 +129,6 @@ def read_plan(
     checked, problem = None, ""
     try:
         checked = Checked(*read_options(raw))
-        if transfer is not None and transfer is not config:
-            refuse_options_beside_connectors(config[EXTRA], checked.backend)
         site = HostSite(rank_count=ranks, has_workers=False, load_async=checked.options.load_async)
         checked.backend.check_host(checked.backend_options, site)
     except UmbpError as error:

@@ -4,11 +4,12 @@
 from typing import Final
 
 from umbp.compat.options import RETIRED
+from umbp.connector.config import options_beside_connectors
 from umbp.connector.plugin import CONNECTOR
 from umbp.connector.vllm_compat import VLLM_DISTRIBUTIONS, has_own_umbp
 from umbp.doctor.finding import Finding, fail, ok, skip, warn
 from umbp.doctor.host import Host
-from umbp.doctor.plan import SEVERAL, EnginePlan
+from umbp.doctor.plan import EXTRA, SEVERAL, EnginePlan
 
 HASH_SEED: Final = "PYTHONHASHSEED"
 _RANDOM_SEEDED: Final = ("xxhash", "xxhash_cbor")
@@ -42,6 +43,10 @@ def options(_: Host, plan: EnginePlan) -> Finding:
     for name in sorted(RETIRED.keys() & plan.raw.keys()):
         if not hasattr(plan.works.backend_options, name):
             return warn(f"option {name} is no longer needed: {RETIRED[name]}", "delete it")
+    if plan.file.transfer.get("kv_connector") == SEVERAL:
+        for name in options_beside_connectors(plan.file.transfer[EXTRA], plan.works.backend):
+            advice = f"move it into the {EXTRA} of {CONNECTOR}"
+            return warn(f'option {name} is beside "connectors", where it has no effect', advice)
     shown = ", ".join(f"{name}={value!r}" for name, value in sorted(plan.raw.items()))
     return ok(shown or "defaults")
 

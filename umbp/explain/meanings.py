@@ -21,7 +21,10 @@ class Meaning:
 _SAME_VLLM: Final = "run the same vLLM, with the same options, on the same kind of device"
 
 MEANINGS: Final = {
-    "format": Meaning("umbp's format of keys and objects", "run the same version of umbp"),
+    "format": Meaning(
+        "umbp's format of keys and objects",
+        "run the same version of umbp, both with a disk or a shared pool",
+    ),
     "key_namespace": Meaning("umbp's option key_namespace", "give both the same key_namespace"),
     "vllm": Meaning("version of vLLM", "run the same version of vLLM"),
     "model": Meaning("the model", "serve the same model from equal files"),

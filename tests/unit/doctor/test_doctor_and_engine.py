@@ -87,13 +87,17 @@ BAD = [
     (disk("~/new", load_async=False), "load_async"),
     (several(umbp(report_dir="~/no/parent")), "report_dir"),
     (several(umbp() | {"backend": "memory"}), "backend"),
-    (several(umbp(), total_capacity_bytes="2GiB"), "total_capacity_bytes"),
 ]
 CASES = [
     *((transfer, {}, None) for transfer in GOOD),
     *((transfer, {}, cause) for transfer, cause in BAD),
     (disk("~/new"), {"prefix_caching_hash_algo": "xxhash"}, None),
     (umbp(), {"pipeline-parallel-size": 2}, "pipeline_parallel_size is 2"),
+    (
+        umbp(),
+        {"tensor-parallel-size": 2, "distributed-executor-backend": "external_launcher"},
+        "torchrun",
+    ),
     (umbp(), {"no-enable-prefix-caching": True}, "--enable-prefix-caching"),
     (umbp(), {"kv_role": "kv_both"}, "role"),
     (umbp(total_capacity_bytes="100KiB"), {"tensor-parallel-size": 2}, "holds no KV"),
@@ -172,6 +176,16 @@ def test_doctor_and_engine_agree(parser, home, capsys, transfer, flags, cause):
         with pytest.raises((SystemExit, ValueError, ImportError)) as refusal:
             configure()
         assert cause in str(refusal.value) + capsys.readouterr().err.partition("error: ")[2]
+
+
+def test_an_option_beside_connectors_only_warns(parser, home, capsys, caplog):
+    transfer, file = several(umbp(), total_capacity_bytes="2GiB"), home / "vllm.yaml"
+    settings = {"model": str(home), "skip-tokenizer-init": True, "kv-transfer-config": transfer}
+    file.write_text(yaml.safe_dump(settings))
+    assert main(["doctor", "--json", "--config", str(file)]) == 0
+    assert "option total_capacity_bytes is beside" in capsys.readouterr().out
+    EngineArgs.from_cli_args(parser.parse_args(["--config", str(file)])).create_engine_config()
+    assert "option total_capacity_bytes is beside" in caplog.text
 
 
 def test_the_doctor_knows_the_keys_of_this_vllm():

@@ -2,6 +2,7 @@
 """umbp explain: what it makes of the files that engines write."""
 
 import json
+import os
 from pathlib import Path
 from typing import Any
 
@@ -138,6 +139,22 @@ def test_lookups_say_what_was_missing(tmp_path: Path, capsys: pytest.CaptureFixt
     assert "2 of the last 4 lookups found something to load" in text
     assert "rank 1 is gone" in text
     assert [row["request_id"] for row in rows(capsys, 0, "--last", "1", path)] == ["d"]
+
+
+def test_the_newest_of_several_logs_counts(tmp_path, capsys):
+    paths = [tmp_path / f"{name}.lookups.jsonl" for name in "abc"]
+    for path, written_s in zip(paths, (1, 3, 2), strict=True):
+        path.write_text(json.dumps(lookup(path.name[0], 32)) + "\n")
+        os.utime(path, (written_s, written_s))
+    for named in (paths[:2], paths):
+        assert [row["request_id"] for row in rows(capsys, 0, *named)] == ["b"]
+
+
+def test_two_formats_are_one_line(tmp_path, capsys):
+    first, second = write(tmp_path / "a"), write(tmp_path / "b", format=2, weights={"norm": "1"})
+    assert main(["explain", str(first), str(second)]) == 1
+    (line,) = capsys.readouterr().out.splitlines()
+    assert "formats 1 and 2" in line
 
 
 def test_lookups_that_all_missed_have_status_1(tmp_path: Path) -> None:

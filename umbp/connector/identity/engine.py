@@ -19,7 +19,7 @@ import attrs
 from umbp.connector.config import ConnectorConfig
 from umbp.connector.identity import settings
 from umbp.connector.identity.fields import differences
-from umbp.connector.identity.stored import choose_namespace
+from umbp.connector.identity.stored import survey_disk
 from umbp.connector.identity.weights import Weights, read_weights
 from umbp.connector.namespace import digest, model_parts, weights_digest
 from umbp.connector.vllm_compat import running
@@ -36,11 +36,17 @@ _NUMBER: Final = re.compile(r"(?<=\.)\d+(?=\.)")
 
 @attrs.frozen
 class Identity:
-    """An engine's manifest and keys. ``summary`` is for the start line."""
+    """An engine's manifest and keys.
+
+    Attributes:
+        summary: For the start line.
+        earlier: Namespaces under which earlier releases have left this engine's KV on disk.
+    """
 
     manifest: dict[str, Any]
     keyspace: KeySpace
     summary: str = ""
+    earlier: tuple[bytes, ...] = ()
 
 
 def identify_configuration(configured: dict[str, Any]) -> Identity:
@@ -67,9 +73,10 @@ def identify_worker(
     # Elastic ranks start one after another, so they cannot exchange the fingerprints of experts.
     readable = {} if parallel.enable_elastic_ep else models
     weights = {name: read_weights(one, take_turns=take_turns) for name, one in readable.items()}
+    built_length = None if worker is None else running.built_length(worker)
     own = {
         "platform": settings.hardware(),
-        "settings": settings.settings(vllm_config),
+        "settings": settings.settings(vllm_config, built_length),
         "environment": settings.variables(),
         "attention": None if worker is None else running.attention_kernels(worker.model_runner),
         "media": settings.media(vllm_config.model_config),
@@ -82,12 +89,13 @@ def identify_worker(
     manifest = _manifest(configured, vllm_config, ranks)
     seconds = time.monotonic() - begun_s + sum(one.load_seconds or 0 for one in weights.values())
 
-    chosen = b"", ""
+    found: tuple[tuple[bytes, ...], str] = (), ""
     if worker is None or parallel.rank % config.rank_count == 0:
-        chosen = choose_namespace(config, manifest, configured, vllm_config)
-    namespace, on_disk = chosen if worker is None else running.gather(chosen)[0]
+        found = survey_disk(config, manifest, configured, vllm_config)
+    earlier, on_disk = found if worker is None else running.gather(found)[0]
+    namespace = digest(manifest)
     summary = f"; namespace {namespace.hex()[:12]} (fingerprint in {seconds:.2f} s){on_disk}"
-    return Identity(manifest, KeySpace(namespace), summary), weights
+    return Identity(manifest, KeySpace(namespace), summary, earlier), weights
 
 
 def _manifest(

@@ -1,6 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
 """Describes all that can change an engine's KV besides its weights: settings, code and platform."""
 
+import copy
 import dataclasses
 import enum
 import functools
@@ -39,9 +40,31 @@ _TEXT_MAX: Final = 2000
 """The manifest has only a digest of longer settings, such as lists of quantized layers."""
 
 
-def settings(vllm_config: Any) -> dict[str, Any]:
-    """Returns every field of vLLM's configuration that is not known to be harmless."""
-    described: dict[str, Any] = _describe(vllm_config, ())
+def settings(vllm_config: Any, built_length: int | None = None) -> dict[str, Any]:
+    """Returns every field of vLLM's configuration that is not known to be harmless.
+
+    The result depends neither on free memory nor on the order of a set. ``built_length`` is the
+    ``max_model_len`` with which vLLM has built the model, if it may have shortened it since.
+    """
+    # A quantization's lists of names are sets of layers. The weights show their effect.
+    replaced: dict[int, Any] = {
+        id(names): sorted(names)
+        for names in getattr(vllm_config.quant_config, "__dict__", {}).values()
+        if isinstance(names, list) and all(isinstance(name, str) for name in names)
+    }
+    if built_length is not None:
+        model = replaced[id(vllm_config.model_config)] = copy.copy(vllm_config.model_config)
+        model.max_model_len = built_length
+    return _settings(vllm_config, replaced)
+
+
+def earlier_settings(vllm_config: Any) -> dict[str, Any]:
+    """Returns the settings as umbp 0.2 has recorded them."""
+    return _settings(vllm_config, {})
+
+
+def _settings(vllm_config: Any, replaced: Mapping[int, Any]) -> dict[str, Any]:
+    described: dict[str, Any] = _describe(vllm_config, (), replaced)
     # vLLM appends to this list each time that it checks a configuration.
     operators = vllm_config.compilation_config.custom_ops
     described["compilation_config"]["custom_ops"] = sorted(set(operators))
@@ -56,8 +79,12 @@ def variables() -> dict[str, str]:
     return {name: os.environ[name] for name in names if not is_harmless_variable(name)}
 
 
-def _describe(value: Any, parents: tuple[int, ...]) -> Any:
-    """Converts any value to JSON's types, with the same result in every process."""
+def _describe(value: Any, parents: tuple[int, ...], replaced: Mapping[int, Any]) -> Any:
+    """Converts any value to JSON's types, with the same result in every process.
+
+    ``replaced`` has, by ``id``, what stands for an object wherever it occurs.
+    """
+    value = replaced.get(id(value), value)
     if isinstance(value, enum.Enum):
         return value.name
     if value is None or isinstance(value, bool | int):
@@ -68,7 +95,7 @@ def _describe(value: Any, parents: tuple[int, ...]) -> Any:
         return str(value)
     if id(value) in parents:
         return "..."
-    describe = functools.partial(_describe, parents=(*parents, id(value)))
+    describe = functools.partial(_describe, parents=(*parents, id(value)), replaced=replaced)
     if isinstance(value, Mapping):
         return _short({str(describe(key)): describe(one) for key, one in value.items()})
     if isinstance(value, list | tuple):

@@ -1,16 +1,22 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Compares an engine with the KV on its disk, and implements the option ``disk_adopt``."""
+"""Compares an engine with the KV on its disk, and finds what earlier releases have left for it.
+
+An engine stores only under the digest of its manifest. It also serves the namespaces that umbp 0.2
+gave the same engine. The option ``disk_adopt`` adds those whose manifest does not prove this.
+"""
 
 import copy
 import hashlib
 import logging
-from collections.abc import Sequence
+import re
+from collections.abc import Collection, Sequence
 from pathlib import Path
 from typing import Any, Final
 
 from umbp.backends.base import StoredNamespace
 from umbp.connector.config import ConnectorConfig
 from umbp.connector.identity.fields import differences
+from umbp.connector.identity.settings import earlier_settings
 from umbp.connector.namespace import digest, model_parts
 from umbp.options import format_size
 
@@ -19,66 +25,108 @@ logger = logging.getLogger(__name__)
 _FIELDS_SHOWN: Final = 3
 _VALUE_CHARACTERS: Final = 40
 
+_EARLIER_MAX: Final = 4
+"""Each earlier namespace makes the lookup of a missing block slower."""
+
+_RENAMED: Final = {"renamed": True}
+"""Marks today's manifest where it replaces one of umbp 0.2, which may have a fitted length."""
+
+_UNORDERED: Final = re.compile(
+    r"other_ranks|(other_ranks\.\d+\.)?settings\.quant_config\."
+    r"(modules_to_not_convert|modules_in_block_to_quantize)(\.\d+)?"
+)
+"""What umbp 0.2 has recorded in random order. The names of the weights say the same."""
+
 # umbp 0.1 has put these into the keys of existing disks, so they must never change.
 _SAMPLED_SUFFIXES: Final = (".safetensors", ".bin", ".pt", ".pth", ".gguf")
 _SAMPLE_BYTES: Final = 1 << 16
 _SAMPLES: Final = 8
 
 
-def choose_namespace(
+def survey_disk(
     config: ConnectorConfig, manifest: dict[str, Any], configured: dict[str, Any], vllm_config: Any
-) -> tuple[bytes, str]:
-    """Returns the engine's namespace, and what the start line says about the disk."""
-    namespace = digest(manifest)
+) -> tuple[tuple[bytes, ...], str]:
+    """Returns the earlier namespaces to serve, and what the start line says about the disk."""
     stored = config.backend.list_kv_on_disk(config.backend_options, config.dp_index)
     if stored is None:
-        return namespace, ""
-    if stored:
-        earlier = earlier_namespace(configured, vllm_config)
-        if _adopts(stored, earlier, manifest, is_wanted=config.options.disk_adopt):
-            namespace = earlier
+        return (), ""
+    own = digest(manifest)
+    others = sorted(
+        (one for one in stored if one.namespace != own), key=lambda one: -one.size_bytes
+    )
+    proven, unproven = _of_this_engine(others, manifest, configured, vllm_config)
+    _advise(unproven, is_adopted=config.options.disk_adopt)
+    # The label keeps an option that stays set from handing this KV to other weights later.
+    labels = {one.namespace: manifest for one in unproven if config.options.disk_adopt}
+    labels |= {one.namespace: manifest | _RENAMED for one in proven}
+    earlier = tuple(labels)[:_EARLIER_MAX]
     model = vllm_config.model_config
     name = model.model_weights or model.model
-    config.backend.label_kv_on_disk(config.backend_options, namespace, manifest, name)
-    return namespace, f"; {_usable(stored, namespace, manifest)}"
+    for namespace, label in (labels | {own: manifest}).items():
+        config.backend.label_kv_on_disk(config.backend_options, namespace, label, name)
+    return earlier, f"; {_usable(stored, {own, *earlier}, manifest)}"
 
 
-def _adopts(
-    stored: Sequence[StoredNamespace], earlier: bytes, manifest: dict[str, Any], *, is_wanted: bool
-) -> bool:
-    """Returns whether to use the keys of umbp 0.1, and logs why.
+def _of_this_engine(
+    stored: Sequence[StoredNamespace],
+    manifest: dict[str, Any],
+    configured: dict[str, Any],
+    vllm_config: Any,
+) -> tuple[list[StoredNamespace], list[StoredNamespace]]:
+    """Returns the KV that an equal engine has computed, and the KV for which this may be so."""
+    if not stored:
+        return [], []
+    of_0_1 = earlier_namespace(configured, vllm_config)
+    of_0_2 = manifest | {"settings": earlier_settings(vllm_config)}
+    proven, unproven = [], []
+    for one in stored:
+        label = one.manifest or {}
+        differing = [path for path in differences(of_0_2, label) if not _UNORDERED.fullmatch(path)]
+        # umbp 0.2 did not hash the files for a weight that stays there.
+        unhashed = manifest["weights"].keys() - label.get("weights", {}).keys()
+        excused = {f"weights.{name}" for name in unhashed if name.startswith("files of ")}
+        # KV that is not named after its manifest has only been adopted.
+        if label == manifest | _RENAMED or (not differing and digest(label) == one.namespace):
+            proven.append(one)
+        elif (
+            label == manifest
+            or excused.issuperset(differing)
+            or (not label and one.namespace == of_0_1)
+        ):
+            unproven.append(one)
+    return proven, unproven
 
-    The first engine that adopts KV leaves its manifest there. So an option that stays in a
-    configuration cannot hand this KV to other weights later.
-    """
-    found = [one for one in stored if one.namespace == earlier]
-    if not found or any(one.manifest not in (None, manifest) for one in found):
-        if is_wanted:
-            logger.info("option disk_adopt has no effect: umbp 0.1 left no KV for this engine")
-        return False
-    size = format_size(sum(one.size_bytes for one in found))
-    if is_wanted:
+
+def _advise(unproven: Sequence[StoredNamespace], *, is_adopted: bool) -> None:
+    size = format_size(sum(one.size_bytes for one in unproven))
+    if unproven and is_adopted:
         logger.warning(
-            "option disk_adopt is true: serving %s of KV from umbp 0.1, which did not record the "
-            "weights and settings that computed it",
+            "option disk_adopt is true: serving %s of KV from an earlier umbp, which did not "
+            "record all weights and settings that computed it",
             size,
         )
-    else:
+    elif unproven:
         logger.warning(
-            "%s of KV on disk is from umbp 0.1, which did not record the weights and settings that "
-            'computed it; if neither has changed, set "disk_adopt": true to serve it',
+            "%s of KV on disk is from an earlier umbp, which did not record all weights and "
+            'settings that computed it; if neither has changed, set "disk_adopt": true to serve '
+            "it, too",
             size,
         )
-    return is_wanted
+    elif is_adopted:
+        logger.info("option disk_adopt has no effect: no KV on disk needs it for this engine")
 
 
-def _usable(stored: Sequence[StoredNamespace], namespace: bytes, manifest: dict[str, Any]) -> str:
+def _usable(
+    stored: Sequence[StoredNamespace], served: Collection[bytes], manifest: dict[str, Any]
+) -> str:
     if not stored:
         return "no KV on disk yet"
     total = format_size(sum(one.size_bytes for one in stored))
-    if usable := sum(one.size_bytes for one in stored if one.namespace == namespace):
+    if usable := sum(one.size_bytes for one in stored if one.namespace in served):
         return f"can use {format_size(usable)} of {total} on disk"
-    others = [differences(manifest, one.manifest) for one in stored if one.manifest]
+    others = [
+        differences(manifest | _RENAMED, one.manifest | _RENAMED) for one in stored if one.manifest
+    ]
     nearest = min(others, key=len, default=None)
     if not nearest:
         return f"can use none of {total} on disk, which is from umbp 0.1 or has lost its manifest"

@@ -129,6 +129,9 @@ def _readable(tensors: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:
 
 
 def _holds(tensor: torch.Tensor | None, size: int) -> bool:
-    """Returns whether a tensor is large enough for a weight that had ``size`` bytes."""
+    """Returns whether a tensor is large enough for a weight that had ``size`` bytes.
+
+    A matrix that was created without rows stands for a weight that stays elsewhere, as in its file.
+    """
     held = 0 if tensor is None else min(tensor.nbytes, tensor.untyped_storage().nbytes())
-    return held * _SHRINK_MAX >= size
+    return held * _SHRINK_MAX >= max(size, 1)

@@ -6,6 +6,7 @@ import copy
 import functools
 import inspect
 import sys
+import weakref
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, Final, TypeVar
@@ -21,6 +22,7 @@ _WEIGHT_WRITERS: Final = (
     "update_weights",
     "finish_weight_update",
 )
+_built_lengths: Final["weakref.WeakKeyDictionary[Any, int]"] = weakref.WeakKeyDictionary()
 
 # ---------------------------------------------------------------- who calls the connector
 
@@ -104,6 +106,9 @@ def _wrap_workers(prepare: Callable[[Any], None]) -> None:
     @functools.wraps(create)
     def create_and_prepare(self: Any, *args: Any, **kwargs: Any) -> None:
         create(self, *args, **kwargs)
+        model = self.vllm_config.model_config
+        if getattr(model, "original_max_model_len", None) == -1:
+            _built_lengths[self] = model.max_model_len
         prepare(self.vllm_config)
 
     base.__init__ = create_and_prepare
@@ -172,6 +177,11 @@ def loaded_models(worker: Any) -> dict[str, Any]:
     get_draft = getattr(worker.model_runner, "get_draft_model", lambda: None)
     models = {"model": worker.get_model(), "draft_model": get_draft()}
     return {name: one for name, one in models.items() if isinstance(one, torch.nn.Module)}
+
+
+def built_length(worker: Any) -> int | None:
+    """Returns the ``max_model_len`` that a worker began with, if vLLM fits it to free memory."""
+    return _built_lengths.get(worker)
 
 
 def inner_tensors(tensor: Any, suffix: str = "") -> Iterator[tuple[str, Any]]:

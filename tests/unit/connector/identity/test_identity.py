@@ -13,12 +13,15 @@ from vllm import EngineArgs, ModelRegistry
 from vllm.config import CacheConfig, KVTransferConfig
 from vllm.model_executor.models.llama import LlamaForCausalLM
 from vllm.platforms import current_platform
+from vllm.v1.worker.worker_base import WorkerBase
 
+from umbp.connector import plugin
 from umbp.connector.config import ConnectorConfig
 from umbp.connector.identity import settings
 from umbp.connector.identity.engine import identify_worker
 from umbp.connector.identity.fields import differences, leaves
 from umbp.connector.namespace import manifest
+from umbp.connector.vllm_compat import running
 from umbp.errors import ConfigError
 from umbp.explain.meanings import MEANINGS, meaning_of
 from umbp.sim.cache_groups import Layer, cache_config
@@ -115,6 +118,25 @@ def test_settings_of_a_later_release_separate_engines(model, monkeypatch):
         "settings.cache_config.rotates_keys",
         "environment.VLLM_ROTATE_KEYS",
     }
+
+
+@pytest.mark.parametrize("count", [3, 300], ids=["listed", "digest"])
+def test_the_order_of_quantized_layers_does_not_count(model, count):
+    config, names = configure(model), [f"model.layers.{number}" for number in range(count)]
+    seen = []
+    for listed in (names, names[::-1], names[1:]):
+        config.quant_config = ns(layers_of_any_method=listed)
+        seen.append(settings.settings(config))
+    assert seen[0] == seen[1] != seen[2]
+
+
+def test_a_length_that_vllm_fits_to_free_memory_does_not_count(model):
+    running.on_each_worker(plugin._watch_loads)
+    config = configure(model, max_model_len=-1)
+    worker, before = WorkerBase(config, 0, 0, ""), settings.settings(config)
+    config.model_config.max_model_len = 96
+    assert settings.settings(config, running.built_length(worker)) == before
+    assert settings.earlier_settings(config)["model_config"]["max_model_len"] == 96
 
 
 def test_make_next_prints_the_settings_that_a_release_adds():

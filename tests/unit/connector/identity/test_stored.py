@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""What an engine says about the KV on its disk, and when it adopts the KV of umbp 0.1."""
+"""What an engine says about the KV on its disk, and which KV of earlier releases it serves."""
 
 import copy
 import random
@@ -8,7 +8,8 @@ from pathlib import Path
 import pytest
 
 from umbp.connector import vllm_compat
-from umbp.connector.identity.stored import choose_namespace, earlier_namespace
+from umbp.connector.identity import stored
+from umbp.connector.identity.stored import earlier_namespace, survey_disk
 from umbp.connector.namespace import digest, manifest
 
 from ..namespace_bench import engine, ns
@@ -16,7 +17,19 @@ from ..namespace_bench import engine, ns
 EARLIER = bytes.fromhex("748520dca8ea8fe53df0451393d0d552")
 """The namespace that umbp 0.1 computes for the fixture ``configs``."""
 
-OURS = {"dtype": "bfloat16", "weights": {"norm": "1"}}
+
+def described(length=4096, layers=("a", "b"), bits=4):
+    layers = layers if isinstance(layers, str) else list(layers)
+    settings = {
+        "model_config": {"max_model_len": length},
+        "quant_config": {"modules_to_not_convert": layers, "bits": bits},
+    }
+    return {"dtype": "bfloat16", "weights": {"norm": "1"}, "settings": settings}
+
+
+OURS = described()
+FITTED = described(length=100)
+"""How umbp 0.2 describes the same engine."""
 
 
 @pytest.fixture
@@ -24,6 +37,7 @@ def configs(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.delenv("PYTHONHASHSEED", raising=False)
     monkeypatch.setattr(vllm_compat, "release_text", lambda: "0.35")
+    monkeypatch.setattr(stored, "earlier_settings", lambda _: FITTED["settings"])
     vllm_config, kv_cache_config = engine()
     vllm_config.model_config.model_weights = ""
     draft = copy.copy(vllm_config.model_config)
@@ -54,31 +68,53 @@ class Disk:
 
     def start(self, described, configs, *, adopt=False):
         config = ns(backend=self, backend_options=None, dp_index=0, options=ns(disk_adopt=adopt))
-        return choose_namespace(config, described, *configs)
+        return survey_disk(config, described, *configs)
 
 
 def test_the_namespace_of_the_earlier_release_is_known(configs):
     assert earlier_namespace(*configs) == EARLIER
 
 
-def test_earlier_kv_is_served_only_with_the_option(configs, caplog):
-    disk = Disk({EARLIER: None})
-    assert disk.start(OURS, configs)[0] == digest(OURS)
+@pytest.mark.parametrize("label", [None, FITTED], ids=["untouched", "adopted by 0.2"])
+def test_kv_of_0_1_is_served_only_with_the_option_and_hides_none(configs, caplog, label):
+    disk = Disk({EARLIER: label})
+    assert disk.start(OURS, configs)[0] == ()
     (line,) = caplog.messages
     assert 'set "disk_adopt": true' in line
     for _ in range(2):
         assert disk.start(OURS, configs, adopt=True) == (
-            EARLIER,
-            "; can use 1 MiB of 2 MiB on disk",
+            (EARLIER,),
+            "; can use 2 MiB of 2 MiB on disk",
         )
-    assert disk.start(OURS, configs)[0] == digest(OURS)
+    assert disk.start(OURS, configs)[0] == ()
 
 
 def test_an_option_that_stays_set_serves_no_other_weights(configs):
-    disk, other = Disk({EARLIER: None}), OURS | {"weights": {"norm": "2"}}
-    disk.start(OURS, configs, adopt=True)
-    assert disk.start(other, configs, adopt=True)[0] == digest(other)
-    assert Disk({}).start(OURS, configs, adopt=True)[0] == digest(OURS)
+    disk, other = Disk({EARLIER: None, bytes(16): None}), OURS | {"weights": {"norm": "2"}}
+    assert disk.start(OURS, configs, adopt=True)[0] == (EARLIER,)
+    assert disk.start(other, configs, adopt=True)[0] == ()
+    assert Disk({}).start(OURS, configs, adopt=True)[0] == ()
+
+
+def test_kv_of_0_2_is_served_without_an_option_also_when_free_memory_changes(configs, monkeypatch):
+    same = [FITTED, described(100, ("b", "a")), described(100, "digest of a long list")]
+    disk = Disk({digest(one): one for one in same})
+    assert disk.start(OURS, configs)[0] == tuple(map(digest, same))
+    monkeypatch.setattr(stored, "earlier_settings", lambda _: described(99)["settings"])
+    assert disk.start(OURS, configs)[0] == tuple(map(digest, same))
+
+
+def test_kv_of_another_engine_of_0_2_is_never_served(configs):
+    others = [described(101), described(100, bits=8), FITTED | {"weights": {"norm": "2"}}]
+    assert Disk({digest(one): one for one in others}).start(OURS, configs, adopt=True)[0] == ()
+
+
+def test_kv_of_0_2_needs_the_option_if_a_weight_had_no_fingerprint(configs):
+    first, second = (OURS | {"weights": {"norm": "1", "files of model": one}} for one in "12")
+    disk = Disk({digest(FITTED): FITTED})
+    assert disk.start(first, configs)[0] == ()
+    assert disk.start(first, configs, adopt=True)[0] == (digest(FITTED),)
+    assert disk.start(second, configs, adopt=True)[0] == ()
 
 
 def test_the_start_line_names_the_field_of_the_nearest_engine(configs):

@@ -44,6 +44,14 @@ def test_a_weight_that_was_never_readable_is_reported(how):
     assert loaded(while_loading=HIDING[how]).unread == ["layer.weight"]
 
 
+def test_a_table_that_stays_in_its_file_is_reported():
+    model = nn.ModuleDict({"table": nn.Embedding(0, 64), "other": nn.Embedding(8, 64)})
+    model.other.g_idx = nn.Parameter(torch.empty(0))  # As kernels name what they do not need.
+    with loading(model):
+        pass
+    assert read_weights(model).unread == ["table.weight"]
+
+
 def test_an_empty_weight_of_an_unseen_loader_is_reported():
     layer = nn.Linear(2, 2)
     HIDING["emptied"](layer)
