@@ -18,6 +18,7 @@ BACKENDS = ("distributed", "embedded", "memory", "standalone")
 MODULES = (
     "umbp.backends.base",
     "umbp.backends.job_runner",
+    "umbp.backends.layered",
     "umbp.backends.registry",
     "umbp.backends.shared_epoch",
     "umbp.errors",

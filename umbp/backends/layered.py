@@ -40,7 +40,10 @@ class LayeredLoad(Protocol):
     """
 
     def wait_for(self, stage: int) -> None:
-        """Tells the device to finish this stage before later work of this thread. Never blocks."""
+        """Tells the device to finish this stage before later work of this thread.
+
+        Never blocks on a GPU. On a CPU, the stage has ended when this method returns.
+        """
 
     def stages_done(self) -> int:
         """Returns how many stages have ended. Never blocks."""

@@ -26,6 +26,7 @@ from typing import Any, Final
 
 from umbp.backends.base import EpochSource
 from umbp.compat.imports import keep_old_names
+from umbp.testing.conformance_class import CLASS_CHECKS
 from umbp.testing.conformance_files import FILE_CHECKS
 from umbp.testing.conformance_jobs import JOB_CHECKS
 from umbp.testing.conformance_lookup import LOOKUP_CHECKS
@@ -35,6 +36,7 @@ from umbp.testing.conformance_other_side import (
     check_lookup_after_kill,
     check_restart,
 )
+from umbp.testing.conformance_pins import PIN_CHECKS
 from umbp.testing.conformance_rig import (
     PATIENCE_S,
     ConformanceError,
@@ -43,10 +45,12 @@ from umbp.testing.conformance_rig import (
     require,
 )
 from umbp.testing.conformance_room import ROOM_CHECKS
+from umbp.testing.conformance_upkeep import UPKEEP_CHECKS
 from umbp.testing.harness import Harness
 
 __all__ = [
     "CHECKS",
+    "CLASS_CHECKS",
     "ConformanceError",
     "FILE_CHECKS",
     "Harness",
@@ -59,7 +63,7 @@ __all__ = [
     "check_worker_pool",
 ]
 
-CHECKS: Final = (*OBJECT_CHECKS, *ROOM_CHECKS, *JOB_CHECKS)
+CHECKS: Final = (*OBJECT_CHECKS, *ROOM_CHECKS, *JOB_CHECKS, *UPKEEP_CHECKS, *PIN_CHECKS)
 """All checks of a ``WorkerPool``. Each takes a ``MakePool`` and optionally ``patience_s``."""
 
 

@@ -1,10 +1,11 @@
 # SPDX-License-Identifier: Apache-2.0
 """A pool under test and its KV memory, for the checks in ``conformance``."""
 
+import contextlib
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 import attrs
 
@@ -41,6 +42,8 @@ _DEADLINE_S: Final = 3600.0
 """Default time until the deadline of a job. It is much longer than any check waits, so that no job
 expires just when the check gives up."""
 
+_Found = TypeVar("_Found")
+
 Objects = Mapping[int, Mapping[bytes, int]]
 """Content of a job: for each group, the block id of each key."""
 
@@ -71,6 +74,17 @@ def require(condition: bool, message: str) -> None:
     """Raises ``ConformanceError`` unless the condition is true."""
     if not condition:
         raise ConformanceError(message)
+
+
+@contextlib.contextmanager
+def must_not_raise(what: str) -> Iterator[None]:
+    """Turns any error of the backend into a ``ConformanceError``."""
+    try:
+        yield
+    except ConformanceError:
+        raise
+    except Exception as error:
+        raise ConformanceError(f"{what} raised {error!r}") from error
 
 
 def attempts(patience_s: float) -> Iterator[float]:
@@ -225,6 +239,15 @@ class Rig:
             self._poll()
             time.sleep(_PAUSE_S)
         raise ConformanceError(f"no answer to jobs {sorted(self._unanswered)}")
+
+    def wait_until(self, find: Callable[[], _Found | None], failure: str) -> _Found:
+        """Calls ``find`` until its result is true, and returns this result."""
+        for _ in attempts(self._patience_s):
+            if found := find():
+                return found
+            self._poll()
+            time.sleep(_PAUSE_S)
+        raise ConformanceError(failure)
 
     def wait_in_pool(self, timeout_s: float) -> None:
         """Calls the pool's ``wait``."""

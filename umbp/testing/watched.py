@@ -16,7 +16,7 @@ from typing import Any, TypeVar, cast
 
 from umbp.backends.base import LookupAnswer, LookupClient, LookupQuestion, WorkerPool
 from umbp.compat.pools import adapt_pool
-from umbp.testing.conformance_rig import ConformanceError, MakePool, attempts
+from umbp.testing.conformance_rig import ConformanceError, MakePool, attempts, must_not_raise
 
 _Result = TypeVar("_Result")
 _Calls = queue.SimpleQueue[Callable[[], None] | None]
@@ -128,10 +128,5 @@ class WatchedClient(LookupClient):
     def _call(
         self, function: Callable[..., _Result], *arguments: Any, wait_s: float = 0.0
     ) -> _Result:
-        try:
+        with must_not_raise(getattr(function, "__name__", repr(function))):
             return self._calls.call(function, *arguments, wait_s=wait_s)
-        except ConformanceError:
-            raise
-        except Exception as error:
-            name = getattr(function, "__name__", repr(function))
-            raise ConformanceError(f"{name} raised {error!r}") from error

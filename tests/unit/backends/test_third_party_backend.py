@@ -13,6 +13,7 @@ import pytest
 import umbp
 from umbp.testing.conformance import (
     CHECKS,
+    CLASS_CHECKS,
     FILE_CHECKS,
     LOOKUP_CHECKS,
     OTHER_SIDE_CHECKS,
@@ -124,5 +125,5 @@ def test_the_guide_shows_the_code_of_the_example() -> None:
 
 def test_the_guide_says_what_each_check_checks() -> None:
     described = re.findall(r"^\| `(check_\w+)` \|", GUIDE.read_text(), re.MULTILINE)
-    checks = (*CHECKS, *LOOKUP_CHECKS, *OTHER_SIDE_CHECKS, *FILE_CHECKS, check_epoch)
+    checks = (*CHECKS, *LOOKUP_CHECKS, *OTHER_SIDE_CHECKS, *FILE_CHECKS, check_epoch, *CLASS_CHECKS)
     assert described == [check.__name__ for check in checks]

@@ -8,6 +8,7 @@ import threading
 import time
 import types
 
+import broken_extras as extras
 import pytest
 from broken_pools import (
     PATIENCE_S,
@@ -74,12 +75,21 @@ from broken_pools import (
 from umbp.testing import (
     conformance_jobs,
     conformance_objects,
+    conformance_pins,
     conformance_rig,
     conformance_room,
+    conformance_upkeep,
 )
 from umbp.testing.conformance import CHECKS, ConformanceError, check_worker_pool
 
-WAITS = ("no answer", "does not return", "did not return", "is never called", "blocked while")
+WAITS = (
+    "no answer",
+    "does not return",
+    "did not return",
+    "is never called",
+    "are never",
+    "blocked while",
+)
 
 
 def patience_s(message):
@@ -147,6 +157,19 @@ CASES = [
     ("check_many_threads", MixesUpQuestions, "the answer is"),
     ("check_many_threads", SharesItsBuffer, "of group 0 differs"),
     ("check_job_id_in_use", TakesAnId, "was taken although it is in use"),
+    ("check_refresh", extras.raising("refresh"), "refresh raised"),
+    ("check_refresh", extras.RefreshesBackwards, "refresh says"),
+    ("check_refresh", extras.NeverEndsARefresh, "no answer to a refresh"),
+    ("check_drop_epoch", extras.raising("drop_epoch"), "drop_epoch raised"),
+    ("check_drop_epoch", extras.DropsLowerEpochs, "of another epoch"),
+    ("check_pins_load_in_stages", extras.raising("open_pins"), "open_pins raised"),
+    ("check_pins_load_in_stages", extras.SortsPinnedBlocks, "has wrong bytes"),
+    ("check_pins_load_in_stages", extras.WaitsForTheStageBefore, "its stage was waited for"),
+    ("check_pins_load_in_stages", extras.CountsQueuedStages, "its stage counts as done"),
+    ("check_pins_load_in_stages", extras.PinnedLoadWritesOutside, "wrote outside"),
+    ("check_pins_keep_objects", extras.PinsNothing, "block 2 of group 0 differs"),
+    ("check_pins_all_or_none", extras.PinsTheFirstPart, "a missing object was pinned"),
+    ("check_pins_all_or_none", extras.NeverReleases, "are never evicted"),
 ]
 
 
@@ -160,7 +183,13 @@ def test_a_broken_rule_is_noticed(check, broken, message):
 
 
 def test_every_check_is_listed_and_has_a_broken_backend():
-    modules = (conformance_jobs, conformance_objects, conformance_room)
+    modules = (
+        conformance_jobs,
+        conformance_objects,
+        conformance_pins,
+        conformance_room,
+        conformance_upkeep,
+    )
     written = {name for module in modules for name in vars(module) if name.startswith("check_")}
     listed = {check.__name__ for check in CHECKS}
     assert written == listed
