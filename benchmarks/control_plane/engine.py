@@ -195,7 +195,7 @@ class PlaneEngine:
 
     _serial = 0
 
-    def __init__(self, peer: Connector, shape: Shape) -> None:
+    def __init__(self, peer: Connector, shape: Shape, timed_hooks: Sequence[str] = HOOKS) -> None:
         self.shape = shape
         self.vllm_config = _vllm_config(peer, shape)
         self.kv_cache_config = kv_cache_config_of(shape)
@@ -213,7 +213,7 @@ class PlaneEngine:
         self.took_us: dict[str, list[float]] = defaultdict(list)
         self.metadata: Any = None
         self._peer = peer
-        for hook in HOOKS:
+        for hook in timed_hooks:
             self._time(hook)
         peer.open(self)
 
@@ -260,7 +260,9 @@ class PlaneEngine:
 
     def schedule(self) -> Any:
         """Plans a step. Returns vLLM's ``SchedulerOutput``."""
-        return self.scheduler.schedule()
+        output = self.scheduler.schedule()
+        self.metadata = output.kv_connector_metadata
+        return output
 
     def complete(
         self, output: Any, answers: Sequence[Any], received: Iterable[str], stats: Any = None
@@ -323,8 +325,6 @@ class PlaneEngine:
             begin_s = time.thread_time()
             result = inner(*arguments)
             self.took_us[hook].append((time.thread_time() - begin_s) * 1e6)
-            if hook == PLAN:
-                self.metadata = result
             return result
 
         setattr(self.connector, hook, timed)

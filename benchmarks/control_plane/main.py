@@ -1,7 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
 """Times umbp in the scheduler and the forward thread, compared with vLLM's own connectors.
 
-python benchmarks/control_plane.py [--quick | --full] [--json FILE]
+python benchmarks/control_plane.py [--quick | --full | --queue] [--json FILE]
 
 vLLM's real scheduler calls each connector, but no model runs. Times are processor time of the
 calling thread. The exit status is 1 if a ratio exceeds its limit.
@@ -10,6 +10,7 @@ calling thread. The exit status is 1 if a ratio exceeds its limit.
 import argparse
 import json
 import logging
+import statistics
 import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -21,6 +22,7 @@ import vllm
 from benchmarks.common.measure import origin
 from benchmarks.control_plane import cases
 from benchmarks.control_plane.engine import Shape
+from benchmarks.control_plane.long_queue import measure_steps
 from benchmarks.control_plane.ours import Umbp, UmbpInProcess, UmbpOnSockets
 from benchmarks.control_plane.peers import PEERS, InTree, SimpleCpu, usable
 from benchmarks.control_plane.report import Judged, bars, bound, ratio, ratio_of_sums, table
@@ -36,6 +38,8 @@ AGAIN_MAX_US = 5.0
 DECODE_MAX = 1 / 10
 BLOCK_BYTES_MAX = 40.0
 SUBMIT_MAX = 1 / 20
+QUEUE_MAX = 1.1
+"""Highest allowed time for a step with a long queue, against the fastest other connector."""
 
 
 @attrs.frozen
@@ -49,6 +53,7 @@ class Plan:
         rounds: How often each request is measured.
         decode_rounds: Decode steps.
         waiting_tokens: Prompt length of each waiting request.
+        queue_length: Requests that wait for room in the full engine.
     """
 
     short: int
@@ -57,9 +62,12 @@ class Plan:
     rounds: int
     decode_rounds: int
     waiting_tokens: int = 2048
+    queue_length: int = 2000
 
 
-QUICK = Plan(2048, None, ((1, 1, 2048),), rounds=2, decode_rounds=4, waiting_tokens=64)
+QUICK = Plan(
+    2048, None, ((1, 1, 2048),), rounds=2, decode_rounds=4, waiting_tokens=64, queue_length=20
+)
 USUAL = Plan(
     SHORT,
     LONG,
@@ -86,6 +94,7 @@ class Results:
         waiting: Samples of waiting requests.
         store: Samples of stores.
         skipped: One message for each connector that the installed vLLM does not have.
+        queue: ``queue[connector]`` has samples of vLLM's whole step in the full engine.
     """
 
     requests: Mapping[tuple[int, int, int], Mapping[str, cases.Samples]]
@@ -93,6 +102,7 @@ class Results:
     waiting: cases.Samples
     store: cases.Samples
     skipped: Sequence[str]
+    queue: cases.Samples = attrs.field(factory=dict)
 
 
 def measure(plan: Plan) -> Results:
@@ -118,7 +128,13 @@ def measure(plan: Plan) -> Results:
     waiting = cases.measure_waiting(plan.waiting_tokens, plan.rounds)
     _note("the hand-over of a store")
     store = cases.measure_store(plan.rounds)
-    return Results(requests, decode, waiting, store, skipped)
+    return Results(requests, decode, waiting, store, skipped, _measure_queue(plan))
+
+
+def _measure_queue(plan: Plan) -> cases.Samples:
+    _note(f"a full engine with {plan.queue_length:,} requests that wait")
+    others = [make for make in PEERS if not usable(make)]
+    return measure_steps([Umbp, UmbpInProcess, *others], plan.queue_length, plan.rounds)
 
 
 def judge(results: Results, plan: Plan) -> list[Judged]:
@@ -159,7 +175,16 @@ def judge(results: Results, plan: Plan) -> list[Judged]:
             results.store[cases.REFERENCE],
         )
     )
-    return judged + _growth(results, plan)
+    return judged + _judge_queue(results.queue, plan) + _growth(results, plan)
+
+
+def _judge_queue(queue: cases.Samples, plan: Plan) -> list[Judged]:
+    others = queue.keys() - {Umbp.name, UmbpInProcess.name}
+    if not others:
+        return []
+    fastest = min(others, key=lambda name: statistics.median(queue[name]))
+    name = f"vLLM's step with {plan.queue_length:,} waiting requests, against {fastest}"
+    return [ratio(name, QUEUE_MAX, queue[Umbp.name], queue[fastest])]
 
 
 def _growth(results: Results, plan: Plan) -> list[Judged]:
@@ -219,7 +244,12 @@ def report(results: Results, plan: Plan) -> list[str]:
         cases.medians(results.store),
         "µs",
     )
-    return lines
+    return lines + _report_queue(results.queue, plan)
+
+
+def _report_queue(queue: cases.Samples, plan: Plan) -> list[str]:
+    title = f"\nvLLM's whole step, a full engine with {plan.queue_length:,} waiting requests"
+    return bars(title, cases.medians(queue), "µs")
 
 
 def _note(text: str) -> None:
@@ -242,6 +272,7 @@ def _written(results: Results, judged: Sequence[Judged], plan: Plan) -> dict[str
         "decode": results.decode,
         "waiting": results.waiting,
         "store": results.store,
+        "queue": results.queue,
     }
 
 
@@ -251,14 +282,19 @@ def main() -> int:
     how_much = parser.add_mutually_exclusive_group()
     how_much.add_argument("--quick", action="store_true", help="a few seconds; judges nothing")
     how_much.add_argument("--full", action="store_true", help="every size and layout")
+    how_much.add_argument("--queue", action="store_true", help="only the long queue")
     parser.add_argument("--check", action="store_true", help="as without; for make bench")
     parser.add_argument("--json", type=Path, help="write all samples to this file")
     options = parser.parse_args()
     plan = QUICK if options.quick else FULL if options.full else USUAL
     with cases.settled_heap():
-        results = measure(plan)
-    print("\n".join(report(results, plan)))
-    judged = [] if options.quick else judge(results, plan)
+        if options.queue:
+            results = Results({}, {}, {}, {}, (), _measure_queue(plan))
+            tables, judged = _report_queue(results.queue, plan), _judge_queue(results.queue, plan)
+        else:
+            results = measure(plan)
+            tables, judged = report(results, plan), [] if options.quick else judge(results, plan)
+    print("\n".join(tables))
     lines = [one.line() for one in judged] + [f"skipped {one}" for one in results.skipped]
     print("", *lines, sep="\n")
     if options.json is not None:

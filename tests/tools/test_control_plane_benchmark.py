@@ -123,6 +123,13 @@ def test_every_target_can_be_missed(plane: ModuleType, cases: ModuleType) -> Non
     assert len(missed(plane, results)) == 6 + len(cases.GROWING) + 2
 
 
+@pytest.mark.parametrize(("step_us", "count"), [(109.0, 0), (111.0, 1)])
+def test_a_long_queue_is_judged_against_the_fastest_other_connector(plane, cases, step_us, count):
+    results = made_up(plane, cases)
+    results.queue.update({"umbp": [step_us], "umbp, in process": [1.0], "a": [500.0], "b": [100.0]})
+    assert len(missed(plane, results)) == count
+
+
 def test_a_connector_that_is_not_there_is_not_judged(plane: ModuleType, cases: ModuleType) -> None:
     results = made_up(plane, cases)
     del results.requests[1, 1, plane.SHORT]["v1/umbp"]
@@ -177,5 +184,6 @@ def test_the_quick_mode_measures_everything(
         assert {len(values) for values in samples.values()} == {plane.QUICK.rounds}
     assert {"SimpleCPUOffload", "Offloading"} <= set(result["decode"])
     assert len(result["waiting"][cases.WAITING]) == plane.QUICK.rounds
+    assert names - {"umbp, sockets"} <= set(result["queue"])
     assert set(result["packages"]) == {"umbp", "vllm", "numpy", "pyzmq"}
     assert cases.REQUEST in capsys.readouterr().out
