@@ -1,8 +1,10 @@
 # SPDX-License-Identifier: Apache-2.0
 """Passes refreshes and ended epochs to a cache manager, without making vLLM's step wait for it."""
 
+import functools
+import threading
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import suppress
 from typing import Final
@@ -23,25 +25,21 @@ class Upkeep:
         self._is_local = is_local
         self._refresher = ThreadPoolExecutor(1, "umbp-refresh")
         self._backlog: deque[Future[None]] = deque()
+        self._lock = threading.Lock()
         self._sweeper = ThreadPoolExecutor(1, "umbp-sweep")
         self._ended_epochs: set[int] = set()
 
     def refresh(self, prefix: Prefix) -> Future[Sequence[bool]]:
         """Refreshes at once if the manager is local and free, else later. Keeps the order."""
         answer: Future[Sequence[bool]] = Future()
-        while self._backlog and self._backlog[0].done():
-            self._backlog.popleft()
-        if self._is_local and not self._backlog:
+        if self._is_local and self._last_task() is None:
             with suppress(BackendError):
                 answer.set_result(self._manager.touch(prefix, timeout_s=0.0))
                 return answer
-        if len(self._backlog) < _BACKLOG_MAX:
+        if self._last_task() is None or len(self._backlog) < _BACKLOG_MAX:
             with suppress(RuntimeError):  # The executor is shut down.
-                task = self._refresher.submit(
-                    lambda: answer.set_result(self._manager.touch(prefix))
-                )
+                task = self._submit(lambda: answer.set_result(self._manager.touch(prefix)))
                 task.add_done_callback(lambda _: answer.cancel())  # Only if it has no result.
-                self._backlog.append(task)
                 return answer
         answer.cancel()
         return answer
@@ -49,13 +47,12 @@ class Upkeep:
     def unpin(self, ticket: int, is_use: bool) -> None:
         """Completes a load on another thread, before any later refresh."""
         with suppress(RuntimeError):
-            task = self._refresher.submit(self._manager.complete_load, ticket, is_use=is_use)
-            self._backlog.append(task)
+            self._submit(functools.partial(self._manager.complete_load, ticket, is_use=is_use))
 
     def catch_up(self) -> None:
         """Waits briefly for earlier refreshes, so that a store does not evict their objects."""
-        if tasks := tuple(self._backlog):
-            wait(tasks[-1:], _CATCH_UP_S)
+        if task := self._last_task():
+            wait([task], _CATCH_UP_S)
 
     def drop_epoch(self, epoch: int) -> None:
         """Starts a sweep, unless one waits already. Every rank hears of a reset, so one sweeps."""
@@ -68,6 +65,22 @@ class Upkeep:
         """Drops the work that has not begun."""
         for executor in (self._refresher, self._sweeper):
             executor.shutdown(wait=False, cancel_futures=True)
+
+    def _submit(self, work: Callable[[], None]) -> Future[None]:
+        with self._lock:
+            self._forget_done()
+            self._backlog.append(task := self._refresher.submit(work))
+        return task
+
+    def _last_task(self) -> Future[None] | None:
+        """Returns the task that will end last, or None if all have ended."""
+        with self._lock:
+            self._forget_done()
+            return self._backlog[-1] if self._backlog else None
+
+    def _forget_done(self) -> None:
+        while self._backlog and self._backlog[0].done():
+            self._backlog.popleft()
 
     def _sweep(self, epoch: int) -> None:
         self._ended_epochs.discard(epoch)
