@@ -518,15 +518,15 @@ MUTANTS: Final = (
     Mutant(
         "a pinned object is evicted",
         "umbp/backends/cache/manager.py",
-        "            if not pin_counts[slot]:\n",
-        "            if True:\n",
+        "            elif not pin_counts[slot]:\n",
+        "            elif True:\n",
         (MANAGER,),
     ),
     Mutant(
         "no slab moves when the mix of sizes changes",
         "umbp/backends/cache/manager.py",
-        "if not any(self._pin_counts[slots.start : slots.stop]):",
-        "if False:",
+        "if not any(self._pin_counts[slots.start : slots.stop])",
+        "if False",
         (MANAGER,),
     ),
     Mutant(
@@ -539,8 +539,8 @@ MUTANTS: Final = (
     Mutant(
         "a store that failed is published",
         "umbp/backends/cache/manager.py",
-        "            if is_written:\n",
-        "            if True:\n",
+        "if is_written:\n                self._index.add",
+        "if True:\n                self._index.add",
         (MANAGER,),
     ),
     Mutant(

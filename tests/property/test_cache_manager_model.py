@@ -77,9 +77,9 @@ class ManagerMachine(RuleBasedStateMachine):
             for cell in cells:
                 self.memory[cell] = label
         self.stores[placement.ticket] = new, old
-        for key in self.manager.take_evictions():
-            assert self.published.pop(key) not in self.pinned()
-        if placement.missing_keys:
+        self.take_evictions()
+        # With a parent, a store also spares the earlier blocks of its prompt.
+        if placement.missing_keys and not any(chain.parent for chain in chains):
             assert set(self.published.values()) <= self.pinned()
         if ends_now:
             self.complete_store(-1, is_written=True)
@@ -92,6 +92,11 @@ class ManagerMachine(RuleBasedStateMachine):
         for one in self.stores.pop(ticket)[0]:
             if is_written and one not in self.dropped:
                 self.published.setdefault(one[0], one)
+        self.take_evictions()
+
+    def take_evictions(self):
+        for key in self.manager.take_evictions():
+            assert self.published.pop(key) not in self.pinned()
 
     @rule(drafts=drafts, needs_all=st.booleans(), only_hits=st.booleans())
     def prepare_load(self, drafts, needs_all, only_hits):

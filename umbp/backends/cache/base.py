@@ -77,7 +77,8 @@ class CacheManager(Protocol):
     def prepare_store(self, chains: Sequence[Chain]) -> Placement:
         """Reserves space for the objects that the cache lacks. May evict objects of other chains.
 
-        If there is too little space, the last objects get none.
+        A store evicts no earlier block of its own prompt. If there is too little space, the last
+        objects get none, and neither do later stores that continue them.
         """
 
     def complete_store(self, ticket: int, *, is_written: bool = True) -> None:
@@ -124,6 +125,16 @@ class CacheManager(Protocol):
 
     def close(self, timeout_s: float) -> bool:
         """Returns whether the manager has stopped using the pool's memory. May be called again."""
+
+
+class Copies(Protocol):
+    """What host memory knows of the tier below it. It calls both methods with its lock held."""
+
+    def has(self, keys: Sequence[bytes]) -> list[bool]:
+        """Returns, for each key, whether its object has been written."""
+
+    def note_evicted(self, keys: Sequence[bytes], parents: Sequence[bytes | None]) -> None:
+        """Notes objects that have left host memory, each with the block before it."""
 
 
 class Tier(Protocol):

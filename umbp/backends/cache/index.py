@@ -18,7 +18,7 @@ shard stays just below 4096 / 3 keys, where that wastes the least."""
 
 
 class Index:
-    """The published objects. Only ``contains`` and ``len`` may run beside a change."""
+    """The published objects. Only ``contains``, ``find`` and ``len`` may run beside a change."""
 
     def __init__(self, slot_count: int) -> None:
         self._shards: list[dict[bytes, int]] = [{} for _ in range(1 + slot_count // _SHARD_SLOTS)]

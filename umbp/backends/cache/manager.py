@@ -17,9 +17,17 @@ import attrs
 import numpy as np
 
 from umbp.backends.base import PoolStats, Prefix
-from umbp.backends.cache.base import EVICTIONS_KEPT_MAX, NO_TICKET, CacheManager, Chain, Placement
+from umbp.backends.cache.base import (
+    EVICTIONS_KEPT_MAX,
+    NO_TICKET,
+    CacheManager,
+    Chain,
+    Copies,
+    Placement,
+)
 from umbp.backends.cache.columns import column
 from umbp.backends.cache.index import Index
+from umbp.backends.cache.lineage import Lineage
 from umbp.backends.cache.policies.base import ABSENT, Access, PolicyFactory
 from umbp.backends.cache.policies.lru import LruPolicy
 from umbp.backends.cache.slabs import DEFAULT_ALIGNMENT_BYTES, SizeClass, Slabs
@@ -50,7 +58,11 @@ class _Transfer:
 
 
 class LocalManager(CacheManager):
-    """A ``CacheManager`` without a lower tier. See ``Slabs`` for the arguments."""
+    """A ``CacheManager`` without a lower tier. See ``Slabs`` for the arguments.
+
+    Attributes:
+        copies: A tier sets this to hear of evictions, and to say which objects it has.
+    """
 
     def __init__(
         self,
@@ -60,6 +72,7 @@ class LocalManager(CacheManager):
         alignment_bytes: int = DEFAULT_ALIGNMENT_BYTES,
         piece_bytes: int | None = None,
     ) -> None:
+        self.copies: Copies | None = None
         self._capacity_bytes = capacity_bytes
         self._make_policy = policy
         self._alignment_bytes = alignment_bytes
@@ -73,6 +86,7 @@ class LocalManager(CacheManager):
     def _lay_out(self, slabs: Slabs) -> None:
         self._slabs = slabs
         self._index = Index(slabs.slot_count)
+        self._lineage = Lineage(slabs.slot_count, self._exists)
         self._policy = self._make_policy(slabs.slot_count)
         self._pin_counts = column(slabs.slot_count, np.int32)
         self._transfers: dict[int, _Transfer] = {}
@@ -91,6 +105,15 @@ class LocalManager(CacheManager):
     def lookup(self, keys: Sequence[bytes]) -> list[bool]:
         return self._index.contains(keys)
 
+    def describe(self, key: bytes) -> tuple[int, bytes | None] | None:
+        """Returns an object's size and parent, or None if it is not here. Takes no lock."""
+        index, slabs, lineage = self._index, self._slabs, self._lineage
+        (slot,) = found = index.find([key])
+        if slot == ABSENT:
+            return None
+        facts = slabs.size_of(slot), lineage.parents[slot]
+        return facts if index.find([key]) == found else None
+
     def prepare_store(
         self, chains: Sequence[Chain], skipped: frozenset[bytes] = frozenset()
     ) -> Placement:
@@ -101,6 +124,8 @@ class LocalManager(CacheManager):
             self._require_classes([chain.object_bytes for chain in chains])
             found = [self._index.find(chain.keys) for chain in chains]
             self._pin(transfer, [slot for slots in found for slot in slots if slot != ABSENT])
+            is_cut = any(map(self._lineage.is_cut, chains))
+            ancestors = {self._slot_to_keep(chain.parent) for chain in chains}
             for chain, slots in zip(chains, found, strict=True):
                 keys = chain.keys
                 new = [
@@ -108,10 +133,11 @@ class LocalManager(CacheManager):
                     for at, slot in enumerate(slots)
                     if slot == ABSENT and keys[at] not in skipped
                 ]
-                reserved = self._allocate(chain.object_bytes, len(new))
+                reserved = [] if is_cut else self._allocate(chain.object_bytes, len(new), ancestors)
                 self._pin(transfer, reserved)
                 positions.append(new[: len(reserved)])
                 places.append(reserved)
+                self._lineage.note_reserved(chain, positions[-1], reserved)
                 transfer.new_keys += [keys[at] for at in positions[-1]]
                 transfer.new_slots += reserved
                 rejected += [keys[at] for at in new[len(reserved) :]]
@@ -127,6 +153,8 @@ class LocalManager(CacheManager):
                 for holder, keys in self._awaited.items():
                     self._pin(holder, self._index.find(keys.intersection(transfer.new_keys)))
             self._unpin(transfer)
+            if is_written:
+                self._join_prompts(transfer)
 
     def prepare_load(self, chains: Sequence[Chain], timeout_s: float | None = None) -> Placement:
         with self._locked_within(timeout_s):
@@ -165,6 +193,7 @@ class LocalManager(CacheManager):
         with self._locked_within(timeout_s):
             slots = self._index.find(prefix.keys)
             self._policy.on_touch(slots, prefix)
+            self._lineage.note_touched(prefix)
         return [slot != ABSENT for slot in slots]
 
     def drop_epoch(self, epoch: int) -> None:
@@ -217,6 +246,37 @@ class LocalManager(CacheManager):
                     f"an object has {size} bytes, but the pool has the size classes "
                     f"{sorted(self._slabs.classes)}"
                 )
+
+    def _exists(self, key: bytes) -> bool:
+        return self._index.contains([key])[0] or self._has_copy(key)
+
+    def _has_copy(self, key: bytes) -> bool:
+        return self.copies is not None and self.copies.has([key])[0]
+
+    def _slot_to_keep(self, ancestor: bytes | None) -> int:
+        """Returns the slot of a block if the blocks after it depend on it, or else ``ABSENT``."""
+        if ancestor is None or (slot := self._index.find([ancestor])[0]) == ABSENT:
+            return ABSENT
+        return ABSENT if self._policy.is_spare(slot) or self._has_copy(ancestor) else slot
+
+    def _join_prompts(self, transfer: _Transfer) -> None:
+        """Gives the result of stores in the order of their prompt, whichever rank was first."""
+        lineage = self._lineage
+        for chain in filter(lambda one: one.keys, transfer.chains):
+            is_news = chain.keys[-1] in reversed(transfer.new_keys) or not self._exists(
+                chain.keys[-1]
+            )
+            for one in (chain, *(lineage.followers(chain) if is_news else ())):
+                if lineage.is_cut(one):
+                    slots = dict.fromkeys(self._index.find(reversed(one.keys)))
+                    self._evict_slots(
+                        [at for at in slots if at != ABSENT and not self._pin_counts[at]]
+                    )
+                elif one is not chain:
+                    if not self._exists(one.keys[0]):
+                        break
+                    self._policy.on_store(self._accesses([one]))
+                lineage.note_stored(one)
 
     def _accesses(self, chains: Sequence[Chain]) -> list[Access]:
         find = self._index.find
@@ -278,16 +338,16 @@ class LocalManager(CacheManager):
             if not self._pin_counts[slot]:
                 self._slabs.free(slot)
 
-    def _allocate(self, object_bytes: int, count: int) -> list[int]:
+    def _allocate(self, object_bytes: int, count: int, ancestors: set[int]) -> list[int]:
         """Returns up to ``count`` slots in ascending order, and in long runs if possible."""
         evicted_before = self._evicted_count
-        slots = self._make_space(object_bytes, count)
+        slots = self._make_space(object_bytes, count, ancestors)
         if self._evicted_count > evicted_before:
             slots = self._slabs.without_short_runs(slots)
-            slots = sorted(slots + self._make_space(object_bytes, count - len(slots)))
+            slots = sorted(slots + self._make_space(object_bytes, count - len(slots), ancestors))
         return slots
 
-    def _make_space(self, object_bytes: int, count: int) -> list[int]:
+    def _make_space(self, object_bytes: int, count: int, ancestors: set[int]) -> list[int]:
         """Returns up to ``count`` slots. Evicts in the policy's order, whatever the victims' class.
 
         Other classes soon use the space that this frees for them. If they do not, the mix of sizes
@@ -298,21 +358,26 @@ class LocalManager(CacheManager):
         while (free_count := needy.spare_count + needy.empty_count) < count:
             share = _STRANDED_SHARE_MAX if futile_rounds < _ROUNDS_MAX else 0
             if slabs.stranded_bytes(needy) > share * self._capacity_bytes and self._vacate_slab(
-                needy
+                needy, ancestors
             ):
                 continue
-            if not (self._evict(needy, count) or slabs.free_all_holes()):
+            if not (self._evict(needy, count, ancestors) or slabs.free_all_holes()):
                 break
             futile_rounds += needy.spare_count + needy.empty_count == free_count
         return slabs.allocate(object_bytes, count)
 
-    def _evict(self, needy: SizeClass, count: int) -> bool:
-        """Evicts for one round, or until ``count`` objects fit. Returns whether it evicted any."""
+    def _evict(self, needy: SizeClass, count: int, ancestors: set[int]) -> bool:
+        """Evicts for one round, or until ``count`` objects fit. Returns whether it evicted any.
+
+        Spares ``ancestors``. A block comes before its parent, so the set grows just in time.
+        """
         victims = []
         free, pin_counts = self._slabs.free, self._pin_counts
         limit = count + min(_VICTIMS_PER_ROUND, int(_STRANDED_SHARE_MAX * len(self._index)))
         for slot in self._policy.victims():
-            if not pin_counts[slot]:
+            if slot in ancestors:
+                ancestors.add(self._slot_to_keep(self._lineage.parents[slot]))
+            elif not pin_counts[slot]:
                 free(slot)
                 victims.append(slot)
                 if needy.spare_count + needy.empty_count >= count or len(victims) == limit:
@@ -320,10 +385,10 @@ class LocalManager(CacheManager):
         self._forget(victims)
         return bool(victims)
 
-    def _vacate_slab(self, needy: SizeClass) -> bool:
+    def _vacate_slab(self, needy: SizeClass, ancestors: set[int]) -> bool:
         """Evicts all objects of one slab of another class. Returns whether it found such a slab."""
         for slots in self._slabs.donors(needy):
-            if not any(self._pin_counts[slots.start : slots.stop]):
+            if not any(self._pin_counts[slots.start : slots.stop]) and ancestors.isdisjoint(slots):
                 self._evict_slots([slot for slot, _ in self._index.items(slots)])
                 return True
         return False
@@ -337,3 +402,5 @@ class LocalManager(CacheManager):
         self._policy.remove(victims, keys, is_eviction=True)
         self._evicted_keys.extend(keys)
         self._evicted_count += len(keys)
+        if self.copies is not None:
+            self.copies.note_evicted(keys, [self._lineage.parents[slot] for slot in victims])

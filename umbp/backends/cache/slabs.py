@@ -92,6 +92,7 @@ class Slabs:
             self._count_empty(slab, 1)
         self.offsets = column(self.slot_count, np.int64)
         self._size_ids = {size: number for number, size in enumerate(strides)}
+        self._sizes = list(strides)
         self._size_id_of = column(self.slot_count, np.min_scalar_type(len(strides)))
         self._slab_of = column(self.slot_count, np.min_scalar_type(len(self._slabs)))
         self.used_bytes = 0
@@ -126,6 +127,9 @@ class Slabs:
         """Returns, for each slot, whether it was allocated for this size. False for ``ABSENT``."""
         size_id_of, size_id = self._size_id_of, self._size_ids.get(object_bytes)
         return [slot != ABSENT and size_id_of[slot] == size_id for slot in slots]
+
+    def size_of(self, slot: int) -> int:
+        return self._sizes[self._size_id_of[slot]]
 
     def free(self, slot: int) -> None:
         """Frees an allocated slot."""

@@ -39,6 +39,10 @@ class EvictionPolicy(Protocol):
     def on_touch(self, slots: Sequence[int], prefix: Prefix) -> None:
         """Notes a refresh. ``slots`` has the slot of each key of the prefix, or ``ABSENT``."""
 
+    def is_spare(self, slot: int) -> bool:
+        """Returns whether an object may go before the blocks after it: KV memory has it, too."""
+        return False
+
     def victims(self) -> Iterator[int]:
         """Yields every slot once, the least valuable first. Removes none.
 

@@ -100,6 +100,9 @@ class PriorityPolicy(EvictionPolicy):
             case PrefixUse.SPARE:
                 self._move(nodes, _SPARE)
 
+    def is_spare(self, slot: int) -> bool:
+        return self._level.item(slot + self._first) == _SPARE
+
     def victims(self) -> Iterator[int]:
         # Otherwise, every call would walk past the marks of all evicted prompts.
         while len(self._levels) > 1 and self._is_empty(self._levels[1]):
