@@ -47,6 +47,8 @@ class Group:
         start_blocks: New blocks that a request needs for its recurrent state after a hit.
         max_blocks: The most blocks that a request holds at a time. None: there is no limit.
         step: Number of hashes between two positions where a hit may end.
+        margin_tokens: Tokens below the window that vLLM keeps for a drafter.
+        is_tail: Only a drafter reads the group, and only at the end of the request.
     """
 
     index: int
@@ -58,6 +60,8 @@ class Group:
     max_blocks: int | None = None
     step: int = 1
     window_tokens: int | None = None
+    margin_tokens: int = 0
+    is_tail: bool = False
 
     @property
     def is_full(self) -> bool:
@@ -78,13 +82,19 @@ class RunHit:
     ) -> tuple[LeasePart, ...] | None:
         """Returns the blocks to load. vLLM already has the KV of the first ``begin_tokens`` tokens.
 
-        Returns None if ``table``, the request's block table, lacks one of these blocks.
+        Returns None unless these are exactly the blocks that ``table`` has for the hit.
         """
         index, size = self.group.index, self.group.block_tokens
         first, last = begin_tokens // size, self.end_tokens // size
         if last > len(table[index]):
             return None
         return (LeasePart(index, self.block_hashes[first:last], tuple(table[index][first:last])),)
+
+    def objects(self, begin_tokens: int) -> tuple[LookupPart, ...]:
+        """Returns the hashes of ``parts``, which are known before vLLM has allocated blocks."""
+        size = self.group.block_tokens
+        hashes = self.block_hashes[begin_tokens // size : self.end_tokens // size]
+        return (LookupPart(self.group.index, hashes),)
 
 
 @attrs.frozen(eq=False)
@@ -105,10 +115,29 @@ class GroupsHit:
             wanted = {place: hash_ for place, hash_ in blocks.items() if place >= own}
             if any(place >= len(ids) or ids[place] == NULL_BLOCK_ID for place in wanted):
                 return None
+            allocated = ids[self.first_read(group, own) : -(-self.end_tokens // group.block_tokens)]
+            if len(allocated) - allocated.count(NULL_BLOCK_ID) != len(wanted):
+                return None
             if wanted:
                 block_ids = tuple(ids[place] for place in wanted)
                 parts.append(LeasePart(group.index, tuple(wanted.values()), block_ids))
         return tuple(parts)
+
+    def objects(self, begin_tokens: int) -> tuple[LookupPart, ...]:
+        """See ``RunHit.objects``."""
+        parts = []
+        for group, blocks in self.blocks.items():
+            own = begin_tokens // group.block_tokens
+            if hashes := [hash_ for place, hash_ in blocks.items() if place >= own]:
+                parts.append(LookupPart(group.index, hashes))
+        return tuple(parts)
+
+    def first_read(self, group: Group, first_allocated: int) -> int:
+        """Returns the first of the load's blocks that the request may read."""
+        if not group.is_tail:
+            return first_allocated
+        end = self.end_tokens // group.block_tokens
+        return max(first_allocated, min(self.blocks[group], default=end))
 
 
 Hit: TypeAlias = RunHit | GroupsHit
@@ -173,6 +202,8 @@ class GroupRules:
         # Whether a hit is always a run of blocks without gaps, in one group.
         self.is_simple = names == ["FullAttentionManager"] and not self.groups[0].drops_unit
         self._managers = managers
+        self._shadows = self._coordinator.single_type_managers
+        self._has_warned = False
         found = ((one.index, vllm_compat.kept_state(managers[one.index])) for one in self.groups)
         self._kept_states = {index: kept for index, kept in found if kept is not None}
         # Whether vLLM keeps recurrent state for the next turn, without offering it to connectors.
@@ -223,7 +254,7 @@ class GroupRules:
             )
         finally:
             pool.places, pool.found = {}, {}
-        return GroupsHit(
+        hit = GroupsHit(
             end_tokens,
             {
                 group: {
@@ -234,6 +265,41 @@ class GroupRules:
                 for group in self.groups
             },
         )
+        if end_tokens > local_tokens and not self._would_fill(hit, local_tokens):
+            self._warn_of_unfilled()
+            return GroupsHit(local_tokens, {})
+        return hit
+
+    def _would_fill(self, hit: GroupsHit, local_tokens: int) -> bool:
+        """Returns whether a hit reaches as far back as the blocks that vLLM will allocate."""
+        for group, blocks in hit.blocks.items():
+            skipped = self._managers[group.index].get_num_skipped_tokens(hit.end_tokens)
+            first = hit.first_read(group, max(skipped, local_tokens) // group.block_tokens)
+            if first * group.block_tokens < hit.end_tokens and first not in blocks:
+                return False
+        return True
+
+    def load_parts(
+        self, hit: Hit, request_id: str, table: Sequence[Sequence[int]], begin_tokens: int
+    ) -> tuple[LeasePart, ...] | None:
+        """Returns the blocks to load. None: vLLM may read or cache a block that the hit lacks."""
+        parts = hit.parts(table, begin_tokens)
+        if parts is None:
+            self._warn_of_unfilled()
+        elif isinstance(hit, GroupsHit):
+            for group in self.groups:
+                own = begin_tokens // group.block_tokens
+                if own < (first := hit.first_read(group, own)):
+                    vllm_compat.keep_uncached(self._managers[group.index], request_id, own, first)
+        return parts
+
+    def _warn_of_unfilled(self) -> None:
+        if not self._has_warned:
+            self._has_warned = True
+            logger.warning(
+                "vLLM allocates other blocks for a load than its hit has, so such prompts are "
+                "computed; report this with the name of the model"
+            )
 
     def filled_parts(
         self,
@@ -254,7 +320,7 @@ class GroupRules:
             step = group.block_tokens // self.hash_tokens
             hashes = block_hashes[(first + 1) * step - 1 : last * step : step]
             block_ids = tuple(ids[first:last])
-            reachable = vllm_compat.reachable_blocks(self._managers[group.index], first, last)
+            reachable = vllm_compat.reachable_blocks(self._shadows[group.index], first, last)
             if reachable is not None or NULL_BLOCK_ID in block_ids:
                 kept = [
                     at
@@ -287,6 +353,7 @@ class GroupRules:
         ranges = []
         for group in sorted(self.groups, key=lambda one: not one.is_full):
             reach = group.window_tokens or (group.max_blocks or 0) * group.block_tokens
+            reach += group.margin_tokens
             begin = max(0, resumed_tokens - (0 if group.is_state else reach) - 1)
             begin -= begin % group.block_tokens
             if group.is_full and not group.is_fine:
@@ -336,7 +403,7 @@ class GroupRules:
         first, end = local_tokens // (group.step * self.hash_tokens), hash_count // group.step
         reachable = None
         if first < end and not group.is_state and not group.is_fine:
-            reachable = vllm_compat.reachable_blocks(self._managers[group.index], first, end)
+            reachable = vllm_compat.reachable_blocks(self._shadows[group.index], first, end)
         if reachable is None:
             return slice((first + 1) * group.step - 1, None, group.step)
         return (np.flatnonzero(reachable) + first + 1) * group.step - 1
@@ -394,6 +461,7 @@ def _with_pool(coordinator: Any, pool: _FoundBlocks) -> Any:
     shadow.single_type_managers = tuple(map(copy.copy, coordinator.single_type_managers))
     for manager in shadow.single_type_managers:
         manager.block_pool = pool
+    vllm_compat.search_margins(shadow)
     return shadow
 
 
@@ -430,6 +498,8 @@ def _groups(coordinator: Any, hash_tokens: int, sparse_groups: frozenset[int]) -
                 max_blocks=manager.max_admission_blocks_per_request,
                 step=1 if fine else block_tokens // hash_tokens,
                 window_tokens=vllm_compat.event_fields(group)[1],
+                margin_tokens=vllm_compat.margin_tokens(manager),
+                is_tail=type(manager).__name__ == "DFlashSlidingWindowManager",
             )
         )
     return tuple(groups)

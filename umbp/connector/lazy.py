@@ -381,6 +381,12 @@ def open_lazy_stores(
     """Starts lazy offload. Returns None if it is off or does not work with this vLLM release."""
     if step_tokens is None:
         return None
+    if always and any(group.margin_tokens for group in groups):
+        logger.warning(
+            "option lazy_offload is true and is ignored: a restore needs blocks below the sliding "
+            "window, which vLLM does not cache; blocks are stored when they are computed"
+        )
+        return None
     if not can_insert_free_blocks(block_pool):
         if not always:
             return None

@@ -2,6 +2,7 @@
 """vLLM's cache manager."""
 
 import copy
+import dataclasses
 from typing import Any
 
 from umbp.connector.vllm_compat.groups import block_tokens, has_one_spec
@@ -36,6 +37,42 @@ def find_hit(
     return blocks, end_tokens
 
 
+def margin_tokens(manager: Any) -> int:
+    """Returns how many tokens vLLM keeps below a group's window, for a drafter with MTP modules."""
+    owner = manager.manager_config.params if hasattr(manager, "manager_config") else manager
+    return getattr(owner, "extra_retained_tokens", 0)
+
+
+def search_margins(shadow: Any) -> None:
+    """Makes a copy of vLLM's coordinator count each window's margin as part of the window.
+
+    vLLM allocates the margin for a load, although its own hits leave it out.
+    """
+    for owner in (shadow, *shadow.single_type_managers):
+        for name in vars(owner).keys() & {"manager_config", "kv_cache_spec"}:
+            setattr(owner, name, _with_margin(getattr(owner, name)))
+    if hasattr(shadow, "attention_groups"):
+        shadow.attention_groups = [
+            type(group)(_with_margin(group[0]), *group[1:]) for group in shadow.attention_groups
+        ]
+
+
+def _with_margin(config: Any) -> Any:
+    window = getattr(config, "params", config)  # Before 0.35, the spec has the window.
+    if not getattr(window, "extra_retained_tokens", 0):
+        return config
+    tokens = window.sliding_window + window.extra_retained_tokens
+    wider = dataclasses.replace(window, sliding_window=tokens, extra_retained_tokens=0)
+    return wider if window is config else dataclasses.replace(config, params=wider)
+
+
+def keep_uncached(manager: Any, request_id: str, first: int, end: int) -> None:
+    """Keeps the blocks ``first`` to ``end - 1`` of a new request out of vLLM's prefix cache."""
+    blocks = manager.req_to_blocks[request_id][first:end]
+    manager.block_pool.evict_blocks({one.block_id for one in blocks if not one.is_null})
+    manager.num_cached_block[request_id] = max(manager.num_cached_block.get(request_id, 0), end)
+
+
 def reachable_blocks(manager: Any, first: int, end: int) -> list[bool] | None:
     """Returns, for each block from ``first`` to ``end - 1``, whether a hit could ever need it.
 
@@ -67,7 +104,7 @@ def reachable_share(group: Any, kv_cache_config: Any) -> float:
         end_block=hit_tokens // tokens,
         alignment_tokens=hit_tokens,
         block_size=tokens,
-        manager_config=group.manager_config,
+        manager_config=_with_margin(group.manager_config),
     )
     return 1.0 if mask is None else sum(mask) / len(mask)
 
