@@ -184,21 +184,18 @@ def test_a_step_that_reuses_nothing_looks_at_nothing(rig: Rig) -> None:
     assert rig.side.counters()["lazy_blocks_seen"] == seen
 
 
-def test_after_a_reset_that_left_blocks_in_use_stores_are_made_at_once(rig: Rig) -> None:
-    """vLLM's cache then holds KV from before and after the reset under the same hashes."""
+def test_after_a_reset_that_left_blocks_in_use_only_new_blocks_are_stored(rig: Rig) -> None:
     rig.serve("first", PROMPT)
     rig.add("running", PROMPT[:40], outputs=30)
     rig.step()
     rig.step()
     assert not rig.scheduler.reset_prefix_cache(reset_connector=True)
     rig.run()
-    before = len(rig.pool.stores)
     rig.serve("new", [7] * 40)
-    assert len(rig.pool.stores) > before
     crowd(rig)
-    assert rig.side.counters()["lazy_stores_started"] == 0
+    assert stored_hashes(rig) >= set(rig.requests["new"].block_hashes)
+    assert not stored_hashes(rig) & set(rig.requests["running"].block_hashes)
     assert not stored_hashes(rig) & set(rig.requests["first"].block_hashes)
-    # A reset that empties vLLM's cache, too, makes stores lazy again.
     assert rig.scheduler.reset_prefix_cache(reset_connector=True)
     before = len(rig.pool.stores)
     rig.serve("newer", PROMPT)

@@ -16,14 +16,18 @@ from umbp.connector.metadata import Overlap, PlanPart, TransferPlan, pack_ids
 from umbp.connector.overlap.planner import OverlapPlanner
 from umbp.connector.shared_loads import SharedLoads
 from umbp.connector.vllm_compat import may_read_external_kv
+from umbp.connector.vllm_compat.scheduler import is_isolated
 from umbp.errors import UsageError
 from umbp.fsm import (
     ComputeAdmitted,
+    LeasePart,
     LoadAdmitted,
+    LoadRefused,
     LookupAsked,
     LookupSkipped,
     NoHitYet,
     RequestContext,
+    RequestState,
 )
 
 logger = logging.getLogger(__name__)
@@ -58,8 +62,8 @@ class Admission:
     _has_polled: bool = attrs.field(default=False, init=False)
     # How long the current step has waited for answers.
     _waited_s: float = attrs.field(default=0.0, init=False)
-    # Requests that start to compute in the step that vLLM is planning.
-    _starting: list[Any] = attrs.field(factory=list, init=False)
+    # Requests that start to compute in the step that vLLM is planning, and whether each had KV.
+    _starting: list[tuple[RequestContext, bool]] = attrs.field(factory=list, init=False)
     put_off: int = attrs.field(default=0, init=False)
     lookups_put_off: int = attrs.field(default=0, init=False)
 
@@ -86,9 +90,10 @@ class Admission:
         if self._gate.reserved_blocks and self._gate.must_wait(request):
             self.put_off += 1
             return None, False
+        if (context := core.requests.get(request.request_id)) is not None:
+            context.load_begin_tokens = local_tokens
         if not isinstance(found, int) or not found:
             return 0, False
-        core.requests[request.request_id].load_begin_tokens = local_tokens
         return found, self._options.load_async
 
     def promise(self, request_id: str) -> bool:
@@ -102,9 +107,10 @@ class Admission:
         context = self._driver.core.requests[request_id]
         if context.source.lora_request is not None:
             return False  # A worker notices a changed adapter only during the step.
-        # vLLM has not given blocks yet, and a pin needs only the hashes.
-        table = [range(1, sys.maxsize)] * (self._rules.groups[-1].index + 1)
-        parts = context.hit.parts(table, context.load_begin_tokens)
+        parts = [
+            LeasePart(part.group_index, part.hashes, range(len(part.hashes)))
+            for part in context.hit.objects(context.load_begin_tokens)
+        ]
         new_tokens = context.source.num_tokens - context.hit_end_tokens
         self._promise = self._overlap.in_step(parts, context.epoch, new_tokens)
         return self._promise is not None
@@ -137,14 +143,14 @@ class Admission:
         self.starts_requests |= not external or promise is not None
         if external == 0:
             if context is not None:
-                self._starting.append(request)
+                self._starting.append((context, bool(request.num_computed_tokens)))
             return
         if context is None:
             return
         begin, hit = context.load_begin_tokens, context.hit
         end = begin + external
         found = 0 if hit is None else hit.end_tokens
-        parts = hit.parts(table, begin) if found == end else None
+        parts = self._rules.load_parts(hit, request_id, table, begin) if found == end else None
         if found != end:
             logger.error(
                 "%s: vLLM gave blocks for %d tokens, but the lookup found %d",
@@ -174,13 +180,14 @@ class Admission:
             self.shared.loads.append(lease)
         else:
             self._driver.promise(lease)
-            self._starting.append(context.source)
+            self._starting.append((context, False))
         if self._overlap is not None:
             self._overlap.follow(lease, context.source.num_tokens - lease.end_tokens, promise)
 
-    def start(self) -> list[str]:
-        """Tells the core which requests start to compute in this step, and returns their ids.
+    def start(self, *, has_sync_loads: bool) -> bool:
+        """Tells the core which requests start to compute in this step.
 
+        Returns whether another connector loads KV for one of them inside the step.
         ``admit`` cannot do this, because vLLM sets ``num_computed_tokens`` only after ``admit``.
         """
         self._has_polled, self._waited_s = False, 0.0
@@ -188,9 +195,19 @@ class Admission:
         if self.shared.loads:
             self.shared.prune()
         starting, self._starting = self._starting, []
-        for request in starting:
-            self._driver.give(ComputeAdmitted(request.request_id, request.num_computed_tokens))
-        return [request.request_id for request in starting]
+        is_foreign = False
+        for context, had_kv in starting:
+            request = context.source
+            if request.status.name == "WAITING_FOR_REMOTE_KVS":
+                continue  # vLLM admits it again when another connector's load has ended.
+            computed, unstored, store_end = request.num_computed_tokens, 0, 0
+            if context.is_admitted:
+                unstored, store_end = computed, self._store_end(request)
+            elif had_kv or has_sync_loads:
+                unstored = max(0, computed - context.load_begin_tokens)
+                is_foreign |= bool(unstored) and not had_kv
+            self._driver.give(ComputeAdmitted(context.request_id, computed, unstored, store_end))
+        return is_foreign
 
     def _hit_tokens(self, request: Any, local_tokens: int) -> int | NoHitYet:
         """Returns how many tokens umbp can load. Starts a lookup if there was none yet."""
@@ -227,15 +244,12 @@ class Admission:
 
     def _ask(self, request: Any, local_tokens: int) -> bool:
         """Starts a lookup if a hit is possible. Returns False if too many lookups are open."""
-        lookups, options, unit = self._lookups, self._options, self._rules.hash_tokens
+        lookups, unit = self._lookups, self._rules.hash_tokens
         # vLLM always computes the last token, because it needs the logits.
         limit = min(request.num_tokens - 1, len(request.block_hashes) * unit)
-        store_end = request.num_prompt_tokens if options.store else 0
-        if options.store and options.save_decode_cache:
-            store_end += request.max_tokens
         if request.kv_transfer_params:
             limit = min(limit, local_tokens + _token_limit(request, "max_load_tokens"))
-            store_end = min(store_end, _token_limit(request, "max_offload_tokens"))
+        store_end = self._store_end(request)
         useful = (
             lookups is not None
             and self._driver.core.may_lookup(request.request_id)
@@ -248,6 +262,16 @@ class Admission:
         kind = LookupAsked if useful else LookupSkipped
         self._driver.give(kind(request.request_id, request, local_tokens, limit, store_end))
         return True
+
+    def _store_end(self, request: Any) -> int:
+        if not self._options.store or is_isolated(request):
+            return 0
+        end: int = request.num_prompt_tokens
+        if self._options.save_decode_cache:
+            end += request.max_tokens
+        if request.kv_transfer_params:
+            end = min(end, _token_limit(request, "max_offload_tokens"))
+        return end
 
     def _take_answers(self, wait_s: float) -> None:
         if self._lookups is not None:
@@ -267,6 +291,8 @@ class Admission:
         )
         self._driver.refused_loads.append(plan)
         self._driver.refused_events += 1
+        if context.state is RequestState.ANSWERED:
+            self._driver.give(LoadRefused(context.request_id))
 
 
 def _token_limit(request: Any, name: str) -> int:

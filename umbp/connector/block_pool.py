@@ -37,7 +37,7 @@ class BlockPins:
         """Returns whether any block has a reference, apart from vLLM's null block."""
         return bool(self._pool.num_gpu_blocks - self._pool.get_num_free_blocks() > 1)
 
-    def uncache(self, lease: TransferLease, rules: GroupRules) -> None:
+    def uncache(self, request: Any, begin_tokens: int, rules: GroupRules) -> None:
         """Removes the blocks of a failed synchronous load from vLLM's prefix cache.
 
         vLLM itself keeps them there, because the request will compute their KV again. If the
@@ -45,7 +45,7 @@ class BlockPins:
         """
         # Only models with one KV cache group have synchronous loads.
         (group,) = rules.groups
-        for block_hash in lease.source.block_hashes[lease.begin_tokens // rules.hash_tokens :]:
+        for block_hash in request.block_hashes[begin_tokens // rules.hash_tokens :]:
             # Several blocks may have the same hash.
             while found := self._pool.get_cached_block(block_hash, [group.index]):
                 self._pool.evict_blocks({block.block_id for block in found})
@@ -93,6 +93,10 @@ class AdmissionGate:
     @property
     def free_blocks(self) -> int:
         return int(self._pool.get_num_free_blocks())
+
+    @property
+    def request_ids(self) -> list[str]:
+        return list(self._reserved)
 
     def must_wait(self, request: Any) -> bool:
         """Returns whether a request must wait until requests with loaded KV have started."""

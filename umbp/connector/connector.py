@@ -53,6 +53,7 @@ from umbp.connector.support import (
 from umbp.connector.topology import Topology
 from umbp.connector.vllm_compat.engine import unwrap_config_errors
 from umbp.connector.vllm_compat.running import calling_worker
+from umbp.connector.vllm_compat.scheduler import VllmScheduler
 from umbp.connector.worker import WorkerSide
 from umbp.connector.worker_parts import WorkerParts
 from umbp.keys import KeySpace
@@ -227,7 +228,7 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
         super().bind_kv_cache_manager(kv_cache_manager)
         unit_tokens = kv_cache_manager.block_pool.hash_block_size
         rules = GroupRules(kv_cache_manager, sparse_groups(self._kv_cache_config, unit_tokens))
-        self.scheduler_side.bind(rules, kv_cache_manager.block_pool)
+        self.scheduler_side.bind(rules, kv_cache_manager.block_pool, VllmScheduler.calling())
         if wants_kv_events(self._vllm_config):
             self._kv_events = KVEvents(
                 self.scheduler_side.core,
@@ -273,6 +274,8 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
         return metadata
 
     def update_connector_output(self, connector_output: Any) -> None:
+        if connector_output.invalid_block_ids:
+            self.scheduler_side.reject_blocks(connector_output.invalid_block_ids)
         metadata = connector_output.kv_connector_worker_meta
         if not isinstance(metadata, WorkerMetadata):
             return

@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 
 import attrs
 
+from umbp.connector.acceptance import Acceptance
 from umbp.connector.block_pool import BlockPins
 from umbp.connector.lazy import LazyStores
 from umbp.connector.lookups import OpenLookups
@@ -28,6 +29,7 @@ from umbp.fsm import (
     StartLoad,
     StartLookup,
     StartStore,
+    StoreWithdrawn,
     TransferLease,
 )
 
@@ -45,11 +47,13 @@ class CoreDriver:
     _lazy: LazyStores | None
     _strict: bool
     _prefixes: Prefixes
+    _acceptance: Acceptance
     # vLLM waits for these loads, so they must fail in the next step.
     refused_loads: list[TransferPlan] = attrs.field(factory=list, init=False)
     refused_events: int = attrs.field(default=0, init=False)
     # What the next message to the workers must contain.
-    _leases: list[TransferLease] = attrs.field(factory=list, init=False)
+    # A store waits for the step with its number.
+    _leases: dict[TransferLease, int] = attrs.field(factory=dict, init=False)
     _promised: list[TransferPlan] = attrs.field(factory=list, init=False)
     _cancels: list[int] = attrs.field(factory=list, init=False)
 
@@ -74,9 +78,15 @@ class CoreDriver:
 
     def promise(self, lease: TransferLease) -> None:
         """Puts a new load into the step's message at once, so that no deadline can take it back."""
-        self._leases.remove(lease)
+        del self._leases[lease]
         self._promised.append(plan_of(lease))
         self.give(LoadPromised(lease.job_id))
+
+    def withdraw_stores(self, is_wrong: Callable[[TransferLease], bool]) -> None:
+        """Gives up some of the stores that the workers have not heard of."""
+        for lease in list(self._leases):
+            if lease.kind is LeaseKind.STORE and lease.is_open and is_wrong(lease):
+                self.give(StoreWithdrawn(lease.job_id))
 
     def tick(self) -> None:
         """Handles every deadline that has passed."""
@@ -95,10 +105,10 @@ class CoreDriver:
                     if lookups is not None:
                         lookups.drop(question_id)
                 case StartLoad(lease=lease):
-                    self._leases.append(lease)
+                    self._leases[lease] = 0
                 case StartStore(lease=lease):
                     self._pins.pin(lease)
-                    self._leases.append(lease)
+                    self._leases[lease] = self._acceptance.accepted_at
                 case PinBlocks(lease=lease):
                     if lease.ranks_stalled:
                         logger.warning("%s has stalled; its blocks stay in use", lease.identity)
@@ -123,15 +133,17 @@ class CoreDriver:
 
     def take_metadata(self) -> StepMetadata:
         """Returns a step's message for the workers. Tells the core which transfers are in it."""
-        leases, self._leases = self._leases, []
+        leases, self._leases = self._leases, {}
         cancels, self._cancels = self._cancels, []
         refused, self.refused_loads = self.refused_loads, []
         metadata = StepMetadata(self.core.epoch, cancels=cancels, refused=refused)
         metadata.refreshes = self._prefixes.take_plans()
         if self._promised:
             metadata.loads, self._promised = self._promised, []
-        for lease in leases:
-            if lease.state is LeaseState.SUBMITTED:
+        for lease, step in leases.items():
+            if step > self._acceptance.step:
+                self._leases[lease] = step
+            elif lease.state is LeaseState.SUBMITTED:
                 plans = metadata.loads if lease.kind is LeaseKind.LOAD else metadata.stores
                 plans.append(plan_of(lease))
                 self.give(LeaseSent(lease.job_id))

@@ -9,12 +9,13 @@ If ``lookup_async`` is false, vLLM waits for each lookup, at most ``lookup_timeo
 import logging
 import secrets
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence, Set
 from typing import Any
 
 import attrs
 
 from umbp.backends.base import EpochSource, LookupClient
+from umbp.connector.acceptance import Acceptance
 from umbp.connector.admission import Admission, AdmissionOptions
 from umbp.connector.block_pool import AdmissionGate, BlockPins
 from umbp.connector.driver import CoreDriver
@@ -28,10 +29,12 @@ from umbp.connector.reporting.dry_watch import DryWatch
 from umbp.connector.reporting.lookup_log import LookupLog
 from umbp.connector.reporting.samples import LookupMeter
 from umbp.connector.stores import StorePlanner
+from umbp.connector.vllm_compat.scheduler import VllmScheduler
 from umbp.errors import BackendError, UsageError
 from umbp.fsm import (
     Core,
     EpochRaised,
+    KvRejected,
     LeaseKind,
     LeaseState,
     Preempted,
@@ -61,14 +64,20 @@ class SchedulerSide:
     _lazy_offload: bool = True
     _exclusive_blocks: int = 0
     _overlap: OverlapPlanner | None = None
+    _steps_under_way: int = 1
 
     def __attrs_post_init__(self) -> None:
         self.lookup_meter = LookupMeter(self._clock)
         self._bytes = {"bytes_loaded": 0, "bytes_stored": 0}
         self._dry_watch = DryWatch()
         self.model_version = 0
+        self._acceptance = Acceptance(self._steps_under_way)
+        self._scheduler: VllmScheduler | None = None
+        self._admitted: list[Any] = []
 
-    def bind(self, rules: GroupRules, block_pool: Any) -> None:
+    def bind(
+        self, rules: GroupRules, block_pool: Any, scheduler: VllmScheduler | None = None
+    ) -> None:
         """Gives umbp access to vLLM's rules for cache hits, and to vLLM's ``BlockPool``."""
         core, unit = self.core, self.core.limits.hash_tokens
         if rules.hash_tokens != unit:
@@ -78,7 +87,9 @@ class SchedulerSide:
             lookups = OpenLookups(
                 self._lookups, rules, core.quarantine, self.lookup_meter, self._lookup_log
             )
-        self._rules = rules
+        self._rules, self._scheduler = rules, scheduler
+        if scheduler is not None:
+            scheduler.excuse(self)
         self._lazy = open_lazy_stores(
             core, rules.groups, block_pool, self._lazy_step_tokens, always=self._lazy_offload
         )
@@ -100,6 +111,7 @@ class SchedulerSide:
             lazy=self._lazy,
             strict=self._strict,
             prefixes=self._prefixes,
+            acceptance=self._acceptance,
         )
         self._admission = Admission(
             self._driver, rules, self._gate, lookups, self._options, self._overlap
@@ -108,11 +120,13 @@ class SchedulerSide:
 
     def queued(self, request: Any) -> None:
         """Implements ``on_new_request``."""
+        if self._shared_epoch is not None:
+            self._follow_epoch(self._shared_epoch)
         self._prefixes.queued(request)
 
     def matched_tokens(self, request: Any, local_tokens: int) -> tuple[int | None, bool]:
         """Implements ``get_num_new_matched_tokens``."""
-        if self._shared_epoch is not None:
+        if self._shared_epoch is not None and self._scheduler is None:
             self._follow_epoch(self._shared_epoch)
         found, is_async = self._admission.matched_tokens(request, local_tokens)
         if (
@@ -134,8 +148,7 @@ class SchedulerSide:
         if self._lazy is not None:
             self._lazy.admitted(external)
         self._admission.admit(request, block_ids, external)
-        if external and not self._options.load_async:
-            self._planner.watch(request.request_id)
+        self._admitted.append(request)
 
     def finished_boundaries(
         self,
@@ -162,11 +175,10 @@ class SchedulerSide:
     def step_metadata(self, output: Any) -> StepMetadata:
         """Implements ``build_connector_meta``: plans the stores of a step."""
         give = self._driver.give
+        starts_requests = self._admission.starts_requests
+        self._start_requests(output)
         if self._shared_epoch is not None:
             self._follow_epoch(self._shared_epoch)
-        starts_requests = self._admission.starts_requests
-        for request_id in self._admission.start():
-            self._planner.watch(request_id)
         self._driver.tick()
         for request_id in output.preempted_req_ids or ():
             self._preempted(request_id)
@@ -182,7 +194,39 @@ class SchedulerSide:
             metadata.zeroes_blocks = bool(output.new_block_ids_to_zero)
             tokens = output.total_num_scheduled_tokens
             self._overlap.finish_step(metadata, tokens, starts_requests=starts_requests)
+        self._acceptance.end_step()
         return metadata
+
+    def _start_requests(self, output: Any) -> None:
+        if self._admission.start(has_sync_loads=getattr(output, "has_sync_kv_loads", False)):
+            self._acceptance.doubt_step()
+        admitted, self._admitted = self._admitted, []
+        for request in admitted:
+            self._planner.watch(request.request_id)
+            context = self.core.requests.get(request.request_id)
+            if context is not None and self._acceptance.is_pending:
+                blocks = self._rules.blocks_of(request.request_id)[0]
+                self._acceptance.note_start(context, [one.block_id for one in blocks])
+
+    def reject_blocks(self, invalid_ids: Set[int]) -> None:
+        """Keeps what was computed from blocks of a failed load out of both caches."""
+        readers = list(self._acceptance.readers_of(invalid_ids))
+        if not readers:
+            return
+        owners = {None, *(reader.context for reader, _ in readers)}
+        self._driver.withdraw_stores(lambda lease: lease.request in owners)
+        for reader, place in readers:
+            context, request = reader.context, reader.context.source
+            valid_tokens = place * self._rules.groups[0].block_tokens
+            self._pins.uncache(request, valid_tokens, self._rules)
+            # Of several requests with the same invalid block, only the first computes it again.
+            resumes = request.num_computed_tokens <= valid_tokens
+            if not resumes and self._scheduler is not None:
+                self._scheduler.isolate(request)
+            if context.is_admitted and context.generation == reader.generation:
+                resume = min(valid_tokens, context.load_begin_tokens) if resumes else None
+                self._driver.give(KvRejected(context.request_id, resume))
+                self._planner.watch(context.request_id)
 
     def _preempted(self, request_id: str) -> None:
         context = self.core.requests.get(request_id)
@@ -218,7 +262,7 @@ class SchedulerSide:
                 if answer.seconds and self._overlap is not None:
                     self._overlap.note_answer(lease, answer)
                 if lease.synchronous and not answer.succeeded:
-                    self._pins.uncache(lease, self._rules)
+                    self._pins.uncache(lease.source, lease.begin_tokens, self._rules)
             self._driver.give(event_of(answer))
         for loss in metadata.losses:
             self._driver.give(self._prefixes.lost(loss))
@@ -229,7 +273,8 @@ class SchedulerSide:
             return  # Another rank has reported it.
         self.model_version = change.version
         kept = change.has_old_kv or self.core.local_cache_tainted
-        self._driver.give(EpochRaised(kept, secrets.randbits(52)))
+        self._raise_epoch(secrets.randbits(52), has_old_kv=kept)
+        kept = self.core.local_cache_tainted
         logger.warning(
             "%s: from now on, this engine restores no earlier KV and shares none with others%s",
             change.reason,
@@ -256,7 +301,7 @@ class SchedulerSide:
 
         Returns False if engines share an epoch and umbp could not change it.
         """
-        # vLLM resets its own cache first. That fails while any block is in use.
+        # vLLM resets its own cache first. That fails while a request has blocks.
         kept = self._pins.any_in_use()
         epoch = None
         if self._shared_epoch is not None:
@@ -265,15 +310,35 @@ class SchedulerSide:
             except BackendError as error:
                 logger.error("the store was not reset: %s", error)
                 return False
-        self._driver.give(EpochRaised(kept, None if self.model_version else epoch))
+        self._raise_epoch(None if self.model_version else epoch, has_old_kv=kept)
         return True
+
+    def _raise_epoch(self, epoch: int | None, *, has_old_kv: bool) -> None:
+        """Begins an epoch. Old KV must leave vLLM's cache, or no request could store after it."""
+        if has_old_kv and self._scheduler is not None:
+            has_old_kv = not self._scheduler.hide_old_kv()
+        self._driver.give(EpochRaised(has_old_kv, epoch))
+        # New weights may have computed their blocks, and other engines may stay in the old epoch.
+        self._driver.withdraw_stores(lambda _: True)
+
+    def pinned_block_ids(self) -> Iterator[int]:
+        """Implements ``BlockHolder``."""
+        for lease in self.core.leases.values():
+            for part in lease.parts if lease.pinned else ():
+                yield from part.block_ids
+
+    def loading_request_ids(self) -> Iterator[str]:
+        """Implements ``BlockHolder``."""
+        yield from self._gate.request_ids
+        for lease in self.core.leases.values():
+            if lease.kind is LeaseKind.LOAD:
+                yield lease.request_id
 
     def _follow_epoch(self, shared: EpochSource) -> None:
         """Checks whether another engine has reset the shared pool. If so, tells the core."""
         epoch = shared.current()
         if epoch != self.core.epoch and not self.model_version:
-            # vLLM's own cache still holds KV from before the reset.
-            self._driver.give(EpochRaised(local_cache_kept=True, epoch=epoch))
+            self._raise_epoch(epoch, has_old_kv=True)
 
     def counters(self) -> dict[str, int]:
         lazy = self._lazy.counters if self._lazy is not None else LazyCounters()
@@ -295,6 +360,8 @@ class SchedulerSide:
 
     def close(self) -> None:
         """Implements ``shutdown``."""
+        if self._scheduler is not None:
+            self._scheduler.close()
         if self._lookups is not None:
             self._lookups.close()
         if self._overlap is not None:

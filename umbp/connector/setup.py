@@ -116,6 +116,7 @@ def open_scheduler_side(  # noqa: PLR0913 - keyword-only
         shared_epoch=shared_epoch,
         lookup_log=_lookup_log(config, reports),
         strict=strict,
+        steps_under_way=vllm_config.max_concurrent_batches,
         overlap=_open_overlap(config, vllm_config, kv_cache_config, pinner, clock),
         clock=clock,
     )

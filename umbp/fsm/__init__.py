@@ -22,9 +22,11 @@ from umbp.fsm.events import BoundaryOffered as BoundaryOffered
 from umbp.fsm.events import ComputeAdmitted as ComputeAdmitted
 from umbp.fsm.events import EpochRaised as EpochRaised
 from umbp.fsm.events import Event as Event
+from umbp.fsm.events import KvRejected as KvRejected
 from umbp.fsm.events import LeaseSent as LeaseSent
 from umbp.fsm.events import LoadAdmitted as LoadAdmitted
 from umbp.fsm.events import LoadPromised as LoadPromised
+from umbp.fsm.events import LoadRefused as LoadRefused
 from umbp.fsm.events import LookupAnswered as LookupAnswered
 from umbp.fsm.events import LookupAsked as LookupAsked
 from umbp.fsm.events import LookupSkipped as LookupSkipped
@@ -36,6 +38,7 @@ from umbp.fsm.events import RankStalled as RankStalled
 from umbp.fsm.events import RankSucceeded as RankSucceeded
 from umbp.fsm.events import RequestFinished as RequestFinished
 from umbp.fsm.events import ReuseNeared as ReuseNeared
+from umbp.fsm.events import StoreWithdrawn as StoreWithdrawn
 from umbp.fsm.lease import LeaseKind as LeaseKind
 from umbp.fsm.lease import LeasePart as LeasePart
 from umbp.fsm.lease import LeaseState as LeaseState

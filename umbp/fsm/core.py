@@ -112,6 +112,8 @@ class Core(StoreRules):
             events.LookupAnswered: self._on_lookup_answered,
             events.LoadAdmitted: self._on_request_event,
             events.ComputeAdmitted: self._on_request_event,
+            events.LoadRefused: self._on_request_event,
+            events.KvRejected: self._on_request_event,
             events.BlocksFilled: self._on_request_event,
             events.BlocksDeferred: self._on_request_event,
             events.BoundaryOffered: self._on_request_event,
@@ -120,6 +122,7 @@ class Core(StoreRules):
             events.ReuseNeared: self._on_cached_blocks,
             events.LossFound: self._on_cached_blocks,
             events.LeaseSent: self._on_lease_sent,
+            events.StoreWithdrawn: self._on_store_withdrawn,
             events.LoadPromised: self._on_load_promised,
             events.RankSucceeded: self._on_rank_answered,
             events.RankFailed: self._on_rank_answered,
@@ -305,11 +308,17 @@ class Core(StoreRules):
         self._fire(lease, event)
         self.leases[lease.job_id] = lease
 
-    def _on_lease_sent(self, event: "events.LeaseSent | events.LoadPromised") -> None:
+    def _on_lease_sent(
+        self, event: "events.LeaseSent | events.LoadPromised | events.StoreWithdrawn"
+    ) -> None:
         lease = self.leases.get(event.job_id)
         if lease is None:
             raise UsageError(f"transfer {event.job_id} is not open")
         self._fire(lease, event)
+
+    def _on_store_withdrawn(self, event: events.StoreWithdrawn) -> None:
+        self._on_lease_sent(event)
+        self._close(self.leases[event.job_id])
 
     def _on_load_promised(self, event: events.LoadPromised) -> None:
         self._on_lease_sent(event)

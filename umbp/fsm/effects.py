@@ -166,13 +166,26 @@ def start_compute(core: "Core", request: RequestContext, event: events.ComputeAd
     _drop_question(core, request)
     request.hit = None
     # If this life begins inside a block, it completes the block and stores it.
-    known_tokens = event.computed_tokens - event.computed_tokens % core.limits.hash_tokens
+    known_tokens = event.computed_tokens - event.unstored_tokens
+    known_tokens -= known_tokens % core.limits.hash_tokens
     request.planned_tokens = max(request.planned_tokens, known_tokens)
+    request.store_end_tokens = max(request.store_end_tokens, event.store_end_tokens)
     if request.state is not _RUNNING:
         # In state RUNNING, these tokens come from the request's own load.
         _bar_if_tainted(core, request, event.computed_tokens)
         _refresh(core, request, has_ended=False)
     core.note_filling(request)
+
+
+def reject_kv(core: "Core", request: RequestContext, event: events.KvRejected) -> None:
+    """Stores the tokens when the request has computed them again, or else stores no more."""
+    if event.resume_tokens is None:
+        request.store_barred = True
+        core.counters.declined_barred += 1
+    else:
+        request.planned_tokens = min(request.planned_tokens, event.resume_tokens)
+    if request.state is _RUNNING or request.store_barred:
+        core.note_filling(request)
 
 
 def _refresh(core: "Core", request: RequestContext, *, has_ended: bool) -> None:
@@ -249,6 +262,7 @@ def give_up_load(_core: "Core", request: RequestContext, _: Any) -> None:
     request.load_job_id = None
     request.load_barred = True
     request.planned_tokens = 0
+    request.hit = None
 
 
 def fail_sync_load(_core: "Core", request: RequestContext, _: events.SyncLoadFailed) -> None:
@@ -339,6 +353,14 @@ def abandon_lease(core: "Core", lease: TransferLease, _: events.LeaseExpired) ->
     """Gives up a transfer that the workers never received."""
     lease.failed = True
     core.counters.leases_stalled += 1
+
+
+def withdraw_store(core: "Core", lease: TransferLease, _: events.StoreWithdrawn) -> None:
+    """Gives up a store before the workers hear of it."""
+    if lease.kind is not _STORE:
+        raise UsageError(f"{lease.identity} cannot be withdrawn, because the engine waits for it")
+    lease.failed = True
+    core.counters.stores_failed += 1
 
 
 def settle_lease(core: "Core", lease: TransferLease, _: events.AllRanksSucceeded) -> None:

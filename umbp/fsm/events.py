@@ -56,10 +56,36 @@ class LoadAdmitted:
 
 @value(eq=False)
 class ComputeAdmitted:
-    """The engine will compute a request. Its first ``computed_tokens`` tokens already have KV."""
+    """The engine will compute a request. Its first ``computed_tokens`` tokens already have KV.
+
+    Attributes:
+        unstored_tokens: The last so many of them may still need a store. Another connector has
+            brought them, or the request has computed them for an earlier piece of its prompt.
+        store_end_tokens: Replaces the value of the lookup, if the prompt has grown since.
+    """
 
     request_id: str
     computed_tokens: int
+    unstored_tokens: int = 0
+    store_end_tokens: int = 0
+
+
+@value(eq=False)
+class LoadRefused:
+    """The engine has allocated blocks that the hit does not fill. The load must fail."""
+
+    request_id: str
+
+
+@value(eq=False)
+class KvRejected:
+    """The engine has found that a request computed with blocks that a failed load left unfilled.
+
+    The request computes all tokens from ``resume_tokens`` again. None: it keeps some of that KV.
+    """
+
+    request_id: str
+    resume_tokens: int | None
 
 
 @value(eq=False)
@@ -138,6 +164,13 @@ class LossFound:
 @value(eq=False)
 class LeaseSent:
     """A transfer is in the metadata that the workers receive next."""
+
+    job_id: int
+
+
+@value(eq=False)
+class StoreWithdrawn:
+    """Takes the place of ``LeaseSent`` for a store whose blocks may have wrong or outdated KV."""
 
     job_id: int
 
@@ -281,6 +314,8 @@ Event: TypeAlias = (
     | LookupAnswered
     | LoadAdmitted
     | ComputeAdmitted
+    | LoadRefused
+    | KvRejected
     | BlocksFilled
     | BlocksDeferred
     | BoundaryOffered
@@ -289,6 +324,7 @@ Event: TypeAlias = (
     | Preempted
     | RequestFinished
     | LeaseSent
+    | StoreWithdrawn
     | LoadPromised
     | RankSucceeded
     | RankFailed

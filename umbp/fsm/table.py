@@ -47,7 +47,7 @@ except rows with ``STAY``.
 * Each open store pins its blocks once. A load pins its blocks when a rank stalls or reports the
   load early. Before that, vLLM keeps them for the request. Nothing else pins a block.
 * A lease is released exactly once. ``open_leases`` counts the leases that are not released yet.
-* No life stores a block twice.
+* No life stores a block twice, unless the engine has rejected its KV (``KvRejected``).
 * No store begins while a synchronous load is open. A life that began before a reset begins no store
   after it. No deferred store begins while the engine's own cache may hold KV from before a reset.
 """
@@ -96,6 +96,7 @@ REQUEST_TABLE: Final = (
     # Admitted by the engine, with or without a load.
     Row(events.LoadAdmitted, (_P.ANSWERED,), _P.LOADING, effects.start_load),
     Row(events.ComputeAdmitted, (*NOT_ADMITTED, _P.RUNNING), _P.RUNNING, effects.start_compute),
+    Row(events.LoadRefused, (_P.ANSWERED,), _P.QUEUED, effects.give_up_load),
     # Loading.
     Row(events.LoadSettled, (_P.LOADING,), _P.RUNNING, effects.finish_load),
     Row(events.LoadFailed, (_P.LOADING,), _P.QUEUED, effects.fail_load),
@@ -108,6 +109,7 @@ REQUEST_TABLE: Final = (
     Row(events.BlocksFilled, (_P.RUNNING,), _P.RUNNING, effects.start_store),
     Row(events.BlocksDeferred, (_P.RUNNING,), _P.RUNNING, effects.defer_store),
     Row(events.BoundaryOffered, (_P.RUNNING,), _P.RUNNING, effects.store_boundary),
+    Row(events.KvRejected, (_P.LOADING, _P.RUNNING), STAY, effects.reject_kv),
     Row(events.Preempted, (_P.LOADING, _P.RUNNING), _P.PREEMPTED, effects.preempt),
     # The end.
     Row(events.RequestFinished, _ALIVE, _P.STORING, effects.finish_request),
@@ -129,6 +131,7 @@ LEASE_TABLE: Final = (
     Row(events.ReuseNeared, (_L.SUBMITTED,), _L.SUBMITTED, effects.store_free_blocks),
     Row(events.LossFound, (_L.SUBMITTED,), _L.SUBMITTED, effects.refill),
     Row(events.LeaseSent, (_L.SUBMITTED,), _L.IN_FLIGHT),
+    Row(events.StoreWithdrawn, (_L.SUBMITTED,), _L.FAILED, effects.withdraw_store),
     Row(events.LoadPromised, (_L.SUBMITTED,), _L.IN_FLIGHT, effects.hold_promised),
     Row(events.RankAnswered, _SENT, STAY),
     Row(events.AllRanksSucceeded, _SENT, _L.SETTLED, effects.settle_lease),

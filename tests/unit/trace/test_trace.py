@@ -19,10 +19,12 @@ from umbp.fsm import (
     BoundaryOffered,
     ComputeAdmitted,
     EpochRaised,
+    KvRejected,
     LeasePart,
     LeaseSent,
     LoadAdmitted,
     LoadPromised,
+    LoadRefused,
     LookupAnswered,
     LookupAsked,
     LookupSkipped,
@@ -34,6 +36,7 @@ from umbp.fsm import (
     RankSucceeded,
     RequestFinished,
     ReuseNeared,
+    StoreWithdrawn,
 )
 from umbp.trace.codec import EVENTS, decode_event, encode_event
 from umbp.trace.perfetto import as_perfetto
@@ -113,6 +116,9 @@ EXAMPLES = (
     BoundaryOffered("a", 64, 64, (LeasePart(2, (), ()),)),
     Preempted("a"),
     RequestFinished("a"),
+    LoadRefused("a"),
+    KvRejected("a", 16),
+    StoreWithdrawn(3),
     LeaseSent(3),
     LoadPromised(3),
     RankSucceeded(3, 1),
@@ -306,7 +312,7 @@ def of_format(path: Path) -> None:
         (lambda path: path.write_text(""), "is empty"),
         (lambda path: path.write_text("{"), "is empty"),
         (lambda path: path.write_text("[1]\n{}"), "line 1: not a line of a trace"),
-        (of_format, "the trace has format 9, and this umbp plays 1 to 2; use umbp 7.0"),
+        (of_format, "the trace has format 9, and this umbp plays 1 to 3; use umbp 7.0"),
     ],
 )
 def test_wrong_files_are_one_line(

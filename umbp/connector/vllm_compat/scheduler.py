@@ -1,0 +1,125 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Reaches vLLM's scheduler where the connector interface has no hook."""
+
+import functools
+import secrets
+from collections import Counter
+from collections.abc import Callable, Iterable
+from typing import Any, Final, Protocol
+
+from umbp.connector.vllm_compat.running import _caller, _intercept
+
+_ISOLATED: Final = ":umbp-isolated"
+
+
+class BlockHolder(Protocol):
+    """A connector that keeps blocks from being free."""
+
+    def pinned_block_ids(self) -> Iterable[int]:
+        """Yields a block once for each reference that the connector holds."""
+
+    def loading_request_ids(self) -> Iterable[str]:
+        """Yields the requests that have blocks for a load, also those that have ended."""
+
+
+class VllmScheduler:
+    """vLLM's scheduler, as all connectors of umbp in one engine see it."""
+
+    def __init__(self, scheduler: Any) -> None:
+        self._scheduler = scheduler
+        self._manager = scheduler.kv_cache_manager
+        self._holders: list[BlockHolder] = []
+
+    @classmethod
+    def calling(cls) -> "VllmScheduler | None":
+        """Returns the scheduler that is binding its connector, or None if it is not vLLM's."""
+        scheduler = _caller("vllm.v1.core.sched.scheduler", "Scheduler")
+        if scheduler is None:
+            return None
+        known = getattr(scheduler.reset_prefix_cache, "__self__", None)
+        return known if isinstance(known, cls) else cls(scheduler)
+
+    # ------------------------------------------------------------ resets
+
+    def excuse(self, holder: BlockHolder) -> None:
+        """Lets vLLM reset its prefix cache while ``holder`` has blocks.
+
+        vLLM refuses a reset while any block is in use, and before it calls a connector. But only a
+        request can put a block into the cache again. Other blocks just lose their hashes.
+        """
+        if not self._holders:
+            self._vllm_reset = self._scheduler.reset_prefix_cache
+            self._scheduler.reset_prefix_cache = self._reset
+        self._holders.append(holder)
+
+    def close(self) -> None:
+        if self._holders:
+            self._holders.clear()
+            vars(self._scheduler).pop("reset_prefix_cache", None)
+
+    def _reset(self, reset_running_requests: bool = False, *args: Any, **kwargs: Any) -> Any:
+        known = self._scheduler.requests
+        ids = {one for holder in self._holders for one in holder.loading_request_ids()}
+        loading = [known[one] for one in ids if one in known]
+        if reset_running_requests:
+            for request in loading:
+                self._start_over(request)
+        count = functools.partial(self._count_free, loading)
+        with _intercept(self._manager.block_pool, "get_num_free_blocks", count):
+            return self._vllm_reset(reset_running_requests, *args, **kwargs)
+
+    def _start_over(self, request: Any) -> None:
+        """Makes vLLM drop a waiting request's blocks when its load ends, as after a failure."""
+        from vllm.v1.request import RequestStatus
+
+        is_waiting = request.status != RequestStatus.RUNNING and not request.is_finished()
+        if not is_waiting or request.status == RequestStatus.WAITING_FOR_STREAMING_REQ:
+            return
+        if request.num_computed_tokens:
+            if request.status != RequestStatus.WAITING_FOR_REMOTE_KVS:
+                request.status = RequestStatus.WAITING_FOR_REMOTE_KVS
+                self._scheduler.finished_recving_kv_req_ids.add(request.request_id)
+            request.num_computed_tokens = 0
+            self._scheduler.failed_recving_kv_req_ids.add(request.request_id)
+
+    def _count_free(self, loading: Iterable[Any], count_free: Callable[[], int]) -> int:
+        """Counts the blocks that would be free without umbp."""
+        excused = Counter(one for holder in self._holders for one in holder.pinned_block_ids())
+        # vLLM frees blocks late only if it has a connector.
+        for _, blocks in self._scheduler.deferred_frees:
+            excused.update(block.block_id for block in blocks)
+        for request in loading:
+            if request.is_finished() or not request.num_computed_tokens:
+                for ids in self._manager.get_block_ids(request.request_id):
+                    excused.update(ids)
+        blocks = self._manager.block_pool.blocks
+        return count_free() + sum(
+            blocks[one].ref_cnt == count and not blocks[one].is_null
+            for one, count in excused.items()
+        )
+
+    def hide_old_kv(self) -> bool:
+        """Keeps all KV that vLLM has now from later requests. Returns False if that cannot be."""
+        holding = [one for one in self._scheduler.requests.values() if one.num_computed_tokens]
+        if not all(map(self.isolate, holding)):
+            return False
+        pool = self._manager.block_pool
+        pool.evict_blocks({one.block_id for one in pool.blocks if one.block_hash is not None})
+        return True
+
+    def isolate(self, request: Any) -> bool:
+        """Gives a request its own cache salt, so that no other one finds its further blocks."""
+        # vLLM keeps auxiliary outputs under the hashes that a request has had so far.
+        if getattr(self._scheduler, "aux_output_connector", None) is not None:
+            return False
+        if not is_isolated(request):
+            request.cache_salt = f"{request.cache_salt or ''}{secrets.token_hex(16)}{_ISOLATED}"
+            request.block_hashes.clear()
+            request.update_block_hashes()
+        return True
+
+
+def is_isolated(request: Any) -> bool:
+    """Returns whether ``VllmScheduler.isolate`` has cut a request off from all others."""
+    salt: str | None = getattr(request, "cache_salt", None)
+    return salt is not None and salt.endswith(_ISOLATED)
