@@ -40,7 +40,7 @@ from umbp.backends.lookup.server import LookupServer
 from umbp.connector.config import ConnectorConfig
 from umbp.connector.layout import kv_memory
 from umbp.connector.namespace import digest
-from umbp.connector.worker import WorkerSide
+from umbp.connector.worker.side import WorkerSide
 from umbp.keys import KeySpace
 from umbp.sim.cache_groups import Layer, cache_config
 from umbp.sim.releases import supported_arguments

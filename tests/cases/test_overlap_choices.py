@@ -3,7 +3,7 @@
 
 import pytest
 
-from umbp.connector.overlap.rates import PAUSE_S
+from umbp.connector.scheduler.rates import PAUSE_S
 from umbp.sim.engine import SimEngine
 from umbp.sim.faults import FaultPlan
 from umbp.sim.models import EngineOptions, ModelKind, sim_model

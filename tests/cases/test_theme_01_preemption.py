@@ -14,7 +14,7 @@ from scheduler_rig import MakeRig
 from umbp.backends.base import TransferJob, TransferOutcome, TransferPart, WorkerSite
 from umbp.backends.memory import MemoryOptions, MemoryPool
 from umbp.connector.metadata import PlanPart, StepMetadata, TransferPlan, pack_ids, unpack_ids
-from umbp.connector.worker import WorkerSide
+from umbp.connector.worker.side import WorkerSide
 from umbp.errors import UsageError
 from umbp.keys import KeySpace
 from umbp.testing.kv_memory import GroupShape, HostKVMemory, KVShape, make_kv_memory

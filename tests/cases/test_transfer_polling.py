@@ -10,7 +10,7 @@ import pytest
 from scheduler_rig import BLOCK_TOKENS, Engine, Rig
 
 from umbp.connector.connector import UMBPConnector
-from umbp.connector.worker import WorkerSide
+from umbp.connector.worker.side import WorkerSide
 from umbp.sim.releases import vllm_is_before
 from umbp.sim.workers import runner_output
 

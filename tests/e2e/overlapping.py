@@ -13,10 +13,10 @@ LOADED_TOKENS = 700
 
 def force(engine, kind):
     """Lets every load hide behind its step, however slow it is. A hybrid never loads in a step."""
-    from umbp.connector.overlap import planner, rates
     from umbp.connector.overlap.engine import allows_in_step
+    from umbp.connector.scheduler import overlap, rates
 
-    planner.DELAY_S = rates.DELAY_S = 1e6
+    overlap.DELAY_S = rates.DELAY_S = 1e6
     scheduler = engine.scheduler
     scheduler.connector.scheduler_side._overlap._allows_in_step = (
         kind == IN_STEP and allows_in_step(scheduler.vllm_config, scheduler.kv_cache_config)
@@ -24,7 +24,7 @@ def force(engine, kind):
 
 
 def skip_waits(_worker, is_skipping):
-    from umbp.connector.overlap.loads import LayerArrival
+    from umbp.connector.worker.layers import LayerArrival
 
     LayerArrival.real_wait = getattr(LayerArrival, "real_wait", LayerArrival.wait)
     LayerArrival.wait = (lambda *_: None) if is_skipping else LayerArrival.real_wait

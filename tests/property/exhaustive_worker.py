@@ -21,7 +21,7 @@ from exhaustive import Action, Violation
 
 from umbp.backends.base import JobResult, PoolStats, TransferJob, TransferOutcome
 from umbp.connector.metadata import PlanPart, StepMetadata, TransferPlan, pack_ids
-from umbp.connector.worker import WorkerSide
+from umbp.connector.worker.side import WorkerSide
 from umbp.errors import BackendStalled, BackendUnavailable
 from umbp.keys import KeySpace
 

@@ -12,7 +12,7 @@ from exhaustive import Counterexample, Searched, note_proof, search
 from exhaustive_overlap import OverlapSpace
 from exhaustive_worker import SIDE_FIELDS, Bounds, WorkerSpace, World
 
-from umbp.connector import worker
+from umbp.connector.worker import side as worker
 from umbp.fsm.jobs import (
     JOB_STEPS,
     Answer,

@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from umbp.backends.base import PrefixUse
-from umbp.connector.prefixes import Prefixes
+from umbp.connector.scheduler.prefixes import Prefixes
 from umbp.keys import split_prefix
 from umbp.sim.driver import run_random
 from umbp.sim.engine import SimEngine

@@ -42,7 +42,7 @@ LOGGED = sorted({(path, message) for path, message in messages()})
 
 
 def test_messages_are_found() -> None:
-    assert ("umbp/connector/lookups.py", "lookup of %s failed: %s") in LOGGED
+    assert ("umbp/connector/scheduler/lookups.py", "lookup of %s failed: %s") in LOGGED
     assert fragment("%s: lookup of %.3f failed") == "lookup of"
     assert fragment("%s: %s") == ""
 

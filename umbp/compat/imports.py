@@ -44,6 +44,22 @@ _IN_BACKENDS: Final = {
     "torch_rows": "copying.torch_rows",
     "triton_rows": "copying.triton_rows",
 }
+_IN_CONNECTOR: Final = {
+    "admission": "scheduler.admission",
+    "block_pool": "scheduler.block_pool",
+    "driver": "scheduler.driver",
+    "lazy": "scheduler.lazy",
+    "lookups": "scheduler.lookups",
+    "overlap.loads": "worker.layers",
+    "overlap.planner": "scheduler.overlap",
+    "overlap.rates": "scheduler.rates",
+    "overlap.stages": "worker.stages",
+    "prefixes": "scheduler.prefixes",
+    "refreshes": "worker.refreshes",
+    "shared_loads": "scheduler.shared_loads",
+    "stores": "scheduler.stores",
+    "worker_parts": "worker.parts",
+}
 _REPORTING: Final = (
     *("dry_watch", "kv_events", "lookup_log", "metric_table", "prom"),
     *("report_files", "reports", "samples", "stats"),
@@ -52,6 +68,7 @@ _WORKLOAD: Final = ("cluster", "journal", "meter", "plan", "run", "schedule", "s
 MOVED_MODULES: Final = {
     **{f"umbp.backends.{old}": f"umbp.backends.{new}" for old, new in _IN_BACKENDS.items()},
     **{f"umbp.connector.{name}": f"umbp.connector.reporting.{name}" for name in _REPORTING},
+    **{f"umbp.connector.{old}": f"umbp.connector.{new}" for old, new in _IN_CONNECTOR.items()},
     **{f"umbp.sim.{name}": f"umbp.sim.workload.{name}" for name in _WORKLOAD},
     "umbp.backends.bounded_call": "umbp.timeouts",
 }
@@ -74,6 +91,8 @@ _JOB_CHECKS: Final = (
 _OLD_NAMES: Final = {
     "umbp.backends.base": {"MovablePool": "umbp.compat.pools"},
     "umbp.backends.registry": {"check_available": "umbp.compat.api1"},
+    "umbp.connector.scheduler": {"SchedulerSide": "umbp.connector.scheduler.side"},
+    "umbp.connector.worker": {"WorkerSide": "umbp.connector.worker.side"},
     "umbp.keys": {"split_hashes": "umbp.compat.lookups"},
     "umbp.options": {"option_table": "umbp.compat.option_table"},
     "umbp.testing.conformance": {

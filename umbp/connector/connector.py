@@ -40,7 +40,7 @@ from umbp.connector.reporting.kv_events import KVEvents, event_groups
 from umbp.connector.reporting.prom import UMBPPromMetrics
 from umbp.connector.reporting.reports import SchedulerReports, WorkerReports
 from umbp.connector.reporting.stats import UMBPStats
-from umbp.connector.scheduler import SchedulerSide
+from umbp.connector.scheduler.side import SchedulerSide
 from umbp.connector.setup import (
     open_reports,
     open_scheduler_side,
@@ -54,8 +54,8 @@ from umbp.connector.topology import Topology
 from umbp.connector.vllm_compat.engine import unwrap_config_errors
 from umbp.connector.vllm_compat.running import calling_worker
 from umbp.connector.vllm_compat.scheduler import VllmScheduler
-from umbp.connector.worker import WorkerSide
-from umbp.connector.worker_parts import WorkerParts
+from umbp.connector.worker.parts import WorkerParts
+from umbp.connector.worker.side import WorkerSide
 from umbp.keys import KeySpace
 from umbp.trace.otel import open_spans
 

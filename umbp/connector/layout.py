@@ -12,8 +12,8 @@ from typing import Any
 import torch
 
 from umbp.backends.base import KVMemory, MemoryRegion, ObjectLayout
-from umbp.connector.overlap.stages import LayerSpan
 from umbp.connector.vllm_compat import is_cacheable
+from umbp.connector.worker.stages import LayerSpan
 from umbp.errors import ConfigError
 
 

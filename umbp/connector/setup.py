@@ -24,20 +24,20 @@ from umbp.backends.lookup.client import SocketLookupClient
 from umbp.backends.lookup.pins import PinClient, Pinner
 from umbp.compat.api1 import starts_in_epoch_zero
 from umbp.compat.pools import OldPool, adapt_pool, is_of_api_1
-from umbp.connector.admission import AdmissionOptions
 from umbp.connector.config import ConnectorConfig, wants_kv_events
-from umbp.connector.lazy import spare_blocks
 from umbp.connector.overlap.engine import allows_in_step, wants_overlap
-from umbp.connector.overlap.planner import OverlapPlanner
-from umbp.connector.overlap.rates import StepTimes
 from umbp.connector.reporting.lookup_log import LookupLog
 from umbp.connector.reporting.report_files import BoundedLines, ReportFiles, write_whole
-from umbp.connector.scheduler import SchedulerSide
+from umbp.connector.scheduler.admission import AdmissionOptions
+from umbp.connector.scheduler.lazy import spare_blocks
+from umbp.connector.scheduler.overlap import OverlapPlanner
+from umbp.connector.scheduler.rates import StepTimes
+from umbp.connector.scheduler.side import SchedulerSide
 from umbp.connector.support import (
     why_load_async,
 )
 from umbp.connector.vllm_compat import is_cacheable, layer_specs, tokens_per_block
-from umbp.connector.worker_parts import WorkerParts
+from umbp.connector.worker.parts import WorkerParts
 from umbp.errors import ConfigError
 from umbp.fsm import Core, CoreLimits
 from umbp.keys import KeySpace

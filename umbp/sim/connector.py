@@ -16,12 +16,12 @@ from umbp.backends.lookup.pins import PinTable
 from umbp.backends.registry import find_backend
 from umbp.connector.config import ConnectorConfig
 from umbp.connector.connector import UMBPConnector
-from umbp.connector.overlap.loads import LayerLoads
-from umbp.connector.scheduler import SchedulerSide
+from umbp.connector.scheduler.side import SchedulerSide
 from umbp.connector.setup import open_scheduler_side
 from umbp.connector.support import loads_may_arrive
-from umbp.connector.worker import WorkerSide
-from umbp.connector.worker_parts import WorkerParts
+from umbp.connector.worker.layers import LayerLoads
+from umbp.connector.worker.parts import WorkerParts
+from umbp.connector.worker.side import WorkerSide
 from umbp.keys import KeySpace
 from umbp.sim.layers import SimPinner
 from umbp.sim.lookup import SimLookupClient

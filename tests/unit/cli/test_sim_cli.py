@@ -15,7 +15,7 @@ from cli_calls import usage_error
 
 from umbp.cli import engine
 from umbp.cli.main import EXIT_USAGE, main
-from umbp.connector.scheduler import SchedulerSide
+from umbp.connector.scheduler.side import SchedulerSide
 from umbp.sim.memory import StoredPage
 from umbp.sim.store import SimStore
 

@@ -5,10 +5,10 @@ from typing import Any
 
 import attrs
 
-from umbp.connector.admission import AdmissionOptions
 from umbp.connector.groups import GroupRules
 from umbp.connector.metadata import RankAnswer, StepMetadata, WorkerMetadata
-from umbp.connector.scheduler import SchedulerSide
+from umbp.connector.scheduler.admission import AdmissionOptions
+from umbp.connector.scheduler.side import SchedulerSide
 from umbp.fsm import Core, CoreLimits
 
 from .fakes import (

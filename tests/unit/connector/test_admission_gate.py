@@ -3,8 +3,8 @@
 
 from types import SimpleNamespace
 
-from umbp.connector.block_pool import AdmissionGate
 from umbp.connector.groups import Group, GroupRules
+from umbp.connector.scheduler.block_pool import AdmissionGate
 
 from .bench import Bench
 from .fakes import FakePool, FakeRequest

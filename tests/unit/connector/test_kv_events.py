@@ -17,7 +17,7 @@ from umbp.backends.base import JobResult, TransferJob, TransferOutcome
 from umbp.connector.config import wants_kv_events
 from umbp.connector.metadata import RankAnswer, RankEvictions, StepMetadata, WorkerMetadata
 from umbp.connector.reporting.kv_events import EventGroup, KVEvents
-from umbp.connector.worker import WorkerSide
+from umbp.connector.worker.side import WorkerSide
 from umbp.fsm import LeaseKind, LeasePart, RequestContext, TransferLease
 from umbp.keys import PREFIX_BYTES
 

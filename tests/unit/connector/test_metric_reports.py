@@ -20,7 +20,7 @@ from umbp.connector.reporting.metric_table import (
 from umbp.connector.reporting.reports import INTERVAL_S, SchedulerReports, WorkerReports
 from umbp.connector.reporting.samples import SAMPLES_MAX, Samples
 from umbp.connector.reporting.stats import DURATIONS, UMBPStats, report
-from umbp.connector.worker import WorkerSide
+from umbp.connector.worker.side import WorkerSide
 from umbp.fsm.counters import CoreCounters
 
 from .bench import Bench

@@ -7,8 +7,8 @@ from types import SimpleNamespace
 import pytest
 
 from umbp.connector.metadata import Overlap, PlanPart, TransferPlan, pack_ids
-from umbp.connector.overlap.loads import LayerLoads
-from umbp.connector.overlap.stages import LayerSpan, LayerStages
+from umbp.connector.worker.layers import LayerLoads
+from umbp.connector.worker.stages import LayerSpan, LayerStages
 from umbp.errors import BackendStalled
 
 pytestmark = pytest.mark.shared

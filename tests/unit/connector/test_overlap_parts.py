@@ -7,8 +7,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from umbp.connector.overlap.rates import PAUSE_S, CopyRate, StepTimes
-from umbp.connector.overlap.stages import STAGES_MAX, LayerSpan, LayerStages
+from umbp.connector.scheduler.rates import PAUSE_S, CopyRate, StepTimes
+from umbp.connector.worker.stages import STAGES_MAX, LayerSpan, LayerStages
 
 pytestmark = pytest.mark.shared
 

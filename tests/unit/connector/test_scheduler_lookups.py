@@ -5,8 +5,8 @@ from typing import Any
 
 import pytest
 
-from umbp.connector.lookups import OPEN_MAX
 from umbp.connector.metadata import unpack_ids
+from umbp.connector.scheduler.lookups import OPEN_MAX
 from umbp.errors import BackendError
 
 from .bench import Bench

@@ -23,7 +23,7 @@ from umbp.connector.metadata import (
     pack_ids,
 )
 from umbp.connector.topology import Topology
-from umbp.connector.worker import WorkerSide
+from umbp.connector.worker.side import WorkerSide
 from umbp.keys import KeySpace
 from umbp.sim.cache_groups import Layer, cache_config
 

@@ -5,7 +5,7 @@ import pytest
 
 from umbp.backends.base import JobResult, TransferOutcome
 from umbp.connector.metadata import RankAnswer, StepMetadata
-from umbp.connector.worker import WorkerSide
+from umbp.connector.worker.side import WorkerSide
 from umbp.errors import BackendStalled
 
 from .fakes import FakeSharedEpoch

@@ -8,7 +8,7 @@ import pytest
 from umbp.backends.base import TransferOutcome
 from umbp.connector.metadata import StepMetadata
 from umbp.connector.setup import WorkerParts
-from umbp.connector.worker import WorkerSide
+from umbp.connector.worker.side import WorkerSide
 from umbp.errors import BackendStalled
 
 from .worker_bench import KEYS, RANK, FakeWorkerPool, make_side, plan, step

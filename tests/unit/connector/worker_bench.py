@@ -12,7 +12,7 @@ from umbp.backends.base import (
     WorkerPool,
 )
 from umbp.connector.metadata import PlanPart, RankAnswer, StepMetadata, TransferPlan, pack_ids
-from umbp.connector.worker import WorkerSide
+from umbp.connector.worker.side import WorkerSide
 from umbp.errors import BackendStalled, BackendUnavailable
 from umbp.keys import KeySpace
 

@@ -6,7 +6,7 @@ import random
 import attrs
 import pytest
 
-from umbp.connector.worker import WorkerSide
+from umbp.connector.worker.side import WorkerSide
 from umbp.sim.driver import random_options, run_random, settle
 from umbp.sim.engine import SimEngine
 from umbp.sim.faults import CALM, LATE_ARRIVALS, TransferFault

@@ -14,7 +14,7 @@ from umbp.connector.identity.adapters import AdapterFiles
 from umbp.connector.identity.weights import Weights, read_again
 from umbp.connector.metadata import ModelChange, StepMetadata
 from umbp.connector.vllm_compat import running
-from umbp.connector.worker import WorkerSide
+from umbp.connector.worker.side import WorkerSide
 
 
 class ModelWatch:

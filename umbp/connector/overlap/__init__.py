@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
 """Loads that overlap with the step that reads them. docs/overlap.md explains them.
 
-``planner`` and ``rates`` run in the scheduler. ``loads`` and ``stages`` run in each worker.
+Both processes use ``engine``. The rest is in ``scheduler.overlap`` and ``worker.layers``.
 """

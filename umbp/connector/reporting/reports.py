@@ -16,8 +16,8 @@ from umbp.connector.reporting.kv_events import KVEvents
 from umbp.connector.reporting.metric_table import COUNTED, LIVE_STATES, MEASURED
 from umbp.connector.reporting.samples import Samples
 from umbp.connector.reporting.stats import UMBPStats, report
-from umbp.connector.scheduler import SchedulerSide
-from umbp.connector.worker import WorkerSide
+from umbp.connector.scheduler.side import SchedulerSide
+from umbp.connector.worker.side import WorkerSide
 from umbp.fsm import LeaseKind
 
 INTERVAL_S: Final = 1.0

@@ -11,10 +11,10 @@ from typing import Any, Final
 import attrs
 
 from umbp.backends.base import PrefixUse
-from umbp.connector.exclusive import ExclusiveMode
 from umbp.connector.groups import GroupRules
-from umbp.connector.lazy import LazyStores
 from umbp.connector.metadata import HashRange, RankLoss, RefreshPlan
+from umbp.connector.scheduler.exclusive import ExclusiveMode
+from umbp.connector.scheduler.lazy import LazyStores
 from umbp.fsm import (
     Core,
     LeaseKind,

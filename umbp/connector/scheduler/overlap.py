@@ -9,7 +9,7 @@ import attrs
 from umbp.backends.base import LookupPart, LookupQuestion
 from umbp.backends.lookup.pins import Pinner
 from umbp.connector.metadata import Overlap, RankAnswer, StepMetadata, unpack_ids
-from umbp.connector.overlap.rates import DELAY_S, CopyRate, StepTimes
+from umbp.connector.scheduler.rates import DELAY_S, CopyRate, StepTimes
 from umbp.fsm import LeasePart, TransferLease
 
 NO_OVERLAP: Final = {"loads_in_step": 0, "loads_head_start": 0, "overlap_pauses": 0}

@@ -6,12 +6,12 @@ from collections.abc import Callable, Sequence
 
 import attrs
 
-from umbp.connector.acceptance import Acceptance
-from umbp.connector.block_pool import BlockPins
-from umbp.connector.lazy import LazyStores
-from umbp.connector.lookups import OpenLookups
 from umbp.connector.metadata import StepMetadata, TransferPlan, plan_of
-from umbp.connector.prefixes import Prefixes
+from umbp.connector.scheduler.acceptance import Acceptance
+from umbp.connector.scheduler.block_pool import BlockPins
+from umbp.connector.scheduler.lazy import LazyStores
+from umbp.connector.scheduler.lookups import OpenLookups
+from umbp.connector.scheduler.prefixes import Prefixes
 from umbp.errors import UmbpError
 from umbp.fsm import (
     CancelTransfer,

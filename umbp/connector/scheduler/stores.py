@@ -7,7 +7,7 @@ from functools import partial
 from typing import Any, Final
 
 from umbp.connector.groups import GroupRules
-from umbp.connector.lazy import LazyStores
+from umbp.connector.scheduler.lazy import LazyStores
 from umbp.fsm import (
     BlocksDeferred,
     BlocksFilled,

@@ -35,10 +35,10 @@ from umbp.connector.metadata import (
     WorkerMetadata,
     unpack_ids,
 )
-from umbp.connector.overlap.loads import LayerArrival, LayerLoads
-from umbp.connector.refreshes import Refresher
 from umbp.connector.reporting.samples import Samples
 from umbp.connector.topology import Topology
+from umbp.connector.worker.layers import LayerArrival, LayerLoads
+from umbp.connector.worker.refreshes import Refresher
 from umbp.errors import BackendError, BackendStalled, IllegalTransition
 from umbp.fsm.jobs import (
     JOB_STEPS,

@@ -24,8 +24,6 @@ from umbp.connector.hosts import this_host
 from umbp.connector.identity.engine import Identity
 from umbp.connector.layout import kv_memory, layer_spans
 from umbp.connector.overlap.engine import hooked_layers, pass_kind, wants_overlap
-from umbp.connector.overlap.loads import LayerLoads
-from umbp.connector.overlap.stages import LayerStages
 from umbp.connector.reporting.disk_speed import DiskSpeedWatch
 from umbp.connector.support import (
     frees_wait_for_steps,
@@ -35,7 +33,9 @@ from umbp.connector.support import (
     recomputes_failed_loads,
 )
 from umbp.connector.vllm_compat import reachable_share, tokens_per_block
-from umbp.connector.worker import WorkerSide
+from umbp.connector.worker.layers import LayerLoads
+from umbp.connector.worker.side import WorkerSide
+from umbp.connector.worker.stages import LayerStages
 from umbp.keys import KeySpace
 from umbp.options import format_size
 

@@ -14,8 +14,8 @@ import numpy as np
 
 from umbp.backends.base import PrefixUse
 from umbp.connector.groups import GroupRules
-from umbp.connector.lazy import LazyStores
 from umbp.connector.metadata import RefreshPlan
+from umbp.connector.scheduler.lazy import LazyStores
 from umbp.fsm import LeasePart
 from umbp.reuse import ReuseModel
 

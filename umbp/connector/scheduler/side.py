@@ -15,20 +15,20 @@ from typing import Any
 import attrs
 
 from umbp.backends.base import EpochSource, LookupClient
-from umbp.connector.acceptance import Acceptance
-from umbp.connector.admission import Admission, AdmissionOptions
-from umbp.connector.block_pool import AdmissionGate, BlockPins
-from umbp.connector.driver import CoreDriver
 from umbp.connector.groups import GroupRules
-from umbp.connector.lazy import LazyCounters, open_lazy_stores
-from umbp.connector.lookups import OpenLookups
 from umbp.connector.metadata import ModelChange, StepMetadata, WorkerMetadata, event_of
-from umbp.connector.overlap.planner import NO_OVERLAP, OverlapPlanner
-from umbp.connector.prefixes import Prefixes
 from umbp.connector.reporting.dry_watch import DryWatch
 from umbp.connector.reporting.lookup_log import LookupLog
 from umbp.connector.reporting.samples import LookupMeter
-from umbp.connector.stores import StorePlanner
+from umbp.connector.scheduler.acceptance import Acceptance
+from umbp.connector.scheduler.admission import Admission, AdmissionOptions
+from umbp.connector.scheduler.block_pool import AdmissionGate, BlockPins
+from umbp.connector.scheduler.driver import CoreDriver
+from umbp.connector.scheduler.lazy import LazyCounters, open_lazy_stores
+from umbp.connector.scheduler.lookups import OpenLookups
+from umbp.connector.scheduler.overlap import NO_OVERLAP, OverlapPlanner
+from umbp.connector.scheduler.prefixes import Prefixes
+from umbp.connector.scheduler.stores import StorePlanner
 from umbp.connector.vllm_compat.scheduler import VllmScheduler
 from umbp.errors import BackendError, UsageError
 from umbp.fsm import (

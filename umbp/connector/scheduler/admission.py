@@ -8,13 +8,13 @@ from typing import Any
 
 import attrs
 
-from umbp.connector.block_pool import AdmissionGate, shares_open_load
-from umbp.connector.driver import CoreDriver
 from umbp.connector.groups import GroupRules
-from umbp.connector.lookups import OpenLookups
 from umbp.connector.metadata import Overlap, PlanPart, TransferPlan, pack_ids
-from umbp.connector.overlap.planner import OverlapPlanner
-from umbp.connector.shared_loads import SharedLoads
+from umbp.connector.scheduler.block_pool import AdmissionGate, shares_open_load
+from umbp.connector.scheduler.driver import CoreDriver
+from umbp.connector.scheduler.lookups import OpenLookups
+from umbp.connector.scheduler.overlap import OverlapPlanner
+from umbp.connector.scheduler.shared_loads import SharedLoads
 from umbp.connector.vllm_compat import may_read_external_kv
 from umbp.connector.vllm_compat.scheduler import is_isolated
 from umbp.errors import UsageError

@@ -11,7 +11,7 @@ from umbp.backends.base import Arrival, JobResult, TransferOutcome
 from umbp.backends.layered import LayeredLoad, PinnedObjects
 from umbp.backends.lookup.pins import PinTable
 from umbp.connector.metadata import Overlap, TransferPlan, unpack_ids
-from umbp.connector.overlap.stages import STAGES_MAX, LayerStages, stage_bytes
+from umbp.connector.worker.stages import STAGES_MAX, LayerStages, stage_bytes
 from umbp.errors import BackendStalled
 
 

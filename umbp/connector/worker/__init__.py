@@ -1,0 +1,9 @@
+# SPDX-License-Identifier: Apache-2.0
+"""What runs in each of vLLM's workers.
+
+It gives jobs to the backend, and reports how they end. Begin with ``side``.
+"""
+
+from umbp.compat.imports import keep_old_names
+
+keep_old_names(__name__)
