@@ -2,6 +2,7 @@
 """Applies a mutant to a copy of the project."""
 
 import shutil
+from collections.abc import Iterable
 from pathlib import Path
 
 from mutants import Mutant
@@ -20,6 +21,21 @@ def mutated_text(root: Path, mutant: Mutant) -> str:
     if count != 1:
         raise ValueError(f"{mutant.file} has the text of mutant {mutant.name!r} {count} times")
     return text.replace(mutant.before, mutant.after)
+
+
+def stale(root: Path, mutants: Iterable[Mutant]) -> list[str]:
+    """Returns a line for each mutant whose text, file or tests are gone."""
+    lines = []
+    for mutant in mutants:
+        files = (mutant.file, *(test.partition("::")[0] for test in mutant.tests))
+        if gone := [file for file in files if not (root / file).is_file()]:
+            lines.append(f"{gone[0]} of mutant {mutant.name!r} does not exist")
+            continue
+        try:
+            mutated_text(root, mutant)
+        except ValueError as error:
+            lines.append(str(error))
+    return lines
 
 
 def copy_project(root: Path, folder: Path, mutant: Mutant | None) -> None:
