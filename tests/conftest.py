@@ -4,32 +4,34 @@
 ``UMBP_HYPOTHESIS_PROFILE`` names a Hypothesis profile. The default is ``ci`` if ``CI`` is ``true``,
 otherwise ``dev``. ``ci`` always tries the same examples, so only a change of the code can break it.
 
-``tools/run_tests.py`` runs pytest in several environments, and ``UMBP_TESTS`` selects the tests:
-
-* ``shared``: tests that need to run in only one environment, because their module never imports
-  vLLM or they are marked ``shared``.
-* ``search``: those of them in ``tests/property``. They compute for minutes, and wait for nothing.
-* ``profile``: all others.
-* ``older``: the same without most tests of whole engines, which run on the newest vLLM. Engines
-  with MORI stay, because only one environment has it.
-
-Without the variable all tests run.
+``UMBP_TESTS`` selects one of the parts in ``support/suite_parts.py``. Without it, all tests run.
 """
 
+import gc
 import logging
 import os
 from collections.abc import Iterator
 
 import pytest
-from hypothesis import Phase, settings
-from vllm_imports import meets_vllm
+from hypothesis import HealthCheck, Phase, settings
+from suite_parts import parts_of
 
 # Otherwise vLLM handles all log lines, even umbp's, and pytest's caplog sees none.
 os.environ["VLLM_CONFIGURE_LOGGING"] = "0"
+# Otherwise PyTorch's idle threads spin, and take the processor from tests that run beside them.
+os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")
 
 # No deadlines, because shared machines are slow at times. The blob reproduces a failure anywhere.
-settings.register_profile("dev", max_examples=50, deadline=None, print_blob=True)
+settings.register_profile(
+    "dev",
+    max_examples=50,
+    deadline=None,
+    print_blob=True,
+    suppress_health_check=[*settings.default.suppress_health_check, HealthCheck.too_slow],
+)
 settings.register_profile("ci", settings.get_profile("dev"), max_examples=500, derandomize=True)
+# For older releases of vLLM, while the newest tries all examples.
+settings.register_profile("older", settings.get_profile("ci"), max_examples=50)
 # Like ci, for tests that must fail. It does not shrink the counterexample, which would take longer.
 settings.register_profile(
     "mutant", settings.get_profile("ci"), phases=(Phase.explicit, Phase.generate)
@@ -39,9 +41,6 @@ settings.register_profile("nightly", settings.get_profile("dev"), max_examples=2
 settings.load_profile(
     os.environ.get("UMBP_HYPOTHESIS_PROFILE") or ("ci" if os.environ.get("CI") == "true" else "dev")
 )
-
-
-_ENGINES_OF_ALL = ("test_engine_restore.py", "test_hybrid_restore.py")
 
 
 @pytest.fixture(scope="module")
@@ -57,6 +56,7 @@ def quiet_simulation() -> Iterator[None]:
         logger.setLevel(level)
 
 
+@pytest.hookimpl(trylast=True)  # Folders add their markers first.
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Selects the part of the tests that ``UMBP_TESTS`` names."""
     part = os.environ.get("UMBP_TESTS")
@@ -67,16 +67,10 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     items[:] = [item for item in items if _belongs_to(part, item)]
 
 
+def pytest_collection_finish() -> None:
+    """Keeps the garbage collector from looking through PyTorch and vLLM again and again."""
+    gc.freeze()
+
+
 def _belongs_to(part: str, item: pytest.Item) -> bool:
-    folder = item.path.parent.name
-    if _is_shared(item):
-        return part == ("search" if folder == "property" else "shared")
-    if part in ("search", "shared"):
-        return False
-    if part == "profile" or folder != "e2e":
-        return True
-    return item.path.name in _ENGINES_OF_ALL or item.get_closest_marker("mori") is not None
-
-
-def _is_shared(item: pytest.Item) -> bool:
-    return item.get_closest_marker("shared") is not None or not meets_vllm(item.path)
+    return part in parts_of(item.path, {marker.name for marker in item.iter_markers()})

@@ -1,24 +1,56 @@
 # SPDX-License-Identifier: Apache-2.0
 """`make test` runs every test in at least one environment, and says so if it does not."""
 
+import os
 import sys
 from pathlib import Path
 
 import pytest
-from vllm_imports import ROOT, meets_vllm
-
-sys.path.insert(0, str(ROOT / "tools"))
-
 import run_tests
 from setup_env.runner import PROFILES
+from suite.journal import Entry
+from suite.summary import skipped_everywhere, summarize
+from suite.workers import Workers
+from suite_parts import NEWEST_ONLY, ON_EVERY_RELEASE, parts_of
+from vllm_imports import ROOT, meets_vllm
 
-REPORT = """<testsuites><testsuite>
-<testcase classname="tests.unit.test_a" name="test_one"{one}</testcase>
-<testcase classname="tests.unit.test_a" name="test_two[1]"{two}</testcase>
-<testcase classname="tests.gpu.test_b" name="test_gpu"><skipped message="needs a GPU"/></testcase>
-<testcase classname="" name="tests.unit.test_a"><skipped message="module"/></testcase>
-</testsuite></testsuites>"""
-SKIPPED = '><skipped message="no MORI"/>'
+CRASH = """
+import os, pytest, signal
+@pytest.mark.skipif(os.environ["PART"] == "other", reason="too old")
+def test_before(): pass
+def test_fails(): assert 1 == 2, "one is not two"
+def test_dies(): os.kill(os.getpid(), signal.SIGKILL)
+def test_after(): pass
+"""
+MEET = """
+import pathlib, time
+def test_meets():
+    pathlib.Path(__name__ + ".begun").touch(exist_ok=False)
+    deadline = time.monotonic() + 120
+    while len(list(pathlib.Path().glob("*.begun"))) < 2:
+        assert time.monotonic() < deadline
+        time.sleep(0.01)
+"""
+
+
+@pytest.fixture
+def run(tmp_path, monkeypatch, capsys):
+    """Runs test modules with two workers. Each part is given as its arguments for pytest."""
+
+    def run_parts(parts, **modules):
+        for name, text in modules.items():
+            (tmp_path / f"{name}.py").write_text(text)
+        monkeypatch.chdir(tmp_path)
+        variables = os.environ | {
+            "PATH": f"{Path(sys.executable).parent}:{os.defpath}",
+            "PYTHONPATH": str(ROOT / "tools"),
+            "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1",
+        }
+        parts = {name: variables | {"PART": name, "PYTEST_ADDOPTS": parts[name]} for name in parts}
+        status = summarize(Workers(parts, [], tmp_path).run(2), must_run_all=True)
+        return status, capsys.readouterr().out
+
+    return run_parts
 
 
 @pytest.mark.parametrize(
@@ -48,32 +80,70 @@ def test_an_import_inside_a_function_counts(tmp_path: Path) -> None:
     assert meets_vllm(other)
 
 
+@pytest.mark.parametrize(
+    ("module", "markers", "parts"),
+    [
+        ("cases/test_prefixes.py", [], {"profile", "older"}),
+        ("cases/test_prefixes.py", ["shared"], {"profile"}),
+        ("e2e/test_engine_reset.py", [], {"profile"}),
+        ("e2e/test_engine_restore.py", [], {"profile", "older"}),
+        ("e2e/test_demo.py", ["shared", "mori"], {"shared"}),
+        ("unit/fsm/test_table.py", [], {"shared"}),
+        ("property/test_exhaustive.py", [], {"search"}),
+    ],
+)
+def test_a_test_runs_wherever_its_result_can_differ(module, markers, parts):
+    assert parts_of(ROOT / "tests" / module, markers) == parts
+
+
+def test_the_parts_name_only_tests_that_exist():
+    names = (*NEWEST_ONLY, *ON_EVERY_RELEASE)
+    assert [name for name in names if not (ROOT / "tests" / name).exists()] == []
+
+
 @pytest.mark.parametrize("available", [PROFILES, PROFILES[:1], PROFILES[1:]])
-def test_every_test_runs_in_some_environment(available: tuple[str, ...], tmp_path: Path) -> None:
-    runs = run_tests.environments(dict.fromkeys(available, ".envs/py"), tmp_path)
+def test_every_test_runs_in_some_environment(available):
+    runs = run_tests.environments(dict.fromkeys(available, ".envs/py"))
     parts = {name: variables["UMBP_TESTS"] for name, variables in runs.items()}
-    # The newest vLLM runs all engines. Without it, every environment does.
-    others = "older" if "newest" in available else "profile"
-    assert parts == dict.fromkeys(available, others) | {"shared": "shared", "search": "search"} | (
-        {"newest": "profile"} if "newest" in available else {}
-    )
-    assert [name for name, variables in runs.items() if "UMBP_NICE" in variables] == ["search"]
-    # Tests that need MORI may be among the shared ones.
+    once = {available[-1]: "profile", "shared": "shared", "search": "search"}
+    assert parts == dict.fromkeys(available, "older") | once
     assert runs["shared"].get("UMBP_REQUIRE_MORI") == ("1" if "mori" in available else None)
 
 
-def test_a_test_that_every_run_skipped_is_named(tmp_path: Path) -> None:
-    (tmp_path / "mori.xml").write_text(REPORT.format(one=">", two=SKIPPED))
-    (tmp_path / "plain.xml").write_text(REPORT.format(one=SKIPPED, two=SKIPPED))
-    found = run_tests.skipped_everywhere(tmp_path.glob("*.xml"))
-    assert found == {"tests.unit.test_a.test_two": "no MORI"}
-
-
-def test_each_failed_test_is_named_with_its_error(tmp_path: Path) -> None:
-    failure = '><failure message="assert 1 == 2&#10;more"/>'
-    error = '><error message="no engine"/>'
-    (tmp_path / "newest.xml").write_text(REPORT.format(one=failure, two=error))
-    assert run_tests.failed(tmp_path.glob("*.xml")) == [
-        "newest: tests.unit.test_a.test_one: assert 1 == 2",
-        "newest: tests.unit.test_a.test_two[1]: no engine",
+def test_a_test_that_every_run_skipped_is_named_and_fails_the_run():
+    entries = [
+        Entry("a.py::test_one", "passed"),
+        Entry("a.py::test_one", "skipped", "no MORI"),
+        Entry("a.py::test_two[1]", "skipped", "no MORI"),
+        Entry("a.py", "skipped", "the whole module"),
+        Entry("tests/gpu/b.py::test_gpu", "skipped", "needs a GPU"),
     ]
+    assert skipped_everywhere(entries) == {"a.py::test_two": "no MORI"}
+    assert [summarize({"one": entries}, must_run_all=must) for must in (False, True)] == [0, 1]
+
+
+def test_a_crash_is_charged_to_its_test_and_loses_no_other_result(run):
+    status, output = run({"one": "", "other": "-k before"}, test_a=CRASH)
+    assert status == 1
+    assert output.splitlines()[-3:] == [
+        "== failed: one: test_a.py::test_fails: AssertionError: one is not two",
+        "== failed: one: test_a.py::test_dies: its process died: Killed",
+        "== 2 passed, 2 failed, 1 skipped",
+    ]
+    assert output.index("assert 1 == 2") < output.index("died")
+
+
+def test_a_worker_that_has_ended_its_part_takes_files_of_another(run):
+    status, output = run({"one": "", "other": "-k nothing"}, test_a=MEET, test_b=MEET)
+    assert (status, output.splitlines()[-1]) == (0, "== 2 passed, 0 failed, 0 skipped")
+    assert " s one: test_b.py" in output
+
+
+@pytest.mark.parametrize(
+    ("module", "reason"),
+    [("import missing", "'missing'"), ("import os; os._exit(1)", "exit status 1")],
+)
+def test_a_module_that_cannot_be_imported_fails_the_run(run, module, reason):
+    status, output = run({"one": ""}, test_a=module, test_b="def test_one(): pass")
+    assert status == 1
+    assert output.splitlines()[-2].endswith(reason)

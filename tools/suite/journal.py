@@ -1,0 +1,38 @@
+# SPDX-License-Identifier: Apache-2.0
+"""What a process of pytest has done. Each line is written at once, so that a crash loses none."""
+
+from __future__ import annotations
+
+import json
+from typing import TYPE_CHECKING, Literal, NamedTuple
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+VARIABLE = "UMBP_JOURNAL"
+"""Names the journal of a process. Processes with journals in one folder share their tests."""
+
+
+class Entry(NamedTuple):
+    """The state of a test, or of a module that pytest could not collect."""
+
+    test: str
+    outcome: Literal["running", "passed", "skipped", "failed"]
+    reason: str = ""
+    duration_s: float = 0.0
+
+    @property
+    def file(self) -> str:
+        return self.test.partition("::")[0]
+
+
+def append(path: Path, entry: Entry) -> None:
+    with path.open("a", encoding="utf-8") as stream:
+        stream.write(json.dumps(entry) + "\n")
+
+
+def read(*paths: Path) -> list[Entry]:
+    """Returns the last state of each test."""
+    lines = (line for path in paths for line in path.read_text(encoding="utf-8").splitlines())
+    entries = (Entry(*json.loads(line)) for line in lines)
+    return list({entry.test: entry for entry in entries}.values())

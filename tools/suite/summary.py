@@ -1,0 +1,65 @@
+# SPDX-License-Identifier: Apache-2.0
+"""The last lines of a run: the slowest files, failures, and tests that no environment ran."""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import TYPE_CHECKING
+
+from suite.workers import NO_TESTS
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from suite.journal import Entry
+
+NEEDS_MORE = (
+    "tests/gpu/",
+    "tests/ops/",
+    "tests/distributed/test_nodes_on_hosts.py",
+    "tests/e2e/test_engine_hosts.py",
+)
+"""Tests that need a GPU, Prometheus or root, which no environment provides."""
+_SLOWEST_FILES = 20
+
+
+def summarize(results: Mapping[str, Sequence[Entry]], *, must_run_all: bool) -> int:
+    """Prints the summary of all parts' results, and returns the exit status."""
+    named = [(name, entry) for name, entries in results.items() for entry in entries]
+    everything = [entry for _, entry in named]
+    durations: Counter[str] = Counter()
+    for name, entry in named:
+        durations[f"{name}: {entry.file}"] += entry.duration_s
+    for file, duration_s in durations.most_common(_SLOWEST_FILES):
+        print(f"== slow: {duration_s:4.0f} s {file}")
+    for name, entries in results.items():
+        print(f"== {name}: {_counts(entries)} in {sum(one.duration_s for one in entries):.0f} s")
+    failed = [(name, entry) for name, entry in named if entry.outcome == "failed"]
+    for name, entry in failed:
+        print(f"== failed: {name}: {entry.test}: {entry.reason}")
+    skipped = skipped_everywhere(everything)
+    for test, reason in skipped.items():
+        print(f"== not run in any environment: {test}: {reason}")
+    print(f"== {_counts(everything)}")
+    return int(bool(failed or (skipped and must_run_all))) if everything else NO_TESTS
+
+
+def skipped_everywhere(entries: Sequence[Entry]) -> dict[str, str]:
+    """Returns the tests that no environment ran, with the reason why they were skipped.
+
+    A parametrized test counts as run if it ran with at least one set of parameters.
+    """
+    ran: set[str] = set()
+    skipped: dict[str, str] = {}
+    for entry in entries:
+        test = entry.test.partition("[")[0]
+        if entry.outcome != "skipped":
+            ran.update((test, entry.file))  # Another environment may have skipped the whole file.
+        elif not test.startswith(NEEDS_MORE):
+            skipped[test] = entry.reason
+    return {test: reason for test, reason in sorted(skipped.items()) if test not in ran}
+
+
+def _counts(entries: Sequence[Entry]) -> str:
+    counts = Counter(entry.outcome for entry in entries)
+    return ", ".join(f"{counts[outcome]} {outcome}" for outcome in ("passed", "failed", "skipped"))
