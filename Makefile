@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-# What there is to do here; `make` alone lists it. docs/setup.md explains the set-up.
+# What there is to do here; `make` alone lists it. contributing/setup.md explains the set-up.
 
 PYTHON ?= python3
 ARGS ?=

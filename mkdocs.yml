@@ -79,9 +79,3 @@ nav:
       - eviction.md
       - lifecycle.md
       - speed.md
-  - Why it is right:
-      - proof.md
-      - cases.md
-      - simulator.md
-  - Development:
-      - setup.md

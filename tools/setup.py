@@ -1,7 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
 """Creates the environments of this project in `.envs`: `python3 tools/setup.py`.
 
-You can run it again at any time: it only does what is missing or has changed. See docs/setup.md.
+You can run it again at any time: it only does what is missing or has changed. See contributing/setup.md.
 """
 
 from __future__ import annotations

@@ -1,12 +1,12 @@
 # SPDX-License-Identifier: Apache-2.0
-"""``docs/cases.md`` and the tests beside this one agree."""
+"""``contributing/cases.md`` and the tests beside this one agree."""
 
 import ast
 import re
 from pathlib import Path
 
 HERE = Path(__file__).parent
-PAGE = HERE.parents[1] / "docs" / "cases.md"
+PAGE = HERE.parents[1] / "contributing" / "cases.md"
 
 CASES = [
     "1.1",

@@ -20,7 +20,7 @@ from umbp.sim.workload.schedule import (
     read_faults,
 )
 
-PAGE = Path(__file__).parents[3] / "docs" / "simulator.md"
+PAGE = Path(__file__).parents[3] / "contributing" / "simulator.md"
 
 
 def test_a_fault_has_place_time_and_effects() -> None:
