@@ -1,7 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """Isolation between tenants, and bad input from any process that can reach a socket."""
 
-import ast
 import contextlib
 import os
 import pickle
@@ -74,21 +73,9 @@ def test_case_9_3_pickle_that_is_sent_is_not_loaded(tmp_path: Path) -> None:
     assert target.exists()
 
 
-# The simulation's pickles never leave its process.
-@pytest.mark.parametrize(
-    "path", [one for one in SOURCES if one.parent.name != "sim"], ids=lambda path: path.name
-)
-def test_case_9_3_nothing_runs_what_it_receives(path: Path) -> None:
-    names = set()
-    for node in ast.walk(ast.parse(path.read_text())):
-        if isinstance(node, ast.Name):
-            names.add(node.id)
-        elif isinstance(node, ast.Attribute):
-            names.add(node.attr)
-        elif isinstance(node, ast.Import | ast.ImportFrom):
-            names |= {alias.name for alias in node.names} | {getattr(node, "module", None)}
-    banned = {"pickle", "cloudpickle", "marshal", "dill", "shelve", "recv_pyobj", "send_pyobj"}
-    assert not names & (banned | {"exec", "eval"})
+def test_case_9_3_no_socket_carries_python_objects() -> None:
+    """ruff forbids pickle, exec and eval, but cannot see these methods of ZeroMQ's sockets."""
+    assert [path for path in SOURCES if "_pyobj" in path.read_text()] == []
 
 
 def test_case_9_3_sockets_are_private_files(tmp_path: Path) -> None:

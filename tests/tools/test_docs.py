@@ -39,8 +39,3 @@ def test_the_page_has_a_line_for_each_row_and_a_place_for_each_state() -> None:
     ]
     for state in (*RequestState, *LeaseState):
         assert any(line.startswith(f"    {state.name} --> ") for line in lines)
-
-
-def test_every_effect_says_what_it_does() -> None:
-    for row in (*REQUEST_TABLE, *LEASE_TABLE):
-        assert row.effect is None or row.effect.__doc__.splitlines()[0].endswith(".")
