@@ -1,7 +1,8 @@
 # SPDX-License-Identifier: Apache-2.0
 """Creates the environments of this project in `.envs`: `python3 tools/setup.py`.
 
-You can run it again at any time: it only does what is missing or has changed. See contributing/setup.md.
+You can run it again at any time: it only does what is missing or has changed.
+See contributing/setup.md.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from typing import TYPE_CHECKING
 from setup_env import layout, vllm_release
 from setup_env.apt import AptError, PrivateApt
 from setup_env.console import Console, MoriUnavailableError, SetupError, run_logged
-from setup_env.environment import Environment
+from setup_env.environment import Environment, build_together
 from setup_env.interpreters import find_interpreters
 from setup_env.mori_libraries import fetch_mori_libraries
 from setup_env.profiles import (
@@ -92,7 +93,7 @@ def _set_up(console: Console, only: str | None = None) -> list[str]:
         return _make_one(choice, only, console)
     if choice.mori is not None:
         try:
-            _build_mori(choice.mori, console)
+            _build_mori(choice.mori, console, beside=choice.plain)
         except MoriUnavailableError as error:
             choice = with_plain(found, None, str(error))
     if choice.plain is not None:
@@ -121,13 +122,14 @@ def _make_one(choice: Choice, profile: str, console: Console) -> list[str]:
     return [profile]
 
 
-def _build_mori(plan: Plan, console: Console) -> None:
-    """Builds the environment for MORI, and adds the libraries that MORI needs."""
+def _build_mori(plan: Plan, console: Console, beside: Plan | None = None) -> None:
+    """Builds the environment for MORI, with its libraries, and meanwhile that of `beside`."""
     for program in ("make", "gcc"):
         if shutil.which(program) is None:
             raise MoriUnavailableError(f"{program} is not installed: install gcc and make")
     environment = Environment(plan, console)
-    environment_digest = environment.build()
+    others = [Environment(beside, console)] if beside else []
+    environment_digest, *_ = build_together(environment, *others)
     _build_hip_host(console)
     _build_verbs_tcp(console)
     checked = layout.NATIVE / "checked"

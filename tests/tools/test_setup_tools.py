@@ -5,6 +5,7 @@ import importlib
 import importlib.metadata
 import json
 import sys
+import threading
 from pathlib import Path
 
 import pytest
@@ -22,7 +23,7 @@ from setup_env import (
 )
 from setup_env.apt_sources import AptSource
 from setup_env.console import Console, SetupError, run_logged
-from setup_env.environment import Environment, Step
+from setup_env.environment import Environment, Step, build_together
 from setup_env.interpreters import Interpreter
 from setup_env.profiles import Host, Plan
 from setup_env.requirements_of import without_torch
@@ -421,6 +422,21 @@ def test_a_failed_build_goes_on_where_it_stopped(tmp_path: Path) -> None:
         environment.build()
     environment.failing = ""
     assert environment.rebuild() == ["second", "third"]
+
+
+def test_environments_are_built_at_the_same_time_and_either_can_fail(tmp_path):
+    meeting = threading.Barrier(2, timeout=60)
+
+    class Meeting(RecordedEnvironment):
+        def _note(self, name):
+            meeting.wait()
+            super()._note(name)
+
+    one, other = Meeting(tmp_path / "one"), Meeting(tmp_path / "other")
+    other.failing = "third"
+    with pytest.raises(SetupError, match="no network"):
+        build_together(one, other)
+    assert (one.ran, other.ran) == (["first", "second", "third"], ["first", "second"])
 
 
 def test_an_environment_without_its_interpreter_is_rebuilt(tmp_path: Path) -> None:

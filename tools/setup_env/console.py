@@ -34,28 +34,31 @@ class MoriUnavailableError(SetupError):
 
 
 class Console:
-    """Prints one line for each step: its title when it begins, its duration when it ends."""
+    """Prints a line when a step begins, and one when it ends. Steps may run at the same time."""
 
     def __init__(self) -> None:
         self._begin = time.monotonic()
 
     def say(self, text: str) -> None:
         """Prints one line."""
-        print(text, flush=True)
+        print(f"{text}\n", end="", flush=True)  # One write, among threads.
 
     @contextmanager
     def step(self, title: str) -> Iterator[None]:
         """Prints the title when the `with` block begins, and the duration when the block ends."""
         begin = time.monotonic()
-        print(f"[{begin - self._begin:6.1f} s] {title} ...", end="", flush=True)
+        self._say_timed(f"{title} ...")
         try:
             yield
         except BaseException as error:
-            print(f" failed after {time.monotonic() - begin:.1f} s", flush=True)
+            self._say_timed(f"{title}: failed after {time.monotonic() - begin:.1f} s")
             if isinstance(error, SetupError) and error.detail:
-                print(error.detail, flush=True)
+                self.say(error.detail)
             raise
-        print(f" {time.monotonic() - begin:.1f} s", flush=True)
+        self._say_timed(f"{title}: done in {time.monotonic() - begin:.1f} s")
+
+    def _say_timed(self, text: str) -> None:
+        self.say(f"[{time.monotonic() - self._begin:6.1f} s] {text}")
 
 
 def run_logged(

@@ -12,6 +12,8 @@ import hashlib
 import json
 import os
 import shutil
+import threading
+from concurrent.futures import ThreadPoolExecutor
 from typing import TYPE_CHECKING, NamedTuple
 
 from setup_env import apt, layout
@@ -32,6 +34,9 @@ from vllm import LLM
 from importlib.metadata import version
 print("torch", torch.__version__, "vllm", version("vllm"))
 """
+
+# Environments take turns in folders that they share: apt's, and umbp.egg-info.
+_shared_folders = threading.Lock()
 
 
 class Step(NamedTuple):
@@ -150,7 +155,8 @@ class Environment:
     def _bootstrap_pip(self) -> None:
         """Installs pip from the wheel that Debian and Ubuntu ship in a separate package."""
         try:
-            folder = apt.PrivateApt(layout.APT).unpack("python3-pip-whl")
+            with _shared_folders:
+                folder = apt.PrivateApt(layout.APT).unpack("python3-pip-whl")
         except apt.AptError as error:
             raise SetupError(
                 f"{self._plan.interpreter.path} has no ensurepip and no pip came from "
@@ -198,7 +204,8 @@ class Environment:
         self._pip("requirements", *files, *self._keep_torch())
 
     def _install_project(self) -> None:
-        self._pip("project", *self._keep_torch(), "-e", layout.ROOT)
+        with _shared_folders:
+            self._pip("project", *self._keep_torch(), "-e", layout.ROOT)
 
     def _keep_torch(self) -> list[str | Path]:
         """Options that keep pip from replacing PyTorch."""
@@ -219,6 +226,12 @@ class Environment:
             # Later programs then find the bytecode of everything that this check imports.
             environment=profile_environment("plain", self.folder, os.environ),
         )
+
+
+def build_together(*environments: Environment) -> list[str]:
+    """Builds environments at the same time, since pip uses one core. Returns their digests."""
+    with ThreadPoolExecutor(len(environments)) as pool:
+        return list(pool.map(Environment.build, environments))
 
 
 def _read(name: str) -> str:
