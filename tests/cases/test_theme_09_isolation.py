@@ -8,7 +8,6 @@ import random
 from collections.abc import Iterator
 from pathlib import Path
 
-import pytest
 import zmq
 from lookup_ranks import NAMESPACE, PATIENCE_S, Rank, blocks_of, make_question, one_answer, serving
 from scheduler_rig import MakeRig
