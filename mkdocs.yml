@@ -55,27 +55,28 @@ nav:
       - index.md
       - quickstart.md
       - walkthrough.md
-      - options.md
       - models.md
-  - Modes:
+      - sizing.md
+      - operations.md
+  - Keep and share KV:
       - disk.md
       - mori.md
       - standalone.md
       - distributed.md
-      - write-a-backend.md
-  - Operations:
-      - operations.md
-      - sizing.md
       - identity.md
+  - In production:
       - deploy.md
-      - troubleshooting.md
-      - metrics.md
-      - trace.md
       - security.md
+      - troubleshooting.md
+      - trace.md
+  - Reference:
+      - options.md
+      - metrics.md
+      - speed.md
       - compatibility.md
+      - write-a-backend.md
   - How it works:
       - architecture.md
       - overlap.md
       - eviction.md
       - lifecycle.md
-      - speed.md
