@@ -10,7 +10,7 @@ from vllm.config import KVTransferConfig
 from vllm.engine.arg_utils import AsyncEngineArgs, EngineArgs
 from vllm.v1.request import RequestStatus
 
-from umbp.compat.api1 import adapt_backend, starts_in_epoch_zero
+from umbp.backends.compat.api1 import adapt_backend, starts_in_epoch_zero
 from umbp.connector.connector import UMBPConnector
 from umbp.connector.support import recomputes_failed_loads
 from umbp.errors import ConfigError

@@ -59,7 +59,7 @@ from umbp.errors import UsageError
 logger = logging.getLogger(__name__)
 
 BACKEND_API: Final = 2
-"""Version of this contract. Backends of api 1 run through ``umbp.compat.api1``."""
+"""Version of this contract. Backends of api 1 run through ``umbp.backends.compat.api1``."""
 
 KVCacheAccess = Literal["IN_PROCESS", "REGISTERS", "EXPORTS_FD", "EXPORTS_FABRIC", "LEGACY_IPC"]
 """How a backend reaches KV memory. The names are those of vLLM's ``KVCacheAccess``."""

@@ -13,7 +13,7 @@ from typing import Any, Final, cast
 import attrs
 
 from umbp.backends.base import BACKEND_API, Backend
-from umbp.compat.api1 import adapt_backend
+from umbp.backends.compat.api1 import adapt_backend
 from umbp.compat.imports import keep_old_names
 from umbp.errors import ConfigError
 

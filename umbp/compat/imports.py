@@ -71,6 +71,11 @@ MOVED_MODULES: Final = {
     **{f"umbp.connector.{old}": f"umbp.connector.{new}" for old, new in _IN_CONNECTOR.items()},
     **{f"umbp.sim.{name}": f"umbp.sim.workload.{name}" for name in _WORKLOAD},
     "umbp.backends.bounded_call": "umbp.timeouts",
+    "umbp.compat.api1": "umbp.backends.compat.api1",
+    "umbp.compat.metrics": "umbp.connector.reporting.compat",
+    "umbp.compat.option_table": "umbp.backends.compat.option_table",
+    "umbp.compat.pools": "umbp.backends.compat.pools",
+    "umbp.compat.testing": "umbp.testing.compat",
 }
 _EMPTIED_PACKAGES: Final = ("umbp.backends.pool",)
 
@@ -89,15 +94,15 @@ _JOB_CHECKS: Final = (
     *("check_arrival", "check_close_while_busy"),
 )
 _OLD_NAMES: Final = {
-    "umbp.backends.base": {"MovablePool": "umbp.compat.pools"},
-    "umbp.backends.registry": {"check_available": "umbp.compat.api1"},
+    "umbp.backends.base": {"MovablePool": "umbp.backends.compat.pools"},
+    "umbp.backends.registry": {"check_available": "umbp.backends.compat.api1"},
     "umbp.connector.scheduler": {"SchedulerSide": "umbp.connector.scheduler.side"},
     "umbp.connector.worker": {"WorkerSide": "umbp.connector.worker.side"},
     "umbp.keys": {"split_hashes": "umbp.compat.lookups"},
-    "umbp.options": {"option_table": "umbp.compat.option_table"},
+    "umbp.options": {"option_table": "umbp.backends.compat.option_table"},
     "umbp.testing.conformance": {
-        "check_lookup_client": "umbp.compat.testing",
-        "check_other_side": "umbp.compat.testing",
+        "check_lookup_client": "umbp.testing.compat",
+        "check_other_side": "umbp.testing.compat",
         **dict.fromkeys(_OBJECT_CHECKS, "umbp.testing.conformance_objects"),
         **dict.fromkeys(_ROOM_CHECKS, "umbp.testing.conformance_room"),
         **dict.fromkeys(_JOB_CHECKS, "umbp.testing.conformance_jobs"),

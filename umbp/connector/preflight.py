@@ -11,8 +11,8 @@ from typing import Any
 import attrs
 
 from umbp.backends.base import Backend
+from umbp.backends.compat.api1 import for_changing_weights
 from umbp.backends.registry import find_backend
-from umbp.compat.api1 import for_changing_weights
 from umbp.connector import vllm_compat
 from umbp.connector.config import ConnectorConfig
 from umbp.connector.support import (

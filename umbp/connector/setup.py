@@ -19,11 +19,11 @@ from umbp.backends.base import (
     SharedBackend,
     WorkerSite,
 )
+from umbp.backends.compat.api1 import starts_in_epoch_zero
+from umbp.backends.compat.pools import OldPool, adapt_pool, is_of_api_1
 from umbp.backends.host.rocm import index_on_host
 from umbp.backends.lookup.client import SocketLookupClient
 from umbp.backends.lookup.pins import PinClient, Pinner
-from umbp.compat.api1 import starts_in_epoch_zero
-from umbp.compat.pools import OldPool, adapt_pool, is_of_api_1
 from umbp.connector.config import ConnectorConfig, wants_kv_events
 from umbp.connector.overlap.engine import allows_in_step, wants_overlap
 from umbp.connector.reporting.lookup_log import LookupLog

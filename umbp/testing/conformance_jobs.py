@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from umbp.backends.base import JobResult, TransferJob, TransferOutcome, TransferPart
-from umbp.compat.pools import implements, is_of_api_1
+from umbp.backends.compat.pools import implements, is_of_api_1
 from umbp.errors import UsageError
 from umbp.testing.conformance_rig import BIG, PATIENCE_S, ConformanceError, MakePool, Rig, require
 

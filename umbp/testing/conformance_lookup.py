@@ -12,8 +12,8 @@ from umbp.backends.base import (
     SchedulerSite,
     TransferOutcome,
 )
-from umbp.compat.api1 import OldClient
-from umbp.compat.pools import is_of_api_1
+from umbp.backends.compat.api1 import OldClient
+from umbp.backends.compat.pools import is_of_api_1
 from umbp.keys import KeySpace
 from umbp.testing.conformance_rig import BIG, INSTANCE, PATIENCE_S, SMALL, Rig, require
 from umbp.testing.harness import Harness

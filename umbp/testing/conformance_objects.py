@@ -5,7 +5,7 @@ import random
 from typing import Final
 
 from umbp.backends.base import TransferOutcome
-from umbp.compat.pools import implements
+from umbp.backends.compat.pools import implements
 from umbp.keys import KeySpace
 from umbp.testing.conformance_rig import BIG, PATIENCE_S, SMALL, MakePool, Rig, require
 from umbp.testing.kv_memory import KVShape

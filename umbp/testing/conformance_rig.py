@@ -19,7 +19,7 @@ from umbp.backends.base import (
     WorkerPool,
     WorkerSite,
 )
-from umbp.compat.pools import adapt_pool
+from umbp.backends.compat.pools import adapt_pool
 from umbp.errors import BackendError
 from umbp.testing.kv_memory import GroupShape, KVShape, make_kv_memory
 

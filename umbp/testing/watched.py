@@ -15,7 +15,7 @@ from contextlib import suppress
 from typing import Any, TypeVar, cast
 
 from umbp.backends.base import LookupAnswer, LookupClient, LookupQuestion, WorkerPool
-from umbp.compat.pools import adapt_pool
+from umbp.backends.compat.pools import adapt_pool
 from umbp.testing.conformance_rig import ConformanceError, MakePool, attempts, must_not_raise
 
 _Result = TypeVar("_Result")

@@ -11,8 +11,8 @@ from old_releases import RELEASES, install_backend, old_module
 
 import umbp
 from umbp.backends import base
-from umbp.compat.api1 import adapt_backend
-from umbp.compat.pools import adapt_pool
+from umbp.backends.compat.api1 import adapt_backend
+from umbp.backends.compat.pools import adapt_pool
 from umbp.errors import UsageError
 from umbp.testing import conformance
 

@@ -15,7 +15,7 @@ from typing import Final
 
 import attrs
 
-from umbp.compat.metrics import OLD_STATES
+from umbp.connector.reporting.compat import OLD_STATES
 from umbp.fsm import LeaseKind, RequestState
 
 PREFIX: Final = "vllm:umbp_"

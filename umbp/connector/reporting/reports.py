@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import Final
 
 from umbp.backends.base import PoolStats
-from umbp.compat.metrics import old_state_gauges
+from umbp.connector.reporting.compat import old_state_gauges
 from umbp.connector.reporting.kv_events import KVEvents
 from umbp.connector.reporting.metric_table import COUNTED, LIVE_STATES, MEASURED
 from umbp.connector.reporting.samples import Samples

@@ -14,10 +14,10 @@ from umbp.backends.base import (
     KVMemory,
     WorkerPool,
 )
+from umbp.backends.compat.pools import implements
 from umbp.backends.layered import SPAN_ALIGNMENT_BYTES
 from umbp.backends.lookup.pins import PinServer, PinTable
 from umbp.backends.lookup.server import LookupServer
-from umbp.compat.pools import implements
 from umbp.connector.config import ConnectorConfig, wants_kv_events
 from umbp.connector.handshake import Greeting
 from umbp.connector.hosts import this_host

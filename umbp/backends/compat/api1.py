@@ -19,8 +19,8 @@ from umbp.backends.base import (
     WorkerPool,
     WorkerSite,
 )
+from umbp.backends.compat.pools import OldPool
 from umbp.compat.lookups import JoinedPart, hash_length
-from umbp.compat.pools import OldPool
 from umbp.errors import UsageError
 
 _ATTRIBUTES: Final = (
