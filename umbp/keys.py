@@ -24,6 +24,8 @@ from umbp.compat.imports import keep_old_names
 NAMESPACE_BYTES: Final = 16
 _PREFIX: Final = struct.Struct(f">{NAMESPACE_BYTES}sQHH")
 PREFIX_BYTES: Final = _PREFIX.size
+GROUP_AND_RANK: Final = slice(PREFIX_BYTES - 4, PREFIX_BYTES)
+"""The bytes in which the keys of one block differ."""
 
 
 def _check_namespace(_: object, attribute: "attrs.Attribute[bytes]", value: bytes) -> None:

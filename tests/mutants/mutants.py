@@ -467,8 +467,8 @@ MUTANTS: Final = (
     ),
     Mutant(
         "a block is written although its parent was skipped",
-        "umbp/backends/cache/disk/writer.py",
-        "parent in self._skipped",
+        "umbp/backends/cache/disk/backlog.py",
+        "chain.parent in self._lost",
         "False",
         (DISK_EVICTION,),
     ),

@@ -41,9 +41,12 @@ def snapshot(path):
 class DiskRig:
     """One rank's pool. ``disk`` and ``host`` are capacities in units of ``BLOCK``."""
 
-    def __init__(self, path, disk=1024, host=512, *, sizes=(BLOCK,), **site):
+    def __init__(self, path, disk=1024, host=512, *, sizes=(BLOCK,), options=(), **site):
         self.options = MemoryOptions(
-            capacity_bytes=host * BLOCK, disk_path=str(path), disk_capacity_bytes=disk * BLOCK
+            capacity_bytes=host * BLOCK,
+            disk_path=str(path),
+            disk_capacity_bytes=disk * BLOCK,
+            **dict(options),
         )
         place = {"rank": 0, "rank_count": 1, "device_type": "cpu", "device_index": None} | site
         self.pool = MemoryBackend.open_worker(

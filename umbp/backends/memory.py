@@ -24,9 +24,9 @@ from umbp.backends.cache.base import CacheManager, Tier
 from umbp.backends.cache.client import CacheClient
 from umbp.backends.cache.disk.folder import check_folder, open_folder
 from umbp.backends.cache.disk.formats import HEADER_BYTES, PAGE_BYTES, Shape
+from umbp.backends.cache.disk.ranks import DiskShare
 from umbp.backends.cache.disk.survey import StoredKV, survey
 from umbp.backends.cache.disk.tier import DiskTier
-from umbp.backends.cache.disk.writer import DiskShare
 from umbp.backends.cache.manager import LocalManager
 from umbp.backends.cache.policies.base import PolicyFactory
 from umbp.backends.cache.policies.lru import LruPolicy

@@ -197,12 +197,15 @@ class Prefix:
         prefix_id: The same in all refreshes for one request.
         priority: For ``IDLE``: the pool should evict lower priorities first. Priorities rise with
             time, and are higher for prompts that are likely to come back.
+        tail_counts: For ``WAITING``: of these groups, a load needs only so many of the last objects
+            that exist. They have a sliding window or a recurrent state.
     """
 
     keys: Sequence[bytes]
     use: PrefixUse = PrefixUse.RUNNING
     prefix_id: str = ""
     priority: float = 0.0
+    tail_counts: Mapping[int, int] = attrs.field(factory=dict)
 
 
 @attrs.frozen

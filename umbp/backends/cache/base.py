@@ -37,7 +37,8 @@ class Chain:
 
     def cut(self, piece: slice) -> "Chain":
         """Returns consecutive objects of this chain, with their parent."""
-        return self.select(range(len(self.keys))[piece])
+        positions = range(len(self.keys))[piece]
+        return attrs.evolve(self.select(positions[:1]), keys=list(self.keys[piece]))
 
     def select(self, positions: Sequence[int]) -> "Chain":
         """Returns the objects at these ascending positions, with the parent of the first."""
@@ -120,6 +121,10 @@ class CacheManager(Protocol):
     def stats(self) -> PoolStats:
         """Returns how full the cache is. Never waits."""
 
+    def adopt_namespaces(self, own: bytes, earlier: Sequence[bytes]) -> None:
+        """See ``WorkerPool.adopt_namespaces``. Only a manager with a lower tier has work here."""
+        return
+
     def stop_persisting(self) -> None:
         """Keeps all later objects out of tiers that outlive the engine."""
 
@@ -137,23 +142,33 @@ class Copies(Protocol):
         """Notes objects that have left host memory, each with the block before it."""
 
 
-class Tier(Protocol):
+class Tier(Copies, Protocol):
     """Storage below host memory. Thread-safe. Only ``promote`` and ``close`` may wait for I/O.
 
     A tier copies to and from host memory itself, as a caller of that memory's ``LocalManager``.
     """
 
+    def register(self, object_sizes: Sequence[int]) -> None:
+        """Notes the size of an object of each group."""
+
+    def adopt_namespaces(self, own: bytes, earlier: Sequence[bytes]) -> None:
+        """See ``WorkerPool.adopt_namespaces``."""
+
+    def object_bytes(self, key: bytes) -> int:
+        """Returns the size of an object, or 0 if the tier lacks it."""
+
     def contains(self, keys: Sequence[bytes]) -> list[bool]:
         """Returns, for each key, whether ``promote`` would find its object."""
 
-    def write_behind(self, chains: Sequence[Chain]) -> None:
+    def write_behind(self, chains: Sequence[Chain], *, is_reuse: bool = False) -> None:
         """Refreshes the objects that the tier has, and queues the others for writing.
 
-        The manager calls this after each store and load. Host memory may lack any object.
+        The manager calls this after each store, and with ``is_reuse`` after each load. Host memory
+        may lack any object.
         """
 
-    def touch(self, keys: Sequence[bytes]) -> None:
-        """Refreshes those objects of a prompt that the tier has. See ``Prefix.keys``."""
+    def touch(self, keys: Sequence[bytes], priority: float | None = None) -> None:
+        """Does the same for a refresh. See ``Prefix``. Without a priority, the prompt is in use."""
 
     def promote(self, chain: Chain, deadline_s: float) -> None:
         """Reads the objects that host memory lacks, as many as fit, or raises ``BackendError``.
@@ -171,7 +186,7 @@ class Tier(Protocol):
         """Returns counters and gauges. See ``PoolStats.disk``."""
 
     def stop_writing(self) -> None:
-        """Makes ``write_behind`` queue nothing from now on."""
+        """Makes ``write_behind`` and ``touch`` queue nothing from now on."""
 
     def close(self, timeout_s: float) -> bool:
         """Writes what is queued. Returns whether the tier has stopped using host memory."""

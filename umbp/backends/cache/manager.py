@@ -105,14 +105,16 @@ class LocalManager(CacheManager):
     def lookup(self, keys: Sequence[bytes]) -> list[bool]:
         return self._index.contains(keys)
 
-    def describe(self, key: bytes) -> tuple[int, bytes | None] | None:
-        """Returns an object's size and parent, or None if it is not here. Takes no lock."""
-        index, slabs, lineage = self._index, self._slabs, self._lineage
-        (slot,) = found = index.find([key])
-        if slot == ABSENT:
-            return None
-        facts = slabs.size_of(slot), lineage.parents[slot]
-        return facts if index.find([key]) == found else None
+    def describe(self, keys: Sequence[bytes]) -> list[tuple[int, bytes | None] | None]:
+        """Returns each object's size and parent, or None if it is not here. Takes no lock."""
+        size_of, parents, find = self._slabs.size_of, self._lineage.parents, self._index.find
+        slots = find(keys)
+        facts = [None if slot == ABSENT else (size_of(slot), parents[slot]) for slot in slots]
+        # Another object may have taken a slot meanwhile.
+        return [
+            one if old == new else None
+            for one, old, new in zip(facts, slots, find(keys), strict=True)
+        ]
 
     def prepare_store(
         self, chains: Sequence[Chain], skipped: frozenset[bytes] = frozenset()

@@ -9,9 +9,10 @@ from collections.abc import Sequence
 
 import attrs
 
-from umbp.backends.base import PoolStats, Prefix
+from umbp.backends.base import PoolStats, Prefix, PrefixUse
 from umbp.backends.cache.base import NO_TICKET, CacheManager, Chain, Placement, Tier
 from umbp.backends.cache.manager import LocalManager
+from umbp.backends.cache.prefetch import Prefetcher
 
 
 @attrs.frozen
@@ -29,6 +30,7 @@ class TieredManager(CacheManager):
     def __init__(self, host: LocalManager, tier: Tier) -> None:
         self.host = host
         self.tier = tier
+        self._prefetcher = Prefetcher(host, tier)
         self._stores: dict[int, Sequence[Chain]] = {}
         self._loads: dict[int, _Load] = {}
         self._counts: Counter[str] = Counter()
@@ -36,6 +38,10 @@ class TieredManager(CacheManager):
 
     def register(self, object_sizes: Sequence[int]) -> None:
         self.host.register(object_sizes)
+        self.tier.register(object_sizes)
+
+    def adopt_namespaces(self, own: bytes, earlier: Sequence[bytes]) -> None:
+        self.tier.adopt_namespaces(own, earlier)
 
     def lookup(self, keys: Sequence[bytes]) -> list[bool]:
         return self._in_any_tier(keys, self.host.lookup(keys))
@@ -65,20 +71,21 @@ class TieredManager(CacheManager):
         return self._note(self.host.pin_present(chains), chains, "objects_from_host")
 
     def promote(self, chain: Chain, timeout_s: float) -> Placement:
-        with self.host.keeping(chain.keys):
+        with self._prefetcher.paused(), self.host.keeping(chain.keys):
             self.tier.promote(chain, time.monotonic() + timeout_s)
             return self._note(self.host.prepare_load([chain]), [chain], "objects_from_disk")
 
     def complete_load(self, ticket: int, *, is_use: bool = True) -> None:
         self.host.complete_load(ticket, is_use=is_use)
         if (load := self._loads.pop(ticket, None)) and is_use:
-            self.tier.write_behind(load.chains)
+            self.tier.write_behind(load.chains, is_reuse=True)
             with self._counts_lock:
                 self._counts[load.counter] += load.object_count
 
     def touch(self, prefix: Prefix, timeout_s: float | None = None) -> list[bool]:
+        self._prefetcher.note(prefix)
         in_host = self.host.touch(prefix, timeout_s)
-        self.tier.touch(prefix.keys)
+        self.tier.touch(prefix.keys, prefix.priority if prefix.use is PrefixUse.IDLE else None)
         return self._in_any_tier(prefix.keys, in_host)
 
     def drop_epoch(self, epoch: int) -> None:
@@ -97,7 +104,12 @@ class TieredManager(CacheManager):
         self.tier.stop_writing()
 
     def close(self, timeout_s: float) -> bool:
-        return self.tier.close(timeout_s) and self.host.close(timeout_s)
+        give_up_s = time.monotonic() + timeout_s
+        self._prefetcher.close()
+        if not self.tier.close(timeout_s):
+            return False
+        self._prefetcher.thread.join(max(0.0, give_up_s - time.monotonic()))
+        return self.host.close(timeout_s)
 
     def _note(self, placement: Placement, chains: Sequence[Chain], counter: str) -> Placement:
         if placement.ticket != NO_TICKET:

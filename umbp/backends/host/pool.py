@@ -125,6 +125,9 @@ class HostPool(JobPool):
         self._layouts = {layout.group_index: layout for layout in memory.layouts}
         self._copier, self._memory = copier, memory
 
+    def adopt_namespaces(self, own: bytes, earlier: Sequence[bytes]) -> None:
+        self._manager.adopt_namespaces(own, earlier)
+
     def open_pins(self) -> PinObjects | None:
         if self._memory is None or self._buffer is None:
             raise BackendError("no KV memory is registered")

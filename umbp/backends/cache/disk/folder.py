@@ -5,6 +5,7 @@
         format                    the number of the newest format in here, as text
         epoch                     see ``umbp.backends.shared_epoch``
         manifests/NAMESPACE.json  the model and the configuration that a namespace stands for
+        dpD-ofN.plan              what the N ranks of an engine write next; see ``ranks``
         dpD-rankR/                the segments of one pool, and its ``lock``
 
 In format 1, ``disk_path`` itself was this folder. Such a folder stays where it is.

@@ -8,13 +8,13 @@ from typing import Final
 
 logger = logging.getLogger(__name__)
 
-_PAUSE_MIN_S: Final = 0.01
+_PAUSE_MIN_S: Final = 0.002
 _QUIET_S: Final = 120.0
 """A series of errors ends after this long without one."""
 
 
 class Backoff:
-    """Pauses for a quarter of the time since an error began. ``due_s`` is the end of the pause."""
+    """Pauses for a quarter of the time since a hindrance began. The pause ends at ``due_s``."""
 
     def __init__(self, pause_max_s: float = _QUIET_S / 2) -> None:
         self._pause_max_s = pause_max_s

@@ -18,18 +18,18 @@ _CUTS_MAX: Final = 3
 
 
 class Space:
-    """Sets the capacity of a store. ``capacity_bytes`` is what the options allow."""
+    """Sets the capacity of a store."""
 
     def __init__(self, store: SegmentStore) -> None:
-        self.capacity_bytes = store.capacity_bytes
         self._store = store
         self._full_since_s = math.inf
         self._cut_s = -math.inf
         self._cut_count = 0
 
-    def before_write(self) -> None:
+    def allow(self, capacity_bytes: int) -> None:
+        """Gives the store this capacity, unless the volume was full just now."""
         if time.monotonic() > self._cut_s + _FULL_FOR_S:
-            self._store.capacity_bytes = self.capacity_bytes
+            self._store.capacity_bytes = capacity_bytes
             self._store.is_volume_full = False
 
     def note_written(self) -> None:
@@ -44,7 +44,7 @@ class Space:
         if now_s >= self._full_since_s + _FULL_AFTER_S and self._cut_count < _CUTS_MAX:
             # Below what is in use: a copy-on-write file system needs space even to overwrite.
             lower_bytes = max(store.used_bytes - call_bytes, 2 * call_bytes)
-            store.capacity_bytes = min(lower_bytes, self.capacity_bytes)
+            store.capacity_bytes = min(lower_bytes, store.capacity_bytes)
             store.is_volume_full = True
             self._cut_s = now_s
             self._cut_count += 1

@@ -6,6 +6,7 @@ mix of sizes changes or the capacity shrinks: a segment then fills its gaps from
 """
 
 import contextlib
+import math
 import time
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -167,24 +168,26 @@ class SegmentStore:
         objects: Sequence[memoryview],
         object_bytes: int,
         parent: bytes | None = None,
+        used_ns: int = 0,
     ) -> int:
         """Writes consecutive blocks of a prompt, none of which is here. Returns how many fit.
 
-        After an ``OSError``, the first ones may be stored.
+        After an ``OSError``, the first ones may be stored. ``used_ns`` is the time of their last
+        use, by default now. They displace nothing that was used later.
         """
         shape = Shape.of(object_bytes, max(map(len, keys)))
         parent_id = NO_PARENT if parent is None else id_of(parent)
         ids = list(map(id_of, keys))
-        now_ns = self._now_ns()
+        used_ns = used_ns or self._now_ns()
         rows = [
-            (now_ns, 0, id_, before, formats.checksum(key, pages), len(key), key)
+            (used_ns, 0, id_, before, formats.checksum(key, pages), len(key), key)
             for id_, before, key, pages in zip(ids, [parent_id, *ids], keys, objects, strict=False)
         ]
         records = np.array(rows, shape.record_type)
         records["crc"] = formats.crcs(records)
         self.index.retain(parent_id)  # A prompt must not displace its own beginning.
         try:
-            count, first = self._make_room(shape, len(keys)), 0
+            count, first = self._make_room(shape, len(keys), used_ns), 0
             while first < count:
                 with self._allocated(shape, count - first) as (segment, slots):
                     part = slice(first, first + len(slots))
@@ -207,12 +210,12 @@ class SegmentStore:
                 if entries == before:
                     raise
 
-    def touch(self, ids: Iterable[int]) -> None:
-        """Marks objects as used now. That keeps the blocks before them, too."""
+    def touch(self, ids: Iterable[int], used_ns: int = 0) -> None:
+        """Marks objects as used, by default now. That keeps the blocks before them, too."""
         ends = self.index.ends(ids)
         # Where a store has named no parent, the times keep the order of the prompt.
-        for segment, slot in reversed(ends):
-            segment.used_ns[slot] = self._now_ns()
+        for number, (segment, slot) in enumerate(reversed(ends)):
+            segment.used_ns[slot] = used_ns + number if used_ns else self._now_ns()
         for segment, slots in _by_segment(ends).items():
             segment.save(slots)
 
@@ -260,14 +263,18 @@ class SegmentStore:
             if formats.checksum(entry.key, target, entry.segment.format) != entry.checksum:
                 raise Damaged(entry.segment, "wrong checksum")
 
-    def _make_room(self, shape: Shape, count: int) -> int:
+    def _make_room(self, shape: Shape, count: int, used_ns: float = math.inf) -> int:
         """Makes room for ``count`` objects within the capacity. Returns for how many it has."""
         while self.used_bytes + self._growth_bytes(shape, count) > self.capacity_bytes:
             self._on_progress()
             is_over = self.used_bytes > self.capacity_bytes
             donors = [one for one in +self._free.counts if is_over or one != shape]
             stranded_bytes = sum(self._free.counts[one] * one.disk_bytes for one in donors)
-            can_evict = self.index.oldest_leaf() is not None
+            leaf = self.index.oldest_leaf()
+            # A time in the future means that the clock was set back.
+            can_evict = leaf is not None and (
+                is_over or not used_ns < leaf[0].used_ns.item(leaf[1]) <= time.time_ns()
+            )
             if self._read_only:
                 self._drop(self._read_only[-1])
             elif stranded_bytes > can_evict * _STRANDED_SHARE_MAX * self.capacity_bytes:

@@ -18,11 +18,12 @@ from collections.abc import Iterator, Sequence
 from concurrent.futures import FIRST_EXCEPTION, Future, wait
 from typing import Final
 
-from umbp.backends.cache.base import CacheManager, Chain, Tier
-from umbp.backends.cache.disk.formats import id_of
+from umbp.backends.cache.base import Chain, Tier
+from umbp.backends.cache.disk.ranks import DiskShare
 from umbp.backends.cache.disk.staging import Staging, objects_per_call
 from umbp.backends.cache.disk.store import Damaged
-from umbp.backends.cache.disk.writer import RETRY_S, DiskShare, Writer
+from umbp.backends.cache.disk.writer import RETRY_S, Writer
+from umbp.backends.cache.manager import LocalManager
 from umbp.errors import BackendError
 
 logger = logging.getLogger(__name__)
@@ -40,17 +41,23 @@ _START_S: Final = 10.0
 class DiskTier(Tier):
     """Keeps the objects of ``host`` in files. ``memory`` is its memory, and begins on a page."""
 
-    def __init__(self, share: DiskShare, host: CacheManager, memory: memoryview) -> None:
+    def __init__(self, share: DiskShare, host: LocalManager, memory: memoryview) -> None:
         self._host = host
         self._writer = Writer(share, host, lambda: bool(self._reads_begun_s))
         self._store = self._writer.store
+        self._catalog = self._writer.catalog
         self._is_read_only = False
+        self._is_closed = False
+        self._top_priority = 0.0
+        self._being_read: set[bytes] = set()
+        self._read_ended = threading.Condition()
         self._reads: queue.SimpleQueue[tuple[Future[None], Chain] | None] = queue.SimpleQueue()
         self._lock = threading.Lock()
         self._reads_begun_s: tuple[float, ...] = ()
         self._read_bytes = 0
         self._reading_s = 0.0
         self._reading_counted_s = 0.0
+        host.copies = self
         # Only the threads refer to the memory, so the system can free it when they have ended.
         self._threads = [
             threading.Thread(
@@ -72,27 +79,37 @@ class DiskTier(Tier):
         return time.monotonic() - min((self._writer.begun_s, *self._reads_begun_s)) > LATE_S
 
     def contains(self, keys: Sequence[bytes]) -> list[bool]:
-        if self._writer.is_off or self.is_late:
-            return [False] * len(keys)
-        if doubted := self._writer.checker.doubted:
-            return self._store.index.contains(
-                0 if id_ in doubted else id_ for id_ in map(id_of, keys)
-            )
-        return self._store.index.contains(map(id_of, keys))
+        return [False] * len(keys) if self.is_late else self.has(keys)
 
-    def write_behind(self, chains: Sequence[Chain]) -> None:
-        if self._is_read_only or self._writer.is_off:
-            return
-        for chain in chains:
-            present = self.contains(chain.keys)
-            if any(present):
-                self._writer.touch(chain.keys)
-            if not all(present):
-                self._writer.write(chain.cut(slice(present.index(False), None)))
+    def has(self, keys: Sequence[bytes]) -> list[bool]:
+        return [False] * len(keys) if self._writer.is_off else self._catalog.has(keys)
 
-    def touch(self, keys: Sequence[bytes]) -> None:
+    def object_bytes(self, key: bytes) -> int:
+        return self._catalog.object_bytes(key)
+
+    def register(self, object_sizes: Sequence[int]) -> None:
+        self._writer.ranks.object_sizes = object_sizes
+
+    def adopt_namespaces(self, own: bytes, earlier: Sequence[bytes]) -> None:
+        self._catalog.adopt(own, earlier)
+
+    def write_behind(self, chains: Sequence[Chain], *, is_reuse: bool = False) -> None:
+        keys = [key for chain in chains for key in chain.keys]
+        if is_reuse:
+            self.touch(keys)
+        elif not (self._is_read_only or self._writer.is_off):
+            if any(self.has(keys)):
+                self._writer.touch(keys)
+            self._writer.write(keys)
+
+    def touch(self, keys: Sequence[bytes], priority: float | None = None) -> None:
+        priority = self._top_priority if priority is None else priority
+        self._top_priority = max(self._top_priority, priority)
         if keys and not self._writer.is_off:
-            self._writer.touch(keys)
+            self._writer.touch(keys, None if self._is_read_only else priority)
+
+    def note_evicted(self, keys: Sequence[bytes], parents: Sequence[bytes | None]) -> None:
+        self._writer.backlog.note_evicted(keys, parents)
 
     def promote(self, chain: Chain, deadline_s: float) -> None:
         if self.is_late or time.monotonic() > deadline_s:
@@ -110,6 +127,8 @@ class DiskTier(Tier):
                 )
                 for future in done:
                     future.result()
+                if pending and self._is_closed:
+                    raise BackendError("the disk is closed")
                 # Even if reads end all the time, they may be too slow for the deadline.
                 if (not done and self.is_late) or (pending and time.monotonic() > deadline_s):
                     raise BackendError("the disk is late")
@@ -130,12 +149,12 @@ class DiskTier(Tier):
 
     def take_evictions(self) -> list[bytes]:
         gone = self._store.gone
-        return [gone.popleft() for _ in range(len(gone))]
+        return [self._catalog.as_own(gone.popleft()) for _ in range(len(gone))]
 
     def counts(self) -> dict[str, int]:
         return {
             "bytes_written_to_disk": self._writer.written_bytes,
-            "objects_not_written": self._writer.skipped_count,
+            "objects_not_written": self._writer.backlog.skipped_count,
             "bytes_read_from_disk": self._read_bytes,
             "disk_reading_us": math.ceil(self._reading_s * 1e6),
             "disk_used_bytes": self._store.used_bytes,
@@ -146,6 +165,7 @@ class DiskTier(Tier):
         self._is_read_only = True
 
     def close(self, timeout_s: float) -> bool:
+        self._is_closed = True
         self._writer.finish()
         for _ in range(_READERS):
             self._reads.put(None)
@@ -167,10 +187,24 @@ class DiskTier(Tier):
             future, chain = read
             if future.set_running_or_notify_cancel():
                 try:
-                    self._read(chain, staging)
+                    with self._alone_with(chain.keys):
+                        self._read(chain, staging)
                     future.set_result(None)
                 except Exception as error:  # ``promote`` raises it.
                     future.set_exception(error)
+
+    @contextlib.contextmanager
+    def _alone_with(self, keys: Sequence[bytes]) -> Iterator[None]:
+        """Waits for other reads of these objects: all ranks of a pool ask for them at once."""
+        with self._read_ended:
+            self._read_ended.wait_for(lambda: self._being_read.isdisjoint(keys))
+            self._being_read.update(keys)
+        try:
+            yield
+        finally:
+            with self._read_ended:
+                self._being_read.difference_update(keys)
+                self._read_ended.notify_all()
 
     def _read(self, chain: Chain, staging: Staging) -> None:
         size, is_written = chain.object_bytes, False
@@ -179,7 +213,9 @@ class DiskTier(Tier):
             if keys := [chain.keys[at] for at in placement.positions[0].tolist()]:
                 offsets = placement.offsets[0].tolist()
                 with self._reading(size * len(keys)):
-                    self._store.read(keys, staging.pages(offsets, size), size)
+                    self._store.read(
+                        self._catalog.as_stored(keys), staging.pages(offsets, size), size
+                    )
                     staging.deliver(offsets, size)
             is_written = True
         finally:

@@ -1,8 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
 """The one thread that changes a disk: it writes behind the pool, refreshes, and checks for damage.
 
-A block is useless without the blocks before it. So if one cannot be written, the rest of its prompt
-is skipped, too, and a disk that falls behind spends its time on KV that can be restored.
+``backlog`` says what to write next, and ``ranks`` makes all ranks agree on it.
 """
 
 import logging
@@ -10,22 +9,24 @@ import math
 import os
 import threading
 import time
-from collections import OrderedDict, deque
+from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Final
 
-import attrs
-
-from umbp.backends.cache.base import CacheManager, Chain
+from umbp.backends.cache.base import Chain
+from umbp.backends.cache.disk.backlog import NEW, Backlog
+from umbp.backends.cache.disk.catalog import Catalog
 from umbp.backends.cache.disk.checker import Checker
-from umbp.backends.cache.disk.folder import FULL, DiskFolder
+from umbp.backends.cache.disk.folder import FULL
 from umbp.backends.cache.disk.formats import NewerFormat, Shape, id_of
+from umbp.backends.cache.disk.ranks import DiskShare, Ranks
 from umbp.backends.cache.disk.retries import Backoff, ErrorLog
 from umbp.backends.cache.disk.segments import Segment
 from umbp.backends.cache.disk.space import Space
 from umbp.backends.cache.disk.staging import Staging, objects_per_call
 from umbp.backends.cache.disk.store import SegmentStore
 from umbp.backends.cache.disk.survey import saved_epoch
+from umbp.backends.cache.manager import LocalManager
 from umbp.errors import BackendError
 
 logger = logging.getLogger(__name__)
@@ -34,24 +35,15 @@ RETRY_S: Final = 1.0
 _ATTEMPTS: Final = 3
 """A shutdown gives up after this many errors."""
 
-_LOADS_FIRST_S: Final = 0.1
-"""How long a write waits for reads to end. Without this limit, a busy engine would never write."""
+_LOOK_S: Final = 0.1
+"""A rank that waits for the others looks at least this often."""
 
-_CHAINS_MAX: Final = 4096
-_SKIPPED_MAX: Final = 16_384
-_TOUCHES_MAX: Final = 256
+_BATCH_BYTES_MAX: Final = 32 << 20
+_BATCHES_MIN: Final = 64
+"""A batch is a small part of host memory, so that it is still there for the slowest rank."""
 
-
-@attrs.frozen(kw_only=True)
-class DiskShare:
-    """One pool's part of a disk. The capacity and the rate are this pool's own."""
-
-    folder: DiskFolder
-    capacity_bytes: int
-    write_bytes_per_s: float = math.inf
-    dp_index: int = 0
-    rank: int = 0
-    rank_count: int = 1
+_TOUCHED_KEYS_MAX: Final = 1 << 20
+"""While the disk hangs, the oldest uses beyond this are forgotten."""
 
 
 class Writer:
@@ -62,7 +54,7 @@ class Writer:
     """
 
     def __init__(
-        self, share: DiskShare, host: CacheManager, is_reading: Callable[[], bool]
+        self, share: DiskShare, host: LocalManager, is_reading: Callable[[], bool]
     ) -> None:
         folder = share.folder.rank_folder(share.dp_index, share.rank)
         self.store = SegmentStore(folder, share.capacity_bytes, self._note_progress)
@@ -72,15 +64,19 @@ class Writer:
         self.errors = ErrorLog()
         self.checker = Checker(self.store, self.errors)
         self.written_bytes = 0
-        self.skipped_count = 0
+        self.catalog = Catalog(self.store.index, self.checker.doubted)
+        self.backlog = Backlog(host, self.catalog.has)
+        host_bytes = host.stats().capacity_bytes
+        self.ranks = Ranks(share, self.backlog, host_bytes)
+        self._batch_bytes = min(
+            _BATCH_BYTES_MAX, host_bytes / _BATCHES_MIN, share.write_bytes_per_s * _LOOK_S
+        )
         self._share = share
         self._host = host
         self._is_reading = is_reading
-        self._chains: deque[Chain] = deque()
-        self._touches: deque[Sequence[bytes]] = deque(maxlen=_TOUCHES_MAX)
+        self._touches: deque[tuple[Sequence[bytes], float | None, int]] = deque()
+        self._touched_count = 0
         self._ended_epochs: deque[int] = deque()
-        # The last keys of skipped chains. Another parent that the disk lacks may still come.
-        self._skipped: OrderedDict[bytes, None] = OrderedDict()
         self._lock = threading.Lock()
         self._has_news = threading.Event()
         self._is_closing = threading.Event()
@@ -88,17 +84,21 @@ class Writer:
         self._is_open = False
         self._space = Space(self.store)
         self._backoff = Backoff(RETRY_S)
+        self._wait_for_ranks = Backoff(_LOOK_S)
         self._next_write_s = 0.0
 
-    def write(self, chain: Chain) -> None:
-        if len(self._chains) >= _CHAINS_MAX:
-            self._skip(chain)
-            return
-        self._chains.append(chain)
+    def write(self, keys: Sequence[bytes]) -> None:
+        """Adds the objects of a store to the backlog."""
+        self.backlog.add(keys, NEW, time.time_ns())
         self._has_news.set()
 
-    def touch(self, keys: Sequence[bytes]) -> None:
-        self._touches.append(keys)
+    def touch(self, keys: Sequence[bytes], priority: float | None = None) -> None:
+        """Notes a use. With a priority, the backlog gets what the disk lacks of these objects."""
+        with self._lock:
+            self._touches.append((keys, priority, time.time_ns()))
+            self._touched_count += len(keys)
+            while self._touched_count > _TOUCHED_KEYS_MAX:
+                self._touched_count -= len(self._touches.popleft()[0])
         self._has_news.set()
 
     def drop_epoch(self, epoch: int) -> None:
@@ -106,7 +106,7 @@ class Writer:
         self._has_news.set()
 
     def doubt(self, segment: Segment | None, keys: Sequence[bytes] = ()) -> None:
-        self.checker.doubt(segment, keys)
+        self.checker.doubt(segment, self.catalog.as_stored(keys))
         self._has_news.set()
 
     def finish(self) -> None:
@@ -129,6 +129,7 @@ class Writer:
             self.is_off = True
             self.begun_s = math.inf
             self.has_started.set()
+            self.ranks.leave()
             if self._folder_lock is not None:
                 os.close(self._folder_lock)
 
@@ -149,7 +150,7 @@ class Writer:
                 continue
             self.begun_s = math.inf
             if (pause_s := due_s - time.monotonic()) > 0:
-                if is_closing:
+                if is_closing and not (self._is_open and self.backlog.has_work):
                     return
                 self._has_news.wait(None if pause_s == math.inf else pause_s)
 
@@ -167,6 +168,8 @@ class Writer:
                 )
                 self.has_started.set()
             return math.inf if self._is_closing.wait(RETRY_S) else 0.0
+        self.ranks.join()
+        self._set_capacity()
         self.store.open()
         self._is_open = True
         self.has_started.set()
@@ -178,10 +181,7 @@ class Writer:
         self._note_progress()
         if not os.fstat(self._folder_lock).st_nlink:
             raise BackendError(f"{self._share.folder.path} was deleted")
-        # Only as many as are there now, so that touches cannot keep all writes waiting.
-        for _ in range(len(self._touches)):
-            self.store.touch(map(id_of, self._touches.popleft()))
-            self._note_progress()
+        self._apply_touches()
         if self.checker.due_s <= time.monotonic():
             self.checker.check()
         elif self._ended_epochs:
@@ -189,42 +189,73 @@ class Writer:
             if (epoch := self._ended_epochs[0]) != saved_epoch(self._share.folder):
                 self.store.drop_epoch(epoch)
             self._ended_epochs.popleft()
-        elif self._chains and (is_closing or self._next_write_s <= time.monotonic()):
-            before = self.written_bytes
+        elif not (self.backlog.has_work or self.ranks.is_busy):
+            return self.checker.due_s
+        elif self._next_write_s > time.monotonic() and not is_closing:
+            return min(self.checker.due_s, self._next_write_s)
+        elif self.backlog.queue:
             self._write_next(staging)
-            if self.written_bytes > before:  # Skipping must be quick, or it never catches up.
-                self._let_reads_end()
+        elif self._plan(is_closing):
+            self._wait_for_ranks.reset()
         else:
-            return min(self.checker.due_s, self._next_write_s if self._chains else math.inf)
+            self._wait_for_ranks.fail()
+            return self._wait_for_ranks.due_s
         return 0.0
 
+    def _apply_touches(self) -> None:
+        # Only those that are there now, so that touches cannot keep all writes waiting.
+        with self._lock:
+            touches, self._touches, self._touched_count = self._touches, deque(), 0
+        for keys, priority, used_ns in touches:
+            self.store.touch(map(id_of, self.catalog.as_stored(keys)), used_ns)
+            if priority is not None:
+                self.backlog.add(keys, priority, used_ns)
+            self._note_progress()
+
+    def _plan(self, is_closing: bool) -> bool:
+        """Queues the next prompts. Returns False if this rank must wait for the others."""
+        self.backlog.follow()
+        if self.backlog.queue:
+            return True
+        try:
+            return self.ranks.take_turn(self._batch_bytes, is_closing=is_closing)
+        except OSError:
+            # On a full volume, only a write makes room.
+            self.backlog.choose(self._batch_bytes)
+            if not self.backlog.queue:
+                raise
+            return True
+
     def _write_next(self, staging: Staging) -> None:
-        """Writes the beginning of the oldest chain, as much as one call takes."""
-        chain = self._chains[0]
+        """Writes the beginning of the first chain, as much as one call takes."""
+        chain, used_ns = self.backlog.queue[0]
         step = objects_per_call(chain.object_bytes, self.store.segment_bytes)
-        present = self._has(chain.keys[:step])
+        present = self.store.index.contains(map(id_of, chain.keys[:step]))
         first = [*present, False].index(False)
         end = [*present, True].index(True, first)
         try:
-            done = first + self._write(chain.cut(slice(first, end)), staging)
+            done = first + self._write(chain.cut(slice(first, end)), used_ns, staging)
         except OSError as error:
             if error.errno in FULL:
                 advice = "if this lasts, umbp evicts older KV; lower option disk_capacity_bytes"
                 self.errors.note(error, advice)
                 self._space.note_full((end - first) * Shape.of(chain.object_bytes).disk_bytes)
             raise
-        self._chains.popleft()
+        self.backlog.queue.popleft()
         rest = chain.cut(slice(done, None))
         if done < end:
-            self._skip(rest)
+            self.backlog.give_up(rest.keys)
         elif rest.keys:
-            self._chains.appendleft(rest)
+            self.backlog.queue.appendleft((rest, used_ns))
 
-    def _write(self, chain: Chain, staging: Staging) -> int:
+    def _write(self, chain: Chain, used_ns: int, staging: Staging) -> int:
         """Writes objects up to the first one that host memory has lost. Returns how many."""
-        parent = chain.parent
-        if not chain.keys or (parent and parent in self._skipped and not self._has([parent])[0]):
+        if not chain.keys or self.backlog.is_useless(chain):
             return 0
+        size, parent = (
+            chain.object_bytes,
+            chain.parent and self.catalog.as_stored([chain.parent])[0],
+        )
         pinned = self._host.pin_present([chain])
         try:
             positions = pinned.positions[0].tolist()
@@ -232,35 +263,24 @@ class Writer:
             if not count:
                 return 0
             begun_s = self.begun_s = time.monotonic()
-            self._space.before_write()
-            # A job may name an object twice.
-            offsets = dict(zip(chain.keys[:count], pinned.offsets[0].tolist(), strict=False))
-            objects = staging.collect(list(offsets.values()), chain.object_bytes)
-            written = self.store.write(list(offsets), objects, chain.object_bytes, parent)
+            self._set_capacity()
+            objects = staging.collect(pinned.offsets[0][:count].tolist(), size)
+            written = self.store.write(chain.keys[:count], objects, size, parent, used_ns)
         finally:
             self._host.complete_load(pinned.ticket, is_use=False)
-        self.written_bytes += written * chain.object_bytes
-        self._next_write_s = begun_s + written * chain.object_bytes / self._share.write_bytes_per_s
-        self._space.note_written()
-        self._backoff.reset()
-        return count if written == len(offsets) else written
+        self.written_bytes += written * size
+        turn_s = written * size / (self._share.write_bytes_per_s * self.ranks.scale)
+        if self._is_reading():  # Reads get the disk for as long as this write has had it.
+            took_s = time.monotonic() - begun_s
+            turn_s = max(turn_s, took_s + min(took_s, RETRY_S))
+        self._next_write_s = begun_s + turn_s
+        if written:
+            self._space.note_written()
+            self._backoff.reset()
+        return written
 
-    def _skip(self, chain: Chain) -> None:
-        missing_count = self._has(chain.keys).count(False)
-        with self._lock:
-            self.skipped_count += missing_count
-            self._skipped[chain.keys[-1]] = None
-            if len(self._skipped) > _SKIPPED_MAX:
-                self._skipped.popitem(last=False)
-
-    def _has(self, keys: Sequence[bytes]) -> list[bool]:
-        return self.store.index.contains(map(id_of, keys))
-
-    def _let_reads_end(self) -> None:
-        self.begun_s = math.inf
-        give_up_s = time.monotonic() + _LOADS_FIRST_S
-        while self._is_reading() and time.monotonic() < give_up_s:
-            time.sleep(0.001)
+    def _set_capacity(self) -> None:
+        self._space.allow(int(self._share.capacity_bytes * self.ranks.scale))
 
     def _note_progress(self) -> None:
         self.begun_s = time.monotonic()

@@ -7,6 +7,7 @@ import os
 import random
 import threading
 
+import managers
 import pytest
 from disk_rig import BLOCK, DiskRig, prompt, used_bytes
 from waiting import PATIENCE_S, until
@@ -86,12 +87,15 @@ def test_the_rest_of_a_skipped_prompt_waits_until_its_beginning_is_written(tmp_p
     keys = prompt(0)
     with DiskRig(tmp_path) as rig:
         with monkeypatch.context() as patch:
-            patch.setattr("umbp.backends.cache.disk.writer._CHAINS_MAX", 0)
+            patch.setattr(rig.tier, "write_behind", lambda _: None)
             rig.store(keys[:8])
+        managers.evict(rig.pool._manager.host, keys)
+        rig.pool.refresh(Prefix(keys[:8])).result(PATIENCE_S)
         rig.store(keys[8:], parent=keys[7])
-        rig.write(prompt(1))
+        until(lambda: rig.count("objects_not_written") == 16)
         assert not any(rig.tier.contains(keys))
-        load(rig, keys)
+        rig.store(keys[:8])
+        hit_on_the_gpu(rig, keys)
         until(lambda: all(rig.tier.contains(keys)))
 
 

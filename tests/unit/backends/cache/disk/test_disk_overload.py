@@ -1,0 +1,204 @@
+# SPDX-License-Identifier: Apache-2.0
+"""A disk that cannot keep up writes whole prompts, the same on all ranks, and catches up later."""
+
+import contextlib
+import os
+import random
+import threading
+import time
+
+import pytest
+from disk_rig import BLOCK, DiskRig, prompt, used_bytes
+from waiting import PATIENCE_S, until
+
+from umbp.backends.base import Prefix, PrefixUse
+from umbp.backends.cache.base import Chain
+from umbp.backends.cache.disk.ranks import Ranks
+
+PAGE = 4096
+
+
+class SlowDisk:
+    """Lets a rank write only as many objects as the test has granted. No clock takes part."""
+
+    def __init__(self, rig):
+        self.credit, self.is_waiting, self.keys = 0, False, []
+        self._writer = rig.tier._writer
+        self._write, self._writer.store.write = self._writer.store.write, self.write
+
+    def write(self, keys, *others):
+        self.is_waiting = True
+        until(lambda: self.credit >= len(self.keys) + len(keys))
+        self.is_waiting = False
+        self.keys += keys
+        return self._write(keys, *others)
+
+    def open(self):
+        self.credit = float("inf")
+
+    def is_idle(self):
+        return not (self._writer.backlog.has_work or self._writer._touches)
+
+
+@pytest.fixture(autouse=True)
+def never_late(monkeypatch):
+    monkeypatch.setattr("umbp.backends.cache.disk.tier.LATE_S", PATIENCE_S)
+
+
+@contextlib.contextmanager
+def open_ranks(path, sizes, **others):
+    with contextlib.ExitStack() as stack:
+        yield [
+            stack.enter_context(DiskRig(path, sizes=one, rank=at, rank_count=len(sizes), **others))
+            for at, one in enumerate(sizes)
+        ]
+
+
+def put(rig, keys, size=BLOCK, parent=None):
+    """Stores without a copy, which is quicker."""
+    manager = rig.pool._manager
+    manager.complete_store(manager.prepare_store([Chain(keys, size, parent)]).ticket)
+
+
+def end(rig, keys, priority):
+    rig.pool.refresh(Prefix(keys, PrefixUse.IDLE, priority=priority)).result(PATIENCE_S)
+
+
+@pytest.mark.parametrize(
+    ("speeds", "pages", "disk", "refreshes"),
+    [
+        ((1, 1, 1, 1), (1, 1, 1, 1), 8192, False),
+        ((9, 2, 1, 9), (1, 1, 1, 1), 8192, True),
+        ((9, 2, 1, 9), (1, 1, 1, 1), 512, False),
+        ((4, 2, 4, 1), (1, 2, 1, 4), 8192, False),
+        ((4, 2, 4, 1), (1, 2, 1, 4), 1024, True),
+    ],
+    ids=str,
+)
+def test_at_three_times_the_limit_nine_tenths_of_the_disk_can_be_restored(
+    tmp_path, speeds, pages, disk, refreshes
+):
+    """A prompt has five blocks, in two stores, and a state in a third."""
+
+    def keys_of(number, rank):
+        return prompt(number, 5, rank=rank) + prompt(number, 5, rank=rank, group=1)[-1:]
+
+    sizes, chance, count = [(n * PAGE, 2 * n * PAGE) for n in pages], random.Random(0), 240
+    with open_ranks(tmp_path, sizes, disk=disk, host=64 * max(pages)) as rigs:
+        disks = list(map(SlowDisk, rigs))
+        slowest = disks[speeds.index(1)]
+        for number in range(count):
+            priority = number - chance.choice((0, 10))
+            for rank in chance.sample(range(4), 4):
+                keys, (block, state) = keys_of(number, rank), sizes[rank]
+                put(rigs[rank], keys[:3], block)
+                put(rigs[rank], keys[3:5], block, keys[2])
+                put(rigs[rank], keys[5:], state)
+                if refreshes:
+                    end(rigs[rank], keys, priority)
+                disks[rank].credit += 2 * speeds[rank]
+            until(lambda: slowest.credit - len(slowest.keys) < 12)
+        for one in disks:
+            one.open()
+        until(lambda: all(one.is_idle() for one in disks))
+    before = used_bytes(tmp_path)
+    with open_ranks(tmp_path, sizes, disk=disk) as rigs:
+        whole = sum(
+            all(rig.hit(keys_of(number, rank)) == 6 for rank, rig in enumerate(rigs))
+            for number in range(count)
+        )
+        held = sum(rig.count("disk_objects") * n for rig, n in zip(rigs, pages, strict=True))
+    assert used_bytes(tmp_path) == before <= disk * BLOCK
+    assert count / 4 < whole < count * 2 / 3
+    assert whole * 6 * sum(pages) >= 0.9 * held
+
+
+def test_prompts_that_are_likely_to_come_back_go_first_and_whole(tmp_path):
+    with DiskRig(tmp_path) as rig:
+        disk = SlowDisk(rig)
+        put(rig, prompt(9))
+        until(lambda: disk.is_waiting)
+        for first in range(0, 16, 4):
+            for keys in map(prompt, range(4)):
+                put(rig, keys[first : first + 4], parent=keys[first - 1] if first else None)
+        for number, priority in enumerate((5, 7, -3)):
+            end(rig, prompt(number), priority)
+        disk.open()
+    assert disk.keys == [key for number in (9, 1, 0, 2, 3) for key in prompt(number)]
+
+
+def test_an_idle_disk_catches_up_with_all_that_host_memory_has(tmp_path):
+    prompts = [prompt(number, 3) for number in range(300)]
+    with DiskRig(tmp_path, sizes=(PAGE,), host=100) as rig:
+        disk = SlowDisk(rig)
+        for keys in prompts:
+            put(rig, keys, PAGE)
+        assert len(rig.tier._writer.backlog._ends) <= 400 // 3 + 1
+        held = [key for keys in prompts for key in keys[: rig.hit(keys)]]
+        disk.open()
+        until(lambda: all(rig.tier.contains(held)))
+        assert len(held) == 400
+        assert rig.count("objects_not_written") == 500
+
+
+def test_catching_up_displaces_no_newer_prompt(tmp_path):
+    with DiskRig(tmp_path, disk=49) as rig:
+        disk = SlowDisk(rig)
+        for number in range(12):
+            put(rig, prompt(number))
+        disk.open()
+    with DiskRig(tmp_path, disk=49) as rig:
+        assert [rig.hit(prompt(number)) for number in (9, 10, 11)] == [16] * 3
+
+
+def test_a_prompt_larger_than_host_memory_reaches_the_disk_whole(tmp_path):
+    keys = prompt(0, 96)
+    with DiskRig(tmp_path, host=32) as rig:
+        disk = SlowDisk(rig)
+        for first in range(0, 96, 8):  # The disk is always one store behind.
+            rig.store(keys[first : first + 8], parent=keys[first - 1] if first else None)
+            until(lambda: disk.is_waiting)
+            disk.credit = first
+            until(lambda first=first: all(rig.tier.contains(keys[:first])))
+        disk.open()
+        assert rig.restore(keys) == 96
+
+
+def test_a_rank_waits_for_a_slow_rank_but_not_for_one_that_was_killed(tmp_path, monkeypatch):
+    monkeypatch.setattr(Ranks, "leave", lambda _: None)
+    monkeypatch.setattr("umbp.backends.cache.disk.ranks._PATIENCE_S", 0.01)
+    with open_ranks(tmp_path, [(BLOCK,)] * 2) as (fast, slow):
+        disk = SlowDisk(slow)
+        put(slow, prompt(0, rank=1))
+        until(lambda: disk.is_waiting)
+        for number in range(8):
+            put(fast, prompt(number))
+        until(lambda: fast.count("disk_objects") >= 32)
+        time.sleep(0.2)
+        assert fast.count("disk_objects") == 32
+        slow.tier._writer.is_off = True
+        disk.open()
+        until(lambda: fast.count("disk_objects") == 8 * 16)
+
+
+def test_a_damaged_plan_costs_nothing(tmp_path):
+    for number in range(2):
+        with DiskRig(tmp_path, rank_count=2) as rig:
+            rig.write(prompt(number))
+            assert rig.restore(prompt(0)) == 16
+        (plan,) = tmp_path.rglob("*.plan")
+        plan.write_bytes(plan.read_bytes()[:3] + b"\xc1" * 50)
+
+
+def test_writes_go_on_beside_a_read_that_never_pauses(tmp_path, monkeypatch):
+    with DiskRig(tmp_path, sizes=(PAGE,)) as rig:
+        rig.write(prompt(1000))
+    read, is_reading, may_end = os.preadv, threading.Event(), threading.Event()
+    monkeypatch.setattr(os, "preadv", lambda *a: is_reading.set() or (may_end.wait() and read(*a)))
+    with DiskRig(tmp_path, sizes=(PAGE,)) as rig, contextlib.ExitStack() as stack:
+        stack.callback(may_end.set)
+        rig.pool.refresh(Prefix(prompt(1000), PrefixUse.WAITING))
+        assert is_reading.wait(PATIENCE_S)
+        for number in range(400):
+            put(rig, prompt(number, 1), PAGE)
+        until(lambda: rig.count("disk_objects") == 416)

@@ -1,0 +1,231 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Knows which prompts host memory has and the disk lacks, and which of them to write next.
+
+The backlog keeps only the *end* of each prompt, and finds the other blocks through their parents.
+So it needs no limit of its own: a prompt waits for as long as host memory has it.
+"""
+
+import heapq
+import itertools
+import math
+import sys
+import threading
+from collections import deque
+from collections.abc import Callable, Sequence
+from typing import Final, NamedTuple
+
+from umbp.backends.cache.base import Chain
+from umbp.backends.cache.manager import LocalManager
+from umbp.backends.cache.recent import Recent
+from umbp.keys import GROUP_AND_RANK
+
+NEW: Final = -math.inf
+"""The priority of a prompt that no refresh has named yet. Its request still runs."""
+_BEGUN: Final = -sys.float_info.max
+"""The priority of such a prompt once its beginning has been chosen."""
+
+_PROMPTS_MAX: Final = 64
+"""How many prompts one call chooses."""
+_FEW_ENDS: Final = 8
+_FRESH_SHARE: Final = 0.25
+"""A disk keeps up while only a few prompts wait, all from this newest share of host memory."""
+_REMEMBERED_MAX: Final = 16_384
+_KINDS_MAX: Final = 256
+
+
+class Choice(NamedTuple):
+    """Tells a rank to write a prompt up to the block of ``key``, in all its groups."""
+
+    key: bytes
+    used_ns: int
+
+
+class _Turn(NamedTuple):
+    """The place of a prompt in the order of writing: the least goes first."""
+
+    minus_priority: float
+    minus_used_ns: int
+    stored_bytes: int
+
+
+def _with_kind(key: bytes, kind: bytes = b"") -> bytes:
+    """Replaces the group and rank of a key. Without them, it names a block."""
+    return key[: GROUP_AND_RANK.start] + kind + key[GROUP_AND_RANK.stop :]
+
+
+class Backlog:
+    """Any thread may call ``add`` and ``note_evicted``. The writer's thread does everything else.
+
+    Attributes:
+        queue: What has been chosen, each chain with the time of its last use.
+        reach_bytes: After stores of this size, another rank's host memory has lost a prompt.
+        skipped_count: How many objects were given up.
+    """
+
+    def __init__(
+        self, host: LocalManager, on_disk: Callable[[Sequence[bytes]], list[bool]]
+    ) -> None:
+        self.queue: deque[tuple[Chain, int]] = deque()
+        self.reach_bytes = math.inf
+        self.skipped_count = 0
+        self._host = host
+        self._on_disk = on_disk
+        self._fresh_bytes = _FRESH_SHARE * host.stats().capacity_bytes
+        self._lock = threading.Lock()
+        self._stored_bytes = 0
+        self._ends: dict[bytes, _Turn] = {}
+        self._heap: list[tuple[_Turn, bytes]] = []  # Entries that differ from ``_ends`` are void.
+        self._kinds: Recent[None] = Recent(_KINDS_MAX)
+        self._lost: Recent[None] = Recent(_REMEMBERED_MAX)
+        self._chosen_blocks: Recent[None] = Recent(_REMEMBERED_MAX)
+        self._latecomers: dict[bytes, int] = {}
+
+    @property
+    def has_work(self) -> bool:
+        return bool(self.queue or self._ends or self._latecomers)
+
+    def add(self, keys: Sequence[bytes], priority: float, used_ns: int) -> None:
+        """Notes a use of one prompt. The keys of each group are in the order of the prompt."""
+        missing = self._missing(keys)
+        ends: dict[bytes, None] = {}
+        parents, size_bytes = set(), 0
+        for key, facts in zip(missing, self._host.describe(missing), strict=True):
+            if facts is not None:
+                size_bytes += facts[0]
+                if facts[1] is not None:
+                    parents.add(facts[1])
+                    ends.pop(facts[1], None)
+                ends[key] = None
+        with self._lock:
+            for key in set(filter(self._lost.__contains__, missing)):
+                if key in ends or key in parents:
+                    del self._lost[key]
+            stored_bytes = self._stored_bytes
+            if priority == NEW:
+                self._stored_bytes += size_bytes
+                if any(map(self._has_begun, parents.difference(missing))):
+                    priority = _BEGUN
+            turn = _Turn(-priority, -used_ns, stored_bytes)
+            for key in filter(self._ends.__contains__, parents):
+                if turn <= self._ends[key]:
+                    del self._ends[key]
+            for key in itertools.compress(ends, self._host.lookup(list(ends))):
+                self._kinds.put(key[GROUP_AND_RANK], None)
+                if _with_kind(key) in self._chosen_blocks:
+                    self._latecomers[key] = used_ns
+                else:
+                    self._set_end(key, turn)
+
+    def note_evicted(self, keys: Sequence[bytes], parents: Sequence[bytes | None]) -> None:
+        """Shortens the prompts that have lost blocks in host memory."""
+        self.give_up(keys)
+        parent_of = dict(zip(keys, parents, strict=True))
+        with self._lock:
+            for key in filter(self._ends.__contains__, keys):
+                turn = self._ends.pop(key)
+                end: bytes | None = key
+                while end in parent_of:
+                    end = parent_of.pop(end)
+                if end is not None and self._host.lookup([end])[0] and self._missing([end]):
+                    self._set_end(end, turn)
+
+    def give_up(self, keys: Sequence[bytes]) -> None:
+        """Notes objects that will not be written. Neither will those after them, until a use."""
+        missing = self._missing(keys)
+        with self._lock:
+            for key in missing:
+                self.skipped_count += key not in self._lost
+                self._lost.put(key, None)
+
+    def is_useless(self, chain: Chain) -> bool:
+        """Returns whether a chain's parent was given up. Another missing parent may still come."""
+        return chain.parent in self._lost and bool(self._missing([chain.parent]))
+
+    def choose(self, size_bytes: float) -> list[Choice]:
+        """Queues the best prompts, each as a whole, until they have this size. Returns them."""
+        choices, queued = [], set[bytes]()
+        for _ in range(_PROMPTS_MAX):
+            for choice in self._pop_prompt():
+                if queued_bytes := self._queue(choice, queued):
+                    choices.append(choice)
+                    size_bytes -= queued_bytes
+            if size_bytes <= 0 or not self._ends:
+                break
+        return choices
+
+    def follow(self, choices: Sequence[Choice] = ()) -> None:
+        """Queues what another rank has chosen, and objects that came after their block's choice."""
+        with self._lock:
+            latecomers, self._latecomers = self._latecomers, {}
+        queued = set[bytes]()
+        for choice in (*map(Choice._make, latecomers.items()), *choices):
+            self._queue(choice, queued)
+
+    def _missing(self, keys: Sequence[bytes]) -> list[bytes]:
+        return [
+            key for key, is_there in zip(keys, self._on_disk(keys), strict=True) if not is_there
+        ]
+
+    def _has_begun(self, parent: bytes) -> bool:
+        if turn := self._ends.get(parent):
+            return turn.minus_priority != -NEW
+        return _with_kind(parent) in self._chosen_blocks
+
+    def _set_end(self, key: bytes, turn: _Turn) -> None:
+        if key not in self._ends or turn < self._ends[key]:
+            self._ends[key] = turn
+            heapq.heappush(self._heap, (turn, key))
+            if len(self._heap) > 2 * len(self._ends):
+                self._heap = [(one, end) for end, one in self._ends.items()]
+                heapq.heapify(self._heap)
+
+    def _pop_prompt(self) -> list[Choice]:
+        """Removes the ends of the best prompt: one for each group, and one for each state."""
+        choices, best = [], None
+        with self._lock:
+            if oldest := self._oldest_if_keeping_up():
+                ends = [key for key, turn in self._ends.items() if turn == oldest]
+                return [Choice(key, -self._ends.pop(key).minus_used_ns) for key in ends]
+            while self._heap and best in (None, self._heap[0][0]):
+                turn, key = heapq.heappop(self._heap)
+                if self._ends.get(key) == turn:
+                    best = self._ends.pop(key)
+                    if self._stored_bytes - turn.stored_bytes <= self.reach_bytes:
+                        choices.append(Choice(key, -turn.minus_used_ns))
+        return choices
+
+    def _oldest_if_keeping_up(self) -> _Turn | None:
+        """Lets stores without a priority keep their order, as long as all will be written."""
+        turns = self._ends.values()
+        if not 0 < len(turns) <= _FEW_ENDS or min(turns).minus_priority != -NEW:
+            return None
+        age_bytes = self._stored_bytes - max(turns).stored_bytes
+        return max(turns) if age_bytes <= min(self._fresh_bytes, self.reach_bytes / 2) else None
+
+    def _queue(self, choice: Choice, queued: set[bytes]) -> int:
+        """Queues all objects of a block, and those before them. Returns their size."""
+        with self._lock:
+            self._chosen_blocks.put(_with_kind(choice.key), None)
+            ends = [choice.key, *(_with_kind(choice.key, kind) for kind in self._kinds)]
+            for end in ends:
+                self._ends.pop(end, None)
+        size_bytes = 0
+        for end, facts in zip(ends, self._host.describe(ends), strict=True):
+            if facts is not None and (chain := self._chain_up_to(end, facts[0], queued)).keys:
+                if self.is_useless(chain):
+                    self.give_up(chain.keys)
+                else:
+                    self.queue.append((chain, choice.used_ns))
+                    size_bytes += len(chain.keys) * chain.object_bytes
+        return size_bytes
+
+    def _chain_up_to(self, key: bytes | None, object_bytes: int, queued: set[bytes]) -> Chain:
+        keys = []
+        while key is not None and key not in queued and not self._on_disk([key])[0]:
+            (facts,) = self._host.describe([key])
+            if facts is None:
+                break
+            keys.append(key)
+            queued.add(key)
+            key = facts[1]
+        return Chain(keys[::-1], object_bytes, key)

@@ -1,0 +1,47 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Says which objects a disk can serve, and under which keys it has them."""
+
+from collections.abc import Sequence
+
+from umbp.backends.cache.disk.formats import id_of
+from umbp.backends.cache.disk.index import DiskIndex
+from umbp.keys import NAMESPACE_BYTES
+
+
+class Catalog:
+    """Thread-safe, and does no I/O. Objects whose ids are in ``doubted`` count as missing."""
+
+    def __init__(self, index: DiskIndex, doubted: set[int]) -> None:
+        self._index = index
+        self._doubted = doubted
+        self._own = b""
+        self._earlier: tuple[bytes, ...] = ()
+
+    def adopt(self, own: bytes, earlier: Sequence[bytes]) -> None:
+        """See ``WorkerPool.adopt_namespaces``."""
+        self._own, self._earlier = own, tuple(earlier)
+
+    def has(self, keys: Sequence[bytes]) -> list[bool]:
+        ids = map(id_of, self.as_stored(keys))
+        if doubted := self._doubted:
+            return self._index.contains(0 if id_ in doubted else id_ for id_ in ids)
+        return self._index.contains(ids)
+
+    def object_bytes(self, key: bytes) -> int:
+        place = self._index.find(id_of(self.as_stored([key])[0]))
+        return place[0].entry(place[1]).size_bytes if place else 0
+
+    def as_stored(self, keys: Sequence[bytes]) -> Sequence[bytes]:
+        """Replaces the keys of objects that only an adopted namespace has."""
+        contains = self._index.contains
+        for namespace in self._earlier:
+            others = [namespace + key[NAMESPACE_BYTES:] for key in keys]
+            found = contains(map(id_of, keys)), contains(map(id_of, others))
+            keys = [
+                other if has_other and not has_key and key.startswith(self._own) else key
+                for key, other, has_key, has_other in zip(keys, others, *found, strict=True)
+            ]
+        return keys
+
+    def as_own(self, key: bytes) -> bytes:
+        return self._own + key[NAMESPACE_BYTES:] if key.startswith(self._earlier) else key

@@ -1,0 +1,167 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Makes the ranks of an engine write the same prompts, because a hit needs every rank.
+
+The ranks share a small file, in which each has an inbox. A rank without work takes its inbox. If
+that is empty, it chooses prompts and puts them into the other inboxes, but only after every busy
+rank has taken its own. So all ranks write at the pace of the slowest.
+
+The file holds no KV. A rank that cannot use it chooses alone.
+"""
+
+import contextlib
+import fcntl
+import math
+import os
+import time
+from collections.abc import Iterator, Sequence
+from typing import Final
+
+import attrs
+import msgspec
+
+from umbp.backends.cache.disk.backlog import Backlog, Choice
+from umbp.backends.cache.disk.folder import FULL, DiskFolder, is_locked
+from umbp.backends.cache.disk.formats import padded
+
+_INBOX_MAX: Final = 2048
+_LENGTH_BYTES: Final = 3
+_PATIENCE_S: Final = 1.0
+"""A rank that has waited this long checks whether the others still exist."""
+
+
+@attrs.frozen(kw_only=True)
+class DiskShare:
+    """One pool's part of a disk. It gets this capacity and rate if all ranks have equal objects."""
+
+    folder: DiskFolder
+    capacity_bytes: int
+    write_bytes_per_s: float = math.inf
+    dp_index: int = 0
+    rank: int = 0
+    rank_count: int = 1
+
+
+class _Rank(msgspec.Struct):
+    """A rank's entry in the file. Only ``scale`` outlasts a restart."""
+
+    scale: float = 1.0
+    is_present: bool = False
+    is_busy: bool = False
+    is_closing: bool = False
+    block_bytes: int = 0
+    host_blocks: float = math.inf
+    inbox: list[Choice] = msgspec.field(default_factory=list)
+
+
+_DECODER: Final = msgspec.msgpack.Decoder(dict[int, _Rank])
+
+
+class Ranks:
+    """One rank's view of the others. Only the writer's thread may use the file.
+
+    Attributes:
+        scale: The size of this rank's objects, relative to the mean of all ranks.
+        is_busy: Whether the others wait for this rank. ``take_turn`` must then follow.
+        object_sizes: The sizes of this rank's objects, once they are known.
+    """
+
+    def __init__(self, share: DiskShare, backlog: Backlog, host_bytes: int) -> None:
+        self.scale = 1.0
+        self.is_busy = False
+        self.object_sizes: Sequence[int] = ()
+        self._share = share
+        self._backlog = backlog
+        self._host_bytes = host_bytes
+        self._file: int | None = None
+        self._patient_until_s = 0.0
+
+    def join(self) -> None:
+        """Replaces what an earlier process of this rank has left. Raises ``OSError``."""
+        rank = self._share.rank
+        try:
+            with self._edited(fcntl.LOCK_EX) as ranks:
+                self.scale = ranks[rank].scale
+                ranks[rank] = _Rank(self.scale, is_present=True)
+        except OSError as error:
+            if error.errno not in FULL:
+                raise
+
+    def leave(self) -> None:
+        if self._file is not None:
+            with contextlib.suppress(OSError), self._edited(fcntl.LOCK_EX) as ranks:
+                ranks[self._share.rank] = _Rank(ranks[self._share.rank].scale)
+            with contextlib.suppress(OSError):
+                os.close(self._file)
+
+    def take_turn(self, size_bytes: float, *, is_closing: bool) -> bool:
+        """Fills the backlog's queue. Returns False if this rank must wait. Raises ``OSError``."""
+        with contextlib.suppress(BlockingIOError), self._edited() as ranks:
+            own = ranks[self._share.rank]
+            own.is_present, own.is_closing = True, is_closing
+            self._compare_sizes(own, list(ranks.values()))
+            must_wait = not own.inbox and self._is_ahead(own, ranks)
+            if own.inbox:
+                self._backlog.follow(own.inbox)
+                own.inbox = []
+            elif not must_wait:
+                choices = self._backlog.choose(size_bytes)
+                for other in ranks.values():
+                    if other.is_present and other is not own:
+                        other.inbox = (other.inbox + choices)[-_INBOX_MAX:]
+            self.is_busy = own.is_busy = self._backlog.has_work
+            return not must_wait
+        return False
+
+    def _is_ahead(self, own: _Rank, ranks: dict[int, _Rank]) -> bool:
+        # A shutdown waits for no rank that still keeps to its rate.
+        behind = [
+            rank
+            for rank, one in ranks.items()
+            if one.is_busy and one.inbox and (one.is_closing or not own.is_closing)
+        ]
+        if not behind or time.monotonic() > self._patient_until_s:
+            self._patient_until_s = time.monotonic() + _PATIENCE_S
+            for rank in behind:
+                if not is_locked(self._share.folder.rank_folder(self._share.dp_index, rank)):
+                    ranks[rank] = _Rank(ranks[rank].scale)
+        return bool(behind)
+
+    def _compare_sizes(self, own: _Rank, ranks: list[_Rank]) -> None:
+        """Divides the disk by bytes, and finds out whose host memory holds the fewest blocks."""
+        if not self.object_sizes:
+            return
+        own.block_bytes = sum(map(padded, self.object_sizes))
+        own.host_blocks = self._host_bytes / sum(self.object_sizes)
+        if all(sizes := [one.block_bytes for one in ranks]):
+            for one in ranks:
+                one.scale = one.block_bytes * len(ranks) / sum(sizes)
+        self.scale = own.scale
+        if (fewest := min(one.host_blocks for one in ranks)) < own.host_blocks:
+            self._backlog.reach_bytes = fewest * sum(self.object_sizes)
+
+    @contextlib.contextmanager
+    def _edited(self, lock: int = fcntl.LOCK_EX | fcntl.LOCK_NB) -> Iterator[dict[int, _Rank]]:
+        """Locks the file, yields the entries of all ranks, and saves them."""
+        share = self._share
+        ranks = {rank: _Rank() for rank in range(share.rank_count)}
+        if share.rank_count == 1:
+            yield ranks
+            return
+        if self._file is None:
+            path = share.folder.path / f"dp{share.dp_index}-of{share.rank_count}.plan"
+            self._file = os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
+        fcntl.flock(self._file, lock)
+        try:
+            length = int.from_bytes(os.pread(self._file, _LENGTH_BYTES, 0), "little")
+            before = os.pread(self._file, length, _LENGTH_BYTES)
+            with contextlib.suppress(msgspec.MsgspecError):
+                found = _DECODER.decode(before)
+                # A damaged scale must not shrink a disk.
+                total = sum(one.scale for one in found.values())
+                if found.keys() == ranks.keys() and math.isclose(total, len(ranks)):
+                    ranks = found
+            yield ranks
+            if (after := msgspec.msgpack.encode(ranks)) != before:
+                os.pwrite(self._file, len(after).to_bytes(_LENGTH_BYTES, "little") + after, 0)
+        finally:
+            fcntl.flock(self._file, fcntl.LOCK_UN)

@@ -1,0 +1,184 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Reads the prefixes of waiting requests from a lower tier, before they hold any GPU block.
+
+Requests are served in the order of vLLM's queue, as far as their prefixes fit into a share of host
+memory. Loads go first. The next refresh of a request, at its admission or abort, stops its reads.
+"""
+
+import contextlib
+import itertools
+import logging
+import math
+import operator
+import threading
+import time
+from collections import Counter, defaultdict
+from collections.abc import Iterator
+from typing import Final
+
+import attrs
+
+from umbp.backends.base import Prefix, PrefixUse
+from umbp.backends.cache.base import Chain, Tier
+from umbp.backends.cache.manager import LocalManager
+from umbp.errors import BackendError
+from umbp.keys import GROUP_AND_RANK, split_prefix
+
+logger = logging.getLogger(__name__)
+
+_SHARE_OF_ALL: Final = 0.5
+_SHARE_OF_FIRST: Final = 0.75
+"""How much of host memory all waiting requests may take, or else the first one alone."""
+
+_TURNOVER: Final = 1 / 8
+"""After this share of the pool was evicted, a prefix is refreshed again. LRU would lose it."""
+
+_PIECE_BYTES_MAX: Final = 64 << 20
+_PIECES_MIN: Final = 32
+"""A load waits for one piece at most, and a piece is at most 1/32 of the pool."""
+
+_REQUESTS_MAX: Final = 256
+_LOOK_S: Final = 0.02
+_RETRY_S: Final = 1.0
+
+
+@attrs.define(eq=False)
+class _Request:
+    """``needed_bytes``: what did not fit. ``due_count``: evictions after which to look again."""
+
+    prefix: Prefix
+    needed_bytes: int = 0
+    due_count: float = -math.inf
+
+
+class Prefetcher:
+    """Has one thread. No method waits."""
+
+    def __init__(self, host: LocalManager, tier: Tier) -> None:
+        self._host = host
+        self._tier = tier
+        self._capacity_bytes = host.stats().capacity_bytes
+        self._waiting: dict[str, _Request] = {}
+        self._loads: set[object] = set()
+        self._has_news = threading.Event()
+        self._is_closed = threading.Event()
+        # What the served requests take. An object that several of them need counts once.
+        self._served: dict[_Request, list[Chain]] = {}
+        self._users: Counter[bytes] = Counter()
+        self._used_bytes = 0
+        self.thread = threading.Thread(target=self._run, name="umbp-prefetch", daemon=True)
+        self.thread.start()
+
+    def note(self, prefix: Prefix) -> None:
+        """Call this with each refresh, before host memory gets it."""
+        if prefix.use is PrefixUse.WAITING:
+            self._waiting[prefix.prefix_id] = _Request(prefix)
+            for prefix_id in list(self._waiting)[:-_REQUESTS_MAX]:
+                self._waiting.pop(prefix_id, None)  # Its last refresh was probably lost.
+            self._has_news.set()
+        elif self._waiting.pop(prefix.prefix_id, None):
+            self._has_news.set()
+
+    @contextlib.contextmanager
+    def paused(self) -> Iterator[None]:
+        self._loads.add(load := object())
+        try:
+            yield
+        finally:
+            self._loads.remove(load)
+
+    def close(self) -> None:
+        self._is_closed.set()
+        self._waiting.clear()
+        self._has_news.set()
+
+    def _run(self) -> None:
+        while not self._is_closed.is_set():
+            self._has_news.wait(_LOOK_S if self._waiting else None)
+            self._has_news.clear()
+            try:
+                while not self._loads and (request := self._next()):
+                    self._serve(request)
+            except BackendError as error:
+                logger.debug("a prefix was not read ahead: %s", error)
+                self._is_closed.wait(_RETRY_S)
+
+    def _waits(self, request: _Request) -> bool:
+        return self._waiting.get(request.prefix.prefix_id) is request
+
+    def _fits(self, size_bytes: int) -> bool:
+        limit_bytes = _SHARE_OF_ALL * self._capacity_bytes
+        return not (size_bytes and self._used_bytes) or self._used_bytes + size_bytes <= limit_bytes
+
+    def _next(self) -> _Request | None:
+        for request in list(itertools.filterfalse(self._waits, self._served)):
+            self._release(request)
+        evicted_count = self._host.stats().evicted_count or 0
+        for request in list(self._waiting.values()):
+            if request.due_count < evicted_count:
+                return request if self._fits(request.needed_bytes) else None
+        return None
+
+    def _serve(self, request: _Request) -> None:
+        chains, was_served = self._chains(request.prefix), request in self._served
+        self._release(request)
+        size_bytes = sum(
+            len(set(one.keys).difference(self._users)) * one.object_bytes for one in chains
+        )
+        request.needed_bytes = 0 if was_served or self._fits(size_bytes) else size_bytes
+        if request.needed_bytes:
+            return
+        keys = [key for chain in chains for key in chain.keys]
+        self._served[request] = chains
+        self._users.update(keys)
+        self._used_bytes += size_bytes
+        with self._host.keeping(keys):
+            is_read = self._read(request, chains)
+            self._hold(request)
+        if is_read:
+            stats = self._host.stats()
+            request.due_count = (stats.evicted_count or 0) + _TURNOVER * (stats.object_count or 0)
+
+    def _release(self, request: _Request) -> None:
+        for chain in self._served.pop(request, ()):
+            for key in chain.keys:
+                if count := self._users.pop(key) - 1:
+                    self._users[key] = count
+                else:
+                    self._used_bytes -= chain.object_bytes
+
+    def _chains(self, prefix: Prefix) -> list[Chain]:
+        """Returns the stored objects that a load would need, or as many as may be read ahead."""
+        exist = map(operator.or_, self._host.lookup(prefix.keys), self._tier.has(prefix.keys))
+        rows = defaultdict(list)
+        for key in itertools.compress(prefix.keys, exist):
+            rows[key[GROUP_AND_RANK]].append(key)
+        chains = []
+        for keys in rows.values():
+            count = prefix.tail_counts.get(split_prefix(keys[0])[1], 0) if prefix.tail_counts else 0
+            (facts,) = self._host.describe(keys[:1])
+            if size_bytes := facts[0] if facts else self._tier.object_bytes(keys[0]):
+                chains.append(Chain(keys[-count:], size_bytes))
+        total_bytes = sum(len(one.keys) * one.object_bytes for one in chains)
+        share = _SHARE_OF_FIRST * self._capacity_bytes / max(1, total_bytes)
+        return [one.cut(slice(int(share * len(one.keys)))) for one in chains]
+
+    def _read(self, request: _Request, chains: list[Chain]) -> bool:
+        """Returns False if it has stopped early."""
+        piece_bytes = min(_PIECE_BYTES_MAX, self._capacity_bytes // _PIECES_MIN)
+        for chain in chains:
+            absent = [at for at, is_here in enumerate(self._host.lookup(chain.keys)) if not is_here]
+            step = max(1, piece_bytes // chain.object_bytes)
+            for first in range(0, len(absent), step):
+                if self._loads or not self._waits(request):
+                    return False
+                piece = chain.select(absent[first : first + step])
+                self._tier.promote(piece, time.monotonic() + 10 * _RETRY_S)
+        return True
+
+    def _hold(self, request: _Request) -> None:
+        """Extends the hold of a waiting request to the objects that were read."""
+        if self._waits(request):
+            self._host.touch(request.prefix)
+            if request.prefix.prefix_id not in self._waiting:  # It has just left the queue.
+                self._host.touch(Prefix((), PrefixUse.RUNNING, request.prefix.prefix_id))
