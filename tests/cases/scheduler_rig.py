@@ -19,6 +19,7 @@ from held_pool import PATIENCE_S, HeldPool
 from vllm.config import (
     CacheConfig,
     DeviceConfig,
+    KVEventsConfig,
     KVTransferConfig,
     ModelConfig,
     ObservabilityConfig,
@@ -106,6 +107,7 @@ class Engine:
         requests: Limit for the requests of a step.
         scheduler: Further fields of vLLM's ``SchedulerConfig``.
         options: Options of the connector.
+        events: Whether vLLM makes KV events.
     """
 
     folder: Path
@@ -118,6 +120,7 @@ class Engine:
     requests: int = 16
     scheduler: dict[str, Any] = attrs.field(factory=dict)
     options: dict[str, Any] = attrs.field(factory=dict)
+    events: bool = False
 
     def vllm_config(self) -> VllmConfig:
         config = VllmConfig(
@@ -147,6 +150,8 @@ class Engine:
                 },
             ),
         )
+        if self.events:
+            config.kv_events_config = KVEventsConfig(enable_kv_cache_events=True, publisher="null")
         config.cache_config.num_gpu_blocks = self.blocks
         return config
 
@@ -196,7 +201,11 @@ class Rig:
         self._memory = kv_memory({"layer": self.kv}, kv_cache_config)
         self.pool.register(self._memory)
         self.worker = WorkerSide(
-            self.pool, keyspace=self._keyspace, rank=0, timeout_ms=int(PATIENCE_S * 1000)
+            self.pool,
+            keyspace=self._keyspace,
+            rank=0,
+            timeout_ms=int(PATIENCE_S * 1000),
+            tell_evictions=engine.events,
         )
         self.start_lookups()
         self.queue: deque[tuple[Any, dict[str, Any]]] = deque()
