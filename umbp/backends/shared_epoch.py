@@ -8,12 +8,14 @@ Every process maps the file into memory. The file has eight bytes, little-endian
 import contextlib
 import fcntl
 import hashlib
+import io
 import logging
 import mmap
 import os
 import secrets
 import struct
 import time
+import weakref
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
@@ -45,6 +47,7 @@ class SharedEpoch(EpochSource):
     def __init__(self, path: Path) -> None:
         self._path = path
         self._mapped: mmap.mmap | None = None
+        self._file: io.FileIO | None = None
         self._identity = (0, 0)
         self._last_epoch = 0
         self._own_epoch: int | None = None
@@ -69,7 +72,7 @@ class SharedEpoch(EpochSource):
             is_good = (found.st_dev, found.st_ino) == self._identity
             is_good = is_good and found.st_size == EPOCH_BYTES
         except OSError:
-            is_good = False
+            is_good = self._is_intact()
         if not is_good or (epoch := self._read()) == 0:
             return self._reopen()
         self._own_epoch = None
@@ -91,6 +94,17 @@ class SharedEpoch(EpochSource):
         self._identity = (0, 0)
         if mapped is not None:
             mapped.close()
+        file, self._file = self._file, None
+        if file is not None:
+            file.close()
+
+    def _is_intact(self) -> bool:
+        """Returns whether the open file is still the epoch's, although its path gives an error."""
+        with contextlib.suppress(OSError):
+            if self._file is not None and os.fstat(self._file.fileno()).st_nlink:
+                # If a read fails, the mapping would end the process.
+                return len(os.pread(self._file.fileno(), EPOCH_BYTES + 1, 0)) == EPOCH_BYTES
+        return False
 
     def _write_and_sync(self) -> None:
         """Writes a new epoch, and syncs file and folder, so that a host crash cannot undo it."""
@@ -141,6 +155,8 @@ class SharedEpoch(EpochSource):
             return
         self.close()
         self._mapped = mmap.mmap(descriptor, EPOCH_BYTES, mmap.MAP_SHARED, mmap.PROT_READ)
+        self._file = io.FileIO(os.dup(descriptor))
+        weakref.finalize(self, self._file.close)
         self._identity = (found.st_dev, found.st_ino)
 
     @contextlib.contextmanager

@@ -1,6 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
 """The epoch in a file: shared by processes, random, and never an old one."""
 
+import errno
 import fcntl
 import itertools
 import os
@@ -260,6 +261,19 @@ def test_the_conformance_check_notices_a_broken_epoch(broken: type[Counter], mes
     broken.shared = [0]
     with pytest.raises(ConformanceError, match=message):
         check_epoch(broken)
+
+
+def test_a_path_that_fails_for_a_while_is_no_reset_and_hides_none(path, monkeypatch):
+    def fail(*_, **__):
+        raise OSError(errno.EIO, os.strerror(errno.EIO))
+
+    ours, theirs = SharedEpoch(path), SharedEpoch(path)
+    for _ in range(2):
+        epoch = theirs.advance()
+        with monkeypatch.context() as patch:
+            patch.setattr(os, "stat", fail)
+            patch.setattr(os, "open", fail)
+            assert ours.current() == epoch
 
 
 def test_close_is_idempotent(path: Path) -> None:
