@@ -18,9 +18,9 @@ from pathlib import Path
 
 from umbp.backends.cache.base import Chain
 from umbp.backends.cache.disk.folder import open_folder
+from umbp.backends.cache.disk.ranks import DiskShare
 from umbp.backends.cache.disk.store import SegmentStore
 from umbp.backends.cache.disk.tier import DiskTier
-from umbp.backends.cache.disk.writer import DiskShare
 from umbp.backends.cache.manager import LocalManager
 
 SHARE_MIN = 0.8
@@ -72,7 +72,7 @@ def tier(
     times = [time.perf_counter()]
     disk.write_behind([chain])
     while not disk.contains(chain.keys[-1:])[0]:
-        if disk.counts()["objects_not_written"]:
+        if disk.counts()["objects_not_written"] or time.perf_counter() > times[0] + 600:
             sys.exit(f"{folder} did not take all objects; lower --total-mib")
         time.sleep(0.001)
     times.append(time.perf_counter())

@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 from umbp.backends.cache.base import Chain
 from umbp.backends.cache.manager import LocalManager
 from umbp.backends.cache.recent import Recent
-from umbp.keys import GROUP_AND_RANK
+from umbp.keys import GROUP_AND_RANK, has_epoch
 
 NEW: Final = -math.inf
 """The priority of a prompt that no refresh has named yet. Its request still runs."""
@@ -136,6 +136,10 @@ class Backlog:
             for key in missing:
                 self.skipped_count += key not in self._lost
                 self._lost.put(key, None)
+
+    def drop_epoch(self, epoch: int) -> None:
+        with self._lock:
+            self._ends = {key: one for key, one in self._ends.items() if not has_epoch(key, epoch)}
 
     def is_useless(self, chain: Chain) -> bool:
         """Returns whether a chain's parent was given up. Another missing parent may still come."""

@@ -95,22 +95,30 @@ class Ranks:
 
     def take_turn(self, size_bytes: float, *, is_closing: bool) -> bool:
         """Fills the backlog's queue. Returns False if this rank must wait. Raises ``OSError``."""
-        with contextlib.suppress(BlockingIOError), self._edited() as ranks:
-            own = ranks[self._share.rank]
-            own.is_present, own.is_closing = True, is_closing
-            self._compare_sizes(own, list(ranks.values()))
-            must_wait = not own.inbox and self._is_ahead(own, ranks)
-            if own.inbox:
-                self._backlog.follow(own.inbox)
-                own.inbox = []
-            elif not must_wait:
-                choices = self._backlog.choose(size_bytes)
-                for other in ranks.values():
-                    if other.is_present and other is not own:
-                        other.inbox = (other.inbox + choices)[-_INBOX_MAX:]
-            self.is_busy = own.is_busy = self._backlog.has_work
-            return not must_wait
-        return False
+        self.is_busy = True  # Until the file says otherwise.
+        try:
+            with self._edited() as ranks:
+                may_go_on = self._exchange(ranks, size_bytes, is_closing)
+        except BlockingIOError:
+            return False
+        self.is_busy = ranks[self._share.rank].is_busy
+        return may_go_on
+
+    def _exchange(self, ranks: dict[int, _Rank], size_bytes: float, is_closing: bool) -> bool:
+        own = ranks[self._share.rank]
+        own.is_present, own.is_closing = True, is_closing
+        self._compare_sizes(own, list(ranks.values()))
+        must_wait = not own.inbox and self._is_ahead(own, ranks)
+        if own.inbox:
+            self._backlog.follow(own.inbox)
+            own.inbox = []
+        elif not must_wait:
+            choices = self._backlog.choose(size_bytes)
+            for other in ranks.values():
+                if other.is_present and other is not own:
+                    other.inbox = (other.inbox + choices)[-_INBOX_MAX:]
+        own.is_busy = self._backlog.has_work
+        return not must_wait
 
     def _is_ahead(self, own: _Rank, ranks: dict[int, _Rank]) -> bool:
         # A shutdown waits for no rank that still keeps to its rate.
