@@ -34,6 +34,7 @@ from typing import Any, ClassVar, Final, Literal, Protocol, get_args
 import attrs
 
 from umbp.backends.layered import PinObjects
+from umbp.backends.records import FROM_DISK as FROM_DISK
 from umbp.backends.records import Arrival as Arrival
 from umbp.backends.records import HostSite as HostSite
 from umbp.backends.records import Int64Array as Int64Array
@@ -123,6 +124,13 @@ class WorkerPool(_Contract, abc.ABC):
     @abc.abstractmethod
     def contains(self, keys: Sequence[bytes]) -> Sequence[bool]:
         """Returns, for each key, whether it exists. Thread-safe. Must not affect eviction order."""
+
+    def tiers_of(self, keys: Sequence[bytes]) -> bytes:
+        """Answers lookups instead of ``contains`` if ``Backend.has_disk``, with one byte a key.
+
+        0: missing. 1: in memory. ``FROM_DISK``: only on disk, or read from there for the next load.
+        """
+        return bytes(map(bool, self.contains(keys)))
 
     @abc.abstractmethod
     def load(self, job: TransferJob) -> None:

@@ -4,7 +4,7 @@
 import enum
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any, Final, Protocol
 
 import attrs
 import numpy as np
@@ -13,6 +13,9 @@ import numpy.typing as npt
 from umbp.compat.lookups import accept_joined_hashes
 
 Int64Array = npt.NDArray[np.int64]
+
+FROM_DISK: Final = 2
+"""See ``WorkerPool.tiers_of``."""
 
 
 def _int64(value: Any) -> Int64Array:
@@ -281,6 +284,7 @@ class LookupAnswer:
         lacking: Function for the lookup log. Takes the index of a part, and the index of a block
             in this part. Returns a rank that lacks the block, or None if every rank has it. The
             attribute is None if the client cannot tell which ranks lack a block.
+        from_disk: Like ``present``: True if any rank has the block from disk. None: none has any.
     """
 
     question_id: int
@@ -289,6 +293,7 @@ class LookupAnswer:
     lacking: Callable[[int, int], int | None] | None = attrs.field(
         default=None, eq=False, repr=False
     )
+    from_disk: tuple[npt.NDArray[np.bool_], ...] | None = None
 
 
 @attrs.frozen

@@ -36,6 +36,7 @@ from umbp.connector.namespace import manifest
 from umbp.connector.plugin import advise_new_name, register_class
 from umbp.connector.preflight import check_engine
 from umbp.connector.reporting.disk_speed import DiskSpeedWatch
+from umbp.connector.reporting.disk_tokens import DiskTokens
 from umbp.connector.reporting.kv_events import KVEvents, event_groups
 from umbp.connector.reporting.prom import UMBPPromMetrics
 from umbp.connector.reporting.reports import SchedulerReports, WorkerReports
@@ -90,10 +91,10 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
         self._was_reset = False
         self._backend_name = config.options.backend
         self._hit_source = config.backend.hit_source
-        # vLLM's base class reads this when it counts where the tokens of a prompt came from.
         self._cache_hit_source = vllm_compat.hit_source(self._hit_source)
         self._reports: SchedulerReports | WorkerReports | None = None
         self._kv_events: KVEvents | None = None
+        self._disk_tokens: DiskTokens | None = None
         self._disk_speed: DiskSpeedWatch | None = None
         self._worker_parts: WorkerParts | None = None
         self._process_id = os.getpid()
@@ -235,8 +236,14 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
                 event_groups(kv_cache_manager),
                 pool=kv_cache_manager.block_pool,
             )
+        if self._config.backend.has_disk(self._config.backend_options):
+            self._disk_tokens = DiskTokens(self.scheduler_side.core)
         self._reports = SchedulerReports(
-            self.scheduler_side, self._backend_name, self._hit_source, self._kv_events
+            self.scheduler_side,
+            self._backend_name,
+            self._hit_source,
+            self._kv_events,
+            disk_tokens=self._disk_tokens,
         )
 
     def on_new_request(self, request: Any) -> None:
@@ -260,7 +267,22 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
     def update_state_after_alloc(self, request: Any, blocks: Any, num_external_tokens: int) -> None:
         # Only a load needs the ids of the blocks, and vLLM creates new lists for each call.
         block_ids = blocks.get_block_ids() if num_external_tokens else ()
+        disk = self._disk_tokens if num_external_tokens else None
+        from_disk = disk.found_for(request.request_id) if disk else None
         self.scheduler_side.admitted(request, block_ids, num_external_tokens)
+        if disk and from_disk:
+            disk.note_load(request.request_id, from_disk)
+
+    def get_external_cache_hit_sources(
+        self, request: Any, num_external_tokens: int
+    ) -> dict[Any, int]:
+        """Says where the tokens of a load come from. vLLM 0.32 and later ask after an admission."""
+        on_disk = self._disk_tokens.of_load(request.request_id) if self._disk_tokens else 0
+        counts = {self._cache_hit_source: num_external_tokens}
+        if on_disk and (disk := vllm_compat.hit_source("disk")) not in counts:
+            counts[disk] = min(on_disk, num_external_tokens)
+            counts[self._cache_hit_source] -= counts[disk]
+        return {source: count for source, count in counts.items() if count}
 
     def build_connector_meta(self, scheduler_output: Any) -> StepMetadata:
         """Plans the step's stores. Returns all new transfers, which vLLM sends to the workers."""

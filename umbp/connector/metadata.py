@@ -105,6 +105,7 @@ class RefreshPlan:
     ranges: list[HashRange]
     priority: float = 0.0
     check_id: int = 0  # Unless 0, workers report missing blocks under this id.
+    tail_counts: dict[int, int] | None = None
 
     @classmethod
     def of(

@@ -98,8 +98,8 @@ class Topology:
         """Wraps ``WorkerPool.contains``, so that a shared pool answers for all ranks."""
         return partial(self._contains_all, contains) if self.has_shards_in_one_pool else contains
 
-    def _contains_all(self, contains: Contains, keys: Sequence[bytes]) -> list[bool]:
-        present = list(contains(keys))
+    def _contains_all(self, contains: Contains, keys: Sequence[bytes]) -> list[bool] | bytes:
+        present = list(found := contains(keys))
         # Few positions have a recurrent state, so the first shard rules out nearly all keys.
         others = [
             (place, key)
@@ -109,5 +109,5 @@ class Topology:
         if others:
             places, other_keys = zip(*others, strict=True)
             for place, is_there in zip(places, contains(other_keys), strict=True):
-                present[place] &= is_there
-        return present
+                present[place] = present[place] and is_there and max(present[place], is_there)
+        return bytes(present) if isinstance(found, bytes) else list(map(bool, present))

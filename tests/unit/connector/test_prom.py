@@ -211,3 +211,10 @@ def test_multi_connector_joins_reports_of_its_connectors() -> None:
     stats = MultiConnector.build_kv_connector_stats({NAME: told(lookup_hits=1).to_dict()})
     assert type(stats.data[NAME]) is UMBPStats
     assert stats.aggregate(stats).data[NAME].data["memory"]["counters"] == {"lookup_hits": 2}
+
+
+def test_tokens_from_disk_have_their_own_source():
+    prom(config()).observe(told(tokens_restored=48, tokens_from_disk=32).data, 0)
+    found = {name: count for name, count in series().items() if "restored_tokens" in name}
+    by_source = {name.partition('source="')[2][:4]: count for name, count in found.items()}
+    assert by_source == {"host": 16, "disk": 32}

@@ -75,6 +75,10 @@ class CacheManager(Protocol):
     def lookup(self, keys: Sequence[bytes]) -> list[bool]:
         """Returns, for each key, whether a tier has its object. Takes no lock, and is no use."""
 
+    def tiers_of(self, keys: Sequence[bytes]) -> bytes:
+        """Acts like ``lookup``. See ``WorkerPool.tiers_of``."""
+        return bytes(self.lookup(keys))
+
     def prepare_store(self, chains: Sequence[Chain]) -> Placement:
         """Reserves space for the objects that the cache lacks. May evict objects of other chains.
 
@@ -146,7 +150,12 @@ class Tier(Copies, Protocol):
     """Storage below host memory. Thread-safe. Only ``promote`` and ``close`` may wait for I/O.
 
     A tier copies to and from host memory itself, as a caller of that memory's ``LocalManager``.
+
+    Attributes:
+        promoted: The keys in host memory that the tier has read, and that no load has used yet.
     """
+
+    promoted: set[bytes]
 
     def register(self, object_sizes: Sequence[int]) -> None:
         """Notes the size of an object of each group."""

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 
 import attrs
 
-from umbp.backends.base import PoolStats, Prefix, PrefixUse
+from umbp.backends.base import FROM_DISK, PoolStats, Prefix, PrefixUse
 from umbp.backends.cache.base import NO_TICKET, CacheManager, Chain, Placement, Tier
 from umbp.backends.cache.manager import LocalManager
 from umbp.backends.cache.prefetch import Prefetcher
@@ -45,6 +45,18 @@ class TieredManager(CacheManager):
 
     def lookup(self, keys: Sequence[bytes]) -> list[bool]:
         return self._in_any_tier(keys, self.host.lookup(keys))
+
+    def tiers_of(self, keys: Sequence[bytes]) -> bytes:
+        in_host, promoted = self.host.lookup(keys), self.tier.promoted
+        if all(in_host) and promoted.isdisjoint(keys):
+            return bytes(in_host)
+        places = zip(keys, in_host, self.tier.contains(keys), strict=True)
+        return bytes(
+            [
+                FROM_DISK if (key in promoted if here else below) else here
+                for key, here, below in places
+            ]
+        )
 
     def _in_any_tier(self, keys: Sequence[bytes], in_host: list[bool]) -> list[bool]:
         if all(in_host):

@@ -145,6 +145,9 @@ class HostPool(JobPool):
     def contains(self, keys: Sequence[bytes]) -> list[bool]:
         return self._manager.lookup(keys)
 
+    def tiers_of(self, keys: Sequence[bytes]) -> bytes:
+        return self._manager.tiers_of(keys)
+
     def refresh(self, prefix: Prefix) -> Future[Sequence[bool]]:
         return self._upkeep.refresh(prefix)
 

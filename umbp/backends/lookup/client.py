@@ -16,13 +16,14 @@ from pathlib import Path
 from typing import Final
 
 import attrs
+import numpy as np
 import zmq
 
-from umbp.backends.base import LookupAnswer, LookupClient, LookupQuestion
+from umbp.backends.base import FROM_DISK, LookupAnswer, LookupClient, LookupQuestion
 from umbp.backends.lookup.local import (
     LOCAL_POOLS,
-    BoolArray,
     Contains,
+    Mask,
     join_ranks,
     look_up,
 )
@@ -73,7 +74,7 @@ class _OpenQuestion:
 
     question: LookupQuestion
     asked_s: float
-    masks: dict[int, list[BoolArray]] = attrs.field(factory=dict)
+    masks: dict[int, list[Mask]] = attrs.field(factory=dict)
 
 
 class SocketLookupClient(LookupClient):
@@ -159,7 +160,7 @@ class SocketLookupClient(LookupClient):
         self._disconnect()
 
     def _look_up(self, pools: Sequence[Contains], question: LookupQuestion) -> LookupAnswer:
-        masks: list[list[BoolArray]] = []
+        masks: list[list[Mask]] = []
         try:
             for rank, contains in enumerate(pools):
                 masks.append(
@@ -268,9 +269,7 @@ def _disconnect(ranks: Sequence[_Rank], context: "zmq.Context[zmq.Socket[bytes]]
     context.term()
 
 
-def _masks(
-    rank: _Rank, question: LookupQuestion, envelope: Envelope, frame: bytes
-) -> list[BoolArray]:
+def _masks(rank: _Rank, question: LookupQuestion, envelope: Envelope, frame: bytes) -> list[Mask]:
     """Returns which blocks a rank holds. Raises ``MessageError`` if its reply is invalid."""
     if envelope.protocol != PROTOCOL:
         raise MessageError(
@@ -284,7 +283,10 @@ def _masks(
         raise MessageError(reply.error or "it sent no masks and no reason")
     if len(reply.masks) != len(question.parts):
         raise MessageError(f"{len(reply.masks)} masks for {len(question.parts)} parts")
-    return [
+    masks: list[Mask] = [
         unpack_mask(mask, len(part.hashes))
         for mask, part in zip(reply.masks, question.parts, strict=True)
     ]
+    for at, (mask, packed) in enumerate(zip(masks, reply.disk_masks, strict=False)):
+        masks[at] = np.where(mask & unpack_mask(packed, len(mask)), np.uint8(FROM_DISK), mask)
+    return masks

@@ -13,12 +13,15 @@ from typing import Final, TypeAlias
 import numpy as np
 import numpy.typing as npt
 
-from umbp.backends.base import LookupAnswer, LookupPart
+from umbp.backends.base import FROM_DISK, LookupAnswer, LookupPart
 from umbp.errors import BackendError
 from umbp.keys import KeySpace
 
 BoolArray: TypeAlias = npt.NDArray[np.bool_]
-Contains: TypeAlias = Callable[[Sequence[bytes]], Sequence[bool]]
+Contains: TypeAlias = Callable[[Sequence[bytes]], Sequence[bool] | bytes]
+"""``WorkerPool.contains`` or ``WorkerPool.tiers_of``."""
+Mask: TypeAlias = npt.NDArray[np.bool_ | np.uint8]
+"""What such a function returns. It has bools unless an object comes from disk."""
 
 LOCAL_POOLS: Final[dict[Path, Contains]] = {}
 """Maps the lookup socket of a rank to ``contains`` of its pool. Has only the pools in this process
@@ -30,23 +33,40 @@ os.register_at_fork(after_in_child=LOCAL_POOLS.clear)
 
 def look_up(
     contains: Contains, parts: Sequence[LookupPart], keyspace: KeySpace, *, epoch: int, rank: int
-) -> list[BoolArray]:
-    """Asks one rank's pool which blocks it holds. Returns a bool for each hash in ``parts``."""
-    masks = []
+) -> list[Mask]:
+    """Asks one rank's pool which blocks it holds. Returns a mask for each of the ``parts``."""
+    masks: list[Mask] = []
     for part in parts:
         keys = keyspace.keys(part.hashes, epoch=epoch, group_index=part.group_index, rank=rank)
-        mask = np.array(contains(keys) if keys else (), dtype=np.bool_)
+        found = contains(keys) if keys else ()
+        mask: Mask
+        if isinstance(found, bytes):
+            mask = np.frombuffer(found, np.uint8 if FROM_DISK in found else np.bool_)
+        else:
+            mask = np.array(found, dtype=np.bool_)
         if len(mask) != len(keys):
             raise BackendError(f"the pool gave {len(mask)} results for {len(keys)} keys")
         masks.append(mask)
     return masks
 
 
-def join_ranks(question_id: int, masks: Sequence[Sequence[BoolArray]]) -> LookupAnswer:
+def from_disk(masks: Sequence[Mask]) -> list[BoolArray]:
+    """Returns which blocks one rank has from disk, or an empty list if it has none."""
+    has_any = any(mask.dtype != np.bool_ for mask in masks)
+    return [mask == FROM_DISK for mask in masks] if has_any else []
+
+
+def join_ranks(question_id: int, masks: Sequence[Sequence[Mask]]) -> LookupAnswer:
     """Returns which blocks all ranks hold. ``masks`` has one result of ``look_up`` per rank."""
 
     def lacking(part: int, block: int) -> int | None:
         return next((rank for rank, of_rank in enumerate(masks) if not of_rank[part][block]), None)
 
     present = masks[0] if len(masks) == 1 else map(np.logical_and.reduce, zip(*masks, strict=True))
-    return LookupAnswer(question_id, tuple(present), lacking=lacking)
+    on_disks = zip(*filter(None, map(from_disk, masks)), strict=True)
+    return LookupAnswer(
+        question_id,
+        tuple(one.astype(np.bool_, copy=False) for one in present),
+        lacking=lacking,
+        from_disk=tuple(map(np.logical_or.reduce, on_disks)) or None,
+    )

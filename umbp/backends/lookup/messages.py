@@ -5,7 +5,7 @@ Questions and replies begin with the protocol version and the question's id, in 
 server can send a refusal even if it cannot read the rest of a question.
 
     question  [protocol, question_id, namespace, epoch, [{group_index, hashes}, ...]]
-    reply     [protocol, question_id, rank, masks or nil, error]
+    reply     [protocol, question_id, rank, masks or nil, error, masks of blocks from disk if any]
 
 A mask has one bit per hash, in the format of ``numpy.packbits``. ZeroMQ limits the size of a frame,
 and decoding checks types and counts.
@@ -17,7 +17,7 @@ import msgspec
 import numpy as np
 
 from umbp.backends.base import LookupPart, LookupQuestion
-from umbp.backends.lookup.local import BoolArray
+from umbp.backends.lookup.local import BoolArray, Mask
 from umbp.keys import NAMESPACE_BYTES
 
 PROTOCOL: Final = 2
@@ -69,6 +69,7 @@ class Reply(msgspec.Struct, array_like=True, frozen=True):
     rank: _Count
     masks: Annotated[tuple[bytes, ...], msgspec.Meta(max_length=PARTS_MAX)] | None
     error: _Error = ""
+    disk_masks: Annotated[tuple[bytes, ...], msgspec.Meta(max_length=PARTS_MAX)] = ()
 
 
 _encoder = msgspec.msgpack.Encoder()
@@ -90,7 +91,8 @@ def encode_reply(reply: Reply) -> bytes:
     """Encodes a reply. Cuts off the end of an error text that is too long."""
     # A file name that is not UTF-8 has lone surrogates in Python, which msgpack cannot carry.
     error = reply.error[:ERROR_CHARACTERS_MAX].encode(errors="replace").decode()
-    return _encoder.encode(msgspec.structs.replace(reply, error=error))
+    fields = msgspec.structs.astuple(msgspec.structs.replace(reply, error=error))
+    return _encoder.encode(fields if reply.disk_masks else fields[:-1])
 
 
 def decode(frame: bytes, kind: type[_Message]) -> _Message:
@@ -110,7 +112,7 @@ def decode(frame: bytes, kind: type[_Message]) -> _Message:
     return message
 
 
-def pack_mask(mask: BoolArray) -> bytes:
+def pack_mask(mask: Mask) -> bytes:
     """Packs bools into bits. Unused bits of the last byte are 0."""
     return np.packbits(mask).tobytes()
 

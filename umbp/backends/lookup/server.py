@@ -13,7 +13,7 @@ from typing import Final
 
 import zmq
 
-from umbp.backends.lookup.local import LOCAL_POOLS, BoolArray, Contains, look_up
+from umbp.backends.lookup.local import LOCAL_POOLS, Contains, Mask, from_disk, look_up
 from umbp.backends.lookup.messages import (
     MESSAGE_BYTES_MAX,
     PROTOCOL,
@@ -127,16 +127,18 @@ class LookupServer:
             envelope = decode(frame, Envelope)
         except MessageError:
             return None
-        masks, error = None, ""
         try:
             masks = self._masks(envelope, frame)
         except MessageError as refusal:
             error = str(refusal)
         except Exception as failure:  # The pool may raise anything.
             error = f"{type(failure).__name__}: {' '.join(str(failure).split())}"
-        return Reply(PROTOCOL, envelope.question_id, self._rank, masks, error)
+        else:
+            present, on_disk = (tuple(map(pack_mask, one)) for one in (masks, from_disk(masks)))
+            return Reply(PROTOCOL, envelope.question_id, self._rank, present, "", on_disk)
+        return Reply(PROTOCOL, envelope.question_id, self._rank, None, error)
 
-    def _masks(self, envelope: Envelope, frame: bytes) -> tuple[bytes, ...]:
+    def _masks(self, envelope: Envelope, frame: bytes) -> list[Mask]:
         if envelope.protocol != PROTOCOL:
             raise MessageError(
                 f"question in lookup protocol {envelope.protocol}, this server has {PROTOCOL}; "
@@ -148,9 +150,9 @@ class LookupServer:
                 f"question for namespace {question.namespace.hex()}, "
                 f"this server has {self._keyspace.namespace.hex()}"
             )
-        return tuple(map(pack_mask, self._look_up(question)))
+        return self._look_up(question)
 
-    def _look_up(self, question: Question) -> list[BoolArray]:
+    def _look_up(self, question: Question) -> list[Mask]:
         return look_up(
             self._contains, question.parts, self._keyspace, epoch=question.epoch, rank=self._rank
         )

@@ -343,7 +343,10 @@ def samples_of(kind: Kind) -> Iterator[tuple[str, Metric, tuple[str, ...]]]:
                 yield raw, metric, values
 
 
-COUNTED: Final = frozenset(raw for raw, _, _ in samples_of(Kind.COUNTER))
+DISK_TOKENS: Final = "tokens_from_disk"
+"""The part of the reported value ``tokens_restored`` that gets the source ``disk``."""
+
+COUNTED: Final = frozenset(raw for raw, _, _ in samples_of(Kind.COUNTER)) | {DISK_TOKENS}
 """Names of the reported values that are counters."""
 
 MEASURED: Final = frozenset(raw for raw, _, _ in samples_of(Kind.GAUGE))

@@ -10,7 +10,15 @@ from typing import Any
 from prometheus_client import Counter, Gauge, Histogram
 from vllm.distributed.kv_transfer.kv_connector.v1.metrics import KVConnectorPromMetrics
 
-from umbp.connector.reporting.metric_table import BUCKETS_S, METRICS, Kind, Metric, samples_of
+from umbp.connector.reporting.metric_table import (
+    BUCKETS_S,
+    DISK_TOKENS,
+    METRICS,
+    PREFIX,
+    Kind,
+    Metric,
+    samples_of,
+)
 
 
 class _Registered:
@@ -34,7 +42,12 @@ class _Registered:
             if series is None:
                 series = self._make_series([*labels, backend], one["source"])
                 self._series[place] = series
-            for raw, count in one["counters"].items():
+            counters = dict(one["counters"])
+            if on_disk := counters.pop(DISK_TOKENS, 0):
+                counters["tokens_restored"] = max(0, counters.get("tokens_restored", 0) - on_disk)
+                restored = self._metrics[f"{PREFIX}restored_tokens_total"]
+                restored.labels(*labels, backend, "disk").inc(on_disk)
+            for raw, count in counters.items():
                 series[raw].inc(count)
             for raw, seconds in one["seconds"].items():
                 for duration in seconds:

@@ -12,8 +12,9 @@ from typing import Final
 
 from umbp.backends.base import PoolStats
 from umbp.connector.reporting.compat import old_state_gauges
+from umbp.connector.reporting.disk_tokens import DiskTokens
 from umbp.connector.reporting.kv_events import KVEvents
-from umbp.connector.reporting.metric_table import COUNTED, LIVE_STATES, MEASURED
+from umbp.connector.reporting.metric_table import COUNTED, DISK_TOKENS, LIVE_STATES, MEASURED
 from umbp.connector.reporting.samples import Samples
 from umbp.connector.reporting.stats import UMBPStats, report
 from umbp.connector.scheduler.side import SchedulerSide
@@ -66,17 +67,19 @@ class _Reporter:
 
 
 class SchedulerReports:
-    def __init__(
+    def __init__(  # noqa: PLR0913 - keyword-only
         self,
         side: SchedulerSide,
         backend: str,
         source: str,
         kv_events: KVEvents | None = None,
         *,
+        disk_tokens: DiskTokens | None = None,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self._side = side
         self._kv_events = kv_events
+        self._disk_tokens = disk_tokens
         self._clock = clock
         self._reporter = _Reporter(backend, source, "scheduler ")
         self._due_s = clock()
@@ -120,6 +123,9 @@ class SchedulerReports:
             "lookup_breaker_open": counters.get("lookup_breaker_open", 0),
             "epoch": core.epoch,
         }
+        if self._disk_tokens is not None:
+            self._disk_tokens.settle()
+            counters[DISK_TOKENS] = self._disk_tokens.restored_count
         if self._kv_events is not None:
             counters["kv_blocks_stored"] = self._kv_events.stored_count
             counters["kv_blocks_removed"] = self._kv_events.removed_count

@@ -76,8 +76,11 @@ class WorkerParts:
         self._pool.register(memory)
         paths = self._config.socket_paths(self._keyspace)
         if self._config.backend.pool_in_worker and self._rank < len(paths):
+            has_disk = self._config.backend.has_disk(self._config.backend_options)
             self._server = LookupServer(
-                self._config.topology.for_lookups(self._pool.contains),
+                self._config.topology.for_lookups(
+                    self._pool.tiers_of if has_disk else self._pool.contains
+                ),
                 keyspace=self._keyspace,
                 rank=self._rank,
                 path=paths[self._rank],

@@ -53,7 +53,13 @@ class Refresher:
                 keys, counts = self._with_other_shards(keys)
                 groups, places = np.repeat(groups, counts), np.repeat(places, counts)
             present = self._pool.refresh(
-                Prefix(keys, PrefixUse(plan.use), plan.request_id, plan.priority)
+                Prefix(
+                    keys,
+                    PrefixUse(plan.use),
+                    plan.request_id,
+                    plan.priority,
+                    plan.tail_counts or {},
+                )
             )
         except BackendError as error:
             logger.debug("the backend did not refresh a prefix: %s", error)

@@ -467,3 +467,13 @@ def test_a_second_reply_of_one_rank_stands_for_no_other_rank(
     wait_until(lambda: client.answers() == [] and client.seen.replies_dropped == 1)
     release.set()
     assert blocks_of(one_answer(client)) == [[], []]
+
+
+def test_a_block_comes_from_disk_if_it_does_on_any_rank(ranks, client):
+    for rank in ranks:
+        rank.contains = lambda _: bytes([1, 1, 1, 0])
+    ranks[1].contains = lambda _: bytes([1, 2, 0, 1])
+    client.ask(LookupQuestion(1, 0, (LookupPart(0, [b"hash"] * 4), LookupPart(1, []))))
+    answer = one_answer(client)
+    assert [one.tolist() for one in answer.present] == [[True, True, False, False], []]
+    assert [one.tolist() for one in answer.from_disk] == [[False, True, False, False], []]

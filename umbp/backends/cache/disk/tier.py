@@ -42,6 +42,7 @@ class DiskTier(Tier):
     """Keeps the objects of ``host`` in files. ``memory`` is its memory, and begins on a page."""
 
     def __init__(self, share: DiskShare, host: LocalManager, memory: memoryview) -> None:
+        self.promoted = set()
         self._host = host
         self._writer = Writer(share, host, lambda: bool(self._reads_begun_s))
         self._store = self._writer.store
@@ -96,6 +97,7 @@ class DiskTier(Tier):
     def write_behind(self, chains: Sequence[Chain], *, is_reuse: bool = False) -> None:
         keys = [key for chain in chains for key in chain.keys]
         if is_reuse:
+            self.promoted.difference_update(keys)
             self.touch(keys)
         elif not (self._is_read_only or self._writer.is_off):
             if any(self.has(keys)):
@@ -109,6 +111,7 @@ class DiskTier(Tier):
             self._writer.touch(keys, None if self._is_read_only else priority)
 
     def note_evicted(self, keys: Sequence[bytes], parents: Sequence[bytes | None]) -> None:
+        self.promoted.difference_update(keys)
         self._writer.backlog.note_evicted(keys, parents)
 
     def promote(self, chain: Chain, deadline_s: float) -> None:
@@ -145,6 +148,7 @@ class DiskTier(Tier):
                 future.cancel()
 
     def drop_epoch(self, epoch: int) -> None:
+        self.promoted.clear()
         self._writer.drop_epoch(epoch)
 
     def take_evictions(self) -> list[bytes]:
@@ -217,6 +221,7 @@ class DiskTier(Tier):
                         self._catalog.as_stored(keys), staging.pages(offsets, size), size
                     )
                     staging.deliver(offsets, size)
+                self.promoted.update(keys)
             is_written = True
         finally:
             self._host.complete_store(placement.ticket, is_written=is_written)
