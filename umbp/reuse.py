@@ -108,9 +108,13 @@ class SizeJudge:
     _gpu_size: float
     _pool_size: float
     is_too_small: bool = attrs.field(default=False, init=False)
+    wants_exclusive: bool = attrs.field(default=False, init=False)
     is_exclusive: bool = attrs.field(default=False, init=False)
     _in_time: float = attrs.field(default=0.0, init=False)
     _just_late: float = attrs.field(default=0.0, init=False)
+    # What a reset of KV memory is expected to cost, and the blocks that were late since the last.
+    _reset_cost: float = 0.0
+    _late_total: int = attrs.field(default=0, init=False)
 
     def observe(self, reuse: Reuse) -> None:
         pool, gpu = self._pool_size, self._gpu_size
@@ -118,14 +122,23 @@ class SizeJudge:
             if reuse.distance <= pool:
                 self._in_time += reuse.size
             elif reuse.distance <= pool + 2 * gpu:
+                self._late_total += reuse.size
                 self._just_late += reuse.size
         self._in_time *= 1 - 1 / _RECENT
         self._just_late *= 1 - 1 / _RECENT
-        # Two thresholds, so that the mode does not change with every request.
-        gain_min = _GAIN_MIN / 2 if self.is_too_small else _GAIN_MIN
-        self.is_too_small = pool > 0 and self._just_late > gain_min * (self._in_time + 1)
+        # The copies begin at once, and the gains only when prompts come back. A short burst would
+        # be over by then, so the mode needs twice the gain to start.
+        gain_min = _GAIN_MIN if self.is_too_small else 2 * _GAIN_MIN
+        pays = self._just_late > gain_min * (self._in_time + 1)
+        self.is_too_small = pool > 0 and pays and self._late_total > self._reset_cost
         is_filling = _NEARLY * pool < reuse.footprint < 2 * (pool + gpu)
-        self.is_exclusive = self.is_too_small or (0 < _NEARLY * pool < 2 * gpu and is_filling)
+        is_on_trial = 0 < _NEARLY * pool < 2 * gpu and is_filling and not self._reset_cost
+        self.wants_exclusive = self.is_too_small or is_on_trial
+        self.is_exclusive = self.wants_exclusive and reuse.footprint > gpu
+
+    def after_gpu_reset(self, *, was_exclusive: bool) -> "SizeJudge":
+        """Returns a judge without evidence. After one costly reset, it expects more of them."""
+        return attrs.evolve(self, reset_cost=self._gpu_size if was_exclusive else self._reset_cost)
 
 
 class ReuseModel:
@@ -144,7 +157,7 @@ class ReuseModel:
 
     def __init__(self, gpu_size: float, pool_size: float) -> None:
         self._judge = SizeJudge(gpu_size, pool_size)
-        self.now = 0
+        self.now = self._gpu_reset_at = 0
         self.reuse = Reuse()
         self._penalties = _Penalties()
         self._prompts: deque[_Prompt] = deque()
@@ -153,8 +166,13 @@ class ReuseModel:
         self._sizes = np.zeros(_HISTORY, dtype=np.int64)
 
     @property
-    def is_exclusive(self) -> bool:
+    def wants_exclusive(self) -> bool:
         """Whether the pool is too small, or is so small that it need not show this first."""
+        return self._judge.wants_exclusive
+
+    @property
+    def is_exclusive(self) -> bool:
+        """Whether the pool wants to be, and the prompts so far do not fit into KV memory."""
         return self._judge.is_exclusive
 
     @property
@@ -195,7 +213,12 @@ class ReuseModel:
         self._prompts.clear()
         self._by_sample.clear()
         self.reuse = Reuse()
-        self._judge = attrs.evolve(self._judge)
+        self._judge = attrs.evolve(self._judge, reset_cost=0.0)
+
+    def reset_gpu(self, *, was_exclusive: bool) -> None:
+        """Notes that KV memory was emptied, and the pool was not."""
+        self._gpu_reset_at = self.now
+        self._judge = self._judge.after_gpu_reset(was_exclusive=was_exclusive)
 
     def _count_reuse(self, earlier: _Prompt, known: int) -> tuple[int, int]:
         """Returns how much of a prompt is reused for the first time, and its stack distance."""
@@ -208,7 +231,8 @@ class ReuseModel:
         sizes = self._sizes
         distance = sizes[begin:end].sum() if begin < end else sizes.sum() - sizes[end:begin].sum()
         sizes[begin] -= size
-        return size, int(distance)
+        # KV memory keeps nothing across a reset, so such a reuse says nothing about the mode.
+        return (size, int(distance)) if earlier.number > self._gpu_reset_at else (0, 0)
 
     def _forget(self, prompt: _Prompt) -> None:
         for sample in prompt.samples:

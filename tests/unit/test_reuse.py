@@ -54,6 +54,25 @@ def test_the_exclusive_mode_ends_when_the_load_falls():
     assert not model.is_exclusive
 
 
+@pytest.mark.parametrize(("late", "expected"), [(9, False), (20, True)])
+def test_a_short_burst_of_late_prompts_does_not_start_the_mode(late, expected):
+    model = ReuseModel(100, 400)
+    for name in range(late):
+        model.observe(prompt(f"late {name}"))
+    cycle(model, 36, 6)
+    for name in range(late):
+        model.observe(prompt(f"late {name}"))
+    assert model.is_exclusive == expected
+
+
+def test_a_small_pool_is_not_exclusive_while_the_gpu_holds_everything():
+    model = ReuseModel(100, 50)
+    cycle(model, 10, 3)
+    assert not model.is_exclusive
+    cycle(model, 11, 1)
+    assert model.is_exclusive
+
+
 def test_a_pool_that_cannot_be_exclusive_never_is():
     model = ReuseModel(100, 0)
     cycle(model, 15, 3)

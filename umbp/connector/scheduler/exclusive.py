@@ -38,12 +38,15 @@ class _GpuWatch:
         def watched_reset(*arguments: Any, **keywords: Any) -> bool:
             is_done: bool = reset(*arguments, **keywords)
             if is_done:
-                self._ends.clear()
-                self._has_evicted = False
+                self.restart()
                 on_reset()
             return is_done
 
         block_pool.reset_prefix_cache = watched_reset
+
+    def restart(self) -> None:
+        self._ends.clear()
+        self._has_evicted = False
 
     def note(self, table: Sequence[Sequence[int]]) -> None:
         """Notes the blocks of a request that ends."""
@@ -106,7 +109,7 @@ class ExclusiveMode:
     def choose(self) -> bool:
         """Returns whether the pool is exclusive. Call this when a request starts or ends."""
         if self._gpu is not None:
-            self._switch(is_on=self._gpu.has_evicted() and self._model.is_exclusive)
+            self._switch(is_on=self._gpu.has_evicted() and self._model.wants_exclusive)
         return self._is_on
 
     def reset(self) -> None:
@@ -114,6 +117,8 @@ class ExclusiveMode:
         self._model.reset()
         self._plans.clear()
         self._has_spares = False
+        if self._gpu is not None:
+            self._gpu.restart()
 
     def take_plans(self) -> list[RefreshPlan]:
         """Returns the refreshes that go after all others of a step."""
@@ -164,6 +169,7 @@ class ExclusiveMode:
             self._lazy.is_pool_short = is_on and self._model.is_too_small and self._rules.is_simple
 
     def _on_gpu_reset(self) -> None:
+        self._model.reset_gpu(was_exclusive=self._has_spares)
         self._switch(is_on=False)
         if self._has_spares and self._lazy is not None:
             # Spare copies that the pool still has are now the only ones.
