@@ -8,7 +8,9 @@ import random
 import pytest
 import scheduler_rig
 from held_pool import HeldPool
+from kv_router import Router
 from scheduler_rig import BLOCK_TOKENS
+from vllm.v1.core.kv_cache_utils import maybe_convert_block_hash
 
 BLOCK_BYTES = 128
 _names = map(str, itertools.count())
@@ -163,3 +165,68 @@ def test_a_pool_as_small_as_the_gpu_adds_to_it(open_rig):
 
 def test_a_pool_that_is_large_enough_copies_nothing_twice(open_rig):
     assert cycle(open_rig, 25, 800) == (25 * 30, 0)
+
+
+def ask_all(rig, seeds):
+    return sum(restored(rig, text(30, seed)) for seed in seeds)
+
+
+def open_small(open_rig, gpu, **fields):
+    """An engine whose pool holds 17 prompts of ``ask_all``."""
+    return open_rig(gpu, 512, step_tokens=256, total_capacity_bytes=512 * BLOCK_BYTES, **fields)
+
+
+@pytest.mark.parametrize("prompts", [16, 20])
+def test_resets_cost_nothing_if_the_gpu_has_evicted_nothing(open_rig, prompts):
+    # 20 prompts take the last block.
+    rig = open_small(open_rig, 602)
+    for first in (0, 100, 200):
+        seeds = range(first, first + prompts)
+        ask_all(rig, seeds)
+        rig.forget_local()
+        assert ask_all(rig, seeds[-16:]) == 16 * 30
+        rig.forget_local()
+
+
+def test_spare_copies_are_no_longer_spare_after_a_reset(open_rig):
+    rig = open_small(open_rig, 256)
+    ask_all(rig, range(17))
+    rig.forget_local()
+    ask_all(rig, range(100, 104))
+    assert ask_all(rig, range(13, 17)) == 4 * 30
+
+
+def test_only_the_first_reset_finds_a_pool_exclusive_without_a_gain(open_rig):
+    rig, found = open_small(open_rig, 512), []
+    for first in (0, 100, 200):
+        ask_all(rig, range(first, first + 22))
+        rig.forget_local()
+        found.append(ask_all(rig, range(first + 18, first + 22)))
+    assert found[0] < found[1] == found[2] == 4 * 30
+
+
+def test_a_pool_becomes_exclusive_again_after_a_reset(open_rig):
+    rig = open_small(open_rig, 512)
+    ask_all(rig, range(25))
+    rig.forget_local()
+    assert [ask_all(rig, range(25)) for _ in range(5)][-1] == 25 * 30
+
+
+def test_a_router_knows_what_an_exclusive_pool_holds(open_rig):
+    rig = open_small(open_rig, 512, events=True)
+    router = rig.scheduler.kv_event_publisher = Router()
+    # This prompt stays on the GPU while all other blocks are replaced several times.
+    hot = text(8, 99)
+    for seed in 3 * list(range(25)):
+        restored(rig, hot, salt="tenant")
+        restored(rig, text(30, seed))
+        keys = list(rig.pool.stored_keys)
+        held = itertools.compress(keys, rig.pool.contains(keys))
+        assert router.on_host == {(0, maybe_convert_block_hash(key[-32:])) for key in held}
+    assert ask_all(rig, range(25)) == 25 * 30
+    known = set(router.on_host)
+    assert restored(rig, hot, salt="tenant") == 8
+    hashes = list(rig.requests.values())[-1].block_hashes
+    assert known >= {(0, maybe_convert_block_hash(one)) for one in hashes}
+    gpu = rig.scheduler.connector._kv_events._gpu
+    assert len(gpu._kept) + len(gpu._unswept) <= 3 * 512

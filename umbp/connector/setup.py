@@ -24,7 +24,7 @@ from umbp.backends.compat.pools import OldPool, adapt_pool, is_of_api_1
 from umbp.backends.host.rocm import index_on_host
 from umbp.backends.lookup.client import SocketLookupClient
 from umbp.backends.lookup.pins import PinClient, Pinner
-from umbp.connector.config import ConnectorConfig, wants_kv_events
+from umbp.connector.config import ConnectorConfig
 from umbp.connector.overlap.engine import allows_in_step, wants_overlap
 from umbp.connector.reporting.lookup_log import LookupLog
 from umbp.connector.reporting.report_files import BoundedLines, ReportFiles, write_whole
@@ -129,7 +129,7 @@ def _exclusive_blocks(config: ConnectorConfig, vllm_config: Any, kv_cache_config
         [tensor.size // kv_cache_config.num_blocks for tensor in kv_cache_config.kv_cache_tensors]
         + [spec.page_size_bytes for spec in layer_specs(kv_cache_config.kv_cache_groups[0])]
     )
-    if not config.options.load_async or wants_kv_events(vllm_config):
+    if not config.options.load_async:
         return 0
     pool_bytes = config.backend.exclusive_bytes(config.backend_options, config.rank_count)
     return int(pool_bytes // (block_bytes * config.topology.pool_count))

@@ -99,6 +99,14 @@ def hashes(events: Iterable[Any]) -> list[list[int]]:
 # ---------------------------------------------------------------- stored
 
 
+def test_a_block_that_its_request_no_longer_has_is_not_announced() -> None:
+    watched = Watched()
+    job_id = watched.begin("a", 3)
+    watched.bench.core.leases[job_id].source.block_hashes[2] = block_hash(9)
+    assert hashes(watched.hear(RankAnswer(job_id, 0, True))) == [[0, 1]]
+    assert watched.events.announced_count == 2
+
+
 def test_a_block_is_announced_when_every_rank_has_stored_it() -> None:
     watched = Watched(ranks=2)
     job_id = watched.begin("a", 2)

@@ -22,6 +22,7 @@ from vllm.v1.core.kv_cache_utils import maybe_convert_block_hash, to_event_extra
 
 from umbp.connector import vllm_compat
 from umbp.connector.metadata import RankEvictions, WorkerMetadata
+from umbp.connector.reporting.gpu_events import GpuEvents
 from umbp.fsm import Core, LeaseKind, LeasePart, TransferLease
 from umbp.keys import PREFIX_BYTES, split_prefix
 
@@ -89,6 +90,7 @@ class KVEvents:
     def __attrs_post_init__(self) -> None:
         self._unit = self._core.limits.hash_tokens
         self._epoch = self._core.epoch
+        self._gpu = GpuEvents(self._pool)
         self._watch_vllm_events()
 
     @property
@@ -105,7 +107,7 @@ class KVEvents:
     def follow(self, metadata: WorkerMetadata, leases: Iterable[TransferLease]) -> None:
         """Makes KV events from ``metadata``. Call this after the core gets ``metadata``."""
         self._follow_epoch()
-        self._follow_clears()
+        self._follow_vllm()
         leases = list(leases)
         failed = {
             answer.job_id: answer.failed_hashes
@@ -125,7 +127,7 @@ class KVEvents:
     def take(self) -> list[Any]:
         """Implements ``take_events``: returns the events since the last call, in order."""
         self._follow_epoch()
-        self._follow_clears()
+        self._follow_vllm()
         self._watch_vllm_events()
         events, self._events = self._events, []
         return events
@@ -135,9 +137,13 @@ class KVEvents:
         self._vllm_events = self._pool.kv_event_queue if self._pool is not None else []
         self._read_count = 0
 
-    def _follow_clears(self) -> None:
+    def _follow_vllm(self) -> None:
         unread, self._read_count = self._vllm_events[self._read_count :], len(self._vllm_events)
-        self._clear_count += sum(isinstance(event, AllBlocksCleared) for event in unread)
+        for event in unread:
+            if isinstance(event, AllBlocksCleared):
+                self._clear_count += 1
+            elif isinstance(event, BlockStored) and self._core.limits.lazy_blocks_max:
+                self._gpu.note(event)
 
     def _follow_epoch(self) -> None:
         """Withdraws all announced blocks after a reset."""
@@ -149,24 +155,45 @@ class KVEvents:
         self._remove(gone)
 
     def _store(self, lease: TransferLease, lost: Iterable[_Block]) -> None:
-        if lease.source is None:
-            # Events contain tokens, and umbp does not know the tokens of free blocks. umbp refuses
-            # to start with both lazy offload and KV events.
-            return
         gone = set(lost)
         for part in lease.parts:
-            fresh = []
-            for block_hash in part.block_hashes:
-                block = (part.group_index, block_hash)
-                if self._announced.get(block) != self._clear_count and block not in gone:
-                    self._announced[block] = self._clear_count
-                    fresh.append(block_hash)
-            if not fresh:
-                continue
-            self.stored_count += len(fresh)
-            for run in self._runs(lease, attrs.evolve(part, block_hashes=fresh)):
-                self._events.append(self._stored_event(lease, part.group_index, run))
+            if lease.source is None:
+                self._store_free_blocks(part, gone)
+            else:
+                self._store_blocks(lease, part, gone)
         self._forget_oldest()
+
+    def _store_blocks(self, lease: TransferLease, part: LeasePart, gone: Container[_Block]) -> None:
+        index = self._index(lease, part)
+        # A request may get other hashes during a transfer, as with streaming input.
+        known = filter(index.__contains__, part.block_hashes)
+        fresh = self._announce(part.group_index, known, gone)
+        for run in _runs(self._place(part.group_index, one, index[one]) for one in fresh):
+            self._events.append(self._stored_event(lease, part.group_index, run))
+
+    def _store_free_blocks(self, part: LeasePart, gone: Container[_Block]) -> None:
+        """Announces blocks that have no request, with what vLLM has said about them."""
+        index, group = part.group_index, self._groups[part.group_index]
+        # The blocks are in the order of eviction. Routers want a parent before its child.
+        known = (one for one in reversed(part.block_hashes) if self._gpu.knows(index, one))
+        for event in self._gpu.events(index, self._announce(index, known, gone)):
+            event.medium = MEDIUM
+            event.kv_cache_spec_kind = group.kind
+            event.kv_cache_spec_sliding_window = group.sliding_window
+            self._events.append(event)
+
+    def _announce(
+        self, group_index: int, block_hashes: Iterable[bytes], gone: Container[_Block]
+    ) -> list[bytes]:
+        """Marks blocks as announced, and returns those that need an event."""
+        fresh = []
+        for block_hash in block_hashes:
+            block = (group_index, block_hash)
+            if self._announced.get(block) != self._clear_count and block not in gone:
+                self._announced[block] = self._clear_count
+                fresh.append(block_hash)
+        self.stored_count += len(fresh)
+        return fresh
 
     def _forget_oldest(self) -> None:
         excess = len(self._announced) - self._announced_max
@@ -177,22 +204,9 @@ class KVEvents:
             self.forgotten_count += excess
             self._remove(oldest)
 
-    def _runs(self, lease: TransferLease, part: LeasePart) -> Iterator[list[_Place]]:
-        """Splits blocks into runs of consecutive blocks of the same size."""
-        run: list[_Place] = []
-        for place in self._places(lease, part):
-            if run and (
-                place.begin_tokens != run[-1].end_tokens or place.size_tokens != run[-1].size_tokens
-            ):
-                yield run
-                run = []
-            run.append(place)
-        if run:
-            yield run
-
-    def _places(self, lease: TransferLease, part: LeasePart) -> Iterator[_Place]:
+    def _index(self, lease: TransferLease, part: LeasePart) -> dict[bytes, int]:
+        """Returns where the hashes of a part, and maybe others, are in their request."""
         unit = self._unit
-        block_tokens = self._groups[part.group_index].block_tokens
         hashes = lease.source.block_hashes
         # The hash of a drafter's block is one unit past the boundary.
         first, last = lease.begin_tokens // unit, lease.end_tokens // unit + 1
@@ -200,11 +214,13 @@ class KVEvents:
         if not index.keys() >= set(part.block_hashes):
             # A boundary may be earlier, back to where the step began.
             index = {block_hash: at for at, block_hash in enumerate(hashes)}
-        for block_hash in part.block_hashes:
-            end = (index[block_hash] + 1) * unit
-            # If a boundary is inside a block, vLLM's events have only the last unit before it.
-            size = block_tokens if end % block_tokens == 0 else unit
-            yield _Place(block_hash, end - size, end)
+        return index
+
+    def _place(self, group_index: int, block_hash: bytes, at: int) -> _Place:
+        block_tokens, end = self._groups[group_index].block_tokens, (at + 1) * self._unit
+        # If a boundary is inside a block, vLLM's events have only the last unit before it.
+        size = block_tokens if end % block_tokens == 0 else self._unit
+        return _Place(block_hash, end - size, end)
 
     def _stored_event(self, lease: TransferLease, group_index: int, run: Sequence[_Place]) -> Any:
         """Makes a ``BlockStored`` event with the same fields as vLLM's own events."""
@@ -288,6 +304,20 @@ class KVEvents:
                     group_idx=group_index,
                 )
             )
+
+
+def _runs(places: Iterable[_Place]) -> Iterator[list[_Place]]:
+    """Splits blocks into runs of consecutive blocks of the same size."""
+    run: list[_Place] = []
+    for place in places:
+        if run and (
+            place.begin_tokens != run[-1].end_tokens or place.size_tokens != run[-1].size_tokens
+        ):
+            yield run
+            run = []
+        run.append(place)
+    if run:
+        yield run
 
 
 def _stored_since(

@@ -1,0 +1,90 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Remembers what vLLM's KV events have said about the blocks in KV memory.
+
+An exclusive pool stores a block long after its request has ended. Only vLLM's event about the block
+still has its tokens then.
+"""
+
+import itertools
+from array import array
+from collections.abc import Iterable, Iterator
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+from vllm.distributed.kv_events import BlockStored
+from vllm.v1.core.kv_cache_utils import get_block_hash, get_group_id, maybe_convert_block_hash
+
+if TYPE_CHECKING:
+    from vllm.v1.core.block_pool import BlockPool
+
+_PIECE_BLOCKS: Final = 32
+"""Events are cut into pieces, so that a popular first block does not keep a long prompt alive."""
+
+_PER_BLOCK: Final = ("block_hashes", "extra_keys", "lookahead_token_ids")
+
+_Block = tuple[int, int | bytes]
+"""Group index, and block hash as events have it."""
+
+
+class GpuEvents:
+    """The events of all cached blocks, and of at most twice as many that vLLM has evicted.
+
+    ``BlockRemoved`` does not say that a hash is gone, because two blocks may have it. So a sweep
+    checks one block of KV memory for each new one, and drops what a whole round has not found.
+    """
+
+    def __init__(self, block_pool: "BlockPool") -> None:
+        self._pool = block_pool
+        self._swept_count = 0
+        self._kept: dict[_Block, BlockStored] = {}
+        self._unswept: dict[_Block, BlockStored] = {}
+
+    def note(self, event: BlockStored) -> None:
+        count = len(event.block_hashes)
+        if len(event.token_ids) != count * event.block_size:
+            return  # It skips blocks of a window or a state. An exclusive pool defers none of them.
+        self._sweep(count)
+        packed = msgspec.structs.replace(event, token_ids=array("i", event.token_ids))
+        for begin in range(0, count, _PIECE_BLOCKS):
+            piece = _cut(packed, begin, begin + _PIECE_BLOCKS)
+            blocks = zip(itertools.repeat(event.group_idx), piece.block_hashes)
+            self._kept.update(dict.fromkeys(blocks, piece))
+
+    def knows(self, group_index: int, block_hash: bytes) -> bool:
+        block = (group_index, maybe_convert_block_hash(block_hash))
+        return block in self._kept or block in self._unswept
+
+    def events(self, group_index: int, block_hashes: Iterable[bytes]) -> Iterator[BlockStored]:
+        """Yields a new event for each run of consecutive blocks. All blocks must be known."""
+        runs: list[tuple[BlockStored, int, int]] = []
+        for name in map(maybe_convert_block_hash, block_hashes):
+            piece = self._kept.get((group_index, name)) or self._unswept[group_index, name]
+            begin = at = piece.block_hashes.index(name)
+            if runs and runs[-1][0] is piece and runs[-1][2] == at:
+                _, begin, _ = runs.pop()
+            runs.append((piece, begin, at + 1))
+        for event in itertools.starmap(_cut, runs):
+            event.token_ids = list(event.token_ids)
+            yield event
+
+    def _sweep(self, count: int) -> None:
+        pool, begin = self._pool, self._swept_count
+        for cached in pool.blocks[begin : begin + count]:
+            others = pool.cached_block_hashes_by_block.get(cached.block_id, ())
+            for key in filter(None, (cached.block_hash, *others)):
+                block = (get_group_id(key), maybe_convert_block_hash(get_block_hash(key)))
+                if block in self._unswept:
+                    self._kept.setdefault(block, self._unswept.pop(block))
+        self._swept_count += count
+        if self._swept_count >= pool.num_gpu_blocks:
+            self._swept_count, self._kept, self._unswept = 0, {}, self._kept
+
+
+def _cut(event: BlockStored, begin: int, end: int) -> BlockStored:
+    """Returns an event about a range of another event's blocks."""
+    return msgspec.structs.replace(
+        event,
+        parent_block_hash=event.block_hashes[begin - 1] if begin else event.parent_block_hash,
+        token_ids=event.token_ids[begin * event.block_size : end * event.block_size],
+        **{name: row[begin:end] for name in _PER_BLOCK if (row := getattr(event, name, None))},
+    )
