@@ -23,6 +23,12 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: The pool answers too slowly.
+      - alert: UmbpQueueHeldUp
+        expr: '{__name__=~"vllm[:_]umbp_live_requests", wait=~"adapter|lookup_limit|store"} > 0'
+        for: 10m
+        labels: {severity: ticket}
+        annotations:
+          summary: Requests keep waiting for umbp, and not for GPU memory.
       - alert: UmbpBug
         expr: increase({__name__=~"vllm[:_]umbp_faults_total"}[15m]) > 0
         labels: {severity: ticket}

@@ -23,6 +23,7 @@ from umbp.fsm.table import (
     Deadline,
     Row,
 )
+from umbp.fsm.waits import SKIPS_MAX, WAITS
 
 _INTRODUCTION: Final = """\
 # The lifecycle
@@ -39,7 +40,7 @@ def lifecycle_page() -> str:
     requests = _machine_section(REQUEST_MACHINE, RequestState, REQUEST_TABLE, REQUEST_DEADLINES)
     leases = _machine_section(LEASE_MACHINE, LeaseState, LEASE_TABLE, LEASE_DEADLINES)
     sections = ["## Requests\n", *requests, "## Leases\n", *leases, "## Jobs\n", *_job_section()]
-    return "\n".join([_INTRODUCTION, *sections])
+    return "\n".join([_INTRODUCTION, "## Waits\n", *_wait_section(), *sections])
 
 
 def _machine_section(
@@ -59,6 +60,31 @@ def _machine_section(
             (state.name, f"`{deadline.limit}`", deadline.event.__name__)
             for state, deadline in deadlines.items()
         ),
+    )
+
+
+def _wait_section() -> Iterator[str]:
+    yield (
+        "A request that does not compute has one wait, the first of this table that applies. "
+        "`vllm:umbp_live_requests` and `umbp trace` show it.\n"
+    )
+    yield _markdown_table(
+        ("Wait", "Ends when", "Time limit", "Later requests"),
+        (
+            (
+                f"`{wait.value}`",
+                row.ends_when,
+                f"`{row.limit}`" if row.limit else "none of its own",
+                "may pass" if row.may_pass else "wait",
+            )
+            for wait, row in WAITS.items()
+        ),
+    )
+    yield (
+        "**No later request gets blocks before one that has waited for room** (`room`, `reserved` "
+        "or `store`), or that vLLM has preempted. vLLM's order decides which request is later. "
+        f"A step passes over at most {SKIPS_MAX} waiting requests, apart from those whose lookup "
+        "begins in it.\n"
     )
 
 

@@ -49,7 +49,7 @@ def test_store_and_restore_of_a_request_are_spans_of_its_trace(
     names = {span.name for span in spans.values() if span.parent_span_id == wholes["warm"].span_id}
     assert names == {
         "umbp.asking", "umbp.answered", "umbp.load", "umbp.loading", "umbp.running",
-        "umbp.storing",
+        "umbp.storing", "umbp.queued",
     }  # fmt: skip
     for span in spans.values():
         whole = spans.get(span.parent_span_id, span)

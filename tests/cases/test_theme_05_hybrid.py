@@ -10,6 +10,7 @@ import pytest
 from connector.bench import Bench
 from connector.fakes import FakeRequest, block_hash, step_output
 from connector.group_bench import HASHES, config_of, find, full, make_manager, state, window
+from vllm.v1.core.kv_cache_utils import make_block_hash_with_group_id
 
 from umbp.backends.cache.manager import LocalManager
 from umbp.connector.groups import GroupRules, GroupsHit
@@ -112,16 +113,20 @@ def test_case_5_7_store_that_was_put_off_takes_the_blocks_that_are_there_now() -
     request.num_computed_tokens = 32
     # Four blocks later the window has moved, and another request has the blocks that left it.
     whole, windowed = tables["a"]
+    for block_id, hash_ in zip(whole, request.block_hashes, strict=True):
+        bench.pool.blocks[block_id].block_hash = make_block_hash_with_group_id(hash_, 0)
     gone = windowed[:4]
     bench.pool.free(gone)
     assert set(bench.pool.take(4)) == set(gone)
     bench.answer(pinning.job_id)
     table = (whole, [0, 0, 0, 0, *windowed[4:]])
     output = step_output({"a": 80}, {"a": table})
-    (late,) = bench.side.step_metadata(output).stores
-    assert blocks_by_group(late) == {0: whole, 1: windowed[4:]}
+    resumed, late = bench.side.step_metadata(output).stores
+    assert blocks_by_group(resumed) == {0: whole[:2]}
+    assert blocks_by_group(late) == {0: whole[2:], 1: windowed[4:]}
     assert late.parts[1].hashes == b"".join(request.block_hashes[4:])
     assert [bench.pool.blocks[block].ref_cnt for block in gone] == [1] * 4
+    bench.answer(resumed.job_id)
     bench.answer(late.job_id)
     assert bench.core.pinned_blocks == 0
 

@@ -10,6 +10,10 @@ from typing import Final
 import attrs
 
 SEARCH: Final = "tests/property/test_exhaustive.py"
+ADMISSION: Final = "tests/property/test_exhaustive_admission.py"
+OVERLOAD: Final = "tests/cases/test_overload.py"
+FILLS: Final = "tests/unit/connector/test_load_fills.py"
+RESETS: Final = "tests/cases/test_busy_resets.py"
 SCHEDULER: Final = "tests/property/test_scheduler_machine.py"
 LAZY: Final = "tests/unit/connector/test_lazy.py"
 WORKER: Final = "tests/property/test_exhaustive_worker.py"
@@ -46,6 +50,139 @@ class Mutant:
 
 
 MUTANTS: Final = (
+    Mutant(
+        "a step that starts a request does not wait for open loads",
+        "umbp/fsm/admission.py",
+        "(starts_requests or ",
+        "(False or ",
+        (ADMISSION,),
+    ),
+    Mutant(
+        "blocks of a store are not pinned",
+        "umbp/connector/scheduler/driver.py",
+        "self._pins.pin(lease)\n                    self._leases[",
+        "self._leases[",
+        (SCHEDULER,),
+    ),
+    Mutant(
+        "requests that have loaded may take all blocks, so that none can start",
+        "umbp/fsm/waits.py",
+        "core.reserved_blocks - request.reserved_blocks",
+        "0",
+        (ADMISSION,),
+    ),
+    Mutant(
+        "later requests pass one that waits behind a failed load",
+        "umbp/fsm/waits.py",
+        ": facts.is_behind,",
+        ": False,",
+        (ADMISSION,),
+    ),
+    Mutant(
+        "later requests pass one that waits for a store",
+        "umbp/fsm/waits.py",
+        'are stored.",\n        may_pass=False',
+        'are stored.",\n        may_pass=True',
+        (ADMISSION,),
+    ),
+    Mutant(
+        "later requests pass one that waits for reserved blocks",
+        "umbp/fsm/waits.py",
+        'for all.",\n        may_pass=False',
+        'for all.",\n        may_pass=True',
+        (ADMISSION,),
+    ),
+    Mutant(
+        "a slow lookup holds up the queue",
+        "umbp/fsm/waits.py",
+        'has answered.",\n        may_pass=True',
+        'has answered.",\n        may_pass=False',
+        (ADMISSION,),
+    ),
+    Mutant(
+        "no request shares a load",
+        "umbp/fsm/waits.py",
+        "may_join and bool(facts.shared_job_id)",
+        "False",
+        (ADMISSION,),
+    ),
+    Mutant(
+        "a request loses its place when its answer grows old",
+        "umbp/fsm/admission.py",
+        " and not request.keeps_place",
+        "",
+        (ADMISSION,),
+    ),
+    Mutant(
+        "vLLM stops before the parked requests that would free the reserve",
+        "umbp/fsm/admission.py",
+        " and not request.is_parked",
+        "",
+        (ADMISSION,),
+    ),
+    Mutant(
+        "vLLM passes over any number of requests",
+        "umbp/fsm/admission.py",
+        " and facts.skipped < SKIPS_MAX",
+        "",
+        (OVERLOAD,),
+    ),
+    Mutant(
+        "a running request is never refreshed",
+        "umbp/fsm/refreshes.py",
+        "self.moved_blocks >= due_blocks or now_s >= due_s",
+        "False",
+        (OVERLOAD,),
+    ),
+    Mutant(
+        "a postponed store takes blocks that vLLM has reused",
+        "umbp/connector/scheduler/block_pool.py",
+        "block_hash == key or key in others",
+        "block_hash is not None",
+        (OVERLOAD,),
+    ),
+    Mutant(
+        "only the first piece of a streaming prompt is stored",
+        "umbp/fsm/effects.py",
+        "max(request.store_end_tokens, event.store_end_tokens)",
+        "request.store_end_tokens",
+        (OVERLOAD,),
+    ),
+    Mutant(
+        "a step is stored before vLLM has accepted it",
+        "umbp/connector/scheduler/acceptance.py",
+        "self.step + self._depth\n",
+        "self.step\n",
+        (ADMISSION,),
+    ),
+    Mutant(
+        "a hit leaves out the margin below a window",
+        "umbp/connector/groups.py",
+        "    vllm_compat.search_margins(shadow)\n",
+        "",
+        (FILLS,),
+    ),
+    Mutant(
+        "a load leaves an allocated block unfilled",
+        "umbp/connector/groups.py",
+        "NULL_BLOCK_ID) != len(wanted)",
+        "NULL_BLOCK_ID) < len(wanted)",
+        (FILLS,),
+    ),
+    Mutant(
+        "pinned blocks make a reset fail",
+        "umbp/connector/scheduler/side.py",
+        "            scheduler.excuse(self)\n",
+        "            pass\n",
+        (RESETS,),
+    ),
+    Mutant(
+        "a request from before a reset puts old KV into the cache",
+        "umbp/connector/vllm_compat/scheduler.py",
+        "if not is_isolated(request):",
+        "if False:",
+        (RESETS,),
+    ),
     Mutant(
         "preemption gives back the pins of stores that are still read",
         "umbp/fsm/effects.py",
@@ -89,13 +226,6 @@ MUTANTS: Final = (
         "umbp/connector/worker/layers.py",
         "        if self.begun_s is None:\n            return False\n",
         "        if self.begun_s is None:\n            return True\n",
-        (OVERLAP,),
-    ),
-    Mutant(
-        "a step that starts a request does not wait for open loads",
-        "umbp/connector/scheduler/overlap.py",
-        "        return starts_requests\n",
-        "        return False\n",
         (OVERLAP,),
     ),
     Mutant(
@@ -178,13 +308,6 @@ MUTANTS: Final = (
         (SCHEDULER,),
     ),
     Mutant(
-        "blocks of a store are not pinned",
-        "umbp/connector/scheduler/driver.py",
-        "self._pins.pin(lease)\n                    self._leases.append(lease)\n",
-        "self._leases.append(lease)\n",
-        (SCHEDULER,),
-    ),
-    Mutant(
         "blocks that a stalled load may still write are not pinned",
         "umbp/fsm/effects.py",
         "    lease.ranks_stalled |= 1 << event.rank\n    _hold(core, lease)\n",
@@ -253,13 +376,6 @@ MUTANTS: Final = (
         "if block_id != NULL_BLOCK_ID and (reachable is None or reachable[at])\n",
         "if reachable is None or reachable[at]\n",
         (SCHEDULER,),
-    ),
-    Mutant(
-        "requests that have loaded may take all blocks, so that none can start",
-        "umbp/connector/scheduler/block_pool.py",
-        "        reserved = self.reserved_blocks - self._reserved.get(request.request_id, 0)\n",
-        "        reserved = 0\n",
-        ("tests/unit/connector/test_admission_gate.py",),
     ),
     Mutant(
         "a life that began before a reset stores under the new epoch",

@@ -55,6 +55,20 @@ tests:
           - exp_labels: {severity: ticket, result: expired}
             exp_annotations: {summary: The pool answers too slowly.}
 
+  - name: requests wait for stores, and others for room
+    interval: 1m
+    input_series:
+      - {series: 'vllm:umbp_live_requests{wait="store"}', values: 1x30}
+      - {series: 'vllm:umbp_live_requests{wait="room"}', values: 1x30}
+    alert_rule_test:
+      - {eval_time: 5m, alertname: UmbpQueueHeldUp, exp_alerts: []}
+      - eval_time: 20m
+        alertname: UmbpQueueHeldUp
+        exp_alerts:
+          - exp_labels: {severity: ticket, wait: store}
+            exp_annotations:
+              summary: Requests keep waiting for umbp, and not for GPU memory.
+
   - name: umbp has a bug
     interval: 1m
     input_series:

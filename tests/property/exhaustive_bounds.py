@@ -10,6 +10,15 @@ from typing import Final
 import attrs
 from exhaustive_world import Bounds
 
+from umbp.fsm import events
+
+ADMISSION_EVENTS: Final = (
+    *(events.RequestArrived, events.AdmissionAsked, events.ObjectsPinned, events.BlocksGranted),
+    *(events.OtherLoadAdmitted, events.LoadRefused, events.KvRejected, events.StoreWithdrawn),
+    *(events.StorePostponed, events.StoreResumed),
+)
+"""These need a queue and a prefix cache, so ``test_exhaustive_admission`` takes their rows."""
+
 
 @attrs.frozen
 class Expected:

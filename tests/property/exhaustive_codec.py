@@ -12,6 +12,8 @@ The value leaves out everything that cannot influence the future:
 * Fields that the core writes before it reads them again, such as ``planned_tokens`` of a preempted
   request.
 * Sums such as ``pinned_blocks``. The rules check them after every step.
+* Waits, holds and postponed stores. This world gives none of their events, and
+  ``exhaustive_admission`` searches them.
 * Times, if the world has no clock. Each deadline may then pass at any moment.
 
 ``test_exhaustive`` checks this by comparing decoded cores with one that has a long history.
@@ -29,6 +31,7 @@ from umbp.fsm import Core, CoreLimits, LeaseKind, LeaseState, RequestState, Tran
 from umbp.fsm.counters import CoreCounters
 from umbp.fsm.deadlines import DeadlineQueue
 from umbp.fsm.quarantine import Quarantine
+from umbp.fsm.refreshes import Refreshes
 from umbp.fsm.request import RequestContext
 
 State: TypeAlias = tuple[Any, ...]
@@ -330,6 +333,8 @@ def _empty(core: Core, state: State) -> None:
     core.epoch = _EPOCH
     core.requests = {}
     core.leases = {}
+    core.loads = {}
+    core.refreshes = Refreshes(core.limits, core.emit)
     core.filling = {}
     core.counters = CoreCounters()
     if quarantine or len(core.quarantine):

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 from exhaustive import Counterexample, Searched, note_proof, search
-from exhaustive_bounds import EVERY_CHANGE, NIGHTLY
+from exhaustive_bounds import ADMISSION_EVENTS, EVERY_CHANGE, NIGHTLY
 from exhaustive_broken import BROKEN
 from exhaustive_space import Lifecycle
 from exhaustive_world import Bounds
@@ -48,6 +48,7 @@ def test_the_search_takes_every_row_of_the_tables_and_no_other() -> None:
         (source, row.event, source if row.dest == STAY else row.dest)
         for row in (*REQUEST_TABLE, *LEASE_TABLE)
         for source in row.sources
+        if row.event not in ADMISSION_EVENTS
     }
     taken: set[Any] = set().union(*(searched(name)[0].rows for name in SEARCHES))
     assert {_brief(row) for row in taken ^ rows} == set()
@@ -130,15 +131,18 @@ def test_the_codec_knows_every_field_of_the_core() -> None:
 REQUEST_FIELDS = (
     "request_id source generation epoch state deadline_s wake_s local_tokens question_id "
     "hit_end_tokens hit load_begin_tokens answered_s load_job_id load_barred store_barred "
-    "planned_tokens store_end_tokens open_leases"
+    "planned_tokens store_end_tokens open_leases postponed_stores wait wait_deadline_s is_new "
+    "adapter keeps_place is_parked load reserved_blocks joined joined_tokens pin "
+    "offered_free_blocks"
 )
 LEASE_FIELDS = (
     "job_id request generation kind epoch parts block_count begin_tokens end_tokens ranks_left "
     "ranks_stalled ranks_arriving pinned synchronous failed attempted failed_after_success state "
     # A refill differs from a store of free blocks only in a counter, so the codec merges them.
-    "deadline_s wake_s is_refill refill_source"
+    "deadline_s wake_s is_refill refill_source pin is_orphan"
 )
 CORE_FIELDS = (
-    "limits epoch requests leases filling counters quarantine deadlines pinned_blocks sync_loads "
-    "local_cache_tainted now_s _all_ranks _table _submitted_s _out emit next_id _handlers"
+    "limits epoch requests leases loads parked_loads reserved_blocks store_waits postponed "
+    "filling counters quarantine deadlines pinned_blocks sync_loads "
+    "local_cache_tainted now_s _all_ranks _table _submitted_s _out emit next_id refreshes _handlers"
 )

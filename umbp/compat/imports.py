@@ -56,7 +56,6 @@ _IN_CONNECTOR: Final = {
     "overlap.stages": "worker.stages",
     "prefixes": "scheduler.prefixes",
     "refreshes": "worker.refreshes",
-    "shared_loads": "scheduler.shared_loads",
     "stores": "scheduler.stores",
     "worker_parts": "worker.parts",
 }

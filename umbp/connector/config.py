@@ -318,6 +318,7 @@ class ConnectorConfig:
             pinned_blocks_max=max(1, block_count * options.max_pinned_percent // 100),
             lazy_blocks_max=spare_blocks,
             refreshes=True,
+            refresh_blocks=max(1, block_count // 2),
         )
 
     def addresses_of(self, keyspace: KeySpace) -> Addresses:

@@ -28,7 +28,6 @@ from umbp.connector.config import (
 )
 from umbp.connector.groups import GroupRules
 from umbp.connector.hosts import check_hosts
-from umbp.connector.identity.adapters import AdapterHashes
 from umbp.connector.identity.changes import ModelWatch
 from umbp.connector.identity.engine import Identity, identify_configuration, identify_worker
 from umbp.connector.metadata import StepMetadata, WorkerMetadata
@@ -86,7 +85,6 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
         config, self._identity = self._hear_workers() if is_scheduler else self._name_engine()
         self._config, keyspace = config, self._identity.keyspace
         self._is_lasting = config.backend.is_lasting(config.backend_options)
-        self._adapters: AdapterHashes | None = None
         self._model_watch: ModelWatch | None = None
         self._was_reset = False
         self._backend_name = config.options.backend
@@ -108,10 +106,6 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
                 vllm_config.kv_transfer_config.kv_load_failure_policy = "recompute"
             if self._is_lasting:
                 warn_of_random_hashes(vllm_config)
-            if vllm_config.lora_config is not None:
-                self._adapters = AdapterHashes(
-                    is_lasting=self._is_lasting, timeout_s=config.options.timeout_ms / 1000
-                )
             self._report_files = open_reports(config, keyspace, self.manifest)
             self.scheduler_side = self._open_scheduler_side(config, keyspace)
             logger.debug(
@@ -247,17 +241,13 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
         )
 
     def on_new_request(self, request: Any) -> None:
-        """Lets the pool keep the blocks of a request while it waits."""
-        if self._adapters is not None and request.lora_request is not None:
-            self._adapters.add(request)
+        """Gives a request its context, in which it waits for its turn."""
         self.scheduler_side.queued(request)
 
     def get_num_new_matched_tokens(
         self, request: Any, num_computed_tokens: int
     ) -> tuple[int | None, bool]:
         """Returns how many tokens umbp can load after vLLM's own hit. None: vLLM must ask again."""
-        if self._adapters is not None and not self._adapters.is_ready(request):
-            return None, False
         return self.scheduler_side.matched_tokens(request, num_computed_tokens)
 
     def may_load_async(self, request: Any) -> bool:
@@ -291,8 +281,6 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
         metadata.is_idle = not scheduler_output.total_num_scheduled_tokens
         metadata.model_version = self.scheduler_side.model_version
         metadata.was_reset, self._was_reset = self._was_reset, False
-        if self._adapters is not None:
-            metadata.adapters = self._adapters.end_step()
         return metadata
 
     def update_connector_output(self, connector_output: Any) -> None:
@@ -318,8 +306,6 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
         self, request: Any, block_ids: tuple[list[int], ...]
     ) -> tuple[bool, dict[str, Any] | None]:
         """Ends a request, and lets vLLM free the request's blocks."""
-        if self._adapters is not None:
-            self._adapters.forget(request.request_id)
         self.scheduler_side.finished(request, block_ids)
         return False, None
 
@@ -455,8 +441,6 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
         """
         if os.getpid() != self._process_id:
             return
-        if self._adapters is not None:
-            self._adapters.close()
         if self._model_watch is not None:
             self._model_watch.close()
         if self._worker_parts is None:

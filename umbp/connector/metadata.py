@@ -26,6 +26,7 @@ from umbp.fsm import (
     RankSucceeded,
     TransferLease,
 )
+from umbp.fsm.request import ObjectPin
 
 logger = logging.getLogger(__name__)
 
@@ -51,14 +52,7 @@ class PlanPart:
     parent_hash: bytes | None = None
 
 
-@attrs.define
-class Overlap:
-    """How a load whose objects every rank has pinned overlaps with computing."""
-
-    pin_id: int
-    copy_s: float  # How long it should take.
-    hide_s: float  # Its request may run when this much is left.
-    in_step: bool  # Its request runs in this step.
+Overlap: TypeAlias = ObjectPin
 
 
 @attrs.define
@@ -76,7 +70,7 @@ class TransferPlan:
 def plan_of(lease: TransferLease) -> TransferPlan:
     """Converts a lease to the ``TransferPlan`` that every worker gets."""
     # vLLM's queue of free blocks has the end of a prompt first. Pools expect its beginning first.
-    is_backwards = lease.request is None and not lease.is_refill
+    is_backwards = lease.is_deferred
     parts = [
         PlanPart(
             part.group_index,
@@ -87,7 +81,9 @@ def plan_of(lease: TransferLease) -> TransferPlan:
         )
         for part in lease.parts
     ]
-    return TransferPlan(lease.job_id, lease.request_id, lease.epoch, parts, lease.synchronous)
+    return TransferPlan(
+        lease.job_id, lease.request_id, lease.epoch, parts, lease.synchronous, lease.pin
+    )
 
 
 HashRange: TypeAlias = tuple[int, int, int, int]

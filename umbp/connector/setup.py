@@ -25,6 +25,7 @@ from umbp.backends.host.rocm import index_on_host
 from umbp.backends.lookup.client import SocketLookupClient
 from umbp.backends.lookup.pins import PinClient, Pinner
 from umbp.connector.config import ConnectorConfig
+from umbp.connector.identity.adapters import AdapterHashes
 from umbp.connector.overlap.engine import allows_in_step, wants_overlap
 from umbp.connector.reporting.lookup_log import LookupLog
 from umbp.connector.reporting.report_files import BoundedLines, ReportFiles, write_whole
@@ -116,6 +117,11 @@ def open_scheduler_side(  # noqa: PLR0913 - keyword-only
         shared_epoch=shared_epoch,
         lookup_log=_lookup_log(config, reports),
         strict=strict,
+        adapters=(
+            AdapterHashes(is_lasting=config.backend.is_lasting(config.backend_options))
+            if vllm_config.lora_config is not None
+            else None
+        ),
         steps_under_way=vllm_config.max_concurrent_batches,
         overlap=_open_overlap(config, vllm_config, kv_cache_config, pinner, clock),
         clock=clock,

@@ -1,11 +1,54 @@
 # SPDX-License-Identifier: Apache-2.0
 """Commands of the core. The connector performs them in order, before the next event."""
 
+import enum
 from typing import TypeAlias
 
-from umbp.fsm.lease import TransferLease
-from umbp.fsm.request import RequestContext
+from umbp.fsm.lease import LoadMode, TransferLease
+from umbp.fsm.request import RequestContext, Wait
 from umbp.fsm.values import value
+
+
+@value(eq=False)
+class Delay:
+    """Do not let the engine admit a request in this step.
+
+    Attributes:
+        may_pass: If not, give ``is_behind`` for all later requests of this step.
+        stops: Make the engine stop at this request. Otherwise, it goes on to the next.
+    """
+
+    request: RequestContext
+    wait: Wait
+    may_pass: bool
+    stops: bool
+
+
+@value(eq=False)
+class Compute:
+    """Tell the engine that there is nothing to load."""
+
+    request: RequestContext
+
+
+@value(eq=False)
+class Load:
+    """Offer the engine a load. If it has room, pass ``LoadAdmitted``."""
+
+    request: RequestContext
+    tokens: int
+    mode: LoadMode
+
+
+@value(eq=False)
+class PinObjects:
+    """Ask every rank to pin the objects of a request's hit, and pass ``ObjectsPinned``.
+
+    A pin ends with the step, unless a load takes it.
+    """
+
+    request: RequestContext
+    mode: LoadMode
 
 
 @value(eq=False)
@@ -32,7 +75,8 @@ class DropLookup:
 class StartLoad:
     """Send a load to every worker, in the metadata of the step being planned.
 
-    Then pass ``LeaseSent`` to the core. Each rank answers with ``RankSucceeded`` or ``RankFailed``.
+    Then pass ``LeaseSent`` to the core, or at once ``LoadPromised`` if its mode is ``IN_STEP``.
+    Each rank answers with ``RankSucceeded`` or ``RankFailed``.
     """
 
     lease: TransferLease
@@ -74,20 +118,41 @@ class ReleasePins:
     lease: TransferLease
 
 
+class Occasion(enum.Enum):
+    """Why the core refreshes a request's prefix."""
+
+    WAITING = "waiting"
+    """It is near the front of the queue. The pool should hold the prefix until ``RELEASED``."""
+    RELEASED = "released"
+    STARTED = "started"
+    RUNNING = "running"
+    """It has run for so long that the pool might evict the prefix."""
+    ENDED = "ended"
+    """It has ended, and so have all its transfers."""
+
+
 @value(eq=False)
 class RefreshPrefix:
     """Tell the backend that a request uses its prefix. No rank has to answer.
 
-    The command comes when a life begins to compute, and again with ``has_ended`` when the request
-    and all its transfers have ended. If the pool lacks blocks of the prefix, pass ``LossFound``.
+    If the pool lacks blocks of the prefix, pass ``LossFound``.
     """
 
     request: RequestContext
-    has_ended: bool
+    occasion: Occasion
 
+    @property
+    def has_ended(self) -> bool:
+        return self.occasion is Occasion.ENDED
+
+
+Verdict: TypeAlias = Delay | Compute | Load
+"""The core's answer to ``AdmissionAsked``. It is the last command."""
 
 Command: TypeAlias = (
-    RefreshPrefix
+    Verdict
+    | PinObjects
+    | RefreshPrefix
     | StartLookup
     | DropLookup
     | StartLoad

@@ -8,17 +8,19 @@ It never blocks. It reads no clock, because the caller passes the current time. 
 import enum
 import itertools
 import math
+from collections import deque
 from collections.abc import Callable
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, Protocol, TypeAlias
 
 from umbp.errors import IllegalTransition, UsageError
 from umbp.fsm import commands, events
 from umbp.fsm.compile import build_machine, compile_dispatch, compile_steps
 from umbp.fsm.counters import CoreCounters
 from umbp.fsm.deadlines import DeadlineQueue
-from umbp.fsm.lease import LeaseKind, LeaseState, TransferLease
+from umbp.fsm.lease import LeaseKind, LeaseState, PostponedStore, TransferLease
 from umbp.fsm.limits import CoreLimits
 from umbp.fsm.quarantine import Quarantine
+from umbp.fsm.refreshes import Refreshes
 from umbp.fsm.request import RequestContext, RequestState
 from umbp.fsm.store_rules import StoreRules
 from umbp.fsm.table import (
@@ -63,6 +65,11 @@ _EXPIRED: Final = {state: deadline.event() for state, deadline in _DEADLINES.ite
 Commands: TypeAlias = list[commands.Command]
 
 
+class _RequestEvent(Protocol):
+    @property
+    def request_id(self) -> str: ...
+
+
 class NoHitYet(enum.Enum):
     """Why ``Core.hit_tokens`` cannot return a number yet."""
 
@@ -79,6 +86,11 @@ class Core(StoreRules):
         epoch: Part of every key. Each reset changes it.
         requests: Contexts of requests that have not ended, by id.
         leases: Open transfers by job id.
+        loads: The loads among them.
+        parked_loads: The loads, open or not, whose requests have not started yet.
+        reserved_blocks: The free blocks that these requests need to start.
+        store_waits: Steps that have waited for deferred stores since the last one ended.
+        postponed: Stores that wait for room below the limits, the oldest first.
         filling: Contexts that may still have blocks to store, by request id.
         pinned_blocks: Number of blocks that open leases pin. A block counts once for each lease.
         local_cache_tainted: The engine's own cache may hold KV from before the last reset.
@@ -90,6 +102,11 @@ class Core(StoreRules):
         self.epoch = epoch
         self.requests: dict[str, RequestContext] = {}
         self.leases: dict[int, TransferLease] = {}
+        self.loads: dict[int, TransferLease] = {}
+        self.parked_loads: dict[int, TransferLease] = {}
+        self.reserved_blocks = 0
+        self.store_waits = 0
+        self.postponed: deque[PostponedStore] = deque()
         self.filling: dict[str, RequestContext] = {}
         self.counters = CoreCounters()
         self.quarantine = Quarantine(limits.quarantine_s)
@@ -106,7 +123,16 @@ class Core(StoreRules):
         self._out: Commands = []
         self.emit: Callable[[commands.Command], None] = self._out.append
         self.next_id: Callable[[], int] = itertools.count(1).__next__
+        self.refreshes = Refreshes(limits, self.emit)
         self._handlers: dict[type[Any], Callable[[Any], None]] = {
+            events.RequestArrived: self._on_lookup_asked,
+            events.AdmissionAsked: self._on_request_event,
+            events.ObjectsPinned: self._on_request_event,
+            events.BlocksGranted: self._on_request_event,
+            events.OtherLoadAdmitted: self._on_request_event,
+            events.StepPlanned: self._on_step_planned,
+            events.StorePostponed: self._on_request_event,
+            events.StoreResumed: self._on_store_resumed,
             events.LookupAsked: self._on_lookup_asked,
             events.LookupSkipped: self._on_lookup_asked,
             events.LookupAnswered: self._on_lookup_answered,
@@ -159,6 +185,8 @@ class Core(StoreRules):
                 self._fire(subject, _EXPIRED[subject.state])
                 if subject.state is _FAILED:
                     self._close(subject)
+            elif subject.is_parked and _DEADLINES[subject.state].event is events.Forgotten:
+                self.deadlines.set(subject, now_s + self.limits.idle_timeout_s)
             else:
                 self._fire(subject, _EXPIRED[subject.state])
                 self._drain(subject)
@@ -241,6 +269,8 @@ class Core(StoreRules):
         for request in self.requests.values():
             request.store_barred = True
         self.filling.clear()
+        while self.postponed:
+            self._end_postponed()
 
     # ------------------------------------------------------------ classification
 
@@ -262,7 +292,7 @@ class Core(StoreRules):
                 # Deadlines nearly always move later. The queue then needs no call.
                 subject.deadline_s = deadline_s
 
-    def _on_lookup_asked(self, event: events.LookupAsked) -> None:
+    def _on_lookup_asked(self, event: "events.RequestArrived | events.LookupAsked") -> None:
         request = self.requests.get(event.request_id)
         if request is None:
             # Keep the context only if the event is legal.
@@ -279,19 +309,16 @@ class Core(StoreRules):
             return
         self._fire(request, event)
 
-    def _on_request_event(
-        self,
-        event: "events.LoadAdmitted | events.ComputeAdmitted | events.BlocksFilled"
-        " | events.BlocksDeferred | events.BoundaryOffered | events.Preempted"
-        " | events.RequestFinished",
-    ) -> None:
+    def _on_request_event(self, event: _RequestEvent) -> None:
         request = self.requests.get(event.request_id)
         if request is None:
             raise IllegalTransition(f"request {event.request_id}", "UNKNOWN", type(event).__name__)
         self._fire(request, event)
         self._drain(request)
 
-    def _on_cached_blocks(self, event: "events.ReuseNeared | events.LossFound") -> None:
+    def _on_cached_blocks(
+        self, event: "events.ReuseNeared | events.LossFound | events.StoreResumed"
+    ) -> None:
         # Keep the lease only if the event is legal.
         lease = TransferLease(
             self.next_id(),
@@ -307,6 +334,23 @@ class Core(StoreRules):
         )
         self._fire(lease, event)
         self.leases[lease.job_id] = lease
+
+    def _on_step_planned(self, _: events.StepPlanned) -> None:
+        self.refreshes.give_due(self.now_s)
+
+    def _on_store_resumed(self, event: events.StoreResumed) -> None:
+        if not self.postponed:
+            raise UsageError("no store is postponed")
+        if event.parts:
+            self._on_cached_blocks(event)
+        self.postponed[0].parts = event.rest
+        if not event.rest:
+            self._end_postponed()
+
+    def _end_postponed(self) -> None:
+        request = self.postponed.popleft().request
+        request.postponed_stores -= 1
+        self._drain(request)
 
     def _on_lease_sent(
         self, event: "events.LeaseSent | events.LoadPromised | events.StoreWithdrawn"
@@ -391,7 +435,7 @@ class Core(StoreRules):
             self._fire(request, _LOAD_FAILED)
 
     def _drain(self, request: RequestContext) -> None:
-        if request.state is _STORING and not request.open_leases:
+        if request.state is _STORING and not request.open_leases and not request.postponed_stores:
             self._fire(request, _LEASES_DRAINED)
             self.deadlines.set(request, math.inf)
 
@@ -404,5 +448,8 @@ class Core(StoreRules):
         self.counters.declined_stale_epoch += len(self.filling)
         self.filling.clear()
         self.quarantine.clear()
+        self.refreshes.end_epoch()
+        while self.postponed:
+            self._end_postponed()
         for request in self.requests.values():
             self._fire(request, event)

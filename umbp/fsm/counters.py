@@ -32,6 +32,11 @@ class CoreCounters:
     loads_not_attempted: int = 0
     loads_stalled: int = 0
     loads_arriving: int = 0
+    loads_in_step: int = 0
+    loads_head_start: int = 0
+    loads_shared: int = 0
+    admissions_put_off: int = 0
+    lookups_put_off: int = 0
     tokens_restored: int = 0
     stores_started: int = 0
     stores_settled: int = 0

@@ -10,9 +10,9 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 from umbp.errors import UsageError
-from umbp.fsm import commands, events
-from umbp.fsm.lease import LeaseKind, LeasePart, TransferLease
-from umbp.fsm.request import NOT_ADMITTED, RequestContext, RequestState
+from umbp.fsm import admission, commands, events
+from umbp.fsm.lease import LeaseKind, LeasePart, LoadMode, PostponedStore, TransferLease
+from umbp.fsm.request import NOT_ADMITTED, RequestContext, RequestState, Wait
 
 if TYPE_CHECKING:
     from umbp.fsm.core import Core
@@ -60,6 +60,7 @@ def _begin_question(core: "Core", request: RequestContext, event: events.LookupA
         request.planned_tokens = 0
     request.hit = None
     request.epoch = core.epoch
+    request.is_new = False
     request.source = event.source
     request.local_tokens = event.local_tokens
     request.store_end_tokens = event.store_end_tokens
@@ -94,6 +95,8 @@ def expire_lookup(core: "Core", request: RequestContext, _: events.LookupExpired
 def restart_lookup(core: "Core", request: RequestContext, _: events.EpochRaised) -> None:
     """Forgets a lookup from before a reset. The engine will ask again."""
     _drop_question(core, request)
+    if request.wait is Wait.OTHER_LOAD:
+        request.store_barred = True  # It has blocks from before the reset.
     request.hit = None
     request.epoch = core.epoch
 
@@ -107,16 +110,30 @@ def start_load(core: "Core", request: RequestContext, event: events.LoadAdmitted
             f"{request.local_tokens} to {found_tokens} were found"
         )
     lease = _open_lease(core, request, _LOAD, event)
-    lease.synchronous = event.synchronous
+    lease.synchronous, lease.pin = event.synchronous, request.pin
+    core.loads[lease.job_id] = lease
+    admission.leave_queue(core, request)
     request.load_job_id = lease.job_id
     request.hit = None
     request.planned_tokens = event.end_tokens
     _bar_if_tainted(core, request, event.begin_tokens)
     core.counters.loads_started += 1
-    core.emit(commands.StartLoad(lease))
+    core.counters.loads_in_step += lease.pin is not None
+    if event.missing_blocks is not None and lease.mode is LoadMode.BETWEEN_STEPS:
+        admission.reserve(core, request, lease, event.missing_blocks)
+    if event.may_overlap and request.is_parked:
+        core.emit(commands.PinObjects(request, LoadMode.HEAD_START))
+    else:
+        core.emit(commands.StartLoad(lease))
     if event.synchronous:
         core.sync_loads += 1
         core.note_filling(request)
+
+
+def refuse_load(core: "Core", request: RequestContext, event: events.LoadRefused) -> None:
+    """Lets the engine compute the request once the workers have reported a failure."""
+    give_up_load(core, request, event)
+    request.is_parked = True
 
 
 def _open_lease(
@@ -173,7 +190,7 @@ def start_compute(core: "Core", request: RequestContext, event: events.ComputeAd
     if request.state is not _RUNNING:
         # In state RUNNING, these tokens come from the request's own load.
         _bar_if_tainted(core, request, event.computed_tokens)
-        _refresh(core, request, has_ended=False)
+        _refresh_started(core, request)
     core.note_filling(request)
 
 
@@ -188,14 +205,16 @@ def reject_kv(core: "Core", request: RequestContext, event: events.KvRejected) -
         core.note_filling(request)
 
 
-def _refresh(core: "Core", request: RequestContext, *, has_ended: bool) -> None:
+def _refresh_started(core: "Core", request: RequestContext) -> None:
+    core.refreshes.release(request)
     if core.limits.refreshes and request.epoch == core.epoch:
-        core.emit(commands.RefreshPrefix(request, has_ended))
+        core.refreshes.refresh(request, commands.Occasion.STARTED, core.now_s)
 
 
 def refresh_ended(core: "Core", request: RequestContext, _: events.LeasesDrained) -> None:
     """Refreshes the whole prefix, now that the pool has all its blocks."""
-    _refresh(core, request, has_ended=True)
+    if core.limits.refreshes and request.epoch == core.epoch:
+        core.emit(commands.RefreshPrefix(request, commands.Occasion.ENDED))
 
 
 def _bar_if_tainted(core: "Core", request: RequestContext, local_tokens: int) -> None:
@@ -214,7 +233,8 @@ def start_store(core: "Core", request: RequestContext, event: events.BlocksFille
 
 
 def _check_span(
-    request: RequestContext, event: "events.BlocksFilled | events.BlocksDeferred"
+    request: RequestContext,
+    event: "events.BlocksFilled | events.BlocksDeferred | events.StorePostponed",
 ) -> None:
     """Refuses tokens that do not directly follow the tokens that are stored already."""
     begin, end = event.begin_tokens, event.end_tokens
@@ -238,6 +258,32 @@ def store_boundary(core: "Core", request: RequestContext, event: events.Boundary
     _start_store(core, _open_lease(core, request, _STORE, event))
 
 
+def postpone_store(core: "Core", request: RequestContext, event: events.StorePostponed) -> None:
+    """Keeps a list of the blocks, to store them when there is room."""
+    count = _count_blocks(event.parts, request)
+    if event.begin_tokens != event.end_tokens:
+        _check_span(request, event)
+        request.planned_tokens = event.end_tokens
+        core.note_filling(request)
+    request.postponed_stores += 1
+    core.postponed.append(
+        PostponedStore(request, event.begin_tokens, event.end_tokens, event.parts, count)
+    )
+
+
+def resume_store(core: "Core", lease: TransferLease, event: events.StoreResumed) -> None:
+    """Pins blocks whose store was postponed, and stores their KV."""
+    lease.block_count = _count_blocks(event.parts, lease)
+    store = core.postponed[0]
+    lease.request, lease.generation = store.request, store.request.generation
+    store.request.open_leases += 1
+    store.blocks_left -= lease.block_count
+    # The tokens count as stored with the last of their blocks.
+    lease.begin_tokens = store.begin_tokens
+    lease.end_tokens = store.begin_tokens if store.blocks_left else store.end_tokens
+    _start_store(core, lease)
+
+
 def finish_load(core: "Core", request: RequestContext, event: events.LoadSettled) -> None:
     """Lets the engine compute the tokens after the restored ones."""
     request.open_leases -= 1
@@ -248,7 +294,8 @@ def run_ahead(core: "Core", request: RequestContext, _: Any) -> None:
     """Lets the engine plan the request's next step while the last bytes of its load arrive."""
     request.load_job_id = None
     core.note_filling(request)
-    _refresh(core, request, has_ended=False)
+    request.wait = Wait.ROOM if request.is_parked else None
+    _refresh_started(core, request)
 
 
 def fail_load(core: "Core", request: RequestContext, event: events.LoadFailed) -> None:
@@ -263,6 +310,7 @@ def give_up_load(_core: "Core", request: RequestContext, _: Any) -> None:
     request.load_barred = True
     request.planned_tokens = 0
     request.hit = None
+    request.wait = Wait.TURN
 
 
 def fail_sync_load(_core: "Core", request: RequestContext, _: events.SyncLoadFailed) -> None:
@@ -275,6 +323,8 @@ def fail_sync_load(_core: "Core", request: RequestContext, _: events.SyncLoadFai
 def preempt(core: "Core", request: RequestContext, _: Any) -> None:
     """Ends the current life of a request. Open transfers continue."""
     request.load_job_id = None
+    request.wait = Wait.TURN
+    core.refreshes.enqueue(request)
     core.filling.pop(request.request_id, None)
     core.counters.preemptions += 1
 
@@ -287,6 +337,10 @@ def close_lease(_core: "Core", request: RequestContext, _: events.LeaseClosed) -
 def finish_request(core: "Core", request: RequestContext, _: Any) -> None:
     """Drops the request. Open transfers keep its context alive."""
     _drop_question(core, request)
+    if request.load is not None:
+        request.load.is_orphan = True
+    admission.leave_queue(core, request)
+    core.refreshes.release(request)
     core.filling.pop(request.request_id, None)
     del core.requests[request.request_id]
 
@@ -372,7 +426,7 @@ def settle_lease(core: "Core", lease: TransferLease, _: events.AllRanksSucceeded
     else:
         core.counters.stores_settled += 1
         core.counters.tokens_stored += tokens
-        if lease.request is None and not lease.is_refill:
+        if lease.is_deferred:
             core.counters.lazy_blocks_stored += lease.block_count
 
 
@@ -392,6 +446,10 @@ def release_lease(core: "Core", lease: TransferLease, _: events.LeaseReleased) -
     vLLM was told that the load had succeeded. These blocks have wrong KV. To keep wrong KV out of
     the pool, all current requests stop storing.
     """
+    if core.store_waits and lease.is_deferred:
+        core.store_waits = 0
+    core.loads.pop(lease.job_id, None)
+    core.refreshes.moved_blocks += lease.block_count
     if lease.pinned:
         core.pinned_blocks -= lease.block_count
         core.emit(commands.ReleasePins(lease))

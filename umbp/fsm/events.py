@@ -11,6 +11,78 @@ from umbp.fsm.values import value
 
 
 @value(eq=False)
+class RequestArrived:
+    """A request has entered the engine's queue. See ``RequestContext`` for the fields."""
+
+    request_id: str
+    source: Any
+    adapter: Any = None
+
+
+@value(eq=False)
+class AdmissionAsked:
+    """The engine has reached a request in its queue. The core answers with a ``Verdict``.
+
+    Attributes:
+        local_tokens: Tokens in the engine's own cache.
+        needed_blocks: At most this many free blocks let the request start.
+        skipped: How many requests the engine has passed over in this step.
+        is_behind: One of them may not be passed.
+        lacks_adapter: The engine has searched its cache with hashes that lack the LoRA adapter.
+        hits_open_load: It could read blocks in that cache before a load has filled them.
+        shared_job_id: A load in ``Core.parked_loads`` that brings much of its hit, or 0.
+        unstored_depth: How far its blocks reach into the free ones, if some are not stored yet.
+        is_synchronous: The engine is set to load before the forward pass.
+        hides_in_step: Its load would take no longer than the step.
+    """
+
+    request_id: str
+    local_tokens: int
+    free_blocks: int
+    needed_blocks: int = 0
+    skipped: int = 0
+    is_behind: bool = False
+    lacks_adapter: bool = False
+    hits_open_load: bool = False
+    shared_job_id: int = 0
+    unstored_depth: int = 0
+    is_synchronous: bool = False
+    hides_in_step: bool = False
+
+
+@value(eq=False)
+class ObjectsPinned:
+    """The answer to ``PinObjects``. ``pin_id`` is 0 if a rank has not pinned them."""
+
+    request_id: str
+    pin_id: int = 0
+    copy_s: float = 0.0
+    hide_s: float = 0.0
+
+
+@value(eq=False)
+class BlocksGranted:
+    """The engine has given blocks to a request, and not for a load of umbp.
+
+    ``ComputeAdmitted`` or ``OtherLoadAdmitted`` follows when the engine has planned the step.
+    """
+
+    request_id: str
+
+
+@value(eq=False)
+class OtherLoadAdmitted:
+    """The request waits with its blocks for a load of another connector."""
+
+    request_id: str
+
+
+@value(eq=False)
+class StepPlanned:
+    """The engine has planned a step. The core needs to know only if ``Refreshes.are_due``."""
+
+
+@value(eq=False)
 class LookupAsked:
     """The engine asks how much of a request is stored.
 
@@ -45,13 +117,20 @@ class LookupAnswered:
 
 @value(eq=False)
 class LoadAdmitted:
-    """The engine has allocated blocks for a load. The next step waits for ``synchronous`` loads."""
+    """The engine has allocated blocks for a load. The next step waits for ``synchronous`` loads.
+
+    Attributes:
+        missing_blocks: How many more blocks the request needs to start. None: reserve nothing.
+        may_overlap: The ranks can overlap a load with computing.
+    """
 
     request_id: str
     begin_tokens: int
     end_tokens: int
     parts: tuple[LeasePart, ...]
     synchronous: bool
+    missing_blocks: int | None = None
+    may_overlap: bool = False
 
 
 @value(eq=False)
@@ -127,6 +206,30 @@ class BoundaryOffered:
     begin_tokens: int
     end_tokens: int
     parts: tuple[LeasePart, ...]
+
+
+@value(eq=False)
+class StorePostponed:
+    """Like ``BlocksFilled`` or ``BoundaryOffered``, for blocks that a limit keeps from a store.
+
+    The request may give them back before there is room. Call ``Core.may_postpone`` first.
+    """
+
+    request_id: str
+    begin_tokens: int
+    end_tokens: int
+    parts: tuple[LeasePart, ...]
+
+
+@value(eq=False)
+class StoreResumed:
+    """The engine's own cache still has these blocks of the first store in ``Core.postponed``.
+
+    ``parts`` has at most ``Core.store_room`` blocks, and ``rest`` has those that wait on.
+    """
+
+    parts: tuple[LeasePart, ...]
+    rest: tuple[LeasePart, ...]
 
 
 @value(eq=False)
@@ -310,7 +413,13 @@ class LeaseReleased:
 
 
 Event: TypeAlias = (
-    LookupAsked
+    RequestArrived
+    | AdmissionAsked
+    | ObjectsPinned
+    | BlocksGranted
+    | OtherLoadAdmitted
+    | StepPlanned
+    | LookupAsked
     | LookupAnswered
     | LoadAdmitted
     | ComputeAdmitted
@@ -319,6 +428,8 @@ Event: TypeAlias = (
     | BlocksFilled
     | BlocksDeferred
     | BoundaryOffered
+    | StorePostponed
+    | StoreResumed
     | ReuseNeared
     | LossFound
     | Preempted

@@ -9,7 +9,7 @@ from typing import Any
 import attrs
 
 from umbp.fsm.deadlines import Timed
-from umbp.fsm.request import RequestContext
+from umbp.fsm.request import ObjectPin, RequestContext
 from umbp.fsm.values import value
 
 
@@ -41,6 +41,19 @@ class LeaseKind(enum.Enum):
     __hash__ = object.__hash__
 
 
+class LoadMode(enum.Enum):
+    """When a load runs, and what waits for it."""
+
+    SYNC = "sync"
+    """The forward pass waits for all of it, and is repeated if it fails."""
+    BETWEEN_STEPS = "between_steps"
+    """Its request waits for all of it, while others run."""
+    HEAD_START = "head_start"
+    """Its request waits until the rest can hide behind a step."""
+    IN_STEP = "in_step"
+    """Its request runs at once, and each layer waits for its own KV."""
+
+
 @value(eq=False)
 class LeasePart:
     """The blocks of one KV cache group in a transfer, and the hash of each block."""
@@ -49,6 +62,17 @@ class LeasePart:
     block_hashes: Sequence[bytes]
     block_ids: Sequence[int]
     parent_hash: bytes | None = None  # Of the block that the first one is useless without.
+
+
+@attrs.define(eq=False)
+class PostponedStore:
+    """Blocks that a limit has kept from being stored. Nothing pins them, so some may be lost."""
+
+    request: RequestContext
+    begin_tokens: int
+    end_tokens: int
+    parts: tuple[LeasePart, ...]
+    blocks_left: int
 
 
 @attrs.define(eq=False, weakref_slot=False)
@@ -71,6 +95,8 @@ class TransferLease(Timed):
         state: Only ``Core`` writes it.
         is_refill: The lease stores blocks again that the pool has lost.
         refill_source: The engine's request object whose prefix a refill stores.
+        pin: The pin of its objects, if it is a load that overlaps with computing.
+        is_orphan: Its request ended while it was parked for this load.
     """
 
     job_id: int
@@ -95,6 +121,19 @@ class TransferLease(Timed):
     wake_s: float = math.inf
     is_refill: bool = False
     refill_source: Any = None
+    pin: ObjectPin | None = None
+    is_orphan: bool = False
+
+    @property
+    def mode(self) -> LoadMode:
+        if self.pin is not None:
+            return LoadMode.IN_STEP if self.pin.in_step else LoadMode.HEAD_START
+        return LoadMode.SYNC if self.synchronous else LoadMode.BETWEEN_STEPS
+
+    @property
+    def is_deferred(self) -> bool:
+        """Whether it stores free blocks that the engine is about to reuse."""
+        return self.request is None and not self.is_refill
 
     @property
     def is_open(self) -> bool:

@@ -30,6 +30,9 @@ class CoreLimits:
         pinned_blocks_max: No store begins if more blocks than this would be pinned.
         lazy_blocks_max: Like ``pinned_blocks_max``, but for deferred stores. 0: no lazy offload.
         refreshes: Whether the core gives the command ``RefreshPrefix``.
+        refresh_blocks: A running request is refreshed when transfers have moved this many blocks.
+        refresh_s: It is also refreshed after this time, because other engines may fill the pool.
+        store_wait_s: How long a request waits for the store of blocks that it would overwrite.
     """
 
     hash_tokens: int = attrs.field(validator=_positive)
@@ -44,3 +47,6 @@ class CoreLimits:
     pinned_blocks_max: int = attrs.field(default=1 << 40, validator=_positive)
     lazy_blocks_max: int = attrs.field(default=0, validator=attrs.validators.ge(0))
     refreshes: bool = False
+    refresh_blocks: int = attrs.field(default=1 << 40, validator=_positive)
+    refresh_s: float = attrs.field(default=30.0, validator=_positive)
+    store_wait_s: float = attrs.field(default=1.0, validator=_positive)

@@ -3,11 +3,15 @@
 
 import enum
 import math
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import attrs
 
 from umbp.fsm.deadlines import Timed
+from umbp.fsm.values import value
+
+if TYPE_CHECKING:
+    from umbp.fsm.lease import TransferLease
 
 
 class RequestState(enum.Enum):
@@ -38,6 +42,34 @@ NOT_ADMITTED: Final = (RequestState.QUEUED, RequestState.ASKING, RequestState.AN
 """The states of a request that waits in the engine's queue."""
 
 
+class Wait(enum.Enum):
+    """Why a request does not compute yet. ``umbp.fsm.waits`` says what ends each wait."""
+
+    TURN = "turn"
+    ADAPTER = "adapter"
+    GPU_HIT = "gpu_hit"
+    LOOKUP = "lookup"
+    LOOKUP_LIMIT = "lookup_limit"
+    SHARED_LOAD = "shared_load"
+    RESERVED = "reserved"
+    STORE = "store"
+    ROOM = "room"
+    LOAD = "load"
+    OTHER_LOAD = "other_load"
+
+    __hash__ = object.__hash__
+
+
+@value
+class ObjectPin:
+    """Every rank has pinned the objects of a load, so the load can overlap with computing."""
+
+    pin_id: int
+    copy_s: float  # How long it should take.
+    hide_s: float  # Its request may run when this much is left.
+    in_step: bool  # Its request runs in the step that starts it.
+
+
 @attrs.define(eq=False, weakref_slot=False)
 class RequestContext(Timed):
     """Everything that the core knows about one request.
@@ -53,7 +85,7 @@ class RequestContext(Timed):
         question_id: Id of the open lookup. None unless the state is ``ASKING``.
         hit_end_tokens: Where the hit ends. Valid in state ``ANSWERED``.
         hit: What the lookup found. The core does not read it.
-        load_begin_tokens: Where a load of that hit begins. The connector writes it.
+        load_begin_tokens: Where the engine's own hit ended when the core last let it go on.
         answered_s: When the lookup ended.
         load_job_id: Job id of the load that this life waits for.
         load_barred: A load failed, so this request is not looked up again.
@@ -61,6 +93,19 @@ class RequestContext(Timed):
         planned_tokens: Where the next store of this life begins.
         store_end_tokens: umbp may store only the tokens before this position.
         open_leases: Number of open transfers of this request, including those of earlier lives.
+        postponed_stores: How many of ``Core.postponed`` are this request's.
+        wait: Why the request does not compute. None while it does, and after its end.
+        wait_deadline_s: When that wait is overdue.
+        is_new: The request has had no lookup yet.
+        adapter: The reading of its LoRA adapter. The core does not look at it.
+        keeps_place: No later request may pass it.
+        is_parked: The engine keeps it ahead of its queue, because it got blocks for a load.
+        load: The load for which it is parked, also after that has ended.
+        reserved_blocks: The free blocks that it needs to start after that load.
+        joined: Another request's load that it has waited for.
+        joined_tokens: Tokens in the engine's own cache when that wait began.
+        pin: The pin of the load inside the step that the engine was last offered.
+        offered_free_blocks: The most blocks that were free when the engine took no offer.
     """
 
     request_id: str
@@ -82,6 +127,19 @@ class RequestContext(Timed):
     planned_tokens: int = 0
     store_end_tokens: int = 0
     open_leases: int = 0
+    postponed_stores: int = 0
+    wait: Wait | None = Wait.TURN
+    wait_deadline_s: float = math.inf
+    is_new: bool = False
+    adapter: Any = None
+    keeps_place: bool = False
+    is_parked: bool = False
+    load: "TransferLease | None" = None
+    reserved_blocks: int = 0
+    joined: "TransferLease | None" = None
+    joined_tokens: int = 0
+    pin: ObjectPin | None = None
+    offered_free_blocks: int = -1
 
     @property
     def is_admitted(self) -> bool:

@@ -2,14 +2,18 @@
 """Decides which tokens may be stored now. These rules change no request and no lease."""
 
 import math
+from collections import deque
 from typing import Final
 
 from umbp.fsm.counters import CoreCounters, Decline
-from umbp.fsm.lease import TransferLease
+from umbp.fsm.lease import PostponedStore, TransferLease
 from umbp.fsm.limits import CoreLimits
 from umbp.fsm.request import RequestContext, RequestState
 
 _RUNNING: Final = RequestState.RUNNING
+
+POSTPONED_MAX: Final = 256
+"""Bounds the ended requests that the core keeps while stores hang."""
 
 
 class StoreRules:
@@ -18,6 +22,7 @@ class StoreRules:
     limits: CoreLimits
     epoch: int
     leases: dict[int, TransferLease]
+    postponed: deque[PostponedStore]
     counters: CoreCounters
     pinned_blocks: int
     sync_loads: int
@@ -103,10 +108,20 @@ class StoreRules:
 
     def refill_room(self) -> int:
         """Returns how many blocks that the pool has lost may be stored now."""
+        return 0 if self.local_cache_tainted else self.store_room()
+
+    def store_room(self) -> int:
+        """Returns how many blocks a store may pin now."""
         most = self.limits.pinned_blocks_max
-        if self.local_cache_tainted or self._decline(1, most) is not None:
-            return 0
-        return most - self.pinned_blocks
+        return most - self.pinned_blocks if self._decline(1, most) is None else 0
+
+    def may_postpone(self, request: RequestContext) -> bool:
+        """Returns whether blocks of a request that a limit keeps from a store may wait for room."""
+        return (
+            len(self.postponed) < POSTPONED_MAX
+            and not self.local_cache_tainted
+            and self.decline_boundary(request, 0) != "declined_boundary"
+        )
 
     def may_store_again(self, request: RequestContext) -> bool:
         """Returns whether all of a request's first ``planned_tokens`` may get a deferred store."""

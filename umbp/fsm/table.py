@@ -21,10 +21,11 @@ A request waits for at most one load, and may have any number of stores.
   open.
 * A load whose objects every rank has pinned may count as reported from the start
   (``LoadPromised``). Its request runs in the step that starts the load.
-* A request that has ended is ``FINISHED`` once no lease of any of its lives is open.
+* A request that has ended is ``FINISHED`` once no lease of any of its lives is open, and none of
+  its stores is postponed.
 * A deferred store (``BlocksDeferred``) begins when the engine is about to reuse the blocks
   (``ReuseNeared``). Its lease belongs to no request.
-* The core refreshes a request's prefix when a life begins to compute, and when the request is
+* The core refreshes a request's prefix while it waits, while it runs, and when it is
   ``FINISHED``. If the pool has lost blocks of it (``LossFound``), a lease without a request stores
   them again.
 
@@ -40,7 +41,7 @@ row raises ``IllegalTransition`` and changes nothing.
 Each state has a deadline, except final states and states that the core leaves at once. When the
 deadline has passed, the core creates an event. For example, a lookup without an answer becomes a
 miss, and the core asks the workers to cancel a late transfer. Every row restarts the deadline,
-except rows with ``STAY``.
+except rows with ``STAY``. A parked request is not forgotten, because its reserve must last.
 
 **Invariants**
 
@@ -57,7 +58,7 @@ from typing import Any, Final
 
 import attrs
 
-from umbp.fsm import effects, events
+from umbp.fsm import admission, effects, events
 from umbp.fsm.lease import LeaseState
 from umbp.fsm.request import NOT_ADMITTED, RequestState
 
@@ -87,6 +88,13 @@ _P = RequestState
 _ALIVE: Final = (*NOT_ADMITTED, _P.LOADING, _P.RUNNING, _P.PREEMPTED)
 
 REQUEST_TABLE: Final = (
+    # Waiting. These rows change ``RequestContext.wait``, whose table is in ``waits``.
+    Row(events.RequestArrived, (_P.QUEUED,), _P.QUEUED, admission.enqueue),
+    Row(events.AdmissionAsked, (*NOT_ADMITTED, _P.PREEMPTED), STAY, admission.decide),
+    Row(events.ObjectsPinned, (_P.ANSWERED,), STAY, admission.promise_load),
+    Row(events.ObjectsPinned, (_P.LOADING,), STAY, admission.start_ahead),
+    Row(events.BlocksGranted, (*NOT_ADMITTED, _P.RUNNING), STAY, admission.leave_queue),
+    Row(events.OtherLoadAdmitted, (_P.ANSWERED,), STAY, admission.park),
     # Looking up. The engine may ask again, because its own hit changes while the request waits. If
     # it asks about an admitted request, it has preempted that request.
     Row(events.LookupAsked, _ALIVE, _P.ASKING, effects.ask_lookup),
@@ -96,7 +104,7 @@ REQUEST_TABLE: Final = (
     # Admitted by the engine, with or without a load.
     Row(events.LoadAdmitted, (_P.ANSWERED,), _P.LOADING, effects.start_load),
     Row(events.ComputeAdmitted, (*NOT_ADMITTED, _P.RUNNING), _P.RUNNING, effects.start_compute),
-    Row(events.LoadRefused, (_P.ANSWERED,), _P.QUEUED, effects.give_up_load),
+    Row(events.LoadRefused, (_P.ANSWERED,), _P.QUEUED, effects.refuse_load),
     # Loading.
     Row(events.LoadSettled, (_P.LOADING,), _P.RUNNING, effects.finish_load),
     Row(events.LoadFailed, (_P.LOADING,), _P.QUEUED, effects.fail_load),
@@ -109,6 +117,7 @@ REQUEST_TABLE: Final = (
     Row(events.BlocksFilled, (_P.RUNNING,), _P.RUNNING, effects.start_store),
     Row(events.BlocksDeferred, (_P.RUNNING,), _P.RUNNING, effects.defer_store),
     Row(events.BoundaryOffered, (_P.RUNNING,), _P.RUNNING, effects.store_boundary),
+    Row(events.StorePostponed, (_P.RUNNING,), _P.RUNNING, effects.postpone_store),
     Row(events.KvRejected, (_P.LOADING, _P.RUNNING), STAY, effects.reject_kv),
     Row(events.Preempted, (_P.LOADING, _P.RUNNING), _P.PREEMPTED, effects.preempt),
     # The end.
@@ -127,9 +136,10 @@ _L = LeaseState
 _SENT: Final = (_L.IN_FLIGHT, _L.STALLED)
 
 LEASE_TABLE: Final = (
-    # The rows above open the leases of requests. These two open a lease without a request.
+    # The rows above open the leases of requests. These open one for blocks in the cache.
     Row(events.ReuseNeared, (_L.SUBMITTED,), _L.SUBMITTED, effects.store_free_blocks),
     Row(events.LossFound, (_L.SUBMITTED,), _L.SUBMITTED, effects.refill),
+    Row(events.StoreResumed, (_L.SUBMITTED,), _L.SUBMITTED, effects.resume_store),
     Row(events.LeaseSent, (_L.SUBMITTED,), _L.IN_FLIGHT),
     Row(events.StoreWithdrawn, (_L.SUBMITTED,), _L.FAILED, effects.withdraw_store),
     Row(events.LoadPromised, (_L.SUBMITTED,), _L.IN_FLIGHT, effects.hold_promised),

@@ -12,11 +12,17 @@ from typing import Any, Final, get_args
 import attrs
 
 from umbp.fsm import (
+    AdmissionAsked,
     Command,
+    Compute,
+    Delay,
     DropLookup,
     Event,
     LeasePart,
+    Load,
     LookupSkipped,
+    Occasion,
+    PinObjects,
     RefreshPrefix,
     StartLookup,
 )
@@ -26,7 +32,8 @@ EVENTS: Final[Mapping[str, Callable[..., Event]]] = {
     kind.__name__: kind
     for kind in (*get_args(Event), LookupSkipped)
 }
-_OPAQUE: Final = ("source", "hit")
+_OPAQUE: Final = ("source", "hit", "adapter")
+_PARTS: Final = ("parts", "rest")
 
 
 def encode_event(event: Event) -> dict[str, Any]:
@@ -34,11 +41,11 @@ def encode_event(event: Event) -> dict[str, Any]:
     line: dict[str, Any] = {"event": type(event).__name__}
     for field in attrs.fields(type(event)):
         value = getattr(event, field.name)
-        if field.name == "parts":
+        if field.name in _PARTS:
             value = [[part.group_index, _ranges(part.block_ids)] for part in value]
         elif field.name == "failed_hashes":
             value = [hash_.hex() for hash_ in value]
-        elif field.name in _OPAQUE:
+        elif field.name in _OPAQUE or (type(event) is AdmissionAsked and value == field.default):
             continue
         line[field.name] = value
     return line
@@ -49,8 +56,8 @@ def decode_event(line: Mapping[str, Any]) -> Event:
     kind = EVENTS[line["event"]]
     known = attrs.fields_dict(kind)  # type: ignore[arg-type]
     fields = {name: value for name, value in line.items() if name in known}
-    if "parts" in fields:
-        fields["parts"] = tuple(_part(group, ranges) for group, ranges in fields["parts"])
+    for name in fields.keys() & _PARTS:
+        fields[name] = tuple(_part(group, ranges) for group, ranges in fields[name])
     if "failed_hashes" in fields:
         fields["failed_hashes"] = tuple(map(bytes.fromhex, fields["failed_hashes"]))
     for name in _OPAQUE:
@@ -72,8 +79,13 @@ def encode_command(command: Command) -> dict[str, Any]:
             }
         case DropLookup(question_id=question_id):
             line["question_id"] = question_id
-        case RefreshPrefix(request=request, has_ended=has_ended):
-            line |= {"request_id": request.request_id, "has_ended": has_ended}
+        case RefreshPrefix(occasion=Occasion.STARTED | Occasion.ENDED):
+            # As in format 2, which has no other occasions.
+            line |= {"request_id": command.request.request_id, "has_ended": command.has_ended}
+        case RefreshPrefix() | Delay() | Compute() | Load() | PinObjects():
+            fields = attrs.asdict(command, recurse=False)
+            line["request_id"] = fields.pop("request").request_id
+            line |= {name: getattr(value, "value", value) for name, value in fields.items()}
         case _:
             lease = command.lease
             line |= {

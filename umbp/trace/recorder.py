@@ -17,7 +17,7 @@ from typing import Any, Final, TypeAlias
 import attrs
 
 import umbp
-from umbp.fsm import Command, Core, CoreLimits, Event
+from umbp.fsm import AdmissionAsked, Command, Core, CoreLimits, Event
 from umbp.trace.codec import encode_command, encode_event
 
 logger = logging.getLogger(__name__)
@@ -119,9 +119,10 @@ class ObservedCore(Core):
         file = self._file
         if file is None:
             return super().step(event, now_s)
-        if file.wants_restart and not self.requests and not self.leases:
+        if file.wants_restart and not (self.requests or self.leases or self.postponed):
             self._begin(file)
         line = {"now_s": now_s, **encode_event(event)}
+        before = self._asked_about(event)
         self._is_inside = True
         try:
             out = super().step(event, now_s)
@@ -130,8 +131,16 @@ class ObservedCore(Core):
             raise
         finally:
             self._is_inside = False
-        file.add(line | {"commands": [encode_command(command) for command in out]})
+        # The engine asks about a waiting request in every step, which would fill the trace.
+        if before is None or before != self._asked_about(event):
+            file.add(line | {"commands": [encode_command(command) for command in out]})
         return out
+
+    def _asked_about(self, event: Event) -> tuple[Any, ...] | None:
+        """Returns all that ``AdmissionAsked`` can change, or None for any other event."""
+        if isinstance(event, AdmissionAsked) and event.request_id in self.requests:
+            return self.store_waits, attrs.astuple(self.requests[event.request_id], recurse=False)
+        return None
 
     def tick(self, now_s: float) -> list[Command]:
         self._has_fired = False

@@ -20,6 +20,7 @@ class Transition:
     """One transition of a request or transfer, from state ``source`` to state ``target``.
 
     Only a transfer has ``job_id`` and ``kind``. Its ``request_id`` is empty if it has no request.
+    ``wait`` is why a request waits afterwards.
     """
 
     request_id: str
@@ -29,6 +30,7 @@ class Transition:
     event: str
     source: str
     target: str
+    wait: str = ""
 
 
 @attrs.frozen
@@ -45,6 +47,7 @@ class Played:
 def play(lines: Iterable[str], where: str) -> Iterator[Played]:
     """Replays a trace, and yields each line. ``where`` is the trace's name in error messages."""
     transitions: list[Transition] = []
+    has_waits = False  # Before format 3, traces lack the events that change a wait.
 
     def note(subject: Any, event: Any, source: Any, _: float) -> None:
         is_lease = isinstance(subject, TransferLease)
@@ -57,6 +60,7 @@ def play(lines: Iterable[str], where: str) -> Iterator[Played]:
                 type(event).__name__,
                 source.name,
                 subject.state.name,
+                subject.wait.value if has_waits and not is_lease and subject.wait else "",
             )
         )
 
@@ -68,6 +72,7 @@ def play(lines: Iterable[str], where: str) -> Iterator[Played]:
                 core = _new_core(line, note)
                 continue
             transitions.clear()
+            has_waits |= line["event"] == "RequestArrived"
             difference = _give(core, line)
             now_s = float(line["now_s"])
         except (ValueError, KeyError, TypeError) as error:

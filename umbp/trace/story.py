@@ -6,7 +6,7 @@ from typing import Any, Final
 
 from umbp.trace.replay import Played, Transition
 
-_HIDDEN: Final = ("event", "request_id", "now_s", "commands", "error", "parts", "source")
+_HIDDEN: Final = ("event", "request_id", "now_s", "commands", "error", "parts", "rest", "source")
 
 
 def tell(played: Iterable[Played], request_id: str) -> Iterator[str]:
@@ -18,7 +18,8 @@ def tell(played: Iterable[Played], request_id: str) -> Iterator[str]:
     for one in played:
         begin_s = one.now_s if begin_s is None else begin_s
         moved = [move for move in one.transitions if move.request_id == request_id]
-        if not moved and one.line.get("request_id") != request_id:
+        named = (one.line, *one.line.get("commands", ()))
+        if not moved and all(part.get("request_id") != request_id for part in named):
             continue
         yield f"{one.now_s - begin_s:10.4f} s  {one.line['event']}{_facts(one.line)}"
         for move in moved:
@@ -41,6 +42,7 @@ def _facts(line: Mapping[str, Any], hidden: Iterable[str] = ()) -> str:
 
 def _describe(move: Transition) -> str:
     who = f"life {move.generation}" if move.job_id is None else f"{move.kind} {move.job_id}"
+    wait = f", wait: {move.wait}" if move.wait else ""
     if move.source == move.target:
-        return f"{who}: {move.event}, stays {move.target}"
-    return f"{who}: {move.event}, {move.source} to {move.target}"
+        return f"{who}: {move.event}, stays {move.target}{wait}"
+    return f"{who}: {move.event}, {move.source} to {move.target}{wait}"

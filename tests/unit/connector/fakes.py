@@ -52,6 +52,7 @@ class FakeBlock:
     block_id: int
     ref_cnt: int = 0
     is_null: bool = False
+    block_hash: bytes | None = None
 
 
 class FakePool:
@@ -62,6 +63,7 @@ class FakePool:
         self.blocks = [FakeBlock(index) for index in range(block_count)]
         self.blocks[0].is_null = True
         self.blocks[0].ref_cnt = 1
+        self.cached_block_hashes_by_block: dict[int, set[bytes]] = {}
         self.freed: list[int] = []
         self.cached: dict[bytes, list[int]] = {}
 

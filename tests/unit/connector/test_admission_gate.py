@@ -4,10 +4,10 @@
 from types import SimpleNamespace
 
 from umbp.connector.groups import Group, GroupRules
-from umbp.connector.scheduler.block_pool import AdmissionGate
+from umbp.connector.scheduler.facts import missing_blocks
 
 from .bench import Bench
-from .fakes import FakePool, FakeRequest
+from .fakes import FakeRequest, block_hash
 from .group_bench import full, make_manager, window
 
 
@@ -15,7 +15,9 @@ def two_requests(blocks: int) -> tuple[Bench, FakeRequest, FakeRequest]:
     """Both find two blocks stored, and have six blocks of prompt each."""
     bench = Bench(blocks=blocks + 1)
     bench.store_hashes(2)
-    return bench, FakeRequest.of("a", 95), FakeRequest.of("b", 95)
+    second = FakeRequest("b", 95, 95, [block_hash(100 + at) for at in range(5)])
+    bench.lookups.stored |= set(second.block_hashes[:2])
+    return bench, FakeRequest.of("a", 95), second
 
 
 def admit(bench: Bench, request: FakeRequest) -> list[int]:
@@ -46,23 +48,21 @@ def test_a_request_without_a_hit_waits_too() -> None:
     admit(bench, first)
     bench.lookups.stored.clear()
     assert bench.side.matched_tokens(second, 0) == (None, False)
+    bench.answer(bench.idle_step().loads[0].job_id)
     bench.side.admitted(first, (bench.pool.take(4),), 0)
     assert bench.side.matched_tokens(second, 0) == (0, False)
 
 
 def test_each_request_has_one_reservation() -> None:
-    pool = FakePool(4)
-    gate = AdmissionGate(SimpleNamespace(groups=(Group(0, 16, False, False, False),)), pool)
-    first, second, third = (FakeRequest.of(name, 31) for name in "abc")
-    gate.reserve(first, ([1],))
-    gate.reserve(first, ([1],))
-    gate.reserve(second, ([2],))
-    # Of three free blocks, the two that have loaded need one each, and the third needs two.
-    assert gate.must_wait(third)
-    assert not gate.must_wait(first)
-    gate.cancel("a")
-    gate.cancel("a")
-    assert not gate.must_wait(third)
+    bench, first, second = two_requests(12)
+    table = admit(bench, first)
+    admit(bench, second)
+    assert bench.core.reserved_blocks == 4 + 4
+    bench.answer(bench.idle_step().loads[0].job_id, succeeded=False)
+    bench.pool.free(table)
+    for _ in range(2):
+        assert bench.side.matched_tokens(first, 0) == (0, False)
+        assert bench.core.reserved_blocks == 4
 
 
 def test_no_request_waits_if_there_are_blocks_for_all() -> None:
@@ -85,6 +85,7 @@ def test_a_request_that_ends_or_fails_to_load_cancels_its_reservation() -> None:
         if end == "finish":
             bench.side.finished(first, (table,))
         else:
+            bench.idle_step()
             bench.answer(plan.job_id, succeeded=False)
             assert bench.side.matched_tokens(first, 0) == (0, False)
         bench.pool.free(table)
@@ -104,20 +105,9 @@ def test_state_goes_on_in_blocks_of_its_own() -> None:
         )
         for index in range(4)
     )
-    pool = FakePool(26)
-    gate = AdmissionGate(SimpleNamespace(groups=groups), pool)  # type: ignore[arg-type]
-    first, second, third = (FakeRequest.of(name, 360) for name in "abc")
-    assert not gate.must_wait(first)
-    pool.take(6)
-    gate.reserve(first, [[1, 2, 3], [0, 0, 4], [0, 0, 5], [0, 0, 6]])
-    # 19 blocks are free: the first takes six more, the second twelve.
-    assert not gate.must_wait(second)
-    pool.take(6)
-    gate.reserve(second, [[7, 8, 9], [0, 0, 10], [0, 0, 11], [0, 0, 12]])
-    assert gate.must_wait(third)
-    gate.cancel("a")
-    gate.cancel("b")
-    assert not gate.must_wait(third)
+    rules, request = SimpleNamespace(groups=groups), FakeRequest.of("a", 360)
+    assert missing_blocks(rules, request) == 12
+    assert missing_blocks(rules, request, [[1, 2, 3], [0, 0, 4], [0, 0, 5], [0, 0, 6]]) == 6
 
 
 def test_a_window_takes_no_blocks_for_tokens_that_have_left_it() -> None:
@@ -125,27 +115,25 @@ def test_a_window_takes_no_blocks_for_tokens_that_have_left_it() -> None:
     layers = [full(), *[window(1024)] * 5]
     limits = {"max_model_len": 65_536, "max_in_flight_tokens": 8_192}
     rules = GroupRules(make_manager(*layers, block=16, unit=16, **limits))
-    gate = AdmissionGate(rules, FakePool(1))
     request = FakeRequest.of("a", 64_000)
-    gate.reserve(request, [[]] * 6)
+    missing = missing_blocks(rules, request, [[]] * 6)
     in_window = (1_023 + 8_192 + 15) // 16 + 1
-    assert gate.reserved_blocks == 4_001 + 5 * in_window
+    assert missing == 4_001 + 5 * in_window
     # It has loaded half of the prompt. The windows hold their last 64 blocks, after null blocks.
-    gate.reserve(request, [[1] * 2_000, *[[0] * 1_936 + [1] * 64] * 5])
-    assert gate.reserved_blocks == 2_001 + 5 * (in_window - 64)
+    missing = missing_blocks(rules, request, [[1] * 2_000, *[[0] * 1_936 + [1] * 64] * 5])
+    assert missing == 2_001 + 5 * (in_window - 64)
     # Little is missing at the end of a prompt, whatever a window may hold.
-    gate.reserve(request, [[1] * 4_000, *[[0] * 3_936 + [1] * 64] * 5])
-    assert gate.reserved_blocks == 6
+    missing = missing_blocks(rules, request, [[1] * 4_000, *[[0] * 3_936 + [1] * 64] * 5])
+    assert missing == 6
 
 
-def test_a_reservation_outlasts_a_request_that_the_core_has_forgotten() -> None:
+def test_a_reservation_outlasts_the_time_after_which_the_core_forgets_a_request() -> None:
     for end in ("finish", "start"):
         bench, first, second = two_requests(9)
         table = admit(bench, first)
         bench.answer(bench.idle_step().loads[0].job_id)
         bench.now_s = 1e6
         bench.idle_step()
-        assert bench.core.requests == {}
         assert bench.side.matched_tokens(second, 0) == (None, False)
         if end == "finish":
             bench.side.finished(first, (table,))

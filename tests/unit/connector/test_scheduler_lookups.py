@@ -166,7 +166,7 @@ def test_a_long_queue_asks_by_and_by_and_misses_nothing() -> None:
     for request in queue:
         assert bench.side.matched_tokens(request, 0) == (None, False)
     assert len(bench.lookups.questions) == OPEN_MAX
-    assert bench.side.counters()["lookups_put_off"] == 20
+    assert bench.side.counters()["lookups_put_off"] == 1  # The others wait behind that one.
     bench.lookups.is_silent = False
     bench.idle_step()
     assert [bench.side.matched_tokens(request, 0) for request in queue] == [(48, True)] * len(queue)

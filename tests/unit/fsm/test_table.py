@@ -11,7 +11,7 @@ import pytest
 from lifecycle_page import mermaid
 from transitions import Machine, MachineError
 
-from umbp.fsm import Core, CoreLimits, LeaseState, RequestState, core, effects, events
+from umbp.fsm import Core, CoreLimits, LeaseState, RequestState, admission, core, effects, events
 from umbp.fsm.compile import EffectMachine, build_machine, compile_dispatch
 from umbp.fsm.core import LEASE_MACHINE, REQUEST_MACHINE
 from umbp.fsm.table import (
@@ -36,8 +36,8 @@ EVENTS = tuple(
     for _, member in inspect.getmembers(events, inspect.isclass)
     if member.__module__ == events.__name__
 )
-CLASSIFIED = {events.RankSucceeded, events.RankFailed}
-"""Facts that no table takes: the core derives from them what happened to the lease."""
+CLASSIFIED = {events.RankSucceeded, events.RankFailed, events.StepPlanned}
+"""Facts that no table takes: the core derives from them what happens to leases and prefixes."""
 
 
 class Model:
@@ -51,7 +51,7 @@ def pairs() -> Iterator[Any]:
     for machine, states, *_ in (REQUESTS, LEASES):
         for state in states:
             for event in EVENTS:
-                yield pytest.param(machine, state, event, id=f"{state.name}-{event.__name__}")
+                yield machine, state, event
 
 
 def live_next(machine: Machine, state: enum.Enum, event: type[Any]) -> enum.Enum | None:
@@ -67,17 +67,15 @@ def live_next(machine: Machine, state: enum.Enum, event: type[Any]) -> enum.Enum
     return model.state
 
 
-@pytest.mark.parametrize(("machine", "state", "event"), pairs())
-def test_dispatch_does_what_the_machine_does(
-    machine: Machine, state: enum.Enum, event: type[Any]
-) -> None:
-    compiled = Core(CoreLimits(hash_tokens=1))._table[state]
-    expected = live_next(machine, state, event)
-    assert (compiled[event][0] if event in compiled else None) is expected
+def test_dispatch_does_what_the_machine_does() -> None:
+    table = Core(CoreLimits(hash_tokens=1))._table
+    for machine, state, event in pairs():
+        found = table[state][event][0] if event in table[state] else None
+        assert found is live_next(machine, state, event), (state, event)
 
 
 def test_the_pairs_are_both_legal_and_illegal() -> None:
-    legal = [live_next(*pair.values) is not None for pair in pairs()]
+    legal = [live_next(*pair) is not None for pair in pairs()]
     assert len(legal) == (len(RequestState) + len(LeaseState)) * len(EVENTS)
     assert sum(legal) == sum(len(row.sources) for row in (*REQUEST_TABLE, *LEASE_TABLE))
 
@@ -129,7 +127,8 @@ def test_every_effect_is_in_a_table() -> None:
         for name, member in inspect.getmembers(effects, inspect.isfunction)
         if member.__module__ == effects.__name__ and not name.startswith("_")
     }
-    assert {row.effect for row in (*REQUEST_TABLE, *LEASE_TABLE)} - {None} == written
+    used = {row.effect for row in (*REQUEST_TABLE, *LEASE_TABLE)} - {None}
+    assert {one for one in used if one.__module__ != admission.__name__} == written
 
 
 def test_every_event_is_in_a_table() -> None:

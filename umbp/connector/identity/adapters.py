@@ -10,10 +10,11 @@ import functools
 import hashlib
 import logging
 import secrets
-import time
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from pathlib import Path
 from typing import Any, Final
+
+import attrs
 
 from umbp.connector.identity.files import files_digest, files_in
 from umbp.connector.vllm_compat import running
@@ -72,25 +73,30 @@ def _content(versions: _Versions) -> str:
     return files_digest(file for file, *_ in versions)
 
 
+@attrs.define(eq=False)
+class Reading:
+    """The content of a request's adapter. None once the request's hashes cover it."""
+
+    content: Future[str | None] | None
+
+
 class AdapterHashes:
     """Puts the content of adapters into block hashes, in the scheduler.
 
     In a private pool, the first adapter at each path keeps vLLM's hashes, which costs no time.
     """
 
-    def __init__(self, *, is_lasting: bool, timeout_s: float) -> None:
+    def __init__(self, *, is_lasting: bool) -> None:
         self._is_lasting = is_lasting
-        self._timeout_s = timeout_s
         self._files = AdapterFiles(by_content=is_lasting)
         self._readers = ThreadPoolExecutor(_READERS, "umbp-adapter")
         self._reading: dict[tuple[int, str], Future[str | None]] = {}
-        self._waiting: dict[str, tuple[Future[str | None], float]] = {}
         self._may_wait = True
         self._first_at: dict[str, str] = {}
         self._contents: dict[int, str] = {}
         self._untold: list[tuple[int, str]] = []
 
-    def add(self, request: Any) -> None:
+    def add(self, request: Any) -> Reading:
         """Begins to identify the adapter of a new request."""
         adapter = request.lora_request
         key = adapter.lora_int_id, adapter.lora_path
@@ -102,18 +108,17 @@ class AdapterHashes:
             )
         if self._may_wait:
             self._may_wait = bool(wait([reading], _WAIT_S).done)
-        self._waiting[request.request_id] = reading, time.monotonic() + self._timeout_s
-        self.is_ready(request)
+        own = Reading(reading)
+        self.is_ready(request, own, gives_up=False)
+        return own
 
-    def is_ready(self, request: Any) -> bool:
+    def is_ready(self, request: Any, reading: Reading, *, gives_up: bool) -> bool:
         """Returns whether vLLM has just searched its own cache with the request's final hashes."""
-        if request.request_id not in self._waiting:
-            return True
-        reading, give_up_s = self._waiting[request.request_id]
-        if reading.done() or time.monotonic() > give_up_s:
-            del self._waiting[request.request_id]
-            self._hash(request, reading.result() if reading.done() else None)
-        return False
+        content = reading.content
+        if content is not None and (content.done() or gives_up):
+            reading.content = None
+            self._hash(request, content.result() if content.done() else None)
+        return content is None
 
     def _hash(self, request: Any, content: str | None) -> None:
         adapter = request.lora_request
@@ -126,9 +131,6 @@ class AdapterHashes:
         self._contents[adapter.lora_int_id] = content
         if self._is_lasting or self._first_at.setdefault(adapter.lora_path, content) != content:
             running.hash_with_adapter(request, content)
-
-    def forget(self, request_id: str) -> None:
-        self._waiting.pop(request_id, None)
 
     def end_step(self) -> list[tuple[int, str]]:
         """Returns the id and content of each adapter that is new, or that vLLM loads again."""

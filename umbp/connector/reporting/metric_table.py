@@ -16,7 +16,7 @@ from typing import Final
 import attrs
 
 from umbp.connector.reporting.compat import OLD_STATES
-from umbp.fsm import LeaseKind, RequestState
+from umbp.fsm import LeaseKind, RequestState, Wait
 
 PREFIX: Final = "vllm:umbp_"
 
@@ -27,6 +27,13 @@ BUCKETS_S: Final = (
 """Upper bounds of the histogram buckets in seconds, from a fast lookup to a slow transfer."""
 
 LIVE_STATES: Final = tuple(state for state in RequestState if state is not RequestState.FINISHED)
+
+WAIT_GAUGES: Final = {
+    (state, wait): f"{state.value} {wait.value if wait else 'none'}"
+    for state in LIVE_STATES
+    for wait in (None, *Wait)
+}
+"""The names of these values are their labels."""
 
 
 class Kind(enum.Enum):
@@ -274,10 +281,16 @@ METRICS: Final = (
         labels="kind",
     ),
     _gauge(
+        "live_requests",
+        {name: name for name in WAIT_GAUGES.values()},
+        "Requests by their state and by why they wait. Each counts once.",
+        labels="state wait",
+    ),
+    _gauge(
         "requests",
         {f"requests_{state.value}": state.value for state in LIVE_STATES} | OLD_STATES,
-        "Requests in each state of the lifecycle. `lookup` is the sum of the first three. "
-        "`lookup_offset` is its negative, so that sums count each request once.",
+        "Deprecated: use `live_requests`. Requests in each state, from their first lookup. "
+        "`lookup` is the sum of the first three, and `lookup_offset` is its negative.",
         labels="state",
     ),
     _gauge(

@@ -14,12 +14,18 @@ from umbp.backends.base import PoolStats
 from umbp.connector.reporting.compat import old_state_gauges
 from umbp.connector.reporting.disk_tokens import DiskTokens
 from umbp.connector.reporting.kv_events import KVEvents
-from umbp.connector.reporting.metric_table import COUNTED, DISK_TOKENS, LIVE_STATES, MEASURED
+from umbp.connector.reporting.metric_table import (
+    COUNTED,
+    DISK_TOKENS,
+    LIVE_STATES,
+    MEASURED,
+    WAIT_GAUGES,
+)
 from umbp.connector.reporting.samples import Samples
 from umbp.connector.reporting.stats import UMBPStats, report
 from umbp.connector.scheduler.side import SchedulerSide
 from umbp.connector.worker.side import WorkerSide
-from umbp.fsm import LeaseKind
+from umbp.fsm import LeaseKind, RequestState
 
 INTERVAL_S: Final = 1.0
 """Time between two reports. Prometheus reads the metrics only every few seconds."""
@@ -85,6 +91,8 @@ class SchedulerReports:
         self._due_s = clock()
         self._was_idle = True
         self._lookups = 0
+        # Most pairs of a state and a wait never occur, so each gets its series when it first does.
+        self._waits = {WAIT_GAUGES[RequestState.RUNNING, None]: 0}
 
     def take(self) -> UMBPStats | None:
         core = self._side.core
@@ -107,13 +115,18 @@ class SchedulerReports:
         counters["lookup_samples_dropped"] = self._side.lookup_meter.seconds.dropped
         # The core knows a request that has ended only through its open transfers.
         requests = {lease.request for lease in core.leases.values()}.union(core.requests.values())
+        requests.update(store.request for store in core.postponed)
         # Not collections.Counter: it checks for a Mapping, which may search all classes of torch.
         states = dict.fromkeys(_STATE_GAUGES.values(), 0)
+        waits = self._waits = dict.fromkeys(self._waits, 0)
         for request in requests:
             if request is not None and request.state in _STATE_GAUGES:
-                states[_STATE_GAUGES[request.state]] += 1
+                states[_STATE_GAUGES[request.state]] += not request.is_new
+                name = WAIT_GAUGES[request.state, request.wait]
+                waits[name] = waits.get(name, 0) + 1
         loads = sum(lease.kind is LeaseKind.LOAD for lease in core.leases.values())
         gauges = {
+            **waits,
             **states,
             **old_state_gauges(states),
             "leases_load": loads,

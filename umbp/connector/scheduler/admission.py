@@ -1,34 +1,41 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Looks up the stored KV of requests, and plans a load after vLLM has allocated blocks for it."""
+"""Puts vLLM's questions about waiting requests to the core, and gives its answers to vLLM."""
 
 import logging
-import sys
-from collections.abc import Sequence
-from typing import Any
 
 import attrs
 
 from umbp.connector.groups import GroupRules
-from umbp.connector.metadata import Overlap, PlanPart, TransferPlan, pack_ids
-from umbp.connector.scheduler.block_pool import AdmissionGate, shares_open_load
+from umbp.connector.identity.adapters import AdapterHashes
+from umbp.connector.metadata import PlanPart, TransferPlan, pack_ids
+from umbp.connector.scheduler import facts
 from umbp.connector.scheduler.driver import CoreDriver
+from umbp.connector.scheduler.lazy import LazyStores
 from umbp.connector.scheduler.lookups import OpenLookups
 from umbp.connector.scheduler.overlap import OverlapPlanner
-from umbp.connector.scheduler.shared_loads import SharedLoads
+from umbp.connector.scheduler.views import BlockPool, BlockTable, Request
 from umbp.connector.vllm_compat import may_read_external_kv
-from umbp.connector.vllm_compat.scheduler import is_isolated
+from umbp.connector.vllm_compat.scheduler import VllmScheduler, is_isolated
 from umbp.errors import UsageError
 from umbp.fsm import (
+    AdmissionAsked,
+    BlocksGranted,
     ComputeAdmitted,
-    LeasePart,
+    Delay,
+    Load,
     LoadAdmitted,
+    LoadMode,
     LoadRefused,
     LookupAsked,
     LookupSkipped,
     NoHitYet,
+    OtherLoadAdmitted,
     RequestContext,
     RequestState,
+    Wait,
 )
+from umbp.fsm.admission import may_pin
+from umbp.fsm.waits import is_overdue, wait_of
 
 logger = logging.getLogger(__name__)
 
@@ -43,85 +50,91 @@ class AdmissionOptions:
     save_decode_cache: bool = True
 
 
-@attrs.define(eq=False, slots=False)
+@attrs.define(eq=False, slots=False, kw_only=True)
 class Admission:
-    """Handles each waiting request until vLLM starts to compute it."""
+    """Follows vLLM through its queue. It keeps only facts about the step that vLLM is planning."""
 
     _driver: CoreDriver
     _rules: GroupRules
-    _gate: AdmissionGate
+    _pool: BlockPool
     _lookups: OpenLookups | None
     _options: AdmissionOptions
-    _overlap: OverlapPlanner | None = None
-    # The pinned load in umbp's last answer to vLLM. If vLLM admits the request, it does so at once.
-    _promise: Overlap | None = attrs.field(default=None, init=False)
-    # Requests that vLLM did not admit after a promise, and how many blocks were free then.
-    _passed_over: dict[str, int] = attrs.field(factory=dict, init=False)
-    # Whether vLLM has admitted a request to the step that it is planning.
-    starts_requests: bool = attrs.field(default=False, init=False)
+    _overlap: OverlapPlanner | None
+    _lazy: LazyStores | None
+    _adapters: AdapterHashes | None
+    _scheduler: VllmScheduler | None
+    # The requests that have got blocks to compute, and whether each had KV before.
+    starting: list[tuple[RequestContext, bool]] = attrs.field(factory=list, init=False)
+    # The request that no later one may pass.
+    _first: RequestContext | None = attrs.field(default=None, init=False)
+    # No request may start in this step.
+    is_closed: bool = attrs.field(default=False, init=False)
+    _skipped: int = attrs.field(default=0, init=False)
     _has_polled: bool = attrs.field(default=False, init=False)
-    # How long the current step has waited for answers.
+    # How long the step has waited for answers.
     _waited_s: float = attrs.field(default=0.0, init=False)
-    # Requests that start to compute in the step that vLLM is planning, and whether each had KV.
-    _starting: list[tuple[RequestContext, bool]] = attrs.field(factory=list, init=False)
-    put_off: int = attrs.field(default=0, init=False)
-    lookups_put_off: int = attrs.field(default=0, init=False)
 
-    def __attrs_post_init__(self) -> None:
-        self.shared = SharedLoads(self._rules)
-
-    def matched_tokens(self, request: Any, local_tokens: int) -> tuple[int | None, bool]:
+    def matched_tokens(
+        self, context: RequestContext, request: Request, local_tokens: int
+    ) -> tuple[int | None, bool]:
         """Implements ``get_num_new_matched_tokens``."""
-        core, self._promise = self._driver.core, None
-        if core.sync_loads and shares_open_load(core, request, local_tokens):
-            # If that load fails, vLLM lets one request compute the blocks again. Other requests
-            # would read the blocks too early. So this request waits for the next step.
-            return None, False
-        self._gate.cancel(request.request_id)
-        found = self._hit_tokens(request, local_tokens)
-        if found is NoHitYet.WAIT:
-            return None, False
-        if (
-            self.shared.loads
-            and isinstance(found, int)
-            and self.shared.must_wait(core.requests[request.request_id], local_tokens, found)
-        ):
-            return None, False
-        if self._gate.reserved_blocks and self._gate.must_wait(request):
-            self.put_off += 1
-            return None, False
-        if (context := core.requests.get(request.request_id)) is not None:
-            context.load_begin_tokens = local_tokens
-        if not isinstance(found, int) or not found:
+        question_id = context.question_id
+        asked = self._gather(context, request, local_tokens)
+        verdict = self._driver.ask(asked)
+        if isinstance(verdict, Load):
+            return verdict.tokens, verdict.mode is LoadMode.BETWEEN_STEPS
+        if not isinstance(verdict, Delay):
             return 0, False
-        return found, self._options.load_async
+        self._skipped += context.question_id in (None, question_id)
+        if not verdict.may_pass:
+            self._first = self._first or context
+        if verdict.wait is Wait.STORE and self._lazy is not None:
+            self._lazy.want(asked.unstored_depth)
+        # vLLM ignores None for a request that takes no KV from connectors.
+        if self._scheduler is not None and (verdict.stops or not may_read_external_kv(request)):
+            self._scheduler.stop_admitting()
+            return 0, False
+        return None, False
 
-    def promise(self, request_id: str) -> bool:
-        """Returns whether the hit that was just found is pinned, and loads inside this step."""
-        if self._overlap is None or not self._overlap.is_active:
-            return False
-        free_blocks = self._gate.free_blocks
-        if free_blocks <= self._passed_over.get(request_id, -1):
-            return False  # Otherwise, a request that waits for blocks would pin in every step.
-        self._passed_over[request_id] = free_blocks
-        context = self._driver.core.requests[request_id]
-        if context.source.lora_request is not None:
-            return False  # A worker notices a changed adapter only during the step.
-        parts = [
-            LeasePart(part.group_index, part.hashes, range(len(part.hashes)))
-            for part in context.hit.objects(context.load_begin_tokens)
-        ]
-        new_tokens = context.source.num_tokens - context.hit_end_tokens
-        self._promise = self._overlap.in_step(parts, context.epoch, new_tokens)
-        return self._promise is not None
+    def _gather(
+        self, context: RequestContext, request: Request, local_tokens: int
+    ) -> AdmissionAsked:
+        """Collects the facts about a request. It leaves out costly ones that cannot matter."""
+        core, rules = self._driver.core, self._rules
+        is_behind = self.is_closed or self._first not in (None, context)
+        lacks_adapter = context.adapter is not None and not self._has_adapter(context)
+        hits_load = bool(core.loads) and facts.hits_open_load(core, rules, request, local_tokens)
+        is_ready = not (is_behind or lacks_adapter or hits_load)
+        found = self._hit_tokens(request, local_tokens) if is_ready else None
+        hit = found if isinstance(found, int) else None
+        asked = AdmissionAsked(
+            request.request_id,
+            local_tokens,
+            free_blocks=self._pool.get_num_free_blocks(),
+            needed_blocks=facts.missing_blocks(rules, request) if core.reserved_blocks else 0,
+            skipped=self._skipped,
+            is_behind=is_behind,
+            lacks_adapter=lacks_adapter,
+            hits_open_load=hits_load,
+            shared_job_id=facts.shared_load(core, rules, context, local_tokens) if hit else 0,
+            is_synchronous=not self._options.load_async,
+        )
+        lazy = self._lazy if self._lazy is not None and self._lazy.has_notes else None
+        overlap = self._overlap if hit and may_pin(context, asked.free_blocks) else None
+        if hit is None or not (lazy or overlap) or wait_of(core, context, asked, hit):
+            return asked
+        if lazy and (depth := lazy.unstored_depth(request, local_tokens, hit)):
+            return attrs.evolve(asked, unstored_depth=depth)
+        if overlap and overlap.hides_in_step(core, context, local_tokens):
+            return attrs.evolve(asked, hides_in_step=True)
+        return asked
 
-    def forget(self, request_id: str) -> None:
-        """Drops what is known about a request that no longer waits."""
-        self._gate.cancel(request_id)
-        self._passed_over.pop(request_id, None)
-        self.shared.forget(request_id)
+    def _has_adapter(self, context: RequestContext) -> bool:
+        assert self._adapters is not None
+        gives_up = is_overdue(context, Wait.ADAPTER, self._driver.clock())
+        return self._adapters.is_ready(context.source, context.adapter, gives_up=gives_up)
 
-    def may_load(self, request: Any) -> bool:
+    def may_load(self, request: Request) -> bool:
         """Implements ``may_load_async``: returns whether umbp might find KV for this request.
 
         If vLLM limits the number of loads, such requests wait in a separate queue.
@@ -134,20 +147,14 @@ class Admission:
             and may_read_external_kv(request)
         )
 
-    def admit(self, request: Any, table: Sequence[Sequence[int]], external: int) -> None:
+    def admit(self, context: RequestContext, table: BlockTable, external: int) -> None:
         """Plans to load ``external`` tokens, if any. Implements ``update_state_after_alloc``."""
-        request_id = request.request_id
-        context = self._driver.core.requests.get(request_id)
-        promise, self._promise = self._promise, None
-        self.forget(request_id)
-        self.starts_requests |= not external or promise is not None
-        if external == 0:
-            if context is not None:
-                self._starting.append((context, bool(request.num_computed_tokens)))
+        request_id, request = context.request_id, context.source
+        if not external:
+            self._driver.give(BlocksGranted(request_id))
+            self.starting.append((context, bool(request.num_computed_tokens)))
             return
-        if context is None:
-            return
-        begin, hit = context.load_begin_tokens, context.hit
+        begin, hit, is_promised = context.load_begin_tokens, context.hit, context.pin is not None
         end = begin + external
         found = 0 if hit is None else hit.end_tokens
         parts = self._rules.load_parts(hit, request_id, table, begin) if found == end else None
@@ -158,31 +165,36 @@ class Admission:
                 end,
                 found,
             )
-        synchronous = not self._options.load_async
-        if parts is None or not self._driver.give(
-            LoadAdmitted(request_id, begin, end, parts, synchronous)
+        if parts is not None and self._driver.give(
+            LoadAdmitted(
+                request_id,
+                begin,
+                end,
+                parts,
+                synchronous=not self._options.load_async,
+                missing_blocks=facts.missing_blocks(self._rules, request, table),
+                may_overlap=self._overlap is not None and self._overlap.is_active,
+            )
         ):
-            if promise is not None:
-                raise UsageError(
-                    f"{context.identity}: vLLM changed a load that its step will read, so the "
-                    "engine stops; set option load_overlap to false, and report this"
-                )
-            self._refuse(context, table)
-        elif not synchronous:
-            self._follow_load(context, promise)
-        if not synchronous and promise is None:
-            self._gate.reserve(request, table)
-
-    def _follow_load(self, context: RequestContext, promise: Overlap | None) -> None:
-        assert context.load_job_id is not None
-        lease = self._driver.core.leases[context.load_job_id]
-        if promise is None:
-            self.shared.loads.append(lease)
+            if is_promised:
+                self.starting.append((context, False))
+        elif is_promised:
+            raise UsageError(
+                f"{context.identity}: vLLM changed a load that its step will read, so the "
+                "engine stops; set option load_overlap to false, and report this"
+            )
         else:
-            self._driver.promise(lease)
-            self._starting.append((context, False))
-        if self._overlap is not None:
-            self._overlap.follow(lease, context.source.num_tokens - lease.end_tokens, promise)
+            self._refuse(context, table)
+
+    def end_queue(self) -> None:
+        """Notes that vLLM asks about no more requests in this step."""
+        if not (self._has_polled or self._waited_s):
+            # Otherwise, the lookups of requests that vLLM has not reached would expire.
+            self._take_answers(0.0)
+        self._first, self._skipped, self.is_closed = None, 0, False
+        self._has_polled, self._waited_s = False, 0.0
+        if self._scheduler is not None:
+            self._scheduler.resume_admitting()
 
     def start(self, *, has_sync_loads: bool) -> bool:
         """Tells the core which requests start to compute in this step.
@@ -190,26 +202,25 @@ class Admission:
         Returns whether another connector loads KV for one of them inside the step.
         ``admit`` cannot do this, because vLLM sets ``num_computed_tokens`` only after ``admit``.
         """
-        self._has_polled, self._waited_s = False, 0.0
-        self.starts_requests, self._promise = False, None
-        if self.shared.loads:
-            self.shared.prune()
-        starting, self._starting = self._starting, []
-        is_foreign = False
+        starting, self.starting = self.starting, []
+        has_other_load = False
         for context, had_kv in starting:
             request = context.source
             if request.status.name == "WAITING_FOR_REMOTE_KVS":
-                continue  # vLLM admits it again when another connector's load has ended.
+                self._driver.give(OtherLoadAdmitted(context.request_id))
+                continue
             computed, unstored, store_end = request.num_computed_tokens, 0, 0
             if context.is_admitted:
-                unstored, store_end = computed, self._store_end(request)
+                # It has loaded, or goes on with the next piece of a streaming prompt.
+                unstored = computed
+                store_end = self._store_end(request) if context.store_end_tokens else 0
             elif had_kv or has_sync_loads:
                 unstored = max(0, computed - context.load_begin_tokens)
-                is_foreign |= bool(unstored) and not had_kv
+                has_other_load |= bool(unstored) and not had_kv
             self._driver.give(ComputeAdmitted(context.request_id, computed, unstored, store_end))
-        return is_foreign
+        return has_other_load
 
-    def _hit_tokens(self, request: Any, local_tokens: int) -> int | NoHitYet:
+    def _hit_tokens(self, request: Request, local_tokens: int) -> int | NoHitYet:
         """Returns how many tokens umbp can load. Starts a lookup if there was none yet."""
         driver, request_id = self._driver, request.request_id
         found = driver.core.hit_tokens(request_id, local_tokens, driver.clock())
@@ -242,13 +253,13 @@ class Admission:
             found = driver.core.hit_tokens(request_id, local_tokens, driver.clock())
         return found
 
-    def _ask(self, request: Any, local_tokens: int) -> bool:
+    def _ask(self, request: Request, local_tokens: int) -> bool:
         """Starts a lookup if a hit is possible. Returns False if too many lookups are open."""
         lookups, unit = self._lookups, self._rules.hash_tokens
         # vLLM always computes the last token, because it needs the logits.
         limit = min(request.num_tokens - 1, len(request.block_hashes) * unit)
         if request.kv_transfer_params:
-            limit = min(limit, local_tokens + _token_limit(request, "max_load_tokens"))
+            limit = min(limit, local_tokens + facts.token_limit(request, "max_load_tokens"))
         store_end = self._store_end(request)
         useful = (
             lookups is not None
@@ -257,20 +268,19 @@ class Admission:
             and may_read_external_kv(request)
         )
         if useful and lookups is not None and lookups.are_many:
-            self.lookups_put_off += 1
             return False
         kind = LookupAsked if useful else LookupSkipped
         self._driver.give(kind(request.request_id, request, local_tokens, limit, store_end))
         return True
 
-    def _store_end(self, request: Any) -> int:
+    def _store_end(self, request: Request) -> int:
         if not self._options.store or is_isolated(request):
             return 0
-        end: int = request.num_prompt_tokens
+        end = request.num_prompt_tokens
         if self._options.save_decode_cache:
             end += request.max_tokens
         if request.kv_transfer_params:
-            end = min(end, _token_limit(request, "max_offload_tokens"))
+            end = min(end, facts.token_limit(request, "max_offload_tokens"))
         return end
 
     def _take_answers(self, wait_s: float) -> None:
@@ -278,7 +288,7 @@ class Admission:
             for event in self._lookups.answers(wait_s):
                 self._driver.give(event)
 
-    def _refuse(self, context: RequestContext, table: Sequence[Sequence[int]]) -> None:
+    def _refuse(self, context: RequestContext, table: BlockTable) -> None:
         """Tells vLLM that a load has failed, so that vLLM computes the KV instead."""
         parts = []
         for group in self._rules.groups:
@@ -293,19 +303,3 @@ class Admission:
         self._driver.refused_events += 1
         if context.state is RequestState.ANSWERED:
             self._driver.give(LoadRefused(context.request_id))
-
-
-def _token_limit(request: Any, name: str) -> int:
-    """Returns the limit ``name`` from ``kv_transfer_params``, or a very large number by default."""
-    limit = request.kv_transfer_params.get(name)
-    if type(limit) is int and limit >= 0:
-        return limit
-    if limit is not None:
-        logger.warning(
-            "%s is %r in the kv_transfer_params of request %s and is ignored; set it to a number "
-            "of tokens, 0 or more",
-            name,
-            limit,
-            request.request_id,
-        )
-    return sys.maxsize

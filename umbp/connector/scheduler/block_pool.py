@@ -1,11 +1,11 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Pins blocks in vLLM's block pool, and reserves free blocks for requests that load KV."""
+"""Pins blocks in vLLM's block pool, and looks at its prefix cache."""
 
-from collections.abc import Sequence
-from typing import Any
+from vllm.v1.core.kv_cache_utils import make_block_hash_with_group_id
 
-from umbp.connector.groups import NULL_BLOCK_ID, GroupRules
-from umbp.fsm import Core, TransferLease
+from umbp.connector.groups import GroupRules
+from umbp.connector.scheduler.views import Block, BlockPool, Request
+from umbp.fsm import TransferLease
 
 
 class BlockPins:
@@ -15,7 +15,7 @@ class BlockPins:
     block's request, or after the block has left a sliding window.
     """
 
-    def __init__(self, block_pool: Any) -> None:
+    def __init__(self, block_pool: BlockPool) -> None:
         self._pool = block_pool
 
     def pin(self, lease: TransferLease) -> None:
@@ -37,7 +37,14 @@ class BlockPins:
         """Returns whether any block has a reference, apart from vLLM's null block."""
         return bool(self._pool.num_gpu_blocks - self._pool.get_num_free_blocks() > 1)
 
-    def uncache(self, request: Any, begin_tokens: int, rules: GroupRules) -> None:
+    def is_cached(self, group_index: int, block_hash: bytes, block_id: int) -> bool:
+        """Returns whether a block still has the KV for a hash."""
+        key = make_block_hash_with_group_id(block_hash, group_index)
+        # If a prompt ends inside a block, the block may have a second hash.
+        others = self._pool.cached_block_hashes_by_block.get(block_id, ())
+        return self._pool.blocks[block_id].block_hash == key or key in others
+
+    def uncache(self, request: Request, begin_tokens: int, rules: GroupRules) -> None:
         """Removes the blocks of a failed synchronous load from vLLM's prefix cache.
 
         vLLM itself keeps them there, because the request will compute their KV again. If the
@@ -50,82 +57,7 @@ class BlockPins:
             while found := self._pool.get_cached_block(block_hash, [group.index]):
                 self._pool.evict_blocks({block.block_id for block in found})
 
-    def _blocks(self, lease: TransferLease) -> list[Any]:
+    def _blocks(self, lease: TransferLease) -> list[Block]:
         # A lease has each block once, and never the null block. Groups share one space of ids.
         blocks = self._pool.blocks
         return [blocks[block_id] for part in lease.parts for block_id in part.block_ids]
-
-
-def shares_open_load(core: Core, request: Any, local_tokens: int) -> bool:
-    """Returns whether a hit in vLLM's prefix cache includes blocks that a load has not filled yet.
-
-    vLLM puts the blocks of a synchronous load into its prefix cache before the load starts.
-    """
-    unit = core.limits.hash_tokens
-    for lease in core.leases.values():
-        first = lease.begin_tokens // unit
-        if (
-            lease.synchronous
-            and lease.begin_tokens < local_tokens
-            and lease.source.block_hashes[first] == request.block_hashes[first]
-        ):
-            return True
-    return False
-
-
-class AdmissionGate:
-    """Makes requests wait if they would leave too few blocks for requests that load KV.
-
-    At first, vLLM gives a loading request only the blocks that the load fills. Several such
-    requests could take all blocks. Then no request could start, because each needs more blocks. The
-    engine would hang, because vLLM preempts only running requests. The gate holds back other
-    requests, too. Otherwise, vLLM would find too few blocks for the first one, and try no other.
-    """
-
-    def __init__(self, rules: GroupRules, block_pool: Any) -> None:
-        self._rules = rules
-        self._pool = block_pool
-        # Blocks by request id. They are not in the request's context, because the core may forget
-        # an idle request before vLLM starts it.
-        self._reserved: dict[str, int] = {}
-        self.reserved_blocks = 0
-
-    @property
-    def free_blocks(self) -> int:
-        return int(self._pool.get_num_free_blocks())
-
-    @property
-    def request_ids(self) -> list[str]:
-        return list(self._reserved)
-
-    def must_wait(self, request: Any) -> bool:
-        """Returns whether a request must wait until requests with loaded KV have started."""
-        reserved = self.reserved_blocks - self._reserved.get(request.request_id, 0)
-        free_blocks = self._pool.get_num_free_blocks()
-        return bool(reserved and self._missing_blocks(request) + reserved > free_blocks)
-
-    def reserve(self, request: Any, table: Sequence[Sequence[int]]) -> None:
-        """Reserves the blocks that a loading request lacks. ``table`` lists its current blocks."""
-        self.cancel(request.request_id)
-        self._reserved[request.request_id] = blocks = self._missing_blocks(request, table)
-        self.reserved_blocks += blocks
-
-    def cancel(self, request_id: str) -> None:
-        if self._reserved:
-            self.reserved_blocks -= self._reserved.pop(request_id, 0)
-
-    def _missing_blocks(self, request: Any, table: Sequence[Sequence[int]] | None = None) -> int:
-        """Returns how many more blocks, at most, a request needs before it can start."""
-        tokens = request.num_tokens + 1
-        blocks = 0
-        for group in self._rules.groups:
-            ids = table[group.index] if table is not None else ()
-            # In a group with recurrent state, all blocks but the last are null blocks.
-            wanted = 1 if group.is_state and not ids else -(-tokens // group.block_tokens)
-            missing = wanted - len(ids)
-            if group.max_blocks is not None:
-                # vLLM frees blocks that have left a sliding window before it takes new ones.
-                held = len(ids) - ids.count(NULL_BLOCK_ID)
-                missing = min(missing, group.max_blocks - held)
-            blocks += max(0, missing) + group.start_blocks
-        return blocks

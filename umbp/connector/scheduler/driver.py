@@ -11,19 +11,26 @@ from umbp.connector.scheduler.acceptance import Acceptance
 from umbp.connector.scheduler.block_pool import BlockPins
 from umbp.connector.scheduler.lazy import LazyStores
 from umbp.connector.scheduler.lookups import OpenLookups
+from umbp.connector.scheduler.overlap import OverlapPlanner
 from umbp.connector.scheduler.prefixes import Prefixes
 from umbp.errors import UmbpError
 from umbp.fsm import (
+    AdmissionAsked,
     CancelTransfer,
     Command,
+    Compute,
     Core,
+    Delay,
     DropLookup,
     Event,
     LeaseKind,
     LeaseSent,
     LeaseState,
+    Load,
+    LoadMode,
     LoadPromised,
     PinBlocks,
+    PinObjects,
     RefreshPrefix,
     ReleasePins,
     StartLoad,
@@ -31,7 +38,9 @@ from umbp.fsm import (
     StartStore,
     StoreWithdrawn,
     TransferLease,
+    Verdict,
 )
+from umbp.fsm.admission import unread_loads
 
 logger = logging.getLogger(__name__)
 
@@ -48,6 +57,8 @@ class CoreDriver:
     _strict: bool
     _prefixes: Prefixes
     _acceptance: Acceptance
+    _overlap: OverlapPlanner | None
+    _verdict: Verdict | None = attrs.field(default=None, init=False)
     # vLLM waits for these loads, so they must fail in the next step.
     refused_loads: list[TransferPlan] = attrs.field(factory=list, init=False)
     refused_events: int = attrs.field(default=0, init=False)
@@ -76,11 +87,11 @@ class CoreDriver:
             self._perform(commands)
         return True
 
-    def promise(self, lease: TransferLease) -> None:
-        """Puts a new load into the step's message at once, so that no deadline can take it back."""
-        del self._leases[lease]
-        self._promised.append(plan_of(lease))
-        self.give(LoadPromised(lease.job_id))
+    def ask(self, event: AdmissionAsked) -> Verdict | None:
+        """Returns the core's answer, or None if it has refused the question."""
+        self.give(event)
+        verdict, self._verdict = self._verdict, None
+        return verdict
 
     def withdraw_stores(self, is_wrong: Callable[[TransferLease], bool]) -> None:
         """Gives up some of the stores that the workers have not heard of."""
@@ -98,6 +109,11 @@ class CoreDriver:
         lookups = self._lookups
         for command in commands:
             match command:
+                case Delay() | Compute() | Load():
+                    self._verdict = command
+                case PinObjects(request=request):
+                    assert self._overlap is not None, "only its facts make the core pin"
+                    self.give(self._overlap.pin(request))
                 case StartLookup():
                     if lookups is not None:
                         self.give(lookups.start(command))
@@ -105,7 +121,7 @@ class CoreDriver:
                     if lookups is not None:
                         lookups.drop(question_id)
                 case StartLoad(lease=lease):
-                    self._leases[lease] = 0
+                    self._start_load(lease)
                 case StartStore(lease=lease):
                     self._pins.pin(lease)
                     self._leases[lease] = self._acceptance.accepted_at
@@ -123,6 +139,14 @@ class CoreDriver:
                 case RefreshPrefix():
                     self._prefixes.refresh(command)
 
+    def _start_load(self, lease: TransferLease) -> None:
+        if lease.mode is LoadMode.IN_STEP:
+            # It goes into the step's message at once, so that no deadline can take it back.
+            self._promised.append(plan_of(lease))
+            self.give(LoadPromised(lease.job_id))
+        else:
+            self._leases[lease] = 0
+
     def _release(self, lease: TransferLease) -> None:
         self._pins.release(lease)
         if lease.is_refill:
@@ -131,7 +155,7 @@ class CoreDriver:
             self._lazy.put_back(lease)
             self._prefixes.offloaded(lease)
 
-    def take_metadata(self) -> StepMetadata:
+    def take_metadata(self, *, starts_requests: bool) -> StepMetadata:
         """Returns a step's message for the workers. Tells the core which transfers are in it."""
         leases, self._leases = self._leases, {}
         cancels, self._cancels = self._cancels, []
@@ -140,15 +164,21 @@ class CoreDriver:
         metadata.refreshes = self._prefixes.take_plans()
         if self._promised:
             metadata.loads, self._promised = self._promised, []
+        stores = []
         for lease, step in leases.items():
             if step > self._acceptance.step:
                 self._leases[lease] = step
             elif lease.state is LeaseState.SUBMITTED:
-                plans = metadata.loads if lease.kind is LeaseKind.LOAD else metadata.stores
-                plans.append(plan_of(lease))
+                if lease.kind is LeaseKind.LOAD:
+                    metadata.loads.append(plan_of(lease))
+                else:
+                    metadata.stores.append(plan_of(lease))
+                    stores.append(lease)
                 self.give(LeaseSent(lease.job_id))
             elif lease.kind is LeaseKind.LOAD:
                 # The core has given up this load. Its blocks are not pinned, so it must not start.
                 # vLLM still waits for it, so the workers must report it as failed.
                 refused.append(plan_of(lease))
+        if self._overlap is not None and self.core.loads:
+            metadata.unread = unread_loads(self.core, stores, starts_requests=starts_requests)
         return metadata

@@ -22,6 +22,7 @@ from vllm.v1.core.kv_cache_utils import (
 )
 
 from umbp.connector.groups import Group
+from umbp.connector.scheduler.views import Request
 from umbp.connector.vllm_compat import (
     blocks_of_longest_request,
     can_insert_free_blocks,
@@ -44,9 +45,6 @@ cannot notice if a block without a hash has left the queue and come back within 
 
 _LOAD_DECAY: Final = 0.9
 """umbp also looks ahead by the largest recent load. Each load scales earlier ones by this."""
-
-_WAIT_S_MAX, _WAIT_STEPS_MAX = 1.0, 256
-"""Requests stop waiting for stores of free blocks if none has ended for this long."""
 
 
 def step_blocks(groups: Iterable[Group], step_tokens: int) -> int:
@@ -111,12 +109,10 @@ class LazyStores:
         self._open_stores = self._admissions = 0
         # Blocks that hits may have taken from the queue since the last search, and the next may.
         self._hit_blocks = self._asked_hit_blocks = 0
-        # How far to look ahead for a request that waits in this step, and since when requests wait.
+        # How far to look ahead for a request that waits in this step.
         self._wanted = 0
-        self._wait_begin_s = 0.0
-        self._wait_steps = 0
-        # The last question to ``must_wait`` with the answer False, and the state of the queue.
-        self._cleared: tuple[str, int, int] | None = None
+        # The last search of ``unstored_depth`` that found nothing, and the free blocks then.
+        self._cleared: tuple[int, int, int] | None = None
         self._epoch = core.epoch
         # Ids of blocks whose store was deferred, by vLLM's hash with its group.
         self._noted: dict[bytes, int] = {}
@@ -141,33 +137,34 @@ class LazyStores:
         """Whether any store may be outstanding."""
         return bool(self._noted)
 
-    def must_wait(self, request: Any, local_tokens: int, load_tokens: int, now_s: float) -> bool:
-        """Returns whether a request would take blocks that are not stored. ``due`` stores them.
+    def unstored_depth(self, request: Request, local_tokens: int, load_tokens: int) -> int:
+        """Returns how far into the queue a request reaches, or 0 if no store could save a block.
 
         A load takes all its blocks at once, so it can outrun any look-ahead.
         """
         self._follow_epoch()
-        if not self._noted:
-            return False
         self._asked_hit_blocks = self._blocks_for(local_tokens)
-        if self._wanted:
-            return True  # Later requests would take the blocks that the first one waits for.
-        if not self._wait_steps:
-            self._wait_begin_s = now_s
-        elif self._wait_steps > _WAIT_STEPS_MAX or now_s > self._wait_begin_s + _WAIT_S_MAX:
-            return False
         loaded, free = self._blocks_for(load_tokens), self._pool.get_num_free_blocks()
-        question = (request.request_id, loaded, free)
-        if loaded > free or question == self._cleared:
-            return False
         computed = self._blocks_for(request.num_tokens - local_tokens - load_tokens)
+        count = loaded + min(computed, self._step)
+        search = (count, local_tokens, free)
+        if loaded > free or search == self._cleared:
+            return 0
+        has_room = free > self._core.reserved_blocks + self._step
+        if not self._open_stores and (not has_room or self._core.decline_lazy(1)):
+            return 0
         own = request.block_hashes[: local_tokens // self._core.limits.hash_tokens]
-        self._wanted = self._depth_to_store(loaded + min(computed, self._step), set(own))
-        self._cleared = None if self._wanted else question
-        return bool(self._wanted)
+        depth = self._depth_to_store(count, set(own))
+        self._cleared = None if depth else search
+        return depth
+
+    def want(self, depth: int) -> None:
+        """Makes ``due`` look this far into the queue, for a request that waits in this step."""
+        self._wanted = depth
 
     def admitted(self, load_tokens: int) -> None:
         """Notes that vLLM has given blocks to a request, possibly from anywhere in the queue."""
+        self._cleared = None
         self._hit_blocks += self._asked_hit_blocks
         if self._hit_blocks >= self._step:
             self._mark = None
@@ -232,10 +229,6 @@ class LazyStores:
         """
         self._follow_epoch()
         wanted, self._wanted = self._wanted, 0
-        if wanted:
-            self._wait_steps += 1
-        elif not self._open_stores:
-            self._wait_steps = 0
         if not self._noted or (not wanted and self._is_quiet()):
             return None
         found = self._look(wanted)
@@ -247,8 +240,6 @@ class LazyStores:
             self._mark = None
             self._beyond = self._pool.blocks[found[room][1]]
         if room <= 0:
-            if wanted and not self._open_stores:
-                self._wait_steps += _WAIT_STEPS_MAX  # There is no store to wait for.
             return None
         self._open_stores += 1
         return ReuseNeared(self._parts(found[:room]))
@@ -259,7 +250,6 @@ class LazyStores:
         vLLM has put the stored blocks at the end, as if a request had just used them.
         """
         self._open_stores -= 1
-        self._wait_steps = 0
         queue, beyond = self._pool.free_block_queue, self._beyond
         blocks = [self._pool.blocks[block] for part in lease.parts for block in part.block_ids]
         free = [block for block in blocks if not block.ref_cnt and block.block_hash is not None]

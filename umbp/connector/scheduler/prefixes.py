@@ -5,7 +5,7 @@ docs/eviction.md explains the refreshes of a request, and the exclusive mode.
 """
 
 import itertools
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final
 
 import attrs
@@ -15,21 +15,18 @@ from umbp.connector.groups import GroupRules
 from umbp.connector.metadata import HashRange, RankLoss, RefreshPlan
 from umbp.connector.scheduler.exclusive import ExclusiveMode
 from umbp.connector.scheduler.lazy import LazyStores
+from umbp.connector.scheduler.views import BlockTable, Request
 from umbp.fsm import (
     Core,
     LeaseKind,
     LeasePart,
     LossFound,
+    Occasion,
     RefreshPrefix,
     RequestContext,
     TransferLease,
 )
-
-_HELD_MAX: Final = 64
-"""The pool keeps the prefixes of at most this many waiting requests, the oldest ones."""
-
-_HOLDS_PER_STEP: Final = 4
-"""Limits the work that a burst of requests adds to one step."""
+from umbp.fsm.refreshes import PER_STEP
 
 _CHECK_LIFETIME_S: Final = 5.0
 """How long after a hit in KV memory the workers may report that the pool lacks its blocks."""
@@ -80,35 +77,21 @@ class Prefixes:
         self.is_exclusive = False
         self._full = [group for group in rules.groups if group.is_full]
         self._plans: list[RefreshPlan] = []
-        self._waiting: dict[str, Any] = {}
-        self._held: dict[str, Any] = {}
         self._admitted: dict[RequestContext, _Admitted] = {}
         self._checks: dict[int, _Check] = {}
         self._new_checks: list[_Check] = []
 
     # ------------------------------------------------------------ the life of a request
 
-    def queued(self, request: Any) -> None:
-        """Notes a request that has entered vLLM's queue."""
-        if self._core.limits.refreshes and request.block_hashes:
-            self._waiting[request.request_id] = request
-
-    def dequeued(self, request_id: str) -> None:
-        """Notes that vLLM has given blocks to a request."""
-        self._waiting.pop(request_id, None)
-
-    def preempted(self, request: Any) -> None:
+    def preempted(self) -> None:
         """Notes a preemption, after which blocks in vLLM's cache may have a hash, but no KV."""
         self._checks.clear()
-        self.queued(request)
 
-    def finished(self, request: Any, table: Sequence[Sequence[int]]) -> None:
+    def finished(self, context: RequestContext, table: BlockTable) -> None:
         """Ranks a request that ends. Call this after its last store is planned."""
         self._follow_epoch()
-        self.dequeued(request.request_id)
-        self._release(request.request_id)
-        context = self._core.requests.get(request.request_id)
-        if context is None or not self._core.limits.refreshes or context.epoch != self._epoch:
+        request = context.source
+        if not self._core.limits.refreshes or context.epoch != self._epoch:
             return
         if context not in self._admitted and not context.is_admitted:
             return
@@ -117,25 +100,28 @@ class Prefixes:
         hashes = request.block_hashes
         admitted.priority = self._mode.observe(hashes, request.num_prompt_tokens, table)
         self._choose_mode()
-        admitted.is_spare = self._promise(context, table)
+        admitted.is_spare = self._defer_again(context, table)
         self._mode.rank_blocks(table, context.local_tokens, admitted.priority)
 
     def refresh(self, command: RefreshPrefix) -> None:
         """Carries out a command of the core."""
         self._follow_epoch()
         context = command.request
-        if not command.has_ended:
-            self._start(context)
-        elif (admitted := self._admitted.pop(context, None)) is not None:
-            self._end(context, admitted)
+        match command.occasion:
+            case Occasion.STARTED:
+                self._start(context)
+            case Occasion.ENDED if context in self._admitted:
+                self._end(context, self._admitted.pop(context))
+            case Occasion.WAITING:
+                self._hold(context.source)
+            case Occasion.RELEASED:
+                self._plan(context.source, PrefixUse.RUNNING, [])
+            case Occasion.RUNNING:
+                self._renew(context, self._admitted[context])
 
     def take_plans(self) -> list[RefreshPlan]:
         """Returns the refreshes of a step. Call this after its stores are planned."""
         self._follow_epoch()
-        if self._waiting:
-            count = min(_HOLDS_PER_STEP, _HELD_MAX - len(self._held))
-            for request_id in list(itertools.islice(self._waiting, count)):
-                self._hold(self._waiting.pop(request_id))
         while self._new_checks:
             self._skip_open_stores(self._new_checks.pop())
         plans, self._plans = self._plans, []
@@ -143,18 +129,30 @@ class Prefixes:
 
     def _start(self, context: RequestContext) -> None:
         self._admitted[context] = admitted = _Admitted(context.planned_tokens)
-        self._release(context.request_id)
         if self.is_exclusive or context.planned_tokens:
             self._choose_mode()
         if self.is_exclusive and context.planned_tokens:
             blocks = self._rules.blocks_of(context.request_id)
-            if self._promise(context, [[one.block_id for one in row] for row in blocks]):
+            if self._defer_again(context, [[one.block_id for one in row] for row in blocks]):
                 self._plan_spare(context)
                 return
         end = min(context.local_tokens, context.planned_tokens)
         if end:
             ranges = self._rules.used_ranges(end, end)
-            self._check(context, admitted, self._plan(context.source, PrefixUse.RUNNING, ranges))
+            plan = self._plan(context.source, PrefixUse.RUNNING, ranges)
+            self._check(context, admitted, plan, context.local_tokens)
+
+    def _renew(self, context: RequestContext, admitted: _Admitted) -> None:
+        hashed = len(context.source.block_hashes) * self._rules.hash_tokens
+        end = min(context.planned_tokens, hashed)
+        ranges = self._rules.used_ranges(min(admitted.resumed_tokens, end), end)
+        if self.is_exclusive:
+            # Blocks of full attention get a deferred store when the request ends.
+            ranges = [one for one in ranges if all(one[0] != full.index for full in self._full)]
+        if end and ranges:
+            self._check(
+                context, admitted, self._plan(context.source, PrefixUse.RUNNING, ranges), end
+            )
 
     def _end(self, context: RequestContext, admitted: _Admitted) -> None:
         if admitted.priority is None:
@@ -167,17 +165,11 @@ class Prefixes:
         if admitted.is_spare:
             self._plan_spare(context)
 
-    def _hold(self, request: Any) -> None:
-        self._held[request.request_id] = request
+    def _hold(self, request: Request) -> None:
         end = len(request.block_hashes) * self._rules.hash_tokens
         self._plan(request, PrefixUse.WAITING, self._rules.used_ranges(0, end))
 
-    def _release(self, request_id: str) -> None:
-        request = self._held.pop(request_id, None)
-        if request is not None:
-            self._plan(request, PrefixUse.RUNNING, [])
-
-    def _plan(self, request: Any, use: PrefixUse, ranges: list[HashRange]) -> RefreshPlan:
+    def _plan(self, request: Request, use: PrefixUse, ranges: list[HashRange]) -> RefreshPlan:
         hashes = request.block_hashes[: max((stop for _, _, stop, _ in ranges), default=0)]
         plan = RefreshPlan.of(request.request_id, use, hashes, ranges)
         self._plans.append(plan)
@@ -196,20 +188,27 @@ class Prefixes:
 
     # ------------------------------------------------------------ blocks that the pool has lost
 
-    def _check(self, context: RequestContext, admitted: _Admitted, plan: RefreshPlan) -> None:
+    def _check(
+        self, context: RequestContext, admitted: _Admitted, plan: RefreshPlan, end_tokens: int
+    ) -> None:
         """Asks the workers to report which blocks of a refresh the pool lacks."""
         now_s = self._clock()
         late = itertools.takewhile(lambda one: one.deadline_s < now_s, self._checks.values())
         for check in list(late):
             del self._checks[check.plan.check_id]
-        end = min(context.local_tokens, context.store_end_tokens)
+        end = min(end_tokens, context.store_end_tokens)
         if end and not context.store_barred:
             plan.check_id = context.generation
             blocks = self._rules.blocks_of(context.request_id)
             check = _Check(context, admitted, plan, blocks, end, now_s + _CHECK_LIFETIME_S)
+            self._checks.pop(plan.check_id, None)  # The earliest deadline comes first.
             self._checks[plan.check_id] = check
             self._new_checks.append(check)
-            if self._lazy is not None and self._lazy.has_notes and not self._lazy.defers:
+            if (
+                self._lazy is not None
+                and self._lazy.has_notes
+                and not (self._lazy.defers or self.is_exclusive)
+            ):
                 # The refill takes over. A hot prefix would otherwise keep its notes for ever.
                 hashes = context.source.block_hashes[: end // self._rules.hash_tokens]
                 self._lazy.forget(hashes, self._full)
@@ -271,7 +270,7 @@ class Prefixes:
     def _choose_mode(self) -> None:
         self.is_exclusive = self._mode.choose()
 
-    def _promise(self, context: RequestContext, table: Sequence[Sequence[int]]) -> bool:
+    def _defer_again(self, context: RequestContext, table: Sequence[Sequence[int]]) -> bool:
         """Arranges to store a request's blocks before vLLM reuses them. Returns whether it has."""
         if self._lazy is None or not self.is_exclusive or not self._core.may_store_again(context):
             return False
@@ -290,15 +289,13 @@ class Prefixes:
         self._follow_epoch()
         if lease.epoch != self._epoch or not self._core.limits.refreshes:
             return
-        wanted: dict[str, Any] = {}
+        wanted: dict[RequestContext, None] = {}
         for part in lease.parts:
             for plan, first_hash, place in self._mode.refreshes(part):
                 self._plans.append(plan)
-                wanted.update(self._waiting_for(first_hash, place))
-        for request in itertools.islice(wanted.values(), _HOLDS_PER_STEP):
-            self._hold(request)
-
-    def _waiting_for(self, block_hash: bytes, place: int) -> Iterable[tuple[str, Any]]:
-        for request_id, request in self._held.items():
-            if block_hash in request.block_hashes[place : place + 1]:
-                yield request_id, request
+                for context in self._core.refreshes.held:
+                    if first_hash in context.source.block_hashes[place : place + 1]:
+                        wanted[context] = None
+        # A hold covers only the objects that the pool had at the time.
+        for context in itertools.islice(wanted, PER_STEP):
+            self._hold(context.source)

@@ -1,8 +1,8 @@
 # SPDX-License-Identifier: Apache-2.0
 """The scheduler's side of the connector: turns vLLM's calls into events for ``umbp.fsm.Core``.
 
-The core decides what to look up, load, store, cancel and release. vLLM gets an error from this
-module only if it changes a load that umbp has promised for the same step.
+The core decides who waits, and what to load, store, cancel and release. vLLM gets an error from
+this module only if it changes a load that umbp has promised for the same step.
 If ``lookup_async`` is false, vLLM waits for each lookup, at most ``lookup_timeout_ms``.
 """
 
@@ -10,25 +10,26 @@ import logging
 import secrets
 import time
 from collections.abc import Callable, Iterator, Sequence, Set
-from typing import Any
 
 import attrs
 
 from umbp.backends.base import EpochSource, LookupClient
 from umbp.connector.groups import GroupRules
+from umbp.connector.identity.adapters import AdapterHashes
 from umbp.connector.metadata import ModelChange, StepMetadata, WorkerMetadata, event_of
 from umbp.connector.reporting.dry_watch import DryWatch
 from umbp.connector.reporting.lookup_log import LookupLog
 from umbp.connector.reporting.samples import LookupMeter
 from umbp.connector.scheduler.acceptance import Acceptance
 from umbp.connector.scheduler.admission import Admission, AdmissionOptions
-from umbp.connector.scheduler.block_pool import AdmissionGate, BlockPins
+from umbp.connector.scheduler.block_pool import BlockPins
 from umbp.connector.scheduler.driver import CoreDriver
 from umbp.connector.scheduler.lazy import LazyCounters, open_lazy_stores
 from umbp.connector.scheduler.lookups import OpenLookups
-from umbp.connector.scheduler.overlap import NO_OVERLAP, OverlapPlanner
+from umbp.connector.scheduler.overlap import OverlapPlanner
 from umbp.connector.scheduler.prefixes import Prefixes
 from umbp.connector.scheduler.stores import StorePlanner
+from umbp.connector.scheduler.views import BlockPool, BlockTable, Request, StateOffer, Step
 from umbp.connector.vllm_compat.scheduler import VllmScheduler
 from umbp.errors import BackendError, UsageError
 from umbp.fsm import (
@@ -38,7 +39,10 @@ from umbp.fsm import (
     LeaseKind,
     LeaseState,
     Preempted,
+    RequestArrived,
+    RequestContext,
     RequestFinished,
+    StepPlanned,
 )
 
 logger = logging.getLogger(__name__)
@@ -65,6 +69,7 @@ class SchedulerSide:
     _exclusive_blocks: int = 0
     _overlap: OverlapPlanner | None = None
     _steps_under_way: int = 1
+    adapters: AdapterHashes | None = None
 
     def __attrs_post_init__(self) -> None:
         self.lookup_meter = LookupMeter(self._clock)
@@ -73,10 +78,12 @@ class SchedulerSide:
         self.model_version = 0
         self._acceptance = Acceptance(self._steps_under_way)
         self._scheduler: VllmScheduler | None = None
-        self._admitted: list[Any] = []
+        # Of the step that vLLM is planning. The core may have forgotten an idle streaming prompt.
+        self._admitted: list[RequestContext] = []
+        self._has_admitted = False
 
     def bind(
-        self, rules: GroupRules, block_pool: Any, scheduler: VllmScheduler | None = None
+        self, rules: GroupRules, block_pool: BlockPool, scheduler: VllmScheduler | None = None
     ) -> None:
         """Gives umbp access to vLLM's rules for cache hits, and to vLLM's ``BlockPool``."""
         core, unit = self.core, self.core.limits.hash_tokens
@@ -102,7 +109,6 @@ class SchedulerSide:
             clock=self._clock,
         )
         self._pins = BlockPins(block_pool)
-        self._gate = AdmissionGate(rules, block_pool)
         self._driver = CoreDriver(
             core,
             self._clock,
@@ -112,101 +118,133 @@ class SchedulerSide:
             strict=self._strict,
             prefixes=self._prefixes,
             acceptance=self._acceptance,
+            overlap=self._overlap,
         )
         self._admission = Admission(
-            self._driver, rules, self._gate, lookups, self._options, self._overlap
+            driver=self._driver,
+            rules=rules,
+            pool=block_pool,
+            lookups=lookups,
+            options=self._options,
+            overlap=self._overlap,
+            lazy=self._lazy,
+            adapters=self.adapters,
+            scheduler=scheduler,
         )
-        self._planner = StorePlanner(core, rules, self._lazy)
+        self._planner = StorePlanner(core, rules, self._pins, self._lazy)
 
-    def queued(self, request: Any) -> None:
+    def queued(self, request: Request) -> RequestContext:
         """Implements ``on_new_request``."""
         if self._shared_epoch is not None:
             self._follow_epoch(self._shared_epoch)
-        self._prefixes.queued(request)
+        adapter = None
+        if self.adapters is not None and request.lora_request is not None:
+            adapter = self.adapters.add(request)
+        self._driver.give(RequestArrived(request.request_id, request, adapter))
+        return self.core.requests[request.request_id]
 
-    def matched_tokens(self, request: Any, local_tokens: int) -> tuple[int | None, bool]:
+    def matched_tokens(self, request: Request, local_tokens: int) -> tuple[int | None, bool]:
         """Implements ``get_num_new_matched_tokens``."""
-        if self._shared_epoch is not None and self._scheduler is None:
-            self._follow_epoch(self._shared_epoch)
-        found, is_async = self._admission.matched_tokens(request, local_tokens)
-        if (
-            found is not None
-            and self._lazy is not None
-            and self._lazy.must_wait(request, local_tokens, found, self._clock())
-        ):
-            self._admission.put_off += 1
-            return None, False
-        return found, is_async and not self._admission.promise(request.request_id)
+        context = self.core.requests.get(request.request_id) or self.queued(request)
+        if self._shared_epoch is not None and self._is_behind(self._shared_epoch.current()):
+            if self._scheduler is None:
+                self._follow_epoch(self._shared_epoch)
+            else:
+                # vLLM has already searched its own cache, which umbp empties after this step.
+                self._admission.is_closed = True
+        if context.is_admitted:
+            self._preempted(context)  # By a reset between two steps.
+        return self._admission.matched_tokens(context, request, local_tokens)
 
-    def may_load(self, request: Any) -> bool:
+    def may_load(self, request: Request) -> bool:
         """Implements ``may_load_async``."""
         return self._admission.may_load(request)
 
-    def admitted(self, request: Any, block_ids: Sequence[Sequence[int]], external: int) -> None:
+    def admitted(self, request: Request, block_ids: BlockTable, external: int) -> None:
         """Implements ``update_state_after_alloc``."""
-        self._prefixes.dequeued(request.request_id)
         if self._lazy is not None:
             self._lazy.admitted(external)
-        self._admission.admit(request, block_ids, external)
-        self._admitted.append(request)
+        self._has_admitted |= not external
+        context = self.core.requests.get(request.request_id)
+        if context is not None:
+            self._admission.admit(context, block_ids, external)
+            self._admitted.append(context)
 
     def finished_boundaries(
         self,
-        request: Any,
-        block_ids: Sequence[Sequence[int]],
-        offers: Sequence[tuple[int, int, int]],
+        request: Request,
+        block_ids: BlockTable,
+        offers: Sequence[StateOffer],
     ) -> None:
         """Implements ``register_finished_partial_tail``, which vLLM calls before ``finished``."""
         context = self.core.requests.get(request.request_id)
         if context is not None:
             self._driver.give(self._planner.boundaries(context, offers, block_ids, 0))
 
-    def finished(self, request: Any, block_ids: Sequence[Sequence[int]]) -> None:
+    def finished(self, request: Request, block_ids: BlockTable) -> None:
         """Implements ``request_finished_all_groups``."""
-        self._admission.forget(request.request_id)
-        filling = self.core.filling.get(request.request_id)
-        if self._options.save_decode_cache and filling is not None:
-            self._driver.give(self._planner.filled_at_end(filling, block_ids))
-        self._prefixes.finished(request, block_ids)
-        if request.request_id in self.core.requests:
-            self._driver.give(RequestFinished(request.request_id))
-            self._dry_watch.look(self.core.counters)
+        context = self.core.requests.get(request.request_id)
+        if context is None:
+            return
+        if request.request_id in self.core.filling:
+            for event in self._planner.filled_at_end(context, block_ids):
+                self._driver.give(event)
+        self._prefixes.finished(context, block_ids)
+        self._driver.give(RequestFinished(request.request_id))
+        self._dry_watch.look(self.core.counters)
 
-    def step_metadata(self, output: Any) -> StepMetadata:
+    def step_metadata(self, output: Step) -> StepMetadata:
         """Implements ``build_connector_meta``: plans the stores of a step."""
-        give = self._driver.give
-        starts_requests = self._admission.starts_requests
-        self._start_requests(output)
+        core = self.core
+        starts_requests = self._has_admitted or bool(self._admission.starting)
+        self._has_admitted = False
+        self._admission.end_queue()
+        if self._admitted:
+            self._start_requests(output)
         if self._shared_epoch is not None:
             self._follow_epoch(self._shared_epoch)
         self._driver.tick()
         for request_id in output.preempted_req_ids or ():
-            self._preempted(request_id)
+            context = core.requests.get(request_id)
+            # A reset preempts requests between steps. vLLM may have admitted this one again.
+            if context and context.is_admitted and context.source.status.name == "PREEMPTED":
+                self._preempted(context)
+        self._plan_stores(output)
+        if core.refreshes.are_due(core.now_s):
+            self._driver.give(StepPlanned())
+        metadata = self._driver.take_metadata(starts_requests=starts_requests)
+        if self._overlap is not None:
+            metadata.zeroes_blocks = bool(output.new_block_ids_to_zero)
+            metadata.last_pin_id = self._overlap.last_pin_id
+            waits = len(metadata.unread) < len(core.loads)
+            self._overlap.end_step(0 if waits else output.total_num_scheduled_tokens)
+        if self.adapters is not None:
+            metadata.adapters = self.adapters.end_step()
+        self._acceptance.end_step()
+        return metadata
+
+    def _start_requests(self, output: Step) -> None:
+        if self._admission.start(has_sync_loads=getattr(output, "has_sync_kv_loads", False)):
+            self._acceptance.doubt_step()
+        admitted, self._admitted = self._admitted, []
+        for context in admitted:
+            self._planner.watch(context.request_id)
+            if self._acceptance.is_pending:
+                blocks = self._rules.blocks_of(context.request_id)[0]
+                self._acceptance.note_start(context, [one.block_id for one in blocks])
+
+    def _plan_stores(self, output: Step) -> None:
+        core, give = self.core, self._driver.give
+        while core.postponed and (room := core.store_room()):
+            if not give(self._planner.resumed(room)):
+                break
         for filled in self._planner.filled(output):
             give(filled)
         if output.kv_connector_block_state.boundary_state_offloads:
             self._offer_boundaries(output)
         if self._lazy is not None:
             # This comes last, because the step has now taken its blocks from the queue.
-            give(self._lazy.due(self._gate.reserved_blocks))
-        metadata = self._driver.take_metadata()
-        if self._overlap is not None:
-            metadata.zeroes_blocks = bool(output.new_block_ids_to_zero)
-            tokens = output.total_num_scheduled_tokens
-            self._overlap.finish_step(metadata, tokens, starts_requests=starts_requests)
-        self._acceptance.end_step()
-        return metadata
-
-    def _start_requests(self, output: Any) -> None:
-        if self._admission.start(has_sync_loads=getattr(output, "has_sync_kv_loads", False)):
-            self._acceptance.doubt_step()
-        admitted, self._admitted = self._admitted, []
-        for request in admitted:
-            self._planner.watch(request.request_id)
-            context = self.core.requests.get(request.request_id)
-            if context is not None and self._acceptance.is_pending:
-                blocks = self._rules.blocks_of(request.request_id)[0]
-                self._acceptance.note_start(context, [one.block_id for one in blocks])
+            give(self._lazy.due(core.reserved_blocks))
 
     def reject_blocks(self, invalid_ids: Set[int]) -> None:
         """Keeps what was computed from blocks of a failed load out of both caches."""
@@ -228,18 +266,14 @@ class SchedulerSide:
                 self._driver.give(KvRejected(context.request_id, resume))
                 self._planner.watch(context.request_id)
 
-    def _preempted(self, request_id: str) -> None:
-        context = self.core.requests.get(request_id)
-        if context is None or not context.is_admitted or context.source.status.name != "PREEMPTED":
-            # A cache reset preempts requests between steps. vLLM may have admitted this one again.
-            return
+    def _preempted(self, context: RequestContext) -> None:
         if self._lazy is not None:
             first = context.planned_tokens // self.core.limits.hash_tokens
             self._lazy.forget(context.source.block_hashes[first:], self._rules.groups)
-        self._prefixes.preempted(context.source)
-        self._driver.give(Preempted(request_id))
+        self._prefixes.preempted()
+        self._driver.give(Preempted(context.request_id))
 
-    def _offer_boundaries(self, output: Any) -> None:
+    def _offer_boundaries(self, output: Step) -> None:
         state = output.kv_connector_block_state
         # These requests have lost their blocks, which may belong to other requests by now.
         gone = set(output.preempted_req_ids or ()) | output.finished_req_ids
@@ -283,7 +317,7 @@ class SchedulerSide:
 
     def has_open_transfers(self) -> bool:
         """Returns whether a transfer is running. Implements ``has_pending_push_work``."""
-        return bool(self.core.leases)
+        return bool(self.core.leases or self.core.postponed)
 
     def may_free_blocks_soon(self) -> bool:
         """Implements ``has_pending_block_frees``.
@@ -329,16 +363,17 @@ class SchedulerSide:
 
     def loading_request_ids(self) -> Iterator[str]:
         """Implements ``BlockHolder``."""
-        yield from self._gate.request_ids
-        for lease in self.core.leases.values():
-            if lease.kind is LeaseKind.LOAD:
-                yield lease.request_id
+        for lease in (self.core.parked_loads | self.core.loads).values():
+            yield lease.request_id
 
     def _follow_epoch(self, shared: EpochSource) -> None:
         """Checks whether another engine has reset the shared pool. If so, tells the core."""
         epoch = shared.current()
-        if epoch != self.core.epoch and not self.model_version:
+        if self._is_behind(epoch):
             self._raise_epoch(epoch, has_old_kv=True)
+
+    def _is_behind(self, shared_epoch: int) -> bool:
+        return shared_epoch != self.core.epoch and not self.model_version
 
     def counters(self) -> dict[str, int]:
         lazy = self._lazy.counters if self._lazy is not None else LazyCounters()
@@ -348,10 +383,7 @@ class SchedulerSide:
             **self._bytes,
             **attrs.asdict(lazy, recurse=False),
             "events_refused": self._driver.refused_events,
-            "admissions_put_off": self._admission.put_off,
-            "lookups_put_off": self._admission.lookups_put_off,
-            "loads_shared": self._admission.shared.joins,
-            **(self._overlap.counters() if self._overlap is not None else NO_OVERLAP),
+            "overlap_pauses": self._overlap.rate.pauses if self._overlap is not None else 0,
             "lookups_failed": self.lookup_meter.failed,
             "requests_live": len(self.core.requests),
             "leases_open": len(self.core.leases),
@@ -362,6 +394,8 @@ class SchedulerSide:
         """Implements ``shutdown``."""
         if self._scheduler is not None:
             self._scheduler.close()
+        if self.adapters is not None:
+            self.adapters.close()
         if self._lookups is not None:
             self._lookups.close()
         if self._overlap is not None:

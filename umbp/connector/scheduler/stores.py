@@ -1,19 +1,26 @@
 # SPDX-License-Identifier: Apache-2.0
 """Plans which blocks of a request to store, and makes events for ``umbp.fsm.Core``."""
 
+import itertools
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Any, Final
 
 from umbp.connector.groups import GroupRules
+from umbp.connector.scheduler.block_pool import BlockPins
 from umbp.connector.scheduler.lazy import LazyStores
+from umbp.connector.scheduler.views import BlockTable
 from umbp.fsm import (
     BlocksDeferred,
     BlocksFilled,
     BoundaryOffered,
     Core,
+    Event,
+    LeasePart,
     RequestContext,
+    StorePostponed,
+    StoreResumed,
 )
 
 _BATCH_TOKENS: Final = 256
@@ -23,10 +30,16 @@ _BATCH_TOKENS: Final = 256
 class StorePlanner:
     """Reads vLLM's requests and block tables, and asks the core which blocks to store."""
 
-    def __init__(self, core: Core, rules: GroupRules, lazy: LazyStores | None = None) -> None:
+    def __init__(
+        self, core: Core, rules: GroupRules, pins: BlockPins, lazy: LazyStores | None = None
+    ) -> None:
         self._core = core
         self._rules = rules
+        self._pins = pins
         self._lazy = lazy
+        self._full = {group.index for group in rules.groups if group.is_full}
+        # Whether a running request gives attention blocks back.
+        self._slides = any(not (group.is_full or group.is_state) for group in rules.groups)
         self._block_tokens = min(group.block_tokens for group in rules.groups)
         # A block must be stored before it leaves its sliding window.
         windows = [group.window_tokens for group in rules.groups if group.window_tokens]
@@ -43,7 +56,7 @@ class StorePlanner:
         """Registers a request, so that ``filled`` plans its stores."""
         self._checks[self._step + 1][request_id] = None
 
-    def filled(self, output: Any) -> Iterator[BlocksFilled | BlocksDeferred]:
+    def filled(self, output: Any) -> Iterator[Event]:
         """Plans stores of the blocks that a step fills. ``output`` is vLLM's ``SchedulerOutput``.
 
         Give each event to the core before you take the next event.
@@ -62,16 +75,36 @@ class StorePlanner:
                     steps = -(-missing // scheduled)
                 else:
                     get_table = output.kv_connector_block_state.get_block_ids
-                    event = self._plan(context, computed, partial(get_table, request_id))
-                    if event is not None:
-                        yield event
+                    table = partial(get_table, request_id)
+                    yield from self._plan(context, computed, table, keeps_blocks=not self._slides)
             self._checks[self._step + steps][request_id] = None
 
     def filled_at_end(
         self, context: RequestContext, table: Sequence[Sequence[int]]
-    ) -> BlocksFilled | BlocksDeferred | None:
+    ) -> Iterator[Event]:
         """Plans the last store of a request that ends. The request must be in ``Core.filling``."""
-        return self._plan(context, self._final_tokens(context.source), lambda: table)
+        return self._plan(
+            context, self._final_tokens(context.source), lambda: table, keeps_blocks=False
+        )
+
+    def resumed(self, room: int) -> StoreResumed:
+        """Plans a store of up to ``room`` blocks of the first postponed store."""
+        parts, rest = [], []
+        for part in self._core.postponed[0].parts:
+            index, is_full = part.group_index, part.group_index in self._full
+            blocks = list(zip(part.block_hashes[:room], part.block_ids[:room], strict=True))
+            cached = [self._pins.is_cached(index, *block) for block in blocks]
+            if is_full and not all(cached):
+                del cached[cached.index(False) :]  # The blocks after a gap are useless.
+            elif room < len(part.block_ids):
+                parent = blocks[-1][0] if is_full and blocks else part.parent_hash
+                rest.append(
+                    LeasePart(index, part.block_hashes[room:], part.block_ids[room:], parent)
+                )
+            if found := dict(itertools.compress(blocks, cached)):
+                parts.append(LeasePart(index, list(found), list(found.values()), part.parent_hash))
+                room -= len(found)
+        return StoreResumed(tuple(parts), tuple(rest))
 
     def boundaries(
         self,
@@ -79,7 +112,7 @@ class StorePlanner:
         offers: Sequence[tuple[int, int, int]],
         table: Sequence[Sequence[int]] | None,
         scheduled: int,
-    ) -> BoundaryOffered | None:
+    ) -> BoundaryOffered | StorePostponed | None:
         """Plans a store of the recurrent states that vLLM offers.
 
         An offer is (group, block id, boundary). ``table`` is None if vLLM has freed the blocks.
@@ -99,10 +132,12 @@ class StorePlanner:
             if self._core.decline_boundary(context, 0) != "declined_boundary":
                 self._lazy.note(parts)
             return None
-        if not count or not self._core.may_store_boundary(context, count):
-            return None
         end = max(boundary for _, _, boundary in wanted)
-        return BoundaryOffered(context.request_id, end, end, parts)
+        if count and self._core.may_store_boundary(context, count):
+            return BoundaryOffered(context.request_id, end, end, parts)
+        if count and self._core.may_postpone(context):
+            return StorePostponed(context.request_id, end, end, parts)
+        return None
 
     def _missing_tokens(self, context: RequestContext, computed: int) -> int:
         """Returns how many tokens a request must still decode before umbp stores its next blocks.
@@ -135,30 +170,42 @@ class StorePlanner:
         self,
         context: RequestContext,
         computed: int,
-        get_table: Callable[[], Sequence[Sequence[int]] | None],
-    ) -> BlocksFilled | BlocksDeferred | None:
-        request, core = context.source, self._core
+        get_table: Callable[[], BlockTable | None],
+        *,
+        keeps_blocks: bool,
+    ) -> Iterator[Event]:
+        """Plans a store. If a limit cuts it, a request that ``keeps_blocks`` just tries again."""
+        core, request_id = self._core, context.request_id
         # A block needs a hash to be stored. Hashes of decoded blocks come a step later.
-        computed = min(computed, len(request.block_hashes) * core.limits.hash_tokens)
-        lazy = self._lazy if self._lazy is not None and self._lazy.defers else None
-        if lazy is None:
-            span = core.storable(context, computed)
-        else:
+        computed = min(computed, len(context.source.block_hashes) * core.limits.hash_tokens)
+        if self._lazy is not None and self._lazy.defers:
             # A deferred store pins no blocks, so no limit applies.
             span = core.filled_span(context, computed)
-        size = self._block_tokens
-        if span is None or span[0] // size == span[1] // size:
-            return None  # No block ends in this span.
+            if span and (parts := self._parts(context, span, get_table)):
+                self._lazy.note(parts)
+                yield BlocksDeferred(request_id, *span)
+            return
+        span = core.storable(context, computed)
+        if span and (parts := self._parts(context, span, get_table)):
+            yield BlocksFilled(request_id, *span, parts)
+        span = None if keeps_blocks else core.filled_span(context, computed)
+        if span and core.may_postpone(context) and (parts := self._parts(context, span, get_table)):
+            yield StorePostponed(request_id, *span, parts)
+
+    def _parts(
+        self,
+        context: RequestContext,
+        span: tuple[int, int],
+        get_table: Callable[[], BlockTable | None],
+    ) -> tuple[LeasePart, ...]:
+        request, size = context.source, self._block_tokens
+        if span[0] // size == span[1] // size:
+            return ()  # No block ends in this span.
         # Get the table only now: vLLM creates it on demand, and most steps fill no block.
         table = get_table()
         if table is None:
-            return None
+            return ()
         parts = self._rules.filled_parts(request.block_hashes, table, *span)
         if span[1] > request.num_prompt_tokens:
             parts += self._rules.kept_state_parts(request, *span)
-        if not parts:
-            return None
-        if lazy is not None:
-            lazy.note(parts)
-            return BlocksDeferred(context.request_id, *span)
-        return BlocksFilled(context.request_id, *span, parts)
+        return parts

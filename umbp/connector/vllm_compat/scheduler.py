@@ -1,6 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
 """Reaches vLLM's scheduler where the connector interface has no hook."""
 
+import contextlib
 import functools
 import secrets
 from collections import Counter
@@ -29,6 +30,7 @@ class VllmScheduler:
         self._scheduler = scheduler
         self._manager = scheduler.kv_cache_manager
         self._holders: list[BlockHolder] = []
+        self._stop: contextlib.ExitStack | None = None
 
     @classmethod
     def calling(cls) -> "VllmScheduler | None":
@@ -38,6 +40,22 @@ class VllmScheduler:
             return None
         known = getattr(scheduler.reset_prefix_cache, "__self__", None)
         return known if isinstance(known, cls) else cls(scheduler)
+
+    # ------------------------------------------------------------ the queue
+
+    def stop_admitting(self) -> None:
+        """Makes vLLM find no room for the rest of its step. Running requests have their blocks.
+
+        A connector's own way to make a request wait lets vLLM go on through the whole queue.
+        """
+        if self._stop is None:
+            self._stop = contextlib.ExitStack()
+            self._stop.enter_context(_intercept(self._manager, "allocate_slots", _no_room))
+
+    def resume_admitting(self) -> None:
+        if self._stop is not None:
+            self._stop.close()
+            self._stop = None
 
     # ------------------------------------------------------------ resets
 
@@ -117,6 +135,10 @@ class VllmScheduler:
             request.block_hashes.clear()
             request.update_block_hashes()
         return True
+
+
+def _no_room(*_: object, **__: object) -> None:
+    return None
 
 
 def is_isolated(request: Any) -> bool:

@@ -13,7 +13,9 @@ from vllm.v1.core.kv_cache_utils import get_request_block_hasher, init_none_hash
 from vllm.v1.request import Request
 from waiting import until
 
+from connector.bench import Bench
 from umbp.connector.identity.adapters import AdapterFiles, AdapterHashes
+from umbp.fsm import Wait
 
 _ids = itertools.count(1)
 
@@ -32,16 +34,16 @@ def request_for(folder, token_count=32):
 
 
 def hashed(request, hashes=None):
-    hashes = hashes or AdapterHashes(is_lasting=True, timeout_s=600)
-    hashes.add(request)
-    until(lambda: hashes.is_ready(request))
+    hashes = hashes or AdapterHashes(is_lasting=True)
+    reading = hashes.add(request)
+    until(lambda: hashes.is_ready(request, reading, gives_up=False))
     return request.block_hashes
 
 
 @pytest.mark.parametrize("is_lasting", [True, False])
 @pytest.mark.parametrize("file", ["adapter_model.safetensors", "adapter_config.json"])
 def test_a_changed_file_changes_every_hash(tmp_path, is_lasting, file):
-    hashes = AdapterHashes(is_lasting=is_lasting, timeout_s=600)
+    hashes = AdapterHashes(is_lasting=is_lasting)
     write_adapter(None, tmp_path, 1)
     before = hashed(request_for(tmp_path), hashes)
     assert hashed(request_for(tmp_path), hashes) == before
@@ -67,10 +69,14 @@ def test_a_file_system_that_hangs_holds_neither_scheduler_nor_request(tmp_path, 
     ended = threading.Event()
     monkeypatch.setattr(AdapterFiles, "identify", lambda *_, **__: ended.wait())
     try:
-        patient, request = AdapterHashes(is_lasting=True, timeout_s=600), request_for(tmp_path)
-        patient.add(request)
-        assert not patient.is_ready(request)
-        hasty = AdapterHashes(is_lasting=True, timeout_s=0.01)
-        assert hashed(request_for(tmp_path), hasty) != request.block_hashes
+        bench = Bench(adapters=AdapterHashes(is_lasting=True), transfer_timeout_s=5)
+        request = request_for(tmp_path)
+        for bench.now_s in (0, 4, 6):
+            assert request.block_hashes == request_for(tmp_path).block_hashes
+            assert bench.side.matched_tokens(request, 0) == (None, False)
+            assert bench.core.requests[request.request_id].wait is Wait.ADAPTER
+            bench.idle_step()
+        assert bench.side.matched_tokens(request, 0) == (0, False)
+        assert request.block_hashes != request_for(tmp_path).block_hashes
     finally:
         ended.set()

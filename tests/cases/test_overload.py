@@ -1,0 +1,167 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Long queues, long answers and stores at their limit, on vLLM's real scheduler."""
+
+import itertools
+from unittest import mock
+
+import pytest
+from scheduler_rig import BLOCK_TOKENS
+
+from umbp.connector.reporting.reports import SchedulerReports
+from umbp.connector.scheduler.lookups import OPEN_MAX
+from umbp.fsm.waits import SKIPS_MAX
+from umbp.trace.replay import play
+from umbp.trace.story import tell
+
+
+def prompt(number, blocks):
+    return [number % 500, number // 500] * (BLOCK_TOKENS // 2 * blocks) + [0]
+
+
+def loading(rig, count=1):
+    """Stores short prompts, and starts a load of the first that does not end."""
+    for number in range(count):
+        rig.serve(f"stored {number}", prompt(number, 4))
+    rig.forget_local()
+    rig.pool.holds_loads = True
+    rig.add("loading", prompt(0, 4))
+    rig.step()
+
+
+def questions_in_a_step(rig):
+    with mock.patch.object(rig.side, "matched_tokens", wraps=rig.side.matched_tokens) as asked:
+        rig.step()
+    return asked.call_count
+
+
+def restored(rig, tokens):
+    rig.forget_local()
+    before = rig.side.counters()["tokens_restored"]
+    rig.serve("again", tokens)
+    rig.check_at_rest()
+    return rig.side.counters()["tokens_restored"] - before
+
+
+@pytest.mark.parametrize("policy", ["fcfs", "priority"])
+def test_vllm_stops_at_a_long_prompt_and_no_request_overtakes_it(make_rig, policy):
+    rig = make_rig(blocks=25, step_tokens=512, scheduler={"policy": policy})
+    loading(rig, 5)
+    long = rig.add("long", prompt(99, 19))
+    later = [rig.add(f"later {at}", prompt(1 + at % 4, 4)) for at in range(40)]
+    assert [questions_in_a_step(rig) for _ in range(3)] == [1, 1, 1]
+    assert not any(one.num_computed_tokens for one in later)
+    rig.pool.release()
+    for _ in range(3):
+        rig.step()
+    assert long.is_finished()
+    rig.run()
+    rig.check_at_rest()
+
+
+def test_a_higher_priority_still_goes_first(make_rig):
+    rig = make_rig(blocks=25, scheduler={"policy": "priority"})
+    loading(rig)
+    rig.add("long", prompt(99, 19)).priority = 1
+    rig.step()
+    urgent = rig.add("urgent", prompt(98, 1))
+    rig.step()
+    assert urgent.is_finished()
+
+
+def test_a_step_passes_over_only_some_requests_that_share_a_load(make_rig):
+    rig = make_rig()
+    loading(rig)
+    for at in range(3 * SKIPS_MAX):
+        rig.add(f"sample {at}", prompt(0, 4))
+    assert [questions_in_a_step(rig) for _ in range(2)] == [SKIPS_MAX + 1] * 2
+    rig.pool.release()
+    rig.run()
+    assert len(rig.pool.loads) == 1
+    rig.check_at_rest()
+
+
+def test_a_silent_backend_does_not_make_vllm_walk_the_queue(make_rig):
+    rig = make_rig(lookup_async=True, lookup_timeout_ms=600_000)
+    for at in range(2 * OPEN_MAX):
+        rig.add(f"request {at}", prompt(at, 1))
+    with mock.patch.object(rig.side._lookups, "ask", return_value=None):
+        assert [questions_in_a_step(rig) for _ in range(2)] == [OPEN_MAX + 1, SKIPS_MAX + 1]
+
+
+def test_gauge_and_trace_say_why_each_request_waits(make_rig, tmp_path):
+    rig = make_rig(blocks=25, report_dir=str(tmp_path), trace_bytes=1 << 20)
+    loading(rig)
+    for name, tokens in (("sample", prompt(0, 4)), ("long", prompt(99, 19)), ("last", [1])):
+        rig.add(name, tokens)
+    for _ in range(20):
+        rig.step()
+    _, gauges = SchedulerReports(rig.side, "memory", "host")._read()
+    assert {name: count for name, count in gauges.items() if " " in name and count} == {
+        "loading load": 1,
+        "answered shared_load": 1,
+        "answered reserved": 1,
+        "queued turn": 1,
+    }
+    assert (gauges["requests_queued"], gauges["requests_lookup_offset"]) == (0, -2)
+    rig.pool.release()
+    rig.run()
+    (path,) = tmp_path.glob("*.trace.jsonl")
+    played = list(play(path.read_text().splitlines(), "trace"))
+    assert [one.difference for one in played if one.difference] == []
+    assert "\n".join(tell(played, "long")).count("wait: reserved") == 1
+
+
+def test_a_long_answer_keeps_its_conversation_while_the_pool_turns_over(make_rig, monkeypatch):
+    import scheduler_rig
+
+    pool = scheduler_rig.HeldPool(capacity_bytes=256 * 128)
+    monkeypatch.setattr(scheduler_rig, "HeldPool", lambda: pool)
+    rig = make_rig(blocks=48, step_tokens=256)
+    talk = rig.add("talk", prompt(0, 10), outputs=97)
+    for number in itertools.takewhile(lambda _: not talk.is_finished(), itertools.count(1)):
+        rig.add(f"other {number}", prompt(number, 8))
+        rig.step()
+    rig.run()
+    assert pool.stats().evicted_count > 256
+    assert restored(rig, list(talk.all_token_ids)) == 256
+
+
+@pytest.mark.parametrize("asynchronous", [False, True])
+@pytest.mark.parametrize("saves_answers", [False, True])
+def test_a_short_answer_stores_more_than_may_be_pinned(make_rig, asynchronous, saves_answers):
+    rig = make_rig(
+        step_tokens=512,
+        max_pinned_percent=5,
+        asynchronous=asynchronous,
+        save_decode_cache=saves_answers,
+    )
+    rig.serve("first", prompt(0, 20))
+    assert max(job.object_count for job in rig.pool.stores) == 3
+    assert rig.side.counters()["tokens_stored"] == restored(rig, prompt(0, 20)) == 320
+
+
+def test_a_postponed_store_leaves_out_blocks_that_vllm_has_reused(make_rig):
+    rig = make_rig(blocks=31, step_tokens=512, max_pinned_percent=10)
+    rig.pool.holds_stores = True
+    for number, blocks in enumerate((20, 14)):
+        rig.add(f"request {number}", prompt(number, blocks))
+        rig.step()
+    rig.pool.release()
+    rig.run()
+    assert restored(rig, prompt(0, 20)) == 15 * BLOCK_TOKENS
+
+
+def test_each_piece_of_a_streaming_prompt_is_stored(make_rig):
+    rig, tokens = make_rig(), list(range(200))
+    add = rig.scheduler.add_request
+
+    def add_piece(request):
+        request.resumable = True
+        add(request)
+
+    with mock.patch.object(rig.scheduler, "add_request", add_piece):
+        for begin in range(0, 200, 40):
+            rig.serve("stream", tokens[begin : begin + 40])
+    rig.abort("stream")
+    rig.run()
+    assert restored(rig, tokens) == 192

@@ -1,0 +1,53 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Visits every state of a short queue with few blocks. ``exhaustive_admission`` has the rules."""
+
+import pytest
+from exhaustive import note_proof, search
+from exhaustive_admission import AdmissionSpace, Scene
+from exhaustive_bounds import ADMISSION_EVENTS
+
+from umbp.connector.scheduler.admission import AdmissionOptions
+from umbp.fsm import Wait
+from umbp.fsm.table import LEASE_TABLE, REQUEST_TABLE
+
+pytestmark = pytest.mark.usefixtures("quiet_simulation")
+
+STORES = AdmissionOptions()
+ASKS = AdmissionOptions(store=False, lookup_async=True)
+SCENES = {
+    "scarce blocks": Scene(("ABc", "DEf", "g"), 5, ("failures", "aborts")),
+    "a long prompt": Scene(("A", "bcde", "F"), 6, ("failures", "preempt")),
+    "a failed load before a good one": Scene(("Abc", "D", "E", "f"), 6, ("failures",)),
+    "a shared load": Scene(("AB", "ABc", "AB"), 6, ("failures", "aborts")),
+    "loads that overlap": Scene(("AB", "ABc", "D"), 5, ("overlap", "short step", "no pins")),
+    "slow lookups": Scene(("A", "bcd", ""), 5, ("silent backend", "pause"), ASKS),
+    "an adapter and a store": Scene(("A", "b"), 4, ("unread adapter", "unstored blocks", "pause")),
+    "synchronous loads": Scene(("A", "Ab"), 4, (), AdmissionOptions(load_async=False)),
+    "another connector": Scene(("ab",), 3, ("other load", "failures", "aborts", "reset"), STORES),
+    "a rejected step": Scene(("ab", "abC"), 6, ("other load fails", "aborts"), STORES),
+    "postponed stores": Scene(("abc", "de"), 5, ("reset",), STORES, pins=1),
+    "a refused load": Scene(("A",), 2, ("short table", "deaf", "silent backend"), ASKS),
+    "a preempted request": Scene(("A", "A"), 4, ("preempt",), AdmissionOptions(load_async=False)),
+}
+
+
+def searched(name):
+    space = AdmissionSpace(SCENES[name])
+    found = search(space, 20_000)
+    note_proof(f"admission: {name}", found)
+    return space.rows, space.waits
+
+
+def test_the_rules_hold_in_every_state_and_the_search_takes_every_row_and_wait():
+    # The small searches come first, so that a mistake shows early.
+    found = [searched(name) for name in sorted(SCENES, key=lambda one: len(SCENES[one].prompts))]
+    taken = {(source, event) for rows, _ in found for source, event, _ in rows}
+    rows = {
+        (source, row.event)
+        for row in (*REQUEST_TABLE, *LEASE_TABLE)
+        for source in row.sources
+        if row.event in ADMISSION_EVENTS
+    }
+    assert rows - taken == set()
+    # That limit takes over a hundred requests.
+    assert set(Wait).difference(*(waits for _, waits in found)) == {Wait.LOOKUP_LIMIT}

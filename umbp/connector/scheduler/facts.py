@@ -1,0 +1,89 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Facts about a waiting request, from which the core decides its admission. None keeps state."""
+
+import logging
+import sys
+from typing import Final
+
+from umbp.connector.groups import NULL_BLOCK_ID, GroupRules
+from umbp.connector.scheduler.views import BlockTable, Request
+from umbp.fsm import Core, RequestContext, TransferLease
+from umbp.fsm.waits import is_coming
+
+logger = logging.getLogger(__name__)
+
+_SHARE: Final = 4
+"""A request shares a load only if it needs at least a quarter of it. So a short system prompt
+never makes it wait for a long conversation."""
+
+
+def missing_blocks(rules: GroupRules, request: Request, table: BlockTable | None = None) -> int:
+    """Returns how many blocks beyond ``table``, at most, a request needs before it can start."""
+    tokens = request.num_tokens + 1
+    blocks = 0
+    for group in rules.groups:
+        ids = table[group.index] if table is not None else ()
+        # In a group with recurrent state, all blocks but the last are null blocks.
+        wanted = 1 if group.is_state and not ids else -(-tokens // group.block_tokens)
+        missing = wanted - len(ids)
+        if group.max_blocks is not None:
+            # vLLM frees blocks that have left a sliding window before it takes new ones.
+            held = len(ids) - ids.count(NULL_BLOCK_ID)
+            missing = min(missing, group.max_blocks - held)
+        blocks += max(0, missing) + group.start_blocks
+    return blocks
+
+
+def hits_open_load(core: Core, rules: GroupRules, request: Request, local_tokens: int) -> bool:
+    """Returns whether a request could read blocks in vLLM's cache before a load has filled them.
+
+    If a synchronous load fails, vLLM lets only one request compute its blocks again. With recurrent
+    state, vLLM copies the block in which a hit ends, before umbp can make the GPU wait for it.
+    """
+    for load in core.loads.values():
+        if load.synchronous:
+            is_exposed = load.begin_tokens < local_tokens
+        else:
+            is_exposed = bool(load.ranks_arriving) and rules.has_state
+        if is_exposed and _agree(rules, load, request, load.begin_tokens + 1):
+            return True
+    return False
+
+
+def shared_load(core: Core, rules: GroupRules, context: RequestContext, local_tokens: int) -> int:
+    """Returns the job id of a load that brings much of a request's hit, or 0."""
+    for load in core.parked_loads.values():
+        begin, end = load.begin_tokens, load.end_tokens
+        # A load has windows and recurrent state only for its own end.
+        needed = local_tokens + -(-(end - begin) // _SHARE) if rules.is_simple else end
+        if (
+            local_tokens < needed <= min(end, context.hit_end_tokens)
+            and load.epoch == context.epoch
+            and _agree(rules, load, context.source, needed)
+            and is_coming(load)
+        ):
+            return load.job_id
+    return 0
+
+
+def _agree(rules: GroupRules, load: TransferLease, request: Request, tokens: int) -> bool:
+    """Returns whether two requests have the same KV for this many tokens."""
+    at = (tokens - 1) // rules.hash_tokens
+    ours, theirs = request.block_hashes, load.source.block_hashes
+    return at < min(len(ours), len(theirs)) and ours[at] == theirs[at]
+
+
+def token_limit(request: Request, name: str) -> int:
+    """Returns the limit ``name`` from ``kv_transfer_params``, or a very large number by default."""
+    limit = request.kv_transfer_params.get(name) if request.kv_transfer_params else None
+    if type(limit) is int and limit >= 0:
+        return limit
+    if limit is not None:
+        logger.warning(
+            "%s is %r in the kv_transfer_params of request %s and is ignored; set it to a number "
+            "of tokens, 0 or more",
+            name,
+            limit,
+            request.request_id,
+        )
+    return sys.maxsize

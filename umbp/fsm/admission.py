@@ -1,0 +1,145 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Decides whether a request waits, computes or loads, and which loads a step must wait for.
+
+The first functions are effects for ``table``. ``waits`` has the reasons to wait.
+"""
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+from umbp.fsm import commands, events
+from umbp.fsm.lease import LoadMode, TransferLease
+from umbp.fsm.request import ObjectPin, RequestContext, Wait
+from umbp.fsm.waits import SKIPS_MAX, WAITS, is_coming, wait_of
+
+if TYPE_CHECKING:
+    from umbp.fsm.core import Core
+
+
+def enqueue(core: "Core", request: RequestContext, event: events.RequestArrived) -> None:
+    """Lets the request wait for its turn."""
+    request.is_new, request.adapter = True, event.adapter
+    core.refreshes.enqueue(request)
+
+
+def decide(core: "Core", request: RequestContext, facts: events.AdmissionAsked) -> None:
+    """Answers the engine: wait, compute or load."""
+    if request.load is not None:
+        _end_reservation(core, request)  # The load has failed, and its blocks are gone.
+    request.pin = None
+    found = core.hit_tokens(request.request_id, facts.local_tokens, core.now_s)
+    hit = found if isinstance(found, int) else None
+    wait = wait_of(core, request, facts, hit)
+    if wait is not None:
+        _wait(core, request, facts, wait)
+        return
+    may_promise = facts.hides_in_step and may_pin(request, facts.free_blocks)
+    request.wait, request.keeps_place = Wait.ROOM, True
+    request.load_begin_tokens = facts.local_tokens
+    request.offered_free_blocks = max(request.offered_free_blocks, facts.free_blocks)
+    if not hit:
+        core.emit(commands.Compute(request))
+    elif facts.is_synchronous:
+        core.emit(commands.Load(request, hit, LoadMode.SYNC))
+    elif may_promise:
+        core.emit(commands.PinObjects(request, LoadMode.IN_STEP))
+    else:
+        core.emit(commands.Load(request, hit, LoadMode.BETWEEN_STEPS))
+
+
+def _wait(core: "Core", request: RequestContext, facts: events.AdmissionAsked, wait: Wait) -> None:
+    row = WAITS[wait]
+    if wait is not request.wait and row.limit is not None:
+        request.wait_deadline_s = core.now_s + getattr(core.limits, row.limit)
+    request.wait = wait
+    if wait is Wait.SHARED_LOAD and not is_coming(request.joined):
+        request.joined = core.parked_loads.get(facts.shared_job_id)
+        request.joined_tokens = facts.local_tokens
+        core.counters.loads_shared += 1
+    elif wait is Wait.LOOKUP_LIMIT:
+        core.counters.lookups_put_off += 1
+    elif wait in (Wait.RESERVED, Wait.STORE):
+        request.keeps_place |= not row.may_pass
+        core.store_waits += wait is Wait.STORE
+        core.counters.admissions_put_off += 1
+    may_pass = row.may_pass and not request.keeps_place and facts.skipped < SKIPS_MAX
+    # Behind a parked request, the engine has others that it must start to free their reserve.
+    stops = not may_pass and not request.is_parked
+    request.is_parked = False
+    core.emit(commands.Delay(request, wait, may_pass, stops))
+
+
+def promise_load(core: "Core", request: RequestContext, event: events.ObjectsPinned) -> None:
+    """Offers a load inside the step if every rank has pinned its objects, or else between steps."""
+    request.pin = _pin_of(event, in_step=True)
+    mode = LoadMode.BETWEEN_STEPS if request.pin is None else LoadMode.IN_STEP
+    core.emit(commands.Load(request, request.hit_end_tokens - request.load_begin_tokens, mode))
+
+
+def start_ahead(core: "Core", request: RequestContext, event: events.ObjectsPinned) -> None:
+    """Starts the load, with a head start if every rank has pinned its objects."""
+    assert request.load_job_id is not None
+    lease = core.leases[request.load_job_id]
+    lease.pin = _pin_of(event, in_step=False)
+    core.counters.loads_head_start += lease.pin is not None
+    core.emit(commands.StartLoad(lease))
+
+
+def _pin_of(event: events.ObjectsPinned, *, in_step: bool) -> ObjectPin | None:
+    return ObjectPin(event.pin_id, event.copy_s, event.hide_s, in_step) if event.pin_id else None
+
+
+def leave_queue(core: "Core", request: RequestContext, _: object = None) -> None:
+    """Ends the request's wait and its reservation."""
+    if request.load is not None:
+        _end_reservation(core, request)
+    request.wait = request.joined = request.pin = None
+    request.is_parked = False
+    request.offered_free_blocks = -1
+    core.refreshes.dequeue(request)
+
+
+def park(_core: "Core", request: RequestContext, _: events.OtherLoadAdmitted) -> None:
+    """Lets the request wait for the other connector."""
+    request.wait, request.is_parked = Wait.OTHER_LOAD, True
+
+
+def reserve(core: "Core", request: RequestContext, load: TransferLease, blocks: int) -> None:
+    """Parks a request for its load, and keeps free the blocks that it then needs to start."""
+    request.wait, request.is_parked = Wait.LOAD, True
+    request.load, request.reserved_blocks = load, blocks
+    core.parked_loads[load.job_id] = load
+    core.reserved_blocks += blocks
+
+
+def _end_reservation(core: "Core", request: RequestContext) -> None:
+    assert request.load is not None
+    del core.parked_loads[request.load.job_id]
+    core.reserved_blocks -= request.reserved_blocks
+    request.load, request.reserved_blocks = None, 0
+
+
+def may_pin(request: RequestContext, free_blocks: int) -> bool:
+    """Returns False while a request has no more room than at its last offer, to save the pins."""
+    return free_blocks > request.offered_free_blocks
+
+
+def unread_loads(
+    core: "Core", stores: Sequence[TransferLease], *, starts_requests: bool
+) -> list[int]:
+    """Returns the open loads whose blocks a step with these stores cannot be the first to read.
+
+    The engine hands the blocks out only after every rank has reported, and only to requests that
+    start. Later steps of these requests run after the first one, which waits for the whole load.
+    """
+    return [
+        job_id
+        for job_id, load in core.loads.items()
+        if not load.synchronous
+        if load.ranks_silent or not (starts_requests or (stores and _overlap(load, stores)))
+    ]
+
+
+def _overlap(load: TransferLease, stores: Sequence[TransferLease]) -> bool:
+    loaded = {block_id for part in load.parts for block_id in part.block_ids}
+    return any(not loaded.isdisjoint(part.block_ids) for store in stores for part in store.parts)

@@ -1,0 +1,157 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Why a request does not compute yet, as a table. Every wait is a row here.
+
+In each step, the engine asks about its waiting requests in its own order. The first row whose
+condition holds is a request's wait. The engine then goes on to the next request if that may pass,
+and otherwise stops there. Two rules narrow who may pass:
+
+* No request passes one that has ever waited for room, or has had blocks.
+* A step passes over at most ``SKIPS_MAX`` requests, so the length of the queue costs nothing.
+"""
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Final, TypeAlias
+
+import attrs
+
+from umbp.fsm.events import AdmissionAsked
+from umbp.fsm.lease import LeaseState, TransferLease
+from umbp.fsm.request import RequestContext, RequestState, Wait
+
+if TYPE_CHECKING:
+    from umbp.fsm.core import Core
+
+SKIPS_MAX: Final = 32
+"""A request whose lookup begins in the step does not count. Open lookups have their own limit."""
+
+STORE_WAITS_MAX: Final = 256
+"""No request waits for deferred stores after this many steps have waited and none has ended.
+Otherwise, a store that hangs would make each request of the queue wait until its own deadline."""
+
+Condition: TypeAlias = Callable[["Core", RequestContext, AdmissionAsked, int | None], bool]
+"""The last argument is how many tokens can be loaded, or None if that is unknown."""
+
+
+@attrs.frozen
+class WaitRow:
+    """One wait.
+
+    Attributes:
+        condition: None for a wait that begins after the core's answer.
+        may_pass: Whether later requests may get blocks meanwhile.
+        limit: The field of ``CoreLimits`` that bounds it. None: it ends when other requests do.
+        is_optional: The wait only saves work, so the request just goes on at the deadline.
+    """
+
+    condition: Condition | None
+    ends_when: str
+    may_pass: bool = attrs.field(kw_only=True)
+    limit: str | None = attrs.field(default=None, kw_only=True)
+    is_optional: bool = attrs.field(default=False, kw_only=True)
+
+
+def is_coming(load: TransferLease | None) -> bool:
+    """Returns whether the engine will soon put the blocks of a load into its own cache."""
+    return (
+        load is not None
+        and not load.failed
+        and load.state is not LeaseState.STALLED
+        and load.request is not None
+        and load.request.load is load
+        and load.request.is_admitted
+    )
+
+
+def _shares_load(
+    _: "Core", request: RequestContext, facts: AdmissionAsked, hit: int | None
+) -> bool:
+    joined = request.joined
+    if not hit or is_coming(joined):
+        return bool(hit)
+    # After a wait that brought nothing, requests must not queue up behind each other again.
+    may_join = joined is None or joined.is_orphan or facts.local_tokens > request.joined_tokens
+    return may_join and bool(facts.shared_job_id)
+
+
+def _takes_reserve(core: "Core", request: RequestContext, facts: AdmissionAsked, _: object) -> bool:
+    """A loading request has only the blocks of its load, and the engine cannot preempt it.
+
+    If such requests took all blocks, none could start, and the engine would hang.
+    """
+    reserved = core.reserved_blocks - request.reserved_blocks
+    return bool(reserved) and facts.needed_blocks + reserved > facts.free_blocks
+
+
+WAITS: Final = {
+    Wait.TURN: WaitRow(
+        lambda _core, _request, facts, _hit: facts.is_behind,
+        "vLLM reaches the request in its queue.",
+        may_pass=False,
+    ),
+    Wait.ADAPTER: WaitRow(
+        lambda _core, _request, facts, _hit: facts.lacks_adapter,
+        "umbp has read the files of its LoRA adapter.",
+        may_pass=True,
+        limit="transfer_timeout_s",
+    ),
+    Wait.GPU_HIT: WaitRow(
+        lambda _core, _request, facts, _hit: facts.hits_open_load,
+        "Another request's load has filled the blocks of its hit in vLLM's cache.",
+        may_pass=True,
+        limit="transfer_timeout_s",
+    ),
+    Wait.LOOKUP: WaitRow(
+        lambda _core, request, _facts, _hit: request.state is RequestState.ASKING,
+        "The backend has answered.",
+        may_pass=True,
+        limit="lookup_timeout_s",
+    ),
+    Wait.LOOKUP_LIMIT: WaitRow(
+        lambda _core, _request, _facts, hit: hit is None,
+        "Fewer lookups are open.",
+        may_pass=False,
+        limit="lookup_timeout_s",
+    ),
+    Wait.SHARED_LOAD: WaitRow(
+        _shares_load,
+        "The request that loads the same prefix has started, or its load has failed.",
+        may_pass=True,
+        limit="transfer_timeout_s",
+        is_optional=True,
+    ),
+    Wait.RESERVED: WaitRow(
+        _takes_reserve,
+        "The loading requests have started, or enough blocks are free for all.",
+        may_pass=False,
+    ),
+    Wait.STORE: WaitRow(
+        lambda core, _, facts, _hit: (
+            facts.unstored_depth > 0 and core.store_waits < STORE_WAITS_MAX
+        ),
+        "The free blocks that it would overwrite are stored.",
+        may_pass=False,
+        limit="store_wait_s",
+        is_optional=True,
+    ),
+    Wait.ROOM: WaitRow(None, "vLLM has room for it.", may_pass=False),
+    Wait.LOAD: WaitRow(None, "Its load has ended.", may_pass=True, limit="transfer_timeout_s"),
+    Wait.OTHER_LOAD: WaitRow(None, "Another connector's load has ended.", may_pass=True),
+}
+
+_CONDITIONS: Final = [(wait, row.condition) for wait, row in WAITS.items() if row.condition]
+
+
+def wait_of(
+    core: "Core", request: RequestContext, facts: AdmissionAsked, hit: int | None
+) -> Wait | None:
+    """Returns why a request must wait, or None if the engine may admit it."""
+    for wait, condition in _CONDITIONS:
+        if condition(core, request, facts, hit) and not (
+            WAITS[wait].is_optional and is_overdue(request, wait, core.now_s)
+        ):
+            return wait
+    return None
+
+
+def is_overdue(request: RequestContext, wait: Wait, now_s: float) -> bool:
+    return request.wait is wait and now_s > request.wait_deadline_s
