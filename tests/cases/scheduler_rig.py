@@ -344,7 +344,7 @@ class Rig:
 
     def start_lookups(self) -> None:
         self._lookups = LookupServer(
-            self.pool.contains, keyspace=self._keyspace, rank=0, path=self._path
+            self.pool.tiers_of, keyspace=self._keyspace, rank=0, path=self._path
         )
 
     def close(self) -> None:

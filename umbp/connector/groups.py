@@ -76,6 +76,7 @@ class RunHit:
     end_tokens: int
     group: Group
     block_hashes: Sequence[bytes]
+    from_disk: frozenset[bytes] = frozenset()
 
     def parts(
         self, table: Sequence[Sequence[int]], begin_tokens: int
@@ -103,6 +104,7 @@ class GroupsHit:
 
     end_tokens: int
     blocks: Mapping[Group, Mapping[int, bytes]]
+    from_disk: frozenset[bytes] = frozenset()
 
     def parts(
         self, table: Sequence[Sequence[int]], begin_tokens: int
@@ -364,6 +366,16 @@ class GroupRules:
             first = begin // self.hash_tokens + group.step - 1
             ranges.append((group.index, first, end_tokens // self.hash_tokens, group.step))
         return ranges
+
+    def tail_counts(self) -> dict[int, int]:
+        """See ``Prefix.tail_counts``. Adds two, because a hit may end before the last object."""
+        counts = {}
+        for group in self.groups:
+            reach = group.window_tokens or (group.max_blocks or 0) * group.block_tokens
+            if not group.is_full:
+                tokens = 1 if group.is_state else reach + group.margin_tokens
+                counts[group.index] = -(-tokens // group.block_tokens) + 2
+        return counts
 
     def blocks_of(self, request_id: str) -> list[list[Any]]:
         """Returns the ``KVCacheBlock`` objects that a request holds now, for each group."""

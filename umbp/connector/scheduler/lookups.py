@@ -9,6 +9,7 @@ import numpy as np
 
 from umbp.backends.base import LookupAnswer, LookupClient, LookupQuestion
 from umbp.connector.groups import GroupRules
+from umbp.connector.reporting.disk_tokens import hashes_from_disk
 from umbp.connector.reporting.lookup_log import LookupLog
 from umbp.connector.reporting.samples import LookupMeter
 from umbp.errors import BackendError
@@ -125,6 +126,8 @@ class OpenLookups:
             limit_tokens=lookup.end_tokens,
             request_tokens=context.source.num_tokens,
         )
+        if answer.from_disk is not None:
+            hit = attrs.evolve(hit, from_disk=hashes_from_disk(parts, answer))
         end_tokens = max(begin_tokens, hit.end_tokens)
         if self._log is not None:
             self._log.note_found(

@@ -167,7 +167,8 @@ class Prefixes:
 
     def _hold(self, request: Request) -> None:
         end = len(request.block_hashes) * self._rules.hash_tokens
-        self._plan(request, PrefixUse.WAITING, self._rules.used_ranges(0, end))
+        plan = self._plan(request, PrefixUse.WAITING, self._rules.used_ranges(0, end))
+        plan.tail_counts = self._rules.tail_counts()
 
     def _plan(self, request: Request, use: PrefixUse, ranges: list[HashRange]) -> RefreshPlan:
         hashes = request.block_hashes[: max((stop for _, _, stop, _ in ranges), default=0)]

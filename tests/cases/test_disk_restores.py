@@ -1,0 +1,76 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Restores from a real disk on vLLM's scheduler: when it is read, and how its tokens count."""
+
+from collections import Counter
+
+import managers
+import pytest
+from waiting import until
+
+from umbp.backends.base import WorkerSite
+from umbp.backends.memory import DiskPool, MemoryOptions
+from umbp.sim.releases import vllm_is_before
+
+PROMPT = range(100, 150)
+
+
+@pytest.fixture
+def rig(make_rig, tmp_path, monkeypatch):
+    """Has the first third of the prompt in host memory, and the rest only on disk."""
+    options = {"disk_path": str(tmp_path), "disk_capacity_bytes": 1 << 24}
+    site = WorkerSite(0, 1, "cpu", None, "test", 60_000)
+    pool = DiskPool(MemoryOptions(capacity_bytes=1 << 20, **options), site)
+    monkeypatch.setattr("scheduler_rig.HeldPool", lambda: pool)
+    rig = make_rig(counts=True, requests=1, **options)
+    rig.add("first", PROMPT)
+    finish(rig)
+    keys = managers.held_keys(pool._manager.host)
+    until(lambda: all(pool._manager.tier.contains(keys)))
+    managers.evict(pool._manager.host, keys[len(keys) // 3 :])
+    rig.forget_local()
+    return rig
+
+
+def finish(rig):
+    """Runs until all work has ended. Returns vLLM's tokens by source, and umbp's counters."""
+    counts, connector = Counter(), rig.scheduler.connector
+
+    def step():
+        rig.schedule()
+        counts.update(getattr(rig.scheduler.connector_prefix_cache_stats, "hits_by_source", {}))
+        rig.execute()
+        return not rig.scheduler.has_requests() and not rig.side.has_open_transfers()
+
+    until(step)
+    rig.check_at_rest()
+    return counts, connector._reports._read()[0]
+
+
+@pytest.mark.parametrize("waits", [False, True])
+def test_a_request_that_has_waited_reads_nothing_and_its_tokens_still_count_as_disk(rig, waits):
+    if waits:
+        rig.add("ahead", [1], outputs=3)
+    rig.add("second", PROMPT)
+    if waits:
+        before = rig.pool.stats().object_count
+        rig.step()
+        until(lambda: rig.pool.stats().object_count == 3 * before)
+        assert not rig.scheduler.kv_cache_manager.get_block_ids("second")[0]
+    sources, counters = finish(rig)
+    assert bool(rig.pool.stats().disk.get("objects_from_disk")) != waits
+    assert (counters["tokens_restored"], counters["tokens_from_disk"]) == (48, 32)
+    assert vllm_is_before(0, 32) or sources == {"host": 16, "disk": 32}
+
+    rig.forget_local()
+    rig.add("third", PROMPT)
+    sources, counters = finish(rig)
+    assert (counters["tokens_restored"], counters["tokens_from_disk"]) == (96, 32)
+    assert vllm_is_before(0, 32) or sources == {"host": 48}
+
+
+def test_a_load_that_fails_counts_no_tokens_from_disk(rig, tmp_path):
+    for file in tmp_path.rglob("*.data"):
+        file.unlink()
+    rig.add("second", PROMPT)
+    _, counters = finish(rig)
+    assert (counters["loads_failed"], counters["tokens_from_disk"]) == (1, 0)
