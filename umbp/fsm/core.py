@@ -105,7 +105,7 @@ class Core(StoreRules):
         self.loads: dict[int, TransferLease] = {}
         self.parked_loads: dict[int, TransferLease] = {}
         self.reserved_blocks = 0
-        self.store_waits = 0
+        self.store_waits: int = 0
         self.postponed: deque[PostponedStore] = deque()
         self.filling: dict[str, RequestContext] = {}
         self.counters = CoreCounters()

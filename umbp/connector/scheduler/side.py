@@ -75,7 +75,7 @@ class SchedulerSide:
         self.lookup_meter = LookupMeter(self._clock)
         self._bytes = {"bytes_loaded": 0, "bytes_stored": 0}
         self._dry_watch = DryWatch()
-        self.model_version = 0
+        self.model_version = self._reset_job_id = 0
         self._acceptance = Acceptance(self._steps_under_way)
         self._scheduler: VllmScheduler | None = None
         # Of the step that vLLM is planning. The core may have forgotten an idle streaming prompt.
@@ -213,6 +213,7 @@ class SchedulerSide:
         if core.refreshes.are_due(core.now_s):
             self._driver.give(StepPlanned())
         metadata = self._driver.take_metadata(starts_requests=starts_requests)
+        metadata.reset_job_id = self._reset_job_id
         if self._overlap is not None:
             metadata.zeroes_blocks = bool(output.new_block_ids_to_zero)
             metadata.last_pin_id = self._overlap.last_pin_id
@@ -365,6 +366,10 @@ class SchedulerSide:
         """Implements ``BlockHolder``."""
         for lease in (self.core.parked_loads | self.core.loads).values():
             yield lease.request_id
+
+    def cache_emptied(self) -> None:
+        """Implements ``BlockHolder``."""
+        self._reset_job_id = max(self.core.leases, default=0)
 
     def _follow_epoch(self, shared: EpochSource) -> None:
         """Checks whether another engine has reset the shared pool. If so, tells the core."""

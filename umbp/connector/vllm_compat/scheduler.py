@@ -22,6 +22,9 @@ class BlockHolder(Protocol):
     def loading_request_ids(self) -> Iterable[str]:
         """Yields the requests that have blocks for a load, also those that have ended."""
 
+    def cache_emptied(self) -> None:
+        """Hears that vLLM has reset its prefix cache."""
+
 
 class VllmScheduler:
     """vLLM's scheduler, as all connectors of umbp in one engine see it."""
@@ -84,7 +87,10 @@ class VllmScheduler:
                 self._start_over(request)
         count = functools.partial(self._count_free, loading)
         with _intercept(self._manager.block_pool, "get_num_free_blocks", count):
-            return self._vllm_reset(reset_running_requests, *args, **kwargs)
+            is_done = self._vllm_reset(reset_running_requests, *args, **kwargs)
+        for holder in self._holders if is_done else ():
+            holder.cache_emptied()
+        return is_done
 
     def _start_over(self, request: Any) -> None:
         """Makes vLLM drop a waiting request's blocks when its load ends, as after a failure."""
@@ -112,7 +118,7 @@ class VllmScheduler:
                     excused.update(ids)
         blocks = self._manager.block_pool.blocks
         return count_free() + sum(
-            blocks[one].ref_cnt == count and not blocks[one].is_null
+            bool(blocks[one].ref_cnt == count) and not blocks[one].is_null
             for one, count in excused.items()
         )
 

@@ -127,6 +127,7 @@ class WorkerSide:
     layers: LayerLoads | None = None
 
     _epoch: int = attrs.field(default=0, init=False)
+    _reset_job_id: int = attrs.field(default=0, init=False)
     _is_idle: bool = attrs.field(default=False, init=False)
     _unread: Sequence[int] = attrs.field(default=(), init=False)
     is_asleep: bool = attrs.field(default=False, init=False)
@@ -168,7 +169,7 @@ class WorkerSide:
         if self.rank == 0 or not self._topology.has_one_pool:
             self._refreshes = metadata.refreshes
         self._is_idle = metadata.is_idle
-        self._unread = metadata.unread
+        self._unread, self._reset_job_id = metadata.unread, metadata.reset_job_id
         for plan in metadata.loads:
             if plan.overlap is None:
                 self._loads.append(_open_load(plan))
@@ -330,12 +331,12 @@ class WorkerSide:
     def _why_not_begun(self, plan: TransferPlan) -> str | None:
         """Returns why a transfer must not start during or after a sleep, or None if it may start.
 
-        Before a sleep, vLLM either ends all transfers or resets the cache. A reset changes the
-        epoch. So the blocks of a transfer with an older epoch may have lost their content.
+        Before a sleep, vLLM resets its own cache, with or without umbp's. So the blocks of a
+        transfer from before a reset may have lost their content.
         """
         if self.is_asleep:
             return "the engine sleeps"
-        if plan.epoch != self._epoch:
+        if plan.epoch != self._epoch or plan.job_id <= self._reset_job_id:
             return "planned before the engine slept"
         return None
 
