@@ -23,7 +23,7 @@ from umbp.backends.cache.disk.ranks import DiskShare, Ranks
 from umbp.backends.cache.disk.retries import Backoff, ErrorLog
 from umbp.backends.cache.disk.segments import Segment
 from umbp.backends.cache.disk.space import Space
-from umbp.backends.cache.disk.staging import Staging, objects_per_call
+from umbp.backends.cache.disk.staging import CALL_BYTES, Staging, objects_per_call
 from umbp.backends.cache.disk.store import SegmentStore
 from umbp.backends.cache.disk.survey import saved_epoch
 from umbp.backends.cache.manager import LocalManager
@@ -270,9 +270,10 @@ class Writer:
             self._host.complete_load(pinned.ticket, is_use=False)
         self.written_bytes += written * size
         turn_s = written * size / (self._share.write_bytes_per_s * self.ranks.scale)
-        if self._is_reading():  # Reads get the disk for as long as this write has had it.
+        if self._is_reading():
+            # Reads get the disk for as long as a full write has had it. A small one mostly waits.
             took_s = time.monotonic() - begun_s
-            turn_s = max(turn_s, took_s + min(took_s, RETRY_S))
+            turn_s = max(turn_s, took_s + min(took_s, RETRY_S) * min(1, written * size / CALL_BYTES))
         self._next_write_s = begun_s + turn_s
         if written:
             self._space.note_written()
