@@ -3,13 +3,19 @@
 
 from collections import Counter
 
+import attrs
 import managers
 import pytest
 from waiting import until
 
 from umbp.backends.base import WorkerSite
-from umbp.backends.memory import DiskPool, MemoryOptions
+from umbp.backends.memory import DiskPool, MemoryBackend, MemoryOptions
+from umbp.connector.scheduler.lookups import OpenLookups
+from umbp.sim.engine import SimEngine
+from umbp.sim.faults import FaultPlan
+from umbp.sim.models import EngineOptions, sim_model
 from umbp.sim.releases import vllm_is_before
+from umbp.sim.site import SimWorld
 
 PROMPT = range(100, 150)
 
@@ -74,3 +80,24 @@ def test_a_load_that_fails_counts_no_tokens_from_disk(rig, tmp_path):
     rig.add("second", PROMPT)
     _, counters = finish(rig)
     assert (counters["loads_failed"], counters["tokens_from_disk"]) == (1, 0)
+
+
+@pytest.mark.usefixtures("quiet_simulation")
+def test_tokens_that_were_read_ahead_count_as_disk_in_a_load_inside_a_step(monkeypatch):
+    def all_from_disk(lookups, lookup, answer, finish=OpenLookups._finish):
+        return finish(lookups, lookup, attrs.evolve(answer, from_disk=answer.present))
+
+    monkeypatch.setattr(OpenLookups, "_finish", all_from_disk)
+    monkeypatch.setattr(MemoryBackend, "has_disk", lambda _: True)
+    options = EngineOptions(
+        load_overlap=True, num_blocks=40, async_scheduling=True, lookup_timeout_ms=1000
+    )
+    engine = SimEngine(SimWorld(sim_model(options)))
+    engine.world.faults.plan = FaultPlan(latency_s=(0.004, 0.004), arrival_s=(0.1, 0.1))
+    for outputs in (12, 1, 1, 1):
+        engine.add(list(range(1, 42)), outputs)
+        engine.drain()
+        engine.forget()
+    counters = engine.connector._reports._read()[0]
+    assert counters["loads_in_step"]
+    assert counters["tokens_from_disk"] == counters["tokens_restored"] == 120

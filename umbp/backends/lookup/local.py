@@ -20,7 +20,7 @@ from umbp.keys import KeySpace
 BoolArray: TypeAlias = npt.NDArray[np.bool_]
 Contains: TypeAlias = Callable[[Sequence[bytes]], Sequence[bool] | bytes]
 """``WorkerPool.contains`` or ``WorkerPool.tiers_of``."""
-Mask: TypeAlias = npt.NDArray[np.bool_ | np.uint8]
+Mask: TypeAlias = BoolArray | npt.NDArray[np.uint8]
 """What such a function returns. It has bools unless an object comes from disk."""
 
 LOCAL_POOLS: Final[dict[Path, Contains]] = {}
@@ -41,7 +41,8 @@ def look_up(
         found = contains(keys) if keys else ()
         mask: Mask
         if isinstance(found, bytes):
-            mask = np.frombuffer(found, np.uint8 if FROM_DISK in found else np.bool_)
+            tiers = np.frombuffer(found, np.uint8)
+            mask = tiers if FROM_DISK in found else tiers.astype(np.bool_)
         else:
             mask = np.array(found, dtype=np.bool_)
         if len(mask) != len(keys):

@@ -8,6 +8,7 @@ gets no reply, because its question id is unknown.
 import logging
 import os
 import threading
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
@@ -138,7 +139,7 @@ class LookupServer:
             return Reply(PROTOCOL, envelope.question_id, self._rank, present, "", on_disk)
         return Reply(PROTOCOL, envelope.question_id, self._rank, None, error)
 
-    def _masks(self, envelope: Envelope, frame: bytes) -> list[Mask]:
+    def _masks(self, envelope: Envelope, frame: bytes) -> Sequence[Mask]:
         if envelope.protocol != PROTOCOL:
             raise MessageError(
                 f"question in lookup protocol {envelope.protocol}, this server has {PROTOCOL}; "
@@ -152,7 +153,7 @@ class LookupServer:
             )
         return self._look_up(question)
 
-    def _look_up(self, question: Question) -> list[Mask]:
+    def _look_up(self, question: Question) -> Sequence[Mask]:
         return look_up(
             self._contains, question.parts, self._keyspace, epoch=question.epoch, rank=self._rank
         )

@@ -143,6 +143,8 @@ class Backlog:
 
     def is_useless(self, chain: Chain) -> bool:
         """Returns whether a chain's parent was given up. Another missing parent may still come."""
+        if chain.parent is None:
+            return False
         return chain.parent in self._lost and bool(self._missing([chain.parent]))
 
     def choose(self, size_bytes: float) -> list[Choice]:

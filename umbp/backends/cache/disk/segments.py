@@ -141,9 +141,8 @@ class Segment:
 
     def written_s(self) -> float:
         """Returns when an object was last written to this segment."""
-        with unless_missing(self.data_path):
-            return self.data_path.stat().st_mtime
-        return 0.0
+        found = _stat(self.data_path)
+        return found.st_mtime if found else 0.0
 
     def used_slots(self) -> list[int]:
         slots: list[int] = np.flatnonzero(self.ids).tolist()
@@ -249,10 +248,15 @@ def unless_missing(path: Path) -> Iterator[None]:
             raise
 
 
-def _file_bytes(path: Path) -> int:
+def _stat(path: Path) -> os.stat_result | None:
+    found = None
     with unless_missing(path):
-        return path.stat().st_size
-    return 0
+        found = path.stat()
+    return found
+
+
+def _file_bytes(path: Path) -> int:
+    return found.st_size if (found := _stat(path)) else 0
 
 
 def _runs(slots: Sequence[int]) -> Iterator[slice]:

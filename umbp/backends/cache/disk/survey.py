@@ -104,6 +104,7 @@ def epochs(records: Records) -> npt.NDArray[np.uint64]:
 
 
 def saved_epoch(folder: DiskFolder) -> int | None:
+    epoch = None
     with segments.unless_missing(folder.epoch_path):
-        return int.from_bytes(folder.epoch_path.read_bytes()[:8], "little")
-    return None
+        epoch = int.from_bytes(folder.epoch_path.read_bytes()[:8], "little")
+    return epoch

@@ -273,7 +273,9 @@ class Writer:
         if self._is_reading():
             # Reads get the disk for as long as a full write has had it. A small one mostly waits.
             took_s = time.monotonic() - begun_s
-            turn_s = max(turn_s, took_s + min(took_s, RETRY_S) * min(1, written * size / CALL_BYTES))
+            turn_s = max(
+                turn_s, took_s + min(took_s, RETRY_S) * min(1, written * size / CALL_BYTES)
+            )
         self._next_write_s = begun_s + turn_s
         if written:
             self._space.note_written()
