@@ -196,6 +196,21 @@ def test_spare_copies_are_no_longer_spare_after_a_reset(open_rig):
     assert ask_all(rig, range(13, 17)) == 4 * 30
 
 
+def test_a_store_that_is_open_during_a_reset_leaves_no_spare_copy(open_rig):
+    rig = open_small(open_rig, 256)
+    ask_all(rig, range(16))
+    rig.pool.holds_stores = True
+    request = rig.add("last", [*text(4, 50), 0])
+    for _ in range(3):
+        rig.step()
+    assert request.is_finished()
+    rig.forget_local()
+    rig.pool.release()
+    rig.run()
+    ask_all(rig, range(100, 104))
+    assert restored(rig, text(4, 50)) == 4
+
+
 def test_only_the_first_reset_finds_a_pool_exclusive_without_a_gain(open_rig):
     rig, found = open_small(open_rig, 512), []
     for first in (0, 100, 200):

@@ -7,8 +7,8 @@ to evict a block, and whether its cache was reset. docs/eviction.md gives the ru
 
 import itertools
 import logging
-from collections.abc import Callable, Iterator, Sequence
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterator, Sequence
+from typing import TYPE_CHECKING
 
 import numpy as np
 
@@ -16,6 +16,7 @@ from umbp.backends.base import PrefixUse
 from umbp.connector.groups import GroupRules
 from umbp.connector.metadata import RefreshPlan
 from umbp.connector.scheduler.lazy import LazyStores
+from umbp.connector.scheduler.views import BlockTable
 from umbp.fsm import LeasePart
 from umbp.reuse import ReuseModel
 
@@ -26,29 +27,19 @@ logger = logging.getLogger(__name__)
 
 
 class _GpuWatch:
-    """Watches vLLM's prefix cache, which tells a connector of neither evictions nor resets."""
+    """Watches vLLM's prefix cache, which does not tell a connector of evictions."""
 
-    def __init__(self, block_pool: "BlockPool", on_reset: Callable[[], None]) -> None:
+    def __init__(self, block_pool: "BlockPool") -> None:
         self._pool = block_pool
         # The hash of each request's last cached block, by block id. vLLM evicts these first.
         self._ends: dict[int, bytes] = {}
         self._has_evicted = False
-        reset = block_pool.reset_prefix_cache
-
-        def watched_reset(*arguments: Any, **keywords: Any) -> bool:
-            is_done: bool = reset(*arguments, **keywords)
-            if is_done:
-                self.restart()
-                on_reset()
-            return is_done
-
-        block_pool.reset_prefix_cache = watched_reset
 
     def restart(self) -> None:
         self._ends.clear()
         self._has_evicted = False
 
-    def note(self, table: Sequence[Sequence[int]]) -> None:
+    def note(self, table: BlockTable) -> None:
         """Notes the blocks of a request that ends."""
         for row in table:
             for block_id in reversed(row):
@@ -79,7 +70,7 @@ class ExclusiveMode:
         block_pool: "BlockPool",
         lazy: LazyStores | None,
         pool_blocks: int,
-        blocks_per_unit: int,
+        blocks_per_unit: float,
     ) -> None:
         self._rules = rules
         self._pool = block_pool
@@ -87,16 +78,14 @@ class ExclusiveMode:
         blocks = block_pool.num_gpu_blocks
         self._model = ReuseModel(blocks / blocks_per_unit, pool_blocks / blocks_per_unit)
         is_able = lazy is not None and pool_blocks and block_pool.enable_caching
-        self._gpu = _GpuWatch(block_pool, self._on_gpu_reset) if is_able else None
+        self._gpu = _GpuWatch(block_pool) if is_able else None
         self._is_on = self._has_spares = False
         self._plans: list[RefreshPlan] = []
         # For each block of KV memory: its priority, and the index of its hash in its prompt.
         self._priorities = np.full(blocks, np.nan)
         self._places = np.zeros(blocks, dtype=np.int64)
 
-    def observe(
-        self, hashes: Sequence[bytes], prompt_tokens: int, table: Sequence[Sequence[int]]
-    ) -> float:
+    def observe(self, hashes: Sequence[bytes], prompt_tokens: int, table: BlockTable) -> float:
         """Notes a request that ends, and returns its priority."""
         prompt = hashes[: prompt_tokens // self._rules.hash_tokens]
         priority = self._model.observe(prompt, len(hashes) - len(prompt))
@@ -120,14 +109,25 @@ class ExclusiveMode:
         if self._gpu is not None:
             self._gpu.restart()
 
+    def reset_gpu(self) -> None:
+        """Ends the mode after vLLM has emptied its own cache."""
+        if self._gpu is None or self._lazy is None:
+            return
+        self._gpu.restart()
+        self._model.reset_gpu(was_exclusive=self._has_spares)
+        self._switch(is_on=False)
+        if self._has_spares:
+            # Spare copies that the pool still has are now the only ones.
+            for part in self._lazy.take_notes():
+                self._plans += (plan for plan, _, _ in self.refreshes(self._last_first(part)))
+        self._has_spares = False
+
     def take_plans(self) -> list[RefreshPlan]:
         """Returns the refreshes that go after all others of a step."""
         plans, self._plans = self._plans, []
         return plans
 
-    def rank_blocks(
-        self, table: Sequence[Sequence[int]], shared_tokens: int, priority: float
-    ) -> None:
+    def rank_blocks(self, table: BlockTable, shared_tokens: int, priority: float) -> None:
         """Keeps the priority of a request that ends, for the deferred stores of its blocks."""
         if self._lazy is None or not self._lazy.has_notes:
             return
@@ -167,15 +167,6 @@ class ExclusiveMode:
         self._has_spares |= is_on
         if self._lazy is not None:
             self._lazy.is_pool_short = is_on and self._model.is_too_small and self._rules.is_simple
-
-    def _on_gpu_reset(self) -> None:
-        self._model.reset_gpu(was_exclusive=self._has_spares)
-        self._switch(is_on=False)
-        if self._has_spares and self._lazy is not None:
-            # Spare copies that the pool still has are now the only ones.
-            for part in self._lazy.take_notes():
-                self._plans += (plan for plan, _, _ in self.refreshes(self._last_first(part)))
-        self._has_spares = False
 
     def _last_first(self, part: LeasePart) -> LeasePart:
         ids = np.array(part.block_ids)

@@ -268,6 +268,14 @@ class Prefixes:
 
     # ------------------------------------------------------------ the exclusive mode
 
+    def cache_emptied(self) -> None:
+        """Notes a reset of vLLM's own cache, after which no copy is spare."""
+        self._follow_epoch()
+        self._mode.reset_gpu()
+        self._choose_mode()
+        for admitted in self._admitted.values():
+            admitted.is_spare = False
+
     def _choose_mode(self) -> None:
         self.is_exclusive = self._mode.choose()
 

@@ -370,6 +370,7 @@ class SchedulerSide:
     def cache_emptied(self) -> None:
         """Implements ``BlockHolder``."""
         self._reset_job_id = max(self.core.leases, default=0)
+        self._prefixes.cache_emptied()
 
     def _follow_epoch(self, shared: EpochSource) -> None:
         """Checks whether another engine has reset the shared pool. If so, tells the core."""
