@@ -76,10 +76,13 @@ def _shares_load(
 def _takes_reserve(core: "Core", request: RequestContext, facts: AdmissionAsked, _: object) -> bool:
     """A loading request has only the blocks of its load, and the engine cannot preempt it.
 
-    If such requests took all blocks, none could start, and the engine would hang.
+    If such requests took all blocks, none could start, and the engine would hang. It would also
+    hang at a request whose load has failed and that has no room, with other parked ones behind it.
     """
     reserved = core.reserved_blocks - request.reserved_blocks
-    return bool(reserved) and facts.needed_blocks + reserved > facts.free_blocks
+    return (
+        bool(reserved or request.is_parked) and facts.needed_blocks + reserved > facts.free_blocks
+    )
 
 
 WAITS: Final = {

@@ -107,11 +107,12 @@ class Admission:
         is_ready = not (is_behind or lacks_adapter or hits_load)
         found = self._hit_tokens(request, local_tokens) if is_ready else None
         hit = found if isinstance(found, int) else None
+        may_block = core.reserved_blocks or context.is_parked
         asked = AdmissionAsked(
             request.request_id,
             local_tokens,
             free_blocks=self._pool.get_num_free_blocks(),
-            needed_blocks=facts.missing_blocks(rules, request) if core.reserved_blocks else 0,
+            needed_blocks=facts.missing_blocks(rules, request) if may_block else 0,
             skipped=self._skipped,
             is_behind=is_behind,
             lacks_adapter=lacks_adapter,
