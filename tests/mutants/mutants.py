@@ -788,7 +788,7 @@ MUTANTS: Final = (
     Mutant(
         "a shared pool looks up only the shard of rank 0",
         "umbp/connector/topology.py",
-        "present[place] &= is_there",
+        "present[place] = present[place] and is_there and max(present[place], is_there)",
         "pass",
         ("tests/unit/connector/test_topology.py",),
     ),
