@@ -84,6 +84,27 @@ def test_each_connector_of_an_engine_finds_the_kv_of_its_own_worker(
         assert scheduler.manifest == worker.manifest
 
 
+@pytest.mark.parametrize("adopts", [True, False], ids=["adopt_namespaces", "pool of 0.2"])
+def test_adopted_kv_is_found_under_the_namespace_that_the_scheduler_hears(
+    start_worker, tmp_path, monkeypatch, adopts
+):
+    disk = {"disk_path": str(tmp_path), "disk_capacity_bytes": 1 << 20}
+    _, first = start_worker(key_namespace="earlier", **disk)
+    store(first, bytes(32))
+    first.shutdown()
+    earlier = first.greeting.identity.keyspace
+    monkeypatch.setattr(
+        "umbp.connector.identity.engine.survey_disk", lambda *_: ((earlier.namespace,), "")
+    )
+    if not adopts:
+        monkeypatch.delattr("umbp.backends.host.pool.HostPool.adopt_namespaces")
+    _, second = start_worker(**disk)
+    keyspace = second.greeting.identity.keyspace
+    assert (keyspace != earlier) == adopts
+    keys = keyspace.keys([bytes(32)], epoch=0, group_index=0, rank=0)
+    assert second._worker_parts._pool.contains(keys) == [True]
+
+
 def test_an_engine_with_one_rank_may_be_any_process_of_torchrun(start_worker):
     _, worker = start_worker(rank=3)
     config, _ = handshake.accept(worker._config, [worker.greeting])

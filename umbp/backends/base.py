@@ -378,7 +378,7 @@ class Backend(_Contract, abc.ABC):
 
     @classmethod
     def has_disk(cls, options: Any) -> bool:
-        """Returns whether ``close`` needs time to write. umbp warns if vLLM will give it none."""
+        """Returns whether a disk lies below the pool, so that ``close`` needs time to write."""
         return False
 
     @classmethod

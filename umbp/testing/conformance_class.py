@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, Final
 
-from umbp.backends.base import Backend, Prefix, PrefixUse, WorkerPool
+from umbp.backends.base import FROM_DISK, Backend, Prefix, PrefixUse, WorkerPool
 from umbp.backends.compat.pools import implements
 from umbp.keys import NAMESPACE_BYTES
 from umbp.testing.conformance_rig import BIG, PATIENCE_S, PoolCase, Rig, must_not_raise, require
@@ -109,5 +109,27 @@ def check_adoption(
             require(rig.exists(new), "a new object is found only with the adopted namespace")
 
 
-CLASS_CHECKS: Final = (check_exclusive, check_labels, check_adoption)
+def check_tiers(
+    backend: type[Backend], options_in: OptionsIn, patience_s: float = PATIENCE_S
+) -> None:
+    """With ``has_disk``, ``tiers_of`` finds what ``contains`` finds, also after a restart."""
+    with tempfile.TemporaryDirectory() as folder:
+        for start in range(2):
+            with _Engine(backend, options_in, folder, patience_s) as rig:
+                if not backend.has_disk(rig.options):
+                    return
+                keys = rig.keys(_OWN, 3)
+                rig.store_done({keys[start]: 0})
+                with must_not_raise("tiers_of"):
+                    tiers = rig.pool.tiers_of(keys)
+                present = rig.exist(keys)
+                require(
+                    isinstance(tiers, bytes)
+                    and list(map(bool, tiers)) == present
+                    and max(tiers) <= FROM_DISK,
+                    f"tiers_of says {tiers!r}, and contains says {present}",
+                )
+
+
+CLASS_CHECKS: Final = (check_exclusive, check_labels, check_adoption, check_tiers)
 """All checks of a backend's class. Each takes the class and an ``OptionsIn``."""

@@ -43,6 +43,7 @@ _DEADLINE_S: Final = 3600.0
 expires just when the check gives up."""
 
 _Found = TypeVar("_Found")
+_Rig = TypeVar("_Rig", bound="Rig")
 
 Objects = Mapping[int, Mapping[bytes, int]]
 """Content of a job: for each group, the block id of each key."""
@@ -150,7 +151,7 @@ class Rig:
         require(isinstance(self.pool, WorkerPool), f"{kind} is not derived from WorkerPool")
         self.pool.register(self.kv.memory)
 
-    def __enter__(self) -> "Rig":
+    def __enter__(self: _Rig) -> _Rig:
         return self
 
     def __exit__(self, *_: object) -> None:

@@ -6,7 +6,12 @@ import pytest
 
 from umbp.backends.memory import DiskPool, MemoryBackend, MemoryOptions
 from umbp.testing.conformance import CLASS_CHECKS, ConformanceError
-from umbp.testing.conformance_class import check_adoption, check_exclusive, check_labels
+from umbp.testing.conformance_class import (
+    check_adoption,
+    check_exclusive,
+    check_labels,
+    check_tiers,
+)
 
 
 def in_memory(case, folder):
@@ -37,6 +42,14 @@ class HasOneLabel(MemoryBackend):
         return [attrs.evolve(one, manifest=label) for one in listed]
 
 
+class ForgetsTheDisk(MemoryBackend):
+    @classmethod
+    def open_worker(cls, options, site):
+        pool = DiskPool(options, site)
+        pool.tiers_of = lambda keys: bytes(pool._manager.host.lookup(keys))
+        return pool
+
+
 def adopting(choose):
     class Adopts(MemoryBackend):
         @classmethod
@@ -60,6 +73,7 @@ def test_memory_passes(check, options_in):
     [
         (check_exclusive, IgnoresSpare, in_memory, "before a spare one"),
         (check_exclusive, PromisesMore, in_memory, "exclusive_bytes is"),
+        (check_tiers, ForgetsTheDisk, on_disk, "tiers_of says"),
         (check_labels, HasOneLabel, on_disk, "the disk lists"),
         (check_adoption, adopting(lambda _: []), on_disk, "is not found"),
         (

@@ -172,9 +172,7 @@ class WorkerParts:
         config = self._config
         backend, options = config.backend, config.backend_options
         may_be_exclusive = (
-            backend.exclusive_bytes(options, config.rank_count)
-            and config.options.load_async
-            and not wants_kv_events(self._vllm_config)
+            backend.exclusive_bytes(options, config.rank_count) and config.options.load_async
         )
         if may_be_exclusive or config.options.lazy_offload or backend.is_lasting(options):
             return
