@@ -4,22 +4,28 @@
 import attrs
 
 from umbp.fsm import (
+    AdmissionAsked,
     CancelTransfer,
     Command,
+    Compute,
     ComputeAdmitted,
     CoreLimits,
+    Delay,
     DropLookup,
     Event,
+    Load,
     LoadAdmitted,
     LookupAnswered,
     LookupAsked,
     PinBlocks,
+    PinObjects,
     RankArriving,
     RankFailed,
     RankStalled,
     RankSucceeded,
     RefreshPrefix,
     ReleasePins,
+    RequestArrived,
     RequestContext,
     StartLoad,
     StartLookup,
@@ -54,8 +60,11 @@ class Journal:
         self.loaded: dict[str, tuple[int, int] | None] = {}
 
     def note(self, request_id: str, entry: Entry) -> None:
-        """Adds a line."""
-        self.entries.setdefault(str(request_id), []).append(entry)
+        """Adds a line, unless vLLM has only asked again and got the same answer."""
+        lines = self.entries.setdefault(str(request_id), [])
+        is_question = entry.event == AdmissionAsked.__name__
+        if not (is_question and lines and attrs.evolve(lines[-1], time_s=entry.time_s) == entry):
+            lines.append(entry)
 
     def note_computed(self, request_id: str, entry: Entry) -> None:
         """Adds a line about computed tokens. Consecutive decode steps share one line."""
@@ -98,7 +107,8 @@ class WatchedCore(ObservedCore):
             context = lease.request
         elif request_id is not None:
             context = self.requests.get(request_id, before)
-        if context is not None:
+        # The client's line already says that a request arrives.
+        if context is not None and not isinstance(event, RequestArrived):
             self._note_event(event, context, lease, out)
         return out
 
@@ -145,8 +155,8 @@ class WatchedCore(ObservedCore):
         match command:
             case DropLookup(question_id=question_id):
                 return self._asking.pop(question_id, None)
-            case StartLookup(request=request) | RefreshPrefix(request=request):
-                return request
+            case StartLookup() | RefreshPrefix() | PinObjects() | Delay() | Compute() | Load():
+                return command.request
             case _:
                 return command.lease.request
 
@@ -189,5 +199,9 @@ def describe_command(command: Command) -> str:
             return f"{name} {lease.job_id} ({lease.block_count} blocks)"
         case PinBlocks(lease=lease) | CancelTransfer(lease=lease) | ReleasePins(lease=lease):
             return f"{name} of {lease.kind.value} {lease.job_id}"
+        case Delay(wait=why) | RefreshPrefix(occasion=why):
+            return f"{name} ({why.value})"
+        case Load(tokens=tokens, mode=mode):
+            return f"{name} {tokens} tokens ({mode.value})"
         case _:
             return name
