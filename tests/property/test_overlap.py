@@ -12,7 +12,7 @@ import pytest
 from hypothesis import settings
 
 from umbp.sim.actions import Action, ActionKind, random_actions
-from umbp.sim.driver import random_options, run
+from umbp.sim.driver import random_options, run, with_extras
 from umbp.sim.models import ModelKind, sim_model
 
 pytestmark = pytest.mark.usefixtures("quiet_simulation")
@@ -40,6 +40,7 @@ def test_no_layer_is_read_before_it_arrives(kind):
         options = attrs.evolve(
             options, kind=kind, load_overlap=True, transfer_polling=bool(number % 2)
         )
+        options = with_extras(source, options)
         model = sim_model(options)
         for seed in range(SCENARIOS):
             counted.update(run(options, scenario(source), seed=seed, model=model).counters)

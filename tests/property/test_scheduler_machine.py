@@ -7,7 +7,7 @@ The simulation (``sim``) checks every step:
 * Stored objects match their keys.
 * No block is reused while it is pinned.
 * Workers answer each transfer once.
-* No KV from before a reset is used after it.
+* No KV from before a reset is used after it, and no store makes a reset fail.
 * vLLM's own assertions hold.
 * Once the faults stop, all work ends and nothing is left.
 """
@@ -16,59 +16,23 @@ import pytest
 from hypothesis import given, note, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule
+from sim_scenarios import actions, engine_options, numbers, seeds
 
 from umbp.sim.actions import Action, ActionKind, apply
-from umbp.sim.driver import LAZY_MAX_TOKENS, run, run_random, settle
+from umbp.sim.driver import run, run_random, settle
 from umbp.sim.engine import SimEngine
 from umbp.sim.faults import LATE_ARRIVALS
 from umbp.sim.models import (
-    MAX_TOKENS,
     EngineOptions,
-    ModelKind,
     sim_model,
 )
-from umbp.sim.releases import hybrid_may_run_ahead
 from umbp.sim.site import SimWorld
 
 pytestmark = pytest.mark.usefixtures("quiet_simulation")
 
-BLOCKS = {
-    ModelKind.DENSE: (17, 40),
-    ModelKind.HYBRID: (18, 40),
-    ModelKind.WINDOW: (30, 44),
-    ModelKind.LATENT: (17, 40),
-}
 EXAMPLES = settings.default.max_examples
 # A scenario takes a few milliseconds, so the nightly run has time for many more.
 MANY_EXAMPLES = EXAMPLES * 5 if EXAMPLES >= 20_000 else EXAMPLES
-
-numbers = st.integers(0, 1 << 20)
-seeds = st.integers(0, (1 << 32) - 1)
-actions = st.builds(Action, st.sampled_from(ActionKind), numbers)
-
-
-@st.composite
-def engine_options(draw: st.DrawFn) -> EngineOptions:
-    """Options of an engine. The simplest values come first, so that Hypothesis shrinks to them."""
-    kind = draw(st.sampled_from(ModelKind))
-    runs_ahead = kind is not ModelKind.HYBRID or hybrid_may_run_ahead()
-    load_async = kind is not ModelKind.DENSE or draw(st.booleans())
-    lazy_offload = load_async and draw(st.booleans())
-    return EngineOptions(
-        kind=kind,
-        ranks=draw(st.sampled_from((1, 2, 4))),
-        async_scheduling=runs_ahead and draw(st.booleans()),
-        num_blocks=draw(st.sampled_from(BLOCKS[kind])),
-        load_async=load_async,
-        lookup_async=draw(st.booleans()),
-        save_decode_cache=draw(st.booleans()),
-        lazy_offload=lazy_offload,
-        max_tokens=LAZY_MAX_TOKENS if lazy_offload else MAX_TOKENS,
-        load_failure_quarantine_ms=draw(st.sampled_from((0, 3000))),
-        max_pinned_percent=draw(st.sampled_from((50, 100))),
-        serialize=draw(st.booleans()),
-        transfer_polling=draw(st.booleans()),
-    )
 
 
 @settings(max_examples=MANY_EXAMPLES)
@@ -131,9 +95,12 @@ class EngineMachine(RuleBasedStateMachine):
     def go_on(self, completes: bool) -> None:
         self.act(ActionKind.COMPLETE if completes else ActionKind.EXECUTE)
 
-    @rule(kind=st.sampled_from((ActionKind.FORGET, ActionKind.RESET, ActionKind.RESET_RUNNING)))
-    def empty(self, kind: ActionKind) -> None:
-        self.act(kind)
+    @rule(
+        kind=st.sampled_from((ActionKind.FORGET, ActionKind.RESET, ActionKind.RESET_RUNNING)),
+        number=numbers,
+    )
+    def empty(self, kind: ActionKind, number: int) -> None:
+        self.act(kind, number)
 
     @precondition(lambda self: any(one.finished for one in self.engine.requests))
     @rule(number=numbers)

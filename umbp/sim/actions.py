@@ -43,7 +43,7 @@ class ActionKind(enum.Enum):
     engine finishes other work, if faults allow it, and vLLM's cache is emptied, so umbp must load
     the KV. Meanwhile the client may disconnect, the store may be reset, or the load may fail."""
     RESET = "reset"
-    """An operator empties vLLM's cache and the store."""
+    """A trainer changes the weights and empties both caches, or an operator empties only vLLM's."""
     RESET_RUNNING = "reset_running"
     """The same, but all running requests start over."""
     LOADS = "loads"
@@ -208,12 +208,12 @@ def _restore(engine: SimEngine, number: int) -> None:
     if what < 2:
         # Resets the store while the load can still fail.
         _step_while(engine, 2, engine.has_work)
-        engine.reset(running=what == 1)
+        engine.checked_reset(running=what == 1)
     _step_while(engine, _LOAD_STEPS, lambda: not (engine.loads_arriving or request.finished))
     if what in (2, 3):
         engine.abort(request.request_id)
     elif what == 4:
-        engine.reset(running=True)
+        engine.checked_reset(running=True)
 
 
 def _next_turn(engine: SimEngine, last: SimRequest) -> list[int] | None:
@@ -231,12 +231,15 @@ def _step_while(engine: SimEngine, count: int, condition: Callable[[], bool]) ->
         engine.step()
 
 
-def _reset(engine: SimEngine, _: int) -> None:
-    engine.reset()
+def _reset(engine: SimEngine, number: int) -> None:
+    if number % 3 == 1:
+        # The last answer has just arrived, so its stores are still open.
+        _step_while(engine, _REST_STEPS, lambda: bool(engine.live()))
+    engine.checked_reset(connector=number % 4 != 3)
 
 
-def _reset_running(engine: SimEngine, _: int) -> None:
-    engine.reset(running=True)
+def _reset_running(engine: SimEngine, number: int) -> None:
+    engine.checked_reset(running=True, connector=number % 4 != 3)
 
 
 # ---------------------------------------------------------------- the world

@@ -4,12 +4,13 @@
 from collections import Counter
 from typing import Any, Final
 
+from umbp.connector.connector import UMBPConnector
 from umbp.connector.metadata import RankAnswer, WorkerMetadata
 from umbp.fsm import LeaseKind, RequestContext, RequestState, TransferLease
 from umbp.fsm.request import NOT_ADMITTED
-from umbp.sim.clock import VirtualClock
-from umbp.sim.connector import SimStoreConnector
 from umbp.sim.memory import OracleError
+from umbp.sim.sibling import part_of
+from umbp.sim.site import SimWorld
 from umbp.sim.workers import Batch
 
 _GAUGES: Final = frozenset({"requests_live", "leases_open", "blocks_pinned"})
@@ -21,11 +22,11 @@ class Audit:
     Args:
         scheduler: vLLM's scheduler.
         connector: The scheduler's connector object.
-        clock: The time.
+        world: The engine's world.
     """
 
-    def __init__(self, scheduler: Any, connector: SimStoreConnector, clock: VirtualClock) -> None:
-        self._clock = clock
+    def __init__(self, scheduler: Any, connector: UMBPConnector, world: SimWorld) -> None:
+        self._clock, self._oracle = world.clock, world.oracle
         self._pool = scheduler.kv_cache_manager.block_pool
         self._side = connector.scheduler_side
         self._core = self._side.core
@@ -47,7 +48,12 @@ class Audit:
     def after_schedule(self, batch: Batch) -> None:
         """Checks pins, and records the transfers that the workers must answer."""
         self._check_references()
-        metadata = batch.output.kv_connector_metadata
+        self.after_reset()  # Of another engine.
+        metadata = batch.metadata
+        for load in batch.sibling_loads:
+            if load.work.request_id not in batch.output.num_scheduled_tokens:
+                for awaited in self._awaited:
+                    awaited[load.work.request_id] += 1
         for plan in (*metadata.loads, *metadata.refused):
             if plan.overlap is not None and plan.overlap.in_step:
                 self._spoken_of |= {(plan.job_id, rank): True for rank in range(self._ranks)}
@@ -68,8 +74,10 @@ class Audit:
                 self._awaited[rank][request_id] -= 1
                 if self._awaited[rank][request_id] < 0:
                     raise OracleError(f"rank {rank} reports the load of {request_id} twice")
-        metadata = batch.result.kv_connector_output.kv_connector_worker_meta
-        if isinstance(metadata, WorkerMetadata):
+        metadata = part_of(
+            batch.result.kv_connector_output.kv_connector_worker_meta, WorkerMetadata
+        )
+        if metadata is not None:
             self._take_answers(metadata, batch.known_epoch)
 
     def after_update(self, batch: Batch) -> None:
@@ -183,7 +191,7 @@ class Audit:
         lease = self._core.leases.get(answer.job_id)
         if lease is None or lease.kind is not LeaseKind.LOAD or not answer.succeeded or promised:
             return
-        if lease.epoch < known_epoch:
+        if self._oracle.weights_of(lease.epoch) < self._oracle.weights_of(known_epoch):
             raise OracleError(
                 f"rank {answer.rank} reports success for {lease.identity} of epoch "
                 f"{lease.epoch}, but already knows epoch {known_epoch}"

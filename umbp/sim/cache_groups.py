@@ -25,6 +25,7 @@ class Layer:
         state_items: Size of the recurrent state.
         is_scratch: Requests never share blocks of this layer.
         is_draft: Only a drafter reads the window, at the end of the request. Since vLLM 0.35.
+        margin_tokens: Tokens below the window that vLLM keeps for a drafter.
     """
 
     block_size: int
@@ -35,6 +36,7 @@ class Layer:
     state_items: int = 1
     is_scratch: bool = False
     is_draft: bool = False
+    margin_tokens: int = 0
 
     @property
     def page_bytes(self) -> int:
@@ -57,8 +59,11 @@ class Layer:
         if _IS_NEW:
             return interface.AttentionSpec(**size)
         if self.sliding_window is not None:
-            return interface.SlidingWindowSpec(**size, sliding_window=self.sliding_window)
+            return interface.SlidingWindowSpec(**size, **self._window())
         return (_Scratch if self.is_scratch else interface.FullAttentionSpec)(**size)
+
+    def _window(self) -> dict[str, int | None]:
+        return {"sliding_window": self.sliding_window, "extra_retained_tokens": self.margin_tokens}
 
     def group(self, *names: str, is_eagle: bool = False) -> Any:
         """Returns vLLM's description of a group of layers like this one."""
@@ -71,7 +76,7 @@ class Layer:
         elif self.sliding_window is not None:
             windows = managers.SlidingWindowManager
             manager = managers.DFlashSlidingWindowManager if self.is_draft else windows
-            one = manager.layer_config(self._spec(), sliding_window=self.sliding_window)
+            one = manager.layer_config(self._spec(), **self._window())
         elif self.is_scratch:
             one = managers.CircularBufferManager.layer_config(self._spec())
         else:

@@ -6,16 +6,17 @@ scheduler's and the workers' side.
 """
 
 import functools
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorRole
 
-from umbp.backends.base import LookupClient
+from umbp.backends.base import Backend, EpochSource, LookupClient
 from umbp.backends.lookup.pins import PinTable
-from umbp.backends.registry import find_backend
+from umbp.backends.memory import MemoryBackend, MemoryOptions
 from umbp.connector.config import ConnectorConfig
 from umbp.connector.connector import UMBPConnector
+from umbp.connector.handshake import Greeting
 from umbp.connector.scheduler.side import SchedulerSide
 from umbp.connector.setup import open_scheduler_side
 from umbp.connector.support import loads_may_arrive
@@ -28,25 +29,44 @@ from umbp.sim.lookup import SimLookupClient
 from umbp.sim.site import SimSite, current_site
 
 
-class SimStoreConnector(UMBPConnector):
-    """``UMBPConnector`` in a simulated engine. If the core refuses an event, it raises an error."""
+class _SimBackend(MemoryBackend):
+    @classmethod
+    def open_epoch(cls, options: MemoryOptions) -> EpochSource | None:  # type: ignore[override]
+        return current_site().world.epoch
 
-    # Searching the installed packages takes longer than a whole scenario.
-    _find_backend = staticmethod(functools.cache(find_backend))
+
+class SiteConnector(UMBPConnector):
+    """``UMBPConnector`` in an engine that has no weights, and no executor to reach its workers."""
+
     _has_weights = False
 
     def __init__(self, vllm_config: Any, role: KVConnectorRole, kv_cache_config: Any) -> None:
         self._site = current_site()
         super().__init__(vllm_config, role, kv_cache_config)
 
+    def register_kv_caches(self, kv_caches: dict[str, Any]) -> None:
+        super().register_kv_caches(kv_caches)
+        self._site.greetings.append(self.greeting)
+
+    def _ask_workers(self, config: ConnectorConfig) -> Sequence[Greeting]:
+        return self._site.greetings
+
+
+class SimStoreConnector(SiteConnector):
+    """``UMBPConnector`` in a simulated engine. If the core refuses an event, it raises an error."""
+
+    @staticmethod
+    def _find_backend(name: str) -> type[Backend]:
+        return _SimBackend
+
     def _configure(
         self, vllm_config: Any, kv_cache_config: Any
     ) -> tuple[ConnectorConfig, dict[str, Any]]:
         # Done once per model, because tests make thousands of engines.
-        known = self._site.world.model.notes
-        if "configured" not in known:
-            known["configured"] = super()._configure(vllm_config, kv_cache_config)
-        configured: tuple[ConnectorConfig, dict[str, Any]] = known["configured"]
+        known, name = self._site.world.model.notes, f"configured {self.role.name}"
+        if name not in known:
+            known[name] = super()._configure(vllm_config, kv_cache_config)
+        configured: tuple[ConnectorConfig, dict[str, Any]] = known[name]
         return configured
 
     def _open_scheduler_side(self, config: ConnectorConfig, keyspace: KeySpace) -> SchedulerSide:
@@ -89,6 +109,7 @@ class _SimParts(WorkerParts):
         rank = vllm_config.parallel_config.rank
         super().__init__(config, keyspace, rank, site.pools[rank], vllm_config=vllm_config)
         self._clock = site.world.clock
+        self._shared_epoch = site.world.epoch
         self._layers = site.layers[rank] if site.layers else None
 
     def register(self, kv_caches: Mapping[str, Any], kv_cache_config: Any) -> WorkerSide:
@@ -98,6 +119,7 @@ class _SimParts(WorkerParts):
             rank=self._rank,
             topology=self._config.topology,
             timeout_ms=self._config.options.timeout_ms,
+            shared_epoch=self._shared_epoch,
             loads_may_arrive=loads_may_arrive(self._vllm_config, kv_cache_config),
             clock=self._clock.now,
             sleep=self._clock.rest,

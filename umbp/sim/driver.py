@@ -20,6 +20,7 @@ from umbp.sim.models import (
     MAX_TOKENS,
     EngineOptions,
     ModelKind,
+    Sibling,
     SimModel,
     sim_model,
 )
@@ -36,6 +37,8 @@ _BLOCKS: Final = {
 _RANKS: Final = (1, 1, 2, 4)
 LAZY_MAX_TOKENS: Final = 64
 """Longest request with lazy offload, which may pin all blocks beyond what such a request needs."""
+MARGINS: Final = (0, 3, 4, 9)
+"""Margins below the window of ``ModelKind.WINDOW``. The last two take one and two more blocks."""
 _CAPACITIES: Final = (24, 256)
 
 
@@ -90,6 +93,25 @@ def random_options(source: random.Random) -> EngineOptions:
     )
 
 
+def random_sibling(source: random.Random, kind: ModelKind) -> Sibling:
+    """Draws a second connector for a model."""
+    has_one_group = kind in (ModelKind.DENSE, ModelKind.LATENT)
+    return Sibling(
+        is_first=source.random() < 0.5,
+        load_async=not has_one_group or source.random() < 0.3,
+        failure_policy=source.choice(("recompute", "recompute", "fail")),
+    )
+
+
+def with_extras(source: random.Random, options: EngineOptions) -> EngineOptions:
+    """Gives some engines a drafter's margin, and some a second connector."""
+    return attrs.evolve(
+        options,
+        margin_tokens=source.choice(MARGINS) if options.kind is ModelKind.WINDOW else 0,
+        sibling=random_sibling(source, options.kind) if source.random() < 0.25 else None,
+    )
+
+
 def run(
     options: EngineOptions,
     actions: Iterable[Action],
@@ -133,12 +155,17 @@ def run(
     )
 
 
-def settle(engine: SimEngine) -> None:
-    """Ends all faults, lets the engine finish, checks that nothing is left, and closes it."""
+def calm_down(engine: SimEngine) -> None:
+    """Ends all faults, lets the engine finish, and checks that nothing is left."""
     engine.world.faults.plan = CALM
     for pool in engine.site.pools:
         pool.revive(for_good=True)
     engine.drain()
+
+
+def settle(engine: SimEngine) -> None:
+    """Calls ``calm_down``, and closes the engine."""
+    calm_down(engine)
     engine.close()
 
 
@@ -156,7 +183,8 @@ def run_random(seed: int, *, actions: int = 24, options: EngineOptions | None = 
     is_latent = drawn.kind is ModelKind.DENSE and drawn.load_async and not seed % 3
     kind = ModelKind.LATENT if is_latent else drawn.kind
     drawn = attrs.evolve(drawn, kind=kind, transfer_polling=bool(seed % 2))
-    return run(options or drawn, random_actions(source, actions), seed=seed)
+    scenario = random_actions(source, actions)
+    return run(options or with_extras(source, drawn), scenario, seed=seed)
 
 
 def _digest(engine: SimEngine) -> int:

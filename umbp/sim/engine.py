@@ -16,11 +16,12 @@ from vllm.v1.core.sched.async_scheduler import AsyncScheduler
 from vllm.v1.core.sched.scheduler import Scheduler
 from vllm.v1.request import Request, RequestStatus
 
+from umbp.connector.connector import UMBPConnector
 from umbp.errors import BackendStalled
 from umbp.sim.audit import Audit
-from umbp.sim.connector import SimStoreConnector
 from umbp.sim.memory import OracleError, Work
 from umbp.sim.requests import RequestId, SimRequest
+from umbp.sim.sibling import SiblingConnector, part_of
 from umbp.sim.site import SimSite, SimWorld, building_at
 from umbp.sim.text import text_of
 from umbp.sim.workers import Batch, Workers
@@ -61,16 +62,19 @@ class SimEngine:
                 block_size=model.block_tokens,
                 hash_block_size=model.hash_tokens,
             )
-        self.connector: SimStoreConnector = self.scheduler.connector
-        self.audit = Audit(self.scheduler, self.connector, world.clock)
+        connector = part_of(self.scheduler.connector, UMBPConnector)
+        assert connector is not None
+        self.connector = connector
+        self.audit = Audit(self.scheduler, connector, world)
         self.requests: list[SimRequest] = []
         self.steps = 0
         self.stopped = False
         self.trace = 0
         self._live: dict[str, SimRequest] = {}
         self._batches: deque[Batch] = deque()
-        # After a reset no request may read KV from an earlier epoch than this.
-        self._oldest_epoch = 0
+        # After a reset no request may read KV of earlier weights than these.
+        self._oldest_weights = 0
+        world.oracle.learn_epoch(self.epoch, world.weights)
 
     # ------------------------------------------------------------ clients
 
@@ -100,6 +104,7 @@ class SimEngine:
         self.scheduler.add_request(source)
         self.requests.append(request)
         self._live[name] = request
+        self.workers.spoiled.discard(name)
         return request
 
     def may_add(self, request_id: str) -> bool:
@@ -123,27 +128,44 @@ class SimEngine:
             request.aborted = request.finished = True
             self.scheduler.finish_requests(request_id, RequestStatus.FINISHED_ABORTED)
 
-    def reset(self, *, running: bool = False) -> bool:
-        """Empties vLLM's prefix cache and the store; ``running`` starts all requests over.
+    def reset(self, *, running: bool = False, connector: bool = True) -> bool:
+        """Empties vLLM's prefix cache.
+
+        Args:
+            running: Starts all requests over.
+            connector: Changes the weights first, and empties the store, too.
 
         Returns:
             vLLM's answer: False if blocks were in use.
         """
+        self.world.weights += connector
         try:
-            succeeded = bool(
-                self.scheduler.reset_prefix_cache(
-                    reset_running_requests=running, reset_connector=True
-                )
-            )
+            succeeded = bool(self.scheduler.reset_prefix_cache(running, reset_connector=connector))
         except RuntimeError:
             # vLLM raises when a transfer holds blocks after it has preempted everything.
             if not running:
                 raise
             succeeded = False
-        if succeeded:
-            self._oldest_epoch = self.epoch
+        if connector and succeeded:
+            self._oldest_weights = self.world.weights
+        self.world.oracle.learn_epoch(self.epoch, self.world.weights)
         self.audit.after_reset()
         return succeeded
+
+    def checked_reset(self, *, running: bool = False, connector: bool = True) -> None:
+        """Calls ``reset``, and raises ``OracleError`` if it fails only because of umbp."""
+        scheduler, sibling = self.scheduler, part_of(self.scheduler.connector, SiblingConnector)
+        holders = {
+            name
+            for name in scheduler.requests
+            if any(scheduler.kv_cache_manager.get_block_ids(name))
+        }
+        # Without umbp, a request that waits for its load would run.
+        succeeds_without_umbp = (running or holders.isdisjoint(self._live)) and (
+            sibling is None or holders.isdisjoint(sibling.loading)
+        )
+        if not self.reset(running=running, connector=connector) and succeeds_without_umbp:
+            raise OracleError("a reset has failed that would succeed without umbp")
 
     def forget(self) -> None:
         """Evicts all blocks that no request uses from vLLM's prefix cache, but not from the store.
@@ -193,12 +215,30 @@ class SimEngine:
             self.world.oracle.learn(request.block_hashes, text)
             if not request.is_prefill_chunk:
                 sampling.append(request_id)
-        batch = Batch(self.steps, output, work, frozenset(sampling), self.epoch, self._oldest_epoch)
+        weights = self.world.weights
+        self.world.oracle.learn_epoch(self.epoch, weights)
+        batch = Batch(self.steps, output, work, frozenset(sampling), weights, self._oldest_weights)
         self._batches.append(batch)
+        self._follow_sibling(batch)
         tables = [(str(one.request_id), one.begin, one.end, one.table) for one in work]
         self.trace = zlib.crc32(repr(tables).encode(), self.trace)
         self.audit.after_schedule(batch)
         return batch
+
+    def _follow_sibling(self, batch: Batch) -> None:
+        for load in batch.sibling_loads:
+            request = self.scheduler.requests[load.work.request_id]
+            self.world.oracle.learn(request.block_hashes, load.work.text)
+        if self.options.sibling is None or self.options.sibling.load_async:
+            return
+        # vLLM repairs only the request that has loaded, and only if no later step is under way.
+        for load in (load for one in self._batches for load in one.sibling_loads):
+            self.workers.spoiled.update(
+                work.request_id
+                for work in batch.work
+                if work.has_any(load.lost)
+                and (self.options.async_scheduling or work.request_id != load.work.request_id)
+            )
 
     def execute(self) -> None:
         """Lets the workers run the oldest step that they have not run."""
@@ -231,6 +271,10 @@ class SimEngine:
         for output in (one for group in outputs.values() for one in group.outputs):
             self._receive(output)
         self.audit.after_update(batch)
+        if self.options.async_scheduling:
+            # vLLM would wait for ever for a token that it has dropped.
+            for request_id in sorted(batch.poisoned & batch.sampling):
+                self.abort(request_id)
 
     @property
     def depth(self) -> int:
@@ -283,7 +327,7 @@ class SimEngine:
     def close(self) -> None:
         """Shuts the connector objects down."""
         self.workers.close()
-        self.connector.shutdown()
+        self.scheduler.connector.shutdown()
 
     def _receive(self, output: Any) -> None:
         request = self._live.get(output.request_id)
@@ -291,6 +335,9 @@ class SimEngine:
             raise OracleError(f"output for {output.request_id}, which has no client")
         for token in output.new_token_ids:
             wanted = request.text.token(request.prompt_tokens + request.received)
+            if token != wanted and request.request_id in self.workers.spoiled:
+                self.abort(request.request_id)
+                return
             if token != wanted:
                 raise OracleError(
                     f"{request.request_id}: token {request.received} of the answer is {token}, "

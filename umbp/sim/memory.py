@@ -3,11 +3,13 @@
 
 Each block id stands for one page. All KV cache groups share these pages, so a page loses its
 content when vLLM gives it to another group. A page holds a value for each token, a label that names
-its rank and group, and an age: the lowest epoch of the KV that its content was computed from.
+its rank and group, and an age: the oldest version of the weights that its content depends on.
 """
 
-from collections.abc import Iterable, Sequence
-from typing import Final
+import ctypes
+import functools
+from collections.abc import Container, Iterable, Sequence
+from typing import Final, Protocol
 
 import attrs
 
@@ -18,6 +20,8 @@ EMPTY: Final = 0
 SCRIBBLED: Final = -1
 NULL_BLOCK: Final = 0
 """vLLM's placeholder in block tables, for positions at which a group needs no block."""
+PAGE_BYTES: Final = 4096
+"""For a real pool, which refuses to be tiny, pages are padded to a multiple of this size."""
 _NO_VALUE: Final = -1
 
 
@@ -36,7 +40,7 @@ class StoredPage:
 
     Attributes:
         label: Names its rank and group.
-        age: Lowest epoch of the KV that it was computed from.
+        age: Oldest version of the weights that it depends on.
         values: One for each token. Recurrent state uses only the first.
     """
 
@@ -45,11 +49,19 @@ class StoredPage:
     values: tuple[int, ...]
 
 
-@attrs.define
-class _Page:
+class _Page(Protocol):
     label: int
     age: int
     values: list[int]
+
+
+@functools.cache
+def _page_type(slots: int, page_bytes: int) -> type[ctypes.Structure]:
+    """Returns a ``_Page`` of plain bytes, which a real pool can copy."""
+    number = ctypes.c_int64
+    fields = [("label", number), ("age", number), ("values", number * slots)]
+    padding = ctypes.c_byte * (-ctypes.sizeof(number) * (2 + slots) % page_bytes)
+    return type("Page", (ctypes.Structure,), {"_fields_": [*fields, ("padding", padding)]})
 
 
 @attrs.frozen(eq=False)
@@ -70,6 +82,10 @@ class Work:
     end: int
     table: Sequence[Sequence[int]]
 
+    def has_any(self, block_ids: Container[int]) -> bool:
+        """Says whether the request has one of these blocks."""
+        return any(block_id in block_ids for table in self.table for block_id in table)
+
 
 class RankMemory:
     """KV memory of one rank.
@@ -79,6 +95,10 @@ class RankMemory:
         num_blocks: Blocks.
         rank: Index of the rank.
         replicated: Indexes of the groups whose pages are equal on all ranks.
+        page_bytes: The size of a page is a multiple of this.
+
+    Attributes:
+        buffer: The bytes of all pages.
     """
 
     def __init__(
@@ -87,12 +107,14 @@ class RankMemory:
         num_blocks: int,
         rank: int,
         replicated: frozenset[int] = frozenset(),
+        page_bytes: int = 1,
     ) -> None:
         self._replicated = replicated
         self._groups = groups
         self._rank = rank
         self._slots = max(group.block_tokens for group in groups)
-        self._pages = [_Page(EMPTY, 0, [_NO_VALUE] * self._slots) for _ in range(num_blocks)]
+        self.buffer = (_page_type(self._slots, page_bytes) * num_blocks)()
+        self._pages: list[_Page] = list(self.buffer)
         # Loads that write to a block now.
         self._loading: dict[int, int] = {}
         self.zeroed: frozenset[int] = frozenset()  # By the current step.
@@ -107,7 +129,7 @@ class RankMemory:
     def read(self, block_id: int) -> StoredPage:
         """Returns a copy of a page, as a store does."""
         page = self._pages[block_id]
-        return StoredPage(page.label, page.age, tuple(page.values))
+        return StoredPage(page.label, page.age, tuple(page.values[:]))
 
     def write(self, block_id: int, content: StoredPage) -> None:
         """Overwrites a page with a copy, as a load does."""
@@ -180,8 +202,12 @@ class RankMemory:
             if group.is_state or group.is_scratch:
                 continue
             size, label, table = group.block_tokens, self.label(index), work.table[index]
-            first = group.first_read(work.begin)
+            window = group.first_read(work.begin)
+            first = max(0, window - group.margin_tokens)
             for place in range(first // size, -(-work.begin // size)):
+                if place < window // size and table[place] == NULL_BLOCK:
+                    # A hit in vLLM's own cache has no blocks for the margin.
+                    continue
                 begin, end = max(first, place * size), min(work.begin, (place + 1) * size)
                 page = self._pages[table[place]]
                 found = page.values[begin - place * size : end - place * size]
@@ -210,7 +236,7 @@ class RankMemory:
 
         Args:
             work: The request and its tokens.
-            age: Lowest epoch of the KV that the step has read for it.
+            age: Oldest version of the weights that the new KV depends on.
             poisoned: Whether any rank has read wrong KV for it.
         """
         for index, group in enumerate(self._groups):
@@ -239,11 +265,11 @@ class RankMemory:
                 values = [_NO_VALUE] * (end - begin) if poisoned else work.text.values(begin, end)
                 page.values[begin - place * size : end - place * size] = values
 
-    def _take(self, block_id: int, index: int, epoch: int) -> _Page:
+    def _take(self, block_id: int, index: int, age: int) -> _Page:
         self._guard(block_id, "computes into")
         page, label = self._pages[block_id], self.label(index)
         if page.label != label:
-            page.label, page.age, page.values[:] = label, epoch, [_NO_VALUE] * self._slots
+            page.label, page.age, page.values[:] = label, age, [_NO_VALUE] * self._slots
         return page
 
     def _guard(self, block_id: int, what: str) -> None:

@@ -68,6 +68,25 @@ class ModelKind(enum.Enum):
 
 
 @attrs.frozen(kw_only=True)
+class Sibling:
+    """Options of a second connector beside umbp.
+
+    Attributes:
+        is_first: vLLM prefers its hits to umbp's.
+        load_async: It loads between steps. Otherwise the model must have one KV cache group.
+        load_percent: For how many requests it has KV.
+        fail_percent: How many of its loads fail.
+        failure_policy: vLLM's ``kv_load_failure_policy``, which umbp cannot change here.
+    """
+
+    is_first: bool = False
+    load_async: bool = True
+    load_percent: int = 50
+    fail_percent: int = 50
+    failure_policy: str = "recompute"
+
+
+@attrs.frozen(kw_only=True)
 class EngineOptions:
     """Options of an engine.
 
@@ -92,6 +111,10 @@ class EngineOptions:
         transfer_polling: vLLM polls for ended transfers between steps, as 0.35 does.
         hash_lookahead_tokens: Tokens after a block that its hash covers, as with a drafter in 0.35.
         load_overlap: umbp's option.
+        margin_tokens: Tokens below a sliding window that vLLM keeps for several MTP modules.
+        sibling: A second connector, with which umbp runs in a ``MultiConnector``.
+        real_pool: Names and values of further options. With any, the engine has real pools of the
+            ``memory`` backend and runs in real time, without planned faults.
     """
 
     kind: ModelKind = ModelKind.DENSE
@@ -114,6 +137,9 @@ class EngineOptions:
     transfer_polling: bool = False
     hash_lookahead_tokens: int = 0
     load_overlap: bool = False
+    margin_tokens: int = 0
+    sibling: Sibling | None = None
+    real_pool: tuple[tuple[str, str | int], ...] = ()
 
     def extra_config(self) -> dict[str, Any]:
         """Returns ``kv_connector_extra_config``."""
@@ -128,6 +154,7 @@ class EngineOptions:
             "timeout_ms": self.timeout_ms,
             "load_failure_quarantine_ms": self.load_failure_quarantine_ms,
             "max_pinned_percent": self.max_pinned_percent,
+            **dict(self.real_pool),
         }
 
 
@@ -144,6 +171,7 @@ class GroupShape:
         checkpoint: Takes the first token and the end of a step. Returns a position in between at
             which the step also keeps the state, and the index of the block for it. Position 0 means
             that there is none.
+        margin_tokens: A drafter also reads this many tokens below the window, if they have blocks.
     """
 
     block_tokens: int
@@ -152,6 +180,7 @@ class GroupShape:
     chunk_tokens: int | None = None
     is_scratch: bool = False
     checkpoint: Callable[[int, int], tuple[int, int]] | None = None
+    margin_tokens: int = 0
 
     def first_read(self, begin: int) -> int:
         """Returns the first token that a step reads if it computes tokens from ``begin`` on."""
@@ -193,11 +222,11 @@ class SimModel:
     notes: dict[str, Any] = attrs.field(factory=dict)
 
 
-@functools.cache
+@functools.lru_cache(maxsize=4096)
 def sim_model(options: EngineOptions) -> SimModel:
     """Builds a model, or returns the one that was built from equal options."""
     vllm_config, rank_configs = _vllm_configs(options)
-    layers = _layers(options.kind)
+    layers = _layers(options.kind, options.margin_tokens)
     for config in (vllm_config, *rank_configs):
         config.cache_config.num_gpu_blocks = options.num_blocks
         if options.hash_lookahead_tokens:
@@ -218,6 +247,7 @@ def sim_model(options: EngineOptions) -> SimModel:
                 layer.block_size * (1 if layer.is_state else options.context_ranks),
                 layer.is_state,
                 layer.sliding_window,
+                margin_tokens=layer.margin_tokens,
             )
             for layer in layers
         ),
@@ -305,6 +335,7 @@ def _shape(group: Any, options: EngineOptions, hash_tokens: int, hit_tokens: int
         chunk_tokens=getattr(params, "attention_chunk_size", None),
         is_scratch=not group.prefix_cacheable,
         checkpoint=checkpoint if alignment is not None else None,
+        margin_tokens=getattr(params, "extra_retained_tokens", 0),
     )
 
 
@@ -325,11 +356,12 @@ _HYBRID_UNIT: Final = 2
 _WINDOW_TOKENS: Final = 10
 
 
-def _layers(kind: ModelKind) -> list[Layer]:
+def _layers(kind: ModelKind, margin_tokens: int) -> list[Layer]:
     if kind in (ModelKind.DENSE, ModelKind.LATENT):
         return [Layer(_DENSE_BLOCK, is_latent=kind is ModelKind.LATENT)]
     if kind is ModelKind.WINDOW:
-        return [Layer(_DENSE_BLOCK, sliding_window=_WINDOW_TOKENS), Layer(_DENSE_BLOCK)]
+        window = Layer(_DENSE_BLOCK, sliding_window=_WINDOW_TOKENS, margin_tokens=margin_tokens)
+        return [window, Layer(_DENSE_BLOCK)]
     state = Layer(_HYBRID_BLOCK, is_state=True)
     return [state, state, Layer(_HYBRID_BLOCK)]
 
@@ -337,18 +369,13 @@ def _layers(kind: ModelKind) -> list[Layer]:
 def _vllm_configs(options: EngineOptions) -> tuple[Any, tuple[Any, ...]]:
     """Returns the scheduler's ``VllmConfig``, and that of each worker."""
     limits = (options.max_tokens, options.step_tokens, options.max_requests)
-    base = _vllm_config(options.kind, options.ranks, options.async_scheduling, limits)
-    transfer = KVTransferConfig(
-        kv_connector="SimStoreConnector",
-        kv_connector_module_path="umbp.sim.connector",
-        kv_role="kv_both",
-        kv_connector_extra_config=options.extra_config(),
-    )
+    bases = _base_configs(options.kind, options.ranks, options.async_scheduling, limits)
+    transfer = _transfer_config(options)
     configs = []
-    for rank in (0, *range(options.ranks)):
+    for rank, base in zip((0, *range(options.ranks)), bases, strict=True):
         # Engines differ only in these parts, and building a whole configuration takes milliseconds.
         config = copy.copy(base)
-        config.kv_transfer_config = transfer
+        config.kv_transfer_config = copy.deepcopy(transfer)
         config.cache_config = copy.copy(base.cache_config)
         config.parallel_config = copy.copy(base.parallel_config)
         config.parallel_config.rank = rank
@@ -358,10 +385,34 @@ def _vllm_configs(options: EngineOptions) -> tuple[Any, tuple[Any, ...]]:
     return configs[0], tuple(configs[1:])
 
 
+def _transfer_config(options: EngineOptions) -> Any:
+    ours = {
+        "kv_connector": "SiteConnector" if options.real_pool else "SimStoreConnector",
+        "kv_connector_module_path": "umbp.sim.connector",
+        "kv_role": "kv_both",
+        "kv_connector_extra_config": options.extra_config(),
+    }
+    if options.sibling is None:
+        return KVTransferConfig(**ours)
+    other = {
+        "kv_connector": "SiblingConnector",
+        "kv_connector_module_path": "umbp.sim.sibling",
+        "kv_role": "kv_both",
+    }
+    connectors = [other, ours] if options.sibling.is_first else [ours, other]
+    return KVTransferConfig(
+        kv_connector="MultiConnector",
+        kv_role="kv_both",
+        kv_load_failure_policy=options.sibling.failure_policy,
+        kv_connector_extra_config={"connectors": connectors},
+    )
+
+
 @functools.cache
-def _vllm_config(
+def _base_configs(
     kind: ModelKind, ranks: int, async_scheduling: bool, limits: tuple[int, int, int]
-) -> Any:
+) -> list[Any]:
+    """Returns a configuration for each process, the scheduler's first. They share no object."""
     max_tokens, step_tokens, max_requests = limits
     config = VllmConfig(
         model_config=_model_config(max_tokens),
@@ -385,7 +436,11 @@ def _vllm_config(
     )
     # vLLM turns it off on a CPU, but the scheduler itself works the same on any device.
     config.scheduler_config.async_scheduling = async_scheduling
-    return config
+    workers = [copy.deepcopy(config) for _ in range(ranks)]
+    for one in workers:
+        # Many models edit their configuration while vLLM builds them, which only the workers see.
+        one.model_config.hf_config.partial_rotary_factor = 1.0
+    return [config, *workers]
 
 
 @functools.cache

@@ -20,6 +20,15 @@ class ObjectOracle:
         self._groups = model.groups
         self._unit = model.hash_tokens
         self._meanings: dict[bytes, tuple[Text, int]] = {}
+        self._weights: dict[int, int] = {}
+
+    def learn_epoch(self, epoch: int, weights: int) -> None:
+        """Records the version of the weights, unless the epoch has begun earlier."""
+        self._weights.setdefault(epoch, weights)
+
+    def weights_of(self, epoch: int) -> int:
+        """Returns the version of the weights with which an epoch has begun."""
+        return self._weights[epoch]
 
     def learn(self, block_hashes: Sequence[bytes], text: Text) -> None:
         """Records which tokens each of vLLM's block hashes of a text stands for."""
@@ -33,7 +42,7 @@ class ObjectOracle:
         """Checks an object that is about to be stored.
 
         Raises:
-            OracleError: Its content does not match its key, or comes from an earlier epoch.
+            OracleError: Its content does not match its key, or is older than its epoch.
         """
         epoch, group_index, rank = split_prefix(key)
         meaning = self._meanings.get(key[PREFIX_BYTES:])
@@ -50,5 +59,5 @@ class ObjectOracle:
             raise OracleError(f"{what}: the page has the wrong owner (label {content.label})")
         if list(content.values[: len(wanted)]) != wanted:
             raise OracleError(f"{what}: wrong content")
-        if content.age < epoch:
-            raise OracleError(f"{what}: from epoch {content.age}, stored in epoch {epoch}")
+        if content.age < self.weights_of(epoch):
+            raise OracleError(f"{what}: KV from before a reset is stored in epoch {epoch}")

@@ -8,6 +8,7 @@ from collections.abc import Iterator, Sequence
 import attrs
 
 from umbp.backends.memory import MemoryBackend, MemoryOptions
+from umbp.connector.handshake import Greeting
 from umbp.connector.support import why_load_async
 from umbp.connector.topology import Topology
 from umbp.errors import UsageError
@@ -15,26 +16,38 @@ from umbp.fsm import Core, CoreLimits
 from umbp.sim.clock import VirtualClock
 from umbp.sim.faults import FaultSource
 from umbp.sim.layers import SimLayers
-from umbp.sim.memory import RankMemory
+from umbp.sim.memory import PAGE_BYTES, RankMemory
 from umbp.sim.models import SimModel
 from umbp.sim.oracle import ObjectOracle
 from umbp.sim.pool import SimPool
-from umbp.sim.store import SimStore
+from umbp.sim.store import SimEpoch, SimStore
 
 
 class SimWorld:
     """The clock, the faults and the stored objects, which all engines of a world share.
 
-    If several engines share a world, do not reset them, because each counts its own epochs.
-
     Args:
         model: The model of all its engines.
         seed: Decides all faults.
         capacity_objects: Objects that the store of one rank holds.
+        shares_epoch: Whether a reset of one engine changes the epoch of all. Without it, do not
+            reset engines that share a world.
+
+    Attributes:
+        weights: Version of the weights of all engines. It rises before each reset of a connector.
     """
 
-    def __init__(self, model: SimModel, *, seed: int = 0, capacity_objects: int = 256) -> None:
+    def __init__(
+        self,
+        model: SimModel,
+        *,
+        seed: int = 0,
+        capacity_objects: int = 256,
+        shares_epoch: bool = False,
+    ) -> None:
         self.model = model
+        self.weights = 0
+        self.epoch = SimEpoch() if shares_epoch else None
         self.clock = VirtualClock()
         self.faults = FaultSource(seed)
         self.oracle = ObjectOracle(model)
@@ -58,7 +71,7 @@ class SimWorld:
 
     def make_core(self, limits: CoreLimits, epoch: int) -> Core:
         """Makes the core of an engine. All start in the same epoch and so share their objects."""
-        return Core(limits, 0)
+        return Core(limits, 0 if self.epoch is None else epoch)
 
 
 @attrs.frozen(eq=False)
@@ -68,14 +81,16 @@ class SimSite:
     Attributes:
         world: Time, faults and objects.
         memories: KV memory of each rank.
-        pools: The pool of each rank.
+        pools: The simulated pool of each rank.
         layers: The layers of each rank, if loads overlap with computing.
+        greetings: What each rank tells the scheduler at the start.
     """
 
     world: SimWorld
     memories: Sequence[RankMemory]
     pools: Sequence[SimPool]
     layers: Sequence[SimLayers] = ()
+    greetings: list[Greeting] = attrs.field(factory=list)
 
     @classmethod
     def make(cls, world: SimWorld) -> "SimSite":
@@ -83,12 +98,15 @@ class SimSite:
         model, options = world.model, world.model.options
         reason = why_load_async(model.vllm_config, model.kv_cache_config)
         synchronous = not options.load_async and reason is None
+        page_bytes = PAGE_BYTES if options.real_pool else 1
         memories = [
             RankMemory(
-                world.model.groups, options.num_blocks, rank, world.topology.replicated_groups
+                model.groups, options.num_blocks, rank, world.topology.replicated_groups, page_bytes
             )
             for rank in range(options.ranks)
         ]
+        if options.real_pool:
+            return cls(world, memories, ())
         pools = [
             SimPool(
                 memory=memory,

@@ -6,7 +6,22 @@ from collections.abc import Callable, Iterator, Sequence
 
 import attrs
 
+from umbp.backends.base import EpochSource
 from umbp.sim.memory import StoredPage
+
+
+class SimEpoch(EpochSource):
+    """The epoch of engines that share their stores, as with a ``standalone`` server."""
+
+    def __init__(self) -> None:
+        self._epoch = 0
+
+    def current(self) -> int:
+        return self._epoch
+
+    def advance(self) -> int:
+        self._epoch += 1
+        return self._epoch
 
 
 class SimStore:

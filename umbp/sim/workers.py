@@ -3,20 +3,23 @@
 
 import pickle
 import random
+from collections.abc import Sequence
 from typing import Any, Final
 
 import attrs
+import torch
+from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory
 from vllm.distributed.kv_transfer.kv_connector.utils import KVOutputAggregator
-from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorRole
+from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorBase_V1, KVConnectorRole
 from vllm.v1.outputs import KVConnectorOutput, ModelRunnerOutput
 
 from umbp.connector.metadata import StepMetadata, TransferPlan, unpack_ids
 from umbp.errors import BackendStalled
-from umbp.sim.connector import SimStoreConnector
 from umbp.sim.layers import DRAFTER, LAYERS, PASS_KINDS
 from umbp.sim.memory import OracleError, Work
 from umbp.sim.polling import HeldResults, transfer_results
 from umbp.sim.releases import supported_arguments
+from umbp.sim.sibling import SiblingLoad, SiblingMetadata, part_of
 from umbp.sim.site import SimSite
 
 POISON: Final = 511
@@ -34,8 +37,8 @@ class Batch:
         output: vLLM's ``SchedulerOutput``.
         work: The tokens to compute for each request.
         sampling: Requests that get a token.
-        epoch: The connector's epoch when the step was planned.
-        oldest_epoch: The step must not read KV from an earlier epoch.
+        weights: Version of the weights when the step was planned.
+        oldest_weights: The step must not read KV of an earlier version.
         outputs: What each worker reports; None until they have run the step.
         result: What the scheduler receives; None before ``Workers.collect``.
         known_epoch: Every worker knew this epoch when it gave the answers in ``result``.
@@ -47,13 +50,26 @@ class Batch:
     output: Any
     work: list[Work]
     sampling: frozenset[str]
-    epoch: int
-    oldest_epoch: int
+    weights: int
+    oldest_weights: int
     outputs: list[KVConnectorOutput] | None = None
     result: Any = None
     known_epoch: int = 0
     poisoned: set[str] = attrs.field(factory=set)
     received: list[set[str]] = attrs.field(factory=list)
+
+    @property
+    def metadata(self) -> StepMetadata:
+        """What umbp sends to its workers."""
+        metadata = part_of(self.output.kv_connector_metadata, StepMetadata)
+        assert metadata is not None
+        return metadata
+
+    @property
+    def sibling_loads(self) -> Sequence[SiblingLoad]:
+        """The loads that a second connector starts."""
+        metadata = part_of(self.output.kv_connector_metadata, SiblingMetadata)
+        return metadata.loads if metadata is not None else ()
 
 
 class Workers:
@@ -61,6 +77,10 @@ class Workers:
 
     Args:
         site: Memory and pools.
+
+    Attributes:
+        spoiled: Requests that vLLM itself may let go on with another connector's failed load. Their
+            answers may be wrong, but umbp must store none of their wrong KV.
     """
 
     def __init__(self, site: SimSite) -> None:
@@ -68,10 +88,14 @@ class Workers:
         self._memories = site.memories
         self._layers = site.layers
         self.connectors = []
-        for config in model.rank_configs:
-            connector = SimStoreConnector(config, KVConnectorRole.WORKER, model.kv_cache_config)
-            connector.register_kv_caches({})
+        names = [name for one in model.kv_cache_config.kv_cache_groups for name in one.layer_names]
+        for config, memory in zip(model.rank_configs, site.memories, strict=True):
+            kind = KVConnectorFactory.get_connector_class(config.kv_transfer_config)
+            connector = kind(config, KVConnectorRole.WORKER, model.kv_cache_config)
+            pages = torch.frombuffer(memory.buffer, dtype=torch.int64).view(len(memory.buffer), -1)
+            connector.register_kv_caches(dict.fromkeys(names, pages))
             self.connectors.append(connector)
+        self.spoiled: set[str] = set()
         self._serialize = model.options.serialize
         self._aggregator = (
             KVOutputAggregator(model.options.ranks) if model.options.ranks > 1 else None
@@ -111,10 +135,12 @@ class Workers:
                 if layer == DRAFTER:
                     connector.finish_forward()
                 layers.run(layer, batch.work, connector.wait_for_layer_load)
-        risky = _synchronous_blocks(metadata)
+        risky = _synchronous_blocks(batch.metadata).union(
+            *(one.lost for one in batch.sibling_loads)
+        )
         for work in batch.work:
             self._compute(work, batch, risky)
-        self._epoch = metadata.epoch
+        self._epoch = batch.metadata.epoch
         batch.outputs = [self._finish(connector, batch) for connector in self.connectors]
         for held, said in zip(self._held, batch.outputs, strict=False):
             held.hold(said, first_step=batch.number if synchronous else 0)
@@ -122,7 +148,7 @@ class Workers:
     def collect(self, batch: Batch) -> None:
         """Makes the result of a step, including the transfers that have ended since the last."""
         assert batch.outputs is not None
-        batch.known_epoch = batch.output.kv_connector_metadata.epoch
+        batch.known_epoch = batch.metadata.epoch
         if self._held:
             self._poll_at_random()
             batch.outputs = [held.take(batch.number) for held in self._held]
@@ -172,23 +198,23 @@ class Workers:
             self._doubtful[work.request_id] = None
         for memory in self._memories:
             age = memory.age(work)
-            if age is not None and age < batch.oldest_epoch and not poisoned:
+            if age is not None and age < batch.oldest_weights and not poisoned:
                 raise OracleError(
-                    f"step {batch.number}: {work.request_id} reads KV of epoch {age}, after a "
-                    f"reset to epoch {batch.oldest_epoch}"
+                    f"step {batch.number}: {work.request_id} reads KV of weights {age}, after a "
+                    f"reset for weights {batch.oldest_weights}"
                 )
-            age = batch.epoch if age is None else min(age, batch.epoch)
+            age = batch.weights if age is None else min(age, batch.weights)
             memory.compute(work, age, poisoned=poisoned)
 
     def _excused(self, work: Work, batch: Batch, blocks: "frozenset[int] | set[int]") -> bool:
         """Says whether a request may read wrong KV because vLLM will learn of its failed load."""
-        if any(block_id in blocks for table in work.table for block_id in table):
+        if work.request_id in self.spoiled or work.has_any(blocks):
             return True
         until = self._doubtful.get(work.request_id, 0)
         return until is None or batch.number <= until
 
     @staticmethod
-    def _finish(connector: SimStoreConnector, batch: Batch) -> KVConnectorOutput:
+    def _finish(connector: KVConnectorBase_V1, batch: Batch) -> KVConnectorOutput:
         if not batch.output.has_sync_kv_loads:
             connector.start_load_kv(None)
         connector.wait_for_save()

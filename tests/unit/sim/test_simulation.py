@@ -52,7 +52,9 @@ def test_hashes_that_come_late_because_of_a_drafter_do_no_harm(
     kind: ModelKind, lookahead: int
 ) -> None:
     restored = 0
-    for seed in (0, 1, 6, 14):  # The last two restore recurrent state.
+    for seed in range(40):
+        if seed >= 4 and restored:  # Few scenarios restore recurrent state.
+            break
         drawn = random_options(random.Random(seed))
         options = attrs.evolve(
             drawn,

@@ -1,0 +1,73 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Simulated engines in which another connector loads KV: umbp stores just what vLLM accepts."""
+
+from unittest import mock
+
+import attrs
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+from sim_scenarios import answer, engine_options, restored, seeds, siblings, some_examples
+
+from umbp.sim.actions import Action, ActionKind
+from umbp.sim.driver import LAZY_MAX_TOKENS, run, run_random
+from umbp.sim.engine import SimEngine
+from umbp.sim.models import EngineOptions, ModelKind, Sibling, sim_model
+from umbp.sim.sibling import SiblingConnector
+from umbp.sim.site import SimWorld
+
+pytestmark = pytest.mark.usefixtures("quiet_simulation")
+
+
+@pytest.mark.parametrize("lazy_offload", [False, True])
+@pytest.mark.parametrize("async_scheduling", [False, True])
+@some_examples
+@given(siblings(ModelKind.DENSE), seeds)
+def test_nothing_of_a_failed_load_is_stored(async_scheduling, lazy_offload, sibling, seed):
+    options = EngineOptions(
+        ranks=2,
+        async_scheduling=async_scheduling,
+        lazy_offload=lazy_offload,
+        max_tokens=LAZY_MAX_TOKENS,
+        save_decode_cache=True,
+        sibling=sibling,
+    )
+    run_random(seed, options=options)
+
+
+@some_examples
+@given(engine_options(), st.data(), st.booleans(), seeds)
+def test_a_prompt_is_restored_whoever_has_brought_its_kv(options, data, fails, seed):
+    sibling = attrs.evolve(
+        data.draw(siblings(options.kind)),
+        load_percent=100,
+        fail_percent=100 * fails,
+        failure_policy="recompute",
+    )
+    options = attrs.evolve(
+        options,
+        sibling=sibling,
+        # vLLM itself would not recover.
+        async_scheduling=options.async_scheduling and (sibling.load_async or not fails),
+        # Blocks of a rejected step leave vLLM's cache, where a deferred store would find them.
+        lazy_offload=options.lazy_offload and (sibling.load_async or not fails),
+        num_blocks=44,
+        max_pinned_percent=100,
+    )
+    engine = SimEngine(SimWorld(sim_model(options), seed=seed, capacity_objects=4000))
+    assert answer(engine, range(33), 4).received == 4
+    with mock.patch.object(SiblingConnector, "on_new_request"):  # It has no KV for later requests.
+        assert restored(engine, range(33)) == 32
+
+
+def test_a_failed_load_without_room_does_not_block_the_loaded_request_behind_it():
+    """After the failure, the request needs blocks for more than its last window."""
+    options = EngineOptions(
+        kind=ModelKind.WINDOW,
+        ranks=2,
+        num_blocks=30,
+        lazy_offload=True,
+        sibling=Sibling(is_first=True),
+    )
+    outcome = run(options, [Action(ActionKind.FORGET, 621142)], seed=240)
+    assert (outcome.requests, outcome.stopped) == (3, False)
