@@ -172,7 +172,7 @@ MUTANTS: Final = (
     Mutant(
         "pinned blocks make a reset fail",
         "umbp/connector/scheduler/side.py",
-        "            scheduler.excuse(self)\n",
+        "            scheduler.excuse(self._resets)\n",
         "            pass\n",
         (RESETS,),
     ),

@@ -147,7 +147,7 @@ class Neighbours:
     def nothing(self, *_):
         return []
 
-    excuse = hide_old_kv = isolate = note = want = add = end_step = nothing
+    excuse = hide_old_kv = isolate = cache_again = note = want = add = end_step = nothing
 
 
 SLOW = ("silent backend", "unstored blocks", "unread adapter")

@@ -6,17 +6,15 @@ this module only if it changes a load that umbp has promised for the same step.
 If ``lookup_async`` is false, vLLM waits for each lookup, at most ``lookup_timeout_ms``.
 """
 
-import logging
-import secrets
 import time
-from collections.abc import Callable, Iterator, Sequence, Set
+from collections.abc import Callable, Sequence, Set
 
 import attrs
 
 from umbp.backends.base import EpochSource, LookupClient
 from umbp.connector.groups import GroupRules
 from umbp.connector.identity.adapters import AdapterHashes
-from umbp.connector.metadata import ModelChange, StepMetadata, WorkerMetadata, event_of
+from umbp.connector.metadata import StepMetadata, WorkerMetadata, event_of
 from umbp.connector.reporting.dry_watch import DryWatch
 from umbp.connector.reporting.lookup_log import LookupLog
 from umbp.connector.reporting.samples import LookupMeter
@@ -28,13 +26,13 @@ from umbp.connector.scheduler.lazy import LazyCounters, open_lazy_stores
 from umbp.connector.scheduler.lookups import OpenLookups
 from umbp.connector.scheduler.overlap import OverlapPlanner
 from umbp.connector.scheduler.prefixes import Prefixes
+from umbp.connector.scheduler.resets import Resets
 from umbp.connector.scheduler.stores import StorePlanner
 from umbp.connector.scheduler.views import BlockPool, BlockTable, Request, StateOffer, Step
 from umbp.connector.vllm_compat.scheduler import VllmScheduler
-from umbp.errors import BackendError, UsageError
+from umbp.errors import UsageError
 from umbp.fsm import (
     Core,
-    EpochRaised,
     KvRejected,
     LeaseKind,
     LeaseState,
@@ -44,8 +42,6 @@ from umbp.fsm import (
     RequestFinished,
     StepPlanned,
 )
-
-logger = logging.getLogger(__name__)
 
 
 @attrs.define(eq=False, slots=False)
@@ -75,7 +71,6 @@ class SchedulerSide:
         self.lookup_meter = LookupMeter(self._clock)
         self._bytes = {"bytes_loaded": 0, "bytes_stored": 0}
         self._dry_watch = DryWatch()
-        self.model_version = self._reset_job_id = 0
         self._acceptance = Acceptance(self._steps_under_way)
         self._scheduler: VllmScheduler | None = None
         # Of the step that vLLM is planning. The core may have forgotten an idle streaming prompt.
@@ -95,8 +90,6 @@ class SchedulerSide:
                 self._lookups, rules, core.quarantine, self.lookup_meter, self._lookup_log
             )
         self._rules, self._scheduler = rules, scheduler
-        if scheduler is not None:
-            scheduler.excuse(self)
         self._lazy = open_lazy_stores(
             core, rules.groups, block_pool, self._lazy_step_tokens, always=self._lazy_offload
         )
@@ -132,11 +125,17 @@ class SchedulerSide:
             scheduler=scheduler,
         )
         self._planner = StorePlanner(core, rules, self._pins, self._lazy)
+        self._resets = Resets(self._driver, self._prefixes, self._shared_epoch, scheduler)
+        if scheduler is not None:
+            scheduler.excuse(self._resets)
+
+    @property
+    def model_version(self) -> int:
+        return self._resets.model_version
 
     def queued(self, request: Request) -> RequestContext:
         """Implements ``on_new_request``."""
-        if self._shared_epoch is not None:
-            self._follow_epoch(self._shared_epoch)
+        self._resets.follow_others()
         adapter = None
         if self.adapters is not None and request.lora_request is not None:
             adapter = self.adapters.add(request)
@@ -146,9 +145,9 @@ class SchedulerSide:
     def matched_tokens(self, request: Request, local_tokens: int) -> tuple[int | None, bool]:
         """Implements ``get_num_new_matched_tokens``."""
         context = self.core.requests.get(request.request_id) or self.queued(request)
-        if self._shared_epoch is not None and self._is_behind(self._shared_epoch.current()):
+        if self._resets.newer_epoch() is not None:
             if self._scheduler is None:
-                self._follow_epoch(self._shared_epoch)
+                self._resets.follow_others()
             else:
                 # vLLM has already searched its own cache, which umbp empties after this step.
                 self._admission.is_closed = True
@@ -201,8 +200,7 @@ class SchedulerSide:
         self._admission.end_queue()
         if self._admitted:
             self._start_requests(output)
-        if self._shared_epoch is not None:
-            self._follow_epoch(self._shared_epoch)
+        self._resets.follow_others()
         self._driver.tick()
         for request_id in output.preempted_req_ids or ():
             context = core.requests.get(request_id)
@@ -213,7 +211,7 @@ class SchedulerSide:
         if core.refreshes.are_due(core.now_s):
             self._driver.give(StepPlanned())
         metadata = self._driver.take_metadata(starts_requests=starts_requests)
-        metadata.reset_job_id = self._reset_job_id
+        metadata.reset_job_id = self._resets.last_job_id
         if self._overlap is not None:
             metadata.zeroes_blocks = bool(output.new_block_ids_to_zero)
             metadata.last_pin_id = self._overlap.last_pin_id
@@ -260,7 +258,9 @@ class SchedulerSide:
             self._pins.uncache(request, valid_tokens, self._rules)
             # Of several requests with the same invalid block, only the first computes it again.
             resumes = request.num_computed_tokens <= valid_tokens
-            if not resumes and self._scheduler is not None:
+            if self._scheduler is not None and resumes:
+                self._scheduler.cache_again(request.request_id, place)
+            elif self._scheduler is not None:
                 self._scheduler.isolate(request)
             if context.is_admitted and context.generation == reader.generation:
                 resume = min(valid_tokens, context.load_begin_tokens) if resumes else None
@@ -288,7 +288,7 @@ class SchedulerSide:
     def take_worker_answers(self, metadata: WorkerMetadata) -> None:
         """Implements ``update_connector_output``."""
         for change in metadata.changes:
-            self._model_changed(change)
+            self._resets.model_changed(change)
         for answer in metadata.answers:
             lease = self.core.leases.get(answer.job_id)
             if lease is not None:
@@ -301,20 +301,6 @@ class SchedulerSide:
             self._driver.give(event_of(answer))
         for loss in metadata.losses:
             self._driver.give(self._prefixes.lost(loss))
-
-    def _model_changed(self, change: ModelChange) -> None:
-        """Moves to an epoch that has no objects, and that no other engine knows."""
-        if change.version <= self.model_version:
-            return  # Another rank has reported it.
-        self.model_version = change.version
-        kept = change.has_old_kv or self.core.local_cache_tainted
-        self._raise_epoch(secrets.randbits(52), has_old_kv=kept)
-        kept = self.core.local_cache_tainted
-        logger.warning(
-            "%s: from now on, this engine restores no earlier KV and shares none with others%s",
-            change.reason,
-            "; call reset_prefix_cache with reset_connector=True to drop vLLM's old KV" * kept,
-        )
 
     def has_open_transfers(self) -> bool:
         """Returns whether a transfer is running. Implements ``has_pending_push_work``."""
@@ -337,49 +323,7 @@ class SchedulerSide:
         Returns False if engines share an epoch and umbp could not change it.
         """
         # vLLM resets its own cache first. That fails while a request has blocks.
-        kept = self._pins.any_in_use()
-        epoch = None
-        if self._shared_epoch is not None:
-            try:
-                epoch = self._shared_epoch.advance()
-            except BackendError as error:
-                logger.error("the store was not reset: %s", error)
-                return False
-        self._raise_epoch(None if self.model_version else epoch, has_old_kv=kept)
-        return True
-
-    def _raise_epoch(self, epoch: int | None, *, has_old_kv: bool) -> None:
-        """Begins an epoch. Old KV must leave vLLM's cache, or no request could store after it."""
-        if has_old_kv and self._scheduler is not None:
-            has_old_kv = not self._scheduler.hide_old_kv()
-        self._driver.give(EpochRaised(has_old_kv, epoch))
-        # New weights may have computed their blocks, and other engines may stay in the old epoch.
-        self._driver.withdraw_stores(lambda _: True)
-
-    def pinned_block_ids(self) -> Iterator[int]:
-        """Implements ``BlockHolder``."""
-        for lease in self.core.leases.values():
-            for part in lease.parts if lease.pinned else ():
-                yield from part.block_ids
-
-    def loading_request_ids(self) -> Iterator[str]:
-        """Implements ``BlockHolder``."""
-        for lease in (self.core.parked_loads | self.core.loads).values():
-            yield lease.request_id
-
-    def cache_emptied(self) -> None:
-        """Implements ``BlockHolder``."""
-        self._reset_job_id = max(self.core.leases, default=0)
-        self._prefixes.cache_emptied()
-
-    def _follow_epoch(self, shared: EpochSource) -> None:
-        """Checks whether another engine has reset the shared pool. If so, tells the core."""
-        epoch = shared.current()
-        if self._is_behind(epoch):
-            self._raise_epoch(epoch, has_old_kv=True)
-
-    def _is_behind(self, shared_epoch: int) -> bool:
-        return shared_epoch != self.core.epoch and not self.model_version
+        return self._resets.reset(has_old_kv=self._pins.any_in_use())
 
     def counters(self) -> dict[str, int]:
         lazy = self._lazy.counters if self._lazy is not None else LazyCounters()

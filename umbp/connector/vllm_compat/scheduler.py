@@ -131,6 +131,13 @@ class VllmScheduler:
         pool.evict_blocks({one.block_id for one in pool.blocks if one.block_hash is not None})
         return True
 
+    def cache_again(self, request_id: str, first: int) -> None:
+        """Lets vLLM cache a request's blocks from ``first`` on, when it computes them again."""
+        # Only models with one KV cache group repeat a step.
+        counts = self._manager.coordinator.single_type_managers[0].num_cached_block
+        if counts.get(request_id, 0) > first:
+            counts[request_id] = first
+
     def isolate(self, request: Any) -> bool:
         """Gives a request its own cache salt, so that no other one finds its further blocks."""
         # vLLM keeps auxiliary outputs under the hashes that a request has had so far.

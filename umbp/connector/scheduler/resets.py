@@ -1,0 +1,94 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Begins a new epoch after a reset here or in another engine, and after a change of the model."""
+
+import logging
+import secrets
+from collections.abc import Iterator
+
+import attrs
+
+from umbp.backends.base import EpochSource
+from umbp.connector.metadata import ModelChange
+from umbp.connector.scheduler.driver import CoreDriver
+from umbp.connector.scheduler.prefixes import Prefixes
+from umbp.connector.vllm_compat.scheduler import VllmScheduler
+from umbp.errors import BackendError
+from umbp.fsm import EpochRaised
+
+logger = logging.getLogger(__name__)
+
+
+@attrs.define(eq=False)
+class Resets:
+    """Changes the core's epoch. It is also umbp's ``BlockHolder`` for vLLM's own resets.
+
+    Attributes:
+        model_version: Of the last ``ModelChange``. After one, the engine shares no epoch.
+        last_job_id: Transfers up to this one were open when vLLM last reset its own cache.
+    """
+
+    _driver: CoreDriver
+    _prefixes: Prefixes
+    _shared_epoch: EpochSource | None
+    _scheduler: VllmScheduler | None
+    model_version: int = attrs.field(default=0, init=False)
+    last_job_id: int = attrs.field(default=0, init=False)
+
+    def reset(self, *, has_old_kv: bool) -> bool:
+        """Returns False if engines share an epoch and umbp could not change it."""
+        epoch = None
+        if self._shared_epoch is not None:
+            try:
+                epoch = self._shared_epoch.advance()
+            except BackendError as error:
+                logger.error("the store was not reset: %s", error)
+                return False
+        self._raise_epoch(None if self.model_version else epoch, has_old_kv=has_old_kv)
+        return True
+
+    def newer_epoch(self) -> int | None:
+        """Returns the epoch of the shared pool, if another engine has reset it."""
+        if self._shared_epoch is None or self.model_version:
+            return None
+        epoch = self._shared_epoch.current()
+        return epoch if epoch != self._driver.core.epoch else None
+
+    def follow_others(self) -> None:
+        if (epoch := self.newer_epoch()) is not None:
+            self._raise_epoch(epoch, has_old_kv=True)
+
+    def model_changed(self, change: ModelChange) -> None:
+        """Moves to an epoch that has no objects, and that no other engine knows."""
+        if change.version <= self.model_version:
+            return  # Another rank has reported it.
+        self.model_version, core = change.version, self._driver.core
+        has_old_kv = change.has_old_kv or core.local_cache_tainted
+        self._raise_epoch(secrets.randbits(52), has_old_kv=has_old_kv)
+        advice = "; call reset_prefix_cache with reset_connector=True to drop vLLM's old KV"
+        logger.warning(
+            "%s: from now on, this engine restores no earlier KV and shares none with others%s",
+            change.reason,
+            advice * core.local_cache_tainted,
+        )
+
+    def _raise_epoch(self, epoch: int | None, *, has_old_kv: bool) -> None:
+        """Begins an epoch. Old KV must leave vLLM's cache, or no request could store after it."""
+        if has_old_kv and self._scheduler is not None:
+            has_old_kv = not self._scheduler.hide_old_kv()
+        self._driver.give(EpochRaised(has_old_kv, epoch))
+        # New weights may have computed their blocks, and other engines may stay in the old epoch.
+        self._driver.withdraw_stores(lambda _: True)
+
+    def pinned_block_ids(self) -> Iterator[int]:
+        for lease in self._driver.core.leases.values():
+            for part in lease.parts if lease.pinned else ():
+                yield from part.block_ids
+
+    def loading_request_ids(self) -> Iterator[str]:
+        core = self._driver.core
+        for lease in (core.parked_loads | core.loads).values():
+            yield lease.request_id
+
+    def cache_emptied(self) -> None:
+        self.last_job_id = max(self._driver.core.leases, default=0)
+        self._prefixes.cache_emptied()
