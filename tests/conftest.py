@@ -67,9 +67,10 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     items[:] = [item for item in items if _belongs_to(part, item)]
 
 
-def pytest_collection_finish() -> None:
+def pytest_collection_finish(session: pytest.Session) -> None:
     """Keeps the garbage collector from looking through PyTorch and vLLM again and again."""
     gc.freeze()
+    session.config.add_cleanup(gc.unfreeze)  # Otherwise Triton reports leaks at the exit.
 
 
 def _belongs_to(part: str, item: pytest.Item) -> bool:

@@ -16,7 +16,7 @@ from vllm_imports import ROOT, meets_vllm
 NEWEST_ONLY: Final = (
     # tests/cases runs these situations on the scheduler of every release.
     "e2e/",
-    # These reach vLLM only through the command line, or through umbp's own records.
+    # These check umbp's own files, commands and records, and only pass through vLLM.
     "ops/",
     "property/test_exhaustive_worker.py",
     "property/test_fingerprints.py",
@@ -27,6 +27,7 @@ NEWEST_ONLY: Final = (
     "tools/test_options_page.py",
     "unit/backends/cache/",
     "unit/cli/test_demo_flow.py",
+    "unit/cli/test_sim_cli.py",
     "unit/compat/",
     "unit/explain/",
     "unit/trace/",
