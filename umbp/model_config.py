@@ -1,8 +1,8 @@
 # SPDX-License-Identifier: Apache-2.0
 """Calculates from a model's config.json how many bytes of a pool one token takes.
 
-``umbp doctor`` and ``umbp size`` use this before there is an engine. The result must equal what the
-engine finds in its KV memory. If config.json does not settle it, this module says so.
+``umbp doctor`` and ``umbp size`` use this where they cannot ask vLLM. It covers ordinary attention,
+and says so if config.json does not settle the size. Add no new kinds of layers: vLLM knows them.
 """
 
 import json
@@ -28,18 +28,20 @@ _WIDTH: Final = ("hidden_size", "n_embd", "n_embed", "d_model", "dim")
 _ATTENTION: Final = frozenset(
     {
         *("attention", "full_attention", "sliding_attention"),
-        *("indexed_attention", "chunked_attention"),
+        *("indexed_attention", "chunked_attention", "deepseek_sparse_attention"),
     }
 )
 _STATE_WORDS: Final = (
-    *("mamba", "ssm", "state_size", "linear_attn", "linear_num", "block_type", "attn_type"),
+    *("mamba", "ssm", "state_size", "linear_attn", "linear_num", "block_type"),
     "conv_L_cache",  # LFM2
     "compress_r",  # DeepSeek-V4
 )
 """If a field name in config.json contains one of these words, the model has recurrent state."""
+_STATE_LAYERS: Final = ("linear", "mamba", "conv", "recurrent", "hybrid")
 _UNEQUAL_LAYERS: Final = (
     *("block_configs", "swa_num_key_value_heads", "num_key_value_heads_per_layer"),
     *("cross_attention_layers", "index_topk_freq", "index_topk_pattern"),
+    *("sparse_attention_config", "dsa_config", "indexer_head_dim", "indexer_types"),
     *("total_ut_steps", "zero_expert_num"),  # Ouro and LongCat attend several times in a layer.
 )
 """With one of these fields, only the code of the model says what each layer keeps."""
@@ -72,18 +74,27 @@ def config_path(model: str | Path) -> Path:
 
 def read_model(path: Path) -> tuple[Config, Config]:
     """Returns all of config.json, and its language model's part. Raises ``UnknownSize``."""
-    try:
-        config = text = json.loads(read_settings(path)[0])
-    except (ValueError, RecursionError) as error:
-        raise UnknownSize(f"{path}: {error}") from error
-    if not isinstance(config, dict):
-        raise UnknownSize(f"{path} is not a JSON object")
+    config = text = _read_object(path)
+    # vLLM reads this file of NVIDIA's ModelOpt in the same case.
+    beside = path.with_name(path.name.removesuffix("config.json") + "hf_quant_config.json")
+    if config.get("quantization_config") is None and os.path.exists(beside):
+        config["quantization_config"] = _read_object(beside)
     for name in _TEXT_PARTS:
         if isinstance(text.get(name), dict):
             text = text[name]
     if text is not config:
         text = {"quantization_config": config.get("quantization_config"), **_completed(text)}
     return config, text
+
+
+def _read_object(path: Path) -> dict[str, Any]:
+    try:
+        found = json.loads(read_settings(path)[0])
+    except (ValueError, RecursionError) as error:
+        raise UnknownSize(f"{path}: {error}") from error
+    if not isinstance(found, dict):
+        raise UnknownSize(f"{path} is not a JSON object")
+    return found
 
 
 def _completed(text: Config) -> Config:
@@ -94,7 +105,9 @@ def _completed(text: Config) -> Config:
     try:
         from transformers import AutoConfig
     except ImportError as error:
-        raise UnknownSize("it relies on defaults of Transformers, which is missing") from error
+        raise UnknownSize(
+            "it relies on defaults of Transformers: pip install transformers"
+        ) from error
     try:
         return dict(AutoConfig.for_model(**text).to_dict())
     except Exception:  # A model with its own code. Transformers has many classes of errors.
@@ -103,8 +116,12 @@ def _completed(text: Config) -> Config:
 
 def has_state(text: Config) -> bool:
     """Returns whether the model has recurrent state. config.json does not give the state's size."""
-    layers = set(layer_types(text))
-    return bool(layers - _ATTENTION) or any(word in key for key in text for word in _STATE_WORDS)
+    kinds = text.get("attn_type_list")  # MiniMax: 0 is linear attention.
+    return (
+        (isinstance(kinds, list) and 0 in kinds)
+        or any(word in kind for kind in layer_types(text) for word in _STATE_LAYERS)
+        or any(word in key for key in text for word in _STATE_WORDS)
+    )
 
 
 def layer_types(text: Config) -> list[str]:
@@ -112,20 +129,32 @@ def layer_types(text: Config) -> list[str]:
     return list(map(str, types)) if isinstance(types, list) else []
 
 
-def token_bytes(
-    text: Config, ranks: int, *, keeps_one_copy: bool = False, kv_cache_dtype: str = "auto"
+def token_bytes(  # noqa: PLR0913 - keyword-only
+    text: Config,
+    ranks: int,
+    *,
+    keeps_one_copy: bool = False,
+    kv_cache_dtype: str = "auto",
+    dtype: str = "auto",
+    context_ranks: int = 1,
 ) -> int:
     """Returns the bytes of one token in the pools of all ranks. Raises ``UnknownSize``.
 
     With ``keeps_one_copy``, the backend stores MLA's KV once, although every rank holds it.
+    ``context_ranks`` ranks with the same heads hold different tokens.
     """
     if has_state(text):
         raise UnknownSize("it has recurrent state")
     for name in filter(text.get, _UNEQUAL_LAYERS):
         raise UnknownSize(f"its layers differ: it has {name}")
-    value_bytes = _value_bytes(text, kv_cache_dtype)
+    for kind in sorted(set(layer_types(text)) - _ATTENTION):
+        raise UnknownSize(f"it has layers of the type {kind:.40}")
+    if ranks % context_ranks:
+        raise UnknownSize(f"decode-context-parallel-size {context_ranks} must divide {ranks} ranks")
+    ranks //= context_ranks
+    value_bytes = _value_bytes(text, kv_cache_dtype, dtype)
     if text.get("kv_lora_rank"):
-        copies = 1 if keeps_one_copy else ranks
+        copies = 1 if keeps_one_copy and context_ranks == 1 else ranks
         return copies * sum(_mla_bytes(layer, value_bytes) for layer in _layers(text))
     return value_bytes * sum(_values(layer, ranks) for layer in _layers(text))
 
@@ -178,7 +207,7 @@ def _kv_heads(text: Config) -> int:
     return _count(fields, _KV_HEADS, 0) or _count(text, _HEADS)
 
 
-def _value_bytes(text: Config, dtype: str) -> int:
+def _value_bytes(text: Config, dtype: str, model_dtype: str) -> int:
     if dtype != "auto":
         if dtype not in _VALUE_BYTES:
             raise UnknownSize(f"umbp does not know the layout of --kv-cache-dtype {dtype}")
@@ -187,9 +216,12 @@ def _value_bytes(text: Config, dtype: str) -> int:
     if isinstance(quantization, dict):
         inner = quantization.get("quantization")
         fields = {**inner, **quantization} if isinstance(inner, dict) else quantization
+        if str(fields.get("kv_cache_quant_algo")).lower() == "fp8":
+            return 1
         if fields.get("kv_cache_scheme") or fields.get("kv_cache_quant_algo"):
             raise UnknownSize("its KV may be quantized, and --kv-cache-dtype is not given")
-    return 2  # vLLM uses 16 bits even for float32 models.
+    # Without --dtype, vLLM uses 16 bits even for float32 models.
+    return 4 if model_dtype in ("float", "float32") else 2
 
 
 def _count(text: Config, names: tuple[str, ...], default: int | None = None) -> int:

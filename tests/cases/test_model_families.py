@@ -18,9 +18,11 @@ from families import FAMILIES
 
 from umbp.backends.standalone import StandaloneBackend, StandaloneOptions
 from umbp.connector.layout import kv_memory
+from umbp.connector.pool_sizes import PoolSizes
 from umbp.connector.support import sparse_groups
 from umbp.connector.topology import Topology
 from umbp.connector.vllm_compat import reachable_share
+from umbp.connector.vllm_compat.dry_run import empty_kv_caches
 from umbp.keys import split_prefix
 from umbp.model_config import UnknownSize, read_model, token_bytes
 from umbp.sim.actions import random_actions
@@ -192,6 +194,21 @@ def test_an_object_has_all_bytes_of_a_block(cache_configs: dict[str, Any], famil
         for view, before in zip(views, last, strict=True):
             assert torch.equal(view[2], view[1])
             assert torch.equal(view[3], before)
+
+
+@pytest.mark.parametrize("family", FAMILIES)
+def test_a_prompt_takes_its_tokens_and_one_state(cache_configs, family):
+    config = cache_configs[family]
+    model = family_model(config, requests=3)
+    engine, tokens = SimEngine(SimWorld(model)), 3 * model.prompt_unit
+    engine.add(range(tokens + 5), 3)
+    engine.drain()
+    layouts = kv_memory(empty_kv_caches(config), config).layouts
+    object_bytes = {layout.group_index: layout.object_bytes for layout in layouts}
+    stored = sum(object_bytes[split_prefix(key)[1]] for key in engine.world.stores[0])
+    sizes = PoolSizes.of(layouts, Topology(), model.vllm_config, config)
+    assert stored == pytest.approx(tokens * sizes.token_bytes + sizes.state_bytes, rel=0.001)
+    settle(engine)
 
 
 @pytest.mark.parametrize("family", FAMILIES)

@@ -5,11 +5,15 @@ import json
 import random
 from pathlib import Path
 
+import engine_worker
 import pytest
+import yaml
 from engine import ANSWER_TOKENS, BLOCK_TOKENS, EngineSettings, prompt
 from engine_process import EngineProcess
+from tiny_models import CONFIGS
 
 from umbp import sizing
+from umbp.cli.main import main
 
 OBJECT_BYTES = 64 << 10
 POOL_BYTES = 100 * OBJECT_BYTES
@@ -41,6 +45,43 @@ def test_the_replay_of_an_access_log_hits_what_the_engine_has_hit(
     assert sizing.restored_tokens(log, hits, POOL_BYTES, OBJECT_BYTES) == restored
     unlimited = sizing.restored_tokens(log, hits, sizing.UNLIMITED_BYTES, OBJECT_BYTES)
     assert 0 < restored < unlimited
+
+
+@pytest.mark.shared
+@pytest.mark.parametrize("model", ["llama", "gemma", "granite"])
+def test_the_predicted_pool_is_within_a_tenth_of_the_filled_one(engines, tmp_path, capsys, model):
+    flags = {"dtype": "float32", "block_size": 128, "max_model_len": 4096}
+    sizes = {"num_gpu_blocks_override": 256, "max_num_batched_tokens": 1024}
+    settings = EngineSettings(model=model, arguments=flags | sizes)
+    engine, lines, restored = engines.start(settings), [], 0
+    for user in range(3):
+        text = []
+        for turn in range(3):
+            text += prompt(630 + 170 * user, seed=10 * user + turn)
+            answer = engine.answer(text, max_tokens=20)
+            lines.append({"session_id": user, "input_length": len(text), "output_length": 20})
+            text += answer.tokens
+            restored += answer.external_tokens
+            engine.settle()
+            assert engine.reset_local()
+    (filled,) = engine.workers(_used_bytes)
+    engines.end_started()
+
+    log, config = tmp_path / "log.json", tmp_path / "vllm.yaml"
+    log.write_text(json.dumps(lines))
+    config.write_text(yaml.safe_dump(flags | {"kv-transfer-config": settings.transfer_config()}))
+    (tmp_path / "config.json").write_text(json.dumps(CONFIGS[model]))
+    command = f"size {log} --gpu-tokens 0 --json --model {tmp_path} --config {config}"
+    assert main(command.split()) == 0
+    found = json.loads(capsys.readouterr().out)
+    print("##", model, found["unlimited_pool_bytes"], filled, found["pools"][-1], restored)
+    assert "config.json" not in str(found["warnings"])
+    assert found["unlimited_pool_bytes"] == pytest.approx(filled, rel=0.1)
+    assert found["pools"][-1]["restored_tokens"] == pytest.approx(restored, rel=0.1)
+
+
+def _used_bytes(_):
+    return engine_worker.worker_pool().stats().used_bytes
 
 
 def chat(engine: EngineProcess, turns: int, together: int) -> tuple[list[dict[str, int]], int, int]:

@@ -3,33 +3,25 @@
 
     python tests/support/families.py FOLDER [FAMILY ...]
 
-This pickles the ``KVCacheConfig`` of each family into a folder. vLLM builds the models on PyTorch's
-meta device and plans their KV caches as if this machine had an NVIDIA H100. No kernel runs. Empty
-modules replace what is missing on a machine without a GPU, such as compiled code. They stay until
-the process ends, so each family is built in its own process.
+This pickles the ``KVCacheConfig`` of each family into a folder. Each needs its own process.
 
 The models are tiny, and the sizes of their heads lead to short KV blocks. The cache managers, and
 the way in which layers form groups, are those of the real models.
 """
 
 import argparse
-import functools
-import importlib.abc
-import importlib.machinery
 import json
 import multiprocessing
 import os
 import pickle
-import re
 import sys
 import tempfile
-import types
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final
-from unittest import mock
 
-import torch
+from umbp.connector.vllm_compat.dry_run import plan_kv_caches
+from umbp.connector.vllm_compat.pretend_gpu import pretend_gpu
 
 _QWEN: Final = {
     "hidden_size": 2048,
@@ -182,120 +174,10 @@ FAMILIES: Final[dict[str, dict[str, Any]]] = {
 _BLOCKS: Final = 512
 """Enough for one request, and small enough to allocate."""
 
-_MISSING: Final = re.compile(
-    r"vllm\..*_C(_stable_libtorch)?|(cuda|cutlass|deep_gemm|quack|torchvision)(\..*)?"
-)
-
-
-class _EmptyClass(type):
-    """A class that has every attribute."""
-
-    def __getattr__(cls, name: str) -> Any:
-        if name.startswith("_"):
-            raise AttributeError(name)
-        return mock.MagicMock()
-
-    def __getitem__(cls, item: Any) -> Any:
-        return cls
-
-
-class _EmptyModule(types.ModuleType):
-    """A module that has every name."""
-
-    def __getattr__(self, name: str) -> Any:
-        if name.startswith("__"):
-            raise AttributeError(name)
-        if name[0].isupper():
-            return _EmptyClass(name, (mock.MagicMock,), {})
-        return _EmptyModule(name)
-
-    def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        return mock.MagicMock()
-
-
-class _EmptyModules(importlib.abc.MetaPathFinder, importlib.abc.Loader):
-    """Replaces missing modules. Python asks it last, so it never hides an installed module."""
-
-    def find_spec(self, name: str, path: Any = None, target: Any = None) -> Any:
-        if _MISSING.fullmatch(name):
-            return importlib.machinery.ModuleSpec(name, self, is_package=True)
-        return None
-
-    def create_module(self, spec: importlib.machinery.ModuleSpec) -> types.ModuleType:
-        return _EmptyModule(spec.name)
-
-    def exec_module(self, module: types.ModuleType) -> None:
-        """Nothing to execute."""
-
-
-class _OnMeta(torch.overrides.TorchFunctionMode):
-    """Puts tensors on the meta device if a model asks for the GPU."""
-
-    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        kwargs = dict(kwargs or {})
-        if kwargs.get("device") is not None:
-            kwargs["device"] = "meta"
-        if func is torch.Tensor.numpy:
-            args = (torch.zeros(args[0].shape, dtype=args[0].dtype, device="cpu"),)
-        return func(*args, **kwargs)
-
-
-@functools.cache
-def _pretend_gpu() -> None:
-    """Makes vLLM take its code paths for an H100. Call it before anything imports vLLM."""
-    import transformers.utils
-
-    transformers.utils.is_torchvision_available()  # Remembers the answer from before.
-    os.environ["CUDA_VISIBLE_DEVICES"] = ""  # vLLM then uses Triton's decorators without a driver.
-    find_operator, register_fake = torch._ops._OpNamespace.__getattr__, torch.library.register_fake
-
-    def operator(namespace: Any, name: str) -> Any:
-        try:
-            return find_operator(namespace, name)
-        except AttributeError:
-            if name.startswith("__") or not namespace.name.startswith("_"):
-                raise
-            return mock.MagicMock()
-
-    def register(name: str, *args: Any, **kwargs: Any) -> Any:
-        return (lambda f: f) if name.startswith("_") else register_fake(name, *args, **kwargs)
-
-    torch._ops._OpNamespace.__getattr__ = operator
-    torch.library.register_fake = register
-    torch.accelerator.current_device_index = lambda: 0
-    torch.cuda.Stream = torch.cuda.Event = mock.MagicMock
-    sys.meta_path.append(_EmptyModules())
-
-    from vllm import platforms
-    from vllm.platforms.cuda import NonNvmlCudaPlatform
-    from vllm.platforms.interface import DeviceCapability
-
-    class H100(NonNvmlCudaPlatform):
-        get_device_capability = classmethod(lambda cls, device_id=0: DeviceCapability(9, 0))
-        get_device_name = classmethod(lambda cls, device_id=0: "NVIDIA H100")
-        get_device_total_memory = classmethod(lambda cls, device_id=0: 80 << 30)
-        num_compute_units = classmethod(lambda cls, device_id=0: 132)
-        current_device = classmethod(lambda cls: 0)
-        device_count = classmethod(lambda cls: 1)
-
-    platforms._current_platform = H100()
-    platforms.vllm_version_matches_substr = lambda part: False  # This build calls itself "cpu".
-    from vllm.model_executor.models import registry
-
-    registry._run_in_subprocess = lambda inspect: inspect()  # A new process would not pretend.
-
 
 def _cache_config(family: str) -> Any:
-    """Returns the ``KVCacheConfig`` that the scheduler gets. Call it once per process."""
-    from vllm.config import set_current_vllm_config
-    from vllm.distributed import init_distributed_environment, initialize_model_parallel
+    """Returns the ``KVCacheConfig`` of a family. Call it once per process."""
     from vllm.engine.arg_utils import EngineArgs
-    from vllm.model_executor.model_loader.utils import get_model_architecture, initialize_model
-    from vllm.platforms import current_platform
-    from vllm.utils.torch_utils import set_default_torch_dtype
-    from vllm.v1.engine.core import EngineCore
-    from vllm.v1.worker.gpu.attn_utils import get_kv_cache_layer_configs
-    from vllm.v1.worker.worker_base import WorkerBase
 
     with tempfile.TemporaryDirectory() as folder:
         os.environ["VLLM_CACHE_ROOT"] = folder
@@ -309,21 +191,7 @@ def _cache_config(family: str) -> Any:
             enforce_eager=True,
             num_gpu_blocks_override=_BLOCKS,
         ).create_engine_config()
-        with set_current_vllm_config(config):
-            init_distributed_environment(1, 0, f"file://{folder}/store", 0, "gloo")
-            initialize_model_parallel()
-            get_model_architecture(config.model_config)  # Imports the module, but not on meta.
-            with set_default_torch_dtype(torch.bfloat16), torch.device("meta"), _OnMeta():
-                initialize_model(config)
-            current_platform.update_block_size_for_backend(config)
-            engine = mock.MagicMock()
-            worker = engine.model_executor
-            worker.get_kv_cache_layer_configs = lambda: [get_kv_cache_layer_configs(config)]
-            worker.get_supported_kv_cache_layouts = lambda: [
-                WorkerBase.get_supported_kv_cache_layouts(types.SimpleNamespace(vllm_config=config))
-            ]
-            worker.determine_available_memory = lambda: [8 << 30]
-            return EngineCore._initialize_kv_caches(engine, config)
+        return plan_kv_caches(config)
 
 
 def _save(family: str, folder: Path) -> None:
@@ -337,7 +205,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("families", nargs="*", metavar="FAMILY", help=", ".join(FAMILIES))
     options = parser.parse_args(arguments)
     os.environ.setdefault("VLLM_LOGGING_LEVEL", "ERROR")
-    _pretend_gpu()
+    pretend_gpu()
     import vllm.v1.engine.core  # noqa: F401 - once, and not in each process
 
     processes = [

@@ -53,6 +53,9 @@ def doctor(
         ),
     ] = False,
     kv_cache_dtype: Annotated[str, typer.Option(metavar="TYPE", help="As for vLLM.")] = "",
+    trust_remote_code: Annotated[
+        bool, typer.Option("--trust-remote-code", help="Let vLLM run code from the model's folder.")
+    ] = False,
 ) -> int:
     """Check this machine and a configuration before an engine starts.
 
@@ -72,6 +75,7 @@ def doctor(
         hash_algorithm=prefix_caching_hash_algo,
         model=model,
         kv_cache_dtype=kv_cache_dtype,
+        trust_remote_code=trust_remote_code,
     )
     host = Host()
     findings = examine(host, plan)

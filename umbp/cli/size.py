@@ -1,12 +1,14 @@
 # SPDX-License-Identifier: Apache-2.0
 """``umbp size``: finds out which pool size real traffic needs."""
 
+import contextlib
 import functools
 import json
 import re
 import sys
+import traceback
 from bisect import bisect_left
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
@@ -18,7 +20,9 @@ from umbp.options import format_size
 from umbp.values import parse_count, parse_number, parse_size
 
 if TYPE_CHECKING:
+    from umbp.connector.pool_sizes import PoolSizes
     from umbp.doctor.plan import EnginePlan
+    from umbp.sizing.curve import HitCurve
     from umbp.sizing.log import Log, Progress
 
 _ENOUGH: Final = 0.95
@@ -81,6 +85,13 @@ def size(
     exact: Annotated[
         bool, typer.Option("--exact", help="Replay even a large log once for each size. Slow.")
     ] = False,
+    bytes_per_state: Annotated[
+        str | None,
+        typer.Option(metavar="SIZE", help="What a recurrent state takes, with --bytes-per-token."),
+    ] = None,
+    trust_remote_code: Annotated[
+        bool, typer.Option("--trust-remote-code", help="Let vLLM run code from the model's folder.")
+    ] = False,
 ) -> int:
     """Find out how large a pool your traffic needs.
 
@@ -90,12 +101,14 @@ def size(
     from umbp import sizing
     from umbp.doctor.config_file import read_config_file
     from umbp.doctor.plan import read_plan
+    from umbp.sizing.states import block_bytes
 
     plan = read_plan(
         read_config_file(config),
         ranks=tensor_parallel_size,
         model=str(model or ""),
         kv_cache_dtype=kv_cache_dtype,
+        trust_remote_code=trust_remote_code,
     )
     if plan.problem:
         raise ConfigError(plan.problem)
@@ -103,11 +116,10 @@ def size(
     speed = None
     if prefill_tokens_per_second is not None:
         speed = _flag("--prefill-tokens-per-second", prefill_tokens_per_second, _parse_speed)
-    if bytes_per_token is None:
-        token_bytes = _token_bytes(plan)
-    else:
-        token_bytes = int(_flag("--bytes-per-token", bytes_per_token, parse_size))
     sizes = _parse_sizes(pool)
+    kv, warnings = _kv_sizes(plan, bytes_per_token, bytes_per_state)
+    if exact and kv.state_bytes:
+        warnings.append("--exact has no effect for a model with recurrent state")
     fields = {
         "time": time_field,
         "input": input_field,
@@ -115,7 +127,7 @@ def size(
         "session": session_field,
         "hashes": hashes_field,
     }
-    with progress_line(sys.stderr) as progress:
+    with _long_work(log_file) as progress:
         log = sizing.read_log(
             log_file,
             block_tokens,
@@ -123,13 +135,15 @@ def size(
             time_format=time_format,
             progress=progress,
         )
+    log.notes.warnings.extend(plan.file.misspelt_flags() + warnings)
     for note in log.notes.lines():
         print(f"warning: {note}", file=sys.stderr)
-    exact = exact or _is_small(log)
-    with progress_line(sys.stderr) as progress:
-        hits = sizing.gpu_hits(log, room, progress)
+    exact = (exact or _is_small(log)) and not kv.state_bytes
+    with _long_work(log_file) as progress:
         beside = room if plan.may_be_exclusive else 0
-        restored, best = _compare(log, hits, sizes, beside, token_bytes, exact, progress)
+        hits, curve = _curve(log, kv, room, beside, progress)
+        one_block = block_bytes(kv, log.block_tokens)
+        restored, best = _compare(log, hits, curve, sizes, beside, one_block, exact, progress)
     enough = next((size for size in restored if best and restored[size] >= _ENOUGH * best), None)
     on_gpu = sum(hits) * log.block_tokens
     rows = [
@@ -146,7 +160,9 @@ def size(
         result = {
             "recommended_pool_bytes": enough,
             "pools": rows,
-            "bytes_per_token": token_bytes,
+            "bytes_per_token": kv.token_bytes,
+            "bytes_per_state": kv.state_bytes,
+            "unlimited_pool_bytes": curve.block_count * one_block,
             "requests": len(log.requests),
             "skipped_lines": log.notes.skipped,
             "warnings": log.notes.warnings,
@@ -154,10 +170,24 @@ def size(
         }
         print(json.dumps(result, indent=2))
         return 0
-    print(f"{len(log.requests):,} requests with {log.prompt_tokens:,} prompt tokens\n")
+    print(f"{len(log.requests):,} requests with {log.prompt_tokens:,} prompt tokens\n{kv}\n")
     _print_table(rows, log.prompt_tokens, has_time=speed is not None)
     print(f"\n{_advice(enough, restored[enough] / best if enough else 0, best)}")
     return 0
+
+
+@contextlib.contextmanager
+def _long_work(log_file: Path) -> Iterator["Progress"]:
+    from umbp.sizing.reader import LESS_MEMORY
+
+    try:
+        with progress_line(sys.stderr) as progress:
+            yield progress
+    except MemoryError as error:
+        # The message needs memory, too.
+        error.__context__ = None
+        traceback.clear_frames(error.__traceback__)
+        raise ConfigError(f"{log_file}: umbp ran out of memory; {LESS_MEMORY}") from None
 
 
 def _advice(enough: int | None, share: float, best: int) -> str:
@@ -201,20 +231,33 @@ def _is_small(log: "Log") -> bool:
     return len(log.requests) <= 500 and sum(len(one.keys) for one in log.requests) <= 50_000
 
 
+def _curve(
+    log: "Log", kv: "PoolSizes", gpu_tokens: int, beside_tokens: int, progress: "Progress"
+) -> tuple[list[int], "HitCurve"]:
+    """Returns the hits on the GPU, and the curve. An exclusive pool adds to ``beside_tokens``."""
+    from umbp.sizing.curve import HitCurve
+    from umbp.sizing.gpu import gpu_hits
+    from umbp.sizing.states import StateCurve, keep_states
+
+    if kv.state_bytes:
+        kept, hits, states = keep_states(log, kv, gpu_tokens, progress)
+        return hits, StateCurve(kept, hits, states, beside_tokens, progress)
+    hits = gpu_hits(log, gpu_tokens, progress)
+    return hits, HitCurve(log, hits, beside_tokens, progress)
+
+
 def _compare(
     log: "Log",
     hits: Sequence[int],
+    curve: "HitCurve",
     sizes: Sequence[int],
     gpu_tokens: int,
-    token_bytes: int,
+    block_bytes: int,
     exact: bool,
     progress: "Progress",
 ) -> tuple[dict[int, int], int]:
     """Returns the tokens that each size restores, and those that an unlimited pool restores."""
-    from umbp.sizing.curve import HitCurve
     from umbp.sizing.replay import restored_tokens
-
-    curve, block_bytes = HitCurve(log, hits, gpu_tokens, progress), token_bytes * log.block_tokens
 
     @functools.cache
     def estimated(size: int) -> int:
@@ -242,17 +285,31 @@ def _compare(
     return {size: restored(size) for size in sizes}, best
 
 
-def _token_bytes(plan: "EnginePlan") -> int:
-    from umbp.model_config import UnknownSize, config_path, read_model
+def _kv_sizes(
+    plan: "EnginePlan", token: str | None, state: str | None
+) -> tuple["PoolSizes", list[str]]:
+    """Returns the sizes from the flags or from the model, and warnings."""
+    from umbp.connector.pool_sizes import PoolSizes
+    from umbp.doctor.host import Host
+    from umbp.doctor.model_sizes import UnsupportedModel, model_sizes
+    from umbp.model_config import UnknownSize
 
+    if token is not None:
+        state_bytes = int(_flag("--bytes-per-state", state or 0, parse_size, least=0))
+        token_bytes = _flag("--bytes-per-token", token, parse_size, least=0 if state_bytes else 1)
+        return PoolSizes(int(token_bytes), state_bytes, block_tokens=1, unit_tokens=1), []
+    if state is not None:
+        raise ConfigError(f"--bytes-per-state is {state}, so give --bytes-per-token, too")
     if not plan.model:
         raise ConfigError("say how large the KV of a token is: --model DIR or --bytes-per-token N")
     try:
-        return plan.token_bytes(read_model(config_path(plan.model))[1])
+        return model_sizes(Host(), plan)
+    except UnsupportedModel as error:
+        raise ConfigError(f"--model {plan.model}: {error}") from error
     except UnknownSize as error:
         raise ConfigError(
-            f"--model {plan.model}: cannot tell the KV size ({error}); use --bytes-per-token, with "
-            "the pool's size divided by its tokens, which umbp logs when an engine starts"
+            f"--model {plan.model}: cannot tell the KV size ({error}); you can also take "
+            "--bytes-per-token and --bytes-per-state from umbp's line in an engine's log"
         ) from error
 
 

@@ -2,6 +2,7 @@
 """Reads ``--config`` of the doctor: JSON, a file with JSON, or the YAML file of ``vllm serve``."""
 
 import contextlib
+import difflib
 import json
 import re
 from collections.abc import Mapping
@@ -21,6 +22,27 @@ _STRING_OR_SIZE: Final = re.compile(
     r'"(\\.|[^"\\])*"?|(?<![\w.])(?P<size>[\d.]+[kmgt]|\d+[KMGT])\b'
 )
 """In JSON, vLLM also takes a size such as 32G without quotes."""
+
+_DEPLOYMENT: Final = re.compile(
+    r"""^[ {"']{0,6}(apiVersion|servingEngineSpec|services)["']?:"""
+    r"|^[^#\n]*--kv[-_]transfer[-_]config",
+    re.MULTILINE,
+)
+"""A file of Kubernetes, Helm or Compose, or any file with vLLM's command line."""
+
+_READ_FLAGS: Final = (
+    *(f"{kind}-parallel-size" for kind in ("tensor", "pipeline", "data")),
+    *(f"{kind}-context-parallel-size" for kind in ("decode", "prefill")),
+    *(
+        "data-parallel-size-local",
+        "kv-cache-dtype",
+        "prefix-caching-hash-algo",
+        "prefix-match-unit",
+    ),
+    *("enable-prefix-caching", "enable-sleep-mode", "trust-remote-code", "block-size"),
+    *("kv-events-config", "speculative-config", "weight-transfer-config"),
+)
+"""The flags on which umbp's checks and sizes depend most."""
 
 
 @attrs.frozen
@@ -49,6 +71,15 @@ class ConfigFile:
             raise ConfigError(f"{flag} is {value!r:.60}; vLLM takes true or false, without quotes")
         return value
 
+    def misspelt_flags(self) -> list[str]:
+        """Returns a line for each flag that is nearly one that umbp reads."""
+        return [
+            f"umbp does not read the flag {flag}; did you mean {near}?"
+            for flag in (name.partition(".")[0].removeprefix("no-") for name in self.flags)
+            for near in difflib.get_close_matches(flag.lower(), _READ_FLAGS, n=1, cutoff=0.9)
+            if near != flag
+        ]
+
     def section(self, flag: str) -> Mapping[str, Any] | None:
         """Returns a flag whose value is an object, or None if it is not given."""
         return _section(self.flags, flag, "--config")
@@ -65,6 +96,11 @@ def read_config_file(given: str) -> ConfigFile:
         raise ConfigError(
             f"{where} cannot be read ({error}); give a JSON object or the name of a file"
         ) from error
+    if _DEPLOYMENT.search(text):
+        raise ConfigError(
+            f"{where} describes a deployment; pass only the value of --{TRANSFER_FLAG} from it, "
+            "or the YAML file of vllm serve --config"
+        )
     suffix = path.suffix.lower()
     is_json = suffix not in (".yaml", ".yml") and bool(re.search(r"^[{\[]", text.lstrip(), re.M))
     found = _json(text, where) if is_json else _yaml(text, where)

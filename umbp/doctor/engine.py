@@ -51,11 +51,13 @@ def transfer_config(host: Host, plan: EnginePlan) -> Finding:
     if plan.transfer is not None:
         for finding in _transfer_failures(host, plan, plan.transfer):
             return finding
+    for misspelt in plan.file.misspelt_flags():
+        return warn(misspelt, "write its full name; vLLM refuses flags that it does not know")
     if plan.file.flaw:
         return warn(plan.file.flaw, "save the file as UTF-8 without a byte order mark")
     if plan.transfer is None:
         return skip("not given: pass all of --kv-transfer-config")
-    return ok("vLLM knows all keys")
+    return ok("vLLM knows all keys of --kv-transfer-config")
 
 
 def _transfer_failures(host: Host, plan: EnginePlan, own: Mapping[str, Any]) -> Iterator[Finding]:

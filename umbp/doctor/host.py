@@ -20,6 +20,11 @@ from umbp.doctor.probe import RESULT_MARK
 
 _PROBE_TIMEOUT_S: Final = 300.0
 """Importing PyTorch and MORI from a cold network file system may take minutes."""
+_RUN_PROBE: Final = (
+    "import sys; sys.path[:] = sys.argv[2:]; import runpy; "
+    "runpy.run_module('umbp.doctor.probe', run_name='__main__')"
+)
+"""``python -m`` would import from the current folder, which may be that of a model."""
 _PRESENCE_TIMEOUT_S: Final = 2.0
 _REASON_CHARS_MAX: Final = 300
 
@@ -109,7 +114,7 @@ class Host:
     def _run_probe(self, what: str) -> Probed:
         try:
             ended = subprocess.run(
-                [sys.executable, "-m", "umbp.doctor.probe", what],
+                [sys.executable, "-c", _RUN_PROBE, what, *sys.path],
                 env=dict(self.environment),
                 stdin=subprocess.DEVNULL,
                 capture_output=True,

@@ -1,13 +1,15 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Checks if umbp supports a model and how many tokens fit into the pool. Reads only config.json."""
+"""Checks if umbp supports a model and how many tokens fit into the pool."""
 
 from collections.abc import Mapping
 from typing import Any, Final
 
+from umbp.connector.pool_sizes import PoolSizes
 from umbp.connector.vllm_compat import VLLM_DISTRIBUTIONS, release_of
 from umbp.doctor.finding import Finding, fail, ok, skip, warn
 from umbp.doctor.host import Host
 from umbp.doctor.memory import pool_bytes
+from umbp.doctor.model_sizes import UnsupportedModel, model_sizes
 from umbp.doctor.plan import EnginePlan
 from umbp.model_config import (
     UnknownSize,
@@ -19,9 +21,6 @@ from umbp.model_config import (
 )
 from umbp.model_config import token_bytes as token_bytes
 from umbp.options import format_size
-
-_BLOCK_TOKENS: Final = 16
-"""vLLM's default --block-size for attention."""
 
 _ADVICE: Final = "give the folder of a downloaded model: hf download NAME --local-dir DIR"
 
@@ -40,25 +39,31 @@ def model(host: Host, plan: EnginePlan) -> Finding:
         return fail(f"umbp does not support {problem}", "remove --kv-transfer-config")
     if problem := why_not_split(text, plan.ranks):
         return fail(problem, "choose a --tensor-parallel-size that divides them")
-    if has_state(text):
-        return ok("supported; how many tokens fit depends on vLLM's block size for its state")
+    return _size(host, plan, text)
+
+
+def _size(host: Host, plan: EnginePlan, text: Mapping[str, Any]) -> Finding:
     try:
-        size = plan.token_bytes(text)
+        sizes, warnings = model_sizes(host, plan)
+    except UnsupportedModel as error:
+        return fail(str(error))
     except UnknownSize as error:
+        if has_state(text):
+            return ok(f"supported; how many tokens fit depends on the size of its state ({error})")
         advice = "read in the engine's log how many tokens the pool holds"
         return warn(f"config.json does not say how large its KV is: {error}", advice)
-    return _room(pool_bytes(plan) if plan.checked else None, size)
+    return _room(pool_bytes(plan) if plan.checked else None, sizes, "; ".join(warnings))
 
 
-def _room(pool: int | None, size: int) -> Finding:
-    what = f"supported, with {format_size(size)} of KV for each token"
-    if pool is None:
-        return ok(what)
-    block_bytes = size * _BLOCK_TOKENS
-    if pool < block_bytes:
-        needed = f"a block of {_BLOCK_TOKENS} tokens needs {format_size(block_bytes)}"
-        return fail(f"{needed}, and the pool has {format_size(pool)}", "raise the capacity")
-    return ok(f"{what}: the pool holds {pool // size:,} tokens")
+def _room(pool: int | None, sizes: PoolSizes, warning: str) -> Finding:
+    what = f"supported, with {sizes}"
+    if pool is not None:
+        block_bytes = sizes.token_bytes * sizes.block_tokens + sizes.state_bytes
+        if pool < block_bytes:
+            needed = f"a block of {sizes.block_tokens} tokens needs {format_size(block_bytes)}"
+            return fail(f"{needed}, and the pool has {format_size(pool)}", "raise the capacity")
+        what += f": the pool holds {sizes.room(pool)}"
+    return warn(what, warning) if warning else ok(what)
 
 
 def _why_unsupported(

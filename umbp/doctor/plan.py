@@ -45,6 +45,7 @@ class EnginePlan:
     checked: Checked | None
     problem: str
     kv_cache_dtype: str = "auto"
+    trusts_remote_code: bool = False
     file: ConfigFile = attrs.field(factory=lambda: ConfigFile({}))
 
     @property
@@ -73,7 +74,7 @@ class EnginePlan:
         """Whether a pool that is too small drops its copies of the blocks on the GPU."""
         works = self.works
         is_able = works.backend.exclusive_bytes(works.backend_options, self.ranks) > 0
-        return is_able and works.options.load_async and not self.has_kv_events
+        return is_able and works.options.load_async
 
     @property
     def works(self) -> Checked:
@@ -95,6 +96,8 @@ class EnginePlan:
             keeps_one_copy=checked is None
             or checked.backend.keeps_one_copy(checked.backend_options),
             kv_cache_dtype=self.kv_cache_dtype,
+            dtype=str(self.file.flags.get("dtype", "auto")),
+            context_ranks=self.file.count("decode-context-parallel-size"),
         )
 
     def socket_directory(self, environment: Mapping[str, str]) -> Path:
@@ -107,13 +110,14 @@ class EnginePlan:
         )
 
 
-def read_plan(
+def read_plan(  # noqa: PLR0913 - keyword-only
     config: Mapping[str, Any] | ConfigFile,
     *,
     ranks: int | None = None,
     hash_algorithm: str | None = None,
     model: str = "",
     kv_cache_dtype: str = "",
+    trust_remote_code: bool = False,
 ) -> EnginePlan:
     """Reads the value of ``--kv-transfer-config``. ``config`` may also have just umbp's options.
 
@@ -145,6 +149,7 @@ def read_plan(
         hash_algorithm=hash_algorithm or str(flags.get("prefix-caching-hash-algo", "sha256")),
         model=model or str(flags.get("model", "")),
         kv_cache_dtype=kv_cache_dtype or str(flags.get("kv-cache-dtype", "auto")),
+        trusts_remote_code=trust_remote_code or flags.get("trust-remote-code") is True,
         checked=checked,
         problem=problem,
         file=file,

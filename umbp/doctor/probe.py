@@ -4,6 +4,7 @@
 python -m umbp.doctor.probe torch
 python -m umbp.doctor.probe backend:embedded
 python -m umbp.doctor.probe rdma
+python -m umbp.doctor.probe model:QUESTION.yaml
 """
 
 import json
@@ -19,16 +20,21 @@ RESULT_MARK: Final = "umbp-probe "
 
 RDMA: Final = "rdma"
 BACKEND: Final = "backend:"
+MODEL: Final = "model:"
 
 _STAND_IN_MARK: Final = b"UMBP_HIP_HOST_DEVICES"
 """An environment variable that only the tests' stand-in for HIP reads (native/hip_host)."""
 
 
 def probe(what: str) -> dict[str, Any]:
-    """Returns facts about PyTorch, a backend or RDMA devices, or ``{"problem": reason}``."""
+    """Returns facts about PyTorch, a backend, RDMA or a model, or ``{"problem": reason}``."""
     try:
         if what == RDMA:
             return {"devices": usable_devices()}
+        if what.startswith(MODEL):
+            from umbp.doctor.model_probe import answer
+
+            return answer(Path(what.removeprefix(MODEL)))
         return _torch() if what == "torch" else _backend(what.removeprefix(BACKEND))
     except (ImportError, OSError, UmbpError) as error:
         return {"problem": " ".join(str(error).split())}

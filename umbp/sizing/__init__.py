@@ -12,6 +12,7 @@ A file passes through these modules in order:
     gpu       hits in vLLM's prefix cache
     replay    hits in a pool of one size, or
     curve     an estimate for all sizes at once
+    states    the last three steps for a model with recurrent state
 """
 
 from umbp.sizing.fields import Line

@@ -25,17 +25,17 @@ class _Counts:
     """Blocks by the rank of their priority, in a Fenwick tree. Rank 1 is evicted last."""
 
     def __init__(self, ranks: int) -> None:
-        self._tree = [0] * (ranks + 1)
+        self._tree: list[float] = [0] * (ranks + 1)
 
-    def add(self, rank: int, blocks: int) -> None:
+    def add(self, rank: int, blocks: float) -> None:
         tree, end = self._tree, len(self._tree)
         while rank < end:
             tree[rank] += blocks
             rank += rank & -rank
 
-    def before(self, rank: int) -> int:
+    def before(self, rank: int) -> float:
         """Returns how many blocks are evicted later than those of this rank."""
-        tree, total = self._tree, 0
+        tree, total = self._tree, 0.0
         rank -= 1
         while rank:
             total += tree[rank]
@@ -53,12 +53,14 @@ class HitCurve:
         self._gpu_blocks = gpu_tokens // log.block_tokens
         blocks, self.block_count = _numbered_blocks(log)
         ranks, self._reuses = _ranks(log, blocks, progress)
-        stack = _Stack(self.block_count, len(ranks), unshared_blocks(log, gpu_tokens))
+        stack = Stack(self.block_count, len(ranks), unshared_blocks(log, gpu_tokens))
         runs = array("q")
         for index, request in enumerate(tracked(log.requests, "replaying the pools", progress)):
-            for run in stack.distances(blocks[index][: log.reusable_blocks(request)], hits[index]):
+            for run in self._runs(
+                stack, blocks[index][: log.reusable_blocks(request)], hits[index]
+            ):
                 runs.extend((index, *run))
-            stack.use(blocks[index], ranks[index])
+            self._use(stack, index, blocks[index], ranks[index])
         self._requests, self._lengths, self._inclusive, self._exclusive = (
             np.array(runs, dtype=np.int64).reshape(-1, 4).T
         )
@@ -75,17 +77,27 @@ class HitCurve:
             modes.append(judge.is_exclusive)
             judge.observe(reuse)
         distances = np.where(np.array(modes)[self._requests], self._exclusive, self._inclusive)
-        return int((pool_blocks - distances).clip(0, self._lengths).sum()) * self._block_tokens
+        return int(self._held(pool_blocks - distances).sum()) * self._block_tokens
+
+    def _runs(self, stack: "Stack", blocks: Int64Array, hit: int) -> list[tuple[int, int, int]]:
+        return list(stack.distances(blocks, hit))
+
+    def _use(self, stack: "Stack", index: int, blocks: Int64Array, rank: int) -> None:
+        stack.use(blocks, rank)
+
+    def _held(self, spare_blocks: Int64Array) -> Int64Array:
+        """Returns how much of each run a pool holds that has this room beyond its distance."""
+        return spare_blocks.clip(0, self._lengths)
 
 
-class _Stack:
+class Stack:
     """All blocks so far, in the order of eviction. Each has the best rank of its requests."""
 
     def __init__(self, block_count: int, rank_count: int, gpu_blocks: int) -> None:
         self._unseen = rank_count + 1
         self._ranks = np.full(block_count, self._unseen, dtype=np.int32)
         self._gpu: PrefixCache[int] = PrefixCache(gpu_blocks)
-        self._all = _Counts(rank_count)
+        self.counts = _Counts(rank_count)
         self._off_gpu = _Counts(rank_count)
 
     def distances(self, blocks: Int64Array, hit: int) -> Iterator[tuple[int, int, int]]:
@@ -96,8 +108,8 @@ class _Stack:
         for rank, begin, end in self._runs(blocks):
             if end > hit:
                 on_gpu = max(hit - begin, 0)
-                inclusive = self._all.before(rank) + on_gpu
-                yield end - begin - on_gpu, inclusive, self._off_gpu.before(rank)
+                inclusive = int(self.counts.before(rank)) + on_gpu
+                yield end - begin - on_gpu, inclusive, int(self._off_gpu.before(rank))
 
     def use(self, blocks: Int64Array, new_rank: int) -> None:
         listed = blocks.tolist()
@@ -108,9 +120,9 @@ class _Stack:
             if rank < new_rank:
                 kept = end
             else:
-                self._all.add(rank, begin - end)
+                self.counts.add(rank, begin - end)
         self._ranks[blocks[kept:]] = new_rank
-        self._all.add(new_rank, len(blocks) - kept)
+        self.counts.add(new_rank, len(blocks) - kept)
         for rank, begin, end in self._runs(self._gpu.use(listed)):
             self._off_gpu.add(rank, end - begin)
 

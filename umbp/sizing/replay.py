@@ -1,7 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
 """Replays a log on the cache manager and the eviction policy of backend ``memory``, without KV.
 
-It makes the calls that ``umbp.connector.scheduler.prefixes`` makes in an engine, for one request at a time.
+It makes the calls that the connector makes in an engine, for one request at a time.
 """
 
 import itertools

@@ -213,6 +213,20 @@ def test_the_engines_options_decide_how_many_copies_the_pool_keeps(capsys, tmp_p
     assert result(disk_path="kv", disk_capacity_bytes="1TiB")[1] < restored
 
 
+def test_states_take_room_beside_the_tokens(capsys, log_file):
+    write(log_file, *(row(at, 641, session_id=at % 10) for at in range(20)))
+    flags = "--gpu-tokens 0 --bytes-per-token 1 --bytes-per-state 1280 --pool 19199,19200 --json"
+    found = json.loads(run(capsys, str(log_file), *flags.split()))
+    assert found["unlimited_pool_bytes"] == 10 * (640 + 1280)
+    assert [pool["restored_tokens"] for pool in found["pools"]] == [0, 0, 6400, 6400]
+
+
+def test_a_lack_of_memory_is_one_line(capsys, monkeypatch):
+    monkeypatch.setattr("umbp.sizing.curve._ranks", lambda *_: bytearray(1 << 60))
+    assert main(["size", str(TRACE), "--gpu-tokens", "1", "--bytes-per-token", "1"]) == EXIT_USAGE
+    assert "ran out of memory; give it a shorter part of the log" in capsys.readouterr().err
+
+
 def test_it_says_when_a_pool_is_of_no_use(capsys):
     text = run(capsys, str(TRACE), "--gpu-tokens", "10000000", "--bytes-per-token", "1024")
     assert "A pool would restore nothing" in text

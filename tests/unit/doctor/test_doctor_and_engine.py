@@ -17,6 +17,7 @@ from umbp.backends.base import WorkerSite
 from umbp.cli.main import main
 from umbp.connector.config import read_options
 from umbp.connector.reporting.report_files import ReportFiles
+from umbp.doctor.config_file import ConfigFile
 from umbp.doctor.engine import transfer_keys
 from umbp.doctor.host import Host, Probed
 
@@ -186,6 +187,15 @@ def test_an_option_beside_connectors_only_warns(parser, home, capsys, caplog):
     assert "option total_capacity_bytes is beside" in capsys.readouterr().out
     EngineArgs.from_cli_args(parser.parse_args(["--config", str(file)])).create_engine_config()
     assert "option total_capacity_bytes is beside" in caplog.text
+
+
+def test_a_misspelt_flag_is_named_and_no_flag_of_vllm_is(parser, home, capsys):
+    flags = dict.fromkeys(name[2:] for name in parser._option_string_actions)
+    assert ConfigFile({}, flags).misspelt_flags() == []
+    file = home / "vllm.yaml"
+    file.write_text(yaml.safe_dump({"tensor-paralel-size": 2, "kv-transfer-config": umbp()}))
+    main(["doctor", "--config", str(file)])
+    assert "tensor-paralel-size; did you mean tensor-parallel-size?" in capsys.readouterr().out
 
 
 def test_the_doctor_knows_the_keys_of_this_vllm():

@@ -134,6 +134,9 @@ def test_a_file_is_read_as_people_save_it(host, tmp_path, capsys, text, encoding
         ("a: 1\n\tb: 2", "not valid YAML: line 2"),
         ("model: a", "vLLM would run without umbp"),
         ("kv-transfer-config:\nkv_role: kv_both", "indent its keys"),
+        ("apiVersion: v1\n---\napiVersion: v1", "pass only the value of --kv-transfer-config"),
+        ("servingEngineSpec:\n  modelSpec: []", "pass only the value"),
+        ("vllm:\n  args: [--kv-transfer-config, '{}']", "pass only the value"),
         ("", "has no settings"),
     ],
 )

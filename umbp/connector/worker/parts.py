@@ -24,6 +24,7 @@ from umbp.connector.hosts import this_host
 from umbp.connector.identity.engine import Identity
 from umbp.connector.layout import kv_memory, layer_spans
 from umbp.connector.overlap.engine import hooked_layers, pass_kind, wants_overlap
+from umbp.connector.pool_sizes import PoolSizes
 from umbp.connector.reporting.disk_speed import DiskSpeedWatch
 from umbp.connector.support import (
     frees_wait_for_steps,
@@ -32,7 +33,7 @@ from umbp.connector.support import (
     loads_may_arrive,
     recomputes_failed_loads,
 )
-from umbp.connector.vllm_compat import reachable_share, tokens_per_block
+from umbp.connector.vllm_compat import tokens_per_block
 from umbp.connector.worker.layers import LayerLoads
 from umbp.connector.worker.side import WorkerSide
 from umbp.connector.worker.stages import LayerStages
@@ -156,11 +157,16 @@ class WorkerParts:
         stats, ranks = side.pool_stats(), self._config.rank_count
         if stats.capacity_bytes:
             capacity_bytes = stats.capacity_bytes * self._config.topology.pool_count
-            tokens = capacity_bytes / self._token_bytes(kv_cache_config)
+            sizes = PoolSizes.of(
+                self._memory.layouts, self._config.topology, self._vllm_config, kv_cache_config
+            )
+            room = sizes.room(capacity_bytes, "tokens of this model")
             summary += (
                 f", {format_size(capacity_bytes)} on {ranks} "
-                f"rank{'s' if ranks > 1 else ''} = {int(tokens):,} tokens of this model"
+                f"rank{'s' if ranks > 1 else ''} = {room}"
             )
+            if sizes.state_bytes:
+                summary += f" ({sizes})"
             self._warn_of_small_pool(capacity_bytes, kv_cache_config)
         recomputes = recomputes_failed_loads(
             self._vllm_config, keeps_policy=self._config.options.keep_load_failure_policy
@@ -187,16 +193,6 @@ class WorkerParts:
                 format_size(capacity_bytes),
                 format_size(kv_bytes),
             )
-
-    def _token_bytes(self, kv_cache_config: Any) -> float:
-        """Returns how many bytes all ranks store for each token."""
-        size = 0.0
-        for layout in self._memory.layouts:
-            group = kv_cache_config.kv_cache_groups[layout.group_index]
-            tokens = tokens_per_block(group, self._vllm_config.parallel_config)
-            shards = self._config.topology.shard_count(layout.group_index)
-            size += shards * layout.object_bytes * reachable_share(group, kv_cache_config) / tokens
-        return size
 
     def unregister(self) -> None:
         """Releases KV memory before vLLM unmaps it. Idempotent.

@@ -1,0 +1,86 @@
+# SPDX-License-Identifier: Apache-2.0
+"""The sizes of a model come from the installed vLLM, and without it from config.json."""
+
+import json
+import sys
+
+import pytest
+from doctor_findings import assert_found
+from fake_host import FakeHost
+
+from umbp.doctor.config_file import ConfigFile
+from umbp.doctor.host import Host, Probed
+from umbp.doctor.model import model
+from umbp.doctor.model_sizes import model_sizes
+from umbp.doctor.plan import read_plan
+from umbp.model_config import UnknownSize
+
+LLAMA = {
+    "architectures": ["LlamaForCausalLM"],
+    "model_type": "llama",
+    "num_hidden_layers": 4,
+    "hidden_size": 1024,
+    "num_attention_heads": 8,
+    "num_key_value_heads": 2,
+}
+HYBRID = LLAMA | {
+    "architectures": ["Lfm2ForCausalLM"],
+    "model_type": "lfm2",
+    "layer_types": ["conv", "full_attention"] * 2,
+    **dict.fromkeys(("conv_dim", "block_dim", "block_ff_dim"), 1024),
+}
+
+
+@pytest.fixture
+def plan(tmp_path):
+    def plan(config, flags=(), **how):
+        (tmp_path / "config.json").write_text(json.dumps(config))
+        file = ConfigFile({"total_capacity_bytes": "1GiB"}, dict(flags))
+        return read_plan(file, model=str(tmp_path), **how)
+
+    return plan
+
+
+def test_vllm_gives_both_sizes_of_a_hybrid_with_the_users_flags(plan):
+    import vllm  # noqa: F401 - so that the test runs on each release
+
+    flags = {"tensor-parallel-size": 4, "mamba-cache-dtype": "float32", "port": 8000}
+    found = model(Host(), plan(HYBRID, flags | {"data-parallel-size": 2}, kv_cache_dtype="fp8"))
+    # Two layers have a head of 2 x 128 bytes on each rank, and two keep 2 x 1024 floats.
+    sizes = "2 KiB of KV for each token and 16 KiB for each state"
+    assert_found(found, "ok", sizes, "holds 523,776 tokens in prompts of 8,192")
+
+
+@pytest.mark.shared
+@pytest.mark.parametrize("is_trusted", [False, True])
+def test_code_from_a_models_folder_runs_only_if_allowed(plan, tmp_path, monkeypatch, is_trusted):
+    mark = f"open({str(tmp_path / 'ran')!r}, 'w').close()\n"
+    (tmp_path / "yaml.py").write_text(mark)
+    (tmp_path / "own.py").write_text(
+        f"{mark}from transformers import LlamaConfig\nclass Own(LlamaConfig): model_type = 'own'\n"
+    )
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(sys, "path", list(filter(None, sys.path)))  # As in the command ``umbp``.
+    monkeypatch.setenv("HF_MODULES_CACHE", str(tmp_path / "modules"))
+    config = LLAMA | {"model_type": "own", "auto_map": {"AutoConfig": "own.Own"}}
+    sizes, warnings = model_sizes(Host(), plan(config, trust_remote_code=is_trusted))
+    assert (sizes.token_bytes, (tmp_path / "ran").exists()) == (4096, is_trusted)
+    assert ("--trust-remote-code" in str(warnings)) is not is_trusted
+
+
+def test_without_vllm_a_hybrid_says_what_to_install(plan):
+    with pytest.raises(UnknownSize, match=r"recurrent state; .*pip install vllm"):
+        model_sizes(FakeHost(versions={}), plan(HYBRID))
+
+
+def test_without_vllm_quantized_kv_is_found_and_an_unread_flag_is_named(plan, tmp_path):
+    quantization = {"quantization": {"kv_cache_quant_algo": "FP8"}}
+    (tmp_path / "hf_quant_config.json").write_text(json.dumps(quantization))
+    sizes, (warning,) = model_sizes(FakeHost(versions={}), plan(LLAMA, {"hf-overrides": {}}))
+    assert sizes.token_bytes == 2048
+    assert warning.startswith("the size ignores hf-overrides; install vLLM")
+
+
+def test_a_failure_of_vllm_is_named(plan):
+    host = FakeHost(library=Probed({}, "no such layer"))
+    assert_found(model(host, plan(LLAMA)), "warn", "4 KiB", "config.json alone", "no such layer")

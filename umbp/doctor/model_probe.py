@@ -1,0 +1,81 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Asks vLLM what a model keeps. ``umbp.doctor.probe`` runs this in a child process."""
+
+import os
+import re
+import textwrap
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any, Final
+
+import attrs
+import yaml
+
+from umbp.connector.config import read_options
+from umbp.connector.layout import kv_memory
+from umbp.connector.pool_sizes import PoolSizes
+from umbp.connector.support import check_supported
+from umbp.connector.topology import Topology
+from umbp.connector.vllm_compat import dry_run
+from umbp.connector.vllm_compat.pretend_gpu import pretend_gpu
+from umbp.errors import ConfigError
+
+_LEFT_OUT: Final = re.compile(
+    r"data-parallel|pipeline-parallel|nnodes|node-rank|master-|distributed-executor|device-ids|eplb"
+    r"|elastic|dbo|all2all|-transfer-config|kv-events|offload|num-gpu-blocks|kv-cache-memory|numa"
+    r"|tokenizer|reasoning|load-format|model-loader|lora|otlp|traces|sleep|enforce-eager|^config$"
+)
+"""These flags need other hosts, files or libraries, and do not change what a layer keeps."""
+
+
+def answer(question: Path) -> dict[str, Any]:
+    """Takes a file with a ``gpu``, vLLM's ``flags`` and umbp's ``options``, in a scratch folder."""
+    asked, folder = yaml.safe_load(question.read_bytes()), question.parent
+    # What vLLM learns about a pretended GPU must not get into the user's cache.
+    os.environ.update(HF_HUB_OFFLINE="1", VLLM_CACHE_ROOT=str(folder))
+    try:
+        pretend_gpu(asked["gpu"])
+        vllm_config = _vllm_config(asked["flags"], folder / "flags.yaml")
+        return {"sizes": attrs.asdict(_sizes(vllm_config, asked["options"]))}
+    except ConfigError as error:
+        return {"problem": str(error), "is_unsupported": True}
+    except Exception as error:  # The code of a model may raise anything.
+        return {"problem": _reason(error)}
+
+
+def _vllm_config(flags: Mapping[str, Any], file: Path) -> Any:
+    from vllm.engine.arg_utils import EngineArgs
+    from vllm.utils.argparse_utils import FlexibleArgumentParser
+
+    parser = EngineArgs.add_cli_args(FlexibleArgumentParser(exit_on_error=False))
+    kept = {}
+    for name, value in flags.items():
+        flag = name.partition(".")[0]
+        # The file also has flags of the API server.
+        if f"--{flag}" in parser._option_string_actions and not _LEFT_OUT.search(flag):
+            kept[name] = value
+    file.write_text(yaml.safe_dump(kept), encoding="utf-8")
+    fixed = ["--skip-tokenizer-init", "--enforce-eager", "--language-model-only"]
+    arguments = parser.parse_args(["--config", str(file), *fixed])
+    return EngineArgs.from_cli_args(arguments).create_engine_config()
+
+
+def _sizes(vllm_config: Any, raw_options: Mapping[str, Any]) -> PoolSizes:
+    options, backend, backend_options = read_options(raw_options)
+    caches = dry_run.plan_kv_caches(vllm_config)
+    check_supported(vllm_config, caches)
+    layouts = kv_memory(dry_run.empty_kv_caches(caches), caches).layouts
+    topology = Topology.of(vllm_config, caches, backend, backend_options)
+    sizes = PoolSizes.of(layouts, topology, vllm_config, caches)
+    return attrs.evolve(
+        sizes,
+        unit_tokens=dry_run.hit_unit_tokens(vllm_config, caches) or sizes.block_tokens,
+        keeps_answer_states=options.save_decode_cache and dry_run.keeps_answer_states(),
+    )
+
+
+def _reason(error: Exception) -> str:
+    if "trust_remote_code=True" in str(error):
+        return "it needs code from its folder, which umbp runs only with --trust-remote-code"
+    text = str(error).rpartition("Value error, ")[2].partition(" [type=")[0]
+    return textwrap.shorten(f"{type(error).__name__}: {text}", 250)
