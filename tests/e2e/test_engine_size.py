@@ -74,7 +74,6 @@ def test_the_predicted_pool_is_within_a_tenth_of_the_filled_one(engines, tmp_pat
     command = f"size {log} --gpu-tokens 0 --json --model {tmp_path} --config {config}"
     assert main(command.split()) == 0
     found = json.loads(capsys.readouterr().out)
-    print("##", model, found["unlimited_pool_bytes"], filled, found["pools"][-1], restored)
     assert "config.json" not in str(found["warnings"])
     assert found["unlimited_pool_bytes"] == pytest.approx(filled, rel=0.1)
     assert found["pools"][-1]["restored_tokens"] == pytest.approx(restored, rel=0.1)

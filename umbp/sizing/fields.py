@@ -201,13 +201,14 @@ class Fields:
         be in the ``outer`` objects that list the record.
         """
         names = own + texts + outer
-        # A text that holds JSON is no value itself.
+        # A text that holds JSON is a value itself only if nothing else is.
         opened = {name for name in own if any(one.startswith(f"{name}.") for one in texts)}
         own = tuple("" if name in opened else name for name in own)
         inner = own + texts
         positions = {
             field: self._positions(field, own)
             or self._positions(field, inner + outer if field in ("time", "session") else inner)
+            or self._positions(field, names[: len(own)])
             for field in NAMES
         }
         if not positions["input"]:

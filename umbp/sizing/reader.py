@@ -86,6 +86,7 @@ def read_log(
             entries = _without_repeats(entries, notes)
             hash_tokens = block_tokens or _tokens_per_hash(entries, notes)
             _warn_of_sessions(entries, notes)
+            _warn_of_missing_hashes(entries, hash_tokens, notes)
         step = 1 if block_tokens else _hashes_per_block(entries, hash_tokens)
         _check_memory(_tokens(entries) // (hash_tokens * step))
     except BadLog as error:
@@ -242,6 +243,20 @@ def _warn_of_sessions(entries: Sequence[_Entry], notes: Notes) -> None:
         notes.warn(
             f"{shorter:,} of {turns:,} later turns are shorter than the turn before; if a session "
             "id covers several conversations, the result is wrong; see --session-field"
+        )
+
+
+def _warn_of_missing_hashes(entries: Sequence[_Entry], hash_tokens: int, notes: Notes) -> None:
+    """A gateway's session ids may be those of single requests, and then replace no hashes."""
+    lines = [
+        entry.number
+        for entry in entries
+        if not entry.keys and entry.session is not None and entry.input_length >= hash_tokens
+    ]
+    if lines and any(entry.keys for entry in entries):
+        notes.warn(
+            f"{len(lines):,} of {len(entries):,} requests (from line {min(lines)}) have no hashes, "
+            "so only their session id shows what they share"
         )
 
 

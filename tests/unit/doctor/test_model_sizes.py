@@ -5,7 +5,6 @@ import json
 import sys
 
 import pytest
-from doctor_findings import assert_found
 from fake_host import FakeHost
 
 from umbp.doctor.config_file import ConfigFile
@@ -48,7 +47,7 @@ def test_vllm_gives_both_sizes_of_a_hybrid_with_the_users_flags(plan):
     found = model(Host(), plan(HYBRID, flags | {"data-parallel-size": 2}, kv_cache_dtype="fp8"))
     # Two layers have a head of 2 x 128 bytes on each rank, and two keep 2 x 1024 floats.
     sizes = "2 KiB of KV for each token and 16 KiB for each state"
-    assert_found(found, "ok", sizes, "holds 523,776 tokens in prompts of 8,192")
+    assert f"{sizes}: the pool holds 523,776 tokens in prompts of 8,192" in found.what
 
 
 @pytest.mark.shared
@@ -83,4 +82,6 @@ def test_without_vllm_quantized_kv_is_found_and_an_unread_flag_is_named(plan, tm
 
 def test_a_failure_of_vllm_is_named(plan):
     host = FakeHost(library=Probed({}, "no such layer"))
-    assert_found(model(host, plan(LLAMA)), "warn", "4 KiB", "config.json alone", "no such layer")
+    found = model(host, plan(LLAMA))
+    assert (found.level.value, found.what[:21]) == ("warn", "supported, with 4 KiB")
+    assert found.advice.endswith("did not build the model: no such layer")

@@ -78,6 +78,16 @@ def test_a_text_that_was_cut_off_is_named(read):
     assert "'metadata' has JSON that is unfinished" in read(quoted_table(rows)).notes.lines()[0]
 
 
+def test_a_request_that_lost_its_hashes_is_named(read):
+    log = read(json_lines([ROWS[0], *hashed_rows()[1:]]))
+    assert log.notes.lines()[0].startswith("1 of 9 requests (from line 1) have no hashes")
+
+
+def test_a_session_id_may_itself_be_json(read):
+    rows = [row | {"session_id": json.dumps({"who": row["session_id"]})} for row in ROWS]
+    assert replayed(read(json_lines(rows))) == REPLAYED
+
+
 SESSIONS = [
     {
         "session_id": row["session_id"],
