@@ -49,8 +49,6 @@ def test_a_prompt_is_restored_whoever_has_brought_its_kv(options, data, fails, s
         sibling=sibling,
         # vLLM itself would not recover.
         async_scheduling=options.async_scheduling and (sibling.load_async or not fails),
-        # Blocks of a rejected step leave vLLM's cache, where a deferred store would find them.
-        lazy_offload=options.lazy_offload and (sibling.load_async or not fails),
         num_blocks=44,
         max_pinned_percent=100,
     )

@@ -18,6 +18,7 @@ NEWEST_ONLY: Final = (
     "e2e/",
     # These check umbp's own files, commands and records, and only pass through vLLM.
     "ops/",
+    "property/test_exhaustive_admission.py",
     "property/test_exhaustive_worker.py",
     "property/test_fingerprints.py",
     "tools/test_conversations_benchmark.py",
