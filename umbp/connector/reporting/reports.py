@@ -25,7 +25,7 @@ from umbp.connector.reporting.samples import Samples
 from umbp.connector.reporting.stats import UMBPStats, report
 from umbp.connector.scheduler.side import SchedulerSide
 from umbp.connector.worker.side import WorkerSide
-from umbp.fsm import LeaseKind, RequestState
+from umbp.fsm import LeaseKind, RequestState, Wait
 
 INTERVAL_S: Final = 1.0
 """Time between two reports. Prometheus reads the metrics only every few seconds."""
@@ -92,7 +92,7 @@ class SchedulerReports:
         self._was_idle = True
         self._lookups = 0
         # Most pairs of a state and a wait never occur, so each gets its series when it first does.
-        self._waits = {WAIT_GAUGES[RequestState.RUNNING, None]: 0}
+        self._waits: dict[str, int] = {}
 
     def take(self) -> UMBPStats | None:
         core = self._side.core
@@ -113,12 +113,16 @@ class SchedulerReports:
         core = self._side.core
         counters = self._side.counters()
         counters["lookup_samples_dropped"] = self._side.lookup_meter.seconds.dropped
+        # Nearly all requests of a long queue are alike, and only need to be counted.
+        turn = Wait.TURN
+        reached = [one for one in core.requests.values() if not (one.is_new and one.wait is turn)]
         # The core knows a request that has ended only through its open transfers.
-        requests = {lease.request for lease in core.leases.values()}.union(core.requests.values())
+        requests = {lease.request for lease in core.leases.values()}.union(reached)
         requests.update(store.request for store in core.postponed)
         # Not collections.Counter: it checks for a Mapping, which may search all classes of torch.
         states = dict.fromkeys(_STATE_GAUGES.values(), 0)
         waits = self._waits = dict.fromkeys(self._waits, 0)
+        waits[WAIT_GAUGES[RequestState.QUEUED, turn]] = len(core.requests) - len(reached)
         for request in requests:
             if request is not None and request.state in _STATE_GAUGES:
                 states[_STATE_GAUGES[request.state]] += not request.is_new
