@@ -5,7 +5,8 @@
     make faults ARGS="--only standalone --seconds 10"
 
 The exit status is 0 if, under every fault, all requests got the right answer, no scheduling step
-took longer than its limit, and hits returned afterwards.
+took longer than its limit, and hits returned afterwards. The checks of ``long_run.py``, which comes
+last, must hold, too.
 """
 
 import argparse
@@ -169,7 +170,10 @@ def main() -> int:
                 print(result.line())
     if problem is not None:
         print(f"faults: hosts: skipped: {problem}")
-    return 0 if results and all(result.held for result in results) else 1
+    import long_run  # Only now: it imports vLLM, whose settings the engines would inherit.
+
+    held = [result.held for result in results] + long_run.report(only=options.only)
+    return 0 if held and all(held) else 1
 
 
 def _expected(engines: Engines) -> list[tuple[int, ...]]:

@@ -1,0 +1,33 @@
+# SPDX-License-Identifier: Apache-2.0
+"""A short version of the long run of ``make faults``."""
+
+import containers
+import long_run
+import pytest
+
+from umbp.sim.engine import SimEngine
+from umbp.sim.models import EngineOptions, ModelKind, sim_model
+from umbp.sim.site import SimWorld
+
+pytestmark = [pytest.mark.shared, pytest.mark.usefixtures("quiet_simulation")]
+
+
+@pytest.mark.parametrize("kind", [ModelKind.DENSE, ModelKind.LATENT], ids=["own pools", "one pool"])
+def test_four_ranks_hold_up_under_overload_and_disk_errors(kind):
+    counted = long_run.run(kind, rounds=4, seed=0)
+    for name in ("disk errors", "bytes_read_from_disk", "admissions_put_off", "epochs_raised"):
+        assert counted[name], name
+    assert counted["loads_in_step"] + counted["loads_head_start"]
+
+
+def test_a_leak_is_found_and_a_cache_that_fills_is_none():
+    engine = SimEngine(SimWorld(sim_model(EngineOptions())))
+    side = engine.workers.connectors[0].worker_side
+    side.leak, side.cache = {"nested": []}, []
+
+    def run_round():
+        side.leak["nested"].append(1)
+        side.cache[:] = [*side.cache, 1, 1][:12]
+        return containers.sizes(engine.workers.connectors)
+
+    assert list(containers.growing(run_round, 4)) == ["WorkerSide.leak"]
