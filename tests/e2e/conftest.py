@@ -16,6 +16,8 @@ from hybrids import HYBRIDS, MORE_HYBRIDS, Hybrid
 
 from umbp.sim.releases import vllm_is_before
 
+pytest.register_assert_rewrite("served_checks")
+
 HERE = Path(__file__).parent
 
 

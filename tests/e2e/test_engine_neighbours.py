@@ -1,9 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """Two engines of one model on one host, at the same time and one after the other."""
 
-import shutil
-from pathlib import Path
-
 import pytest
 from engine import EngineSettings, full_blocks, prompt
 from engine_process import EngineError, Engines
@@ -66,43 +63,3 @@ def test_the_next_engine_starts_from_nothing(engines: Engines, backend: str, end
     restored = second.answer(TOKENS)
     assert (restored.external_tokens, restored.tokens) == (COVERED, cold.tokens)
     second.close()
-
-
-def test_a_prefill_engine_hands_restored_kv_to_a_decode_engine(
-    engines: Engines, tmp_path: Path
-) -> None:
-    """With vLLM's own example of a connector between engines, which hands KV over in files."""
-    files = tmp_path / "files"
-    handing_over = {
-        "kv_connector": "ExampleConnector",
-        "kv_role": "kv_both",
-        "kv_connector_extra_config": {"shared_storage_path": str(files)},
-    }
-    settings = EngineSettings(
-        transfer={
-            "kv_connector": "MultiConnector",
-            "kv_connector_module_path": None,
-            "kv_connector_extra_config": {
-                "connectors": [EngineSettings().transfer_config(), handing_over]
-            },
-        },
-        # That connector cannot hand over a prompt that is computed in parts.
-        arguments={"max_num_batched_tokens": 512, "disable_hybrid_kv_cache_manager": True},
-    )
-    prefill, decode = engines.start(settings), engines.start(settings)
-    expected: tuple[int, ...] = ()
-    for restored in (0, COVERED):
-        files.mkdir()
-        first = prefill.answer(TOKENS, max_tokens=1)
-        assert first.external_tokens == restored
-        rest = decode.answer([*TOKENS, *first.tokens])
-        assert rest.external_tokens == COVERED
-        expected = expected or rest.tokens
-        assert rest.tokens == expected
-        # Now only umbp has the KV, in the prefill engine.
-        shutil.rmtree(files)
-        assert prefill.reset_local()
-        assert decode.reset_all()
-    assert prefill.answer([*TOKENS, *first.tokens]).tokens == expected
-    prefill.close()
-    decode.close()

@@ -1,10 +1,10 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Engines that only store, only load, or never look up; and one that is told only a name."""
+"""Engines that only store, only load, or never look up."""
 
 from typing import Any
 
 import pytest
-from engine import EngineSettings, full_blocks, prompt
+from engine import EngineSettings, prompt
 from engine_process import Engines
 
 TOKENS = prompt(205, seed=250)
@@ -29,12 +29,4 @@ def test_half_of_the_work(engines: Engines, case: str) -> None:
     assert (counters["lookups"] > 0) == looks_up
     assert (counters["tokens_stored"] > 0) == stores
     assert engine.unrest() == []
-    engine.close()
-
-
-def test_the_name_of_the_connector_is_enough(engines: Engines) -> None:
-    engine = engines.start(EngineSettings(transfer={"kv_connector_module_path": None}))
-    engine.answer(TOKENS)
-    assert engine.reset_local()
-    assert engine.answer(TOKENS).external_tokens == full_blocks(205)
     engine.close()

@@ -5,19 +5,17 @@ Only the model, the sizes, the port and the paths of volumes differ from a clust
 """
 
 import contextlib
-import http.client
 import json
 import os
 import signal
-import socket
 import subprocess
 import sys
-import time
 from pathlib import Path
 
 import yaml
 from engine import ENVIRONMENT, full_blocks, prompt
 from random_model import make_model
+from served import free_port, request, wait_until_ready
 from tiny_models import LLAMA
 
 MANIFEST = Path(__file__).parents[2] / "deploy" / "kubernetes.yaml"
@@ -26,7 +24,6 @@ POD = WORKLOAD["spec"]["template"]["spec"]
 (CONTAINER,) = POD["containers"]
 
 TOKENS = prompt(205, seed=410)
-START_TIMEOUT_S = 500
 ON_A_CPU = (
     *("--host=127.0.0.1", "--skip-tokenizer-init", "--enforce-eager", "--dtype=float32"),
     *("--max-model-len=512", "--block-size=32", "--num-gpu-blocks-override=32"),
@@ -81,37 +78,17 @@ def mount_volumes(root, claimed):
             path.chmod(path.stat().st_mode | (0o2770 if path.is_dir() else 0o660))
 
 
-def request(port, path, body=None):
-    with contextlib.closing(http.client.HTTPConnection("127.0.0.1", port, timeout=120)) as link:
-        link.request("POST" if body else "GET", path, body, {"Content-Type": "application/json"})
-        response = link.getresponse()
-        content = response.read()
-    assert response.status == 200, content
-    return content
-
-
-def wait_until_ready(server, port):
-    give_up_s = time.monotonic() + START_TIMEOUT_S
-    while True:
-        assert server.poll() is None, "vllm serve has ended"
-        assert time.monotonic() < give_up_s
-        with contextlib.suppress(ConnectionError):
-            return request(port, CONTAINER["startupProbe"]["httpGet"]["path"])
-        time.sleep(0.2)
-
-
 def run_pod(root, model):
     """Starts the container, sends one prompt, and stops the container as the kubelet does."""
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        port = free.getsockname()[1]
+    port = free_port()
     assert CONTAINER["command"][:2] == ["vllm", "serve"]
     command = [sys.executable, "-m", "vllm.entrypoints.cli.main", "serve", model]
     command += [*arguments(root, port), *ON_A_CPU]
     body = {"prompt": TOKENS, "temperature": 0, "ignore_eos": True, "return_token_ids": True}
     with subprocess.Popen(command, env=variables(root, port), start_new_session=True) as server:
         try:
-            wait_until_ready(server, port)
-            answer = json.loads(request(port, "/v1/completions", json.dumps(body)))
+            wait_until_ready(server, port, CONTAINER["startupProbe"]["httpGet"]["path"])
+            answer = json.loads(request(port, "/v1/completions", body))
             server.terminate()
             server.wait(POD["terminationGracePeriodSeconds"])
         finally:

@@ -16,6 +16,8 @@ from gpu_engines import spawned_engines
 from umbp.backends.mori.library import MoriLibrary, hip_device_count, load_mori
 from umbp.errors import BackendUnavailable
 
+pytest.register_assert_rewrite("served_checks")
+
 _FAILURE_CHARS: Final = 3000
 
 

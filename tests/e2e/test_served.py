@@ -1,0 +1,128 @@
+# SPDX-License-Identifier: Apache-2.0
+"""The engines that people run: ``vllm serve``, with each worker in a process of its own.
+
+A start is expensive, so a row combines features. Drafters need a GPU (``test_served_gpu.py``).
+"""
+
+import pytest
+from engine import BLOCK_TOKENS, full_blocks
+from served import Reply, Row, Servers, multi, running, table, umbp
+from served_checks import (
+    DISK,
+    LOSING,
+    TRAINER_CHECKS,
+    TRAINER_FLAGS,
+    new_prompt,
+    restarts_with_less_memory,
+    restored,
+    restores_a_chat,
+    waits_for_slow_copies,
+)
+from served_models import DEEPSEEK, MINIMAX, checkpoint, quantized
+from tiny_models import GEMMA, LLAMA
+from waiting import until
+
+from umbp.sim.releases import vllm_is_before
+
+pytestmark = pytest.mark.skipif(vllm_is_before(0, 35), reason="the newest vLLM is enough")
+
+FLAGS = {
+    "block-size": BLOCK_TOKENS,
+    "distributed-executor-backend": "mp",
+    "dtype": "float32",
+    "enforce-eager": True,
+    "gpu-memory-utilization": 0.02,
+    "kv-cache-memory-bytes": 8 << 20,
+    "max-model-len": 1024,
+    "max-num-batched-tokens": 256,
+    "max-num-seqs": 4,
+    "shutdown-timeout": 60,
+    "skip-tokenizer-init": True,
+}
+ENVIRONMENT = {
+    "OMP_NUM_THREADS": "1",
+    "TORCHDYNAMO_DISABLE": "1",
+    "UCX_NET_DEVICES": "lo",
+    "VLLM_CPU_OMP_THREADS_BIND": "nobind",
+    "VLLM_CPU_SIM_MULTI_NUMA": "0",  # If it is set at all, replicas may share a NUMA node.
+    "VLLM_MLA_DISABLE": "1",  # Few CPUs have a prefix cache for MLA.
+}
+
+
+def on_a_cpu(model, flags, *checks):
+    return Row(model=model, flags=FLAGS | flags, environment=ENVIRONMENT, checks=checks)
+
+
+def each_replica_restores_before_and_after_a_reset(server):
+    for _ in range(2):
+        for server.replica in (0, 1):
+            restores_a_chat(server)
+        assert server.reset("reset_external")
+
+
+def nixl(role):
+    return {"kv_connector": "NixlConnector", "kv_role": role, "kv_buffer_device": "cpu"}
+
+
+def hands_over_to_a_decode_engine(prefill):
+    row = on_a_cpu(prefill.row.model, {"kv-transfer-config": multi(nixl("kv_consumer"), umbp())})
+    tokens = new_prompt()
+    with running(row, prefill.folder) as decode:
+        answers = []
+        for cached in (0, full_blocks(len(tokens))):
+            prefill.forget()
+            decode.forget()
+            first = prefill.answer(tokens, 1, do_remote_decode=True)
+            assert first.cached == cached
+            answers.append(decode.answer(tokens, 100, **first.handover).tokens)
+        until(lambda: decode.metric("vllm:nixl_bytes_transferred_count") == 2)
+        assert answers == [prefill.answer(tokens, 100).tokens] * 2
+
+        # The decode engine has stored what it received, and its answer.
+        chat = tokens + answers[0]
+        follow_up = chat + new_prompt(40)
+        right = prefill.answer(follow_up).tokens
+        assert restored(decode, follow_up) == Reply(right, full_blocks(len(chat)))
+
+
+ROWS = {
+    "minimax_two_ranks_disk": on_a_cpu(
+        checkpoint(MINIMAX),
+        {
+            "tensor-parallel-size": 2,
+            "dtype": "bfloat16",
+            "kv-transfer-config": umbp(load_overlap=True, **DISK),
+        },
+        restores_a_chat,
+        waits_for_slow_copies,
+        restarts_with_less_memory,
+    ),
+    "deepseek_awq_auto_length_disk": on_a_cpu(
+        quantized(DEEPSEEK, "awq", layers=()),  # Few CPUs have the kernel for four bits.
+        {"max-model-len": "auto", "dtype": "bfloat16", "kv-transfer-config": umbp(**DISK)},
+        restores_a_chat,
+        restarts_with_less_memory,
+    ),
+    "gemma_data_parallel": on_a_cpu(
+        checkpoint(GEMMA),  # On a CPU, vLLM cannot spread experts over replicas.
+        {"data-parallel-size": 2, "api-server-count": 1, "kv-transfer-config": umbp()},
+        each_replica_restores_before_and_after_a_reset,
+    ),
+    "prefill_with_three_connectors": on_a_cpu(
+        checkpoint(LLAMA),
+        TRAINER_FLAGS | {"kv-transfer-config": multi(umbp(), nixl("kv_producer"), LOSING)},
+        *TRAINER_CHECKS,
+        hands_over_to_a_decode_engine,
+    ),
+}
+
+
+@pytest.fixture(scope="module")
+def servers(tmp_path_factory):
+    with Servers(tmp_path_factory) as servers:
+        yield servers
+
+
+@table(ROWS)
+def test_engine(servers, row, check):
+    check(servers.of(row))
