@@ -449,7 +449,8 @@ def release_lease(core: "Core", lease: TransferLease, _: events.LeaseReleased) -
     if core.store_waits and lease.is_deferred:
         core.store_waits = 0
     core.loads.pop(lease.job_id, None)
-    core.refreshes.moved_blocks += lease.block_count
+    if not lease.is_refill:  # In a small pool, refills and refreshes would cause each other.
+        core.refreshes.moved_blocks += lease.block_count
     if lease.pinned:
         core.pinned_blocks -= lease.block_count
         core.emit(commands.ReleasePins(lease))

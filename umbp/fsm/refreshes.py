@@ -21,7 +21,7 @@ class Refreshes:
 
     Attributes:
         held: The requests whose prefixes the pool holds.
-        moved_blocks: Blocks of all transfers so far. Each makes the pool's other objects older.
+        moved_blocks: Blocks of all transfers but refills. Each makes the other objects older.
     """
 
     def __init__(self, limits: CoreLimits, emit: Callable[[Command], None]) -> None:
