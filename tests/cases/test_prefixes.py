@@ -116,6 +116,21 @@ def test_a_refill_stores_no_block_that_vllm_has_reused(open_rig, monkeypatch):
     assert restored(rig, text(4, 1)) == 0
 
 
+def test_refills_end_although_the_running_requests_outgrow_the_pool(open_rig):
+    rig = open_rig(100, 24, step_tokens=512)
+    for seed in range(4):
+        rig.add(f"user {seed}", [*text(20, seed), 0], outputs=60)
+    for seed in range(10, 20):
+        rig.add(f"short {seed}", text(6, seed))
+    for _ in range(30):
+        rig.step()
+    count = len(rig.pool.stores)
+    for _ in range(25):
+        rig.step()
+    assert len(rig.scheduler.running) == 4
+    assert len(rig.pool.stores) == count
+
+
 def test_requests_that_share_a_new_prefix_store_it_once(open_rig):
     rig = open_rig(64, 64, step_tokens=512)
     rig.pool.holds_stores = True

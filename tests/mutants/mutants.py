@@ -744,6 +744,13 @@ MUTANTS: Final = (
         (PREFIXES,),
     ),
     Mutant(
+        "a pool is exclusive before vLLM has evicted a block",
+        "umbp/connector/scheduler/exclusive.py",
+        "        return self._has_evicted\n",
+        "        return True\n",
+        (PREFIXES,),
+    ),
+    Mutant(
         "a shared block takes the priority of its latest prompt",
         "umbp/backends/cache/policies/priority.py",
         "np.fmax(self._earned[nodes], priority)",
