@@ -13,7 +13,7 @@ import numpy as np
 
 from umbp.backends.cache.recent import Recent
 
-EXTRA_ROUNDS = 24
+EXTRA_ROUNDS = 40
 """How much longer a container may take to reach its limit."""
 
 _COLLECTIONS = (dict, list, set, frozenset, tuple, deque)

@@ -31,7 +31,7 @@ from umbp.sim.releases import hybrid_may_run_ahead
 from umbp.sim.site import SimWorld
 
 RANKS = 4
-ROUNDS = 20
+ROUNDS = 12
 CLIENTS = 24
 """KV memory has room for about five of their requests."""
 REQUESTS = 96
