@@ -187,7 +187,8 @@ def measure_decode(makers: Sequence[Callable[[], Connector]], rounds: int) -> di
 def measure_waiting(tokens: int, rounds: int) -> Samples:
     """Measures how much time each waiting request adds to a step.
 
-    All requests wait for lookups during the whole measurement.
+    All requests wait for lookups during the whole measurement. vLLM stops asking at the first
+    request beyond the limit of open lookups.
     """
     peer = UmbpOnSockets(with_workers=False, lookup_async=True)
     engine = PlaneEngine(peer, Shape(tokens=tokens))
@@ -198,7 +199,7 @@ def measure_waiting(tokens: int, rounds: int) -> Samples:
         for round_ in range(rounds + 1):
             engine.took_us.clear()
             engine.complete(engine.schedule(), [], ())
-            if len(engine.took_us[MATCH]) != WAITING_REQUESTS:
+            if engine.scheduler.running or not engine.took_us[MATCH]:
                 raise RuntimeError("not all requests wait")
             name = WAITING if round_ else FIRST_WAITING
             samples[name].append(sum(engine.took_us[MATCH]) / WAITING_REQUESTS)
