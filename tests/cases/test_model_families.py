@@ -25,7 +25,7 @@ from umbp.connector.vllm_compat import reachable_share
 from umbp.connector.vllm_compat.dry_run import empty_kv_caches
 from umbp.keys import split_prefix
 from umbp.model_config import UnknownSize, read_model, token_bytes
-from umbp.sim.actions import random_actions
+from umbp.sim.actions import Action, ActionKind, random_actions
 from umbp.sim.driver import run, settle
 from umbp.sim.engine import SimEngine
 from umbp.sim.models import family_model
@@ -38,6 +38,12 @@ pytestmark = [
 ]
 
 SEEDS = 6
+ONE_RESTORE = (
+    Action(ActionKind.ADD, 12),
+    Action(ActionKind.STEP, 3),
+    Action(ActionKind.RESTORE, 6),
+)
+"""A prompt of one block and a token comes twice. Random actions alone may restore nothing."""
 
 
 @pytest.fixture(scope="module")
@@ -167,7 +173,7 @@ def test_what_is_read_is_right_under_preemptions_evictions_and_faults(
             match_unit=unit,
         )
         for seed in range(SEEDS):
-            actions = random_actions(random.Random(seed), 24)
+            actions = [*ONE_RESTORE, *random_actions(random.Random(seed), 24)]
             total.update(run(model.options, actions, seed=seed, model=model).counters)
     assert total["preemptions"]
     assert total["tokens_restored"]

@@ -69,7 +69,8 @@ def test_every_engine_stores_and_restores_after_any_resets(options, seed, count,
     engines = [engine for engine in engines if not engine.stopped]
     prompts = [[*SYSTEM, *[400 + number] * 17] for number in range(len(engines))]
     for engine, prompt in zip(engines, prompts, strict=True):
-        answer(engine, prompt)
+        # A request stores nothing in the step of its synchronous load, so it needs another.
+        answer(engine, prompt, 2)
         push_out(engine)
     for engine, prompt in zip(engines, prompts[1:] + prompts[:1], strict=True):
         assert restored(engine, prompt) == 32
