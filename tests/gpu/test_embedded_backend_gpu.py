@@ -189,7 +189,7 @@ def test_on_an_nvidia_gpu_objects_are_gathered_in_a_bounded_part_of_its_memory(
     transfers = pool._opened.transfers
     assert isinstance(transfers, StagedTransfers)
     ring, in_host = transfers.regions
-    assert ring.size_bytes == THREADS * (64 << 20)
+    assert ring.size_bytes == THREADS * (128 << 20)
     assert ring.tensor.device == device
-    assert (in_host.device_type, in_host.size_bytes) == ("cpu", (256 + THREADS * 32) << 20)
+    assert (in_host.device_type, in_host.size_bytes) == ("cpu", (256 + THREADS * 64) << 20)
     assert os.environ["UMBP_DRAM_GATHER_KERNEL"] == "0"
