@@ -4,6 +4,7 @@
 umbp must be installed. Row ``readme`` takes the whole GPU; the others can run side by side.
 """
 
+import gc
 import json
 import re
 from pathlib import Path
@@ -90,6 +91,7 @@ def qwen3_8b(folder):
 
     words = models.WordLevel({f"w{at}": at for at in range(QWEN3_8B["vocab_size"])}, "w0")
     make_model(folder, QWEN3_8B, device="cuda")
+    gc.collect()
     torch.cuda.empty_cache()
     PreTrainedTokenizerFast(tokenizer_object=Tokenizer(words)).save_pretrained(folder)
 
