@@ -165,3 +165,17 @@ def test_each_piece_of_a_streaming_prompt_is_stored(make_rig):
     rig.abort("stream")
     rig.run()
     assert restored(rig, tokens) == 192
+
+
+@pytest.mark.parametrize("fails", [False, True])
+def test_a_request_that_ends_during_its_synchronous_load_stores_unless_that_fails(make_rig, fails):
+    rig = make_rig(load_async=False, load_failure_quarantine_ms=0)
+    rig.serve("first", prompt(0, 2))
+    rig.forget_local()
+    rig.pool.failing_loads = int(fails)
+    rig.add("second", prompt(0, 4))
+    rig.schedule()
+    rig.abort("second")
+    rig.execute()
+    rig.run()
+    assert restored(rig, prompt(0, 4)) == (32 if fails else 64)

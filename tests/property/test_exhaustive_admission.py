@@ -22,7 +22,7 @@ SCENES = {
     "loads that overlap": Scene(("AB", "ABc", "D"), 5, ("overlap", "short step", "no pins")),
     "slow lookups": Scene(("A", "bcd", ""), 5, ("silent backend", "pause"), ASKS),
     "an adapter and a store": Scene(("A", "b"), 4, ("unread adapter", "unstored blocks", "pause")),
-    "synchronous loads": Scene(("A", "Ab"), 4, (), AdmissionOptions(load_async=False)),
+    "synchronous loads": Scene(("Ab", "Ac"), 5, (), AdmissionOptions(load_async=False)),
     "another connector": Scene(("ab",), 3, ("other load", "failures", "aborts", "reset"), STORES),
     "a rejected step": Scene(("ab", "abC"), 6, ("other load fails", "aborts"), STORES),
     "postponed stores": Scene(("abc", "de"), 5, ("reset",), STORES, pins=1),

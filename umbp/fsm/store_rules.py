@@ -23,6 +23,7 @@ class StoreRules:
     epoch: int
     leases: dict[int, TransferLease]
     postponed: deque[PostponedStore]
+    filling: dict[str, RequestContext]
     counters: CoreCounters
     pinned_blocks: int
     sync_loads: int
@@ -58,6 +59,12 @@ class StoreRules:
         """Returns the tokens that are computed and not stored yet, in whole units, or None."""
         if request.state is not _RUNNING or request.epoch != self.epoch:
             return None
+        return self.unstored_span(request, computed_tokens)
+
+    def unstored_span(
+        self, request: RequestContext, computed_tokens: int
+    ) -> tuple[int, int] | None:
+        """Like ``filled_span``, in any state. ``may_postpone`` says whether they may be stored."""
         end = min(computed_tokens, request.store_end_tokens)
         end -= end % self.limits.hash_tokens
         if end <= request.planned_tokens or request.store_barred:
@@ -116,11 +123,16 @@ class StoreRules:
         return most - self.pinned_blocks if self._decline(1, most) is None else 0
 
     def may_postpone(self, request: RequestContext) -> bool:
-        """Returns whether blocks of a request that a limit keeps from a store may wait for room."""
+        """Returns whether blocks of a request that a limit keeps from a store may wait for room.
+
+        So may those of a request with an open synchronous load. If that fails, the core drops them.
+        """
         return (
             len(self.postponed) < POSTPONED_MAX
             and not self.local_cache_tainted
-            and self.decline_boundary(request, 0) != "declined_boundary"
+            and (request.state is _RUNNING or request.request_id in self.filling)
+            and request.epoch == self.epoch
+            and not request.store_barred
         )
 
     def may_store_again(self, request: RequestContext) -> bool:

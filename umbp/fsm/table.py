@@ -118,6 +118,7 @@ REQUEST_TABLE: Final = (
     Row(events.BlocksDeferred, (_P.RUNNING,), _P.RUNNING, effects.defer_store),
     Row(events.BoundaryOffered, (_P.RUNNING,), _P.RUNNING, effects.store_boundary),
     Row(events.StorePostponed, (_P.RUNNING,), _P.RUNNING, effects.postpone_store),
+    Row(events.StorePostponed, (_P.LOADING,), STAY, effects.postpone_store),
     Row(events.KvRejected, (_P.LOADING, _P.RUNNING), STAY, effects.reject_kv),
     Row(events.Preempted, (_P.LOADING, _P.RUNNING), _P.PREEMPTED, effects.preempt),
     # The end.

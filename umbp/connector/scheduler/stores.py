@@ -188,7 +188,7 @@ class StorePlanner:
         span = core.storable(context, computed)
         if span and (parts := self._parts(context, span, get_table)):
             yield BlocksFilled(request_id, *span, parts)
-        span = None if keeps_blocks else core.filled_span(context, computed)
+        span = None if keeps_blocks else core.unstored_span(context, computed)
         if span and core.may_postpone(context) and (parts := self._parts(context, span, get_table)):
             yield StorePostponed(request_id, *span, parts)
 
