@@ -185,7 +185,9 @@ class Core(StoreRules):
                 self._fire(subject, _EXPIRED[subject.state])
                 if subject.state is _FAILED:
                     self._close(subject)
-            elif subject.is_parked and _DEADLINES[subject.state].event is events.Forgotten:
+            elif subject.is_new or (
+                subject.is_parked and isinstance(_EXPIRED[subject.state], events.Forgotten)
+            ):
                 self.deadlines.set(subject, now_s + self.limits.idle_timeout_s)
             else:
                 self._fire(subject, _EXPIRED[subject.state])

@@ -41,7 +41,8 @@ row raises ``IllegalTransition`` and changes nothing.
 Each state has a deadline, except final states and states that the core leaves at once. When the
 deadline has passed, the core creates an event. For example, a lookup without an answer becomes a
 miss, and the core asks the workers to cancel a late transfer. Every row restarts the deadline,
-except rows with ``STAY``. A parked request is not forgotten, because its reserve must last.
+except rows with ``STAY``. The core forgets no parked request, because its reserve must last, and
+none that the engine has not reached, because a batch may queue for hours.
 
 **Invariants**
 
@@ -89,7 +90,7 @@ _ALIVE: Final = (*NOT_ADMITTED, _P.LOADING, _P.RUNNING, _P.PREEMPTED)
 
 REQUEST_TABLE: Final = (
     # Waiting. These rows change ``RequestContext.wait``, whose table is in ``waits``.
-    Row(events.RequestArrived, (_P.QUEUED,), _P.QUEUED, admission.enqueue),
+    Row(events.RequestArrived, (_P.QUEUED,), STAY, admission.enqueue),
     Row(events.AdmissionAsked, (*NOT_ADMITTED, _P.PREEMPTED), STAY, admission.decide),
     Row(events.ObjectsPinned, (_P.ANSWERED,), STAY, admission.promise_load),
     Row(events.ObjectsPinned, (_P.LOADING,), STAY, admission.start_ahead),

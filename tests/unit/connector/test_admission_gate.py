@@ -140,3 +140,12 @@ def test_a_reservation_outlasts_the_time_after_which_the_core_forgets_a_request(
         else:
             bench.side.admitted(first, (table,), 0)
         assert bench.side.matched_tokens(second, 0) == (32, True)
+
+
+def test_a_request_may_wait_for_its_turn_for_hours() -> None:
+    bench, first, _ = two_requests(9)
+    bench.side.queued(first)
+    for bench.now_s in (1e6, 2e6):
+        bench.idle_step()
+        bench.side.reset()
+    assert list(bench.core.requests) == ["a"]

@@ -133,9 +133,12 @@ class SchedulerSide:
     def model_version(self) -> int:
         return self._resets.model_version
 
-    def queued(self, request: Request) -> RequestContext:
+    def queued(self, request: Request) -> None:
         """Implements ``on_new_request``."""
         self._resets.follow_others()
+        self._arrive(request)
+
+    def _arrive(self, request: Request) -> RequestContext:
         adapter = None
         if self.adapters is not None and request.lora_request is not None:
             adapter = self.adapters.add(request)
@@ -144,7 +147,7 @@ class SchedulerSide:
 
     def matched_tokens(self, request: Request, local_tokens: int) -> tuple[int | None, bool]:
         """Implements ``get_num_new_matched_tokens``."""
-        context = self.core.requests.get(request.request_id) or self.queued(request)
+        context = self.core.requests.get(request.request_id) or self._arrive(request)
         if self._resets.newer_epoch() is not None:
             if self._scheduler is None:
                 self._resets.follow_others()
