@@ -154,3 +154,12 @@ class DiskIndex:
     def _queue_if_leaf(self, segment: Segment, slot: int) -> None:
         if segment.is_writable and not segment.child_counts.item(slot):
             heapq.heappush(self._leaves, segment.used_ns.item(slot) * _IDS + segment.ids.item(slot))
+            if len(self._leaves) > 2 * self.object_count:
+                self._prune_leaves()
+
+    def _prune_leaves(self) -> None:
+        """Drops stale entries. On a disk that never fills, they would never reach the top."""
+        ids = {entry % _IDS for entry in self._leaves}
+        self._leaves = []
+        for place in filter(None, map(self.find, ids)):
+            self._queue_if_leaf(*place)

@@ -157,3 +157,13 @@ def test_keys_may_have_any_length(tmp_path):
     keys = [b"k", b"k\0", b"k" * 200]
     write(open_store(tmp_path, 32), keys)
     read(open_store(tmp_path, 32), keys)
+
+
+def test_resets_of_a_disk_that_never_fills_do_not_grow_its_index(tmp_path):
+    store, kept = open_store(tmp_path, 256), prompt(0, 4, epoch=0)
+    write(store, kept)
+    for epoch in range(1, 50):
+        write(store, prompt(1, 4, epoch=epoch))
+        store.drop_epoch(epoch)
+    assert len(store.index._leaves) <= 16
+    assert store.index.oldest_leaf() == store.index.find(id_of(kept[-1]))
