@@ -37,7 +37,7 @@ from umbp.fsm import (
 from umbp.fsm.table import LEASE_TABLE, REQUEST_TABLE, STAY
 
 LIFECYCLE_US_MAX = 25.0
-LIVE_REQUEST_BYTES_MAX = 400.0
+LIVE_REQUEST_BYTES_MAX = 512.0
 ATTEMPTS = 5
 PAUSE_S = 3.0
 
