@@ -188,7 +188,8 @@ class Writer:
             # If only this engine has left the epoch, the next engine still needs its objects.
             if (epoch := self._ended_epochs[0]) != saved_epoch(self._share.folder):
                 self.store.drop_epoch(epoch)
-            self.backlog.drop_epoch(self._ended_epochs.popleft())
+                self.backlog.drop_epoch(epoch)
+            self._ended_epochs.popleft()
         elif not (self.backlog.has_work or self.ranks.is_busy):
             return self.checker.due_s
         elif self._next_write_s > time.monotonic() and not is_closing:
