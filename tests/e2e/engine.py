@@ -284,14 +284,14 @@ class Engine:
         """Empties vLLM's prefix cache and overwrites all KV memory; False if it could not."""
         emptied = bool(self._engine.reset_prefix_cache())
         if emptied:
-            self.workers(engine_worker.overwrite_kv_memory)
+            self._overwrite_kv_memory()
         return emptied
 
     def reset_all(self) -> bool:
         """Like ``reset_local``, but also resets the connector."""
         emptied = bool(self._engine.reset_prefix_cache(reset_connector=True))
         if emptied:
-            self.workers(engine_worker.overwrite_kv_memory)
+            self._overwrite_kv_memory()
         return emptied
 
     def reset_with_running(self) -> bool:
@@ -312,7 +312,18 @@ class Engine:
         with kept if keep_cache else contextlib.nullcontext():
             assert self._engine.reset_prefix_cache(reset_running_requests=True)
         if not keep_cache:
-            self.workers(engine_worker.overwrite_kv_memory)
+            self._overwrite_kv_memory()
+
+    def _overwrite_kv_memory(self) -> None:
+        """Does nothing while transfers pin blocks, which a reset does not free.
+
+        With a scheduler in its own process, the test must wait for them.
+        """
+        if self.settings.in_process:
+            pool = self.scheduler.kv_cache_manager.block_pool
+            if pool.get_num_free_blocks() < pool.num_gpu_blocks - 1:
+                return
+        self.workers(engine_worker.overwrite_kv_memory)
 
     # ------------------------------------------------------------ inside
 

@@ -21,6 +21,16 @@ class SpyConnector(UMBPConnector):
         # vLLM wants a constructor with these very names.
         super().__init__(vllm_config, role, kv_cache_config)
 
+    def get_kv_connector_stats(self) -> Any:
+        """Keeps a file beside the report while transfers are open. vLLM asks after every step."""
+        if hasattr(self, "scheduler_side"):
+            busy = Path(os.environ[REPORT_VARIABLE]).with_suffix(".busy")
+            if self.has_pending_push_work():
+                busy.touch()
+            else:
+                busy.unlink(missing_ok=True)
+        return super().get_kv_connector_stats()
+
     def reset_cache(self) -> bool:
         """Writes the report and resets."""
         report = {**describe_process(), "counters": self.scheduler_side.counters()}

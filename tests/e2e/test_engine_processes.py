@@ -37,12 +37,17 @@ def engine(engines: Engines, backend: str, report_path: Path) -> Iterator[Engine
     engine.close()
 
 
+def is_storing(engine: Engine) -> bool:
+    return Path(engine.settings.environment[REPORT_VARIABLE]).with_suffix(".busy").exists()
+
+
 def drain(engine: EngineProcess) -> None:
     """Empties vLLM's prefix cache as soon as no store holds a block any more."""
     deadline = time.monotonic() + DRAIN_TIMEOUT_S
-    while not engine.reset_local():
+    while engine.run(is_storing):
         assert time.monotonic() < deadline, "stores were never answered"
         time.sleep(0.01)
+    assert engine.reset_local()
 
 
 # ``faulty`` is ``memory`` until faults are set, and saves the start of one more engine.
@@ -84,7 +89,7 @@ def test_an_idle_scheduler_fetches_what_the_worker_answers(engine: EngineProcess
     assert engine.reset_all()
     engine.set_faults(hold_stores=True)
     cold = engine.answer(TOKENS)
-    assert not engine.reset_local()
+    assert engine.run(is_storing)
     engine.set_faults()
     # No request comes: the scheduler steps because the connector says that it must.
     drain(engine)

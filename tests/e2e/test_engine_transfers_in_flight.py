@@ -126,7 +126,8 @@ def test_blocks_of_stores_in_flight_are_pinned_after_the_request_has_ended(
     answered = full_blocks(len(TOKENS) + len(cold.tokens))
     assert engine.counters()["blocks_pinned"] == answered // BLOCK_TOKENS
     assert not engine.run(is_idle)
-    assert not engine.reset_local()
+    assert engine.reset_local()
+    assert engine.counters()["blocks_pinned"] == answered // BLOCK_TOKENS
     # Every other block is used again, and again.
     assert [engine.run(answer_beside, tokens) for tokens in OTHERS] == expected
     assert engine.counters()["declined_pin_limit"] > 0
@@ -193,8 +194,7 @@ def test_reset_while_the_lookup_is_out(engine: EngineProcess) -> None:
 def test_reset_with_stores_in_flight(engine: EngineProcess) -> None:
     engine.set_faults(hold_stores=True)
     (cold,) = engine.finish(engine.submit(TOKENS))
-    # vLLM cannot empty its own cache while blocks are pinned, and says so.
-    assert not engine.reset_all()
+    assert engine.reset_all()
     engine.set_faults()
     engine.settle()
     assert engine.reset_local()

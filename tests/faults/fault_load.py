@@ -59,7 +59,6 @@ def answer_in_turn(engine: Engine, prompts: Sequence[list[int]], until_s: float)
     served = []
     while time.time() < until_s:
         index = len(served) % len(prompts)
-        # vLLM refuses while a stalled transfer pins a block. The next request then has a local hit.
         engine.reset_local()
         served.append(_serve(engine, prompts[index], index))
     timer.remove()

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from lifecycle_page import lifecycle_page
 
-from umbp.fsm import LeaseState, RequestState
+from umbp.fsm import LeaseState, RequestState, Wait
 from umbp.fsm.table import LEASE_TABLE, REQUEST_TABLE
 
 PAGE = Path(__file__).parents[2] / "docs" / "lifecycle.md"
@@ -34,8 +34,9 @@ def test_the_page_has_a_line_for_each_row_and_a_place_for_each_state() -> None:
     lines = lifecycle_page().splitlines()
     rows = [*REQUEST_TABLE, *LEASE_TABLE]
     described = [line.split(" | ")[0].removeprefix("| ") for line in lines if line.count("|") == 5]
-    assert [name for name in described if name not in ("Event", "---")] == [
-        row.event.__name__ for row in rows
+    assert [name for name in described if name not in ("Wait", "Event", "---")] == [
+        *(f"`{wait.value}`" for wait in Wait),
+        *(row.event.__name__ for row in rows),
     ]
     for state in (*RequestState, *LeaseState):
         assert any(line.startswith(f"    {state.name} --> ") for line in lines)

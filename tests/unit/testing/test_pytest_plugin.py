@@ -56,7 +56,7 @@ def test_memory_passes(pytester: pytest.Pytester) -> None:
 def test_a_harness_adds_checks(pytester: pytest.Pytester, harness_module: object) -> None:
     result = check(pytester, "--umbp-harness", f"{TARGET}:whole", "-k", "epoch or while_idle")
     outcomes = result.parseoutcomes()
-    assert outcomes["passed"] == 4
+    assert outcomes["passed"] == 5
     assert "skipped" not in outcomes
 
 
