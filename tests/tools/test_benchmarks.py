@@ -72,7 +72,7 @@ def test_what_it_is_compared_with_reaches_the_end(
 
 @pytest.mark.parametrize(
     ("lifecycle_us", "live_bytes", "broken"),
-    [(24.9, 399.0, []), (25.0, 399.0, ["25.00 µs"]), (24.9, 400.0, ["400 B"])],
+    [(24.9, 511.0, []), (25.0, 511.0, ["25.00 µs"]), (24.9, 512.0, ["512 B"])],
 )
 def test_bounds_can_be_broken(
     lifecycle: ModuleType, lifecycle_us: float, live_bytes: float, broken: list[str]
