@@ -16,6 +16,7 @@ from umbp.connector.vllm_compat import (
     state_modes,
     why_not_storable,
 )
+from umbp.connector.vllm_compat.engine import has_several_schedulers
 from umbp.errors import ConfigError
 
 logger = logging.getLogger(__name__)
@@ -44,7 +45,9 @@ def check_supported(vllm_config: Any, kv_cache_config: Any = None) -> None:
             f"pipeline_parallel_size is {stages}, and KV of pipeline stages is not supported; set "
             "--pipeline-parallel-size 1 (use tensor parallelism)"
         )
-    if _has_several_schedulers(vllm_config.parallel_config):
+    # They would have to decide alike, but umbp decides by the clock. The handshake refuses other
+    # such executors, but only after the model is loaded.
+    if has_several_schedulers(vllm_config.parallel_config):
         problems.append(
             "distributed_executor_backend is external_launcher, which gives each of "
             f"{vllm_config.parallel_config.world_size} ranks a scheduler of its own; start without "
@@ -56,15 +59,6 @@ def check_supported(vllm_config: Any, kv_cache_config: Any = None) -> None:
         problems += _group_problems(vllm_config, kv_cache_config.kv_cache_groups)
     if problems:
         raise ConfigError("umbp cannot serve this engine: " + "; ".join(problems))
-
-
-def _has_several_schedulers(parallel: Any) -> bool:
-    """These would have to decide alike, but umbp decides by the clock.
-
-    This check comes before the model is loaded. The handshake refuses all other such executors.
-    """
-    executor = getattr(parallel, "distributed_executor_backend", None)
-    return bool(executor == "external_launcher" and parallel.world_size > 1)
 
 
 def recomputes_failed_loads(vllm_config: Any, *, keeps_policy: bool = False) -> bool:

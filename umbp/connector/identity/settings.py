@@ -49,7 +49,7 @@ def settings(vllm_config: Any, built_length: int | None = None) -> dict[str, Any
     # A quantization's lists of names are sets of layers. The weights show their effect.
     replaced: dict[int, Any] = {
         id(names): sorted(names)
-        for names in getattr(vllm_config.quant_config, "__dict__", {}).values()
+        for names in (vars(vllm_config.quant_config).values() if vllm_config.quant_config else ())
         if isinstance(names, list) and all(isinstance(name, str) for name in names)
     }
     if built_length is not None:

@@ -125,6 +125,12 @@ def is_one_of_several_servers(parallel: Any) -> bool:
     return getattr(parallel, "_api_process_count", 1) > 1 and parallel._api_process_rank >= 0
 
 
+def has_several_schedulers(parallel: Any) -> bool:
+    """Returns whether each of several ranks has a scheduler of its own, as under torchrun."""
+    executor = getattr(parallel, "distributed_executor_backend", None)
+    return bool(executor == "external_launcher" and parallel.world_size > 1)
+
+
 def has_auxiliary_outputs(vllm_config: Any) -> bool:
     """Returns whether vLLM caches more outputs beside KV, and shortens hits that lack them."""
     auxiliary = getattr(vllm_config, "aux_output_config", None)
