@@ -62,9 +62,9 @@ def restored_with_overlap(server, tokens):
 
 def restores_a_chat(server):
     tokens = new_prompt()
-    for _ in range(2):
-        assert prefix_hit(server, tokens) == restored(server, tokens)
-        tokens += server.answer(tokens, 70).tokens + new_prompt(7)
+    assert prefix_hit(server, tokens) == restored(server, tokens)
+    tokens += server.answer(tokens, 70).tokens + new_prompt(7)
+    assert prefix_hit(server, tokens) == restored(server, tokens)
 
 
 def overlaps(server, token_count=650):
@@ -101,7 +101,8 @@ def keeps_nothing_of_a_failed_step(server):
     right = prefix_hit(server, tokens)
     assert server.reset("reset_external")
     server.forget()
-    server.answer(tokens, lost_tokens=128)
+    server.answer(tokens, lost_tokens=128)  # On a GPU, vLLM's own answer is wrong.
+    restored(server, tokens)  # umbp may have stored nothing so far.
     assert restored(server, tokens) == right
 
 

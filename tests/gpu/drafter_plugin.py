@@ -5,7 +5,16 @@ from family_models import fill_weights
 from random_model import register_random_loader
 from served_plugins import WorkerCalls
 
-register_random_loader(fill_weights)
+
+def fill_sharply(model):
+    """Triples Qwen3's attention scores. With flat ones, its answers repeat a few tokens."""
+    fill_weights(model)
+    if type(model).__name__ == "Qwen3ForCausalLM":
+        for layer in model.model.layers:
+            layer.self_attn.q_norm.weight.data *= 3
+
+
+register_random_loader(fill_sharply)
 
 
 class DrafterCalls(WorkerCalls):

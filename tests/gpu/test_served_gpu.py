@@ -132,13 +132,13 @@ def restores_the_drafter(server):
 def fills_the_margin_below_a_window(server):
     """A restore ends one block after a shared prefix, and a shorter hit then uses its blocks."""
     document, replies = new_prompt(550), []
-    long, stored, short = (document + new_prompt(count) for count in (300, 20, 5))
+    long, stored, short = (document + new_prompt(count) for count in (300, 50, 5))
     for noise in (1, 2):
         assert server.reset("reset_external")
         server.answer(stored)
         server.forget(noise)
         server.answer(long, 1)
-        assert server.answer(stored, 1).cached == 560
+        assert server.answer(stored, 1).cached == 576
         replies.append(server.answer(short))
     assert replies[0] == replies[1]
 
@@ -177,7 +177,13 @@ ROWS = {
         *CHECKS,
     ),
     "step_windows_mtp": on_a_gpu(
-        without_weights(STEP), MTP, fills_the_margin_below_a_window, restores_the_drafter, *CHECKS
+        # No chat: vLLM computes an answer's window again and rounds it anew; umbp restores it.
+        without_weights(STEP),
+        MTP,
+        fills_the_margin_below_a_window,
+        restores_the_drafter,
+        waits_for_slow_copies,
+        restarts_with_less_memory,
     ),
     "deepseek_mla_mtp": on_a_gpu(without_weights(DEEPSEEK), MTP, restores_the_drafter, *CHECKS),
     "qwen35_state_mtp": on_a_gpu(
@@ -197,7 +203,10 @@ ROWS = {
         *CHECKS,
     ),
     "trainer_with_two_connectors": on_a_gpu(
-        checkpoint(LLAMA_WIDE | QWEN3), TRAINER_FLAGS | {"max-model-len": 4096}, *TRAINER_CHECKS
+        # If a load fails in the last step of a prompt, vLLM never ends the request.
+        checkpoint(LLAMA_WIDE | QWEN3),
+        TRAINER_FLAGS | {"max-model-len": 4096, "max-num-batched-tokens": 128},
+        *TRAINER_CHECKS,
     ),
 }
 
