@@ -58,6 +58,17 @@ def test_a_prompt_is_restored_whoever_has_brought_its_kv(options, data, fails, s
         assert restored(engine, range(33)) == 32
 
 
+@pytest.mark.parametrize("recomputes", [False, True])
+def test_a_failed_step_is_stored_only_if_the_model_runner_computes_it_again(recomputes):
+    sibling = Sibling(load_async=False, load_percent=100, fail_percent=100)
+    model = sim_model(EngineOptions(sibling=sibling, async_scheduling=False, num_blocks=44))
+    with mock.patch("umbp.connector.setup.runner_rewinds", return_value=recomputes):
+        engine = SimEngine(SimWorld(model, seed=0, capacity_objects=4000))
+    answer(engine, range(33), 4)
+    with mock.patch.object(SiblingConnector, "on_new_request"):
+        assert [restored(engine, range(33)) for _ in range(2)] == [32 * recomputes, 32]
+
+
 def test_a_failed_load_without_room_does_not_block_the_loaded_request_behind_it():
     """After the failure, the request needs blocks for more than its last window."""
     options = EngineOptions(

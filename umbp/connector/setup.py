@@ -38,6 +38,7 @@ from umbp.connector.support import (
     why_load_async,
 )
 from umbp.connector.vllm_compat import is_cacheable, layer_specs, tokens_per_block
+from umbp.connector.vllm_compat.engine import runner_rewinds
 from umbp.connector.worker.parts import WorkerParts
 from umbp.errors import ConfigError
 from umbp.fsm import Core, CoreLimits
@@ -122,6 +123,7 @@ def open_scheduler_side(  # noqa: PLR0913 - keyword-only
             if vllm_config.lora_config is not None
             else None
         ),
+        runner_rewinds=runner_rewinds(vllm_config),
         steps_under_way=vllm_config.max_concurrent_batches,
         overlap=_open_overlap(config, vllm_config, kv_cache_config, pinner, clock),
         clock=clock,

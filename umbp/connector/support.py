@@ -16,7 +16,7 @@ from umbp.connector.vllm_compat import (
     state_modes,
     why_not_storable,
 )
-from umbp.connector.vllm_compat.engine import has_several_schedulers
+from umbp.connector.vllm_compat.engine import has_several_schedulers, runner_rewinds
 from umbp.errors import ConfigError
 
 logger = logging.getLogger(__name__)
@@ -172,6 +172,8 @@ def why_load_async(vllm_config: Any, kv_cache_config: Any) -> str | None:
     groups = kv_cache_config.kv_cache_groups
     if len(groups) > 1 or has_state(kv_cache_config):
         return "a model with recurrent state or several KV cache groups loads between steps"
+    if not runner_rewinds(vllm_config):
+        return "vLLM's model runner for this device cannot undo a step that has read a failed load"
     if vllm_config.scheduler_config.async_scheduling:
         return (
             "with asynchronous scheduling, vLLM cannot undo a step that has read a failed load; "

@@ -188,6 +188,13 @@ def test_models_that_must_load_between_steps() -> None:
     assert "recurrent state" in str(why_load_async(*engine(MambaSpec())))
 
 
+@pytest.mark.parametrize("is_second", [False, True])
+def test_the_second_model_runner_must_load_between_steps_on_a_gpu(is_second: bool) -> None:
+    vllm_config, kv_cache_config = engine(FULL)
+    vllm_config.use_v2_model_runner, vllm_config.device_config = is_second, ns(device_type="cuda")
+    assert (why_load_async(vllm_config, kv_cache_config) is not None) == is_second
+
+
 def test_asynchronous_scheduling_must_load_between_steps() -> None:
     """vLLM takes the token of a step that was planned before a load within a step failed."""
     reason = why_load_async(*engine(FULL, async_scheduling=True))

@@ -66,6 +66,7 @@ class SchedulerSide:
     _overlap: OverlapPlanner | None = None
     _steps_under_way: int = 1
     adapters: AdapterHashes | None = None
+    _runner_rewinds: bool = True
 
     def __attrs_post_init__(self) -> None:
         self.lookup_meter = LookupMeter(self._clock)
@@ -260,7 +261,7 @@ class SchedulerSide:
             valid_tokens = place * self._rules.groups[0].block_tokens
             self._pins.uncache(request, valid_tokens, self._rules)
             # Of several requests with the same invalid block, only the first computes it again.
-            resumes = request.num_computed_tokens <= valid_tokens
+            resumes = self._runner_rewinds and request.num_computed_tokens <= valid_tokens
             if self._scheduler is not None and resumes:
                 self._scheduler.cache_again(request.request_id, place)
             elif self._scheduler is not None:

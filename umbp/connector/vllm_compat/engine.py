@@ -140,3 +140,20 @@ def has_auxiliary_outputs(vllm_config: Any) -> bool:
 def announces_end_of_forward(vllm_config: Any) -> bool:
     """Returns whether the model runner calls ``finish_forward`` before a drafter starts."""
     return bool(getattr(vllm_config, "use_v2_model_runner", True))
+
+
+def runner_rewinds(vllm_config: Any) -> bool:
+    """Returns whether the model runner computes the blocks of a load that failed inside a step.
+
+    vLLM's scheduler moves the request back to these blocks. But the second model runner counts
+    positions on the device, and goes on where it was. Only its variant without Triton moves back.
+    """
+    from vllm.platforms import current_platform
+
+    if not getattr(vllm_config, "use_v2_model_runner", True):
+        return True
+    device = getattr(vllm_config, "device_config", None)
+    if device is not None and device.device_type != "cpu":
+        return False
+    is_standalone = getattr(current_platform, "uses_standalone_cpu_model_runner", lambda: True)
+    return not current_platform.is_cpu() or bool(is_standalone())  # A simulation has no runner.
