@@ -28,7 +28,7 @@ from umbp.keys import KeySpace
 SIDE_FIELDS: Final = (
     "_pool _keyspace rank _timeout_ms _topology _make_fence _make_load_fence "
     "_shared_epoch _tell_evictions _loads_may_arrive _clock _sleep _overlaps layers _epoch "
-    "_is_idle _unread is_asleep refusal may_refuse follows_shared_epoch "
+    "_reset_job_id _is_idle _unread is_asleep refusal may_refuse follows_shared_epoch "
     "_has_slept _loads _stores _load_fence _jobs "
     "_received _failed _error_blocks _answers _evicted load_seconds store_seconds "
     "_refresher _refreshes _knows_epoch"
