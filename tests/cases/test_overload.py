@@ -143,8 +143,8 @@ def test_a_short_answer_stores_more_than_may_be_pinned(make_rig, asynchronous, s
 def test_a_postponed_store_leaves_out_blocks_that_vllm_has_reused(make_rig):
     rig = make_rig(blocks=31, step_tokens=512, max_pinned_percent=10)
     rig.pool.holds_stores = True
-    for number, blocks in enumerate((20, 14)):
-        rig.add(f"request {number}", prompt(number, blocks))
+    for number, blocks in enumerate((20, 15)):
+        rig.add(f"request {number}", prompt(number, blocks)[:-1])
         rig.step()
     rig.pool.release()
     rig.run()

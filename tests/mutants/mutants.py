@@ -118,7 +118,7 @@ MUTANTS: Final = (
         "umbp/fsm/admission.py",
         " and not request.is_parked",
         "",
-        (ADMISSION,),
+        ("tests/property/test_second_connector.py",),
     ),
     Mutant(
         "vLLM passes over any number of requests",
