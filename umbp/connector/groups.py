@@ -64,6 +64,12 @@ class Group:
     is_tail: bool = False
 
     @property
+    def reach_tokens(self) -> int:
+        """The length of the window, with its margin."""
+        window = self.window_tokens or (self.max_blocks or 0) * self.block_tokens
+        return window + self.margin_tokens
+
+    @property
     def is_full(self) -> bool:
         """Whether a hit needs all blocks of this group from the first one."""
         return not self.is_state and self.window_tokens is None and self.max_blocks is None
@@ -355,9 +361,7 @@ class GroupRules:
         """
         ranges = []
         for group in sorted(self.groups, key=lambda one: not one.is_full):
-            reach = group.window_tokens or (group.max_blocks or 0) * group.block_tokens
-            reach += group.margin_tokens
-            begin = max(0, resumed_tokens - (0 if group.is_state else reach) - 1)
+            begin = max(0, resumed_tokens - (0 if group.is_state else group.reach_tokens) - 1)
             begin -= begin % group.block_tokens
             if group.is_full and not group.is_fine:
                 begin = 0
@@ -371,9 +375,8 @@ class GroupRules:
         """See ``Prefix.tail_counts``. Adds two, because a hit may end before the last object."""
         counts = {}
         for group in self.groups:
-            reach = group.window_tokens or (group.max_blocks or 0) * group.block_tokens
             if not group.is_full:
-                tokens = 1 if group.is_state else reach + group.margin_tokens
+                tokens = 1 if group.is_state else group.reach_tokens
                 counts[group.index] = -(-tokens // group.block_tokens) + 2
         return counts
 
