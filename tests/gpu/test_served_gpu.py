@@ -177,7 +177,8 @@ ROWS = {
         *CHECKS,
     ),
     "step_windows_mtp": on_a_gpu(
-        # No chat: vLLM computes an answer's window again and rounds it anew; umbp restores it.
+        # The chat check is left out, because its tokens differ. umbp restores a block that vLLM
+        # computes again. Rounding is the likely cause, but this is not proved.
         without_weights(STEP),
         MTP,
         fills_the_margin_below_a_window,

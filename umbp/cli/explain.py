@@ -21,7 +21,7 @@ def explain(
             metavar="FILE",
             exists=True,
             dir_okay=False,
-            help="Two files *.manifest.json, or *.lookups.jsonl, of which the newest counts.",
+            help="Two *.manifest.json files, or *.lookups.jsonl logs. umbp reads the newest log.",
         ),
     ],
     last: Annotated[int, typer.Option(min=1, metavar="N", help="How many lookups to show.")] = 20,

@@ -138,7 +138,7 @@ class ComputeAdmitted:
     """The engine will compute a request. Its first ``computed_tokens`` tokens already have KV.
 
     Attributes:
-        unstored_tokens: The last so many of them may still need a store. Another connector has
+        unstored_tokens: How many tokens at the end may still need a store. Another connector has
             brought them, or the request has computed them for an earlier piece of its prompt.
         store_end_tokens: Replaces the value of the lookup, if the prompt has grown since.
     """
