@@ -155,5 +155,8 @@ def runner_rewinds(vllm_config: Any) -> bool:
     device = getattr(vllm_config, "device_config", None)
     if device is not None and device.device_type != "cpu":
         return False
-    is_standalone = getattr(current_platform, "uses_standalone_cpu_model_runner", lambda: True)
-    return not current_platform.is_cpu() or bool(is_standalone())  # A simulation has no runner.
+    if not current_platform.is_cpu():
+        return True  # A simulation has no runner.
+    # A platform of vLLM may answer None for an attribute that it lacks, so ask its class.
+    is_standalone = getattr(type(current_platform), "uses_standalone_cpu_model_runner", None)
+    return is_standalone is None or bool(is_standalone())
