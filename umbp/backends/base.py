@@ -45,6 +45,7 @@ from umbp.backends.records import LookupPart as LookupPart
 from umbp.backends.records import LookupQuestion as LookupQuestion
 from umbp.backends.records import MemoryRegion as MemoryRegion
 from umbp.backends.records import ObjectLayout as ObjectLayout
+from umbp.backends.records import PoolSite as PoolSite
 from umbp.backends.records import PoolStats as PoolStats
 from umbp.backends.records import Prefix as Prefix
 from umbp.backends.records import PrefixUse as PrefixUse

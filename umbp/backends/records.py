@@ -3,6 +3,7 @@
 
 import enum
 from collections.abc import Callable, Mapping, Sequence
+from fractions import Fraction
 from pathlib import Path
 from typing import Any, Final, Protocol
 
@@ -229,6 +230,22 @@ class PoolStats:
 
 
 @attrs.frozen
+class PoolSite:
+    """One of the pools of an engine.
+
+    Attributes:
+        ranks: The ranks that use it. The first of them manages it.
+        share: Its part of the engine's capacity. The shares make all pools hold equally many
+            tokens, although pipeline stages may have different numbers of layers.
+        host: Numbers the engine's hosts. Rank 0 is on host 0.
+    """
+
+    ranks: tuple[int, ...]
+    share: Fraction
+    host: int = 0
+
+
+@attrs.frozen
 class WorkerSite:
     """Describes the worker that opens a ``WorkerPool``.
 
@@ -240,8 +257,9 @@ class WorkerSite:
         transfer_timeout_ms: How long a job may run before it counts as stalled.
         physical_device_index: Index of the device on the host. None on a CPU.
         dp_index: Index of this engine among data-parallel engines.
-        pool_socket: Path of the socket through which all ranks share one pool. None if each rank
-            has its own pool. See ``Backend.keeps_one_copy``.
+        pool_socket: Path of the socket through which the ranks of ``pool`` share it. None if this
+            rank has its own pool. See ``Backend.keeps_one_copy``.
+        pools: All pools of the engine. Empty: they are equal, and on one host.
     """
 
     rank: int
@@ -253,6 +271,28 @@ class WorkerSite:
     physical_device_index: int | None = None
     dp_index: int = 0
     pool_socket: Path | None = None
+    pools: tuple[PoolSite, ...] = ()
+
+    @property
+    def pool(self) -> PoolSite:
+        """The pool of this rank."""
+        return next(one for one in self.all_pools if self.rank in one.ranks)
+
+    @property
+    def pools_on_host(self) -> tuple[PoolSite, ...]:
+        """The engine's pools on this rank's host."""
+        host = self.pool.host
+        return tuple(one for one in self.all_pools if one.host == host)
+
+    @property
+    def all_pools(self) -> tuple[PoolSite, ...]:
+        """``pools``, or what its empty value stands for."""
+        if self.pools:
+            return self.pools
+        ranks = tuple(range(self.rank_count))
+        if self.pool_socket:
+            return (PoolSite(ranks, Fraction(1)),)
+        return tuple(PoolSite((rank,), Fraction(1, len(ranks))) for rank in ranks)
 
 
 @accept_joined_hashes
