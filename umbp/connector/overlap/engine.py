@@ -35,6 +35,9 @@ def wants_overlap(
     # Microbatches run on streams of their own. Data-parallel engines would all wait for one load.
     if parallel.use_ubatching or parallel.data_parallel_size > 1:
         return False
+    # vLLM polls no transfers between the steps of a pipeline, and its stages run different steps.
+    if parallel.pipeline_parallel_size > 1:
+        return False
     if not options.load_async and why_load_async(vllm_config, kv_cache_config) is None:
         return False
     if options.load_overlap is None:
