@@ -199,6 +199,8 @@ class Addresses:
     instance: str
     lookups: tuple[Path, ...]
     pins: tuple[Path, ...]
+    # Who serves each of the ``lookups``. Empty: the ranks 0, 1, and so on.
+    lookup_ranks: tuple[int, ...] = ()
 
 
 @attrs.frozen

@@ -100,6 +100,7 @@ def accept(
         instance=first.instance,
         lookups=tuple(one.lookup_socket for one in greetings if one.lookup_socket),
         pins=pins if len(pins) == len(greetings) else (),
+        lookup_ranks=tuple(one.rank for one in greetings if one.lookup_socket),
     )
     return attrs.evolve(config, topology=first.topology, addresses=addresses), first.identity
 

@@ -228,6 +228,7 @@ def _open_lookup(config: ConnectorConfig, keyspace: KeySpace) -> LookupClient:
     if not issubclass(config.backend, SharedBackend):
         return SocketLookupClient(
             addresses.lookups,
+            ranks=addresses.lookup_ranks,
             namespace=keyspace.namespace,
             lookup_timeout_ms=timeout_ms,
         )

@@ -80,17 +80,19 @@ class _OpenQuestion:
 class SocketLookupClient(LookupClient):
     """A ``LookupClient`` for pools that live in the workers. Only one thread may use it."""
 
-    def __init__(
+    def __init__(  # noqa: PLR0913 - keyword-only
         self,
         paths: Sequence[Path],
         *,
         namespace: bytes,
         lookup_timeout_ms: int,
+        ranks: Sequence[int] = (),
         queue_limit: int = QUEUE_LIMIT,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        """Connects to the socket of every rank. ``paths`` are in rank order. Ranks may start later.
+        """Connects to the socket of every rank that has a pool. Ranks may start later.
 
+        ``ranks`` says who serves each of the ``paths``: by default 0, 1, and so on.
         At most ``queue_limit`` questions are open at once. Raises ``ConfigError`` if the directory
         of the sockets is not private to this user.
         """
@@ -100,13 +102,17 @@ class SocketLookupClient(LookupClient):
             private_directory(directory)
         self.seen = LookupClientCounters()
         self._paths = tuple(paths)
+        self._indexes = tuple(ranks or range(len(paths)))
         self._keyspace = KeySpace(namespace)
         self._timeout_s = lookup_timeout_ms / 1000
         self._queue_limit = queue_limit
         self._clock = clock
         self._context = zmq.Context()
         self._poller = zmq.Poller()
-        self._ranks = [_Rank(index, path, self._connect(path)) for index, path in enumerate(paths)]
+        self._ranks = [
+            _Rank(index, path, self._connect(path))
+            for index, path in zip(self._indexes, paths, strict=True)
+        ]
         self._rank_of = {rank.socket: rank for rank in self._ranks}
         self._open: dict[int, _OpenQuestion] = {}
         self._ready: list[LookupAnswer] = []
@@ -162,16 +168,16 @@ class SocketLookupClient(LookupClient):
     def _look_up(self, pools: Sequence[Contains], question: LookupQuestion) -> LookupAnswer:
         masks: list[list[Mask]] = []
         try:
-            for rank, contains in enumerate(pools):
+            for rank, contains in zip(self._indexes, pools, strict=True):
                 masks.append(
                     look_up(
                         contains, question.parts, self._keyspace, epoch=question.epoch, rank=rank
                     )
                 )
         except Exception as error:  # The pool may raise anything.
-            reason = f"rank {len(masks)}: {type(error).__name__}: {' '.join(str(error).split())}"
+            reason = f"rank {rank}: {type(error).__name__}: {' '.join(str(error).split())}"
             return LookupAnswer(question.question_id, None, reason)
-        return join_ranks(question.question_id, masks)
+        return join_ranks(question.question_id, masks, self._indexes)
 
     def _send(self, question: LookupQuestion) -> str:
         """Queues a question for every rank. Returns why that failed, or an empty string."""
@@ -225,8 +231,8 @@ class SocketLookupClient(LookupClient):
             return
         if len(asked.masks) == len(self._ranks):
             del self._open[envelope.question_id]
-            masks = [asked.masks[index] for index in range(len(self._ranks))]
-            self._ready.append(join_ranks(envelope.question_id, masks))
+            masks = [asked.masks[index] for index in self._indexes]
+            self._ready.append(join_ranks(envelope.question_id, masks, self._indexes))
 
     def _fail(self, question_id: int, reason: str) -> None:
         del self._open[question_id]

@@ -57,11 +57,17 @@ def from_disk(masks: Sequence[Mask]) -> list[BoolArray]:
     return [mask == FROM_DISK for mask in masks] if has_any else []
 
 
-def join_ranks(question_id: int, masks: Sequence[Sequence[Mask]]) -> LookupAnswer:
-    """Returns which blocks all ranks hold. ``masks`` has one result of ``look_up`` per rank."""
+def join_ranks(
+    question_id: int, masks: Sequence[Sequence[Mask]], ranks: Sequence[int] = ()
+) -> LookupAnswer:
+    """Returns which blocks all ranks hold.
+
+    ``masks`` has one result of ``look_up`` for each of the ``ranks``: by default 0, 1, and so on.
+    """
 
     def lacking(part: int, block: int) -> int | None:
-        return next((rank for rank, of_rank in enumerate(masks) if not of_rank[part][block]), None)
+        numbered = zip(ranks or range(len(masks)), masks, strict=True)
+        return next((rank for rank, of_rank in numbered if not of_rank[part][block]), None)
 
     present = masks[0] if len(masks) == 1 else map(np.logical_and.reduce, zip(*masks, strict=True))
     on_disks = zip(*filter(None, map(from_disk, masks)), strict=True)

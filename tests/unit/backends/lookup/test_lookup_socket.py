@@ -110,6 +110,20 @@ def test_ranks_answer_for_their_own_keys_only(
     assert blocks_of(one_answer(client)) == [[], []]
 
 
+@pytest.mark.parametrize("are_local", [False, True])
+def test_the_ranks_with_pools_need_not_be_the_first(tmp_path: Path, are_local: bool) -> None:
+    with serving(tmp_path, 5, are_local=are_local) as ranks:
+        ranks[0].hold(0, 0, 1)
+        ranks[4].hold(0, 0, 2)
+        paths = [ranks[0].path, ranks[4].path]
+        client = SocketLookupClient(paths, ranks=[0, 4], namespace=NAMESPACE, lookup_timeout_ms=50)
+        answer = client.ask(make_question(1)) or one_answer(client)
+        assert [answer.lacking(0, block) for block in range(3)] == [None, 4, 0]
+        ranks[4].contains = lambda keys: []
+        assert reason_of(client.ask(make_question(2)) or one_answer(client)).startswith("rank 4: ")
+        client.close()
+
+
 def test_another_epoch_finds_nothing(ranks: list[Rank], client: SocketLookupClient) -> None:
     for rank in ranks:
         rank.hold(0, 1, epoch=3)
