@@ -11,6 +11,7 @@ from vllm.engine.arg_utils import AsyncEngineArgs, EngineArgs
 from vllm.v1.request import RequestStatus
 
 from umbp.backends.compat.api1 import adapt_backend, starts_in_epoch_zero
+from umbp.backends.host.limits import MemoryLimits
 from umbp.connector.connector import UMBPConnector
 from umbp.connector.support import recomputes_failed_loads
 from umbp.errors import ConfigError
@@ -60,11 +61,20 @@ def test_data_parallel_engines_may_be_on_several_nodes(configure):
     assert (parallel.nnodes, parallel.nnodes_within_dp) == (2, 1)
 
 
-@pytest.mark.parametrize("backend", ["memory", "embedded", "standalone"])
-def test_one_engine_on_several_nodes_is_told_to_use_distributed(configure, backend):
-    options = {"address": "unix:///unused/s.grpc.sock"} if backend == "standalone" else SMALL
-    with pytest.raises(ConfigError, match=r'spans 2 nodes.* backend to "distributed"$'):
-        configure(ours(backend=backend, **options), tensor_parallel_size=2, **TWO_NODES)
+def test_standalone_on_several_nodes_is_told_to_use_memory(configure):
+    transfer = ours(backend="standalone", address="unix:///unused/s.grpc.sock")
+    with pytest.raises(ConfigError, match=r'spans 2 nodes.* backend to "memory"$'):
+        configure(transfer, tensor_parallel_size=2, **TWO_NODES)
+
+
+def test_each_node_checks_its_own_part_of_the_memory(configure, monkeypatch):
+    limits = MemoryLimits(total_bytes=8 << 30, available_bytes=6 << 30)
+    monkeypatch.setattr("umbp.backends.host.options.memory_limits", lambda: limits)
+    ranks = {"tensor_parallel_size": 2, **TWO_NODES}
+    configure(ours(total_capacity_bytes="12GiB"), **ranks)
+    configure(ours(capacity_bytes="6GiB"), **ranks)
+    with pytest.raises(ConfigError, match=r"14 GiB \(7 GiB on this host\).* at most 12 GiB$"):
+        configure(ours(total_capacity_bytes="14GiB"), **ranks)
 
 
 @pytest.mark.parametrize("transfer", [ours(), among_several(ours()), None])

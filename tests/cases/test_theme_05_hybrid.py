@@ -19,7 +19,11 @@ from umbp.connector.setup import load_async
 from umbp.sim.cache_groups import Layer
 
 # An engine that could load within a step.
-IN_STEP = SimpleNamespace(scheduler_config=SimpleNamespace(async_scheduling=False))
+IN_STEP = SimpleNamespace(
+    scheduler_config=SimpleNamespace(async_scheduling=False),
+    parallel_config=SimpleNamespace(pipeline_parallel_size=1),
+    use_v2_model_runner=False,
+)
 
 
 def blocks_by_group(plan: Any) -> dict[int, list[int]]:

@@ -6,16 +6,19 @@ import types
 from pathlib import Path
 
 import pytest
-from connector.group_bench import config_of, full
+from connector.group_bench import config_of
 from lookup_ranks import NAMESPACE, Rank, blocks_of, make_question, one_answer, serving
 from vllm.config import ParallelConfig
 
 from umbp.backends.lookup.client import SocketLookupClient
 from umbp.backends.lookup.sockets import claim, socket_path
+from umbp.backends.memory import MemoryBackend, MemoryOptions
 from umbp.connector.config import ConnectorConfig
 from umbp.connector.support import check_supported
+from umbp.connector.topology import Topology
 from umbp.errors import ConfigError
 from umbp.keys import KeySpace
+from umbp.sim.cache_groups import Layer
 
 
 def engine_of(parallel: object, **options: object) -> object:
@@ -49,11 +52,12 @@ def test_case_7_1_block_that_one_rank_lacks_is_a_miss(tmp_path: Path, lacking: i
         client.close()
 
 
-def test_case_7_3_pipeline_stages_are_refused_with_what_to_do() -> None:
+def test_case_7_3_stages_never_share_an_object_even_with_mla():
     parallel = ParallelConfig(pipeline_parallel_size=2, tensor_parallel_size=2)
-    with pytest.raises(ConfigError, match=r"pipeline_parallel_size is 2.*size 1") as refusal:
-        check_supported(engine_of(parallel), config_of(full()))
-    assert "\n" not in str(refusal.value)
+    configs = engine_of(parallel), config_of(Layer(16, is_latent=True))
+    check_supported(*configs)
+    topology = Topology.of(*configs, MemoryBackend, MemoryOptions(dedup_tp_replicated_kv=True))
+    assert [topology.shard(0, rank) for rank in range(4)] == [0, 0, 2, 2]
 
 
 def test_case_7_3_ranks_have_keys_of_their_own() -> None:

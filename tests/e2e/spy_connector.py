@@ -6,12 +6,9 @@ import os
 from pathlib import Path
 from typing import Any
 
-import attrs
 from engine_worker import REPORT_VARIABLE, describe_process
 
 from umbp.connector.connector import UMBPConnector
-from umbp.connector.topology import Topology
-from umbp.connector.vllm_compat import state_modes
 
 
 class SpyConnector(UMBPConnector):
@@ -36,22 +33,3 @@ class SpyConnector(UMBPConnector):
         report = {**describe_process(), "counters": self.scheduler_side.counters()}
         Path(os.environ[REPORT_VARIABLE]).write_text(json.dumps(report))
         return super().reset_cache()
-
-
-class OneCopyConnector(UMBPConnector):
-    """Keeps one copy of attention for all ranks, as for MLA. vLLM has no MLA on a CPU.
-
-    The model must have one KV head, which vLLM then gives to every rank.
-    """
-
-    def __init__(self, vllm_config: object, role: object, kv_cache_config: object) -> None:
-        super().__init__(vllm_config, role, kv_cache_config)
-
-    def _configure(self, vllm_config: Any, kv_cache_config: Any) -> Any:
-        config, manifest = super()._configure(vllm_config, kv_cache_config)
-        groups = kv_cache_config.kv_cache_groups
-        equal = frozenset(index for index, group in enumerate(groups) if not state_modes(group))
-        topology = Topology(
-            config.rank_count, equal, len(equal) == len(groups), config.backend.pool_in_worker
-        )
-        return attrs.evolve(config, topology=topology), manifest

@@ -141,11 +141,7 @@ def test_each_rank_stores_its_own_half(engines: Engines) -> None:
 
 
 def test_ranks_with_the_same_kv_share_one_pool(engines: Engines) -> None:
-    settings = attrs.evolve(
-        two_workers("memory"),
-        model="one_head",
-        transfer={"kv_connector": "OneCopyConnector", "kv_connector_module_path": "spy_connector"},
-    )
+    settings = attrs.evolve(two_workers("memory"), model="one_head")
     engine = engines.shared(settings)
     cold = engine.answer(TOKENS)
     cached = engine.answer(TOKENS)

@@ -788,7 +788,7 @@ MUTANTS: Final = (
     Mutant(
         "all ranks use the shard of rank 0",
         "umbp/connector/topology.py",
-        "return 0 if group_index in self.replicated_groups else rank",
+        "return rank if row is None else row[rank]",
         "return 0",
         ("tests/unit/connector/test_topology.py",),
     ),

@@ -293,6 +293,9 @@ class Backend(_Contract, abc.ABC):
             transfer. The scheduler may then call it directly, without a timeout.
         serves_one_host: Set it in a ``SharedBackend`` whose pool other hosts cannot reach. umbp
             then refuses an engine that spans several hosts.
+        follows_shards: Promises that ranks share pools as ``WorkerSite.pool`` says, and that a
+            lookup client follows ``SchedulerSite.shards``. ``keeps_one_copy`` then also applies to
+            KV that only some of the ranks have in common.
     """
 
     api: ClassVar[int] = 0
@@ -305,6 +308,7 @@ class Backend(_Contract, abc.ABC):
     restores_canonical_kv: ClassVar[bool] = False
     contains_is_local: ClassVar[bool] = False
     serves_one_host: ClassVar[bool] = False
+    follows_shards: ClassVar[bool] = False
 
     def __init_subclass__(cls, **keywords: Any) -> None:
         """Refuses attributes that are misspelled or have values that umbp cannot use."""
@@ -352,7 +356,7 @@ class Backend(_Contract, abc.ABC):
         """Returns whether to keep only one copy of a block if all ranks hold the same KV.
 
         Each rank then stores some of the blocks, and can load blocks that other ranks have stored.
-        If ``pool_in_worker`` is True, the scheduler asks only rank 0 which objects exist.
+        If ``pool_in_worker`` is True, the scheduler asks only the first rank of each pool.
         """
         return False
 

@@ -134,7 +134,7 @@ class DistributedBackend(MoriBackend, SharedBackend):
 
     api = BACKEND_API
     options_type = DistributedOptions
-    finds_replicated_groups = True
+    finds_replicated_groups = follows_shards = True
     kv_cache_access = "REGISTERS"
     default_read_lease_ms = READ_LEASE_MS
     hit_source = "p2p"
@@ -151,7 +151,7 @@ class DistributedBackend(MoriBackend, SharedBackend):
         """Opens a worker's node. Checks the options before it imports MORI."""
         require_device("distributed", site)
         options.require_numa_node()
-        capacity_bytes = options.resolve_capacity_bytes(site.rank_count)
+        capacity_bytes = options.capacity_at(site)
         library = load_mori(options.log_level, default_read_lease_ms=READ_LEASE_MS)
         return DistributedPool(options, site, capacity_bytes, library)
 

@@ -157,6 +157,6 @@ class EmbeddedBackend(MoriBackend):
         """Opens a worker's pool. Checks the options before it imports MORI."""
         require_device("embedded", site)
         options.require_numa_node()
-        capacity_bytes = options.resolve_capacity_bytes(site.rank_count)
+        capacity_bytes = options.capacity_at(site)
         library = load_mori(options.log_level, default_read_lease_ms=_READ_LEASE_MS)
         return EmbeddedPool(options, site, capacity_bytes, library)

@@ -48,9 +48,9 @@ class MemoryOptions(PoolOptions):
 
     dedup_tp_replicated_kv: bool | None = option(
         None,
-        help="Keep one copy of each block for all tensor-parallel ranks if they hold the same KV, "
-        "as with MLA models. Every rank then pins the whole pool. Default: true, but false on "
-        "ROCm, where this may fail for large pools.",
+        help="Keep one copy of each block for tensor-parallel ranks that hold the same KV, as "
+        "with MLA or more ranks than KV heads. Each of them then pins their whole pool. Default: "
+        "true, but false on ROCm, where this may fail for large pools.",
     )
     eviction_policy: str = option(
         "prefix",
@@ -96,24 +96,24 @@ _OpenTier: TypeAlias = Callable[[LocalManager, memoryview], Tier]
 
 
 def _open_cache(options: PoolOptions, site: WorkerSite, open_tier: _OpenTier | None) -> HostCache:
-    """Opens this rank's own cache, or the one that all ranks share. Rank 0 manages that one."""
+    """Opens this rank's own cache, or one that ranks share. The first of them manages it."""
     from umbp.backends.host.buffer import open_buffer  # Imports torch.
 
     client, server, file = None, None, None
     with contextlib.ExitStack() as on_error:
-        if site.pool_socket and site.rank:
+        if site.pool_socket and site.rank != site.pool.ranks[0]:
             # All calls of a job must end before the runner considers it stalled.
             client = CacheClient(site.pool_socket, timeout_s=site.transfer_timeout_ms / 4000)
             on_error.callback(client.close, 0.0)
             file = client.memory_file
             capacity_bytes = file.stat().st_size
         elif site.pool_socket:
-            capacity_bytes = options.resolve_capacity_bytes(site.rank_count) * site.rank_count
+            capacity_bytes = options.capacity_at(site)
             server = CacheServer(site.pool_socket, capacity_bytes)
             on_error.callback(server.close)
             file = server.memory_file
         else:
-            capacity_bytes = options.resolve_capacity_bytes(site.rank_count)
+            capacity_bytes = options.capacity_at(site)
         buffer = open_buffer(
             capacity_bytes,
             numa_node=options.numa_node,
@@ -187,6 +187,7 @@ class MemoryBackend(Backend):
     api = BACKEND_API
     options_type = MemoryOptions
     follows_sleep_mode = True
+    follows_shards = True
     restores_canonical_kv = True
     # ``CacheManager.lookup`` takes no lock and about 0.1 microseconds a key.
     contains_is_local = True

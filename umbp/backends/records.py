@@ -244,6 +244,13 @@ class PoolSite:
     share: Fraction
     host: int = 0
 
+    @classmethod
+    def equal(cls, rank_count: int, *, is_shared: bool = False) -> tuple["PoolSite", ...]:
+        """Returns the pools of equal ranks on one host: one for each, or one that they share."""
+        if is_shared:
+            return (cls(tuple(range(rank_count)), Fraction(1)),)
+        return tuple(cls((rank,), Fraction(1, rank_count)) for rank in range(rank_count))
+
 
 @attrs.frozen
 class WorkerSite:
@@ -260,6 +267,7 @@ class WorkerSite:
         pool_socket: Path of the socket through which the ranks of ``pool`` share it. None if this
             rank has its own pool. See ``Backend.keeps_one_copy``.
         pools: All pools of the engine. Empty: they are equal, and on one host.
+        shards: See ``SchedulerSite``.
     """
 
     rank: int
@@ -272,6 +280,7 @@ class WorkerSite:
     dp_index: int = 0
     pool_socket: Path | None = None
     pools: tuple[PoolSite, ...] = ()
+    shards: Mapping[int, tuple[int, ...]] = attrs.field(factory=dict, hash=False)
 
     @property
     def pool(self) -> PoolSite:
@@ -287,12 +296,7 @@ class WorkerSite:
     @property
     def all_pools(self) -> tuple[PoolSite, ...]:
         """``pools``, or what its empty value stands for."""
-        if self.pools:
-            return self.pools
-        ranks = tuple(range(self.rank_count))
-        if self.pool_socket:
-            return (PoolSite(ranks, Fraction(1)),)
-        return tuple(PoolSite((rank,), Fraction(1, len(ranks))) for rank in ranks)
+        return self.pools or PoolSite.equal(self.rank_count, is_shared=bool(self.pool_socket))
 
 
 @accept_joined_hashes
@@ -342,6 +346,8 @@ class SchedulerSite:
 
     Attributes:
         replicated_groups: Indexes of the groups whose blocks have only the object of rank 0.
+        shards: The ranks whose objects a block has, by group. Other groups have one for each rank.
+            This covers ``replicated_groups``, repeated KV heads, and groups that a stage lacks.
     """
 
     namespace: bytes
@@ -349,6 +355,11 @@ class SchedulerSite:
     instance: str
     lookup_timeout_ms: int
     replicated_groups: frozenset[int] = frozenset()
+    shards: Mapping[int, tuple[int, ...]] = attrs.field(hash=False)
+
+    @shards.default
+    def _replicated_shards(self) -> Mapping[int, tuple[int, ...]]:
+        return dict.fromkeys(self.replicated_groups, (0,))
 
 
 @attrs.frozen(kw_only=True)
@@ -360,9 +371,11 @@ class HostSite:
             False, this host says nothing about what they will find: check only values.
         load_async: The connector's option. If False, a forward pass waits for each load.
         engine_count: How many data-parallel engines start together on this host.
+        pools: What this host has of an engine that spans several. Empty: it has all ranks.
     """
 
     rank_count: int
     engine_count: int = 1
     has_workers: bool = True
     load_async: bool = True
+    pools: tuple[PoolSite, ...] = ()

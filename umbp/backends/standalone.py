@@ -287,7 +287,7 @@ class StandaloneBackend(MoriBackend, SharedBackend):
 
     api = BACKEND_API
     options_type = StandaloneOptions
-    finds_replicated_groups = True
+    finds_replicated_groups = follows_shards = True
     kv_cache_access = "LEGACY_IPC"
     serves_one_host = True
 

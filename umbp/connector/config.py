@@ -4,12 +4,13 @@
 import hashlib
 import os
 from collections.abc import Callable, Mapping
+from fractions import Fraction
 from pathlib import Path
 from typing import Any, Final
 
 import attrs
 
-from umbp.backends.base import Backend, HostSite
+from umbp.backends.base import Backend, HostSite, PoolSite
 from umbp.backends.host.rocm import is_rocm
 from umbp.backends.lookup.sockets import private_directory_of, socket_path
 from umbp.backends.registry import find_backend
@@ -243,25 +244,22 @@ class ConnectorConfig:
             engine_id=transfer.engine_id,
             socket_directory=_socket_directory(options.socket_dir),
         )
-        # A frontend without engines of its own does not know how many nodes one engine has.
-        knows_nodes = parallel.nnodes > 1 and parallel.data_parallel_size_local > 0
-        if config.needs_one_host and knows_nodes and parallel.nnodes_within_dp > 1:
+        if config.needs_one_host and (nodes := _nodes_of_engine(parallel)) > 1:
             raise config.refusal_of_hosts(
-                f"nnodes is {parallel.nnodes}, so this engine spans {parallel.nnodes_within_dp} "
-                "nodes"
+                f"nnodes is {parallel.nnodes}, so this engine spans {nodes} nodes"
             )
         return config
 
     @property
     def needs_one_host(self) -> bool:
         """Whether lookups reach only ranks on the scheduler's host."""
-        return self.backend.pool_in_worker or self.backend.serves_one_host
+        return self.backend.serves_one_host
 
     def refusal_of_hosts(self, reason: str) -> ConfigError:
         """Returns the error for an engine that ``needs_one_host`` and has several."""
         return ConfigError(
             f"option backend is {self.options.backend!r}, which works within one host, but "
-            f'{reason}; run each engine on one host, or set option backend to "distributed"'
+            f'{reason}; run each engine on one host, or set option backend to "memory"'
         )
 
     def check_host(self, parallel: Any, *, has_started: bool = False) -> None:
@@ -270,7 +268,10 @@ class ConnectorConfig:
         Checks only values if the workers may run on other hosts, or may have started.
         """
         executors = (parallel.distributed_executor_backend, parallel.data_parallel_backend)
-        is_local = parallel.nnodes == 1 and "ray" not in executors
+        nodes = _nodes_of_engine(parallel) if self.backend.pool_in_worker else 1
+        # Each node of an engine runs a command of its own.
+        is_local = (parallel.nnodes == 1 or nodes > 1) and "ray" not in executors
+        of_node = PoolSite(tuple(range(self.rank_count // nodes)), Fraction(1, nodes))
         # Each of several API servers makes a configuration of its own while the workers start.
         is_early = not has_started and not is_one_of_several_servers(parallel)
         has_workers = is_early and is_local and parallel.data_parallel_size_local > 0
@@ -280,6 +281,7 @@ class ConnectorConfig:
             engine_count=max(1, parallel.data_parallel_size_local),
             has_workers=has_workers,
             load_async=options.load_async,
+            pools=(of_node,) if nodes > 1 else (),
         )
         self.backend.check_host(self.backend_options, site)
         if not has_workers:
@@ -293,6 +295,19 @@ class ConnectorConfig:
                 what="report directory",
                 advice="set option report_dir to a directory that only this user can enter",
             )
+
+    def check_host_of_worker(self, parallel: Any) -> None:
+        """Checks a host of an engine that spans several, now that its pools are known."""
+        topology, rank = self.topology, parallel.rank % self.rank_count
+        if topology.host_count == 1:
+            return
+        if self.needs_one_host:
+            raise self.refusal_of_hosts(f"this engine runs on {topology.host_count} hosts")
+        if self.backend.pool_in_worker and topology.is_first_on_host(rank):
+            host = topology.pool_of(rank).host
+            pools = tuple(one for one in topology.pools if one.host == host)
+            site = HostSite(rank_count=self.rank_count, pools=pools)
+            self.backend.check_host(self.backend_options, site)
 
     @property
     def quarantine_ms(self) -> int:
@@ -330,7 +345,8 @@ class ConnectorConfig:
         if not self.backend.pool_in_worker:
             return Addresses(self.instance(keyspace), (), ())
         lookups, pins = self.socket_paths(keyspace), self.pin_paths(keyspace)
-        return Addresses(self.instance(keyspace), tuple(lookups), tuple(pins))
+        ranks = tuple(one.ranks[0] for one in self.topology.pools)
+        return Addresses(self.instance(keyspace), tuple(lookups), tuple(pins), ranks)
 
     def instance(self, keyspace: KeySpace) -> str:
         """Returns this engine's name. No other running engine on this host has the same name."""
@@ -353,16 +369,23 @@ class ConnectorConfig:
 
     def socket_paths(self, keyspace: KeySpace) -> list[Path]:
         """Returns the paths of this engine's lookup sockets."""
-        return [
-            socket_path(
-                self.socket_directory,
-                namespace=keyspace.namespace,
-                dp_index=self.dp_index,
-                instance=self._engine_digest,
-                rank=rank,
-            )
-            for rank in range(self.topology.pool_count)
-        ]
+        return [self.socket_of(keyspace, one.ranks[0]) for one in self.topology.pools]
+
+    def socket_of(self, keyspace: KeySpace, rank: int) -> Path:
+        """Returns the path of the lookup socket of a rank that manages a pool."""
+        return socket_path(
+            self.socket_directory,
+            namespace=keyspace.namespace,
+            dp_index=self.dp_index,
+            instance=self._engine_digest,
+            rank=rank,
+        )
+
+
+def _nodes_of_engine(parallel: Any) -> int:
+    # A frontend without engines of its own does not know how many nodes one engine has.
+    knows_nodes = parallel.nnodes > 1 and parallel.data_parallel_size_local > 0
+    return parallel.nnodes_within_dp if knows_nodes else 1
 
 
 def _socket_directory(socket_dir: str) -> Path:

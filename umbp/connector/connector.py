@@ -27,7 +27,7 @@ from umbp.connector.config import (
     wants_kv_events,
 )
 from umbp.connector.groups import GroupRules
-from umbp.connector.hosts import check_hosts
+from umbp.connector.hosts import host_of_worker
 from umbp.connector.identity.changes import ModelWatch
 from umbp.connector.identity.engine import Identity, identify_configuration, identify_worker
 from umbp.connector.metadata import StepMetadata, WorkerMetadata
@@ -50,9 +50,10 @@ from umbp.connector.support import (
     sparse_groups,
     warn_of_random_hashes,
 )
-from umbp.connector.topology import Topology
+from umbp.connector.topology import RankKV, Topology
 from umbp.connector.vllm_compat.engine import unwrap_config_errors
-from umbp.connector.vllm_compat.running import calling_worker
+from umbp.connector.vllm_compat.heads import head_copies
+from umbp.connector.vllm_compat.running import calling_worker, gather, loaded_models
 from umbp.connector.vllm_compat.scheduler import VllmScheduler
 from umbp.connector.worker.parts import WorkerParts
 from umbp.connector.worker.side import WorkerSide
@@ -127,7 +128,9 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
     def _name_engine(self) -> tuple[ConnectorConfig, Identity]:
         """Returns a worker's configuration, and the identity that needs no weights."""
         config, configured = self._configure(self._vllm_config, self._kv_cache_config)
-        check_hosts(config)
+        if calling_worker() is not None:
+            # No rank opens its pool before all have passed the next exchange.
+            config.check_host_of_worker(self._vllm_config.parallel_config)
         identity = identify_configuration(configured)
         return attrs.evolve(config, named_after=identity.keyspace), identity
 
@@ -150,7 +153,7 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
     ) -> tuple[ConnectorConfig, dict[str, Any]]:
         """Returns umbp's configuration, and the part of the manifest that needs no weights."""
         config = self.check_engine(vllm_config, kv_cache_config)
-        topology = Topology.of(vllm_config, kv_cache_config, config.backend, config.backend_options)
+        topology = Topology.of_ranks(self._ranks(config), config.backend, config.backend_options)
         return attrs.evolve(config, topology=topology), manifest(
             vllm_config,
             kv_cache_config,
@@ -158,6 +161,14 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
             reads_weights=False,
             one_copy=topology.is_replicated,
         )
+
+    def _ranks(self, config: ConnectorConfig) -> Sequence[RankKV]:
+        """Returns what each rank holds. Every rank must call this."""
+        configs = self._vllm_config, self._kv_cache_config
+        if (worker := calling_worker()) is None:
+            return [RankKV.of(*configs)] * config.rank_count
+        copies = head_copies(loaded_models(worker).values())
+        return gather(RankKV.of(*configs, host_of_worker(config), copies))
 
     @classmethod
     def check_engine(cls, vllm_config: Any, kv_cache_config: Any = None) -> ConnectorConfig:

@@ -1,8 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Refuses an engine that spans several hosts if its backend works only within one.
-
-Such an engine would start, but no lookup could ever hit.
-"""
+"""Finds out which ranks of an engine are on one host."""
 
 import contextlib
 import socket
@@ -12,8 +9,9 @@ from typing import Final
 
 import attrs
 
+from umbp.backends.lookup.sockets import private_directory_of
 from umbp.connector.config import ConnectorConfig
-from umbp.connector.vllm_compat.running import calling_worker, gather
+from umbp.private_files import private_directory
 
 _BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
 
@@ -27,14 +25,13 @@ class Host:
     socket_folder: tuple[int, int] | None
 
 
-def check_hosts(config: ConnectorConfig) -> None:
-    """Compares where the workers run. With Ray, the configuration does not say it.
-
-    This cannot wait for the handshake, because workers that share a pool would wait for rank 0.
-    """
-    if config.needs_one_host and calling_worker() is not None:
-        folder = config.socket_directory if config.backend.pool_in_worker else None
-        require_one_host(config, gather(this_host(folder)))
+def host_of_worker(config: ConnectorConfig) -> Host:
+    """Returns where this worker runs. With Ray, the configuration does not say it."""
+    if not config.backend.pool_in_worker:
+        return this_host()
+    folder = private_directory_of(config.socket_directory)
+    private_directory(folder)
+    return this_host(folder)
 
 
 def this_host(folder: Path | None = None) -> Host:

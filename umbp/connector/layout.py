@@ -12,7 +12,7 @@ from typing import Any
 import torch
 
 from umbp.backends.base import KVMemory, MemoryRegion, ObjectLayout
-from umbp.connector.vllm_compat import is_cacheable
+from umbp.connector.vllm_compat import is_cacheable, own_groups
 from umbp.connector.worker.stages import LayerSpan
 from umbp.errors import ConfigError
 
@@ -21,9 +21,7 @@ def kv_memory(kv_caches: Mapping[str, Any], kv_cache_config: Any) -> KVMemory:
     """Describes the KV memory of one worker. ``kv_caches`` has the KV tensors of each layer."""
     layouts = tuple(
         _layout(index, group.layer_names, kv_caches, kv_cache_config.num_blocks)
-        for index, group in enumerate(kv_cache_config.kv_cache_groups)
-        # Other groups are scratch space of one request.
-        if is_cacheable(group)
+        for index, group in own_groups(kv_cache_config).items()
     )
     regions: dict[int, MemoryRegion] = {}
     for cache in kv_caches.values():

@@ -2,7 +2,8 @@
 """What a model's KV takes in the pool. The start line, the doctor and ``umbp size`` all use it."""
 
 import math
-from collections.abc import Iterable
+from collections import Counter
+from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
 import attrs
@@ -41,11 +42,22 @@ class PoolSizes:
         vllm_config: Any,
         kv_cache_config: Any,
     ) -> "PoolSizes":
+        """Returns the sizes of an engine whose ranks all have these layouts."""
+        ranks = [list(layouts)] * topology.rank_count
+        return cls.of_ranks(ranks, topology, vllm_config, kv_cache_config)
+
+    @classmethod
+    def of_ranks(
+        cls,
+        layouts: Sequence[Sequence[ObjectLayout]],
+        topology: Topology,
+        vllm_config: Any,
+        kv_cache_config: Any,
+    ) -> "PoolSizes":
         token_bytes, state_bytes, longest = 0.0, 0, 1
-        for layout in layouts:
-            group = kv_cache_config.kv_cache_groups[layout.group_index]
+        for index, size in block_bytes(layouts, topology).items():
+            group = kv_cache_config.kv_cache_groups[index]
             tokens = tokens_per_block(group, vllm_config.parallel_config)
-            size = topology.shard_count(layout.group_index) * layout.object_bytes
             longest = max(longest, tokens)
             if state_modes(group):
                 state_bytes += size
@@ -62,3 +74,13 @@ class PoolSizes:
         prompt_bytes = _PROMPT_TOKENS * self.token_bytes + self.state_bytes
         prompts = f" in prompts of {_PROMPT_TOKENS:,}" if self.state_bytes else ""
         return f"{pool_bytes * _PROMPT_TOKENS // prompt_bytes:,} {noun}{prompts}"
+
+
+def block_bytes(layouts: Sequence[Sequence[ObjectLayout]], topology: Topology) -> dict[int, int]:
+    """Takes the layouts of each rank. Returns the size of all objects of a block, by group."""
+    sizes = Counter[int]()
+    for rank, of_rank in enumerate(layouts):
+        for layout in of_rank:
+            if topology.shard(layout.group_index, rank) == rank:
+                sizes[layout.group_index] += layout.object_bytes
+    return sizes

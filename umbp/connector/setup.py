@@ -140,7 +140,7 @@ def _exclusive_blocks(config: ConnectorConfig, vllm_config: Any, kv_cache_config
     if not config.options.load_async:
         return 0
     pool_bytes = config.backend.exclusive_bytes(config.backend_options, config.rank_count)
-    return int(pool_bytes // (block_bytes * config.topology.pool_count))
+    return int(pool_bytes * config.topology.pools[0].share // block_bytes)
 
 
 def _open_overlap(
@@ -236,6 +236,7 @@ def _open_lookup(config: ConnectorConfig, keyspace: KeySpace) -> LookupClient:
         namespace=keyspace.namespace,
         rank_count=1 if config.topology.is_replicated else config.rank_count,
         replicated_groups=config.topology.replicated_groups,
+        shards=config.topology.shards_by_group(),
         instance=addresses.instance,
         lookup_timeout_ms=timeout_ms,
     )
@@ -261,6 +262,7 @@ def open_worker_parts(config: ConnectorConfig, keyspace: KeySpace, vllm_config: 
     rank = vllm_config.parallel_config.rank % config.rank_count
     on_cpu = device is None or device.type == "cpu"
     device_index = None if on_cpu else torch.accelerator.current_device_index()
+    manager, *others = config.topology.pool_of(rank).ranks
     site = WorkerSite(
         rank=rank,
         rank_count=config.rank_count,
@@ -270,11 +272,9 @@ def open_worker_parts(config: ConnectorConfig, keyspace: KeySpace, vllm_config: 
         transfer_timeout_ms=config.options.timeout_ms,
         physical_device_index=None if device_index is None else _physical_index(device_index),
         dp_index=config.dp_index,
-        pool_socket=(
-            config.socket_paths(keyspace)[0].with_suffix(".pool")
-            if config.topology.has_one_pool
-            else None
-        ),
+        pool_socket=config.socket_of(keyspace, manager).with_suffix(".pool") if others else None,
+        pools=config.topology.pools,
+        shards=config.topology.shards_by_group(),
     )
     pool = config.backend.open_worker(config.backend_options, site)
     if is_of_api_1(pool) and not isinstance(pool, OldPool):

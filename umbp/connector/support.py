@@ -16,7 +16,11 @@ from umbp.connector.vllm_compat import (
     state_modes,
     why_not_storable,
 )
-from umbp.connector.vllm_compat.engine import has_several_schedulers, runner_rewinds
+from umbp.connector.vllm_compat.engine import (
+    has_several_schedulers,
+    hears_only_last_stage,
+    runner_rewinds,
+)
 from umbp.errors import ConfigError
 
 logger = logging.getLogger(__name__)
@@ -39,11 +43,10 @@ def check_supported(vllm_config: Any, kv_cache_config: Any = None) -> None:
     ``kv_cache_config`` is None before vLLM has loaded the model.
     """
     problems = []
-    stages = vllm_config.parallel_config.pipeline_parallel_size
-    if stages > 1:
+    if hears_only_last_stage(vllm_config.parallel_config):
         problems.append(
-            f"pipeline_parallel_size is {stages}, and KV of pipeline stages is not supported; set "
-            "--pipeline-parallel-size 1 (use tensor parallelism)"
+            "VLLM_USE_RAY_V2_EXECUTOR_BACKEND is 0, and that executor loses what earlier pipeline "
+            "stages report; set it to 1"
         )
     # They would have to decide alike, but umbp decides by the clock. The handshake refuses other
     # such executors, but only after the model is loaded.
@@ -172,6 +175,8 @@ def why_load_async(vllm_config: Any, kv_cache_config: Any) -> str | None:
     groups = kv_cache_config.kv_cache_groups
     if len(groups) > 1 or has_state(kv_cache_config):
         return "a model with recurrent state or several KV cache groups loads between steps"
+    if vllm_config.parallel_config.pipeline_parallel_size > 1:
+        return "with pipeline stages, vLLM cannot undo a step that has read a failed load"
     if not runner_rewinds(vllm_config):
         return "vLLM's model runner for this device cannot undo a step that has read a failed load"
     if vllm_config.scheduler_config.async_scheduling:
@@ -187,11 +192,14 @@ def loads_may_arrive(vllm_config: Any, kv_cache_config: Any) -> bool:
 
     When such a step begins, the connector makes the GPU wait for the KV. Returns False if this
     wait would come too late (recurrent state), have no effect (microbatches) or delay all ranks
-    (data parallelism).
+    (data or pipeline parallelism).
     """
     parallel = vllm_config.parallel_config
     return not (
-        has_state(kv_cache_config) or parallel.use_ubatching or parallel.data_parallel_size > 1
+        has_state(kv_cache_config)
+        or parallel.use_ubatching
+        or parallel.data_parallel_size > 1
+        or parallel.pipeline_parallel_size > 1
     )
 
 
@@ -206,10 +214,12 @@ def frees_wait_for_steps(vllm_config: Any, kv_cache_config: Any) -> bool:
     """Returns whether vLLM postpones freeing a block until the last step that uses it has run.
 
     vLLM does so only with asynchronous scheduling, and not if ``kv_role`` is "kv_producer".
-    With a draft model or a sliding window, vLLM may free blocks earlier.
+    With a draft model or a sliding window, vLLM may free blocks earlier. With pipeline stages, it
+    hears only that the last stage has run.
     """
     return (
         vllm_config.max_concurrent_batches > 1
+        and vllm_config.parallel_config.pipeline_parallel_size == 1
         and _engine_config(vllm_config).kv_transfer_config.is_kv_consumer
         and vllm_config.speculative_config is None
         and all(map(keeps_blocks, kv_cache_config.kv_cache_groups))

@@ -58,7 +58,7 @@ MEANINGS: Final = {
         "set PYTHONHASHSEED to one value for both, or for neither",
     ),
     "ranks.tensor": Meaning("tensor parallelism", "give both the same --tensor-parallel-size"),
-    "ranks.pipeline": Meaning("pipeline parallelism", "leave --pipeline-parallel-size at 1"),
+    "ranks.pipeline": Meaning("pipeline parallelism", "use the same --pipeline-parallel-size"),
     "ranks.decode_context": Meaning(
         "context parallelism of decoding", "give both the same --decode-context-parallel-size"
     ),

@@ -58,7 +58,7 @@ class SimWorld:
             MemoryOptions(dedup_tp_replicated_kv=True),
         )
         ranks, store_count = model.options.ranks, self.topology.pool_count
-        if self.topology.has_shards_in_one_pool:
+        if self.topology.has_one_pool and not self.topology.is_replicated:
             capacity_objects *= ranks
         stores = [SimStore(capacity_objects, self.oracle.check) for _ in range(store_count)]
         self.stores = stores * (ranks // store_count)

@@ -161,7 +161,7 @@ def test_what_a_host_cannot_give_is_refused_before_workers_start(
 def test_a_frontend_does_not_judge_by_its_own_host_what_runs_on_others() -> None:
     config = ConnectorConfig.from_vllm(vllm_config(total_capacity_bytes=1 << 60))
     for elsewhere in (
-        {"nnodes": 2},
+        {"nnodes": 2, "nnodes_within_dp": 1},
         {"data_parallel_size_local": 0},
         {"data_parallel_backend": "ray"},
         {"distributed_executor_backend": "ray"},

@@ -85,6 +85,7 @@ def engine(*specs: Any, **fields: Any) -> Any:
             kv_load_failure_policy=fields.get("policy", "recompute"),
             is_kv_consumer=fields.get("is_consumer", True),
         ),
+        use_v2_model_runner=False,
         speculative_config=fields.get("speculative"),
         max_concurrent_batches=fields.get("batches", 2),
     )
@@ -115,7 +116,6 @@ def test_supported_models(specs: list[Any]) -> None:
 @pytest.mark.parametrize(
     ("specs", "fields", "words"),
     [
-        ([FULL], {"pipeline": 2}, "pipeline_parallel_size is 2.*--pipeline-p"),
         ([], {}, "no KV cache"),
         ([ChunkedLocalAttentionSpec()], {}, "of kind ChunkedLocalAttentionSpec"),
         # A subclass of full attention that drops blocks is no full attention.
@@ -171,15 +171,37 @@ def test_a_model_is_accepted_if_vllm_can_look_its_blocks_up() -> None:
 
 def test_all_problems_are_named_at_once() -> None:
     with pytest.raises(ConfigError) as refusal:
-        check_supported(*engine(RSWASpec(), MambaSpec("none"), pipeline=4, caching=False))
+        check_supported(*engine(RSWASpec(), MambaSpec("none"), caching=False))
     words = (
-        "pipeline_parallel_size",
         "RSWASpec",
         "mamba_cache_mode",
         "--enable-p",
     )
     for word in words:
         assert word in str(refusal.value)
+
+
+def test_pipeline_stages_load_between_steps_behind_a_fence():
+    staged = engine(FULL, pipeline=2)
+    check_supported(*staged)
+    assert "pipeline stages" in why_load_async(*staged)
+    assert not loads_may_arrive(*staged)
+    assert not frees_wait_for_steps(*staged)
+
+
+def test_stages_are_refused_where_vllm_still_has_its_first_executor_for_ray(monkeypatch):
+    import vllm.envs
+
+    name = "VLLM_USE_RAY_V2_EXECUTOR_BACKEND"
+    staged = engine(FULL, pipeline=2)
+    staged[0].parallel_config.distributed_executor_backend = "ray"
+    check_supported(*staged)
+    monkeypatch.setenv(name, "0")
+    if name in vllm.envs.environment_variables:
+        with pytest.raises(ConfigError, match=f"{name} is 0.* set it to 1"):
+            check_supported(*staged)
+    else:
+        check_supported(*staged)
 
 
 def test_models_that_must_load_between_steps() -> None:

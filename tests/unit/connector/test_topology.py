@@ -145,7 +145,7 @@ def test_rank_0_refreshes_the_shards_of_all_ranks(tmp_path):
 
 
 class EarlierBackend(StandaloneBackend):
-    finds_replicated_groups = False
+    finds_replicated_groups = follows_shards = False
 
 
 @pytest.mark.parametrize(
@@ -161,7 +161,10 @@ class EarlierBackend(StandaloneBackend):
 )
 def test_a_backend_keeps_one_copy_if_it_can(backend, dedup, expected):
     parallel = SimpleNamespace(
-        world_size=RANKS, tensor_parallel_size=RANKS, decode_context_parallel_size=1
+        world_size=RANKS,
+        tensor_parallel_size=RANKS,
+        decode_context_parallel_size=1,
+        prefill_context_parallel_size=1,
     )
     options = SimpleNamespace(dedup_tp_replicated_kv=dedup, io_engine_host="localhost")
     assert (

@@ -120,7 +120,10 @@ def test_ranks_hold_equal_kv_if_all_stored_layers_are_latent(
     layers: list[Layer], tensor: int, context: int, equal: bool
 ) -> None:
     parallel = SimpleNamespace(
-        tensor_parallel_size=tensor, world_size=tensor, decode_context_parallel_size=context
+        tensor_parallel_size=tensor,
+        world_size=tensor,
+        prefill_context_parallel_size=1,
+        decode_context_parallel_size=context,
     )
     config = SimpleNamespace(parallel_config=parallel)
     assert vllm_compat.ranks_hold_equal_kv(config, config_of(*layers)) is equal

@@ -1,13 +1,15 @@
 # SPDX-License-Identifier: Apache-2.0
 """Options that several backends have, such as the capacity of a pool in host memory."""
 
+from collections.abc import Sequence
+from fractions import Fraction
 from pathlib import Path
 from typing import Any, Final
 
 import attrs
 
 from umbp.backends.host.limits import MemoryLimits, memory_limits
-from umbp.backends.records import HostSite
+from umbp.backends.records import HostSite, PoolSite, WorkerSite
 from umbp.errors import ConfigError
 from umbp.options import format_size, option
 
@@ -41,8 +43,8 @@ def dedup_option(further: str = "") -> Any:
     """Declares the option ``dedup_tp_replicated_kv``. ``further`` is appended to the help text."""
     return option(
         True,
-        help="Keep one copy of each block for all tensor-parallel ranks if they hold the same KV, "
-        f"as with MLA models.{further}",
+        help="Keep one copy of each block for tensor-parallel ranks that hold the same KV, as "
+        f"with MLA or more ranks than KV heads.{further}",
     )
 
 
@@ -52,8 +54,8 @@ class PoolOptions:
 
     total_capacity_bytes: int | None = option(
         None,
-        help="Host memory for objects, summed over all ranks of an engine. 4 GiB if no capacity is "
-        "given.",
+        help="Host memory for objects, summed over all ranks and hosts of an engine. 4 GiB if no "
+        "capacity is given.",
         unit="bytes",
         minimum=1,
     )
@@ -91,8 +93,10 @@ class PoolOptions:
         if site.has_workers:
             self.require_numa_node()
             # Only now can the sum be checked: later, some ranks have taken their share already.
-            pool_count = site.rank_count * site.engine_count
-            self._require_memory(site.rank_count, site.engine_count, pool_count, memory_limits())
+            pools = site.pools or PoolSite.equal(site.rank_count)
+            self._require_memory(
+                pools, pools * site.engine_count, memory_limits(), site.engine_count
+            )
 
     def require_numa_node(self) -> None:
         """Raises ``ConfigError`` if this machine lacks the NUMA node in option ``numa_node``."""
@@ -131,28 +135,46 @@ class PoolOptions:
         The pools of all ranks together must not be larger than the machine's memory. This rank's
         pool must also fit into the memory that is available now, unless ``is_plan`` is set.
         """
-        self._require_memory(rank_count, 1, 0 if is_plan else 1, limits or memory_limits())
+        pools = PoolSite.equal(rank_count)
+        self._require_memory(pools, () if is_plan else pools[:1], limits or memory_limits())
         return self._share(rank_count)[2]
 
+    def capacity_at(self, site: WorkerSite) -> int:
+        """Like ``resolve_capacity_bytes``, for the pool of a worker and the others on its host."""
+        self._require_memory(site.pools_on_host, [site.pool], memory_limits())
+        return self.bytes_of([site.pool])
+
+    def bytes_of(self, pools: Sequence[PoolSite]) -> int:
+        """Returns the capacity of some pools together."""
+        if self.capacity_bytes is not None:
+            return sum(self.capacity_bytes * len(one.ranks) for one in pools)
+        total = self.total_capacity_bytes or DEFAULT_TOTAL_CAPACITY_BYTES
+        return sum(int(total * one.share) for one in pools)
+
     def _require_memory(
-        self, rank_count: int, engine_count: int, new_count: int, limits: MemoryLimits | None
+        self,
+        pools: Sequence[PoolSite],
+        new: Sequence[PoolSite],
+        limits: MemoryLimits | None,
+        engine_count: int = 1,
     ) -> None:
-        """Checks all pools against the whole memory, and ``new_count`` against what is free."""
+        """Checks this host's pools against the whole memory, and ``new`` against what is free."""
         if limits is None:
             return
-        name, given, capacity = self._share(rank_count)
-        if capacity * rank_count * engine_count > limits.total_bytes:
+        if self.bytes_of(pools) * engine_count > limits.total_bytes:
             there = f"this machine has {format_size(limits.total_bytes)} in all"
-        elif capacity * new_count > limits.available_bytes:
+        elif self.bytes_of(new) > limits.available_bytes:
             there = f"{format_size(limits.available_bytes)} are available"
         else:
             return
-        count, noun = engine_count, "data-parallel engines"
+        name, given, _ = self._share(1)
+        count, noun, share = engine_count, "data-parallel engines", sum(one.share for one in pools)
         if name == "capacity_bytes":
-            count, noun = engine_count * rank_count, "ranks"
+            count, noun, share = count * sum(len(one.ranks) for one in pools), "ranks", Fraction(1)
         each = f" on each of {count} {noun}" if count > 1 else ""
-        most = min(limits.available_bytes, limits.total_bytes) // count
+        here = f" ({format_size(self.bytes_of(pools))} on this host)" if share < 1 else ""
+        most = min(limits.available_bytes, limits.total_bytes) // (count * share)
         raise ConfigError(
-            f"option {name} is {format_size(given)}{each}, but {there}; set it to at most "
+            f"option {name} is {format_size(given)}{here}{each}, but {there}; set it to at most "
             f"{format_size(most)}"
         )

@@ -106,7 +106,7 @@ class MoriLookup(LookupClient):
         self._owner = owner
         self._keyspace = KeySpace(site.namespace)
         self._rank_count = site.rank_count
-        self._replicated_groups = site.replicated_groups
+        self._shards = site.shards
         self._queue_limit = queue_limit
         self._clock = clock
         self._breaker = Breaker(asked, site.lookup_timeout_ms / 1000, clock)
@@ -221,19 +221,21 @@ class MoriLookup(LookupClient):
 
     def _answer(self, question: LookupQuestion) -> LookupAnswer:
         names: list[str] = []
-        shapes = []
-        for part in question.parts:
-            shards = 1 if part.group_index in self._replicated_groups else self._rank_count
-            shapes.append((shards, len(part.hashes)))
-            for rank in range(shards):
+        ranks = range(self._rank_count)
+        places = {}
+        for at, part in enumerate(question.parts):
+            for rank in self._shards.get(part.group_index, ranks):
                 keys = self._keyspace.keys(
                     part.hashes, epoch=question.epoch, group_index=part.group_index, rank=rank
                 )
+                places[rank, at] = slice(len(names), len(names) + len(keys))
                 names += shared_names(keys, self._owner)
-        ends = np.cumsum([shards * count for shards, count in shapes])[:-1]
-        pieces = zip(np.split(self._found(names), ends), shapes, strict=True)
-        found = [piece.reshape(shape) for piece, shape in pieces]
-        masks = [[rows[rank % len(rows)] for rows in found] for rank in range(self._rank_count)]
+        found = self._found(names)
+        # A rank without an object of its own lacks none.
+        whole = [np.ones(len(part.hashes), np.bool_) for part in question.parts]
+        masks = [list(whole) for _ in ranks]
+        for (rank, at), place in places.items():
+            masks[rank][at] = found[place]
         return join_ranks(question.question_id, masks)
 
     def _found(self, names: list[str]) -> npt.NDArray[np.bool_]:

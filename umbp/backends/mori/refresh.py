@@ -145,9 +145,8 @@ class LeaseBudget:
 
     def _bytes_on_all_ranks(self, key: bytes, columns: Mapping[int, GroupColumns]) -> int:
         try:
-            _, group, rank = split_prefix(key)
-            size = columns[group].object_bytes
+            _, group, _ = split_prefix(key)
+            size, shards = columns[group].object_bytes, self._site.shards.get(group)
         except (KeyError, struct.error):  # The contract allows any bytes as a key.
-            rank, size = self._site.rank, max(one.object_bytes for one in columns.values())
-        # A key of another rank names the one copy that all ranks share.
-        return size * self._site.rank_count if rank == self._site.rank else size
+            size, shards = max(one.object_bytes for one in columns.values()), None
+        return size * (len(shards) if shards else self._site.rank_count)

@@ -90,7 +90,7 @@ def identify_worker(
     seconds = time.monotonic() - begun_s + sum(one.load_seconds or 0 for one in weights.values())
 
     found: tuple[tuple[bytes, ...], str] = (), ""
-    if worker is None or parallel.rank % config.rank_count == 0:
+    if worker is None or config.topology.is_first_on_host(parallel.rank % config.rank_count):
         found = survey_disk(config, manifest, configured, vllm_config)
     earlier, on_disk = found if worker is None else running.gather(found)[0]
     namespace = digest(manifest)
@@ -135,9 +135,11 @@ def _weights_by_kind(
         for name, fingerprint in sorted(of_model.fingerprints.items())
     )
     for role, (_, model) in model_parts(configured, vllm_config).items():
-        has_own_files = role == "model" or model.model != vllm_config.model_config.model
+        has_own_files = role == "model" or (
+            model.model != vllm_config.model_config.model and running.is_last_stage()
+        )
         if role not in weights and not has_own_files:
-            continue  # A drafter without weights, such as n-grams.
+            continue  # A drafter without weights, such as n-grams, or on another stage.
         if unread := _unread(weights.get(role), model):
             found[f"files of {role}"] = _files_digest(config, vllm_config, model, unread)
     return found

@@ -20,12 +20,15 @@ from umbp.connector.vllm_compat.engine import (
 from umbp.connector.vllm_compat.events import event_fields, hash_extra_keys, lookahead_fields
 from umbp.connector.vllm_compat.free_queue import can_insert_free_blocks, insert_free_blocks
 from umbp.connector.vllm_compat.groups import (
+    block_bytes,
     block_tokens,
     blocks_of_longest_request,
+    group_copies,
     is_cacheable,
     is_sparse,
     layer_specs,
     manager_config,
+    own_groups,
     ranks_hold_equal_kv,
     replicated_groups,
     state_modes,
@@ -58,12 +61,13 @@ from umbp.connector.vllm_compat.release import (
 
 __all__ = [
     "ALLOW_ANY",
-    "KeptState",
     "NEWEST",
     "OLDEST",
     "SUPPORTED",
     "VLLM_DISTRIBUTIONS",
+    "KeptState",
     "announces_sleep",
+    "block_bytes",
     "block_tokens",
     "blocks_of_longest_request",
     "can_insert_free_blocks",
@@ -71,6 +75,7 @@ __all__ = [
     "check_release",
     "event_fields",
     "find_hit",
+    "group_copies",
     "groups_that_drop_a_unit",
     "has_own_umbp",
     "hash_extra_keys",
@@ -89,6 +94,7 @@ __all__ = [
     "may_change_weights",
     "may_read_external_kv",
     "model_runner",
+    "own_groups",
     "ranks_hold_equal_kv",
     "reachable_blocks",
     "reachable_share",

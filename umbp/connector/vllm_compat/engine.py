@@ -131,6 +131,15 @@ def has_several_schedulers(parallel: Any) -> bool:
     return bool(executor == "external_launcher" and parallel.world_size > 1)
 
 
+def hears_only_last_stage(parallel: Any) -> bool:
+    """Returns whether earlier stages cannot report to the scheduler. Only before 0.35."""
+    if getattr(parallel, "distributed_executor_backend", None) != "ray":
+        return False
+    envs = sys.modules.get("vllm.envs")  # The doctor also runs without vLLM.
+    is_old = not getattr(envs, "VLLM_USE_RAY_V2_EXECUTOR_BACKEND", True)
+    return is_old and parallel.pipeline_parallel_size > 1
+
+
 def has_auxiliary_outputs(vllm_config: Any) -> bool:
     """Returns whether vLLM caches more outputs beside KV, and shortens hits that lack them."""
     auxiliary = getattr(vllm_config, "aux_output_config", None)
@@ -159,4 +168,4 @@ def runner_rewinds(vllm_config: Any) -> bool:
         return True  # A simulation has no runner.
     # A platform of vLLM may answer None for an attribute that it lacks, so ask its class.
     is_standalone = getattr(type(current_platform), "uses_standalone_cpu_model_runner", None)
-    return is_standalone is None or bool(is_standalone())
+    return is_standalone is not None and bool(is_standalone())

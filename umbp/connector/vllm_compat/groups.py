@@ -6,7 +6,9 @@ it contains the specs of the layers if they differ. Since 0.35, a group names it
 specs only describe the pages of each layer.
 """
 
+import math
 import types
+from collections.abc import Mapping
 from typing import Any, Final
 
 _KINDS_BEFORE_0_35: Final = frozenset(
@@ -39,10 +41,27 @@ def tokens_per_block(group: Any, parallel: Any) -> int:
 
 
 def layer_specs(group: Any) -> list[Any]:
-    """Returns the specs of a group's layers. Layers with equal specs may share one entry."""
+    """Returns the specs of a group's layers, on all stages. Equal specs may share one entry."""
+    if not has_one_spec(group):
+        return list(group.distinct_specs)
+    by_layer = getattr(group.kv_cache_spec, "kv_cache_specs", None)
+    return list(by_layer.values()) if by_layer else [group.kv_cache_spec]
+
+
+def own_groups(kv_cache_config: Any) -> dict[int, Any]:
+    """Returns the cacheable groups in which a worker's pipeline stage has layers, by index."""
+    groups = enumerate(kv_cache_config.kv_cache_groups)
+    return {index: one for index, one in groups if is_cacheable(one) and one.layer_names}
+
+
+def block_bytes(group: Any) -> int:
+    """Returns the size of a block in a worker's own layers, with padding."""
+    return sum(spec.page_size_bytes for spec in _own_specs(group).values())
+
+
+def _own_specs(group: Any) -> dict[str, Any]:
     settings = _manager_settings(group)
-    by_layer = getattr(settings, "kv_cache_specs", None)
-    return list(by_layer.values()) if by_layer else [settings]
+    return getattr(settings, "kv_cache_specs", None) or dict.fromkeys(group.layer_names, settings)
 
 
 def why_not_storable(group: Any) -> str | None:
@@ -131,22 +150,45 @@ def _manager_settings(group: Any) -> Any:
     return group.kv_cache_spec if has_one_spec(group) else group
 
 
-def replicated_groups(vllm_config: Any, kv_cache_config: Any) -> frozenset[int]:
-    """Returns the indexes of the cacheable groups whose blocks have the same bytes on all ranks."""
+def group_copies(
+    vllm_config: Any, kv_cache_config: Any, head_copies: Mapping[str, int]
+) -> dict[int, int]:
+    """Returns how many neighbouring ranks hold the same bytes of a group. If it is missing: one."""
     parallel = vllm_config.parallel_config
     ranks = parallel.tensor_parallel_size
     # With context parallelism, each rank has different tokens.
-    if ranks == 1 or parallel.world_size != ranks or parallel.decode_context_parallel_size > 1:
-        return frozenset()
-    groups = {
-        at: one for at, one in enumerate(kv_cache_config.kv_cache_groups) if is_cacheable(one)
+    if parallel.decode_context_parallel_size > 1 or parallel.prefill_context_parallel_size > 1:
+        return {}
+    latent = _latent_groups_before_0_35(kv_cache_config)
+    return {
+        index: math.gcd(
+            *(
+                ranks
+                if index in latent or (not has_one_spec(group) and _is_replicated(spec))
+                else head_copies.get(name, 1)
+                for name, spec in _own_specs(group).items()
+            )
+        )
+        for index, group in own_groups(kv_cache_config).items()
     }
-    if all(map(has_one_spec, groups.values())):
-        # Beside other attention, this class may describe an index that each rank has a part of.
-        attention = frozenset(at for at, group in groups.items() if not state_modes(group))
-        kinds = {type(spec).__name__ for at in attention for spec in layer_specs(groups[at])}
-        return attention if kinds == {"MLAAttentionSpec"} else frozenset()
-    return frozenset(at for at, one in groups.items() if all(map(_is_replicated, layer_specs(one))))
+
+
+def replicated_groups(vllm_config: Any, kv_cache_config: Any) -> frozenset[int]:
+    """Returns the indexes of the groups whose specs say that all ranks have the same bytes."""
+    ranks = vllm_config.parallel_config.world_size
+    copies = group_copies(vllm_config, kv_cache_config, {})
+    return frozenset(index for index, count in copies.items() if count == ranks > 1)
+
+
+def _latent_groups_before_0_35(kv_cache_config: Any) -> set[int]:
+    attention = {
+        index: one
+        for index, one in enumerate(kv_cache_config.kv_cache_groups)
+        if has_one_spec(one) and is_cacheable(one) and not state_modes(one)
+    }
+    # Beside other attention, this class may describe an index that each rank has a part of.
+    kinds = {type(spec).__name__ for one in attention.values() for spec in layer_specs(one)}
+    return set(attention) if kinds == {"MLAAttentionSpec"} else set()
 
 
 def _is_replicated(spec: Any) -> bool:

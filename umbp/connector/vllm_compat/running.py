@@ -54,21 +54,36 @@ def _caller(module: str, class_name: str) -> Any:
     return None
 
 
-def gather(value: T, *, across_engines: bool = False) -> list[T]:
+def gather(value: T, *, across_engines: bool = False, in_stage: bool = False) -> list[T]:
     """Returns the value of every rank, in the same order on all. Every rank must call this.
 
-    With ``across_engines``, the data-parallel ranks of a mixture of experts take part, too.
+    With ``across_engines``, the data-parallel ranks of a mixture of experts take part, too. Inside
+    a step, set ``in_stage``: the next pipeline stage may be waiting for this one.
     """
     import torch
-    from vllm.distributed import get_dp_group, get_pcp_group, get_tp_group
+    from vllm.distributed import get_dp_group, get_pcp_group, get_pp_group, get_tp_group
 
     values = [value]
-    for group in (get_tp_group(), get_pcp_group(), *([get_dp_group()] if across_engines else [])):
+    stages = [] if in_stage else [get_pp_group()]
+    engines = [get_dp_group()] if across_engines else []
+    for group in (get_tp_group(), get_pcp_group(), *stages, *engines):
         if group.world_size > 1:
             parts: list[list[T]] = [[] for _ in range(group.world_size)]
             torch.distributed.all_gather_object(parts, values, group=group.cpu_group)
             values = [one for part in parts for one in part]
     return values
+
+
+def of_each_rank(value: T, rank_count: int) -> list[T]:
+    """Like ``gather``. Outside an engine, takes all ranks to be like this one."""
+    return [value] * rank_count if calling_worker() is None else gather(value)
+
+
+def is_last_stage() -> bool:
+    """Returns whether this worker is in the pipeline stage that samples, and that has a drafter."""
+    from vllm.distributed import get_pp_group
+
+    return calling_worker() is None or bool(get_pp_group().is_last_rank)
 
 
 # ---------------------------------------------------------------- hooks

@@ -3,7 +3,7 @@
 
 import logging
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import attrs
@@ -12,6 +12,7 @@ import torch
 import umbp
 from umbp.backends.base import (
     KVMemory,
+    ObjectLayout,
     WorkerPool,
 )
 from umbp.backends.compat.pools import implements
@@ -24,7 +25,7 @@ from umbp.connector.hosts import this_host
 from umbp.connector.identity.engine import Identity
 from umbp.connector.layout import kv_memory, layer_spans
 from umbp.connector.overlap.engine import hooked_layers, pass_kind, wants_overlap
-from umbp.connector.pool_sizes import PoolSizes
+from umbp.connector.pool_sizes import PoolSizes, block_bytes
 from umbp.connector.reporting.disk_speed import DiskSpeedWatch
 from umbp.connector.support import (
     frees_wait_for_steps,
@@ -34,6 +35,7 @@ from umbp.connector.support import (
     recomputes_failed_loads,
 )
 from umbp.connector.vllm_compat import tokens_per_block
+from umbp.connector.vllm_compat.running import of_each_rank
 from umbp.connector.worker.layers import LayerLoads
 from umbp.connector.worker.side import WorkerSide
 from umbp.connector.worker.stages import LayerStages
@@ -57,6 +59,9 @@ class WorkerParts:
     _memory: KVMemory = attrs.field(default=KVMemory((), ()), init=False)
     _side: WorkerSide | None = attrs.field(default=None, init=False)
     disk_speed: DiskSpeedWatch | None = attrs.field(default=None, init=False)
+    # Those of each rank.
+    _capacities: Sequence[int] = attrs.field(default=(), init=False)
+    _layouts: Sequence[Sequence[ObjectLayout]] = attrs.field(default=(), init=False)
     _identity_summary: str = attrs.field(default="", init=False)
 
     def identify_as(self, identity: Identity) -> Identity:
@@ -75,16 +80,15 @@ class WorkerParts:
         """Registers KV memory with the backend. Some then answer the scheduler's lookups."""
         self._memory = memory = kv_memory(kv_caches, kv_cache_config)
         self._pool.register(memory)
-        paths = self._config.socket_paths(self._keyspace)
-        if self._config.backend.pool_in_worker and self._rank < len(paths):
+        if self._config.backend.pool_in_worker and self._config.topology.manages_pool(self._rank):
             has_disk = self._config.backend.has_disk(self._config.backend_options)
             self._server = LookupServer(
                 self._config.topology.for_lookups(
-                    self._pool.tiers_of if has_disk else self._pool.contains
+                    self._pool.tiers_of if has_disk else self._pool.contains, self._rank
                 ),
                 keyspace=self._keyspace,
                 rank=self._rank,
-                path=paths[self._rank],
+                path=self._config.socket_of(self._keyspace, self._rank),
                 contains_is_local=self._config.backend.contains_is_local,
             )
         make_fence = _fence_maker(memory.regions[0].device_type)
@@ -105,9 +109,13 @@ class WorkerParts:
         )
         if overlaps:
             self._side.layers = self._open_layers(self._side, kv_caches, kv_cache_config)
+        own = self._side.pool_stats().capacity_bytes, memory.layouts
+        self._capacities, self._layouts = zip(
+            *of_each_rank(own, self._config.rank_count), strict=True
+        )
         if self._rank == 0:
             self.disk_speed = self._watch_disk(self._side, kv_cache_config)
-            logger.info("%s%s", self._summary(self._side, kv_cache_config), self._identity_summary)
+            logger.info("%s%s", self._summary(kv_cache_config), self._identity_summary)
         return self._side
 
     def greeting(self, identity: Identity) -> Greeting:
@@ -151,19 +159,17 @@ class WorkerParts:
         )
         return DiskSpeedWatch(token_bytes, lambda: side.pool_stats().disk)
 
-    def _summary(self, side: WorkerSide, kv_cache_config: Any) -> str:
+    def _summary(self, kv_cache_config: Any) -> str:
         """Returns the line that umbp logs when the engine is ready."""
         summary = f"umbp {umbp.__version__}: {self._config.options.backend}"
-        stats, ranks = side.pool_stats(), self._config.rank_count
-        if stats.capacity_bytes:
-            capacity_bytes = stats.capacity_bytes * self._config.topology.pool_count
-            sizes = PoolSizes.of(
-                self._memory.layouts, self._config.topology, self._vllm_config, kv_cache_config
-            )
+        topology, ranks = self._config.topology, self._config.rank_count
+        if capacity_bytes := sum(self._capacities[one.ranks[0]] for one in topology.pools):
+            sizes = PoolSizes.of_ranks(self._layouts, topology, self._vllm_config, kv_cache_config)
+            hosts = f" of {topology.host_count} hosts" if topology.host_count > 1 else ""
             room = sizes.room(capacity_bytes, "tokens of this model")
             summary += (
                 f", {format_size(capacity_bytes)} on {ranks} "
-                f"rank{'s' if ranks > 1 else ''} = {room}"
+                f"rank{'s' if ranks > 1 else ''}{hosts} = {room}"
             )
             if sizes.state_bytes:
                 summary += f" ({sizes})"
@@ -183,8 +189,7 @@ class WorkerParts:
         if may_be_exclusive or config.options.lazy_offload or backend.is_lasting(options):
             return
         kv_bytes = kv_cache_config.num_blocks * min(
-            layout.object_bytes * config.topology.shard_count(layout.group_index)
-            for layout in self._memory.layouts
+            block_bytes(self._layouts, config.topology).values()
         )
         if capacity_bytes < 1.25 * kv_bytes:
             logger.warning(

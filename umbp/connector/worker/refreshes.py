@@ -3,7 +3,7 @@
 
 import logging
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
 from typing import Final
 
@@ -14,6 +14,7 @@ from umbp.backends.base import Int64Array, Prefix, PrefixUse, WorkerPool
 from umbp.connector.metadata import PlanPart, RankLoss, RefreshPlan
 from umbp.connector.topology import Topology
 from umbp.errors import BackendError
+from umbp.keys import with_rank
 
 logger = logging.getLogger(__name__)
 
@@ -39,7 +40,9 @@ class Refresher:
         pool: WorkerPool,
         make_keys: Callable[[int, PlanPart], list[bytes]],
         topology: Topology,
+        rank: int = 0,
     ) -> None:
+        self._rank = rank
         self._topology = topology
         self._pool = pool
         self._make_keys = make_keys
@@ -48,9 +51,10 @@ class Refresher:
     def refresh(self, plan: RefreshPlan, epoch: int) -> None:
         """Gives a refresh to the backend. A failure only costs hits."""
         keys, groups, places = self._in_prompt_order(plan, epoch)
+        others = {one[0]: self._topology.shards_beside(one[0], self._rank) for one in plan.ranges}
         try:
-            if self._topology.has_shards_in_one_pool and keys:
-                keys, counts = self._with_other_shards(keys)
+            if any(others.values()) and keys:
+                keys, counts = self._with_other_shards(keys, groups, others)
                 groups, places = np.repeat(groups, counts), np.repeat(places, counts)
             present = self._pool.refresh(
                 Prefix(
@@ -91,11 +95,15 @@ class Refresher:
                 losses.append(RankLoss(check.check_id, by_group))
         return losses
 
-    def _with_other_shards(self, keys: list[bytes]) -> tuple[list[bytes], list[int]]:
+    def _with_other_shards(
+        self, keys: list[bytes], groups: Int64Array, others: Mapping[int, list[int]]
+    ) -> tuple[list[bytes], list[int]]:
         """Adds the other ranks' keys of the blocks that exist. Also counts each block's keys."""
         blocks = [
-            [key, *self._topology.other_shards(key)] if is_there else [key]
-            for key, is_there in zip(keys, self._pool.contains(keys), strict=True)
+            [key, *(with_rank(key, shard) for shard in others[group])] if is_there else [key]
+            for key, group, is_there in zip(
+                keys, groups.tolist(), self._pool.contains(keys), strict=True
+            )
         ]
         return [key for block in blocks for key in block], list(map(len, blocks))
 
@@ -103,18 +111,20 @@ class Refresher:
         self, plan: RefreshPlan, epoch: int
     ) -> tuple[list[bytes], Int64Array, Int64Array]:
         """Returns the keys of a plan, and the group and the hash's index of each key."""
-        if not plan.ranges:
+        shard = self._topology.shard
+        ranges = [one for one in plan.ranges if shard(one[0], self._rank) is not None]
+        if not ranges:
             return [], np.zeros(0, np.int64), np.zeros(0, np.int64)
         hashes = np.frombuffer(plan.hashes, dtype=f"V{plan.hash_bytes}")
         keys: list[bytes] = []
         rows = []
-        for group_index, *bounds in plan.ranges:
+        for group_index, *bounds in ranges:
             row = np.arange(*bounds)
             keys += self._make_keys(
                 epoch, PlanPart(group_index, plan.hash_bytes, hashes[row].tobytes(), b"")
             )
             rows.append(row)
-        groups = np.repeat([one[0] for one in plan.ranges], [len(row) for row in rows])
+        groups = np.repeat([one[0] for one in ranges], [len(row) for row in rows])
         places = np.concatenate(rows)
         if len(rows) == 1:
             return keys, groups, places

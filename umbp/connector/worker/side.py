@@ -152,7 +152,8 @@ class WorkerSide:
     store_seconds: Samples = attrs.field(factory=Samples, init=False)
 
     def __attrs_post_init__(self) -> None:
-        self._refresher = Refresher(self._pool, self._keys, self._topology)
+        self._refresher = Refresher(self._pool, self._keys, self._topology, self.rank)
+        self._manages_pool = self._topology.manages_pool(self.rank)
         self._refreshes: list[RefreshPlan] = []
         self._knows_epoch = False
 
@@ -166,7 +167,7 @@ class WorkerSide:
         if self._knows_epoch and metadata.epoch != self._epoch:
             self._drop_epoch(self._epoch)
         self._epoch, self._knows_epoch = metadata.epoch, True
-        if self.rank == 0 or not self._topology.has_one_pool:
+        if self._manages_pool:
             self._refreshes = metadata.refreshes
         self._is_idle = metadata.is_idle
         self._unread, self._reset_job_id = metadata.unread, metadata.reset_job_id
@@ -352,6 +353,8 @@ class WorkerSide:
         parts = []
         for part in plan.parts:
             keys, block_ids = self._keys(plan.epoch, part), unpack_ids(part.block_ids)
+            if not keys:
+                continue
             own = TransferPart(part.group_index, keys, block_ids, self._parent(plan, part))
             if job.state is JobState.STORING:
                 own = self._topology.own_run(own, self.rank, plan.job_id)
@@ -382,12 +385,11 @@ class WorkerSide:
         return self._keys(plan.epoch, parent)[0]
 
     def _keys(self, epoch: int, part: PlanPart) -> list[bytes]:
+        """Returns this rank's keys. It has none in a group without layers on its stage."""
+        if (shard := self._topology.shard(part.group_index, self.rank)) is None:
+            return []
         return self._keyspace.keys_of_joined(
-            part.hashes,
-            part.hash_bytes,
-            epoch=epoch,
-            group_index=part.group_index,
-            rank=self._topology.shard(part.group_index, self.rank),
+            part.hashes, part.hash_bytes, epoch=epoch, group_index=part.group_index, rank=shard
         )
 
     def _begin_layered(self, job: _OpenJob, overlap: Overlap, *, is_fenced: bool) -> None:

@@ -56,7 +56,7 @@ def test_a_quarter_of_the_pool_is_leased_at_a_time_and_renewals_are_free():
         KeySpace(bytes(16)).keys(hashes, epoch=0, group_index=group, rank=0) for group in columns
     )
     now_s = 0.0
-    budget = LeaseBudget(400, 1000, SimpleNamespace(rank=0, rank_count=1), lambda: now_s)
+    budget = LeaseBudget(400, 1000, SimpleNamespace(rank_count=1, shards={}), lambda: now_s)
     assert budget.grant(small, columns) == 10
     now_s = 0.9
     assert budget.grant(small[:4] + large, columns) == 4
@@ -67,7 +67,7 @@ def test_a_quarter_of_the_pool_is_leased_at_a_time_and_renewals_are_free():
 def test_a_block_counts_once_for_each_rank_unless_the_ranks_share_one_copy():
     columns = {0: SimpleNamespace(object_bytes=10)}
     hashes = [b"%d" % number for number in range(20)]
-    for key_rank, granted in ((3, 2), (0, 10)):
+    for key_rank, shards, granted in ((3, {}, 2), (0, {0: (0,)}, 10), (2, {0: (0, 2)}, 5)):
         keys = KeySpace(bytes(16)).keys(hashes, epoch=0, group_index=0, rank=key_rank)
-        budget = LeaseBudget(400, 1000, SimpleNamespace(rank=3, rank_count=4))
+        budget = LeaseBudget(400, 1000, SimpleNamespace(rank_count=4, shards=shards))
         assert budget.grant(keys, columns) == granted
