@@ -37,7 +37,7 @@ from umbp.backends.host import limits
 from umbp.backends.host.options import PoolOptions
 from umbp.backends.host.pool import HostCache, HostPool
 from umbp.backends.host.rocm import is_rocm
-from umbp.backends.shared_epoch import SharedEpoch
+from umbp.backends.shared_epoch import EpochStart, SharedEpoch
 from umbp.errors import BackendUnavailable, ConfigError
 from umbp.options import format_size, option
 
@@ -157,16 +157,33 @@ class DiskPool(MemoryPool):
     """A ``MemoryPool`` with a disk as its lower tier."""
 
     def __init__(self, options: MemoryOptions, site: WorkerSite) -> None:
-        ranks, rank = (1, 0) if site.pool_socket else (site.rank_count, site.rank)
+        pool = site.pool
         self._share = DiskShare(
             folder=open_folder(options.disk_path),
-            capacity_bytes=(options.disk_capacity_bytes or 0) // ranks,
-            write_bytes_per_s=options.disk_write_bytes_per_s / ranks,
+            capacity_bytes=int((options.disk_capacity_bytes or 0) * pool.share),
+            write_bytes_per_s=float(options.disk_write_bytes_per_s * pool.share),
             dp_index=site.dp_index,
-            rank=rank,
-            rank_count=ranks,
+            rank=pool.ranks[0],
+            rank_count=site.rank_count if site.pools else len(site.all_pools),
+            pools=site.pools,
+            repeats=[
+                (group, rank)
+                for group, shards in site.shards.items()
+                for rank in pool.ranks
+                if rank not in shards
+            ],
         )
-        super().__init__(options, site, functools.partial(DiskTier, self._share))
+        self._tier: DiskTier | None = None
+        super().__init__(options, site, self._open_tier)
+
+    def _open_tier(self, host: LocalManager, memory: memoryview) -> DiskTier:
+        self._tier = DiskTier(self._share, host, memory)
+        return self._tier
+
+    def enter_epoch(self, start: EpochStart) -> None:
+        """See ``FollowsEpochs``."""
+        if self._tier is not None:
+            self._tier.enter_epoch(start)
 
     def register(self, memory: KVMemory) -> None:
         largest = HEADER_BYTES + max(

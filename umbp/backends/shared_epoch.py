@@ -18,7 +18,7 @@ import time
 import weakref
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple, Protocol, runtime_checkable
 
 from umbp.backends.base import EpochSource
 from umbp.errors import BackendError, ConfigError
@@ -35,6 +35,26 @@ _LOCK_TIMEOUT_S: Final = 2.0
 
 _STEP_TIMEOUT_S: Final = 0.01
 """How long one scheduling step waits for the lock. After a failure, later steps do not wait."""
+
+
+class EpochStart(NamedTuple):
+    """A worker's first step in an epoch of the scheduler's ``EpochSource``.
+
+    Attributes:
+        is_reset: False if the engine has started in this epoch.
+    """
+
+    namespace: bytes
+    epoch: int
+    is_reset: bool = False
+
+
+@runtime_checkable
+class FollowsEpochs(Protocol):
+    """A ``WorkerPool`` whose host may have another epoch file than the scheduler's."""
+
+    def enter_epoch(self, start: EpochStart) -> None:
+        """Does not block. umbp calls this before ``drop_epoch`` for the epoch before."""
 
 
 class SharedEpoch(EpochSource):
@@ -129,8 +149,7 @@ class SharedEpoch(EpochSource):
             epoch = self._open(_STEP_TIMEOUT_S if self._own_epoch is None else 0.0)
         except OSError as error:
             if self._own_epoch is None:
-                digest = hashlib.sha256(_NUMBER.pack(self._last_epoch)).digest()
-                self._own_epoch = _NUMBER.unpack_from(digest)[0] >> (64 - _EPOCH_BITS)
+                self._own_epoch = stand_in(self._last_epoch)
                 logger.warning(
                     "epoch file %s is gone: %s; umbp finds no older KV until it is back",
                     self._path,
@@ -169,6 +188,12 @@ class SharedEpoch(EpochSource):
             # Closing is not enough: ``mmap`` has a duplicate of the descriptor with the same lock.
             fcntl.flock(descriptor, fcntl.LOCK_UN)
             os.close(descriptor)
+
+
+def stand_in(epoch: int) -> int:
+    """Returns the epoch that replaces this one while its file is gone."""
+    number: int = _NUMBER.unpack_from(hashlib.sha256(_NUMBER.pack(epoch)).digest())[0]
+    return number >> (64 - _EPOCH_BITS)
 
 
 def _write_new(descriptor: int) -> None:

@@ -87,7 +87,7 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
         self._config, keyspace = config, self._identity.keyspace
         self._is_lasting = config.backend.is_lasting(config.backend_options)
         self._model_watch: ModelWatch | None = None
-        self._was_reset = False
+        self._was_reset = self._empties_disk = False
         self._backend_name = config.options.backend
         self._hit_source = config.backend.hit_source
         self._cache_hit_source = vllm_compat.hit_source(self._hit_source)
@@ -291,7 +291,10 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
         metadata.token_count = scheduler_output.total_num_scheduled_tokens
         metadata.is_idle = not scheduler_output.total_num_scheduled_tokens
         metadata.model_version = self.scheduler_side.model_version
-        metadata.was_reset, self._was_reset = self._was_reset, False
+        metadata.empties_disk, self._empties_disk = self._empties_disk, False
+        # The weights may still change after the step that a reset itself has caused.
+        if not (metadata.empties_disk and metadata.is_idle):
+            metadata.was_reset, self._was_reset = self._was_reset, False
         return metadata
 
     def update_connector_output(self, connector_output: Any) -> None:
@@ -331,8 +334,8 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
         return False
 
     def has_pending_push_work(self) -> bool:
-        """Returns whether any transfer is still running. If so, vLLM keeps stepping."""
-        return self.scheduler_side.has_open_transfers()
+        """Returns whether vLLM must keep stepping: for a transfer, or to tell disks of a reset."""
+        return self._empties_disk or self.scheduler_side.has_open_transfers()
 
     def has_pending_block_frees(self) -> bool:
         """Returns whether a transfer will soon free blocks. If so, vLLM preempts no request."""
@@ -345,6 +348,7 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
     def reset_cache(self) -> bool:
         """Hides all KV stored so far from future lookups. Returns False if this failed."""
         self._was_reset = True
+        self._empties_disk = self._config.backend.has_disk(self._config.backend_options)
         return self.scheduler_side.reset()
 
     # ------------------------------------------------------------ worker's side

@@ -129,6 +129,7 @@ class StepMetadata(KVConnectorMetadata):
     unread: list[int] = attrs.field(factory=list)  # Loads that this step need not wait for.
     zeroes_blocks: bool = False  # Loads must come after that.
     reset_job_id: int = 0  # Transfers up to this one are older than vLLM's last reset.
+    empties_disk: bool = False  # The first step after this engine has reset a pool with a disk.
     # The rest is for ``umbp.connector.identity.changes``.
     was_reset: bool = False  # This engine has reset the cache since the last step.
     model_version: int = 0  # Of the last ``ModelChange`` that the scheduler has heard of.

@@ -24,6 +24,7 @@ from umbp.backends.base import (
     WorkerPool,
 )
 from umbp.backends.layered import GroupKeys
+from umbp.backends.shared_epoch import EpochStart, FollowsEpochs
 from umbp.connector.metadata import (
     Overlap,
     PlanPart,
@@ -164,9 +165,8 @@ class WorkerSide:
         if self._loads or self._stores:
             self._drop_unsent()
         self._refresh()
-        if self._knows_epoch and metadata.epoch != self._epoch:
-            self._drop_epoch(self._epoch)
-        self._epoch, self._knows_epoch = metadata.epoch, True
+        if metadata.epoch != self._epoch or not self._knows_epoch:
+            self._enter_epoch(metadata)
         if self._manages_pool:
             self._refreshes = metadata.refreshes
         self._is_idle = metadata.is_idle
@@ -236,6 +236,18 @@ class WorkerSide:
         plans, self._refreshes = self._refreshes, []
         for plan in plans:
             self._refresher.refresh(plan, self._epoch)
+
+    def _enter_epoch(self, metadata: StepMetadata) -> None:
+        epoch, shared = metadata.epoch, self._shared_epoch
+        # After a change of the model, the epoch is this engine's own, and ends no other.
+        if shared and isinstance(self._pool, FollowsEpochs) and not metadata.model_version:
+            is_reset = self._knows_epoch or metadata.empties_disk
+            self._pool.enter_epoch(EpochStart(self._keyspace.namespace, epoch, is_reset))
+            # Epochs are random, so only the scheduler's own file has this one.
+            self.follows_shared_epoch = shared.current() == epoch
+        if self._knows_epoch:
+            self._drop_epoch(self._epoch)
+        self._epoch, self._knows_epoch = epoch, True
 
     def _drop_epoch(self, epoch: int) -> None:
         # Other engines may still use an epoch that this engine has left.

@@ -6,5 +6,6 @@ From the top: ``tier`` (loads and deadlines), ``writer`` (all changes, on one th
 (bytes in files). ``folder`` finds umbp's place on a volume, and ``survey`` says what is there.
 
 The writer has helpers: ``backlog`` and ``ranks`` (what to write next), ``checker`` (damage),
-``retries`` (other errors), ``space`` (a full volume), and ``catalog`` (what lookups may find).
+``retries`` (other errors), ``space`` (a full volume), ``epochs`` (resets), and ``catalog`` (what
+lookups may find).
 """

@@ -15,11 +15,11 @@ class Catalog:
         self._index = index
         self._doubted = doubted
         self._own = b""
-        self._earlier: tuple[bytes, ...] = ()
+        self.earlier: tuple[bytes, ...] = ()
 
     def adopt(self, own: bytes, earlier: Sequence[bytes]) -> None:
         """See ``WorkerPool.adopt_namespaces``."""
-        self._own, self._earlier = own, tuple(earlier)
+        self._own, self.earlier = own, tuple(earlier)
 
     def has(self, keys: Sequence[bytes]) -> list[bool]:
         ids = map(id_of, self.as_stored(keys))
@@ -34,7 +34,7 @@ class Catalog:
     def as_stored(self, keys: Sequence[bytes]) -> Sequence[bytes]:
         """Replaces the keys of objects that only an adopted namespace has."""
         contains = self._index.contains
-        for namespace in self._earlier:
+        for namespace in self.earlier:
             others = [namespace + key[NAMESPACE_BYTES:] for key in keys]
             found = contains(map(id_of, keys)), contains(map(id_of, others))
             keys = [
@@ -44,4 +44,4 @@ class Catalog:
         return keys
 
     def as_own(self, key: bytes) -> bytes:
-        return self._own + key[NAMESPACE_BYTES:] if key.startswith(self._earlier) else key
+        return self._own + key[NAMESPACE_BYTES:] if key.startswith(self.earlier) else key

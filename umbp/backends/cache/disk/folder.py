@@ -4,9 +4,10 @@
     umbp-uidN/
         format                    the number of the newest format in here, as text
         epoch                     see ``umbp.backends.shared_epoch``
+        epoch-E                   empty; a scheduler on another host is in epoch E; see ``epochs``
         manifests/NAMESPACE.json  the model and the configuration that a namespace stands for
         dpD-ofN.plan              what the N ranks of an engine write next; see ``ranks``
-        dpD-rankR/                the segments of one pool, and its ``lock``
+        dpD-rankR/                segments of the pool that rank R uses, and a ``lock``
 
 In format 1, ``disk_path`` itself was this folder. Such a folder stays where it is.
 """
@@ -60,6 +61,13 @@ class DiskFolder:
     @property
     def epoch_path(self) -> Path:
         return self.path / "epoch"
+
+    def mark_path(self, epoch: int) -> Path:
+        return self.path / f"epoch-{epoch:016x}"
+
+    def marked_epochs(self) -> set[int]:
+        found = (re.fullmatch(r"epoch-([0-9a-f]{16})", path.name) for path in self.path.iterdir())
+        return {int(one[1], 16) for one in found if one}
 
     def rank_folder(self, dp_index: int, rank: int) -> Path:
         return self.path / f"dp{dp_index}-rank{rank}"
@@ -179,7 +187,7 @@ def open_folder(disk_path: str | Path) -> DiskFolder:
         _require_ours(folder.path)
         _make_private(folder.path)
         if folder.format < FORMAT:
-            with _unless_full():
+            with unless_full():
                 _replace(folder.path / "format", f"{FORMAT}\n")
     return folder
 
@@ -195,7 +203,7 @@ def check_folder(disk_path: str | Path) -> Path:
         if os.path.lexists(path):
             _require_ours(path)
             if not folder.is_newer:
-                with _unless_full():  # The engine makes room by evicting.
+                with unless_full():  # The engine makes room by evicting.
                     _try_private_folder(path)
             return path
         place = path.parent if path.parent.exists() else path.parent.parent
@@ -252,7 +260,7 @@ def _explained(disk_path: str | Path) -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def _unless_full() -> Iterator[None]:
+def unless_full() -> Iterator[None]:
     try:
         yield
     except OSError as error:

@@ -151,6 +151,12 @@ class DiskIndex:
                 return place
         return None
 
+    def backdate(self, segment: Segment, slots: list[int]) -> None:
+        """Makes objects decades older, so that they go first. They keep their order."""
+        segment.used_ns[slots] //= 2
+        for slot in slots:
+            self._queue_if_leaf(segment, slot)
+
     def _queue_if_leaf(self, segment: Segment, slot: int) -> None:
         if segment.is_writable and not segment.child_counts.item(slot):
             heapq.heappush(self._leaves, segment.used_ns.item(slot) * _IDS + segment.ids.item(slot))

@@ -5,7 +5,8 @@ The ranks share a small file, in which each has an inbox. A rank without work ta
 that is empty, it chooses prompts and puts them into the other inboxes, but only after every busy
 rank has taken its own. So all ranks write at the pace of the slowest.
 
-The file holds no KV. A rank that cannot use it chooses alone.
+Of the ranks that share a pool, only the first takes part. The file holds no KV. A rank that cannot
+use it chooses alone, and so does a host with a disk of its own; see ``Backlog``.
 """
 
 import contextlib
@@ -19,6 +20,7 @@ from typing import Final
 import attrs
 import msgspec
 
+from umbp.backends.base import PoolSite
 from umbp.backends.cache.disk.backlog import Backlog, Choice
 from umbp.backends.cache.disk.folder import FULL, DiskFolder, is_locked
 from umbp.backends.cache.disk.formats import padded
@@ -31,7 +33,13 @@ _PATIENCE_S: Final = 1.0
 
 @attrs.frozen(kw_only=True)
 class DiskShare:
-    """One pool's part of a disk. It gets this capacity and rate if all ranks have equal objects."""
+    """One pool's part of a disk.
+
+    Attributes:
+        pools: All pools of the engine. Empty: each rank has one, and the ranks scale their
+            capacities and rates by the sizes of their objects.
+        repeats: The (group, rank) of keys that the engine needs only with a copy for each rank.
+    """
 
     folder: DiskFolder
     capacity_bytes: int
@@ -39,6 +47,28 @@ class DiskShare:
     dp_index: int = 0
     rank: int = 0
     rank_count: int = 1
+    pools: tuple[PoolSite, ...] = ()
+    repeats: Sequence[tuple[int, int]] = ()
+
+    @property
+    def ranks(self) -> tuple[int, ...]:
+        """The ranks of this pool. It uses the folders of them all."""
+        return next((one.ranks for one in self.pools if self.rank in one.ranks), (self.rank,))
+
+    @property
+    def first_ranks(self) -> Sequence[int]:
+        """The rank that manages each pool of the engine."""
+        return [one.ranks[0] for one in self.pools] or range(self.rank_count)
+
+    def claim(self) -> list[int]:
+        """Locks all folders of this pool, or none. See ``DiskFolder.claim``."""
+        locks = []
+        with contextlib.ExitStack() as on_error:
+            for rank in self.ranks:
+                locks.append(self.folder.claim(self.dp_index, rank, self.rank_count))
+                on_error.callback(os.close, locks[-1])
+            on_error.pop_all()
+        return locks
 
 
 class _Rank(msgspec.Struct):
@@ -93,6 +123,12 @@ class Ranks:
             with contextlib.suppress(OSError):
                 os.close(self._file)
 
+    def step_aside(self) -> None:
+        """Lets the others go on without this rank until its next turn. Its inbox still fills."""
+        if self.is_busy:
+            with contextlib.suppress(OSError), self._edited() as ranks:
+                ranks[self._share.rank].is_busy = False
+
     def take_turn(self, size_bytes: float, *, is_closing: bool) -> bool:
         """Fills the backlog's queue. Returns False if this rank must wait. Raises ``OSError``."""
         self.is_busy = True  # Until the file says otherwise.
@@ -136,7 +172,7 @@ class Ranks:
 
     def _compare_sizes(self, own: _Rank, ranks: list[_Rank]) -> None:
         """Divides the disk by bytes, and finds out whose host memory holds the fewest blocks."""
-        if not self.object_sizes:
+        if self._share.pools or not self.object_sizes:
             return
         own.block_bytes = sum(map(padded, self.object_sizes))
         own.host_blocks = self._host_bytes / sum(self.object_sizes)
@@ -151,8 +187,8 @@ class Ranks:
     def _edited(self, lock: int = fcntl.LOCK_EX | fcntl.LOCK_NB) -> Iterator[dict[int, _Rank]]:
         """Locks the file, yields the entries of all ranks, and saves them."""
         share = self._share
-        ranks = {rank: _Rank() for rank in range(share.rank_count)}
-        if share.rank_count == 1:
+        ranks = {rank: _Rank() for rank in share.first_ranks}
+        if len(ranks) == 1:
             yield ranks
             return
         if self._file is None:

@@ -75,6 +75,7 @@ class Segment:
     """One pair of files, and its records in memory. Only one thread may change it.
 
     Attributes:
+        number: Tells the segments of one index apart.
         slot_count: Length of the files, in slots. They may grow to ``len(records)``.
         child_counts: For each slot, how many objects have its object as their parent.
         is_writable: False for other formats, and after ``freeze``. These only go as a whole.

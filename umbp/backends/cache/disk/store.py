@@ -24,6 +24,7 @@ from umbp.backends.cache.disk.index import DiskIndex, Place
 from umbp.backends.cache.disk.segments import DataIO, Entry, Segment, new_pages
 from umbp.backends.cache.disk.survey import epochs
 from umbp.errors import BackendError
+from umbp.keys import PREFIX_BYTES
 
 _SEGMENT_BYTES_MAX: Final = 1 << 30
 _SEGMENT_SLOTS_MAX: Final = 8192
@@ -38,6 +39,8 @@ _STRANDED_SHARE_MAX: Final = 0.03
 
 _MOVED_AT_START_BYTES_MAX: Final = 4 << 30
 """If a folder is further above its capacity than this, whole segments go instead of ends."""
+
+_Condition = Callable[[formats.Records], npt.NDArray[np.bool_]]
 
 
 class Damaged(BackendError):
@@ -76,10 +79,13 @@ class _FreeSlots:
 
 
 class SegmentStore:
-    """The objects in one folder. Any thread may call ``read``; one thread does everything else.
+    """The objects of one pool. Any thread may call ``read``; one thread does everything else.
 
     Buffers must begin on a page, and be padded to whole pages. Long work calls ``on_progress``.
     A call that raises ``OSError`` loses no object by it, and may be repeated.
+
+    A pool of several ranks spreads its segments evenly over ``folder`` and ``other_folders``. So
+    each rank has about its share of the files if it gets a pool of its own later.
 
     Attributes:
         capacity_bytes: Limit for all files together. A change takes effect at the next write.
@@ -89,7 +95,11 @@ class SegmentStore:
     """
 
     def __init__(
-        self, folder: Path, capacity_bytes: int, on_progress: Callable[[], None] = lambda: None
+        self,
+        folder: Path,
+        capacity_bytes: int,
+        on_progress: Callable[[], None] = lambda: None,
+        other_folders: Sequence[Path] = (),
     ) -> None:
         self.capacity_bytes = capacity_bytes
         self.used_bytes = 0
@@ -97,7 +107,7 @@ class SegmentStore:
         self.gone: deque[bytes] = deque(maxlen=EVICTIONS_KEPT_MAX)
         self.unread: dict[Path, int] = {}
         self.is_volume_full = False
-        self._folder = folder
+        self._folders = [folder, *other_folders]
         self._on_progress = on_progress
         self._io = DataIO()
         self._free = _FreeSlots()
@@ -110,19 +120,20 @@ class SegmentStore:
     @property
     def segment_bytes(self) -> int:
         """The size that a new segment may grow to."""
-        return min(_SEGMENT_BYTES_MAX, self.capacity_bytes // _SEGMENTS_MIN)
+        return min(_SEGMENT_BYTES_MAX, self.capacity_bytes // _SEGMENTS_MIN // len(self._folders))
 
     def open(self) -> None:
         """Finds what earlier processes have left. Evicts only if that exceeds the capacity."""
         if not self.index.segments:
-            stems, found, unread = segments.stems(self._folder), [], {}
+            stems = [stem for folder in self._folders for stem in segments.stems(folder)]
+            found, unread = [], {}
             for stem in stems:
                 try:
-                    found.append(Segment.open(stem, self._slots_max))
+                    found.append(self._numbered(Segment.open(stem, self._slots_max)))
                 except OSError:
                     unread[stem] = segments.file_bytes(stem)
             self.index.load(found)
-            self._last_number = int(stems[-1].name) if stems else 0
+            self._last_number = max((int(stem.name) for stem in stems), default=0)
             self.unread, self.used_bytes = unread, sum(unread.values())
             for segment in reversed(found):
                 self._count_in(segment)
@@ -132,7 +143,7 @@ class SegmentStore:
         """Tries again to read one of the segments in ``unread``. They take turns."""
         stem = next(iter(self.unread))
         self.unread[stem] = self.unread.pop(stem)
-        segment = Segment.open(stem, self._slots_max)
+        segment = self._numbered(Segment.open(stem, self._slots_max))
         self.used_bytes -= self.unread.pop(stem)
         self.index.segments[segment.number] = segment
         for slot in segment.used_slots():
@@ -142,6 +153,12 @@ class SegmentStore:
                 self.index.add(segment, [slot])
         self._count_in(segment)
         self._fit()
+
+    def _numbered(self, segment: Segment) -> Segment:
+        """Adds the folder to a segment's number, because folders have files of equal names."""
+        folders = self._folders
+        segment.number = segment.number * len(folders) + folders.index(segment.data_path.parent)
+        return segment
 
     def _count_in(self, segment: Segment) -> None:
         self.used_bytes += segment.size_bytes
@@ -231,10 +248,29 @@ class SegmentStore:
         return True
 
     def drop_epoch(self, epoch: int) -> None:
-        for segment in list(self.index.segments.values()):
-            slots = np.flatnonzero((segment.ids != 0) & (epochs(segment.records) == epoch))
-            self._remove(((segment, slot) for slot in slots.tolist()), is_reported=False)
+        self._drop_where(lambda records: epochs(records) == epoch)
+
+    def drop_older(self, time_ns: int, kept_epoch: int) -> None:
+        """Removes the objects that were last used before a time, except those of one epoch."""
+        self._drop_where(lambda some: (some["used_ns"] < time_ns) & (epochs(some) != kept_epoch))
+
+    def evict_first(self, prefixes: Sequence[bytes]) -> None:
+        """Lets the objects whose keys have these prefixes give way to all others."""
+        wanted = np.array(prefixes, f"S{PREFIX_BYTES}")
+        for segment, slots in self._where(
+            lambda records: np.isin(records["key"].getfield(wanted.dtype), wanted)
+        ):
+            self.index.backdate(segment, slots)
+
+    def _drop_where(self, condition: _Condition) -> None:
+        for segment, slots in self._where(condition):
+            self._remove(((segment, slot) for slot in slots), is_reported=False)
         self.index.oldest_leaf()  # Forgets the dropped leaves.
+
+    def _where(self, condition: _Condition) -> Iterator[tuple[Segment, list[int]]]:
+        for segment in list(self.index.segments.values()):
+            self._on_progress()
+            yield segment, np.flatnonzero((segment.ids != 0) & condition(segment.records)).tolist()
 
     def _entry(self, key: bytes, object_bytes: int) -> Entry:
         place = self.index.find(id_of(key))
@@ -398,12 +434,18 @@ class SegmentStore:
             segment = next(filter(can_grow, self.index.segments.values()), None)
         if segment is None:
             self._last_number += 1
-            stem = self._folder / str(self._last_number)
-            segment = Segment.create(stem, shape, self._slots_max(shape))
+            stem = self._emptiest_folder() / str(self._last_number)
+            segment = self._numbered(Segment.create(stem, shape, self._slots_max(shape)))
             self.index.segments[segment.number] = segment
             self.used_bytes += segment.size_bytes
         self._growing[shape] = segment
         return segment
+
+    def _emptiest_folder(self) -> Path:
+        sizes = [0] * len(self._folders)
+        for number, segment in self.index.segments.items():
+            sizes[number % len(sizes)] += segment.size_bytes
+        return self._folders[sizes.index(min(sizes))]
 
     def _slots_max(self, shape: Shape) -> int:
         slots = self.segment_bytes // padded(max(1, shape.object_bytes))

@@ -39,7 +39,7 @@ class StoredKV:
 
 
 def survey(folder: DiskFolder, dp_index: int | None = None) -> list[StoredKV]:
-    """Returns the KV of the current epoch, summed over ranks, the largest first."""
+    """Returns the KV of the current epochs, summed over ranks, the largest first."""
     if folder.is_newer:
         return []
     paths = [path for (dp, _), path in folder.rank_folders().items() if dp_index in (None, dp)]
@@ -48,7 +48,7 @@ def survey(folder: DiskFolder, dp_index: int | None = None) -> list[StoredKV]:
 
 def survey_ranks(folder: DiskFolder, rank_folders: list[Path]) -> list[StoredKV]:
     """Returns everything in the folders of these ranks, the largest first."""
-    epoch = saved_epoch(folder)
+    current = current_epochs(folder)
     counts: Counter[_Kind] = Counter()
     sizes: Counter[_Kind] = Counter()
     # Format 1 may have several copies of an object. These are the ids, by kind and size.
@@ -64,7 +64,7 @@ def survey_ranks(folder: DiskFolder, rank_folders: list[Path]) -> list[StoredKV]
         if table is None or table.format == UNREADABLE:
             sizes[b"", UNREADABLE, False] += segments.file_bytes(stem)
             continue
-        for kind, size_bytes, ids in _kinds(table, epoch):
+        for kind, size_bytes, ids in _kinds(table, current):
             if table.format == 1:
                 copies[kind, size_bytes].append(ids)
             else:
@@ -80,14 +80,14 @@ def survey_ranks(folder: DiskFolder, rank_folders: list[Path]) -> list[StoredKV]
     ]
 
 
-def _kinds(table: Table, epoch: int | None) -> Iterator[tuple[_Kind, int, npt.NDArray[np.uint64]]]:
+def _kinds(table: Table, current: set[int]) -> Iterator[tuple[_Kind, int, npt.NDArray[np.uint64]]]:
     """Groups a segment's objects. Yields (kind, size of each object, ids)."""
     records, count = table.records, len(table.records)
     sizes = (
         np.full(count, table.shape.object_bytes) if table.extents is None else table.extents[:, 1]
     )
     namespaces = records["key"].astype(f"V{NAMESPACE_BYTES}")
-    is_current = np.full(count, True) if epoch is None else epochs(records) == epoch
+    is_current = np.isin(epochs(records), np.array([*current], np.uint64)) | (not current)
     is_left = records["id"] != 0
     while is_left.any():
         at = is_left.argmax()
@@ -101,6 +101,12 @@ def _kinds(table: Table, epoch: int | None) -> Iterator[tuple[_Kind, int, npt.ND
 def epochs(records: Records) -> npt.NDArray[np.uint64]:
     """Returns the epoch in the key of each record. See ``umbp.keys``."""
     return records["key"].getfield(np.dtype(">u8"), NAMESPACE_BYTES).astype(np.uint64)
+
+
+def current_epochs(folder: DiskFolder) -> set[int]:
+    """Returns the epochs of the schedulers on this host and on others, as far as it knows."""
+    own = saved_epoch(folder)
+    return folder.marked_epochs() | (set() if own is None else {own})
 
 
 def saved_epoch(folder: DiskFolder) -> int | None:

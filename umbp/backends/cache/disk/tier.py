@@ -24,6 +24,7 @@ from umbp.backends.cache.disk.staging import Staging, objects_per_call
 from umbp.backends.cache.disk.store import Damaged
 from umbp.backends.cache.disk.writer import RETRY_S, Writer
 from umbp.backends.cache.manager import LocalManager
+from umbp.backends.shared_epoch import EpochStart
 from umbp.errors import BackendError
 
 logger = logging.getLogger(__name__)
@@ -146,6 +147,9 @@ class DiskTier(Tier):
         finally:
             for future in pending:
                 future.cancel()
+
+    def enter_epoch(self, start: EpochStart) -> None:
+        self._writer.enter_epoch(start)
 
     def drop_epoch(self, epoch: int) -> None:
         self.promoted.clear()

@@ -17,6 +17,7 @@ from umbp.backends.cache.base import Chain
 from umbp.backends.cache.disk.backlog import NEW, Backlog
 from umbp.backends.cache.disk.catalog import Catalog
 from umbp.backends.cache.disk.checker import Checker
+from umbp.backends.cache.disk.epochs import Epochs
 from umbp.backends.cache.disk.folder import FULL
 from umbp.backends.cache.disk.formats import NewerFormat, Shape, id_of
 from umbp.backends.cache.disk.ranks import DiskShare, Ranks
@@ -25,8 +26,8 @@ from umbp.backends.cache.disk.segments import Segment
 from umbp.backends.cache.disk.space import Space
 from umbp.backends.cache.disk.staging import CALL_BYTES, Staging, objects_per_call
 from umbp.backends.cache.disk.store import SegmentStore
-from umbp.backends.cache.disk.survey import saved_epoch
 from umbp.backends.cache.manager import LocalManager
+from umbp.backends.shared_epoch import EpochStart
 from umbp.errors import BackendError
 
 logger = logging.getLogger(__name__)
@@ -56,8 +57,8 @@ class Writer:
     def __init__(
         self, share: DiskShare, host: LocalManager, is_reading: Callable[[], bool]
     ) -> None:
-        folder = share.folder.rank_folder(share.dp_index, share.rank)
-        self.store = SegmentStore(folder, share.capacity_bytes, self._note_progress)
+        folder, *others = (share.folder.rank_folder(share.dp_index, rank) for rank in share.ranks)
+        self.store = SegmentStore(folder, share.capacity_bytes, self._note_progress, others)
         self.has_started = threading.Event()
         self.is_off = False
         self.begun_s = math.inf
@@ -76,11 +77,11 @@ class Writer:
         self._is_reading = is_reading
         self._touches: deque[tuple[Sequence[bytes], float | None, int]] = deque()
         self._touched_count = 0
-        self._ended_epochs: deque[int] = deque()
+        self._epochs = Epochs(share, self.store, self.backlog, self.catalog)
         self._lock = threading.Lock()
         self._has_news = threading.Event()
         self._is_closing = threading.Event()
-        self._folder_lock: int | None = None
+        self._folder_locks: list[int] = []
         self._is_open = False
         self._space = Space(self.store)
         self._backoff = Backoff(RETRY_S)
@@ -101,8 +102,12 @@ class Writer:
                 self._touched_count -= len(self._touches.popleft()[0])
         self._has_news.set()
 
+    def enter_epoch(self, start: EpochStart) -> None:
+        self._epochs.enter(start)
+        self._has_news.set()
+
     def drop_epoch(self, epoch: int) -> None:
-        self._ended_epochs.append(epoch)
+        self._epochs.leave(epoch)
         self._has_news.set()
 
     def doubt(self, segment: Segment | None, keys: Sequence[bytes] = ()) -> None:
@@ -130,8 +135,8 @@ class Writer:
             self.begun_s = math.inf
             self.has_started.set()
             self.ranks.leave()
-            if self._folder_lock is not None:
-                os.close(self._folder_lock)
+            for lock in self._folder_locks:
+                os.close(lock)
 
     def _work(self, staging: Staging) -> None:
         attempts = _ATTEMPTS
@@ -144,6 +149,7 @@ class Writer:
                 self.begun_s = math.inf
                 self.errors.note(error)
                 self.has_started.set()
+                self.ranks.step_aside()
                 attempts -= is_closing
                 self._backoff.fail()
                 self._is_closing.wait(self._backoff.due_s - time.monotonic())
@@ -156,10 +162,8 @@ class Writer:
 
     def _open(self) -> float:
         """Reads the folder unless another engine uses it. Returns when to go on."""
-        share = self._share
         try:
-            if self._folder_lock is None:
-                self._folder_lock = share.folder.claim(share.dp_index, share.rank, share.rank_count)
+            self._folder_locks = self._folder_locks or self._share.claim()
         except BlockingIOError:
             if not self.has_started.is_set():
                 logger.warning(
@@ -177,19 +181,14 @@ class Writer:
 
     def _step(self, staging: Staging, is_closing: bool) -> float:
         """Does the most urgent piece of work. Returns when to go on, unless there is news."""
-        assert self._folder_lock is not None
         self._note_progress()
-        if not os.fstat(self._folder_lock).st_nlink:
+        if not all(os.fstat(lock).st_nlink for lock in self._folder_locks):
             raise BackendError(f"{self._share.folder.path} was deleted")
         self._apply_touches()
         if self.checker.due_s <= time.monotonic():
             self.checker.check()
-        elif self._ended_epochs:
-            # If only this engine has left the epoch, the next engine still needs its objects.
-            if (epoch := self._ended_epochs[0]) != saved_epoch(self._share.folder):
-                self.store.drop_epoch(epoch)
-                self.backlog.drop_epoch(epoch)
-            self._ended_epochs.popleft()
+        elif self._epochs.has_work:
+            self._epochs.catch_up()
         elif not (self.backlog.has_work or self.ranks.is_busy):
             return self.checker.due_s
         elif self._next_write_s > time.monotonic() and not is_closing:
