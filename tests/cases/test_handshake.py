@@ -16,9 +16,12 @@ from vllm.v1.engine.core import EngineCore
 
 from umbp.backends.base import LookupPart, LookupQuestion, SharedBackend, TransferJob, TransferPart
 from umbp.backends.lookup.pins import PinClient
+from umbp.backends.lookup.server import SERVERS
 from umbp.backends.memory import MemoryBackend, MemoryOptions
+from umbp.backends.standalone import StandaloneBackend
 from umbp.connector import handshake, setup
 from umbp.connector.connector import UMBPConnector
+from umbp.connector.vllm_compat.network import host_address
 from umbp.errors import ConfigError
 from umbp.keys import KeySpace
 
@@ -129,10 +132,70 @@ def test_a_rank_that_cannot_serve_stops_the_start(start_worker, rig_folder):
         "not started on rank 1": [None],
         "rank 1 names its KV differently": [attrs.evolve(second, identity=stranger)],
         "rank 1 does not answer": [attrs.evolve(second, lookup_socket=rig_folder / "gone")],
-        "within one host": [attrs.evolve(second, host=attrs.evolve(first.host, boot_id="other"))],
     }.items():
         with pytest.raises(ConfigError, match=message):
             handshake.accept(config, [first, *others])
+
+
+def on_another_host(greeting):
+    return attrs.evolve(greeting, host=attrs.evolve(greeting.host, boot_id="other"))
+
+
+@pytest.mark.parametrize("place", ["same host", "other host", "other folder"])
+def test_only_a_rank_out_of_reach_opens_a_port(start_worker, tmp_path, monkeypatch, place):
+    monkeypatch.setenv("VLLM_HOST_IP", "127.0.0.2")
+    engine, worker = start_worker()
+    store(worker, bytes(32))
+    greeting, sent = attrs.evolve(worker.greeting, pin_socket=tmp_path / "pins"), []
+    if place == "other folder":
+        greeting.lookup_socket.unlink()
+    handshake.offer(
+        worker._config, on_another_host(greeting) if place == "other host" else greeting
+    )
+
+    def overheard(method, timeout):
+        sent.append(pickle.dumps(method))
+        return over_the_wire(method, timeout)
+
+    scheduler = StartingCore(engine, overheard).connector
+    scheduler.shutdown()
+    config = scheduler._config
+    with contextlib.closing(setup._open_lookup(config, greeting.identity.keyspace)) as client:
+        question = LookupQuestion(1, 0, (LookupPart(0, [bytes(32), b"?" * 32]),))
+        answer = client.ask(question) or client.answers(PATIENCE_S)[0]
+    assert answer.present[0].tolist() == [True, False]
+    (socket,) = config.addresses.lookups
+    if place == "same host":
+        assert SERVERS[socket]._guard is None
+        assert config.addresses.pins
+    else:
+        assert str(socket).startswith("tcp://127.0.0.2:")
+        assert socket.keys.secret not in b"".join(sent) + repr(config).encode()
+        assert not config.addresses.pins
+
+
+def test_a_rank_without_an_address_stops_the_start(start_worker, monkeypatch):
+    monkeypatch.setenv("VLLM_HOST_IP", "0.0.0.0")
+    engine, worker = start_worker()
+    worker.greeting.lookup_socket.unlink()
+    with pytest.raises(ConfigError, match=r"^rank 0: no lookup port .* 0\.0\.0\.0.*VLLM_HOST_IP"):
+        StartingCore(engine)
+
+
+def test_a_worker_under_ray_takes_the_address_of_its_node(monkeypatch):
+    util = SimpleNamespace(get_node_ip_address=lambda: "127.0.0.3")
+    monkeypatch.setitem(sys.modules, "ray", SimpleNamespace(is_initialized=lambda: True, util=util))
+    monkeypatch.delenv("VLLM_HOST_IP", raising=False)
+    assert host_address() == "127.0.0.3"
+    monkeypatch.setenv("VLLM_HOST_IP", "127.0.0.2")
+    assert host_address() == "127.0.0.2"
+
+
+def test_a_server_for_one_host_is_refused_with_a_rank_on_another(start_worker):
+    _, worker = start_worker()
+    config = attrs.evolve(worker._config, backend=StandaloneBackend)
+    with pytest.raises(ConfigError, match="within one host"):
+        handshake.accept(config, [on_another_host(worker.greeting)])
 
 
 def test_the_scheduler_pins_only_if_every_rank_can(start_worker, tmp_path):

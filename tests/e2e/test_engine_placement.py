@@ -1,18 +1,18 @@
 # SPDX-License-Identifier: Apache-2.0
-"""An engine is refused if its processes turn out to be on several hosts, as they may with Ray."""
+"""An engine restores although its scheduler is on a host without workers, as it may with Ray."""
 
-import pytest
-from engine import EngineSettings
-from engine_process import EngineError
+from engine import EngineSettings, full_blocks, prompt
 
 
-@pytest.mark.parametrize("ranks", [1, 2], ids=["scheduler and worker", "two workers"])
-def test_an_engine_on_two_hosts_is_told_to_use_distributed(engines, ranks):
-    arguments = {"worker_extension_cls": "separate_hosts.Extension"}
-    if ranks == 2:
-        arguments |= {"tensor_parallel_size": 2, "distributed_executor_backend": "mp"}
+def test_the_scheduler_looks_up_on_another_host(engines, backend):
     settings = EngineSettings(
-        arguments=arguments, environment={"VLLM_CPU_OMP_THREADS_BIND": "nobind"}
+        backend=backend,
+        arguments={"worker_extension_cls": "separate_hosts.Extension"},
+        environment={"VLLM_HOST_IP": "127.0.0.1"},
     )
-    with pytest.raises(EngineError, match=r'runs on \S+ and \S+; .* backend to "distributed"'):
-        engines.start(settings)
+    engine, tokens = engines.start(settings), prompt(200, seed=1)
+    computed = engine.answer(tokens)
+    assert engine.reset_local()
+    restored = engine.answer(tokens)
+    assert (restored.tokens, restored.external_tokens) == (computed.tokens, full_blocks(200))
+    assert engine.counters()["lookup_breaker_opened"] == 0  # Only a client of ports counts this.

@@ -11,6 +11,7 @@ import fcntl
 import os
 import random
 import select
+import socket
 import struct
 import threading
 import time
@@ -27,7 +28,13 @@ _FRAME_BYTES_MAX: Final = 2048
 
 @contextlib.contextmanager
 def bad_wire(
-    network: Network, host: Host, *, delay_s: float = 0, jitter_s: float = 0, loss: float = 0
+    network: Network,
+    host: Host,
+    *,
+    delay_s: float = 0,
+    jitter_s: float = 0,
+    loss: float = 0,
+    tcp_port: int | None = None,
 ) -> Iterator[None]:
     """Delays and drops frames of a host inside the ``with`` block. Connections stay open.
 
@@ -37,6 +44,7 @@ def bad_wire(
         delay_s: Delay of each frame, in each direction.
         jitter_s: How much the delay varies. Frames stay in order.
         loss: Share of the frames to drop.
+        tcp_port: Only frames to and from this port suffer. The others overtake them.
     """
     hub = network.hub
     port = network.port_of(host)
@@ -47,7 +55,7 @@ def bad_wire(
     def delay() -> float | None:
         return None if random.random() < loss else random.gauss(delay_s, jitter_s / 2)
 
-    relay = threading.Thread(target=_relay, args=(ends, stopping, delay), daemon=True)
+    relay = threading.Thread(target=_relay, args=(ends, stopping, delay, tcp_port), daemon=True)
     relay.start()
     hub.run("ip", "link", "add", "aside", "type", "bridge")
     for device, bridge in ((port, "aside"), ("near", "aside"), ("far", "bridge")):
@@ -71,7 +79,16 @@ def _open_tap(name: str) -> int:
     return end
 
 
-def _relay(ends: list[int], stopping: int, delay: Callable[[], float | None]) -> None:
+def _tcp_ports(frame: bytes) -> tuple[int, ...]:
+    """Returns source and destination of an Ethernet frame with TCP over IPv4. Source: RFC 791."""
+    if frame[12:14] != b"\x08\x00" or frame[23] != socket.IPPROTO_TCP:
+        return ()
+    return struct.unpack_from("!HH", frame, 14 + 4 * (frame[14] & 15))
+
+
+def _relay(
+    ends: list[int], stopping: int, delay: Callable[[], float | None], tcp_port: int | None
+) -> None:
     """Moves frames between two devices until ``stopping`` is closed at its other end."""
     waiting: dict[int, collections.deque[tuple[float, bytes]]] = {
         end: collections.deque() for end in ends
@@ -90,7 +107,9 @@ def _relay(ends: list[int], stopping: int, delay: Callable[[], float | None]) ->
         for end in readable:
             frame = os.read(end, _FRAME_BYTES_MAX)
             frames = waiting[other[end]]
-            later_s = delay()
-            if later_s is not None:
+            if tcp_port is not None and tcp_port not in _tcp_ports(frame):
+                with contextlib.suppress(OSError):
+                    os.write(other[end], frame)
+            elif (later_s := delay()) is not None:
                 earliest_s = frames[-1][0] if frames else 0.0
                 frames.append((max(earliest_s, time.monotonic() + later_s), frame))

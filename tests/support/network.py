@@ -24,20 +24,20 @@ _OWN: Final = "/proc/thread-self/ns/net"
 _libc: Final = ctypes.CDLL(None, use_errno=True)
 
 
-def why_no_hosts() -> str | None:
+def why_no_hosts(*, with_rdma: bool = True) -> str | None:
     """Returns the reason why this machine cannot run tests between hosts; None if it can."""
     if os.geteuid() != 0:
         return "only root may make network namespaces"
     if shutil.which("ip") is None:
         return "the program ip is not installed (iproute2)"
-    if not all(library.exists() for library in rdma_libraries()):
+    if with_rdma and not all(library.exists() for library in rdma_libraries()):
         return "the stand-in for RDMA is not built (native/verbs_tcp): `make setup` says why"
     return None
 
 
-def require_hosts() -> None:
+def require_hosts(*, with_rdma: bool = True) -> None:
     """Skips a test if this machine cannot create hosts, or fails it if they are required."""
-    problem = why_no_hosts()
+    problem = why_no_hosts(with_rdma=with_rdma)
     if problem is not None and os.environ.get("UMBP_REQUIRE_HOSTS") == "1":
         pytest.fail(f"UMBP_REQUIRE_HOSTS is 1, but {problem}", pytrace=False)
     if problem is not None:

@@ -12,6 +12,7 @@ import attrs
 
 from umbp.backends.base import Backend, HostSite, PoolSite
 from umbp.backends.host.rocm import is_rocm
+from umbp.backends.lookup.ports import RemoteSocket
 from umbp.backends.lookup.sockets import private_directory_of, socket_path
 from umbp.backends.registry import find_backend
 from umbp.connector.topology import Topology
@@ -198,7 +199,7 @@ class Addresses:
     """An engine's name, and the sockets of its ranks. ``pins`` is empty unless all ranks pin."""
 
     instance: str
-    lookups: tuple[Path, ...]
+    lookups: tuple[Path | RemoteSocket, ...]
     pins: tuple[Path, ...]
     # Who serves each of the ``lookups``. Empty: the ranks 0, 1, and so on.
     lookup_ranks: tuple[int, ...] = ()

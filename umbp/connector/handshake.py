@@ -3,23 +3,32 @@
 
 The scheduler cannot compute either: vLLM edits the workers' copy of the configuration while it
 builds the model. So each rank prepares a ``Greeting`` when it has registered its KV memory. vLLM
-creates the scheduler later, which asks every rank once, over vLLM's own channel.
+creates the scheduler later, which asks every rank, over vLLM's own channel. It then asks those
+whose Unix socket it cannot reach to open a port.
 """
 
 import functools
-from collections.abc import Sequence
+import logging
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Final
+from typing import Final, TypeVar
 
 import attrs
 
+from umbp.backends.lookup.ports import KeyPair, Port, RemoteSocket
+from umbp.backends.lookup.server import SERVERS
 from umbp.backends.lookup.sockets import listener
 from umbp.connector.config import Addresses, ConnectorConfig
 from umbp.connector.hosts import Host, require_one_host, this_host
 from umbp.connector.identity.engine import Identity
 from umbp.connector.topology import Topology
+from umbp.connector.vllm_compat.network import host_address
 from umbp.connector.vllm_compat.running import calling_executor
 from umbp.errors import ConfigError
+
+logger = logging.getLogger(__name__)
+
+T = TypeVar("T")
 
 _TIMEOUT_S: Final = 120
 """The workers have warmed up and are idle, so they answer at once unless one hangs."""
@@ -50,10 +59,14 @@ def offer(config: ConnectorConfig, greeting: Greeting) -> None:
 
 def ask_workers(config: ConnectorConfig) -> Sequence[Greeting | None] | None:
     """Returns the answers of the workers, or None if no engine is creating this scheduler."""
-    if (executor := calling_executor()) is None:
+    if calling_executor() is None:
         return None
+    return _call_workers(functools.partial(_answer, _name(config)))
+
+
+def _call_workers(function: Callable[[object], T]) -> list[T]:
     try:
-        return list(executor.collective_rpc(functools.partial(_answer, _name(config)), _TIMEOUT_S))
+        return list(calling_executor().collective_rpc(function, _TIMEOUT_S))
     except TimeoutError as error:
         raise ConfigError(
             f"a worker has not answered umbp's scheduler within {_TIMEOUT_S} s; look for its error "
@@ -90,19 +103,58 @@ def accept(
                 f"rank {one.rank} names its KV differently from rank 0; give all ranks the same "
                 "--kv-transfer-config"
             )
-        if one.lookup_socket and listener(one.lookup_socket) is None:
-            raise ConfigError(
-                f"rank {one.rank} does not answer at its lookup socket {one.lookup_socket}; set "
-                "option socket_dir to a directory that scheduler and workers share"
-            )
+    paths = {one.rank: one.lookup_socket for one in greetings if one.lookup_socket}
+    # Without an engine, a program has made the workers itself, and their hosts mean nothing.
+    has_engine = calling_executor() is not None
+    distant = {
+        rank: path
+        for rank, path in paths.items()
+        # On this host, the path of another host's socket may belong to another engine.
+        if (has_engine and greetings[rank].host != host) or listener(path) is None
+    }
+    ports = _open_ports(config, distant) if distant and config.options.enable_lookup else {}
     pins = tuple(one.pin_socket for one in greetings if one.pin_socket and one.host == host)
     addresses = Addresses(
         instance=first.instance,
-        lookups=tuple(one.lookup_socket for one in greetings if one.lookup_socket),
-        pins=pins if len(pins) == len(greetings) else (),
-        lookup_ranks=tuple(one.rank for one in greetings if one.lookup_socket),
+        lookups=tuple(ports.get(rank, path) for rank, path in paths.items()),
+        pins=pins if len(pins) == len(greetings) and not distant else (),
+        lookup_ranks=tuple(paths),
     )
     return attrs.evolve(config, topology=first.topology, addresses=addresses), first.identity
+
+
+def _open_ports(config: ConnectorConfig, paths: Mapping[int, Path]) -> dict[int, RemoteSocket]:
+    """Has the ranks with these sockets open a port that admits only this scheduler."""
+    keys, sockets = KeyPair.new(), {}
+    call = functools.partial(_open_port, _name(config), paths, keys.public)
+    answers = dict(filter(None, _call_workers(call))) if calling_executor() else {}
+    for rank, path in paths.items():
+        if rank not in answers:
+            raise ConfigError(
+                f"rank {rank} does not answer at its lookup socket {path}; set option socket_dir "
+                "to a directory that scheduler and workers share"
+            )
+        if isinstance(port := answers[rank], str):
+            raise ConfigError(f"rank {rank}: {port}")
+        sockets[rank] = RemoteSocket(port, keys)
+    logger.info(
+        "lookups go over the network to %s",
+        ", ".join(f"rank {rank} at {one}" for rank, one in sockets.items()),
+    )
+    return sockets
+
+
+def _open_port(
+    name: str, paths: Mapping[int, Path], client_key: bytes, _worker: object
+) -> tuple[int, Port | str] | None:
+    """Runs in every worker. Returns an error as text, because vLLM would bury it in a traceback."""
+    rank = _offered[name].rank
+    if rank not in paths:
+        return None
+    try:
+        return rank, SERVERS[paths[rank]].open_port(host_address(), client_key)
+    except ConfigError as error:
+        return rank, str(error)
 
 
 def _of_every_rank(answers: Sequence[Greeting | None], rank_count: int) -> list[Greeting]:

@@ -6,6 +6,9 @@ pools and returns the answer. Otherwise, it sends the question to the Unix socke
 ``answers`` collects the replies. If a question times out because a rank is silent, the client opens
 a new connection to this rank before it sends the next question. On the old connection, the rank
 would first answer all questions that are still queued.
+
+A rank on another host is asked at its port. A new connection takes several round trips there, so a
+silent rank keeps its connection, and a ``LinkBreaker`` limits the questions instead.
 """
 
 import math
@@ -20,6 +23,7 @@ import numpy as np
 import zmq
 
 from umbp.backends.base import FROM_DISK, LookupAnswer, LookupClient, LookupQuestion
+from umbp.backends.lookup.breaker import LinkBreaker
 from umbp.backends.lookup.local import (
     LOCAL_POOLS,
     Contains,
@@ -37,12 +41,18 @@ from umbp.backends.lookup.messages import (
     encode_question,
     unpack_mask,
 )
-from umbp.errors import UsageError
+from umbp.backends.lookup.ports import RemoteSocket
+from umbp.errors import ConfigError, UsageError
 from umbp.keys import KeySpace
 from umbp.private_files import private_directory
 
 QUEUE_LIMIT: Final = 256
 """How many questions may be open at once. ZeroMQ also queues at most this many for each rank."""
+
+CONNECT_S: Final = 20.0
+"""How long ZeroMQ may try to reach a port. Then the start fails, or the socket is replaced."""
+
+_WRITABLE: Final = (zmq.POLLOUT, zmq.POLLOUT | zmq.POLLIN)
 
 
 @attrs.define
@@ -62,10 +72,15 @@ class _Rank:
     """The connection to one rank."""
 
     index: int
-    path: Path
+    path: Path | RemoteSocket
     socket: "zmq.Socket[bytes]"
     heard_s: float = -math.inf
     is_silent: bool = False
+    linked_s: float = -math.inf
+    """When the socket to a port was last seen connected, or was replaced."""
+
+    def __str__(self) -> str:
+        return f"rank {self.index} at {self.path}"
 
 
 @attrs.define(eq=False)
@@ -82,7 +97,7 @@ class SocketLookupClient(LookupClient):
 
     def __init__(  # noqa: PLR0913 - keyword-only
         self,
-        paths: Sequence[Path],
+        paths: Sequence[Path | RemoteSocket],
         *,
         namespace: bytes,
         lookup_timeout_ms: int,
@@ -90,18 +105,18 @@ class SocketLookupClient(LookupClient):
         queue_limit: int = QUEUE_LIMIT,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        """Connects to the socket of every rank that has a pool. Ranks may start later.
+        """Connects to the socket of every rank that has a pool. Those on this host may start later.
 
         ``ranks`` says who serves each of the ``paths``: by default 0, 1, and so on.
         At most ``queue_limit`` questions are open at once. Raises ``ConfigError`` if the directory
-        of the sockets is not private to this user.
+        of the sockets is not private to this user, or if a port cannot be reached.
         """
         if not paths:
             raise UsageError("a lookup needs the socket path of at least one rank, got none")
-        for directory in {path.parent for path in paths}:
+        self._paths = tuple(path for path in paths if isinstance(path, Path))
+        for directory in {path.parent for path in self._paths}:
             private_directory(directory)
         self.seen = LookupClientCounters()
-        self._paths = tuple(paths)
         self._indexes = tuple(ranks or range(len(paths)))
         self._keyspace = KeySpace(namespace)
         self._timeout_s = lookup_timeout_ms / 1000
@@ -114,12 +129,15 @@ class SocketLookupClient(LookupClient):
             for index, path in zip(self._indexes, paths, strict=True)
         ]
         self._rank_of = {rank.socket: rank for rank in self._ranks}
+        self._remote = [rank for rank in self._ranks if isinstance(rank.path, RemoteSocket)]
+        self._breaker = LinkBreaker()
         self._open: dict[int, _OpenQuestion] = {}
         self._ready: list[LookupAnswer] = []
         self._is_closed = False
         # If a client is dropped without close(), the garbage collector would end the context before
         # its sockets, and block forever.
         self._disconnect = weakref.finalize(self, _disconnect, self._ranks, self._context)
+        self._wait_for_ports()
 
     def ask(self, question: LookupQuestion) -> LookupAnswer | None:
         """Calls the pools if all are in this process. If not, sends the question to all ranks."""
@@ -129,7 +147,7 @@ class SocketLookupClient(LookupClient):
             return LookupAnswer(question.question_id, None, "client is closed")
         # Check every time, because either side may start first.
         pools = [LOCAL_POOLS[path] for path in self._paths if path in LOCAL_POOLS]
-        if len(pools) == len(self._paths):
+        if len(pools) == len(self._ranks):
             return self._look_up(pools, question)
         problem = self._send(question)
         if problem:
@@ -150,20 +168,50 @@ class SocketLookupClient(LookupClient):
         """Drops a lookup. If it timed out, the client records which ranks did not answer."""
         self._ready = [answer for answer in self._ready if answer.question_id != question_id]
         dropped = self._open.pop(question_id, None)
-        if dropped is None or self._clock() - dropped.asked_s < self._timeout_s:
+        # The caller's timeout began before the question was built and sent.
+        if dropped is None or self._clock() - dropped.asked_s < self._timeout_s / 2:
             return
         for rank in self._ranks:
-            if rank.index not in dropped.masks and rank.heard_s < dropped.asked_s:
+            if rank.index in dropped.masks:
+                continue
+            if rank in self._remote:
+                self._breaker.note_timeout(str(rank), dropped.asked_s, self._clock())
+            elif rank.heard_s < dropped.asked_s <= self._clock() - self._timeout_s:
                 rank.is_silent = True
 
     def counters(self) -> dict[str, int]:
-        return {f"lookup_{name}": count for name, count in attrs.asdict(self.seen).items()}
+        counts = attrs.asdict(self.seen) | (self._breaker.counters() if self._remote else {})
+        return {f"lookup_{name}": count for name, count in counts.items()}
 
     def close(self) -> None:
         self._is_closed = True
         self._open.clear()
         self._ready.clear()
         self._disconnect()
+
+    def _wait_for_ports(self) -> None:
+        for rank in self._remote:
+            if not rank.socket.poll(int(CONNECT_S * 1000), zmq.POLLOUT):
+                self.close()
+                raise ConfigError(
+                    f"umbp's scheduler cannot reach {rank} within {CONNECT_S:g} s; allow TCP on "
+                    "all ports between the engine's hosts, and check VLLM_HOST_IP on that host"
+                )
+            rank.linked_s = self._clock()
+
+    def _check_links(self) -> str:
+        """Returns why ranks on other hosts cannot be asked now, or an empty string."""
+        now_s, cut_off = self._clock(), ""
+        for rank in self._remote:
+            if rank.socket.getsockopt(zmq.EVENTS) in _WRITABLE:
+                rank.linked_s = now_s
+                continue
+            cut_off = cut_off or str(rank)
+            # ZeroMQ connects again by itself, but not after it has received a damaged frame.
+            if now_s - rank.linked_s > CONNECT_S:
+                rank.linked_s = now_s
+                self._renew(rank)
+        return self._breaker.refusal(cut_off, now_s)
 
     def _look_up(self, pools: Sequence[Contains], question: LookupQuestion) -> LookupAnswer:
         masks: list[list[Mask]] = []
@@ -182,6 +230,8 @@ class SocketLookupClient(LookupClient):
     def _send(self, question: LookupQuestion) -> str:
         """Queues a question for every rank. Returns why that failed, or an empty string."""
         self._renew_silent_ranks()
+        if self._remote and (refusal := self._check_links()):
+            return refusal
         if len(self._open) >= self._queue_limit:
             return f"{len(self._open)} questions are open already"
         try:
@@ -210,7 +260,10 @@ class SocketLookupClient(LookupClient):
 
     def _receive_from(self, rank: _Rank) -> None:
         """Receives one message from a rank whose socket is readable."""
-        frames = rank.socket.recv_multipart(zmq.NOBLOCK)
+        try:
+            frames = rank.socket.recv_multipart(zmq.NOBLOCK)
+        except zmq.Again:  # A port's connection has just ended, with all that was unread.
+            return
         rank.heard_s = self._clock()
         rank.is_silent = False
         try:
@@ -231,6 +284,7 @@ class SocketLookupClient(LookupClient):
             return
         if len(asked.masks) == len(self._ranks):
             del self._open[envelope.question_id]
+            self._breaker.note_answer()
             masks = [asked.masks[index] for index in self._indexes]
             self._ready.append(join_ranks(envelope.question_id, masks, self._indexes))
 
@@ -259,12 +313,15 @@ class SocketLookupClient(LookupClient):
             if rank.index not in asked.masks:
                 self._fail(question_id, f"rank {rank.index} was silent and was connected again")
 
-    def _connect(self, path: Path) -> "zmq.Socket[bytes]":
+    def _connect(self, path: Path | RemoteSocket) -> "zmq.Socket[bytes]":
         dealer = self._context.socket(zmq.DEALER)
         dealer.setsockopt(zmq.MAXMSGSIZE, MESSAGE_BYTES_MAX)
         dealer.setsockopt(zmq.SNDHWM, self._queue_limit)
         dealer.setsockopt(zmq.RCVHWM, self._queue_limit)
-        dealer.connect(f"ipc://{path}")
+        if isinstance(path, RemoteSocket):
+            path.connect(dealer)
+        else:
+            dealer.connect(f"ipc://{path}")
         self._poller.register(dealer, zmq.POLLIN)
         return dealer
 

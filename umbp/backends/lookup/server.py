@@ -1,6 +1,8 @@
 # SPDX-License-Identifier: Apache-2.0
 """Tells clients over a Unix socket which blocks one rank holds. Runs on its own thread.
 
+For a scheduler that cannot reach the socket, the server also opens a port.
+
 Every question gets exactly one reply, even if the pool fails. A frame without a readable envelope
 gets no reply, because its question id is unknown.
 """
@@ -26,14 +28,18 @@ from umbp.backends.lookup.messages import (
     encode_reply,
     pack_mask,
 )
+from umbp.backends.lookup.ports import Port, PortGuard
 from umbp.backends.lookup.sockets import SocketClaim, claim
-from umbp.errors import BackendUnavailable
+from umbp.errors import BackendUnavailable, ConfigError
 from umbp.keys import KeySpace
 
 logger = logging.getLogger(__name__)
 
 QUEUE_LIMIT: Final = 1024
 """How many messages ZeroMQ queues for each client, in each direction."""
+
+SERVERS: Final[dict[Path, "LookupServer"]] = {}
+"""The servers that this process has started and not closed, by their Unix socket."""
 
 
 class LookupServer:
@@ -67,14 +73,32 @@ class LookupServer:
             self._context.destroy(linger=0)
             self._claim.release()
             raise BackendUnavailable(f"lookup socket {path} cannot be bound: {error}") from error
+        self._guard: PortGuard | None = None
+        self._is_closing = False
         self._wake: int | None = os.eventfd(0)
         # A daemon thread, so that the process can exit even if the pool hangs.
         self._thread = threading.Thread(
             target=self._serve, args=(self._wake,), name=f"umbp-lookup-{rank}", daemon=True
         )
         self._thread.start()
+        SERVERS[path] = self
         if contains_is_local:
             LOCAL_POOLS[path] = contains
+
+    def open_port(self, address: str, client_key: bytes) -> Port:
+        """Also answers at a free TCP port of ``address``, but only the client with this public key.
+
+        Call it at most once. Raises ``ConfigError`` if the address cannot be used.
+        """
+        assert self._wake is not None, "the server is closed"
+        router = _router(self._context)
+        try:
+            self._guard = PortGuard(router, address, client_key)
+        except ConfigError:
+            router.close(linger=0)
+            raise
+        os.eventfd_write(self._wake, 1)  # From now on, only the thread uses the new sockets.
+        return self._guard.port
 
     def close(self, timeout_s: float = 2.0) -> bool:
         """Stops the server and removes its files. May be called again.
@@ -85,6 +109,7 @@ class LookupServer:
         """
         if self._wake is None or os.getpid() != self._process_id:
             return True
+        self._is_closing = True
         os.eventfd_write(self._wake, 1)
         self._thread.join(timeout_s)
         if self._thread.is_alive():
@@ -95,29 +120,42 @@ class LookupServer:
         return True
 
     def _serve(self, wake: int) -> None:
-        poller = zmq.Poller()
-        poller.register(self._socket, zmq.POLLIN)
-        poller.register(wake, zmq.POLLIN)
         try:
-            while wake not in dict(poller.poll()):
-                self._serve_one()
+            while not self._is_closing:
+                self._serve_until(wake)
         finally:
+            SERVERS.pop(self._claim.path, None)
             LOCAL_POOLS.pop(self._claim.path, None)
             self._socket.close(linger=0)
+            if self._guard is not None:
+                self._guard.close()
             # ZeroMQ removes the socket file on another thread, and term() waits for that thread.
             # Release the path only now. Otherwise, ZeroMQ could remove the file of the next server.
             self._context.term()
             self._claim.release()
 
-    def _serve_one(self) -> None:
+    def _serve_until(self, wake: int) -> None:
+        """Serves the sockets that exist now, until another thread writes to ``wake``."""
+        guard, poller = self._guard, zmq.Poller()
+        for source in (wake, self._socket, *((guard.router, guard.requests) if guard else ())):
+            poller.register(source, zmq.POLLIN)
+        while wake not in (readable := dict(poller.poll())):
+            for socket in readable:
+                if guard is not None and socket is guard.requests:
+                    guard.decide()
+                else:
+                    self._serve_one(socket)
+        os.eventfd_read(wake)
+
+    def _serve_one(self, router: "zmq.Socket[bytes]") -> None:
         try:
-            identity, *frames = self._socket.recv_multipart(zmq.NOBLOCK)
+            identity, *frames = router.recv_multipart(zmq.NOBLOCK)
         except zmq.Again:
             return
         try:
             reply = self._reply(frames[0]) if len(frames) == 1 else None
             if reply is not None:
-                self._socket.send_multipart([identity, encode_reply(reply)], zmq.NOBLOCK)
+                router.send_multipart([identity, encode_reply(reply)], zmq.NOBLOCK)
         except Exception as error:
             # The client is gone or does not read, or memory is short. Keep serving other clients.
             logger.debug("rank %d could not reply to a lookup: %r", self._rank, error)
@@ -159,13 +197,18 @@ class LookupServer:
         )
 
 
-def _bind(context: "zmq.Context[zmq.Socket[bytes]]", path: Path) -> "zmq.Socket[bytes]":
+def _router(context: "zmq.Context[zmq.Socket[bytes]]") -> "zmq.Socket[bytes]":
     router = context.socket(zmq.ROUTER)
     router.setsockopt(zmq.MAXMSGSIZE, MESSAGE_BYTES_MAX)
     router.setsockopt(zmq.SNDHWM, QUEUE_LIMIT)
     router.setsockopt(zmq.RCVHWM, QUEUE_LIMIT)
     # Raise if a reply cannot be sent. By default, ZeroMQ drops it silently.
     router.setsockopt(zmq.ROUTER_MANDATORY, 1)
+    return router
+
+
+def _bind(context: "zmq.Context[zmq.Socket[bytes]]", path: Path) -> "zmq.Socket[bytes]":
+    router = _router(context)
     router.bind(f"ipc://{path}")
     path.chmod(0o600)
     return router

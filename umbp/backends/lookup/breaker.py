@@ -1,0 +1,49 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Lets lookups miss at once while the link to another host is cut or slow.
+
+Otherwise, each new request would hold up the scheduler for ``lookup_timeout_ms``, and miss anyway.
+"""
+
+import math
+from typing import Final
+
+import attrs
+
+TIMEOUTS_MAX: Final = 3
+"""So many timeouts in a row begin a pause. One is too few: a pause may cost a queue its hits."""
+
+PAUSE_S: Final = 2.0
+
+
+@attrs.define
+class LinkBreaker:
+    """A circuit breaker. An answer closes it. Until then, each timeout begins another pause."""
+
+    _timeouts: int = 0
+    _last_timeout_s: float = -math.inf
+    _late: str = ""
+    _is_open: bool = False
+    _opened_count: int = 0
+
+    def note_timeout(self, late: str, asked_s: float, now_s: float) -> None:
+        """Notes who has not answered in time. Lookups that were open together count once."""
+        if asked_s >= self._last_timeout_s:
+            self._timeouts += 1
+            self._last_timeout_s, self._late = now_s, late
+
+    def note_answer(self) -> None:
+        self._timeouts, self._is_open = 0, False
+
+    def refusal(self, cut_off: str, now_s: float) -> str:
+        """Returns why a lookup must miss, if it must. ``cut_off`` names a rank without a link."""
+        is_pausing = self._timeouts >= TIMEOUTS_MAX and now_s < self._last_timeout_s + PAUSE_S
+        if not cut_off and not is_pausing:
+            return ""
+        self._opened_count += not self._is_open
+        self._is_open = True
+        if cut_off:
+            return f"{cut_off} cannot be reached"
+        return f"{self._late} takes longer than lookup_timeout_ms"
+
+    def counters(self) -> dict[str, int]:
+        return {"breaker_open": int(self._is_open), "breaker_opened": self._opened_count}
