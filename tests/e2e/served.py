@@ -111,6 +111,15 @@ def wait_until_ready(process, port, path="/health"):
         time.sleep(0.2)
 
 
+def stop(process):
+    with process, contextlib.suppress(ProcessLookupError):
+        try:
+            process.terminate()
+            process.wait(120)
+        finally:
+            os.killpg(process.pid, signal.SIGKILL)
+
+
 class Server:
     """The server of a row. It logs to the output of the test that is running."""
 
@@ -134,18 +143,16 @@ class Server:
         variables |= ENVIRONMENT | self.row.environment
         variables["PYTHONPATH"] = os.pathsep.join(sys.path)
         variables["VLLM_NIXL_SIDE_CHANNEL_PORT"] = str(free_port())
-        self._process = subprocess.Popen(command, env=variables, start_new_session=True)
+        self._process = self._launch(command, variables)
         wait_until_ready(self._process, self._port)
+
+    def _launch(self, command, variables):
+        return subprocess.Popen(command, env=variables, start_new_session=True)
 
     def close(self):
         process, self._process = self._process, None
         if process is not None:
-            with process, contextlib.suppress(ProcessLookupError):
-                try:
-                    process.terminate()
-                    process.wait(120)
-                finally:
-                    os.killpg(process.pid, signal.SIGKILL)
+            stop(process)
 
     def post(self, path, **body):
         headers = {} if self.replica is None else {"X-data-parallel-rank": self.replica}
