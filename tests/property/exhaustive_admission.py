@@ -8,6 +8,7 @@ umbp prevents a deadlock. In every state:
 * a request that waits for its own lookup, adapter or shared load holds up no other;
 * no step or store reads a block without KV, unless it waits for the load of that block;
 * two requests load the same block only after a failure or a deadline;
+* an offer that umbp repeats without an event is what the core would decide;
 * all requests start if transfers and running requests end, and then nothing is left.
 """
 
@@ -288,7 +289,7 @@ class World:
         if request.table:
             return self._admit(request, [], 0, is_async=False)
         hit = self.pool.hit(request)
-        tokens, is_async = self.side.matched_tokens(request, len(hit) * UNIT_TOKENS)
+        tokens, is_async = self._ask(request, len(hit) * UNIT_TOKENS)
         wait = self.core.requests[request.request_id].wait
         request.has_wanted_room |= wait in (Wait.RESERVED, Wait.STORE, Wait.ROOM)
         is_behind = any(one.has_wanted_room and not one.table for one in skipped)
@@ -303,6 +304,18 @@ class World:
         if is_behind:
             raise Violation("a request that waits for room is overtaken")
         return self._admit(request, hit, tokens or 0, is_async=is_async)
+
+    def _ask(self, request, local_tokens):
+        """If umbp answers without an event, asks again in a way that needs one."""
+        self.near.has_notes, self.core.now_s = "unstored blocks" in self.near.flags, None
+        answer = self.side.matched_tokens(request, local_tokens)
+        if self.core.now_s is None:
+            self.near.has_notes, own = True, self.core.requests[request.request_id]
+            before = attrs.astuple(own, recurse=False)
+            again = self.side.matched_tokens(request, local_tokens)
+            if (again, attrs.astuple(own, recurse=False)) != (answer, before):
+                raise Violation("a standing offer differs from the core's decision")
+        return answer
 
     def _admit(self, request, hit, tokens, *, is_async):
         flags, other = self.near.flags, 0

@@ -5,7 +5,7 @@ The first functions are effects for ``table``. ``waits`` has the reasons to wait
 """
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from umbp.fsm import commands, events
 from umbp.fsm.lease import LoadMode, TransferLease
@@ -14,6 +14,9 @@ from umbp.fsm.waits import SKIPS_MAX, WAITS, is_coming, wait_of
 
 if TYPE_CHECKING:
     from umbp.fsm.core import Core
+
+# Before Python 3.12, access to the members of an enum is slow.
+_ROOM: Final = Wait.ROOM
 
 
 def enqueue(core: "Core", request: RequestContext, event: events.RequestArrived) -> None:
@@ -45,6 +48,29 @@ def decide(core: "Core", request: RequestContext, facts: events.AdmissionAsked) 
         core.emit(commands.PinObjects(request, LoadMode.IN_STEP))
     else:
         core.emit(commands.Load(request, hit, LoadMode.BETWEEN_STEPS))
+
+
+def standing_offer(
+    core: "Core", request: RequestContext, local_tokens: int, free_blocks: int, now_s: float
+) -> int | None:
+    """Returns the tokens to load if ``decide`` would repeat its offer and change nothing.
+
+    A full engine asks about its first request in every step. That request must not be behind
+    another one, and no store may be deferred. Without loads, no other fact can make it wait.
+    """
+    if (
+        request.wait is not _ROOM
+        or local_tokens != request.load_begin_tokens
+        or free_blocks > request.offered_free_blocks
+        or request.is_parked
+        or request.pin is not None
+        or request.adapter is not None
+        or core.loads
+        or core.parked_loads
+    ):
+        return None
+    found = core.hit_tokens(request.request_id, local_tokens, now_s)
+    return found if isinstance(found, int) else None
 
 
 def _wait(core: "Core", request: RequestContext, facts: events.AdmissionAsked, wait: Wait) -> None:

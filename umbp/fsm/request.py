@@ -41,6 +41,8 @@ class RequestState(enum.Enum):
 NOT_ADMITTED: Final = (RequestState.QUEUED, RequestState.ASKING, RequestState.ANSWERED)
 """The states of a request that waits in the engine's queue."""
 
+_ADMITTED: Final = frozenset({RequestState.LOADING, RequestState.RUNNING})
+
 
 class Wait(enum.Enum):
     """Why a request does not compute yet. ``umbp.fsm.waits`` says what ends each wait."""
@@ -144,7 +146,7 @@ class RequestContext(Timed):
     @property
     def is_admitted(self) -> bool:
         """Whether the engine has given blocks to the request, and has not taken them back."""
-        return self.state is RequestState.LOADING or self.state is RequestState.RUNNING
+        return self.state in _ADMITTED
 
     @property
     def identity(self) -> str:

@@ -34,7 +34,7 @@ from umbp.fsm import (
     RequestState,
     Wait,
 )
-from umbp.fsm.admission import may_pin
+from umbp.fsm.admission import may_pin, standing_offer
 from umbp.fsm.waits import is_overdue, wait_of
 
 logger = logging.getLogger(__name__)
@@ -78,9 +78,15 @@ class Admission:
         self, context: RequestContext, request: Request, local_tokens: int
     ) -> tuple[int | None, bool]:
         """Implements ``get_num_new_matched_tokens``."""
+        driver, lazy = self._driver, self._lazy
+        if self._first is None and not self.is_closed and (lazy is None or not lazy.has_notes):
+            free = self._pool.get_num_free_blocks()
+            tokens = standing_offer(driver.core, context, local_tokens, free, driver.clock())
+            if tokens is not None:
+                return tokens, tokens > 0 and self._options.load_async
         question_id = context.question_id
         asked = self._gather(context, request, local_tokens)
-        verdict = self._driver.ask(asked)
+        verdict = driver.ask(asked)
         if isinstance(verdict, Load):
             return verdict.tokens, verdict.mode is LoadMode.BETWEEN_STEPS
         if not isinstance(verdict, Delay):
@@ -88,8 +94,8 @@ class Admission:
         self._skipped += context.question_id in (None, question_id)
         if not verdict.may_pass:
             self._first = self._first or context
-        if verdict.wait is Wait.STORE and self._lazy is not None:
-            self._lazy.want(asked.unstored_depth)
+        if verdict.wait is Wait.STORE and lazy is not None:
+            lazy.want(asked.unstored_depth)
         # vLLM ignores None for a request that takes no KV from connectors.
         if self._scheduler is not None and (verdict.stops or not may_read_external_kv(request)):
             self._scheduler.stop_admitting()
