@@ -67,6 +67,7 @@ class SchedulerSide:
     _steps_under_way: int = 1
     adapters: AdapterHashes | None = None
     _runner_rewinds: bool = True
+    _has_stages: bool = False
 
     def __attrs_post_init__(self) -> None:
         self.lookup_meter = LookupMeter(self._clock)
@@ -326,6 +327,9 @@ class SchedulerSide:
 
         Returns False if engines share an epoch and umbp could not change it.
         """
+        if self._has_stages:
+            # Each stage checks only its own weights. Later stages must not store until all have.
+            self._acceptance.doubt_step()
         # vLLM resets its own cache first. That fails while a request has blocks.
         return self._resets.reset(has_old_kv=self._pins.any_in_use())
 
