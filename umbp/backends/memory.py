@@ -166,12 +166,7 @@ class DiskPool(MemoryPool):
             rank=pool.ranks[0],
             rank_count=site.rank_count if site.pools else len(site.all_pools),
             pools=site.pools,
-            repeats=[
-                (group, rank)
-                for group, shards in site.shards.items()
-                for rank in pool.ranks
-                if rank not in shards
-            ],
+            shards=site.shards,
         )
         self._tier: DiskTier | None = None
         super().__init__(options, site, self._open_tier)

@@ -6,7 +6,7 @@ that is empty, it chooses prompts and puts them into the other inboxes, but only
 rank has taken its own. So all ranks write at the pace of the slowest.
 
 Of the ranks that share a pool, only the first takes part. The file holds no KV. A rank that cannot
-use it chooses alone, and so does a host with a disk of its own; see ``Backlog``.
+use it chooses alone, and so does a host with a disk of its own; see ``backlog``.
 """
 
 import contextlib
@@ -14,7 +14,7 @@ import fcntl
 import math
 import os
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
 import attrs
@@ -38,7 +38,7 @@ class DiskShare:
     Attributes:
         pools: All pools of the engine. Empty: each rank has one, and the ranks scale their
             capacities and rates by the sizes of their objects.
-        repeats: The (group, rank) of keys that the engine needs only with a copy for each rank.
+        shards: See ``WorkerSite``.
     """
 
     folder: DiskFolder
@@ -48,7 +48,7 @@ class DiskShare:
     rank: int = 0
     rank_count: int = 1
     pools: tuple[PoolSite, ...] = ()
-    repeats: Sequence[tuple[int, int]] = ()
+    shards: Mapping[int, tuple[int, ...]] = attrs.field(factory=dict, hash=False)
 
     @property
     def ranks(self) -> tuple[int, ...]:
@@ -59,6 +59,20 @@ class DiskShare:
     def first_ranks(self) -> Sequence[int]:
         """The rank that manages each pool of the engine."""
         return [one.ranks[0] for one in self.pools] or range(self.rank_count)
+
+    @property
+    def repeats(self) -> list[tuple[int, int]]:
+        """The (group, rank) of keys that this pool needs only with a copy for each rank."""
+        groups = self.shards.items()
+        return [(at, rank) for at, shards in groups for rank in self.ranks if rank not in shards]
+
+    @property
+    def needs_lots(self) -> bool:
+        """Whether a pool may not get another's choices, or lack the blocks that they name."""
+        return any(
+            one.host or any(map(set(one.ranks).isdisjoint, self.shards.values()))
+            for one in self.pools
+        )
 
     def claim(self) -> list[int]:
         """Locks all folders of this pool, or none. See ``DiskFolder.claim``."""
@@ -79,7 +93,7 @@ class _Rank(msgspec.Struct):
     is_busy: bool = False
     is_closing: bool = False
     block_bytes: int = 0
-    host_blocks: float = math.inf
+    host_room: float = math.inf  # In proportion to the tokens that its host memory holds.
     inbox: list[Choice] = msgspec.field(default_factory=list)
 
 
@@ -171,17 +185,21 @@ class Ranks:
         return bool(behind)
 
     def _compare_sizes(self, own: _Rank, ranks: list[_Rank]) -> None:
-        """Divides the disk by bytes, and finds out whose host memory holds the fewest blocks."""
-        if self._share.pools or not self.object_sizes:
+        """Divides the disk by bytes, and finds out whose host memory holds the fewest tokens."""
+        if self._share.pools:
+            own.host_room = self._host_bytes / self._share.capacity_bytes
+        elif self.object_sizes:
+            own.block_bytes = sum(map(padded, self.object_sizes))
+            own.host_room = self._host_bytes / sum(self.object_sizes)
+        else:
             return
-        own.block_bytes = sum(map(padded, self.object_sizes))
-        own.host_blocks = self._host_bytes / sum(self.object_sizes)
         if all(sizes := [one.block_bytes for one in ranks]):
             for one in ranks:
                 one.scale = one.block_bytes * len(ranks) / sum(sizes)
         self.scale = own.scale
-        if (fewest := min(one.host_blocks for one in ranks)) < own.host_blocks:
-            self._backlog.reach_bytes = fewest * sum(self.object_sizes)
+        least = min(one.host_room for one in ranks)
+        if not math.isclose(least, own.host_room, rel_tol=0.01):  # Capacities are rounded.
+            self._backlog.reach_bytes = self._host_bytes * least / own.host_room
 
     @contextlib.contextmanager
     def _edited(self, lock: int = fcntl.LOCK_EX | fcntl.LOCK_NB) -> Iterator[dict[int, _Rank]]:
