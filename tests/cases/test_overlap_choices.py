@@ -3,6 +3,8 @@
 
 import pytest
 
+from umbp.connector import setup
+from umbp.connector.overlap import engine as rules
 from umbp.connector.scheduler.rates import PAUSE_S
 from umbp.sim.engine import SimEngine
 from umbp.sim.faults import FaultPlan
@@ -122,3 +124,17 @@ def test_equal_requests_share_one_load_whose_layers_come_late(kind, seconds):
         engine.add(PROMPT, 2)
     engine.drain()
     assert engine.counters()["loads_started"] == before + 1
+
+
+@pytest.mark.parametrize(("new_tokens", "share"), [(1, 0.0), (3, 0.5)])
+def test_a_data_parallel_engine_plans_for_no_delay(monkeypatch, new_tokens, share):
+    for module in (rules, setup):
+        monkeypatch.setattr(module, "may_delay_steps", lambda _: False)
+    engine = measured(0.002)
+    side = engine.connector.scheduler_side
+    monkeypatch.setattr(side._overlap._steps, "predict_s", lambda _: 1.0)
+    engine.add(PROMPT[:40] + [9] * new_tokens, 1)
+    assert not engine.schedule().work
+    (load,) = side.core.loads.values()
+    assert load.pin.copy_s > load.pin.hide_s == share * load.pin.copy_s
+    engine.drain()

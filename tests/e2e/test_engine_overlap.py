@@ -59,3 +59,4 @@ def test_state_arrives_first_and_attention_overlaps(engine, token_count):
     hit, restored = hit_and_restored(engine, HEAD_START, prompt(token_count, seed=3))
     assert restored == hit
     assert engine.workers(staged_layers) == [(1, ["NONE"])]
+    assert "with a head start (the model has recurrent state)" in engine.log()

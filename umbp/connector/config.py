@@ -323,8 +323,9 @@ class ConnectorConfig:
         block_count: int,
         blocks_per_unit: float = 1.0,
         spare_blocks: int = 0,
+        pool_blocks: int = 0,
     ) -> CoreLimits:
-        """Returns the limits of ``umbp.fsm.Core``."""
+        """Returns the limits of ``umbp.fsm.Core``. ``pool_blocks`` is 0 if it is unknown."""
         options = self.options
         return CoreLimits(
             hash_tokens=hash_tokens,
@@ -336,7 +337,8 @@ class ConnectorConfig:
             pinned_blocks_max=max(1, block_count * options.max_pinned_percent // 100),
             lazy_blocks_max=spare_blocks,
             refreshes=True,
-            refresh_blocks=max(1, block_count // 2),
+            # A prefix lasts longer in a larger pool. A refresh also finds losses, hence the cap.
+            refresh_blocks=max(1, block_count // 2, min(pool_blocks // 4, 2 * block_count)),
         )
 
     def addresses_of(self, keyspace: KeySpace) -> Addresses:

@@ -26,7 +26,12 @@ from umbp.backends.lookup.client import SocketLookupClient
 from umbp.backends.lookup.pins import PinClient, Pinner
 from umbp.connector.config import ConnectorConfig
 from umbp.connector.identity.adapters import AdapterHashes
-from umbp.connector.overlap.engine import allows_in_step, wants_overlap
+from umbp.connector.overlap.engine import (
+    allows_in_step,
+    full_graph_tokens,
+    may_delay_steps,
+    wants_overlap,
+)
 from umbp.connector.reporting.lookup_log import LookupLog
 from umbp.connector.reporting.report_files import BoundedLines, ReportFiles, write_whole
 from umbp.connector.scheduler.admission import AdmissionOptions
@@ -91,6 +96,7 @@ def open_scheduler_side(  # noqa: PLR0913 - keyword-only
         block_count=kv_cache_config.num_blocks,
         # A pool that can be exclusive is in the worker, where a store that hangs stops the engine.
         spare_blocks=spare or (kv_cache_config.num_blocks if exclusive else 0),
+        pool_blocks=exclusive,
     )
     lookups = None
     if options.enable_lookup and transfer.is_kv_consumer:
@@ -151,7 +157,7 @@ def _open_overlap(
     clock: Callable[[], float],
 ) -> OverlapPlanner | None:
     options, steps = config.options, vllm_config.scheduler_config
-    if not wants_overlap(options, vllm_config, kv_cache_config):
+    if not wants_overlap(options, vllm_config, kv_cache_config, config.topology.host_count):
         return None
     return OverlapPlanner(
         pinner,
@@ -160,6 +166,8 @@ def _open_overlap(
         step_tokens_max=steps.long_prefill_token_threshold or steps.max_num_batched_tokens,
         pin_wait_s=0.0 if options.lookup_async else options.lookup_timeout_ms / 1000,
         clock=clock,
+        may_delay=may_delay_steps(vllm_config),
+        full_graph_tokens=full_graph_tokens(vllm_config),
     )
 
 

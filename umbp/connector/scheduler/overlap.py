@@ -20,6 +20,8 @@ class OverlapPlanner:
         allows_in_step: Whether vLLM may run a request in the step that starts its load.
         step_tokens_max: The most tokens that one request computes in a step.
         pin_wait_s: How long the planning of a step may wait for pins, in all.
+        may_delay: Whether a load may make a step longer, by ``DELAY_S``.
+        full_graph_tokens: A request with this few new tokens may wait for all layers at once.
     """
 
     _pinner: Pinner | None
@@ -28,6 +30,8 @@ class OverlapPlanner:
     _step_tokens_max: int
     _pin_wait_s: float
     _clock: Callable[[], float]
+    _may_delay: bool = True
+    _full_graph_tokens: int = 0
     rate: CopyRate = attrs.field(factory=CopyRate, init=False)
     last_pin_id: int = attrs.field(default=0, init=False)
     # Of the step that vLLM is planning.
@@ -86,7 +90,12 @@ class OverlapPlanner:
         """Returns how long a load takes, and how much of that its step may hide."""
         copy_s = self.rate.predict_s(sum(len(part.hashes) for part in parts))
         new_tokens = context.source.num_tokens - context.hit_end_tokens
-        return copy_s, self._steps.predict_s(min(new_tokens, self._step_tokens_max)) + DELAY_S
+        step_tokens = min(new_tokens, self._step_tokens_max)
+        step_s = self._steps.predict_s(step_tokens)
+        if self._may_delay:
+            return copy_s, step_s + DELAY_S
+        # The first half of the layers has its KV, and the rest arrives while that half computes.
+        return copy_s, min(copy_s, step_s) / 2 if step_tokens > self._full_graph_tokens else 0.0
 
     def _pin(self, parts: tuple[LookupPart, ...], epoch: int) -> bool:
         # A pool in this process is asked even if the step may wait for no other process.

@@ -24,7 +24,13 @@ from umbp.connector.handshake import Greeting
 from umbp.connector.hosts import this_host
 from umbp.connector.identity.engine import Identity
 from umbp.connector.layout import kv_memory, layer_spans
-from umbp.connector.overlap.engine import hooked_layers, pass_kind, wants_overlap
+from umbp.connector.overlap.engine import (
+    describe_loads,
+    hooked_layers,
+    pass_kind,
+    why_no_overlap,
+    why_unhooked,
+)
 from umbp.connector.pool_sizes import PoolSizes, block_bytes
 from umbp.connector.reporting.disk_speed import DiskSpeedWatch
 from umbp.connector.support import (
@@ -93,7 +99,8 @@ class WorkerParts:
             )
         make_fence = _fence_maker(memory.regions[0].device_type)
         is_ordered = frees_wait_for_steps(self._vllm_config, kv_cache_config)
-        overlaps = wants_overlap(self._config.options, self._vllm_config, kv_cache_config)
+        engine = self._config.options, self._vllm_config, kv_cache_config
+        obstacle = why_no_overlap(*engine, self._config.topology.host_count)
         self._side = WorkerSide(
             self._pool,
             keyspace=self._keyspace,
@@ -104,18 +111,18 @@ class WorkerParts:
             make_load_fence=None if is_ordered else make_fence,
             shared_epoch=self._config.backend.open_epoch(self._config.backend_options),
             tell_evictions=wants_kv_events(self._vllm_config),
-            overlaps=overlaps,
+            overlaps=obstacle is None,
             loads_may_arrive=loads_may_arrive(self._vllm_config, kv_cache_config),
         )
-        if overlaps:
-            self._side.layers = self._open_layers(self._side, kv_caches, kv_cache_config)
+        obstacle = obstacle or self._open_layers(self._side, kv_caches, kv_cache_config)
         own = self._side.pool_stats().capacity_bytes, memory.layouts
         self._capacities, self._layouts = zip(
             *of_each_rank(own, self._config.rank_count), strict=True
         )
         if self._rank == 0:
             self.disk_speed = self._watch_disk(self._side, kv_cache_config)
-            logger.info("%s%s", self._summary(kv_cache_config), self._identity_summary)
+            summary = self._summary(kv_cache_config, describe_loads(*engine, obstacle))
+            logger.info("%s%s", summary, self._identity_summary)
         return self._side
 
     def greeting(self, identity: Identity) -> Greeting:
@@ -132,21 +139,24 @@ class WorkerParts:
 
     def _open_layers(
         self, side: WorkerSide, kv_caches: Mapping[str, Any], kv_cache_config: Any
-    ) -> LayerLoads | None:
-        """Starts to serve pins, if the model and the pool allow loads layer by layer."""
+    ) -> str | None:
+        """Lets ``side`` load layer by layer, and serves pins. Otherwise, returns why not."""
         spans = layer_spans(kv_caches, kv_cache_config)
         known = hooked_layers(self._vllm_config, spans)
-        is_aligned = not any(span.end % SPAN_ALIGNMENT_BYTES for span in spans.values())
-        pin_objects = self._pool.open_pins() if known and is_aligned else None
-        if pin_objects is None:
-            return None
+        if not known:
+            return why_unhooked(self._vllm_config) or "no plain attention layer has KV to load"
+        if any(span.end % SPAN_ALIGNMENT_BYTES for span in spans.values()):
+            return f"a layer's block is no multiple of {SPAN_ALIGNMENT_BYTES} bytes"
+        if (pin_objects := self._pool.open_pins()) is None:
+            return "the backend cannot load layer by layer here"
         pins = PinTable(pin_objects, side.keys_to_pin)
         path = self._config.pin_paths(self._keyspace)[self._rank]
         self._pin_server = PinServer(pins, keyspace=self._keyspace, rank=self._rank, path=path)
         stages = LayerStages(spans, known, tails_first=has_state(kv_cache_config))
         # As for any job: it may queue for this long, and then run for as long again.
         timeout_s = 2 * self._config.options.timeout_ms / 1000
-        return LayerLoads(pins, stages, pass_kind, timeout_s, time.monotonic)
+        side.layers = LayerLoads(pins, stages, pass_kind, timeout_s, time.monotonic)
+        return None
 
     def _watch_disk(self, side: WorkerSide, kv_cache_config: Any) -> DiskSpeedWatch | None:
         if not side.pool_stats().disk:
@@ -159,7 +169,7 @@ class WorkerParts:
         )
         return DiskSpeedWatch(token_bytes, lambda: side.pool_stats().disk)
 
-    def _summary(self, kv_cache_config: Any) -> str:
+    def _summary(self, kv_cache_config: Any, loads: str) -> str:
         """Returns the line that umbp logs when the engine is ready."""
         summary = f"umbp {umbp.__version__}: {self._config.options.backend}"
         topology, ranks = self._config.topology, self._config.rank_count
@@ -177,7 +187,7 @@ class WorkerParts:
         recomputes = recomputes_failed_loads(
             self._vllm_config, keeps_policy=self._config.options.keep_load_failure_policy
         )
-        return f"{summary}, {'recompute' if recomputes else 'error'} on failure"
+        return f"{summary}, {loads}, {'recompute' if recomputes else 'error'} on failure"
 
     def _warn_of_small_pool(self, capacity_bytes: int, kv_cache_config: Any) -> None:
         """Warns if the pool will hold little more than copies of the blocks in KV memory."""
