@@ -250,6 +250,8 @@ class GroupRules:
             run = len(mask) if hole < 0 else hole
             end = min(local_tokens // self.hash_tokens + run, limit_tokens // self.hash_tokens)
             return RunHit(end * self.hash_tokens, group, block_hashes)
+        if not any(mask.any() for mask in present):
+            return GroupsHit(local_tokens, {})
         pool = self._pool
         pool.places = dict(zip(block_hashes, range(len(block_hashes)), strict=True))
         for group, mask in zip(self.groups, present, strict=True):

@@ -338,7 +338,7 @@ class Core(StoreRules):
         self.leases[lease.job_id] = lease
 
     def _on_step_planned(self, _: events.StepPlanned) -> None:
-        self.refreshes.give_due(self.now_s)
+        self.refreshes.give_due(self.now_s, has_transfers=bool(self.leases))
 
     def _on_store_resumed(self, event: events.StoreResumed) -> None:
         if not self.postponed:

@@ -61,13 +61,14 @@ class Refreshes:
     def are_due(self, now_s: float) -> bool:
         return self._may_hold() or self._has_aged(now_s)
 
-    def give_due(self, now_s: float) -> None:
-        for _ in range(PER_STEP):
+    def give_due(self, now_s: float, *, has_transfers: bool = True) -> None:
+        """Without transfers, this engine evicts nothing, so one running request is enough."""
+        for turn in range(PER_STEP):
             if self._may_hold():
                 request, _ = self._unheld.popitem(last=False)
                 self.held[request] = None
                 self._emit(RefreshPrefix(request, Occasion.WAITING))
-            if self._has_aged(now_s):
+            if (has_transfers or not turn) and self._has_aged(now_s):
                 self.refresh(self._running.popitem(last=False)[0], Occasion.RUNNING, now_s)
 
     def _may_hold(self) -> bool:

@@ -161,7 +161,6 @@ class CoreDriver:
         cancels, self._cancels = self._cancels, []
         refused, self.refused_loads = self.refused_loads, []
         metadata = StepMetadata(self.core.epoch, cancels=cancels, refused=refused)
-        metadata.refreshes = self._prefixes.take_plans()
         if self._promised:
             metadata.loads, self._promised = self._promised, []
         stores = []

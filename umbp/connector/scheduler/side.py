@@ -14,7 +14,7 @@ import attrs
 from umbp.backends.base import EpochSource, LookupClient
 from umbp.connector.groups import GroupRules
 from umbp.connector.identity.adapters import AdapterHashes
-from umbp.connector.metadata import StepMetadata, WorkerMetadata, event_of
+from umbp.connector.metadata import RefreshPlan, StepMetadata, WorkerMetadata, event_of
 from umbp.connector.reporting.dry_watch import DryWatch
 from umbp.connector.reporting.lookup_log import LookupLog
 from umbp.connector.reporting.samples import LookupMeter
@@ -75,6 +75,7 @@ class SchedulerSide:
         self._dry_watch = DryWatch()
         self._acceptance = Acceptance(self._steps_under_way)
         self._scheduler: VllmScheduler | None = None
+        self._unrefreshed_steps = 0
         # Of the step that vLLM is planning. The core may have forgotten an idle streaming prompt.
         self._admitted: list[RequestContext] = []
         self._has_admitted = False
@@ -150,7 +151,7 @@ class SchedulerSide:
     def matched_tokens(self, request: Request, local_tokens: int) -> tuple[int | None, bool]:
         """Implements ``get_num_new_matched_tokens``."""
         context = self.core.requests.get(request.request_id) or self._arrive(request)
-        if self._resets.newer_epoch() is not None:
+        if self._shared_epoch is not None and self._resets.newer_epoch() is not None:
             if self._scheduler is None:
                 self._resets.follow_others()
             else:
@@ -216,6 +217,7 @@ class SchedulerSide:
         if core.refreshes.are_due(core.now_s):
             self._driver.give(StepPlanned())
         metadata = self._driver.take_metadata(starts_requests=starts_requests)
+        metadata.refreshes = self._take_refreshes(output, metadata, starts_requests=starts_requests)
         metadata.reset_job_id = self._resets.last_job_id
         if self._overlap is not None:
             metadata.zeroes_blocks = bool(output.new_block_ids_to_zero)
@@ -226,6 +228,27 @@ class SchedulerSide:
             metadata.adapters = self.adapters.end_step()
         self._acceptance.end_step()
         return metadata
+
+    def _take_refreshes(
+        self, output: Step, metadata: StepMetadata, *, starts_requests: bool
+    ) -> list[RefreshPlan]:
+        """Keeps refreshes out of the steps that workers submit before a first token is out.
+
+        They still come before each transfer that may evict, and before the engine rests.
+        """
+        is_awaited = starts_requests or self._unrefreshed_steps > 0
+        if (
+            is_awaited
+            and self._unrefreshed_steps < self._steps_under_way
+            and output.num_scheduled_tokens
+            and not metadata.stores
+            and all(load.overlap is not None for load in metadata.loads)
+            and not self.core.refreshes.held
+        ):
+            self._unrefreshed_steps += 1
+            return []
+        self._unrefreshed_steps = 0
+        return self._prefixes.take_plans()
 
     def _start_requests(self, output: Step) -> None:
         if self._admission.start(has_sync_loads=getattr(output, "has_sync_kv_loads", False)):

@@ -133,6 +133,11 @@ class StorePlanner:
                 self._lazy.note(parts)
             return None
         end = max(boundary for _, _, boundary in wanted)
+        if (
+            context.local_tokens < begin == end == context.hit_end_tokens
+            and not context.load_barred
+        ):
+            return None  # vLLM offers the state that the request has just loaded.
         if count and self._core.may_store_boundary(context, count):
             return BoundaryOffered(context.request_id, end, end, parts)
         if count and self._core.may_postpone(context):
