@@ -208,7 +208,7 @@ class LongRun:
         keys = [
             key
             for group in range(len(engine.world.model.groups))
-            for rank in range(engine.world.topology.shard_count(group))
+            for rank in engine.world.topology.shards_of(group)
             for key in keyspace.keys(hashes[-1:], epoch=engine.epoch, group_index=group, rank=rank)
         ]
         wait_until(lambda: self._are_on_disk(keys), "an idle engine has written a prompt to disk")
@@ -242,7 +242,8 @@ def run(kind, *, rounds, seed, progress=lambda: None):
             growing = containers.growing(lambda: run_round(False), rounds)
             growing = growing or containers.growing(lambda: run_round(True), max(2, rounds // 4))
             assert not growing, f"containers grow from round to round: {growing}"
-            for worker in one.engine.workers.connectors[: one.engine.world.topology.pool_count]:
+            for pool in one.engine.world.topology.pools:
+                worker = one.engine.workers.connectors[pool.ranks[0]]
                 one.counted.update(worker.worker_side.pool_stats().disk)
             one.counted["overtakers"] = max(one.engine.overtakers.values(), default=0)
             return one.counted + Counter(one.engine.counters(), requests=len(one.engine.requests))

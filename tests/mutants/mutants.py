@@ -19,6 +19,9 @@ LAZY: Final = "tests/unit/connector/test_lazy.py"
 WORKER: Final = "tests/property/test_exhaustive_worker.py"
 DISK: Final = "tests/unit/backends/cache/disk/test_disk_faults.py"
 DISK_EVICTION: Final = "tests/unit/backends/cache/disk/test_disk_eviction.py"
+DISK_EPOCHS: Final = "tests/cases/test_disk_epochs.py"
+DISK_OVERLOAD: Final = "tests/unit/backends/cache/disk/test_disk_overload.py"
+DISK_SHARES: Final = "tests/unit/backends/cache/disk/test_disk_shares.py"
 SEGMENTS: Final = "tests/unit/backends/cache/disk/test_segment_store.py"
 MANAGER: Final = "tests/unit/backends/cache/test_manager.py"
 PREFIXES: Final = "tests/cases/test_prefixes.py"
@@ -607,7 +610,70 @@ MUTANTS: Final = (
         "umbp/backends/cache/disk/ranks.py",
         "return bool(behind)",
         "return False",
-        ("tests/unit/backends/cache/disk/test_disk_overload.py",),
+        (DISK_OVERLOAD,),
+    ),
+    Mutant(
+        "a worker on another host obeys its own epoch file",
+        "umbp/connector/worker/side.py",
+        "self.follows_shared_epoch = shared.current() == epoch",
+        "pass",
+        (DISK_EPOCHS,),
+    ),
+    Mutant(
+        "a change of the model empties the disks of hosts",
+        "umbp/connector/worker/side.py",
+        " and not metadata.model_version:",
+        ":",
+        (DISK_EPOCHS,),
+    ),
+    Mutant(
+        "idle hosts do not hear of a reset",
+        "umbp/connector/connector.py",
+        "return self._empties_disk or ",
+        "return ",
+        (DISK_EPOCHS,),
+    ),
+    Mutant(
+        "a scheduler that returns to its host undoes a reset",
+        "umbp/backends/cache/disk/epochs.py",
+        "self._store.drop_older(time_ns, epoch)",
+        "pass",
+        (DISK_EPOCHS,),
+    ),
+    Mutant(
+        "a volume that is away empties the disks of other hosts",
+        "umbp/backends/cache/disk/epochs.py",
+        " or epoch in map(stand_in, current)",
+        "",
+        (DISK_EPOCHS,),
+    ),
+    Mutant(
+        "spare copies push out what a host's pools serve",
+        "umbp/backends/cache/disk/epochs.py",
+        "self._store.evict_first(repeats)",
+        "pass",
+        (DISK_SHARES,),
+    ),
+    Mutant(
+        "a host's shared pool fills one folder",
+        "umbp/backends/cache/disk/store.py",
+        "sizes.index(min(sizes))",
+        "0",
+        (DISK_SHARES,),
+    ),
+    Mutant(
+        "each host writes other prompts",
+        "umbp/backends/cache/disk/writer.py",
+        "share.needs_lots",
+        "False",
+        (DISK_OVERLOAD,),
+    ),
+    Mutant(
+        "a rank whose writes fail stops its host",
+        "umbp/backends/cache/disk/writer.py",
+        "self.ranks.step_aside()",
+        "pass",
+        (DISK_OVERLOAD,),
     ),
     Mutant(
         "each rank of a pool reads the same object",

@@ -3,6 +3,9 @@
 
 The backlog keeps only the *end* of each prompt, and finds the other blocks through their parents.
 So it needs no limit of its own: a prompt waits for as long as host memory has it.
+
+Hosts with their own disks cannot agree on each choice. If each took the newest prompt, its timing
+would decide which. So they draw the same *lot* for each prompt, and all skip those with bad lots.
 """
 
 import heapq
@@ -10,6 +13,7 @@ import itertools
 import math
 import sys
 import threading
+import zlib
 from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
@@ -32,6 +36,11 @@ _FRESH_SHARE: Final = 0.25
 _REMEMBERED_MAX: Final = 16_384
 _KINDS_MAX: Final = 256
 
+_LOT_REQUESTS: Final = 256
+"""A lot lowers a priority by up to this. With more, hosts agree better and heed priorities less."""
+_GOLDEN_RATIO: Final = (1 + math.sqrt(5)) / 2
+"""The fractions of its multiples spread evenly, so good lots come at a steady rate."""
+
 
 class Choice(NamedTuple):
     """Tells a rank to write a prompt up to the block of ``key``, in all its groups."""
@@ -44,6 +53,7 @@ class _Turn(NamedTuple):
     """The place of a prompt in the order of writing: the least goes first."""
 
     minus_priority: float
+    lot: int
     minus_used_ns: int
     stored_bytes: int
 
@@ -63,13 +73,18 @@ class Backlog:
     """
 
     def __init__(
-        self, host: LocalManager, on_disk: Callable[[Sequence[bytes]], list[bool]]
+        self,
+        host: LocalManager,
+        on_disk: Callable[[Sequence[bytes]], list[bool]],
+        *,
+        draws_lots: bool = False,
     ) -> None:
         self.queue: deque[tuple[Chain, int]] = deque()
         self.reach_bytes = math.inf
         self.skipped_count = 0
         self._host = host
         self._on_disk = on_disk
+        self._draws_lots = draws_lots
         self._fresh_bytes = _FRESH_SHARE * host.stats().capacity_bytes
         self._lock = threading.Lock()
         self._stored_bytes = 0
@@ -100,12 +115,18 @@ class Backlog:
             for key in set(filter(self._lost.__contains__, missing)):
                 if key in ends or key in parents:
                     del self._lost[key]
-            stored_bytes = self._stored_bytes
+            stored_bytes, lot = self._stored_bytes, 0
             if priority == NEW:
                 self._stored_bytes += size_bytes
                 if any(map(self._has_begun, parents.difference(missing))):
                     priority = _BEGUN
-            turn = _Turn(-priority, -used_ns, stored_bytes)
+                elif self._draws_lots and keys:
+                    # A prompt keeps the lot of its first store.
+                    lots = [self._ends[key].lot for key in parents if key in self._ends]
+                    lot = min(lots, default=zlib.crc32(_with_kind(keys[0])))
+            elif self._draws_lots:
+                priority -= _LOT_REQUESTS * (priority * _GOLDEN_RATIO % 1)
+            turn = _Turn(-priority, lot, -used_ns, stored_bytes)
             for key in filter(self._ends.__contains__, parents):
                 if turn <= self._ends[key]:
                     del self._ends[key]
@@ -205,8 +226,9 @@ class Backlog:
         turns = self._ends.values()
         if not 0 < len(turns) <= _FEW_ENDS or min(turns).minus_priority != -NEW:
             return None
-        age_bytes = self._stored_bytes - max(turns).stored_bytes
-        return max(turns) if age_bytes <= min(self._fresh_bytes, self.reach_bytes / 2) else None
+        oldest = max(turns, key=lambda one: one.minus_used_ns)
+        age_bytes = self._stored_bytes - oldest.stored_bytes
+        return oldest if age_bytes <= min(self._fresh_bytes, self.reach_bytes / 2) else None
 
     def _queue(self, choice: Choice, queued: set[bytes]) -> int:
         """Queues all objects of a block, and those before them. Returns their size."""

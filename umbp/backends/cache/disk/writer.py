@@ -66,7 +66,7 @@ class Writer:
         self.checker = Checker(self.store, self.errors)
         self.written_bytes = 0
         self.catalog = Catalog(self.store.index, self.checker.doubted)
-        self.backlog = Backlog(host, self.catalog.has)
+        self.backlog = Backlog(host, self.catalog.has, draws_lots=share.needs_lots)
         host_bytes = host.stats().capacity_bytes
         self.ranks = Ranks(share, self.backlog, host_bytes)
         self._batch_bytes = min(

@@ -207,7 +207,7 @@ def test_a_store_may_have_thousands_of_small_objects(tmp_path: Path) -> None:
 
 def test_closing_gives_host_memory_back(tmp_path: Path) -> None:
     def mapped_bytes() -> int:
-        return int(Path("/proc/self/statm").read_text().split()[0]) * 4096
+        return int(Path("/proc/self/statm").read_text().split()[0]) * os.sysconf("SC_PAGE_SIZE")
 
     with open_rig(tmp_path) as rig:
         options = MemoryOptions(

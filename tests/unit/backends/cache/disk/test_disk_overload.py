@@ -2,16 +2,18 @@
 """A disk that cannot keep up writes whole prompts, the same on all ranks, and catches up later."""
 
 import contextlib
+import errno
 import os
 import random
 import threading
 import time
+from fractions import Fraction
 
 import pytest
 from disk_rig import BLOCK, DiskRig, prompt, used_bytes
 from waiting import PATIENCE_S, until
 
-from umbp.backends.base import Prefix, PrefixUse
+from umbp.backends.base import PoolSite, Prefix, PrefixUse
 from umbp.backends.cache.base import Chain
 from umbp.backends.cache.disk.ranks import Ranks
 
@@ -23,18 +25,28 @@ class SlowDisk:
 
     def __init__(self, rig):
         self.credit, self.is_waiting, self.keys = 0, False, []
+        self._needed, self.is_ahead = 0, False
         self._writer = rig.tier._writer
         self._write, self._writer.store.write = self._writer.store.write, self.write
+        self._plan, self._writer._plan = self._writer._plan, self.plan
+
+    def plan(self, is_closing):
+        may_go_on = self._plan(is_closing)
+        self.is_ahead = not may_go_on
+        return may_go_on
 
     def write(self, keys, *others):
-        self.is_waiting = True
-        until(lambda: self.credit >= len(self.keys) + len(keys))
+        self._needed, self.is_waiting = len(self.keys) + len(keys), True
+        until(lambda: not self.is_held())
         self.is_waiting = False
         self.keys += keys
         return self._write(keys, *others)
 
     def open(self):
         self.credit = float("inf")
+
+    def is_held(self):
+        return self.credit < self._needed
 
     def is_idle(self):
         return not (self._writer.backlog.has_work or self._writer._touches)
@@ -113,6 +125,65 @@ def test_at_three_times_the_limit_nine_tenths_of_the_disk_can_be_restored(
     assert whole * 6 * sum(pages) >= 0.9 * held
 
 
+def restorable_on_two_stages(path, hosts, groups, refreshes, count=600, speed=1):
+    """Stores at three times the limit. Returns the share of whole prompts that both stages have.
+
+    Group 0 has four to eight blocks of a prompt, and group 1 has a state before the last block.
+    """
+    chance = random.Random(0)
+    lengths = [chance.randint(4, 8) for _ in range(count)]
+
+    def stores(number, rank):
+        blocks, states = (prompt(number, lengths[number], rank=rank, group=at) for at in range(2))
+        by_group = [(blocks[:3], None), (blocks[3:], blocks[2])], [(states[-2:-1], None)]
+        return [one for group in groups[rank] for one in by_group[group]]
+
+    def keys_of(number, rank):
+        return [key for keys, _ in stores(number, rank) for key in keys]
+
+    sizes = [sum((6, 1)[group] for group in one) for one in groups]
+    pools = tuple(PoolSite((at,), Fraction(sizes[at], sum(sizes)), hosts[at]) for at in range(2))
+    shards = {one: tuple(at for at in range(2) if one in groups[at]) for one in sum(groups, ())}
+    site = {"sizes": (PAGE, PAGE), "rank_count": 2, "pools": pools, "shards": shards}
+    with contextlib.ExitStack() as stack:
+        rigs = [  # Host memory holds 64 prompts.
+            stack.enter_context(DiskRig(path / str(host), 8192, 16 * sizes[at], rank=at, **site))
+            for at, host in enumerate(hosts)
+        ]
+        disks = list(map(SlowDisk, rigs))
+        for one in disks:
+            stack.callback(one.open)
+        for number in range(count):
+            priority = number - chance.choice((0, 10.3))
+            for rank, (rig, disk) in enumerate(zip(rigs, disks, strict=True)):
+                disk.is_ahead = False
+                for keys, parent in stores(number, rank):
+                    put(rig, keys, PAGE, parent)
+                if refreshes:
+                    end(rig, keys_of(number, rank), priority)
+                disk.credit += chance.uniform(0, 2 / 3) * sizes[rank] * speed**rank
+            until(lambda: all(one.is_held() or one.is_ahead or one.is_idle() for one in disks))
+        whole = [
+            {number for number in range(count) if all(rig.tier.has(keys_of(number, rank)))}
+            for rank, rig in enumerate(rigs)
+        ]
+    return len(whole[0] & whole[1]) / min(map(len, whole))
+
+
+@pytest.mark.parametrize(
+    ("hosts", "groups", "refreshes"),
+    [
+        ((0, 1), [(0,), (0,)], False),
+        ((0, 1), [(0, 1), (0, 1)], True),
+        ((0, 1), [(0,), (1,)], True),
+        ((0, 0), [(0,), (1,)], True),
+    ],
+    ids=str,
+)
+def test_hosts_and_unlike_stages_write_largely_the_same_prompts(tmp_path, hosts, groups, refreshes):
+    assert restorable_on_two_stages(tmp_path, hosts, groups, refreshes, count=300) >= 0.8
+
+
 def test_prompts_that_are_likely_to_come_back_go_first_and_whole(tmp_path):
     with DiskRig(tmp_path) as rig:
         disk = SlowDisk(rig)
@@ -179,6 +250,24 @@ def test_a_rank_waits_for_a_slow_rank_but_not_for_one_that_was_killed(tmp_path, 
         slow.tier._writer.is_off = True
         disk.open()
         until(lambda: fast.count("disk_objects") == 8 * 16)
+
+
+def test_a_rank_whose_writes_fail_stops_no_other_rank_and_catches_up(tmp_path):
+    has_failed = threading.Event()
+
+    def fail(*_):
+        has_failed.set()
+        raise OSError(errno.EIO, "Input/output error")
+
+    with open_ranks(tmp_path, [(BLOCK,)] * 2) as (sound, failing):
+        failing.tier._writer.store.write = fail
+        for number in range(8):
+            put(failing, prompt(number, rank=1))
+            assert has_failed.wait(PATIENCE_S)
+            put(sound, prompt(number))
+        until(lambda: sound.count("disk_objects") == 8 * 16)
+        del failing.tier._writer.store.write
+        until(lambda: failing.count("disk_objects") == 8 * 16)
 
 
 def test_a_damaged_plan_costs_nothing(tmp_path):
