@@ -11,10 +11,11 @@ import sys
 from collections import Counter
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 import torch
-from families import FAMILIES
+from families import ENGINES, FAMILIES
 
 from umbp.backends.standalone import StandaloneBackend, StandaloneOptions
 from umbp.connector.layout import kv_memory
@@ -25,8 +26,8 @@ from umbp.connector.vllm_compat import reachable_share
 from umbp.connector.vllm_compat.dry_run import empty_kv_caches
 from umbp.keys import split_prefix
 from umbp.model_config import UnknownSize, read_model, token_bytes
-from umbp.sim.actions import Action, ActionKind, random_actions
-from umbp.sim.driver import run, settle
+from umbp.sim.actions import Action, ActionKind, apply, random_actions
+from umbp.sim.driver import calm_down, run, settle
 from umbp.sim.engine import SimEngine
 from umbp.sim.models import family_model
 from umbp.sim.releases import vllm_is_before
@@ -48,13 +49,14 @@ ONE_RESTORE = (
 
 @pytest.fixture(scope="module")
 def cache_configs(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
-    """vLLM's ``KVCacheConfig`` of each family."""
+    """vLLM's ``KVCacheConfig`` of each family, and the arguments of each of ``ENGINES``."""
     folder = tmp_path_factory.mktemp("families")
     path = [str(Path(__file__).parents[1] / "support"), os.environ.get("PYTHONPATH", "")]
     variables = {**os.environ, "PYTHONPATH": os.pathsep.join(path)}
     # Not in this process, because vLLM must believe that it has a GPU.
     subprocess.run([sys.executable, "-m", "families", folder], env=variables, check=True)
-    return {name: pickle.loads((folder / f"{name}.pickle").read_bytes()) for name in FAMILIES}
+    files = {name: folder / f"{name}.pickle" for name in (*FAMILIES, *ENGINES)}
+    return {name: pickle.loads(file.read_bytes()) for name, file in files.items()}
 
 
 @pytest.mark.parametrize("family", FAMILIES)
@@ -119,6 +121,91 @@ def test_kimi_restores_with_context_parallelism(cache_configs: dict[str, Any]) -
         assert engine.counters()["tokens_restored"] == restored
         engine.forget()
     settle(engine)
+
+
+def after_faults(model, seed):
+    """Returns an engine at rest that has gone through a random scenario. None: it has stopped."""
+    engine = SimEngine(SimWorld(model, seed=seed))
+    for action in (*ONE_RESTORE, *random_actions(random.Random(seed), 24)):
+        apply(engine, action)
+    calm_down(engine)
+    return None if engine.stopped else engine
+
+
+def first_computed(engine, prompt, answer=6):
+    """Serves a prompt, and returns the position from which the engine has computed it."""
+    begins, schedule = [], engine.schedule
+
+    def watch():
+        batch = schedule()
+        begins.extend(work.begin for work in batch.work)
+        return batch
+
+    with mock.patch.object(engine, "schedule", watch):
+        engine.add(prompt, answer)
+        engine.drain(2000)
+    return begins[0]
+
+
+@pytest.mark.parametrize("asynchronous", [False, True])
+@pytest.mark.parametrize("unit", [None, 16])
+@pytest.mark.parametrize("stages", ["two", "three"])
+def test_kimi_on_stages_restores_as_far_as_vllms_cache(cache_configs, stages, unit, asynchronous):
+    arguments = cache_configs[f"Kimi K3 on {stages} stages"]
+    model = family_model(
+        **arguments,
+        hosts=len(arguments["groups"]),
+        requests=1.5,
+        match_unit=unit,
+        async_scheduling=asynchronous,
+    )
+    assert any(len(rank.originals) < len(model.groups) for rank in model.ranks)
+    size, hits = model.prompt_unit, []
+    for seed, length in enumerate((2 * size, 2 * size + 1, 2 * size + 2, 3 * size + 37)):
+        if engine := after_faults(model, seed):
+            prompt = [499, *range(length - 1)]
+            assert first_computed(engine, prompt) == 0
+            hits.append(first_computed(engine, prompt))
+            prompt[0] = 498
+            first_computed(engine, prompt)
+            engine.forget()
+            assert first_computed(engine, prompt) == hits[-1]
+    assert len(hits) > 2
+    assert min(hits) >= size
+
+
+@pytest.mark.parametrize("stages", ["two", "three"])
+def test_the_state_of_an_answer_is_stored_only_if_every_stage_has_it(cache_configs, stages):
+    """The last step fills a block, and earlier stages hear late which drafts it accepted."""
+    arguments = cache_configs[f"Kimi K3 on {stages} stages"]
+    model = family_model(**arguments, requests=3, async_scheduling=True, save_decode_cache=True)
+    end, resumed = 2 * model.prompt_unit, set()
+    for seed in range(12):
+        engine = SimEngine(SimWorld(model, seed=seed))
+        request = engine.add(range(end - 3), 4 + seed % 2)
+        engine.drain()
+        engine.forget()
+        resumed.add(first_computed(engine, [request.text.token(at) for at in range(end + 9)]))
+    assert resumed == {end if stages == "two" else model.prompt_unit}
+
+
+@pytest.mark.parametrize(("hosts", "shards"), [(1, [0, 4]), (2, [0, 4]), (4, [0, 2, 4, 6])])
+def test_eight_ranks_keep_each_of_qwens_two_heads_once_on_a_host(cache_configs, hosts, shards):
+    arguments = cache_configs["Qwen3.8-Flash-Next on eight ranks"]
+    copies = 8 // FAMILIES["Qwen3.8-Flash-Next"]["num_key_value_heads"]
+    model = family_model(**arguments, head_copies=copies, hosts=hosts, requests=1.5)
+    engine, tokens = after_faults(model, seed=hosts), 3 * model.prompt_unit
+    for store in engine.world.stores:
+        store.evict(list(store))
+    for restored in (0, tokens):
+        assert first_computed(engine, [499, *range(tokens + 4)]) == restored
+        engine.forget()
+    found = Counter(split_prefix(key)[1:] for store in set(engine.world.stores) for key in store)
+    attention = [at for at, one in enumerate(model.groups) if not (one.is_state or one.is_scratch)]
+    assert attention
+    for group in attention:
+        objects = {rank: count for (at, rank), count in found.items() if at == group}
+        assert objects == dict.fromkeys(shards, 3)
 
 
 @pytest.mark.parametrize("lookahead", [0, 1, 3])

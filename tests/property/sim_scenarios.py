@@ -5,7 +5,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 
 from umbp.sim.actions import Action, ActionKind
-from umbp.sim.driver import LAZY_MAX_TOKENS, MARGINS
+from umbp.sim.driver import LAZY_MAX_TOKENS, MARGINS, SPREADS, spread
 from umbp.sim.models import MAX_TOKENS, EngineOptions, ModelKind, Sibling
 from umbp.sim.releases import hybrid_may_run_ahead
 
@@ -39,7 +39,7 @@ def engine_options(draw: st.DrawFn) -> EngineOptions:
     runs_ahead = kind is not ModelKind.HYBRID or hybrid_may_run_ahead()
     load_async = kind is not ModelKind.DENSE or draw(st.booleans())
     lazy_offload = load_async and draw(st.booleans())
-    return EngineOptions(
+    options = EngineOptions(
         kind=kind,
         ranks=draw(st.sampled_from((1, 2, 4))),
         async_scheduling=runs_ahead and draw(st.booleans()),
@@ -56,6 +56,7 @@ def engine_options(draw: st.DrawFn) -> EngineOptions:
         margin_tokens=draw(st.sampled_from(MARGINS)) if kind is ModelKind.WINDOW else 0,
         sibling=draw(st.none() | siblings(kind)),
     )
+    return spread(options, draw(st.integers(0, SPREADS - 1)))
 
 
 def answer(engine, prompt, max_tokens=1):

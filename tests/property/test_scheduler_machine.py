@@ -91,9 +91,9 @@ class EngineMachine(RuleBasedStateMachine):
         self.act(ActionKind.SCHEDULE)
 
     @precondition(lambda self: self.engine.pending)
-    @rule(completes=st.booleans())
-    def go_on(self, completes: bool) -> None:
-        self.act(ActionKind.COMPLETE if completes else ActionKind.EXECUTE)
+    @rule(completes=st.booleans(), stage=st.integers(0, 2))
+    def go_on(self, completes: bool, stage: int) -> None:
+        self.act(ActionKind.COMPLETE if completes else ActionKind.EXECUTE, stage)
 
     @rule(
         kind=st.sampled_from((ActionKind.FORGET, ActionKind.RESET, ActionKind.RESET_RUNNING)),

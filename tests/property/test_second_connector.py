@@ -49,6 +49,7 @@ def test_a_prompt_is_restored_whoever_has_brought_its_kv(options, data, fails, s
         sibling=sibling,
         # vLLM itself would not recover.
         async_scheduling=options.async_scheduling and (sibling.load_async or not fails),
+        stages=options.stages if sibling.load_async or not fails else 1,
         num_blocks=44,
         max_pinned_percent=100,
     )

@@ -3,7 +3,8 @@
 
     python tests/support/families.py FOLDER [FAMILY ...]
 
-This pickles the ``KVCacheConfig`` of each family into a folder. Each needs its own process.
+This pickles the ``KVCacheConfig`` of each family into a folder, and for each of ``ENGINES`` the
+arguments of ``family_model``. Each needs its own process.
 
 The models are tiny, and the sizes of their heads lead to short KV blocks. The cache managers, and
 the way in which layers form groups, are those of the real models.
@@ -20,7 +21,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final
 
-from umbp.connector.vllm_compat.dry_run import plan_kv_caches
+from umbp.connector.vllm_compat.dry_run import plan_stages
 from umbp.connector.vllm_compat.pretend_gpu import pretend_gpu
 
 _QWEN: Final = {
@@ -171,31 +172,77 @@ FAMILIES: Final[dict[str, dict[str, Any]]] = {
 }
 """A Hugging Face configuration for each family, by its common name."""
 
+_KIMI = FAMILIES["Kimi K3"]
+_KIMI_WITH_DRAFTER = {
+    "architectures": ["KimiK3ForConditionalGeneration"],
+    "model_type": "kimi_k3",
+    "text_config": {
+        **_KIMI,
+        "num_nextn_predict_layers": 1,
+        "linear_attn_config": {**_KIMI["linear_attn_config"], "num_heads": 2},
+    },
+}
+_KIMI_FLAGS = {
+    "tensor_parallel_size": 2,
+    "language_model_only": True,
+    "speculative_config": {"method": "mtp", "num_speculative_tokens": 2},
+}
+ENGINES: Final = {
+    "Kimi K3 on two stages": (
+        _KIMI_WITH_DRAFTER,
+        {**_KIMI_FLAGS, "decode_context_parallel_size": 2},
+        "6,2",
+    ),
+    "Kimi K3 on three stages": (_KIMI_WITH_DRAFTER, _KIMI_FLAGS, "3,4,1"),
+    "Qwen3.8-Flash-Next on eight ranks": (
+        {
+            **FAMILIES["Qwen3.8-Flash-Next"],
+            "num_experts": 8,
+            "linear_num_key_heads": 8,
+            "linear_num_value_heads": 8,
+        },
+        {"tensor_parallel_size": 8},
+        "8",
+    ),
+}
+"""Engines with several ranks: the model, vLLM's arguments, and the layers of each stage."""
+
 _BLOCKS: Final = 512
 """Enough for one request, and small enough to allocate."""
 
 
-def _cache_config(family: str) -> Any:
-    """Returns the ``KVCacheConfig`` of a family. Call it once per process."""
+def _plan(model, arguments):
+    """Returns arguments for ``family_model``. Call it once per process."""
     from vllm.engine.arg_utils import EngineArgs
 
     with tempfile.TemporaryDirectory() as folder:
         os.environ["VLLM_CACHE_ROOT"] = folder
-        Path(folder, "config.json").write_text(
-            json.dumps({**FAMILIES[family], "dtype": "bfloat16"})
-        )
+        Path(folder, "config.json").write_text(json.dumps({**model, "dtype": "bfloat16"}))
         config = EngineArgs(
             model=folder,
             skip_tokenizer_init=True,
             max_model_len=1024,
             enforce_eager=True,
             num_gpu_blocks_override=_BLOCKS,
+            **arguments,
         ).create_engine_config()
-        return plan_kv_caches(config)
+        return {
+            "groups": plan_stages(config),
+            "ranks": config.parallel_config.tensor_parallel_size,
+            "context_ranks": config.parallel_config.decode_context_parallel_size,
+            "drafter": config.speculative_config,
+            "hash_lookahead_tokens": config.num_hash_lookahead_tokens,
+        }
 
 
 def _save(family: str, folder: Path) -> None:
-    (folder / f"{family}.pickle").write_bytes(pickle.dumps(_cache_config(family)))
+    if family in ENGINES:
+        model, arguments, layers = ENGINES[family]
+        os.environ["VLLM_PP_LAYER_PARTITION"] = layers
+        found = _plan(model, {**arguments, "pipeline_parallel_size": len(layers.split(","))})
+    else:
+        found = _plan(FAMILIES[family], {})["groups"][0].kv_cache_config
+    (folder / f"{family}.pickle").write_bytes(pickle.dumps(found))
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -210,7 +257,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
     processes = [
         multiprocessing.get_context("fork").Process(target=_save, args=(family, options.folder))
-        for family in options.families or FAMILIES
+        for family in options.families or [*FAMILIES, *ENGINES]
     ]
     for process in processes:
         process.start()

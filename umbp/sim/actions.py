@@ -32,7 +32,7 @@ class ActionKind(enum.Enum):
     SCHEDULE = "schedule"
     """The scheduler plans a step. The workers do not run it yet."""
     EXECUTE = "execute"
-    """The workers run a planned step."""
+    """The workers of a stage run a planned step."""
     COMPLETE = "complete"
     """The scheduler receives the results of a step."""
     FORGET = "forget"
@@ -170,12 +170,12 @@ def _step(engine: SimEngine, number: int) -> None:
 
 
 def _schedule(engine: SimEngine, _: int) -> None:
-    if engine.pending < engine.depth and engine.scheduler.has_requests():
+    if engine.may_schedule():
         engine.schedule()
 
 
-def _execute(engine: SimEngine, _: int) -> None:
-    engine.execute()
+def _execute(engine: SimEngine, number: int) -> None:
+    engine.execute(number % engine.options.stages)
 
 
 def _complete(engine: SimEngine, _: int) -> None:

@@ -1,6 +1,8 @@
 # SPDX-License-Identifier: Apache-2.0
 """Describes the KV cache groups of simulated models in the form that the installed vLLM uses."""
 
+import copy
+from collections.abc import Container, Iterable
 from typing import Any
 
 import attrs
@@ -107,3 +109,18 @@ def cache_config(num_blocks: int, groups: list[Any], vllm_config: Any = None) ->
     return interface.KVCacheConfig(
         num_blocks=num_blocks, kv_cache_tensors=[], kv_cache_groups=groups, **fields
     )
+
+
+def project(whole: Any, stages: Iterable[Container[str]]) -> list[Any]:
+    """Takes the names of each stage's layers. Returns the ``KVCacheConfig`` of each stage."""
+    try:
+        from vllm.v1.core.kv_cache_planning import _project_kv_cache_groups_to_worker
+    except ImportError:  # Older releases.
+        from vllm.v1.core.kv_cache_utils import _project_kv_cache_groups_to_worker
+
+    configs = []
+    for names in stages:
+        config = copy.copy(whole)
+        config.kv_cache_groups = _project_kv_cache_groups_to_worker(whole.kv_cache_groups, names)
+        configs.append(config)
+    return configs

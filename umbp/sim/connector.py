@@ -20,6 +20,7 @@ from umbp.connector.handshake import Greeting
 from umbp.connector.scheduler.side import SchedulerSide
 from umbp.connector.setup import open_scheduler_side
 from umbp.connector.support import loads_may_arrive
+from umbp.connector.topology import RankKV
 from umbp.connector.worker.layers import LayerLoads
 from umbp.connector.worker.parts import WorkerParts
 from umbp.connector.worker.side import WorkerSide
@@ -47,6 +48,9 @@ class SiteConnector(UMBPConnector):
     def register_kv_caches(self, kv_caches: dict[str, Any]) -> None:
         super().register_kv_caches(kv_caches)
         self._site.greetings.append(self.greeting)
+
+    def _ranks(self, config: ConnectorConfig) -> Sequence[RankKV]:
+        return self._site.world.ranks
 
     def _ask_workers(self, config: ConnectorConfig) -> Sequence[Greeting]:
         return self._site.greetings
@@ -88,10 +92,10 @@ class SimStoreConnector(SiteConnector):
 
 def _open_lookup(site: SimSite, config: ConnectorConfig, keyspace: KeySpace) -> LookupClient:
     return SimLookupClient(
-        pools=[
-            config.topology.for_lookups(pool.contains)
-            for pool in site.pools[: config.topology.pool_count]
-        ],
+        pools={
+            rank: config.topology.for_lookups(site.pools[rank].contains, rank)
+            for rank in (pool.ranks[0] for pool in config.topology.pools)
+        },
         stores=site.world.stores,
         keyspace=keyspace,
         clock=site.world.clock,

@@ -35,6 +35,13 @@ _BLOCKS: Final = {
     ModelKind.LATENT: (17, 22, 40),
 }
 _RANKS: Final = (1, 1, 2, 4)
+_SHAPES: Final = {
+    # Ranks of a stage, stages, hosts, and copies of each head.
+    1: ((1, 1, 1, 1),),
+    2: ((2, 1, 1, 1), (1, 2, 1, 1), (2, 1, 1, 2)),
+    4: ((4, 1, 1, 1), (4, 1, 1, 2), (4, 1, 2, 4), (2, 2, 1, 1), (2, 2, 2, 2), (1, 3, 1, 1)),
+}
+SPREADS: Final = len(_SHAPES[4])
 LAZY_MAX_TOKENS: Final = 64
 """Longest request with lazy offload, which may pin all blocks beyond what such a request needs."""
 MARGINS: Final = (0, 3, 4, 9)
@@ -112,6 +119,18 @@ def with_extras(source: random.Random, options: EngineOptions) -> EngineOptions:
     )
 
 
+def spread(options: EngineOptions, number: int) -> EngineOptions:
+    """Arranges the ranks of an engine in stages, on hosts and around few KV heads. Adds no rank.
+
+    Number 0 changes nothing.
+    """
+    shapes = _SHAPES[options.ranks]
+    ranks, stages, hosts, head_copies = shapes[number % len(shapes)]
+    if options.kind is ModelKind.HYBRID and stages > 1 and not hybrid_may_run_ahead():
+        return options
+    return attrs.evolve(options, ranks=ranks, stages=stages, hosts=hosts, head_copies=head_copies)
+
+
 def run(
     options: EngineOptions,
     actions: Iterable[Action],
@@ -184,7 +203,8 @@ def run_random(seed: int, *, actions: int = 24, options: EngineOptions | None = 
     kind = ModelKind.LATENT if is_latent else drawn.kind
     drawn = attrs.evolve(drawn, kind=kind, transfer_polling=bool(seed % 2))
     scenario = random_actions(source, actions)
-    return run(options or with_extras(source, drawn), scenario, seed=seed)
+    options = options or spread(with_extras(source, drawn), source.randrange(SPREADS))
+    return run(options, scenario, seed=seed)
 
 
 def _digest(engine: SimEngine) -> int:

@@ -2,8 +2,8 @@
 """One engine: vLLM's scheduler, umbp's connector objects, and simulated workers.
 
 A step takes three calls: ``schedule`` plans it, ``execute`` lets the workers run it, and
-``complete`` hands their results to the scheduler. With asynchronous scheduling two steps may be
-under way.
+``complete`` hands their results to the scheduler. With asynchronous scheduling or pipeline stages,
+several steps may be under way. Each stage runs them in order, but may be ahead of the next stage.
 """
 
 import zlib
@@ -14,11 +14,13 @@ from typing import Any, Final
 from vllm.sampling_params import SamplingParams
 from vllm.v1.core.sched.async_scheduler import AsyncScheduler
 from vllm.v1.core.sched.scheduler import Scheduler
+from vllm.v1.outputs import DraftTokenIds
 from vllm.v1.request import Request, RequestStatus
 
 from umbp.connector.connector import UMBPConnector
 from umbp.errors import BackendStalled
 from umbp.sim.audit import Audit
+from umbp.sim.drafts import Verifier
 from umbp.sim.memory import OracleError, Work
 from umbp.sim.requests import RequestId, SimRequest
 from umbp.sim.sibling import SiblingConnector, part_of
@@ -72,6 +74,8 @@ class SimEngine:
         self.trace = 0
         self._live: dict[str, SimRequest] = {}
         self._batches: deque[Batch] = deque()
+        self._drafts: int = model.vllm_config.num_speculative_tokens
+        self._verifier = Verifier(world.faults)
         # After a reset no request may read KV of earlier weights than these.
         self._oldest_weights = 0
         world.oracle.learn_epoch(self.epoch, world.weights)
@@ -211,7 +215,11 @@ class SimEngine:
             end = request.num_computed_tokens
             text = self._live[request_id].text
             table = self.scheduler.kv_cache_manager.get_block_ids(request_id)
-            work.append(Work(request_id, text, end - count, end, table))
+            planned = Work(request_id, text, end - count, end, table)
+            if self._drafts:
+                drafts = len(output.scheduled_spec_decode_tokens.get(request_id, ()))
+                planned = self._verifier.verify(planned, drafts, (request, request.num_preemptions))
+            work.append(planned)
             self.world.oracle.learn(request.block_hashes, text)
             if not request.is_prefill_chunk:
                 sampling.append(request_id)
@@ -237,23 +245,24 @@ class SimEngine:
                 work.request_id
                 for work in batch.work
                 if work.has_any(load.lost)
-                and (self.options.async_scheduling or work.request_id != load.work.request_id)
+                and (self.depth > 1 or work.request_id != load.work.request_id)
             )
 
-    def execute(self) -> None:
-        """Lets the workers run the oldest step that they have not run."""
-        for batch in self._batches:
-            if batch.outputs is None:
-                try:
-                    self.workers.execute(batch)
-                except BackendStalled:
-                    self.stopped = True
-                return
+    def execute(self, stage: int = 0) -> None:
+        """Lets a stage run its next step, if the stage before it has run that step."""
+        batch = next((one for one in self._batches if one.stage == stage), None)
+        if batch is not None and not self.stopped:
+            try:
+                self.workers.execute(batch)
+            except BackendStalled:
+                self.stopped = True
 
     def complete(self) -> None:
         """Hands the results of the oldest step to the scheduler."""
-        if self._batches[0].outputs is None:
-            self.execute()
+        if self._drafts and self.pending == 1 < self.options.stages and self.may_schedule():
+            self.schedule()  # As vLLM always does. ``LateStates`` relies on it.
+        for stage in range(self._batches[0].stage, self.options.stages):
+            self.execute(stage)
         if self.stopped:
             return
         batch = self._batches.popleft()
@@ -275,11 +284,25 @@ class SimEngine:
             # vLLM would wait for ever for a token that it has dropped.
             for request_id in sorted(batch.poisoned & batch.sampling):
                 self.abort(request_id)
+        elif self._drafts:
+            self._propose(batch)
+
+    def _propose(self, batch: Batch) -> None:
+        """Gives drafts to the requests that can go on. ``Verifier`` decides which are right."""
+        idle = {one.request_id for one in self.scheduler.running if not one.num_in_flight_tokens}
+        ids = sorted(batch.sampling & idle)
+        self.scheduler.update_draft_token_ids(DraftTokenIds(ids, [[0] * self._drafts for _ in ids]))
 
     @property
     def depth(self) -> int:
         """Steps that may be under way at once."""
-        return 2 if self.options.async_scheduling else 1
+        return int(self.world.model.vllm_config.max_concurrent_batches)
+
+    def may_schedule(self) -> bool:
+        """Says whether vLLM would plan another step before it waits for a result."""
+        # Since 0.35, vLLM does not fill the stages with empty steps.
+        wants = getattr(self.scheduler, "should_schedule", self.scheduler.has_requests)
+        return len(self._batches) < self.depth and bool(wants())
 
     def step(self) -> bool:
         """Runs one step as vLLM would, and moves the clock. Says whether it computed anything."""
@@ -290,9 +313,11 @@ class SimEngine:
     def turn(self) -> bool:
         """Like ``step``, but leaves the clock alone, because other engines may share it."""
         worked = False
-        while len(self._batches) < self.depth and self.scheduler.has_requests():
-            if not self.schedule().work:
+        while self.may_schedule():
+            if not self.schedule().work and self.options.stages == 1:
                 break
+            for stage in reversed(range(self.options.stages - 1)):
+                self.execute(stage)
         if self._batches:
             worked = bool(self._batches[0].work)
             self.complete()

@@ -1,7 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
 """A simulated lookup client, the part of a backend that runs in the scheduler."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 import numpy as np
 
@@ -18,7 +18,7 @@ class SimLookupClient(LookupClient):
     """A ``LookupClient`` that asks every rank's pool.
 
     Args:
-        pools: ``contains`` of each pool.
+        pools: ``contains`` of each pool, by the rank that manages it.
         stores: The store of each rank. Faults may evict found objects from it.
         keyspace: Makes the engine's keys.
         clock: The time.
@@ -29,7 +29,7 @@ class SimLookupClient(LookupClient):
     def __init__(  # noqa: PLR0913 - keyword-only
         self,
         *,
-        pools: Sequence[Contains],
+        pools: Mapping[int, Contains],
         stores: Sequence[SimStore],
         keyspace: KeySpace,
         clock: VirtualClock,
@@ -100,7 +100,7 @@ class SimLookupClient(LookupClient):
         masks = []
         for part in question.parts:
             mask = np.ones(len(part.hashes), dtype=bool)
-            for rank, contains in enumerate(self._pools):
+            for rank, contains in self._pools.items():
                 keys = self._keyspace.keys(
                     part.hashes, epoch=question.epoch, group_index=part.group_index, rank=rank
                 )

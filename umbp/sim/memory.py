@@ -8,7 +8,7 @@ its rank and group, and an age: the oldest version of the weights that its conte
 
 import ctypes
 import functools
-from collections.abc import Container, Iterable, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 from typing import Final, Protocol
 
 import attrs
@@ -74,6 +74,8 @@ class Work:
         begin: Position of the first token that is computed.
         end: Position after the last.
         table: Block ids for each group.
+        accepted: How many of its last tokens were drafts.
+        rejected: Drafts after ``end``. The step leaves wrong KV in their places.
     """
 
     request_id: str
@@ -81,6 +83,8 @@ class Work:
     begin: int
     end: int
     table: Sequence[Sequence[int]]
+    accepted: int = 0
+    rejected: int = 0
 
     def has_any(self, block_ids: Container[int]) -> bool:
         """Says whether the request has one of these blocks."""
@@ -94,10 +98,11 @@ class RankMemory:
         groups: KV cache groups.
         num_blocks: Blocks.
         rank: Index of the rank.
-        replicated: Indexes of the groups whose pages are equal on all ranks.
+        originals: See ``SimRank``.
         page_bytes: The size of a page is a multiple of this.
 
     Attributes:
+        groups: The groups in which the rank has layers, by index.
         buffer: The bytes of all pages.
     """
 
@@ -106,11 +111,13 @@ class RankMemory:
         groups: Sequence[GroupShape],
         num_blocks: int,
         rank: int,
-        replicated: frozenset[int] = frozenset(),
+        originals: Mapping[int, int],
         page_bytes: int = 1,
     ) -> None:
-        self._replicated = replicated
-        self._groups = groups
+        self.groups = {index: groups[index] for index in originals}
+        self._labels = {
+            index: page_label(original, index, len(groups)) for index, original in originals.items()
+        }
         self._rank = rank
         self._slots = max(group.block_tokens for group in groups)
         self.buffer = (_page_type(self._slots, page_bytes) * num_blocks)()
@@ -121,8 +128,7 @@ class RankMemory:
 
     def label(self, group_index: int) -> int:
         """Returns the label of this rank's pages of a group."""
-        rank = 0 if group_index in self._replicated else self._rank
-        return page_label(rank, group_index, len(self._groups))
+        return self._labels[group_index]
 
     # ------------------------------------------------------------ transfers
 
@@ -177,7 +183,7 @@ class RankMemory:
             self._move_states(one)
 
     def _move_states(self, work: Work) -> None:
-        for index, group in enumerate(self._groups):
+        for index, group in self.groups.items():
             if not group.is_state or not work.begin:
                 continue
             source = work.table[index][(work.begin - 1) // group.block_tokens]
@@ -198,7 +204,7 @@ class RankMemory:
         Returns:
             A description of the first wrong block; None if all are right.
         """
-        for index, group in enumerate(self._groups):
+        for index, group in self.groups.items():
             if group.is_state or group.is_scratch:
                 continue
             size, label, table = group.block_tokens, self.label(index), work.table[index]
@@ -221,7 +227,7 @@ class RankMemory:
     def age(self, work: Work) -> int | None:
         """Returns the age of the oldest page that a step reads; None if it reads none."""
         ages = []
-        for index, group in enumerate(self._groups):
+        for index, group in self.groups.items():
             if group.is_scratch:
                 continue
             size, table = group.block_tokens, work.table[index]
@@ -239,31 +245,45 @@ class RankMemory:
             age: Oldest version of the weights that the new KV depends on.
             poisoned: Whether any rank has read wrong KV for it.
         """
-        for index, group in enumerate(self._groups):
+        self.write_states(work, age, poisoned=poisoned)
+        last = work.end + work.rejected
+        computed = [] if poisoned else work.text.values(work.begin, work.end)
+        computed += [_NO_VALUE] * (last - work.begin - len(computed))
+        for index, group in self.groups.items():
             size, table = group.block_tokens, work.table[index]
             if group.is_scratch:
                 self._take(table[0], index, age)
                 continue
             if group.is_state:
-                kept = [(work.end, (work.end - 1) // size)]
-                if group.checkpoint is not None:
-                    kept.append(group.checkpoint(work.begin, work.end))
-                for end, place in kept:
-                    # vLLM allocates no block for a checkpoint that it does not need.
-                    if end == work.end or (end and table[place] != NULL_BLOCK):
-                        page = self._take(table[place], index, age)
-                        page.age = age
-                        page.values[0] = _NO_VALUE if poisoned else work.text.state(end)
                 continue
-            for place in range(work.begin // size, -(-work.end // size)):
+            for place in range(work.begin // size, -(-last // size)):
                 if table[place] == NULL_BLOCK:
                     # The block leaves the sliding window within this step.
                     continue
-                begin, end = max(work.begin, place * size), min(work.end, (place + 1) * size)
+                begin, end = max(work.begin, place * size), min(last, (place + 1) * size)
                 page = self._take(table[place], index, age)
                 page.age = age if begin == place * size else min(page.age, age)
-                values = [_NO_VALUE] * (end - begin) if poisoned else work.text.values(begin, end)
+                values = computed[begin - work.begin : end - work.begin]
                 page.values[begin - place * size : end - place * size] = values
+
+    def write_states(self, work: Work, age: int, *, poisoned: bool) -> None:
+        """The part of ``compute`` that writes recurrent states."""
+        for index, group in self.groups.items():
+            if not group.is_state or group.is_scratch:
+                continue
+            size, table = group.block_tokens, work.table[index]
+            kept = [(work.end, (work.end - 1) // size)]
+            if work.accepted or work.rejected:
+                if (crossed := work.end - work.end % size) > work.begin:
+                    kept.append((crossed, crossed // size - 1))
+            elif group.checkpoint is not None:
+                kept.append(group.checkpoint(work.begin, work.end))
+            for end, place in kept:
+                # vLLM allocates no block for a checkpoint that it does not need.
+                if end == work.end or (end and table[place] != NULL_BLOCK):
+                    page = self._take(table[place], index, age)
+                    page.age = age
+                    page.values[0] = _NO_VALUE if poisoned else work.text.state(end)
 
     def _take(self, block_id: int, index: int, age: int) -> _Page:
         self._guard(block_id, "computes into")

@@ -2,12 +2,10 @@
 """Simulated models. They have vLLM's configuration and KV cache groups, but no weights."""
 
 import copy
-import dataclasses
-import enum
 import functools
 import json
 import tempfile
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, Final
 
@@ -29,11 +27,14 @@ from vllm.v1.core.kv_cache_utils import (
 )
 from vllm.v1.structured_output import StructuredOutputManager
 
-from umbp.sim.cache_groups import Layer, cache_config
+from umbp.connector.vllm_compat.dry_run import PlannedStage
+from umbp.sim.cache_groups import Layer, cache_config, project
+from umbp.sim.options import MAX_TOKENS as MAX_TOKENS
+from umbp.sim.options import EngineOptions as EngineOptions
+from umbp.sim.options import ModelKind as ModelKind
+from umbp.sim.options import Sibling as Sibling
+from umbp.sim.ranks import SimRank, place_ranks
 from umbp.sim.releases import align_recurrent_state
-
-MAX_TOKENS: Final = 128
-"""Default limit for a prompt and its answer together."""
 
 MAX_TOKENS_LIMIT: Final = 4096
 """The highest limit that a test may set instead."""
@@ -43,119 +44,15 @@ _CONFIG: Final[dict[str, Any]] = {
     "model_type": "llama",
     "hidden_size": 64,
     "intermediate_size": 64,
-    "num_hidden_layers": 1,
+    "num_hidden_layers": 4,
     # One head for each rank, with the highest number of ranks.
-    "num_attention_heads": 4,
-    "num_key_value_heads": 4,
+    "num_attention_heads": 8,
+    "num_key_value_heads": 8,
     "head_dim": 16,
     "vocab_size": 512,
     "max_position_embeddings": MAX_TOKENS_LIMIT,
     "torch_dtype": "bfloat16",
 }
-
-
-class ModelKind(enum.Enum):
-    """Which KV cache groups a model has."""
-
-    DENSE = "dense"
-    """One group of full attention."""
-    HYBRID = "hybrid"
-    """Recurrent state beside full attention; hits may end inside blocks."""
-    WINDOW = "window"
-    """A sliding window beside full attention."""
-    LATENT = "latent"
-    """Latent attention (MLA). All ranks hold the same KV, and the store keeps one copy of it."""
-
-
-@attrs.frozen(kw_only=True)
-class Sibling:
-    """Options of a second connector beside umbp.
-
-    Attributes:
-        is_first: vLLM prefers its hits to umbp's.
-        load_async: It loads between steps. Otherwise the model must have one KV cache group.
-        load_percent: For how many requests it has KV.
-        fail_percent: How many of its loads fail.
-        failure_policy: vLLM's ``kv_load_failure_policy``, which umbp cannot change here.
-    """
-
-    is_first: bool = False
-    load_async: bool = True
-    load_percent: int = 50
-    fail_percent: int = 50
-    failure_policy: str = "recompute"
-
-
-@attrs.frozen(kw_only=True)
-class EngineOptions:
-    """Options of an engine.
-
-    Attributes:
-        kind: KV cache groups.
-        ranks: Tensor-parallel workers.
-        context_ranks: How many of them share the tokens of an attention block.
-        async_scheduling: Plan the next step before the results of the last one arrive.
-        num_blocks: KV blocks. A low number leads to preemptions.
-        load_async: umbp's option.
-        lookup_async: umbp's option.
-        save_decode_cache: umbp's option.
-        lazy_offload: umbp's option.
-        lookup_timeout_ms: umbp's option.
-        timeout_ms: umbp's option.
-        load_failure_quarantine_ms: umbp's option.
-        max_pinned_percent: umbp's option.
-        serialize: Send metadata to the workers as bytes.
-        max_tokens: Limit for a prompt and its answer together.
-        step_tokens: Limit for the tokens of one step.
-        max_requests: Limit for the requests of one step.
-        transfer_polling: vLLM polls for ended transfers between steps, as 0.35 does.
-        hash_lookahead_tokens: Tokens after a block that its hash covers, as with a drafter in 0.35.
-        load_overlap: umbp's option.
-        margin_tokens: Tokens below a sliding window that vLLM keeps for several MTP modules.
-        sibling: A second connector, with which umbp runs in a ``MultiConnector``.
-        real_pool: Names and values of further options. With any, the engine has real pools of the
-            ``memory`` backend and runs in real time, without planned faults.
-    """
-
-    kind: ModelKind = ModelKind.DENSE
-    ranks: int = 1
-    context_ranks: int = 1
-    async_scheduling: bool = False
-    num_blocks: int = 24
-    load_async: bool = True
-    lookup_async: bool = False
-    save_decode_cache: bool = False
-    lazy_offload: bool = False
-    lookup_timeout_ms: int = 50
-    timeout_ms: int = 400
-    load_failure_quarantine_ms: int = 0
-    max_pinned_percent: int = 50
-    serialize: bool = False
-    max_tokens: int = MAX_TOKENS
-    step_tokens: int = 24
-    max_requests: int = 8
-    transfer_polling: bool = False
-    hash_lookahead_tokens: int = 0
-    load_overlap: bool = False
-    margin_tokens: int = 0
-    sibling: Sibling | None = None
-    real_pool: tuple[tuple[str, str | int], ...] = ()
-
-    def extra_config(self) -> dict[str, Any]:
-        """Returns ``kv_connector_extra_config``."""
-        return {
-            "backend": "memory",
-            "load_async": self.load_async,
-            "load_overlap": self.load_overlap,
-            "lookup_async": self.lookup_async,
-            "save_decode_cache": self.save_decode_cache,
-            "lazy_offload": self.lazy_offload,
-            "lookup_timeout_ms": self.lookup_timeout_ms,
-            "timeout_ms": self.timeout_ms,
-            "load_failure_quarantine_ms": self.load_failure_quarantine_ms,
-            "max_pinned_percent": self.max_pinned_percent,
-            **dict(self.real_pool),
-        }
 
 
 @attrs.frozen(eq=False)
@@ -197,7 +94,7 @@ class SimModel:
         options: The options that it was built from.
         vllm_config: vLLM's ``VllmConfig``.
         rank_configs: The ``VllmConfig`` of each worker.
-        kv_cache_config: vLLM's ``KVCacheConfig``.
+        kv_cache_config: The scheduler's ``KVCacheConfig``, which is that of the first stage.
         groups: The groups, for the forward pass.
         block_tokens: Tokens in a block of vLLM's scheduler.
         hash_tokens: Tokens that each block hash adds.
@@ -206,6 +103,7 @@ class SimModel:
         prompt_unit: Scenarios draw prompts that end near multiples of this many tokens.
         prompt_tokens: Length of the longest prompt that a scenario draws.
         notes: Results that its engines compute once and share.
+        ranks: What each worker holds.
     """
 
     options: EngineOptions
@@ -220,6 +118,7 @@ class SimModel:
     prompt_unit: int
     prompt_tokens: int = 44
     notes: dict[str, Any] = attrs.field(factory=dict)
+    ranks: tuple[SimRank, ...] = attrs.field(kw_only=True)
 
 
 @functools.lru_cache(maxsize=4096)
@@ -234,8 +133,8 @@ def sim_model(options: EngineOptions) -> SimModel:
         if options.kind is ModelKind.HYBRID:
             align_recurrent_state(config.cache_config)
             config.cache_config.prefix_match_unit = _HYBRID_UNIT
-    groups = [layer.group(f"layer{index}") for index, layer in enumerate(layers)]
-    kv_cache_config = cache_config(options.num_blocks, groups, vllm_config)
+    stages = _stages(options, layers, vllm_config)
+    kv_cache_config = stages[0].kv_cache_config
     block_tokens, hash_tokens = resolve_kv_cache_block_sizes(kv_cache_config, vllm_config)
     return SimModel(
         options,
@@ -256,25 +155,60 @@ def sim_model(options: EngineOptions) -> SimModel:
         _hasher(options, vllm_config, hash_tokens),
         StructuredOutputManager(vllm_config),
         prompt_unit=hash_tokens,
+        ranks=place_ranks(options, stages),
     )
 
 
+def _stages(
+    options: EngineOptions, layers: Sequence[Layer], vllm_config: Any
+) -> list[PlannedStage]:
+    """Spreads layers unevenly. The second stage has two of each group, the others one in all."""
+    indexes = range(len(layers))
+    held = [{f"layer{index}": index for index in indexes}]
+    if options.stages > 1:
+        second = held[0] | {f"twin{index}": index for index in indexes}
+        later = ({f"late{stage}": indexes[-1]} for stage in range(2, options.stages))
+        # vLLM 0.35 treats a model as a hybrid only if its first stage has recurrent state.
+        held = [{"early": 0}, second, *later]
+    groups = [
+        layer.group(*(name for names in held for name in names if names[name] == index))
+        for index, layer in enumerate(layers)
+    ]
+    has_heads = [not (layer.is_state or layer.is_latent) for layer in layers]
+    return [
+        PlannedStage(
+            config, {name: options.head_copies for name in names if has_heads[names[name]]}
+        )
+        for config, names in zip(
+            project(cache_config(options.num_blocks, groups, vllm_config), held), held, strict=True
+        )
+    ]
+
+
 def family_model(
-    groups: Any, *, requests: float, match_unit: int | None = None, **options: Any
+    groups: Any,
+    *,
+    requests: float,
+    match_unit: int | None = None,
+    drafter: Any = None,
+    **options: Any,
 ) -> SimModel:
     """Builds a model from the cache groups of a real one.
 
     Args:
-        groups: The model's ``KVCacheConfig``.
+        groups: The model's ``KVCacheConfig``, or a list with each ``PlannedStage``.
         requests: How many of the longest requests fit into KV memory.
         match_unit: vLLM's ``--prefix-match-unit``. Hits of a hybrid model end at its multiples.
+        drafter: vLLM's ``SpeculativeConfig``. With it, steps verify draft tokens.
         options: Further fields of ``EngineOptions``.
     """
     from vllm.v1.core.kv_cache_utils import partial_hash_hits_enabled
 
+    stages = groups if isinstance(groups, list) else [PlannedStage(groups, {})]
+    groups = stages[0].kv_cache_config
     unit: int = groups.cache_hit_alignment_tokens
     sizes = {"max_tokens": 4 * unit, "step_tokens": 2 * unit, "max_requests": 4}
-    sized = EngineOptions(**(sizes | options))
+    sized = EngineOptions(stages=len(stages), **(sizes | options))
     vllm_config, _ = _vllm_configs(sized)
     blocks = sum(
         one.max_allocated_blocks_per_request(vllm_config) for one in groups.kv_cache_groups
@@ -286,7 +220,11 @@ def family_model(
         config.cache_config.block_size = groups.kv_cache_groups[0].block_size
         config.cache_config.prefix_match_unit = match_unit
         config.num_hash_lookahead_tokens = sized.hash_lookahead_tokens
-    kv_cache_config = dataclasses.replace(groups, num_blocks=sized.num_blocks)
+        config.speculative_config = drafter
+    stages = [attrs.evolve(one, kv_cache_config=copy.copy(one.kv_cache_config)) for one in stages]
+    for one in stages:
+        one.kv_cache_config.num_blocks = sized.num_blocks
+    kv_cache_config = stages[0].kv_cache_config
     block_tokens, hash_tokens = resolve_kv_cache_block_sizes(kv_cache_config, vllm_config)
     context = sized.context_ranks
     is_fine = partial_hash_hits_enabled(kv_cache_config.kv_cache_groups, hash_tokens, context)
@@ -306,6 +244,7 @@ def family_model(
         StructuredOutputManager(vllm_config),
         prompt_unit=unit,
         prompt_tokens=3 * unit,
+        ranks=place_ranks(sized, stages),
     )
 
 
@@ -369,10 +308,16 @@ def _layers(kind: ModelKind, margin_tokens: int) -> list[Layer]:
 def _vllm_configs(options: EngineOptions) -> tuple[Any, tuple[Any, ...]]:
     """Returns the scheduler's ``VllmConfig``, and that of each worker."""
     limits = (options.max_tokens, options.step_tokens, options.max_requests)
-    bases = _base_configs(options.kind, options.ranks, options.async_scheduling, limits)
+    scheduler, worker = _base_configs(
+        options.kind is ModelKind.HYBRID,
+        options.ranks,
+        options.stages,
+        options.async_scheduling,
+        limits,
+    )
     transfer = _transfer_config(options)
     configs = []
-    for rank, base in zip((0, *range(options.ranks)), bases, strict=True):
+    for rank, base in [(0, scheduler), *enumerate([worker] * options.rank_count)]:
         # Engines differ only in these parts, and building a whole configuration takes milliseconds.
         config = copy.copy(base)
         config.kv_transfer_config = copy.deepcopy(transfer)
@@ -410,14 +355,14 @@ def _transfer_config(options: EngineOptions) -> Any:
 
 @functools.cache
 def _base_configs(
-    kind: ModelKind, ranks: int, async_scheduling: bool, limits: tuple[int, int, int]
-) -> list[Any]:
-    """Returns a configuration for each process, the scheduler's first. They share no object."""
+    is_hybrid: bool, ranks: int, stages: int, async_scheduling: bool, limits: tuple[int, int, int]
+) -> tuple[Any, Any]:
+    """Returns the configurations of the scheduler and of a worker. They share no object."""
     max_tokens, step_tokens, max_requests = limits
     config = VllmConfig(
         model_config=_model_config(max_tokens),
         cache_config=CacheConfig(
-            block_size=_HYBRID_BLOCK if kind is ModelKind.HYBRID else _DENSE_BLOCK,
+            block_size=_HYBRID_BLOCK if is_hybrid else _DENSE_BLOCK,
             enable_prefix_caching=True,
         ),
         scheduler_config=SchedulerConfig(
@@ -430,17 +375,17 @@ def _base_configs(
         ),
         parallel_config=ParallelConfig(
             tensor_parallel_size=ranks,
-            distributed_executor_backend="mp" if ranks > 1 else "uni",
+            pipeline_parallel_size=stages,
+            distributed_executor_backend="mp" if ranks * stages > 1 else "uni",
         ),
         device_config=DeviceConfig("cpu"),
     )
     # vLLM turns it off on a CPU, but the scheduler itself works the same on any device.
     config.scheduler_config.async_scheduling = async_scheduling
-    workers = [copy.deepcopy(config) for _ in range(ranks)]
-    for one in workers:
-        # Many models edit their configuration while vLLM builds them, which only the workers see.
-        one.model_config.hf_config.partial_rotary_factor = 1.0
-    return [config, *workers]
+    worker = copy.deepcopy(config)
+    # Many models edit their configuration while vLLM builds them, which only the workers see.
+    worker.model_config.hf_config.partial_rotary_factor = 1.0
+    return config, worker
 
 
 @functools.cache

@@ -18,6 +18,7 @@ class ObjectOracle:
 
     def __init__(self, model: SimModel) -> None:
         self._groups = model.groups
+        self._ranks = model.ranks
         self._unit = model.hash_tokens
         self._meanings: dict[bytes, tuple[Text, int]] = {}
         self._weights: dict[int, int] = {}
@@ -55,7 +56,10 @@ class ObjectOracle:
         else:
             wanted = text.values((end - 1) // group.block_tokens * group.block_tokens, end)
         what = f"object of tokens up to {end}, group {group_index}, rank {rank}"
-        if content.label != page_label(rank, group_index, len(self._groups)):
+        original = self._ranks[rank].originals.get(group_index)
+        if original is None:
+            raise OracleError(f"{what}: the rank has no layer of this group")
+        if content.label != page_label(original, group_index, len(self._groups)):
             raise OracleError(f"{what}: the page has the wrong owner (label {content.label})")
         if list(content.values[: len(wanted)]) != wanted:
             raise OracleError(f"{what}: wrong content")

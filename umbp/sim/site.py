@@ -10,13 +10,13 @@ import attrs
 from umbp.backends.memory import MemoryBackend, MemoryOptions
 from umbp.connector.handshake import Greeting
 from umbp.connector.support import why_load_async
-from umbp.connector.topology import Topology
+from umbp.connector.topology import RankKV, Topology
 from umbp.errors import UsageError
 from umbp.fsm import Core, CoreLimits
 from umbp.sim.clock import VirtualClock
 from umbp.sim.faults import FaultSource
 from umbp.sim.layers import SimLayers
-from umbp.sim.memory import PAGE_BYTES, RankMemory
+from umbp.sim.memory import PAGE_BYTES, OracleError, RankMemory
 from umbp.sim.models import SimModel
 from umbp.sim.oracle import ObjectOracle
 from umbp.sim.pool import SimPool
@@ -35,6 +35,8 @@ class SimWorld:
 
     Attributes:
         weights: Version of the weights of all engines. It rises before each reset of a connector.
+        ranks: What the ranks of an engine tell each other at the start.
+        stores: The store of each rank. The ranks of a pool share one.
     """
 
     def __init__(
@@ -51,17 +53,16 @@ class SimWorld:
         self.clock = VirtualClock()
         self.faults = FaultSource(seed)
         self.oracle = ObjectOracle(model)
-        self.topology = Topology.of(
-            model.vllm_config,
-            model.kv_cache_config,
-            MemoryBackend,
-            MemoryOptions(dedup_tp_replicated_kv=True),
-        )
-        ranks, store_count = model.options.ranks, self.topology.pool_count
-        if self.topology.has_one_pool and not self.topology.is_replicated:
-            capacity_objects *= ranks
-        stores = [SimStore(capacity_objects, self.oracle.check) for _ in range(store_count)]
-        self.stores = stores * (ranks // store_count)
+        if "topology" not in model.notes:
+            model.notes["topology"] = _topology(model)
+        known: tuple[list[RankKV], Topology] = model.notes["topology"]
+        self.ranks, self.topology = known
+        stores: dict[int, SimStore] = {}
+        for pool in self.topology.pools:
+            shares = 1 if self.topology.is_replicated else len(pool.ranks)
+            store = SimStore(capacity_objects * shares, self.oracle.check)
+            stores |= dict.fromkeys(pool.ranks, store)
+        self.stores = [stores[rank] for rank in range(len(self.ranks))]
         # Engines share the numbers of requests, so that each id is unique in logs.
         self.request_numbers = itertools.count()
 
@@ -72,6 +73,18 @@ class SimWorld:
     def make_core(self, limits: CoreLimits, epoch: int) -> Core:
         """Makes the core of an engine. All start in the same epoch and so share their objects."""
         return Core(limits, 0 if self.epoch is None else epoch)
+
+
+def _topology(model: SimModel) -> tuple[list[RankKV], Topology]:
+    ranks = [
+        RankKV.of(config, rank.plan.kv_cache_config, rank.host, rank.plan.head_copies)
+        for config, rank in zip(model.rank_configs, model.ranks, strict=True)
+    ]
+    topology = Topology.of_ranks(ranks, MemoryBackend, MemoryOptions(dedup_tp_replicated_kv=True))
+    for pool in topology.pools:
+        if len({model.ranks[rank].host for rank in pool.ranks}) > 1:
+            raise OracleError(f"ranks {pool.ranks} share a pool, but not a host")
+    return ranks, topology
 
 
 @attrs.frozen(eq=False)
@@ -100,10 +113,8 @@ class SimSite:
         synchronous = not options.load_async and reason is None
         page_bytes = PAGE_BYTES if options.real_pool else 1
         memories = [
-            RankMemory(
-                model.groups, options.num_blocks, rank, world.topology.replicated_groups, page_bytes
-            )
-            for rank in range(options.ranks)
+            RankMemory(model.groups, options.num_blocks, index, rank.originals, page_bytes)
+            for index, rank in enumerate(model.ranks)
         ]
         if options.real_pool:
             return cls(world, memories, ())
@@ -121,7 +132,7 @@ class SimSite:
         layers = [
             SimLayers(model.groups, memory, store, world.clock, world.faults_of(rank))
             for rank, (memory, store) in enumerate(zip(memories, world.stores, strict=True))
-            if options.load_overlap and not synchronous
+            if options.load_overlap and not synchronous and options.stages == 1
         ]
         return cls(world, memories, pools, layers)
 

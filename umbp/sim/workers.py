@@ -15,8 +15,9 @@ from vllm.v1.outputs import KVConnectorOutput, ModelRunnerOutput
 
 from umbp.connector.metadata import StepMetadata, TransferPlan, unpack_ids
 from umbp.errors import BackendStalled
+from umbp.sim.drafts import LateStates
 from umbp.sim.layers import DRAFTER, LAYERS, PASS_KINDS
-from umbp.sim.memory import OracleError, Work
+from umbp.sim.memory import OracleError, RankMemory, Work
 from umbp.sim.polling import HeldResults, transfer_results
 from umbp.sim.releases import supported_arguments
 from umbp.sim.sibling import SiblingLoad, SiblingMetadata, part_of
@@ -39,7 +40,8 @@ class Batch:
         sampling: Requests that get a token.
         weights: Version of the weights when the step was planned.
         oldest_weights: The step must not read KV of an earlier version.
-        outputs: What each worker reports; None until they have run the step.
+        stage: How many stages have run it.
+        outputs: What each worker of these stages reports.
         result: What the scheduler receives; None before ``Workers.collect``.
         known_epoch: Every worker knew this epoch when it gave the answers in ``result``.
         poisoned: Requests that have read wrong KV because a load failed.
@@ -52,7 +54,8 @@ class Batch:
     sampling: frozenset[str]
     weights: int
     oldest_weights: int
-    outputs: list[KVConnectorOutput] | None = None
+    stage: int = 0
+    outputs: list[KVConnectorOutput] = attrs.field(factory=list)
     result: Any = None
     known_epoch: int = 0
     poisoned: set[str] = attrs.field(factory=set)
@@ -88,30 +91,42 @@ class Workers:
         self._memories = site.memories
         self._layers = site.layers
         self.connectors = []
-        names = [name for one in model.kv_cache_config.kv_cache_groups for name in one.layer_names]
-        for config, memory in zip(model.rank_configs, site.memories, strict=True):
+        for config, rank, memory in zip(
+            model.rank_configs, model.ranks, site.memories, strict=True
+        ):
+            caches = rank.plan.kv_cache_config
+            names = [name for one in caches.kv_cache_groups for name in one.layer_names]
             kind = KVConnectorFactory.get_connector_class(config.kv_transfer_config)
-            connector = kind(config, KVConnectorRole.WORKER, model.kv_cache_config)
+            connector = kind(config, KVConnectorRole.WORKER, caches)
             pages = torch.frombuffer(memory.buffer, dtype=torch.int64).view(len(memory.buffer), -1)
             connector.register_kv_caches(dict.fromkeys(names, pages))
             self.connectors.append(connector)
         self.spoiled: set[str] = set()
-        self._serialize = model.options.serialize
+        options = model.options
+        self._serialize, self._stage_ranks = options.serialize, options.ranks
         self._aggregator = (
-            KVOutputAggregator(model.options.ranks) if model.options.ranks > 1 else None
+            KVOutputAggregator(options.rank_count) if options.rank_count > 1 else None
         )
+        self._late = {
+            memory: LateStates(memory, options.stages)
+            for memory in site.memories[: -options.ranks]
+            if model.vllm_config.speculative_config is not None
+        }
         # For each poisoned request, the last step that may still read its wrong KV. None: vLLM has
         # not heard of the failure yet.
         self._doubtful: dict[str, int | None] = {}
         # One for each rank, if vLLM polls between steps.
-        self._held = [HeldResults() for _ in self.connectors if model.options.transfer_polling]
+        polls = options.transfer_polling and options.stages == 1
+        self._held = [HeldResults() for _ in self.connectors if polls]
         self._chance = random.Random(model.options.ranks)
         self._poll_error: BackendStalled | None = None
         # The epoch that the workers know now, and the one that they knew at the last ``collect``.
         self._epoch = self._collected_epoch = 0
 
     def execute(self, batch: Batch) -> None:
-        """Runs a step on every rank."""
+        """Runs a step on every rank of its next stage."""
+        ranks = slice(batch.stage * self._stage_ranks, (batch.stage + 1) * self._stage_ranks)
+        memories, connectors = self._memories[ranks], self.connectors[ranks]
         self._poll_at_random()
         if self._poll_error is not None:
             raise self._poll_error
@@ -123,7 +138,10 @@ class Workers:
         ]
         for layers in self._layers:
             layers.kind = PASS_KINDS[layers.faults.index(len(PASS_KINDS))]
-        for memory, connector in zip(self._memories, self.connectors, strict=True):
+        for memory, connector in zip(memories, connectors, strict=True):
+            if memory in self._late:
+                gone = output.finished_req_ids.union(output.preempted_req_ids or ())
+                self._late[memory].begin_step(output.num_scheduled_tokens.keys(), gone)
             own = metadata if packed is None else pickle.loads(packed)
             connector.handle_preemptions(own)
             memory.prepare(output.new_block_ids_to_zero or (), copies, batch.work)
@@ -139,15 +157,16 @@ class Workers:
             *(one.lost for one in batch.sibling_loads)
         )
         for work in batch.work:
-            self._compute(work, batch, risky)
+            self._compute(memories, work, batch, risky)
         self._epoch = batch.metadata.epoch
-        batch.outputs = [self._finish(connector, batch) for connector in self.connectors]
+        batch.outputs += [self._finish(connector, batch) for connector in connectors]
+        batch.stage += 1
         for held, said in zip(self._held, batch.outputs, strict=False):
             held.hold(said, first_step=batch.number if synchronous else 0)
 
     def collect(self, batch: Batch) -> None:
         """Makes the result of a step, including the transfers that have ended since the last."""
-        assert batch.outputs is not None
+        assert len(batch.outputs) == len(self.connectors)
         batch.known_epoch = batch.metadata.epoch
         if self._held:
             self._poll_at_random()
@@ -187,16 +206,18 @@ class Workers:
         for connector in self.connectors:
             connector.shutdown()
 
-    def _compute(self, work: Work, batch: Batch, risky: frozenset[int]) -> None:
-        problems = [memory.check(work) for memory in self._memories]
+    def _compute(
+        self, memories: Sequence[RankMemory], work: Work, batch: Batch, risky: frozenset[int]
+    ) -> None:
+        problems = [memory.check(work) for memory in memories]
         problem = next((one for one in problems if one is not None), None)
-        poisoned = problem is not None
-        if poisoned:
+        if problem is not None:
             if not self._excused(work, batch, risky):
                 raise OracleError(f"step {batch.number}: {problem}")
             batch.poisoned.add(work.request_id)
             self._doubtful[work.request_id] = None
-        for memory in self._memories:
+        poisoned = work.request_id in batch.poisoned  # Perhaps by an earlier stage.
+        for memory in memories:
             age = memory.age(work)
             if age is not None and age < batch.oldest_weights and not poisoned:
                 raise OracleError(
@@ -205,6 +226,8 @@ class Workers:
                 )
             age = batch.weights if age is None else min(age, batch.weights)
             memory.compute(work, age, poisoned=poisoned)
+            if (work.accepted or work.rejected) and memory in self._late and not poisoned:
+                self._late[memory].put_off(work, age)
 
     def _excused(self, work: Work, batch: Batch, blocks: "frozenset[int] | set[int]") -> bool:
         """Says whether a request may read wrong KV because vLLM will learn of its failed load."""
@@ -228,8 +251,10 @@ class Workers:
         ids = [work.request_id for work in batch.work]
         sampled = []
         for work in batch.work:
-            token = POISON if work.request_id in batch.poisoned else work.text.token(work.end)
-            sampled.append([token] if work.request_id in batch.sampling else [])
+            tokens = list(map(work.text.token, range(work.end - work.accepted, work.end + 1)))
+            if work.request_id in batch.poisoned:
+                tokens[0] = POISON
+            sampled.append(tokens if work.request_id in batch.sampling else [])
         return runner_output(ids, sampled, output)
 
 

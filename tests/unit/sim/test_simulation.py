@@ -207,3 +207,28 @@ def test_ranks_that_hold_the_same_kv_keep_one_copy_of_it() -> None:
             engine.forget()
         objects[kind] = sum(len(store) for store in set(world.stores))
     assert objects == {ModelKind.DENSE: 40, ModelKind.LATENT: 10}
+
+
+@pytest.mark.parametrize("kind", ModelKind)
+def test_a_hit_needs_every_stage(kind):
+    world = world_of(kind, ranks=2, stages=3, hosts=3, head_copies=2)
+    engine = SimEngine(world)
+    for store in dict.fromkeys(world.stores):
+        store.evict(list(store))
+        for restored in (0, 32):
+            before = engine.counters()["tokens_restored"]
+            engine.add(range(33), 1)
+            engine.drain()
+            engine.forget()
+            assert engine.counters()["tokens_restored"] - before == restored
+    assert engine.counters()["loads_failed"] == 0
+
+
+def test_one_copy_of_heads_that_differ_is_found():
+    model = sim_model(EngineOptions(ranks=4, head_copies=2))
+    plan = attrs.evolve(model.ranks[0].plan, head_copies={"layer0": 4})
+    ranks = tuple(attrs.evolve(rank, plan=plan) for rank in model.ranks)
+    engine = SimEngine(SimWorld(attrs.evolve(model, ranks=ranks, notes={})))
+    engine.add(PROMPT, 1)
+    with pytest.raises(OracleError, match="wrong owner"):
+        engine.drain()

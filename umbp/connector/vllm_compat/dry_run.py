@@ -1,55 +1,98 @@
 # SPDX-License-Identifier: Apache-2.0
 """Lets vLLM plan the KV caches of a model, without weights, memory or other ranks.
 
-vLLM's own code builds rank 0 of the model on PyTorch's meta device. Call ``pretend_gpu`` first, and
-plan only one model in a process.
+vLLM's own code builds the first rank of each pipeline stage on PyTorch's meta device. Call
+``pretend_gpu`` first, and plan only one model in a process.
 """
 
+import copy
 import functools
 import types
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 from unittest import mock
 
+import attrs
 import torch
 
+from umbp.connector.vllm_compat.heads import head_copies
 from umbp.connector.vllm_compat.pretend_gpu import OnMeta
 
 _MEMORY_BYTES: Final = 1 << 42
 """Enough for the longest request of any model."""
 
 
-def plan_kv_caches(vllm_config: Any) -> Any:
-    """Returns the ``KVCacheConfig`` that a worker would get."""
+@attrs.frozen(eq=False)
+class PlannedStage:
+    """The ``KVCacheConfig`` that the workers of a stage would get, and their repeated KV heads."""
+
+    kv_cache_config: Any
+    head_copies: Mapping[str, int]
+
+
+def plan_stages(vllm_config: Any) -> list[PlannedStage]:
+    """Plans the KV caches of each pipeline stage."""
     from vllm.config import set_current_vllm_config
-    from vllm.platforms import current_platform
     from vllm.v1.engine.core import EngineCore
+
+    parallel = vllm_config.parallel_config
+    # Such a cache would measure the GPU's free memory.
+    vllm_config.cache_config.enable_extensible_kv_cache = False
+    # Each stage adds its layers to its configuration, and chooses a block size for them.
+    others = (copy.deepcopy(vllm_config) for _ in range(1, parallel.pipeline_parallel_size))
+    configs = [vllm_config, *others]
+    with set_current_vllm_config(vllm_config):
+        _pretend_ranks(parallel)
+        copies = _on_each_stage(configs, _build_stage)
+        executor = _executor(configs)
+        EngineCore._initialize_kv_caches(mock.MagicMock(model_executor=executor), vllm_config)
+    caches = executor.initialize_from_config.call_args.args[0]
+    return list(map(PlannedStage, caches[:: len(caches) // len(configs)], copies))
+
+
+def plan_kv_caches(vllm_config: Any) -> Any:
+    """Returns the ``KVCacheConfig`` that the first worker would get."""
+    return plan_stages(vllm_config)[0].kv_cache_config
+
+
+def _executor(configs: Sequence[Any]) -> mock.MagicMock:
+    """Returns an executor that answers for the workers of all stages."""
     from vllm.v1.worker.gpu import attn_utils
     from vllm.v1.worker.worker_base import WorkerBase
 
-    with set_current_vllm_config(vllm_config):
-        _pretend_ranks(vllm_config.parallel_config)
-        _build_layers(vllm_config, vllm_config.model_config)
-        drafter = getattr(vllm_config.speculative_config, "draft_model_config", None)
-        if drafter is not None and drafter is not vllm_config.model_config:
-            _build_layers(vllm_config, drafter, prefix="draft_model")
-        current_platform.update_block_size_for_backend(vllm_config)
-        # Such a cache would measure the GPU's free memory.
-        vllm_config.cache_config.enable_extensible_kv_cache = False
-        engine, worker = mock.MagicMock(), types.SimpleNamespace(vllm_config=vllm_config)
-        ranks = vllm_config.parallel_config.world_size
-        engine.model_executor.configure_mock(
-            # The first is for 0.35, the second for the releases before it.
-            get_kv_cache_layer_configs=lambda: (
-                [attn_utils.get_kv_cache_layer_configs(vllm_config)] * ranks
-            ),
-            get_kv_cache_specs=lambda: [attn_utils.get_kv_cache_spec(vllm_config)] * ranks,
-            get_supported_kv_cache_layouts=lambda: [
-                WorkerBase.get_supported_kv_cache_layouts(worker)
-            ],
-            determine_available_memory=lambda: [_MEMORY_BYTES] * ranks,
-        )
-        EngineCore._initialize_kv_caches(engine, vllm_config)
-        return engine.model_executor.initialize_from_config.call_args.args[0][0]
+    ranks = configs[0].parallel_config.world_size // len(configs)
+
+    def ask(function: Callable[[Any], Any]) -> list[Any]:
+        return [answer for answer in _on_each_stage(configs, function) for _ in range(ranks)]
+
+    def call(method: str, *args: Any) -> list[Any]:
+        unbound = getattr(WorkerBase, method)
+        return ask(lambda config: unbound(types.SimpleNamespace(vllm_config=config), *args))
+
+    return mock.MagicMock(
+        # The first is for 0.35, the second for the releases before it.
+        get_kv_cache_layer_configs=lambda: ask(attn_utils.get_kv_cache_layer_configs),
+        get_kv_cache_specs=lambda: ask(attn_utils.get_kv_cache_spec),
+        get_supported_kv_cache_layouts=functools.partial(call, "get_supported_kv_cache_layouts"),
+        set_mamba_block_size=functools.partial(call, "set_mamba_block_size"),
+        determine_available_memory=lambda: ask(lambda _: _MEMORY_BYTES),
+    )
+
+
+def _on_each_stage(configs: Sequence[Any], function: Callable[[Any], Any]) -> list[Any]:
+    """Calls a function with the configuration of each stage, as the stage's first rank."""
+    from vllm.config import set_current_vllm_config
+    from vllm.distributed import get_pp_group
+
+    group, answers = get_pp_group(), []
+    for stage, config in enumerate(configs):
+        config.parallel_config.rank = group.ranks[stage]
+        with (
+            set_current_vllm_config(config),
+            mock.patch.multiple(group, rank=group.ranks[stage], rank_in_group=stage),
+        ):
+            answers.append(function(config))
+    return answers
 
 
 def empty_kv_caches(kv_cache_config: Any) -> dict[str, torch.Tensor]:
@@ -93,16 +136,35 @@ def _pretend_ranks(parallel: Any) -> None:
         parallel_state.init_distributed_environment(ranks, 0, local_rank=0, backend="fake")
         parallel_state.initialize_model_parallel(
             parallel.tensor_parallel_size,
+            parallel.pipeline_parallel_size,
             prefill_context_model_parallel_size=parallel.prefill_context_parallel_size,
             decode_context_model_parallel_size=parallel.decode_context_parallel_size,
         )
 
 
-def _build_layers(vllm_config: Any, model_config: Any, prefix: str = "") -> None:
+def _build_stage(vllm_config: Any) -> dict[str, int]:
+    """Builds the layers of the current stage, and returns their ``head_copies``."""
+    from vllm.distributed import get_pp_group
+    from vllm.platforms import current_platform
+
+    models = [_build_layers(vllm_config, vllm_config.model_config)]
+    drafter = getattr(vllm_config.speculative_config, "draft_model_config", None)
+    has_drafter = drafter is not None and drafter is not vllm_config.model_config
+    if has_drafter and get_pp_group().is_last_rank:
+        layers = vllm_config.compilation_config.static_forward_context
+        of_target = set(layers)
+        models.append(_build_layers(vllm_config, drafter, prefix="draft_model"))
+        for name in layers.keys() - of_target:
+            layers[name].is_draft_layer = True  # vLLM 0.35 forms its groups by this.
+    current_platform.update_block_size_for_backend(vllm_config)
+    return head_copies(models)
+
+
+def _build_layers(vllm_config: Any, model_config: Any, prefix: str = "") -> Any:
     """Each layer with a cache adds itself to ``vllm_config``."""
     from vllm.model_executor.model_loader.utils import get_model_architecture, initialize_model
     from vllm.utils.torch_utils import set_default_torch_dtype
 
     get_model_architecture(model_config)  # Imports the module, which must not happen on meta.
     with set_default_torch_dtype(model_config.dtype), torch.device("meta"), OnMeta():
-        initialize_model(vllm_config, model_config=model_config, prefix=prefix)
+        return initialize_model(vllm_config, model_config=model_config, prefix=prefix)

@@ -108,7 +108,7 @@ class ClusterWorld(SimWorld):
                 self.clock,
                 [fault for fault in own if fault.concerns(index, rank)],
             )
-            for rank in range(model.options.ranks)
+            for rank in range(model.options.rank_count)
         ]
 
     def faults_of(self, rank: int) -> FaultSource:

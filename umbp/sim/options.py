@@ -1,0 +1,125 @@
+# SPDX-License-Identifier: Apache-2.0
+"""The options of a simulated engine."""
+
+import enum
+from typing import Any, Final
+
+import attrs
+
+MAX_TOKENS: Final = 128
+"""Default limit for a prompt and its answer together."""
+
+
+class ModelKind(enum.Enum):
+    """Which KV cache groups a model has."""
+
+    DENSE = "dense"
+    """One group of full attention."""
+    HYBRID = "hybrid"
+    """Recurrent state beside full attention; hits may end inside blocks."""
+    WINDOW = "window"
+    """A sliding window beside full attention."""
+    LATENT = "latent"
+    """Latent attention (MLA). All ranks hold the same KV, and the store keeps one copy of it."""
+
+
+@attrs.frozen(kw_only=True)
+class Sibling:
+    """Options of a second connector beside umbp.
+
+    Attributes:
+        is_first: vLLM prefers its hits to umbp's.
+        load_async: It loads between steps. Otherwise the model must have one KV cache group.
+        load_percent: For how many requests it has KV.
+        fail_percent: How many of its loads fail.
+        failure_policy: vLLM's ``kv_load_failure_policy``, which umbp cannot change here.
+    """
+
+    is_first: bool = False
+    load_async: bool = True
+    load_percent: int = 50
+    fail_percent: int = 50
+    failure_policy: str = "recompute"
+
+
+@attrs.frozen(kw_only=True)
+class EngineOptions:
+    """Options of an engine.
+
+    Attributes:
+        kind: KV cache groups.
+        ranks: Tensor-parallel workers of each stage.
+        context_ranks: How many of them share the tokens of an attention block.
+        head_copies: How many of them hold each KV head, because the model has too few heads.
+        stages: Pipeline stages.
+        hosts: Each has an equal share of all ranks.
+        async_scheduling: Plan the next step before the results of the last one arrive.
+        num_blocks: KV blocks. A low number leads to preemptions.
+        load_async: umbp's option.
+        lookup_async: umbp's option.
+        save_decode_cache: umbp's option.
+        lazy_offload: umbp's option.
+        lookup_timeout_ms: umbp's option.
+        timeout_ms: umbp's option.
+        load_failure_quarantine_ms: umbp's option.
+        max_pinned_percent: umbp's option.
+        serialize: Send metadata to the workers as bytes.
+        max_tokens: Limit for a prompt and its answer together.
+        step_tokens: Limit for the tokens of one step.
+        max_requests: Limit for the requests of one step.
+        transfer_polling: vLLM polls for transfers between steps, as 0.35 does with one stage.
+        hash_lookahead_tokens: Tokens after a block that its hash covers, as with a drafter in 0.35.
+        load_overlap: umbp's option.
+        margin_tokens: Tokens below a sliding window that vLLM keeps for several MTP modules.
+        sibling: A second connector, with which umbp runs in a ``MultiConnector``.
+        real_pool: Names and values of further options. With any, the engine has real pools of the
+            ``memory`` backend and runs in real time, without planned faults.
+    """
+
+    kind: ModelKind = ModelKind.DENSE
+    ranks: int = 1
+    context_ranks: int = 1
+    head_copies: int = 1
+    stages: int = 1
+    hosts: int = 1
+    async_scheduling: bool = False
+    num_blocks: int = 24
+    load_async: bool = True
+    lookup_async: bool = False
+    save_decode_cache: bool = False
+    lazy_offload: bool = False
+    lookup_timeout_ms: int = 50
+    timeout_ms: int = 400
+    load_failure_quarantine_ms: int = 0
+    max_pinned_percent: int = 50
+    serialize: bool = False
+    max_tokens: int = MAX_TOKENS
+    step_tokens: int = 24
+    max_requests: int = 8
+    transfer_polling: bool = False
+    hash_lookahead_tokens: int = 0
+    load_overlap: bool = False
+    margin_tokens: int = 0
+    sibling: Sibling | None = None
+    real_pool: tuple[tuple[str, str | int], ...] = ()
+
+    @property
+    def rank_count(self) -> int:
+        """The workers of all stages."""
+        return self.ranks * self.stages
+
+    def extra_config(self) -> dict[str, Any]:
+        """Returns ``kv_connector_extra_config``."""
+        return {
+            "backend": "memory",
+            "load_async": self.load_async,
+            "load_overlap": self.load_overlap,
+            "lookup_async": self.lookup_async,
+            "save_decode_cache": self.save_decode_cache,
+            "lazy_offload": self.lazy_offload,
+            "lookup_timeout_ms": self.lookup_timeout_ms,
+            "timeout_ms": self.timeout_ms,
+            "load_failure_quarantine_ms": self.load_failure_quarantine_ms,
+            "max_pinned_percent": self.max_pinned_percent,
+            **dict(self.real_pool),
+        }
