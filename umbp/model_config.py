@@ -6,6 +6,7 @@ and says so if config.json does not settle the size. Add no new kinds of layers:
 """
 
 import json
+import math
 import os
 from collections.abc import Iterator, Mapping
 from pathlib import Path
@@ -137,10 +138,12 @@ def token_bytes(  # noqa: PLR0913 - keyword-only
     kv_cache_dtype: str = "auto",
     dtype: str = "auto",
     context_ranks: int = 1,
+    host_ranks: int | None = None,
 ) -> int:
     """Returns the bytes of one token in the pools of all ranks. Raises ``UnknownSize``.
 
-    With ``keeps_one_copy``, the backend stores MLA's KV once, although every rank holds it.
+    With ``keeps_one_copy``, the backend stores MLA's KV and each repeated head only once, or once
+    for each host of ``host_ranks`` ranks.
     ``context_ranks`` ranks with the same heads hold different tokens.
     """
     if has_state(text):
@@ -153,10 +156,11 @@ def token_bytes(  # noqa: PLR0913 - keyword-only
         raise UnknownSize(f"decode-context-parallel-size {context_ranks} must divide {ranks} ranks")
     ranks //= context_ranks
     value_bytes = _value_bytes(text, kv_cache_dtype, dtype)
+    reach = (host_ranks or ranks) if keeps_one_copy and context_ranks == 1 else 1
     if text.get("kv_lora_rank"):
-        copies = 1 if keeps_one_copy and context_ranks == 1 else ranks
+        copies = _stored_heads(1, ranks, reach)
         return copies * sum(_mla_bytes(layer, value_bytes) for layer in _layers(text))
-    return value_bytes * sum(_values(layer, ranks) for layer in _layers(text))
+    return value_bytes * sum(_values(layer, ranks, reach) for layer in _layers(text))
 
 
 def why_not_split(text: Config, ranks: int) -> str | None:
@@ -184,10 +188,18 @@ def _layers(text: Config) -> Iterator[Config]:
         yield {**text, **by_layer.get(at, {})}
 
 
-def _values(layer: Config, ranks: int) -> int:
+def _values(layer: Config, ranks: int, reach: int) -> int:
     size = _count(layer, _HEAD_SIZE, 0) or _count(layer, _WIDTH) // _count(layer, _HEADS) or 1
-    # With more ranks than heads, several ranks have the same head.
-    return (size + _count(layer, ("v_head_dim",), size)) * max(_kv_heads(layer), ranks)
+    return (size + _count(layer, ("v_head_dim",), size)) * _stored_heads(
+        _kv_heads(layer), ranks, reach
+    )
+
+
+def _stored_heads(heads: int, ranks: int, reach: int) -> int:
+    """With more ranks than heads, neighbours have the same head. ``reach`` ranks can share it."""
+    # A new object begins at each rank that is the first with a head, or the first of its reach.
+    pools = -(-ranks // reach)
+    return heads + pools - math.gcd(heads, pools) if heads < ranks else heads
 
 
 def _mla_bytes(text: Config, value_bytes: int) -> int:

@@ -56,6 +56,10 @@ def doctor(
     trust_remote_code: Annotated[
         bool, typer.Option("--trust-remote-code", help="Let vLLM run code from the model's folder.")
     ] = False,
+    pipeline_parallel_size: Annotated[
+        int | None, typer.Option(min=1, metavar="N", help="As for vLLM.")
+    ] = None,
+    nnodes: Annotated[int | None, typer.Option(min=1, metavar="N", help="As for vLLM.")] = None,
 ) -> int:
     """Check this machine and a configuration before an engine starts.
 
@@ -72,6 +76,8 @@ def doctor(
     plan = read_plan(
         read_config_file(config),
         ranks=tensor_parallel_size,
+        stages=pipeline_parallel_size,
+        nodes=nnodes,
         hash_algorithm=prefix_caching_hash_algo,
         model=model,
         kv_cache_dtype=kv_cache_dtype,

@@ -92,6 +92,12 @@ def size(
     trust_remote_code: Annotated[
         bool, typer.Option("--trust-remote-code", help="Let vLLM run code from the model's folder.")
     ] = False,
+    pipeline_parallel_size: Annotated[
+        int | None, typer.Option(min=1, metavar="N", help="As for vLLM; used with --model.")
+    ] = None,
+    nnodes: Annotated[
+        int | None, typer.Option(min=1, metavar="N", help="As for vLLM; used with --model.")
+    ] = None,
 ) -> int:
     """Find out how large a pool your traffic needs.
 
@@ -106,6 +112,8 @@ def size(
     plan = read_plan(
         read_config_file(config),
         ranks=tensor_parallel_size,
+        stages=pipeline_parallel_size,
+        nodes=nnodes,
         model=str(model or ""),
         kv_cache_dtype=kv_cache_dtype,
         trust_remote_code=trust_remote_code,

@@ -139,8 +139,6 @@ def _vllm_config(host: Host, plan: EnginePlan) -> SimpleNamespace:
     """Returns those settings of ``VllmConfig`` that ``check_engine`` reads."""
     file, flags = plan.file, plan.file.flags
     options = {**plan.raw, "socket_dir": str(plan.socket_directory(host.environment).parent)}
-    stages, nodes = file.count("pipeline-parallel-size"), file.count("nnodes")
-    engines = file.count("data-parallel-size")
     return SimpleNamespace(
         kv_transfer_config=SimpleNamespace(engine_id="doctor", kv_connector_extra_config=options),
         kv_events_config=SimpleNamespace(enable_kv_cache_events=plan.has_kv_events),
@@ -151,10 +149,10 @@ def _vllm_config(host: Host, plan: EnginePlan) -> SimpleNamespace:
             prefix_caching_hash_algo=plan.hash_algorithm,
         ),
         parallel_config=SimpleNamespace(
-            world_size=plan.ranks * stages,
-            pipeline_parallel_size=stages,
-            nnodes=nodes,
-            nnodes_within_dp=max(nodes // engines, 1),
+            world_size=plan.rank_count,
+            pipeline_parallel_size=file.count("pipeline-parallel-size"),
+            nnodes=file.count("nnodes"),
+            nnodes_within_dp=plan.hosts,
             data_parallel_index=0,
             data_parallel_size_local=plan.local_engines,
             data_parallel_backend=flags.get("data-parallel-backend"),

@@ -22,7 +22,7 @@ def examine_gpus(host: Host, plan: EnginePlan, show: Callable[[str], None]) -> I
     if plan.checked is None or probed.problem:
         yield skip("needs valid options and PyTorch", subject="GPU")
         return
-    count = min(plan.ranks, probed.values["devices"])
+    count = min(plan.local_ranks, probed.values["devices"])
     for device in [f"cuda:{index}" for index in range(count)] or ["cpu"]:
         subject = device.replace("cuda:", "GPU ").upper()
         show(f"copying random blocks on {subject} ...")

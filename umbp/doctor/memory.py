@@ -31,7 +31,7 @@ def pool_bytes(plan: EnginePlan) -> int | None:
     """Returns the total size of all pools that the engine creates, or None if it is unknown."""
     options = plan.works.backend_options
     if isinstance(options, PoolOptions):
-        return options.share_bytes(plan.ranks) * plan.ranks
+        return options.share_bytes(plan.rank_count) * plan.rank_count
     if isinstance(options, StandaloneOptions):
         # The engine starts a server, which has one pool of this size for all ranks.
         return options.capacity_bytes
@@ -50,8 +50,8 @@ def host_memory(host: Host, plan: EnginePlan) -> Finding:
     if pools is None:
         return skip("the engine creates no pool of a known size")
     if isinstance(plan.works.backend_options, PoolOptions):
-        pools *= plan.local_engines
-    buffers = _transfer_bytes(plan) * plan.ranks * plan.local_engines
+        pools = pools * plan.local_engines // plan.hosts
+    buffers = _transfer_bytes(plan) * plan.local_ranks * plan.local_engines
     needed = pools + buffers
     limits = memory_limits(host.root)
     if limits is None:
@@ -60,7 +60,7 @@ def host_memory(host: Host, plan: EnginePlan) -> Finding:
     beside = f" and buffers {format_size(buffers)}" if buffers else ""
     what = f"pools take {format_size(pools)}{beside}, {format_size(available)} are available"
     if needed > available:
-        room = format_size(max(0, available - buffers) // max(plan.local_engines, 1))
+        room = format_size(max(0, available - buffers) * plan.hosts // max(plan.local_engines, 1))
         return fail(what, f"lower the capacity to at most {room} for all ranks together")
     if needed * 100 > available * _TIGHT_PERCENT:
         return warn(what, "lower the capacity, to leave more for vLLM and the page cache")
@@ -71,7 +71,7 @@ def huge_pages(host: Host, plan: EnginePlan) -> Finding:
     """Checks that enough huge pages are free, if option use_hugepages is set."""
     if not plan.option("use_hugepages"):
         return skip("option use_hugepages is not set")
-    needed = -(-(pool_bytes(plan) or 0) // _HUGE_PAGE_BYTES)
+    needed = -(-(pool_bytes(plan) or 0) // (plan.hosts * _HUGE_PAGE_BYTES))
     node = plan.option("numa_node")
     base = "sys/kernel/mm" if node is None else f"{_NODES}/node{node}"
     free = host.read_number(f"{base}/hugepages/hugepages-2048kB/free_hugepages")
@@ -91,7 +91,7 @@ def locked_memory(host: Host, plan: EnginePlan) -> Finding:
     shown = "unlimited" if limit is None else format_size(limit)
     if not plan.option("io_engine_host"):
         return skip(f"{shown}; matters only for RDMA")
-    needed = (pool_bytes(plan) or 0) // plan.ranks + _transfer_bytes(plan)
+    needed = (pool_bytes(plan) or 0) // plan.rank_count + _transfer_bytes(plan)
     if limit is not None and limit < needed:
         return fail(
             f"{shown}, and RDMA pins {format_size(needed)} on each rank",
@@ -116,9 +116,9 @@ def shared_memory(host: Host, plan: EnginePlan) -> Finding:
     if free is None:
         return warn("does not exist", "mount a tmpfs there")
     what = f"{format_size(free)} free"
-    if plan.ranks > 1 and free < _SHARED_MEMORY_BYTES_MIN:
+    if plan.local_ranks > 1 and free < _SHARED_MEMORY_BYTES_MIN:
         return warn(
-            f"{what}, which {plan.ranks} workers share",
+            f"{what}, which {plan.local_ranks} workers share",
             "start the container with --shm-size 8g or --ipc=host",
         )
     return ok(what)

@@ -15,13 +15,13 @@ from umbp.connector.config import read_options
 from umbp.connector.layout import kv_memory
 from umbp.connector.pool_sizes import PoolSizes
 from umbp.connector.support import check_supported
-from umbp.connector.topology import Topology
+from umbp.connector.topology import RankKV, Topology
 from umbp.connector.vllm_compat import dry_run
 from umbp.connector.vllm_compat.pretend_gpu import pretend_gpu
 from umbp.errors import ConfigError
 
 _LEFT_OUT: Final = re.compile(
-    r"data-parallel|pipeline-parallel|nnodes|node-rank|master-|distributed-executor|device-ids|eplb"
+    r"data-parallel|nnodes|node-rank|master-|distributed-executor|device-ids|eplb"
     r"|elastic|dbo|all2all|-transfer-config|kv-events|offload|num-gpu-blocks|kv-cache-memory|numa"
     r"|tokenizer|reasoning|load-format|model-loader|lora|otlp|traces|sleep|enforce-eager|^config$"
 )
@@ -29,14 +29,14 @@ _LEFT_OUT: Final = re.compile(
 
 
 def answer(question: Path) -> dict[str, Any]:
-    """Takes a file with a ``gpu``, vLLM's ``flags`` and umbp's ``options``, in a scratch folder."""
+    """Takes a file with ``gpu``, ``flags``, ``options`` and ``host_ranks``, in a scratch folder."""
     asked, folder = yaml.safe_load(question.read_bytes()), question.parent
     # What vLLM learns about a pretended GPU must not get into the user's cache.
     os.environ.update(HF_HUB_OFFLINE="1", VLLM_CACHE_ROOT=str(folder))
     try:
         pretend_gpu(asked["gpu"])
         vllm_config = _vllm_config(asked["flags"], folder / "flags.yaml")
-        return {"sizes": attrs.asdict(_sizes(vllm_config, asked["options"]))}
+        return {"sizes": attrs.asdict(_sizes(vllm_config, asked["options"], asked["host_ranks"]))}
     except ConfigError as error:
         return {"problem": str(error), "is_unsupported": True}
     except Exception as error:  # The code of a model may raise anything.
@@ -60,13 +60,22 @@ def _vllm_config(flags: Mapping[str, Any], file: Path) -> Any:
     return EngineArgs.from_cli_args(arguments).create_engine_config()
 
 
-def _sizes(vllm_config: Any, raw_options: Mapping[str, Any]) -> PoolSizes:
+def _sizes(vllm_config: Any, raw_options: Mapping[str, Any], host_ranks: int) -> PoolSizes:
     options, backend, backend_options = read_options(raw_options)
-    caches = dry_run.plan_kv_caches(vllm_config)
-    check_supported(vllm_config, caches)
-    layouts = kv_memory(dry_run.empty_kv_caches(caches), caches).layouts
-    topology = Topology.of(vllm_config, caches, backend, backend_options)
-    sizes = PoolSizes.of(layouts, topology, vllm_config, caches)
+    stages = dry_run.plan_stages(vllm_config)
+    ranks: list[RankKV] = []
+    layouts = []
+    for stage in stages:
+        caches = stage.kv_cache_config
+        check_supported(vllm_config, caches)
+        memory = kv_memory(dry_run.empty_kv_caches(caches), caches)
+        for _ in range(vllm_config.parallel_config.world_size // len(stages)):
+            ranks.append(
+                RankKV.of(vllm_config, caches, len(ranks) // host_ranks, stage.head_copies)
+            )
+            layouts.append(memory.layouts)
+    topology, caches = Topology.of_ranks(ranks, backend, backend_options), stages[0].kv_cache_config
+    sizes = PoolSizes.of_ranks(layouts, topology, vllm_config, caches)
     return attrs.evolve(
         sizes,
         unit_tokens=dry_run.hit_unit_tokens(vllm_config, caches) or sizes.block_tokens,

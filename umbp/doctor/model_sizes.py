@@ -80,7 +80,11 @@ def _ask_vllm(host: Host, plan: EnginePlan, config: Config, flags: Mapping[str, 
             "kv-cache-dtype": plan.kv_cache_dtype,
             "trust-remote-code": plan.trusts_remote_code,
         }
-        asked = {"flags": {**flags, **chosen}, "options": dict(plan.raw) if plan.checked else {}}
+        asked = {
+            "flags": {**flags, **chosen},
+            "options": dict(plan.raw) if plan.checked else {},
+            "host_ranks": plan.local_ranks,
+        }
         for gpu in ("H100", "B200"):
             question = Path(scratch, f"{gpu}.yaml")
             question.write_text(yaml.safe_dump({**asked, "gpu": gpu}), encoding="utf-8")

@@ -60,12 +60,12 @@ def node_ports(host: Host, plan: EnginePlan) -> Finding:
     base = plan.option("peer_service_port")
     if base is None:
         return skip("option peer_service_port is not set")
-    ports = range(base, base + plan.ranks)
+    ports = range(base, base + plan.local_ranks)
     if ports[-1] > PORT_MAX:
         what = (
-            f"option peer_service_port is {base}, and rank {plan.ranks - 1} would get {ports[-1]}"
+            f"option peer_service_port is {base}, and rank {len(ports) - 1} would get {ports[-1]}"
         )
-        return fail(what, f"set it to at most {PORT_MAX - plan.ranks + 1}")
+        return fail(what, f"set it to at most {PORT_MAX - plan.local_ranks + 1}")
     taken = {port: reason for port in ports if (reason := host.why_not_bound("", port))}
     if taken:
         shown = ", ".join(f"{port} ({reason})" for port, reason in taken.items())
@@ -125,7 +125,7 @@ def lookup_sockets(host: Host, plan: EnginePlan) -> Finding:
             namespace=bytes(NAMESPACE_BYTES),
             dp_index=0,
             instance="0" * ENGINE_DIGITS,
-            rank=plan.ranks - 1,
+            rank=plan.rank_count - 1,
         )
         check_private_directory(directory)
     except ConfigError as error:

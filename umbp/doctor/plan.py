@@ -39,7 +39,7 @@ class EnginePlan:
     transfer: Mapping[str, Any] | None  # None if only umbp's options were given.
     failure_policy: str
     raw: Mapping[str, Any]  # umbp's options as the user wrote them.
-    ranks: int
+    ranks: int  # Of tensor parallelism.
     hash_algorithm: str
     model: str
     checked: Checked | None
@@ -47,6 +47,21 @@ class EnginePlan:
     kv_cache_dtype: str = "auto"
     trusts_remote_code: bool = False
     file: ConfigFile = attrs.field(factory=lambda: ConfigFile({}))
+
+    @property
+    def rank_count(self) -> int:
+        """The workers of an engine, in all its stages and on all its hosts."""
+        return _rank_count(self.file, self.ranks)
+
+    @property
+    def hosts(self) -> int:
+        """How many hosts one engine spans. With Ray, only the running engine knows."""
+        return max(self.file.count("nnodes") // self.file.count("data-parallel-size"), 1)
+
+    @property
+    def local_ranks(self) -> int:
+        """The workers of one engine on this host."""
+        return max(self.rank_count // self.hosts, 1)
 
     @property
     def local_engines(self) -> int:
@@ -73,7 +88,7 @@ class EnginePlan:
     def may_be_exclusive(self) -> bool:
         """Whether a pool that is too small drops its copies of the blocks on the GPU."""
         works = self.works
-        is_able = works.backend.exclusive_bytes(works.backend_options, self.ranks) > 0
+        is_able = works.backend.exclusive_bytes(works.backend_options, self.rank_count) > 0
         return is_able and works.options.load_async
 
     @property
@@ -89,12 +104,15 @@ class EnginePlan:
 
     def token_bytes(self, text: Mapping[str, Any]) -> int:
         """Returns what a token of this model takes in the pool. Raises ``UnknownSize``."""
-        checked = self.checked
+        checked = self.checked or Checked(*read_options({}))
+        backend = checked.backend
+        is_whole = bool(text.get("kv_lora_rank")) and self.rank_count == self.ranks
         return token_bytes(
             text,
             self.ranks,
-            keeps_one_copy=checked is None
-            or checked.backend.keeps_one_copy(checked.backend_options),
+            keeps_one_copy=backend.keeps_one_copy(checked.backend_options)
+            and (backend.follows_shards or is_whole),
+            host_ranks=self.local_ranks if backend.pool_in_worker else None,
             kv_cache_dtype=self.kv_cache_dtype,
             dtype=str(self.file.flags.get("dtype", "auto")),
             context_ranks=self.file.count("decode-context-parallel-size"),
@@ -118,14 +136,25 @@ def read_plan(  # noqa: PLR0913 - keyword-only
     model: str = "",
     kv_cache_dtype: str = "",
     trust_remote_code: bool = False,
+    stages: int | None = None,
+    nodes: int | None = None,
 ) -> EnginePlan:
     """Reads the value of ``--kv-transfer-config``. ``config`` may also have just umbp's options.
 
     The other arguments take precedence over vLLM's YAML file, as vLLM's own flags do.
     """
     file = config if isinstance(config, ConfigFile) else ConfigFile(config)
+    given = {"pipeline-parallel-size": stages, "nnodes": nodes}
+    given = {flag: count for flag, count in given.items() if count}
+    file = attrs.evolve(file, flags={**file.flags, **given})
     config, flags = file.transfer, file.flags
     ranks = ranks or file.count("tensor-parallel-size")
+    rank_count = _rank_count(file, ranks)
+    if nodes and (workers := rank_count * file.count("data-parallel-size")) % nodes:
+        raise ConfigError(
+            f"--nnodes is {nodes}, which does not divide the number of ranks, {workers}; give "
+            "--tensor-parallel-size and --pipeline-parallel-size as for vLLM"
+        )
     transfer = _transfer(config) if any(key in config for key in _TRANSFER_KEYS) else None
     raw = config if transfer is None else transfer.get(EXTRA) or {}
     if not isinstance(raw, Mapping):
@@ -133,7 +162,9 @@ def read_plan(  # noqa: PLR0913 - keyword-only
     checked, problem = None, ""
     try:
         checked = Checked(*read_options(raw))
-        site = HostSite(rank_count=ranks, has_workers=False, load_async=checked.options.load_async)
+        site = HostSite(
+            rank_count=rank_count, has_workers=False, load_async=checked.options.load_async
+        )
         checked.backend.check_host(checked.backend_options, site)
     except UmbpError as error:
         checked = None
@@ -154,6 +185,11 @@ def read_plan(  # noqa: PLR0913 - keyword-only
         problem=problem,
         file=file,
     )
+
+
+def _rank_count(file: ConfigFile, tensor_ranks: int) -> int:
+    stages = file.count("pipeline-parallel-size")
+    return tensor_ranks * stages * file.count("prefill-context-parallel-size")
 
 
 def _transfer(config: Mapping[str, Any]) -> Mapping[str, Any]:

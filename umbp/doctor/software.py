@@ -71,9 +71,14 @@ def gpus(host: Host, plan: EnginePlan) -> Finding:
             "install a PyTorch for this GPU, and check its driver and HIP_VISIBLE_DEVICES or "
             "CUDA_VISIBLE_DEVICES",
         )
-    if 0 < count < plan.ranks:
+    # Ray may place the ranks on other hosts.
+    if (
+        0 < count < plan.local_ranks
+        and plan.file.flags.get("distributed-executor-backend") != "ray"
+    ):
+        kind = "tensor parallelism" if plan.rank_count == plan.ranks else "the engine"
         return fail(
-            f"{what}, and tensor parallelism needs {plan.ranks}",
+            f"{what}, and {kind} needs {plan.local_ranks}",
             "lower --tensor-parallel-size, or make more GPUs visible",
         )
     return ok(what)

@@ -202,13 +202,16 @@ def test_the_engines_options_decide_how_many_copies_the_pool_keeps(capsys, tmp_p
     model = tmp_path / "config.json"
     model.write_text('{"num_hidden_layers": 1, "kv_lora_rank": 512, "qk_rope_head_dim": 64}')
 
-    def result(**options):
+    def result(more="", **options):
         flags = f"--gpu-tokens 20000 --pool 16MiB --json --tensor-parallel-size 8 --model {model}"
+        flags += f" {more}"
         found = json.loads(run(capsys, str(TRACE), *flags.split(), "--config", json.dumps(options)))
         return found["bytes_per_token"], found["pools"][1]["restored_tokens"]
 
     size, restored = result()
     assert (size, result(dedup_tp_replicated_kv=False)[0]) == (1152, 8 * 1152)
+    assert result("--nnodes 2 --pipeline-parallel-size 2")[0] == 1152
+    assert result("--nnodes 2")[0] == 2 * 1152
     # With a disk, the pool keeps copies of what the GPU has.
     assert result(disk_path="kv", disk_capacity_bytes="1TiB")[1] < restored
 
@@ -236,7 +239,7 @@ def test_it_says_when_a_pool_is_of_no_use(capsys):
     ("config", "ranks", "token_bytes"),
     [
         ({"num_attention_heads": 32, "num_key_value_heads": 8, "head_dim": 128}, 8, 147_456),
-        ({"num_attention_heads": 32, "num_key_value_heads": 8, "head_dim": 128}, 16, 294_912),
+        ({"num_attention_heads": 32, "num_key_value_heads": 8, "head_dim": 128}, 16, 147_456),
         ({"num_attention_heads": 32, "hidden_size": 4096}, 1, 589_824),
         ({"kv_lora_rank": 512, "qk_rope_head_dim": 64}, 1, 41_472),
         ({"kv_lora_rank": 512, "qk_rope_head_dim": 64}, 8, 41_472),

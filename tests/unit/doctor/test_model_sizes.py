@@ -9,9 +9,11 @@ from fake_host import FakeHost
 
 from umbp.doctor.config_file import ConfigFile
 from umbp.doctor.host import Host, Probed
+from umbp.doctor.memory import host_memory, pool_bytes
 from umbp.doctor.model import model
 from umbp.doctor.model_sizes import model_sizes
 from umbp.doctor.plan import read_plan
+from umbp.errors import ConfigError
 from umbp.model_config import UnknownSize
 
 LLAMA = {
@@ -43,9 +45,10 @@ def plan(tmp_path):
 def test_vllm_gives_both_sizes_of_a_hybrid_with_the_users_flags(plan):
     import vllm  # noqa: F401 - so that the test runs on each release
 
-    flags = {"tensor-parallel-size": 4, "mamba-cache-dtype": "float32", "port": 8000}
-    found = model(Host(), plan(HYBRID, flags | {"data-parallel-size": 2}, kv_cache_dtype="fp8"))
-    # Two layers have a head of 2 x 128 bytes on each rank, and two keep 2 x 1024 floats.
+    flags = {"tensor-parallel-size": 8, "mamba-cache-dtype": "float32", "port": 8000}
+    flags |= {"data-parallel-size": 2, "pipeline-parallel-size": 2, "nnodes": 16}
+    found = model(Host(), plan(HYBRID, flags, kv_cache_dtype="fp8"))
+    # Two layers have a head of 2 x 128 bytes on each of four hosts, and two keep 2 x 1024 floats.
     sizes = "2 KiB of KV for each token and 16 KiB for each state"
     assert f"{sizes}: the pool holds 523,776 tokens in prompts of 8,192" in found.what
 
@@ -65,6 +68,20 @@ def test_code_from_a_models_folder_runs_only_if_allowed(plan, tmp_path, monkeypa
     sizes, warnings = model_sizes(Host(), plan(config, trust_remote_code=is_trusted))
     assert (sizes.token_bytes, (tmp_path / "ran").exists()) == (4096, is_trusted)
     assert ("--trust-remote-code" in str(warnings)) is not is_trusted
+
+
+@pytest.mark.parametrize(("stages", "nodes", "heads"), [(1, 1, 2), (1, 2, 2), (1, 4, 4), (2, 4, 2)])
+def test_without_vllm_a_host_keeps_one_copy_of_a_head(plan, stages, nodes, heads):
+    sizes, _ = model_sizes(FakeHost(versions={}), plan(LLAMA, ranks=8, stages=stages, nodes=nodes))
+    assert sizes.token_bytes == heads * 2048
+
+
+def test_a_host_needs_memory_only_for_its_own_ranks():
+    plan = read_plan({"capacity_bytes": "1MiB"}, ranks=4, stages=2, nodes=4)
+    assert pool_bytes(plan) == 8 << 20
+    assert "pools take 2 MiB" in host_memory(Host(), plan).what
+    with pytest.raises(ConfigError, match="nnodes is 3, which does not divide"):
+        read_plan({}, ranks=4, nodes=3)
 
 
 def test_without_vllm_a_hybrid_says_what_to_install(plan):
