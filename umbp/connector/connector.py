@@ -55,6 +55,7 @@ from umbp.connector.vllm_compat.engine import unwrap_config_errors
 from umbp.connector.vllm_compat.heads import head_copies
 from umbp.connector.vllm_compat.running import calling_worker, gather, loaded_models
 from umbp.connector.vllm_compat.scheduler import VllmScheduler
+from umbp.connector.vllm_compat.stages import is_before_last_stage
 from umbp.connector.worker.parts import WorkerParts
 from umbp.connector.worker.side import WorkerSide
 from umbp.keys import KeySpace
@@ -89,6 +90,7 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
         self._model_watch: ModelWatch | None = None
         self._was_reset = self._empties_disk = False
         self._backend_name = config.options.backend
+        self._is_early_stage = is_before_last_stage(vllm_config.parallel_config)
         self._hit_source = config.backend.hit_source
         self._cache_hit_source = vllm_compat.hit_source(self._hit_source)
         self._reports: SchedulerReports | WorkerReports | None = None
@@ -413,6 +415,9 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
         """Returns the asynchronous loads that have ended since the last call."""
         # vLLM binds a step's metadata before the step and clears it after.
         between_steps = not self.has_connector_metadata()
+        if self._is_early_stage and not between_steps:
+            # With a drafter, vLLM's first model runner calls ``wait_for_save`` only after it.
+            self.worker_side.start_stores()
         received, failed = self.worker_side.poll(between_steps=between_steps)
         return KVConnectorTransferResults(finished_recving=received, failed_recving=failed)
 

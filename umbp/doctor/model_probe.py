@@ -18,6 +18,7 @@ from umbp.connector.support import check_supported
 from umbp.connector.topology import RankKV, Topology
 from umbp.connector.vllm_compat import dry_run
 from umbp.connector.vllm_compat.pretend_gpu import pretend_gpu
+from umbp.connector.vllm_compat.stages import writes_states_late
 from umbp.errors import ConfigError
 
 _LEFT_OUT: Final = re.compile(
@@ -79,7 +80,9 @@ def _sizes(vllm_config: Any, raw_options: Mapping[str, Any], host_ranks: int) ->
     return attrs.evolve(
         sizes,
         unit_tokens=dry_run.hit_unit_tokens(vllm_config, caches) or sizes.block_tokens,
-        keeps_answer_states=options.save_decode_cache and dry_run.keeps_answer_states(),
+        keeps_answer_states=options.save_decode_cache
+        and dry_run.keeps_answer_states()
+        and not writes_states_late(vllm_config, caches),
     )
 
 

@@ -1,0 +1,25 @@
+# SPDX-License-Identifier: Apache-2.0
+"""What vLLM does differently on the pipeline stages before the last, which have no drafter."""
+
+from typing import Any
+
+from umbp.connector.vllm_compat.groups import state_modes
+
+
+def is_before_last_stage(parallel: Any) -> bool:
+    """Takes a worker's ``ParallelConfig``."""
+    stages, ranks = parallel.pipeline_parallel_size, parallel.world_size
+    return bool(stages > 1 and parallel.rank % ranks < ranks - ranks // stages)
+
+
+def writes_states_late(vllm_config: Any, kv_cache_config: Any) -> bool:
+    """Returns whether a stage may lack the recurrent state of a step whose result has arrived.
+
+    A stage writes the state once it hears which drafts were accepted: with N stages, N steps later,
+    and never if the request has left it before. vLLM may take the result after only one more step.
+    """
+    return (
+        vllm_config.parallel_config.pipeline_parallel_size > 2
+        and vllm_config.speculative_config is not None
+        and any(map(state_modes, kv_cache_config.kv_cache_groups))
+    )
