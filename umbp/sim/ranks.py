@@ -12,6 +12,9 @@ from vllm.v1.kv_cache_interface import MambaSpec, MLAAttentionSpec
 
 from umbp.connector.vllm_compat.dry_run import PlannedStage
 from umbp.sim.options import EngineOptions
+from umbp.sim.releases import vllm_is_before
+
+_IS_OLD = vllm_is_before(0, 35)
 
 
 @attrs.frozen(eq=False)
@@ -43,8 +46,7 @@ def place_ranks(options: EngineOptions, stages: Sequence[PlannedStage]) -> tuple
 
 
 def _original(rank: int, group: Any, options: EngineOptions) -> int:
-    is_old = hasattr(group, "kv_cache_spec")  # Before vLLM 0.35.
-    specs = [group.kv_cache_spec] if is_old else list(group.kv_cache_specs.values())
+    specs = [group.kv_cache_spec] if _IS_OLD else list(group.kv_cache_specs.values())
     place = rank % min(_copies(spec, options) for spec in specs)
     # Neighbours with the same head take turns with the tokens, but each has all of a state.
     turns = 1 if isinstance(specs[0], MambaSpec) else options.context_ranks
@@ -55,5 +57,7 @@ def _copies(spec: Any, options: EngineOptions) -> int:
     """Returns how many neighbouring ranks have the same heads of a layer."""
     if isinstance(spec, MambaSpec):
         return options.ranks if getattr(spec, "tp_replicated", False) else 1
-    is_whole = getattr(spec, "max_tp_shards", isinstance(spec, MLAAttentionSpec)) == 1
+    is_whole = (
+        isinstance(spec, MLAAttentionSpec) if _IS_OLD else getattr(spec, "max_tp_shards", None) == 1
+    )
     return options.ranks if is_whole else options.head_copies
