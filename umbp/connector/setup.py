@@ -44,6 +44,7 @@ from umbp.connector.support import (
 )
 from umbp.connector.vllm_compat import is_cacheable, layer_specs, tokens_per_block
 from umbp.connector.vllm_compat.engine import runner_rewinds
+from umbp.connector.vllm_compat.stages import writes_states_late
 from umbp.connector.worker.parts import WorkerParts
 from umbp.errors import ConfigError
 from umbp.fsm import Core, CoreLimits
@@ -114,7 +115,8 @@ def open_scheduler_side(  # noqa: PLR0913 - keyword-only
             load_async=load_async(options.load_async, vllm_config, kv_cache_config),
             lookup_async=options.lookup_async,
             store=transfer.is_kv_producer,
-            save_decode_cache=options.save_decode_cache,
+            save_decode_cache=options.save_decode_cache
+            and _may_store_answers(vllm_config, kv_cache_config),
         ),
         lazy_step_tokens=(
             vllm_config.scheduler_config.max_num_batched_tokens if spare or exclusive else None
@@ -129,11 +131,22 @@ def open_scheduler_side(  # noqa: PLR0913 - keyword-only
             if vllm_config.lora_config is not None
             else None
         ),
+        has_stages=vllm_config.parallel_config.pipeline_parallel_size > 1,
         runner_rewinds=runner_rewinds(vllm_config),
         steps_under_way=vllm_config.max_concurrent_batches,
         overlap=_open_overlap(config, vllm_config, kv_cache_config, pinner, clock),
         clock=clock,
     )
+
+
+def _may_store_answers(vllm_config: Any, kv_cache_config: Any) -> bool:
+    if not writes_states_late(vllm_config, kv_cache_config):
+        return True
+    logger.warning(
+        "option save_decode_cache is true and is ignored: with a drafter and more than two "
+        "pipeline stages, vLLM may not write the last recurrent state of an answer"
+    )
+    return False
 
 
 def _exclusive_blocks(config: ConnectorConfig, vllm_config: Any, kv_cache_config: Any) -> int:
