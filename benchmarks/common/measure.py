@@ -83,7 +83,7 @@ def _sample_us(operation: Operation, batch: int) -> float:
 def origin(packages: Sequence[str], arguments: Sequence[str]) -> dict[str, Any]:
     """Describes the origin of a result: commit, command, versions and machine."""
     return {
-        "commit": _git("rev-parse", "HEAD"),
+        "commit": commit_of(REPOSITORY),
         "changed_files": len((_git("status", "--porcelain") or "").splitlines()),
         "arguments": list(arguments),
         "python": platform.python_version(),
@@ -95,6 +95,14 @@ def origin(packages: Sequence[str], arguments: Sequence[str]) -> dict[str, Any]:
             "cores": os.cpu_count(),
         },
     }
+
+
+def commit_of(checkout: Path) -> str | None:
+    """Returns a checkout's commit. A copy without ``.git`` may name it in a file ``COMMIT``."""
+    if (checkout / ".git").exists():
+        return _git("-C", str(checkout), "rev-parse", "HEAD")
+    named = checkout / "COMMIT"
+    return named.read_text(encoding="utf-8").strip() if named.is_file() else None
 
 
 def _git(*arguments: str) -> str | None:

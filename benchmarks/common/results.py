@@ -2,6 +2,7 @@
 """Saves and prints results while a benchmark runs."""
 
 import json
+import os
 import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -26,8 +27,16 @@ def rounded(value: Any) -> Any:
 
 def save(path: Path | None, record: Mapping[str, Any]) -> None:
     """Writes the record of all measurements so far, if the user has named a file."""
-    if path is not None:
-        path.write_text(json.dumps(rounded(record)) + "\n", encoding="utf-8")
+    if path is None:
+        return
+    text = json.dumps(rounded(record)) + "\n"
+    if path.is_symlink() or (path.exists() and not path.is_file()):  # Such as /dev/stdout.
+        path.write_text(text, encoding="utf-8")
+        return
+    # A run that is killed leaves the last whole file.
+    draft = path.with_name(f"{path.name}.{os.getpid()}")
+    draft.write_text(text, encoding="utf-8")
+    draft.replace(path)
 
 
 def note(text: str) -> None:

@@ -1,20 +1,16 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Prints the results of benchmark ``gpu_restore``, and compares umbp with other connectors."""
+"""The ratios and limits of the command ``gpu_restore``."""
 
 import statistics
 from collections.abc import Mapping
 from typing import Any
 
-from rich.console import Console
-from rich.table import Table
-
 from benchmarks.common.measure import percentile
+from benchmarks.serve.engines import PEERS
 
-PEERS = ("SimpleCPUOffload", "Offloading", "v1/umbp")
 RESTORE_RATIO = "restore, of the best peer"
 COLD_RATIO = "cold prefill with stores, of without"
 GAP_RATIO = "99th percentile of gaps, restores of hits"
-GAP_KINDS = {"quiet": "gaps p99: quiet", "hits": "with hits", "restores": "with restores"}
 OF_MEMORY = {
     "umbp embedded": "restore with embedded, of memory",
     "umbp standalone": "restore with standalone, of memory",
@@ -32,15 +28,6 @@ LIMITS = {
 def median_s(record: Mapping[str, Any], name: str, field: str) -> float:
     """Returns an engine's median over all rounds, for a field such as ``cold_s``."""
     return float(statistics.median(sample[field] for sample in record["samples"][name]))
-
-
-def quartiles_s(record: Mapping[str, Any], name: str, field: str) -> tuple[float, float]:
-    """Returns the first and the third quartile."""
-    values = [sample[field] for sample in record["samples"][name]]
-    if len(values) < 2:
-        return values[0], values[0]
-    first, _, third = statistics.quantiles(values, n=4, method="inclusive")
-    return first, third
 
 
 def is_restored(record: Mapping[str, Any], name: str) -> bool:
@@ -83,13 +70,6 @@ def gap_ratios(record: Mapping[str, Any], name: str) -> list[float]:
     return [percentile(restores, 0.99) / percentile(hits, 0.99) for restores, hits in pairs]
 
 
-def pooled(record: Mapping[str, Any], name: str, kind: str) -> list[float]:
-    """Collects the times between tokens from all rounds in one list."""
-    return [
-        gap for of_round in record.get("gaps", {}).get(name, {}).get(kind, []) for gap in of_round
-    ]
-
-
 def failures(record: Mapping[str, Any]) -> list[str]:
     """Returns a line for every ratio that exceeds its limit."""
     missed = [
@@ -105,35 +85,17 @@ def failures(record: Mapping[str, Any]) -> list[str]:
     return missed
 
 
-def round_line(sample: Mapping[str, Any]) -> str:
-    """Returns the times of one round, in one line."""
-    times = (f"{stage} {1e3 * sample[f'{stage}_s']:.1f}" for stage in ("cold", "hit", "restored"))
-    return f"{', '.join(times)} ms"
-
-
-def print_report(record: Mapping[str, Any]) -> None:
-    """Prints a row for each engine, and the ratios."""
-    table = Table(title=f"{record['prompt_tokens']} tokens, milliseconds: median (quartiles)")
-    table.add_column("engine")
-    fields = {"cold": "cold_s", "prefix hit": "hit_s", "restored": "restored_s"}
-    kinds = GAP_KINDS if record.get("gaps") else {}
-    for title in (*fields, "tokens restored", *kinds.values()):
-        table.add_column(title, justify="right")
-    for name, samples in record["samples"].items():
-        cells = []
-        for field in fields.values():
-            first, third = quartiles_s(record, name, field)
-            middle = median_s(record, name, field)
-            cells.append(f"{middle * 1e3:.1f} ({first * 1e3:.1f}..{third * 1e3:.1f})")
-        cells.append(str(min(sample["restored_cached"] for sample in samples)))
-        for kind in kinds:
-            taken = pooled(record, name, kind)
-            cells.append(f"{percentile(taken, 0.99) * 1e3:.2f}" if taken else "")
-        table.add_row(name, *cells)
-    console = Console(width=140)
-    console.print(table)
+def print_ratios(record: Mapping[str, Any]) -> None:
+    """Prints each measured ratio."""
     for name, ratio in ratios(record).items():
-        console.print(f"{name}: {ratio:.3f}")
+        print(f"{name}: {ratio:.3f}")
     of_rounds = sorted(gap_ratios(record, "umbp memory"))
     if of_rounds:
-        console.print(f"of {len(of_rounds)} rounds: {of_rounds[0]:.2f} to {of_rounds[-1]:.2f}")
+        print(f"of {len(of_rounds)} rounds: {of_rounds[0]:.2f} to {of_rounds[-1]:.2f}")
+
+
+def judge(results: Mapping[str, Any]) -> list[str]:
+    """Prints the ratios, and returns the missed limits."""
+    record = {"samples": {}, **results["cases"].get("restore", {}), "gaps": results.get("gaps", {})}
+    print_ratios(record)
+    return failures(record)

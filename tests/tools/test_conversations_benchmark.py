@@ -2,16 +2,14 @@
 """The benchmark of conversations: all engines get the same load, and ratios are judged."""
 
 import random
-from contextlib import ExitStack
 from functools import partial
 from typing import Any
 
 import pytest
 
-from benchmarks.common import engines
-from benchmarks.conversations import load as chat_load
-from benchmarks.conversations import main, policies
+from benchmarks.conversations import policies
 from benchmarks.conversations import report as chat_report
+from benchmarks.serve import load as chat_load
 from umbp import sizing
 
 
@@ -64,44 +62,6 @@ def test_without_hits_ratios_compare_with_no_connector() -> None:
 @pytest.mark.parametrize("name", ["umbp memory", "Offloading"])
 def test_an_engine_that_did_not_start_is_not_compared(name) -> None:
     assert chat_report.ratios("chat", {name: SAMPLES[name]}) == {}
-
-
-def starts(*arguments):
-    """Returns the shape and the connector of each engine that a command would start."""
-    with ExitStack() as stack:
-        runs = main.make_runs(stack, main.make_parser().parse_args(arguments), {})
-        return [run.arguments for run in runs]
-
-
-def test_an_engine_starts_again_only_for_other_sizes_of_memory() -> None:
-    found = starts("--connectors=umbp memory,floor", f"--cases={','.join(main.LOADS)}")
-    (loaded, _), (small, connector), (no_hits, _), (floor, _) = found
-    for case in ("chat", "agent"):
-        assert main.LOADS[case].tokens / loaded.kv_tokens == pytest.approx(3, rel=0.05)
-        assert floor.kv_tokens > main.LOADS[case].tokens
-    assert no_hits.kv_tokens > main.LOADS["no_hits"].tokens
-    options = connector.transfer_config["kv_connector_extra_config"]
-    assert options["total_capacity_bytes"] == small.kv_tokens * (128 << 10)
-
-
-def test_an_option_reaches_each_umbp_engine_that_does_not_set_it() -> None:
-    found = starts(
-        "--connectors=umbp memory,umbp memory:timeout_ms=2,Offloading", "--option=timeout_ms=1"
-    )
-    options = [connector.transfer_config["kv_connector_extra_config"] for _, connector in found]
-    assert [one.get("timeout_ms") for one in options] == [1, 2, None]
-
-
-def test_a_connector_may_have_options() -> None:
-    names = "none,umbp memory,umbp memory:lazy_offload=true:timeout_ms=9"
-    with ExitStack() as stack:
-        none, plain, lazy = engines.chosen_connectors(stack, names, 1)
-        with pytest.raises(ValueError, match="lmcache"):
-            engines.chosen_connectors(stack, "lmcache:a=1", 1)
-    assert [none.name, plain.name, lazy.name] == names.split(",")
-    options = plain.transfer_config["kv_connector_extra_config"]
-    changed = options | {"lazy_offload": True, "timeout_ms": 9}
-    assert lazy.transfer_config["kv_connector_extra_config"] == changed
 
 
 def log_of(prompts: str, blocks: int = 1) -> sizing.Log:

@@ -14,6 +14,7 @@ PROGRAMS = [
     "tests/faults/run_faults.py",
     "tools/prove.py",
     "benchmarks/needle",
+    "benchmarks/serve",
     "benchmarks/conversations",
     "benchmarks/gpu_restore",
     *(str(path.relative_to(ROOT)) for path in ROOT.glob("benchmarks/[!_]*.py")),

@@ -19,6 +19,7 @@ class Load:
         answer_tokens: Minimum and maximum length of an answer.
         pause_s: Mean time between an answer and the next question.
         interval_s: Time between the beginnings of two conversations. None: they begin at random.
+        opens_apart: Whether all first turns run at once, before the measurement begins.
     """
 
     conversations: int = 24
@@ -29,6 +30,7 @@ class Load:
     answer_tokens: tuple[int, int] = (40, 120)
     pause_s: float = 2.5
     interval_s: float | None = None
+    opens_apart: bool = False
 
     @property
     def tokens(self) -> int:
@@ -69,7 +71,8 @@ def conversations(load: Load, seed: int | str, vocabulary: int) -> list[list[Tur
         for index in range(load.turns):
             question = text(source.randint(*(load.question_tokens if index else load.first_tokens)))
             # Conversations begin within one mean pause.
-            pause_s = load.pause_s * source.uniform(*((0.5, 1.5) if index else (0, 1)))
+            has_begun = index > load.opens_apart
+            pause_s = load.pause_s * source.uniform(*((0.5, 1.5) if has_begun else (0, 1)))
             if not index and load.interval_s is not None:
                 pause_s = number * load.interval_s
             turns.append(

@@ -1,0 +1,2 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Times connectors as users run them: behind ``vllm serve``, with an HTTP client."""

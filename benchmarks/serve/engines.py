@@ -1,0 +1,156 @@
+# SPDX-License-Identifier: Apache-2.0
+"""The engines that can be measured. They differ only in their connector."""
+
+import importlib.util
+import json
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any, Final
+
+import attrs
+
+from benchmarks.common.measure import REPOSITORY
+
+OURS: Final = "umbp memory"
+EMBEDDED: Final = "umbp embedded"
+STANDALONE: Final = "umbp standalone"
+LMCACHE: Final = "LMCache"
+FLOOR: Final = "floor"
+"""An engine without a connector, whose KV memory holds everything."""
+NO_CONNECTOR: Final = ("none", FLOOR)
+PEERS: Final = ("SimpleCPUOffload", "Offloading", "v1/umbp", LMCACHE)
+KINDS: Final = (OURS, FLOOR, *PEERS, EMBEDDED, STANDALONE, "none")
+
+_PACKAGES: Final = {EMBEDDED: "mori", STANDALONE: "mori", "v1/umbp": "mori", LMCACHE: "lmcache"}
+_LMCACHE_USED_SHARE: Final = 0.8
+"""LMCache evicts when this share of its memory is in use, so it gets more than the others."""
+
+
+def kind_of(name: str) -> str:
+    """Returns an engine's name without its options."""
+    return name.partition(":")[0]
+
+
+def is_installed(name: str) -> bool:
+    """Says whether the optional package that an engine needs is there."""
+    package = _PACKAGES.get(kind_of(name))
+    return package is None or importlib.util.find_spec(package) is not None
+
+
+def read_option(text: str) -> tuple[str, Any]:
+    """Returns the name and the value in a text such as ``lazy_offload=true``."""
+    name, _, value = text.partition("=")
+    try:
+        return name, json.loads(value)
+    except ValueError:
+        raise ValueError(f"option {text!r} must be NAME=JSON, such as lazy_offload=true") from None
+
+
+@attrs.frozen
+class Pool:
+    """A connector's host memory. If a server keeps it, that server may use folder and port."""
+
+    size_bytes: int
+    folder: Path
+    port: int
+
+    @property
+    def address(self) -> str:
+        """Where MORI's server listens."""
+        return f"unix://{self.folder}/server/umbp.grpc.sock"
+
+
+@attrs.frozen
+class Engine:
+    """An engine to measure.
+
+    Attributes:
+        name: Its name in the output.
+        kind: One of ``KINDS``.
+        options: The user's options for the connector.
+        checkout: The folder whose umbp it uses.
+    """
+
+    name: str
+    kind: str
+    options: dict[str, Any] = attrs.field(factory=dict, eq=False)
+    checkout: Path = REPOSITORY
+
+    @classmethod
+    def named(cls, name: str, umbp_options: Sequence[str] = ()) -> "Engine":
+        """Returns the engine for a text such as ``umbp memory:lazy_offload=true``."""
+        kind, *options = name.split(":")
+        if kind not in KINDS:
+            raise ValueError(f"--connectors has {kind!r}, expected some of {list(KINDS)}")
+        if kind.startswith("umbp"):
+            options = [*umbp_options, *options]
+        return cls(name, kind, dict(map(read_option, options)))
+
+    @classmethod
+    def of_checkout(cls, path: Path) -> "Engine":
+        """Returns an engine with backend ``memory`` of another checkout."""
+        path = path.resolve()
+        if not (path / "umbp/__init__.py").is_file():
+            raise ValueError(f"--also {path} has no package umbp; name the root of a checkout")
+        return cls(path.name, OURS, checkout=path)
+
+    def transfer_config(self, pool: Pool) -> dict[str, Any] | None:
+        """Returns ``--kv-transfer-config``. All pools store answers, and are prefaulted."""
+        if self.kind in NO_CONNECTOR:
+            return None
+        size = pool.size_bytes
+        ours = "UMBPConnector", "umbp.connector"
+        # vLLM 0.33 has not registered this connector.
+        theirs = "UMBPStoreConnector", "vllm.distributed.kv_transfer.kv_connector.v1.umbp.connector"
+        server = {"address": pool.address, "read_lease_ms": 5000, "startup_timeout_ms": 120_000}
+        lmcache = {
+            "lmcache.mp.host": "tcp://127.0.0.1",
+            "lmcache.mp.port": pool.port,
+            "lmcache.mp.eager_prefetch": True,
+            "lmcache.mp.save_decode_cache": True,
+        }
+        capacity, cpu_bytes = {"total_capacity_bytes": size}, {"cpu_bytes_to_use": size}
+        table: dict[str, tuple[str, str | None, dict[str, Any]]] = {
+            OURS: (*ours, {"backend": "memory", **capacity}),
+            EMBEDDED: (*ours, {"backend": "embedded", "prefault": True, **capacity}),
+            STANDALONE: (*ours, {"backend": "standalone", **server}),
+            "SimpleCPUOffload": ("SimpleCPUOffloadConnector", None, cpu_bytes),
+            "Offloading": ("OffloadingConnector", None, cpu_bytes | {"offload_prompt_only": False}),
+            "v1/umbp": (*theirs, {"lookup_instance": str(pool.port), **capacity}),
+            LMCACHE: ("LMCacheMPConnector", None, lmcache),
+        }
+        connector, module, options = table[self.kind]
+        return {
+            "kv_connector": connector,
+            "kv_connector_module_path": module,
+            "kv_role": "kv_both",
+            "kv_load_failure_policy": "recompute",
+            "kv_connector_extra_config": options | self.options,
+        }
+
+    def pool_server(self, pool: Pool) -> list[str]:
+        """Returns the module and the arguments of the server that keeps the pool, if any."""
+        if self.kind == STANDALONE:
+            size = f"--capacity-bytes={pool.size_bytes}"
+            return ["umbp", "serve", "standalone", f"--address={pool.address}", size, "--prefault"]
+        if self.kind == LMCACHE:
+            return [
+                "lmcache.v1.multiprocess.server",
+                "--host=127.0.0.1",
+                f"--port={pool.port}",
+                f"--l1-size-gb={pool.size_bytes / _LMCACHE_USED_SHARE / (1 << 30)}",
+                "--no-l1-use-lazy",
+                "--eviction-policy=LRU",
+                "--max-workers=4",
+                "--separate-object-groups",
+                "--disable-observability",
+                "--disable-metrics",
+            ]
+        return []
+
+    def needed_modules(self, device: str) -> list[str]:
+        """Returns the modules without which the connector would only warn, and run slowly."""
+        if self.kind != LMCACHE:
+            return []
+        kernels = ["lmcache.cuda_ops"] if device == "cuda" else []
+        return ["lmcache.integration.vllm.lmcache_mp_connector", *kernels]

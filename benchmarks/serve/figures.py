@@ -1,0 +1,95 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Turns the samples of a round into figures."""
+
+import math
+import statistics
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Final
+
+from benchmarks.common.measure import percentile
+from benchmarks.serve.cases import GAPS, NO_HITS, RESTORE, SMALL_POOL
+
+Rounds = Sequence[Mapping[str, Any]]
+_Figures = dict[str, Callable[[Mapping[str, Any]], float]]
+
+THROUGHPUT: Final = "tokens/s"
+QUARTILE_ROUNDS: Final = 5
+
+
+def first_s(sample: Mapping[str, Any]) -> list[float]:
+    """Returns the times to the first token. If there are follow-up questions, only theirs."""
+    return [one for turn in sample["first_s"][1:] or sample["first_s"] for one in turn]
+
+
+TIMES: Final[_Figures] = {
+    "TTFT mean": lambda sample: 1e3 * statistics.fmean(first_s(sample)),
+    "TTFT p50": lambda sample: 1e3 * statistics.median(first_s(sample)),
+    "TTFT p90": lambda sample: 1e3 * percentile(first_s(sample), 0.9),
+    "ITL mean": lambda sample: 1e3 * statistics.fmean(sample["gaps_s"]),
+    "ITL p50": lambda sample: 1e3 * statistics.median(sample["gaps_s"]),
+    "ITL p99": lambda sample: 1e3 * percentile(sample["gaps_s"], 0.99),
+}
+"""Milliseconds to the first token (TTFT) and between tokens (ITL)."""
+_OF_CONVERSATIONS: Final[_Figures] = {
+    **TIMES,
+    THROUGHPUT: lambda sample: sample.get("answer_tokens", math.nan) / sample["total_s"],
+    "lone step": lambda sample: 1e3 * sample.get("step_s", math.nan),
+    "total s": lambda sample: sample["total_s"],
+    "GPU idle s": lambda sample: math.nan if sample["gpu_idle_s"] is None else sample["gpu_idle_s"],
+    "cached %": lambda sample: 100 * sample["cached_tokens"] / sample["prompt_tokens"],
+    "restored %": lambda sample: 100 * sample["restored_tokens"] / sample["prompt_tokens"],
+    "preempted": lambda sample: sample["preemptions"],
+}
+_OF_A_RESTORE: Final[_Figures] = {
+    "cold": lambda sample: 1e3 * sample["cold_s"],
+    "GPU hit": lambda sample: 1e3 * sample["hit_s"],
+    "restored": lambda sample: 1e3 * sample["restored_s"],
+    "tokens restored": lambda sample: sample["restored_cached"],
+}
+_OF_GAPS: Final[_Figures] = {
+    "ITL p99, quiet": lambda sample: 1e3 * percentile(sample["quiet"], 0.99),
+    "with hits": lambda sample: 1e3 * percentile(sample["hits"], 0.99),
+    "with restores": lambda sample: 1e3 * percentile(sample["restores"], 0.99),
+}
+FIGURES: Final = _OF_CONVERSATIONS | _OF_A_RESTORE | _OF_GAPS
+MAIN_FIGURES: Final = ("TTFT p50", "ITL mean", THROUGHPUT, "cold", "GPU hit", "restored", *_OF_GAPS)
+
+
+def figures_of(kind: str) -> list[str]:
+    """Returns the names of the figures of a case."""
+    return list({RESTORE: _OF_A_RESTORE, GAPS: _OF_GAPS}.get(kind, _OF_CONVERSATIONS))
+
+
+def values(rounds: Rounds, figure: str) -> list[float]:
+    """Returns a figure for each round."""
+    return [FIGURES[figure](sample) for sample in rounds]
+
+
+def median(rounds: Rounds, figure: str) -> float:
+    """Returns the median of a figure over all rounds."""
+    return statistics.median(values(rounds, figure))
+
+
+def spread(of_rounds: Sequence[float]) -> tuple[float, float]:
+    """Returns the lowest and the highest value, or the quartiles if there are enough rounds."""
+    if len(of_rounds) < QUARTILE_ROUNDS:
+        return min(of_rounds), max(of_rounds)
+    first, _, third = statistics.quantiles(of_rounds, n=4, method="inclusive")
+    return first, third
+
+
+def has_restored(kind: str, rounds: Rounds) -> bool:
+    """Says whether a connector did its work. One that did not is too easy to beat."""
+    if kind == RESTORE:
+        # A connector's unit may be larger than a block.
+        return all(one["restored_cached"] >= 0.9 * one["hit_cached"] > 0 for one in rounds)
+    if kind in (NO_HITS, *SMALL_POOL):
+        # A working pool may have no hit here. Files of earlier releases lack the warm-up.
+        return any(one["restored_tokens"] or one.get("warm_up_restored", 1) for one in rounds)
+    return all(one["restored_tokens"] for one in rounds)
+
+
+def round_line(kind: str, sample: Mapping[str, Any]) -> str:
+    """Returns the main figures of one round."""
+    shown = [one for one in figures_of(kind) if one in (*MAIN_FIGURES, "restored %")]
+    return ", ".join(f"{figure} {FIGURES[figure](sample):.1f}" for figure in shown)

@@ -1,0 +1,34 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Asks NVML about the first visible GPU, if the package ``nvidia-ml-py`` is installed."""
+
+import functools
+import importlib
+import os
+from typing import Any
+
+
+@functools.cache
+def _open() -> tuple[Any, object] | None:
+    try:
+        nvml = importlib.import_module("pynvml")
+    except ImportError:
+        return None
+    first = os.environ.get("CUDA_VISIBLE_DEVICES", "0").split(",")[0]
+    try:
+        nvml.nvmlInit()
+        if first.isdigit():
+            return nvml, nvml.nvmlDeviceGetHandleByIndex(int(first))
+        return nvml, nvml.nvmlDeviceGetHandleByUUID(first)
+    except nvml.NVMLError:
+        return None
+
+
+def ask_gpu(what: str) -> Any:
+    """Returns the GPU's ``Name``, ``UUID`` or ``UtilizationRates``. None if it is unknown."""
+    if (opened := _open()) is None:
+        return None
+    nvml, handle = opened
+    try:
+        return getattr(nvml, f"nvmlDeviceGet{what}")(handle)
+    except nvml.NVMLError:
+        return None

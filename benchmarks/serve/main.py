@@ -1,0 +1,146 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Times umbp and other connectors behind ``vllm serve``, with an HTTP client.
+
+python benchmarks/serve --summary --json FILE
+python benchmarks/serve [--connectors ...] [--models ...] [--cases ...] [--also CHECKOUT]
+"""
+
+import argparse
+import signal
+import sys
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Any
+
+import attrs
+
+from benchmarks.common.results import note, report_missed
+from benchmarks.serve import report
+from benchmarks.serve.cases import LOADS, POOL_SHARE
+from benchmarks.serve.models import HYBRID, PLAIN
+from benchmarks.serve.plan import SUMMARY, Summary, plan
+from benchmarks.serve.record import Record, Results, read
+from benchmarks.serve.run import Run
+from benchmarks.serve.targets import faults
+
+
+def count(text: str) -> int:
+    """Reads a number that must not be negative."""
+    if int(text) < 0:
+        raise argparse.ArgumentTypeError(f"{text} is negative, expected 0 or more")
+    return int(text)
+
+
+def make_parser(description: str = __doc__) -> argparse.ArgumentParser:
+    """Returns the parser of the command line."""
+    parser = argparse.ArgumentParser(description=description.split("\n")[0])
+    add = parser.add_argument_group("what to measure").add_argument
+    add("--summary", action="store_true", help="the main engines and cases; other flags narrow it")
+    add("--connectors", help="names, with commas between; NAME:OPTION=JSON adds an option")
+    add("--models", help=f"some of {PLAIN},{HYBRID}")
+    add("--cases", help=f"some of {','.join(LOADS)}, which run in the given order")
+    add("--option", action="append", default=[], metavar="NAME=JSON", help="for each umbp engine")
+    add("--also", type=Path, action="append", default=[], help="another checkout of umbp")
+
+    add = parser.add_argument_group("loads").add_argument
+    add("--rounds", type=count, default=3, help="of each case, for each engine")
+    add("--restores", type=count, default=7, help="rounds of the case restore")
+    add("--gap-rounds", type=count, default=5, help="rounds of the case gaps")
+    add("--short", action="store_true", help="rounds that take half as long")
+    add("--small", action="store_true", help="tiny models and loads, to try the program")
+    add("--pause", type=float, help="mean seconds between two turns")
+    add("--conversations", type=count, help="how many there are in a round")
+    add("--tokens", type=count, help="of a long prompt, in restore and gaps")
+    add("--output-tokens", type=count, help="of each running request, in gaps")
+
+    add = parser.add_argument_group("servers").add_argument
+    add("--device", default="cuda", choices=("cuda", "cpu"))
+    add("--tensor-parallel", type=int, default=1, help="ranks of each engine")
+    add("--pool-share", type=float, default=POOL_SHARE, help="host memory / all conversations")
+    add("--vllm-flag", action="append", default=[], help="for all: --vllm-flag=--block-size=16")
+    add("--at-once", type=int, default=1, help="servers that start together and take turns")
+    add("--prepare", action="store_true", help="only fill vLLM's compile caches")
+    add("--patience", type=float, default=600.0, help="most seconds for a start or a round")
+    add("--logs", type=Path, help="folder for the servers' logs")
+
+    add = parser.add_argument_group("results").add_argument
+    add("--json", type=Path, help="file for all samples, written after each round")
+    add("--resume", action="store_true", help="add only the rounds that this file lacks")
+    add("--show", type=Path, help="print the tables of a file from --json, and measure nothing")
+    add("--check", action="store_true", help="fail when a ratio is missed")
+    return parser
+
+
+def _check(arguments: argparse.Namespace) -> None:
+    for name in ("at_once", "tensor_parallel", "patience"):
+        if (value := getattr(arguments, name)) <= 0:
+            raise ValueError(f"--{name.replace('_', '-')} is {value}, expected more than 0")
+    if arguments.output_tokens == 1:
+        raise ValueError("--output-tokens is 1, but a time between tokens needs 2 or more")
+    if arguments.resume and not arguments.json:
+        raise ValueError("--resume needs a file: add --json FILE")
+
+
+@attrs.frozen
+class Command:
+    """A command that runs this benchmark.
+
+    Attributes:
+        judge: Prints the ratios, and returns the missed ones.
+        outline: Returns further entries for the top level of the file of results.
+    """
+
+    name: str
+    judge: Callable[[Results], list[str]]
+    summary: Summary = SUMMARY
+    outline: Callable[[Results], Mapping[str, Any]] = lambda _: {}
+
+    def run(self, parser: argparse.ArgumentParser, arguments: argparse.Namespace) -> int:
+        """Measures, prints the results, and returns the exit status."""
+        try:
+            if arguments.show:
+                return self._report(read(arguments.show), check=arguments.check)
+            _check(arguments)
+            groups = plan(arguments, self.summary)
+            starts = [start for group in groups for start in group]
+            record = Record(self.name, arguments, starts, self.outline)
+            run = Run(arguments, record)
+        except (OSError, ValueError) as error:
+            parser.exit(2, f"error: {error}\n")
+        handler = signal.signal(signal.SIGTERM, signal.default_int_handler)
+        try:
+            for group in groups:
+                run.measure(group)
+        except KeyboardInterrupt:
+            self._report(record.results, check=False)
+            note("stopped early; --resume continues the file of --json")
+            return 130
+        finally:
+            signal.signal(signal.SIGTERM, handler)
+        if arguments.prepare:
+            return 1 if run.failed else 0
+        return self._report(record.results, check=arguments.check)
+
+    def _report(self, results: Results, *, check: bool) -> int:
+        cases = results["cases"]
+        if not any(entry["samples"] for entry in cases.values()):
+            print("no engine was measured")
+            return 1
+        report.print_tables(results)
+        broken = [
+            f"{label}: {name} {fault}"
+            for label, entry in cases.items()
+            for name, fault in faults(label, entry).items()
+            if name.startswith("umbp")
+        ]
+        return report_missed(self.judge(results) + broken, check=check)
+
+
+def main() -> int:
+    """Runs the benchmark, and returns the exit status."""
+    parser = make_parser()
+    return Command("serve", report.judge).run(parser, parser.parse_args())
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,114 @@
+# SPDX-License-Identifier: Apache-2.0
+"""The shapes of the models. Their weights are dummies, because only times matter."""
+
+import os
+from pathlib import Path
+from typing import Any, Final
+
+import attrs
+
+from benchmarks.common.results import save
+
+PLAIN: Final = "llama"
+HYBRID: Final = "hybrid"
+
+_COMMON: Final[dict[str, Any]] = {
+    "hidden_size": 4096,
+    "num_hidden_layers": 32,
+    "max_position_embeddings": 131072,
+    "tie_word_embeddings": False,
+    "bos_token_id": 1,
+    "eos_token_id": 2,
+    "dtype": "bfloat16",
+}
+_LLAMA_8B: Final = _COMMON | {
+    "architectures": ["LlamaForCausalLM"],
+    "model_type": "llama",
+    "intermediate_size": 14336,
+    "num_attention_heads": 32,
+    "num_key_value_heads": 8,
+    "head_dim": 128,
+    "vocab_size": 128256,
+    "rope_theta": 500000.0,
+}
+_QWEN_9B: Final = _COMMON | {
+    "architectures": ["Qwen3_5ForCausalLM"],
+    "model_type": "qwen3_5_text",
+    "intermediate_size": 12288,
+    "num_attention_heads": 16,
+    "num_key_value_heads": 4,
+    "head_dim": 256,
+    "vocab_size": 248320,
+    "full_attention_interval": 4,
+    "linear_num_key_heads": 16,
+    "linear_num_value_heads": 32,
+    "mamba_ssm_dtype": "float32",
+    "rope_parameters": {
+        "rope_type": "default",
+        "rope_theta": 1e7,
+        "partial_rotary_factor": 0.25,
+        "mrope_section": [11, 11, 10],
+        "mrope_interleaved": True,
+    },
+}
+_SMALL: Final = {
+    "hidden_size": 64,
+    "intermediate_size": 64,
+    "num_attention_heads": 2,
+    "num_key_value_heads": 2,
+    "vocab_size": 1024,
+}
+_SMALL_LLAMA: Final = _LLAMA_8B | _SMALL | {"num_hidden_layers": 2, "head_dim": 64}
+_SMALL_QWEN: Final = {
+    **_QWEN_9B,
+    **_SMALL,
+    "num_hidden_layers": 2,
+    "full_attention_interval": 2,
+    "linear_num_key_heads": 2,
+    "linear_num_value_heads": 2,
+}
+
+
+@attrs.frozen
+class Model:
+    """A model without weights.
+
+    Attributes:
+        state_tokens: The size of one recurrent state, as tokens whose KV is equally large.
+            vLLM gives the state a whole block in each of its cache groups.
+    """
+
+    name: str
+    config: dict[str, Any] = attrs.field(eq=False)
+    state_tokens: int = 0
+
+    @property
+    def token_bytes(self) -> int:
+        """Bytes of KV for one token, on all ranks together."""
+        config = self.config
+        layers = config["num_hidden_layers"] // config.get("full_attention_interval", 1)
+        value_bytes = 2 if config["dtype"] == "bfloat16" else 4
+        return int(2 * value_bytes * layers * config["num_key_value_heads"] * config["head_dim"])
+
+    def write(self) -> Path:
+        """Writes the model's folder. Its path is fixed, because vLLM's compile cache hashes it."""
+        cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
+        folder = cache / "umbp-benchmark" / f"{self.name}-{self.config['dtype']}"
+        folder.mkdir(parents=True, exist_ok=True)
+        save(folder / "config.json", self.config)
+        return folder
+
+
+def models(device: str, *, small: bool) -> dict[str, Model]:
+    """Returns the models, by their names on the command line."""
+    # Many CPUs need ten times as long for bfloat16, but vLLM runs the hybrid only with it.
+    dtype = {"dtype": "float32"} if device == "cpu" else {}
+    if small:
+        return {
+            PLAIN: Model("small-Llama", _SMALL_LLAMA | dtype),
+            HYBRID: Model("small-Qwen3.5", _SMALL_QWEN, state_tokens=128),
+        }
+    return {
+        PLAIN: Model("Llama-3.1-8B", _LLAMA_8B | dtype),
+        HYBRID: Model("Qwen3.5-9B", _QWEN_9B, state_tokens=3 * 576),
+    }

@@ -1,0 +1,164 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Turns a command line into as few starts of servers as possible."""
+
+import argparse
+from collections.abc import Collection, Mapping, Sequence
+from typing import Final
+
+import attrs
+
+from benchmarks.serve import cases
+from benchmarks.serve.cases import CROWDED, GAPS, NO_HITS, RESTORE, SMALL_POOL, Case, Memory
+from benchmarks.serve.engines import (
+    EMBEDDED,
+    FLOOR,
+    KINDS,
+    LMCACHE,
+    OURS,
+    STANDALONE,
+    Engine,
+    is_installed,
+)
+from benchmarks.serve.load import Load
+from benchmarks.serve.models import PLAIN, Model, models
+
+Summary = Mapping[str, Sequence[str]]
+"""The cases that each engine runs with ``--summary``."""
+
+_SMALL_POOLS: Final = ("full_small_pool", "hybrid full_small_pool")
+_PAUSING: Final = (RESTORE, "chat", "agent", "hybrid chat")
+_COMPARED: Final = (*_PAUSING, "full", "hybrid full", *_SMALL_POOLS)
+SUMMARY: Final[Summary] = {
+    OURS: (*_COMPARED, NO_HITS),
+    FLOOR: (*_PAUSING, NO_HITS),
+    "SimpleCPUOffload": _COMPARED,
+    "Offloading": _COMPARED,
+    # Its pool then has no copies of blocks on the GPU, which matters if memory is scarce.
+    "SimpleCPUOffload:lazy_offload=true": _SMALL_POOLS,
+    LMCACHE: _COMPARED,
+    EMBEDDED: (RESTORE, "chat"),
+    STANDALONE: (RESTORE, "chat"),
+    "none": (RESTORE, "chat"),
+}
+
+
+@attrs.frozen
+class Start:
+    """One server, and the cases that it runs."""
+
+    engine: Engine
+    model: Model
+    memory: Memory
+    max_tokens: int
+    cases: tuple[Case, ...]
+
+
+def plan(arguments: argparse.Namespace, summary: Summary = SUMMARY) -> list[list[Start]]:
+    """Returns groups of starts. The servers of a group have one model and one size of pool.
+
+    Raises:
+        ValueError: An argument is wrong.
+    """
+    known = models(arguments.device, small=arguments.small)
+    usual = (known, cases.LOADS) if arguments.summary else ([PLAIN], ["chat"])
+    names = _chosen("--models", arguments.models, known) or usual[0]
+    kinds = _chosen("--cases", arguments.cases, cases.LOADS) or usual[1]
+    engines = _engines(arguments, summary)
+
+    def runs(engine: Engine, case: Case) -> bool:
+        own = summary.get(engine.name) or summary.get(engine.kind) or summary[OURS]
+        return case.rounds > 0 and (not arguments.summary or case.label in own)
+
+    groups = []
+    for name in names:
+        model = known[name]
+        chosen = [_case(arguments, name, kind) for kind in kinds]
+        chosen = [case for case in chosen if any(runs(engine, case) for engine in engines)]
+        for memory, together in _by_memory(arguments, model, chosen).items():
+            max_tokens = _max_tokens(arguments, model, memory, together)
+            group = []
+            for engine in engines:
+                if own := tuple(case for case in together if runs(engine, case)):
+                    ample = max(memory, *(cases.ample_memory(model, case) for case in own))
+                    size = Memory(ample.kv_tokens, 0) if engine.kind == FLOOR else memory
+                    group.append(Start(engine, model, size, max_tokens, own))
+            groups.append(group)
+    return groups
+
+
+def _chosen(flag: str, text: str | None, known: Collection[str]) -> list[str]:
+    names = list(dict.fromkeys(text.split(","))) if text else []
+    if unknown := sorted(set(names) - set(known)):
+        raise ValueError(f"{flag} has {unknown}, expected some of {list(known)}")
+    return names
+
+
+def _engines(arguments: argparse.Namespace, summary: Summary) -> list[Engine]:
+    usual = filter(is_installed, summary if arguments.summary else KINDS)
+    names = dict.fromkeys(arguments.connectors.split(",") if arguments.connectors else usual)
+    engines = [Engine.named(name, arguments.option) for name in names]
+    for engine in map(Engine.of_checkout, arguments.also):
+        if engine.name in (*KINDS, *(other.name for other in engines)):
+            raise ValueError(f"--also {engine.checkout} has another engine's name; rename it")
+        engines.append(engine)
+    return engines
+
+
+def _load(arguments: argparse.Namespace, kind: str) -> Load:
+    """Returns the load of a case, with the user's changes."""
+    usual = cases.SHORT_LOADS if arguments.short else cases.LOADS
+    load = (cases.SMALL_LOADS if arguments.small else usual)[kind]
+    if kind not in (RESTORE, GAPS):
+        if arguments.pause is not None and load.pause_s:
+            load = attrs.evolve(load, pause_s=arguments.pause)
+        return attrs.evolve(load, conversations=arguments.conversations or load.conversations)
+    if arguments.tokens:
+        load = attrs.evolve(load, first_tokens=(arguments.tokens + cases.LEFT_TOKENS,) * 2)
+    if arguments.output_tokens and kind == GAPS:
+        load = attrs.evolve(load, answer_tokens=(arguments.output_tokens,) * 2)
+    return load
+
+
+def _case(arguments: argparse.Namespace, model: str, kind: str) -> Case:
+    rounds = {RESTORE: arguments.restores, GAPS: arguments.gap_rounds}.get(kind, arguments.rounds)
+    return Case(cases.label_of(model, kind), _load(arguments, kind), rounds)
+
+
+def _by_memory(
+    arguments: argparse.Namespace, model: Model, chosen: Sequence[Case]
+) -> dict[Memory, list[Case]]:
+    """Sorts cases by the memory that they run with."""
+    sizes = {}
+    for case in chosen:
+        if case.kind in CROWDED:
+            # These loads have nearly the same size, unless the user changes it.
+            kinds = [case.kind] if arguments.conversations else CROWDED
+            loads = [_load(arguments, kind) for kind in kinds]
+            sizes[case] = cases.crowded_memory(model, loads, arguments.pool_share)
+        elif case.kind in SMALL_POOL:
+            sizes[case] = cases.small_memory(model, case.load)
+    # The other cases take equally long with any memory that is large enough.
+    needs = {case: cases.ample_memory(model, case) for case in chosen if case not in sizes}
+    offers = [*sizes.values(), *sorted(needs.values(), reverse=True)]
+    for case, need in needs.items():
+        sizes[case] = next(
+            one
+            for one in offers
+            if one.kv_tokens >= need.kv_tokens and one.pool_tokens >= need.pool_tokens
+        )
+    return {sizes[case]: [one for one in chosen if sizes[one] == sizes[case]] for case in chosen}
+
+
+def _max_tokens(
+    arguments: argparse.Namespace, model: Model, memory: Memory, together: Sequence[Case]
+) -> int:
+    """Returns ``--max-model-len``: one value for all cases if it fits, so vLLM compiles once."""
+    needed = max(cases.request_tokens(model, case.load) for case in together)
+    if memory.kv_tokens < needed:
+        raise ValueError(
+            f"KV memory has room for {memory.kv_tokens} tokens, and a conversation may need "
+            f"{needed}: use more --conversations or a larger --pool-share"
+        )
+    loads = [_load(arguments, kind) for kind in cases.LOADS]
+    fitting = [one for one in loads if 1.1 * cases.request_tokens(model, one) <= memory.kv_tokens]
+    return max(load.max_tokens for load in (*fitting, *(case.load for case in together)))

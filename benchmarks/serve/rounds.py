@@ -1,0 +1,147 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Plays one round of a case against a server, and returns its samples."""
+
+import asyncio
+import statistics
+import time
+from collections.abc import Sequence
+from typing import Any, Final
+
+import attrs
+
+from benchmarks.serve.cases import GAPS, RESTORE, Case, bystanders, prompts
+from benchmarks.serve.client import Answer, Client
+from benchmarks.serve.gpu import ask_gpu
+from benchmarks.serve.load import Load, Turn, conversations
+
+Sample = dict[str, Any]
+
+_RESTORED: Final = "vllm:external_prefix_cache_hits"
+_UTILIZATION_INTERVAL_S: Final = 0.1
+_WARM_UP_TOKENS: Final = 3000
+
+
+async def play(client: Client, case: Case, seed: str) -> Sample:
+    """Plays a round. With the same seed, every engine gets the same questions."""
+    how = {RESTORE: restore, GAPS: gaps}.get(case.kind, converse)
+    return await how(client, case.load, seed)
+
+
+async def warm_up(client: Client, cases: Sequence[Case], max_tokens: int) -> int:
+    """Stores and restores, because the first use compiles. Returns the restored tokens."""
+    tokens = min(max_tokens // 2, _WARM_UP_TOKENS)
+    load = attrs.evolve(
+        prompts(4, tokens, 8, interval_s=0.01), turns=2, question_tokens=(1, tokens // 8), pause_s=0
+    )
+    for _ in range(2):
+        sample = await converse(client, load, "warm-up")
+        await client.forget()
+    for case in cases:
+        if case.kind in (RESTORE, GAPS):
+            await play(client, case, f"{case.kind} warm-up")
+    return int(sample["restored_tokens"])
+
+
+@attrs.define
+class _User:
+    """One conversation. Each prompt contains all earlier questions and answers."""
+
+    turns: Sequence[Turn]
+    answers: list[Answer] = attrs.field(factory=list)
+    _so_far: list[int] = attrs.field(factory=list)
+
+    async def ask(self, client: Client, question: list[int], length: int) -> None:
+        self._so_far += question
+        self.answers.append(await client.ask(self._so_far, length))
+        self._so_far += self.answers[-1].tokens
+
+    async def talk(self, client: Client) -> None:
+        for turn in self.turns[len(self.answers) :]:
+            await asyncio.sleep(turn.pause_s)
+            await self.ask(client, turn.question, turn.answer_tokens)
+
+
+async def converse(client: Client, load: Load, seed: str) -> Sample:
+    """Runs conversations. ``first_s[turn]`` has the times to the first token."""
+    users = [_User(turns) for turns in conversations(load, seed, client.vocabulary)]
+    step_s = statistics.median((await client.ask([10], 16)).gaps_s)
+    if load.opens_apart:
+        await asyncio.gather(*(user.ask(client, user.turns[0].question, 2) for user in users))
+        await client.settle()
+    before = await client.counters()
+    busy: list[float] = []
+    watch = asyncio.create_task(_watch(busy))
+    begun_s = time.perf_counter()
+    await asyncio.gather(*(user.talk(client) for user in users))
+    total_s = time.perf_counter() - begun_s
+    watch.cancel()
+    await client.settle()
+    counters = await client.counters() - before
+    answers = [answer for user in users for answer in user.answers[load.opens_apart :]]
+    return {
+        "total_s": total_s,
+        "step_s": step_s,
+        "gpu_idle_s": total_s * (1 - statistics.fmean(busy)) if busy else None,
+        "first_s": [[user.answers[at].times_s[0] for user in users] for at in range(load.turns)],
+        "gaps_s": [gap for answer in answers for gap in answer.gaps_s],
+        "prompt_tokens": sum(answer.prompt_tokens for answer in answers),
+        "cached_tokens": sum(answer.cached_tokens for answer in answers),
+        "answer_tokens": sum(len(answer.tokens) for answer in answers),
+        "restored_tokens": counters[_RESTORED],
+        "preemptions": counters["vllm:num_preemptions"],
+        "counters": dict(counters),
+    }
+
+
+async def _watch(busy: list[float]) -> None:
+    """Appends the GPU's utilization to a list at regular intervals."""
+    while (rates := ask_gpu("UtilizationRates")) is not None:
+        busy.append(rates.gpu / 100)
+        await asyncio.sleep(_UTILIZATION_INTERVAL_S)
+
+
+def _questions(client: Client, load: Load, seed: str) -> list[list[int]]:
+    return [turns[0].question for turns in conversations(load, seed, client.vocabulary)]
+
+
+async def restore(client: Client, load: Load, seed: str) -> Sample:
+    """Times one prompt without cached KV, with the prefix cache, and with restored KV."""
+    (prompt,) = _questions(client, load, seed)
+    sample: Sample = {}
+    for stage in ("cold", "hit", "restored"):
+        if stage != "hit":
+            await client.forget()
+        await client.settle()
+        answer = await client.ask(prompt, 1)
+        sample |= {f"{stage}_s": answer.times_s[0], f"{stage}_cached": answer.cached_tokens}
+    return sample
+
+
+async def gaps(client: Client, load: Load, seed: str) -> Sample:
+    """Measures times between tokens on a quiet engine, during cache hits, and during restores."""
+    long = _questions(client, load, seed)
+    short = _questions(client, bystanders(load), "bystanders")
+    length = load.answer_tokens[0]
+
+    async def beside(arrivals: Sequence[list[int]]) -> list[float]:
+        decoded = asyncio.Semaphore(0)
+
+        async def arrive() -> None:
+            for prompt in arrivals:
+                for _ in range(len(short) * length // (len(arrivals) + 1)):
+                    await decoded.acquire()
+                await client.ask(prompt, 1)
+
+        await client.settle()
+        running = asyncio.gather(*(client.ask(one, length, decoded.release) for one in short))
+        answers, _ = await asyncio.gather(running, arrive())
+        return [gap for answer in answers for gap in answer.gaps_s]
+
+    await client.forget()
+    for prompt in long:
+        await client.ask(prompt, 1)
+    sample: Sample = {"quiet": await beside([]), "hits": await beside(long)}
+    await client.forget()
+    before = await client.counters()
+    sample["restores"] = await beside(long)
+    return sample | {"restored_tokens": (await client.counters() - before)[_RESTORED]}
