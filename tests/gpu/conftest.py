@@ -11,8 +11,12 @@ from collections.abc import Iterator
 from typing import Any, Final, NoReturn
 
 import pytest
+import torch
+from device_kv import PATIENCE_S, THREADS, site
 from gpu_engines import spawned_engines
 
+from umbp.backends.embedded import EmbeddedBackend, EmbeddedOptions
+from umbp.backends.memory import MemoryOptions, MemoryPool
 from umbp.backends.mori.library import MoriLibrary, hip_device_count, load_mori
 from umbp.errors import BackendUnavailable
 
@@ -48,6 +52,32 @@ def mori() -> MoriLibrary:
     if not hip_device_count():
         _leave_out("MORI's HIP runtime sees no GPU: run tests/gpu/run.sh")
     return library
+
+
+@pytest.fixture
+def device():
+    return torch.device("cuda", torch.cuda.current_device())
+
+
+@pytest.fixture
+def open_pool(request, backend, device):
+    """Opens pools of the test's ``backend`` that hold all its objects; closes them at the end."""
+    open_worker, make_options = MemoryPool, MemoryOptions
+    if backend == "embedded":
+        request.getfixturevalue("mori")
+        open_worker, make_options = EmbeddedBackend.open_worker, EmbeddedOptions
+    pools = []
+
+    def open_one(kv, **options):
+        chosen = make_options(capacity_bytes=360 << 20, transfer_threads=THREADS, **options)
+        pool = open_worker(chosen, site(device))
+        pools.append((pool, kv))
+        pool.register(kv.memory)
+        return pool
+
+    yield open_one
+    for pool, _ in pools:
+        pool.close(PATIENCE_S)
 
 
 def _leave_out(reason: str) -> NoReturn:

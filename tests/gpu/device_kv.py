@@ -23,6 +23,7 @@ from umbp.backends.base import (
 )
 
 PATIENCE_S: Final = 60.0
+THREADS: Final = 2
 BLOCK_COUNT: Final = 256
 LAYER_COUNT: Final = 30
 RANGE_BYTES: Final = 24 << 10

@@ -1,10 +1,9 @@
 # SPDX-License-Identifier: Apache-2.0
-"""The embedded backend with KV memory on a GPU: byte-exact both ways, and in the right order."""
+"""The embedded backend with KV memory on a GPU: staging, and loads that are announced early."""
 
 import os
 import time
-from collections.abc import Callable, Iterator
-from typing import Any
+from collections.abc import Callable
 
 import numpy as np
 import pytest
@@ -14,17 +13,15 @@ from device_kv import (
     LAYER_COUNT,
     PATIENCE_S,
     RANGE_BYTES,
-    DeviceKV,
+    THREADS,
     Shape,
-    assert_round_trip,
     keys,
     make_kv,
     run,
-    site,
 )
 
 from umbp.backends.base import JobResult, TransferJob, TransferOutcome, TransferPart
-from umbp.backends.embedded import EmbeddedBackend, EmbeddedOptions, EmbeddedPool
+from umbp.backends.embedded import EmbeddedPool
 from umbp.backends.mori import staging
 from umbp.backends.mori.library import MoriLibrary
 from umbp.backends.mori.staged import StagedTransfers
@@ -37,63 +34,15 @@ pytestmark = [
 OBJECT_BYTES = LAYER_COUNT * RANGE_BYTES
 OBJECT_COUNT = 64
 """Of the first group: 45 MiB, more than two slots."""
-THREADS = 2
 DONE = TransferOutcome.DONE
 
 
 @pytest.fixture
-def device() -> torch.device:
-    return torch.device("cuda", torch.cuda.current_device())
+def backend() -> str:
+    return "embedded"
 
 
 Open = Callable[..., EmbeddedPool]
-
-
-@pytest.fixture
-def open_pool(mori: MoriLibrary, device: torch.device) -> Iterator[Open]:
-    """Opens pools that hold all objects of a test; closes them at the end."""
-    pools: list[EmbeddedPool] = []
-
-    def open_one(kv: DeviceKV, **options: Any) -> EmbeddedPool:
-        chosen = EmbeddedOptions(
-            capacity_bytes=4 * OBJECT_COUNT * OBJECT_BYTES, transfer_threads=THREADS, **options
-        )
-        pool = EmbeddedBackend.open_worker(chosen, site(device))
-        pools.append(pool)
-        pool.register(kv.memory)
-        return pool
-
-    yield open_one
-    for pool in pools:
-        pool.close(PATIENCE_S)
-
-
-@pytest.mark.parametrize("shape", Shape, ids=lambda shape: shape.name)
-@pytest.mark.parametrize("device_staging", [None, True, False])
-def test_what_was_stored_is_loaded_into_other_blocks_and_nothing_else_changes(
-    open_pool: Open, device: torch.device, shape: Shape, device_staging: bool | None
-) -> None:
-    kv = make_kv(device, shape)
-    assert_round_trip(open_pool(kv, device_staging=device_staging), kv, OBJECT_COUNT)
-
-
-def test_a_store_sees_what_the_device_wrote_before_its_fence(
-    open_pool: Open, device: torch.device
-) -> None:
-    kv = make_kv(device, Shape.PER_LAYER)
-    pool = open_pool(kv)
-    for value in (5, 6, 7):
-        written = torch.cuda.Event()
-        torch.cuda._sleep(50_000_000)
-        for region in kv.memory.regions:
-            region.tensor.fill_(value)
-        written.record()
-        part = TransferPart(0, [b"%d" % value], [3])
-        assert run(pool, "store", [part], fence=written.synchronize).outcome is DONE
-        kv.wipe()
-        torch.cuda.synchronize()
-        assert run(pool, "load", [TransferPart(0, part.keys, [4])]).outcome is DONE
-        assert kv.read(0, 4) == bytes([value]) * OBJECT_BYTES
 
 
 def test_a_load_that_is_done_is_seen_by_every_stream(open_pool: Open, device: torch.device) -> None:
@@ -145,25 +94,6 @@ def test_what_waits_for_an_announced_load_reads_every_byte(
             assert time.monotonic() < deadline_s
             results += pool.poll()
         assert results[1].outcome is DONE
-
-
-@pytest.mark.parametrize("kind", ["store", "load"])
-def test_the_device_is_not_held_up_by_a_transfer(
-    open_pool: Open, device: torch.device, kind: str
-) -> None:
-    """Neither gathering nor MORI's copies wait for the stream on which the model computes."""
-    kv = make_kv(device, Shape.WHOLE)
-    pool = open_pool(kv)
-    part = TransferPart(0, keys(0, OBJECT_COUNT), np.arange(OBJECT_COUNT))
-    assert run(pool, "store", [part]).outcome is DONE
-    assert run(pool, "load", [part]).outcome is DONE
-    other = part if kind == "load" else TransferPart(0, [b"another"], [0])
-    busy = torch.cuda.Event()
-    torch.cuda._sleep(4_000_000_000)
-    busy.record()
-    assert run(pool, kind, [other]).outcome is DONE
-    assert not busy.query()
-    torch.cuda.synchronize()
 
 
 def test_missing_objects_are_named_and_leave_their_blocks_alone(
