@@ -62,6 +62,15 @@ _SMALL_LLAMA: Final = _LLAMA_8B | _SMALL | {"num_hidden_layers": 2, "head_dim": 
 _SMALL_QWEN: Final = {
     **_QWEN_9B,
     **_SMALL,
+    # It has the same kinds of KV as Qwen3.5, which vLLM cannot import without torchvision.
+    "architectures": ["Qwen3NextForCausalLM"],
+    "model_type": "qwen3_next",
+    "rope_parameters": {"rope_type": "default", "rope_theta": 1e7, "partial_rotary_factor": 0.25},
+    "num_experts": 2,
+    "num_experts_per_tok": 1,
+    "moe_intermediate_size": 64,
+    "shared_expert_intermediate_size": 64,
+    "layer_types": ["linear_attention", "full_attention"],
     "num_hidden_layers": 2,
     "full_attention_interval": 2,
     "linear_num_key_heads": 2,
@@ -106,7 +115,7 @@ def models(device: str, *, small: bool) -> dict[str, Model]:
     if small:
         return {
             PLAIN: Model("small-Llama", _SMALL_LLAMA | dtype),
-            HYBRID: Model("small-Qwen3.5", _SMALL_QWEN, state_tokens=128),
+            HYBRID: Model("small-Qwen3-Next", _SMALL_QWEN, state_tokens=128),
         }
     return {
         PLAIN: Model("Llama-3.1-8B", _LLAMA_8B | dtype),
