@@ -223,3 +223,9 @@ class Servers(contextlib.ExitStack):
             self._server = self.enter_context(running(row, self._folders.mktemp("served")))
         assert self._server is not None, "this row's server has not started"
         return self._server
+
+
+@pytest.fixture(scope="module")
+def servers(tmp_path_factory):
+    with Servers(tmp_path_factory) as servers:
+        yield servers

@@ -4,9 +4,12 @@
 A start is expensive, so a row combines features. Drafters need a GPU (``test_served_gpu.py``).
 """
 
+import asyncio
+
 import pytest
+import served
 from engine import BLOCK_TOKENS, full_blocks
-from served import Reply, Row, Servers, multi, running, table, umbp
+from served import Reply, Row, multi, running, table, umbp
 from served_checks import (
     DISK,
     LOSING,
@@ -22,6 +25,9 @@ from served_models import DEEPSEEK, MINIMAX, checkpoint, quantized
 from tiny_models import GEMMA, LLAMA
 from waiting import until
 
+from benchmarks.serve import rounds
+from benchmarks.serve.cases import prompts
+from benchmarks.serve.client import connected
 from umbp.sim.releases import vllm_is_before
 
 pytestmark = pytest.mark.skipif(vllm_is_before(0, 35), reason="the newest vLLM is enough")
@@ -58,6 +64,18 @@ def each_replica_restores_before_and_after_a_reset(server):
         for server.replica in (0, 1):
             restores_a_chat(server)
         assert server.reset("reset_external")
+
+
+def answers_the_benchmark(server):
+    async def measure(load):
+        async with connected(server._port, LLAMA["vocab_size"]) as client:
+            first = await rounds.restore(client, load, "seed")
+            await client.forget()
+            return first, await rounds.converse(client, load, "seed")
+
+    first, again = asyncio.run(measure(prompts(1, 136, 3)))
+    assert [first[f"{stage}_cached"] for stage in ("cold", "hit", "restored")] == [0, 128, 128]
+    assert (again["restored_tokens"], again["cached_tokens"], len(again["gaps_s"])) == (128, 128, 2)
 
 
 def nixl(role):
@@ -112,15 +130,12 @@ ROWS = {
         checkpoint(LLAMA),
         TRAINER_FLAGS | {"kv-transfer-config": multi(umbp(), nixl("kv_producer"), LOSING)},
         *TRAINER_CHECKS,
+        answers_the_benchmark,
         hands_over_to_a_decode_engine,
     ),
 }
 
-
-@pytest.fixture(scope="module")
-def servers(tmp_path_factory):
-    with Servers(tmp_path_factory) as servers:
-        yield servers
+servers = served.servers
 
 
 @table(ROWS)

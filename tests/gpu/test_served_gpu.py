@@ -10,10 +10,11 @@ import re
 from pathlib import Path
 
 import pytest
+import served
 import torch
 from family_models import COMMON, FAMILIES
 from random_model import make_model, write_config
-from served import Row, Servers, table, umbp
+from served import Row, table, umbp
 from served_checks import (
     DISK,
     TRAINER_CHECKS,
@@ -211,11 +212,7 @@ ROWS = {
     ),
 }
 
-
-@pytest.fixture(scope="module")
-def servers(tmp_path_factory):
-    with Servers(tmp_path_factory) as servers:
-        yield servers
+servers = served.servers
 
 
 @table(ROWS)
