@@ -22,6 +22,7 @@ PEERS: Final = ("SimpleCPUOffload", "Offloading", "v1/umbp", LMCACHE)
 KINDS: Final = (OURS, FLOOR, *PEERS, EMBEDDED, STANDALONE, "none")
 
 _PACKAGES: Final = {EMBEDDED: "mori", STANDALONE: "mori", "v1/umbp": "mori", LMCACHE: "lmcache"}
+_PREFAULT_MS: Final = 120_000
 _LMCACHE_USED_SHARE: Final = 0.8
 """LMCache evicts when this share of its memory is in use, so it gets more than the others."""
 
@@ -102,7 +103,11 @@ class Engine:
         ours = "UMBPConnector", "umbp.connector"
         # vLLM 0.33 has not registered this connector.
         theirs = "UMBPStoreConnector", "vllm.distributed.kv_transfer.kv_connector.v1.umbp.connector"
-        server = {"address": pool.address, "read_lease_ms": 5000, "startup_timeout_ms": 120_000}
+        server = {
+            "address": pool.address,
+            "read_lease_ms": 5000,
+            "startup_timeout_ms": _PREFAULT_MS,
+        }
         lmcache = {
             "lmcache.mp.host": "tcp://127.0.0.1",
             "lmcache.mp.port": pool.port,
@@ -131,8 +136,12 @@ class Engine:
     def pool_server(self, pool: Pool) -> list[str]:
         """Returns the module and the arguments of the server that keeps the pool, if any."""
         if self.kind == STANDALONE:
-            size = f"--capacity-bytes={pool.size_bytes}"
-            return ["umbp", "serve", "standalone", f"--address={pool.address}", size, "--prefault"]
+            return [
+                *("umbp", "serve", "standalone", "--prefault"),
+                f"--address={pool.address}",
+                f"--capacity-bytes={pool.size_bytes}",
+                f"--startup-timeout-ms={_PREFAULT_MS}",
+            ]
         if self.kind == LMCACHE:
             return [
                 "lmcache.v1.multiprocess.server",
