@@ -16,7 +16,11 @@ from overlapping import (
 
 DENSE = with_overlap(EngineSettings())
 WINDOWS = with_overlap(EngineSettings(model="gemma", arguments=HYBRIDS["gemma"].arguments))
-STATE = with_overlap(EngineSettings(model="lfm", arguments=HYBRIDS["lfm"].arguments))
+STATE = with_overlap(
+    EngineSettings(
+        model="lfm", arguments=HYBRIDS["lfm"].arguments, environment={"VLLM_LOGGING_LEVEL": "INFO"}
+    )
+)
 TWO_RANKS = with_overlap(
     EngineSettings(
         model="one_head",

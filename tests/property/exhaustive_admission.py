@@ -307,9 +307,10 @@ class World:
 
     def _ask(self, request, local_tokens):
         """If umbp answers without an event, asks again in a way that needs one."""
-        self.near.has_notes, self.core.now_s = "unstored blocks" in self.near.flags, None
+        self.near.has_notes = "unstored blocks" in self.near.flags
+        self.side._driver._verdict = "not asked"
         answer = self.side.matched_tokens(request, local_tokens)
-        if self.core.now_s is None:
+        if self.side._driver._verdict == "not asked":
             self.near.has_notes, own = True, self.core.requests[request.request_id]
             before = attrs.astuple(own, recurse=False)
             again = self.side.matched_tokens(request, local_tokens)

@@ -210,7 +210,8 @@ class Core(StoreRules):
             or now_s - request.answered_s > self.limits.answer_lifetime_s
         ):
             return NoHitYet.ASK
-        return max(0, request.hit_end_tokens - local_tokens)
+        tokens = request.hit_end_tokens - local_tokens
+        return tokens if tokens > 0 else 0  # Faster than ``max``.
 
     @property
     def all_ranks(self) -> int:

@@ -86,6 +86,8 @@ class StepTimes:
         self._steps: defaultdict[int, deque[tuple[int, float]]] = defaultdict(
             lambda: deque(maxlen=_STEPS_KEPT)
         )
+        # For kinds without a new step since: the median seconds of a step, and of a token.
+        self._medians: dict[int, tuple[float, float]] = {}
 
     def note(self, tokens: int, now_s: float) -> None:
         """Records that vLLM plans a step. Give 0 for one that is idle or waits for a load."""
@@ -106,13 +108,18 @@ class StepTimes:
         smaller = [count for count in earlier if count.bit_length() < kind]
         seconds -= sum(map(self.predict_s, smaller))
         self._steps[kind].append((tokens, max(0.0, seconds) / (self._depth - len(smaller))))
+        self._medians.pop(kind, None)
 
     def predict_s(self, tokens: int) -> float:
         """Returns a low estimate: the quickest kind of step, or the best rate for these tokens."""
-        kinds = [steps for steps in self._steps.values() if len(steps) >= _STEPS_NEEDED]
-        if not kinds:
+        medians = self._medians
+        for kind in self._steps.keys() - medians.keys():
+            if len(steps := self._steps[kind]) >= _STEPS_NEEDED:
+                step_s = statistics.median_low(s for _, s in steps)
+                medians[kind] = step_s, statistics.median_low(s / count for count, s in steps)
+        if not medians:
             return 0.0
-        shortest_s = min(statistics.median_low(s for _, s in steps) for steps in kinds)
-        token_s = min(statistics.median_low(s / count for count, s in steps) for steps in kinds)
-        most_tokens = max(steps[-1][0] for steps in kinds)
+        shortest_s = min(step_s for step_s, _ in medians.values())
+        token_s = min(token_s for _, token_s in medians.values())
+        most_tokens, _ = self._steps[max(medians)][-1]
         return max(shortest_s, token_s * min(tokens, most_tokens))

@@ -423,11 +423,14 @@ class WorkerSide:
         """Returns the keys that this rank loads for some blocks, or None to refuse. Thread-safe."""
         if self.may_refuse or self.refusal or self.is_asleep:
             return None
-        parts = [
-            PlanPart(part.group_index, len(part.hashes[0]), b"".join(part.hashes), b"")
-            for part in question.parts
-        ]
-        return [(part.group_index, self._keys(question.epoch, part)) for part in parts]
+        found, epoch = [], question.epoch
+        for part in question.parts:
+            group = part.group_index
+            if (shard := self._topology.shard(group, self.rank)) is None:
+                return None
+            keys = self._keyspace.keys(part.hashes, epoch=epoch, group_index=group, rank=shard)
+            found.append((group, keys))
+        return found
 
     def _refuse(self, job: _OpenJob, reason: str) -> None:
         """Reports that a job has failed because the backend did not start it."""
