@@ -1,7 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
 """Times umbp in the scheduler and the forward thread, compared with vLLM's own connectors.
 
-python benchmarks/control_plane.py [--quick | --full | --queue] [--json FILE]
+python benchmarks/control_plane.py [--quick | --full | --queue | --hosts] [--json FILE]
 
 vLLM's real scheduler calls each connector, but no model runs. Times are processor time of the
 calling thread. The exit status is 1 if a ratio exceeds its limit.
@@ -22,6 +22,7 @@ import vllm
 from benchmarks.common.measure import origin
 from benchmarks.control_plane import cases
 from benchmarks.control_plane.engine import Shape
+from benchmarks.control_plane.hosts import RANKS, measure_lookups
 from benchmarks.control_plane.long_queue import measure_steps
 from benchmarks.control_plane.ours import Umbp, UmbpInProcess, UmbpOnSockets
 from benchmarks.control_plane.peers import PEERS, InTree, SimpleCpu, usable
@@ -95,6 +96,7 @@ class Results:
         store: Samples of stores.
         skipped: One message for each connector that the installed vLLM does not have.
         queue: ``queue[connector]`` has samples of vLLM's whole step in the full engine.
+        hosts: Samples of the wait for a lookup, with ranks on one host and on two.
     """
 
     requests: Mapping[tuple[int, int, int], Mapping[str, cases.Samples]]
@@ -103,6 +105,7 @@ class Results:
     store: cases.Samples
     skipped: Sequence[str]
     queue: cases.Samples = attrs.field(factory=dict)
+    hosts: cases.Samples = attrs.field(factory=dict)
 
 
 def measure(plan: Plan) -> Results:
@@ -128,7 +131,13 @@ def measure(plan: Plan) -> Results:
     waiting = cases.measure_waiting(plan.waiting_tokens, plan.rounds)
     _note("the hand-over of a store")
     store = cases.measure_store(plan.rounds)
-    return Results(requests, decode, waiting, store, skipped, _measure_queue(plan))
+    queue, hosts = _measure_queue(plan), _measure_hosts(plan)
+    return Results(requests, decode, waiting, store, skipped, queue, hosts)
+
+
+def _measure_hosts(plan: Plan) -> cases.Samples:
+    _note(f"lookups with {RANKS} ranks")
+    return measure_lookups([one for one in (plan.short, plan.long) if one], plan.rounds)
 
 
 def _measure_queue(plan: Plan) -> cases.Samples:
@@ -244,7 +253,11 @@ def report(results: Results, plan: Plan) -> list[str]:
         cases.medians(results.store),
         "µs",
     )
-    return lines + _report_queue(results.queue, plan)
+    return lines + _report_queue(results.queue, plan) + _report_hosts(results.hosts)
+
+
+def _report_hosts(hosts: cases.Samples) -> list[str]:
+    return bars(f"\nthe wait for a lookup with {RANKS} ranks", cases.medians(hosts), "µs")
 
 
 def _report_queue(queue: cases.Samples, plan: Plan) -> list[str]:
@@ -273,6 +286,7 @@ def _written(results: Results, judged: Sequence[Judged], plan: Plan) -> dict[str
         "waiting": results.waiting,
         "store": results.store,
         "queue": results.queue,
+        "hosts": results.hosts,
     }
 
 
@@ -283,6 +297,7 @@ def main() -> int:
     how_much.add_argument("--quick", action="store_true", help="a few seconds; judges nothing")
     how_much.add_argument("--full", action="store_true", help="every size and layout")
     how_much.add_argument("--queue", action="store_true", help="only the long queue")
+    how_much.add_argument("--hosts", action="store_true", help="only lookups on two hosts")
     parser.add_argument("--check", action="store_true", help="as without; for make bench")
     parser.add_argument("--json", type=Path, help="write all samples to this file")
     options = parser.parse_args()
@@ -291,6 +306,9 @@ def main() -> int:
         if options.queue:
             results = Results({}, {}, {}, {}, (), _measure_queue(plan))
             tables, judged = _report_queue(results.queue, plan), _judge_queue(results.queue, plan)
+        elif options.hosts:
+            results = Results({}, {}, {}, {}, (), hosts=_measure_hosts(plan))
+            tables, judged = _report_hosts(results.hosts), []
         else:
             results = measure(plan)
             tables, judged = report(results, plan), [] if options.quick else judge(results, plan)

@@ -185,5 +185,6 @@ def test_the_quick_mode_measures_everything(
     assert {"SimpleCPUOffload", "Offloading"} <= set(result["decode"])
     assert len(result["waiting"][cases.WAITING]) == plane.QUICK.rounds
     assert names - {"umbp, sockets"} <= set(result["queue"])
+    assert len(result["hosts"]["2,048 tokens, two hosts"]) == plane.QUICK.rounds
     assert set(result["packages"]) == {"umbp", "vllm", "numpy", "pyzmq"}
     assert cases.REQUEST in capsys.readouterr().out
