@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Sends requests to two engines while their server, network or host fails. Prints a line per fault.
+"""Sends requests to engines while their server, network or host fails. Prints a line per fault.
 
     make faults
     make faults ARGS="--only standalone --seconds 10"
@@ -25,6 +25,7 @@ _TESTS = Path(__file__).resolve().parents[1]
 sys.path[:0] = [str(_TESTS / name) for name in ("e2e", "support", "faults", "")]
 
 import fault_hosts  # noqa: E402
+import fault_lookups  # noqa: E402
 from engine import EngineSettings, full_blocks, prompt  # noqa: E402
 from engine_process import EngineError, EngineProcess, Engines  # noqa: E402
 from fault_load import LoadReport, answer_in_turn  # noqa: E402
@@ -95,6 +96,11 @@ HOST_FAULTS: Final = (
     Fault("the master restarts", fault_hosts.master_restarts),
     Fault("a host dies during a transfer", fault_hosts.dies_while_sending, kills_last=True),
 )
+LOOKUP_FAULTS: Final = (
+    Fault("lookups between the hosts are cut", fault_lookups.cut),
+    Fault("lookups take twice their timeout", fault_lookups.too_late),
+    Fault("lookups take about their timeout, 5 % of packets lost", fault_lookups.unsteady),
+)
 
 
 @attrs.frozen
@@ -164,6 +170,8 @@ def main() -> int:
             if problem is None:
                 hosts = fault_hosts.Hosts(Path(folder) / "hosts", PROMPTS)
                 _run_mode(hosts, HOST_FAULTS, expected, options, results)
+                spanning = fault_lookups.SpanningEngine(Path(folder) / "spanning")
+                _run_mode(spanning, LOOKUP_FAULTS, expected, options, results)
         finally:
             engines.close()
             for result in results:
@@ -195,7 +203,7 @@ def _run_mode(
     faults = [fault for fault in faults if options.only in f"{server.mode}, {fault.name}"]
     if not faults:
         return
-    print(f"{server.mode}: starting the server and two engines", flush=True)
+    print(f"{server.mode}: starting the server and its engines", flush=True)
     server.start()
     pair: list[EngineProcess] = []
     try:
@@ -217,12 +225,12 @@ def _suffer(
     expected: Sequence[tuple[int, ...]],
     seconds: float,
 ) -> Result:
-    """Sends requests to two engines before, during and after a fault."""
+    """Sends requests to the engines before, during and after a fault."""
     begun_s = time.time()
     # After the fault they run as long again, plus the time that a client takes to reconnect.
     until_s = begun_s + BEFORE_S + 2 * seconds + 15.0
     with concurrent.futures.ThreadPoolExecutor(len(pair)) as pool:
-        running = [pool.submit(one.run, answer_in_turn, PROMPTS, until_s) for one in pair]
+        running = [pool.submit(_load, one, until_s) for one in pair]
         time.sleep(BEFORE_S)
         with fault.happens(server):
             time.sleep(seconds)
@@ -241,6 +249,12 @@ def _suffer(
         longest_step_s=max(report.longest_step_s for report in reports),
         back_s=None if None in back_s else max(back_s),
     )
+
+
+def _load(engine: EngineProcess | fault_lookups.SpanningEngine, until_s: float) -> LoadReport:
+    if isinstance(engine, EngineProcess):
+        return engine.run(answer_in_turn, PROMPTS, until_s)
+    return engine.answer_in_turn(PROMPTS, until_s)
 
 
 def _back_s(report: LoadReport, over_s: float) -> float | None:
