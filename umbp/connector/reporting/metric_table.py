@@ -308,8 +308,8 @@ METRICS: Final = (
     _gauge(
         "lookup_breaker_open",
         "lookup_breaker_open",
-        "1 while umbp suspends lookups because the server or master does not answer. Only for "
-        "backends `standalone` and `distributed`.",
+        "1 while umbp suspends lookups because the server, the master or another host of the "
+        "engine does not answer.",
     ),
     _gauge("epoch", "epoch", "The current epoch. Every reset changes this large number."),
     _gauge(
