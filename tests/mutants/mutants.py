@@ -901,6 +901,27 @@ MUTANTS: Final = (
         ("tests/cases/test_handshake.py",),
     ),
     Mutant(
+        "ranks with different KV heads share an object",
+        "umbp/connector/topology.py",
+        "group.copies, rank // group.copies)",
+        "group.copies)",
+        ("tests/unit/connector/test_shards.py",),
+    ),
+    Mutant(
+        "ranks on different hosts share a pool",
+        "umbp/connector/topology.py",
+        "(one.host, rank - rank %",
+        "(0, rank - rank %",
+        ("tests/unit/connector/test_shards.py",),
+    ),
+    Mutant(
+        "a stage looks up a group in which it has no layers",
+        "umbp/connector/topology.py",
+        "if self.shard(group_index, rank) is None:",
+        "if False:",
+        ("tests/unit/connector/test_shards.py",),
+    ),
+    Mutant(
         "all ranks use the shard of rank 0",
         "umbp/connector/topology.py",
         "return rank if row is None else row[rank]",

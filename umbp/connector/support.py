@@ -6,6 +6,7 @@ import os
 from typing import Any, Final
 
 from umbp.backends.base import Backend
+from umbp.backends.mori.machines import if_mori_runs
 from umbp.connector.vllm_compat import (
     announces_sleep,
     is_cacheable,
@@ -143,8 +144,8 @@ def refuse_sleep_mode(
     if is_lasting or not backend.follows_sleep_mode:
         raise ConfigError(
             f"enable_sleep_mode is set, and backend {backend_name!r} does not support it; start "
-            'without --enable-sleep-mode, or set option backend to "memory" (without disk_path) or '
-            '"embedded"'
+            'without --enable-sleep-mode, or set option backend to "memory" (without disk_path)'
+            + if_mori_runs(' or "embedded"')
         )
 
 
@@ -158,8 +159,8 @@ def refuse_weight_updates(vllm_config: Any, backend_name: str, *, is_shared: boo
         raise ConfigError(
             "weight_transfer_config is set, so this engine's weights may change, but engines with "
             f"other weights may use the pool of backend {backend_name!r}, now or later; remove "
-            'weight_transfer_config, or set option backend to "memory" (without disk_path) or '
-            '"embedded"'
+            'weight_transfer_config, or set option backend to "memory" (without disk_path)'
+            + if_mori_runs(' or "embedded"')
         )
 
 

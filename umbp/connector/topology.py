@@ -42,6 +42,10 @@ class RankKV:
     groups: Mapping[int, GroupKV]
     is_replicated: bool = False
 
+    @property
+    def has_state(self) -> bool:
+        return any(group.is_state for group in self.groups.values())
+
     @classmethod
     def of(
         cls,
@@ -216,6 +220,11 @@ def _require_findable(ranks: Sequence[RankKV], backend: type[Backend]) -> None:
     for rank, one in enumerate(ranks):
         if groups and not one.groups:
             raise ConfigError(f"the stage of rank {rank} has no layer with a KV cache; {advice}")
+        # vLLM 0.35 ends steps where it can keep a state only if the first stage has one.
+        if one.has_state and not ranks[0].has_state:
+            raise ConfigError(
+                f"rank {rank} has recurrent state, and the first stage has none; {advice}"
+            )
         lacking = groups - one.groups.keys()
         if lacking and not (backend.pool_in_worker or backend.follows_shards):
             raise ConfigError(
@@ -227,7 +236,7 @@ def _require_findable(ranks: Sequence[RankKV], backend: type[Backend]) -> None:
 def _with_usable_copies(
     ranks: Sequence[RankKV], backend: type[Backend], options: Any
 ) -> Sequence[RankKV]:
-    """Forgets of equal bytes that the backend must keep for each rank all the same."""
+    """Sets ``copies`` to 1 wherever the backend needs an object for each rank."""
     keeps_one = backend.keeps_one_copy(options)
     if keeps_one and backend.follows_shards:
         return ranks

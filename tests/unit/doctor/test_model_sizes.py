@@ -53,6 +53,14 @@ def test_vllm_gives_both_sizes_of_a_hybrid_with_the_users_flags(plan):
     assert f"{sizes}: the pool holds 523,776 tokens in prompts of 8,192" in found.what
 
 
+def test_ranks_that_quantize_by_themselves_keep_their_own_copy_of_a_head(plan):
+    import vllm  # noqa: F401 - so that the test runs on each release
+
+    flags = {"tensor-parallel-size": 8, "quantization": "fp8"}
+    sizes, _ = model_sizes(Host(), plan(LLAMA, flags))
+    assert sizes.token_bytes == 8 * 2048
+
+
 @pytest.mark.shared
 @pytest.mark.parametrize("is_trusted", [False, True])
 def test_code_from_a_models_folder_runs_only_if_allowed(plan, tmp_path, monkeypatch, is_trusted):
