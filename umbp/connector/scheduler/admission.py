@@ -79,13 +79,13 @@ class Admission:
     ) -> tuple[int | None, bool]:
         """Implements ``get_num_new_matched_tokens``."""
         driver, lazy = self._driver, self._lazy
+        free = self._pool.get_num_free_blocks()
         if self._first is None and not self.is_closed and (lazy is None or not lazy.has_notes):
-            free = self._pool.get_num_free_blocks()
             tokens = standing_offer(driver.core, context, local_tokens, free, driver.clock())
             if tokens is not None:
                 return tokens, tokens > 0 and self._options.load_async
         question_id = context.question_id
-        asked = self._gather(context, request, local_tokens)
+        asked = self._gather(context, request, local_tokens, free)
         verdict = driver.ask(asked)
         if isinstance(verdict, Load):
             return verdict.tokens, verdict.mode is LoadMode.BETWEEN_STEPS
@@ -103,7 +103,7 @@ class Admission:
         return None, False
 
     def _gather(
-        self, context: RequestContext, request: Request, local_tokens: int
+        self, context: RequestContext, request: Request, local_tokens: int, free_blocks: int
     ) -> AdmissionAsked:
         """Collects the facts about a request. It leaves out costly ones that cannot matter."""
         core, rules = self._driver.core, self._rules
@@ -117,7 +117,7 @@ class Admission:
         asked = AdmissionAsked(
             request.request_id,
             local_tokens,
-            free_blocks=self._pool.get_num_free_blocks(),
+            free_blocks=free_blocks,
             needed_blocks=facts.missing_blocks(rules, request) if may_block else 0,
             skipped=self._skipped,
             is_behind=is_behind,
