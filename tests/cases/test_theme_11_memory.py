@@ -3,23 +3,18 @@
 
 import ctypes
 import gc
-import mmap
 import sys
-from pathlib import Path
 from typing import Any
 
 import pytest
 from connector.bench import Bench
 from connector.fakes import FakeRequest, step_output
+from mapped_memory import resident_bytes
 
 from umbp.backends.base import WorkerSite
 from umbp.backends.host.buffer import open_buffer
 from umbp.backends.host.options import PoolOptions
 from umbp.backends.memory import MemoryOptions, MemoryPool
-
-
-def resident_bytes() -> int:
-    return int(Path("/proc/self/statm").read_text().split()[1]) * mmap.PAGESIZE
 
 
 def test_case_11_1_pool_takes_what_was_asked_for() -> None:

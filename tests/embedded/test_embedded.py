@@ -22,6 +22,7 @@ from embedded_rig import (
     OpenRig,
     site,
 )
+from mapped_memory import resident_bytes
 
 from umbp.backends.base import PoolStats, TransferPart
 from umbp.backends.embedded import EmbeddedBackend, EmbeddedOptions, EmbeddedPool
@@ -330,10 +331,6 @@ def test_every_kind_of_pool_works(open_rig: OpenRig, options: dict[str, Any]) ->
 
 
 def test_a_closed_pool_refuses_and_gives_its_memory_back(open_rig: OpenRig) -> None:
-    def resident_bytes() -> int:
-        with open("/proc/self/statm", encoding="ascii") as statm:
-            return int(statm.read().split()[1]) * 4096
-
     before = resident_bytes()
     rig = open_rig(capacity_bytes=256 << 20, prefault=True)
     assert resident_bytes() - before > 200 << 20

@@ -1,6 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Finds the memory that clients share with a server, on the stand-in HIP runtime."""
+"""Finds the memory that a process holds, and what clients share with a server."""
 
+import re
 from pathlib import Path
 
 HOST_BUFFER = "umbp_host_buffer"
@@ -15,3 +16,9 @@ def shared_memory(process_id):
         for row in rows
         if row[5:] and row[5].startswith("/memfd:")
     }
+
+
+def resident_bytes():
+    """Returns this process's memory without pages of files, which the kernel drops at any time."""
+    status = Path("/proc/self/status").read_text()
+    return sum(map(int, re.findall(r"(?:RssAnon|RssShmem|VmSwap):\s+(\d+)", status))) << 10

@@ -1,13 +1,13 @@
 # SPDX-License-Identifier: Apache-2.0
 """The memory backend: every rule of the contract, and what it does when things go wrong."""
 
-import mmap
 import threading
 import time
 
 import attrs
 import managers
 import pytest
+from mapped_memory import resident_bytes
 from worker_sites import PATIENCE_S, SITE
 
 from umbp.backends.base import (
@@ -219,10 +219,6 @@ def test_a_copy_that_hangs_is_a_stall_and_close_leaves_its_memory():
 
 
 def test_close_forgets_all_and_gives_the_memory_back(bench):
-    def resident_bytes():
-        with open("/proc/self/statm") as statm:
-            return int(statm.read().split()[1]) * mmap.PAGESIZE
-
     capacity = 32 << 20
     bench.pool = MemoryPool(MemoryOptions(capacity_bytes=capacity, prefault=True), SITE)
     bench.pool.register(bench.kv.memory)

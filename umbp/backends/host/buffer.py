@@ -33,7 +33,9 @@ _TOUCH_THREADS: Final = 8
 _PROGRESS_S: Final = 5.0
 
 _MPOL_PREFERRED: Final = 1
-_WIPE_ON_FORK: Final = 18  # madvise(2). Module mmap does not name it.
+# Module mmap does not name these values of madvise(2). They are equal on x86 and Arm.
+_WIPE_ON_FORK: Final = 18
+_POPULATE_WRITE: Final = 23
 _REGISTER_FLAGS: Final = 1 | 2  # Portable and mapped: every GPU may use it, also from kernels.
 _NODES: Final = Path("/sys/devices/system/node")
 
@@ -97,10 +99,12 @@ def _touched_pieces(memory: npt.NDArray[np.uint8], *, is_shared: bool) -> Iterat
     """Faults the pages of each piece in, and yields the piece. Logs the progress."""
 
     def touch(pages: npt.NDArray[np.uint8]) -> None:
-        if is_shared:
-            pages.max(initial=0)  # Another rank may have stored objects. Reading allocates, too.
-        else:
+        if not is_shared:
             pages.fill(0)
+        elif not _populate(pages.ctypes.data, len(pages) * mmap.PAGESIZE):
+            # Another rank may have stored objects, so only read. That allocates, too, but the
+            # kernel may take such pages back.
+            pages.max(initial=0)
 
     begun_s = logged_s = time.monotonic()
     with ThreadPoolExecutor(_TOUCH_THREADS, "umbp-prefault") as threads:
@@ -119,6 +123,12 @@ def _touched_pieces(memory: npt.NDArray[np.uint8], *, is_shared: bool) -> Iterat
                     format_size(len(memory)),
                     now_s - begun_s,
                 )
+
+
+def _populate(address: int, size_bytes: int) -> bool:
+    """Allocates pages as a write would, but keeps their content. Fails before Linux 5.14."""
+    madvise = ctypes.CDLL(None).madvise  # ``mmap.madvise`` would hold the GIL.
+    return not madvise(ctypes.c_void_p(address), ctypes.c_size_t(size_bytes), _POPULATE_WRITE)
 
 
 def _register(memory: Any, piece: slice, device_index: int | None, *, is_shared: bool) -> None:

@@ -11,20 +11,18 @@ from pathlib import Path
 
 import pytest
 import torch
+from mapped_memory import resident_bytes
 
 from umbp.backends.host.buffer import open_buffer
 from umbp.errors import ConfigError
 
 SIZE = 32 << 20
-
-
-def resident_bytes():
-    with open("/proc/self/statm") as statm:
-        return int(statm.read().split()[1]) * mmap.PAGESIZE
+PAGE_OUT = 21  # madvise(2)
 
 
 @pytest.mark.parametrize("prefault", [False, True])
 def test_memory_is_taken_when_asked_for_and_given_back_with_its_last_view(prefault):
+    gc.collect()
     before = resident_bytes()
     buffer = open_buffer(SIZE, prefault=prefault)
     assert buffer.numel() == SIZE
@@ -105,11 +103,27 @@ def test_a_shared_pool_that_the_driver_refuses_names_the_way_out(runtime, shared
     assert not runtime.registered
 
 
-def test_touching_shared_memory_allocates_it_and_keeps_its_content(shared_file):
+@pytest.mark.parametrize("page_bytes", sorted({mmap.PAGESIZE, 64 << 10}))
+def test_touching_shared_memory_allocates_it_and_keeps_its_content(
+    shared_file, page_bytes, monkeypatch
+):
+    monkeypatch.setattr(mmap, "PAGESIZE", page_bytes)
     first = open_buffer(SIZE, file=shared_file)
     first[0] = 7
-    assert open_buffer(SIZE, file=shared_file, prefault=True)[0] == 7
+    second = open_buffer(SIZE - 100, file=shared_file, prefault=True)
+    # As if memory were short: the kernel drops the pages that have only been read.
+    address = ctypes.c_void_p(second.data_ptr())
+    assert ctypes.CDLL(None).madvise(address, ctypes.c_size_t(SIZE), PAGE_OUT) == 0
+    assert second[0] == 7
     assert shared_file.stat().st_blocks * 512 >= SIZE
+
+
+def test_a_kernel_that_cannot_populate_memory_has_it_read(shared_file, monkeypatch):
+    monkeypatch.setattr("umbp.backends.host.buffer._POPULATE_WRITE", -1)
+    open_buffer(SIZE, file=shared_file)[0] = 7
+    second = open_buffer(SIZE, file=shared_file, prefault=True)
+    assert second[0] == 7
+    assert shared_file.stat().st_blocks * 512 > SIZE / 2  # The kernel may take pages back.
 
 
 def test_a_pool_asks_for_huge_pages_and_stays_out_of_core_dumps(shared_file):
