@@ -19,8 +19,12 @@ def mori_setup() -> int:
     """
     from umbp.backends.mori import install
     from umbp.backends.mori.library import load_mori
+    from umbp.backends.mori.machines import why_no_mori
 
     found = install.missing_libraries()
+    if found is None and (reason := why_no_mori()):
+        print(reason)
+        return 1
     libraries = [name for name in found or () if name not in install.HIP_LIBRARIES]
     needs_build = not install.has_rocm()
     tools = install.missing_build_packages() if needs_build else []

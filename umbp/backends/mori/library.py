@@ -17,6 +17,7 @@ from typing import Any, Final
 import attrs
 
 from umbp.backends.mori.install import preload_hip_cuda
+from umbp.backends.mori.machines import why_no_mori
 from umbp.errors import BackendError, BackendUnavailable
 from umbp.options import format_size
 
@@ -169,7 +170,7 @@ def _is_on_cuda() -> bool:
 def _why_not_loaded(error: Exception) -> str:
     """Returns one line that says why MORI cannot be loaded."""
     if isinstance(error, ModuleNotFoundError) and error.name == "mori":
-        return (
+        return why_no_mori() or (
             f"MORI is not installed: pip install '{_DISTRIBUTION}' "
             "(it has wheels for Python 3.10 and 3.12)"
         )

@@ -7,3 +7,8 @@ import platform
 def if_mori_runs(advice: str, otherwise: str = "") -> str:
     """Returns advice that needs MORI or one of its backends, if this machine can install MORI."""
     return advice if platform.machine() == "x86_64" else otherwise
+
+
+def why_no_mori() -> str:
+    """Says why this machine cannot install MORI, or returns "" if it can."""
+    return if_mori_runs("", f"MORI has no wheel for {platform.machine()}: use backend memory")
