@@ -73,8 +73,8 @@ def _with_vllm(version: str, folder: Path) -> dict[str, str]:
     variables = in_front(release, profile_environment("plain", folder, os.environ))
     # Without this variable umbp refuses releases that it does not know.
     variables["UMBP_ALLOW_ANY_VLLM"] = "1"
-    needs = layout.ROOT / "tools" / "vllm_needs.py"
-    subprocess.run([python, needs], env=variables, check=False)
+    for report in ("vllm_needs.py", "overlap_report.py"):
+        subprocess.run([python, layout.ROOT / "tools" / report], env=variables, check=False)
     settings = [python, layout.ROOT / "tools" / "vllm_settings.py"]
     supported = profile_environment("newest", folder, os.environ)
     known = subprocess.run(settings, env=supported, stdout=subprocess.PIPE, check=False).stdout
