@@ -50,7 +50,7 @@ def disk(host: Host, plan: EnginePlan) -> Finding:
         f"reads {format_size(read_speed)}/s"
     )
     wanted = plan.option("disk_capacity_bytes")
-    if room < wanted:
+    if room < wanted // plan.hosts:
         advice = f"lower option disk_capacity_bytes, which is {format_size(wanted)}"
         return warn(what, advice)
     if read_speed < _SLOW_BYTES_PER_S:

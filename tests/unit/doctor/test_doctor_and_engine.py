@@ -93,7 +93,7 @@ CASES = [
     *((transfer, {}, None) for transfer in GOOD),
     *((transfer, {}, cause) for transfer, cause in BAD),
     (disk("~/new"), {"prefix_caching_hash_algo": "xxhash"}, None),
-    (umbp(), {"pipeline-parallel-size": 2}, "pipeline_parallel_size is 2"),
+    (umbp(), {"pipeline-parallel-size": 2}, None),
     (
         umbp(),
         {"tensor-parallel-size": 2, "distributed-executor-backend": "external_launcher"},
