@@ -20,6 +20,7 @@ from itertools import compress
 
 from umbp.backends.base import (
     BACKEND_API,
+    HostSite,
     JobResult,
     SchedulerSite,
     SharedBackend,
@@ -43,10 +44,12 @@ from umbp.backends.mori.master.node import (
 )
 from umbp.backends.mori.master.options import DistributedOptions
 from umbp.backends.mori.master.refresh import refresh_on_nodes
+from umbp.backends.mori.master.small_pages import warn_of_small_pages
 from umbp.backends.mori.options import MoriBackend, require_device
 from umbp.backends.mori.pool import ClientPool
 from umbp.backends.mori.refresh import LeaseBudget
 from umbp.backends.mori.rpc import Channel
+from umbp.backends.records import PoolSite
 from umbp.errors import BackendUnavailable
 
 
@@ -147,11 +150,20 @@ class DistributedBackend(MoriBackend, SharedBackend):
         return options.dedup_tp_replicated_kv and bool(options.io_engine_host)
 
     @classmethod
+    def check_host(cls, options: DistributedOptions, site: HostSite) -> None:
+        super().check_host(options, site)
+        if site.has_workers:
+            pools = (site.pools or PoolSite.equal(site.rank_count)) * site.engine_count
+            warn_of_small_pages(options, pools, pools)
+
+    @classmethod
     def open_worker(cls, options: DistributedOptions, site: WorkerSite) -> DistributedPool:
         """Opens a worker's node. Checks the options before it imports MORI."""
         require_device("distributed", site)
         options.require_numa_node()
         capacity_bytes = options.capacity_at(site)
+        # With Ray or several nodes, ``check_host`` has not seen this host.
+        warn_of_small_pages(options, site.pools_on_host, [site.pool])
         library = load_mori(options.log_level, default_read_lease_ms=READ_LEASE_MS)
         return DistributedPool(options, site, capacity_bytes, library)
 

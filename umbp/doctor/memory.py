@@ -4,9 +4,11 @@
 import re
 from typing import Final
 
+from umbp.backends.host.huge_pages import free_huge_pages, huge_pages_of
 from umbp.backends.host.limits import memory_limits
 from umbp.backends.host.options import PoolOptions
 from umbp.backends.mori.master.options import DistributedOptions
+from umbp.backends.mori.master.small_pages import danger_of_small_pages
 from umbp.backends.mori.server.options import StandaloneOptions
 from umbp.doctor.finding import Finding, fail, ok, skip, warn
 from umbp.doctor.host import Host
@@ -20,7 +22,6 @@ _TIGHT_PERCENT: Final = 80
 _SHARED_MEMORY_BYTES_MIN: Final = 1 << 30
 """vLLM's message queues and NCCL take about 100 MiB each. Containers have 64 MiB by default."""
 
-_HUGE_PAGE_BYTES: Final = 2 << 20
 _CAP_IPC_LOCK: Final = 14
 """Number of the capability to lock memory without a limit. Source: capabilities(7)."""
 
@@ -50,6 +51,8 @@ def host_memory(host: Host, plan: EnginePlan) -> Finding:
     if pools is None:
         return skip("the engine creates no pool of a known size")
     if isinstance(plan.works.backend_options, PoolOptions):
+        if plan.works.backend_options.gets_huge_pages(_local_pools(plan), host.root):
+            return ok("the pools take huge pages")
         pools = pools * plan.local_engines // plan.hosts
     buffers = _transfer_bytes(plan) * plan.local_ranks * plan.local_engines
     needed = pools + buffers
@@ -67,21 +70,30 @@ def host_memory(host: Host, plan: EnginePlan) -> Finding:
     return ok(what)
 
 
+def _local_pools(plan: EnginePlan) -> list[int]:
+    """Returns the share of each rank on this host in the pools."""
+    return [(pool_bytes(plan) or 0) // plan.rank_count] * plan.local_ranks * plan.local_engines
+
+
 def huge_pages(host: Host, plan: EnginePlan) -> Finding:
-    """Checks that enough huge pages are free, if option use_hugepages is set."""
+    """Checks that the pools get huge pages, if they ask for them or an RDMA card needs them."""
+    options, pools = plan.works.backend_options, _local_pools(plan)
+    danger = ""
+    if isinstance(options, DistributedOptions):
+        danger = danger_of_small_pages(options, pools, host.root)
+    needed = huge_pages_of(pools)
+    reserve = f"run sysctl vm.nr_hugepages={needed} soon after boot"
     if not plan.option("use_hugepages"):
+        if danger:
+            return warn(danger, f"set option use_hugepages, and {reserve}")
         return skip("option use_hugepages is not set")
-    needed = -(-(pool_bytes(plan) or 0) // (plan.hosts * _HUGE_PAGE_BYTES))
     node = plan.option("numa_node")
-    base = "sys/kernel/mm" if node is None else f"{_NODES}/node{node}"
-    free = host.read_number(f"{base}/hugepages/hugepages-2048kB/free_hugepages")
+    free = free_huge_pages(node, host.root)
     where = "" if node is None else f" on node {node}"
-    what = f"{free or 0} of 2 MiB are free{where}, the pools take {needed}"
-    if (free or 0) < needed:
-        advice = (
-            f"run sysctl vm.nr_hugepages={needed} soon after boot; otherwise MORI uses normal pages"
-        )
-        return warn(what, advice)
+    what = f"{free} of 2 MiB are free{where}, the pools take {needed}"
+    if free < needed:
+        advice = f"{reserve}; otherwise MORI uses normal pages"
+        return warn(f"{what}; {danger}" if danger else what, advice)
     return ok(what)
 
 

@@ -8,6 +8,7 @@ from typing import Any, Final
 
 import attrs
 
+from umbp.backends.host.huge_pages import free_huge_pages, huge_pages_of
 from umbp.backends.host.limits import MemoryLimits, memory_limits
 from umbp.backends.records import HostSite, PoolSite, WorkerSite
 from umbp.errors import ConfigError
@@ -17,6 +18,7 @@ DEFAULT_TOTAL_CAPACITY_BYTES: Final = 4 << 30
 _CAPACITY_BYTES_MIN: Final = 64 << 10
 """With every common model, a KV block takes more than this on each rank."""
 
+_ROOT: Final = Path("/")
 _NODES: Final = Path("/sys/devices/system/node")
 
 
@@ -151,6 +153,11 @@ class PoolOptions:
         total = self.total_capacity_bytes or DEFAULT_TOTAL_CAPACITY_BYTES
         return sum(int(total * one.share) for one in pools)
 
+    def gets_huge_pages(self, sizes: Sequence[int], root: Path) -> bool:
+        """Returns whether pools of these sizes get huge pages, and so take no other memory."""
+        asks = getattr(self, "use_hugepages", False)
+        return asks and 0 < huge_pages_of(sizes) <= free_huge_pages(self.numa_node, root)
+
     def _require_memory(
         self,
         pools: Sequence[PoolSite],
@@ -159,7 +166,7 @@ class PoolOptions:
         engine_count: int = 1,
     ) -> None:
         """Checks this host's pools against the whole memory, and ``new`` against what is free."""
-        if limits is None:
+        if limits is None or self.gets_huge_pages([self.bytes_of([one]) for one in new], _ROOT):
             return
         if self.bytes_of(pools) * engine_count > limits.total_bytes:
             there = f"this machine has {format_size(limits.total_bytes)} in all"

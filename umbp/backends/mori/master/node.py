@@ -148,6 +148,7 @@ def join_as_node(
     dram = config.dram
     dram.capacity_bytes = plan.capacity_bytes
     dram.prefault = options.prefault
+    dram.use_hugepages = options.use_hugepages
     if options.numa_node is not None:
         dram.numa_nodes = [options.numa_node]
     node = config.distributed

@@ -54,6 +54,11 @@ class DistributedOptions(PoolOptions):
         unit="bytes",
         minimum=64,
     )
+    use_hugepages: bool = option(
+        False,
+        help="Use huge pages of 2 MiB for the pool. AMD's RDMA cards need them if the pools of a "
+        "host take 2 GiB or more. If too few are free, MORI uses normal pages, and umbp warns.",
+    )
     ranged_scratch_bytes: int | None = option(
         None,
         help="Size of each of two buffers through which every rank exchanges objects with other "
