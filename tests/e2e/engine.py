@@ -140,6 +140,7 @@ class Engine:
         from vllm import EngineArgs, LLMEngine
         from vllm.config import KVEventsConfig, KVTransferConfig
 
+        _fork_on_a_cpu()
         self.settings = settings
         if settings.backend == "faulty":
             import faulty_backend
@@ -404,6 +405,15 @@ class Engine:
     def close(self) -> None:
         """Ends the engine."""
         self._client.shutdown()
+
+
+def _fork_on_a_cpu() -> None:
+    """Lets vLLM fork its processes, as class ``LLM`` does on a GPU. ``served`` covers spawning."""
+    from vllm import envs
+    from vllm.platforms import current_platform
+
+    if current_platform.is_cpu():  # This platform overwrites the variable.
+        envs.environment_variables["VLLM_WORKER_MULTIPROC_METHOD"] = lambda: "fork"
 
 
 def _owes_nothing(engine: Engine) -> bool:
