@@ -12,6 +12,7 @@ import logging
 import os
 from collections.abc import Iterator
 
+import lean_vllm
 import pytest
 from hypothesis import HealthCheck, Phase, settings
 from suite_parts import parts_of
@@ -20,6 +21,10 @@ from suite_parts import parts_of
 os.environ["VLLM_CONFIGURE_LOGGING"] = "0"
 # Otherwise PyTorch's idle threads spin, and take the processor from tests that run beside them.
 os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")
+lean_vllm.install()
+os.environ["PYTHONPATH"] = os.pathsep.join(
+    filter(None, [os.environ.get("PYTHONPATH"), os.path.dirname(lean_vllm.__file__)])
+)
 
 # No deadlines, because shared machines are slow at times. The blob reproduces a failure anywhere.
 settings.register_profile(

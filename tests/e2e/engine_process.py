@@ -30,6 +30,8 @@ _PRELOADED: Final = [
     "vllm.v1.engine.llm_engine",
     "vllm.v1.worker.cpu_worker",
     "vllm.model_executor.models.llama",
+    "pytest",
+    "umbp.fsm",
 ]
 _CALL_TIMEOUT_S: Final = 180.0
 _CLOSE_TIMEOUT_S: Final = 30.0

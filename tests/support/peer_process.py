@@ -20,6 +20,7 @@ from fork_server import start_fork_server
 
 PATIENCE_S: Final = 60.0
 _PRELOADED: Final = [
+    "pytest",
     "torch",
     "mori",
     "mori.cpp",

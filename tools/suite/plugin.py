@@ -59,8 +59,9 @@ class _Worker:
         batches: dict[str, list[pytest.Item]] = {}
         for item in session.items:
             if item.nodeid not in begun:
-                # Properties are long, and share nothing.
-                name = item.nodeid if item.path.parent.name == "property" else str(item.path)
+                # Properties are long, and share nothing. The tests of a search share its result.
+                is_alone = item.path.parent.name == "property" and "exhaust" not in item.path.name
+                name = item.nodeid if is_alone else str(item.path)
                 batches.setdefault(name, []).append(item)
         yield from (items for name, items in batches.items() if self._take(name))
 
