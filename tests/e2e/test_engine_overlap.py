@@ -16,11 +16,7 @@ from overlapping import (
 
 DENSE = with_overlap(EngineSettings())
 WINDOWS = with_overlap(EngineSettings(model="gemma", arguments=HYBRIDS["gemma"].arguments))
-STATE = with_overlap(
-    EngineSettings(
-        model="lfm", arguments=HYBRIDS["lfm"].arguments, environment={"VLLM_LOGGING_LEVEL": "INFO"}
-    )
-)
+STATE = with_overlap(EngineSettings(model="lfm", arguments=HYBRIDS["lfm"].arguments))
 TWO_RANKS = with_overlap(
     EngineSettings(
         model="one_head",
@@ -63,4 +59,3 @@ def test_state_arrives_first_and_attention_overlaps(engine, token_count):
     hit, restored = hit_and_restored(engine, HEAD_START, prompt(token_count, seed=3))
     assert restored == hit
     assert engine.workers(staged_layers) == [(1, ["NONE"])]
-    assert "with a head start (the model has recurrent state)" in engine.log()

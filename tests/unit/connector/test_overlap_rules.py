@@ -9,6 +9,7 @@ from vllm.config import DeviceConfig, ParallelConfig
 from umbp.connector.config import ConnectorOptions
 from umbp.connector.overlap.engine import describe_loads, why_no_overlap
 from umbp.connector.overlap.readers import source_of, why_unsafe
+from umbp.sim.cache_groups import Layer, cache_config
 
 
 @pytest.fixture
@@ -70,12 +71,17 @@ def test_models_with_plain_attention_in_packages_of_their_own(name, is_safe):
         ({"pipeline_parallel_size": 2}, 1, "between steps (the engine has pipeline stages)"),
         ({"tensor_parallel_size": 2}, 2, "between steps (the engine is on several hosts)"),
         ({"data_parallel_size": 2}, 1, "head start (data-parallel engines wait for each other)"),
+        ({}, 1, "head start (the model has recurrent state)"),
     ],
 )
-def test_parallel_engines_say_how_they_load(parallel, hosts, line):
+def test_engines_say_how_they_load(parallel, hosts, line):
     config = SimpleNamespace(
         parallel_config=ParallelConfig(**parallel, distributed_executor_backend="mp"),
         device_config=DeviceConfig("cpu"),
     )
-    engine = ConnectorOptions(load_overlap=True), config, None
+    engine = (
+        ConnectorOptions(load_overlap=True),
+        config,
+        cache_config(8, [Layer(16, is_state=True).group("state")]),
+    )
     assert describe_loads(*engine, why_no_overlap(*engine, hosts)).endswith(line)
