@@ -12,7 +12,7 @@ from waiting import until
 from umbp.backends.base import WorkerSite
 from umbp.backends.cache.disk.folder import open_folder
 from umbp.backends.cache.disk.survey import survey
-from umbp.backends.memory import DiskPool, MemoryBackend, MemoryOptions
+from umbp.backends.memory import DiskPool, MemoryBackend, MemoryOptions, MemoryPool
 from umbp.connector.metadata import StepMetadata
 from umbp.connector.worker.side import WorkerSide
 
@@ -24,11 +24,11 @@ def start(rig_folder, tmp_path, monkeypatch):
     def disk_of(host):
         return {"disk_path": str(tmp_path / host), "disk_capacity_bytes": 1 << 24}
 
-    def start(scheduler_host, dp_index=0):
+    def start(scheduler_host, dp_index=0, kind=DiskPool):
         options = MemoryOptions(capacity_bytes=1 << 20, **disk_of("worker"))
         site = WorkerSite(0, 1, "cpu", None, "test", 60_000, dp_index=dp_index)
         side = functools.partial(WorkerSide, shared_epoch=MemoryBackend.open_epoch(options))
-        monkeypatch.setattr("scheduler_rig.HeldPool", lambda: DiskPool(options, site))
+        monkeypatch.setattr("scheduler_rig.HeldPool", lambda: kind(options, site))
         monkeypatch.setattr("scheduler_rig.WorkerSide", side)
         return contextlib.closing(Rig(Engine(rig_folder, options=disk_of(scheduler_host))))
 
@@ -116,6 +116,12 @@ def test_a_change_of_the_model_leaves_the_kv_for_the_next_engine(start):
         until(lambda: not rig.pool.stats().object_count)
     with start("head") as rig:
         assert restored(rig) == 48
+
+
+def test_a_pool_without_enter_epoch_loads_on_another_host(start, monkeypatch):
+    monkeypatch.setattr("umbp.connector.topology.Topology.host_count", 2)
+    with start("head", kind=MemoryPool) as rig:
+        assert [restored(rig), restored(rig)] == [0, 48]
 
 
 def test_the_weights_are_checked_at_the_first_request_after_a_reset(start):

@@ -240,11 +240,13 @@ class WorkerSide:
     def _enter_epoch(self, metadata: StepMetadata) -> None:
         epoch, shared = metadata.epoch, self._shared_epoch
         # After a change of the model, the epoch is this engine's own, and ends no other.
-        if shared and isinstance(self._pool, FollowsEpochs) and not metadata.model_version:
-            is_reset = self._knows_epoch or metadata.empties_disk
-            self._pool.enter_epoch(EpochStart(self._keyspace.namespace, epoch, is_reset))
-            # Epochs are random, so only the scheduler's own file has this one.
-            self.follows_shared_epoch = shared.current() == epoch
+        if shared and not metadata.model_version:
+            if isinstance(self._pool, FollowsEpochs):
+                is_reset = self._knows_epoch or metadata.empties_disk
+                self._pool.enter_epoch(EpochStart(self._keyspace.namespace, epoch, is_reset))
+            if isinstance(self._pool, FollowsEpochs) or self._topology.host_count > 1:
+                # Epochs are random, so only the scheduler's own file has this one.
+                self.follows_shared_epoch = shared.current() == epoch
         if self._knows_epoch:
             self._drop_epoch(self._epoch)
         self._epoch, self._knows_epoch = epoch, True
