@@ -18,7 +18,7 @@ import numpy as np
 import numpy.typing as npt
 
 from umbp.backends.base import LookupAnswer, LookupClient, LookupQuestion, SchedulerSite
-from umbp.backends.lookup.local import join_ranks
+from umbp.backends.lookup.local import Mask, join_ranks
 from umbp.backends.mori.client import shared_names
 from umbp.backends.mori.link import Link
 from umbp.errors import BackendError, UsageError
@@ -232,7 +232,7 @@ class MoriLookup(LookupClient):
                 names += shared_names(keys, self._owner)
         found = self._found(names)
         # A rank without an object of its own lacks none.
-        whole = [np.ones(len(part.hashes), np.bool_) for part in question.parts]
+        whole: list[Mask] = [np.ones(len(part.hashes), np.bool_) for part in question.parts]
         masks = [list(whole) for _ in ranks]
         for (rank, at), place in places.items():
             masks[rank][at] = found[place]
