@@ -127,6 +127,9 @@ class Neighbours:
     def clock(self):
         return self.now_s
 
+    def drop_reservation(self, request):
+        """This model has only umbp's reservations."""
+
     def stop_admitting(self):
         self.is_stopped = True
 

@@ -81,3 +81,22 @@ def test_a_failed_load_without_room_does_not_block_the_loaded_request_behind_it(
     )
     outcome = run(options, [Action(ActionKind.FORGET, 621142)], seed=240)
     assert (outcome.requests, outcome.stopped) == (3, False)
+
+
+@pytest.mark.parametrize("cause", ["reset", "failure of the other connector"])
+def test_a_prompt_of_over_half_the_kv_memory_gets_a_second_load(cause):
+    """vLLM still reserves blocks for the first load, and both would not fit."""
+    percent = 0 if cause == "reset" else 100
+    sibling = Sibling(is_first=True, load_percent=percent, fail_percent=100)
+    options = EngineOptions(kind=ModelKind.WINDOW, num_blocks=30, sibling=sibling)
+    engine = SimEngine(SimWorld(sim_model(options)))
+    answer(engine, range(57))
+    engine.forget()
+    request = engine.add(range(57), 1)
+    if cause == "reset":
+        while not engine.counters()["loads_started"]:
+            engine.step()
+        assert engine.reset(running=True, connector=False)
+    engine.drain()
+    assert request.received == 1
+    assert engine.counters()["loads_settled"] == (2 if cause == "reset" else 1)

@@ -157,6 +157,8 @@ class SchedulerSide:
             else:
                 # vLLM has already searched its own cache, which umbp empties after this step.
                 self._admission.is_closed = True
+        if context.is_parked and self._scheduler is not None:
+            self._scheduler.drop_reservation(request)
         if context.is_admitted:
             self._preempted(context)  # By a reset between two steps.
         return self._admission.matched_tokens(context, request, local_tokens)

@@ -60,6 +60,15 @@ class VllmScheduler:
             self._stop.close()
             self._stop = None
 
+    def drop_reservation(self, request: Any) -> None:
+        """Makes vLLM reserve no more blocks for a request that has lost those of its load.
+
+        Otherwise, a second load must fit beside the request's own reserve, and may wait for ever.
+        """
+        self._scheduler._inflight_prefills.discard(request)
+        if hasattr(self._scheduler, "_unreserve_parked"):  # In vLLM 0.35.
+            self._scheduler._unreserve_parked(request)
+
     # ------------------------------------------------------------ resets
 
     def excuse(self, holder: BlockHolder) -> None:
