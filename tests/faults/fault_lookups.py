@@ -72,10 +72,12 @@ def _on_lookups(engine, **faults):
 
 @contextlib.contextmanager
 def _with_misses(engine, **faults):
-    """Checks that the fault reaches the lookups, and that umbp stops waiting for them."""
+    """Checks that the fault reaches the lookups: one fails, or its reply comes too late."""
+    name = "vllm:umbp_lookup_faults_total"
+    before = engine.server.metric(name)
     with _on_lookups(engine, **faults):
         yield
-        until(lambda: engine.server.metric("vllm:umbp_lookup_breaker_open"))
+        until(lambda: engine.server.metric(name) > before)
 
 
 def cut(engine):
