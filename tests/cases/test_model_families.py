@@ -189,6 +189,17 @@ def test_the_state_of_an_answer_is_stored_only_if_every_stage_has_it(cache_confi
     assert resumed == {end if stages == "two" else model.prompt_unit}
 
 
+@pytest.mark.parametrize("family", ["MiniMax M3", "Kimi K3"])
+def test_with_a_drafter_a_prompt_that_fills_the_kv_memory_restores(cache_configs, family):
+    """As with ``--max-model-len auto``. Beside a load, vLLM keeps blocks free for drafts."""
+    drafter = cache_configs["Kimi K3 on two stages"]["drafter"]
+    model = family_model(cache_configs[family], drafter=drafter, requests=1)
+    engine = SimEngine(SimWorld(model))
+    for restored in (0, 3 * model.prompt_unit):
+        assert first_computed(engine, range(4 * model.prompt_unit - 2), 1) == restored
+        engine.forget()
+
+
 @pytest.mark.parametrize(("hosts", "shards"), [(1, [0, 4]), (2, [0, 4]), (4, [0, 2, 4, 6])])
 def test_eight_ranks_keep_each_of_qwens_two_heads_once_on_a_host(cache_configs, hosts, shards):
     arguments = cache_configs["Qwen3.8-Flash-Next on eight ranks"]
