@@ -25,19 +25,13 @@ class SlowDisk:
 
     def __init__(self, rig):
         self.credit, self.is_waiting, self.keys = 0, False, []
-        self._needed, self.is_ahead = 0, False
+        self._needed = 0
         self._writer = rig.tier._writer
         self._write, self._writer.store.write = self._writer.store.write, self.write
-        self._plan, self._writer._plan = self._writer._plan, self.plan
-
-    def plan(self, is_closing):
-        may_go_on = self._plan(is_closing)
-        self.is_ahead = not may_go_on
-        return may_go_on
 
     def write(self, keys, *others):
         self._needed, self.is_waiting = len(self.keys) + len(keys), True
-        until(lambda: not self.is_held())
+        until(lambda: self.credit >= self._needed)
         self.is_waiting = False
         self.keys += keys
         return self._write(keys, *others)
@@ -45,11 +39,30 @@ class SlowDisk:
     def open(self):
         self.credit = float("inf")
 
-    def is_held(self):
-        return self.credit < self._needed
-
     def is_idle(self):
         return not (self._writer.backlog.has_work or self._writer._touches)
+
+
+class SteppedDisk:
+    """Does a writer's work on the test's thread, so that the seed alone decides what it chooses."""
+
+    def __init__(self, rig):
+        self._writer, self._staging, self._credit = rig.tier._writer, None, 0
+        self._step, self._writer._step = self._writer._step, self._rest
+        self._writer._has_news.set()
+        until(lambda: self._staging is not None)
+
+    def _rest(self, staging, is_closing):
+        self._staging = staging
+        return self._step(staging, True) if is_closing else float("inf")
+
+    def write(self, pages):
+        """Writes this much more, unless the writer is idle or waits for another rank."""
+        self._credit += pages * PAGE
+        while self._writer.written_bytes < self._credit:
+            self._writer._next_write_s = 0.0
+            if self._step(self._staging, False):
+                break
 
 
 @pytest.fixture(autouse=True)
@@ -150,19 +163,15 @@ def restorable_on_two_stages(path, hosts, groups, refreshes, count=600, speed=1)
             stack.enter_context(DiskRig(path / str(host), 8192, 16 * sizes[at], rank=at, **site))
             for at, host in enumerate(hosts)
         ]
-        disks = list(map(SlowDisk, rigs))
-        for one in disks:
-            stack.callback(one.open)
+        disks = list(map(SteppedDisk, rigs))
         for number in range(count):
             priority = number - chance.choice((0, 10.3))
             for rank, (rig, disk) in enumerate(zip(rigs, disks, strict=True)):
-                disk.is_ahead = False
                 for keys, parent in stores(number, rank):
                     put(rig, keys, PAGE, parent)
                 if refreshes:
                     end(rig, keys_of(number, rank), priority)
-                disk.credit += chance.uniform(0, 2 / 3) * sizes[rank] * speed**rank
-            until(lambda: all(one.is_held() or one.is_ahead or one.is_idle() for one in disks))
+                disk.write(chance.uniform(0, 2 / 3) * sizes[rank] * speed**rank)
         whole = [
             {number for number in range(count) if all(rig.tier.has(keys_of(number, rank)))}
             for rank, rig in enumerate(rigs)
