@@ -9,10 +9,13 @@ import sys
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final
 
+import attrs
+
 from umbp.fsm.compile import EffectMachine, compile_dispatch
 from umbp.fsm.core import LEASE_MACHINE, REQUEST_MACHINE
 from umbp.fsm.jobs import JOB_BOUNDS, JOB_MACHINE, JOB_STARTS, JOB_TABLE, JobState
 from umbp.fsm.lease import LeaseState
+from umbp.fsm.limits import CoreLimits
 from umbp.fsm.request import RequestState
 from umbp.fsm.table import (
     LEASE_DEADLINES,
@@ -34,6 +37,9 @@ One state machine drives each request, and another each of its transfers, called
 This page is generated from the code: `python tools/lifecycle_page.py > docs/lifecycle.md`.
 """
 
+_OPTIONS: Final = {"transfer_timeout_s": "timeout_ms", "lookup_timeout_s": "lookup_timeout_ms"}
+"""The options that set fields of ``CoreLimits``."""
+
 
 def lifecycle_page() -> str:
     """Returns the page as Markdown."""
@@ -41,6 +47,12 @@ def lifecycle_page() -> str:
     leases = _machine_section(LEASE_MACHINE, LeaseState, LEASE_TABLE, LEASE_DEADLINES)
     sections = ["## Requests\n", *requests, "## Leases\n", *leases, "## Jobs\n", *_job_section()]
     return "\n".join([_INTRODUCTION, "## Waits\n", *_wait_section(), *sections])
+
+
+def _limit(name: str) -> str:
+    if name in _OPTIONS:
+        return f"`{_OPTIONS[name]}`"
+    return f"{attrs.fields_dict(CoreLimits)[name].default:,g} s"
 
 
 def _machine_section(
@@ -57,7 +69,7 @@ def _machine_section(
     yield _markdown_table(
         ("State", "Time limit", "Event when it has passed"),
         (
-            (state.name, f"`{deadline.limit}`", deadline.event.__name__)
+            (state.name, _limit(deadline.limit), deadline.event.__name__)
             for state, deadline in deadlines.items()
         ),
     )
@@ -74,7 +86,7 @@ def _wait_section() -> Iterator[str]:
             (
                 f"`{wait.value}`",
                 row.ends_when,
-                f"`{row.limit}`" if row.limit else "none of its own",
+                _limit(row.limit) if row.limit else "none of its own",
                 "may pass" if row.may_pass else "wait",
             )
             for wait, row in WAITS.items()

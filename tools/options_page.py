@@ -21,7 +21,7 @@ _INTRODUCTION: Final = f"""\
 
 Write all options into one JSON object, `{DEFAULT_WHERE}` in vLLM's
 `--kv-transfer-config`. An unknown name, a wrong type or a value out of range stops the engine
-before it loads the model. An *object* is the stored KV of one block on one rank
+before it loads the model. An *object* is the stored KV of one block, usually of one rank
 ([more terms](architecture.md#vocabulary)). MORI is the library behind the backends `embedded`,
 `standalone` and `distributed`.
 

@@ -53,7 +53,8 @@ class ConnectorOptions:
     load_async: bool = option(
         True,
         help="Load stored KV in the background, while other requests run. If false, the step that "
-        "computes a request loads its KV first, and the whole batch waits.",
+        "computes a request loads its KV first, and the whole batch waits. Most engines ignore "
+        "that with a warning.",
     )
     save_decode_cache: bool = option(
         True,
