@@ -25,6 +25,7 @@ _MESSAGE_FIELDS: Final = ("log", "message", "MESSAGE", "msg", "textPayload", "li
 """Where collectors of logs put the line that a program wrote."""
 _CHAT_FIELDS: Final = ("prompt", "question", "messages", "content", "answer", "completion")
 """JSON in these fields of a request is what a user or a model wrote."""
+_REQUEST_LISTS: Final = ("requests", "turns")
 _ENCODED: Final = re.compile(r"""\s*"?(\[\s*)?\{\s*\\?["']""")
 
 
@@ -86,11 +87,13 @@ class Objects:
         has_length = is_request or self._fields.has("input", tuple(texts))
         for name, value in (own | texts).items():
             is_list = isinstance(value, list) and value and name.partition(".")[0] not in lines
-            if is_list and (not has_length or self._stands_alone(value[0])):
+            if is_list and (not has_length or self._stands_alone(name, value[0])):
                 yield value
 
-    def _stands_alone(self, item: Any) -> bool:
+    def _stands_alone(self, list_name: str, item: Any) -> bool:
         """Tells a request below the totals of its list from a detail of one request."""
+        if list_name.rpartition(".")[2] in _REQUEST_LISTS:
+            return True
         names = tuple(_flattened(item)) if isinstance(item, dict) else ()
         return any(self._fields.has(field, names) for field in ("time", "session", "hashes"))
 

@@ -215,13 +215,14 @@ def _tokens_per_hash(entries: Sequence[_Entry], notes: Notes) -> int:
 def _warn_of_sessions(entries: Sequence[_Entry], notes: Notes) -> None:
     """Warns if the session ids do not look like conversations."""
     lengths: dict[int | str, int] = {}
-    alone = turns = shorter = 0
+    alone = turns = shorter = equal = 0
     for entry in (entry for entry in entries if not entry.keys):
         if entry.session is None:
             alone += 1
             continue
         turns += entry.session in lengths
         shorter += entry.input_length < lengths.get(entry.session, 0)
+        equal += entry.input_length == lengths.get(entry.session)
         lengths[entry.session] = entry.input_length
     if alone:
         notes.warn(
@@ -243,6 +244,11 @@ def _warn_of_sessions(entries: Sequence[_Entry], notes: Notes) -> None:
         notes.warn(
             f"{shorter:,} of {turns:,} later turns are shorter than the turn before; if a session "
             "id covers several conversations, the result is wrong; see --session-field"
+        )
+    if equal * 4 > turns:
+        notes.warn(
+            f"{equal:,} of {turns:,} later turns are as long as the turn before; if such lines "
+            "repeat one request, the result is too high; give them the same request_id"
         )
 
 

@@ -171,7 +171,8 @@ def _joined_objects(lines: Iterable[NumberedLine]) -> Iterator[NumberedLine]:
                 held, margin, size = [(number, line)], indent, 0
             else:
                 yield number, line
-    yield from held
+    if held:  # The file was cut off, but the object may list whole requests.
+        yield held[0][0], "".join(piece for _, piece in held)
 
 
 def _rows(

@@ -113,6 +113,20 @@ def test_requests_in_a_list_are_read(read, kind):
     assert (replayed(log), log.notes.skipped) == (REPLAYED, {})
 
 
+def test_requests_without_a_time_are_not_details_of_their_totals(read):
+    sessions = [
+        session | {"turns": [without(turn, "timestamp") for turn in session["turns"]]}
+        for session in SESSIONS
+    ]
+    assert sorted(replayed(read(json_lines(sessions)))) == sorted(REPLAYED)
+
+
+def test_a_page_that_was_cut_off_keeps_its_whole_requests(read):
+    log = read(LISTED["page"].rpartition('"input_length"')[0])
+    assert replayed(log) == REPLAYED[:-1]
+    assert log.notes.lines() == ["skipped 1 line (line 1): the JSON is unfinished or damaged"]
+
+
 def test_unknown_names_in_a_list_are_shown_and_can_be_chosen(read):
     text = LISTED["page"].replace("input_length", "size")
     with pytest.raises(ConfigError, match="its fields are timestamp, session_id, size"):
@@ -138,6 +152,11 @@ def test_the_parts_of_an_answer_are_one_request(read, name):
     log = read(json_lines([row | {"output_length": 1} for row in rows] + rows))
     assert replayed(log) == REPLAYED
     assert log.notes.lines()[0].startswith("skipped 9 lines (from line 10): the request id")
+
+
+def test_lines_that_repeat_without_a_known_id_are_named(read):
+    log = read(json_lines(2 * [row | {"call": at} for at, row in enumerate(ROWS)]))
+    assert log.notes.lines()[0].startswith("9 of 15 later turns are as long as the turn before")
 
 
 def test_different_requests_with_one_id_all_count(read):
