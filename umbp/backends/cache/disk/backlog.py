@@ -68,7 +68,7 @@ class Backlog:
 
     Attributes:
         queue: What has been chosen, each chain with the time of its last use.
-        reach_bytes: After stores of this size, another rank's host memory has lost a prompt.
+        reach_bytes: After stores of this size, some rank's host memory may have lost a prompt.
         skipped_count: How many objects were given up.
     """
 

@@ -30,6 +30,9 @@ _LENGTH_BYTES: Final = 3
 _PATIENCE_S: Final = 1.0
 """A rank that has waited this long checks whether the others still exist."""
 
+_HELD_SHARE: Final = 7 / 8
+"""The share of another rank's host memory to count on. Slabs of several sizes leave gaps."""
+
 
 @attrs.frozen(kw_only=True)
 class DiskShare:
@@ -197,9 +200,9 @@ class Ranks:
             for one in ranks:
                 one.scale = one.block_bytes * len(ranks) / sum(sizes)
         self.scale = own.scale
-        least = min(one.host_room for one in ranks)
-        if not math.isclose(least, own.host_room, rel_tol=0.01):  # Capacities are rounded.
-            self._backlog.reach_bytes = self._host_bytes * least / own.host_room
+        rooms = [one.host_room for one in ranks if one.host_room < math.inf]
+        if not math.isclose(min(rooms), max(rooms), rel_tol=0.01):  # Capacities are rounded.
+            self._backlog.reach_bytes = _HELD_SHARE * self._host_bytes * min(rooms) / own.host_room
 
     @contextlib.contextmanager
     def _edited(self, lock: int = fcntl.LOCK_EX | fcntl.LOCK_NB) -> Iterator[dict[int, _Rank]]:

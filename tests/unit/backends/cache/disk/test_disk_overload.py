@@ -25,22 +25,19 @@ class SlowDisk:
 
     def __init__(self, rig):
         self.credit, self.is_waiting, self.keys = 0, False, []
-        self._needed = 0
+        self.needed = 0
         self._writer = rig.tier._writer
         self._write, self._writer.store.write = self._writer.store.write, self.write
 
     def write(self, keys, *others):
-        self._needed, self.is_waiting = len(self.keys) + len(keys), True
-        until(lambda: self.credit >= self._needed)
+        self.needed, self.is_waiting = len(self.keys) + len(keys), True
+        until(lambda: self.credit >= self.needed)
         self.is_waiting = False
         self.keys += keys
         return self._write(keys, *others)
 
     def open(self):
         self.credit = float("inf")
-
-    def is_idle(self):
-        return not (self._writer.backlog.has_work or self._writer._touches)
 
 
 class SteppedDisk:
@@ -63,6 +60,9 @@ class SteppedDisk:
             self._writer._next_write_s = 0.0
             if self._step(self._staging, False):
                 break
+
+    def is_idle(self):
+        return not (self._writer.backlog.has_work or self._writer._touches)
 
 
 @pytest.fixture(autouse=True)
@@ -89,6 +89,10 @@ def end(rig, keys, priority):
     rig.pool.refresh(Prefix(keys, PrefixUse.IDLE, priority=priority)).result(PATIENCE_S)
 
 
+def blocks_and_state(number, rank):
+    return prompt(number, 5, rank=rank) + prompt(number, 5, rank=rank, group=1)[-1:]
+
+
 @pytest.mark.parametrize(
     ("speeds", "pages", "disk", "refreshes"),
     [
@@ -104,38 +108,53 @@ def test_at_three_times_the_limit_nine_tenths_of_the_disk_can_be_restored(
     tmp_path, speeds, pages, disk, refreshes
 ):
     """A prompt has five blocks, in two stores, and a state in a third."""
-
-    def keys_of(number, rank):
-        return prompt(number, 5, rank=rank) + prompt(number, 5, rank=rank, group=1)[-1:]
-
     sizes, chance, count = [(n * PAGE, 2 * n * PAGE) for n in pages], random.Random(0), 240
     with open_ranks(tmp_path, sizes, disk=disk, host=64 * max(pages)) as rigs:
-        disks = list(map(SlowDisk, rigs))
-        slowest = disks[speeds.index(1)]
+        disks = list(map(SteppedDisk, rigs))
         for number in range(count):
             priority = number - chance.choice((0, 10))
             for rank in chance.sample(range(4), 4):
-                keys, (block, state) = keys_of(number, rank), sizes[rank]
+                keys, (block, state) = blocks_and_state(number, rank), sizes[rank]
                 put(rigs[rank], keys[:3], block)
                 put(rigs[rank], keys[3:5], block, keys[2])
                 put(rigs[rank], keys[5:], state)
                 if refreshes:
                     end(rigs[rank], keys, priority)
-                disks[rank].credit += 2 * speeds[rank]
-            until(lambda: slowest.credit - len(slowest.keys) < 12)
-        for one in disks:
-            one.open()
-        until(lambda: all(one.is_idle() for one in disks))
+                disks[rank].write(speeds[rank] * (5 * block + state) / PAGE / 3)
+        while not all(one.is_idle() for one in disks):
+            chance.choice(disks).write(7 * max(pages))
     before = used_bytes(tmp_path)
     with open_ranks(tmp_path, sizes, disk=disk) as rigs:
         whole = sum(
-            all(rig.hit(keys_of(number, rank)) == 6 for rank, rig in enumerate(rigs))
+            all(rig.hit(blocks_and_state(number, rank)) == 6 for rank, rig in enumerate(rigs))
             for number in range(count)
         )
         held = sum(rig.count("disk_objects") * n for rig, n in zip(rigs, pages, strict=True))
     assert used_bytes(tmp_path) == before <= disk * BLOCK
     assert count / 4 < whole < count * 2 / 3
     assert whole * 6 * sum(pages) >= 0.9 * held
+
+
+def test_ranks_of_unequal_sizes_catch_up_with_the_same_prompts(tmp_path):
+    """The second rank's host memory has the size of 36 prompts, but cannot use every byte."""
+    sizes, count = [(n * PAGE, 2 * n * PAGE) for n in (1, 4)], 80
+    with open_ranks(tmp_path, sizes, disk=8192, host=256) as rigs:
+        disks = list(map(SteppedDisk, rigs))
+        for number in range(count):
+            for rank, (block, state) in enumerate(sizes):
+                put(rigs[rank], blocks_and_state(number, rank)[:5], block)
+                put(rigs[rank], blocks_and_state(number, rank)[5:], state)
+                if number == 0:  # Then the disks stand still.
+                    disks[rank].write(7 * block / PAGE)
+        while not all(one.is_idle() for one in disks):
+            for disk in disks:
+                disk.write(28)
+        small, large = (
+            {number for number in range(count) if all(rig.tier.has(blocks_and_state(number, rank)))}
+            for rank, rig in enumerate(rigs)
+        )
+    assert small == large
+    assert len(small) > 30
 
 
 def restorable_on_two_stages(path, hosts, groups, refreshes, count=600, speed=1):
@@ -237,9 +256,9 @@ def test_a_prompt_larger_than_host_memory_reaches_the_disk_whole(tmp_path):
         disk = SlowDisk(rig)
         for first in range(0, 96, 8):  # The disk is always one store behind.
             rig.store(keys[first : first + 8], parent=keys[first - 1] if first else None)
-            until(lambda: disk.is_waiting)
             disk.credit = first
-            until(lambda first=first: all(rig.tier.contains(keys[:first])))
+            until(lambda first=first: disk.needed == first + 8)
+            assert all(rig.tier.contains(keys[:first]))
         disk.open()
         assert rig.restore(keys) == 96
 
