@@ -95,7 +95,11 @@ def open_engine(kind, folder):
     )
     model = sim_model(options)
     with contextlib.ExitStack() as patches:
-        # Loads overlap only if the model has a layer of a known class.
+        # Loads overlap only if a worker has a model, and that has a layer of a known class.
+        worker = mock.Mock(get_model=lambda: mock.Mock(modules=list))
+        patches.enter_context(
+            mock.patch("umbp.connector.overlap.engine.calling_worker", return_value=worker)
+        )
         layers = {f"layer{len(model.groups) - 1}": object.__new__(Attention)}
         for config in model.rank_configs:
             known = config.compilation_config.static_forward_context
