@@ -128,6 +128,7 @@ def require_whole(folder):
 @pytest.mark.parametrize("name", ERRORS)
 def test_after_an_error_at_any_call_everything_restores(tmp_path, monkeypatch, name):
     monkeypatch.setattr("umbp.backends.cache.disk.writer.RETRY_S", 0.001)
+    monkeypatch.setattr("umbp.backends.cache.disk.tier.LATE_S", PATIENCE_S)
     faults, folder = Faults(monkeypatch, getattr(errno, name)), DiskFolder(tmp_path / "kv")
     fill(folder)
     live(folder)

@@ -125,7 +125,6 @@ def hang(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[str], threading.
     events = []
 
     def start(name: str) -> threading.Event:
-        monkeypatch.setattr(disk, "LATE_S", 0.2)
         method = getattr(SegmentStore, name)
         event = threading.Event()
         events.append(event)
@@ -153,6 +152,7 @@ def test_a_disk_that_hangs_costs_misses(
         last = b"key-%d" % (2 * HOST_OBJECTS - 1)
         rig.require_loads({last: 2}, {2: contents[last]})
         assert not rig.is_answered(from_disk)
+        monkeypatch.setattr(disk, "LATE_S", 0.2)
         assert rig.finish(from_disk).outcome is FAILED
         assert rig.exist([b"key-0", last]) == [False, True]
         goes_on.set()
@@ -180,8 +180,9 @@ def test_a_slow_disk_does_not_keep_a_load_beyond_its_deadline(
 
 
 def test_closing_does_not_wait_for_a_disk_that_hangs(
-    tmp_path: Path, hang: Callable[[str], threading.Event]
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, hang: Callable[[str], threading.Event]
 ) -> None:
+    monkeypatch.setattr(disk, "LATE_S", 0.2)
     hang("write")
     with open_rig(tmp_path) as rig:
         for number in range(3 * HOST_OBJECTS):

@@ -65,11 +65,6 @@ class SteppedDisk:
         return not (self._writer.backlog.has_work or self._writer._touches)
 
 
-@pytest.fixture(autouse=True)
-def never_late(monkeypatch):
-    monkeypatch.setattr("umbp.backends.cache.disk.tier.LATE_S", PATIENCE_S)
-
-
 @contextlib.contextmanager
 def open_ranks(path, sizes, **others):
     with contextlib.ExitStack() as stack:

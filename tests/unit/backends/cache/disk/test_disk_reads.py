@@ -33,7 +33,6 @@ def reads(monkeypatch):
         read(store, keys, *others)
 
     monkeypatch.setattr(SegmentStore, "read", held_read)
-    monkeypatch.setattr("umbp.backends.cache.disk.tier.LATE_S", PATIENCE_S)
     return calls, may_end
 
 

@@ -1,0 +1,10 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Keeps a busy machine from looking like a disk that hangs."""
+
+import pytest
+from waiting import PATIENCE_S
+
+
+@pytest.fixture(autouse=True)
+def never_late(monkeypatch):
+    monkeypatch.setattr("umbp.backends.cache.disk.tier.LATE_S", PATIENCE_S)
