@@ -50,11 +50,6 @@ def plan_stages(vllm_config: Any) -> list[PlannedStage]:
     return list(map(PlannedStage, caches[:: len(caches) // len(configs)], copies))
 
 
-def plan_kv_caches(vllm_config: Any) -> Any:
-    """Returns the ``KVCacheConfig`` that the first worker would get."""
-    return plan_stages(vllm_config)[0].kv_cache_config
-
-
 def _executor(configs: Sequence[Any]) -> mock.MagicMock:
     """Returns an executor that answers for the workers of all stages."""
     from vllm.v1.worker.gpu import attn_utils
