@@ -16,7 +16,7 @@ groups:
         for: 10m
         labels: {severity: ticket}
         annotations:
-          summary: Lookups fail. The standalone server or the master hangs or has ended.
+          summary: Lookups fail. The standalone server, the master or another host of the engine does not answer.
       - alert: UmbpLookupsExpire
         expr: rate({__name__=~"vllm[:_]umbp_lookups_total", result="expired"}[5m]) > 0
         for: 10m

@@ -41,7 +41,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: ticket, fault: failed}
             exp_annotations:
-              summary: Lookups fail. The standalone server or the master hangs or has ended.
+              summary: Lookups fail. The standalone server, the master or another host of the engine does not answer.
 
   - name: lookups expire
     interval: 1m
