@@ -26,12 +26,12 @@ from umbp.errors import BackendStalled, BackendUnavailable
 from umbp.keys import KeySpace
 
 SIDE_FIELDS: Final = (
-    "_pool _keyspace rank _timeout_ms _topology _manages_pool _make_fence _make_load_fence "
+    "_pool _keyspace rank _timeout_ms _topology _make_fence _make_load_fence "
     "_shared_epoch _tell_evictions _loads_may_arrive _clock _sleep _overlaps layers _epoch "
     "_reset_job_id _is_idle _unread is_asleep refusal may_refuse follows_shared_epoch "
     "_has_slept _loads _stores _load_fence _jobs "
     "_received _failed _error_blocks _answers _evicted load_seconds store_seconds "
-    "_refresher _refreshes _knows_epoch"
+    "_refresher _manages_pool _refreshes _knows_epoch"
 )
 """Fields of a worker side. ``World.key`` must include each one that influences the future."""
 

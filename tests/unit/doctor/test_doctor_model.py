@@ -31,7 +31,7 @@ MLA = {"num_hidden_layers": 27, "kv_lora_rank": 512, "qk_rope_head_dim": 64}
     [
         (QWEN3_8B, 1, "ok", "144 KiB of KV for each token: the pool holds 29,127 tokens"),
         (QWEN3_8B, 8, "ok", "144 KiB"),
-        (QWEN3_8B, 16, "ok", "288 KiB"),
+        (QWEN3_8B, 16, "ok", "144 KiB"),
         ({"text_config": QWEN3_8B}, 1, "ok", "144 KiB"),
         (QWEN3_8B, 3, "fail", "32 attention heads cannot be split over 3 ranks"),
         (GPT2, 1, "ok", "36 KiB"),
@@ -50,6 +50,12 @@ def test_a_model_is_judged_by_its_configuration(
 ) -> None:
     (tmp_path / "config.json").write_text(json.dumps(config))
     assert_found(found("model", host, ranks=ranks, model=str(tmp_path)), level, word)
+
+
+def test_repeated_heads_count_for_each_rank_that_keeps_its_own(host, tmp_path):
+    (tmp_path / "config.json").write_text(json.dumps(QWEN3_8B))
+    options = {"dedup_tp_replicated_kv": False}
+    assert_found(found("model", host, options, ranks=16, model=str(tmp_path)), "ok", "288 KiB")
 
 
 @pytest.mark.parametrize(
