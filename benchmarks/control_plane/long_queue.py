@@ -21,7 +21,7 @@ _PROMPT_TOKENS: Final = 1025
 _ANSWER_TOKENS: Final = range(64, 128, 3)
 _LOAD_STEPS: Final = 4
 _ROUND_STEPS: Final = 100
-_BUDGET_S: Final = 10.0
+_BUDGET_S: Final = 60.0
 """No round begins after this much processor time. Steps that walk the queue would take minutes."""
 
 _SHAPE: Final = Shape(

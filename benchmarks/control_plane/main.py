@@ -55,6 +55,7 @@ class Plan:
         decode_rounds: Decode steps.
         waiting_tokens: Prompt length of each waiting request.
         queue_length: Requests that wait for room in the full engine.
+        queue_rounds: Its rounds. Most of a step is vLLM's own time, so the ratio needs many.
     """
 
     short: int
@@ -64,10 +65,18 @@ class Plan:
     decode_rounds: int
     waiting_tokens: int = 2048
     queue_length: int = 2000
+    queue_rounds: int = 60
 
 
 QUICK = Plan(
-    2048, None, ((1, 1, 2048),), rounds=2, decode_rounds=4, waiting_tokens=64, queue_length=20
+    2048,
+    None,
+    ((1, 1, 2048),),
+    rounds=2,
+    decode_rounds=4,
+    waiting_tokens=64,
+    queue_length=20,
+    queue_rounds=2,
 )
 USUAL = Plan(
     SHORT,
@@ -143,7 +152,7 @@ def _measure_hosts(plan: Plan) -> cases.Samples:
 def _measure_queue(plan: Plan) -> cases.Samples:
     _note(f"a full engine with {plan.queue_length:,} requests that wait")
     others = [make for make in PEERS if not usable(make)]
-    return measure_steps([Umbp, UmbpInProcess, *others], plan.queue_length, plan.rounds)
+    return measure_steps([Umbp, UmbpInProcess, *others], plan.queue_length, plan.queue_rounds)
 
 
 def judge(results: Results, plan: Plan) -> list[Judged]:

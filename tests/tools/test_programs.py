@@ -49,3 +49,17 @@ def test_the_calls_of_a_block_are_counted() -> None:
     assert counted.returncode == 0, counted.stdout + counted.stderr
     lookup, whole = map(int, re.findall(r"(\d+) calls", counted.stdout))
     assert 0 < lookup < whole
+
+
+def test_the_hooks_before_a_first_token_are_profiled(tmp_path):
+    profiled = subprocess.run(
+        [sys.executable, "-m", "benchmarks.serve.hooks", "--tokens=256", "--rounds=2"],
+        cwd=ROOT,
+        env=os.environ | {"XDG_CACHE_HOME": str(tmp_path)},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert profiled.returncode == 0, profiled.stdout + profiled.stderr
+    assert re.findall(r"^(\w+): [1-9][\d,]* µs$", profiled.stdout, re.M) == ["hit", "restored"]
+    assert "get_num_new_matched_tokens" in profiled.stdout
