@@ -153,7 +153,9 @@ def test_a_slow_rank_costs_one_timeout_for_each_pause(ranks):
                 assert client.ask(make_question(question_id)) is None
                 now_s += 0.99 * TIMEOUT_S
                 client.forget(question_id)
-            assert reason_of(look_up(client)).endswith("takes longer than lookup_timeout_ms")
+            refusal = client.ask(make_question(next(_ids)))
+            assert refusal is not None  # With this clock, a wait for the answer would never end.
+            assert reason_of(refusal).endswith("takes longer than lookup_timeout_ms")
             assert client.counters()["lookup_breaker_open"] == 1
             now_s += PAUSE_S
         release.set()
