@@ -59,7 +59,7 @@ class _Engine:
         model = models("cpu", small=True)[PLAIN]
         self._engine = LLM(
             str(model.write()),
-            load_format="dummy",
+            load_format="dummy",  # Only times count; no answer is compared.
             skip_tokenizer_init=True,
             enforce_eager=True,
             block_size=_BLOCK_TOKENS,
