@@ -3,11 +3,10 @@
 
 import json
 
+import pytest
 from old_releases import RELEASES
 
 from umbp.cli.main import main
-
-FOLDER = RELEASES / "0.2.0"
 
 
 def explain(capsys, status, *arguments):
@@ -15,19 +14,24 @@ def explain(capsys, status, *arguments):
     return json.loads(capsys.readouterr().out)
 
 
-def test_manifests_of_both_formats_are_compared_in_every_field(capsys):
-    first, second = FOLDER / "memory.manifest.json", FOLDER / "disk.manifest.json"
+@pytest.mark.parametrize(("release", "row_count"), [("0.2.0", 254), ("0.3.0", 256)])
+def test_manifests_of_both_formats_are_compared_in_every_field(capsys, release, row_count):
+    first, second = (RELEASES / release / f"{kind}.manifest.json" for kind in ("memory", "disk"))
     assert explain(capsys, 0, first, first) == explain(capsys, 0, second, second) == []
     rows = {row["path"]: row for row in explain(capsys, 1, "--all", first, second)}
-    assert len(rows) == 254  # As many as 0.2.0 shows.
+    assert len(rows) == row_count  # As many as that release shows.
     assert (rows["format"]["first"], rows["format"]["second"]) == ("1", "2")
     assert rows["groups.0.block_size"]["is_equal"]
     assert rows["format"].keys() >= {"what", "advice"}
 
 
-def test_a_lookup_log_gives_every_lookup_and_its_first_missing_block(capsys):
-    rows = explain(capsys, 0, FOLDER / "engine.lookups.jsonl")
+@pytest.mark.parametrize(
+    ("release", "third_id"),
+    [("0.2.0", "request-3-93aeaa9a"), ("0.3.0", "cmpl-87d2108c200eab82-0-8b6c24b1")],
+)
+def test_a_lookup_log_gives_every_lookup_and_its_first_missing_block(capsys, release, third_id):
+    rows = explain(capsys, 0, RELEASES / release / "engine.lookups.jsonl")
     tokens = [(row["prompt_tokens"], row["local_tokens"], row["hit_end_tokens"]) for row in rows]
     assert tokens == [(205, 0, 0), (205, 0, 192), (200, 0, 96), (205, 0, 0)]
-    assert rows[2]["request_id"] == "request-3-93aeaa9a"
+    assert rows[2]["request_id"] == third_id
     assert "token 128" in rows[2]["why"]

@@ -91,6 +91,18 @@ def test_the_copies_that_0_2_has_left_go_before_what_serves(tmp_path, name, widt
     assert used_bytes(path) <= 128 * BLOCK
 
 
+@pytest.mark.parametrize("width", [4, 8])
+def test_a_full_disk_of_0_3_serves_whole_and_takes_new_prompts(tmp_path, width):
+    """It has got prompts 0 to 18 from ``Engine.write``, with two pools."""
+    shutil.unpack_archive(RELEASES / "0.3.0/shared_disk.zip", tmp_path)
+    with Engine(tmp_path, width) as engine:
+        assert engine.restores(range(19))
+        engine.write(range(19, 23))
+    with Engine(tmp_path, width) as engine:
+        assert engine.restores(range(19, 23))
+    assert used_bytes(tmp_path) <= 128 * BLOCK
+
+
 def test_a_start_with_a_copy_for_each_rank_keeps_what_shared_pools_have_written(tmp_path):
     with Engine(tmp_path, 4) as engine:
         engine.write(range(19))
