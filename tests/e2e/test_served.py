@@ -8,8 +8,8 @@ import asyncio
 
 import pytest
 import served
-from engine import BLOCK_TOKENS, full_blocks
-from served import Reply, Row, multi, running, table, umbp
+from engine import full_blocks
+from served import Reply, multi, running, table, umbp
 from served_checks import (
     DISK,
     LOSING,
@@ -21,6 +21,7 @@ from served_checks import (
     restores_a_chat,
     waits_for_slow_copies,
 )
+from served_cpu import on_a_cpu
 from served_models import DEEPSEEK, MINIMAX, checkpoint, quantized
 from tiny_models import GEMMA, LLAMA
 from waiting import until
@@ -31,32 +32,6 @@ from benchmarks.serve.client import connected
 from umbp.sim.releases import vllm_is_before
 
 pytestmark = pytest.mark.skipif(vllm_is_before(0, 35), reason="the newest vLLM is enough")
-
-FLAGS = {
-    "block-size": BLOCK_TOKENS,
-    "distributed-executor-backend": "mp",
-    "dtype": "float32",
-    "enforce-eager": True,
-    "gpu-memory-utilization": 0.02,
-    "kv-cache-memory-bytes": 8 << 20,
-    "max-model-len": 1024,
-    "max-num-batched-tokens": 256,
-    "max-num-seqs": 4,
-    "shutdown-timeout": 60,
-    "skip-tokenizer-init": True,
-}
-ENVIRONMENT = {
-    "OMP_NUM_THREADS": "1",
-    "TORCHDYNAMO_DISABLE": "1",
-    "UCX_NET_DEVICES": "lo",
-    "VLLM_CPU_OMP_THREADS_BIND": "nobind",
-    "VLLM_CPU_SIM_MULTI_NUMA": "0",  # If it is set at all, replicas may share a NUMA node.
-    "VLLM_MLA_DISABLE": "1",  # Few CPUs have a prefix cache for MLA.
-}
-
-
-def on_a_cpu(model, flags, *checks):
-    return Row(model=model, flags=FLAGS | flags, environment=ENVIRONMENT, checks=checks)
 
 
 def each_replica_restores_before_and_after_a_reset(server):

@@ -6,9 +6,10 @@ import pytest
 from network import require_hosts
 from served import umbp
 from served_checks import restarts_with_less_memory, restores_a_chat
+from served_cpu import on_a_cpu
 from served_hosts import OWN_DISK, running_on_hosts
 from served_models import checkpoint
-from test_served import on_a_cpu, pytestmark  # noqa: F401 - the same releases
+from test_served import pytestmark  # noqa: F401 - the same releases
 from tiny_models import LFM, LLAMA
 
 UMBP = {"kv-transfer-config": umbp(**OWN_DISK)}

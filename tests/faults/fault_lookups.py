@@ -9,6 +9,7 @@ from bad_wire import bad_wire
 from fault_load import LoadReport, Served
 from fault_servers import LOOKUP_TIMEOUT_MS
 from served import Row, umbp
+from served_cpu import ENVIRONMENT, FLAGS
 from served_hosts import running_on_hosts
 from served_models import checkpoint
 from tiny_models import LLAMA
@@ -26,8 +27,6 @@ class SpanningEngine:
         self._stack = contextlib.ExitStack()
 
     def start(self):
-        from test_served import ENVIRONMENT, FLAGS  # It imports vLLM.
-
         flags = {
             "tensor-parallel-size": 2,
             "no-async-scheduling": True,

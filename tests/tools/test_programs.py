@@ -10,32 +10,93 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[2]
-PROGRAMS = [
-    "tests/faults/run_faults.py",
-    "tools/prove.py",
-    "benchmarks/needle",
-    "benchmarks/serve",
-    "benchmarks/conversations",
-    "benchmarks/gpu_restore",
-    *(str(path.relative_to(ROOT)) for path in ROOT.glob("benchmarks/[!_]*.py")),
+BENCHMARKS = sorted(str(path.relative_to(ROOT)) for path in ROOT.glob("benchmarks/[!_]*.py"))
+STARTS = {
+    "bench": [f"{script} --help" for script in BENCHMARKS],
+    "demo": ["tools/setup.py --help"],  # tests/e2e/test_demo.py runs `umbp demo` to its end.
+    "diagram": ["tools/lifecycle_page.py"],
+    "docs": ["tools/options_page.py {folder}/page.md", "tools/metrics_page.py {folder}/page.md"],
+    "faults": ["tests/faults/run_faults.py --help"],
+    "needle": ["benchmarks/needle --help"],
+    "next": ["tools/next_release.py --help"],
+    "prove": ["tools/prove.py --check"],
+    "quick": ["tools/setup.py --help"],
+    "setup": ["tools/setup.py --help"],
+    # CI runs these, or all that they run.
+    **dict.fromkeys(("check", "lint", "site", "test"), None),
+    # These run no program of the project.
+    "clean": [],
+    "help": [],
+}
+"""For each target of ``make``, short runs of the programs in its recipe."""
+WITHOUT_A_TARGET = [
+    "benchmarks/conversations --help",
+    "benchmarks/gpu_restore --help",
+    "benchmarks/hits --help",
+    "benchmarks/serve --help",
+    "tests/faults/kill_disk.py 1",
 ]
+COMMANDS = sorted({*WITHOUT_A_TARGET, *(one for some in STARTS.values() for one in some or ())})
 
 pytestmark = pytest.mark.shared
 
 
-@pytest.mark.parametrize("program", PROGRAMS)
-def test_a_program_shows_its_help(program: str) -> None:
-    environment = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}
-    shown = subprocess.run(
-        [sys.executable, program, "--help"],
-        cwd=ROOT,
-        env=environment,
+def start(folder, command):
+    """Starts a program without the folders that pytest adds to the path."""
+    return subprocess.run(
+        [sys.executable, ROOT / "tests/support/start_program.py", *command.split()],
+        cwd=folder,
+        env={name: value for name, value in os.environ.items() if name != "PYTHONPATH"},
         capture_output=True,
         text=True,
         check=False,
     )
-    assert shown.returncode == 0, shown.stderr
-    assert "usage:" in shown.stdout
+
+
+@pytest.mark.parametrize("command", COMMANDS)
+def test_a_program_starts_and_finds_what_it_imports_later(command, tmp_path):
+    started = start(ROOT, command.format(folder=tmp_path))
+    assert started.returncode == 0, started.stdout + started.stderr
+    assert "usage:" in started.stdout or "--help" not in command
+
+
+@pytest.mark.parametrize("later", ["def f():\n    import late", "PLUGIN = 'late.Plugin'"])
+def test_a_start_fails_if_a_later_import_needs_another_path(later, tmp_path):
+    folder = tmp_path / "tests"
+    (folder / "elsewhere").mkdir(parents=True)
+    (folder / "program.py").write_text("import helper")
+    (folder / "helper.py").write_text(later)
+    (folder / "late.py").write_text("class Plugin:\n    def f():\n        from rig import one")
+    (folder / "elsewhere" / "rig.py").write_text("one = 1")
+    assert "No module named 'rig'" in start(tmp_path, "tests/program.py").stderr
+    (folder / "elsewhere" / "rig.py").rename(folder / "rig.py")
+    assert start(tmp_path, "tests/program.py").returncode == 0
+
+
+def test_every_target_has_a_start_and_the_manual_names_no_other():
+    assert set(re.findall(r"^([\w-]+):(?!=)", (ROOT / "Makefile").read_text(), re.M)) == set(STARTS)
+    pages = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *ROOT.glob("[!.]*/**/*.md")]
+    text = "\n".join(page.read_text(encoding="utf-8") for page in pages)
+    assert set(re.findall(r"(?:`|^    )make ([a-z][\w-]*)", text, re.M)) <= set(STARTS)
+
+
+@pytest.mark.parametrize("target", [target for target in STARTS if STARTS[target] is not None])
+def test_every_program_of_a_recipe_is_started(target):
+    others = [f"--old-file={other}" for other in STARTS if other != target]
+    recipe = subprocess.check_output(
+        ["make", "--dry-run", *others, target],
+        cwd=ROOT,
+        env={"PATH": os.environ["PATH"]},
+        text=True,
+    )
+    patterns = re.findall(r"\b(?:benchmarks|tests|tools)/[^\s;\"]+", recipe)
+    programs = {
+        str(path.relative_to(ROOT))
+        for pattern in patterns
+        for path in ROOT.glob(pattern)
+        if path.suffix == ".py" or (path / "__main__.py").exists()
+    }
+    assert programs - {"tools/run.py"} == {command.split()[0] for command in STARTS[target]}
 
 
 def test_the_calls_of_a_block_are_counted() -> None:
