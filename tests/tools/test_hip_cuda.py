@@ -14,7 +14,7 @@ import shutil
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
-from concurrent.futures import ProcessPoolExecutor
+from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, Final
 
@@ -395,6 +395,20 @@ def test_a_device_is_entered_when_it_is_used(folder: Path) -> None:
     assert seen[:3] == [[], [], []]
     assert [call for call in seen[3] if not call.startswith("cudaGetDevice")] == mallocs
     assert seen[4] == entered, "a device that is in use is entered at once"
+
+
+def _allocate_on_a_new_thread(folder: Path, own: int) -> int:
+    fake = Fake(folder)
+    fake.library.cudaSetDevice(own)  # As vLLM does, through PyTorch.
+    with ThreadPoolExecutor(1) as thread:
+        return fake.hip.attributes(thread.submit(fake.hip.malloc, 8).result()).device
+
+
+@pytest.mark.parametrize("own", [0, 1])
+def test_a_thread_of_mori_begins_on_the_gpu_of_its_process(folder: Path, own: int) -> None:
+    context = multiprocessing.get_context("spawn")
+    with ProcessPoolExecutor(max_workers=1, mp_context=context) as executor:
+        assert executor.submit(_allocate_on_a_new_thread, folder, own).result() == own
 
 
 # -- errors ------------------------------------------------------------------------------------

@@ -95,6 +95,10 @@ hip_error cuda_status(int answer);
 
 /* ---- device.c ------------------------------------------------------------------------- */
 
+/* At a thread's first call, moves it to a device that this process uses, unless it is on one. MORI's
+ * own threads begin on device 0, which may belong to another rank. */
+void cuda_begin_thread(void);
+
 /* Like cuda_ready, but also selects the device that the thread has passed to hipSetDevice. */
 hip_error cuda_enter(void);
 

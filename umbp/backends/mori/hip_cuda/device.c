@@ -32,6 +32,27 @@ static hip_error is_in_use(int device, bool *in_use) {
     return (hip_error)answer; /* the driver keeps no last error */
 }
 
+void cuda_begin_thread(void) {
+    static _Thread_local bool has_begun;
+    if (has_begun) {
+        return;
+    }
+    has_begun = true;
+    int device = 0;
+    bool in_use = false;
+    if (cuda_selected(&device) != HIP_SUCCESS || is_in_use(device, &in_use) != HIP_SUCCESS ||
+        in_use) {
+        return;
+    }
+    /* The driver answers with an error after the last device. */
+    for (device = 0; is_in_use(device, &in_use) == HIP_SUCCESS; device++) {
+        if (in_use) {
+            cuda_status(cuda.cudaSetDevice(device));
+            return;
+        }
+    }
+}
+
 hip_error cuda_select(int device) {
     bool in_use = false;
     hip_error status = is_in_use(device, &in_use);

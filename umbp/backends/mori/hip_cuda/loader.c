@@ -107,5 +107,9 @@ hip_error cuda_ready(void) {
         return HIP_ERROR_DEINITIALIZED;
     }
     pthread_once(&load_once, load);
-    return is_loaded ? HIP_SUCCESS : HIP_ERROR_NO_DEVICE;
+    if (!is_loaded) {
+        return HIP_ERROR_NO_DEVICE;
+    }
+    cuda_begin_thread();
+    return HIP_SUCCESS;
 }
