@@ -1,12 +1,12 @@
 # SPDX-License-Identifier: Apache-2.0
 """Waits with a time limit for calls that may hang and servers that may never start."""
 
-import threading
 import time
 from collections.abc import Callable
 from typing import Final, TypeVar
 
 from umbp.errors import BackendUnavailable
+from umbp.threads import Thread
 
 T = TypeVar("T")
 
@@ -27,7 +27,7 @@ def bounded_call(call: Callable[[], T], timeout_s: float, problem: str) -> T:
         except BaseException as error:
             raised.append(error)
 
-    thread = threading.Thread(target=run, name="umbp-bounded-call", daemon=True)
+    thread = Thread(run, "umbp-bounded-call")
     thread.start()
     thread.join(timeout_s)
     if raised:

@@ -118,6 +118,14 @@ def describe_process(_: Any = None) -> dict[str, Any]:
     }
 
 
+def gpus_in_use(_: Any) -> list[int]:
+    """Returns the GPUs on which this process has a context."""
+    import torch
+
+    gpus = range(torch.cuda.device_count())
+    return [index for index in gpus if torch._C._cuda_hasPrimaryContext(index)]
+
+
 def _is_pool(thing: Any) -> bool:
     # By module first: asking any object for a pool's methods would run its properties.
     return str(type(thing).__module__).startswith("umbp.") and isinstance(thing, WorkerPool)

@@ -17,6 +17,7 @@ import pytest
 import torch
 from engine import full_blocks, prompt
 from engine_process import EngineProcess, Engines
+from engine_worker import gpus_in_use
 from gpu_engines import HYBRIDS, on_a_gpu
 from random_model import make_model
 from tiny_models import CONFIGS
@@ -54,6 +55,7 @@ def test_what_two_ranks_restore_gives_the_tokens_of_a_prefix_hit(
         assert hit.local_tokens == restored.external_tokens == full_blocks(token_count)
         assert restored.tokens == hit.tokens
         assert len(set(hit.tokens)) > 5, "output does not vary, so it proves nothing"
+    assert engine.workers(gpus_in_use) == [[0], [1]]
     assert engines.release(settings) == []
 
 

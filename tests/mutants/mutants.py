@@ -54,6 +54,20 @@ class Mutant:
 
 MUTANTS: Final = (
     Mutant(
+        "the threads of a rank stay on GPU 0",
+        "umbp/threads.py",
+        "        if index:",
+        "        if False:",
+        ("tests/unit/test_threads.py",),
+    ),
+    Mutant(
+        "transfers run on plain threads",
+        "umbp/backends/job_runner.py",
+        'Thread(self._work, f"{self._name}-{index}")',
+        "threading.Thread(target=self._work, daemon=True)",
+        ("tests/unit/test_threads.py",),
+    ),
+    Mutant(
         "a step that starts a request does not wait for open loads",
         "umbp/fsm/admission.py",
         "(starts_requests or ",

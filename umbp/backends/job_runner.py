@@ -24,6 +24,7 @@ import attrs
 
 from umbp.backends.base import Arrival, JobResult, TransferJob, TransferOutcome, WorkerPool
 from umbp.errors import BackendStalled, UsageError
+from umbp.threads import Thread
 
 MAX_LOADS_BEFORE_STORE: Final = 8
 """How many loads may overtake a store. Requests wait for loads, but waiting stores pin blocks."""
@@ -70,7 +71,8 @@ class JobRunner:
     """Queues jobs and runs them on a few threads. Loads usually run before stores.
 
     The threads start with the first job, so the process may fork before that. They are daemon
-    threads, so Python can exit even if a job never returns.
+    threads, so Python can exit even if a job never returns. They work on the GPU of the thread that
+    submits the first job.
 
     Args:
         run: Executes one job on a thread and returns its result. If ``run`` raises, the job fails.
@@ -107,7 +109,7 @@ class JobRunner:
         self._next_deadline_s = math.inf
         self._running: dict[int, _Running] = {}
         self._results: list[JobResult] = []
-        self._threads: list[threading.Thread] = []
+        self._threads: list[Thread] = []
         self._closed = False
 
     def submit(self, kind: TransferKind, job: TransferJob) -> None:
@@ -234,7 +236,7 @@ class JobRunner:
 
     def _start_threads(self) -> None:
         for index in range(self._thread_count):
-            thread = threading.Thread(target=self._work, name=f"{self._name}-{index}", daemon=True)
+            thread = Thread(self._work, f"{self._name}-{index}")
             try:
                 thread.start()
             except RuntimeError:

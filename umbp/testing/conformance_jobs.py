@@ -10,6 +10,7 @@ from umbp.backends.base import JobResult, TransferJob, TransferOutcome, Transfer
 from umbp.backends.compat.pools import implements, is_of_api_1
 from umbp.errors import UsageError
 from umbp.testing.conformance_rig import BIG, PATIENCE_S, ConformanceError, MakePool, Rig, require
+from umbp.threads import Thread
 
 _DONE: Final = TransferOutcome.DONE
 _FAILED: Final = TransferOutcome.FAILED
@@ -69,7 +70,7 @@ def check_answers_once(make: MakePool, patience_s: float = PATIENCE_S) -> None:
             while not stop.is_set():
                 rig.pool.contains([b"key-1", b"key-2"])
 
-        asking = threading.Thread(target=ask)
+        asking = Thread(ask, "umbp-asking")
         asking.start()
         try:
             jobs = []
@@ -174,7 +175,12 @@ def check_wait(make: MakePool, patience_s: float = PATIENCE_S) -> None:
         load = rig.load({BIG: {b"here": 1}}, fence=rig.gate)
         rig.wait_until_gated()
         rig.wait_in_pool(0.01)
-        opening = threading.Timer(0.05, rig.open_gate)
+
+        def open_later() -> None:
+            time.sleep(0.05)
+            rig.open_gate()
+
+        opening = Thread(open_later, "umbp-opening")
         opening.start()
         begun_s = time.monotonic()
         rig.wait_in_pool(patience_s)

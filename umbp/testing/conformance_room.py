@@ -3,6 +3,7 @@
 
 import random
 import threading
+from functools import partial
 from typing import Final
 
 from umbp.backends.base import TransferOutcome
@@ -14,6 +15,7 @@ from umbp.testing.conformance_rig import (
     Rig,
     require,
 )
+from umbp.threads import Thread
 
 _DONE: Final = TransferOutcome.DONE
 _FAILED: Final = TransferOutcome.FAILED
@@ -111,7 +113,7 @@ def check_many_threads(make: MakePool, patience_s: float = PATIENCE_S) -> None:
                     faults.append(f"asked for {asked}, the answer is {found}")
                     return
 
-        threads = [threading.Thread(target=ask, args=(index,), daemon=True) for index in range(4)]
+        threads = [Thread(partial(ask, index), "umbp-asking") for index in range(4)]
         for thread in threads:
             thread.start()
         try:

@@ -8,15 +8,16 @@ Each pool and each client has a thread that runs its calls. A pool has a second 
 import abc
 import functools
 import queue
-import threading
 import weakref
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from typing import Any, TypeVar, cast
 
 from umbp.backends.base import LookupAnswer, LookupClient, LookupQuestion, WorkerPool
 from umbp.backends.compat.pools import adapt_pool
 from umbp.testing.conformance_rig import ConformanceError, MakePool, attempts, must_not_raise
+from umbp.threads import Thread
 
 _Result = TypeVar("_Result")
 _Calls = queue.SimpleQueue[Callable[[], None] | None]
@@ -30,9 +31,7 @@ class CallThread:
         self._hung: ConformanceError | None = None
         self._calls: _Calls = queue.SimpleQueue()
         # The thread refers only to the queue, so it ends when this object is deleted.
-        threading.Thread(
-            target=_work, args=(self._calls,), name="umbp-watched", daemon=True
-        ).start()
+        Thread(partial(_work, self._calls), "umbp-watched").start()
         weakref.finalize(self, self._calls.put, None)
 
     def call(

@@ -8,11 +8,11 @@ to OpenTelemetry. If the thread fails, only spans are lost.
 import logging
 import os
 import queue
-import threading
 import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final
 
+from umbp.threads import Thread
 from umbp.trace.spans import Lifecycle, Span, SpanLog
 
 if TYPE_CHECKING:
@@ -50,7 +50,7 @@ class OtelSpans:
         self._offset_s = offset_s
         # None ends the thread.
         self._queue: queue.Queue[Lifecycle | None] = queue.Queue(queue_limit)
-        self._thread: threading.Thread | None = None
+        self._thread: Thread | None = None
         self._is_closed = False
         self._has_warned = False
         self.dropped = 0
@@ -61,7 +61,7 @@ class OtelSpans:
             return
         try:
             if self._thread is None:
-                self._thread = threading.Thread(target=self._work, name="umbp-spans", daemon=True)
+                self._thread = Thread(self._work, "umbp-spans")
                 self._thread.start()
             self._queue.put_nowait(lifecycle)
         except queue.Full:

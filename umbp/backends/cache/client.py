@@ -9,10 +9,10 @@ import os
 import queue
 import secrets
 import socket
-import threading
 import time
 from collections.abc import Sequence
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -20,6 +20,7 @@ from umbp.backends.base import PoolStats, Prefix
 from umbp.backends.cache import protocol
 from umbp.backends.cache.base import NO_TICKET, CacheManager, Chain, Placement
 from umbp.errors import BackendError, BackendUnavailable
+from umbp.threads import Thread
 
 _START_S: Final = 60.0
 """How long a rank waits for rank 0 to create the pool."""
@@ -159,9 +160,7 @@ class CacheClient(CacheManager):
             reply = protocol.REPLIES.decode(channel.exchange(deadline_s))
         except TimeoutError:
             self._late.add(channel)
-            threading.Thread(
-                target=self._finish, args=(channel, request), name="umbp-cache-late", daemon=True
-            ).start()
+            Thread(partial(self._finish, channel, request), "umbp-cache-late").start()
             raise _LateError(f"rank 0 has not answered within {timeout_s:g} s") from None
         except OSError as error:
             self._is_cut_off = True

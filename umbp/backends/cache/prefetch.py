@@ -23,6 +23,7 @@ from umbp.backends.cache.base import Chain, Tier
 from umbp.backends.cache.manager import LocalManager
 from umbp.errors import BackendError
 from umbp.keys import GROUP_AND_RANK, split_prefix
+from umbp.threads import Thread
 
 logger = logging.getLogger(__name__)
 
@@ -66,7 +67,7 @@ class Prefetcher:
         self._served: dict[_Request, list[Chain]] = {}
         self._users: Counter[bytes] = Counter()
         self._used_bytes = 0
-        self.thread = threading.Thread(target=self._run, name="umbp-prefetch", daemon=True)
+        self.thread = Thread(self._run, "umbp-prefetch")
         self.thread.start()
 
     def note(self, prefix: Prefix) -> None:

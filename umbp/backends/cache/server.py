@@ -10,6 +10,7 @@ import secrets
 import socket
 import threading
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -19,6 +20,7 @@ import msgspec
 from umbp.backends.cache import protocol
 from umbp.backends.cache.base import CacheManager, Placement
 from umbp.backends.lookup.sockets import claim
+from umbp.threads import Thread
 
 _RETRY_S: Final = 0.05
 
@@ -53,7 +55,7 @@ class CacheServer:
         self._listener = socket.socket(socket.AF_UNIX)
         self._listener.bind(os.fspath(path))
         self._listener.listen(socket.SOMAXCONN)
-        self._thread = threading.Thread(target=self._accept, name="umbp-cache", daemon=True)
+        self._thread = Thread(self._accept, "umbp-cache")
         self._thread.start()
 
     def serve(self, manager: CacheManager) -> None:
@@ -92,9 +94,7 @@ class CacheServer:
         self._connections.add(connection)
         try:
             socket.send_fds(connection, [greeting], [self._memory])
-            threading.Thread(
-                target=self._talk, args=(connection,), name="umbp-cache-call", daemon=True
-            ).start()
+            Thread(partial(self._talk, connection), "umbp-cache-call").start()
         except BaseException:
             self._connections.discard(connection)
             connection.close()

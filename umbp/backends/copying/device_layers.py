@@ -2,7 +2,8 @@
 """Loads objects stage by stage on CUDA and ROCm. Import this module only if Triton is installed."""
 
 import itertools
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from typing import Final
 
 import attrs
 import numpy as np
@@ -14,6 +15,8 @@ from umbp.backends.copying.layers import PlacedPart, tiles_of
 from umbp.backends.copying.triton_rows import unmonitored
 from umbp.backends.layered import LayeredLoad, Spans, Stage
 from umbp.errors import BackendError
+
+_SAMPLE_BYTES: Final = 64 << 10
 
 
 @attrs.define(eq=False)
@@ -46,7 +49,13 @@ class DeviceLayerCopier:
     The constructor compiles and checks the kernel, and raises an error if it does not work.
     """
 
-    def __init__(self, memory: KVMemory, pool: torch.Tensor, piece_bytes: int) -> None:
+    def __init__(
+        self,
+        memory: KVMemory,
+        pool: torch.Tensor,
+        piece_bytes: int,
+        open_sample: Callable[[int], torch.Tensor],
+    ) -> None:
         for layout in memory.layouts:
             numbers = np.stack([layout.base_addresses, layout.block_strides, layout.range_bytes])
             if (numbers % kernels.UNIT_BYTES).any():
@@ -58,6 +67,9 @@ class DeviceLayerCopier:
         # For background loads and for urgent ones. The model's kernels must not starve either.
         self._streams = [torch.Stream(self._device, priority=-1) for _ in range(2)]
         self._tiles: dict[tuple[bool, int, Spans], torch.Tensor] = {}
+        # On ROCm, the device's address of host memory depends on how that was pinned. The sample
+        # stays, because unpinning waits for the device.
+        self._sample = open_sample(_SAMPLE_BYTES)
         with unmonitored(), torch.cuda.device(self._device):
             self._pieces = np.array(
                 [self._address(piece) for piece in torch.split(pool, piece_bytes)]
@@ -118,10 +130,10 @@ class DeviceLayerCopier:
         """Loads two random objects into a scratch buffer, and compares every byte."""
         size = 3 * kernels.TILE_BYTES + 5 * kernels.UNIT_BYTES
         noise = np.random.default_rng(0).integers(1, 256, (2, size), dtype=np.uint8)
-        source = torch.from_numpy(noise).pin_memory()
+        self._sample.numpy()[: noise.size] = noise.ravel()
         target = torch.zeros((3, size), dtype=torch.uint8, device=self._device)
         layout = ObjectLayout(0, 3, [target.data_ptr()], [size], [size])
-        addresses = [self._address(one) // kernels.UNIT_BYTES for one in source]
+        addresses = (self._address(self._sample) + np.array([0, size])) // kernels.UNIT_BYTES
         objects = self._upload(np.stack([[2, 0], addresses], axis=1))
         launch(objects, 0, 2, self._upload(tile_table(layout, ((0, size),))))
         loaded = target.cpu().numpy()

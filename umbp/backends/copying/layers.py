@@ -4,7 +4,7 @@
 import ctypes
 import logging
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 import attrs
@@ -41,18 +41,22 @@ class LayerCopier(Protocol):
 
 
 def open_layer_copier(
-    memory: KVMemory, pool: "torch.Tensor", piece_bytes: int
+    memory: KVMemory,
+    pool: "torch.Tensor",
+    piece_bytes: int,
+    open_sample: Callable[[int], "torch.Tensor"],
 ) -> LayerCopier | None:
     """Returns a copier, or None if the device cannot read the pool.
 
     The pool is registered with the device in pieces of ``piece_bytes``. No object crosses two.
+    ``open_sample`` allocates some bytes in the same way as the pool, for a test of the copier.
     """
     if memory.regions[0].device_type == "cpu":
         return HostLayerCopier(memory, pool)
     try:
         from umbp.backends.copying.device_layers import DeviceLayerCopier  # Imports Triton.
 
-        return DeviceLayerCopier(memory, pool, piece_bytes)
+        return DeviceLayerCopier(memory, pool, piece_bytes, open_sample)
     except Exception as error:  # A compiler for a device may raise anything.
         logger.warning(
             "loads cannot overlap with computing here (%s: %s); they run between steps",

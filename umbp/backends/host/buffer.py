@@ -10,11 +10,12 @@ the capacity (vLLM issue 53042).
 import ctypes
 import logging
 import mmap
+import os
 import time
 import weakref
-from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Callable, Iterator
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -25,6 +26,7 @@ import torch
 from umbp.backends.host import limits
 from umbp.errors import ConfigError
 from umbp.options import format_size
+from umbp.threads import executor
 
 logger = logging.getLogger(__name__)
 
@@ -86,6 +88,18 @@ def open_buffer(  # noqa: PLR0913 - keyword-only
     return tensor
 
 
+def open_sample(
+    size_bytes: int, *, is_shared: bool, device_type: str, device_index: int | None
+) -> Any:
+    """Returns a buffer that is allocated and pinned like a pool, but that no other process uses."""
+    with open(os.memfd_create("umbp-sample"), "r+b") as shared:
+        shared.truncate(size_bytes)
+        file = Path(f"/proc/self/fd/{shared.fileno()}") if is_shared else None
+        return open_buffer(
+            size_bytes, device_type=device_type, device_index=device_index, file=file
+        )
+
+
 def pin(memory: Any, device_index: int | None) -> None:
     """Registers a small buffer with the GPU driver until it is freed, or raises ``ConfigError``.
 
@@ -107,7 +121,7 @@ def _touched_pieces(memory: npt.NDArray[np.uint8], *, is_shared: bool) -> Iterat
             pages.max(initial=0)
 
     begun_s = logged_s = time.monotonic()
-    with ThreadPoolExecutor(_TOUCH_THREADS, "umbp-prefault") as threads:
+    with executor(_TOUCH_THREADS, "umbp-prefault") as threads:
         for begin in range(0, len(memory), limits.PIECE_BYTES):
             piece = slice(begin, min(begin + limits.PIECE_BYTES, len(memory)))
             list(
@@ -148,7 +162,19 @@ def _register(memory: Any, piece: slice, device_index: int | None, *, is_shared:
             f"{status}{taken}); {own if is_shared else ''}lower option total_capacity_bytes or "
             "capacity_bytes, or raise the limit of locked memory (ulimit -l)"
         )
-    weakref.finalize(memory, runtime.cudaHostUnregister, address).atexit = False
+    _when_freed(memory, partial(runtime.cudaHostUnregister, address), device_index)
+
+
+def _when_freed(memory: Any, release: Callable[[], object], device_index: int | None) -> None:
+    """Calls the driver on the right GPU. Any thread may drop the last reference to ``memory``."""
+    process_id = os.getpid()
+
+    def call() -> None:
+        if os.getpid() == process_id:  # A forked child must not use the driver.
+            with torch.cuda.device(device_index):
+                release()
+
+    weakref.finalize(memory, call).atexit = False
 
 
 def _prefer_node(address: int, size_bytes: int, node: int) -> None:

@@ -5,6 +5,7 @@ import logging
 import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 import attrs
@@ -131,7 +132,16 @@ class HostPool(JobPool):
     def open_pins(self) -> PinObjects | None:
         if self._memory is None or self._buffer is None:
             raise BackendError("no KV memory is registered")
-        copier = open_layer_copier(self._memory, self._buffer, limits.PIECE_BYTES)
+        from umbp.backends.host.buffer import open_sample  # Imports torch.
+
+        region = self._memory.regions[0]
+        like_pool = partial(
+            open_sample,
+            is_shared=self._server is not None or not self._is_local,
+            device_type=region.device_type,
+            device_index=region.device_index,
+        )
+        copier = open_layer_copier(self._memory, self._buffer, limits.PIECE_BYTES, like_pool)
         if copier is None:
             return None
         return HostPins(self._manager, copier, self._layouts, self._upkeep.unpin)

@@ -5,13 +5,14 @@ import functools
 import threading
 from collections import deque
 from collections.abc import Callable, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor, wait
+from concurrent.futures import Future, wait
 from contextlib import suppress
 from typing import Final
 
 from umbp.backends.base import Prefix
 from umbp.backends.cache.base import CacheManager
 from umbp.errors import BackendError
+from umbp.threads import executor
 
 _BACKLOG_MAX: Final = 4096
 _CATCH_UP_S: Final = 0.1
@@ -23,10 +24,10 @@ class Upkeep:
     def __init__(self, manager: CacheManager, *, is_local: bool) -> None:
         self._manager = manager
         self._is_local = is_local
-        self._refresher = ThreadPoolExecutor(1, "umbp-refresh")
+        self._refresher = executor(1, "umbp-refresh")
         self._backlog: deque[Future[None]] = deque()
         self._lock = threading.Lock()
-        self._sweeper = ThreadPoolExecutor(1, "umbp-sweep")
+        self._sweeper = executor(1, "umbp-sweep")
         self._ended_epochs: set[int] = set()
 
     def refresh(self, prefix: Prefix) -> Future[Sequence[bool]]:
@@ -63,8 +64,8 @@ class Upkeep:
 
     def close(self) -> None:
         """Drops the work that has not begun."""
-        for executor in (self._refresher, self._sweeper):
-            executor.shutdown(wait=False, cancel_futures=True)
+        for threads in (self._refresher, self._sweeper):
+            threads.shutdown(wait=False, cancel_futures=True)
 
     def _submit(self, work: Callable[[], None]) -> Future[None]:
         with self._lock:

@@ -9,8 +9,8 @@ gets no reply, because its question id is unknown.
 
 import logging
 import os
-import threading
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -32,6 +32,7 @@ from umbp.backends.lookup.ports import Port, PortGuard
 from umbp.backends.lookup.sockets import SocketClaim, claim
 from umbp.errors import BackendUnavailable, ConfigError
 from umbp.keys import KeySpace
+from umbp.threads import Thread
 
 logger = logging.getLogger(__name__)
 
@@ -77,9 +78,7 @@ class LookupServer:
         self._is_closing = False
         self._wake: int | None = os.eventfd(0)
         # A daemon thread, so that the process can exit even if the pool hangs.
-        self._thread = threading.Thread(
-            target=self._serve, args=(self._wake,), name=f"umbp-lookup-{rank}", daemon=True
-        )
+        self._thread = Thread(partial(self._serve, self._wake), f"umbp-lookup-{rank}")
         self._thread.start()
         SERVERS[path] = self
         if contains_is_local:

@@ -23,6 +23,7 @@ from umbp.backends.mori.client import shared_names
 from umbp.backends.mori.link import Link
 from umbp.errors import BackendError, UsageError
 from umbp.keys import KeySpace
+from umbp.threads import Thread
 
 logger = logging.getLogger(__name__)
 
@@ -117,7 +118,7 @@ class MoriLookup(LookupClient):
         self._waiting: OrderedDict[int, LookupQuestion] = OrderedDict()
         self._ready: list[LookupAnswer] = []
         self._is_closed = False
-        self._thread: threading.Thread | None = None
+        self._thread: Thread | None = None
 
     def ask(self, question: LookupQuestion) -> LookupAnswer | None:
         """Queues a question. Returns None, or a failed answer if the question cannot be queued."""
@@ -181,7 +182,7 @@ class MoriLookup(LookupClient):
         """Starts the lookup thread if needed. Returns False if the thread cannot start."""
         if self._thread is not None:
             return True
-        thread = threading.Thread(target=self._work, name="umbp-lookup", daemon=True)
+        thread = Thread(self._work, "umbp-lookup")
         try:
             thread.start()
         except RuntimeError:

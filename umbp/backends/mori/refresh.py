@@ -18,6 +18,7 @@ from typing import Final
 from umbp.backends.base import WorkerSite
 from umbp.backends.mori.columns import GroupColumns
 from umbp.keys import split_prefix
+from umbp.threads import Thread
 
 logger = logging.getLogger(__name__)
 
@@ -41,7 +42,7 @@ class Refresher:
         self._changed = threading.Condition()
         self._waiting = collections.deque[tuple[Sequence[bytes], Future[Sequence[bool]]]]()
         self._key_count = 0
-        self._thread: threading.Thread | None = None
+        self._thread: Thread | None = None
         self._is_closed = False
 
     def submit(self, keys: Sequence[bytes]) -> Future[Sequence[bool]]:
@@ -74,7 +75,7 @@ class Refresher:
 
     def _has_thread(self) -> bool:
         if self._thread is None:
-            thread = threading.Thread(target=self._work, name="umbp-refresh", daemon=True)
+            thread = Thread(self._work, "umbp-refresh")
             with contextlib.suppress(RuntimeError):  # The system allows no more threads.
                 thread.start()
                 self._thread = thread

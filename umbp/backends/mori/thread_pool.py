@@ -2,11 +2,13 @@
 """Threads that share the work of a transfer."""
 
 import queue
-import threading
 import weakref
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, wait
+from functools import partial
 from typing import Final, TypeAlias
+
+from umbp.threads import Thread
 
 _Tasks: TypeAlias = "queue.SimpleQueue[tuple[Future[None], Callable[[], None]] | None]"
 
@@ -23,7 +25,7 @@ class ThreadPool:
     def __init__(self, thread_count: int) -> None:
         self._tasks: _Tasks = queue.SimpleQueue()
         for _ in range(thread_count):
-            threading.Thread(target=_serve, args=(self._tasks,), name=NAME, daemon=True).start()
+            Thread(partial(_serve, self._tasks), NAME).start()
         weakref.finalize(self, _dismiss, self._tasks, thread_count)
 
     def run(self, calls: Sequence[Callable[[], None]]) -> None:

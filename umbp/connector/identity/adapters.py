@@ -10,7 +10,7 @@ import functools
 import hashlib
 import logging
 import secrets
-from concurrent.futures import Future, ThreadPoolExecutor, wait
+from concurrent.futures import Future, wait
 from pathlib import Path
 from typing import Any, Final
 
@@ -18,6 +18,7 @@ import attrs
 
 from umbp.connector.identity.files import files_digest, files_in
 from umbp.connector.vllm_compat import running
+from umbp.threads import executor
 
 logger = logging.getLogger(__name__)
 
@@ -89,7 +90,7 @@ class AdapterHashes:
     def __init__(self, *, is_lasting: bool) -> None:
         self._is_lasting = is_lasting
         self._files = AdapterFiles(by_content=is_lasting)
-        self._readers = ThreadPoolExecutor(_READERS, "umbp-adapter")
+        self._readers = executor(_READERS, "umbp-adapter")
         self._reading: dict[tuple[int, str], Future[str | None]] = {}
         self._may_wait = True
         self._first_at: dict[str, str] = {}

@@ -47,6 +47,7 @@ from umbp.connector.worker.side import WorkerSide
 from umbp.connector.worker.stages import LayerStages
 from umbp.keys import KeySpace
 from umbp.options import format_size
+from umbp.threads import on_this_gpu
 
 logger = logging.getLogger(__name__)
 
@@ -246,6 +247,6 @@ def _fence_maker(device_type: str) -> Callable[[], Callable[[], None]] | None:
     def make_fence() -> Callable[[], None]:
         event = torch.Event(device_type)
         event.record()
-        return event.synchronize
+        return on_this_gpu(event.synchronize)  # A backend may wait on a plain thread of its own.
 
     return make_fence

@@ -7,14 +7,19 @@ one line for each layout, and fails at the first byte that differs.
 
 import sys
 from collections.abc import Iterator
+from functools import partial
+from unittest import mock
 
 import numpy as np
+import pytest
 import torch
 
 from umbp.backends.base import KVMemory, ObjectLayout
-from umbp.backends.copying.device_layers import launch, tile_table
+from umbp.backends.copying.device_layers import DeviceLayerCopier, launch, tile_table
 from umbp.backends.copying.layouts import merge_adjacent, split_evenly
 from umbp.backends.copying.triton_rows import TritonRows
+from umbp.backends.host.buffer import open_sample
+from umbp.errors import BackendError
 from umbp.testing.kv_memory import GroupShape, HostKVMemory, KVShape, make_kv_memory
 
 BLOCK_COUNT = 5
@@ -70,7 +75,28 @@ def check_tiles(shape: KVShape) -> None:
     assert b"".join(kv.read(0, block) for block in range(BLOCK_COUNT)) == expected.tobytes()
 
 
+@mock.patch("torch.cuda.device", mock.MagicMock())
+@mock.patch("torch.Tensor.pin_memory", lambda tensor: tensor)
+def check_self_test() -> None:
+    """The copier tries its kernel on memory like the pool's, and notices if it reads elsewhere."""
+    memory = make_kv_memory(KVShape.BLH, [GroupShape(1, (64,))], block_count=BLOCK_COUNT).memory
+    pool = torch.zeros(4096, dtype=torch.uint8)
+    for is_shared in (False, True):
+        like_pool = partial(open_sample, is_shared=is_shared, device_type="cpu", device_index=None)
+        DeviceLayerCopier(memory, pool, 1024, like_pool)
+    assert not pool.any()
+
+    def seen_elsewhere(size_bytes: int) -> torch.Tensor:
+        sample = torch.zeros(size_bytes, dtype=torch.uint8)
+        sample.numpy = sample.clone().numpy
+        return sample
+
+    with pytest.raises(BackendError, match="other bytes"):
+        DeviceLayerCopier(memory, pool, 1024, seen_elsewhere)
+
+
 def main() -> int:
+    check_self_test()
     for shape in KVShape:
         check_tiles(shape)
     for name, kv in layouts():

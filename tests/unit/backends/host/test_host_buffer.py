@@ -13,7 +13,7 @@ import pytest
 import torch
 from mapped_memory import resident_bytes
 
-from umbp.backends.host.buffer import open_buffer
+from umbp.backends.host.buffer import open_buffer, open_sample
 from umbp.errors import ConfigError
 
 SIZE = 32 << 20
@@ -86,6 +86,20 @@ def test_a_gpu_s_pool_is_registered_in_pieces_and_unregistered_before_it_is_free
     assert pieces == {0: 12 << 20, 12 << 20: 12 << 20, 24 << 20: 8 << 20}
     del buffer
     assert runtime.were_mapped == [True] * 3
+
+
+@pytest.mark.parametrize("is_shared", [False, True])
+def test_a_sample_is_mapped_and_registered_like_its_pool(runtime, is_shared):
+    sample = open_sample(1 << 16, is_shared=is_shared, device_type="cuda", device_index=0)
+    assert runtime.registered == {sample.data_ptr(): 1 << 16}
+    assert ("sh" in mapping_flags(sample.data_ptr())) == is_shared
+
+
+def test_a_pool_is_registered_and_unregistered_on_its_own_gpu(runtime, monkeypatch):
+    entered = []
+    monkeypatch.setattr(torch.cuda, "device", lambda at: contextlib.nullcontext(entered.append(at)))
+    open_buffer(1 << 20, device_type="cuda", device_index=3)
+    assert (entered, runtime.registered) == ([3, 3], {})
 
 
 def test_a_long_start_logs_its_progress(runtime, monkeypatch, caplog):

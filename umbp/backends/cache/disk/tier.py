@@ -16,6 +16,7 @@ import threading
 import time
 from collections.abc import Iterator, Sequence
 from concurrent.futures import FIRST_EXCEPTION, Future, wait
+from functools import partial
 from typing import Final
 
 from umbp.backends.cache.base import Chain, Tier
@@ -26,6 +27,7 @@ from umbp.backends.cache.disk.writer import RETRY_S, Writer
 from umbp.backends.cache.manager import LocalManager
 from umbp.backends.shared_epoch import EpochStart
 from umbp.errors import BackendError
+from umbp.threads import Thread
 
 logger = logging.getLogger(__name__)
 
@@ -62,9 +64,7 @@ class DiskTier(Tier):
         host.copies = self
         # Only the threads refer to the memory, so the system can free it when they have ended.
         self._threads = [
-            threading.Thread(
-                target=work, args=(Staging(memory),), name=f"umbp-disk-{number}", daemon=True
-            )
+            Thread(partial(work, Staging(memory)), f"umbp-disk-{number}")
             for number, work in enumerate([self._writer.run] + [self._read_all] * _READERS)
         ]
         for thread in self._threads:
