@@ -5,6 +5,9 @@ The memory is freed together with the last view of the tensor. If KV memory is o
 is registered with the driver ("pinned"), so that copies run at full speed without the CPU. torch's
 own pinned allocator is not used, because it rounds up to a power of two and could take nearly twice
 the capacity (vLLM issue 53042).
+
+On ROCm, the driver allocates a private pool itself, because AMD advises against registering many
+gigabytes. It cannot share such memory between processes, so a shared pool is registered there, too.
 """
 
 import ctypes
@@ -24,6 +27,7 @@ import numpy.typing as npt
 import torch
 
 from umbp.backends.host import limits
+from umbp.backends.host.rocm import is_rocm
 from umbp.errors import ConfigError
 from umbp.options import format_size
 from umbp.threads import executor
@@ -39,6 +43,7 @@ _MPOL_PREFERRED: Final = 1
 _WIPE_ON_FORK: Final = 18
 _POPULATE_WRITE: Final = 23
 _REGISTER_FLAGS: Final = 1 | 2  # Portable and mapped: every GPU may use it, also from kernels.
+_HIP_NUMA_USER: Final = 0x20000000  # Without this flag, HIP takes the node nearest to the GPU.
 _NODES: Final = Path("/sys/devices/system/node")
 
 
@@ -56,6 +61,10 @@ def open_buffer(  # noqa: PLR0913 - keyword-only
     ``prefault`` touches every page now. Processes that open the same ``file`` share the memory.
     Raises ``ConfigError`` if the system cannot provide the memory.
     """
+    if file is None and device_type == "cuda" and is_rocm():
+        # On a thread that ends, because the driver takes the NUMA policy from the thread.
+        with executor(1, "umbp-allocate") as thread:
+            return thread.submit(_open_with_hip, size_bytes, numa_node, device_index).result()
     try:
         if file is None:
             mapping = mmap.mmap(-1, size_bytes, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
@@ -80,7 +89,7 @@ def open_buffer(  # noqa: PLR0913 - keyword-only
     memory = (ctypes.c_uint8 * size_bytes).from_buffer(mapping)
     tensor = torch.frombuffer(memory, dtype=torch.uint8)
     if numa_node is not None:
-        _prefer_node(tensor.data_ptr(), size_bytes, numa_node)
+        _prefer_node(numa_node, tensor)
     if prefault or device_type == "cuda":
         for piece in _touched_pieces(tensor.numpy(), is_shared=file is not None):
             if device_type == "cuda":
@@ -107,6 +116,31 @@ def pin(memory: Any, device_index: int | None) -> None:
     free the memory in a finalizer of your own, add yours before you call ``pin``.
     """
     _register(memory, slice(0, None), device_index, is_shared=False)
+
+
+def _hip() -> ctypes.CDLL:
+    """Returns a library that links to PyTorch's HIP runtime. A process may have several."""
+    return ctypes.CDLL(torch._C.__file__)
+
+
+def _open_with_hip(size_bytes: int, numa_node: int | None, device_index: int | None) -> Any:
+    """Allocates with ``hipHostMalloc``, which chooses the size of pages, and faults them all in."""
+    hip, address, flags = _hip(), ctypes.c_void_p(), _REGISTER_FLAGS
+    size = ctypes.c_size_t(size_bytes)
+    if numa_node is not None:
+        _prefer_node(numa_node)
+        flags |= _HIP_NUMA_USER
+    with torch.cuda.device(device_index):
+        status = hip.hipHostMalloc(ctypes.byref(address), size, flags)
+    if status != 0 or address.value is None:
+        raise ConfigError(
+            f"the GPU driver refuses to allocate {format_size(size_bytes)} of host memory (error "
+            f"{status}); lower option total_capacity_bytes or capacity_bytes"
+        )
+    ctypes.CDLL(None).madvise(address, size, mmap.MADV_DONTDUMP)
+    memory = (ctypes.c_uint8 * size_bytes).from_address(address.value)
+    _when_freed(memory, partial(hip.hipHostFree, address), device_index)
+    return torch.frombuffer(memory, dtype=torch.uint8)
 
 
 def _touched_pieces(memory: npt.NDArray[np.uint8], *, is_shared: bool) -> Iterator[slice]:
@@ -177,8 +211,8 @@ def _when_freed(memory: Any, release: Callable[[], object], device_index: int | 
     weakref.finalize(memory, call).atexit = False
 
 
-def _prefer_node(address: int, size_bytes: int, node: int) -> None:
-    """Asks the kernel to take the pages of a page-aligned range from one NUMA node.
+def _prefer_node(node: int, tensor: torch.Tensor | None = None) -> None:
+    """Asks the kernel to take a tensor's pages, or else this thread's, from one NUMA node.
 
     If the node is full, the kernel takes pages from other nodes. The pool is then slower, but the
     process does not run out of memory.
@@ -187,8 +221,8 @@ def _prefer_node(address: int, size_bytes: int, node: int) -> None:
         nodes = sorted(int(path.name[4:]) for path in _NODES.glob("node[0-9]*"))
         raise ConfigError(f"option numa_node is {node}, but this machine has {nodes}; name one")
     try:
-        mbind = ctypes.CDLL("libnuma.so.1", use_errno=True).mbind
-    except (OSError, AttributeError) as error:
+        numa = ctypes.CDLL("libnuma.so.1", use_errno=True)
+    except OSError as error:
         raise ConfigError(
             f"option numa_node is {node}, but libnuma cannot be loaded; install libnuma1 or leave "
             "the option out"
@@ -199,8 +233,12 @@ def _prefer_node(address: int, size_bytes: int, node: int) -> None:
     mask[word_index] = 1 << bit_index
     # The kernel reads one bit less than this count (mbind(2), BUGS).
     bit_count = ctypes.c_ulong(len(mask) * word_bits + 1)
-    size = ctypes.c_ulong(size_bytes)
-    if mbind(ctypes.c_void_p(address), size, _MPOL_PREFERRED, mask, bit_count, 0) != 0:
+    if tensor is None:
+        status = numa.set_mempolicy(_MPOL_PREFERRED, mask, bit_count)
+    else:
+        address, size = ctypes.c_void_p(tensor.data_ptr()), ctypes.c_ulong(len(tensor))
+        status = numa.mbind(address, size, _MPOL_PREFERRED, mask, bit_count, 0)
+    if status != 0:
         raise ConfigError(
             f"option numa_node is {node}, but the system refuses it (errno {ctypes.get_errno()}); "
             "a container may need the capability SYS_NICE; leave the option out"
