@@ -178,6 +178,25 @@ def test_an_adapter_is_known_by_its_content(start, tmp_path):
 
 
 @pytest.mark.shared
+def test_a_private_pool_keeps_its_kv_if_an_adapter_is_copied_again(start, tmp_path):
+    def ask(**fields):
+        assert engine.reset_local()
+        return engine.run(answer_with_adapter, TOKENS, tmp_path / "adapter", 1, **fields)
+
+    engine = start(
+        wrap=lambda one: attrs.evolve(one, options={}), enable_lora=True, dtype="bfloat16"
+    )
+    engine.run(write_adapter, tmp_path / "adapter", 1)
+    tokens, _ = ask()
+    engine.run(write_adapter, tmp_path / "adapter", 1)
+    assert ask() == ask(load_inplace=True) == (tokens, COVERED)
+    assert "has changed" not in engine.log()
+    engine.run(write_adapter, tmp_path / "adapter", 2)
+    changed, restored = ask(load_inplace=True)
+    assert (changed != tokens, restored) == (True, 0)
+
+
+@pytest.mark.shared
 def test_a_private_pool_takes_no_fingerprint_and_follows_new_weights(start, tmp_path):
     engine = start(wrap=lambda one: attrs.evolve(one, options={}))
     cold = engine.answer(TOKENS)

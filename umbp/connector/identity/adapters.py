@@ -6,42 +6,66 @@ lookup, so the scheduler reads the files itself, and hashes the request's blocks
 workers what it has read, and they compare this with what they load (``changes``).
 """
 
+import contextlib
 import functools
 import hashlib
 import logging
 import secrets
+import time
 from concurrent.futures import Future, wait
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import attrs
 
-from umbp.connector.identity.files import files_digest, files_in
+from umbp.connector.identity.files import WEIGHT_FILES, files_digest, files_in
 from umbp.connector.vllm_compat import running
 from umbp.threads import executor
 
 logger = logging.getLogger(__name__)
 
-_FILES: Final = ("adapter_*", "new_embeddings.*")
+_FILES: Final = tuple(
+    name + end for name in ("adapter_", "new_embeddings") for end in ("*.json", *WEIGHT_FILES)
+)
+"""The endings leave out backups, and copies that are not yet renamed."""
+
 _WAIT_S: Final = 0.002
 """How long the scheduler waits for a look at the files, at most once in each step."""
 
+_REST_S: Final = 1.5
+"""A write to a younger file may leave its times as they are. Some file systems count seconds."""
+
+_UNKNOWN: Final = ""
+"""The content of files that exist, but could not be read in time."""
+
+_TRIES: Final = 3
 _READERS: Final = 4
 _ADAPTERS_KEPT: Final = 4096
 
-_Versions = tuple[tuple[Path, int, int, int, int], ...]
+
+class _Version(NamedTuple):
+    """Tells when a file must be read again, but not whether its content has changed."""
+
+    file: Path
+    device: int
+    inode: int
+    size_bytes: int
+    written_ns: int
+    changed_ns: int
 
 
 class AdapterFiles:
-    """Fingerprints adapters. Without ``by_content``, it reads only the sizes and times of files."""
+    """Fingerprints adapters. With ``is_patient``, it waits for a change of their files to end."""
 
-    def __init__(self, *, by_content: bool) -> None:
-        self._by_content = by_content
+    def __init__(self, *, is_patient: bool) -> None:
+        self._is_patient = is_patient
+        self._last: dict[tuple[int, str], str] = {}
         self._folders: dict[tuple[int, str], Path] = {}
 
     def identify(self, adapter: Any, *, ask_hub: bool) -> str | None:
         """Returns the fingerprint for a ``LoRARequest``, or None if its files cannot be read.
 
+        The fingerprint is empty if the files keep changing.
         Without ``ask_hub``, uses the folder of the last call, or else the adapter's path.
         """
         if not running.adapter_has_files(adapter):
@@ -51,27 +75,54 @@ class AdapterFiles:
             self._folders.setdefault(key, Path(adapter.lora_path).expanduser())
             if ask_hub:
                 self._folders[key] = running.adapter_folder(adapter.lora_path)
-            versions = _versions(self._folders[key])
-            if not versions:
-                return None
-            found = _content(versions) if self._by_content else str(versions)
+            found = _content(self._folders[key], self._last.get(key))
         except Exception as error:  # A hub's client may raise anything. vLLM will report it.
             logger.debug("adapter %s cannot be read: %s", adapter.lora_path, error)
             return None
+        if not found:
+            return found
+        if self._is_patient:
+            self._last[key] = found
         return hashlib.sha256(f"{found}{adapter.is_3d_lora_weight}".encode()).hexdigest()[:32]
 
 
-def _versions(folder: Path) -> _Versions:
+class _RewrittenError(Exception):
+    """Files have changed while they were read."""
+
+
+def _content(folder: Path, expected: str | None) -> str | None:
+    """Returns a digest of the files. If it is not ``expected``, waits until they are at rest."""
+    for _ in range(_TRIES):
+        if not (versions := _versions(folder)):
+            return None
+        # ``abs``, because the clock of a file server may be ahead.
+        age_s = min(abs(time.time() - one.changed_ns / 1e9) for one in versions)
+        is_at_rest = age_s >= _REST_S
+        with contextlib.suppress(_RewrittenError):
+            found = (_kept_digest if is_at_rest else _digest)(folder, versions)
+            if is_at_rest or expected in (None, found):
+                return found
+        if expected is not None:
+            time.sleep(_REST_S)  # A job may be copying the same bytes again.
+    return _UNKNOWN
+
+
+def _versions(folder: Path) -> tuple[_Version, ...]:
     found = ((file, file.stat()) for file in files_in(folder, _FILES))
     return tuple(
-        (file, stat.st_ino, stat.st_size, stat.st_mtime_ns, stat.st_ctime_ns)
+        _Version(file, stat.st_dev, stat.st_ino, stat.st_size, stat.st_mtime_ns, stat.st_ctime_ns)
         for file, stat in found
     )
 
 
-@functools.lru_cache(_ADAPTERS_KEPT)
-def _content(versions: _Versions) -> str:
-    return files_digest(file for file, *_ in versions)
+def _digest(folder: Path, versions: tuple[_Version, ...]) -> str:
+    digest = files_digest(one.file for one in versions)
+    if _versions(folder) != versions:
+        raise _RewrittenError
+    return digest
+
+
+_kept_digest: Final = functools.lru_cache(_ADAPTERS_KEPT)(_digest)
 
 
 @attrs.define(eq=False)
@@ -89,7 +140,7 @@ class AdapterHashes:
 
     def __init__(self, *, is_lasting: bool) -> None:
         self._is_lasting = is_lasting
-        self._files = AdapterFiles(by_content=is_lasting)
+        self._files = AdapterFiles(is_patient=True)
         self._readers = executor(_READERS, "umbp-adapter")
         self._reading: dict[tuple[int, str], Future[str | None]] = {}
         self._may_wait = True
@@ -118,7 +169,7 @@ class AdapterHashes:
         content = reading.content
         if content is not None and (content.done() or gives_up):
             reading.content = None
-            self._hash(request, content.result() if content.done() else None)
+            self._hash(request, content.result() if content.done() else _UNKNOWN)
         return content is None
 
     def _hash(self, request: Any, content: str | None) -> None:
@@ -127,6 +178,8 @@ class AdapterHashes:
         if content is None:
             # The workers may still have the adapter. No other engine knows a random name.
             content = known or secrets.token_hex(16)
+        elif content == _UNKNOWN:
+            content = secrets.token_hex(16)  # The files may be new.
         elif content != known or adapter.load_inplace:
             self._untold.append((adapter.lora_int_id, content))
         self._contents[adapter.lora_int_id] = content

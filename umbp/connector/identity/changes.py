@@ -32,7 +32,7 @@ class ModelWatch:
             self._fingerprints = {
                 name: one.in_place for name, one in weights.items() if one.in_place
             }
-        self._files = AdapterFiles(by_content=self._is_shared)
+        self._files = AdapterFiles(is_patient=False)
         # The content of adapters by id, in this worker and in the scheduler's hashes.
         self._loaded: dict[int, str] = {}
         self._hashed: dict[int, str] = {}

@@ -2,7 +2,10 @@
 """vLLM's hashes of a request's blocks cover the content of its adapter."""
 
 import itertools
+import os
+import shutil
 import threading
+from unittest import mock
 
 import pytest
 from model_changes import write_adapter
@@ -14,13 +17,14 @@ from vllm.v1.request import Request
 from waiting import until
 
 from connector.bench import Bench
+from umbp.connector.identity import adapters
 from umbp.connector.identity.adapters import AdapterFiles, AdapterHashes
 from umbp.fsm import Wait
 
 _ids = itertools.count(1)
 
 
-def request_for(folder, token_count=32):
+def request_for(folder, token_count=32, adapter_id=None):
     init_none_hash(sha256)
     number = next(_ids)
     return Request(
@@ -28,7 +32,7 @@ def request_for(folder, token_count=32):
         prompt_token_ids=[7] * token_count,
         sampling_params=SamplingParams(),
         pooling_params=None,
-        lora_request=LoRARequest("support", number, str(folder)),
+        lora_request=LoRARequest("support", adapter_id or number, str(folder)),
         block_hasher=get_request_block_hasher(16, sha256),
     )
 
@@ -50,6 +54,128 @@ def test_a_changed_file_changes_every_hash(tmp_path, is_lasting, file):
     assert (before != request_for(tmp_path).block_hashes) == is_lasting
     (tmp_path / file).write_bytes((tmp_path / file).read_bytes() + b" ")
     assert set(hashed(request_for(tmp_path), hashes)).isdisjoint(before)
+
+
+def weights_in(folder):
+    return folder / "adapter_model.safetensors"
+
+
+def replace_inode(folder):
+    os.replace(shutil.copy(weights_in(folder), folder.parent / "new"), weights_in(folder))
+
+
+def point_to_a_copy(link):
+    copy = shutil.copytree(link, link.parent / "copy")
+    link.unlink()
+    link.symlink_to(copy)
+
+
+def flip_a_bit(folder):
+    """Keeps the inode, the size and the mtime."""
+    file = weights_in(folder)
+    before, content = file.stat(), file.read_bytes()
+    file.write_bytes(content[:-1] + bytes([content[-1] ^ 1]))
+    os.utime(file, ns=(before.st_atime_ns, before.st_mtime_ns))
+
+
+@pytest.fixture
+def folder(tmp_path):
+    write_adapter(None, tmp_path / "first", 1)
+    (tmp_path / "link").symlink_to(tmp_path / "first")
+    return tmp_path / "link"
+
+
+@pytest.fixture(params=[True, False], ids=["lasting", "private"])
+def hashes(request):
+    return AdapterHashes(is_lasting=request.param)
+
+
+def ask(folder, hashes):
+    """Returns a request's hashes, and whether the workers hear of a new adapter."""
+    return hashed(request_for(folder, adapter_id=1), hashes), bool(hashes.end_step())
+
+
+@pytest.mark.parametrize(
+    "touch",
+    [
+        lambda folder: weights_in(folder).chmod(0o400),
+        lambda folder: os.utime(weights_in(folder), (1, 1)),
+        lambda folder: weights_in(folder).write_bytes(weights_in(folder).read_bytes()),
+        lambda folder: shutil.copy(weights_in(folder), f"{weights_in(folder)}.tmp"),
+        replace_inode,
+        point_to_a_copy,
+    ],
+    ids=["chmod", "touch", "same bytes", "temporary file", "inode", "link"],
+)
+def test_the_same_bytes_are_no_change(folder, hashes, touch):
+    before, _ = ask(folder, hashes)
+    touch(folder)
+    assert ask(folder, hashes) == (before, False)
+
+
+def test_a_copy_that_is_under_way_is_no_change(folder, hashes, monkeypatch):
+    before, _ = ask(folder, hashes)
+    content = weights_in(folder).read_bytes()
+    weights_in(folder).write_bytes(content[:100])
+    clock = mock.Mock(time=lambda: weights_in(folder).stat().st_ctime)
+    clock.sleep = lambda _: weights_in(folder).write_bytes(content)
+    monkeypatch.setattr(adapters, "time", clock)
+    assert ask(folder, hashes) == (before, False)
+
+
+def test_one_bit_is_a_change_and_old_files_are_read_once(folder, hashes, monkeypatch):
+    monkeypatch.setattr(adapters, "_REST_S", 0)
+    monkeypatch.setattr(adapters, "files_digest", read := mock.Mock(wraps=adapters.files_digest))
+    before, _ = ask(folder, hashes)
+    assert (ask(folder, hashes), read.call_count) == ((before, False), 1)
+    first_ns = weights_in(folder).stat().st_ctime_ns
+    until(
+        lambda: weights_in(folder).chmod(0o600) or weights_in(folder).stat().st_ctime_ns > first_ns
+    )
+    flip_a_bit(folder)
+    after, is_told = ask(folder, hashes)
+    assert is_told
+    assert set(after).isdisjoint(before)
+
+
+def test_a_write_within_one_tick_of_the_file_system_is_a_change(folder, monkeypatch):
+    versions = adapters._versions(folder)
+    monkeypatch.setattr(adapters, "_versions", lambda _: versions)
+    monkeypatch.setattr(adapters, "time", mock.Mock(time=lambda: versions[0].changed_ns / 1e9 + 1))
+    files, adapter = AdapterFiles(is_patient=False), request_for(folder).lora_request
+    before = files.identify(adapter, ask_hub=False)
+    flip_a_bit(folder)
+    assert files.identify(adapter, ask_hub=False) not in (before, None, "")
+
+
+def test_files_that_change_while_they_are_read_are_read_again(folder, monkeypatch):
+    digest, seeds = adapters.files_digest, [2]
+
+    def read_and_replace(files):
+        found = digest(files)
+        if seeds:
+            write_adapter(None, folder.parent / "new", seeds.pop())
+            os.replace(weights_in(folder.parent / "new"), weights_in(folder))
+        return found
+
+    monkeypatch.setattr(adapters, "files_digest", read_and_replace)
+    assert hashed(request_for(folder)) == hashed(request_for(folder))
+
+
+def test_new_bytes_that_take_too_long_to_read_get_no_old_kv(folder, hashes, monkeypatch):
+    before, _ = ask(folder, hashes)
+    flip_a_bit(folder)
+    ended = threading.Event()
+    monkeypatch.setattr(adapters, "files_digest", lambda _: str(ended.wait()))
+    try:
+        request = request_for(folder, adapter_id=1)
+        reading = hashes.add(request)
+        assert not hashes.is_ready(request, reading, gives_up=True)
+        assert hashes.is_ready(request, reading, gives_up=True)
+        assert set(request.block_hashes).isdisjoint(before)
+        assert not hashes.end_step(), "nobody knows yet whether the adapter has changed"
+    finally:
+        ended.set()
 
 
 def test_an_answer_has_the_hashes_of_the_next_prompt(tmp_path):
