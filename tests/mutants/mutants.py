@@ -61,6 +61,13 @@ MUTANTS: Final = (
         ("tests/unit/test_threads.py",),
     ),
     Mutant(
+        "an adapter that is not read in time counts as unchanged",
+        "umbp/connector/identity/adapters.py",
+        "content.done() else _UNKNOWN",
+        "content.done() else None",
+        ("tests/unit/connector/identity/test_adapters.py",),
+    ),
+    Mutant(
         "transfers run on plain threads",
         "umbp/backends/job_runner.py",
         'Thread(self._work, f"{self._name}-{index}")',
