@@ -2,7 +2,7 @@
 """Lists everything that umbp needs from vLLM but the vLLM of this environment lacks.
 
 This script reads umbp's source. It checks the names that umbp imports from vLLM, and the hooks
-that umbp's connector implements.
+that umbp's connector implements. It also checks the table that every engine checks at its start.
 """
 
 from __future__ import annotations
@@ -104,12 +104,17 @@ def main() -> None:
     logging.disable(logging.WARNING)
     import vllm
 
+    from umbp.connector.vllm_compat.hooks import missing_hooks
+
     missing = [f"{need} ({need.place})" for need in imports(ROOT) if not is_there(need)]
     names, ours = hooks((ROOT / CONNECTOR).read_text(encoding="utf-8"))
     bases = [getattr(importlib.import_module(BASE_MODULE), name) for name in names]
     print(f"== vLLM {vllm.__version__}")
     for title, found in {
         "Names that umbp imports and this vLLM lacks": missing,
+        "Names that umbp replaces or uses and this vLLM lacks": [
+            name for name, _ in missing_hooks(imports=True)
+        ],
         **compare_hooks(ours, bases),
     }.items():
         text = ", ".join(found) or "none"

@@ -130,3 +130,20 @@ def test_an_engine_that_takes_new_weights_runs_an_old_backend_and_shares_nothing
         config = UMBPConnector.check_engine(configure(ours(), **arguments))
         assert config.backend.is_lasting(config.backend_options) == shares
         assert starts_in_epoch_zero(config.backend) == shares
+
+
+@pytest.mark.parametrize(("transfer", "is_rust"), [(ours(), True), (ours(), False), (None, True)])
+def test_the_log_says_which_metrics_the_rust_frontend_keeps(
+    configure, transfer, is_rust, monkeypatch, caplog
+):
+    monkeypatch.setenv("VLLM_USE_RUST_FRONTEND", str(int(is_rust)))
+    configure(transfer, AsyncEngineArgs)
+    lines = [line for line in our_lines(caplog) if "vllm:external_prefix_cache_hits" in line]
+    assert len(lines) == bool(transfer and is_rust)
+
+
+def test_a_vllm_that_lacks_a_hook_is_refused_before_the_model_loads(configure, monkeypatch):
+    monkeypatch.delattr("vllm.v1.core.kv_cache_manager.KVCacheManager.allocate_slots")
+    configure(None)
+    with pytest.raises(ConfigError, match=r"lacks KVCacheManager\.allocate_slots"):
+        configure(ours(**SMALL))

@@ -122,6 +122,13 @@ def test_a_worker_that_hangs_stops_the_start(rig_folder):
         StartingCore(Engine(rig_folder), hang)
 
 
+def test_a_worker_that_umbp_has_not_found_stops_the_start(start_worker):
+    engine, _ = start_worker()
+    unknown_worker = object()
+    with pytest.raises(ConfigError, match="has not found vLLM's worker on rank 0"):
+        StartingCore(engine, lambda method, _: [method(unknown_worker)])
+
+
 def test_a_rank_that_cannot_serve_stops_the_start(start_worker, rig_folder):
     _, worker = start_worker()
     first, config = worker.greeting, attrs.evolve(worker._config, rank_count=2)

@@ -9,6 +9,7 @@ from scheduler_rig import BLOCK_TOKENS
 
 from umbp.connector.reporting.reports import SchedulerReports
 from umbp.connector.scheduler.lookups import OPEN_MAX
+from umbp.connector.vllm_compat.scheduler import VllmScheduler
 from umbp.fsm.waits import SKIPS_MAX
 from umbp.trace.replay import play
 from umbp.trace.story import tell
@@ -179,3 +180,16 @@ def test_a_request_that_ends_during_its_synchronous_load_stores_unless_that_fail
     rig.execute()
     rig.run()
     assert restored(rig, prompt(0, 4)) == (32 if fails else 64)
+
+
+def test_a_scheduler_that_admits_first_preempts_no_running_request(make_rig):
+    rig = make_rig()
+    running = rig.add("running", range(20), outputs=8)
+    rig.step()
+    waiting = rig.add("waiting", range(100, 120))
+    scheduler = VllmScheduler(rig.scheduler)
+    scheduler.stop_admitting()
+    rig.step()
+    scheduler.resume_admitting()
+    assert (running.num_preemptions, running.num_output_tokens) == (0, 2)
+    assert waiting.num_computed_tokens == 0

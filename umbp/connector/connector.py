@@ -32,7 +32,12 @@ from umbp.connector.identity.changes import ModelWatch
 from umbp.connector.identity.engine import Identity, identify_configuration, identify_worker
 from umbp.connector.metadata import StepMetadata, WorkerMetadata
 from umbp.connector.namespace import manifest
-from umbp.connector.plugin import advise_new_name, register_class
+from umbp.connector.plugin import (
+    advise_new_name,
+    guard_embeddings,
+    register_class,
+    warn_without_plugin,
+)
 from umbp.connector.preflight import check_engine
 from umbp.connector.reporting.disk_speed import DiskSpeedWatch
 from umbp.connector.reporting.disk_tokens import DiskTokens
@@ -53,7 +58,14 @@ from umbp.connector.support import (
 from umbp.connector.topology import RankKV, Topology
 from umbp.connector.vllm_compat.engine import unwrap_config_errors
 from umbp.connector.vllm_compat.heads import head_copies
-from umbp.connector.vllm_compat.running import calling_worker, gather, loaded_models
+from umbp.connector.vllm_compat.hooks import check_hooks
+from umbp.connector.vllm_compat.running import (
+    calling_worker,
+    check_adapter_hashes,
+    failing_together,
+    gather,
+    loaded_models,
+)
 from umbp.connector.vllm_compat.scheduler import VllmScheduler
 from umbp.connector.vllm_compat.stages import is_before_last_stage
 from umbp.connector.worker.parts import WorkerParts
@@ -81,6 +93,7 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
     worker_side: WorkerSide
     greeting: handshake.Greeting
 
+    @failing_together()
     def __init__(self, vllm_config: Any, role: KVConnectorRole, kv_cache_config: Any) -> None:
         super().__init__(vllm_config, role, kv_cache_config)
         is_scheduler = role is KVConnectorRole.SCHEDULER
@@ -139,6 +152,8 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
     def _hear_workers(self) -> tuple[ConnectorConfig, Identity]:
         """Returns the scheduler's configuration, and the identity that the workers have found."""
         config = self.check_engine(self._vllm_config, self._kv_cache_config)
+        if self._vllm_config.lora_config is not None:
+            check_adapter_hashes()
         if (answers := self._ask_workers(config)) is not None:
             return handshake.accept(config, answers)
         # A program drives vLLM's scheduler without an engine, so no model edits the configuration.
@@ -148,7 +163,9 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
         return config, identity
 
     def _ask_workers(self, config: ConnectorConfig) -> Sequence[handshake.Greeting | None] | None:
-        return handshake.ask_workers(config)
+        if (answers := handshake.ask_workers(config)) is not None:
+            warn_without_plugin()
+        return answers
 
     def _configure(
         self, vllm_config: Any, kv_cache_config: Any
@@ -175,6 +192,7 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
     @classmethod
     def check_engine(cls, vllm_config: Any, kv_cache_config: Any = None) -> ConnectorConfig:
         """Returns umbp's configuration. Raises an error if umbp cannot serve this engine."""
+        check_hooks(vllm_config)
         return check_engine(vllm_config, kv_cache_config, cls._find_backend)
 
     def _open_scheduler_side(self, config: ConnectorConfig, keyspace: KeySpace) -> SchedulerSide:
@@ -355,6 +373,7 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
 
     # ------------------------------------------------------------ worker's side
 
+    @failing_together()
     def register_kv_caches(self, kv_caches: "dict[str, torch.Tensor]") -> None:
         """Registers KV memory with the backend, and starts to answer lookups."""
         assert self._worker_parts is not None
@@ -366,7 +385,7 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
             self._identity = self._worker_parts.identify_as(identity)
         self.worker_side = self._worker_parts.register(kv_caches, self._kv_cache_config)
         self.greeting = self._worker_parts.greeting(self._identity)
-        handshake.offer(self._config, self.greeting)
+        handshake.offer(self._config, attrs.evolve(self.greeting, has_worker=worker is not None))
         if worker is not None:
             self._model_watch = ModelWatch(worker, self.worker_side, weights)
         self._disk_speed = self._worker_parts.disk_speed
@@ -477,3 +496,4 @@ UMBPStoreConnector = UMBPConnector
 
 # A program may create a ``VllmConfig`` before vLLM has loaded its plugins.
 unwrap_config_errors()
+guard_embeddings()

@@ -42,6 +42,8 @@ class Greeting:
     host: Host
     lookup_socket: Path | None
     pin_socket: Path | None
+    # False if umbp has not found vLLM's worker. Nothing would then watch the weights.
+    has_worker: bool = True
     # The rest is equal on all ranks.
     identity: Identity
     topology: Topology
@@ -74,14 +76,17 @@ def _call_workers(function: Callable[[object], T]) -> list[T]:
         ) from error
 
 
-def _answer(name: str, _worker: object) -> Greeting | None:
-    return _offered.get(name)
+def _answer(name: str, worker: object) -> Greeting | None:
+    greeting = _offered.get(name)
+    # A program that has made the connectors itself has no worker to find.
+    return attrs.evolve(greeting, has_worker=True) if greeting and worker is None else greeting
 
 
 def _name(config: ConnectorConfig) -> str:
     """Tells the connectors of a ``MultiConnector`` apart, by the options that change a greeting.
 
-    Other options may differ between hosts, such as the address of a node.
+    Other options may differ between hosts, such as the address of a node. ``ranks.py`` refuses
+    a difference in these before the workers start umbp.
     """
     backend, options, own = config.backend, config.options, config.backend_options
     folder = options.socket_dir if backend.pool_in_worker else ""
@@ -98,6 +103,12 @@ def accept(
     if config.needs_one_host:
         require_one_host(config, [host, *(one.host for one in greetings)])
     for one in greetings:
+        if not one.has_worker:
+            raise ConfigError(
+                f"umbp has not found vLLM's worker on rank {one.rank}, and would miss new weights; "
+                "derive the class of --worker-cls from vLLM's WorkerBase, with a model_runner, or "
+                "install a release of vLLM that umbp supports"
+            )
         if (one.identity.keyspace, one.topology) != (first.identity.keyspace, first.topology):
             raise ConfigError(
                 f"rank {one.rank} names its KV differently from rank 0; give all ranks the same "

@@ -8,19 +8,19 @@ connector with this name, and use umbp's connector only if ``kv_connector_module
 import contextlib
 import copy
 import logging
-from collections.abc import Iterator
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Iterator, Sequence
+from typing import TYPE_CHECKING, Any
 
+from umbp.connector.listed import CONNECTOR, OLD_CONNECTOR, listed_connectors
 from umbp.connector.vllm_compat import check_each_engine_config
-from umbp.connector.vllm_compat.engine import is_killed_at_shutdown
+from umbp.connector.vllm_compat.embeddings import keep_choice_of_embeddings
+from umbp.connector.vllm_compat.engine import has_rust_frontend, is_killed_at_shutdown, spans_nodes
+from umbp.connector.vllm_compat.nodes import before_kv_caches
 from umbp.connector.vllm_compat.running import around_each_load, on_each_worker
 from umbp.errors import UmbpError
 
 if TYPE_CHECKING:
     from umbp.backends.base import Backend
-
-CONNECTOR: Final = "UMBPConnector"
-OLD_CONNECTOR: Final = "UMBPStoreConnector"
 
 logger = logging.getLogger(__name__)
 
@@ -30,7 +30,37 @@ def register() -> None:
     for name in (CONNECTOR, OLD_CONNECTOR):
         register_class(name, "umbp.connector")
     on_each_worker(_watch_loads)
+    guard_embeddings()
+    before_kv_caches(_compare_ranks)
     check_each_engine_config(_check_configuration, _check_arguments)
+
+
+def guard_embeddings() -> None:
+    """Leaves ``enable_mm_embeds`` to the user, unless another connector may need it."""
+    keep_choice_of_embeddings(_is_only_umbp, _warn_of_embeddings)
+
+
+def _is_only_umbp(transfer: object) -> bool:
+    return {one.is_ours for one in listed_connectors(transfer)} == {True}
+
+
+def _warn_of_embeddings(transfer: object) -> None:
+    connectors = listed_connectors(transfer)
+    if any(one.is_ours for one in connectors):
+        log_with_vllm()
+        logger.warning(
+            "vLLM has turned enable_mm_embeds on, which %s may need: clients can now send "
+            "embeddings, and a wrong one can crash the engine; admit only trusted clients",
+            " or ".join(one.name for one in connectors if not one.is_ours) or "another connector",
+        )
+
+
+def _compare_ranks(transfers: Sequence[object]) -> None:
+    if any(map(_our_options, transfers)):
+        from umbp.connector.ranks import compare_ranks  # Only engines with umbp pay for this.
+
+        log_with_vllm()
+        compare_ranks(transfers)
 
 
 def _check_arguments(engine_args: Any) -> None:
@@ -46,7 +76,15 @@ def _check_arguments(engine_args: Any) -> None:
             size,
             size,
         )
-    elif is_killed_at_shutdown(engine_args) and any(
+        return
+    if has_rust_frontend():
+        logger.warning(
+            "VLLM_USE_RUST_FRONTEND is set, and that frontend drops all vllm:umbp_* metrics, which "
+            "umbp's alerts and dashboard need; vllm:external_prefix_cache_queries_total and "
+            "vllm:external_prefix_cache_hits_total remain, and count umbp's tokens; for umbp's own "
+            "metrics, unset the variable"
+        )
+    if is_killed_at_shutdown(engine_args) and any(
         backend.has_disk(options) for backend, options in _backends(ours)
     ):
         logger.warning(
@@ -57,21 +95,17 @@ def _check_arguments(engine_args: Any) -> None:
 
 def _our_options(transfer: Any) -> list[dict[str, Any]]:
     """Returns the options of each connector of umbp, also of those in a ``MultiConnector``."""
-    if transfer is None:
-        return []
-    given = transfer if isinstance(transfer, dict) else vars(transfer)
-    extra = given.get("kv_connector_extra_config") or {}
-    if given.get("kv_connector") == "MultiConnector":
-        return [one for child in extra.get("connectors", ()) for one in _our_options(child)]
-    return [extra] if given.get("kv_connector") in (CONNECTOR, OLD_CONNECTOR) else []
+    names = CONNECTOR, OLD_CONNECTOR
+    return [one.options for one in listed_connectors(transfer) if one.name in names]
 
 
 def _check_configuration(vllm_config: Any, outer_extra: dict[str, Any] | None = None) -> None:
     """Raises an error if umbp's connector is configured but cannot work. Warns of mistakes."""
     from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory
 
-    # vLLM may have imported its workers only after its plugins.
+    # vLLM may have imported its workers and its engine only after its plugins.
     on_each_worker(_watch_loads)
+    before_kv_caches(_compare_ranks, imports=spans_nodes(vllm_config))
     transfer = vllm_config.kv_transfer_config
     if transfer is not None and transfer.kv_connector == "MultiConnector":
         extra = transfer.kv_connector_extra_config
@@ -159,6 +193,18 @@ def log_with_vllm() -> None:
         ours.addHandler(_VllmLog())
         ours.setLevel(theirs.getEffectiveLevel())
         ours.propagate = False
+
+
+def warn_without_plugin() -> None:
+    """Logs one line if vLLM has found the connector by its module, and has not run ``register``."""
+    from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory
+
+    if CONNECTOR not in KVConnectorFactory._registry:
+        logger.warning(
+            "vLLM has not loaded umbp's plugin, so umbp does not compare the options of nodes, and "
+            "vLLM may turn enable_mm_embeds on; install umbp with pip, and add umbp to "
+            "VLLM_PLUGINS if that is set"
+        )
 
 
 def advise_new_name(kv_transfer_config: Any) -> None:

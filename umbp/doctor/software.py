@@ -43,7 +43,7 @@ def vllm(host: Host, _: EnginePlan) -> Finding:
     if problem is not None:
         return fail(problem, f"install {wanted}")
     here = " ".join(found)
-    if vllm_compat.release_of(found[1]) is None:
+    if not vllm_compat.is_released(found[1]):
         return warn(f"{here} is not a release", f"use {wanted}")
     return ok(here)
 

@@ -77,6 +77,7 @@ def test_python(host: FakeHost, version: tuple[int, int], level: str) -> None:
         ("0.35.1", "ok"),
         ("0.36.0", "fail"),
         ("dev", "warn"),
+        ("0.35.1rc1.dev255", "warn"),
         ("1.dev", "warn"),
         (None, "fail"),
     ],

@@ -22,6 +22,7 @@ import torch
 from umbp.connector.identity.files import files_digest, files_in
 from umbp.connector.identity.harmless import is_harmless_field, is_harmless_variable
 from umbp.connector.namespace import without_volatile
+from umbp.connector.vllm_compat.embeddings import media_config_as_vllm_sets_it
 from umbp.connector.vllm_compat.running import local_folder
 
 _PROCESSOR_FILES: Final = ("*process*.json", "*feature_extract*.json", "params.json", "tekken.json")
@@ -64,6 +65,7 @@ def earlier_settings(vllm_config: Any) -> dict[str, Any]:
 
 
 def _settings(vllm_config: Any, replaced: Mapping[int, Any]) -> dict[str, Any]:
+    replaced = {**replaced, **media_config_as_vllm_sets_it(vllm_config)}
     described: dict[str, Any] = _describe(vllm_config, (), replaced)
     # vLLM appends to this list each time that it checks a configuration.
     operators = vllm_config.compilation_config.custom_ops

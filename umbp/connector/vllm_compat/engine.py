@@ -120,6 +120,18 @@ def is_killed_at_shutdown(engine_args: Any) -> bool:
     return is_server and not engine_args.shutdown_timeout and not has_grace
 
 
+def has_rust_frontend() -> bool:
+    """Returns whether ``vllm serve`` starts its Rust frontend in place of the Python one."""
+    from vllm import envs
+
+    return bool(getattr(envs, "VLLM_USE_RUST_FRONTEND", False))
+
+
+def spans_nodes(vllm_config: Any) -> bool:
+    """Returns whether other nodes, each with a command of its own, may run this engine's ranks."""
+    return getattr(getattr(vllm_config, "parallel_config", None), "nnodes", 1) > 1
+
+
 def is_one_of_several_servers(parallel: Any) -> bool:
     """Returns whether this process is one of the API servers of ``--api-server-count``."""
     return getattr(parallel, "_api_process_count", 1) > 1 and parallel._api_process_rank >= 0

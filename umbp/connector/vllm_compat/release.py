@@ -1,11 +1,15 @@
 # SPDX-License-Identifier: Apache-2.0
 """The releases of vLLM that umbp supports."""
 
+import functools
+import logging
 import os
 import re
 from typing import Final
 
 from umbp.errors import ConfigError
+
+logger = logging.getLogger(__name__)
 
 OLDEST: Final = (0, 31)
 NEWEST: Final = (0, 35)
@@ -26,6 +30,20 @@ def release_of(version: str) -> tuple[int, int] | None:
     return (int(numbers[1]), int(numbers[2])) if numbers else None
 
 
+def is_released(version: str) -> bool:
+    """Returns False for nightly builds, release candidates and builds from a checkout."""
+    return re.fullmatch(r"\d+(\.\d+){2,}(\.post\d+)?(\+.*)?", version) is not None
+
+
+def contains_release(version: str, release: tuple[int, int]) -> bool:
+    """Returns whether a version is known to have all changes of a supported release."""
+    own = release_of(version)
+    if release <= OLDEST or own is None:
+        return release <= OLDEST
+    is_before_own = not is_released(version) and re.match(r"\d+\.\d+\.0(?!\d)", version)
+    return own > release or (own == release and not is_before_own)
+
+
 def why_unsupported(version: str) -> str | None:
     """Returns why umbp refuses a version of vLLM, or None if umbp accepts the version."""
     release = release_of(version)
@@ -43,6 +61,19 @@ def check_release() -> None:
         raise ConfigError(
             f"{problem}; install a supported vLLM or a newer umbp, or set {ALLOW_ANY}=1 to try"
         )
+    if problem is not None or not is_released(vllm.__version__):
+        _warn_of_build(vllm.__version__)
+
+
+@functools.cache
+def _warn_of_build(version: str) -> None:
+    logger.warning(
+        "vLLM %s is %s, and umbp has not been tested with it: umbp checks that its hooks into vLLM "
+        "exist, but not what they mean there; for production, install a release from %s",
+        version,
+        "not supported" if is_released(version) else "an unreleased build",
+        SUPPORTED,
+    )
 
 
 def release_text() -> str:

@@ -9,7 +9,9 @@ import sys
 import weakref
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
+
+from umbp.errors import ConfigError
 
 T = TypeVar("T")
 
@@ -54,6 +56,37 @@ def _caller(module: str, class_name: str) -> Any:
     return None
 
 
+class _Failure(NamedTuple):
+    """What a rank that cannot start gives to the next ``gather``, in place of its value."""
+
+    rank: int
+    reason: str
+
+
+class _OtherRankError(ConfigError):
+    """Another rank cannot start."""
+
+
+@contextlib.contextmanager
+def failing_together() -> Iterator[None]:
+    """Makes a part of the start fail on all ranks if it fails on one. Every rank must enter this.
+
+    vLLM's worker survives the error, so the other ranks would wait for it in ``gather``.
+    """
+    if (worker := calling_worker()) is None:
+        yield
+        return
+    try:
+        yield
+    except _OtherRankError:
+        raise
+    except Exception as error:
+        with contextlib.suppress(Exception):  # The first error says more.
+            gather(_Failure(worker.rank, str(error) or repr(error)))
+        raise
+    gather(None)
+
+
 def gather(value: T, *, across_engines: bool = False, in_stage: bool = False) -> list[T]:
     """Returns the value of every rank, in the same order on all. Every rank must call this.
 
@@ -71,6 +104,9 @@ def gather(value: T, *, across_engines: bool = False, in_stage: bool = False) ->
             parts: list[list[T]] = [[] for _ in range(group.world_size)]
             torch.distributed.all_gather_object(parts, values, group=group.cpu_group)
             values = [one for part in parts for one in part]
+    for one in values:
+        if isinstance(one, _Failure):
+            raise _OtherRankError(f"rank {one.rank}: {one.reason}")
     return values
 
 
@@ -291,3 +327,34 @@ def hash_with_adapter(request: Any, content: str) -> None:
     request._block_hasher = hash_blocks
     request.block_hashes.clear()
     request.update_block_hashes()
+
+
+def check_adapter_hashes() -> None:
+    """Refuses a vLLM in which ``hash_with_adapter`` has no effect."""
+    from vllm.lora.request import LoRARequest
+    from vllm.sampling_params import SamplingParams
+    from vllm.utils.hashing import sha256
+    from vllm.v1.core.kv_cache_utils import get_request_block_hasher
+    from vllm.v1.request import Request
+
+    hasher = get_request_block_hasher(1, sha256)
+
+    def hash_second_block(request: Any) -> Any:
+        request.block_hashes[:] = [bytes(32)]  # vLLM has not drawn the seed of first blocks yet.
+        return hasher(request)
+
+    request = Request(
+        request_id="umbp",
+        prompt_token_ids=[0, 0],
+        sampling_params=SamplingParams(),
+        pooling_params=None,
+        lora_request=LoRARequest("adapter", 1, "path"),
+        block_hasher=hash_second_block,
+    )
+    before = request.block_hashes[-1]
+    hash_with_adapter(request, "content")
+    if request.block_hashes[-1] == before:
+        raise ConfigError(
+            f"the block hashes of vLLM {full_version()} do not cover an adapter's path, so umbp "
+            "cannot tell adapters apart; remove --enable-lora, or install a supported release"
+        )

@@ -3,12 +3,15 @@
 
 import contextlib
 import functools
+import logging
 import secrets
 from collections import Counter
 from collections.abc import Callable, Iterable
 from typing import Any, Final, Protocol
 
-from umbp.connector.vllm_compat.running import _caller, _intercept
+from umbp.connector.vllm_compat.running import _caller, _intercept, calling_executor
+
+logger = logging.getLogger(__name__)
 
 _ISOLATED: Final = ":umbp-isolated"
 
@@ -40,6 +43,12 @@ class VllmScheduler:
         """Returns the scheduler that is binding its connector, or None if it is not vLLM's."""
         scheduler = _caller("vllm.v1.core.sched.scheduler", "Scheduler")
         if scheduler is None:
+            if calling_executor() is not None:
+                logger.warning(
+                    "the class of --scheduler-cls is not derived from vLLM's Scheduler: requests "
+                    "may pass one that waits for room, and a reset of the cache fails during "
+                    "transfers; derive it from vllm.v1.core.sched.scheduler.Scheduler"
+                )
             return None
         known = getattr(scheduler.reset_prefix_cache, "__self__", None)
         return known if isinstance(known, cls) else cls(scheduler)
@@ -47,7 +56,7 @@ class VllmScheduler:
     # ------------------------------------------------------------ the queue
 
     def stop_admitting(self) -> None:
-        """Makes vLLM find no room for the rest of its step. Running requests have their blocks.
+        """Makes vLLM find no room for waiting requests, for the rest of its step.
 
         A connector's own way to make a request wait lets vLLM go on through the whole queue.
         """
@@ -159,8 +168,10 @@ class VllmScheduler:
         return True
 
 
-def _no_room(*_: object, **__: object) -> None:
-    return None
+def _no_room(allocate: Callable[..., Any], /, request: Any, *args: Any, **kwargs: Any) -> Any:
+    # A ``--scheduler-cls`` may admit first. It would preempt a running request that gets no room.
+    is_running = request.status.name == "RUNNING"
+    return allocate(request, *args, **kwargs) if is_running else None
 
 
 def is_isolated(request: Any) -> bool:

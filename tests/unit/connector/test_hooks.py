@@ -1,0 +1,122 @@
+# SPDX-License-Identifier: Apache-2.0
+"""The table of umbp's hooks into vLLM, and its check at the start."""
+
+import ast
+import importlib
+import sys
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+import vllm
+from vllm.v1.core import kv_cache_utils
+from vllm.v1.core.sched.scheduler import Scheduler
+from vllm.v1.request import Request
+
+from umbp.connector import vllm_compat
+from umbp.connector.vllm_compat import hooks, release, running
+from umbp.errors import ConfigError
+
+PLAIN, WITH_LORA = SimpleNamespace(lora_config=None), SimpleNamespace(lora_config=object())
+TESTS = Path(__file__).parents[2]
+
+
+def missing(**options):
+    return [name for name, _ in hooks.missing_hooks(**options)]
+
+
+def test_a_supported_vllm_has_every_hook():
+    assert missing(imports=True) == []
+    running.check_adapter_hashes()
+
+
+def test_every_hook_names_a_test():
+    assert [hook.test for hook in hooks.HOOKS if not (TESTS / hook.test).is_file()] == []
+
+
+def test_the_table_has_every_method_that_umbp_intercepts():
+    folder = Path(hooks.__file__).parents[1]
+    intercepted = {
+        node.args[1].value
+        for path in folder.rglob("*.py")
+        for node in ast.walk(ast.parse(path.read_bytes()))
+        if isinstance(node, ast.Call)
+        and ast.unparse(node.func).endswith("_intercept")
+        and isinstance(node.args[1], ast.Constant)
+    }
+    assert intercepted
+    assert intercepted <= {name for hook in hooks.HOOKS for name in hook.replaces.split()}
+
+
+@pytest.mark.parametrize(
+    ("hook", "name"),
+    [(hook, name) for hook in hooks.HOOKS for name in hook.replaces.split() if name != "__init__"],
+    ids=lambda value: value if isinstance(value, str) else "",
+)
+def test_a_vllm_without_a_method_is_refused_in_one_line(hook, name, monkeypatch):
+    path, _, class_name = hook.owner.rpartition(".")
+    for kind in getattr(importlib.import_module(f"vllm.{path}"), class_name).__mro__:
+        if name in vars(kind):
+            monkeypatch.delattr(kind, name)
+    with pytest.raises(ConfigError, match=rf"^vLLM \S+ lacks \w+\.{name}, .*; install [^\n]*$"):
+        hooks.check_hooks(WITH_LORA)
+
+
+def test_a_field_that_vllm_has_renamed_is_missed(monkeypatch):
+    for method in vars(Scheduler).values():
+        if code := getattr(method, "__code__", None):
+            names = tuple(one.replace("deferred_frees", "late_frees") for one in code.co_names)
+            monkeypatch.setattr(method, "__code__", code.replace(co_names=names))
+    assert missing() == ["Scheduler.deferred_frees"]
+
+
+def test_only_an_engine_with_lora_needs_the_hooks_for_it(monkeypatch):
+    monkeypatch.delattr("vllm.lora.worker_manager.WorkerLoRAManager._load_adapter")
+    hooks.check_hooks(PLAIN)
+    with pytest.raises(ConfigError, match="_load_adapter"):
+        hooks.check_hooks(WITH_LORA)
+
+
+def test_the_check_imports_nothing_and_still_misses_a_module(monkeypatch):
+    unused = "vllm.v1.worker.gpu_worker"
+    monkeypatch.delitem(sys.modules, unused, raising=False)
+    monkeypatch.setattr(hooks, "HOOKS", (*hooks.HOOKS, hooks.Hook("v1.moved.Core", "", "")))
+    assert missing() == ["vllm.v1.moved.Core"]
+    assert unused not in sys.modules
+
+
+@pytest.mark.parametrize("change", ["hashes lack the path", "requests keep their hasher"])
+def test_a_vllm_whose_hashes_ignore_an_adapters_content_is_refused(change, monkeypatch):
+    if change == "hashes lack the path":
+        monkeypatch.setattr(kv_cache_utils, "_gen_lora_extra_hash_keys", lambda _: ["adapter"])
+    else:
+
+        def update(request):
+            hasher = vars(request).setdefault("first_hasher", request._block_hasher)
+            request.block_hashes.extend(hasher(request))
+
+        monkeypatch.setattr(Request, "update_block_hashes", update)
+    with pytest.raises(ConfigError, match="cannot tell adapters apart"):
+        running.check_adapter_hashes()
+
+
+@pytest.mark.parametrize(
+    ("version", "warns", "has_0_35"),
+    [
+        ("0.35.0", False, True),
+        ("0.35.1+rocm700", False, True),
+        ("0.34.0.post1", False, False),
+        ("0.35.1rc1.dev255+gabc", True, True),
+        ("0.35.0rc2", True, False),
+        ("0.1.dev19262", True, False),
+        ("dev", True, False),
+    ],
+)
+def test_an_unreleased_build_gets_one_warning(version, warns, has_0_35, monkeypatch, caplog):
+    monkeypatch.setattr(vllm, "__version__", version)
+    release._warn_of_build.cache_clear()
+    for _ in range(2):
+        vllm_compat.check_release()
+    assert caplog.text.count(f"vLLM {version} is an unreleased build") == warns
+    assert release.contains_release(version, (0, 35)) == has_0_35
+    assert release.contains_release(version, release.OLDEST)

@@ -1,0 +1,36 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Lists the connectors of a ``--kv-transfer-config``, without importing any of them."""
+
+from typing import Any, Final, NamedTuple
+
+from umbp.connector.vllm_compat import has_own_umbp
+from umbp.connector.vllm_compat.running import full_version
+
+CONNECTOR: Final = "UMBPConnector"
+OLD_CONNECTOR: Final = "UMBPStoreConnector"
+
+
+class Listed(NamedTuple):
+    """One connector. ``depth`` counts the ``MultiConnector`` objects around it."""
+
+    name: str
+    is_ours: bool
+    options: dict[str, Any]
+    depth: int
+
+
+def listed_connectors(transfer: object, depth: int = 0) -> list[Listed]:
+    """Takes a ``KVTransferConfig``, its fields as a dictionary, or None."""
+    given = transfer if isinstance(transfer, dict) else getattr(transfer, "__dict__", {})
+    name, extra = given.get("kv_connector"), given.get("kv_connector_extra_config") or {}
+    if name is None:
+        return []
+    if name == "MultiConnector":
+        children = extra.get("connectors") or ()
+        return [one for child in children for one in listed_connectors(child, depth + 1)]
+    if module := given.get("kv_connector_module_path"):
+        has_our_class = module.partition(".")[0] == "umbp"
+    else:
+        has_our_class = not has_own_umbp(full_version())
+    is_ours = name == CONNECTOR or (name == OLD_CONNECTOR and has_our_class)
+    return [Listed(name, is_ours, extra, depth)]

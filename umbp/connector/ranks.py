@@ -1,0 +1,89 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Compares the ``--kv-transfer-config`` of an engine's ranks, before any rank waits for another.
+
+Each node of an engine runs a command of its own. If only some ranks create a connector, they wait
+for the others in exchanges that never end. So the process of the scheduler asks all workers, once
+they have loaded the model and are idle. It does so even if its own command lacks umbp.
+"""
+
+import contextlib
+import logging
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, Final
+
+import attrs
+
+from umbp.connector.config import ConnectorOptions, read_options
+from umbp.connector.listed import Listed, listed_connectors
+from umbp.errors import ConfigError, UmbpError
+
+logger = logging.getLogger(__name__)
+
+_FIX: Final = "give every node the same --kv-transfer-config"
+_OF_EACH_HOST: Final = frozenset({"socket_dir", "report_dir", "timeout_ms"})
+
+
+def compare_ranks(transfers: Sequence[object]) -> None:
+    """Takes the ``KVTransferConfig`` of each rank. Raises an error if they cannot work together."""
+    ranks = [listed_connectors(one) for one in transfers]
+    if not any(one.is_ours for rank in ranks for one in rank):
+        return
+    first, compared = ranks[0], [ranks[0]]
+    for rank, own in enumerate(ranks):
+        if own in compared:
+            continue
+        compared.append(own)
+        if _shape(own) != _shape(first):
+            raise ConfigError(
+                f"rank {rank} has {_names(own)}, but rank 0 has {_names(first)}; {_FIX}"
+            )
+        for one, of_first in zip(own, first, strict=True):
+            if one.is_ours:
+                _compare_options(rank, one.options, of_first.options)
+
+
+def _shape(connectors: Iterable[Listed]) -> list[tuple[bool, int]]:
+    return [(one.is_ours, one.depth) for one in connectors]
+
+
+def _names(connectors: Sequence[Listed]) -> str:
+    if not connectors:
+        return "no --kv-transfer-config"
+    names = " and ".join(one.name for one in connectors)
+    return f"a MultiConnector of {names}" if connectors[0].depth else f"kv_connector {names}"
+
+
+def _compare_options(rank: int, own: Mapping[str, Any], first: Mapping[str, Any]) -> None:
+    def contrast(names: Iterable[str]) -> str:
+        ours, theirs = (
+            ", ".join(f"{name} {one[name]!r}" if name in one else f"no {name}" for name in names)
+            for one in (own, first)
+        )
+        return f"rank {rank} has {ours}, but rank 0 has {theirs}"
+
+    default = attrs.fields(ConnectorOptions).backend.default
+    if own.get("backend", default) != first.get("backend", default):
+        own, first = ({"backend": default, **one} for one in (own, first))
+        raise ConfigError(f"{contrast(['backend'])}; {_FIX}")
+    options, backend, of_backend = read_options(first)
+    other = None
+    # The rank's own node has accepted its options, which may name what only that host has.
+    with contextlib.suppress(UmbpError):
+        other = read_options(own)
+    if other is None:
+        return
+    common = attrs.fields_dict(ConnectorOptions)
+    differing = [name for name in common if getattr(options, name) != getattr(other[0], name)]
+    binding = {"key_namespace", "socket_dir"} if backend.pool_in_worker else {"key_namespace"}
+    if names := [name for name in differing if name in binding]:
+        raise ConfigError(f"{contrast(names)}; {_FIX}")
+    for ask, effect in (
+        (backend.is_lasting, "keeps KV for later engines"),
+        (backend.keeps_one_copy, "keeps one copy of equal KV"),
+    ):
+        if ask(of_backend) != ask(other[2]):
+            given = sorted((own.keys() | first.keys()) - common.keys())
+            names = [name for name in given if own.get(name) != first.get(name)]
+            raise ConfigError(f"{contrast(names)}, so only one of them {effect}; {_FIX}")
+    if names := [name for name in differing if name not in _OF_EACH_HOST]:
+        logger.warning("%s; the scheduler follows rank 0, so %s", contrast(names), _FIX)

@@ -1,0 +1,75 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Keeps vLLM from accepting embeddings from clients only because the engine has umbp.
+
+vLLM takes every connector that loads KV for the decode side of disaggregated prefill. It then sets
+``enable_mm_embeds`` and ``allow_missing_mm_embeddings``, each time that it checks a configuration.
+"""
+
+import copy
+import functools
+import inspect
+import logging
+from collections.abc import Callable
+from typing import Any
+
+
+@functools.cache
+def keep_choice_of_embeddings(
+    is_only_umbp: Callable[[object], bool], on_accept: Callable[[object], None]
+) -> None:
+    """Makes vLLM decide as without a connector, if ``is_only_umbp(kv_transfer_config)``.
+
+    Otherwise calls ``on_accept(kv_transfer_config)`` when vLLM overrides the user's choice.
+    """
+    from vllm.config import VllmConfig
+
+    resolve = getattr(VllmConfig, "_resolve_mm_embedding_inputs", None)
+    if resolve is None:
+        return  # This runs in engines without umbp, too. ``check_hooks`` refuses the others.
+
+    @functools.wraps(resolve)
+    def resolve_without_umbp(self: Any) -> None:
+        transfer, media = self.kv_transfer_config, _media_config(self)
+        if media is None or transfer is None:
+            resolve(self)
+        elif is_only_umbp(transfer):
+            resolve(_with(self, kv_transfer_config=None))
+        else:
+            was_enabled = media.enable_mm_embeds
+            resolve(self)
+            if media.enable_mm_embeds and not was_enabled:
+                on_accept(transfer)
+
+    VllmConfig._resolve_mm_embedding_inputs = resolve_without_umbp
+
+
+def media_config_as_vllm_sets_it(vllm_config: Any) -> dict[int, object]:
+    """Returns a copy of the ``MultiModalConfig``, if any, under the ``id`` of the original.
+
+    Manifests have the values that vLLM would set, so that KV from umbp 0.3 keeps its namespace.
+    """
+    from vllm.config import VllmConfig, get_current_vllm_config_or_none
+
+    if (media := _media_config(vllm_config)) is None:
+        return {}
+    engine = get_current_vllm_config_or_none() or vllm_config  # Around a ``MultiConnector``.
+    model = _with(vllm_config.model_config, multimodal_config=copy.copy(media))
+    # vLLM would log that it accepts embeddings.
+    log = logging.getLogger(VllmConfig.__module__)
+    was_disabled, log.disabled = log.disabled, True
+    try:
+        inspect.unwrap(VllmConfig._resolve_mm_embedding_inputs)(_with(engine, model_config=model))
+    finally:
+        log.disabled = was_disabled
+    return {id(media): model.multimodal_config}
+
+
+def _media_config(vllm_config: Any) -> Any:
+    return getattr(vllm_config.model_config, "multimodal_config", None)
+
+
+def _with(config: Any, **fields: object) -> Any:
+    """Unlike vLLM's ``replace``, does not check the configuration again."""
+    changed = copy.copy(config)
+    vars(changed).update(fields)
+    return changed

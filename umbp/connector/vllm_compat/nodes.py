@@ -1,0 +1,75 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Reaches the workers of an engine whose nodes each run a command of their own."""
+
+import contextlib
+import functools
+import importlib
+import operator
+import sys
+from collections.abc import Callable, Sequence
+from typing import Any, Final
+
+from umbp.connector.vllm_compat.engine import spans_nodes
+from umbp.errors import ConfigError
+
+_CORE: Final = "vllm.v1.engine.core"
+
+_ANSWER_TIMEOUT_S: Final = 120
+"""vLLM has waited until every worker has loaded the model, so they answer at once."""
+
+_FAREWELL_S: Final = 2
+"""How long the first node stays, so that its last message reaches the others."""
+
+
+def before_kv_caches(compare: Callable[[Sequence[object]], None], *, imports: bool = False) -> None:
+    """Calls ``compare`` with the ``KVTransferConfig`` of all ranks, before any has a connector.
+
+    If it raises a ``ConfigError``, every node prints the error and ends. Without ``imports``, does
+    nothing in a process that has not imported vLLM's engine. May be called again.
+    """
+    module = importlib.import_module(_CORE) if imports else sys.modules.get(_CORE)
+    # This runs in engines without umbp, too. ``check_hooks`` refuses the others.
+    if hasattr(core := getattr(module, "EngineCore", None), "_initialize_kv_caches"):
+        _wrap_core(core, compare)
+
+
+@functools.cache
+def _wrap_core(core: Any, compare: Callable[[Sequence[object]], None]) -> None:
+    initialize = core._initialize_kv_caches
+
+    @functools.wraps(initialize)
+    def compare_and_initialize(self: Any, vllm_config: Any, *args: Any, **kwargs: Any) -> Any:
+        # On one node, and under Ray, all workers get this process's configuration.
+        if spans_nodes(vllm_config) and vllm_config.parallel_config.nnodes_within_dp > 1:
+            try:
+                compare(_transfer_configs(self.model_executor))
+            except ConfigError as error:
+                _end_other_nodes(self.model_executor, f"ConfigError: {error}")
+                raise
+        return initialize(self, vllm_config, *args, **kwargs)
+
+    core._initialize_kv_caches = compare_and_initialize
+
+
+def _transfer_configs(executor: Any) -> list[object]:
+    # A node that lacks umbp can run this function, too.
+    ask = operator.attrgetter("vllm_config.kv_transfer_config")
+    try:
+        return list(executor.collective_rpc(ask, _ANSWER_TIMEOUT_S))
+    except TimeoutError as error:
+        raise ConfigError(
+            f"a worker has not told its --kv-transfer-config within {_ANSWER_TIMEOUT_S} s; look "
+            "for its error in the log of each node, and start the engine again"
+        ) from error
+
+
+def _end_other_nodes(executor: Any, line: str) -> None:
+    """Without this, their workers would keep their GPUs, and wait for a call that never comes."""
+
+    # vLLM sends a local function as code, so the node needs no umbp.
+    def end(worker: Any) -> None:
+        if worker.vllm_config.parallel_config.node_rank_within_dp:
+            raise SystemExit(line)
+
+    with contextlib.suppress(Exception):  # Workers that end do not answer.
+        executor.collective_rpc(end, _FAREWELL_S)
