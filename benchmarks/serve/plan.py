@@ -38,7 +38,7 @@ SUMMARY: Final[Summary] = {
     LMCACHE: _COMPARED,
     EMBEDDED: (RESTORE, "chat"),
     STANDALONE: (RESTORE, "chat"),
-    "none": (RESTORE, "chat"),
+    "none": (*_PAUSING, "full", "hybrid full"),
 }
 
 

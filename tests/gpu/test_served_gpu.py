@@ -178,14 +178,19 @@ ROWS = {
         *CHECKS,
     ),
     "step_windows_mtp": on_a_gpu(
-        # The chat check is left out, because its tokens differ. umbp restores a block that vLLM
-        # computes again. Rounding is the likely cause, but this is not proved.
         without_weights(STEP),
         MTP,
         fills_the_margin_below_a_window,
         restores_the_drafter,
         waits_for_slow_copies,
         restarts_with_less_memory,
+    ),
+    "step_chat": on_a_gpu(
+        # By default, vLLM keeps no window blocks of an answer. It computes them again in the next
+        # turn, where they round differently than those that umbp has stored.
+        without_weights(STEP),
+        MTP | {"prefix-cache-retention-interval": 128},
+        restores_a_chat,
     ),
     "deepseek_mla_mtp": on_a_gpu(without_weights(DEEPSEEK), MTP, restores_the_drafter, *CHECKS),
     "qwen35_state_mtp": on_a_gpu(
