@@ -12,6 +12,7 @@ import threading
 import zlib
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
+from unittest import mock
 
 import attrs
 import msgspec
@@ -20,7 +21,7 @@ import pytest
 import zmq
 from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
-from lookup_ranks import PATIENCE_S, one_answer, serving
+from lookup_ranks import PATIENCE_S, make_question, one_answer, serving
 
 from umbp.backends.base import LookupAnswer, LookupPart, LookupQuestion
 from umbp.backends.lookup.client import SocketLookupClient
@@ -259,10 +260,15 @@ class TwoWays:
 
     @contextlib.contextmanager
     def sockets_only(self) -> Iterator[None]:
-        pools = dict(LOCAL_POOLS)
-        LOCAL_POOLS.clear()
-        yield
-        LOCAL_POOLS.update(pools)
+        with mock.patch.dict(LOCAL_POOLS, clear=True):
+            yield
+
+    def let_ranks_finish(self, client: SocketLookupClient) -> None:
+        """One refusal ends a lookup, perhaps before the other rank has read the question."""
+        for rank in self.ranks:
+            rank.contains = rank.holds
+        # Ranks answer in order, and only the replies of all give an answer with masks.
+        assert self.ask(client, make_question()).present is not None
 
 
 @pytest.fixture(scope="module")
@@ -296,6 +302,7 @@ def test_a_direct_call_and_a_socket_give_the_same_answer(
     assert {asker for rank in two_ways.ranks for asker in rank.askers} <= {threading.main_thread()}
     with two_ways.sockets_only():
         sent = two_ways.ask(client, question)
+        two_ways.let_ranks_finish(client)
     assert found_by(called) == found_by(sent)
     # If both ranks refuse, the reason names the one that replies first.
     if not (called.reason.startswith("rank 0: ") and sent.reason.startswith("rank 1: ")):
