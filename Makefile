@@ -4,7 +4,7 @@
 PYTHON ?= python3
 ARGS ?=
 REQUIRE ?=
-PROFILE ?= ci
+PROFILE ?= long
 VERSION ?=
 
 RUN := $(PYTHON) tools/run.py
@@ -12,11 +12,11 @@ RUN := $(PYTHON) tools/run.py
 DEMO := $(if $(findstring --backend,$(ARGS)),mori,plain)
 
 .DEFAULT_GOAL := help
-.PHONY: help setup quick test next prove faults demo bench needle check lint diagram docs site \
-	clean
+.PHONY: help setup quick test test-all next prove faults demo bench needle check lint diagram \
+	docs site clean
 
 help:  ## list the targets
-	@grep -hE '^[a-z]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z]+):.*## (.*)/make \1\t\2/' | expand -t 16
+	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):.*## (.*)/make \1\t\2/' | expand -t 16
 
 setup:  ## create or update the environments (REQUIRE="mori plain newest": fail without them)
 	@$(PYTHON) tools/setup.py --require "$(REQUIRE)"
@@ -28,7 +28,10 @@ quick:  ## in a few minutes: one environment, lint, and tests without engines (A
 	$(RUN) --profile best -- python -m pytest -q -m "not e2e and not mori and not gpu" \
 		-o testpaths="tests/unit tests/cases" $(ARGS)
 
-test: check  ## set up, check, and run all tests in all environments at once (ARGS="..." for pytest)
+test: check  ## set up, check, and run the main tests, with real engines (ARGS="..." for pytest)
+	$(PYTHON) tools/run_tests.py --scope main $(ARGS)
+
+test-all: check  ## the same with all tests, also on older releases of vLLM (ARGS="..." for pytest)
 	$(PYTHON) tools/run_tests.py $(ARGS)
 
 next: setup  ## try another release of vLLM (VERSION=0.34.0; default: the newest) or MORI (MORI=1.2.5)

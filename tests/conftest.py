@@ -3,19 +3,22 @@
 
 ``UMBP_HYPOTHESIS_PROFILE`` names a Hypothesis profile. The default is ``ci`` if ``CI`` is ``true``,
 otherwise ``dev``. ``ci`` always tries the same examples, so only a change of the code can break it.
+``make prove`` uses ``long``.
 
 ``UMBP_TESTS`` selects one of the parts in ``support/suite_parts.py``. Without it, all tests run.
+``UMBP_SCOPE`` narrows the part to its ``main`` tests, or to the ``rest``.
 """
 
 import gc
 import logging
 import os
 from collections.abc import Iterator
+from pathlib import Path
 
 import lean_vllm
 import pytest
 from hypothesis import HealthCheck, Phase, settings
-from suite_parts import parts_of
+from suite_parts import may_have_tests, parts_of, scope_of
 
 # Otherwise vLLM handles all log lines, even umbp's, and pytest's caplog sees none.
 os.environ["VLLM_CONFIGURE_LOGGING"] = "0"
@@ -34,12 +37,11 @@ settings.register_profile(
     print_blob=True,
     suppress_health_check=[*settings.default.suppress_health_check, HealthCheck.too_slow],
 )
-settings.register_profile("ci", settings.get_profile("dev"), max_examples=500, derandomize=True)
-# For older releases of vLLM, while the newest tries all examples.
-settings.register_profile("older", settings.get_profile("ci"), max_examples=50)
-# Like ci, for tests that must fail. It does not shrink the counterexample, which would take longer.
+settings.register_profile("ci", settings.get_profile("dev"), derandomize=True)
+settings.register_profile("long", settings.get_profile("ci"), max_examples=500)
+# For tests that must fail. It does not shrink the counterexample, which would take longer.
 settings.register_profile(
-    "mutant", settings.get_profile("ci"), phases=(Phase.explicit, Phase.generate)
+    "mutant", settings.get_profile("long"), phases=(Phase.explicit, Phase.generate)
 )
 settings.register_profile("nightly", settings.get_profile("dev"), max_examples=20_000)
 
@@ -61,15 +63,29 @@ def quiet_simulation() -> Iterator[None]:
         logger.setLevel(level)
 
 
+def pytest_ignore_collect(collection_path: Path) -> bool | None:
+    """Skips modules without a selected test, and folders without such a module."""
+    part, scope = os.environ.get("UMBP_TESTS"), os.environ.get("UMBP_SCOPE")
+    if part is None:
+        return None
+    if collection_path.is_dir():
+        modules = list(collection_path.rglob("test_*.py"))
+    elif collection_path.match("test_*.py"):
+        modules = [collection_path]
+    else:
+        return None
+    return None if any(may_have_tests(module, part, scope) for module in modules) else True
+
+
 @pytest.hookimpl(trylast=True)  # Folders add their markers first.
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Selects the part of the tests that ``UMBP_TESTS`` names."""
-    part = os.environ.get("UMBP_TESTS")
+    """Selects the tests that ``UMBP_TESTS`` and ``UMBP_SCOPE`` name."""
+    part, scope = os.environ.get("UMBP_TESTS"), os.environ.get("UMBP_SCOPE")
     if part is None:
         return
-    left_out = [item for item in items if not _belongs_to(part, item)]
-    config.hook.pytest_deselected(items=left_out)
-    items[:] = [item for item in items if _belongs_to(part, item)]
+    left_out = {item for item in items if not _belongs_to(part, scope, item)}
+    config.hook.pytest_deselected(items=list(left_out))
+    items[:] = [item for item in items if item not in left_out]
 
 
 def pytest_collection_finish(session: pytest.Session) -> None:
@@ -78,5 +94,10 @@ def pytest_collection_finish(session: pytest.Session) -> None:
     session.config.add_cleanup(gc.unfreeze)  # Otherwise Triton reports leaks at the exit.
 
 
-def _belongs_to(part: str, item: pytest.Item) -> bool:
-    return part in parts_of(item.path, {marker.name for marker in item.iter_markers()})
+def _belongs_to(part: str, scope: str | None, item: pytest.Item) -> bool:
+    parts = parts_of(item.path, {marker.name for marker in item.iter_markers()})
+    if not all(may_have_tests(item.path, one, None) for one in parts):
+        raise pytest.UsageError(
+            f"{item.nodeid} would never run: set mark.mori in its module or its folder's conftest"
+        )
+    return part in parts and scope in (None, scope_of(item.path, item.name, part))

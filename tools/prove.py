@@ -31,7 +31,7 @@ sys.path.insert(0, str(ROOT / "tests" / "mutants"))
 from mutants import MUTANTS, Mutant  # noqa: E402
 from mutate import copy_project, stale  # noqa: E402
 
-PROFILES: Final = ("dev", "ci", "nightly")
+PROFILES: Final = ("dev", "ci", "long", "nightly")
 # One failing example is enough to catch a mutant, so this profile does not shrink it.
 MUTANT_PROFILE: Final = "mutant"
 MUTANT_TIMEOUT_S: Final = 900
@@ -48,7 +48,7 @@ class _Failure(NamedTuple):
 def main() -> int:
     """Returns 0 if all tests pass and catch every mutant."""
     parser = argparse.ArgumentParser(description="Runs the proof and says what it covered.")
-    parser.add_argument("--profile", choices=PROFILES, default="ci")
+    parser.add_argument("--profile", choices=PROFILES, default="long")
     parser.add_argument("--jobs", type=int, default=os.cpu_count() or 1, help="mutants at a time")
     parser.add_argument("--no-mutants", action="store_true", help="leave the mutants out")
     parser.add_argument(
@@ -73,8 +73,8 @@ def main() -> int:
         held, states, examples = _hold(options.profile, options.jobs)
         verdict = "everything held" if held else "NOT EVERYTHING HELD"
         summary = f"{verdict}; {states:,} states searched, {examples:,} examples run, "
-    has_run_ci = held and not options.only and options.profile == "ci"
-    caught = _hunt(chosen, options.jobs, properties_pass=has_run_ci)
+    has_run = held and not options.only and options.profile == "long"
+    caught = _hunt(chosen, options.jobs, properties_pass=has_run)
     print(f"prove: {summary}{caught} of {len(chosen)} mutants caught")
     return 0 if held and caught == len(chosen) else 1
 

@@ -74,7 +74,7 @@ def result_or_none(path, data):
 
 
 @seed(1)
-@settings(max_examples=1000, deadline=None)
+@settings(max_examples=2 * settings.default.max_examples)
 @given(log=st.sampled_from(LOGS), edits=EDITS)
 def test_damaged_bytes_give_a_result_or_one_line(path, log, edits):
     data = bytearray(log)
@@ -85,7 +85,6 @@ def test_damaged_bytes_give_a_result_or_one_line(path, log, edits):
 
 
 @seed(2)
-@settings(max_examples=500, deadline=None)
 @given(
     rows=st.sampled_from([ROWS, DATED, hashed_rows()]),
     fields=st.dictionaries(st.sampled_from([*ROWS[0], "hash_ids", "status"]), VALUES, max_size=2),

@@ -7,7 +7,7 @@ one that has MORI.
 
 import ast
 import functools
-from collections.abc import Iterator
+import os
 from pathlib import Path
 from typing import Final
 
@@ -29,17 +29,24 @@ def meets_vllm(module: Path) -> bool:
     waiting = [module.resolve(), module.resolve().with_name("conftest.py")]
     while waiting:
         path = waiting.pop()
-        if path in seen or not path.is_file():
+        if path in seen:
             continue
         seen.add(path)
-        for name in _imports(path):
-            if name.partition(".")[0] == "vllm":
-                return True
-            waiting += _files(name, path.parent)
+        imports_vllm, files = _neighbours(path)
+        if imports_vllm:
+            return True
+        waiting += files
     return False
 
 
 @functools.cache
+def _neighbours(path: Path) -> tuple[bool, frozenset[Path]]:
+    """Returns whether a file imports vLLM itself, and the project's files that it imports."""
+    names = _imports(path) if path.is_file() else frozenset()
+    files = {file for name in names for file in _files(name, path.parent)}
+    return any(name.partition(".")[0] == "vllm" for name in names), frozenset(files)
+
+
 def _imports(path: Path) -> frozenset[str]:
     """Returns the modules that a file may import, by ``import`` or by ``import_module``."""
     names: set[str] = set()
@@ -54,12 +61,15 @@ def _imports(path: Path) -> frozenset[str]:
     return frozenset(names)
 
 
-def _files(name: str, beside: Path) -> Iterator[Path]:
-    """Yields where a module of this project may be, and the packages around it."""
+@functools.cache
+def _files(name: str, beside: Path) -> list[Path]:
+    """Returns the file of a module of this project, and the packages around it."""
     parts = name.split(".")
+    places = []
     for folder in (beside, *_FOLDERS):
-        if not (folder / parts[0]).is_dir() and not (folder / f"{parts[0]}.py").is_file():
-            continue
-        yield (folder / name.replace(".", "/")).with_suffix(".py")
-        for end in range(1, len(parts) + 1):
-            yield folder.joinpath(*parts[:end], "__init__.py")
+        if os.path.isdir(f"{folder}/{parts[0]}") or os.path.isfile(f"{folder}/{parts[0]}.py"):
+            places.append(f"{folder}/{'/'.join(parts)}.py")
+            places += (
+                f"{folder}/{'/'.join(parts[: end + 1])}/__init__.py" for end in range(len(parts))
+            )
+    return [Path(place) for place in places if os.path.isfile(place)]

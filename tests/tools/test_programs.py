@@ -23,7 +23,7 @@ STARTS = {
     "quick": ["tools/setup.py --help"],
     "setup": ["tools/setup.py --help"],
     # CI runs these, or all that they run.
-    **dict.fromkeys(("check", "lint", "site", "test"), None),
+    **dict.fromkeys(("check", "lint", "site", "test", "test-all"), None),
     # These run no program of the project.
     "clean": [],
     "help": [],

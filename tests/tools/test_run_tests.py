@@ -1,17 +1,28 @@
 # SPDX-License-Identifier: Apache-2.0
-"""`make test` runs every test in at least one environment, and says so if it does not."""
+"""CI runs every test in at least one environment, and says so if it does not."""
 
 import os
+import re
+import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 import run_tests
+from setup_env import layout, vllm_release
 from setup_env.runner import PROFILES
 from suite.journal import Entry
 from suite.summary import skipped_everywhere, summarize
 from suite.workers import Workers
-from suite_parts import NEWEST_ONLY, ON_EVERY_RELEASE, parts_of
+from suite_parts import (
+    ALSO_MAIN,
+    NEWEST_ONLY,
+    NOT_MAIN,
+    ON_EVERY_RELEASE,
+    may_have_tests,
+    parts_of,
+    scope_of,
+)
 from vllm_imports import ROOT, meets_vllm
 
 CRASH = """
@@ -37,7 +48,7 @@ def test_meets():
 def run(tmp_path, monkeypatch, capsys):
     """Runs test modules with two workers. Each part is given as its arguments for pytest."""
 
-    def run_parts(parts, **modules):
+    def run_parts(parts, fillers=(), **modules):
         for name, text in modules.items():
             (tmp_path / f"{name}.py").write_text(text)
         monkeypatch.chdir(tmp_path)
@@ -47,7 +58,7 @@ def run(tmp_path, monkeypatch, capsys):
             "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1",
         }
         parts = {name: variables | {"PART": name, "PYTEST_ADDOPTS": parts[name]} for name in parts}
-        status = summarize(Workers(parts, [], tmp_path).run(2), must_run_all=True)
+        status = summarize(Workers(parts, [], tmp_path).run(2, fillers), must_run_all=True)
         return status, capsys.readouterr().out
 
     return run_parts
@@ -97,17 +108,65 @@ def test_a_test_runs_wherever_its_result_can_differ(module, markers, parts):
 
 
 def test_the_parts_name_only_tests_that_exist():
-    names = (*NEWEST_ONLY, *ON_EVERY_RELEASE)
+    names = (*NEWEST_ONLY, *ON_EVERY_RELEASE, *NOT_MAIN, *ALSO_MAIN)
     assert [name for name in names if not (ROOT / "tests" / name).exists()] == []
+
+
+def test_a_module_is_collected_for_the_part_and_the_scope_of_each_of_its_tests():
+    for module in (ROOT / "tests").rglob("test_*.py"):
+        for part in parts_of(module, ()):
+            for test in ("test_one", *ALSO_MAIN.values()):
+                assert may_have_tests(module, part, scope_of(module, test, part)), module
+    assert not may_have_tests(ROOT / "tests/e2e/test_served.py", "profile", "main")
+    assert not may_have_tests(ROOT / "tests/cases/test_prefixes.py", "profile", "rest")
+    assert not may_have_tests(ROOT / "tests/cases/test_prefixes.py", "shared", None)
+
+
+def test_each_pattern_selects_a_test_and_the_main_tests_use_each_backend_of_mori():
+    collected = subprocess.check_output(
+        [sys.executable, "-m", "pytest", "--collect-only", "-q", *ALSO_MAIN],
+        cwd=ROOT / "tests",
+        env={name: value for name, value in os.environ.items() if name != "UMBP_TESTS"},
+        text=True,
+    )
+    tests = re.findall(r"^(?:tests/)?(\S+)::(.+)$", collected, re.M)
+    main = [one for one in tests if scope_of(ROOT / "tests" / one[0], one[1], "shared") == "main"]
+    assert {module for module, _ in main} == set(ALSO_MAIN)
+    for backend in ("embedded", "standalone", "distributed"):
+        assert any(backend in module + test for module, test in main)
 
 
 @pytest.mark.parametrize("available", [PROFILES, PROFILES[:1], PROFILES[1:]])
 def test_every_test_runs_in_some_environment(available):
-    runs = run_tests.environments(dict.fromkeys(available, ".envs/py"))
+    runs = run_tests.environments({name: f".envs/{name}" for name in available}, "all")
     parts = {name: variables["UMBP_TESTS"] for name, variables in runs.items()}
     once = {available[-1]: "profile", "shared": "shared", "search": "search"}
     assert parts == dict.fromkeys(available, "older") | once
     assert runs["shared"].get("UMBP_REQUIRE_MORI") == ("1" if "mori" in available else None)
+
+
+@pytest.mark.parametrize("newest", [".envs/py3.11", ".envs/py3.12"])
+def test_mori_meets_the_newest_vllm_if_its_python_allows_it(newest, monkeypatch):
+    monkeypatch.delenv("PYTHONPATH")
+    folders = {"mori": ".envs/py3.12", "plain": ".envs/py3.11", "newest": newest}
+    shared = run_tests.environments(folders, "main")["shared"]
+    release = str(layout.release_folder(vllm_release.pinned()))
+    assert shared.get("PYTHONPATH") == (release if newest == folders["mori"] else None)
+    assert shared["UMBP_REQUIRE_MORI"] == "1"
+
+
+@pytest.mark.parametrize(
+    ("main", "rest", "status"),
+    [("passed", "skipped", 0), ("skipped", "passed", 0), ("skipped", "skipped", 1)],
+)
+def test_a_test_must_run_in_one_of_the_two_scopes(main, rest, status, tmp_path, monkeypatch):
+    monkeypatch.setattr(layout, "LOGS", tmp_path)
+    statuses = [
+        run_tests.report({"one": [Entry("a.py::test", end, "", 3)]}, scope, has_all_profiles=True)
+        for scope, end in (("main", main), ("rest", rest))
+    ]
+    assert statuses == [0, status]
+    assert (tmp_path / "times-rest.log").read_text() == "   3 s one: a.py\n"
 
 
 def test_a_test_that_every_run_skipped_is_named_and_fails_the_run():
@@ -137,6 +196,13 @@ def test_a_worker_that_has_ended_its_part_takes_files_of_another(run):
     status, output = run({"one": "", "other": "-k nothing"}, test_a=MEET, test_b=MEET)
     assert (status, output.splitlines()[-1]) == (0, "== 2 passed, 0 failed, 0 skipped")
     assert " s one: test_b.py" in output
+
+
+def test_a_filler_runs_beside_the_workers_of_other_parts(run):
+    three = MEET.replace("< 2", "< 3")
+    parts = {"one": "-k 'not test_c'", "old": "-k test_c"}
+    status, output = run(parts, fillers=["old"], test_a=three, test_b=three, test_c=three)
+    assert (status, output.splitlines()[-1]) == (0, "== 3 passed, 0 failed, 0 skipped")
 
 
 @pytest.mark.parametrize(

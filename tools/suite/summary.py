@@ -23,25 +23,44 @@ NEEDS_MORE = (
 _SLOWEST_FILES = 20
 
 
-def summarize(results: Mapping[str, Sequence[Entry]], *, must_run_all: bool) -> int:
-    """Prints the summary of all parts' results, and returns the exit status."""
+def summarize(
+    results: Mapping[str, Sequence[Entry]],
+    *,
+    must_run_all: bool,
+    names_skipped: bool = True,
+    earlier: Sequence[Entry] = (),
+) -> int:
+    """Prints the summary of all parts' results, and returns the exit status.
+
+    Args:
+        results: The results of each part.
+        must_run_all: Whether a test that ran nowhere is an error.
+        names_skipped: Whether to list such tests.
+        earlier: The results of the run that this one completes.
+    """
     named = [(name, entry) for name, entries in results.items() for entry in entries]
     everything = [entry for _, entry in named]
-    durations: Counter[str] = Counter()
-    for name, entry in named:
-        durations[f"{name}: {entry.file}"] += entry.duration_s
-    for file, duration_s in durations.most_common(_SLOWEST_FILES):
-        print(f"== slow: {duration_s:4.0f} s {file}")
+    for line in file_times(results)[:_SLOWEST_FILES]:
+        print(f"== slow: {line}")
     for name, entries in results.items():
         print(f"== {name}: {_counts(entries)} in {sum(one.duration_s for one in entries):.0f} s")
     failed = [(name, entry) for name, entry in named if entry.outcome == "failed"]
     for name, entry in failed:
         print(f"== failed: {name}: {entry.test}: {entry.reason}")
-    skipped = skipped_everywhere(everything)
+    skipped = skipped_everywhere([*earlier, *everything]) if names_skipped else {}
     for test, reason in skipped.items():
         print(f"== not run in any environment: {test}: {reason}")
     print(f"== {_counts(everything)}")
     return int(bool(failed or (skipped and must_run_all))) if everything else NO_TESTS
+
+
+def file_times(results: Mapping[str, Sequence[Entry]]) -> list[str]:
+    """Returns a line for each file of each part, the slowest first."""
+    durations: Counter[str] = Counter()
+    for name, entries in results.items():
+        for entry in entries:
+            durations[f"{name}: {entry.file}"] += entry.duration_s
+    return [f"{duration_s:4.0f} s {file}" for file, duration_s in durations.most_common()]
 
 
 def skipped_everywhere(entries: Sequence[Entry]) -> dict[str, str]:

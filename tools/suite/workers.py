@@ -11,11 +11,11 @@ from typing import TYPE_CHECKING
 from suite import journal
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Container, Mapping, Sequence
     from pathlib import Path
 
 SEARCH = "search"
-"""The part without deadlines. It also gets the time in which other tests wait."""
+"""The part without deadlines. It starts in the time in which other tests wait."""
 NO_TESTS = 5
 """pytest's exit status if it has selected no tests."""
 _INTERRUPTED = (2, -signal.SIGINT)
@@ -42,15 +42,20 @@ class Workers:
         self._folder = folder
         self._handed_out: set[str] = set()
 
-    def run(self, count: int) -> dict[str, list[journal.Entry]]:
-        """Runs the tests on `count` processors, and returns the results of each part."""
-        names = [name for name in self._parts if name != SEARCH]
+    def run(self, count: int, fillers: Container[str] = ()) -> dict[str, list[journal.Entry]]:
+        """Runs the tests on `count` processors, and returns the results of each part.
+
+        One more worker, with a low priority, uses the time in which tests wait for servers and
+        deadlines. It runs the searches, and then the parts in `fillers`.
+        """
         search = [name for name in self._parts if name == SEARCH]
+        last = search + [name for name in self._parts if name in fillers]
+        names = [name for name in self._parts if name not in last]
         with ThreadPoolExecutor(count + 1) as pool:
-            workers = [pool.submit(self._work, count, search, ["nice", *self._command])]
+            workers = [pool.submit(self._work, count, last, ["nice", "-n3", *self._command])]
             for number in range(count):
                 first = number % len(names)
-                order = [*names[first:], *names[:first], *search]
+                order = [*names[first:], *names[:first], *reversed(last)]
                 workers.append(pool.submit(self._work, number, order, self._command))
             try:
                 for worker in workers:
