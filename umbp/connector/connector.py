@@ -59,6 +59,7 @@ from umbp.connector.topology import RankKV, Topology
 from umbp.connector.vllm_compat.engine import unwrap_config_errors
 from umbp.connector.vllm_compat.heads import head_copies
 from umbp.connector.vllm_compat.hooks import check_hooks
+from umbp.connector.vllm_compat.nodes import promise_fingerprints
 from umbp.connector.vllm_compat.running import (
     calling_worker,
     check_adapter_hashes,
@@ -146,6 +147,8 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
         if calling_worker() is not None:
             # No rank opens its pool before all have passed the next exchange.
             config.check_host_of_worker(self._vllm_config.parallel_config)
+            if config.backend.is_lasting(config.backend_options):
+                promise_fingerprints(self._vllm_config)  # Again, because umbp misses some loaders.
         identity = identify_configuration(configured)
         return attrs.evolve(config, named_after=identity.keyspace), identity
 

@@ -15,7 +15,7 @@ from umbp.connector.listed import CONNECTOR, OLD_CONNECTOR, listed_connectors
 from umbp.connector.vllm_compat import check_each_engine_config
 from umbp.connector.vllm_compat.embeddings import keep_choice_of_embeddings
 from umbp.connector.vllm_compat.engine import has_rust_frontend, is_killed_at_shutdown, spans_nodes
-from umbp.connector.vllm_compat.nodes import before_kv_caches
+from umbp.connector.vllm_compat.nodes import before_kv_caches, promise_fingerprints
 from umbp.connector.vllm_compat.running import around_each_load, on_each_worker
 from umbp.errors import UmbpError
 
@@ -146,8 +146,10 @@ def _watch_loads(vllm_config: Any) -> None:
 def _watch_load(vllm_config: Any, model: Any) -> contextlib.AbstractContextManager[None]:
     from umbp.connector.identity.weights import loading
 
-    is_needed = _has_lasting_pool(vllm_config.kv_transfer_config)
-    return loading(model) if is_needed else contextlib.nullcontext()
+    if not _has_lasting_pool(vllm_config.kv_transfer_config):
+        return contextlib.nullcontext()
+    promise_fingerprints(vllm_config)
+    return loading(model)
 
 
 def _has_lasting_pool(transfer: Any) -> bool:

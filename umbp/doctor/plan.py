@@ -11,7 +11,7 @@ import attrs
 from umbp.backends.base import Backend, HostSite
 from umbp.backends.lookup.sockets import private_directory_of
 from umbp.connector.config import ConnectorOptions, read_options
-from umbp.connector.plugin import CONNECTOR, OLD_CONNECTOR
+from umbp.connector.listed import CONNECTOR, OLD_CONNECTOR
 from umbp.doctor.config_file import ConfigFile
 from umbp.errors import ConfigError, UmbpError, UsageError
 from umbp.model_config import token_bytes

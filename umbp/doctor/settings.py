@@ -5,7 +5,7 @@ from typing import Final
 
 from umbp.compat.options import RETIRED
 from umbp.connector.config import options_beside_connectors
-from umbp.connector.plugin import CONNECTOR
+from umbp.connector.listed import CONNECTOR
 from umbp.connector.vllm_compat import VLLM_DISTRIBUTIONS, has_own_umbp
 from umbp.doctor.finding import Finding, fail, ok, skip, warn
 from umbp.doctor.host import Host

@@ -22,7 +22,7 @@ from umbp.connector.identity.fields import differences
 from umbp.connector.identity.stored import survey_disk
 from umbp.connector.identity.weights import Weights, read_weights
 from umbp.connector.namespace import digest, model_parts, weights_digest
-from umbp.connector.vllm_compat import running
+from umbp.connector.vllm_compat import nodes, running
 from umbp.errors import ConfigError
 from umbp.keys import KeySpace
 
@@ -85,6 +85,8 @@ def identify_worker(
     ranks = [(own, _weights_by_kind(config, configured, vllm_config, weights))]
     if worker is not None:
         shares_experts = parallel.data_parallel_size > 1 and vllm_config.model_config.is_moe
+        if shares_experts and readable:
+            nodes.require_promises()
         ranks = running.gather(ranks[0], across_engines=bool(shares_experts and readable))
     manifest = _manifest(configured, vllm_config, ranks)
     seconds = time.monotonic() - begun_s + sum(one.load_seconds or 0 for one in weights.values())

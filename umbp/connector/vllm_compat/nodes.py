@@ -1,7 +1,8 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Reaches the workers of an engine whose nodes each run a command of their own."""
+"""Reaches workers on other nodes, which each run a command of their own."""
 
 import contextlib
+import datetime
 import functools
 import importlib
 import operator
@@ -13,9 +14,10 @@ from umbp.connector.vllm_compat.engine import spans_nodes
 from umbp.errors import ConfigError
 
 _CORE: Final = "vllm.v1.engine.core"
+_PROMISE: Final = "umbp/fingerprints/"
 
 _ANSWER_TIMEOUT_S: Final = 120
-"""vLLM has waited until every worker has loaded the model, so they answer at once."""
+"""No answer waits for a model to load or for a pool to open, so each comes at once."""
 
 _FAREWELL_S: Final = 2
 """How long the first node stays, so that its last message reaches the others."""
@@ -73,3 +75,33 @@ def _end_other_nodes(executor: Any, line: str) -> None:
 
     with contextlib.suppress(Exception):  # Workers that end do not answer.
         executor.collective_rpc(end, _FAREWELL_S)
+
+
+def promise_fingerprints(vllm_config: Any) -> None:
+    """Tells other data-parallel engines that this rank will exchange fingerprints of experts.
+
+    Waits for no rank. Call it before anything slow, so that ``require_promises`` can be impatient.
+    """
+    from torch import distributed
+
+    parallel = vllm_config.parallel_config
+    if parallel.data_parallel_size > 1 and distributed.is_initialized():
+        store = distributed.distributed_c10d._get_default_store()
+        store.set(f"{_PROMISE}{distributed.get_rank()}", "1")
+
+
+def require_promises() -> None:
+    """Raises an error if a rank of another data-parallel engine would not join a ``gather``."""
+    from torch import distributed
+    from vllm.distributed import get_dp_group
+
+    store = distributed.distributed_c10d._get_default_store()
+    for index, rank in enumerate(get_dp_group().ranks):
+        try:
+            store.wait([f"{_PROMISE}{rank}"], datetime.timedelta(seconds=_ANSWER_TIMEOUT_S))
+        except RuntimeError as error:
+            raise ConfigError(
+                f"data-parallel rank {index} has no umbp with a disk or a shared pool, but this "
+                "rank has, and needs the fingerprints of all experts; give every node the same "
+                "--kv-transfer-config"
+            ) from error

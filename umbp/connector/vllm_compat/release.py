@@ -31,8 +31,8 @@ def release_of(version: str) -> tuple[int, int] | None:
 
 
 def is_released(version: str) -> bool:
-    """Returns False for nightly builds, release candidates and builds from a checkout."""
-    return re.fullmatch(r"\d+(\.\d+){2,}(\.post\d+)?(\+.*)?", version) is not None
+    """Returns False for a build without a tag of its own, such as a nightly build."""
+    return re.fullmatch(r"\d+(\.\d+){2,}(rc\d+)?(\.post\d+)?(\+.*)?", version) is not None
 
 
 def contains_release(version: str, release: tuple[int, int]) -> bool:
@@ -40,7 +40,7 @@ def contains_release(version: str, release: tuple[int, int]) -> bool:
     own = release_of(version)
     if release <= OLDEST or own is None:
         return release <= OLDEST
-    is_before_own = not is_released(version) and re.match(r"\d+\.\d+\.0(?!\d)", version)
+    is_before_own = re.match(r"\d+\.\d+\.0(rc|\.dev)", version)
     return own > release or (own == release and not is_before_own)
 
 
