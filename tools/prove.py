@@ -12,18 +12,19 @@ import argparse
 import concurrent.futures
 import json
 import os
-import subprocess
 import sys
 import tempfile
+import threading
 import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from setup_env import runner
 from setup_env.profiles import read_profiles
+from suite.forks import Forks, Run
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Sequence
 
 ROOT: Final = Path(__file__).resolve().parents[1]
 sys.path.insert(0, str(ROOT / "tests" / "mutants"))
@@ -35,6 +36,15 @@ PROFILES: Final = ("dev", "ci", "long", "nightly")
 # One failing example is enough to catch a mutant, so this profile does not shrink it.
 MUTANT_PROFILE: Final = "mutant"
 MUTANT_TIMEOUT_S: Final = 900
+TIMEOUT_S: Final = 3600
+"""For one file without a mutant. A nightly run has no limit."""
+_PRELOADED: Final = ("vllm.v1.core.sched.scheduler", "vllm.engine.arg_utils")
+# What tests/conftest.py sets before it imports vLLM.
+_VARIABLES: Final = {
+    "VLLM_CONFIGURE_LOGGING": "0",
+    "OMP_WAIT_POLICY": "PASSIVE",
+    "PYTHONPATH": str(ROOT / "tests" / "startup"),
+}
 _LONG: Final = ("test_scheduler_machine.py", "test_exhaustive.py")
 
 
@@ -43,6 +53,10 @@ class _Failure(NamedTuple):
 
     profile: str
     test: str
+
+
+_forks: Final[dict[tuple[int, str], Forks]] = {}
+"""By thread and profile."""
 
 
 def main() -> int:
@@ -68,13 +82,22 @@ def main() -> int:
         count = f"prove: {len(chosen) - len(problems)} of {len(chosen)} mutants apply"
         print(*problems, count, sep="\n")
         return int(bool(problems))
+    with concurrent.futures.ThreadPoolExecutor(options.jobs) as pool:
+        try:
+            return _prove(pool, chosen, None if options.only else options.profile)
+        finally:
+            pool.shutdown(cancel_futures=True)
+            for forks in _forks.values():
+                forks.close()
+
+
+def _prove(pool: concurrent.futures.Executor, chosen: list[Mutant], profile: str | None) -> int:
     held, summary = True, ""
-    if not options.only:
-        held, states, examples = _hold(options.profile, options.jobs)
+    if profile is not None:
+        held, states, examples = _hold(profile, pool)
         verdict = "everything held" if held else "NOT EVERYTHING HELD"
         summary = f"{verdict}; {states:,} states searched, {examples:,} examples run, "
-    has_run = held and not options.only and options.profile == "long"
-    caught = _hunt(chosen, options.jobs, properties_pass=has_run)
+    caught = _hunt(chosen, pool, properties_pass=held and profile == "long")
     print(f"prove: {summary}{caught} of {len(chosen)} mutants caught")
     return 0 if held and caught == len(chosen) else 1
 
@@ -89,12 +112,7 @@ def _profiles() -> list[str]:
     return list(dict.fromkeys((available[-1], available[0])))
 
 
-def _environment(profile: str, project: Path) -> dict[str, str]:
-    inherited = {**os.environ, "PYTHONPATH": str(project)}
-    return runner.profile_environment(profile, ROOT / read_profiles()[profile], inherited)
-
-
-def _hold(profile: str, jobs: int) -> tuple[bool, int, int]:
+def _hold(profile: str, pool: concurrent.futures.Executor) -> tuple[bool, int, int]:
     """Runs the tests in tests/property, several files at a time.
 
     Returns:
@@ -102,14 +120,12 @@ def _hold(profile: str, jobs: int) -> tuple[bool, int, int]:
     """
     with tempfile.TemporaryDirectory() as scratch:
         proof = Path(scratch) / "proof.jsonl"
-        environment = {
-            **_environment(_profiles()[0], ROOT),
-            "UMBP_HYPOTHESIS_PROFILE": profile,
-            "UMBP_PROOF_FILE": str(proof),
-        }
+        variables = {"UMBP_HYPOTHESIS_PROFILE": profile, "UMBP_PROOF_FILE": str(proof)}
+        timeout_s = None if profile == "nightly" else TIMEOUT_S
 
         def hold(file: Path) -> bool:
-            status, output = _run_tests([str(file)], str(ROOT), environment, None)
+            run = Run(str(ROOT), ["--timeout=0", str(file)], variables, timeout_s)
+            status, output = _run_tests(run, _profiles()[0])
             if status != 0:
                 sys.stdout.write(output)
             print(f"property: {file.name}: {output.rstrip().rpartition(chr(10))[2]}", flush=True)
@@ -120,8 +136,7 @@ def _hold(profile: str, jobs: int) -> tuple[bool, int, int]:
             (ROOT / "tests" / "property").glob("test_*.py"),
             key=lambda file: (file.name not in _LONG, file.name),
         )
-        with concurrent.futures.ThreadPoolExecutor(jobs) as pool:
-            held = all(list(pool.map(hold, files)))
+        held = all(list(pool.map(hold, files)))
         facts = _facts(proof)
     states = sum(fact.get("states", 0) for fact in facts)
     return held, states, sum(fact.get("examples", 0) for fact in facts)
@@ -133,22 +148,27 @@ def _facts(proof: Path) -> list[dict[str, Any]]:
     return [json.loads(line) for line in proof.read_text(encoding="utf-8").splitlines()]
 
 
-def _hunt(mutants: list[Mutant], jobs: int, *, properties_pass: bool) -> int:
+def _hunt(
+    mutants: list[Mutant], pool: concurrent.futures.Executor, *, properties_pass: bool
+) -> int:
     """Returns how many of the mutants a test catches.
 
     Raises:
         SystemExit: Such a test fails even without a mutant, so it proves nothing.
     """
-    with concurrent.futures.ThreadPoolExecutor(jobs) as pool:
-        caught = [failure for failure in pool.map(_catch, mutants) if failure is not None]
-    for profile in _profiles():
-        tests = {failure.test for failure in caught if failure.profile == profile}
-        if properties_pass and profile == _profiles()[0]:
-            tests = {test for test in tests if not test.startswith("tests/property/")}
-        if tests:
-            print(f"prove: running {len(tests)} of these tests without a mutant", flush=True)
-            if failure := _first_failure(sorted(tests), None, profile):
-                raise SystemExit(f"prove: {failure.test} fails without any mutant")
+    caught = [failure for failure in pool.map(_catch, mutants) if failure is not None]
+    controls: dict[tuple[str, str], list[str]] = {}
+    for profile, test in sorted(set(caught)):
+        if not (
+            properties_pass and profile == _profiles()[0] and test.startswith("tests/property/")
+        ):
+            controls.setdefault((profile, test.partition("::")[0]), []).append(test)
+    if controls:
+        count = sum(map(len, controls.values()))
+        print(f"prove: running {count} of these tests without a mutant", flush=True)
+    failures = pool.map(lambda key: _first_failure(controls[key], None, key[0]), controls)
+    if failure := next(filter(None, failures), None):
+        raise SystemExit(f"prove: {failure.test} fails without any mutant")
     return len(caught)
 
 
@@ -166,10 +186,9 @@ def _first_failure(tests: Sequence[str], mutant: Mutant | None, profile: str) ->
     """Runs tests in a copy of the project with this mutant."""
     with tempfile.TemporaryDirectory(prefix="umbp-mutant-") as scratch:
         copy_project(ROOT, Path(scratch), mutant)
-        environment = _environment(profile, Path(scratch))
-        environment["UMBP_HYPOTHESIS_PROFILE"] = MUTANT_PROFILE
-        timeout_s = MUTANT_TIMEOUT_S if mutant else None
-        status, output = _run_tests(tests, scratch, environment, timeout_s)
+        variables = {"UMBP_HYPOTHESIS_PROFILE": MUTANT_PROFILE}
+        run = Run(scratch, tests, variables, MUTANT_TIMEOUT_S if mutant else TIMEOUT_S)
+        status, output = _run_tests(run, profile)
         record = Path(scratch, ".pytest_cache/v/cache/lastfailed")
         failed = json.loads(record.read_bytes()) if record.exists() else tests
     if status == 0:
@@ -180,27 +199,14 @@ def _first_failure(tests: Sequence[str], mutant: Mutant | None, profile: str) ->
     return _Failure(profile, next(iter(failed))) if status == 1 or mutant is None else None
 
 
-def _run_tests(
-    arguments: Sequence[str], folder: str, environment: Mapping[str, str], timeout_s: float | None
-) -> tuple[int, str]:
+def _run_tests(run: Run, profile: str) -> tuple[int, str]:
     """Returns pytest's exit status (1 if a test failed or timed out) and its output."""
-    command = ["python", "-m", "pytest", "-q", "-x", *arguments]
-    try:
-        process = subprocess.run(
-            # A nightly run tries more examples than pytest's usual limit allows. If the caller set
-            # no limit, neither does pytest.
-            [*command, "-o", f"timeout={0 if timeout_s is None else 600}"],
-            cwd=folder,
-            env=dict(environment),
-            stdout=subprocess.PIPE,
-            stderr=subprocess.STDOUT,
-            text=True,
-            timeout=timeout_s,
-            check=False,
-        )
-    except subprocess.TimeoutExpired:
-        return 1, f"the tests did not end within {timeout_s} s\n"
-    return process.returncode, process.stdout
+    key = (threading.get_ident(), profile)
+    if key not in _forks:
+        folder = ROOT / read_profiles()[profile]
+        environment = runner.profile_environment(profile, folder, os.environ | _VARIABLES)
+        _forks[key] = Forks(environment, _PRELOADED)
+    return _forks[key].run(run._replace(arguments=["-q", "-x", *run.arguments]))
 
 
 if __name__ == "__main__":
