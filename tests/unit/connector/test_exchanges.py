@@ -6,6 +6,7 @@ import json
 import os
 import subprocess
 import sys
+from datetime import timedelta
 from pathlib import Path
 from types import SimpleNamespace
 from unittest import mock
@@ -49,7 +50,9 @@ STARTS = {
 
 
 def run_rank(rank, folder):
-    distributed.init_process_group("gloo", f"file://{folder}/store", rank=rank, world_size=2)
+    distributed.init_process_group(
+        "gloo", f"file://{folder}/store", timedelta(seconds=60), rank=rank, world_size=2
+    )
     both = SimpleNamespace(world_size=2, ranks=[0, 1], cpu_group=distributed.group.WORLD)
     alone = SimpleNamespace(world_size=1)
     for name, group in {"tp": both, "dp": both, "pp": alone, "pcp": alone}.items():
