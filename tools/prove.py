@@ -63,7 +63,8 @@ def main() -> int:
     """Returns 0 if all tests pass and catch every mutant."""
     parser = argparse.ArgumentParser(description="Runs the proof and says what it covered.")
     parser.add_argument("--profile", choices=PROFILES, default="long")
-    parser.add_argument("--jobs", type=int, default=os.cpu_count() or 1, help="mutants at a time")
+    jobs = len(os.sched_getaffinity(0)) + 1  # Under a mutant, many tests wait for a deadline.
+    parser.add_argument("--jobs", type=int, default=jobs, help="mutants at a time")
     parser.add_argument("--no-mutants", action="store_true", help="leave the mutants out")
     parser.add_argument(
         "--only",
