@@ -24,14 +24,17 @@ def refreshes_by_step(rig, monkeypatch, steps):
     return counts
 
 
-@pytest.mark.parametrize(("more", "expected"), [(0, [0, 1, 0]), (16, [1, 0, 0])])
+@pytest.mark.parametrize(("other", "expected"), [([7], [0, 1, 0]), ([7] * 81, [1, 0, 0])])
 def test_a_hit_is_refreshed_after_its_first_token_but_before_a_store(
-    make_rig, monkeypatch, more, expected
+    make_rig, monkeypatch, other, expected
 ):
     rig = make_rig()
     rig.serve("first", PROMPT)
     rig.step()
-    rig.add("again", PROMPT + [7] * more, outputs=8)
+    rig.add("other", other, outputs=8)
+    rig.step()
+    rig.step()  # The next step stores what this one has filled.
+    rig.add("again", PROMPT, outputs=8)
     assert refreshes_by_step(rig, monkeypatch, 3) == expected
 
 
@@ -45,6 +48,7 @@ def test_a_quiet_step_refreshes_one_running_request_unless_the_pool_is_known_to_
     for number in range(8):
         rig.add(str(number), [number, *PROMPT], outputs=10)
     rig.step()
+    rig.step()  # Starts the stores.
     assert refreshes_by_step(rig, monkeypatch, 2) == expected
 
 

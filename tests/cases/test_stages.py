@@ -27,6 +27,7 @@ def test_only_the_stage_of_the_drafter_needs_wait_for_save(engine):
         connector.wait_for_save = lambda: None
     engine.add(range(17), 1)
     engine.step()
+    engine.step()
     engine.world.clock.advance(0.1)
     assert [len(store) for store in engine.world.stores] == [4, 4, 0, 0]
 

@@ -91,13 +91,13 @@ def test_case_1_5_block_is_stored_when_this_life_has_filled_it() -> None:
     bench.idle_step(preempted=["a"])
     bench.pool.free(first)
     second = bench.admit(request)
-    (plan,) = bench.side.step_metadata(step_output({"a": 40}, {"a": second})).stores
+    (plan,) = bench.run(step_output({"a": 40}, {"a": second})).stores
     assert plan.parts[0].hashes == block_hash(0) + block_hash(1)
     request.num_computed_tokens = 40
     # Tokens 41 to 47 fill nothing, the 48th does.
-    assert bench.side.step_metadata(step_output({"a": 7}, {"a": second})).stores == []
+    assert bench.run(step_output({"a": 7}, {"a": second})).stores == []
     request.num_computed_tokens = 47
-    (plan,) = bench.side.step_metadata(step_output({"a": 3}, {"a": second})).stores
+    (plan,) = bench.run(step_output({"a": 3}, {"a": second})).stores
     assert plan.parts[0].hashes == block_hash(2)
     assert unpack_ids(plan.parts[0].block_ids).tolist() == [second[2]]
 

@@ -58,7 +58,10 @@ def test_case_2_2_load_that_is_never_answered_is_cancelled_and_reported_once() -
     metadata = bench.idle_step()
     (load,) = metadata.loads
     assert step(worker, metadata) == (set(), set(), [])
+    bench.idle_step()
     bench.now_s = 31.0
+    bench.idle_step()
+    bench.now_s = 31.1
     metadata = bench.idle_step()
     assert metadata.cancels == [load.job_id]
     # The backend may still write, because a cancellation does not end a transfer by itself.

@@ -5,7 +5,7 @@ import time
 
 import pytest
 from connector.bench import Bench
-from connector.fakes import FakeRequest, block_hash, step_output
+from connector.fakes import FakeRequest, block_hash
 from scheduler_rig import MakeRig
 
 from umbp.backends.base import TransferJob, TransferOutcome, TransferPart, WorkerSite
@@ -87,8 +87,7 @@ def test_case_3_3_sharer_waits_for_a_load_of_its_step_and_finds_nothing_that_fai
     # vLLM lists the blocks of the load, and what the step computes from them, at once.
     bench.pool.cached = {block_hash(index): [table[index]] for index in range(3)}
     assert bench.side.matched_tokens(sharer, 32) == (None, False)
-    (load,) = bench.side.step_metadata(step_output({"a": 20}, {"a": table})).loads
-    bench.answer(load.job_id, succeeded=False)
+    bench.fail_in_step(owner, table, 32)
     assert not any(bench.pool.cached.values())
     assert bench.side.matched_tokens(sharer, 0) == (32, False)
 

@@ -56,7 +56,7 @@ def test_case_4_4_hit_inside_a_block_ends_where_it_ends() -> None:
     # The block is not taken for full: it is stored when this life has filled it.
     request.num_computed_tokens = 48
     bench.side.admitted(request, table, 0)
-    (store,) = bench.side.step_metadata(step_output({"a": 22}, {"a": table})).stores
+    (store,) = bench.run(step_output({"a": 22}, {"a": table})).stores
     (part,) = store.parts
     assert (part.group_index, unpack_ids(part.block_ids).tolist()) == (1, [blocks[1]])
     assert part.hashes == block_hash(3)
@@ -99,10 +99,10 @@ def test_case_4_6_token_that_is_only_expected_fills_no_block() -> None:
     output = step_output({"a": 1}, {"a": table})
     # vLLM may reject two of these 273 tokens, and 271 do not fill a batch of blocks.
     request.num_computed_tokens, request.num_output_placeholders = 273, 2
-    assert bench.side.step_metadata(output).stores == []
+    assert bench.run(output).stores == []
     # They are stored once they are certain.
     request.num_computed_tokens, request.num_output_placeholders = 274, 2
-    (store,) = bench.side.step_metadata(output).stores
+    (store,) = bench.run(output).stores
     assert unpack_ids(store.parts[0].block_ids).tolist() == table[1:17]
 
 

@@ -63,14 +63,14 @@ def test_case_5_3_state_is_stored_from_what_vllm_hands_off_and_never_by_place() 
     states, blocks = bench.pool.take(4), bench.pool.take(4)
     table = ([states[0], states[1], states[2]], blocks)
     bench.side.admitted(request, table, 0)
-    (store,) = bench.side.step_metadata(step_output({"a": 32}, {"a": table})).stores
+    (store,) = bench.run(step_output({"a": 32}, {"a": table})).stores
     assert blocks_by_group(store) == {1: [blocks[0]]}
     request.num_computed_tokens = 32
     # The scratch blocks have moved: place 0 holds another state now.
     moved = ([states[3], states[0], states[1]], blocks)
     offers = {"a": [(0, states[2], 32)]}
     output = step_output({"a": 34}, {"a": moved}, offers=offers)
-    by_place, handed_off = bench.side.step_metadata(output).stores
+    by_place, handed_off = bench.run(output).stores
     assert blocks_by_group(by_place) == {1: [blocks[1]]}
     assert blocks_by_group(handed_off) == {0: [states[2]]}
     assert handed_off.parts[0].hashes == block_hash(1)
@@ -111,9 +111,9 @@ def test_case_5_7_store_that_was_put_off_takes_the_blocks_that_are_there_now() -
         assert bench.side.matched_tokens(one, 0) == (0, False)
         tables[one.request_id] = (bench.pool.take(count), bench.pool.take(count))
         bench.side.admitted(one, tables[one.request_id], 0)
-    (pinning,) = bench.side.step_metadata(step_output({"b": 160}, tables)).stores
+    (pinning,) = bench.run(step_output({"b": 160}, tables)).stores
     # No pin is left for the first store of the other one.
-    assert bench.side.step_metadata(step_output({"a": 32}, tables)).stores == []
+    assert bench.run(step_output({"a": 32}, tables)).stores == []
     request.num_computed_tokens = 32
     # Four blocks later the window has moved, and another request has the blocks that left it.
     whole, windowed = tables["a"]
@@ -125,7 +125,7 @@ def test_case_5_7_store_that_was_put_off_takes_the_blocks_that_are_there_now() -
     bench.answer(pinning.job_id)
     table = (whole, [0, 0, 0, 0, *windowed[4:]])
     output = step_output({"a": 80}, {"a": table})
-    resumed, late = bench.side.step_metadata(output).stores
+    resumed, late = bench.run(output).stores
     assert blocks_by_group(resumed) == {0: whole[:2]}
     assert blocks_by_group(late) == {0: whole[2:], 1: windowed[4:]}
     assert late.parts[1].hashes == b"".join(request.block_hashes[4:])
@@ -143,7 +143,7 @@ def test_case_5_7_block_that_is_offered_twice_is_pinned_once() -> None:
     bench.side.admitted(request, (states, blocks), 0)
     offers = {"a": [(0, states[0], 32), (0, states[0], 32)]}
     output = step_output({"a": 32}, {"a": (states, blocks)}, offers=offers)
-    plans = bench.side.step_metadata(output).stores
+    plans = bench.run(output).stores
     assert [blocks_by_group(plan) for plan in plans] == [{1: [blocks[0]]}, {0: [states[0]]}]
     assert bench.pool.blocks[states[0]].ref_cnt == 2
 

@@ -74,7 +74,7 @@ def test_case_10_2_reset_in_any_state_succeeds_and_leaks_no_pin(
         request.num_computed_tokens = 52
         request.num_tokens = request.num_prompt_tokens = 100
         table = {"a": list(range(1, 8))}
-        assert bench.side.step_metadata(step_output({"a": 48}, table)).stores == []
+        assert bench.run(step_output({"a": 48}, table)).stores == []
 
 
 def test_case_10_2_keys_from_before_a_reset_are_never_looked_up() -> None:

@@ -81,7 +81,7 @@ def events_of_planning(tokens: int, chunk: int) -> tuple[int, int]:
         fresh.num_computed_tokens = tokens - chunk
         bench.core.requests["b"].planned_tokens = tokens - chunk
         counts[0] = 0
-        (plan,) = bench.side.step_metadata(step_output({"b": chunk}, {"b": table})).stores
+        (plan,) = bench.run(step_output({"b": chunk}, {"b": table})).stores
         planned = counts[0]
     finally:
         sys.setprofile(None)

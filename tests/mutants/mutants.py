@@ -11,6 +11,8 @@ import attrs
 
 SEARCH: Final = "tests/property/test_exhaustive.py"
 ADMISSION: Final = "tests/property/test_exhaustive_admission.py"
+FAILED_STEPS: Final = "tests/cases/test_failed_steps.py"
+SLOW_STEPS: Final = "tests/cases/test_slow_steps.py"
 OVERLOAD: Final = "tests/cases/test_overload.py"
 FILLS: Final = "tests/unit/connector/test_load_fills.py"
 RESETS: Final = "tests/cases/test_busy_resets.py"
@@ -84,8 +86,8 @@ MUTANTS: Final = (
     Mutant(
         "blocks of a store are not pinned",
         "umbp/connector/scheduler/driver.py",
-        "self._pins.pin(lease)\n                    self._leases[",
-        "self._leases[",
+        "self._pins.pin(lease)\n                    lazy = ",
+        "lazy = ",
         (SCHEDULER,),
     ),
     Mutant(
@@ -174,10 +176,66 @@ MUTANTS: Final = (
     ),
     Mutant(
         "a step is stored before vLLM has accepted it",
-        "umbp/connector/scheduler/acceptance.py",
-        "self.step + self._depth\n",
-        "self.step\n",
-        (ADMISSION,),
+        "umbp/fsm/steps.py",
+        "own = self.number if computes else math.inf",
+        "own = math.inf",
+        (FAILED_STEPS,),
+    ),
+    Mutant(
+        "a store waits only for the step that carries it",
+        "umbp/fsm/steps.py",
+        "next((one.number for one in self.under_way if one.computes), own)",
+        "own",
+        (FAILED_STEPS,),
+    ),
+    Mutant(
+        "the stores of a failed step start after all",
+        "umbp/connector/scheduler/outcomes.py",
+        "lease.step >= lost[0].number",
+        "False",
+        (FAILED_STEPS,),
+    ),
+    Mutant(
+        "a deferred store waits for no step",
+        "umbp/connector/scheduler/driver.py",
+        "lazy.last_step(lease) if lazy",
+        "0 if lazy",
+        (FAILED_STEPS,),
+    ),
+    Mutant(
+        "the blocks of a failed step stay in vLLM's cache",
+        "umbp/connector/vllm_compat/scheduler.py",
+        "        self._isolate_holders()\n        self._evict_all()\n",
+        "",
+        (FAILED_STEPS,),
+    ),
+    Mutant(
+        "a window that begins after a failed load is stored",
+        "umbp/connector/scheduler/outcomes.py",
+        " or not invalid_hashes.isdisjoint(own)",
+        "",
+        (FAILED_STEPS,),
+    ),
+    Mutant(
+        "a worker ignores the transfers of a lost step",
+        "umbp/connector/redelivery.py",
+        "if one.number in self._missed]",
+        "if False]",
+        (FAILED_STEPS,),
+    ),
+    Mutant(
+        "a worker keeps the answers that a failed step has lost",
+        "umbp/connector/redelivery.py",
+        "said.step < repeat.before_step and said.serial not in repeat.heard[self._rank]",
+        "False",
+        (FAILED_STEPS,),
+    ),
+    Mutant(
+        "a slow step counts against a transfer",
+        "umbp/fsm/steps.py",
+        "self._heard_s < deadline_s",
+        "now_s < deadline_s",
+        (SLOW_STEPS,),
     ),
     Mutant(
         "a hit leaves out the margin below a window",
@@ -368,9 +426,9 @@ MUTANTS: Final = (
     ),
     Mutant(
         "what a failed synchronous load left behind stays in the engine's cache",
-        "umbp/connector/scheduler/side.py",
-        "                if lease.synchronous and not answer.succeeded:\n",
-        "                if False:\n",
+        "umbp/connector/scheduler/outcomes.py",
+        "            self._pins.uncache(request, valid_tokens, self._rules)\n",
+        "",
         ("tests/cases/test_theme_03_load_failures.py",),
     ),
     Mutant(

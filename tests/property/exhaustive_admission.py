@@ -151,6 +151,7 @@ class Neighbours:
     def nothing(self, *_):
         return []
 
+    on_fault = nothing
     excuse = hide_old_kv = isolate = cache_again = note = want = add = end_step = nothing
 
 
@@ -346,7 +347,7 @@ class World:
 
     def _run(self, computing):
         by_id = {one.request_id: one for one in self.live}
-        self.side._rules = SimpleNamespace(
+        self.side._outcomes._rules = SimpleNamespace(
             **vars(one_group_rules()),
             blocks_of=lambda name: [[self.pool.blocks[at] for at in by_id[name].table]],
         )
@@ -355,7 +356,7 @@ class World:
         output.new_block_ids_to_zero, output.total_num_scheduled_tokens = None, len(counts)
         output.has_sync_kv_loads = bool(self.invalid)
         metadata = self.side.step_metadata(output)
-        self.side._rules = one_group_rules()
+        self.side._outcomes._rules = one_group_rules()
         for plan in metadata.refreshes:
             (self.held.add if plan.use == "waiting" else self.held.discard)(plan.request_id)
         for plan in metadata.refused:
@@ -373,6 +374,7 @@ class World:
             self._open(plan)
         if self.invalid:
             self._reject()
+        self.side.step_received(output)
 
     def _load(self, plan, request):
         (part,) = plan.parts

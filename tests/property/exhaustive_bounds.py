@@ -19,6 +19,9 @@ ADMISSION_EVENTS: Final = (
 )
 """These need a queue and a prefix cache, so ``test_exhaustive_admission`` takes their rows."""
 
+STEP_EVENTS: Final = (events.LeaseExtended,)
+"""This one only moves a deadline. ``cases/test_slow_steps.py`` takes its rows."""
+
 
 @attrs.frozen
 class Expected:

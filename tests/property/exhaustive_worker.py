@@ -31,7 +31,9 @@ SIDE_FIELDS: Final = (
     "_reset_job_id _is_idle _unread is_asleep refusal may_refuse follows_shared_epoch "
     "_has_slept _loads _stores _load_fence _jobs "
     "_received _failed _error_blocks _answers _evicted load_seconds store_seconds "
-    "_refresher _manages_pool _refreshes _knows_epoch"
+    "_refresher _manages_pool _refreshes _knows_epoch "
+    # These matter only after a lost step, or on a GPU.
+    "_mail _fences"
 )
 """Fields of a worker side. ``World.key`` must include each one that influences the future."""
 

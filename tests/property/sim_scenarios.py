@@ -14,6 +14,7 @@ BLOCKS = {
     ModelKind.HYBRID: (18, 40),
     ModelKind.WINDOW: (30, 44),
     ModelKind.LATENT: (17, 40),
+    ModelKind.SLIDING: (17, 40),
 }
 
 some_examples = settings(max_examples=max(20, settings.default.max_examples // 10))
@@ -23,11 +24,10 @@ actions = st.builds(Action, st.sampled_from(ActionKind), numbers)
 
 
 def siblings(kind):
-    has_one_group = kind in (ModelKind.DENSE, ModelKind.LATENT)
     return st.builds(
         Sibling,
         is_first=st.booleans(),
-        load_async=st.booleans() if has_one_group else st.just(True),
+        load_async=st.booleans() if kind.has_one_group else st.just(True),
         failure_policy=st.sampled_from(("recompute", "fail")),
     )
 

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 from exhaustive import Counterexample, Searched, note_proof, search
-from exhaustive_bounds import ADMISSION_EVENTS, EVERY_CHANGE, NIGHTLY
+from exhaustive_bounds import ADMISSION_EVENTS, EVERY_CHANGE, NIGHTLY, STEP_EVENTS
 from exhaustive_broken import BROKEN
 from exhaustive_space import Lifecycle
 from exhaustive_world import Bounds
@@ -48,7 +48,7 @@ def test_the_search_takes_every_row_of_the_tables_and_no_other() -> None:
         (source, row.event, source if row.dest == STAY else row.dest)
         for row in (*REQUEST_TABLE, *LEASE_TABLE)
         for source in row.sources
-        if row.event not in ADMISSION_EVENTS
+        if row.event not in (*ADMISSION_EVENTS, *STEP_EVENTS)
     }
     taken: set[Any] = set().union(*(searched(name)[0].rows for name in SEARCHES))
     assert {_brief(row) for row in taken ^ rows} == set()
@@ -139,7 +139,9 @@ LEASE_FIELDS = (
     "job_id request generation kind epoch parts block_count begin_tokens end_tokens ranks_left "
     "ranks_stalled ranks_arriving pinned synchronous failed attempted failed_after_success state "
     # A refill differs from a store of free blocks only in a counter, so the codec merges them.
-    "deadline_s wake_s is_refill refill_source pin is_orphan"
+    "deadline_s wake_s is_refill refill_source pin is_orphan "
+    # Only ``Steps`` reads these, and the simulator searches it.
+    "step delivered_s"
 )
 CORE_FIELDS = (
     "limits epoch requests leases loads parked_loads reserved_blocks store_waits postponed "

@@ -11,7 +11,7 @@ import attrs
 import pytest
 from hypothesis import settings
 
-from umbp.sim.actions import Action, ActionKind, random_actions
+from umbp.sim.actions import Action, ActionKind, random_actions, with_failed_steps
 from umbp.sim.driver import random_options, run, with_extras
 from umbp.sim.models import ModelKind, sim_model
 
@@ -33,7 +33,7 @@ def scenario(source):
 @pytest.mark.parametrize("kind", ModelKind)
 def test_no_layer_is_read_before_it_arrives(kind):
     source, counted = random.Random(kind.value), Counter()
-    drawn_as = ModelKind.DENSE if kind is ModelKind.LATENT else kind
+    drawn_as = ModelKind.DENSE if kind.has_one_group else kind
     for number in range(ENGINES):
         while (options := random_options(source)).kind is not drawn_as or not options.load_async:
             pass
@@ -43,7 +43,8 @@ def test_no_layer_is_read_before_it_arrives(kind):
         options = with_extras(source, options)
         model = sim_model(options)
         for seed in range(SCENARIOS):
-            counted.update(run(options, scenario(source), seed=seed, model=model).counters)
+            actions = with_failed_steps(source, scenario(source))
+            counted.update(run(options, actions, seed=seed, model=model).counters)
     assert counted["loads_head_start"] > ENGINES
     assert counted["preemptions"] > ENGINES
     assert counted["epochs_raised"] > ENGINES

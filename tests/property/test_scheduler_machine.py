@@ -125,6 +125,10 @@ class EngineMachine(RuleBasedStateMachine):
         self.act(ActionKind.REVIVE, number)
 
     @rule(number=numbers)
+    def fail(self, number: int) -> None:
+        self.act(ActionKind.FAIL, number)
+
+    @rule(number=numbers)
     def wait(self, number: int) -> None:
         self.act(ActionKind.WAIT, number)
 

@@ -19,12 +19,14 @@ from umbp.sim.site import SimWorld
 pytestmark = pytest.mark.usefixtures("quiet_simulation")
 
 
+@pytest.mark.parametrize("kind", [ModelKind.DENSE, ModelKind.SLIDING])
 @pytest.mark.parametrize("lazy_offload", [False, True])
 @pytest.mark.parametrize("async_scheduling", [False, True])
 @some_examples
 @given(siblings(ModelKind.DENSE), seeds)
-def test_nothing_of_a_failed_load_is_stored(async_scheduling, lazy_offload, sibling, seed):
+def test_nothing_of_a_failed_load_is_stored(async_scheduling, lazy_offload, kind, sibling, seed):
     options = EngineOptions(
+        kind=kind,
         ranks=2,
         async_scheduling=async_scheduling,
         lazy_offload=lazy_offload,
@@ -44,6 +46,9 @@ def test_a_prompt_is_restored_whoever_has_brought_its_kv(options, data, fails, s
         fail_percent=100 * fails,
         failure_policy="recompute",
     )
+    if fails and options.kind is ModelKind.SLIDING:
+        # Inside a step, vLLM would compute the blocks again without their window.
+        sibling = attrs.evolve(sibling, load_async=True)
     options = attrs.evolve(
         options,
         sibling=sibling,

@@ -67,7 +67,7 @@ from umbp.connector.vllm_compat.running import (
     gather,
     loaded_models,
 )
-from umbp.connector.vllm_compat.scheduler import VllmScheduler
+from umbp.connector.vllm_compat.scheduler import VllmScheduler, step_being_received
 from umbp.connector.vllm_compat.stages import is_before_last_stage
 from umbp.connector.worker.parts import WorkerParts
 from umbp.connector.worker.side import WorkerSide
@@ -314,10 +314,12 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
         metadata.token_count = scheduler_output.total_num_scheduled_tokens
         metadata.is_idle = not scheduler_output.total_num_scheduled_tokens
         metadata.model_version = self.scheduler_side.model_version
-        metadata.empties_disk, self._empties_disk = self._empties_disk, False
+        metadata.empties_disk |= self._empties_disk
+        self._empties_disk = False
         # The weights may still change after the step that a reset itself has caused.
         if not (metadata.empties_disk and metadata.is_idle):
-            metadata.was_reset, self._was_reset = self._was_reset, False
+            metadata.was_reset |= self._was_reset
+            self._was_reset = False
         return metadata
 
     def update_connector_output(self, connector_output: Any) -> None:
@@ -366,6 +368,9 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
 
     def take_events(self) -> Iterable[Any]:
         """Returns KV events about stored and evicted blocks, if vLLM publishes events."""
+        # vLLM has no hook for the end of a step, but calls this one last for each.
+        if (output := step_being_received()) is not None:
+            self.scheduler_side.step_received(output)
         return self._kv_events.take() if self._kv_events is not None else ()
 
     def reset_cache(self) -> bool:

@@ -65,6 +65,7 @@ class TransferPlan:
     parts: list[PlanPart]
     synchronous: bool = False  # This step's forward pass reads the loaded blocks.
     overlap: Overlap | None = None
+    step: int = 0  # A store must wait for the GPU's work in this step.
 
 
 def plan_of(lease: TransferLease) -> TransferPlan:
@@ -82,7 +83,7 @@ def plan_of(lease: TransferLease) -> TransferPlan:
         for part in lease.parts
     ]
     return TransferPlan(
-        lease.job_id, lease.request_id, lease.epoch, parts, lease.synchronous, lease.pin
+        lease.job_id, lease.request_id, lease.epoch, parts, lease.synchronous, lease.pin, lease.step
     )
 
 
@@ -113,6 +114,14 @@ class RefreshPlan:
 
 
 @attrs.define
+class Repeat:
+    """Asks for the answers from before a step that the scheduler lacks."""
+
+    before_step: int
+    heard: list[set[int]]  # For each rank, the serials that have come after a gap.
+
+
+@attrs.define
 class StepMetadata(KVConnectorMetadata):
     """The message from the scheduler's side to every worker, once per step."""
 
@@ -130,10 +139,15 @@ class StepMetadata(KVConnectorMetadata):
     zeroes_blocks: bool = False  # Loads must come after that.
     reset_job_id: int = 0  # Transfers up to this one are older than vLLM's last reset.
     empties_disk: bool = False  # The first step after this engine has reset a pool with a disk.
-    # The rest is for ``umbp.connector.identity.changes``.
+    # These are for ``umbp.connector.identity.changes``.
     was_reset: bool = False  # This engine has reset the cache since the last step.
     model_version: int = 0  # Of the last ``ModelChange`` that the scheduler has heard of.
     adapters: list[tuple[int, str]] = attrs.field(factory=list)  # Id and hashed content.
+    # These are for ``umbp.connector.redelivery``.
+    number: int = 0  # Counts the steps from 1.
+    answered: tuple[int, ...] = ()  # For each rank, how many answers have come without a gap.
+    lost: list["StepMetadata"] = attrs.field(factory=list)
+    repeat: Repeat | None = None
 
 
 @attrs.define
@@ -155,6 +169,7 @@ class RankAnswer:
     arriving: bool = False
     seconds: float = 0.0  # How long a load took. Only ranks whose loads can overlap say so.
     early_share: float | None = None  # Of a load in stages: the share of stage 0.
+    serial: int = attrs.field(default=0, eq=False)  # Counts the rank's answers from 1.
 
 
 @attrs.define

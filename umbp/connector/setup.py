@@ -131,7 +131,6 @@ def open_scheduler_side(  # noqa: PLR0913 - keyword-only
             if vllm_config.lora_config is not None
             else None
         ),
-        has_stages=vllm_config.parallel_config.pipeline_parallel_size > 1,
         runner_rewinds=runner_rewinds(vllm_config),
         steps_under_way=vllm_config.max_concurrent_batches,
         overlap=_open_overlap(config, vllm_config, kv_cache_config, pinner, clock),

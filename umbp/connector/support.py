@@ -22,6 +22,7 @@ from umbp.connector.vllm_compat.engine import (
     hears_only_last_stage,
     runner_rewinds,
 )
+from umbp.connector.vllm_compat.groups import drops_blocks
 from umbp.errors import ConfigError
 
 logger = logging.getLogger(__name__)
@@ -176,6 +177,8 @@ def why_load_async(vllm_config: Any, kv_cache_config: Any) -> str | None:
     groups = kv_cache_config.kv_cache_groups
     if len(groups) > 1 or has_state(kv_cache_config):
         return "a model with recurrent state or several KV cache groups loads between steps"
+    if any(map(drops_blocks, groups)):
+        return "with a sliding window, vLLM would compute a failed load without the KV before it"
     if vllm_config.parallel_config.pipeline_parallel_size > 1:
         return "with pipeline stages, vLLM cannot undo a step that has read a failed load"
     if not runner_rewinds(vllm_config):

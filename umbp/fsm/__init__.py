@@ -31,6 +31,7 @@ from umbp.fsm.events import ComputeAdmitted as ComputeAdmitted
 from umbp.fsm.events import EpochRaised as EpochRaised
 from umbp.fsm.events import Event as Event
 from umbp.fsm.events import KvRejected as KvRejected
+from umbp.fsm.events import LeaseExtended as LeaseExtended
 from umbp.fsm.events import LeaseSent as LeaseSent
 from umbp.fsm.events import LoadAdmitted as LoadAdmitted
 from umbp.fsm.events import LoadPromised as LoadPromised

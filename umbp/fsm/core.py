@@ -70,6 +70,11 @@ class _RequestEvent(Protocol):
     def request_id(self) -> str: ...
 
 
+class _LeaseEvent(Protocol):
+    @property
+    def job_id(self) -> int: ...
+
+
 class NoHitYet(enum.Enum):
     """Why ``Core.hit_tokens`` cannot return a number yet."""
 
@@ -147,9 +152,10 @@ class Core(StoreRules):
             events.RequestFinished: self._on_request_event,
             events.ReuseNeared: self._on_cached_blocks,
             events.LossFound: self._on_cached_blocks,
-            events.LeaseSent: self._on_lease_sent,
+            events.LeaseSent: self._on_lease_event,
             events.StoreWithdrawn: self._on_store_withdrawn,
             events.LoadPromised: self._on_load_promised,
+            events.LeaseExtended: self._on_lease_event,
             events.RankSucceeded: self._on_rank_answered,
             events.RankFailed: self._on_rank_answered,
             events.RankStalled: self._on_rank_reported,
@@ -222,6 +228,12 @@ class Core(StoreRules):
     def submitted_s(self) -> float:
         """Seconds that a transfer may wait before it is sent to the workers."""
         return self._submitted_s
+
+    def late_leases(self, now_s: float) -> list[TransferLease]:
+        """Returns the transfers whose deadline has passed."""
+        if not self.deadlines.may_be_due(now_s):
+            return []
+        return [lease for lease in self.leases.values() if lease.deadline_s <= now_s]
 
     def may_lookup(self, request_id: str) -> bool:
         """Returns whether a request may be looked up. After a failed load, it may not."""
@@ -355,20 +367,18 @@ class Core(StoreRules):
         request.postponed_stores -= 1
         self._drain(request)
 
-    def _on_lease_sent(
-        self, event: "events.LeaseSent | events.LoadPromised | events.StoreWithdrawn"
-    ) -> None:
+    def _on_lease_event(self, event: _LeaseEvent) -> None:
         lease = self.leases.get(event.job_id)
         if lease is None:
             raise UsageError(f"transfer {event.job_id} is not open")
         self._fire(lease, event)
 
     def _on_store_withdrawn(self, event: events.StoreWithdrawn) -> None:
-        self._on_lease_sent(event)
+        self._on_lease_event(event)
         self._close(self.leases[event.job_id])
 
     def _on_load_promised(self, event: events.LoadPromised) -> None:
-        self._on_lease_sent(event)
+        self._on_lease_event(event)
         self._end_wait(self.leases[event.job_id])
 
     def _on_rank_answered(self, event: "events.RankSucceeded | events.RankFailed") -> None:

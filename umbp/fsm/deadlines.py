@@ -55,6 +55,10 @@ class DeadlineQueue(Generic[TimedT]):
             if self._dead > _SWEEP_MIN and 2 * self._dead > len(self._entries):
                 self._sweep()
 
+    def may_be_due(self, now_s: float) -> bool:
+        """Returns False if ``due`` would certainly return None."""
+        return bool(self._entries) and self._entries[0][0] <= now_s
+
     def due(self, now_s: float) -> TimedT | None:
         """Returns a request or lease whose deadline has passed, or None. Clears that deadline."""
         entries = self._entries

@@ -417,6 +417,11 @@ def withdraw_store(core: "Core", lease: TransferLease, _: events.StoreWithdrawn)
     core.counters.stores_failed += 1
 
 
+def extend_lease(core: "Core", lease: TransferLease, event: events.LeaseExtended) -> None:
+    """Moves the deadline, because the transfer could not copy or report for a part of its time."""
+    core.deadlines.set(lease, event.deadline_s)
+
+
 def settle_lease(core: "Core", lease: TransferLease, _: events.AllRanksSucceeded) -> None:
     """Updates the metrics after a transfer has succeeded."""
     tokens = lease.end_tokens - lease.begin_tokens

@@ -158,7 +158,7 @@ class LoadRefused:
 
 @value(eq=False)
 class KvRejected:
-    """The engine has found that a request computed with blocks that a failed load left unfilled.
+    """A request has KV that builds on a failed load or on a failed step.
 
     The request computes all tokens from ``resume_tokens`` again. None: it keeps some of that KV.
     """
@@ -276,6 +276,14 @@ class StoreWithdrawn:
     """Takes the place of ``LeaseSent`` for a store whose blocks may have wrong or outdated KV."""
 
     job_id: int
+
+
+@value(eq=False)
+class LeaseExtended:
+    """Slow steps have used up a transfer's time, so its deadline moves. See ``Steps``."""
+
+    job_id: int
+    deadline_s: float
 
 
 @value(eq=False)
@@ -436,6 +444,7 @@ Event: TypeAlias = (
     | RequestFinished
     | LeaseSent
     | StoreWithdrawn
+    | LeaseExtended
     | LoadPromised
     | RankSucceeded
     | RankFailed

@@ -140,6 +140,12 @@ JOB_TABLE: Final = (
     Row(JobStalled, (_S.SYNC_LOADING,), _S.UNSAFE),
 )  # fmt: skip
 
+
+def unheard_report(*, is_awaited: bool) -> Report:
+    """Returns the report about a job of a lost step. vLLM awaits only loads between steps."""
+    return _FAIL if is_awaited else _ANSWER_FAILURE
+
+
 JOB_STARTS: Final = (_S.STORING, _S.LOADING, _S.SYNC_LOADING, _S.REPORTED)
 
 _BACKEND_LIMIT: Final = (

@@ -97,6 +97,8 @@ class TransferLease(Timed):
         refill_source: The engine's request object whose prefix a refill stores.
         pin: The pin of its objects, if it is a load that overlaps with computing.
         is_orphan: Its request ended while it was parked for this load.
+        step: The last step that may write the blocks of a store. Only ``Steps`` writes it.
+        delivered_s: When the workers had certainly received it. Only ``Steps`` writes it.
     """
 
     job_id: int
@@ -123,6 +125,8 @@ class TransferLease(Timed):
     refill_source: Any = None
     pin: ObjectPin | None = None
     is_orphan: bool = False
+    step: int = 0
+    delivered_s: float = math.inf
 
     @property
     def mode(self) -> LoadMode:

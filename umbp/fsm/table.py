@@ -12,6 +12,8 @@ A request waits for at most one load, and may have any number of stores.
   any other lease only lowers ``open_leases`` (``LeaseClosed``).
 * A lease ends when every rank has answered (``AllRanksSucceeded`` or ``SomeRankFailed``). Until
   then, the blocks of a store stay pinned, even if vLLM preempts or aborts the request.
+* A store stays ``SUBMITTED`` until the engine has received the steps that computed its blocks.
+  ``steps`` has this rule, and gives a transfer back the time that slow steps have taken.
 * At the deadline of a transfer, the core asks the workers to cancel it, and waits for their
   answers. If the workers have not received the transfer yet, the lease ends at once.
 * A rank may stall: it reports that it cannot finish a load in time. When no other rank is still
@@ -145,6 +147,7 @@ LEASE_TABLE: Final = (
     Row(events.LeaseSent, (_L.SUBMITTED,), _L.IN_FLIGHT),
     Row(events.StoreWithdrawn, (_L.SUBMITTED,), _L.FAILED, effects.withdraw_store),
     Row(events.LoadPromised, (_L.SUBMITTED,), _L.IN_FLIGHT, effects.hold_promised),
+    Row(events.LeaseExtended, (_L.SUBMITTED, _L.IN_FLIGHT), STAY, effects.extend_lease),
     Row(events.RankAnswered, _SENT, STAY),
     Row(events.AllRanksSucceeded, _SENT, _L.SETTLED, effects.settle_lease),
     Row(events.SomeRankFailed, _SENT, _L.FAILED, effects.fail_lease),

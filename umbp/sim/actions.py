@@ -13,7 +13,7 @@ from typing import Final
 import attrs
 
 from umbp.sim.engine import SimEngine
-from umbp.sim.faults import LookupFault, TransferFault
+from umbp.sim.faults import LookupFault, StepFailure, TransferFault
 from umbp.sim.models import SimModel
 from umbp.sim.requests import SimRequest
 
@@ -60,6 +60,8 @@ class ActionKind(enum.Enum):
     """Transfers that were held on one rank continue."""
     WAIT = "wait"
     """Time passes."""
+    FAIL = "fail"
+    """A step fails or is lost, often one with a load, and vLLM recovers."""
 
 
 @attrs.frozen
@@ -112,6 +114,15 @@ def random_actions(source: random.Random, count: int) -> list[Action]:
     """Draws a random scenario."""
     kinds = source.choices(list(_WEIGHTS), list(_WEIGHTS.values()), k=count)
     return [Action(kind, source.randrange(_NUMBERS)) for kind in kinds]
+
+
+def with_failed_steps(source: random.Random, scenario: Sequence[Action]) -> list[Action]:
+    """Puts failed steps into half of all scenarios."""
+    actions = list(scenario)
+    for _ in range(source.choice((0, 0, 1, 3))):
+        failure = Action(ActionKind.FAIL, source.randrange(_NUMBERS))
+        actions.insert(source.randint(0, len(actions)), failure)
+    return actions
 
 
 def apply(engine: SimEngine, action: Action) -> None:
@@ -242,6 +253,30 @@ def _reset_running(engine: SimEngine, number: int) -> None:
     engine.checked_reset(running=True, connector=number % 4 != 3)
 
 
+def _fail(engine: SimEngine, number: int) -> None:
+    number, cause = divmod(number, 3)
+    number, steps = divmod(number, 4)
+    number, traits = divmod(number, 8)
+    over = [one for one in engine.requests if one.finished]
+    if cause == 1 and over:
+        _step_while(engine, _REST_STEPS, engine.has_work)
+        engine.forget()
+        engine.add(over[number % len(over)].source.prompt_token_ids, 2)
+    elif cause:
+        _add(engine, number)
+    _step_while(engine, steps, engine.has_work)
+    while engine.may_schedule():
+        engine.schedule()
+    if number % 4 == 1:
+        _abort(engine, number // 4)  # The step hangs before it fails, and a client gives up.
+    failure = StepFailure(
+        heard_ranks=engine.options.rank_count if traits & 1 else number % engine.options.rank_count,
+        keeps_answers=bool(traits & 2),
+        recomputes=bool(traits & 4),
+    )
+    engine.fail(failure)
+
+
 # ---------------------------------------------------------------- the world
 
 
@@ -308,4 +343,5 @@ _ACTIONS: Final[dict[ActionKind, Callable[[SimEngine, int], None]]] = {
     ActionKind.EVICT: _evict,
     ActionKind.REVIVE: _revive,
     ActionKind.WAIT: _wait,
+    ActionKind.FAIL: _fail,
 }

@@ -39,6 +39,8 @@ class Audit:
         # (job id, rank) of transfers that a rank has reported as stalled or arriving but has not
         # ended. True: arriving, so the load must succeed.
         self._spoken_of: dict[tuple[int, int], bool] = {}
+        # Jobs that were open when a step failed. Their answers may come late, and in any order.
+        self._interrupted: set[int] = set()
         self._open_loads: dict[int, TransferLease] = {}
         self._failed: set[RequestContext] = set()
         self._quarantined: dict[bytes, float] = {}
@@ -100,6 +102,10 @@ class Audit:
                 self._failed.add(context)
         self._check_references()
 
+    def before_failure(self) -> None:
+        """Records that the steps under way are about to fail."""
+        self._interrupted.update(self._unanswered)
+
     def after_reset(self) -> None:
         """Records that the reset has emptied the quarantine."""
         if self._core.counters.epochs_raised != self._counters.get("epochs_raised", 0):
@@ -137,7 +143,7 @@ class Audit:
             for part in lease.parts:
                 if lease.kind is LeaseKind.STORE:
                     wanted.update(part.block_ids)
-                else:
+                elif not (lease.synchronous and lease.job_id in self._interrupted):
                     loading.update(part.block_ids)
         for block_id, count in wanted.items():
             held = self._pool.blocks[block_id].ref_cnt
@@ -162,19 +168,22 @@ class Audit:
 
     def _take_answers(self, metadata: WorkerMetadata, known_epoch: int) -> None:
         for answer in metadata.answers:
+            is_interrupted = answer.job_id in self._interrupted
+            if is_interrupted and (answer.arriving or answer.stalled):
+                continue
             ranks = self._unanswered.get(answer.job_id)
             if ranks is None or answer.rank not in ranks:
                 raise OracleError(f"rank {answer.rank} answers job {answer.job_id} twice")
             part = answer.job_id, answer.rank
             promised = self._spoken_of.get(part, False)
-            self._check_epoch(answer, known_epoch, promised=promised)
+            self._check_epoch(answer, known_epoch, promised=promised or is_interrupted)
             if answer.arriving or answer.stalled:
                 if part in self._spoken_of:
                     raise OracleError(f"rank {answer.rank} reports job {answer.job_id} early twice")
                 self._spoken_of[part] = answer.arriving
                 continue
             self._spoken_of.pop(part, None)
-            if promised and not answer.succeeded:
+            if promised and not answer.succeeded and (answer.attempted or not is_interrupted):
                 raise OracleError(f"rank {answer.rank} fails job {answer.job_id}, reported as safe")
             ranks.discard(answer.rank)
             if not ranks:

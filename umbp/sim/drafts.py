@@ -52,6 +52,11 @@ class LateStates:
         for work, age in due.values():
             self._memory.write_states(work, age, poisoned=False)
 
+    def forget(self) -> None:
+        """Drops the states that are due, as vLLM does when it recovers from a failed step."""
+        for step in self._steps:
+            step.clear()
+
     def put_off(self, work: Work, age: int) -> None:
         """Takes back the states that a step with drafts has just written."""
         self._memory.write_states(work, age, poisoned=True)

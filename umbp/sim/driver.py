@@ -13,7 +13,7 @@ from typing import Final
 
 import attrs
 
-from umbp.sim.actions import Action, apply, random_actions
+from umbp.sim.actions import Action, apply, random_actions, with_failed_steps
 from umbp.sim.engine import SimEngine
 from umbp.sim.faults import CALM, LATE_ARRIVALS
 from umbp.sim.models import (
@@ -33,6 +33,7 @@ _BLOCKS: Final = {
     ModelKind.HYBRID: (18, 24, 40),
     ModelKind.WINDOW: (30, 36, 44),
     ModelKind.LATENT: (17, 22, 40),
+    ModelKind.SLIDING: (17, 22, 40),
 }
 _RANKS: Final = (1, 1, 2, 4)
 _SHAPES: Final = {
@@ -102,10 +103,9 @@ def random_options(source: random.Random) -> EngineOptions:
 
 def random_sibling(source: random.Random, kind: ModelKind) -> Sibling:
     """Draws a second connector for a model."""
-    has_one_group = kind in (ModelKind.DENSE, ModelKind.LATENT)
     return Sibling(
         is_first=source.random() < 0.5,
-        load_async=not has_one_group or source.random() < 0.3,
+        load_async=not kind.has_one_group or source.random() < 0.3,
         failure_policy=source.choice(("recompute", "recompute", "fail")),
     )
 
@@ -201,10 +201,12 @@ def run_random(seed: int, *, actions: int = 24, options: EngineOptions | None = 
     # Derived from the seed. Drawing them would change what every known seed does.
     is_latent = drawn.kind is ModelKind.DENSE and drawn.load_async and not seed % 3
     kind = ModelKind.LATENT if is_latent else drawn.kind
+    if kind is ModelKind.DENSE and seed % 5 == 1:
+        kind = ModelKind.SLIDING
     drawn = attrs.evolve(drawn, kind=kind, transfer_polling=bool(seed % 2))
     scenario = random_actions(source, actions)
     options = options or spread(with_extras(source, drawn), source.randrange(SPREADS))
-    return run(options, scenario, seed=seed)
+    return run(options, with_failed_steps(source, scenario), seed=seed)
 
 
 def _digest(engine: SimEngine) -> int:

@@ -21,7 +21,10 @@ from umbp.connector.connector import UMBPConnector
 from umbp.errors import BackendStalled
 from umbp.sim.audit import Audit
 from umbp.sim.drafts import Verifier
+from umbp.sim.faults import StepFailure
 from umbp.sim.memory import OracleError, Work
+from umbp.sim.options import ModelKind
+from umbp.sim.releases import recover
 from umbp.sim.requests import RequestId, SimRequest
 from umbp.sim.sibling import SiblingConnector, part_of
 from umbp.sim.site import SimSite, SimWorld, building_at
@@ -240,12 +243,14 @@ class SimEngine:
         if self.options.sibling is None or self.options.sibling.load_async:
             return
         # vLLM repairs only the request that has loaded, and only if no later step is under way.
+        # With a window it repairs none, and those that build on the load lack its blocks.
+        slides = self.options.kind is ModelKind.SLIDING
         for load in (load for one in self._batches for load in one.sibling_loads):
             self.workers.spoiled.update(
                 work.request_id
                 for work in batch.work
-                if work.has_any(load.lost)
-                and (self.depth > 1 or work.request_id != load.work.request_id)
+                if (load.lost if slides else work.has_any(load.lost))
+                and (slides or self.depth > 1 or work.request_id != load.work.request_id)
             )
 
     def execute(self, stage: int = 0) -> None:
@@ -286,6 +291,24 @@ class SimEngine:
                 self.abort(request_id)
         elif self._drafts:
             self._propose(batch)
+
+    def fail(self, failure: StepFailure) -> None:
+        """Lets all steps under way fail, and recovers as vLLM does with fault tolerance."""
+        # The second connector cannot recover.
+        if self.stopped or not self._batches or self.options.sibling is not None:
+            return
+        try:
+            for batch in self._batches:
+                self.workers.fail(batch, failure)
+        except BackendStalled:
+            self.stopped = True
+            return
+        self.audit.before_failure()
+        self._batches.clear()
+        recover(self.scheduler, recomputes=failure.recomputes)
+        for request in self.live():
+            if request.source.is_finished():
+                self.abort(request.request_id)
 
     def _propose(self, batch: Batch) -> None:
         """Gives drafts to the requests that can go on. ``Verifier`` decides which are right."""

@@ -50,6 +50,21 @@ class LookupFault(enum.Enum):
     """With a ``BackendError``."""
 
 
+@attrs.frozen(kw_only=True)
+class StepFailure:
+    """How the steps under way fail.
+
+    Attributes:
+        heard_ranks: So many ranks get the steps' messages, and compute wrong KV. 0: they are lost.
+        keeps_answers: vLLM passes on what connectors have reported in them.
+        recomputes: vLLM starts the running requests over, if its release can. Else it aborts all.
+    """
+
+    heard_ranks: int
+    keeps_answers: bool = True
+    recomputes: bool = False
+
+
 @attrs.frozen
 class FaultPlan:
     """Which faults occur, and how often.

@@ -298,6 +298,8 @@ _WINDOW_TOKENS: Final = 10
 def _layers(kind: ModelKind, margin_tokens: int) -> list[Layer]:
     if kind in (ModelKind.DENSE, ModelKind.LATENT):
         return [Layer(_DENSE_BLOCK, is_latent=kind is ModelKind.LATENT)]
+    if kind is ModelKind.SLIDING:
+        return [Layer(_DENSE_BLOCK, sliding_window=_WINDOW_TOKENS)]
     if kind is ModelKind.WINDOW:
         window = Layer(_DENSE_BLOCK, sliding_window=_WINDOW_TOKENS, margin_tokens=margin_tokens)
         return [window, Layer(_DENSE_BLOCK)]

@@ -21,6 +21,12 @@ class ModelKind(enum.Enum):
     """A sliding window beside full attention."""
     LATENT = "latent"
     """Latent attention (MLA). All ranks hold the same KV, and the store keeps one copy of it."""
+    SLIDING = "sliding"
+    """One group with a sliding window, so that a block table shows only the end of a prefix."""
+
+    @property
+    def has_one_group(self) -> bool:
+        return self in (ModelKind.DENSE, ModelKind.LATENT, ModelKind.SLIDING)
 
 
 @attrs.frozen(kw_only=True)

@@ -50,7 +50,7 @@ class HeldResults:
         if self._held:
             first_step = max(first_step, self._held[-1][0])
         if self._held and self._held[-1][0] == first_step:
-            _join(self._held[-1][1], results)
+            join(self._held[-1][1], results)
         else:
             self._held.append((first_step, results))
 
@@ -58,11 +58,12 @@ class HeldResults:
         """Returns the results that the output of a step carries."""
         taken = KVConnectorOutput(finished_sending=set(), finished_recving=set())
         while self._held and self._held[0][0] <= step:
-            _join(taken, self._held.popleft()[1])
+            join(taken, self._held.popleft()[1])
         return taken
 
 
-def _join(earlier: KVConnectorOutput, later: KVConnectorOutput) -> None:
+def join(earlier: KVConnectorOutput, later: KVConnectorOutput) -> None:
+    """Adds later results to earlier ones."""
     earlier.finished_sending = (earlier.finished_sending or set()) | (
         later.finished_sending or set()
     )

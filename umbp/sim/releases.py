@@ -5,7 +5,9 @@ import functools
 import importlib.metadata
 import inspect
 from collections.abc import Callable
+from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 from umbp.connector.vllm_compat import release_of
 
@@ -31,6 +33,20 @@ def hybrid_may_run_ahead() -> bool:
     vLLM 0.31 caches the state at the end of a prompt again one step later, when it has changed.
     """
     return not vllm_is_before(0, 32)
+
+
+def recover(scheduler: Any, *, recomputes: bool) -> None:
+    """Runs vLLM's own recovery after a failed step. Older releases always abort all requests."""
+    from vllm.v1.fault_tolerance.engine_core_sentinel import EngineCoreSentinel
+
+    policy = SimpleNamespace(
+        engine_recovery_timeout_sec=0, request_failure_policy="recompute" if recomputes else "fail"
+    )
+    parallel = SimpleNamespace(fault_tolerance_config=policy, data_parallel_size=1)
+    engine = mock.MagicMock(scheduler=scheduler, engine_index=0)
+    EngineCoreSentinel(engine, parallel).on_fault(RuntimeError("a peer did not answer"))
+    # With stages, vLLM 0.35 would wait for ever for a lost step that computes nothing.
+    scheduler._idle_step = None
 
 
 def supported_arguments(function: Callable[..., Any], **arguments: Any) -> dict[str, Any]:

@@ -16,9 +16,10 @@ from vllm.v1.outputs import KVConnectorOutput, ModelRunnerOutput
 from umbp.connector.metadata import StepMetadata, TransferPlan, unpack_ids
 from umbp.errors import BackendStalled
 from umbp.sim.drafts import LateStates
+from umbp.sim.faults import StepFailure
 from umbp.sim.layers import DRAFTER, LAYERS, PASS_KINDS
 from umbp.sim.memory import OracleError, RankMemory, Work
-from umbp.sim.polling import HeldResults, transfer_results
+from umbp.sim.polling import HeldResults, join, transfer_results
 from umbp.sim.releases import supported_arguments
 from umbp.sim.sibling import SiblingLoad, SiblingMetadata, part_of
 from umbp.sim.site import SimSite
@@ -120,6 +121,8 @@ class Workers:
         self._held = [HeldResults() for _ in self.connectors if polls]
         self._chance = random.Random(model.options.ranks)
         self._poll_error: BackendStalled | None = None
+        # What each rank has reported in failed steps. The next result carries it.
+        self._salvaged: list[tuple[int, KVConnectorOutput]] = []
         # The epoch that the workers know now, and the one that they knew at the last ``collect``.
         self._epoch = self._collected_epoch = 0
 
@@ -164,6 +167,28 @@ class Workers:
         for held, said in zip(self._held, batch.outputs, strict=False):
             held.hold(said, first_step=batch.number if synchronous else 0)
 
+    def fail(self, batch: Batch, failure: StepFailure) -> None:
+        """Lets the ranks that hear of a step, and have not run it, compute wrong KV for it."""
+        output = batch.output
+        for rank in range(len(batch.outputs), failure.heard_ranks):
+            memory, connector = self._memories[rank], self.connectors[rank]
+            memory.prepare(output.new_block_ids_to_zero or (), (), ())
+            connector.bind_connector_metadata(output.kv_connector_metadata)
+            if output.has_sync_kv_loads:
+                connector.start_load_kv(None)
+            connector.finish_forward()
+            for work in batch.work:
+                memory.compute(work, batch.weights, poisoned=True)
+            batch.outputs.append(self._finish(connector, batch))
+            if self._held:
+                self._held[rank].hold(batch.outputs[rank])
+        for late in self._late.values():
+            late.forget()
+        for rank, said in enumerate(batch.outputs):
+            taken = self._held[rank].take(batch.number) if self._held else said
+            if failure.keeps_answers:
+                self._salvaged.append((rank, taken))
+
     def collect(self, batch: Batch) -> None:
         """Makes the result of a step, including the transfers that have ended since the last."""
         assert len(batch.outputs) == len(self.connectors)
@@ -172,6 +197,10 @@ class Workers:
             self._poll_at_random()
             batch.outputs = [held.take(batch.number) for held in self._held]
             batch.known_epoch, self._collected_epoch = self._collected_epoch, self._epoch
+        while self._salvaged:
+            rank, earlier = self._salvaged.pop()
+            join(earlier, batch.outputs[rank])
+            batch.outputs[rank] = earlier
         batch.received = [set(output.finished_recving or ()) for output in batch.outputs]
         results = [self._result(batch, output) for output in batch.outputs]
         batch.result = self._aggregator.aggregate(results) if self._aggregator else results[0]

@@ -2,6 +2,7 @@
 """A scheduler's side on a bench: fakes all around it, and a clock that is set by hand."""
 
 from typing import Any
+from unittest import mock
 
 import attrs
 
@@ -79,13 +80,30 @@ class Bench:
             request.num_computed_tokens = local_tokens
         return table
 
+    def run(self, output: Any) -> StepMetadata:
+        """Plans a step, and an idle one after its result. Returns the first with all stores."""
+        metadata = self.side.step_metadata(output)
+        metadata.stores += self.idle_step().stores
+        return metadata
+
     def run_prompt(self, request: FakeRequest, table: list[int]) -> StepMetadata:
         """Schedules the rest of a prompt in one step."""
         left = request.num_prompt_tokens - request.num_computed_tokens
-        output = step_output({request.request_id: left}, {request.request_id: table})
-        metadata = self.side.step_metadata(output)
+        metadata = self.run(step_output({request.request_id: left}, {request.request_id: table}))
         request.num_computed_tokens = request.num_prompt_tokens
         return metadata
+
+    def fail_in_step(self, request: FakeRequest, table: list[int], loaded_tokens: int) -> None:
+        """Runs the step with a request's synchronous load, which fails on every rank."""
+        request.num_computed_tokens = loaded_tokens
+        name, left = request.request_id, request.num_prompt_tokens - loaded_tokens
+        output = step_output({name: left}, {name: table})
+        output.has_sync_kv_loads = True
+        blocks = [[self.pool.blocks[block] for block in table]]
+        with mock.patch.object(GroupRules, "blocks_of", return_value=blocks):
+            (load,) = self.side.step_metadata(output).loads
+        self.side.reject_blocks(set(table[: loaded_tokens // UNIT_TOKENS]))
+        self.answer(load.job_id, succeeded=False)
 
     def answer(self, job_id: int, *, succeeded: bool = True, **fields: Any) -> None:
         """Lets every rank answer."""

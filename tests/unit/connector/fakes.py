@@ -202,4 +202,5 @@ def step_output(
         preempted_req_ids=set(preempted),
         finished_req_ids=set(finished),
         kv_connector_block_state=state,
+        has_sync_kv_loads=False,
     )

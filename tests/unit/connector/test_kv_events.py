@@ -149,7 +149,7 @@ def test_a_later_step_of_a_prompt_goes_on_where_the_one_before_ended() -> None:
     events = []
     for _ in range(2):
         scheduled = {"a": 2 * UNIT_TOKENS}
-        (store,) = watched.bench.side.step_metadata(step_output(scheduled, {"a": table})).stores
+        (store,) = watched.bench.run(step_output(scheduled, {"a": table})).stores
         request.num_computed_tokens += 2 * UNIT_TOKENS
         events += watched.hear(RankAnswer(store.job_id, 0, True))
     assert hashes(events) == [[0, 1], [2, 3]]

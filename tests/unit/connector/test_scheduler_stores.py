@@ -13,11 +13,17 @@ from .fakes import UNIT_TOKENS, FakeRequest, block_hash, step_output
 # ---------------------------------------------------------------- stores and pins
 
 
-def test_prompt_blocks_are_stored_in_the_step_that_fills_them() -> None:
-    bench = Bench()
+@pytest.mark.parametrize("steps_under_way", [1, 2, 4])
+def test_prompt_blocks_are_stored_once_their_step_is_received(steps_under_way: int) -> None:
+    bench = Bench(steps_under_way=steps_under_way)
     request = FakeRequest.of("a", 40)
     table = bench.admit(request)
-    (plan,) = bench.run_prompt(request, table).stores
+    assert bench.side.step_metadata(step_output({"a": 40}, {"a": table})).stores == []
+    request.num_computed_tokens = 40
+    assert [bench.pool.blocks[block].ref_cnt for block in table] == [2, 2, 1]
+    for _ in range(steps_under_way - 1):
+        assert bench.idle_step().stores == []
+    (plan,) = bench.idle_step().stores
     assert unpack_ids(plan.parts[0].block_ids).tolist() == table[:2]
     assert bench.run_prompt(request, table).stores == []
 
@@ -30,7 +36,7 @@ def test_chunks_store_each_block_once_when_it_is_full() -> None:
     stored = []
     for chunk in (17, 17, 18):
         output = step_output({"a": chunk}, {"a": table})
-        for plan in bench.side.step_metadata(output).stores:
+        for plan in bench.run(output).stores:
             stored.append(unpack_ids(plan.parts[0].block_ids).tolist())
         request.num_computed_tokens += chunk
     assert stored == [[table[0]], [table[1]], [table[2]]]
@@ -48,7 +54,7 @@ def test_half_filled_block_of_a_new_life_is_not_stored() -> None:
     bench.pool.free(table)
     bench.lookups.stored.clear()
     table = bench.admit(request)
-    (plan,) = bench.side.step_metadata(step_output({"a": 40}, {"a": table})).stores
+    (plan,) = bench.run(step_output({"a": 40}, {"a": table})).stores
     assert unpack_ids(plan.parts[0].block_ids).tolist() == table[:2]
 
 
@@ -93,7 +99,10 @@ def test_stalled_store_is_cancelled_and_keeps_its_pins() -> None:
     bench.side.finished(request, (table,))
     bench.pool.free(table)
     assert bench.side.may_free_blocks_soon()
+    bench.idle_step()
     bench.now_s = 31.0
+    assert bench.idle_step().cancels == []  # The answer may come with this step.
+    bench.now_s = 31.1
     assert bench.idle_step().cancels == [plan.job_id]
     assert bench.pool.blocks[table[0]].ref_cnt == 1
     # Waiting for it would be waiting for ever, so preemption must go on.
@@ -108,11 +117,11 @@ def test_pins_are_bounded_and_put_off_stores_catch_up() -> None:
     first, second = FakeRequest.of("a", 32), FakeRequest.of("b", 32)
     tables = {"a": bench.admit(first), "b": bench.admit(second)}
     output = step_output({"a": 32, "b": 32}, tables)
-    (plan,) = bench.side.step_metadata(output).stores
+    (plan,) = bench.run(output).stores
     assert bench.core.counters.declined_pin_limit == 1
     bench.answer(plan.job_id)
     second.num_computed_tokens = 32
-    (late,) = bench.side.step_metadata(step_output({"b": 1}, tables)).stores
+    (late,) = bench.run(step_output({"b": 1}, tables)).stores
     assert late.request_id == "b"
 
 
@@ -121,7 +130,7 @@ def decode(bench: Bench, request: FakeRequest, table: list[int], steps: int) -> 
     stored_at = []
     for _ in range(steps):
         output = step_output({request.request_id: 1}, {request.request_id: table})
-        for plan in bench.side.step_metadata(output).stores:
+        for plan in bench.run(output).stores:
             stored_at.append(request.num_computed_tokens)
             bench.answer(plan.job_id)
         request.num_computed_tokens += 1
@@ -181,7 +190,7 @@ def test_a_boundary_that_the_state_has_left_is_not_stored() -> None:
         bench.run_prompt(request, table)
         request.num_computed_tokens = computed
         output = step_output({"a": 16}, {"a": table}, offers={"a": [(0, 9, 32)]})
-        assert len(bench.side.step_metadata(output).stores) == expected, computed
+        assert len(bench.run(output).stores) == expected, computed
 
 
 def test_last_decoded_block_is_stored_when_the_request_ends() -> None:
@@ -198,7 +207,7 @@ def test_last_decoded_block_is_stored_when_the_request_ends() -> None:
     assert [unpack_ids(plan.parts[0].block_ids).tolist() for plan in plans] == [[table[1]]]
 
 
-def test_a_store_that_was_given_up_before_it_was_handed_over_never_begins() -> None:
+def test_a_store_that_was_withdrawn_before_it_was_handed_over_never_begins() -> None:
     """Its blocks are no longer pinned, and another request may have them."""
     bench = Bench(save_decode_cache=True)
     request = FakeRequest.of("a", 20)
@@ -209,7 +218,7 @@ def test_a_store_that_was_given_up_before_it_was_handed_over_never_begins() -> N
     request.block_hashes.append(block_hash(1))
     bench.side.finished(request, (table,))
     bench.pool.free(table)
-    bench.now_s = 31.0
+    bench.side.reset()
     assert bench.idle_step().stores == []
     assert bench.pool.blocks[table[1]].ref_cnt == 0
     assert not bench.side.has_open_transfers()
@@ -248,12 +257,12 @@ def test_nothing_is_stored_while_a_synchronous_load_may_still_fail() -> None:
     bench.side.admitted(request, (tables["a"],), 32)
     assert bench.side.matched_tokens(other, 0) == (0, False)
     bench.side.admitted(other, (tables["b"],), 0)
-    metadata = bench.side.step_metadata(step_output({"a": 20, "b": 20}, tables))
+    metadata = bench.run(step_output({"a": 20, "b": 20}, tables))
     assert len(metadata.loads) == 1
     assert metadata.stores == []
     bench.answer(metadata.loads[0].job_id, succeeded=False)
     request.num_computed_tokens, other.num_computed_tokens = 0, 20
-    assert bench.side.step_metadata(step_output({"a": 52, "b": 1}, tables)).stores == []
+    assert bench.run(step_output({"a": 52, "b": 1}, tables)).stores == []
 
 
 def test_a_request_does_not_share_blocks_that_the_same_step_loads() -> None:
@@ -277,8 +286,7 @@ def test_a_failed_synchronous_load_leaves_the_engines_own_cache() -> None:
     bench.pool.cached = {block_hash(index): [table[index]] for index in range(3)}
     bench.pool.cached[block_hash(1)].append(40)
     bench.pool.cached[block_hash(7)] = [41]
-    (load,) = bench.side.step_metadata(step_output({"a": 20}, {"a": table})).loads
-    bench.answer(load.job_id, succeeded=False)
+    bench.fail_in_step(request, table, 32)
     cached = {hash_: blocks for hash_, blocks in bench.pool.cached.items() if blocks}
     assert cached == {block_hash(7): [41]}
 
@@ -298,7 +306,7 @@ def test_stale_notice_of_preemption_does_not_end_the_new_life() -> None:
     table = bench.admit(request)
     request.status.name = "RUNNING"
     output = step_output({"a": 40}, {"a": table}, preempted=["a"])
-    assert len(bench.side.step_metadata(output).stores) == 1
+    assert len(bench.run(output).stores) == 1
 
 
 def test_old_store_and_new_load_of_one_request_go_together() -> None:
@@ -357,7 +365,7 @@ def test_life_from_before_a_reset_stores_nothing_more() -> None:
     bench = Bench()
     request = FakeRequest.of("a", 64)
     table = bench.admit(request)
-    bench.side.step_metadata(step_output({"a": 32}, {"a": table}))
+    bench.run(step_output({"a": 32}, {"a": table}))
     request.num_computed_tokens = 32
     bench.side.reset()
     assert bench.run_prompt(request, table).stores == []

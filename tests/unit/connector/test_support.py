@@ -207,6 +207,7 @@ def test_stages_are_refused_where_vllm_still_has_its_first_executor_for_ray(monk
 def test_models_that_must_load_between_steps() -> None:
     assert why_load_async(*engine(FULL)) is None
     assert "several KV cache groups" in str(why_load_async(*engine(FULL, SlidingWindowSpec())))
+    assert "sliding window" in str(why_load_async(*engine(SlidingWindowSpec())))
     assert "recurrent state" in str(why_load_async(*engine(MambaSpec())))
 
 

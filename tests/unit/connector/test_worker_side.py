@@ -1,6 +1,9 @@
 # SPDX-License-Identifier: Apache-2.0
 """The worker side with a scripted backend."""
 
+import functools
+
+import attrs
 import numpy as np
 import pytest
 
@@ -246,8 +249,24 @@ def test_jobs_of_one_step_share_a_fence() -> None:
     step(side, StepMetadata(0, stores=[plan(1), plan(2)]))
     assert made == ["fence"]
     assert pool.jobs[1].fence is pool.jobs[2].fence
-    step(side, StepMetadata(0))
-    assert made == ["fence"]
+
+
+def test_a_store_waits_for_the_step_that_filled_its_blocks_and_for_no_later_one() -> None:
+    """A later step may be slow, and its time must not count against the store's deadline."""
+    pool, numbers = FakeWorkerPool(), iter(range(1, 100))
+    side = WorkerSide(
+        pool,
+        keyspace=KEYS,
+        rank=0,
+        timeout_ms=1000,
+        make_fence=lambda: functools.partial(int, next(numbers)),
+    )
+    for number in range(1, 20):
+        step(side, StepMetadata(0, number=number))
+    stores = [attrs.evolve(plan(number), step=number) for number in (2, 18, 20)]
+    step(side, StepMetadata(0, stores=stores, number=20))
+    # The worker keeps the fences of eight steps.
+    assert [pool.jobs[number].fence() for number in (2, 18, 20)] == [13, 18, 20]
 
 
 def test_a_load_waits_for_earlier_steps_and_not_for_its_own() -> None:

@@ -51,6 +51,8 @@ def test_a_second_engine_restores_what_the_first_has_stored(kind: ModelKind, ran
 def test_hashes_that_come_late_because_of_a_drafter_do_no_harm(
     kind: ModelKind, lookahead: int
 ) -> None:
+    if kind is ModelKind.SLIDING and lookahead > 1:
+        pytest.skip("vLLM's own search in a lone window reads past the hashes that exist")
     restored = 0
     for seed in range(40):
         if seed >= 4 and restored:  # Few scenarios restore recurrent state.
@@ -95,6 +97,8 @@ def test_a_source_that_is_overwritten_before_its_store_ends_is_found() -> None:
     engine = SimEngine(world_of())
     engine.add(PROMPT, 1)
     work = engine.schedule().work[0]
+    engine.complete()
+    engine.schedule()
     engine.execute()
     engine.site.memories[0].scribble(work.table[0][0])
     with pytest.raises(OracleError, match="wrong owner"):
@@ -160,6 +164,7 @@ def test_a_pool_that_stalls_is_the_end_of_its_engine() -> None:
     engine.world.faults.plan = attrs.evolve(CALM, stores=(TransferFault.HUNG,))
     engine.add(PROMPT, 60)
     engine.step()
+    engine.step()
     engine.world.clock.advance(1.0)
     engine.step()
     assert engine.stopped
@@ -175,6 +180,7 @@ def test_an_engine_goes_on_without_a_load_that_is_left() -> None:
     request = engine.add(PROMPT, 1)
     while not request.finished:
         engine.step()
+    engine.step()  # The stalled pool refuses the store of the last step.
     counters = engine.counters()
     assert (counters["loads_stalled"], counters["leases_open"]) == (1, 1)
     assert counters["tokens_restored"] == 0

@@ -22,6 +22,7 @@ from umbp.fsm import (
     ComputeAdmitted,
     EpochRaised,
     KvRejected,
+    LeaseExtended,
     LeasePart,
     LeaseSent,
     LoadAdmitted,
@@ -135,6 +136,7 @@ EXAMPLES = (
     LoadRefused("a"),
     KvRejected("a", 16),
     StoreWithdrawn(3),
+    LeaseExtended(3, 61.5),
     LeaseSent(3),
     LoadPromised(3),
     RankSucceeded(3, 1),
@@ -328,7 +330,7 @@ def of_format(path: Path) -> None:
         (lambda path: path.write_text(""), "is empty"),
         (lambda path: path.write_text("{"), "is empty"),
         (lambda path: path.write_text("[1]\n{}"), "line 1: not a line of a trace"),
-        (of_format, "the trace has format 9, and this umbp plays 1 to 3; use umbp 7.0"),
+        (of_format, "the trace has format 9, and this umbp plays 1 to 4; use umbp 7.0"),
     ],
 )
 def test_wrong_files_are_one_line(

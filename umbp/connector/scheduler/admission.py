@@ -203,14 +203,12 @@ class Admission:
         if self._scheduler is not None:
             self._scheduler.resume_admitting()
 
-    def start(self, *, has_sync_loads: bool) -> bool:
+    def start(self, *, has_sync_loads: bool) -> None:
         """Tells the core which requests start to compute in this step.
 
-        Returns whether another connector loads KV for one of them inside the step.
         ``admit`` cannot do this, because vLLM sets ``num_computed_tokens`` only after ``admit``.
         """
         starting, self.starting = self.starting, []
-        has_other_load = False
         for context, had_kv in starting:
             request = context.source
             if request.status.name == "WAITING_FOR_REMOTE_KVS":
@@ -223,9 +221,7 @@ class Admission:
                 store_end = self._store_end(request) if context.store_end_tokens else 0
             elif had_kv or has_sync_loads:
                 unstored = max(0, computed - context.load_begin_tokens)
-                has_other_load |= bool(unstored) and not had_kv
             self._driver.give(ComputeAdmitted(context.request_id, computed, unstored, store_end))
-        return has_other_load
 
     def _hit_tokens(self, request: Request, local_tokens: int) -> int | NoHitYet:
         """Returns how many tokens umbp can load. Starts a lookup if there was none yet."""

@@ -7,10 +7,10 @@ from collections.abc import Callable, Sequence
 import attrs
 
 from umbp.connector.metadata import StepMetadata, TransferPlan, plan_of
-from umbp.connector.scheduler.acceptance import Acceptance
 from umbp.connector.scheduler.block_pool import BlockPins
 from umbp.connector.scheduler.lazy import LazyStores
 from umbp.connector.scheduler.lookups import OpenLookups
+from umbp.connector.scheduler.outcomes import StepRecord
 from umbp.connector.scheduler.overlap import OverlapPlanner
 from umbp.connector.scheduler.prefixes import Prefixes
 from umbp.errors import UmbpError
@@ -41,6 +41,7 @@ from umbp.fsm import (
     Verdict,
 )
 from umbp.fsm.admission import unread_loads
+from umbp.fsm.steps import Steps
 
 logger = logging.getLogger(__name__)
 
@@ -56,16 +57,14 @@ class CoreDriver:
     _lazy: LazyStores | None
     _strict: bool
     _prefixes: Prefixes
-    _acceptance: Acceptance
+    steps: Steps[StepRecord]
     _overlap: OverlapPlanner | None
     _verdict: Verdict | None = attrs.field(default=None, init=False)
     # vLLM waits for these loads, so they must fail in the next step.
     refused_loads: list[TransferPlan] = attrs.field(factory=list, init=False)
     refused_events: int = attrs.field(default=0, init=False)
     # What the next message to the workers must contain.
-    # A store waits for the step with its number.
-    _leases: dict[TransferLease, int] = attrs.field(factory=dict, init=False)
-    _promised: list[TransferPlan] = attrs.field(factory=list, init=False)
+    _promised: list[TransferLease] = attrs.field(factory=list, init=False)
     _cancels: list[int] = attrs.field(factory=list, init=False)
 
     def give(self, event: Event | None) -> bool:
@@ -95,13 +94,17 @@ class CoreDriver:
 
     def withdraw_stores(self, is_wrong: Callable[[TransferLease], bool]) -> None:
         """Gives up some of the stores that the workers have not heard of."""
-        for lease in list(self._leases):
+        for lease in self.steps.unsent:
             if lease.kind is LeaseKind.STORE and lease.is_open and is_wrong(lease):
                 self.give(StoreWithdrawn(lease.job_id))
 
     def tick(self) -> None:
         """Handles every deadline that has passed."""
-        commands = self.core.tick(self.clock())
+        now_s, timeout_s = self.clock(), self.core.limits.transfer_timeout_s
+        if late := self.core.late_leases(now_s):
+            for event in self.steps.extensions(late, now_s, timeout_s):
+                self.give(event)
+        commands = self.core.tick(now_s)
         if commands:
             self._perform(commands)
 
@@ -124,7 +127,8 @@ class CoreDriver:
                     self._start_load(lease)
                 case StartStore(lease=lease):
                     self._pins.pin(lease)
-                    self._leases[lease] = self._acceptance.accepted_at
+                    lazy = self._lazy if lease.is_deferred else None
+                    self.steps.add(lease, lazy.last_step(lease) if lazy else None)
                 case PinBlocks(lease=lease):
                     if lease.ranks_stalled:
                         logger.warning("%s has stalled; its blocks stay in use", lease.identity)
@@ -142,10 +146,10 @@ class CoreDriver:
     def _start_load(self, lease: TransferLease) -> None:
         if lease.mode is LoadMode.IN_STEP:
             # It goes into the step's message at once, so that no deadline can take it back.
-            self._promised.append(plan_of(lease))
+            self._promised.append(lease)
             self.give(LoadPromised(lease.job_id))
         else:
-            self._leases[lease] = 0
+            self.steps.add(lease)
 
     def _release(self, lease: TransferLease) -> None:
         self._pins.release(lease)
@@ -155,29 +159,28 @@ class CoreDriver:
             self._lazy.put_back(lease)
             self._prefixes.offloaded(lease)
 
-    def take_metadata(self, *, starts_requests: bool) -> StepMetadata:
-        """Returns a step's message for the workers. Tells the core which transfers are in it."""
-        leases, self._leases = self._leases, {}
+    def take_metadata(
+        self, *, computes: bool, starts_requests: bool
+    ) -> tuple[StepMetadata, list[TransferLease]]:
+        """Returns a step's message for the workers, and its transfers. Tells the core of these."""
         cancels, self._cancels = self._cancels, []
         refused, self.refused_loads = self.refused_loads, []
-        metadata = StepMetadata(self.core.epoch, cancels=cancels, refused=refused)
-        if self._promised:
-            metadata.loads, self._promised = self._promised, []
-        stores = []
-        for lease, step in leases.items():
-            if step > self._acceptance.step:
-                self._leases[lease] = step
-            elif lease.state is LeaseState.SUBMITTED:
-                if lease.kind is LeaseKind.LOAD:
-                    metadata.loads.append(plan_of(lease))
-                else:
-                    metadata.stores.append(plan_of(lease))
-                    stores.append(lease)
+        sent, self._promised = self._promised, []
+        metadata = StepMetadata(
+            self.core.epoch, cancels=cancels, refused=refused, number=self.steps.number
+        )
+        for lease in self.steps.take_ready(computes=computes):
+            if lease.state is LeaseState.SUBMITTED:
+                sent.append(lease)
                 self.give(LeaseSent(lease.job_id))
             elif lease.kind is LeaseKind.LOAD:
                 # The core has given up this load. Its blocks are not pinned, so it must not start.
                 # vLLM still waits for it, so the workers must report it as failed.
                 refused.append(plan_of(lease))
+        for lease in sent:
+            plans = metadata.loads if lease.kind is LeaseKind.LOAD else metadata.stores
+            plans.append(plan_of(lease))
         if self._overlap is not None and self.core.loads:
+            stores = [lease for lease in sent if lease.kind is LeaseKind.STORE]
             metadata.unread = unread_loads(self.core, stores, starts_requests=starts_requests)
-        return metadata
+        return metadata, sent

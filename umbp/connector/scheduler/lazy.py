@@ -30,6 +30,7 @@ from umbp.connector.vllm_compat import (
     release_text,
 )
 from umbp.fsm import Core, LeasePart, ReuseNeared, TransferLease
+from umbp.fsm.steps import Steps
 
 logger = logging.getLogger(__name__)
 
@@ -90,7 +91,7 @@ class LazyStores:
         is_pool_short: Defer stores even without ``always``, because the pool would evict them.
     """
 
-    def __init__(
+    def __init__(  # noqa: PLR0913 - keyword-only
         self,
         core: Core,
         block_pool: Any,
@@ -98,7 +99,9 @@ class LazyStores:
         *,
         groups: Sequence[Group] = (),
         always: bool = True,
+        steps: Steps[Any] | None = None,
     ) -> None:
+        self._steps = steps or Steps()
         self._groups = groups
         self._always = always
         self.is_pool_short = False
@@ -116,6 +119,8 @@ class LazyStores:
         self._epoch = core.epoch
         # Ids of blocks whose store was deferred, by vLLM's hash with its group.
         self._noted: dict[bytes, int] = {}
+        # By block id, the number of the step in which a block was last noted.
+        self._noted_in: dict[int, int] = {}
         # While this block is free and keeps this hash, the front of the queue has not changed, so
         # umbp need not search it again.
         self._mark: Any = None
@@ -204,8 +209,13 @@ class LazyStores:
             group = itertools.repeat(part.group_index)
             keys = map(make_block_hash_with_group_id, part.block_hashes, group)
             self._noted.update(zip(keys, part.block_ids, strict=True))
+            self._noted_in.update(zip(part.block_ids, itertools.repeat(self._steps.number)))
         if len(self._noted) > 2 * self._pool.num_gpu_blocks:
             self._drop_dead_notes()
+
+    def last_step(self, lease: TransferLease) -> int:
+        """Returns the last step that may write the blocks of a deferred store."""
+        return max(max(map(self._noted_in.__getitem__, part.block_ids)) for part in lease.parts)
 
     def forget(self, block_hashes: Sequence[bytes], groups: Iterable[Group]) -> None:
         """Forgets the notes about blocks, such as those of a preempted request that have no KV.
@@ -360,13 +370,14 @@ class LazyStores:
         }
 
 
-def open_lazy_stores(
+def open_lazy_stores(  # noqa: PLR0913 - keyword-only
     core: Core,
     groups: Sequence[Group],
     block_pool: Any,
     step_tokens: int | None,
     *,
     always: bool = True,
+    steps: Steps[Any] | None = None,
 ) -> LazyStores | None:
     """Starts lazy offload. Returns None if it is off or does not work with this vLLM release."""
     if step_tokens is None:
@@ -386,6 +397,5 @@ def open_lazy_stores(
             release_text(),
         )
         return None
-    return LazyStores(
-        core, block_pool, step_blocks(groups, step_tokens), groups=groups, always=always
-    )
+    blocks = step_blocks(groups, step_tokens)
+    return LazyStores(core, block_pool, blocks, groups=groups, always=always, steps=steps)

@@ -18,12 +18,12 @@ from umbp.connector.metadata import RefreshPlan, StepMetadata, WorkerMetadata, e
 from umbp.connector.reporting.dry_watch import DryWatch
 from umbp.connector.reporting.lookup_log import LookupLog
 from umbp.connector.reporting.samples import LookupMeter
-from umbp.connector.scheduler.acceptance import Acceptance
 from umbp.connector.scheduler.admission import Admission, AdmissionOptions
 from umbp.connector.scheduler.block_pool import BlockPins
 from umbp.connector.scheduler.driver import CoreDriver
 from umbp.connector.scheduler.lazy import LazyCounters, open_lazy_stores
 from umbp.connector.scheduler.lookups import OpenLookups
+from umbp.connector.scheduler.outcomes import Outcomes, StepRecord
 from umbp.connector.scheduler.overlap import OverlapPlanner
 from umbp.connector.scheduler.prefixes import Prefixes
 from umbp.connector.scheduler.resets import Resets
@@ -33,7 +33,6 @@ from umbp.connector.vllm_compat.scheduler import VllmScheduler
 from umbp.errors import UsageError
 from umbp.fsm import (
     Core,
-    KvRejected,
     LeaseKind,
     LeaseState,
     Preempted,
@@ -42,6 +41,7 @@ from umbp.fsm import (
     RequestFinished,
     StepPlanned,
 )
+from umbp.fsm.steps import Steps
 
 
 @attrs.define(eq=False, slots=False)
@@ -67,13 +67,12 @@ class SchedulerSide:
     _steps_under_way: int = 1
     adapters: AdapterHashes | None = None
     _runner_rewinds: bool = True
-    _has_stages: bool = False
 
     def __attrs_post_init__(self) -> None:
         self.lookup_meter = LookupMeter(self._clock)
         self._bytes = {"bytes_loaded": 0, "bytes_stored": 0}
         self._dry_watch = DryWatch()
-        self._acceptance = Acceptance(self._steps_under_way)
+        self._steps: Steps[StepRecord] = Steps()
         self._scheduler: VllmScheduler | None = None
         self._unrefreshed_steps = 0
         # Of the step that vLLM is planning. The core may have forgotten an idle streaming prompt.
@@ -94,7 +93,12 @@ class SchedulerSide:
             )
         self._rules, self._scheduler = rules, scheduler
         self._lazy = open_lazy_stores(
-            core, rules.groups, block_pool, self._lazy_step_tokens, always=self._lazy_offload
+            core,
+            rules.groups,
+            block_pool,
+            self._lazy_step_tokens,
+            always=self._lazy_offload,
+            steps=self._steps,
         )
         self._prefixes = Prefixes(
             core,
@@ -113,7 +117,7 @@ class SchedulerSide:
             lazy=self._lazy,
             strict=self._strict,
             prefixes=self._prefixes,
-            acceptance=self._acceptance,
+            steps=self._steps,
             overlap=self._overlap,
         )
         self._admission = Admission(
@@ -129,8 +133,19 @@ class SchedulerSide:
         )
         self._planner = StorePlanner(core, rules, self._pins, self._lazy)
         self._resets = Resets(self._driver, self._prefixes, self._shared_epoch, scheduler)
+        self._outcomes = Outcomes(
+            driver=self._driver,
+            rules=rules,
+            pins=self._pins,
+            planner=self._planner,
+            lazy=self._lazy,
+            scheduler=scheduler,
+            depth=self._steps_under_way,
+            runner_rewinds=self._runner_rewinds,
+        )
         if scheduler is not None:
             scheduler.excuse(self._resets)
+            scheduler.on_fault(self._outcomes.lose)
 
     @property
     def model_version(self) -> int:
@@ -206,8 +221,12 @@ class SchedulerSide:
         starts_requests = self._has_admitted or bool(self._admission.starting)
         self._has_admitted = False
         self._admission.end_queue()
-        if self._admitted:
-            self._start_requests(output)
+        self._outcomes.begin_planning()
+        admitted, self._admitted = self._admitted, []
+        if admitted:
+            self._admission.start(has_sync_loads=output.has_sync_kv_loads)
+        for started in admitted:
+            self._planner.watch(started.request_id)
         self._resets.follow_others()
         self._driver.tick()
         for request_id in output.preempted_req_ids or ():
@@ -218,7 +237,9 @@ class SchedulerSide:
         self._plan_stores(output)
         if core.refreshes.are_due(core.now_s):
             self._driver.give(StepPlanned())
-        metadata = self._driver.take_metadata(starts_requests=starts_requests)
+        metadata, sent = self._driver.take_metadata(
+            computes=bool(output.num_scheduled_tokens), starts_requests=starts_requests
+        )
         metadata.refreshes = self._take_refreshes(output, metadata, starts_requests=starts_requests)
         metadata.reset_job_id = self._resets.last_job_id
         if self._overlap is not None:
@@ -228,7 +249,7 @@ class SchedulerSide:
             self._overlap.end_step(0 if waits else output.total_num_scheduled_tokens)
         if self.adapters is not None:
             metadata.adapters = self.adapters.end_step()
-        self._acceptance.end_step()
+        self._outcomes.planned(output, metadata, sent, admitted)
         return metadata
 
     def _take_refreshes(
@@ -252,16 +273,6 @@ class SchedulerSide:
         self._unrefreshed_steps = 0
         return self._prefixes.take_plans()
 
-    def _start_requests(self, output: Step) -> None:
-        if self._admission.start(has_sync_loads=getattr(output, "has_sync_kv_loads", False)):
-            self._acceptance.doubt_step()
-        admitted, self._admitted = self._admitted, []
-        for context in admitted:
-            self._planner.watch(context.request_id)
-            if self._acceptance.is_pending:
-                blocks = self._rules.blocks_of(context.request_id)[0]
-                self._acceptance.note_start(context, [one.block_id for one in blocks])
-
     def _plan_stores(self, output: Step) -> None:
         core, give = self.core, self._driver.give
         while core.postponed and (room := core.store_room()):
@@ -277,25 +288,11 @@ class SchedulerSide:
 
     def reject_blocks(self, invalid_ids: Set[int]) -> None:
         """Keeps what was computed from blocks of a failed load out of both caches."""
-        readers = list(self._acceptance.readers_of(invalid_ids))
-        if not readers:
-            return
-        owners = {None, *(reader.context for reader, _ in readers)}
-        self._driver.withdraw_stores(lambda lease: lease.request in owners)
-        for reader, place in readers:
-            context, request = reader.context, reader.context.source
-            valid_tokens = place * self._rules.groups[0].block_tokens
-            self._pins.uncache(request, valid_tokens, self._rules)
-            # Of several requests with the same invalid block, only the first computes it again.
-            resumes = self._runner_rewinds and request.num_computed_tokens <= valid_tokens
-            if self._scheduler is not None and resumes:
-                self._scheduler.cache_again(request.request_id, place)
-            elif self._scheduler is not None:
-                self._scheduler.isolate(request)
-            if context.is_admitted and context.generation == reader.generation:
-                resume = min(valid_tokens, context.load_begin_tokens) if resumes else None
-                self._driver.give(KvRejected(context.request_id, resume))
-                self._planner.watch(context.request_id)
+        self._outcomes.reject(invalid_ids)
+
+    def step_received(self, output: Step) -> None:
+        """Notes that vLLM's scheduler has the result of a step, and has accepted the rest of it."""
+        self._outcomes.received(output)
 
     def _preempted(self, context: RequestContext) -> None:
         if self._lazy is not None:
@@ -320,14 +317,13 @@ class SchedulerSide:
         for change in metadata.changes:
             self._resets.model_changed(change)
         for answer in metadata.answers:
+            self._outcomes.mail.note_answer(answer)
             lease = self.core.leases.get(answer.job_id)
             if lease is not None:
                 name = "bytes_loaded" if lease.kind is LeaseKind.LOAD else "bytes_stored"
                 self._bytes[name] += answer.bytes_moved
                 if answer.seconds and self._overlap is not None:
                     self._overlap.note_answer(lease, answer)
-                if lease.synchronous and not answer.succeeded:
-                    self._pins.uncache(lease.source, lease.begin_tokens, self._rules)
             self._driver.give(event_of(answer))
         for loss in metadata.losses:
             self._driver.give(self._prefixes.lost(loss))
@@ -339,11 +335,11 @@ class SchedulerSide:
     def may_free_blocks_soon(self) -> bool:
         """Implements ``has_pending_block_frees``.
 
-        Returns True if a running transfer is the only reason why a block is not free. vLLM then
+        Returns True if a transfer is the only reason why a block is not free. vLLM then
         waits for the transfer and preempts no request.
         """
         return any(
-            lease.pinned and lease.state is LeaseState.IN_FLIGHT and self._pins.holds_alone(lease)
+            lease.pinned and lease.state is not LeaseState.STALLED and self._pins.holds_alone(lease)
             for lease in self.core.leases.values()
         )
 
@@ -352,9 +348,6 @@ class SchedulerSide:
 
         Returns False if engines share an epoch and umbp could not change it.
         """
-        if self._has_stages:
-            # Each stage checks only its own weights. Later stages must not store until all have.
-            self._acceptance.doubt_step()
         # vLLM resets its own cache first. That fails while a request has blocks.
         return self._resets.reset(has_old_kv=self._pins.any_in_use())
 

@@ -120,6 +120,16 @@ def state_modes(group: Any) -> set[str]:
     return set() if caching is None else {"align" if caching else "none"}
 
 
+def drops_blocks(group: Any) -> bool:
+    """Returns whether a running request gives up the blocks before its window or its chunk."""
+    if has_one_spec(group):
+        return any(type(spec).__name__.startswith("SlidingWindow") for spec in layer_specs(group))
+    from vllm.v1.core.single_type_kv_cache_manager import SingleTypeKVCacheManager
+
+    name = "get_num_skipped_tokens"
+    return getattr(group.manager_cls, name) is not getattr(SingleTypeKVCacheManager, name)
+
+
 def is_sparse(spec: Any, unit_tokens: int = 1) -> bool:
     """Returns whether a hit that ends at a multiple of ``unit_tokens`` may cut an entry of a layer.
 

@@ -48,6 +48,7 @@ _GROUP: Final = "v1.core.single_type_kv_cache_manager.SingleTypeKVCacheManager"
 _REQUEST: Final = "v1.request.Request"
 _WORKER: Final = "v1.worker.worker_base.WorkerBase"
 _RESETS: Final = "cases/test_busy_resets.py"
+_FAILURES: Final = "cases/test_failed_steps.py"
 _IDENTITY: Final = "e2e/test_engine_identity.py"
 
 # fmt: off
@@ -73,6 +74,13 @@ HOOKS: Final = (
          "cases/test_theme_03_load_failures.py", calls="_unreserve_parked", since=(0, 35)),
     Hook(_SCHEDULER, "leave alone the hashes that auxiliary outputs use",
          _RESETS, fields="aux_output_connector"),
+    Hook(_SCHEDULER, "see which step's result has come",
+         _FAILURES, calls="update_from_output"),
+    Hook(_SCHEDULER, "free the blocks of a failed step",
+         _FAILURES, calls="_drain_deferred_frees",
+         fields="defer_block_free sched_step_seq processed_step_seq"),
+    Hook("v1.fault_tolerance.engine_core_sentinel.EngineCoreSentinel", "hear of a failed step",
+         _FAILURES, replaces="on_fault", fields="engine"),
     Hook(_MANAGER, "keep later requests behind one that waits",
          "cases/test_overload.py", replaces="allocate_slots"),
     Hook("v1.core.kv_cache_coordinator.KVCacheCoordinator", "search for hits by vLLM's rules",

@@ -3,6 +3,7 @@
 
 import contextlib
 import functools
+import inspect
 import logging
 import secrets
 from collections import Counter
@@ -37,6 +38,7 @@ class VllmScheduler:
         self._manager = scheduler.kv_cache_manager
         self._holders: list[BlockHolder] = []
         self._stop: contextlib.ExitStack | None = None
+        self._fault_listeners: list[Callable[[], None]] = []
 
     @classmethod
     def calling(cls) -> "VllmScheduler | None":
@@ -50,8 +52,12 @@ class VllmScheduler:
                     "transfers; derive it from vllm.v1.core.sched.scheduler.Scheduler"
                 )
             return None
+        return cls._known(scheduler) or cls(scheduler)
+
+    @classmethod
+    def _known(cls, scheduler: Any) -> "VllmScheduler | None":
         known = getattr(scheduler.reset_prefix_cache, "__self__", None)
-        return known if isinstance(known, cls) else cls(scheduler)
+        return known if isinstance(known, cls) else None
 
     # ------------------------------------------------------------ the queue
 
@@ -97,12 +103,10 @@ class VllmScheduler:
             vars(self._scheduler).pop("reset_prefix_cache", None)
 
     def _reset(self, reset_running_requests: bool = False, *args: Any, **kwargs: Any) -> Any:
-        known = self._scheduler.requests
-        ids = {one for holder in self._holders for one in holder.loading_request_ids()}
-        loading = [known[one] for one in ids if one in known]
+        loading = self._loading()
         if reset_running_requests:
             for request in loading:
-                self._start_over(request)
+                self.start_over(request)
         count = functools.partial(self._count_free, loading)
         with _intercept(self._manager.block_pool, "get_num_free_blocks", count):
             is_done = self._vllm_reset(reset_running_requests, *args, **kwargs)
@@ -110,7 +114,12 @@ class VllmScheduler:
             holder.cache_emptied()
         return is_done
 
-    def _start_over(self, request: Any) -> None:
+    def _loading(self) -> list[Any]:
+        known = self._scheduler.requests
+        ids = {one for holder in self._holders for one in holder.loading_request_ids()}
+        return [known[one] for one in ids if one in known]
+
+    def start_over(self, request: Any) -> None:
         """Makes vLLM drop a waiting request's blocks when its load ends, as after a failure."""
         from vllm.v1.request import RequestStatus
 
@@ -142,12 +151,18 @@ class VllmScheduler:
 
     def hide_old_kv(self) -> bool:
         """Keeps all KV that vLLM has now from later requests. Returns False if that cannot be."""
-        holding = [one for one in self._scheduler.requests.values() if one.num_computed_tokens]
-        if not all(map(self.isolate, holding)):
+        if not self._isolate_holders():
             return False
+        self._evict_all()
+        return True
+
+    def _isolate_holders(self) -> bool:
+        holding = [one for one in self._scheduler.requests.values() if one.num_computed_tokens]
+        return all(map(self.isolate, holding))
+
+    def _evict_all(self) -> None:
         pool = self._manager.block_pool
         pool.evict_blocks({one.block_id for one in pool.blocks if one.block_hash is not None})
-        return True
 
     def cache_again(self, request_id: str, first: int) -> None:
         """Lets vLLM cache a request's blocks from ``first`` on, when it computes them again."""
@@ -166,6 +181,63 @@ class VllmScheduler:
             request.block_hashes.clear()
             request.update_block_hashes()
         return True
+
+    # ------------------------------------------------------------ failed steps
+
+    def on_fault(self, listener: Callable[[], None]) -> None:
+        """Calls ``listener`` when vLLM gives up all steps under way, before it plans another."""
+        self._fault_listeners.append(listener)
+        _follow_faults()
+
+    def recover(self, steps_under_way: int) -> None:
+        """Drops all KV that vLLM has, after it has lost steps. Counts only steps that compute.
+
+        vLLM evicts only what running requests were to compute. That leaves the blocks of a load
+        inside such a step, those of aborted requests, and those that waiting requests hold.
+        """
+        for request in self._loading():
+            self.start_over(request)
+        self._isolate_holders()
+        self._evict_all()
+        for holder in self._holders:
+            holder.cache_emptied()
+        scheduler = self._scheduler
+        if scheduler.defer_block_free:
+            # With a connector, vLLM frees a block only when it has received its last step.
+            scheduler.processed_step_seq = scheduler.sched_step_seq - steps_under_way
+            scheduler._drain_deferred_frees()
+
+
+@functools.cache
+def _follow_faults() -> None:
+    """Wraps vLLM's recovery for good. It has no hook for connectors."""
+    from vllm.v1.fault_tolerance.engine_core_sentinel import EngineCoreSentinel
+
+    recover = EngineCoreSentinel.on_fault
+
+    @functools.wraps(recover)
+    def on_fault(sentinel: Any, *args: Any, **kwargs: Any) -> Any:
+        try:
+            return recover(sentinel, *args, **kwargs)
+        finally:
+            known = VllmScheduler._known(sentinel.engine.scheduler)
+            for listener in known._fault_listeners if known is not None else ():
+                listener()
+
+    EngineCoreSentinel.on_fault = on_fault
+
+
+def step_being_received() -> Any:
+    """Returns the ``SchedulerOutput`` whose result vLLM's scheduler is taking, or None.
+
+    A connector's own messages cannot show this, because vLLM passes them on after a failure, too.
+    """
+    frame = inspect.currentframe()
+    while frame is not None:
+        if frame.f_code.co_name == "update_from_output":
+            return frame.f_locals[frame.f_code.co_varnames[1]]
+        frame = frame.f_back
+    return None
 
 
 def _no_room(allocate: Callable[..., Any], /, request: Any, *args: Any, **kwargs: Any) -> Any:

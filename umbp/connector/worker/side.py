@@ -36,6 +36,7 @@ from umbp.connector.metadata import (
     WorkerMetadata,
     unpack_ids,
 )
+from umbp.connector.redelivery import WorkerMail
 from umbp.connector.reporting.samples import Samples
 from umbp.connector.topology import Topology
 from umbp.connector.worker.layers import LayerArrival, LayerLoads
@@ -54,6 +55,7 @@ from umbp.fsm.jobs import (
     LoadReport,
     Report,
     RestHidden,
+    unheard_report,
 )
 from umbp.keys import PREFIX_BYTES, KeySpace
 
@@ -72,6 +74,9 @@ lets the backend's threads in this process run."""
 
 _SHORT_REST_BYTES: Final = 256 << 20
 """Running requests may wait for this much of a load that has no stages: 5 ms at 50 GB/s."""
+
+_FENCES_KEPT: Final = 8
+"""A store waits for the GPU's work in its own step, or in the oldest of this many steps."""
 
 _EVENTS: Final[dict[TransferOutcome, type[Any]]] = {
     TransferOutcome.DONE: JobSucceeded,
@@ -157,6 +162,8 @@ class WorkerSide:
         self._manages_pool = self._topology.manages_pool(self.rank)
         self._refreshes: list[RefreshPlan] = []
         self._knows_epoch = False
+        self._mail: WorkerMail[tuple[TransferPlan, Report, RankAnswer]] = WorkerMail(self.rank)
+        self._fences: dict[int, Callable[[], None]] = {}  # By the number of their step.
 
     # ------------------------------------------------------------ hooks, in vLLM's order
 
@@ -164,6 +171,7 @@ class WorkerSide:
         """Implements ``bind_connector_metadata``."""
         if self._loads or self._stores:
             self._drop_unsent()
+        self._catch_up(metadata)
         self._refresh()
         if metadata.epoch != self._epoch or not self._knows_epoch:
             self._enter_epoch(metadata)
@@ -192,6 +200,20 @@ class WorkerSide:
             self._cancel(job_id)
         for plan in metadata.refused:
             self._refuse(_open_load(plan), "refused")
+
+    def _catch_up(self, metadata: StepMetadata) -> None:
+        """Fails the transfers of steps that this worker has missed, and repeats lost answers."""
+        for missed in self._mail.open(metadata):
+            awaited = [_open_load(plan) for plan in (*missed.loads, *missed.refused)]
+            for job in (*awaited, *(_OpenJob(plan, JobState.STORING) for plan in missed.stores)):
+                result = JobResult(job.plan.job_id, TransferOutcome.NOT_ATTEMPTED, reason="missed")
+                report = unheard_report(is_awaited=job.state is JobState.LOADING)
+                self._report(job.plan, report, result)
+        if metadata.repeat is not None:
+            for plan, report, answer in self._mail.unheard(metadata.repeat):
+                self._answers.append(answer)
+                if report.to_vllm is not LoadReport.INVALID:  # Others have these blocks by now.
+                    self._tell_vllm(plan, report)
 
     def start_loads(self) -> None:
         """Implements ``start_load_kv``. Waits until synchronous loads have ended."""
@@ -222,15 +244,19 @@ class WorkerSide:
         # The GPU is busy with the forward pass by now.
         self._refresh()
         stores, self._stores = self._stores, []
-        if not stores:
-            return
-        if self._is_idle:
+        if stores and self._is_idle:
             # The stores may read blocks that a load is still filling. If the step computes
             # something, ``take_metadata`` has already made the GPU wait for these loads.
             self._order_arrivals()
-        fence = self._make_fence() if self._make_fence is not None else None
+        step, fences = self._mail.step, self._fences
+        if self._make_fence is not None:
+            fences[step] = self._make_fence()
+            if len(fences) > _FENCES_KEPT:
+                del fences[next(iter(fences))]
+        # Only this step's fence comes after the loads that are still arriving.
+        oldest = step if stores and self._read_arrivals() else step - _FENCES_KEPT + 1
         for job in stores:
-            self._begin(job, fence)
+            self._begin(job, fences.get(max(job.plan.step, oldest)) or fences.get(step))
 
     def _refresh(self) -> None:
         plans, self._refreshes = self._refreshes, []
@@ -583,6 +609,22 @@ class WorkerSide:
             self._report(plan, report, result)
 
     def _report(self, plan: TransferPlan, report: Report, result: JobResult) -> None:
+        self._tell_vllm(plan, report)
+        answer = RankAnswer(
+            plan.job_id,
+            self.rank,
+            succeeded=report.answer in (Answer.SUCCEEDED, Answer.ARRIVING),
+            attempted=result.outcome is not TransferOutcome.NOT_ATTEMPTED,
+            bytes_moved=result.bytes_moved,
+            failed_hashes=[key[PREFIX_BYTES:] for key in result.failed_keys],
+            reason=result.reason,
+            stalled=report.answer is Answer.STALLED,
+            arriving=report.answer is Answer.ARRIVING,
+        )
+        answer.serial = self._mail.keep((plan, report, answer))
+        self._answers.append(answer)
+
+    def _tell_vllm(self, plan: TransferPlan, report: Report) -> None:
         if report.to_vllm is LoadReport.INVALID:
             for part in plan.parts:
                 self._error_blocks.update(unpack_ids(part.block_ids).tolist())
@@ -590,16 +632,3 @@ class WorkerSide:
             self._received.add(plan.request_id)
             if report.to_vllm is LoadReport.FAILED:
                 self._failed.add(plan.request_id)
-        self._answers.append(
-            RankAnswer(
-                plan.job_id,
-                self.rank,
-                succeeded=report.answer in (Answer.SUCCEEDED, Answer.ARRIVING),
-                attempted=result.outcome is not TransferOutcome.NOT_ATTEMPTED,
-                bytes_moved=result.bytes_moved,
-                failed_hashes=[key[PREFIX_BYTES:] for key in result.failed_keys],
-                reason=result.reason,
-                stalled=report.answer is Answer.STALLED,
-                arriving=report.answer is Answer.ARRIVING,
-            )
-        )

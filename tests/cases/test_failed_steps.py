@@ -1,0 +1,180 @@
+# SPDX-License-Identifier: Apache-2.0
+"""vLLM drops what a step has computed, and goes on. The recovery is vLLM's own.
+
+The simulator checks each stored object, each block that is read, and that nothing is left.
+"""
+
+import itertools
+
+import pytest
+
+from umbp.errors import UsageError
+from umbp.sim.engine import SimEngine
+from umbp.sim.faults import StepFailure
+from umbp.sim.models import EngineOptions, ModelKind, Sibling, sim_model
+from umbp.sim.releases import hybrid_may_run_ahead
+from umbp.sim.site import SimWorld
+
+pytestmark = pytest.mark.usefixtures("quiet_simulation")
+
+PROMPT = list(range(57))  # Three steps of at most 24 tokens.
+FAILURES = [
+    StepFailure(heard_ranks=ranks, keeps_answers=keeps, recomputes=recomputes)
+    for ranks, keeps, recomputes in itertools.product((0, 1, 2), (True, False), (True, False))
+]
+
+
+def engine_of(**options):
+    options = {"ranks": 2, "num_blocks": 60, "max_pinned_percent": 100, **options}
+    return SimEngine(SimWorld(sim_model(EngineOptions(**options)), capacity_objects=4000))
+
+
+def restored(engine, prompt=PROMPT):
+    engine.drain()
+    engine.forget()
+    before = engine.counters()["tokens_restored"]
+    request = engine.add(prompt, 2)
+    engine.drain()
+    assert request.received == 2
+    return engine.counters()["tokens_restored"] - before
+
+
+def fail(engine, failure):
+    while engine.may_schedule():
+        engine.schedule()
+    engine.fail(failure)
+
+
+@pytest.mark.parametrize("kind", ModelKind)
+@pytest.mark.parametrize("runs_ahead", [False, True])
+def test_a_failed_step_leaves_no_kv_and_the_engine_stores_again(kind, runs_ahead):
+    if runs_ahead and kind is ModelKind.HYBRID and not hybrid_may_run_ahead():
+        pytest.skip("this vLLM caches a wrong state with asynchronous scheduling")
+    for failure in FAILURES:
+        engine = engine_of(kind=kind, async_scheduling=runs_ahead)
+        engine.add(PROMPT, 2)
+        engine.step()
+        fail(engine, failure)
+        restored(engine)
+        assert restored(engine) == 56, failure
+        assert engine.counters()["leases_stalled"] == 0
+
+
+def test_the_steps_before_a_failed_one_stay_stored():
+    engine = engine_of()
+    engine.add(PROMPT, 2)
+    engine.step()
+    fail(engine, StepFailure(heard_ranks=2))
+    assert restored(engine) == 24
+
+
+def test_a_deferred_store_takes_nothing_from_a_step_that_may_still_fail():
+    """An aborted request frees its blocks at once if the engine runs one step at a time."""
+    engine = engine_of(ranks=1, lazy_offload=True, max_tokens=64, num_blocks=20)
+    request = engine.add(PROMPT, 2)
+    engine.schedule()
+    engine.abort(request.request_id)
+    batch = engine.schedule()
+    assert engine.counters()["lazy_stores_started"] == 1
+    assert batch.metadata.stores == []
+    engine.fail(StepFailure(heard_ranks=1))
+    assert restored(engine) == 0
+
+
+def test_the_blocks_of_a_request_that_was_aborted_in_a_failed_step_leave_the_cache():
+    """vLLM itself evicts only those of running requests."""
+    engine = engine_of()
+    request = engine.add(PROMPT, 2)
+    engine.schedule()
+    engine.abort(request.request_id)
+    engine.fail(StepFailure(heard_ranks=2))
+    again = engine.add(PROMPT, 2)
+    engine.drain()
+    assert again.received == 2
+
+
+@pytest.mark.parametrize(
+    "options",
+    [{}, {"load_async": False}, {"load_overlap": True}, {"async_scheduling": True}],
+    ids=str,
+)
+@pytest.mark.parametrize("polls", [False, True])
+def test_a_load_ends_whenever_a_step_fails(options, polls):
+    """Its plan, its early report or its answer may be lost, on one rank or on both."""
+    for failure, steps in itertools.product(FAILURES, range(4)):
+        engine = engine_of(transfer_polling=polls, **options)
+        restored(engine)
+        restored(engine)  # Overlap needs the time of one load.
+        engine.forget()
+        request = engine.add(PROMPT, 8)
+        for _ in range(steps):
+            engine.step()
+        engine.world.clock.advance(0.05 * (steps % 2))
+        fail(engine, failure)
+        engine.drain()
+        assert request.aborted or request.received == 8
+        assert engine.counters()["leases_stalled"] == 0, (failure, steps)
+
+
+@pytest.mark.parametrize("first", FAILURES[::2])
+def test_the_step_after_a_failed_one_may_fail_too(first):
+    for second, steps in itertools.product(FAILURES[::2], range(3)):
+        engine = engine_of()
+        restored(engine)
+        engine.forget()
+        engine.add(PROMPT, 2)
+        engine.add(range(100, 157), 2)
+        engine.step()
+        engine.world.clock.advance(0.05)
+        fail(engine, first)
+        for _ in range(steps):
+            engine.step()
+        fail(engine, second)
+        assert restored(engine) == 56
+        assert engine.counters()["leases_stalled"] == 0
+
+
+def test_a_step_that_is_skipped_without_a_word_counts_as_lost():
+    engine = engine_of()
+    request = engine.add(PROMPT, 2)
+    engine.schedule()
+    engine._batches.clear()
+    engine.abort(request.request_id)
+    assert restored(engine) == 0
+    assert restored(engine) == 56
+
+
+def test_a_scheduler_that_shows_no_results_is_named():
+    engine = engine_of()
+    engine.connector.take_events = list
+    engine.add(PROMPT, 2)
+    with pytest.raises(UsageError, match="must call the connector's take_events"):
+        engine.drain(max_steps=2000)
+
+
+@pytest.mark.parametrize("runs_ahead", [False, True])
+def test_a_window_that_begins_after_a_failed_load_is_not_stored(runs_ahead):
+    """The second request hits what the first computes from the load, and has no block of it."""
+    sibling = Sibling(load_async=False, load_percent=100, fail_percent=100)
+    engine = engine_of(
+        kind=ModelKind.SLIDING, sibling=sibling, step_tokens=128, async_scheduling=runs_ahead
+    )
+    other = engine.scheduler.connector.sub_connectors[1]
+    first, second = engine.add(range(33), 1), engine.add(range(49), 1)
+    other._offers = {first.request_id: range(8)}
+    batch = engine.schedule()
+    (load,), (_, reader) = batch.sibling_loads, batch.work
+    assert reader.begin == 32
+    assert load.lost
+    assert not reader.has_any(load.lost)
+    engine.drain()
+    assert second.finished
+    assert not any(engine.world.stores)
+
+
+def test_a_window_starts_over_if_another_connector_has_loaded_a_part_of_it():
+    sibling = Sibling(load_percent=100, fail_percent=100)
+    engine = engine_of(kind=ModelKind.SLIDING, sibling=sibling)
+    request = engine.add(PROMPT, 2)
+    engine.drain()
+    assert request.received == 2

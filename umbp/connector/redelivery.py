@@ -1,0 +1,104 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Makes up for the messages that a failed step loses, in both directions.
+
+With fault tolerance, vLLM goes on after a step has failed. A worker may never have seen the step's
+message, and the scheduler may never see the answers in its output. So both are numbered:
+
+* The next message carries those of the lost steps. A worker fails the transfers that it has missed.
+* When the scheduler has received a step again, no older answer is still on its way. It then says
+  which answers it has, and each worker repeats its others. vLLM must not hear of a load twice.
+"""
+
+from collections import deque
+from collections.abc import Iterator, Sequence
+from typing import Generic, TypeVar
+
+import attrs
+
+from umbp.connector.metadata import RankAnswer, Repeat, StepMetadata
+
+ReportT = TypeVar("ReportT")
+
+
+class SchedulerMail:
+    """The scheduler's half."""
+
+    def __init__(self, rank_count: int) -> None:
+        # For each rank: all answers up to this serial have come, and these later ones.
+        self._complete = [0] * rank_count
+        self._later: list[set[int]] = [set() for _ in range(rank_count)]
+        self._lost: list[StepMetadata] = []
+        # The first step after the last loss, until the workers are asked to repeat their answers.
+        self._resumed_at: int | None = None
+        self._received = 0
+
+    def note_answer(self, answer: RankAnswer) -> None:
+        rank, later = answer.rank, self._later[answer.rank]
+        if answer.serial > self._complete[rank]:
+            later.add(answer.serial)
+        while self._complete[rank] + 1 in later:
+            self._complete[rank] += 1
+            later.remove(self._complete[rank])
+
+    def note_receipt(self, message: StepMetadata) -> None:
+        self._received = message.number
+
+    def note_loss(self, messages: Sequence[StepMetadata]) -> None:
+        for message in messages:
+            self._lost += [*message.lost, attrs.evolve(message, lost=[])]
+        self._resumed_at = messages[-1].number + 1
+
+    def complete(self, message: StepMetadata) -> None:
+        """Adds to a step's message what the workers need to know about earlier ones."""
+        message.answered = tuple(self._complete)
+        if self._lost:
+            message.lost, self._lost = self._lost, []
+        for lost in reversed(message.lost):
+            message.adapters = lost.adapters + message.adapters
+            message.was_reset |= lost.was_reset
+            message.empties_disk |= lost.empties_disk
+            # Plans without keys end a hold.
+            message.refreshes[:0] = [plan for plan in lost.refreshes if not plan.ranges]
+        if self._resumed_at is not None and self._resumed_at <= self._received:
+            message.repeat = Repeat(self._received, [set(one) for one in self._later])
+            self._resumed_at = None
+
+
+@attrs.define
+class _Said(Generic[ReportT]):
+    serial: int
+    step: int
+    report: ReportT
+
+
+class WorkerMail(Generic[ReportT]):
+    """A worker's half. ``step`` is the number of the last message."""
+
+    def __init__(self, rank: int) -> None:
+        self._rank = rank
+        self.step = self._serial = 0
+        self._missed: set[int] = set()
+        self._said: deque[_Said[ReportT]] = deque()
+
+    def open(self, message: StepMetadata) -> list[StepMetadata]:
+        """Takes a step's message. Returns those of lost steps that this worker has not seen."""
+        self._missed.update(range(self.step + 1, message.number))
+        self.step, said = message.number, self._said
+        while said and message.answered and said[0].serial <= message.answered[self._rank]:
+            said.popleft()
+        missed = [one for one in message.lost if one.number in self._missed]
+        self._missed.difference_update(one.number for one in missed)
+        return missed
+
+    def keep(self, report: ReportT) -> int:
+        """Keeps a report until the scheduler has its answer. Returns the answer's serial."""
+        self._serial += 1
+        self._said.append(_Said(self._serial, self.step, report))
+        return self._serial
+
+    def unheard(self, repeat: Repeat) -> Iterator[ReportT]:
+        """Yields the reports that must be made again."""
+        for said in self._said:
+            if said.step < repeat.before_step and said.serial not in repeat.heard[self._rank]:
+                said.step = self.step
+                yield said.report

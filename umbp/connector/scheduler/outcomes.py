@@ -1,0 +1,189 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Follows what becomes of vLLM's steps, and keeps the KV that vLLM drops out of both caches.
+
+``umbp.fsm.steps`` makes each store wait for its steps, so none of that KV is in the pool yet.
+"""
+
+import logging
+from collections.abc import Iterator, Sequence, Set
+from typing import TYPE_CHECKING, Final
+
+import attrs
+
+from umbp.connector.groups import GroupRules
+from umbp.connector.metadata import StepMetadata
+from umbp.connector.redelivery import SchedulerMail
+from umbp.connector.scheduler.block_pool import BlockPins
+from umbp.connector.scheduler.lazy import LazyStores
+from umbp.connector.scheduler.stores import StorePlanner
+from umbp.connector.scheduler.views import Block, Step
+from umbp.connector.vllm_compat.scheduler import VllmScheduler
+from umbp.errors import UsageError
+from umbp.fsm import KvRejected, RequestContext, TransferLease, Wait
+
+if TYPE_CHECKING:
+    from umbp.connector.scheduler.driver import CoreDriver
+
+logger = logging.getLogger(__name__)
+
+_STEPS_MAX: Final = 1024
+
+
+@attrs.frozen(eq=False)
+class _Start:
+    """A life that began while a load inside a step could still fail, with its first KV."""
+
+    context: RequestContext
+    generation: int
+    blocks: Sequence[Block]
+    known_tokens: int
+
+
+@attrs.define(eq=False)
+class StepRecord:
+    """What umbp keeps of a step under way."""
+
+    output: Step
+    message: StepMetadata
+    starts: Sequence[_Start]
+
+
+@attrs.define(eq=False, slots=False, kw_only=True)
+class Outcomes:
+    """Each step is received, partly rejected, or lost.
+
+    Attributes:
+        depth: vLLM has at most this many steps under way.
+        runner_rewinds: vLLM's model runner computes the blocks of a failed load again.
+    """
+
+    _driver: "CoreDriver"
+    _rules: GroupRules
+    _pins: BlockPins
+    _planner: StorePlanner
+    _lazy: LazyStores | None
+    _scheduler: VllmScheduler | None
+    _depth: int
+    _runner_rewinds: bool
+
+    def __attrs_post_init__(self) -> None:
+        self._steps = self._driver.steps
+        self.mail = SchedulerMail(self._driver.core.limits.rank_count)
+
+    def begin_planning(self) -> None:
+        """Raises ``UsageError`` if the results of steps never show, so that no store can start."""
+        if len(self._steps.under_way) > _STEPS_MAX:
+            raise UsageError(
+                f"vLLM has planned {_STEPS_MAX} steps, and umbp has seen the result of none; a "
+                "--scheduler-cls must call the connector's take_events in update_from_output"
+            )
+        # Only vLLM's own scheduler goes on after a failed step. Any other has received these.
+        while self._scheduler is None and len(self._steps.under_way) >= self._depth:
+            self._receive()
+
+    def planned(
+        self,
+        output: Step,
+        message: StepMetadata,
+        sent: Sequence[TransferLease],
+        admitted: Sequence[RequestContext],
+    ) -> None:
+        """Notes a step that vLLM has planned, with the requests that have got blocks in it."""
+        starts = []
+        if admitted and (
+            output.has_sync_kv_loads
+            or any(one.source.output.has_sync_kv_loads for one in self._steps.under_way)
+        ):
+            for context in admitted:
+                # Only models with one KV cache group can have blocks rejected.
+                blocks = self._rules.blocks_of(context.request_id)[0]
+                known = context.source.num_computed_tokens
+                starts.append(_Start(context, context.generation, blocks, known))
+        record, computes = StepRecord(output, message, starts), bool(output.num_scheduled_tokens)
+        self.mail.complete(message)
+        self._steps.plan(record, sent, self._driver.clock(), computes=computes)
+
+    def received(self, output: Step) -> None:
+        """Notes that vLLM's scheduler has the result of a step. It has lost all earlier ones."""
+        for count, step in enumerate(self._steps.under_way):
+            # A subclass of the scheduler may have copied the output.
+            if step.source.output.num_scheduled_tokens is output.num_scheduled_tokens:
+                if count:
+                    self.lose(count)
+                self._receive()
+                return
+
+    def _receive(self) -> None:
+        self.mail.note_receipt(self._steps.receive(self._driver.clock()).source.message)
+
+    def lose(self, count: int | None = None) -> None:
+        """Gives up the oldest steps, or all. Any KV in vLLM's cache may build on theirs."""
+        lost = self._steps.lose(len(self._steps.under_way) if count is None else count)
+        if not lost:
+            return
+        logger.warning(
+            "vLLM has dropped the result of %d step(s): umbp stores none of their KV, and empties "
+            "vLLM's prefix cache",
+            len(lost),
+        )
+        self.mail.note_loss([step.source.message for step in lost])
+        self._driver.withdraw_stores(lambda lease: lease.step >= lost[0].number)
+        if self._lazy is not None:
+            self._lazy.take_notes()
+        assert self._scheduler is not None
+        self._scheduler.recover(sum(step.computes for step in self._steps.under_way))
+        for context in list(self._driver.core.requests.values()):
+            if context.is_admitted and context.source.num_computed_tokens:
+                self._driver.give(KvRejected(context.request_id, None))
+
+    def reject(self, invalid_ids: Set[int]) -> None:
+        """Drops what was computed from the blocks of a failed load, or would be."""
+        # vLLM goes on from the first invalid block, and a sliding window lacks the KV before it.
+        may_resume = self._rules.groups[0].is_full
+        if not may_resume:
+            self._start_over(invalid_ids)
+        readers = dict(self._readers_of(invalid_ids))
+        if not readers:
+            return
+        owners = {None, *(start.context for start in readers)}
+        self._driver.withdraw_stores(lambda lease: lease.request in owners)
+        size = self._rules.groups[0].block_tokens
+        for start, place in readers.items():
+            context, request = start.context, start.context.source
+            valid_tokens = place * size
+            self._pins.uncache(request, valid_tokens, self._rules)
+            # Of several requests with the same invalid block, only the first computes it again.
+            is_first = request.num_computed_tokens <= valid_tokens
+            resumes = may_resume and self._runner_rewinds and is_first
+            if self._scheduler is not None and resumes:
+                self._scheduler.cache_again(request.request_id, place)
+            elif self._scheduler is not None:
+                self._scheduler.isolate(request)
+            if context.is_admitted and context.generation == start.generation:
+                resume = min(valid_tokens, context.load_begin_tokens) if resumes else None
+                self._driver.give(KvRejected(context.request_id, resume))
+                self._planner.watch(context.request_id)
+
+    def _start_over(self, invalid_ids: Set[int]) -> None:
+        """Makes vLLM compute the whole prompts for which another connector's load has failed."""
+        for context in self._driver.core.requests.values():
+            if context.wait is Wait.OTHER_LOAD and self._scheduler is not None:
+                blocks = self._rules.blocks_of(context.request_id)[0]
+                if any(block.block_id in invalid_ids for block in blocks):
+                    self._scheduler.start_over(context.source)
+
+    def _readers_of(self, invalid_ids: Set[int]) -> Iterator[tuple[_Start, int]]:
+        """Yields each life with an invalid block under its KV, and how many blocks come before.
+
+        A sliding window may begin after that block. Then only the hashes show what it builds on.
+        """
+        size, unit = self._rules.groups[0].block_tokens, self._rules.hash_tokens
+        invalid_hashes: set[bytes] = set()
+        for start in (one for step in self._steps.under_way for one in step.source.starts):
+            hashes = start.context.source.block_hashes[:: size // unit]
+            for place, block in enumerate(start.blocks[: -(-start.known_tokens // size)]):
+                own = hashes[place : place + 1]
+                if block.block_id in invalid_ids or not invalid_hashes.isdisjoint(own):
+                    invalid_hashes.update(own)
+                    yield start, place
+                    break

@@ -1,0 +1,107 @@
+# SPDX-License-Identifier: Apache-2.0
+"""The steps that the engine has planned and not received, and the transfers that wait for them.
+
+The engine may drop what a step has computed: if the step fails, or if a load inside it fails. Only
+the scheduler learns of that from every rank. So there is one rule for every store: **it starts when
+the scheduler has received the steps that computed its blocks.** Until then its blocks are pinned,
+and it can be withdrawn.
+
+Nothing here changes the state of a lease. The connector tells ``Core`` what follows.
+"""
+
+import math
+from collections import deque
+from collections.abc import Iterator, Sequence
+from typing import Generic, TypeVar
+
+import attrs
+
+from umbp.fsm.events import LeaseExtended
+from umbp.fsm.lease import LeaseKind, LeaseState, TransferLease
+
+SourceT = TypeVar("SourceT")
+
+
+@attrs.define(eq=False)
+class PlannedStep(Generic[SourceT]):
+    """A step under way. ``sent`` has the transfers in its message, and ``source`` is not read."""
+
+    number: int
+    planned_s: float
+    computes: bool
+    sent: Sequence[TransferLease]
+    source: SourceT
+
+
+class Steps(Generic[SourceT]):
+    """Follows the steps of one engine. The engine receives them in order.
+
+    Attributes:
+        number: Of the step that the engine is planning, or plans next.
+        under_way: The steps before it that are neither received nor lost, the oldest first.
+        unsent: The transfers that no message has carried yet, in order.
+    """
+
+    def __init__(self) -> None:
+        self.number = 1
+        self.under_way: deque[PlannedStep[SourceT]] = deque()
+        self.unsent: list[TransferLease] = []
+        # The transfers of lost steps. The next message tells the workers about them.
+        self._resent: list[TransferLease] = []
+        # The scheduler has the answers to all transfers that ended before this time.
+        self._heard_s = -math.inf
+
+    def add(self, lease: TransferLease, step: int | None = None) -> None:
+        """Queues a transfer. ``step`` is the last that may write its blocks; None: the next one."""
+        lease.step = self.number if step is None else step
+        self.unsent.append(lease)
+
+    def take_ready(self, *, computes: bool) -> list[TransferLease]:
+        """Returns the transfers that the next message may carry. ``computes`` is about its step."""
+        if not self.unsent:
+            return []
+        own = self.number if computes else math.inf
+        first = next((one.number for one in self.under_way if one.computes), own)
+        ready: list[TransferLease] = []
+        unsent, self.unsent = self.unsent, []
+        for lease in unsent:
+            waits = lease.kind is LeaseKind.STORE and lease.step >= first and lease.is_open
+            (self.unsent if waits else ready).append(lease)
+        return ready
+
+    def plan(
+        self, source: SourceT, sent: Sequence[TransferLease], now_s: float, *, computes: bool
+    ) -> None:
+        """Notes that the engine has planned a step, and goes on to the next."""
+        if self._resent:
+            sent, self._resent = [*self._resent, *sent], []
+        self.under_way.append(PlannedStep(self.number, now_s, computes, sent, source))
+        self.number += 1
+
+    def receive(self, now_s: float) -> PlannedStep[SourceT]:
+        """Notes that the scheduler has the output of the oldest step."""
+        step = self.under_way.popleft()
+        self._heard_s = step.planned_s
+        for lease in step.sent:
+            lease.delivered_s = now_s
+        return step
+
+    def lose(self, count: int) -> list[PlannedStep[SourceT]]:
+        """Notes that the outputs of the oldest ``count`` steps will never come."""
+        lost = [self.under_way.popleft() for _ in range(count)]
+        self._resent += [lease for step in lost for lease in step.sent]
+        return lost
+
+    def extensions(
+        self, late: Sequence[TransferLease], now_s: float, timeout_s: float
+    ) -> Iterator[LeaseExtended]:
+        """Gives more time to the transfers that are late only because steps are slow.
+
+        A transfer's time begins when the step that carried it is received. It has run out when a
+        step that was planned after its end brings no answer.
+        """
+        for lease in late:
+            is_held = lease.state is LeaseState.SUBMITTED and lease.kind is LeaseKind.STORE
+            deadline_s = min(lease.delivered_s, now_s) + timeout_s
+            if (is_held or lease.state is LeaseState.IN_FLIGHT) and self._heard_s < deadline_s:
+                yield LeaseExtended(lease.job_id, max(deadline_s, math.nextafter(now_s, math.inf)))
