@@ -16,6 +16,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import lean_vllm
+import newer_python
 import pytest
 from hypothesis import HealthCheck, Phase, settings
 from suite_parts import may_have_tests, parts_of, scope_of
@@ -25,6 +26,7 @@ os.environ["VLLM_CONFIGURE_LOGGING"] = "0"
 # Otherwise PyTorch's idle threads spin, and take the processor from tests that run beside them.
 os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")
 lean_vllm.install()
+newer_python.install()
 os.environ["PYTHONPATH"] = os.pathsep.join(
     filter(None, [os.environ.get("PYTHONPATH"), os.path.dirname(lean_vllm.__file__)])
 )

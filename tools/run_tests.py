@@ -83,15 +83,16 @@ def environments(folders: Mapping[str, str], scope: str) -> dict[str, dict[str, 
 
     available = [profile for profile in PROFILES if profile in folders]
     *older, newest = available
-    shared = part(available[0], "shared")  # It has MORI, if any environment does.
-    if "mori" in folders and folders["mori"] == folders.get("newest"):
-        # MORI's Python is new enough for the newest vLLM.
-        shared = in_front(layout.release_folder(vllm_release.pinned()), shared)
+    with_mori = {"mori-new": part("mori", "mori-new")} if "mori" in folders else {}
+    if with_mori and newest == "newest":
+        release = layout.release_folder(vllm_release.pinned())
+        with_mori["mori-new"] = in_front(release, with_mori["mori-new"])
     # The searches get little time as long as other tests compute.
     patient = {"PYTEST_ADDOPTS": f"{os.environ.get('PYTEST_ADDOPTS', '')} -o timeout=3600"}
     return {
         newest: part(newest, "profile"),
-        "shared": shared,
+        "shared": part(available[0], "shared"),  # It has MORI, if any environment does.
+        **with_mori,
         **{profile: part(profile, "older") for profile in older if scope != "main"},
         SEARCH: part(newest, "search") | patient,
     }

@@ -4,6 +4,7 @@
 * ``profile``: tests that import vLLM. They run on its newest release.
 * ``older``: those of them whose result can depend on the release. They run on each older one, too.
 * ``shared``: tests that need MORI or never import vLLM. They run once, where MORI is.
+* ``mori-new``: engines on each backend of MORI again, with the newest vLLM.
 * ``search``: properties that never import vLLM. They compute for minutes, and wait for nothing.
 
 Each part is divided again: ``make test`` runs the ``main`` tests, and CI then runs the ``rest``.
@@ -40,6 +41,11 @@ NEWEST_ONLY: Final = (
 """Where all tests count as marked ``shared``."""
 ON_EVERY_RELEASE: Final = ("e2e/test_engine_restore.py", "e2e/test_hybrid_restore.py")
 """The exceptions: they show that umbp works with a release's model runner and KV layouts."""
+MORI_ON_NEWEST: Final = (
+    "e2e/test_engine_distributed.py",
+    "e2e/test_engine_restore.py",
+    "e2e/test_engine_standalone.py",
+)
 
 MAIN_FOLDERS: Final = ("cases/", "mutants/", "property/", "unit/")
 NOT_MAIN: Final = ("property/test_exhaustive.py", "unit/doctor/test_model_sizes.py")
@@ -62,7 +68,7 @@ def parts_of(module: Path, markers: Container[str]) -> set[str]:
     """Returns the parts that a test of this module belongs to."""
     name = _name(module)
     if "mori" in markers:
-        return {"shared"}
+        return {"shared", "mori-new"} if name in MORI_ON_NEWEST else {"shared"}
     if not meets_vllm(module):
         return {"search" if name.startswith("property/") else "shared"}
     if "shared" in markers or (name.startswith(NEWEST_ONLY) and name not in ON_EVERY_RELEASE):
@@ -86,7 +92,8 @@ def may_have_tests(module: Path, part: str, scope: str | None) -> bool:
 def _main_tests(module: Path, part: str) -> str:
     """Returns a pattern for the names of a module's main tests. An empty one matches none."""
     name = _name(module)
-    if part == "older" or name in NOT_MAIN:
+    is_old_vllm = part == "older" or (part == "shared" and name.startswith("e2e/"))
+    if is_old_vllm or name in NOT_MAIN:
         return ""
     return "*" if name.startswith(MAIN_FOLDERS) else ALSO_MAIN.get(name, "")
 

@@ -16,6 +16,7 @@ from suite.summary import skipped_everywhere, summarize
 from suite.workers import Workers
 from suite_parts import (
     ALSO_MAIN,
+    MORI_ON_NEWEST,
     NEWEST_ONLY,
     NOT_MAIN,
     ON_EVERY_RELEASE,
@@ -99,6 +100,7 @@ def test_an_import_inside_a_function_counts(tmp_path: Path) -> None:
         ("e2e/test_engine_reset.py", [], {"profile"}),
         ("e2e/test_engine_restore.py", [], {"profile", "older"}),
         ("e2e/test_demo.py", ["shared", "mori"], {"shared"}),
+        ("e2e/test_engine_restore.py", ["mori"], {"shared", "mori-new"}),
         ("unit/fsm/test_table.py", [], {"shared"}),
         ("property/test_exhaustive.py", [], {"search"}),
     ],
@@ -108,7 +110,7 @@ def test_a_test_runs_wherever_its_result_can_differ(module, markers, parts):
 
 
 def test_the_parts_name_only_tests_that_exist():
-    names = (*NEWEST_ONLY, *ON_EVERY_RELEASE, *NOT_MAIN, *ALSO_MAIN)
+    names = (*NEWEST_ONLY, *ON_EVERY_RELEASE, *MORI_ON_NEWEST, *NOT_MAIN, *ALSO_MAIN)
     assert [name for name in names if not (ROOT / "tests" / name).exists()] == []
 
 
@@ -130,7 +132,7 @@ def test_each_pattern_selects_a_test_and_the_main_tests_use_each_backend_of_mori
         text=True,
     )
     tests = re.findall(r"^(?:tests/)?(\S+)::(.+)$", collected, re.M)
-    main = [one for one in tests if scope_of(ROOT / "tests" / one[0], one[1], "shared") == "main"]
+    main = [one for one in tests if scope_of(ROOT / "tests" / one[0], one[1], "mori-new") == "main"]
     assert {module for module, _ in main} == set(ALSO_MAIN)
     for backend in ("embedded", "standalone", "distributed"):
         assert any(backend in module + test for module, test in main)
@@ -141,18 +143,18 @@ def test_every_test_runs_in_some_environment(available):
     runs = run_tests.environments({name: f".envs/{name}" for name in available}, "all")
     parts = {name: variables["UMBP_TESTS"] for name, variables in runs.items()}
     once = {available[-1]: "profile", "shared": "shared", "search": "search"}
+    once |= {"mori-new": "mori-new"} if "mori" in available else {}
     assert parts == dict.fromkeys(available, "older") | once
     assert runs["shared"].get("UMBP_REQUIRE_MORI") == ("1" if "mori" in available else None)
 
 
-@pytest.mark.parametrize("newest", [".envs/py3.11", ".envs/py3.12"])
-def test_mori_meets_the_newest_vllm_if_its_python_allows_it(newest, monkeypatch):
+@pytest.mark.parametrize("available", [PROFILES, PROFILES[:1]])
+def test_mori_meets_the_newest_vllm_if_the_machine_has_it(available, monkeypatch):
     monkeypatch.delenv("PYTHONPATH")
-    folders = {"mori": ".envs/py3.12", "plain": ".envs/py3.11", "newest": newest}
-    shared = run_tests.environments(folders, "main")["shared"]
+    runs = run_tests.environments({name: f".envs/{name}" for name in available}, "main")
     release = str(layout.release_folder(vllm_release.pinned()))
-    assert shared.get("PYTHONPATH") == (release if newest == folders["mori"] else None)
-    assert shared["UMBP_REQUIRE_MORI"] == "1"
+    assert runs["mori-new"].get("PYTHONPATH") == (release if "newest" in available else None)
+    assert runs["mori-new"]["UMBP_REQUIRE_MORI"] == "1"
 
 
 @pytest.mark.parametrize(

@@ -313,7 +313,6 @@ def test_the_reason_names_what_is_missing(host: Host, minors: tuple[int, ...], w
     [
         (DEBIAN_12, (10, 11), 11),
         (UBUNTU_24, (10, 12), 12),  # `plain` has Python 3.10 there
-        (UBUNTU_24, (11, 12), 12),  # MORI's
         (UBUNTU_22, (10,), None),
         (DEBIAN_12, (), None),
     ],

@@ -83,7 +83,7 @@ class Choice(NamedTuple):
     @property
     def newest(self) -> Plan | None:
         """The environment for the profile `newest`, or None if Python is too old."""
-        for plan in (self.mori, self.plain):  # MORI's tests then meet the newest vLLM, too.
+        for plan in (self.plain, self.mori):
             if plan is not None and plan.interpreter.version >= OLDEST_FOR_NEWEST:
                 return Plan("newest", plan.interpreter, with_mori=False)
         return None
