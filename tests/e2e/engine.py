@@ -209,6 +209,18 @@ class Engine:
             for output in self._engine.step():
                 self._outputs[output.request_id] = output
 
+    def fail_step(self) -> None:
+        """Runs a step that leaves wrong KV and fails. vLLM recovers, and aborts all requests."""
+        from umbp.sim.releases import recover
+
+        core = self._client.engine_core
+        output = self.scheduler.schedule()
+        self.workers(engine_worker.spoil_next_pass)
+        if core.model_executor.execute_model(output) is None:
+            core.model_executor.sample_tokens(None)
+        recover(self.scheduler, recomputes=False)
+        self.abort_all()
+
     def step_until(self, condition: "Callable[..., bool]", *arguments: Any) -> None:
         """Runs steps until ``condition(engine, *arguments)`` holds."""
         deadline = time.monotonic() + _SETTLE_TIMEOUT_S

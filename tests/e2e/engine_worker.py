@@ -43,6 +43,16 @@ def overwrite_kv_memory(worker: Any, seed: int = 7) -> None:
                 torch.cuda.synchronize()  # Or the noise could land after the next load.
 
 
+def spoil_next_pass(worker: Any) -> None:
+    """Makes the first MLP return zeros once, as if its experts had not answered."""
+
+    def spoil(_module: Any, _inputs: Any, output: Any) -> Any:
+        hook.remove()
+        return output * 0
+
+    hook = worker.get_model().model.layers[0].mlp.register_forward_hook(spoil)
+
+
 def change_byte(worker: Any, block_id: int, layer_index: int, token_index: int) -> None:
     """Changes one byte of a block: the exponent of one number, which is about 1 otherwise."""
     import torch

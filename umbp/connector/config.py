@@ -69,10 +69,11 @@ class ConnectorOptions:
     )
     timeout_ms: int = option(
         30_000,
-        help="Time limit for a transfer. umbp cancels a transfer that takes longer. vLLM can reuse "
-        "the blocks only after the copy has stopped. If a copy inside the engine hangs for longer "
-        "than this, the engine shuts down, because the copy could still overwrite blocks. If a "
-        "server hangs, the engine keeps running, and vLLM computes the prompt.",
+        help="Time limit for a transfer. umbp cancels a transfer that takes longer, not counting "
+        "its wait for slow steps. vLLM can reuse the blocks only after the copy has stopped. If a "
+        "copy inside the engine hangs for longer than this, the engine shuts down, because the "
+        "copy could still overwrite blocks. If a server hangs, the engine keeps running, and vLLM "
+        "computes the prompt.",
         unit="ms",
         minimum=1,
     )
