@@ -127,7 +127,7 @@ class StepMetadata(KVConnectorMetadata):
 
     epoch: int  # Loads of an earlier epoch fail.
     loads: list[TransferPlan] = attrs.field(factory=list)
-    stores: list[TransferPlan] = attrs.field(factory=list)  # Start after the forward pass.
+    stores: list[TransferPlan] = attrs.field(factory=list)  # Their steps are received.
     cancels: list[int] = attrs.field(factory=list)
     # Loads that must fail at once, because vLLM waits for them.
     refused: list[TransferPlan] = attrs.field(factory=list)

@@ -152,10 +152,10 @@ class Core(StoreRules):
             events.RequestFinished: self._on_request_event,
             events.ReuseNeared: self._on_cached_blocks,
             events.LossFound: self._on_cached_blocks,
-            events.LeaseSent: self._on_lease_event,
+            events.LeaseSent: self._on_lease_sent,
             events.StoreWithdrawn: self._on_store_withdrawn,
             events.LoadPromised: self._on_load_promised,
-            events.LeaseExtended: self._on_lease_event,
+            events.LeaseExtended: self._on_lease_sent,
             events.RankSucceeded: self._on_rank_answered,
             events.RankFailed: self._on_rank_answered,
             events.RankStalled: self._on_rank_reported,
@@ -367,18 +367,18 @@ class Core(StoreRules):
         request.postponed_stores -= 1
         self._drain(request)
 
-    def _on_lease_event(self, event: _LeaseEvent) -> None:
+    def _on_lease_sent(self, event: _LeaseEvent) -> None:
         lease = self.leases.get(event.job_id)
         if lease is None:
             raise UsageError(f"transfer {event.job_id} is not open")
         self._fire(lease, event)
 
     def _on_store_withdrawn(self, event: events.StoreWithdrawn) -> None:
-        self._on_lease_event(event)
+        self._on_lease_sent(event)
         self._close(self.leases[event.job_id])
 
     def _on_load_promised(self, event: events.LoadPromised) -> None:
-        self._on_lease_event(event)
+        self._on_lease_sent(event)
         self._end_wait(self.leases[event.job_id])
 
     def _on_rank_answered(self, event: "events.RankSucceeded | events.RankFailed") -> None:

@@ -169,7 +169,7 @@ class KvRejected:
 
 @value(eq=False)
 class BlocksFilled:
-    """The step being planned fills these blocks of a request.
+    """The step being planned fills these blocks of a request. Their store waits for its result.
 
     Take ``begin_tokens`` and ``end_tokens`` from ``Core.storable``, which checks what may be stored
     now. ``Core.step`` does not check this.

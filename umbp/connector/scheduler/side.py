@@ -2,7 +2,8 @@
 """The scheduler's side of the connector: turns vLLM's calls into events for ``umbp.fsm.Core``.
 
 The core decides who waits, and what to load, store, cancel and release. vLLM gets an error from
-this module only if it changes a load that umbp has promised for the same step.
+this module only if it changes a load that umbp has promised for the same step, or never shows the
+result of a step.
 If ``lookup_async`` is false, vLLM waits for each lookup, at most ``lookup_timeout_ms``.
 """
 
@@ -291,7 +292,7 @@ class SchedulerSide:
         self._outcomes.reject(invalid_ids)
 
     def step_received(self, output: Step) -> None:
-        """Notes that vLLM's scheduler has the result of a step, and has accepted the rest of it."""
+        """Notes that vLLM's scheduler has the result of a step. Call ``reject_blocks`` first."""
         self._outcomes.received(output)
 
     def _preempted(self, context: RequestContext) -> None:
