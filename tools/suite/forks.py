@@ -56,6 +56,7 @@ class Forks:
             print(json.dumps(run), file=self._process.stdin, flush=True)
         reply = self._process.stdout.readline()
         if not reply:
+            self._process.wait()  # It prints its error after it has closed the pipe.
             self._log.seek(0)
             raise SystemExit(f"{self._log.read()}the process that starts the tests has ended")
         status, output = json.loads(reply)

@@ -146,7 +146,7 @@ class StepMetadata(KVConnectorMetadata):
     # These are for ``umbp.connector.redelivery``.
     number: int = 0  # Counts the steps from 1.
     answered: tuple[int, ...] = ()  # For each rank, how many answers have come without a gap.
-    lost: list["StepMetadata"] = attrs.field(factory=list)
+    lost: "list[StepMetadata]" = attrs.field(factory=list)
     repeat: Repeat | None = None
 
 
