@@ -74,7 +74,9 @@ def test_hashes_that_come_late_because_of_a_drafter_do_no_harm(
 @pytest.mark.parametrize("kind", [ModelKind.DENSE, ModelKind.HYBRID])
 def test_ranks_that_split_the_tokens_of_a_block_restore_them(kind: ModelKind) -> None:
     restored = 0
-    for seed in range(8):
+    for seed in range(40):
+        if seed >= 8 and restored:  # Few scenarios restore recurrent state.
+            break
         drawn = random_options(random.Random(seed))
         options = attrs.evolve(
             drawn, kind=kind, ranks=4, context_ranks=2, num_blocks=24, load_async=True
