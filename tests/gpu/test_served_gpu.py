@@ -186,8 +186,8 @@ ROWS = {
         restarts_with_less_memory,
     ),
     "step_chat": on_a_gpu(
-        # By default, vLLM keeps no window blocks of an answer. It computes them again in the next
-        # turn, where they round differently than those that umbp has stored.
+        # By default, vLLM computes an answer's window blocks again in the next turn, and the tokens
+        # differ (docs/models.md). With this flag it keeps them, so rounding cannot be the cause.
         without_weights(STEP),
         MTP | {"prefix-cache-retention-interval": 128},
         restores_a_chat,
