@@ -84,8 +84,9 @@ def test_a_failed_load_without_room_does_not_block_the_loaded_request_behind_it(
         lazy_offload=True,
         sibling=Sibling(is_first=True),
     )
-    outcome = run(options, [Action(ActionKind.FORGET, 621142)], seed=240)
-    assert (outcome.requests, outcome.stopped) == (3, False)
+    for seed in range(40):  # About one in five lets the loads end in that order.
+        outcome = run(options, [Action(ActionKind.FORGET, 621142)], seed=seed)
+        assert (outcome.requests, outcome.stopped) == (3, False)
 
 
 @pytest.mark.parametrize("cause", ["reset", "failure of the other connector"])
