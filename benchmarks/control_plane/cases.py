@@ -110,7 +110,8 @@ def _one_request(peer: Connector, engine: PlaneEngine, samples: Samples) -> None
         stored_bytes = max(stored_bytes, len(packed))
         engine.complete(output, *peer.execute(engine.metadata))
     engine.run()
-    store_us, answers_us = max(engine.took_us[PLAN]), max(engine.took_us[ANSWER])
+    # A connector may plan a store in one step, and send it in the next.
+    store_us, answers_us = sum(sorted(engine.took_us[PLAN])[-2:]), max(engine.took_us[ANSWER])
     (end_us,) = engine.took_us[FINISH]
 
     engine.forget()
