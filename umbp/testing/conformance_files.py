@@ -51,12 +51,18 @@ def check_files_when_killed(
 ) -> None:
     """After ``kill -9`` during stores and evictions, every object is intact or gone."""
     delays = random.Random(kills)
-    loaded_count = 0
     with tempfile.TemporaryDirectory() as folder:
-        for _ in range(kills):
-            _store_until_killed(open_in, folder, patience_s, delays.uniform(0.0, 0.2))
+
+        def count_left_after(delay_s: float) -> int:
+            _store_until_killed(open_in, folder, patience_s, delay_s)
             with _rig(open_in, folder, patience_s) as rig:
-                loaded_count += require_intact(rig, range(1000))
+                return require_intact(rig, range(1000))
+
+        delay_s = 0.2
+        loaded_count = sum(count_left_after(delays.uniform(0.0, delay_s)) for _ in range(kills))
+        # A slow disk or a busy machine may have written nothing before so early a kill.
+        while not loaded_count and (delay_s := 2 * delay_s) <= patience_s:
+            loaded_count = count_left_after(delay_s)
     require(loaded_count > 0, "no object could be loaded after a kill")
 
 

@@ -3,6 +3,7 @@
 
 import itertools
 import os
+import time
 from collections.abc import Callable
 from pathlib import Path
 
@@ -57,7 +58,15 @@ def test_a_pool_that_finds_objects_but_cannot_load_them_fails(
 ) -> None:
     monkeypatch.setattr(formats, "checksum", lambda *_: os.urandom(16))
     with pytest.raises(AssertionError, match="no object could be loaded after a kill"):
-        check_files_when_killed(open_in)
+        check_files_when_killed(open_in, patience_s=5.0)
+
+
+def test_a_pool_that_writes_late_passes(monkeypatch: pytest.MonkeyPatch) -> None:
+    store, waits = MemoryPool.store, iter([0.5])  # Each forked process has its own copy.
+    monkeypatch.setattr(
+        MemoryPool, "store", lambda *arguments: time.sleep(next(waits, 0)) or store(*arguments)
+    )
+    check_files_when_killed(open_in, kills=1)
 
 
 def test_a_crash_while_objects_are_stored_fails(monkeypatch: pytest.MonkeyPatch) -> None:
