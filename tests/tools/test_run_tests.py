@@ -34,6 +34,12 @@ def test_fails(): assert 1 == 2, "one is not two"
 def test_dies(): os.kill(os.getpid(), signal.SIGKILL)
 def test_after(): pass
 """
+PROGRAM = """
+import subprocess, sys
+def test_program():
+    ran = subprocess.run([sys.executable, "-c", "import late"], capture_output=True, text=True)
+    assert ran.returncode == 0, ran.stderr
+"""
 MEET = """
 import pathlib, time
 def test_meets():
@@ -192,6 +198,11 @@ def test_a_crash_is_charged_to_its_test_and_loses_no_other_result(run):
         "== 2 passed, 2 failed, 1 skipped",
     ]
     assert output.index("assert 1 == 2") < output.index("died")
+
+
+def test_the_summary_names_the_error_of_a_program_that_a_test_has_run(run):
+    _, output = run({"one": ""}, test_a=PROGRAM)
+    assert output.splitlines()[-2].endswith("program: ModuleNotFoundError: No module named 'late'")
 
 
 def test_a_worker_that_has_ended_its_part_takes_files_of_another(run):

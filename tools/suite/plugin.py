@@ -91,6 +91,9 @@ def _entry(
         reason = report.longrepr[2].removeprefix("Skipped: ")
     elif crash := getattr(report.longrepr, "reprcrash", None):
         reason = crash.message.partition("\n")[0]
+        if reason.endswith("Traceback (most recent call last):"):
+            # A program's traceback names the cause in its last line.
+            reason = crash.message.partition("\nassert ")[0].strip().rpartition("\n")[2].strip()
     else:
         reason = report.longreprtext.rpartition("\n")[2]
     return journal.Entry(report.nodeid, report.outcome, reason, duration_s)
