@@ -104,13 +104,22 @@ class RunHit:
         return (LookupPart(self.group.index, hashes),)
 
 
-@attrs.frozen(eq=False)
+@attrs.define(eq=False)
 class GroupsHit:
-    """A hit in all KV cache groups. ``blocks`` has the hashes of each group's blocks."""
+    """A hit in all KV cache groups.
+
+    Attributes:
+        blocks: The hashes of each group's blocks, by their place in the block table.
+        gpu_counts: So many first blocks must come from the GPU, because the pool lacks the last.
+        kept: The blocks that vLLM was last given for each group, if they differ in length. A load
+            then begins after them.
+    """
 
     end_tokens: int
     blocks: Mapping[Group, Mapping[int, bytes]]
     from_disk: frozenset[bytes] = frozenset()
+    gpu_counts: Mapping[Group, int] = attrs.field(factory=dict)
+    kept: Mapping[int, Sequence[Any]] = attrs.field(factory=dict)
 
     def parts(
         self, table: Sequence[Sequence[int]], begin_tokens: int
@@ -118,8 +127,14 @@ class GroupsHit:
         """See ``RunHit.parts``."""
         parts = []
         for group, blocks in self.blocks.items():
-            own = begin_tokens // group.block_tokens
+            own = self.first_allocated(group, begin_tokens)
             ids = table[group.index]
+            # vLLM may have dropped a kept block that is before the window, but replaced none.
+            if own < self.gpu_counts.get(group, 0) or any(
+                block_id != block.block_id and (group.is_full or block_id != NULL_BLOCK_ID)
+                for block_id, block in zip(ids, self.kept.get(group.index, ()), strict=False)
+            ):
+                return None
             wanted = {place: hash_ for place, hash_ in blocks.items() if place >= own}
             if any(place >= len(ids) or ids[place] == NULL_BLOCK_ID for place in wanted):
                 return None
@@ -135,10 +150,14 @@ class GroupsHit:
         """See ``RunHit.objects``."""
         parts = []
         for group, blocks in self.blocks.items():
-            own = begin_tokens // group.block_tokens
+            own = self.first_allocated(group, begin_tokens)
             if hashes := [hash_ for place, hash_ in blocks.items() if place >= own]:
                 parts.append(LookupPart(group.index, hashes))
         return tuple(parts)
+
+    def first_allocated(self, group: Group, begin_tokens: int) -> int:
+        """Returns the first of a group's blocks that does not come from vLLM's own cache."""
+        return len(self.kept[group.index]) if self.kept else begin_tokens // group.block_tokens
 
     def first_read(self, group: Group, first_allocated: int) -> int:
         """Returns the first of the load's blocks that the request may read."""
@@ -231,7 +250,7 @@ class GroupRules:
             parts.append(LookupPart(group.index, hashes))
         return tuple(parts)
 
-    def hit(
+    def hit(  # noqa: PLR0913 - keyword-only
         self,
         present: Sequence[BoolArray],
         block_hashes: Sequence[bytes],
@@ -239,10 +258,12 @@ class GroupRules:
         local_tokens: int,
         limit_tokens: int,
         request_tokens: int,
+        on_gpu: Mapping[int, int] | None = None,
     ) -> Hit:
         """Returns the longest prefix, up to ``limit_tokens``, after which every group can resume.
 
         ``present`` says, for each hash that ``ask`` returned, whether every rank holds the block.
+        ``on_gpu`` says how many first blocks of full attention need no load, by group.
         """
         if self.is_simple:
             (mask,), (group,) = present, self.groups
@@ -252,34 +273,66 @@ class GroupRules:
             return RunHit(end * self.hash_tokens, group, block_hashes)
         if not any(mask.any() for mask in present):
             return GroupsHit(local_tokens, {})
-        pool = self._pool
-        pool.places = dict(zip(block_hashes, range(len(block_hashes)), strict=True))
+        stored = {}
         for group, mask in zip(self.groups, present, strict=True):
-            found = np.zeros(len(block_hashes), dtype=bool)
+            stored[group] = found = np.zeros(len(block_hashes), dtype=bool)
             found[: local_tokens // self.hash_tokens] = True
             found[self._asked(group, local_tokens, len(block_hashes))] = mask
-            pool.found[group.index] = found.tobytes()
+        counts = {one: on_gpu[one.index] for one in self.groups if on_gpu and one.index in on_gpu}
+        while True:
+            hit = self._search(stored, counts, block_hashes, limit_tokens, request_tokens)
+            # A request cannot share the block in which its hit ends, because it writes into it.
+            cut = {
+                group: whole
+                for group, count in hit.gpu_counts.items()
+                if count > (whole := hit.end_tokens // group.block_tokens)
+            }
+            if not cut:
+                break
+            counts |= cut
+        if hit.end_tokens > local_tokens and not self._would_fill(hit, local_tokens):
+            self._warn_of_unfilled()
+            return GroupsHit(local_tokens, {})
+        return hit
+
+    def _search(
+        self,
+        stored: Mapping[Group, BoolArray],
+        on_gpu: Mapping[Group, int],
+        block_hashes: Sequence[bytes],
+        limit_tokens: int,
+        request_tokens: int,
+    ) -> GroupsHit:
+        """Lets vLLM search the stored blocks, and the first ``on_gpu`` blocks of some groups."""
+        pool = self._pool
+        pool.places = dict(zip(block_hashes, range(len(block_hashes)), strict=True))
+        ends = {}
+        for group, found in stored.items():
+            step = group.block_tokens // self.hash_tokens
+            ends[group] = slice(step - 1, on_gpu.get(group, 0) * step, step)
+            anywhere = found.copy()
+            anywhere[ends[group]] = True
+            pool.found[group.index] = anywhere.tobytes()
         try:
             blocks, end_tokens = vllm_compat.find_hit(
                 self._coordinator, block_hashes, limit_tokens, request_tokens
             )
         finally:
             pool.places, pool.found = {}, {}
-        hit = GroupsHit(
-            end_tokens,
-            {
-                group: {
-                    place: block_hashes[block.place]
-                    for place, block in enumerate(blocks[group.index])
-                    if not block.is_null
-                }
-                for group in self.groups
-            },
-        )
-        if end_tokens > local_tokens and not self._would_fill(hit, local_tokens):
-            self._warn_of_unfilled()
-            return GroupsHit(local_tokens, {})
-        return hit
+        gpu_counts = {}
+        for group in on_gpu:
+            lacking = np.flatnonzero(~stored[group][ends[group]][: len(blocks[group.index])])
+            if lacking.size:
+                gpu_counts[group] = int(lacking[-1]) + 1
+        hashes = {
+            group: {
+                place: block_hashes[block.place]
+                for place, block in enumerate(blocks[group.index])
+                if not block.is_null
+            }
+            for group in self.groups
+        }
+        return GroupsHit(end_tokens, hashes, gpu_counts=gpu_counts)
 
     def _would_fill(self, hit: GroupsHit, local_tokens: int) -> bool:
         """Returns whether a hit reaches as far back as the blocks that vLLM will allocate."""
@@ -299,7 +352,7 @@ class GroupRules:
             self._warn_of_unfilled()
         elif isinstance(hit, GroupsHit):
             for group in self.groups:
-                own = begin_tokens // group.block_tokens
+                own = hit.first_allocated(group, begin_tokens)
                 if own < (first := hit.first_read(group, own)):
                     vllm_compat.keep_uncached(self._managers[group.index], request_id, own, first)
         return parts

@@ -2,6 +2,7 @@
 """Asks the backend which blocks are stored, and turns its answers into hits."""
 
 import logging
+from collections.abc import Callable, Mapping
 from typing import Final
 
 import attrs
@@ -32,6 +33,7 @@ class _Lookup:
     end_tokens: int
     question: LookupQuestion
     asked_s: float
+    on_gpu: Mapping[int, int]
 
 
 @attrs.define(eq=False, slots=False)
@@ -43,6 +45,8 @@ class OpenLookups:
     _quarantine: Quarantine
     _meter: LookupMeter
     _log: LookupLog | None = None
+    # See ``Reuse.counts``.
+    _on_gpu: Callable[[], Mapping[int, int]] = dict
     _open: dict[int, _Lookup] = attrs.field(factory=dict, init=False)
     # Why the last lookup failed; empty if it did not.
     _failure: str = attrs.field(default="", init=False)
@@ -60,7 +64,9 @@ class OpenLookups:
         if not any(part.hashes for part in parts):
             return LookupAnswered(context.request_id, question_id, begin_tokens)
         question = LookupQuestion(question_id, context.epoch, parts)
-        lookup = _Lookup(context, begin_tokens, command.end_tokens, question, self._meter.clock())
+        lookup = _Lookup(
+            context, begin_tokens, command.end_tokens, question, self._meter.clock(), self._on_gpu()
+        )
         try:
             answer = self._client.ask(question)
         except BackendError as error:
@@ -125,6 +131,7 @@ class OpenLookups:
             local_tokens=begin_tokens,
             limit_tokens=lookup.end_tokens,
             request_tokens=context.source.num_tokens,
+            on_gpu=lookup.on_gpu,
         )
         if answer.from_disk is not None:
             hit = attrs.evolve(hit, from_disk=hashes_from_disk(parts, answer))
