@@ -81,11 +81,22 @@ def parse_options(
 ) -> tuple[Any, ...]:
     """Returns an instance of each option class, filled with the user's options in ``raw``."""
     if not isinstance(raw, Mapping):
-        raise ConfigError(f"{where} is {_show(raw)}, expected an object with option names as keys")
+        raise ConfigError(
+            f"{where} is {show_value(raw)}, expected an object with option names as keys"
+        )
     owners = _owners(option_types)
     raw = drop_retired(raw, owners)
     _refuse_unknown(raw, owners, where)
     return tuple(_build(option_type, raw, where) for option_type in option_types)
+
+
+def parse_option(option_type: type[Any], name: str, value: Any, *, written_as: str = "") -> Any:
+    """Converts and checks the value of one option. Errors name it ``written_as``, if given."""
+    attribute, kinds = _options(option_type)[name]
+    attribute = attribute.evolve(name=written_as or name)
+    typed = _typed(value, attribute, kinds, DEFAULT_WHERE)
+    _check_range(None, attribute, typed)
+    return typed
 
 
 def format_size(count: int, *, round_up: bool = False) -> str:
@@ -177,7 +188,7 @@ def _refuse_unknown(raw: Mapping[str, Any], known: Iterable[str], where: str) ->
     unknown = [name for name in raw if name not in names]
     if not unknown:
         return
-    shown = ", ".join(_show(name) for name in unknown)
+    shown = ", ".join(show_value(name) for name in unknown)
     near = {match for name in unknown for match in difflib.get_close_matches(str(name), names)}
     hint = f"did you mean {' or '.join(sorted(near))}?" if near else f"known: {', '.join(names)}"
     raise ConfigError(f"{where} has no option {shown}; {hint}")
@@ -276,7 +287,7 @@ def _refusal(
     if unit == SIZE:
         suffix = ' (bytes, or a size such as "32GiB")'
     return ConfigError(
-        f"{where}: option {attribute.name} is {_show(value)}, expected {expected}{suffix}"
+        f"{where}: option {attribute.name} is {show_value(value)}, expected {expected}{suffix}"
     )
 
 
@@ -306,7 +317,7 @@ def _range(minimum: float | None, maximum: float | None) -> str:
     return f"at most {maximum}" if maximum is not None else ""
 
 
-def _show(value: Any) -> str:
+def show_value(value: Any) -> str:
     """Returns a value as the user wrote it, on one line. Shortens long values."""
     if value is None or isinstance(value, bool):
         return json.dumps(value)

@@ -15,6 +15,12 @@ from umbp.backends.host.rocm import is_rocm
 from umbp.backends.lookup.ports import RemoteSocket
 from umbp.backends.lookup.sockets import private_directory_of, socket_path
 from umbp.backends.registry import find_backend
+from umbp.connector.foreign.translation import (
+    DEFAULT_BACKEND,
+    FOREIGN_NAMES,
+    Translation,
+    translate,
+)
 from umbp.connector.topology import Topology
 from umbp.connector.vllm_compat.engine import is_one_of_several_servers
 from umbp.errors import ConfigError
@@ -33,7 +39,9 @@ _VLLM_KEYS: Final = {"kv_role", "kv_load_failure_policy", "kv_connector_module_p
 class ConnectorOptions:
     """Options of the connector. They are the same for every backend."""
 
-    backend: str = option("memory", help="Where to keep KV. `umbp backends` lists the choices.")
+    backend: str = option(
+        DEFAULT_BACKEND, help="Where to keep KV. `umbp backends` lists the choices."
+    )
     enable_lookup: bool = option(
         True, help="Look for stored KV. If false, umbp stores KV but never restores it."
     )
@@ -144,14 +152,44 @@ class ConnectorOptions:
                 )
 
 
+def own_options(
+    raw: Mapping[str, Any],
+    find: Callable[[str], type[Backend]] = find_backend,
+    rank_count: int = 1,
+) -> Translation:
+    """Returns ``kv_connector_extra_config`` in umbp's names, if it has those of vLLM's connectors.
+
+    ``rank_count`` matters only for the size of a disk.
+    """
+    return translate(
+        raw, lambda name: (ConnectorOptions, _backend(name, find).options_type), rank_count
+    )
+
+
 def read_options(
-    raw: Mapping[str, Any], find: Callable[[str], type[Backend]] = find_backend
+    raw: Mapping[str, Any],
+    find: Callable[[str], type[Backend]] = find_backend,
+    rank_count: int = 1,
 ) -> tuple[ConnectorOptions, type[Backend], Any]:
     """Checks ``kv_connector_extra_config``. Returns (common options, backend, backend options)."""
-    name = raw.get("backend", attrs.fields(ConnectorOptions).backend.default)
+    translation = own_options(raw, find, rank_count)
+    try:
+        return _read_own_options(translation.options, find)
+    except ConfigError as error:
+        raise translation.explain(error) from None
+
+
+def _backend(name: object, find: Callable[[str], type[Backend]]) -> type[Backend]:
     if not isinstance(name, str):
         raise ConfigError(f"option backend is {name!r}; give the name of a backend as a string")
-    backend = find(name)
+    return find(name)
+
+
+def _read_own_options(
+    raw: Mapping[str, Any], find: Callable[[str], type[Backend]]
+) -> tuple[ConnectorOptions, type[Backend], Any]:
+    name = raw.get("backend", DEFAULT_BACKEND)
+    backend = _backend(name, find)
     for key in sorted(raw.keys() & _VLLM_KEYS - attrs.fields_dict(backend.options_type).keys()):
         raise ConfigError(
             f"{key} is vLLM's own, and no option of umbp; move it beside kv_connector"
@@ -179,7 +217,7 @@ def read_options(
 def options_beside_connectors(extra: Mapping[str, Any], backend: type[Backend]) -> list[str]:
     """Returns umbp's options in the extra config of a ``MultiConnector``, which ignores them."""
     ours = attrs.fields_dict(ConnectorOptions) | attrs.fields_dict(backend.options_type)
-    return sorted(extra.keys() & ours.keys())
+    return sorted(extra.keys() & (ours.keys() | FOREIGN_NAMES))
 
 
 def kv_cache_access(
@@ -230,14 +268,14 @@ class ConnectorConfig:
     ) -> "ConnectorConfig":
         transfer = vllm_config.kv_transfer_config
         raw = dict(transfer.kv_connector_extra_config or {})
-        options, backend, backend_options = read_options(raw, find)
+        parallel = vllm_config.parallel_config
+        options, backend, backend_options = read_options(raw, find, parallel.world_size)
         if options.lazy_offload and wants_kv_events(vllm_config):
             raise ConfigError(
                 "option lazy_offload is true and vLLM publishes KV events, but lazy_offload stores "
                 "free blocks, whose tokens are no longer known; remove lazy_offload, or turn KV "
                 "events off"
             )
-        parallel = vllm_config.parallel_config
         config = cls(
             options=options,
             backend=backend,

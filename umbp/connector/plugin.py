@@ -7,6 +7,7 @@ connector with this name, and use umbp's connector only if ``kv_connector_module
 
 import contextlib
 import copy
+import json
 import logging
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Any
@@ -95,8 +96,7 @@ def _check_arguments(engine_args: Any) -> None:
 
 def _our_options(transfer: Any) -> list[dict[str, Any]]:
     """Returns the options of each connector of umbp, also of those in a ``MultiConnector``."""
-    names = CONNECTOR, OLD_CONNECTOR
-    return [one.options for one in listed_connectors(transfer) if one.name in names]
+    return [one.options for one in listed_connectors(transfer) if one.is_ours]
 
 
 def _check_configuration(vllm_config: Any, outer_extra: dict[str, Any] | None = None) -> None:
@@ -124,6 +124,7 @@ def _check_configuration(vllm_config: Any, outer_extra: dict[str, Any] | None = 
             OLD_CONNECTOR,
         )
         return
+    _log_own_names(vllm_config)
     config, role = connector.check_engine(vllm_config), transfer.kv_role
     if outer_extra:
         from umbp.connector.config import options_beside_connectors
@@ -136,6 +137,20 @@ def _check_configuration(vllm_config: Any, outer_extra: dict[str, Any] | None = 
             )
     if role != "kv_both" and not config.backend.is_lasting(config.backend_options):
         logger.warning('kv_role is %r, so umbp restores nothing; set "kv_role": "kv_both"', role)
+
+
+def _log_own_names(vllm_config: Any) -> None:
+    """Says how umbp reads the options of vLLM's connectors, and which of them it ignores."""
+    from umbp.connector.config import own_options
+
+    raw = vllm_config.kv_transfer_config.kv_connector_extra_config or {}
+    own = own_options(raw, rank_count=vllm_config.parallel_config.world_size)
+    if own.is_foreign:
+        log_with_vllm()
+        shown = json.dumps(own.options, default=str)
+        logger.info("in umbp's own names, kv_connector_extra_config is %s", shown)
+        for line in own.warnings:
+            logger.warning("%s", line)
 
 
 def _watch_loads(vllm_config: Any) -> None:
@@ -163,7 +178,7 @@ def _backends(extras: list[dict[str, Any]]) -> Iterator[tuple["type[Backend]", A
     for extra in extras:
         from umbp.connector.config import read_options  # Only engines with umbp pay for this.
 
-        # Wrong options are those of vLLM's own connector, or umbp reports them later.
+        # umbp reports wrong options later.
         with contextlib.suppress(UmbpError):
             yield read_options(extra)[1:]
 
@@ -203,9 +218,9 @@ def warn_without_plugin() -> None:
 
     if CONNECTOR not in KVConnectorFactory._registry:
         logger.warning(
-            "vLLM has not loaded umbp's plugin, so umbp does not compare the options of nodes, and "
-            "vLLM may turn enable_mm_embeds on; install umbp with pip, and add umbp to "
-            "VLLM_PLUGINS if that is set"
+            "vLLM has not loaded umbp's plugin, so umbp does not compare the options of nodes or "
+            "warn of those that it ignores, and vLLM may turn enable_mm_embeds on; install umbp "
+            "with pip, and add umbp to VLLM_PLUGINS if that is set"
         )
 
 

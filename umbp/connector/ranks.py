@@ -13,7 +13,7 @@ from typing import Any, Final
 
 import attrs
 
-from umbp.connector.config import ConnectorOptions, read_options
+from umbp.connector.config import ConnectorOptions, own_options, read_options
 from umbp.connector.listed import Listed, listed_connectors
 from umbp.errors import ConfigError, UmbpError
 
@@ -39,7 +39,13 @@ def compare_ranks(transfers: Sequence[object]) -> None:
             )
         for one, of_first in zip(own, first, strict=True):
             if one.is_ours:
-                _compare_options(rank, one.options, of_first.options)
+                _compare_options(rank, _in_own_names(one), _in_own_names(of_first))
+
+
+def _in_own_names(connector: Listed) -> Mapping[str, Any]:
+    with contextlib.suppress(UmbpError):  # This host may lack the backend of another.
+        return own_options(connector.options).options
+    return connector.options
 
 
 def _shape(connectors: Iterable[Listed]) -> list[tuple[bool, int]]:

@@ -9,7 +9,7 @@ from umbp.backends.mori.master.options import DistributedOptions
 from umbp.backends.mori.server.address import how_to_start
 from umbp.backends.mori.server.options import StandaloneOptions
 from umbp.connector.config import ENGINE_DIGITS
-from umbp.doctor.finding import Finding, fail, ok, skip, warn
+from umbp.doctor.finding import Finding, Level, fail, ok, skip, warn
 from umbp.doctor.host import Host
 from umbp.doctor.plan import EnginePlan
 from umbp.doctor.probe import RDMA
@@ -56,20 +56,24 @@ def _is_active(host: Host, device: str) -> bool:
 
 
 def node_ports(host: Host, plan: EnginePlan) -> Finding:
-    """Checks that each rank's port is free. Rank 0 gets peer_service_port, rank 1 the next port."""
-    base = plan.option("peer_service_port")
-    if base is None:
+    """Checks that each rank's ports are free. Rank 0 gets an option's port, rank 1 the next one."""
+    names = [name for name in ("peer_service_port", "io_engine_port") if plan.option(name)]
+    found = [_ports(host, plan, name) for name in names]
+    if not found:
         return skip("option peer_service_port is not set")
+    return next((one for one in found if one.level is Level.FAIL), found[0])
+
+
+def _ports(host: Host, plan: EnginePlan, name: str) -> Finding:
+    base = plan.option(name)
     ports = range(base, base + plan.local_ranks)
     if ports[-1] > PORT_MAX:
-        what = (
-            f"option peer_service_port is {base}, and rank {len(ports) - 1} would get {ports[-1]}"
-        )
+        what = f"option {name} is {base}, and rank {len(ports) - 1} would get {ports[-1]}"
         return fail(what, f"set it to at most {PORT_MAX - plan.local_ranks + 1}")
     taken = {port: reason for port in ports if (reason := host.why_not_bound("", port))}
     if taken:
         shown = ", ".join(f"{port} ({reason})" for port, reason in taken.items())
-        advice = "stop what listens there (`ss -ltnp`), or change option peer_service_port"
+        advice = f"stop what listens there (`ss -ltnp`), or change option {name}"
         return fail(f"in use or not available: {shown}", advice)
     return ok(f"{ports[0]} to {ports[-1]} are free")
 

@@ -10,7 +10,8 @@ import attrs
 
 from umbp.backends.base import Backend, HostSite
 from umbp.backends.lookup.sockets import private_directory_of
-from umbp.connector.config import ConnectorOptions, read_options
+from umbp.connector.config import ConnectorOptions, own_options, read_options
+from umbp.connector.foreign.translation import Translation
 from umbp.connector.listed import CONNECTOR, OLD_CONNECTOR
 from umbp.doctor.config_file import ConfigFile
 from umbp.errors import ConfigError, UmbpError, UsageError
@@ -38,7 +39,7 @@ class EnginePlan:
 
     transfer: Mapping[str, Any] | None  # None if only umbp's options were given.
     failure_policy: str
-    raw: Mapping[str, Any]  # umbp's options as the user wrote them.
+    raw: Mapping[str, Any]  # The user's options, in umbp's own names.
     ranks: int  # Of tensor parallelism.
     hash_algorithm: str
     model: str
@@ -47,6 +48,7 @@ class EnginePlan:
     kv_cache_dtype: str = "auto"
     trusts_remote_code: bool = False
     file: ConfigFile = attrs.field(factory=lambda: ConfigFile({}))
+    translation: Translation = attrs.field(factory=lambda: Translation({}))
 
     @property
     def rank_count(self) -> int:
@@ -159,9 +161,10 @@ def read_plan(  # noqa: PLR0913 - keyword-only
     raw = config if transfer is None else transfer.get(EXTRA) or {}
     if not isinstance(raw, Mapping):
         raise ConfigError(f"{EXTRA} is {raw!r}, expected an object with option names as keys")
-    checked, problem = None, ""
+    checked, problem, translation = None, "", Translation(dict(raw))
     try:
-        checked = Checked(*read_options(raw))
+        translation = own_options(raw, rank_count=rank_count)
+        checked = Checked(*read_options(raw, rank_count=rank_count))
         site = HostSite(
             rank_count=rank_count, has_workers=False, load_async=checked.options.load_async
         )
@@ -175,7 +178,8 @@ def read_plan(  # noqa: PLR0913 - keyword-only
     return EnginePlan(
         transfer=transfer,
         failure_policy="recompute" if is_set else config.get("kv_load_failure_policy", "fail"),
-        raw=raw,
+        raw=translation.options,
+        translation=translation,
         ranks=ranks,
         hash_algorithm=hash_algorithm or str(flags.get("prefix-caching-hash-algo", "sha256")),
         model=model or str(flags.get("model", "")),

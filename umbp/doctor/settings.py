@@ -1,6 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
 """Checks of umbp's options, and of settings of vLLM and PyTorch that umbp depends on."""
 
+import json
 from typing import Final
 
 from umbp.compat.options import RETIRED
@@ -48,6 +49,10 @@ def options(_: Host, plan: EnginePlan) -> Finding:
             advice = f"move it into the {EXTRA} of {CONNECTOR}"
             return warn(f'option {name} is beside "connectors", where it has no effect', advice)
     shown = ", ".join(f"{name}={value!r}" for name, value in sorted(plan.raw.items()))
+    if warnings := plan.translation.warnings:
+        what = "; ".join(line.rpartition("; ")[0] for line in warnings)
+        fixes = [line.rpartition("; ")[2] for line in warnings if not line.endswith("delete it")]
+        return warn(what, "; ".join([f"in umbp's names, write {json.dumps(plan.raw)}", *fixes]))
     return ok(shown or "defaults")
 
 

@@ -15,6 +15,7 @@ from umbp.errors import ConfigError
 from umbp.options import format_size, option
 
 DEFAULT_TOTAL_CAPACITY_BYTES: Final = 4 << 30
+TRANSFER_THREADS_MAX: Final = 16
 _CAPACITY_BYTES_MIN: Final = 64 << 10
 """With every common model, a KV block takes more than this on each rank."""
 
@@ -28,7 +29,7 @@ def transfer_threads_option() -> Any:
         1,
         help="Threads per rank that load objects, and as many that store them.",
         minimum=1,
-        maximum=16,
+        maximum=TRANSFER_THREADS_MAX,
     )
 
 

@@ -119,18 +119,22 @@ def peer_service_port(options: DistributedOptions, site: WorkerSite) -> int:
         with socket.socket(socket.AF_INET6 if socket.has_ipv6 else socket.AF_INET) as free:
             free.bind(("", 0))
             return int(free.getsockname()[1])
+    return _port_of_rank("peer_service_port", base, site)
+
+
+def _port_of_rank(name: str, base: int, site: WorkerSite) -> int:
     index = site.physical_device_index
     where = f"device {index}" if index is not None else f"rank {site.rank}"
     port = base + (index if index is not None else site.rank)
     if port > PORT_MAX:
         raise ConfigError(
-            f"option peer_service_port is {base}, and the node of {where} would get {port}, more "
+            f"option {name} is {base}, and the node of {where} would get {port}, more "
             f"than {PORT_MAX}; lower it"
         )
     error = bind_error("", port)
     if error is not None:
         raise ConfigError(
-            f"option peer_service_port is {base}, but port {port}, of {where}, cannot be used "
+            f"option {name} is {base}, but port {port}, of {where}, cannot be used "
             f"({error.strerror}); choose another, or remove the option"
         ) from error
     return port
@@ -161,6 +165,8 @@ def join_as_node(
     if options.io_engine_host:
         usable_devices()
         node.io_engine.host = options.io_engine_host
+        if options.io_engine_port is not None:
+            node.io_engine.port = _port_of_rank("io_engine_port", options.io_engine_port, site)
     config.distributed = node
     return _join(library, options, config, owner_of_objects(options, site.instance))
 

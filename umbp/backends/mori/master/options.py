@@ -47,6 +47,13 @@ class DistributedOptions(PoolOptions):
         help="IP address of the RDMA interface through which nodes exchange objects. Empty: nodes "
         "exchange no objects, and each engine uses only its own.",
     )
+    io_engine_port: int | None = option(
+        None,
+        help="First port on which the ranks of this host accept RDMA connections, counted as for "
+        "`peer_service_port`. Only with `io_engine_host`. null: the system chooses the ports.",
+        minimum=1,
+        maximum=PORT_MAX,
+    )
     page_size_bytes: int | None = option(
         None,
         help="Page size of the pool. An object takes whole pages. null: the largest size with "

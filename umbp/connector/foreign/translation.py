@@ -1,0 +1,191 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Turns a configuration for one of vLLM's connectors into umbp's options.
+
+Options without a foreign name stay exactly as they are. So does an option that the chosen backend
+declares itself, whatever its name.
+"""
+
+import os
+from collections.abc import Callable, Mapping
+from typing import Any, Final
+
+import attrs
+
+from umbp.backends.host.options import DEFAULT_TOTAL_CAPACITY_BYTES
+from umbp.connector.foreign.table import TABLE, TIERS, ByValue, Lacking, Meaning, Same, Tuning
+from umbp.errors import ConfigError
+from umbp.options import format_size, parse_option, show_value
+
+DEFAULT_BACKEND: Final = "memory"
+FOREIGN_NAMES: Final = frozenset(name.partition(".")[0] for name in TABLE)
+
+_DISK_BYTES: Final = 100 << 30
+"""What ``SimpleCPUOffloadConnector`` takes on the disk for each rank by default."""
+
+_MORI_LOW_WATERMARK: Final = 0.7
+"""What vLLM's connector uses if only the high watermark is given."""
+
+
+@attrs.define
+class Translation:
+    """A configuration in umbp's own names.
+
+    Attributes:
+        options: All options, as a user of umbp would write them.
+        is_foreign: Whether the user wrote an option of another connector.
+        sources: For each option that has come from another name, that name.
+        warnings: One line for each thing that umbp does not do as the other connector did.
+    """
+
+    options: dict[str, Any]
+    is_foreign: bool = False
+    sources: dict[str, str] = attrs.Factory(dict)
+    warnings: list[str] = attrs.Factory(list)
+
+    def explain(self, error: ConfigError) -> ConfigError:
+        """Adds the user's own names to an error that has umbp's names."""
+        words = {word.strip("',;:") for word in str(error).partition("; known")[0].split()}
+        notes = [f"{new} stands for {old}" for new, old in self.sources.items() if new in words]
+        return ConfigError(f"{error} ({', '.join(notes)})") if notes else error
+
+
+def translate(
+    raw: Mapping[str, Any], types_of: Callable[[Any], tuple[type, ...]], rank_count: int
+) -> Translation:
+    """``types_of`` returns the option classes that apply with a backend."""
+    backend = raw.get("backend", raw.get("mode") or DEFAULT_BACKEND)
+    try:
+        types = types_of(backend)
+    except ConfigError as error:
+        sources = {} if "backend" in raw else {"backend": "mode"}
+        raise Translation({}, sources=sources).explain(error) from None
+    owners = {name: one for one in types for name in attrs.fields_dict(one)}
+    names = (raw.keys() & FOREIGN_NAMES) - owners.keys()
+    result = Translation({name: raw[name] for name in raw if name not in names}, bool(names))
+    foreign = {name: raw[name] for name in raw if name in names and raw[name] is not None}
+    foreign |= _disk_tier(foreign.pop(TIERS, []))
+    if "cpu_bytes_to_use_per_rank" in foreign:
+        foreign.pop("cpu_bytes_to_use", None)  # As in vLLM.
+    meanings = {name: _meaning(name, value) for name, value in foreign.items()}
+    for name, meaning in meanings.items():
+        if isinstance(meaning, Lacking):
+            # Objects stay out of the line, because a tier's settings may hold credentials.
+            shown = "set" if isinstance(foreign[name], dict | list) else show_value(foreign[name])
+            raise ConfigError(
+                f"option {name} is {shown}, but umbp has no {meaning.feature}; {meaning.advice}"
+            )
+    for name, meaning in meanings.items():
+        if isinstance(meaning, Tuning):
+            _ignore(result, name, meaning.reason)
+        elif isinstance(meaning, Same):
+            _rename(result, name, foreign[name], meaning, owners)
+    if backend == "memory":
+        _keep_meaning_of_memory(result, foreign, owners, rank_count)
+    if result.is_foreign:
+        _keep_defaults(result, foreign, owners)
+    return result
+
+
+def _disk_tier(tiers: Any) -> dict[str, Any]:
+    """Returns the keys of the one tier that umbp may have, by their names in the table."""
+    if not isinstance(tiers, list) or not all(isinstance(one, Mapping) for one in tiers):
+        raise ConfigError(f"option {TIERS} is no list of objects; write it as vLLM takes it")
+    others = [one for one in tiers if one.get("type") != "fs"]
+    if others:
+        return {f"{TIERS}.type": others[0].get("type")}
+    if len(tiers) > 1:
+        raise ConfigError(f"option {TIERS} lists {len(tiers)} disks, but umbp has one; keep one")
+    if tiers and not tiers[0].get("root_dir"):
+        raise ConfigError(f"option {TIERS} has a disk without root_dir; set it to a directory")
+    return {f"{TIERS}.{key}": value for one in tiers for key, value in one.items()}
+
+
+def _meaning(name: str, value: Any) -> Meaning | None:
+    meaning: Meaning | None = TABLE.get(name, Lacking("such option"))
+    if isinstance(meaning, ByValue):
+        return meaning.meanings.get(str(value).strip().lower(), meaning.otherwise)
+    return meaning
+
+
+def _ignore(result: Translation, name: str, reason: str) -> None:
+    result.warnings.append(f"option {name} has no effect: {reason}; delete it")
+
+
+def _rename(
+    result: Translation, name: str, given: Any, same: Same, owners: Mapping[str, type]
+) -> None:
+    options, owner = result.options, owners.get(same.name)
+    if owner is None:
+        reason = f"it means {same.name}, which this backend does not have"
+        if not same.tunes:
+            raise ConfigError(f"option {name} is set, but {reason}; remove it, or change backend")
+        _ignore(result, name, reason)
+        return
+    try:
+        value = same.convert(given)
+    except (ValueError, OverflowError):
+        value = given  # The next line says what the option takes.
+    value = parse_option(owner, same.name, value, written_as=name)
+    if same.name in options and parse_option(owner, same.name, options[same.name]) != value:
+        other = result.sources.get(same.name, same.name)
+        raise ConfigError(
+            f"option {name} is {show_value(given)}, which contradicts option {other}, "
+            f"{show_value(options[same.name])}; remove one of them"
+        )
+    options[same.name], result.sources[same.name] = value, name
+
+
+def _keep_meaning_of_memory(
+    result: Translation, foreign: Mapping[str, Any], owners: Mapping[str, type], rank_count: int
+) -> None:
+    """Converts the options that have umbp's names, but another meaning in vLLM."""
+    options, size = result.options, "disk_capacity_bytes"
+    if options.get("eviction_policy") == "arc":
+        del options["eviction_policy"]
+        result.is_foreign = True
+        _ignore(result, "eviction_policy", 'umbp has no "arc", and uses its own policy')
+    place = str(foreign.get("kv_offload_backend")).strip().lower()
+    if place == "cpu":
+        for name in ("disk_path", size):
+            if options.pop(name, None) is not None:
+                _ignore(result, name, 'kv_offload_backend is "cpu"')
+    elif place == "disk":
+        if not options.get("disk_path"):
+            raise ConfigError('option kv_offload_backend is "disk" and needs disk_path; set it')
+        each = parse_option(owners[size], size, options.get(size)) or _DISK_BYTES
+        options[size] = each * rank_count
+    elif "disk_path" in result.sources and size not in options:
+        options[size] = _DISK_BYTES
+        result.warnings.append(
+            f"vLLM's disk tier has no limit, but umbp's takes at most {format_size(_DISK_BYTES)}; "
+            f"set option {size}"
+        )
+
+
+def _keep_defaults(
+    result: Translation, foreign: Mapping[str, Any], owners: Mapping[str, type]
+) -> None:
+    """Writes out what the other connector did by default, where umbp's default would break it."""
+    options = result.options
+    if options.get("key_namespace") == "auto":
+        del options["key_namespace"]  # For umbp, this word would be a name for the weights.
+    if "high_watermark" in result.sources and options["high_watermark"] > _MORI_LOW_WATERMARK:
+        options.setdefault("low_watermark", _MORI_LOW_WATERMARK)
+    if "mode" in foreign and options.get("backend") == "distributed":
+        # That mode always uses RDMA. Without this address, each engine would keep to itself.
+        if address := options.get("node_address") or os.environ.get("VLLM_HOST_IP"):
+            options["node_address"] = address
+        if "io_engine_host" not in options and "master_address" in options:
+            options["io_engine_host"] = address or _address_towards(options["master_address"])
+    sizes = ("total_capacity_bytes", "capacity_bytes")
+    if sizes[0] in owners and all(options.get(name) is None for name in sizes):
+        result.warnings.append(
+            f"no option sizes the pool, so it has {format_size(DEFAULT_TOTAL_CAPACITY_BYTES)} for "
+            f"all ranks, less than vLLM's connectors take by default; set option {sizes[0]}"
+        )
+
+
+def _address_towards(master: Any) -> str:
+    from umbp.backends.mori.master.address import parse_master_address  # Few engines need MORI.
+
+    return parse_master_address(str(master)).address_towards()
