@@ -55,6 +55,7 @@ nav:
       - index.md
       - quickstart.md
       - walkthrough.md
+      - migrate.md
       - models.md
       - sizing.md
       - operations.md

@@ -1,6 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
 """What umbp accepts, refuses and warns of when vLLM turns real arguments into a configuration."""
 
+import json
 import logging
 
 import pytest
@@ -73,7 +74,7 @@ def test_each_node_checks_its_own_part_of_the_memory(configure, monkeypatch):
     ranks = {"tensor_parallel_size": 2, **TWO_NODES}
     configure(ours(total_capacity_bytes="12GiB"), **ranks)
     configure(ours(capacity_bytes="6GiB"), **ranks)
-    with pytest.raises(ConfigError, match=r"14 GiB \(7 GiB on this host\).* at most 12 GiB$"):
+    with pytest.raises(ConfigError, match=r"14 GiB \(7 GiB on this host\).* at most 9 GiB$"):
         configure(ours(total_capacity_bytes="14GiB"), **ranks)
 
 
@@ -147,3 +148,20 @@ def test_a_vllm_that_lacks_a_hook_is_refused_before_the_model_loads(configure, m
     configure(None)
     with pytest.raises(ConfigError, match=r"lacks KVCacheManager\.allocate_slots"):
         configure(ours(**SMALL))
+
+
+@pytest.mark.parametrize("wrap", [lambda one: one, among_several])
+def test_the_log_has_umbps_names_for_the_options_of_another_connector(
+    configure, wrap, tmp_path, caplog
+):
+    disk = {"kv_offload_backend": "disk", "disk_path": str(tmp_path), "disk_capacity_bytes": 10**8}
+    transfer = ours(cpu_bytes_to_use=10**7, **disk, use_page_cache=True)
+    with caplog.at_level(logging.INFO, "umbp"):
+        configure(wrap(transfer), tensor_parallel_size=2, distributed_executor_backend="mp")
+    names, warning = our_lines(caplog)
+    assert json.loads(names.partition(" is ")[2]) == {
+        "total_capacity_bytes": 10**7,
+        "disk_path": str(tmp_path),
+        "disk_capacity_bytes": 2 * 10**8,
+    }
+    assert warning.startswith("option use_page_cache has no effect")

@@ -18,7 +18,7 @@ from network import Network, rdma_environment, require_hosts
 from peer_process import PeerProcess
 from test_distributed import NOT_KEPT
 
-from umbp.backends.mori.master.address import MasterAddress
+from umbp.backends.mori.master.address import MasterAddress, bind_error
 from umbp.testing.conformance import CHECKS, LOOKUP_CHECKS
 from umbp.testing.conformance_room import check_eviction_under_load
 
@@ -62,7 +62,10 @@ def test_a_refresh_leaves_no_copy_of_a_remote_object_but_a_load_does(network, tm
             master.start()
         for peer, host in zip(peers, network.hosts, strict=True):
             peer.run(host.enter)
-            peer.run(node_calls.open_pool, master.options | {"io_engine_host": host.address})
+            rdma = {"io_engine_host": host.address, "io_engine_port": 17200}
+            peer.run(node_calls.open_pool, master.options | rdma)
+            with host.entered():
+                assert bind_error(host.address, 17200) is not None
         there.run(peer_calls.store, names)
         wait_until(lambda: all(here.run(peer_calls.refresh, names)))
         here.run(peer_calls.until_done, "load", {"loaded": 1})

@@ -8,9 +8,7 @@ from typing import Any
 
 import pytest
 
-from umbp.backends.registry import find_backend
-from umbp.connector.config import ConnectorOptions
-from umbp.options import parse_options
+from umbp.connector.config import read_options
 
 ROOT = Path(__file__).parents[2]
 PAGES = (ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md")))
@@ -47,4 +45,4 @@ def test_every_configuration_that_a_page_shows_is_taken(place: str, config: dict
     options = config["kv_connector_extra_config"]
     if config["kv_connector"] == "MultiConnector":
         options = options["connectors"][0]["kv_connector_extra_config"]
-    parse_options(options, ConnectorOptions, find_backend(options["backend"]).options_type)
+    read_options(options)

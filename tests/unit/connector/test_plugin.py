@@ -163,3 +163,10 @@ def test_the_engine_warns_if_umbp_will_restore_nothing(
         EngineArgs.create_engine_config(None, types.SimpleNamespace(kv_transfer_config=given))
     lines = [line for line in vllm_log.getvalue().splitlines() if "[umbp/" in line]
     assert [line.partition(" set ")[2] for line in lines] == ([advice] if advice else [])
+
+
+@pytest.mark.parametrize("module", [None, MODULE])
+def test_umbp_watches_no_weights_for_vllms_own_connector(module: str | None) -> None:
+    given = transfer("UMBPStoreConnector", module)
+    given.kv_connector_extra_config = {"mode": "standalone", "endpoint": "/run/kv/a.grpc.sock"}
+    assert plugin._has_lasting_pool(given) == bool(module or not has_own_umbp(vllm.__version__))

@@ -7,7 +7,7 @@ declares itself, whatever its name.
 
 import os
 from collections.abc import Callable, Mapping
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import attrs
 
@@ -26,6 +26,13 @@ _MORI_LOW_WATERMARK: Final = 0.7
 """What vLLM's connector uses if only the high watermark is given."""
 
 
+class Difference(NamedTuple):
+    """Something that umbp does not do as the other connector did."""
+
+    what: str
+    advice: str = ""
+
+
 @attrs.define
 class Translation:
     """A configuration in umbp's own names.
@@ -34,13 +41,13 @@ class Translation:
         options: All options, as a user of umbp would write them.
         is_foreign: Whether the user wrote an option of another connector.
         sources: For each option that has come from another name, that name.
-        warnings: One line for each thing that umbp does not do as the other connector did.
+        differences: What the user must be warned of.
     """
 
     options: dict[str, Any]
     is_foreign: bool = False
     sources: dict[str, str] = attrs.Factory(dict)
-    warnings: list[str] = attrs.Factory(list)
+    differences: list[Difference] = attrs.Factory(list)
 
     def explain(self, error: ConfigError) -> ConfigError:
         """Adds the user's own names to an error that has umbp's names."""
@@ -108,7 +115,7 @@ def _meaning(name: str, value: Any) -> Meaning | None:
 
 
 def _ignore(result: Translation, name: str, reason: str) -> None:
-    result.warnings.append(f"option {name} has no effect: {reason}; delete it")
+    result.differences.append(Difference(f"option {name} has no effect: {reason}"))
 
 
 def _rename(
@@ -156,10 +163,8 @@ def _keep_meaning_of_memory(
         options[size] = each * rank_count
     elif "disk_path" in result.sources and size not in options:
         options[size] = _DISK_BYTES
-        result.warnings.append(
-            f"vLLM's disk tier has no limit, but umbp's takes at most {format_size(_DISK_BYTES)}; "
-            f"set option {size}"
-        )
+        what = f"vLLM's disk tier has no limit, but umbp's takes at most {format_size(_DISK_BYTES)}"
+        result.differences.append(Difference(what, f"set option {size}"))
 
 
 def _keep_defaults(
@@ -179,10 +184,9 @@ def _keep_defaults(
             options["io_engine_host"] = address or _address_towards(options["master_address"])
     sizes = ("total_capacity_bytes", "capacity_bytes")
     if sizes[0] in owners and all(options.get(name) is None for name in sizes):
-        result.warnings.append(
-            f"no option sizes the pool, so it has {format_size(DEFAULT_TOTAL_CAPACITY_BYTES)} for "
-            f"all ranks, less than vLLM's connectors take by default; set option {sizes[0]}"
-        )
+        default = format_size(DEFAULT_TOTAL_CAPACITY_BYTES)
+        what = f"no option sizes the pool, so it has umbp's default, {default} for all ranks"
+        result.differences.append(Difference(what, f"set option {sizes[0]}"))
 
 
 def _address_towards(master: Any) -> str:
