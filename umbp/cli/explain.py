@@ -9,6 +9,7 @@ from typing import Annotated, Final
 import attrs
 import typer
 
+from umbp.cli.reports import LOOKUPS, MANIFESTS, newest, reports_in
 from umbp.errors import ConfigError
 
 _TRACE: Final = '{"umbp_trace"'
@@ -20,8 +21,8 @@ def explain(
         typer.Argument(
             metavar="FILE",
             exists=True,
-            dir_okay=False,
-            help="Two *.manifest.json files, or *.lookups.jsonl logs. umbp reads the newest log.",
+            help="Two *.manifest.json files, or *.lookups.jsonl logs, or an engine's report_dir "
+            "in place of a file. umbp reads the newest log.",
         ),
     ],
     last: Annotated[int, typer.Option(min=1, metavar="N", help="How many lookups to show.")] = 20,
@@ -36,18 +37,27 @@ def explain(
     to change so that the two engines share KV. With a log of lookups, shows why each lookup did not
     find more KV. Exit status 0: the manifests are equal, or a lookup found KV; otherwise 1.
     """
+    files = _files(files)
     for path in files:
         if path.read_bytes().startswith(_TRACE.encode()):
             raise ConfigError(f"{path} is a trace; show it with `umbp trace {path}`")
     if all(path.name.endswith(".jsonl") for path in files):
-        newest = max(files, key=lambda path: path.stat().st_mtime_ns)
-        if len(files) > 1:
-            print(f"{newest} is the newest of {len(files)} logs", file=sys.stderr)
-        return _explain_lookups(newest, last, as_json=as_json)
+        return _explain_lookups(newest(files, "logs"), last, as_json=as_json)
     match files:
         case [first, second]:
             return _explain_manifests(first, second, show_all=show_all, as_json=as_json)
     raise ConfigError("name two files *.manifest.json, or one *.lookups.jsonl")
+
+
+def _files(paths: list[Path]) -> list[Path]:
+    """Replaces each directory with the reports in it that the user means."""
+    if len(paths) == 1 and paths[0].is_dir():
+        manifests = sorted(paths[0].glob(MANIFESTS))
+        if len(manifests) > 1 and not any(paths[0].glob(LOOKUPS)):
+            return manifests
+    if len(paths) == 1 or any(path.name.endswith(".jsonl") for path in paths):
+        return [one for path in paths for one in reports_in(path, LOOKUPS)]
+    return [newest(reports_in(path, MANIFESTS), "manifests") for path in paths]
 
 
 def _explain_manifests(first: Path, second: Path, *, show_all: bool, as_json: bool) -> int:

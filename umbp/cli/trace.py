@@ -1,14 +1,16 @@
 # SPDX-License-Identifier: Apache-2.0
 """``umbp trace``: replays an engine's trace, and shows what happened to its requests."""
 
+import difflib
 import json
-from collections import Counter
+import re
 from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from umbp.cli.reports import TRACES, newest, reports_in
 from umbp.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -18,13 +20,16 @@ if TYPE_CHECKING:
 def trace(
     file: Annotated[
         Path,
-        typer.Argument(metavar="FILE", exists=True, dir_okay=False, help="A file *.trace.jsonl."),
+        typer.Argument(
+            metavar="FILE", exists=True, help="A file *.trace.jsonl, or an engine's report_dir."
+        ),
     ],
     perfetto: Annotated[
         Path | None, typer.Option(metavar="OUT", help="Write JSON for ui.perfetto.dev.")
     ] = None,
     request: Annotated[
-        str | None, typer.Option(metavar="ID", help="Tell what happened to one request.")
+        str | None,
+        typer.Option(metavar="ID", help="Tell what happened to the request whose id begins so."),
     ] = None,
     replay: Annotated[
         bool, typer.Option("--replay", help="Show every difference, not only the first.")
@@ -38,14 +43,18 @@ def trace(
     from umbp.trace.perfetto import as_perfetto
     from umbp.trace.story import tell
 
-    played = _read(file)
+    files = reports_in(file, TRACES)
+    if request and file.is_dir():
+        # Each data-parallel engine has a trace, and keeps the one before it.
+        files = [one for one in (*files, *file.glob(f"{TRACES}.1")) if _has(one, request)] or files
+    played = _read(newest(files, "traces"))
     if perfetto is not None:
         _write(perfetto, json.dumps(as_perfetto(played)))
     if request is not None:
-        story = list(tell(played, request))
-        if not story:
-            raise ConfigError(f"--request {request}: {_known(played)}")
-        print("\n".join(story))
+        for name in _meant(played, request):
+            if name != request:
+                print(f"request {name}")
+            print("\n".join(tell(played, name)))
     differences = [one for one in played if one.difference]
     for one in differences if replay else differences[:1]:
         print(f"line {one.number}, {one.line['event']}: {one.difference}")
@@ -76,11 +85,30 @@ def _write(path: Path, text: str) -> None:
         ) from error
 
 
-def _known(played: "Sequence[Played]") -> str:
-    ids = (move.request_id for one in played for move in one.transitions)
-    moves = Counter(filter(None, ids))
-    shown = ", ".join(name for name, _ in moves.most_common(5))
-    return f"there is no such request; try {shown}" if shown else "the trace has no requests"
+def _has(path: Path, request: str) -> bool:
+    from umbp.explain import read_report
+
+    return json.dumps(request)[1:-1] in read_report(path, TRACES)
+
+
+def _meant(played: "Sequence[Played]", request: str) -> list[str]:
+    """Returns vLLM's own ids for the id that a client has, or for the beginning of one id."""
+    named = (part for one in played for part in (one.line, *one.line.get("commands", ())))
+    ids = list(dict.fromkeys(str(part["request_id"]) for part in named if part.get("request_id")))
+    if request in ids:
+        return [request]
+    # vLLM appends the number of the prompt and a random part, and prepends that of the sample.
+    whole = re.compile(rf"(\d+_)?{re.escape(request)}([-_]\d+)?-[0-9a-f]{{8}}")
+    if found := list(filter(whole.fullmatch, ids)):
+        return found
+    found = [name for name in ids if name.startswith(request)]
+    if len(found) == 1:
+        return found
+    if not ids:
+        raise ConfigError(f"--request {request}: the trace has no requests")
+    problem = f"{len(found)} ids begin so" if found else "there is no such request"
+    near = found[:5] or difflib.get_close_matches(request, ids, n=5, cutoff=0)
+    raise ConfigError(f"--request {request}: {problem}; try {', '.join(near)}")
 
 
 def _summary(played: "Sequence[Played]", differences: int) -> str:

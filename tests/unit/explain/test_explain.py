@@ -161,3 +161,16 @@ def test_lookups_that_all_missed_have_status_1(tmp_path: Path) -> None:
     path = tmp_path / "engine.lookups.jsonl"
     path.write_text(json.dumps(lookup("a", 16)) + "\n")
     assert main(["explain", str(path)]) == 1
+
+
+def test_report_dir_stands_for_its_reports(tmp_path, capsys):
+    first, second = folders = [tmp_path / "a", tmp_path / "b"]
+    for folder, seed in zip(folders, ("", "7"), strict=True):
+        folder.mkdir()
+        write(folder / "engine.manifest.json", hash={"algorithm": "sha256", "seed": seed})
+    assert "with option explain_lookups" in usage_error(capsys, "explain", str(first))
+    (first / "engine.lookups.jsonl").write_text(json.dumps(lookup("a", 32)) + "\n")
+    assert [row["request_id"] for row in rows(capsys, 0, first)] == ["a"]
+    assert [row["path"] for row in rows(capsys, 1, first, second)] == ["hash.seed"]
+    write(second / "other.manifest.json")
+    assert [row["path"] for row in rows(capsys, 1, second)] == ["hash.seed"]
