@@ -19,6 +19,16 @@ from umbp.errors import ConfigError
 
 ENTRY_POINT_GROUP: Final = "umbp.backends"
 
+_PLACES: Final = {
+    **dict.fromkeys(
+        ("disk", "ssd", "nvme", "file", "files", "fs", "filesystem", "storage"),
+        'for a disk, use "memory" with options disk_path and disk_capacity_bytes; ',
+    ),
+    **dict.fromkeys(("cpu", "host", "ram", "dram"), 'for host memory, use "memory"; '),
+    **dict.fromkeys(("mori", "umbp"), "MORI's backends are embedded, standalone and distributed; "),
+}
+"""Advice for users who name a place for KV, and not a backend."""
+
 
 @attrs.frozen(order=True)
 class InstalledBackend:
@@ -45,9 +55,10 @@ def find_backend(name: str) -> type[Backend]:
         installed = installed_backends()
         known = ", ".join(map(str, installed))
         near = difflib.get_close_matches(name, [backend.name for backend in installed], n=1)
+        hint = _PLACES.get(name.lower(), f"did you mean {near[0]}? " if near else "")
         raise ConfigError(
             f"option backend is {name!r}, which is not installed; "
-            + (f"did you mean {near[0]}? " if near else "")
+            + hint
             + f"installed: {known or 'none, so reinstall umbp'}"
         )
     if len(found) > 1:

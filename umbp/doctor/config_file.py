@@ -41,6 +41,7 @@ _READ_FLAGS: Final = (
     ),
     *("enable-prefix-caching", "enable-sleep-mode", "trust-remote-code", "block-size"),
     *("kv-events-config", "speculative-config", "weight-transfer-config"),
+    "enable-cumem-allocator",
 )
 """The flags on which umbp's checks and sizes depend most."""
 

@@ -62,12 +62,16 @@ def host_memory(host: Host, plan: EnginePlan) -> Finding:
     available = limits.available_bytes
     beside = f" and buffers {format_size(buffers)}" if buffers else ""
     what = f"pools take {format_size(pools)}{beside}, {format_size(available)} are available"
+    if needed * 100 <= available * _TIGHT_PERCENT:
+        return ok(what)
+    # The pools grow in proportion to the option, whatever the ranks, hosts and engines.
+    name = "capacity_bytes" if plan.option("capacity_bytes") else "total_capacity_bytes"
+    given = plan.option(name) or pool_bytes(plan) or 0
+    room = given * max(0, limits.advised_bytes - buffers) // max(pools, 1)
+    advice = f"set option {name} to at most {format_size(room)}"
     if needed > available:
-        room = format_size(max(0, available - buffers) * plan.hosts // max(plan.local_engines, 1))
-        return fail(what, f"lower the capacity to at most {room} for all ranks together")
-    if needed * 100 > available * _TIGHT_PERCENT:
-        return warn(what, "lower the capacity, to leave more for vLLM and the page cache")
-    return ok(what)
+        return fail(what, advice)
+    return warn(what, f"{advice}, to leave more for vLLM and the page cache")
 
 
 def _local_pools(plan: EnginePlan) -> list[int]:

@@ -5,7 +5,7 @@ import json
 from typing import Final
 
 from umbp.compat.options import RETIRED
-from umbp.connector.config import options_beside_connectors
+from umbp.connector.config import kv_cache_access, options_beside_connectors
 from umbp.connector.listed import CONNECTOR
 from umbp.connector.vllm_compat import VLLM_DISTRIBUTIONS, has_own_umbp
 from umbp.doctor.finding import Finding, fail, ok, skip, warn
@@ -17,6 +17,7 @@ _RANDOM_SEEDED: Final = ("xxhash", "xxhash_cbor")
 """vLLM draws the seed of these hashes at random in each process, unless PYTHONHASHSEED is set."""
 
 _ALLOCATORS: Final = ("PYTORCH_CUDA_ALLOC_CONF", "PYTORCH_HIP_ALLOC_CONF", "PYTORCH_ALLOC_CONF")
+_EXPANDABLE: Final = "expandable_segments:True"
 _ROLES: Final = {"kv_producer": "loads nothing", "kv_consumer": "stores nothing"}
 _NO_TRANSFER: Final = skip("not given: pass all of --kv-transfer-config")
 
@@ -49,10 +50,10 @@ def options(_: Host, plan: EnginePlan) -> Finding:
             advice = f"move it into the {EXTRA} of {CONNECTOR}"
             return warn(f'option {name} is beside "connectors", where it has no effect', advice)
     shown = ", ".join(f"{name}={value!r}" for name, value in sorted(plan.raw.items()))
-    if warnings := plan.translation.warnings:
-        what = "; ".join(line.rpartition("; ")[0] for line in warnings)
-        fixes = [line.rpartition("; ")[2] for line in warnings if not line.endswith("delete it")]
-        return warn(what, "; ".join([f"in umbp's names, write {json.dumps(plan.raw)}", *fixes]))
+    if differences := plan.translation.differences:
+        fixes = [f"write the options as {json.dumps(plan.raw, default=str)}"]
+        fixes += [one.advice for one in differences if one.advice]
+        return warn("; ".join(one.what for one in differences), "; ".join(fixes))
     return ok(shown or "defaults")
 
 
@@ -107,12 +108,23 @@ def block_hashes(host: Host, plan: EnginePlan) -> Finding:
 
 
 def allocator(host: Host, plan: EnginePlan) -> Finding:
-    """Checks that PyTorch does not remap KV memory after umbp has registered it."""
-    for name in _ALLOCATORS:
-        for setting in host.environment.get(name, "").split(","):
-            if setting.replace(" ", "").lower() == "expandable_segments:true":
-                return fail(
-                    f"{name} has {setting.strip()}: PyTorch may remap registered KV memory",
-                    f"remove {setting.strip()} from {name}",
-                )
-    return ok("expandable_segments is off")
+    """Checks that vLLM and the backend can work with PyTorch's ``expandable_segments``."""
+    names = [
+        name
+        for name in _ALLOCATORS
+        if _EXPANDABLE.lower() in host.environment.get(name, "").replace(" ", "").lower().split(",")
+    ]
+    if not names:
+        return ok("expandable_segments is off")
+    what, remove = f"{names[0]} has {_EXPANDABLE}", f"remove {_EXPANDABLE} from {names[0]}"
+    if plan.backend_name == "standalone":
+        return fail(f"{what}: HIP cannot share such memory with the server", remove)
+    if any(plan.file.is_on(f"enable-{one}", False) for one in ("cumem-allocator", "sleep-mode")):
+        return ok(f"{what}, but vLLM allocates KV memory without it")
+    advice = f"{remove}, or add enable-cumem-allocator to vLLM's YAML file"
+    # vLLM looks only at this variable. Source: _verify_kv_transfer_compat in vllm/config/vllm.py.
+    if _EXPANDABLE in host.environment.get(_ALLOCATORS[0], ""):
+        return fail(f"{what}, which vLLM refuses beside a connector", advice)
+    if plan.checked is not None and kv_cache_access(plan.raw) != "IN_PROCESS":
+        return warn(f"{what}, and the backend registers KV memory, which PyTorch may remap", advice)
+    return ok(f"{what}, which does not disturb umbp's copies")

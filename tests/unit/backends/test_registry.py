@@ -163,3 +163,8 @@ def test_missing_methods_are_named(install: Install) -> None:
 def test_a_misspelt_attribute_is_one_line(install: Install) -> None:
     install("sample", BACKEND + "\n    hit_sorce = 'p2p'\n")
     assert "Sample.hit_sorce is unknown to umbp: rename it to hit_source" in refusal("sample")
+
+
+@pytest.mark.parametrize(("name", "advice"), [("disk", "disk_path"), ("CPU", 'use "memory"')])
+def test_a_place_for_kv_is_told_its_backend(name: str, advice: str) -> None:
+    assert advice in refusal(name)

@@ -15,6 +15,7 @@ from umbp.backends.lookup.sockets import PATH_BYTES_MAX
 from umbp.backends.mori.master.address import Presence
 from umbp.connector import vllm_compat
 from umbp.doctor import software
+from umbp.doctor.config_file import ConfigFile
 from umbp.doctor.finding import Level
 from umbp.doctor.host import Probed
 from umbp.doctor.plan import read_plan
@@ -170,7 +171,7 @@ def test_hip_runtime(host: FakeHost) -> None:
         ({"total_capacity_bytes": 8 * GIB}, 4, "ok", "pools take 8 GiB, 32 GiB are available"),
         ({"capacity_bytes": 8 * GIB}, 3, "ok", "pools take 24 GiB"),
         ({"capacity_bytes": 7 * GIB}, 4, "warn", "leave more for vLLM"),
-        ({"capacity_bytes": 8 * GIB + 1}, 4, "fail", "to at most 32 GiB"),
+        ({"capacity_bytes": 8 * GIB + 1}, 4, "fail", "capacity_bytes to at most 6 GiB"),
         (
             DISTRIBUTED | {"io_engine_host": "10.0.0.2", "total_capacity_bytes": 32 * GIB},
             4,
@@ -401,12 +402,22 @@ def test_block_hashes(host: FakeHost) -> None:
 
 
 @pytest.mark.parametrize(
-    "name", ["PYTORCH_CUDA_ALLOC_CONF", "PYTORCH_HIP_ALLOC_CONF", "PYTORCH_ALLOC_CONF"]
+    ("name", "options", "flag", "level"),
+    [
+        ("PYTORCH_CUDA_ALLOC_CONF", {}, "", "fail"),
+        ("PYTORCH_CUDA_ALLOC_CONF", {}, "enable-cumem-allocator", "ok"),
+        ("PYTORCH_CUDA_ALLOC_CONF", {}, "enable-sleep-mode", "ok"),
+        ("PYTORCH_HIP_ALLOC_CONF", {}, "", "ok"),
+        ("PYTORCH_ALLOC_CONF", {}, "", "ok"),
+        ("PYTORCH_ALLOC_CONF", {"backend": "embedded", "device_staging": False}, "", "warn"),
+        ("PYTORCH_ALLOC_CONF", {"backend": "standalone"}, "enable-cumem-allocator", "fail"),
+    ],
 )
-def test_allocator(host: FakeHost, name: str) -> None:
+def test_allocator(host: FakeHost, name: str, options: Any, flag: str, level: str) -> None:
     assert_found(found("allocator", host), "ok")
     host.environment[name] = "max_split_size_mb:64, expandable_segments:True"
-    assert_found(found("allocator", host), "fail", f"remove expandable_segments:True from {name}")
+    advice = f"remove expandable_segments:True from {name}" if level != "ok" else name
+    assert_found(found("allocator", host, ConfigFile(options, {flag: True})), level, advice)
     host.environment[name] = "expandable_segments:False"
     assert_found(found("allocator", host), "ok")
 
@@ -467,3 +478,20 @@ def test_disk(host: FakeHost, tmp_path: Path) -> None:
     before = set(tmp_path.iterdir())
     assert_found(about(tmp_path / "umbp", 1 << 60), "warn", "lower option disk_capacity_bytes")
     assert set(tmp_path.iterdir()) == before
+
+
+@pytest.mark.parametrize("name", ["total_capacity_bytes", "capacity_bytes"])
+@pytest.mark.parametrize("options", [{}, DISTRIBUTED | {"io_engine_host": "10.0.0.2"}])
+def test_the_advised_size_of_the_pool_passes(host: FakeHost, name: str, options: Any) -> None:
+    def check(size: Any) -> tuple[str, str]:
+        file = ConfigFile(options | {name: size}, {"data-parallel-size": 2})
+        return found("host memory", host, file, ranks=4)
+
+    level, text = check(100 * GIB)
+    assert level == "fail"
+    assert_found(check(text.partition(f"set option {name} to at most ")[2]), "ok")
+
+
+def test_the_ports_of_rdma_must_be_free_too(host: FakeHost) -> None:
+    config = DISTRIBUTED | {"peer_service_port": 7000, "io_engine_port": 65535}
+    assert_found(found("ports", host, config, ranks=2), "fail", "option io_engine_port is 65535")

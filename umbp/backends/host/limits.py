@@ -25,6 +25,11 @@ class MemoryLimits:
     total_bytes: int
     available_bytes: int
 
+    @property
+    def advised_bytes(self) -> int:
+        """A size for the pools that passes all checks, even if a little less is free next time."""
+        return min(self.available_bytes, self.total_bytes) * 3 // 4
+
 
 def memory_limits(root: Path = Path("/")) -> MemoryLimits | None:
     """Returns how much memory this process may use, or None if this is unknown.

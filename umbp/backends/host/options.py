@@ -181,7 +181,7 @@ class PoolOptions:
             count, noun, share = count * sum(len(one.ranks) for one in pools), "ranks", Fraction(1)
         each = f" on each of {count} {noun}" if count > 1 else ""
         here = f" ({format_size(self.bytes_of(pools))} on this host)" if share < 1 else ""
-        most = min(limits.available_bytes, limits.total_bytes) // (count * share)
+        most = limits.advised_bytes // (count * share)
         raise ConfigError(
             f"option {name} is {format_size(given)}{here}{each}, but {there}; set it to at most "
             f"{format_size(most)}"

@@ -49,17 +49,17 @@ def test_both_capacities_are_refused():
         (
             {"total_capacity_bytes": 3 << 30},
             "option total_capacity_bytes is 3 GiB, but this machine has 1.9 GiB in all; set it to "
-            "at most 512 MiB",
+            "at most 384 MiB",
         ),
         (
             {"capacity_bytes": 800 << 20},
             "option capacity_bytes is 800 MiB on each of 2 ranks, but 512 MiB are available; set "
-            "it to at most 256 MiB",
+            "it to at most 192 MiB",
         ),
         (
             {"capacity_bytes": 1 << 30},
             "option capacity_bytes is 1 GiB on each of 2 ranks, but this machine has 1.9 GiB in "
-            "all; set it to at most 256 MiB",
+            "all; set it to at most 192 MiB",
         ),
     ],
 )
@@ -107,7 +107,7 @@ def test_a_value_out_of_range_or_type_is_refused_by_name(name, value):
 def test_a_plan_is_refused_only_for_memory_that_this_machine_never_has():
     limits = MemoryLimits(total_bytes=4 << 30, available_bytes=1 << 30)
     PoolOptions(capacity_bytes=2 << 30).resolve_capacity_bytes(2, limits, is_plan=True)
-    with pytest.raises(ConfigError, match=r"this machine has 4 GiB in all; .* at most 1 GiB$"):
+    with pytest.raises(ConfigError, match=r"this machine has 4 GiB in all; .* at most 768 MiB$"):
         PoolOptions(total_capacity_bytes=5 << 30).resolve_capacity_bytes(2, limits, is_plan=True)
 
 
@@ -119,8 +119,8 @@ def test_a_size_without_its_unit_is_refused():
 @pytest.mark.parametrize(
     ("total_gib", "engines", "message"),
     [
-        (800, 1, "800 GiB, but 200 GiB are available; set it to at most 200 GiB"),
-        (100, 4, "100 GiB on each of 4 data-parallel engines, but 200 GiB .* at most 50 GiB"),
+        (800, 1, "800 GiB, but 200 GiB are available; set it to at most 150 GiB"),
+        (100, 4, "100 GiB on each of 4 data-parallel engines, but 200 GiB .* at most 37.5 GiB"),
     ],
 )
 def test_all_pools_of_a_host_together_must_fit_into_free_memory(

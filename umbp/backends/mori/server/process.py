@@ -93,7 +93,8 @@ def check_settings(settings: ServerSettings) -> None:
     if limits is not None and settings.capacity_bytes > limits.available_bytes:
         raise ConfigError(
             f"option capacity_bytes is {format_size(settings.capacity_bytes)}, but "
-            f"{format_size(limits.available_bytes)} are available; set it to at most that"
+            f"{format_size(limits.available_bytes)} are available; set it to at most "
+            f"{format_size(limits.advised_bytes)}"
         )
 
 
