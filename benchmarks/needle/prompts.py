@@ -9,37 +9,11 @@ from collections.abc import Callable, Iterator, Sequence
 
 import attrs
 
-from umbp.cli.demo_text import Encode, Log, fit_prompt
+from umbp.check.text import Case
+from umbp.cli.demo_text import Encode, fit_prompt
 
 Decode = Callable[[Sequence[int]], str]
 """Turns token ids into text."""
-
-
-@attrs.frozen
-class Case:
-    """The parameters of one prompt.
-
-    Attributes:
-        number: Number of the prompt, from 1; no two prompts have the same number.
-        length_tokens: Highest allowed number of tokens in the prompt.
-        depth: Where the four-digit code is in the log: 0 at the beginning, 1 at the end.
-    """
-
-    number: int
-    length_tokens: int
-    depth: float
-
-    @property
-    def log(self) -> Log:
-        """The content of the prompt's log."""
-        return Log(
-            # The number comes first, so that two prompts differ within their first block.
-            title=f"{self.number}. volume of the log of the lighthouse on Gull Rock",
-            # 7919 is a prime: the codes of 9,000 cases are all different.
-            code=str(1000 + self.number * 7919 % 9000),
-            depth=self.depth,
-            first_day_index=self.number * 101,
-        )
 
 
 @attrs.frozen

@@ -9,7 +9,8 @@ from typing import TYPE_CHECKING, Any
 import attrs
 
 from benchmarks.needle.outcome import Outcome, Pair
-from benchmarks.needle.prompts import Case, Prompt, make_prompt
+from benchmarks.needle.prompts import Prompt, make_prompt
+from umbp.check.text import Case
 from umbp.cli.console import RunFailed
 from umbp.cli.engine import DemoEngine, RequestRecord
 from umbp.errors import ConfigError

@@ -10,9 +10,10 @@ from typing import Any, Final
 import attrs
 
 from benchmarks.serve.cases import GAPS, RESTORE, Case, bystanders, prompts
-from benchmarks.serve.client import Answer, Client
+from benchmarks.serve.client import Client
 from benchmarks.serve.gpu import ask_gpu
 from benchmarks.serve.load import Load, Turn, conversations
+from umbp.check.client import Answer
 
 Sample = dict[str, Any]
 

@@ -5,7 +5,7 @@ Each command is a function in its own module. A module imports large packages on
 runs. So ``umbp --help`` is fast and works without vLLM.
 
 Exit status: 0 if all went well; 1 if the command found a problem, such as a failed check; 2 if the
-arguments or the configuration cannot work; 130 after Ctrl-C.
+arguments or the configuration cannot work; 3 if ``umbp check`` cannot decide; 130 after Ctrl-C.
 """
 
 import io
@@ -21,6 +21,7 @@ import typer
 import umbp
 from umbp.cli.arguments import key_value
 from umbp.cli.chat_model import MODEL
+from umbp.cli.check import check
 from umbp.cli.disk import disk
 from umbp.cli.doctor import doctor
 from umbp.cli.explain import explain
@@ -135,7 +136,19 @@ def demo(
     )
 
 
-for command in (demo, doctor, disk, size, explain, trace, sim, backends, options, mori_setup):
+for command in (
+    demo,
+    doctor,
+    check,
+    disk,
+    size,
+    explain,
+    trace,
+    sim,
+    backends,
+    options,
+    mori_setup,
+):
     app.command()(command)
 app.add_typer(serve, name="serve")
 

@@ -1,0 +1,162 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Talks to ``vllm serve`` over HTTP, and notes when each token arrives."""
+
+import itertools
+import json
+import time
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from contextlib import asynccontextmanager
+from typing import Any, Final
+
+import aiohttp
+import attrs
+from prometheus_client import Metric
+from prometheus_client.parser import text_string_to_metric_families
+
+from umbp.errors import UmbpError
+
+_LINE_BYTES: Final = 16 << 20
+"""The first event of an answer repeats the prompt."""
+_CONNECT_S: Final = 10.0
+
+
+class ServerError(UmbpError, RuntimeError):
+    """A server did not answer as vLLM does. ``status`` is that of HTTP, if it refused."""
+
+    def __init__(self, message: str, status: int | None = None) -> None:
+        super().__init__(message)
+        self.status = status
+
+
+@attrs.define
+class Answer:
+    """An answer.
+
+    Attributes:
+        times_s: The seconds from the request to each token.
+        logprobs: For each token, the likeliest ones in its place, if the request asked for them.
+            JSON has null for NaN.
+    """
+
+    prompt_tokens: int
+    cached_tokens: int = 0
+    tokens: list[int] = attrs.field(factory=list)
+    times_s: list[float] = attrs.field(factory=list)
+    logprobs: list[dict[str, float | None]] = attrs.field(factory=list)
+    text: str = ""
+
+    @property
+    def gaps_s(self) -> list[float]:
+        """The times between tokens."""
+        return [later - earlier for earlier, later in itertools.pairwise(self.times_s)]
+
+
+@attrs.frozen
+class Client:
+    """The client of one server. Every completion carries ``fields``, and ``headers``."""
+
+    _session: aiohttp.ClientSession
+    url: str
+    fields: Mapping[str, object] = attrs.field(factory=dict)
+    headers: Mapping[str, str] = attrs.field(factory=dict)
+
+    def adding(self, **fields: object) -> "Client":
+        """Returns a client whose completions also carry these fields."""
+        return attrs.evolve(self, fields={**self.fields, **fields})
+
+    async def ask(
+        self, prompt: Sequence[int], length: int, on_token: Callable[[], None] = lambda: None
+    ) -> Answer:
+        """Streams an answer of exactly ``length`` tokens."""
+        request = {
+            "prompt": prompt,
+            "max_tokens": length,
+            "temperature": 0,
+            "ignore_eos": True,
+            "return_token_ids": True,
+            "stream": True,
+            "stream_options": {"include_usage": True},
+            **self.fields,
+        }
+        body, answer = aiohttp.JsonPayload(request), Answer(len(prompt))
+        asked_s = time.perf_counter()
+        async with self._request("POST", "/v1/completions", body) as response:
+            async for line in response.content:
+                if not line.startswith(b"data: {"):
+                    continue
+                waited_s = time.perf_counter() - asked_s
+                event = json.loads(line.removeprefix(b"data: "))
+                if "error" in event:
+                    raise ServerError(f"a request failed: {_message(event)}")
+                for choice in event["choices"]:
+                    answer.text += choice.get("text") or ""
+                    answer.logprobs += (choice.get("logprobs") or {}).get("top_logprobs", ())
+                    for token in choice.get("token_ids") or ():
+                        answer.tokens.append(token)
+                        answer.times_s.append(waited_s)
+                        on_token()
+                if details := (event.get("usage") or {}).get("prompt_tokens_details"):
+                    answer.cached_tokens = details.get("cached_tokens", 0)
+        if len(answer.tokens) != length:
+            raise ServerError(f"an answer has {len(answer.tokens)} tokens, expected {length}")
+        return answer
+
+    async def call(self, method: str, path: str, body: object = None) -> Any:
+        """Returns the JSON with which a route answers."""
+        payload = None if body is None else aiohttp.JsonPayload(body)
+        async with self._request(method, path, payload) as response:
+            return json.loads(await response.read())
+
+    async def metrics(self) -> list[Metric]:
+        """Returns the metrics of vLLM and of its connector."""
+        async with self._request("GET", "/metrics") as response:
+            families = text_string_to_metric_families(await response.text())
+        return [family for family in families if family.name.startswith("vllm:")]
+
+    @asynccontextmanager
+    async def _request(
+        self, method: str, path: str, body: aiohttp.Payload | None = None
+    ) -> AsyncIterator[aiohttp.ClientResponse]:
+        async with self._session.request(
+            method, self.url + path, data=body, headers=self.headers, allow_redirects=False
+        ) as response:
+            if response.status != 200:
+                raise ServerError(f"{path} answers {await _refusal(response)}", response.status)
+            try:
+                yield response
+            except (ValueError, KeyError) as error:
+                raise ServerError(f"{path} does not answer as vLLM does") from error
+
+
+async def _refusal(response: aiohttp.ClientResponse) -> str:
+    said = await response.text(errors="replace")
+    if "Location" in response.headers:
+        said = f"moved to {response.headers['Location']}"
+    elif response.content_type == "text/html":
+        said = response.reason or ""
+    try:
+        said = _message(json.loads(said))
+    except ValueError:
+        said = said.strip()
+    return f"{response.status} ({said})"
+
+
+def _message(error: object) -> str:
+    """Returns the text inside one of the forms that errors have."""
+    for name in ("error", "message", "detail"):
+        if isinstance(error, dict) and name in error:
+            return _message(error[name])
+    return str(error)
+
+
+def open_session(api_key: str = "", silence_s: float | None = None) -> aiohttp.ClientSession:
+    """Returns a session that gives up a request if the server is silent for ``silence_s``."""
+    return aiohttp.ClientSession(
+        # The server closes idle connections after about one pause, which could lose a request.
+        connector=aiohttp.TCPConnector(limit=0, force_close=True),
+        headers={"Authorization": f"Bearer {api_key}"} if api_key else None,
+        read_bufsize=_LINE_BYTES,
+        timeout=aiohttp.ClientTimeout(
+            sock_connect=silence_s and min(silence_s, _CONNECT_S), sock_read=silence_s
+        ),
+    )

@@ -1,0 +1,108 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Measures how far answers from restored KV are from hits, against the server's own noise."""
+
+import itertools
+import math
+import statistics
+from collections.abc import Mapping, Sequence
+from typing import Final
+
+import attrs
+
+from umbp.check.client import Answer
+from umbp.check.prompts import Prompt
+
+_LOGPROB_MIN: Final = -30.0
+
+# A server that showed no noise may still round a rare batch differently. These are the least
+# limits, for many answers and for a single one.
+_MANY_MIN: Final = 0.015
+_SINGLE_MIN: Final = 0.09
+_MANY_FACTOR: Final = 1.5
+_SINGLE_FACTOR: Final = 3.0
+
+
+def distance(one: Answer, other: Answer) -> float:
+    """Returns the mean difference between the log-probabilities of the likeliest tokens.
+
+    It ends with the first token that differs, because later ones continue different texts. That
+    token counts little if it was a close choice, and much if it was not.
+    """
+    places = []
+    for index, (ours, theirs) in enumerate(zip(one.logprobs, other.logprobs, strict=True)):
+        places.append(_difference(_finite(ours), _finite(theirs)))
+        if one.tokens[index] != other.tokens[index]:
+            break
+    return statistics.fmean(places)
+
+
+def _finite(logprobs: Mapping[str, float | None]) -> dict[str, float]:
+    return {
+        token: value if value is not None and _LOGPROB_MIN < value < math.inf else _LOGPROB_MIN
+        for token, value in logprobs.items()
+    }
+
+
+def _difference(ours: Mapping[str, float], theirs: Mapping[str, float]) -> float:
+    def between(token: str, listed: Mapping[str, float], other: Mapping[str, float]) -> float:
+        # A token that is not listed is at most as likely as the last one that is.
+        return abs(listed[token] - other.get(token, min(listed[token], *other.values())))
+
+    return statistics.fmean(
+        between(token, ours, theirs) if token in ours else between(token, theirs, ours)
+        for token in ours.keys() | theirs.keys()
+    )
+
+
+@attrs.define
+class Trial:
+    """The answers to one prompt. Only those in ``restored`` may have used a connector's KV."""
+
+    prompt: Prompt
+    computed: list[Answer]
+    hits: tuple[Answer, Answer]
+    restored: list[Answer] = attrs.field(factory=list)
+
+    @property
+    def noise(self) -> float:
+        """How far answers differ without a restore.
+
+        Computed ones count, too: two hits may share a kernel that a restore does not get, and vLLM
+        computes what a connector does not restore.
+        """
+        return max(distance(self.hits[0], other) for other in (self.hits[1], *self.computed))
+
+    @property
+    def gaps(self) -> list[float]:
+        """How far each restored answer is from the nearer hit."""
+        return [min(distance(answer, hit) for hit in self.hits) for answer in self.restored]
+
+
+@attrs.frozen
+class Limits:
+    """The distances that a server's noise explains.
+
+    Attributes:
+        worst: The largest distance without a restore.
+        many: Noise takes hardly any answers beyond this.
+        single: Noise takes no answer beyond this, except by rare chance.
+    """
+
+    worst: float
+    many: float
+    single: float
+
+
+def limits_of(trials: Sequence[Trial]) -> Limits:
+    noise = sorted(trial.noise for trial in trials)
+    high, worst = noise[len(noise) * 9 // 10], noise[-1]
+    return Limits(
+        worst, max(_MANY_MIN, _MANY_FACTOR * high), max(_SINGLE_MIN, _SINGLE_FACTOR * worst)
+    )
+
+
+def unrelated_distance(trials: Sequence[Trial]) -> float:
+    """Returns what another prompt's KV would cause: the prompts differ in nothing else."""
+    return statistics.median(
+        distance(one.hits[0], other.hits[0]) for one, other in itertools.pairwise(trials)
+    )

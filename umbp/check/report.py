@@ -1,0 +1,164 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Sums up what a check has found, as JSON and as a table."""
+
+import statistics
+from collections.abc import Iterator, Sequence
+from typing import Final
+
+import attrs
+
+from umbp.check.client import Answer
+from umbp.check.compare import distance, limits_of, unrelated_distance
+from umbp.check.engine import Outcome
+from umbp.check.run import Findings
+from umbp.check.verdict import Group, Verdict
+
+COLUMNS: Final = (
+    "",
+    "tokens\nof a hit",
+    "tokens\nrestored",
+    "equal\n2 hits",
+    "equal\nrestored",
+    "distance\n2 hits",
+    "distance\nrestored",
+    "ms\ncomputed",
+    "ms\nhit",
+    "ms\nrestored",
+)
+
+
+@attrs.frozen
+class Row:
+    """The figures of a group. Distances and times are medians.
+
+    Attributes:
+        equal_hits: For how many prompts both hits have the same tokens.
+        equal_restored: For how many prompts every restored answer has the tokens of a hit.
+        codes_hit: How many answers after a hit have the code from their log.
+    """
+
+    prompts: int
+    prompt_tokens: int
+    hit_tokens: int
+    restored_tokens: int
+    equal_hits: int
+    equal_restored: int
+    codes_hit: int
+    codes_restored: int
+    hit_distance: float
+    restored_distance: float
+    restored_distance_max: float
+    noise_max: float
+    computed_first_token_s: float
+    hit_first_token_s: float
+    restored_first_token_s: float
+
+
+def _row(group: Group) -> Row:
+    trials = group.trials
+    gaps = [gap for trial in trials for gap in trial.gaps]
+
+    def first_token_s(answers: Sequence[Answer]) -> float:
+        return statistics.median(answer.times_s[0] for answer in answers)
+
+    def codes(answers: Sequence[Answer]) -> int:
+        pairs = zip(trials, answers, strict=True)
+        return sum(trial.prompt.case.log.code in answer.text for trial, answer in pairs)
+
+    hits, restored = [one.hits[0] for one in trials], [one.restored[-1] for one in trials]
+    return Row(
+        prompts=len(trials),
+        prompt_tokens=len(trials[0].prompt.tokens),
+        hit_tokens=group.hit_tokens,
+        restored_tokens=group.restored_tokens,
+        equal_hits=sum(one.hits[0].tokens == one.hits[1].tokens for one in trials),
+        equal_restored=sum(
+            all(answer.tokens in [hit.tokens for hit in one.hits] for answer in one.restored)
+            for one in trials
+        ),
+        codes_hit=codes(hits),
+        codes_restored=codes(restored),
+        hit_distance=statistics.median(distance(*trial.hits) for trial in trials),
+        restored_distance=statistics.median(gaps),
+        restored_distance_max=max(gaps),
+        noise_max=limits_of(trials).worst,
+        computed_first_token_s=first_token_s([trial.computed[0] for trial in trials]),
+        hit_first_token_s=first_token_s(hits),
+        restored_first_token_s=first_token_s(restored),
+    )
+
+
+def table(conversations: Group, needles: Sequence[Group]) -> list[list[str]]:
+    """Returns the rows below ``COLUMNS``."""
+    rows = [_row(group) for group in (conversations, *reversed(needles))]
+    return [
+        [
+            f"needle {row.prompt_tokens:,}" if index else f"{row.prompts} at once",
+            f"{row.hit_tokens:,}",
+            f"{row.restored_tokens:,}",
+            f"{row.equal_hits}/{row.prompts}",
+            f"{row.equal_restored}/{row.prompts}",
+            f"{row.hit_distance:.4f}",
+            f"{row.restored_distance:.4f}",
+            f"{1000 * row.computed_first_token_s:,.0f}",
+            f"{1000 * row.hit_first_token_s:,.0f}",
+            f"{1000 * row.restored_first_token_s:,.0f}",
+        ]
+        for index, row in enumerate(rows)
+    ]
+
+
+def notes(outcome: Outcome) -> Iterator[str]:
+    """Yields what the table does not show, and what the verdict does not cover."""
+    if outcome.conversations is None:
+        return
+    trials = outcome.conversations.trials
+    limits, groups = limits_of(trials), [outcome.conversations, *outcome.needles]
+    rows = [_row(group) for group in groups]
+    yield "Equal answers have the same tokens. Distances are in log-probabilities."
+    yield "Times are to the first token. Distances and times are medians."
+    yield (
+        f"The largest distance of a conversation is {rows[0].restored_distance_max:.4f} after a"
+        f" restore, and {limits.worst:.4f} without one. Its limit is {limits.single:.4f}."
+        f" Another prompt's KV would give {unrelated_distance(trials):.4f}."
+    )
+    yield (
+        f"Of {sum(row.prompts for row in rows)} codes, the model found"
+        f" {sum(row.codes_hit for row in rows)} after a hit, and"
+        f" {sum(row.codes_restored for row in rows)} after a restore."
+    )
+    for length in _unchecked(outcome):
+        yield f"The needle of {length:,} tokens is not checked: it missed a cache."
+    if any(counts.foreign for group in groups for counts in group.restores):
+        yield "Other clients used the server. The restored tokens are a lower bound."
+
+
+def _unchecked(outcome: Outcome) -> list[int]:
+    missed = [needle.trials[0] for needle in outcome.needles if needle.restored_share < 0.5]
+    return sorted([*outcome.skipped, *(len(trial.prompt.tokens) for trial in missed)])
+
+
+def as_json(findings: Findings) -> dict[str, object]:
+    return {
+        **_verdict(findings.verdict),
+        "model": findings.server and findings.server.model,
+        "engines": [_engine(outcome) for outcome in findings.outcomes],
+    }
+
+
+def _verdict(verdict: Verdict) -> dict[str, object]:
+    name = verdict.result.name.lower()
+    return {"verdict": name, "cause": verdict.cause, "next_step": verdict.step or None}
+
+
+def _engine(outcome: Outcome) -> dict[str, object]:
+    group = outcome.conversations
+    return {
+        "engine": outcome.engine,
+        **_verdict(outcome.verdict),
+        "conversations": group and attrs.asdict(_row(group)),
+        "needles": [attrs.asdict(_row(needle)) for needle in reversed(outcome.needles)],
+        "unchecked_needles": _unchecked(outcome),
+        "limits": group and attrs.asdict(limits_of(group.trials)),
+        "unrelated_distance": group and unrelated_distance(group.trials),
+    }

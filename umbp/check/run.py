@@ -1,0 +1,184 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Checks all engines of a server, and turns each failure into one line."""
+
+import asyncio
+import functools
+import os
+import secrets
+from collections.abc import Callable, Sequence
+from typing import Final
+from urllib.parse import urlsplit
+
+import aiohttp
+import attrs
+
+from umbp.check.client import Client, ServerError, open_session
+from umbp.check.engine import Engine, Outcome, together
+from umbp.check.plan import Plan, make_plan
+from umbp.check.prompts import Writer
+from umbp.check.server import Server, Undecided, has_traffic, read_server
+from umbp.check.verdict import Result, Verdict
+from umbp.errors import ConfigError
+
+_FIRST_ANSWER_S: Final = 30.0
+_MESSAGE_LENGTH: Final = 400
+
+
+@attrs.frozen(kw_only=True)
+class Settings:
+    """The flags of ``umbp check``."""
+
+    url: str
+    api_key: str = attrs.field(repr=False)
+    conversations: int
+    max_length: int | None
+    timeout_s: float
+
+
+@attrs.frozen
+class Operator:
+    """The person who runs the check.
+
+    Attributes:
+        tell: Takes a line to print.
+        show: Takes a line of progress.
+        agrees: Asks whether to go on although the server has other traffic.
+    """
+
+    tell: Callable[[str], None]
+    show: Callable[[str], None]
+    agrees: Callable[[], bool]
+
+
+@attrs.frozen
+class Findings:
+    """The verdict on a server, which is the gravest one on its engines."""
+
+    verdict: Verdict
+    server: Server | None = None
+    outcomes: Sequence[Outcome] = ()
+
+
+def run_check(settings: Settings, operator: Operator) -> Findings:
+    """Checks a server. Raises an ``UmbpError`` if it cannot be reached, or refuses."""
+    url, key = _root_url(settings.url), settings.api_key.strip()
+    if not (key.isascii() and key.isprintable()):
+        raise ConfigError("the API key has characters that HTTP does not allow; check --api-key")
+    doing = ""
+
+    def show(text: str) -> None:
+        nonlocal doing
+        doing = f" ({text})"
+        operator.show(text)
+
+    async def run() -> Findings:
+        async with open_session(key, min(settings.timeout_s, _FIRST_ANSWER_S)) as session:
+            server = await read_server(Client(session, url))
+        async with open_session(key, settings.timeout_s) as session:
+            client = Client(session, url, {"model": server.model})
+            return await _check(client, server, settings, attrs.evolve(operator, show=show))
+
+    try:
+        return asyncio.run(run())
+    except Undecided as error:
+        return Findings(_undecided(error))
+    except (ServerError, aiohttp.ClientError, asyncio.TimeoutError) as error:
+        cause, step = _explain(error, has_key=bool(key))
+        # A server may repeat the key in its error.
+        line = f"{url}: {cause}".replace(key, "***") if key else f"{url}: {cause}"
+        raise ServerError(f"{line[:_MESSAGE_LENGTH]}{doing}; {step}") from None
+
+
+async def _check(
+    client: Client, server: Server, settings: Settings, operator: Operator
+) -> Findings:
+    writer = Writer(client)
+    await writer.prepare()
+    plan_for = functools.partial(
+        make_plan,
+        server,
+        conversations=settings.conversations,
+        longest=settings.max_length or server.model_tokens,
+        question_tokens=len(writer.ending),
+    )
+    operator.tell(_announcement(server, plan_for(hit_tokens=server.block_tokens)))
+    if not writer.has_tokenizer:
+        operator.tell("/tokenize does not work here, so the prompts mean nothing to the model.")
+    if await has_traffic(client) and not operator.agrees():
+        raise Undecided(
+            "the server has other traffic, which the check would slow down",
+            "run the check while the server is idle, or add --yes",
+        )
+    are_several = len(server.engines) > 1
+
+    async def check_engine(rank: int, label: str) -> Outcome:
+        def show(text: str) -> None:
+            operator.show(f"engine {label}: {text}" if are_several else text)
+
+        pinned = attrs.evolve(client, headers={"X-data-parallel-rank": str(rank)})
+        salted = (pinned if are_several else client).adding(cache_salt=secrets.token_hex(16))
+        engine = Engine(salted, server, label, writer, show)
+        try:
+            return await engine.check(plan_for(hit_tokens=await engine.shortest_hit()))
+        except Undecided as error:
+            return Outcome(label, _undecided(error))
+
+    outcomes = await together(check_engine(*engine) for engine in enumerate(server.engines))
+    gravest = min(outcomes, key=lambda outcome: list(Result).index(outcome.verdict.result))
+    verdict = gravest.verdict
+    if are_several and verdict.result is not Result.RIGHT:
+        verdict = attrs.evolve(verdict, cause=f"on engine {gravest.engine}, {verdict.cause}")
+    return Findings(verdict, server, outcomes)
+
+
+def _undecided(error: Undecided) -> Verdict:
+    return Verdict(Result.UNDECIDED, str(error), error.step)
+
+
+def _announcement(server: Server, plan: Plan) -> str:
+    count = len(server.engines)
+    where = f" to each of {count} engines" if count > 1 else ""
+    return (
+        f"{server.model}: the check sends about {round(plan.tokens, -3):,} tokens{where}, in"
+        f" {plan.conversations} conversations, needles of up to {plan.needles[0][0]:,} tokens, and"
+        f" prompts that fill the GPU's cache of {server.cache_tokens:,} tokens."
+        " This pushes other KV out of the caches."
+    )
+
+
+def _root_url(given: str) -> str:
+    """Returns the URL below which vLLM has its routes. People often give that of OpenAI's API."""
+    example = "give one like http://localhost:8000"
+    if "@" in given or "?" in given:
+        raise ConfigError(f"the URL has a user or a query; {example}, and a key with --api-key")
+    try:
+        parts = urlsplit(given if "://" in given else f"http://{given}")
+        (parts.hostname or "").encode("idna")
+        is_usable = parts.scheme in ("http", "https") and parts.hostname and parts.port != 0
+    except ValueError:
+        is_usable = False
+    if not is_usable:
+        raise ConfigError(f"{given!r} is no URL of a server; {example}")
+    path = parts.path.rstrip("/")
+    for route in ("/completions", "/chat", "/models", "/v1"):
+        path = path.removesuffix(route)
+    return f"{parts.scheme}://{parts.netloc}{path}"
+
+
+def _explain(error: Exception, *, has_key: bool) -> tuple[str, str]:
+    """Returns the cause of a failure, and what to do."""
+    if isinstance(error, asyncio.TimeoutError):
+        return "no answer in time", "look at vLLM's log, or raise --timeout"
+    if isinstance(error, aiohttp.ClientSSLError):
+        return f"TLS failed ({error.os_error})", "check http or https, and SSL_CERT_FILE"
+    if isinstance(error, aiohttp.ClientConnectorError):
+        number = error.errno or 0
+        reason = os.strerror(number) if number > 0 else error.strerror
+        return f"cannot connect ({reason})", "check the URL, and that vLLM has finished its start"
+    if not isinstance(error, ServerError):
+        return f"the connection broke ({error})", "check the URL, and look at vLLM's log"
+    if error.status in (401, 403):
+        return str(error), "check the API key" if has_key else "set VLLM_API_KEY, or give --api-key"
+    if error.status in (400, 429) or (error.status or 500) >= 500:
+        return str(error), "look at vLLM's flags and log"
+    return str(error), "give the URL of vllm serve itself"

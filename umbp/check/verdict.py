@@ -1,0 +1,124 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Decides whether an engine restores right."""
+
+import enum
+from collections.abc import Sequence
+from typing import Final
+
+import attrs
+
+from umbp.check.compare import Trial, limits_of, unrelated_distance
+from umbp.check.server import Counts
+
+_GROSS_FACTOR: Final = 3.0
+"""One answer that is this many times beyond its limit needs no second one."""
+_QUIETER: Final = "check an idle server with trained weights, or set VLLM_BATCH_INVARIANT=1"
+
+
+class Result(enum.Enum):
+    """The verdicts, the gravest first. Their values are the exit statuses."""
+
+    WRONG = 1
+    UNDECIDED = 3
+    RIGHT = 0
+
+
+@attrs.frozen
+class Verdict:
+    """A verdict. ``may_change`` says whether another restore could change it."""
+
+    result: Result
+    cause: str
+    step: str = ""
+    may_change: bool = False
+
+
+@attrs.define
+class Group:
+    """Prompts that are restored at once: all conversations, or one needle.
+
+    Attributes:
+        hit_tokens: How many of their tokens came from the GPU's cache in a hit.
+        restores: vLLM's counts, for each time that they were asked after an eviction.
+    """
+
+    trials: list[Trial]
+    hit_tokens: int
+    restores: list[Counts] = attrs.field(factory=list)
+
+    @property
+    def restored_tokens(self) -> int:
+        """How many tokens were restored at least, the best time, whatever other clients got."""
+        return max(0, *(counts.restored - counts.foreign for counts in self.restores))
+
+    def own_share(self, cached: int) -> float:
+        """Returns the share of a hit that ``cached`` tokens are, without the system prompt."""
+        shared = sum(trial.prompt.shared_tokens for trial in self.trials)
+        return max(0, cached - shared) / max(1, self.hit_tokens - shared)
+
+    @property
+    def restored_share(self) -> float:
+        """The share of the prompts' own tokens that was restored at least, the best time."""
+        shared = sum(trial.prompt.shared_tokens for trial in self.trials)
+        return max(
+            self.own_share(counts.restored - counts.foreign + min(counts.hit, shared))
+            for counts in self.restores
+        )
+
+
+def judge(conversations: Group, needles: Sequence[Group]) -> Verdict:
+    """Returns the verdict. Wrong needs a difference beyond doubt, and right needs a proof."""
+    trials = conversations.trials
+    long_trials = [trial for needle in needles for trial in needle.trials]
+    # Long prompts may be noisier. That must not excuse a conversation.
+    limits, long_limits = limits_of(trials), limits_of(trials + long_trials)
+    gaps = [gap for trial in trials for gap in trial.gaps]
+    every = [(gap, limits) for gap in gaps]
+    every += [(gap, long_limits) for trial in long_trials for gap in trial.gaps]
+    shifted = sum(gap > limits.many for gap in gaps)
+    outliers = [gap / its.single for gap, its in every if gap > its.single]
+    beyond = shifted + sum(gap > long_limits.single for gap, _ in every[len(gaps) :])
+    found = (
+        f"{max(beyond, len(outliers))} of {len(every)} answers after a restore differ from the"
+        " hits by more than this server's noise"
+    )
+    is_shifted = shifted >= max(4, len(gaps) / 4)
+    if is_shifted or len(outliers) > 1 or max(outliers, default=0) > _GROSS_FACTOR:
+        if any(group.restored_tokens for group in (conversations, *needles)):
+            step = "stop using this connector here, and send the output of --json to its authors"
+            return Verdict(Result.WRONG, found, step)
+        if not conversations.restores[-1].foreign:
+            cause = "answers changed although nothing was restored"
+            return Verdict(Result.UNDECIDED, cause, "check the server without its connector")
+    if conversations.restored_share < 0.5:
+        return _too_few(conversations)
+    unrelated = unrelated_distance(trials)
+    if unrelated < 2 * limits.many:
+        cause = (
+            f"answers to different prompts differ by {unrelated:.2g}, which is too near to the"
+            f" limit for noise, {limits.many:.2g}, to see wrong KV"
+        )
+        return Verdict(Result.UNDECIDED, cause, _QUIETER)
+    # Where another prompt's KV would stay within the limit, only the noise itself clears an answer.
+    is_unclear = unrelated < limits.single and max(gaps) > max(limits.worst, unrelated / 2)
+    if outliers or is_unclear or shifted >= max(2, len(gaps) / 8):
+        cause = "a few answers after a restore differ from the hits, but noise could explain it"
+        return Verdict(Result.UNDECIDED, cause, f"run the check again; or {_QUIETER}", True)
+    return Verdict(Result.RIGHT, "answers from restored KV agree with hits on the GPU")
+
+
+def _too_few(conversations: Group) -> Verdict:
+    counts, share = conversations.restores[-1], conversations.restored_share
+    if conversations.own_share(counts.hit - counts.foreign) > 0.25:
+        cause = "other prompts did not push the conversations out of the GPU's cache"
+        step = "start vLLM with a smaller --kv-cache-memory-bytes"
+        return Verdict(Result.UNDECIDED, cause, step, may_change=True)
+    if conversations.own_share(counts.restored + counts.hit) >= 0.5 and counts.foreign:
+        cause = "vLLM's counters cannot tell the check's restores from those of other clients"
+        return Verdict(Result.UNDECIDED, cause, "run the check while the server is idle")
+    return Verdict(
+        Result.UNDECIDED,
+        f"the connector restored {f'only {share:.0%}' if share else 'none'} of the conversations",
+        "give it more room than the GPU's cache has, or shrink that with vLLM's"
+        " --kv-cache-memory-bytes; if it has the room, look for failed loads in vLLM's log",
+    )
