@@ -26,7 +26,7 @@ from umbp.fsm.table import (
     Deadline,
     Row,
 )
-from umbp.fsm.waits import SKIPS_MAX, WAITS
+from umbp.fsm.waits import LEAD_STEPS, PLACES_PER_LEAD, SKIPS_MAX, WAITS
 
 _INTRODUCTION: Final = """\
 # The lifecycle
@@ -96,7 +96,23 @@ def _wait_section() -> Iterator[str]:
         "**No later request gets blocks before one that has waited for room** (`room`, `reserved` "
         "or `store`), or that vLLM has preempted. vLLM's order decides which request is later. "
         f"A step passes over at most {SKIPS_MAX} waiting requests, apart from those whose lookup "
-        "begins in it.\n"
+        "begins in it. The requests behind `lookup_again` may begin their lookups.\n"
+    )
+    yield (
+        "**A load starts only for a request that vLLM could soon run.** vLLM starts loaded "
+        "requests before all others, so umbp counts them against `--max-num-seqs` and "
+        "`--max-loras`. To hide the copies, more requests may load than there are free places: one "
+        f"for every {PLACES_PER_LEAD} of `--max-num-seqs`, rounded up. A request that has nothing "
+        "to load may take a free place meanwhile.\n"
+    )
+    yield (
+        "With priority scheduling, a request does not wait for less urgent loads, and leaves a "
+        "place to each more urgent one. No load begins while the loading requests, apart from the "
+        f"longest, have {LEAD_STEPS} steps of prompts to compute.\n"
+    )
+    yield (
+        "A long lookup gets more time than the default of `lookup_timeout_ms`. Its request spends "
+        "that time in the queue, and no step waits for it.\n"
     )
 
 

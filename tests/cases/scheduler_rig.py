@@ -27,6 +27,7 @@ from vllm.config import (
     SchedulerConfig,
     VllmConfig,
 )
+from vllm.lora.request import LoRARequest
 from vllm.model_executor.models import ModelRegistry
 from vllm.sampling_params import SamplingParams
 from vllm.utils.hashing import get_hash_fn_by_name
@@ -216,7 +217,7 @@ class Rig:
 
     def add(
         self, name: str, tokens: Sequence[int], *, outputs: int = 1, salt: str | None = None,
-        headers: dict[str, str] | None = None, **sampling: Any,
+        headers: dict[str, str] | None = None, priority: int = 0, lora: int = 0, **sampling: Any,
     ) -> Request:  # fmt: skip
         """Adds a request that generates ``outputs`` tokens."""
         parameters = SamplingParams(
@@ -229,6 +230,8 @@ class Rig:
             pooling_params=None,
             cache_salt=salt,
             trace_headers=headers,
+            priority=priority,
+            lora_request=LoRARequest(f"tenant {lora}", lora, f"tenant {lora}") if lora else None,
             block_hasher=self._hasher,
         )
         self.scheduler.add_request(request)

@@ -1,11 +1,13 @@
 # SPDX-License-Identifier: Apache-2.0
-"""The real scheduler's side with a queue and few blocks, as a state space for ``exhaustive``.
+"""The real scheduler's side with a queue, few blocks and few places, for ``exhaustive``.
 
 The search plays vLLM, the workers and the backend. Its vLLM reserves nothing for loads, so only
 umbp prevents a deadlock. In every state:
 
 * no request gets blocks before an earlier one that has waited for room, and vLLM stops at that one;
 * a request that waits for its own lookup, adapter or shared load holds up no other;
+* no request gets blocks before one that is looked up again;
+* no load begins for a request that the loading ones keep from running, apart from a lead of one;
 * no step or store reads a block without KV, unless it waits for the load of that block;
 * two requests load the same block only after a failure or a deadline;
 * an offer that umbp repeats without an event is what the core would decide;
@@ -27,26 +29,35 @@ from umbp.connector.metadata import RankAnswer, WorkerMetadata, unpack_ids
 from umbp.connector.scheduler.admission import AdmissionOptions
 from umbp.connector.scheduler.overlap import OverlapPlanner
 from umbp.connector.scheduler.side import SchedulerSide
+from umbp.connector.vllm_compat.batch import VllmBatch
 from umbp.errors import UmbpError
-from umbp.fsm import Core, CoreLimits, Wait
+from umbp.fsm import Core, CoreLimits, RequestState, Wait
 
 Status = enum.Enum("Status", "WAITING WAITING_FOR_REMOTE_KVS RUNNING PREEMPTED", module=__name__)
 
 
 @attrs.frozen
 class Scene:
-    """Each letter of a prompt is a block, and the pool has the capital ones."""
+    """Each letter of a prompt is a block, and the pool has the capital ones.
+
+    ``loras`` and ``priorities`` have a digit for each prompt. The batch holds one adapter.
+    """
 
     prompts: tuple[str, ...]
     blocks: int
     events: tuple[str, ...] = ()
     options: AdmissionOptions = attrs.Factory(lambda: AdmissionOptions(store=False))
     pins: int = 100
+    places: int = 8
+    loras: str = ""
+    priorities: str = ""
 
 
 @attrs.define(eq=False)
 class Request(FakeRequest):
     lora_request: object = None
+    priority: int = 0
+    has_answer: bool = False
     table: list[int] = attrs.field(factory=list)
     has_wanted_room: bool = False
     outcome: bool | None = None  # Of its load, as vLLM has heard it.
@@ -175,10 +186,29 @@ class World:
             self.core, self.lookups, scene.options, strict=True, clock=near.clock, overlap=overlap
         )
         self.side.adapters = near
+        near.batch = VllmBatch(self)
         self.side.bind(one_group_rules(), self.pool, near)
         self.side._admission._lazy = near
         self.arrived, self.waiting, self.holding, self.running = 0, [], [], []
         self.jobs, self.held, self.past = [], set(), set()
+
+    # ------------------------------------------------------------ what ``VllmBatch`` reads
+
+    num_waiting_for_streaming_input, max_num_scheduled_tokens = 0, 1000
+
+    @property
+    def max_num_active_reqs(self):
+        return self.scene.places
+
+    @property
+    def policy(self):
+        return SimpleNamespace(value="priority" if self.scene.priorities else "fcfs")
+
+    @property
+    def lora_config(self):
+        return SimpleNamespace(max_loras=1) if self.scene.loras else None
+
+    # ------------------------------------------------------------ what may happen
 
     @property
     def live(self):
@@ -212,6 +242,10 @@ class World:
         request.status = Status.WAITING
         if not self.arrived and "unread adapter" in self.scene.events:
             request.lora_request = "adapter"
+        if self.scene.loras:
+            request.lora_request = SimpleNamespace(lora_int_id=self.scene.loras[self.arrived])
+        if self.scene.priorities:
+            request.priority = int(self.scene.priorities[self.arrived])
         self.arrived += 1
         self.waiting.append(request)
         self.side.queued(request)
@@ -272,7 +306,10 @@ class World:
         self.near.flags.add(flag)
         self.lookups.is_silent = "silent backend" in self.near.flags
         self.invalid, skipped = set(), []
-        while queue := self.holding or self.waiting:
+        for queue in (self.holding, self.waiting) if self.scene.priorities else ():
+            queue.sort(key=lambda one: (one.priority, one.request_id))
+        self.skipped, self.delayed, self.asked_again = skipped, [], False
+        while len(self.running) < self.scene.places and (queue := self.holding or self.waiting):
             request = queue[0]
             if not self._visit(request, skipped):
                 break
@@ -282,6 +319,10 @@ class World:
         self.waiting[:0] = [one for one in skipped if not one.table]
         self._run([one for one in self.running if one.num_computed_tokens < one.num_tokens])
         self.near.flags.remove(flag)
+        for request in self.waiting:
+            request.has_answer |= (
+                self.core.requests[request.request_id].state is RequestState.ANSWERED
+            )
 
     def _visit(self, request, skipped):
         """Returns whether vLLM goes on to the next request."""
@@ -290,15 +331,23 @@ class World:
                 return True
             (self.pool.cache if request.outcome else self.pool.free)(request)
             request.status, request.outcome = Status.WAITING, None
+        if self.scene.loras and self._lacks_slot(request, self.running):
+            return True
         if request.table:
             return self._admit(request, [], 0, is_async=False)
         hit = self.pool.hit(request)
         tokens, is_async = self._ask(request, len(hit) * UNIT_TOKENS)
-        wait = self.core.requests[request.request_id].wait
+        own = self.core.requests[request.request_id]
+        wait = own.wait
         request.has_wanted_room |= wait in (Wait.RESERVED, Wait.STORE, Wait.ROOM)
-        is_behind = any(one.has_wanted_room and not one.table for one in skipped)
+        # vLLM itself passes over a request whose adapter does not fit.
+        asked = [one for one in skipped if not one.table and one in self.delayed]
+        is_behind = any(one.has_wanted_room for one in asked)
+        self.asked_again |= own.state is RequestState.ASKING and request.has_answer
+        self.delayed.append(request)
         if self.near.is_stopped:
-            if not (request.has_wanted_room or is_behind):
+            waits_for_place = wait is Wait.PLACE and self._loading()
+            if not (request.has_wanted_room or is_behind or waits_for_place):
                 raise Violation(f"a request that waits for {wait} holds up the queue")
             return False
         if tokens is None and "deaf" not in self.near.flags:
@@ -307,7 +356,27 @@ class World:
             return True
         if is_behind:
             raise Violation("a request that waits for room is overtaken")
+        if self.asked_again and tokens is not None:
+            raise Violation("a request that is looked up again is overtaken")
+        self._check_batch(request, loads=is_async)
         return self._admit(request, hit, tokens or 0, is_async=is_async)
+
+    def _loading(self):
+        return [one for one in self.skipped + self.holding if one.num_computed_tokens]
+
+    def _lacks_slot(self, request, others):
+        return others and request.lora_request not in [one.lora_request for one in others]
+
+    def _check_batch(self, request, *, loads):
+        ahead = [one for one in self._loading() if one.priority <= request.priority]
+        if self.scene.loras and self._lacks_slot(request, self.running + ahead):
+            raise Violation("a request takes the slot of a loading request's adapter")
+        ahead = [one for one in ahead if not self._lacks_slot(one, self.running)]
+        free = self.scene.places - len(self.running)
+        if loads and len(ahead) > free:
+            raise Violation("a load begins for a request that cannot run soon")
+        if not loads and sum(one.priority < request.priority for one in ahead) >= free:
+            raise Violation("a request takes the place of a more urgent one")
 
     def _ask(self, request, local_tokens):
         """If umbp answers without an event, asks again in a way that needs one."""
@@ -410,9 +479,23 @@ class World:
 
     def leftovers(self):
         core, pool = self.core, self.pool
-        kept = (core.requests, core.leases, core.loads, core.parked_loads, core.postponed)
+        kept = (
+            core.requests,
+            core.leases,
+            core.loads,
+            core.parked_loads,
+            core.postponed,
+            core.other_loads,
+        )
         taken = self.scene.blocks - pool.get_num_free_blocks()
-        return self.live or self.held or core.reserved_blocks or taken or any(kept)
+        return (
+            self.live
+            or self.held
+            or core.reserved_blocks
+            or core.asked_blocks
+            or taken
+            or any(kept)
+        )
 
     def key(self):
         core, now_s = self.core, self.near.now_s
@@ -437,6 +520,7 @@ class World:
                 *(own.local_tokens, own.hit_end_tokens, own in core.refreshes.held),
                 not one.table and (own.answered_s < now_s, own.wait_deadline_s < now_s),
                 own.deadline_s < now_s,
+                own.state is RequestState.ASKING and (own.is_asked_again, one.has_answer),
             )
 
         return (

@@ -27,6 +27,15 @@ SCENES = {
     "a rejected step": Scene(("ab", "abC"), 6, ("other load fails", "aborts"), STORES),
     "postponed stores": Scene(("abc", "de"), 5, ("reset",), STORES, pins=1),
     "a refused load": Scene(("A",), 2, ("short table", "deaf", "silent backend"), ASKS),
+    "one place": Scene(("A", "B", "C"), 6, ("failures",), places=1),
+    "an old answer and one place": Scene(
+        ("", "a", "b"), 4, ("silent backend", "pause"), ASKS, places=1
+    ),
+    "two adapters": Scene(("A", "B", "c"), 6, ("failures", "preempt"), places=2, loras="121"),
+    "priorities": Scene(("A", "B", "c"), 6, ("failures",), places=1, priorities="101"),
+    "a failed load and adapters": Scene(
+        ("Abc", "d", "efg"), 6, ("failures",), loras="122", priorities="100"
+    ),
     "a preempted request": Scene(("A", "A"), 4, ("preempt",), AdmissionOptions(load_async=False)),
 }
 

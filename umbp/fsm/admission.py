@@ -27,8 +27,7 @@ def enqueue(core: "Core", request: RequestContext, event: events.RequestArrived)
 
 def decide(core: "Core", request: RequestContext, facts: events.AdmissionAsked) -> None:
     """Answers the engine: wait, compute or load."""
-    if request.load is not None:
-        _end_reservation(core, request)  # The load has failed, and its blocks are gone.
+    _end_reservation(core, request)  # If it had a load, that has failed, and its blocks are gone.
     request.pin = None
     found = core.hit_tokens(request.request_id, facts.local_tokens, core.now_s)
     hit = found if isinstance(found, int) else None
@@ -67,6 +66,7 @@ def standing_offer(
         or request.adapter is not None
         or core.loads
         or core.parked_loads
+        or core.other_loads
     ):
         return None
     found = core.hit_tokens(request.request_id, local_tokens, now_s)
@@ -88,9 +88,12 @@ def _wait(core: "Core", request: RequestContext, facts: events.AdmissionAsked, w
         request.keeps_place |= not row.may_pass
         core.store_waits += wait is Wait.STORE
         core.counters.admissions_put_off += 1
-    may_pass = row.may_pass and not request.keeps_place and facts.skipped < SKIPS_MAX
+    may_skip = not request.keeps_place and facts.skipped < SKIPS_MAX
+    may_pass = row.may_pass and may_skip
+    # The next answers are often as old. Their lookups must not take one step each.
+    looks_ahead = may_skip and (wait is Wait.LOOKUP_AGAIN or facts.is_behind_lookup)
     # Behind a parked request, the engine has others that it must start to free their reserve.
-    stops = not may_pass and not request.is_parked
+    stops = not (may_pass or looks_ahead or request.is_parked)
     request.is_parked = False
     core.emit(commands.Delay(request, wait, may_pass, stops))
 
@@ -117,17 +120,17 @@ def _pin_of(event: events.ObjectsPinned, *, in_step: bool) -> ObjectPin | None:
 
 def leave_queue(core: "Core", request: RequestContext, _: object = None) -> None:
     """Ends the request's wait and its reservation."""
-    if request.load is not None:
-        _end_reservation(core, request)
+    _end_reservation(core, request)
     request.wait = request.joined = request.pin = None
     request.is_parked = False
     request.offered_free_blocks = -1
     core.refreshes.dequeue(request)
 
 
-def park(_core: "Core", request: RequestContext, _: events.OtherLoadAdmitted) -> None:
+def park(core: "Core", request: RequestContext, _: events.OtherLoadAdmitted) -> None:
     """Lets the request wait for the other connector."""
     request.wait, request.is_parked = Wait.OTHER_LOAD, True
+    core.other_loads[request] = None
 
 
 def reserve(core: "Core", request: RequestContext, load: TransferLease, blocks: int) -> None:
@@ -139,10 +142,12 @@ def reserve(core: "Core", request: RequestContext, load: TransferLease, blocks: 
 
 
 def _end_reservation(core: "Core", request: RequestContext) -> None:
-    assert request.load is not None
-    del core.parked_loads[request.load.job_id]
-    core.reserved_blocks -= request.reserved_blocks
-    request.load, request.reserved_blocks = None, 0
+    if core.other_loads:
+        core.other_loads.pop(request, None)
+    if request.load is not None:
+        del core.parked_loads[request.load.job_id]
+        core.reserved_blocks -= request.reserved_blocks
+        request.load, request.reserved_blocks = None, 0
 
 
 def may_pin(request: RequestContext, free_blocks: int) -> bool:

@@ -94,6 +94,8 @@ class Core(StoreRules):
         loads: The loads among them.
         parked_loads: The loads, open or not, whose requests have not started yet.
         reserved_blocks: The free blocks that these requests need to start.
+        other_loads: The requests that are parked for another connector's load.
+        asked_blocks: Blocks that the open lookups ask about.
         store_waits: Steps that have waited for deferred stores since the last one ended.
         postponed: Stores that wait for room below the limits, the oldest first.
         filling: Contexts that may still have blocks to store, by request id.
@@ -110,6 +112,8 @@ class Core(StoreRules):
         self.loads: dict[int, TransferLease] = {}
         self.parked_loads: dict[int, TransferLease] = {}
         self.reserved_blocks = 0
+        self.other_loads: dict[RequestContext, None] = {}
+        self.asked_blocks: int = 0
         self.store_waits: int = 0
         self.postponed: deque[PostponedStore] = deque()
         self.filling: dict[str, RequestContext] = {}
@@ -316,6 +320,8 @@ class Core(StoreRules):
             self.requests[event.request_id] = request
         else:
             self._fire(request, event)
+        if request.lookup_extra_s:
+            self.deadlines.set(request, request.deadline_s + request.lookup_extra_s)
 
     def _on_lookup_answered(self, event: events.LookupAnswered) -> None:
         request = self.requests.get(event.request_id)

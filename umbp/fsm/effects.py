@@ -22,6 +22,7 @@ _LOADING: Final = RequestState.LOADING
 _RUNNING: Final = RequestState.RUNNING
 _LOAD: Final = LeaseKind.LOAD
 _STORE: Final = LeaseKind.STORE
+_LOOKUP_WAITS: Final = (Wait.LOOKUP, Wait.LOOKUP_AGAIN)
 
 
 def ask_lookup(core: "Core", request: RequestContext, event: events.LookupAsked) -> None:
@@ -37,6 +38,10 @@ def ask_lookup(core: "Core", request: RequestContext, event: events.LookupAsked)
         raise UsageError(f"{request.identity}: a load failed; give LookupSkipped")
     _begin_question(core, request, event)
     request.question_id = core.next_id()
+    request.is_asked_again, request.asked_blocks = event.is_repeated, event.asked_blocks
+    core.asked_blocks += event.asked_blocks
+    extra_s = core.asked_blocks * core.limits.lookup_block_s - core.limits.lookup_timeout_s
+    request.lookup_extra_s = extra_s if extra_s > 0 else 0.0
     core.counters.lookups += 1
     core.emit(commands.StartLookup(request, event.local_tokens, end))
 
@@ -69,12 +74,19 @@ def _begin_question(core: "Core", request: RequestContext, event: events.LookupA
 def _drop_question(core: "Core", request: RequestContext) -> None:
     if request.question_id is not None:
         core.emit(commands.DropLookup(request.question_id))
-        request.question_id = None
+        _end_question(core, request)
+
+
+def _end_question(core: "Core", request: RequestContext) -> None:
+    core.asked_blocks -= request.asked_blocks
+    request.question_id, request.asked_blocks, request.lookup_extra_s = None, 0, 0.0
+    if request.wait in _LOOKUP_WAITS:
+        request.wait = Wait.TURN
 
 
 def take_answer(core: "Core", request: RequestContext, event: events.LookupAnswered) -> None:
     """Records where the hit ends."""
-    request.question_id = None
+    _end_question(core, request)
     request.hit_end_tokens = event.hit_end_tokens
     request.hit = event.hit
     request.answered_s = core.now_s

@@ -7,6 +7,7 @@ The connector gives events to ``Core.step``. The core also makes its own, such a
 from typing import Any, TypeAlias
 
 from umbp.fsm.lease import LeasePart
+from umbp.fsm.request import BatchShare
 from umbp.fsm.values import value
 
 
@@ -34,6 +35,9 @@ class AdmissionAsked:
         unstored_depth: How far its blocks reach into the free ones, if some are not stored yet.
         is_synchronous: The engine is set to load before the forward pass.
         hides_in_step: Its load would take no longer than the step.
+        is_behind_lookup: The request that may not be passed waits only for its repeated lookup.
+        lapsed_blocks: The reserve of requests that have gone back into the queue after a failure.
+        batch: None if no request loads.
     """
 
     request_id: str
@@ -48,6 +52,9 @@ class AdmissionAsked:
     unstored_depth: int = 0
     is_synchronous: bool = False
     hides_in_step: bool = False
+    is_behind_lookup: bool = False
+    lapsed_blocks: int = 0
+    batch: BatchShare | None = None
 
 
 @value(eq=False)
@@ -91,6 +98,8 @@ class LookupAsked:
         local_tokens: Tokens in the engine's own cache, in whole units.
         limit_tokens: The hit may not end after this position.
         store_end_tokens: umbp must not store any KV after this position.
+        is_repeated: The request has had a lookup before.
+        asked_blocks: Blocks that the lookup asks about, summed over all groups.
     """
 
     request_id: str
@@ -98,6 +107,8 @@ class LookupAsked:
     local_tokens: int
     limit_tokens: int
     store_end_tokens: int
+    is_repeated: bool = False
+    asked_blocks: int = 0
 
 
 @value(eq=False)

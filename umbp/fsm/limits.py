@@ -22,6 +22,8 @@ class CoreLimits:
         blocks_per_unit: How many blocks one unit fills, summed over all groups. May be a fraction.
         rank_count: Number of workers. Each must answer every transfer.
         lookup_timeout_s: A lookup without an answer becomes a miss after this time.
+        lookup_block_s: A new lookup gets at least this time for each block of all open ones,
+            because a pool answers in order.
         answer_lifetime_s: How long the answer to a lookup stays valid.
         transfer_timeout_s: The core cancels a transfer that is still open after this time.
         idle_timeout_s: The core drops a request that the engine has not mentioned for this long.
@@ -39,6 +41,7 @@ class CoreLimits:
     blocks_per_unit: float = attrs.field(default=1.0, validator=_positive)
     rank_count: int = attrs.field(default=1, validator=_positive)
     lookup_timeout_s: float = attrs.field(default=0.1, validator=_positive)
+    lookup_block_s: float = attrs.field(default=0.0, validator=attrs.validators.ge(0))
     answer_lifetime_s: float = attrs.field(default=5.0, validator=_positive)
     transfer_timeout_s: float = attrs.field(default=30.0, validator=_positive)
     idle_timeout_s: float = attrs.field(default=3600.0, validator=_positive)

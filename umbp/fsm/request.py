@@ -50,9 +50,12 @@ class Wait(enum.Enum):
     TURN = "turn"
     ADAPTER = "adapter"
     GPU_HIT = "gpu_hit"
+    LOOKUP_AGAIN = "lookup_again"
     LOOKUP = "lookup"
     LOOKUP_LIMIT = "lookup_limit"
     SHARED_LOAD = "shared_load"
+    LORA_SLOT = "lora_slot"
+    PLACE = "place"
     RESERVED = "reserved"
     STORE = "store"
     ROOM = "room"
@@ -70,6 +73,27 @@ class ObjectPin:
     copy_s: float  # How long it should take.
     hide_s: float  # Its request may run when this much is left.
     in_step: bool  # Its request runs in the step that starts it.
+
+
+@value
+class BatchShare:
+    """What the loading requests that are at least as urgent as a request will take of the batch.
+
+    Attributes:
+        places: How many requests may run at a time.
+        free_places: How many more may run now.
+        loading: The number of these requests.
+        urgent: Those among them that are more urgent.
+        backlog_steps: With priorities, the steps that their prompts will fill, without the longest.
+        lacks_lora_slot: They and the running requests leave no slot for the request's adapter.
+    """
+
+    places: int
+    free_places: int
+    loading: int
+    urgent: int
+    backlog_steps: int
+    lacks_lora_slot: bool
 
 
 @attrs.define(eq=False, weakref_slot=False)
@@ -108,6 +132,9 @@ class RequestContext(Timed):
         joined_tokens: Tokens in the engine's own cache when that wait began.
         pin: The pin of the load inside the step that the engine was last offered.
         offered_free_blocks: The most blocks that were free when the engine took no offer.
+        is_asked_again: Its last lookup was not its first.
+        asked_blocks: Blocks that its open lookup asks about.
+        lookup_extra_s: How much longer than ``lookup_timeout_s`` that lookup may take.
     """
 
     request_id: str
@@ -142,6 +169,9 @@ class RequestContext(Timed):
     joined_tokens: int = 0
     pin: ObjectPin | None = None
     offered_free_blocks: int = -1
+    is_asked_again: bool = False
+    asked_blocks: int = 0
+    lookup_extra_s: float = 0.0
 
     @property
     def is_admitted(self) -> bool:

@@ -28,6 +28,13 @@ STORE_WAITS_MAX: Final = 256
 """No request waits for deferred stores after this many steps have waited and none has ended.
 Otherwise, a store that hangs would make each request of the queue wait until its own deadline."""
 
+PLACES_PER_LEAD: Final = 8
+"""For this many places of the batch, one more request may load than there are free places. Its
+copy then overlaps with the running requests. But an urgent request waits until it has started."""
+
+LEAD_STEPS: Final = 4
+"""With priorities, no load begins while the loading requests have this many steps to compute."""
+
 Condition: TypeAlias = Callable[["Core", RequestContext, AdmissionAsked, int | None], bool]
 """The last argument is how many tokens can be loaded, or None if that is unknown."""
 
@@ -73,13 +80,25 @@ def _shares_load(
     return may_join and bool(facts.shared_job_id)
 
 
+def _lacks_place(_core: "Core", _: RequestContext, facts: AdmissionAsked, hit: int | None) -> bool:
+    """The engine starts loaded requests first, so each load fixes the order of its queue early."""
+    batch = facts.batch
+    if batch is None:
+        return False
+    if not hit:
+        # It can use a place at once, so it leaves one empty only for a more urgent request.
+        return 0 < batch.urgent >= batch.free_places
+    lead = -(-batch.places // PLACES_PER_LEAD)
+    return batch.loading >= batch.free_places + lead or batch.backlog_steps >= LEAD_STEPS
+
+
 def _takes_reserve(core: "Core", request: RequestContext, facts: AdmissionAsked, _: object) -> bool:
     """A loading request has only the blocks of its load, and the engine cannot preempt it.
 
     If such requests took all blocks, none could start, and the engine would hang. It would also
     hang at a request whose load has failed and that has no room, with other parked ones behind it.
     """
-    reserved = core.reserved_blocks - request.reserved_blocks
+    reserved = core.reserved_blocks - request.reserved_blocks - facts.lapsed_blocks
     return (
         bool(reserved or request.is_parked) and facts.needed_blocks + reserved > facts.free_blocks
     )
@@ -103,6 +122,14 @@ WAITS: Final = {
         may_pass=True,
         limit="transfer_timeout_s",
     ),
+    Wait.LOOKUP_AGAIN: WaitRow(
+        lambda _core, request, _facts, _hit: (
+            request.is_asked_again and request.state is RequestState.ASKING
+        ),
+        "The backend has answered again, because its last answer was outdated.",
+        may_pass=False,
+        limit="lookup_timeout_s",
+    ),
     Wait.LOOKUP: WaitRow(
         lambda _core, request, _facts, _hit: request.state is RequestState.ASKING,
         "The backend has answered.",
@@ -121,6 +148,18 @@ WAITS: Final = {
         may_pass=True,
         limit="transfer_timeout_s",
         is_optional=True,
+    ),
+    Wait.LORA_SLOT: WaitRow(
+        lambda _core, _request, facts, _hit: (
+            facts.batch is not None and facts.batch.lacks_lora_slot
+        ),
+        "Its adapter fits into `--max-loras` beside those of the running and loading requests.",
+        may_pass=True,
+    ),
+    Wait.PLACE: WaitRow(
+        _lacks_place,
+        "The loading requests have started, or the batch has places for all.",
+        may_pass=False,
     ),
     Wait.RESERVED: WaitRow(
         _takes_reserve,
@@ -154,6 +193,15 @@ def wait_of(
         ):
             return wait
     return None
+
+
+def present_wait(request: RequestContext, *, is_reached: bool) -> Wait | None:
+    """Returns a request's wait. ``is_reached``: the engine has asked about it in the last step.
+
+    A condition is tested only when the engine asks, so an older result says nothing.
+    """
+    wait = request.wait
+    return wait if is_reached or wait is None or WAITS[wait].condition is None else Wait.TURN
 
 
 def is_overdue(request: RequestContext, wait: Wait, now_s: float) -> bool:

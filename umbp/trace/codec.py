@@ -26,6 +26,7 @@ from umbp.fsm import (
     RefreshPrefix,
     StartLookup,
 )
+from umbp.fsm.request import BatchShare
 
 EVENTS: Final[Mapping[str, Callable[..., Event]]] = {
     # ``Event`` does not list ``LookupSkipped``, because this is a subclass of ``LookupAsked``.
@@ -47,6 +48,8 @@ def encode_event(event: Event) -> dict[str, Any]:
             value = [hash_.hex() for hash_ in value]
         elif field.name in _OPAQUE or (type(event) is AdmissionAsked and value == field.default):
             continue
+        elif field.name == "batch":
+            value = attrs.asdict(value)
         line[field.name] = value
     return line
 
@@ -60,6 +63,8 @@ def decode_event(line: Mapping[str, Any]) -> Event:
         fields[name] = tuple(_part(group, ranges) for group, ranges in fields[name])
     if "failed_hashes" in fields:
         fields["failed_hashes"] = tuple(map(bytes.fromhex, fields["failed_hashes"]))
+    if "batch" in fields:
+        fields["batch"] = BatchShare(**fields["batch"])
     for name in _OPAQUE:
         if name in known:
             fields[name] = None

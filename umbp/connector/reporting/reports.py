@@ -26,6 +26,7 @@ from umbp.connector.reporting.stats import UMBPStats, report
 from umbp.connector.scheduler.side import SchedulerSide
 from umbp.connector.worker.side import WorkerSide
 from umbp.fsm import LeaseKind, RequestState, Wait
+from umbp.fsm.waits import present_wait
 
 INTERVAL_S: Final = 1.0
 """Time between two reports. Prometheus reads the metrics only every few seconds."""
@@ -126,7 +127,8 @@ class SchedulerReports:
         for request in requests:
             if request is not None and request.state in _STATE_GAUGES:
                 states[_STATE_GAUGES[request.state]] += not request.is_new
-                name = WAIT_GAUGES[request.state, request.wait]
+                wait = present_wait(request, is_reached=request in self._side.delayed)
+                name = WAIT_GAUGES[request.state, wait]
                 waits[name] = waits.get(name, 0) + 1
         loads = sum(lease.kind is LeaseKind.LOAD for lease in core.leases.values())
         gauges = {

@@ -13,6 +13,7 @@ from umbp.connector.scheduler.driver import CoreDriver
 from umbp.connector.scheduler.lazy import LazyStores
 from umbp.connector.scheduler.lookups import OpenLookups
 from umbp.connector.scheduler.overlap import OverlapPlanner
+from umbp.connector.scheduler.places import batch_share
 from umbp.connector.scheduler.views import BlockPool, BlockTable, Request
 from umbp.connector.vllm_compat import may_read_external_kv
 from umbp.connector.vllm_compat.scheduler import VllmScheduler, is_isolated
@@ -35,6 +36,7 @@ from umbp.fsm import (
     Wait,
 )
 from umbp.fsm.admission import may_pin, standing_offer
+from umbp.fsm.request import BatchShare
 from umbp.fsm.waits import is_overdue, wait_of
 
 logger = logging.getLogger(__name__)
@@ -67,8 +69,12 @@ class Admission:
     starting: list[tuple[RequestContext, bool]] = attrs.field(factory=list, init=False)
     # The request that no later one may pass.
     _first: RequestContext | None = attrs.field(default=None, init=False)
+    _first_wait: Wait | None = attrs.field(default=None, init=False)
     # No request may start in this step.
     is_closed: bool = attrs.field(default=False, init=False)
+    # The requests that umbp has made wait in the last step, and in this one.
+    delayed: set[RequestContext] = attrs.field(factory=set, init=False)
+    _delaying: set[RequestContext] = attrs.field(factory=set, init=False)
     _skipped: int = attrs.field(default=0, init=False)
     _has_polled: bool = attrs.field(default=False, init=False)
     # How long the step has waited for answers.
@@ -91,9 +97,10 @@ class Admission:
             return verdict.tokens, verdict.mode is LoadMode.BETWEEN_STEPS
         if not isinstance(verdict, Delay):
             return 0, False
+        self._delaying.add(context)
         self._skipped += context.question_id in (None, question_id)
-        if not verdict.may_pass:
-            self._first = self._first or context
+        if not verdict.may_pass and self._first is None:
+            self._first, self._first_wait = context, verdict.wait
         if verdict.wait is Wait.STORE and lazy is not None:
             lazy.want(asked.unstored_depth)
         # vLLM ignores None for a request that takes no KV from connectors.
@@ -110,21 +117,31 @@ class Admission:
         is_behind = self.is_closed or self._first not in (None, context)
         lacks_adapter = context.adapter is not None and not self._has_adapter(context)
         hits_load = bool(core.loads) and facts.hits_open_load(core, rules, request, local_tokens)
-        is_ready = not (is_behind or lacks_adapter or hits_load)
-        found = self._hit_tokens(request, local_tokens) if is_ready else None
-        hit = found if isinstance(found, int) else None
-        may_block = core.reserved_blocks or context.is_parked
+        looks_ahead = is_behind and self._first_wait is Wait.LOOKUP_AGAIN and not self.is_closed
+        is_ready = (looks_ahead or not is_behind) and not (lacks_adapter or hits_load)
+        found = self._hit_tokens(context, request, local_tokens) if is_ready else None
+        hit = found if isinstance(found, int) and not is_behind else None
+        needed, lapsed, batch = 0, 0, None
+        if hit is not None and (core.reserved_blocks or context.is_parked):
+            needed = facts.missing_blocks(rules, request)
+            if local_tokens and needed + core.reserved_blocks > free_blocks:
+                needed = facts.needed_blocks(rules, self._pool, request, local_tokens)
+        if hit is not None and (core.parked_loads or core.other_loads):
+            lapsed, batch = self._survey_parked(context, hit)
         asked = AdmissionAsked(
             request.request_id,
             local_tokens,
             free_blocks=free_blocks,
-            needed_blocks=facts.missing_blocks(rules, request) if may_block else 0,
+            needed_blocks=needed,
             skipped=self._skipped,
             is_behind=is_behind,
             lacks_adapter=lacks_adapter,
             hits_open_load=hits_load,
             shared_job_id=facts.shared_load(core, rules, context, local_tokens) if hit else 0,
             is_synchronous=not self._options.load_async,
+            is_behind_lookup=looks_ahead,
+            lapsed_blocks=lapsed,
+            batch=batch,
         )
         lazy = self._lazy if self._lazy is not None and self._lazy.has_notes else None
         overlap = self._overlap if hit and may_pin(context, asked.free_blocks) else None
@@ -135,6 +152,27 @@ class Admission:
         if overlap and overlap.hides_in_step(core, context, local_tokens):
             return attrs.evolve(asked, hides_in_step=True)
         return asked
+
+    def _survey_parked(self, context: RequestContext, hit: int) -> tuple[int, BatchShare | None]:
+        """Returns the facts ``lapsed_blocks`` and ``batch``."""
+        core, scheduler = self._driver.core, self._scheduler
+        if scheduler is None:
+            return 0, None
+        # If umbp does not park this request, the other connector may, by its own limits.
+        counts_others = hit > 0 and self._options.load_async
+        lapsed, loading = 0, []
+        for one in (*(load.request for load in core.parked_loads.values()), *core.other_loads):
+            if one is None or one is context:
+                continue
+            if one.source.num_computed_tokens:
+                if counts_others or one.load is not None:
+                    loading.append(one.source)
+            elif one.source.status.name != "WAITING_FOR_REMOTE_KVS":
+                # Its load has failed, and vLLM has passed over it, for example for its adapter.
+                # It may be behind this request now, so to wait for it could hang the engine.
+                lapsed += one.reserved_blocks
+                scheduler.drop_reservation(one.source)
+        return lapsed, batch_share(scheduler.batch, context.source, loading) if loading else None
 
     def _has_adapter(self, context: RequestContext) -> bool:
         assert self._adapters is not None
@@ -196,9 +234,10 @@ class Admission:
     def end_queue(self) -> None:
         """Notes that vLLM asks about no more requests in this step."""
         if not (self._has_polled or self._waited_s):
-            # Otherwise, the lookups of requests that vLLM has not reached would expire.
-            self._take_answers(0.0)
-        self._first, self._skipped, self.is_closed = None, 0, False
+            # Otherwise, the lookups of requests that vLLM has not reached would stay open.
+            self._driver.take_answers(0.0)
+        self._first, self._first_wait, self._skipped, self.is_closed = None, None, 0, False
+        self.delayed, self._delaying = self._delaying, set()
         self._has_polled, self._waited_s = False, 0.0
         if self._scheduler is not None:
             self._scheduler.resume_admitting()
@@ -223,18 +262,20 @@ class Admission:
                 unstored = max(0, computed - context.load_begin_tokens)
             self._driver.give(ComputeAdmitted(context.request_id, computed, unstored, store_end))
 
-    def _hit_tokens(self, request: Request, local_tokens: int) -> int | NoHitYet:
+    def _hit_tokens(
+        self, context: RequestContext, request: Request, local_tokens: int
+    ) -> int | NoHitYet:
         """Returns how many tokens umbp can load. Starts a lookup if there was none yet."""
         driver, request_id = self._driver, request.request_id
         found = driver.core.hit_tokens(request_id, local_tokens, driver.clock())
         if found is NoHitYet.ASK:
-            if not self._ask(request, local_tokens):
+            if not self._ask(request, local_tokens, is_repeated=not context.is_new):
                 return NoHitYet.WAIT
             found = driver.core.hit_tokens(request_id, local_tokens, driver.clock())
         if self._options.lookup_async:
             if found is not NoHitYet.WAIT or self._has_polled:
                 return found
-            self._take_answers(0.0)
+            driver.take_answers(0.0)
             found = driver.core.hit_tokens(request_id, local_tokens, driver.clock())
             # A backend in this process answers at once, so the next request polls, too. After a
             # poll without an answer, all others wait for the next step. Otherwise, a thousand
@@ -243,20 +284,21 @@ class Admission:
             return found
         while found is NoHitYet.WAIT:
             now_s = driver.clock()
-            left_s = driver.core.requests[request_id].deadline_s - now_s
+            left_s = context.deadline_s - now_s
             # All requests of a step share one limit, because running requests wait as well.
             left_in_step_s = driver.core.limits.lookup_timeout_s - self._waited_s
+            wait_s = min(left_s - context.lookup_extra_s, left_in_step_s)
             if left_s <= 0:
                 driver.tick()
-            elif left_in_step_s <= 0:
+            elif wait_s <= 0:
                 return found
             else:
-                self._take_answers(min(left_s, left_in_step_s))
+                driver.take_answers(wait_s)
                 self._waited_s += driver.clock() - now_s
             found = driver.core.hit_tokens(request_id, local_tokens, driver.clock())
         return found
 
-    def _ask(self, request: Request, local_tokens: int) -> bool:
+    def _ask(self, request: Request, local_tokens: int, *, is_repeated: bool) -> bool:
         """Starts a lookup if a hit is possible. Returns False if too many lookups are open."""
         lookups, unit = self._lookups, self._rules.hash_tokens
         # vLLM always computes the last token, because it needs the logits.
@@ -273,7 +315,12 @@ class Admission:
         if useful and lookups is not None and lookups.are_many:
             return False
         kind = LookupAsked if useful else LookupSkipped
-        self._driver.give(kind(request.request_id, request, local_tokens, limit, store_end))
+        blocks = 0
+        for group in self._rules.groups if useful else ():
+            blocks += (limit - local_tokens) // (unit * group.step)
+        self._driver.give(
+            kind(request.request_id, request, local_tokens, limit, store_end, is_repeated, blocks)
+        )
         return True
 
     def _store_end(self, request: Request) -> int:
@@ -285,11 +332,6 @@ class Admission:
         if request.kv_transfer_params:
             end = min(end, facts.token_limit(request, "max_offload_tokens"))
         return end
-
-    def _take_answers(self, wait_s: float) -> None:
-        if self._lookups is not None:
-            for event in self._lookups.answers(wait_s):
-                self._driver.give(event)
 
     def _refuse(self, context: RequestContext, table: BlockTable) -> None:
         """Tells vLLM that a load has failed, so that vLLM computes the KV instead."""

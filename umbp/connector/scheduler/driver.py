@@ -98,9 +98,18 @@ class CoreDriver:
             if lease.kind is LeaseKind.STORE and lease.is_open and is_wrong(lease):
                 self.give(StoreWithdrawn(lease.job_id))
 
+    def take_answers(self, wait_s: float) -> None:
+        """Gives the answers to lookups to the core. Waits at most ``wait_s`` for the first."""
+        if self._lookups is not None:
+            for event in self._lookups.answers(wait_s):
+                self.give(event)
+
     def tick(self) -> None:
         """Handles every deadline that has passed."""
         now_s, timeout_s = self.clock(), self.core.limits.transfer_timeout_s
+        if self.core.deadlines.may_be_due(now_s):
+            # A step may take longer than a lookup may, and no one reads answers meanwhile.
+            self.take_answers(0.0)
         if late := self.core.late_leases(now_s):
             for event in self.steps.extensions(late, now_s, timeout_s):
                 self.give(event)

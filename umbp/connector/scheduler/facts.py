@@ -5,8 +5,8 @@ import logging
 import sys
 from typing import Final
 
-from umbp.connector.groups import NULL_BLOCK_ID, GroupRules
-from umbp.connector.scheduler.views import BlockTable, Request
+from umbp.connector.groups import NULL_BLOCK_ID, Group, GroupRules
+from umbp.connector.scheduler.views import BlockPool, BlockTable, Request
 from umbp.fsm import Core, RequestContext, TransferLease
 from umbp.fsm.waits import is_coming
 
@@ -32,6 +32,35 @@ def missing_blocks(rules: GroupRules, request: Request, table: BlockTable | None
             missing = min(missing, group.max_blocks - held)
         blocks += max(0, missing) + group.start_blocks
     return blocks
+
+
+def needed_blocks(rules: GroupRules, pool: BlockPool, request: Request, local_tokens: int) -> int:
+    """Like ``missing_blocks``, but leaves out what a request's hit in vLLM's cache saves."""
+    blocks = 0
+    for group in rules.groups:
+        wanted = 1
+        if not group.is_state:
+            wanted = -(-(request.num_tokens + 1) // group.block_tokens)
+            wanted -= _saved_blocks(rules, pool, group, request, local_tokens)
+        blocks += min(wanted, group.max_blocks or wanted) + group.start_blocks
+    return blocks
+
+
+def _saved_blocks(
+    rules: GroupRules, pool: BlockPool, group: Group, request: Request, local_tokens: int
+) -> int:
+    """Counts the blocks of a hit that lie before its window, or that others hold."""
+    size = group.block_tokens
+    first = 0 if group.is_full else max(0, local_tokens - group.reach_tokens) // size
+    step, held = size // rules.hash_tokens, 0
+    for block_hash in request.block_hashes[
+        (first + 1) * step - 1 : local_tokens // size * step : step
+    ]:
+        cached = pool.get_cached_block(block_hash, [group.index])
+        if not cached:
+            return first  # vLLM takes no part of a window.
+        held += cached[0].ref_cnt > 0
+    return first + held
 
 
 def hits_open_load(core: Core, rules: GroupRules, request: Request, local_tokens: int) -> bool:

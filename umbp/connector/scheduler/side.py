@@ -152,6 +152,11 @@ class SchedulerSide:
     def model_version(self) -> int:
         return self._resets.model_version
 
+    @property
+    def delayed(self) -> Set[RequestContext]:
+        """The requests that umbp has made wait in the last step."""
+        return self._admission.delayed
+
     def queued(self, request: Request) -> None:
         """Implements ``on_new_request``."""
         self._resets.follow_others()

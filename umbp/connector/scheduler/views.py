@@ -12,6 +12,10 @@ StateOffer: TypeAlias = tuple[int, int, int]
 """A group, a block with recurrent state, and how many tokens this state covers."""
 
 
+class Lora(Protocol):
+    lora_int_id: int
+
+
 class Request(Protocol):
     request_id: str
     status: enum.Enum
@@ -21,7 +25,24 @@ class Request(Protocol):
     num_computed_tokens: int
     max_tokens: int
     kv_transfer_params: Mapping[str, object] | None
-    lora_request: object
+    lora_request: Lora | None
+    priority: int
+
+
+class Batch(Protocol):
+    """See ``VllmBatch``."""
+
+    @property
+    def places(self) -> int: ...
+    @property
+    def free_places(self) -> int: ...
+    @property
+    def step_tokens(self) -> int: ...
+    @property
+    def has_priorities(self) -> bool: ...
+    @property
+    def lora_slots(self) -> int: ...
+    def running_loras(self) -> set[int]: ...
 
 
 class Block(Protocol):

@@ -72,6 +72,10 @@ HOOKS: Final = (
          "cases/test_theme_03_load_failures.py", fields="kv_cache_manager _inflight_prefills"),
     Hook(_SCHEDULER, "load again for a request that has lost its blocks",
          "cases/test_theme_03_load_failures.py", calls="_unreserve_parked", since=(0, 35)),
+    Hook(_SCHEDULER, "load only for requests that can soon run",
+         "cases/test_places.py",
+         fields="running num_waiting_for_streaming_input max_num_active_reqs "
+                "max_num_scheduled_tokens policy lora_config"),
     Hook(_SCHEDULER, "leave alone the hashes that auxiliary outputs use",
          _RESETS, fields="aux_output_connector"),
     Hook(_SCHEDULER, "see which step's result has come",

@@ -10,6 +10,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable
 from typing import Any, Final, Protocol
 
+from umbp.connector.vllm_compat.batch import VllmBatch
 from umbp.connector.vllm_compat.running import _caller, _intercept, calling_executor
 
 logger = logging.getLogger(__name__)
@@ -36,6 +37,7 @@ class VllmScheduler:
     def __init__(self, scheduler: Any) -> None:
         self._scheduler = scheduler
         self._manager = scheduler.kv_cache_manager
+        self.batch = VllmBatch(scheduler)
         self._holders: list[BlockHolder] = []
         self._stop: contextlib.ExitStack | None = None
         self._fault_listeners: list[Callable[[], None]] = []

@@ -1,0 +1,41 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Reads the limits of vLLM's batch, and how much of them the running requests take."""
+
+from typing import Any
+
+
+class VllmBatch:
+    """vLLM applies these limits only to requests that run, and not to those that load."""
+
+    def __init__(self, scheduler: Any) -> None:
+        self._scheduler = scheduler
+
+    @property
+    def places(self) -> int:
+        """How many requests may run at a time."""
+        return int(self._scheduler.max_num_active_reqs)
+
+    @property
+    def free_places(self) -> int:
+        scheduler = self._scheduler
+        # A streaming prompt keeps its place between its pieces.
+        taken: int = len(scheduler.running) + scheduler.num_waiting_for_streaming_input
+        return self.places - taken
+
+    @property
+    def step_tokens(self) -> int:
+        return int(self._scheduler.max_num_scheduled_tokens)
+
+    @property
+    def has_priorities(self) -> bool:
+        return bool(self._scheduler.policy.value == "priority")
+
+    @property
+    def lora_slots(self) -> int:
+        """How many adapters the running requests may have. 0: the engine has no LoRA."""
+        config = self._scheduler.lora_config
+        return int(config.max_loras) if config else 0
+
+    def running_loras(self) -> set[int]:
+        running = self._scheduler.running
+        return {one.lora_request.lora_int_id for one in running if one.lora_request}
