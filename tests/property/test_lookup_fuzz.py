@@ -53,7 +53,13 @@ uint64s = st.integers(0, 2**64 - 1)
 masks = st.lists(st.booleans(), max_size=200)
 
 
-parts = st.builds(LookupPart, uint16s, st.lists(st.binary(max_size=40), max_size=5))
+HASHES = [b"%d" % index for index in range(12)]
+hash_lists = (
+    st.lists(st.binary(max_size=40), max_size=5)
+    | st.lists(st.sampled_from(HASHES))
+    | st.slices(len(HASHES)).map(HASHES.__getitem__)
+)
+parts = st.builds(LookupPart, uint16s, hash_lists)
 questions = st.builds(
     LookupQuestion, question_id=uint64s, epoch=uint64s, parts=st.lists(parts, max_size=4)
 )
@@ -79,14 +85,14 @@ def mutants(draw: st.DrawFn) -> bytes:
 
 def nearly_questions() -> st.SearchStrategy[bytes]:
     """Well-formed msgpack in the shape of a question, with values of any kind in it."""
-    part = st.fixed_dictionaries(
-        {}, optional={"group_index": values | uint16s, "hashes": values | st.lists(st.binary())}
-    )
+    near = st.integers(-1, 4) | uint64s
+    part = st.tuples(values | uint16s, values | st.tuples(near, near, near))
     fields = st.tuples(
         values | st.just(PROTOCOL),
         values | uint64s,
         values | st.just(NAMESPACE),
         values | uint64s,
+        values | st.lists(st.binary(), max_size=3),
         values | st.lists(part, max_size=3),
     )
     return fields.map(msgspec.msgpack.encode)
@@ -119,9 +125,17 @@ def test_a_question_comes_back_as_it_was(question: LookupQuestion) -> None:
     decoded = decode(encode_question(question, NAMESPACE), Question)
     assert (decoded.protocol, decoded.namespace) == (PROTOCOL, NAMESPACE)
     assert (decoded.question_id, decoded.epoch) == (question.question_id, question.epoch)
-    assert [(part.group_index, part.hashes) for part in decoded.parts] == [
+    assert [(part.group_index, part.hashes) for part in decoded.parts()] == [
         (part.group_index, part.hashes) for part in question.parts
     ]
+
+
+@on_any_machine
+@given(st.lists(hash_lists.map(dict.fromkeys).map(list), max_size=5))
+def test_a_question_has_each_hash_once(lists: list[list[bytes]]) -> None:
+    question = LookupQuestion(0, 0, tuple(map(LookupPart, itertools.count(), lists)))
+    sent = decode(encode_question(question, NAMESPACE), Question).hashes
+    assert sorted(sent) == sorted(set().union(*lists))
 
 
 @on_any_machine
@@ -181,9 +195,10 @@ def expected_reply(frame: bytes) -> tuple[int, bool] | None:
         return None
     try:
         question = decode(frame, Question)
+        asked = question.parts()
     except MessageError:
         return envelope.question_id, False
-    has_keys = all(0 <= part.group_index < 2**16 or not part.hashes for part in question.parts)
+    has_keys = all(0 <= part.group_index < 2**16 or not part.hashes for part in asked)
     return envelope.question_id, (
         envelope.protocol == PROTOCOL and question.namespace == NAMESPACE and has_keys
     )

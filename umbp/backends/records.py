@@ -310,11 +310,16 @@ class LookupPart:
 
 @attrs.frozen(eq=False)
 class LookupQuestion:
-    """Asks which blocks exist on every rank. A client never gets the same ``question_id`` twice."""
+    """Asks which blocks exist on every rank. A client never gets the same ``question_id`` twice.
+
+    Attributes:
+        extra_s: How much longer than ``lookup_timeout_ms`` umbp waits for this answer.
+    """
 
     question_id: int
     epoch: int
     parts: tuple[LookupPart, ...]
+    extra_s: float = 0.0
 
 
 @attrs.frozen(eq=False)

@@ -39,6 +39,7 @@ from umbp.backends.lookup.messages import (
     Reply,
     decode,
     encode_question,
+    split_frames,
     unpack_mask,
 )
 from umbp.backends.lookup.ports import RemoteSocket
@@ -168,15 +169,18 @@ class SocketLookupClient(LookupClient):
         """Drops a lookup. If it timed out, the client records which ranks did not answer."""
         self._ready = [answer for answer in self._ready if answer.question_id != question_id]
         dropped = self._open.pop(question_id, None)
+        if dropped is None:
+            return
+        timeout_s = self._timeout_s + dropped.question.extra_s
         # The caller's timeout began before the question was built and sent.
-        if dropped is None or self._clock() - dropped.asked_s < self._timeout_s / 2:
+        if self._clock() - dropped.asked_s < timeout_s / 2:
             return
         for rank in self._ranks:
             if rank.index in dropped.masks:
                 continue
             if rank in self._remote:
                 self._breaker.note_timeout(str(rank), dropped.asked_s, self._clock())
-            elif rank.heard_s < dropped.asked_s <= self._clock() - self._timeout_s:
+            elif rank.heard_s < dropped.asked_s <= self._clock() - timeout_s:
                 rank.is_silent = True
 
     def counters(self) -> dict[str, int]:
@@ -234,13 +238,12 @@ class SocketLookupClient(LookupClient):
             return refusal
         if len(self._open) >= self._queue_limit:
             return f"{len(self._open)} questions are open already"
-        try:
-            frame = encode_question(question, self._keyspace.namespace)
-        except MessageError as error:
-            return str(error)
+        *full, last = split_frames(encode_question(question, self._keyspace.namespace))
         for rank in self._ranks:
             try:
-                rank.socket.send(frame, zmq.NOBLOCK)
+                for frame in full:
+                    rank.socket.send(frame, zmq.NOBLOCK | zmq.SNDMORE)
+                rank.socket.send(last, zmq.NOBLOCK)
             except zmq.Again:
                 # The ranks before this one will reply. The client drops and counts these replies.
                 return f"rank {rank.index} reads no questions and its queue is full"

@@ -6,6 +6,7 @@ directly. That takes less time than a message to the lookup server's thread and 
 """
 
 import os
+import struct
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final, TypeAlias
@@ -23,6 +24,13 @@ Contains: TypeAlias = Callable[[Sequence[bytes]], Sequence[bool] | bytes]
 Mask: TypeAlias = BoolArray | npt.NDArray[np.uint8]
 """What such a function returns. It has bools unless an object comes from disk."""
 
+KEYS_PER_CALL: Final = 4096
+"""Maximum number of keys in one call to a pool. So few stay in the CPU's cache, and a native pool
+holds the GIL only briefly."""
+
+_UINT8: Final = np.dtype(np.uint8)
+_BOOL: Final = np.dtype(np.bool_)
+
 LOCAL_POOLS: Final[dict[Path, Contains]] = {}
 """Maps the lookup socket of a rank to ``contains`` of its pool. Has only the pools in this process
 whose backend sets ``contains_is_local``."""
@@ -37,18 +45,20 @@ def look_up(
     """Asks one rank's pool which blocks it holds. Returns a mask for each of the ``parts``."""
     masks: list[Mask] = []
     for part in parts:
-        keys = keyspace.keys(part.hashes, epoch=epoch, group_index=part.group_index, rank=rank)
-        found = contains(keys) if keys else ()
-        mask: Mask
-        if isinstance(found, bytes):
-            tiers = np.frombuffer(found, np.uint8)
-            mask = tiers if FROM_DISK in found else tiers.astype(np.bool_)
-        else:
-            mask = np.array(found, dtype=np.bool_)
-        if len(mask) != len(keys):
-            raise BackendError(f"the pool gave {len(mask)} results for {len(keys)} keys")
-        masks.append(mask)
+        tiers, hashes, group = bytearray(), part.hashes, part.group_index
+        while (at := len(tiers)) < len(hashes):
+            some = hashes[at : at + KEYS_PER_CALL]
+            found = contains(keyspace.keys(some, epoch=epoch, group_index=group, rank=rank))
+            if len(found) != len(some):
+                raise BackendError(f"the pool gave {len(found)} results for {len(some)} keys")
+            tiers += found if isinstance(found, bytes) else _as_bytes(found)
+        masks.append(np.frombuffer(tiers, _UINT8 if FROM_DISK in tiers else _BOOL))
     return masks
+
+
+def _as_bytes(found: Sequence[bool]) -> bytes:
+    # Several times as fast as numpy, and it also takes each value by its truth.
+    return struct.pack(f"{len(found)}?", *found)
 
 
 def from_disk(masks: Sequence[Mask]) -> list[BoolArray]:

@@ -1,33 +1,41 @@
 # SPDX-License-Identifier: Apache-2.0
-"""The messages on a lookup socket: typed msgpack, one frame each.
+"""The messages on a lookup socket: typed msgpack.
 
 Questions and replies begin with the protocol version and the question's id, in every version. So a
 server can send a refusal even if it cannot read the rest of a question.
 
-    question  [protocol, question_id, namespace, epoch, [{group_index, hashes}, ...]]
+    question  [protocol, question_id, namespace, epoch, hashes, [[group_index, places], ...]]
     reply     [protocol, question_id, rank, masks or nil, error, masks of blocks from disk if any]
 
-A mask has one bit per hash, in the format of ``numpy.packbits``. ZeroMQ limits the size of a frame,
-and decoding checks types and counts.
+A question has each hash once; see ``hash_list``. A mask has one bit for each hash of a part, in the
+format of ``numpy.packbits``. ZeroMQ limits the size of a frame, so a longer question continues in
+further frames. Decoding checks types and counts.
 """
 
+import struct
+from collections.abc import Sequence
 from typing import Annotated, Final, TypeVar
 
 import msgspec
 import numpy as np
 
 from umbp.backends.base import LookupPart, LookupQuestion
+from umbp.backends.lookup.hash_list import Places, count_of, hashes_at, list_once
 from umbp.backends.lookup.local import BoolArray, Mask
 from umbp.keys import NAMESPACE_BYTES
 
-PROTOCOL: Final = 2
+PROTOCOL: Final = 3
 """Version of these messages."""
 
 MESSAGE_BYTES_MAX: Final = 16 << 20
-"""Longest frame, in bytes. A question for 2**18 blocks takes about half of this."""
+"""Longest frame that a socket accepts, in bytes."""
 
-BLOCKS_MAX: Final = 1 << 18
-"""Maximum number of blocks in one question: enough for four million tokens in blocks of 16."""
+_FULL_BYTES: Final = MESSAGE_BYTES_MAX // 2
+"""Length of a full frame. It is below the limit, because encryption adds some bytes."""
+
+BLOCKS_MAX: Final = 1 << 25
+"""Maximum number of blocks in one question, so that the reply fits into a frame. That is ten
+million tokens in blocks of 16, in 53 cache groups."""
 
 PARTS_MAX: Final = 256
 """Maximum number of parts, one for each cache group. vLLM's models have a handful of groups."""
@@ -58,7 +66,20 @@ class Question(msgspec.Struct, array_like=True, frozen=True):
     question_id: int
     namespace: _Namespace
     epoch: _Count
-    parts: Annotated[tuple[LookupPart, ...], msgspec.Meta(max_length=PARTS_MAX)]
+    hashes: list[bytes]
+    groups: Annotated[tuple[tuple[int, Places], ...], msgspec.Meta(max_length=PARTS_MAX)]
+
+    def parts(self) -> tuple[LookupPart, ...]:
+        """Returns the parts that were sent, or raises ``MessageError``."""
+        blocks = sum(count_of(places) for _, places in self.groups)
+        if blocks > BLOCKS_MAX:
+            raise MessageError(f"question for {blocks} blocks, at most {BLOCKS_MAX} are looked up")
+        try:
+            return tuple(
+                LookupPart(group, hashes_at(places, self.hashes)) for group, places in self.groups
+            )
+        except (IndexError, struct.error) as error:
+            raise MessageError(f"malformed message: {error}") from error
 
 
 class Reply(msgspec.Struct, array_like=True, frozen=True):
@@ -78,13 +99,24 @@ _Message = TypeVar("_Message", Envelope, Question, Reply)
 
 
 def encode_question(question: LookupQuestion, namespace: bytes) -> bytes:
-    """Encodes a question for all ranks. Raises ``MessageError`` if it is too long for one frame."""
-    frame = _encoder.encode(
-        (PROTOCOL, question.question_id, namespace, question.epoch, question.parts)
+    """Encodes a question for all ranks."""
+    hashes, places = list_once([part.hashes for part in question.parts])
+    groups = [(part.group_index, one) for part, one in zip(question.parts, places, strict=True)]
+    return _encoder.encode(
+        (PROTOCOL, question.question_id, namespace, question.epoch, hashes, groups)
     )
-    if len(frame) > MESSAGE_BYTES_MAX:
-        raise MessageError(f"question of {len(frame)} bytes, at most {MESSAGE_BYTES_MAX} are sent")
-    return frame
+
+
+def split_frames(message: bytes) -> list[bytes]:
+    """Cuts a message into frames. All but the last one are full."""
+    return [message[at : at + _FULL_BYTES] for at in range(0, len(message), _FULL_BYTES)]
+
+
+def join_frames(frames: Sequence[bytes]) -> bytes:
+    """Undoes ``split_frames``, or raises ``MessageError``."""
+    if any(len(frame) != _FULL_BYTES for frame in frames[:-1]):
+        raise MessageError("malformed message: a frame before the last one is not full")
+    return b"".join(frames)
 
 
 def encode_reply(reply: Reply) -> bytes:
@@ -101,15 +133,10 @@ def decode(frame: bytes, kind: type[_Message]) -> _Message:
     To check the version first, decode the same frame as an ``Envelope``.
     """
     try:
-        message = msgspec.msgpack.decode(frame, type=kind)
+        return msgspec.msgpack.decode(frame, type=kind)
     # If a message is nested too deeply, msgspec raises RecursionError.
     except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError) as error:
         raise MessageError(f"malformed message: {error}") from error
-    if isinstance(message, Question):
-        blocks = sum(len(part.hashes) for part in message.parts)
-        if blocks > BLOCKS_MAX:
-            raise MessageError(f"question for {blocks} blocks, at most {BLOCKS_MAX} are looked up")
-    return message
 
 
 def pack_mask(mask: Mask) -> bytes:

@@ -89,9 +89,9 @@ class PinServer(LookupServer):
         return super().close(timeout_s)
 
     def _look_up(self, question: Question) -> list[BoolArray]:
-        asked = LookupQuestion(question.question_id, question.epoch, question.parts)
+        asked = LookupQuestion(question.question_id, question.epoch, question.parts())
         is_pinned = self._table.pin(asked)
-        return [np.full(len(part.hashes), is_pinned) for part in question.parts]
+        return [np.full(len(part.hashes), is_pinned) for part in asked.parts]
 
 
 class PinClient:

@@ -3,8 +3,8 @@
 
 For a scheduler that cannot reach the socket, the server also opens a port.
 
-Every question gets exactly one reply, even if the pool fails. A frame without a readable envelope
-gets no reply, because its question id is unknown.
+Every question gets exactly one reply, even if the pool fails. A message without a readable
+envelope gets no reply, because its question id is unknown.
 """
 
 import logging
@@ -26,6 +26,7 @@ from umbp.backends.lookup.messages import (
     Reply,
     decode,
     encode_reply,
+    join_frames,
     pack_mask,
 )
 from umbp.backends.lookup.ports import Port, PortGuard
@@ -152,21 +153,22 @@ class LookupServer:
         except zmq.Again:
             return
         try:
-            reply = self._reply(frames[0]) if len(frames) == 1 else None
+            reply = self._reply(frames)
             if reply is not None:
                 router.send_multipart([identity, encode_reply(reply)], zmq.NOBLOCK)
         except Exception as error:
             # The client is gone or does not read, or memory is short. Keep serving other clients.
             logger.debug("rank %d could not reply to a lookup: %r", self._rank, error)
 
-    def _reply(self, frame: bytes) -> Reply | None:
-        """Returns the reply to a frame, or None if the frame has no readable envelope."""
+    def _reply(self, frames: Sequence[bytes]) -> Reply | None:
+        """Returns the reply to a message, or None if the message has no readable envelope."""
         try:
-            envelope = decode(frame, Envelope)
+            message = join_frames(frames)
+            envelope = decode(message, Envelope)
         except MessageError:
             return None
         try:
-            masks = self._masks(envelope, frame)
+            masks = self._masks(envelope, message)
         except MessageError as refusal:
             error = str(refusal)
         except Exception as failure:  # The pool may raise anything.
@@ -176,13 +178,13 @@ class LookupServer:
             return Reply(PROTOCOL, envelope.question_id, self._rank, present, "", on_disk)
         return Reply(PROTOCOL, envelope.question_id, self._rank, None, error)
 
-    def _masks(self, envelope: Envelope, frame: bytes) -> Sequence[Mask]:
+    def _masks(self, envelope: Envelope, message: bytes) -> Sequence[Mask]:
         if envelope.protocol != PROTOCOL:
             raise MessageError(
                 f"question in lookup protocol {envelope.protocol}, this server has {PROTOCOL}; "
                 "run one version of umbp in all processes of an engine"
             )
-        question = decode(frame, Question)
+        question = decode(message, Question)
         if question.namespace != self._keyspace.namespace:
             raise MessageError(
                 f"question for namespace {question.namespace.hex()}, "
@@ -192,7 +194,7 @@ class LookupServer:
 
     def _look_up(self, question: Question) -> Sequence[Mask]:
         return look_up(
-            self._contains, question.parts, self._keyspace, epoch=question.epoch, rank=self._rank
+            self._contains, question.parts(), self._keyspace, epoch=question.epoch, rank=self._rank
         )
 
 

@@ -26,7 +26,7 @@ from zmq.utils.monitor import recv_monitor_message
 from umbp.backends.lookup import client as lookup_client
 from umbp.backends.lookup.breaker import PAUSE_S, TIMEOUTS_MAX, LinkBreaker
 from umbp.backends.lookup.client import SocketLookupClient
-from umbp.backends.lookup.messages import BLOCKS_MAX, MESSAGE_BYTES_MAX, encode_question
+from umbp.backends.lookup.messages import MESSAGE_BYTES_MAX, encode_question
 from umbp.backends.lookup.ports import KeyPair, RemoteSocket
 from umbp.errors import ConfigError
 
@@ -94,7 +94,7 @@ def test_a_pool_in_this_process_does_not_answer_for_a_distant_one(tmp_path):
     with serving(tmp_path, 2, are_local=True) as (near, distant):
         near.hold(0, 0)
         with asking(near.path, open_port(distant)) as client:
-            assert blocks_of(look_up(client, BLOCKS_MAX - 5)) == [[], []]
+            assert blocks_of(look_up(client, 1 << 18)) == [[], []]
 
 
 def test_a_port_is_open_at_one_address_until_its_server_closes(ranks):

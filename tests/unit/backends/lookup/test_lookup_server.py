@@ -43,6 +43,7 @@ from umbp.backends.lookup.sockets import claim
 from umbp.errors import BackendUnavailable, ConfigError
 
 GOOD = encode_question(make_question(1), NAMESPACE)
+FIRST = (0, 1, 1)
 
 
 @pytest.fixture
@@ -77,14 +78,10 @@ def replies_to(raw: "zmq.Socket[bytes]", *frames: bytes) -> Reply:
     return first
 
 
-def part(group_index: object, *hashes: object) -> dict[str, object]:
-    return {"group_index": group_index, "hashes": hashes}
-
-
 def question(**fields: object) -> bytes:
     """A question with some fields other than they should be."""
-    parts = [part(0, block_hash(0))]
-    good = {"protocol": PROTOCOL, "id": 7, "namespace": NAMESPACE, "epoch": 3, "parts": parts}
+    good = {"protocol": PROTOCOL, "id": 7, "namespace": NAMESPACE, "epoch": 3}
+    good |= {"hashes": [block_hash(0)], "parts": [(0, FIRST)]}
     return msgspec.msgpack.encode(list({**good, **fields}.values()))
 
 
@@ -130,6 +127,10 @@ REFUSED = {
         question(protocol=PROTOCOL + 1),
         f"lookup protocol {PROTOCOL + 1}, this server has {PROTOCOL}",
     ),
+    "release 0.4": (
+        msgspec.msgpack.encode([2, 7, NAMESPACE, 3, [{"group_index": 0, "hashes": [b"1"]}]]),
+        "lookup protocol 2, .*; run one version of umbp",
+    ),
     "version and body": (b"\x93\x63\x07\xc0", "lookup protocol 99, this server"),
     "namespace": (question(namespace=bytes(16)), f"namespace {'00' * 16}, this server"),
     "short namespace": (question(namespace=b"x"), "length"),
@@ -137,14 +138,22 @@ REFUSED = {
     "negative epoch": (question(epoch=-1), "malformed"),
     "fraction of an epoch": (question(epoch=0.5), "malformed"),
     "no parts": (question(parts=None), "malformed"),
-    "missing fields": (b"\x92\x02\x07", "malformed"),
-    "great group": (question(parts=[part(1 << 16, b"")]), "error: "),
-    "negative group": (question(parts=[part(-1, b"")]), "error: "),
-    "group as text": (question(parts=[part("0", b"")]), "malformed"),
-    "hash as text": (question(parts=[part(0, "x")]), "malformed"),
-    "part without hashes": (question(parts=[{"group_index": 0}]), "malformed"),
-    "many parts": (question(parts=[part(0)] * 257), "malformed"),
-    "many blocks": (question(parts=[part(0, *[b""] * (1 << 17))] * 3), "393216 blocks, at most"),
+    "missing fields": (bytes([0x92, PROTOCOL, 7]), "malformed"),
+    "great group": (question(parts=[(1 << 16, FIRST)]), "error: "),
+    "negative group": (question(parts=[(-1, FIRST)]), "error: "),
+    "group as text": (question(parts=[("0", FIRST)]), "malformed"),
+    "hash as text": (question(hashes=["x"]), "malformed"),
+    "part without places": (question(parts=[(0,)]), "malformed"),
+    "slice beyond the hashes": (question(parts=[(0, (0, 2, 1))]), "after 2 of 1 hashes"),
+    "slice from the end": (question(parts=[(0, (-1, 1, 1))]), "malformed"),
+    "slice without a step": (question(parts=[(0, (0, 1, 0))]), "malformed"),
+    "index beyond the hashes": (question(parts=[(0, b"\1\0\0\0")]), "malformed"),
+    "half an index": (question(parts=[(0, b"\0\0")]), "malformed"),
+    "many parts": (question(parts=[(0, FIRST)] * 257), "malformed"),
+    "many blocks": (
+        question(hashes=[b""] * (1 << 18), parts=[(0, (0, 1 << 18, 1))] * 129),
+        "33816576 blocks, at most 33554432",
+    ),
 }
 
 
@@ -201,8 +210,8 @@ def test_a_message_over_the_limit_ends_that_connection_only(
 
 
 def test_a_message_at_the_limit_is_read(raw: "zmq.Socket[bytes]") -> None:
-    padding = MESSAGE_BYTES_MAX - len(question(parts=[part(0, bytes(1 << 20))])) + (1 << 20)
-    frame = question(parts=[part(0, bytes(padding))])
+    padding = MESSAGE_BYTES_MAX - len(question(hashes=[bytes(1 << 20)])) + (1 << 20)
+    frame = question(hashes=[bytes(padding)])
     assert len(frame) == MESSAGE_BYTES_MAX
     assert replies_to(raw, frame).masks == (b"\x00",)
 

@@ -158,22 +158,9 @@ def test_many_open_questions_are_each_answered_once(
     assert client.answers() == []
 
 
-def test_the_largest_question_is_answered(ranks: list[Rank], client: SocketLookupClient) -> None:
-    for rank in ranks:
-        rank.contains = lambda keys: [True] * len(keys)
-    hashes = [index.to_bytes(32, "big") for index in range(BLOCKS_MAX)]
-    client.ask(LookupQuestion(1, 0, (LookupPart(0, hashes),)))
-    answer = one_answer(client)
-    assert answer.present is not None
-    assert answer.present[0].sum() == BLOCKS_MAX
-
-
 def test_a_question_over_a_limit_has_a_reason(client: SocketLookupClient) -> None:
-    too_long = client.ask(LookupQuestion(1, 0, (LookupPart(0, [bytes(1 << 24)]),)))
-    assert too_long is not None
-    assert "bytes, at most 16777216" in reason_of(too_long)
-    client.ask(LookupQuestion(2, 0, (LookupPart(0, [b""] * (BLOCKS_MAX + 1)),)))
-    assert "262145 blocks, at most 262144" in reason_of(one_answer(client))
+    client.ask(LookupQuestion(2, 0, (LookupPart(0, [b""] * (BLOCKS_MAX // 256 + 1)),) * 256))
+    assert f"{BLOCKS_MAX + 256} blocks, at most {BLOCKS_MAX}" in reason_of(one_answer(client))
     client.ask(LookupQuestion(3, 0, (LookupPart(0, []),) * 257))
     assert "malformed" in reason_of(one_answer(client))
     client.ask(make_question(4))
