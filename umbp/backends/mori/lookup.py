@@ -8,14 +8,15 @@ lookup fails immediately and counts as a miss.
 """
 
 import logging
+import operator
 import threading
 import time
 from collections import OrderedDict
-from collections.abc import Callable
-from typing import Final
+from collections.abc import Callable, Iterator, Sequence
+from itertools import compress
+from typing import Final, TypeAlias
 
 import numpy as np
-import numpy.typing as npt
 
 from umbp.backends.base import LookupAnswer, LookupClient, LookupQuestion, SchedulerSite
 from umbp.backends.lookup.local import Mask, join_ranks
@@ -30,8 +31,14 @@ logger = logging.getLogger(__name__)
 QUEUE_LIMIT: Final = 256
 """Maximum number of questions without an answer."""
 
-NAMES_PER_CALL: Final = 16_384
-"""Maximum number of names in one call to MORI. A call with so many names takes about 25 ms."""
+NAMES_PER_CALL: Final = 4096
+"""Maximum number of names in one call to MORI. Such a call takes about 7 ms, so a busy server does
+not look silent."""
+
+_Shards: TypeAlias = Sequence[Sequence[int]]
+"""The ranks that have objects, for each part of a question."""
+_Masks: TypeAlias = Iterator[tuple[int, int, Mask]]
+"""A rank, the index of a part, and which of its blocks the rank has."""
 
 
 class Breaker:
@@ -221,37 +228,57 @@ class MoriLookup(LookupClient):
         return LookupAnswer(question.question_id, None, " ".join(reason.split()))
 
     def _answer(self, question: LookupQuestion) -> LookupAnswer:
-        names: list[str] = []
         ranks = range(self._rank_count)
-        places = {}
-        for at, part in enumerate(question.parts):
-            for rank in self._shards.get(part.group_index, ranks):
-                keys = self._keyspace.keys(
-                    part.hashes, epoch=question.epoch, group_index=part.group_index, rank=rank
-                )
-                places[rank, at] = slice(len(names), len(names) + len(keys))
-                names += shared_names(keys, self._owner)
-        found = self._found(names)
+        shards = [self._shards.get(part.group_index, ranks) for part in question.parts]
+        sizes = [len(part.hashes) for part in question.parts]
+        is_short = sum(map(operator.mul, sizes, map(len, shards))) <= NAMES_PER_CALL
         # A rank without an object of its own lacks none.
-        whole: list[Mask] = [np.ones(len(part.hashes), np.bool_) for part in question.parts]
+        whole: list[Mask] = [np.ones(size, np.bool_) for size in sizes]
         masks = [list(whole) for _ in ranks]
-        for (rank, at), place in places.items():
-            masks[rank][at] = found[place]
+        find = self._find_at_once if is_short else self._find_in_turn
+        for rank, at, mask in find(question, shards):
+            masks[rank][at] = mask
         return join_ranks(question.question_id, masks)
 
-    def _found(self, names: list[str]) -> npt.NDArray[np.bool_]:
-        found: list[bool] = []
-        for begin in range(0, len(names), NAMES_PER_CALL):
-            self._breaker.begin()
-            with self._changed:
-                self._changed.notify_all()  # ``answers`` must wait only until the breaker opens.
-            try:
-                linked = self._link.client()
-                batch = linked.client.contains(names[begin : begin + NAMES_PER_CALL])
-            finally:
-                self._breaker.end()
-            if not any(batch):
-                # A client also finds nothing if its server is gone. Then the next question fails.
-                self._link.doubt(linked)
-            found += batch
-        return np.array(found, dtype=np.bool_)
+    def _find_at_once(self, question: LookupQuestion, shards: _Shards) -> _Masks:
+        names: list[str] = []
+        places = []
+        for at, part in enumerate(question.parts):
+            for rank in shards[at]:
+                places.append((rank, at, slice(len(names), len(names) + len(part.hashes))))
+                names += self._names(part.hashes, question.epoch, part.group_index, rank)
+        found = np.array(self._found(names) if names else (), np.bool_)
+        return ((rank, at, found[place]) for rank, at, place in places)
+
+    def _find_in_turn(self, question: LookupQuestion, shards: _Shards) -> _Masks:
+        """Asks for a rank's object only if all ranks before it have theirs."""
+        for at, part in enumerate(question.parts):
+            hashes, mask = part.hashes, np.ones(len(part.hashes), np.bool_)
+            for rank in sorted(shards[at]):
+                found: list[bool] = []
+                for begin in range(0, len(hashes), NAMES_PER_CALL):
+                    if question.question_id not in self._open:
+                        raise BackendError("nobody waits for the answer")
+                    some = hashes[begin : begin + NAMES_PER_CALL]
+                    found += self._found(self._names(some, question.epoch, part.group_index, rank))
+                hashes, asked, mask = list(compress(hashes, found)), mask, np.zeros_like(mask)
+                mask[asked] = found
+                yield rank, at, mask
+
+    def _names(self, hashes: Sequence[bytes], epoch: int, group: int, rank: int) -> list[str]:
+        keys = self._keyspace.keys(hashes, epoch=epoch, group_index=group, rank=rank)
+        return shared_names(keys, self._owner)
+
+    def _found(self, names: list[str]) -> list[bool]:
+        self._breaker.begin()
+        with self._changed:
+            self._changed.notify_all()  # ``answers`` must wait only until the breaker opens.
+        try:
+            linked = self._link.client()
+            found = linked.client.contains(names)
+        finally:
+            self._breaker.end()
+        if not any(found):
+            # A client also finds nothing if its server is gone. Then the next question fails.
+            self._link.doubt(linked)
+        return found

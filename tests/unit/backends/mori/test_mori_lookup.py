@@ -13,11 +13,11 @@ from typing import Any
 
 import attrs
 import pytest
-from lookup_ranks import wait_until
+from lookup_ranks import blocks_of, wait_until
 
 from umbp.backends.base import LookupAnswer, LookupPart, LookupQuestion, SchedulerSite
 from umbp.backends.mori.client import shared_names
-from umbp.backends.mori.lookup import Breaker, MoriLookup
+from umbp.backends.mori.lookup import NAMES_PER_CALL, Breaker, MoriLookup
 from umbp.backends.mori.server.address import ServerAddress
 from umbp.backends.mori.server.link import PREPARE_INTERVAL_S, MoriLink
 from umbp.errors import BackendError, BackendUnavailable, UsageError
@@ -400,3 +400,34 @@ def test_a_replicated_group_needs_only_the_object_of_rank_0(server, link) -> Non
     lookup.close()
     assert [mask.tolist() for mask in answer.present] == [[True, False], [False, True], []]
     assert answer.lacking(0, 1) == 1
+
+
+def test_a_long_question_asks_a_rank_only_about_what_the_ranks_before_it_have(server, link) -> None:
+    hashes = [b"%d" % index for index in range(2 * NAMES_PER_CALL + 1)]
+    for rank, step in enumerate((2, 3, 5)):
+        server.names.update(stored(*hashes[::step], rank=rank))
+    server.names.update(shared_names(SPACE.keys(hashes[-1:], epoch=7, group_index=1, rank=2)))
+    site = SchedulerSite(SPACE.namespace, 3, "test", 10_000, shards={1: (2,)})
+    lookup = MoriLookup(link, site)
+    parts = LookupPart(0, hashes), LookupPart(1, hashes[-2:]), LookupPart(2, hashes[:1])
+    lookup.ask(LookupQuestion(1, 7, (*parts, LookupPart(3, ()))))
+    answer = one(lookup.answers(PATIENCE_S))
+    lookup.close()
+    assert blocks_of(answer) == [list(range(0, len(hashes), 30)), [1], [], []]
+    assert [answer.lacking(0, block) for block in (0, 1, 2, 6)] == [None, 0, 1, 2]
+    assert answer.lacking(1, 0) == 2
+    assert max(map(len, server.calls)) == NAMES_PER_CALL
+    assert sum(map(len, server.calls)) == sum(len(hashes[::step]) for step in (1, 2, 6)) + 3
+
+
+def test_a_long_question_that_was_dropped_delays_the_next_by_one_call(server, link) -> None:
+    lookup = open_lookup(link, timeout_ms=int(PATIENCE_S * 1000))
+    server.may_answer.clear()
+    lookup.ask(question(1, *[b"long"] * (3 * NAMES_PER_CALL)))
+    wait_until(lambda: bool(server.calls))
+    lookup.forget(1)
+    lookup.ask(question(2, b"aa"))
+    server.may_answer.set()
+    assert one(lookup.answers(PATIENCE_S)).question_id == 2
+    lookup.close()
+    assert list(map(len, server.calls)) == [NAMES_PER_CALL, 1]
