@@ -31,6 +31,7 @@ from umbp.backends.mori.client import pool_config
 from umbp.backends.mori.library import MoriLibrary
 from umbp.backends.mori.pages import plan_pool
 from umbp.errors import BackendError, ConfigError
+from umbp.keys import KeySpace
 from umbp.testing.conformance import (
     CHECKS,
     FILE_CHECKS,
@@ -154,6 +155,25 @@ def test_an_object_larger_than_the_free_share_still_finds_room(open_rig: OpenRig
         assert rig.load({name: 0}).outcome is DONE
         assert rig.kv.read(0, 0) == content[index % BLOCKS]
         rig.fill([0])
+
+
+def test_a_lookup_asks_once_for_each_key_although_groups_differ_in_size(
+    open_rig: OpenRig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    rig = open_rig(groups=(GROUP, GroupShape(head_count=1, plane_bytes=(4 * KIB,))))
+    by_group = [
+        KeySpace(bytes(16)).keys([b"stored", b"new"], epoch=0, group_index=group, rank=0)
+        for group in (0, 1)
+    ]
+    parts = tuple(TransferPart(at, one[:1], np.array([0])) for at, one in enumerate(by_group))
+    rig.pool.store(attrs.evolve(rig.job({b"": 0}), parts=parts))
+    assert rig.results(1)[0].outcome is DONE
+    client, asked = rig.pool._opened.client, []
+    contains = client.contains
+    monkeypatch.setattr(client, "contains", lambda names: asked.extend(names) or contains(names))
+    assert [rig.pool.contains(one) for one in by_group] == [[True, False]] * 2
+    assert len(asked) == 4
+    assert rig.pool.contains(by_group[0] + by_group[1]) == [True, False] * 2
 
 
 def test_a_pool_smaller_than_two_objects_is_refused(open_rig: OpenRig) -> None:

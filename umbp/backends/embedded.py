@@ -9,9 +9,9 @@ from typing import Final
 
 import attrs
 
-from umbp.backends.base import BACKEND_API, WorkerSite
+from umbp.backends.base import BACKEND_API, JobResult, TransferJob, WorkerSite
 from umbp.backends.host.options import PoolOptions
-from umbp.backends.job_runner import JobLanes
+from umbp.backends.job_runner import JobLanes, TransferKind
 from umbp.backends.mori.client import MoriClient, pool_config
 from umbp.backends.mori.library import MoriLibrary, load_mori
 from umbp.backends.mori.options import (
@@ -24,6 +24,7 @@ from umbp.backends.mori.options import (
 from umbp.backends.mori.pages import plan_pool
 from umbp.backends.mori.pool import ClientPool
 from umbp.errors import ConfigError
+from umbp.keys import GROUP_AND_RANK
 from umbp.options import option
 
 _READ_LEASE_MS: Final = 1
@@ -97,6 +98,16 @@ class EmbeddedPool(ClientPool):
             device_staging=options.device_staging,
         )
         self._options = options
+        # MORI's names include the size of the object, which a key does not tell. So the pool notes
+        # the sizes that it has stored under each group and rank of a key: usually one.
+        self._sizes: set[tuple[bytes, int]] = set()
+
+    def _run(self, kind: TransferKind, job: TransferJob) -> JobResult:
+        columns = self._require_open().columns
+        for part in job.parts if kind is TransferKind.STORE else ():
+            if group := columns.get(part.group_index):
+                self._sizes |= {(key[GROUP_AND_RANK], group.object_bytes) for key in part.keys}
+        return super()._run(kind, job)
 
     def contains(self, keys: Sequence[bytes]) -> Sequence[bool]:
         return list(map(bool, self._find(keys)))
@@ -109,9 +120,9 @@ class EmbeddedPool(ClientPool):
     def _find(self, keys: Sequence[bytes]) -> list[str]:
         """Returns the name of each key's object, or "" if there is no such object."""
         opened = self._require_open()
-        # MORI's names include the size of the object. The key does not tell the size, so try all.
+        asked = {key[GROUP_AND_RANK] for key in keys}
         found = [""] * len(keys)
-        for object_bytes in {group.object_bytes for group in opened.columns.values()}:
+        for object_bytes in {size for mark, size in self._sizes.copy() if mark in asked}:
             names = opened.client.names(keys, object_bytes)
             rows = zip(names, opened.client.contains(names), found, strict=True)
             found = [name if exists else before for name, exists, before in rows]
