@@ -42,6 +42,7 @@ class Bench:
             name: options.pop(name)
             for name in (
                 "lazy_blocks_max",
+                "lookup_block_s",
                 "pinned_blocks_max",
                 "quarantine_s",
                 "transfer_timeout_s",

@@ -63,7 +63,7 @@ class OpenLookups:
         parts = self._rules.ask(context.source.block_hashes, begin_tokens)
         if not any(part.hashes for part in parts):
             return LookupAnswered(context.request_id, question_id, begin_tokens)
-        question = LookupQuestion(question_id, context.epoch, parts)
+        question = LookupQuestion(question_id, context.epoch, parts, context.lookup_extra_s)
         lookup = _Lookup(
             context, begin_tokens, command.end_tokens, question, self._meter.clock(), self._on_gpu()
         )
