@@ -14,7 +14,8 @@ from umbp.backends.base import Backend, HostSite, PoolSite
 from umbp.backends.host.rocm import is_rocm
 from umbp.backends.lookup.ports import RemoteSocket
 from umbp.backends.lookup.sockets import private_directory_of, socket_path
-from umbp.backends.registry import find_backend
+from umbp.backends.registry import find_backend, installed_backends
+from umbp.compat.options import RETIRED
 from umbp.connector.foreign.translation import (
     DEFAULT_BACKEND,
     FOREIGN_NAMES,
@@ -26,11 +27,14 @@ from umbp.connector.vllm_compat.engine import is_one_of_several_servers
 from umbp.errors import ConfigError
 from umbp.fsm import CoreLimits
 from umbp.keys import NAMESPACE_BYTES, KeySpace
-from umbp.options import option, parse_options
+from umbp.options import DEFAULT_WHERE, option, parse_options
 from umbp.private_files import check_private_directory
 
 ENGINE_DIGITS: Final = 8
 """Hex digits in the digest of an engine's id. Engines on one host need different digests."""
+
+LOOKUP_OBJECT_S: Final = 10e-6
+"""Several times what the slowest pool needs to find one object."""
 
 _VLLM_KEYS: Final = {"kv_role", "kv_load_failure_policy", "kv_connector_module_path", "engine_id"}
 
@@ -56,7 +60,11 @@ class ConnectorOptions:
         "waits for the answer, at most `lookup_timeout_ms`.",
     )
     lookup_timeout_ms: int = option(
-        100, help="A lookup that takes longer is a miss.", unit="ms", minimum=1
+        100,
+        help="A lookup that takes longer is a miss. If you do not set this, a long lookup gets "
+        "more time, but no step waits longer for it.",
+        unit="ms",
+        minimum=1,
     )
     load_async: bool = option(
         True,
@@ -194,6 +202,7 @@ def _read_own_options(
         raise ConfigError(
             f"{key} is vLLM's own, and no option of umbp; move it beside kv_connector"
         )
+    _refuse_options_of_other_backends(raw, name, backend)
     options, backend_options = parse_options(raw, ConnectorOptions, backend.options_type)
     if options.lazy_offload and not options.load_async:
         # Lazy offload could store blocks that a synchronous load has not filled yet.
@@ -212,6 +221,22 @@ def _read_own_options(
             "disk_adopt"
         )
     return options, backend, backend_options
+
+
+def _refuse_options_of_other_backends(
+    raw: Mapping[str, Any], name: str, backend: type[Backend]
+) -> None:
+    """Names the backend that has an option, which helps more than the nearest spelling."""
+    known = attrs.fields_dict(ConnectorOptions) | attrs.fields_dict(backend.options_type)
+    for key in (key for key in raw if key not in known and key not in RETIRED):
+        own = [one.name for one in installed_backends() if one.distribution == "umbp"]
+        if having := [
+            one for one in own if key in attrs.fields_dict(find_backend(one).options_type)
+        ]:
+            raise ConfigError(
+                f"{DEFAULT_WHERE} has no option {key!r} with backend {name!r}; remove it, or use "
+                f"backend {' or '.join(having)}"
+            )
 
 
 def options_beside_connectors(extra: Mapping[str, Any], backend: type[Backend]) -> list[str]:
@@ -261,6 +286,8 @@ class ConnectorConfig:
     named_after: KeySpace | None = None
     # Only in the scheduler, which has these and the topology from the workers.
     addresses: Addresses | None = None
+    # A time limit that the user has chosen holds for lookups of any length.
+    has_lookup_timeout: bool = False
 
     @classmethod
     def from_vllm(
@@ -284,6 +311,7 @@ class ConnectorConfig:
             dp_index=parallel.data_parallel_index or 0,
             engine_id=transfer.engine_id,
             socket_directory=_socket_directory(options.socket_dir),
+            has_lookup_timeout="lookup_timeout_ms" in raw,
         )
         if config.needs_one_host and (nodes := _nodes_of_engine(parallel)) > 1:
             raise config.refusal_of_hosts(
@@ -372,6 +400,7 @@ class ConnectorConfig:
             blocks_per_unit=blocks_per_unit,
             rank_count=self.rank_count,
             lookup_timeout_s=options.lookup_timeout_ms / 1000,
+            lookup_block_s=0.0 if self.has_lookup_timeout else LOOKUP_OBJECT_S * self.rank_count,
             transfer_timeout_s=options.timeout_ms / 1000,
             quarantine_s=self.quarantine_ms / 1000,
             pinned_blocks_max=max(1, block_count * options.max_pinned_percent // 100),

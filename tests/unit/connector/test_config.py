@@ -167,3 +167,15 @@ def test_a_frontend_does_not_judge_by_its_own_host_what_runs_on_others() -> None
         {"distributed_executor_backend": "ray"},
     ):
         config.check_host(parallel_config(**elsewhere))
+
+
+@pytest.mark.parametrize(("extra", "block_s"), [({}, 40e-6), ({"lookup_timeout_ms": 100}, 0.0)])
+def test_only_the_default_time_limit_grows_with_a_lookup(extra: Any, block_s: float) -> None:
+    config = ConnectorConfig.from_vllm(vllm_config(world_size=4, **extra))
+    limits = config.core_limits(hash_tokens=16, block_count=200)
+    assert limits.lookup_block_s == pytest.approx(block_s)
+
+
+def test_an_option_of_another_backend_names_that_backend() -> None:
+    with pytest.raises(ConfigError, match=r"'disk_path' with backend 'embedded'.* backend memory$"):
+        ConnectorConfig.from_vllm(vllm_config(backend="embedded", disk_path="/kv"))
