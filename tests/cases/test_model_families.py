@@ -1,6 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
 """Every family of models in ``docs/models.md``, with KV cache groups that vLLM itself has made."""
 
+import contextlib
 import ctypes
 import json
 import os
@@ -19,7 +20,7 @@ from families import ENGINES, FAMILIES
 
 from umbp.backends.standalone import StandaloneBackend, StandaloneOptions
 from umbp.connector.layout import kv_memory
-from umbp.connector.pool_sizes import PoolSizes
+from umbp.connector.pool_sizes import PoolSizes, finer_unit
 from umbp.connector.support import sparse_groups
 from umbp.connector.topology import Topology
 from umbp.connector.vllm_compat import reachable_share
@@ -240,6 +241,28 @@ def test_a_hybrid_resumes_inside_an_attention_block(
         assert engine.counters()["tokens_restored"] == restored
         engine.forget()
     settle(engine)
+
+
+@pytest.mark.parametrize("family", FAMILIES)
+def test_a_unit_is_advised_only_if_a_prompt_below_one_block_then_comes_back(cache_configs, family):
+    config = cache_configs[family]
+
+    def restored(unit):
+        model = family_model(config, requests=3, match_unit=unit, max_tokens=1024)
+        engine = SimEngine(SimWorld(model))
+        for _ in range(2):
+            engine.add(range(250), 3)
+            engine.drain()
+            engine.forget()
+        settle(engine)
+        return engine.counters()["tokens_restored"], finer_unit(model.vllm_config, config)
+
+    tokens, unit = restored(None)
+    if unit:
+        assert (tokens, restored(unit)) == (0, (240, 0))
+    elif not tokens:
+        with contextlib.suppress(ValueError):  # vLLM refuses the unit.
+            assert restored(16)[0] == 0
 
 
 @pytest.mark.parametrize(("family", "ratio"), [("GLM 5", 16), ("Qwen3.8-Flash-Next", 4)])

@@ -3,6 +3,7 @@
 
 import json
 import random
+import re
 from pathlib import Path
 
 import engine_worker
@@ -10,6 +11,8 @@ import pytest
 import yaml
 from engine import ANSWER_TOKENS, BLOCK_TOKENS, EngineSettings, prompt
 from engine_process import EngineProcess
+from hybrids import QWEN, cached_answer
+from model_changes import log_start_line
 from tiny_models import CONFIGS
 
 from umbp import sizing
@@ -77,6 +80,27 @@ def test_the_predicted_pool_is_within_a_tenth_of_the_filled_one(engines, tmp_pat
     assert "config.json" not in str(found["warnings"])
     assert found["unlimited_pool_bytes"] == pytest.approx(filled, rel=0.1)
     assert found["pools"][-1]["restored_tokens"] == pytest.approx(restored, rel=0.1)
+
+
+@pytest.mark.shared
+def test_the_unit_that_the_start_line_advises_restores_a_prompt_below_one_block(engines):
+    def start(unit):
+        arguments = QWEN.arguments | {"prefix_match_unit": unit}
+        engine, text = engines.process(), prompt(500, seed=1)
+        engine.run(log_start_line)
+        engine.start(EngineSettings(model=QWEN.name, arguments=arguments), engines.models)
+        cached = cached_answer(engine, text)
+        engine.settle()
+        assert engine.reset_local()
+        again, log = engine.answer(text), engine.log()
+        engines.end_started()
+        assert again.tokens == cached.tokens
+        assert f"blocks of {QWEN.block_tokens} tokens" in log
+        return again.external_tokens, set(re.findall(r"with --prefix-match-unit (\d+)", log))
+
+    restored, (unit,) = start(None)
+    assert restored == 0
+    assert start(int(unit)) == (496, set())
 
 
 def _used_bytes(_):

@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
+import attrs
 import typer
 
 from umbp.cli.console import open_console, print_rows, progress_line
@@ -27,6 +28,8 @@ if TYPE_CHECKING:
 
 _ENOUGH: Final = 0.95
 """A pool is large enough if it restores this share of what an unlimited pool would restore."""
+_WORTH_A_FLAG: Final = 0.05
+"""``--prefix-match-unit`` is advised if it saves this share of the computed tokens."""
 _ROWS: Final = 8
 _BAR_COLUMNS: Final = 25
 
@@ -98,6 +101,16 @@ def size(
     nnodes: Annotated[
         int | None, typer.Option(min=1, metavar="N", help="As for vLLM; used with --model.")
     ] = None,
+    prefix_match_unit: Annotated[
+        int | None, typer.Option(min=1, metavar="N", help="As for vLLM; for recurrent state.")
+    ] = None,
+    cached_field: Annotated[
+        str,
+        typer.Option(metavar="NAMES", help="Fields with prompt tokens that the input leaves out."),
+    ] = "",
+    new_tokens_only: Annotated[
+        bool, typer.Option("--new-tokens-only", help="A turn leaves out the turns before it.")
+    ] = False,
 ) -> int:
     """Find out how large a pool your traffic needs.
 
@@ -109,8 +122,11 @@ def size(
     from umbp.doctor.plan import read_plan
     from umbp.sizing.states import block_bytes
 
+    file = read_config_file(config)
+    if prefix_match_unit:
+        file = attrs.evolve(file, flags={**file.flags, "prefix-match-unit": prefix_match_unit})
     plan = read_plan(
-        read_config_file(config),
+        file,
         ranks=tensor_parallel_size,
         stages=pipeline_parallel_size,
         nodes=nnodes,
@@ -134,6 +150,7 @@ def size(
         "output": output_field,
         "session": session_field,
         "hashes": hashes_field,
+        "cached": cached_field,
     }
     with _long_work(log_file) as progress:
         log = sizing.read_log(
@@ -141,6 +158,7 @@ def size(
             block_tokens,
             fields={field: name for field, name in fields.items() if name},
             time_format=time_format,
+            new_tokens_only=new_tokens_only,
             progress=progress,
         )
     log.notes.warnings.extend(plan.file.misspelt_flags() + warnings)
@@ -152,8 +170,19 @@ def size(
         hits, curve = _curve(log, kv, room, beside, progress)
         one_block = block_bytes(kv, log.block_tokens)
         restored, best = _compare(log, hits, curve, sizes, beside, one_block, exact, progress)
+        on_gpu = sum(hits) * log.block_tokens
+        finer = _with_finer_unit(log, kv, room, on_gpu + best, progress)
+        why_nothing = "" if best else _why_nothing(log, kv, on_gpu, progress)
     enough = next((size for size in restored if best and restored[size] >= _ENOUGH * best), None)
-    on_gpu = sum(hits) * log.block_tokens
+    advice = [_advice(log, why_nothing, enough, restored[enough] / best if enough else 0)]
+    if finer:
+        advice.append(
+            f"Give vLLM and umbp size --prefix-match-unit {kv.finer_unit_tokens}: the GPU and an "
+            f"unlimited pool then have {finer / log.prompt_tokens:.1%} of the prompt tokens, "
+            f"instead of {(on_gpu + best) / log.prompt_tokens:.1%}."
+        )
+    # Only vLLM knows the blocks, and only those of a model with recurrent state count here.
+    model_block = kv.block_tokens if kv.state_bytes and bytes_per_token is None else None
     rows = [
         {
             "pool_bytes": size,
@@ -175,12 +204,18 @@ def size(
             "skipped_lines": log.notes.skipped,
             "warnings": log.notes.warnings,
             "exact": exact,
+            "advice": " ".join(advice),
+            "doubtful": log.notes.has_doubts,
+            "model_block_tokens": model_block,
+            "recommended_prefix_match_unit": kv.finer_unit_tokens if finer else None,
         }
         print(json.dumps(result, indent=2))
         return 0
-    print(f"{len(log.requests):,} requests with {log.prompt_tokens:,} prompt tokens\n{kv}\n")
+    blocks = f", in blocks of {model_block:,} tokens" if model_block else ""
+    print(f"{len(log.requests):,} requests with {log.prompt_tokens:,} prompt tokens")
+    print(f"{kv}{blocks}\n")
     _print_table(rows, log.prompt_tokens, has_time=speed is not None)
-    print(f"\n{_advice(enough, restored[enough] / best if enough else 0, best)}")
+    print("", *advice, sep="\n")
     return 0
 
 
@@ -198,12 +233,47 @@ def _long_work(log_file: Path) -> Iterator["Progress"]:
         raise ConfigError(f"{log_file}: umbp ran out of memory; {LESS_MEMORY}") from None
 
 
-def _advice(enough: int | None, share: float, best: int) -> str:
-    if not best:
-        return "A pool would restore nothing: no prefix comes back after it has left the GPU."
+def _advice(log: "Log", why_nothing: str, enough: int | None, share: float) -> str:
+    if log.notes.has_doubts:
+        found = f" As it was read, {format_size(enough)} would be enough." if enough else ""
+        return (
+            f"Do not rely on this result: umbp may have misread the log. See the warnings.{found}"
+        )
+    if why_nothing:
+        return f"A pool would restore nothing: {why_nothing}."
     if enough is None:
         return f"No size restores {_ENOUGH:.0%} of what an unlimited pool would. Omit --pool."
     return f"Use {format_size(enough)}: it restores {share:.0%} of what an unlimited pool would."
+
+
+def _why_nothing(log: "Log", kv: "PoolSizes", on_gpu: int, progress: "Progress") -> str:
+    """Says why even an unlimited pool restores nothing."""
+    from umbp.sizing.gpu import gpu_hits
+
+    size = log.block_tokens
+    if kv.state_bytes:
+        shared = gpu_hits(log, sys.maxsize, progress)
+        if any(shared) and max(shared) * size < kv.unit_tokens:
+            return (
+                "the prefixes that come back are shorter than this model's blocks, and a hit ends "
+                f"only at a multiple of {kv.unit_tokens:,} tokens"
+            )
+        if sum(shared) * size > on_gpu:
+            return "what comes back is still on the GPU, or has no recurrent state to resume from"
+    if not on_gpu and 2 * sum(one.prompt_tokens <= size for one in log.requests) > len(
+        log.requests
+    ):
+        return f"most prompts do not fill a block of {size:,} tokens; see --block-tokens"
+    return "no prefix comes back after it has left the GPU"
+
+
+def _with_finer_unit(log: "Log", kv: "PoolSizes", room: int, hit: int, progress: "Progress") -> int:
+    """Returns the tokens that hit with ``--prefix-match-unit``, or 0 if it adds few to ``hit``."""
+    if not kv.finer_unit_tokens:
+        return 0
+    hits, curve = _curve(log, attrs.evolve(kv, unit_tokens=kv.finer_unit_tokens), room, 0, progress)
+    finer = sum(hits) * log.block_tokens + curve.unlimited_tokens
+    return finer if not hit or finer - hit >= _WORTH_A_FLAG * (log.prompt_tokens - hit) else 0
 
 
 def _flag(name: str, given: object, parse: Callable[[str], float], least: int = 1) -> float:
@@ -305,7 +375,13 @@ def _kv_sizes(
     if token is not None:
         state_bytes = int(_flag("--bytes-per-state", state or 0, parse_size, least=0))
         token_bytes = _flag("--bytes-per-token", token, parse_size, least=0 if state_bytes else 1)
-        return PoolSizes(int(token_bytes), state_bytes, block_tokens=1, unit_tokens=1), []
+        unit = plan.file.count("prefix-match-unit") if state_bytes else 1
+        sizes = PoolSizes(int(token_bytes), state_bytes, block_tokens=unit, unit_tokens=unit)
+        warning = (
+            "--bytes-per-state assumes that a hit can end anywhere, so with long blocks the result "
+            "is too high; give --model, or the start line's block length as --prefix-match-unit"
+        )
+        return sizes, [warning] if state_bytes and unit == 1 else []
     if state is not None:
         raise ConfigError(f"--bytes-per-state is {state}, so give --bytes-per-token, too")
     if not plan.model:

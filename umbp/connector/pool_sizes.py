@@ -9,12 +9,16 @@ from typing import Any, Final
 import attrs
 
 from umbp.backends.base import ObjectLayout
+from umbp.connector.support import keeps_blocks, sparse_groups
 from umbp.connector.topology import Topology
-from umbp.connector.vllm_compat import reachable_share, state_modes, tokens_per_block
+from umbp.connector.vllm_compat import is_cacheable, reachable_share, state_modes, tokens_per_block
 from umbp.options import format_size
 
 _PROMPT_TOKENS: Final = 8192
 """How many tokens of a hybrid fit depends on the prompts. Messages assume this length."""
+_LONG_BLOCK_TOKENS: Final = 256
+"""With shorter blocks, a finer unit adds too few tokens to a hit to be worth a flag."""
+_UNITS: Final = (16, 32, 64, 128)
 
 
 @attrs.frozen
@@ -26,6 +30,7 @@ class PoolSizes:
         block_tokens: Tokens in the longest block. The default is that of vLLM.
         unit_tokens: A hit ends at a multiple of this.
         keeps_answer_states: Whether umbp also stores the state after each block of an answer.
+        finer_unit_tokens: A value for ``--prefix-match-unit`` that shortens the unit, or 0.
     """
 
     token_bytes: int
@@ -33,6 +38,7 @@ class PoolSizes:
     block_tokens: int = 16
     unit_tokens: int = 16
     keeps_answer_states: bool = False
+    finer_unit_tokens: int = 0
 
     @classmethod
     def of(
@@ -63,7 +69,8 @@ class PoolSizes:
                 state_bytes += size
             else:
                 token_bytes += size * reachable_share(group, kv_cache_config) / tokens
-        return cls(math.ceil(token_bytes), state_bytes, longest, longest)
+        finer = finer_unit(vllm_config, kv_cache_config)
+        return cls(math.ceil(token_bytes), state_bytes, longest, longest, finer_unit_tokens=finer)
 
     def __str__(self) -> str:
         state = f" and {format_size(self.state_bytes)} for each state" if self.state_bytes else ""
@@ -74,6 +81,21 @@ class PoolSizes:
         prompt_bytes = _PROMPT_TOKENS * self.token_bytes + self.state_bytes
         prompts = f" in prompts of {_PROMPT_TOKENS:,}" if self.state_bytes else ""
         return f"{pool_bytes * _PROMPT_TOKENS // prompt_bytes:,} {noun}{prompts}"
+
+
+def finer_unit(vllm_config: Any, kv_cache_config: Any) -> int:
+    """Returns a ``--prefix-match-unit`` with which hits end inside long blocks, or 0."""
+    cache = vllm_config.cache_config
+    if cache.prefix_match_unit or not cache.enable_prefix_caching:
+        return 0
+    groups = list(filter(is_cacheable, kv_cache_config.kv_cache_groups))
+    # vLLM looks inside a block only beside recurrent state, and never inside that of a window.
+    others = [group for group in groups if not state_modes(group)]
+    if len(groups) == 1 or len(others) == len(groups) or not all(map(keeps_blocks, others)):
+        return 0
+    block = math.gcd(*(tokens_per_block(group, vllm_config.parallel_config) for group in groups))
+    fitting = (one for one in _UNITS if not block % one and not sparse_groups(kv_cache_config, one))
+    return next(fitting, 0) if block >= _LONG_BLOCK_TOKENS else 0
 
 
 def block_bytes(layouts: Sequence[Sequence[ObjectLayout]], topology: Topology) -> dict[int, int]:

@@ -8,6 +8,8 @@ A file passes through these modules in order:
     objects   JSON to records: JSON in texts, requests in lists
     fields    a record to the lengths and ids of a request
     times     the order of the requests
+    turns     whole prompts from turns that hold only their new tokens
+    doubts    signs that the log means something else
     reader    all requests, with a key for each block
     gpu       hits in vLLM's prefix cache
     replay    hits in a pool of one size, or

@@ -1,6 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
 """Finds the time, the lengths and the ids of a request among the fields of a record."""
 
+import contextlib
 import functools
 import re
 import reprlib
@@ -43,6 +44,12 @@ _REQUEST_IDS: Final = (
 )
 _CACHED_TOKENS: Final = ("cache_read_input_tokens", "cache_creation_input_tokens")
 """Anthropic's API does not count these in ``input_tokens``."""
+_MAY_BE_CACHED: Final = re.compile(
+    r"(?=.*(cache|prefix|reuse|history))(?=.*(tok|len|read|writ|creat|cached?$|prefix$))"
+    r"(?!.*(total|cumul|max|limit|capacity|miss|uncached|ephemeral|cost|usd|byte|time|ms$|id$))",
+    re.IGNORECASE,
+)
+"""Names that sound like a part of the prompt. Such a field only raises a doubt."""
 _STATUS: Final = ("status", "status_code", "http_status")
 _FAILED: Final = re.compile(r"[45]\d\d\b|fail|error", re.IGNORECASE)
 _NOTHING: Final = re.compile(
@@ -83,6 +90,8 @@ class Columns:
     cached: Sequence[int]
     status: Sequence[int]
     request_ids: Sequence[int] = ()
+    may_be_cached: Sequence[int] = ()
+    delay: int | None = None
 
 
 @attrs.frozen
@@ -93,6 +102,20 @@ class Record:
     values: Sequence[Any]
     has_decimal_comma: bool = False
     scope: int = 0  # Equal hashes mean equal blocks only within one scope.
+    opened: str | None = None  # The session that the last line without a request has named.
+
+    def uncounted(self) -> dict[str, int]:
+        """Returns the numbers that may be cached tokens, and that ``line`` does not add."""
+        found = {}
+        for at in self.columns.may_be_cached:
+            with contextlib.suppress(BadLine, BadLog):
+                found[self.columns.names[at]] = self._length(self.values[at], "prompt")
+        return found
+
+    def delay(self) -> float:
+        with contextlib.suppress(TypeError, ValueError, OverflowError):
+            return 0 if self.columns.delay is None else float(self.values[self.columns.delay])
+        return 0
 
     def request_id(self) -> str | None:
         ids = (self.values[at] for at in self.columns.request_ids)
@@ -104,7 +127,8 @@ class Record:
         if any(_FAILED.match(str(values[at])) for at in columns.status):
             raise BadLine("the request failed")
         prompt = self._length(self._value("input"), "prompt")
-        prompt += sum(self._length(values[at] or 0, "prompt") for at in columns.cached)
+        cached = (values[at] for at in columns.cached)
+        prompt += sum(self._length(one, "prompt") for one in cached if one and not _is_nothing(one))
         if not prompt:
             raise BadLine("the prompt has no tokens")
         answer = self._length(self._value("output"), "answer") if columns.positions["output"] else 0
@@ -113,7 +137,7 @@ class Record:
             time = f"{values[columns.date[0]]} {time}"
         if type(time) not in (int, float, str):
             time = ""
-        hashes, session = _hashes(self._value("hashes")), _session(self._value("session"))
+        hashes, session = _hashes(self._value("hashes")), session_id(self._value("session"))
         return Line(time, prompt, answer, hashes, session)
 
     def _value(self, field: str) -> Any:
@@ -163,9 +187,11 @@ class Fields:
     """Matches the names in a log with umbp's fields. ``chosen`` has names that the user gave."""
 
     def __init__(self, chosen: Mapping[str, str], notes: Notes) -> None:
-        if unknown := chosen.keys() - NAMES.keys():
-            raise UsageError(f"there is no field {min(unknown)!r}, only {', '.join(NAMES)}")
-        self.chosen = chosen
+        if unknown := chosen.keys() - {*NAMES, "cached"}:
+            raise UsageError(f"there is no field {min(unknown)!r}, only {', '.join(NAMES)}, cached")
+        self.chosen = {field: name for field, name in chosen.items() if field != "cached"}
+        self._cached = list(filter(None, map(str.strip, chosen.get("cached", "").split(","))))
+        self.unseen_cached = set(self._cached)
         self.seen: set[str] = set()
         """The fields that any record has."""
         self._notes = notes
@@ -174,6 +200,11 @@ class Fields:
 
     def has(self, field: str, names: tuple[str, ...]) -> bool:
         return bool(self._positions(field, names))
+
+    def chosen_session(self, record: Mapping[str, Any]) -> str | None:
+        """Returns the value of the field that the user has named for sessions."""
+        found = self._positions("session", tuple(record)) if "session" in self.chosen else ()
+        return session_id(list(record.values())[found[0]]) if found else None
 
     def is_header(self, names: Sequence[str], least: int = 2) -> bool:
         """Returns whether these cells name at least ``least`` fields, with the prompt's length."""
@@ -223,19 +254,28 @@ class Fields:
         cached = [prefix + name for name in _CACHED_TOKENS if is_split and prefix + name in inner]
         if cached:
             self._notes.warn(f"added {' and '.join(cached)} to the length of each prompt")
+        added = set(map(names.index, cached))
+        for name in self._cached:
+            if found := _named(inner, name):
+                self.unseen_cached.discard(name)
+                added.add(found[0])
+        taken = added.union(*positions.values())
         return Columns(
             names=names,
             positions=positions,
             date=_matches(names, ["date"]),
-            cached=[names.index(name) for name in cached],
+            cached=sorted(added.difference(positions["input"])),
+            may_be_cached=[
+                at for at, name in enumerate(inner) if at not in taken and _may_be_cached(name)
+            ],
+            delay=next((at for at, name in enumerate(own) if name.lower() == "delay"), None),
             status=_matches(own if self.has("input", own) else inner, _STATUS),
             request_ids=[at for at in _request_ids(inner) if at not in positions["session"]],
         )
 
     def _find(self, field: str, names: Sequence[str]) -> list[int]:
         if chosen := self.chosen.get(field):
-            exact = [at for at, name in enumerate(names) if name == chosen.removeprefix(".")]
-            return exact or _matches(names, [chosen])
+            return _named(names, chosen)
         if field in _SHORT_NAMES and set(_SHORT_NAMES.values()) <= set(names):
             return [names.index(_SHORT_NAMES[field])]
         if field == "time":
@@ -260,6 +300,15 @@ def _request_ids(names: Sequence[str]) -> list[int]:
     return found + [at for at, name in enumerate(names) if _plain(name) == "id"]
 
 
+def _may_be_cached(name: str) -> bool:
+    return _MAY_BE_CACHED.match(name[-200:]) is not None
+
+
+def _named(names: Sequence[str], chosen: str) -> list[int]:
+    exact = [at for at, name in enumerate(names) if name == chosen.removeprefix(".")]
+    return exact or _matches(names, [chosen])
+
+
 def _matches(names: Sequence[str], wanted: Sequence[str]) -> list[int]:
     """Returns the positions of the wanted names. If there are none, looks into nested objects."""
     plain = set(map(_plain, wanted))
@@ -282,7 +331,7 @@ def _without_text_mark(text: str) -> str:
     return text.strip().lstrip("'=").strip("'\"")
 
 
-def _session(value: Any) -> str | None:
+def session_id(value: Any) -> str | None:
     if isinstance(value, list | dict) or _is_nothing(value):
         return None
     text = str(value).strip()

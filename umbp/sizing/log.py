@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import TypeVar, overload
 
 import attrs
+import msgspec
 import numpy as np
 
 T = TypeVar("T")
@@ -27,6 +28,19 @@ def tracked(items: Sequence[T], work: str, progress: Progress) -> Iterator[T]:
 
 class BadLog(Exception):
     """The whole log is refused. The message says why, but does not name the file."""
+
+
+class Entry(msgspec.Struct, gc=False):
+    """A request as the log has it, in little memory. ``keys`` has 8 bytes for each hash."""
+
+    number: int
+    time: float | str
+    input_length: int
+    output_length: int | None
+    keys: bytes
+    session: int | str | None = None
+    request_id: str | None = None
+    delay: float = 0
 
 
 @attrs.frozen
@@ -65,6 +79,7 @@ class Notes:
 
     skipped: Counter[str] = attrs.field(factory=Counter)
     warnings: list[str] = attrs.field(factory=list)
+    has_doubts: bool = attrs.field(default=False, init=False)
     _first_lines: dict[str, int] = attrs.field(factory=dict)
 
     def skip(self, number: int, reason: str, count: int = 1) -> None:
@@ -74,6 +89,11 @@ class Notes:
     def warn(self, text: str) -> None:
         if text not in self.warnings:
             self.warnings.append(text)
+
+    def doubt(self, text: str) -> None:
+        """Warns of something that may make the whole result wrong."""
+        self.has_doubts = True
+        self.warn(text)
 
     def lines(self) -> list[str]:
         """Returns one line for each reason to skip lines, and for each warning."""

@@ -36,7 +36,11 @@ class Objects:
         self._fields = fields
         self._notes = notes
         self._scopes = 0
+        self._opened: str | None = None
+        self._opening_type: object = None
         self.names: Sequence[str] = ()
+        self.first_names: Sequence[str] = ()
+        """The fields of an object before the first request, which may open its conversation."""
 
     def records(self, found: Any) -> list[Record]:
         """Returns the requests in any JSON value."""
@@ -63,9 +67,24 @@ class Objects:
             return
         if columns := self._fields.columns(tuple(own), tuple(texts), tuple(outer)):
             self.names = columns.names
-            yield Record(columns, (*own.values(), *texts.values(), *outer.values()), scope=scope)
-        elif not self._fields.seen and len(names := own | texts | outer) > len(self.names):
+            values = (*own.values(), *texts.values(), *outer.values())
+            yield Record(columns, values, scope=scope, opened=self._opened)
+            return
+        if not self._fields.seen and len(names := own | texts | outer) > len(self.names):
             self.names = tuple(names)
+        self._open(own | texts)
+
+    def _open(self, found: Flat) -> None:
+        """Notes the conversation that an object without a request may open."""
+        if not self._fields.seen:
+            self.first_names = self.first_names or tuple(found)
+        # Other types of events may have the same field, with an id of their own.
+        if "session" in self._fields.seen or (
+            self._opened and found.get("type") != self._opening_type
+        ):
+            return
+        if session := self._fields.chosen_session(found):
+            self._opened, self._opening_type = session, found.get("type")
 
     def _in_texts(self, own: Flat, *, is_request: bool) -> Flat:
         """Returns the fields of the JSON that an object's fields hold as text."""

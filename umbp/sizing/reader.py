@@ -2,25 +2,24 @@
 """Reads a log, and gives equal keys to the blocks of requests that have equal prefixes."""
 
 import heapq
-import re
-import unicodedata
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
-import msgspec
 import numpy as np
 import xxhash
 
 from umbp.backends.host.limits import memory_limits
 from umbp.errors import ConfigError
 from umbp.options import format_size
+from umbp.sizing.doubts import Uncounted, check_entries
 from umbp.sizing.fields import BadLine, Fields, listed, no_length
 from umbp.sizing.lines import STANDARD_INPUT, NumberedLine, read_lines
-from umbp.sizing.log import BadLog, Log, Notes, PackedKeys, Progress, Request, quiet, tracked
+from umbp.sizing.log import BadLog, Entry, Log, Notes, PackedKeys, Progress, Request, quiet, tracked
 from umbp.sizing.records import NO_REQUEST, Prompt, Records
 from umbp.sizing.times import order_by_time
+from umbp.sizing.turns import join_turns, time_turns, why_untimed
 
 DEFAULT_BLOCK_TOKENS: Final = 64
 
@@ -34,24 +33,13 @@ _BLOCK_BYTES: Final = 24
 LESS_MEMORY: Final = "give it a shorter part of the log, or more memory"
 
 
-class _Entry(msgspec.Struct, gc=False):
-    """A request in little memory. ``keys`` has 8 bytes for each hash."""
-
-    number: int
-    time: float | str
-    input_length: int
-    output_length: int | None
-    keys: bytes
-    session: int | str | None = None
-    request_id: str | None = None
-
-
-def read_log(
+def read_log(  # noqa: PLR0913 - keyword-only
     path: Path,
     block_tokens: int | None = None,
     *,
     fields: Mapping[str, str] | None = None,
     time_format: str = "",
+    new_tokens_only: bool = False,
     progress: Progress = quiet,
 ) -> Log:
     """Reads a trace with hashes, an access log with session ids, or vLLM's own log.
@@ -62,14 +50,18 @@ def read_log(
         path: A file, or "-" for standard input.
         block_tokens: Tokens in a block, and for each hash of the log. None: the log decides.
         fields: The log's own names for "time", "input", "output", "session" or "hashes".
+            "cached" lists, with commas, the fields whose tokens "input" leaves out.
         time_format: How the log writes times, as for ``strptime``. Empty: in any usual way.
+        new_tokens_only: Each turn leaves out the prompt and the answer of the turn before.
     """
     notes = Notes()
     known = Fields(fields or {}, notes)
     try:
         lines = _with_progress(read_lines(path, notes), progress)
-        records = Records(known, notes)
-        entries, prompts = _entries(records, lines, block_tokens or DEFAULT_BLOCK_TOKENS, notes)
+        records, uncounted = Records(known, notes), Uncounted()
+        entries, prompts = _entries(
+            records, lines, block_tokens or DEFAULT_BLOCK_TOKENS, uncounted, notes
+        )
         # vLLM's log may quote JSON, and a prompt in JSON may quote vLLM's log.
         is_vllm = len(prompts) >= max(len(entries), 1)
         for stray in entries if is_vllm else prompts:
@@ -79,14 +71,14 @@ def read_log(
         else:
             entries = _complete(entries, known, records, notes)
             if "time" in known.seen:
-                stamps = [(entry.number, entry.time) for entry in entries]
-                entries = [
-                    entries[at] for at in order_by_time(stamps, time_format, notes, progress)
-                ]
+                if new_tokens_only:
+                    time_turns(entries)
+                entries = _in_order(entries, time_format, notes, progress)
             entries = _without_repeats(entries, notes)
             hash_tokens = block_tokens or _tokens_per_hash(entries, notes)
-            _warn_of_sessions(entries, notes)
-            _warn_of_missing_hashes(entries, hash_tokens, notes)
+            check_entries(entries, hash_tokens, uncounted, notes, new_tokens_only=new_tokens_only)
+            if new_tokens_only:
+                join_turns(entries)
         step = 1 if block_tokens else _hashes_per_block(entries, hash_tokens)
         _check_memory(_tokens(entries) // (hash_tokens * step))
     except BadLog as error:
@@ -103,6 +95,17 @@ def read_log(
     return Log(builder.block_tokens, requests, notes)
 
 
+def _in_order(
+    entries: list[Entry], time_format: str, notes: Notes, progress: Progress
+) -> list[Entry]:
+    if why := why_untimed(entries):
+        if sum(entry.time == "" for entry in entries) * 2 > len(entries):
+            raise BadLog(why)
+        notes.doubt(why)
+    stamps = [(entry.number, entry.time) for entry in entries]
+    return [entries[at] for at in order_by_time(stamps, time_format, notes, progress)]
+
+
 def _with_progress(lines: Iterable[NumberedLine], progress: Progress) -> Iterator[NumberedLine]:
     for count, line in enumerate(lines):
         if count % 64 == 0:
@@ -111,16 +114,20 @@ def _with_progress(lines: Iterable[NumberedLine], progress: Progress) -> Iterato
 
 
 def _entries(
-    records: Records, lines: Iterator[NumberedLine], block_tokens: int, notes: Notes
-) -> tuple[list[_Entry], list[_Entry]]:
+    records: Records,
+    lines: Iterator[NumberedLine],
+    block_tokens: int,
+    uncounted: Uncounted,
+    notes: Notes,
+) -> tuple[list[Entry], list[Entry]]:
     """Returns the requests in JSON or in a table, and those in lines of vLLM."""
-    entries, prompts = [], []
+    entries, prompts, opened = [], [], []
     for number, record in records.read(lines):
         if isinstance(record, Prompt):
             tokens = record.token_ids
             begins = range(0, len(tokens), block_tokens)
             keys = _chain(" ".join(tokens[begin : begin + block_tokens]) for begin in begins)
-            prompts.append(_Entry(number, 0, len(tokens), 0, keys))
+            prompts.append(Entry(number, 0, len(tokens), 0, keys))
             continue
         try:
             line = record.line()
@@ -132,7 +139,15 @@ def _entries(
             answer = line.output_length if record.columns.positions["output"] else None
             keys = _chain(line.hash_ids or (), record.scope)
             ids = line.session_id, record.request_id()
-            entries.append(_Entry(number, line.timestamp, line.input_length, answer, keys, *ids))
+            entries.append(
+                Entry(number, line.timestamp, line.input_length, answer, keys, *ids, record.delay())
+            )
+            opened.append(record.opened)
+            uncounted.observe(line.input_length, record.uncounted())
+    if any(opened) and all(entry.session is None for entry in entries):
+        notes.warn("took the session of each request from the last line before it that names one")
+        for entry, session in zip(entries, opened, strict=True):
+            entry.session = session
     return entries, prompts
 
 
@@ -144,16 +159,26 @@ def _chain(blocks: Iterable[int | str], scope: int = 0) -> bytes:
     )
 
 
-def _complete(entries: list[_Entry], known: Fields, records: Records, notes: Notes) -> list[_Entry]:
+def _complete(entries: list[Entry], known: Fields, records: Records, notes: Notes) -> list[Entry]:
     """Checks that the log has the fields for a replay. Returns the requests that have them."""
     if not known.seen:
         raise BadLog(records.why_none())
+    if any(entry.session for entry in entries):
+        known.seen.add("session")
     for field in sorted(known.chosen.keys() - known.seen):
         raise BadLog(known.missing(field, records.names))
+    for name in sorted(known.unseen_cached):
+        raise BadLog(f"has no field {name!r} for --cached-field; {listed(records.names)}")
     if not known.seen & {"session", "hashes"}:
+        opening = (
+            f"; --session-field also takes a field of the line that opens each conversation, and "
+            f"for the first line, {listed(records.first_names)}"
+        )
         raise BadLog(
             "has nothing that shows which requests share a prefix, such as session_id or hash_ids; "
             f"name such a field with --session-field or --hashes-field; {listed(records.names)}"
+            + opening
+            * bool(records.first_names)
         )
     if "output" in known.seen:
         for entry in entries:
@@ -169,9 +194,9 @@ def _complete(entries: list[_Entry], known: Fields, records: Records, notes: Not
     return entries
 
 
-def _without_repeats(entries: Sequence[_Entry], notes: Notes) -> list[_Entry]:
+def _without_repeats(entries: Sequence[Entry], notes: Notes) -> list[Entry]:
     """Makes one request of the lines that have the same request id and the same prompt."""
-    requests: dict[object, _Entry] = {}
+    requests: dict[object, Entry] = {}
     for at, entry in enumerate(entries):
         same = entry.request_id, entry.session, entry.input_length, entry.keys
         first = requests.setdefault(same if entry.request_id else at, entry)
@@ -189,7 +214,7 @@ def _without_repeats(entries: Sequence[_Entry], notes: Notes) -> list[_Entry]:
     return list(requests.values())
 
 
-def _tokens_per_hash(entries: Sequence[_Entry], notes: Notes) -> int:
+def _tokens_per_hash(entries: Sequence[Entry], notes: Notes) -> int:
     """Finds out how many tokens a hash covers. The longest prompts vote, as one may be damaged."""
     hashed = ((len(entry.keys) // 8, entry.input_length) for entry in entries if entry.keys)
     longest = heapq.nlargest(100, hashed)
@@ -205,72 +230,18 @@ def _tokens_per_hash(entries: Sequence[_Entry], notes: Notes) -> int:
     ratios = [max(round(length / count), 1) for count, length in longest]
     size = max(powers + ratios, key=votes)
     if votes(size) * 2 <= len(longest):
-        notes.warn(
+        notes.doubt(
             f"the numbers of hashes do not fit the lengths; assumed {size} tokens for each "
             "hash; see --block-tokens"
         )
     return size
 
 
-def _warn_of_sessions(entries: Sequence[_Entry], notes: Notes) -> None:
-    """Warns if the session ids do not look like conversations."""
-    lengths: dict[int | str, int] = {}
-    alone = turns = shorter = equal = 0
-    for entry in (entry for entry in entries if not entry.keys):
-        if entry.session is None:
-            alone += 1
-            continue
-        turns += entry.session in lengths
-        shorter += entry.input_length < lengths.get(entry.session, 0)
-        equal += entry.input_length == lengths.get(entry.session)
-        lengths[entry.session] = entry.input_length
-    if alone:
-        notes.warn(
-            f"{alone:,} of {len(entries):,} requests have no conversation and no hashes, so they "
-            "share nothing"
-        )
-    spellings: dict[str, int | str] = {}
-    for session in lengths:
-        plain = re.sub(r"\W{1,8}$", "", unicodedata.normalize("NFKC", str(session)).casefold())
-        if (other := spellings.setdefault(plain, session)) != session:
-            notes.warn(
-                f"session ids such as {other!r:.60} and {session!r:.60} look alike, but count as "
-                "different conversations"
-            )
-            break
-    if len(lengths) == len(entries):
-        notes.warn("no session id comes twice; if these are ids of requests, see --session-field")
-    if shorter * 4 > turns:
-        notes.warn(
-            f"{shorter:,} of {turns:,} later turns are shorter than the turn before; if a session "
-            "id covers several conversations, the result is wrong; see --session-field"
-        )
-    if equal * 4 > turns:
-        notes.warn(
-            f"{equal:,} of {turns:,} later turns are as long as the turn before; if such lines "
-            "repeat one request, the result is too high; give them the same request_id"
-        )
-
-
-def _warn_of_missing_hashes(entries: Sequence[_Entry], hash_tokens: int, notes: Notes) -> None:
-    """A gateway's session ids may be those of single requests, and then replace no hashes."""
-    lines = [
-        entry.number
-        for entry in entries
-        if not entry.keys and entry.session is not None and entry.input_length >= hash_tokens
-    ]
-    if lines and any(entry.keys for entry in entries):
-        notes.warn(
-            f"{len(lines):,} of {len(entries):,} requests (from line {min(lines)}) have no hashes, "
-            "so only their session id shows what they share"
-        )
-
-
-def _tokens(entries: Sequence[_Entry]) -> int:
+def _tokens(entries: Sequence[Entry]) -> int:
     return sum(entry.input_length + (entry.output_length or 0) for entry in entries)
 
 
-def _hashes_per_block(entries: Sequence[_Entry], hash_tokens: int) -> int:
+def _hashes_per_block(entries: Sequence[Entry], hash_tokens: int) -> int:
     blocks_max = max(_BLOCKS_MAX, len(entries) * _REQUEST_BLOCKS_MIN)
     return max(1, _tokens(entries) // hash_tokens // blocks_max)
 
@@ -288,7 +259,7 @@ def _check_memory(blocks: int) -> None:
 class _Turn(NamedTuple):
     """The last request of a conversation so far."""
 
-    entry: _Entry
+    entry: Entry
     keys: bytes
     is_first: bool
 
@@ -305,7 +276,7 @@ class _Builder:
         self.detours: list[int] = []
         """The lines after which a session returns to an interrupted conversation."""
 
-    def request(self, entry: _Entry) -> Request:
+    def request(self, entry: Entry) -> Request:
         turns = [] if entry.session is None else self._sessions.setdefault(entry.session, [])
         before = self._take_turn_before(entry, turns)
         keys = self._known_keys(entry, before)
@@ -317,7 +288,7 @@ class _Builder:
         turns.append(_Turn(entry, keys, is_first=before is None))
         return Request(entry.input_length, kv_tokens, PackedKeys(keys))
 
-    def _take_turn_before(self, entry: _Entry, turns: list[_Turn]) -> _Turn | None:
+    def _take_turn_before(self, entry: Entry, turns: list[_Turn]) -> _Turn | None:
         """Removes the turns that a prompt could continue, and returns the most likely one."""
         fitting = []
         while turns and turns[-1].entry.input_length <= entry.input_length:
@@ -335,7 +306,7 @@ class _Builder:
             self.detours.append(fitting[0].entry.number)
         return before
 
-    def _known_keys(self, entry: _Entry, before: _Turn | None) -> bytes:
+    def _known_keys(self, entry: Entry, before: _Turn | None) -> bytes:
         """Returns the keys at the start of a prompt that earlier requests may share."""
         size, length = self.block_tokens, entry.input_length
         if entry.keys:

@@ -51,6 +51,10 @@ class Records:
         """The names of fields in the log, for a user who has to choose among them."""
         return self._objects.names or self._titles
 
+    @property
+    def first_names(self) -> Sequence[str]:
+        return self._objects.first_names
+
     def read(self, lines: Iterator[NumberedLine]) -> Iterator[tuple[int, Record | Prompt]]:
         """Yields each record with the number of its line."""
         csv.field_size_limit(LINE_CHARS_MAX)
@@ -88,7 +92,10 @@ class Records:
                 self._notes.skip(number, "the token ids are missing or damaged")
             return
         objects, is_broken = values_in(line)
-        records = self._objects.records(objects)
+        try:
+            records = self._objects.records(objects)
+        except BadLog as error:
+            raise BadLog(f"line {number}: {error}") from error
         yield from records
         if is_broken:
             self._notes.skip(number, "the JSON is unfinished or damaged")

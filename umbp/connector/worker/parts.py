@@ -174,8 +174,8 @@ class WorkerParts:
         """Returns the line that umbp logs when the engine is ready."""
         summary = f"umbp {umbp.__version__}: {self._config.options.backend}"
         topology, ranks = self._config.topology, self._config.rank_count
+        sizes = PoolSizes.of_ranks(self._layouts, topology, self._vllm_config, kv_cache_config)
         if capacity_bytes := sum(self._capacities[one.ranks[0]] for one in topology.pools):
-            sizes = PoolSizes.of_ranks(self._layouts, topology, self._vllm_config, kv_cache_config)
             hosts = f" of {topology.host_count} hosts" if topology.host_count > 1 else ""
             room = sizes.room(capacity_bytes, "tokens of this model")
             summary += (
@@ -185,6 +185,10 @@ class WorkerParts:
             if sizes.state_bytes:
                 summary += f" ({sizes})"
             self._warn_of_small_pool(capacity_bytes, kv_cache_config)
+        if sizes.state_bytes:
+            summary += f", blocks of {sizes.block_tokens:,} tokens"
+        if unit := sizes.finer_unit_tokens:
+            summary += f" (with --prefix-match-unit {unit}, a hit can end inside a block)"
         recomputes = recomputes_failed_loads(
             self._vllm_config, keeps_policy=self._config.options.keep_load_failure_policy
         )
