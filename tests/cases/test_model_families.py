@@ -16,7 +16,8 @@ from unittest import mock
 
 import pytest
 import torch
-from families import ENGINES, FAMILIES
+from families import ENGINES, FAMILIES, MORE_HYBRIDS
+from partial_restores import check_partial_restores
 
 from umbp.backends.standalone import StandaloneBackend, StandaloneOptions
 from umbp.connector.layout import kv_memory
@@ -27,7 +28,7 @@ from umbp.connector.vllm_compat import reachable_share
 from umbp.connector.vllm_compat.dry_run import empty_kv_caches
 from umbp.keys import split_prefix
 from umbp.model_config import UnknownSize, read_model, token_bytes
-from umbp.sim.actions import Action, ActionKind, apply, random_actions
+from umbp.sim.actions import Action, ActionKind, apply, random_actions, with_partial_restores
 from umbp.sim.driver import calm_down, run, settle
 from umbp.sim.engine import SimEngine
 from umbp.sim.models import family_model
@@ -56,7 +57,7 @@ def cache_configs(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
     variables = {**os.environ, "PYTHONPATH": os.pathsep.join(path)}
     # Not in this process, because vLLM must believe that it has a GPU.
     subprocess.run([sys.executable, "-m", "families", folder], env=variables, check=True)
-    files = {name: folder / f"{name}.pickle" for name in (*FAMILIES, *ENGINES)}
+    files = {name: folder / f"{name}.pickle" for name in (*FAMILIES, *MORE_HYBRIDS, *ENGINES)}
     return {name: pickle.loads(file.read_bytes()) for name, file in files.items()}
 
 
@@ -298,6 +299,46 @@ def test_what_is_read_is_right_under_preemptions_evictions_and_faults(
             total.update(run(model.options, actions, seed=seed, model=model).counters)
     assert total["preemptions"]
     assert total["tokens_restored"]
+
+
+@pytest.mark.parametrize("drafts", [False, True])
+@pytest.mark.parametrize(
+    ("family", "unit"),
+    [
+        *((name, None) for name in (*FAMILIES, *MORE_HYBRIDS, "Step 3.5")),
+        *((name, 16) for name in ("Kimi K3", "Qwen3.8-Flash-Next", "Kimi K3 on two stages")),
+    ],
+)
+def test_a_restore_uses_the_gpus_attention_blocks(cache_configs, family, unit, drafts):
+    arguments = cache_configs[family]
+    if family not in ENGINES:
+        drafter = cache_configs["Kimi K3 on two stages"]["drafter"]
+        arguments = {
+            "groups": arguments,
+            "ranks": 2,
+            "drafter": drafter,
+            "hash_lookahead_tokens": 1,
+        }
+    if not drafts:
+        arguments = arguments | {"drafter": None, "hash_lookahead_tokens": 0}
+    model = family_model(
+        **arguments, requests=2, match_unit=unit, async_scheduling=drafts, load_overlap=drafts
+    )
+    size, checked = model.prompt_unit, 0
+    for seed in range(3):
+        source = random.Random(seed)
+        engine = SimEngine(SimWorld(model, seed=seed))
+        restores = [Action(ActionKind.RESTORE_REST, source.randrange(1 << 20)) for _ in range(4)]
+        others = with_partial_restores(source, random_actions(source, 16))
+        for action in (*ONE_RESTORE, *source.sample([*restores, *others], 20)):
+            apply(engine, action)
+        calm_down(engine)
+        if not engine.stopped:
+            assert engine.reset()
+            prompt = [499, *range(3 * size + size // 2 * seed // 2 + 3)]
+            assert check_partial_restores(engine, prompt, (size, 2 * size, 3 * size)) >= 3 * size
+            checked += 1
+    assert checked
 
 
 @pytest.mark.parametrize("family", FAMILIES)

@@ -9,6 +9,7 @@ from typing import Any
 
 import managers
 import pytest
+from attention_blocks import keep_attention
 from engine import Engine, EngineSettings, prompt
 from engine_process import EngineProcess
 from hybrids import HYBRIDS, MORE_HYBRIDS, Hybrid, cached_answer
@@ -35,6 +36,30 @@ def test_restored_where_a_local_hit_ends_with_equal_output(
         assert restored.tokens == cached.tokens, length
         assert length < 2 * hybrid.block_tokens or restored.external_tokens > 0
         assert len(set(restored.tokens)) > 10
+
+
+def forget_but_attention(engine, tokens):
+    return keep_attention(engine.scheduler, tokens)
+
+
+@pytest.mark.parametrize("hybrid", [*HYBRIDS, *MORE_HYBRIDS], indirect=True, scope="module")
+def test_a_restore_onto_the_gpus_attention_blocks_has_equal_output(engine, hybrid):
+    length = hybrid.lengths[-1]
+    tokens = prompt(length, seed=11)
+    engine.answer(tokens)
+    cached = cached_answer(engine, tokens)
+    loaded = []
+    for kept in (0, hybrid.block_tokens, length - 100, length):
+        on_gpu, before = engine.run(forget_but_attention, kept), engine.counters()["bytes_loaded"]
+        restored = engine.answer(tokens)
+        assert on_gpu > kept - hybrid.block_tokens - 1
+        assert restored.local_tokens + restored.external_tokens == cached.local_tokens
+        assert (
+            0 < restored.external_tokens <= max(cached.local_tokens - on_gpu, hybrid.block_tokens)
+        )
+        assert restored.tokens == cached.tokens, kept
+        loaded.append(engine.counters()["bytes_loaded"] - before)
+    assert loaded[0] > loaded[1] >= loaded[2] >= loaded[3] > 0
 
 
 def test_prefixes_shared_by_requests_that_run_together(

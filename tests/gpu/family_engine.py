@@ -8,6 +8,7 @@ import time
 
 import attrs
 import torch
+from attention_blocks import keep_attention
 from family_models import COMMON, fill_weights
 from random_model import register_random_loader, write_config
 
@@ -219,6 +220,7 @@ class Trial:
         hits: From vLLM's own cache. The second may find more than the first, because vLLM caches
             the state where two prompts part.
         direct: Of another prompt, which was computed once and then restored.
+        completed: Restores that began with so many tokens of attention blocks on the GPU.
         controls: The result of ``FamilyEngine.controls``.
     """
 
@@ -227,6 +229,7 @@ class Trial:
     restored: Answer
     direct: Answer
     controls: list[float]
+    completed: list[tuple[int, Answer]]
 
 
 def run_trials(_, family, options, folder):
@@ -241,5 +244,12 @@ def run_trials(_, family, options, folder):
         engine.answer(other)
         engine.forget()
         restored, direct = engine.answer(prompt), engine.answer(other, 1)
-        trials[length] = Trial(cold, hits, restored, direct, engine.controls(prompt, hits[-1]))
+        controls = engine.controls(prompt, hits[-1])
+        engine.forget()
+        engine.answer(prompt)
+        completed = [
+            (keep_attention(engine.scheduler, kept), engine.answer(prompt))
+            for kept in (length // 2, length)
+        ]
+        trials[length] = Trial(cold, hits, restored, direct, controls, completed)
     return trials, engine.counters()

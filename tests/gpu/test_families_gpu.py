@@ -78,3 +78,18 @@ def test_a_restore_equals_a_prefix_hit(runs, family, length):
     # Beyond its budget, an indexer varies as much as the weakest control changes the output.
     if length <= FAMILIES[family].config.get("indexer_budget", math.inf):
         assert min(trial.controls) > 3 * noise, "a group does not matter, so this proves nothing"
+
+
+@pytest.mark.parametrize(
+    ("family", "length"), [(name, length) for name in FAMILIES for length in FAMILIES[name].lengths]
+)
+def test_a_restore_onto_the_gpus_attention_blocks_equals_a_prefix_hit(runs, family, length):
+    trial = runs[family].result()[0][length]
+    _, *others, hit = trial.hits
+    noise = max(distance(other, hit) for other in others)
+    for on_gpu, answer in trial.completed:
+        assert answer.cached == hit.cached
+        if on_gpu < hit.cached:
+            assert answer.restored == hit.cached - on_gpu
+        assert distance(answer, hit) <= 3 * noise < math.inf
+        assert answer.tokens == hit.tokens or noise

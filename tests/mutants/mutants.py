@@ -15,6 +15,7 @@ FAILED_STEPS: Final = "tests/cases/test_failed_steps.py"
 SLOW_STEPS: Final = "tests/cases/test_slow_steps.py"
 OVERLOAD: Final = "tests/cases/test_overload.py"
 FILLS: Final = "tests/unit/connector/test_load_fills.py"
+GPU_BLOCKS: Final = "tests/cases/test_gpu_blocks.py"
 RESETS: Final = "tests/cases/test_busy_resets.py"
 SCHEDULER: Final = "tests/property/test_scheduler_machine.py"
 LAZY: Final = "tests/unit/connector/test_lazy.py"
@@ -1041,5 +1042,68 @@ MUTANTS: Final = (
         "present[place] = present[place] and is_there and max(present[place], is_there)",
         "pass",
         ("tests/unit/connector/test_topology.py",),
+    ),
+    Mutant(
+        "a restore onto the GPU's attention blocks leaves the state unloaded",
+        "umbp/connector/groups.py",
+        "            if wanted:\n                block_ids",
+        "            if wanted and not (self.kept and group.is_state):\n                block_ids",
+        (GPU_BLOCKS,),
+    ),
+    Mutant(
+        "a window is loaded only beyond the GPU's attention blocks",
+        "umbp/connector/groups.py",
+        "if self.kept else begin_tokens",
+        "if self.kept and group.window_tokens is None else begin_tokens",
+        (GPU_BLOCKS,),
+    ),
+    Mutant(
+        "a request shares the GPU's block in which its hit ends",
+        "umbp/connector/scheduler/reuse.py",
+        "[: hit.end_tokens // group.block_tokens]",
+        "[: -(-hit.end_tokens // group.block_tokens)]",
+        (GPU_BLOCKS,),
+    ),
+    Mutant(
+        "a hit counts on a block that the GPU has lost since the lookup",
+        "umbp/connector/scheduler/admission.py",
+        "if reuse.is_outdated(context, local_tokens):",
+        "if False:",
+        (GPU_BLOCKS,),
+    ),
+    Mutant(
+        "a hit ends inside a block that only the GPU has",
+        "umbp/connector/groups.py",
+        "            if not cut:\n",
+        "            if True:\n",
+        (GPU_BLOCKS,),
+    ),
+    Mutant(
+        "a restore uses attention blocks from before a reset",
+        "umbp/connector/scheduler/reuse.py",
+        "if self._core.local_cache_tainted:",
+        "if False:",
+        (GPU_BLOCKS,),
+    ),
+    Mutant(
+        "a restore uses attention blocks of a step that never ran",
+        "umbp/connector/vllm_compat/local_hits.py",
+        "            if first < end:\n",
+        "            if False:\n",
+        (GPU_BLOCKS,),
+    ),
+    Mutant(
+        "an earlier connector gets the hit of full attention alone",
+        "umbp/connector/vllm_compat/local_hits.py",
+        "first is connector and has_groups",
+        "has_groups",
+        (GPU_BLOCKS,),
+    ),
+    Mutant(
+        "attention blocks that only the GPU has are never stored again",
+        "umbp/connector/scheduler/prefixes.py",
+        "context.planned_tokens if has_more else context.local_tokens",
+        "context.local_tokens",
+        (GPU_BLOCKS,),
     ),
 )

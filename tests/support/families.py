@@ -173,6 +173,58 @@ FAMILIES: Final[dict[str, dict[str, Any]]] = {
 """A Hugging Face configuration for each family, by its common name."""
 
 _KIMI = FAMILIES["Kimi K3"]
+_SMALL = {
+    "hidden_size": 512,
+    "intermediate_size": 512,
+    "num_hidden_layers": 4,
+    "num_attention_heads": 8,
+    "num_key_value_heads": 4,
+    "head_dim": 64,
+    "vocab_size": 512,
+    "bos_token_id": 1,
+    "eos_token_id": 2,
+    "pad_token_id": 0,
+    "max_position_embeddings": 32768,
+}
+_WINDOWS = {
+    **_SMALL,
+    "sliding_window": 24,
+    "layer_types": ["sliding_attention", "full_attention"] * 2,
+}
+MORE_HYBRIDS: Final = {
+    "Qwen3-Next": {
+        **FAMILIES["Qwen 3.5"],
+        "architectures": ["Qwen3NextForCausalLM"],
+        "model_type": "qwen3_next",
+        "num_experts": 4,
+        "num_experts_per_tok": 2,
+        "rope_parameters": {"rope_type": "default", "rope_theta": 1e7},
+    },
+    "LFM 2": {
+        **_SMALL,
+        "architectures": ["Lfm2ForCausalLM"],
+        "model_type": "lfm2",
+        "layer_types": ["conv", "conv", "full_attention", "conv"],
+        "conv_dim": 512,
+        "block_dim": 512,
+        "block_ff_dim": 512,
+    },
+    "Kimi-Linear": {
+        **_KIMI,
+        "q_lora_rank": None,
+        "linear_attn_config": {**_KIMI["linear_attn_config"], "use_full_rank_gate": False},
+    },
+    "Gemma 3": {**_WINDOWS, "architectures": ["Gemma3ForCausalLM"], "model_type": "gemma3_text"},
+    "gpt-oss": {
+        **_WINDOWS,
+        "architectures": ["GptOssForCausalLM"],
+        "model_type": "gpt_oss",
+        "num_local_experts": 4,
+        "num_experts_per_tok": 2,
+    },
+}
+"""Further families with several groups. Those above have the same cache managers."""
+
 _KIMI_WITH_DRAFTER = {
     "architectures": ["KimiK3ForConditionalGeneration"],
     "model_type": "kimi_k3",
@@ -194,6 +246,29 @@ ENGINES: Final = {
         "6,2",
     ),
     "Kimi K3 on three stages": (_KIMI_WITH_DRAFTER, _KIMI_FLAGS, "3,4,1"),
+    "Step 3.5": (
+        {
+            **_WINDOWS,
+            "architectures": ["Step3p5ForCausalLM"],
+            "model_type": "step3p5",
+            "num_attention_groups": 4,
+            "num_nextn_predict_layers": 3,
+            "layer_types": ["full_attention"] + ["sliding_attention"] * 6,
+            "moe_layers_enum": "3",
+            "moe_num_experts": 8,
+            "moe_top_k": 2,
+            "moe_intermediate_size": 512,
+            "share_expert_dim": 512,
+            "use_moe_router_bias": True,
+            "need_fp32_gate": True,
+            "norm_expert_weight": True,
+        },
+        {
+            "tensor_parallel_size": 2,
+            "speculative_config": {"method": "mtp", "num_speculative_tokens": 3},
+        },
+        "4",
+    ),
     "Qwen3.8-Flash-Next on eight ranks": (
         {
             **FAMILIES["Qwen3.8-Flash-Next"],
@@ -241,7 +316,7 @@ def _save(family: str, folder: Path) -> None:
         os.environ["VLLM_PP_LAYER_PARTITION"] = layers
         found = _plan(model, {**arguments, "pipeline_parallel_size": len(layers.split(","))})
     else:
-        found = _plan(FAMILIES[family], {})["groups"][0].kv_cache_config
+        found = _plan((FAMILIES | MORE_HYBRIDS)[family], {})["groups"][0].kv_cache_config
     (folder / f"{family}.pickle").write_bytes(pickle.dumps(found))
 
 
@@ -257,7 +332,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
     processes = [
         multiprocessing.get_context("fork").Process(target=_save, args=(family, options.folder))
-        for family in options.families or [*FAMILIES, *ENGINES]
+        for family in options.families or [*FAMILIES, *MORE_HYBRIDS, *ENGINES]
     ]
     for process in processes:
         process.start()

@@ -12,6 +12,7 @@ from typing import Final
 
 import attrs
 
+from umbp.keys import PREFIX_BYTES, split_prefix
 from umbp.sim.engine import SimEngine
 from umbp.sim.faults import LookupFault, StepFailure, TransferFault
 from umbp.sim.models import SimModel
@@ -62,6 +63,9 @@ class ActionKind(enum.Enum):
     """Time passes."""
     FAIL = "fail"
     """A step fails or is lost, often one with a load, and vLLM recovers."""
+    RESTORE_REST = "restore_rest"
+    """Like ``RESTORE``, but vLLM's cache keeps the first blocks of full attention. The store may
+    lack these, and vLLM may lose them after the lookup."""
 
 
 @attrs.frozen
@@ -123,6 +127,16 @@ def with_failed_steps(source: random.Random, scenario: Sequence[Action]) -> list
         failure = Action(ActionKind.FAIL, source.randrange(_NUMBERS))
         actions.insert(source.randint(0, len(actions)), failure)
     return actions
+
+
+def with_partial_restores(source: random.Random, scenario: Sequence[Action]) -> list[Action]:
+    """Lets about half of a scenario's restores find attention blocks in vLLM's cache."""
+    return [
+        Action(ActionKind.RESTORE_REST, source.randrange(_NUMBERS))
+        if action.kind is ActionKind.RESTORE and source.random() < 0.5
+        else action
+        for action in scenario
+    ]
 
 
 def apply(engine: SimEngine, action: Action) -> None:
@@ -204,18 +218,49 @@ def _forget(engine: SimEngine, number: int) -> None:
         engine.add([300 + (begin + place * (crowd + 1)) % 197 for place in range(_CROWD_TOKENS)], 1)
 
 
-def _restore(engine: SimEngine, number: int) -> None:
+def _restore_rest(engine: SimEngine, number: int) -> None:
+    number, quarters = divmod(number, 4)
+    number, loss = divmod(number, 4)
+
+    def forget(last: SimRequest) -> None:
+        hashes = last.source.block_hashes
+        kept = set(hashes[: -(-len(hashes) * (quarters + 1) // 4)])
+        engine.forget(kept.__contains__)
+        groups = engine.world.model.groups
+        for store in engine.world.stores if loss > 1 else ():
+            keys = (key for key in store if key[PREFIX_BYTES:] in kept)
+            store.evict([key for key in keys if groups[split_prefix(key)[1]].is_full])
+
+    def after_lookup() -> None:
+        if loss == 3:
+            _step_while(engine, 1, engine.has_work)
+            engine.forget()
+
+    _restore(engine, number, forget, after_lookup)
+
+
+def _restore(
+    engine: SimEngine,
+    number: int,
+    forget: Callable[[SimRequest], None] | None = None,
+    after_add: Callable[[], None] | None = None,
+) -> None:
     over = [one for one in engine.requests if one.finished]
     if not over:
         return
     _step_while(engine, _REST_STEPS, engine.has_work)
-    engine.forget()
     number, what = divmod(number, 8)
     if what == 5:
         _loads(engine, number)
     number, which = divmod(number, len(over))
+    if forget is None:
+        engine.forget()
+    else:
+        forget(over[-1 - which])
     prompt = _next_turn(engine, over[-1 - which]) if number % 2 else None
     request = engine.add(prompt or over[-1 - which].source.prompt_token_ids, 1 + number % 3)
+    if after_add is not None:
+        after_add()
     if what < 2:
         # Resets the store while the load can still fail.
         _step_while(engine, 2, engine.has_work)
@@ -334,6 +379,7 @@ _ACTIONS: Final[dict[ActionKind, Callable[[SimEngine, int], None]]] = {
     ActionKind.COMPLETE: _complete,
     ActionKind.FORGET: _forget,
     ActionKind.RESTORE: _restore,
+    ActionKind.RESTORE_REST: _restore_rest,
     ActionKind.RESET: _reset,
     ActionKind.RESET_RUNNING: _reset_running,
     ActionKind.LOADS: _loads,

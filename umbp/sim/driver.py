@@ -13,7 +13,7 @@ from typing import Final
 
 import attrs
 
-from umbp.sim.actions import Action, apply, random_actions, with_failed_steps
+from umbp.sim.actions import Action, apply, random_actions, with_failed_steps, with_partial_restores
 from umbp.sim.engine import SimEngine
 from umbp.sim.faults import CALM, LATE_ARRIVALS
 from umbp.sim.models import (
@@ -206,7 +206,10 @@ def run_random(seed: int, *, actions: int = 24, options: EngineOptions | None = 
     drawn = attrs.evolve(drawn, kind=kind, transfer_polling=bool(seed % 2))
     scenario = random_actions(source, actions)
     options = options or spread(with_extras(source, drawn), source.randrange(SPREADS))
-    return run(options, with_failed_steps(source, scenario), seed=seed)
+    scenario = with_failed_steps(source, scenario)
+    if not options.kind.has_one_group:
+        scenario = with_partial_restores(source, scenario)
+    return run(options, scenario, seed=seed)
 
 
 def _digest(engine: SimEngine) -> int:

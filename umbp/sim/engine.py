@@ -8,10 +8,11 @@ several steps may be under way. Each stage runs them in order, but may be ahead 
 
 import zlib
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 from vllm.sampling_params import SamplingParams
+from vllm.v1.core.kv_cache_utils import get_block_hash, get_group_id
 from vllm.v1.core.sched.async_scheduler import AsyncScheduler
 from vllm.v1.core.sched.scheduler import Scheduler
 from vllm.v1.outputs import DraftTokenIds
@@ -86,7 +87,12 @@ class SimEngine:
     # ------------------------------------------------------------ clients
 
     def add(
-        self, prompt: Sequence[int], max_tokens: int, *, request_id: str | None = None
+        self,
+        prompt: Sequence[int],
+        max_tokens: int,
+        *,
+        request_id: str | None = None,
+        **fields: Any,
     ) -> SimRequest:
         """Adds a request.
 
@@ -94,6 +100,7 @@ class SimEngine:
             prompt: Token ids.
             max_tokens: Length of the answer.
             request_id: Its id. An id may be reused once ``may_add`` allows it.
+            fields: Further arguments of vLLM's ``Request``, such as its priority.
         """
         if request_id is None:
             request_id = f"request-{next(self.world.request_numbers)}"
@@ -106,6 +113,7 @@ class SimEngine:
             # vLLM sorts waiting requests by it.
             arrival_time=float(len(self.requests)),
             block_hasher=self.world.model.hasher,
+            **fields,
         )
         request = SimRequest(name, source, text_of(tuple(prompt)), len(prompt))
         self.scheduler.add_request(source)
@@ -174,13 +182,23 @@ class SimEngine:
         if not self.reset(running=running, connector=connector) and succeeds_without_umbp:
             raise OracleError("a reset has failed that would succeed without umbp")
 
-    def forget(self) -> None:
+    def forget(self, keeps: Callable[[bytes], bool] | None = None) -> None:
         """Evicts all blocks that no request uses from vLLM's prefix cache, but not from the store.
 
         In a real engine, other requests that need the blocks have the same effect.
+
+        Args:
+            keeps: Says by its hash whether a block of full attention stays.
         """
-        pool = self.scheduler.kv_cache_manager.block_pool
-        pool.evict_blocks({block.block_id for block in pool.blocks if not block.ref_cnt})
+        pool, groups = self.scheduler.kv_cache_manager.block_pool, self.world.model.groups
+
+        def stays(key: Any) -> bool:
+            if keeps is None or key is None:
+                return False
+            return groups[get_group_id(key)].is_full and keeps(get_block_hash(key))
+
+        free = (block for block in pool.blocks if not block.ref_cnt)
+        pool.evict_blocks({block.block_id for block in free if not stays(block.block_hash)})
 
     # ------------------------------------------------------------ steps
 

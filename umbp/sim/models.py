@@ -79,6 +79,11 @@ class GroupShape:
     checkpoint: Callable[[int, int], tuple[int, int]] | None = None
     margin_tokens: int = 0
 
+    @property
+    def is_full(self) -> bool:
+        """Whether a token reads the blocks of all tokens before it."""
+        return not (self.is_state or self.is_scratch or self.window_tokens or self.chunk_tokens)
+
     def first_read(self, begin: int) -> int:
         """Returns the first token that a step reads if it computes tokens from ``begin`` on."""
         if self.window_tokens is not None:

@@ -14,6 +14,7 @@ from umbp.connector.scheduler.lazy import LazyStores
 from umbp.connector.scheduler.lookups import OpenLookups
 from umbp.connector.scheduler.overlap import OverlapPlanner
 from umbp.connector.scheduler.places import batch_share
+from umbp.connector.scheduler.reuse import Reuse
 from umbp.connector.scheduler.views import BlockPool, BlockTable, Request
 from umbp.connector.vllm_compat import may_read_external_kv
 from umbp.connector.vllm_compat.scheduler import VllmScheduler, is_isolated
@@ -65,6 +66,7 @@ class Admission:
     _lazy: LazyStores | None
     _adapters: AdapterHashes | None
     _scheduler: VllmScheduler | None
+    _reuse: Reuse | None
     # The requests that have got blocks to compute, and whether each had KV before.
     starting: list[tuple[RequestContext, bool]] = attrs.field(factory=list, init=False)
     # The request that no later one may pass.
@@ -86,7 +88,12 @@ class Admission:
         """Implements ``get_num_new_matched_tokens``."""
         driver, lazy = self._driver, self._lazy
         free = self._pool.get_num_free_blocks()
-        if self._first is None and not self.is_closed and (lazy is None or not lazy.has_notes):
+        if (
+            self._first is None
+            and not self.is_closed
+            and (lazy is None or not lazy.has_notes)
+            and (self._reuse is None or not self._reuse.concerns(context))
+        ):
             tokens = standing_offer(driver.core, context, local_tokens, free, driver.clock())
             if tokens is not None:
                 return tokens, tokens > 0 and self._options.load_async
@@ -121,6 +128,8 @@ class Admission:
         is_ready = (looks_ahead or not is_behind) and not (lacks_adapter or hits_load)
         found = self._hit_tokens(context, request, local_tokens) if is_ready else None
         hit = found if isinstance(found, int) and not is_behind else None
+        if hit and self._reuse is not None:
+            local_tokens, hit = self._share_hit(self._reuse, context, local_tokens, hit)
         needed, lapsed, batch = 0, 0, None
         if hit is not None and (core.reserved_blocks or context.is_parked):
             needed = facts.missing_blocks(rules, request)
@@ -128,6 +137,8 @@ class Admission:
                 needed = facts.needed_blocks(rules, self._pool, request, local_tokens)
         if hit is not None and (core.parked_loads or core.other_loads):
             lapsed, batch = self._survey_parked(context, hit)
+        reuses = self._reuse is not None
+        shared = facts.shared_load(core, rules, context, local_tokens, reuses=reuses) if hit else 0
         asked = AdmissionAsked(
             request.request_id,
             local_tokens,
@@ -137,7 +148,7 @@ class Admission:
             is_behind=is_behind,
             lacks_adapter=lacks_adapter,
             hits_open_load=hits_load,
-            shared_job_id=facts.shared_load(core, rules, context, local_tokens) if hit else 0,
+            shared_job_id=shared,
             is_synchronous=not self._options.load_async,
             is_behind_lookup=looks_ahead,
             lapsed_blocks=lapsed,
@@ -152,6 +163,22 @@ class Admission:
         if overlap and overlap.hides_in_step(core, context, local_tokens):
             return attrs.evolve(asked, hides_in_step=True)
         return asked
+
+    def _share_hit(
+        self, reuse: Reuse, context: RequestContext, local_tokens: int, hit: int
+    ) -> tuple[int, int | None]:
+        """Returns the tokens of a hit that come from the GPU, and those that need a load."""
+        request = context.source
+        if reuse.is_outdated(context, local_tokens):
+            if not self._ask(request, local_tokens, is_repeated=True):
+                end = self._store_end(request)
+                self._driver.give(LookupSkipped(context.request_id, request, local_tokens, 0, end))
+            found = self._hit_tokens(context, request, local_tokens)
+            if not isinstance(found, int) or not found:
+                return local_tokens, None if found else 0
+            hit = found
+        begin = reuse.begin_tokens(context, local_tokens)
+        return begin, local_tokens + hit - begin
 
     def _survey_parked(self, context: RequestContext, hit: int) -> tuple[int, BatchShare | None]:
         """Returns the facts ``lapsed_blocks`` and ``batch``."""

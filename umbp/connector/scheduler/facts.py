@@ -79,12 +79,17 @@ def hits_open_load(core: Core, rules: GroupRules, request: Request, local_tokens
     return False
 
 
-def shared_load(core: Core, rules: GroupRules, context: RequestContext, local_tokens: int) -> int:
-    """Returns the job id of a load that brings much of a request's hit, or 0."""
+def shared_load(
+    core: Core, rules: GroupRules, context: RequestContext, local_tokens: int, *, reuses: bool
+) -> int:
+    """Returns the job id of a load that brings much of a request's hit, or 0.
+
+    ``reuses`` says whether a request can use attention blocks without their state or window.
+    """
     for load in core.parked_loads.values():
         begin, end = load.begin_tokens, load.end_tokens
         # A load has windows and recurrent state only for its own end.
-        needed = local_tokens + -(-(end - begin) // _SHARE) if rules.is_simple else end
+        needed = local_tokens + -(-(end - begin) // _SHARE) if rules.is_simple or reuses else end
         if (
             local_tokens < needed <= min(end, context.hit_end_tokens)
             and load.epoch == context.epoch

@@ -136,11 +136,14 @@ class Prefixes:
             if self._defer_again(context, [[one.block_id for one in row] for row in blocks]):
                 self._plan_spare(context)
                 return
-        end = min(context.local_tokens, context.planned_tokens)
+        # A load that began after the lookup's first token has left out blocks of the GPU, too.
+        has_more = context.load_begin_tokens > context.local_tokens
+        on_gpu = context.planned_tokens if has_more else context.local_tokens
+        end = min(on_gpu, context.planned_tokens)
         if end:
             ranges = self._rules.used_ranges(end, end)
             plan = self._plan(context.source, PrefixUse.RUNNING, ranges)
-            self._check(context, admitted, plan, context.local_tokens)
+            self._check(context, admitted, plan, on_gpu)
 
     def _renew(self, context: RequestContext, admitted: _Admitted) -> None:
         hashed = len(context.source.block_hashes) * self._rules.hash_tokens

@@ -28,8 +28,10 @@ from umbp.connector.scheduler.outcomes import Outcomes, StepRecord
 from umbp.connector.scheduler.overlap import OverlapPlanner
 from umbp.connector.scheduler.prefixes import Prefixes
 from umbp.connector.scheduler.resets import Resets
+from umbp.connector.scheduler.reuse import Reuse
 from umbp.connector.scheduler.stores import StorePlanner
 from umbp.connector.scheduler.views import BlockPool, BlockTable, Request, StateOffer, Step
+from umbp.connector.vllm_compat.local_hits import LocalHits
 from umbp.connector.vllm_compat.scheduler import VllmScheduler
 from umbp.errors import UsageError
 from umbp.fsm import (
@@ -75,13 +77,18 @@ class SchedulerSide:
         self._dry_watch = DryWatch()
         self._steps: Steps[StepRecord] = Steps()
         self._scheduler: VllmScheduler | None = None
+        self._reuse: Reuse | None = None
         self._unrefreshed_steps = 0
         # Of the step that vLLM is planning. The core may have forgotten an idle streaming prompt.
         self._admitted: list[RequestContext] = []
         self._has_admitted = False
 
     def bind(
-        self, rules: GroupRules, block_pool: BlockPool, scheduler: VllmScheduler | None = None
+        self,
+        rules: GroupRules,
+        block_pool: BlockPool,
+        scheduler: VllmScheduler | None = None,
+        local_hits: LocalHits | None = None,
     ) -> None:
         """Gives umbp access to vLLM's rules for cache hits, and to vLLM's ``BlockPool``."""
         core, unit = self.core, self.core.limits.hash_tokens
@@ -89,8 +96,15 @@ class SchedulerSide:
             raise UsageError(f"vLLM hashes {rules.hash_tokens} tokens at a time, umbp {unit}")
         lookups = None
         if self._lookups is not None:
+            if local_hits is not None:
+                self._reuse = Reuse(core, local_hits, self.matched_tokens)
             lookups = OpenLookups(
-                self._lookups, rules, core.quarantine, self.lookup_meter, self._lookup_log
+                self._lookups,
+                rules,
+                core.quarantine,
+                self.lookup_meter,
+                self._lookup_log,
+                self._reuse.counts if self._reuse is not None else dict,
             )
         self._rules, self._scheduler = rules, scheduler
         self._lazy = open_lazy_stores(
@@ -131,6 +145,7 @@ class SchedulerSide:
             lazy=self._lazy,
             adapters=self.adapters,
             scheduler=scheduler,
+            reuse=self._reuse,
         )
         self._planner = StorePlanner(core, rules, self._pins, self._lazy)
         self._resets = Resets(self._driver, self._prefixes, self._shared_epoch, scheduler)
@@ -171,6 +186,8 @@ class SchedulerSide:
 
     def matched_tokens(self, request: Request, local_tokens: int) -> tuple[int | None, bool]:
         """Implements ``get_num_new_matched_tokens``."""
+        if self._reuse is not None and (answer := self._reuse.take_answer(request, local_tokens)):
+            return answer
         context = self.core.requests.get(request.request_id) or self._arrive(request)
         if self._shared_epoch is not None and self._resets.newer_epoch() is not None:
             if self._scheduler is None:
@@ -376,6 +393,8 @@ class SchedulerSide:
         """Implements ``shutdown``."""
         if self._scheduler is not None:
             self._scheduler.close()
+        if self._reuse is not None:
+            self._reuse.close()
         if self.adapters is not None:
             self.adapters.close()
         if self._lookups is not None:

@@ -49,6 +49,7 @@ _REQUEST: Final = "v1.request.Request"
 _WORKER: Final = "v1.worker.worker_base.WorkerBase"
 _RESETS: Final = "cases/test_busy_resets.py"
 _FAILURES: Final = "cases/test_failed_steps.py"
+_REUSE: Final = "cases/test_gpu_blocks.py"
 _IDENTITY: Final = "e2e/test_engine_identity.py"
 
 # fmt: off
@@ -90,6 +91,15 @@ HOOKS: Final = (
     Hook("v1.core.kv_cache_coordinator.KVCacheCoordinator", "search for hits by vLLM's rules",
          "unit/connector/test_groups.py",
          calls="find_longest_cache_hit", fields="block_pool single_type_managers"),
+    Hook(_SCHEDULER, "leave the GPU's attention blocks out of a load",
+         _REUSE, replaces="_get_local_prefix_cache_hit _preempt_request",
+         fields="block_size connector"),
+    Hook(_MANAGER, "leave the GPU's attention blocks out of a load",
+         _REUSE, calls="create_kv_cache_blocks truncate_computed_blocks"),
+    Hook("v1.core.kv_cache_coordinator.HybridKVCacheCoordinator", "find those attention blocks",
+         _REUSE, calls="find_longest_cache_hit_per_group", fields="attention_groups"),
+    Hook("distributed.kv_transfer.kv_connector.v1.multi_connector.MultiConnector",
+         "see whether it comes first", _REUSE, fields="_connectors"),
     Hook(_GROUP, "keep the blocks of a load out of the cache",
          "cases/test_theme_03_load_failures.py",
          fields="block_pool req_to_blocks num_cached_block"),

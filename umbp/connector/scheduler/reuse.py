@@ -1,0 +1,92 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Lets a load leave out the blocks of full attention that are still on the GPU.
+
+A lookup always begins at vLLM's hit of all groups, and states and windows are loaded from there.
+Only full attention begins later, because each of its blocks is right whatever the others hold.
+"""
+
+from collections.abc import Callable, Mapping
+
+from umbp.connector.groups import GroupsHit
+from umbp.connector.scheduler.views import Request
+from umbp.connector.vllm_compat.local_hits import LocalHit, LocalHits
+from umbp.fsm import Core, RequestContext
+
+Answer = tuple[int | None, bool]
+"""The result of ``get_num_new_matched_tokens``."""
+
+
+class Reuse:
+    """Answers vLLM early for a request with such blocks. It keeps facts only during a question."""
+
+    def __init__(self, core: Core, hits: LocalHits, ask: Callable[[Request, int], Answer]) -> None:
+        self._core, self._hits, self._ask = core, hits, ask
+        self._local: LocalHit | None = None
+        self._answered: tuple[Request, int, Answer] | None = None
+        hits.follow(self._answer_early)
+
+    def _answer_early(self, request: Request, local: LocalHit) -> None:
+        self._answered = None
+        # After a reset that has left vLLM's cache as it was, its blocks may be of other weights.
+        if self._core.local_cache_tainted:
+            return
+        plain, self._local = local.found, local
+        try:
+            answer = self._ask(request, local.offered_tokens)
+        finally:
+            self._local = None
+        if not answer[0]:
+            local.found = plain
+        self._answered = request, local.offered_tokens, answer
+
+    def take_answer(self, request: Request, local_tokens: int) -> Answer | None:
+        """Returns the answer to vLLM's question, if umbp has already found it."""
+        answered, self._answered = self._answered, None
+        if answered is None or answered[0] is not request:
+            return None
+        return answered[2] if answered[1] == local_tokens else (0, False)
+
+    def counts(self) -> Mapping[int, int]:
+        """Returns how many blocks each group of full attention has for the present request."""
+        attention = {} if self._local is None else self._local.attention
+        return {index: len(blocks) for index, blocks in attention.items()}
+
+    def concerns(self, context: RequestContext) -> bool:
+        """Returns whether a request's load may differ from the last offer, at the same hit."""
+        hit = context.hit
+        return self._local is not None or (isinstance(hit, GroupsHit) and bool(hit.kept))
+
+    def is_outdated(self, context: RequestContext, local_tokens: int) -> bool:
+        """Returns whether the GPU has lost a block of a request's hit that the pool lacks."""
+        hit = context.hit
+        if not isinstance(hit, GroupsHit) or not hit.gpu_counts:
+            return False
+        counts = self.counts()
+        return any(
+            max(counts.get(group.index, 0), local_tokens // group.block_tokens) < count
+            for group, count in hit.gpu_counts.items()
+        )
+
+    def begin_tokens(self, context: RequestContext, local_tokens: int) -> int:
+        """Leaves the GPU's blocks out of a request's hit. Returns where vLLM's part then ends."""
+        hit, local = context.hit, self._local
+        assert isinstance(hit, GroupsHit)
+        hit.kept = {}
+        # vLLM keeps its own hit unless the connector's is longer.
+        if local is None or hit.end_tokens <= local.tokens:
+            return local_tokens
+        # vLLM loads nothing unless the connector adds at least one token.
+        tokens, attention = hit.end_tokens - 1, {}
+        for group in hit.blocks:
+            if group.is_full:
+                blocks = local.attention[group.index][: hit.end_tokens // group.block_tokens]
+                attention[group.index] = blocks
+                tokens = min(tokens, len(blocks) * group.block_tokens)
+        tokens -= tokens % local.unit_tokens
+        if tokens < local_tokens:
+            return local_tokens
+        hit.kept = local.lengthen(tokens, attention)
+        return tokens
+
+    def close(self) -> None:
+        self._hits.close()

@@ -1,0 +1,135 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Gives a request that loads the blocks of full attention that vLLM's own cache still has.
+
+vLLM's hit ends where every cache group can resume, so it is 0 without a state or a window. vLLM can
+offer its attention blocks to a connector (``supports_divergent_local_hybrid_hits``), but not beside
+windows, and it computes the whole prompt if the connector adds only a state. So umbp answers first,
+while vLLM searches its cache, and lengthens that hit only for a load.
+"""
+
+import contextlib
+import copy
+import functools
+from collections.abc import Callable, Mapping, Sequence, Set
+from typing import Any, TypeAlias
+
+from umbp.connector.vllm_compat.manager import keep_uncached
+from umbp.connector.vllm_compat.running import _caller, _intercept
+
+Blocks: TypeAlias = Mapping[int, Sequence[Any]]
+"""vLLM's ``KVCacheBlock`` objects from the start of a prompt, by the index of their group."""
+
+
+class LocalHit:
+    """vLLM's hit for a request of which one group has more blocks than another.
+
+    Attributes:
+        tokens: Where all groups can resume.
+        unit_tokens: A connector's part begins at a multiple of this.
+        found: What vLLM takes for its hit.
+    """
+
+    def __init__(self, hits: "LocalHits", request: Any, found: tuple[Any, int, int, bool]) -> None:
+        self._hits, self._request, self.found = hits, request, found
+        self._blocks, self.tokens, self._longest_tokens, _ = found
+        self.unit_tokens = hits.unit_tokens
+
+    @property
+    def offered_tokens(self) -> int:
+        """The hit that vLLM will show to its connector."""
+        return self.found[1] - self.found[1] % self.unit_tokens
+
+    @functools.cached_property
+    def attention(self) -> Blocks:
+        """The whole blocks that each group of full attention has."""
+        return self._hits.attention(self._request, self._longest_tokens)
+
+    def lengthen(self, tokens: int, attention: Blocks) -> Blocks:
+        """Makes vLLM count ``tokens`` as its hit, if a connector adds to them.
+
+        Returns the blocks that each group keeps. vLLM allocates the rest of what a group reads.
+        """
+        manager = self._hits.manager
+        common = self._blocks
+        if self.tokens % self.unit_tokens:
+            common = manager.truncate_computed_blocks(common, self.offered_tokens)
+        kept = {**dict(enumerate(common.blocks)), **attention}
+        blocks = manager.create_kv_cache_blocks(tuple(map(list, kept.values())))
+        # The last value makes vLLM return to the hit of all groups if it then loads nothing.
+        self.found = blocks, tokens, self._longest_tokens, True
+        return kept
+
+
+class LocalHits:
+    """Shows vLLM's hits to a listener before vLLM uses them."""
+
+    def __init__(self, scheduler: Any, full_groups: Set[int]) -> None:
+        self.manager = scheduler.kv_cache_manager
+        self.unit_tokens: int = scheduler.block_size
+        self._scheduler = scheduler
+        coordinator = self.manager.coordinator
+        self._full = {index: coordinator.single_type_managers[index] for index in full_groups}
+        # Another group would search the whole prompt for a state or a window.
+        self._search = copy.copy(coordinator)
+        self._search.attention_groups = [
+            one for one in coordinator.attention_groups if one.group_ids[0] in full_groups
+        ]
+        self._patches = contextlib.ExitStack()
+
+    @classmethod
+    def calling(cls, connector: object, full_groups: Set[int]) -> "LocalHits | None":
+        """Returns the hits of the scheduler that is binding ``connector``, if umbp may change them.
+
+        An earlier connector could get the longer hit, and would take it for one of all groups.
+        """
+        scheduler = _caller("vllm.v1.core.sched.scheduler", "Scheduler")
+        if scheduler is None or not full_groups:
+            return None
+        first = scheduler.connector
+        while members := getattr(first, "_connectors", None):
+            first = members[0]
+        has_groups = hasattr(scheduler.kv_cache_manager.coordinator, "attention_groups")
+        return cls(scheduler, full_groups) if first is connector and has_groups else None
+
+    def follow(self, listener: Callable[[Any, LocalHit], None]) -> None:
+        """Calls ``listener`` with each request that has more blocks than its hit covers."""
+
+        def search(plain: Callable[..., Any], /, request: Any, *args: Any, **kwargs: Any) -> Any:
+            found = plain(request, *args, **kwargs)
+            _, tokens, longest_tokens, is_lengthened = found
+            if longest_tokens <= tokens or is_lengthened:
+                return found
+            hit = LocalHit(self, request, found)
+            listener(request, hit)
+            return hit.found
+
+        for name, around in (
+            ("_get_local_prefix_cache_hit", search),
+            ("_preempt_request", self._preempt),
+        ):
+            self._patches.enter_context(_intercept(self._scheduler, name, around))
+
+    def attention(self, request: Any, limit_tokens: int) -> Blocks:
+        """Returns the whole blocks before ``limit_tokens`` that vLLM would take in a hit."""
+        blocks, ends = self._search.find_longest_cache_hit_per_group(
+            request.block_hashes, request.num_tokens - 1
+        )
+        return {
+            index: blocks[index][: min(ends[index], limit_tokens) // manager.block_size]
+            for index, manager in self._full.items()
+        }
+
+    def _preempt(self, plain: Callable[..., Any], /, request: Any, *args: Any, **kw: Any) -> Any:
+        """Drops the blocks that vLLM has cached for a step in which their request will not run.
+
+        With priorities, vLLM may plan a request and preempt it in the same step.
+        """
+        for manager in self._full.values():
+            first = request.num_computed_tokens // manager.block_size
+            end = manager.num_cached_block.get(request.request_id, 0)
+            if first < end:
+                keep_uncached(manager, request.request_id, first, end)
+        return plain(request, *args, **kw)
+
+    def close(self) -> None:
+        self._patches.close()
