@@ -113,6 +113,7 @@ STARTS = [
         | {"use_hugepages": True, "prefault": True},
         "dram_shm_name",
     ),
+    (MODE | {"dram_hugepage_size": "2MiB", "dram_numa_node": -1.0}, EMBEDDED, ""),
     (MODE | {"dram_use_shared_memory": True}, EMBEDDED, "dram_use_shared_memory"),
     (
         MODE | {"lazy_offload": True} | named("lazy_offload_max_blocks", "lookup_workers"),

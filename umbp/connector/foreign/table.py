@@ -64,6 +64,7 @@ def _if_true(meaning: Meaning) -> ByValue:
     return ByValue(dict.fromkeys(("false", "no", "off", "0")), meaning)
 
 
+_HUGE_PAGES: Final = Same("use_hugepages", lambda _: True, tunes=True)
 _LARGER_PAGES: Final = Lacking("huge pages of another size than 2 MiB")
 _PRIVATE: Final = Tuning("the pool is in private memory")
 _LAYERS: Final = Tuning("option load_overlap decides whether umbp loads layer by layer")
@@ -149,7 +150,7 @@ TABLE: Final[Mapping[str, Meaning]] = {
         {"cpu": None, "disk": None}, Lacking("such place for KV", 'write "cpu" or "disk"')
     ),
     "cpu_hugepage_block_size": ByValue(
-        {"none": None, "2mb": Same("use_hugepages", lambda _: True, tunes=True)}, _LARGER_PAGES
+        {"none": None, "2mb": _HUGE_PAGES, str(2 << 20): _HUGE_PAGES}, _LARGER_PAGES
     ),
     "num_cpu_blocks": Tuning("umbp sizes its pool in bytes"),
     "disk_buffer_slots": _DISK,

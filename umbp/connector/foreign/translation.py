@@ -5,6 +5,7 @@ Options without a foreign name stay exactly as they are. So does an option that 
 declares itself, whatever its name.
 """
 
+import contextlib
 import os
 from collections.abc import Callable, Mapping
 from typing import Any, Final, NamedTuple
@@ -15,6 +16,7 @@ from umbp.backends.host.options import DEFAULT_TOTAL_CAPACITY_BYTES
 from umbp.connector.foreign.table import TABLE, TIERS, ByValue, Lacking, Meaning, Same, Tuning
 from umbp.errors import ConfigError
 from umbp.options import format_size, parse_option, show_value
+from umbp.values import parse_size
 
 DEFAULT_BACKEND: Final = "memory"
 FOREIGN_NAMES: Final = frozenset(name.partition(".")[0] for name in TABLE)
@@ -109,9 +111,13 @@ def _disk_tier(tiers: Any) -> dict[str, Any]:
 
 def _meaning(name: str, value: Any) -> Meaning | None:
     meaning: Meaning | None = TABLE.get(name, Lacking("such option"))
-    if isinstance(meaning, ByValue):
-        return meaning.meanings.get(str(value).strip().lower(), meaning.otherwise)
-    return meaning
+    if not isinstance(meaning, ByValue):
+        return meaning
+    word = str(value).strip().lower().removesuffix(".0")
+    if word not in meaning.meanings:
+        with contextlib.suppress(ValueError, OverflowError):
+            word = str(parse_size(str(value)))
+    return meaning.meanings.get(word, meaning.otherwise)
 
 
 def _ignore(result: Translation, name: str, reason: str) -> None:
