@@ -26,7 +26,7 @@ from umbp.fsm.table import (
     Deadline,
     Row,
 )
-from umbp.fsm.waits import LEAD_STEPS, PLACES_PER_LEAD, SKIPS_MAX, WAITS
+from umbp.fsm.waits import LEAD_STEPS, PLACES_PER_LEAD, PLACES_PER_LEAD_BY_PRIORITY, SKIPS_MAX, WAITS
 
 _INTRODUCTION: Final = """\
 # The lifecycle
@@ -106,7 +106,9 @@ def _wait_section() -> Iterator[str]:
         "to load may take a free place meanwhile.\n"
     )
     yield (
-        "With priority scheduling, a request does not wait for less urgent loads, and leaves a "
+        "With priority scheduling, an urgent request must wait for that lead, so it is one for "
+        f"every {PLACES_PER_LEAD_BY_PRIORITY}, rounded down. "
+        "A request does not wait for less urgent loads that are still open, and leaves a "
         "place to each more urgent one. No load begins while the loading requests, apart from the "
         f"longest, have {LEAD_STEPS} steps of prompts to compute.\n"
     )

@@ -81,6 +81,7 @@ class BatchShare:
 
     Attributes:
         places: How many requests may run at a time.
+        has_priorities: A later request may be more urgent than these.
         free_places: How many more may run now.
         loading: The number of these requests.
         urgent: Those among them that are more urgent.
@@ -89,6 +90,7 @@ class BatchShare:
     """
 
     places: int
+    has_priorities: bool
     free_places: int
     loading: int
     urgent: int

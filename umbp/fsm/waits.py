@@ -30,7 +30,10 @@ Otherwise, a store that hangs would make each request of the queue wait until it
 
 PLACES_PER_LEAD: Final = 8
 """For this many places of the batch, one more request may load than there are free places. Its
-copy then overlaps with the running requests. But an urgent request waits until it has started."""
+copy then overlaps with the running requests. The lead is rounded up."""
+
+PLACES_PER_LEAD_BY_PRIORITY: Final = 16
+"""This lead is smaller, and rounded down, because an urgent request waits until it has started."""
 
 LEAD_STEPS: Final = 4
 """With priorities, no load begins while the loading requests have this many steps to compute."""
@@ -88,7 +91,10 @@ def _lacks_place(_core: "Core", _: RequestContext, facts: AdmissionAsked, hit: i
     if not hit:
         # It can use a place at once, so it leaves one empty only for a more urgent request.
         return 0 < batch.urgent >= batch.free_places
-    lead = -(-batch.places // PLACES_PER_LEAD)
+    if batch.has_priorities:
+        lead = batch.places // PLACES_PER_LEAD_BY_PRIORITY
+    else:
+        lead = -(-batch.places // PLACES_PER_LEAD)
     return batch.loading >= batch.free_places + lead or batch.backlog_steps >= LEAD_STEPS
 
 

@@ -25,6 +25,7 @@ def batch_share(batch: Batch, request: Request, ahead: list[Request]) -> BatchSh
         backlog_tokens = sum(left) - max(left)
     return BatchShare(
         batch.places,
+        has_priorities,
         batch.free_places,
         len(ahead),
         urgent,
