@@ -26,7 +26,13 @@ from umbp.fsm.table import (
     Deadline,
     Row,
 )
-from umbp.fsm.waits import LEAD_STEPS, PLACES_PER_LEAD, PLACES_PER_LEAD_BY_PRIORITY, SKIPS_MAX, WAITS
+from umbp.fsm.waits import (
+    LEAD_STEPS,
+    PLACES_PER_LEAD,
+    PLACES_PER_LEAD_BY_PRIORITY,
+    SKIPS_MAX,
+    WAITS,
+)
 
 _INTRODUCTION: Final = """\
 # The lifecycle

@@ -56,6 +56,18 @@ def test_loads_fill_the_free_places_and_a_small_lead(make_rig, tmp_path, places,
     assert not any(one.difference for one in play(path.read_text().splitlines(), "trace"))
 
 
+@pytest.mark.parametrize(("places", "loads"), [(8, 1), (16, 2)])
+def test_with_priorities_the_lead_is_smaller(make_rig, places, loads):
+    rig = make_rig(requests=places, scheduler=PRIORITY)
+    store(rig, map(prompt, range(4)))
+    for at in range(places - 1):
+        rig.add(f"running {at}", [100 + at], outputs=8)
+    for at in range(4):
+        rig.add(f"back {at}", prompt(at))
+    steps(rig)
+    assert rig.side.counters()["loads_started"] == loads
+
+
 def test_a_request_with_nothing_to_load_uses_a_place_meanwhile(make_rig):
     rig = make_rig(requests=1)
     store(rig, [prompt(0)])
@@ -66,7 +78,7 @@ def test_a_request_with_nothing_to_load_uses_a_place_meanwhile(make_rig):
 
 
 @pytest.mark.parametrize("is_stored", [False, True])
-def test_an_urgent_request_waits_only_for_the_lead(make_rig, is_stored):
+def test_an_urgent_request_gets_the_next_place_behind_a_restored_backlog(make_rig, is_stored):
     rig = make_rig(requests=2, blocks=100, scheduler=PRIORITY)
     store(rig, map(prompt, range(12 + is_stored)))
     rig.pool.release()
@@ -75,7 +87,7 @@ def test_an_urgent_request_waits_only_for_the_lead(make_rig, is_stored):
     urgent = rig.add("urgent", prompt(12))
     while not urgent.is_finished():
         rig.step()
-    assert sum(one.num_output_tokens > 0 for one in batch) <= 4
+    assert sum(one.num_output_tokens > 0 for one in batch) <= 3
 
 
 def test_an_urgent_request_keeps_its_place_while_it_loads(make_rig):
@@ -96,7 +108,7 @@ def test_an_urgent_request_does_not_wait_for_slow_loads_of_others(make_rig):
     steps(rig)
     rig.add("urgent", prompt(3))
     steps(rig)
-    assert (wait_of(rig, "urgent"), wait_of(rig, "back 2")) == (Wait.LOAD, Wait.PLACE)
+    assert (wait_of(rig, "urgent"), wait_of(rig, "back 1")) == (Wait.LOAD, Wait.PLACE)
     finish(rig)
 
 

@@ -70,3 +70,20 @@ def test_a_request_shares_a_long_prefix_but_does_not_wait_for_a_short_one(rig, c
     rig.add("other", other)
     rig.run()
     assert [job.object_count for job in rig.pool.loads] == loaded
+
+
+def test_they_share_again_if_the_prefix_is_evicted_while_they_wait_for_a_place(make_rig):
+    rig = make_rig(requests=2)
+    rig.serve("first", PROMPT)
+    rig.forget_local()
+    rig.pool.holds_loads = True
+    owner, *others = samples(rig, 3)
+    rig.add("takes a place", [300], outputs=12)
+    rig.step()
+    rig.pool.release()
+    while not owner.is_finished():
+        rig.step()
+    assert not any(one.num_computed_tokens for one in others)
+    rig.scheduler.kv_cache_manager.block_pool.evict_blocks(set(range(1, 64)))
+    rig.run()
+    assert len(rig.pool.loads) == 2

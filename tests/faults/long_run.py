@@ -54,6 +54,7 @@ class OrderedEngine(SimEngine):
         return self._queue[-1]
 
     def schedule(self):
+        began_s = self.connector.scheduler_side.core.now_s
         batch, started = super().schedule(), 0
         for request in self._queue[::-1]:
             if request.source.status.name != "WAITING":
@@ -61,7 +62,11 @@ class OrderedEngine(SimEngine):
                 self._queue.remove(request)
             elif started:
                 self.overtakers[request] += started
-                wait = self.connector.scheduler_side.core.requests[request.request_id].wait
+                side = self.connector.scheduler_side
+                context = side.core.requests[request.request_id]
+                wait = context.wait
+                if wait is Wait.TURN and context in side.delayed and context.answered_s >= began_s:
+                    wait = Wait.LOOKUP  # Its answer came later in the same step.
                 assert wait in (Wait.LOOKUP, Wait.SHARED_LOAD, Wait.GPU_HIT), f"overtaken in {wait}"
         return batch
 

@@ -373,7 +373,7 @@ class World:
             raise Violation("a request takes the slot of a loading request's adapter")
         ahead = [one for one in ahead if not self._lacks_slot(one, self.running)]
         free = self.scene.places - len(self.running)
-        if loads and len(ahead) > free:
+        if loads and len(ahead) >= free + (not self.scene.priorities):
             raise Violation("a load begins for a request that cannot run soon")
         if not loads and sum(one.priority < request.priority for one in ahead) >= free:
             raise Violation("a request takes the place of a more urgent one")

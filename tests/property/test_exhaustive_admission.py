@@ -31,6 +31,7 @@ SCENES = {
     "an old answer and one place": Scene(
         ("", "a", "b"), 4, ("silent backend", "pause"), ASKS, places=1
     ),
+    "another connector and one place": Scene(("a", "b", "C"), 6, ("other load",), places=1),
     "two adapters": Scene(("A", "B", "c"), 6, ("failures", "preempt"), places=2, loras="121"),
     "priorities": Scene(("A", "B", "c"), 6, ("failures",), places=1, priorities="101"),
     "a failed load and adapters": Scene(

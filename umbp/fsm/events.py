@@ -36,6 +36,7 @@ class AdmissionAsked:
         is_synchronous: The engine is set to load before the forward pass.
         hides_in_step: Its load would take no longer than the step.
         is_behind_lookup: The request that may not be passed waits only for its repeated lookup.
+        joined_is_gone: The last load that it waited for has come, and may be evicted again.
         lapsed_blocks: The reserve of requests that have gone back into the queue after a failure.
         batch: None if no request loads.
     """
@@ -53,6 +54,7 @@ class AdmissionAsked:
     is_synchronous: bool = False
     hides_in_step: bool = False
     is_behind_lookup: bool = False
+    joined_is_gone: bool = False
     lapsed_blocks: int = 0
     batch: BatchShare | None = None
 

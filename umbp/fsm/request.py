@@ -183,4 +183,4 @@ class RequestContext(Timed):
     @property
     def identity(self) -> str:
         """How errors and logs name this request."""
-        return f"request {self.request_id} (life {self.generation})"
+        return f"request {self.request_id}"

@@ -15,6 +15,7 @@ def tell(played: Iterable[Played], request_id: str) -> Iterator[str]:
     Times are seconds since the beginning of the trace.
     """
     begin_s: float | None = None
+    lives: dict[int | None, int] = {}
     for one in played:
         begin_s = one.now_s if begin_s is None else begin_s
         moved = [move for move in one.transitions if move.request_id == request_id]
@@ -23,7 +24,7 @@ def tell(played: Iterable[Played], request_id: str) -> Iterator[str]:
             continue
         yield f"{one.now_s - begin_s:10.4f} s  {one.line['event']}{_facts(one.line)}"
         for move in moved:
-            yield f"{'':14}{_describe(move)}"
+            yield f"{'':14}{_describe(move, lives)}"
         for command in one.line.get("commands", ()):
             if command.get("request_id", request_id) == request_id:
                 yield f"{'':14}-> {command['command']}{_facts(command, ('command',))}"
@@ -40,8 +41,11 @@ def _facts(line: Mapping[str, Any], hidden: Iterable[str] = ()) -> str:
     return "  " + ", ".join(facts) if facts else ""
 
 
-def _describe(move: Transition) -> str:
-    who = f"life {move.generation}" if move.job_id is None else f"{move.kind} {move.job_id}"
+def _describe(move: Transition, lives: dict[int | None, int]) -> str:
+    who = f"{move.kind} {move.job_id}"
+    if move.job_id is None:
+        # A generation is an id, and users expect a count.
+        who = f"life {lives.setdefault(move.generation, len(lives) + 1)}"
     wait = f", wait: {move.wait}" if move.wait else ""
     if move.source == move.target:
         return f"{who}: {move.event}, stays {move.target}{wait}"

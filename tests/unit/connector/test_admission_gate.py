@@ -3,8 +3,10 @@
 
 from types import SimpleNamespace
 
+import pytest
+
 from umbp.connector.groups import Group, GroupRules
-from umbp.connector.scheduler.facts import missing_blocks
+from umbp.connector.scheduler.facts import missing_blocks, needed_blocks
 
 from .bench import Bench
 from .fakes import FakeRequest, block_hash
@@ -149,3 +151,15 @@ def test_a_request_may_wait_for_its_turn_for_hours() -> None:
         bench.idle_step()
         bench.side.reset()
     assert list(bench.core.requests) == ["a"]
+
+
+@pytest.mark.parametrize(
+    ("in_use", "whole_tokens", "needed"),
+    [(True, 320, 6 + 6), (True, 0, 6 + 10), (False, 320, 26 + 10)],
+)
+def test_a_hit_saves_blocks_that_are_in_use_or_before_its_window(in_use, whole_tokens, needed):
+    """The prompt has 25 blocks, and 20 of them are cached. The window has 4."""
+    limits = {"max_model_len": 1_024, "max_in_flight_tokens": 1_024}
+    rules = GroupRules(make_manager(full(), window(64), block=16, unit=16, **limits))
+    pool = SimpleNamespace(get_cached_block=lambda *_: [SimpleNamespace(ref_cnt=int(in_use))])
+    assert needed_blocks(rules, pool, FakeRequest.of("a", 400), 320, whole_tokens) == needed

@@ -55,7 +55,7 @@ def test_a_lease_says_what_it_moves_and_for_whom(driver: Driver) -> None:
     assert (store.request, store.generation) == (request, request.generation)
     assert store.block_count == 3
     assert store.state is LeaseState.SUBMITTED
-    assert store.identity == f"store {store.job_id} of request a (life {request.generation})"
+    assert store.identity == f"store {store.job_id} of request a"
     assert driver.core.leases == {store.job_id: store}
 
 

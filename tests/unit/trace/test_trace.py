@@ -2,6 +2,7 @@
 """Traces: what is written can be played to the same end, stays within its bound, and is shown."""
 
 import json
+import re
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -235,7 +236,8 @@ def test_a_story_tells_of_one_request_and_its_transfers(path: Path) -> None:
         "life 1: LeasesDrained, STORING to FINISHED",
     ):
         assert words in text
-    assert "life 4" not in text
+    assert "life 2" not in text
+    assert set(re.findall(r"life \d+", "".join(tell(played(path), "b")))) == {"life 1"}
     assert list(tell(played(path), "c")) == []
 
 

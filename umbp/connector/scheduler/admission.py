@@ -87,6 +87,9 @@ class Admission:
     ) -> tuple[int | None, bool]:
         """Implements ``get_num_new_matched_tokens``."""
         driver, lazy = self._driver, self._lazy
+        if self.starting and _is_loading(self.starting[-1][0].source):
+            # It counts against the batch from now on, and not only from the end of the step.
+            driver.give(OtherLoadAdmitted(self.starting.pop()[0].request_id))
         free = self._pool.get_num_free_blocks()
         if (
             self._first is None
@@ -128,13 +131,14 @@ class Admission:
         is_ready = (looks_ahead or not is_behind) and not (lacks_adapter or hits_load)
         found = self._hit_tokens(context, request, local_tokens) if is_ready else None
         hit = found if isinstance(found, int) and not is_behind else None
+        whole_tokens = local_tokens
         if hit and self._reuse is not None:
             local_tokens, hit = self._share_hit(self._reuse, context, local_tokens, hit)
         needed, lapsed, batch = 0, 0, None
         if hit is not None and (core.reserved_blocks or context.is_parked):
             needed = facts.missing_blocks(rules, request)
             if local_tokens and needed + core.reserved_blocks > free_blocks:
-                needed = facts.needed_blocks(rules, self._pool, request, local_tokens)
+                needed = facts.needed_blocks(rules, self._pool, request, local_tokens, whole_tokens)
         if hit is not None and (core.parked_loads or core.other_loads):
             lapsed, batch = self._survey_parked(context, hit)
         reuses = self._reuse is not None
@@ -149,6 +153,7 @@ class Admission:
             lacks_adapter=lacks_adapter,
             hits_open_load=hits_load,
             shared_job_id=shared,
+            joined_is_gone=bool(shared) and facts.is_gone(context.joined),
             is_synchronous=not self._options.load_async,
             is_behind_lookup=looks_ahead,
             lapsed_blocks=lapsed,
@@ -194,7 +199,7 @@ class Admission:
             if one.source.num_computed_tokens:
                 if counts_others or one.load is not None:
                     loading.append(one.source)
-            elif one.source.status.name != "WAITING_FOR_REMOTE_KVS":
+            elif not _is_loading(one.source):
                 # Its load has failed, and vLLM has passed over it, for example for its adapter.
                 # It may be behind this request now, so to wait for it could hang the engine.
                 lapsed += one.reserved_blocks
@@ -277,7 +282,7 @@ class Admission:
         starting, self.starting = self.starting, []
         for context, had_kv in starting:
             request = context.source
-            if request.status.name == "WAITING_FOR_REMOTE_KVS":
+            if _is_loading(request):
                 self._driver.give(OtherLoadAdmitted(context.request_id))
                 continue
             computed, unstored, store_end = request.num_computed_tokens, 0, 0
@@ -344,7 +349,7 @@ class Admission:
         kind = LookupAsked if useful else LookupSkipped
         blocks = 0
         for group in self._rules.groups if useful else ():
-            blocks += (limit - local_tokens) // (unit * group.step)
+            blocks += (len(request.block_hashes) - local_tokens // unit) // group.step
         self._driver.give(
             kind(request.request_id, request, local_tokens, limit, store_end, is_repeated, blocks)
         )
@@ -375,3 +380,7 @@ class Admission:
         self._driver.refused_events += 1
         if context.state is RequestState.ANSWERED:
             self._driver.give(LoadRefused(context.request_id))
+
+
+def _is_loading(request: Request) -> bool:
+    return request.status.name == "WAITING_FOR_REMOTE_KVS"

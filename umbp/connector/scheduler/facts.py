@@ -3,6 +3,7 @@
 
 import logging
 import sys
+from collections.abc import Sequence
 from typing import Final
 
 from umbp.connector.groups import NULL_BLOCK_ID, Group, GroupRules
@@ -34,33 +35,34 @@ def missing_blocks(rules: GroupRules, request: Request, table: BlockTable | None
     return blocks
 
 
-def needed_blocks(rules: GroupRules, pool: BlockPool, request: Request, local_tokens: int) -> int:
-    """Like ``missing_blocks``, but leaves out what a request's hit in vLLM's cache saves."""
+def needed_blocks(
+    rules: GroupRules, pool: BlockPool, request: Request, local_tokens: int, whole_tokens: int
+) -> int:
+    """Like ``missing_blocks``, but leaves out what a request's hit in vLLM's cache saves.
+
+    That hit has ``local_tokens`` of full attention, and ``whole_tokens`` of all groups.
+    """
     blocks = 0
     for group in rules.groups:
         wanted = 1
         if not group.is_state:
-            wanted = -(-(request.num_tokens + 1) // group.block_tokens)
-            wanted -= _saved_blocks(rules, pool, group, request, local_tokens)
+            size = group.block_tokens
+            # Blocks before a window are null blocks.
+            first = 0 if group.is_full else max(0, local_tokens - group.reach_tokens) // size
+            end = (local_tokens if group.is_full else whole_tokens) // size
+            step = size // rules.hash_tokens
+            hashes = request.block_hashes[(first + 1) * step - 1 : end * step : step]
+            wanted = -(-(request.num_tokens + 1) // size) - first - _in_use(pool, group, hashes)
         blocks += min(wanted, group.max_blocks or wanted) + group.start_blocks
     return blocks
 
 
-def _saved_blocks(
-    rules: GroupRules, pool: BlockPool, group: Group, request: Request, local_tokens: int
-) -> int:
-    """Counts the blocks of a hit that lie before its window, or that others hold."""
-    size = group.block_tokens
-    first = 0 if group.is_full else max(0, local_tokens - group.reach_tokens) // size
-    step, held = size // rules.hash_tokens, 0
-    for block_hash in request.block_hashes[
-        (first + 1) * step - 1 : local_tokens // size * step : step
-    ]:
+def _in_use(pool: BlockPool, group: Group, hashes: Sequence[bytes]) -> int:
+    count = 0
+    for block_hash in hashes:
         cached = pool.get_cached_block(block_hash, [group.index])
-        if not cached:
-            return first  # vLLM takes no part of a window.
-        held += cached[0].ref_cnt > 0
-    return first + held
+        count += bool(cached and cached[0].ref_cnt)
+    return count
 
 
 def hits_open_load(core: Core, rules: GroupRules, request: Request, local_tokens: int) -> bool:
@@ -98,6 +100,11 @@ def shared_load(
         ):
             return load.job_id
     return 0
+
+
+def is_gone(load: TransferLease | None) -> bool:
+    """Returns whether a load has succeeded, and its request has given the blocks back since."""
+    return bool(load and not load.failed and load.request and not load.request.is_admitted)
 
 
 def _agree(rules: GroupRules, load: TransferLease, request: Request, tokens: int) -> bool:
