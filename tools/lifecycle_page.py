@@ -114,7 +114,7 @@ def _wait_section() -> Iterator[str]:
     yield (
         "With priority scheduling, an urgent request must wait for that lead, so it is one for "
         f"every {PLACES_PER_LEAD_BY_PRIORITY}, rounded down. "
-        "A request does not wait for less urgent loads that are still open, and leaves a "
+        "Less urgent loads that are still open take no place from a request. It leaves a "
         "place to each more urgent one. No load begins while the loading requests, apart from the "
         f"longest, have {LEAD_STEPS} steps of prompts to compute.\n"
     )

@@ -137,33 +137,32 @@ def test_loads_begin_only_for_adapters_that_fit_into_one_batch(make_rig):
     finish(rig)
 
 
-def test_a_load_whose_adapter_has_lost_its_slot_takes_no_place(make_rig):
-    rig = make_rig(requests=2, scheduler=PRIORITY)
+def test_an_urgent_request_does_not_load_for_a_slot_that_it_may_not_get(make_rig):
+    rig = make_rig(scheduler=PRIORITY)
     rig.scheduler.lora_config = LoRAConfig(max_loras=1)
-    store(rig, map(prompt, range(3)), [1, 1, 2])
-    for at in range(2):
-        rig.add(f"back {at}", prompt(at), lora=1, priority=1)
+    store(rig, map(prompt, range(2)), [1, 2])
+    rig.add("back", prompt(0), lora=1, priority=1)
     steps(rig)
-    rig.add("urgent", prompt(9), lora=2, outputs=8)
-    rig.add("later", prompt(2), lora=2, priority=1)
+    rig.add("urgent", prompt(1), lora=2)
     steps(rig)
-    assert wait_of(rig, "later") is Wait.LOAD
+    assert wait_of(rig, "urgent") is Wait.LORA_SLOT
     finish(rig)
 
 
-@pytest.mark.parametrize("is_stored", [False, True])
-def test_a_failed_load_that_vllm_passes_over_reserves_nothing(make_rig, is_stored):
+@pytest.mark.parametrize("blocks", [1, 8])
+def test_a_failed_load_that_vllm_passes_over_reserves_nothing(make_rig, blocks):
     rig = make_rig(blocks=13, step_tokens=256, scheduler=PRIORITY)
     rig.scheduler.lora_config = LoRAConfig(max_loras=1)
-    store(rig, [prompt(0), prompt(1, 8 * is_stored)], [1, 2])
-    rig.pool.failing_loads = 1
-    rig.add("fails", prompt(0) + [1] * 96, lora=1, priority=1)
+    store(rig, [prompt(0), prompt(1, blocks)], [1, 2])
+    fails = rig.add("fails", prompt(0) + [1] * 96, lora=1, priority=1)
     steps(rig)
+    # Its load counts as failed from now on, so another adapter may take the slot.
+    rig.side._scheduler.start_over(fails)
     rig.add("takes the slot", [2], lora=2, outputs=4)
     rig.step()
+    rig.pool.failing_loads = 1
     rig.add("long", prompt(1, 8), lora=2)
     finish(rig)
-    assert rig.side.counters()["loads_failed"] == 1
 
 
 def test_a_request_needs_no_room_for_a_prefix_that_others_hold(make_rig):

@@ -368,10 +368,9 @@ class World:
         return others and request.lora_request not in [one.lora_request for one in others]
 
     def _check_batch(self, request, *, loads):
-        ahead = [one for one in self._loading() if one.priority <= request.priority]
-        if self.scene.loras and self._lacks_slot(request, self.running + ahead):
+        if self.scene.loras and self._lacks_slot(request, self.running + self._loading()):
             raise Violation("a request takes the slot of a loading request's adapter")
-        ahead = [one for one in ahead if not self._lacks_slot(one, self.running)]
+        ahead = [one for one in self._loading() if one.priority <= request.priority]
         free = self.scene.places - len(self.running)
         if loads and len(ahead) >= free + (not self.scene.priorities):
             raise Violation("a load begins for a request that cannot run soon")

@@ -86,7 +86,7 @@ class BatchShare:
         loading: The number of these requests.
         urgent: Those among them that are more urgent.
         backlog_steps: With priorities, the steps that their prompts will fill, without the longest.
-        lacks_lora_slot: They and the running requests leave no slot for the request's adapter.
+        lacks_lora_slot: All loading and running requests leave no slot for the request's adapter.
     """
 
     places: int
