@@ -28,9 +28,6 @@ KEYS_PER_CALL: Final = 4096
 """Maximum number of keys in one call to a pool. So few stay in the CPU's cache, and a native pool
 holds the GIL only briefly."""
 
-_UINT8: Final = np.dtype(np.uint8)
-_BOOL: Final = np.dtype(np.bool_)
-
 LOCAL_POOLS: Final[dict[Path, Contains]] = {}
 """Maps the lookup socket of a rank to ``contains`` of its pool. Has only the pools in this process
 whose backend sets ``contains_is_local``."""
@@ -52,7 +49,8 @@ def look_up(
             if len(found) != len(some):
                 raise BackendError(f"the pool gave {len(found)} results for {len(some)} keys")
             tiers += found if isinstance(found, bytes) else _as_bytes(found)
-        masks.append(np.frombuffer(tiers, _UINT8 if FROM_DISK in tiers else _BOOL))
+        has_disk = FROM_DISK in tiers
+        masks.append(np.frombuffer(tiers, np.uint8) if has_disk else np.frombuffer(tiers, np.bool_))
     return masks
 
 
