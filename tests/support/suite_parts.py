@@ -59,6 +59,7 @@ ALSO_MAIN: Final = {
     "tools/test_documented_configurations.py": "*",
     "tools/test_metrics_page.py": "*",
     "tools/test_options_page.py": "*",
+    "tools/test_pages_stay_on_loopback.py": "*",
     "tools/test_tidy.py": "*",
 }
 """Modules in other folders, each with a pattern for the names of its main tests."""
