@@ -51,7 +51,7 @@ def test_the_longest_prompts_are_found_block_by_block(tmp_path, way, tokens, ste
     lists.append([one for one in hashes[:100_000] if one[-1] >= 250])  # A window's last blocks.
     question = question_of(*lists)
     assert (len(encode_question(question, NAMESPACE)) > MESSAGE_BYTES_MAX) == (way == "port")
-    lacking = hashes[-1], hashes[255]
+    lacking = hashes[-1], hashes[511]
     with asking(tmp_path, way) as (ranks, client):
         for rank, lost in zip(ranks, lacking, strict=True):
             rank.contains = lambda keys, lost=lost: [not key.endswith(lost) for key in keys]
