@@ -55,6 +55,7 @@ nav:
       - index.md
       - quickstart.md
       - walkthrough.md
+      - check.md
       - migrate.md
       - models.md
       - sizing.md

@@ -5,7 +5,6 @@ import ctypes
 
 import pytest
 from served_plugins import WorkerCalls
-from vllm.v1.kv_cache_interface import MambaSpec
 
 from umbp.backends.copying.host import HostCopier
 from umbp.backends.copying.layers import _HostLoad
@@ -49,13 +48,13 @@ class FaultCalls(WorkerCalls):
         _PATCHES.setattr(HostCopier, "load", sparing(HostCopier.load, lambda *given: given[:2]))
         _PATCHES.setattr(_HostLoad, "_copy", sparing(_HostLoad._copy, lambda part, *_: part[:2]))
 
-    def swapped_states(self):
+    def swapped_states(self, *groups):
         """Gives each request the recurrent state that the one before should have got."""
         self.no_fault()
-        groups, real, last = self.model_runner.kv_cache_config.kv_cache_groups, HostCopier.load, {}
+        real, last = HostCopier.load, {}
 
         def load(copier, group, block_ids, offsets, *rest):
-            if isinstance(groups[group].kv_cache_spec, MambaSpec):
+            if str(group) in groups:
                 offsets, last[group] = last.get(group, offsets), offsets.copy()
             real(copier, group, block_ids, offsets, *rest)
 

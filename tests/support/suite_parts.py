@@ -48,7 +48,11 @@ MORI_ON_NEWEST: Final = (
 )
 
 MAIN_FOLDERS: Final = ("cases/", "mutants/", "property/", "unit/")
-NOT_MAIN: Final = ("property/test_exhaustive.py", "unit/doctor/test_model_sizes.py")
+NOT_MAIN: Final = (
+    "e2e/test_check.py",
+    "property/test_exhaustive.py",
+    "unit/doctor/test_model_sizes.py",
+)
 """The exceptions, which take long."""
 ALSO_MAIN: Final = {
     "e2e/test_engine_restore.py": "*",

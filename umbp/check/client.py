@@ -90,7 +90,7 @@ class Client:
                     raise ServerError(f"a request failed: {_message(event)}")
                 for choice in event["choices"]:
                     answer.text += choice.get("text") or ""
-                    answer.logprobs += (choice.get("logprobs") or {}).get("top_logprobs", ())
+                    answer.logprobs += (choice.get("logprobs") or {}).get("top_logprobs") or ()
                     for token in choice.get("token_ids") or ():
                         answer.tokens.append(token)
                         answer.times_s.append(waited_s)
@@ -111,7 +111,7 @@ class Client:
         """Returns the metrics of vLLM and of its connector."""
         async with self._request("GET", "/metrics") as response:
             families = text_string_to_metric_families(await response.text())
-        return [family for family in families if family.name.startswith("vllm:")]
+            return [family for family in families if family.name.startswith("vllm:")]
 
     @asynccontextmanager
     async def _request(
@@ -124,7 +124,7 @@ class Client:
                 raise ServerError(f"{path} answers {await _refusal(response)}", response.status)
             try:
                 yield response
-            except (ValueError, KeyError) as error:
+            except (ValueError, KeyError, TypeError) as error:
                 raise ServerError(f"{path} does not answer as vLLM does") from error
 
 

@@ -17,7 +17,7 @@ _LOGPROB_MIN: Final = -30.0
 # A server that showed no noise may still round a rare batch differently. These are the least
 # limits, for many answers and for a single one.
 _MANY_MIN: Final = 0.015
-_SINGLE_MIN: Final = 0.09
+_SINGLE_MIN: Final = 0.15
 _MANY_FACTOR: Final = 1.5
 _SINGLE_FACTOR: Final = 3.0
 
@@ -84,20 +84,26 @@ class Limits:
 
     Attributes:
         worst: The largest distance without a restore.
+        median: Noise does not take half of the answers beyond this.
         many: Noise takes hardly any answers beyond this.
         single: Noise takes no answer beyond this, except by rare chance.
     """
 
     worst: float
+    median: float
     many: float
     single: float
 
 
 def limits_of(trials: Sequence[Trial]) -> Limits:
     noise = sorted(trial.noise for trial in trials)
-    high, worst = noise[len(noise) * 9 // 10], noise[-1]
+    # Batches that happen to share their kernels say nothing of how far others differ.
+    usual = statistics.median([one for one in noise if one > _MANY_MIN / 3] or [0])
     return Limits(
-        worst, max(_MANY_MIN, _MANY_FACTOR * high), max(_SINGLE_MIN, _SINGLE_FACTOR * worst)
+        worst=noise[-1],
+        median=max(_MANY_MIN, _MANY_FACTOR * usual),
+        many=max(_MANY_MIN, _MANY_FACTOR * noise[len(noise) * 9 // 10]),
+        single=max(_SINGLE_MIN, _SINGLE_FACTOR * noise[-1]),
     )
 
 

@@ -14,7 +14,7 @@ from umbp.check.compare import Trial
 from umbp.check.plan import ANSWER_TOKENS, Plan
 from umbp.check.prompts import Prompt, Writer
 from umbp.check.server import Counts, Server, Undecided, read_counts
-from umbp.check.verdict import Group, Result, Verdict, judge
+from umbp.check.verdict import ENOUGH, Group, Result, Verdict, judge
 
 T = TypeVar("T")
 
@@ -22,8 +22,9 @@ _LIKELIEST: Final = 5
 _COUNTER_READS: Final = 50
 _COUNTER_PAUSE_S: Final = 0.1
 _FILLERS_AT_ONCE: Final = 4
-_PROBES: Final = (0.25, 0.5, 0.75, 1.0, 1.1, 1.3, 1.6, 2.0, 3.0, 5.0, 8.0)
-"""After how many times the size of the GPU's cache an eviction looks whether it is done."""
+_PROBES: Final = (0.1, 0.2, 0.3, 0.45, 0.6, 0.8, 1.0, 1.1, 1.3, 1.6, 2.0, 3.0, 5.0, 8.0)
+"""After how many times the size of the GPU's cache an eviction looks whether it is done. With
+recurrent state or sliding windows, the size that vLLM reports holds only for long prompts."""
 _DEPTHS: Final = (0.1, 0.3, 0.5, 0.7, 0.9)
 
 
@@ -40,13 +41,13 @@ async def together(works: Iterable[Coroutine[object, object, T]]) -> list[T]:
 
 @attrs.frozen
 class Outcome:
-    """The verdict on an engine, and its evidence. ``skipped`` has needles that gave no hit."""
+    """The verdict on an engine, and its evidence. ``unchecked`` has lengths of needles."""
 
     engine: str
     verdict: Verdict
     conversations: Group | None = None
     needles: Sequence[Group] = ()
-    skipped: Sequence[int] = ()
+    unchecked: Sequence[int] = ()
 
 
 @attrs.define
@@ -93,15 +94,21 @@ class Engine:
         conversations = await self._learn_conversations(plan)
         groups = [conversations, *reversed(needles)]
 
-        await self._restore(groups, plan, least=0)
-        verdict = judge(conversations, needles)
-        if verdict.result is Result.WRONG or verdict.may_change:
-            await self._compute_again(groups)
+        for attempt in range(2):
+            await self._restore(groups, plan, least=attempt)
             verdict = judge(conversations, needles)
-        if verdict.may_change:
-            await self._restore(groups, plan, least=1)
-            verdict = judge(conversations, needles)
-        return Outcome(self.label, verdict, conversations, needles, skipped)
+            if verdict.result is Result.WRONG or verdict.may_change:
+                await self._compute_again(groups, parts=1 + attempt)
+                verdict = judge(conversations, needles)
+            if not verdict.may_change:
+                break
+        missed = (needle.trials[0] for needle in needles if needle.restored_share < ENOUGH)
+        unchecked = sorted(skipped + [len(trial.prompt.tokens) for trial in missed])
+        if unchecked and verdict.result is Result.RIGHT:
+            lengths = " and ".join(f"{length:,}" for length in unchecked)
+            cause = f"{verdict.cause}, but needles of {lengths} tokens missed, and are not checked"
+            verdict = attrs.evolve(verdict, cause=cause)
+        return Outcome(self.label, verdict, conversations, needles, unchecked)
 
     async def _learn_conversations(self, plan: Plan) -> Group:
         """Computes and hits the conversations, as many at a time as the GPU's cache holds."""
@@ -168,20 +175,23 @@ class Engine:
             count = math.ceil(share * self._server.cache_tokens / plan.filler_tokens) - sent
             fillers = [self._writer.filler(plan.filler_tokens) for _ in range(count)]
             what = f"evicting, up to {share:.0%} of the GPU's cache"
-            await self._send(what, fillers, 1, _FILLERS_AT_ONCE)
+            if fillers:
+                await self._send(what, fillers, 1, _FILLERS_AT_ONCE)
             sent += count
             _, counts = await self._send(what, [probe], 1)
             # If the hits may be those of other clients, only the size of the cache is known.
             if not counts.hit or (counts.foreign and share > 1):
                 return
 
-    async def _compute_again(self, groups: Sequence[Group]) -> None:
+    async def _compute_again(self, groups: Sequence[Group], parts: int) -> None:
         """Shows how far answers differ if all of their KV was computed in other batches."""
         usual, self._client = self._client, self._client.adding(cache_salt=secrets.token_hex(16))
         for group in groups:
-            answers, counts = await self._answer("computing again", _prompts(group))
-            if _is_computed(counts, _prompts(group)):
-                for trial, answer in zip(group.trials, answers, strict=True):
+            prompts = _prompts(group)[::-1]
+            at_once = math.ceil(len(prompts) / parts)
+            answers, counts = await self._answer("computing again", prompts, at_once)
+            if _is_computed(counts, prompts):
+                for trial, answer in zip(group.trials, answers[::-1], strict=True):
                     trial.computed.append(answer)
         self._client = usual
 

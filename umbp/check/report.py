@@ -15,8 +15,8 @@ from umbp.check.verdict import Group, Verdict
 
 COLUMNS: Final = (
     "",
-    "tokens\nof a hit",
     "tokens\nrestored",
+    "share\nrestored",
     "equal\n2 hits",
     "equal\nrestored",
     "distance\n2 hits",
@@ -32,6 +32,7 @@ class Row:
     """The figures of a group. Distances and times are medians.
 
     Attributes:
+        restored_share: Of the tokens that a hit covers, without the system prompt.
         equal_hits: For how many prompts both hits have the same tokens.
         equal_restored: For how many prompts every restored answer has the tokens of a hit.
         codes_hit: How many answers after a hit have the code from their log.
@@ -39,8 +40,8 @@ class Row:
 
     prompts: int
     prompt_tokens: int
-    hit_tokens: int
     restored_tokens: int
+    restored_share: float
     equal_hits: int
     equal_restored: int
     codes_hit: int
@@ -69,8 +70,8 @@ def _row(group: Group) -> Row:
     return Row(
         prompts=len(trials),
         prompt_tokens=len(trials[0].prompt.tokens),
-        hit_tokens=group.hit_tokens,
         restored_tokens=group.restored_tokens,
+        restored_share=group.restored_share,
         equal_hits=sum(one.hits[0].tokens == one.hits[1].tokens for one in trials),
         equal_restored=sum(
             all(answer.tokens in [hit.tokens for hit in one.hits] for answer in one.restored)
@@ -94,8 +95,8 @@ def table(conversations: Group, needles: Sequence[Group]) -> list[list[str]]:
     return [
         [
             f"needle {row.prompt_tokens:,}" if index else f"{row.prompts} at once",
-            f"{row.hit_tokens:,}",
             f"{row.restored_tokens:,}",
+            f"{row.restored_share:.0%}",
             f"{row.equal_hits}/{row.prompts}",
             f"{row.equal_restored}/{row.prompts}",
             f"{row.hit_distance:.4f}",
@@ -115,8 +116,7 @@ def notes(outcome: Outcome) -> Iterator[str]:
     trials = outcome.conversations.trials
     limits, groups = limits_of(trials), [outcome.conversations, *outcome.needles]
     rows = [_row(group) for group in groups]
-    yield "Equal answers have the same tokens. Distances are in log-probabilities."
-    yield "Times are to the first token. Distances and times are medians."
+    yield "equal: in tokens; distance: in log-probabilities; ms: to the first token (medians)"
     yield (
         f"The largest distance of a conversation is {rows[0].restored_distance_max:.4f} after a"
         f" restore, and {limits.worst:.4f} without one. Its limit is {limits.single:.4f}."
@@ -127,15 +127,8 @@ def notes(outcome: Outcome) -> Iterator[str]:
         f" {sum(row.codes_hit for row in rows)} after a hit, and"
         f" {sum(row.codes_restored for row in rows)} after a restore."
     )
-    for length in _unchecked(outcome):
-        yield f"The needle of {length:,} tokens is not checked: it missed a cache."
     if any(counts.foreign for group in groups for counts in group.restores):
         yield "Other clients used the server. The restored tokens are a lower bound."
-
-
-def _unchecked(outcome: Outcome) -> list[int]:
-    missed = [needle.trials[0] for needle in outcome.needles if needle.restored_share < 0.5]
-    return sorted([*outcome.skipped, *(len(trial.prompt.tokens) for trial in missed)])
 
 
 def as_json(findings: Findings) -> dict[str, object]:
@@ -158,7 +151,7 @@ def _engine(outcome: Outcome) -> dict[str, object]:
         **_verdict(outcome.verdict),
         "conversations": group and attrs.asdict(_row(group)),
         "needles": [attrs.asdict(_row(needle)) for needle in reversed(outcome.needles)],
-        "unchecked_needles": _unchecked(outcome),
+        "unchecked_needles": outcome.unchecked,
         "limits": group and attrs.asdict(limits_of(group.trials)),
         "unrelated_distance": group and unrelated_distance(group.trials),
     }

@@ -101,7 +101,8 @@ async def _check(
         longest=settings.max_length or server.model_tokens,
         question_tokens=len(writer.ending),
     )
-    operator.tell(_announcement(server, plan_for(hit_tokens=server.block_tokens)))
+    plan = plan_for(hit_tokens=server.block_tokens)
+    operator.tell(_announcement(server, plan, len(writer.ending)))
     if not writer.has_tokenizer:
         operator.tell("/tokenize does not work here, so the prompts mean nothing to the model.")
     if await has_traffic(client) and not operator.agrees():
@@ -135,14 +136,15 @@ def _undecided(error: Undecided) -> Verdict:
     return Verdict(Result.UNDECIDED, str(error), error.step)
 
 
-def _announcement(server: Server, plan: Plan) -> str:
+def _announcement(server: Server, plan: Plan, question_tokens: int) -> str:
     count = len(server.engines)
     where = f" to each of {count} engines" if count > 1 else ""
+    longest = plan.needles[0][0] + question_tokens
     return (
-        f"{server.model}: the check sends about {round(plan.tokens, -3):,} tokens{where}, in"
-        f" {plan.conversations} conversations, needles of up to {plan.needles[0][0]:,} tokens, and"
+        f"{server.model}: the check sends about {round(plan.tokens, -3):,} tokens{where}."
+        " This pushes other KV out of the caches.\n"
+        f"They are {plan.conversations} conversations, needles of up to {longest:,} tokens, and"
         f" prompts that fill the GPU's cache of {server.cache_tokens:,} tokens."
-        " This pushes other KV out of the caches."
     )
 
 
@@ -168,7 +170,7 @@ def _root_url(given: str) -> str:
 def _explain(error: Exception, *, has_key: bool) -> tuple[str, str]:
     """Returns the cause of a failure, and what to do."""
     if isinstance(error, asyncio.TimeoutError):
-        return "no answer in time", "look at vLLM's log, or raise --timeout"
+        return "no answer in time", "check the URL and vLLM's log, or raise --timeout"
     if isinstance(error, aiohttp.ClientSSLError):
         return f"TLS failed ({error.os_error})", "check http or https, and SSL_CERT_FILE"
     if isinstance(error, aiohttp.ClientConnectorError):

@@ -2,14 +2,19 @@
 """Decides whether an engine restores right."""
 
 import enum
+import statistics
 from collections.abc import Sequence
-from typing import Final
+from typing import Final, NamedTuple
 
 import attrs
 
 from umbp.check.compare import Trial, limits_of, unrelated_distance
 from umbp.check.server import Counts
 
+ENOUGH: Final = 0.5
+"""A group counts as checked if this share of it was restored."""
+
+_SEVERAL: Final = 4
 _GROSS_FACTOR: Final = 3.0
 """One answer that is this many times beyond its limit needs no second one."""
 _QUIETER: Final = "check an idle server with trained weights, or set VLLM_BATCH_INVARIANT=1"
@@ -54,7 +59,7 @@ class Group:
     def own_share(self, cached: int) -> float:
         """Returns the share of a hit that ``cached`` tokens are, without the system prompt."""
         shared = sum(trial.prompt.shared_tokens for trial in self.trials)
-        return max(0, cached - shared) / max(1, self.hit_tokens - shared)
+        return min(1, max(0, cached - shared) / max(1, self.hit_tokens - shared))
 
     @property
     def restored_share(self) -> float:
@@ -73,38 +78,55 @@ def judge(conversations: Group, needles: Sequence[Group]) -> Verdict:
     # Long prompts may be noisier. That must not excuse a conversation.
     limits, long_limits = limits_of(trials), limits_of(trials + long_trials)
     gaps = [gap for trial in trials for gap in trial.gaps]
-    every = [(gap, limits) for gap in gaps]
-    every += [(gap, long_limits) for trial in long_trials for gap in trial.gaps]
-    shifted = sum(gap > limits.many for gap in gaps)
-    outliers = [gap / its.single for gap, its in every if gap > its.single]
-    beyond = shifted + sum(gap > long_limits.single for gap, _ in every[len(gaps) :])
-    found = (
-        f"{max(beyond, len(outliers))} of {len(every)} answers after a restore differ from the"
-        " hits by more than this server's noise"
-    )
-    is_shifted = shifted >= max(4, len(gaps) / 4)
-    if is_shifted or len(outliers) > 1 or max(outliers, default=0) > _GROSS_FACTOR:
-        if any(group.restored_tokens for group in (conversations, *needles)):
-            step = "stop using this connector here, and send the output of --json to its authors"
-            return Verdict(Result.WRONG, found, step)
-        if not conversations.restores[-1].foreign:
-            cause = "answers changed although nothing was restored"
-            return Verdict(Result.UNDECIDED, cause, "check the server without its connector")
-    if conversations.restored_share < 0.5:
+    shifted, median = sum(gap > limits.many for gap in gaps), statistics.median(gaps)
+    outliers = _outliers(trials, limits.single) + _outliers(long_trials, long_limits.single)
+
+    if (
+        shifted >= max(_SEVERAL, len(gaps) / 4)
+        or median > 2 * limits.median
+        or len(outliers) >= _SEVERAL
+        or len({outlier.restore for outlier in outliers}) > 1
+        or any(outlier.times_limit > _GROSS_FACTOR for outlier in outliers)
+    ):
+        if not any(group.restored_tokens for group in (conversations, *needles)):
+            return Verdict(
+                Result.UNDECIDED,
+                "answers changed after the eviction, but vLLM's counters prove no restore",
+                "check the server while it is idle, and without its connector",
+            )
+        count = len(_outliers(trials, min(2 * limits.median, limits.many, limits.single)))
+        count += len(_outliers(long_trials, long_limits.single))
+        return Verdict(
+            Result.WRONG,
+            f"after a restore, {count} of {sum(len(one.restored) for one in trials + long_trials)}"
+            " answers differ from the hits by more than this server's noise",
+            "stop using this connector here, and send the output of --json to its authors",
+        )
+    if conversations.restored_share < ENOUGH:
         return _too_few(conversations)
     unrelated = unrelated_distance(trials)
     if unrelated < 2 * limits.many:
         cause = (
-            f"answers to different prompts differ by {unrelated:.2g}, which is too near to the"
-            f" limit for noise, {limits.many:.2g}, to see wrong KV"
+            f"wrong KV would not show: answers to different prompts differ by {unrelated:.2g}, and"
+            f" noise explains {limits.many:.2g}"
         )
         return Verdict(Result.UNDECIDED, cause, _QUIETER)
     # Where another prompt's KV would stay within the limit, only the noise itself clears an answer.
     is_unclear = unrelated < limits.single and max(gaps) > max(limits.worst, unrelated / 2)
-    if outliers or is_unclear or shifted >= max(2, len(gaps) / 8):
-        cause = "a few answers after a restore differ from the hits, but noise could explain it"
+    if outliers or is_unclear or median > limits.median or shifted >= max(2, len(gaps) / 8):
+        cause = "some answers after a restore differ from the hits, but noise could explain it"
         return Verdict(Result.UNDECIDED, cause, f"run the check again; or {_QUIETER}", True)
     return Verdict(Result.RIGHT, "answers from restored KV agree with hits on the GPU")
+
+
+class _Outlier(NamedTuple):
+    restore: int
+    times_limit: float
+
+
+def _outliers(trials: Sequence[Trial], limit: float) -> list[_Outlier]:
+    gaps = (item for trial in trials for item in enumerate(trial.gaps))
+    return [_Outlier(restore, gap / limit) for restore, gap in gaps if gap > limit]
 
 
 def _too_few(conversations: Group) -> Verdict:
@@ -113,7 +135,7 @@ def _too_few(conversations: Group) -> Verdict:
         cause = "other prompts did not push the conversations out of the GPU's cache"
         step = "start vLLM with a smaller --kv-cache-memory-bytes"
         return Verdict(Result.UNDECIDED, cause, step, may_change=True)
-    if conversations.own_share(counts.restored + counts.hit) >= 0.5 and counts.foreign:
+    if conversations.own_share(counts.restored + counts.hit) >= ENOUGH and counts.foreign:
         cause = "vLLM's counters cannot tell the check's restores from those of other clients"
         return Verdict(Result.UNDECIDED, cause, "run the check while the server is idle")
     return Verdict(

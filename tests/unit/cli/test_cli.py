@@ -25,7 +25,17 @@ from umbp.errors import BackendUnavailable, ConfigError
 def test_help_names_every_command(capsys: pytest.CaptureFixture[str], arguments: list[str]) -> None:
     assert main(arguments) == 0
     text = capsys.readouterr().out
-    for word in ("demo", "doctor", "explain", "trace", "backends", "options", "serve", "--version"):
+    for word in (
+        "demo",
+        "doctor",
+        "check",
+        "explain",
+        "trace",
+        "backends",
+        "options",
+        "serve",
+        "--version",
+    ):
         assert f"  {word} " in text or f" {word} " in text
 
 

@@ -1,0 +1,75 @@
+# SPDX-License-Identifier: Apache-2.0
+"""The verdicts of ``umbp check`` on ``vllm serve``, with faults that report success."""
+
+import json
+
+import pytest
+import served
+from hybrids import QWEN
+from served_cpu import on_a_cpu
+from served_models import checkpoint
+from tiny_models import LLAMA, QWEN_NEXT
+
+from umbp.cli.main import main
+from umbp.sim.releases import vllm_is_before
+
+pytestmark = pytest.mark.skipif(vllm_is_before(0, 35), reason="the newest vLLM is enough")
+
+
+def row(config, flags):
+    usual = {
+        "max-num-seqs": 64,
+        "max-num-batched-tokens": 2048,
+        "shutdown-timeout": 1,
+        "worker-extension-cls": "served_faults.FaultCalls",
+    }
+    return on_a_cpu(checkpoint(config), usual | flags)
+
+
+ATTENTION = row(LLAMA, {"kv-transfer-config": served.umbp(load_overlap=True)})
+HYBRID = row(
+    QWEN_NEXT,
+    {"dtype": "bfloat16", "kv-cache-memory-bytes": 16 << 20, "kv-transfer-config": served.umbp()},
+)
+NO_CONNECTOR = row(LLAMA, {"distributed-executor-backend": "uni"})
+
+servers = served.servers
+
+
+@pytest.fixture
+def check(servers, capsys):
+    def run(row, *fault, conversations=8):
+        server = servers.of(row)
+        server.workers(*fault or ["no_fault"])
+        url = f"http://127.0.0.1:{server._port}"
+        status = main(["check", url, "--json", f"--conversations={conversations}"])
+        return status, json.loads(capsys.readouterr().out)
+
+    return run
+
+
+def test_64_conversations_are_right_in_a_cache_that_holds_few(check):
+    status, found = check(ATTENTION, conversations=64)
+    (engine,) = found["engines"]
+    assert (status, found["verdict"]) == (0, "right")
+    assert engine["conversations"]["equal_restored"] == 64
+    assert [one["restored_share"] for one in (engine["conversations"], *engine["needles"])] == [
+        1,
+        1,
+    ]
+
+
+@pytest.mark.parametrize("fault", ["skipped_waits", "stale_layer"])
+def test_a_fault_of_loads_is_wrong(check, fault):
+    status, found = check(ATTENTION, fault)
+    assert (status, found["verdict"]) == (1, "wrong")
+
+
+def test_a_hybrid_is_right_with_its_own_state_and_wrong_with_another(check):
+    assert check(HYBRID)[0] == 0
+    assert check(HYBRID, "swapped_states", *map(str, QWEN.states))[0] == 1
+
+
+def test_a_server_without_a_connector_is_undecided(check):
+    status, found = check(NO_CONNECTOR)
+    assert (status, found["cause"]) == (3, "the server has no KV connector")

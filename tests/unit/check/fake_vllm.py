@@ -1,0 +1,146 @@
+# SPDX-License-Identifier: Apache-2.0
+"""A server with vLLM's routes, a cache of blocks and a pool, whose noise and faults a test sets.
+
+It runs no model. ``tests/e2e/test_check.py`` has the real server.
+"""
+
+import asyncio
+import contextlib
+import json
+import random
+import re
+import threading
+from collections import Counter, OrderedDict
+from collections.abc import Callable
+
+import attrs
+from aiohttp import web
+
+SOURCES = ("local_compute", "local_cache_hit", "external_kv_transfer")
+
+
+@attrs.frozen
+class Request:
+    engine: int
+    salt: str
+    length: int
+    hit: int
+    restored: int
+    is_compared: bool
+
+
+@attrs.define(kw_only=True)
+class FakeVllm:
+    """Sizes are in tokens. ``noise`` and ``fault`` return by how much a ``Request`` is off."""
+
+    block: int = 64
+    cache: int = 4096
+    reported_cache: int | None = None
+    pool: int | None = 1 << 30
+    model_tokens: int = 1024
+    engines: int = 1
+    dropped_blocks: int = 0
+    noise: Callable = lambda request: 0.0
+    fault: Callable = lambda request: 0.0
+    depends_on_kv: bool = True
+    honours_salt: bool = True
+    has_tokenizer: bool = True
+    prefix_caching: bool = True
+    foreign: Counter = attrs.field(factory=Counter)  # Comes with each reading of the metrics.
+    key: str = ""
+    routes: dict = attrs.field(factory=dict)
+    requests: list = attrs.field(factory=list)
+    _caches: dict = attrs.field(factory=dict)
+    _counts: Counter = attrs.field(factory=Counter)
+
+    async def handle(self, request):
+        if self.key and request.headers.get("Authorization") != f"Bearer {self.key}":
+            said = f"Unauthorized: {request.headers.get('Authorization')}"
+            return web.json_response({"error": said}, status=401)
+        if request.path in self.routes:
+            return await self.routes[request.path](request)
+        if request.path == "/v1/models":
+            return web.json_response({"data": [{"id": "fake", "max_model_len": self.model_tokens}]})
+        if request.path == "/metrics":
+            return web.Response(text=self._metrics())
+        if request.path == "/tokenize" and self.has_tokenizer:
+            words = re.findall(r"\w+", (await request.json())["prompt"])
+            return web.json_response({"tokens": [hash(word) % 50_000 for word in words]})
+        if request.path == "/v1/completions":
+            engine = int(request.headers.get("X-data-parallel-rank", len(self.requests)))
+            return web.Response(text=self._complete(engine % self.engines, await request.json()))
+        return web.json_response({"detail": "Not Found"}, status=404)
+
+    def _metrics(self):
+        lines = [
+            f'vllm:cache_config_info{{block_size="{self.block}",'
+            f'enable_prefix_caching="{self.prefix_caching}",'
+            f'kv_cache_size_tokens="{self.reported_cache or self.cache}"}} 1'
+        ]
+        self._counts.update({(0, source): count for source, count in self.foreign.items()})
+        for engine in range(self.engines):
+            for source in SOURCES:
+                labels = f'{{engine="{engine}",source="{source}"}}'
+                count = self._counts[engine, source]
+                lines.append(f"vllm:prompt_tokens_by_source_total{labels} {count}")
+            count = self._counts[engine, "local_compute"] if self.pool else 0
+            lines.append(f'vllm:external_prefix_cache_queries_total{{engine="{engine}"}} {count}')
+        return "\n".join(lines) + "\n"
+
+    def _cached(self, where, capacity, salt, prompt):
+        """Returns how many tokens a cache has of a prompt, and gives it the rest."""
+        cache, keys = self._caches.setdefault(where, OrderedDict()), [hash(salt)]
+        for end in range(self.block, len(prompt), self.block):
+            keys.append(hash((keys[-1], *prompt[end - self.block : end])))
+        found = next((n for n, key in enumerate(keys[1:]) if key not in cache), len(keys) - 1)
+        for key in reversed(keys[1:]):
+            cache[key] = cache.pop(key, None)
+        while len(cache) * self.block > capacity:
+            cache.popitem(last=False)
+        return max(0, found - self.dropped_blocks) * self.block
+
+    def _complete(self, engine, body):
+        prompt, salt, length = body["prompt"], body["cache_salt"], body["max_tokens"]
+        assert len(prompt) + length <= self.model_tokens
+        hit = self._cached(engine, self.cache, salt, prompt)
+        pooled = self._cached((engine,), self.pool or 0, self.honours_salt and salt, prompt)
+        restored = max(0, pooled - hit)
+        seen = Request(engine, salt, len(prompt), hit, restored, "logprobs" in body)
+        self.requests.append(seen)
+        for source, count in zip(
+            SOURCES, (len(prompt) - hit - restored, hit, restored), strict=True
+        ):
+            self._counts[engine, source] += count
+        off = self.noise(seen) + (self.fault(seen) if restored else 0)
+        model = random.Random(hash(tuple(prompt)) if self.depends_on_kv else 0)
+        rounding, tokens, logprobs = random.Random(len(self.requests)), [], []
+        for _ in range(length):
+            scores = {
+                token: -10 * model.random() + off * rounding.choice((-1, 1)) for token in range(5)
+            }
+            tokens.append(max(scores, key=scores.get))
+            logprobs.append({f"token_id:{token}": score for token, score in scores.items()})
+        choice = {"token_ids": tokens, "logprobs": {"top_logprobs": logprobs}}
+        return f"data: {json.dumps({'choices': [choice]})}\n\n".replace("NaN", "null")
+
+    @contextlib.contextmanager
+    def running(self):
+        """Yields the server's URL."""
+        loop = asyncio.new_event_loop()
+
+        async def start():
+            runner = web.ServerRunner(web.Server(self.handle, handler_cancellation=True))
+            await runner.setup()
+            await web.TCPSite(runner, "127.0.0.1", 0).start()
+            return runner
+
+        runner = loop.run_until_complete(start())
+        thread = threading.Thread(target=loop.run_forever)
+        thread.start()
+        try:
+            yield f"http://127.0.0.1:{runner.addresses[0][1]}"
+        finally:
+            asyncio.run_coroutine_threadsafe(runner.cleanup(), loop).result()
+            loop.call_soon_threadsafe(loop.stop)
+            thread.join()
+            loop.close()

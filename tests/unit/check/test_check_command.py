@@ -1,0 +1,274 @@
+# SPDX-License-Identifier: Apache-2.0
+"""``umbp check`` on servers with other sizes, faults and manners than a CPU's vLLM has."""
+
+import asyncio
+import io
+import itertools
+import json
+import math
+import re
+import socket
+import subprocess
+import sys
+from collections import Counter
+
+import pytest
+from aiohttp import web
+from cli_calls import usage_error
+from fake_vllm import FakeVllm
+
+from umbp.check import engine, server
+from umbp.cli.main import main
+
+STATUS = {"right": 0, "wrong": 1, "undecided": 3}
+
+
+@pytest.fixture(autouse=True)
+def _no_waits(monkeypatch):
+    monkeypatch.setattr(server, "_WATCH_S", 0)
+    monkeypatch.setattr(engine, "_COUNTER_PAUSE_S", 0)
+    monkeypatch.setattr(engine, "ANSWER_TOKENS", 4)
+    monkeypatch.delenv("VLLM_API_KEY", raising=False)
+
+
+@pytest.fixture
+def check(capsys):
+    """Checks a server, and returns the JSON."""
+
+    def run(fake, *flags):
+        with fake.running() as url:
+            status = main(["check", url, "--json", "--conversations=8", *flags])
+        found = json.loads(capsys.readouterr().out)
+        assert status == STATUS[found["verdict"]]
+        assert (found["next_step"] is None) == (found["verdict"] == "right")
+        return found
+
+    return run
+
+
+def said(found):
+    return f"{found['verdict']}: {found['cause']}; {found['next_step']}"
+
+
+def test_it_says_what_it_sends_and_shows_its_evidence(capsys):
+    fake = FakeVllm(cache=65536, model_tokens=8192)
+    with fake.running() as url:
+        assert main(["check", f"{url}/v1/"]) == 0
+    output, error = capsys.readouterr()
+    announced = int(re.search(r"sends about ([\d,]+) tokens", error)[1].replace(",", ""))
+    assert sum(one.length for one in fake.requests) == pytest.approx(announced, rel=0.05)
+    assert "pushes other KV out of the caches" in error
+    restored = sum(one.restored for one in fake.requests if one.is_compared and one.length < 900)
+    assert re.search(rf"64 at once +{restored:,} +100% +64/64 +64/64( +[\d.,]+){{5}}\n", output)
+    assert re.search(r"needle 8,1\d\d +8,128 +100%", output)
+    assert output.endswith("\nright: answers from restored KV agree with hits on the GPU\n")
+
+
+def test_each_run_has_its_own_salt_and_prompts(check):
+    fake = FakeVllm(honours_salt=False)
+    assert [check(fake)["verdict"] for _ in range(2)] == ["right"] * 2
+    assert len({one.salt for one in fake.requests}) == 2
+
+
+SERVERS = {
+    "long blocks": {"block": 2000, "cache": 100_000, "model_tokens": 16384},
+    "a drafter": {"block": 544, "dropped_blocks": 1, "cache": 16384, "model_tokens": 4096},
+    "no tokenizer": {"has_tokenizer": False},
+    "a cache that holds less than it says": {"cache": 2048, "reported_cache": 16384},
+    "a cache that holds more than it says": {"cache": 8192, "reported_cache": 4096},
+    "a connector that ignores the salt": {"honours_salt": False},
+    "answers that vary": {"noise": lambda request: 0.05},
+}
+
+
+@pytest.mark.parametrize("kind", SERVERS)
+@pytest.mark.parametrize(("fault", "verdict"), [(0, "right"), (1, "wrong")])
+def test_a_fault_decides_the_verdict(check, kind, fault, verdict):
+    found = check(FakeVllm(fault=lambda _: fault, **SERVERS[kind]))
+    assert found["verdict"] == verdict
+    assert found["engines"][0]["conversations"]["restored_share"] == 1
+
+
+def test_answers_of_nan_are_wrong(check):
+    assert check(FakeVllm(fault=lambda _: math.nan))["verdict"] == "wrong"
+
+
+def test_a_slight_fault_of_the_longest_prompts_is_wrong_when_it_comes_again(check):
+    fake = FakeVllm(fault=lambda request: 0.2 * (request.length > 900))
+    assert said(check(fake)).startswith("wrong: after a restore, 2 of 18 answers differ")
+
+
+def test_one_slight_difference_that_does_not_come_again_is_undecided(check):
+    offs = itertools.chain([0.2], itertools.repeat(0))
+    fake = FakeVllm(fault=lambda request: request.is_compared and next(offs))
+    assert "undecided: some answers" in said(check(fake))
+
+
+def test_rounding_in_what_is_computed_again_is_no_fault(check):
+    """Hits use the KV of the first run, so only a second computation can show such rounding."""
+    fake = FakeVllm()
+
+    def rounding(request):
+        return 0.2 * (request.restored > 0 or request.salt != fake.requests[0].salt)
+
+    fake.noise = rounding
+    assert check(fake)["verdict"] == "right"
+
+
+def test_a_pool_with_room_for_the_conversations_is_right_and_names_the_needle_that_missed(check):
+    """The pool has 16,384 tokens for the eviction, and 8,704 for the conversations."""
+    found = check(FakeVllm(cache=16384, pool=27_000, model_tokens=4096))
+    assert found["verdict"] == "right"
+    (length,) = found["engines"][0]["unchecked_needles"]
+    assert f"needles of {length:,} tokens missed" in found["cause"]
+
+
+@pytest.mark.parametrize(
+    ("settings", "words"),
+    [
+        ({"pool": None}, "has no KV connector; start vLLM with --kv-transfer-config"),
+        ({"pool": 2048}, "restored none of the conversations; give it more room"),
+        ({"prefix_caching": False}, "--enable-prefix-caching"),
+        ({"depends_on_kv": False}, "wrong KV would not show"),
+        ({"noise": lambda _: 5}, "wrong KV would not show"),
+        ({"block": 4096}, "raise vLLM's --max-model-len"),
+        ({"cache": 1 << 20, "reported_cache": 1024}, "did not push the conversations out"),
+        ({"cache": 128, "reported_cache": 4096, "fault": lambda _: 1}, "no answer is known to be"),
+    ],
+)
+def test_undecided_has_a_cause_and_a_next_step(check, settings, words):
+    found = check(FakeVllm(**settings))
+    assert found["verdict"] == "undecided"
+    assert words in said(found)
+
+
+def test_a_server_without_a_connector_is_not_loaded(check):
+    fake = FakeVllm(pool=None)
+    check(fake)
+    assert len(fake.requests) == 1
+
+
+def test_each_data_parallel_engine_is_checked(check):
+    found = check(FakeVllm(engines=2, fault=lambda request: request.engine == 1))
+    assert [one["verdict"] for one in found["engines"]] == ["right", "wrong"]
+    assert said(found).startswith("wrong: on engine 1, ")
+
+
+def test_a_router_whose_metrics_are_those_of_one_server_is_undecided(check):
+    async def metrics(_):
+        return web.Response(text=FakeVllm()._metrics())
+
+    assert "not that of a router" in said(check(FakeVllm(routes={"/metrics": metrics})))
+
+
+class Terminal(io.StringIO):
+    def isatty(self):
+        return True
+
+
+@pytest.mark.parametrize(
+    ("stdin", "flags", "goes_on"),
+    [
+        (io.StringIO("y\n"), [], False),
+        (Terminal("\n"), [], False),
+        (Terminal("y\n"), [], True),
+        (io.StringIO(), ["--yes"], True),
+    ],
+)
+def test_it_asks_before_it_loads_a_server_with_traffic(check, monkeypatch, stdin, flags, goes_on):
+    monkeypatch.setattr(sys, "stdin", stdin)
+    fake = FakeVllm(foreign=Counter(local_compute=50, local_cache_hit=50, external_kv_transfer=50))
+    found = check(fake, *flags)
+    assert bool(fake.requests) == goes_on
+    assert said(found).startswith("right" if goes_on else "undecided: the server has other traffic")
+
+
+def test_the_restores_of_other_clients_prove_nothing(check):
+    fake = FakeVllm(pool=2048)
+
+    def others_begin_after_the_hits(_):
+        if sum(one.is_compared for one in fake.requests) > 3 * 9:
+            fake.foreign = Counter(external_kv_transfer=100_000)
+        return 0
+
+    fake.noise = others_begin_after_the_hits
+    found = check(fake)
+    assert found["engines"][0]["conversations"]["restored_tokens"] == 0
+    assert "undecided: vLLM's counters cannot tell" in said(found)
+
+
+def test_the_key_is_sent_and_never_printed(capsys, monkeypatch):
+    with FakeVllm(key="sesame").running() as url:
+        assert usage_error(capsys, "check", url).endswith("set VLLM_API_KEY, or give --api-key")
+        line = usage_error(capsys, "check", url, "--api-key=barley")
+        assert line.endswith("401 (Unauthorized: Bearer ***); check the API key")
+        for wrong in ([url, "--api-key=bar\nley"], [url.replace("//", "//kim:barley@")]):
+            assert "ley" not in usage_error(capsys, "check", *wrong)
+        monkeypatch.setenv("VLLM_API_KEY", "sesame")
+        assert main(["check", url, "--conversations=8"]) == main(["check", "--help"]) == 0
+    assert "sesame" not in "".join(capsys.readouterr())
+
+
+def replying(*arguments, **settings):
+    async def reply(_):
+        return web.Response(*arguments, **settings)
+
+    return reply
+
+
+async def silent(_):
+    await asyncio.Event().wait()
+
+
+async def breaking(request):
+    request.transport.abort()
+    return web.Response()
+
+
+@pytest.mark.parametrize(
+    ("path", "reply", "words"),
+    [
+        ("/v1/models", replying(text="<html>"), "/v1/models does not answer as vLLM does"),
+        ("/v1/models", replying(text='{"data": [{"id": "gpt"}]}'), "no model with a max_model_len"),
+        ("/v1/models", replying(status=308, headers={"Location": "/new"}), "308 (moved to /new)"),
+        ("/v1/models", silent, "no answer in time"),
+        ("/metrics", replying(status=404), "give the URL of vllm serve itself"),
+        ("/metrics", replying(text="<html>\n<a b c>"), "/metrics does not answer as vLLM does"),
+        ("/v1/completions", replying(status=400, text='{"error": {"message": "a\\nb"}}'), "(a b)"),
+        ("/v1/completions", replying(text='data: {"error": "dead"}\n'), "a request failed: dead"),
+        ("/v1/completions", replying(text=""), "an answer has 0 tokens"),
+        ("/v1/completions", breaking, "the connection broke"),
+    ],
+)
+def test_a_failure_is_one_line_with_its_cause(capsys, path, reply, words):
+    with FakeVllm(routes={path: reply}).running() as url:
+        assert main(["check", url, f"--timeout={1 if reply is silent else 600}"]) == 2
+    output, error = capsys.readouterr()
+    assert output == ""
+    assert error.splitlines()[-1].startswith(f"umbp check: {url}: ")
+    assert words in error.splitlines()[-1]
+
+
+def test_a_port_without_a_server_is_one_line(capsys):
+    with socket.socket() as unused:
+        unused.bind(("127.0.0.1", 0))
+        line = usage_error(capsys, "check", f"127.0.0.1:{unused.getsockname()[1]}")
+    assert "cannot connect (Connection refused)" in line
+
+
+@pytest.mark.parametrize(
+    "url", ["", "ftp://127.0.0.1", "http://", "127.0.0.1:port", "http://[", "a..b"]
+)
+def test_a_wrong_url_is_one_line(capsys, url):
+    assert f"{url!r} is no URL of a server" in usage_error(capsys, "check", url)
+
+
+def test_it_imports_neither_vllm_nor_torch():
+    program = (
+        "import sys; from umbp.cli.main import main; status = main(sys.argv[1:]);"
+        " sys.exit(status or ' '.join({'torch', 'vllm'} & sys.modules.keys()) or 0)"
+    )
+    with FakeVllm().running() as url:
+        command = [sys.executable, "-c", program, "check", url, "--conversations=8"]
+        done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
