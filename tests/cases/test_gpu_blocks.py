@@ -70,7 +70,9 @@ def test_a_block_in_which_the_hit_ends_is_loaded_and_not_shared(kind):
     engine.drain()
     keep_attention(engine, request, 200)
     drop_stored_attention(engine, request, 64)
-    assert serve(engine, [request.text.token(at) for at in range(85)])[0] == 68
+    begin, loaded = serve(engine, [request.text.token(at) for at in range(85)])
+    groups = engine.world.model.groups
+    assert (begin, loaded[len(groups) - 1]) == (68, bool(68 % groups[-1].block_tokens))
 
 
 def test_blocks_from_the_gpu_are_stored_again_if_the_pool_lacks_them(kind, tmp_path):

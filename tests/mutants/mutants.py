@@ -1106,4 +1106,18 @@ MUTANTS: Final = (
         "context.local_tokens",
         (GPU_BLOCKS,),
     ),
+    Mutant(
+        "sizing leaves an answer out of the next turn",
+        "umbp/sizing/turns.py",
+        "before.input_length + (before.output_length or 0)",
+        "before.input_length",
+        ("tests/unit/sizing/test_doubts.py",),
+    ),
+    Mutant(
+        "another connector's size for each rank counts for the engine",
+        "umbp/connector/foreign/translation.py",
+        "each * rank_count",
+        "each",
+        ("tests/unit/connector/test_foreign_options.py",),
+    ),
 )
