@@ -1120,4 +1120,18 @@ MUTANTS: Final = (
         "each",
         ("tests/unit/connector/test_foreign_options.py",),
     ),
+    Mutant(
+        "a lookup sends a group's hashes as a slice that has others",
+        "umbp/backends/lookup/hash_list.py",
+        "if listed[start:stop:step] == hashes else None",
+        "if True else None",
+        ("tests/unit/backends/lookup/test_long_lookups.py",),
+    ),
+    Mutant(
+        "a step waits for the extra time of a long lookup",
+        "umbp/connector/scheduler/admission.py",
+        "left_s - context.lookup_extra_s",
+        "left_s",
+        ("tests/unit/connector/test_long_lookup_time.py",),
+    ),
 )
