@@ -18,6 +18,7 @@ pytestmark = pytest.mark.skipif(vllm_is_before(0, 35), reason="the newest vLLM i
 
 def row(config, flags):
     usual = {
+        "distributed-executor-backend": "uni",
         "max-num-seqs": 64,
         "max-num-batched-tokens": 2048,
         "shutdown-timeout": 1,
@@ -26,18 +27,27 @@ def row(config, flags):
     return on_a_cpu(checkpoint(config), usual | flags)
 
 
-ATTENTION = row(LLAMA, {"kv-transfer-config": served.umbp(load_overlap=True)})
+ATTENTION = row(
+    LLAMA,
+    {
+        "max-model-len": 320,
+        "kv-cache-memory-bytes": 12 << 20,
+        "kv-transfer-config": served.umbp(load_overlap=True),
+    },
+)
 HYBRID = row(
     QWEN_NEXT,
     {"dtype": "bfloat16", "kv-cache-memory-bytes": 16 << 20, "kv-transfer-config": served.umbp()},
 )
-NO_CONNECTOR = row(LLAMA, {"distributed-executor-backend": "uni"})
+NO_CONNECTOR = row(LLAMA, {})
 
 servers = served.servers
 
 
 @pytest.fixture
-def check(servers, capsys):
+def check(servers, capsys, monkeypatch):
+    monkeypatch.setattr("umbp.check.server._WATCH_S", 0)
+
     def run(row, *fault, conversations=8):
         server = servers.of(row)
         server.workers(*fault or ["no_fault"])

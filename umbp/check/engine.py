@@ -1,42 +1,23 @@
 # SPDX-License-Identifier: Apache-2.0
 """Has one engine compute prompts, hit them, evict them and restore them."""
 
-import asyncio
 import math
-import secrets
-from collections.abc import Callable, Coroutine, Iterable, Sequence
-from typing import Final, TypeVar
+from collections.abc import Sequence
+from typing import Final
 
 import attrs
 
-from umbp.check.client import Answer, Client, ServerError
+from umbp.check.client import Answer
 from umbp.check.compare import Trial
+from umbp.check.eviction import Evictor
 from umbp.check.plan import ANSWER_TOKENS, Plan
 from umbp.check.prompts import Prompt, Writer
-from umbp.check.server import Counts, Server, Undecided, read_counts
+from umbp.check.sender import Sender
+from umbp.check.server import Counts, Server, Undecided
 from umbp.check.verdict import ENOUGH, Group, Result, Verdict, judge
 
-T = TypeVar("T")
-
 _LIKELIEST: Final = 5
-_COUNTER_READS: Final = 50
-_COUNTER_PAUSE_S: Final = 0.1
-_FILLERS_AT_ONCE: Final = 4
-_PROBES: Final = (0.1, 0.2, 0.3, 0.45, 0.6, 0.8, 1.0, 1.1, 1.3, 1.6, 2.0, 3.0, 5.0, 8.0)
-"""After how many times the size of the GPU's cache an eviction looks whether it is done. With
-recurrent state or sliding windows, the size that vLLM reports holds only for long prompts."""
 _DEPTHS: Final = (0.1, 0.3, 0.5, 0.7, 0.9)
-
-
-async def together(works: Iterable[Coroutine[object, object, T]]) -> list[T]:
-    """Runs coroutines at once. If one fails, it ends the others."""
-    tasks = [asyncio.ensure_future(work) for work in works]
-    try:
-        return await asyncio.gather(*tasks)
-    finally:
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
 
 
 @attrs.frozen
@@ -50,32 +31,28 @@ class Outcome:
     unchecked: Sequence[int] = ()
 
 
-@attrs.define
+@attrs.frozen
 class Engine:
-    """One data-parallel engine of a server. ``show`` takes a line of progress."""
+    """One data-parallel engine of a server."""
 
-    _client: Client
+    _sender: Sender
     _server: Server
-    label: str
     _writer: Writer
-    _show: Callable[[str], None]
-    _probe_tokens: int = attrs.field(default=0, init=False)
 
     async def shortest_hit(self) -> int:
         """Returns the shortest length that hits. With a drafter, it is more than a block."""
         length = self._server.block_tokens
         while length + 1 < self._server.model_tokens and length <= 8192:
             prompts = [self._writer.filler(length)]
-            _, first = await self._send("trying the cache", prompts, 1)
+            _, first = await self._sender.send("trying the cache", prompts)
             if not first.looked_up:
                 raise Undecided(
                     "the server has no KV connector", "start vLLM with --kv-transfer-config"
                 )
-            _, second = await self._send("trying the cache", prompts, 1)
+            _, second = await self._sender.send("trying the cache", prompts)
             # Hits may be those of other clients. Four blocks are enough for any drafter.
             is_ours = not second.foreign or length >= 4 * self._server.block_tokens
             if second.hit and is_ours:
-                self._probe_tokens = length
                 return length
             length *= 2
         raise Undecided(
@@ -84,6 +61,8 @@ class Engine:
         )
 
     async def check(self, plan: Plan) -> Outcome:
+        # The first answer with log-probabilities may compile kernels, so it is not timed.
+        await _answer(self._sender, "warming up", [await self._writer.prompt([], 64, 0)])
         # The conversations come last, so that a small pool keeps them rather than the needles.
         needles, skipped = [], []
         for length, depth in plan.needles:
@@ -94,27 +73,35 @@ class Engine:
         conversations = await self._learn_conversations(plan)
         groups = [conversations, *reversed(needles)]
 
-        for attempt in range(2):
-            await self._restore(groups, plan, least=attempt)
-            verdict = judge(conversations, needles)
-            if verdict.result is Result.WRONG or verdict.may_change:
-                await self._compute_again(groups, parts=1 + attempt)
-                verdict = judge(conversations, needles)
-            if not verdict.may_change:
-                break
+        evictor = Evictor(
+            self._sender, self._server, self._writer, plan.hit_tokens, plan.filler_tokens
+        )
+        await evictor.evict(least=0)
+        verdict = await self._restore(groups)
+        if verdict.lacks_restores:
+            for group in groups:
+                group.start_over()
+            evictor.spares_pool = True
+        while not conversations.restores or (
+            verdict.may_change and len(conversations.restores) < 2
+        ):
+            if evictor.spares_pool:
+                await _answer(self._sender, "storing again", _prompts(conversations))
+            await evictor.evict(least=1)
+            verdict = await self._restore(groups)
         missed = (needle.trials[0] for needle in needles if needle.restored_share < ENOUGH)
         unchecked = sorted(skipped + [len(trial.prompt.tokens) for trial in missed])
         if unchecked and verdict.result is Result.RIGHT:
             lengths = " and ".join(f"{length:,}" for length in unchecked)
             cause = f"{verdict.cause}, but needles of {lengths} tokens missed, and are not checked"
             verdict = attrs.evolve(verdict, cause=cause)
-        return Outcome(self.label, verdict, conversations, needles, unchecked)
+        return Outcome(self._sender.label, verdict, conversations, needles, unchecked)
 
     async def _learn_conversations(self, plan: Plan) -> Group:
         """Computes and hits the conversations, as many at a time as the GPU's cache holds."""
         system = await self._writer.system_prompt(plan.system_tokens)
         # A hybrid keeps a state only where a prompt has ended.
-        await self._send("system prompt", [system + self._writer.ending], 1)
+        await self._sender.send("system prompt", [system + self._writer.ending])
         found = Group([], 0)
         length = plan.own_tokens + len(self._writer.ending) + ANSWER_TOKENS
         at_once = max(1, (self._server.cache_tokens * 3 // 4 - len(system)) // length)
@@ -136,13 +123,15 @@ class Engine:
 
     async def _learn(self, what: str, prompts: Sequence[Prompt]) -> tuple[Group | None, Counts]:
         """Computes prompts, and hits them twice. Returns no group if the hits are no yardstick."""
-        computed, counts = await self._answer(f"computing {what}", prompts)
+        computed, counts = await _answer(self._sender, f"computing {what}", prompts)
         if not _is_computed(counts, prompts):
             return None, counts
         hits, hit_tokens = [], 0
         # The second hits get other batches, so that they show how answers vary with the batch.
         for order, at_once in ((1, len(prompts)), (-1, math.ceil(len(prompts) / 5))):
-            answers, counts = await self._answer(f"hitting {what}", prompts[::order], at_once)
+            answers, counts = await _answer(
+                self._sender, f"hitting {what}", prompts[::order], at_once
+            )
             if not _is_hit(counts, prompts):
                 return None, counts
             hits.append(answers[::order])
@@ -153,84 +142,36 @@ class Engine:
         ]
         return Group(trials, hit_tokens), counts
 
-    async def _restore(self, groups: Sequence[Group], plan: Plan, least: float) -> None:
-        await self._evict(plan, least)
+    async def _restore(self, groups: Sequence[Group]) -> Verdict:
+        """Asks the conversations and the needles again, and judges all their answers."""
         for group in groups:
-            answers, counts = await self._answer("restoring", _prompts(group))
+            answers, counts = await _answer(self._sender, "restoring", _prompts(group))
             group.restores.append(counts)
             for trial, answer in zip(group.trials, answers, strict=True):
                 trial.restored.append(answer)
-
-    async def _evict(self, plan: Plan, least: float) -> None:
-        """Sends other prompts until the GPU has lost all earlier ones, and at least ``least``
-        times the size of its cache. More than is needed could push them out of the pool, too.
-
-        vLLM evicts the oldest blocks first. So it is done when a younger prompt no longer hits.
-        """
-        shares = [share for share in _PROBES if share >= least]
-        probes = [self._writer.filler(self._probe_tokens) for _ in shares]
-        await self._send("evicting", probes, 1, _FILLERS_AT_ONCE)
-        sent = 0
-        for share, probe in zip(shares, probes, strict=True):
-            count = math.ceil(share * self._server.cache_tokens / plan.filler_tokens) - sent
-            fillers = [self._writer.filler(plan.filler_tokens) for _ in range(count)]
-            what = f"evicting, up to {share:.0%} of the GPU's cache"
-            if fillers:
-                await self._send(what, fillers, 1, _FILLERS_AT_ONCE)
-            sent += count
-            _, counts = await self._send(what, [probe], 1)
-            # If the hits may be those of other clients, only the size of the cache is known.
-            if not counts.hit or (counts.foreign and share > 1):
-                return
+        verdict = judge(groups[0], groups[1:])
+        if verdict.result is not Result.WRONG and not verdict.may_change:
+            return verdict
+        await self._compute_again(groups, parts=len(groups[0].restores))
+        return judge(groups[0], groups[1:])
 
     async def _compute_again(self, groups: Sequence[Group], parts: int) -> None:
         """Shows how far answers differ if all of their KV was computed in other batches."""
-        usual, self._client = self._client, self._client.adding(cache_salt=secrets.token_hex(16))
+        sender = self._sender.salted()
         for group in groups:
             prompts = _prompts(group)[::-1]
             at_once = math.ceil(len(prompts) / parts)
-            answers, counts = await self._answer("computing again", prompts, at_once)
+            answers, counts = await _answer(sender, "computing again", prompts, at_once)
             if _is_computed(counts, prompts):
                 for trial, answer in zip(group.trials, answers[::-1], strict=True):
                     trial.computed.append(answer)
-        self._client = usual
 
-    async def _answer(
-        self, what: str, prompts: Sequence[Prompt], at_once: int | None = None
-    ) -> tuple[list[Answer], Counts]:
-        return await self._send(what, [one.tokens for one in prompts], ANSWER_TOKENS, at_once)
 
-    async def _send(
-        self, what: str, prompts: Sequence[Sequence[int]], length: int, at_once: int | None = None
-    ) -> tuple[list[Answer], Counts]:
-        """Returns answers of ``length`` tokens, and where vLLM has taken the prompts' KV from."""
-        client, is_compared = self._client, length == ANSWER_TOKENS
-        if is_compared:
-            client = client.adding(logprobs=_LIKELIEST, return_tokens_as_token_ids=True)
-        slots, done = asyncio.Semaphore(at_once or len(prompts)), 0
-
-        async def ask(prompt: Sequence[int]) -> Answer:
-            nonlocal done
-            async with slots:
-                answer = await client.ask(prompt, length)
-            if is_compared and sum(map(bool, answer.logprobs)) != length:
-                raise ServerError("an answer lacks its log-probabilities")
-            done += 1
-            self._show(f"{what}: {done} of {len(prompts)}")
-            return answer
-
-        self._show(f"{what}: 0 of {len(prompts)}")
-        before = await read_counts(client, self.label)
-        answers = await together(map(ask, prompts))
-        for _ in range(_COUNTER_READS):
-            counts = (await read_counts(client, self.label)).since(before, sum(map(len, prompts)))
-            if counts.foreign >= 0:
-                return answers, counts
-            await asyncio.sleep(_COUNTER_PAUSE_S)
-        raise Undecided(
-            "the counters in /metrics have missed requests of the check",
-            "give the URL of one vLLM server, not that of a router or a load balancer",
-        )
+async def _answer(
+    sender: Sender, what: str, prompts: Sequence[Prompt], at_once: int | None = None
+) -> tuple[list[Answer], Counts]:
+    sender = sender.adding(logprobs=_LIKELIEST, return_tokens_as_token_ids=True)
+    return await sender.send(what, [prompt.tokens for prompt in prompts], ANSWER_TOKENS, at_once)
 
 
 def _prompts(group: Group) -> list[Prompt]:

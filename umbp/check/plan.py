@@ -29,6 +29,7 @@ class Plan:
         system_tokens: Length of the system prompt.
         own_tokens: Length of the rest of a conversation.
         needles: Length and depth of each needle, the longest first.
+        hit_tokens: The shortest length that hits.
         filler_tokens: Length of the prompts that push others out of the GPU's cache.
         tokens: About how many tokens are sent, including hits and restores.
     """
@@ -37,6 +38,7 @@ class Plan:
     system_tokens: int
     own_tokens: int
     needles: tuple[tuple[int, float], ...]
+    hit_tokens: int
     filler_tokens: int
     tokens: int
 
@@ -44,10 +46,7 @@ class Plan:
 def make_plan(
     server: Server, *, conversations: int, longest: int, question_tokens: int, hit_tokens: int
 ) -> Plan:
-    """Returns the plan for prompts and answers of at most ``longest`` tokens together.
-
-    ``hit_tokens`` is the shortest length of which this server caches anything.
-    """
+    """Returns the plan for prompts and answers of at most ``longest`` tokens together."""
     block = server.block_tokens
 
     def blocks(tokens: int) -> int:
@@ -74,4 +73,4 @@ def make_plan(
     lengths = [system + own] * conversations + [length for length, _ in needles]
     # Each prompt is computed, hits twice, and is restored.
     tokens = 4 * sum(length + question_tokens for length in lengths) + server.cache_tokens
-    return Plan(conversations, system, own, needles, filler, tokens)
+    return Plan(conversations, system, own, needles, hit_tokens, filler, tokens)

@@ -4,7 +4,6 @@
 import asyncio
 import functools
 import os
-import secrets
 from collections.abc import Callable, Sequence
 from typing import Final
 from urllib.parse import urlsplit
@@ -13,9 +12,10 @@ import aiohttp
 import attrs
 
 from umbp.check.client import Client, ServerError, open_session
-from umbp.check.engine import Engine, Outcome, together
+from umbp.check.engine import Engine, Outcome
 from umbp.check.plan import Plan, make_plan
 from umbp.check.prompts import Writer
+from umbp.check.sender import Sender, together
 from umbp.check.server import Server, Undecided, has_traffic, read_server
 from umbp.check.verdict import Result, Verdict
 from umbp.errors import ConfigError
@@ -117,8 +117,8 @@ async def _check(
             operator.show(f"engine {label}: {text}" if are_several else text)
 
         pinned = attrs.evolve(client, headers={"X-data-parallel-rank": str(rank)})
-        salted = (pinned if are_several else client).adding(cache_salt=secrets.token_hex(16))
-        engine = Engine(salted, server, label, writer, show)
+        sender = Sender(pinned if are_several else client, label, show)
+        engine = Engine(sender.salted(), server, writer)
         try:
             return await engine.check(plan_for(hit_tokens=await engine.shortest_hit()))
         except Undecided as error:
@@ -141,9 +141,9 @@ def _announcement(server: Server, plan: Plan, question_tokens: int) -> str:
     where = f" to each of {count} engines" if count > 1 else ""
     longest = plan.needles[0][0] + question_tokens
     return (
-        f"{server.model}: the check sends about {round(plan.tokens, -3):,} tokens{where}."
-        " This pushes other KV out of the caches.\n"
-        f"They are {plan.conversations} conversations, needles of up to {longest:,} tokens, and"
+        f"{server.model}: the check sends about {round(plan.tokens, -3):,} tokens{where}, and more"
+        " if it must try again. This pushes other KV out of the caches.\n"
+        f"It sends {plan.conversations} conversations, needles of up to {longest:,} tokens, and"
         f" prompts that fill the GPU's cache of {server.cache_tokens:,} tokens."
     )
 

@@ -104,10 +104,11 @@ async def read_server(client: Client) -> Server:
 async def read_counts(client: Client, engine: str) -> Counts:
     """Returns the counters of an engine."""
     metrics = await client.metrics()
-    sources = ("local_compute", "local_cache_hit", "external_kv_transfer")
     return Counts(
-        *(_sum(metrics, _BY_SOURCE, engine=engine, source=source) for source in sources),
-        _sum(metrics, "vllm:external_prefix_cache_queries_total", engine=engine),
+        computed=_sum(metrics, _BY_SOURCE, engine=engine, source="local_compute"),
+        hit=_sum(metrics, _BY_SOURCE, engine=engine, source="local_cache_hit"),
+        restored=_sum(metrics, _BY_SOURCE, engine=engine, source="external_kv_transfer"),
+        looked_up=_sum(metrics, "vllm:external_prefix_cache_queries_total", engine=engine),
     )
 
 

@@ -30,12 +30,18 @@ class Result(enum.Enum):
 
 @attrs.frozen
 class Verdict:
-    """A verdict. ``may_change`` says whether another restore could change it."""
+    """A verdict.
+
+    Attributes:
+        may_change: Whether answers differ so that another restore could decide.
+        lacks_restores: Whether no answer stands out, but too little was restored.
+    """
 
     result: Result
     cause: str
     step: str = ""
     may_change: bool = False
+    lacks_restores: bool = False
 
 
 @attrs.define
@@ -55,6 +61,12 @@ class Group:
     def restored_tokens(self) -> int:
         """How many tokens were restored at least, the best time, whatever other clients got."""
         return max(0, *(counts.restored - counts.foreign for counts in self.restores))
+
+    def start_over(self) -> None:
+        """Forgets all restores."""
+        self.restores.clear()
+        for trial in self.trials:
+            trial.restored.clear()
 
     def own_share(self, cached: int) -> float:
         """Returns the share of a hit that ``cached`` tokens are, without the system prompt."""
@@ -102,8 +114,8 @@ def judge(conversations: Group, needles: Sequence[Group]) -> Verdict:
             " answers differ from the hits by more than this server's noise",
             "stop using this connector here, and send the output of --json to its authors",
         )
-    if conversations.restored_share < ENOUGH:
-        return _too_few(conversations)
+    if conversations.restored_share < ENOUGH and not outliers:
+        return attrs.evolve(_too_few(conversations), lacks_restores=True)
     unrelated = unrelated_distance(trials)
     if unrelated < 2 * limits.many:
         cause = (
@@ -134,13 +146,13 @@ def _too_few(conversations: Group) -> Verdict:
     if conversations.own_share(counts.hit - counts.foreign) > 0.25:
         cause = "other prompts did not push the conversations out of the GPU's cache"
         step = "start vLLM with a smaller --kv-cache-memory-bytes"
-        return Verdict(Result.UNDECIDED, cause, step, may_change=True)
+        return Verdict(Result.UNDECIDED, cause, step)
     if conversations.own_share(counts.restored + counts.hit) >= ENOUGH and counts.foreign:
         cause = "vLLM's counters cannot tell the check's restores from those of other clients"
         return Verdict(Result.UNDECIDED, cause, "run the check while the server is idle")
     return Verdict(
         Result.UNDECIDED,
         f"the connector restored {f'only {share:.0%}' if share else 'none'} of the conversations",
-        "give it more room than the GPU's cache has, or shrink that with vLLM's"
-        " --kv-cache-memory-bytes; if it has the room, look for failed loads in vLLM's log",
+        "give it more room, or send fewer --conversations; if it has room, look for failed stores"
+        " and loads in vLLM's log",
     )

@@ -68,7 +68,9 @@ class FakeVllm:
             return web.json_response({"tokens": [hash(word) % 50_000 for word in words]})
         if request.path == "/v1/completions":
             engine = int(request.headers.get("X-data-parallel-rank", len(self.requests)))
-            return web.Response(text=self._complete(engine % self.engines, await request.json()))
+            body = await request.json()
+            events = [self._complete(engine % self.engines, body) for _ in range(body.get("n", 1))]
+            return web.Response(text="".join(events))
         return web.json_response({"detail": "Not Found"}, status=404)
 
     def _metrics(self):
@@ -93,6 +95,8 @@ class FakeVllm:
         for end in range(self.block, len(prompt), self.block):
             keys.append(hash((keys[-1], *prompt[end - self.block : end])))
         found = next((n for n, key in enumerate(keys[1:]) if key not in cache), len(keys) - 1)
+        if len(prompt) % self.block == 0:  # vLLM computes this block again, but a pool has one.
+            keys.append(object() if where in range(self.engines) else hash((keys[-1], *prompt)))
         for key in reversed(keys[1:]):
             cache[key] = cache.pop(key, None)
         while len(cache) * self.block > capacity:

@@ -17,7 +17,7 @@ from aiohttp import web
 from cli_calls import usage_error
 from fake_vllm import FakeVllm
 
-from umbp.check import engine, server
+from umbp.check import engine, sender, server
 from umbp.cli.main import main
 
 STATUS = {"right": 0, "wrong": 1, "undecided": 3}
@@ -26,7 +26,7 @@ STATUS = {"right": 0, "wrong": 1, "undecided": 3}
 @pytest.fixture(autouse=True)
 def _no_waits(monkeypatch):
     monkeypatch.setattr(server, "_WATCH_S", 0)
-    monkeypatch.setattr(engine, "_COUNTER_PAUSE_S", 0)
+    monkeypatch.setattr(sender, "_COUNTER_PAUSE_S", 0)
     monkeypatch.setattr(engine, "ANSWER_TOKENS", 4)
     monkeypatch.delenv("VLLM_API_KEY", raising=False)
 
@@ -77,6 +77,7 @@ SERVERS = {
     "a cache that holds less than it says": {"cache": 2048, "reported_cache": 16384},
     "a cache that holds more than it says": {"cache": 8192, "reported_cache": 4096},
     "a connector that ignores the salt": {"honours_salt": False},
+    "a pool that is smaller than the GPU's cache": {"cache": 32768, "pool": 12288},
     "answers that vary": {"noise": lambda request: 0.05},
 }
 
@@ -127,7 +128,7 @@ def test_a_pool_with_room_for_the_conversations_is_right_and_names_the_needle_th
     ("settings", "words"),
     [
         ({"pool": None}, "has no KV connector; start vLLM with --kv-transfer-config"),
-        ({"pool": 2048}, "restored none of the conversations; give it more room"),
+        ({"pool": 64}, "restored none of the conversations; give it more room"),
         ({"prefix_caching": False}, "--enable-prefix-caching"),
         ({"depends_on_kv": False}, "wrong KV would not show"),
         ({"noise": lambda _: 5}, "wrong KV would not show"),
@@ -140,6 +141,18 @@ def test_undecided_has_a_cause_and_a_next_step(check, settings, words):
     found = check(FakeVllm(**settings))
     assert found["verdict"] == "undecided"
     assert words in said(found)
+
+
+def test_answers_that_change_after_a_miss_are_not_forgotten(check):
+    """A failed load may leave wrong KV behind, although vLLM counts the prompt as computed."""
+    fake = FakeVllm(cache=32768, pool=12288)
+
+    def after_a_miss(request):
+        asked = sum(one.is_compared for one in fake.requests)
+        return asked > 1 + 3 * 9 and not request.restored and request.salt == fake.requests[0].salt
+
+    fake.noise = after_a_miss
+    assert said(check(fake)).startswith("undecided: answers changed after the eviction")
 
 
 def test_a_server_without_a_connector_is_not_loaded(check):
@@ -184,10 +197,10 @@ def test_it_asks_before_it_loads_a_server_with_traffic(check, monkeypatch, stdin
 
 
 def test_the_restores_of_other_clients_prove_nothing(check):
-    fake = FakeVllm(pool=2048)
+    fake = FakeVllm(pool=64)
 
     def others_begin_after_the_hits(_):
-        if sum(one.is_compared for one in fake.requests) > 3 * 9:
+        if sum(one.is_compared for one in fake.requests) > 1 + 3 * 9:
             fake.foreign = Counter(external_kv_transfer=100_000)
         return 0
 
