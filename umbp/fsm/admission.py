@@ -88,12 +88,12 @@ def _wait(core: "Core", request: RequestContext, facts: events.AdmissionAsked, w
         request.keeps_place |= not row.may_pass
         core.store_waits += wait is Wait.STORE
         core.counters.admissions_put_off += 1
-    may_skip = not request.keeps_place and facts.skipped < SKIPS_MAX
-    may_pass = row.may_pass and may_skip
     # The next answers are often as old. Their lookups must not take one step each.
-    looks_ahead = may_skip and (wait is Wait.LOOKUP_AGAIN or facts.is_behind_lookup)
+    looks_ahead = wait is Wait.LOOKUP_AGAIN or facts.is_behind_lookup
+    skips = (row.may_pass or looks_ahead) and not request.keeps_place and facts.skipped < SKIPS_MAX
+    may_pass = skips and row.may_pass
     # Behind a parked request, the engine has others that it must start to free their reserve.
-    stops = not (may_pass or looks_ahead or request.is_parked)
+    stops = not skips and not request.is_parked
     request.is_parked = False
     core.emit(commands.Delay(request, wait, may_pass, stops))
 

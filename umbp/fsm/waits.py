@@ -80,7 +80,8 @@ def _shares_load(
         return bool(hit)
     # After a wait that brought nothing, requests must not queue up behind each other again.
     may_join = joined is None or joined.is_orphan or facts.local_tokens > request.joined_tokens
-    return (may_join or facts.joined_is_gone) and bool(facts.shared_job_id)
+    may_join |= facts.joined_is_gone
+    return may_join and bool(facts.shared_job_id)
 
 
 def _lacks_place(_core: "Core", _: RequestContext, facts: AdmissionAsked, hit: int | None) -> bool:
@@ -164,7 +165,7 @@ WAITS: Final = {
     ),
     Wait.PLACE: WaitRow(
         _lacks_place,
-        "The loading requests have started, or the batch has places for all.",
+        "The loading requests have started, or the batch has enough free places.",
         may_pass=False,
     ),
     Wait.RESERVED: WaitRow(
