@@ -45,7 +45,7 @@ _VARIABLES: Final = {
     "OMP_WAIT_POLICY": "PASSIVE",
     "PYTHONPATH": str(ROOT / "tests" / "startup"),
 }
-_LONG: Final = ("test_scheduler_machine.py", "test_exhaustive.py")
+_LONG: Final = ("test_scheduler_machine.py", "test_exhaustive.py", "test_no_harm.py")
 
 
 class _Failure(NamedTuple):

@@ -1,0 +1,294 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Runs a scenario on vLLM's scheduler, and records from outside how each request was served."""
+
+import copy
+import itertools
+from collections import Counter
+from typing import Any
+
+import attrs
+from harm_scenarios import (
+    ANSWER_TOKENS,
+    LOOKUP_TIMEOUT_MS,
+    OWN_TOKENS,
+    QUESTION_TOKENS,
+    TOKENS_MAX,
+    Ask,
+    Scenario,
+)
+from vllm.config.lora import LoRAConfig
+from vllm.lora.request import LoRARequest
+from vllm.v1.request import RequestStatus
+
+from umbp.connector.reporting.reports import INTERVAL_S, SchedulerReports
+from umbp.sim.engine import SimEngine
+from umbp.sim.faults import FaultPlan, FaultSource
+from umbp.sim.models import EngineOptions, GroupShape, SimModel, sim_model
+from umbp.sim.site import SimWorld
+
+STEPS_MAX = 5000
+_STATE_BLOCKS = 4
+"""For a state: the one that a step reads, the one that it writes, and two copies to be cached."""
+_ATTENTION = -1
+"""The group of full attention is the last one in every simulated model."""
+_NO_TRANSFERS = {"max_load_tokens": 0, "max_offload_tokens": 0}
+
+
+@attrs.define(eq=False)
+class Served:
+    """What has happened to a request until its start, which is the first step that computes it.
+
+    Attributes:
+        is_admitted: It has got blocks, to load or to compute.
+        reloaded_blocks: Blocks of full attention that it loaded although vLLM's cache had them.
+        computed_tokens: How much of its prompt was left to compute at its start.
+        idle_steps: Steps in a row that left a place empty, although it could have run there.
+        passed_steps: Steps that gave blocks to later requests, although its adapter could have run.
+    """
+
+    ask: Ask
+    source: Any
+    is_admitted: bool = False
+    started: int | None = None
+    reloaded_blocks: int = 0
+    computed_tokens: int = 0
+    idle_steps: int = 0
+    passed_steps: int = 0
+
+    @property
+    def wait_steps(self) -> int:
+        return self.started - self.ask.step
+
+
+@attrs.define
+class Record:
+    """What has happened in an engine. ``most_`` is the highest value of any step.
+
+    Attributes:
+        block_tokens: Tokens in a block of full attention.
+        most_holders: Requests that hold blocks.
+        most_loading: Those of them that do not run, and have the same priority.
+        most_copies: Blocks of full attention in use that repeat a part of the system prompt.
+        stale_steps: Steps in a row in which the gauge has shown waits for lookups, but no lookup
+            was open.
+    """
+
+    block_tokens: int
+    served: list[Served] = attrs.field(factory=list)
+    steps: int = 0
+    most_holders: int = 0
+    most_loading: int = 0
+    most_copies: int = 0
+    stale_steps: int = 0
+
+
+def run(scenario: Scenario, *, restores: bool) -> Record:
+    """Without ``restores``, the requests ask umbp neither to load nor to store."""
+    engine = _WatchedEngine(scenario)
+    try:
+        return engine.serve(scenario.asks(), restores=restores)
+    finally:
+        engine.close()
+
+
+def blocks_needed(groups: tuple[GroupShape, ...], tokens: int) -> int:
+    """Returns how many blocks are surely enough to compute a prompt."""
+    return sum(_STATE_BLOCKS if one.is_state else tokens // one.block_tokens + 1 for one in groups)
+
+
+def _model(scenario: Scenario) -> SimModel:
+    options = EngineOptions(
+        kind=scenario.kind,
+        max_requests=scenario.places,
+        max_tokens=TOKENS_MAX,
+        step_tokens=scenario.step_tokens,
+        async_scheduling=scenario.async_scheduling,
+        lookup_async=scenario.lookup_async,
+        load_overlap=scenario.load_overlap,
+        lookup_timeout_ms=LOOKUP_TIMEOUT_MS,
+        timeout_ms=30_000,
+    )
+    groups = sim_model(options).groups
+    own_tokens = OWN_TOKENS[1] + QUESTION_TOKENS + ANSWER_TOKENS[1]
+    longest = blocks_needed(groups, scenario.system_tokens + own_tokens)
+    if scenario.room is None:
+        blocks = longest * scenario.requests
+    else:
+        blocks = longest + scenario.room * blocks_needed(groups, own_tokens)
+    model = sim_model(attrs.evolve(options, num_blocks=1 + blocks))
+    config = copy.copy(model.vllm_config)
+    config.scheduler_config = copy.copy(config.scheduler_config)
+    config.scheduler_config.policy = "priority" if scenario.has_priorities else "fcfs"
+    return attrs.evolve(model, vllm_config=config)
+
+
+class _World(SimWorld):
+    """Lookups are fast, however slow transfers are."""
+
+    def __init__(self, scenario: Scenario) -> None:
+        super().__init__(_model(scenario), capacity_objects=1 << 20)
+        latency_s = 4 * scenario.lookup_ms / 1000  # A lookup takes a quarter of this.
+        self.faults.plan = FaultPlan(latency_s=(latency_s, latency_s))
+        self.transfers = FaultSource(scenario.seed)
+
+    def faults_of(self, rank: int) -> FaultSource:
+        return self.transfers
+
+
+class _WatchedEngine(SimEngine):
+    def __init__(self, scenario: Scenario) -> None:
+        super().__init__(_World(scenario))
+        if scenario.adapters:
+            # Not in the configuration: umbp would read the adapters' files, in real time.
+            self.scheduler.lora_config = LoRAConfig(max_loras=scenario.max_loras)
+        self._scenario = scenario
+        self._manager = self.scheduler.kv_cache_manager
+        self._groups = self.world.model.groups
+        self._block_tokens = self._groups[_ATTENTION].block_tokens
+        self._record = Record(self._block_tokens)
+        self._idle_steps: Counter[Served] = Counter()
+        self._stale_steps = 0
+        self._gauges: dict[str, int] = {}
+        clock = itertools.count(step=INTERVAL_S).__next__
+        self._reports = SchedulerReports(self.connector.scheduler_side, "memory", "", clock=clock)
+
+    def serve(self, asks: list[Ask], *, restores: bool) -> Record:
+        scenario, record = self._scenario, self._record
+        for ask in asks:
+            if restores and ask.is_stored:
+                self._add(ask, ask.conversation, 1)
+                self.drain()
+        self.forget()
+        longest_s = 0.99 * scenario.load_steps * scenario.step_s
+        self.world.transfers.plan = FaultPlan(
+            latency_s=(longest_s / 2, longest_s), arrival_s=(0, 0)
+        )
+        while len(record.served) < len(asks) or self.live():
+            assert record.steps < STEPS_MAX, "the engine hangs"
+            for ask in asks[len(record.served) :]:
+                if ask.step == record.steps:
+                    prompt = (*ask.conversation, *range(QUESTION_TOKENS))
+                    source = self._add(ask, prompt, ask.answer_tokens)
+                    source.kv_transfer_params = None if restores else _NO_TRANSFERS
+                    record.served.append(Served(ask, source))
+            self.turn()
+            self.world.clock.advance(scenario.step_s)
+            record.steps += 1
+        return record
+
+    def _add(self, ask: Ask, prompt: tuple[int, ...], answer_tokens: int) -> Any:
+        name = f"adapter-{ask.adapter}"
+        adapter = LoRARequest(name, ask.adapter, name) if ask.adapter else None
+        return self.add(prompt, answer_tokens, priority=ask.priority, lora_request=adapter).source
+
+    def schedule(self):
+        live = [one for one in self._record.served if not one.source.is_finished()]
+        cached = {one: self._cached_blocks(one.source) for one in live if not one.is_admitted}
+        batch = super().schedule()
+        if live:
+            self._watch(batch, live, cached)
+        return batch
+
+    def _watch(self, batch, live, cached):
+        record = self._record
+        # This sort is stable, so the result has the order of vLLM's queue.
+        live.sort(key=lambda one: one.ask.priority)
+        tables = {one: self._manager.get_block_ids(one.source.request_id) for one in live}
+        holders = [one for one in live if any(tables[one])]
+        running = [one for one in live if one.source.status is RequestStatus.RUNNING]
+        admitted = [one for one in holders if not one.is_admitted]
+        begins = {work.request_id: work.begin for work in batch.work}
+        for one in admitted:
+            one.is_admitted = True
+            end = begins.get(one.source.request_id, one.source.num_computed_tokens)
+            one.reloaded_blocks = self._loaded_again(one, cached[one], tables[one][_ATTENTION], end)
+        for one in running:
+            if one.started is None:
+                one.started = record.steps
+                one.computed_tokens = one.source.num_tokens - begins[one.source.request_id]
+        # Without restores, a loading request would run, so its adapter counts.
+        adapters = {one.ask.adapter for one in holders}
+        for one in live[: live.index(admitted[-1])] if admitted else ():
+            one.passed_steps += one.started is None and self._may_join(one, adapters)
+        if self._admits_all(batch):
+            idle = self._could_run(live, running, tables, adapters)
+            self._idle_steps = Counter({one: self._idle_steps[one] + 1 for one in idle})
+            for one, steps in self._idle_steps.items():
+                one.idle_steps = max(one.idle_steps, steps)
+        loading = Counter(one.ask.priority for one in holders if one not in running)
+        record.most_loading = max([record.most_loading, *loading.values()])
+        record.most_holders = max(record.most_holders, len(holders))
+        record.most_copies = max(record.most_copies, self._copies(tables))
+        self._watch_gauge()
+
+    def _admits_all(self, batch) -> bool:
+        """Returns whether only places, adapters and memory can have stopped vLLM in this step."""
+        output = batch.output
+        # vLLM keeps a request from a state that the same step computes.
+        writes_states = self._groups[0].is_state and any(
+            work.begin < self.scheduler.requests[work.request_id].num_prompt_tokens
+            for work in batch.work
+        )
+        is_full = (
+            output.total_num_scheduled_tokens + self._block_tokens > self._scenario.step_tokens
+        )
+        return not (is_full or writes_states or output.preempted_req_ids)
+
+    def _may_join(self, one: Served, adapters: set[int]) -> bool:
+        return one.ask.adapter in adapters or len(adapters) < self._scenario.max_loras
+
+    def _could_run(self, live, running, tables, held_adapters):
+        """Yields the requests that vLLM would add to this step if none had to load."""
+        in_use = {block for one in running for ids in tables[one] for block in ids}
+        held = {block for table in tables.values() for ids in table for block in ids}
+        room = self._manager.block_pool.get_num_free_blocks() + len(held - in_use - {0})
+        adapters = {one.ask.adapter for one in running}
+        places = self._scenario.places - len(running)
+        waiting = [one for one in live if one not in running]
+        if any(one.started is not None for one in waiting):
+            return  # Preempted requests have an order of their own.
+        for one in waiting:
+            if not self._may_join(one, adapters):
+                continue
+            room -= blocks_needed(self._groups, one.source.num_tokens)
+            if len(self._groups) == 1:
+                room += len(in_use.intersection(self._cached_blocks(one.source)))
+            places -= 1
+            if room < 0 or places < 0:
+                return
+            adapters.add(one.ask.adapter)
+            if self._may_join(one, held_adapters):
+                yield one
+
+    def _cached_blocks(self, request: Any) -> list[int]:
+        """Returns the blocks of full attention with which vLLM's cache could begin a request."""
+        stride = self._block_tokens // self.world.model.hash_tokens
+        find, group = self._manager.block_pool.get_cached_block, len(self._groups) - 1
+        found = (find(one, [group]) for one in request.block_hashes[stride - 1 :: stride])
+        return [blocks[0].block_id for blocks in itertools.takewhile(bool, found)]
+
+    def _loaded_again(self, one: Served, cached: list[int], table: list[int], end: int) -> int:
+        """Returns how many of the blocks that the cache has kept the request does not use."""
+        kept = set(self._cached_blocks(one.source))
+        usable = itertools.takewhile(kept.__contains__, cached[: end // self._block_tokens])
+        return sum(ours != theirs for ours, theirs in zip(table, usable, strict=False))
+
+    def _copies(self, tables) -> int:
+        """Returns how many blocks hold a part of the system prompt that another one holds, too."""
+        count = self._scenario.system_tokens // self._block_tokens
+        blocks, contents = set(), set()
+        for one, table in tables.items():
+            for position, block in enumerate(table[_ATTENTION][:count]):
+                blocks.add(block)
+                contents.add((one.ask.adapter, position))
+        return len(blocks) - len(contents)
+
+    def _watch_gauge(self):
+        stats = self._reports.take()
+        for report in stats.data.values() if stats else ():
+            for gauge in report["gauges"].values():
+                self._gauges.update(gauge["values"])
+        blames = any(count for name, count in self._gauges.items() if " lookup" in name)
+        is_stale = blames and not self._gauges["requests_asking"]
+        self._stale_steps = self._stale_steps + 1 if is_stale else 0
+        self._record.stale_steps = max(self._record.stale_steps, self._stale_steps)
