@@ -104,7 +104,10 @@ def shared_load(
 
 def is_gone(load: TransferLease | None) -> bool:
     """Returns whether a load has succeeded, and its request has given the blocks back since."""
-    return bool(load and not load.failed and load.request and not load.request.is_admitted)
+    if load is None or load.failed or load.request is None:
+        return False
+    # After a preemption, the request may already have other blocks.
+    return not load.request.is_admitted or load.request.generation != load.generation
 
 
 def _agree(rules: GroupRules, load: TransferLease, request: Request, tokens: int) -> bool:
