@@ -72,10 +72,15 @@ class MeteredEngine(SimEngine):
         self._unit = world.model.hash_tokens
 
     def add(
-        self, prompt: Sequence[int], max_tokens: int, *, request_id: str | None = None
+        self,
+        prompt: Sequence[int],
+        max_tokens: int,
+        *,
+        request_id: str | None = None,
+        **fields: Any,
     ) -> SimRequest:
         """Adds a request."""
-        request = super().add(prompt, max_tokens, request_id=request_id)
+        request = super().add(prompt, max_tokens, request_id=request_id, **fields)
         now_s = self.world.clock.now()
         self.accounts[str(request.request_id)] = Account(request, now_s)
         self._note(request, "arrives", (0, request.prompt_tokens), origin="client")
