@@ -119,6 +119,11 @@ def _wait_section() -> Iterator[str]:
         f"longest, have {LEAD_STEPS} steps of prompts to compute.\n"
     )
     yield (
+        f"So with priorities and fewer than {PLACES_PER_LEAD_BY_PRIORITY} places, a place stays "
+        "empty during each load. If a restore saves less time than that, the engine is slower with "
+        "it. With more adapters than `--max-loras`, urgent requests may then wait longer, too.\n"
+    )
+    yield (
         "A long lookup gets more time than the default of `lookup_timeout_ms`. Its request spends "
         "that time in the queue, and no step waits for it.\n"
     )

@@ -1176,4 +1176,32 @@ MUTANTS: Final = (
         "False and",
         ("tests/cases/test_slow_answers.py",),
     ),
+    Mutant(
+        "loads run one at a time",
+        "umbp/fsm/waits.py",
+        "batch.loading >= batch.free_places + lead",
+        "batch.loading >= 1",
+        ("tests/property/test_no_harm.py",),
+    ),
+    Mutant(
+        "the check takes restored answers for hits",
+        "umbp/check/engine.py",
+        "return has_hit and counts.restored <= _excused(counts, prompts)",
+        "return True",
+        ("tests/unit/check/test_check_command.py",),
+    ),
+    Mutant(
+        "the check counts the restores of other clients",
+        "umbp/check/verdict.py",
+        "counts.restored - counts.foreign + min",
+        "counts.restored + min",
+        ("tests/unit/check/test_check_command.py",),
+    ),
+    Mutant(
+        "the check prints the API key",
+        "umbp/check/run.py",
+        '.replace(key, "***")',
+        "",
+        ("tests/unit/check/test_check_command.py",),
+    ),
 )
