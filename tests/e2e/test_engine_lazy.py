@@ -56,7 +56,7 @@ MODELS: Final = {
                 "num_gpu_blocks_override": 300,
             },
             400,
-            8,
+            10,
         ),
     )
 }
