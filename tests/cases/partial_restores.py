@@ -4,8 +4,6 @@
 from collections import Counter
 from unittest import mock
 
-from umbp.keys import PREFIX_BYTES, split_prefix
-
 
 def first_hashes(engine, request, tokens):
     return set(request.source.block_hashes[: tokens // engine.world.model.hash_tokens])
@@ -18,10 +16,7 @@ def keep_attention(engine, request, tokens):
 
 def drop_stored_attention(engine, request, tokens):
     """Evicts the same blocks from the pool."""
-    hashes, groups = first_hashes(engine, request, tokens), engine.world.model.groups
-    for store in engine.world.stores:
-        keys = [key for key in store if key[PREFIX_BYTES:] in hashes]
-        store.evict([key for key in keys if groups[split_prefix(key)[1]].is_full])
+    engine.forget_stored_attention(first_hashes(engine, request, tokens))
 
 
 def serve(engine, prompt, answer=3):

@@ -12,12 +12,11 @@ import sys
 from collections import Counter
 from pathlib import Path
 from typing import Any
-from unittest import mock
 
 import pytest
 import torch
 from families import ENGINES, FAMILIES, MORE_HYBRIDS
-from partial_restores import check_partial_restores
+from partial_restores import check_partial_restores, serve
 
 from umbp.backends.standalone import StandaloneBackend, StandaloneOptions
 from umbp.connector.layout import kv_memory
@@ -136,17 +135,7 @@ def after_faults(model, seed):
 
 def first_computed(engine, prompt, answer=6):
     """Serves a prompt, and returns the position from which the engine has computed it."""
-    begins, schedule = [], engine.schedule
-
-    def watch():
-        batch = schedule()
-        begins.extend(work.begin for work in batch.work)
-        return batch
-
-    with mock.patch.object(engine, "schedule", watch):
-        engine.add(prompt, answer)
-        engine.drain(2000)
-    return begins[0]
+    return serve(engine, prompt, answer)[0]
 
 
 @pytest.mark.parametrize("asynchronous", [False, True])

@@ -12,7 +12,6 @@ from typing import Final
 
 import attrs
 
-from umbp.keys import PREFIX_BYTES, split_prefix
 from umbp.sim.engine import SimEngine
 from umbp.sim.faults import LookupFault, StepFailure, TransferFault
 from umbp.sim.models import SimModel
@@ -226,10 +225,8 @@ def _restore_rest(engine: SimEngine, number: int) -> None:
         hashes = last.source.block_hashes
         kept = set(hashes[: -(-len(hashes) * (quarters + 1) // 4)])
         engine.forget(kept.__contains__)
-        groups = engine.world.model.groups
-        for store in engine.world.stores if loss > 1 else ():
-            keys = (key for key in store if key[PREFIX_BYTES:] in kept)
-            store.evict([key for key in keys if groups[split_prefix(key)[1]].is_full])
+        if loss > 1:
+            engine.forget_stored_attention(kept)
 
     def after_lookup() -> None:
         if loss == 3:

@@ -8,7 +8,7 @@ several steps may be under way. Each stage runs them in order, but may be ahead 
 
 import zlib
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 from typing import Any, Final
 
 from vllm.sampling_params import SamplingParams
@@ -20,6 +20,7 @@ from vllm.v1.request import Request, RequestStatus
 
 from umbp.connector.connector import UMBPConnector
 from umbp.errors import BackendStalled
+from umbp.keys import PREFIX_BYTES, split_prefix
 from umbp.sim.audit import Audit
 from umbp.sim.drafts import Verifier
 from umbp.sim.faults import StepFailure
@@ -199,6 +200,13 @@ class SimEngine:
 
         free = (block for block in pool.blocks if not block.ref_cnt)
         pool.evict_blocks({block.block_id for block in free if not stays(block.block_hash)})
+
+    def forget_stored_attention(self, block_hashes: Container[bytes]) -> None:
+        """Evicts these blocks of full attention from the store, but not from vLLM's cache."""
+        groups = self.world.model.groups
+        for store in self.world.stores:
+            keys = [key for key in store if key[PREFIX_BYTES:] in block_hashes]
+            store.evict([key for key in keys if groups[split_prefix(key)[1]].is_full])
 
     # ------------------------------------------------------------ steps
 
