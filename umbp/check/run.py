@@ -160,7 +160,7 @@ def _root_url(given: str) -> str:
     except ValueError:
         is_usable = False
     if not is_usable:
-        raise ConfigError(f"{given!r} is no URL of a server; {example}")
+        raise ConfigError(f"{given!r} is not the URL of a server; {example}")
     path = parts.path.rstrip("/")
     for route in ("/completions", "/chat", "/models", "/v1"):
         path = path.removesuffix(route)

@@ -45,7 +45,7 @@ class Counts:
         return self.computed + self.hit + self.restored
 
     def since(self, before: "Counts", sent: int) -> "Counts":
-        """Returns the increase, of which the check has sent ``sent`` tokens."""
+        """Returns the increase. ``sent`` counts the tokens that the check itself has sent."""
         pairs = zip(attrs.astuple(self), attrs.astuple(before), strict=True)
         increase = Counts(*(now - then for now, then in pairs))
         return attrs.evolve(increase, foreign=increase.total - sent)

@@ -273,7 +273,7 @@ def test_a_port_without_a_server_is_one_line(capsys):
     "url", ["", "ftp://127.0.0.1", "http://", "127.0.0.1:port", "http://[", "a..b"]
 )
 def test_a_wrong_url_is_one_line(capsys, url):
-    assert f"{url!r} is no URL of a server" in usage_error(capsys, "check", url)
+    assert f"{url!r} is not the URL of a server" in usage_error(capsys, "check", url)
 
 
 def test_it_imports_neither_vllm_nor_torch():

@@ -169,7 +169,7 @@ REFUSED = [
     (TIERED | {TIERS: [FS | {"access_mode": "read"}]}, "only read"),
     (TIERED | {TIERS: [FS, FS]}, "lists 2 disks"),
     (TIERED | {TIERS: [{"type": "fs"}]}, "without root_dir"),
-    (TIERED | {TIERS: "fs"}, "no list of objects"),
+    (TIERED | {TIERS: "fs"}, "is not a list of objects"),
     (CPU | {"access_mode": "read"}, "kv_consumer"),
     (CPU | {"spec_name": "Mine", "spec_module_path": "my.spec"}, "spec_name .* plugins"),
     (CPU | {"eviction_policy": "Mine", "cache_policy_module_path": "my"}, "cache_pol.* plugins"),

@@ -258,7 +258,7 @@ class MoriLookup(LookupClient):
                 found: list[bool] = []
                 for begin in range(0, len(hashes), NAMES_PER_CALL):
                     if question.question_id not in self._open:
-                        raise BackendError("nobody waits for the answer")
+                        raise BackendError("the scheduler has dropped this lookup")
                     some = hashes[begin : begin + NAMES_PER_CALL]
                     found += self._found(self._names(some, question.epoch, part.group_index, rank))
                 hashes, asked, mask = list(compress(hashes, found)), mask, np.zeros_like(mask)

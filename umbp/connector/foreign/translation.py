@@ -98,7 +98,7 @@ def translate(
 def _disk_tier(tiers: Any) -> dict[str, Any]:
     """Returns the keys of the one tier that umbp may have, by their names in the table."""
     if not isinstance(tiers, list) or not all(isinstance(one, Mapping) for one in tiers):
-        raise ConfigError(f"option {TIERS} is no list of objects; write it as vLLM takes it")
+        raise ConfigError(f"option {TIERS} is not a list of objects; write it as vLLM takes it")
     others = [one for one in tiers if one.get("type") != "fs"]
     if others:
         return {f"{TIERS}.type": others[0].get("type")}

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Gives a request that loads the blocks of full attention that vLLM's own cache still has.
+"""Lets a restore keep the blocks of full attention that are still in vLLM's own cache.
 
 vLLM's hit ends where every cache group can resume, so it is 0 without a state or a window. vLLM can
 offer its attention blocks to a connector (``supports_divergent_local_hybrid_hits``), but not beside
