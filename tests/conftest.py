@@ -55,7 +55,7 @@ settings.load_profile(
 @pytest.fixture(scope="module")
 def quiet_simulation() -> Iterator[None]:
     """Silences vLLM and umbp while a module's simulations run, and leaves loggers as they were."""
-    from umbp.sim.driver import quiet
+    from umbp.sim import quiet
 
     loggers = [logging.getLogger(name) for name in ("vllm", "umbp")]
     levels = [logger.level for logger in loggers]

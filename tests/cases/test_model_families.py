@@ -17,6 +17,9 @@ import pytest
 import torch
 from families import ENGINES, FAMILIES, MORE_HYBRIDS
 from partial_restores import check_partial_restores, serve
+from sim_actions import Action, ActionKind, apply, random_actions, with_partial_restores
+from sim_driver import calm_down, run, settle
+from sim_families import family_model
 
 from umbp.backends.standalone import StandaloneBackend, StandaloneOptions
 from umbp.connector.layout import kv_memory
@@ -27,10 +30,7 @@ from umbp.connector.vllm_compat import reachable_share
 from umbp.connector.vllm_compat.dry_run import empty_kv_caches
 from umbp.keys import split_prefix
 from umbp.model_config import UnknownSize, read_model, token_bytes
-from umbp.sim.actions import Action, ActionKind, apply, random_actions, with_partial_restores
-from umbp.sim.driver import calm_down, run, settle
 from umbp.sim.engine import SimEngine
-from umbp.sim.models import family_model
 from umbp.sim.releases import vllm_is_before
 from umbp.sim.site import SimWorld
 

@@ -136,5 +136,5 @@ def test_a_data_parallel_engine_plans_for_no_delay(monkeypatch, new_tokens, shar
     engine.add(PROMPT[:40] + [9] * new_tokens, 1)
     assert not engine.schedule().work
     (load,) = side.core.loads.values()
-    assert load.pin.copy_s > load.pin.hide_s == share * load.pin.copy_s
+    assert load.object_pin.copy_s > load.object_pin.hide_s == share * load.object_pin.copy_s
     engine.drain()

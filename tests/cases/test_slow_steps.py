@@ -12,7 +12,7 @@ from umbp.sim.site import SimWorld
 pytestmark = pytest.mark.usefixtures("quiet_simulation")
 
 PROMPT = list(range(57))
-ENGINES = [{}, {"async_scheduling": True}, {"stages": 3}, {"ranks": 2, "transfer_polling": True}]
+ENGINES = [{}, {"async_scheduling": True}, {"pp_size": 3}, {"ranks": 2, "transfer_polling": True}]
 
 
 def engine_of(options):
@@ -25,7 +25,7 @@ def run_with_slow_steps(engine, slow):
     while engine.has_work():
         while engine.may_schedule():
             engine.schedule()
-            for stage in range(engine.options.stages - 1):
+            for stage in range(engine.options.pp_size - 1):
                 engine.execute(stage)
         engine.world.clock.advance(2.0 if number in slow else 0.01)
         engine.complete()

@@ -13,7 +13,7 @@ pytestmark = pytest.mark.usefixtures("quiet_simulation")
 
 @pytest.fixture
 def engine():
-    return SimEngine(SimWorld(sim_model(EngineOptions(ranks=2, stages=2, num_blocks=40))))
+    return SimEngine(SimWorld(sim_model(EngineOptions(ranks=2, pp_size=2, num_blocks=40))))
 
 
 def stored_by_rank(engine):

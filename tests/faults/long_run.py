@@ -23,7 +23,7 @@ import containers
 
 from umbp.backends.cache.disk.tier import DiskTier
 from umbp.fsm import Wait
-from umbp.sim.driver import quiet
+from umbp.sim import quiet
 from umbp.sim.engine import SimEngine
 from umbp.sim.memory import PAGE_BYTES
 from umbp.sim.models import EngineOptions, ModelKind, sim_model

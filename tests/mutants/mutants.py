@@ -247,7 +247,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "a load leaves an allocated block unfilled",
-        "umbp/connector/groups.py",
+        "umbp/connector/hits.py",
         "NULL_BLOCK_ID) != len(wanted)",
         "NULL_BLOCK_ID) < len(wanted)",
         (FILLS,),
@@ -272,7 +272,7 @@ MUTANTS: Final = (
         "    core.filling.pop(request.request_id, None)\n    core.counters.preemptions += 1\n",
         "    core.filling.pop(request.request_id, None)\n    core.counters.preemptions += 1\n"
         "    for lease in core.leases.values():\n"
-        "        if lease.request is request and lease.pinned:\n"
+        "        if lease.request is request and lease.pins_blocks:\n"
         "            core.emit(commands.ReleasePins(lease))\n",
         (SEARCH,),
     ),
@@ -400,7 +400,7 @@ MUTANTS: Final = (
     Mutant(
         "a request whose load failed tries again",
         "umbp/fsm/effects.py",
-        "    request.load_job_id = None\n    request.load_barred = True\n",
+        "    request.load_job_id = None\n    request.skips_lookups = True\n",
         "    request.load_job_id = None\n",
         (SEARCH, SCHEDULER),
     ),
@@ -525,7 +525,7 @@ MUTANTS: Final = (
         '            raise UsageError(f"transfer {event.job_id} is not open")\n'
         "        self._fire(lease, event)\n"
         "        if lease.request is None:\n"
-        "            lease.pinned = False\n"
+        "            lease.pins_blocks = False\n"
         "            self.pinned_blocks -= lease.block_count\n"
         "            self.emit(commands.ReleasePins(lease))\n",
         (SEARCH, SCHEDULER),
@@ -547,7 +547,7 @@ MUTANTS: Final = (
     Mutant(
         "free blocks from before a reset are stored after it",
         "umbp/fsm/store_rules.py",
-        '        if self.local_cache_tainted:\n            return "declined_stale_epoch"\n',
+        '        if self.local_cache_is_stale:\n            return "declined_stale_epoch"\n',
         "",
         (SEARCH,),
     ),
@@ -578,7 +578,7 @@ MUTANTS: Final = (
         "            self._fire(request, _LOAD_STALLED if lease.failed else _LOAD_ARRIVED)\n",
         "            self._fire(request, _LOAD_STALLED if lease.failed else _LOAD_ARRIVED)\n"
         "            if not lease.failed:\n"
-        "                lease.pinned = False\n"
+        "                lease.pins_blocks = False\n"
         "                self.pinned_blocks -= lease.block_count\n"
         "                self.emit(commands.ReleasePins(lease))\n",
         (SCHEDULER,),
@@ -1045,14 +1045,14 @@ MUTANTS: Final = (
     ),
     Mutant(
         "a restore onto the GPU's attention blocks leaves the state unloaded",
-        "umbp/connector/groups.py",
+        "umbp/connector/hits.py",
         "            if wanted:\n                block_ids",
         "            if wanted and not (self.kept and group.is_state):\n                block_ids",
         (GPU_BLOCKS,),
     ),
     Mutant(
         "a window is loaded only beyond the GPU's attention blocks",
-        "umbp/connector/groups.py",
+        "umbp/connector/hits.py",
         "if self.kept else begin_tokens",
         "if self.kept and group.window_tokens is None else begin_tokens",
         (GPU_BLOCKS,),
@@ -1081,7 +1081,7 @@ MUTANTS: Final = (
     Mutant(
         "a restore uses attention blocks from before a reset",
         "umbp/connector/scheduler/reuse.py",
-        "if self._core.local_cache_tainted:",
+        "if self._core.local_cache_is_stale:",
         "if False:",
         (GPU_BLOCKS,),
     ),

@@ -180,7 +180,7 @@ class Engine:
 
     def _check_free(self, lease: TransferLease) -> None:
         """Checks that a store of free blocks reads only KV computed since the last reset."""
-        assert not self.core.local_cache_tainted
+        assert not self.core.local_cache_is_stale
         used = {block for table in self.tables.values() for block in table}
         blocks = self.transfers[lease.job_id].blocks
         assert used.isdisjoint(blocks)
@@ -219,7 +219,7 @@ def state_of(core: Core, contexts: Iterable[RequestContext]) -> Any:
         list(core.requests),
         list(core.filling),
         fields_of(core.counters),
-        (core.epoch, core.pinned_blocks, core.sync_loads, core.local_cache_tainted),
+        (core.epoch, core.pinned_blocks, core.sync_loads, core.local_cache_is_stale),
         len(core.quarantine),
         len(core.deadlines),
     )

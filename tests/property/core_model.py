@@ -25,7 +25,7 @@ class Model:
         self.unit = limits.hash_tokens
         self.requests: dict[str, Any] = {}
         self.leases: dict[int, Any] = {}
-        self.epoch, self.tainted, self.now_s = 0, False, 0.0
+        self.epoch, self.is_stale, self.now_s = 0, False, 0.0
         self.refreshes: list[tuple[str, bool]] = []
 
     # ------------------------------------------------------------ requests
@@ -33,12 +33,12 @@ class Model:
     def ask(self, name: str, local: int, end: int, stored: int, skip: bool) -> str:
         request = self.requests.get(name)
         self.need(skip or (local % self.unit == 0 and end - end % self.unit > local))
-        self.need(skip or request is None or not request.load_barred)
+        self.need(skip or request is None or not request.skips_lookups)
         if request is None:
-            request = self.requests[name] = SimpleNamespace(leases=0, load_barred=False)
+            request = self.requests[name] = SimpleNamespace(leases=0, skips_lookups=False)
             request.name, request.state = name, None
         if request.state not in NOT_ADMITTED:
-            request.planned, request.store_barred = 0, False
+            request.planned, request.skips_stores = 0, False
         request.state, request.local, request.stored = "ASKING", local, stored
         if skip:
             request.state, request.hit = "ANSWERED", local
@@ -69,7 +69,7 @@ class Model:
         self.need(request.local <= begin < end <= request.hit)
         self.need(blocks > 0 and (end - begin) % self.unit == 0)
         request.state, request.planned = "LOADING", end
-        self.bar_if_tainted(request, begin)
+        self.skip_stores_if_stale(request, begin)
         request.load = self.open(request, "load", blocks, begin, end)
         request.load.synchronous = synchronous
         self.bound(request, self.limits.transfer_timeout_s)
@@ -78,7 +78,7 @@ class Model:
     def compute(self, name: str, computed: int) -> None:
         request = self.find(name, *NOT_ADMITTED, "RUNNING")
         if request.state != "RUNNING":
-            self.bar_if_tainted(request, computed)
+            self.skip_stores_if_stale(request, computed)
             self.refresh(request)
         request.state = "RUNNING"
         request.planned = max(request.planned, computed // self.unit * self.unit)
@@ -86,7 +86,7 @@ class Model:
 
     def storable(self, name: str, computed: int) -> tuple[int, int] | None:
         request = self.requests.get(name)
-        if request is None or request.state != "RUNNING" or request.store_barred:
+        if request is None or request.state != "RUNNING" or request.skips_stores:
             return None
         end = min(computed, request.stored) // self.unit * self.unit
         while end > request.planned and not self.has_room((end - request.planned) // self.unit):
@@ -104,7 +104,7 @@ class Model:
 
     def may_defer(self) -> bool:
         loading = any(one.synchronous for one in self.leases.values())
-        return self.limits.lazy_blocks_max > 0 and not self.tainted and not loading
+        return self.limits.lazy_blocks_max > 0 and not self.is_stale and not loading
 
     def defer(self, name: str, begin: int, end: int) -> None:
         request = self.find(name, "RUNNING")
@@ -114,7 +114,7 @@ class Model:
 
     def may_store_free(self, blocks: int) -> bool:
         may_pin = self.pinned() + blocks <= self.limits.lazy_blocks_max
-        return may_pin and not self.tainted and self.has_room(blocks)
+        return may_pin and not self.is_stale and self.has_room(blocks)
 
     def near_reuse(self, blocks: int) -> Any:
         self.need(blocks > 0)
@@ -122,7 +122,7 @@ class Model:
 
     def may_store_boundary(self, name: str, blocks: int) -> bool:
         request = self.requests[name]
-        may_store = request.state == "RUNNING" and not request.store_barred
+        may_store = request.state == "RUNNING" and not request.skips_stores
         return may_store and request.epoch == self.epoch and self.has_room(blocks)
 
     def offer_boundary(self, name: str, boundary: int, blocks: int) -> Any:
@@ -139,7 +139,7 @@ class Model:
         )
 
     def pinned(self) -> int:
-        return sum(one.blocks for one in self.leases.values() if one.pinned)
+        return sum(one.blocks for one in self.leases.values() if one.pins_blocks)
 
     def preempt(self, name: str) -> None:
         request = self.find(name, "LOADING", "RUNNING")
@@ -155,7 +155,7 @@ class Model:
 
     def reset(self, kept: bool, epoch: int | None) -> None:
         self.need(epoch != self.epoch)
-        self.epoch, self.tainted = self.epoch + 1 if epoch is None else epoch, kept
+        self.epoch, self.is_stale = self.epoch + 1 if epoch is None else epoch, kept
         for request in self.requests.values():
             if request.state in NOT_ADMITTED:
                 request.state, request.epoch = "QUEUED", self.epoch
@@ -170,7 +170,7 @@ class Model:
         lease.left, lease.failed = set(range(self.limits.rank_count)), False
         lease.sent, lease.synchronous = False, False
         lease.epoch = self.epoch if request is None else request.epoch
-        lease.pinned, lease.stalled, lease.arriving = kind == "store", set(), set()
+        lease.pins_blocks, lease.stalled, lease.arriving = kind == "store", set(), set()
         lease.failed_after_success = False
         self.bound(lease, self.limits.transfer_timeout_s)
         return lease
@@ -213,8 +213,8 @@ class Model:
         if lease is None or rank not in lease.left or rank in lease.stalled | lease.arriving:
             return None, []
         self.need(lease.sent and lease.kind == "load" and not lease.synchronous)
-        news = [] if lease.pinned else [("pin", job_id)]
-        lease.pinned = True
+        news = [] if lease.pins_blocks else [("pin", job_id)]
+        lease.pins_blocks = True
         return lease, news
 
     def leave(self, lease: Any) -> None:
@@ -228,7 +228,7 @@ class Model:
         if request.state == "LOADING" and request.load is lease:
             request.state, request.load = "RUNNING", None
             if lease.failed:
-                request.state, request.load_barred = "QUEUED", True
+                request.state, request.skips_lookups = "QUEUED", True
                 request.planned = 0
             else:
                 self.refresh(request)
@@ -242,9 +242,9 @@ class Model:
         request.leases -= 1
         if lease.failed_after_success or (lease.failed and lease.synchronous):
             for other in self.requests.values():
-                other.store_barred = True
+                other.skips_stores = True
         if request.state == "LOADING" and request.load is lease:
-            request.load, request.load_barred = None, request.load_barred or lease.failed
+            request.load, request.skips_lookups = None, request.skips_lookups or lease.failed
             request.state = "RUNNING"
             if lease.failed and not lease.synchronous:
                 request.state, request.planned = "QUEUED", 0
@@ -254,7 +254,7 @@ class Model:
         elif request.state == "STORING" and not request.leases:
             request.state = "FINISHED"
             self.refresh(request)
-        return [("release", job_id)] if lease.pinned else []
+        return [("release", job_id)] if lease.pins_blocks else []
 
     # ------------------------------------------------------------ time
 
@@ -289,8 +289,8 @@ class Model:
     def bound(self, subject: Any, seconds: float) -> None:
         subject.deadline_s = self.now_s + seconds
 
-    def bar_if_tainted(self, request: Any, local: int) -> None:
-        request.store_barred = request.store_barred or bool(local and self.tainted)
+    def skip_stores_if_stale(self, request: Any, local: int) -> None:
+        request.skips_stores = request.skips_stores or bool(local and self.is_stale)
 
     def find(self, name: str, *states: str) -> Any:
         self.need(name in self.requests and self.requests[name].state in states)

@@ -515,7 +515,7 @@ class World:
                 *(one.request_id, one.status, one.num_computed_tokens, len(one.table)),
                 *(one.has_wanted_room, one.outcome, own.state, own.wait, own.keeps_place),
                 *(own.is_parked, lease(own.load), lease(own.joined), own.offered_free_blocks),
-                *(own.load_barred, own.store_barred, own.planned_tokens, own.epoch),
+                *(own.skips_lookups, own.skips_stores, own.planned_tokens, own.epoch),
                 *(own.local_tokens, own.hit_end_tokens, own in core.refreshes.held),
                 not one.table and (own.answered_s < now_s, own.wait_deadline_s < now_s),
                 own.deadline_s < now_s,
@@ -528,7 +528,7 @@ class World:
             tuple(map(lease, core.leases.values())),
             tuple((one.request and one.request.request_id, one.must_fail) for one in self.jobs),
             tuple((one.request.request_id, one.blocks_left) for one in core.postponed),
-            *(self.arrived, core.reserved_blocks, core.local_cache_tainted),
+            *(self.arrived, core.reserved_blocks, core.local_cache_is_stale),
             *map(frozenset, (self.near.flags, self.past, self.held)),
         )
 

@@ -53,7 +53,7 @@ def _reset_keeps_hits(core: Core, request: RequestContext, _: Any) -> None:
 
 def _failed_load_may_be_tried_again(core: Core, request: RequestContext, event: Any) -> None:
     effects.fail_load(core, request, event)
-    request.load_barred = False
+    request.skips_lookups = False
 
 
 def _expiry_leaves_the_question(core: Core, request: RequestContext, _: Any) -> None:
@@ -150,9 +150,9 @@ class _StoresFreeBlocksFromBeforeAReset(Core):
     """Ignores that the engine's own cache still holds KV from before a reset."""
 
     def decline_lazy(self, block_count: int) -> Any:
-        tainted, self.local_cache_tainted = self.local_cache_tainted, False
+        is_stale, self.local_cache_is_stale = self.local_cache_is_stale, False
         decline = super().decline_lazy(block_count)
-        self.local_cache_tainted = tainted
+        self.local_cache_is_stale = is_stale
         return decline
 
 

@@ -35,7 +35,7 @@ from umbp.fsm.refreshes import Refreshes
 from umbp.fsm.request import RequestContext
 
 State: TypeAlias = tuple[Any, ...]
-"""``(numbers of the requests' parts, local_cache_tainted, quarantine)``
+"""``(numbers of the requests' parts, local_cache_is_stale, quarantine)``
 
 With lazy offload there is one more part, for the stores of free blocks, which belong to no request.
 """
@@ -91,7 +91,7 @@ class Codec:
         quarantine = ()
         if self.bounds.quarantine:
             quarantine = self._quarantine(core, world.now_s)
-        return (numbers, core.local_cache_tainted, quarantine)
+        return (numbers, core.local_cache_is_stale, quarantine)
 
     def _part(
         self,
@@ -119,7 +119,7 @@ class Codec:
 
     def _request_code(self, world: World, request: RequestContext) -> tuple[Any, ...]:
         state = request.state
-        local = answer = planned = stored = old = barred = age = 0
+        local = answer = planned = stored = old = skips = age = 0
         if state is RequestState.ASKING:
             local = request.local_tokens
         elif state is RequestState.ANSWERED:
@@ -130,9 +130,9 @@ class Codec:
             stored = world.stored_until[request.generation] > 0
         if state is not RequestState.PREEMPTED:
             old = request.epoch != world.core.epoch
-            barred = request.store_barred
+            skips = request.skips_stores
         times = self._times(world, request)
-        flags = (request.load_barred, bool(barred), bool(stored), bool(old))
+        flags = (request.skips_lookups, bool(skips), bool(stored), bool(old))
         return (_REQUEST_NUMBERS[state], local, answer, planned, flags, age, times)
 
     def _lease_codes(
@@ -166,7 +166,7 @@ class Codec:
             load + lease.synchronous,
             _LEASE_NUMBERS[lease.state],
             left,
-            (lease.failed, attempted, old, stalled, arriving, lease.pinned, spoiled),
+            (lease.failed, attempted, old, stalled, arriving, lease.pins_blocks, spoiled),
             first,
             lease.block_count,
             self._times(world, lease),
@@ -236,7 +236,7 @@ class Codec:
         state_number, local, answer, planned, flags, age, times = code
         request = RequestContext(name, None, core.next_id(), _OLD_EPOCH if flags[3] else _EPOCH)
         request.state = _REQUEST_STATES[state_number]
-        request.load_barred, request.store_barred = flags[0], flags[1]
+        request.skips_lookups, request.skips_stores = flags[0], flags[1]
         request.planned_tokens = planned
         request.store_end_tokens = self.bounds.units * UNIT
         request.local_tokens = local
@@ -279,14 +279,14 @@ class Codec:
                 begin,
                 end,
                 (1 << left) - 1,
-                pinned=flags[5],
+                pins_blocks=flags[5],
                 synchronous=kind == 2,
                 failed=flags[0],
                 attempted=flags[1],
                 failed_after_success=flags[6],
                 state=_LEASE_STATES[state_number],
             )
-            if kind and lease.pinned:
+            if kind and lease.pins_blocks:
                 lease.ranks_stalled = (1 << flags[3]) - 1
                 # A rank has reported the load early. If it is none of the missing ones, it has
                 # answered since.
@@ -301,7 +301,7 @@ class Codec:
             sent = lease.state is not LeaseState.SUBMITTED
             answered = set(range(left, self.bounds.ranks))
             world.transfers[lease.job_id] = Transfer(lease, sent, answered)
-            if lease.pinned:
+            if lease.pins_blocks:
                 core.pinned_blocks += count
                 world.pinning.add(lease.job_id)
             if kind == 2:
@@ -329,7 +329,7 @@ def _first(pair: Sequence[Any]) -> Any:
 
 def _empty(core: Core, state: State) -> None:
     """Resets a used core to one with no requests or transfers."""
-    _, tainted, quarantine = state
+    _, is_stale, quarantine = state
     core.epoch = _EPOCH
     core.requests = {}
     core.leases = {}
@@ -343,7 +343,7 @@ def _empty(core: Core, state: State) -> None:
             core.quarantine._until[block_hash] = left_s or core.limits.quarantine_s
     core.deadlines = DeadlineQueue()
     core.pinned_blocks = core.sync_loads = 0
-    core.local_cache_tainted = tainted
+    core.local_cache_is_stale = is_stale
     core.now_s = 0.0
     core._out.clear()
     core.next_id = itertools.count(1).__next__

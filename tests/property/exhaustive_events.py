@@ -106,7 +106,7 @@ def unfit_events(world: World) -> Iterator[Unfit]:
 
 def _unfit_for(world: World, request: RequestContext) -> Iterator[Unfit]:
     name = request.request_id
-    if request.load_barred:
+    if request.skips_lookups:
         yield LookupAsked(name, None, 0, UNIT, UNIT), UsageError
     if request.state is RequestState.ANSWERED:
         begin, found = request.local_tokens, request.hit_end_tokens

@@ -65,7 +65,7 @@ def pins_match_stores_and_held_loads(world: World) -> bool:
         {lease.job_id for lease in pinning} == world.pinning
         and world.core.pinned_blocks == pinned_blocks
         and (loads or pinned_blocks <= world.core.limits.pinned_blocks_max)
-        and all(lease.pinned == (lease.job_id in world.pinning) for lease in leases)
+        and all(lease.pins_blocks == (lease.job_id in world.pinning) for lease in leases)
     )
 
 
@@ -122,7 +122,7 @@ def a_loading_request_has_an_open_load(world: World) -> bool:
             load.request is not request
             or load.generation != request.generation
             or not _is_kept(load)
-            or request.load_barred
+            or request.skips_lookups
         ):
             return False
     return True
@@ -135,7 +135,7 @@ def open_questions_match_the_requests_that_ask(world: World) -> bool:
         for request in world.core.requests.values()
         if request.state is RequestState.ASKING
     } and all(
-        request.state is RequestState.ASKING and not request.load_barred
+        request.state is RequestState.ASKING and not request.skips_lookups
         for request in world.questions.values()
     )
 
@@ -164,7 +164,7 @@ def filling_lists_the_requests_that_can_still_store(world: World) -> bool:
         runs = request.state is RequestState.RUNNING or (load is not None and load.synchronous)
         can_store = (
             runs
-            and not request.store_barred
+            and not request.skips_stores
             and request.epoch == core.epoch
             and request.planned_tokens + UNIT <= request.store_end_tokens
         )
@@ -290,7 +290,7 @@ def unrelated_answers_change_no_request(step: Step) -> bool:
         if after != fields and not all(
             was == now
             or (name == "open_leases" and step.lease.request is request and now == was - 1)
-            or (name == "store_barred" and bars)
+            or (name == "skips_stores" and bars)
             for name, was, now in zip(_FIELDS, fields, after, strict=True)
         ):
             return False
@@ -311,7 +311,7 @@ def a_request_goes_on_as_its_load_has_ended(step: Step) -> bool:
             heard_of_all = not lease.ranks_left & ~reported(lease)
             ahead = RequestState.QUEUED if lease.failed else RequestState.RUNNING
             if heard_of_all and not (
-                request.state is ahead and request.load_barred == lease.failed and same_life
+                request.state is ahead and request.skips_lookups == lease.failed and same_life
             ):
                 return False
             if gone and not heard_of_all and step.action[0] not in _ENDS_OF_LIVES:
@@ -320,18 +320,18 @@ def a_request_goes_on_as_its_load_has_ended(step: Step) -> bool:
             back = RequestState.RUNNING
             if lease.failed and not lease.synchronous:
                 back = RequestState.QUEUED
-            if request.state is not back or request.load_barred != lease.failed:
+            if request.state is not back or request.skips_lookups != lease.failed:
                 return False
     return True
 
 
-def a_barred_request_stays_barred(step: Step) -> bool:
+def a_request_that_skips_goes_on_skipping(step: Step) -> bool:
     """After a failed load umbp never looks the request up again, and never stores unsafe KV."""
     for request, fields in step.before:
-        if _was(fields, "load_barred") and not request.load_barred:
+        if _was(fields, "skips_lookups") and not request.skips_lookups:
             return False
         same_life = request.generation == _was(fields, "generation")
-        if same_life and _was(fields, "store_barred") and not request.store_barred:
+        if same_life and _was(fields, "skips_stores") and not request.skips_stores:
             return False
     return True
 
@@ -341,7 +341,7 @@ def a_load_that_fails_when_it_may_have_been_read_bars_all_stores(step: Step) -> 
     lease = step.lease
     if lease is None or not _spoils_all_lives(lease) or lease.ranks_left:
         return True
-    return all(request.store_barred for request, _ in step.before) and not step.world.core.filling
+    return all(request.skips_stores for request, _ in step.before) and not step.world.core.filling
 
 
 def _spoils_all_lives(lease: TransferLease) -> bool:
@@ -412,7 +412,7 @@ def free_blocks_are_stored_in_the_present_epoch(step: Step) -> bool:
     core = step.world.core
     open_before = set(map(id, step.open_before))
     return all(
-        lease.epoch == core.epoch and not core.local_cache_tainted
+        lease.epoch == core.epoch and not core.local_cache_is_stale
         for lease in core.leases.values()
         if lease.request is None and id(lease) not in open_before
     )
@@ -423,7 +423,7 @@ STEP_RULES = (
     only_answers_end_a_lease,
     unrelated_answers_change_no_request,
     a_request_goes_on_as_its_load_has_ended,
-    a_barred_request_stays_barred,
+    a_request_that_skips_goes_on_skipping,
     a_load_that_fails_when_it_may_have_been_read_bars_all_stores,
     only_a_rank_that_fails_after_all_spoils_a_load,
     a_request_never_stores_a_block_twice,

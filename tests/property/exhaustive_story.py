@@ -116,7 +116,7 @@ class Story:
                 facts.append(f"found up to token {request.hit_end_tokens}")
             if request.planned_tokens:
                 facts.append(f"planned up to token {request.planned_tokens}")
-            facts += [bar for bar in ("load_barred", "store_barred") if getattr(request, bar)]
+            facts += [bar for bar in ("skips_lookups", "skips_stores") if getattr(request, bar)]
             lines.append(", ".join(facts))
         for transfer in self._world.transfers.values():
             lease = transfer.lease

@@ -227,7 +227,7 @@ class World(Engine):
                 reply = self.core.hit_tokens(self.names[slot], local * UNIT, self.now_s)
                 if reply is not NoHitYet.ASK:
                     continue
-            if request is None or not request.load_barred:
+            if request is None or not request.skips_lookups:
                 yield ("ask", slot, local)
             yield ("skip", slot, local)
 

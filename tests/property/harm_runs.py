@@ -23,7 +23,7 @@ from vllm.v1.request import RequestStatus
 from umbp.connector.reporting.reports import INTERVAL_S, SchedulerReports
 from umbp.sim.engine import SimEngine
 from umbp.sim.faults import FaultPlan, FaultSource
-from umbp.sim.models import EngineOptions, GroupShape, SimModel, sim_model
+from umbp.sim.models import EngineOptions, SimGroup, SimModel, sim_model
 from umbp.sim.site import SimWorld
 
 STEPS_MAX = 5000
@@ -91,7 +91,7 @@ def run(scenario: Scenario, *, restores: bool) -> Record:
         engine.close()
 
 
-def blocks_needed(groups: tuple[GroupShape, ...], tokens: int) -> int:
+def blocks_needed(groups: tuple[SimGroup, ...], tokens: int) -> int:
     """Returns how many blocks are surely enough to compute a prompt."""
     return sum(_STATE_BLOCKS if one.is_state else tokens // one.block_tokens + 1 for one in groups)
 

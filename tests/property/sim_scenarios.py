@@ -3,9 +3,9 @@
 
 from hypothesis import settings
 from hypothesis import strategies as st
+from sim_actions import Action, ActionKind
+from sim_driver import LAZY_MAX_TOKENS, MARGINS, SPREADS, spread
 
-from umbp.sim.actions import Action, ActionKind
-from umbp.sim.driver import LAZY_MAX_TOKENS, MARGINS, SPREADS, spread
 from umbp.sim.models import MAX_TOKENS, EngineOptions, ModelKind, Sibling
 from umbp.sim.releases import hybrid_may_run_ahead
 

@@ -124,7 +124,7 @@ class Pair:
     def compare(self) -> None:
         """Compares the whole state of the two."""
         core, model = self.core, self.model
-        assert (core.epoch, core.local_cache_tainted) == (model.epoch, model.tainted)
+        assert (core.epoch, core.local_cache_is_stale) == (model.epoch, model.is_stale)
         assert set(core.requests) == set(model.requests)
         for name, request in core.requests.items():
             _same_request(request, model.requests[name])
@@ -161,7 +161,7 @@ def _same_request(request: Any, expected: Any) -> None:
     assert request.deadline_s == expected.deadline_s
     assert (request.question_id is not None) == (expected.state == "ASKING")
     assert request.open_leases == expected.leases
-    assert request.load_barred == expected.load_barred
+    assert request.skips_lookups == expected.skips_lookups
     assert request.epoch == expected.epoch
 
 
@@ -172,7 +172,7 @@ def _same_lease(lease: Any, expected: Any) -> None:
         assert lease.request.state.name == expected.request.state
     assert lease.deadline_s == expected.deadline_s
     assert (lease.state is not LeaseState.SUBMITTED) == expected.sent
-    assert (lease.failed, lease.pinned) == (expected.failed, expected.pinned)
+    assert (lease.failed, lease.pins_blocks) == (expected.failed, expected.pins_blocks)
     assert lease.failed_after_success == expected.failed_after_success
     assert {rank for rank in range(3) if lease.ranks_left & 1 << rank} == expected.left
     assert (lease.begin_tokens, lease.end_tokens) == (expected.begin, expected.end)
@@ -249,7 +249,7 @@ def near_reuse(pair: Pair, name: str, low: int, high: int, flag: bool, number: i
 
 def find_loss(pair: Pair, name: str, low: int, high: int, flag: bool, number: int) -> None:
     blocks = 1 + low % 4
-    may_store = pair.model.has_room(blocks) and not pair.model.tainted
+    may_store = pair.model.has_room(blocks) and not pair.model.is_stale
     assert (pair.core.refill_room() >= blocks) == may_store
     if may_store:
         pair.give(LossFound(_parts(blocks)), lambda: pair.model.near_reuse(blocks))

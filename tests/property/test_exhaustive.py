@@ -130,22 +130,23 @@ def test_the_codec_knows_every_field_of_the_core() -> None:
 
 REQUEST_FIELDS = (
     "request_id source generation epoch state deadline_s wake_s local_tokens question_id "
-    "hit_end_tokens hit load_begin_tokens answered_s load_job_id load_barred store_barred "
+    "hit_end_tokens hit load_begin_tokens answered_s load_job_id skips_lookups skips_stores "
     "planned_tokens store_end_tokens open_leases postponed_stores wait wait_deadline_s is_new "
-    "adapter keeps_place is_parked load reserved_blocks joined joined_tokens pin "
+    "adapter keeps_place is_parked load reserved_blocks joined joined_tokens object_pin "
     "offered_free_blocks is_asked_again asked_blocks lookup_extra_s"
 )
 LEASE_FIELDS = (
     "job_id request generation kind epoch parts block_count begin_tokens end_tokens ranks_left "
-    "ranks_stalled ranks_arriving pinned synchronous failed attempted failed_after_success state "
+    "ranks_stalled ranks_arriving pins_blocks synchronous failed attempted failed_after_success "
+    "state "
     # A refill differs from a store of free blocks only in a counter, so the codec merges them.
-    "deadline_s wake_s is_refill refill_source pin is_orphan "
+    "deadline_s wake_s is_refill refill_source object_pin is_orphan "
     # Only ``Steps`` reads these, and the simulator searches it.
     "step delivered_s"
 )
 CORE_FIELDS = (
     "limits epoch requests leases loads parked_loads reserved_blocks other_loads asked_blocks "
     "store_waits postponed "
-    "filling counters quarantine deadlines pinned_blocks sync_loads "
-    "local_cache_tainted now_s _all_ranks _table _submitted_s _out emit next_id refreshes _handlers"
+    "filling counters quarantine deadlines pinned_blocks sync_loads local_cache_is_stale "
+    "now_s _all_ranks _table _submitted_s _out emit next_id refreshes _handlers"
 )

@@ -10,9 +10,9 @@ from collections import Counter
 import attrs
 import pytest
 from hypothesis import settings
+from sim_actions import Action, ActionKind, random_actions, with_failed_steps
+from sim_driver import random_options, run, with_extras
 
-from umbp.sim.actions import Action, ActionKind, random_actions, with_failed_steps
-from umbp.sim.driver import random_options, run, with_extras
 from umbp.sim.models import ModelKind, sim_model
 
 pytestmark = pytest.mark.usefixtures("quiet_simulation")

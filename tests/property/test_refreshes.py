@@ -6,11 +6,11 @@ from concurrent.futures import Future
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from sim_driver import run_random
 
 from umbp.backends.base import PrefixUse
 from umbp.connector.scheduler.prefixes import Prefixes
 from umbp.keys import split_prefix
-from umbp.sim.driver import run_random
 from umbp.sim.engine import SimEngine
 from umbp.sim.models import EngineOptions, ModelKind, sim_model
 from umbp.sim.pool import SimPool

@@ -10,10 +10,10 @@ import attrs
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from sim_actions import Action, ActionKind, apply, random_actions
+from sim_driver import calm_down
 from sim_scenarios import answer, engine_options, push_out, restored, seeds, some_examples
 
-from umbp.sim.actions import Action, ActionKind, apply, random_actions
-from umbp.sim.driver import calm_down
 from umbp.sim.engine import SimEngine
 from umbp.sim.faults import LATE_ARRIVALS, FaultPlan, TransferFault
 from umbp.sim.models import sim_model

@@ -16,10 +16,10 @@ import pytest
 from hypothesis import given, note, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule
+from sim_actions import Action, ActionKind, apply
+from sim_driver import run, run_random, settle
 from sim_scenarios import actions, engine_options, numbers, seeds
 
-from umbp.sim.actions import Action, ActionKind, apply
-from umbp.sim.driver import run, run_random, settle
 from umbp.sim.engine import SimEngine
 from umbp.sim.faults import LATE_ARRIVALS
 from umbp.sim.models import (

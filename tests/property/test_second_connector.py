@@ -7,10 +7,10 @@ import attrs
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from sim_actions import Action, ActionKind
+from sim_driver import LAZY_MAX_TOKENS, run, run_random
 from sim_scenarios import answer, engine_options, restored, seeds, siblings, some_examples
 
-from umbp.sim.actions import Action, ActionKind
-from umbp.sim.driver import LAZY_MAX_TOKENS, run, run_random
 from umbp.sim.engine import SimEngine
 from umbp.sim.models import EngineOptions, ModelKind, Sibling, sim_model
 from umbp.sim.sibling import SiblingConnector
@@ -54,7 +54,7 @@ def test_a_prompt_is_restored_whoever_has_brought_its_kv(options, data, fails, s
         sibling=sibling,
         # vLLM itself would not recover.
         async_scheduling=options.async_scheduling and (sibling.load_async or not fails),
-        stages=options.stages if sibling.load_async or not fails else 1,
+        pp_size=options.pp_size if sibling.load_async or not fails else 1,
         num_blocks=44,
         max_pinned_percent=100,
     )

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from umbp.cli.console import print_rows
 from umbp.options import format_size
-from umbp.sim.workload.journal import Entry
+from umbp.sim.workload.journal import JournalEntry
 from umbp.sim.workload.run import SimRun
 from umbp.sim.workload.summary import Tally, tallies, total
 
@@ -113,6 +113,6 @@ def _title(run: SimRun, request_id: str) -> str:
     return request_id
 
 
-def _line(entry: Entry) -> Sequence[str]:
+def _line(entry: JournalEntry) -> Sequence[str]:
     tokens = "" if entry.tokens is None else f"{entry.tokens[0]}..{entry.tokens[1]}"
     return (f"{entry.time_s:.3f}", entry.origin, entry.event, tokens, entry.state, entry.detail)

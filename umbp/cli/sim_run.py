@@ -19,7 +19,7 @@ from umbp.cli.arguments import write_json
 from umbp.cli.console import open_console, output_to_file
 from umbp.cli.sim_report import print_run
 from umbp.errors import ConfigError
-from umbp.sim.driver import quiet
+from umbp.sim import quiet
 from umbp.sim.memory import OracleError
 from umbp.sim.workload.plan import SimPlan
 from umbp.sim.workload.run import SimFailed, SimRun

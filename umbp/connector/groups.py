@@ -14,15 +14,15 @@ import copy
 import logging
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from typing import Any, Final, TypeAlias
+from typing import Any, TypeAlias
 
-import attrs
 import numpy as np
 import numpy.typing as npt
 from vllm.v1.core.kv_cache_utils import make_block_hash_with_group_id
 
 from umbp.backends.base import LookupPart
 from umbp.connector import vllm_compat
+from umbp.connector.hits import NULL_BLOCK_ID, Group, GroupsHit, Hit, RunHit
 from umbp.connector.metadata import HashRange
 from umbp.connector.support import NO_PREFIX_CACHING
 from umbp.errors import ConfigError
@@ -31,143 +31,6 @@ from umbp.fsm import LeasePart
 logger = logging.getLogger(__name__)
 
 BoolArray: TypeAlias = npt.NDArray[np.bool_]
-
-NULL_BLOCK_ID: Final = 0
-"""Id of vLLM's null block, which fills the places in a block table that need no block."""
-
-
-@attrs.frozen
-class Group:
-    """One KV cache group.
-
-    Attributes:
-        is_state: The group holds recurrent state, not the KV of attention layers.
-        is_fine: A hit may end inside a block of this group.
-        drops_unit: The engine has a draft model, for which vLLM shortens each hit in this group.
-        start_blocks: New blocks that a request needs for its recurrent state after a hit.
-        max_blocks: The most blocks that a request holds at a time. None: there is no limit.
-        step: Number of hashes between two positions where a hit may end.
-        margin_tokens: Tokens below the window that vLLM keeps for a drafter.
-        is_tail: Only a drafter reads the group, and only at the end of the request.
-    """
-
-    index: int
-    block_tokens: int
-    is_state: bool
-    is_fine: bool
-    drops_unit: bool
-    start_blocks: int = 0
-    max_blocks: int | None = None
-    step: int = 1
-    window_tokens: int | None = None
-    margin_tokens: int = 0
-    is_tail: bool = False
-
-    @property
-    def reach_tokens(self) -> int:
-        """The length of the window, with its margin."""
-        window = self.window_tokens or (self.max_blocks or 0) * self.block_tokens
-        return window + self.margin_tokens
-
-    @property
-    def is_full(self) -> bool:
-        """Whether a hit needs all blocks of this group from the first one."""
-        return not self.is_state and self.window_tokens is None and self.max_blocks is None
-
-
-@attrs.frozen(eq=False)
-class RunHit:
-    """A hit in a model with one KV cache group. The hit has all blocks up to ``end_tokens``."""
-
-    end_tokens: int
-    group: Group
-    block_hashes: Sequence[bytes]
-    from_disk: frozenset[bytes] = frozenset()
-
-    def parts(
-        self, table: Sequence[Sequence[int]], begin_tokens: int
-    ) -> tuple[LeasePart, ...] | None:
-        """Returns the blocks to load. vLLM already has the KV of the first ``begin_tokens`` tokens.
-
-        Returns None unless these are exactly the blocks that ``table`` has for the hit.
-        """
-        index, size = self.group.index, self.group.block_tokens
-        first, last = begin_tokens // size, self.end_tokens // size
-        if last > len(table[index]):
-            return None
-        return (LeasePart(index, self.block_hashes[first:last], tuple(table[index][first:last])),)
-
-    def objects(self, begin_tokens: int) -> tuple[LookupPart, ...]:
-        """Returns the hashes of ``parts``, which are known before vLLM has allocated blocks."""
-        size = self.group.block_tokens
-        hashes = self.block_hashes[begin_tokens // size : self.end_tokens // size]
-        return (LookupPart(self.group.index, hashes),)
-
-
-@attrs.define(eq=False)
-class GroupsHit:
-    """A hit in all KV cache groups.
-
-    Attributes:
-        blocks: The hashes of each group's blocks, by their place in the block table.
-        gpu_counts: So many first blocks must come from the GPU, because the pool lacks the last.
-        kept: The blocks that vLLM was last given for each group, if they differ in length. A load
-            then begins after them.
-    """
-
-    end_tokens: int
-    blocks: Mapping[Group, Mapping[int, bytes]]
-    from_disk: frozenset[bytes] = frozenset()
-    gpu_counts: Mapping[Group, int] = attrs.field(factory=dict)
-    kept: Mapping[int, Sequence[Any]] = attrs.field(factory=dict)
-
-    def parts(
-        self, table: Sequence[Sequence[int]], begin_tokens: int
-    ) -> tuple[LeasePart, ...] | None:
-        """See ``RunHit.parts``."""
-        parts = []
-        for group, blocks in self.blocks.items():
-            own = self.first_allocated(group, begin_tokens)
-            ids = table[group.index]
-            # vLLM may have dropped a kept block that is before the window, but replaced none.
-            if own < self.gpu_counts.get(group, 0) or any(
-                block_id != block.block_id and (group.is_full or block_id != NULL_BLOCK_ID)
-                for block_id, block in zip(ids, self.kept.get(group.index, ()), strict=False)
-            ):
-                return None
-            wanted = {place: hash_ for place, hash_ in blocks.items() if place >= own}
-            if any(place >= len(ids) or ids[place] == NULL_BLOCK_ID for place in wanted):
-                return None
-            allocated = ids[self.first_read(group, own) : -(-self.end_tokens // group.block_tokens)]
-            if len(allocated) - allocated.count(NULL_BLOCK_ID) != len(wanted):
-                return None
-            if wanted:
-                block_ids = tuple(ids[place] for place in wanted)
-                parts.append(LeasePart(group.index, tuple(wanted.values()), block_ids))
-        return tuple(parts)
-
-    def objects(self, begin_tokens: int) -> tuple[LookupPart, ...]:
-        """See ``RunHit.objects``."""
-        parts = []
-        for group, blocks in self.blocks.items():
-            own = self.first_allocated(group, begin_tokens)
-            if hashes := [hash_ for place, hash_ in blocks.items() if place >= own]:
-                parts.append(LookupPart(group.index, hashes))
-        return tuple(parts)
-
-    def first_allocated(self, group: Group, begin_tokens: int) -> int:
-        """Returns the first of a group's blocks that does not come from vLLM's own cache."""
-        return len(self.kept[group.index]) if self.kept else begin_tokens // group.block_tokens
-
-    def first_read(self, group: Group, first_allocated: int) -> int:
-        """Returns the first of the load's blocks that the request may read."""
-        if not group.is_tail:
-            return first_allocated
-        end = self.end_tokens // group.block_tokens
-        return max(first_allocated, min(self.blocks[group], default=end))
-
-
-Hit: TypeAlias = RunHit | GroupsHit
 
 
 class _Found:

@@ -83,7 +83,13 @@ def plan_of(lease: TransferLease) -> TransferPlan:
         for part in lease.parts
     ]
     return TransferPlan(
-        lease.job_id, lease.request_id, lease.epoch, parts, lease.synchronous, lease.pin, lease.step
+        lease.job_id,
+        lease.request_id,
+        lease.epoch,
+        parts,
+        lease.synchronous,
+        lease.object_pin,
+        lease.step,
     )
 
 

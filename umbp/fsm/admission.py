@@ -28,7 +28,7 @@ def enqueue(core: "Core", request: RequestContext, event: events.RequestArrived)
 def decide(core: "Core", request: RequestContext, facts: events.AdmissionAsked) -> None:
     """Answers the engine: wait, compute or load."""
     _end_reservation(core, request)  # If it had a load, that has failed, and its blocks are gone.
-    request.pin = None
+    request.object_pin = None
     found = core.hit_tokens(request.request_id, facts.local_tokens, core.now_s)
     hit = found if isinstance(found, int) else None
     wait = wait_of(core, request, facts, hit)
@@ -62,7 +62,7 @@ def standing_offer(
         or local_tokens != request.load_begin_tokens
         or free_blocks > request.offered_free_blocks
         or request.is_parked
-        or request.pin is not None
+        or request.object_pin is not None
         or request.adapter is not None
         or core.loads
         or core.parked_loads
@@ -100,8 +100,8 @@ def _wait(core: "Core", request: RequestContext, facts: events.AdmissionAsked, w
 
 def promise_load(core: "Core", request: RequestContext, event: events.ObjectsPinned) -> None:
     """Offers a load inside the step if every rank has pinned its objects, or else between steps."""
-    request.pin = _pin_of(event, in_step=True)
-    mode = LoadMode.BETWEEN_STEPS if request.pin is None else LoadMode.IN_STEP
+    request.object_pin = _pin_of(event, in_step=True)
+    mode = LoadMode.BETWEEN_STEPS if request.object_pin is None else LoadMode.IN_STEP
     core.emit(commands.Load(request, request.hit_end_tokens - request.load_begin_tokens, mode))
 
 
@@ -109,8 +109,8 @@ def start_ahead(core: "Core", request: RequestContext, event: events.ObjectsPinn
     """Starts the load, with a head start if every rank has pinned its objects."""
     assert request.load_job_id is not None
     lease = core.leases[request.load_job_id]
-    lease.pin = _pin_of(event, in_step=False)
-    core.counters.loads_head_start += lease.pin is not None
+    lease.object_pin = _pin_of(event, in_step=False)
+    core.counters.loads_head_start += lease.object_pin is not None
     core.emit(commands.StartLoad(lease))
 
 
@@ -121,7 +121,7 @@ def _pin_of(event: events.ObjectsPinned, *, in_step: bool) -> ObjectPin | None:
 def leave_queue(core: "Core", request: RequestContext, _: object = None) -> None:
     """Ends the request's wait and its reservation."""
     _end_reservation(core, request)
-    request.wait = request.joined = request.pin = None
+    request.wait = request.joined = request.object_pin = None
     request.is_parked = False
     request.offered_free_blocks = -1
     core.refreshes.dequeue(request)

@@ -100,7 +100,7 @@ class Core(StoreRules):
         postponed: Stores that wait for room below the limits, the oldest first.
         filling: Contexts that may still have blocks to store, by request id.
         pinned_blocks: Number of blocks that open leases pin. A block counts once for each lease.
-        local_cache_tainted: The engine's own cache may hold KV from before the last reset.
+        local_cache_is_stale: The engine's own cache may hold KV from before the last reset.
         emit: Adds a command to the list that the current call returns.
     """
 
@@ -122,7 +122,7 @@ class Core(StoreRules):
         self.deadlines: DeadlineQueue[RequestContext | TransferLease] = DeadlineQueue()
         self.pinned_blocks = 0
         self.sync_loads = 0
-        self.local_cache_tainted = False
+        self.local_cache_is_stale = False
         self.now_s = 0.0
         self._all_ranks = (1 << limits.rank_count) - 1
         self._table = compile_steps(_DISPATCH, _DEADLINES, limits)
@@ -242,7 +242,7 @@ class Core(StoreRules):
     def may_lookup(self, request_id: str) -> bool:
         """Returns whether a request may be looked up. After a failed load, it may not."""
         request = self.requests.get(request_id)
-        return request is None or not request.load_barred
+        return request is None or not request.skips_lookups
 
     # ------------------------------------------------------------ for the effects
 
@@ -274,7 +274,7 @@ class Core(StoreRules):
     def note_filling(self, request: RequestContext) -> None:
         """Adds a request to ``filling`` if it may still have blocks to store, else removes it."""
         if (
-            not request.store_barred
+            not request.skips_stores
             and request.epoch == self.epoch
             and request.planned_tokens + self.limits.hash_tokens <= request.store_end_tokens
         ):
@@ -286,7 +286,7 @@ class Core(StoreRules):
         """Makes all current requests stop storing."""
         self.counters.declined_barred += len(self.filling)
         for request in self.requests.values():
-            request.store_barred = True
+            request.skips_stores = True
         self.filling.clear()
         while self.postponed:
             self._end_postponed()
@@ -462,7 +462,7 @@ class Core(StoreRules):
         if event.epoch == self.epoch:
             raise UsageError(f"a reset leads to another epoch, and {event.epoch} is the present")
         self.epoch = self.epoch + 1 if event.epoch is None else event.epoch
-        self.local_cache_tainted = event.local_cache_kept
+        self.local_cache_is_stale = event.local_cache_kept
         self.counters.epochs_raised += 1
         self.counters.declined_stale_epoch += len(self.filling)
         self.filling.clear()

@@ -34,7 +34,7 @@ def ask_lookup(core: "Core", request: RequestContext, event: events.LookupAsked)
             f"{request.identity}: nothing to look up from {event.local_tokens} to "
             f"{event.limit_tokens} in units of {unit}"
         )
-    if request.load_barred:
+    if request.skips_lookups:
         raise UsageError(f"{request.identity}: a load failed; give LookupSkipped")
     _begin_question(core, request, event)
     request.question_id = core.next_id()
@@ -61,7 +61,7 @@ def _begin_question(core: "Core", request: RequestContext, event: events.LookupA
             preempt(core, request, event)
         # A new life. Answers to transfers of the old life must not affect it.
         request.generation = core.next_id()
-        request.store_barred = False
+        request.skips_stores = False
         request.planned_tokens = 0
     request.hit = None
     request.epoch = core.epoch
@@ -108,7 +108,7 @@ def restart_lookup(core: "Core", request: RequestContext, _: events.EpochRaised)
     """Forgets a lookup from before a reset. The engine will ask again."""
     _drop_question(core, request)
     if request.wait is Wait.OTHER_LOAD:
-        request.store_barred = True  # It has blocks from before the reset.
+        request.skips_stores = True  # It has blocks from before the reset.
     request.hit = None
     request.epoch = core.epoch
 
@@ -122,15 +122,15 @@ def start_load(core: "Core", request: RequestContext, event: events.LoadAdmitted
             f"{request.local_tokens} to {found_tokens} were found"
         )
     lease = _open_lease(core, request, _LOAD, event)
-    lease.synchronous, lease.pin = event.synchronous, request.pin
+    lease.synchronous, lease.object_pin = event.synchronous, request.object_pin
     core.loads[lease.job_id] = lease
     admission.leave_queue(core, request)
     request.load_job_id = lease.job_id
     request.hit = None
     request.planned_tokens = event.end_tokens
-    _bar_if_tainted(core, request, event.begin_tokens)
+    _skip_stores_if_stale(core, request, event.begin_tokens)
     core.counters.loads_started += 1
-    core.counters.loads_in_step += lease.pin is not None
+    core.counters.loads_in_step += lease.object_pin is not None
     if event.missing_blocks is not None and lease.mode is LoadMode.BETWEEN_STEPS:
         admission.reserve(core, request, lease, event.missing_blocks)
     if event.may_overlap and request.is_parked:
@@ -171,7 +171,7 @@ def _start_store(core: "Core", lease: TransferLease) -> None:
 
 
 def _pin(core: "Core", lease: TransferLease) -> None:
-    lease.pinned = True
+    lease.pins_blocks = True
     core.pinned_blocks += lease.block_count
 
 
@@ -201,7 +201,7 @@ def start_compute(core: "Core", request: RequestContext, event: events.ComputeAd
     request.store_end_tokens = max(request.store_end_tokens, event.store_end_tokens)
     if request.state is not _RUNNING:
         # In state RUNNING, these tokens come from the request's own load.
-        _bar_if_tainted(core, request, event.computed_tokens)
+        _skip_stores_if_stale(core, request, event.computed_tokens)
         _refresh_started(core, request)
     core.note_filling(request)
 
@@ -209,11 +209,11 @@ def start_compute(core: "Core", request: RequestContext, event: events.ComputeAd
 def reject_kv(core: "Core", request: RequestContext, event: events.KvRejected) -> None:
     """Stores the tokens when the request has computed them again, or else stores no more."""
     if event.resume_tokens is None:
-        request.store_barred = True
+        request.skips_stores = True
         core.counters.declined_barred += 1
     else:
         request.planned_tokens = min(request.planned_tokens, event.resume_tokens)
-    if request.state is _RUNNING or request.store_barred:
+    if request.state is _RUNNING or request.skips_stores:
         core.note_filling(request)
 
 
@@ -229,10 +229,10 @@ def refresh_ended(core: "Core", request: RequestContext, _: events.LeasesDrained
         core.emit(commands.RefreshPrefix(request, commands.Occasion.ENDED))
 
 
-def _bar_if_tainted(core: "Core", request: RequestContext, local_tokens: int) -> None:
-    if local_tokens and core.local_cache_tainted and not request.store_barred:
+def _skip_stores_if_stale(core: "Core", request: RequestContext, local_tokens: int) -> None:
+    if local_tokens and core.local_cache_is_stale and not request.skips_stores:
         # These tokens may be from before a reset that could not empty the engine's own cache.
-        request.store_barred = True
+        request.skips_stores = True
         core.counters.declined_barred += 1
 
 
@@ -319,7 +319,7 @@ def fail_load(core: "Core", request: RequestContext, event: events.LoadFailed) -
 def give_up_load(_core: "Core", request: RequestContext, _: Any) -> None:
     """Lets the engine compute the request without waiting for its load."""
     request.load_job_id = None
-    request.load_barred = True
+    request.skips_lookups = True
     request.planned_tokens = 0
     request.hit = None
     request.wait = Wait.TURN
@@ -327,7 +327,7 @@ def give_up_load(_core: "Core", request: RequestContext, _: Any) -> None:
 
 def fail_sync_load(_core: "Core", request: RequestContext, _: events.SyncLoadFailed) -> None:
     """Lets the engine compute the step again. The request is never looked up again."""
-    request.load_barred = True
+    request.skips_lookups = True
     request.load_job_id = None
     request.open_leases -= 1
 
@@ -410,7 +410,7 @@ def hold_promised(core: "Core", lease: TransferLease, _: events.LoadPromised) ->
 
 def _hold(core: "Core", lease: TransferLease) -> None:
     """Pins the blocks of a load, unless they are pinned already."""
-    if not lease.pinned:
+    if not lease.pins_blocks:
         _pin(core, lease)
         core.emit(commands.PinBlocks(lease))
 
@@ -468,7 +468,7 @@ def release_lease(core: "Core", lease: TransferLease, _: events.LeaseReleased) -
     core.loads.pop(lease.job_id, None)
     if not lease.is_refill:  # In a small pool, refills and refreshes would cause each other.
         core.refreshes.moved_blocks += lease.block_count
-    if lease.pinned:
+    if lease.pins_blocks:
         core.pinned_blocks -= lease.block_count
         core.emit(commands.ReleasePins(lease))
     if lease.synchronous:

@@ -89,13 +89,14 @@ class TransferLease(Timed):
         ranks_left: Bit mask of the ranks that have not answered.
         ranks_stalled: Bit mask of the ranks that have ever reported a stall.
         ranks_arriving: Bit mask of the ranks that have ever reported that the load is arriving.
+        pins_blocks: It keeps the engine from reusing its GPU blocks.
         synchronous: The step that starts the load also reads the loaded blocks.
         attempted: Whether any of the failed ranks had begun its part of the transfer.
         failed_after_success: A rank failed after the engine was told that the load had succeeded.
         state: Only ``Core`` writes it.
         is_refill: The lease stores blocks again that the pool has lost.
         refill_source: The engine's request object whose prefix a refill stores.
-        pin: The pin of its objects, if it is a load that overlaps with computing.
+        object_pin: The pin of its objects, if it is a load that overlaps with computing.
         is_orphan: Its request ended while it was parked for this load.
         step: The last step that may write the blocks of a store. Only ``Steps`` writes it.
         delivered_s: When the workers had certainly received it. Only ``Steps`` writes it.
@@ -113,7 +114,7 @@ class TransferLease(Timed):
     ranks_left: int
     ranks_stalled: int = 0
     ranks_arriving: int = 0
-    pinned: bool = False
+    pins_blocks: bool = False
     synchronous: bool = False
     failed: bool = False
     attempted: bool = False
@@ -123,15 +124,15 @@ class TransferLease(Timed):
     wake_s: float = math.inf
     is_refill: bool = False
     refill_source: Any = None
-    pin: ObjectPin | None = None
+    object_pin: ObjectPin | None = None
     is_orphan: bool = False
     step: int = 0
     delivered_s: float = math.inf
 
     @property
     def mode(self) -> LoadMode:
-        if self.pin is not None:
-            return LoadMode.IN_STEP if self.pin.in_step else LoadMode.HEAD_START
+        if self.object_pin is not None:
+            return LoadMode.IN_STEP if self.object_pin.in_step else LoadMode.HEAD_START
         return LoadMode.SYNC if self.synchronous else LoadMode.BETWEEN_STEPS
 
     @property

@@ -116,8 +116,8 @@ class RequestContext(Timed):
         load_begin_tokens: Where the engine's own hit ended when the core last let it go on.
         answered_s: When the lookup ended.
         load_job_id: Job id of the load that this life waits for.
-        load_barred: A load failed, so this request is not looked up again.
-        store_barred: This life stores nothing, because it may have used outdated or wrong KV.
+        skips_lookups: A load failed, so this request is not looked up again.
+        skips_stores: This life stores nothing, because it may have used outdated or wrong KV.
         planned_tokens: Where the next store of this life begins.
         store_end_tokens: umbp may store only the tokens before this position.
         open_leases: Number of open transfers of this request, including those of earlier lives.
@@ -132,7 +132,7 @@ class RequestContext(Timed):
         reserved_blocks: The free blocks that it needs to start after that load.
         joined: Another request's load that it has waited for.
         joined_tokens: Tokens in the engine's own cache when that wait began.
-        pin: The pin of the load inside the step that the engine was last offered.
+        object_pin: The pin of the load inside the step that the engine was last offered.
         offered_free_blocks: The most blocks that were free when the engine took no offer.
         is_asked_again: Its last lookup was not its first.
         asked_blocks: Blocks that its open lookup asks about.
@@ -153,8 +153,8 @@ class RequestContext(Timed):
     load_begin_tokens: int = 0
     answered_s: float = 0.0
     load_job_id: int | None = None
-    load_barred: bool = False
-    store_barred: bool = False
+    skips_lookups: bool = False
+    skips_stores: bool = False
     planned_tokens: int = 0
     store_end_tokens: int = 0
     open_leases: int = 0
@@ -169,7 +169,7 @@ class RequestContext(Timed):
     reserved_blocks: int = 0
     joined: "TransferLease | None" = None
     joined_tokens: int = 0
-    pin: ObjectPin | None = None
+    object_pin: ObjectPin | None = None
     offered_free_blocks: int = -1
     is_asked_again: bool = False
     asked_blocks: int = 0

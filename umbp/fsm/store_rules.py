@@ -27,7 +27,7 @@ class StoreRules:
     counters: CoreCounters
     pinned_blocks: int
     sync_loads: int
-    local_cache_tainted: bool
+    local_cache_is_stale: bool
 
     def storable(self, request: RequestContext, computed_tokens: int) -> tuple[int, int] | None:
         """Returns the tokens ``(begin, end)`` to store now, or None.
@@ -67,7 +67,7 @@ class StoreRules:
         """Like ``filled_span``, in any state. ``may_postpone`` says whether they may be stored."""
         end = min(computed_tokens, request.store_end_tokens)
         end -= end % self.limits.hash_tokens
-        if end <= request.planned_tokens or request.store_barred:
+        if end <= request.planned_tokens or request.skips_stores:
             return None
         return request.planned_tokens, end
 
@@ -79,7 +79,7 @@ class StoreRules:
 
     def decline_boundary(self, request: RequestContext, block_count: int) -> Decline | None:
         """Returns why blocks at a boundary cannot be stored now, or None if they can."""
-        if request.state is not _RUNNING or request.epoch != self.epoch or request.store_barred:
+        if request.state is not _RUNNING or request.epoch != self.epoch or request.skips_stores:
             return "declined_boundary"
         return self._decline(block_count, self.limits.pinned_blocks_max)
 
@@ -97,7 +97,7 @@ class StoreRules:
         engine's own cache may hold KV from before a reset.
         """
         lazy = self.limits.lazy_blocks_max > 0
-        return lazy and not self.local_cache_tainted and not self.sync_loads
+        return lazy and not self.local_cache_is_stale and not self.sync_loads
 
     def lazy_room(self) -> int:
         """Returns how many blocks a deferred store may pin now. If 0, updates the metrics."""
@@ -109,13 +109,13 @@ class StoreRules:
 
     def decline_lazy(self, block_count: int) -> Decline | None:
         """Returns why a deferred store cannot begin now, or None if it can."""
-        if self.local_cache_tainted:
+        if self.local_cache_is_stale:
             return "declined_stale_epoch"
         return self._decline(block_count, self._lazy_pins_max())
 
     def refill_room(self) -> int:
         """Returns how many blocks that the pool has lost may be stored now."""
-        return 0 if self.local_cache_tainted else self.store_room()
+        return 0 if self.local_cache_is_stale else self.store_room()
 
     def store_room(self) -> int:
         """Returns how many blocks a store may pin now."""
@@ -129,10 +129,10 @@ class StoreRules:
         """
         return (
             len(self.postponed) < POSTPONED_MAX
-            and not self.local_cache_tainted
+            and not self.local_cache_is_stale
             and (request.state is _RUNNING or request.request_id in self.filling)
             and request.epoch == self.epoch
-            and not request.store_barred
+            and not request.skips_stores
         )
 
     def may_store_again(self, request: RequestContext) -> bool:
@@ -140,7 +140,7 @@ class StoreRules:
         return (
             request.state is _RUNNING
             and request.epoch == self.epoch
-            and not (request.store_barred or self.local_cache_tainted)
+            and not (request.skips_stores or self.local_cache_is_stale)
             and request.planned_tokens <= request.store_end_tokens
         )
 

@@ -11,7 +11,7 @@ from umbp.fsm.request import NOT_ADMITTED
 from umbp.sim.memory import OracleError
 from umbp.sim.sibling import part_of
 from umbp.sim.site import SimWorld
-from umbp.sim.workers import Batch
+from umbp.sim.workers import SimBatch
 
 _GAUGES: Final = frozenset({"requests_live", "leases_open", "blocks_pinned"})
 
@@ -47,7 +47,7 @@ class Audit:
 
     # ------------------------------------------------------------ called during each step
 
-    def after_schedule(self, batch: Batch) -> None:
+    def after_schedule(self, batch: SimBatch) -> None:
         """Checks pins, and records the transfers that the workers must answer."""
         self._check_references()
         self.after_reset()  # Of another engine.
@@ -69,7 +69,7 @@ class Audit:
         for plan in metadata.loads:
             self._check_load(self._core.leases[plan.job_id])
 
-    def before_update(self, batch: Batch) -> None:
+    def before_update(self, batch: SimBatch) -> None:
         """Checks what the workers report."""
         for rank, received in enumerate(batch.received):
             for request_id in received:
@@ -82,7 +82,7 @@ class Audit:
         if metadata is not None:
             self._take_answers(metadata, batch.known_epoch)
 
-    def after_update(self, batch: Batch) -> None:
+    def after_update(self, batch: SimBatch) -> None:
         """Checks counters, and records which loads have failed."""
         counters = self._side.counters()
         for name, value in self._counters.items():

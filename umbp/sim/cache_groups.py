@@ -111,15 +111,15 @@ def cache_config(num_blocks: int, groups: list[Any], vllm_config: Any = None) ->
     )
 
 
-def project(whole: Any, stages: Iterable[Container[str]]) -> list[Any]:
-    """Takes the names of each stage's layers. Returns the ``KVCacheConfig`` of each stage."""
+def project(whole: Any, layers: Iterable[Container[str]]) -> list[Any]:
+    """Takes the layers of each pipeline stage, by name. Returns its ``KVCacheConfig``."""
     try:
         from vllm.v1.core.kv_cache_planning import _project_kv_cache_groups_to_worker
     except ImportError:  # Older releases.
         from vllm.v1.core.kv_cache_utils import _project_kv_cache_groups_to_worker
 
     configs = []
-    for names in stages:
+    for names in layers:
         config = copy.copy(whole)
         config.kv_cache_groups = _project_kv_cache_groups_to_worker(whole.kv_cache_groups, names)
         configs.append(config)

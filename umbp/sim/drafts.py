@@ -31,15 +31,15 @@ class Verifier:
 
 
 class LateStates:
-    """The recurrent states of a rank that is not in the last of several stages.
+    """The recurrent states of a rank that is before the last of the pipeline stages.
 
     Only the last stage knows at once which drafts it has accepted. vLLM's second model runner tells
     the others one step later for each stage, unless the request has left them by then.
     """
 
-    def __init__(self, memory: RankMemory, stages: int) -> None:
+    def __init__(self, memory: RankMemory, pp_size: int) -> None:
         self._memory = memory
-        self._steps: deque[dict[str, tuple[Work, int]]] = deque({} for _ in range(stages))
+        self._steps: deque[dict[str, tuple[Work, int]]] = deque({} for _ in range(pp_size))
 
     def begin_step(self, running: Set[str], gone: Set[str]) -> None:
         """Writes the states that are due, and those from which this step goes on."""

@@ -3,7 +3,7 @@
 
 A step takes three calls: ``schedule`` plans it, ``execute`` lets the workers run it, and
 ``complete`` hands their results to the scheduler. With asynchronous scheduling or pipeline stages,
-several steps may be under way. Each stage runs them in order, but may be ahead of the next stage.
+several steps may be under way. Each pipeline stage runs them in order, at its own pace.
 """
 
 import zlib
@@ -31,7 +31,7 @@ from umbp.sim.requests import RequestId, SimRequest
 from umbp.sim.sibling import SiblingConnector, part_of
 from umbp.sim.site import SimSite, SimWorld, building_at
 from umbp.sim.text import text_of
-from umbp.sim.workers import Batch, Workers
+from umbp.sim.workers import SimBatch, Workers
 
 STEP_S: Final = 0.01
 """How long a step takes."""
@@ -78,7 +78,7 @@ class SimEngine:
         self.stopped = False
         self.trace = 0
         self._live: dict[str, SimRequest] = {}
-        self._batches: deque[Batch] = deque()
+        self._batches: deque[SimBatch] = deque()
         self._drafts: int = model.vllm_config.num_speculative_tokens
         self._verifier = Verifier(world.faults)
         # After a reset no request may read KV of earlier weights than these.
@@ -234,7 +234,7 @@ class SimEngine:
         """Returns umbp's counters."""
         return self.connector.scheduler_side.counters()
 
-    def schedule(self) -> Batch:
+    def schedule(self) -> SimBatch:
         """Plans a step."""
         output = self.scheduler.schedule()
         self.steps += 1
@@ -254,7 +254,9 @@ class SimEngine:
                 sampling.append(request_id)
         weights = self.world.weights
         self.world.oracle.learn_epoch(self.epoch, weights)
-        batch = Batch(self.steps, output, work, frozenset(sampling), weights, self._oldest_weights)
+        batch = SimBatch(
+            self.steps, output, work, frozenset(sampling), weights, self._oldest_weights
+        )
         self._batches.append(batch)
         self._follow_sibling(batch)
         tables = [(str(one.request_id), one.begin, one.end, one.table) for one in work]
@@ -262,7 +264,7 @@ class SimEngine:
         self.audit.after_schedule(batch)
         return batch
 
-    def _follow_sibling(self, batch: Batch) -> None:
+    def _follow_sibling(self, batch: SimBatch) -> None:
         for load in batch.sibling_loads:
             request = self.scheduler.requests[load.work.request_id]
             self.world.oracle.learn(request.block_hashes, load.work.text)
@@ -279,9 +281,9 @@ class SimEngine:
                 and (slides or self.depth > 1 or work.request_id != load.work.request_id)
             )
 
-    def execute(self, stage: int = 0) -> None:
-        """Lets a stage run its next step, if the stage before it has run that step."""
-        batch = next((one for one in self._batches if one.stage == stage), None)
+    def execute(self, pp_rank: int = 0) -> None:
+        """Lets a pipeline stage run its next step, if the one before it has run that step."""
+        batch = next((one for one in self._batches if one.pp_rank == pp_rank), None)
         if batch is not None and not self.stopped:
             try:
                 self.workers.execute(batch)
@@ -290,10 +292,10 @@ class SimEngine:
 
     def complete(self) -> None:
         """Hands the results of the oldest step to the scheduler."""
-        if self._drafts and self.pending == 1 < self.options.stages and self.may_schedule():
+        if self._drafts and self.pending == 1 < self.options.pp_size and self.may_schedule():
             self.schedule()  # As vLLM always does. ``LateStates`` relies on it.
-        for stage in range(self._batches[0].stage, self.options.stages):
-            self.execute(stage)
+        for pp_rank in range(self._batches[0].pp_rank, self.options.pp_size):
+            self.execute(pp_rank)
         if self.stopped:
             return
         batch = self._batches.popleft()
@@ -336,7 +338,7 @@ class SimEngine:
             if request.source.is_finished():
                 self.abort(request.request_id)
 
-    def _propose(self, batch: Batch) -> None:
+    def _propose(self, batch: SimBatch) -> None:
         """Gives drafts to the requests that can go on. ``Verifier`` decides which are right."""
         idle = {one.request_id for one in self.scheduler.running if not one.num_in_flight_tokens}
         ids = sorted(batch.sampling & idle)
@@ -349,7 +351,7 @@ class SimEngine:
 
     def may_schedule(self) -> bool:
         """Says whether vLLM would plan another step before it waits for a result."""
-        # Since 0.35, vLLM does not fill the stages with empty steps.
+        # Since 0.35, vLLM does not fill the pipeline with empty steps.
         wants = getattr(self.scheduler, "should_schedule", self.scheduler.has_requests)
         return len(self._batches) < self.depth and bool(wants())
 
@@ -363,10 +365,10 @@ class SimEngine:
         """Like ``step``, but leaves the clock alone, because other engines may share it."""
         worked = False
         while self.may_schedule():
-            if not self.schedule().work and self.options.stages == 1:
+            if not self.schedule().work and self.options.pp_size == 1:
                 break
-            for stage in reversed(range(self.options.stages - 1)):
-                self.execute(stage)
+            for pp_rank in reversed(range(self.options.pp_size - 1)):
+                self.execute(pp_rank)
         if self._batches:
             worked = bool(self._batches[0].work)
             self.complete()

@@ -17,7 +17,7 @@ from umbp.connector.worker.stages import LayerSpan, LayerStages
 from umbp.sim.clock import VirtualClock
 from umbp.sim.faults import FaultSource, LookupFault
 from umbp.sim.memory import OracleError, RankMemory, Work
-from umbp.sim.models import GroupShape
+from umbp.sim.models import SimGroup
 from umbp.sim.store import SimStore
 
 INDEXER, FIRST, SECOND, DRAFTER = LAYERS = range(4)
@@ -36,7 +36,7 @@ class SimLayers:
         missing: For each block under a load, the layers that have not arrived.
     """
 
-    groups: Sequence[GroupShape]
+    groups: Sequence[SimGroup]
     memory: RankMemory
     store: SimStore
     clock: VirtualClock

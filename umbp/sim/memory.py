@@ -13,7 +13,7 @@ from typing import Final, Protocol
 
 import attrs
 
-from umbp.sim.models import GroupShape
+from umbp.sim.models import SimGroup
 from umbp.sim.text import Text
 
 EMPTY: Final = 0
@@ -108,7 +108,7 @@ class RankMemory:
 
     def __init__(
         self,
-        groups: Sequence[GroupShape],
+        groups: Sequence[SimGroup],
         num_blocks: int,
         rank: int,
         originals: Mapping[int, int],

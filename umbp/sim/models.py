@@ -56,7 +56,7 @@ _CONFIG: Final[dict[str, Any]] = {
 
 
 @attrs.frozen(eq=False)
-class GroupShape:
+class SimGroup:
     """How the forward pass uses the blocks of one KV cache group.
 
     Attributes:
@@ -99,7 +99,7 @@ class SimModel:
         options: The options that it was built from.
         vllm_config: vLLM's ``VllmConfig``.
         rank_configs: The ``VllmConfig`` of each worker.
-        kv_cache_config: The scheduler's ``KVCacheConfig``, which is that of the first stage.
+        kv_cache_config: The scheduler's ``KVCacheConfig``, which is that of the first rank.
         groups: The groups, for the forward pass.
         block_tokens: Tokens in a block of vLLM's scheduler.
         hash_tokens: Tokens that each block hash adds.
@@ -115,7 +115,7 @@ class SimModel:
     vllm_config: Any
     rank_configs: tuple[Any, ...]
     kv_cache_config: Any
-    groups: tuple[GroupShape, ...]
+    groups: tuple[SimGroup, ...]
     block_tokens: int
     hash_tokens: int
     hasher: Any
@@ -129,7 +129,7 @@ class SimModel:
 @functools.lru_cache(maxsize=4096)
 def sim_model(options: EngineOptions) -> SimModel:
     """Builds a model, or returns the one that was built from equal options."""
-    vllm_config, rank_configs = _vllm_configs(options)
+    vllm_config, rank_configs = vllm_configs(options)
     layers = _layers(options.kind, options.margin_tokens)
     for config in (vllm_config, *rank_configs):
         config.cache_config.num_gpu_blocks = options.num_blocks
@@ -138,8 +138,8 @@ def sim_model(options: EngineOptions) -> SimModel:
         if options.kind is ModelKind.HYBRID:
             align_recurrent_state(config.cache_config)
             config.cache_config.prefix_match_unit = _HYBRID_UNIT
-    stages = _stages(options, layers, vllm_config)
-    kv_cache_config = stages[0].kv_cache_config
+    pipeline = _pipeline(options, layers, vllm_config)
+    kv_cache_config = pipeline[0].kv_cache_config
     block_tokens, hash_tokens = resolve_kv_cache_block_sizes(kv_cache_config, vllm_config)
     return SimModel(
         options,
@@ -147,7 +147,7 @@ def sim_model(options: EngineOptions) -> SimModel:
         rank_configs,
         kv_cache_config,
         tuple(
-            GroupShape(
+            SimGroup(
                 layer.block_size * (1 if layer.is_state else options.context_ranks),
                 layer.is_state,
                 layer.sliding_window,
@@ -157,23 +157,23 @@ def sim_model(options: EngineOptions) -> SimModel:
         ),
         block_tokens,
         hash_tokens,
-        _hasher(options, vllm_config, hash_tokens),
+        block_hasher(options, vllm_config, hash_tokens),
         StructuredOutputManager(vllm_config),
         prompt_unit=hash_tokens,
-        ranks=place_ranks(options, stages),
+        ranks=place_ranks(options, pipeline),
     )
 
 
-def _stages(
+def _pipeline(
     options: EngineOptions, layers: Sequence[Layer], vllm_config: Any
 ) -> list[PlannedStage]:
-    """Spreads layers unevenly. The second stage has two of each group, the others one in all."""
+    """Spreads layers unevenly. Pipeline stage 1 has two of each group, the others one in all."""
     indexes = range(len(layers))
     held = [{f"layer{index}": index for index in indexes}]
-    if options.stages > 1:
+    if options.pp_size > 1:
         second = held[0] | {f"twin{index}": index for index in indexes}
-        later = ({f"late{stage}": indexes[-1]} for stage in range(2, options.stages))
-        # vLLM 0.35 treats a model as a hybrid only if its first stage has recurrent state.
+        later = ({f"late{pp_rank}": indexes[-1]} for pp_rank in range(2, options.pp_size))
+        # vLLM 0.35 treats a model as a hybrid only if its first rank has recurrent state.
         held = [{"early": 0}, second, *later]
     groups = [
         layer.group(*(name for names in held for name in names if names[name] == index))
@@ -190,100 +190,8 @@ def _stages(
     ]
 
 
-def family_model(
-    groups: Any,
-    *,
-    requests: float,
-    match_unit: int | None = None,
-    drafter: Any = None,
-    **options: Any,
-) -> SimModel:
-    """Builds a model from the cache groups of a real one.
-
-    Args:
-        groups: The model's ``KVCacheConfig``, or a list with each ``PlannedStage``.
-        requests: How many of the longest requests fit into KV memory.
-        match_unit: vLLM's ``--prefix-match-unit``. Hits of a hybrid model end at its multiples.
-        drafter: vLLM's ``SpeculativeConfig``. With it, steps verify draft tokens.
-        options: Further fields of ``EngineOptions``.
-    """
-    from vllm.v1.core.kv_cache_utils import partial_hash_hits_enabled
-
-    stages = groups if isinstance(groups, list) else [PlannedStage(groups, {})]
-    groups = stages[0].kv_cache_config
-    unit: int = groups.cache_hit_alignment_tokens
-    sizes = {"max_tokens": 4 * unit, "step_tokens": 2 * unit, "max_requests": 4}
-    sized = EngineOptions(stages=len(stages), **(sizes | options))
-    vllm_config, _ = _vllm_configs(sized)
-    blocks = sum(
-        one.max_allocated_blocks_per_request(vllm_config) for one in groups.kv_cache_groups
-    )
-    sized = attrs.evolve(sized, num_blocks=1 + int(blocks * requests))
-    vllm_config, rank_configs = _vllm_configs(sized)
-    for config in (vllm_config, *rank_configs):
-        config.cache_config.num_gpu_blocks = sized.num_blocks
-        config.cache_config.block_size = groups.kv_cache_groups[0].block_size
-        config.cache_config.prefix_match_unit = match_unit
-        config.num_hash_lookahead_tokens = sized.hash_lookahead_tokens
-        config.speculative_config = drafter
-    stages = [attrs.evolve(one, kv_cache_config=copy.copy(one.kv_cache_config)) for one in stages]
-    for one in stages:
-        one.kv_cache_config.num_blocks = sized.num_blocks
-    kv_cache_config = stages[0].kv_cache_config
-    block_tokens, hash_tokens = resolve_kv_cache_block_sizes(kv_cache_config, vllm_config)
-    context = sized.context_ranks
-    is_fine = partial_hash_hits_enabled(kv_cache_config.kv_cache_groups, hash_tokens, context)
-    hit_tokens = hash_tokens if is_fine else block_tokens
-    return SimModel(
-        sized,
-        vllm_config,
-        rank_configs,
-        kv_cache_config,
-        tuple(
-            _shape(group, sized, hash_tokens, hit_tokens)
-            for group in kv_cache_config.kv_cache_groups
-        ),
-        block_tokens,
-        hash_tokens,
-        _hasher(sized, vllm_config, hash_tokens),
-        StructuredOutputManager(vllm_config),
-        prompt_unit=unit,
-        prompt_tokens=3 * unit,
-        ranks=place_ranks(sized, stages),
-    )
-
-
-def _shape(group: Any, options: EngineOptions, hash_tokens: int, hit_tokens: int) -> GroupShape:
-    """Returns how the forward pass uses a group of vLLM 0.35 or later."""
-    params, block_tokens = group.manager_config.params, group.block_size
-    alignment = getattr(params, "prefill_checkpoint_alignment", None)
-
-    def checkpoint(begin: int, end: int) -> tuple[int, int]:
-        from vllm.model_executor.layers.mamba.checkpoint import compute_mamba_prefill_checkpoints
-
-        (offset,), (column,) = compute_mamba_prefill_checkpoints(
-            [end],
-            [end - begin],
-            hash_block_size=hash_tokens,
-            mamba_block_size=block_tokens,
-            checkpoint_alignment=alignment,
-            cache_hit_alignment_tokens=hit_tokens,
-            num_hash_lookahead_tokens=options.hash_lookahead_tokens,
-        )
-        return (begin + offset, column) if offset else (0, -1)
-
-    return GroupShape(
-        block_tokens * (options.context_ranks if group.dcp_sharded else 1),
-        is_state=group.manager_cls.__name__ == "MambaManager",
-        window_tokens=getattr(params, "sliding_window", None),
-        chunk_tokens=getattr(params, "attention_chunk_size", None),
-        is_scratch=not group.prefix_cacheable,
-        checkpoint=checkpoint if alignment is not None else None,
-        margin_tokens=getattr(params, "extra_retained_tokens", 0),
-    )
-
-
-def _hasher(options: EngineOptions, vllm_config: Any, hash_tokens: int) -> Any:
+def block_hasher(options: EngineOptions, vllm_config: Any, hash_tokens: int) -> Any:
+    """Returns the function with which vLLM hashes the blocks of a request."""
     hash_function = get_hash_fn_by_name(vllm_config.cache_config.prefix_caching_hash_algo)
     init_none_hash(hash_function)
     return get_request_block_hasher(hash_tokens, hash_function, **_lookahead(options))
@@ -312,13 +220,13 @@ def _layers(kind: ModelKind, margin_tokens: int) -> list[Layer]:
     return [state, state, Layer(_HYBRID_BLOCK)]
 
 
-def _vllm_configs(options: EngineOptions) -> tuple[Any, tuple[Any, ...]]:
+def vllm_configs(options: EngineOptions) -> tuple[Any, tuple[Any, ...]]:
     """Returns the scheduler's ``VllmConfig``, and that of each worker."""
     limits = (options.max_tokens, options.step_tokens, options.max_requests)
     scheduler, worker = _base_configs(
         options.kind is ModelKind.HYBRID,
         options.ranks,
-        options.stages,
+        options.pp_size,
         options.async_scheduling,
         limits,
     )
@@ -362,7 +270,7 @@ def _transfer_config(options: EngineOptions) -> Any:
 
 @functools.cache
 def _base_configs(
-    is_hybrid: bool, ranks: int, stages: int, async_scheduling: bool, limits: tuple[int, int, int]
+    is_hybrid: bool, ranks: int, pp_size: int, async_scheduling: bool, limits: tuple[int, int, int]
 ) -> tuple[Any, Any]:
     """Returns the configurations of the scheduler and of a worker. They share no object."""
     max_tokens, step_tokens, max_requests = limits
@@ -382,8 +290,8 @@ def _base_configs(
         ),
         parallel_config=ParallelConfig(
             tensor_parallel_size=ranks,
-            pipeline_parallel_size=stages,
-            distributed_executor_backend="mp" if ranks * stages > 1 else "uni",
+            pipeline_parallel_size=pp_size,
+            distributed_executor_backend="mp" if ranks * pp_size > 1 else "uni",
         ),
         device_config=DeviceConfig("cpu"),
     )

@@ -54,10 +54,10 @@ class EngineOptions:
 
     Attributes:
         kind: KV cache groups.
-        ranks: Tensor-parallel workers of each stage.
+        ranks: Tensor-parallel workers of each pipeline stage.
         context_ranks: How many of them share the tokens of an attention block.
         head_copies: How many of them hold each KV head, because the model has too few heads.
-        stages: Pipeline stages.
+        pp_size: Pipeline stages.
         hosts: Each has an equal share of all ranks.
         async_scheduling: Plan the next step before the results of the last one arrive.
         num_blocks: KV blocks. A low number leads to preemptions.
@@ -73,7 +73,7 @@ class EngineOptions:
         max_tokens: Limit for a prompt and its answer together.
         step_tokens: Limit for the tokens of one step.
         max_requests: Limit for the requests of one step.
-        transfer_polling: vLLM polls for transfers between steps, as 0.35 does with one stage.
+        transfer_polling: vLLM polls for transfers between steps, as 0.35 does without a pipeline.
         hash_lookahead_tokens: Tokens after a block that its hash covers, as with a drafter in 0.35.
         load_overlap: umbp's option.
         margin_tokens: Tokens below a sliding window that vLLM keeps for several MTP modules.
@@ -86,7 +86,7 @@ class EngineOptions:
     ranks: int = 1
     context_ranks: int = 1
     head_copies: int = 1
-    stages: int = 1
+    pp_size: int = 1
     hosts: int = 1
     async_scheduling: bool = False
     num_blocks: int = 24
@@ -111,8 +111,8 @@ class EngineOptions:
 
     @property
     def rank_count(self) -> int:
-        """The workers of all stages."""
-        return self.ranks * self.stages
+        """The workers of all pipeline stages."""
+        return self.ranks * self.pp_size
 
     def extra_config(self) -> dict[str, Any]:
         """Returns ``kv_connector_extra_config``."""

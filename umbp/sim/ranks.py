@@ -31,11 +31,11 @@ class SimRank:
     originals: dict[int, int]
 
 
-def place_ranks(options: EngineOptions, stages: Sequence[PlannedStage]) -> tuple[SimRank, ...]:
-    """Numbers the ranks as vLLM does: stage by stage, and host by host."""
+def place_ranks(options: EngineOptions, pipeline: Sequence[PlannedStage]) -> tuple[SimRank, ...]:
+    """Numbers the ranks as vLLM does: along the pipeline, and host by host."""
     ranks = []
     for rank in range(options.rank_count):
-        plan = stages[rank // options.ranks]
+        plan = pipeline[rank // options.ranks]
         originals = {
             index: _original(rank, group, options)
             for index, group in enumerate(plan.kv_cache_config.kv_cache_groups)

@@ -132,7 +132,7 @@ class SimSite:
         layers = [
             SimLayers(model.groups, memory, store, world.clock, world.faults_of(rank))
             for rank, (memory, store) in enumerate(zip(memories, world.stores, strict=True))
-            if options.load_overlap and not synchronous and options.stages == 1
+            if options.load_overlap and not synchronous and options.pp_size == 1
         ]
         return cls(world, memories, pools, layers)
 

@@ -31,7 +31,7 @@ _POLL_CHANCE: Final = 0.5
 
 
 @attrs.define(eq=False)
-class Batch:
+class SimBatch:
     """A step under way.
 
     Attributes:
@@ -41,8 +41,8 @@ class Batch:
         sampling: Requests that get a token.
         weights: Version of the weights when the step was planned.
         oldest_weights: The step must not read KV of an earlier version.
-        stage: How many stages have run it.
-        outputs: What each worker of these stages reports.
+        pp_rank: How many pipeline stages have run it.
+        outputs: What each worker of these reports.
         result: What the scheduler receives; None before ``Workers.collect``.
         known_epoch: Every worker knew this epoch when it gave the answers in ``result``.
         poisoned: Requests that have read wrong KV because a load failed.
@@ -55,7 +55,7 @@ class Batch:
     sampling: frozenset[str]
     weights: int
     oldest_weights: int
-    stage: int = 0
+    pp_rank: int = 0
     outputs: list[KVConnectorOutput] = attrs.field(factory=list)
     result: Any = None
     known_epoch: int = 0
@@ -104,20 +104,20 @@ class Workers:
             self.connectors.append(connector)
         self.spoiled: set[str] = set()
         options = model.options
-        self._serialize, self._stage_ranks = options.serialize, options.ranks
+        self._serialize, self._tp_size = options.serialize, options.ranks
         self._aggregator = (
             KVOutputAggregator(options.rank_count) if options.rank_count > 1 else None
         )
         self._late = {
-            memory: LateStates(memory, options.stages)
+            memory: LateStates(memory, options.pp_size)
             for memory in site.memories[: -options.ranks]
             if model.vllm_config.speculative_config is not None
         }
         # For each poisoned request, the last step that may still read its wrong KV. None: vLLM has
         # not heard of the failure yet.
-        self._doubtful: dict[str, int | None] = {}
+        self._wrong_until: dict[str, int | None] = {}
         # One for each rank, if vLLM polls between steps.
-        polls = options.transfer_polling and options.stages == 1
+        polls = options.transfer_polling and options.pp_size == 1
         self._held = [HeldResults() for _ in self.connectors if polls]
         self._chance = random.Random(model.options.ranks)
         self._poll_error: BackendStalled | None = None
@@ -126,9 +126,9 @@ class Workers:
         # The epoch that the workers know now, and the one that they knew at the last ``collect``.
         self._epoch = self._collected_epoch = 0
 
-    def execute(self, batch: Batch) -> None:
-        """Runs a step on every rank of its next stage."""
-        ranks = slice(batch.stage * self._stage_ranks, (batch.stage + 1) * self._stage_ranks)
+    def execute(self, batch: SimBatch) -> None:
+        """Runs a step on every rank of its next pipeline stage."""
+        ranks = slice(batch.pp_rank * self._tp_size, (batch.pp_rank + 1) * self._tp_size)
         memories, connectors = self._memories[ranks], self.connectors[ranks]
         self._poll_at_random()
         if self._poll_error is not None:
@@ -163,11 +163,11 @@ class Workers:
             self._compute(memories, work, batch, risky)
         self._epoch = batch.metadata.epoch
         batch.outputs += [self._finish(connector, batch) for connector in connectors]
-        batch.stage += 1
+        batch.pp_rank += 1
         for held, said in zip(self._held, batch.outputs, strict=False):
             held.hold(said, first_step=batch.number if synchronous else 0)
 
-    def fail(self, batch: Batch, failure: StepFailure) -> None:
+    def fail(self, batch: SimBatch, failure: StepFailure) -> None:
         """Lets the ranks that hear of a step, and have not run it, compute wrong KV for it."""
         output = batch.output
         for rank in range(len(batch.outputs), failure.heard_ranks):
@@ -189,7 +189,7 @@ class Workers:
             if failure.keeps_answers:
                 self._salvaged.append((rank, taken))
 
-    def collect(self, batch: Batch) -> None:
+    def collect(self, batch: SimBatch) -> None:
         """Makes the result of a step, including the transfers that have ended since the last."""
         assert len(batch.outputs) == len(self.connectors)
         batch.known_epoch = batch.metadata.epoch
@@ -206,7 +206,7 @@ class Workers:
         batch.result = self._aggregator.aggregate(results) if self._aggregator else results[0]
         failed = batch.result.kv_connector_output.invalid_block_ids
         for work in batch.work:
-            if work.request_id in batch.poisoned and not self._excused(work, batch, failed):
+            if work.request_id in batch.poisoned and not self._may_be_wrong(work, batch, failed):
                 raise OracleError(f"{work.request_id} read a failed load that no rank reported")
 
     def _poll_at_random(self) -> None:
@@ -219,7 +219,7 @@ class Workers:
                     # vLLM raises it in the next step.
                     self._poll_error = error
 
-    def settle(self, batch: Batch, last_number: int) -> None:
+    def settle(self, batch: SimBatch, last_number: int) -> None:
         """Records that the scheduler has received the results of a step.
 
         Args:
@@ -227,8 +227,8 @@ class Workers:
             last_number: Number of the last step that the scheduler planned without them.
         """
         for request_id in batch.poisoned:
-            if self._doubtful.get(request_id, 0) is None:
-                self._doubtful[request_id] = last_number
+            if self._wrong_until.get(request_id, 0) is None:
+                self._wrong_until[request_id] = last_number
 
     def close(self) -> None:
         """Shuts every rank's connector down."""
@@ -236,16 +236,16 @@ class Workers:
             connector.shutdown()
 
     def _compute(
-        self, memories: Sequence[RankMemory], work: Work, batch: Batch, risky: frozenset[int]
+        self, memories: Sequence[RankMemory], work: Work, batch: SimBatch, risky: frozenset[int]
     ) -> None:
         problems = [memory.check(work) for memory in memories]
         problem = next((one for one in problems if one is not None), None)
         if problem is not None:
-            if not self._excused(work, batch, risky):
+            if not self._may_be_wrong(work, batch, risky):
                 raise OracleError(f"step {batch.number}: {problem}")
             batch.poisoned.add(work.request_id)
-            self._doubtful[work.request_id] = None
-        poisoned = work.request_id in batch.poisoned  # Perhaps by an earlier stage.
+            self._wrong_until[work.request_id] = None
+        poisoned = work.request_id in batch.poisoned  # Perhaps earlier in the pipeline.
         for memory in memories:
             age = memory.age(work)
             if age is not None and age < batch.oldest_weights and not poisoned:
@@ -258,15 +258,17 @@ class Workers:
             if (work.accepted or work.rejected) and memory in self._late and not poisoned:
                 self._late[memory].put_off(work, age)
 
-    def _excused(self, work: Work, batch: Batch, blocks: "frozenset[int] | set[int]") -> bool:
+    def _may_be_wrong(
+        self, work: Work, batch: SimBatch, blocks: "frozenset[int] | set[int]"
+    ) -> bool:
         """Says whether a request may read wrong KV because vLLM will learn of its failed load."""
         if work.request_id in self.spoiled or work.has_any(blocks):
             return True
-        until = self._doubtful.get(work.request_id, 0)
+        until = self._wrong_until.get(work.request_id, 0)
         return until is None or batch.number <= until
 
     @staticmethod
-    def _finish(connector: KVConnectorBase_V1, batch: Batch) -> KVConnectorOutput:
+    def _finish(connector: KVConnectorBase_V1, batch: SimBatch) -> KVConnectorOutput:
         if not batch.output.has_sync_kv_loads:
             connector.start_load_kv(None)
         connector.wait_for_save()
@@ -276,7 +278,7 @@ class Workers:
         return output
 
     @staticmethod
-    def _result(batch: Batch, output: KVConnectorOutput) -> ModelRunnerOutput:
+    def _result(batch: SimBatch, output: KVConnectorOutput) -> ModelRunnerOutput:
         ids = [work.request_id for work in batch.work]
         sampled = []
         for work in batch.work:

@@ -177,6 +177,6 @@ class ObservedCore(Core):
                 "limits": attrs.asdict(self.limits),
                 "epoch": self.epoch,
                 "last_id": self._last_id,
-                "local_cache_tainted": self.local_cache_tainted,
+                "local_cache_tainted": self.local_cache_is_stale,
             }
         )

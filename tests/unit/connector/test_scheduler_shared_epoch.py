@@ -21,8 +21,8 @@ def test_a_reset_moves_every_engine() -> None:
     assert other.core.epoch == 41
     assert other.idle_step().epoch == 51
     # Its own cache was not emptied: what starts from there must not be stored as new.
-    assert other.core.local_cache_tainted
-    assert not bench.core.local_cache_tainted
+    assert other.core.local_cache_is_stale
+    assert not bench.core.local_cache_is_stale
 
 
 def test_a_question_after_a_reset_elsewhere_is_of_the_new_epoch() -> None:

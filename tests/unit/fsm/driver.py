@@ -173,7 +173,7 @@ def snapshot(core: Core) -> dict[str, Any]:
         "pinned_blocks": core.pinned_blocks,
         "sync_loads": core.sync_loads,
         "epoch": core.epoch,
-        "tainted": core.local_cache_tainted,
+        "is_stale": core.local_cache_is_stale,
     }
 
 

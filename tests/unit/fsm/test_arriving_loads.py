@@ -30,7 +30,7 @@ def test_the_request_goes_on_from_the_restored_tokens_and_its_blocks_are_held() 
     assert driver.core.pinned_blocks == lease.block_count == 4
     request = driver.request()
     assert (request.state, request.planned_tokens) == (RequestState.RUNNING, lease.end_tokens)
-    assert (request.load_job_id, request.load_barred) == (None, False)
+    assert (request.load_job_id, request.skips_lookups) == (None, False)
     assert driver.core.counters.tokens_restored == 0
     (command,) = driver.succeed(lease)
     assert isinstance(command, ReleasePins)
@@ -74,7 +74,7 @@ def test_a_request_of_which_another_rank_failed_is_computed(first: str) -> None:
     driver.succeed(lease, 0)
     assert driver.core.pinned_blocks == 0
     # vLLM counted this load as failed, so no request has read it.
-    assert not driver.request().store_barred
+    assert not driver.request().skips_stores
     assert driver.core.counters.loads_failed == 1
 
 
@@ -108,7 +108,7 @@ def test_a_promise_that_is_broken_ends_the_stores_of_all_lives() -> None:
     lease = driver.loading()
     arrive(driver, lease)
     driver.fail(lease)
-    assert driver.request().store_barred
+    assert driver.request().skips_stores
     assert driver.core.filling == {}
     assert driver.core.pinned_blocks == 0
 

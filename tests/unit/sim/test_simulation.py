@@ -5,9 +5,9 @@ import random
 
 import attrs
 import pytest
+from sim_driver import random_options, run_random, settle
 
 from umbp.connector.worker.side import WorkerSide
-from umbp.sim.driver import random_options, run_random, settle
 from umbp.sim.engine import SimEngine
 from umbp.sim.faults import CALM, LATE_ARRIVALS, TransferFault
 from umbp.sim.memory import OracleError
@@ -219,7 +219,7 @@ def test_ranks_that_hold_the_same_kv_keep_one_copy_of_it() -> None:
 
 @pytest.mark.parametrize("kind", ModelKind)
 def test_a_hit_needs_every_stage(kind):
-    world = world_of(kind, ranks=2, stages=3, hosts=3, head_copies=2)
+    world = world_of(kind, ranks=2, pp_size=3, hosts=3, head_copies=2)
     engine = SimEngine(world)
     for store in dict.fromkeys(world.stores):
         store.evict(list(store))

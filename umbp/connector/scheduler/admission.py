@@ -231,7 +231,11 @@ class Admission:
             self._driver.give(BlocksGranted(request_id))
             self.starting.append((context, bool(request.num_computed_tokens)))
             return
-        begin, hit, is_promised = context.load_begin_tokens, context.hit, context.pin is not None
+        begin, hit, is_promised = (
+            context.load_begin_tokens,
+            context.hit,
+            context.object_pin is not None,
+        )
         end = begin + external
         found = 0 if hit is None else hit.end_tokens
         parts = self._rules.load_parts(hit, request_id, table, begin) if found == end else None

@@ -6,7 +6,8 @@ import sys
 from collections.abc import Sequence
 from typing import Final
 
-from umbp.connector.groups import NULL_BLOCK_ID, Group, GroupRules
+from umbp.connector.groups import GroupRules
+from umbp.connector.hits import NULL_BLOCK_ID, Group
 from umbp.connector.scheduler.views import BlockPool, BlockTable, Request
 from umbp.fsm import Core, RequestContext, TransferLease
 from umbp.fsm.waits import is_coming

@@ -53,8 +53,8 @@ class OverlapPlanner:
         for load in core.loads.values():
             if load.ranks_silent:
                 beside += load.block_count
-            elif load.pin is not None and load.pin.pin_id >= self._first_pin_id:
-                total_s += load.pin.copy_s
+            elif load.object_pin is not None and load.object_pin.pin_id >= self._first_pin_id:
+                total_s += load.object_pin.copy_s
         # Background loads take half of the bus until they end.
         total_s += min(total_s, self.rate.predict_s(beside))
         return total_s <= hide_s and total_s * self.rate.early_share <= DELAY_S

@@ -201,7 +201,7 @@ class Prefixes:
         for check in list(late):
             del self._checks[check.plan.check_id]
         end = min(end_tokens, context.store_end_tokens)
-        if end and not context.store_barred:
+        if end and not context.skips_stores:
             plan.check_id = context.generation
             blocks = self._rules.blocks_of(context.request_id)
             check = _Check(context, admitted, plan, blocks, end, now_s + _CHECK_LIFETIME_S)
@@ -231,7 +231,7 @@ class Prefixes:
         """Plans a store of the blocks that a rank lacks, if vLLM still has them."""
         self._follow_epoch()
         check = self._checks.get(loss.check_id)
-        if check is None or check.context.store_barred:
+        if check is None or check.context.skips_stores:
             return None
         if self._lazy is not None and self._lazy.defers:
             self._lazy.note(self._lost_parts(check, loss, self._pool.num_gpu_blocks))

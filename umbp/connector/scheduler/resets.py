@@ -62,13 +62,13 @@ class Resets:
         if change.version <= self.model_version:
             return  # Another rank has reported it.
         self.model_version, core = change.version, self._driver.core
-        has_old_kv = change.has_old_kv or core.local_cache_tainted
+        has_old_kv = change.has_old_kv or core.local_cache_is_stale
         self._raise_epoch(secrets.randbits(52), has_old_kv=has_old_kv)
         advice = "; call reset_prefix_cache with reset_connector=True to drop vLLM's old KV"
         logger.warning(
             "%s: from now on, this engine restores no earlier KV and shares none with others%s",
             change.reason,
-            advice * core.local_cache_tainted,
+            advice * core.local_cache_is_stale,
         )
 
     def _raise_epoch(self, epoch: int | None, *, has_old_kv: bool) -> None:
@@ -81,7 +81,7 @@ class Resets:
 
     def pinned_block_ids(self) -> Iterator[int]:
         for lease in self._driver.core.leases.values():
-            for part in lease.parts if lease.pinned else ():
+            for part in lease.parts if lease.pins_blocks else ():
                 yield from part.block_ids
 
     def loading_request_ids(self) -> Iterator[str]:

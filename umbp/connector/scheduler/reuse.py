@@ -7,7 +7,7 @@ Only full attention begins later, because each of its blocks is right whatever t
 
 from collections.abc import Callable, Mapping
 
-from umbp.connector.groups import GroupsHit
+from umbp.connector.hits import GroupsHit
 from umbp.connector.scheduler.views import Request
 from umbp.connector.vllm_compat.local_hits import LocalHit, LocalHits
 from umbp.fsm import Core, RequestContext
@@ -28,7 +28,7 @@ class Reuse:
     def _answer_early(self, request: Request, local: LocalHit) -> None:
         self._answered = None
         # After a reset that has left vLLM's cache as it was, its blocks may be of other weights.
-        if self._core.local_cache_tainted:
+        if self._core.local_cache_is_stale:
             return
         plain, self._local = local.found, local
         try:

@@ -362,7 +362,9 @@ class SchedulerSide:
         waits for the transfer and preempts no request.
         """
         return any(
-            lease.pinned and lease.state is not LeaseState.STALLED and self._pins.holds_alone(lease)
+            lease.pins_blocks
+            and lease.state is not LeaseState.STALLED
+            and self._pins.holds_alone(lease)
             for lease in self.core.leases.values()
         )
 

@@ -135,7 +135,7 @@ class StorePlanner:
         end = max(boundary for _, _, boundary in wanted)
         if (
             context.local_tokens < begin == end == context.hit_end_tokens
-            and not context.load_barred
+            and not context.skips_lookups
         ):
             return None  # vLLM offers the state that the request has just loaded.
         if count and self._core.may_store_boundary(context, count):

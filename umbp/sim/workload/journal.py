@@ -36,7 +36,7 @@ from umbp.trace.recorder import ObservedCore, TraceFile
 
 
 @attrs.frozen
-class Entry:
+class JournalEntry:
     """One line of a request's timeline. ``origin`` is ``client``, ``vLLM`` or ``umbp``."""
 
     time_s: float
@@ -56,17 +56,17 @@ class Journal:
     """
 
     def __init__(self) -> None:
-        self.entries: dict[str, list[Entry]] = {}
+        self.entries: dict[str, list[JournalEntry]] = {}
         self.loaded: dict[str, tuple[int, int] | None] = {}
 
-    def note(self, request_id: str, entry: Entry) -> None:
+    def note(self, request_id: str, entry: JournalEntry) -> None:
         """Adds a line, unless vLLM has only asked again and got the same answer."""
         lines = self.entries.setdefault(str(request_id), [])
         is_question = entry.event == AdmissionAsked.__name__
         if not (is_question and lines and attrs.evolve(lines[-1], time_s=entry.time_s) == entry):
             lines.append(entry)
 
-    def note_computed(self, request_id: str, entry: Entry) -> None:
+    def note_computed(self, request_id: str, entry: JournalEntry) -> None:
         """Adds a line about computed tokens. Consecutive decode steps share one line."""
         lines = self.entries.get(str(request_id), [])
         last = lines[-1] if lines else None
@@ -118,7 +118,7 @@ class WatchedCore(ObservedCore):
         for command in out:
             context = self._context_of(command)
             if context is not None:
-                entry = Entry(
+                entry = JournalEntry(
                     now_s, "umbp", "deadline", None, context.state.name, describe_command(command)
                 )
                 self._journal.note(context.request_id, entry)
@@ -141,7 +141,7 @@ class WatchedCore(ObservedCore):
             self._journal.loaded[str(context.request_id)] = None
         facts = [describe_lease(lease, event)] if lease is not None else []
         facts += [describe_command(command) for command in out]
-        entry = Entry(
+        entry = JournalEntry(
             self.now_s,
             "umbp",
             type(event).__name__,

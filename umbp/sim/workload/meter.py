@@ -9,9 +9,9 @@ import attrs
 from umbp.sim.engine import SimEngine
 from umbp.sim.memory import OracleError, Work
 from umbp.sim.requests import SimRequest
-from umbp.sim.workers import Batch
+from umbp.sim.workers import SimBatch
 from umbp.sim.workload.cluster import ClusterWorld
-from umbp.sim.workload.journal import Entry, Journal
+from umbp.sim.workload.journal import Journal, JournalEntry
 
 
 @attrs.define(eq=False)
@@ -92,7 +92,7 @@ class MeteredEngine(SimEngine):
         super().abort(request_id)
         self._note(request, "goes away", None, origin="client")
 
-    def schedule(self) -> Batch:
+    def schedule(self) -> SimBatch:
         """Plans a step."""
         batch = super().schedule()
         for request_id in batch.output.preempted_req_ids or ():
@@ -142,9 +142,9 @@ class MeteredEngine(SimEngine):
         event: str,
         tokens: tuple[int, int] | None,
         origin: str = "vLLM",
-    ) -> Entry:
+    ) -> JournalEntry:
         state: Any = request.source.status.name if origin == "vLLM" else ""
-        return Entry(self.world.clock.now(), origin, event, tokens, state)
+        return JournalEntry(self.world.clock.now(), origin, event, tokens, state)
 
     def _note(
         self,

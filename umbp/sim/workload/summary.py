@@ -6,7 +6,7 @@ from typing import Any, Final
 
 import attrs
 
-from umbp.sim.workload.journal import Entry
+from umbp.sim.workload.journal import JournalEntry
 from umbp.sim.workload.meter import Account
 from umbp.sim.workload.run import SimRun
 
@@ -156,5 +156,5 @@ def _plan_as_json(run: SimRun) -> dict[str, Any]:
     }
 
 
-def _entry_as_json(entry: Entry) -> dict[str, Any]:
+def _entry_as_json(entry: JournalEntry) -> dict[str, Any]:
     return {**attrs.asdict(entry), "time_s": round(entry.time_s, _DIGITS)}

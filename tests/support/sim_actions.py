@@ -32,7 +32,7 @@ class ActionKind(enum.Enum):
     SCHEDULE = "schedule"
     """The scheduler plans a step. The workers do not run it yet."""
     EXECUTE = "execute"
-    """The workers of a stage run a planned step."""
+    """The workers of a pipeline stage run a planned step."""
     COMPLETE = "complete"
     """The scheduler receives the results of a step."""
     FORGET = "forget"
@@ -199,7 +199,7 @@ def _schedule(engine: SimEngine, _: int) -> None:
 
 
 def _execute(engine: SimEngine, number: int) -> None:
-    engine.execute(number % engine.options.stages)
+    engine.execute(number % engine.options.pp_size)
 
 
 def _complete(engine: SimEngine, _: int) -> None:

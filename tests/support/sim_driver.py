@@ -5,15 +5,14 @@ outcome = run_random(seed=1)
 outcome = run(random_options(random.Random(1)), [Action(ActionKind.ADD, 7)], seed=1)
 """
 
-import logging
 import random
 import zlib
 from collections.abc import Callable, Iterable, Mapping
 from typing import Final
 
 import attrs
+from sim_actions import Action, apply, random_actions, with_failed_steps, with_partial_restores
 
-from umbp.sim.actions import Action, apply, random_actions, with_failed_steps, with_partial_restores
 from umbp.sim.engine import SimEngine
 from umbp.sim.faults import CALM, LATE_ARRIVALS
 from umbp.sim.models import (
@@ -37,7 +36,7 @@ _BLOCKS: Final = {
 }
 _RANKS: Final = (1, 1, 2, 4)
 _SHAPES: Final = {
-    # Ranks of a stage, stages, hosts, and copies of each head.
+    # Tensor-parallel ranks, pipeline stages, hosts, and copies of each head.
     1: ((1, 1, 1, 1),),
     2: ((2, 1, 1, 1), (1, 2, 1, 1), (2, 1, 1, 2)),
     4: ((4, 1, 1, 1), (4, 1, 1, 2), (4, 1, 2, 4), (2, 2, 1, 1), (2, 2, 2, 2), (1, 3, 1, 1)),
@@ -69,12 +68,6 @@ class Outcome:
     counters: Mapping[str, int]
     time_s: float
     digest: int
-
-
-def quiet() -> None:
-    """Silences umbp's warnings and the lines that vLLM logs for every engine."""
-    logging.getLogger("vllm").setLevel(logging.ERROR)
-    logging.getLogger("umbp").setLevel(logging.CRITICAL)
 
 
 def random_options(source: random.Random) -> EngineOptions:
@@ -120,15 +113,15 @@ def with_extras(source: random.Random, options: EngineOptions) -> EngineOptions:
 
 
 def spread(options: EngineOptions, number: int) -> EngineOptions:
-    """Arranges the ranks of an engine in stages, on hosts and around few KV heads. Adds no rank.
+    """Arranges the ranks in a pipeline, on hosts and around few KV heads. Adds no rank.
 
     Number 0 changes nothing.
     """
     shapes = _SHAPES[options.ranks]
-    ranks, stages, hosts, head_copies = shapes[number % len(shapes)]
-    if options.kind is ModelKind.HYBRID and stages > 1 and not hybrid_may_run_ahead():
+    ranks, pp_size, hosts, head_copies = shapes[number % len(shapes)]
+    if options.kind is ModelKind.HYBRID and pp_size > 1 and not hybrid_may_run_ahead():
         return options
-    return attrs.evolve(options, ranks=ranks, stages=stages, hosts=hosts, head_copies=head_copies)
+    return attrs.evolve(options, ranks=ranks, pp_size=pp_size, hosts=hosts, head_copies=head_copies)
 
 
 def run(
