@@ -10,7 +10,7 @@ groups:
         expr: increase({__name__=~"vllm[:_]umbp_stalls_total"}[5m]) > 0
         labels: {severity: page}
         annotations:
-          summary: A copy of KV hangs and holds GPU blocks.
+          summary: A copy of KV hangs and pins GPU blocks.
       - alert: UmbpServerSilent
         expr: rate({__name__=~"vllm[:_]umbp_lookup_faults_total", fault="failed"}[5m]) > 0
         for: 10m

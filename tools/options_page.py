@@ -25,8 +25,6 @@ before it loads the model. An *object* is the stored KV of one block, usually of
 ([more terms](architecture.md#vocabulary)). MORI is the library behind the backends `embedded`,
 `standalone` and `distributed`.
 
-umbp accepts any spelling of a value that has one meaning:
-
 | value | spellings |
 | --- | --- |
 | 32 times 1024³ bytes | `"32GiB"`, `"32Gi"`, and `"32G"` as in vLLM (not as in Kubernetes) |
@@ -37,7 +35,8 @@ umbp accepts any spelling of a value that has one meaning:
 | a path | `"/home/kim/kv"`, `"~/kv"` |
 
 `umbp options` prints the same list, with the options of other installed backends.
-`python tools/options_page.py docs/options.md` generates this page from the code.
+
+<!-- `make docs` generates this page from the code. -->
 """
 
 

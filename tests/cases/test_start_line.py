@@ -28,7 +28,8 @@ def test_one_line_says_what_umbp_does_for_this_engine(
     assert logged.pop(0).startswith('umbp changes kv_load_failure_policy from "fail"')
     assert logged == [
         f"umbp {umbp.__version__}: memory, 1 GiB on 1 rank = {tokens:,} tokens of this model, "
-        "loads between steps (load_overlap is off by default on this device), recompute on failure"
+        "load mode between_steps (load_overlap is off by default on this device), "
+        "recompute on failure"
     ]
 
 

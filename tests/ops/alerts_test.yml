@@ -27,7 +27,7 @@ tests:
         alertname: UmbpTransferStalled
         exp_alerts:
           - exp_labels: {severity: page, reason: deadline}
-            exp_annotations: {summary: A copy of KV hangs and holds GPU blocks.}
+            exp_annotations: {summary: A copy of KV hangs and pins GPU blocks.}
       - {eval_time: 20m, alertname: UmbpTransferStalled, exp_alerts: []}
 
   - name: the server is silent, and the metrics have the names that Ray gives them

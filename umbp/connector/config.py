@@ -51,8 +51,8 @@ class ConnectorOptions:
     )
     load_overlap: bool | None = option(
         None,
-        help="Lets a request compute while the last layers of its KV are still being copied. "
-        "Default: true on a GPU, false on a CPU.",
+        help="Lets a request compute while its KV is still being copied: the load modes `in_step` "
+        "and `head_start`. Default: true on a GPU, false on a CPU.",
     )
     lookup_async: bool = option(
         False,
@@ -68,9 +68,8 @@ class ConnectorOptions:
     )
     load_async: bool = option(
         True,
-        help="Load stored KV in the background, while other requests run. If false, the step that "
-        "computes a request loads its KV first, and the whole batch waits. Most engines ignore "
-        "that with a warning.",
+        help="Load KV while other requests run. If false, the whole batch waits: the load mode "
+        "`sync`. Most engines ignore that with a warning.",
     )
     save_decode_cache: bool = option(
         True,
@@ -85,11 +84,9 @@ class ConnectorOptions:
     )
     timeout_ms: int = option(
         30_000,
-        help="Time limit for a transfer. umbp cancels a transfer that takes longer, not counting "
-        "its wait for slow steps. vLLM can reuse the blocks only after the copy has stopped. If a "
-        "copy inside the engine hangs for longer than this, the engine shuts down, because the "
-        "copy could still overwrite blocks. If a server hangs, the engine keeps running, and vLLM "
-        "computes the prompt.",
+        help="umbp cancels a transfer that takes longer, not counting its wait for slow steps. If "
+        "a copy inside the engine then still hangs, the engine stops, because the copy could "
+        "overwrite blocks. If a server hangs, vLLM computes the prompt.",
         unit="ms",
         minimum=1,
     )
@@ -108,7 +105,7 @@ class ConnectorOptions:
     )
     max_pinned_percent: int = option(
         50,
-        help="Largest share of vLLM's KV blocks that running stores may hold. Further stores wait.",
+        help="Largest share of vLLM's KV blocks that running stores may pin. Further stores wait.",
         unit="%",
         minimum=1,
         maximum=100,

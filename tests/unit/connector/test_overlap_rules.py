@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Which models and engines load layer by layer."""
+"""Which models and engines overlap their loads."""
 
 from types import SimpleNamespace
 
@@ -68,10 +68,10 @@ def test_models_with_plain_attention_in_packages_of_their_own(name, is_safe):
 @pytest.mark.parametrize(
     ("parallel", "hosts", "line"),
     [
-        ({"pipeline_parallel_size": 2}, 1, "between steps (the engine has pipeline stages)"),
-        ({"tensor_parallel_size": 2}, 2, "between steps (the engine is on several hosts)"),
-        ({"data_parallel_size": 2}, 1, "head start (data-parallel engines wait for each other)"),
-        ({}, 1, "head start (the model has recurrent state)"),
+        ({"pipeline_parallel_size": 2}, 1, "between_steps (the engine has pipeline stages)"),
+        ({"tensor_parallel_size": 2}, 2, "between_steps (the engine is on several hosts)"),
+        ({"data_parallel_size": 2}, 1, "head_start (data-parallel engines wait for each other)"),
+        ({}, 1, "head_start (the model has recurrent state)"),
     ],
 )
 def test_engines_say_how_they_load(parallel, hosts, line):

@@ -67,7 +67,7 @@ def _if_true(meaning: Meaning) -> ByValue:
 _HUGE_PAGES: Final = Same("use_hugepages", lambda _: True, tunes=True)
 _LARGER_PAGES: Final = Lacking("huge pages of another size than 2 MiB")
 _PRIVATE: Final = Tuning("the pool is in private memory")
-_LAYERS: Final = Tuning("option load_overlap decides whether umbp loads layer by layer")
+_LAYERS: Final = Tuning("option load_overlap decides whether loads overlap with computing")
 _CHUNKS: Final = Tuning("umbp stores vLLM's blocks one by one")
 _ADMISSION: Final = Tuning("option eviction_policy decides which KV stays")
 _AT_START: Final = Tuning("umbp makes the pool while the engine starts")

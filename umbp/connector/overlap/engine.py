@@ -14,6 +14,7 @@ from umbp.connector.support import has_state, why_load_async
 from umbp.connector.vllm_compat import is_cacheable
 from umbp.connector.vllm_compat.engine import announces_end_of_forward, has_auxiliary_outputs
 from umbp.connector.vllm_compat.running import calling_worker
+from umbp.fsm import LoadMode
 
 _LAYERS: Final = "vllm.model_executor.layers.attention"
 _HOOKED_CLASSES: Final = frozenset(
@@ -79,7 +80,7 @@ def _why_not_in_step(vllm_config: VllmConfig, kv_cache_config: KVCacheConfig) ->
     # vLLM may then shorten a hit after umbp has pinned it.
     if not all(map(is_cacheable, kv_cache_config.kv_cache_groups)):
         return "the model has a cache that requests do not share"
-    return "the engine has auxiliary outputs" if has_auxiliary_outputs(vllm_config) else None
+    return "enable_return_routed_experts is on" if has_auxiliary_outputs(vllm_config) else None
 
 
 def may_delay_steps(vllm_config: VllmConfig) -> bool:
@@ -101,17 +102,19 @@ def describe_loads(
     kv_cache_config: KVCacheConfig,
     obstacle: str | None,
 ) -> str:
-    """Says how an engine loads, and why. ``obstacle`` is why its workers cannot overlap."""
-    if _is_synchronous(options, vllm_config, kv_cache_config):
-        return f"loads before the forward pass ({obstacle})"
+    """Names an engine's fastest load mode, and why. ``obstacle`` is why it cannot overlap."""
     is_in_process = vllm_config.parallel_config.distributed_executor_backend == "uni"
     if obstacle is None and options.lookup_async and not is_in_process:
         obstacle = "with lookup_async, the scheduler does not wait for pins"
-    if obstacle is not None:
-        return f"loads between steps ({obstacle})"
-    if reason := _why_not_in_step(vllm_config, kv_cache_config):
-        return f"loads layer by layer with a head start ({reason})"
-    return "loads layer by layer (each layer waits for its own KV)"
+    if _is_synchronous(options, vllm_config, kv_cache_config):
+        mode, reason = LoadMode.SYNC, obstacle
+    elif obstacle is not None:
+        mode, reason = LoadMode.BETWEEN_STEPS, obstacle
+    elif reason := _why_not_in_step(vllm_config, kv_cache_config):
+        mode = LoadMode.HEAD_START
+    else:
+        mode, reason = LoadMode.IN_STEP, "each layer waits for its own KV"
+    return f"load mode {mode.value} ({reason})"
 
 
 def hooked_layers(vllm_config: VllmConfig, names: Iterable[str]) -> list[str]:
@@ -125,7 +128,7 @@ def hooked_layers(vllm_config: VllmConfig, names: Iterable[str]) -> list[str]:
 def why_unhooked(vllm_config: VllmConfig) -> str | None:
     """Returns why no layer of the model in this worker can wait for its own KV, or None."""
     if vllm_config.speculative_config is not None and not announces_end_of_forward(vllm_config):
-        return "this model runner does not say when its drafter runs"
+        return "vLLM's Model Runner V1 does not say when its drafter runs"
     if vllm_config.cache_config.kv_sharing_fast_prefill:
         return "kv_sharing_fast_prefill is on"
     layers = vllm_config.compilation_config.static_forward_context.values()

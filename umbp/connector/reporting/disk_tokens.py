@@ -57,6 +57,6 @@ class DiskTokens:
 
     def _load_of(self, request_id: str) -> TransferLease | None:
         context = self._core.requests.get(request_id)
-        # Not ``context.load_job_id``: a request whose load runs inside its step waits for no job.
+        # Not ``context.load_job_id``: a request with an ``in_step`` load waits for no job.
         loads = reversed(self._core.loads.values())
         return next((lease for lease in loads if lease.request is context), None)

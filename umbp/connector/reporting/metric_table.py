@@ -139,12 +139,12 @@ METRICS: Final = (
     _counter(
         "loads_arriving_total",
         "loads_arriving",
-        "Loads that umbp reported to vLLM while the GPU still waited for the last bytes.",
+        "Loads whose request could run before the last bytes were on the GPU. Includes in_step.",
     ),
     _counter(
         "loads_overlapped_total",
         {"loads_in_step": "in_step", "loads_head_start": "head_start"},
-        "Loads that were copied layer by layer: inside their request's step, or with a head start.",
+        "Loads that overlapped with their request's step, by load mode.",
         labels="kind",
     ),
     _counter(
