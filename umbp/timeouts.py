@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Final, TypeVar
 
 from umbp.errors import BackendUnavailable
-from umbp.threads import Thread
+from umbp.threads import DaemonExecutor
 
 T = TypeVar("T")
 
@@ -18,23 +18,12 @@ def bounded_call(call: Callable[[], T], timeout_s: float, problem: str) -> T:
 
     The error's message begins with ``problem``. After the error, ``call`` may still be running.
     """
-    returned: list[T] = []
-    raised: list[BaseException] = []
-
-    def run() -> None:
-        try:
-            returned.append(call())
-        except BaseException as error:
-            raised.append(error)
-
-    thread = Thread(run, "umbp-bounded-call")
-    thread.start()
-    thread.join(timeout_s)
-    if raised:
-        raise raised[0]
-    if not returned:
+    thread = DaemonExecutor(1, "umbp-bounded-call")
+    future = thread.submit(call)
+    thread.close(timeout_s)
+    if not future.done():
         raise BackendUnavailable(f"{problem} within {timeout_s:.1f} s")
-    return returned[0]
+    return future.result()
 
 
 def wait_until_solved(

@@ -54,7 +54,7 @@ def test_the_search_finds_a_plain_thread(source):
 
 def test_one_module_makes_all_threads():
     files = [one for one in (ROOT / "umbp").rglob("*.py") if thread_makers(one.read_text())]
-    assert files == [ROOT / "umbp/threads.py"], "use Thread or executor of umbp.threads"
+    assert files == [ROOT / "umbp/threads.py"], "use Thread or DaemonExecutor of umbp.threads"
 
 
 def python(*arguments):

@@ -7,20 +7,16 @@ Each pool and each client has a thread that runs its calls. A pool has a second 
 
 import abc
 import functools
-import queue
-import weakref
 from collections.abc import Callable
-from contextlib import suppress
-from functools import partial
+from concurrent import futures
 from typing import Any, TypeVar, cast
 
 from umbp.backends.base import LookupAnswer, LookupClient, LookupQuestion, WorkerPool
 from umbp.backends.compat.pools import adapt_pool
 from umbp.testing.conformance_rig import ConformanceError, MakePool, attempts, must_not_raise
-from umbp.threads import Thread
+from umbp.threads import DaemonExecutor
 
 _Result = TypeVar("_Result")
-_Calls = queue.SimpleQueue[Callable[[], None] | None]
 
 
 class CallThread:
@@ -29,10 +25,7 @@ class CallThread:
     def __init__(self, patience_s: float) -> None:
         self._patience_s = patience_s
         self._hung: ConformanceError | None = None
-        self._calls: _Calls = queue.SimpleQueue()
-        # The thread refers only to the queue, so it ends when this object is deleted.
-        Thread(partial(_work, self._calls), "umbp-watched").start()
-        weakref.finalize(self, self._calls.put, None)
+        self._thread = DaemonExecutor(1, "umbp-watched")
 
     def call(
         self, function: Callable[..., _Result], *arguments: Any, wait_s: float = 0.0
@@ -40,32 +33,13 @@ class CallThread:
         """Returns the result of ``function``. Raises ``ConformanceError`` if the call hangs."""
         if self._hung is not None:
             raise self._hung
-        outcome: queue.SimpleQueue[tuple[Any, BaseException | None]] = queue.SimpleQueue()
-
-        def run() -> None:
-            try:
-                outcome.put((function(*arguments), None))
-            except BaseException as error:  # The waiting thread raises it.
-                outcome.put((None, error))
-
-        self._calls.put(run)
+        future = self._thread.submit(function, *arguments)
         for timeout_s in attempts(wait_s + self._patience_s):
-            with suppress(queue.Empty):
-                result, error = outcome.get(timeout=timeout_s)
-                break
-        else:
-            name = getattr(function, "__name__", repr(function))
-            self._hung = ConformanceError(f"{name} does not return")
-            raise self._hung
-        if error is not None:
-            raise error
-        returned: _Result = result
-        return returned
-
-
-def _work(calls: _Calls) -> None:
-    while (run := calls.get()) is not None:
-        run()
+            if futures.wait([future], timeout_s).done:
+                return future.result()
+        name = getattr(function, "__name__", repr(function))
+        self._hung = ConformanceError(f"{name} does not return")
+        raise self._hung
 
 
 class WatchedPool:

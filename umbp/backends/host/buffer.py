@@ -30,7 +30,7 @@ from umbp.backends.host import limits
 from umbp.backends.host.rocm import is_rocm
 from umbp.errors import ConfigError
 from umbp.options import format_size
-from umbp.threads import executor
+from umbp.threads import DaemonExecutor
 
 logger = logging.getLogger(__name__)
 
@@ -63,7 +63,7 @@ def open_buffer(  # noqa: PLR0913 - keyword-only
     """
     if file is None and device_type == "cuda" and is_rocm():
         # On a thread that ends, because the driver takes the NUMA policy from the thread.
-        with executor(1, "umbp-allocate") as thread:
+        with DaemonExecutor(1, "umbp-allocate") as thread:
             return thread.submit(_open_with_hip, size_bytes, numa_node, device_index).result()
     try:
         if file is None:
@@ -155,7 +155,7 @@ def _touched_pieces(memory: npt.NDArray[np.uint8], *, is_shared: bool) -> Iterat
             pages.max(initial=0)
 
     begun_s = logged_s = time.monotonic()
-    with executor(_TOUCH_THREADS, "umbp-prefault") as threads:
+    with DaemonExecutor(_TOUCH_THREADS, "umbp-prefault") as threads:
         for begin in range(0, len(memory), limits.PIECE_BYTES):
             piece = slice(begin, min(begin + limits.PIECE_BYTES, len(memory)))
             list(

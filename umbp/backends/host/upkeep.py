@@ -12,7 +12,7 @@ from typing import Final
 from umbp.backends.base import Prefix
 from umbp.backends.cache.base import CacheManager
 from umbp.errors import BackendError
-from umbp.threads import executor
+from umbp.threads import DaemonExecutor
 
 _BACKLOG_MAX: Final = 4096
 _CATCH_UP_S: Final = 0.1
@@ -24,10 +24,10 @@ class Upkeep:
     def __init__(self, manager: CacheManager, *, is_local: bool) -> None:
         self._manager = manager
         self._is_local = is_local
-        self._refresher = executor(1, "umbp-refresh")
+        self._refresher = DaemonExecutor(1, "umbp-refresh")
         self._backlog: deque[Future[None]] = deque()
         self._lock = threading.Lock()
-        self._sweeper = executor(1, "umbp-sweep")
+        self._sweeper = DaemonExecutor(1, "umbp-sweep")
         self._ended_epochs: set[int] = set()
 
     def refresh(self, prefix: Prefix) -> Future[Sequence[bool]]:

@@ -11,7 +11,6 @@ import logging
 import operator
 import threading
 import time
-from collections import OrderedDict
 from collections.abc import Callable, Iterator, Sequence
 from itertools import compress
 from typing import Final, TypeAlias
@@ -24,7 +23,7 @@ from umbp.backends.mori.client import shared_names
 from umbp.backends.mori.link import Link
 from umbp.errors import BackendError, UsageError
 from umbp.keys import KeySpace
-from umbp.threads import Thread
+from umbp.threads import DaemonExecutor
 
 logger = logging.getLogger(__name__)
 
@@ -120,12 +119,10 @@ class MoriLookup(LookupClient):
         self._breaker = Breaker(asked, site.lookup_timeout_ms / 1000, clock)
         self._silent = f"{asked} does not answer"
         self._changed = threading.Condition()
-        # Questions without an answer. Those that the thread has not taken yet are also in _waiting.
         self._open: dict[int, LookupQuestion] = {}
-        self._waiting: OrderedDict[int, LookupQuestion] = OrderedDict()
         self._ready: list[LookupAnswer] = []
         self._is_closed = False
-        self._thread: Thread | None = None
+        self._thread = DaemonExecutor(1, "umbp-lookup")
 
     def ask(self, question: LookupQuestion) -> LookupAnswer | None:
         """Queues a question. Returns None, or a failed answer if the question cannot be queued."""
@@ -133,21 +130,21 @@ class MoriLookup(LookupClient):
         with self._changed:
             if question.question_id in self._open:
                 raise UsageError(f"question {question.question_id} is open already")
-            refusal = None
             if self._is_closed:
                 refusal = "client is closed"
             elif is_silent:
                 refusal = self._silent
             elif len(self._open) >= self._queue_limit:
                 refusal = f"{len(self._open)} questions are open already"
-            elif not self._has_thread():
-                refusal = "no thread could be started"
-            if refusal is not None:
-                return LookupAnswer(question.question_id, None, refusal)
-            self._open[question.question_id] = question
-            self._waiting[question.question_id] = question
-            self._changed.notify_all()
-            return None
+            else:
+                try:
+                    self._thread.submit(self._work, question.question_id)
+                except RuntimeError as error:
+                    refusal = str(error)
+                else:
+                    self._open[question.question_id] = question
+                    return None
+            return LookupAnswer(question.question_id, None, refusal)
 
     def answers(self, wait_s: float = 0.0) -> list[LookupAnswer]:
         give_up_s = self._clock() + wait_s
@@ -166,7 +163,6 @@ class MoriLookup(LookupClient):
     def forget(self, question_id: int) -> None:
         with self._changed:
             self._open.pop(question_id, None)
-            self._waiting.pop(question_id, None)
             self._ready = [answer for answer in self._ready if answer.question_id != question_id]
 
     def counters(self) -> dict[str, int]:
@@ -180,43 +176,27 @@ class MoriLookup(LookupClient):
         with self._changed:
             self._is_closed = True
             self._open.clear()
-            self._waiting.clear()
             self._ready.clear()
             self._changed.notify_all()
+        self._thread.shutdown(wait=False)
         self._link.close()
-
-    def _has_thread(self) -> bool:
-        """Starts the lookup thread if needed. Returns False if the thread cannot start."""
-        if self._thread is not None:
-            return True
-        thread = Thread(self._work, "umbp-lookup")
-        try:
-            thread.start()
-        except RuntimeError:
-            return False
-        self._thread = thread
-        return True
 
     def _fail_all(self, reason: str) -> None:
         self._ready.extend(LookupAnswer(question_id, None, reason) for question_id in self._open)
         self._open.clear()
-        self._waiting.clear()
 
-    def _work(self) -> None:
-        """Answers questions until the client is closed. The lookup thread executes this."""
-        while True:
-            with self._changed:
-                while not (self._waiting or self._is_closed):
-                    self._changed.wait()
-                if self._is_closed:
-                    return
-                question = self._waiting.popitem(last=False)[1]
-            answer = self._look_up(question)
-            with self._changed:
-                # If the question is no longer open, it has failed or was dropped.
-                if self._open.pop(question.question_id, None) is not None:
-                    self._ready.append(answer)
-                self._changed.notify_all()
+    def _work(self, question_id: int) -> None:
+        """Runs on the lookup thread. A question that is not open has failed or was dropped."""
+        with self._changed:
+            question = self._open.get(question_id)
+        if question is None:
+            return
+        answer = self._look_up(question)
+        with self._changed:
+            if self._open.get(question_id) is question:
+                del self._open[question_id]
+                self._ready.append(answer)
+            self._changed.notify_all()
 
     def _look_up(self, question: LookupQuestion) -> LookupAnswer:
         try:

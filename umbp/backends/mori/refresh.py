@@ -18,7 +18,7 @@ from typing import Final
 from umbp.backends.base import WorkerSite
 from umbp.backends.mori.columns import GroupColumns
 from umbp.keys import split_prefix
-from umbp.threads import Thread
+from umbp.threads import DaemonExecutor
 
 logger = logging.getLogger(__name__)
 
@@ -39,47 +39,42 @@ class Refresher:
 
     def __init__(self, run: Callable[[Sequence[bytes]], Sequence[bool]]) -> None:
         self._run = run
-        self._changed = threading.Condition()
+        self._thread = DaemonExecutor(1, "umbp-refresh")
+        self._lock = threading.RLock()  # The callbacks of futures run under it.
+        # Not in the executor's queue, where a dropped refresh would stay while a call hangs.
         self._waiting = collections.deque[tuple[Sequence[bytes], Future[Sequence[bool]]]]()
         self._key_count = 0
-        self._thread: Thread | None = None
-        self._is_closed = False
+        self._is_working = self._is_failing = self._is_closed = False
 
     def submit(self, keys: Sequence[bytes]) -> Future[Sequence[bool]]:
         """Queues a refresh. Its future is cancelled if the refresh is dropped or fails."""
         future: Future[Sequence[bool]] = Future()
-        with self._changed:
+        with self._lock:
             if not keys:
                 future.set_result([])
-            elif self._is_closed or not self._has_thread():
+            elif self._is_closed or not self._start_working():
                 future.cancel()
             else:
                 while self._key_count > QUEUE_KEYS:
                     self._take()[1].cancel()
                 self._waiting.append((keys, future))
                 self._key_count += len(keys)
-                self._changed.notify()
         return future
 
     def close(self, timeout_s: float) -> bool:
         """Drops the refreshes that wait. Returns whether the thread has ended."""
-        with self._changed:
+        with self._lock:
             self._is_closed = True
             while self._waiting:
                 self._take()[1].cancel()
-            self._changed.notify()
-        if self._thread is None:
-            return True
-        self._thread.join(min(timeout_s, _CLOSE_S))
-        return not self._thread.is_alive()
+        return self._thread.close(min(timeout_s, _CLOSE_S))
 
-    def _has_thread(self) -> bool:
-        if self._thread is None:
-            thread = Thread(self._work, "umbp-refresh")
+    def _start_working(self) -> bool:
+        if not self._is_working:
             with contextlib.suppress(RuntimeError):  # The system allows no more threads.
-                thread.start()
-                self._thread = thread
-        return self._thread is not None
+                self._thread.submit(self._work)
+                self._is_working = True
+        return self._is_working
 
     def _take(self) -> tuple[Sequence[bytes], Future[Sequence[bool]]]:
         keys, future = self._waiting.popleft()
@@ -87,22 +82,21 @@ class Refresher:
         return keys, future
 
     def _work(self) -> None:
-        is_failing = False
         while True:
-            with self._changed:
-                self._changed.wait_for(lambda: self._waiting or self._is_closed)
-                if self._is_closed:
+            with self._lock:
+                if not self._waiting:
+                    self._is_working = False
                     return
                 keys, future = self._take()
             try:
                 found = self._run(keys)
             except Exception as error:  # Native code may raise anything.
-                if not (is_failing or self._is_closed):
+                if not (self._is_failing or self._is_closed):
                     logger.warning("KV in use cannot be refreshed, and may be evicted: %s", error)
-                is_failing = True
+                self._is_failing = True
                 future.cancel()
             else:
-                is_failing = False
+                self._is_failing = False
                 with contextlib.suppress(InvalidStateError):  # The caller has cancelled it.
                     future.set_result(found)
 

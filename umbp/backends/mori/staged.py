@@ -23,6 +23,7 @@ import collections
 import itertools
 import os
 from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import wait
 from functools import partial
 from typing import Any, Final, TypeVar
 
@@ -38,9 +39,9 @@ from umbp.backends.mori import staging
 from umbp.backends.mori.client import Moved
 from umbp.backends.mori.columns import GroupColumns
 from umbp.backends.mori.staging import DeviceSlot, Ring, Slot, Staging
-from umbp.backends.mori.thread_pool import ThreadPool
 from umbp.backends.mori.transfers import Batch
 from umbp.errors import BackendError
+from umbp.threads import DaemonExecutor
 
 T = TypeVar("T")
 
@@ -105,7 +106,7 @@ class StagedTransfers:
         self._host_threads = min(HOST_THREADS, len(os.sched_getaffinity(0)))
         # The thread that calls ``store`` or ``load`` also works on one slot.
         helpers = staging.STORE_SLOTS - 1 + staging.LOAD_SLOTS - 1 + self._host_threads
-        self._threads = ThreadPool(thread_count * helpers)
+        self._threads = DaemonExecutor(thread_count * helpers, "umbp-mori-copy")
 
     @property
     def regions(self) -> tuple[MemoryRegion, ...]:
@@ -134,7 +135,7 @@ class StagedTransfers:
                         chunk.put(source)
 
             pairs = zip(ring.on_device, ring.in_host, strict=True)
-            self._threads.run([partial(work, *pair) for pair in pairs][: len(chunks)])
+            self._run_together([partial(work, *pair) for pair in pairs][: len(chunks)])
         return _totals(batches, chunks)
 
     def load(self, batches: Sequence[Batch], announce: AnnounceJob | None = None) -> list[Moved]:
@@ -171,7 +172,7 @@ class StagedTransfers:
 
         helpers = [to_host] * min(self._host_threads, len(chunks) - _HOST_LAG) if is_awaited else []
         slots = ring.on_device[: len(chunks)]
-        self._threads.run([*(partial(to_device, slot) for slot in slots), *helpers])
+        self._run_together([*(partial(to_device, slot) for slot in slots), *helpers])
         # Not earlier, or MORI's copies would wait behind these.
         for first, slot in enumerate(slots[: len(kept)]):
             with slot.selected():
@@ -197,8 +198,25 @@ class StagedTransfers:
                     self._upload(chunk, source, slot)
                     free.append((source, slot.stream.record_event() if self._has_events else None))
 
-        self._threads.run([work] * min(self._host_threads, len(free), len(chunks)))
+        self._run_together([work] * min(self._host_threads, len(free), len(chunks)))
         return min(len(free), len(chunks))
+
+    def _run_together(self, calls: Sequence[Callable[[], None]]) -> None:
+        """Runs the first call on this thread, and the others on helpers at the same time.
+
+        When the first returns, cancels the calls that have not begun, and waits for the rest.
+        Raises if any call has raised.
+        """
+        if not calls:
+            return
+        others = [self._threads.submit(call) for call in calls[1:]]
+        try:
+            calls[0]()
+        finally:
+            begun = [future for future in others if not future.cancel()]
+            wait(begun)
+        for future in begun:
+            future.result()
 
     def _cut(self, ring: Ring, batches: Sequence[Batch]) -> list[_Chunk]:
         chunks = []

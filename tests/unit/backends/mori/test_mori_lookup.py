@@ -431,3 +431,19 @@ def test_a_long_question_that_was_dropped_delays_the_next_by_one_call(server, li
     assert one(lookup.answers(PATIENCE_S)).question_id == 2
     lookup.close()
     assert list(map(len, server.calls)) == [NAMES_PER_CALL, 1]
+
+
+def test_a_dropped_question_is_not_asked_and_answers_no_other_with_its_id(server, link) -> None:
+    lookup = open_lookup(link, timeout_ms=int(PATIENCE_S * 1000))
+    server.names = set(stored(b"aa"))
+    server.may_answer.clear()
+    lookup.ask(question(1, b"aa"))
+    wait_until(lambda: bool(server.calls))
+    lookup.ask(question(2, b"bb"))
+    lookup.forget(1)
+    lookup.forget(2)
+    lookup.ask(question(1, b"cc"))
+    server.may_answer.set()
+    assert blocks_of(one(lookup.answers(PATIENCE_S))) == [[]]
+    lookup.close()
+    assert server.calls == [stored(b"aa"), stored(b"cc")]

@@ -4,6 +4,8 @@
 import threading
 from types import SimpleNamespace
 
+from waiting import until
+
 from umbp.backends.mori import refresh
 from umbp.backends.mori.refresh import LeaseBudget, Refresher
 from umbp.errors import BackendUnavailable
@@ -31,6 +33,8 @@ def test_behind_a_call_that_hangs_the_oldest_refreshes_are_dropped(monkeypatch):
     may_end.set()
     assert futures[-1].result(PATIENCE_S) == [True]
     assert seen == [b"a", b"c", b"d"]
+    until(lambda: not refresher._is_working)
+    assert refresher.submit([b"after a pause"]).result(PATIENCE_S) == [True]
     refresher.close(PATIENCE_S)
     assert refresher.submit([b"e"]).cancelled()
 

@@ -1,6 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
 """Presents objects in host memory as whole pages, which direct I/O needs."""
 
+import threading
 from collections.abc import Sequence
 from typing import Final
 
@@ -16,8 +17,8 @@ _BUFFERS_MAX: Final = 1024
 """Linux takes no more buffers in one call."""
 
 
-class Staging:
-    """Uses objects in place if they are whole pages, or else a bounce buffer. One for each thread.
+class Staging(threading.local):
+    """Uses objects in place if they are whole pages, or else a buffer that each thread has.
 
     Padding the objects in the pool instead would split the GPU's large copies into small ones.
     """

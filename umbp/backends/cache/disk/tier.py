@@ -11,7 +11,6 @@ Lookups then find nothing on disk until this read or write ends.
 import contextlib
 import logging
 import math
-import queue
 import threading
 import time
 from collections.abc import Iterator, Sequence
@@ -27,7 +26,7 @@ from umbp.backends.cache.disk.writer import RETRY_S, Writer
 from umbp.backends.cache.manager import LocalManager
 from umbp.backends.shared_epoch import EpochStart
 from umbp.errors import BackendError
-from umbp.threads import Thread
+from umbp.threads import DaemonExecutor, Thread
 
 logger = logging.getLogger(__name__)
 
@@ -51,24 +50,20 @@ class DiskTier(Tier):
         self._store = self._writer.store
         self._catalog = self._writer.catalog
         self._is_read_only = False
-        self._is_closed = False
         self._top_priority = 0.0
         self._being_read: set[bytes] = set()
         self._read_ended = threading.Condition()
-        self._reads: queue.SimpleQueue[tuple[Future[None], Chain] | None] = queue.SimpleQueue()
+        self._readers = DaemonExecutor(_READERS, "umbp-disk-read")
         self._lock = threading.Lock()
         self._reads_begun_s: tuple[float, ...] = ()
         self._read_bytes = 0
         self._reading_s = 0.0
         self._reading_counted_s = 0.0
         host.copies = self
-        # Only the threads refer to the memory, so the system can free it when they have ended.
-        self._threads = [
-            Thread(partial(work, Staging(memory)), f"umbp-disk-{number}")
-            for number, work in enumerate([self._writer.run] + [self._read_all] * _READERS)
-        ]
-        for thread in self._threads:
-            thread.start()
+        # None after ``close``, so the system can free the memory when the threads have ended.
+        self._staging: Staging | None = Staging(memory)
+        self._writing = Thread(partial(self._writer.run, self._staging), "umbp-disk-write")
+        self._writing.start()
         if not self._writer.has_started.wait(_START_S):
             logger.warning(
                 "the disk's index is not read after %d s; until it is, some KV there is not found",
@@ -120,18 +115,16 @@ class DiskTier(Tier):
             raise BackendError("the disk is late")
         step = objects_per_call(chain.object_bytes)
         pending: set[Future[None]] = set()
-        for first in range(0, len(chain.keys), step):
-            future: Future[None] = Future()
-            pending.add(future)
-            self._reads.put((future, chain.cut(slice(first, first + step))))
         try:
+            for first in range(0, len(chain.keys), step):
+                pending.add(self._start_read(chain.cut(slice(first, first + step))))
             while pending:
                 done, pending = wait(
                     pending, min(_LOOK_S, deadline_s - time.monotonic()), FIRST_EXCEPTION
                 )
                 for future in done:
                     future.result()
-                if pending and self._is_closed:
+                if pending and self._staging is None:
                     raise BackendError("the disk is closed")
                 # Even if reads end all the time, they may be too slow for the deadline.
                 if (not done and self.is_late) or (pending and time.monotonic() > deadline_s):
@@ -173,33 +166,28 @@ class DiskTier(Tier):
         self._is_read_only = True
 
     def close(self, timeout_s: float) -> bool:
-        self._is_closed = True
+        self._staging = None
         self._writer.finish()
-        for _ in range(_READERS):
-            self._reads.put(None)
+        self._readers.shutdown(wait=False)
         has_ended = self._join(timeout_s)
         self._writer.is_off = True
         return has_ended or self._join(RETRY_S)
 
     def _join(self, timeout_s: float) -> bool:
         give_up_s = time.monotonic() + timeout_s
-        while any(thread.is_alive() for thread in self._threads):
+        while self._writing.is_alive() or not self._readers.close(0.0):
             if self.is_late or time.monotonic() > give_up_s:
                 return False
             time.sleep(0.005)
         return True
 
-    def _read_all(self, staging: Staging) -> None:
-        """Reads queued objects until ``close``. Each reading thread executes this."""
-        while (read := self._reads.get()) is not None:
-            future, chain = read
-            if future.set_running_or_notify_cancel():
-                try:
-                    with self._alone_with(chain.keys):
-                        self._read(chain, staging)
-                    future.set_result(None)
-                except Exception as error:  # ``promote`` raises it.
-                    future.set_exception(error)
+    def _start_read(self, chain: Chain) -> Future[None]:
+        if (staging := self._staging) is None:
+            raise BackendError("the disk is closed")
+        try:
+            return self._readers.submit(self._read, chain, staging)
+        except RuntimeError as error:
+            raise BackendError(f"the disk cannot be read: {error}") from error
 
     @contextlib.contextmanager
     def _alone_with(self, keys: Sequence[bytes]) -> Iterator[None]:
@@ -216,19 +204,20 @@ class DiskTier(Tier):
 
     def _read(self, chain: Chain, staging: Staging) -> None:
         size, is_written = chain.object_bytes, False
-        placement = self._host.prepare_store([chain])
-        try:
-            if keys := [chain.keys[at] for at in placement.positions[0].tolist()]:
-                offsets = placement.offsets[0].tolist()
-                with self._reading(size * len(keys)):
-                    self._store.read(
-                        self._catalog.as_stored(keys), staging.pages(offsets, size), size
-                    )
-                    staging.deliver(offsets, size)
-                self.promoted.update(keys)
-            is_written = True
-        finally:
-            self._host.complete_store(placement.ticket, is_written=is_written)
+        with self._alone_with(chain.keys):
+            placement = self._host.prepare_store([chain])
+            try:
+                if keys := [chain.keys[at] for at in placement.positions[0].tolist()]:
+                    offsets = placement.offsets[0].tolist()
+                    with self._reading(size * len(keys)):
+                        self._store.read(
+                            self._catalog.as_stored(keys), staging.pages(offsets, size), size
+                        )
+                        staging.deliver(offsets, size)
+                    self.promoted.update(keys)
+                is_written = True
+            finally:
+                self._host.complete_store(placement.ticket, is_written=is_written)
 
     @contextlib.contextmanager
     def _reading(self, size_bytes: int) -> Iterator[None]:

@@ -124,7 +124,7 @@ def test_the_ranks_of_one_pool_read_an_object_once(path, reads):
     with DiskRig(path) as rig, ThreadPoolExecutor(8) as ranks:
         promote = rig.pool._manager.promote
         loads = [ranks.submit(promote, Chain(prompt(0), BLOCK), PATIENCE_S) for _ in range(8)]
-        until(lambda: rig.tier._reads.qsize() == 4)  # Each reader has taken a request.
+        until(lambda: rig.tier._readers._calls.qsize() == 4)  # Each reader has taken a request.
         time.sleep(0.1)
         may_end.set()
         assert not any(one.result().missing_keys for one in loads)
