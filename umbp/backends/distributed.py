@@ -48,7 +48,7 @@ from umbp.backends.mori.master.small_pages import warn_of_small_pages
 from umbp.backends.mori.options import MoriBackend, require_device
 from umbp.backends.mori.pool import ClientPool
 from umbp.backends.mori.refresh import LeaseBudget
-from umbp.backends.mori.rpc import Channel
+from umbp.backends.mori.rpc import RpcChannel
 from umbp.backends.records import PoolSite
 from umbp.errors import BackendUnavailable
 
@@ -82,7 +82,7 @@ class DistributedPool(ClientPool):
         self._site = site
         self._identity = node_identity(f"rank{site.rank}", site.instance)
         self._budget = LeaseBudget(capacity_bytes * site.rank_count, node_read_lease_ms(), site)
-        self._master: Channel | None = None
+        self._master: RpcChannel | None = None
 
     def contains(self, keys: Sequence[bytes]) -> Sequence[bool]:
         """Returns, for each key, whether any node has the object. Blocks while the master hangs."""
@@ -95,7 +95,7 @@ class DistributedPool(ClientPool):
         names = client.names(keys)
         found = client.contains(names)
         count = self._budget.grant(list(compress(keys, found)), columns)
-        self._master = self._master or Channel(str(self._options.master()))
+        self._master = self._master or RpcChannel(str(self._options.master()))
         refresh_on_nodes(self._master, client, self._identity, list(compress(names, found))[:count])
         return found
 
@@ -126,7 +126,7 @@ class DistributedPool(ClientPool):
             return JobResult(job.job_id, TransferOutcome.NOT_ATTEMPTED, reason=str(error))
         result = super()._run(kind, job)
         if len(result.failed_keys) == job.object_count:
-            self._link.doubt(linked)
+            self._link.check_server(linked)
         else:
             linked.client.publish()
         return result

@@ -352,7 +352,8 @@ class SchedulerSite:
     Attributes:
         replicated_groups: Indexes of the groups whose blocks have only the object of rank 0.
         shards: The ranks whose objects a block has, by group. Other groups have one for each rank.
-            This covers ``replicated_groups``, repeated KV heads, and groups that a stage lacks.
+            This covers ``replicated_groups``, repeated KV heads, and groups that a pipeline stage
+            lacks.
     """
 
     namespace: bytes

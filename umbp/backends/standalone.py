@@ -1,7 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
 """The ``standalone`` backend: MORI's server has one pool of host memory for all engines of a host.
 
-``umbp_standalone_server`` owns the pool. Workers share their staging buffers with it, and it
+``umbp_standalone_server`` owns the pool. Workers share their bounce buffers with it, and it
 copies between these buffers and its pool. Only without ``device_staging`` does the server map KV
 memory. The scheduler asks the server through a client of its own (``umbp.backends.mori.lookup``).
 
@@ -105,13 +105,13 @@ class StandalonePool(RefreshingPool):
             raise BackendError("KV memory is already registered")
         is_first = not self._columns
         self._columns = group_columns(memory)
-        is_staged = StandaloneBackend.stages_kv(self._options)
-        _require_devices(memory, is_staged=is_staged)
+        bounces = StandaloneBackend.stages_kv(self._options)
+        _require_devices(memory, bounces=bounces)
         self._transfers = transfers = open_transfers(
             memory,
             self._columns,
             self._library,
-            device_staging=is_staged,
+            device_staging=bounces,
             thread_count=self._options.transfer_threads,
         )
         if not is_first:
@@ -153,7 +153,7 @@ class StandalonePool(RefreshingPool):
                 f"the server at {self._address} did not give KV memory back",
             )
         except (BackendError, RuntimeError) as error:
-            logger.warning("%s; the server may hold this memory until the engine has ended", error)
+            logger.warning("%s; the server may keep this memory until the engine has ended", error)
             return False
         return True
 
@@ -212,7 +212,7 @@ class StandalonePool(RefreshingPool):
             self._require(client, client.sink)
 
     def _offer(self, client: MoriClient, region: MemoryRegion) -> bool:
-        """Shares a staging buffer on a GPU, if the server can reach this GPU."""
+        """Shares a bounce buffer on a GPU, if the server can reach this GPU."""
         index = region.device_index
         if index is None:
             return False
@@ -257,7 +257,7 @@ class StandalonePool(RefreshingPool):
         except BackendUnavailable as error:
             return JobResult(job.job_id, TransferOutcome.NOT_ATTEMPTED, reason=str(error))
         result = self._move(linked, kind, job)
-        if 0 < len(result.failed_keys) == job.object_count and self._link.doubt(linked):
+        if 0 < len(result.failed_keys) == job.object_count and self._link.check_server(linked):
             # If there is no second try, the first result counts, because it may have moved bytes.
             with contextlib.suppress(BackendUnavailable):
                 result = self._move(self._link.client(), kind, job)
@@ -271,11 +271,11 @@ class StandalonePool(RefreshingPool):
         )
 
 
-def _require_devices(memory: KVMemory, *, is_staged: bool) -> None:
+def _require_devices(memory: KVMemory, *, bounces: bool) -> None:
     kinds = {region.device_type for region in memory.regions}
     if not kinds <= set(DEVICE_TYPES):
         raise BackendError(f"MORI does not move memory of device type {', '.join(sorted(kinds))}")
-    if not is_staged and not hip_device_count():
+    if not bounces and not hip_device_count():
         raise BackendUnavailable(
             f"KV memory is on {' and '.join(sorted(kinds))}, and the HIP runtime that MORI uses "
             "sees no device, so no server can reach it; remove option device_staging"

@@ -33,9 +33,11 @@ def check_capacity(make: MakePool, patience_s: float = PATIENCE_S) -> None:
             content = rig.kv.fill(BIG, 0, seed)
             rig.store_done({keys[-1]: 0})
             rig.require_loads({keys[-1]: 1}, {1: content})
-            held = [key for key, here in zip(keys, rig.exist(keys), strict=True) if here]
-            held_bytes = len(held) * rig.object_bytes(BIG)
-            require(held_bytes <= limit_bytes, f"{len(held)} objects are found, {held_bytes} bytes")
+            found = [key for key, here in zip(keys, rig.exist(keys), strict=True) if here]
+            found_bytes = len(found) * rig.object_bytes(BIG)
+            require(
+                found_bytes <= limit_bytes, f"{len(found)} objects are found, {found_bytes} bytes"
+            )
             used_bytes = rig.pool.stats().used_bytes
             require(used_bytes is None or used_bytes <= limit_bytes, f"{used_bytes} bytes used")
             evicted += rig.pool.take_evictions()

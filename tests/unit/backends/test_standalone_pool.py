@@ -40,7 +40,7 @@ class FakeLink:
 
     script: list[Sequence[int] | BackendUnavailable]
     may_do_better: bool = True
-    doubts: int = 0
+    checks: int = 0
     is_to_prepare: bool = False
     current: None = None
 
@@ -53,8 +53,8 @@ class FakeLink:
             raise step
         return _Linked(_Client(tuple(step)))
 
-    def doubt(self, _: Any) -> bool:
-        self.doubts += 1
+    def check_server(self, _: Any) -> bool:
+        self.checks += 1
         return self.may_do_better
 
 
@@ -100,7 +100,7 @@ def run(link: FakeLink, kind: TransferKind = TransferKind.LOAD) -> JobResult:
 
 @pytest.mark.parametrize("kind", TransferKind)
 @pytest.mark.parametrize(
-    ("script", "outcome", "doubts"),
+    ("script", "outcome", "checks"),
     [
         ([()], TransferOutcome.DONE, 0),
         ([(1,)], TransferOutcome.FAILED, 0),
@@ -112,11 +112,11 @@ def run(link: FakeLink, kind: TransferKind = TransferKind.LOAD) -> JobResult:
     ],
 )
 def test_a_job_in_which_nothing_succeeded_is_tried_once_more(
-    script: list[Any], outcome: TransferOutcome, doubts: int, kind: TransferKind
+    script: list[Any], outcome: TransferOutcome, checks: int, kind: TransferKind
 ) -> None:
     link = FakeLink(list(script))
     assert run(link, kind).outcome is outcome
-    assert (link.script, link.doubts) == ([], doubts)
+    assert (link.script, link.checks) == ([], checks)
 
 
 def test_a_job_is_not_tried_again_where_that_is_of_no_use() -> None:

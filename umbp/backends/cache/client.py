@@ -26,7 +26,7 @@ _START_S: Final = 60.0
 """How long a rank waits for rank 0 to create the pool."""
 
 _READY_S: Final = 1800.0
-"""How long it then waits for rank 0 to serve the pool. Pinning terabytes takes minutes."""
+"""How long it then waits for rank 0 to serve the pool. Page-locking terabytes takes minutes."""
 
 _UNPIN_S: Final = 0.01
 """How long ``complete_load`` waits. The call then goes on in the background."""

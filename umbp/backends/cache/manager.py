@@ -49,7 +49,7 @@ _SWEEP_PAUSE_S: Final = 0.0001
 
 @attrs.define(eq=False)
 class _Transfer:
-    """What a ticket holds. ``new_keys`` are not published yet, and will get ``new_slots``."""
+    """A ticket's objects. ``new_keys`` are not published yet, and will get ``new_slots``."""
 
     chains: Sequence[Chain]
     pinned: list[int] = attrs.field(factory=list)
@@ -152,8 +152,8 @@ class LocalManager(CacheManager):
             if is_written:
                 self._index.add(transfer.new_keys, transfer.new_slots)
                 self._policy.on_store(self._accesses(transfer.chains))
-                for holder, keys in self._awaited.items():
-                    self._pin(holder, self._index.find(keys.intersection(transfer.new_keys)))
+                for keeper, keys in self._awaited.items():
+                    self._pin(keeper, self._index.find(keys.intersection(transfer.new_keys)))
             self._unpin(transfer)
             if is_written:
                 self._join_prompts(transfer)
@@ -180,16 +180,16 @@ class LocalManager(CacheManager):
     @contextlib.contextmanager
     def keeping(self, keys: Sequence[bytes]) -> Iterator[None]:
         """Pins objects within a ``with`` block, also those that are stored in the meantime."""
-        holder = _Transfer(())
+        keeper = _Transfer(())
         with self._lock:
-            self._awaited[holder] = frozenset(keys)
-            self._pin(holder, [slot for slot in self._index.find(keys) if slot != ABSENT])
+            self._awaited[keeper] = frozenset(keys)
+            self._pin(keeper, [slot for slot in self._index.find(keys) if slot != ABSENT])
         try:
             yield
         finally:
             with self._lock:
-                if self._awaited.pop(holder, None):
-                    self._unpin(holder)
+                if self._awaited.pop(keeper, None):
+                    self._unpin(keeper)
 
     def touch(self, prefix: Prefix, timeout_s: float | None = None) -> list[bool]:
         with self._locked_within(timeout_s):

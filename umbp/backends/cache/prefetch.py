@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Reads the prefixes of waiting requests from a lower tier, before they hold any GPU block.
+"""Reads the prefixes of waiting requests from a lower tier, before they get any GPU block.
 
 Requests are served in the order of vLLM's queue, as far as their prefixes fit into a share of host
 memory. Loads go first. The next refresh of a request, at its admission or abort, stops its reads.
@@ -44,7 +44,7 @@ _RETRY_S: Final = 1.0
 
 
 @attrs.define(eq=False)
-class _Request:
+class _WaitingRequest:
     """``needed_bytes``: what did not fit. ``due_count``: evictions after which to look again."""
 
     prefix: Prefix
@@ -59,12 +59,12 @@ class Prefetcher:
         self._host = host
         self._tier = tier
         self._capacity_bytes = host.stats().capacity_bytes
-        self._waiting: dict[str, _Request] = {}
+        self._waiting: dict[str, _WaitingRequest] = {}
         self._loads: set[object] = set()
         self._has_news = threading.Event()
         self._is_closed = threading.Event()
         # What the served requests take. An object that several of them need counts once.
-        self._served: dict[_Request, list[Chain]] = {}
+        self._served: dict[_WaitingRequest, list[Chain]] = {}
         self._users: Counter[bytes] = Counter()
         self._used_bytes = 0
         self.thread = Thread(self._run, "umbp-prefetch")
@@ -73,7 +73,7 @@ class Prefetcher:
     def note(self, prefix: Prefix) -> None:
         """Call this with each refresh, before host memory gets it."""
         if prefix.use is PrefixUse.WAITING:
-            self._waiting[prefix.prefix_id] = _Request(prefix)
+            self._waiting[prefix.prefix_id] = _WaitingRequest(prefix)
             for prefix_id in list(self._waiting)[:-_REQUESTS_MAX]:
                 self._waiting.pop(prefix_id, None)  # Its last refresh was probably lost.
             self._has_news.set()
@@ -104,14 +104,14 @@ class Prefetcher:
                 logger.debug("a prefix was not read ahead: %s", error)
                 self._is_closed.wait(_RETRY_S)
 
-    def _waits(self, request: _Request) -> bool:
+    def _waits(self, request: _WaitingRequest) -> bool:
         return self._waiting.get(request.prefix.prefix_id) is request
 
     def _fits(self, size_bytes: int) -> bool:
         limit_bytes = _SHARE_OF_ALL * self._capacity_bytes
         return not (size_bytes and self._used_bytes) or self._used_bytes + size_bytes <= limit_bytes
 
-    def _next(self) -> _Request | None:
+    def _next(self) -> _WaitingRequest | None:
         for request in list(itertools.filterfalse(self._waits, self._served)):
             self._release(request)
         evicted_count = self._host.stats().evicted_count or 0
@@ -120,7 +120,7 @@ class Prefetcher:
                 return request if self._fits(request.needed_bytes) else None
         return None
 
-    def _serve(self, request: _Request) -> None:
+    def _serve(self, request: _WaitingRequest) -> None:
         chains, was_served = self._chains(request.prefix), request in self._served
         self._release(request)
         size_bytes = sum(
@@ -140,7 +140,7 @@ class Prefetcher:
             stats = self._host.stats()
             request.due_count = (stats.evicted_count or 0) + _TURNOVER * (stats.object_count or 0)
 
-    def _release(self, request: _Request) -> None:
+    def _release(self, request: _WaitingRequest) -> None:
         for chain in self._served.pop(request, ()):
             for key in chain.keys:
                 if count := self._users.pop(key) - 1:
@@ -164,7 +164,7 @@ class Prefetcher:
         share = _SHARE_OF_FIRST * self._capacity_bytes / max(1, total_bytes)
         return [one.cut(slice(int(share * len(one.keys)))) for one in chains]
 
-    def _read(self, request: _Request, chains: list[Chain]) -> bool:
+    def _read(self, request: _WaitingRequest, chains: list[Chain]) -> bool:
         """Returns False if it has stopped early."""
         piece_bytes = min(_PIECE_BYTES_MAX, self._capacity_bytes // _PIECES_MIN)
         for chain in chains:
@@ -177,7 +177,7 @@ class Prefetcher:
                 self._tier.promote(piece, time.monotonic() + 10 * _RETRY_S)
         return True
 
-    def _hold(self, request: _Request) -> None:
+    def _hold(self, request: _WaitingRequest) -> None:
         """Extends the hold of a waiting request to the objects that were read."""
         if self._waits(request):
             self._host.touch(request.prefix)

@@ -3,7 +3,7 @@
 
 A message is its length in four bytes, followed by MessagePack. The server greets each connection
 with a ``GREETING``, which carries the file descriptor of the pool's memory. After that, each
-``Call`` gets one ``Reply``.
+``Call`` gets one ``CallReply``.
 """
 
 import socket
@@ -105,7 +105,7 @@ class Call(msgspec.Struct, frozen=True):
 Result: TypeAlias = Placement | list[bool] | None
 
 
-class Reply(msgspec.Struct, frozen=True):
+class CallReply(msgspec.Struct, frozen=True):
     """What the method has returned, or the message of its error."""
 
     result: Result = None
@@ -126,7 +126,7 @@ def _int64(_: type, data: bytes) -> Int64Array:
 
 _ENCODER: Final = msgspec.msgpack.Encoder(enc_hook=np.ndarray.tobytes)
 CALLS: Final = msgspec.msgpack.Decoder(Call)
-REPLIES: Final = msgspec.msgpack.Decoder(Reply, dec_hook=_int64)
+REPLIES: Final = msgspec.msgpack.Decoder(CallReply, dec_hook=_int64)
 
 
 class Channel:
@@ -141,7 +141,7 @@ class Channel:
         self._unsent = bytearray()
         self._received = bytearray()
 
-    def put(self, message: Call | Reply) -> None:
+    def put(self, message: Call | CallReply) -> None:
         """Queues a message for ``exchange``."""
         data = _ENCODER.encode(message)
         self._unsent += _LENGTH.pack(len(data)) + data

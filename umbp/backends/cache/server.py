@@ -27,7 +27,7 @@ _RETRY_S: Final = 0.05
 
 @attrs.define(eq=False)
 class _Client:
-    """The connections of one client, and how to give back each ticket that it holds."""
+    """The connections of one client, and how to give back each ticket that it has."""
 
     connection_count: int = 0
     tickets: dict[int, protocol.Completion] = attrs.field(factory=dict)
@@ -126,16 +126,18 @@ class CacheServer:
                         _execute(manager, undo)
 
 
-def _answer(manager: CacheManager, client: _Client, request: protocol.Request) -> protocol.Reply:
+def _answer(
+    manager: CacheManager, client: _Client, request: protocol.Request
+) -> protocol.CallReply:
     if isinstance(request, protocol.Completion) and not client.tickets.pop(request.ticket, None):
-        return protocol.Reply()
+        return protocol.CallReply()
     try:
         result = _execute(manager, request)
     except Exception as error:  # The client raises it.
-        return protocol.Reply(error=str(error) or type(error).__name__)
+        return protocol.CallReply(error=str(error) or type(error).__name__)
     if isinstance(result, Placement):
         client.tickets[result.ticket] = protocol.undoing(request, result.ticket)
-    return protocol.Reply(result)
+    return protocol.CallReply(result)
 
 
 def _execute(manager: CacheManager, request: protocol.Request) -> protocol.Result:

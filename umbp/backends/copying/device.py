@@ -23,7 +23,7 @@ from umbp.backends.copying.layouts import neighbour_runs
 T = TypeVar("T", bound=tuple[Any, ...])
 
 STAGING_BYTES: Final = 16 << 20
-"""Size of a staging buffer in device memory, unless one object is larger. Every transfer thread has
+"""Size of a bounce buffer in device memory, unless one object is larger. Every transfer thread has
 two buffers. With this size, the time to start a copy hardly matters, and the buffers take little
 memory from the model."""
 
@@ -34,10 +34,10 @@ copies them while the CPU submits the next step. At 50 GB/s, this takes about 20
 
 @attrs.frozen(eq=False)
 class _Slot:
-    """A staging buffer, and the stream that uses it."""
+    """A bounce buffer, and the stream that uses it."""
 
     stream: Any
-    staging: Any
+    bounce: Any
 
 
 @attrs.frozen(eq=False)
@@ -54,12 +54,12 @@ class StreamArrival:
 
 
 _Slots = tuple[_Slot, _Slot]
-"""The two staging buffers of one transfer."""
+"""The two bounce buffers of one transfer."""
 
 
 @contextlib.contextmanager
 def lent(idle: "queue.SimpleQueue[T]") -> Iterator[T]:
-    """Lends staging buffers to a transfer, and takes them back when all copies have ended."""
+    """Lends bounce buffers to a transfer, and takes them back when all copies have ended."""
     slots = idle.get()
     try:
         yield slots
@@ -83,7 +83,7 @@ class DeviceCopier:
         self._pool = pool
         self._device = memory.regions[0].tensor.device
         self._gather = DeviceGather(memory)
-        self._staging_bytes = max(STAGING_BYTES, self._gather.object_bytes_max)
+        self._bounce_bytes = max(STAGING_BYTES, self._gather.object_bytes_max)
         self._idle: queue.SimpleQueue[_Slots] = queue.SimpleQueue()
         for _ in range(thread_count):
             self._idle.put((self._open_slot(), self._open_slot()))
@@ -113,7 +113,7 @@ class DeviceCopier:
         announce: Announce | None = None,
     ) -> None:
         object_bytes = self._gather.object_bytes(group_index)
-        chunks = self._gather.chunks(group_index, len(offsets), self._staging_bytes)
+        chunks = self._gather.chunks(group_index, len(offsets), self._bounce_bytes)
         with torch.inference_mode(), lent(self._idle) as slots:
             with slots[0].stream:
                 blocks = self._gather.locate(group_index, block_ids)
@@ -124,13 +124,13 @@ class DeviceCopier:
             quiet_objects = len(offsets) - ARRIVAL_BYTES // object_bytes
             near_end = None
             for slot, part in zip(itertools.cycle(slots), chunks, strict=False):
-                staged = slot.staging[: (part.stop - part.start) * object_bytes]
+                in_bounce = slot.bounce[: (part.stop - part.start) * object_bytes]
                 with slot.stream:
                     if into_pool:
-                        self._gather.gather(blocks, part, staged)
-                    self._move(object_bytes, staged, offsets[part], into_pool=into_pool)
+                        self._gather.gather(blocks, part, in_bounce)
+                    self._move(object_bytes, in_bounce, offsets[part], into_pool=into_pool)
                     if not into_pool:
-                        self._gather.scatter(blocks, part, staged)
+                        self._gather.scatter(blocks, part, in_bounce)
                 if announce is not None and near_end is None and part.stop >= quiet_objects:
                     near_end = slot.stream.record_event()
             if announce is not None and near_end is not None:
@@ -139,13 +139,13 @@ class DeviceCopier:
                 announce(StreamArrival(self._device, ends))
 
     def _move(
-        self, object_bytes: int, staged: Any, offsets: Int64Array, *, into_pool: bool
+        self, object_bytes: int, in_bounce: Any, offsets: Int64Array, *, into_pool: bool
     ) -> None:
-        """Queues the copies between a staging buffer and the pool."""
+        """Queues the copies between a bounce buffer and the pool."""
         for first, last in neighbour_runs(offsets, object_bytes):
             begin = int(offsets[first])
             stored = self._pool[begin : begin + (last - first) * object_bytes]
-            buffered = staged[first * object_bytes : last * object_bytes]
+            buffered = in_bounce[first * object_bytes : last * object_bytes]
             if into_pool:
                 stored.copy_(buffered, non_blocking=True)
             else:
@@ -154,5 +154,5 @@ class DeviceCopier:
     def _open_slot(self) -> _Slot:
         stream = torch.Stream(device=self._device)
         with torch.inference_mode(), stream:
-            staging = device_buffer(self._staging_bytes, self._device)
-        return _Slot(stream, staging)
+            bounce = device_buffer(self._bounce_bytes, self._device)
+        return _Slot(stream, bounce)

@@ -44,7 +44,7 @@ class _StreamLoad:
 
 
 class DeviceLayerCopier:
-    """A ``LayerCopier`` whose kernel reads the pool. It needs no staging buffer.
+    """A ``LayerCopier`` whose kernel reads the pool. It needs no bounce buffer.
 
     The constructor compiles and checks the kernel, and raises an error if it does not work.
     """
@@ -67,8 +67,8 @@ class DeviceLayerCopier:
         # For background loads and for urgent ones. The model's kernels must not starve either.
         self._streams = [torch.Stream(self._device, priority=-1) for _ in range(2)]
         self._tiles: dict[tuple[bool, int, Spans], torch.Tensor] = {}
-        # On ROCm, the device's address of host memory depends on how that was pinned. The sample
-        # stays, because unpinning waits for the device.
+        # On ROCm, the device's address of host memory depends on how that was page-locked. The
+        # sample stays, because unlocking it waits for the device.
         self._sample = open_sample(_SAMPLE_BYTES)
         with unmonitored(), torch.cuda.device(self._device):
             self._pieces = np.array(
@@ -121,7 +121,7 @@ class DeviceLayerCopier:
         return torch.from_numpy(table).pin_memory().to(self._device, non_blocking=True)
 
     def _address(self, memory: torch.Tensor) -> int:
-        """Returns where the device sees host memory. Triton raises if that is not pinned."""
+        """Returns where the device sees host memory. Triton raises if that is not page-locked."""
         address = torch.zeros(1, dtype=torch.int64, device=self._device)
         kernels.find_address[(1,)](memory, address)
         return int(address)

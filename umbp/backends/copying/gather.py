@@ -28,15 +28,15 @@ class Rows(Protocol):
     def locate(self, block_ids: Int64Array) -> Any:
         """Prepares blocks for ``gather`` and ``scatter``, which take the result as ``located``."""
 
-    def gather(self, located: Any, part: slice, staging: Any) -> None:
+    def gather(self, located: Any, part: slice, bounce: Any) -> None:
         """Queues copies from located blocks into a buffer.
 
         Args:
             part: Which of the located blocks to copy, such as ``slice(0, 8)``.
-            staging: uint8[bytes] ``torch.Tensor`` on the device, exactly as large as these blocks.
+            bounce: uint8[bytes] ``torch.Tensor`` on the device, exactly as large as these blocks.
         """
 
-    def scatter(self, located: Any, part: slice, staging: Any) -> None:
+    def scatter(self, located: Any, part: slice, bounce: Any) -> None:
         """Queues copies from a buffer into located blocks. ``gather`` explains the arguments."""
 
 
@@ -73,20 +73,20 @@ class DeviceGather:
         """Size of the largest object of all groups."""
         return max(self._object_bytes.values())
 
-    def chunks(self, group_index: int, object_count: int, staging_bytes: int) -> Iterator[slice]:
-        """Yields slices of a list of objects. Each slice fits into ``staging_bytes``."""
-        return cut(object_count, staging_bytes // self._object_bytes[group_index])
+    def chunks(self, group_index: int, object_count: int, bounce_bytes: int) -> Iterator[slice]:
+        """Yields slices of a list of objects. Each slice fits into ``bounce_bytes``."""
+        return cut(object_count, bounce_bytes // self._object_bytes[group_index])
 
     def locate(self, group_index: int, block_ids: Int64Array) -> Blocks:
         """Prepares blocks of a group for ``gather`` and ``scatter``."""
         rows = self._rows[group_index]
         return Blocks(self._object_bytes[group_index], rows, rows.locate(block_ids))
 
-    def gather(self, blocks: Blocks, part: slice, staging: Any) -> None:
-        blocks._rows.gather(blocks._located, part, staging)
+    def gather(self, blocks: Blocks, part: slice, bounce: Any) -> None:
+        blocks._rows.gather(blocks._located, part, bounce)
 
-    def scatter(self, blocks: Blocks, part: slice, staging: Any) -> None:
-        blocks._rows.scatter(blocks._located, part, staging)
+    def scatter(self, blocks: Blocks, part: slice, bounce: Any) -> None:
+        blocks._rows.scatter(blocks._located, part, bounce)
 
 
 def device_buffer(size_bytes: int, device: Any) -> Any:

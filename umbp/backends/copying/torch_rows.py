@@ -60,9 +60,9 @@ class TorchRows:
             for run in self._runs
         ]
 
-    def gather(self, located: list[Any], part: slice, staging: Any) -> None:
+    def gather(self, located: list[Any], part: slice, bounce: Any) -> None:
         numbers = [of_run[part].reshape(-1) for of_run in located]
-        objects = self._as_rows(staging)
+        objects = self._as_rows(bounce)
         if len(self._runs) == 1:
             torch.index_select(self._runs[0].table, 0, numbers[0], out=objects.flatten(0, 1))
             return
@@ -72,16 +72,16 @@ class TorchRows:
         ]
         torch.cat(pieces, dim=1, out=objects)
 
-    def scatter(self, located: list[Any], part: slice, staging: Any) -> None:
+    def scatter(self, located: list[Any], part: slice, bounce: Any) -> None:
         numbers = [of_run[part].reshape(-1) for of_run in located]
         counts = [len(run.layout.range_bytes) for run in self._runs]
-        pieces = self._as_rows(staging).split(counts, dim=1)
+        pieces = self._as_rows(bounce).split(counts, dim=1)
         for run, chosen, piece in zip(self._runs, numbers, pieces, strict=True):
             run.table.index_copy_(0, chosen, piece.flatten(0, 1))
 
-    def _as_rows(self, staging: Any) -> Any:
+    def _as_rows(self, bounce: Any) -> Any:
         """Views a buffer as a tensor[objects, ranges of an object, elements of a range]."""
-        elements = staging.view(ELEMENT_TYPES[self._element_bytes])
+        elements = bounce.view(ELEMENT_TYPES[self._element_bytes])
         return elements.view(-1, self._row_count, self._row_elements)
 
     def _open_run(

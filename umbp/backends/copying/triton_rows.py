@@ -44,36 +44,36 @@ def unmonitored() -> Iterator[None]:
 
 # Compiled once for each group, when umbp opens the group. No constant changes between calls, and
 # Triton does not specialize on any value.
-@triton.jit(do_not_specialize=["first"], do_not_specialize_on_alignment=["block_ids", "staging"])
+@triton.jit(do_not_specialize=["first"], do_not_specialize_on_alignment=["block_ids", "bounce"])
 def _move_rows(  # type: ignore[no-untyped-def] # noqa: PLR0913 - as Triton wants it
     bases,
     strides,
     block_ids,
     first,
-    staging,
+    bounce,
     row_count: tl.constexpr,
     row_elements: tl.constexpr,
     tile_elements: tl.constexpr,
-    into_staging: tl.constexpr,
+    into_bounce: tl.constexpr,
 ):
-    """Moves one tile of one row of one object between KV memory and the staging buffer.
+    """Moves one tile of one row of one object between KV memory and the bounce buffer.
 
     In KV memory, row ``r`` of block ``b`` begins at address ``bases[r] + b * strides[r]``. The
-    staging buffer begins with the block ``block_ids[first]``.
+    bounce buffer begins with the block ``block_ids[first]``.
     """
     index = tl.program_id(0)
     place = index // row_count
     row = index % row_count
     block = tl.load(block_ids + first + place)
     address = tl.load(bases + row) + block * tl.load(strides + row)
-    in_kv = address.to(tl.pointer_type(staging.dtype.element_ty))
-    in_staging = staging + index.to(tl.int64) * row_elements
+    in_kv = address.to(tl.pointer_type(bounce.dtype.element_ty))
+    in_bounce = bounce + index.to(tl.int64) * row_elements
     at = tl.program_id(1) * tile_elements + tl.arange(0, tile_elements)
     inside = at < row_elements
-    if into_staging:
-        tl.store(in_staging + at, tl.load(in_kv + at, mask=inside), mask=inside)
+    if into_bounce:
+        tl.store(in_bounce + at, tl.load(in_kv + at, mask=inside), mask=inside)
     else:
-        tl.store(in_kv + at, tl.load(in_staging + at, mask=inside), mask=inside)
+        tl.store(in_kv + at, tl.load(in_bounce + at, mask=inside), mask=inside)
 
 
 class TritonRows:
@@ -97,16 +97,16 @@ class TritonRows:
         # Copy them, because torch warns of read-only arrays, such as ids from a step's metadata.
         return torch.from_numpy(block_ids.copy()).to(self._device)
 
-    def gather(self, located: Any, part: slice, staging: Any) -> None:
-        self._launch(located, part, staging, into_staging=True)
+    def gather(self, located: Any, part: slice, bounce: Any) -> None:
+        self._launch(located, part, bounce, into_bounce=True)
 
-    def scatter(self, located: Any, part: slice, staging: Any) -> None:
-        self._launch(located, part, staging, into_staging=False)
+    def scatter(self, located: Any, part: slice, bounce: Any) -> None:
+        self._launch(located, part, bounce, into_bounce=False)
 
-    def _launch(self, located: Any, part: slice, staging: Any, *, into_staging: bool) -> None:
+    def _launch(self, located: Any, part: slice, bounce: Any, *, into_bounce: bool) -> None:
         object_count = part.stop - part.start
-        if staging.numel() != object_count * self._object_bytes:
-            raise ValueError(f"{staging.numel()} bytes for {object_count} objects")
+        if bounce.numel() != object_count * self._object_bytes:
+            raise ValueError(f"{bounce.numel()} bytes for {object_count} objects")
         grid = (
             object_count * self._row_count,
             triton.cdiv(self._row_elements, self._tile_elements),
@@ -116,9 +116,9 @@ class TritonRows:
             self._strides,
             located,
             part.start,
-            staging.view(self._element_type),
+            bounce.view(self._element_type),
             row_count=self._row_count,
             row_elements=self._row_elements,
             tile_elements=self._tile_elements,
-            into_staging=into_staging,
+            into_bounce=into_bounce,
         )

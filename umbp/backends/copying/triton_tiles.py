@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""A Triton kernel that reads pinned host memory, and writes straight into KV memory.
+"""A Triton kernel that reads page-locked host memory, and writes straight into KV memory.
 
 One layer of one block has a few dozen KiB, which is too little for a call to the copy engine.
 Import this module only if Triton is installed.

@@ -2,9 +2,9 @@
 """Allocates the host memory of a pool: one page-aligned torch tensor.
 
 The memory is freed together with the last view of the tensor. If KV memory is on a GPU, the tensor
-is registered with the driver ("pinned"), so that copies run at full speed without the CPU. torch's
-own pinned allocator is not used, because it rounds up to a power of two and could take nearly twice
-the capacity (vLLM issue 53042).
+is page-locked: it is registered with the driver, so that copies run at full speed without the CPU.
+torch's own allocator of such memory is not used, because it rounds up to a power of two and could
+take nearly twice the capacity (vLLM issue 53042).
 
 On ROCm, the driver allocates a private pool itself, because AMD advises against registering many
 gigabytes. It cannot share such memory between processes, so a shared pool is registered there, too.
@@ -35,7 +35,7 @@ from umbp.threads import DaemonExecutor
 logger = logging.getLogger(__name__)
 
 _TOUCH_THREADS: Final = 8
-"""The driver faults pages in on one thread. Doing that for it makes pinning three times as fast."""
+"""The driver faults pages in on one thread. With these, page-locking is three times as fast."""
 _PROGRESS_S: Final = 5.0
 
 _MPOL_PREFERRED: Final = 1
@@ -100,7 +100,7 @@ def open_buffer(  # noqa: PLR0913 - keyword-only
 def open_sample(
     size_bytes: int, *, is_shared: bool, device_type: str, device_index: int | None
 ) -> Any:
-    """Returns a buffer that is allocated and pinned like a pool, but that no other process uses."""
+    """Returns a buffer that is allocated and page-locked like a pool, but for this process only."""
     with open(os.memfd_create("umbp-sample"), "r+b") as shared:
         shared.truncate(size_bytes)
         file = Path(f"/proc/self/fd/{shared.fileno()}") if is_shared else None

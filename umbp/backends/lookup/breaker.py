@@ -1,7 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
 """Lets lookups miss at once while the link to another host is cut or slow.
 
-Otherwise, each new request would hold up the scheduler for ``lookup_timeout_ms``, and miss anyway.
+Otherwise, each new request would delay the scheduler for ``lookup_timeout_ms``, and miss anyway.
 """
 
 import math

@@ -69,7 +69,7 @@ class LookupClientCounters:
 
 
 @attrs.define(eq=False)
-class _Rank:
+class _RankSocket:
     """The connection to one rank."""
 
     index: int
@@ -126,7 +126,7 @@ class SocketLookupClient(LookupClient):
         self._context = zmq.Context()
         self._poller = zmq.Poller()
         self._ranks = [
-            _Rank(index, path, self._connect(path))
+            _RankSocket(index, path, self._connect(path))
             for index, path in zip(self._indexes, paths, strict=True)
         ]
         self._rank_of = {rank.socket: rank for rank in self._ranks}
@@ -261,7 +261,7 @@ class SocketLookupClient(LookupClient):
                 self._receive_from(self._rank_of[socket])
             timeout_ms = 0
 
-    def _receive_from(self, rank: _Rank) -> None:
+    def _receive_from(self, rank: _RankSocket) -> None:
         """Receives one message from a rank whose socket is readable."""
         try:
             frames = rank.socket.recv_multipart(zmq.NOBLOCK)
@@ -303,7 +303,7 @@ class SocketLookupClient(LookupClient):
             if rank.is_silent:
                 self._renew(rank)
 
-    def _renew(self, rank: _Rank) -> None:
+    def _renew(self, rank: _RankSocket) -> None:
         self._poller.unregister(rank.socket)
         del self._rank_of[rank.socket]
         rank.socket.close(linger=0)
@@ -329,13 +329,15 @@ class SocketLookupClient(LookupClient):
         return dealer
 
 
-def _disconnect(ranks: Sequence[_Rank], context: "zmq.Context[zmq.Socket[bytes]]") -> None:
+def _disconnect(ranks: Sequence[_RankSocket], context: "zmq.Context[zmq.Socket[bytes]]") -> None:
     for rank in ranks:
         rank.socket.close(linger=0)
     context.term()
 
 
-def _masks(rank: _Rank, question: LookupQuestion, envelope: Envelope, frame: bytes) -> list[Mask]:
+def _masks(
+    rank: _RankSocket, question: LookupQuestion, envelope: Envelope, frame: bytes
+) -> list[Mask]:
     """Returns which blocks a rank holds. Raises ``MessageError`` if its reply is invalid."""
     if envelope.protocol != PROTOCOL:
         raise MessageError(

@@ -90,10 +90,10 @@ def lock_file(
     try:
         descriptor = open_locked(path, give_up_s)
     except BlockingIOError:
-        holder = ""
-        with contextlib.suppress(OSError):  # The holder may have ended since.
-            holder = path.read_text(errors="replace").strip()
-        raise refusal(int(holder) if holder.isdecimal() else 0) from None
+        owner = ""
+        with contextlib.suppress(OSError):  # The owner may have ended since.
+            owner = path.read_text(errors="replace").strip()
+        raise refusal(int(owner) if owner.isdecimal() else 0) from None
     except OSError as error:
         raise ConfigError(f"{what} {path} cannot be opened: {error.strerror}; remove it") from error
     with contextlib.suppress(OSError):  # On a full disk, messages lack the pid.

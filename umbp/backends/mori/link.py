@@ -22,7 +22,7 @@ class Link(Protocol):
     def client(self) -> LinkedClient:
         """Returns a usable client, or raises ``BackendError``. May block while the server hangs."""
 
-    def doubt(self, used: LinkedClient) -> bool:
+    def check_server(self, used: LinkedClient) -> bool:
         """Checks the server after a failed call. Returns whether to retry that call."""
 
     def close(self) -> None:

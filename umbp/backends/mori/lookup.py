@@ -260,5 +260,5 @@ class MoriLookup(LookupClient):
             self._breaker.end()
         if not any(found):
             # A client also finds nothing if its server is gone. Then the next question fails.
-            self._link.doubt(linked)
+            self._link.check_server(linked)
         return found

@@ -48,7 +48,7 @@ def device_staging_option() -> Any:
     )
 
 
-def stages(device_staging: bool | None, library: MoriLibrary, memory: KVMemory) -> bool:
+def uses_bounce_buffer(device_staging: bool | None, library: MoriLibrary, memory: KVMemory) -> bool:
     """Returns whether to copy KV through a buffer on the device."""
     if device_staging is not None:
         return device_staging

@@ -17,7 +17,7 @@ from umbp.backends.mori.client import MoriClient
 from umbp.backends.mori.columns import GroupColumns, group_columns
 from umbp.backends.mori.library import MoriLibrary
 from umbp.backends.mori.probe import prove_transfers
-from umbp.backends.mori.refresh import Refresher
+from umbp.backends.mori.refresh import RefreshQueue
 from umbp.backends.mori.transfers import Transfers, move_job, open_transfers
 from umbp.errors import BackendError
 
@@ -38,7 +38,7 @@ class RefreshingPool(JobPool):
 
     def __init__(self, runner: JobQueue) -> None:
         super().__init__(runner)
-        self._refresher = Refresher(self._refresh)
+        self._refresher = RefreshQueue(self._refresh)
 
     def refresh(self, prefix: Prefix) -> Future[Sequence[bool]]:
         return self._refresher.submit(prefix.keys)

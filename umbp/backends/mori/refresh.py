@@ -31,7 +31,7 @@ LEASED_SHARE: Final = 0.25
 _CLOSE_S: Final = 1.0
 
 
-class Refresher:
+class RefreshQueue:
     """Runs refreshes in order on a daemon thread, because calls to MORI may block.
 
     ``run`` refreshes objects, and returns which of them exist.

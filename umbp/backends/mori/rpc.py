@@ -29,7 +29,7 @@ message_type {
 """
 
 
-class Channel:
+class RpcChannel:
     """A gRPC connection. Its calls raise ``BackendUnavailable`` after ``TIMEOUT_S``."""
 
     def __init__(self, address: str) -> None:

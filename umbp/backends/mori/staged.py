@@ -5,8 +5,8 @@ MORI's calls block until the copy is done. So umbp divides the objects of a tran
 which several threads take from one list. A chunk takes one of two routes:
 
 * MORI copies it between its pool and a slot in device memory. This needs no CPU.
-* MORI copies it between its pool and a slot in pinned host memory, and the device does the rest.
-  If a server cannot reach the device, all chunks take this route.
+* MORI copies it between its pool and a slot in page-locked host memory, and the device does the
+  rest. If a server cannot reach the device, all chunks take this route.
 
 A load can no longer fail when its last chunk has left the pool, and umbp then announces it. To get
 there sooner, a load uses both routes at once, and keeps chunks in host memory until the end.
@@ -38,8 +38,8 @@ from umbp.backends.job_runner import AnnounceJob, TransferKind
 from umbp.backends.mori import staging
 from umbp.backends.mori.client import Moved
 from umbp.backends.mori.columns import GroupColumns
-from umbp.backends.mori.staging import DeviceSlot, Ring, Slot, Staging
-from umbp.backends.mori.transfers import Batch
+from umbp.backends.mori.staging import BounceRings, DeviceSlot, Ring, Slot
+from umbp.backends.mori.transfers import GroupBatch
 from umbp.errors import BackendError
 from umbp.threads import DaemonExecutor
 
@@ -57,7 +57,7 @@ copy to host memory would end last and delay the load."""
 class _Chunk:
     """Objects of one batch that fit in a slot. ``moved`` has indices in the batch."""
 
-    batch: Batch
+    batch: GroupBatch
     blocks: Blocks
     objects: slice
     moved: Moved = attrs.Factory(lambda: Moved(0, ()))
@@ -101,7 +101,7 @@ class StagedTransfers:
         # Streams on a CPU have no events to wait for.
         self._has_events = self._device.type != "cpu"
         self._gather = DeviceGather(memory)
-        self._staging = Staging(memory, thread_count, host_memory)
+        self._rings = BounceRings(memory, thread_count, host_memory)
         self._reaches_device = True
         self._host_threads = min(HOST_THREADS, len(os.sched_getaffinity(0)))
         # The thread that calls ``store`` or ``load`` also works on one slot.
@@ -110,17 +110,17 @@ class StagedTransfers:
 
     @property
     def regions(self) -> tuple[MemoryRegion, ...]:
-        on_device = (self._staging.device_region,) if self._reaches_device else ()
-        return (*on_device, self._staging.host_region)
+        on_device = (self._rings.device_region,) if self._reaches_device else ()
+        return (*on_device, self._rings.host_region)
 
     def share(
         self, require: Callable[[MemoryRegion], None], offer: Callable[[MemoryRegion], bool]
     ) -> None:
-        require(self._staging.host_region)
-        self._reaches_device = offer(self._staging.device_region)
+        require(self._rings.host_region)
+        self._reaches_device = offer(self._rings.device_region)
 
-    def store(self, batches: Sequence[Batch]) -> list[Moved]:
-        with self._staging.ring(TransferKind.STORE) as ring:
+    def store(self, batches: Sequence[GroupBatch]) -> list[Moved]:
+        with self._rings.ring(TransferKind.STORE) as ring:
             chunks = self._cut(ring, batches)
             left = collections.deque(chunks)
 
@@ -138,10 +138,12 @@ class StagedTransfers:
             self._run_together([partial(work, *pair) for pair in pairs][: len(chunks)])
         return _totals(batches, chunks)
 
-    def load(self, batches: Sequence[Batch], announce: AnnounceJob | None = None) -> list[Moved]:
+    def load(
+        self, batches: Sequence[GroupBatch], announce: AnnounceJob | None = None
+    ) -> list[Moved]:
         if not self._has_events:
             announce = None
-        with self._staging.ring(TransferKind.LOAD) as ring:
+        with self._rings.ring(TransferKind.LOAD) as ring:
             chunks = self._cut(ring, batches)
             if self._reaches_device:
                 in_host = self._load_into_device(ring, chunks, is_awaited=announce is not None)
@@ -149,7 +151,7 @@ class StagedTransfers:
                 in_host = self._load_through_host(ring, chunks)
             if announce is not None and not any(chunk.moved.failed for chunk in chunks):
                 ends = [slot.stream.record_event() for slot in ring.on_device]
-                announce(StreamArrival(self._device, ends), in_host * self._staging.slot_bytes)
+                announce(StreamArrival(self._device, ends), in_host * self._rings.slot_bytes)
         return _totals(batches, chunks)
 
     def _load_into_device(self, ring: Ring, chunks: Sequence[_Chunk], *, is_awaited: bool) -> int:
@@ -218,13 +220,13 @@ class StagedTransfers:
         for future in begun:
             future.result()
 
-    def _cut(self, ring: Ring, batches: Sequence[Batch]) -> list[_Chunk]:
+    def _cut(self, ring: Ring, batches: Sequence[GroupBatch]) -> list[_Chunk]:
         chunks = []
         with ring.on_device[0].selected():
             for batch in batches:
                 group = batch.part.group_index
                 blocks = self._gather.locate(group, batch.part.block_ids)
-                cuts = self._gather.chunks(group, len(batch.names), self._staging.slot_bytes)
+                cuts = self._gather.chunks(group, len(batch.names), self._rings.slot_bytes)
                 chunks += [_Chunk(batch, blocks, objects) for objects in cuts]
         ring.on_device[0].stream.synchronize()  # All streams read ``blocks``.
         return chunks
@@ -240,12 +242,12 @@ class StagedTransfers:
         size = chunk.blocks.object_bytes
         for end in (*chunk.moved.failed, chunk.objects.stop):
             if begin < end:
-                staged = slot.buffer[(begin - first) * size : (end - first) * size]
-                self._gather.scatter(chunk.blocks, slice(begin, end), staged)
+                in_bounce = slot.buffer[(begin - first) * size : (end - first) * size]
+                self._gather.scatter(chunk.blocks, slice(begin, end), in_bounce)
             begin = end + 1
 
 
-def _totals(batches: Sequence[Batch], chunks: Sequence[_Chunk]) -> list[Moved]:
+def _totals(batches: Sequence[GroupBatch], chunks: Sequence[_Chunk]) -> list[Moved]:
     of_batches = ([one.moved for one in chunks if one.batch is batch] for batch in batches)
     return [
         Moved(

@@ -63,10 +63,10 @@ class Ring:
     in_host: tuple[Slot, ...]
 
 
-class Staging:
+class BounceRings:
     """Has ``thread_count`` rings for loads and as many for stores, so neither waits for the other.
 
-    ``host_memory`` allocates host memory. If KV memory is on a GPU, umbp pins this host memory.
+    ``host_memory`` allocates host memory. If KV memory is on a GPU, umbp page-locks it.
     """
 
     def __init__(

@@ -24,11 +24,11 @@ from umbp.backends.job_runner import AnnounceJob, TransferKind
 from umbp.backends.mori.client import MoriClient, Moved
 from umbp.backends.mori.columns import GroupColumns
 from umbp.backends.mori.library import MoriLibrary, host_memory
-from umbp.backends.mori.options import stages
+from umbp.backends.mori.options import uses_bounce_buffer
 
 
 @attrs.frozen
-class Batch:
+class GroupBatch:
     """Objects of one KV cache group, and their blocks in KV memory."""
 
     client: MoriClient
@@ -48,10 +48,12 @@ class Transfers(Protocol):
     ) -> None:
         """Gives memory to a server. Transfers can do without the memory that ``offer`` refuses."""
 
-    def store(self, batches: Sequence[Batch]) -> list[Moved]:
+    def store(self, batches: Sequence[GroupBatch]) -> list[Moved]:
         """Stores only blocks that MORI lacks. The names must have no duplicates."""
 
-    def load(self, batches: Sequence[Batch], announce: AnnounceJob | None = None) -> list[Moved]:
+    def load(
+        self, batches: Sequence[GroupBatch], announce: AnnounceJob | None = None
+    ) -> list[Moved]:
         """Copies objects into blocks, and returns when all bytes are in place.
 
         May call ``announce`` once, when no batch can fail any more but the device still copies.
@@ -75,13 +77,15 @@ class DirectTransfers:
         for region in self.regions:
             require(region)
 
-    def store(self, batches: Sequence[Batch]) -> list[Moved]:
+    def store(self, batches: Sequence[GroupBatch]) -> list[Moved]:
         return [
             one.client.store(one.names, self._columns[one.part.group_index], one.part.block_ids)
             for one in batches
         ]
 
-    def load(self, batches: Sequence[Batch], announce: AnnounceJob | None = None) -> list[Moved]:
+    def load(
+        self, batches: Sequence[GroupBatch], announce: AnnounceJob | None = None
+    ) -> list[Moved]:
         return [
             one.client.load(one.names, self._columns[one.part.group_index], one.part.block_ids)
             for one in batches
@@ -97,7 +101,7 @@ def open_transfers(
     thread_count: int,
 ) -> Transfers:
     """Returns ``StagedTransfers`` if KV must go through a buffer, otherwise ``DirectTransfers``."""
-    if not stages(device_staging, library, memory):
+    if not uses_bounce_buffer(device_staging, library, memory):
         return DirectTransfers(memory, columns)
     # This imports torch. umbp's own modules load without it.
     from umbp.backends.mori.staged import StagedTransfers
@@ -117,7 +121,7 @@ def move_job(  # noqa: PLR0913 - the last one is optional
     check_parts(job, {index: group.layout for index, group in columns.items()})
     sizes = [columns[part.group_index].object_bytes for part in job.parts]
     batches = [
-        Batch(client, client.names(part.keys, object_bytes), part)
+        GroupBatch(client, client.names(part.keys, object_bytes), part)
         for part, object_bytes in zip(job.parts, sizes, strict=True)
     ]
     is_load = kind is TransferKind.LOAD

@@ -36,7 +36,7 @@ def main() -> int:
     for target in TARGETS:
         compile_tiles(target)
         for element in ELEMENTS:
-            for into_staging in (True, False):
+            for into_bounce in (True, False):
                 source = compiler.ASTSource(
                     fn=triton_rows._move_rows,
                     signature={
@@ -44,13 +44,13 @@ def main() -> int:
                         "strides": "*i64",
                         "block_ids": "*i64",
                         "first": "i32",
-                        "staging": element,
-                        **dict.fromkeys((*FIXED, "into_staging"), "constexpr"),
+                        "bounce": element,
+                        **dict.fromkeys((*FIXED, "into_bounce"), "constexpr"),
                     },
-                    constexprs={**FIXED, "into_staging": into_staging},
+                    constexprs={**FIXED, "into_bounce": into_bounce},
                 )
                 compiler.compile(source, target=target)
-                sys.stdout.write(f"{target.backend} {element} {into_staging}\n")
+                sys.stdout.write(f"{target.backend} {element} {into_bounce}\n")
     return 0
 
 

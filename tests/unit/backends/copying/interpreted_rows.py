@@ -48,13 +48,13 @@ def check(kv: HostKVMemory) -> None:
     located = rows.locate(CHOSEN)
     # Not from the first on: a job longer than the buffer goes in parts.
     part = slice(1, len(CHOSEN))
-    staging = torch.full((len(CHOSEN) * size,), 7, dtype=torch.uint8)
-    rows.gather(located, part, staging[: 3 * size])
+    bounce = torch.full((len(CHOSEN) * size,), 7, dtype=torch.uint8)
+    rows.gather(located, part, bounce[: 3 * size])
     gathered = b"".join(content[block] for block in CHOSEN[part].tolist())
-    assert staging.numpy().tobytes() == gathered + bytes([7]) * size
+    assert bounce.numpy().tobytes() == gathered + bytes([7]) * size
     kv.wipe()
     targets = np.array([4, 2, 0])
-    rows.scatter(rows.locate(targets), slice(0, 3), staging[: 3 * size])
+    rows.scatter(rows.locate(targets), slice(0, 3), bounce[: 3 * size])
     for target, source in zip(targets.tolist(), CHOSEN[part].tolist(), strict=True):
         assert kv.read(0, target) == content[source]
         kv.write(0, target, bytes(size))

@@ -14,12 +14,12 @@ class SwapsBlocks(TorchRows):
 
 
 class GathersZeros(TorchRows):
-    def gather(self, located, part, staging):
-        staging.zero_()
+    def gather(self, located, part, bounce):
+        bounce.zero_()
 
 
 class ScattersNothing(TorchRows):
-    def scatter(self, located, part, staging):
+    def scatter(self, located, part, bounce):
         pass
 
 

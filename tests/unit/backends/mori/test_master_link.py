@@ -59,7 +59,7 @@ def test_without_a_master_the_client_is_refused_until_there_is_one(
     used = link.client()
     assert rig.address.looks == 0
     rig.address.now = state
-    assert not link.doubt(used)
+    assert not link.check_server(used)
     for _ in range(5):
         with pytest.raises(BackendUnavailable, match=f"the master at m:1 {state.value}"):
             link.client()
@@ -78,11 +78,11 @@ def test_without_a_master_the_client_is_refused_until_there_is_one(
     assert {record.levelno for record in caplog.records} == {logging.WARNING}
 
 
-def test_a_doubt_that_is_not_borne_out_changes_nothing_and_comes_seldom() -> None:
+def test_a_check_that_finds_the_master_changes_nothing_and_comes_seldom() -> None:
     rig = Rig()
     link = rig.link()
     for _ in range(5):
-        assert not link.doubt(link.client())
+        assert not link.check_server(link.client())
     assert rig.address.looks == 1
 
 
@@ -91,11 +91,11 @@ def test_a_client_from_before_the_master_came_back_is_worth_another_try() -> Non
     link = rig.link()
     used = link.client()
     rig.address.now = GONE
-    link.doubt(used)
+    link.check_server(used)
     rig.address.now = ANSWERS
     rig.now_s += LOOK_INTERVAL_S
-    assert link.doubt(used)
-    assert not link.doubt(link.client())
+    assert link.check_server(used)
+    assert not link.check_server(link.client())
 
 
 def test_a_link_that_is_closed_while_it_is_asked_gives_out_its_client_or_refuses() -> None:

@@ -147,7 +147,7 @@ def test_another_server_gets_another_client_under_another_spelling(
 def test_no_client_is_made_while_no_server_listens(link: MoriLink, server: FakeServer) -> None:
     used = link.client()
     server.end()
-    assert not link.doubt(used)
+    assert not link.check_server(used)
     for _ in range(3):
         with pytest.raises(BackendUnavailable, match="no server listens at unix:"):
             link.client()
@@ -156,18 +156,18 @@ def test_no_client_is_made_while_no_server_listens(link: MoriLink, server: FakeS
     assert link.client().generation > used.generation
 
 
-def test_doubt_of_the_same_server_prepares_again_but_not_at_once(
+def test_a_check_of_the_same_server_prepares_again_but_not_at_once(
     link: MoriLink, server: FakeServer, clock: Clock
 ) -> None:
     used = link.client()
-    assert not link.doubt(used)
+    assert not link.check_server(used)
     assert link.client() == used
     clock.now_s += PREPARE_INTERVAL_S
-    assert link.doubt(used)
+    assert link.check_server(used)
     assert link.client().generation == used.generation + 1
     assert (len(server.spellings), server.prepared) == (1, 2)
-    # Another thread's doubt about what was is answered by what is.
-    assert link.doubt(used)
+    # Another thread's call failed before that preparation, so it may be retried.
+    assert link.check_server(used)
     assert link.client().generation == used.generation + 1
 
 

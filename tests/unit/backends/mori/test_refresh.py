@@ -7,7 +7,7 @@ from types import SimpleNamespace
 from waiting import until
 
 from umbp.backends.mori import refresh
-from umbp.backends.mori.refresh import LeaseBudget, Refresher
+from umbp.backends.mori.refresh import LeaseBudget, RefreshQueue
 from umbp.errors import BackendUnavailable
 from umbp.keys import KeySpace
 
@@ -24,7 +24,7 @@ def test_behind_a_call_that_hangs_the_oldest_refreshes_are_dropped(monkeypatch):
         seen.extend(keys)
         return [True]
 
-    refresher = Refresher(run)
+    refresher = RefreshQueue(run)
     first = refresher.submit([b"a"])
     assert is_running.wait(PATIENCE_S)
     futures = [refresher.submit([key]) for key in (b"b", b"c", b"d")]
@@ -45,7 +45,7 @@ def test_refreshes_that_fail_are_cancelled_and_logged_once(caplog):
             raise BackendUnavailable("no server listens")
         return [False]
 
-    refresher = Refresher(run)
+    refresher = RefreshQueue(run)
     *failed, last = [refresher.submit([key]) for key in (b"bad", b"bad", b"good")]
     assert last.result(PATIENCE_S) == [False]
     assert all(future.cancelled() for future in failed)

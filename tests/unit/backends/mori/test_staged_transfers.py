@@ -28,7 +28,7 @@ from umbp.backends.mori.client import Moved
 from umbp.backends.mori.columns import GroupColumns, group_columns
 from umbp.backends.mori.library import MoriLibrary
 from umbp.backends.mori.staged import StagedTransfers
-from umbp.backends.mori.transfers import Batch, DirectTransfers, Transfers, open_transfers
+from umbp.backends.mori.transfers import DirectTransfers, GroupBatch, Transfers, open_transfers
 from umbp.errors import BackendError
 from umbp.testing.kv_memory import GroupShape, HostKVMemory, KVShape, make_kv_memory
 
@@ -91,13 +91,15 @@ class Rig:
         return TransferPart(group, [b""] * len(block_ids), np.array(block_ids, dtype=np.int64))
 
     def store(self, names: Sequence[str], block_ids: Sequence[int], group: int = 0) -> Moved:
-        return self.transfers.store([Batch(self.client, names, self.part(block_ids, group))])[0]
+        return self.transfers.store([GroupBatch(self.client, names, self.part(block_ids, group))])[
+            0
+        ]
 
     def load(
         self, names: Sequence[str], block_ids: Sequence[int], group: int = 0, announce: Any = None
     ) -> Moved:
         part = self.part(block_ids, group)
-        return self.transfers.load([Batch(self.client, names, part)], announce)[0]
+        return self.transfers.load([GroupBatch(self.client, names, part)], announce)[0]
 
 
 def open_rig(
@@ -290,7 +292,9 @@ def test_a_load_is_announced_when_no_group_can_fail_any_more(
     blocks = list(itertools.product(range(2), range(BLOCK_COUNT)))
     content = [rig.kv.fill(*block, seed) for seed, block in enumerate(blocks)]
     batches = [
-        Batch(rig.client, [f"{group}{name}" for name in NAMES], rig.part(range(BLOCK_COUNT), group))
+        GroupBatch(
+            rig.client, [f"{group}{name}" for name in NAMES], rig.part(range(BLOCK_COUNT), group)
+        )
         for group in range(2)
     ]
     rig.transfers.store(batches)
@@ -442,8 +446,8 @@ def test_objects_are_gathered_where_mori_cannot_or_as_the_option_says(
     library = MoriLibrary("1.2.4", *[None] * 6, is_on_cuda=is_on_cuda)
     memory = make_kv_memory(KVShape.LBH, [GROUP], block_count=1).memory
     regions = tuple(attrs.evolve(region, device_type=device_type) for region in memory.regions)
-    staged = mori_options.stages(option, library, KVMemory(regions, memory.layouts))
-    assert staged is expected
+    bounces = mori_options.uses_bounce_buffer(option, library, KVMemory(regions, memory.layouts))
+    assert bounces is expected
 
 
 def test_without_gathering_mori_is_told_of_all_kv_memory() -> None:

@@ -9,11 +9,11 @@ from umbp.keys import NAMESPACE_BYTES
 
 
 class Catalog:
-    """Thread-safe, and does no I/O. Objects whose ids are in ``doubted`` count as missing."""
+    """Thread-safe, and does no I/O. Objects whose ids are in ``unverified`` count as missing."""
 
-    def __init__(self, index: DiskIndex, doubted: set[int]) -> None:
+    def __init__(self, index: DiskIndex, unverified: set[int]) -> None:
         self._index = index
-        self._doubted = doubted
+        self._unverified = unverified
         self._own = b""
         self.earlier: tuple[bytes, ...] = ()
 
@@ -23,8 +23,8 @@ class Catalog:
 
     def has(self, keys: Sequence[bytes]) -> list[bool]:
         ids = map(id_of, self.as_stored(keys))
-        if doubted := self._doubted:
-            return self._index.contains(0 if id_ in doubted else id_ for id_ in ids)
+        if unverified := self._unverified:
+            return self._index.contains(0 if id_ in unverified else id_ for id_ in ids)
         return self._index.contains(ids)
 
     def object_bytes(self, key: bytes) -> int:

@@ -13,14 +13,14 @@ from umbp.backends.cache.disk.store import SegmentStore
 
 
 class Checker:
-    """Any thread may call ``doubt``. The thread that owns the store calls ``check``.
+    """Any thread may call ``recheck``. The thread that owns the store calls ``check``.
 
     Attributes:
-        doubted: Ids of objects that count as missing until they have been read.
+        unverified: Ids of objects that count as missing until they have been read.
     """
 
     def __init__(self, store: SegmentStore, errors: ErrorLog) -> None:
-        self.doubted: set[int] = set()
+        self.unverified: set[int] = set()
         self._store = store
         self._errors = errors
         self._to_verify: deque[int] = deque()
@@ -34,15 +34,15 @@ class Checker:
         has_work = self._to_verify or self._to_sample or self._store.unread
         return self._backoff.due_s if has_work else math.inf
 
-    def doubt(self, damaged: Segment | None, keys: Sequence[bytes] = ()) -> None:
+    def recheck(self, damaged: Segment | None, keys: Sequence[bytes] = ()) -> None:
         """Hides these objects, and those of a damaged segment.
 
         Damage seldom comes alone, so the first time, one object of every other segment is read.
         """
         ids = dict.fromkeys([*map(id_of, keys), *(damaged.ids.tolist() if damaged else ())])
         with self._lock:
-            new = [id_ for id_ in ids if id_ and id_ not in self.doubted]
-            self.doubted.update(new)
+            new = [id_ for id_ in ids if id_ and id_ not in self.unverified]
+            self.unverified.update(new)
             self._to_verify.extendleft(reversed(new))
             if damaged and self._to_sample is None:
                 self._to_sample = deque(self._store.index.segments.copy().values())
@@ -72,11 +72,11 @@ class Checker:
         except OSError:
             self._to_verify.append(id_)
             raise
-        self.doubted.discard(id_)
+        self.unverified.discard(id_)
 
     def _sample(self) -> None:
         assert self._to_sample
         segment = self._to_sample.popleft()
         slots = segment.used_slots()
         if slots and not self._store.verify(segment.ids.item(slots[-1])):
-            self.doubt(segment)
+            self.recheck(segment)

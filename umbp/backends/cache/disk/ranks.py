@@ -30,7 +30,7 @@ _LENGTH_BYTES: Final = 3
 _PATIENCE_S: Final = 1.0
 """A rank that has waited this long checks whether the others still exist."""
 
-_HELD_SHARE: Final = 7 / 8
+_USABLE_SHARE: Final = 7 / 8
 """The share of another rank's host memory to count on. Slabs of several sizes leave gaps."""
 
 
@@ -202,7 +202,9 @@ class Ranks:
         self.scale = own.scale
         rooms = [one.host_room for one in ranks if one.host_room < math.inf]
         if not math.isclose(min(rooms), max(rooms), rel_tol=0.01):  # Capacities are rounded.
-            self._backlog.reach_bytes = _HELD_SHARE * self._host_bytes * min(rooms) / own.host_room
+            self._backlog.reach_bytes = (
+                _USABLE_SHARE * self._host_bytes * min(rooms) / own.host_room
+            )
 
     @contextlib.contextmanager
     def _edited(self, lock: int = fcntl.LOCK_EX | fcntl.LOCK_NB) -> Iterator[dict[int, _Rank]]:

@@ -19,8 +19,8 @@ from functools import partial
 from typing import Final
 
 from umbp.backends.cache.base import Chain, Tier
+from umbp.backends.cache.disk.bounce import BounceBuffer, objects_per_call
 from umbp.backends.cache.disk.ranks import DiskShare
-from umbp.backends.cache.disk.staging import Staging, objects_per_call
 from umbp.backends.cache.disk.store import Damaged
 from umbp.backends.cache.disk.writer import RETRY_S, Writer
 from umbp.backends.cache.manager import LocalManager
@@ -61,8 +61,8 @@ class DiskTier(Tier):
         self._reading_counted_s = 0.0
         host.copies = self
         # None after ``close``, so the system can free the memory when the threads have ended.
-        self._staging: Staging | None = Staging(memory)
-        self._writing = Thread(partial(self._writer.run, self._staging), "umbp-disk-write")
+        self._bounce: BounceBuffer | None = BounceBuffer(memory)
+        self._writing = Thread(partial(self._writer.run, self._bounce), "umbp-disk-write")
         self._writing.start()
         if not self._writer.has_started.wait(_START_S):
             logger.warning(
@@ -124,18 +124,18 @@ class DiskTier(Tier):
                 )
                 for future in done:
                     future.result()
-                if pending and self._staging is None:
+                if pending and self._bounce is None:
                     raise BackendError("the disk is closed")
                 # Even if reads end all the time, they may be too slow for the deadline.
                 if (not done and self.is_late) or (pending and time.monotonic() > deadline_s):
                     raise BackendError("the disk is late")
         except Damaged as error:
             # vLLM now computes all these blocks. Their store must not take any of them as present.
-            self._writer.doubt(error.segment, chain.keys)
+            self._writer.recheck(error.segment, chain.keys)
             raise
         except OSError as error:
             self._writer.errors.note(error)
-            self._writer.doubt(None, chain.keys)
+            self._writer.recheck(None, chain.keys)
             raise BackendError(f"the disk cannot be read: {error}") from error
         finally:
             for future in pending:
@@ -166,7 +166,7 @@ class DiskTier(Tier):
         self._is_read_only = True
 
     def close(self, timeout_s: float) -> bool:
-        self._staging = None
+        self._bounce = None
         self._writer.finish()
         self._readers.shutdown(wait=False)
         has_ended = self._join(timeout_s)
@@ -182,10 +182,10 @@ class DiskTier(Tier):
         return True
 
     def _start_read(self, chain: Chain) -> Future[None]:
-        if (staging := self._staging) is None:
+        if (bounce := self._bounce) is None:
             raise BackendError("the disk is closed")
         try:
-            return self._readers.submit(self._read, chain, staging)
+            return self._readers.submit(self._read, chain, bounce)
         except RuntimeError as error:
             raise BackendError(f"the disk cannot be read: {error}") from error
 
@@ -202,7 +202,7 @@ class DiskTier(Tier):
                 self._being_read.difference_update(keys)
                 self._read_ended.notify_all()
 
-    def _read(self, chain: Chain, staging: Staging) -> None:
+    def _read(self, chain: Chain, bounce: BounceBuffer) -> None:
         size, is_written = chain.object_bytes, False
         with self._alone_with(chain.keys):
             placement = self._host.prepare_store([chain])
@@ -211,9 +211,9 @@ class DiskTier(Tier):
                     offsets = placement.offsets[0].tolist()
                     with self._reading(size * len(keys)):
                         self._store.read(
-                            self._catalog.as_stored(keys), staging.pages(offsets, size), size
+                            self._catalog.as_stored(keys), bounce.pages(offsets, size), size
                         )
-                        staging.deliver(offsets, size)
+                        bounce.deliver(offsets, size)
                     self.promoted.update(keys)
                 is_written = True
             finally:

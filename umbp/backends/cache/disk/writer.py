@@ -15,6 +15,7 @@ from typing import Final
 
 from umbp.backends.cache.base import Chain
 from umbp.backends.cache.disk.backlog import NEW, Backlog
+from umbp.backends.cache.disk.bounce import CALL_BYTES, BounceBuffer, objects_per_call
 from umbp.backends.cache.disk.catalog import Catalog
 from umbp.backends.cache.disk.checker import Checker
 from umbp.backends.cache.disk.epochs import Epochs
@@ -24,7 +25,6 @@ from umbp.backends.cache.disk.ranks import DiskShare, Ranks
 from umbp.backends.cache.disk.retries import Backoff, ErrorLog
 from umbp.backends.cache.disk.segments import Segment
 from umbp.backends.cache.disk.space import Space
-from umbp.backends.cache.disk.staging import CALL_BYTES, Staging, objects_per_call
 from umbp.backends.cache.disk.store import SegmentStore
 from umbp.backends.cache.manager import LocalManager
 from umbp.backends.shared_epoch import EpochStart
@@ -65,7 +65,7 @@ class Writer:
         self.errors = ErrorLog()
         self.checker = Checker(self.store, self.errors)
         self.written_bytes = 0
-        self.catalog = Catalog(self.store.index, self.checker.doubted)
+        self.catalog = Catalog(self.store.index, self.checker.unverified)
         self.backlog = Backlog(host, self.catalog.has, draws_lots=share.needs_lots)
         host_bytes = host.stats().capacity_bytes
         self.ranks = Ranks(share, self.backlog, host_bytes)
@@ -110,8 +110,8 @@ class Writer:
         self._epochs.leave(epoch)
         self._has_news.set()
 
-    def doubt(self, segment: Segment | None, keys: Sequence[bytes] = ()) -> None:
-        self.checker.doubt(segment, self.catalog.as_stored(keys))
+    def recheck(self, segment: Segment | None, keys: Sequence[bytes] = ()) -> None:
+        self.checker.recheck(segment, self.catalog.as_stored(keys))
         self._has_news.set()
 
     def finish(self) -> None:
@@ -119,9 +119,9 @@ class Writer:
         self._is_closing.set()
         self._has_news.set()
 
-    def run(self, staging: Staging) -> None:
+    def run(self, bounce: BounceBuffer) -> None:
         try:
-            self._work(staging)
+            self._work(bounce)
         except NewerFormat as error:
             logger.warning(
                 "the disk is off: %s %s; upgrade umbp, or set another disk_path",
@@ -138,13 +138,13 @@ class Writer:
             for lock in self._folder_locks:
                 os.close(lock)
 
-    def _work(self, staging: Staging) -> None:
+    def _work(self, bounce: BounceBuffer) -> None:
         attempts = _ATTEMPTS
         while not self.is_off and attempts:
             self._has_news.clear()
             is_closing = self._is_closing.is_set()
             try:
-                due_s = self._step(staging, is_closing) if self._is_open else self._open()
+                due_s = self._step(bounce, is_closing) if self._is_open else self._open()
             except OSError as error:
                 self.begun_s = math.inf
                 self.errors.note(error)
@@ -179,7 +179,7 @@ class Writer:
         self.has_started.set()
         return 0.0
 
-    def _step(self, staging: Staging, is_closing: bool) -> float:
+    def _step(self, bounce: BounceBuffer, is_closing: bool) -> float:
         """Does the most urgent piece of work. Returns when to go on, unless there is news."""
         self._note_progress()
         if not all(os.fstat(lock).st_nlink for lock in self._folder_locks):
@@ -194,7 +194,7 @@ class Writer:
         elif self._next_write_s > time.monotonic() and not is_closing:
             return min(self.checker.due_s, self._next_write_s)
         elif self.backlog.queue:
-            self._write_next(staging)
+            self._write_next(bounce)
         elif self._plan(is_closing):
             self._wait_for_ranks.reset()
         else:
@@ -226,7 +226,7 @@ class Writer:
                 raise
             return True
 
-    def _write_next(self, staging: Staging) -> None:
+    def _write_next(self, bounce: BounceBuffer) -> None:
         """Writes the beginning of the first chain, as much as one call takes."""
         chain, used_ns = self.backlog.queue[0]
         step = objects_per_call(chain.object_bytes, self.store.segment_bytes)
@@ -234,7 +234,7 @@ class Writer:
         first = [*present, False].index(False)
         end = [*present, True].index(True, first)
         try:
-            done = first + self._write(chain.cut(slice(first, end)), used_ns, staging)
+            done = first + self._write(chain.cut(slice(first, end)), used_ns, bounce)
         except OSError as error:
             if error.errno in FULL:
                 advice = "if this lasts, umbp evicts older KV; lower option disk_capacity_bytes"
@@ -248,7 +248,7 @@ class Writer:
         elif rest.keys:
             self.backlog.queue.appendleft((rest, used_ns))
 
-    def _write(self, chain: Chain, used_ns: int, staging: Staging) -> int:
+    def _write(self, chain: Chain, used_ns: int, bounce: BounceBuffer) -> int:
         """Writes objects up to the first one that host memory has lost. Returns how many."""
         if not chain.keys or self.backlog.is_useless(chain):
             return 0
@@ -264,7 +264,7 @@ class Writer:
                 return 0
             begun_s = self.begun_s = time.monotonic()
             self._set_capacity()
-            objects = staging.collect(pinned.offsets[0][:count].tolist(), size)
+            objects = bounce.collect(pinned.offsets[0][:count].tolist(), size)
             written = self.store.write(chain.keys[:count], objects, size, parent, used_ns)
         finally:
             self._host.complete_load(pinned.ticket, is_use=False)

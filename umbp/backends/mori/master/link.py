@@ -3,8 +3,8 @@
 
 MORI's client reconnects to a restarted master, and tells it which objects the node holds. While the
 master is gone, the client returns False for every object and gives no reason. After such a result,
-the caller must call ``MasterLink.doubt``, which checks the master. If the master is gone,
-``MasterLink.client`` raises an error until the master is back.
+the caller must call ``MasterLink.check_server``. If the master is gone, ``MasterLink.client``
+raises an error until the master is back.
 """
 
 import logging
@@ -60,7 +60,7 @@ class MasterLink:
                 raise BackendUnavailable(f"the master at {self._address} {self._presence.value}")
             return LinkedClient(client, self._return_count)
 
-    def doubt(self, used: LinkedClient) -> bool:
+    def check_server(self, used: LinkedClient) -> bool:
         """Checks the master after a failed call. Returns whether to retry that call."""
         with self._lock:
             self._look()

@@ -12,7 +12,7 @@ from typing import Final
 
 from umbp.backends.copying.layouts import cut
 from umbp.backends.mori.client import MoriClient
-from umbp.backends.mori.rpc import Channel
+from umbp.backends.mori.rpc import RpcChannel
 
 _PIECES: Final = 8
 """The master gives all objects of a call the same time, so a prompt loses its end in pieces."""
@@ -21,7 +21,7 @@ _NAMES_PER_CALL: Final = 4096
 
 
 def refresh_on_nodes(
-    master: Channel, client: MoriClient, node_id: str, names: Sequence[str]
+    master: RpcChannel, client: MoriClient, node_id: str, names: Sequence[str]
 ) -> None:
     """Refreshes objects, so that the last one is evicted first."""
     step = min(_NAMES_PER_CALL, -(-len(names) // _PIECES))
@@ -29,12 +29,12 @@ def refresh_on_nodes(
         client.touch(_own(master, node_id, names[piece]))
 
 
-def _own(master: Channel, node_id: str, names: Sequence[str]) -> list[str]:
-    """Returns the objects that a node holds. The master names only one holder for each call."""
+def _own(master: RpcChannel, node_id: str, names: Sequence[str]) -> list[str]:
+    """Returns the objects that a node holds. The master names only one node for each call."""
     excluded: set[str] = set()
     while True:
-        holders = master.route(node_id, names, sorted(excluded))
-        others = set(holders) - {"", node_id} - excluded
+        nodes = master.route(node_id, names, sorted(excluded))
+        others = set(nodes) - {"", node_id} - excluded
         if not others:
-            return [name for name, node in zip(names, holders, strict=True) if node == node_id]
+            return [name for name, node in zip(names, nodes, strict=True) if node == node_id]
         excluded |= others

@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Final
 
 from umbp.backends.mori.client import MoriClient
-from umbp.backends.mori.rpc import Channel
+from umbp.backends.mori.rpc import RpcChannel
 from umbp.backends.mori.server.address import ServerAddress
 from umbp.errors import BackendUnavailable
 from umbp.private_files import open_locked
@@ -38,7 +38,7 @@ class ClientId:
 
     def __init__(self, address: ServerAddress) -> None:
         self._folder = address.beside(_FOLDER)
-        self._held: list[tuple[Path, int]] = []
+        self._locked: list[tuple[Path, int]] = []
 
     def claim(self, connect: Callable[[], MoriClient]) -> MoriClient:
         """Gives up the last id. Returns a new client, whose id no other client has."""
@@ -64,7 +64,7 @@ class ClientId:
     def give_up(self, *, is_clean: bool) -> None:
         """Unlocks the id. ``is_clean`` says that the server maps no memory of this client."""
         with contextlib.suppress(IndexError):
-            path, descriptor = self._held.pop()  # Two threads may get here.
+            path, descriptor = self._locked.pop()  # Two threads may get here.
             if is_clean:
                 with contextlib.suppress(OSError):
                     path.unlink()
@@ -75,7 +75,7 @@ class ClientId:
         try:
             # Not a dead worker's id either: the server would take its memory for ours.
             path.touch(mode=0o600, exist_ok=False)
-            self._held.append((path, open_locked(path)))
+            self._locked.append((path, open_locked(path)))
         except (FileExistsError, BlockingIOError):
             return False
         return True
@@ -90,7 +90,7 @@ def release_dead_clients(address: ServerAddress) -> int:
     try:
         for path in list(address.beside(_FOLDER).glob("umbp-*")):
             with contextlib.suppress(BlockingIOError), open(open_locked(path), "rb"):
-                with contextlib.closing(Channel(str(address))) as channel:
+                with contextlib.closing(RpcChannel(str(address))) as channel:
                     channel.release(path.name)
                 path.unlink()
                 count += 1

@@ -7,7 +7,7 @@ after a new server has started. So the link watches the server's socket
 
 * Before every use, the link checks that the socket is still the same file. If not, there is a new
   server, and the link creates and prepares a new client.
-* After a call that returned False for every object, the caller must call ``MoriLink.doubt``. If no
+* After a call that returned False for every object, the caller must call ``check_server``. If no
   server listens, the link makes no calls until a server listens again, because each failure makes
   gRPC wait longer before it reconnects. If the same server still listens, the link prepares the
   client again, but at most once every few seconds.
@@ -58,7 +58,7 @@ class MoriLink:
         self._lock = threading.Lock()
         self._client: MoriClient | None = None
         self._identity: FileIdentity | None = None
-        self._is_doubted = False
+        self._must_prepare = False
         self._prepared_s = 0.0
         self._retry_s = 0.0
         self._backoff_s = BACKOFF_S_MIN
@@ -72,7 +72,7 @@ class MoriLink:
             self._refuse_if_closed()
             identity = self._address.identity()
             client = self._client if identity == self._identity else None
-            if client is None or self._is_doubted:
+            if client is None or self._must_prepare:
                 client = self._renew(identity, client)
             return LinkedClient(client, self._preparation_count)
 
@@ -81,7 +81,7 @@ class MoriLink:
         """The client, if the link has one of the current server. Does not connect or wait."""
         return self._client if self._address.identity() == self._identity else None
 
-    def doubt(self, used: LinkedClient) -> bool:
+    def check_server(self, used: LinkedClient) -> bool:
         """Checks the server after a failed call. Returns whether to retry that call."""
         identity = self._address.identity()
         if self._preparation_count != used.generation or identity != self._identity:
@@ -89,12 +89,12 @@ class MoriLink:
         is_there = self._address.listener() is not None
         is_due = self._clock() - self._prepared_s >= PREPARE_INTERVAL_S
         if not is_there or is_due:
-            self._is_doubted = True
+            self._must_prepare = True
         return is_there and is_due
 
     def prepare_again(self) -> None:
         """Prepares the client again before its next use, for example to share new KV memory."""
-        self._is_doubted = True
+        self._must_prepare = True
 
     def close(self) -> None:
         """Closes the client without waiting for a running call."""
@@ -131,7 +131,7 @@ class MoriLink:
         self._preparation_count += 1
         self._prepared_s = self._clock()
         self._backoff_s = BACKOFF_S_MIN
-        self._is_doubted = False
+        self._must_prepare = False
         return client
 
     def _open(self, identity: FileIdentity | None) -> MoriClient:

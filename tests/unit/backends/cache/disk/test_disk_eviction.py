@@ -70,7 +70,7 @@ def test_a_disk_that_falls_behind_holds_only_blocks_that_can_be_restored(tmp_pat
         return write(*arguments)
 
     monkeypatch.setattr(os, "pwritev", write_in_turn)
-    monkeypatch.setattr("umbp.backends.cache.disk.staging.CALL_BYTES", 2 * BLOCK)
+    monkeypatch.setattr("umbp.backends.cache.disk.bounce.CALL_BYTES", 2 * BLOCK)
     prompts = [prompt(number, 32) for number in range(16)]
     with DiskRig(tmp_path, host=64) as rig:
         for keys in prompts:

@@ -19,7 +19,7 @@ from waiting import PATIENCE_S, until
 
 from umbp.backends.base import TransferOutcome
 from umbp.backends.cache.base import Chain
-from umbp.backends.cache.disk import staging, writer
+from umbp.backends.cache.disk import bounce, writer
 from umbp.backends.cache.disk import tier as disk
 from umbp.backends.cache.disk.folder import open_folder
 from umbp.backends.cache.disk.formats import PAGE_BYTES
@@ -170,7 +170,7 @@ def test_a_slow_disk_does_not_keep_a_load_beyond_its_deadline(
         time.sleep(0.05)  # Some read ends in every 0.1 s.
         read(*arguments)
 
-    monkeypatch.setattr(staging, "CALL_BYTES", 1)
+    monkeypatch.setattr(bounce, "CALL_BYTES", 1)
     with open_rig(tmp_path) as rig:
         keys = list(store(rig, range(2 * HOST_OBJECTS)))
         monkeypatch.setattr(SegmentStore, "read", slow_read)

@@ -44,21 +44,21 @@ class SteppedDisk:
     """Does a writer's work on the test's thread, so that the seed alone decides what it chooses."""
 
     def __init__(self, rig):
-        self._writer, self._staging, self._credit = rig.tier._writer, None, 0
+        self._writer, self._bounce, self._credit = rig.tier._writer, None, 0
         self._step, self._writer._step = self._writer._step, self._rest
         self._writer._has_news.set()
-        until(lambda: self._staging is not None)
+        until(lambda: self._bounce is not None)
 
-    def _rest(self, staging, is_closing):
-        self._staging = staging
-        return self._step(staging, True) if is_closing else float("inf")
+    def _rest(self, bounce, is_closing):
+        self._bounce = bounce
+        return self._step(bounce, True) if is_closing else float("inf")
 
     def write(self, pages):
         """Writes this much more, unless the writer is idle or waits for another rank."""
         self._credit += pages * PAGE
         while self._writer.written_bytes < self._credit:
             self._writer._next_write_s = 0.0
-            if self._step(self._staging, False):
+            if self._step(self._bounce, False):
                 break
 
     def is_idle(self):

@@ -17,8 +17,8 @@ _BUFFERS_MAX: Final = 1024
 """Linux takes no more buffers in one call."""
 
 
-class Staging(threading.local):
-    """Uses objects in place if they are whole pages, or else a buffer that each thread has.
+class BounceBuffer(threading.local):
+    """Uses objects in place if they are whole pages, or else a buffer of the calling thread.
 
     Padding the objects in the pool instead would split the GPU's large copies into small ones.
     """
