@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 import served
 import torch
+from families import STEP_3_5
 from family_models import COMMON, FAMILIES
 from random_model import make_model, write_config
 from served import Row, table, umbp
@@ -64,21 +65,7 @@ EAGLE3 = HEADS | {
     "model_type": "llama",
     "num_hidden_layers": 1,
 }
-STEP = HEADS | {
-    "architectures": ["Step3p5ForCausalLM"],
-    "model_type": "step3p5",
-    "num_nextn_predict_layers": 3,
-    "layer_types": ["full_attention"] + ["sliding_attention"] * 6,
-    "sliding_window": 128,
-    "moe_layers_enum": "3",
-    "moe_num_experts": 8,
-    "moe_top_k": 2,
-    "moe_intermediate_size": 512,
-    "share_expert_dim": 512,
-    "use_moe_router_bias": True,
-    "need_fp32_gate": True,
-    "norm_expert_weight": True,
-}
+STEP = HEADS | STEP_3_5 | {"sliding_window": 128}
 DEEPSEEK = (
     FAMILIES["deepseek-v3"].config
     | YARN

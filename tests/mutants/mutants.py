@@ -1111,7 +1111,7 @@ MUTANTS: Final = (
         "umbp/sizing/turns.py",
         "before.input_length + (before.output_length or 0)",
         "before.input_length",
-        ("tests/unit/sizing/test_doubts.py",),
+        ("tests/unit/sizing/test_checks.py",),
     ),
     Mutant(
         "another connector's size for each rank counts for the engine",
@@ -1186,7 +1186,7 @@ MUTANTS: Final = (
     Mutant(
         "the check takes restored answers for hits",
         "umbp/check/engine.py",
-        "return has_hit and counts.restored <= _excused(counts, prompts)",
+        "return has_hit and counts.restored <= _allowed_tokens(counts, prompts)",
         "return True",
         ("tests/unit/check/test_check_command.py",),
     ),

@@ -186,6 +186,20 @@ _SMALL = {
     "pad_token_id": 0,
     "max_position_embeddings": 32768,
 }
+STEP_3_5 = {
+    "architectures": ["Step3p5ForCausalLM"],
+    "model_type": "step3p5",
+    "num_nextn_predict_layers": 3,
+    "layer_types": ["full_attention"] + ["sliding_attention"] * 6,
+    "moe_layers_enum": "3",
+    "moe_num_experts": 8,
+    "moe_top_k": 2,
+    "moe_intermediate_size": 512,
+    "share_expert_dim": 512,
+    "use_moe_router_bias": True,
+    "need_fp32_gate": True,
+    "norm_expert_weight": True,
+}
 _WINDOWS = {
     **_SMALL,
     "sliding_window": 24,
@@ -247,22 +261,7 @@ ENGINES: Final = {
     ),
     "Kimi K3 on three stages": (_KIMI_WITH_DRAFTER, _KIMI_FLAGS, "3,4,1"),
     "Step 3.5": (
-        {
-            **_WINDOWS,
-            "architectures": ["Step3p5ForCausalLM"],
-            "model_type": "step3p5",
-            "num_attention_groups": 4,
-            "num_nextn_predict_layers": 3,
-            "layer_types": ["full_attention"] + ["sliding_attention"] * 6,
-            "moe_layers_enum": "3",
-            "moe_num_experts": 8,
-            "moe_top_k": 2,
-            "moe_intermediate_size": 512,
-            "share_expert_dim": 512,
-            "use_moe_router_bias": True,
-            "need_fp32_gate": True,
-            "norm_expert_weight": True,
-        },
+        _WINDOWS | STEP_3_5 | {"num_attention_groups": 4},
         {
             "tensor_parallel_size": 2,
             "speculative_config": {"method": "mtp", "num_speculative_tokens": 3},

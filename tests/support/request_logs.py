@@ -91,5 +91,7 @@ def log_of(prompts, block_tokens=16):
     requests = []
     for ids in prompts:
         tokens = len(ids) * block_tokens + 1
-        requests.append(sizing.Request(tokens, tokens, [one.to_bytes(8, "little") for one in ids]))
+        requests.append(
+            sizing.LoggedRequest(tokens, tokens, [one.to_bytes(8, "little") for one in ids])
+        )
     return sizing.Log(block_tokens, requests)

@@ -10,7 +10,7 @@ from typing import Final
 import attrs
 
 from umbp.check.client import Answer
-from umbp.check.prompts import Prompt
+from umbp.check.prompts import CheckPrompt
 
 _LOGPROB_MIN: Final = -30.0
 
@@ -58,7 +58,7 @@ def _difference(ours: Mapping[str, float], theirs: Mapping[str, float]) -> float
 class Trial:
     """The answers to one prompt. Only those in ``restored`` may have used a connector's KV."""
 
-    prompt: Prompt
+    prompt: CheckPrompt
     computed: list[Answer]
     hits: tuple[Answer, Answer]
     restored: list[Answer] = attrs.field(factory=list)

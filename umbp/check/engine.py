@@ -11,10 +11,10 @@ from umbp.check.client import Answer
 from umbp.check.compare import Trial
 from umbp.check.eviction import Evictor
 from umbp.check.plan import ANSWER_TOKENS, Plan
-from umbp.check.prompts import Prompt, Writer
+from umbp.check.prompts import CheckPrompt, PromptWriter
 from umbp.check.sender import Sender
 from umbp.check.server import Counts, Server, Undecided
-from umbp.check.verdict import ENOUGH, Group, Result, Verdict, judge
+from umbp.check.verdict import ENOUGH, PromptGroup, Result, Verdict, judge
 
 _LIKELIEST: Final = 5
 _DEPTHS: Final = (0.1, 0.3, 0.5, 0.7, 0.9)
@@ -26,8 +26,8 @@ class Outcome:
 
     engine: str
     verdict: Verdict
-    conversations: Group | None = None
-    needles: Sequence[Group] = ()
+    conversations: PromptGroup | None = None
+    needles: Sequence[PromptGroup] = ()
     unchecked: Sequence[int] = ()
 
 
@@ -37,7 +37,7 @@ class Engine:
 
     _sender: Sender
     _server: Server
-    _writer: Writer
+    _writer: PromptWriter
 
     async def shortest_hit(self) -> int:
         """Returns the shortest length that hits. With a drafter, it is more than a block."""
@@ -97,12 +97,12 @@ class Engine:
             verdict = attrs.evolve(verdict, cause=cause)
         return Outcome(self._sender.label, verdict, conversations, needles, unchecked)
 
-    async def _learn_conversations(self, plan: Plan) -> Group:
+    async def _learn_conversations(self, plan: Plan) -> PromptGroup:
         """Computes and hits the conversations, as many at a time as the GPU's cache holds."""
         system = await self._writer.system_prompt(plan.system_tokens)
         # A hybrid keeps a state only where a prompt has ended.
         await self._sender.send("system prompt", [system + self._writer.ending])
-        found = Group([], 0)
+        found = PromptGroup([], 0)
         length = plan.own_tokens + len(self._writer.ending) + ANSWER_TOKENS
         at_once = max(1, (self._server.cache_tokens * 3 // 4 - len(system)) // length)
         while (done := len(found.trials)) < plan.conversations:
@@ -121,7 +121,9 @@ class Engine:
                 raise _no_clean_hit(counts)
         return found
 
-    async def _learn(self, what: str, prompts: Sequence[Prompt]) -> tuple[Group | None, Counts]:
+    async def _learn(
+        self, what: str, prompts: Sequence[CheckPrompt]
+    ) -> tuple[PromptGroup | None, Counts]:
         """Computes prompts, and hits them twice. Returns no group if the hits are no yardstick."""
         computed, counts = await _answer(self._sender, f"computing {what}", prompts)
         if not _is_computed(counts, prompts):
@@ -140,9 +142,9 @@ class Engine:
             Trial(prompt, [first], (one, other))
             for prompt, first, one, other in zip(prompts, computed, *hits, strict=True)
         ]
-        return Group(trials, hit_tokens), counts
+        return PromptGroup(trials, hit_tokens), counts
 
-    async def _restore(self, groups: Sequence[Group]) -> Verdict:
+    async def _restore(self, groups: Sequence[PromptGroup]) -> Verdict:
         """Asks the conversations and the needles again, and judges all their answers."""
         for group in groups:
             answers, counts = await _answer(self._sender, "restoring", _prompts(group))
@@ -155,7 +157,7 @@ class Engine:
         await self._compute_again(groups, parts=len(groups[0].restores))
         return judge(groups[0], groups[1:])
 
-    async def _compute_again(self, groups: Sequence[Group], parts: int) -> None:
+    async def _compute_again(self, groups: Sequence[PromptGroup], parts: int) -> None:
         """Shows how far answers differ if all of their KV was computed in other batches."""
         sender = self._sender.salted()
         for group in groups:
@@ -168,36 +170,36 @@ class Engine:
 
 
 async def _answer(
-    sender: Sender, what: str, prompts: Sequence[Prompt], at_once: int | None = None
+    sender: Sender, what: str, prompts: Sequence[CheckPrompt], at_once: int | None = None
 ) -> tuple[list[Answer], Counts]:
     sender = sender.adding(logprobs=_LIKELIEST, return_tokens_as_token_ids=True)
     return await sender.send(what, [prompt.tokens for prompt in prompts], ANSWER_TOKENS, at_once)
 
 
-def _prompts(group: Group) -> list[Prompt]:
+def _prompts(group: PromptGroup) -> list[CheckPrompt]:
     return [trial.prompt for trial in group.trials]
 
 
-def _own_tokens(prompts: Sequence[Prompt]) -> int:
+def _own_tokens(prompts: Sequence[CheckPrompt]) -> int:
     return sum(len(prompt.tokens) - prompt.shared_tokens for prompt in prompts)
 
 
-def _excused(counts: Counts, prompts: Sequence[Prompt]) -> int:
+def _allowed_tokens(counts: Counts, prompts: Sequence[CheckPrompt]) -> int:
     """Returns how many restored tokens may pass as those of other clients."""
     return min(counts.foreign, _own_tokens(prompts) // 10)
 
 
-def _is_computed(counts: Counts, prompts: Sequence[Prompt]) -> bool:
+def _is_computed(counts: Counts, prompts: Sequence[CheckPrompt]) -> bool:
     """Returns whether a connector has given the prompts no more than their system prompt."""
     shared = sum(prompt.shared_tokens for prompt in prompts)
-    return counts.restored <= shared + _excused(counts, prompts)
+    return counts.restored <= shared + _allowed_tokens(counts, prompts)
 
 
-def _is_hit(counts: Counts, prompts: Sequence[Prompt]) -> bool:
+def _is_hit(counts: Counts, prompts: Sequence[CheckPrompt]) -> bool:
     """Returns whether KV came from the GPU. If it was restored, a fault would pass as noise."""
     shared = sum(prompt.shared_tokens for prompt in prompts)
     has_hit = counts.hit - shared >= _own_tokens(prompts) // 4
-    return has_hit and counts.restored <= _excused(counts, prompts)
+    return has_hit and counts.restored <= _allowed_tokens(counts, prompts)
 
 
 def _no_clean_hit(counts: Counts) -> Undecided:

@@ -6,7 +6,7 @@ from typing import Final
 
 import attrs
 
-from umbp.check.prompts import Writer
+from umbp.check.prompts import PromptWriter
 from umbp.check.sender import Sender
 from umbp.check.server import Server
 
@@ -27,7 +27,7 @@ class Evictor:
 
     _sender: Sender
     _server: Server
-    _writer: Writer
+    _writer: PromptWriter
     _probe_tokens: int
     _filler_tokens: int
     spares_pool: bool = False

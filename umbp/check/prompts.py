@@ -14,7 +14,7 @@ from typing import Final
 import attrs
 
 from umbp.check.client import Client, ServerError
-from umbp.check.text import QUESTION, Case, Log, write_log
+from umbp.check.text import QUESTION, Case, NeedleLog, write_log
 
 _ENDING: Final = f"\n\nQuestion: {QUESTION}\nAnswer: The access code of the lamp room is"
 _TASK: Final = "Read the log, and answer the question at its end. This is a sample of such a log"
@@ -22,7 +22,7 @@ _PIECE_ENTRIES: Final = 32
 
 
 @attrs.frozen
-class Prompt:
+class CheckPrompt:
     """A prompt. Other prompts begin with its first ``shared_tokens``, too."""
 
     case: Case
@@ -31,7 +31,7 @@ class Prompt:
 
 
 @attrs.define
-class Writer:
+class PromptWriter:
     """Writes prompts that no server has seen, even if its connector ignores ``cache_salt``."""
 
     _client: Client
@@ -50,12 +50,12 @@ class Writer:
             self.has_tokenizer = False
             self._opening = await self._encode(opening)
         self.ending = await self._encode(_ENDING)
-        self._words = sorted(set(await self._log(Log(), 256)))
+        self._words = sorted(set(await self._log(NeedleLog(), 256)))
 
     async def system_prompt(self, length: int) -> list[int]:
-        return (self._opening + await self._log(Log(_TASK), length))[:length]
+        return (self._opening + await self._log(NeedleLog(_TASK), length))[:length]
 
-    async def prompt(self, system: list[int], length: int, depth: float) -> Prompt:
+    async def prompt(self, system: list[int], length: int, depth: float) -> CheckPrompt:
         """Returns the system prompt, a log of ``length`` tokens, and the question."""
         case = Case(next(self._numbers), len(system) + length + len(self.ending), depth)
         head = [] if system else self._opening
@@ -64,13 +64,13 @@ class Writer:
         # The title tells the prompts apart, so it stays in front.
         place = max(int(depth * len(log)), min(len(log), len(head) + 8))
         own = (log[:place] + fact + log[place:])[:length]
-        return Prompt(case, system + own + self.ending, len(system))
+        return CheckPrompt(case, system + own + self.ending, len(system))
 
     def filler(self, length: int) -> list[int]:
         """Returns ``length`` random tokens, and one more, because the last one never hits."""
         return random.choices(self._words, k=length + 1)
 
-    async def _log(self, log: Log, length: int) -> list[int]:
+    async def _log(self, log: NeedleLog, length: int) -> list[int]:
         """Returns the first tokens of a log, without its fact. No call exceeds a model's length."""
         tokens: list[int] = []
         while len(tokens) < length:

@@ -11,7 +11,7 @@ from umbp.check.client import Answer
 from umbp.check.compare import distance, limits_of, unrelated_distance
 from umbp.check.engine import Outcome
 from umbp.check.run import Findings
-from umbp.check.verdict import Group, Verdict
+from umbp.check.verdict import PromptGroup, Verdict
 
 COLUMNS: Final = (
     "",
@@ -28,7 +28,7 @@ COLUMNS: Final = (
 
 
 @attrs.frozen
-class Row:
+class ReportRow:
     """The figures of a group. Distances and times are medians.
 
     Attributes:
@@ -55,7 +55,7 @@ class Row:
     restored_first_token_s: float
 
 
-def _row(group: Group) -> Row:
+def _row(group: PromptGroup) -> ReportRow:
     trials = group.trials
     gaps = [gap for trial in trials for gap in trial.gaps]
 
@@ -67,7 +67,7 @@ def _row(group: Group) -> Row:
         return sum(trial.prompt.case.log.code in answer.text for trial, answer in pairs)
 
     hits, restored = [one.hits[0] for one in trials], [one.restored[-1] for one in trials]
-    return Row(
+    return ReportRow(
         prompts=len(trials),
         prompt_tokens=len(trials[0].prompt.tokens),
         restored_tokens=group.restored_tokens,
@@ -89,7 +89,7 @@ def _row(group: Group) -> Row:
     )
 
 
-def table(conversations: Group, needles: Sequence[Group]) -> list[list[str]]:
+def table(conversations: PromptGroup, needles: Sequence[PromptGroup]) -> list[list[str]]:
     """Returns the rows below ``COLUMNS``."""
     rows = [_row(group) for group in (conversations, *reversed(needles))]
     return [

@@ -14,7 +14,7 @@ import attrs
 from umbp.check.client import Client, ServerError, open_session
 from umbp.check.engine import Engine, Outcome
 from umbp.check.plan import Plan, make_plan
-from umbp.check.prompts import Writer
+from umbp.check.prompts import PromptWriter
 from umbp.check.sender import Sender, together
 from umbp.check.server import Server, Undecided, has_traffic, read_server
 from umbp.check.verdict import Result, Verdict
@@ -92,7 +92,7 @@ def run_check(settings: Settings, operator: Operator) -> Findings:
 async def _check(
     client: Client, server: Server, settings: Settings, operator: Operator
 ) -> Findings:
-    writer = Writer(client)
+    writer = PromptWriter(client)
     await writer.prepare()
     plan_for = functools.partial(
         make_plan,
@@ -116,8 +116,8 @@ async def _check(
         def show(text: str) -> None:
             operator.show(f"engine {label}: {text}" if are_several else text)
 
-        pinned = attrs.evolve(client, headers={"X-data-parallel-rank": str(rank)})
-        sender = Sender(pinned if are_several else client, label, show)
+        to_rank = attrs.evolve(client, headers={"X-data-parallel-rank": str(rank)})
+        sender = Sender(to_rank if are_several else client, label, show)
         engine = Engine(sender.salted(), server, writer)
         try:
             return await engine.check(plan_for(hit_tokens=await engine.shortest_hit()))

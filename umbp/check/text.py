@@ -58,7 +58,7 @@ _EVENING: Final = (
 
 
 @attrs.frozen
-class Log:
+class NeedleLog:
     """An invented log. One entry, ``fact``, answers the question. ``depth`` is its place:
     0 is the first entry, and 1 is the last."""
 
@@ -73,10 +73,10 @@ class Log:
         return f"Important note: the access code of the lamp room is {self.code}."
 
 
-DEMO_LOG: Final = Log()
+DEMO_LOG: Final = NeedleLog()
 
 
-def write_log(entry_count: int, log: Log = DEMO_LOG, *, has_fact: bool = True) -> str:
+def write_log(entry_count: int, log: NeedleLog = DEMO_LOG, *, has_fact: bool = True) -> str:
     """Returns the text of a log with ``entry_count`` entries. One entry contains ``log.fact``."""
     fact_index = min(int(log.depth * entry_count), entry_count - 1)
     entries = [log.title]
@@ -108,9 +108,9 @@ class Case:
     depth: float
 
     @property
-    def log(self) -> Log:
+    def log(self) -> NeedleLog:
         """The content of the prompt's log."""
-        return Log(
+        return NeedleLog(
             # The number comes first, so that two prompts differ within their first block.
             title=f"{self.number}. volume of the log of the lighthouse on Gull Rock",
             # 7919 is a prime: the codes of 9,000 cases are all different.

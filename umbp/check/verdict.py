@@ -45,7 +45,7 @@ class Verdict:
 
 
 @attrs.define
-class Group:
+class PromptGroup:
     """Prompts that are restored at once: all conversations, or one needle.
 
     Attributes:
@@ -83,11 +83,11 @@ class Group:
         )
 
 
-def judge(conversations: Group, needles: Sequence[Group]) -> Verdict:
-    """Returns the verdict. Wrong needs a difference beyond doubt, and right needs a proof."""
+def judge(conversations: PromptGroup, needles: Sequence[PromptGroup]) -> Verdict:
+    """Returns the verdict. Wrong needs a clear difference, and right needs a proof."""
     trials = conversations.trials
     long_trials = [trial for needle in needles for trial in needle.trials]
-    # Long prompts may be noisier. That must not excuse a conversation.
+    # Long prompts may be noisier. That must not raise the limit for a conversation.
     limits, long_limits = limits_of(trials), limits_of(trials + long_trials)
     gaps = [gap for trial in trials for gap in trial.gaps]
     shifted, median = sum(gap > limits.many for gap in gaps), statistics.median(gaps)
@@ -141,7 +141,7 @@ def _outliers(trials: Sequence[Trial], limit: float) -> list[_Outlier]:
     return [_Outlier(restore, gap / limit) for restore, gap in gaps if gap > limit]
 
 
-def _too_few(conversations: Group) -> Verdict:
+def _too_few(conversations: PromptGroup) -> Verdict:
     counts, share = conversations.restores[-1], conversations.restored_share
     if conversations.own_share(counts.hit - counts.foreign) > 0.25:
         cause = "other prompts did not push the conversations out of the GPU's cache"

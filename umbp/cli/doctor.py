@@ -76,7 +76,7 @@ def doctor(
     plan = read_plan(
         read_config_file(config),
         ranks=tensor_parallel_size,
-        stages=pipeline_parallel_size,
+        pp_size=pipeline_parallel_size,
         nodes=nnodes,
         hash_algorithm=prefix_caching_hash_algo,
         model=model,

@@ -128,7 +128,7 @@ def size(
     plan = read_plan(
         file,
         ranks=tensor_parallel_size,
-        stages=pipeline_parallel_size,
+        pp_size=pipeline_parallel_size,
         nodes=nnodes,
         model=str(model or ""),
         kv_cache_dtype=kv_cache_dtype,
@@ -205,7 +205,7 @@ def size(
             "warnings": log.notes.warnings,
             "exact": exact,
             "advice": " ".join(advice),
-            "doubtful": log.notes.has_doubts,
+            "doubtful": log.notes.may_be_misread,
             "model_block_tokens": model_block,
             "recommended_prefix_match_unit": kv.finer_unit_tokens if finer else None,
         }
@@ -234,7 +234,7 @@ def _long_work(log_file: Path) -> Iterator["Progress"]:
 
 
 def _advice(log: "Log", why_nothing: str, enough: int | None, share: float) -> str:
-    if log.notes.has_doubts:
+    if log.notes.may_be_misread:
         found = f" As it was read, {format_size(enough)} would be enough." if enough else ""
         return (
             f"Do not rely on this result: umbp may have misread the log. See the warnings.{found}"

@@ -100,11 +100,11 @@ def _with_kernel(kv: RandomKV, open_rows: Callable[..., Rows]) -> _Rates:
         gathers, scatters = [], []
         for layout, source, target in zip(kv.memory.layouts, kv.sources, kv.targets, strict=True):
             rows, part = open_rows(kv.memory, layout), slice(0, len(source.keys))
-            staged = torch.zeros(
+            gathered = torch.zeros(
                 part.stop * layout.object_bytes, dtype=torch.uint8, device=kv.device
             )
-            gathers.append(partial(rows.gather, rows.locate(source.block_ids), part, staged))
-            scatters.append(partial(rows.scatter, rows.locate(target.block_ids), part, staged))
+            gathers.append(partial(rows.gather, rows.locate(source.block_ids), part, gathered))
+            scatters.append(partial(rows.scatter, rows.locate(target.block_ids), part, gathered))
         yield "gather", kv.size_bytes / sum(_timed(kv, gather) for gather in gathers)
         kv.wipe()
         yield "scatter", kv.size_bytes / sum(_timed(kv, scatter) for scatter in scatters)

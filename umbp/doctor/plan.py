@@ -52,7 +52,7 @@ class EnginePlan:
 
     @property
     def rank_count(self) -> int:
-        """The workers of an engine, in all its stages and on all its hosts."""
+        """The workers of an engine, in all its pipeline stages and on all its hosts."""
         return _rank_count(self.file, self.ranks)
 
     @property
@@ -138,7 +138,7 @@ def read_plan(  # noqa: PLR0913 - keyword-only
     model: str = "",
     kv_cache_dtype: str = "",
     trust_remote_code: bool = False,
-    stages: int | None = None,
+    pp_size: int | None = None,
     nodes: int | None = None,
 ) -> EnginePlan:
     """Reads the value of ``--kv-transfer-config``. ``config`` may also have just umbp's options.
@@ -146,7 +146,7 @@ def read_plan(  # noqa: PLR0913 - keyword-only
     The other arguments take precedence over vLLM's YAML file, as vLLM's own flags do.
     """
     file = config if isinstance(config, ConfigFile) else ConfigFile(config)
-    given = {"pipeline-parallel-size": stages, "nnodes": nodes}
+    given = {"pipeline-parallel-size": pp_size, "nnodes": nodes}
     given = {flag: count for flag, count in given.items() if count}
     file = attrs.evolve(file, flags={**file.flags, **given})
     config, flags = file.transfer, file.flags
@@ -192,8 +192,8 @@ def read_plan(  # noqa: PLR0913 - keyword-only
 
 
 def _rank_count(file: ConfigFile, tensor_ranks: int) -> int:
-    stages = file.count("pipeline-parallel-size")
-    return tensor_ranks * stages * file.count("prefill-context-parallel-size")
+    pp_size = file.count("pipeline-parallel-size")
+    return tensor_ranks * pp_size * file.count("prefill-context-parallel-size")
 
 
 def _transfer(config: Mapping[str, Any]) -> Mapping[str, Any]:

@@ -20,7 +20,7 @@ _SEED: Final = "hash.seed"
 
 
 @attrs.frozen
-class Row:
+class ManifestRow:
     """A field of two manifests. ``first`` and ``second`` are its JSON values, or None if absent."""
 
     path: str
@@ -45,7 +45,7 @@ def read_manifest(path: Path) -> dict[str, Any]:
     return found
 
 
-def compare(first: Mapping[str, Any], second: Mapping[str, Any]) -> list[Row]:
+def compare(first: Mapping[str, Any], second: Mapping[str, Any]) -> list[ManifestRow]:
     """Compares two manifest files. Returns a row for each field that is in either file."""
     ours = dict(fields.leaves(first["manifest"]))
     theirs = dict(fields.leaves(second["manifest"]))
@@ -55,7 +55,9 @@ def compare(first: Mapping[str, Any], second: Mapping[str, Any]) -> list[Row]:
         meaning = meaning_of(path)
         is_equal = ours.get(path) == theirs.get(path) and not (path == _SEED and is_random)
         advice = "" if is_equal else meaning.advice
-        rows.append(Row(path, ours.get(path), theirs.get(path), meaning.what, advice, is_equal))
+        rows.append(
+            ManifestRow(path, ours.get(path), theirs.get(path), meaning.what, advice, is_equal)
+        )
     return rows
 
 

@@ -146,9 +146,9 @@ class Audit:
                 elif not (lease.synchronous and lease.job_id in self._interrupted):
                     loading.update(part.block_ids)
         for block_id, count in wanted.items():
-            held = self._pool.blocks[block_id].ref_cnt
-            if held < count and block_id:
-                raise OracleError(f"block {block_id} has {count} pins and {held} references")
+            references = self._pool.blocks[block_id].ref_cnt
+            if references < count and block_id:
+                raise OracleError(f"block {block_id} has {count} pins and {references} references")
         for block_id in loading:
             if self._pool.blocks[block_id].ref_cnt < 1:
                 raise OracleError(f"block {block_id} is free while a load writes to it")

@@ -33,8 +33,8 @@ class Verifier:
 class LateStates:
     """The recurrent states of a rank that is before the last of the pipeline stages.
 
-    Only the last stage knows at once which drafts it has accepted. vLLM's second model runner tells
-    the others one step later for each stage, unless the request has left them by then.
+    Only the last one knows at once which drafts it has accepted. vLLM's second model runner tells
+    the others one step later for each pipeline stage, unless the request has left them by then.
     """
 
     def __init__(self, memory: RankMemory, pp_size: int) -> None:

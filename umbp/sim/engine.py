@@ -171,14 +171,14 @@ class SimEngine:
     def checked_reset(self, *, running: bool = False, connector: bool = True) -> None:
         """Calls ``reset``, and raises ``OracleError`` if it fails only because of umbp."""
         scheduler, sibling = self.scheduler, part_of(self.scheduler.connector, SiblingConnector)
-        holders = {
+        owners = {
             name
             for name in scheduler.requests
             if any(scheduler.kv_cache_manager.get_block_ids(name))
         }
         # Without umbp, a request that waits for its load would run.
-        succeeds_without_umbp = (running or holders.isdisjoint(self._live)) and (
-            sibling is None or holders.isdisjoint(sibling.loading)
+        succeeds_without_umbp = (running or owners.isdisjoint(self._live)) and (
+            sibling is None or owners.isdisjoint(sibling.loading)
         )
         if not self.reset(running=running, connector=connector) and succeeds_without_umbp:
             raise OracleError("a reset has failed that would succeed without umbp")

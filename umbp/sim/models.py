@@ -169,14 +169,14 @@ def _pipeline(
 ) -> list[PlannedStage]:
     """Spreads layers unevenly. Pipeline stage 1 has two of each group, the others one in all."""
     indexes = range(len(layers))
-    held = [{f"layer{index}": index for index in indexes}]
+    layers_of = [{f"layer{index}": index for index in indexes}]
     if options.pp_size > 1:
-        second = held[0] | {f"twin{index}": index for index in indexes}
+        second = layers_of[0] | {f"twin{index}": index for index in indexes}
         later = ({f"late{pp_rank}": indexes[-1]} for pp_rank in range(2, options.pp_size))
         # vLLM 0.35 treats a model as a hybrid only if its first rank has recurrent state.
-        held = [{"early": 0}, second, *later]
+        layers_of = [{"early": 0}, second, *later]
     groups = [
-        layer.group(*(name for names in held for name in names if names[name] == index))
+        layer.group(*(name for names in layers_of for name in names if names[name] == index))
         for index, layer in enumerate(layers)
     ]
     has_heads = [not (layer.is_state or layer.is_latent) for layer in layers]
@@ -185,7 +185,9 @@ def _pipeline(
             config, {name: options.head_copies for name in names if has_heads[names[name]]}
         )
         for config, names in zip(
-            project(cache_config(options.num_blocks, groups, vllm_config), held), held, strict=True
+            project(cache_config(options.num_blocks, groups, vllm_config), layers_of),
+            layers_of,
+            strict=True,
         )
     ]
 

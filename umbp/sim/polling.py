@@ -25,21 +25,21 @@ def transfer_results(
     )
 
 
-class HeldResults:
+class PendingResults:
     """Results that one worker has not returned yet."""
 
     def __init__(self) -> None:
         # The first step whose output may take them, and the results.
-        self._held: deque[tuple[int, KVConnectorOutput]] = deque()
+        self._pending: deque[tuple[int, KVConnectorOutput]] = deque()
 
     def poll(self, connector: KVConnectorBase_V1) -> None:
         """Asks the connector between steps. Fetches its metadata only if a transfer has ended."""
         found = transfer_results(connector, set())
         if found.finished_recving or found.finished_sending or found.invalid_block_ids:
             found.kv_connector_worker_meta = connector.build_connector_worker_meta()
-            self.hold(found)
+            self.add(found)
 
-    def hold(self, results: KVConnectorOutput, *, first_step: int = 0) -> None:
+    def add(self, results: KVConnectorOutput, *, first_step: int = 0) -> None:
         """Keeps results.
 
         Args:
@@ -47,18 +47,18 @@ class HeldResults:
             first_step: The first step whose output may carry them. Results of synchronous loads
                 belong to the step that reads the KV.
         """
-        if self._held:
-            first_step = max(first_step, self._held[-1][0])
-        if self._held and self._held[-1][0] == first_step:
-            join(self._held[-1][1], results)
+        if self._pending:
+            first_step = max(first_step, self._pending[-1][0])
+        if self._pending and self._pending[-1][0] == first_step:
+            join(self._pending[-1][1], results)
         else:
-            self._held.append((first_step, results))
+            self._pending.append((first_step, results))
 
     def take(self, step: int) -> KVConnectorOutput:
         """Returns the results that the output of a step carries."""
         taken = KVConnectorOutput(finished_sending=set(), finished_recving=set())
-        while self._held and self._held[0][0] <= step:
-            join(taken, self._held.popleft()[1])
+        while self._pending and self._pending[0][0] <= step:
+            join(taken, self._pending.popleft()[1])
         return taken
 
 

@@ -103,12 +103,12 @@ class SimPool(WorkerPool):
         self._jobs: dict[int, _Job] = {}
         self._results: list[JobResult] = []
         # For each held transfer, the call that lets it continue.
-        self._held: dict[int, Callable[[], None]] = {}
+        self._stuck: dict[int, Callable[[], None]] = {}
         # Held transfers that were reported as stalled.
         self._left: set[int] = set()
         self._synchronous = synchronous
         self._stalled = False
-        self._holding = True
+        self._may_stick = True
 
     @property
     def open_jobs(self) -> int:
@@ -172,9 +172,9 @@ class SimPool(WorkerPool):
     def revive(self, *, for_good: bool = False) -> None:
         """Lets all held transfers continue. With ``for_good``, no later one is held, either."""
         self._stalled = False
-        self._holding = not for_good
-        held, self._held = self._held, {}
-        for go_on in held.values():
+        self._may_stick = not for_good
+        stuck, self._stuck = self._stuck, {}
+        for go_on in stuck.values():
             go_on()
 
     # ------------------------------------------------------------ jobs
@@ -213,13 +213,13 @@ class SimPool(WorkerPool):
             for _, block_id in pairs:
                 self._memory.begin_load(block_id)
         match job.fault:
-            case TransferFault.HELD if self._holding:
-                self._held[job.job.job_id] = lambda: self._half(job)
-            case TransferFault.HUNG if self._holding:
-                self._held[job.job.job_id] = lambda: self._half(job)
+            case TransferFault.HELD if self._may_stick:
+                self._stuck[job.job.job_id] = lambda: self._half(job)
+            case TransferFault.HUNG if self._may_stick:
+                self._stuck[job.job.job_id] = lambda: self._half(job)
                 self._clock.call_in(self._timeout_s, lambda: self._note_stalled(job))
-            case TransferFault.LEFT if self._holding:
-                self._held[job.job.job_id] = lambda: self._half(job)
+            case TransferFault.LEFT if self._may_stick:
+                self._stuck[job.job.job_id] = lambda: self._half(job)
                 self._clock.call_in(self._timeout_s, lambda: self._leave(job))
             case TransferFault.LATE:
                 self._clock.call_in(self._timeout_s * 0.4, lambda: self._half(job))
@@ -227,11 +227,11 @@ class SimPool(WorkerPool):
                 self._clock.call_in(self._faults.latency_s() / 4, lambda: self._half(job))
 
     def _note_stalled(self, job: _Job) -> None:
-        if job.job.job_id in self._held:
+        if job.job.job_id in self._stuck:
             self._stalled = True
 
     def _leave(self, job: _Job) -> None:
-        if job.job.job_id not in self._held:
+        if job.job.job_id not in self._stuck:
             return
         self._left.add(job.job.job_id)
         self._results.append(JobResult(job.job.job_id, TransferOutcome.STALLED, reason="held up"))

@@ -19,7 +19,7 @@ from umbp.sim.drafts import LateStates
 from umbp.sim.faults import StepFailure
 from umbp.sim.layers import DRAFTER, LAYERS, PASS_KINDS
 from umbp.sim.memory import OracleError, RankMemory, Work
-from umbp.sim.polling import HeldResults, join, transfer_results
+from umbp.sim.polling import PendingResults, join, transfer_results
 from umbp.sim.releases import supported_arguments
 from umbp.sim.sibling import SiblingLoad, SiblingMetadata, part_of
 from umbp.sim.site import SimSite
@@ -118,7 +118,7 @@ class Workers:
         self._wrong_until: dict[str, int | None] = {}
         # One for each rank, if vLLM polls between steps.
         polls = options.transfer_polling and options.pp_size == 1
-        self._held = [HeldResults() for _ in self.connectors if polls]
+        self._pending = [PendingResults() for _ in self.connectors if polls]
         self._chance = random.Random(model.options.ranks)
         self._poll_error: BackendStalled | None = None
         # What each rank has reported in failed steps. The next result carries it.
@@ -164,8 +164,8 @@ class Workers:
         self._epoch = batch.metadata.epoch
         batch.outputs += [self._finish(connector, batch) for connector in connectors]
         batch.pp_rank += 1
-        for held, said in zip(self._held, batch.outputs, strict=False):
-            held.hold(said, first_step=batch.number if synchronous else 0)
+        for pending, said in zip(self._pending, batch.outputs, strict=False):
+            pending.add(said, first_step=batch.number if synchronous else 0)
 
     def fail(self, batch: SimBatch, failure: StepFailure) -> None:
         """Lets the ranks that hear of a step, and have not run it, compute wrong KV for it."""
@@ -180,12 +180,12 @@ class Workers:
             for work in batch.work:
                 memory.compute(work, batch.weights, poisoned=True)
             batch.outputs.append(self._finish(connector, batch))
-            if self._held:
-                self._held[rank].hold(batch.outputs[rank])
+            if self._pending:
+                self._pending[rank].add(batch.outputs[rank])
         for late in self._late.values():
             late.forget()
         for rank, said in enumerate(batch.outputs):
-            taken = self._held[rank].take(batch.number) if self._held else said
+            taken = self._pending[rank].take(batch.number) if self._pending else said
             if failure.keeps_answers:
                 self._salvaged.append((rank, taken))
 
@@ -193,9 +193,9 @@ class Workers:
         """Makes the result of a step, including the transfers that have ended since the last."""
         assert len(batch.outputs) == len(self.connectors)
         batch.known_epoch = batch.metadata.epoch
-        if self._held:
+        if self._pending:
             self._poll_at_random()
-            batch.outputs = [held.take(batch.number) for held in self._held]
+            batch.outputs = [pending.take(batch.number) for pending in self._pending]
             batch.known_epoch, self._collected_epoch = self._collected_epoch, self._epoch
         while self._salvaged:
             rank, earlier = self._salvaged.pop()
@@ -211,10 +211,10 @@ class Workers:
 
     def _poll_at_random(self) -> None:
         """Makes each worker poll with a certain chance."""
-        for held, connector in zip(self._held, self.connectors, strict=False):
+        for pending, connector in zip(self._pending, self.connectors, strict=False):
             if self._chance.random() < _POLL_CHANCE:
                 try:
-                    held.poll(connector)
+                    pending.poll(connector)
                 except BackendStalled as error:
                     # vLLM raises it in the next step.
                     self._poll_error = error

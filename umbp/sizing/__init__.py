@@ -9,7 +9,7 @@ A file passes through these modules in order:
     fields    a record to the lengths and ids of a request
     times     the order of the requests
     turns     whole prompts from turns that hold only their new tokens
-    doubts    signs that the log means something else
+    checks    signs that the log means something else
     reader    all requests, with a key for each block
     gpu       hits in vLLM's prefix cache
     replay    hits in a pool of one size, or
@@ -19,16 +19,16 @@ A file passes through these modules in order:
 
 from umbp.sizing.fields import Line
 from umbp.sizing.gpu import gpu_hits
-from umbp.sizing.log import Log, Request
+from umbp.sizing.log import Log, LoggedRequest
 from umbp.sizing.reader import DEFAULT_BLOCK_TOKENS, read_log
 from umbp.sizing.replay import UNLIMITED_BYTES, restored_tokens
 
 __all__ = [
     "DEFAULT_BLOCK_TOKENS",
+    "UNLIMITED_BYTES",
     "Line",
     "Log",
-    "Request",
-    "UNLIMITED_BYTES",
+    "LoggedRequest",
     "gpu_hits",
     "read_log",
     "restored_tokens",

@@ -77,7 +77,7 @@ class HitCurve:
             modes.append(judge.is_exclusive)
             judge.observe(reuse)
         distances = np.where(np.array(modes)[self._requests], self._exclusive, self._inclusive)
-        return int(self._held(pool_blocks - distances).sum()) * self._block_tokens
+        return int(self._part_in_pool(pool_blocks - distances).sum()) * self._block_tokens
 
     def _runs(self, stack: "Stack", blocks: Int64Array, hit: int) -> list[tuple[int, int, int]]:
         return list(stack.distances(blocks, hit))
@@ -85,7 +85,7 @@ class HitCurve:
     def _use(self, stack: "Stack", index: int, blocks: Int64Array, rank: int) -> None:
         stack.use(blocks, rank)
 
-    def _held(self, spare_blocks: Int64Array) -> Int64Array:
+    def _part_in_pool(self, spare_blocks: Int64Array) -> Int64Array:
         """Returns how much of each run a pool holds that has this room beyond its distance."""
         return spare_blocks.clip(0, self._lengths)
 

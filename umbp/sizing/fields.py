@@ -49,7 +49,7 @@ _MAY_BE_CACHED: Final = re.compile(
     r"(?!.*(total|cumul|max|limit|capacity|miss|uncached|ephemeral|cost|usd|byte|time|ms$|id$))",
     re.IGNORECASE,
 )
-"""Names that sound like a part of the prompt. Such a field only raises a doubt."""
+"""Names that sound like a part of the prompt. Such a field only causes a warning."""
 _STATUS: Final = ("status", "status_code", "http_status")
 _FAILED: Final = re.compile(r"[45]\d\d\b|fail|error", re.IGNORECASE)
 _NOTHING: Final = re.compile(

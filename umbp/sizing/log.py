@@ -30,7 +30,7 @@ class BadLog(Exception):
     """The whole log is refused. The message says why, but does not name the file."""
 
 
-class Entry(msgspec.Struct, gc=False):
+class LogEntry(msgspec.Struct, gc=False):
     """A request as the log has it, in little memory. ``keys`` has 8 bytes for each hash."""
 
     number: int
@@ -65,7 +65,7 @@ class PackedKeys(Sequence[bytes]):
 
 
 @attrs.frozen
-class Request:
+class LoggedRequest:
     """One request, as the simulated caches see it."""
 
     prompt_tokens: int
@@ -79,7 +79,7 @@ class Notes:
 
     skipped: Counter[str] = attrs.field(factory=Counter)
     warnings: list[str] = attrs.field(factory=list)
-    has_doubts: bool = attrs.field(default=False, init=False)
+    may_be_misread: bool = attrs.field(default=False, init=False)
     _first_lines: dict[str, int] = attrs.field(factory=dict)
 
     def skip(self, number: int, reason: str, count: int = 1) -> None:
@@ -90,9 +90,9 @@ class Notes:
         if text not in self.warnings:
             self.warnings.append(text)
 
-    def doubt(self, text: str) -> None:
+    def warn_of_misreading(self, text: str) -> None:
         """Warns of something that may make the whole result wrong."""
-        self.has_doubts = True
+        self.may_be_misread = True
         self.warn(text)
 
     def lines(self) -> list[str]:
@@ -111,13 +111,13 @@ class Log:
     """All requests of a log, in order."""
 
     block_tokens: int
-    requests: Sequence[Request]
+    requests: Sequence[LoggedRequest]
     notes: Notes = attrs.field(factory=Notes, eq=False)
 
     @property
     def prompt_tokens(self) -> int:
         return sum(request.prompt_tokens for request in self.requests)
 
-    def reusable_blocks(self, request: Request) -> int:
+    def reusable_blocks(self, request: LoggedRequest) -> int:
         """Returns the number of full blocks before the last token, which vLLM always computes."""
         return max(request.prompt_tokens - 1, 0) // self.block_tokens

@@ -13,10 +13,20 @@ import xxhash
 from umbp.backends.host.limits import memory_limits
 from umbp.errors import ConfigError
 from umbp.options import format_size
-from umbp.sizing.doubts import Uncounted, check_entries
+from umbp.sizing.checks import Uncounted, check_entries
 from umbp.sizing.fields import BadLine, Fields, listed, no_length
 from umbp.sizing.lines import STANDARD_INPUT, NumberedLine, read_lines
-from umbp.sizing.log import BadLog, Entry, Log, Notes, PackedKeys, Progress, Request, quiet, tracked
+from umbp.sizing.log import (
+    BadLog,
+    Log,
+    LogEntry,
+    LoggedRequest,
+    Notes,
+    PackedKeys,
+    Progress,
+    quiet,
+    tracked,
+)
 from umbp.sizing.records import NO_REQUEST, Prompt, Records
 from umbp.sizing.times import order_by_time
 from umbp.sizing.turns import join_turns, time_turns, why_untimed
@@ -96,12 +106,12 @@ def read_log(  # noqa: PLR0913 - keyword-only
 
 
 def _in_order(
-    entries: list[Entry], time_format: str, notes: Notes, progress: Progress
-) -> list[Entry]:
+    entries: list[LogEntry], time_format: str, notes: Notes, progress: Progress
+) -> list[LogEntry]:
     if why := why_untimed(entries):
         if sum(entry.time == "" for entry in entries) * 2 > len(entries):
             raise BadLog(why)
-        notes.doubt(why)
+        notes.warn_of_misreading(why)
     stamps = [(entry.number, entry.time) for entry in entries]
     return [entries[at] for at in order_by_time(stamps, time_format, notes, progress)]
 
@@ -119,7 +129,7 @@ def _entries(
     block_tokens: int,
     uncounted: Uncounted,
     notes: Notes,
-) -> tuple[list[Entry], list[Entry]]:
+) -> tuple[list[LogEntry], list[LogEntry]]:
     """Returns the requests in JSON or in a table, and those in lines of vLLM."""
     entries, prompts, opened = [], [], []
     for number, record in records.read(lines):
@@ -127,7 +137,7 @@ def _entries(
             tokens = record.token_ids
             begins = range(0, len(tokens), block_tokens)
             keys = _chain(" ".join(tokens[begin : begin + block_tokens]) for begin in begins)
-            prompts.append(Entry(number, 0, len(tokens), 0, keys))
+            prompts.append(LogEntry(number, 0, len(tokens), 0, keys))
             continue
         try:
             line = record.line()
@@ -140,7 +150,9 @@ def _entries(
             keys = _chain(line.hash_ids or (), record.scope)
             ids = line.session_id, record.request_id()
             entries.append(
-                Entry(number, line.timestamp, line.input_length, answer, keys, *ids, record.delay())
+                LogEntry(
+                    number, line.timestamp, line.input_length, answer, keys, *ids, record.delay()
+                )
             )
             opened.append(record.opened)
             uncounted.observe(line.input_length, record.uncounted())
@@ -159,7 +171,9 @@ def _chain(blocks: Iterable[int | str], scope: int = 0) -> bytes:
     )
 
 
-def _complete(entries: list[Entry], known: Fields, records: Records, notes: Notes) -> list[Entry]:
+def _complete(
+    entries: list[LogEntry], known: Fields, records: Records, notes: Notes
+) -> list[LogEntry]:
     """Checks that the log has the fields for a replay. Returns the requests that have them."""
     if not known.seen:
         raise BadLog(records.why_none())
@@ -194,9 +208,9 @@ def _complete(entries: list[Entry], known: Fields, records: Records, notes: Note
     return entries
 
 
-def _without_repeats(entries: Sequence[Entry], notes: Notes) -> list[Entry]:
+def _without_repeats(entries: Sequence[LogEntry], notes: Notes) -> list[LogEntry]:
     """Makes one request of the lines that have the same request id and the same prompt."""
-    requests: dict[object, Entry] = {}
+    requests: dict[object, LogEntry] = {}
     for at, entry in enumerate(entries):
         same = entry.request_id, entry.session, entry.input_length, entry.keys
         first = requests.setdefault(same if entry.request_id else at, entry)
@@ -214,7 +228,7 @@ def _without_repeats(entries: Sequence[Entry], notes: Notes) -> list[Entry]:
     return list(requests.values())
 
 
-def _tokens_per_hash(entries: Sequence[Entry], notes: Notes) -> int:
+def _tokens_per_hash(entries: Sequence[LogEntry], notes: Notes) -> int:
     """Finds out how many tokens a hash covers. The longest prompts vote, as one may be damaged."""
     hashed = ((len(entry.keys) // 8, entry.input_length) for entry in entries if entry.keys)
     longest = heapq.nlargest(100, hashed)
@@ -230,18 +244,18 @@ def _tokens_per_hash(entries: Sequence[Entry], notes: Notes) -> int:
     ratios = [max(round(length / count), 1) for count, length in longest]
     size = max(powers + ratios, key=votes)
     if votes(size) * 2 <= len(longest):
-        notes.doubt(
+        notes.warn_of_misreading(
             f"the numbers of hashes do not fit the lengths; assumed {size} tokens for each "
             "hash; see --block-tokens"
         )
     return size
 
 
-def _tokens(entries: Sequence[Entry]) -> int:
+def _tokens(entries: Sequence[LogEntry]) -> int:
     return sum(entry.input_length + (entry.output_length or 0) for entry in entries)
 
 
-def _hashes_per_block(entries: Sequence[Entry], hash_tokens: int) -> int:
+def _hashes_per_block(entries: Sequence[LogEntry], hash_tokens: int) -> int:
     blocks_max = max(_BLOCKS_MAX, len(entries) * _REQUEST_BLOCKS_MIN)
     return max(1, _tokens(entries) // hash_tokens // blocks_max)
 
@@ -256,10 +270,10 @@ def _check_memory(blocks: int) -> None:
         )
 
 
-class _Turn(NamedTuple):
+class _LastTurn(NamedTuple):
     """The last request of a conversation so far."""
 
-    entry: Entry
+    entry: LogEntry
     keys: bytes
     is_first: bool
 
@@ -272,11 +286,11 @@ class _Builder:
         self._step = hashes_per_block
         self._new_keys = 0
         # The conversations of a session, each with shorter prompts than the one that it interrupts.
-        self._sessions: dict[int | str, list[_Turn]] = {}
+        self._sessions: dict[int | str, list[_LastTurn]] = {}
         self.detours: list[int] = []
         """The lines after which a session returns to an interrupted conversation."""
 
-    def request(self, entry: Entry) -> Request:
+    def request(self, entry: LogEntry) -> LoggedRequest:
         turns = [] if entry.session is None else self._sessions.setdefault(entry.session, [])
         before = self._take_turn_before(entry, turns)
         keys = self._known_keys(entry, before)
@@ -285,10 +299,10 @@ class _Builder:
         first = self._new_keys
         self._new_keys += kv_tokens // self.block_tokens - len(keys) // 8
         keys += np.arange(first, self._new_keys, dtype=np.int64).tobytes()
-        turns.append(_Turn(entry, keys, is_first=before is None))
-        return Request(entry.input_length, kv_tokens, PackedKeys(keys))
+        turns.append(_LastTurn(entry, keys, is_first=before is None))
+        return LoggedRequest(entry.input_length, kv_tokens, PackedKeys(keys))
 
-    def _take_turn_before(self, entry: Entry, turns: list[_Turn]) -> _Turn | None:
+    def _take_turn_before(self, entry: LogEntry, turns: list[_LastTurn]) -> _LastTurn | None:
         """Removes the turns that a prompt could continue, and returns the most likely one."""
         fitting = []
         while turns and turns[-1].entry.input_length <= entry.input_length:
@@ -306,7 +320,7 @@ class _Builder:
             self.detours.append(fitting[0].entry.number)
         return before
 
-    def _known_keys(self, entry: Entry, before: _Turn | None) -> bytes:
+    def _known_keys(self, entry: LogEntry, before: _LastTurn | None) -> bytes:
         """Returns the keys at the start of a prompt that earlier requests may share."""
         size, length = self.block_tokens, entry.input_length
         if entry.keys:

@@ -158,28 +158,28 @@ class Records:
 
 def _joined_objects(lines: Iterable[NumberedLine]) -> Iterator[NumberedLine]:
     """Makes one line of each JSON object that is indented over several lines, as by ``jq``."""
-    held: list[NumberedLine] = []
+    pending: list[NumberedLine] = []
     margin = size = 0
     for number, line in lines:
         text = line.lstrip()
         indent = len(line) - len(text)
-        if held and (indent > margin or not text):
-            held.append((number, line))
+        if pending and (indent > margin or not text):
+            pending.append((number, line))
             size += len(line) + 1
             if size > LINE_CHARS_MAX:
-                raise too_long(held[0][0])
-        elif held and text.startswith("}"):
-            yield held[0][0], "".join(piece for _, piece in held) + text
-            held = []
+                raise too_long(pending[0][0])
+        elif pending and text.startswith("}"):
+            yield pending[0][0], "".join(piece for _, piece in pending) + text
+            pending = []
         else:
-            yield from held
-            held = []
+            yield from pending
+            pending = []
             if text.rstrip() == "{":
-                held, margin, size = [(number, line)], indent, 0
+                pending, margin, size = [(number, line)], indent, 0
             else:
                 yield number, line
-    if held:  # The file was cut off, but the object may list whole requests.
-        yield held[0][0], "".join(piece for _, piece in held)
+    if pending:  # The file was cut off, but the object may list whole requests.
+        yield pending[0][0], "".join(piece for _, piece in pending)
 
 
 def _rows(

@@ -17,7 +17,7 @@ from umbp.backends.base import Int64Array
 from umbp.connector.pool_sizes import PoolSizes
 from umbp.sizing.curve import HitCurve, Stack
 from umbp.sizing.gpu import PrefixCache, unshared_blocks
-from umbp.sizing.log import Log, PackedKeys, Progress, Request, quiet, tracked
+from umbp.sizing.log import Log, PackedKeys, Progress, LoggedRequest, quiet, tracked
 
 States = dict[int, float]
 """The size of the states that a request leaves, by the number of blocks before them."""
@@ -56,7 +56,7 @@ def block_bytes(sizes: PoolSizes, block_tokens: int) -> int:
     return max(sizes.token_bytes * block_tokens, 1)
 
 
-def _states(request: Request, shared_tokens: int, sizes: PoolSizes, size: int) -> States:
+def _states(request: LoggedRequest, shared_tokens: int, sizes: PoolSizes, size: int) -> States:
     block, unit, prompt = sizes.block_tokens, sizes.unit_tokens, request.prompt_tokens
     positions = {(prompt - 1) // unit * unit, shared_tokens // block * block}
     if sizes.keeps_answer_states:
@@ -118,5 +118,5 @@ class StateCurve(HitCurve):
             stack.counts.add(old_rank, -old_size)
             stack.counts.add(*self._kept[block])
 
-    def _held(self, spare_blocks: Int64Array) -> Int64Array:
+    def _part_in_pool(self, spare_blocks: Int64Array) -> Int64Array:
         return np.where(spare_blocks >= 0, self._lengths, 0)

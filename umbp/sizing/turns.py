@@ -6,14 +6,14 @@ from collections.abc import Iterator, Sequence
 from typing import Final
 
 from umbp.sizing.fields import REQUEST_TOKENS_MAX
-from umbp.sizing.log import BadLog, Entry
+from umbp.sizing.log import BadLog, LogEntry
 
 IF_NEW_TOKENS: Final = "if turns hold only their new tokens, give --new-tokens-only"
 
 
-def later_turns(entries: Sequence[Entry]) -> Iterator[tuple[Entry, Entry]]:
+def later_turns(entries: Sequence[LogEntry]) -> Iterator[tuple[LogEntry, LogEntry]]:
     """Yields (the turn before, the turn) for each request but the first of its session."""
-    last: dict[int | str, Entry] = {}
+    last: dict[int | str, LogEntry] = {}
     for entry in entries:
         if entry.session is not None:
             if entry.session in last:
@@ -21,7 +21,7 @@ def later_turns(entries: Sequence[Entry]) -> Iterator[tuple[Entry, Entry]]:
             last[entry.session] = entry
 
 
-def why_untimed(entries: Sequence[Entry]) -> str | None:
+def why_untimed(entries: Sequence[LogEntry]) -> str | None:
     """Returns a message if many turns lack a time, and nearly all of them are later turns."""
     later = [turn.time == "" for _, turn in later_turns(entries)]
     untimed = sum(entry.time == "" for entry in entries)
@@ -33,7 +33,7 @@ def why_untimed(entries: Sequence[Entry]) -> str | None:
     )
 
 
-def time_turns(entries: Sequence[Entry]) -> None:
+def time_turns(entries: Sequence[LogEntry]) -> None:
     """Places each turn without a time after the turn before, because none may be left out."""
     for before, turn in later_turns(entries):
         if turn.time == "":
@@ -42,7 +42,7 @@ def time_turns(entries: Sequence[Entry]) -> None:
                 turn.time = float(before.time) + max(turn.delay, 0)
 
 
-def join_turns(entries: Sequence[Entry]) -> None:
+def join_turns(entries: Sequence[LogEntry]) -> None:
     """Puts the prompt and the answer of the turn before in front of each turn."""
     if all(entry.session is None for entry in entries):
         raise BadLog("has no conversations for --new-tokens-only; see --session-field")

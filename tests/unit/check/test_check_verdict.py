@@ -8,10 +8,10 @@ import pytest
 
 from umbp.check.client import Answer
 from umbp.check.compare import Trial, distance
-from umbp.check.prompts import Prompt
+from umbp.check.prompts import CheckPrompt
 from umbp.check.server import Counts
 from umbp.check.text import Case
-from umbp.check.verdict import Group, Result, judge
+from umbp.check.verdict import PromptGroup, Result, judge
 
 NOISES = {
     "dense": lambda chance: chance.lognormvariate(-3.5, 0.3),
@@ -44,9 +44,9 @@ def verdicts(servers, noise, fault=lambda number: 0):
         return answer({name: -5 - 9 * (number % 2) + size * signs[name] for name in signs})
 
     for _ in range(servers):
-        prompt = Prompt(Case(1, 100, 0.5), [], 0)
+        prompt = CheckPrompt(Case(1, 100, 0.5), [], 0)
         trials = [Trial(prompt, [off(n)], (off(n), off(n))) for n in range(64)]
-        group = Group(trials, 6400, [Counts(restored=6400)])
+        group = PromptGroup(trials, 6400, [Counts(restored=6400)])
         for _ in range(2):
             for number, trial in enumerate(trials):
                 trial.restored.append(off(number, fault(number)))

@@ -224,7 +224,7 @@ def test_a_configuration_keeps_its_meaning(theirs, ours, words):
 
 @pytest.mark.parametrize(("theirs", "ours", "words"), STARTS)
 def test_the_doctor_reads_it_as_the_engine_does(theirs, ours, words, host):
-    how = {"ranks": RANKS // 2, "stages": 2}
+    how = {"ranks": RANKS // 2, "pp_size": 2}
     assert read_plan(theirs, **how).checked == read_plan(ours, **how).works
     level, text = found("options", host, theirs, **how)
     assert level == ("warn" if words else "ok")

@@ -78,14 +78,18 @@ def test_code_from_a_models_folder_runs_only_if_allowed(plan, tmp_path, monkeypa
     assert ("--trust-remote-code" in str(warnings)) is not is_trusted
 
 
-@pytest.mark.parametrize(("stages", "nodes", "heads"), [(1, 1, 2), (1, 2, 2), (1, 4, 4), (2, 4, 2)])
-def test_without_vllm_a_host_keeps_one_copy_of_a_head(plan, stages, nodes, heads):
-    sizes, _ = model_sizes(FakeHost(versions={}), plan(LLAMA, ranks=8, stages=stages, nodes=nodes))
+@pytest.mark.parametrize(
+    ("pp_size", "nodes", "heads"), [(1, 1, 2), (1, 2, 2), (1, 4, 4), (2, 4, 2)]
+)
+def test_without_vllm_a_host_keeps_one_copy_of_a_head(plan, pp_size, nodes, heads):
+    sizes, _ = model_sizes(
+        FakeHost(versions={}), plan(LLAMA, ranks=8, pp_size=pp_size, nodes=nodes)
+    )
     assert sizes.token_bytes == heads * 2048
 
 
 def test_a_host_needs_memory_only_for_its_own_ranks():
-    plan = read_plan({"capacity_bytes": "1MiB"}, ranks=4, stages=2, nodes=4)
+    plan = read_plan({"capacity_bytes": "1MiB"}, ranks=4, pp_size=2, nodes=4)
     assert pool_bytes(plan) == 8 << 20
     assert "pools take 2 MiB" in host_memory(Host(), plan).what
     with pytest.raises(ConfigError, match="nnodes is 3, which does not divide"):

@@ -28,9 +28,9 @@ class ScheduledFaults(FaultSource):
         """Ends all faults."""
         self._over = True
 
-    def holds(self) -> bool:
+    def stops_transfers(self) -> bool:
         """Returns whether a fault keeps jobs from ending."""
-        return any(effect.holds for effect in self._effects())
+        return any(effect.stops_transfers for effect in self._effects())
 
     def load(self) -> TransferFault:
         """Draws the fault of a load."""

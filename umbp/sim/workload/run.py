@@ -226,7 +226,7 @@ class SimRun:
         """Resumes the jobs that no fault holds any more."""
         for world, engine in zip(self._worlds, self.engines, strict=True):
             for source, pool in zip(world.rank_faults, engine.site.pools, strict=True):
-                if not source.holds():
+                if not source.stops_transfers():
                     pool.revive(for_good=self._calm)
 
     def _end_faults(self) -> None:

@@ -47,7 +47,7 @@ _NAMED: Final[dict[EffectKind, dict[str, Any]]] = {
     EffectKind.STORES: TRANSFERS,
     EffectKind.LOOKUPS: LOOKUPS,
 }
-_HELD: Final = (TransferFault.HELD, TransferFault.HUNG)
+_STUCK: Final = (TransferFault.HELD, TransferFault.HUNG)
 
 
 @attrs.frozen
@@ -65,9 +65,9 @@ class Effect:
         return self.kind in _ONCE
 
     @property
-    def holds(self) -> bool:
+    def stops_transfers(self) -> bool:
         """Whether jobs stay open until it is over."""
-        return self.kind is EffectKind.DEAD or self.fault in _HELD
+        return self.kind is EffectKind.DEAD or self.fault in _STUCK
 
 
 @attrs.frozen(kw_only=True)

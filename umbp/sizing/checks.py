@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Final
 
-from umbp.sizing.log import Entry, Notes
+from umbp.sizing.log import LogEntry, Notes
 from umbp.sizing.turns import IF_NEW_TOKENS, later_turns
 
 _PROMPT_TOKENS_MIN: Final = 16
@@ -47,7 +47,7 @@ class Uncounted:
 
 
 def check_entries(
-    entries: Sequence[Entry],
+    entries: Sequence[LogEntry],
     hash_tokens: int,
     uncounted: Uncounted,
     notes: Notes,
@@ -62,12 +62,12 @@ def check_entries(
     later = {id(turn) for _, turn in later_turns(entries)} if new_tokens_only else set()
     median = statistics.median_low(one.input_length for one in entries if id(one) not in later)
     if not new_tokens_only and (names := uncounted.names()):
-        notes.doubt(
+        notes.warn_of_misreading(
             f"prompts are shorter than their {' or '.join(names)}, so their length seems to count "
             f"only new tokens; give --cached-field {shlex.quote(','.join(names))}"
         )
     elif median < _PROMPT_TOKENS_MIN:
-        notes.doubt(
+        notes.warn_of_misreading(
             f"half of the prompts have at most {median} tokens, which is implausibly short; "
             f"{_IF_CACHED}; otherwise see --input-field and --new-tokens-only"
         )
@@ -78,10 +78,10 @@ def check_entries(
         _check_hashes(entries, hash_tokens, notes)
 
 
-def _check_session_ids(entries: Sequence[Entry], notes: Notes) -> None:
+def _check_session_ids(entries: Sequence[LogEntry], notes: Notes) -> None:
     ids = [entry.session for entry in entries if not entry.keys]
     if alone := ids.count(None):
-        (notes.doubt if alone * 2 >= len(entries) else notes.warn)(
+        (notes.warn_of_misreading if alone * 2 >= len(entries) else notes.warn)(
             f"{alone:,} of {len(entries):,} requests have no conversation and no hashes, so they "
             "share nothing"
         )
@@ -96,10 +96,12 @@ def _check_session_ids(entries: Sequence[Entry], notes: Notes) -> None:
             )
             break
     if len(sessions) == len(entries):
-        notes.doubt("no session id comes twice; if these are ids of requests, see --session-field")
+        notes.warn_of_misreading(
+            "no session id comes twice; if these are ids of requests, see --session-field"
+        )
 
 
-def _check_order(entries: Sequence[Entry], notes: Notes) -> None:
+def _check_order(entries: Sequence[LogEntry], notes: Notes) -> None:
     """A pool's size depends on how many other requests come between two turns."""
     turns = sum(1 for _ in later_turns(entries))
     at_once = sum(
@@ -107,32 +109,32 @@ def _check_order(entries: Sequence[Entry], notes: Notes) -> None:
         for before, turn in itertools.pairwise(entries)
     )
     if at_once * 4 > turns * 3 and len({entry.session for entry in entries} - {None}) > 1:
-        notes.doubt(
+        notes.warn_of_misreading(
             f"{at_once:,} of {turns:,} later turns have no time of their own, and directly follow "
             "the turn before; if conversations overlap, the pool must be larger; see --time-field"
         )
 
 
-def _check_lengths(entries: Sequence[Entry], notes: Notes) -> None:
+def _check_lengths(entries: Sequence[LogEntry], notes: Notes) -> None:
     """Without hashes, only a growing prompt shows that a conversation goes on."""
     pairs = [(before, turn) for before, turn in later_turns(entries) if not turn.keys]
     shorter = [turn for before, turn in pairs if turn.input_length < before.input_length]
     if _is_common(shorter, pairs, share=1 / 4, session_share=1 / 3):
-        notes.doubt(
+        notes.warn_of_misreading(
             f"{len(shorter):,} of {len(pairs):,} later turns are shorter than the turn before; "
             f"{IF_NEW_TOKENS}; {_IF_CACHED}; if a session id covers several conversations, the "
             "result is wrong; see --session-field"
         )
     equal = sum(turn.input_length == before.input_length for before, turn in pairs)
     if equal * 4 > len(pairs):
-        notes.doubt(
+        notes.warn_of_misreading(
             f"{equal:,} of {len(pairs):,} later turns are as long as the turn before; if such "
             "lines repeat one request, the result is too high; give them the same request_id; "
             + IF_NEW_TOKENS
         )
 
 
-def _check_growth(entries: Sequence[Entry], notes: Notes) -> None:
+def _check_growth(entries: Sequence[LogEntry], notes: Notes) -> None:
     """New tokens are seldom more than those of the turn before and its answer. Prompts are."""
     pairs = list(later_turns(entries))
     longer = [
@@ -141,14 +143,17 @@ def _check_growth(entries: Sequence[Entry], notes: Notes) -> None:
         if turn.input_length > before.input_length + (before.output_length or 0)
     ]
     if _is_common(longer, pairs, share=3 / 4, session_share=3 / 4):
-        notes.doubt(
+        notes.warn_of_misreading(
             f"{len(longer):,} of {len(pairs):,} later turns are long enough to hold the turn "
             "before; if they are whole prompts, omit --new-tokens-only"
         )
 
 
 def _is_common(
-    odd: Sequence[Entry], pairs: Sequence[tuple[Entry, Entry]], share: float, session_share: float
+    odd: Sequence[LogEntry],
+    pairs: Sequence[tuple[LogEntry, LogEntry]],
+    share: float,
+    session_share: float,
 ) -> bool:
     """Returns whether such turns are common in the log, or in the sessions of one client."""
     turns = Counter(turn.session for _, turn in pairs)
@@ -160,7 +165,7 @@ def _is_common(
     return len(odd) > share * len(pairs) or in_odd_sessions > len(pairs) / 5
 
 
-def _check_hashes(entries: Sequence[Entry], hash_tokens: int, notes: Notes) -> None:
+def _check_hashes(entries: Sequence[LogEntry], hash_tokens: int, notes: Notes) -> None:
     """Looks for sessions in which no prompt begins like an earlier one."""
     starts: set[tuple[int | str | None, bytes]] = set()
     continued: set[int | str | None] = set()
@@ -176,13 +181,13 @@ def _check_hashes(entries: Sequence[Entry], hash_tokens: int, notes: Notes) -> N
             fresh[turn.session] += 1
     apart = sum(count for session, count in fresh.items() if session not in continued)
     if apart * 4 > turns:
-        notes.doubt(
+        notes.warn_of_misreading(
             f"{apart:,} of {turns:,} later turns share no hash with the turns before; "
             + IF_NEW_TOKENS
         )
 
 
-def _warn_of_missing_hashes(entries: Sequence[Entry], hash_tokens: int, notes: Notes) -> None:
+def _warn_of_missing_hashes(entries: Sequence[LogEntry], hash_tokens: int, notes: Notes) -> None:
     """A gateway's session ids may be those of single requests, and then replace no hashes."""
     lines = [
         entry.number
