@@ -183,7 +183,7 @@ class World:
     def key(self):
         if self.has_stopped:
             return "stopped"
-        job = self.side._jobs.get(1)
+        job = self.side._transfers.open.get(1)
         return (
             self.current and attrs.astuple(self.current),
             job and (job.state, job.arrival.stages_done, job.arrival._awaited),

@@ -25,17 +25,23 @@ from umbp.connector.worker.side import WorkerSide
 from umbp.errors import BackendStalled, BackendUnavailable
 from umbp.keys import KeySpace
 
-SIDE_FIELDS: Final = (
-    "_pool _keyspace rank _timeout_ms _topology _make_fence _make_load_fence "
-    "_shared_epoch _tell_evictions _loads_may_arrive _clock _sleep _overlaps layers _epoch "
-    "_reset_job_id _is_idle _unread is_asleep refusal may_refuse follows_shared_epoch "
-    "_has_slept _loads _stores _load_fence _jobs "
-    "_received _failed _error_blocks _answers _evicted load_seconds store_seconds "
-    "_refresher _manages_pool _refreshes _knows_epoch "
-    # These matter only after a lost step, or on a GPU.
-    "_mail _fences"
-)
-"""Fields of a worker side. ``World.key`` must include each one that influences the future."""
+SIDE_FIELDS: Final = {
+    "itself": (
+        "rank layers refusal may_refuse _pool _timeout_s _make_fence _make_load_fence _overlaps "
+        "_manages_pool _clock _pause _keys _epochs _sleep _outbox _refresher _transfers "
+        "_evictions load_seconds store_seconds _step _is_idle _unread _loads _stores _refreshes "
+        "_load_fence _fences"
+    ),
+    "_epochs": "_pool _namespace _shared _host_count current follows_shared",
+    "_sleep": "is_asleep has_slept _epoch _reset_job_id",
+    "_outbox": "_rank _mail _received _failed _error_blocks _answers",
+    "_transfers": (
+        "_pool _keys _epochs _outbox _timeout_s _loads_may_arrive _clock open load_seconds "
+        "store_seconds _failed_loads _failed_stores _failed_cancels _failed_polls"
+    ),
+}
+"""Fields of a worker side and its parts. ``World.key`` must include each one that influences the
+future. ``_mail`` matters only after a lost step, and the fences only on a GPU."""
 
 _PLANNED: Final = {
     "store": ("sent", "rejected"),
@@ -361,13 +367,13 @@ class World:
         """Returns a value that is equal in two worlds if no later action can tell them apart."""
         if self.must_stop:
             return "stopped"
-        side = self.side
-        epochs = [self.epoch, self.shared_epoch, self.known_epoch, side._epoch]
+        side, outbox = self.side, self.side._outbox
+        epochs = [self.epoch, self.shared_epoch, self.known_epoch, side._epochs.current or 0]
         epochs += [job.epoch for job in self.jobs.values()]
         order = sorted(set(epochs))
         jobs = []
         for job_id, job in sorted(self.jobs.items()):
-            own = side._jobs.get(job_id)
+            own = side._transfers.open.get(job_id)
             inside = None if own is None else (own.state.name, own.arrival is not None)
             heard = frozenset(job.said[: len(job.said) - job.unheard])
             unheard = job.said[len(job.said) - job.unheard :]
@@ -375,11 +381,13 @@ class World:
             said = (job.kind, fate, job.has, heard, unheard, job.told, job.ordered)
             jobs.append((job_id, said, inside))
         waiting = [job.plan.job_id for job in (*side._loads, *side._stores)]
-        answers = [(one.job_id, one.succeeded, one.stalled, one.arriving) for one in side._answers]
+        answers = [
+            (one.job_id, one.succeeded, one.stalled, one.arriving) for one in outbox._answers
+        ]
         return (
             *(tuple(jobs), tuple(map(order.index, epochs)), tuple(waiting), tuple(sorted(answers))),
-            *(self.is_idle, side._is_idle, self.has_slept, side._has_slept, side.is_asleep),
-            *(frozenset(side._received), frozenset(side._failed), frozenset(side._error_blocks)),
+            *(self.is_idle, side._is_idle, self.has_slept, side._sleep.has_slept, side.is_asleep),
+            *map(frozenset, (outbox._received, outbox._failed, outbox._error_blocks)),
             tuple(sorted(self.reports)),
         )
 

@@ -7,12 +7,13 @@ import os
 from collections.abc import Iterator
 from typing import Any
 
+import attrs
 import pytest
 from exhaustive import Counterexample, Searched, note_proof, search
 from exhaustive_overlap import OverlapSpace
 from exhaustive_worker import SIDE_FIELDS, Bounds, WorkerSpace, World
 
-from umbp.connector.worker import side as worker
+from umbp.connector.worker import transfers as worker
 from umbp.fsm.jobs import (
     JOB_STEPS,
     Answer,
@@ -135,4 +136,8 @@ def test_the_search_finds_a_wrong_row(
 
 
 def test_the_search_knows_every_field_of_the_worker() -> None:
-    assert " ".join(vars(World(Bounds()).side)) == SIDE_FIELDS
+    side = World(Bounds()).side
+    for name, fields in SIDE_FIELDS.items():
+        part = getattr(side, name, side)
+        own = attrs.fields_dict(type(part)) if attrs.has(type(part)) else vars(part)
+        assert " ".join(own) == fields

@@ -67,6 +67,11 @@ class TransferPlan:
     overlap: Overlap | None = None
     step: int = 0  # A store must wait for the GPU's work in this step.
 
+    @property
+    def is_promised(self) -> bool:
+        """Whether this step reads the load, although no worker has reported it."""
+        return self.overlap is not None and self.overlap.in_step
+
 
 def plan_of(lease: TransferLease) -> TransferPlan:
     """Converts a lease to the ``TransferPlan`` that every worker gets."""

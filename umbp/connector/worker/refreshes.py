@@ -14,6 +14,7 @@ from umbp.backends.base import Int64Array, Prefix, PrefixUse, WorkerPool
 from umbp.connector.metadata import PlanPart, RankLoss, RefreshPlan
 from umbp.connector.topology import Topology
 from umbp.errors import BackendError
+from umbp.failure_log import FailureLog
 from umbp.keys import with_rank
 
 logger = logging.getLogger(__name__)
@@ -47,6 +48,7 @@ class Refresher:
         self._pool = pool
         self._make_keys = make_keys
         self._checks: deque[_Check] = deque(maxlen=_CHECKS_MAX)
+        self._failures = FailureLog(logger, "KV in use cannot be refreshed, and may be evicted")
 
     def refresh(self, plan: RefreshPlan, epoch: int) -> None:
         """Gives a refresh to the backend. A failure only costs hits."""
@@ -66,24 +68,20 @@ class Refresher:
                 )
             )
         except BackendError as error:
-            logger.debug("the backend did not refresh a prefix: %s", error)
+            self._failures.note(error)
             return
         if plan.check_id and present is not None:
             self._checks.append(_Check(plan.check_id, groups, places, present))
-
-    def drop_epoch(self, epoch: int) -> None:
-        """Lets the backend free the objects of an epoch that has ended."""
-        try:
-            self._pool.drop_epoch(epoch)
-        except BackendError as error:
-            logger.warning("objects from before the reset stay until they are evicted: %s", error)
 
     def take_losses(self) -> list[RankLoss]:
         """Returns the blocks that refreshes have found missing since the last call."""
         losses = []
         while self._checks and self._checks[0].present.done():
             check = self._checks.popleft()
-            if check.present.cancelled() or check.present.exception() is not None:
+            if check.present.cancelled():
+                continue
+            if (error := check.present.exception()) is not None:
+                self._failures.note(error)
                 continue
             present = check.present.result()
             if not all(present):

@@ -1,0 +1,79 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Keeps what a worker has to say about its jobs, until vLLM fetches it."""
+
+from umbp.backends.base import JobResult, TransferOutcome
+from umbp.connector.metadata import RankAnswer, StepMetadata, TransferPlan, unpack_ids
+from umbp.connector.redelivery import WorkerMail
+from umbp.fsm.jobs import Answer, LoadReport, Report, unheard_report
+from umbp.keys import PREFIX_BYTES
+
+
+class Outbox:
+    """Each report has an answer for umbp's scheduler side, and may have news for vLLM itself."""
+
+    def __init__(self, rank: int) -> None:
+        self._rank = rank
+        self._mail: WorkerMail[tuple[TransferPlan, Report, RankAnswer]] = WorkerMail(rank)
+        self._received: set[str] = set()
+        self._failed: set[str] = set()
+        self._error_blocks: set[int] = set()
+        self._answers: list[RankAnswer] = []
+
+    def catch_up(self, metadata: StepMetadata) -> None:
+        """Fails the transfers of steps that this worker has missed, and repeats lost answers."""
+        for missed in self._mail.open(metadata):
+            for plan in (*missed.loads, *missed.refused):
+                self._put_missed(plan, is_awaited=not (plan.synchronous or plan.is_promised))
+            for plan in missed.stores:
+                self._put_missed(plan, is_awaited=False)
+        if metadata.repeat is not None:
+            for plan, report, answer in self._mail.unheard(metadata.repeat):
+                self._answers.append(answer)
+                if report.to_vllm is not LoadReport.INVALID:  # Others have these blocks by now.
+                    self._tell_vllm(plan, report)
+
+    def put(self, plan: TransferPlan, report: Report, result: JobResult) -> RankAnswer:
+        """Queues a report. Returns its answer."""
+        self._tell_vllm(plan, report)
+        answer = RankAnswer(
+            plan.job_id,
+            self._rank,
+            succeeded=report.answer in (Answer.SUCCEEDED, Answer.ARRIVING),
+            attempted=result.outcome is not TransferOutcome.NOT_ATTEMPTED,
+            bytes_moved=result.bytes_moved,
+            failed_hashes=[key[PREFIX_BYTES:] for key in result.failed_keys],
+            reason=result.reason,
+            stalled=report.answer is Answer.STALLED,
+            arriving=report.answer is Answer.ARRIVING,
+        )
+        answer.serial = self._mail.keep((plan, report, answer))
+        self._answers.append(answer)
+        return answer
+
+    def take_loads(self) -> tuple[set[str], set[str]]:
+        """Returns the ids of all requests whose load has ended, and of those where it failed."""
+        received, self._received = self._received, set()
+        failed, self._failed = self._failed, set()
+        return received, failed
+
+    def take_error_blocks(self) -> set[int]:
+        """Returns the blocks of synchronous loads that have failed."""
+        blocks, self._error_blocks = self._error_blocks, set()
+        return blocks
+
+    def take_answers(self) -> list[RankAnswer]:
+        answers, self._answers = self._answers, []
+        return answers
+
+    def _put_missed(self, plan: TransferPlan, *, is_awaited: bool) -> None:
+        result = JobResult(plan.job_id, TransferOutcome.NOT_ATTEMPTED, reason="missed")
+        self.put(plan, unheard_report(is_awaited=is_awaited), result)
+
+    def _tell_vllm(self, plan: TransferPlan, report: Report) -> None:
+        if report.to_vllm is LoadReport.INVALID:
+            for part in plan.parts:
+                self._error_blocks.update(unpack_ids(part.block_ids).tolist())
+        elif report.to_vllm is not None:
+            self._received.add(plan.request_id)
+            if report.to_vllm is LoadReport.FAILED:
+                self._failed.add(plan.request_id)
