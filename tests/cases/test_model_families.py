@@ -25,7 +25,7 @@ from umbp.backends.standalone import StandaloneBackend, StandaloneOptions
 from umbp.connector.layout import kv_memory
 from umbp.connector.pool_sizes import PoolSizes, finer_unit
 from umbp.connector.support import sparse_groups
-from umbp.connector.topology import Topology
+from umbp.connector.topology import RankKV, Topology
 from umbp.connector.vllm_compat import reachable_share
 from umbp.connector.vllm_compat.dry_run import empty_kv_caches
 from umbp.keys import split_prefix
@@ -105,9 +105,8 @@ def test_four_ranks_keep_one_object_for_each_mla_block(cache_configs, family) ->
 def test_only_a_server_keeps_one_copy_of_a_small_state(cache_configs) -> None:
     model = family_model(cache_configs["Qwen3.8-Flash-Next"], requests=3, ranks=2)
     assert SimWorld(model).topology == Topology(2)
-    found = Topology.of(
-        model.vllm_config, model.kv_cache_config, StandaloneBackend, StandaloneOptions()
-    )
+    ranks = [RankKV.of(model.vllm_config, model.kv_cache_config)] * 2
+    found = Topology.of_ranks(ranks, StandaloneBackend, StandaloneOptions())
     assert found == Topology(2, frozenset({3}))
 
 

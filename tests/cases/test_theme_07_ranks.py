@@ -15,7 +15,7 @@ from umbp.backends.lookup.sockets import claim, socket_path
 from umbp.backends.memory import MemoryBackend, MemoryOptions
 from umbp.connector.config import ConnectorConfig
 from umbp.connector.support import check_supported
-from umbp.connector.topology import Topology
+from umbp.connector.topology import RankKV, Topology
 from umbp.errors import ConfigError
 from umbp.keys import KeySpace
 from umbp.sim.cache_groups import Layer
@@ -56,7 +56,8 @@ def test_case_7_3_stages_never_share_an_object_even_with_mla():
     parallel = ParallelConfig(pipeline_parallel_size=2, tensor_parallel_size=2)
     configs = engine_of(parallel), config_of(Layer(16, is_latent=True))
     check_supported(*configs)
-    topology = Topology.of(*configs, MemoryBackend, MemoryOptions(dedup_tp_replicated_kv=True))
+    options = MemoryOptions(dedup_tp_replicated_kv=True)
+    topology = Topology.of_ranks([RankKV.of(*configs)] * 4, MemoryBackend, options)
     assert [topology.shard(0, rank) for rank in range(4)] == [0, 0, 2, 2]
 
 

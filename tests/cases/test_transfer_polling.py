@@ -31,7 +31,7 @@ class _WorkerConnector(UMBPConnector):
         self._reports = None
         self._model_watch = None
         self._disk_speed = None
-        self._is_early_stage = False
+        self._is_early_pp_rank = False
 
     def register_kv_caches(self, kv_caches: dict[str, Any]) -> None: ...
 

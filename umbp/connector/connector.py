@@ -105,7 +105,7 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
         self._model_watch: ModelWatch | None = None
         self._was_reset = self._empties_disk = False
         self._backend_name = config.options.backend
-        self._is_early_stage = is_before_last_stage(vllm_config.parallel_config)
+        self._is_early_pp_rank = is_before_last_stage(vllm_config.parallel_config)
         self._hit_source = config.backend.hit_source
         self._cache_hit_source = vllm_compat.hit_source(self._hit_source)
         self._reports: SchedulerReports | WorkerReports | None = None
@@ -446,7 +446,7 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
         """Returns the asynchronous loads that have ended since the last call."""
         # vLLM binds a step's metadata before the step and clears it after.
         between_steps = not self.has_connector_metadata()
-        if self._is_early_stage and not between_steps:
+        if self._is_early_pp_rank and not between_steps:
             # With a drafter, vLLM's first model runner calls ``wait_for_save`` only after it.
             self.worker_side.start_stores()
         received, failed = self.worker_side.poll(between_steps=between_steps)

@@ -19,7 +19,7 @@ from umbp.backends.lookup.ports import KeyPair, Port, RemoteSocket
 from umbp.backends.lookup.server import SERVERS
 from umbp.backends.lookup.sockets import listener
 from umbp.connector.config import Addresses, ConnectorConfig
-from umbp.connector.hosts import Host, require_one_host, this_host
+from umbp.connector.hosts import HostId, require_one_host, this_host
 from umbp.connector.identity.engine import Identity
 from umbp.connector.topology import Topology
 from umbp.connector.vllm_compat.network import host_address
@@ -39,7 +39,7 @@ class Greeting:
     """What one rank tells the scheduler. A socket is None if this rank does not serve it."""
 
     rank: int
-    host: Host
+    host: HostId
     lookup_socket: Path | None
     pin_socket: Path | None
     # False if umbp has not found vLLM's worker. Nothing would then watch the weights.

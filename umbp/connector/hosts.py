@@ -17,7 +17,7 @@ _BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
 
 
 @attrs.frozen
-class Host:
+class HostId:
     """Where a process runs. Containers on one kernel are one host if they share the sockets."""
 
     name: str = attrs.field(eq=False)
@@ -25,7 +25,7 @@ class Host:
     socket_folder: tuple[int, int] | None
 
 
-def host_of_worker(config: ConnectorConfig) -> Host:
+def host_of_worker(config: ConnectorConfig) -> HostId:
     """Returns where this worker runs. With Ray, the configuration does not say it."""
     if not config.backend.pool_in_worker:
         return this_host()
@@ -34,7 +34,7 @@ def host_of_worker(config: ConnectorConfig) -> Host:
     return this_host(folder)
 
 
-def this_host(folder: Path | None = None) -> Host:
+def this_host(folder: Path | None = None) -> HostId:
     name = boot_id = socket.gethostname()
     place = None
     with contextlib.suppress(OSError):
@@ -42,10 +42,10 @@ def this_host(folder: Path | None = None) -> Host:
     if folder is not None and folder.is_dir():
         status = folder.stat()
         place = status.st_dev, status.st_ino
-    return Host(name, boot_id, place)
+    return HostId(name, boot_id, place)
 
 
-def require_one_host(config: ConnectorConfig, hosts: Sequence[Host]) -> None:
+def require_one_host(config: ConnectorConfig, hosts: Sequence[HostId]) -> None:
     names = [host.name for host in dict.fromkeys(hosts)]
     if len(names) > 1:
         raise config.refusal_of_hosts(f"this engine runs on {' and '.join(names)}")

@@ -186,7 +186,7 @@ def why_load_async(vllm_config: Any, kv_cache_config: Any) -> str | None:
     if vllm_config.scheduler_config.async_scheduling:
         return (
             "with asynchronous scheduling, vLLM cannot undo a step that has read a failed load; "
-            "set --no-async-scheduling to load within steps"
+            "set --no-async-scheduling for load mode sync"
         )
     return None
 
@@ -218,8 +218,8 @@ def frees_wait_for_steps(vllm_config: Any, kv_cache_config: Any) -> bool:
     """Returns whether vLLM postpones freeing a block until the last step that uses it has run.
 
     vLLM does so only with asynchronous scheduling, and not if ``kv_role`` is "kv_producer".
-    With a draft model or a sliding window, vLLM may free blocks earlier. With pipeline stages, it
-    hears only that the last stage has run.
+    With a draft model or a sliding window, vLLM may free blocks earlier. With a pipeline, it
+    hears only that the last pipeline stage has run.
     """
     return (
         vllm_config.max_concurrent_batches > 1

@@ -95,14 +95,6 @@ class Topology:
         return PoolSite.equal(self.rank_count, is_shared=self.has_one_pool)
 
     @classmethod
-    def of(
-        cls, vllm_config: Any, kv_cache_config: Any, backend: type[Backend], options: Any
-    ) -> "Topology":
-        """Returns the topology of an engine whose ranks are all like this one."""
-        ranks = [RankKV.of(vllm_config, kv_cache_config)] * vllm_config.parallel_config.world_size
-        return cls.of_ranks(ranks, backend, options)
-
-    @classmethod
     def of_ranks(cls, ranks: Sequence[RankKV], backend: type[Backend], options: Any) -> "Topology":
         """Returns the topology of an engine whose backend has these options."""
         _require_findable(ranks, backend)
@@ -121,10 +113,6 @@ class Topology:
         replicated = frozenset(index for index, row in shards.items() if set(row) == {0})
         is_replicated = ranks[0].is_replicated and bool(replicated)
         return cls(count, replicated, is_replicated, len(pools) == 1 < count, shards, pools)
-
-    @property
-    def pool_count(self) -> int:
-        return len(self.pools)
 
     @property
     def host_count(self) -> int:
@@ -149,10 +137,6 @@ class Topology:
     def shards_of(self, group_index: int) -> tuple[int, ...]:
         """Returns the rank in the key of each object of a block."""
         return tuple(one for one in range(self.rank_count) if self.shard(group_index, one) == one)
-
-    def shard_count(self, group_index: int) -> int:
-        """Returns how many objects a block of a group has."""
-        return len(self.shards_of(group_index))
 
     def shards_by_group(self) -> dict[int, tuple[int, ...]]:
         """Returns ``shards`` as backends get them."""
@@ -219,17 +203,19 @@ def _require_findable(ranks: Sequence[RankKV], backend: type[Backend]) -> None:
     advice = "lower --pipeline-parallel-size, or move layers with VLLM_PP_LAYER_PARTITION"
     for rank, one in enumerate(ranks):
         if groups and not one.groups:
-            raise ConfigError(f"the stage of rank {rank} has no layer with a KV cache; {advice}")
-        # vLLM 0.35 ends steps where it can keep a state only if the first stage has one.
+            raise ConfigError(
+                f"the pipeline stage of rank {rank} has no layer with a KV cache; {advice}"
+            )
+        # vLLM 0.35 ends steps where it can keep a state only if the first pipeline stage has one.
         if one.has_state and not ranks[0].has_state:
             raise ConfigError(
-                f"rank {rank} has recurrent state, and the first stage has none; {advice}"
+                f"rank {rank} has recurrent state, and the first pipeline stage has none; {advice}"
             )
         lacking = groups - one.groups.keys()
         if lacking and not (backend.pool_in_worker or backend.follows_shards):
             raise ConfigError(
-                f"the stage of rank {rank} has no layer of KV cache group {min(lacking)}, and "
-                f"{backend.__name__} looks up every group on every rank; {advice}"
+                f"the pipeline stage of rank {rank} has no layer of KV cache group {min(lacking)}, "
+                f"and {backend.__name__} looks up every group on every rank; {advice}"
             )
 
 
@@ -268,12 +254,12 @@ def _firsts(values: Iterable[Hashable]) -> tuple[int, ...]:
 
 def _shards(ranks: Sequence[RankKV], index: int, reach: Sequence[int]) -> tuple[int | None, ...]:
     """Ranks with an equal ``reach`` can load each other's objects."""
-    held = [one.groups.get(index) for one in ranks]
+    groups = [one.groups.get(index) for one in ranks]
     firsts = _firsts(
         group and (reach[rank], group.copies, rank // group.copies)
-        for rank, group in enumerate(held)
+        for rank, group in enumerate(groups)
     )
-    return tuple(first if group else None for first, group in zip(firsts, held, strict=True))
+    return tuple(first if group else None for first, group in zip(firsts, groups, strict=True))
 
 
 def _pools(

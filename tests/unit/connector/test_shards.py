@@ -115,7 +115,7 @@ def test_a_backend_of_an_earlier_release_shares_only_between_all_ranks():
         assert topology_of([{0: group(2)}], 4, backend=backend) == Topology(4)
         assert topology_of([{0: group(2)}] * 2, 2, backend=backend) == Topology(4)
         assert topology_of([{0: group(4)}], 4, backend=backend).replicated_groups == {0}
-    assert topology_of([{0: group(4)}], 4, 2, EarlierPool).shard_count(0) == 4
+    assert topology_of([{0: group(4)}], 4, 2, EarlierPool).shards_of(0) == (0, 1, 2, 3)
 
 
 def test_an_engine_that_could_never_hit_is_refused():
@@ -123,7 +123,7 @@ def test_an_engine_that_could_never_hit_is_refused():
         topology_of([{0: group()}, {1: group()}], 1, backend=EarlierServer)
     with pytest.raises(ConfigError, match=r"rank 2 has no layer with a KV cache; lower"):
         topology_of([{0: group()}, {}], 2)
-    with pytest.raises(ConfigError, match="the first stage has none"):
+    with pytest.raises(ConfigError, match="the first pipeline stage has none"):
         topology_of([{0: group()}, {1: group(is_state=True)}], 1)
 
 

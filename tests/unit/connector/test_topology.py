@@ -22,7 +22,7 @@ from umbp.connector.metadata import (
     TransferPlan,
     pack_ids,
 )
-from umbp.connector.topology import Topology
+from umbp.connector.topology import RankKV, Topology
 from umbp.connector.worker.side import WorkerSide
 from umbp.keys import KeySpace
 from umbp.sim.cache_groups import Layer, cache_config
@@ -167,7 +167,5 @@ def test_a_backend_keeps_one_copy_if_it_can(backend, dedup, expected):
         prefill_context_parallel_size=1,
     )
     options = SimpleNamespace(dedup_tp_replicated_kv=dedup, io_engine_host="localhost")
-    assert (
-        Topology.of(SimpleNamespace(parallel_config=parallel), groups(), backend, options)
-        == expected
-    )
+    ranks = [RankKV.of(SimpleNamespace(parallel_config=parallel), groups())] * parallel.world_size
+    assert Topology.of_ranks(ranks, backend, options) == expected

@@ -149,7 +149,7 @@ class WorkerParts:
         if any(span.end % SPAN_ALIGNMENT_BYTES for span in spans.values()):
             return f"a layer's block is no multiple of {SPAN_ALIGNMENT_BYTES} bytes"
         if (pin_objects := self._pool.open_pins()) is None:
-            return "the backend cannot load layer by layer here"
+            return "the backend cannot overlap loads here"
         pins = PinTable(pin_objects, side.keys_to_pin)
         path = self._config.pin_paths(self._keyspace)[self._rank]
         self._pin_server = PinServer(pins, keyspace=self._keyspace, rank=self._rank, path=path)
