@@ -19,4 +19,4 @@ def test_every_path_gives_the_right_bytes(backend, request):
         request.getfixturevalue("mori")
     findings = list(examine({"backend": backend}, torch.device("cuda:0")))
     assert {finding.level for finding in findings} == {Level.OK}, findings
-    assert ("layer by layer" if backend == "memory" else "device_staging") in findings[-1].what
+    assert ("overlapped load" if backend == "memory" else "device_staging") in findings[-1].what

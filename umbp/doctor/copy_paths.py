@@ -133,7 +133,7 @@ def _with_backend(kv: RandomKV, backend: type[Backend], options: Any) -> _Rates:
             _run(pool, pool.load, attrs.evolve(job, parts=job.parts[:1], may_arrive=True), kv)
             kv.compare()
             if pin is not None:
-                yield "load layer by layer", kv.size_bytes / _load_layers(pin, kv)
+                yield "overlapped load", kv.size_bytes / _load_layers(pin, kv)
 
 
 def _run(
