@@ -74,9 +74,10 @@ diagram: setup  ## write docs/lifecycle.md, with the state diagrams, from the ta
 		&& mv docs/lifecycle.md.new docs/lifecycle.md \
 		|| { rm -f docs/lifecycle.md.new; exit 1; }
 
-docs: diagram  ## write all generated pages of docs/: lifecycle.md, metrics.md and options.md
+docs: diagram  ## write all generated pages: lifecycle.md, metrics.md, options.md and patches.md
 	$(RUN) --profile best -- python tools/options_page.py docs/options.md
 	$(RUN) --profile best -- python tools/metrics_page.py docs/metrics.md
+	$(RUN) --profile best -- python tools/patches_page.py contributing/patches.md
 
 site: setup  ## write the documentation as a site to build/site; a broken link fails
 	@NO_MKDOCS_2_WARNING=1 $(RUN) --profile best -- mkdocs build --strict

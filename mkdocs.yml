@@ -57,28 +57,29 @@ nav:
       - walkthrough.md
       - check.md
       - migrate.md
+  - In production:
       - models.md
       - sizing.md
+      - deploy.md
       - operations.md
+      - security.md
+      - troubleshooting.md
+      - trace.md
   - Keep and share KV:
       - disk.md
       - mori.md
       - standalone.md
       - distributed.md
       - identity.md
-  - In production:
-      - deploy.md
-      - security.md
-      - troubleshooting.md
-      - trace.md
   - Reference:
       - options.md
       - metrics.md
       - speed.md
-      - compatibility.md
-      - write-a-backend.md
-  - How it works:
-      - architecture.md
       - overlap.md
       - eviction.md
+      - compatibility.md
+  - For programmers:
+      - architecture.md
       - lifecycle.md
+      - write-a-backend.md
+      - patches.md  # tools/docs_site.py takes it from contributing/.

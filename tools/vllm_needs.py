@@ -104,16 +104,20 @@ def main() -> None:
     logging.disable(logging.WARNING)
     import vllm
 
-    from umbp.connector.vllm_compat.hooks import missing_hooks
+    from umbp.connector.vllm_compat import hooks as table
 
     missing = [f"{need} ({need.place})" for need in imports(ROOT) if not is_there(need)]
+    lacking = list(table.missing_hooks(imports=True))
     names, ours = hooks((ROOT / CONNECTOR).read_text(encoding="utf-8"))
     bases = [getattr(importlib.import_module(BASE_MODULE), name) for name in names]
     print(f"== vLLM {vllm.__version__}")
     for title, found in {
         "Names that umbp imports and this vLLM lacks": missing,
-        "Names that umbp replaces or uses and this vLLM lacks": [
-            name for name, _ in missing_hooks(imports=True)
+        "Names of contributing/patches.md that all engines need and this vLLM lacks": [
+            name for name, hook in lacking if hook.need is table.Need.ENGINE
+        ],
+        "Other names of that page that this vLLM lacks": [
+            name for name, hook in lacking if hook.need is not table.Need.ENGINE
         ],
         **compare_hooks(ours, bases),
     }.items():

@@ -11,6 +11,7 @@ from unittest import mock
 import pytest
 from engine import BLOCK_TOKENS, Answer, Engine, full_blocks, prompt
 from engine_process import EngineProcess
+from live_patches import live_patches
 
 from umbp.backends.lookup.server import LookupServer
 
@@ -64,6 +65,17 @@ def test_a_pool_in_the_schedulers_process_is_called_unless_it_may_wait(
     assert restored.external_tokens == full_blocks(205)
     assert restored.tokens == cold.tokens
     assert used_socket == (backend != "memory")
+
+
+@pytest.mark.parametrize("backend", ["memory"], indirect=True)
+def test_vllm_has_no_code_of_umbp_that_the_table_of_patches_lacks(engine: EngineProcess) -> None:
+    tokens = prompt(100, seed=39)
+    engine.answer(tokens)
+    assert engine.reset_local()
+    assert engine.answer(tokens).external_tokens == full_blocks(100)
+    listed, unlisted = engine.run(live_patches)
+    assert not unlisted, "add a row for each to umbp/connector/vllm_compat/hooks.py"
+    assert {"VllmConfig.__init__", "Scheduler.reset_prefix_cache"} <= listed
 
 
 def test_a_restore_begins_where_the_local_cache_ends(engine: EngineProcess) -> None:

@@ -15,7 +15,9 @@ STARTS = {
     "bench": [f"{script} --help" for script in BENCHMARKS],
     "demo": ["tools/setup.py --help"],  # tests/e2e/test_demo.py runs `umbp demo` to its end.
     "diagram": ["tools/lifecycle_page.py"],
-    "docs": ["tools/options_page.py {folder}/page.md", "tools/metrics_page.py {folder}/page.md"],
+    "docs": [
+        f"tools/{one}_page.py {{folder}}/page.md" for one in ("options", "metrics", "patches")
+    ],
     "faults": ["tests/faults/run_faults.py --help"],
     "needle": ["benchmarks/needle --help"],
     "next": ["tools/next_release.py --help"],

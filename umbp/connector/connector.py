@@ -59,7 +59,6 @@ from umbp.connector.topology import RankKV, Topology
 from umbp.connector.vllm_compat.engine import unwrap_config_errors
 from umbp.connector.vllm_compat.heads import head_copies
 from umbp.connector.vllm_compat.hooks import check_hooks
-from umbp.connector.vllm_compat.local_hits import LocalHits
 from umbp.connector.vllm_compat.nodes import promise_fingerprints
 from umbp.connector.vllm_compat.running import (
     calling_worker,
@@ -258,10 +257,10 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
         super().bind_kv_cache_manager(kv_cache_manager)
         unit_tokens = kv_cache_manager.block_pool.hash_block_size
         rules = GroupRules(kv_cache_manager, sparse_groups(self._kv_cache_config, unit_tokens))
-        local_hits = LocalHits.calling(self, {one.index for one in rules.groups if one.is_full})
-        self.scheduler_side.bind(
-            rules, kv_cache_manager.block_pool, VllmScheduler.calling(), local_hits
-        )
+        scheduler = VllmScheduler.calling()
+        full_groups = {one.index for one in rules.groups if one.is_full}
+        local_hits = None if scheduler is None else scheduler.local_hits(self, full_groups)
+        self.scheduler_side.bind(rules, kv_cache_manager.block_pool, scheduler, local_hits)
         if wants_kv_events(self._vllm_config):
             self._kv_events = KVEvents(
                 self.scheduler_side.core,

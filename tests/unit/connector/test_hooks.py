@@ -1,10 +1,8 @@
 # SPDX-License-Identifier: Apache-2.0
 """The table of umbp's hooks into vLLM, and its check at the start."""
 
-import ast
 import importlib
 import sys
-from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -14,11 +12,11 @@ from vllm.v1.core.sched.scheduler import Scheduler
 from vllm.v1.request import Request
 
 from umbp.connector import vllm_compat
-from umbp.connector.vllm_compat import hooks, release, running
+from umbp.connector.vllm_compat import hooks, patching, release, running
+from umbp.connector.vllm_compat.hooks import HOOKS, Need
 from umbp.errors import ConfigError
 
 PLAIN, WITH_LORA = SimpleNamespace(lora_config=None), SimpleNamespace(lora_config=object())
-TESTS = Path(__file__).parents[2]
 
 
 def missing(**options):
@@ -30,27 +28,23 @@ def test_a_supported_vllm_has_every_hook():
     running.check_adapter_hashes()
 
 
-def test_every_hook_names_a_test():
-    assert [hook.test for hook in hooks.HOOKS if not (TESTS / hook.test).is_file()] == []
-
-
-def test_the_table_has_every_method_that_umbp_intercepts():
-    folder = Path(hooks.__file__).parents[1]
-    intercepted = {
-        node.args[1].value
-        for path in folder.rglob("*.py")
-        for node in ast.walk(ast.parse(path.read_bytes()))
-        if isinstance(node, ast.Call)
-        and ast.unparse(node.func).endswith("_intercept")
-        and isinstance(node.args[1], ast.Constant)
-    }
-    assert intercepted
-    assert intercepted <= {name for hook in hooks.HOOKS for name in hook.replaces.split()}
+def test_a_method_outside_the_table_is_not_replaced():
+    schedule = Scheduler.schedule
+    with pytest.raises(LookupError, match="may not replace schedule; add a row"):
+        patching.intercept_class(Scheduler, "schedule", print)
+    with pytest.raises(LookupError), patching.intercept(Scheduler, "schedule", print):
+        pass
+    assert Scheduler.schedule is schedule
 
 
 @pytest.mark.parametrize(
     ("hook", "name"),
-    [(hook, name) for hook in hooks.HOOKS for name in hook.replaces.split() if name != "__init__"],
+    [
+        (hook, name)
+        for hook in HOOKS
+        for name in hook.replaces.split()
+        if name != "__init__" and hook.need in (Need.ENGINE, Need.LORA)
+    ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
 def test_a_vllm_without_a_method_is_refused_in_one_line(hook, name, monkeypatch):
@@ -77,10 +71,25 @@ def test_only_an_engine_with_lora_needs_the_hooks_for_it(monkeypatch):
         hooks.check_hooks(WITH_LORA)
 
 
+@pytest.mark.parametrize(
+    "name",
+    [
+        "v1.core.kv_cache_utils.KVCacheBlock.next_free_block",
+        "distributed.parallel_state._node_count",
+    ],
+    ids=["optional", "for a tool"],
+)
+def test_an_engine_starts_without_a_name_that_it_can_spare(name, monkeypatch):
+    monkeypatch.delattr(f"vllm.{name}")
+    monkeypatch.setattr(hooks, "_is_field", lambda _, field: not name.endswith(field))
+    assert missing() == [".".join(name.split(".")[-2:])]
+    hooks.check_hooks(WITH_LORA)
+
+
 def test_the_check_imports_nothing_and_still_misses_a_module(monkeypatch):
     unused = "vllm.v1.worker.gpu_worker"
     monkeypatch.delitem(sys.modules, unused, raising=False)
-    monkeypatch.setattr(hooks, "HOOKS", (*hooks.HOOKS, hooks.Hook("v1.moved.Core", "", "")))
+    monkeypatch.setattr(hooks, "HOOKS", (*HOOKS, hooks.Hook("v1.moved.Core", "", "")))
     assert missing() == ["vllm.v1.moved.Core"]
     assert unused not in sys.modules
 

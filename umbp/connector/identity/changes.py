@@ -101,7 +101,7 @@ class ModelWatch:
         for role, before in self._fingerprints.items():
             now = read_again(running.loaded_models(self._worker)[role])
             changed += [name for name in before if now.get(name) != before[name]]
-        for names in running.gather(changed[:1], in_stage=True):
+        for names in running.gather(changed[:1], in_pp_rank=True):
             if names:
                 self._changed(f"weight {names[0]} has changed")
 

@@ -138,10 +138,10 @@ def _weights_by_kind(
     )
     for role, (_, model) in model_parts(configured, vllm_config).items():
         has_own_files = role == "model" or (
-            model.model != vllm_config.model_config.model and running.is_last_stage()
+            model.model != vllm_config.model_config.model and running.is_last_pp_rank()
         )
         if role not in weights and not has_own_files:
-            continue  # A drafter without weights, such as n-grams, or on another stage.
+            continue  # A drafter without weights, such as n-grams, or on another pipeline stage.
         if unread := _unread(weights.get(role), model):
             found[f"files of {role}"] = _files_digest(config, vllm_config, model, unread)
     return found

@@ -84,13 +84,13 @@ def _of_this_engine(
         differing = [path for path in differences(of_0_2, label) if not _UNORDERED.fullmatch(path)]
         # umbp 0.2 did not hash the files for a weight that stays there.
         unhashed = manifest["weights"].keys() - label.get("weights", {}).keys()
-        excused = {f"weights.{name}" for name in unhashed if name.startswith("files of ")}
+        unrecorded = {f"weights.{name}" for name in unhashed if name.startswith("files of ")}
         # KV that is not named after its manifest has only been adopted.
         if label == manifest | _RENAMED or (not differing and digest(label) == one.namespace):
             proven.append(one)
         elif (
             label == manifest
-            or excused.issuperset(differing)
+            or unrecorded.issuperset(differing)
             or (not label and one.namespace == of_0_1)
         ):
             unproven.append(one)

@@ -33,7 +33,7 @@ _SHRINK_MAX: Final = 16
 
 
 @attrs.frozen
-class _Load:
+class _SeenWeights:
     """What umbp saw while vLLM loaded a model. ``sizes`` has the bytes of each parameter."""
 
     sizes: dict[str, int]
@@ -41,7 +41,9 @@ class _Load:
     seconds: float
 
 
-_loads: Final["weakref.WeakKeyDictionary[torch.nn.Module, _Load]"] = weakref.WeakKeyDictionary()
+_seen: Final["weakref.WeakKeyDictionary[torch.nn.Module, _SeenWeights]"] = (
+    weakref.WeakKeyDictionary()
+)
 
 
 @attrs.frozen
@@ -67,9 +69,9 @@ def loading(model: torch.nn.Module) -> Iterator[None]:
     yield
     begun_s = time.monotonic()
     readable = _readable(_parameters(model))
-    readable = {name: one for name, one in readable.items() if _holds(one, sizes.get(name, 0))}
+    readable = {name: one for name, one in readable.items() if _has_room(one, sizes.get(name, 0))}
     sizes |= {name: one.nbytes for name, one in readable.items()}
-    _loads[model] = _Load(sizes, fingerprints(readable), time.monotonic() - begun_s)
+    _seen[model] = _SeenWeights(sizes, fingerprints(readable), time.monotonic() - begun_s)
 
 
 def read_weights(model: torch.nn.Module, *, take_turns: bool = False) -> Weights:
@@ -78,11 +80,11 @@ def read_weights(model: torch.nn.Module, *, take_turns: bool = False) -> Weights
     readable = {} if take_turns else _readable(parameters)
     in_place = {} if take_turns else read_again(model)
     found = in_place | fingerprints(_readable(_buffers(model, saved=None if take_turns else False)))
-    load = _loads.get(model)
+    load = _seen.get(model)
     if load is None:
         unread = [name for name in parameters if name not in readable and name.endswith("weight")]
         return Weights(found, unread, in_place, None)
-    gone = [name for name, size in load.sizes.items() if not _holds(readable.get(name), size)]
+    gone = [name for name, size in load.sizes.items() if not _has_room(readable.get(name), size)]
     found |= {name: load.fingerprints[name] for name in gone if name in load.fingerprints}
     unread = [name for name in gone if name not in load.fingerprints]
     return Weights(found, unread, in_place, load.seconds)
@@ -128,10 +130,10 @@ def _readable(tensors: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:
     }
 
 
-def _holds(tensor: torch.Tensor | None, size: int) -> bool:
+def _has_room(tensor: torch.Tensor | None, size: int) -> bool:
     """Returns whether a tensor is large enough for a weight that had ``size`` bytes.
 
     A matrix that was created without rows stands for a weight that stays elsewhere, as in its file.
     """
-    held = 0 if tensor is None else min(tensor.nbytes, tensor.untyped_storage().nbytes())
-    return held * _SHRINK_MAX >= max(size, 1)
+    own_bytes = 0 if tensor is None else min(tensor.nbytes, tensor.untyped_storage().nbytes())
+    return own_bytes * _SHRINK_MAX >= max(size, 1)

@@ -24,7 +24,7 @@ _MEMORY_BYTES: Final = 1 << 42
 
 @attrs.frozen(eq=False)
 class PlannedStage:
-    """The ``KVCacheConfig`` that the workers of a stage would get, and their repeated KV heads."""
+    """The ``KVCacheConfig`` of a pipeline stage's workers, and their repeated KV heads."""
 
     kv_cache_config: Any
     head_copies: Mapping[str, int]
@@ -38,12 +38,12 @@ def plan_stages(vllm_config: Any) -> list[PlannedStage]:
     parallel = vllm_config.parallel_config
     # Such a cache would measure the GPU's free memory.
     vllm_config.cache_config.enable_extensible_kv_cache = False
-    # Each stage adds its layers to its configuration, and chooses a block size for them.
+    # Each pipeline stage adds its layers to its configuration, and chooses their block size.
     others = (copy.deepcopy(vllm_config) for _ in range(1, parallel.pipeline_parallel_size))
     configs = [vllm_config, *others]
     with set_current_vllm_config(vllm_config):
         _pretend_ranks(parallel)
-        copies = _on_each_stage(configs, _build_stage)
+        copies = _on_each_pp_rank(configs, _build_pp_rank)
         executor = _executor(configs)
         EngineCore._initialize_kv_caches(mock.MagicMock(model_executor=executor), vllm_config)
     caches = executor.initialize_from_config.call_args.args[0]
@@ -51,14 +51,14 @@ def plan_stages(vllm_config: Any) -> list[PlannedStage]:
 
 
 def _executor(configs: Sequence[Any]) -> mock.MagicMock:
-    """Returns an executor that answers for the workers of all stages."""
+    """Returns an executor that answers for the workers of all pipeline stages."""
     from vllm.v1.worker.gpu import attn_utils
     from vllm.v1.worker.worker_base import WorkerBase
 
     ranks = configs[0].parallel_config.world_size // len(configs)
 
     def ask(function: Callable[[Any], Any]) -> list[Any]:
-        return [answer for answer in _on_each_stage(configs, function) for _ in range(ranks)]
+        return [answer for answer in _on_each_pp_rank(configs, function) for _ in range(ranks)]
 
     def call(method: str, *args: Any) -> list[Any]:
         unbound = getattr(WorkerBase, method)
@@ -74,17 +74,17 @@ def _executor(configs: Sequence[Any]) -> mock.MagicMock:
     )
 
 
-def _on_each_stage(configs: Sequence[Any], function: Callable[[Any], Any]) -> list[Any]:
-    """Calls a function with the configuration of each stage, as the stage's first rank."""
+def _on_each_pp_rank(configs: Sequence[Any], function: Callable[[Any], Any]) -> list[Any]:
+    """Calls a function with the configuration of each pipeline stage, as its first rank."""
     from vllm.config import set_current_vllm_config
     from vllm.distributed import get_pp_group
 
     group, answers = get_pp_group(), []
-    for stage, config in enumerate(configs):
-        config.parallel_config.rank = group.ranks[stage]
+    for pp_rank, config in enumerate(configs):
+        config.parallel_config.rank = group.ranks[pp_rank]
         with (
             set_current_vllm_config(config),
-            mock.patch.multiple(group, rank=group.ranks[stage], rank_in_group=stage),
+            mock.patch.multiple(group, rank=group.ranks[pp_rank], rank_in_group=pp_rank),
         ):
             answers.append(function(config))
     return answers
@@ -137,8 +137,8 @@ def _pretend_ranks(parallel: Any) -> None:
         )
 
 
-def _build_stage(vllm_config: Any) -> dict[str, int]:
-    """Builds the layers of the current stage, and returns their ``head_copies``."""
+def _build_pp_rank(vllm_config: Any) -> dict[str, int]:
+    """Builds the layers of the current pipeline stage, and returns their ``head_copies``."""
     from vllm.distributed import get_pp_group
     from vllm.platforms import current_platform
 

@@ -12,6 +12,8 @@ import logging
 from collections.abc import Callable
 from typing import Any
 
+from umbp.connector.vllm_compat.patching import intercept_class
+
 
 @functools.cache
 def keep_choice_of_embeddings(
@@ -23,12 +25,10 @@ def keep_choice_of_embeddings(
     """
     from vllm.config import VllmConfig
 
-    resolve = getattr(VllmConfig, "_resolve_mm_embedding_inputs", None)
-    if resolve is None:
+    if not hasattr(VllmConfig, "_resolve_mm_embedding_inputs"):
         return  # This runs in engines without umbp, too. ``check_hooks`` refuses the others.
 
-    @functools.wraps(resolve)
-    def resolve_without_umbp(self: Any) -> None:
+    def resolve_without_umbp(resolve: Any, self: Any) -> None:
         transfer, media = self.kv_transfer_config, _media_config(self)
         if media is None or transfer is None:
             resolve(self)
@@ -40,7 +40,7 @@ def keep_choice_of_embeddings(
             if media.enable_mm_embeds and not was_enabled:
                 on_accept(transfer)
 
-    VllmConfig._resolve_mm_embedding_inputs = resolve_without_umbp
+    intercept_class(VllmConfig, "_resolve_mm_embedding_inputs", resolve_without_umbp)
 
 
 def media_config_as_vllm_sets_it(vllm_config: Any) -> dict[int, object]:

@@ -7,6 +7,7 @@ import sys
 from collections.abc import Callable
 from typing import Any
 
+from umbp.connector.vllm_compat.patching import intercept_class
 from umbp.errors import ConfigError
 
 
@@ -22,18 +23,16 @@ def check_each_engine_config(
     ``EngineArgs``, because such a process creates no configuration.
     """
     engine_args: Any = getattr(sys.modules.get("vllm.engine.arg_utils"), "EngineArgs", None)
-    create = getattr(engine_args, "create_engine_config", None)
-    if create is None:
+    if not hasattr(engine_args, "create_engine_config"):
         return
 
-    @functools.wraps(create)
-    def create_and_check(self: Any, *args: Any, **kwargs: Any) -> Any:
+    def create_and_check(create: Any, self: Any, /, *args: Any, **kwargs: Any) -> Any:
         check_arguments(self)
         vllm_config = create(self, *args, **kwargs)
         check(vllm_config)
         return vllm_config
 
-    engine_args.create_engine_config = create_and_check
+    intercept_class(engine_args, "create_engine_config", create_and_check)
     unwrap_config_errors()
 
 
@@ -47,10 +46,7 @@ def unwrap_config_errors() -> None:
     from pydantic import ValidationError
     from vllm.config import VllmConfig
 
-    initialize = VllmConfig.__init__
-
-    @functools.wraps(initialize)
-    def initialize_and_unwrap(*args: Any, **kwargs: Any) -> None:
+    def initialize_and_unwrap(initialize: Any, /, *args: Any, **kwargs: Any) -> None:
         try:
             initialize(*args, **kwargs)
         except ValidationError as wrapped:
@@ -59,7 +55,7 @@ def unwrap_config_errors() -> None:
                     raise error from None
             raise
 
-    VllmConfig.__init__ = initialize_and_unwrap
+    intercept_class(VllmConfig, "__init__", initialize_and_unwrap)
 
 
 def hub_commit(model_config: Any) -> str:
@@ -144,7 +140,7 @@ def has_several_schedulers(parallel: Any) -> bool:
 
 
 def hears_only_last_stage(parallel: Any) -> bool:
-    """Returns whether earlier stages cannot report to the scheduler. Only before 0.35."""
+    """Returns whether earlier pipeline stages cannot report to the scheduler. Only before 0.35."""
     if getattr(parallel, "distributed_executor_backend", None) != "ray":
         return False
     envs = sys.modules.get("vllm.envs")  # The doctor also runs without vLLM.

@@ -41,7 +41,7 @@ def tokens_per_block(group: Any, parallel: Any) -> int:
 
 
 def layer_specs(group: Any) -> list[Any]:
-    """Returns the specs of a group's layers, on all stages. Equal specs may share one entry."""
+    """Returns the specs of a group's layers, on all pipeline stages. Equal ones may be merged."""
     if not has_one_spec(group):
         return list(group.distinct_specs)
     by_layer = getattr(group.kv_cache_spec, "kv_cache_specs", None)

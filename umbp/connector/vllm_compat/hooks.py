@@ -1,10 +1,11 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Every place where umbp replaces or reaches into vLLM, beside the connector interface.
+"""Every place where umbp changes or reaches into vLLM, beside the connector interface.
 
-An engine checks this table at its start, and ``make next`` checks it for a new release. The table
-has what ``tools/vllm_needs.py`` cannot read from umbp's imports.
+An engine checks this table at its start, ``make next`` checks it for a new release, and
+``make docs`` writes contributing/patches.md from it. A test holds it against umbp's source.
 """
 
+import enum
 import importlib
 import inspect
 import sys
@@ -12,127 +13,281 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from umbp.connector.vllm_compat.release import OLDEST, SUPPORTED, contains_release
+from umbp.connector.vllm_compat.release import NEWEST, OLDEST, SUPPORTED, contains_release
 from umbp.errors import ConfigError
 
 
+class Need(enum.Enum):
+    """Who needs a hook. Without one of the first two kinds, such an engine does not start."""
+
+    ENGINE = enum.auto()
+    LORA = enum.auto()
+    OPTIONAL = enum.auto()  # Some engines use it, and umbp checks no name in advance.
+    TOOL = enum.auto()  # Only a command's own process, and never an engine that serves.
+
+
 class Hook(NamedTuple):
-    """What umbp does to one class of vLLM, for one purpose.
+    """What umbp does to one class or module, for one purpose. Spaces separate names.
 
     Attributes:
-        owner: The class, with its module below ``vllm``.
+        owner: The class or module, below ``package``.
         purpose: Continues "umbp needs it to".
         test: A file in ``tests`` that uses the hook on the real class.
-        replaces: Names of methods, of the class or of one object.
-        calls: Names of other methods.
-        fields: Names of fields that umbp reads or writes.
-        since: The first release that has them.
-        is_for_lora: Whether only engines with LoRA need them.
+        replaces: Methods that ``patching.py`` wraps, on the class or on one object.
+        writes: Whatever else umbp assigns, or changes in place.
+        finds: The class or the method that umbp looks for on the call stack.
+        calls: Other methods.
+        fields: Fields that umbp only reads.
+        where: The files below ``umbp`` that replace, write or find.
+        ask: What vLLM would have to offer, to make that needless in an engine.
+        since: The first release that has all names.
+        until: The last one, if a supported release has dropped them.
     """
 
     owner: str
     purpose: str
     test: str
     replaces: str = ""
+    writes: str = ""
+    finds: str = ""
     calls: str = ""
     fields: str = ""
+    where: str = ""
+    ask: str = ""
     since: tuple[int, int] = OLDEST
-    is_for_lora: bool = False
+    until: tuple[int, int] = NEWEST
+    need: Need = Need.ENGINE
+    package: str = "vllm"
 
 
 _CORE: Final = "v1.engine.core.EngineCore"
 _SCHEDULER: Final = "v1.core.sched.scheduler.Scheduler"
 _MANAGER: Final = "v1.core.kv_cache_manager.KVCacheManager"
+_COORDINATOR: Final = "v1.core.kv_cache_coordinator.KVCacheCoordinator"
+_HYBRID: Final = "v1.core.kv_cache_coordinator.HybridKVCacheCoordinator"
 _POOL: Final = "v1.core.block_pool.BlockPool"
 _GROUP: Final = "v1.core.single_type_kv_cache_manager.SingleTypeKVCacheManager"
 _REQUEST: Final = "v1.request.Request"
 _WORKER: Final = "v1.worker.worker_base.WorkerBase"
+_GPU_WORKER: Final = "v1.worker.gpu_worker.Worker"
+
 _RESETS: Final = "cases/test_busy_resets.py"
 _FAILURES: Final = "cases/test_failed_steps.py"
+_LOST: Final = "cases/test_theme_03_load_failures.py"
 _REUSE: Final = "cases/test_gpu_blocks.py"
+_LAZY: Final = "cases/test_lazy_offload.py"
+_SEARCH: Final = "unit/connector/test_groups.py"
+_MARGINS: Final = "unit/connector/test_load_fills.py"
 _IDENTITY: Final = "e2e/test_engine_identity.py"
+_WRITERS: Final = "unit/connector/identity/test_weight_writers.py"
+_PLANS: Final = "unit/doctor/test_model_sizes.py"
+
+_HERE: Final = "connector/vllm_compat/"
+_IN_SCHEDULER: Final = f"{_HERE}scheduler.py"
+_IN_RUNNING: Final = f"{_HERE}running.py"
+_IN_MANAGER: Final = f"{_HERE}manager.py"
+_IN_DRY_RUN: Final = f"{_HERE}dry_run.py"
+_IN_PRETEND: Final = f"{_HERE}pretend_gpu.py"
+
+_ASK_CHECK: Final = "a call of the connector's class with the arguments and the configuration"
+_ASK_RESET: Final = "a reset that asks the connector first, and ignores the blocks that it pins"
+_ASK_AGAIN: Final = "a method that returns a request with a lost load to the queue"
+_ASK_FAULT: Final = "a call of the connector after a failed step, and a recovery that frees all"
+_ASK_SEARCH: Final = "a search for hits that takes a pool and groups, and counts a window's margin"
+_ASK_WEIGHTS: Final = "a call of the connector before any weight changes"
+_ASK_QUEUE: Final = "a way to free blocks at their former place in the queue"
 
 # fmt: off
 HOOKS: Final = (
-    Hook("engine.arg_utils.EngineArgs", "refuse a configuration before the model loads",
-         "cases/test_engine_arguments.py", replaces="create_engine_config"),
-    Hook("config.vllm.VllmConfig", "show its errors in one line",
-         "cases/test_engine_arguments.py", replaces="__init__"),
-    Hook("config.vllm.VllmConfig", "keep enable_mm_embeds as the user chose it",
-         "cases/test_embeddings.py", replaces="_resolve_mm_embedding_inputs"),
+    # ---------------------------------------------------------------- the start
     Hook("distributed.kv_transfer.kv_connector.factory.KVConnectorFactory", "register its name",
-         "unit/connector/test_plugin.py", fields="_registry"),
+         "unit/connector/test_plugin.py", writes="register_connector", fields="_registry",
+         where="connector/plugin.py", ask="an entry point for connectors"),
+    Hook("engine.arg_utils.EngineArgs", "refuse a configuration before the model loads",
+         "cases/test_engine_arguments.py", replaces="create_engine_config",
+         where=f"{_HERE}engine.py", ask=_ASK_CHECK),
+    Hook("config.vllm.VllmConfig", "show its errors in one line",
+         "cases/test_engine_arguments.py", replaces="__init__",
+         where=f"{_HERE}engine.py", ask="calls of the connector outside pydantic's validation"),
+    Hook("config.vllm.VllmConfig", "keep enable_mm_embeds as the user chose it",
+         "cases/test_embeddings.py", replaces="_resolve_mm_embedding_inputs",
+         where=f"{_HERE}embeddings.py", ask="a way for a connector to say that it only offloads"),
+    Hook("Logger", "silence vLLM while it computes the settings that manifests record",
+         "cases/test_embeddings.py", writes="disabled", package="logging", need=Need.OPTIONAL,
+         where=f"{_HERE}embeddings.py", ask="none, because stored manifests have these settings"),
+    Hook("config.kv_transfer.KVTransferConfig", "compute a failed load, and not fail its request",
+         "e2e/test_engine_load_failures.py", writes="kv_load_failure_policy",
+         where="connector/connector.py", ask="a default of this policy for each connector"),
+    Hook("config.cache.CacheConfig", "advise a finer unit for hits",
+         "cases/test_model_families.py", fields="prefix_match_unit enable_prefix_caching"),
     Hook(_CORE, "compare the options of all ranks",
-         "e2e/test_served_nodes.py", replaces="_initialize_kv_caches"),
+         "e2e/test_served_nodes.py", replaces="_initialize_kv_caches",
+         where=f"{_HERE}nodes.py", ask="a comparison of --kv-transfer-config between nodes"),
     Hook(_CORE, "ask the workers what their KV is called",
-         "e2e/test_engine_processes.py", fields="model_executor"),
-    Hook(_SCHEDULER, "reset the cache during transfers",
-         _RESETS, replaces="reset_prefix_cache",
-         fields="requests deferred_frees finished_recving_kv_req_ids failed_recving_kv_req_ids"),
-    Hook(_SCHEDULER, "load again for a request that has lost its blocks",
-         "cases/test_theme_03_load_failures.py", fields="kv_cache_manager _inflight_prefills"),
-    Hook(_SCHEDULER, "load again for a request that has lost its blocks",
-         "cases/test_theme_03_load_failures.py", calls="_unreserve_parked", since=(0, 35)),
+         "e2e/test_engine_processes.py", finds="EngineCore", fields="model_executor",
+         where=_IN_RUNNING, ask="a handshake for each connector in a MultiConnector"),
+    Hook("knobs.runtime", "compile its kernel without an alarm from vLLM's monitor",
+         "unit/backends/copying/test_triton_rows.py", writes="jit_post_compile_hook",
+         package="triton", need=Need.OPTIONAL, where="backends/copying/triton_rows.py",
+         ask="a call of the connector with the KV caches during warm-up"),
+    # ---------------------------------------------------------------- the scheduler
+    Hook(_SCHEDULER, "reach the scheduler that binds the connector",
+         "cases/test_overload.py", finds="Scheduler",
+         where=_IN_SCHEDULER, ask="a view of the scheduler in bind_kv_cache_manager"),
     Hook(_SCHEDULER, "load only for requests that can soon run",
          "cases/test_places.py",
          fields="running num_waiting_for_streaming_input max_num_active_reqs "
                 "max_num_scheduled_tokens policy lora_config"),
+    Hook(_MANAGER, "keep later requests behind one that waits",
+         "cases/test_overload.py", replaces="allocate_slots",
+         where=_IN_SCHEDULER, ask="an answer of the connector that ends admission for this step"),
+    Hook(_SCHEDULER, "load again for a request that has lost its blocks",
+         _LOST, writes="_inflight_prefills", fields="kv_cache_manager",
+         where=_IN_SCHEDULER, ask=_ASK_AGAIN),
+    Hook(_SCHEDULER, "load again for a request that has lost its blocks",
+         _LOST, calls="_unreserve_parked", since=(0, 35)),
+    Hook(_GROUP, "keep the blocks of a load out of the cache until they are right",
+         _LOST, writes="num_cached_block", fields="block_pool req_to_blocks",
+         where=f"{_IN_MANAGER} {_IN_SCHEDULER}",
+         ask="a cache that takes a block only after its load or its step has ended"),
+    # ---------------------------------------------------------------- resets and failed steps
+    Hook(_SCHEDULER, "reset the cache during transfers",
+         _RESETS, replaces="reset_prefix_cache", fields="requests deferred_frees",
+         where=_IN_SCHEDULER, ask=_ASK_RESET),
+    Hook(_POOL, "reset the cache during transfers",
+         _RESETS, replaces="get_num_free_blocks", calls="evict_blocks",
+         where=_IN_SCHEDULER, ask=_ASK_RESET),
+    Hook(_SCHEDULER, "restart a request whose load a reset has outdated",
+         _RESETS, writes="finished_recving_kv_req_ids failed_recving_kv_req_ids",
+         where=_IN_SCHEDULER, ask=_ASK_AGAIN),
+    Hook(_REQUEST, "restart a request whose load a reset has outdated",
+         _RESETS, writes="status num_computed_tokens", where=_IN_SCHEDULER, ask=_ASK_AGAIN),
+    Hook(_REQUEST, "keep KV from before a reset away from later requests",
+         _RESETS, writes="cache_salt block_hashes", calls="update_block_hashes",
+         where=_IN_SCHEDULER, ask="a flag that keeps a request's further blocks out of the cache"),
     Hook(_SCHEDULER, "leave alone the hashes that auxiliary outputs use",
          _RESETS, fields="aux_output_connector"),
     Hook(_SCHEDULER, "see which step's result has come",
-         _FAILURES, calls="update_from_output"),
-    Hook(_SCHEDULER, "free the blocks of a failed step",
-         _FAILURES, calls="_drain_deferred_frees",
-         fields="defer_block_free sched_step_seq processed_step_seq"),
+         _FAILURES, finds="update_from_output",
+         where=_IN_SCHEDULER, ask="the SchedulerOutput as an argument of update_connector_output"),
     Hook("v1.fault_tolerance.engine_core_sentinel.EngineCoreSentinel", "hear of a failed step",
-         _FAILURES, replaces="on_fault", fields="engine"),
-    Hook(_MANAGER, "keep later requests behind one that waits",
-         "cases/test_overload.py", replaces="allocate_slots"),
-    Hook("v1.core.kv_cache_coordinator.KVCacheCoordinator", "search for hits by vLLM's rules",
-         "unit/connector/test_groups.py",
-         calls="find_longest_cache_hit", fields="block_pool single_type_managers"),
+         _FAILURES, replaces="on_fault", fields="engine", where=_IN_SCHEDULER, ask=_ASK_FAULT),
+    Hook(_SCHEDULER, "free the blocks of a failed step",
+         _FAILURES, writes="processed_step_seq", calls="_drain_deferred_frees",
+         fields="defer_block_free sched_step_seq", where=_IN_SCHEDULER, ask=_ASK_FAULT),
+    # ---------------------------------------------------------------- hits
+    Hook(_COORDINATOR, "search its pool by vLLM's rules, with a copy of this object",
+         _SEARCH, writes="block_pool single_type_managers", calls="find_longest_cache_hit",
+         where="connector/groups.py", ask=_ASK_SEARCH),
+    Hook(_GROUP, "search its pool by vLLM's rules, with a copy of this object",
+         _SEARCH, writes="block_pool", where="connector/groups.py", ask=_ASK_SEARCH),
+    Hook(_GROUP, "count a window's margin in that search, with a copy of this object",
+         _MARGINS, writes="kv_cache_spec", until=(0, 34), need=Need.OPTIONAL,
+         where=_IN_MANAGER, ask=_ASK_SEARCH),
+    Hook(_GROUP, "count a window's margin in that search, with a copy of this object",
+         _MARGINS, writes="manager_config", since=(0, 35), need=Need.OPTIONAL,
+         where=_IN_MANAGER, ask=_ASK_SEARCH),
+    Hook(_HYBRID, "search only some groups or wider windows, with a copy of this object",
+         _REUSE, writes="attention_groups", calls="find_longest_cache_hit_per_group",
+         where=f"{_HERE}local_hits.py {_IN_MANAGER}", ask=_ASK_SEARCH),
     Hook(_SCHEDULER, "leave the GPU's attention blocks out of a load",
          _REUSE, replaces="_get_local_prefix_cache_hit _preempt_request",
-         fields="block_size connector"),
+         fields="block_size connector", where=f"{_HERE}local_hits.py",
+         ask="divergent local hits also beside windows, and for a load of only a state"),
     Hook(_MANAGER, "leave the GPU's attention blocks out of a load",
          _REUSE, calls="create_kv_cache_blocks truncate_computed_blocks"),
-    Hook("v1.core.kv_cache_coordinator.HybridKVCacheCoordinator", "find those attention blocks",
-         _REUSE, calls="find_longest_cache_hit_per_group", fields="attention_groups"),
     Hook("distributed.kv_transfer.kv_connector.v1.multi_connector.MultiConnector",
          "see whether it comes first", _REUSE, fields="_connectors"),
-    Hook(_GROUP, "keep the blocks of a load out of the cache",
-         "cases/test_theme_03_load_failures.py",
-         fields="block_pool req_to_blocks num_cached_block"),
-    Hook(_POOL, "reset the cache during transfers",
-         _RESETS, replaces="get_num_free_blocks", calls="evict_blocks"),
-    Hook(_POOL, "hold blocks during transfers",
-         "cases/test_lazy_offload.py", calls="touch free_blocks",
-         fields="blocks free_block_queue cached_block_hashes_by_block"),
-    Hook(_REQUEST, "restart or isolate a request after a reset",
-         _RESETS, calls="update_block_hashes",
-         fields="status num_computed_tokens cache_salt block_hashes"),
-    Hook(_REQUEST, "name an adapter by its content",
-         "unit/connector/identity/test_adapters.py", fields="_block_hasher", is_for_lora=True),
+    # ---------------------------------------------------------------- stores
+    Hook(_POOL, "pin blocks during transfers",
+         _LAZY, calls="touch free_blocks", fields="blocks cached_block_hashes_by_block"),
+    Hook(_POOL, "evict stored blocks first",
+         _LAZY, writes="free_block_queue", where="connector/scheduler/lazy.py", ask=_ASK_QUEUE),
+    Hook("v1.core.kv_cache_utils.FreeKVCacheBlockQueue", "evict stored blocks first",
+         _LAZY, writes="num_free_blocks", need=Need.OPTIONAL,
+         where=f"{_HERE}free_queue.py", ask=_ASK_QUEUE),
+    Hook("v1.core.kv_cache_utils.KVCacheBlock", "evict stored blocks first",
+         _LAZY, writes="prev_free_block next_free_block", need=Need.OPTIONAL,
+         where=f"{_HERE}free_queue.py", ask=_ASK_QUEUE),
+    Hook("v1.core.single_type_kv_cache_manager.MambaManager",
+         "store the state at the end of an answer, with a copy of this object",
+         "cases/test_next_turn.py", writes="block_pool enable_caching",
+         calls="cache_blocks_on_free", since=(0, 35), need=Need.OPTIONAL,
+         where=_IN_MANAGER, ask="an offer of that state to connectors"),
+    # ---------------------------------------------------------------- weights and adapters
+    Hook(_WORKER, "reach the model and the other ranks",
+         _IDENTITY, finds="WorkerBase", calls="get_model", fields="vllm_config model_runner",
+         where=_IN_RUNNING, ask="the worker as an argument of the connector"),
     Hook(_WORKER, "prepare a worker before it loads the model",
-         _IDENTITY, replaces="__init__", calls="get_model", fields="vllm_config model_runner"),
-    Hook(_WORKER, "notice new weights",
-         _IDENTITY, replaces="load_model apply_model"),
-    Hook("v1.worker.gpu_worker.Worker", "notice new weights",
-         _IDENTITY, replaces="reload_weights update_weights finish_weight_update"),
+         _IDENTITY, replaces="__init__",
+         where=_IN_RUNNING, ask="a call of the connector's class before the model loads"),
     Hook("model_executor.model_loader.base_loader.BaseModelLoader", "fingerprint the weights",
-         _IDENTITY, replaces="load_model load_weights"),
+         _IDENTITY, replaces="load_model load_weights",
+         where=_IN_RUNNING, ask="a call with the filled model, before kernels repack its weights"),
+    Hook(_WORKER, "notice new weights",
+         _WRITERS, replaces="load_model apply_model", where=_IN_RUNNING, ask=_ASK_WEIGHTS),
+    Hook(_GPU_WORKER, "notice new weights",
+         _WRITERS, replaces="reload_weights update_weights finish_weight_update",
+         where=_IN_RUNNING, ask=_ASK_WEIGHTS),
+    Hook(_GPU_WORKER, "notice new weights",
+         _WRITERS, replaces="reset_weights", since=(0, 32), need=Need.OPTIONAL,
+         where=_IN_RUNNING, ask=_ASK_WEIGHTS),
+    Hook("v1.worker.gpu.model_runner.GPUModelRunner", "notice new weights, in any model runner",
+         _WRITERS, replaces="load_model reload_weights", need=Need.OPTIONAL,
+         where=_IN_RUNNING, ask=_ASK_WEIGHTS),
+    Hook("model_executor.models.llama.LlamaForCausalLM", "notice new weights, in any model",
+         _WRITERS, replaces="load_weights", need=Need.OPTIONAL,
+         where=_IN_RUNNING, ask=_ASK_WEIGHTS),
     Hook("lora.worker_manager.WorkerLoRAManager", "notice a changed adapter",
-         _IDENTITY, replaces="_load_adapter", is_for_lora=True),
+         _IDENTITY, replaces="_load_adapter", need=Need.LORA,
+         where=_IN_RUNNING, ask="a call of the connector when a worker loads an adapter"),
+    Hook(_REQUEST, "name an adapter by its content",
+         "unit/connector/identity/test_adapters.py", need=Need.LORA,
+         writes="_block_hasher block_hashes lora_request",
+         where=_IN_RUNNING, ask="block hashes that cover an adapter's content, and not its path"),
+    # ---------------------------------------------------------------- tools
+    Hook("platforms", "pretend a GPU for umbp doctor",
+         _PLANS, writes="_current_platform vllm_version_matches_substr", need=Need.TOOL,
+         where=_IN_PRETEND),
+    Hook("model_executor.models.registry", "inspect a model in the process that pretends",
+         _PLANS, writes="_run_in_subprocess", need=Need.TOOL, where=_IN_PRETEND),
+    Hook("", "import vLLM without its compiled modules",
+         _PLANS, writes="meta_path", package="sys", need=Need.TOOL, where=_IN_PRETEND),
+    Hook("", "build a model without a driver or compiled operators",
+         _PLANS, writes="__getattr__ register_fake current_device_index Stream Event",
+         package="torch", need=Need.TOOL, where=_IN_PRETEND),
+    Hook("distributed", "form groups of ranks that never communicate",
+         _PLANS, writes="new_group", package="torch", need=Need.TOOL, where=_IN_DRY_RUN),
+    Hook("distributed.parallel_state", "form groups of ranks that never communicate",
+         _PLANS, writes="GroupCoordinator _node_count", need=Need.TOOL, where=_IN_DRY_RUN),
+    Hook("distributed.parallel_state.GroupCoordinator", "act as each pipeline stage in turn",
+         _PLANS, writes="rank rank_in_group", need=Need.TOOL, where=_IN_DRY_RUN),
+    Hook("config.parallel.ParallelConfig", "act as each pipeline stage in turn",
+         _PLANS, writes="rank", need=Need.TOOL, where=_IN_DRY_RUN),
+    Hook(_CORE, "plan the KV caches without workers",
+         _PLANS, calls="_initialize_kv_caches", need=Need.TOOL),
+    Hook("config.cache.CacheConfig", "plan without measuring a GPU's free memory",
+         _PLANS, writes="enable_extensible_kv_cache", since=(0, 34), need=Need.TOOL,
+         where=_IN_DRY_RUN),
+    Hook("model_executor.layers.attention_layer_base.AttentionLayerBase", "mark a drafter's layers",
+         "cases/test_model_families.py", writes="is_draft_layer", need=Need.TOOL,
+         where=_IN_DRY_RUN),
+    Hook(_SCHEDULER, "go on after a simulated failure of a step",
+         _FAILURES, writes="_idle_step", since=(0, 35), need=Need.TOOL, where="sim/releases.py"),
+    Hook("", "set vLLM's variables for umbp demo, umbp doctor and umbp sim",
+         "e2e/test_demo.py", writes="environ", package="os", need=Need.TOOL,
+         where=f"cli/engine.py cli/sim.py doctor/model_probe.py {_IN_PRETEND}"),
 )
 # fmt: on
 
 
 def check_hooks(vllm_config: Any) -> None:
-    """Refuses a vLLM that lacks something in ``HOOKS``."""
+    """Refuses a vLLM that lacks something in ``HOOKS`` that this engine needs."""
     import vllm
 
     for name, hook in missing_hooks():
-        if not hook.is_for_lora or vllm_config.lora_config is not None:
+        has_lora = hook.need is Need.LORA and vllm_config.lora_config is not None
+        if hook.need is Need.ENGINE or has_lora:
             raise ConfigError(
                 f"vLLM {vllm.__version__} lacks {name}, which umbp needs to {hook.purpose}; "
                 f"install a release of vLLM from {SUPPORTED}, or a newer umbp"
@@ -148,30 +303,38 @@ def missing_hooks(*, imports: bool = False) -> Iterator[tuple[str, Hook]]:
     import vllm
 
     for hook in HOOKS:
-        if not contains_release(vllm.__version__, hook.since):
+        if hook.package != "vllm" or not _applies(hook, vllm.__version__):
             continue
-        path, _, class_name = hook.owner.rpartition(".")
+        path, _, last = hook.owner.rpartition(".")
+        path, class_name = (path, last) if last[0].isupper() else (hook.owner, "")
         module = sys.modules.get(f"vllm.{path}")
         if module is None and _exists(Path(vllm.__file__).parent.joinpath(*path.split("."))):
             if not imports:
                 continue
             module = importlib.import_module(f"vllm.{path}")
-        owner = getattr(module, class_name, None)
-        if not isinstance(owner, type):
+        owner = getattr(module, class_name, None) if class_name else module
+        if owner is None:
             yield f"vllm.{hook.owner}", hook
             continue
-        fields = hook.fields.split()
-        for name in (*hook.replaces.split(), *hook.calls.split(), *fields):
-            if not (hasattr(owner, name) or (name in fields and _is_field(owner, name))):
-                yield f"{class_name}.{name}", hook
+        fields = f"{hook.writes} {hook.fields}".split()
+        for name in (*f"{hook.replaces} {hook.finds} {hook.calls}".split(), *fields):
+            is_there = name == class_name or hasattr(owner, name)
+            if not (is_there or (name in fields and _is_field(owner, name))):
+                yield f"{last}.{name}", hook
+
+
+def _applies(hook: Hook, version: str) -> bool:
+    major, minor = hook.until
+    is_dropped = hook.until < NEWEST and contains_release(version, (major, minor + 1))
+    return contains_release(version, hook.since) and not is_dropped
 
 
 def _exists(module: Path) -> bool:
     return any(module.with_suffix(suffix).exists() for suffix in (".py", ".pyc", ""))
 
 
-def _is_field(owner: type, name: str) -> bool:
+def _is_field(owner: Any, name: str) -> bool:
     """Reads a class's code, because vLLM sets some fields only after it has made the connector."""
-    methods = (one for kind in owner.__mro__ for one in vars(kind).values())
+    methods = (one for kind in getattr(owner, "__mro__", ()) for one in vars(kind).values())
     codes = (getattr(inspect.unwrap(one), "__code__", None) for one in methods if callable(one))
     return any(code is not None and name in code.co_names for code in codes)

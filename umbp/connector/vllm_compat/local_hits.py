@@ -14,7 +14,7 @@ from collections.abc import Callable, Mapping, Sequence, Set
 from typing import Any, TypeAlias
 
 from umbp.connector.vllm_compat.manager import keep_uncached
-from umbp.connector.vllm_compat.running import _caller, _intercept
+from umbp.connector.vllm_compat.patching import intercept
 
 Blocks: TypeAlias = Mapping[int, Sequence[Any]]
 """vLLM's ``KVCacheBlock`` objects from the start of a prompt, by the index of their group."""
@@ -77,13 +77,12 @@ class LocalHits:
         self._patches = contextlib.ExitStack()
 
     @classmethod
-    def calling(cls, connector: object, full_groups: Set[int]) -> "LocalHits | None":
-        """Returns the hits of the scheduler that is binding ``connector``, if umbp may change them.
+    def of(cls, scheduler: Any, connector: object, full_groups: Set[int]) -> "LocalHits | None":
+        """Returns the hits of a scheduler, if ``connector`` may change them.
 
         An earlier connector could get the longer hit, and would take it for one of all groups.
         """
-        scheduler = _caller("vllm.v1.core.sched.scheduler", "Scheduler")
-        if scheduler is None or not full_groups:
+        if not full_groups:
             return None
         first = scheduler.connector
         while members := getattr(first, "_connectors", None):
@@ -103,11 +102,9 @@ class LocalHits:
             listener(request, hit)
             return hit.found
 
-        for name, around in (
-            ("_get_local_prefix_cache_hit", search),
-            ("_preempt_request", self._preempt),
-        ):
-            self._patches.enter_context(_intercept(self._scheduler, name, around))
+        enter, scheduler = self._patches.enter_context, self._scheduler
+        enter(intercept(scheduler, "_get_local_prefix_cache_hit", search))
+        enter(intercept(scheduler, "_preempt_request", self._preempt))
 
     def attention(self, request: Any, limit_tokens: int) -> Blocks:
         """Returns the whole blocks before ``limit_tokens`` that vLLM would take in a hit."""

@@ -49,8 +49,9 @@ def search_margins(shadow: Any) -> None:
     vLLM allocates the margin for a load, although its own hits leave it out.
     """
     for owner in (shadow, *shadow.single_type_managers):
-        for name in vars(owner).keys() & {"manager_config", "kv_cache_spec"}:
-            setattr(owner, name, _with_margin(getattr(owner, name)))
+        for name in ("manager_config", "kv_cache_spec"):
+            if name in vars(owner):
+                setattr(owner, name, _with_margin(getattr(owner, name)))
     if hasattr(shadow, "attention_groups"):
         shadow.attention_groups = [
             type(group)(_with_margin(group[0]), *group[1:]) for group in shadow.attention_groups

@@ -11,6 +11,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 from umbp.connector.vllm_compat.engine import spans_nodes
+from umbp.connector.vllm_compat.patching import intercept_class
 from umbp.errors import ConfigError
 
 _CORE: Final = "vllm.v1.engine.core"
@@ -37,10 +38,7 @@ def before_kv_caches(compare: Callable[[Sequence[object]], None], *, imports: bo
 
 @functools.cache
 def _wrap_core(core: Any, compare: Callable[[Sequence[object]], None]) -> None:
-    initialize = core._initialize_kv_caches
-
-    @functools.wraps(initialize)
-    def compare_and_initialize(self: Any, vllm_config: Any, *args: Any, **kwargs: Any) -> Any:
+    def compare_first(plain: Any, self: Any, /, vllm_config: Any, *args: Any, **kwargs: Any) -> Any:
         # On one node, and under Ray, all workers get this process's configuration.
         if spans_nodes(vllm_config) and vllm_config.parallel_config.nnodes_within_dp > 1:
             try:
@@ -48,9 +46,9 @@ def _wrap_core(core: Any, compare: Callable[[Sequence[object]], None]) -> None:
             except ConfigError as error:
                 _end_other_nodes(self.model_executor, f"ConfigError: {error}")
                 raise
-        return initialize(self, vllm_config, *args, **kwargs)
+        return plain(self, vllm_config, *args, **kwargs)
 
-    core._initialize_kv_caches = compare_and_initialize
+    intercept_class(core, "_initialize_kv_caches", compare_first)
 
 
 def _transfer_configs(executor: Any) -> list[object]:

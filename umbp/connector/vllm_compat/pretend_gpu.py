@@ -103,14 +103,11 @@ def pretend_gpu(gpu: str = "H100") -> None:
     def register(name: str, *args: Any, **kwargs: Any) -> Any:
         return (lambda f: f) if name.startswith("_") else register_fake(name, *args, **kwargs)
 
-    for name, replacement in {
-        "torch._ops._OpNamespace.__getattr__": operator,
-        "torch.library.register_fake": register,
-        "torch.accelerator.current_device_index": lambda: 0,
-        "torch.cuda.Stream": mock.MagicMock,
-        "torch.cuda.Event": mock.MagicMock,
-    }.items():
-        mock.patch(name, replacement).start()
+    mock.patch("torch._ops._OpNamespace.__getattr__", operator).start()
+    mock.patch("torch.library.register_fake", register).start()
+    mock.patch("torch.accelerator.current_device_index", return_value=0).start()
+    mock.patch("torch.cuda.Stream", mock.MagicMock).start()
+    mock.patch("torch.cuda.Event", mock.MagicMock).start()
     sys.meta_path[:] = [_EmptyModules(_COMPILED), *sys.meta_path, _EmptyModules(_OPTIONAL)]
 
     from vllm import platforms

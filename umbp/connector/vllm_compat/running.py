@@ -4,13 +4,13 @@
 import contextlib
 import copy
 import functools
-import inspect
 import sys
 import weakref
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, Final, NamedTuple, TypeVar
 
+from umbp.connector.vllm_compat.patching import calling_object, intercept, intercept_class
 from umbp.errors import ConfigError
 
 T = TypeVar("T")
@@ -31,7 +31,7 @@ _built_lengths: Final["weakref.WeakKeyDictionary[Any, int]"] = weakref.WeakKeyDi
 
 def calling_worker() -> Any:
     """Returns the worker that is starting the connector, or None outside an engine."""
-    worker = _caller(_WORKERS, "WorkerBase")
+    worker = calling_object(_WORKERS, "WorkerBase")
     return worker if getattr(worker, "model_runner", None) is not None else None
 
 
@@ -41,19 +41,7 @@ def calling_executor() -> Any:
     vLLM's handshake cannot replace this. A ``MultiConnector`` passes on the handshake of only one
     of its connectors, and NIXL needs it.
     """
-    return getattr(_caller("vllm.v1.engine.core", "EngineCore"), "model_executor", None)
-
-
-def _caller(module: str, class_name: str) -> Any:
-    kind = getattr(sys.modules.get(module), class_name, None)
-    frame = inspect.currentframe()
-    while frame is not None and kind is not None:
-        if frame.f_code.co_varnames[:1] == ("self",):
-            owner = frame.f_locals.get("self")
-            if isinstance(owner, kind):
-                return owner
-        frame = frame.f_back
-    return None
+    return getattr(calling_object("vllm.v1.engine.core", "EngineCore"), "model_executor", None)
 
 
 class _Failure(NamedTuple):
@@ -87,19 +75,19 @@ def failing_together() -> Iterator[None]:
     gather(None)
 
 
-def gather(value: T, *, across_engines: bool = False, in_stage: bool = False) -> list[T]:
+def gather(value: T, *, across_engines: bool = False, in_pp_rank: bool = False) -> list[T]:
     """Returns the value of every rank, in the same order on all. Every rank must call this.
 
     With ``across_engines``, the data-parallel ranks of a mixture of experts take part, too. Inside
-    a step, set ``in_stage``: the next pipeline stage may be waiting for this one.
+    a step, set ``in_pp_rank``: the next pipeline stage may be waiting for this one.
     """
     import torch
     from vllm.distributed import get_dp_group, get_pcp_group, get_pp_group, get_tp_group
 
     values = [value]
-    stages = [] if in_stage else [get_pp_group()]
+    pipeline = [] if in_pp_rank else [get_pp_group()]
     engines = [get_dp_group()] if across_engines else []
-    for group in (get_tp_group(), get_pcp_group(), *stages, *engines):
+    for group in (get_tp_group(), get_pcp_group(), *pipeline, *engines):
         if group.world_size > 1:
             parts: list[list[T]] = [[] for _ in range(group.world_size)]
             torch.distributed.all_gather_object(parts, values, group=group.cpu_group)
@@ -115,7 +103,7 @@ def of_each_rank(value: T, rank_count: int) -> list[T]:
     return [value] * rank_count if calling_worker() is None else gather(value)
 
 
-def is_last_stage() -> bool:
+def is_last_pp_rank() -> bool:
     """Returns whether this worker is in the pipeline stage that samples, and that has a drafter."""
     from vllm.distributed import get_pp_group
 
@@ -123,21 +111,6 @@ def is_last_stage() -> bool:
 
 
 # ---------------------------------------------------------------- hooks
-
-
-@contextlib.contextmanager
-def _intercept(owner: Any, name: str, around: Callable[..., Any]) -> Iterator[None]:
-    """Replaces a method of one object with ``around(method, ...)``."""
-    method, was_own = getattr(owner, name), name in vars(owner)
-    wrapper = functools.wraps(method)(functools.partial(around, method))
-    setattr(owner, name, wrapper)
-    try:
-        yield
-    finally:
-        if vars(owner).get(name) is wrapper:
-            delattr(owner, name)
-            if was_own:
-                setattr(owner, name, method)
 
 
 def on_each_worker(prepare: Callable[[Any], None]) -> None:
@@ -151,18 +124,14 @@ def on_each_worker(prepare: Callable[[Any], None]) -> None:
 
 @functools.cache
 def _wrap_workers(prepare: Callable[[Any], None]) -> None:
-    base = sys.modules[_WORKERS].WorkerBase
-    create = base.__init__
-
-    @functools.wraps(create)
-    def create_and_prepare(self: Any, *args: Any, **kwargs: Any) -> None:
+    def create_and_prepare(create: Any, self: Any, /, *args: Any, **kwargs: Any) -> None:
         create(self, *args, **kwargs)
         model = self.vllm_config.model_config
         if getattr(model, "original_max_model_len", None) == -1:
             _built_lengths[self] = model.max_model_len
         prepare(self.vllm_config)
 
-    base.__init__ = create_and_prepare
+    intercept_class(sys.modules[_WORKERS].WorkerBase, "__init__", create_and_prepare)
 
 
 @functools.cache
@@ -170,18 +139,15 @@ def around_each_load(watch: Callable[[Any, Any], contextlib.AbstractContextManag
     """Makes vLLM's loaders fill each new model inside ``watch(vllm_config, model)``."""
     from vllm.model_executor.model_loader.base_loader import BaseModelLoader
 
-    load_model = BaseModelLoader.load_model
-
-    @functools.wraps(load_model)
-    def load_and_watch(self: Any, vllm_config: Any, *args: Any, **kwargs: Any) -> Any:
+    def load_and_watch(load: Any, self: Any, /, vllm_config: Any, *args: Any, **kwargs: Any) -> Any:
         def fill(load_weights: Callable[..., Any], model: Any, *more: Any, **named: Any) -> Any:
             with watch(vllm_config, model):
                 return load_weights(model, *more, **named)
 
-        with _intercept(self, "load_weights", fill):
-            return load_model(self, vllm_config, *args, **kwargs)
+        with intercept(self, "load_weights", fill):
+            return load(self, vllm_config, *args, **kwargs)
 
-    BaseModelLoader.load_model = load_and_watch
+    intercept_class(BaseModelLoader, "load_model", load_and_watch)
 
 
 def watch_worker(
@@ -210,11 +176,11 @@ def watch_worker(
     for owner in (worker, worker.model_runner, *loaded_models(worker).values()):
         for name in _WEIGHT_WRITERS:
             if hasattr(owner, name):
-                hooks.enter_context(_intercept(owner, name, after(on_write)))
-    hooks.enter_context(_intercept(worker, "apply_model", after(on_access)))
+                hooks.enter_context(intercept(owner, name, after(on_write)))
+    hooks.enter_context(intercept(worker, "apply_model", after(on_access)))
     if worker.vllm_config.lora_config is not None:
         manager = worker.model_runner.lora_manager
-        hooks.enter_context(_intercept(manager, "_load_adapter", load_adapter))
+        hooks.enter_context(intercept(manager, "_load_adapter", load_adapter))
     return hooks
 
 

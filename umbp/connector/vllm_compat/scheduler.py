@@ -3,26 +3,32 @@
 
 import contextlib
 import functools
-import inspect
 import logging
 import secrets
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Set
 from typing import Any, Final, Protocol
 
 from umbp.connector.vllm_compat.batch import VllmBatch
-from umbp.connector.vllm_compat.running import _caller, _intercept, calling_executor
+from umbp.connector.vllm_compat.local_hits import LocalHits
+from umbp.connector.vllm_compat.patching import (
+    calling_argument,
+    calling_object,
+    intercept,
+    intercept_class,
+)
+from umbp.connector.vllm_compat.running import calling_executor
 
 logger = logging.getLogger(__name__)
 
 _ISOLATED: Final = ":umbp-isolated"
 
 
-class BlockHolder(Protocol):
+class PinOwner(Protocol):
     """A connector that keeps blocks from being free."""
 
     def pinned_block_ids(self) -> Iterable[int]:
-        """Yields a block once for each reference that the connector holds."""
+        """Yields a block once for each reference that the connector has."""
 
     def loading_request_ids(self) -> Iterable[str]:
         """Yields the requests that have blocks for a load, also those that have ended."""
@@ -38,14 +44,15 @@ class VllmScheduler:
         self._scheduler = scheduler
         self._manager = scheduler.kv_cache_manager
         self.batch = VllmBatch(scheduler)
-        self._holders: list[BlockHolder] = []
+        self._pin_owners: list[PinOwner] = []
+        self._reset_patch = contextlib.ExitStack()
         self._stop: contextlib.ExitStack | None = None
         self._fault_listeners: list[Callable[[], None]] = []
 
     @classmethod
     def calling(cls) -> "VllmScheduler | None":
         """Returns the scheduler that is binding its connector, or None if it is not vLLM's."""
-        scheduler = _caller("vllm.v1.core.sched.scheduler", "Scheduler")
+        scheduler = calling_object("vllm.v1.core.sched.scheduler", "Scheduler")
         if scheduler is None:
             if calling_executor() is not None:
                 logger.warning(
@@ -58,8 +65,13 @@ class VllmScheduler:
 
     @classmethod
     def _known(cls, scheduler: Any) -> "VllmScheduler | None":
-        known = getattr(scheduler.reset_prefix_cache, "__self__", None)
+        around = getattr(scheduler.reset_prefix_cache, "func", None)
+        known = getattr(around, "__self__", None)
         return known if isinstance(known, cls) else None
+
+    def local_hits(self, connector: object, full_groups: Set[int]) -> LocalHits | None:
+        """Returns vLLM's own hits, if ``connector`` may lengthen them."""
+        return LocalHits.of(self._scheduler, connector, full_groups)
 
     # ------------------------------------------------------------ the queue
 
@@ -70,7 +82,7 @@ class VllmScheduler:
         """
         if self._stop is None:
             self._stop = contextlib.ExitStack()
-            self._stop.enter_context(_intercept(self._manager, "allocate_slots", _no_room))
+            self._stop.enter_context(intercept(self._manager, "allocate_slots", _no_room))
 
     def resume_admitting(self) -> None:
         if self._stop is not None:
@@ -88,37 +100,38 @@ class VllmScheduler:
 
     # ------------------------------------------------------------ resets
 
-    def excuse(self, holder: BlockHolder) -> None:
-        """Lets vLLM reset its prefix cache while ``holder`` has blocks.
+    def excuse(self, owner: PinOwner) -> None:
+        """Lets vLLM reset its prefix cache while ``owner`` has blocks.
 
         vLLM refuses a reset while any block is in use, and before it calls a connector. But only a
         request can put a block into the cache again. Other blocks just lose their hashes.
         """
-        if not self._holders:
-            self._vllm_reset = self._scheduler.reset_prefix_cache
-            self._scheduler.reset_prefix_cache = self._reset
-        self._holders.append(holder)
+        if not self._pin_owners:
+            patch = intercept(self._scheduler, "reset_prefix_cache", self._reset)
+            self._reset_patch.enter_context(patch)
+        self._pin_owners.append(owner)
 
     def close(self) -> None:
-        if self._holders:
-            self._holders.clear()
-            vars(self._scheduler).pop("reset_prefix_cache", None)
+        self._pin_owners.clear()
+        self._reset_patch.close()
 
-    def _reset(self, reset_running_requests: bool = False, *args: Any, **kwargs: Any) -> Any:
+    def _reset(
+        self, reset: Any, /, reset_running_requests: bool = False, *args: Any, **kwargs: Any
+    ) -> Any:
         loading = self._loading()
         if reset_running_requests:
             for request in loading:
                 self.start_over(request)
         count = functools.partial(self._count_free, loading)
-        with _intercept(self._manager.block_pool, "get_num_free_blocks", count):
-            is_done = self._vllm_reset(reset_running_requests, *args, **kwargs)
-        for holder in self._holders if is_done else ():
-            holder.cache_emptied()
+        with intercept(self._manager.block_pool, "get_num_free_blocks", count):
+            is_done = reset(reset_running_requests, *args, **kwargs)
+        for owner in self._pin_owners if is_done else ():
+            owner.cache_emptied()
         return is_done
 
     def _loading(self) -> list[Any]:
         known = self._scheduler.requests
-        ids = {one for holder in self._holders for one in holder.loading_request_ids()}
+        ids = {one for owner in self._pin_owners for one in owner.loading_request_ids()}
         return [known[one] for one in ids if one in known]
 
     def start_over(self, request: Any) -> None:
@@ -137,18 +150,18 @@ class VllmScheduler:
 
     def _count_free(self, loading: Iterable[Any], count_free: Callable[[], int]) -> int:
         """Counts the blocks that would be free without umbp."""
-        excused = Counter(one for holder in self._holders for one in holder.pinned_block_ids())
+        references = Counter(one for owner in self._pin_owners for one in owner.pinned_block_ids())
         # vLLM frees blocks late only if it has a connector.
         for _, blocks in self._scheduler.deferred_frees:
-            excused.update(block.block_id for block in blocks)
+            references.update(block.block_id for block in blocks)
         for request in loading:
             if request.is_finished() or not request.num_computed_tokens:
                 for ids in self._manager.get_block_ids(request.request_id):
-                    excused.update(ids)
+                    references.update(ids)
         blocks = self._manager.block_pool.blocks
         return count_free() + sum(
             bool(blocks[one].ref_cnt == count) and not blocks[one].is_null
-            for one, count in excused.items()
+            for one, count in references.items()
         )
 
     def hide_old_kv(self) -> bool:
@@ -159,8 +172,8 @@ class VllmScheduler:
         return True
 
     def _isolate_holders(self) -> bool:
-        holding = [one for one in self._scheduler.requests.values() if one.num_computed_tokens]
-        return all(map(self.isolate, holding))
+        started = [one for one in self._scheduler.requests.values() if one.num_computed_tokens]
+        return all(map(self.isolate, started))
 
     def _evict_all(self) -> None:
         pool = self._manager.block_pool
@@ -195,14 +208,14 @@ class VllmScheduler:
         """Drops all KV that vLLM has, after it has lost steps. Counts only steps that compute.
 
         vLLM evicts only what running requests were to compute. That leaves the blocks of a load
-        inside such a step, those of aborted requests, and those that waiting requests hold.
+        inside such a step, those of aborted requests, and those of waiting requests.
         """
         for request in self._loading():
             self.start_over(request)
         self._isolate_holders()
         self._evict_all()
-        for holder in self._holders:
-            holder.cache_emptied()
+        for owner in self._pin_owners:
+            owner.cache_emptied()
         scheduler = self._scheduler
         if scheduler.defer_block_free:
             # With a connector, vLLM frees a block only when it has received its last step.
@@ -215,10 +228,7 @@ def _follow_faults() -> None:
     """Wraps vLLM's recovery for good. It has no hook for connectors."""
     from vllm.v1.fault_tolerance.engine_core_sentinel import EngineCoreSentinel
 
-    recover = EngineCoreSentinel.on_fault
-
-    @functools.wraps(recover)
-    def on_fault(sentinel: Any, *args: Any, **kwargs: Any) -> Any:
+    def on_fault(recover: Any, sentinel: Any, /, *args: Any, **kwargs: Any) -> Any:
         try:
             return recover(sentinel, *args, **kwargs)
         finally:
@@ -226,7 +236,7 @@ def _follow_faults() -> None:
             for listener in known._fault_listeners if known is not None else ():
                 listener()
 
-    EngineCoreSentinel.on_fault = on_fault
+    intercept_class(EngineCoreSentinel, "on_fault", on_fault)
 
 
 def step_being_received() -> Any:
@@ -234,12 +244,7 @@ def step_being_received() -> Any:
 
     A connector's own messages cannot show this, because vLLM passes them on after a failure, too.
     """
-    frame = inspect.currentframe()
-    while frame is not None:
-        if frame.f_code.co_name == "update_from_output":
-            return frame.f_locals[frame.f_code.co_varnames[1]]
-        frame = frame.f_back
-    return None
+    return calling_argument("update_from_output")
 
 
 def _no_room(allocate: Callable[..., Any], /, request: Any, *args: Any, **kwargs: Any) -> Any:

@@ -8,15 +8,16 @@ from umbp.connector.vllm_compat.groups import state_modes
 
 def is_before_last_stage(parallel: Any) -> bool:
     """Takes a worker's ``ParallelConfig``."""
-    stages, ranks = parallel.pipeline_parallel_size, parallel.world_size
-    return bool(stages > 1 and parallel.rank % ranks < ranks - ranks // stages)
+    pp_size, ranks = parallel.pipeline_parallel_size, parallel.world_size
+    return bool(pp_size > 1 and parallel.rank % ranks < ranks - ranks // pp_size)
 
 
 def writes_states_late(vllm_config: Any, kv_cache_config: Any) -> bool:
-    """Returns whether a stage may lack the recurrent state of a step whose result has arrived.
+    """Returns whether a pipeline stage may lack the state of a step whose result has arrived.
 
-    A stage writes the state once it hears which drafts were accepted: with N stages, N steps later,
-    and never if the request has left it before. vLLM may take the result after only one more step.
+    It writes recurrent state once it hears which drafts were accepted: with N pipeline stages, N
+    steps later, and never if the request has left it before. vLLM may take the result after only
+    one more step.
     """
     return (
         vllm_config.parallel_config.pipeline_parallel_size > 2

@@ -1,0 +1,106 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Writes the page of umbp's patches of vLLM from the table in the code.
+
+python tools/patches_page.py contributing/patches.md
+"""
+
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final
+
+from umbp.connector.vllm_compat.hooks import HOOKS, Hook, Need
+from umbp.connector.vllm_compat.release import NEWEST, OLDEST, SUPPORTED
+
+_HEAD: Final = f"""\
+# Patches of vLLM
+
+<!-- `make docs` generates this page with tools/patches_page.py. -->
+
+vLLM's connector interface lacks some things that umbp needs. So umbp replaces methods of vLLM,
+writes some of its fields, and finds objects on the call stack. Each release of vLLM can break such
+a patch. This page shows the table in `umbp/connector/vllm_compat/hooks.py`.
+
+An engine checks the table's names at its start, and refuses a vLLM that lacks one. It does not
+refuse for a row that says "optional". `make next` reports every name that a new release lacks.
+Both check only that a name exists. The row's test shows that the patch still works.
+
+In the tables, "all" releases are vLLM {SUPPORTED}. Source files are below `umbp/`, and tests below
+`tests/`.
+
+## Add a patch
+
+1. Add a row to the table, with a test that fails without the patch.
+2. Replace a method with `intercept` or `intercept_class` from `vllm_compat/patching.py`. They
+   refuse a name that the table lacks. The same file has the searches of the call stack.
+3. Run `make docs`.
+
+`tests/unit/connector/test_patches.py` reads all of umbp's source. It fails for a change to vLLM
+that has no row, and for a row whose change is gone. A test in `tests/e2e/test_engine_restore.py`
+searches a running engine for code of umbp in vLLM's modules, classes and objects.
+Plain data that umbp creates itself needs no row, such as an event or a simulated configuration.
+"""
+_NOTES: Final = {Need.LORA: ", only with LoRA", Need.OPTIONAL: ", optional"}
+
+
+def patches_page() -> str:
+    return "\n".join(_sections())
+
+
+def _sections() -> Iterator[str]:
+    serving = [hook for hook in HOOKS if hook.need is not Need.TOOL]
+    yield _HEAD
+    yield "## What an engine patches\n"
+    yield (
+        "vLLM loads umbp's plugin in every engine. The plugin wraps methods of `EngineArgs`,\n"
+        "`VllmConfig`, `EngineCore` and `WorkerBase`, which do their usual work without umbp's\n"
+        "connector.\n"
+    )
+    yield from _table([hook for hook in serving if hook.where], has_asks=True)
+    yield "## What an engine only reads or calls\n"
+    yield "These names are no part of the connector interface, and umbp does not import them.\n"
+    yield from _table([hook for hook in serving if not hook.where])
+    yield "## What only a tool patches\n"
+    yield "These changes stay in the process of `umbp doctor`, `umbp demo` or `umbp sim`.\n"
+    yield from _table([hook for hook in HOOKS if hook.need is Need.TOOL])
+
+
+def _table(hooks: list[Hook], *, has_asks: bool = False) -> Iterator[str]:
+    columns = ["what", "in order to", "releases", "source and test"]
+    columns += ["needless if vLLM had"] if has_asks else []
+    yield f"| {' | '.join(columns)} |\n|{'---|' * len(columns)}"
+    for hook in hooks:
+        cells = [_what(hook), hook.purpose, _releases(hook), _code(f"{hook.where} {hook.test}")]
+        yield f"| {' | '.join([*cells, hook.ask][: len(columns)])} |"
+    yield ""
+
+
+def _what(hook: Hook) -> str:
+    last = hook.owner.rpartition(".")[2]
+    is_class = hook.package == "vllm" and last[:1].isupper()
+    owner = last if is_class else f"{hook.package}.{hook.owner}".rstrip(".")
+    verbs = {
+        "replaces": hook.replaces,
+        "writes": hook.writes,
+        "searches the stack for": hook.finds,
+        "calls": hook.calls,
+        "reads": hook.fields,
+    }
+    done = (f"{verb} {_code(names)}" for verb, names in verbs.items() if names)
+    return f"**`{owner}`**: {'; '.join(done)}"
+
+
+def _releases(hook: Hook) -> str:
+    since = "since {}.{}".format(*hook.since) if hook.since > OLDEST else ""
+    until = "up to {}.{}".format(*hook.until) if hook.until < NEWEST else ""
+    return (f"{since} {until}".strip() or "all") + _NOTES.get(hook.need, "")
+
+
+def _code(names: str) -> str:
+    return ", ".join(f"`{name}`" for name in names.split())
+
+
+if __name__ == "__main__":
+    if len(sys.argv) != 2:
+        sys.exit("give the file to write: python tools/patches_page.py contributing/patches.md")
+    Path(sys.argv[1]).write_text(patches_page(), encoding="utf-8")

@@ -1,0 +1,73 @@
+# SPDX-License-Identifier: Apache-2.0
+"""The only code of an engine that replaces methods of vLLM, or that searches the call stack."""
+
+import contextlib
+import functools
+import inspect
+import sys
+from collections.abc import Callable, Iterator
+from types import FrameType
+from typing import Any, Final
+
+from umbp.connector.vllm_compat.hooks import HOOKS
+
+_LISTED: Final = frozenset(name for hook in HOOKS for name in hook.replaces.split())
+
+
+@contextlib.contextmanager
+def intercept(owner: Any, name: str, around: Callable[..., Any]) -> Iterator[None]:
+    """Replaces a method of one object with ``around(method, ...)``."""
+    method, was_own = _listed_method(owner, name), name in vars(owner)
+    wrapper = functools.wraps(method)(functools.partial(around, method))
+    setattr(owner, name, wrapper)
+    try:
+        yield
+    finally:
+        if vars(owner).get(name) is wrapper:
+            delattr(owner, name)
+            if was_own:
+                setattr(owner, name, method)
+
+
+def intercept_class(owner: Any, name: str, around: Callable[..., Any]) -> None:
+    """Replaces a method of a class with ``around(method, self, ...)``, until the process ends."""
+    method = _listed_method(owner, name)
+
+    @functools.wraps(method)
+    def wrapper(*args: Any, **kwargs: Any) -> Any:
+        return around(method, *args, **kwargs)
+
+    setattr(owner, name, wrapper)
+
+
+def _listed_method(owner: Any, name: str) -> Any:
+    # Only the name counts. A plugin's worker, loader or scheduler may be of any class.
+    if name not in _LISTED:
+        raise LookupError(f"umbp may not replace {name}; add a row to vllm_compat/hooks.py")
+    return getattr(owner, name)
+
+
+def calling_object(module: str, class_name: str) -> Any:
+    """Returns the innermost object of this class that has a method on the call stack, or None."""
+    if (kind := getattr(sys.modules.get(module), class_name, None)) is None:
+        return None
+    for frame in _frames():
+        is_method = frame.f_code.co_varnames[:1] == ("self",)
+        if is_method and isinstance(owner := frame.f_locals.get("self"), kind):
+            return owner
+    return None
+
+
+def calling_argument(method: str) -> Any:
+    """Returns the first argument of the innermost call of a method with this name, or None."""
+    for frame in _frames():
+        if frame.f_code.co_name == method:
+            return frame.f_locals[frame.f_code.co_varnames[1]]
+    return None
+
+
+def _frames() -> Iterator[FrameType]:
+    # Skips its own frame, which loses its caller at each ``yield``.
+    frame = inspect.currentframe()
+    while frame is not None and (frame := frame.f_back) is not None:
+        yield frame
