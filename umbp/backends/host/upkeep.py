@@ -2,17 +2,21 @@
 """Passes refreshes and ended epochs to a cache manager, without making vLLM's step wait for it."""
 
 import functools
+import logging
 import threading
 from collections import deque
 from collections.abc import Callable, Sequence
-from concurrent.futures import Future, wait
+from concurrent.futures import Future, InvalidStateError, wait
 from contextlib import suppress
 from typing import Final
 
 from umbp.backends.base import Prefix
 from umbp.backends.cache.base import CacheManager
 from umbp.errors import BackendError
+from umbp.failure_log import FailureLog
 from umbp.threads import DaemonExecutor
+
+logger = logging.getLogger(__name__)
 
 _BACKLOG_MAX: Final = 4096
 _CATCH_UP_S: Final = 0.1
@@ -29,6 +33,8 @@ class Upkeep:
         self._lock = threading.Lock()
         self._sweeper = DaemonExecutor(1, "umbp-sweep")
         self._ended_epochs: set[int] = set()
+        self._is_closed = False
+        self._failures = FailureLog(logger, "the pool cannot refresh, unpin or free some KV")
 
     def refresh(self, prefix: Prefix) -> Future[Sequence[bool]]:
         """Refreshes at once if the manager is local and free, else later. Keeps the order."""
@@ -60,18 +66,28 @@ class Upkeep:
         if self._is_local and epoch not in self._ended_epochs:
             self._ended_epochs.add(epoch)
             with suppress(RuntimeError):
-                self._sweeper.submit(self._sweep, epoch)
+                self._sweeper.submit(self._attempt, functools.partial(self._sweep, epoch))
 
     def close(self) -> None:
         """Drops the work that has not begun."""
+        self._is_closed = True
         for threads in (self._refresher, self._sweeper):
             threads.shutdown(wait=False, cancel_futures=True)
 
     def _submit(self, work: Callable[[], None]) -> Future[None]:
         with self._lock:
             self._forget_done()
-            self._backlog.append(task := self._refresher.submit(work))
+            self._backlog.append(task := self._refresher.submit(self._attempt, work))
         return task
+
+    def _attempt(self, work: Callable[[], None]) -> None:
+        try:
+            work()
+        except InvalidStateError:
+            pass  # The caller has cancelled its answer.
+        except Exception as error:  # Nobody reads the task's future.
+            if not self._is_closed:
+                self._failures.note(error)
 
     def _last_task(self) -> Future[None] | None:
         """Returns the task that will end last, or None if all have ended."""

@@ -17,6 +17,7 @@ from typing import Final
 
 from umbp.backends.base import WorkerSite
 from umbp.backends.mori.columns import GroupColumns
+from umbp.failure_log import FailureLog
 from umbp.keys import split_prefix
 from umbp.threads import DaemonExecutor
 
@@ -44,7 +45,8 @@ class RefreshQueue:
         # Not in the executor's queue, where a dropped refresh would stay while a call hangs.
         self._waiting = collections.deque[tuple[Sequence[bytes], Future[Sequence[bool]]]]()
         self._key_count = 0
-        self._is_working = self._is_failing = self._is_closed = False
+        self._is_working = self._is_closed = False
+        self._failures = FailureLog(logger, "KV in use cannot be refreshed, and may be evicted")
 
     def submit(self, keys: Sequence[bytes]) -> Future[Sequence[bool]]:
         """Queues a refresh. Its future is cancelled if the refresh is dropped or fails."""
@@ -91,12 +93,10 @@ class RefreshQueue:
             try:
                 found = self._run(keys)
             except Exception as error:  # Native code may raise anything.
-                if not (self._is_failing or self._is_closed):
-                    logger.warning("KV in use cannot be refreshed, and may be evicted: %s", error)
-                self._is_failing = True
+                if not self._is_closed:
+                    self._failures.note(error)
                 future.cancel()
             else:
-                self._is_failing = False
                 with contextlib.suppress(InvalidStateError):  # The caller has cancelled it.
                     future.set_result(found)
 

@@ -1,10 +1,14 @@
 # SPDX-License-Identifier: Apache-2.0
 """The work that a rank passes to a cache manager in the background."""
 
-from managers import new_keys, open_manager, pin, store
-from waiting import PATIENCE_S
+from types import SimpleNamespace
 
+from managers import new_keys, open_manager, pin, store
+from waiting import PATIENCE_S, until
+
+from umbp.backends.base import Prefix
 from umbp.backends.host.upkeep import Upkeep
+from umbp.errors import BackendError
 
 
 def test_a_rank_that_never_refreshes_keeps_nothing_of_its_pins():
@@ -17,3 +21,22 @@ def test_a_rank_that_never_refreshes_keeps_nothing_of_its_pins():
         task.result(PATIENCE_S)
     upkeep.close()
     assert not store(manager, *new_keys(2)).missing_keys
+
+
+def test_each_reason_why_work_fails_is_logged_once(caplog):
+    def failing(reason):
+        def call(*_, **__):
+            raise BackendError(reason)
+
+        return call
+
+    calls = ("touch", "complete_load", "drop_epoch")
+    manager = SimpleNamespace(**{name: failing(f"{name} broke") for name in calls})
+    upkeep = Upkeep(manager, is_local=True)
+    for ticket in range(3):
+        upkeep.unpin(ticket, is_use=True)
+        until(upkeep.refresh(Prefix(new_keys(1))).cancelled)
+    upkeep.drop_epoch(1)
+    assert upkeep._sweeper.close(PATIENCE_S)
+    upkeep.close()
+    assert [caplog.text.count(f"{name} broke") for name in calls] == [1, 1, 1]
