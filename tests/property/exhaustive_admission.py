@@ -188,7 +188,7 @@ class World:
         self.side.adapters = near
         near.batch = VllmBatch(self)
         self.side.bind(one_group_rules(), self.pool, near)
-        self.side._admission._lazy = near
+        self.side._questions._lazy = near
         self.arrived, self.waiting, self.holding, self.running = 0, [], [], []
         self.jobs, self.held, self.past = [], set(), set()
 
@@ -380,9 +380,11 @@ class World:
     def _ask(self, request, local_tokens):
         """If umbp answers without an event, asks again in a way that needs one."""
         self.near.has_notes = "unstored blocks" in self.near.flags
-        self.side._driver._verdict = "not asked"
+        driver, asked = self.side._driver, []
+        driver.ask = lambda event: asked.append(event) or type(driver).ask(driver, event)
         answer = self.side.matched_tokens(request, local_tokens)
-        if self.side._driver._verdict == "not asked":
+        del driver.ask
+        if not asked:
             self.near.has_notes, own = True, self.core.requests[request.request_id]
             before = attrs.astuple(own, recurse=False)
             again = self.side.matched_tokens(request, local_tokens)

@@ -5,7 +5,7 @@ The first functions are effects for ``table``. ``waits`` has the reasons to wait
 """
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 from umbp.fsm import commands, events
 from umbp.fsm.lease import LoadMode, TransferLease
@@ -14,9 +14,6 @@ from umbp.fsm.waits import SKIPS_MAX, WAITS, is_coming, wait_of
 
 if TYPE_CHECKING:
     from umbp.fsm.core import Core
-
-# Before Python 3.12, access to the members of an enum is slow.
-_ROOM: Final = Wait.ROOM
 
 
 def enqueue(core: "Core", request: RequestContext, event: events.RequestArrived) -> None:
@@ -49,30 +46,6 @@ def decide(core: "Core", request: RequestContext, facts: events.AdmissionAsked) 
         core.emit(commands.Load(request, hit, LoadMode.BETWEEN_STEPS))
 
 
-def standing_offer(
-    core: "Core", request: RequestContext, local_tokens: int, free_blocks: int, now_s: float
-) -> int | None:
-    """Returns the tokens to load if ``decide`` would repeat its offer and change nothing.
-
-    A full engine asks about its first request in every step. That request must not be behind
-    another one, and no store may be deferred. Without loads, no other fact can make it wait.
-    """
-    if (
-        request.wait is not _ROOM
-        or local_tokens != request.load_begin_tokens
-        or free_blocks > request.offered_free_blocks
-        or request.is_parked
-        or request.object_pin is not None
-        or request.adapter is not None
-        or core.loads
-        or core.parked_loads
-        or core.other_loads
-    ):
-        return None
-    found = core.hit_tokens(request.request_id, local_tokens, now_s)
-    return found if isinstance(found, int) else None
-
-
 def _wait(core: "Core", request: RequestContext, facts: events.AdmissionAsked, wait: Wait) -> None:
     row = WAITS[wait]
     if wait is not request.wait and row.limit is not None:
@@ -88,8 +61,7 @@ def _wait(core: "Core", request: RequestContext, facts: events.AdmissionAsked, w
         request.keeps_place |= not row.may_pass
         core.store_waits += wait is Wait.STORE
         core.counters.admissions_put_off += 1
-    # The next answers are often as old. Their lookups must not take one step each.
-    looks_ahead = wait is Wait.LOOKUP_AGAIN or facts.is_behind_lookup
+    looks_ahead = row.looks_ahead or facts.is_behind_lookup
     skips = (row.may_pass or looks_ahead) and not request.keeps_place and facts.skipped < SKIPS_MAX
     may_pass = skips and row.may_pass
     # Behind a parked request, the engine has others that it must start to free their reserve.
@@ -99,14 +71,14 @@ def _wait(core: "Core", request: RequestContext, facts: events.AdmissionAsked, w
 
 
 def promise_load(core: "Core", request: RequestContext, event: events.ObjectsPinned) -> None:
-    """Offers a load inside the step if every rank has pinned its objects, or else between steps."""
+    """Offers an `in_step` load if every rank has pinned its objects, or else `between_steps`."""
     request.object_pin = _pin_of(event, in_step=True)
     mode = LoadMode.BETWEEN_STEPS if request.object_pin is None else LoadMode.IN_STEP
     core.emit(commands.Load(request, request.hit_end_tokens - request.load_begin_tokens, mode))
 
 
 def start_ahead(core: "Core", request: RequestContext, event: events.ObjectsPinned) -> None:
-    """Starts the load, with a head start if every rank has pinned its objects."""
+    """Starts the load, as `head_start` if every rank has pinned its objects."""
     assert request.load_job_id is not None
     lease = core.leases[request.load_job_id]
     lease.object_pin = _pin_of(event, in_step=False)

@@ -14,7 +14,7 @@ class Delay:
     """Do not let the engine admit a request in this step.
 
     Attributes:
-        may_pass: If not, give ``is_behind`` for all later requests of this step.
+        may_pass: If not, all later requests of this step are behind it. See ``QueuePass``.
         stops: Make the engine stop at this request. Otherwise, it goes on to the next.
     """
 

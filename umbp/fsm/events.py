@@ -6,6 +6,8 @@ The connector gives events to ``Core.step``. The core also makes its own, such a
 
 from typing import Any, TypeAlias
 
+import attrs
+
 from umbp.fsm.lease import LeasePart
 from umbp.fsm.request import BatchShare
 from umbp.fsm.values import value
@@ -20,9 +22,11 @@ class RequestArrived:
     adapter: Any = None
 
 
-@value(eq=False)
+@attrs.define(eq=False)
 class AdmissionAsked:
     """The engine has reached a request in its queue. The core answers with a ``Verdict``.
+
+    ``QueuePass.gather`` fills it in first. A fact that cannot change the verdict keeps its default.
 
     Attributes:
         local_tokens: Tokens in the engine's own cache.

@@ -7,8 +7,12 @@ and otherwise stops there. Two rules narrow who may pass:
 
 * No request passes one that has ever waited for room, or has had blocks.
 * A step passes over at most ``SKIPS_MAX`` requests, so the length of the queue costs nothing.
+
+Each row names the facts that it reads. From these, ``queue_pass`` tells the connector what to
+gather. So a row can move, or a new one can read these facts, without a change in the connector.
 """
 
+import enum
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final, TypeAlias
 
@@ -38,6 +42,28 @@ PLACES_PER_LEAD_BY_PRIORITY: Final = 16
 LEAD_STEPS: Final = 4
 """With priorities, no load begins while the loading requests have this many steps to compute."""
 
+
+class Fact(enum.Enum):
+    """Something that is found out about a request, and the fields of ``AdmissionAsked`` for it."""
+
+    QUEUE = "is_behind, is_behind_lookup"
+    ADAPTER = "lacks_adapter"
+    OPEN_LOADS = "hits_open_load"
+    HIT = "none: the core has the lookup's answer"
+    GPU_BLOCKS = "local_tokens, raised by the blocks of the hit that the GPU still has"
+    SHARED_LOAD = "shared_job_id, joined_is_gone"
+    BATCH = "batch, lapsed_blocks"
+    BLOCKS = "needed_blocks"
+    BLOCKS_IN_USE = "needed_blocks, lowered by the blocks that it shares with running requests"
+    UNSTORED = "unstored_depth"
+    OVERLAP = "hides_in_step, which no row reads: it chooses the mode of a load"
+
+    __hash__ = object.__hash__
+
+
+LOOKUP_FACTS: Final = (Fact.HIT, Fact.GPU_BLOCKS)
+_BEFORE_LOOKUP: Final = frozenset({Fact.QUEUE, Fact.ADAPTER, Fact.OPEN_LOADS})
+
 Condition: TypeAlias = Callable[["Core", RequestContext, AdmissionAsked, int | None], bool]
 """The last argument is how many tokens can be loaded, or None if that is unknown."""
 
@@ -48,16 +74,29 @@ class WaitRow:
 
     Attributes:
         condition: None for a wait that begins after the core's answer.
+        needs: The facts that the condition reads. It must be false while they have their defaults,
+            and the hit is known. Without any, it is tested in every step, which costs time.
+        confirmed_by: A costly fact that is gathered only if the condition holds without it.
         may_pass: Whether later requests may get blocks meanwhile.
+        looks_ahead: Later requests may begin their lookups, although they may not pass.
         limit: The field of ``CoreLimits`` that bounds it. None: it ends when other requests do.
         is_optional: The wait only saves work, so the request just goes on at the deadline.
     """
 
     condition: Condition | None
     ends_when: str
+    needs: tuple[Fact, ...] = attrs.field(default=(), kw_only=True)
+    confirmed_by: Fact | None = attrs.field(default=None, kw_only=True)
     may_pass: bool = attrs.field(kw_only=True)
+    looks_ahead: bool = attrs.field(default=False, kw_only=True)
     limit: str | None = attrs.field(default=None, kw_only=True)
     is_optional: bool = attrs.field(default=False, kw_only=True)
+    facts: tuple[Fact, ...] = attrs.field(init=False)
+
+    @facts.default
+    def _with_lookup(self) -> tuple[Fact, ...]:
+        """Returns ``needs``, after the lookup if they build on its answer."""
+        return self.needs if _BEFORE_LOOKUP.issuperset(self.needs) else LOOKUP_FACTS + self.needs
 
 
 def is_coming(load: TransferLease | None) -> bool:
@@ -116,18 +155,22 @@ WAITS: Final = {
         lambda _core, _request, facts, _hit: facts.is_behind,
         "vLLM reaches the request in its queue.",
         may_pass=False,
+        needs=(Fact.QUEUE,),
     ),
+    # Keep this row above all that need the lookup, which would ask for another model's KV.
     Wait.ADAPTER: WaitRow(
         lambda _core, _request, facts, _hit: facts.lacks_adapter,
         "umbp has read the files of its LoRA adapter.",
         may_pass=True,
         limit="transfer_timeout_s",
+        needs=(Fact.ADAPTER,),
     ),
     Wait.GPU_HIT: WaitRow(
         lambda _core, _request, facts, _hit: facts.hits_open_load,
         "Another request's load has filled the blocks of its hit in vLLM's cache.",
         may_pass=True,
         limit="transfer_timeout_s",
+        needs=(Fact.OPEN_LOADS,),
     ),
     Wait.LOOKUP_AGAIN: WaitRow(
         lambda _core, request, _facts, _hit: (
@@ -135,19 +178,24 @@ WAITS: Final = {
         ),
         "The backend has answered again, because its last answer was outdated.",
         may_pass=False,
+        # The next answers are often as old. Their lookups must not take one step each.
+        looks_ahead=True,
         limit="lookup_timeout_s",
+        needs=(Fact.HIT,),
     ),
     Wait.LOOKUP: WaitRow(
         lambda _core, request, _facts, _hit: request.state is RequestState.ASKING,
         "The backend has answered.",
         may_pass=True,
         limit="lookup_timeout_s",
+        needs=(Fact.HIT,),
     ),
     Wait.LOOKUP_LIMIT: WaitRow(
         lambda _core, _request, _facts, hit: hit is None,
         "Fewer lookups are open.",
         may_pass=False,
         limit="lookup_timeout_s",
+        needs=(Fact.HIT,),
     ),
     Wait.SHARED_LOAD: WaitRow(
         _shares_load,
@@ -155,6 +203,7 @@ WAITS: Final = {
         may_pass=True,
         limit="transfer_timeout_s",
         is_optional=True,
+        needs=(Fact.SHARED_LOAD,),
     ),
     Wait.LORA_SLOT: WaitRow(
         lambda _core, _request, facts, _hit: (
@@ -162,16 +211,20 @@ WAITS: Final = {
         ),
         "Its adapter fits into `--max-loras` beside those of the running and loading requests.",
         may_pass=True,
+        needs=(Fact.BATCH,),
     ),
     Wait.PLACE: WaitRow(
         _lacks_place,
         "The loading requests have started, or the batch has enough free places.",
         may_pass=False,
+        needs=(Fact.BATCH,),
     ),
     Wait.RESERVED: WaitRow(
         _takes_reserve,
         "The loading requests have started, or enough blocks are free for all.",
         may_pass=False,
+        needs=(Fact.BLOCKS, Fact.BATCH),
+        confirmed_by=Fact.BLOCKS_IN_USE,
     ),
     Wait.STORE: WaitRow(
         lambda core, _, facts, _hit: (
@@ -181,22 +234,23 @@ WAITS: Final = {
         may_pass=False,
         limit="store_wait_s",
         is_optional=True,
+        needs=(Fact.UNSTORED,),
     ),
     Wait.ROOM: WaitRow(None, "vLLM has room for it.", may_pass=False),
     Wait.LOAD: WaitRow(None, "Its load has ended.", may_pass=True, limit="transfer_timeout_s"),
     Wait.OTHER_LOAD: WaitRow(None, "Another connector's load has ended.", may_pass=True),
 }
 
-_CONDITIONS: Final = [(wait, row.condition) for wait, row in WAITS.items() if row.condition]
+TESTED_ROWS: Final = [(wait, row, row.condition) for wait, row in WAITS.items() if row.condition]
 
 
 def wait_of(
     core: "Core", request: RequestContext, facts: AdmissionAsked, hit: int | None
 ) -> Wait | None:
     """Returns why a request must wait, or None if the engine may admit it."""
-    for wait, condition in _CONDITIONS:
+    for wait, row, condition in TESTED_ROWS:
         if condition(core, request, facts, hit) and not (
-            WAITS[wait].is_optional and is_overdue(request, wait, core.now_s)
+            row.is_optional and is_overdue(request, wait, core.now_s)
         ):
             return wait
     return None
@@ -209,6 +263,14 @@ def present_wait(request: RequestContext, *, is_reached: bool) -> Wait | None:
     """
     wait = request.wait
     return wait if is_reached or wait is None or WAITS[wait].condition is None else Wait.TURN
+
+
+def is_late(request: RequestContext, fact: Fact, now_s: float) -> bool:
+    """Returns whether a request has waited for a fact to change for as long as it may."""
+    if request.wait is None:
+        return False
+    row = WAITS[request.wait]
+    return fact in row.needs and row.limit is not None and now_s > request.wait_deadline_s
 
 
 def is_overdue(request: RequestContext, wait: Wait, now_s: float) -> bool:

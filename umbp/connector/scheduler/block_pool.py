@@ -29,7 +29,7 @@ class BlockPins:
         """
         self._pool.free_blocks(reversed(self._blocks(lease)))
 
-    def holds_alone(self, lease: TransferLease) -> bool:
+    def pins_alone(self, lease: TransferLease) -> bool:
         """Returns whether releasing a lease would free one of its blocks."""
         return any(block.ref_cnt == 1 for block in self._blocks(lease))
 

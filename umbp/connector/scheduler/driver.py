@@ -1,5 +1,9 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Gives events to ``umbp.fsm.Core``, and carries out the commands that it returns."""
+"""Gives events to ``umbp.fsm.Core``, and carries out the commands that it returns.
+
+Some commands have a reply, such as the answer of a backend in this process. One loop gives each
+reply to the core before the next command, so the driver is never entered while it performs one.
+"""
 
 import logging
 from collections.abc import Callable, Sequence
@@ -59,7 +63,6 @@ class CoreDriver:
     _prefixes: Prefixes
     steps: Steps[StepRecord]
     _overlap: OverlapPlanner | None
-    _verdict: Verdict | None = attrs.field(default=None, init=False)
     # vLLM waits for these loads, so they must fail in the next step.
     refused_loads: list[TransferPlan] = attrs.field(factory=list, init=False)
     refused_events: int = attrs.field(default=0, init=False)
@@ -77,10 +80,7 @@ class CoreDriver:
         try:
             commands = self.core.step(event, self.clock())
         except UmbpError as error:
-            self.refused_events += 1
-            if self._strict:
-                raise
-            logger.error("%s", error)
+            self._note_refusal(error)
             return False
         if commands:
             self._perform(commands)
@@ -88,9 +88,7 @@ class CoreDriver:
 
     def ask(self, event: AdmissionAsked) -> Verdict | None:
         """Returns the core's answer, or None if it has refused the question."""
-        self.give(event)
-        verdict, self._verdict = self._verdict, None
-        return verdict
+        return self._perform(self._step(event))
 
     def withdraw_stores(self, is_wrong: Callable[[TransferLease], bool]) -> None:
         """Gives up some of the stores that the workers have not heard of."""
@@ -117,23 +115,38 @@ class CoreDriver:
         if commands:
             self._perform(commands)
 
-    def _perform(self, commands: Sequence[Command]) -> None:
-        lookups = self._lookups
-        for command in commands:
-            match command:
+    def _step(self, event: Event) -> Sequence[Command]:
+        try:
+            return self.core.step(event, self.clock())
+        except UmbpError as error:
+            self._note_refusal(error)
+            return ()
+
+    def _note_refusal(self, error: UmbpError) -> None:
+        self.refused_events += 1
+        if self._strict:
+            raise error
+        logger.error("%s", error)
+
+    def _perform(self, commands: Sequence[Command]) -> Verdict | None:
+        """Carries out commands, and those that their replies cause. Returns the verdict, if any."""
+        lookups, verdict, stack = self._lookups, None, [*reversed(commands)]
+        while stack:
+            reply: Event | None = None
+            match command := stack.pop():
                 case Delay() | Compute() | Load():
-                    self._verdict = command
+                    verdict = command
                 case PinObjects(request=request):
                     assert self._overlap is not None, "only its facts make the core pin"
-                    self.give(self._overlap.pin(request))
+                    reply = self._overlap.pin(request)
                 case StartLookup():
                     if lookups is not None:
-                        self.give(lookups.start(command))
+                        reply = lookups.start(command)
                 case DropLookup(question_id=question_id):
                     if lookups is not None:
                         lookups.drop(question_id)
                 case StartLoad(lease=lease):
-                    self._start_load(lease)
+                    reply = self._start_load(lease)
                 case StartStore(lease=lease):
                     self._pins.pin(lease)
                     lazy = self._lazy if lease.is_deferred else None
@@ -151,14 +164,17 @@ class CoreDriver:
                     self._release(lease)
                 case RefreshPrefix():
                     self._prefixes.refresh(command)
+            if reply is not None:
+                stack += reversed(self._step(reply))
+        return verdict
 
-    def _start_load(self, lease: TransferLease) -> None:
-        if lease.mode is LoadMode.IN_STEP:
-            # It goes into the step's message at once, so that no deadline can take it back.
-            self._promised.append(lease)
-            self.give(LoadPromised(lease.job_id))
-        else:
+    def _start_load(self, lease: TransferLease) -> LoadPromised | None:
+        if lease.mode is not LoadMode.IN_STEP:
             self.steps.add(lease)
+            return None
+        # It goes into the step's message at once, so that no deadline can take it back.
+        self._promised.append(lease)
+        return LoadPromised(lease.job_id)
 
     def _release(self, lease: TransferLease) -> None:
         self._pins.release(lease)

@@ -30,8 +30,8 @@ def missing_blocks(rules: GroupRules, request: Request, table: BlockTable | None
         missing = wanted - len(ids)
         if group.max_blocks is not None:
             # vLLM frees blocks that have left a sliding window before it takes new ones.
-            held = len(ids) - ids.count(NULL_BLOCK_ID)
-            missing = min(missing, group.max_blocks - held)
+            taken = len(ids) - ids.count(NULL_BLOCK_ID)
+            missing = min(missing, group.max_blocks - taken)
         blocks += max(0, missing) + group.start_blocks
     return blocks
 
@@ -109,6 +109,11 @@ def is_gone(load: TransferLease | None) -> bool:
         return False
     # After a preemption, the request may already have other blocks.
     return not load.request.is_admitted or load.request.generation != load.generation
+
+
+def is_loading(request: Request) -> bool:
+    """Returns whether vLLM has parked a request for a load of any connector."""
+    return request.status.name == "WAITING_FOR_REMOTE_KVS"
 
 
 def _agree(rules: GroupRules, load: TransferLease, request: Request, tokens: int) -> bool:

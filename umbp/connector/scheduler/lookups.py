@@ -45,7 +45,7 @@ class OpenLookups:
     _quarantine: Quarantine
     _meter: LookupMeter
     _log: LookupLog | None = None
-    # See ``Reuse.counts``.
+    # See ``GpuReuse.counts``.
     _on_gpu: Callable[[], Mapping[int, int]] = dict
     _open: dict[int, _Lookup] = attrs.field(factory=dict, init=False)
     # Why the last lookup failed; empty if it did not.

@@ -16,7 +16,7 @@ Answer = tuple[int | None, bool]
 """The result of ``get_num_new_matched_tokens``."""
 
 
-class Reuse:
+class GpuReuse:
     """Answers vLLM early for a request with such blocks. It keeps facts only during a question."""
 
     def __init__(self, core: Core, hits: LocalHits, ask: Callable[[Request, int], Answer]) -> None:

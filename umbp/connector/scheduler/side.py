@@ -15,20 +15,23 @@ import attrs
 from umbp.backends.base import EpochSource, LookupClient
 from umbp.connector.groups import GroupRules
 from umbp.connector.identity.adapters import AdapterHashes
-from umbp.connector.metadata import RefreshPlan, StepMetadata, WorkerMetadata, event_of
+from umbp.connector.metadata import StepMetadata, WorkerMetadata, event_of
 from umbp.connector.reporting.dry_watch import DryWatch
 from umbp.connector.reporting.lookup_log import LookupLog
 from umbp.connector.reporting.samples import LookupMeter
 from umbp.connector.scheduler.admission import Admission, AdmissionOptions
 from umbp.connector.scheduler.block_pool import BlockPins
 from umbp.connector.scheduler.driver import CoreDriver
+from umbp.connector.scheduler.hit_finder import HitFinder
 from umbp.connector.scheduler.lazy import LazyCounters, open_lazy_stores
 from umbp.connector.scheduler.lookups import OpenLookups
 from umbp.connector.scheduler.outcomes import Outcomes, StepRecord
 from umbp.connector.scheduler.overlap import OverlapPlanner
 from umbp.connector.scheduler.prefixes import Prefixes
+from umbp.connector.scheduler.questions import Questions
+from umbp.connector.scheduler.refresh_timing import RefreshTiming
 from umbp.connector.scheduler.resets import Resets
-from umbp.connector.scheduler.reuse import Reuse
+from umbp.connector.scheduler.reuse import GpuReuse
 from umbp.connector.scheduler.stores import StorePlanner
 from umbp.connector.scheduler.views import BlockPool, BlockTable, Request, StateOffer, Step
 from umbp.connector.vllm_compat.local_hits import LocalHits
@@ -77,8 +80,8 @@ class SchedulerSide:
         self._dry_watch = DryWatch()
         self._steps: Steps[StepRecord] = Steps()
         self._scheduler: VllmScheduler | None = None
-        self._reuse: Reuse | None = None
-        self._unrefreshed_steps = 0
+        self._reuse: GpuReuse | None = None
+        self._refresh_timing = RefreshTiming(self.core, self._steps_under_way)
         # Of the step that vLLM is planning. The core may have forgotten an idle streaming prompt.
         self._admitted: list[RequestContext] = []
         self._has_admitted = False
@@ -97,7 +100,7 @@ class SchedulerSide:
         lookups = None
         if self._lookups is not None:
             if local_hits is not None:
-                self._reuse = Reuse(core, local_hits, self.matched_tokens)
+                self._reuse = GpuReuse(core, local_hits, self.matched_tokens)
             lookups = OpenLookups(
                 self._lookups,
                 rules,
@@ -135,12 +138,14 @@ class SchedulerSide:
             steps=self._steps,
             overlap=self._overlap,
         )
-        self._admission = Admission(
+        self._admission = Admission(self._driver, rules, self._options, self._overlap)
+        self._finder = HitFinder(self._driver, rules, lookups, self._options)
+        self._questions = Questions(
             driver=self._driver,
             rules=rules,
             pool=block_pool,
-            lookups=lookups,
-            options=self._options,
+            finder=self._finder,
+            load_async=self._options.load_async,
             overlap=self._overlap,
             lazy=self._lazy,
             adapters=self.adapters,
@@ -170,7 +175,7 @@ class SchedulerSide:
     @property
     def delayed(self) -> Set[RequestContext]:
         """The requests that umbp has made wait in the last step."""
-        return self._admission.delayed
+        return self._questions.queue.delayed
 
     def queued(self, request: Request) -> None:
         """Implements ``on_new_request``."""
@@ -194,16 +199,18 @@ class SchedulerSide:
                 self._resets.follow_others()
             else:
                 # vLLM has already searched its own cache, which umbp empties after this step.
-                self._admission.is_closed = True
+                self._questions.queue.is_closed = True
         if context.is_parked and self._scheduler is not None:
             self._scheduler.drop_reservation(request)
         if context.is_admitted:
             self._preempted(context)  # By a reset between two steps.
-        return self._admission.matched_tokens(context, request, local_tokens)
+        if self._admission.starting:
+            self._admission.follow_other_load()
+        return self._questions.answer(context, request, local_tokens)
 
     def may_load(self, request: Request) -> bool:
         """Implements ``may_load_async``."""
-        return self._admission.may_load(request)
+        return self._finder.may_load(request)
 
     def admitted(self, request: Request, block_ids: BlockTable, external: int) -> None:
         """Implements ``update_state_after_alloc``."""
@@ -241,9 +248,9 @@ class SchedulerSide:
     def step_metadata(self, output: Step) -> StepMetadata:
         """Implements ``build_connector_meta``: plans the stores of a step."""
         core = self.core
-        starts_requests = self._has_admitted or bool(self._admission.starting)
+        starts = self._has_admitted or bool(self._admission.starting)
         self._has_admitted = False
-        self._admission.end_queue()
+        self._questions.end_step()
         self._outcomes.begin_planning()
         admitted, self._admitted = self._admitted, []
         if admitted:
@@ -260,10 +267,10 @@ class SchedulerSide:
         self._plan_stores(output)
         if core.refreshes.are_due(core.now_s):
             self._driver.give(StepPlanned())
-        metadata, sent = self._driver.take_metadata(
-            computes=bool(output.num_scheduled_tokens), starts_requests=starts_requests
-        )
-        metadata.refreshes = self._take_refreshes(output, metadata, starts_requests=starts_requests)
+        computes = bool(output.num_scheduled_tokens)
+        metadata, sent = self._driver.take_metadata(computes=computes, starts_requests=starts)
+        if not self._refresh_timing.puts_off(metadata, computes=computes, starts_requests=starts):
+            metadata.refreshes = self._prefixes.take_plans()
         metadata.reset_job_id = self._resets.last_job_id
         if self._overlap is not None:
             metadata.zeroes_blocks = bool(output.new_block_ids_to_zero)
@@ -274,27 +281,6 @@ class SchedulerSide:
             metadata.adapters = self.adapters.end_step()
         self._outcomes.planned(output, metadata, sent, admitted)
         return metadata
-
-    def _take_refreshes(
-        self, output: Step, metadata: StepMetadata, *, starts_requests: bool
-    ) -> list[RefreshPlan]:
-        """Keeps refreshes out of the steps that workers submit before a first token is out.
-
-        They still come before each transfer that may evict, and before the engine rests.
-        """
-        is_awaited = starts_requests or self._unrefreshed_steps > 0
-        if (
-            is_awaited
-            and self._unrefreshed_steps < self._steps_under_way
-            and output.num_scheduled_tokens
-            and not metadata.stores
-            and all(load.overlap is not None for load in metadata.loads)
-            and not self.core.refreshes.held
-        ):
-            self._unrefreshed_steps += 1
-            return []
-        self._unrefreshed_steps = 0
-        return self._prefixes.take_plans()
 
     def _plan_stores(self, output: Step) -> None:
         core, give = self.core, self._driver.give
@@ -364,7 +350,7 @@ class SchedulerSide:
         return any(
             lease.pins_blocks
             and lease.state is not LeaseState.STALLED
-            and self._pins.holds_alone(lease)
+            and self._pins.pins_alone(lease)
             for lease in self.core.leases.values()
         )
 

@@ -1,0 +1,125 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Starts the lookup of a waiting request, and waits for its answer as long as a step may."""
+
+import attrs
+
+from umbp.connector.groups import GroupRules
+from umbp.connector.scheduler import facts
+from umbp.connector.scheduler.admission import AdmissionOptions
+from umbp.connector.scheduler.driver import CoreDriver
+from umbp.connector.scheduler.lookups import OpenLookups
+from umbp.connector.scheduler.views import Request
+from umbp.connector.vllm_compat import may_read_external_kv
+from umbp.fsm import LookupAsked, LookupSkipped, NoHitYet, RequestContext
+from umbp.fsm.queue_pass import Inquiry
+
+
+@attrs.define(eq=False, slots=False)
+class HitFinder:
+    """Finds out how many tokens umbp can load. Its own fields last for one step."""
+
+    _driver: CoreDriver
+    _rules: GroupRules
+    _lookups: OpenLookups | None
+    _options: AdmissionOptions
+    # A poll has brought no answer.
+    _has_polled: bool = attrs.field(default=False, init=False)
+    # How long the step has waited for answers.
+    _waited_s: float = attrs.field(default=0.0, init=False)
+
+    def may_load(self, request: Request) -> bool:
+        """Implements ``may_load_async``: returns whether umbp might find KV for this request.
+
+        If vLLM limits the number of loads, such requests wait in a separate queue.
+        """
+        return (
+            self._options.load_async
+            and self._lookups is not None
+            and request.num_tokens > self._rules.hash_tokens
+            and self._driver.core.may_lookup(request.request_id)
+            and may_read_external_kv(request)
+        )
+
+    def find(self, inquiry: Inquiry) -> None:
+        """Sets ``inquiry.hit``. Starts a lookup if there was none yet."""
+        driver, context, local_tokens = self._driver, inquiry.request, inquiry.whole_tokens
+        found = driver.core.hit_tokens(context.request_id, local_tokens, driver.clock())
+        if found is NoHitYet.ASK:
+            if not self._ask(inquiry.source, local_tokens, is_repeated=not context.is_new):
+                return
+            found = driver.core.hit_tokens(context.request_id, local_tokens, driver.clock())
+        if found is NoHitYet.WAIT:
+            await_answer = self._poll if self._options.lookup_async else self._wait
+            found = await_answer(context, local_tokens)
+        inquiry.hit = found if isinstance(found, int) else None
+
+    def find_again(self, inquiry: Inquiry) -> None:
+        """Replaces an answer that must not be used. It is a miss if too many lookups are open."""
+        request, local_tokens, inquiry.hit = inquiry.source, inquiry.whole_tokens, None
+        if not self._ask(request, local_tokens, is_repeated=True):
+            end = self._options.store_end(request)
+            self._driver.give(LookupSkipped(request.request_id, request, local_tokens, 0, end))
+        self.find(inquiry)
+
+    def end_step(self) -> None:
+        """Notes that vLLM asks about no more requests in this step."""
+        if not (self._has_polled or self._waited_s):
+            # Otherwise, the lookups of requests that vLLM has not reached would stay open.
+            self._driver.take_answers(0.0)
+        self._has_polled, self._waited_s = False, 0.0
+
+    def _poll(self, context: RequestContext, local_tokens: int) -> int | NoHitYet:
+        if self._has_polled:
+            return NoHitYet.WAIT
+        driver = self._driver
+        driver.take_answers(0.0)
+        found = driver.core.hit_tokens(context.request_id, local_tokens, driver.clock())
+        # A backend in this process answers at once, so the next request polls, too. After a poll
+        # without an answer, all others wait for the next step. Otherwise, a thousand waiting
+        # requests would poll a thousand times.
+        self._has_polled = found is NoHitYet.WAIT
+        return found
+
+    def _wait(self, context: RequestContext, local_tokens: int) -> int | NoHitYet:
+        driver, request_id = self._driver, context.request_id
+        found: int | NoHitYet = NoHitYet.WAIT
+        while found is NoHitYet.WAIT:
+            now_s = driver.clock()
+            left_s = context.deadline_s - now_s
+            # All requests of a step share one limit, because running requests wait as well.
+            left_in_step_s = driver.core.limits.lookup_timeout_s - self._waited_s
+            wait_s = min(left_s - context.lookup_extra_s, left_in_step_s)
+            if left_s <= 0:
+                driver.tick()
+            elif wait_s <= 0:
+                return found
+            else:
+                driver.take_answers(wait_s)
+                self._waited_s += driver.clock() - now_s
+            found = driver.core.hit_tokens(request_id, local_tokens, driver.clock())
+        return found
+
+    def _ask(self, request: Request, local_tokens: int, *, is_repeated: bool) -> bool:
+        """Starts a lookup if a hit is possible. Returns False if too many lookups are open."""
+        lookups, unit = self._lookups, self._rules.hash_tokens
+        # vLLM always computes the last token, because it needs the logits.
+        limit = min(request.num_tokens - 1, len(request.block_hashes) * unit)
+        if request.kv_transfer_params:
+            limit = min(limit, local_tokens + facts.token_limit(request, "max_load_tokens"))
+        store_end = self._options.store_end(request)
+        useful = (
+            lookups is not None
+            and self._driver.core.may_lookup(request.request_id)
+            and limit - limit % unit > local_tokens
+            and may_read_external_kv(request)
+        )
+        if useful and lookups is not None and lookups.are_many:
+            return False
+        kind = LookupAsked if useful else LookupSkipped
+        blocks = 0
+        for group in self._rules.groups if useful else ():
+            blocks += (len(request.block_hashes) - local_tokens // unit) // group.step
+        self._driver.give(
+            kind(request.request_id, request, local_tokens, limit, store_end, is_repeated, blocks)
+        )
+        return True

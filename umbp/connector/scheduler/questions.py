@@ -1,0 +1,161 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Puts vLLM's questions about waiting requests to the core, and gives its answers to vLLM.
+
+``QueuePass`` says which facts to gather. Nothing here knows the rows of the table of waits.
+"""
+
+import attrs
+
+from umbp.connector.groups import GroupRules
+from umbp.connector.identity.adapters import AdapterHashes
+from umbp.connector.scheduler import facts
+from umbp.connector.scheduler.driver import CoreDriver
+from umbp.connector.scheduler.hit_finder import HitFinder
+from umbp.connector.scheduler.lazy import LazyStores
+from umbp.connector.scheduler.overlap import OverlapPlanner
+from umbp.connector.scheduler.places import batch_share
+from umbp.connector.scheduler.reuse import GpuReuse
+from umbp.connector.scheduler.views import BlockPool, Request
+from umbp.connector.vllm_compat import may_read_external_kv
+from umbp.connector.vllm_compat.scheduler import VllmScheduler
+from umbp.fsm import AdmissionAsked, Delay, Load, LoadMode, RequestContext
+from umbp.fsm.queue_pass import Inquiry, QueuePass
+from umbp.fsm.waits import Fact, is_late
+
+
+@attrs.define(eq=False, slots=False, kw_only=True)
+class Questions:
+    """Answers ``get_num_new_matched_tokens``. Each private method gathers one ``Fact``."""
+
+    _driver: CoreDriver
+    _rules: GroupRules
+    _pool: BlockPool
+    _finder: HitFinder
+    _load_async: bool
+    _overlap: OverlapPlanner | None
+    _lazy: LazyStores | None
+    _adapters: AdapterHashes | None
+    _scheduler: VllmScheduler | None
+    _reuse: GpuReuse | None
+
+    def __attrs_post_init__(self) -> None:
+        gatherers = {
+            Fact.ADAPTER: self._adapter,
+            Fact.OPEN_LOADS: self._open_loads,
+            Fact.HIT: self._finder.find,
+            Fact.SHARED_LOAD: self._shared_load,
+            Fact.BLOCKS: self._blocks,
+            Fact.BLOCKS_IN_USE: self._blocks_in_use,
+            Fact.UNSTORED: self._unstored,
+        }
+        if self._reuse is not None:
+            gatherers[Fact.GPU_BLOCKS] = self._gpu_blocks
+        if self._scheduler is not None:
+            gatherers[Fact.BATCH] = self._batch
+        if self._overlap is not None:
+            gatherers[Fact.OVERLAP] = self._hides_in_step
+        self.queue = QueuePass(self._driver.core, gatherers)
+
+    def answer(
+        self, context: RequestContext, request: Request, local_tokens: int
+    ) -> tuple[int | None, bool]:
+        """Returns the tokens to load, or None to wait, and whether vLLM parks the request."""
+        driver, lazy, queue = self._driver, self._lazy, self.queue
+        free = self._pool.get_num_free_blocks()
+        has_unstored = lazy is not None and lazy.has_notes
+        if self._reuse is None or not self._reuse.concerns(context):
+            tokens = queue.standing_offer(context, local_tokens, free, has_unstored, driver.clock())
+            if tokens is not None:
+                return tokens, tokens > 0 and self._load_async
+        asked = AdmissionAsked(request.request_id, local_tokens, free)
+        asked.is_synchronous = not self._load_async
+        queue.gather(Inquiry(context, request, asked, local_tokens), has_unstored=has_unstored)
+        verdict = driver.ask(asked)
+        if isinstance(verdict, Load):
+            return verdict.tokens, verdict.mode is LoadMode.BETWEEN_STEPS
+        if not isinstance(verdict, Delay):
+            return 0, False
+        queue.note(verdict)
+        if asked.unstored_depth and lazy is not None:
+            lazy.want(asked.unstored_depth)
+        # vLLM ignores None for a request that takes no KV from connectors.
+        if self._scheduler is not None and (verdict.stops or not may_read_external_kv(request)):
+            self._scheduler.stop_admitting()
+            return 0, False
+        return None, False
+
+    def end_step(self) -> None:
+        """Notes that vLLM asks about no more requests in this step."""
+        self._finder.end_step()
+        self.queue.end()
+        if self._scheduler is not None:
+            self._scheduler.resume_admitting()
+
+    def _adapter(self, inquiry: Inquiry) -> None:
+        assert self._adapters is not None
+        context = inquiry.request
+        gives_up = is_late(context, Fact.ADAPTER, self._driver.clock())
+        is_ready = self._adapters.is_ready(context.source, context.adapter, gives_up=gives_up)
+        inquiry.facts.lacks_adapter = not is_ready
+
+    def _open_loads(self, inquiry: Inquiry) -> None:
+        inquiry.facts.hits_open_load = facts.hits_open_load(
+            self._driver.core, self._rules, inquiry.source, inquiry.facts.local_tokens
+        )
+
+    def _gpu_blocks(self, inquiry: Inquiry) -> None:
+        reuse, context, local_tokens = self._reuse, inquiry.request, inquiry.whole_tokens
+        assert reuse is not None
+        if reuse.is_outdated(context, local_tokens):
+            self._finder.find_again(inquiry)
+        if inquiry.hit:
+            inquiry.facts.local_tokens = reuse.begin_tokens(context, local_tokens)
+            inquiry.hit -= inquiry.facts.local_tokens - local_tokens
+
+    def _shared_load(self, inquiry: Inquiry) -> None:
+        context, asked, reuses = inquiry.request, inquiry.facts, self._reuse is not None
+        asked.shared_job_id = facts.shared_load(
+            self._driver.core, self._rules, context, asked.local_tokens, reuses=reuses
+        )
+        asked.joined_is_gone = bool(asked.shared_job_id) and facts.is_gone(context.joined)
+
+    def _batch(self, inquiry: Inquiry) -> None:
+        core, scheduler, context = self._driver.core, self._scheduler, inquiry.request
+        assert scheduler is not None
+        # If umbp does not park this request, the other connector may, by its own limits.
+        counts_others = bool(inquiry.hit) and self._load_async
+        loading = []
+        for one in (*(load.request for load in core.parked_loads.values()), *core.other_loads):
+            if one is None or one is context:
+                continue
+            if one.source.num_computed_tokens:
+                if counts_others or one.load is not None:
+                    loading.append(one.source)
+            elif not facts.is_loading(one.source):
+                # Its load has failed, and vLLM has passed over it, for example for its adapter.
+                # It may be behind this request now, so to wait for it could hang the engine.
+                inquiry.facts.lapsed_blocks += one.reserved_blocks
+                scheduler.drop_reservation(one.source)
+        if loading:
+            inquiry.facts.batch = batch_share(scheduler.batch, context.source, loading)
+
+    def _blocks(self, inquiry: Inquiry) -> None:
+        inquiry.facts.needed_blocks = facts.missing_blocks(self._rules, inquiry.source)
+
+    def _blocks_in_use(self, inquiry: Inquiry) -> None:
+        asked = inquiry.facts
+        asked.needed_blocks = facts.needed_blocks(
+            self._rules, self._pool, inquiry.source, asked.local_tokens, inquiry.whole_tokens
+        )
+
+    def _unstored(self, inquiry: Inquiry) -> None:
+        assert self._lazy is not None
+        inquiry.facts.unstored_depth = self._lazy.unstored_depth(
+            inquiry.source, inquiry.facts.local_tokens, inquiry.hit or 0
+        )
+
+    def _hides_in_step(self, inquiry: Inquiry) -> None:
+        assert self._overlap is not None
+        inquiry.facts.hides_in_step = self._overlap.hides_in_step(
+            self._driver.core, inquiry.request, inquiry.facts.local_tokens
+        )
