@@ -70,12 +70,12 @@ def _forgets_to_count(core: Core, request: RequestContext, event: Any) -> None:
     """Does not reduce the number of open transfers."""
 
 
-def _stalled_load_holds_nothing(core: Core, lease: TransferLease, event: Any) -> None:
+def _stalled_load_pins_nothing(core: Core, lease: TransferLease, event: Any) -> None:
     lease.failed = lease.attempted = True
     lease.ranks_stalled |= 1 << event.rank
 
 
-def _arriving_load_holds_nothing(core: Core, lease: TransferLease, event: Any) -> None:
+def _arriving_load_pins_nothing(core: Core, lease: TransferLease, event: Any) -> None:
     lease.ranks_arriving |= 1 << event.rank
 
 
@@ -175,12 +175,12 @@ _P = RequestState
 BROKEN: Final = {
     "preemption frees pins": Broken(
         _with_effect(_P.RUNNING, events.Preempted, _preempt_frees_pins),
-        "pins_match_stores_and_held_loads does not hold",
+        "pins_match_stores_and_pinning_loads does not hold",
         4,
     ),
     "a deadline ends a transfer": Broken(
         _with_effect(LeaseState.IN_FLIGHT, events.LeaseExpired, _deadline_ends_a_transfer),
-        "blocks_under_a_transfer_are_held does not hold",
+        "blocks_under_a_transfer_are_kept does not hold",
         5,
     ),
     "a reset keeps hits": Broken(
@@ -208,14 +208,14 @@ BROKEN: Final = {
         "open_leases_are_counted does not hold",
         5,
     ),
-    "a stalled load holds nothing": Broken(
-        _with_effect(LeaseState.IN_FLIGHT, events.RankStalled, _stalled_load_holds_nothing),
-        "pins_match_stores_and_held_loads does not hold",
+    "a stalled load pins nothing": Broken(
+        _with_effect(LeaseState.IN_FLIGHT, events.RankStalled, _stalled_load_pins_nothing),
+        "pins_match_stores_and_pinning_loads does not hold",
         5,
     ),
-    "an arriving load holds nothing": Broken(
-        _with_effect(LeaseState.IN_FLIGHT, events.RankArriving, _arriving_load_holds_nothing),
-        "pins_match_stores_and_held_loads does not hold",
+    "an arriving load pins nothing": Broken(
+        _with_effect(LeaseState.IN_FLIGHT, events.RankArriving, _arriving_load_pins_nothing),
+        "pins_match_stores_and_pinning_loads does not hold",
         5,
     ),
     "an arriving load is released when the request goes on": Broken(
@@ -231,13 +231,13 @@ BROKEN: Final = {
         _AnyLeaseEndsTheWait, "a_request_goes_on_as_its_load_has_ended does not hold", 7
     ),
     "the first answer ends a lease": Broken(
-        _FirstAnswerEndsALease, "blocks_under_a_transfer_are_held does not hold", 5
+        _FirstAnswerEndsALease, "blocks_under_a_transfer_are_kept does not hold", 5
     ),
     "no deadline once handed over": Broken(
         _NoDeadlineOnceHandedOver, "everything_open_has_a_deadline does not hold", 4
     ),
     "free blocks go back when they are sent": Broken(
-        _FreeBlocksGoBackWhenSent, "blocks_under_a_transfer_are_held does not hold", 2
+        _FreeBlocksGoBackWhenSent, "blocks_under_a_transfer_are_kept does not hold", 2
     ),
     "free blocks from before a reset are stored": Broken(
         _StoresFreeBlocksFromBeforeAReset, "a command does not fit", 2

@@ -22,7 +22,7 @@ _ADMITTED = (RequestState.LOADING, RequestState.RUNNING)
 # ---------------------------------------------------------------- rules for a state
 
 
-def blocks_under_a_transfer_are_held(world: World) -> bool:
+def blocks_under_a_transfer_are_kept(world: World) -> bool:
     """Until a worker has answered it may touch the blocks, so no other request may get them."""
     ranks = world.bounds.ranks
     for transfer in world.transfers.values():
@@ -54,7 +54,7 @@ def blocks_have_one_owner(world: World) -> bool:
     return len(owned) == len(set(owned))
 
 
-def pins_match_stores_and_held_loads(world: World) -> bool:
+def pins_match_stores_and_pinning_loads(world: World) -> bool:
     """An extra pin leaks a block. A missing pin lets the engine reuse a block while it is read."""
     leases = world.core.leases.values()
     pinning = [lease for lease in leases if not is_load(lease) or reported(lease)]
@@ -204,9 +204,9 @@ def everything_open_has_a_deadline(world: World) -> bool:
 
 
 STATE_RULES = (
-    blocks_under_a_transfer_are_held,
+    blocks_under_a_transfer_are_kept,
     blocks_have_one_owner,
-    pins_match_stores_and_held_loads,
+    pins_match_stores_and_pinning_loads,
     open_leases_are_counted,
     leases_know_which_ranks_have_answered,
     ended_requests_have_open_leases_or_are_finished,

@@ -82,7 +82,7 @@ def test_a_counterexample_can_be_read() -> None:
 
 
 STORY = """\
-pins_match_stores_and_held_loads does not hold. \
+pins_match_stores_and_pinning_loads does not hold. \
 An extra pin leaks a block. A missing pin lets the engine reuse a block while it is read.
   1. the engine has 0 tokens of a, and starts a lookup for the rest
        a is ASKING

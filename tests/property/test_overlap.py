@@ -4,6 +4,7 @@
 ``umbp.sim.layers`` checks what each layer reads, and that no pin is left at rest.
 """
 
+import inspect
 import random
 from collections import Counter
 
@@ -13,7 +14,11 @@ from hypothesis import settings
 from sim_actions import Action, ActionKind, random_actions, with_failed_steps
 from sim_driver import random_options, run, with_extras
 
-from umbp.sim.models import ModelKind, sim_model
+from umbp.backends.base import LookupAnswer
+from umbp.connector.scheduler.driver import CoreDriver
+from umbp.fsm import Core, LoadPromised, LookupAnswered, ObjectsPinned
+from umbp.sim.lookup import SimLookupClient
+from umbp.sim.models import EngineOptions, ModelKind, sim_model
 
 pytestmark = pytest.mark.usefixtures("quiet_simulation")
 
@@ -52,3 +57,40 @@ def test_no_layer_is_read_before_it_arrives(kind):
         assert not counted["loads_in_step"], "vLLM copies recurrent state before any hook"
     else:
         assert counted["loads_in_step"] > ENGINES
+
+
+def test_the_driver_is_not_entered_while_it_performs_commands(monkeypatch):
+    running, replies = [], set()
+
+    def watched(method):
+        def call(*arguments, **keywords):
+            assert "_perform" not in running, f"{method.__name__} was called inside {running}"
+            running.append(method.__name__)
+            try:
+                return method(*arguments, **keywords)
+            finally:
+                running.pop()
+
+        return call
+
+    def step(core, event, now_s, step=Core.step):
+        if "_perform" in running:
+            replies.add(type(event))
+        return step(core, event, now_s)
+
+    def ask(client, question, ask=SimLookupClient.ask):
+        """Some lookups end at once, as those of a pool in the scheduler's process do."""
+        if question.question_id % 5:
+            return ask(client, question)
+        return LookupAnswer(question.question_id, None, "refused")
+
+    monkeypatch.setattr(SimLookupClient, "ask", ask)
+    for name, method in list(vars(CoreDriver).items()):
+        if inspect.isfunction(method) and (name == "_perform" or not name.startswith("_")):
+            monkeypatch.setattr(CoreDriver, name, watched(method))
+    monkeypatch.setattr(Core, "step", step)
+    options = EngineOptions(load_overlap=True)
+    source, model = random.Random(1), sim_model(options)
+    for seed in range(SCENARIOS):
+        run(options, scenario(source), seed=seed, model=model)
+    assert replies == {LookupAnswered, ObjectsPinned, LoadPromised}

@@ -282,7 +282,7 @@ class Core(StoreRules):
         else:
             self.filling.pop(request.request_id, None)
 
-    def bar_all_stores(self) -> None:
+    def stop_all_stores(self) -> None:
         """Makes all current requests stop storing."""
         self.counters.declined_barred += len(self.filling)
         for request in self.requests.values():

@@ -30,7 +30,7 @@ TimedT = TypeVar("TimedT", bound=Timed)
 
 
 class DeadlineQueue(Generic[TimedT]):
-    """Holds the deadlines of requests and leases."""
+    """Keeps the deadlines of requests and leases."""
 
     def __init__(self) -> None:
         self._entries: list[tuple[float, TimedT]] = []

@@ -165,12 +165,12 @@ def _open_lease(
 
 
 def _start_store(core: "Core", lease: TransferLease) -> None:
-    _pin(core, lease)
+    _pin_blocks(core, lease)
     core.counters.stores_started += 1
     core.emit(commands.StartStore(lease))
 
 
-def _pin(core: "Core", lease: TransferLease) -> None:
+def _pin_blocks(core: "Core", lease: TransferLease) -> None:
     lease.pins_blocks = True
     core.pinned_blocks += lease.block_count
 
@@ -383,35 +383,35 @@ def stall_lease(core: "Core", lease: TransferLease, _: events.LeaseExpired) -> N
     core.emit(commands.CancelTransfer(lease))
 
 
-def hold_stalled(core: "Core", lease: TransferLease, event: events.RankStalled) -> None:
+def pin_stalled(core: "Core", lease: TransferLease, event: events.RankStalled) -> None:
     """Pins the blocks, because the rank that has stalled may still write to them."""
     lease.failed = True
     lease.attempted = True
     core.counters.loads_stalled += not lease.ranks_stalled
     lease.ranks_stalled |= 1 << event.rank
-    _hold(core, lease)
+    _pin_load(core, lease)
 
 
-def hold_arriving(core: "Core", lease: TransferLease, event: events.RankArriving) -> None:
+def pin_arriving(core: "Core", lease: TransferLease, event: events.RankArriving) -> None:
     """Pins the blocks, because the rank still writes to them after it reported the load early."""
     core.counters.loads_arriving += not lease.ranks_arriving
     lease.ranks_arriving |= 1 << event.rank
-    _hold(core, lease)
+    _pin_load(core, lease)
 
 
-def hold_promised(core: "Core", lease: TransferLease, _: events.LoadPromised) -> None:
+def pin_promised(core: "Core", lease: TransferLease, _: events.LoadPromised) -> None:
     """Pins the blocks, because every rank writes to them while the request already runs."""
     if lease.kind is not _LOAD or lease.synchronous:
         raise UsageError(f"{lease.identity} cannot be promised")
     core.counters.loads_arriving += 1
     lease.ranks_arriving = lease.ranks_left
-    _hold(core, lease)
+    _pin_load(core, lease)
 
 
-def _hold(core: "Core", lease: TransferLease) -> None:
+def _pin_load(core: "Core", lease: TransferLease) -> None:
     """Pins the blocks of a load, unless they are pinned already."""
     if not lease.pins_blocks:
-        _pin(core, lease)
+        _pin_blocks(core, lease)
         core.emit(commands.PinBlocks(lease))
 
 
@@ -474,4 +474,4 @@ def release_lease(core: "Core", lease: TransferLease, _: events.LeaseReleased) -
     if lease.synchronous:
         core.sync_loads -= 1
     if lease.failed_after_success or (lease.synchronous and lease.failed):
-        core.bar_all_stores()
+        core.stop_all_stores()

@@ -83,27 +83,13 @@ class TransferLease(Timed):
     workers report the end of the load. If a worker reports the end early and may still write to the
     blocks, the lease pins them.
 
-    Attributes:
-        job_id: Unique among all transfers and all lives of requests.
-        request: None for a deferred store, and for a refill.
-        ranks_left: Bit mask of the ranks that have not answered.
-        ranks_stalled: Bit mask of the ranks that have ever reported a stall.
-        ranks_arriving: Bit mask of the ranks that have ever reported that the load is arriving.
-        pins_blocks: It keeps the engine from reusing its GPU blocks.
-        synchronous: The step that starts the load also reads the loaded blocks.
-        attempted: Whether any of the failed ranks had begun its part of the transfer.
-        failed_after_success: A rank failed after the engine was told that the load had succeeded.
-        state: Only ``Core`` writes it.
-        is_refill: The lease stores blocks again that the pool has lost.
-        refill_source: The engine's request object whose prefix a refill stores.
-        object_pin: The pin of its objects, if it is a load that overlaps with computing.
-        is_orphan: Its request ended while it was parked for this load.
-        step: The last step that may write the blocks of a store. Only ``Steps`` writes it.
-        delivered_s: When the workers had certainly received it. Only ``Steps`` writes it.
+    Only ``state`` is in the table of transitions. The fields under "state outside the tables" also
+    decide what happens next: ``Core`` chooses its events from them. Ranks answer one by one and in
+    any order, so as states they would multiply the rows. All other fields are data.
     """
 
-    job_id: int
-    request: RequestContext | None
+    job_id: int  # Unique among all transfers and all lives of requests.
+    request: RequestContext | None  # None for a deferred store, and for a refill.
     generation: int | None
     kind: LeaseKind
     epoch: int
@@ -111,23 +97,42 @@ class TransferLease(Timed):
     block_count: int
     begin_tokens: int
     end_tokens: int
+
+    # ---- State outside the tables.
+    # Bit masks of the ranks that have not answered, that have ever reported a stall, and that have
+    # ever reported the load as arriving. ``Core`` writes the first, and ``effects`` the others.
     ranks_left: int
     ranks_stalled: int = 0
     ranks_arriving: int = 0
-    pins_blocks: bool = False
-    synchronous: bool = False
+    # It will end as ``FAILED``, but the other ranks may still use the blocks. ``Core`` sets these
+    # three when a rank fails. ``effects`` sets the first ones for a stall, a deadline or a
+    # withdrawal.
     failed: bool = False
+    # A failed rank had begun its part, so the objects may be damaged.
     attempted: bool = False
+    # A rank failed after the engine was told of success, so requests may have read wrong KV.
     failed_after_success: bool = False
+    # It keeps the engine from reusing its GPU blocks. A load begins to do so in any open state, so
+    # only this says whether the release must unpin them. ``effects._pin_blocks`` sets it.
+    pins_blocks: bool = False
+    # Its request ended while parked for this load. A request that has waited for the load in vain
+    # may then wait for another one. ``effects.finish_request`` sets it.
+    is_orphan: bool = False
+
+    # ---- The state in the table, and its deadline. ``Core`` writes them.
     state: LeaseState = LeaseState.SUBMITTED
     deadline_s: float = math.inf
     wake_s: float = math.inf
-    is_refill: bool = False
-    refill_source: Any = None
-    object_pin: ObjectPin | None = None
-    is_orphan: bool = False
-    step: int = 0
-    delivered_s: float = math.inf
+
+    # ---- What kind of transfer it is. These do not change after its start.
+    synchronous: bool = False  # The step that starts the load also reads the loaded blocks.
+    object_pin: ObjectPin | None = None  # If it is a load that overlaps with computing.
+    is_refill: bool = False  # It stores blocks again that the pool has lost.
+    refill_source: Any = None  # The engine's request object whose prefix a refill stores.
+
+    # ---- Its way to the workers. ``Steps`` writes these.
+    step: int = 0  # The last step that may write the blocks of a store.
+    delivered_s: float = math.inf  # When the workers had certainly received it.
 
     @property
     def mode(self) -> LoadMode:

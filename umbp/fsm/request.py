@@ -104,76 +104,73 @@ class RequestContext(Timed):
 
     A *life* is one attempt to run the request. After a preemption, a new life reuses this object.
 
-    Attributes:
-        source: The engine's request object. The core does not read it.
-        generation: Unique id of this life.
-        epoch: The epoch that all keys of this life contain.
-        state: Only ``Core`` writes it.
-        local_tokens: Tokens in the engine's own cache at the last lookup.
-        question_id: Id of the open lookup. None unless the state is ``ASKING``.
-        hit_end_tokens: Where the hit ends. Valid in state ``ANSWERED``.
-        hit: What the lookup found. The core does not read it.
-        load_begin_tokens: Where the engine's own hit ended when the core last let it go on.
-        answered_s: When the lookup ended.
-        load_job_id: Job id of the load that this life waits for.
-        skips_lookups: A load failed, so this request is not looked up again.
-        skips_stores: This life stores nothing, because it may have used outdated or wrong KV.
-        planned_tokens: Where the next store of this life begins.
-        store_end_tokens: umbp may store only the tokens before this position.
-        open_leases: Number of open transfers of this request, including those of earlier lives.
-        postponed_stores: How many of ``Core.postponed`` are this request's.
-        wait: Why the request does not compute. None while it does, and after its end.
-        wait_deadline_s: When that wait is overdue.
-        is_new: The request has had no lookup yet.
-        adapter: The reading of its LoRA adapter. The core does not look at it.
-        keeps_place: No later request may pass it.
-        is_parked: The engine keeps it ahead of its queue, because it got blocks for a load.
-        load: The load for which it is parked, also after that has ended.
-        reserved_blocks: The free blocks that it needs to start after that load.
-        joined: Another request's load that it has waited for.
-        joined_tokens: Tokens in the engine's own cache when that wait began.
-        object_pin: The pin of the load inside the step that the engine was last offered.
-        offered_free_blocks: The most blocks that were free when the engine took no offer.
-        is_asked_again: Its last lookup was not its first.
-        asked_blocks: Blocks that its open lookup asks about.
-        lookup_extra_s: How much longer than ``lookup_timeout_s`` that lookup may take.
+    Only ``state`` is in the table of transitions. The fields under "state outside the tables" also
+    decide what happens next. Each is independent of ``state``, so as a state it would multiply the
+    rows. All other fields are data. Only ``umbp.fsm`` writes any of them.
     """
 
     request_id: str
-    source: Any
-    generation: int
-    epoch: int
+    source: Any  # The engine's request object. The core does not read it.
+    generation: int  # Unique id of this life.
+    epoch: int  # All keys of this life contain it.
+    adapter: Any = None  # The reading of its LoRA adapter. The core does not look into it.
+
+    # ---- The state in the table, and its deadline. ``Core`` writes them.
     state: RequestState = RequestState.QUEUED
     deadline_s: float = math.inf
     wake_s: float = math.inf
-    local_tokens: int = 0
-    question_id: int | None = None
-    hit_end_tokens: int = 0
-    hit: Any = None
-    load_begin_tokens: int = 0
-    answered_s: float = 0.0
-    load_job_id: int | None = None
-    skips_lookups: bool = False
-    skips_stores: bool = False
-    planned_tokens: int = 0
-    store_end_tokens: int = 0
-    open_leases: int = 0
-    postponed_stores: int = 0
+
+    # ---- State outside the tables.
+    # Why it does not compute; None while it does, and after its end. A wait follows from facts
+    # that only the engine's question brings, so ``admission`` takes it from the conditions in
+    # ``waits``. Between questions, ``effects`` changes it when a lookup or a load ends, or a life.
     wait: Wait | None = Wait.TURN
-    wait_deadline_s: float = math.inf
+    # It has had no lookup yet, so it is never forgotten: a batch may queue for hours. ``QUEUED``
+    # cannot say this, because a reset or a failed load leads there, too. ``admission.enqueue``
+    # sets it, and the first lookup clears it.
     is_new: bool = False
-    adapter: Any = None
-    keeps_place: bool = False
-    is_parked: bool = False
-    load: "TransferLease | None" = None
-    reserved_blocks: int = 0
-    joined: "TransferLease | None" = None
-    joined_tokens: int = 0
-    object_pin: ObjectPin | None = None
-    offered_free_blocks: int = -1
+    # Its last lookup was not its first, so no request may pass it meanwhile. Otherwise, it could
+    # lose its turn each time that its answer has grown old. ``effects.ask_lookup`` writes it.
     is_asked_again: bool = False
-    asked_blocks: int = 0
-    lookup_extra_s: float = 0.0
+    # No later request may pass it, because it has waited for room or been offered blocks. This
+    # must outlast waits, lookups and lives. ``admission`` sets it, and nothing clears it.
+    keeps_place: bool = False
+    # The engine keeps it ahead of its queue, because it got blocks for a load. That is the engine's
+    # state: it lasts after the load has ended or failed, until the engine comes back to the
+    # request. ``admission`` writes it, and ``effects.refuse_load`` sets it.
+    is_parked: bool = False
+    # A load failed, and another could fail in the same way, for ever. This outlasts lives. The
+    # effects of a failed load set it, and nothing clears it.
+    skips_lookups: bool = False
+    # This life may have used outdated or wrong KV, which must not reach the pool. It runs on as
+    # before. ``effects`` and ``Core.stop_all_stores`` set it, and a new life clears it.
+    skips_stores: bool = False
+
+    # ---- The lookup. ``effects`` writes these.
+    local_tokens: int = 0  # Tokens in the engine's own cache when it began.
+    question_id: int | None = None  # None unless the state is ``ASKING``.
+    asked_blocks: int = 0  # Blocks that the open lookup asks about.
+    lookup_extra_s: float = 0.0  # How much longer than ``lookup_timeout_s`` it may take.
+    answered_s: float = 0.0
+    hit_end_tokens: int = 0  # Valid in state ``ANSWERED``.
+    hit: Any = None  # What it found. The core does not read it.
+
+    # ---- The wait, and the last offer to the engine. ``admission`` writes these.
+    wait_deadline_s: float = math.inf  # When ``wait`` is overdue.
+    joined: "TransferLease | None" = None  # Another request's load that it has waited for.
+    joined_tokens: int = 0  # Tokens in the engine's own cache when that wait began.
+    load_begin_tokens: int = 0  # Where the engine's own hit ended at the last offer.
+    offered_free_blocks: int = -1  # The most blocks that were free when the engine took no offer.
+    object_pin: ObjectPin | None = None  # If the last offer was an ``in_step`` load.
+    load: "TransferLease | None" = None  # The one that it is parked for, also after that has ended.
+    reserved_blocks: int = 0  # The free blocks that it needs to start after that load.
+
+    # ---- Its transfers. ``effects`` and ``Core`` write these.
+    load_job_id: int | None = None  # Of the load that this life waits for.
+    planned_tokens: int = 0  # Where the next store of this life begins.
+    store_end_tokens: int = 0  # umbp may store only the tokens before this position.
+    open_leases: int = 0  # Its open transfers, also those of earlier lives.
+    postponed_stores: int = 0  # How many of ``Core.postponed`` are its own.
 
     @property
     def is_admitted(self) -> bool:

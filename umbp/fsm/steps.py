@@ -101,7 +101,7 @@ class Steps(Generic[SourceT]):
         step that was planned after its end brings no answer.
         """
         for lease in late:
-            is_held = lease.state is LeaseState.SUBMITTED and lease.kind is LeaseKind.STORE
+            is_unsent = lease.state is LeaseState.SUBMITTED and lease.kind is LeaseKind.STORE
             deadline_s = min(lease.delivered_s, now_s) + timeout_s
-            if (is_held or lease.state is LeaseState.IN_FLIGHT) and self._heard_s < deadline_s:
+            if (is_unsent or lease.state is LeaseState.IN_FLIGHT) and self._heard_s < deadline_s:
                 yield LeaseExtended(lease.job_id, max(deadline_s, math.nextafter(now_s, math.inf)))

@@ -38,6 +38,11 @@ example, the last rank's answer is ``AllRanksSucceeded`` or ``SomeRankFailed``. 
 ``RankAnswered``. To predict a transition, also read the handlers in ``Core``. An event without a
 row raises ``IllegalTransition`` and changes nothing.
 
+**State outside the tables**
+
+A few fields are state, too, such as why a request waits and which ranks have answered.
+``RequestContext`` and ``TransferLease`` list them under this heading, each with its reason.
+
 **Deadlines**
 
 Each state has a deadline, except final states and states that the core leaves at once. When the
@@ -146,13 +151,13 @@ LEASE_TABLE: Final = (
     Row(events.StoreResumed, (_L.SUBMITTED,), _L.SUBMITTED, effects.resume_store),
     Row(events.LeaseSent, (_L.SUBMITTED,), _L.IN_FLIGHT),
     Row(events.StoreWithdrawn, (_L.SUBMITTED,), _L.FAILED, effects.withdraw_store),
-    Row(events.LoadPromised, (_L.SUBMITTED,), _L.IN_FLIGHT, effects.hold_promised),
+    Row(events.LoadPromised, (_L.SUBMITTED,), _L.IN_FLIGHT, effects.pin_promised),
     Row(events.LeaseExtended, (_L.SUBMITTED, _L.IN_FLIGHT), STAY, effects.extend_lease),
     Row(events.RankAnswered, _SENT, STAY),
     Row(events.AllRanksSucceeded, _SENT, _L.SETTLED, effects.settle_lease),
     Row(events.SomeRankFailed, _SENT, _L.FAILED, effects.fail_lease),
-    Row(events.RankStalled, _SENT, _L.STALLED, effects.hold_stalled),
-    Row(events.RankArriving, _SENT, STAY, effects.hold_arriving),
+    Row(events.RankStalled, _SENT, _L.STALLED, effects.pin_stalled),
+    Row(events.RankArriving, _SENT, STAY, effects.pin_arriving),
     Row(events.LeaseExpired, (_L.SUBMITTED,), _L.FAILED, effects.abandon_lease),
     Row(events.LeaseExpired, _SENT, _L.STALLED, effects.stall_lease),
     Row(events.LeaseReleased, (_L.SETTLED, _L.FAILED), _L.RELEASED, effects.release_lease),

@@ -90,7 +90,7 @@ class Lifecycle:
             self.left_out += 1
 
 
-class Answer(Protocol):
+class RankOutcome(Protocol):
     """What one rank reports about a transfer: see ``umbp.connector.metadata.RankAnswer``."""
 
     job_id: int
@@ -109,9 +109,9 @@ class SpanLog:
         self._sink = sink
         self._lifecycles: dict[RequestContext, Lifecycle] = {}
         self._transfers: dict[int, Span] = {}
-        self._answers: dict[int, list[Answer]] = {}
+        self._answers: dict[int, list[RankOutcome]] = {}
 
-    def note_answers(self, answers: Iterable[Answer]) -> None:
+    def note_answers(self, answers: Iterable[RankOutcome]) -> None:
         """Records what ranks report about transfers. Call this before the core gets the reports."""
         for answer in answers:
             if answer.job_id in self._transfers:
@@ -202,7 +202,7 @@ class SpanLog:
         self._sink.put(lifecycle)
 
 
-def _answer_name(answer: Answer) -> str:
+def _answer_name(answer: RankOutcome) -> str:
     if answer.stalled:
         return "RankStalled"
     return "RankArriving" if answer.arriving else "RankAnswered"

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""A load that cannot fail any more: the request goes on, and the blocks stay held until its end."""
+"""A load that cannot fail any more: the request goes on, and the blocks stay pinned meanwhile."""
 
 import pytest
 
@@ -21,7 +21,7 @@ def arrive(driver: Driver, lease: TransferLease, rank: int = 0) -> list[Command]
     return driver.give(RankArriving(lease.job_id, rank))
 
 
-def test_the_request_goes_on_from_the_restored_tokens_and_its_blocks_are_held() -> None:
+def test_the_request_goes_on_from_the_restored_tokens_and_its_blocks_are_pinned() -> None:
     driver = Driver()
     lease = driver.loading()
     (command,) = arrive(driver, lease)

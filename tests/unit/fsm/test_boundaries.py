@@ -91,7 +91,7 @@ def stale() -> Driver:
     return driver
 
 
-def barred() -> Driver:
+def skipping_stores() -> Driver:
     driver = Driver()
     driver.give(EpochRaised(local_cache_kept=True))
     driver.run(computed=UNIT)
@@ -124,7 +124,7 @@ def out_of_pins() -> Driver:
     ("make", "counter"),
     [
         (stale, "declined_boundary"),
-        (barred, "declined_boundary"),
+        (skipping_stores, "declined_boundary"),
         (loading_synchronously, "declined_sync_load"),
         (out_of_leases, "declined_lease_limit"),
         (out_of_pins, "declined_pin_limit"),

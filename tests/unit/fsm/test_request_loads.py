@@ -85,7 +85,7 @@ def test_a_failed_load_bars_its_request_and_no_other(driver: Driver) -> None:
     assert driver.reply() == 0
 
 
-def test_a_request_stays_barred_over_preemption(driver: Driver) -> None:
+def test_a_request_skips_lookups_also_after_preemption(driver: Driver) -> None:
     driver.fail(driver.bring(RequestState.LOADING))
     driver.run()
     driver.preempt()

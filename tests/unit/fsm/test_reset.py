@@ -140,7 +140,7 @@ def test_restored_tokens_are_not_the_engines_own(driver: Driver) -> None:
     assert driver.core.counters.declined_barred == 0
 
 
-def test_a_life_is_barred_once(driver: Driver) -> None:
+def test_a_life_stops_storing_once(driver: Driver) -> None:
     reset(driver, kept=True)
     driver.find(4 * UNIT, local=UNIT)
     driver.fail(driver.send(driver.load(UNIT, 4 * UNIT)))

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""A load that a rank cannot end: the request goes on, and the blocks stay held until it does."""
+"""A load that a rank cannot end: the request goes on, and the blocks stay pinned until it does."""
 
 import pytest
 
@@ -21,7 +21,7 @@ def stall(driver: Driver, lease: TransferLease, rank: int = 0) -> list[Command]:
     return driver.give(RankStalled(lease.job_id, rank))
 
 
-def test_the_request_is_computed_and_its_blocks_are_held_until_the_answer() -> None:
+def test_the_request_is_computed_and_its_blocks_are_pinned_until_the_answer() -> None:
     driver = Driver()
     lease = driver.loading()
     (command,) = stall(driver, lease)

@@ -101,36 +101,54 @@ class LazyStores:
         always: bool = True,
         steps: Steps[Any] | None = None,
     ) -> None:
-        self._steps = steps or Steps()
-        self._groups = groups
-        self._always = always
-        self.is_pool_short = False
         self._core = core
         self._pool = block_pool
+        self._groups = groups
+        self._steps = steps or Steps()
+        self._always = always
         self._step = step_blocks
-        self._load_blocks = 0
-        self._open_stores = self._admissions = 0
-        # Blocks that hits may have taken from the queue since the last search, and the next may.
-        self._hit_blocks = self._asked_hit_blocks = 0
-        # How far to look ahead for a request that waits in this step.
-        self._wanted = 0
-        # The last search of ``unstored_depth`` that found nothing, and the free blocks then.
-        self._cleared: tuple[int, int, int] | None = None
-        self._epoch = core.epoch
+        self.is_pool_short = False
+        self.counters = LazyCounters()
+
+        # ---- What to store. Only these fields decide whether a store is right.
         # Ids of blocks whose store was deferred, by vLLM's hash with its group.
         self._noted: dict[bytes, int] = {}
-        # By block id, the number of the step in which a block was last noted.
+        # By block id, the step in which a block was last noted. Its store waits for that step.
         self._noted_in: dict[int, int] = {}
-        # While this block is free and keeps this hash, the front of the queue has not changed, so
-        # umbp need not search it again.
+        # The notes are of this epoch. After a reset, their KV must not be stored.
+        self._epoch = core.epoch
+
+        # ---- How far to look ahead. Too far stores blocks in vain, and too near loses some.
+        # A load takes all its blocks at once, so the largest recent one adds to the depth.
+        self._load_blocks = 0
+        # How far a request reaches that waits for stores in this step.
+        self._wanted = 0
+        # Their blocks come back to the front, so they count as searched. And while one is open, a
+        # request may wait for it even if there is no room for another.
+        self._open_stores = 0
+
+        # ---- When to search again. A search walks vLLM's queue, which costs too much for each
+        # step. If one of these fields is outdated, that costs a search or a miss.
+        # While this block is free and keeps this hash, vLLM has not used up the stored front.
         self._mark: Any = None
         self._mark_hash: bytes | None = None
-        # The last block of the queue, if the last search reached it.
+        # The last block of the queue, if the last search reached it. New ones come behind it.
         self._last: Any = None
-        # The first block that the last search did not reach or could not store.
-        self._beyond: Any = None
+        # Hits take blocks from anywhere in the queue, which the mark does not show. These count
+        # what they may have taken since the last search, and what the present request may take.
+        self._hit_blocks = self._asked_hit_blocks = 0
+        # Steps without a search. See ``_QUIET_STEPS_MAX``.
         self._quiet_steps = 0
-        self.counters = LazyCounters()
+        # The last search of ``unstored_depth`` that found nothing, and the free blocks then. A
+        # full engine asks about the same request in every step.
+        self._cleared: tuple[int, int, int] | None = None
+
+        # ---- Tidying up.
+        # The first block that the last search did not reach or could not store. Stored blocks go
+        # back before it, so that vLLM reuses them first.
+        self._beyond: Any = None
+        # Counts towards dropping dead notes, which ``note`` does only while stores are deferred.
+        self._admissions = 0
 
     @property
     def defers(self) -> bool:

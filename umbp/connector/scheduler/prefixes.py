@@ -42,7 +42,7 @@ class _Admitted:
 
 
 @attrs.define(eq=False)
-class _Check:
+class _CheckedHit:
     """A hit in KV memory. Workers may report losses among its first ``end_tokens`` tokens."""
 
     context: RequestContext
@@ -78,8 +78,8 @@ class Prefixes:
         self._full = [group for group in rules.groups if group.is_full]
         self._plans: list[RefreshPlan] = []
         self._admitted: dict[RequestContext, _Admitted] = {}
-        self._checks: dict[int, _Check] = {}
-        self._new_checks: list[_Check] = []
+        self._checks: dict[int, _CheckedHit] = {}
+        self._new_checks: list[_CheckedHit] = []
 
     # ------------------------------------------------------------ the life of a request
 
@@ -204,7 +204,7 @@ class Prefixes:
         if end and not context.skips_stores:
             plan.check_id = context.generation
             blocks = self._rules.blocks_of(context.request_id)
-            check = _Check(context, admitted, plan, blocks, end, now_s + _CHECK_LIFETIME_S)
+            check = _CheckedHit(context, admitted, plan, blocks, end, now_s + _CHECK_LIFETIME_S)
             self._checks.pop(plan.check_id, None)  # The earliest deadline comes first.
             self._checks[plan.check_id] = check
             self._new_checks.append(check)
@@ -217,7 +217,7 @@ class Prefixes:
                 hashes = context.source.block_hashes[: end // self._rules.hash_tokens]
                 self._lazy.forget(hashes, self._full)
 
-    def _skip_open_stores(self, check: _Check) -> None:
+    def _skip_open_stores(self, check: _CheckedHit) -> None:
         """Leaves out blocks that another request is storing. They are missing, but not lost."""
         hashes = check.context.source.block_hashes
         for lease in self._core.leases.values():
@@ -239,7 +239,7 @@ class Prefixes:
         parts = tuple(self._lost_parts(check, loss, self._core.refill_room()))
         return LossFound(parts, check.context.source) if parts else None
 
-    def _lost_parts(self, check: _Check, loss: RankLoss, room: int) -> Iterator[LeasePart]:
+    def _lost_parts(self, check: _CheckedHit, loss: RankLoss, room: int) -> Iterator[LeasePart]:
         # Several ranks and requests may report the same loss.
         storing = {
             block_id

@@ -1,0 +1,148 @@
+# SPDX-License-Identifier: Apache-2.0
+"""The table of waits alone says which facts are gathered."""
+
+import functools
+import random
+import re
+from pathlib import Path
+
+import pytest
+
+import umbp
+from umbp.fsm import AdmissionAsked, Delay, Load, LoadAdmitted, RequestArrived, Wait, waits
+from umbp.fsm.queue_pass import Inquiry, QueuePass
+from umbp.fsm.request import BatchShare
+from umbp.fsm.waits import WAITS, Fact, WaitRow
+
+from .driver import UNIT, Driver, parts
+
+FREE = 10
+HOLDS = {
+    Fact.ADAPTER: {"lacks_adapter": True},
+    Fact.OPEN_LOADS: {"hits_open_load": True},
+    Fact.SHARED_LOAD: {"shared_job_id": 3},
+    Fact.BATCH: {"batch": BatchShare(1, False, 0, 1, 0, 0, lacks_lora_slot=False)},
+    Fact.BLOCKS: {"needed_blocks": FREE},
+    Fact.UNSTORED: {"unstored_depth": 1},
+}
+"""Values that make a row hold."""
+
+
+class Engine(Driver):
+    """Asks about a request with a hit. With ``is_busy``, every fact may matter."""
+
+    def __init__(self, truth=None, *, is_busy=True):
+        super().__init__()
+        self.truth, self.is_busy, self.gathered = truth or {}, is_busy, []
+        if is_busy:
+            self.find(UNIT, "loading")
+            self.give(LoadAdmitted("loading", 0, UNIT, parts(0, UNIT), False, missing_blocks=2))
+            assert list(self.core.parked_loads) == [HOLDS[Fact.SHARED_LOAD]["shared_job_id"]]
+        self.give(RequestArrived("a", None, adapter="adapter" if is_busy else None))
+        self.find(2 * UNIT)
+        gatherers = {one: functools.partial(self.gather, one) for one in Fact}
+        del gatherers[Fact.QUEUE]
+        self.queue = QueuePass(self.core, gatherers)
+
+    def gather(self, fact, inquiry):
+        self.gathered.append(fact)
+        inquiry.hit = 2 * UNIT if fact is Fact.HIT else inquiry.hit
+        for name, value in self.truth.get(fact, {}).items():
+            setattr(inquiry.facts, name, value)
+
+    def inquiry(self):
+        return Inquiry(self.request(), None, AdmissionAsked("a", 0, FREE), 0)
+
+    def verdict(self):
+        inquiry, self.gathered = self.inquiry(), []
+        self.queue.gather(inquiry, has_unstored=self.is_busy)
+        return self.give(inquiry.facts)[-1]
+
+    def standing_offer(self):
+        return self.queue.standing_offer(self.request(), 0, FREE, self.is_busy, self.now_s)
+
+
+def test_rows_in_any_order_decide_as_if_they_had_all_facts(monkeypatch):
+    source, seen = random.Random(1), set()
+    for _ in range(300):
+        rows = source.sample(waits.TESTED_ROWS, len(waits.TESTED_ROWS))
+        monkeypatch.setattr(waits, "TESTED_ROWS", rows)
+        truth = {fact: values for fact, values in HOLDS.items() if source.random() < 0.3}
+        if source.random() < 0.5:
+            truth[Fact.BLOCKS_IN_USE] = {"needed_blocks": 0}
+        engine = Engine(truth)
+        whole = engine.inquiry()
+        for fact in Fact:
+            engine.gather(fact, whole)
+        expected = waits.wait_of(engine.core, engine.request(), whole.facts, whole.hit)
+        verdict = engine.verdict()
+        assert (verdict.wait if isinstance(verdict, Delay) else None) is expected
+        seen.add(expected)
+    assert len(seen) == len(HOLDS) + 1
+
+
+@pytest.mark.parametrize(
+    ("holds", "last"),
+    [
+        (Fact.ADAPTER,) * 2,
+        (Fact.BATCH,) * 2,
+        (Fact.BLOCKS, Fact.BLOCKS_IN_USE),
+        (Fact.UNSTORED,) * 2,
+    ],
+)
+def test_no_fact_is_gathered_below_a_row_that_holds(holds, last):
+    engine = Engine({holds: HOLDS[holds]})
+    assert isinstance(engine.verdict(), Delay)
+    assert engine.gathered[-1] is last
+    assert (Fact.HIT in engine.gathered) == (holds is not Fact.ADAPTER)
+
+
+def test_a_fact_that_cannot_matter_is_not_gathered():
+    engine = Engine(is_busy=False)
+    assert isinstance(engine.verdict(), Load)
+    assert engine.gathered == [Fact.HIT, Fact.GPU_BLOCKS, Fact.OVERLAP]
+
+
+@pytest.mark.parametrize(
+    ("first", "gathered"),
+    [
+        (Wait.RESERVED, [Fact.ADAPTER]),
+        (Wait.LOOKUP_AGAIN, [Fact.ADAPTER, Fact.OPEN_LOADS, Fact.HIT]),
+    ],
+)
+def test_a_request_behind_another_only_prepares_its_lookup(first, gathered):
+    engine = Engine()
+    engine.queue.note(Delay(engine.request("loading"), first, may_pass=False, stops=False))
+    assert engine.verdict().wait is Wait.TURN
+    assert engine.gathered == gathered
+
+
+def test_a_wait_that_runs_out_during_the_question_does_not_give_away_the_reserve():
+    engine = Engine({fact: HOLDS[fact] for fact in (Fact.SHARED_LOAD, Fact.BLOCKS)})
+    assert engine.verdict().wait is Wait.SHARED_LOAD
+    engine.now_s = engine.request().wait_deadline_s + 1
+    engine.request().answered_s = engine.now_s
+    assert engine.verdict().wait is Wait.RESERVED
+
+
+def test_no_offer_stands_past_a_new_row_that_reads_only_the_core(monkeypatch):
+    engine = Engine(is_busy=False)
+    engine.verdict()
+    assert engine.standing_offer() == 2 * UNIT
+    row = WaitRow(lambda core, *_: bool(core.pinned_blocks), "Stores have ended.", may_pass=False)
+    monkeypatch.setitem(WAITS, Wait.STORE, row)
+    monkeypatch.setattr(waits, "TESTED_ROWS", [(Wait.STORE, row, row.condition)])
+    engine = Engine(is_busy=False)
+    engine.verdict()
+    engine.run(name="other")
+    engine.fill(0, UNIT, "other")
+    assert engine.standing_offer() is None
+    assert engine.verdict().wait is Wait.STORE
+
+
+def test_the_schedulers_side_names_no_row_that_has_a_condition():
+    files = list(Path(umbp.__file__).parent.glob("connector/scheduler/*.py"))
+    words = "|".join(["WAITS", "wait_of", *(f"Wait.{row[0].name}" for row in waits.TESTED_ROWS)])
+    naming = [one.name for one in files if re.search(words, one.read_text())]
+    assert files
+    assert not naming
