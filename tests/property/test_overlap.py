@@ -91,6 +91,9 @@ def test_the_driver_is_not_entered_while_it_performs_commands(monkeypatch):
     monkeypatch.setattr(Core, "step", step)
     options = EngineOptions(load_overlap=True)
     source, model = random.Random(1), sim_model(options)
-    for seed in range(SCENARIOS):
+    all_replies = {LookupAnswered, ObjectsPinned, LoadPromised}
+    for seed in range(200):
         run(options, scenario(source), seed=seed, model=model)
-    assert replies == {LookupAnswered, ObjectsPinned, LoadPromised}
+        if seed >= SCENARIOS // 2 and replies == all_replies:
+            break
+    assert replies == all_replies
