@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Lists the models of the installed vLLM whose own code rules out loads layer by layer.
+"""Lists the models of the installed vLLM whose own code rules out overlapped loads.
 
 It loads no model. An engine also looks at the layers that it has built, and says so when it starts.
 """

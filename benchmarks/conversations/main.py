@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Times conversations: benchmarks/serve, with other defaults and limits.
+"""Times conversations: benchmarks/serve, with other defaults.
 
 python benchmarks/conversations [--connectors ...] [--cases ...] [--rounds 3] [--json FILE]
 python benchmarks/conversations --summary
@@ -8,12 +8,12 @@ python benchmarks/conversations --summary
 import sys
 from typing import Any, Final
 
-from benchmarks.conversations.report import judge
 from benchmarks.gpu_restore.main import CONNECTORS
 from benchmarks.serve.cases import RESTORE
 from benchmarks.serve.engines import FLOOR
 from benchmarks.serve.main import Command, make_parser
 from benchmarks.serve.record import Results
+from benchmarks.serve.targets import MIN_ROUNDS
 
 SUMMARY: Final = {
     "umbp memory": (RESTORE, "chat", "agent", "no_hits"),
@@ -24,7 +24,7 @@ SUMMARY: Final = {
     "none": (RESTORE, "chat"),
     "umbp standalone": (RESTORE,),
 }
-"""The cases of each engine for the figures in the README."""
+"""The cases that each engine runs with ``--summary``."""
 
 
 def outline(results: Results) -> dict[str, Any]:
@@ -39,12 +39,13 @@ def main() -> int:
     parser = make_parser(__doc__)
     parser.set_defaults(rounds=None)
     arguments = parser.parse_args()
-    arguments.rounds = arguments.rounds or (1 if arguments.summary else 3)
+    is_quick = arguments.summary and not arguments.check
+    arguments.rounds = arguments.rounds or (1 if is_quick else MIN_ROUNDS)
     if not arguments.summary:
         arguments.connectors = arguments.connectors or f"{CONNECTORS},{FLOOR}"
     if arguments.summary or arguments.cases:
-        return Command("conversations", judge, SUMMARY).run(parser, arguments)
-    return Command("conversations", judge, outline=outline).run(parser, arguments)
+        return Command("conversations", SUMMARY).run(parser, arguments)
+    return Command("conversations", outline=outline).run(parser, arguments)
 
 
 if __name__ == "__main__":

@@ -9,7 +9,6 @@ import sys
 from functools import partial
 from typing import Any, Final
 
-from benchmarks.gpu_restore.report import judge
 from benchmarks.serve.cases import GAPS, RESTORE
 from benchmarks.serve.main import Command, make_parser
 from benchmarks.serve.record import Results
@@ -38,7 +37,7 @@ def main() -> int:
     parser.set_defaults(tokens=8192, output_tokens=200)
     arguments = parser.parse_args()
     arguments.restores = arguments.restores or arguments.rounds
-    return Command("gpu_restore", judge, outline=partial(outline, arguments)).run(parser, arguments)
+    return Command("gpu_restore", outline=partial(outline, arguments)).run(parser, arguments)
 
 
 if __name__ == "__main__":

@@ -11,8 +11,13 @@ from benchmarks.serve.models import PLAIN, Model
 RESTORE: Final = "restore"
 GAPS: Final = "gaps"
 NO_HITS: Final = "no_hits"
-CROWDED: Final = ("chat", "agent", "full")
-"""The conversations of these cases fit into the pool, but not into KV memory."""
+CHATS: Final = ("chat", "full")
+AGENTS: Final = ("agent", "agent_shared", "agent_ahead")
+CROWDED: Final = {CHATS: 1 / 3, AGENTS: 0.6}
+"""Cases whose conversations fit into the pool, and the share of them that fits into KV memory.
+
+The cases of a key have the same memory. Agents need room for six conversations: with less, turns
+wait for blocks, which no connector can change."""
 SMALL_POOL: Final = ("small_pool", "full_small_pool")
 
 LEFT_TOKENS: Final = 8
@@ -21,8 +26,6 @@ LEFT_TOKENS: Final = 8
 If a prompt ended with a block, some connectors would restore even its last token. vLLM would then
 run a captured decode step, while an engine with a prefix-cache hit computes a whole block."""
 
-KV_SHARE: Final = 1 / 3
-"""How much of all conversations fits into the KV memory of an engine."""
 POOL_SHARE: Final = 1.2
 """How much of all conversations fits into host memory. KV of earlier rounds fills the rest, and is
 evicted. KV memory holds at most half as much as host memory, even if the user lowers this share."""
@@ -50,13 +53,24 @@ def bystanders(load: Load) -> Load:
 
 
 _AGENT: Final = Load(
-    conversations=8, turns=6, first_tokens=(14000, 22000), question_tokens=(200, 1200), pause_s=3.0
+    conversations=11,
+    turns=6,
+    first_tokens=(14000, 22000),
+    question_tokens=(200, 1200),
+    pause_s=3.0,
+    opens_apart=True,
 )
+_SHARED: Final = attrs.evolve(
+    _AGENT, conversations=20, system_tokens=12000, first_tokens=(4500, 10000), pause_s=4.0
+)
+_AHEAD_S: Final = 0.5
 _FULL: Final = Load(conversations=32, turns=7, pause_s=0, opens_apart=True)
 LOADS: Final = {
     RESTORE: prompts(1, 8192 + LEFT_TOKENS, 1),
     "chat": Load(conversations=40, pause_s=4.0),
     "agent": _AGENT,
+    "agent_shared": _SHARED,
+    "agent_ahead": attrs.evolve(_SHARED, ahead_s=_AHEAD_S),
     "full": _FULL,
     NO_HITS: prompts(12, 8192, 1024),
     "full_small_pool": _FULL,
@@ -65,7 +79,9 @@ LOADS: Final = {
 }
 SHORT_LOADS: Final = LOADS | {
     "chat": Load(conversations=32, turns=3, pause_s=3.2, opens_apart=True),
-    "agent": attrs.evolve(_AGENT, conversations=7, turns=4, pause_s=2.6, opens_apart=True),
+    "agent": attrs.evolve(_AGENT, turns=4, first_tokens=(12000, 18000), pause_s=2.6),
+    "agent_shared": attrs.evolve(_SHARED, turns=3),
+    "agent_ahead": attrs.evolve(_SHARED, turns=3, ahead_s=_AHEAD_S),
     "full": attrs.evolve(_FULL, turns=4),
     NO_HITS: prompts(4, 8192, 256),
     "full_small_pool": attrs.evolve(_FULL, conversations=24, turns=4),
@@ -82,10 +98,18 @@ _SMALL_CHAT: Final = Load(
     pause_s=0.2,
 )
 _SMALL_FULL: Final = attrs.evolve(_SMALL_CHAT, pause_s=0, opens_apart=True)
+_SMALL_AGENT: Final = attrs.evolve(
+    _SMALL_CHAT, conversations=11, first_tokens=(600, 800), opens_apart=True
+)
+_SMALL_SHARED: Final = attrs.evolve(
+    _SMALL_AGENT, conversations=20, system_tokens=512, first_tokens=(300, 400)
+)
 SMALL_LOADS: Final = {
     RESTORE: prompts(1, 512 + LEFT_TOKENS, 1),
     "chat": _SMALL_CHAT,
-    "agent": attrs.evolve(_SMALL_CHAT, conversations=6, first_tokens=(700, 900)),
+    "agent": _SMALL_AGENT,
+    "agent_shared": _SMALL_SHARED,
+    "agent_ahead": attrs.evolve(_SMALL_SHARED, ahead_s=3.0),
     "full": _SMALL_FULL,
     NO_HITS: prompts(2, 512, 8, interval_s=0.1),
     "full_small_pool": _SMALL_FULL,
@@ -111,7 +135,7 @@ class Case:
 
     label: str
     load: Load
-    rounds: int
+    rounds: int = attrs.field(eq=False)
 
     @property
     def kind(self) -> str:
@@ -145,11 +169,11 @@ def ample_memory(model: Model, case: Case) -> Memory:
     return Memory(max(tokens, 2 * longest), max(2 * tokens, 8 * longest))
 
 
-def crowded_memory(model: Model, loads: list[Load], pool_share: float) -> Memory:
+def crowded_memory(model: Model, loads: list[Load], kv_share: float, pool_share: float) -> Memory:
     """Returns the memory for cases in ``CROWDED``, if one server runs all these loads."""
     in_use = max(_tokens(model, load, 1) for load in loads)
     stored = max(_tokens(model, load, load.turns) for load in loads)
-    return Memory(int(min(KV_SHARE, pool_share / 2) * in_use), int(pool_share * stored))
+    return Memory(int(min(kv_share, pool_share / 2) * in_use), int(pool_share * stored))
 
 
 def small_memory(model: Model, load: Load) -> Memory:

@@ -5,12 +5,15 @@ import asyncio
 import time
 from collections import Counter
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from typing import Any, Final
 
+import aiohttp
 import attrs
 
 from umbp.check import client
+
+LOADED: Final = "loaded_bytes"
 
 _QUIET_STEPS: Final = 5
 _RESET_S: Final = 20.0
@@ -18,16 +21,35 @@ _RESET_S: Final = 20.0
 
 @attrs.frozen(kw_only=True)
 class Client(client.Client):
-    """The client of one server, whose model knows ``vocabulary`` tokens."""
+    """The client of one server, whose model knows ``vocabulary`` tokens.
+
+    Attributes:
+        sent_s: For each named request, when its clock began. umbp's trace has the same clock.
+    """
 
     vocabulary: int
+    sent_s: dict[str, float] = attrs.field(factory=dict)
+
+    def named(self, name: str) -> "Client":
+        """Returns a client whose request has this name, also in umbp's trace."""
+        return attrs.evolve(self, fields={**self.fields, "request_id": name})
+
+    def _request(
+        self, method: str, path: str, body: aiohttp.Payload | None = None
+    ) -> AbstractAsyncContextManager[aiohttp.ClientResponse]:
+        if "request_id" in self.fields:
+            self.sent_s[str(self.fields["request_id"])] = time.monotonic()
+        return super()._request(method, path, body)
 
     async def counters(self) -> Counter[str]:
-        """Returns vLLM's and the connector's counters, each summed over its labels."""
+        """Returns vLLM's and the connector's counters, summed over labels, and ``LOADED``."""
         found: Counter[str] = Counter()
         for family in await self.metrics():
             if family.type == "counter":
                 found[family.name] = int(sum(sample.value for sample in family.samples))
+            if family.name == "vllm:umbp_transferred_bytes":
+                loads = [one for one in family.samples if one.labels["kind"] == "load"]
+                found[LOADED] = int(sum(one.value for one in loads))
         return found
 
     async def version(self) -> str:
@@ -35,7 +57,7 @@ class Client(client.Client):
         return str((await self.call("GET", "/version"))["version"])
 
     async def workers(self, method: str, *arguments: str) -> list[Any]:
-        """Calls a method of ``WorkerCalls`` in every worker."""
+        """Calls a method of ``WorkerCalls`` in every worker. vLLM turns numbers into text."""
         call = {"method": method, "args": arguments}
         return list((await self.call("POST", "/collective_rpc", call))["results"])
 

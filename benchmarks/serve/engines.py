@@ -12,6 +12,8 @@ import attrs
 from benchmarks.common.measure import REPOSITORY
 
 OURS: Final = "umbp memory"
+TRACED: Final = "umbp traced"
+"""Like ``OURS``, with a trace. Recording takes time, so no target rests on this engine."""
 EMBEDDED: Final = "umbp embedded"
 STANDALONE: Final = "umbp standalone"
 LMCACHE: Final = "LMCache"
@@ -19,10 +21,12 @@ FLOOR: Final = "floor"
 """An engine without a connector, whose KV memory holds everything."""
 NO_CONNECTOR: Final = ("none", FLOOR)
 PEERS: Final = ("SimpleCPUOffload", "Offloading", "v1/umbp", LMCACHE)
-KINDS: Final = (OURS, FLOOR, *PEERS, EMBEDDED, STANDALONE, "none")
+KINDS: Final = (OURS, *PEERS, FLOOR, TRACED, EMBEDDED, STANDALONE, "none")
 
 _PACKAGES: Final = {EMBEDDED: "mori", STANDALONE: "mori", "v1/umbp": "mori", LMCACHE: "lmcache"}
 _PREFAULT_MS: Final = 120_000
+_TRACE_BYTES: Final = 1 << 40
+"""So much that umbp never begins a second file."""
 _LMCACHE_USED_SHARE: Final = 0.8
 """LMCache evicts when this share of its memory is in use, so it gets more than the others."""
 
@@ -59,6 +63,11 @@ class Pool:
     def address(self) -> str:
         """Where MORI's server listens."""
         return f"unix://{self.folder}/server/umbp.grpc.sock"
+
+    @property
+    def reports(self) -> Path:
+        """Where umbp writes its trace."""
+        return self.folder / "reports"
 
 
 @attrs.frozen
@@ -114,9 +123,11 @@ class Engine:
             "lmcache.mp.eager_prefetch": True,
             "lmcache.mp.save_decode_cache": True,
         }
+        trace = {"report_dir": str(pool.reports), "trace_bytes": _TRACE_BYTES}
         capacity, cpu_bytes = {"total_capacity_bytes": size}, {"cpu_bytes_to_use": size}
         table: dict[str, tuple[str, str | None, dict[str, Any]]] = {
             OURS: (*ours, {"backend": "memory", **capacity}),
+            TRACED: (*ours, {"backend": "memory", **capacity, **trace}),
             EMBEDDED: (*ours, {"backend": "embedded", "prefault": True, **capacity}),
             STANDALONE: (*ours, {"backend": "standalone", **server}),
             "SimpleCPUOffload": ("SimpleCPUOffloadConnector", None, cpu_bytes),
@@ -133,6 +144,12 @@ class Engine:
             "kv_connector_extra_config": options | self.options,
         }
 
+    def host_bytes(self, pool_bytes: int) -> int:
+        """Returns the host memory that the connector takes for a pool of this size."""
+        if self.kind in NO_CONNECTOR:
+            return 0
+        return int(pool_bytes / _LMCACHE_USED_SHARE) if self.kind == LMCACHE else pool_bytes
+
     def pool_server(self, pool: Pool) -> list[str]:
         """Returns the module and the arguments of the server that keeps the pool, if any."""
         if self.kind == STANDALONE:
@@ -147,7 +164,7 @@ class Engine:
                 "lmcache.v1.multiprocess.server",
                 "--host=127.0.0.1",
                 f"--port={pool.port}",
-                f"--l1-size-gb={pool.size_bytes / _LMCACHE_USED_SHARE / (1 << 30)}",
+                f"--l1-size-gb={self.host_bytes(pool.size_bytes) / (1 << 30)}",
                 "--no-l1-use-lazy",
                 "--eviction-policy=LRU",
                 "--max-workers=4",

@@ -16,12 +16,18 @@ THROUGHPUT: Final = "tokens/s"
 QUARTILE_ROUNDS: Final = 5
 
 
+def timed_turns(sample: Mapping[str, Any]) -> dict[tuple[int, int], float]:
+    """Returns the times to the first token, by turn and user. First turns count only if alone."""
+    turns = list(enumerate(sample.get("first_s") or [[sample["restored_s"]]]))
+    return {(at, user): one for at, turn in turns[1:] or turns for user, one in enumerate(turn)}
+
+
 def first_s(sample: Mapping[str, Any]) -> list[float]:
     """Returns the times to the first token. If there are follow-up questions, only theirs."""
-    return [one for turn in sample["first_s"][1:] or sample["first_s"] for one in turn]
+    return list(timed_turns(sample).values())
 
 
-TIMES: Final[_Figures] = {
+_TIMES: Final[_Figures] = {
     "TTFT mean": lambda sample: 1e3 * statistics.fmean(first_s(sample)),
     "TTFT p50": lambda sample: 1e3 * statistics.median(first_s(sample)),
     "TTFT p90": lambda sample: 1e3 * percentile(first_s(sample), 0.9),
@@ -31,13 +37,14 @@ TIMES: Final[_Figures] = {
 }
 """Milliseconds to the first token (TTFT) and between tokens (ITL)."""
 _OF_CONVERSATIONS: Final[_Figures] = {
-    **TIMES,
+    **_TIMES,
     THROUGHPUT: lambda sample: sample.get("answer_tokens", math.nan) / sample["total_s"],
     "lone step": lambda sample: 1e3 * sample.get("step_s", math.nan),
     "total s": lambda sample: sample["total_s"],
     "GPU idle s": lambda sample: math.nan if sample["gpu_idle_s"] is None else sample["gpu_idle_s"],
     "cached %": lambda sample: 100 * sample["cached_tokens"] / sample["prompt_tokens"],
     "restored %": lambda sample: 100 * sample["restored_tokens"] / sample["prompt_tokens"],
+    "loaded GB": lambda sample: (sample.get("loaded_bytes") or math.nan) / 1e9,
     "preempted": lambda sample: sample["preemptions"],
 }
 _OF_A_RESTORE: Final[_Figures] = {
@@ -45,6 +52,7 @@ _OF_A_RESTORE: Final[_Figures] = {
     "GPU hit": lambda sample: 1e3 * sample["hit_s"],
     "restored": lambda sample: 1e3 * sample["restored_s"],
     "tokens restored": lambda sample: sample["restored_cached"],
+    "loaded MB": lambda sample: (sample.get("loaded_bytes") or math.nan) / 1e6,
 }
 _OF_GAPS: Final[_Figures] = {
     "ITL p99, quiet": lambda sample: 1e3 * percentile(sample["quiet"], 0.99),
@@ -86,7 +94,7 @@ def has_restored(kind: str, rounds: Rounds) -> bool:
     if kind in (NO_HITS, *SMALL_POOL):
         # A working pool may have no hit here. Files of earlier releases lack the warm-up.
         return any(one["restored_tokens"] or one.get("warm_up_restored", 1) for one in rounds)
-    return all(one["restored_tokens"] for one in rounds)
+    return all(one.get("restored_tokens", kind == GAPS) for one in rounds)
 
 
 def round_line(kind: str, sample: Mapping[str, Any]) -> str:

@@ -24,7 +24,7 @@ def _open() -> tuple[Any, object] | None:
 
 
 def ask_gpu(what: str) -> Any:
-    """Returns the GPU's ``Name``, ``UUID`` or ``UtilizationRates``. None if it is unknown."""
+    """Returns the GPU's ``Name``, ``UUID``, ``MemoryInfo`` or ``UtilizationRates``, or None."""
     if (opened := _open()) is None:
         return None
     nvml, handle = opened

@@ -20,6 +20,7 @@ class Load:
         pause_s: Mean time between an answer and the next question.
         interval_s: Time between the beginnings of two conversations. None: they begin at random.
         opens_apart: Whether all first turns run at once, before the measurement begins.
+        ahead_s: How long before a question the client sends the conversation so far. 0: never.
     """
 
     conversations: int = 24
@@ -31,6 +32,7 @@ class Load:
     pause_s: float = 2.5
     interval_s: float | None = None
     opens_apart: bool = False
+    ahead_s: float = 0
 
     @property
     def tokens(self) -> int:

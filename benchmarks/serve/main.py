@@ -58,7 +58,7 @@ def make_parser(description: str = __doc__) -> argparse.ArgumentParser:
     add("--tensor-parallel", type=int, default=1, help="ranks of each engine")
     add("--pool-share", type=float, default=POOL_SHARE, help="host memory / all conversations")
     add("--vllm-flag", action="append", default=[], help="for all: --vllm-flag=--block-size=16")
-    add("--at-once", type=int, default=1, help="servers that start together and take turns")
+    add("--at-once", type=int, default=1, help="most servers that start together and take turns")
     add("--prepare", action="store_true", help="only fill vLLM's compile caches")
     add("--patience", type=float, default=600.0, help="most seconds for a start or a round")
     add("--logs", type=Path, help="folder for the servers' logs")
@@ -86,12 +86,10 @@ class Command:
     """A command that runs this benchmark.
 
     Attributes:
-        judge: Prints the ratios, and returns the missed ones.
         outline: Returns further entries for the top level of the file of results.
     """
 
     name: str
-    judge: Callable[[Results], list[str]]
     summary: Summary = SUMMARY
     outline: Callable[[Results], Mapping[str, Any]] = lambda _: {}
 
@@ -133,13 +131,13 @@ class Command:
             for name, fault in faults(label, entry).items()
             if name.startswith("umbp")
         ]
-        return report_missed(self.judge(results) + broken, check=check)
+        return report_missed(report.judge(results) + broken, check=check)
 
 
 def main() -> int:
     """Runs the benchmark, and returns the exit status."""
     parser = make_parser()
-    return Command("serve", report.judge).run(parser, parser.parse_args())
+    return Command("serve").run(parser, parser.parse_args())
 
 
 if __name__ == "__main__":

@@ -83,12 +83,14 @@ class Model:
     """A model without weights.
 
     Attributes:
+        weight_bytes: The size of its weights.
         state_tokens: The size of one recurrent state, as tokens whose KV is equally large.
             vLLM gives the state a whole block in each of its cache groups.
     """
 
     name: str
     config: dict[str, Any] = attrs.field(eq=False)
+    weight_bytes: int = 0
     state_tokens: int = 0
 
     @property
@@ -118,6 +120,6 @@ def models(device: str, *, small: bool) -> dict[str, Model]:
             HYBRID: Model("small-Qwen3-Next", _SMALL_QWEN, state_tokens=128),
         }
     return {
-        PLAIN: Model("Llama-3.1-8B", _LLAMA_8B | dtype),
-        HYBRID: Model("Qwen3.5-9B", _QWEN_9B, state_tokens=3 * 576),
+        PLAIN: Model("Llama-3.1-8B", _LLAMA_8B | dtype, weight_bytes=15 << 30),
+        HYBRID: Model("Qwen3.5-9B", _QWEN_9B, weight_bytes=17 << 30, state_tokens=3 * 576),
     }

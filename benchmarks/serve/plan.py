@@ -16,6 +16,7 @@ from benchmarks.serve.engines import (
     LMCACHE,
     OURS,
     STANDALONE,
+    TRACED,
     Engine,
     is_installed,
 )
@@ -26,20 +27,28 @@ Summary = Mapping[str, Sequence[str]]
 """The cases that each engine runs with ``--summary``."""
 
 _SMALL_POOLS: Final = ("full_small_pool", "hybrid full_small_pool")
-_PAUSING: Final = (RESTORE, "chat", "agent", "hybrid chat")
+_SHARED: Final = ("agent_shared", "hybrid agent_shared")
+_AHEAD: Final = ("agent_ahead", "hybrid agent_ahead")
+_PAUSING: Final = (RESTORE, "chat", "agent", *_SHARED, "hybrid chat")
 _COMPARED: Final = (*_PAUSING, "full", "hybrid full", *_SMALL_POOLS)
 SUMMARY: Final[Summary] = {
-    OURS: (*_COMPARED, NO_HITS),
-    FLOOR: (*_PAUSING, NO_HITS),
+    OURS: (*_COMPARED, NO_HITS, *_AHEAD),
     "SimpleCPUOffload": _COMPARED,
     "Offloading": _COMPARED,
     # Its pool then has no copies of blocks on the GPU, which matters if memory is scarce.
     "SimpleCPUOffload:lazy_offload=true": _SMALL_POOLS,
-    LMCACHE: _COMPARED,
+    FLOOR: (*_PAUSING, NO_HITS),
+    TRACED: (*_PAUSING, *_AHEAD),
     EMBEDDED: (RESTORE, "chat"),
     STANDALONE: (RESTORE, "chat"),
+    LMCACHE: _COMPARED,
     "none": (*_PAUSING, "full", "hybrid full"),
 }
+
+_GPU_EXTRA_BYTES: Final = 5 << 30
+"""What a server may need beside weights and KV memory: activations, graphs and libraries."""
+_HOST_EXTRA_BYTES: Final = 7 << 30
+"""What its processes may need beside the pool."""
 
 
 @attrs.frozen
@@ -51,6 +60,40 @@ class Start:
     memory: Memory
     max_tokens: int
     cases: tuple[Case, ...]
+
+    @property
+    def pool_bytes(self) -> int:
+        """The size of its connector's pool."""
+        return self.memory.pool_tokens * self.model.token_bytes
+
+    @property
+    def gpu_bytes(self) -> int:
+        """An estimate of the GPU memory that it takes, on all ranks together."""
+        kv_bytes = self.memory.kv_tokens * self.model.token_bytes
+        return self.model.weight_bytes + kv_bytes + _GPU_EXTRA_BYTES
+
+    @property
+    def host_bytes(self) -> int:
+        """An estimate of the host memory that it takes."""
+        return self.engine.host_bytes(self.pool_bytes) + _HOST_EXTRA_BYTES
+
+
+def batches(
+    starts: Sequence[Start], at_once: int, gpu_bytes: float, host_bytes: float
+) -> list[list[Start]]:
+    """Splits starts into those that run side by side: at most ``at_once``, and as many as fit."""
+    found: list[list[Start]] = []
+    for start in starts:
+        together = [*found[-1], start] if found else []
+        if (
+            0 < len(together) <= at_once
+            and sum(one.gpu_bytes for one in together) <= gpu_bytes
+            and sum(one.host_bytes for one in together) <= host_bytes
+        ):
+            found[-1] = together
+        else:
+            found.append([start])
+    return found
 
 
 def plan(arguments: argparse.Namespace, summary: Summary = SUMMARY) -> list[list[Start]]:
@@ -78,7 +121,7 @@ def plan(arguments: argparse.Namespace, summary: Summary = SUMMARY) -> list[list
             max_tokens = _max_tokens(arguments, model, memory, together)
             group = []
             for engine in engines:
-                if own := tuple(case for case in together if runs(engine, case)):
+                if own := tuple(_for(engine, case) for case in together if runs(engine, case)):
                     ample = max(memory, *(cases.ample_memory(model, case) for case in own))
                     size = Memory(ample.kv_tokens, 0) if engine.kind == FLOOR else memory
                     group.append(Start(engine, model, size, max_tokens, own))
@@ -124,17 +167,23 @@ def _case(arguments: argparse.Namespace, model: str, kind: str) -> Case:
     return Case(cases.label_of(model, kind), _load(arguments, kind), rounds)
 
 
+def _for(engine: Engine, case: Case) -> Case:
+    """One round of conversations has enough restores to show where their time goes."""
+    is_once = engine.kind == TRACED and case.kind != RESTORE
+    return attrs.evolve(case, rounds=1) if is_once else case
+
+
 def _by_memory(
     arguments: argparse.Namespace, model: Model, chosen: Sequence[Case]
 ) -> dict[Memory, list[Case]]:
     """Sorts cases by the memory that they run with."""
     sizes = {}
     for case in chosen:
-        if case.kind in CROWDED:
+        if alike := next((kinds for kinds in CROWDED if case.kind in kinds), None):
             # These loads have nearly the same size, unless the user changes it.
-            kinds = [case.kind] if arguments.conversations else CROWDED
+            kinds = [case.kind] if arguments.conversations else alike
             loads = [_load(arguments, kind) for kind in kinds]
-            sizes[case] = cases.crowded_memory(model, loads, arguments.pool_share)
+            sizes[case] = cases.crowded_memory(model, loads, CROWDED[alike], arguments.pool_share)
         elif case.kind in SMALL_POOL:
             sizes[case] = cases.small_memory(model, case.load)
     # The other cases take equally long with any memory that is large enough.

@@ -30,9 +30,20 @@ def read(path: Path) -> Results:
         if "cases" not in results:
             kind = {"conversations": "chat", "gpu_restore": "restore"}[results["benchmark"]]
             results["cases"] = {kind: dict(results)}
+        if results.get("gaps") and "gaps" not in results["cases"]:
+            results["cases"]["gaps"] = {"samples": _by_round(results["gaps"])}
     except (KeyError, TypeError, ValueError):
         raise ValueError(f"{path} has no results; name a file that --json has written") from None
     return results
+
+
+def _by_round(gaps: Mapping[str, Mapping[str, Sequence[Any]]]) -> dict[str, list[dict[str, Any]]]:
+    """Sorts times between tokens, which are by engine, kind and round, by engine and round."""
+    found = {
+        name: [dict(zip(kinds, one, strict=True)) for one in zip(*kinds.values(), strict=False)]
+        for name, kinds in gaps.items()
+    }
+    return {name: rounds for name, rounds in found.items() if rounds}
 
 
 def _digest(parts: Sequence[bytes]) -> str:

@@ -10,7 +10,7 @@ from typing import Any, Final
 import attrs
 
 from benchmarks.serve.cases import GAPS, RESTORE, Case, bystanders, prompts
-from benchmarks.serve.client import Client
+from benchmarks.serve.client import LOADED, Client
 from benchmarks.serve.gpu import ask_gpu
 from benchmarks.serve.load import Load, Turn, conversations
 from umbp.check.client import Answer
@@ -26,6 +26,11 @@ async def play(client: Client, case: Case, seed: str) -> Sample:
     """Plays a round. With the same seed, every engine gets the same questions."""
     how = {RESTORE: restore, GAPS: gaps}.get(case.kind, converse)
     return await how(client, case.load, seed)
+
+
+def name_of(seed: str, turn: int = 0, user: int = 0) -> str:
+    """Returns the name of a timed request."""
+    return f"{seed.replace(' ', '.')}.{turn}.{user}"
 
 
 async def warm_up(client: Client, cases: Sequence[Case], max_tokens: int) -> int:
@@ -47,39 +52,55 @@ async def warm_up(client: Client, cases: Sequence[Case], max_tokens: int) -> int
 class _User:
     """One conversation. Each prompt contains all earlier questions and answers."""
 
+    seed: str
+    number: int
     turns: Sequence[Turn]
     answers: list[Answer] = attrs.field(factory=list)
     _so_far: list[int] = attrs.field(factory=list)
 
     async def ask(self, client: Client, question: list[int], length: int) -> None:
         self._so_far += question
-        self.answers.append(await client.ask(self._so_far, length))
+        name = name_of(self.seed, len(self.answers), self.number)
+        self.answers.append(await client.named(name).ask(self._so_far, length))
         self._so_far += self.answers[-1].tokens
 
-    async def talk(self, client: Client) -> None:
-        for turn in self.turns[len(self.answers) :]:
+    async def talk(self, client: Client, ahead_s: float) -> None:
+        async def announce(so_far: list[int], pause_s: float) -> None:
+            if ahead_s and so_far:
+                await asyncio.sleep(pause_s - ahead_s)
+                await client.ask(so_far, 1)
+
+        async def ask(turn: Turn) -> None:
             await asyncio.sleep(turn.pause_s)
             await self.ask(client, turn.question, turn.answer_tokens)
+
+        for turn in self.turns[len(self.answers) :]:
+            # The question does not wait for the request ahead, so its time shows if that is late.
+            await asyncio.gather(announce(list(self._so_far), turn.pause_s), ask(turn))
 
 
 async def converse(client: Client, load: Load, seed: str) -> Sample:
     """Runs conversations. ``first_s[turn]`` has the times to the first token."""
-    users = [_User(turns) for turns in conversations(load, seed, client.vocabulary)]
+    users = [_User(seed, *one) for one in enumerate(conversations(load, seed, client.vocabulary))]
     step_s = statistics.median((await client.ask([10], 16)).gaps_s)
     if load.opens_apart:
+        if load.system_tokens:
+            # A server has long seen it. Hybrids that begin together would each compute their own.
+            await client.ask(users[0].turns[0].question[: load.system_tokens], 1)
         await asyncio.gather(*(user.ask(client, user.turns[0].question, 2) for user in users))
         await client.settle()
     before = await client.counters()
     busy: list[float] = []
     watch = asyncio.create_task(_watch(busy))
-    begun_s = time.perf_counter()
-    await asyncio.gather(*(user.talk(client) for user in users))
-    total_s = time.perf_counter() - begun_s
+    begun_s = time.monotonic()
+    await asyncio.gather(*(user.talk(client, load.ahead_s) for user in users))
+    total_s = time.monotonic() - begun_s
     watch.cancel()
     await client.settle()
     counters = await client.counters() - before
     answers = [answer for user in users for answer in user.answers[load.opens_apart :]]
     return {
+        "begun_s": begun_s,
         "total_s": total_s,
         "step_s": step_s,
         "gpu_idle_s": total_s * (1 - statistics.fmean(busy)) if busy else None,
@@ -89,6 +110,7 @@ async def converse(client: Client, load: Load, seed: str) -> Sample:
         "cached_tokens": sum(answer.cached_tokens for answer in answers),
         "answer_tokens": sum(len(answer.tokens) for answer in answers),
         "restored_tokens": counters[_RESTORED],
+        LOADED: counters[LOADED],
         "preemptions": counters["vllm:num_preemptions"],
         "counters": dict(counters),
     }
@@ -109,13 +131,17 @@ async def restore(client: Client, load: Load, seed: str) -> Sample:
     """Times one prompt without cached KV, with the prefix cache, and with restored KV."""
     (prompt,) = _questions(client, load, seed)
     sample: Sample = {}
-    for stage in ("cold", "hit", "restored"):
-        if stage != "hit":
+    for kind in ("cold", "hit", "restored"):
+        if kind != "hit":
             await client.forget()
+        before, sample["begun_s"] = await client.counters(), time.monotonic()
         await client.settle()
-        answer = await client.ask(prompt, 1)
-        sample |= {f"{stage}_s": answer.times_s[0], f"{stage}_cached": answer.cached_tokens}
-    return sample
+        answer = await (client.named(name_of(seed)) if kind == "restored" else client).ask(
+            prompt, 1
+        )
+        sample |= {f"{kind}_s": answer.times_s[0], f"{kind}_cached": answer.cached_tokens}
+    await client.settle()
+    return sample | {LOADED: (await client.counters() - before)[LOADED]}
 
 
 async def gaps(client: Client, load: Load, seed: str) -> Sample:

@@ -4,6 +4,7 @@
 import argparse
 import asyncio
 import gc
+import math
 import tempfile
 import time
 from collections.abc import Awaitable, Callable, Sequence
@@ -14,17 +15,30 @@ from typing import Final
 import aiohttp
 
 from benchmarks.common.results import note
-from benchmarks.serve import rounds
-from benchmarks.serve.cases import Case
+from benchmarks.serve import rounds, split
+from benchmarks.serve.cases import GAPS, Case
 from benchmarks.serve.client import Client, connected
+from benchmarks.serve.engines import TRACED
 from benchmarks.serve.figures import round_line
-from benchmarks.serve.plan import Start
+from benchmarks.serve.gpu import ask_gpu
+from benchmarks.serve.plan import Start, batches
 from benchmarks.serve.record import Record
 from benchmarks.serve.servers import Server, end, launched
+from umbp.backends.host.limits import memory_limits
+from umbp.errors import UmbpError
 
 _POLL_S: Final = 0.2
 
 _Step = Callable[[Server, Client], Awaitable[None]]
+
+
+def _free_bytes(arguments: argparse.Namespace) -> tuple[float, float]:
+    """Returns the free memory of the GPUs and of the host. Only servers on a GPU are large."""
+    gpu = ask_gpu("MemoryInfo") if arguments.device == "cuda" else None
+    host = memory_limits()
+    if gpu is None or host is None:
+        return math.inf, math.inf
+    return gpu.free * arguments.tensor_parallel, host.available_bytes
 
 
 class Run:
@@ -37,13 +51,13 @@ class Run:
         self._logs.mkdir(parents=True, exist_ok=True)
         self._begun_s = time.monotonic()
         self._warm_up_restored: dict[Server, int] = {}
+        self._free_bytes = _free_bytes(arguments)
         self.failed: set[Server] = set()
 
     def measure(self, group: Sequence[Start]) -> None:
         """Runs the servers of one group."""
         starts = [start for start in map(self._record.rest_of, group) if start.cases]
-        at_once = self._arguments.at_once
-        for batch in (starts[at : at + at_once] for at in range(0, len(starts), at_once)):
+        for batch in batches(starts, self._arguments.at_once, *self._free_bytes):
             names = ", ".join(start.engine.name for start in batch)
             self._progress(f"{batch[0].model.name}: starting {names}; logs are in {self._logs}")
             with launched(batch, self._arguments, self._logs) as servers:
@@ -57,10 +71,11 @@ class Run:
 
     def _take_turns(self, servers: Sequence[Server]) -> None:
         for case in dict.fromkeys(case for server in servers for case in server.start.cases):
-            players = [server for server in servers if case in server.start.cases]
-            for index in range(case.rounds):
+            own = {one: mine.rounds for one in servers for mine in one.start.cases if mine == case}
+            players = list(own)
+            for index in range(max(own.values())):
                 for server in players:
-                    if self._record.rounds_done(server.start, case) == index:
+                    if self._record.rounds_done(server.start, case) == index < own[server]:
                         self._attempt(server, partial(self._round, case, index))
                 players.append(players.pop(0))
 
@@ -77,7 +92,7 @@ class Run:
         gc.disable()  # A collection would delay all simulated users.
         try:
             asyncio.run(run())
-        except (RuntimeError, aiohttp.ClientError, asyncio.TimeoutError) as error:
+        except (RuntimeError, UmbpError, aiohttp.ClientError, asyncio.TimeoutError) as error:
             reason = str(error) or f"it took more than {patience_s:g} s (--patience)"
             failure = f"{server.start.engine.name} failed: {reason}; see {server.log}"
             print(failure, *server.causes(), sep="\n  ", flush=True)
@@ -113,8 +128,13 @@ class Run:
 
     async def _round(self, case: Case, index: int, server: Server, client: Client) -> None:
         await client.workers("use_second_stream")
-        sample = await rounds.play(client, case, f"{case.kind} {index}")
+        seed = f"{case.kind} {index}"
+        sample = await rounds.play(client, case, seed)
         server.require_running()
+        sample["copy_bytes_per_s"] = sum(map(float, await client.workers("copy_rate")))
+        if server.start.engine.kind == TRACED and case.kind != GAPS:
+            played = split.read(server.pool.reports)
+            sample["splits"] = split.of_round(played, seed, sample, client.sent_s)
         sample["warm_up_restored"] = self._warm_up_restored[server]
         self._record.add(server.start, case, sample)
         name, line = server.start.engine.name, round_line(case.kind, sample)

@@ -79,14 +79,13 @@ class Server(ExitStack):
         self.port = self._reserve_port()
         name = re.sub(r"\W+", "-", f"{start.cases[0].label} {start.engine.name}")
         self.log = logs / f"{name[:100]}-{self.port}.log"
+        folder = Path(self.enter_context(tempfile.TemporaryDirectory(prefix="umbp-")))
+        self.pool = Pool(start.pool_bytes, folder, self._reserve_port())
         self.processes: list[subprocess.Popen[bytes]] = []
 
     def launch(self, arguments: argparse.Namespace) -> None:
         """Starts the processes, and does not wait for them."""
-        start = self.start
-        folder = Path(self.enter_context(tempfile.TemporaryDirectory(prefix="umbp-")))
-        size_bytes = start.memory.pool_tokens * start.model.token_bytes
-        pool = Pool(size_bytes, folder, self._reserve_port())
+        start, pool = self.start, self.pool
         serve = [VLLM, "serve", str(start.model.write()), f"--port={self.port}"]
         serve += flags(start, pool, arguments)
         with self.log.open("a", encoding="utf-8") as log:

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 import attrs
 
-from benchmarks.serve.cases import NO_HITS, RESTORE, kind_of_case
+from benchmarks.serve.cases import GAPS, NO_HITS, RESTORE, kind_of_case
 from benchmarks.serve.engines import (
     EMBEDDED,
     FLOOR,
@@ -28,6 +28,7 @@ from benchmarks.serve.figures import (
     spread,
     values,
 )
+from benchmarks.serve.limit import LIMIT, limits_of
 
 MIN_ROUNDS: Final = 3
 MET: Final = "met"
@@ -40,7 +41,7 @@ class Comparison:
     Attributes:
         limit: The target for the ratio. Tokens a second must be above it, and times below.
         within_spread: Whether the target is the upper end of the rival's spread.
-        above_floor: Whether the floor's figure is subtracted from both.
+        rival_figure: The rival's figure, if it is another one.
     """
 
     case: str
@@ -49,18 +50,17 @@ class Comparison:
     engine: str = OURS
     rivals: Sequence[str] = PEERS
     within_spread: bool = False
-    above_floor: bool = False
+    rival_figure: str = ""
 
     def is_rival(self, name: str) -> bool:
         """Says whether an engine is a rival. A peer is one with any options."""
         return (kind_of(name) if kind_of(name) in PEERS else name) in self.rivals
 
 
+_PAUSING: Final = {"chat": 0.6, "agent": 0.6, "agent_shared": 0.6, "hybrid agent_shared": 0.5}
 TARGETS: Final = (
-    Comparison("chat", "TTFT p50", 0.6),
-    Comparison("agent", "TTFT p50", 0.6),
-    Comparison("hybrid chat", "TTFT p50", 0.5, above_floor=True),
-    Comparison("hybrid agent", "TTFT p50", 0.5, above_floor=True),
+    *(Comparison(case, "TTFT p50", limit) for case, limit in _PAUSING.items()),
+    Comparison(RESTORE, "restored", 1.25, rivals=[LIMIT]),
     Comparison("full", THROUGHPUT, 1),
     Comparison("full_small_pool", THROUGHPUT, 1),
     Comparison("hybrid full", THROUGHPUT, 1),
@@ -68,13 +68,14 @@ TARGETS: Final = (
     Comparison(RESTORE, "GPU hit", rivals=NO_CONNECTOR, within_spread=True),
     Comparison(NO_HITS, "TTFT p50", rivals=NO_CONNECTOR, within_spread=True),
     Comparison(NO_HITS, "ITL mean", rivals=NO_CONNECTOR, within_spread=True),
-    Comparison("chat", "TTFT p50", 1, EMBEDDED),
-    Comparison("chat", "TTFT p50", 1, STANDALONE),
+    Comparison(RESTORE, "restored", 1.1, STANDALONE, rivals=[EMBEDDED]),
 )
 _WITHOUT_TARGET: Final = (
-    Comparison("chat", "TTFT p50", engine=FLOOR),
-    Comparison("agent", "TTFT p50", engine=FLOOR),
+    *(Comparison(case, "TTFT p50", engine=FLOOR) for case in _PAUSING),
+    *(Comparison(case, "TTFT p50") for case in ("small_pool", "hybrid chat", "hybrid agent")),
     Comparison(RESTORE, "restored"),
+    Comparison(RESTORE, "cold", rivals=NO_CONNECTOR),
+    Comparison(GAPS, "with restores", rivals=[OURS], rival_figure="with hits"),
 )
 
 
@@ -92,8 +93,8 @@ class Ratio:
     def __str__(self) -> str:
         """Returns a line of the report."""
         one = self.comparison
-        figure = f"{one.figure} above the floor" if one.above_floor else one.figure
-        text = f"{one.case}, {figure}: {one.engine} / {self.rival} = {self.value:.3f}"
+        rival = one.rival_figure or self.rival
+        text = f"{one.case}, {one.figure}: {one.engine} / {rival} = {self.value:.3f}"
         text += " ({:.2f}..{:.2f})".format(*self.spread)
         if self.limit is None:
             return text
@@ -111,43 +112,45 @@ def faults(label: str, entry: Mapping[str, Any]) -> dict[str, str]:
     return idle | {name: f"failed: {reason}" for name, reason in entry.get("failed", {}).items()}
 
 
-def compare(comparison: Comparison, entry: Mapping[str, Any]) -> Ratio | None:
+def compare(comparison: Comparison, entry: Mapping[str, Any], open_because: str) -> Ratio | None:
     """Returns the ratio, or None if an engine for it has not run."""
     samples: Mapping[str, Rounds] = entry["samples"]
-    figure = comparison.figure
+    engine, figure = comparison.engine, comparison.figure
+    if LIMIT in comparison.rivals and (limits := limits_of(samples, engine)):
+        samples = {**samples, LIMIT: [{"restored_s": one.seconds} for one in limits]}
     rivals = [name for name in samples if comparison.is_rival(name)]
-    needed = [comparison.engine, FLOOR] if comparison.above_floor else [comparison.engine]
-    if not rivals or not samples.keys() >= set(needed):
+    if not rivals or engine not in samples:
         return None
     # Rounds differ in their questions, so only those count that all have run.
-    count = min(len(samples[name]) for name in (*needed, *rivals))
-    best = max if figure == THROUGHPUT else min
-    rival = best(rivals, key=lambda name: median(samples[name][:count], figure))
-    ours, theirs = (values(samples[name][:count], figure) for name in (comparison.engine, rival))
-    floor = values(samples[FLOOR][:count], figure) if comparison.above_floor else [0.0] * count
-    value = _divide(*map(statistics.median, (ours, theirs, floor)))
+    count = min(len(samples[name]) for name in (engine, *rivals))
+    best, their_figure = max if figure == THROUGHPUT else min, comparison.rival_figure or figure
+    rival = best(rivals, key=lambda name: median(samples[name][:count], their_figure))
+    ours = values(samples[engine][:count], figure)
+    theirs = values(samples[rival][:count], their_figure)
+    value = _divide(statistics.median(ours), statistics.median(theirs))
     limit = comparison.limit
     if comparison.within_spread:
-        limit = _divide(spread(theirs)[1], statistics.median(theirs), 0)
+        limit = _divide(spread(theirs)[1], statistics.median(theirs))
     faulty = [
         name
         for name in faults(comparison.case, entry)
-        if name in needed or comparison.is_rival(name)
+        if name == engine or comparison.is_rival(name)
     ]
     if limit is None:
         verdict = ""
+    elif open_because:
+        verdict = f"open, because {open_because}"
     elif faulty:
         verdict = f"open, because {' and '.join(faulty)} did not work"
     elif count < MIN_ROUNDS:
         verdict = f"open, with {count} of {MIN_ROUNDS} rounds"
     else:
         verdict = MET if (value > limit if figure == THROUGHPUT else value <= limit) else "missed"
-    of_rounds = list(map(_divide, ours, theirs, floor))
-    return Ratio(comparison, rival, value, spread(of_rounds), limit, verdict)
+    return Ratio(comparison, rival, value, spread(list(map(_divide, ours, theirs))), limit, verdict)
 
 
-def _divide(ours: float, theirs: float, floor: float) -> float:
-    return math.inf if theirs <= floor else (ours - floor) / (theirs - floor)
+def _divide(ours: float, theirs: float) -> float:
+    return ours / theirs if theirs else math.inf
 
 
 def _variants(cases: Mapping[str, Any]) -> Iterator[Comparison]:
@@ -160,8 +163,10 @@ def _variants(cases: Mapping[str, Any]) -> Iterator[Comparison]:
                         yield Comparison(label, figure, engine=name, rivals=[OURS])
 
 
-def ratios(cases: Mapping[str, Any]) -> list[Ratio]:
+def ratios(cases: Mapping[str, Any], open_because: str = "") -> list[Ratio]:
     """Returns every ratio whose engines have run. Those with targets come last."""
     comparisons = (*_variants(cases), *_WITHOUT_TARGET, *TARGETS)
-    found = (compare(one, cases[one.case]) for one in comparisons if one.case in cases)
+    found = (
+        compare(one, cases[one.case], open_because) for one in comparisons if one.case in cases
+    )
     return [ratio for ratio in found if ratio is not None]

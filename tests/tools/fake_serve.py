@@ -31,7 +31,8 @@ class Handler(BaseHTTPRequestHandler):
         if FAULT == "second round" and self.server.turns == 3:
             os._exit(1)
         files = [importlib.util.find_spec(name).origin for name in body.get("args", ())]
-        self.reply(json.dumps({"success": True, "results": files}))
+        results = ["1e9"] if body.get("method") == "copy_rate" else files
+        self.reply(json.dumps({"success": True, "results": results}))
 
     def answer(self, prompt, length):
         key = tuple(prompt[:64])

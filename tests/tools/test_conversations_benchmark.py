@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""The benchmark of conversations: all engines get the same load, and ratios are judged."""
+"""The benchmark of conversations: all engines get the same load, and policies are replayed."""
 
 import random
 from functools import partial
@@ -8,7 +8,6 @@ from typing import Any
 import pytest
 
 from benchmarks.conversations import policies
-from benchmarks.conversations import report as chat_report
 from benchmarks.serve import load as chat_load
 from umbp import sizing
 
@@ -30,38 +29,6 @@ def test_conversations_share_only_the_system_prompt_and_fit_the_limit() -> None:
     assert max(lengths) <= load.max_tokens
     own = sum(lengths) - load.conversations * load.system_tokens
     assert load.system_tokens + own == pytest.approx(load.tokens, rel=0.2)
-
-
-def sample(first_s: float, gap_s: float) -> dict[str, Any]:
-    """A round in which the first turn was slow, as it is for everybody."""
-    return {"first_s": [[9.0], [first_s], [first_s]], "gaps_s": [gap_s]}
-
-
-SAMPLES = {
-    "floor": [sample(0.025, 0.01)],
-    "umbp memory": [sample(0.04, 0.01), sample(0.05, 0.01), sample(9.0, 0.01)],
-    "SimpleCPUOffload": [sample(0.1, 0.02)],
-    "Offloading": [sample(0.2, 0.005)],
-}
-
-
-def test_ratios_compare_with_the_best_other_connector() -> None:
-    ratios = chat_report.ratios("chat", SAMPLES)
-    assert (ratios["TTFT p50"], ratios["ITL mean"]) == pytest.approx((0.5, 2.0))
-    assert chat_report.failures({"chat": {"samples": SAMPLES}}) == [
-        "chat, ITL mean, against the best other connector: 2.000, at most 1.02",
-        "chat, ITL p99, against the best other connector: 2.000, at most 1.05",
-    ]
-
-
-def test_without_hits_ratios_compare_with_no_connector() -> None:
-    ratios = chat_report.ratios("no_hits", SAMPLES)
-    assert (ratios["TTFT mean"], ratios["ITL mean"]) == pytest.approx((2.0, 1.0))
-
-
-@pytest.mark.parametrize("name", ["umbp memory", "Offloading"])
-def test_an_engine_that_did_not_start_is_not_compared(name) -> None:
-    assert chat_report.ratios("chat", {name: SAMPLES[name]}) == {}
 
 
 def log_of(prompts: str, blocks: int = 1) -> sizing.Log:

@@ -1,58 +1,24 @@
 # SPDX-License-Identifier: Apache-2.0
-"""The benchmark behind ``vllm serve``: its plan, its runs and its verdicts."""
+"""The benchmark behind ``vllm serve``: its runs and its verdicts."""
 
+import asyncio
 import json
 import re
 import sys
+from collections import Counter
 from pathlib import Path
 
+import attrs
 import pytest
 
 from benchmarks.conversations import main as conversations
 from benchmarks.gpu_restore import main as gpu_restore
-from benchmarks.serve import client, main, record, servers, targets
-from benchmarks.serve.cases import LOADS
-from benchmarks.serve.engines import Pool
-from benchmarks.serve.plan import plan
+from benchmarks.serve import client, main, record, report, servers, targets
+from benchmarks.serve.load import Load
+from benchmarks.serve.rounds import converse
+from umbp.check.client import Answer
 
 PUBLISHED = Path(__file__).parents[2] / "benchmarks/results/conversations_h200.json"
-
-
-def planned(*arguments):
-    return plan(main.make_parser().parse_args(arguments))
-
-
-def test_an_engine_starts_again_only_for_other_sizes_of_memory():
-    (crowded, floor), (small, _), (no_hits, _) = planned(
-        "--connectors=umbp memory,floor", "--cases=restore,chat,agent,full,small_pool,no_hits"
-    )
-    for case in ("chat", "agent", "full"):
-        assert LOADS[case].tokens / crowded.memory.kv_tokens == pytest.approx(3, rel=0.1)
-        assert min(floor.memory.kv_tokens, crowded.memory.pool_tokens) > LOADS[case].tokens
-    assert no_hits.memory.kv_tokens > LOADS["no_hits"].tokens
-    assert small.memory.pool_tokens == small.memory.kv_tokens
-    assert crowded.max_tokens == floor.max_tokens == small.max_tokens == no_hits.max_tokens
-
-
-def test_a_case_has_the_same_memory_whatever_runs_beside_it():
-    alone, together = (planned(f"--cases={cases}")[0][0] for cases in ("full", "agent,full"))
-    assert alone.memory == together.memory
-
-
-def test_the_short_summary_starts_each_model_with_two_sizes_of_memory():
-    sizes = [group[0].model.token_bytes >> 10 for group in planned("--summary", "--short")]
-    assert sizes == [128, 128, 32, 32]
-
-
-def test_an_option_reaches_each_umbp_engine_that_does_not_set_it(tmp_path):
-    (starts,) = planned(
-        "--connectors=umbp memory,umbp memory:lazy_offload=true:timeout_ms=2,Offloading",
-        "--option=timeout_ms=1",
-    )
-    configs = [start.engine.transfer_config(Pool(1, tmp_path, 0)) for start in starts]
-    plain, lazy, peer = (config["kv_connector_extra_config"] for config in configs)
-    assert (plain["timeout_ms"], peer.get("timeout_ms")) == (1, None)
-    assert lazy == plain | {"lazy_offload": True, "timeout_ms": 2}
 
 
 @pytest.fixture
@@ -142,9 +108,22 @@ def test_files_of_earlier_releases_open(run, tmp_path, capsys):
     without_cases.write_text(json.dumps(flat | published["cases"]["chat"]))
     for path in (PUBLISHED, without_cases):
         assert run(f"--show={path}", command=conversations)[0] == 0
-        assert "TTFT p50 0.693" in capsys.readouterr().out
-    assert run(f"--show={PUBLISHED}", "--check")[0] == 1
-    assert "joins runs" in capsys.readouterr().out
+        assert "TTFT p50: umbp memory / SimpleCPUOffload = 0.693" in capsys.readouterr().out
+    verdicts = set()
+    for command in (main, conversations, gpu_restore):
+        assert run(f"--show={PUBLISHED}", "--check", command=command)[0] == 1
+        verdicts.add(tuple(re.findall("^missed: .*", capsys.readouterr().out, re.M)))
+    (missed,) = verdicts
+    assert all("joins runs" in line for line in missed)
+
+    gaps = {"umbp memory": {"quiet": [[1], [1]], "hits": [[2], [2]], "restores": [[3], [3]]}}
+    flat |= {"benchmark": "gpu_restore", "gaps": gaps}
+    without_cases.write_text(json.dumps(flat | published["cases"]["restore"]))
+    assert run(f"--show={without_cases}", command=gpu_restore)[0] == 0
+    printed = capsys.readouterr().out
+    assert "with restores: umbp memory / with hits = 1.500" in printed
+    assert "umbp standalone / umbp embedded = 1.3" in printed
+    assert "did not restore" not in printed
 
 
 @pytest.mark.parametrize(
@@ -178,7 +157,9 @@ def rounds(*seconds, restored=1):
         ("chat", rounds(7, 7, 7), rounds(10, 10, 10), 0.7, "missed"),
         ("chat", rounds(5, 9, 9), rounds(10), 0.5, "open"),
         ("chat", rounds(5, 5, 5), rounds(90, 90, 90, restored=0), 0.25, "open"),
-        ("hybrid chat", rounds(7, 7, 7), rounds(10, 10, 10), 0.5, "met"),
+        ("agent_shared", rounds(6, 6, 6), rounds(10, 10, 10), 0.6, "met"),
+        ("hybrid agent_shared", rounds(5, 5, 5), rounds(10, 10, 10), 0.5, "met"),
+        ("hybrid agent_shared", rounds(6, 6, 6), rounds(10, 10, 10), 0.6, "missed"),
         ("full", rounds(8, 8, 8), rounds(10, 10, 10), 1.25, "met"),
         ("full_small_pool", rounds(10, 10, 10), rounds(10, 10, 10, restored=0), 1, "missed"),
         ("no_hits", rounds(5, 5, 5), rounds(1, 1, 1), 1.25, "met"),
@@ -192,3 +173,76 @@ def test_a_target_needs_three_rounds_against_the_best_of_working_peers(
     samples["floor"] = rounds(3, 4, 5, restored=0)
     found = next(one for one in targets.ratios({case: {"samples": samples}}) if one.verdict)
     assert (found.value, found.verdict.partition(",")[0]) == (pytest.approx(ratio), verdict)
+
+
+def restores(restored_s, hit_s=1.0, rate=1.0, **more):
+    same = {"cold_s": 99, "hit_cached": 8, "restored_cached": 8, "copy_bytes_per_s": rate}
+    return [{"restored_s": restored_s, "hit_s": hit_s, **same, **more}] * 3
+
+
+@pytest.mark.parametrize("floor", ["floor", "none"])
+@pytest.mark.parametrize(
+    ("loaded_bytes", "ratio", "verdict"),
+    [(8, 1.25, "met"), (6, 5 / 3, "missed"), (1, 2.5, "missed")],
+)
+def test_the_limit_is_the_longer_of_the_fastest_copy_and_the_floors_hit(
+    floor, loaded_bytes, ratio, verdict
+):
+    samples = {
+        "umbp memory": restores(5, loaded_bytes=loaded_bytes),
+        "umbp traced": restores(1, loaded_bytes=99),
+        floor: restores(99, hit_s=2, rate=2),
+    }
+    ratios = targets.ratios({"restore": {"samples": samples}})
+    (found,) = (one for one in ratios if one.rival == "limit")
+    assert (found.value, found.verdict) == (pytest.approx(ratio), verdict)
+
+
+def test_standalone_is_judged_against_embedded():
+    samples = {"umbp embedded": restores(10), "umbp standalone": restores(12)}
+    assert report.judge({"cases": {"restore": {"samples": samples}}}) == [
+        "restore, restored: umbp standalone / umbp embedded = 1.200 (1.20..1.20); "
+        "target at most 1.100: missed"
+    ]
+
+
+def test_each_traced_restore_has_the_floors_time_for_the_same_turn(capsys):
+    parts = {"arrival": 1, "room": 2, "lookup": 3, "load": 4, "step": 5}
+    splits = [{"turn": 1, "user": user, "bytes": size} | parts for user, size in ((0, 8), (2, 1))]
+    same = {"gaps_s": [1], "total_s": 1, "gpu_idle_s": None, "copy_bytes_per_s": 1}
+    same |= dict.fromkeys(("cached_tokens", "prompt_tokens", "restored_tokens", "preemptions"), 1)
+    samples = {
+        "umbp traced": [{"first_s": [[99] * 3, [15] * 3], "splits": splits, **same}],
+        "floor": [{"first_s": [[99] * 3, [2, 50, 4]], **same}],
+    }
+    report.print_tables({"cases": {"chat": {"samples": samples}}, "origin": {"commit": None}})
+    printed = capsys.readouterr().out
+    assert "2 of 3 requests had a load" in printed
+    assert "first token 15000.0 ms = arrival 1000.0 + room 2000.0 + lookup 3000.0" in printed
+    assert "limit 6000.0 ms (plain copy 4500.0, floor's first token 3000.0)" in printed
+
+
+@attrs.frozen
+class Noting(client.Client):
+    """A client that notes its requests. One that is sent ahead ends only after the next one."""
+
+    asked: list = attrs.field(factory=list)
+
+    async def ask(self, prompt, length):
+        self.asked.append((len(prompt), length))
+        count = len(self.asked)
+        while length == 1 and len(self.asked) == count:
+            await asyncio.sleep(0)
+        return Answer(len(prompt), tokens=[7] * length, times_s=[length] * length)
+
+    async def counters(self):
+        return Counter()
+
+
+def test_a_conversation_goes_ahead_without_its_question_and_is_not_timed(monkeypatch):
+    monkeypatch.setattr(client, "_QUIET_STEPS", 0)
+    load = Load(1, 3, 0, (50, 50), (10, 10), (3, 3), pause_s=0.001, ahead_s=1)
+    noting = Noting(None, "", vocabulary=99)
+    sample = asyncio.run(asyncio.wait_for(converse(noting, load, "seed"), 60))
+    assert noting.asked[1:] == [(50, 3), (53, 1), (63, 3), (66, 1), (76, 3)]
+    assert (sample["first_s"], sample["answer_tokens"]) == ([[3]] * 3, 9)

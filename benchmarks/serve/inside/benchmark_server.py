@@ -11,17 +11,38 @@ import signal
 import sys
 import threading
 import time
-from typing import Final
+from typing import TYPE_CHECKING, Final
+
+if TYPE_CHECKING:
+    import torch
 
 _CLOSING_S: Final = 10.0
+_COPIES: Final = 6
 
 
 class WorkerCalls:
     """Methods that vLLM adds to its workers. They run only between rounds."""
 
+    device: "torch.device"
+
     def file_of(self, module: str) -> str:
         """Imports a module, and returns its file."""
         return str(importlib.import_module(module).__file__)
+
+    def copy_rate(self) -> float:
+        """Returns the bytes a second of the fastest plain copy from page-locked host memory."""
+        import torch
+
+        is_gpu = self.device.type == "cuda"
+        size = (256 if is_gpu else 32) << 20
+        host = torch.ones(size, dtype=torch.int8, pin_memory=is_gpu)
+        target = torch.zeros(size, dtype=torch.int8, device=self.device)
+        times_s = []
+        for _ in range(_COPIES):
+            begun_s = time.perf_counter()
+            target.copy_(host)  # It returns when the last byte has arrived.
+            times_s.append(time.perf_counter() - begun_s)
+        return size / min(times_s)
 
     def use_second_stream(self) -> None:
         """Gives the engine the speed that it has alone on a GPU.
