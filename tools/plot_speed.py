@@ -8,6 +8,7 @@ Only this script needs matplotlib: pip install matplotlib.
 
 import argparse
 import json
+import math
 import statistics
 import sys
 from collections.abc import Mapping, Sequence
@@ -22,6 +23,12 @@ except ImportError:
     sys.exit("tools/plot_speed.py needs matplotlib: pip install matplotlib")
 
 ROOT: Final = Path(__file__).resolve().parents[1]
+sys.path.append(str(ROOT))
+
+from benchmarks.serve.engines import OURS, TRACED, kind_of  # noqa: E402
+from benchmarks.serve.figures import THROUGHPUT, values  # noqa: E402
+from benchmarks.serve.limit import limits_of  # noqa: E402
+
 RESULTS: Final = ROOT / "benchmarks/results"
 STAGES: Final = {
     "cold_s": ("new prompt", "#b0b7c3"),
@@ -39,7 +46,20 @@ TITLES: Final = {
     "chat": "{conversations} chats",
     "agent": "{conversations} agents with long prompts",
     "small_pool": "{conversations} chats, with a small pool",
+    "agent_shared": "{conversations} agents, one system prompt",
+    "agent_ahead": "{conversations} agents that send ahead",
+    "hybrid chat": "hybrid: {conversations} chats",
+    "hybrid agent": "hybrid: {conversations} agents",
+    "hybrid agent_shared": "hybrid: {conversations} agents, one system prompt",
+    "hybrid agent_ahead": "hybrid: {conversations} agents that send ahead",
 }
+FULL_LOADS: Final = {
+    "full": "large pool",
+    "full_small_pool": "small pool",
+    "hybrid full": "hybrid, large pool",
+    "hybrid full_small_pool": "hybrid, small pool",
+}
+PANELS_IN_A_ROW: Final = 3
 COLOURS: Final = {
     "umbp memory": "#d9733a",
     "floor": "#333333",
@@ -55,11 +75,28 @@ def read(name: str) -> Any:
     return json.loads((RESULTS / f"{name}.json").read_text(encoding="utf-8"))
 
 
-def spread(values: Sequence[float]) -> tuple[float, float, float]:
+def compared(cases: Mapping[str, Any]) -> dict[str, Any]:
+    """Leaves out the engine that records a trace, and the cases that no other engine has run."""
+    found = {}
+    for case, record in cases.items():
+        samples = {name: one for name, one in record["samples"].items() if kind_of(name) != TRACED}
+        if samples:
+            found[case] = {**record, "samples": samples}
+    return found
+
+
+def colours_of(cases: Mapping[str, Any]) -> dict[str, str]:
+    """Returns a colour for each engine."""
+    engines = dict.fromkeys(engine for record in cases.values() for engine in record["samples"])
+    others = [engine for engine in engines if engine not in COLOURS]
+    return COLOURS | {engine: f"C{3 + index}" for index, engine in enumerate(others)}
+
+
+def spread(found: Sequence[float]) -> tuple[float, float, float]:
     """Returns the median, and its distance to both quartiles."""
-    if len(values) == 1:
-        return values[0], 0.0, 0.0
-    first, middle, third = statistics.quantiles(values, n=4, method="inclusive")
+    if len(found) == 1:
+        return found[0], 0.0, 0.0
+    first, middle, third = statistics.quantiles(found, n=4, method="inclusive")
     return middle, middle - first, third - middle
 
 
@@ -70,16 +107,17 @@ def new_figure(height: float) -> Figure:
 
 def draw_conversations(cases: Mapping[str, Any]) -> Figure:
     """Draws a panel for each case that has follow-up questions."""
-    figure = new_figure(4.6)
-    shown = [case for case in TITLES if case in cases]
-    (panels,) = figure.subplots(1, len(shown), sharey=True, squeeze=False)
-    engines = dict.fromkeys(engine for case in shown for engine in cases[case]["samples"])
-    others = [engine for engine in engines if engine not in COLOURS]
-    colours = COLOURS | {engine: f"C{3 + index}" for index, engine in enumerate(others)}
-    for case, axes in zip(shown, panels, strict=True):
+    shown, colours = [case for case in TITLES if case in cases], colours_of(cases)
+    rows = math.ceil(len(shown) / PANELS_IN_A_ROW)
+    figure = new_figure(1 + 3.6 * rows)
+    grid = figure.subplots(rows, min(len(shown), PANELS_IN_A_ROW), sharey=True, squeeze=False)
+    panels = list(grid.flat)
+    for case, axes in zip(shown, panels, strict=False):
         draw_waits(axes, cases[case], colours)
-        axes.set_title(TITLES[case].format(**cases[case]["load"]))
-    panels[0].set_ylabel("% of follow-up questions that waited at most this long")
+        axes.set_title(TITLES[case].format(**cases[case]["load"]), fontsize=11)
+    for axes in panels[len(shown) :]:
+        axes.set_axis_off()
+    figure.supylabel("% of follow-up questions that waited at most this long", fontsize=10)
     lines = {line.get_label(): line for axes in panels for line in axes.lines}
     figure.legend(handles=list(lines.values()), loc="outside lower center", ncols=5, fontsize=9)
     return figure
@@ -131,12 +169,35 @@ def draw_restores(record: Mapping[str, Any]) -> Figure:
             error_kw={"elinewidth": 1},
         )
         axes.bar_label(bars, fmt="%.1f", padding=3, fontsize=9)
+    if limits := limits_of(record["samples"], OURS):
+        limit_ms = 1e3 * statistics.median(one.seconds for one in limits)
+        axes.axvline(limit_ms, color="#333333", linestyle=":", label="limit of a restore")
     axes.margins(x=0.08)
     axes.set_yticks(range(len(engines)), [NAMES.get(engine, engine) for engine in engines])
     axes.invert_yaxis()
     axes.set_xlabel("milliseconds to the first token: median, with quartiles")
     axes.set_title(f"A prompt of {record['load']['first_tokens'][0]:,} tokens")
-    figure.legend(loc="outside lower center", ncols=len(STAGES))
+    figure.legend(loc="outside lower center", ncols=len(STAGES) + bool(limits))
+    return figure
+
+
+def draw_throughput(cases: Mapping[str, Any]) -> Figure:
+    """Draws each engine's answer tokens a second, with a panel for each case at full load."""
+    shown, colours = [case for case in FULL_LOADS if case in cases], colours_of(cases)
+    figure = new_figure(0.8 + 1.6 * len(shown))
+    panels = figure.subplots(len(shown), sharex=True, squeeze=False)[:, 0]
+    for case, axes in zip(shown, panels, strict=True):
+        samples = cases[case]["samples"]
+        middles, *errors = zip(
+            *(spread(values(rounds, THROUGHPUT)) for rounds in samples.values()), strict=True
+        )
+        names = [NAMES.get(engine, engine) for engine in samples]
+        bars = axes.barh(names, middles, xerr=errors, color=[colours[one] for one in samples])
+        axes.bar_label(bars, fmt="%.0f", padding=3, fontsize=9)
+        axes.margins(x=0.08)
+        axes.invert_yaxis()
+        axes.set_title(FULL_LOADS[case])
+    panels[-1].set_xlabel("answer tokens a second at full load: median, with quartiles")
     return figure
 
 
@@ -180,16 +241,18 @@ def main() -> int:
         "--summary",
         type=Path,
         default=RESULTS / "conversations_h200.json",
-        help="the samples of benchmarks/conversations --summary",
+        help="the samples of benchmarks/serve --summary",
     )
     arguments = parser.parse_args()
     record = json.loads(arguments.summary.read_text(encoding="utf-8"))
-    cases = record.get("cases", {"chat": record})
+    cases = compared(record.get("cases", {"chat": record}))
     # With a fixed salt, equal samples give equal files.
     mpl.rcParams["svg.hashsalt"] = "umbp"
     figures = {"speed_hits": draw_hits(read("hits_agents"))}
     if cases.keys() & TITLES.keys():
         figures["speed_conversations"] = draw_conversations(cases)
+    if cases.keys() & FULL_LOADS.keys():
+        figures["speed_throughput"] = draw_throughput(cases)
     if "restore" in cases:
         figures["speed_restore"] = draw_restores(cases["restore"])
     for name, figure in figures.items():

@@ -48,6 +48,8 @@ def flags(start: Start, pool: Pool, arguments: argparse.Namespace) -> list[str]:
         found.append("--max-cudagraph-capture-size=512")  # The default without --max-num-seqs.
     else:
         found += ["--enforce-eager", *([] if start.model.state_tokens else ["--block-size=32"])]
+        # vLLM would turn float32 into bfloat16, and then have room for twice the planned tokens.
+        found.append(f"--dtype={start.model.config['dtype']}")
     if config := start.engine.transfer_config(pool):
         found.append(f"--kv-transfer-config={json.dumps(config)}")
     return [*found, *arguments.vllm_flag]

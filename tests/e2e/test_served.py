@@ -26,7 +26,7 @@ from served_models import DEEPSEEK, MINIMAX, checkpoint, quantized
 from tiny_models import GEMMA, LLAMA
 from waiting import until
 
-from benchmarks.serve import rounds
+from benchmarks.serve import rounds, split
 from benchmarks.serve.cases import prompts
 from benchmarks.serve.client import connected
 from umbp.sim.releases import vllm_is_before
@@ -45,12 +45,17 @@ def answers_the_benchmark(server):
     async def measure(load):
         async with connected(server._port, LLAMA["vocab_size"]) as client:
             first = await rounds.restore(client, load, "seed")
+            played = split.read(server.folder / "reports")
+            (parts,) = split.of_round(played, "seed", first, client.sent_s)
             await client.forget()
-            return first, await rounds.converse(client, load, "seed")
+            return first, parts, await rounds.converse(client, load, "seed")
 
-    first, again = asyncio.run(measure(prompts(1, 136, 3)))
+    first, parts, again = asyncio.run(measure(prompts(1, 136, 3)))
     assert [first[f"{stage}_cached"] for stage in ("cold", "hit", "restored")] == [0, 128, 128]
     assert (again["restored_tokens"], again["cached_tokens"], len(again["gaps_s"])) == (128, 128, 2)
+    assert parts["bytes"] == first["loaded_bytes"] == again["loaded_bytes"] > 0
+    assert all(parts[part] > 0 for part in split.PARTS)
+    assert sum(parts[part] for part in split.PARTS) == pytest.approx(first["restored_s"])
 
 
 def nixl(role):
@@ -78,6 +83,7 @@ def hands_over_to_a_decode_engine(prefill):
         assert restored(decode, follow_up) == Reply(right, full_blocks(len(chat)))
 
 
+TRACE = {"report_dir": "$FOLDER/reports", "trace_bytes": "1GiB"}
 ROWS = {
     "minimax_two_ranks_disk": on_a_cpu(
         checkpoint(MINIMAX),
@@ -103,7 +109,7 @@ ROWS = {
     ),
     "prefill_with_three_connectors": on_a_cpu(
         checkpoint(LLAMA),
-        TRAINER_FLAGS | {"kv-transfer-config": multi(umbp(), nixl("kv_producer"), LOSING)},
+        TRAINER_FLAGS | {"kv-transfer-config": multi(umbp(**TRACE), nixl("kv_producer"), LOSING)},
         *TRAINER_CHECKS,
         answers_the_benchmark,
         hands_over_to_a_decode_engine,

@@ -50,3 +50,10 @@ def test_a_server_on_a_gpu_compiles_and_has_the_planned_memory(tmp_path):
     assert (parsed.enforce_eager, parsed.compilation_config.mode) == (False, None)
     assert parsed.kv_cache_memory_bytes == start.memory.kv_tokens * (64 << 10)
     assert parsed.kv_transfer_config.kv_connector_extra_config["offload_prompt_only"] is False
+
+
+def test_a_server_on_a_cpu_has_the_planned_bytes_for_a_token(tmp_path):
+    arguments = make_parser().parse_args(["--connectors=none", "--device=cpu", "--small"])
+    ((start,),) = plan(arguments)
+    assert start.model.token_bytes == 2 * 2 * 2 * 64 * 4
+    assert "--dtype=float32" in flags(start, Pool(1, tmp_path, 0), arguments)
