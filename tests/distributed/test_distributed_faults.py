@@ -11,6 +11,7 @@ import pytest
 from masters import Master, free_port
 from peer_calls import OBJECT_BYTES
 from peer_process import PATIENCE_S, PeerProcess
+from waiting import until
 
 from umbp.backends.base import TransferOutcome
 from umbp.options import format_size
@@ -171,10 +172,12 @@ def test_a_new_master_learns_what_the_nodes_hold(peer: PeerProcess, master: Mast
     content = peer.run(peer_calls.fill, {0: 1, 1: 2})
     assert peer.run(peer_calls.store, A).outcome is DONE
     peer.run(peer_calls.until_found, A)
+    # A miss makes the link check the master. Until it may check again, lookups only miss.
+    assert peer.run(peer_calls.look_up, B) == [False]
     master.kill()
     gone = f"the master at {master.address} is gone"
-    reasons = [peer.run(peer_calls.look_up, A) for _ in range(3)]
-    assert set(reasons[1:]) == {gone}
+    until(lambda: peer.run(peer_calls.look_up, A) != [False])
+    assert [peer.run(peer_calls.look_up, A) for _ in range(2)] == [gone] * 2
     stores = [peer.run(peer_calls.store, B) for _ in range(3)]
     assert [result.outcome for result in stores[1:]] == [NOT_ATTEMPTED] * 2
     assert stores[-1].reason == gone
