@@ -5,6 +5,7 @@ import re
 from pathlib import Path
 from types import SimpleNamespace
 
+import pytest
 from vllm.config import DeviceConfig, ParallelConfig
 
 from umbp.connector.config import ConnectorOptions
@@ -14,6 +15,11 @@ from umbp.fsm import LoadMode
 from umbp.sim.cache_groups import Layer, cache_config
 
 ROOT = Path(__file__).parents[3]
+OTHER_NAMES = re.compile(
+    r"\bloads?\b[^.\"]{0,25}(layer by layer|inside \w+ step|within steps|before the forward pass)"
+    r"|\bpromised load|\*promised\*",
+    re.I,
+)
 
 
 def read(name):
@@ -45,3 +51,15 @@ def test_the_start_line_the_metrics_and_the_manual_have_the_same_names():
     assert lines[0] in read("docs/quickstart.md")
     (overlapped,) = [one for one in METRICS if one.name == "vllm:umbp_loads_overlapped_total"]
     assert [kind for (kind,) in overlapped.samples.values()] == names[:2]
+
+
+@pytest.mark.parametrize("pattern", ["README.md", "docs/*.md", "dashboards/*", "umbp/**/*.py"])
+def test_users_read_no_other_name(pattern):
+    found = []
+    for path in ROOT.glob(pattern):
+        text = read(path)
+        if path.suffix == ".py":
+            code = re.sub(r'""".*?"""', "", text, flags=re.S)
+            text = "".join(re.findall(r'"([^"\n]*)"', code))
+        found += [f"{path.name}: {one[0]}" for one in OTHER_NAMES.finditer(" ".join(text.split()))]
+    assert found == []
