@@ -13,7 +13,7 @@ from embedded_rig import BLOCKS, DONE, GROUP, KIB, OBJECT_BYTES, PATIENCE_S, Ope
 
 from umbp.backends.base import TransferPart
 from umbp.backends.embedded import EmbeddedBackend, EmbeddedOptions, EmbeddedPool
-from umbp.backends.mori import staging
+from umbp.backends.mori import bounce_rings
 from umbp.errors import BackendStalled
 from umbp.testing.conformance import CHECKS, PoolCase
 from umbp.testing.kv_memory import GroupShape, KVShape
@@ -32,7 +32,7 @@ CHOSEN = (
 @pytest.fixture(autouse=True)
 def short_slots(monkeypatch: pytest.MonkeyPatch) -> None:
     """A slot of three objects, so that jobs go through the ring several times."""
-    monkeypatch.setattr(staging, "SLOT_BYTES", 3 * OBJECT_BYTES)
+    monkeypatch.setattr(bounce_rings, "SLOT_BYTES", 3 * OBJECT_BYTES)
 
 
 @pytest.mark.parametrize(

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""The embedded backend with KV memory on a GPU: staging, and loads that are announced early."""
+"""The embedded backend with KV on a GPU: bounce buffers, and loads that are announced early."""
 
 import os
 import time
@@ -22,9 +22,9 @@ from device_kv import (
 
 from umbp.backends.base import JobResult, TransferJob, TransferOutcome, TransferPart
 from umbp.backends.embedded import EmbeddedPool
-from umbp.backends.mori import staging
+from umbp.backends.mori import bounce_rings
+from umbp.backends.mori.bounced import BouncedTransfers
 from umbp.backends.mori.library import MoriLibrary
-from umbp.backends.mori.staged import StagedTransfers
 
 pytestmark = [
     pytest.mark.gpu,
@@ -66,7 +66,7 @@ def test_a_load_that_is_done_is_seen_by_every_stream(open_pool: Open, device: to
 def test_what_waits_for_an_announced_load_reads_every_byte(
     open_pool: Open, device: torch.device, monkeypatch: pytest.MonkeyPatch, reaches_device: bool
 ) -> None:
-    monkeypatch.setattr(staging, "SLOT_BYTES", 1 << 20)
+    monkeypatch.setattr(bounce_rings, "SLOT_BYTES", 1 << 20)
     kv = make_kv(device, Shape.PER_LAYER)
     pool = open_pool(kv, device_staging=True)
     pool._opened.transfers.share(lambda _: None, lambda _: reaches_device)
@@ -117,7 +117,7 @@ def test_on_an_nvidia_gpu_objects_are_gathered_in_a_bounded_part_of_its_memory(
     pool = open_pool(make_kv(device, Shape.PER_LAYER))
     assert pool._opened is not None
     transfers = pool._opened.transfers
-    assert isinstance(transfers, StagedTransfers)
+    assert isinstance(transfers, BouncedTransfers)
     ring, in_host = transfers.regions
     assert ring.size_bytes == THREADS * (128 << 20)
     assert ring.tensor.device == device

@@ -13,7 +13,7 @@ import torch
 from device_kv import Shape, assert_round_trip, make_kv, site
 
 from umbp.backends.host import limits
-from umbp.backends.host.buffer import open_buffer, pin
+from umbp.backends.host.buffer import open_buffer, page_lock
 from umbp.backends.memory import MemoryBackend, MemoryOptions
 
 pytestmark = [
@@ -47,7 +47,7 @@ def test_every_piece_is_pinned(monkeypatch):
 
     def in_one_call():
         memory = (ctypes.c_uint8 * size).from_buffer(mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE))
-        pin(memory, 0)
+        page_lock(memory, 0)
         return torch.frombuffer(memory, dtype=torch.uint8)
 
     def in_pieces(file=None):

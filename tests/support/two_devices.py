@@ -22,7 +22,7 @@ from umbp import threads
 from umbp.backends.base import TransferJob, TransferOutcome, TransferPart, WorkerSite
 from umbp.backends.job_runner import TransferKind
 from umbp.backends.memory import MemoryBackend, MemoryOptions
-from umbp.backends.mori.thread_pool import ThreadPool
+from umbp.backends.mori.refresh import RefreshQueue
 from umbp.testing.kv_memory import GroupShape, KVShape, make_kv_memory
 from umbp.timeouts import bounded_call
 
@@ -72,9 +72,8 @@ def store_and_load(**options):
     pool.close(30)
 
 
-def on_moris_pool():
-    has_run = threading.Event()
-    ThreadPool(1).run([has_run.wait, lambda: (use_a_stream(), has_run.set())])
+def refresh_with_mori():
+    RefreshQueue(lambda _: use_a_stream()).submit([b"key"]).result()
 
 
 def main(folder):
@@ -98,8 +97,8 @@ def main(folder):
         "plain thread": partial(on_a_plain_thread, use_a_stream),
         "memory": store_and_load,
         "disk": partial(store_and_load, disk_path=str(folder), disk_capacity_bytes=64 << 20),
-        "mori": on_moris_pool,
-        "executor": lambda: threads.executor(1, "test").submit(use_a_stream).result(),
+        "mori": refresh_with_mori,
+        "executor": lambda: threads.DaemonExecutor(1, "test").submit(use_a_stream).result(),
         "thread of a thread": partial(
             bounded_call, partial(bounded_call, use_a_stream, 30, ""), 30, ""
         ),

@@ -22,7 +22,7 @@ from umbp.backends.copying.layouts import neighbour_runs
 
 T = TypeVar("T", bound=tuple[Any, ...])
 
-STAGING_BYTES: Final = 16 << 20
+BOUNCE_BYTES: Final = 16 << 20
 """Size of a bounce buffer in device memory, unless one object is larger. Every transfer thread has
 two buffers. With this size, the time to start a copy hardly matters, and the buffers take little
 memory from the model."""
@@ -83,7 +83,7 @@ class DeviceCopier:
         self._pool = pool
         self._device = memory.regions[0].tensor.device
         self._gather = DeviceGather(memory)
-        self._bounce_bytes = max(STAGING_BYTES, self._gather.object_bytes_max)
+        self._bounce_bytes = max(BOUNCE_BYTES, self._gather.object_bytes_max)
         self._idle: queue.SimpleQueue[_Slots] = queue.SimpleQueue()
         for _ in range(thread_count):
             self._idle.put((self._open_slot(), self._open_slot()))

@@ -109,11 +109,11 @@ def open_sample(
         )
 
 
-def pin(memory: Any, device_index: int | None) -> None:
+def page_lock(memory: Any, device_index: int | None) -> None:
     """Registers a small buffer with the GPU driver until it is freed, or raises ``ConfigError``.
 
-    ``pin`` adds a finalizer to ``memory``, and Python runs the newest finalizer first. So if you
-    free the memory in a finalizer of your own, add yours before you call ``pin``.
+    This adds a finalizer to ``memory``, and Python runs the newest finalizer first. So if you
+    free the memory in a finalizer of your own, add yours before you call ``page_lock``.
     """
     _register(memory, slice(0, None), device_index, is_shared=False)
 

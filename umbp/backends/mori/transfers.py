@@ -100,13 +100,13 @@ def open_transfers(
     device_staging: bool | None,
     thread_count: int,
 ) -> Transfers:
-    """Returns ``StagedTransfers`` if KV must go through a buffer, otherwise ``DirectTransfers``."""
+    """Returns ``BouncedTransfers`` if KV must go through a buffer, else ``DirectTransfers``."""
     if not uses_bounce_buffer(device_staging, library, memory):
         return DirectTransfers(memory, columns)
     # This imports torch. umbp's own modules load without it.
-    from umbp.backends.mori.staged import StagedTransfers
+    from umbp.backends.mori.bounced import BouncedTransfers
 
-    return StagedTransfers(memory, thread_count, host_memory)
+    return BouncedTransfers(memory, thread_count, host_memory)
 
 
 def move_job(  # noqa: PLR0913 - the last one is optional

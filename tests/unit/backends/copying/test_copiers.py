@@ -142,7 +142,7 @@ def test_ranges_may_begin_at_any_address(copier_type, base, stride):
 def test_a_device_copies_through_a_bounded_buffer(monkeypatch, shape):
     """Objects of odd lengths, fewer of them in the buffer than in the job."""
     group = GroupShape(2, (24, 40, 17))
-    monkeypatch.setattr(device_copier, "STAGING_BYTES", 2 * group.object_bytes + 1)
+    monkeypatch.setattr(device_copier, "BOUNCE_BYTES", 2 * group.object_bytes + 1)
     kv = make_kv_memory(shape, [group], block_count=BLOCK_COUNT)
     pool = torch.zeros(BLOCK_COUNT * group.object_bytes, dtype=torch.uint8)
     copier = DeviceCopier(kv.memory, pool)
@@ -156,7 +156,7 @@ def test_a_device_copies_through_a_bounded_buffer(monkeypatch, shape):
 
 
 def test_an_object_longer_than_the_buffer_is_copied(monkeypatch):
-    monkeypatch.setattr(device_copier, "STAGING_BYTES", 1)
+    monkeypatch.setattr(device_copier, "BOUNCE_BYTES", 1)
     kv = make_kv_memory(KVShape.LBH, [GroupShape(1, (8,))], block_count=1)
     pool = torch.zeros(8, dtype=torch.uint8)
     content = kv.fill(0, 0, 1)
@@ -209,7 +209,7 @@ class QueuedStream:
 def test_a_device_announces_a_load_when_its_tail_is_to_come(monkeypatch, tail_objects, before_tail):
     """Six chunks of one object, in turns on two streams."""
     group = GroupShape(2, (24, 40))
-    monkeypatch.setattr(device_copier, "STAGING_BYTES", group.object_bytes)
+    monkeypatch.setattr(device_copier, "BOUNCE_BYTES", group.object_bytes)
     monkeypatch.setattr(device_copier, "ARRIVAL_BYTES", tail_objects * group.object_bytes)
     kv = make_kv_memory(KVShape.LBH, [group], block_count=BLOCK_COUNT)
     pool = torch.zeros(BLOCK_COUNT * group.object_bytes, dtype=torch.uint8)

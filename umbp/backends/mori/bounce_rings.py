@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""The buffers through which ``umbp.backends.mori.staged`` moves objects."""
+"""The buffers through which ``umbp.backends.mori.bounced`` moves objects."""
 
 import contextlib
 import queue
@@ -12,7 +12,7 @@ import torch
 
 from umbp.backends.base import KVMemory, MemoryRegion, ObjectLayout
 from umbp.backends.copying.gather import device_buffer
-from umbp.backends.host.buffer import pin
+from umbp.backends.host.buffer import page_lock
 from umbp.backends.job_runner import TransferKind
 from umbp.backends.mori.columns import GroupColumns
 
@@ -91,7 +91,7 @@ class BounceRings:
         host = host_memory(thread_count * host_count * size)
         in_host = torch.frombuffer(host, dtype=torch.uint8)
         if first.device_type == "cuda":
-            pin(host, first.device_index)
+            page_lock(host, first.device_index)
         self.device_region = _region(on_device, first.device_type, first.device_index)
         self.host_region = _region(in_host, "cpu", None)
         # With priority, because MORI's next call waits for the kernel that empties its slot.

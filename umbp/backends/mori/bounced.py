@@ -35,10 +35,10 @@ from umbp.backends.base import Int64Array, KVMemory, MemoryRegion
 from umbp.backends.copying.device import StreamArrival
 from umbp.backends.copying.gather import Blocks, DeviceGather
 from umbp.backends.job_runner import AnnounceJob, TransferKind
-from umbp.backends.mori import staging
+from umbp.backends.mori import bounce_rings
+from umbp.backends.mori.bounce_rings import BounceRings, DeviceSlot, Ring, Slot
 from umbp.backends.mori.client import Moved
 from umbp.backends.mori.columns import GroupColumns
-from umbp.backends.mori.staging import BounceRings, DeviceSlot, Ring, Slot
 from umbp.backends.mori.transfers import GroupBatch
 from umbp.errors import BackendError
 from umbp.threads import DaemonExecutor
@@ -80,7 +80,7 @@ class _Chunk:
         self.moved = Moved(moved.object_count, failed)
 
 
-class StagedTransfers:
+class BouncedTransfers:
     """Copies objects through buffers. See ``umbp.backends.mori.transfers.Transfers``.
 
     Raises ``BackendError`` if KV memory is on several devices, a layout exceeds KV memory, or the
@@ -105,7 +105,7 @@ class StagedTransfers:
         self._reaches_device = True
         self._host_threads = min(HOST_THREADS, len(os.sched_getaffinity(0)))
         # The thread that calls ``store`` or ``load`` also works on one slot.
-        helpers = staging.STORE_SLOTS - 1 + staging.LOAD_SLOTS - 1 + self._host_threads
+        helpers = bounce_rings.STORE_SLOTS - 1 + bounce_rings.LOAD_SLOTS - 1 + self._host_threads
         self._threads = DaemonExecutor(thread_count * helpers, "umbp-mori-copy")
 
     @property

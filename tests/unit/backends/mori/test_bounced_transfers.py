@@ -21,13 +21,12 @@ from hypothesis import strategies as st
 
 from umbp.backends.base import KVMemory, TransferPart
 from umbp.backends.copying.gather import DeviceGather
+from umbp.backends.mori import bounce_rings, bounced
 from umbp.backends.mori import options as mori_options
-from umbp.backends.mori import staged as staged_transfers
-from umbp.backends.mori import staging
+from umbp.backends.mori.bounced import BouncedTransfers
 from umbp.backends.mori.client import Moved
 from umbp.backends.mori.columns import GroupColumns, group_columns
 from umbp.backends.mori.library import MoriLibrary
-from umbp.backends.mori.staged import StagedTransfers
 from umbp.backends.mori.transfers import DirectTransfers, GroupBatch, Transfers, open_transfers
 from umbp.errors import BackendError
 from umbp.testing.kv_memory import GroupShape, HostKVMemory, KVShape, make_kv_memory
@@ -109,7 +108,7 @@ def open_rig(
     reaches_device: bool = True,
 ) -> Rig:
     kv = make_kv_memory(shape, groups, block_count=BLOCK_COUNT)
-    transfers = StagedTransfers(kv.memory, thread_count, bytearray)
+    transfers = BouncedTransfers(kv.memory, thread_count, bytearray)
     transfers.share(lambda _: None, lambda _: reaches_device)
     transfers._has_events = torch.Stream is LateStream
     room = [(region.address, region.size_bytes) for region in transfers.regions]
@@ -119,8 +118,8 @@ def open_rig(
 @pytest.fixture
 def two_in_a_slot(monkeypatch: pytest.MonkeyPatch) -> None:
     """Slots hold two objects of ``GROUP``, which are not as long as a slot's alignment."""
-    monkeypatch.setattr(staging, "SLOT_BYTES", 2 * GROUP.object_bytes)
-    monkeypatch.setattr(staging, "_SLOT_ALIGNMENT", 8)
+    monkeypatch.setattr(bounce_rings, "SLOT_BYTES", 2 * GROUP.object_bytes)
+    monkeypatch.setattr(bounce_rings, "_SLOT_ALIGNMENT", 8)
 
 
 NAMES = [f"object-{index}" for index in range(BLOCK_COUNT)]
@@ -159,7 +158,7 @@ def test_bytes_arrive_where_they_belong_and_nowhere_else(
     reaches_device: bool,
 ) -> None:
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(staging, "SLOT_BYTES", slot_bytes)
+        patch.setattr(bounce_rings, "SLOT_BYTES", slot_bytes)
         rig = open_rig(shape, groups, reaches_device=reaches_device)
     for group, _ in enumerate(groups):
         rig.kv.wipe()
@@ -184,7 +183,7 @@ def test_the_threads_of_loads_share_their_memory(two_in_a_slot, thread_count, sl
 
 
 def test_an_object_longer_than_a_slot_has_one(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(staging, "SLOT_BYTES", 1)
+    monkeypatch.setattr(bounce_rings, "SLOT_BYTES", 1)
     rig = open_rig()
     content = [rig.kv.fill(0, block, block) for block in range(BLOCK_COUNT)]
     rig.store(NAMES, range(BLOCK_COUNT))
@@ -242,10 +241,10 @@ class LateStream:
 @pytest.fixture
 def late_streams(monkeypatch: pytest.MonkeyPatch, two_in_a_slot: None) -> Iterator[None]:
     """A device that is as late as it may be. At the end of a test it has nothing to do."""
-    monkeypatch.setattr(staged_transfers.torch, "Stream", LateStream)
+    monkeypatch.setattr(bounced.torch, "Stream", LateStream)
     monkeypatch.setattr(LateStream, "every", [])
-    monkeypatch.setattr(staging, "LOAD_SLOTS", 2)
-    monkeypatch.setattr(staging, "LOAD_HOST_SLOTS", 2)
+    monkeypatch.setattr(bounce_rings, "LOAD_SLOTS", 2)
+    monkeypatch.setattr(bounce_rings, "LOAD_HOST_SLOTS", 2)
     monkeypatch.setattr(torch.Tensor, "copy_", LateStream.delay(torch.Tensor.copy_))
     for call in ("gather", "scatter"):
         monkeypatch.setattr(DeviceGather, call, LateStream.delay(getattr(DeviceGather, call)))
@@ -256,7 +255,7 @@ def late_streams(monkeypatch: pytest.MonkeyPatch, two_in_a_slot: None) -> Iterat
 @pytest.fixture
 def no_lag(monkeypatch: pytest.MonkeyPatch) -> None:
     """Host memory takes chunks to the last."""
-    monkeypatch.setattr(staged_transfers, "_HOST_LAG", 0)
+    monkeypatch.setattr(bounced, "_HOST_LAG", 0)
 
 
 @pytest.mark.parametrize("reaches_device", [False, True])
@@ -424,7 +423,7 @@ def test_memory_of_two_devices_is_refused() -> None:
     elsewhere = attrs.evolve(first, device_type="cuda", device_index=1)
     mixed = KVMemory((elsewhere, *others), memory.layouts)
     with pytest.raises(BackendError, match=r"on 2 devices.* set option device_staging to false"):
-        StagedTransfers(mixed, 1, bytearray)
+        BouncedTransfers(mixed, 1, bytearray)
 
 
 # -- who gathers -------------------------------------------------------------------------------
