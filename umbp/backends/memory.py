@@ -49,7 +49,7 @@ class MemoryOptions(PoolOptions):
     dedup_tp_replicated_kv: bool | None = option(
         None,
         help="Keep one copy of each block for tensor-parallel ranks that hold the same KV, as "
-        "with MLA or more ranks than KV heads. Each of them then pins their whole pool. Default: "
+        "with MLA or more ranks than KV heads. Each then page-locks their whole pool. Default: "
         "true, but false on ROCm, where this may fail for large pools.",
     )
     eviction_policy: str = option(
