@@ -4,9 +4,11 @@
 import dataclasses
 import inspect
 import json
+import logging
 
 import pytest
 import vllm
+import vllm.logger
 from scheduler_rig import UnrunForCausalLM, model_config
 from test_engine_arguments import SMALL, our_lines, ours
 from vllm import ModelRegistry
@@ -106,3 +108,13 @@ def test_kv_that_umbp_0_3_has_stored_keeps_its_settings(configure, role, argumen
     monkeypatch.setattr(VllmConfig, name, inspect.unwrap(getattr(VllmConfig, name)))
     monkeypatch.setattr(settings, "media_config_as_vllm_sets_it", lambda _: {})
     assert settings.settings(configure(transfer, **arguments)) == today
+
+
+def test_vllm_does_not_log_the_settings_that_only_a_manifest_has(configure, caplog):
+    config = configure(UMBP)
+    vllm.logger._print_info_once.cache_clear()
+    with caplog.at_level(logging.INFO, "vllm"):
+        caplog.clear()
+        settings.settings(config)
+        logging.getLogger(VllmConfig.__module__).info("later")
+    assert caplog.messages == ["later"]

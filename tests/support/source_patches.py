@@ -233,8 +233,8 @@ class _File:
             is_function = origin and not origin.startswith("vllm") and origin.count(".") == 1
             if name := self._field(arguments[0] if is_function and arguments else owner):
                 yield WRITES, name, None
-        elif origin.startswith("vllm") and called.startswith(("register", "override")):
-            yield WRITES, called, owner
+        elif origin.startswith("vllm") and called.startswith("register"):
+            yield WRITES, "_registry", owner
 
     def _called(self, call: ast.Call) -> str:
         function = call.func

@@ -2,7 +2,7 @@
 """Every place where umbp changes or reaches into vLLM, beside the connector interface.
 
 An engine checks this table at its start, ``make next`` checks it for a new release, and
-``make docs`` writes contributing/patches.md from it. A test holds it against umbp's source.
+``make docs`` writes contributing/patches.md from it. A test compares it with umbp's source.
 """
 
 import enum
@@ -73,11 +73,11 @@ _GPU_WORKER: Final = "v1.worker.gpu_worker.Worker"
 
 _RESETS: Final = "cases/test_busy_resets.py"
 _FAILURES: Final = "cases/test_failed_steps.py"
-_LOST: Final = "cases/test_theme_03_load_failures.py"
+_LOST: Final = "property/test_second_connector.py"
 _REUSE: Final = "cases/test_gpu_blocks.py"
 _LAZY: Final = "cases/test_lazy_offload.py"
 _SEARCH: Final = "unit/connector/test_groups.py"
-_MARGINS: Final = "unit/connector/test_load_fills.py"
+_FILLS: Final = "unit/connector/test_load_fills.py"
 _IDENTITY: Final = "e2e/test_engine_identity.py"
 _WRITERS: Final = "unit/connector/identity/test_weight_writers.py"
 _PLANS: Final = "unit/doctor/test_model_sizes.py"
@@ -89,7 +89,7 @@ _IN_MANAGER: Final = f"{_HERE}manager.py"
 _IN_DRY_RUN: Final = f"{_HERE}dry_run.py"
 _IN_PRETEND: Final = f"{_HERE}pretend_gpu.py"
 
-_ASK_CHECK: Final = "a call of the connector's class with the arguments and the configuration"
+_ASK_OFFLOAD: Final = "a way for a connector to say that it only offloads"
 _ASK_RESET: Final = "a reset that asks the connector first, and ignores the blocks that it pins"
 _ASK_AGAIN: Final = "a method that returns a request with a lost load to the queue"
 _ASK_FAULT: Final = "a call of the connector after a failed step, and a recovery that frees all"
@@ -101,20 +101,20 @@ _ASK_QUEUE: Final = "a way to free blocks at their former place in the queue"
 HOOKS: Final = (
     # ---------------------------------------------------------------- the start
     Hook("distributed.kv_transfer.kv_connector.factory.KVConnectorFactory", "register its name",
-         "unit/connector/test_plugin.py", writes="register_connector", fields="_registry",
+         "unit/connector/test_plugin.py", writes="_registry", calls="register_connector",
          where="connector/plugin.py", ask="an entry point for connectors"),
     Hook("engine.arg_utils.EngineArgs", "refuse a configuration before the model loads",
          "cases/test_engine_arguments.py", replaces="create_engine_config",
-         where=f"{_HERE}engine.py", ask=_ASK_CHECK),
+         where=f"{_HERE}engine.py", ask="a call of the connector's class with each configuration"),
     Hook("config.vllm.VllmConfig", "show its errors in one line",
          "cases/test_engine_arguments.py", replaces="__init__",
          where=f"{_HERE}engine.py", ask="calls of the connector outside pydantic's validation"),
     Hook("config.vllm.VllmConfig", "keep enable_mm_embeds as the user chose it",
          "cases/test_embeddings.py", replaces="_resolve_mm_embedding_inputs",
-         where=f"{_HERE}embeddings.py", ask="a way for a connector to say that it only offloads"),
+         where=f"{_HERE}embeddings.py", ask=_ASK_OFFLOAD),
     Hook("Logger", "silence vLLM while it computes the settings that manifests record",
          "cases/test_embeddings.py", writes="disabled", package="logging", need=Need.OPTIONAL,
-         where=f"{_HERE}embeddings.py", ask="none, because stored manifests have these settings"),
+         where=f"{_HERE}embeddings.py", ask=_ASK_OFFLOAD),
     Hook("config.kv_transfer.KVTransferConfig", "compute a failed load, and not fail its request",
          "e2e/test_engine_load_failures.py", writes="kv_load_failure_policy",
          where="connector/connector.py", ask="a default of this policy for each connector"),
@@ -146,10 +146,12 @@ HOOKS: Final = (
          where=_IN_SCHEDULER, ask=_ASK_AGAIN),
     Hook(_SCHEDULER, "load again for a request that has lost its blocks",
          _LOST, calls="_unreserve_parked", since=(0, 35)),
-    Hook(_GROUP, "keep the blocks of a load out of the cache until they are right",
-         _LOST, writes="num_cached_block", fields="block_pool req_to_blocks",
-         where=f"{_IN_MANAGER} {_IN_SCHEDULER}",
-         ask="a cache that takes a block only after its load or its step has ended"),
+    Hook(_GROUP, "keep blocks that nothing fills out of the cache",
+         _FILLS, writes="num_cached_block", fields="block_pool req_to_blocks",
+         where=_IN_MANAGER, ask="a cache that takes a block only after something has filled it"),
+    Hook(_GROUP, "cache the blocks of a failed load when vLLM has computed them",
+         _LOST, writes="num_cached_block",
+         where=_IN_SCHEDULER, ask="a cache that drops a failed block, and takes it again later"),
     # ---------------------------------------------------------------- resets and failed steps
     Hook(_SCHEDULER, "reset the cache during transfers",
          _RESETS, replaces="reset_prefix_cache", fields="requests deferred_frees",
@@ -182,14 +184,16 @@ HOOKS: Final = (
     Hook(_GROUP, "search its pool by vLLM's rules, with a copy of this object",
          _SEARCH, writes="block_pool", where="connector/groups.py", ask=_ASK_SEARCH),
     Hook(_GROUP, "count a window's margin in that search, with a copy of this object",
-         _MARGINS, writes="kv_cache_spec", until=(0, 34), need=Need.OPTIONAL,
+         _FILLS, writes="kv_cache_spec", until=(0, 34), need=Need.OPTIONAL,
          where=_IN_MANAGER, ask=_ASK_SEARCH),
     Hook(_GROUP, "count a window's margin in that search, with a copy of this object",
-         _MARGINS, writes="manager_config", since=(0, 35), need=Need.OPTIONAL,
+         _FILLS, writes="manager_config", since=(0, 35), need=Need.OPTIONAL,
          where=_IN_MANAGER, ask=_ASK_SEARCH),
-    Hook(_HYBRID, "search only some groups or wider windows, with a copy of this object",
+    Hook(_HYBRID, "count a window's margin in that search, with a copy of this object",
+         _FILLS, writes="attention_groups", where=_IN_MANAGER, ask=_ASK_SEARCH),
+    Hook(_HYBRID, "find the GPU's attention blocks quickly, with a copy of this object",
          _REUSE, writes="attention_groups", calls="find_longest_cache_hit_per_group",
-         where=f"{_HERE}local_hits.py {_IN_MANAGER}", ask=_ASK_SEARCH),
+         where=f"{_HERE}local_hits.py", ask=_ASK_SEARCH),
     Hook(_SCHEDULER, "leave the GPU's attention blocks out of a load",
          _REUSE, replaces="_get_local_prefix_cache_hit _preempt_request",
          fields="block_size connector", where=f"{_HERE}local_hits.py",
