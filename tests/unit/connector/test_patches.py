@@ -31,7 +31,7 @@ NO_PATCHES = {
     "kv_transfer_config mamba_cache_mode num_gpu_blocks num_hash_lookahead_tokens parallel_config "
     "partial_rotary_factor prefix_match_unit",
     # What the rows' patches go through.
-    "connector/vllm_compat/patching.py": f"{COMPUTED} currentframe f_back f_locals",
+    "connector/vllm_compat/patching.py": f"{COMPUTED} __dict__ currentframe f_back f_locals",
 }
 """What only looks like a patch, by the start of a file's path."""
 

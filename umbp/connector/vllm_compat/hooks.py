@@ -116,7 +116,7 @@ HOOKS: Final = (
          "cases/test_embeddings.py", writes="disabled", package="logging", need=Need.OPTIONAL,
          where=f"{_HERE}embeddings.py", ask=_ASK_OFFLOAD),
     Hook("config.kv_transfer.KVTransferConfig", "compute a failed load, and not fail its request",
-         "e2e/test_engine_load_failures.py", writes="kv_load_failure_policy",
+         "cases/test_theme_03_load_failures.py", writes="kv_load_failure_policy",
          where="connector/connector.py", ask="a default of this policy for each connector"),
     Hook("config.cache.CacheConfig", "advise a finer unit for hits",
          "cases/test_model_families.py", fields="prefix_match_unit enable_prefix_caching"),
@@ -150,7 +150,7 @@ HOOKS: Final = (
          _FILLS, writes="num_cached_block", fields="block_pool req_to_blocks",
          where=_IN_MANAGER, ask="a cache that takes a block only after something has filled it"),
     Hook(_GROUP, "cache the blocks of a failed load when vLLM has computed them",
-         _LOST, writes="num_cached_block",
+         "cases/test_recomputed_blocks.py", writes="num_cached_block",
          where=_IN_SCHEDULER, ask="a cache that drops a failed block, and takes it again later"),
     # ---------------------------------------------------------------- resets and failed steps
     Hook(_SCHEDULER, "reset the cache during transfers",

@@ -18,7 +18,9 @@ _LISTED: Final = frozenset(name for hook in HOOKS for name in hook.replaces.spli
 def intercept(owner: Any, name: str, around: Callable[..., Any]) -> Iterator[None]:
     """Replaces a method of one object with ``around(method, ...)``."""
     method, was_own = _listed_method(owner, name), name in vars(owner)
-    wrapper = functools.wraps(method)(functools.partial(around, method))
+    wrapper = functools.partial(around, method)
+    # Cheaper than ``functools.wraps``. A full engine comes here in most steps.
+    vars(wrapper).update(getattr(method, "__dict__", {}), __name__=name, __wrapped__=method)
     setattr(owner, name, wrapper)
     try:
         yield
