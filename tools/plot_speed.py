@@ -46,11 +46,11 @@ TITLES: Final = {
     "chat": "{conversations} chats",
     "agent": "{conversations} agents with long prompts",
     "small_pool": "{conversations} chats, with a small pool",
-    "agent_shared": "{conversations} agents, one system prompt",
+    "agent_shared": "{conversations} agents, shared prompt",
     "agent_ahead": "{conversations} agents that send ahead",
     "hybrid chat": "hybrid: {conversations} chats",
     "hybrid agent": "hybrid: {conversations} agents",
-    "hybrid agent_shared": "hybrid: {conversations} agents, one system prompt",
+    "hybrid agent_shared": "hybrid: {conversations} agents, shared prompt",
     "hybrid agent_ahead": "hybrid: {conversations} agents that send ahead",
 }
 FULL_LOADS: Final = {

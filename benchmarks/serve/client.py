@@ -5,7 +5,7 @@ import asyncio
 import time
 from collections import Counter
 from collections.abc import AsyncIterator
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from contextlib import asynccontextmanager
 from typing import Any, Final
 
 import aiohttp
@@ -34,12 +34,14 @@ class Client(client.Client):
         """Returns a client whose request has this name, also in umbp's trace."""
         return attrs.evolve(self, fields={**self.fields, "request_id": name})
 
-    def _request(
+    @asynccontextmanager
+    async def _request(
         self, method: str, path: str, body: aiohttp.Payload | None = None
-    ) -> AbstractAsyncContextManager[aiohttp.ClientResponse]:
+    ) -> AsyncIterator[aiohttp.ClientResponse]:
         if "request_id" in self.fields:
             self.sent_s[str(self.fields["request_id"])] = time.monotonic()
-        return super()._request(method, path, body)
+        async with client.Client._request(self, method, path, body) as response:
+            yield response
 
     async def counters(self) -> Counter[str]:
         """Returns vLLM's and the connector's counters, summed over labels, and ``LOADED``."""
