@@ -335,7 +335,7 @@ MUTANTS: Final = (
     Mutant(
         "a promised load does not pin its blocks",
         "umbp/fsm/effects.py",
-        "lease.ranks_left\n    _hold(core, lease)\n",
+        "lease.ranks_left\n    _pin_load(core, lease)\n",
         "lease.ranks_left\n",
         (CHOICES,),
     ),
@@ -393,7 +393,7 @@ MUTANTS: Final = (
     Mutant(
         "blocks that a stalled load may still write are not pinned",
         "umbp/fsm/effects.py",
-        "    lease.ranks_stalled |= 1 << event.rank\n    _hold(core, lease)\n",
+        "    lease.ranks_stalled |= 1 << event.rank\n    _pin_load(core, lease)\n",
         "    lease.ranks_stalled |= 1 << event.rank\n",
         (SEARCH,),
     ),
@@ -568,7 +568,7 @@ MUTANTS: Final = (
     Mutant(
         "blocks that an arriving load still writes are not pinned",
         "umbp/fsm/effects.py",
-        "    lease.ranks_arriving |= 1 << event.rank\n    _hold(core, lease)\n",
+        "    lease.ranks_arriving |= 1 << event.rank\n    _pin_load(core, lease)\n",
         "    lease.ranks_arriving |= 1 << event.rank\n",
         (SCHEDULER,),
     ),
@@ -1066,7 +1066,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "a hit counts on a block that the GPU has lost since the lookup",
-        "umbp/connector/scheduler/admission.py",
+        "umbp/connector/scheduler/questions.py",
         "if reuse.is_outdated(context, local_tokens):",
         "if False:",
         (GPU_BLOCKS,),
@@ -1129,7 +1129,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "a step waits for the extra time of a long lookup",
-        "umbp/connector/scheduler/admission.py",
+        "umbp/connector/scheduler/hit_finder.py",
         "left_s - context.lookup_extra_s",
         "left_s",
         ("tests/unit/connector/test_long_lookup_time.py",),
@@ -1161,6 +1161,20 @@ MUTANTS: Final = (
         "lacks_slot = len(loras) >= slots and",
         "lacks_slot = False and",
         ("tests/cases/test_places.py",),
+    ),
+    Mutant(
+        "a request is looked up before its hashes contain its adapter",
+        "umbp/fsm/queue_pass.py",
+        "if wait is not None:",
+        "if False:",
+        ("tests/unit/fsm/test_queue_pass.py",),
+    ),
+    Mutant(
+        "an offer stands although a fact may matter",
+        "umbp/fsm/queue_pass.py",
+        "            or self._may_matter(request) != _NOTHING\n",
+        "",
+        ("tests/unit/fsm/test_queue_pass.py",),
     ),
     Mutant(
         "answers expire unread",

@@ -5,7 +5,7 @@ The first functions are effects for ``table``. ``waits`` has the reasons to wait
 """
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from umbp.fsm import commands, events
 from umbp.fsm.lease import LoadMode, TransferLease
@@ -14,6 +14,13 @@ from umbp.fsm.waits import SKIPS_MAX, WAITS, is_coming, wait_of
 
 if TYPE_CHECKING:
     from umbp.fsm.core import Core
+
+# Before Python 3.12, access to the members of an enum is slow.
+_ROOM: Final = Wait.ROOM
+_SHARED_LOAD: Final = Wait.SHARED_LOAD
+_LOOKUP_LIMIT: Final = Wait.LOOKUP_LIMIT
+_STORE: Final = Wait.STORE
+_FOR_BLOCKS: Final = (Wait.RESERVED, Wait.STORE)
 
 
 def enqueue(core: "Core", request: RequestContext, event: events.RequestArrived) -> None:
@@ -33,7 +40,7 @@ def decide(core: "Core", request: RequestContext, facts: events.AdmissionAsked) 
         _wait(core, request, facts, wait)
         return
     may_promise = facts.hides_in_step and may_pin(request, facts.free_blocks)
-    request.wait, request.keeps_place = Wait.ROOM, True
+    request.wait, request.keeps_place = _ROOM, True
     request.load_begin_tokens = facts.local_tokens
     request.offered_free_blocks = max(request.offered_free_blocks, facts.free_blocks)
     if not hit:
@@ -51,15 +58,15 @@ def _wait(core: "Core", request: RequestContext, facts: events.AdmissionAsked, w
     if wait is not request.wait and row.limit is not None:
         request.wait_deadline_s = core.now_s + getattr(core.limits, row.limit)
     request.wait = wait
-    if wait is Wait.SHARED_LOAD and not is_coming(request.joined):
+    if wait is _SHARED_LOAD and not is_coming(request.joined):
         request.joined = core.parked_loads.get(facts.shared_job_id)
         request.joined_tokens = facts.local_tokens
         core.counters.loads_shared += 1
-    elif wait is Wait.LOOKUP_LIMIT:
+    elif wait is _LOOKUP_LIMIT:
         core.counters.lookups_put_off += 1
-    elif wait in (Wait.RESERVED, Wait.STORE):
+    elif wait in _FOR_BLOCKS:
         request.keeps_place |= not row.may_pass
-        core.store_waits += wait is Wait.STORE
+        core.store_waits += wait is _STORE
         core.counters.admissions_put_off += 1
     looks_ahead = row.looks_ahead or facts.is_behind_lookup
     skips = (row.may_pass or looks_ahead) and not request.keeps_place and facts.skipped < SKIPS_MAX

@@ -1,36 +1,45 @@
 # SPDX-License-Identifier: Apache-2.0
 """Follows the engine through its queue, and says which facts the table of waits needs.
 
-Facts cost time, and some cost a lookup. So the connector does not gather them all. It gives this
-module a function for each ``Fact``, and knows nothing of the rows that read them. A fact is
-gathered if it *may matter* in the core's present state, and if no row above its own holds.
+Facts cost time, so the connector does not gather them all. It gives this module a function for
+each ``Fact``, and knows nothing of the rows that read them. There are two rules:
+
+* A fact is gathered only if it *may matter* in the core's present state.
+* A costly one is gathered only if no row holds above the first that needs it. For the others, that
+  test would take longer than it saves.
 
 This happens before ``Core.step``, because a lookup has events of its own. The decision then depends
 on ``AdmissionAsked`` alone, so a trace can replay it.
 """
 
 from collections.abc import Callable, Mapping
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
 
 import attrs
 
-from umbp.fsm import waits
 from umbp.fsm.admission import may_pin
 from umbp.fsm.commands import Delay
 from umbp.fsm.core import Core
 from umbp.fsm.events import AdmissionAsked
 from umbp.fsm.request import RequestContext, Wait
-from umbp.fsm.waits import WAITS, Fact
+from umbp.fsm.waits import TESTED_ROWS, WAITS, Fact, wait_of
 
 # Before Python 3.12, access to the members of an enum is slow.
 _ROOM: Final = Wait.ROOM
+_HIT: Final = Fact.HIT
+_GPU_BLOCKS: Final = Fact.GPU_BLOCKS
+_UNSTORED: Final = Fact.UNSTORED
 _OVERLAP: Final = Fact.OVERLAP
 
-_WHILE_WAITING: Final = frozenset({Fact.ADAPTER})
-"""vLLM uses an adapter's hashes only in the step after they are set, so that begins at once."""
-_AHEAD: Final = _WHILE_WAITING | {Fact.OPEN_LOADS, Fact.HIT}
-"""All that a lookup needs, and nothing that builds on its answer."""
-_AFTER_MISS: Final = frozenset(Fact) - {Fact.GPU_BLOCKS, Fact.SHARED_LOAD, Fact.OVERLAP}
+Facts: TypeAlias = tuple[Fact, ...]
+
+_QUEUE: Final = (Fact.QUEUE,)
+_ADAPTER: Final = (Fact.ADAPTER,)
+_OPEN_LOADS: Final = (Fact.OPEN_LOADS,)
+_PARKED_LOADS: Final = (Fact.SHARED_LOAD, Fact.BATCH)
+_OTHER_LOADS: Final = (Fact.BATCH,)
+_RESERVE: Final = (Fact.BLOCKS,)
+_NOTHING: Final = ((), ())
 
 
 @attrs.define(eq=False)
@@ -53,7 +62,7 @@ class Inquiry:
 class QueuePass:
     """The engine's way through its queue, in the step that it is planning.
 
-    A fact without a gatherer keeps its default.
+    ``gatherers`` lacks ``QUEUE``, which is known here. It may lack ``GPU_BLOCKS`` and ``OVERLAP``.
 
     Attributes:
         is_closed: No request may start in this step.
@@ -61,14 +70,17 @@ class QueuePass:
     """
 
     def __init__(self, core: Core, gatherers: Mapping[Fact, Callable[[Inquiry], None]]) -> None:
-        self._core, self._gatherers = core, gatherers
-        self._offered = frozenset(gatherers)
-        rows = [row for _, row, _ in waits.TESTED_ROWS]
-        self._repeats_offers = all(row.needs for row in rows)
-        # The facts of the rows that do more than save work.
-        self._vital = {
-            fact for row in rows if not row.is_optional for fact in (*row.facts, row.confirmed_by)
-        }
+        self._core = core
+        self._gatherers = {**gatherers, Fact.QUEUE: self._gather_queue}
+        rows = [row for _, row, _ in TESTED_ROWS]
+        # A row without facts may hold at any time, so then something always matters.
+        self._always: Facts = () if all(row.needs for row in rows) else _QUEUE
+        # Places in the table.
+        self._lookup_at = min(at for at, row in enumerate(rows) if row.needs_lookup)
+        self._unstored_at = min(at for at, row in enumerate(rows) if _UNSTORED in row.needs)
+        self._confirmed = [
+            (at, row.confirmed_by) for at, row in enumerate(rows) if row.confirmed_by
+        ]
         self.is_closed = False
         self.delayed: set[RequestContext] = set()
         self._delaying: set[RequestContext] = set()
@@ -79,88 +91,94 @@ class QueuePass:
         # The lookup that was open before the present question.
         self._question_id: int | None = None
 
-    def _may_matter(self, request: RequestContext, has_unstored: bool) -> set[Fact]:
-        """Returns the facts, apart from the hit, that can now make a request wait."""
-        core = self._core
-        facts: set[Fact] = set()
+    def _may_matter(self, request: RequestContext) -> tuple[Facts, Facts]:
+        """Returns the cheap facts that can now make a request wait, before and after its lookup."""
+        core, before = self._core, self._always
+        after: Facts = ()
         if self.is_closed or (self._first is not None and self._first is not request):
-            facts.add(Fact.QUEUE)
+            before = _QUEUE
         if request.adapter is not None:
-            facts.add(Fact.ADAPTER)
+            before += _ADAPTER
         if core.loads:
-            facts.add(Fact.OPEN_LOADS)
+            for load in core.loads.values():
+                # The engine hands out the blocks of other loads only after their end.
+                if load.synchronous or load.ranks_arriving:
+                    before += _OPEN_LOADS
+                    break
         if core.parked_loads:
-            facts.update((Fact.SHARED_LOAD, Fact.BATCH))
-        if core.other_loads:
-            facts.add(Fact.BATCH)
+            after = _PARKED_LOADS
+        elif core.other_loads:
+            after = _OTHER_LOADS
         if core.reserved_blocks or request.is_parked:
-            facts.update((Fact.BLOCKS, Fact.BLOCKS_IN_USE))
-        if has_unstored:
-            facts.add(Fact.UNSTORED)
-        return facts
+            after += _RESERVE
+        return before, after
 
     def standing_offer(
-        self,
-        request: RequestContext,
-        local_tokens: int,
-        free_blocks: int,
-        has_unstored: bool,
-        now_s: float,
+        self, request: RequestContext, local_tokens: int, free_blocks: int, now_s: float
     ) -> int | None:
         """Returns the tokens to load if the core would repeat its last offer, and change nothing.
 
         A full engine asks about its first request in every step. No row can hold while no fact may
-        matter, so that question needs no event. ``has_unstored``: some stores are deferred.
+        matter, so that question needs no event. Do not ask while stores are deferred.
         """
         if (
             request.wait is not _ROOM
             or local_tokens != request.load_begin_tokens
             or free_blocks > request.offered_free_blocks
             or request.object_pin is not None
-            or not self._repeats_offers
-            or self._may_matter(request, has_unstored)
+            or self._may_matter(request) != _NOTHING
         ):
             return None
         found = self._core.hit_tokens(request.request_id, local_tokens, now_s)
         return found if isinstance(found, int) else None
 
     def gather(self, inquiry: Inquiry, *, has_unstored: bool) -> None:
-        """Goes down the table, and completes ``inquiry.facts`` as far as the decision needs."""
-        core, request, facts = self._core, inquiry.request, inquiry.facts
-        possible = self._may_matter(request, has_unstored)
+        """Completes ``inquiry.facts`` as far as needed. ``has_unstored``: stores are deferred."""
+        core, gatherers, rows = self._core, self._gatherers, TESTED_ROWS
+        request, facts = inquiry.request, inquiry.facts
         facts.skipped, self._question_id = self._skipped, request.question_id
-        if possible and Fact.QUEUE in possible:
-            facts.is_behind = True
-            facts.is_behind_lookup = self._looks_ahead and not self.is_closed
-        possible.update(waits.LOOKUP_FACTS)
-        if _OVERLAP in self._offered and may_pin(request, facts.free_blocks):
-            possible.add(_OVERLAP)
-        wanted = possible & self._offered
-        for wait, row, condition in waits.TESTED_ROWS:
-            if row.needs and possible.isdisjoint(row.needs):
-                continue
-            for fact in row.facts:
-                if fact in wanted:
-                    wanted.remove(fact)
-                    self._gatherers[fact](inquiry)
-                    if fact in waits.LOOKUP_FACTS and not inquiry.hit:
-                        wanted &= _WHILE_WAITING if inquiry.hit is None else _AFTER_MISS
-            if not wanted:
+        before, after = self._may_matter(request)
+        if before:
+            for fact in before:
+                gatherers[fact](inquiry)
+            wait = wait_of(core, request, facts, None, rows[: self._lookup_at])
+            # A request that may look ahead counts as behind only from here on.
+            facts.is_behind |= facts.is_behind_lookup
+            if wait is not None:
                 return
-            holds = condition(core, request, facts, inquiry.hit)
-            if holds and row.confirmed_by in wanted:
-                self._gatherers[row.confirmed_by](inquiry)
-                holds = condition(core, request, facts, inquiry.hit)
-            if not holds:
-                continue
-            if not row.is_optional:
-                wanted &= _AHEAD if facts.is_behind_lookup and wait is Wait.TURN else _WHILE_WAITING
-            elif not waits.is_overdue(request, wait, core.now_s):
-                # It may be overdue when the core decides. The rows below then need their facts.
-                wanted &= self._vital
-        # If the stores of its blocks are overdue, no prediction of a copy's time can be trusted.
-        if _OVERLAP in wanted and not facts.unstored_depth:
-            self._gatherers[_OVERLAP](inquiry)
+        gatherers[_HIT](inquiry)
+        if facts.is_behind_lookup:
+            return
+        if inquiry.hit and _GPU_BLOCKS in gatherers:
+            gatherers[_GPU_BLOCKS](inquiry)
+        hit, tested = inquiry.hit, 0
+        if hit is None:
+            return
+        if after:
+            for fact in after:
+                gatherers[fact](inquiry)
+            for at, fact in self._confirmed:
+                if rows[at][2](core, request, facts, hit):
+                    gatherers[fact](inquiry)
+        if has_unstored:
+            tested = self._unstored_at
+            if wait_of(core, request, facts, hit, rows[:tested]):
+                return
+            gatherers[_UNSTORED](inquiry)
+        if (
+            hit
+            and _OVERLAP in gatherers
+            and may_pin(request, facts.free_blocks)
+            # If the stores of its blocks are overdue, no prediction of a copy's time holds.
+            and not facts.unstored_depth
+            and not wait_of(core, request, facts, hit, rows[tested:])
+        ):
+            gatherers[_OVERLAP](inquiry)
+
+    def _gather_queue(self, inquiry: Inquiry) -> None:
+        if self.is_closed or self._first not in (None, inquiry.request):
+            looks_ahead = self._looks_ahead and not self.is_closed
+            inquiry.facts.is_behind, inquiry.facts.is_behind_lookup = not looks_ahead, looks_ahead
 
     def note(self, delay: Delay) -> None:
         """Notes that the core has made the request of the present question wait."""

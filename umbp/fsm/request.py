@@ -41,7 +41,7 @@ class RequestState(enum.Enum):
 NOT_ADMITTED: Final = (RequestState.QUEUED, RequestState.ASKING, RequestState.ANSWERED)
 """The states of a request that waits in the engine's queue."""
 
-_ADMITTED: Final = frozenset({RequestState.LOADING, RequestState.RUNNING})
+ADMITTED: Final = frozenset({RequestState.LOADING, RequestState.RUNNING})
 
 
 class Wait(enum.Enum):
@@ -175,7 +175,7 @@ class RequestContext(Timed):
     @property
     def is_admitted(self) -> bool:
         """Whether the engine has given blocks to the request, and has not taken them back."""
-        return self.state in _ADMITTED
+        return self.state in ADMITTED
 
     @property
     def identity(self) -> str:

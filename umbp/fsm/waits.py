@@ -13,7 +13,7 @@ gather. So a row can move, or a new one can read these facts, without a change i
 """
 
 import enum
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Final, TypeAlias
 
 import attrs
@@ -24,6 +24,10 @@ from umbp.fsm.request import RequestContext, RequestState, Wait
 
 if TYPE_CHECKING:
     from umbp.fsm.core import Core
+
+# Before Python 3.12, access to the members of an enum is slow.
+_ASKING: Final = RequestState.ASKING
+_STALLED: Final = LeaseState.STALLED
 
 SKIPS_MAX: Final = 32
 """A request whose lookup begins in the step does not count. Open lookups have their own limit."""
@@ -61,7 +65,6 @@ class Fact(enum.Enum):
     __hash__ = object.__hash__
 
 
-LOOKUP_FACTS: Final = (Fact.HIT, Fact.GPU_BLOCKS)
 _BEFORE_LOOKUP: Final = frozenset({Fact.QUEUE, Fact.ADAPTER, Fact.OPEN_LOADS})
 
 Condition: TypeAlias = Callable[["Core", RequestContext, AdmissionAsked, int | None], bool]
@@ -74,8 +77,8 @@ class WaitRow:
 
     Attributes:
         condition: None for a wait that begins after the core's answer.
-        needs: The facts that the condition reads. It must be false while they have their defaults,
-            and the hit is known. Without any, it is tested in every step, which costs time.
+        needs: The facts that the condition reads. It must be false while none of them may matter.
+            A row without facts may hold at any time, so no offer then stands without an event.
         confirmed_by: A costly fact that is gathered only if the condition holds without it.
         may_pass: Whether later requests may get blocks meanwhile.
         looks_ahead: Later requests may begin their lookups, although they may not pass.
@@ -91,12 +94,10 @@ class WaitRow:
     looks_ahead: bool = attrs.field(default=False, kw_only=True)
     limit: str | None = attrs.field(default=None, kw_only=True)
     is_optional: bool = attrs.field(default=False, kw_only=True)
-    facts: tuple[Fact, ...] = attrs.field(init=False)
 
-    @facts.default
-    def _with_lookup(self) -> tuple[Fact, ...]:
-        """Returns ``needs``, after the lookup if they build on its answer."""
-        return self.needs if _BEFORE_LOOKUP.issuperset(self.needs) else LOOKUP_FACTS + self.needs
+    @property
+    def needs_lookup(self) -> bool:
+        return not _BEFORE_LOOKUP.issuperset(self.needs)
 
 
 def is_coming(load: TransferLease | None) -> bool:
@@ -104,7 +105,7 @@ def is_coming(load: TransferLease | None) -> bool:
     return (
         load is not None
         and not load.failed
-        and load.state is not LeaseState.STALLED
+        and load.state is not _STALLED
         and load.request is not None
         and load.request.load is load
         and load.request.is_admitted
@@ -173,9 +174,7 @@ WAITS: Final = {
         needs=(Fact.OPEN_LOADS,),
     ),
     Wait.LOOKUP_AGAIN: WaitRow(
-        lambda _core, request, _facts, _hit: (
-            request.is_asked_again and request.state is RequestState.ASKING
-        ),
+        lambda _core, request, _facts, _hit: request.is_asked_again and request.state is _ASKING,
         "The backend has answered again, because its last answer was outdated.",
         may_pass=False,
         # The next answers are often as old. Their lookups must not take one step each.
@@ -184,7 +183,7 @@ WAITS: Final = {
         needs=(Fact.HIT,),
     ),
     Wait.LOOKUP: WaitRow(
-        lambda _core, request, _facts, _hit: request.state is RequestState.ASKING,
+        lambda _core, request, _facts, _hit: request.state is _ASKING,
         "The backend has answered.",
         may_pass=True,
         limit="lookup_timeout_s",
@@ -245,10 +244,14 @@ TESTED_ROWS: Final = [(wait, row, row.condition) for wait, row in WAITS.items() 
 
 
 def wait_of(
-    core: "Core", request: RequestContext, facts: AdmissionAsked, hit: int | None
+    core: "Core",
+    request: RequestContext,
+    facts: AdmissionAsked,
+    hit: int | None,
+    rows: Sequence[tuple[Wait, WaitRow, Condition]] = TESTED_ROWS,
 ) -> Wait | None:
-    """Returns why a request must wait, or None if the engine may admit it."""
-    for wait, row, condition in TESTED_ROWS:
+    """Returns why a request must wait, or None if these rows let the engine admit it."""
+    for wait, row, condition in rows:
         if condition(core, request, facts, hit) and not (
             row.is_optional and is_overdue(request, wait, core.now_s)
         ):

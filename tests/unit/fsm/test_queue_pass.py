@@ -26,6 +26,7 @@ HOLDS = {
     Fact.UNSTORED: {"unstored_depth": 1},
 }
 """Values that make a row hold."""
+COSTLY = (Fact.HIT, Fact.BLOCKS_IN_USE, Fact.UNSTORED, Fact.OVERLAP)
 
 
 class Engine(Driver):
@@ -38,6 +39,8 @@ class Engine(Driver):
             self.find(UNIT, "loading")
             self.give(LoadAdmitted("loading", 0, UNIT, parts(0, UNIT), False, missing_blocks=2))
             assert list(self.core.parked_loads) == [HOLDS[Fact.SHARED_LOAD]["shared_job_id"]]
+            self.find(UNIT, "exposed")
+            self.load(0, UNIT, "exposed", synchronous=True)
         self.give(RequestArrived("a", None, adapter="adapter" if is_busy else None))
         self.find(2 * UNIT)
         gatherers = {one: functools.partial(self.gather, one) for one in Fact}
@@ -59,14 +62,21 @@ class Engine(Driver):
         return self.give(inquiry.facts)[-1]
 
     def standing_offer(self):
-        return self.queue.standing_offer(self.request(), 0, FREE, self.is_busy, self.now_s)
+        return self.queue.standing_offer(self.request(), 0, FREE, self.now_s)
 
 
-def test_rows_in_any_order_decide_as_if_they_had_all_facts(monkeypatch):
+@pytest.fixture
+def rows():
+    """The core's own list of rows, for a test to change."""
+    before = list(waits.TESTED_ROWS)
+    yield waits.TESTED_ROWS
+    waits.TESTED_ROWS[:] = before
+
+
+def test_rows_in_any_order_decide_as_if_they_had_all_facts(rows):
     source, seen = random.Random(1), set()
     for _ in range(300):
-        rows = source.sample(waits.TESTED_ROWS, len(waits.TESTED_ROWS))
-        monkeypatch.setattr(waits, "TESTED_ROWS", rows)
+        source.shuffle(rows)
         truth = {fact: values for fact, values in HOLDS.items() if source.random() < 0.3}
         if source.random() < 0.5:
             truth[Fact.BLOCKS_IN_USE] = {"needed_blocks": 0}
@@ -82,19 +92,19 @@ def test_rows_in_any_order_decide_as_if_they_had_all_facts(monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("holds", "last"),
+    ("holds", "costly"),
     [
-        (Fact.ADAPTER,) * 2,
-        (Fact.BATCH,) * 2,
-        (Fact.BLOCKS, Fact.BLOCKS_IN_USE),
-        (Fact.UNSTORED,) * 2,
+        (Fact.ADAPTER, []),
+        (Fact.OPEN_LOADS, []),
+        (Fact.BATCH, [Fact.HIT]),
+        (Fact.BLOCKS, [Fact.HIT, Fact.BLOCKS_IN_USE]),
+        (Fact.UNSTORED, [Fact.HIT, Fact.UNSTORED]),
     ],
 )
-def test_no_fact_is_gathered_below_a_row_that_holds(holds, last):
+def test_no_costly_fact_is_gathered_below_a_row_that_holds(holds, costly):
     engine = Engine({holds: HOLDS[holds]})
     assert isinstance(engine.verdict(), Delay)
-    assert engine.gathered[-1] is last
-    assert (Fact.HIT in engine.gathered) == (holds is not Fact.ADAPTER)
+    assert [one for one in engine.gathered if one in COSTLY] == costly
 
 
 def test_a_fact_that_cannot_matter_is_not_gathered():
@@ -106,7 +116,7 @@ def test_a_fact_that_cannot_matter_is_not_gathered():
 @pytest.mark.parametrize(
     ("first", "gathered"),
     [
-        (Wait.RESERVED, [Fact.ADAPTER]),
+        (Wait.RESERVED, [Fact.ADAPTER, Fact.OPEN_LOADS]),
         (Wait.LOOKUP_AGAIN, [Fact.ADAPTER, Fact.OPEN_LOADS, Fact.HIT]),
     ],
 )
@@ -125,19 +135,28 @@ def test_a_wait_that_runs_out_during_the_question_does_not_give_away_the_reserve
     assert engine.verdict().wait is Wait.RESERVED
 
 
-def test_no_offer_stands_past_a_new_row_that_reads_only_the_core(monkeypatch):
+def test_an_offer_stands_until_a_fact_may_matter():
+    engine = Engine(is_busy=False)
+    engine.verdict()
+    assert engine.standing_offer() == 2 * UNIT
+    engine.find(UNIT, "loading")
+    engine.give(LoadAdmitted("loading", 0, UNIT, parts(0, UNIT), False, missing_blocks=2))
+    assert engine.standing_offer() is None
+
+
+def test_no_offer_stands_past_a_new_row_that_reads_only_the_core(monkeypatch, rows):
     engine = Engine(is_busy=False)
     engine.verdict()
     assert engine.standing_offer() == 2 * UNIT
     row = WaitRow(lambda core, *_: bool(core.pinned_blocks), "Stores have ended.", may_pass=False)
-    monkeypatch.setitem(WAITS, Wait.STORE, row)
-    monkeypatch.setattr(waits, "TESTED_ROWS", [(Wait.STORE, row, row.condition)])
+    monkeypatch.setitem(WAITS, Wait.ROOM, row)
+    rows.append((Wait.ROOM, row, row.condition))
     engine = Engine(is_busy=False)
     engine.verdict()
     engine.run(name="other")
     engine.fill(0, UNIT, "other")
     assert engine.standing_offer() is None
-    assert engine.verdict().wait is Wait.STORE
+    assert isinstance(engine.verdict(), Delay)
 
 
 def test_the_schedulers_side_names_no_row_that_has_a_condition():

@@ -88,7 +88,10 @@ class CoreDriver:
 
     def ask(self, event: AdmissionAsked) -> Verdict | None:
         """Returns the core's answer, or None if it has refused the question."""
-        return self._perform(self._step(event))
+        commands = self._step(event)
+        if len(commands) == 1 and isinstance(commands[0], Verdict):
+            return commands[0]  # Nearly every step comes here.
+        return self._perform(commands)
 
     def withdraw_stores(self, is_wrong: Callable[[TransferLease], bool]) -> None:
         """Gives up some of the stores that the workers have not heard of."""

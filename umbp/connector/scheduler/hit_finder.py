@@ -44,6 +44,9 @@ class HitFinder:
         """Sets ``inquiry.hit``. Starts a lookup if there was none yet."""
         driver, context, local_tokens = self._driver, inquiry.request, inquiry.whole_tokens
         found = driver.core.hit_tokens(context.request_id, local_tokens, driver.clock())
+        if isinstance(found, int):
+            inquiry.hit = found
+            return
         if found is NoHitYet.ASK:
             if not self._ask(inquiry.source, local_tokens, is_repeated=not context.is_new):
                 return

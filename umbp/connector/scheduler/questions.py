@@ -44,14 +44,13 @@ class Questions:
             Fact.OPEN_LOADS: self._open_loads,
             Fact.HIT: self._finder.find,
             Fact.SHARED_LOAD: self._shared_load,
+            Fact.BATCH: self._batch,
             Fact.BLOCKS: self._blocks,
             Fact.BLOCKS_IN_USE: self._blocks_in_use,
             Fact.UNSTORED: self._unstored,
         }
         if self._reuse is not None:
             gatherers[Fact.GPU_BLOCKS] = self._gpu_blocks
-        if self._scheduler is not None:
-            gatherers[Fact.BATCH] = self._batch
         if self._overlap is not None:
             gatherers[Fact.OVERLAP] = self._hides_in_step
         self.queue = QueuePass(self._driver.core, gatherers)
@@ -63,8 +62,8 @@ class Questions:
         driver, lazy, queue = self._driver, self._lazy, self.queue
         free = self._pool.get_num_free_blocks()
         has_unstored = lazy is not None and lazy.has_notes
-        if self._reuse is None or not self._reuse.concerns(context):
-            tokens = queue.standing_offer(context, local_tokens, free, has_unstored, driver.clock())
+        if not has_unstored and (self._reuse is None or not self._reuse.concerns(context)):
+            tokens = queue.standing_offer(context, local_tokens, free, driver.clock())
             if tokens is not None:
                 return tokens, tokens > 0 and self._load_async
         asked = AdmissionAsked(request.request_id, local_tokens, free)
@@ -121,7 +120,8 @@ class Questions:
 
     def _batch(self, inquiry: Inquiry) -> None:
         core, scheduler, context = self._driver.core, self._scheduler, inquiry.request
-        assert scheduler is not None
+        if scheduler is None:
+            return
         # If umbp does not park this request, the other connector may, by its own limits.
         counts_others = bool(inquiry.hit) and self._load_async
         loading = []
@@ -144,9 +144,10 @@ class Questions:
 
     def _blocks_in_use(self, inquiry: Inquiry) -> None:
         asked = inquiry.facts
-        asked.needed_blocks = facts.needed_blocks(
-            self._rules, self._pool, inquiry.source, asked.local_tokens, inquiry.whole_tokens
-        )
+        if asked.local_tokens:
+            asked.needed_blocks = facts.needed_blocks(
+                self._rules, self._pool, inquiry.source, asked.local_tokens, inquiry.whole_tokens
+            )
 
     def _unstored(self, inquiry: Inquiry) -> None:
         assert self._lazy is not None

@@ -47,6 +47,7 @@ from umbp.fsm import (
     RequestFinished,
     StepPlanned,
 )
+from umbp.fsm.request import ADMITTED
 from umbp.fsm.steps import Steps
 
 
@@ -202,7 +203,7 @@ class SchedulerSide:
                 self._questions.queue.is_closed = True
         if context.is_parked and self._scheduler is not None:
             self._scheduler.drop_reservation(request)
-        if context.is_admitted:
+        if context.state in ADMITTED:
             self._preempted(context)  # By a reset between two steps.
         if self._admission.starting:
             self._admission.follow_other_load()
