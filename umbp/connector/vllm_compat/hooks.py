@@ -145,7 +145,7 @@ HOOKS: Final = (
          _LOST, writes="_inflight_prefills", fields="kv_cache_manager",
          where=_IN_SCHEDULER, ask=_ASK_AGAIN),
     Hook(_SCHEDULER, "load again for a request that has lost its blocks",
-         _LOST, calls="_unreserve_parked", since=(0, 35)),
+         _LOST, calls="_unreserve_parked", since=(0, 34)),
     Hook(_GROUP, "keep blocks that nothing fills out of the cache",
          _FILLS, writes="num_cached_block", fields="block_pool req_to_blocks",
          where=_IN_MANAGER, ask="a cache that takes a block only after something has filled it"),

@@ -95,7 +95,7 @@ class VllmScheduler:
         Otherwise, a second load must fit beside the request's own reserve, and may wait for ever.
         """
         self._scheduler._inflight_prefills.discard(request)
-        if hasattr(self._scheduler, "_unreserve_parked"):  # In vLLM 0.35.
+        if hasattr(self._scheduler, "_unreserve_parked"):  # Since vLLM 0.34.
             self._scheduler._unreserve_parked(request)
 
     # ------------------------------------------------------------ resets
