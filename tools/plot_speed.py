@@ -173,7 +173,8 @@ def draw_restores(record: Mapping[str, Any]) -> Figure:
         limit_ms = 1e3 * statistics.median(one.seconds for one in limits)
         axes.axvline(limit_ms, color="#333333", linestyle=":", label="limit of a restore")
     axes.margins(x=0.08)
-    axes.set_yticks(range(len(engines)), [NAMES.get(engine, engine) for engine in engines])
+    names = NAMES | {"floor": "no connector, large KV memory"}  # This case empties its cache, too.
+    axes.set_yticks(range(len(engines)), [names.get(engine, engine) for engine in engines])
     axes.invert_yaxis()
     axes.set_xlabel("milliseconds to the first token: median, with quartiles")
     axes.set_title(f"A prompt of {record['load']['first_tokens'][0]:,} tokens")

@@ -35,7 +35,7 @@ def log_of(prompts: str, blocks: int = 1) -> sizing.Log:
     """Each letter is a prompt. It has full blocks of two tokens, and one more token."""
     tokens = 2 * blocks + 1
     keys = [[f"{name}{index}".encode() for index in range(blocks)] for name in prompts]
-    return sizing.Log(2, [sizing.Request(tokens, tokens, own) for own in keys])
+    return sizing.Log(2, [sizing.LoggedRequest(tokens, tokens, own) for own in keys])
 
 
 def test_lru_restores_as_much_as_a_real_pool_that_has_not_learnt_yet() -> None:
