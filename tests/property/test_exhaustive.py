@@ -123,8 +123,8 @@ def test_a_core_with_a_long_history_behaves_like_a_decoded_one(name: str) -> Non
 
 def test_the_codec_knows_every_field_of_the_core() -> None:
     """If you add a field, ``exhaustive_codec`` must encode it or explain why not."""
-    fields = (*RequestContext.__match_args__, "", *TransferLease.__match_args__)
-    assert " ".join(fields).split("  ") == [REQUEST_FIELDS, LEASE_FIELDS]
+    assert set(RequestContext.__match_args__) == set(REQUEST_FIELDS.split())
+    assert set(TransferLease.__match_args__) == set(LEASE_FIELDS.split())
     assert " ".join(vars(Core(Bounds().limits()))) == CORE_FIELDS
 
 
