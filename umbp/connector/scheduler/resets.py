@@ -20,7 +20,7 @@ logger = logging.getLogger(__name__)
 
 @attrs.define(eq=False)
 class Resets:
-    """Changes the core's epoch. It is also umbp's ``BlockHolder`` for vLLM's own resets.
+    """Changes the core's epoch. It is also umbp's ``PinOwner`` for vLLM's own resets.
 
     Attributes:
         model_version: Of the last ``ModelChange``. After one, the engine shares no epoch.
