@@ -79,9 +79,6 @@ class DaemonExecutor(Executor):
         return not any(thread.is_alive() for thread in self._threads)
 
 
-executor = DaemonExecutor
-
-
 def _serve(calls: _Calls) -> None:
     while (task := calls.get()) is not None:
         future, call = task

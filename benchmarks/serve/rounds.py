@@ -13,7 +13,7 @@ from benchmarks.serve.cases import GAPS, RESTORE, Case, bystanders, prompts
 from benchmarks.serve.client import LOADED, Client
 from benchmarks.serve.gpu import ask_gpu
 from benchmarks.serve.load import Load, Turn, conversations
-from umbp.check.client import Answer
+from umbp.check.client import ModelAnswer
 
 Sample = dict[str, Any]
 
@@ -55,7 +55,7 @@ class _User:
     seed: str
     number: int
     turns: Sequence[Turn]
-    answers: list[Answer] = attrs.field(factory=list)
+    answers: list[ModelAnswer] = attrs.field(factory=list)
     _so_far: list[int] = attrs.field(factory=list)
 
     async def ask(self, client: Client, question: list[int], length: int) -> None:

@@ -16,7 +16,7 @@ from benchmarks.gpu_restore import main as gpu_restore
 from benchmarks.serve import client, main, record, report, servers, targets
 from benchmarks.serve.load import Load
 from benchmarks.serve.rounds import converse
-from umbp.check.client import Answer
+from umbp.check.client import ModelAnswer
 
 PUBLISHED = Path(__file__).parents[2] / "benchmarks/results/conversations_h200.json"
 
@@ -233,7 +233,7 @@ class Noting(client.Client):
         count = len(self.asked)
         while length == 1 and len(self.asked) == count:
             await asyncio.sleep(0)
-        return Answer(len(prompt), tokens=[7] * length, times_s=[length] * length)
+        return ModelAnswer(len(prompt), tokens=[7] * length, times_s=[length] * length)
 
     async def counters(self):
         return Counter()

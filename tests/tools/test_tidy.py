@@ -1,7 +1,10 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Every file has a licence line, and none has leftovers."""
+"""Every file has a licence line, none has leftovers, and names have one meaning."""
 
+import ast
+import re
 import subprocess
+from collections import defaultdict
 from pathlib import Path
 from typing import Final
 
@@ -43,3 +46,28 @@ def test_every_file_begins_with_the_licence_line() -> None:
 @pytest.mark.parametrize("word", LEFTOVERS)
 def test_no_file_has_a_leftover(word: str) -> None:
     assert [name(path) for path in FILES if word in path.read_text()] == []
+
+
+def package() -> dict[str, str]:
+    return {name(path): path.read_text() for path in FILES if name(path).startswith("umbp/")}
+
+
+def test_no_two_classes_of_the_package_have_one_name() -> None:
+    files = defaultdict(list)
+    for file, text in package().items():
+        for node in ast.walk(ast.parse(text)):
+            if isinstance(node, ast.ClassDef):
+                files[node.name].append(file)
+    assert {one: where for one, where in files.items() if len(where) > 1} == {}
+
+
+def test_retired_words_stand_only_where_users_or_their_files_depend_on_them() -> None:
+    kept = ("declined_barred", '"barred"', '"local_cache_tainted"', '"doubtful"')
+    found = {
+        (file, word)
+        for file, text in package().items()
+        for word in re.findall(
+            r"barred|taint|doubt|excus", re.sub("|".join(kept), "", text), re.IGNORECASE
+        )
+    }
+    assert found == set()

@@ -29,7 +29,7 @@ class ServerError(UmbpError, RuntimeError):
 
 
 @attrs.define
-class Answer:
+class ModelAnswer:
     """An answer.
 
     Attributes:
@@ -66,7 +66,7 @@ class Client:
 
     async def ask(
         self, prompt: Sequence[int], length: int, on_token: Callable[[], None] = lambda: None
-    ) -> Answer:
+    ) -> ModelAnswer:
         """Streams an answer of exactly ``length`` tokens."""
         request = {
             "prompt": prompt,
@@ -78,7 +78,7 @@ class Client:
             "stream_options": {"include_usage": True},
             **self.fields,
         }
-        body, answer = aiohttp.JsonPayload(request), Answer(len(prompt))
+        body, answer = aiohttp.JsonPayload(request), ModelAnswer(len(prompt))
         asked_s = time.perf_counter()
         async with self._request("POST", "/v1/completions", body) as response:
             async for line in response.content:

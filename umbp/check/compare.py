@@ -9,7 +9,7 @@ from typing import Final
 
 import attrs
 
-from umbp.check.client import Answer
+from umbp.check.client import ModelAnswer
 from umbp.check.prompts import CheckPrompt
 
 _LOGPROB_MIN: Final = -30.0
@@ -22,7 +22,7 @@ _MANY_FACTOR: Final = 1.5
 _SINGLE_FACTOR: Final = 3.0
 
 
-def distance(one: Answer, other: Answer) -> float:
+def distance(one: ModelAnswer, other: ModelAnswer) -> float:
     """Returns the mean difference between the log-probabilities of the likeliest tokens.
 
     It ends with the first token that differs, because later ones continue different texts. That
@@ -59,9 +59,9 @@ class Trial:
     """The answers to one prompt. Only those in ``restored`` may have used a connector's KV."""
 
     prompt: CheckPrompt
-    computed: list[Answer]
-    hits: tuple[Answer, Answer]
-    restored: list[Answer] = attrs.field(factory=list)
+    computed: list[ModelAnswer]
+    hits: tuple[ModelAnswer, ModelAnswer]
+    restored: list[ModelAnswer] = attrs.field(factory=list)
 
     @property
     def noise(self) -> float:

@@ -7,7 +7,7 @@ from typing import Final
 
 import attrs
 
-from umbp.check.client import Answer
+from umbp.check.client import ModelAnswer
 from umbp.check.compare import Trial
 from umbp.check.eviction import Evictor
 from umbp.check.plan import ANSWER_TOKENS, Plan
@@ -171,7 +171,7 @@ class Engine:
 
 async def _answer(
     sender: Sender, what: str, prompts: Sequence[CheckPrompt], at_once: int | None = None
-) -> tuple[list[Answer], Counts]:
+) -> tuple[list[ModelAnswer], Counts]:
     sender = sender.adding(logprobs=_LIKELIEST, return_tokens_as_token_ids=True)
     return await sender.send(what, [prompt.tokens for prompt in prompts], ANSWER_TOKENS, at_once)
 

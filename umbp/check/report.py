@@ -7,7 +7,7 @@ from typing import Final
 
 import attrs
 
-from umbp.check.client import Answer
+from umbp.check.client import ModelAnswer
 from umbp.check.compare import distance, limits_of, unrelated_distance
 from umbp.check.engine import Outcome
 from umbp.check.run import Findings
@@ -59,10 +59,10 @@ def _row(group: PromptGroup) -> ReportRow:
     trials = group.trials
     gaps = [gap for trial in trials for gap in trial.gaps]
 
-    def first_token_s(answers: Sequence[Answer]) -> float:
+    def first_token_s(answers: Sequence[ModelAnswer]) -> float:
         return statistics.median(answer.times_s[0] for answer in answers)
 
-    def codes(answers: Sequence[Answer]) -> int:
+    def codes(answers: Sequence[ModelAnswer]) -> int:
         pairs = zip(trials, answers, strict=True)
         return sum(trial.prompt.case.log.code in answer.text for trial, answer in pairs)
 

@@ -8,7 +8,7 @@ from typing import Final, TypeVar
 
 import attrs
 
-from umbp.check.client import Answer, Client, ServerError
+from umbp.check.client import Client, ModelAnswer, ServerError
 from umbp.check.server import Counts, Undecided, read_counts
 
 T = TypeVar("T")
@@ -51,14 +51,14 @@ class Sender:
         length: int = 1,
         at_once: int | None = None,
         copies: int = 1,
-    ) -> tuple[list[Answer], Counts]:
+    ) -> tuple[list[ModelAnswer], Counts]:
         """Returns answers of ``length`` tokens, and vLLM's counts for them."""
         client = self._client
         if copies > 1:
             client = client.adding(n=copies, max_tokens=length, temperature=1)
         slots, done = asyncio.Semaphore(at_once or len(prompts)), 0
 
-        async def ask(prompt: Sequence[int]) -> Answer:
+        async def ask(prompt: Sequence[int]) -> ModelAnswer:
             nonlocal done
             async with slots:
                 answer = await client.ask(prompt, copies * length)

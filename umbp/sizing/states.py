@@ -17,7 +17,7 @@ from umbp.backends.base import Int64Array
 from umbp.connector.pool_sizes import PoolSizes
 from umbp.sizing.curve import HitCurve, Stack
 from umbp.sizing.gpu import PrefixCache, unshared_blocks
-from umbp.sizing.log import Log, PackedKeys, Progress, LoggedRequest, quiet, tracked
+from umbp.sizing.log import Log, LoggedRequest, PackedKeys, Progress, quiet, tracked
 
 States = dict[int, float]
 """The size of the states that a request leaves, by the number of blocks before them."""

@@ -6,7 +6,7 @@ from collections import Counter
 
 import pytest
 
-from umbp.check.client import Answer
+from umbp.check.client import ModelAnswer
 from umbp.check.compare import Trial, distance
 from umbp.check.prompts import CheckPrompt
 from umbp.check.server import Counts
@@ -22,7 +22,7 @@ NOISES = {
 
 def answer(*places):
     tokens = [max(place, key=place.get) for place in places]
-    return Answer(0, tokens=tokens, logprobs=list(places))
+    return ModelAnswer(0, tokens=tokens, logprobs=list(places))
 
 
 def test_a_close_choice_counts_little_and_what_follows_it_nothing():

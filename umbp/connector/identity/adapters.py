@@ -20,7 +20,7 @@ import attrs
 
 from umbp.connector.identity.files import WEIGHT_FILES, files_digest, files_in
 from umbp.connector.vllm_compat import running
-from umbp.threads import executor
+from umbp.threads import DaemonExecutor
 
 logger = logging.getLogger(__name__)
 
@@ -141,7 +141,7 @@ class AdapterHashes:
     def __init__(self, *, is_lasting: bool) -> None:
         self._is_lasting = is_lasting
         self._files = AdapterFiles(is_patient=True)
-        self._readers = executor(_READERS, "umbp-adapter")
+        self._readers = DaemonExecutor(_READERS, "umbp-adapter")
         self._reading: dict[tuple[int, str], Future[str | None]] = {}
         self._may_wait = True
         self._first_at: dict[str, str] = {}

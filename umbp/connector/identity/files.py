@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
-from umbp.threads import executor
+from umbp.threads import DaemonExecutor
 
 WEIGHT_FILES: Final = ("*.safetensors", "*.bin", "*.pt", "*.pth", "*.gguf", "*.tensors")
 
@@ -23,7 +23,7 @@ def files_in(folder: Path, patterns: Iterable[str]) -> list[Path]:
 
 def files_digest(files: Iterable[Path]) -> str:
     """Returns a fingerprint of the names and contents of files. It is empty if there are none."""
-    with executor(_THREADS, "umbp-hash") as threads:
+    with DaemonExecutor(_THREADS, "umbp-hash") as threads:
         digests = sorted(threads.map(_file_digest, files))
     return hashlib.sha256(b"".join(digests)).hexdigest()[:32] if digests else ""
 
