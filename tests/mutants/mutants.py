@@ -206,7 +206,7 @@ MUTANTS: Final = (
     Mutant(
         "the blocks of a failed step stay in vLLM's cache",
         "umbp/connector/vllm_compat/scheduler.py",
-        "        self._isolate_holders()\n        self._evict_all()\n",
+        "        self._isolate_started()\n        self._evict_all()\n",
         "",
         (FAILED_STEPS,),
     ),
@@ -255,7 +255,7 @@ MUTANTS: Final = (
     Mutant(
         "pinned blocks make a reset fail",
         "umbp/connector/scheduler/side.py",
-        "            scheduler.excuse(self._resets)\n",
+        "            scheduler.reset_despite_pins(self._resets)\n",
         "            pass\n",
         (RESETS,),
     ),
@@ -350,7 +350,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "a load that has ended is reported in every step from then on",
-        "umbp/connector/worker/side.py",
+        "umbp/connector/worker/outbox.py",
         "        received, self._received = self._received, set()\n",
         "        received = set(self._received)\n",
         (WORKER,),
@@ -420,8 +420,8 @@ MUTANTS: Final = (
     ),
     Mutant(
         "a load that was on its way during a reset is good",
-        "umbp/connector/worker/side.py",
-        "        return epoch == self._epoch\n",
+        "umbp/connector/worker/epochs.py",
+        "        return epoch == self.current\n",
         "        return True\n",
         (SCHEDULER,),
     ),
@@ -561,7 +561,8 @@ MUTANTS: Final = (
     Mutant(
         "a step reads a load whose last bytes are still to come",
         "umbp/connector/worker/side.py",
-        "        elif self._jobs and not self._is_idle:\n            self._order_arrivals()\n",
+        "        elif self._transfers.open and not self._is_idle:\n"
+        "            self._order_arrivals()\n",
         "",
         (WORKER,),
     ),
@@ -585,8 +586,8 @@ MUTANTS: Final = (
     ),
     Mutant(
         "a load from before a reset arrives after it",
-        "umbp/connector/worker/side.py",
-        "                and self._is_present(job.plan.epoch)\n",
+        "umbp/connector/worker/transfers.py",
+        "                and self._epochs.is_present(job.plan.epoch)\n",
         "",
         (WORKER,),
     ),
@@ -634,9 +635,9 @@ MUTANTS: Final = (
     ),
     Mutant(
         "a load from before a reset is good if another engine has reset the cache",
-        "umbp/connector/worker/side.py",
-        "            return False\n        return epoch == self._epoch\n",
-        "            pass\n        return epoch == self._epoch\n",
+        "umbp/connector/worker/epochs.py",
+        "            return False\n        return epoch == self.current\n",
+        "            pass\n        return epoch == self.current\n",
         (WORKER,),
     ),
     Mutant(
@@ -672,8 +673,9 @@ MUTANTS: Final = (
         "what is computed beside a load waits for it",
         "umbp/connector/worker/side.py",
         "            if self._is_idle or self._overlaps:\n"
-        "                self._report_arrivals()\n",
-        "            self._is_idle = True\n            self._report_arrivals()\n",
+        "                self._transfers.report_arrivals(is_idle=self._is_idle)\n",
+        "            self._is_idle = True\n"
+        "            self._transfers.report_arrivals(is_idle=True)\n",
         (ARRIVALS,),
     ),
     Mutant(
@@ -743,14 +745,14 @@ MUTANTS: Final = (
     ),
     Mutant(
         "a worker on another host obeys its own epoch file",
-        "umbp/connector/worker/side.py",
-        "self.follows_shared_epoch = shared.current() == epoch",
+        "umbp/connector/worker/epochs.py",
+        "self.follows_shared = shared.current() == epoch",
         "pass",
         (DISK_EPOCHS,),
     ),
     Mutant(
         "a change of the model empties the disks of hosts",
-        "umbp/connector/worker/side.py",
+        "umbp/connector/worker/epochs.py",
         " and not metadata.model_version:",
         ":",
         (DISK_EPOCHS,),

@@ -163,7 +163,9 @@ class Neighbours:
         return []
 
     on_fault = nothing
-    excuse = hide_old_kv = isolate = cache_again = note = want = add = end_step = nothing
+    reset_despite_pins = hide_old_kv = isolate = cache_again = note = want = add = end_step = (
+        nothing
+    )
 
 
 SLOW = ("silent backend", "unstored blocks", "unread adapter")

@@ -21,7 +21,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final
 
-from umbp.connector.vllm_compat.dry_run import plan_stages
+from umbp.connector.vllm_compat.dry_run import plan_pp_ranks
 from umbp.connector.vllm_compat.pretend_gpu import pretend_gpu
 
 _QWEN: Final = {
@@ -301,7 +301,7 @@ def _plan(model, arguments):
             **arguments,
         ).create_engine_config()
         return {
-            "groups": plan_stages(config),
+            "groups": plan_pp_ranks(config),
             "ranks": config.parallel_config.tensor_parallel_size,
             "context_ranks": config.parallel_config.decode_context_parallel_size,
             "drafter": config.speculative_config,

@@ -8,7 +8,7 @@ import attrs
 from vllm.v1.core.kv_cache_utils import resolve_kv_cache_block_sizes
 from vllm.v1.structured_output import StructuredOutputManager
 
-from umbp.connector.vllm_compat.dry_run import PlannedStage
+from umbp.connector.vllm_compat.dry_run import PlannedPPRank
 from umbp.sim.models import EngineOptions, SimGroup, SimModel, block_hasher, vllm_configs
 from umbp.sim.ranks import place_ranks
 
@@ -24,7 +24,7 @@ def family_model(
     """Builds a model from the cache groups of a real one.
 
     Args:
-        groups: The model's ``KVCacheConfig``, or a list with each ``PlannedStage``.
+        groups: The model's ``KVCacheConfig``, or a list with each ``PlannedPPRank``.
         requests: How many of the longest requests fit into KV memory.
         match_unit: vLLM's ``--prefix-match-unit``. Hits of a hybrid model end at its multiples.
         drafter: vLLM's ``SpeculativeConfig``. With it, steps verify draft tokens.
@@ -32,7 +32,7 @@ def family_model(
     """
     from vllm.v1.core.kv_cache_utils import partial_hash_hits_enabled
 
-    pipeline = groups if isinstance(groups, list) else [PlannedStage(groups, {})]
+    pipeline = groups if isinstance(groups, list) else [PlannedPPRank(groups, {})]
     groups = pipeline[0].kv_cache_config
     unit: int = groups.cache_hit_alignment_tokens
     sizes = {"max_tokens": 4 * unit, "step_tokens": 2 * unit, "max_requests": 4}

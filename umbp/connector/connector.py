@@ -60,6 +60,7 @@ from umbp.connector.vllm_compat.engine import unwrap_config_errors
 from umbp.connector.vllm_compat.heads import head_copies
 from umbp.connector.vllm_compat.hooks import check_hooks
 from umbp.connector.vllm_compat.nodes import promise_fingerprints
+from umbp.connector.vllm_compat.pipeline import is_before_last_pp_rank
 from umbp.connector.vllm_compat.running import (
     calling_worker,
     check_adapter_hashes,
@@ -68,7 +69,6 @@ from umbp.connector.vllm_compat.running import (
     loaded_models,
 )
 from umbp.connector.vllm_compat.scheduler import VllmScheduler, step_being_received
-from umbp.connector.vllm_compat.stages import is_before_last_stage
 from umbp.connector.worker.parts import WorkerParts
 from umbp.connector.worker.side import WorkerSide
 from umbp.keys import KeySpace
@@ -104,7 +104,7 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
         self._model_watch: ModelWatch | None = None
         self._was_reset = self._empties_disk = False
         self._backend_name = config.options.backend
-        self._is_early_pp_rank = is_before_last_stage(vllm_config.parallel_config)
+        self._is_early_pp_rank = is_before_last_pp_rank(vllm_config.parallel_config)
         self._hit_source = config.backend.hit_source
         self._cache_hit_source = vllm_compat.hit_source(self._hit_source)
         self._reports: SchedulerReports | WorkerReports | None = None

@@ -44,7 +44,7 @@ from umbp.connector.support import (
 )
 from umbp.connector.vllm_compat import is_cacheable, layer_specs, tokens_per_block
 from umbp.connector.vllm_compat.engine import runner_rewinds
-from umbp.connector.vllm_compat.stages import writes_states_late
+from umbp.connector.vllm_compat.pipeline import writes_states_late
 from umbp.connector.worker.parts import WorkerParts
 from umbp.errors import ConfigError
 from umbp.fsm import Core, CoreLimits

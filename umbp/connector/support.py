@@ -19,7 +19,7 @@ from umbp.connector.vllm_compat import (
 )
 from umbp.connector.vllm_compat.engine import (
     has_several_schedulers,
-    hears_only_last_stage,
+    hears_only_last_pp_rank,
     runner_rewinds,
 )
 from umbp.connector.vllm_compat.groups import drops_blocks
@@ -45,7 +45,7 @@ def check_supported(vllm_config: Any, kv_cache_config: Any = None) -> None:
     ``kv_cache_config`` is None before vLLM has loaded the model.
     """
     problems = []
-    if hears_only_last_stage(vllm_config.parallel_config):
+    if hears_only_last_pp_rank(vllm_config.parallel_config):
         problems.append(
             "VLLM_USE_RAY_V2_EXECUTOR_BACKEND is 0, and that executor loses what earlier pipeline "
             "stages report; set it to 1"

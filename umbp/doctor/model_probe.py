@@ -17,8 +17,8 @@ from umbp.connector.pool_sizes import PoolSizes
 from umbp.connector.support import check_supported
 from umbp.connector.topology import RankKV, Topology
 from umbp.connector.vllm_compat import dry_run
+from umbp.connector.vllm_compat.pipeline import writes_states_late
 from umbp.connector.vllm_compat.pretend_gpu import pretend_gpu
-from umbp.connector.vllm_compat.stages import writes_states_late
 from umbp.errors import ConfigError
 
 _LEFT_OUT: Final = re.compile(
@@ -63,19 +63,22 @@ def _vllm_config(flags: Mapping[str, Any], file: Path) -> Any:
 
 def _sizes(vllm_config: Any, raw_options: Mapping[str, Any], host_ranks: int) -> PoolSizes:
     options, backend, backend_options = read_options(raw_options)
-    stages = dry_run.plan_stages(vllm_config)
+    pipeline = dry_run.plan_pp_ranks(vllm_config)
     ranks: list[RankKV] = []
     layouts = []
-    for stage in stages:
-        caches = stage.kv_cache_config
+    for planned in pipeline:
+        caches = planned.kv_cache_config
         check_supported(vllm_config, caches)
         memory = kv_memory(dry_run.empty_kv_caches(caches), caches)
-        for _ in range(vllm_config.parallel_config.world_size // len(stages)):
+        for _ in range(vllm_config.parallel_config.world_size // len(pipeline)):
             ranks.append(
-                RankKV.of(vllm_config, caches, len(ranks) // host_ranks, stage.head_copies)
+                RankKV.of(vllm_config, caches, len(ranks) // host_ranks, planned.head_copies)
             )
             layouts.append(memory.layouts)
-    topology, caches = Topology.of_ranks(ranks, backend, backend_options), stages[0].kv_cache_config
+    topology, caches = (
+        Topology.of_ranks(ranks, backend, backend_options),
+        pipeline[0].kv_cache_config,
+    )
     sizes = PoolSizes.of_ranks(layouts, topology, vllm_config, caches)
     return attrs.evolve(
         sizes,

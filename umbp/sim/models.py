@@ -27,7 +27,7 @@ from vllm.v1.core.kv_cache_utils import (
 )
 from vllm.v1.structured_output import StructuredOutputManager
 
-from umbp.connector.vllm_compat.dry_run import PlannedStage
+from umbp.connector.vllm_compat.dry_run import PlannedPPRank
 from umbp.sim.cache_groups import Layer, cache_config, project
 from umbp.sim.options import MAX_TOKENS as MAX_TOKENS
 from umbp.sim.options import EngineOptions as EngineOptions
@@ -166,7 +166,7 @@ def sim_model(options: EngineOptions) -> SimModel:
 
 def _pipeline(
     options: EngineOptions, layers: Sequence[Layer], vllm_config: Any
-) -> list[PlannedStage]:
+) -> list[PlannedPPRank]:
     """Spreads layers unevenly. Pipeline stage 1 has two of each group, the others one in all."""
     indexes = range(len(layers))
     layers_of = [{f"layer{index}": index for index in indexes}]
@@ -181,7 +181,7 @@ def _pipeline(
     ]
     has_heads = [not (layer.is_state or layer.is_latent) for layer in layers]
     return [
-        PlannedStage(
+        PlannedPPRank(
             config, {name: options.head_copies for name in names if has_heads[names[name]]}
         )
         for config, names in zip(

@@ -10,7 +10,7 @@ from typing import Any
 import attrs
 from vllm.v1.kv_cache_interface import MambaSpec, MLAAttentionSpec
 
-from umbp.connector.vllm_compat.dry_run import PlannedStage
+from umbp.connector.vllm_compat.dry_run import PlannedPPRank
 from umbp.sim.options import EngineOptions
 from umbp.sim.releases import vllm_is_before
 
@@ -27,11 +27,11 @@ class SimRank:
     """
 
     host: int
-    plan: PlannedStage
+    plan: PlannedPPRank
     originals: dict[int, int]
 
 
-def place_ranks(options: EngineOptions, pipeline: Sequence[PlannedStage]) -> tuple[SimRank, ...]:
+def place_ranks(options: EngineOptions, pipeline: Sequence[PlannedPPRank]) -> tuple[SimRank, ...]:
     """Numbers the ranks as vLLM does: along the pipeline, and host by host."""
     ranks = []
     for rank in range(options.rank_count):

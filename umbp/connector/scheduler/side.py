@@ -166,7 +166,7 @@ class SchedulerSide:
             runner_rewinds=self._runner_rewinds,
         )
         if scheduler is not None:
-            scheduler.excuse(self._resets)
+            scheduler.reset_despite_pins(self._resets)
             scheduler.on_fault(self._outcomes.lose)
 
     @property

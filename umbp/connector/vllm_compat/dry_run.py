@@ -23,14 +23,14 @@ _MEMORY_BYTES: Final = 1 << 42
 
 
 @attrs.frozen(eq=False)
-class PlannedStage:
+class PlannedPPRank:
     """The ``KVCacheConfig`` of a pipeline stage's workers, and their repeated KV heads."""
 
     kv_cache_config: Any
     head_copies: Mapping[str, int]
 
 
-def plan_stages(vllm_config: Any) -> list[PlannedStage]:
+def plan_pp_ranks(vllm_config: Any) -> list[PlannedPPRank]:
     """Plans the KV caches of each pipeline stage."""
     from vllm.config import set_current_vllm_config
     from vllm.v1.engine.core import EngineCore
@@ -47,7 +47,7 @@ def plan_stages(vllm_config: Any) -> list[PlannedStage]:
         executor = _executor(configs)
         EngineCore._initialize_kv_caches(mock.MagicMock(model_executor=executor), vllm_config)
     caches = executor.initialize_from_config.call_args.args[0]
-    return list(map(PlannedStage, caches[:: len(caches) // len(configs)], copies))
+    return list(map(PlannedPPRank, caches[:: len(caches) // len(configs)], copies))
 
 
 def _executor(configs: Sequence[Any]) -> mock.MagicMock:

@@ -139,7 +139,7 @@ def has_several_schedulers(parallel: Any) -> bool:
     return bool(executor == "external_launcher" and parallel.world_size > 1)
 
 
-def hears_only_last_stage(parallel: Any) -> bool:
+def hears_only_last_pp_rank(parallel: Any) -> bool:
     """Returns whether earlier pipeline stages cannot report to the scheduler. Only before 0.35."""
     if getattr(parallel, "distributed_executor_backend", None) != "ray":
         return False

@@ -100,7 +100,7 @@ class VllmScheduler:
 
     # ------------------------------------------------------------ resets
 
-    def excuse(self, owner: PinOwner) -> None:
+    def reset_despite_pins(self, owner: PinOwner) -> None:
         """Lets vLLM reset its prefix cache while ``owner`` has blocks.
 
         vLLM refuses a reset while any block is in use, and before it calls a connector. But only a
@@ -166,12 +166,12 @@ class VllmScheduler:
 
     def hide_old_kv(self) -> bool:
         """Keeps all KV that vLLM has now from later requests. Returns False if that cannot be."""
-        if not self._isolate_holders():
+        if not self._isolate_started():
             return False
         self._evict_all()
         return True
 
-    def _isolate_holders(self) -> bool:
+    def _isolate_started(self) -> bool:
         started = [one for one in self._scheduler.requests.values() if one.num_computed_tokens]
         return all(map(self.isolate, started))
 
@@ -212,7 +212,7 @@ class VllmScheduler:
         """
         for request in self._loading():
             self.start_over(request)
-        self._isolate_holders()
+        self._isolate_started()
         self._evict_all()
         for owner in self._pin_owners:
             owner.cache_emptied()

@@ -6,7 +6,7 @@ from typing import Any
 from umbp.connector.vllm_compat.groups import state_modes
 
 
-def is_before_last_stage(parallel: Any) -> bool:
+def is_before_last_pp_rank(parallel: Any) -> bool:
     """Takes a worker's ``ParallelConfig``."""
     pp_size, ranks = parallel.pipeline_parallel_size, parallel.world_size
     return bool(pp_size > 1 and parallel.rank % ranks < ranks - ranks // pp_size)
