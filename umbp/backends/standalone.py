@@ -305,7 +305,7 @@ class StandaloneBackend(MoriBackend, SharedBackend):
 
     @classmethod
     def stages_kv(cls, options: StandaloneOptions) -> bool:
-        """Uses bounce buffers on every device, because the server keeps what it maps beyond a crash."""
+        """Bounces on every device, because the server keeps what it maps beyond a crash."""
         return options.device_staging is not False
 
     @classmethod
