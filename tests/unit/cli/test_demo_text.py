@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 
 import pytest
 
-from umbp.cli.demo_text import ACCESS_CODE, QUESTION, Log, fit_prompt, write_log
+from umbp.cli.demo_text import ACCESS_CODE, QUESTION, NeedleLog, fit_prompt, write_log
 
 
 def encode(messages: Sequence[Mapping[str, str]]) -> list[int]:
@@ -31,7 +31,7 @@ def test_fact_lies_in_the_middle() -> None:
 
 @pytest.mark.parametrize(("depth", "entry_index"), [(0.0, 0), (0.25, 10), (0.5, 20), (1.0, 39)])
 def test_fact_lies_at_the_depth_of_the_log(depth: float, entry_index: int) -> None:
-    log = Log(title="Volume 2", code="1234", depth=depth, first_day_index=100)
+    log = NeedleLog(title="Volume 2", code="1234", depth=depth, first_day_index=100)
     title, *entries = write_log(40, log).split("\n\n")
     assert title == "Volume 2"
     assert [index for index, entry in enumerate(entries) if log.fact in entry] == [entry_index]
