@@ -218,6 +218,13 @@ MUTANTS: Final = (
         (FAILED_STEPS,),
     ),
     Mutant(
+        "another request's postponed store keeps a block of a failed load",
+        "umbp/connector/scheduler/outcomes.py",
+        "not wrong.isdisjoint(part.block_hashes)",
+        "False",
+        ("tests/property/test_second_connector.py",),
+    ),
+    Mutant(
         "a worker ignores the transfers of a lost step",
         "umbp/connector/redelivery.py",
         "if one.number in self._missed]",

@@ -106,3 +106,20 @@ def test_a_prompt_of_over_half_the_kv_memory_gets_a_second_load(cause):
     engine.drain()
     assert request.received == 1
     assert engine.counters()["loads_settled"] == (2 if cause == "reset" else 1)
+
+
+def test_a_postponed_store_takes_no_block_that_a_failed_load_has_reused_for_the_same_hash():
+    options = EngineOptions(
+        kind=ModelKind.SLIDING,
+        async_scheduling=True,
+        num_blocks=17,
+        lookup_async=True,
+        save_decode_cache=False,
+        lazy_offload=True,
+        load_failure_quarantine_ms=0,
+        max_tokens=LAZY_MAX_TOKENS,
+        sibling=Sibling(is_first=False, load_async=False, failure_policy="recompute"),
+    )
+    first, *others = (Action(ActionKind.ADD, number) for number in (1, 10, 0, 4, 0, 0, 0))
+    # The pool checks each object that it gets.
+    assert not run(options, [first, Action(ActionKind.FORGET, 1), *others], seed=0).stopped

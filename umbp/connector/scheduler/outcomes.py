@@ -146,8 +146,20 @@ class Outcomes:
         if not readers:
             return
         owners = {None, *(start.context for start in readers)}
-        self._driver.withdraw_stores(lambda lease: lease.request in owners)
-        size = self._rules.groups[0].block_tokens
+        size, unit = self._rules.groups[0].block_tokens, self._rules.hash_tokens
+        # Another request's postponed store may have taken a reader's block: vLLM can reuse a block
+        # for the very hash that it had before.
+        wrong = {
+            block_hash
+            for start, place in readers.items()
+            for block_hash in start.context.source.block_hashes[place * size // unit :]
+        }
+        self._driver.withdraw_stores(
+            lambda lease: (
+                lease.request in owners
+                or any(not wrong.isdisjoint(part.block_hashes) for part in lease.parts)
+            )
+        )
         for start, place in readers.items():
             context, request = start.context, start.context.source
             valid_tokens = place * size
