@@ -146,6 +146,11 @@ class TransferLease(Timed):
         return self.request is None and not self.is_refill
 
     @property
+    def may_be_read_early(self) -> bool:
+        """Whether the engine may hand out the blocks of this load before it has ended."""
+        return self.synchronous or bool(self.ranks_arriving)
+
+    @property
     def is_open(self) -> bool:
         """Whether a rank may still use the blocks."""
         return self.state is not LeaseState.RELEASED

@@ -101,8 +101,7 @@ class QueuePass:
             before += _ADAPTER
         if core.loads:
             for load in core.loads.values():
-                # The engine hands out the blocks of other loads only after their end.
-                if load.synchronous or load.ranks_arriving:
+                if load.may_be_read_early:
                     before += _OPEN_LOADS
                     break
         if core.parked_loads:

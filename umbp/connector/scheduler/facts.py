@@ -73,10 +73,9 @@ def hits_open_load(core: Core, rules: GroupRules, request: Request, local_tokens
     state, vLLM copies the block in which a hit ends, before umbp can make the GPU wait for it.
     """
     for load in core.loads.values():
-        if load.synchronous:
-            is_exposed = load.begin_tokens < local_tokens
-        else:
-            is_exposed = bool(load.ranks_arriving) and rules.has_state
+        if not load.may_be_read_early:
+            continue
+        is_exposed = load.begin_tokens < local_tokens if load.synchronous else rules.has_state
         if is_exposed and _agree(rules, load, request, load.begin_tokens + 1):
             return True
     return False
