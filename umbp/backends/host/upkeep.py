@@ -85,7 +85,7 @@ class Upkeep:
             work()
         except InvalidStateError:
             pass  # The caller has cancelled its answer.
-        except Exception as error:  # Nobody reads the task's future.
+        except Exception as error:  # No caller waits for this task, so log the error.
             if not self._is_closed:
                 self._failures.note(error)
 
