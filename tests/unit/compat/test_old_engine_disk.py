@@ -1,0 +1,34 @@
+# SPDX-License-Identifier: Apache-2.0
+"""The disk of a real engine of an earlier release still says whose KV it has."""
+
+import json
+import shutil
+
+import pytest
+from old_releases import RELEASES
+
+from umbp.backends.memory import MemoryBackend, MemoryOptions
+from umbp.cli.main import main
+from umbp.connector.namespace import digest
+
+REPORT = json.loads((RELEASES / "0.6.0/disk.manifest.json").read_text())
+
+
+@pytest.fixture
+def disk(tmp_path):
+    shutil.unpack_archive(RELEASES / "0.6.0/engine_disk.zip", tmp_path)
+    return str(tmp_path)
+
+
+def test_an_engine_with_the_same_manifest_finds_the_kv_under_its_own_namespace(disk):
+    options = MemoryOptions(disk_path=disk, disk_capacity_bytes=1 << 30)
+    (stored,) = MemoryBackend.list_kv_on_disk(options, 0)
+    assert stored.manifest == REPORT["manifest"]
+    assert stored.namespace == digest(REPORT["manifest"])
+    assert (stored.object_count, stored.size_bytes) == (1, 64 << 10)
+
+
+def test_the_command_names_the_model_of_an_old_disk(disk, capsys):
+    assert main(["disk", disk]) == 0
+    shown = " ".join(capsys.readouterr().out.split())
+    assert f"dp0-rank0 model {REPORT['namespace'][:12]} 2 1 64 KiB" in shown
