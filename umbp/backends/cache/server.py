@@ -19,6 +19,7 @@ import msgspec
 
 from umbp.backends.cache import protocol
 from umbp.backends.cache.base import CacheManager, Placement
+from umbp.backends.cache.memory_file import create_memory_file
 from umbp.backends.lookup.sockets import claim
 from umbp.threads import Thread
 
@@ -42,7 +43,7 @@ class CacheServer:
 
     def __init__(self, path: Path, size_bytes: int) -> None:
         self._claim = claim(path)
-        self._memory = os.memfd_create("umbp")
+        self._memory = create_memory_file("umbp")
         os.ftruncate(self._memory, size_bytes)
         self.memory_file = Path(f"/proc/self/fd/{self._memory}")
         self._generation = secrets.randbits(63)

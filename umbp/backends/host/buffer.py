@@ -26,6 +26,7 @@ import numpy as np
 import numpy.typing as npt
 import torch
 
+from umbp.backends.cache.memory_file import create_memory_file
 from umbp.backends.host import limits
 from umbp.backends.host.rocm import is_rocm
 from umbp.errors import ConfigError
@@ -101,7 +102,7 @@ def open_sample(
     size_bytes: int, *, is_shared: bool, device_type: str, device_index: int | None
 ) -> Any:
     """Returns a buffer that is allocated and page-locked like a pool, but for this process only."""
-    with open(os.memfd_create("umbp-sample"), "r+b") as shared:
+    with open(create_memory_file("umbp-sample"), "r+b") as shared:
         shared.truncate(size_bytes)
         file = Path(f"/proc/self/fd/{shared.fileno()}") if is_shared else None
         return open_buffer(

@@ -13,6 +13,7 @@ import pytest
 import torch
 from mapped_memory import resident_bytes
 
+from umbp.backends.cache.memory_file import create_memory_file
 from umbp.backends.host.buffer import open_buffer, open_sample
 from umbp.errors import ConfigError
 
@@ -74,7 +75,7 @@ def runtime(monkeypatch):
 
 @pytest.fixture
 def shared_file():
-    file = os.memfd_create("pool")
+    file = create_memory_file("pool")
     os.ftruncate(file, SIZE)
     yield Path(f"/proc/self/fd/{file}")
     os.close(file)

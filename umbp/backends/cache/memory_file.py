@@ -1,0 +1,22 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Creates a file that lives in memory and has no path, so that processes can share its pages."""
+
+import ctypes
+import os
+from typing import Final
+
+_CLOSE_ON_EXEC: Final = 1  # MFD_CLOEXEC: a program that inherited the file would keep the memory.
+
+
+def create_memory_file(name: str) -> int:
+    """Returns the descriptor of an empty file, or raises ``OSError``.
+
+    It calls the C library itself, because conda-forge builds Python for one so old that module
+    ``os`` lacks this function. Every C library that can run PyTorch has it.
+    """
+    libc = ctypes.CDLL(None, use_errno=True)
+    descriptor: int = libc.memfd_create(os.fsencode(name), _CLOSE_ON_EXEC)
+    if descriptor < 0:
+        number = ctypes.get_errno()
+        raise OSError(number, os.strerror(number))
+    return descriptor
