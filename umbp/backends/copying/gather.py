@@ -149,9 +149,10 @@ def _prove(rows: Rows, reference: Rows, layout: ObjectLayout, device: Any) -> No
         rows.gather(located, part, found)
         if not torch.equal(found, pattern):
             raise ValueError("it gathered other bytes than torch")
-        rows.scatter(located, part, pattern.bitwise_not_())
+        # Not from ``pattern``, which a kernel that copies the wrong way would overwrite.
+        rows.scatter(located, part, found.bitwise_not_())
         reference.gather(known, part, found)
-        if not torch.equal(found, pattern):
+        if not torch.equal(found, pattern.bitwise_not_()):
             raise ValueError("it scattered other bytes than torch")
     finally:
         reference.scatter(known, part, kept)

@@ -23,6 +23,10 @@ class ScattersNothing(TorchRows):
         pass
 
 
+class ScattersBackwards(TorchRows):
+    scatter = TorchRows.gather
+
+
 @pytest.fixture
 def kv():
     return make_kv_memory(KVShape.LBH, [GroupShape(2, (64, 64))], block_count=4)
@@ -33,7 +37,7 @@ def prove(kernel, kv):
     _prove(kernel(kv.memory, layout), TorchRows(kv.memory, layout), layout, "cpu")
 
 
-@pytest.mark.parametrize("kernel", [SwapsBlocks, GathersZeros, ScattersNothing])
+@pytest.mark.parametrize("kernel", [SwapsBlocks, GathersZeros, ScattersNothing, ScattersBackwards])
 def test_a_wrong_kernel_fails_although_kv_memory_is_all_zeros(kernel, kv):
     with pytest.raises(ValueError, match="other bytes than torch"):
         prove(kernel, kv)
