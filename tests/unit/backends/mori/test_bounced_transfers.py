@@ -8,19 +8,17 @@ copies through real addresses and says what it was asked when; ``tests/embedded`
 import ctypes
 import itertools
 import threading
-import types
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any, ClassVar
+from typing import Any
 
 import attrs
 import numpy as np
 import pytest
-import torch
+from fake_gpu import FakeGpu
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from umbp.backends.base import KVMemory, TransferPart
-from umbp.backends.copying.gather import DeviceGather
 from umbp.backends.mori import bounce_rings, bounced
 from umbp.backends.mori import options as mori_options
 from umbp.backends.mori.bounced import BouncedTransfers
@@ -108,9 +106,9 @@ def open_rig(
     reaches_device: bool = True,
 ) -> Rig:
     kv = make_kv_memory(shape, groups, block_count=BLOCK_COUNT)
-    transfers = BouncedTransfers(kv.memory, thread_count, bytearray)
+    memory = FakeGpu.present.holding(kv.memory) if FakeGpu.present else kv.memory
+    transfers = BouncedTransfers(memory, thread_count, lambda size: (ctypes.c_uint8 * size)())
     transfers.share(lambda _: None, lambda _: reaches_device)
-    transfers._has_events = torch.Stream is LateStream
     room = [(region.address, region.size_bytes) for region in transfers.regions]
     return Rig(kv, transfers, FakeClient(room))
 
@@ -193,63 +191,15 @@ def test_an_object_longer_than_a_slot_has_one(monkeypatch: pytest.MonkeyPatch) -
 # -- order -------------------------------------------------------------------------------------
 
 
-class LateStream:
-    """Does what is queued on it only when somebody waits for it."""
-
-    current = threading.local()
-    every: ClassVar[list["LateStream"]] = []
-
-    def __init__(self, device: Any = None, priority: int = 0) -> None:
-        self.lock = threading.Lock()
-        self.queued: list[Callable[[], object]] = []
-        self.every.append(self)
-
-    def __enter__(self) -> None:
-        self.current.stream = self
-
-    def __exit__(self, *_: object) -> None:
-        self.current.stream = None
-
-    def synchronize(self) -> None:
-        self.record_event().synchronize()
-
-    def record_event(self) -> Any:
-        earlier = list(self.queued)
-
-        def synchronize() -> None:
-            with self.lock:
-                while self.queued and self.queued[0] in earlier:
-                    self.queued[0]()
-                    del self.queued[0]
-
-        return types.SimpleNamespace(synchronize=synchronize)
-
-    @classmethod
-    def delay(cls, do: Callable[..., Any]) -> Callable[..., None]:
-        """Makes a call wait until the stream of its thread does it."""
-
-        def call(*arguments: Any, **_: Any) -> None:
-            stream = getattr(cls.current, "stream", None)
-            if stream is None:
-                do(*arguments)
-            else:
-                stream.queued.append(lambda: do(*arguments))
-
-        return call
-
-
 @pytest.fixture
-def late_streams(monkeypatch: pytest.MonkeyPatch, two_in_a_slot: None) -> Iterator[None]:
+def late_streams(monkeypatch: pytest.MonkeyPatch, two_in_a_slot: None) -> Iterator[FakeGpu]:
     """A device that is as late as it may be. At the end of a test it has nothing to do."""
-    monkeypatch.setattr(bounced.torch, "Stream", LateStream)
-    monkeypatch.setattr(LateStream, "every", [])
+    gpu = FakeGpu(monkeypatch)
+    gpu.remove_triton()  # Its interpreter is slow on the many short ranges of ``GROUP``.
     monkeypatch.setattr(bounce_rings, "LOAD_SLOTS", 2)
     monkeypatch.setattr(bounce_rings, "LOAD_HOST_SLOTS", 2)
-    monkeypatch.setattr(torch.Tensor, "copy_", LateStream.delay(torch.Tensor.copy_))
-    for call in ("gather", "scatter"):
-        monkeypatch.setattr(DeviceGather, call, LateStream.delay(getattr(DeviceGather, call)))
-    yield
-    assert not any(stream.queued for stream in LateStream.every), "KV memory is still in use"
+    yield gpu
+    assert gpu.is_idle, "KV memory is still in use"
 
 
 @pytest.fixture
@@ -261,7 +211,7 @@ def no_lag(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize("reaches_device", [False, True])
 @pytest.mark.parametrize("announced", [False, True])
 def test_a_slot_is_used_again_only_when_the_device_and_mori_have_left_it(
-    late_streams: None, no_lag: None, announced: bool, reaches_device: bool
+    late_streams: FakeGpu, no_lag: None, announced: bool, reaches_device: bool
 ) -> None:
     rig = open_rig(reaches_device=reaches_device)
     announce = (lambda *_: None) if announced else None
@@ -285,7 +235,7 @@ def test_mori_is_called_for_two_slots_at_once(two_in_a_slot: None, kind: str) ->
 
 @pytest.mark.parametrize("reaches_device", [False, True])
 def test_a_load_is_announced_when_no_group_can_fail_any_more(
-    late_streams: None, no_lag: None, reaches_device: bool
+    late_streams: FakeGpu, no_lag: None, reaches_device: bool
 ) -> None:
     rig = open_rig(groups=(GROUP, GROUP), reaches_device=reaches_device)
     blocks = list(itertools.product(range(2), range(BLOCK_COUNT)))
@@ -362,7 +312,7 @@ def test_what_fails_is_named_and_leaves_its_block_alone(two_in_a_slot, reaches_d
 @pytest.mark.parametrize("kind", ["store", "load"])
 @pytest.mark.parametrize("reaches_device", [False, True])
 def test_an_error_in_the_middle_waits_and_gives_the_ring_back(
-    late_streams: None, kind: str, reaches_device: bool
+    late_streams: FakeGpu, kind: str, reaches_device: bool
 ) -> None:
     rig = open_rig(reaches_device=reaches_device)
     content = [rig.kv.fill(0, block, block) for block in range(BLOCK_COUNT)]
@@ -377,7 +327,7 @@ def test_an_error_in_the_middle_waits_and_gives_the_ring_back(
     rig.client.on_call = fail_later
     with pytest.raises(BackendError, match="the pool is closed"):
         getattr(rig, kind)(NAMES, range(BLOCK_COUNT))
-    assert not any(stream.queued for stream in LateStream.every)
+    assert late_streams.is_idle
     rig.client.on_call = lambda *_: None
     # There is one ring only, so this would wait for ever had it been lost.
     assert rig.store(NAMES, range(BLOCK_COUNT)).failed == ()
