@@ -10,10 +10,11 @@ VERSION ?=
 RUN := $(PYTHON) tools/run.py
 # Backends on MORI need the larger environment.
 DEMO := $(if $(findstring --backend,$(ARGS)),mori,plain)
+ON_CPU := $(filter --cpu,$(ARGS))
 
 .DEFAULT_GOAL := help
-.PHONY: help setup quick test test-all next prove faults demo bench needle check lint diagram \
-	docs site clean
+.PHONY: help setup quick test test-all next prove faults gpu demo bench needle check lint \
+	diagram docs site clean
 
 help:  ## list the targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):.*## (.*)/make \1\t\2/' | expand -t 16
@@ -48,6 +49,14 @@ prove: setup  ## property tests, exhaustive search and mutants (PROFILE=nightly:
 
 faults: setup  ## break servers, networks and hosts while engines answer (ARGS="--only ...")
 	@$(RUN) --profile mori -- python tests/faults/run_faults.py $(ARGS)
+
+gpu:  ## with the Python that has vLLM: test and measure on a GPU (ARGS="--minutes 10", or "--cpu")
+ifdef ON_CPU
+	@$(PYTHON) tools/setup.py --only plain
+	@$(RUN) --profile best -- python tools/gpu_report.py $(ARGS)
+else
+	@$(PYTHON) tools/gpu_report.py $(ARGS)
+endif
 
 demo:  ## set up one environment and show an answer restored by umbp (ARGS="--backend embedded")
 	@$(PYTHON) tools/setup.py --only $(DEMO)

@@ -73,8 +73,8 @@ def test_a_restore_equals_a_prefix_hit(runs, family, length):
 
     # What the kernels vary by themselves. Usually 0, and the restore must then be equal.
     noise = max(distance(other, hit) for other in others)
-    assert distance(trial.restored, hit) <= 3 * noise < math.inf
     assert trial.restored.tokens == hit.tokens or noise
+    assert distance(trial.restored, hit) <= 3 * noise < math.inf
     # Beyond its budget, an indexer varies as much as the weakest control changes the output.
     if length <= FAMILIES[family].config.get("indexer_budget", math.inf):
         assert min(trial.controls) > 3 * noise, "a group does not matter, so this proves nothing"
@@ -91,5 +91,5 @@ def test_a_restore_onto_the_gpus_attention_blocks_equals_a_prefix_hit(runs, fami
         assert answer.cached == hit.cached
         if on_gpu < hit.cached:
             assert answer.restored == hit.cached - on_gpu
-        assert distance(answer, hit) <= 3 * noise < math.inf
         assert answer.tokens == hit.tokens or noise
+        assert distance(answer, hit) <= 3 * noise < math.inf

@@ -19,6 +19,7 @@ STARTS = {
         f"tools/{one}_page.py {{folder}}/page.md" for one in ("options", "metrics", "patches")
     ],
     "faults": ["tests/faults/run_faults.py --help"],
+    "gpu": ["tools/gpu_report.py --help"],  # test_gpu_report_on_cpu.py runs it to its end.
     "needle": ["benchmarks/needle --help"],
     "next": ["tools/next_release.py --help"],
     "prove": ["tools/prove.py --check"],

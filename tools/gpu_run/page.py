@@ -1,0 +1,105 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Writes the page of a report. The worst finding comes first."""
+
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from typing import Final
+
+from gpu_run import journal
+from gpu_run.folder import Folder
+from gpu_run.machine import Machine
+from gpu_run.speed_table import speed_lines
+from gpu_run.steps import Step
+from gpu_run.verdicts import (
+    FAILED,
+    LEFT_OUT,
+    NOT_RUN,
+    OTHER_TOKENS,
+    SKIPPED,
+    STOPPED,
+    Verdict,
+    exit_status,
+    standing,
+)
+
+_FINDINGS_MAX: Final = 3
+"""Of one step. If a server does not start, all its tests fail alike."""
+
+_Rows = Sequence[tuple[Step, Verdict]]
+
+
+def _headline(rows: _Rows, machine: Machine) -> str:
+    words = {verdict.word for _, verdict in rows}
+    where = f"on {machine.gpus[0]}" if machine.gpus else "on a CPU, with tiny models"
+    for word, title in ((OTHER_TOKENS, "OTHER TOKENS"), (FAILED, "FAILED")):
+        if names := [step.name for step, verdict in rows if verdict.word == word]:
+            return f"{title} {where}: {', '.join(names)}"
+    if words & {STOPPED, NOT_RUN}:
+        return f"Not finished {where}"
+    if exit_status([verdict for _, verdict in rows]):
+        return f"Undecided {where}"
+    return f"No step failed {where}"
+
+
+def _findings(rows: _Rows, folder: Folder) -> Iterator[str]:
+    for word in (OTHER_TOKENS, FAILED):
+        for step, verdict in rows:
+            results = journal.read(folder.journal(step.name))
+            found = [f"`{one.test}`: {one.reason}" for one in results if one.outcome == word]
+            if not found and verdict.word == word:
+                found = [verdict.details]
+            yield from (f"* **{word}** in {step.name}: {text}" for text in found[:_FINDINGS_MAX])
+
+
+def _left_out(rows: _Rows, folder: Folder, machine: Machine) -> Iterator[str]:
+    steps_by_reason: dict[str, list[str]] = {}
+    for step, verdict in rows:
+        results = journal.read(folder.journal(step.name))
+        skips = Counter(one.reason for one in results if one.outcome == SKIPPED)
+        reasons = [*step.omissions, *(f"{count} skipped: {why}" for why, count in skips.items())]
+        for reason in [verdict.details] if verdict.word == LEFT_OUT else reasons:
+            steps_by_reason.setdefault(reason, []).append(step.name)
+    yield from (f"* {', '.join(names)}: {reason}" for reason, names in steps_by_reason.items())
+    if not machine.gpus:
+        yield "* All that needs a GPU. This run only tries the command, and its times mean little."
+        return
+    if machine.runtime.startswith("CUDA") and "FlashInfer" in machine.lacks:
+        yield "* FlashInfer is not installed, so the benchmark's hybrid uses Triton's kernels."
+    yield "* The rest of `tests/gpu`, which `tests/gpu/run.sh` runs. The benchmark uses `--short`."
+
+
+def _lines(rows: _Rows, folder: Folder, machine: Machine) -> Iterator[str]:
+    counts = Counter(verdict.word for _, verdict in rows)
+    yield from _findings(rows, folder)
+    yield ""
+    yield f"Steps: {', '.join(f'{count} {word}' for word, count in counts.items())}."
+    if any(not step.left_out and step.name not in folder.state["ended"] for step, _ in rows):
+        yield "The same command goes on from here."
+    yield ""
+    yield from (f"* {name}: {value}" for name, value in folder.state["about"].items())
+    yield from ("", "## Steps", "", "| step | what | verdict | details | seconds |")
+    yield "| --- " * 5 + "|"
+    for step, verdict in rows:
+        name, seconds = step.name, ""
+        if name in folder.state["seconds"]:
+            seconds = f"{folder.state['seconds'][name]:.0f}"
+            name = f"[{name}]({folder.log(name).relative_to(folder.path)})"
+        details = " ".join(verdict.details.split()).replace("|", "\\|")
+        yield f"| {name} | {step.what} | {verdict.word} | {details} | {seconds} |"
+    if "check" in folder.state["ended"] and folder.check.exists():
+        yield from ("", "## umbp check", "", "Other steps ran beside it, and slowed it down.", "")
+        text = folder.check.read_text(encoding="utf-8")
+        yield from (f"    {line}".rstrip() for line in text.splitlines())
+    yield from ("", "## Speed", "", *speed_lines(folder))
+    yield from ("", "## Left out", "", *_left_out(rows, folder, machine))
+
+
+def write_page(steps: Sequence[Step], folder: Folder, machine: Machine) -> str:
+    """Writes the page with all results so far, and returns its headline."""
+    rows = [(step, standing(step, folder)) for step in steps]
+    headline = _headline(rows, machine)
+    body = "\n".join(_lines(rows, folder, machine)).strip()
+    draft = folder.page.with_suffix(".new")  # A run that is killed leaves the last whole page.
+    draft.write_text(f"# {headline}\n\n{body}\n", encoding="utf-8")
+    draft.replace(folder.page)
+    return headline
