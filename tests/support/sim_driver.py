@@ -119,8 +119,6 @@ def spread(options: EngineOptions, number: int) -> EngineOptions:
     """
     shapes = _SHAPES[options.ranks]
     ranks, pp_size, hosts, head_copies = shapes[number % len(shapes)]
-    if options.kind is ModelKind.HYBRID and pp_size > 1 and not hybrid_may_run_ahead():
-        return options
     return attrs.evolve(options, ranks=ranks, pp_size=pp_size, hosts=hosts, head_copies=head_copies)
 
 

@@ -12,6 +12,7 @@ from umbp.backends.base import ObjectLayout
 from umbp.connector.support import keeps_blocks, sparse_groups
 from umbp.connector.topology import Topology
 from umbp.connector.vllm_compat import is_cacheable, reachable_share, state_modes, tokens_per_block
+from umbp.connector.vllm_compat.engine import spoils_states_inside_blocks
 from umbp.options import format_size
 
 _PROMPT_TOKENS: Final = 8192
@@ -88,6 +89,8 @@ def finer_unit(vllm_config: Any, kv_cache_config: Any) -> int:
     cache = vllm_config.cache_config
     if cache.prefix_match_unit or not cache.enable_prefix_caching:
         return 0
+    if spoils_states_inside_blocks(vllm_config):
+        return 0  # umbp would refuse the unit.
     groups = list(filter(is_cacheable, kv_cache_config.kv_cache_groups))
     # vLLM looks inside a block only beside recurrent state, and never inside that of a window.
     others = [group for group in groups if not state_modes(group)]

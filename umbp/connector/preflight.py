@@ -20,7 +20,9 @@ from umbp.connector.support import (
     refuse_random_hashes,
     refuse_sleep_mode,
     refuse_weight_updates,
+    why_states_are_wrong,
 )
+from umbp.errors import ConfigError
 
 
 def check_engine(
@@ -33,6 +35,8 @@ def check_engine(
     ``kv_cache_config`` is None before vLLM has loaded the model.
     """
     check_supported(vllm_config, kv_cache_config)
+    if kv_cache_config is not None and (why := why_states_are_wrong(vllm_config, kv_cache_config)):
+        raise ConfigError(why)
     config = ConnectorConfig.from_vllm(vllm_config, find)
     if vllm_config.model_config.enable_sleep_mode or vllm_compat.may_change_weights(vllm_config):
         config = attrs.evolve(config, backend=for_changing_weights(config.backend))

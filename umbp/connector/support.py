@@ -2,6 +2,7 @@
 """Refuses to start an engine whose configuration cannot work, and says what to change."""
 
 import logging
+import math
 import os
 from typing import Any, Final
 
@@ -9,18 +10,21 @@ from umbp.backends.base import Backend
 from umbp.backends.mori.machines import if_mori_runs
 from umbp.connector.vllm_compat import (
     announces_sleep,
+    block_tokens,
     is_cacheable,
     is_sparse,
     layer_specs,
     manager_config,
     may_change_weights,
     state_modes,
+    tokens_per_block,
     why_not_storable,
 )
 from umbp.connector.vllm_compat.engine import (
     has_several_schedulers,
     hears_only_last_pp_rank,
     runner_rewinds,
+    spoils_states_inside_blocks,
 )
 from umbp.connector.vllm_compat.groups import drops_blocks
 from umbp.errors import ConfigError
@@ -64,6 +68,27 @@ def check_supported(vllm_config: Any, kv_cache_config: Any = None) -> None:
         problems += _group_problems(vllm_config, kv_cache_config.kv_cache_groups)
     if problems:
         raise ConfigError("umbp cannot serve this engine: " + "; ".join(problems))
+
+
+def why_states_are_wrong(vllm_config: Any, kv_cache_config: Any) -> str | None:
+    """Returns why umbp refuses an engine in which vLLM caches wrong recurrent state, or None."""
+    if not (has_state(kv_cache_config) and spoils_states_inside_blocks(vllm_config)):
+        return None
+    groups = list(filter(is_cacheable, kv_cache_config.kv_cache_groups))
+    sizes = [tokens_per_block(group, vllm_config.parallel_config) for group in groups]
+    unit = vllm_config.cache_config.prefix_match_unit or math.gcd(*sizes)
+    state_tokens = max(block_tokens(group) for group in groups if state_modes(group))
+    # No hit ends inside a block if that would also be inside the block of a window.
+    if unit >= state_tokens or any(
+        size > unit and not (state_modes(group) or keeps_blocks(group))
+        for group, size in zip(groups, sizes, strict=True)
+    ):
+        return None
+    return (
+        "umbp cannot serve this engine: with asynchronous scheduling, vLLM 0.31 caches wrong "
+        f"recurrent state if the unit of hits ({unit} tokens, see --prefix-match-unit) is shorter "
+        f"than a block ({state_tokens}); set --no-async-scheduling, or use vLLM 0.32 or later"
+    )
 
 
 def recomputes_failed_loads(vllm_config: Any, *, keeps_policy: bool = False) -> bool:

@@ -4,7 +4,7 @@
 import os
 import re
 import textwrap
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
@@ -14,7 +14,7 @@ import yaml
 from umbp.connector.config import read_options
 from umbp.connector.layout import kv_memory
 from umbp.connector.pool_sizes import PoolSizes
-from umbp.connector.support import check_supported
+from umbp.connector.support import check_supported, why_states_are_wrong
 from umbp.connector.topology import RankKV, Topology
 from umbp.connector.vllm_compat import dry_run
 from umbp.connector.vllm_compat.pipeline import writes_states_late
@@ -37,7 +37,11 @@ def answer(question: Path) -> dict[str, Any]:
     try:
         pretend_gpu(asked["gpu"])
         vllm_config = _vllm_config(asked["flags"], folder / "flags.yaml")
-        return {"sizes": attrs.asdict(_sizes(vllm_config, asked["options"], asked["host_ranks"]))}
+        pipeline = dry_run.plan_pp_ranks(vllm_config)
+        sizes = _sizes(vllm_config, pipeline, asked["options"], asked["host_ranks"])
+        # The sizes hold anyway, and the engine may have flags that the user has not given here.
+        warning = why_states_are_wrong(vllm_config, pipeline[0].kv_cache_config)
+        return {"sizes": attrs.asdict(sizes), "warning": warning}
     except ConfigError as error:
         return {"problem": str(error), "is_unsupported": True}
     except Exception as error:  # The code of a model may raise anything.
@@ -61,9 +65,13 @@ def _vllm_config(flags: Mapping[str, Any], file: Path) -> Any:
     return EngineArgs.from_cli_args(arguments).create_engine_config()
 
 
-def _sizes(vllm_config: Any, raw_options: Mapping[str, Any], host_ranks: int) -> PoolSizes:
+def _sizes(
+    vllm_config: Any,
+    pipeline: Sequence[dry_run.PlannedPPRank],
+    raw_options: Mapping[str, Any],
+    host_ranks: int,
+) -> PoolSizes:
     options, backend, backend_options = read_options(raw_options)
-    pipeline = dry_run.plan_pp_ranks(vllm_config)
     ranks: list[RankKV] = []
     layouts = []
     for planned in pipeline:

@@ -15,6 +15,7 @@ from umbp.doctor.model_sizes import model_sizes
 from umbp.doctor.plan import read_plan
 from umbp.errors import ConfigError
 from umbp.model_config import UnknownSize
+from umbp.sim.releases import vllm_is_before
 
 LLAMA = {
     "architectures": ["LlamaForCausalLM"],
@@ -51,6 +52,14 @@ def test_vllm_gives_both_sizes_of_a_hybrid_with_the_users_flags(plan):
     # Two layers have a head of 2 x 128 bytes on each of four hosts, and two keep 2 x 1024 floats.
     sizes = "2 KiB of KV for each token and 16 KiB for each state"
     assert f"{sizes}: the pool holds 523,776 tokens in prompts of 8,192" in found.what
+
+
+def test_a_unit_that_the_engine_would_refuse_gets_its_sizes_and_a_warning(plan):
+    import vllm  # noqa: F401 - so that the test runs on each release
+
+    sizes, warnings = model_sizes(Host(), plan(HYBRID, {"block-size": 64, "prefix-match-unit": 16}))
+    assert sizes.unit_tokens == 16
+    assert ["--no-async-scheduling" in one for one in warnings] == [True] * vllm_is_before(0, 32)
 
 
 def test_ranks_that_quantize_by_themselves_keep_their_own_copy_of_a_head(plan):

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from typing import Any
 
 from umbp.connector.vllm_compat.patching import intercept_class
+from umbp.connector.vllm_compat.release import release_of
 from umbp.errors import ConfigError
 
 
@@ -146,6 +147,18 @@ def hears_only_last_pp_rank(parallel: Any) -> bool:
     envs = sys.modules.get("vllm.envs")  # The doctor also runs without vLLM.
     is_old = not getattr(envs, "VLLM_USE_RAY_V2_EXECUTOR_BACKEND", True)
     return is_old and parallel.pipeline_parallel_size > 1
+
+
+def spoils_states_inside_blocks(vllm_config: Any) -> bool:
+    """Returns whether vLLM would cache a wrong recurrent state if a prompt ends inside a block.
+
+    With asynchronous scheduling, vLLM 0.31 caches that state again after one more token.
+    """
+    import vllm
+
+    release = release_of(vllm.__version__)
+    is_old = release is not None and release < (0, 32)
+    return is_old and bool(vllm_config.scheduler_config.async_scheduling)
 
 
 def has_auxiliary_outputs(vllm_config: Any) -> bool:
