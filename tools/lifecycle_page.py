@@ -127,6 +127,10 @@ def _wait_section() -> Iterator[str]:
         "A long lookup gets more time than the default of `lookup_timeout_ms`. Its request spends "
         "that time in the queue, and no step waits for it.\n"
     )
+    yield (
+        "With recurrent state, a hit in vLLM's own cache can end inside a block that the same step "
+        "fills. Its request and the later ones then wait one step, which the gauge does not show.\n"
+    )
 
 
 def _job_section() -> Iterator[str]:

@@ -1,7 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """A restore loads only what the GPU lacks. The simulator checks every block that a step reads."""
 
-import copy
 import random
 from unittest import mock
 
@@ -179,34 +178,3 @@ def test_blocks_from_before_a_reset_are_not_used(kind):
     keep_attention(engine, request, 32)
     groups = engine.world.model.groups
     assert serve(engine, prompt)[1][len(groups) - 1] * groups[-1].block_tokens == 64
-
-
-def test_blocks_of_a_step_that_never_ran_leave_the_cache(kind):
-    """vLLM plans a chunk, caches its blocks, and preempts the request for a more urgent one."""
-    model = model_of(kind, step_tokens=33)
-    config = copy.copy(model.vllm_config)
-    config.scheduler_config = copy.copy(config.scheduler_config)
-    vars(config.scheduler_config).update(policy="priority", long_prefill_token_threshold=16)
-    preempted = 0
-    for room in range(8):
-        world = SimWorld(attrs.evolve(model, vllm_config=config), capacity_objects=10_000)
-        engine = SimEngine(world)
-        _, prompt = stored(engine, 129)
-        engine.forget()
-        victim = engine.add(prompt, 3, priority=1)
-        victim.source.kv_transfer_params = {"max_load_tokens": 0, "max_offload_tokens": 0}
-        engine.step()
-        urgent = engine.add(text(100, "urgent"), 3)
-        urgent.source.kv_transfer_params = {"max_offload_tokens": 0}
-        engine.step()
-        pool = engine.scheduler.kv_cache_manager.block_pool
-        taken = pool.get_new_blocks(pool.get_num_free_blocks() - room)
-        engine.step()
-        preempted += victim.source.num_preemptions
-        engine.abort(victim.request_id)
-        engine.abort(urgent.request_id)
-        pool.free_blocks(taken)
-        engine.drain()
-        engine.forget(lambda _: True)
-        assert serve(engine, prompt)[0] == 128
-    assert preempted

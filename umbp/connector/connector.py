@@ -69,6 +69,7 @@ from umbp.connector.vllm_compat.running import (
     loaded_models,
 )
 from umbp.connector.vllm_compat.scheduler import VllmScheduler, step_being_received
+from umbp.connector.vllm_compat.unfilled import UnfilledBlocks
 from umbp.connector.worker.parts import WorkerParts
 from umbp.connector.worker.side import WorkerSide
 from umbp.keys import KeySpace
@@ -112,6 +113,7 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
         self._disk_tokens: DiskTokens | None = None
         self._disk_speed: DiskSpeedWatch | None = None
         self._worker_parts: WorkerParts | None = None
+        self._unfilled: UnfilledBlocks | None = None
         self._process_id = os.getpid()
         self._spans = None
         if is_scheduler:
@@ -257,6 +259,7 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
         super().bind_kv_cache_manager(kv_cache_manager)
         unit_tokens = kv_cache_manager.block_pool.hash_block_size
         rules = GroupRules(kv_cache_manager, sparse_groups(self._kv_cache_config, unit_tokens))
+        self._unfilled = UnfilledBlocks(kv_cache_manager)
         scheduler = VllmScheduler.calling()
         full_groups = {one.index for one in rules.groups if one.is_full}
         local_hits = None if scheduler is None else scheduler.local_hits(self, full_groups)
@@ -495,6 +498,8 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
             self._model_watch.close()
         if self._worker_parts is None:
             self.scheduler_side.close()
+        if self._unfilled is not None:
+            self._unfilled.close()
         if self._spans is not None:
             self._spans.close(_SPANS_TIMEOUT_S)
         if self._worker_parts is not None:

@@ -161,7 +161,7 @@ class RankMemory:
     # ------------------------------------------------------------ the forward pass
 
     def prepare(
-        self, zeroed: Iterable[int], copies: Iterable[tuple[int, int]], work: Sequence[Work]
+        self, zeroed: Iterable[int], copies: Sequence[tuple[int, int]], work: Sequence[Work]
     ) -> None:
         """Prepares blocks for a step, as a worker does before the connector may load.
 
@@ -176,6 +176,9 @@ class RankMemory:
             self._guard(block_id, "zeroes")
             page = self._pages[block_id]
             page.label, page.values[:] = EMPTY, [_NO_VALUE] * self._slots
+        # vLLM makes all copies at once, and asserts this on a GPU.
+        if chained := {source for source, _ in copies} & {destination for _, destination in copies}:
+            raise OracleError(f"rank {self._rank} copies from and into block {min(chained)}")
         for source, destination in copies:
             self._guard(destination, "copies into")
             self.write(destination, self.read(source))

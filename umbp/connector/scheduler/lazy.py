@@ -236,11 +236,7 @@ class LazyStores:
         return max(max(map(self._noted_in.__getitem__, part.block_ids)) for part in lease.parts)
 
     def forget(self, block_hashes: Sequence[bytes], groups: Iterable[Group]) -> None:
-        """Forgets the notes about blocks, such as those of a preempted request that have no KV.
-
-        With priority scheduling, vLLM may schedule a request and preempt it in the same step. Its
-        blocks then keep their hashes in the prefix cache, but have no KV.
-        """
+        """Forgets the notes about blocks."""
         for group in groups:
             for block_hash in block_hashes:
                 self._noted.pop(make_block_hash_with_group_id(block_hash, group.index), None)

@@ -83,10 +83,6 @@ class Prefixes:
 
     # ------------------------------------------------------------ the life of a request
 
-    def preempted(self) -> None:
-        """Notes a preemption, after which blocks in vLLM's cache may have a hash, but no KV."""
-        self._checks.clear()
-
     def finished(self, context: RequestContext, table: BlockTable) -> None:
         """Ranks a request that ends. Call this after its last store is planned."""
         self._follow_epoch()

@@ -110,7 +110,7 @@ class SchedulerSide:
                 self._lookup_log,
                 self._reuse.counts if self._reuse is not None else dict,
             )
-        self._rules, self._scheduler = rules, scheduler
+        self._scheduler = scheduler
         self._lazy = open_lazy_stores(
             core,
             rules.groups,
@@ -204,7 +204,7 @@ class SchedulerSide:
         if context.is_parked and self._scheduler is not None:
             self._scheduler.drop_reservation(request)
         if context.state in ADMITTED:
-            self._preempted(context)  # By a reset between two steps.
+            self._driver.give(Preempted(context.request_id))  # By a reset between two steps.
         if self._admission.starting:
             self._admission.follow_other_load()
         return self._questions.answer(context, request, local_tokens)
@@ -264,7 +264,7 @@ class SchedulerSide:
             context = core.requests.get(request_id)
             # A reset preempts requests between steps. vLLM may have admitted this one again.
             if context and context.is_admitted and context.source.status.name == "PREEMPTED":
-                self._preempted(context)
+                self._driver.give(Preempted(request_id))
         self._plan_stores(output)
         if core.refreshes.are_due(core.now_s):
             self._driver.give(StepPlanned())
@@ -303,13 +303,6 @@ class SchedulerSide:
     def step_received(self, output: Step) -> None:
         """Notes that vLLM's scheduler has the result of a step. Call ``reject_blocks`` first."""
         self._outcomes.received(output)
-
-    def _preempted(self, context: RequestContext) -> None:
-        if self._lazy is not None:
-            first = context.planned_tokens // self.core.limits.hash_tokens
-            self._lazy.forget(context.source.block_hashes[first:], self._rules.groups)
-        self._prefixes.preempted()
-        self._driver.give(Preempted(context.request_id))
 
     def _offer_boundaries(self, output: Step) -> None:
         state = output.kv_connector_block_state

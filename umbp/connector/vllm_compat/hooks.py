@@ -78,6 +78,7 @@ _REUSE: Final = "cases/test_gpu_blocks.py"
 _LAZY: Final = "cases/test_lazy_offload.py"
 _SEARCH: Final = "unit/connector/test_groups.py"
 _FILLS: Final = "unit/connector/test_load_fills.py"
+_UNFILLED: Final = "cases/test_unfilled_blocks.py"
 _IDENTITY: Final = "e2e/test_engine_identity.py"
 _WRITERS: Final = "unit/connector/identity/test_weight_writers.py"
 _PLANS: Final = "unit/doctor/test_model_sizes.py"
@@ -86,6 +87,7 @@ _HERE: Final = "connector/vllm_compat/"
 _IN_SCHEDULER: Final = f"{_HERE}scheduler.py"
 _IN_RUNNING: Final = f"{_HERE}running.py"
 _IN_MANAGER: Final = f"{_HERE}manager.py"
+_IN_UNFILLED: Final = f"{_HERE}unfilled.py"
 _IN_DRY_RUN: Final = f"{_HERE}dry_run.py"
 _IN_PRETEND: Final = f"{_HERE}pretend_gpu.py"
 
@@ -95,6 +97,7 @@ _ASK_AGAIN: Final = "a method that returns a request with a lost load to the que
 _ASK_FAULT: Final = "a call of the connector after a failed step, and a recovery that frees all"
 _ASK_SEARCH: Final = "a search for hits that takes a pool and groups, and counts a window's margin"
 _ASK_WEIGHTS: Final = "a call of the connector before any weight changes"
+_ASK_FILLED: Final = "a cache that takes a block only after something has filled it"
 _ASK_QUEUE: Final = "a way to free blocks at their former place in the queue"
 
 # fmt: off
@@ -148,10 +151,16 @@ HOOKS: Final = (
          _LOST, calls="_unreserve_parked", since=(0, 34)),
     Hook(_GROUP, "keep blocks that nothing fills out of the cache",
          _FILLS, writes="num_cached_block", fields="block_pool req_to_blocks",
-         where=_IN_MANAGER, ask="a cache that takes a block only after something has filled it"),
+         where=_IN_MANAGER, ask=_ASK_FILLED),
     Hook(_GROUP, "cache the blocks of a failed load when vLLM has computed them",
          "cases/test_recomputed_blocks.py", writes="num_cached_block",
          where=_IN_SCHEDULER, ask="a cache that drops a failed block, and takes it again later"),
+    Hook(_MANAGER, "drop the hashes of blocks whose request is preempted before it fills them",
+         _UNFILLED, replaces="free", where=_IN_UNFILLED, ask=_ASK_FILLED),
+    Hook(_MANAGER, "make a hit wait that ends inside a block of the same step",
+         _UNFILLED, replaces="allocate_slots new_step_starts", where=_IN_UNFILLED, ask=_ASK_FILLED),
+    Hook("v1.core.kv_cache_utils.KVCacheBlock", "see how many tokens a block's hash covers",
+         _UNFILLED, fields="block_hash_num_tokens"),
     # ---------------------------------------------------------------- resets and failed steps
     Hook(_SCHEDULER, "reset the cache during transfers",
          _RESETS, replaces="reset_prefix_cache", fields="requests deferred_frees",
@@ -195,7 +204,7 @@ HOOKS: Final = (
          _REUSE, writes="attention_groups", calls="find_longest_cache_hit_per_group",
          where=f"{_HERE}local_hits.py", ask=_ASK_SEARCH),
     Hook(_SCHEDULER, "leave the GPU's attention blocks out of a load",
-         _REUSE, replaces="_get_local_prefix_cache_hit _preempt_request",
+         _REUSE, replaces="_get_local_prefix_cache_hit",
          fields="block_size connector", where=f"{_HERE}local_hits.py",
          ask="divergent local hits also beside windows, and for a load of only a state"),
     Hook(_MANAGER, "leave the GPU's attention blocks out of a load",

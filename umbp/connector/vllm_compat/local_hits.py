@@ -13,7 +13,6 @@ import functools
 from collections.abc import Callable, Mapping, Sequence, Set
 from typing import Any, TypeAlias
 
-from umbp.connector.vllm_compat.manager import keep_uncached
 from umbp.connector.vllm_compat.patching import intercept
 
 Blocks: TypeAlias = Mapping[int, Sequence[Any]]
@@ -102,9 +101,8 @@ class LocalHits:
             listener(request, hit)
             return hit.found
 
-        enter, scheduler = self._patches.enter_context, self._scheduler
-        enter(intercept(scheduler, "_get_local_prefix_cache_hit", search))
-        enter(intercept(scheduler, "_preempt_request", self._preempt))
+        patch = intercept(self._scheduler, "_get_local_prefix_cache_hit", search)
+        self._patches.enter_context(patch)
 
     def attention(self, request: Any, limit_tokens: int) -> Blocks:
         """Returns the whole blocks before ``limit_tokens`` that vLLM would take in a hit."""
@@ -115,18 +113,6 @@ class LocalHits:
             index: blocks[index][: min(ends[index], limit_tokens) // manager.block_size]
             for index, manager in self._full.items()
         }
-
-    def _preempt(self, plain: Callable[..., Any], /, request: Any, *args: Any, **kw: Any) -> Any:
-        """Drops the blocks that vLLM has cached for a step in which their request will not run.
-
-        With priorities, vLLM may plan a request and preempt it in the same step.
-        """
-        for manager in self._full.values():
-            first = request.num_computed_tokens // manager.block_size
-            end = manager.num_cached_block.get(request.request_id, 0)
-            if first < end:
-                keep_uncached(manager, request.request_id, first, end)
-        return plain(request, *args, **kw)
 
     def close(self) -> None:
         self._patches.close()

@@ -1,0 +1,88 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Faults of vLLM's own cache, on its scheduler without any connector.
+
+Each test passes while vLLM has the fault. If one fails in ``make next``, its message says what umbp
+no longer needs for that release. contributing/patches.md lists them.
+"""
+
+import copy
+
+from vllm.sampling_params import SamplingParams
+from vllm.v1.core.sched.async_scheduler import AsyncScheduler
+from vllm.v1.core.sched.scheduler import Scheduler
+from vllm.v1.request import Request
+
+from umbp.sim.models import EngineOptions, ModelKind, sim_model
+from umbp.sim.releases import vllm_is_before
+from umbp.sim.workers import runner_output
+
+
+class Vllm:
+    """A dense model has blocks of 4 tokens. A hybrid has blocks of 8, and a match unit of 2."""
+
+    def __init__(self, scheduling=(), **options):
+        model = sim_model(EngineOptions(**options))
+        config = copy.copy(model.vllm_config)
+        config.kv_transfer_config = None
+        config.scheduler_config = copy.copy(config.scheduler_config)
+        vars(config.scheduler_config).update(scheduling)
+        self.scheduler = (AsyncScheduler if model.options.async_scheduling else Scheduler)(
+            vllm_config=config,
+            kv_cache_config=model.kv_cache_config,
+            structured_output_manager=model.structured_output,
+            block_size=model.block_tokens,
+            hash_block_size=model.hash_tokens,
+        )
+        self.cache, self._hasher = self.scheduler.kv_cache_manager, model.hasher
+
+    def add(self, name, prompt, answer=1, priority=0):
+        sampling = SamplingParams(max_tokens=answer, ignore_eos=True)
+        request = Request(
+            name, list(prompt), sampling, None, priority=priority, block_hasher=self._hasher
+        )
+        self.scheduler.add_request(request)
+        return request
+
+    def step(self):
+        output = self.scheduler.schedule()
+        names = list(output.num_scheduled_tokens)
+        tokens = [[] if self.scheduler.requests[one].is_prefill_chunk else [9] for one in names]
+        self.scheduler.update_from_output(output, runner_output(names, tokens, None))
+        return output
+
+
+def test_vllm_copies_a_block_before_it_is_filled():
+    vllm = Vllm(kind=ModelKind.HYBRID, num_blocks=40, step_tokens=96)
+    turn = vllm.add("turn", range(7))
+    while not turn.is_finished():
+        vllm.step()
+    vllm.add("first", range(50))
+    vllm.add("second", [*range(20), 99, 98])
+    copies = vllm.step().kv_cache_block_copies
+    chained = {one.src_block_id for one in copies} & {one.dst_block_id for one in copies}
+    assert chained, "vLLM has mended this: UnfilledBlocks need not replace allocate_slots"
+
+
+def test_vllm_keeps_the_hashes_of_a_request_that_it_preempts_in_the_same_step():
+    scheduling = {"policy": "priority", "long_prefill_token_threshold": 16}
+    vllm = Vllm(scheduling, kind=ModelKind.DENSE, num_blocks=15, step_tokens=20)
+    victim = vllm.add("victim", range(52), priority=1)
+    vllm.step()
+    vllm.add("urgent", range(100, 104), answer=2)
+    vllm.step()
+    computed = victim.num_computed_tokens
+    assert list(vllm.step().num_scheduled_tokens) == ["urgent"]
+    assert victim.num_preemptions
+    hit = vllm.cache.get_computed_blocks(victim)[1]
+    assert hit > computed, "vLLM has mended this: UnfilledBlocks need not replace free"
+
+
+def test_only_vllm_0_31_caches_a_state_that_the_next_token_changes():
+    vllm = Vllm(kind=ModelKind.HYBRID, num_blocks=40, async_scheduling=True)
+    request = vllm.add("first", range(6), answer=3)
+    while request.num_computed_tokens <= 6:
+        vllm.scheduler.schedule()
+    (decoding,) = vllm.cache.get_blocks("first").blocks[0]
+    assert (decoding.block_hash is not None) == vllm_is_before(0, 32), (
+        "spoils_states_inside_blocks names the wrong releases"
+    )

@@ -1,0 +1,89 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Keeps blocks that vLLM has cached, but not filled, from being read.
+
+vLLM gives a block its hash when it plans the step that will fill it. The hash is a promise, and
+**only that step's forward pass keeps it.** vLLM forgets this in two places:
+
+* With priorities, it may preempt a request that it has just planned. The pass then leaves the
+  request out, so its new blocks must lose their hashes.
+* It copies the block in which a hit ends, before the pass. So such a hit must wait for the next
+  step. vLLM itself waits only for recurrent state.
+
+All other code of umbp relies on this: a block with a hash has its KV when the planned steps have
+run. ``scheduler/outcomes.py`` handles the steps and loads that fail.
+"""
+
+import contextlib
+from collections.abc import Callable
+from typing import Any
+
+from umbp.connector.vllm_compat.patching import intercept
+
+
+class UnfilledBlocks:
+    """Patches vLLM's ``KVCacheManager``, so that it holds for any scheduler and connectors."""
+
+    def __init__(self, manager: Any) -> None:
+        self._groups = manager.coordinator.single_type_managers
+        # For each request that has got blocks in this step: its tokens that have KV before the
+        # step, and whether these are a new hit.
+        self._planned: dict[str, tuple[int, bool]] = {}
+        self._patches = contextlib.ExitStack()
+        enter = self._patches.enter_context
+        enter(intercept(manager, "free", self._free))
+        # Other engines copy no blocks, and are spared a call for each request in each step.
+        if manager.coordinator.enable_partial_hash_hits:
+            enter(intercept(manager, "new_step_starts", self._start_step))
+            enter(intercept(manager, "allocate_slots", self._allocate))
+
+    def close(self) -> None:
+        self._patches.close()
+
+    def _free(self, plain: Callable[[Any], None], /, request: Any) -> None:
+        # Only a preemption frees a running request. Its count still leaves out the present step.
+        if request.status.name == "RUNNING":
+            tokens = request.num_computed_tokens
+            for group in self._groups:
+                last = group.req_to_blocks.get(request.request_id, [])[tokens // group.block_size :]
+                group.block_pool.evict_blocks(
+                    {one.block_id for one in last if (one.block_hash_num_tokens or 0) > tokens}
+                )
+        plain(request)
+
+    def _start_step(self, plain: Callable[[], None], /) -> None:
+        self._planned.clear()
+        plain()
+
+    def _allocate(
+        self,
+        plain: Callable[..., Any],
+        /,
+        request: Any,
+        num_new_tokens: int,
+        num_new_computed_tokens: int = 0,
+        new_computed_blocks: Any = None,
+        *args: Any,
+        **kwargs: Any,
+    ) -> Any:
+        hit_tokens = num_new_computed_tokens
+        if hit_tokens and self._ends_in_unfilled(new_computed_blocks.blocks, hit_tokens):
+            return None  # As if there were no room, so that no later request passes this one.
+        new = plain(request, num_new_tokens, hit_tokens, new_computed_blocks, *args, **kwargs)
+        if new is not None:
+            tokens = request.num_computed_tokens + hit_tokens
+            self._planned[request.request_id] = tokens, hit_tokens > 0
+        return new
+
+    def _ends_in_unfilled(self, blocks_by_group: Any, hit_tokens: int) -> bool:
+        """Returns whether vLLM would copy tokens of a hit that this step has yet to write."""
+        for group, blocks in zip(self._groups, blocks_by_group, strict=True):
+            place, inside = divmod(hit_tokens, group.block_size)
+            if not (inside and blocks and blocks[-1].ref_cnt):
+                continue
+            for request_id, (tokens, is_hit) in self._planned.items():
+                # The block in which a new hit ends is itself a copy that is still to be made.
+                filled = tokens - tokens % group.block_size if is_hit else tokens
+                own = group.req_to_blocks.get(request_id, ())
+                if filled < hit_tokens and place < len(own) and own[place] is blocks[-1]:
+                    return True
+        return False
