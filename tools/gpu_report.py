@@ -20,6 +20,7 @@ _GPU_DEVICES = ("/dev/nvidiactl", "/dev/kfd", "/dev/dxg")
 def main() -> int:
     """Returns the exit status."""
     begun_s = time.monotonic()
+    sys.path.insert(1, str(ROOT))  # The clone is tested, whichever umbp is installed.
     parser = argparse.ArgumentParser(description=__doc__, allow_abbrev=False)
     add = parser.add_argument
     add("--minutes", type=float, default=math.inf, help="stop after this time; default: never")
@@ -36,7 +37,6 @@ def main() -> int:
             raise CannotRun(
                 f"{sys.executable} has no vLLM; activate vLLM's environment, or set PYTHON="
             )
-        sys.path.insert(1, str(ROOT))  # The clone is tested, whichever umbp is installed.
         try:
             from gpu_run.run import report
         except ModuleNotFoundError as error:

@@ -5,7 +5,7 @@ import fcntl
 import json
 import os
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
@@ -29,7 +29,7 @@ class Folder:
         self.check = path / "check.txt"
         self.logs = path / "logs"
         self._file = path / "state.json"
-        self.state: dict[str, Any] = {"about": {}, "ended": {}, "seconds": {}}
+        self.state: dict[str, Any] = {"about": {}, "begun": {}, "ended": {}}
 
     def log(self, step: str) -> Path:
         """Returns the file with a step's output."""
@@ -71,7 +71,7 @@ class Folder:
     def belongs_to(self, about: Mapping[str, str]) -> None:
         """Notes what the report is about. Raises an error if it has results of something else."""
         for name, before in self.state["about"].items():
-            if self.state["seconds"] and about.get(name) != before:
+            if self.state["begun"] and about.get(name) != before:
                 raise CannotRun(
                     f"{self.path} has {name} {before!r}, and this run {about.get(name)!r}; "
                     f"a report cannot join them, so {_ELSEWHERE}"
@@ -79,9 +79,15 @@ class Folder:
         self.state["about"] = dict(about)
         self._save()
 
+    def begin(self, step: str, what: str, omissions: Sequence[str]) -> None:
+        """Notes what a step does. A later run may plan it otherwise, with more free memory."""
+        begun = self.state["begun"].setdefault(step, {"seconds": 0})
+        begun |= {"what": what, "omissions": list(omissions)}
+        self._save()
+
     def add_time(self, step: str, seconds: float) -> None:
-        """Notes that a step has begun, or has run for some time."""
-        self.state["seconds"][step] = self.state["seconds"].get(step, 0) + seconds
+        """Notes that a step has run for some time."""
+        self.state["begun"][step]["seconds"] += seconds
         self._save()
 
     def end(self, step: str, verdict: str, details: str) -> None:
@@ -93,7 +99,7 @@ class Folder:
         """Forgets these steps of the benchmark, and puts their samples among the logs."""
         for step in steps:
             self.state["ended"].pop(step, None)
-            self.state["seconds"].pop(step, None)
+            self.state["begun"].pop(step, None)
         self._save()
         self.samples.replace(self.logs / f"samples-{self.samples.stat().st_mtime:.0f}.json")
         self.tables.unlink(missing_ok=True)

@@ -56,7 +56,8 @@ def _left_out(rows: _Rows, folder: Folder, machine: Machine) -> Iterator[str]:
     for step, verdict in rows:
         results = journal.read(folder.journal(step.name))
         skips = Counter(one.reason for one in results if one.outcome == SKIPPED)
-        reasons = [*step.omissions, *(f"{count} skipped: {why}" for why, count in skips.items())]
+        reasons = [*folder.state["begun"].get(step.name, {}).get("omissions", step.omissions)]
+        reasons += (f"{count} skipped: {why}" for why, count in skips.items())
         for reason in [verdict.details] if verdict.word == LEFT_OUT else reasons:
             steps_by_reason.setdefault(reason, []).append(step.name)
     yield from (f"* {', '.join(names)}: {reason}" for reason, names in steps_by_reason.items())
@@ -80,12 +81,12 @@ def _lines(rows: _Rows, folder: Folder, machine: Machine) -> Iterator[str]:
     yield from ("", "## Steps", "", "| step | what | verdict | details | seconds |")
     yield "| --- " * 5 + "|"
     for step, verdict in rows:
-        name, seconds = step.name, ""
-        if name in folder.state["seconds"]:
-            seconds = f"{folder.state['seconds'][name]:.0f}"
+        name, what, seconds = step.name, step.what, ""
+        if begun := folder.state["begun"].get(name):
+            what, seconds = begun["what"], f"{begun['seconds']:.0f}"
             name = f"[{name}]({folder.log(name).relative_to(folder.path)})"
         details = " ".join(verdict.details.split()).replace("|", "\\|")
-        yield f"| {name} | {step.what} | {verdict.word} | {details} | {seconds} |"
+        yield f"| {name} | {what} | {verdict.word} | {details} | {seconds} |"
     if "check" in folder.state["ended"] and folder.check.exists():
         yield from ("", "## umbp check", "", "Other steps ran beside it, and slowed it down.", "")
         text = folder.check.read_text(encoding="utf-8")

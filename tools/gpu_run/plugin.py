@@ -6,8 +6,10 @@ from pathlib import Path
 from typing import Final
 
 import pytest
+from suite.plugin import _entry
 
 from gpu_run import journal
+from gpu_run.journal import TestResult
 
 _TOKENS_MIN: Final = 8
 """Tests compare shorter rows of numbers, too, but those are counts."""
@@ -54,21 +56,14 @@ class _Recorder:
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
         difference, self._difference = self._difference, ""
         if report.failed and difference:
-            self._add(report.nodeid, "other tokens", difference)
+            journal.append(self._path, TestResult(report.nodeid, "other tokens", difference))
         elif report.when == "call" or not report.passed:
-            self._add(report.nodeid, report.outcome, _reason(report))
+            self._add(report)
 
     def pytest_collectreport(self, report: pytest.CollectReport) -> None:
         if not report.passed:
-            self._add(report.nodeid, report.outcome, _reason(report))
+            self._add(report)
 
-    def _add(self, test: str, outcome: str, reason: str) -> None:
-        journal.append(self._path, journal.TestResult(test, outcome, reason))
-
-
-def _reason(report: pytest.TestReport | pytest.CollectReport) -> str:
-    if isinstance(report.longrepr, tuple):
-        return report.longrepr[2].removeprefix("Skipped: ")
-    crash = getattr(report.longrepr, "reprcrash", None)
-    text = crash.message if crash else report.longreprtext.strip().rpartition("\n")[2]
-    return str(text).partition("\n")[0][:200]
+    def _add(self, report: pytest.TestReport | pytest.CollectReport) -> None:
+        test, outcome, reason, _ = _entry(report)
+        journal.append(self._path, TestResult(test, outcome, reason[:200]))

@@ -31,8 +31,6 @@ def _listen_for_stops() -> list[int]:
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         if signal.getsignal(number) is not signal.SIG_IGN:  # As under nohup.
             signal.signal(number, lambda number, _: stops.append(number))
-    if "MAKELEVEL" in os.environ:  # make cannot pass SIGKILL on.
-        ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGTERM, 0, 0, 0)
     return stops
 
 
@@ -52,6 +50,8 @@ def _follow_a_reboot(steps: Sequence[Step], folder: Folder, boot: str) -> None:
 
 def report(path: Path, deadline_s: float, *, on_cpu: bool) -> int:
     """Runs steps until ``time.monotonic`` reaches the deadline. Returns the exit status."""
+    if "MAKELEVEL" in os.environ:  # make cannot pass SIGKILL on.
+        ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGTERM, 0, 0, 0)
     folder = Folder(path)
     lock = folder.open()
     variables = variables_of_steps(folder.logs / "site")

@@ -68,11 +68,12 @@ class Runner:
                 time.sleep(_POLL_S)
         finally:
             for one in self._running:
-                self._say(f"{one.step.name}: stopping")
                 one.stop()
-            for one in self._running:
-                one.guard.wait()
                 self.folder.add_time(one.step.name, time.monotonic() - one.begun_s)
+            self.on_change()
+            for one in self._running:
+                self._say(f"{one.step.name}: stopping")
+                one.guard.wait()
 
     def _has_room(self, step: Step) -> bool:
         together = [step, *(one.step for one in self._running)]
@@ -87,7 +88,7 @@ class Runner:
         variables = {**self.variables, "PYTHON": sys.executable}
         if step.kind is Kind.TESTS:
             in_front(variables, "PYTHONPATH", ROOT / "tools")  # For the plugin.
-        self.folder.add_time(step.name, 0)
+        self.folder.begin(step.name, step.what, step.omissions)
         self._say(f"{step.name}: starting ({step.what})")
         with self.folder.log(step.name).open("a", encoding="utf-8") as log:
             print(f"$ {shlex.join(step.command)}", file=log, flush=True)

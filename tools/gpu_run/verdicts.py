@@ -52,7 +52,7 @@ def standing(step: Step, folder: Folder) -> Verdict:
     """Returns the verdict of any step, also of one that has not ended."""
     if step.name in folder.state["ended"]:
         return Verdict(*folder.state["ended"][step.name])
-    if step.name not in folder.state["seconds"]:
+    if step.name not in folder.state["begun"]:
         return Verdict(LEFT_OUT, step.left_out) if step.left_out else Verdict(NOT_RUN)
     so_far = _of_tests(step, folder, "") if journal.read(folder.journal(step.name)) else None
     if so_far and so_far.word in (OTHER_TOKENS, FAILED):

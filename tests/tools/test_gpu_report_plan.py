@@ -1,0 +1,150 @@
+# SPDX-License-Identifier: Apache-2.0
+"""The steps of ``make gpu`` for machines that CI does not have, and its table of speed."""
+
+import json
+import subprocess
+import sys
+
+import attrs
+import pytest
+import vllm  # noqa: F401  The tests on a GPU import it.
+from gpu_run import ROOT, CannotRun
+from gpu_run.folder import Folder
+from gpu_run.machine import GIB, Machine, examine
+from gpu_run.speed_table import speed_lines
+from gpu_run.steps import Kind, steps_for
+from gpu_run.verdicts import judge
+
+H200 = Machine(
+    cores=16,
+    host_bytes=120 * GIB,
+    disk_bytes=50 * GIB,
+    gpus=("H200",),
+    runtime="CUDA 13.0",
+    gpu_bytes=138 * GIB,
+    gpu_total_bytes=140 * GIB,
+)
+PUBLISHED = ROOT / "benchmarks/results/conversations_h200.json"
+COLLECTS = """
+import json, sys, pytest
+for arguments in json.loads(sys.argv[1]):
+    assert pytest.main([*arguments, "--collect-only", "-qq"]) == 0, arguments
+"""
+TORCH_ON_ROCM = """
+import os, types
+__version__, count = "2.9", int(os.environ["GPUS"])
+version = types.SimpleNamespace(hip="7.0", cuda=None)
+cuda = types.SimpleNamespace(
+    is_available=lambda: count > 0,
+    device_count=lambda: count,
+    get_device_name=lambda _: "MI300X",
+    mem_get_info=lambda _: (100 << 30, 192 << 30),
+)
+"""
+
+pytestmark = pytest.mark.shared
+
+
+@pytest.fixture
+def folder(tmp_path):
+    return Folder(tmp_path)
+
+
+@pytest.fixture
+def plan(folder):
+    return lambda **changes: {
+        step.name: step for step in steps_for(attrs.evolve(H200, **changes), folder)
+    }
+
+
+def left_out(steps):
+    return {name: step.left_out for name, step in steps.items() if step.left_out}
+
+
+def engines(step):
+    return [start.engine.name for start in step.starts]
+
+
+def test_an_h200_checks_all_tokens_before_it_measures(plan):
+    steps = plan()
+    assert left_out(steps) == {"two-gpus": "one GPU"}
+    is_speed = [step.kind is Kind.SPEED for step in steps.values()]
+    assert is_speed == sorted(is_speed)
+    assert all(step.is_alone for step in steps.values() if step.kind is Kind.SPEED)
+    assert left_out(plan(gpus=("H200", "H200"))) == {}
+
+
+def test_every_step_of_tests_selects_some(plan):
+    commands = [step.command[2:] for step in plan().values() if step.kind is Kind.TESTS]
+    collected = subprocess.run(
+        [
+            sys.executable,
+            "-c",
+            f"import sys; sys.path.append('tools'){COLLECTS}",
+            json.dumps(commands),
+        ],
+        cwd=ROOT,
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert collected.returncode == 0, collected.stdout + collected.stderr
+
+
+def test_a_small_gpu_runs_what_fits(plan):
+    steps = plan(gpu_bytes=23 * GIB, gpu_total_bytes=24 * GIB)
+    assert left_out(steps)["readme"] == "needs 28 GiB of GPU memory, and 23 are free"
+    assert {"speed-agents", "speed-hybrid"} < set(left_out(steps))
+    assert not {"copies", "qwen3", "check", "speed-chats"} & set(left_out(steps))
+    chats = steps["speed-chats"]
+    assert {"--cases=restore", "--at-once=1"} < set(chats.command)
+    assert chats.omissions == ["chat, full: needs 26 GiB of GPU memory, and 23 are free"]
+
+
+def test_missing_packages_cost_only_what_needs_them(plan):
+    steps = plan(lacks={"MORI": "no MORI", "LMCache": "no LMCache"})
+    assert left_out(steps) == {"mori": "no MORI", "two-gpus": "one GPU"}
+    assert engines(steps["speed-limits"]) == ["umbp memory", "floor"]
+    assert steps["speed-agents"].omissions == ["LMCache: no LMCache"]
+    assert "LMCache" in engines(plan()["speed-agents"])
+    steps = plan(lacks={"pytest": "no pytest"})
+    assert set(left_out(steps)) == {name for name in steps if steps[name].kind is Kind.TESTS}
+
+
+@pytest.mark.parametrize(
+    ("runtime", "lacks", "is_set"),
+    [
+        ("CUDA 13.0", "FlashInfer", True),
+        ("CUDA 13.0", "MORI", False),
+        ("ROCm 7", "FlashInfer", False),
+    ],
+)
+def test_the_hybrid_gets_tritons_kernels_where_vllm_would_miss_flashinfer(
+    plan, runtime, lacks, is_set
+):
+    command = plan(runtime=runtime, lacks={lacks: "missing"})["speed-hybrid"].command
+    assert ("gdn_prefill_backend" in " ".join(command)) is is_set
+
+
+def test_the_samples_of_the_h200_give_their_table_and_name_what_has_not_worked(plan, folder):
+    results = json.loads(PUBLISHED.read_text())
+    for entry in results["cases"].values():
+        entry["failed"] = {}
+    results["cases"]["restore"]["failed"] = {"Offloading": "the server has ended"}
+    folder.samples.write_text(json.dumps(results))
+    table = "\n".join(speed_lines(folder))
+    assert "| a prompt of 8,200 tokens comes back | 234 ms | 64 ms | failed | 42 ms |" in table
+    assert "| later turns of 8 agents | not measured | 217 ms (1 of 3 rounds) |" in table
+    word, details = judge(plan()["speed-chats"], folder, 0)
+    assert word == "failed"
+    assert "restore: Offloading failed: the server has ended" in details
+    assert "chat: umbp memory has 1 of 3 rounds" in details
+
+
+def test_pytorch_says_which_gpus_there_are(tmp_path):
+    (tmp_path / "torch.py").write_text(TORCH_ON_ROCM)
+    machine = examine({"PYTHONPATH": str(tmp_path), "GPUS": "2"}, on_cpu=False)
+    assert machine.hardware().startswith("2 x MI300X (192 GiB, ROCm 7.0); ")
+    assert machine.gpu_bytes == 100 * GIB
+    with pytest.raises(CannotRun, match=r"no GPU that works: PyTorch 2\.9 sees none"):
+        examine({"PYTHONPATH": str(tmp_path), "GPUS": "0"}, on_cpu=False)
