@@ -38,6 +38,25 @@ def test_restored_where_a_local_hit_ends_with_equal_output(
         assert len(set(restored.tokens)) > 10
 
 
+def test_two_continuations_that_arrive_together(engine: EngineProcess, hybrid: Hybrid) -> None:
+    """The second one's hit ends inside the block into which vLLM copies the first one's."""
+    if hybrid.name != "lfm":
+        pytest.skip("the other models' tokens do not show the fault")
+    shared = prompt(hybrid.block_tokens + 5, seed=70)
+    turn, second = shared[:-45], shared + prompt(20, seed=71)
+    first = shared + prompt(hybrid.block_tokens, seed=72)  # vLLM keeps no state of its first block.
+    engine.answer(turn)
+    alone = engine.answer(second)
+    assert engine.reset_all()
+    engine.answer(turn)
+    ids = engine.submit(first), engine.submit(second)
+    engine.step()
+    engine.abort(ids[0])  # In a batch, the other answer could be rounded differently.
+    (together,) = engine.finish(ids[1])
+    assert together.local_tokens == alone.local_tokens > 0
+    assert together.tokens == alone.tokens
+
+
 def forget_but_attention(engine, tokens):
     return keep_attention(engine.scheduler, tokens)
 
