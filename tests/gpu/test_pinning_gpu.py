@@ -12,6 +12,7 @@ import pytest
 import torch
 from device_kv import Shape, assert_round_trip, make_kv, site
 
+from umbp.backends.cache.memory_file import create_memory_file
 from umbp.backends.host import limits
 from umbp.backends.host.buffer import open_buffer, page_lock
 from umbp.backends.memory import MemoryBackend, MemoryOptions
@@ -42,7 +43,7 @@ def test_every_piece_is_pinned(monkeypatch):
     monkeypatch.setattr(limits, "PIECE_BYTES", 2 * GIB)
     size = 8 * GIB
     torch.zeros(1, device=DEVICE)
-    shared = os.memfd_create("pool")
+    shared = create_memory_file("pool")
     os.ftruncate(shared, size)
 
     def in_one_call():

@@ -65,7 +65,7 @@ def test_the_search_finds_each_way_to_use_such_a_name(source, found):
 
 @pytest.mark.parametrize("folder", ["umbp", "tools", "benchmarks", "tests"])
 def test_no_source_uses_a_name_that_conda_s_python_lacks(folder):
-    files = set((ROOT / folder).rglob("*.py")) - {ROOT / "tests/gpu/test_pinning_gpu.py"}
+    files = list((ROOT / folder).rglob("*.py"))
     assert files
     found = {str(file.relative_to(ROOT)): lacking_names(file.read_bytes()) for file in files}
     assert {file: names for file, names in found.items() if names} == {}
