@@ -1471,4 +1471,36 @@ MUTANTS: Final = (
         "pass",
         (BOUNCED,),
     ),
+    Mutant(
+        "GPU: the stores of an engine get no fence",
+        "umbp/connector/worker/parts.py",
+        "make_fence=make_fence,",
+        "make_fence=None,",
+        (WORKER_STREAMS,),
+    ),
+    Mutant(
+        "GPU: the loads of an engine get no fence",
+        "umbp/connector/worker/parts.py",
+        "None if is_ordered else make_fence",
+        "None",
+        (WORKER_STREAMS,),
+    ),
+    Mutant(
+        "GPU: loads do not overlap by default",
+        "umbp/connector/overlap/engine.py",
+        "options.load_overlap or is_gpu",
+        "options.load_overlap",
+        (WORKER_STREAMS,),
+    ),
+    Mutant(
+        "GPU: the check passes a kernel that scatters backwards",
+        "umbp/backends/copying/gather.py",
+        "found.bitwise_not_())\n"
+        "        reference.gather(known, part, found)\n"
+        "        if not torch.equal(found, pattern.bitwise_not_()):",
+        "pattern.bitwise_not_())\n"
+        "        reference.gather(known, part, found)\n"
+        "        if not torch.equal(found, pattern):",
+        (DEVICE_COPIES,),
+    ),
 )

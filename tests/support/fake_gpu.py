@@ -67,6 +67,7 @@ class FakeGpu:
         patch.setattr(torch, "Stream", _Stream)
         patch.setattr(torch, "Event", _Event)
         patch.setattr(torch.accelerator, "current_stream", self.current_stream)
+        patch.setattr(torch.accelerator, "current_device_index", lambda: 0)
         patch.setattr(torch, "empty", partial(self._allocate, torch.empty, is_empty=True))
         patch.setattr(torch, "zeros", partial(self._allocate, torch.zeros, is_empty=False))
         patch.setattr(torch.Tensor, "to", _to)
@@ -86,7 +87,7 @@ class FakeGpu:
     def holding(self, memory):
         """Returns the same KV memory as memory of this GPU."""
         regions = (
-            attrs.evolve(one, tensor=_on_gpu(one.tensor), device_type="cuda", device_index=0)
+            attrs.evolve(one, tensor=on_gpu(one.tensor), device_type="cuda", device_index=0)
             for one in memory.regions
         )
         return KVMemory(tuple(regions), memory.layouts)
@@ -145,10 +146,10 @@ class FakeGpu:
         return tensor
 
     def _allocate(self, make, *arguments, is_empty, device=None, **options):
-        if device is not _DEVICE:
+        if device is not DEVICE:
             return make(*arguments, device=device, **options)
         tensor = make(*arguments, **options)
-        return _on_gpu(tensor if is_empty else self.computed(tensor, tensor.clone))
+        return on_gpu(tensor if is_empty else self.computed(tensor, tensor.clone))
 
 
 class _Entered(threading.local):
@@ -271,16 +272,17 @@ class _Device(str):
 
     __slots__ = ()
     type = "cuda"
+    index = 0
 
 
-_DEVICE = _Device("cpu")
+DEVICE = _Device("cpu")
 _READS = ("cpu", "equal", "__int__")
 
 
 class _GpuTensor(torch.Tensor):
     """Queues each call that uses its values. Only the calls in ``_READS`` wait for the stream."""
 
-    device = _DEVICE
+    device = DEVICE
 
     @classmethod
     def __torch_function__(cls, function, types, arguments=(), options=None):
@@ -296,28 +298,31 @@ class _GpuTensor(torch.Tensor):
             for tensor in arguments[:2]:
                 if not isinstance(tensor, cls):
                     gpu.require_page_locked(tensor)
+        if name == "set_":  # It only makes a view.
+            return on_gpu(call())
         if "out" in named or (name.endswith("_") and not name.endswith("__")):
             gpu.run(call)
             return given[1].get("out", arguments[0])
         inputs = {_allocation(one) for one in tree_leaves(plain) if isinstance(one, torch.Tensor)}
 
-        def on_gpu(result):
+        def queued(result):
             needs_no_work = _allocation(result) in inputs or name == "empty_like"
-            return _on_gpu(result if needs_no_work else gpu.computed(result, call))
+            return on_gpu(result if needs_no_work else gpu.computed(result, call))
 
-        return tree_map_only(torch.Tensor, on_gpu, call())
+        return tree_map_only(torch.Tensor, queued, call())
 
 
 def _to(tensor, *arguments, real=torch.Tensor.to, **options):
     """Never waits for the stream. That is stricter than torch, unless ``non_blocking`` is set."""
     if isinstance(tensor, _GpuTensor) and arguments == ("cpu",):
         return FakeGpu.present.computed(_in_host(tensor), _in_host(tensor).clone)
-    if arguments and arguments[0] is _DEVICE:
-        return _on_gpu(FakeGpu.present.computed(tensor, tensor.clone().detach))
+    if arguments and arguments[0] is DEVICE:
+        return on_gpu(FakeGpu.present.computed(tensor, tensor.clone().detach))
     return real(tensor, *arguments, **options)
 
 
-def _on_gpu(tensor):
+def on_gpu(tensor):
+    """Returns the same memory as a tensor of the GPU."""
     return tensor.as_subclass(_GpuTensor)
 
 

@@ -1,15 +1,20 @@
 # SPDX-License-Identifier: Apache-2.0
-"""What the layers of a step read on a GPU, with the real worker's side and backend ``memory``."""
+"""What the layers of a step read on a GPU, with the real connector and backend ``memory``."""
 
 import itertools
 import math
 import time
+from types import SimpleNamespace
 
 import attrs
 import numpy as np
 import pytest
-from fake_gpu import FakeGpu, Pace
-from worker_sites import PATIENCE_S, SITE
+import torch
+from fake_gpu import DEVICE, FakeGpu, Pace, on_gpu
+from vllm.config import CUDAGraphMode, KVTransferConfig
+from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorRole
+from vllm.forward_context import create_forward_context, override_forward_context
+from worker_sites import PATIENCE_S
 
 from umbp.backends.base import (
     LookupPart,
@@ -18,21 +23,21 @@ from umbp.backends.base import (
     TransferOutcome,
     TransferPart,
 )
-from umbp.backends.lookup.pins import PinTable
-from umbp.backends.memory import MemoryBackend, MemoryOptions
+from umbp.connector.connector import UMBPConnector
+from umbp.connector.layout import kv_memory
 from umbp.connector.metadata import Overlap, PlanPart, StepMetadata, TransferPlan, pack_ids
-from umbp.connector.worker.layers import LayerLoads
-from umbp.connector.worker.parts import _fence_maker
-from umbp.connector.worker.side import WorkerSide
-from umbp.connector.worker.stages import LayerSpan, LayerStages
-from umbp.keys import KeySpace
-from umbp.testing.kv_memory import GroupShape, KVShape, make_kv_memory
+from umbp.connector.worker import parts
+from umbp.sim.cache_groups import Layer, cache_config
+from umbp.sim.models import vllm_configs
+from umbp.sim.options import EngineOptions
+from umbp.testing.kv_memory import HostKVMemory
 
 pytestmark = pytest.mark.shared
 
-LAYER_BYTES = 1024
-SPANS = {str(at): LayerSpan(0, at * LAYER_BYTES, (at + 1) * LAYER_BYTES) for at in range(3)}
-GROUP = GroupShape(1, (LAYER_BYTES,) * len(SPANS))
+BLOCK_COUNT = 6
+LAYER_BYTES = 8 << 10
+SPANS = {str(at): slice(at * LAYER_BYTES, (at + 1) * LAYER_BYTES) for at in range(3)}
+OBJECT_BYTES = len(SPANS) * LAYER_BYTES
 HASHES = [b"a" * 32, b"b" * 32]
 COMPUTED, RESTORED = [1, 2], [4, 0]
 KV = {name: np.random.default_rng(int(name)).bytes(2 * LAYER_BYTES) for name in SPANS}
@@ -40,44 +45,36 @@ KV = {name: np.random.default_rng(int(name)).bytes(2 * LAYER_BYTES) for name in 
 
 PACES = (Pace.LATE, Pace.EARLY_MODEL, Pace.EARLY_COPIES)
 every_pace = pytest.mark.parametrize("pace", PACES, ids=lambda pace: pace.name)
+both_graphs = pytest.mark.parametrize(
+    "graph", [CUDAGraphMode.PIECEWISE, CUDAGraphMode.FULL], ids=lambda graph: graph.name
+)
 
 
 class Worker:
-    """Has computed and stored a prompt. Its pool has room for four blocks."""
+    """Has default options, and a pool with room for four blocks."""
 
-    def __init__(self, gpu, *, frees_blocks_early=False):
+    def __init__(self, gpu, folder, *, frees_blocks_early=False):
         self.gpu = gpu
-        self.kv = make_kv_memory(KVShape.LBH, [GROUP], block_count=6)
-        self.pool = MemoryBackend.open_worker(
-            MemoryOptions(capacity_bytes=4 * GROUP.object_bytes, eviction_policy="lru"),
-            attrs.evolve(SITE, device_type="cuda", device_index=0),
+        self.graph = CUDAGraphMode.PIECEWISE
+        _, (self._config,) = vllm_configs(EngineOptions(async_scheduling=not frees_blocks_early))
+        options = {"capacity_bytes": 4 * OBJECT_BYTES, "socket_dir": str(folder)}
+        self._config.kv_transfer_config = KVTransferConfig(
+            kv_connector="UMBPConnector", kv_role="kv_both", kv_connector_extra_config=options
         )
-        self.pool.register(gpu.holding(self.kv.memory))
-        make_fence = _fence_maker("cuda")
-        self.side = WorkerSide(
-            self.pool,
-            keyspace=KeySpace(b"n" * 16),
-            rank=0,
-            timeout_ms=SITE.transfer_timeout_ms,
-            make_fence=make_fence,
-            make_load_fence=make_fence if frees_blocks_early else None,
-            loads_may_arrive=True,
-            overlaps=True,
-        )
-        self.pins = PinTable(self.pool.open_pins(), self.side.keys_to_pin)
-        self.kind = "eager"
-        stages = LayerStages(SPANS, SPANS, tails_first=False)
-        self.side.layers = LayerLoads(
-            self.pins, stages, lambda: self.kind, PATIENCE_S, time.monotonic
-        )
+        self._config.device_config = SimpleNamespace(device=DEVICE, device_type="cuda")
+        caches = cache_config(BLOCK_COUNT, [Layer(16).group(*SPANS)])
+        self.connector = UMBPConnector(self._config, KVConnectorRole.WORKER, caches)
+        tensors = {name: torch.zeros(BLOCK_COUNT, LAYER_BYTES).byte() for name in SPANS}
+        self.kv = HostKVMemory(kv_memory(tensors, caches))
+        self.connector.register_kv_caches({name: on_gpu(one) for name, one in tensors.items()})
+        self.side = self.connector.worker_side
         self._numbers = itertools.count(1)
 
     def compute_and_store(self):
         def compute(name):
-            _, begin, end = SPANS[name]
             for at, block in enumerate(COMPUTED):
                 content = bytearray(self.kv.read(0, block))
-                content[begin:end] = KV[name][at * LAYER_BYTES :][:LAYER_BYTES]
+                content[SPANS[name]] = KV[name][at * LAYER_BYTES :][:LAYER_BYTES]
                 self.kv.write(0, block, bytes(content))
 
         self.step(compute)
@@ -91,24 +88,28 @@ class Worker:
     def pinned_load(self, *, in_step):
         plan = self.plan(RESTORED)
         question = LookupQuestion(plan.job_id, 0, (LookupPart(0, HASHES),))
-        self.poll_until(lambda _: self.pins.pin(question))
+        self.poll_until(lambda _: self.side.layers.pins.pin(question))
         return attrs.evolve(plan, overlap=Overlap(plan.job_id, 0.0, math.inf, in_step))
 
     def step(self, layer=lambda _: None, **metadata):
         """Submits a forward pass, and returns the future result of each layer."""
-        self.side.take_metadata(StepMetadata(0, number=next(self._numbers), **metadata))
-        self.side.start_loads()
-        results = {}
-        for name in SPANS:
-            if self.kind is not None:
-                self.side.wait_for_layer(name)
-            results[name] = self.gpu.run(layer, name)
-        self.side.start_stores()
+        connector, results = self.connector, {}
+        context = create_forward_context({}, self._config, cudagraph_runtime_mode=self.graph)
+        with override_forward_context(context):
+            connector.bind_connector_metadata(
+                StepMetadata(0, number=next(self._numbers), **metadata)
+            )
+            connector.start_load_kv(context)
+            for name in SPANS:
+                if self.graph is not CUDAGraphMode.FULL:
+                    connector.wait_for_layer_load(name)
+                results[name] = self.gpu.run(layer, name)
+            connector.wait_for_save()
+        connector.clear_connector_metadata()
         return results
 
     def restored(self, name):
-        _, begin, end = SPANS[name]
-        return b"".join(self.kv.read(0, block)[begin:end] for block in RESTORED)
+        return b"".join(self.kv.read(0, block)[SPANS[name]] for block in RESTORED)
 
     def read_step(self, **metadata):
         reads = self.step(self.restored, **metadata)
@@ -123,28 +124,30 @@ class Worker:
 
 
 @pytest.fixture
-def start(monkeypatch):
-    workers = []
+def start(monkeypatch, tmp_path_factory):
+    """Starts a worker that has computed and stored a prompt."""
+    monkeypatch.setattr(parts, "hooked_layers", lambda _, names: list(names))  # There is no model.
+    workers, folder = [], tmp_path_factory.mktemp("gpu")
 
     def start(pace, **options):
-        workers.append(Worker(FakeGpu(monkeypatch, pace), **options))
+        workers.append(Worker(FakeGpu(monkeypatch, pace), folder, **options))
         workers[-1].compute_and_store()
         return workers[-1]
 
     yield start
     for worker in workers:
-        worker.pool.close(PATIENCE_S)
+        worker.connector.shutdown()
 
 
 @every_pace
-@pytest.mark.parametrize("kind", ["eager", None], ids=["hooks", "full graph"])
-def test_the_step_that_starts_a_load_reads_what_was_computed(start, pace, kind):
+@both_graphs
+def test_the_step_that_starts_a_load_reads_what_was_computed(start, pace, graph):
     worker = start(pace)
-    worker.kind = kind
+    worker.graph = graph
     assert worker.read_step(loads=[worker.pinned_load(in_step=True)]) == KV
     worker.poll_until(lambda _: not worker.side.open_jobs)
     *_, answer = worker.side.take_answers().answers
-    assert (answer.succeeded, answer.bytes_moved) == (True, 2 * GROUP.object_bytes)
+    assert (answer.succeeded, answer.bytes_moved) == (True, 2 * OBJECT_BYTES)
 
 
 def test_the_first_layer_runs_before_the_last_has_its_kv(start):
@@ -153,10 +156,10 @@ def test_the_first_layer_runs_before_the_last_has_its_kv(start):
     assert [read.result() == KV["2"] for read in reads.values()] == [False, False, True]
 
 
-@pytest.mark.parametrize("kind", ["eager", None], ids=["hooks", "full graph"])
-def test_a_later_step_reads_all_of_a_load_that_was_reported_early(start, kind):
+@both_graphs
+def test_a_later_step_reads_all_of_a_load_that_was_reported_early(start, graph):
     worker = start(Pace.EARLY_MODEL)
-    worker.kind = kind
+    worker.graph = graph
     worker.step(loads=[worker.pinned_load(in_step=False)])
     worker.poll_until(lambda reported: reported == {"request"})
     assert worker.restored("2") != KV["2"]
@@ -186,10 +189,11 @@ def test_the_pool_keeps_the_objects_until_the_gpu_has_read_them(start):
     reads = worker.step(worker.restored, loads=[worker.pinned_load(in_step=True)])
     worker.side.poll()
     # Directly, because each poll of the worker lets the load advance.
+    pool = worker.connector._worker_parts._pool
     for job_id in range(100, 108):
         part = TransferPart(0, [bytes([job_id]) * 32], [5])
-        worker.pool.store(TransferJob(job_id, (part,), time.monotonic() + PATIENCE_S))
-        while not (results := worker.pool.poll()):
+        pool.store(TransferJob(job_id, (part,), time.monotonic() + PATIENCE_S))
+        while not (results := pool.poll()):
             time.sleep(0.001)
         assert [result.outcome for result in results] == [TransferOutcome.DONE]
     assert worker.restored("0") != KV["0"]
@@ -200,11 +204,9 @@ def test_the_pool_keeps_the_objects_until_the_gpu_has_read_them(start):
 def test_no_load_writes_to_kv_memory_once_the_engine_sleeps(start):
     worker = start(Pace.LATE)
     worker.step(loads=[worker.pinned_load(in_step=False)])
-    worker.side.fall_asleep()
-    worker.pool.unregister()
+    worker.connector.unregister_kv_caches()
     worker.kv.wipe()
     worker.gpu.finish()
     assert not any(worker.kv.snapshot())
-    worker.pool.register(worker.gpu.holding(worker.kv.memory))
-    worker.side.wake_up()
+    worker.connector.restore_kv_caches()
     assert worker.read_step(loads=[worker.pinned_load(in_step=True)]) == KV
