@@ -1100,10 +1100,10 @@ MUTANTS: Final = (
     ),
     Mutant(
         "a restore uses attention blocks of a step that never ran",
-        "umbp/connector/vllm_compat/local_hits.py",
-        "            if first < end:\n",
-        "            if False:\n",
-        (GPU_BLOCKS,),
+        "umbp/connector/vllm_compat/unfilled.py",
+        'if request.status.name == "RUNNING":',
+        "if False:",
+        ("tests/cases/test_unfilled_blocks.py",),
     ),
     Mutant(
         "an earlier connector gets the hit of full attention alone",
