@@ -27,6 +27,7 @@ from umbp.connector.connector import UMBPConnector
 from umbp.connector.layout import kv_memory
 from umbp.connector.metadata import Overlap, PlanPart, StepMetadata, TransferPlan, pack_ids
 from umbp.connector.worker import parts
+from umbp.errors import BackendStalled
 from umbp.sim.cache_groups import Layer, cache_config
 from umbp.sim.models import vllm_configs
 from umbp.sim.options import EngineOptions
@@ -45,9 +46,9 @@ KV = {name: np.random.default_rng(int(name)).bytes(2 * LAYER_BYTES) for name in 
 
 PACES = (Pace.LATE, Pace.EARLY_MODEL, Pace.EARLY_COPIES)
 every_pace = pytest.mark.parametrize("pace", PACES, ids=lambda pace: pace.name)
-both_graphs = pytest.mark.parametrize(
-    "graph", [CUDAGraphMode.PIECEWISE, CUDAGraphMode.FULL], ids=lambda graph: graph.name
-)
+# None: vLLM's second model runner replays a full graph outside any forward context.
+GRAPHS = (CUDAGraphMode.PIECEWISE, CUDAGraphMode.FULL, None)
+every_graph = pytest.mark.parametrize("graph", GRAPHS, ids=str)
 
 
 class Worker:
@@ -56,6 +57,7 @@ class Worker:
     def __init__(self, gpu, folder, *, frees_blocks_early=False):
         self.gpu = gpu
         self.graph = CUDAGraphMode.PIECEWISE
+        self.hooked = set(SPANS)
         _, (self._config,) = vllm_configs(EngineOptions(async_scheduling=not frees_blocks_early))
         options = {"capacity_bytes": 4 * OBJECT_BYTES, "socket_dir": str(folder)}
         self._config.kv_transfer_config = KVTransferConfig(
@@ -94,14 +96,16 @@ class Worker:
     def step(self, layer=lambda _: None, **metadata):
         """Submits a forward pass, and returns the future result of each layer."""
         connector, results = self.connector, {}
-        context = create_forward_context({}, self._config, cudagraph_runtime_mode=self.graph)
+        context = None
+        if self.graph is not None:
+            context = create_forward_context({}, self._config, cudagraph_runtime_mode=self.graph)
         with override_forward_context(context):
             connector.bind_connector_metadata(
                 StepMetadata(0, number=next(self._numbers), **metadata)
             )
             connector.start_load_kv(context)
             for name in SPANS:
-                if self.graph is not CUDAGraphMode.FULL:
+                if self.graph is CUDAGraphMode.PIECEWISE and name in self.hooked:
                     connector.wait_for_layer_load(name)
                 results[name] = self.gpu.run(layer, name)
             connector.wait_for_save()
@@ -140,7 +144,7 @@ def start(monkeypatch, tmp_path_factory):
 
 
 @every_pace
-@both_graphs
+@every_graph
 def test_the_step_that_starts_a_load_reads_what_was_computed(start, pace, graph):
     worker = start(pace)
     worker.graph = graph
@@ -150,13 +154,25 @@ def test_the_step_that_starts_a_load_reads_what_was_computed(start, pace, graph)
     assert (answer.succeeded, answer.bytes_moved) == (True, 2 * OBJECT_BYTES)
 
 
+def test_the_engine_stops_if_a_layer_has_read_its_kv_without_waiting(start):
+    worker, reads = start(Pace.EARLY_MODEL), {}
+    worker.hooked.remove("2")
+
+    def layer(name):
+        reads[name] = worker.restored(name)
+
+    with pytest.raises(BackendStalled, match="a layer did not wait for its KV"):
+        worker.step(layer, loads=[worker.pinned_load(in_step=True)])
+    assert reads["2"] != KV["2"]
+
+
 def test_the_first_layer_runs_before_the_last_has_its_kv(start):
     worker = start(Pace.EARLY_MODEL)
     reads = worker.step(lambda _: worker.restored("2"), loads=[worker.pinned_load(in_step=True)])
     assert [read.result() == KV["2"] for read in reads.values()] == [False, False, True]
 
 
-@both_graphs
+@every_graph
 def test_a_later_step_reads_all_of_a_load_that_was_reported_early(start, graph):
     worker = start(Pace.EARLY_MODEL)
     worker.graph = graph
