@@ -102,6 +102,13 @@ def test_a_run_is_undecided_if_a_step_has_skipped_all_its_tests(rig):
     assert rig.page.startswith("# Undecided")
 
 
+def test_a_run_is_undecided_if_all_tests_are_left_out(rig):
+    check = rig.script("check", "echo 'right: they agree' > report/check.txt", kind="CHECK")
+    assert rig.run(check | rig.tests("tests", PASSES, left_out="no pytest")) == 3
+    assert rig.page.startswith("# Undecided")
+    assert rig.run(check | rig.tests("tests", PASSES)) == 0
+
+
 @pytest.mark.parametrize("stop", ["SIGINT", "SIGTERM", "SIGKILL", "SIGKILL for make"])
 def test_a_stop_leaves_no_server_and_the_next_call_loses_no_finding(rig, stop):
     once = "import os\n" + OTHER_TOKENS.replace(": assert", ": assert os.path.exists(SERVER) or")

@@ -36,7 +36,7 @@ def _headline(rows: _Rows, machine: Machine) -> str:
             return f"{title} {where}: {', '.join(names)}"
     if words & {STOPPED, NOT_RUN}:
         return f"Not finished {where}"
-    if exit_status([verdict for _, verdict in rows]):
+    if exit_status(rows):
         return f"Undecided {where}"
     return f"No step failed {where}"
 

@@ -74,4 +74,4 @@ def report(path: Path, deadline_s: float, *, on_cpu: bool) -> int:
     print(f"{write()}; see {folder.page}")
     if _to_do(steps, folder):
         print("The same command goes on from here.")
-    return exit_status([standing(step, folder) for step in steps])
+    return exit_status([(step, standing(step, folder)) for step in steps])

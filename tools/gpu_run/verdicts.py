@@ -3,7 +3,7 @@
 
 import re
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
 from benchmarks.serve.record import read
@@ -60,12 +60,13 @@ def standing(step: Step, folder: Folder) -> Verdict:
     return Verdict(STOPPED, "; ".join(filter(None, [so_far and so_far.details, step.left_out])))
 
 
-def exit_status(verdicts: list[Verdict]) -> int:
+def exit_status(rows: Sequence[tuple[Step, Verdict]]) -> int:
     """Returns 1 after a failure, 3 if something is not shown yet, and otherwise 0."""
-    words = {verdict.word for verdict in verdicts}
+    words = {verdict.word for _, verdict in rows}
     if words & {OTHER_TOKENS, FAILED}:
         return 1
-    return 0 if PASSED in words and words <= {PASSED, DONE, LEFT_OUT} else 3
+    is_tested = any(step.kind is Kind.TESTS and one.word == PASSED for step, one in rows)
+    return 0 if is_tested and words <= {PASSED, DONE, LEFT_OUT} else 3
 
 
 def _of_tests(step: Step, folder: Folder, problem: str) -> Verdict:
