@@ -114,6 +114,13 @@ def test_hits_inside_a_filled_block_start_together():
     engine.drain()
 
 
+def test_only_the_requests_of_the_last_step_are_remembered():
+    engine = start(ModelKind.HYBRID)
+    for number in range(3):
+        serve(engine, text(9, number))
+    assert len(engine.connector._unfilled._planned) <= 1
+
+
 def test_a_hit_waits_for_no_step_that_is_already_under_way():
     if not hybrid_may_run_ahead():
         pytest.skip("umbp refuses this engine on vLLM 0.31")

@@ -16,6 +16,7 @@ SLOW_STEPS: Final = "tests/cases/test_slow_steps.py"
 OVERLOAD: Final = "tests/cases/test_overload.py"
 FILLS: Final = "tests/unit/connector/test_load_fills.py"
 GPU_BLOCKS: Final = "tests/cases/test_gpu_blocks.py"
+UNFILLED: Final = "tests/cases/test_unfilled_blocks.py"
 RESETS: Final = "tests/cases/test_busy_resets.py"
 SCHEDULER: Final = "tests/property/test_scheduler_machine.py"
 LAZY: Final = "tests/unit/connector/test_lazy.py"
@@ -1099,11 +1100,46 @@ MUTANTS: Final = (
         (GPU_BLOCKS,),
     ),
     Mutant(
-        "a restore uses attention blocks of a step that never ran",
+        "the unfilled blocks of a preempted request stay cached",
         "umbp/connector/vllm_compat/unfilled.py",
         'if request.status.name == "RUNNING":',
         "if False:",
-        ("tests/cases/test_unfilled_blocks.py",),
+        (UNFILLED,),
+    ),
+    Mutant(
+        "a preemption takes the last filled block for unfilled",
+        "umbp/connector/vllm_compat/unfilled.py",
+        "tokens = request.num_computed_tokens\n",
+        "tokens = request.num_computed_tokens - 1\n",
+        (UNFILLED,),
+    ),
+    Mutant(
+        "a hit copies an unfilled block that the step computes",
+        "umbp/connector/vllm_compat/unfilled.py",
+        "if filled < hit_tokens and",
+        "if is_hit and filled < hit_tokens and",
+        (UNFILLED,),
+    ),
+    Mutant(
+        "a hit copies an unfilled block that is itself a copy",
+        "umbp/connector/vllm_compat/unfilled.py",
+        "tokens - tokens % group.block_size if is_hit else tokens",
+        "tokens",
+        (UNFILLED,),
+    ),
+    Mutant(
+        "a hit takes a block that a running request holds for unfilled",
+        "umbp/connector/vllm_compat/unfilled.py",
+        "if filled < hit_tokens and",
+        "if",
+        (UNFILLED,),
+    ),
+    Mutant(
+        "the rule for unfilled blocks remembers the requests of all steps",
+        "umbp/connector/vllm_compat/unfilled.py",
+        "self._planned.clear()",
+        "pass",
+        (UNFILLED,),
     ),
     Mutant(
         "an earlier connector gets the hit of full attention alone",
