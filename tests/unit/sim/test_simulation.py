@@ -12,7 +12,7 @@ from umbp.sim.engine import SimEngine
 from umbp.sim.faults import CALM, LATE_ARRIVALS, TransferFault
 from umbp.sim.memory import OracleError
 from umbp.sim.models import EngineOptions, ModelKind, sim_model
-from umbp.sim.releases import vllm_is_before
+from umbp.sim.releases import hybrid_may_run_ahead, vllm_is_before
 from umbp.sim.requests import SimRequest
 from umbp.sim.site import SimWorld
 
@@ -81,6 +81,8 @@ def test_ranks_that_split_the_tokens_of_a_block_restore_them(kind: ModelKind) ->
         options = attrs.evolve(
             drawn, kind=kind, ranks=4, context_ranks=2, num_blocks=24, load_async=True
         )
+        if kind is ModelKind.HYBRID and not hybrid_may_run_ahead():
+            options = attrs.evolve(options, async_scheduling=False)
         restored += run_random(seed, options=options).counters["tokens_restored"]
     assert restored
 
