@@ -96,6 +96,19 @@ def test_a_load_is_announced_when_its_tail_is_to_come(monkeypatch, tail_objects,
     assert bench.loaded() == bench.content
 
 
+@pytest.mark.parametrize("is_announced", [False, True])
+def test_only_a_load_that_is_announced_records_events(monkeypatch, is_announced):
+    gpu, events = FakeGpu(monkeypatch), []
+    bench, record = Bench(gpu, monkeypatch), torch.Stream.record_event
+    bench.store()
+    monkeypatch.setattr(torch.Stream, "record_event", lambda one: events.append(one) or record(one))
+    # The stand-in would record one for each wait of the host.
+    monkeypatch.setattr(torch.Stream, "synchronize", lambda one: record(one).synchronize())
+    bench.copier.load(0, TARGETS, OFFSETS, *[lambda _: None] * is_announced)
+    assert bench.loaded() == bench.content
+    assert bool(events) == is_announced
+
+
 def test_a_load_that_has_failed_writes_nothing_afterwards(monkeypatch):
     gpu = FakeGpu(monkeypatch)
     bench, scatter = Bench(gpu, monkeypatch), DeviceGather.scatter

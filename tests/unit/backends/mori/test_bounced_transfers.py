@@ -215,7 +215,7 @@ def test_a_slot_is_used_again_only_when_the_device_and_mori_have_left_it(
 ) -> None:
     rig = open_rig(reaches_device=reaches_device)
     announce = (lambda *_: None) if announced else None
-    for round_index, pace in enumerate(list(Pace) * 3):
+    for round_index, pace in enumerate(list(Pace) * 4):
         late_streams.pace = pace
         names = [f"{round_index}/{name}" for name in NAMES]
         content = [rig.kv.fill(0, block, round_index + block) for block in range(BLOCK_COUNT)]
