@@ -140,18 +140,17 @@ def _check_configuration(vllm_config: Any, outer_extra: dict[str, Any] | None = 
 
 
 def _log_own_names(vllm_config: Any) -> None:
-    """Says how umbp reads the options of vLLM's connectors, and which of them it ignores."""
+    """Says how umbp reads the options of vLLM's connectors, and what a move would lose."""
     from umbp.connector.config import own_options
 
-    if not (raw := vllm_config.kv_transfer_config.kv_connector_extra_config):
-        return
+    raw = vllm_config.kv_transfer_config.kv_connector_extra_config or {}
     own = own_options(raw, rank_count=vllm_config.parallel_config.world_size)
+    log_with_vllm()
     if own.is_foreign:
-        log_with_vllm()
         shown = json.dumps(own.options, default=str)
         logger.info("in umbp's own names, kv_connector_extra_config is %s", shown)
-        for what, advice in own.differences:
-            logger.warning("%s; %s", what, advice or "delete it")
+    for what, advice in own.differences:
+        logger.warning("%s; %s", what, advice or "delete it")
 
 
 def _watch_loads(vllm_config: Any) -> None:

@@ -45,12 +45,13 @@ def disk(host: Host, plan: EnginePlan) -> Finding:
     room = (host.free_bytes(str(place)) or 0) + sum(
         file.stat().st_size for file in folder.path.glob("*/*.data")
     )
-    what = (
-        f"{format_size(room)} for objects, writes {format_size(write_speed)}/s, "
-        f"reads {format_size(read_speed)}/s"
-    )
     wanted = plan.option("disk_capacity_bytes")
-    if room < wanted // plan.hosts:
+    share = wanted * plan.local_engines // plan.hosts
+    what = (
+        f"objects take up to {format_size(share)}, {format_size(room)} are available; "
+        f"writes {format_size(write_speed)}/s, reads {format_size(read_speed)}/s"
+    )
+    if room < share:
         advice = f"lower option disk_capacity_bytes, which is {format_size(wanted)}"
         return warn(what, advice)
     if read_speed < _SLOW_BYTES_PER_S:

@@ -50,8 +50,11 @@ def options(_: Host, plan: EnginePlan) -> Finding:
             advice = f"move it into the {EXTRA} of {CONNECTOR}"
             return warn(f'option {name} is beside "connectors", where it has no effect', advice)
     shown = ", ".join(f"{name}={value!r}" for name, value in sorted(plan.raw.items()))
-    if differences := plan.translation.differences:
-        fixes = [f"write the options as {json.dumps(plan.raw, default=str)}"]
+    translation = plan.translation
+    # Without any configuration, the user asks only about the machine.
+    if (differences := translation.differences) and plan.file.transfer:
+        own = json.dumps(translation.advised_options, default=str)
+        fixes = [f"write the options as {own}"] if translation.is_foreign else []
         fixes += [one.advice for one in differences if one.advice]
         return warn("; ".join(one.what for one in differences), "; ".join(fixes))
     return ok(shown or "defaults")

@@ -57,7 +57,8 @@ STARTS = [
     (CPU | {"access_mode": "write"}, TOTAL | {"enable_lookup": False}, ""),
     (CPU | {"offload_prompt_only": True}, TOTAL | {"save_decode_cache": False}, ""),
     (CPU | {"offload_prompt_only": False}, TOTAL | {"save_decode_cache": True}, ""),
-    (CPU | {"eviction_policy": "lru"}, TOTAL | {"eviction_policy": "lru"}, ""),
+    (CPU | {"eviction_policy": "lru"}, TOTAL | {"eviction_policy": "lru"}, "lru"),
+    (TOTAL | {"eviction_policy": "lru"}, TOTAL | {"eviction_policy": "lru"}, ""),
     (CPU | {"eviction_policy": "arc"}, TOTAL, "eviction_policy"),
     (CPU | {"canonical_layout": False, "spec_module_path": None}, TOTAL, ""),
     (CPU | named("max_tracker_size", "sync_load_budget_bytes"), TOTAL, "max_tracker sync_load"),
@@ -81,6 +82,7 @@ STARTS = [
     (CPU | {"lazy_offload": True}, TOTAL | {"lazy_offload": True}, ""),
     ({"cpu_bytes_to_use_per_rank": GIB, "enable_cross_layers_blocks": "true"}, EACH, "cross"),
     ({"cpu_bytes_to_use": 99 * GIB, "cpu_bytes_to_use_per_rank": GIB}, EACH, ""),
+    ({"lazy_offload": True}, {"lazy_offload": True}, "total_capacity_bytes"),
     ({"num_cpu_blocks": 1000}, {}, "num_cpu_blocks total_capacity_bytes"),
     (DISK, on_disk(RANKS * 100 * GIB), "total_capacity_bytes"),
     (
@@ -229,6 +231,17 @@ def test_the_doctor_reads_it_as_the_engine_does(theirs, ours, words, host):
     level, text = found("options", host, theirs, **how)
     assert level == ("warn" if words else "ok")
     assert all(word in text for word in words.split())
+
+
+def test_the_doctor_does_not_advise_lru(host):
+    text = found("options", host, CPU | {"eviction_policy": "lru"})[1]
+    assert f"write the options as {json.dumps(TOTAL)}; delete option eviction_policy" in text
+
+
+def test_the_doctor_asks_for_a_size_only_if_it_has_a_configuration(host):
+    level, text = found("options", host, {"kv_connector": "UMBPConnector"})
+    assert (level, "4 GiB" in text, "write the options" in text) == ("warn", True, False)
+    assert found("options", host, {})[0] == "ok"
 
 
 @pytest.mark.parametrize(("theirs", "pattern"), REFUSED)

@@ -22,6 +22,7 @@ from umbp.connector.vllm_compat import has_own_umbp
 from umbp.errors import ConfigError
 
 MODULE = "umbp.connector"
+SIZED = {"total_capacity_bytes": "1GiB"}
 
 
 @pytest.fixture(autouse=True)
@@ -71,7 +72,7 @@ def test_under_multi_connector_the_log_line_shows_umbps_figures(
 def test_an_engine_is_refused_as_soon_as_vllm_has_its_configuration(name: str) -> None:
     vllm_config = types.SimpleNamespace(
         kv_transfer_config=transfer(name, MODULE),
-        parallel_config=types.SimpleNamespace(pipeline_parallel_size=1),
+        parallel_config=types.SimpleNamespace(pipeline_parallel_size=1, world_size=1),
         cache_config=types.SimpleNamespace(enable_prefix_caching=False),
     )
     with pytest.raises(ConfigError, match="set --enable-prefix-caching"):
@@ -156,13 +157,38 @@ def test_the_engine_warns_if_umbp_will_restore_nothing(
     name: str, role: str, has_disk: bool, advice: str, vllm_log: io.StringIO
 ) -> None:
     options = MemoryOptions(disk_path="kv", disk_capacity_bytes=1) if has_disk else MemoryOptions()
+    given = KVTransferConfig(kv_connector=name, kv_role=role, kv_connector_extra_config=SIZED)
+    lines = warnings_at_start(given, options, vllm_log)
+    assert [line.partition(" set ")[2] for line in lines] == ([advice] if advice else [])
+
+
+@pytest.mark.parametrize(
+    ("extra", "advice"),
+    [
+        ({}, ["set option total_capacity_bytes"]),
+        ({"lazy_offload": True}, ["set option total_capacity_bytes"]),
+        (
+            {"cpu_bytes_to_use": 1 << 30, "eviction_policy": "lru"},
+            ["delete option eviction_policy"],
+        ),
+        (SIZED | {"eviction_policy": "lru"}, []),
+    ],
+)
+def test_the_engine_warns_of_what_a_move_would_lose(extra, advice, vllm_log):
+    given = transfer("UMBPConnector")
+    given.kv_connector_extra_config = extra
+    lines = warnings_at_start(given, MemoryOptions(), vllm_log)
+    assert [line.rpartition("; ")[2] for line in lines] == advice
+
+
+def warnings_at_start(given, options, vllm_log):
     config = types.SimpleNamespace(backend=MemoryBackend, backend_options=options)
-    given = KVTransferConfig(kv_connector=name, kv_role=role)
+    parallel = types.SimpleNamespace(world_size=1)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(UMBPConnector, "check_engine", lambda _: config)
-        EngineArgs.create_engine_config(None, types.SimpleNamespace(kv_transfer_config=given))
-    lines = [line for line in vllm_log.getvalue().splitlines() if "[umbp/" in line]
-    assert [line.partition(" set ")[2] for line in lines] == ([advice] if advice else [])
+        vllm_config = types.SimpleNamespace(kv_transfer_config=given, parallel_config=parallel)
+        EngineArgs.create_engine_config(None, vllm_config)
+    return [line for line in vllm_log.getvalue().splitlines() if line.startswith("WARNING [umbp/")]
 
 
 @pytest.mark.parametrize("module", [None, MODULE])

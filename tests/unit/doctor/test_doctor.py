@@ -478,6 +478,10 @@ def test_disk(host: FakeHost, tmp_path: Path) -> None:
     before = set(tmp_path.iterdir())
     assert_found(about(tmp_path / "umbp", 1 << 60), "warn", "lower option disk_capacity_bytes")
     assert set(tmp_path.iterdir()) == before
+    limited = {"disk_path": str(tmp_path / "umbp"), "disk_capacity_bytes": 1 << 20}
+    assert found("disk", host, limited)[1].startswith("objects take up to 1 MiB, ")
+    engines = ConfigFile(limited, {"data-parallel-size": 2})
+    assert found("disk", host, engines)[1].startswith("objects take up to 2 MiB, ")
 
 
 @pytest.mark.parametrize("name", ["total_capacity_bytes", "capacity_bytes"])

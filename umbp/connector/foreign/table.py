@@ -152,7 +152,7 @@ TABLE: Final[Mapping[str, Meaning]] = {
     "cpu_hugepage_block_size": ByValue(
         {"none": None, "2mb": _HUGE_PAGES, str(2 << 20): _HUGE_PAGES}, _LARGER_PAGES
     ),
-    "num_cpu_blocks": Tuning("umbp sizes its pool in bytes"),
+    "num_cpu_blocks": Tuning("umbp takes the size of its pool in bytes, not in blocks"),
     "disk_buffer_slots": _DISK,
     "use_page_cache": _DISK,
     "enable_cross_layers_blocks": Tuning("umbp takes any layout of KV memory"),

@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple
 
 import attrs
 
-from umbp.backends.host.options import DEFAULT_TOTAL_CAPACITY_BYTES
+from umbp.backends.host.options import DEFAULT_TOTAL_CAPACITY_BYTES, PoolOptions
 from umbp.connector.foreign.table import TABLE, TIERS, ByValue, Lacking, Meaning, Same, Tuning
 from umbp.errors import ConfigError
 from umbp.options import format_size, parse_option, show_value
@@ -26,6 +26,9 @@ _DISK_BYTES: Final = 100 << 30
 
 _MORI_LOW_WATERMARK: Final = 0.7
 """What vLLM's connector uses if only the high watermark is given."""
+
+_LRU: Final = ("eviction_policy", "lru")
+"""The default of ``OffloadingConnector``, which users often write out."""
 
 
 class Difference(NamedTuple):
@@ -50,6 +53,11 @@ class Translation:
     is_foreign: bool = False
     sources: dict[str, str] = attrs.Factory(dict)
     differences: list[Difference] = attrs.Factory(list)
+
+    @property
+    def advised_options(self) -> dict[str, Any]:
+        """The options that the user should write in place of the foreign ones."""
+        return {name: one for name, one in self.options.items() if (name, one) != _LRU}
 
     def explain(self, error: ConfigError) -> ConfigError:
         """Adds the user's own names to an error that has umbp's names."""
@@ -92,6 +100,10 @@ def translate(
         _keep_meaning_of_memory(result, foreign, owners, rank_count)
     if result.is_foreign:
         _keep_defaults(result, foreign, owners)
+        if backend == "memory" and _LRU in result.options.items():
+            what = 'option eviction_policy is "lru", which turns off umbp\'s own, better policy'
+            result.differences.append(Difference(what, "delete option eviction_policy"))
+    _warn_of_default_size(result, owners)
     return result
 
 
@@ -188,8 +200,17 @@ def _keep_defaults(
             options["node_address"] = address
         if "io_engine_host" not in options and "master_address" in options:
             options["io_engine_host"] = address or _address_towards(options["master_address"])
+
+
+def _warn_of_default_size(result: Translation, owners: Mapping[str, type]) -> None:
+    """Also without a foreign option: a configuration may have only the names that both use."""
     sizes = ("total_capacity_bytes", "capacity_bytes")
-    if sizes[0] in owners and all(options.get(name) is None for name in sizes):
+    owner = owners.get(sizes[0], object)
+    if not issubclass(owner, PoolOptions):
+        return
+    # Another package's backend may have a default of its own.
+    fields = attrs.fields_dict(owner)
+    if all(result.options.get(name, fields[name].default) is None for name in sizes):
         default = format_size(DEFAULT_TOTAL_CAPACITY_BYTES)
         what = f"no option sizes the pool, so it has umbp's default, {default} for all ranks"
         result.differences.append(Difference(what, f"set option {sizes[0]}"))
