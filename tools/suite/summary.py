@@ -18,8 +18,9 @@ NEEDS_MORE = (
     "tests/ops/",
     "tests/distributed/test_nodes_on_hosts.py",
     "tests/e2e/test_engine_hosts.py",
+    "tests/unit/sizing/test_spans.py",
 )
-"""Tests that need a GPU, Prometheus or root, which no environment provides."""
+"""Tests that need a GPU, Prometheus, jq or root, which no environment provides."""
 _SLOWEST_FILES = 20
 
 

@@ -111,6 +111,9 @@ def size(
     new_tokens_only: Annotated[
         bool, typer.Option("--new-tokens-only", help="A turn leaves out the turns before it.")
     ] = False,
+    only_model: Annotated[
+        str, typer.Option(metavar="NAMES", help="Count only the log's requests for these models.")
+    ] = "",
 ) -> int:
     """Find out how large a pool your traffic needs.
 
@@ -159,6 +162,7 @@ def size(
             fields={field: name for field, name in fields.items() if name},
             time_format=time_format,
             new_tokens_only=new_tokens_only,
+            only_model=only_model,
             progress=progress,
         )
     log.notes.warnings.extend(plan.file.misspelt_flags() + warnings)

@@ -6,8 +6,10 @@ A file passes through these modules in order:
     lines     bytes to lines: compression, encodings, the logs of containers
     records   lines to records: JSON, tables, vLLM's log
     objects   JSON to records: JSON in texts, requests in lists
+    spans     advice for the files of tracing systems
     fields    a record to the lengths and ids of a request
     times     the order of the requests
+    models    the requests of one engine
     turns     whole prompts from turns that hold only their new tokens
     checks    signs that the log means something else
     reader    all requests, with a key for each block

@@ -5,6 +5,7 @@ import contextlib
 import functools
 import re
 import reprlib
+import sys
 import textwrap
 import unicodedata
 from collections.abc import Mapping, Sequence
@@ -41,6 +42,10 @@ _SHORT_NAMES: Final = {"time": "t", "input": "in", "output": "out", "hashes": "h
 """The names in traces of agents. They count only together, because each alone says too little."""
 _REQUEST_IDS: Final = (
     *("request_id", "req_id", "x_request_id", "response_id", "completion_id", "message_id"),
+)
+_MODELS: Final = (
+    *("model", "model_name", "served_model_name", "request_model", "provided_model_name"),
+    *("response_model", "model_id"),
 )
 _CACHED_TOKENS: Final = ("cache_read_input_tokens", "cache_creation_input_tokens")
 """Anthropic's API does not count these in ``input_tokens``."""
@@ -92,6 +97,7 @@ class Columns:
     request_ids: Sequence[int] = ()
     may_be_cached: Sequence[int] = ()
     delay: int | None = None
+    models: Sequence[int] = ()
 
 
 @attrs.frozen
@@ -120,6 +126,13 @@ class Record:
     def request_id(self) -> str | None:
         ids = (self.values[at] for at in self.columns.request_ids)
         return next((str(one).strip() for one in ids if not _is_nothing(one)), None)
+
+    def model(self) -> str | None:
+        for at in self.columns.models:
+            name = self.values[at]
+            if isinstance(name, str) and not _is_nothing(name) and "{" not in name:
+                return sys.intern(name.strip())
+        return None
 
     def line(self) -> Line:
         """Returns the request. Raises ``BadLine``, or ``BadLog`` if only the user can decide."""
@@ -271,6 +284,7 @@ class Fields:
             delay=next((at for at, name in enumerate(own) if name.lower() == "delay"), None),
             status=_matches(own if self.has("input", own) else inner, _STATUS),
             request_ids=[at for at in _request_ids(inner) if at not in positions["session"]],
+            models=_models(own) or _models(names),
         )
 
     def _find(self, field: str, names: Sequence[str]) -> list[int]:
@@ -298,6 +312,12 @@ def _request_ids(names: Sequence[str]) -> list[int]:
     found = [at for wanted in _REQUEST_IDS for at in _matches(names, [wanted])]
     # Not a nested id, which may be that of a user or a model.
     return found + [at for at, name in enumerate(names) if _plain(name) == "id"]
+
+
+def _models(names: Sequence[str]) -> list[int]:
+    """Returns where the model's name is. A log's other fields may spell it in another way."""
+    names = ["" if "device" in name.lower() else name for name in names]  # A client's phone.
+    return next(filter(None, (_matches(names, [wanted]) for wanted in _MODELS)), [])
 
 
 def _may_be_cached(name: str) -> bool:

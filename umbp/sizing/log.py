@@ -41,6 +41,7 @@ class LogEntry(msgspec.Struct, gc=False):
     session: int | str | None = None
     request_id: str | None = None
     delay: float = 0
+    model: str | None = None
 
 
 @attrs.frozen

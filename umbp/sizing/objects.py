@@ -12,6 +12,7 @@ import msgspec
 
 from umbp.sizing.fields import Fields, Record
 from umbp.sizing.log import Notes
+from umbp.sizing.spans import Spans, spans_like
 
 Flat = dict[str, Any]
 
@@ -41,6 +42,7 @@ class Objects:
         self.names: Sequence[str] = ()
         self.first_names: Sequence[str] = ()
         """The fields of an object before the first request, which may open its conversation."""
+        self.spans: Spans | None = None
 
     def records(self, found: Any) -> list[Record]:
         """Returns the requests in any JSON value."""
@@ -53,6 +55,8 @@ class Objects:
                 yield from self._records(item, outer, scope, depth - 1)
         if not isinstance(found, dict) or not depth:
             return
+        if not self._fields.seen:
+            self.spans = self.spans or spans_like(found)
         own = _flattened(found)
         is_request = self._fields.has("input", tuple(own))
         texts = self._in_texts(own, is_request=is_request)

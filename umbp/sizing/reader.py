@@ -27,6 +27,7 @@ from umbp.sizing.log import (
     quiet,
     tracked,
 )
+from umbp.sizing.models import of_one_engine
 from umbp.sizing.records import NO_REQUEST, Prompt, Records
 from umbp.sizing.times import order_by_time
 from umbp.sizing.turns import join_turns, time_turns, why_untimed
@@ -50,6 +51,7 @@ def read_log(  # noqa: PLR0913 - keyword-only
     fields: Mapping[str, str] | None = None,
     time_format: str = "",
     new_tokens_only: bool = False,
+    only_model: str = "",
     progress: Progress = quiet,
 ) -> Log:
     """Reads a trace with hashes, an access log with session ids, or vLLM's own log.
@@ -63,9 +65,11 @@ def read_log(  # noqa: PLR0913 - keyword-only
             "cached" lists, with commas, the fields whose tokens "input" leaves out.
         time_format: How the log writes times, as for ``strptime``. Empty: in any usual way.
         new_tokens_only: Each turn leaves out the prompt and the answer of the turn before.
+        only_model: Reads only the requests for these models. Commas separate their names.
     """
     notes = Notes()
     known = Fields(fields or {}, notes)
+    name = "standard input" if path == STANDARD_INPUT else path
     try:
         lines = _with_progress(read_lines(path, notes), progress)
         records, uncounted = Records(known, notes), Uncounted()
@@ -77,7 +81,10 @@ def read_log(  # noqa: PLR0913 - keyword-only
         for stray in entries if is_vllm else prompts:
             notes.skip(stray.number, NO_REQUEST)
         if is_vllm:
-            entries, hash_tokens = prompts, block_tokens or DEFAULT_BLOCK_TOKENS
+            entries = of_one_engine(prompts, only_model, notes)
+            hash_tokens = block_tokens or DEFAULT_BLOCK_TOKENS
+        elif records.spans and not known.seen:
+            raise ConfigError(f"{name} {records.spans.advice(path)}")
         else:
             entries = _complete(entries, known, records, notes)
             if "time" in known.seen:
@@ -85,14 +92,17 @@ def read_log(  # noqa: PLR0913 - keyword-only
                     time_turns(entries)
                 entries = _in_order(entries, time_format, notes, progress)
             entries = _without_repeats(entries, notes)
+            if not new_tokens_only:
+                entries = of_one_engine(entries, only_model, notes)
             hash_tokens = block_tokens or _tokens_per_hash(entries, notes)
             check_entries(entries, hash_tokens, uncounted, notes, new_tokens_only=new_tokens_only)
             if new_tokens_only:
                 join_turns(entries)
+                # Only now, because a prompt also holds the turns that went to another model.
+                entries = of_one_engine(entries, only_model, notes)
         step = 1 if block_tokens else _hashes_per_block(entries, hash_tokens)
         _check_memory(_tokens(entries) // (hash_tokens * step))
     except BadLog as error:
-        name = "standard input" if path == STANDARD_INPUT else path
         message = " ".join(str(error).split())
         raise ConfigError(f"{name}{',' if message.startswith('line') else ''} {message}") from error
     builder = _Builder(hash_tokens, step)
@@ -148,12 +158,8 @@ def _entries(
         else:
             answer = line.output_length if record.columns.positions["output"] else None
             keys = _chain(line.hash_ids or (), record.scope)
-            ids = line.session_id, record.request_id()
-            entries.append(
-                LogEntry(
-                    number, line.timestamp, line.input_length, answer, keys, *ids, record.delay()
-                )
-            )
+            rest = line.session_id, record.request_id(), record.delay(), record.model()
+            entries.append(LogEntry(number, line.timestamp, line.input_length, answer, keys, *rest))
             opened.append(record.opened)
             uncounted.observe(line.input_length, record.uncounted())
     if any(opened) and all(entry.session is None for entry in entries):

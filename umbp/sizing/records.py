@@ -14,6 +14,7 @@ from umbp.sizing.fields import NAMES, Fields, Record
 from umbp.sizing.lines import LINE_CHARS_MAX, NumberedLine, too_long
 from umbp.sizing.log import BadLog, Notes
 from umbp.sizing.objects import Objects, is_encoded, values_in
+from umbp.sizing.spans import Spans
 
 NO_REQUEST: Final = "not a request"
 
@@ -54,6 +55,10 @@ class Records:
     @property
     def first_names(self) -> Sequence[str]:
         return self._objects.first_names
+
+    @property
+    def spans(self) -> Spans | None:
+        return self._objects.spans
 
     def read(self, lines: Iterator[NumberedLine]) -> Iterator[tuple[int, Record | Prompt]]:
         """Yields each record with the number of its line."""
