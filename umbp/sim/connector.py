@@ -19,7 +19,7 @@ from umbp.connector.connector import UMBPConnector
 from umbp.connector.handshake import Greeting
 from umbp.connector.scheduler.side import SchedulerSide
 from umbp.connector.setup import open_scheduler_side
-from umbp.connector.support import loads_may_arrive
+from umbp.connector.support import frees_wait_for_steps, loads_may_arrive
 from umbp.connector.topology import RankKV
 from umbp.connector.worker.layers import LayerLoads
 from umbp.connector.worker.parts import WorkerParts
@@ -115,14 +115,18 @@ class _SimParts(WorkerParts):
         self._clock = site.world.clock
         self._shared_epoch = site.world.epoch
         self._layers = site.layers[rank] if site.layers else None
+        self._make_fence = site.memories[rank].stream.make_fence
 
     def register(self, kv_caches: Mapping[str, Any], kv_cache_config: Any) -> WorkerSide:
+        is_ordered = frees_wait_for_steps(self._vllm_config, kv_cache_config)
         side = WorkerSide(
             self._pool,
             keyspace=self._keyspace,
             rank=self._rank,
             topology=self._config.topology,
             timeout_ms=self._config.options.timeout_ms,
+            make_fence=self._make_fence,
+            make_load_fence=None if is_ordered else self._make_fence,
             shared_epoch=self._shared_epoch,
             loads_may_arrive=loads_may_arrive(self._vllm_config, kv_cache_config),
             clock=self._clock.now,

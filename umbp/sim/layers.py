@@ -109,7 +109,7 @@ class _SimLoad:
             for block_id in ids:
                 if not is_fenced and block_id in self._rank.memory.zeroed:
                     raise OracleError(f"a load of block {block_id} may overtake its zeroing")
-                self._rank.memory.begin_load(block_id)
+                self._rank.memory.begin_load(block_id, is_queued=is_fenced)
                 self._rank.missing[block_id] = set(LAYERS)
         self._plan_next()
         return self

@@ -8,12 +8,13 @@ its rank and group, and an age: the oldest version of the weights that its conte
 
 import ctypes
 import functools
-from collections.abc import Container, Iterable, Mapping, Sequence
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from typing import Final, Protocol
 
 import attrs
 
 from umbp.sim.models import SimGroup
+from umbp.sim.stream import Stream
 from umbp.sim.text import Text
 
 EMPTY: Final = 0
@@ -104,6 +105,7 @@ class RankMemory:
     Attributes:
         groups: The groups in which the rank has layers, by index.
         buffer: The bytes of all pages.
+        stream: The work that the GPU may not have run yet.
     """
 
     def __init__(
@@ -125,6 +127,10 @@ class RankMemory:
         # Loads that write to a block now.
         self._loading: dict[int, int] = {}
         self.zeroed: frozenset[int] = frozenset()  # By the current step.
+        self.stream = Stream()
+        # Attention reads a block beyond its last token, and such bytes may look like NaN.
+        states = [label for index, label in self._labels.items() if groups[index].is_state]
+        self._harmful_labels = {SCRIBBLED, *states} if states else set()
 
     def label(self, group_index: int) -> int:
         """Returns the label of this rank's pages of a group."""
@@ -137,13 +143,29 @@ class RankMemory:
         page = self._pages[block_id]
         return StoredPage(page.label, page.age, tuple(page.values[:]))
 
+    def read_early(self, block_id: int) -> StoredPage | None:
+        """Returns what a store reads if it overtakes the GPU's work; None if that is no other."""
+        if (old := self.stream.old_bytes(block_id)) is None:
+            return None
+        page = type(self.buffer[0]).from_buffer_copy(old)
+        return StoredPage(page.label, page.age, tuple(page.values[:]))
+
     def write(self, block_id: int, content: StoredPage) -> None:
         """Overwrites a page with a copy, as a load does."""
         page = self._pages[block_id]
         page.label, page.age, page.values[:] = content.label, content.age, content.values
 
-    def begin_load(self, block_id: int) -> None:
-        """Overwrites a page with nonsense, as the first bytes of a load do."""
+    def begin_load(self, block_id: int, *, is_queued: bool = False) -> None:
+        """Overwrites a page with nonsense, as the first bytes of a load do.
+
+        Args:
+            block_id: The block.
+            is_queued: The GPU itself starts the load, after the work that it has now.
+        """
+        if block_id == NULL_BLOCK:
+            raise OracleError(f"rank {self._rank} loads into vLLM's null block")
+        if not is_queued and self.stream.uses(block_id):
+            raise OracleError(f"rank {self._rank} loads block {block_id} while a step may use it")
         self._loading[block_id] = self._loading.get(block_id, 0) + 1
         self.scribble(block_id)
 
@@ -176,16 +198,27 @@ class RankMemory:
             self._guard(block_id, "zeroes")
             page = self._pages[block_id]
             page.label, page.values[:] = EMPTY, [_NO_VALUE] * self._slots
-        # vLLM makes all copies at once, and asserts this on a GPU.
-        if chained := {source for source, _ in copies} & {destination for _, destination in copies}:
-            raise OracleError(f"rank {self._rank} copies from and into block {min(chained)}")
-        for source, destination in copies:
-            self._guard(destination, "copies into")
-            self.write(destination, self.read(source))
-        for one in work:
-            self._move_states(one)
+        self._copy(copies, "copies into")
+        self._copy([move for one in work for move in self._state_moves(one)], "moves state into")
 
-    def _move_states(self, work: Work) -> None:
+    def _copy(self, copies: Sequence[tuple[int, int]], what: str) -> None:
+        """Makes copies all at once, as vLLM does. On a GPU, it asserts that none is chained."""
+        if not copies:
+            return
+        sources, destinations = map(list, zip(*copies, strict=True))
+        for block_id in destinations:
+            if block_id in sources:
+                raise OracleError(f"rank {self._rank} copies from and into block {block_id}")
+            if destinations.count(block_id) > 1:
+                raise OracleError(f"rank {self._rank} {what} block {block_id} twice at once")
+        self.stream.queue_read(sources)
+        for source, destination in copies:
+            if source in self._loading:
+                raise OracleError(f"rank {self._rank} copies block {source} while it is loaded")
+            self._guard(destination, what)
+            self.write(destination, self.read(source))
+
+    def _state_moves(self, work: Work) -> Iterator[tuple[int, int]]:
         for index, group in self.groups.items():
             if not group.is_state or not work.begin:
                 continue
@@ -198,26 +231,55 @@ class RankMemory:
                 )
             destination = work.table[index][(work.end - 1) // group.block_tokens]
             if destination != source:
-                self._guard(destination, "moves state into")
-                self.write(destination, self.read(source))
+                yield source, destination
 
-    def check(self, work: Work) -> str | None:
+    def launch(self, work: Work) -> None:
+        """Queues a request's part of the forward pass on the GPU. ``compute`` must follow."""
+        last = work.end + work.rejected
+        for index, group in self.groups.items():
+            size, table = group.block_tokens, work.table[index]
+            if group.is_scratch:
+                self._guard(table[0], "computes into")
+            elif not group.is_state:
+                first = max(0, group.first_read(work.begin) - group.margin_tokens)
+                self.stream.queue_read(table[first // size : work.begin // size])
+                for block_id in table[work.begin // size : -(-last // size)]:
+                    self._guard(block_id, "computes into")
+                    if self._pages[block_id].label in self._harmful_labels:
+                        raise OracleError(f"rank {self._rank} has not zeroed block {block_id}")
+            elif drafts := work.accepted + work.rejected:
+                # The state after each draft goes to a block of its own, if the model has such.
+                for block_id in table[(last - 1) // size :][: 1 + drafts]:
+                    self._guard(block_id, "computes into")
+                    self.scribble(block_id)
+
+    def check(self, work: Work, *, is_computed: bool = False) -> str | None:
         """Checks the KV that a step reads for a request.
+
+        Args:
+            work: The request and its tokens.
+            is_computed: The step has written its KV, which must be right, too.
 
         Returns:
             A description of the first wrong block; None if all are right.
         """
+        last, early = work.end if is_computed else work.begin, None
         for index, group in self.groups.items():
-            if group.is_state or group.is_scratch:
+            if group.is_scratch or (group.is_state and not is_computed):
                 continue
             size, label, table = group.block_tokens, self.label(index), work.table[index]
+            if group.is_state:
+                page = self._pages[block_id := table[(last - 1) // size]]
+                if page.label != label or page.values[0] != work.text.state(last):
+                    return f"{work.request_id} on rank {self._rank} loses its state in {block_id}"
+                continue
             window = group.first_read(work.begin)
             first = max(0, window - group.margin_tokens)
-            for place in range(first // size, -(-work.begin // size)):
+            for place in range(first // size, -(-last // size)):
                 if place < window // size and table[place] == NULL_BLOCK:
                     # A hit in vLLM's own cache has no blocks for the margin.
                     continue
-                begin, end = max(first, place * size), min(work.begin, (place + 1) * size)
+                begin, end = max(first, place * size), min(last, (place + 1) * size)
                 page = self._pages[table[place]]
                 found = page.values[begin - place * size : end - place * size]
                 if page.label != label or found != work.text.values(begin, end):
@@ -225,7 +287,9 @@ class RankMemory:
                         f"{work.request_id} on rank {self._rank}: block {table[place]} of group "
                         f"{index} is not the KV of tokens {begin} to {end}"
                     )
-        return None
+                if table[place] in self._loading:  # The right bytes may have come by luck.
+                    early = f"{work.request_id} reads block {table[place]} while it is loaded"
+        return early
 
     def age(self, work: Work) -> int | None:
         """Returns the age of the oldest page that a step reads; None if it reads none."""
@@ -284,18 +348,24 @@ class RankMemory:
             for end, place in kept:
                 # vLLM allocates no block for a checkpoint that it does not need.
                 if end == work.end or (end and table[place] != NULL_BLOCK):
+                    self._guard(table[place], "computes into")
                     page = self._take(table[place], index, age)
                     page.age = age
                     page.values[0] = _NO_VALUE if poisoned else work.text.state(end)
 
     def _take(self, block_id: int, index: int, age: int) -> _Page:
-        self._guard(block_id, "computes into")
+        self._refuse_busy(block_id, "computes into")
         page, label = self._pages[block_id], self.label(index)
         if page.label != label:
             page.label, page.age, page.values[:] = label, age, [_NO_VALUE] * self._slots
         return page
 
     def _guard(self, block_id: int, what: str) -> None:
+        """Comes before the GPU writes to a page."""
+        self._refuse_busy(block_id, what)
+        self.stream.queue_write(block_id, bytes(self.buffer[block_id]))
+
+    def _refuse_busy(self, block_id: int, what: str) -> None:
         if block_id == NULL_BLOCK or block_id in self._loading:
             raise OracleError(
                 f"rank {self._rank} {what} block {block_id}, which is vLLM's null block or still "

@@ -212,6 +212,10 @@ class SimPool(WorkerPool):
             job.contents = [self._store.get(key) for key, _ in pairs]
             for _, block_id in pairs:
                 self._memory.begin_load(block_id)
+        else:
+            for key, block_id in pairs:
+                if (early := self._memory.read_early(block_id)) is not None:
+                    self._store.check(key, early)
         match job.fault:
             case TransferFault.HELD if self._may_stick:
                 self._stuck[job.job.job_id] = lambda: self._half(job)

@@ -59,6 +59,11 @@ class SimStore:
             self._objects.move_to_end(key)
         return found
 
+    def check(self, key: bytes, content: StoredPage) -> None:
+        """Checks an object as ``put`` does, but does not store it."""
+        if self._on_insert is not None:
+            self._on_insert(key, content)
+
     def put(self, key: bytes, content: StoredPage) -> None:
         """Stores an object. If the key exists, its first content stays."""
         if self.get(key) is not None:

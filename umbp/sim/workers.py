@@ -3,7 +3,7 @@
 
 import pickle
 import random
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 import attrs
@@ -20,9 +20,10 @@ from umbp.sim.faults import StepFailure
 from umbp.sim.layers import DRAFTER, LAYERS, PASS_KINDS
 from umbp.sim.memory import OracleError, RankMemory, Work
 from umbp.sim.polling import PendingResults, join, transfer_results
-from umbp.sim.releases import supported_arguments
+from umbp.sim.releases import supported_arguments, vllm_is_before
 from umbp.sim.sibling import SiblingLoad, SiblingMetadata, part_of
 from umbp.sim.site import SimSite
+from umbp.sim.tables import WorkerTables
 
 POISON: Final = 511
 """The token that a request gets if it has read wrong KV. It occurs in no text."""
@@ -47,6 +48,7 @@ class SimBatch:
         known_epoch: Every worker knew this epoch when it gave the answers in ``result``.
         poisoned: Requests that have read wrong KV because a load failed.
         received: For each rank, requests whose load the rank reports as ended.
+        fences: For each rank that has computed, the GPU's work that ends before the result leaves.
     """
 
     number: int
@@ -61,6 +63,7 @@ class SimBatch:
     known_epoch: int = 0
     poisoned: set[str] = attrs.field(factory=set)
     received: list[set[str]] = attrs.field(factory=list)
+    fences: list[Callable[[], None]] = attrs.field(factory=list)
 
     @property
     def metadata(self) -> StepMetadata:
@@ -85,6 +88,7 @@ class Workers:
     Attributes:
         spoiled: Requests that vLLM itself may let go on with another connector's failed load. Their
             answers may be wrong, but umbp must store none of their wrong KV.
+        tables: Their block tables.
     """
 
     def __init__(self, site: SimSite) -> None:
@@ -103,7 +107,10 @@ class Workers:
             connector.register_kv_caches(dict.fromkeys(names, pages))
             self.connectors.append(connector)
         self.spoiled: set[str] = set()
+        self.tables = WorkerTables()
         options = model.options
+        self._has_drafter = model.vllm_config.speculative_config is not None
+        self._is_first_runner = vllm_is_before(0, 34) and not model.vllm_config.use_v2_model_runner
         self._serialize, self._tp_size = options.serialize, options.ranks
         self._aggregator = (
             KVOutputAggregator(options.rank_count) if options.rank_count > 1 else None
@@ -156,12 +163,17 @@ class Workers:
                 if layer == DRAFTER:
                     connector.finish_forward()
                 layers.run(layer, batch.work, connector.wait_for_layer_load)
-        risky = _synchronous_blocks(batch.metadata).union(
-            *(one.lost for one in batch.sibling_loads)
-        )
-        for work in batch.work:
-            self._compute(memories, work, batch, risky)
         self._epoch = batch.metadata.epoch
+        if batch.work:
+            # The result does not wait for the drafter, which uses all blocks of the step.
+            drafts = self._has_drafter and memories[-1] is self._memories[-1]
+            early = [memory.stream.make_fence() for memory in memories if drafts]
+            self._compute(memories, batch)
+            batch.fences += early or [memory.stream.make_fence() for memory in memories]
+            if not synchronous:
+                self._poll_at_random()  # The sampling comes with a call of its own.
+                if self._poll_error is not None:
+                    raise self._poll_error
         batch.outputs += [self._finish(connector, batch) for connector in connectors]
         batch.pp_rank += 1
         for pending, said in zip(self._pending, batch.outputs, strict=False):
@@ -182,6 +194,8 @@ class Workers:
             batch.outputs.append(self._finish(connector, batch))
             if self._pending:
                 self._pending[rank].add(batch.outputs[rank])
+        for memory in self._memories:
+            memory.stream.make_fence()()  # vLLM's recovery waits for the GPU.
         for late in self._late.values():
             late.forget()
         for rank, said in enumerate(batch.outputs):
@@ -192,6 +206,8 @@ class Workers:
     def collect(self, batch: SimBatch) -> None:
         """Makes the result of a step, including the transfers that have ended since the last."""
         assert len(batch.outputs) == len(self.connectors)
+        for fence in batch.fences:
+            fence()
         batch.known_epoch = batch.metadata.epoch
         if self._pending:
             self._poll_at_random()
@@ -235,28 +251,45 @@ class Workers:
         for connector in self.connectors:
             connector.shutdown()
 
-    def _compute(
-        self, memories: Sequence[RankMemory], work: Work, batch: SimBatch, risky: frozenset[int]
-    ) -> None:
-        problems = [memory.check(work) for memory in memories]
-        problem = next((one for one in problems if one is not None), None)
-        if problem is not None:
-            if not self._may_be_wrong(work, batch, risky):
-                raise OracleError(f"step {batch.number}: {problem}")
-            batch.poisoned.add(work.request_id)
-            self._wrong_until[work.request_id] = None
-        poisoned = work.request_id in batch.poisoned  # Perhaps earlier in the pipeline.
-        for memory in memories:
-            age = memory.age(work)
-            if age is not None and age < batch.oldest_weights and not poisoned:
+    def _compute(self, memories: Sequence[RankMemory], batch: SimBatch) -> None:
+        """Runs the forward pass. In each layer, all requests write their KV before any reads."""
+        ages = {}
+        for work in batch.work:
+            poisoned = work.request_id in batch.poisoned  # Earlier in the pipeline.
+            for memory in memories:
+                age = memory.age(work)
+                ages[work, memory] = batch.weights if age is None else min(age, batch.weights)
+                memory.launch(work)
+                memory.compute(work, ages[work, memory], poisoned=poisoned)
+        while (wrong := self._find_wrong(memories, batch)) is not None:
+            batch.poisoned.add(wrong.request_id)
+            self._wrong_until[wrong.request_id] = None
+            for memory in memories:
+                memory.compute(wrong, ages[wrong, memory], poisoned=True)
+        for (work, memory), age in ages.items():
+            if work.request_id in batch.poisoned:
+                continue
+            if age < batch.oldest_weights:
                 raise OracleError(
                     f"step {batch.number}: {work.request_id} reads KV of weights {age}, after a "
                     f"reset for weights {batch.oldest_weights}"
                 )
-            age = batch.weights if age is None else min(age, batch.weights)
-            memory.compute(work, age, poisoned=poisoned)
-            if (work.accepted or work.rejected) and memory in self._late and not poisoned:
+            if (work.accepted or work.rejected) and memory in self._late:
                 self._late[memory].put_off(work, age)
+
+    def _find_wrong(self, memories: Sequence[RankMemory], batch: SimBatch) -> Work | None:
+        """Returns a further request that reads wrong KV. Raises an error unless it may."""
+        for work in batch.work:
+            for memory in memories if work.request_id not in batch.poisoned else ():
+                if (problem := memory.check(work, is_computed=True)) is None:
+                    continue
+                lost = (one.lost for one in batch.sibling_loads)
+                if self._may_be_wrong(
+                    work, batch, _synchronous_blocks(batch.metadata).union(*lost)
+                ):
+                    return work
+                raise OracleError(f"step {batch.number}: {problem}")
+        return None
 
     def _may_be_wrong(
         self, work: Work, batch: SimBatch, blocks: "frozenset[int] | set[int]"
@@ -267,14 +300,21 @@ class Workers:
         until = self._wrong_until.get(work.request_id, 0)
         return until is None or batch.number <= until
 
-    @staticmethod
-    def _finish(connector: KVConnectorBase_V1, batch: SimBatch) -> KVConnectorOutput:
+    def _finish(self, connector: KVConnectorBase_V1, batch: SimBatch) -> KVConnectorOutput:
         if not batch.output.has_sync_kv_loads:
             connector.start_load_kv(None)
-        connector.wait_for_save()
+        # vLLM takes the results before its drafter runs, and ends the step after it. Its first
+        # model runner never ends the step on earlier pipeline stages, which have no drafter.
+        is_last = connector in self.connectors[-self._tp_size :]
+        defers = self._has_drafter and bool(batch.work) and (is_last or self._is_first_runner)
+        if not defers:
+            connector.wait_for_save()
         output = transfer_results(connector, batch.output.finished_req_ids)
         output.kv_connector_worker_meta = connector.build_connector_worker_meta()
-        connector.clear_connector_metadata()
+        if defers and is_last:
+            connector.wait_for_save()
+        if is_last or not defers:
+            connector.clear_connector_metadata()
         return output
 
     @staticmethod
