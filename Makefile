@@ -6,6 +6,7 @@ ARGS ?=
 REQUIRE ?=
 PROFILE ?= long
 VERSION ?=
+ENVIRONMENT ?= newest
 
 RUN := $(PYTHON) tools/run.py
 # Backends on MORI need the larger environment.
@@ -13,7 +14,7 @@ DEMO := $(if $(findstring --backend,$(ARGS)),mori,plain)
 ON_CPU := $(filter --cpu,$(ARGS))
 
 .DEFAULT_GOAL := help
-.PHONY: help setup quick test test-all next prove faults gpu demo bench needle check lint \
+.PHONY: help setup quick test test-all next prove soak faults gpu demo bench needle check lint \
 	diagram docs site clean
 
 help:  ## list the targets
@@ -46,6 +47,9 @@ endif
 
 prove: setup  ## property tests, exhaustive search and mutants (PROFILE=nightly: 100,000 examples)
 	@$(RUN) --profile best -- python tools/prove.py --profile $(PROFILE) $(ARGS)
+
+soak: setup  ## new random scenarios in the simulator, on all cores (ARGS="--minutes 60 --seed 1")
+	@$(RUN) --profile $(ENVIRONMENT) -- python tests/soak $(ARGS)
 
 faults: setup  ## break servers, networks and hosts while engines answer (ARGS="--only ...")
 	@$(RUN) --profile mori -- python tests/faults/run_faults.py $(ARGS)

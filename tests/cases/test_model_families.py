@@ -17,9 +17,11 @@ import pytest
 import torch
 from families import ENGINES, FAMILIES, MORE_HYBRIDS
 from partial_restores import check_partial_restores, serve
-from sim_actions import Action, ActionKind, apply, random_actions, with_partial_restores
-from sim_driver import calm_down, run, settle
+from sim_driver import ROUGH, rough_actions, rough_engine, settle
 from sim_families import family_model
+from soak.actions import apply
+from soak.runner import calm_down, run
+from soak.scenario import Action, ActionKind, Feature, Scenario
 
 from umbp.backends.standalone import StandaloneBackend, StandaloneOptions
 from umbp.connector.layout import kv_memory
@@ -125,8 +127,8 @@ def test_kimi_restores_with_context_parallelism(cache_configs: dict[str, Any]) -
 
 def after_faults(model, seed):
     """Returns an engine at rest that has gone through a random scenario. None: it has stopped."""
-    engine = SimEngine(SimWorld(model, seed=seed))
-    for action in (*ONE_RESTORE, *random_actions(random.Random(seed), 24)):
+    engine = rough_engine(model, seed)
+    for action in (*ONE_RESTORE, *rough_actions(random.Random(seed), 24)):
         apply(engine, action)
     calm_down(engine)
     return None if engine.stopped else engine
@@ -283,8 +285,16 @@ def test_what_is_read_is_right_under_preemptions_evictions_and_faults(
             match_unit=unit,
         )
         for seed in range(SEEDS):
-            actions = [*ONE_RESTORE, *random_actions(random.Random(seed), 24)]
-            total.update(run(model.options, actions, seed=seed, model=model).counters)
+            actions = [*ONE_RESTORE, *rough_actions(random.Random(seed), 24)]
+            scenario = Scenario(
+                options=model.options,
+                pool_objects=256 if seed % 2 else 24,
+                arrival_s=0.12,
+                features=ROUGH,
+                seed=seed,
+                actions=actions,
+            )
+            total.update(run(scenario, model=model).counters)
     assert total["preemptions"]
     assert total["tokens_restored"]
 
@@ -315,9 +325,9 @@ def test_a_restore_uses_the_gpus_attention_blocks(cache_configs, family, unit, d
     size, checked = model.prompt_unit, 0
     for seed in range(3):
         source = random.Random(seed)
-        engine = SimEngine(SimWorld(model, seed=seed))
+        engine = rough_engine(model, seed, Feature.PARTIAL_RESTORES)
         restores = [Action(ActionKind.RESTORE_REST, source.randrange(1 << 20)) for _ in range(4)]
-        others = with_partial_restores(source, random_actions(source, 16))
+        others = rough_actions(source, 16)
         for action in (*ONE_RESTORE, *source.sample([*restores, *others], 20)):
             apply(engine, action)
         calm_down(engine)

@@ -4,7 +4,6 @@
 The simulator checks every read and every stored object. test_vllm_faults.py has vLLM without umbp.
 """
 
-import copy
 import random
 
 import attrs
@@ -22,12 +21,12 @@ from umbp.sim.site import SimWorld
 
 pytestmark = pytest.mark.usefixtures("quiet_simulation")
 
-PRIORITIES = {"policy": "priority", "long_prefill_token_threshold": 16}
+PRIORITIES = {"has_priorities": True, "chunk_tokens": 16}
 SET_UPS = {
     "alone": {},
     "first": {"sibling": Sibling(load_percent=0)},
     "second": {"sibling": Sibling(is_first=True, load_percent=0)},
-    "producer": {"role": "kv_producer"},
+    "producer": {"kv_role": "kv_producer"},
     "lazy": {"lazy_offload": True},
 }
 each_set_up = pytest.mark.parametrize("set_up", SET_UPS.values(), ids=SET_UPS)
@@ -37,21 +36,10 @@ def text(count, seed):
     return random.Random(seed).choices(range(3, 500), k=count)
 
 
-def start(kind, scheduling=(), *, role="kv_both", build=sim_model, **options):
-    model = build(EngineOptions(kind=kind, **({"num_blocks": 200, "step_tokens": 96} | options)))
-    config = copy.copy(model.vllm_config)
-    config.scheduler_config = copy.copy(config.scheduler_config)
-    vars(config.scheduler_config).update(scheduling)
-    config.kv_transfer_config = copy.copy(config.kv_transfer_config)
-    config.kv_transfer_config.kv_role = role
-    return SimEngine(SimWorld(attrs.evolve(model, vllm_config=config), capacity_objects=10_000))
-
-
-@pytest.fixture
-def without_unit(monkeypatch):
-    """Builds a hybrid without ``--prefix-match-unit``."""
-    monkeypatch.setattr(models, "_HYBRID_UNIT", None)
-    return sim_model.__wrapped__
+def start(kind, scheduling=(), **options):
+    options = {"num_blocks": 200, "step_tokens": 96, **dict(scheduling), **options}
+    model = sim_model(EngineOptions(kind=kind, **options))
+    return SimEngine(SimWorld(model, capacity_objects=10_000))
 
 
 def add_unstored(engine, prompt, answer=1, **fields):
@@ -95,8 +83,8 @@ def test_a_hit_inside_a_block_of_the_same_step_waits_one_step(set_up, block):
     check_that_the_second_waits(engine, 6)
 
 
-def test_it_also_waits_with_context_parallelism_and_no_match_unit(without_unit):
-    engine = start(ModelKind.HYBRID, ranks=2, context_ranks=2, build=without_unit)
+def test_it_also_waits_with_context_parallelism_and_no_match_unit():
+    engine = start(ModelKind.HYBRID, ranks=2, context_ranks=2, match_unit=None)
     add_unstored(engine, range(9))
     engine.drain()
     check_that_the_second_waits(engine, 8)
@@ -253,17 +241,18 @@ def test_vllm_0_31_may_not_run_ahead_with_states_inside_blocks():
 
 
 @pytest.mark.parametrize("options", [{}, {"ranks": 2, "context_ranks": 2}], ids=str)
-def test_every_release_may_run_ahead_with_states_at_the_ends_of_blocks(without_unit, options):
-    engine = start(ModelKind.HYBRID, async_scheduling=True, build=without_unit, **options)
+def test_every_release_may_run_ahead_with_states_at_the_ends_of_blocks(options):
+    engine = start(ModelKind.HYBRID, async_scheduling=True, match_unit=None, **options)
     serve(engine, range(18))
     engine.forget()
     assert serve(engine, range(30))[0] == 16
 
 
 @pytest.mark.parametrize("runs_ahead", [False, True])
-def test_no_unit_is_advised_that_umbp_would_refuse(without_unit, monkeypatch, runs_ahead):
+def test_no_unit_is_advised_that_umbp_would_refuse(monkeypatch, runs_ahead):
     monkeypatch.setattr(models, "_HYBRID_BLOCK", 256)
     monkeypatch.setattr(models, "_base_configs", models._base_configs.__wrapped__)
-    model = without_unit(EngineOptions(kind=ModelKind.HYBRID, async_scheduling=runs_ahead))
+    options = EngineOptions(kind=ModelKind.HYBRID, async_scheduling=runs_ahead, match_unit=None)
+    model = sim_model.__wrapped__(options)
     is_refused = runs_ahead and not hybrid_may_run_ahead()
     assert finer_unit(model.vllm_config, model.kv_cache_config) == (0 if is_refused else 16)

@@ -20,12 +20,10 @@ from umbp.sim.workers import runner_output
 class Vllm:
     """A dense model has blocks of 4 tokens. A hybrid has blocks of 8, and a match unit of 2."""
 
-    def __init__(self, scheduling=(), **options):
+    def __init__(self, **options):
         model = sim_model(EngineOptions(**options))
         config = copy.copy(model.vllm_config)
         config.kv_transfer_config = None
-        config.scheduler_config = copy.copy(config.scheduler_config)
-        vars(config.scheduler_config).update(scheduling)
         self.scheduler = (AsyncScheduler if model.options.async_scheduling else Scheduler)(
             vllm_config=config,
             kv_cache_config=model.kv_cache_config,
@@ -64,8 +62,7 @@ def test_vllm_copies_a_block_before_it_is_filled():
 
 
 def test_vllm_keeps_the_hashes_of_a_request_that_it_preempts_in_the_same_step():
-    scheduling = {"policy": "priority", "long_prefill_token_threshold": 16}
-    vllm = Vllm(scheduling, kind=ModelKind.DENSE, num_blocks=15, step_tokens=20)
+    vllm = Vllm(num_blocks=15, step_tokens=20, has_priorities=True, chunk_tokens=16)
     victim = vllm.add("victim", range(52), priority=1)
     vllm.step()
     vllm.add("urgent", range(100, 104), answer=2)

@@ -3,24 +3,15 @@
 
 from hypothesis import settings
 from hypothesis import strategies as st
-from sim_actions import Action, ActionKind
-from sim_driver import LAZY_MAX_TOKENS, MARGINS, SPREADS, spread
+from soak.generator import draw
 
-from umbp.sim.models import MAX_TOKENS, EngineOptions, ModelKind, Sibling
-from umbp.sim.releases import hybrid_may_run_ahead
+from umbp.sim.models import Sibling
 
-BLOCKS = {
-    ModelKind.DENSE: (17, 40),
-    ModelKind.HYBRID: (18, 40),
-    ModelKind.WINDOW: (30, 44),
-    ModelKind.LATENT: (17, 40),
-    ModelKind.SLIDING: (17, 40),
-}
+LAZY_MAX_TOKENS = 64
+"""Longest request with lazy offload, which may pin all blocks beyond what such a request needs."""
 
 some_examples = settings(max_examples=max(20, settings.default.max_examples // 10))
-numbers = st.integers(0, 1 << 20)
 seeds = st.integers(0, (1 << 32) - 1)
-actions = st.builds(Action, st.sampled_from(ActionKind), numbers)
 
 
 def siblings(kind):
@@ -32,31 +23,13 @@ def siblings(kind):
     )
 
 
-@st.composite
-def engine_options(draw: st.DrawFn) -> EngineOptions:
-    """Options of an engine. The simplest values come first, so that Hypothesis shrinks to them."""
-    kind = draw(st.sampled_from(ModelKind))
-    runs_ahead = kind is not ModelKind.HYBRID or hybrid_may_run_ahead()
-    load_async = kind is not ModelKind.DENSE or draw(st.booleans())
-    lazy_offload = load_async and draw(st.booleans())
-    options = EngineOptions(
-        kind=kind,
-        ranks=draw(st.sampled_from((1, 2, 4))),
-        async_scheduling=runs_ahead and draw(st.booleans()),
-        num_blocks=draw(st.sampled_from(BLOCKS[kind])),
-        load_async=load_async,
-        lookup_async=draw(st.booleans()),
-        save_decode_cache=draw(st.booleans()),
-        lazy_offload=lazy_offload,
-        max_tokens=LAZY_MAX_TOKENS if lazy_offload else MAX_TOKENS,
-        load_failure_quarantine_ms=draw(st.sampled_from((0, 3000))),
-        max_pinned_percent=draw(st.sampled_from((50, 100))),
-        serialize=draw(st.booleans()),
-        transfer_polling=draw(st.booleans()),
-        margin_tokens=draw(st.sampled_from(MARGINS)) if kind is ModelKind.WINDOW else 0,
-        sibling=draw(st.none() | siblings(kind)),
-    )
-    return spread(options, draw(st.integers(0, SPREADS - 1)))
+def restoring_options(seed, **fixed):
+    """Draws an engine that has room to store a prompt of 33 tokens, and restores 32 of them."""
+    plain = {"kv_role": "kv_both", "hash_lookahead_tokens": 0, "max_tokens": LAZY_MAX_TOKENS}
+    room = {"num_blocks": 44, "max_pinned_percent": 100, "timeout_ms": 400}
+    # ``push_out`` counts on these.
+    steps = {"step_tokens": 24, "context_ranks": 1}
+    return draw(seed, actions=1, is_quick=True, **plain, **room, **steps, **fixed).options
 
 
 def answer(engine, prompt, max_tokens=1):

@@ -5,58 +5,55 @@
 """
 
 import inspect
-import random
 from collections import Counter
 
 import attrs
 import pytest
 from hypothesis import settings
-from sim_actions import Action, ActionKind, random_actions, with_failed_steps
-from sim_driver import random_options, run, with_extras
+from soak.generator import draw
+from soak.runner import run
+from soak.scenario import Action, ActionKind, Feature
 
 from umbp.backends.base import LookupAnswer
 from umbp.connector.scheduler.driver import CoreDriver
 from umbp.fsm import Core, LoadPromised, LookupAnswered, ObjectsPinned
 from umbp.sim.lookup import SimLookupClient
-from umbp.sim.models import EngineOptions, ModelKind, sim_model
+from umbp.sim.models import ModelKind
 
 pytestmark = pytest.mark.usefixtures("quiet_simulation")
 
-ENGINES = max(8, settings.default.max_examples // 200)
-SCENARIOS = 12
+SCENARIOS = max(12, settings.default.max_examples // 5)
+OVERLAPS = {
+    "load_overlap": True,
+    "load_async": True,
+    "kv_role": "kv_both",
+    "pp_size": 1,
+    "hosts": 1,
+}
 
 
-def scenario(source):
+def scenario(seed, kind):
     """The first load only measures the rate, so every scenario restores many times."""
-    actions = []
-    for _ in range(4):
-        actions += random_actions(source, 8)
-        actions.append(Action(ActionKind.RESTORE, source.randrange(1 << 20)))
-    return actions
+    drawn = draw(seed, actions=32, is_quick=True, kind=kind, **OVERLAPS)
+    actions = list(drawn.actions)
+    for place in (32, 24, 16, 8):
+        actions.insert(place, Action(ActionKind.RESTORE, actions[place - 1].number))
+    features = (drawn.features | {Feature.FORGETTING}) - {Feature.MOST_UNSTORED}
+    return attrs.evolve(drawn, actions=actions, features=features)
 
 
 @pytest.mark.parametrize("kind", ModelKind)
 def test_no_layer_is_read_before_it_arrives(kind):
-    source, counted = random.Random(kind.value), Counter()
-    drawn_as = ModelKind.DENSE if kind.has_one_group else kind
-    for number in range(ENGINES):
-        while (options := random_options(source)).kind is not drawn_as or not options.load_async:
-            pass
-        options = attrs.evolve(
-            options, kind=kind, load_overlap=True, transfer_polling=bool(number % 2)
-        )
-        options = with_extras(source, options)
-        model = sim_model(options)
-        for seed in range(SCENARIOS):
-            actions = with_failed_steps(source, scenario(source))
-            counted.update(run(options, actions, seed=seed, model=model).counters)
-    assert counted["loads_head_start"] > ENGINES
-    assert counted["preemptions"] > ENGINES
-    assert counted["epochs_raised"] > ENGINES
+    counted = Counter()
+    names = ["loads_head_start", "preemptions", "epochs_raised"]
+    names += ["loads_in_step"] * (kind is not ModelKind.HYBRID)
+    for seed in range(20 * SCENARIOS):
+        counted.update(run(scenario(seed, kind)).counters)
+        if seed >= SCENARIOS and all(counted[name] > 2 for name in names):
+            break
+    assert [name for name in names if counted[name] <= 2] == []
     if kind is ModelKind.HYBRID:
         assert not counted["loads_in_step"], "vLLM copies recurrent state before any hook"
-    else:
-        assert counted["loads_in_step"] > ENGINES
 
 
 def test_the_driver_is_not_entered_while_it_performs_commands(monkeypatch):
@@ -89,11 +86,9 @@ def test_the_driver_is_not_entered_while_it_performs_commands(monkeypatch):
         if inspect.isfunction(method) and (name == "_perform" or not name.startswith("_")):
             monkeypatch.setattr(CoreDriver, name, watched(method))
     monkeypatch.setattr(Core, "step", step)
-    options = EngineOptions(load_overlap=True)
-    source, model = random.Random(1), sim_model(options)
     all_replies = {LookupAnswered, ObjectsPinned, LoadPromised}
     for seed in range(200):
-        run(options, scenario(source), seed=seed, model=model)
-        if seed >= SCENARIOS // 2 and replies == all_replies:
+        run(scenario(seed, ModelKind.DENSE))
+        if seed >= 6 and replies == all_replies:
             break
     assert replies == all_replies

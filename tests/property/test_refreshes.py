@@ -1,53 +1,26 @@
 # SPDX-License-Identifier: Apache-2.0
 """Refreshes, refills and the exclusive mode in simulated engines, which check every stored byte."""
 
-from concurrent.futures import Future
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from sim_driver import run_random
+from sim_scenarios import seeds, some_examples
+from soak.engine import ScenarioEngine, open_world
+from soak.scenario import Feature, Scenario
 
-from umbp.backends.base import PrefixUse
-from umbp.connector.scheduler.prefixes import Prefixes
 from umbp.keys import split_prefix
-from umbp.sim.engine import SimEngine
 from umbp.sim.models import EngineOptions, ModelKind, sim_model
-from umbp.sim.pool import SimPool
-from umbp.sim.site import SimWorld
 
 pytestmark = pytest.mark.usefixtures("quiet_simulation")
 every_kind = pytest.mark.parametrize("kind", [ModelKind.DENSE, ModelKind.HYBRID, ModelKind.WINDOW])
 PROMPT = list(range(100, 133))
 
 
-def refresh(pool, prefix):
-    """The refresh of a pool that is always short of room."""
-    if prefix.use is PrefixUse.SPARE:
-        pool._store.evict(prefix.keys)
-    for key in reversed(prefix.keys):
-        pool._store.get(key)
-    answer = Future()
-    answer.set_result(pool.contains(prefix.keys))
-    return answer
-
-
-def start_exclusive(prefixes):
-    if prefixes._lazy is not None:
-        prefixes.is_exclusive = True
-        prefixes._lazy.is_pool_short = prefixes._rules.is_simple
-
-
-@pytest.fixture(autouse=True, scope="module")
-def pools_refresh():
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(SimPool, "refresh", refresh)
-        yield
-
-
-def open_engine(kind):
+def open_engine(kind, feature=Feature.REFRESHES):
     options = EngineOptions(kind=kind, ranks=2, num_blocks=80, step_tokens=8)
-    return SimEngine(SimWorld(sim_model(options), capacity_objects=4000))
+    scenario = Scenario(options=options, features=[feature])
+    return ScenarioEngine(scenario, open_world(scenario, sim_model(options)))
 
 
 def restored(engine, tokens):
@@ -57,12 +30,10 @@ def restored(engine, tokens):
     return engine.counters()["tokens_restored"] - before
 
 
-@given(seed=st.integers(0, (1 << 32) - 1), is_exclusive=st.booleans())
-def test_any_scenario_stores_only_right_kv(seed, is_exclusive):
-    with pytest.MonkeyPatch.context() as patch:
-        if is_exclusive:
-            patch.setattr(Prefixes, "_choose_mode", start_exclusive)
-        run_random(seed)
+@some_examples
+@given(seeds, st.sampled_from((Feature.REFRESHES, Feature.EXCLUSIVE_POOL)))
+def test_any_scenario_stores_only_right_kv(seed, feature):
+    run_random(seed, features=[feature])
 
 
 @every_kind
@@ -98,9 +69,8 @@ def test_a_state_goes_before_the_attention_blocks_that_it_needs():
 
 
 @every_kind
-def test_spare_blocks_are_stored_again_before_vllm_reuses_them(kind, monkeypatch):
-    monkeypatch.setattr(Prefixes, "_choose_mode", start_exclusive)
-    engine = open_engine(kind)
+def test_spare_blocks_are_stored_again_before_vllm_reuses_them(kind):
+    engine = open_engine(kind, Feature.EXCLUSIVE_POOL)
     for first in range(24):
         restored(engine, [first, *PROMPT[1:]])
     assert engine.world.stores[0].evicted_count

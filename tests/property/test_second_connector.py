@@ -7,9 +7,18 @@ import attrs
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from sim_actions import Action, ActionKind
-from sim_driver import LAZY_MAX_TOKENS, run, run_random
-from sim_scenarios import answer, engine_options, restored, seeds, siblings, some_examples
+from sim_driver import ROUGH, run_random
+from sim_scenarios import (
+    LAZY_MAX_TOKENS,
+    answer,
+    restored,
+    restoring_options,
+    seeds,
+    siblings,
+    some_examples,
+)
+from soak.runner import run
+from soak.scenario import Scenario
 
 from umbp.sim.engine import SimEngine
 from umbp.sim.models import EngineOptions, ModelKind, Sibling, sim_model
@@ -19,27 +28,24 @@ from umbp.sim.site import SimWorld
 pytestmark = pytest.mark.usefixtures("quiet_simulation")
 
 
+def scenario_of(options, actions, seed):
+    speeds = {"arrival_s": 0.12, "lookup_s": 0.0075, "pool_objects": 256 if seed % 2 else 24}
+    return Scenario(options=options, features=ROUGH, actions=actions, seed=seed, **speeds)
+
+
 @pytest.mark.parametrize("kind", [ModelKind.DENSE, ModelKind.SLIDING])
 @pytest.mark.parametrize("lazy_offload", [False, True])
-@pytest.mark.parametrize("async_scheduling", [False, True])
 @some_examples
 @given(siblings(ModelKind.DENSE), seeds)
-def test_nothing_of_a_failed_load_is_stored(async_scheduling, lazy_offload, kind, sibling, seed):
-    options = EngineOptions(
-        kind=kind,
-        ranks=2,
-        async_scheduling=async_scheduling,
-        lazy_offload=lazy_offload,
-        max_tokens=LAZY_MAX_TOKENS,
-        save_decode_cache=True,
-        sibling=sibling,
-    )
-    run_random(seed, options=options)
+def test_nothing_of_a_failed_load_is_stored(lazy_offload, kind, sibling, seed):
+    fixed = {"lazy_offload": lazy_offload, "save_decode_cache": True, "kv_role": "kv_both"}
+    run_random(seed, kind=kind, sibling=sibling, **fixed)
 
 
 @some_examples
-@given(engine_options(), st.data(), st.booleans(), seeds)
-def test_a_prompt_is_restored_whoever_has_brought_its_kv(options, data, fails, seed):
+@given(st.data(), st.booleans(), seeds)
+def test_a_prompt_is_restored_whoever_has_brought_its_kv(data, fails, seed):
+    options = restoring_options(seed)
     sibling = attrs.evolve(
         data.draw(siblings(options.kind)),
         load_percent=100,
@@ -55,8 +61,7 @@ def test_a_prompt_is_restored_whoever_has_brought_its_kv(options, data, fails, s
         # vLLM itself would not recover.
         async_scheduling=options.async_scheduling and (sibling.load_async or not fails),
         pp_size=options.pp_size if sibling.load_async or not fails else 1,
-        num_blocks=44,
-        max_pinned_percent=100,
+        hosts=1,
     )
     engine = SimEngine(SimWorld(sim_model(options), seed=seed, capacity_objects=4000))
     assert answer(engine, range(33), 4).received == 4
@@ -85,7 +90,7 @@ def test_a_failed_load_without_room_does_not_block_the_loaded_request_behind_it(
         sibling=Sibling(is_first=True),
     )
     for seed in range(40):  # About one in five lets the loads end in that order.
-        outcome = run(options, [Action(ActionKind.FORGET, 621142)], seed=seed)
+        outcome = run(scenario_of(options, "forget:621142", seed))
         assert (outcome.requests, outcome.stopped) == (3, False)
 
 
@@ -120,6 +125,6 @@ def test_a_postponed_store_takes_no_block_that_a_failed_load_has_reused_for_the_
         max_tokens=LAZY_MAX_TOKENS,
         sibling=Sibling(is_first=False, load_async=False, failure_policy="recompute"),
     )
-    first, *others = (Action(ActionKind.ADD, number) for number in (1, 10, 0, 4, 0, 0, 0))
+    actions = "add:1 forget:1 add:10 add:0 add:4 add:0 add:0 add:0"
     # The pool checks each object that it gets.
-    assert not run(options, [first, Action(ActionKind.FORGET, 1), *others], seed=0).stopped
+    assert not run(scenario_of(options, actions, seed=0)).stopped

@@ -4,8 +4,7 @@
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from sim_driver import LAZY_MAX_TOKENS
-from sim_scenarios import answer, restored, some_examples
+from sim_scenarios import LAZY_MAX_TOKENS, answer, restored, some_examples
 
 from umbp.sim.engine import SimEngine
 from umbp.sim.models import EngineOptions, ModelKind, sim_model

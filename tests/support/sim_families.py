@@ -16,7 +16,7 @@ from umbp.sim.ranks import place_ranks
 def family_model(
     groups: Any,
     *,
-    requests: float,
+    requests: float | None = None,
     match_unit: int | None = None,
     drafter: Any = None,
     **options: Any,
@@ -25,7 +25,7 @@ def family_model(
 
     Args:
         groups: The model's ``KVCacheConfig``, or a list with each ``PlannedPPRank``.
-        requests: How many of the longest requests fit into KV memory.
+        requests: How many of the longest requests fit into KV memory. None: ``num_blocks``.
         match_unit: vLLM's ``--prefix-match-unit``. Hits of a hybrid model end at its multiples.
         drafter: vLLM's ``SpeculativeConfig``. With it, steps verify draft tokens.
         options: Further fields of ``EngineOptions``.
@@ -36,12 +36,13 @@ def family_model(
     groups = pipeline[0].kv_cache_config
     unit: int = groups.cache_hit_alignment_tokens
     sizes = {"max_tokens": 4 * unit, "step_tokens": 2 * unit, "max_requests": 4}
-    sized = EngineOptions(pp_size=len(pipeline), **(sizes | options))
+    sized = EngineOptions(pp_size=len(pipeline), match_unit=match_unit, **(sizes | options))
     vllm_config, _ = vllm_configs(sized)
     blocks = sum(
         one.max_allocated_blocks_per_request(vllm_config) for one in groups.kv_cache_groups
     )
-    sized = attrs.evolve(sized, num_blocks=1 + int(blocks * requests))
+    if requests is not None:
+        sized = attrs.evolve(sized, num_blocks=1 + int(blocks * requests))
     vllm_config, rank_configs = vllm_configs(sized)
     for config in (vllm_config, *rank_configs):
         config.cache_config.num_gpu_blocks = sized.num_blocks

@@ -1,6 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
 """Every program that ``make`` runs starts. The tests of its parts import them from other paths."""
 
+import contextlib
 import os
 import re
 import subprocess
@@ -8,6 +9,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from suite.forks import Forks, Run
 
 ROOT = Path(__file__).parents[2]
 BENCHMARKS = sorted(str(path.relative_to(ROOT)) for path in ROOT.glob("benchmarks/[!_]*.py"))
@@ -25,6 +27,7 @@ STARTS = {
     "prove": ["tools/prove.py --check"],
     "quick": ["tools/setup.py --help"],
     "setup": ["tools/setup.py --help"],
+    "soak": ["tests/soak --help"],
     # CI runs these, or all that they run.
     **dict.fromkeys(("check", "lint", "site", "test", "test-all"), None),
     # These run no program of the project.
@@ -44,36 +47,36 @@ COMMANDS = sorted({*WITHOUT_A_TARGET, *(one for some in STARTS.values() for one 
 pytestmark = pytest.mark.shared
 
 
-def start(folder, command):
-    """Starts a program without the folders that pytest adds to the path."""
-    return subprocess.run(
-        [sys.executable, ROOT / "tests/support/start_program.py", *command.split()],
-        cwd=folder,
-        env={name: value for name, value in os.environ.items() if name != "PYTHONPATH"},
-        capture_output=True,
-        text=True,
-        check=False,
-    )
+@pytest.fixture(scope="module")
+def start():
+    """Starts a program without the folders that pytest adds to the path. vLLM is imported once."""
+    variables = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}
+    variables["PATH"] = os.pathsep.join([os.path.dirname(sys.executable), variables["PATH"]])
+    script = str(ROOT / "tests/support/start_program.py")
+    preloaded = ("vllm.v1.core.sched.scheduler", "vllm.engine.arg_utils")
+    with contextlib.closing(Forks(variables, preloaded)) as forks:
+        yield lambda folder, command: forks.run(Run(str(folder), command.split(), {}, None, script))
 
 
 @pytest.mark.parametrize("command", COMMANDS)
-def test_a_program_starts_and_finds_what_it_imports_later(command, tmp_path):
-    started = start(ROOT, command.format(folder=tmp_path))
-    assert started.returncode == 0, started.stdout + started.stderr
-    assert "usage:" in started.stdout or "--help" not in command
+def test_a_program_starts_and_finds_what_it_imports_later(start, command, tmp_path):
+    status, output = start(ROOT, command.format(folder=tmp_path))
+    assert status == 0, output
+    assert "usage:" in output or "--help" not in command
 
 
 @pytest.mark.parametrize("later", ["def f():\n    import late", "PLUGIN = 'late.Plugin'"])
-def test_a_start_fails_if_a_later_import_needs_another_path(later, tmp_path):
+def test_a_start_fails_if_a_later_import_needs_another_path(start, later, tmp_path):
     folder = tmp_path / "tests"
     (folder / "elsewhere").mkdir(parents=True)
     (folder / "program.py").write_text("import helper")
     (folder / "helper.py").write_text(later)
     (folder / "late.py").write_text("class Plugin:\n    def f():\n        from rig import one")
     (folder / "elsewhere" / "rig.py").write_text("one = 1")
-    assert "No module named 'rig'" in start(tmp_path, "tests/program.py").stderr
+    status, output = start(tmp_path, "tests/program.py")
+    assert (status != 0, "No module named 'rig'" in output) == (True, True)
     (folder / "elsewhere" / "rig.py").rename(folder / "rig.py")
-    assert start(tmp_path, "tests/program.py").returncode == 0
+    assert start(tmp_path, "tests/program.py")[0] == 0
 
 
 def test_every_target_has_a_start_and_the_manual_names_no_other():

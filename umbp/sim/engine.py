@@ -8,7 +8,7 @@ several steps may be under way. Each pipeline stage runs them in order, at its o
 
 import zlib
 from collections import deque
-from collections.abc import Callable, Container, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
 from typing import Any, Final
 
 from vllm.sampling_params import SamplingParams
@@ -21,6 +21,7 @@ from vllm.v1.request import Request, RequestStatus
 from umbp.connector.connector import UMBPConnector
 from umbp.errors import BackendStalled
 from umbp.keys import PREFIX_BYTES, split_prefix
+from umbp.sim.adapters import AdapterReader
 from umbp.sim.audit import Audit
 from umbp.sim.drafts import Verifier
 from umbp.sim.faults import StepFailure
@@ -30,11 +31,15 @@ from umbp.sim.releases import recover
 from umbp.sim.requests import RequestId, SimRequest
 from umbp.sim.sibling import SiblingConnector, part_of
 from umbp.sim.site import SimSite, SimWorld, building_at
-from umbp.sim.text import text_of
+from umbp.sim.text import text_of_request
 from umbp.sim.workers import SimBatch, Workers
 
 STEP_S: Final = 0.01
 """How long a step takes."""
+
+
+class NoProgress(OracleError):
+    """An engine still has work, but none of its requests gets any further."""
 
 
 class SimEngine:
@@ -72,6 +77,8 @@ class SimEngine:
         connector = part_of(self.scheduler.connector, UMBPConnector)
         assert connector is not None
         self.connector = connector
+        if (adapters := connector.scheduler_side.adapters) is not None:
+            adapters._readers = AdapterReader(world)  # type: ignore[assignment]
         self.audit = Audit(self.scheduler, connector, world)
         self.requests: list[SimRequest] = []
         self.steps = 0
@@ -93,6 +100,7 @@ class SimEngine:
         max_tokens: int,
         *,
         request_id: str | None = None,
+        sampling: Mapping[str, Any] | None = None,
         **fields: Any,
     ) -> SimRequest:
         """Adds a request.
@@ -101,6 +109,7 @@ class SimEngine:
             prompt: Token ids.
             max_tokens: Length of the answer.
             request_id: Its id. An id may be reused once ``may_add`` allows it.
+            sampling: Further arguments of vLLM's ``SamplingParams``.
             fields: Further arguments of vLLM's ``Request``, such as its priority.
         """
         if request_id is None:
@@ -109,14 +118,16 @@ class SimEngine:
         source = Request(
             request_id=name,
             prompt_token_ids=list(prompt),
-            sampling_params=SamplingParams(max_tokens=max_tokens, ignore_eos=True, temperature=0.0),
+            sampling_params=SamplingParams(
+                max_tokens=max_tokens, ignore_eos=True, temperature=0.0, **(sampling or {})
+            ),
             pooling_params=None,
             # vLLM sorts waiting requests by it.
             arrival_time=float(len(self.requests)),
             block_hasher=self.world.model.hasher,
             **fields,
         )
-        request = SimRequest(name, source, text_of(tuple(prompt)), len(prompt))
+        request = SimRequest(name, source, text_of_request(source), len(prompt))
         self.scheduler.add_request(source)
         self.requests.append(request)
         self._live[name] = request
@@ -239,12 +250,12 @@ class SimEngine:
         output = self.scheduler.schedule()
         self.steps += 1
         work, sampling = [], []
+        table_of = self.workers.tables.update(output)
         for request_id, count in output.num_scheduled_tokens.items():
             request = self.scheduler.requests[request_id]
             end = request.num_computed_tokens
             text = self._live[request_id].text
-            table = self.scheduler.kv_cache_manager.get_block_ids(request_id)
-            planned = Work(request_id, text, end - count, end, table)
+            planned = Work(request_id, text, end - count, end, table_of[request_id])
             if self._drafts:
                 drafts = len(output.scheduled_spec_decode_tokens.get(request_id, ()))
                 planned = self._verifier.verify(planned, drafts, (request, request.num_preemptions))
@@ -378,27 +389,35 @@ class SimEngine:
         """Runs until all work has ended, and checks that nothing is left.
 
         Raises:
-            OracleError: Work remains after ``max_steps``, or a check failed.
+            NoProgress: For ``max_steps`` steps, no request has got further than it once was.
+            OracleError: Another check failed.
         """
-        idle_steps = 0
-        for _ in range(max_steps):
-            if self.stopped or not self.has_work():
-                break
-            idle_steps = 0 if self.step() else idle_steps + 1
-            if idle_steps:
-                # There is nothing to compute, so the engine waits for a transfer or a deadline.
-                self.world.clock.rest(STEP_S)
+        # Only a new record counts, so requests that preempt each other make no progress.
+        furthest: dict[SimRequest, tuple[int, int]] = {}
+        vain_steps = 0
+        while self.has_work() and not self.stopped:
+            if vain_steps == max_steps:
+                waiting = {str(name): one.source.status.name for name, one in self._live.items()}
+                raise NoProgress(f"no progress in {max_steps} steps: {waiting}")
+            live = self.live()
+            if not self.step():
+                self.idle()
+            vain_steps += 1
+            for request in live:
+                place = request.received, request.source.num_computed_tokens
+                if request.finished or place > furthest.get(request, (0, 0)):
+                    furthest[request], vain_steps = place, 0
         if self.stopped:
             return
-        if self.has_work():
-            raise OracleError(
-                f"still at work {max_steps} steps after the last fault: {self.live()}"
-            )
         if self._live:
             raise OracleError(f"never finished: {list(self._live)}")
         self.audit.at_rest()
         if any(layers.open_pins for layers in self.site.layers):
             raise OracleError("objects are still pinned at rest")
+
+    def idle(self) -> None:
+        """Waits for a transfer or a deadline, after a step that had nothing to compute."""
+        self.world.clock.rest(STEP_S)
 
     def close(self) -> None:
         """Shuts the connector objects down."""

@@ -78,6 +78,7 @@ class FaultPlan:
         arrival_s: Shortest and longest time between the report that a load can no longer fail and
             its end.
         evict_percent: How often the store evicts an object between the lookup and the load.
+        lookup_s: Shortest and longest time that a lookup takes. None: a quarter of a transfer's.
     """
 
     loads: Sequence[TransferFault] = (TransferFault.NONE,)
@@ -86,6 +87,7 @@ class FaultPlan:
     latency_s: tuple[float, float] = (0.0, 0.03)
     arrival_s: tuple[float, float] = (0.0, 0.01)
     evict_percent: int = 0
+    lookup_s: tuple[float, float] | None = None
 
 
 CALM = FaultPlan()
@@ -125,6 +127,11 @@ class FaultSource:
     def latency_s(self) -> float:
         """Draws how long something takes."""
         return self._random.uniform(*self.plan.latency_s)
+
+    def lookup_s(self) -> float:
+        """Draws how long a lookup takes."""
+        limits_s = self.plan.lookup_s
+        return self.latency_s() / 4 if limits_s is None else self._random.uniform(*limits_s)
 
     def arrival_s(self) -> float:
         """Draws how long the last bytes take after a load can no longer fail."""

@@ -52,7 +52,7 @@ class SimLookupClient(LookupClient):
         self._open.add(question.question_id)
         if fault is LookupFault.SILENT:
             return
-        delay_s = self._faults.latency_s() / 4
+        delay_s = self._faults.lookup_s()
         if fault is LookupFault.SLOW:
             delay_s += self._timeout_s * 0.9
         self._clock.call_in(delay_s, lambda: self._answer(question, fault))

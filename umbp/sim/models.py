@@ -19,6 +19,7 @@ from vllm.config import (
     SchedulerConfig,
     VllmConfig,
 )
+from vllm.config.lora import LoRAConfig
 from vllm.utils.hashing import get_hash_fn_by_name
 from vllm.v1.core.kv_cache_utils import (
     get_request_block_hasher,
@@ -137,7 +138,7 @@ def sim_model(options: EngineOptions) -> SimModel:
             config.num_hash_lookahead_tokens = options.hash_lookahead_tokens
         if options.kind is ModelKind.HYBRID:
             align_recurrent_state(config.cache_config)
-            config.cache_config.prefix_match_unit = _HYBRID_UNIT
+            config.cache_config.prefix_match_unit = options.match_unit
     pipeline = _pipeline(options, layers, vllm_config)
     kv_cache_config = pipeline[0].kv_cache_config
     block_tokens, hash_tokens = resolve_kv_cache_block_sizes(kv_cache_config, vllm_config)
@@ -206,7 +207,6 @@ def _lookahead(options: EngineOptions) -> dict[str, int]:
 
 _DENSE_BLOCK: Final = 4
 _HYBRID_BLOCK: Final = 8
-_HYBRID_UNIT: Final = 2
 _WINDOW_TOKENS: Final = 10
 
 
@@ -239,6 +239,10 @@ def vllm_configs(options: EngineOptions) -> tuple[Any, tuple[Any, ...]]:
         config = copy.copy(base)
         config.kv_transfer_config = copy.deepcopy(transfer)
         config.cache_config = copy.copy(base.cache_config)
+        config.scheduler_config = copy.copy(base.scheduler_config)
+        config.scheduler_config.policy = "priority" if options.has_priorities else "fcfs"
+        config.scheduler_config.long_prefill_token_threshold = options.chunk_tokens
+        config.lora_config = LoRAConfig(max_loras=options.max_loras) if options.max_loras else None
         config.parallel_config = copy.copy(base.parallel_config)
         config.parallel_config.rank = rank
         # Set afterwards, because vLLM's own check allows it only for some attention kernels.
@@ -251,7 +255,7 @@ def _transfer_config(options: EngineOptions) -> Any:
     ours = {
         "kv_connector": "SiteConnector" if options.real_pool else "SimStoreConnector",
         "kv_connector_module_path": "umbp.sim.connector",
-        "kv_role": "kv_both",
+        "kv_role": options.kv_role,
         "kv_connector_extra_config": options.extra_config(),
     }
     if options.sibling is None:

@@ -80,6 +80,11 @@ class EngineOptions:
         sibling: A second connector, with which umbp runs in a ``MultiConnector``.
         real_pool: Names and values of further options. With any, the engine has real pools of the
             ``memory`` backend and runs in real time, without planned faults.
+        has_priorities: vLLM's ``--scheduling-policy priority``.
+        chunk_tokens: vLLM's ``--long-prefill-token-threshold``. 0: none.
+        max_loras: How many LoRA adapters a step may use. 0: the engine takes no adapters.
+        match_unit: vLLM's ``--prefix-match-unit``, for ``ModelKind.HYBRID``. None: not set.
+        kv_role: vLLM's option. A ``kv_producer`` only stores, and a ``kv_consumer`` only loads.
     """
 
     kind: ModelKind = ModelKind.DENSE
@@ -108,6 +113,11 @@ class EngineOptions:
     margin_tokens: int = 0
     sibling: Sibling | None = None
     real_pool: tuple[tuple[str, str | int], ...] = ()
+    has_priorities: bool = False
+    chunk_tokens: int = 0
+    max_loras: int = 0
+    match_unit: int | None = 2
+    kv_role: str = "kv_both"
 
     @property
     def rank_count(self) -> int:

@@ -18,7 +18,7 @@ from vllm.distributed.kv_transfer.kv_connector.v1.base import (
 
 from umbp.sim.memory import NULL_BLOCK, Work
 from umbp.sim.site import current_site
-from umbp.sim.text import text_of
+from umbp.sim.text import text_of_request
 
 _Part = TypeVar("_Part")
 
@@ -98,7 +98,7 @@ class SiblingConnector(KVConnectorBase_V1, SupportsHMA):
         if offer is None or not num_external_tokens:
             return
         table = blocks.get_block_ids()
-        work = Work(name, text_of(tuple(request.prompt_token_ids)), offer.start, offer.stop, table)
+        work = Work(name, text_of_request(request), offer.start, offer.stop, table)
         lost = []
         if world.faults.index(100) < self._options.fail_percent:
             size = self._model.groups[-1].block_tokens

@@ -2,7 +2,7 @@
 """The simulated model: computes the answer to a prompt, and the KV of every token."""
 
 import functools
-from typing import Final
+from typing import Any, Final
 
 _MULTIPLIER: Final = 6364136223846793005
 _INCREMENT: Final = 1442695040888963407
@@ -18,11 +18,12 @@ class Text:
 
     Args:
         prompt: Token ids.
+        adapter: Number of a LoRA adapter, which changes all KV. 0: the base model.
     """
 
-    def __init__(self, prompt: tuple[int, ...]) -> None:
+    def __init__(self, prompt: tuple[int, ...], adapter: int = 0) -> None:
         self._tokens = list(prompt)
-        self._values = [_INCREMENT]
+        self._values = [_INCREMENT + adapter]
 
     def values(self, begin: int, end: int) -> list[int]:
         """Returns the KV of the tokens at positions ``begin`` to ``end - 1``."""
@@ -50,6 +51,12 @@ class Text:
 
 
 @functools.lru_cache(maxsize=4096)
-def text_of(prompt: tuple[int, ...]) -> Text:
+def text_of(prompt: tuple[int, ...], adapter: int = 0) -> Text:
     """Returns the text of a prompt; equal prompts share one."""
-    return Text(prompt)
+    return Text(prompt, adapter)
+
+
+def text_of_request(request: Any) -> Text:
+    """Returns the text of one of vLLM's requests."""
+    adapter = request.lora_request
+    return text_of(tuple(request.prompt_token_ids), adapter.lora_int_id if adapter else 0)

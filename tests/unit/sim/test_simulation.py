@@ -1,18 +1,16 @@
 # SPDX-License-Identifier: Apache-2.0
 """The simulation itself: it repeats itself, shares objects, and can find what is wrong."""
 
-import random
-
 import attrs
 import pytest
-from sim_driver import random_options, run_random, settle
+from sim_driver import run_random, settle
 
 from umbp.connector.worker.side import WorkerSide
 from umbp.sim.engine import SimEngine
 from umbp.sim.faults import CALM, LATE_ARRIVALS, TransferFault
 from umbp.sim.memory import OracleError
 from umbp.sim.models import EngineOptions, ModelKind, sim_model
-from umbp.sim.releases import hybrid_may_run_ahead, vllm_is_before
+from umbp.sim.releases import vllm_is_before
 from umbp.sim.requests import SimRequest
 from umbp.sim.site import SimWorld
 
@@ -57,17 +55,8 @@ def test_hashes_that_come_late_because_of_a_drafter_do_no_harm(
     for seed in range(40):
         if seed >= 4 and restored:  # Few scenarios restore recurrent state.
             break
-        drawn = random_options(random.Random(seed))
-        options = attrs.evolve(
-            drawn,
-            kind=kind,
-            num_blocks=44,
-            load_async=True,
-            save_decode_cache=bool(seed % 2),
-            hash_lookahead_tokens=lookahead,
-            transfer_polling=bool(seed % 2),
-        )
-        restored += run_random(seed, options=options).counters["tokens_restored"]
+        outcome = run_random(seed, kind=kind, hash_lookahead_tokens=lookahead)
+        restored += outcome.counters["tokens_restored"]
     assert restored
 
 
@@ -77,13 +66,8 @@ def test_ranks_that_split_the_tokens_of_a_block_restore_them(kind: ModelKind) ->
     for seed in range(40):
         if seed >= 8 and restored:  # Few scenarios restore recurrent state.
             break
-        drawn = random_options(random.Random(seed))
-        options = attrs.evolve(
-            drawn, kind=kind, ranks=4, context_ranks=2, num_blocks=24, load_async=True
-        )
-        if kind is ModelKind.HYBRID and not hybrid_may_run_ahead():
-            options = attrs.evolve(options, async_scheduling=False)
-        restored += run_random(seed, options=options).counters["tokens_restored"]
+        outcome = run_random(seed, kind=kind, ranks=4, context_ranks=2)
+        restored += outcome.counters["tokens_restored"]
     assert restored
 
 

@@ -1,0 +1,82 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Runs new random scenarios in the simulator for a given time. The exit status is 1 if any fails.
+
+make soak
+make soak ARGS="--minutes 60"
+make soak ARGS="--seed 1200 --count 1"      # one scenario again
+"""
+
+import argparse
+import gc
+import itertools
+import logging
+import os
+import secrets
+import sys
+from collections.abc import Callable, Sequence
+from pathlib import Path
+
+_INTERRUPTED = 130
+
+
+def main(arguments: Sequence[str] | None = None) -> int:
+    """Returns 1 if a scenario has failed, 130 after Ctrl-C without a failure, and else 0."""
+    options = _parse(arguments)
+    logging.disable()  # Planned faults would fill the screen.
+    import vllm
+
+    from soak.campaign import Campaign
+    from soak.models import plans_folder
+    from soak.summary import Summary
+    from soak.worker import Settings
+    from umbp.sim.releases import vllm_is_before
+
+    first = secrets.randbelow(10**6) * 10**6 if options.seed is None else options.seed
+    print(
+        f"soak: vLLM {vllm.__version__}, seeds from {first}, {options.jobs} at a time", flush=True
+    )
+    if not (options.quick or vllm_is_before(0, 35)):
+        plans_folder()  # Once, and not in each worker.
+    summary, status = Summary(), 0
+    settings = Settings(options.limit_s, options.shrink_s, options.quick)
+    seeds = itertools.islice(itertools.count(first), options.count)
+    gc.freeze()  # The collector would look through PyTorch and vLLM again and again.
+    try:
+        Campaign(seeds, settings, summary).run(options.jobs, 60 * options.minutes)
+    except KeyboardInterrupt:
+        status = _INTERRUPTED
+    finally:
+        gc.unfreeze()  # Otherwise Triton reports leaks at the exit.
+    print(summary.text(), flush=True)
+    return 1 if summary.findings else status
+
+
+def _parse(arguments: Sequence[str] | None) -> argparse.Namespace:
+    parser = argparse.ArgumentParser(prog="soak", description=__doc__.partition("\n")[0])
+    add, cores = parser.add_argument, len(os.sched_getaffinity(0))
+    add("--minutes", type=_positive(float), default=10, help="how long to run (default: 10)")
+    add("--seed", type=int, help="the first seed (default: a new one)")
+    add("--count", type=_positive(int), help="stop after this many scenarios")
+    add("--jobs", type=_positive(int), default=cores, help="processes (default: one for each core)")
+    add("--quick", action="store_true", help="draw no real models and no real pools")
+    add("--limit-s", type=_positive(float), default=300, help="for one scenario (default: 300)")
+    add("--shrink-s", type=_positive(float), default=120, help="for each finding (default: 120)")
+    return parser.parse_args(arguments)
+
+
+def _positive(kind: type) -> Callable[[str], float]:
+    def number(text: str) -> float:
+        if not 0 < (value := kind(text)) < 1e9:
+            raise argparse.ArgumentTypeError(f"{text} is out of range; give a number above 0")
+        return value
+
+    return number
+
+
+if __name__ == "__main__":
+    tests = Path(__file__).resolve().parents[1]
+    sys.path[0:1] = map(str, (tests.parent, tests, tests / "support"))
+    try:
+        sys.exit(main())
+    except KeyboardInterrupt:
+        sys.exit(_INTERRUPTED)

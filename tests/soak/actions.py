@@ -1,0 +1,309 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Performs the actions of a scenario. ``scenario.ActionKind`` says what each does."""
+
+import random
+from collections.abc import Callable, Sequence
+from typing import Final
+
+from soak.clients import EndlessClients, adapter_of, new_prompt, next_turn, send
+from soak.engine import ScenarioEngine
+from soak.scenario import Action, ActionKind, Feature
+from umbp.sim.faults import LOOKUPS, TRANSFERS, LookupFault, StepFailure, TransferFault
+from umbp.sim.requests import SimRequest
+
+_WAITS_S: Final = (0.005, 0.03, 0.06, 0.45, 1.0)
+_CROWD: Final = 3
+_REST_STEPS: Final = 12
+_LOAD_STEPS: Final = 8
+_TRANSFER_FAULTS: Final = {
+    fault: Feature(name) for name, fault in TRANSFERS.items() if fault is not TransferFault.NONE
+}
+_LOOKUP_FAULTS: Final = {
+    fault: Feature(f"lookup_{name}")
+    for name, fault in LOOKUPS.items()
+    if fault is not LookupFault.NONE
+}
+
+NEEDS: Final = {
+    ActionKind.BURST: {Feature.BURSTS},
+    ActionKind.CLIENTS: {Feature.ENDLESS_CLIENTS},
+    ActionKind.REUSE_ID: {Feature.REUSED_IDS},
+    ActionKind.ABORT: {Feature.ABORTS},
+    ActionKind.SCHEDULE: {Feature.SPLIT_STEPS},
+    ActionKind.EXECUTE: {Feature.SPLIT_STEPS},
+    ActionKind.COMPLETE: {Feature.SPLIT_STEPS},
+    ActionKind.RESTORE_REST: {Feature.PARTIAL_RESTORES},
+    ActionKind.RESET: {Feature.RESETS},
+    ActionKind.RESET_RUNNING: {Feature.RESETS},
+    ActionKind.LOADS: set(_TRANSFER_FAULTS.values()),
+    ActionKind.STORES: set(_TRANSFER_FAULTS.values()),
+    ActionKind.LOOKUPS: set(_LOOKUP_FAULTS.values()),
+    ActionKind.EVICTIONS: {Feature.EVICTIONS},
+    ActionKind.EVICT: {Feature.EVICTIONS},
+    ActionKind.REVIVE: {Feature.HELD, Feature.HUNG, Feature.LEFT},
+    ActionKind.FAIL: {Feature.FAILED_STEPS},
+}
+"""Each of these actions needs one of its features."""
+
+
+def is_on(kind: ActionKind, features: frozenset[Feature]) -> bool:
+    return kind not in NEEDS or not features.isdisjoint(NEEDS[kind])
+
+
+def apply(engine: ScenarioEngine, action: Action) -> None:
+    """Performs an action, or nothing if it is switched off or impossible in the present state."""
+    if not engine.stopped and is_on(action.kind, engine.scenario.features):
+        _ACTIONS[action.kind](engine, action.number)
+
+
+# ---------------------------------------------------------------- clients
+
+
+def _finished(engine: ScenarioEngine) -> list[SimRequest]:
+    return [one for one in engine.requests if one.finished]
+
+
+def _add(engine: ScenarioEngine, number: int) -> None:
+    prompt, answer = new_prompt(engine, number)
+    first = send(engine, prompt, answer, number)
+    if number % 5 == 0:
+        # A second prompt that differs only in its last token.
+        send(engine, [*prompt[:-1], 7], answer, number + 1, adapter=adapter_of(first))
+
+
+def _burst(engine: ScenarioEngine, number: int) -> None:
+    chance, over = random.Random(number), _finished(engine)[-4:]
+    count, continues, which = chance.randint(2, 6), chance.random() < 0.6, chance.randrange(12)
+    for _ in range(count):
+        own = chance.randrange(1 << 20)
+        prompt, answer = new_prompt(engine, own)
+        if over and continues:
+            last = over[which % len(over)]
+            prompt = [*last.source.prompt_token_ids, *range(len(prompt) // 2), own % 7]
+            send(engine, prompt, answer, own, adapter=adapter_of(last))
+        else:
+            send(engine, prompt, answer, own)
+
+
+def _clients(engine: ScenarioEngine, number: int) -> None:
+    engine.clients.append(EndlessClients(engine, number))
+
+
+def _reuse_id(engine: ScenarioEngine, number: int) -> None:
+    over = [one for one in _finished(engine) if engine.may_add(one.request_id)]
+    if over:
+        prompt, answer = new_prompt(engine, number)
+        send(engine, prompt, answer, number, request_id=over[-1 - number % len(over)].request_id)
+
+
+def _abort(engine: ScenarioEngine, number: int) -> None:
+    live = engine.live()
+    if live and engine.has(Feature.ABORTS):
+        engine.abort(live[number % len(live)].request_id)
+
+
+# ---------------------------------------------------------------- the engine
+
+
+def _step(engine: ScenarioEngine, number: int) -> None:
+    _step_while(engine, 1 + number % 4)
+
+
+def _schedule(engine: ScenarioEngine, _: int) -> None:
+    if engine.may_schedule():
+        engine.schedule()
+
+
+def _execute(engine: ScenarioEngine, number: int) -> None:
+    engine.execute(number % engine.options.pp_size)
+
+
+def _complete(engine: ScenarioEngine, _: int) -> None:
+    if engine.pending:
+        engine.complete()
+
+
+def _forget(engine: ScenarioEngine, number: int) -> None:
+    # With lazy offload, umbp stores blocks only when other requests are about to reuse them.
+    if engine.has(Feature.FORGETTING) and (not engine.options.lazy_offload or number % 8 == 0):
+        engine.forget()
+    else:
+        _push_out(engine, number)
+
+
+def _push_out(engine: ScenarioEngine, number: int) -> None:
+    for crowd in range(_CROWD):
+        begin, places = number + 29 * crowd, range(engine.world.model.prompt_tokens)
+        send(engine, [300 + (begin + place * (crowd + 1)) % 197 for place in places], 1, begin)
+
+
+def _restore_rest(engine: ScenarioEngine, number: int) -> None:
+    number, quarters = divmod(number, 4)
+    number, loss = divmod(number, 4)
+
+    def forget(last: SimRequest) -> None:
+        hashes = last.source.block_hashes
+        kept = set(hashes[: -(-len(hashes) * (quarters + 1) // 4)])
+        engine.forget(kept.__contains__)
+        if loss > 1 and engine.has(Feature.EVICTIONS):
+            engine.forget_stored_attention(kept)
+
+    def after_lookup() -> None:
+        if loss == 3:
+            _step_while(engine, 1)
+            engine.forget()
+
+    if engine.has(Feature.FORGETTING):
+        _restore(engine, number, forget, after_lookup)
+
+
+def _restore(
+    engine: ScenarioEngine,
+    number: int,
+    forget: Callable[[SimRequest], None] | None = None,
+    after_add: Callable[[], None] | None = None,
+) -> None:
+    if not (over := _finished(engine)):
+        return
+    _step_while(engine, _REST_STEPS)
+    own = number
+    number, what = divmod(number, 8)
+    if what == 5:
+        _loads(engine, number)
+    number, which = divmod(number, len(over))
+    last = over[-1 - which]
+    if forget is not None:
+        forget(last)
+    elif engine.has(Feature.FORGETTING):
+        engine.forget()
+    prompt = next_turn(last) if number % 2 else last.source.prompt_token_ids
+    request = send(engine, prompt, 1 + number % 3, own, adapter=adapter_of(last))
+    if after_add is not None:
+        after_add()
+    if what < 2 and engine.has(Feature.RESETS):
+        # Resets the store while the load can still fail.
+        _step_while(engine, 2)
+        engine.checked_reset(running=what == 1)
+    _step_while(engine, _LOAD_STEPS, lambda: not (engine.loads_arriving or request.finished))
+    if what in (2, 3) and engine.has(Feature.ABORTS):
+        engine.abort(request.request_id)
+    elif what == 4 and engine.has(Feature.RESETS):
+        engine.checked_reset(running=True)
+
+
+def _step_while(
+    engine: ScenarioEngine, count: int, condition: Callable[[], bool] = lambda: True
+) -> None:
+    for _ in range(count):
+        if engine.stopped or not engine.has_work() or not condition():
+            return
+        engine.step()
+
+
+def _reset(engine: ScenarioEngine, number: int) -> None:
+    if number % 3 == 1:
+        # The last answer has just arrived, so its stores are still open.
+        _step_while(engine, _REST_STEPS, lambda: bool(engine.live()))
+    engine.checked_reset(connector=number % 4 != 3)
+
+
+def _reset_running(engine: ScenarioEngine, number: int) -> None:
+    engine.checked_reset(running=True, connector=number % 4 != 3)
+
+
+def _fail(engine: ScenarioEngine, number: int) -> None:
+    number, cause = divmod(number, 3)
+    number, steps = divmod(number, 4)
+    number, traits = divmod(number, 8)
+    if cause == 1 and (over := _finished(engine)):
+        _step_while(engine, _REST_STEPS)
+        if engine.has(Feature.FORGETTING):
+            engine.forget()
+        last = over[number % len(over)]
+        send(engine, last.source.prompt_token_ids, 2, number, adapter=adapter_of(last))
+    elif cause:
+        _add(engine, number)
+    _step_while(engine, steps)
+    while not engine.stopped and engine.may_schedule():
+        engine.schedule()
+    if number % 4 == 1:
+        _abort(engine, number // 4)  # The step hangs before it fails, and a client gives up.
+    failure = StepFailure(
+        heard_ranks=engine.options.rank_count if traits & 1 else number % engine.options.rank_count,
+        keeps_answers=bool(traits & 2),
+        recomputes=bool(traits & 4),
+    )
+    engine.fail(failure)
+
+
+# ---------------------------------------------------------------- the world
+
+
+def _faults(engine: ScenarioEngine, number: int) -> Sequence[TransferFault]:
+    number, index = divmod(number, len(TransferFault))
+    fault, none = list(TransferFault)[index], TransferFault.NONE
+    if _TRANSFER_FAULTS.get(fault) not in engine.scenario.features:
+        return (none,)
+    # The fault hits every transfer, or about every third.
+    return (fault,) if number % 2 else (fault, none, none)
+
+
+def _loads(engine: ScenarioEngine, number: int) -> None:
+    engine.plan(loads=_faults(engine, number))
+
+
+def _stores(engine: ScenarioEngine, number: int) -> None:
+    engine.plan(stores=_faults(engine, number))
+
+
+def _lookups(engine: ScenarioEngine, number: int) -> None:
+    fault, none = list(LookupFault)[number % len(LookupFault)], LookupFault.NONE
+    is_allowed = _LOOKUP_FAULTS.get(fault) in engine.scenario.features
+    engine.plan(lookups=(fault, none) if is_allowed else (none,))
+
+
+def _evictions(engine: ScenarioEngine, number: int) -> None:
+    engine.plan(evict_percent=(0, 30, 100)[number % 3])
+
+
+def _evict(engine: ScenarioEngine, number: int) -> None:
+    stores = engine.world.stores
+    number, which = divmod(number, len(stores) + 1)
+    for store in stores if which == len(stores) else [stores[which]]:
+        store.evict_oldest(1 + number % 16)
+
+
+def _revive(engine: ScenarioEngine, number: int) -> None:
+    if pools := engine.site.pools:
+        pools[number % len(pools)].revive()
+
+
+def _wait(engine: ScenarioEngine, number: int) -> None:
+    if engine.has(Feature.PAUSES) or not engine.has_work():
+        engine.world.clock.advance(_WAITS_S[number % len(_WAITS_S)])
+
+
+_ACTIONS: Final[dict[ActionKind, Callable[[ScenarioEngine, int], None]]] = {
+    ActionKind.ADD: _add,
+    ActionKind.BURST: _burst,
+    ActionKind.CLIENTS: _clients,
+    ActionKind.REUSE_ID: _reuse_id,
+    ActionKind.ABORT: _abort,
+    ActionKind.STEP: _step,
+    ActionKind.SCHEDULE: _schedule,
+    ActionKind.EXECUTE: _execute,
+    ActionKind.COMPLETE: _complete,
+    ActionKind.FORGET: _forget,
+    ActionKind.RESTORE: _restore,
+    ActionKind.RESTORE_REST: _restore_rest,
+    ActionKind.RESET: _reset,
+    ActionKind.RESET_RUNNING: _reset_running,
+    ActionKind.LOADS: _loads,
+    ActionKind.STORES: _stores,
+    ActionKind.LOOKUPS: _lookups,
+    ActionKind.EVICTIONS: _evictions,
+    ActionKind.EVICT: _evict,
+    ActionKind.REVIVE: _revive,
+    ActionKind.WAIT: _wait,
+    ActionKind.FAIL: _fail,
+}

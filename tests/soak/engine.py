@@ -1,0 +1,119 @@
+# SPDX-License-Identifier: Apache-2.0
+"""A simulated engine that is set up as a scenario says, and that calls its watchers."""
+
+import functools
+import time
+from concurrent.futures import Future
+from typing import Final
+
+import attrs
+
+from soak.scenario import Feature, Scenario
+from soak.watcher import Watcher
+from umbp.backends.base import Prefix, PrefixUse
+from umbp.connector.scheduler.prefixes import Prefixes
+from umbp.sim.engine import SimEngine
+from umbp.sim.faults import FaultPlan
+from umbp.sim.models import SimModel
+from umbp.sim.site import SimWorld
+from umbp.sim.store import SimStore
+from umbp.sim.workers import SimBatch
+
+_REAL_REST_S: Final = (0.0005, 0.05)
+"""Each idle step of an engine with real pools waits longer by the first time, up to the second."""
+
+
+def calm_plan(scenario: Scenario) -> FaultPlan:
+    """Returns a plan without faults, and with the scenario's speeds."""
+    return FaultPlan(
+        latency_s=(0.0, scenario.copy_s),
+        arrival_s=(0.0, scenario.arrival_s),
+        lookup_s=(0.0, scenario.lookup_s),
+    )
+
+
+def open_world(scenario: Scenario, model: SimModel, *, shares_epoch: bool = False) -> SimWorld:
+    world = SimWorld(
+        model, seed=scenario.seed, capacity_objects=scenario.pool_objects, shares_epoch=shares_epoch
+    )
+    world.faults.plan = calm_plan(scenario)
+    return world
+
+
+class ScenarioEngine(SimEngine):
+    """The engine of a scenario.
+
+    Attributes:
+        clients: The endless clients. Their ``after_complete`` sends new requests.
+    """
+
+    def __init__(self, scenario: Scenario, world: SimWorld) -> None:
+        super().__init__(world)
+        self.scenario = scenario
+        self.watchers: list[Watcher] = []
+        self.clients: list[Watcher] = []
+        self._idle_steps = 0
+        if self.has(Feature.REFRESHES) or self.has(Feature.EXCLUSIVE_POOL):
+            for pool, store in zip(self.site.pools, world.stores, strict=False):
+                pool.refresh = functools.partial(_refresh, store)
+        if self.has(Feature.EXCLUSIVE_POOL):
+            prefixes = self.connector.scheduler_side._prefixes
+            prefixes._choose_mode = functools.partial(_start_exclusive, prefixes)
+
+    def has(self, feature: Feature) -> bool:
+        return feature in self.scenario.features
+
+    def plan(self, **changes: object) -> None:
+        """Changes the plan of faults."""
+        self.world.faults.plan = attrs.evolve(self.world.faults.plan, **changes)
+
+    def schedule(self) -> SimBatch:
+        batch = super().schedule()
+        for watcher in self.watchers:
+            watcher.after_schedule(batch)
+        return batch
+
+    def complete(self) -> None:
+        batch = self._batches[0]
+        super().complete()
+        if not self.stopped:
+            for watcher in (*self.watchers, *self.clients):
+                watcher.after_complete(batch)
+
+    def step(self) -> bool:
+        worked = self.turn()
+        self.world.clock.advance(self.scenario.step_s)
+        self._idle_steps = 0 if worked else self._idle_steps + 1
+        if self.options.real_pool and not worked:
+            time.sleep(min(self._idle_steps * _REAL_REST_S[0], _REAL_REST_S[1]))
+        return worked
+
+    def idle(self) -> None:
+        # A jump of the clock would hide how long an engine without faults stays idle.
+        if not self.scenario.is_fault_free:
+            super().idle()
+
+    def close(self) -> None:
+        for watcher in self.watchers:
+            watcher.before_close()
+        super().close()
+        for watcher in self.watchers:
+            watcher.after_close()
+
+
+def _refresh(store: SimStore, prefix: Prefix) -> Future[list[bool]]:
+    """Refreshes as a real pool does. Only the exclusive mode calls objects spare."""
+    if prefix.use is PrefixUse.SPARE:
+        store.evict(prefix.keys)
+    for key in reversed(prefix.keys):
+        store.get(key)
+    answer: Future[list[bool]] = Future()
+    answer.set_result([key in store for key in prefix.keys])
+    return answer
+
+
+def _start_exclusive(prefixes: Prefixes) -> None:
+    """umbp itself would first watch thousands of requests."""
+    if prefixes._lazy is not None:
+        prefixes.is_exclusive = True
+        prefixes._lazy.is_pool_short = prefixes._rules.is_simple

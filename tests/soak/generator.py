@@ -1,0 +1,233 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Draws scenarios. Every simulated engine of a random test comes from here.
+
+This is swarm testing. Each scenario leaves out a random part of the options, features and faults,
+so those that remain meet often. If each scenario had all, faults would hide what needs a calm run.
+"""
+
+import math
+import random
+from collections.abc import Iterable
+from typing import Any, Final
+
+import attrs
+
+from soak.actions import is_on
+from soak.models import FAMILIES, cache_config_of, plan_of, request_blocks, why_impossible
+from soak.scenario import FAULTS, ROOMY, Action, ActionKind, Feature, Scenario
+from umbp.sim.memory import PAGE_BYTES
+from umbp.sim.models import EngineOptions, ModelKind, Sibling
+from umbp.sim.releases import vllm_is_before
+
+ACTIONS: Final = (20, 300)
+NUMBERS: Final = 1 << 20
+
+_FAULT_FREE: Final = 0.36
+_FAMILY: Final = 0.12
+_REAL_POOL: Final = 0.02
+_TRIES: Final = 200
+
+_KINDS: Final = (*ModelKind, ModelKind.DENSE, ModelKind.HYBRID, ModelKind.HYBRID, ModelKind.WINDOW)
+_SHAPES: Final = (
+    # Tensor-parallel ranks, pipeline stages, hosts, and copies of each head.
+    *[(1, 1, 1, 1)] * 12,
+    *[(2, 1, 1, 1)] * 3,
+    *[(1, 2, 1, 1), (2, 1, 1, 2), (1, 3, 1, 1), (1, 2, 2, 1)],
+    *[(4, 1, 1, 1), (4, 1, 1, 2), (4, 1, 2, 4), (2, 2, 1, 1), (2, 2, 2, 2)],
+)
+_ROOMS: Final = (1.0, 1.0, 1.3, 1.3, 2.0, 2.0, 3.0, 8.0)
+"""How many of the longest requests fit into KV memory."""
+_MARGINS: Final = (0, 3, 4, 9)
+"""Margins below the window of ``ModelKind.WINDOW``. The last two take one and two more blocks."""
+_WEIGHTS: Final = {
+    ActionKind.ADD: 12,
+    ActionKind.BURST: 2,
+    ActionKind.CLIENTS: 0.5,
+    ActionKind.REUSE_ID: 2,
+    ActionKind.ABORT: 3,
+    ActionKind.STEP: 20,
+    ActionKind.SCHEDULE: 4,
+    ActionKind.EXECUTE: 3,
+    ActionKind.COMPLETE: 4,
+    ActionKind.FORGET: 5,
+    ActionKind.RESTORE: 6,
+    ActionKind.RESTORE_REST: 3,
+    ActionKind.RESET: 1,
+    ActionKind.RESET_RUNNING: 1,
+    ActionKind.LOADS: 3,
+    ActionKind.STORES: 3,
+    ActionKind.LOOKUPS: 2,
+    ActionKind.EVICTIONS: 1,
+    ActionKind.EVICT: 2,
+    ActionKind.REVIVE: 2,
+    ActionKind.WAIT: 3,
+    ActionKind.FAIL: 2,
+}
+_SHARES: Final = {
+    # In how many scenarios a feature is on, if not in half. These leave little else to happen.
+    Feature.HUNG: 0.1,
+    Feature.MOST_UNSTORED: 0.25,
+    Feature.EXCLUSIVE_POOL: 0.25,
+    Feature.FORGETTING: 0.7,
+}
+
+
+def draw(
+    seed: int,
+    *,
+    actions: int | None = None,
+    is_quick: bool = False,
+    features: Iterable[Feature] = (),
+    **options: Any,
+) -> Scenario:
+    """Draws a scenario. Equal arguments give equal scenarios with the same release of vLLM.
+
+    Args:
+        seed: Decides everything about it.
+        actions: How many actions it has. None: drawn, too.
+        is_quick: It has no real model and no real pools, which take long to set up.
+        features: These are on in any case.
+        options: These fields of ``EngineOptions`` are not drawn.
+
+    Raises:
+        ValueError: No engine can run with these options.
+    """
+    source = random.Random(seed)
+    is_calm = source.random() < _FAULT_FREE
+    drawn = {one for one in Feature if source.random() < _SHARES.get(one, 0.5)}
+    on = frozenset(drawn - FAULTS if is_calm else drawn).union(features)
+    is_real = not (is_quick or is_calm) and source.random() < _REAL_POOL / (1 - _FAULT_FREE)
+    has_family = not (is_quick or is_real or vllm_is_before(0, 35)) and source.random() < _FAMILY
+    family = source.choice(FAMILIES) if has_family else ""
+    for _ in range(_TRIES):
+        scenario = _draw_speeds(source, _draw_engine(source, family, is_calm), is_calm)
+        scenario = _with(scenario, **options)
+        if (reason := why_impossible(_with(scenario, num_blocks=ROOMY))) is None:
+            break
+    else:
+        raise ValueError(f"no engine can run with {options}: {reason}; give other options")
+    blocks = 1 + int(request_blocks(scenario) * source.choice(_ROOMS))
+    scenario = _with(scenario, num_blocks=options.get("num_blocks", blocks))
+    if is_real:
+        scenario = _with_real_pool(source, scenario)
+    count = round(math.exp(source.uniform(*map(math.log, ACTIONS))))
+    return attrs.evolve(
+        scenario, features=on, seed=seed, actions=draw_actions(source, actions or count, on)
+    )
+
+
+def draw_actions(source: random.Random, count: int, features: frozenset[Feature]) -> list[Action]:
+    """Draws actions. Each call makes some kinds rare and others frequent."""
+    kinds = [kind for kind in _WEIGHTS if is_on(kind, features)]
+    weights = [_WEIGHTS[kind] * source.choice((0.2, 1, 1, 1, 3)) for kind in kinds]
+    drawn = source.choices(kinds, weights, k=count)
+    return [Action(kind, source.randrange(NUMBERS)) for kind in drawn]
+
+
+def _with(scenario: Scenario, **options: Any) -> Scenario:
+    return attrs.evolve(scenario, options=attrs.evolve(scenario.options, **options))
+
+
+def _draw_engine(source: random.Random, family: str, is_calm: bool) -> Scenario:
+    pick = source.choice
+
+    def sometimes(share: float) -> bool:
+        return source.random() < share
+
+    ranks, pp_size, hosts, head_copies = pick(_SHAPES)
+    kind, max_loras = pick(_KINDS), pick((0, 0, 0, 0, 1, 1, 2))
+    sibling = Sibling(
+        is_first=sometimes(0.5),
+        load_async=sometimes(0.4),
+        load_percent=pick((0, 50, 50)),
+        fail_percent=0 if is_calm else pick((0, 50, 50)),
+        failure_policy=pick(("recompute", "recompute", "fail")),
+    )
+    options = EngineOptions(
+        kind=kind,
+        ranks=ranks,
+        context_ranks=2 if ranks > 1 and sometimes(0.4) else 1,
+        head_copies=head_copies,
+        pp_size=pp_size,
+        hosts=hosts,
+        async_scheduling=sometimes(0.45),
+        load_async=sometimes(0.75),
+        lookup_async=sometimes(0.4),
+        save_decode_cache=sometimes(0.5),
+        lazy_offload=sometimes(0.4),
+        load_failure_quarantine_ms=pick((0, 3000)),
+        max_pinned_percent=pick((25, 50, 50, 100)),
+        serialize=sometimes(0.15),
+        max_tokens=pick((64, 64, 64, 128)),
+        step_tokens=pick((8, 24, 24, 33, 96, 512)),
+        max_requests=pick((1, 2, 4, 8, 8, 8, 32)),
+        transfer_polling=sometimes(0.5),
+        hash_lookahead_tokens=pick((0, 0, 0, 0, 1, 3)),
+        load_overlap=sometimes(0.4),
+        margin_tokens=pick(_MARGINS) if kind is ModelKind.WINDOW else 0,
+        sibling=sibling if sometimes(0.25) else None,
+        has_priorities=sometimes(0.45),
+        chunk_tokens=pick((0, 0, 0, 4, 8, 16)),
+        max_loras=max_loras,
+        match_unit=pick((2, 2, 4, None)) if kind is ModelKind.HYBRID else 2,
+        kv_role=pick((*["kv_both"] * 12, "kv_producer", "kv_producer", "kv_consumer")),
+    )
+    scenario = Scenario(options=options, adapters=pick((1, 3, 8)) if max_loras else 0)
+    return _with_family(source, scenario, family) if family else scenario
+
+
+def _with_family(source: random.Random, scenario: Scenario, family: str) -> Scenario:
+    """Scales the engine to the blocks of a real model, and gives it the ranks of its plan."""
+    scenario, options = attrs.evolve(scenario, family=family), scenario.options
+    plan, config = plan_of(family), cache_config_of(scenario)
+    unit, has_drafter = config.cache_hit_alignment_tokens, source.random() < 0.5
+    has_state = any(one.manager_cls.__name__ == "MambaManager" for one in config.kv_cache_groups)
+    ranks, pp_size = plan.get("ranks", min(2, options.ranks)), len(plan["groups"])
+    copies = max([1, *plan["groups"][0].head_copies.values()])
+    return _with(
+        attrs.evolve(scenario, has_drafter=has_drafter),
+        kind=ModelKind.DENSE,
+        margin_tokens=0,
+        ranks=ranks,
+        context_ranks=plan.get("context_ranks", 1),
+        head_copies=copies,
+        pp_size=pp_size,
+        hosts=source.choice((1, pp_size, ranks)),
+        max_tokens=4 * unit,
+        step_tokens=max(32, options.step_tokens * unit // 12),
+        chunk_tokens=options.chunk_tokens * unit // 8,
+        hash_lookahead_tokens=has_drafter and (plan.get("hash_lookahead_tokens") or 1),
+        match_unit=16 if has_state and source.random() < 0.5 else None,
+    )
+
+
+def _draw_speeds(source: random.Random, scenario: Scenario, is_calm: bool) -> Scenario:
+    pick = source.choice
+    step_s = pick((0.01, 0.01, 0.01, 0.1, 1.0))
+    # Without faults, the deadlines follow the speeds. With faults, many are missed.
+    unit_s = step_s if is_calm else 0.01
+    copy_s = pick((0.3, 0.3, 3, 3, 12)) * unit_s
+    scenario = attrs.evolve(
+        scenario,
+        pool_objects=ROOMY if is_calm else pick((24, 256, ROOMY)),
+        step_s=step_s,
+        copy_s=round(copy_s, 4),
+        arrival_s=round(pick((0, copy_s, 12 * unit_s) if copy_s > unit_s else (0, copy_s)), 4),
+        lookup_s=pick((0.002, 0.008, 0.035)),
+    )
+    timeout_ms = round(pick((40, 3000)) * 1000 * unit_s)
+    return _with(scenario, timeout_ms=timeout_ms if is_calm else pick((400, 400, 400, 3000)))
+
+
+def _with_real_pool(source: random.Random, scenario: Scenario) -> Scenario:
+    """Host memory holds about as much as KV memory, so many loads read the disk."""
+    options = scenario.options
+    unit_bytes = max(32, options.num_blocks) * options.rank_count * PAGE_BYTES
+    pool = {
+        "total_capacity_bytes": source.choice((1, 4)) * unit_bytes,
+        "disk_capacity_bytes": source.choice((8, 64)) * unit_bytes,
+        "dedup_tp_replicated_kv": True,
+    }
+    # In real time, a busy machine would miss short deadlines, and a stalled pool ends the scenario.
+    limits = {"timeout_ms": 20_000, "lookup_timeout_ms": source.choice((50, 5000))}
+    return _with(scenario, real_pool=tuple(pool.items()), **limits)

@@ -1,0 +1,129 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Builds the model of a scenario, and knows which set-ups cannot run."""
+
+import functools
+import hashlib
+import importlib.metadata
+import os
+import pickle
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+from typing import Any, Final
+
+import attrs
+import families
+from sim_families import family_model
+
+from soak.scenario import Scenario
+from umbp.connector.vllm_compat import blocks_of_longest_request
+from umbp.connector.vllm_compat.dry_run import PlannedPPRank
+from umbp.sim.models import EngineOptions, ModelKind, SimModel, sim_model, vllm_configs
+from umbp.sim.releases import hybrid_may_run_ahead, vllm_is_before
+
+FAMILIES: Final = (*families.FAMILIES, *families.MORE_HYBRIDS, *families.ENGINES)
+_WITH_DRAFTER: Final = "Kimi K3 on two stages"
+_PLANS: Final = Path(__file__).resolve().parents[2] / "build" / "soak"
+_QUIET: Final = {"VLLM_CONFIGURE_LOGGING": "1", "VLLM_LOGGING_LEVEL": "ERROR"}
+
+
+@functools.cache
+def plans_folder() -> Path:
+    """Returns where the KV cache groups of real models are. vLLM needs a minute to plan them."""
+    source = Path(families.__file__)
+    digest = hashlib.sha256(source.read_bytes()).hexdigest()[:8]
+    folder = _PLANS / f"{importlib.metadata.version('vllm')}-{digest}"
+    if not folder.exists():
+        _PLANS.mkdir(parents=True, exist_ok=True)
+        with tempfile.TemporaryDirectory(dir=_PLANS) as scratch:
+            made = Path(scratch, "plans")
+            made.mkdir()
+            # Not in this process, because vLLM must believe that it has a GPU.
+            subprocess.run([sys.executable, source, made], check=True, env=os.environ | _QUIET)
+            if not folder.exists():
+                os.rename(made, folder)
+    return folder
+
+
+@functools.cache
+def plan_of(family: str) -> dict[str, Any]:
+    """Returns the arguments of ``family_model`` for a real model."""
+    plan = pickle.loads((plans_folder() / f"{family}.pickle").read_bytes())
+    return plan if family in families.ENGINES else {"groups": [PlannedPPRank(plan, {})]}
+
+
+def cache_config_of(scenario: Scenario) -> Any:
+    """Returns the scheduler's ``KVCacheConfig``, for any number of blocks."""
+    if scenario.family:
+        return plan_of(scenario.family)["groups"][0].kv_cache_config
+    options = scenario.options
+    return sim_model(
+        EngineOptions(kind=options.kind, margin_tokens=options.margin_tokens)
+    ).kv_cache_config
+
+
+def model_of(scenario: Scenario) -> SimModel:
+    return _model(scenario.options, scenario.family, scenario.has_drafter)
+
+
+@functools.lru_cache(maxsize=16)
+def _model(options: EngineOptions, family: str, has_drafter: bool) -> SimModel:
+    if not family:
+        return sim_model.__wrapped__(options)  # Its own cache would keep thousands.
+    plan, given = plan_of(family), attrs.asdict(options, recurse=False)
+    del given["pp_size"]
+    drafter = plan.get("drafter") or plan_of(_WITH_DRAFTER)["drafter"]
+    return family_model(plan["groups"], drafter=drafter if has_drafter else None, **given)
+
+
+def request_blocks(scenario: Scenario) -> int:
+    """Returns the blocks of the longest request. vLLM does not start with fewer."""
+    config, _ = vllm_configs(scenario.options)
+    groups = cache_config_of(scenario).kv_cache_groups
+    return sum(blocks_of_longest_request(group, config) for group in groups)
+
+
+def why_impossible(scenario: Scenario) -> str | None:
+    """Returns why umbp refuses an engine or vLLM cannot run it. Nothing else is ever left out."""
+    options, sibling = scenario.options, scenario.options.sibling
+    groups = cache_config_of(scenario).kv_cache_groups
+    names = {_manager_name(group) for group in groups}
+    has_state, has_window = "Mamba" in names, bool(names & {"SlidingWindow", "ChunkedLocal"})
+    splits_blocks = options.context_ranks > 1 or options.match_unit is not None
+    reasons = {
+        "umbp refuses lazy_offload without load_async": (
+            options.lazy_offload and not options.load_async
+        ),
+        "umbp refuses states inside blocks with asynchronous scheduling on vLLM 0.31": (
+            has_state and splits_blocks and options.async_scheduling and not hybrid_may_run_ahead()
+        ),
+        "vLLM needs a token for each place": options.step_tokens < options.max_requests,
+        "vLLM refuses a chunk above the longest request": options.chunk_tokens > options.max_tokens,
+        "vLLM has no context parallelism for windows": has_window and options.context_ranks > 1,
+        "vLLM needs equal shares of ranks": bool(
+            options.ranks % options.context_ranks
+            or options.ranks % options.head_copies
+            or options.rank_count % options.hosts
+        ),
+        "vLLM before 0.34 has no hashes that look ahead": (
+            options.hash_lookahead_tokens and vllm_is_before(0, 34)
+        ),
+        "vLLM's search in a lone window reads past the hashes that exist": (
+            options.kind is ModelKind.SLIDING and options.hash_lookahead_tokens > 1
+        ),
+        "vLLM recovers from a load within a step only with one group": (
+            sibling is not None and not sibling.load_async and len(groups) > 1
+        ),
+        "vLLM refuses adapters without --enable-lora": scenario.adapters and not options.max_loras,
+    }
+    reason = next((reason for reason, holds in reasons.items() if holds), None)
+    if reason is None and options.num_blocks <= request_blocks(scenario):
+        return "vLLM does not start without room for the longest request"
+    return reason
+
+
+def _manager_name(group: Any) -> str:
+    kind = type(group.kv_cache_spec) if vllm_is_before(0, 35) else group.manager_cls
+    known = ("Mamba", "SlidingWindow", "ChunkedLocal")
+    return next((name for name in known if name in kind.__name__), "")

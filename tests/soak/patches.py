@@ -1,0 +1,142 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Counts how often each of umbp's patches of vLLM changes what vLLM does, from outside umbp."""
+
+import contextlib
+import functools
+from collections import Counter
+from collections.abc import Callable, Iterator
+from typing import Any, Final, NamedTuple
+from unittest import mock
+
+from vllm.v1.core.sched.scheduler import Scheduler
+
+from umbp.connector import connector, vllm_compat
+from umbp.connector.groups import GroupRules
+from umbp.connector.scheduler import lazy
+from umbp.connector.vllm_compat import manager, running, scheduler
+from umbp.connector.vllm_compat.hooks import HOOKS, Need
+from umbp.connector.vllm_compat.local_hits import LocalHit, LocalHits
+from umbp.connector.vllm_compat.scheduler import VllmScheduler
+from umbp.connector.vllm_compat.unfilled import UnfilledBlocks
+
+
+class Probe(NamedTuple):
+    """A function that carries out a patch, and how to see that a call took effect.
+
+    Attributes:
+        shows: Takes the call's result and its arguments.
+        changes: Takes the arguments. The call took effect if it has changed this value.
+    """
+
+    owner: Any
+    name: str
+    shows: Callable[..., object] = lambda *_: True
+    changes: Callable[..., object] | None = None
+
+
+def _hashed_blocks(unfilled: UnfilledBlocks, _: Any, request: Any) -> int:
+    is_preempted = request.status.name == "RUNNING"
+    blocks = unfilled._groups[0].block_pool.blocks if is_preempted else ()
+    return sum(block.block_hash is not None for block in blocks)
+
+
+def _cached_blocks(ours: VllmScheduler, request_id: str, _: int) -> int | None:
+    return ours._manager.coordinator.single_type_managers[0].num_cached_block.get(request_id)
+
+
+def _has_failed(vllm: Any, request: Any) -> bool:
+    """Beside a second connector, the policy is not umbp's."""
+    is_alone = isinstance(vllm.connector, connector.UMBPConnector)
+    return is_alone and request.request_id in vllm.failed_recving_kv_req_ids
+
+
+PROBES: Final = {
+    # By the purposes in ``HOOKS``.
+    "compute a failed load, and not fail its request": Probe(
+        Scheduler, "_update_waiting_for_remote_kv", changes=_has_failed
+    ),
+    "reach the scheduler that binds the connector": Probe(VllmScheduler, "__init__"),
+    "keep later requests behind one that waits": Probe(
+        scheduler, "_no_room", lambda blocks, *_: blocks is None
+    ),
+    "load again for a request that has lost its blocks": Probe(
+        VllmScheduler,
+        "drop_reservation",
+        changes=lambda ours, request: request in ours._scheduler._inflight_prefills,
+    ),
+    "keep blocks that nothing fills out of the cache": Probe(
+        vllm_compat, "keep_uncached", lambda _, _group, _request, first, end: first < end
+    ),
+    "cache the blocks of a failed load when vLLM has computed them": Probe(
+        VllmScheduler, "cache_again", changes=_cached_blocks
+    ),
+    "drop the hashes of blocks whose request is preempted before it fills them": Probe(
+        UnfilledBlocks, "_free", changes=_hashed_blocks
+    ),
+    "make a hit wait that ends inside a block of the same step": Probe(
+        UnfilledBlocks, "_ends_in_unfilled", lambda waits, *_: waits
+    ),
+    "reset the cache during transfers": Probe(
+        VllmScheduler, "_count_free", lambda count, _ours, _loading, plain: count != plain()
+    ),
+    "restart a request whose load a reset has outdated": Probe(
+        VllmScheduler, "start_over", changes=lambda _, request: request.num_computed_tokens
+    ),
+    "keep KV from before a reset away from later requests": Probe(
+        VllmScheduler, "isolate", changes=lambda _, request: request.cache_salt
+    ),
+    "see which step's result has come": Probe(
+        connector, "step_being_received", lambda step: step is not None
+    ),
+    "hear of a failed step": Probe(VllmScheduler, "recover"),
+    "free the blocks of a failed step": Probe(
+        VllmScheduler, "recover", changes=lambda ours, _: len(ours._scheduler.deferred_frees)
+    ),
+    "search its pool by vLLM's rules, with a copy of this object": Probe(GroupRules, "_search"),
+    "count a window's margin in that search, with a copy of this object": Probe(
+        manager, "_with_margin", lambda wider, config: wider is not config
+    ),
+    "find the GPU's attention blocks quickly, with a copy of this object": Probe(
+        LocalHits, "attention", lambda blocks, *_: any(blocks.values())
+    ),
+    "leave the GPU's attention blocks out of a load": Probe(LocalHit, "lengthen"),
+    "evict stored blocks first": Probe(
+        lazy, "insert_free_blocks", lambda _, _queue, blocks, _successor: blocks
+    ),
+    "store the state at the end of an answer, with a copy of this object": Probe(
+        manager.KeptState, "find", lambda found, *_: found is not None
+    ),
+    "name an adapter by its content": Probe(running, "hash_with_adapter"),
+}
+
+_IN_ENGINES: Final = [hook for hook in HOOKS if hook.where and hook.need is not Need.TOOL]
+PATCHES: Final = tuple(f"patch: {purpose}" for purpose in PROBES)
+UNSIMULATED: Final = {
+    hook.purpose: hook.where for hook in _IN_ENGINES if hook.purpose not in PROBES
+}
+"""The patches for an engine's start and for a worker's model, and their files."""
+
+
+@contextlib.contextmanager
+def counting_patches(counts: Counter[str]) -> Iterator[None]:
+    """Makes the engines that this process builds from now on add to ``counts``."""
+    with contextlib.ExitStack() as stack:
+        for name, probe in zip(PATCHES, PROBES.values(), strict=True):
+            counted = _counted(getattr(probe.owner, probe.name), probe, name, counts)
+            stack.enter_context(mock.patch.object(probe.owner, probe.name, counted))
+        yield
+
+
+def _counted(plain: Callable[..., Any], probe: Probe, name: str, counts: Counter[str]) -> Any:
+    @functools.wraps(plain)
+    def call(*args: Any, **kwargs: Any) -> Any:
+        if probe.changes is None:
+            result = plain(*args, **kwargs)
+            counts[name] += bool(probe.shows(result, *args))
+        else:
+            before = probe.changes(*args, **kwargs)
+            result = plain(*args, **kwargs)
+            counts[name] += probe.changes(*args, **kwargs) != before
+        return result
+
+    return call

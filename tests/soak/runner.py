@@ -1,0 +1,124 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Runs a scenario under the simulator's checks, lets the engine finish, and says what happened."""
+
+import contextlib
+import tempfile
+import zlib
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Final
+
+import attrs
+
+from soak.actions import apply
+from soak.alone import fits_alone
+from soak.engine import ScenarioEngine, calm_plan, open_world
+from soak.models import model_of
+from soak.scenario import Scenario
+from soak.watcher import Watcher
+from umbp.sim.engine import NoProgress
+from umbp.sim.models import SimModel
+
+Watch = Callable[[ScenarioEngine], Watcher]
+
+WATCHERS: Final[list[Watch]] = []
+"""The checks of every scenario, beside those of the simulator itself."""
+
+
+@attrs.frozen(kw_only=True)
+class Outcome:
+    """What happened in a scenario in which every check held.
+
+    Attributes:
+        steps: Engine steps.
+        requests: Requests that clients sent.
+        stopped: The engine stopped early because a pool stalled.
+        counters: umbp's counters.
+        digest: Checksum of everything that happened. Equal scenarios give equal digests.
+    """
+
+    steps: int
+    requests: int
+    stopped: bool
+    counters: Mapping[str, int]
+    digest: int
+
+
+def check(scenario: Scenario) -> None:
+    """Raises an error if a scenario fails."""
+    run(scenario)
+
+
+def run(
+    scenario: Scenario, *, watchers: Sequence[Watch] = (), model: SimModel | None = None
+) -> Outcome:
+    """Runs a scenario.
+
+    Args:
+        scenario: The scenario.
+        watchers: These watch it, beside ``WATCHERS``.
+        model: A model that was built with the scenario's options. None: built here.
+
+    Raises:
+        OracleError: A check of the simulation failed.
+        Exception: vLLM or umbp raised an error, which is a bug, too.
+    """
+    with _with_folders(scenario) as placed:
+        engine = ScenarioEngine(scenario, open_world(scenario, model or model_of(placed)))
+        try:
+            engine.watchers += [watch(engine) for watch in (*watchers, *WATCHERS)]
+            for action in scenario.actions:
+                apply(engine, action)
+            calm_down(engine)
+        except BaseException:
+            if scenario.options.real_pool:  # Its threads would run on.
+                engine.watchers.clear()
+                with contextlib.suppress(Exception):
+                    engine.close()
+            raise
+        engine.close()
+    return Outcome(
+        steps=engine.steps,
+        requests=len(engine.requests),
+        stopped=engine.stopped,
+        counters=engine.counters(),
+        digest=_digest(engine),
+    )
+
+
+def calm_down(engine: ScenarioEngine) -> None:
+    """Ends all faults, lets the engine finish, and checks that nothing is left."""
+    engine.world.faults.plan = calm_plan(engine.scenario)
+    for pool in engine.site.pools:
+        pool.revive(for_good=True)
+    while True:
+        try:
+            return engine.drain()
+        except NoProgress:
+            too_long = [one for one in engine.live() if not fits_alone(engine.world.model, one)]
+            if not too_long:
+                raise
+            for request in too_long:
+                engine.abort(request.request_id)
+
+
+@contextlib.contextmanager
+def _with_folders(scenario: Scenario) -> Iterator[Scenario]:
+    """Gives real pools a disk and a place for their sockets."""
+    options = scenario.options
+    if not options.real_pool:
+        yield scenario
+        return
+    with tempfile.TemporaryDirectory(prefix="umbp-") as folder:
+        pool = (*options.real_pool, ("disk_path", f"{folder}/disk"), ("socket_dir", folder))
+        yield attrs.evolve(scenario, options=attrs.evolve(options, real_pool=pool))
+
+
+def _digest(engine: ScenarioEngine) -> int:
+    facts = (
+        engine.steps,
+        sorted(engine.counters().items()),
+        round(engine.world.clock.now(), 9),
+        [(one.request_id, one.received, one.aborted) for one in engine.requests],
+        engine.trace,
+    )
+    return zlib.crc32(repr(facts).encode())

@@ -1,0 +1,28 @@
+# SPDX-License-Identifier: Apache-2.0
+"""The way to add a check to every scenario. ``runner.WATCHERS`` lists the checks."""
+
+from typing import TYPE_CHECKING
+
+from umbp.sim.workers import SimBatch
+
+if TYPE_CHECKING:
+    from soak.engine import ScenarioEngine
+
+
+class Watcher:
+    """Watches one engine, whose scenario is ``engine.scenario``. It raises if a check fails."""
+
+    def __init__(self, engine: "ScenarioEngine") -> None:
+        self.engine = engine
+
+    def after_schedule(self, batch: SimBatch) -> None:
+        """vLLM has planned a step."""
+
+    def after_complete(self, batch: SimBatch) -> None:
+        """vLLM has received the results of a step."""
+
+    def before_close(self) -> None:
+        """All work has ended, unless ``engine.stopped``."""
+
+    def after_close(self) -> None:
+        """The connector has shut down."""

@@ -1,0 +1,65 @@
+# SPDX-License-Identifier: Apache-2.0
+"""A process of the soak. It runs the seeds and shrinks the findings that it is sent."""
+
+import functools
+import signal
+from collections import Counter
+from multiprocessing.connection import Connection
+from typing import Final, NamedTuple
+
+from soak.findings import Finding, attempt
+from soak.generator import draw
+from soak.patches import counting_patches
+from soak.rows import counting_rows
+from soak.runner import check
+from soak.scenario import Scenario
+from soak.shrinking import shrink
+
+SORTS: Final = {
+    "without faults": lambda scenario: scenario.is_fault_free,
+    "with a real model's groups": lambda scenario: scenario.family,
+    "with real pools": lambda scenario: scenario.options.real_pool,
+}
+"""The summary says how many scenarios were of each sort."""
+
+
+class Settings(NamedTuple):
+    """How long a scenario may run and a finding may shrink, and whether the draws are quick."""
+
+    limit_s: float
+    shrink_s: float
+    is_quick: bool
+
+
+class Report(NamedTuple):
+    """A result of a task. After the last one, the worker takes another task."""
+
+    finding: Finding | None
+    counts: Counter[str]
+    is_last: bool = True
+
+
+def scenario_of(seed: int, settings: Settings) -> Scenario:
+    return draw(seed, is_quick=settings.is_quick)
+
+
+def serve(parent: Connection, settings: Settings) -> None:
+    """Takes tasks until the parent has gone. A task is a seed or a finding."""
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # The parent ends its workers.
+    counts: Counter[str] = Counter()
+    try_one = functools.partial(attempt, check, limit_s=settings.limit_s)
+    with counting_rows(counts), counting_patches(counts):
+        while True:
+            try:
+                task = parent.recv()
+            except EOFError:
+                return
+            if isinstance(task, Finding):
+                for smaller in shrink(task, try_one, settings.shrink_s):
+                    parent.send(Report(smaller, Counter(), is_last=False))
+                parent.send(Report(None, Counter()))
+                continue
+            counts.clear()
+            scenario = scenario_of(task, settings)
+            counts.update(name for name, holds in SORTS.items() if holds(scenario))
+            parent.send(Report(try_one(scenario), counts))
