@@ -1,6 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
 """Measures how far answers from restored KV are from hits, against the server's own noise."""
 
+import functools
 import itertools
 import math
 import statistics
@@ -20,6 +21,8 @@ _MANY_MIN: Final = 0.015
 _SINGLE_MIN: Final = 0.15
 _MANY_FACTOR: Final = 1.5
 _SINGLE_FACTOR: Final = 3.0
+_ROUNDING_FACTOR: Final = 2.0
+"""The rounding of a chat is measured at the end of its first answer, and not in its second."""
 
 
 def distance(one: ModelAnswer, other: ModelAnswer) -> float:
@@ -56,21 +59,28 @@ def _difference(ours: Mapping[str, float], theirs: Mapping[str, float]) -> float
 
 @attrs.define
 class Trial:
-    """The answers to one prompt. Only those in ``restored`` may have used a connector's KV."""
+    """The answers to one prompt. Only those in ``restored`` may have used a connector's KV.
+
+    Attributes:
+        rounding: For a chat, how far its first answer moves if vLLM computes it as a prompt. A
+            connector stores the KV that vLLM has computed token by token, which rounds otherwise.
+    """
 
     prompt: CheckPrompt
     computed: list[ModelAnswer]
     hits: tuple[ModelAnswer, ModelAnswer]
     restored: list[ModelAnswer] = attrs.field(factory=list)
+    rounding: float = 0.0
 
     @property
-    def noise(self) -> float:
-        """How far answers differ without a restore.
+    def noises(self) -> list[float]:
+        """How far answers differ without a restore: at first, and in each later computation.
 
         Computed ones count, too: two hits may share a kernel that a restore does not get, and vLLM
         computes what a connector does not restore.
         """
-        return max(distance(self.hits[0], other) for other in (self.hits[1], *self.computed))
+        hit, first, *again = (distance(self.hits[0], one) for one in (self.hits[1], *self.computed))
+        return [max(hit, first, _ROUNDING_FACTOR * self.rounding), *again]
 
     @property
     def gaps(self) -> list[float]:
@@ -94,9 +104,19 @@ class Limits:
     many: float
     single: float
 
+    def at_least(self, other: "Limits") -> "Limits":
+        """Returns the wider one of each limit."""
+        return Limits(*map(max, attrs.astuple(self), attrs.astuple(other)))
+
 
 def limits_of(trials: Sequence[Trial]) -> Limits:
-    noise = sorted(trial.noise for trial in trials)
+    # The largest of more and more answers would grow until it excuses a small fault of all loads.
+    rounds = itertools.zip_longest(*(trial.noises for trial in trials))
+    limits = (_limits(sorted(one for one in noise if one is not None)) for noise in rounds)
+    return functools.reduce(Limits.at_least, limits)
+
+
+def _limits(noise: Sequence[float]) -> Limits:
     # Batches that happen to share their kernels say nothing of how far others differ.
     usual = statistics.median([one for one in noise if one > _MANY_MIN / 3] or [0])
     return Limits(

@@ -17,6 +17,8 @@ from umbp.check.client import Client, ServerError
 from umbp.check.text import QUESTION, Case, NeedleLog, write_log
 
 _ENDING: Final = f"\n\nQuestion: {QUESTION}\nAnswer: The access code of the lamp room is"
+_FOLLOW_UP: Final = "\n\nQuestion: Say it again.\nAnswer: The access code of the lamp room is"
+"""It ends like the first turn, so that the model reads its first answer."""
 _TASK: Final = "Read the log, and answer the question at its end. This is a sample of such a log"
 _PIECE_ENTRIES: Final = 32
 
@@ -37,6 +39,7 @@ class PromptWriter:
     _client: Client
     has_tokenizer: bool = True
     ending: list[int] = attrs.field(factory=list, init=False)
+    follow_up: list[int] = attrs.field(factory=list, init=False)
     _opening: list[int] = attrs.field(factory=list, init=False)
     _words: list[int] = attrs.field(factory=list, init=False)
     _numbers: Iterator[int] = attrs.field(factory=lambda: itertools.count(1), init=False)
@@ -50,6 +53,7 @@ class PromptWriter:
             self.has_tokenizer = False
             self._opening = await self._encode(opening)
         self.ending = await self._encode(_ENDING)
+        self.follow_up = await self._encode(_FOLLOW_UP)
         self._words = sorted(set(await self._log(NeedleLog(), 256)))
 
     async def system_prompt(self, length: int) -> list[int]:

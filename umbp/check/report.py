@@ -25,6 +25,8 @@ COLUMNS: Final = (
     "ms\nhit",
     "ms\nrestored",
 )
+_OF_HITS: Final = ("equal_hits", "codes_hit", "hit_distance", "hit_first_token_s")
+"""Chats have no hits."""
 
 
 @attrs.frozen
@@ -89,23 +91,30 @@ def _row(group: PromptGroup) -> ReportRow:
     )
 
 
-def table(conversations: PromptGroup, needles: Sequence[PromptGroup]) -> list[list[str]]:
+def table(outcome: Outcome) -> list[list[str]]:
     """Returns the rows below ``COLUMNS``."""
-    rows = [_row(group) for group in (conversations, *reversed(needles))]
+    rows = []
+    if outcome.conversations:
+        rows.append(_cells("{prompts} at once", outcome.conversations))
+    if outcome.chats:
+        cells = zip(COLUMNS, _cells("{prompts} chats", outcome.chats), strict=True)
+        rows.append(["-" if "hit" in column else cell for column, cell in cells])
+    return rows + [_cells("needle {prompt_tokens:,}", one) for one in reversed(outcome.needles)]
+
+
+def _cells(name: str, group: PromptGroup) -> list[str]:
+    row = _row(group)
     return [
-        [
-            f"needle {row.prompt_tokens:,}" if index else f"{row.prompts} at once",
-            f"{row.restored_tokens:,}",
-            f"{row.restored_share:.0%}",
-            f"{row.equal_hits}/{row.prompts}",
-            f"{row.equal_restored}/{row.prompts}",
-            f"{row.hit_distance:.4f}",
-            f"{row.restored_distance:.4f}",
-            f"{1000 * row.computed_first_token_s:,.0f}",
-            f"{1000 * row.hit_first_token_s:,.0f}",
-            f"{1000 * row.restored_first_token_s:,.0f}",
-        ]
-        for index, row in enumerate(rows)
+        name.format(**attrs.asdict(row)),
+        f"{row.restored_tokens:,}",
+        f"{row.restored_share:.0%}",
+        f"{row.equal_hits}/{row.prompts}",
+        f"{row.equal_restored}/{row.prompts}",
+        f"{row.hit_distance:.4f}",
+        f"{row.restored_distance:.4f}",
+        f"{1000 * row.computed_first_token_s:,.0f}",
+        f"{1000 * row.hit_first_token_s:,.0f}",
+        f"{1000 * row.restored_first_token_s:,.0f}",
     ]
 
 
@@ -116,17 +125,29 @@ def notes(outcome: Outcome) -> Iterator[str]:
     trials = outcome.conversations.trials
     limits, groups = limits_of(trials), [outcome.conversations, *outcome.needles]
     rows = [_row(group) for group in groups]
-    yield "equal: in tokens; distance: in log-probabilities; ms: to the first token (medians)"
+    yield "equal: same tokens; distance: change in log-probabilities; ms: first token (medians)"
     yield (
-        f"The largest distance of a conversation is {rows[0].restored_distance_max:.4f} after a"
-        f" restore, and {limits.worst:.4f} without one. Its limit is {limits.single:.4f}."
-        f" Another prompt's KV would give {unrelated_distance(trials):.4f}."
+        f"A restore moved the answer to a conversation by {rows[0].restored_distance_max:.4f} at"
+        f" most. Noise alone moved one by {limits.worst:.4f}."
     )
+    unrelated = unrelated_distance(trials)
+    yield (
+        f"Another prompt's KV would move an answer by about {unrelated:.4f}. The check notices"
+        f" {limits.many:.4f} in many answers, and {limits.single:.4f} in a single one."
+    )
+    if 2 * limits.many <= unrelated < limits.single:
+        yield "So on this server it finds a fault of many loads, but may miss a fault of a few."
+    if outcome.chats:
+        rounding = statistics.median(trial.rounding for trial in outcome.chats.trials)
+        yield f"Chats are compared with computed answers. Rounding moves those by {rounding:.4f}."
     yield (
         f"Of {sum(row.prompts for row in rows)} codes, the model found"
         f" {sum(row.codes_hit for row in rows)} after a hit, and"
         f" {sum(row.codes_restored for row in rows)} after a restore."
     )
+    if outcome.unchecked:
+        lengths = " and ".join(f"{length:,}" for length in outcome.unchecked)
+        yield f"Needles of {lengths} tokens missed, so they are not checked."
     if any(counts.foreign for group in groups for counts in group.restores):
         yield "Other clients used the server. The restored tokens are a lower bound."
 
@@ -144,6 +165,12 @@ def _verdict(verdict: Verdict) -> dict[str, object]:
     return {"verdict": name, "cause": verdict.cause, "next_step": verdict.step or None}
 
 
+def _chats(group: PromptGroup) -> dict[str, object]:
+    row = attrs.asdict(_row(group))
+    rounding = statistics.median(trial.rounding for trial in group.trials)
+    return {name: row[name] for name in row if name not in _OF_HITS} | {"rounding": rounding}
+
+
 def _engine(outcome: Outcome) -> dict[str, object]:
     group = outcome.conversations
     return {
@@ -152,6 +179,8 @@ def _engine(outcome: Outcome) -> dict[str, object]:
         "conversations": group and attrs.asdict(_row(group)),
         "needles": [attrs.asdict(_row(needle)) for needle in reversed(outcome.needles)],
         "unchecked_needles": outcome.unchecked,
+        "longest_restore": outcome.longest_restore,
+        "chats": outcome.chats and _chats(outcome.chats),
         "limits": group and attrs.asdict(limits_of(group.trials)),
         "unrelated_distance": group and unrelated_distance(group.trials),
     }

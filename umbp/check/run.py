@@ -12,8 +12,8 @@ import aiohttp
 import attrs
 
 from umbp.check.client import Client, ServerError, open_session
-from umbp.check.engine import Engine, Outcome
-from umbp.check.plan import Plan, make_plan
+from umbp.check.engine import Engine, Outcome, shortest_hit
+from umbp.check.plan import CHATS, Hit, Plan, make_plan
 from umbp.check.prompts import PromptWriter
 from umbp.check.sender import Sender, together
 from umbp.check.server import Server, Undecided, has_traffic, read_server
@@ -97,11 +97,11 @@ async def _check(
     plan_for = functools.partial(
         make_plan,
         server,
+        writer,
         conversations=settings.conversations,
         longest=settings.max_length or server.model_tokens,
-        question_tokens=len(writer.ending),
     )
-    plan = plan_for(hit_tokens=server.block_tokens)
+    plan = plan_for(Hit(server.block_tokens))
     operator.tell(_announcement(server, plan, len(writer.ending)))
     if not writer.has_tokenizer:
         operator.tell("/tokenize does not work here, so the prompts mean nothing to the model.")
@@ -117,19 +117,25 @@ async def _check(
             operator.show(f"engine {label}: {text}" if are_several else text)
 
         to_rank = attrs.evolve(client, headers={"X-data-parallel-rank": str(rank)})
-        sender = Sender(to_rank if are_several else client, label, show)
-        engine = Engine(sender.salted(), server, writer)
+        sender = Sender(to_rank if are_several else client, label, show).salted()
         try:
-            return await engine.check(plan_for(hit_tokens=await engine.shortest_hit()))
+            hit = await shortest_hit(sender, server, writer)
+            return await Engine(sender, server, writer, plan_for(hit)).check()
         except Undecided as error:
             return Outcome(label, _undecided(error))
 
     outcomes = await together(check_engine(*engine) for engine in enumerate(server.engines))
-    gravest = min(outcomes, key=lambda outcome: list(Result).index(outcome.verdict.result))
+    gravest = min(outcomes, key=_standing)
     verdict = gravest.verdict
     if are_several and verdict.result is not Result.RIGHT:
         verdict = attrs.evolve(verdict, cause=f"on engine {gravest.engine}, {verdict.cause}")
     return Findings(verdict, server, outcomes)
+
+
+def _standing(outcome: Outcome) -> tuple[int, bool, int]:
+    """Puts the gravest verdict first, and among equal ones the one that covers least."""
+    rank = list(Result).index(outcome.verdict.result)
+    return rank, outcome.chats is not None, outcome.longest_restore
 
 
 def _undecided(error: Undecided) -> Verdict:
@@ -143,7 +149,8 @@ def _announcement(server: Server, plan: Plan, question_tokens: int) -> str:
     return (
         f"{server.model}: the check sends about {round(plan.tokens, -3):,} tokens{where}, and more"
         " if it must try again. This pushes other KV out of the caches.\n"
-        f"It sends {plan.conversations} conversations, needles of up to {longest:,} tokens, and"
+        f"It sends {plan.conversations} conversations, {CHATS if plan.chats else 'no'} chats,"
+        f" needles of up to {longest:,} tokens, and"
         f" prompts that fill the GPU's cache of {server.cache_tokens:,} tokens."
     )
 

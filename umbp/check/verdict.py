@@ -4,19 +4,23 @@
 import enum
 import statistics
 from collections.abc import Sequence
-from typing import Final, NamedTuple
+from typing import Final
 
 import attrs
 
-from umbp.check.compare import Trial, limits_of, unrelated_distance
+from umbp.check.compare import Limits, Trial, limits_of, unrelated_distance
+from umbp.check.prompts import CheckPrompt
 from umbp.check.server import Counts
 
 ENOUGH: Final = 0.5
 """A group counts as checked if this share of it was restored."""
 
+LOOKS: Final = 4
+"""How often a group is restored at most, while its answers stand out."""
+
 _SEVERAL: Final = 4
-_GROSS_FACTOR: Final = 3.0
-"""One answer that is this many times beyond its limit needs no second one."""
+_RETURNS: Final = 3
+"""If 3 in 100 answers jump, one of a dozen prompts jumps twice in every hundredth check."""
 _QUIETER: Final = "check an idle server with trained weights, or set VLLM_BATCH_INVARIANT=1"
 
 
@@ -33,20 +37,20 @@ class Verdict:
     """A verdict.
 
     Attributes:
-        may_change: Whether answers differ so that another restore could decide.
+        doubted: The groups whose answers stand out. More answers may change the verdict.
         lacks_restores: Whether no answer stands out, but too little was restored.
     """
 
     result: Result
     cause: str
     step: str = ""
-    may_change: bool = False
+    doubted: Sequence["PromptGroup"] = ()
     lacks_restores: bool = False
 
 
 @attrs.define
 class PromptGroup:
-    """Prompts that are restored at once: all conversations, or one needle.
+    """Prompts that are restored at once: all conversations, all chats, or one needle.
 
     Attributes:
         hit_tokens: How many of their tokens came from the GPU's cache in a hit.
@@ -56,6 +60,10 @@ class PromptGroup:
     trials: list[Trial]
     hit_tokens: int
     restores: list[Counts] = attrs.field(factory=list)
+
+    @property
+    def prompts(self) -> list[CheckPrompt]:
+        return [trial.prompt for trial in self.trials]
 
     @property
     def restored_tokens(self) -> int:
@@ -83,38 +91,33 @@ class PromptGroup:
         )
 
 
-def judge(conversations: PromptGroup, needles: Sequence[PromptGroup]) -> Verdict:
-    """Returns the verdict. Wrong needs a clear difference, and right needs a proof."""
+def judge(
+    conversations: PromptGroup, needles: Sequence[PromptGroup], chats: PromptGroup | None = None
+) -> Verdict:
+    """Returns the verdict. Wrong needs a difference that returns, and right needs a proof."""
     trials = conversations.trials
-    long_trials = [trial for needle in needles for trial in needle.trials]
-    # Long prompts may be noisier. That must not raise the limit for a conversation.
-    limits, long_limits = limits_of(trials), limits_of(trials + long_trials)
-    gaps = [gap for trial in trials for gap in trial.gaps]
-    shifted, median = sum(gap > limits.many for gap in gaps), statistics.median(gaps)
-    outliers = _outliers(trials, limits.single) + _outliers(long_trials, long_limits.single)
+    # Long prompts and chats may be noisier. That must not raise the limit for a conversation.
+    limits = limits_of(trials)
+    long_limits = limits_of(trials + [trial for needle in needles for trial in needle.trials])
+    tallies = [_Tally.of(conversations, limits), *(_Tally.of(one, long_limits) for one in needles)]
+    # A restored chat has other KV than its yardstick, so it repeats its rounding in each restore.
+    has_returned = any(far >= _RETURNS for tally in tallies for far in tally.far)
+    if chats:
+        tallies.append(_Tally.of(chats, limits_of(chats.trials).at_least(limits)))
+    far_prompts = sum(map(bool, (far for tally in tallies for far in tally.far)))
+    looks = max(len(tally.group.restores) for tally in tallies)
+    doubted = [tally.group for tally in tallies if tally.stands_out]
 
-    if (
-        shifted >= max(_SEVERAL, len(gaps) / 4)
-        or median > 2 * limits.median
-        or len(outliers) >= _SEVERAL
-        or len({outlier.restore for outlier in outliers}) > 1
-        or any(outlier.times_limit > _GROSS_FACTOR for outlier in outliers)
-    ):
-        if not any(group.restored_tokens for group in (conversations, *needles)):
+    # Each further look gives noise another chance, so it takes one more prompt.
+    if has_returned or far_prompts >= _SEVERAL + looks - 1 or any(t.is_moved for t in tallies):
+        if not any(tally.group.restored_tokens for tally in tallies):
             return Verdict(
                 Result.UNDECIDED,
                 "answers changed after the eviction, but vLLM's counters prove no restore",
                 "check the server while it is idle, and without its connector",
             )
-        count = len(_outliers(trials, min(2 * limits.median, limits.many, limits.single)))
-        count += len(_outliers(long_trials, long_limits.single))
-        return Verdict(
-            Result.WRONG,
-            f"after a restore, {count} of {sum(len(one.restored) for one in trials + long_trials)}"
-            " answers differ from the hits by more than this server's noise",
-            "stop using this connector here, and send the output of --json to its authors",
-        )
-    if conversations.restored_share < ENOUGH and not outliers:
+        return attrs.evolve(_wrong(tallies, conversations, chats), doubted=doubted)
+    if conversations.restored_share < ENOUGH and not far_prompts:
         return attrs.evolve(_too_few(conversations), lacks_restores=True)
     unrelated = unrelated_distance(trials)
     if unrelated < 2 * limits.many:
@@ -124,21 +127,78 @@ def judge(conversations: PromptGroup, needles: Sequence[PromptGroup]) -> Verdict
         )
         return Verdict(Result.UNDECIDED, cause, _QUIETER)
     # Where another prompt's KV would stay within the limit, only the noise itself clears an answer.
-    is_unclear = unrelated < limits.single and max(gaps) > max(limits.worst, unrelated / 2)
-    if outliers or is_unclear or median > limits.median or shifted >= max(2, len(gaps) / 8):
-        cause = "some answers after a restore differ from the hits, but noise could explain it"
-        return Verdict(Result.UNDECIDED, cause, f"run the check again; or {_QUIETER}", True)
+    largest = max(map(max, tallies[0].restores))
+    if not doubted and unrelated < limits.single and largest > max(limits.worst, unrelated / 2):
+        doubted = [conversations]
+    if doubted:
+        cause = (
+            "some answers after a restore differ from the hits, too seldom or too little to tell"
+            " a fault from noise"
+        )
+        step = f"run the check again, with more --conversations; or {_QUIETER}"
+        return Verdict(Result.UNDECIDED, cause, step, doubted)
     return Verdict(Result.RIGHT, "answers from restored KV agree with hits on the GPU")
 
 
-class _Outlier(NamedTuple):
-    restore: int
-    times_limit: float
+@attrs.frozen
+class _Tally:
+    """The gaps of a group's answers in each restore, and the limits for them."""
+
+    group: PromptGroup
+    limits: Limits
+    restores: list[tuple[float, ...]]
+
+    @classmethod
+    def of(cls, group: PromptGroup, limits: Limits) -> "_Tally":
+        return cls(group, limits, list(zip(*(one.gaps for one in group.trials), strict=True)))
+
+    @property
+    def far(self) -> list[int]:
+        """For each prompt, in how many restores its answer was beyond all noise."""
+        return [_beyond(gaps, self.limits.single) for gaps in zip(*self.restores, strict=True)]
+
+    @property
+    def is_moved(self) -> bool:
+        """Whether many answers of one restore differ. Restores do not add up: they may repeat."""
+        return any(
+            _beyond(gaps, self.limits.many) >= max(_SEVERAL, len(gaps) / 4)
+            or _beyond(gaps, 2 * self.limits.median) > max(_SEVERAL, len(gaps) / 2)
+            for gaps in self.restores
+        )
+
+    @property
+    def stands_out(self) -> bool:
+        gaps = [gap for restore in self.restores for gap in restore]
+        leans = len(self.group.trials) >= _SEVERAL and (
+            statistics.median(gaps) > self.limits.median
+            or _beyond(gaps, self.limits.many) >= max(2, len(gaps) / 8)
+        )
+        return leans or self.is_moved or any(self.far)
+
+    @property
+    def differing(self) -> int:
+        """How many answers differ by more than noise explains."""
+        limits = self.limits
+        limit = min(2 * limits.median, limits.many) if self.is_moved else limits.single
+        return sum(_beyond(gaps, limit) for gaps in self.restores)
 
 
-def _outliers(trials: Sequence[Trial], limit: float) -> list[_Outlier]:
-    gaps = (item for trial in trials for item in enumerate(trial.gaps))
-    return [_Outlier(restore, gap / limit) for restore, gap in gaps if gap > limit]
+def _beyond(gaps: Sequence[float], limit: float) -> int:
+    return sum(gap > limit for gap in gaps)
+
+
+def _wrong(
+    tallies: Sequence[_Tally], conversations: PromptGroup, chats: PromptGroup | None
+) -> Verdict:
+    names = {id(conversations): "conversations", id(chats): "second turns"}
+    kinds = dict.fromkeys(names.get(id(one.group), "needles") for one in tallies if one.differing)
+    total = sum(len(gaps) for tally in tallies for gaps in tally.restores)
+    return Verdict(
+        Result.WRONG,
+        f"after a restore, {sum(tally.differing for tally in tallies)} of {total} answers differ"
+        f" by more than this server's noise, in {' and '.join(kinds)}",
+        "stop using this connector here, and send the output of --json to its authors",
+    )
 
 
 def _too_few(conversations: PromptGroup) -> Verdict:

@@ -27,7 +27,10 @@ def check(
         ),
     ] = "",
     conversations: Annotated[
-        int, typer.Option(min=8, max=512, metavar="N", help="Conversations at once.")
+        int,
+        typer.Option(
+            min=8, max=512, metavar="N", help="Conversations at once. Fewer weaken the verdict."
+        ),
     ] = 64,
     max_length: Annotated[
         int | None,
@@ -43,8 +46,8 @@ def check(
 ) -> int:
     """Test whether a running vLLM answers right from restored KV.
 
-    This works with any KV connector. It loads the server for minutes, and pushes other KV out of
-    its caches. Exit status 0: right; 1: wrong; 3: undecided; 2: the server cannot be used.
+    This needs nothing of umbp in the server. It loads the server for minutes, and pushes other KV
+    out of its caches. Exit status 0: right; 1: wrong; 3: undecided; 2: the server cannot be used.
     """
     from umbp.check import report
     from umbp.check.run import Operator, Settings, run_check
@@ -78,7 +81,7 @@ def _print(findings: "Findings") -> None:
             print(f"\nengine {outcome.engine}: {outcome.verdict.result.name.lower()}")
         if outcome.conversations is not None:
             print()
-            rows = report.table(outcome.conversations, outcome.needles)
+            rows = report.table(outcome)
             console = open_console(sys.stdout)
             console.width = max(console.width, 120)  # A narrow table would cut numbers short.
             print_rows(console, report.COLUMNS, rows, numbers=True)

@@ -27,13 +27,19 @@ class Request:
     hit: int
     restored: int
     is_compared: bool
+    restored_answer: int = 0  # How many of the restored tokens are in blocks that answers filled.
 
 
 @attrs.define(kw_only=True)
 class FakeVllm:
-    """Sizes are in tokens. ``noise`` and ``fault`` return by how much a ``Request`` is off."""
+    """Sizes are in tokens. ``noise`` and ``fault`` return by how much a ``Request`` is off.
+
+    ``rounding`` returns that for KV that was computed token by token. It gets a number that is the
+    same whenever the same tokens are asked.
+    """
 
     block: int = 64
+    reported_block: int | None = None
     cache: int = 4096
     reported_cache: int | None = None
     pool: int | None = 1 << 30
@@ -42,6 +48,11 @@ class FakeVllm:
     dropped_blocks: int = 0
     noise: Callable = lambda request: 0.0
     fault: Callable = lambda request: 0.0
+    rounding: Callable = lambda number: 0.0
+    stores_answers: bool = True
+    keeps_answers: bool = True  # With windows, vLLM's own cache does not.
+    misses: Callable = lambda engine, tokens: False
+    spread: float = 10  # Of the log-probabilities.
     depends_on_kv: bool = True
     honours_salt: bool = True
     has_tokenizer: bool = True
@@ -51,6 +62,7 @@ class FakeVllm:
     routes: dict = attrs.field(factory=dict)
     requests: list = attrs.field(factory=list)
     _caches: dict = attrs.field(factory=dict)
+    _answers: set = attrs.field(factory=set)
     _counts: Counter = attrs.field(factory=Counter)
 
     async def handle(self, request):
@@ -75,7 +87,7 @@ class FakeVllm:
 
     def _metrics(self):
         lines = [
-            f'vllm:cache_config_info{{block_size="{self.block}",'
+            f'vllm:cache_config_info{{block_size="{self.reported_block or self.block}",'
             f'enable_prefix_caching="{self.prefix_caching}",'
             f'kv_cache_size_tokens="{self.reported_cache or self.cache}"}} 1'
         ]
@@ -89,41 +101,68 @@ class FakeVllm:
             lines.append(f'vllm:external_prefix_cache_queries_total{{engine="{engine}"}} {count}')
         return "\n".join(lines) + "\n"
 
-    def _cached(self, where, capacity, salt, prompt):
-        """Returns how many tokens a cache has of a prompt, and gives it the rest."""
-        cache, keys = self._caches.setdefault(where, OrderedDict()), [hash(salt)]
-        for end in range(self.block, len(prompt), self.block):
-            keys.append(hash((keys[-1], *prompt[end - self.block : end])))
-        found = next((n for n, key in enumerate(keys[1:]) if key not in cache), len(keys) - 1)
-        if len(prompt) % self.block == 0:  # vLLM computes this block again, but a pool has one.
-            keys.append(object() if where in range(self.engines) else hash((keys[-1], *prompt)))
-        for key in reversed(keys[1:]):
+    def _keys(self, salt, tokens):
+        keys = [hash(salt)]
+        for end in range(self.block, len(tokens) + 1, self.block):
+            keys.append(hash((keys[-1], *tokens[end - self.block : end])))
+        return keys[1:]
+
+    def _found(self, where, keys):
+        cache = self._caches.setdefault(where, OrderedDict())
+        found = next((n for n, key in enumerate(keys) if key not in cache), len(keys))
+        return max(0, found - self.dropped_blocks) * self.block
+
+    def _keep(self, where, capacity, keys):
+        cache = self._caches[where]
+        for key in reversed(keys):
             cache[key] = cache.pop(key, None)
         while len(cache) * self.block > capacity:
             cache.popitem(last=False)
-        return max(0, found - self.dropped_blocks) * self.block
+
+    def _generate(self, prompt, length, off, rounding, has_answer_kv):
+        """Each token depends only on those before it, whether they are a prompt or an answer."""
+        chance, total, tokens, logprobs = random.Random(len(self.requests)), sum(prompt), [], []
+        for place in range(len(prompt), len(prompt) + length):
+            model = random.Random(total * 1_000_003 + place if self.depends_on_kv else 0)
+            # Short answers are spared, so that only chats show this rounding.
+            rounded = rounding if has_answer_kv or len(tokens) > 16 else 0
+            scores = {
+                token: -self.spread * model.random() + off * chance.choice((-1, 1)) + rounded
+                for token in range(5)
+            }
+            tokens.append(max(scores, key=scores.get))
+            logprobs.append({f"token_id:{token}": score for token, score in scores.items()})
+            total += tokens[-1]
+        return tokens, logprobs
 
     def _complete(self, engine, body):
         prompt, salt, length = body["prompt"], body["cache_salt"], body["max_tokens"]
         assert len(prompt) + length <= self.model_tokens
-        hit = self._cached(engine, self.cache, salt, prompt)
-        pooled = self._cached((engine,), self.pool or 0, self.honours_salt and salt, prompt)
-        restored = max(0, pooled - hit)
-        seen = Request(engine, salt, len(prompt), hit, restored, "logprobs" in body)
+        pool, pool_salt = (engine,), self.honours_salt and salt
+        hit = self._found(engine, self._keys(salt, prompt[:-1]))
+        pool_keys = self._keys(pool_salt, prompt[:-1])
+        restored = max(0, self._found(pool, pool_keys) - hit)
+        restored *= not self.misses(engine, restored)
+        loaded = pool_keys[hit // self.block : (hit + restored) // self.block]
+        of_answer = self.block * len(self._answers.intersection(loaded))
+        seen = Request(engine, salt, len(prompt), hit, restored, "logprobs" in body, of_answer)
         self.requests.append(seen)
         for source, count in zip(
             SOURCES, (len(prompt) - hit - restored, hit, restored), strict=True
         ):
             self._counts[engine, source] += count
         off = self.noise(seen) + (self.fault(seen) if restored else 0)
-        model = random.Random(hash(tuple(prompt)) if self.depends_on_kv else 0)
-        rounding, tokens, logprobs = random.Random(len(self.requests)), [], []
-        for _ in range(length):
-            scores = {
-                token: -10 * model.random() + off * rounding.choice((-1, 1)) for token in range(5)
-            }
-            tokens.append(max(scores, key=scores.get))
-            logprobs.append({f"token_id:{token}": score for token, score in scores.items()})
+        rounding = self.rounding(sum(prompt))
+        tokens, logprobs = self._generate(prompt, length, off, rounding, of_answer > 0)
+
+        everything, in_prompt = prompt + tokens[:-1], len(prompt) // self.block
+        keys = self._keys(salt, everything if self.keeps_answers else prompt)
+        if len(prompt) % self.block == 0 and keys[in_prompt - 1] in self._caches[engine]:
+            keys[in_prompt - 1] = object()  # vLLM computes this block again, but a pool has one.
+        self._keep(engine, self.cache, keys)
+        keys = self._keys(pool_salt, everything if self.stores_answers else prompt)
+        self._answers.update(keys[in_prompt:] if length > 16 else ())
+        self._keep(pool, self.pool or 0, keys)
         choice = {"token_ids": tokens, "logprobs": {"top_logprobs": logprobs}}
         return f"data: {json.dumps({'choices': [choice]})}\n\n".replace("NaN", "null")
 

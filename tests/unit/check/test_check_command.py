@@ -17,17 +17,20 @@ from aiohttp import web
 from cli_calls import usage_error
 from fake_vllm import FakeVllm
 
-from umbp.check import engine, sender, server
+from umbp.check import chats, sender, server, yardstick
 from umbp.cli.main import main
 
 STATUS = {"right": 0, "wrong": 1, "undecided": 3}
+BEFORE_EVICTION = 1 + 3 * 9 + 8
+"""The compared answers: a warm-up, three to each prompt, and the first turns."""
 
 
 @pytest.fixture(autouse=True)
 def _no_waits(monkeypatch):
     monkeypatch.setattr(server, "_WATCH_S", 0)
     monkeypatch.setattr(sender, "_COUNTER_PAUSE_S", 0)
-    monkeypatch.setattr(engine, "ANSWER_TOKENS", 4)
+    for module in (chats, yardstick):
+        monkeypatch.setattr(module, "ANSWER_TOKENS", 4)
     monkeypatch.delenv("VLLM_API_KEY", raising=False)
 
 
@@ -58,18 +61,38 @@ def test_it_says_what_it_sends_and_shows_its_evidence(capsys):
     announced = int(re.search(r"sends about ([\d,]+) tokens", error)[1].replace(",", ""))
     assert sum(one.length for one in fake.requests) == pytest.approx(announced, rel=0.05)
     assert "pushes other KV out of the caches" in error
-    restored = sum(one.restored for one in fake.requests if one.is_compared and one.length < 900)
+    restored = sum(one.restored for one in fake.requests if 700 < one.length < 900)
     assert re.search(rf"64 at once +{restored:,} +100% +64/64 +64/64( +[\d.,]+){{5}}\n", output)
     assert re.search(r"needle 8,1\d\d +8,128 +100%", output)
-    assert output.endswith("\nright: answers from restored KV agree with hits on the GPU\n")
+    assert re.search(r"8 chats +2,048 +100% +- +8/8 +- ", output)
+    assert "may miss a fault of a few" not in output
+    assert output.endswith(
+        "\nright: answers from restored KV agree with hits on the GPU, in restores of up to 8,128"
+        " tokens, and in second turns\n"
+    )
+
+
+def test_it_says_what_it_can_miss_if_answers_depend_little_on_their_kv(capsys):
+    with FakeVllm(spread=0.2).running() as url:
+        assert main(["check", url, "--conversations=8"]) == 0
+    assert re.search(
+        r"KV would move an answer by about 0\.0[4-9]\d+\. The check notices 0\.0150 in many"
+        r" answers, and 0\.1500 in a single one\.\nSo on .* may miss a fault of a few\.",
+        capsys.readouterr().out,
+    )
 
 
 def test_each_run_has_its_own_salt_and_prompts(check):
     fake = FakeVllm(honours_salt=False)
-    assert [check(fake)["verdict"] for _ in range(2)] == ["right"] * 2
-    assert len({one.salt for one in fake.requests}) == 2
+    salts = []
+    for _ in range(2):
+        fake.requests.clear()
+        assert check(fake)["verdict"] == "right"
+        salts.append({one.salt for one in fake.requests})
+    assert salts[0].isdisjoint(salts[1])
 
 
+LONG_BLOCKS = {"block": 12288, "cache": 50_000, "model_tokens": 16384}
 SERVERS = {
     "long blocks": {"block": 2000, "cache": 100_000, "model_tokens": 16384},
     "a drafter": {"block": 544, "dropped_blocks": 1, "cache": 16384, "model_tokens": 4096},
@@ -90,19 +113,69 @@ def test_a_fault_decides_the_verdict(check, kind, fault, verdict):
     assert found["engines"][0]["conversations"]["restored_share"] == 1
 
 
+@pytest.mark.parametrize("reported_block", [12288, 1536])
+def test_the_blocks_of_eight_context_parallel_ranks_are_checked(check, reported_block):
+    found = check(FakeVllm(reported_block=reported_block, **LONG_BLOCKS))
+    assert found["cause"].endswith("in restores of up to 12,288 tokens, and in second turns")
+
+
 def test_answers_of_nan_are_wrong(check):
     assert check(FakeVllm(fault=lambda _: math.nan))["verdict"] == "wrong"
 
 
 def test_a_slight_fault_of_the_longest_prompts_is_wrong_when_it_comes_again(check):
     fake = FakeVllm(fault=lambda request: 0.2 * (request.length > 900))
-    assert said(check(fake)).startswith("wrong: after a restore, 2 of 18 answers differ")
+    assert said(check(fake)).startswith(
+        "wrong: after a restore, 3 of 19 answers differ by more than this server's noise,"
+        " in needles"
+    )
 
 
-def test_one_slight_difference_that_does_not_come_again_is_undecided(check):
-    offs = itertools.chain([0.2], itertools.repeat(0))
+@pytest.mark.parametrize("off", [0.2, 5])
+def test_one_difference_that_does_not_come_again_is_neither_wrong_nor_right(check, off):
+    offs = itertools.chain([off], itertools.repeat(0))
     fake = FakeVllm(fault=lambda request: request.is_compared and next(offs))
     assert "undecided: some answers" in said(check(fake))
+
+
+def test_a_fault_of_every_fifth_load_is_wrong(check):
+    loads = itertools.count()
+    assert check(FakeVllm(fault=lambda _: next(loads) % 5 == 0))["verdict"] == "wrong"
+
+
+ANSWERS = {
+    "short blocks": {"block": 16},
+    "long blocks": SERVERS["long blocks"],
+    "a drafter": SERVERS["a drafter"],
+    "a short model without a tokenizer": {"block": 32, "model_tokens": 320, "has_tokenizer": False},
+    "windows": {"keeps_answers": False},
+    "a pool that loses the chats at first": {"cache": 16384, "pool": 26_000},
+}
+
+
+@pytest.mark.parametrize("kind", ANSWERS)
+def test_spoiled_kv_of_answers_is_wrong(check, kind):
+    found = check(FakeVllm(fault=lambda request: request.restored_answer > 0, **ANSWERS[kind]))
+    assert found["verdict"] == "wrong"
+    assert found["cause"].endswith("noise, in second turns")
+
+
+@pytest.mark.parametrize(
+    "settings", [{"stores_answers": False}, {"honours_salt": False}, {"model_tokens": 100}]
+)
+def test_right_says_if_it_covers_no_answers(check, settings):
+    found = check(FakeVllm(rounding=lambda _: 0.3, **settings))
+    assert said(found).startswith("right")
+    assert found["cause"].endswith("but no KV of answers was checked")
+    assert found["engines"][0]["chats"] is None
+
+
+@pytest.mark.parametrize("keeps_answers", [True, False])
+def test_rounding_in_the_kv_of_answers_is_no_fault(check, keeps_answers):
+    found = check(FakeVllm(rounding=lambda _: 0.3, keeps_answers=keeps_answers))
+    assert found["verdict"] == "right"
+    row = found["engines"][0]["chats"]
+    assert (row["restored_distance"], row["rounding"]) == pytest.approx((0.3, 0.3))
 
 
 def test_rounding_in_what_is_computed_again_is_no_fault(check):
@@ -116,12 +189,32 @@ def test_rounding_in_what_is_computed_again_is_no_fault(check):
     assert check(fake)["verdict"] == "right"
 
 
-def test_a_pool_with_room_for_the_conversations_is_right_and_names_the_needle_that_missed(check):
-    """The pool has 16,384 tokens for the eviction, and 8,704 for the conversations."""
-    found = check(FakeVllm(cache=16384, pool=27_000, model_tokens=4096))
-    assert found["verdict"] == "right"
-    (length,) = found["engines"][0]["unchecked_needles"]
-    assert f"needles of {length:,} tokens missed" in found["cause"]
+@pytest.mark.parametrize(("fault", "verdict"), [(0, "right"), (1, "wrong")])
+@pytest.mark.parametrize("pool", [27_000, 12_000])
+def test_a_needle_that_missed_is_tried_again(check, pool, fault, verdict):
+    """The first pool keeps the conversations through the eviction, and the second one nothing."""
+    fake = FakeVllm(cache=16384, pool=pool, model_tokens=8192)
+    fake.fault = lambda request: fault * (request.restored > 8000)
+    found = check(fake)
+    assert (found["verdict"], found["engines"][0]["longest_restore"]) == (verdict, 8128)
+
+
+def longer_than(limit):
+    return lambda engine, tokens: tokens > limit
+
+
+def test_a_needle_that_misses_again_is_halved_and_right_names_the_longest_restore(check):
+    found = check(FakeVllm(cache=20_000, model_tokens=16384, misses=longer_than(9000)))
+    assert said(found).startswith("right")
+    assert "in restores of up to 8,128 tokens" in found["cause"]
+    assert found["engines"][0]["unchecked_needles"] == [16339]
+
+
+def test_the_verdict_on_several_engines_names_what_all_of_them_cover(check):
+    fake = FakeVllm(engines=2, cache=20_000, model_tokens=16384)
+    fake.misses = lambda engine, tokens: engine == 1 and tokens > 9000
+
+    assert "in restores of up to 8,128 tokens" in check(fake)["cause"]
 
 
 @pytest.mark.parametrize(
@@ -129,6 +222,9 @@ def test_a_pool_with_room_for_the_conversations_is_right_and_names_the_needle_th
     [
         ({"pool": None}, "has no KV connector; start vLLM with --kv-transfer-config"),
         ({"pool": 64}, "restored none of the conversations; give it more room"),
+        ({"misses": longer_than(600)}, "no long one was checked: a needle of 960 tokens missed"),
+        ({"model_tokens": 8192, "cache": 2048}, "got no hit on the GPU to judge it by"),
+        ({"dropped_blocks": 100}, "up to 513 tokens got no hit in vLLM's own cache"),
         ({"prefix_caching": False}, "--enable-prefix-caching"),
         ({"depends_on_kv": False}, "wrong KV would not show"),
         ({"noise": lambda _: 5}, "wrong KV would not show"),
@@ -149,7 +245,11 @@ def test_answers_that_change_after_a_miss_are_not_forgotten(check):
 
     def after_a_miss(request):
         asked = sum(one.is_compared for one in fake.requests)
-        return asked > 1 + 3 * 9 and not request.restored and request.salt == fake.requests[0].salt
+        return (
+            asked > BEFORE_EVICTION
+            and not request.restored
+            and request.salt == fake.requests[0].salt
+        )
 
     fake.noise = after_a_miss
     assert said(check(fake)).startswith("undecided: answers changed after the eviction")
@@ -200,7 +300,7 @@ def test_the_restores_of_other_clients_prove_nothing(check):
     fake = FakeVllm(pool=64)
 
     def others_begin_after_the_hits(_):
-        if sum(one.is_compared for one in fake.requests) > 1 + 3 * 9:
+        if sum(one.is_compared for one in fake.requests) > BEFORE_EVICTION:
             fake.foreign = Counter(external_kv_transfer=100_000)
         return 0
 

@@ -7,11 +7,11 @@ from collections import Counter
 import pytest
 
 from umbp.check.client import ModelAnswer
-from umbp.check.compare import Trial, distance
+from umbp.check.compare import Trial, distance, limits_of
 from umbp.check.prompts import CheckPrompt
 from umbp.check.server import Counts
 from umbp.check.text import Case
-from umbp.check.verdict import PromptGroup, Result, judge
+from umbp.check.verdict import LOOKS, PromptGroup, Result, judge
 
 NOISES = {
     "dense": lambda chance: chance.lognormvariate(-3.5, 0.3),
@@ -34,8 +34,8 @@ def test_a_token_that_one_answer_does_not_list_counts_as_its_least_likely():
     assert distance(answer({"a": -1, "b": -5}), answer({"c": -1, "b": -5})) == pytest.approx(8 / 3)
 
 
-def verdicts(servers, noise, fault=lambda number: 0):
-    """Counts the verdicts on many servers. Each gets a second restore if that may change it."""
+def verdicts(servers, noise, fault=lambda number: 0, conversations=64, computes_again=False):
+    """Counts the verdicts on many servers. Each is restored again while answers stand out."""
     found, chance = Counter(), random.Random(0)
 
     def off(number, more=0):
@@ -45,12 +45,17 @@ def verdicts(servers, noise, fault=lambda number: 0):
 
     for _ in range(servers):
         prompt = CheckPrompt(Case(1, 100, 0.5), [], 0)
-        trials = [Trial(prompt, [off(n)], (off(n), off(n))) for n in range(64)]
-        group = PromptGroup(trials, 6400, [Counts(restored=6400)])
-        for _ in range(2):
+        trials = [Trial(prompt, [off(n)], (off(n), off(n))) for n in range(conversations)]
+        group = PromptGroup(trials, 6400)
+        for _ in range(LOOKS):
+            group.restores.append(Counts(restored=6400))
             for number, trial in enumerate(trials):
                 trial.restored.append(off(number, fault(number)))
-            if not (verdict := judge(group, [])).may_change:
+            if (verdict := judge(group, [])).doubted and computes_again:
+                for number, trial in enumerate(trials):
+                    trial.computed.append(off(number))
+                verdict = judge(group, [])
+            if verdict.result is Result.WRONG or not verdict.doubted:
                 break
         found[verdict.result] += 1
     return found
@@ -75,3 +80,51 @@ def test_a_fault_is_wrong_despite_noise(kind, fault):
 
 def test_rare_jumps_do_not_hide_a_small_fault_of_every_answer():
     assert verdicts(20, NOISES["experts, with rare jumps"], lambda _: 0.09)[Result.RIGHT] == 0
+
+
+@pytest.mark.parametrize(("rate", "size"), [(0.03, 0.6), (0.01, 2), (0.06, 0.3)])
+def test_jumps_do_not_convict_with_few_conversations(rate, size):
+    def noise(chance):
+        return size if chance.random() < rate else 0.01
+
+    found = verdicts(200, noise, conversations=8, computes_again=True)
+    assert found[Result.WRONG] <= 1
+    assert found[Result.RIGHT] >= 160
+
+
+def test_more_computed_answers_do_not_widen_the_limits_for_many_answers():
+    trials = group_of([0] * 64).trials
+    for first in range(4):
+        for number, trial in enumerate(trials):
+            off = 0.05 if number % 4 != first or number > 16 else 0.1
+            trial.computed.append(answer({"a": -9 * (number % 2) - off}))
+    assert (limits_of(trials).many, limits_of(trials).single) == pytest.approx((0.075, 0.3))
+
+
+def group_of(*restores):
+    """Returns a group without noise. Each restore has how far its answers are off."""
+    trials = []
+    for number, offs in enumerate(zip(*restores, strict=True)):
+        hit, *restored = (answer({"a": -9 * (number % 2) - off}) for off in (0, *offs))
+        trials.append(Trial(CheckPrompt(Case(1, 100, 0.5), [], 0), [hit], (hit, hit), restored))
+    return PromptGroup(trials, 800, [Counts(restored=800)] * len(restores))
+
+
+CLEAN, TWO_FAR = [0] * 8, [1, 1] + [0] * 6
+
+
+@pytest.mark.parametrize(
+    ("restores", "of_conversations", "of_chats"),
+    [
+        ([TWO_FAR] * 2, Result.UNDECIDED, Result.UNDECIDED),
+        ([TWO_FAR, CLEAN, CLEAN, CLEAN], Result.UNDECIDED, Result.UNDECIDED),
+        ([TWO_FAR, CLEAN, TWO_FAR, TWO_FAR], Result.WRONG, Result.UNDECIDED),
+        ([TWO_FAR, TWO_FAR[::-1]], Result.UNDECIDED, Result.UNDECIDED),
+        ([TWO_FAR, [0] * 5 + [1] * 3], Result.WRONG, Result.WRONG),
+        ([[0.1, 0.1] + [0] * 6] * 4, Result.UNDECIDED, Result.UNDECIDED),
+        ([[0.1] * 4 + [0] * 4], Result.WRONG, Result.WRONG),
+    ],
+)
+def test_a_difference_must_return_or_be_in_many_prompts(restores, of_conversations, of_chats):
+    assert judge(group_of(*restores), []).result is of_conversations
+    assert judge(group_of(CLEAN), [], group_of(*restores)).result is of_chats
