@@ -145,8 +145,9 @@ def test_a_postponed_store_leaves_out_blocks_that_vllm_has_reused(make_rig):
     rig = make_rig(blocks=31, step_tokens=512, max_pinned_percent=10)
     rig.pool.holds_stores = True
     for number, blocks in enumerate((20, 15)):
-        rig.add(f"request {number}", prompt(number, blocks)[:-1])
-        rig.step()
+        request = rig.add(f"request {number}", prompt(number, blocks)[:-1])
+        while not request.is_finished():
+            rig.step()
     rig.pool.release()
     rig.run()
     assert restored(rig, prompt(0, 20)) == 15 * BLOCK_TOKENS

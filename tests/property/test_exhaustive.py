@@ -133,7 +133,7 @@ REQUEST_FIELDS = (
     "hit_end_tokens hit load_begin_tokens answered_s load_job_id skips_lookups skips_stores "
     "planned_tokens store_end_tokens open_leases postponed_stores wait wait_deadline_s is_new "
     "adapter keeps_place is_parked load reserved_blocks joined joined_tokens object_pin "
-    "offered_free_blocks is_asked_again asked_blocks lookup_extra_s"
+    "offered_free_blocks is_asked_again asked_blocks lookup_extra_s parked_s"
 )
 LEASE_FIELDS = (
     "job_id request generation kind epoch parts block_count begin_tokens end_tokens ranks_left "
@@ -147,6 +147,6 @@ LEASE_FIELDS = (
 CORE_FIELDS = (
     "limits epoch requests leases loads parked_loads reserved_blocks other_loads asked_blocks "
     "store_waits postponed "
-    "filling counters quarantine deadlines pinned_blocks sync_loads local_cache_is_stale "
-    "now_s _all_ranks _table _submitted_s _out emit next_id refreshes _handlers"
+    "filling counters quarantine deadlines pinned_blocks stores_keep_up sync_loads "
+    "local_cache_is_stale now_s _all_ranks _table _submitted_s _out emit next_id refreshes _handlers"
 )

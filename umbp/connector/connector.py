@@ -5,6 +5,7 @@ vLLM creates one connector in the scheduler and one in every worker. Each connec
 side for its process, and vLLM calls only the methods of that side.
 """
 
+import contextlib
 import logging
 import os
 from collections.abc import Iterable, Sequence
@@ -59,6 +60,7 @@ from umbp.connector.topology import RankKV, Topology
 from umbp.connector.vllm_compat.engine import unwrap_config_errors
 from umbp.connector.vllm_compat.heads import head_copies
 from umbp.connector.vllm_compat.hooks import check_hooks
+from umbp.connector.vllm_compat.last_steps import store_before_shutdown
 from umbp.connector.vllm_compat.nodes import promise_fingerprints
 from umbp.connector.vllm_compat.pipeline import is_before_last_pp_rank
 from umbp.connector.vllm_compat.running import (
@@ -114,6 +116,7 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
         self._disk_speed: DiskSpeedWatch | None = None
         self._worker_parts: WorkerParts | None = None
         self._unfilled: UnfilledBlocks | None = None
+        self._patches = contextlib.ExitStack()
         self._process_id = os.getpid()
         self._spans = None
         if is_scheduler:
@@ -264,6 +267,8 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
         full_groups = {one.index for one in rules.groups if one.is_full}
         local_hits = None if scheduler is None else scheduler.local_hits(self, full_groups)
         self.scheduler_side.bind(rules, kv_cache_manager.block_pool, scheduler, local_hits)
+        if self._is_lasting:
+            self._patches.enter_context(store_before_shutdown(self.scheduler_side))
         if wants_kv_events(self._vllm_config):
             self._kv_events = KVEvents(
                 self.scheduler_side.core,
@@ -500,6 +505,7 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
             self.scheduler_side.close()
         if self._unfilled is not None:
             self._unfilled.close()
+        self._patches.close()
         if self._spans is not None:
             self._spans.close(_SPANS_TIMEOUT_S)
         if self._worker_parts is not None:

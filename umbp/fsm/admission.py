@@ -69,10 +69,11 @@ def _wait(core: "Core", request: RequestContext, facts: events.AdmissionAsked, w
         core.store_waits += wait is _STORE
         core.counters.admissions_put_off += 1
     looks_ahead = row.looks_ahead or facts.is_behind_lookup
-    skips = (row.may_pass or looks_ahead) and not request.keeps_place and facts.skipped < SKIPS_MAX
-    may_pass = skips and row.may_pass
+    gives_way = row.may_pass or (row.yields_if_slow and facts.has_slow_load)
+    skips = (gives_way or looks_ahead) and not request.keeps_place and facts.skipped < SKIPS_MAX
+    may_pass = skips and gives_way
     # Behind a parked request, the engine has others that it must start to free their reserve.
-    stops = not skips and not request.is_parked
+    stops = not (skips or request.is_parked or facts.is_idle)
     request.is_parked = False
     core.emit(commands.Delay(request, wait, may_pass, stops))
 
@@ -108,13 +109,13 @@ def leave_queue(core: "Core", request: RequestContext, _: object = None) -> None
 
 def park(core: "Core", request: RequestContext, _: events.OtherLoadAdmitted) -> None:
     """Lets the request wait for the other connector."""
-    request.wait, request.is_parked = Wait.OTHER_LOAD, True
+    request.wait, request.is_parked, request.parked_s = Wait.OTHER_LOAD, True, core.now_s
     core.other_loads[request] = None
 
 
 def reserve(core: "Core", request: RequestContext, load: TransferLease, blocks: int) -> None:
     """Parks a request for its load, and keeps free the blocks that it then needs to start."""
-    request.wait, request.is_parked = Wait.LOAD, True
+    request.wait, request.is_parked, request.parked_s = Wait.LOAD, True, core.now_s
     request.load, request.reserved_blocks = load, blocks
     core.parked_loads[load.job_id] = load
     core.reserved_blocks += blocks

@@ -100,6 +100,7 @@ class Core(StoreRules):
         postponed: Stores that wait for room below the limits, the oldest first.
         filling: Contexts that may still have blocks to store, by request id.
         pinned_blocks: Number of blocks that open leases pin. A block counts once for each lease.
+        stores_keep_up: Stores beyond the limit on pins may wait with their pins (``StoreQueue``).
         local_cache_is_stale: The engine's own cache may hold KV from before the last reset.
         emit: Adds a command to the list that the current call returns.
     """
@@ -121,6 +122,7 @@ class Core(StoreRules):
         self.quarantine = Quarantine(limits.quarantine_s)
         self.deadlines: DeadlineQueue[RequestContext | TransferLease] = DeadlineQueue()
         self.pinned_blocks = 0
+        self.stores_keep_up = False
         self.sync_loads = 0
         self.local_cache_is_stale = False
         self.now_s = 0.0

@@ -13,6 +13,7 @@ from umbp.errors import UsageError
 from umbp.fsm import admission, commands, events
 from umbp.fsm.lease import LeaseKind, LeasePart, LoadMode, PostponedStore, TransferLease
 from umbp.fsm.request import NOT_ADMITTED, RequestContext, RequestState, Wait
+from umbp.fsm.store_rules import POSTPONED_MAX
 
 if TYPE_CHECKING:
     from umbp.fsm.core import Core
@@ -421,12 +422,17 @@ def abandon_lease(core: "Core", lease: TransferLease, _: events.LeaseExpired) ->
     core.counters.leases_stalled += 1
 
 
-def withdraw_store(core: "Core", lease: TransferLease, _: events.StoreWithdrawn) -> None:
-    """Gives up a store before the workers hear of it."""
+def withdraw_store(core: "Core", lease: TransferLease, event: events.StoreWithdrawn) -> None:
+    """Gives up a store before the workers hear of it, or postpones it."""
     if lease.kind is not _STORE:
         raise UsageError(f"{lease.identity} cannot be withdrawn, because the engine waits for it")
-    lease.failed = True
+    lease.failed, request = True, lease.request
     core.counters.stores_failed += 1
+    core.counters.declined_pin_limit += event.is_postponed
+    if event.is_postponed and request is not None and len(core.postponed) < POSTPONED_MAX:
+        request.postponed_stores += 1
+        begin, end = lease.begin_tokens, lease.end_tokens
+        core.postponed.append(PostponedStore(request, begin, end, lease.parts, lease.block_count))
 
 
 def extend_lease(core: "Core", lease: TransferLease, event: events.LeaseExtended) -> None:

@@ -39,10 +39,12 @@ class AdmissionAsked:
         unstored_depth: How far its blocks reach into the free ones, if some are not stored yet.
         is_synchronous: The engine is set to load before the forward pass.
         hides_in_step: Its load would take no longer than the step.
-        is_behind_lookup: The request that may not be passed waits only for its repeated lookup.
+        is_behind_lookup: It may not pass an earlier request, but its lookup may begin.
         joined_is_gone: The last load that it waited for has come, and may be evicted again.
         lapsed_blocks: The reserve of requests that have gone back into the queue after a failure.
-        batch: None if no request loads.
+        batch: None if no request loads, and no LoRA slot is owed.
+        has_slow_load: A parked request's load has outlasted ``PATIENCE_S`` and a step.
+        is_idle: Besides, no request runs. So any with nothing to load may start.
     """
 
     request_id: str
@@ -61,6 +63,8 @@ class AdmissionAsked:
     joined_is_gone: bool = False
     lapsed_blocks: int = 0
     batch: BatchShare | None = None
+    has_slow_load: bool = False
+    is_idle: bool = False
 
 
 @value(eq=False)
@@ -290,9 +294,13 @@ class LeaseSent:
 
 @value(eq=False)
 class StoreWithdrawn:
-    """Takes the place of ``LeaseSent`` for a store whose blocks may have wrong or outdated KV."""
+    """Takes the place of ``LeaseSent`` for a store whose blocks may have wrong or outdated KV.
+
+    With ``is_postponed``, the KV is right, but the store pins too many blocks. See ``StoreQueue``.
+    """
 
     job_id: int
+    is_postponed: bool = False
 
 
 @value(eq=False)

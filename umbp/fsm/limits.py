@@ -1,11 +1,14 @@
 # SPDX-License-Identifier: Apache-2.0
 """Timeouts and other limits of ``Core``."""
 
-from typing import Any
+from typing import Any, Final
 
 import attrs
 
 from umbp.errors import UsageError
+
+PATIENCE_S: Final = 0.05
+"""A transfer counts as slow only after this time, which allows for threads and messages."""
 
 
 def _positive(_: object, attribute: "attrs.Attribute[Any]", value: float) -> None:
@@ -29,7 +32,7 @@ class CoreLimits:
         idle_timeout_s: The core drops a request that the engine has not mentioned for this long.
         quarantine_s: A key that failed to load counts as a miss for this long. 0: no quarantine.
         open_leases_max: No store begins while this many transfers are open.
-        pinned_blocks_max: No store begins if more blocks than this would be pinned.
+        pinned_blocks_max: No store is sent if running transfers would pin more blocks than this.
         lazy_blocks_max: Like ``pinned_blocks_max``, but for deferred stores. 0: no lazy offload.
         refreshes: Whether the core gives the command ``RefreshPrefix``.
         refresh_blocks: A running request is refreshed when transfers have moved this many blocks.

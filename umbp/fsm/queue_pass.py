@@ -12,6 +12,8 @@ This happens before ``Core.step``, because a lookup has events of its own. The d
 on ``AdmissionAsked`` alone, so a trace can replay it.
 """
 
+import itertools
+import math
 from collections.abc import Callable, Mapping
 from typing import Any, Final, TypeAlias
 
@@ -21,11 +23,14 @@ from umbp.fsm.admission import may_pin
 from umbp.fsm.commands import Delay
 from umbp.fsm.core import Core
 from umbp.fsm.events import AdmissionAsked
+from umbp.fsm.limits import PATIENCE_S
+from umbp.fsm.lora_slots import LoraSlots
 from umbp.fsm.request import RequestContext, Wait
 from umbp.fsm.waits import TESTED_ROWS, WAITS, Fact, wait_of
 
 # Before Python 3.12, access to the members of an enum is slow.
 _ROOM: Final = Wait.ROOM
+_FOR_LOAD: Final = (Wait.LOAD, Wait.OTHER_LOAD)
 _HIT: Final = Fact.HIT
 _GPU_BLOCKS: Final = Fact.GPU_BLOCKS
 _UNSTORED: Final = Fact.UNSTORED
@@ -67,6 +72,7 @@ class QueuePass:
     Attributes:
         is_closed: No request may start in this step.
         delayed: The requests that the core has made wait in the last step.
+        slots: Who may use the engine's LoRA slots.
     """
 
     def __init__(self, core: Core, gatherers: Mapping[Fact, Callable[[Inquiry], None]]) -> None:
@@ -90,6 +96,13 @@ class QueuePass:
         self._skipped = 0
         # The lookup that was open before the present question.
         self._question_id: int | None = None
+        self.slots = LoraSlots()
+        # See ``AdmissionAsked``. Both hold for a whole step.
+        self._has_slow_load = self._is_idle = False
+        # When a way through the whole queue last found no request to start.
+        self._searched_s = -math.inf
+        # The circumstances in which a costly fact last confirmed a wait, and the free blocks then.
+        self._confirmed_in: tuple[object, int] = (None, 0)
 
     def _may_matter(self, request: RequestContext) -> tuple[Facts, Facts]:
         """Returns the cheap facts that can now make a request wait, before and after its lookup."""
@@ -106,7 +119,7 @@ class QueuePass:
                     break
         if core.parked_loads:
             after = _PARKED_LOADS
-        elif core.other_loads:
+        elif core.other_loads or self.slots.closed:
             after = _OTHER_LOADS
         if core.reserved_blocks or request.is_parked:
             after += _RESERVE
@@ -136,6 +149,8 @@ class QueuePass:
         core, gatherers, rows = self._core, self._gatherers, TESTED_ROWS
         request, facts = inquiry.request, inquiry.facts
         facts.skipped, self._question_id = self._skipped, request.question_id
+        if self._has_slow_load:
+            facts.has_slow_load, facts.is_idle = True, self._is_idle and not self.is_closed
         before, after = self._may_matter(request)
         if before:
             for fact in before:
@@ -147,7 +162,9 @@ class QueuePass:
                 return
         gatherers[_HIT](inquiry)
         if facts.is_behind_lookup:
-            return
+            if not facts.is_idle or inquiry.hit != 0:
+                return
+            facts.is_behind = facts.is_behind_lookup = False
         if inquiry.hit and _GPU_BLOCKS in gatherers:
             gatherers[_GPU_BLOCKS](inquiry)
         hit, tested = inquiry.hit, 0
@@ -157,7 +174,8 @@ class QueuePass:
             for fact in after:
                 gatherers[fact](inquiry)
             for at, fact in self._confirmed:
-                if rows[at][2](core, request, facts, hit):
+                wait, _, condition = rows[at]
+                if condition(core, request, facts, hit) and not self._is_confirmed(inquiry, wait):
                     gatherers[fact](inquiry)
         if has_unstored:
             tested = self._unstored_at
@@ -174,9 +192,18 @@ class QueuePass:
         ):
             gatherers[_OVERLAP](inquiry)
 
+    def _is_confirmed(self, inquiry: Inquiry, wait: Wait) -> bool:
+        """Returns whether a request has this wait already, and nothing has made room since."""
+        request, facts = inquiry.request, inquiry.facts
+        reserved = self._core.reserved_blocks - facts.lapsed_blocks
+        now = request, facts.local_tokens, inquiry.whole_tokens, reserved
+        then, free_blocks = self._confirmed_in
+        self._confirmed_in = now, facts.free_blocks
+        return request.wait is wait and now == then and facts.free_blocks <= free_blocks
+
     def _gather_queue(self, inquiry: Inquiry) -> None:
         if self.is_closed or self._first not in (None, inquiry.request):
-            looks_ahead = self._looks_ahead and not self.is_closed
+            looks_ahead = (self._looks_ahead or self._is_idle) and not self.is_closed
             inquiry.facts.is_behind, inquiry.facts.is_behind_lookup = not looks_ahead, looks_ahead
 
     def note(self, delay: Delay) -> None:
@@ -191,3 +218,26 @@ class QueuePass:
         """Notes that the engine asks about no more requests in this step."""
         self._first, self._looks_ahead, self._skipped, self.is_closed = None, False, 0, False
         self.delayed, self._delaying = self._delaying, set()
+
+    def watch_loads(self, heard_s: float, now_s: float, *, runs_requests: bool) -> None:
+        """Finds out how the next step treats loads. Call this after ``end``.
+
+        Every load that ended before ``heard_s`` has been reported, however long a step takes.
+        """
+        core = self._core
+        if self._is_idle and not runs_requests and not core.asked_blocks:
+            # The whole queue costs time, which the threads that copy may need.
+            self._searched_s = now_s
+        own = (load.request for load in core.parked_loads.values())
+        self._has_slow_load = any(
+            one is not None and one.wait in _FOR_LOAD and one.parked_s + PATIENCE_S < heard_s
+            for one in itertools.chain(own, core.other_loads)
+        )
+        self._is_idle = (
+            self._has_slow_load and not runs_requests and self._searched_s + PATIENCE_S < now_s
+        )
+
+    @property
+    def minds_loads(self) -> bool:
+        """Whether ``watch_loads`` has anything to do."""
+        return bool(self._core.parked_loads or self._core.other_loads or self._has_slow_load)

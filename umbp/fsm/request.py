@@ -86,7 +86,8 @@ class BatchShare:
         loading: The number of these requests.
         urgent: Those among them that are more urgent.
         backlog_steps: With priorities, the steps that their prompts will fill, without the longest.
-        lacks_lora_slot: All loading and running requests leave no slot for the request's adapter.
+        lacks_lora_slot: All loading and running requests leave no slot for the request's adapter,
+            or that slot is owed to an earlier request. See ``LoraSlots``.
     """
 
     places: int
@@ -164,6 +165,7 @@ class RequestContext(Timed):
     object_pin: ObjectPin | None = None  # If the last offer was an ``in_step`` load.
     load: "TransferLease | None" = None  # The one that it is parked for, also after that has ended.
     reserved_blocks: int = 0  # The free blocks that it needs to start after that load.
+    parked_s: float = 0.0  # When it last got blocks for a load of any connector.
 
     # ---- Its transfers. ``effects`` and ``Core`` write these.
     load_job_id: int | None = None  # Of the load that this life waits for.

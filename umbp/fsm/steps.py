@@ -12,7 +12,7 @@ Nothing here changes the state of a lease. The connector tells ``Core`` what fol
 import math
 from collections import deque
 from collections.abc import Iterator, Sequence
-from typing import Generic, TypeVar
+from typing import Final, Generic, TypeVar
 
 import attrs
 
@@ -21,6 +21,9 @@ from umbp.fsm.lease import LeaseKind, LeaseState, TransferLease
 
 SourceT = TypeVar("SourceT")
 
+_DECAY: Final = 0.75
+"""Each step that computes scales the weight of earlier ones in ``Steps.token_s`` by this."""
+
 
 @attrs.define(eq=False)
 class PlannedStep(Generic[SourceT]):
@@ -28,9 +31,13 @@ class PlannedStep(Generic[SourceT]):
 
     number: int
     planned_s: float
-    computes: bool
+    tokens: int
     sent: Sequence[TransferLease]
     source: SourceT
+
+    @property
+    def computes(self) -> bool:
+        return self.tokens > 0
 
 
 class Steps(Generic[SourceT]):
@@ -40,6 +47,7 @@ class Steps(Generic[SourceT]):
         number: Of the step that the engine is planning, or plans next.
         under_way: The steps before it that are neither received nor lost, the oldest first.
         unsent: The transfers that no message has carried yet, in order.
+        heard_s: The scheduler has the answers to all transfers that ended before this time.
     """
 
     def __init__(self) -> None:
@@ -48,40 +56,57 @@ class Steps(Generic[SourceT]):
         self.unsent: list[TransferLease] = []
         # The transfers of lost steps. The next message tells the workers about them.
         self._resent: list[TransferLease] = []
-        # The scheduler has the answers to all transfers that ended before this time.
-        self._heard_s = -math.inf
+        self.heard_s = -math.inf
+        self._received_s = -math.inf
+        self._computing_s = self._tokens = 0.0
+
+    @property
+    def token_s(self) -> float:
+        """How long the engine has lately taken for a token."""
+        return self._computing_s / self._tokens if self._tokens else 0.0
 
     def add(self, lease: TransferLease, step: int | None = None) -> None:
         """Queues a transfer. ``step`` is the last that may write its blocks; None: the next one."""
         lease.step = self.number if step is None else step
         self.unsent.append(lease)
 
-    def take_ready(self, *, computes: bool) -> list[TransferLease]:
-        """Returns the transfers that the next message may carry. ``computes`` is about its step."""
+    def take_ready(self, *, computes: bool, blocks: int | None = None) -> list[TransferLease]:
+        """Returns the transfers that the next message may carry. ``computes`` is about its step.
+
+        Its stores have at most ``blocks`` blocks, and none passes one that is too large.
+        """
         if not self.unsent:
             return []
         own = self.number if computes else math.inf
-        first = next((one.number for one in self.under_way if one.computes), own)
+        first = next((one.number for one in self.under_way if one.tokens), own)
+        room = math.inf if blocks is None else blocks
         ready: list[TransferLease] = []
         unsent, self.unsent = self.unsent, []
         for lease in unsent:
-            waits = lease.kind is LeaseKind.STORE and lease.step >= first and lease.is_open
+            waits = lease.kind is LeaseKind.STORE and lease.is_open
+            if waits and lease.step < first:
+                room -= lease.block_count
+                waits = room < 0
             (self.unsent if waits else ready).append(lease)
         return ready
 
     def plan(
-        self, source: SourceT, sent: Sequence[TransferLease], now_s: float, *, computes: bool
+        self, source: SourceT, sent: Sequence[TransferLease], now_s: float, *, tokens: int
     ) -> None:
         """Notes that the engine has planned a step, and goes on to the next."""
         if self._resent:
             sent, self._resent = [*self._resent, *sent], []
-        self.under_way.append(PlannedStep(self.number, now_s, computes, sent, source))
+        self.under_way.append(PlannedStep(self.number, now_s, tokens, sent, source))
         self.number += 1
 
     def receive(self, now_s: float) -> PlannedStep[SourceT]:
         """Notes that the scheduler has the output of the oldest step."""
         step = self.under_way.popleft()
-        self._heard_s = step.planned_s
+        if step.tokens:
+            seconds = now_s - max(step.planned_s, self._received_s)
+            self._computing_s = self._computing_s * _DECAY + seconds
+            self._tokens = self._tokens * _DECAY + step.tokens
+        self.heard_s, self._received_s = step.planned_s, now_s
         for lease in step.sent:
             lease.delivered_s = now_s
         return step
@@ -103,5 +128,5 @@ class Steps(Generic[SourceT]):
         for lease in late:
             is_unsent = lease.state is LeaseState.SUBMITTED and lease.kind is LeaseKind.STORE
             deadline_s = min(lease.delivered_s, now_s) + timeout_s
-            if (is_unsent or lease.state is LeaseState.IN_FLIGHT) and self._heard_s < deadline_s:
+            if (is_unsent or lease.state is LeaseState.IN_FLIGHT) and self.heard_s < deadline_s:
                 yield LeaseExtended(lease.job_id, max(deadline_s, math.nextafter(now_s, math.inf)))

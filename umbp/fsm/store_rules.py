@@ -26,6 +26,7 @@ class StoreRules:
     filling: dict[str, RequestContext]
     counters: CoreCounters
     pinned_blocks: int
+    stores_keep_up: bool
     sync_loads: int
     local_cache_is_stale: bool
 
@@ -39,7 +40,7 @@ class StoreRules:
             return None
         decline = self.decline(span)
         if decline == "declined_pin_limit":
-            # Store what fits. The rest follows in a later step.
+            # Store what fits. The rest follows in another store.
             shorter = self._within_pin_limit(span)
             if shorter is not None:
                 return shorter
@@ -50,7 +51,7 @@ class StoreRules:
 
     def _within_pin_limit(self, span: tuple[int, int]) -> tuple[int, int] | None:
         begin, end = span
-        room = self.limits.pinned_blocks_max - self.pinned_blocks
+        room = self._pins_max() - self.pinned_blocks
         units = math.floor(room / self.limits.blocks_per_unit)
         end = min(end, begin + units * self.limits.hash_tokens)
         return (begin, end) if end > begin else None
@@ -75,13 +76,13 @@ class StoreRules:
         """Returns why the tokens ``(begin, end)`` cannot be stored now, or None if they can."""
         units = (span[1] - span[0]) // self.limits.hash_tokens
         block_count = math.ceil(units * self.limits.blocks_per_unit)
-        return self._decline(block_count, self.limits.pinned_blocks_max)
+        return self._decline(block_count, self._pins_max())
 
     def decline_boundary(self, request: RequestContext, block_count: int) -> Decline | None:
         """Returns why blocks at a boundary cannot be stored now, or None if they can."""
         if request.state is not _RUNNING or request.epoch != self.epoch or request.skips_stores:
             return "declined_boundary"
-        return self._decline(block_count, self.limits.pinned_blocks_max)
+        return self._decline(block_count, self._pins_max())
 
     def may_store_boundary(self, request: RequestContext, block_count: int) -> bool:
         """Returns whether blocks with recurrent state may be stored. If not, updates metrics."""
@@ -119,7 +120,7 @@ class StoreRules:
 
     def store_room(self) -> int:
         """Returns how many blocks a store may pin now."""
-        most = self.limits.pinned_blocks_max
+        most = self._pins_max()
         return most - self.pinned_blocks if self._decline(1, most) is None else 0
 
     def may_postpone(self, request: RequestContext) -> bool:
@@ -143,6 +144,10 @@ class StoreRules:
             and not (request.skips_stores or self.local_cache_is_stale)
             and request.planned_tokens <= request.store_end_tokens
         )
+
+    def _pins_max(self) -> int:
+        """While stores may wait with their pins, the limit bounds only the size of each."""
+        return self.limits.pinned_blocks_max + (self.pinned_blocks if self.stores_keep_up else 0)
 
     def _lazy_pins_max(self) -> int:
         return min(self.limits.lazy_blocks_max, self.limits.pinned_blocks_max)

@@ -8,6 +8,9 @@ and otherwise stops there. Two rules narrow who may pass:
 * No request passes one that has ever waited for room, or has had blocks.
 * A step passes over at most ``SKIPS_MAX`` requests, so the length of the queue costs nothing.
 
+One rule widens it: if the engine is idle behind a slow load, a request with nothing to load passes
+all others. It begins no load, so the loads that they wait for still end.
+
 Each row names the facts that it reads. From these, ``queue_pass`` tells the connector what to
 gather. So a row can move, or a new one can read these facts, without a change in the connector.
 """
@@ -81,8 +84,10 @@ class WaitRow:
             A row without facts may hold at any time, so no offer then stands without an event.
         confirmed_by: A costly fact that is gathered only if the condition holds without it.
         may_pass: Whether later requests may get blocks meanwhile.
+        yields_if_slow: They may while a load is slow. The condition holds for those with a hit.
         looks_ahead: Later requests may begin their lookups, although they may not pass.
-        limit: The field of ``CoreLimits`` that bounds it. None: it ends when other requests do.
+        limit: The field of ``CoreLimits`` that bounds it.
+        ends_because: Without a limit, why it ends even if other requests never stop coming.
         is_optional: The wait only saves work, so the request just goes on at the deadline.
     """
 
@@ -91,8 +96,10 @@ class WaitRow:
     needs: tuple[Fact, ...] = attrs.field(default=(), kw_only=True)
     confirmed_by: Fact | None = attrs.field(default=None, kw_only=True)
     may_pass: bool = attrs.field(kw_only=True)
+    yields_if_slow: bool = attrs.field(default=False, kw_only=True)
     looks_ahead: bool = attrs.field(default=False, kw_only=True)
     limit: str | None = attrs.field(default=None, kw_only=True)
+    ends_because: str = attrs.field(default="", kw_only=True)
     is_optional: bool = attrs.field(default=False, kw_only=True)
 
     @property
@@ -124,6 +131,11 @@ def _shares_load(
     return may_join and bool(facts.shared_job_id)
 
 
+def _lacks_slot(_core: "Core", _: RequestContext, facts: AdmissionAsked, hit: int | None) -> bool:
+    batch = facts.batch
+    return batch is not None and batch.lacks_lora_slot and (bool(hit) or not facts.is_idle)
+
+
 def _lacks_place(_core: "Core", _: RequestContext, facts: AdmissionAsked, hit: int | None) -> bool:
     """The engine starts loaded requests first, so each load fixes the order of its queue early."""
     batch = facts.batch
@@ -131,7 +143,8 @@ def _lacks_place(_core: "Core", _: RequestContext, facts: AdmissionAsked, hit: i
         return False
     if not hit:
         # It can use a place at once, so it leaves one empty only for a more urgent request.
-        return 0 < batch.urgent >= batch.free_places
+        is_first = facts.is_idle and batch.free_places == batch.places
+        return 0 < batch.urgent >= batch.free_places and not is_first
     if batch.has_priorities:
         lead = batch.places // PLACES_PER_LEAD_BY_PRIORITY
     else:
@@ -157,6 +170,7 @@ WAITS: Final = {
         "vLLM reaches the request in its queue.",
         may_pass=False,
         needs=(Fact.QUEUE,),
+        ends_because="The waits of the earlier requests end.",
     ),
     # Keep this row above all that need the lookup, which would ask for another model's KV.
     Wait.ADAPTER: WaitRow(
@@ -205,18 +219,19 @@ WAITS: Final = {
         needs=(Fact.SHARED_LOAD,),
     ),
     Wait.LORA_SLOT: WaitRow(
-        lambda _core, _request, facts, _hit: (
-            facts.batch is not None and facts.batch.lacks_lora_slot
-        ),
+        _lacks_slot,
         "Its adapter fits into `--max-loras` beside those of the running and loading requests.",
         may_pass=True,
         needs=(Fact.BATCH,),
+        ends_because="Once a slot is owed to it, no later request gets blocks for that slot.",
     ),
     Wait.PLACE: WaitRow(
         _lacks_place,
         "The loading requests have started, or the batch has enough free places.",
         may_pass=False,
+        yields_if_slow=True,
         needs=(Fact.BATCH,),
+        ends_because="No later request begins a load, so only the open loads must end.",
     ),
     Wait.RESERVED: WaitRow(
         _takes_reserve,
@@ -224,6 +239,7 @@ WAITS: Final = {
         may_pass=False,
         needs=(Fact.BLOCKS, Fact.BATCH),
         confirmed_by=Fact.BLOCKS_IN_USE,
+        ends_because="As for `place`.",
     ),
     Wait.STORE: WaitRow(
         lambda core, _, facts, _hit: (
@@ -235,9 +251,19 @@ WAITS: Final = {
         is_optional=True,
         needs=(Fact.UNSTORED,),
     ),
-    Wait.ROOM: WaitRow(None, "vLLM has room for it.", may_pass=False),
+    Wait.ROOM: WaitRow(
+        None,
+        "vLLM has room for it.",
+        may_pass=False,
+        ends_because="No later request gets blocks, and running requests and stores free theirs.",
+    ),
     Wait.LOAD: WaitRow(None, "Its load has ended.", may_pass=True, limit="transfer_timeout_s"),
-    Wait.OTHER_LOAD: WaitRow(None, "Another connector's load has ended.", may_pass=True),
+    Wait.OTHER_LOAD: WaitRow(
+        None,
+        "Another connector's load has ended.",
+        may_pass=True,
+        ends_because="That connector must limit it.",
+    ),
 }
 
 TESTED_ROWS: Final = [(wait, row, row.condition) for wait, row in WAITS.items() if row.condition]

@@ -199,6 +199,7 @@ def step_output(
     state = types.SimpleNamespace(get_block_ids=known.get, boundary_state_offloads=offers or {})
     return types.SimpleNamespace(
         num_scheduled_tokens=scheduled,
+        total_num_scheduled_tokens=sum(scheduled.values()),
         preempted_req_ids=set(preempted),
         finished_req_ids=set(finished),
         kv_connector_block_state=state,

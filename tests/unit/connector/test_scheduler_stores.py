@@ -118,7 +118,9 @@ def test_pins_are_bounded_and_put_off_stores_catch_up() -> None:
     tables = {"a": bench.admit(first), "b": bench.admit(second)}
     output = step_output({"a": 32, "b": 32}, tables)
     (plan,) = bench.run(output).stores
-    assert bench.core.counters.declined_pin_limit == 1
+    for bench.now_s in (0.0, 1.0, 1.0):
+        assert bench.idle_step().stores == []
+    assert (bench.core.counters.declined_pin_limit, bench.core.pinned_blocks) == (1, 2)
     bench.answer(plan.job_id)
     second.num_computed_tokens = 32
     (late,) = bench.run(step_output({"b": 1}, tables)).stores

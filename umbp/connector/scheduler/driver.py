@@ -188,7 +188,7 @@ class CoreDriver:
             self._prefixes.offloaded(lease)
 
     def take_metadata(
-        self, *, computes: bool, starts_requests: bool
+        self, *, computes: bool, starts_requests: bool, store_blocks: int | None
     ) -> tuple[StepMetadata, list[TransferLease]]:
         """Returns a step's message for the workers, and its transfers. Tells the core of these."""
         cancels, self._cancels = self._cancels, []
@@ -197,7 +197,7 @@ class CoreDriver:
         metadata = StepMetadata(
             self.core.epoch, cancels=cancels, refused=refused, number=self.steps.number
         )
-        for lease in self.steps.take_ready(computes=computes):
+        for lease in self.steps.take_ready(computes=computes, blocks=store_blocks):
             if lease.state is LeaseState.SUBMITTED:
                 sent.append(lease)
                 self.give(LeaseSent(lease.job_id))

@@ -11,7 +11,7 @@ has this hash in vLLM's cache. So an outdated note never makes umbp store wrong 
 
 import itertools
 import logging
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, Final
 
 import attrs
@@ -267,6 +267,21 @@ class LazyStores:
             return None
         self._open_stores += 1
         return ReuseNeared(self._parts(found[:room]))
+
+    def rest(self) -> Iterator[ReuseNeared]:
+        """Yields all deferred stores, whatever they pin, because no further request will come."""
+        self._follow_epoch()
+        if self._core.local_cache_is_stale:
+            return
+        queue = self._pool.free_block_queue
+        # What vLLM would keep longest comes last, so that a small pool keeps it, too.
+        used = (block for block in self._pool.blocks if block.ref_cnt)
+        blocks = itertools.chain(queue.iter_blocks_after(None), used)
+        found = [(key, one.block_id) for one in blocks if (key := self._noted_hash(one))]
+        self._beyond = None
+        for begin in range(0, len(found), self._step):
+            self._open_stores += 1
+            yield ReuseNeared(self._parts(found[begin : begin + self._step]))
 
     def put_back(self, lease: TransferLease) -> None:
         """Moves stored blocks back to the front of the queue, before blocks that are not stored.

@@ -99,9 +99,9 @@ class Outcomes:
                 blocks = self._rules.blocks_of(context.request_id)[0]
                 known = context.source.num_computed_tokens
                 starts.append(_Start(context, context.generation, blocks, known))
-        record, computes = StepRecord(output, message, starts), bool(output.num_scheduled_tokens)
+        record, tokens = StepRecord(output, message, starts), output.total_num_scheduled_tokens
         self.mail.complete(message)
-        self._steps.plan(record, sent, self._driver.clock(), computes=computes)
+        self._steps.plan(record, sent, self._driver.clock(), tokens=tokens)
 
     def received(self, output: Step) -> None:
         """Notes that vLLM's scheduler has the result of a step. It has lost all earlier ones."""

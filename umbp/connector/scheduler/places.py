@@ -1,12 +1,22 @@
 # SPDX-License-Identifier: Apache-2.0
 """Counts what the loading requests will take of vLLM's batch. vLLM starts them first."""
 
+from collections.abc import Iterable, Iterator, Sequence, Set
+from typing import Final
+
 from umbp.connector.scheduler.views import Batch, Request
+from umbp.fsm import Core, RequestContext, Wait
+from umbp.fsm.lora_slots import LoraSlots
 from umbp.fsm.request import BatchShare
 
+_WANTING: Final = frozenset({"WAITING", "WAITING_FOR_REMOTE_KVS", "PREEMPTED"})
+"""A request in another status waits for its client or its grammar, and not for a slot."""
 
-def batch_share(batch: Batch, request: Request, loading: list[Request]) -> BatchShare:
-    """Returns what the loading requests leave for a request."""
+
+def batch_share(
+    batch: Batch, request: Request, loading: list[Request], closed: Set[int]
+) -> BatchShare:
+    """Returns what the loading requests leave for a request. ``LoraSlots`` has ``closed``."""
     lacks_slot = False
     if slots := batch.lora_slots:
         loras = batch.running_loras()
@@ -15,7 +25,7 @@ def batch_share(batch: Batch, request: Request, loading: list[Request]) -> Batch
             loading = [one for one in loading if _may_join(one, loras)]
         # Less urgent loads count, too. A slot that one of them gets first may never come back.
         loras.update(one.lora_request.lora_int_id for one in loading if one.lora_request)
-        lacks_slot = len(loras) >= slots and not _may_join(request, loras)
+        lacks_slot = len(loras) >= slots and not _may_join(request, loras - closed)
     urgent, backlog_tokens = 0, 0
     if has_priorities := batch.has_priorities:
         loading = [one for one in loading if one.priority <= request.priority]
@@ -34,5 +44,43 @@ def batch_share(batch: Batch, request: Request, loading: list[Request]) -> Batch
     )
 
 
-def _may_join(request: Request, loras: set[int]) -> bool:
+def deal_slots(
+    slots: LoraSlots, batch: Batch, core: Core, admitted: Sequence[RequestContext]
+) -> None:
+    """Tells ``slots`` who has and who wants a slot. ``admitted`` have got blocks in this step."""
+    new = {one.source for one in admitted}
+    running = batch.running_loras()
+    parked = [
+        one
+        for load in core.parked_loads.values()
+        if (one := load.request) is not None and one.source.num_computed_tokens
+    ]
+    loaded = _loras(one.source for one in parked if one.wait is Wait.ROOM)
+
+    def queue() -> Iterator[int]:
+        waiting = [
+            one.source
+            for one in core.requests.values()
+            if one.source in new or one.source.status.name in _WANTING
+        ]
+        if batch.has_priorities:
+            waiting.sort(key=lambda one: (one.priority, one.arrival_time))
+        else:
+            waiting.sort(key=lambda one: not one.num_preemptions)
+        yield from _loras(waiting)
+
+    slots.deal(
+        batch.lora_slots,
+        taken=running.union(_loras(one.source for one in parked)),
+        loaded=(one for one in loaded if one not in running and len(running) >= batch.lora_slots),
+        running=set(_loras(one for one in batch.running if one not in new)) if new else running,
+        queue=queue(),
+    )
+
+
+def _loras(requests: Iterable[Request]) -> Iterator[int]:
+    return (one.lora_request.lora_int_id for one in requests if one.lora_request)
+
+
+def _may_join(request: Request, loras: Set[int]) -> bool:
     return request.lora_request is None or request.lora_request.lora_int_id in loras

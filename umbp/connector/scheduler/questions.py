@@ -4,6 +4,8 @@
 ``QueuePass`` says which facts to gather. Nothing here knows the rows of the table of waits.
 """
 
+from collections.abc import Sequence
+
 import attrs
 
 from umbp.connector.groups import GroupRules
@@ -13,7 +15,7 @@ from umbp.connector.scheduler.driver import CoreDriver
 from umbp.connector.scheduler.hit_finder import HitFinder
 from umbp.connector.scheduler.lazy import LazyStores
 from umbp.connector.scheduler.overlap import OverlapPlanner
-from umbp.connector.scheduler.places import batch_share
+from umbp.connector.scheduler.places import batch_share, deal_slots
 from umbp.connector.scheduler.reuse import GpuReuse
 from umbp.connector.scheduler.views import BlockPool, Request
 from umbp.connector.vllm_compat import may_read_external_kv
@@ -83,12 +85,20 @@ class Questions:
             return 0, False
         return None, False
 
-    def end_step(self) -> None:
-        """Notes that vLLM asks about no more requests in this step."""
+    def end_step(self, admitted: Sequence[RequestContext]) -> None:
+        """Notes that vLLM asks about no more requests in this step, and who has got blocks."""
+        driver, queue = self._driver, self.queue
         self._finder.end_step()
-        self.queue.end()
-        if self._scheduler is not None:
-            self._scheduler.resume_admitting()
+        queue.end()
+        if self._scheduler is None:
+            return
+        self._scheduler.resume_admitting()
+        batch = self._scheduler.batch
+        if queue.minds_loads:
+            runs = bool(batch.running)
+            queue.watch_loads(driver.steps.heard_s, driver.clock(), runs_requests=runs)
+        if batch.lora_slots:
+            deal_slots(queue.slots, batch, driver.core, admitted)
 
     def _adapter(self, inquiry: Inquiry) -> None:
         assert self._adapters is not None
@@ -136,8 +146,9 @@ class Questions:
                 # It may be behind this request now, so to wait for it could hang the engine.
                 inquiry.facts.lapsed_blocks += one.reserved_blocks
                 scheduler.drop_reservation(one.source)
-        if loading:
-            inquiry.facts.batch = batch_share(scheduler.batch, context.source, loading)
+        closed = self.queue.slots.closed
+        if loading or closed:
+            inquiry.facts.batch = batch_share(scheduler.batch, context.source, loading, closed)
 
     def _blocks(self, inquiry: Inquiry) -> None:
         inquiry.facts.needed_blocks = facts.missing_blocks(self._rules, inquiry.source)

@@ -49,6 +49,7 @@ from umbp.fsm import (
 )
 from umbp.fsm.request import ADMITTED
 from umbp.fsm.steps import Steps
+from umbp.fsm.store_queue import StoreQueue
 
 
 @attrs.define(eq=False, slots=False)
@@ -80,6 +81,7 @@ class SchedulerSide:
         self._bytes = {"bytes_loaded": 0, "bytes_stored": 0}
         self._dry_watch = DryWatch()
         self._steps: Steps[StepRecord] = Steps()
+        self._store_queue = StoreQueue(self.core, self._steps)
         self._scheduler: VllmScheduler | None = None
         self._reuse: GpuReuse | None = None
         self._refresh_timing = RefreshTiming(self.core, self._steps_under_way)
@@ -251,7 +253,7 @@ class SchedulerSide:
         core = self.core
         starts = self._has_admitted or bool(self._admission.starting)
         self._has_admitted = False
-        self._questions.end_step()
+        self._questions.end_step(self._admitted)
         self._outcomes.begin_planning()
         admitted, self._admitted = self._admitted, []
         if admitted:
@@ -269,7 +271,11 @@ class SchedulerSide:
         if core.refreshes.are_due(core.now_s):
             self._driver.give(StepPlanned())
         computes = bool(output.num_scheduled_tokens)
-        metadata, sent = self._driver.take_metadata(computes=computes, starts_requests=starts)
+        metadata, sent = self._driver.take_metadata(
+            computes=computes,
+            starts_requests=starts,
+            store_blocks=self._store_queue.sendable_blocks(),
+        )
         if not self._refresh_timing.puts_off(metadata, computes=computes, starts_requests=starts):
             metadata.refreshes = self._prefixes.take_plans()
         metadata.reset_job_id = self._resets.last_job_id
@@ -285,6 +291,9 @@ class SchedulerSide:
 
     def _plan_stores(self, output: Step) -> None:
         core, give = self.core, self._driver.give
+        if core.leases or not core.stores_keep_up:
+            for withdrawn in self._store_queue.watch():
+                give(withdrawn)
         while core.postponed and (room := core.store_room()):
             if not give(self._planner.resumed(room)):
                 break
@@ -330,6 +339,15 @@ class SchedulerSide:
             self._driver.give(event_of(answer))
         for loss in metadata.losses:
             self._driver.give(self._prefixes.lost(loss))
+
+    @property
+    def steps_under_way(self) -> int:
+        return len(self._steps.under_way)
+
+    def store_deferred(self) -> None:
+        """Plans all deferred stores, before the engine shuts down."""
+        for event in self._lazy.rest() if self._lazy is not None else ():
+            self._driver.give(event)
 
     def has_open_transfers(self) -> bool:
         """Returns whether a transfer is running. Implements ``has_pending_push_work``."""

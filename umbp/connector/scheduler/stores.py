@@ -190,9 +190,12 @@ class StorePlanner:
                 self._lazy.note(parts)
                 yield BlocksDeferred(request_id, *span)
             return
-        span = core.storable(context, computed)
-        if span and (parts := self._parts(context, span, get_table)):
+        while (span := core.storable(context, computed)) and (
+            parts := self._parts(context, span, get_table)
+        ):
             yield BlocksFilled(request_id, *span, parts)
+            if not (core.stores_keep_up and context.planned_tokens == span[1] < computed):
+                break
         span = None if keeps_blocks else core.unstored_span(context, computed)
         if span and core.may_postpone(context) and (parts := self._parts(context, span, get_table)):
             yield StorePostponed(request_id, *span, parts)

@@ -27,6 +27,8 @@ class Request(Protocol):
     kv_transfer_params: Mapping[str, object] | None
     lora_request: Lora | None
     priority: int
+    arrival_time: float
+    num_preemptions: int
 
 
 class Batch(Protocol):
@@ -42,6 +44,8 @@ class Batch(Protocol):
     def has_priorities(self) -> bool: ...
     @property
     def lora_slots(self) -> int: ...
+    @property
+    def running(self) -> Sequence[Request]: ...
     def running_loras(self) -> set[int]: ...
 
 

@@ -1,6 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
 """Reads the limits of vLLM's batch, and how much of them the running requests take."""
 
+from collections.abc import Sequence
 from typing import Any
 
 
@@ -35,6 +36,11 @@ class VllmBatch:
         """How many adapters the running requests may have. 0: the engine has no LoRA."""
         config = self._scheduler.lora_config
         return int(config.max_loras) if config else 0
+
+    @property
+    def running(self) -> Sequence[Any]:
+        running: Sequence[Any] = self._scheduler.running
+        return running
 
     def running_loras(self) -> set[int]:
         running = self._scheduler.running

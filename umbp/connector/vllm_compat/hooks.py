@@ -141,6 +141,10 @@ HOOKS: Final = (
          "cases/test_places.py",
          fields="running num_waiting_for_streaming_input max_num_active_reqs "
                 "max_num_scheduled_tokens policy lora_config"),
+    Hook(_CORE, "store the last blocks before a shutdown",
+         "e2e/test_last_stores.py", replaces="shutdown", finds="EngineCore", calls="is_sleeping",
+         fields="scheduler step_fn batch_queue", where=f"{_HERE}last_steps.py",
+         ask="steps until has_pending_push_work is false, before any engine shuts down"),
     Hook(_MANAGER, "keep later requests behind one that waits",
          "cases/test_overload.py", replaces="allocate_slots",
          where=_IN_SCHEDULER, ask="an answer of the connector that ends admission for this step"),

@@ -10,13 +10,28 @@ while vLLM searches its cache, and lengthens that hit only for a load.
 import contextlib
 import copy
 import functools
+import operator
+import weakref
 from collections.abc import Callable, Mapping, Sequence, Set
-from typing import Any, TypeAlias
+from typing import Any, Final, NamedTuple, TypeAlias
+
+from vllm.v1.core.kv_cache_utils import make_block_hash_with_group_id
 
 from umbp.connector.vllm_compat.patching import intercept
 
 Blocks: TypeAlias = Mapping[int, Sequence[Any]]
 """vLLM's ``KVCacheBlock`` objects from the start of a prompt, by the index of their group."""
+
+
+_HASH_OF: Final = operator.attrgetter("block_hash")
+
+
+class _Found(NamedTuple):
+    """A search for a request that may wait. It holds while each block has its hash in ``keys``."""
+
+    question: tuple[int, bytes]
+    blocks: Blocks
+    keys: Mapping[int, list[bytes]]
 
 
 class LocalHit:
@@ -73,6 +88,7 @@ class LocalHits:
         self._search.attention_groups = [
             one for one in coordinator.attention_groups if one.group_ids[0] in full_groups
         ]
+        self._found: weakref.WeakKeyDictionary[Any, _Found] = weakref.WeakKeyDictionary()
         self._patches = contextlib.ExitStack()
 
     @classmethod
@@ -106,6 +122,22 @@ class LocalHits:
 
     def attention(self, request: Any, limit_tokens: int) -> Blocks:
         """Returns the whole blocks before ``limit_tokens`` that vLLM would take in a hit."""
+        unit, hashes = self.manager.block_pool.hash_block_size, request.block_hashes
+        # Each hash covers those before it.
+        question, found = (limit_tokens, hashes[-1]), self._found.get(request)
+        if found is not None and found.question == question:
+            now = {index: list(map(_HASH_OF, blocks)) for index, blocks in found.blocks.items()}
+            if now == found.keys:
+                return found.blocks
+        blocks, keys = self._search_attention(request, limit_tokens), {}
+        for index, manager in self._full.items():
+            step = manager.block_size // unit
+            ends = hashes[step - 1 : len(blocks[index]) * step : step]
+            keys[index] = [make_block_hash_with_group_id(one, index) for one in ends]
+        self._found[request] = _Found(question, blocks, keys)
+        return blocks
+
+    def _search_attention(self, request: Any, limit_tokens: int) -> Blocks:
         blocks, ends = self._search.find_longest_cache_hit_per_group(
             request.block_hashes, request.num_tokens - 1
         )

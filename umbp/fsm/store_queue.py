@@ -1,0 +1,73 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Keeps the stores that run below the limit on pins, without losing those that must wait.
+
+A store takes several steps from its plan to its answer, however fast it copies. If KV memory holds
+only a few steps, stores then need more pins than the limit allows. So the limit counts only stores
+that the workers have, and the others keep their pins while they wait. That is safe, because the
+scheduler can take these back. It does so when **copies lag behind computing**: the engine must not
+wait for a pool that is slower than itself.
+"""
+
+from collections.abc import Iterator
+from typing import Any, Final
+
+from umbp.fsm.core import Core
+from umbp.fsm.events import StoreWithdrawn
+from umbp.fsm.lease import LeaseKind, LeaseState, TransferLease
+from umbp.fsm.limits import PATIENCE_S
+from umbp.fsm.steps import Steps
+
+_STORE: Final = LeaseKind.STORE
+_SUBMITTED: Final = LeaseState.SUBMITTED
+
+
+class StoreQueue:
+    """Watches the oldest store that runs, and sets ``Core.stores_keep_up``."""
+
+    def __init__(self, core: Core, steps: Steps[Any]) -> None:
+        self._core, self._steps = core, steps
+        self._oldest: TransferLease | None = None
+        self._is_late = False
+        core.stores_keep_up = True
+
+    def watch(self) -> Iterator[StoreWithdrawn]:
+        """Judges the copies before a step's stores are planned. Give each event before the next."""
+        core, steps, limits = self._core, self._steps, self._core.limits
+        oldest = self._oldest
+        if oldest is None or not oldest.is_open:
+            if oldest is not None:
+                core.stores_keep_up = not self._is_late
+            self._oldest = oldest = self._running()
+            self._is_late = False
+        if oldest is not None:
+            units = min(core.pinned_blocks, limits.pinned_blocks_max) / limits.blocks_per_unit
+            computing_s = min(units * limits.hash_tokens * steps.token_s, limits.store_wait_s)
+            if steps.heard_s > oldest.delivered_s + PATIENCE_S + computing_s:
+                self._is_late, core.stores_keep_up = True, False
+        if not core.stores_keep_up and core.pinned_blocks > limits.pinned_blocks_max:
+            room = self._room()
+            for lease in self._waiting():
+                room -= lease.block_count
+                if room < 0 and lease.request is not None:
+                    yield StoreWithdrawn(lease.job_id, is_postponed=True)
+
+    def sendable_blocks(self) -> int | None:
+        """Returns how many blocks the stores of the next message may have. None: all."""
+        if self._core.pinned_blocks <= self._core.limits.pinned_blocks_max:
+            return None
+        # A single store may exceed what is left, and loads may pin blocks for long.
+        first = None if self._running() else next(iter(self._waiting()), None)
+        return max(self._room(), first.block_count if first else 0)
+
+    def _room(self) -> int:
+        waiting = sum(lease.block_count for lease in self._waiting())
+        return self._core.limits.pinned_blocks_max - self._core.pinned_blocks + waiting
+
+    def _waiting(self) -> list[TransferLease]:
+        return [one for one in self._steps.unsent if one.kind is _STORE and one.is_open]
+
+    def _running(self) -> TransferLease | None:
+        for lease in self._core.leases.values():
+            if lease.kind is _STORE and lease.state is not _SUBMITTED:
+                return lease
+        return None
