@@ -27,6 +27,7 @@ from benchmarks.control_plane.long_queue import measure_steps
 from benchmarks.control_plane.ours import Umbp, UmbpInProcess, UmbpOnSockets
 from benchmarks.control_plane.peers import PEERS, InTree, SimpleCpu, usable
 from benchmarks.control_plane.report import Judged, bars, bound, ratio, ratio_of_sums, table
+from benchmarks.control_plane.waiting_hit import KINDS, measure_waiting_hits, name_of
 
 SHORT, MIDDLE, LONG = 8_192, 32_768, 131_072
 GROWTH_MAX = 18.0
@@ -41,6 +42,8 @@ BLOCK_BYTES_MAX = 40.0
 SUBMIT_MAX = 1 / 20
 QUEUE_MAX = 1.1
 """Highest allowed time for a step with a long queue, against the fastest other connector."""
+WAITING_HIT_MAX = 1.4
+"""Highest allowed time to plan a step while a hit waits, against the same step with a miss."""
 
 
 @attrs.frozen
@@ -106,6 +109,7 @@ class Results:
         skipped: One message for each connector that the installed vLLM does not have.
         queue: ``queue[connector]`` has samples of vLLM's whole step in the full engine.
         hosts: Samples of the wait for a lookup, with ranks on one host and on two.
+        waiting_hits: Samples of planning a step while a long conversation waits for room.
     """
 
     requests: Mapping[tuple[int, int, int], Mapping[str, cases.Samples]]
@@ -115,6 +119,7 @@ class Results:
     skipped: Sequence[str]
     queue: cases.Samples = attrs.field(factory=dict)
     hosts: cases.Samples = attrs.field(factory=dict)
+    waiting_hits: cases.Samples = attrs.field(factory=dict)
 
 
 def measure(plan: Plan) -> Results:
@@ -141,7 +146,9 @@ def measure(plan: Plan) -> Results:
     _note("the hand-over of a store")
     store = cases.measure_store(plan.rounds)
     queue, hosts = _measure_queue(plan), _measure_hosts(plan)
-    return Results(requests, decode, waiting, store, skipped, queue, hosts)
+    _note("a conversation with windows or state that waits for room")
+    hits = measure_waiting_hits(plan.short, plan.decode_rounds)
+    return Results(requests, decode, waiting, store, skipped, queue, hosts, hits)
 
 
 def _measure_hosts(plan: Plan) -> cases.Samples:
@@ -193,6 +200,15 @@ def judge(results: Results, plan: Plan) -> list[Judged]:
             results.store[cases.REFERENCE],
         )
     )
+    judged += [
+        ratio(
+            f"a step while a hit waits for room, against a miss, {kind.value}",
+            WAITING_HIT_MAX,
+            results.waiting_hits[name_of(kind, is_stored=True)],
+            results.waiting_hits[name_of(kind, is_stored=False)],
+        )
+        for kind in KINDS
+    ]
     return judged + _judge_queue(results.queue, plan) + _growth(results, plan)
 
 
@@ -262,6 +278,11 @@ def report(results: Results, plan: Plan) -> list[str]:
         cases.medians(results.store),
         "µs",
     )
+    lines += bars(
+        f"\nplanning a step while a conversation of {plan.short:,} tokens waits for room",
+        cases.medians(results.waiting_hits),
+        "µs",
+    )
     return lines + _report_queue(results.queue, plan) + _report_hosts(results.hosts)
 
 
@@ -296,6 +317,7 @@ def _written(results: Results, judged: Sequence[Judged], plan: Plan) -> dict[str
         "store": results.store,
         "queue": results.queue,
         "hosts": results.hosts,
+        "waiting_hits": results.waiting_hits,
     }
 
 

@@ -432,7 +432,8 @@ def withdraw_store(core: "Core", lease: TransferLease, event: events.StoreWithdr
     if event.is_postponed and request is not None and len(core.postponed) < POSTPONED_MAX:
         request.postponed_stores += 1
         begin, end = lease.begin_tokens, lease.end_tokens
-        core.postponed.append(PostponedStore(request, begin, end, lease.parts, lease.block_count))
+        store = PostponedStore(request, begin, end, lease.parts, lease.block_count)
+        core.postponed.appendleft(store)  # The newest is withdrawn first.
 
 
 def extend_lease(core: "Core", lease: TransferLease, event: events.LeaseExtended) -> None:

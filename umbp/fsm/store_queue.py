@@ -45,23 +45,19 @@ class StoreQueue:
             if steps.heard_s > oldest.delivered_s + PATIENCE_S + computing_s:
                 self._is_late, core.stores_keep_up = True, False
         if not core.stores_keep_up and core.pinned_blocks > limits.pinned_blocks_max:
-            room = self._room()
-            for lease in self._waiting():
-                room -= lease.block_count
-                if room < 0 and lease.request is not None:
+            # The engine reuses blocks in this order, and the end of a prefix is worth the least.
+            for lease in reversed(self._waiting()):
+                if lease.request is not None and core.pinned_blocks > limits.pinned_blocks_max:
                     yield StoreWithdrawn(lease.job_id, is_postponed=True)
 
     def sendable_blocks(self) -> int | None:
         """Returns how many blocks the stores of the next message may have. None: all."""
-        if self._core.pinned_blocks <= self._core.limits.pinned_blocks_max:
+        excess = self._core.pinned_blocks - self._core.limits.pinned_blocks_max
+        if excess <= 0:
             return None
-        # A single store may exceed what is left, and loads may pin blocks for long.
-        first = None if self._running() else next(iter(self._waiting()), None)
-        return max(self._room(), first.block_count if first else 0)
-
-    def _room(self) -> int:
-        waiting = sum(lease.block_count for lease in self._waiting())
-        return self._core.limits.pinned_blocks_max - self._core.pinned_blocks + waiting
+        counts = [lease.block_count for lease in self._waiting()]
+        # One store may always run, because loads may pin blocks for long.
+        return max(sum(counts) - excess, 0 if self._running() else sum(counts[:1]))
 
     def _waiting(self) -> list[TransferLease]:
         return [one for one in self._steps.unsent if one.kind is _STORE and one.is_open]

@@ -122,6 +122,7 @@ def test_pins_are_bounded_and_put_off_stores_catch_up() -> None:
         assert bench.idle_step().stores == []
     assert (bench.core.counters.declined_pin_limit, bench.core.pinned_blocks) == (1, 2)
     bench.answer(plan.job_id)
+    bench.side._pins.is_cached = lambda *_: True  # The fake pool has no hashes.
     second.num_computed_tokens = 32
     (late,) = bench.run(step_output({"b": 1}, tables)).stores
     assert late.request_id == "b"
