@@ -51,7 +51,7 @@ _CONFIG: Final[dict[str, Any]] = {
     "num_key_value_heads": 8,
     "head_dim": 16,
     "vocab_size": 512,
-    "max_position_embeddings": MAX_TOKENS_LIMIT,
+    "max_position_embeddings": 1 << 20,
     "torch_dtype": "bfloat16",
 }
 
