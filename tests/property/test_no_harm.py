@@ -1,12 +1,17 @@
 # SPDX-License-Identifier: Apache-2.0
 """Restores do no harm: an engine serves its queue about as well with them as without them."""
 
+import attrs
 import pytest
-from harm_bounds import Comparison
-from harm_scenarios import Scenario, scenarios
-from hypothesis import given, settings
+from hypothesis import Phase, given, note, settings
+from sim_scenarios import seeds
+from soak.generator import draw_comparison
+from soak.harm_bounds import mean_bounds, require
+from soak.runner import check
+from soak.scenario import Scenario
+from soak.traffic import TOKENS_MAX, WHOLE_PROMPTS, Traffic
 
-from umbp.sim.models import ModelKind
+from umbp.sim.models import EngineOptions, ModelKind
 from umbp.sim.releases import vllm_is_before
 
 pytestmark = [
@@ -14,17 +19,34 @@ pytestmark = [
     pytest.mark.skipif(vllm_is_before(0, 35), reason="each release would cost as much time again"),
 ]
 
+EXAMPLES = settings.default.max_examples
+
+
+def case(*, places=1, adapters=0, step_s=0.02, lookup_ms=2, seed=0, **fields):
+    """``fields`` are those of the traffic and of the engine."""
+    traffic = {name: fields.pop(name) for name in attrs.fields_dict(Traffic) if name in fields}
+    sizes = {"max_tokens": TOKENS_MAX, "step_tokens": WHOLE_PROMPTS, "max_loras": min(1, adapters)}
+    return Scenario(
+        options=EngineOptions(max_requests=places, **(sizes | fields)),
+        adapters=adapters,
+        step_s=step_s,
+        lookup_s=lookup_ms / 1000,
+        seed=seed,
+        traffic=Traffic(**traffic),
+    )
+
+
 _CONVERSATIONS = {"places": 8, "system_tokens": 160}
 HARD_CASES = {
-    "state, one by one": Scenario(kind=ModelKind.HYBRID, pause_steps=4, **_CONVERSATIONS),
-    "windows, one by one": Scenario(kind=ModelKind.WINDOW, pause_steps=4, **_CONVERSATIONS),
-    "state, all at once": Scenario(kind=ModelKind.HYBRID, **_CONVERSATIONS),
-    "windows, all at once": Scenario(kind=ModelKind.WINDOW, **_CONVERSATIONS),
-    "urgent behind a backlog": Scenario(
+    "state, one by one": case(kind=ModelKind.HYBRID, pause_steps=4, **_CONVERSATIONS),
+    "windows, one by one": case(kind=ModelKind.WINDOW, pause_steps=4, **_CONVERSATIONS),
+    "state, all at once": case(kind=ModelKind.HYBRID, **_CONVERSATIONS),
+    "windows, all at once": case(kind=ModelKind.WINDOW, **_CONVERSATIONS),
+    "urgent behind a backlog": case(
         places=2, has_priorities=True, requests=48, burst=23, pause_steps=1
     ),
-    "more adapters than fit": Scenario(places=32, room=10, adapters=8, max_loras=2, requests=40),
-    "priorities and adapters": Scenario(
+    "more adapters than fit": case(places=32, room=10, adapters=8, max_loras=2, requests=40),
+    "priorities and adapters": case(
         places=4,
         room=4,
         has_priorities=True,
@@ -38,7 +60,7 @@ HARD_CASES = {
         pause_steps=4,
         seed=111,
     ),
-    "a preempted request loads again": Scenario(
+    "a preempted request loads again": case(
         places=4,
         room=4,
         has_priorities=True,
@@ -54,20 +76,22 @@ HARD_CASES = {
         pause_steps=1,
         seed=245,
     ),
-    "a prefix in use": Scenario(places=32, room=8, system_tokens=440, load_steps=3, requests=12),
-    "slow loads": Scenario(places=8, load_steps=12, requests=16),
-    "slow steps": Scenario(places=8, step_s=1.0, lookup_ms=35),
-    "outdated answers": Scenario(
+    "a prefix in use": case(places=32, room=8, system_tokens=440, load_steps=3, requests=12),
+    "slow loads": case(places=8, load_steps=12, requests=16),
+    "slow steps": case(places=8, step_s=1.0, lookup_ms=35),
+    "outdated answers": case(
         lookup_async=True, step_s=1.0, requests=24, system_tokens=16, bare_percent=70
     ),
 }
 """Each is likely to break a bound. Few of the drawn scenarios are."""
 
 
-def check(scenario):
-    bounds = Comparison.of(scenario).bounds()
-    broken = {name: bound for name, bound in bounds.items() if bound.found > bound.limit}
-    assert not broken, f"{broken} in {scenario}"
+_CLIENTS = {"has_priorities": True, "answer_tokens": (25, 55), "load_steps": 3, "clients": 12}
+MOSTLY_CHANCE = {
+    "adapters take turns": case(places=8, adapters=10, max_loras=2, requests=24, **_CLIENTS),
+    "scarce memory": case(places=32, room=4, kind=ModelKind.HYBRID, requests=24, **_CLIENTS),
+}
+"""In one run of these, a request that ends sooner may slow the whole queue."""
 
 
 @pytest.mark.parametrize("name", HARD_CASES)
@@ -75,7 +99,15 @@ def test_restores_do_no_harm_in_a_hard_case(name):
     check(HARD_CASES[name])
 
 
-@settings(max_examples=settings.default.max_examples // 2)
-@given(scenarios)
-def test_restores_do_no_harm(scenario):
+@pytest.mark.parametrize("name", MOSTLY_CHANCE)
+def test_restores_do_no_harm_on_average(name):
+    require(mean_bounds(MOSTLY_CHANCE[name], range(max(4, EXAMPLES // 25))))
+
+
+# A smaller seed is no smaller scenario. ``make soak`` shrinks failures.
+@settings(max_examples=EXAMPLES // 5, phases=(Phase.explicit, Phase.reuse, Phase.generate))
+@given(seeds)
+def test_restores_do_no_harm(seed):
+    scenario = draw_comparison(seed)
+    note(repr(scenario))
     check(scenario)

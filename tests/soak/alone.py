@@ -1,27 +1,30 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Asks vLLM's scheduler, without a connector, whether a request can run at all."""
+"""Asks vLLM's scheduler, without a connector, whether it can serve the requests that hang.
+
+vLLM's check of KV memory at its start is not enough. It leaves out the states of steps under way,
+and the copies that a hit inside a block needs.
+"""
 
 import copy
 from collections import deque
-from typing import Final
+from collections.abc import Sequence
+from typing import Any, Final
 
 from vllm.sampling_params import SamplingParams
 from vllm.v1.core.sched.async_scheduler import AsyncScheduler
 from vllm.v1.core.sched.scheduler import Scheduler
 from vllm.v1.request import Request
 
-from umbp.sim.models import SimModel
+from umbp.sim.engine import SimEngine
 from umbp.sim.requests import SimRequest
 from umbp.sim.workers import runner_output
 
-_STEPS_PER_TOKEN: Final = 4
+_PATIENCE_STEPS: Final = 600
 
 
-def fits_alone(model: SimModel, request: SimRequest) -> bool:
-    """Returns whether an empty engine could go on with a request until its answer is complete.
-
-    vLLM's check at its start is not enough. It leaves out the states of steps under way.
-    """
+def hangs_without_umbp(engine: SimEngine, requests: Sequence[SimRequest]) -> bool:
+    """Takes over the prefix cache of a closed engine, and lets the requests go on there."""
+    model = engine.world.model
     config = copy.copy(model.vllm_config)
     config.kv_transfer_config = None
     scheduler = (AsyncScheduler if model.options.async_scheduling else Scheduler)(
@@ -31,21 +34,46 @@ def fits_alone(model: SimModel, request: SimRequest) -> bool:
         block_size=model.block_tokens,
         hash_block_size=model.hash_tokens,
     )
-    known = request.prompt_tokens + request.received
-    answer = max(1, request.source.max_tokens - request.received)
-    skips = request.source.sampling_params.skip_reading_prefix_cache
-    sampling = SamplingParams(max_tokens=answer, ignore_eos=True, skip_reading_prefix_cache=skips)
-    prompt = list(map(request.text.token, range(known)))
-    twin = Request("alone", prompt, sampling, None, block_hasher=model.hasher)
-    scheduler.add_request(twin)
-    under_way: deque[tuple[object, list[str], bool]] = deque()
-    for _ in range(_STEPS_PER_TOKEN * (known + answer)):
+    scheduler.kv_cache_manager = engine.scheduler.kv_cache_manager
+    twins = {one.request_id: (one.text, _twin(one, model.hasher)) for one in requests}
+    for _, twin in twins.values():
+        scheduler.add_request(twin)
+    under_way: deque[tuple[Any, dict[str, bool]]] = deque()
+    vain_steps = 0
+    while scheduler.has_unfinished_requests() and vain_steps < _PATIENCE_STEPS:
         output = scheduler.schedule()
-        under_way.append((output, list(output.num_scheduled_tokens), twin.is_prefill_chunk))
+        chunks = {name: twins[name][1].is_prefill_chunk for name in output.num_scheduled_tokens}
+        under_way.append((output, chunks))
+        vain_steps += 1
         if len(under_way) == config.max_concurrent_batches:
-            output, names, is_chunk = under_way.popleft()
-            token = [] if is_chunk else [request.text.token(twin.num_tokens)]
-            scheduler.update_from_output(output, runner_output(names, [token] * len(names), None))
-        if twin.is_finished():
-            return True
-    return False
+            output, chunks = under_way.popleft()
+            tokens = [
+                [] if is_chunk else [twins[name][0].token(twins[name][1].num_tokens)]
+                for name, is_chunk in chunks.items()
+            ]
+            scheduler.update_from_output(output, runner_output(list(chunks), tokens, None))
+            vain_steps *= not any(tokens)
+    return vain_steps == _PATIENCE_STEPS
+
+
+def _twin(request: SimRequest, hasher: Any) -> Any:
+    """Returns a new request in the state in which a preemption would leave this one."""
+    source = request.source
+    sampling = SamplingParams(
+        max_tokens=source.max_tokens,
+        ignore_eos=True,
+        skip_reading_prefix_cache=source.sampling_params.skip_reading_prefix_cache,
+    )
+    twin = Request(
+        request.request_id,
+        list(source.prompt_token_ids),
+        sampling,
+        None,
+        arrival_time=source.arrival_time,
+        lora_request=source.lora_request,
+        cache_salt=source.cache_salt,
+        priority=source.priority,
+        block_hasher=hasher,
+    )
+    twin.append_output_token_ids(list(source.output_token_ids))
+    return twin

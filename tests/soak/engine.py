@@ -45,6 +45,7 @@ class ScenarioEngine(SimEngine):
 
     Attributes:
         clients: The endless clients. Their ``after_complete`` sends new requests.
+        vllm_hangs: The engine has stopped, because vLLM cannot serve its queue without umbp either.
     """
 
     def __init__(self, scenario: Scenario, world: SimWorld) -> None:
@@ -52,6 +53,7 @@ class ScenarioEngine(SimEngine):
         self.scenario = scenario
         self.watchers: list[Watcher] = []
         self.clients: list[Watcher] = []
+        self.vllm_hangs = False
         self._idle_steps = 0
         if self.has(Feature.REFRESHES) or self.has(Feature.EXCLUSIVE_POOL):
             for pool, store in zip(self.site.pools, world.stores, strict=False):
@@ -76,9 +78,14 @@ class ScenarioEngine(SimEngine):
     def complete(self) -> None:
         batch = self._batches[0]
         super().complete()
-        if not self.stopped:
-            for watcher in (*self.watchers, *self.clients):
-                watcher.after_complete(batch)
+        if self.stopped:
+            return
+        for watcher in (*self.watchers, *self.clients):
+            watcher.after_complete(batch)
+        forgets = self.has(Feature.SHORT_MEMORY) and self.has(Feature.FORGETTING)
+        # Lazy offload needs time to store anything.
+        if forgets and batch.number % (24 if self.options.lazy_offload else 3) == 0:
+            self.forget()
 
     def step(self) -> bool:
         worked = self.turn()

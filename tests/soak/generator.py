@@ -15,6 +15,7 @@ import attrs
 from soak.actions import is_on
 from soak.models import FAMILIES, cache_config_of, plan_of, request_blocks, why_impossible
 from soak.scenario import FAULTS, ROOMY, Action, ActionKind, Feature, Scenario
+from soak.traffic import TOKENS_MAX, WHOLE_PROMPTS, Traffic
 from umbp.sim.memory import PAGE_BYTES
 from umbp.sim.models import EngineOptions, ModelKind, Sibling
 from umbp.sim.releases import vllm_is_before
@@ -37,6 +38,8 @@ _SHAPES: Final = (
 )
 _ROOMS: Final = (1.0, 1.0, 1.3, 1.3, 2.0, 2.0, 3.0, 8.0)
 """How many of the longest requests fit into KV memory."""
+_SPARES: Final = (0, 2, 4, 5, 6)
+"""Further blocks. Without any, vLLM itself often hangs if the model has recurrent state."""
 _MARGINS: Final = (0, 3, 4, 9)
 """Margins below the window of ``ModelKind.WINDOW``. The last two take one and two more blocks."""
 _WEIGHTS: Final = {
@@ -64,11 +67,12 @@ _WEIGHTS: Final = {
     ActionKind.FAIL: 2,
 }
 _SHARES: Final = {
-    # In how many scenarios a feature is on, if not in half. These leave little else to happen.
+    # In how many scenarios a feature is on, if not in half. With the rare ones, little is loaded.
     Feature.HUNG: 0.1,
     Feature.MOST_UNSTORED: 0.25,
     Feature.EXCLUSIVE_POOL: 0.25,
-    Feature.FORGETTING: 0.7,
+    Feature.MANY_TOPICS: 0.3,
+    Feature.FORGETTING: 0.75,
 }
 
 
@@ -106,13 +110,41 @@ def draw(
             break
     else:
         raise ValueError(f"no engine can run with {options}: {reason}; give other options")
-    blocks = 1 + int(request_blocks(scenario) * source.choice(_ROOMS))
+    blocks = 1 + int(request_blocks(scenario) * source.choice(_ROOMS)) + source.choice(_SPARES)
     scenario = _with(scenario, num_blocks=options.get("num_blocks", blocks))
     if is_real:
         scenario = _with_real_pool(source, scenario)
     count = round(math.exp(source.uniform(*map(math.log, ACTIONS))))
     return attrs.evolve(
         scenario, features=on, seed=seed, actions=draw_actions(source, actions or count, on)
+    )
+
+
+def draw_comparison(seed: int) -> Scenario:
+    """Draws an engine as ``draw`` does, and traffic for the comparison without restores."""
+    source = random.Random(-seed)
+    pick = source.choice
+    # Some bounds apply only if no budget limits a step.
+    whole = pick(({}, {"step_tokens": WHOLE_PROMPTS, "chunk_tokens": 0}))
+    drawn = draw(seed, actions=1, is_quick=True, max_tokens=TOKENS_MAX, **whole)
+    traffic = Traffic(
+        room=pick((None, None, 1, 4, 10)),
+        load_steps=pick((1, 3, 12)),
+        requests=pick((8, 24, 40)),
+        system_tokens=pick((0, 16, 160)),
+        bare_percent=pick((0, 0, 70)),
+        stored_percent=pick((100, 70, 30)),
+        burst=pick((1, 5, 20)),
+        pause_steps=pick((0, 1, 4, 15)),
+        clients=pick((None, None, None, 12)),
+    )
+    return Scenario(
+        options=drawn.options,
+        adapters=drawn.adapters,
+        step_s=pick((0.02, 1.0)),
+        lookup_s=drawn.lookup_s,
+        seed=seed,
+        traffic=traffic,
     )
 
 
@@ -159,7 +191,7 @@ def _draw_engine(source: random.Random, family: str, is_calm: bool) -> Scenario:
         max_pinned_percent=pick((25, 50, 50, 100)),
         serialize=sometimes(0.15),
         max_tokens=pick((64, 64, 64, 128)),
-        step_tokens=pick((8, 24, 24, 33, 96, 512)),
+        step_tokens=pick((8, 24, 24, 24, 33, 64, 96, WHOLE_PROMPTS)),
         max_requests=pick((1, 2, 4, 8, 8, 8, 32)),
         transfer_polling=sometimes(0.5),
         hash_lookahead_tokens=pick((0, 0, 0, 0, 1, 3)),
@@ -194,7 +226,7 @@ def _with_family(source: random.Random, scenario: Scenario, family: str) -> Scen
         pp_size=pp_size,
         hosts=source.choice((1, pp_size, ranks)),
         max_tokens=4 * unit,
-        step_tokens=max(32, options.step_tokens * unit // 12),
+        step_tokens=max(32, min(options.step_tokens, 96) * unit // 12),
         chunk_tokens=options.chunk_tokens * unit // 8,
         hash_lookahead_tokens=has_drafter and (plan.get("hash_lookahead_tokens") or 1),
         match_unit=16 if has_state and source.random() < 0.5 else None,
@@ -230,4 +262,4 @@ def _with_real_pool(source: random.Random, scenario: Scenario) -> Scenario:
     }
     # In real time, a busy machine would miss short deadlines, and a stalled pool ends the scenario.
     limits = {"timeout_ms": 20_000, "lookup_timeout_ms": source.choice((50, 5000))}
-    return _with(scenario, real_pool=tuple(pool.items()), **limits)
+    return _with(scenario, real_pool=tuple(pool.items()), load_async=True, **limits)

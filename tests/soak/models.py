@@ -95,6 +95,7 @@ def why_impossible(scenario: Scenario) -> str | None:
         "umbp refuses lazy_offload without load_async": (
             options.lazy_offload and not options.load_async
         ),
+        "umbp refuses a disk without load_async": options.real_pool and not options.load_async,
         "umbp refuses states inside blocks with asynchronous scheduling on vLLM 0.31": (
             has_state and splits_blocks and options.async_scheduling and not hybrid_may_run_ahead()
         ),
@@ -118,7 +119,7 @@ def why_impossible(scenario: Scenario) -> str | None:
         "vLLM refuses adapters without --enable-lora": scenario.adapters and not options.max_loras,
     }
     reason = next((reason for reason, holds in reasons.items() if holds), None)
-    if reason is None and options.num_blocks <= request_blocks(scenario):
+    if reason is None and not scenario.traffic and options.num_blocks <= request_blocks(scenario):
         return "vLLM does not start without room for the longest request"
     return reason
 

@@ -10,13 +10,15 @@ from typing import Final
 import attrs
 
 from soak.actions import apply
-from soak.alone import fits_alone
+from soak.alone import hangs_without_umbp
 from soak.engine import ScenarioEngine, calm_plan, open_world
+from soak.harm_bounds import Comparison, require
 from soak.models import model_of
 from soak.scenario import Scenario
 from soak.watcher import Watcher
 from umbp.sim.engine import NoProgress
 from umbp.sim.models import SimModel
+from umbp.sim.requests import SimRequest
 
 Watch = Callable[[ScenarioEngine], Watcher]
 
@@ -32,6 +34,7 @@ class Outcome:
         steps: Engine steps.
         requests: Requests that clients sent.
         stopped: The engine stopped early because a pool stalled.
+        vllm_hangs: It stopped because vLLM cannot serve its queue without umbp either.
         counters: umbp's counters.
         digest: Checksum of everything that happened. Equal scenarios give equal digests.
     """
@@ -39,13 +42,17 @@ class Outcome:
     steps: int
     requests: int
     stopped: bool
+    vllm_hangs: bool
     counters: Mapping[str, int]
     digest: int
 
 
-def check(scenario: Scenario) -> None:
-    """Raises an error if a scenario fails."""
-    run(scenario)
+def check(scenario: Scenario) -> Outcome | None:
+    """Raises an error if a scenario fails. It may have actions or traffic."""
+    if scenario.traffic is None:
+        return run(scenario)
+    require(Comparison.of(scenario).bounds())
+    return None
 
 
 def run(
@@ -75,11 +82,13 @@ def run(
                 with contextlib.suppress(Exception):
                     engine.close()
             raise
-        engine.close()
+        if not engine.vllm_hangs:
+            engine.close()
     return Outcome(
         steps=engine.steps,
         requests=len(engine.requests),
         stopped=engine.stopped,
+        vllm_hangs=engine.vllm_hangs,
         counters=engine.counters(),
         digest=_digest(engine),
     )
@@ -90,15 +99,23 @@ def calm_down(engine: ScenarioEngine) -> None:
     engine.world.faults.plan = calm_plan(engine.scenario)
     for pool in engine.site.pools:
         pool.revive(for_good=True)
-    while True:
-        try:
-            return engine.drain()
-        except NoProgress:
-            too_long = [one for one in engine.live() if not fits_alone(engine.world.model, one)]
-            if not too_long:
-                raise
-            for request in too_long:
-                engine.abort(request.request_id)
+    try:
+        engine.drain()
+    except NoProgress:
+        if not (waiting := engine.live()) or not _is_vllms_fault(engine, waiting):
+            raise
+        engine.stopped = engine.vllm_hangs = True
+
+
+def _is_vllms_fault(engine: ScenarioEngine, waiting: Sequence[SimRequest]) -> bool:
+    """Closes an engine that hangs, and gives its cache and its queue to vLLM alone."""
+    engine.clients.clear()
+    engine.watchers.clear()
+    for request in waiting:
+        engine.abort(request.request_id)
+    engine.drain()  # This fails if umbp has kept a block, which vLLM would then lack.
+    engine.close()
+    return hangs_without_umbp(engine, waiting)
 
 
 @contextlib.contextmanager

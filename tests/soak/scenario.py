@@ -7,6 +7,7 @@ from typing import Final
 
 import attrs
 
+from soak.traffic import Traffic
 from umbp.sim.options import EngineOptions
 
 
@@ -20,6 +21,8 @@ class Feature(enum.Enum):
     FORGETTING = "forgetting"
     """vLLM's cache loses its unused blocks at once, so umbp gets no chance to store them first.
     Without this, other prompts push them out."""
+    SHORT_MEMORY = "short_memory"
+    """With ``FORGETTING``, that happens after every few steps, so most hits must be loaded."""
     PARTIAL_RESTORES = "partial_restores"
     BURSTS = "bursts"
     ENDLESS_CLIENTS = "endless_clients"
@@ -164,6 +167,8 @@ class Scenario:
         features: Also as a text, such as ``"aborts resets"``.
         seed: Decides which transfers and lookups fail, and how long each takes.
         actions: Also as a text, such as ``"add:12 step:3"``.
+        traffic: If given, the engine serves it with restores and without them, and has no actions.
+            The traffic then decides the size of KV memory, and how long transfers take.
     """
 
     options: EngineOptions = attrs.Factory(EngineOptions)
@@ -178,6 +183,7 @@ class Scenario:
     features: frozenset[Feature] = attrs.field(default=frozenset(), converter=_features)
     seed: int = 0
     actions: tuple[Action, ...] = attrs.field(default=(), converter=_actions)
+    traffic: Traffic | None = None
 
     @property
     def is_fault_free(self) -> bool:

@@ -10,7 +10,7 @@ from typing import Final
 from soak.findings import Finding
 from soak.patches import PATCHES, UNSIMULATED
 from soak.rows import ROWS
-from soak.worker import SORTS
+from soak.worker import SORTS, VLLM_HANGS
 
 _SEEDS_SHOWN: Final = 8
 
@@ -62,5 +62,5 @@ class Summary:
             shown = ", ".join(map(str, seeds[:_SEEDS_SHOWN]))
             lines += ["", f"{kind} ({len(seeds):,} in all; seeds {shown})"]
             lines += [textwrap.indent(finding.error, "    "), "", finding.as_test()]
-        sorts = ", ".join(f"{counts[name]:,} {name}" for name in SORTS)
-        return "\n".join([*lines, "", f"Scenarios: {sorts}.", self.progress()])
+        sorts = ", ".join(f"{counts[name]:,} {name}" for name in (*SORTS, VLLM_HANGS))
+        return "\n".join([*lines, "", textwrap.fill(f"Scenarios: {sorts}.", 100), self.progress()])

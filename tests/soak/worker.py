@@ -8,7 +8,7 @@ from multiprocessing.connection import Connection
 from typing import Final, NamedTuple
 
 from soak.findings import Finding, attempt
-from soak.generator import draw
+from soak.generator import draw, draw_comparison
 from soak.patches import counting_patches
 from soak.rows import counting_rows
 from soak.runner import check
@@ -19,8 +19,12 @@ SORTS: Final = {
     "without faults": lambda scenario: scenario.is_fault_free,
     "with a real model's groups": lambda scenario: scenario.family,
     "with real pools": lambda scenario: scenario.options.real_pool,
+    "compared without restores": lambda scenario: scenario.traffic,
 }
 """The summary says how many scenarios were of each sort."""
+VLLM_HANGS: Final = "in which vLLM hangs without umbp, too"
+_COMPARED: Final = 12
+"""One seed in so many gives a comparison."""
 
 
 class Settings(NamedTuple):
@@ -40,6 +44,8 @@ class Report(NamedTuple):
 
 
 def scenario_of(seed: int, settings: Settings) -> Scenario:
+    if seed % _COMPARED == _COMPARED - 1:
+        return draw_comparison(seed)
     return draw(seed, is_quick=settings.is_quick)
 
 
@@ -47,7 +53,12 @@ def serve(parent: Connection, settings: Settings) -> None:
     """Takes tasks until the parent has gone. A task is a seed or a finding."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # The parent ends its workers.
     counts: Counter[str] = Counter()
-    try_one = functools.partial(attempt, check, limit_s=settings.limit_s)
+
+    def check_and_count(scenario: Scenario) -> None:
+        outcome = check(scenario)
+        counts[VLLM_HANGS] += outcome is not None and outcome.vllm_hangs
+
+    try_one = functools.partial(attempt, check_and_count, limit_s=settings.limit_s)
     with counting_rows(counts), counting_patches(counts):
         while True:
             try:

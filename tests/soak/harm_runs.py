@@ -1,32 +1,26 @@
 # SPDX-License-Identifier: Apache-2.0
 """Runs a scenario on vLLM's scheduler, and records from outside how each request was served."""
 
-import copy
 import itertools
 from collections import Counter
 from typing import Any
 
 import attrs
-from harm_scenarios import (
-    ANSWER_TOKENS,
-    LOOKUP_TIMEOUT_MS,
-    OWN_TOKENS,
-    QUESTION_TOKENS,
-    TOKENS_MAX,
-    Ask,
-    Scenario,
-)
-from vllm.config.lora import LoRAConfig
-from vllm.lora.request import LoRARequest
 from vllm.v1.request import RequestStatus
 
+from soak.models import model_of
+from soak.scenario import ROOMY, Scenario
+from soak.traffic import OWN_TOKENS, QUESTION_TOKENS, TOKENS_MAX, Ask
 from umbp.connector.reporting.reports import INTERVAL_S, SchedulerReports
-from umbp.sim.engine import SimEngine
+from umbp.sim.adapters import adapter_request
+from umbp.sim.engine import NoProgress, SimEngine
 from umbp.sim.faults import FaultPlan, FaultSource
-from umbp.sim.models import EngineOptions, SimGroup, SimModel, sim_model
+from umbp.sim.models import SimGroup, SimModel
 from umbp.sim.site import SimWorld
 
-STEPS_MAX = 5000
+LOOKUP_TIMEOUT_MS = 100
+_PATIENCE_STEPS = 600
+"""An engine hangs if it has requests, and none of them gets a token in this many steps."""
 _STATE_BLOCKS = 4
 """For a state: the one that a step reads, the one that it writes, and two copies to be cached."""
 _ATTENTION = -1
@@ -48,6 +42,7 @@ class Served:
 
     ask: Ask
     source: Any
+    arrived: int
     is_admitted: bool = False
     started: int | None = None
     reloaded_blocks: int = 0
@@ -57,7 +52,7 @@ class Served:
 
     @property
     def wait_steps(self) -> int:
-        return self.started - self.ask.step
+        return self.started - self.arrived
 
 
 @attrs.define
@@ -84,9 +79,15 @@ class Record:
 
 def run(scenario: Scenario, *, restores: bool) -> Record:
     """Without ``restores``, the requests ask umbp neither to load nor to store."""
-    engine = _WatchedEngine(scenario)
+    asks = scenario.traffic.asks(
+        scenario.seed, scenario.adapters, has_priorities=scenario.options.has_priorities
+    )
+    world = _World(scenario, _model(scenario))
+    if restores:
+        _store(scenario, [ask for ask in asks if ask.is_stored], world)
+    engine = _WatchedEngine(scenario, world)
     try:
-        return engine.serve(scenario.asks(), restores=restores)
+        return engine.serve(asks, restores=restores)
     finally:
         engine.close()
 
@@ -96,39 +97,43 @@ def blocks_needed(groups: tuple[SimGroup, ...], tokens: int) -> int:
     return sum(_STATE_BLOCKS if one.is_state else tokens // one.block_tokens + 1 for one in groups)
 
 
-def _model(scenario: Scenario) -> SimModel:
-    options = EngineOptions(
-        kind=scenario.kind,
-        max_requests=scenario.places,
+def _model(scenario: Scenario, **changes: Any) -> SimModel:
+    """No deadline passes, and a second connector has no KV, because its loads would wait, too."""
+    traffic, sibling = scenario.traffic, scenario.options.sibling
+    options = attrs.evolve(
+        scenario.options,
         max_tokens=TOKENS_MAX,
-        step_tokens=scenario.step_tokens,
-        async_scheduling=scenario.async_scheduling,
-        lookup_async=scenario.lookup_async,
-        load_overlap=scenario.load_overlap,
         lookup_timeout_ms=LOOKUP_TIMEOUT_MS,
         timeout_ms=30_000,
+        sibling=sibling and attrs.evolve(sibling, load_percent=0),
     )
-    groups = sim_model(options).groups
-    own_tokens = OWN_TOKENS[1] + QUESTION_TOKENS + ANSWER_TOKENS[1]
-    longest = blocks_needed(groups, scenario.system_tokens + own_tokens)
-    if scenario.room is None:
-        blocks = longest * scenario.requests
+    groups = model_of(Scenario(options=options)).groups
+    own_tokens = OWN_TOKENS[1] + QUESTION_TOKENS + traffic.answer_tokens[1]
+    longest = blocks_needed(groups, traffic.system_tokens + own_tokens)
+    if traffic.room is None:
+        blocks = longest * traffic.requests
     else:
-        blocks = longest + scenario.room * blocks_needed(groups, own_tokens)
-    model = sim_model(attrs.evolve(options, num_blocks=1 + blocks))
-    config = copy.copy(model.vllm_config)
-    config.scheduler_config = copy.copy(config.scheduler_config)
-    config.scheduler_config.policy = "priority" if scenario.has_priorities else "fcfs"
-    return attrs.evolve(model, vllm_config=config)
+        blocks = longest + traffic.room * blocks_needed(groups, own_tokens)
+    return model_of(Scenario(options=attrs.evolve(options, num_blocks=1 + blocks, **changes)))
+
+
+def _store(scenario: Scenario, asks: list[Ask], world: SimWorld) -> None:
+    """Lets another engine fill the pool, because that of the scenario may store late or never."""
+    eager = {"lazy_offload": False, "kv_role": "kv_both", "max_pinned_percent": 100}
+    engine = SimEngine(_World(scenario, _model(scenario, **eager)))
+    for ask in asks:
+        engine.add(ask.conversation, 1, lora_request=adapter_request(ask.adapter))
+        engine.drain()
+    engine.close()
+    world.stores, world.oracle = engine.world.stores, engine.world.oracle
 
 
 class _World(SimWorld):
     """Lookups are fast, however slow transfers are."""
 
-    def __init__(self, scenario: Scenario) -> None:
-        super().__init__(_model(scenario), capacity_objects=1 << 20)
-        latency_s = 4 * scenario.lookup_ms / 1000  # A lookup takes a quarter of this.
-        self.faults.plan = FaultPlan(latency_s=(latency_s, latency_s))
+    def __init__(self, scenario: Scenario, model: SimModel) -> None:
+        super().__init__(model, capacity_objects=ROOMY)
+        self.faults.plan = FaultPlan(lookup_s=(scenario.lookup_s, scenario.lookup_s))
         self.transfers = FaultSource(scenario.seed)
 
     def faults_of(self, rank: int) -> FaultSource:
@@ -136,11 +141,8 @@ class _World(SimWorld):
 
 
 class _WatchedEngine(SimEngine):
-    def __init__(self, scenario: Scenario) -> None:
-        super().__init__(_World(scenario))
-        if scenario.adapters:
-            # Not in the configuration: umbp would read the adapters' files, in real time.
-            self.scheduler.lora_config = LoRAConfig(max_loras=scenario.max_loras)
+    def __init__(self, scenario: Scenario, world: _World) -> None:
+        super().__init__(world)
         self._scenario = scenario
         self._manager = self.scheduler.kv_cache_manager
         self._groups = self.world.model.groups
@@ -153,33 +155,33 @@ class _WatchedEngine(SimEngine):
         self._reports = SchedulerReports(self.connector.scheduler_side, "memory", "", clock=clock)
 
     def serve(self, asks: list[Ask], *, restores: bool) -> Record:
-        scenario, record = self._scenario, self._record
-        for ask in asks:
-            if restores and ask.is_stored:
-                self._add(ask, ask.conversation, 1)
-                self.drain()
-        self.forget()
-        longest_s = 0.99 * scenario.load_steps * scenario.step_s
+        scenario, traffic, record = self._scenario, self._scenario.traffic, self._record
+        longest_s = 0.99 * traffic.load_steps * scenario.step_s
         self.world.transfers.plan = FaultPlan(
             latency_s=(longest_s / 2, longest_s), arrival_s=(0, 0)
         )
+        tokens = vain_steps = 0
         while len(record.served) < len(asks) or self.live():
-            assert record.steps < STEPS_MAX, "the engine hangs"
             for ask in asks[len(record.served) :]:
-                if ask.step == record.steps:
-                    prompt = (*ask.conversation, *range(QUESTION_TOKENS))
-                    source = self._add(ask, prompt, ask.answer_tokens)
-                    source.kv_transfer_params = None if restores else _NO_TRANSFERS
-                    record.served.append(Served(ask, source))
+                if ask.step <= record.steps and len(self.live()) != traffic.clients:
+                    record.served.append(Served(ask, self._add(ask, restores), record.steps))
             self.turn()
             self.world.clock.advance(scenario.step_s)
             record.steps += 1
+            before, tokens = tokens, sum(one.received for one in self.requests)
+            vain_steps = vain_steps + 1 if tokens == before and self.live() else 0
+            if vain_steps > _PATIENCE_STEPS:
+                raise NoProgress(f"the engine hangs {'with' if restores else 'without'} restores")
         return record
 
-    def _add(self, ask: Ask, prompt: tuple[int, ...], answer_tokens: int) -> Any:
-        name = f"adapter-{ask.adapter}"
-        adapter = LoRARequest(name, ask.adapter, name) if ask.adapter else None
-        return self.add(prompt, answer_tokens, priority=ask.priority, lora_request=adapter).source
+    def _add(self, ask: Ask, restores: bool) -> Any:
+        return self.add(
+            (*ask.conversation, *range(QUESTION_TOKENS)),
+            ask.answer_tokens,
+            sampling=None if restores else {"extra_args": {"kv_transfer_params": _NO_TRANSFERS}},
+            priority=ask.priority,
+            lora_request=adapter_request(ask.adapter),
+        ).source
 
     def schedule(self):
         live = [one for one in self._record.served if not one.source.is_finished()]
@@ -229,13 +231,11 @@ class _WatchedEngine(SimEngine):
             work.begin < self.scheduler.requests[work.request_id].num_prompt_tokens
             for work in batch.work
         )
-        is_full = (
-            output.total_num_scheduled_tokens + self._block_tokens > self._scenario.step_tokens
-        )
+        is_full = output.total_num_scheduled_tokens + self._block_tokens > self.options.step_tokens
         return not (is_full or writes_states or output.preempted_req_ids)
 
     def _may_join(self, one: Served, adapters: set[int]) -> bool:
-        return one.ask.adapter in adapters or len(adapters) < self._scenario.max_loras
+        return one.ask.adapter in adapters or len(adapters) < max(1, self.options.max_loras)
 
     def _could_run(self, live, running, tables, held_adapters):
         """Yields the requests that vLLM would add to this step if none had to load."""
@@ -243,7 +243,7 @@ class _WatchedEngine(SimEngine):
         held = {block for table in tables.values() for ids in table for block in ids}
         room = self._manager.block_pool.get_num_free_blocks() + len(held - in_use - {0})
         adapters = {one.ask.adapter for one in running}
-        places = self._scenario.places - len(running)
+        places = self.options.max_requests - len(running)
         waiting = [one for one in live if one not in running]
         if any(one.started is not None for one in waiting):
             return  # Preempted requests have an order of their own.
@@ -275,7 +275,7 @@ class _WatchedEngine(SimEngine):
 
     def _copies(self, tables) -> int:
         """Returns how many blocks hold a part of the system prompt that another one holds, too."""
-        count = self._scenario.system_tokens // self._block_tokens
+        count = self._scenario.traffic.system_tokens // self._block_tokens
         blocks, contents = set(), set()
         for one, table in tables.items():
             for position, block in enumerate(table[_ATTENTION][:count]):

@@ -3,17 +3,21 @@
 
 Two schedules drift apart by chance. With adapters or scarce memory, even a request that ends sooner
 can make the whole queue slower. So most bounds are about single requests, in the state that their
-own engine is in. Whole schedules are compared only if nothing but places limits them.
+own engine is in. Whole schedules are compared one by one only if nothing but places limits them,
+and otherwise by their mean over several seeds.
 """
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Mapping
+from statistics import fmean
 from typing import NamedTuple
 
 import attrs
-from harm_runs import Record, run
-from harm_scenarios import ANSWER_TOKENS, QUESTION_TOKENS, WHOLE_PROMPTS, Scenario
 
+from soak.harm_runs import LOOKUP_TIMEOUT_MS, Record, run
+from soak.scenario import Scenario
+from soak.traffic import QUESTION_TOKENS, WHOLE_PROMPTS
+from umbp.sim.memory import OracleError
 from umbp.sim.models import ModelKind
 
 SHORT_PREFIX_TOKENS = 16
@@ -23,8 +27,14 @@ PREFILL_STEPS = 3
 
 
 class Bound(NamedTuple):
-    found: int
-    limit: int
+    found: float
+    limit: float
+
+
+def require(bounds: Mapping[str, Bound]) -> None:
+    """Raises ``OracleError`` if a bound is broken."""
+    if broken := {name: bound for name, bound in bounds.items() if bound.found > bound.limit}:
+        raise OracleError(f"restores break the bound {next(iter(broken))}: {broken}")
 
 
 @attrs.frozen
@@ -44,36 +54,50 @@ class Comparison:
         return {rule.__name__: bound for rule in RULES if (bound := rule(self)) is not None}
 
     @property
+    def places(self) -> int:
+        return self.scenario.options.max_requests
+
+    @property
     def lead(self) -> int:
         """The loads beyond ``--max-num-seqs`` that docs/lifecycle.md allows."""
-        places = self.scenario.places
-        return places // 16 if self.scenario.has_priorities else math.ceil(places / 8)
+        places = self.places
+        return places // 16 if self.scenario.options.has_priorities else math.ceil(places / 8)
 
     @property
     def lookup_steps(self) -> int:
         """The scheduler may see an answer only in the step after it has come."""
-        return math.ceil(self.scenario.lookup_ms / 1000 / self.scenario.step_s) + 1
+        return math.ceil(self.scenario.lookup_s / self.scenario.step_s) + 1
+
+    @property
+    def lookups_take_steps(self) -> bool:
+        """Whether a step may go on without an answer. All its lookups share one time limit."""
+        all_ms = 1000 * self.scenario.lookup_s * self.scenario.traffic.requests
+        return self.scenario.options.lookup_async or all_ms > LOOKUP_TIMEOUT_MS
 
     @property
     def load_steps(self) -> int:
-        """A step starts a load and a later one reports it. A step under way delays each."""
-        return self.scenario.load_steps + 1 + 2 * self.scenario.async_scheduling
+        """A step starts a load and a later one reports it. Each step under way delays each."""
+        options = self.scenario.options
+        under_way = options.pp_size - 1 + options.async_scheduling
+        return self.scenario.traffic.load_steps + 1 + 2 * under_way
 
     @property
     def restore_steps(self) -> int:
         """A lookup, another request's load of the system prompt, and the request's own load."""
-        return self.lookup_steps + self.load_steps * (2 if self.scenario.system_tokens else 1)
+        loads = 2 if self.scenario.traffic.system_tokens else 1
+        return self.lookup_steps + self.load_steps * loads
 
     @property
     def stay_steps(self) -> int:
         """The longest time for which a request takes a place."""
-        return self.restore_steps + PREFILL_STEPS + ANSWER_TOKENS[1]
+        own_steps = PREFILL_STEPS + self.scenario.traffic.answer_tokens[1]
+        return self.restore_steps + own_steps * self.scenario.options.pp_size
 
     @property
     def only_places_limit(self) -> bool:
-        scenario = self.scenario
-        is_roomy = scenario.room is None and scenario.step_tokens == WHOLE_PROMPTS
-        return is_roomy and not scenario.adapters
+        options, traffic = self.scenario.options, self.scenario.traffic
+        is_whole = options.step_tokens == WHOLE_PROMPTS and not options.chunk_tokens
+        return is_whole and traffic.room is None and not (self.scenario.adapters or traffic.clients)
 
 
 def _most(record: Record, name: str, only=lambda _: True) -> int:
@@ -100,13 +124,16 @@ def overtaking(both: Comparison) -> Bound:
 
 def loads_ahead(both: Comparison) -> Bound:
     """vLLM starts loaded requests before urgent ones, so only one batch and the lead may load."""
-    return Bound(both.ours.most_loading, both.scenario.places + both.lead)
+    return Bound(both.ours.most_loading, both.places + both.lead)
 
 
-def tokens_computed(both: Comparison) -> Bound:
+def tokens_computed(both: Comparison) -> Bound | None:
     """Every lookup is in time, so a stored conversation computes only its last block."""
+    options = both.scenario.options
+    if options.kv_role == "kv_producer":
+        return None
     found = _most(both.ours, "computed_tokens", lambda ask: ask.is_stored)
-    return Bound(found, both.ours.block_tokens + QUESTION_TOKENS)
+    return Bound(found, both.ours.block_tokens + QUESTION_TOKENS + options.hash_lookahead_tokens)
 
 
 def blocks_loaded_again(both: Comparison) -> Bound:
@@ -119,7 +146,8 @@ def blocks_in_use(both: Comparison) -> Bound | None:
 
     vLLM itself computes it again if a state or a window is missing, which depends on the schedule.
     """
-    if both.scenario.kind is not ModelKind.DENSE and both.scenario.stored_percent < 100:
+    is_dense = both.scenario.options.kind in (ModelKind.DENSE, ModelKind.LATENT)
+    if not is_dense and both.scenario.traffic.stored_percent < 100:
         return None
     spare = both.ours.most_holders * SHORT_PREFIX_TOKENS // both.ours.block_tokens
     return Bound(both.ours.most_copies, both.plain.most_copies + spare)
@@ -137,7 +165,7 @@ def steps_to_finish(both: Comparison) -> Bound | None:
     """
     if not both.only_places_limit:
         return None
-    added = math.ceil(both.scenario.requests * both.restore_steps / both.scenario.places)
+    added = math.ceil(both.scenario.traffic.requests * both.restore_steps / both.places)
     return Bound(both.ours.steps, both.plain.steps + added + both.stay_steps)
 
 
@@ -147,15 +175,12 @@ def urgent_wait(both: Comparison) -> Bound | None:
     Without restores, it may have found a place free by chance. With them, all places may have just
     been taken, and then go to those that load. Another request may take one during each lookup.
     """
-    scenario = both.scenario
-    if not (both.only_places_limit and scenario.has_priorities):
+    if not (both.only_places_limit and both.scenario.options.has_priorities):
         return None
     is_urgent = lambda ask: not ask.priority  # noqa: E731
     count = sum(is_urgent(one.ask) for one in both.ours.served)
-    each = both.restore_steps + both.stay_steps * scenario.lookups_take_steps
-    added = math.ceil(
-        (count * each + (scenario.places + both.lead) * both.stay_steps) / scenario.places
-    )
+    each = both.restore_steps + both.stay_steps * both.lookups_take_steps
+    added = math.ceil((count * each + (both.places + both.lead) * both.stay_steps) / both.places)
     found, plain = (_most(one, "wait_steps", is_urgent) for one in (both.ours, both.plain))
     return Bound(found, plain + added + both.stay_steps)
 
@@ -172,3 +197,19 @@ RULES: tuple[Callable[[Comparison], Bound | None], ...] = (
     steps_to_finish,
     urgent_wait,
 )
+
+
+def mean_bounds(scenario: Scenario, seeds: Iterable[int]) -> dict[str, Bound]:
+    """Returns bounds on the figures that are mostly chance in one run, as means over seeds.
+
+    They are targets, and not derived. They need answers that take much longer than a restore.
+    """
+    runs = [Comparison.of(attrs.evolve(scenario, seed=seed)) for seed in seeds]
+    sides = [[one.ours for one in runs], [one.plain for one in runs]]
+    ours, plain = (fmean(record.steps for record in side) for side in sides)
+    bounds = {"mean_steps": Bound(ours, 1.15 * plain)}
+    if scenario.options.has_priorities:
+        served = [[one for record in side for one in record.served] for side in sides]
+        ours, plain = (fmean(x.wait_steps for x in side if not x.ask.priority) for side in served)
+        bounds["mean_urgent_wait"] = Bound(ours, 1.5 * plain + runs[0].restore_steps)
+    return bounds
