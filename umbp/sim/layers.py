@@ -68,11 +68,13 @@ class SimLayers:
         for index, group in enumerate(self.groups):
             if group.is_state or group.is_scratch:
                 continue
-            tables = [(work, work.table[index]) for work in works]
+            # Below a window, a worker's table still names blocks that others have by now.
+            size = group.block_tokens
+            tables = [(work, work.table[index][work.first_place(group) :]) for work in works]
             # A layer writes the new KV before it calls the hook.
             for work, table in tables:
-                first = 0 if layer == INDEXER else work.begin // group.block_tokens
-                self._check(layer, work, table[first:])
+                written = work.table[index][work.begin // size :]
+                self._check(layer, work, table if layer == INDEXER else written)
             if self.kind == "eager":
                 hook(f"{index}.{layer}")
             for work, table in tables:

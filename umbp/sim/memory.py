@@ -87,6 +87,10 @@ class Work:
     accepted: int = 0
     rejected: int = 0
 
+    def first_place(self, group: SimGroup) -> int:
+        """Returns the index of the first block that the step may read in an attention group."""
+        return max(0, group.first_read(self.begin) - group.margin_tokens) // group.block_tokens
+
     def has_any(self, block_ids: Container[int]) -> bool:
         """Says whether the request has one of these blocks."""
         return any(block_id in block_ids for table in self.table for block_id in table)
@@ -241,8 +245,7 @@ class RankMemory:
             if group.is_scratch:
                 self._guard(table[0], "computes into")
             elif not group.is_state:
-                first = max(0, group.first_read(work.begin) - group.margin_tokens)
-                self.stream.queue_read(table[first // size : work.begin // size])
+                self.stream.queue_read(table[work.first_place(group) : work.begin // size])
                 for block_id in table[work.begin // size : -(-last // size)]:
                     self._guard(block_id, "computes into")
                     if self._pages[block_id].label in self._harmful_labels:

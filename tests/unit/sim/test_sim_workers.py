@@ -9,6 +9,7 @@ from umbp.connector.worker.side import WorkerSide
 from umbp.fsm.jobs import JobState
 from umbp.sim import connector as sim_connector
 from umbp.sim.engine import SimEngine
+from umbp.sim.layers import LAYERS
 from umbp.sim.memory import NULL_BLOCK, OracleError, RankMemory, Work
 from umbp.sim.models import EngineOptions, ModelKind, SimGroup, sim_model
 from umbp.sim.releases import vllm_is_before
@@ -60,6 +61,20 @@ def test_a_block_that_the_scheduler_replaces_in_place_does_not_reach_the_workers
     memory.write(blocks[1].block_id, memory.read(old.block_id))
     memory.scribble(old.block_id)
     with pytest.raises(OracleError, match=f"block {old.block_id} of group 0 is not the KV"):
+        engine.step()
+
+
+def test_a_load_may_take_a_block_that_a_workers_table_names_below_the_window():
+    engine = engine_of(kind=ModelKind.SLIDING, load_overlap=True)
+    engine.add(PROMPT, 4)
+    engine.step()
+    table = engine.schedule().work[0].table[0]
+    (layers,) = engine.site.layers
+    assert table[0] != NULL_BLOCK
+    layers.missing[table[0]] = set(LAYERS)
+    engine.complete()
+    layers.missing[table[2]] = set(LAYERS)
+    with pytest.raises(OracleError, match=f"block {table[2]} before it arrives"):
         engine.step()
 
 
