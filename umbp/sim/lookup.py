@@ -106,9 +106,9 @@ class SimLookupClient(LookupClient):
                 )
                 mask &= np.fromiter(contains(keys), dtype=bool, count=len(keys))
                 # A full pool may evict an object right after it has answered that it has it.
-                if self._faults.evicts():
+                if self._faults.evicts() and keys:
                     self._stores[rank].evict(keys[self._faults.index(len(keys)) :][:1])
             if fault is LookupFault.WRONG_SIZE:
-                mask = np.ones(len(mask) + (1 if self._faults.index(2) else -1), dtype=bool)
+                mask = np.ones(abs(len(mask) + (1 if self._faults.index(2) else -1)), dtype=bool)
             masks.append(mask)
         return tuple(masks)
