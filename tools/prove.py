@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Runs the tests in tests/property, and checks that tests catch deliberate bugs (mutants).
+"""Runs tests/property and a short soak, and checks that tests catch deliberate bugs (mutants).
 
 make prove
 make prove ARGS="--check"                           # do all mutants still fit the source?
@@ -12,6 +12,7 @@ import argparse
 import concurrent.futures
 import json
 import os
+import subprocess
 import sys
 import tempfile
 import threading
@@ -33,6 +34,8 @@ from mutants import MUTANTS, Mutant  # noqa: E402
 from mutate import copy_project, stale  # noqa: E402
 
 PROFILES: Final = ("dev", "ci", "long", "nightly")
+SOAK_SCENARIOS: Final = {"dev": 24, "ci": 24, "long": 480, "nightly": 24_000}
+"""The soak runs this many seeds from 0, so only a change of the code can break it."""
 # One failing example is enough to catch a mutant, so this profile does not shrink it.
 MUTANT_PROFILE: Final = "mutant"
 MUTANT_TIMEOUT_S: Final = 900
@@ -93,12 +96,14 @@ def main() -> int:
 
 
 def _prove(pool: concurrent.futures.Executor, chosen: list[Mutant], profile: str | None) -> int:
-    held, summary = True, ""
+    held, properties_pass, summary = True, False, ""
     if profile is not None:
         held, states, examples = _hold(profile, pool)
+        properties_pass, held = held and profile == "long", _soak(SOAK_SCENARIOS[profile]) and held
         verdict = "everything held" if held else "NOT EVERYTHING HELD"
         summary = f"{verdict}; {states:,} states searched, {examples:,} examples run, "
-    caught = _hunt(chosen, pool, properties_pass=held and profile == "long")
+        summary += f"{SOAK_SCENARIOS[profile]:,} scenarios soaked, "
+    caught = _hunt(chosen, pool, properties_pass=properties_pass)
     print(f"prove: {summary}{caught} of {len(chosen)} mutants caught")
     return 0 if held and caught == len(chosen) else 1
 
@@ -141,6 +146,22 @@ def _hold(profile: str, pool: concurrent.futures.Executor) -> tuple[bool, int, i
         facts = _facts(proof)
     states = sum(fact.get("states", 0) for fact in facts)
     return held, states, sum(fact.get("examples", 0) for fact in facts)
+
+
+def _soak(count: int) -> bool:
+    """Returns whether the first scenarios of the soak hold. Prints its summary only if not."""
+    profile = _profiles()[0]
+    soak = subprocess.run(
+        ["python", "tests/soak", "--seed=0", f"--count={count}", "--minutes=100000"],
+        cwd=ROOT,
+        env=runner.profile_environment(profile, ROOT / read_profiles()[profile], os.environ),
+        stdout=subprocess.PIPE,
+        text=True,
+        check=False,
+    )
+    output = soak.stdout.rstrip()
+    print(output if soak.returncode else output.rpartition("\n")[2], flush=True)
+    return soak.returncode == 0
 
 
 def _facts(proof: Path) -> list[dict[str, Any]]:

@@ -8,11 +8,15 @@ from typing import Final
 from soak.clients import EndlessClients, adapter_of, new_prompt, next_turn, send
 from soak.engine import ScenarioEngine
 from soak.scenario import Action, ActionKind, Feature
+from umbp.connector.scheduler.lookups import OPEN_MAX
 from umbp.sim.faults import LOOKUPS, TRANSFERS, LookupFault, StepFailure, TransferFault
 from umbp.sim.requests import SimRequest
 
 _WAITS_S: Final = (0.005, 0.03, 0.06, 0.45, 1.0)
+_LONG_WAIT_S: Final = 4000.0
 _CROWD: Final = 3
+_FLOOD: Final = OPEN_MAX + 32
+"""More requests than may have an open lookup."""
 _REST_STEPS: Final = 12
 _LOAD_STEPS: Final = 8
 _TRANSFER_FAULTS: Final = {
@@ -74,6 +78,9 @@ def _add(engine: ScenarioEngine, number: int) -> None:
 def _burst(engine: ScenarioEngine, number: int) -> None:
     chance, over = random.Random(number), _finished(engine)[-4:]
     count, continues, which = chance.randint(2, 6), chance.random() < 0.6, chance.randrange(12)
+    if number % 32 == 0 and engine.options.lookup_async:
+        for own in range(_FLOOD):
+            send(engine, [300 + own] * (engine.world.model.block_tokens + 1), 1, number + own)
     for _ in range(count):
         own = chance.randrange(1 << 20)
         prompt, answer = new_prompt(engine, own)
@@ -279,8 +286,9 @@ def _revive(engine: ScenarioEngine, number: int) -> None:
 
 
 def _wait(engine: ScenarioEngine, number: int) -> None:
+    is_long = engine.has(Feature.LONG_PAUSES) and number % 7 == 0
     if engine.has(Feature.PAUSES) or not engine.has_work():
-        engine.world.clock.advance(_WAITS_S[number % len(_WAITS_S)])
+        engine.world.clock.advance(_LONG_WAIT_S if is_long else _WAITS_S[number % len(_WAITS_S)])
 
 
 _ACTIONS: Final[dict[ActionKind, Callable[[ScenarioEngine, int], None]]] = {

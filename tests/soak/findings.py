@@ -7,11 +7,11 @@ import signal
 import textwrap
 import traceback
 from collections.abc import Callable, Iterator
-from typing import Any, Final
+from typing import Final
 
 import attrs
 
-from soak.scenario import changed_fields, source_of
+from soak.scenario import Scenario, changed_fields, source_of
 
 _WIDTH: Final = 100
 _FRAMES: Final = 6
@@ -31,7 +31,7 @@ class Finding:
     """
 
     kind: str
-    scenario: Any
+    scenario: Scenario
     error: str
 
     @property
@@ -39,14 +39,14 @@ class Finding:
         return self.kind == TimeLimit.__name__
 
     def as_test(self) -> str:
-        """Returns a test for ``test_regressions.py``."""
+        """Returns a test for ``tests/property/test_soak_findings.py``."""
         lines = []
         for name, value in changed_fields(self.scenario).items():
             lines += _field_lines(name, value, " " * 8)
         return "\n".join(
             [
                 f"def test_seed_{self.scenario.seed}():",
-                f"    scenario = {type(self.scenario).__name__}(",
+                "    scenario = Scenario(",
                 *lines,
                 "    )",
                 "    check(scenario)",
@@ -54,7 +54,9 @@ class Finding:
         )
 
 
-def attempt(check: Callable[[Any], object], scenario: Any, limit_s: float) -> Finding | None:
+def attempt(
+    check: Callable[[Scenario], object], scenario: Scenario, limit_s: float
+) -> Finding | None:
     """Returns how a scenario fails, or None if it holds."""
     try:
         with _time_limit(limit_s):
@@ -102,7 +104,7 @@ def _field_lines(name: str, value: object, indent: str) -> list[str]:
         lines = [line for field in fields for line in _field_lines(*field, inner)]
         return [f"{indent}{name}={type(value).__name__}(", *lines, f"{indent}),"]
     if not text.startswith('"'):
-        return [line]
+        return [f"{indent}{name}=(", *(f"{inner}{source_of(one)}," for one in value), f"{indent}),"]
     parts = textwrap.wrap(text.strip('"'), _WIDTH - len(inner) - 3)
     lines = [*(f'{inner}"{part} "' for part in parts[:-1]), f'{inner}"{parts[-1]}"']
     return [f"{indent}{name}=(", *lines, f"{indent}),"]

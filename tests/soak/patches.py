@@ -114,7 +114,7 @@ PATCHES: Final = tuple(f"patch: {purpose}" for purpose in PROBES)
 UNSIMULATED: Final = {
     hook.purpose: hook.where for hook in _IN_ENGINES if hook.purpose not in PROBES
 }
-"""The patches for an engine's start and for a worker's model, and their files."""
+"""The patches for an engine's start and end, and for a worker's model, and their files."""
 
 
 @contextlib.contextmanager

@@ -25,7 +25,13 @@ def _names(table: str, rows: tuple[Row, ...]) -> dict[tuple[Any, type], str]:
 
 _TRANSITIONS: Final = _names("request", REQUEST_TABLE) | _names("lease", LEASE_TABLE)
 _WAITS: Final = {wait: f"wait: {wait.value}" for wait in WAITS}
-ROWS: Final = tuple(dict.fromkeys([*_TRANSITIONS.values(), *_WAITS.values()]))
+IMPOSSIBLE_ROWS: Final = ("request: LoadRefused",)
+"""It follows an error of umbp itself, which fails a scenario."""
+ROWS: Final = tuple(
+    name
+    for name in dict.fromkeys([*_TRANSITIONS.values(), *_WAITS.values()])
+    if name not in IMPOSSIBLE_ROWS
+)
 
 
 @contextlib.contextmanager

@@ -47,6 +47,8 @@ class Feature(enum.Enum):
     FAILED_STEPS = "failed_steps"
     PAUSES = "pauses"
     """Time passes although the engine has work."""
+    LONG_PAUSES = "long_pauses"
+    """With ``PAUSES``, some take over an hour, after which umbp forgets idle requests."""
     EVICTIONS = "evictions"
     EXCLUSIVE_POOL = "exclusive_pool"
     """The pool is short of room, so it drops the objects that vLLM's cache also has."""

@@ -9,7 +9,7 @@ from typing import Final
 
 from soak.findings import Finding
 from soak.patches import PATCHES, UNSIMULATED
-from soak.rows import ROWS
+from soak.rows import IMPOSSIBLE_ROWS, ROWS
 from soak.worker import SORTS, VLLM_HANGS
 
 _SEEDS_SHOWN: Final = 8
@@ -46,7 +46,8 @@ class Summary:
         count = sum(map(len, self._seeds.values()))
         ways = "1 way" if failed == 1 else f"{failed} ways"
         verdict = f"{count:,} failed, in {ways}" if failed else "none failed"
-        return f"soak: {self.scenarios:,} scenarios in {minutes:.1f} minutes; {verdict}"
+        scenarios = "1 scenario" if self.scenarios == 1 else f"{self.scenarios:,} scenarios"
+        return f"soak: {scenarios} in {minutes:.1f} minutes; {verdict}"
 
     def text(self) -> str:
         """Returns the counts, a test for each finding, and the verdict as the last line."""
@@ -56,6 +57,7 @@ class Summary:
         if never := [name for name in (*ROWS, *PATCHES) if not counts[name]]:
             lines += ["", "These never did:", *(f"    {name}" for name in never)]
         lines += ["", "These cannot occur in the simulator:"]
+        lines += [f"    {name}" for name in IMPOSSIBLE_ROWS]
         lines += [f"    patch: {purpose}" for purpose in UNSIMULATED]
         for kind, finding in self.findings.items():
             seeds = self._seeds[kind]

@@ -13,7 +13,7 @@ from umbp.sim.engine import SimEngine
 from umbp.sim.faults import CALM
 from umbp.sim.models import SimModel
 
-ROUGH: Final = (FAULTS - {Feature.EXCLUSIVE_POOL, Feature.FAILED_STEPS}) | {
+ROUGH: Final = (FAULTS - {Feature.EXCLUSIVE_POOL, Feature.FAILED_STEPS, Feature.LONG_PAUSES}) | {
     Feature.ABORTS,
     Feature.REUSED_IDS,
     Feature.SPLIT_STEPS,

@@ -6,6 +6,7 @@ import pytest
 from sim_driver import run_random, settle
 
 from umbp.connector.worker.side import WorkerSide
+from umbp.sim.adapters import adapter_request
 from umbp.sim.engine import SimEngine
 from umbp.sim.faults import CALM, LATE_ARRIVALS, TransferFault
 from umbp.sim.memory import OracleError
@@ -225,4 +226,14 @@ def test_one_copy_of_heads_that_differ_is_found():
     engine = SimEngine(SimWorld(attrs.evolve(model, ranks=ranks, notes={})))
     engine.add(PROMPT, 1)
     with pytest.raises(OracleError, match="wrong owner"):
+        engine.drain()
+
+
+def test_kv_of_the_base_model_is_wrong_for_an_adapter():
+    engine = SimEngine(world_of(max_loras=1))
+    base = engine.add(PROMPT, 1)
+    engine.drain()
+    tuned = engine.add(PROMPT, 1, lora_request=adapter_request(1))
+    tuned.source.block_hashes[:] = base.source.block_hashes
+    with pytest.raises(OracleError, match="is not the KV of tokens 0 to 4"):
         engine.drain()
