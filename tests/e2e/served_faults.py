@@ -3,11 +3,12 @@
 
 import ctypes
 
+import numpy as np
 import pytest
 from served_plugins import WorkerCalls
 
 from umbp.backends.copying.host import HostCopier
-from umbp.backends.copying.layers import _HostLoad
+from umbp.backends.copying.layers import HostLayerCopier, _HostLoad
 from umbp.connector.worker.layers import LayerArrival
 
 _PATCHES = pytest.MonkeyPatch()
@@ -47,6 +48,48 @@ class FaultCalls(WorkerCalls):
 
         _PATCHES.setattr(HostCopier, "load", sparing(HostCopier.load, lambda *given: given[:2]))
         _PATCHES.setattr(_HostLoad, "_copy", sparing(_HostLoad._copy, lambda part, *_: part[:2]))
+
+    def long_loads(self, tokens):
+        """Fills all blocks of a load of more than ``tokens`` from its first object."""
+        self.no_fault()
+        most = int(tokens) // self.vllm_config.cache_config.block_size
+        at_once, in_stages = HostCopier.load, HostLayerCopier.load
+
+        def spoiled(offsets):
+            return offsets if len(offsets) <= most else np.full_like(offsets, offsets[0])
+
+        def load(copier, group, block_ids, offsets, *rest):
+            at_once(copier, group, block_ids, spoiled(offsets), *rest)
+
+        def load_layers(copier, parts, *rest, **named):
+            parts = [part._replace(offsets=spoiled(part.offsets)) for part in parts]
+            return in_stages(copier, parts, *rest, **named)
+
+        _PATCHES.setattr(HostCopier, "load", load)
+        _PATCHES.setattr(HostLayerCopier, "load", load_layers)
+
+    def spoiled_answers(self):
+        """Stores block 0 in place of each block that has tokens of an answer."""
+        self.no_fault()
+        runner, block = self.model_runner, self.vllm_config.cache_config.block_size
+        real_step, real_store, requests, has_answer = runner.execute_model, HostCopier.store, {}, {}
+
+        def step(plan, *rest):
+            for new in plan.scheduled_new_reqs:
+                requests[new.req_id] = len(new.prompt_token_ids) // block, list(new.block_ids[0])
+            known = plan.scheduled_cached_reqs
+            for name, more in zip(known.req_ids, known.new_block_ids, strict=True):
+                requests[name][1].extend(more[0] if more else ())
+            for first, blocks in map(requests.get, plan.num_scheduled_tokens):
+                has_answer.update({one: index >= first for index, one in enumerate(blocks)})
+            return real_step(plan, *rest)
+
+        def store(copier, group, block_ids, offsets):
+            is_spoiled = [has_answer.get(one, False) for one in block_ids.tolist()]
+            real_store(copier, group, np.where(is_spoiled, 0, block_ids), offsets)
+
+        _PATCHES.setattr(runner, "execute_model", step)
+        _PATCHES.setattr(HostCopier, "store", store)
 
     def swapped_states(self, *groups):
         """Gives each request the recurrent state that the one before should have got."""

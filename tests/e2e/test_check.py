@@ -30,7 +30,7 @@ def row(config, flags):
 ATTENTION = row(
     LLAMA,
     {
-        "max-model-len": 320,
+        "max-model-len": 768,
         "kv-cache-memory-bytes": 12 << 20,
         "kv-transfer-config": served.umbp(load_overlap=True),
     },
@@ -47,6 +47,10 @@ servers = served.servers
 @pytest.fixture
 def check(servers, capsys, monkeypatch):
     monkeypatch.setattr("umbp.check.server._WATCH_S", 0)
+    # Most of the time goes into answers, and shorter ones only make a fault harder to find.
+    monkeypatch.setattr("umbp.check.chats.ANSWER_TOKENS", 4)
+    monkeypatch.setattr("umbp.check.yardstick.ANSWER_TOKENS", 4)
+    monkeypatch.setattr("umbp.check.plan._CACHED_ANSWER_TOKENS", 32)
 
     def run(row, *fault, conversations=8):
         server = servers.of(row)
@@ -63,10 +67,9 @@ def test_64_conversations_are_right_in_a_cache_that_holds_few(check):
     (engine,) = found["engines"]
     assert (status, found["verdict"]) == (0, "right")
     assert engine["conversations"]["equal_restored"] == 64
-    assert [one["restored_share"] for one in (engine["conversations"], *engine["needles"])] == [
-        1,
-        1,
-    ]
+    groups = engine["conversations"], engine["chats"], *engine["needles"]
+    assert [one["restored_share"] for one in groups] == [1, 1, 1]
+    assert found["cause"].endswith("in restores of up to 736 tokens, and in second turns")
 
 
 @pytest.mark.parametrize("fault", ["skipped_waits", "stale_layer"])
@@ -75,8 +78,17 @@ def test_a_fault_of_loads_is_wrong(check, fault):
     assert (status, found["verdict"]) == (1, "wrong")
 
 
+@pytest.mark.parametrize(
+    ("fault", "where"), [(["long_loads", "640"], "needles"), (["spoiled_answers"], "second turns")]
+)
+def test_a_fault_that_spares_the_conversations_is_wrong(check, fault, where):
+    status, found = check(ATTENTION, *fault)
+    assert (status, found["cause"].rpartition(", in ")[2]) == (1, where)
+
+
 def test_a_hybrid_is_right_with_its_own_state_and_wrong_with_another(check):
-    assert check(HYBRID)[0] == 0
+    status, found = check(HYBRID)
+    assert (status, found["cause"].rpartition(", ")[2]) == (0, "and in second turns")
     assert check(HYBRID, "swapped_states", *map(str, QWEN.states))[0] == 1
 
 
