@@ -49,6 +49,10 @@ class SiteConnector(UMBPConnector):
         super().register_kv_caches(kv_caches)
         self._site.greetings.append(self.greeting)
 
+    def _configure(self, vllm_config: Any, _: Any) -> tuple[ConnectorConfig, dict[str, Any]]:
+        # Real ranks exchange their manifests, and all take that of rank 0.
+        return super()._configure(vllm_config, self._site.world.model.kv_cache_config)
+
     def _ranks(self, config: ConnectorConfig) -> Sequence[RankKV]:
         return self._site.world.ranks
 
