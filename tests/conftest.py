@@ -15,6 +15,7 @@ import os
 from collections.abc import Iterator
 from pathlib import Path
 
+import lean_imports
 import lean_vllm
 import newer_python
 import pytest
@@ -26,6 +27,7 @@ os.environ["VLLM_CONFIGURE_LOGGING"] = "0"
 # Otherwise PyTorch's idle threads spin, and take the processor from tests that run beside them.
 os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")
 lean_vllm.install()
+lean_imports.keep_entry_points()
 newer_python.install()
 os.environ["PYTHONPATH"] = os.pathsep.join(
     filter(None, [os.environ.get("PYTHONPATH"), os.path.dirname(lean_vllm.__file__)])

@@ -29,6 +29,11 @@ def test_serves():
         noted.with_name("draft").rename(noted)
         time.sleep(300)
 """
+NO_GPU = """
+class version: hip = None
+class cuda: device_count = lambda: 0
+"""
+"""Stands in for PyTorch, which tests/gpu/run.sh imports for each step if MORI is installed."""
 
 pytestmark = pytest.mark.shared
 
@@ -36,6 +41,8 @@ pytestmark = pytest.mark.shared
 class Rig:
     def __init__(self, path):
         self.path, self.folder = path, path / "report"
+        (path / "site").mkdir()
+        (path / "site/torch.py").write_text(NO_GPU)
 
     def tests(self, name, source, **fields):
         (self.path / f"test_{name}.py").write_text(source)
@@ -47,6 +54,9 @@ class Rig:
     def start(self, steps, *flags, before=()):
         command = [sys.executable, RIG, json.dumps(steps), "--cpu", f"--into={self.folder}", *flags]
         variables = os.environ | {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "MAKELEVEL": "1"}
+        variables["PYTHONPATH"] = os.pathsep.join(
+            [str(self.path / "site"), variables["PYTHONPATH"]]
+        )
         return subprocess.Popen([*before, *command], env=variables, start_new_session=True)
 
     def run(self, steps, *flags):

@@ -11,6 +11,7 @@ import contextlib
 import importlib
 import json
 import os
+import runpy
 import signal
 import subprocess
 import sys
@@ -27,12 +28,13 @@ _POLL_S: Final = 0.05
 
 
 class Run(NamedTuple):
-    """One run of pytest. Its folder comes first on the path."""
+    """One run of pytest, whose folder comes first on the path, or of a `script` in its place."""
 
     folder: str
     arguments: Sequence[str]
     variables: Mapping[str, str]
     timeout_s: float | None
+    script: str = ""
 
 
 class Forks:
@@ -112,6 +114,8 @@ def _run_pytest(run: Run, output: int) -> int:
         for source, target in ((os.open(os.devnull, os.O_RDONLY), 0), (output, 1), (output, 2)):
             os.dup2(source, target)
         os.chdir(run.folder)
+        if run.script:
+            return _run_script(run)
         sys.path.insert(0, run.folder)
         path = os.pathsep.join(filter(None, [run.folder, os.environ.get("PYTHONPATH")]))
         os.environ.update(run.variables, PYTHONPATH=path)
@@ -124,6 +128,18 @@ def _run_pytest(run: Run, output: int) -> int:
         return 3  # As for an error of pytest itself.
     finally:
         sys.stdout.flush()
+
+
+def _run_script(run: Run) -> int:
+    os.environ.update(run.variables)
+    sys.argv = [run.script, *run.arguments]
+    sys.path.insert(0, str(Path(run.script).parent))
+    try:
+        runpy.run_path(run.script, run_name="__main__")
+    except SystemExit as ending:
+        if ending.code:
+            raise
+    return 0
 
 
 if __name__ == "__main__":
