@@ -36,9 +36,11 @@ def overwrite_kv_memory(worker: Any, seed: int = 7) -> None:
             flat = torch.empty(0, dtype=tensor.dtype, device=tensor.device)
             flat.set_(storage)
             generator = torch.Generator(flat.device).manual_seed(seed + len(overwritten))
-            for piece in flat.split(1 << 26):
-                noise = torch.randn(piece.shape, generator=generator, device=piece.device)
-                piece.copy_(noise * 3)
+            # A CPU draws numbers slowly. With a prime length, no two blocks get the same.
+            length = min(1 << 26 if flat.is_cuda else 100_003, len(flat))
+            noise = torch.randn(length, generator=generator, device=flat.device) * 3
+            for piece in flat.split(length):
+                piece.copy_(noise[: len(piece)])
             if flat.is_cuda:
                 torch.cuda.synchronize()  # Or the noise could land after the next load.
 

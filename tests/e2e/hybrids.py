@@ -37,12 +37,14 @@ ALIGNED: Final = {
     "max_model_len": 2048,
     "max_num_batched_tokens": 2048,
 }
+# Otherwise vLLM chooses the state's type by the CPU, and with it the length of a block.
+_FIXED_BLOCKS: Final = ALIGNED | {"mamba_ssm_cache_dtype": "float32", "num_gpu_blocks_override": 64}
 QWEN: Final = Hybrid(
-    "qwen_next",
-    ALIGNED | {"num_gpu_blocks_override": 64},
-    (15, 17, 303, 304, 305, 639, 640, 641, 657, 1279, 1280, 1281, 1500),
+    "qwen_small",
+    _FIXED_BLOCKS,
+    (15, 17, 175, 176, 177, 383, 384, 385, 401, 767, 768, 769, 900),
     (0, 1, 2),
-    640,
+    384,
 )
 LFM: Final = Hybrid(
     "lfm",
@@ -71,9 +73,7 @@ MORE_HYBRIDS: Final = {
         Hybrid("gemma4", GEMMA.arguments, (63, 65, 257, 700), (), 64, (0, 35)),
         Hybrid("llama4", GEMMA.arguments, (31, 33, 289, 700), (), 32, (0, 35)),
         # Mamba's states are stored inside blocks of attention, too.
-        Hybrid(
-            "granite", ALIGNED | {"num_gpu_blocks_override": 64}, (17, 840), (0, 1, 2), 640, (0, 35)
-        ),
+        Hybrid("granite", _FIXED_BLOCKS, (17, 840), (0, 1, 2), 256, (0, 35)),
     )
 }
 """Further models, which only the comparison of answers runs."""

@@ -13,7 +13,7 @@ import attrs
 import pytest
 from engine import EngineSettings, full_blocks, prompt
 from engine_process import EngineProcess, Engines
-from hybrids import ALIGNED
+from hybrids import QWEN
 from masters import Master
 
 pytestmark = pytest.mark.mori
@@ -122,13 +122,13 @@ def test_a_killed_master_costs_no_answer_and_a_new_one_is_used(
 
 
 def test_a_hybrid_model_s_state_is_restored_too(engines: Engines, settings: EngineSettings) -> None:
-    engine = engines.start(attrs.evolve(settings, model="qwen_next", arguments=ALIGNED))
-    tokens = prompt(1281, seed=916)
+    engine = engines.start(attrs.evolve(settings, model=QWEN.name, arguments=QWEN.arguments))
+    tokens = prompt(769, seed=916)
     try:
         cold = engine.answer(tokens)
         local = engine.answer(tokens)
-        assert (local.local_tokens, local.tokens) == (1280, cold.tokens)
-        _until_restored(engine, tokens, cold.tokens, 1280)
+        assert (local.local_tokens, local.tokens) == (768, cold.tokens)
+        _until_restored(engine, tokens, cold.tokens, 768)
     finally:
         engine.close()
 

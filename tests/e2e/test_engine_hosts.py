@@ -13,7 +13,7 @@ import pytest
 from cluster import OBJECTS, Cluster
 from engine import BLOCK_TOKENS, Answer, full_blocks, prompt
 from engine_process import EngineProcess
-from hybrids import ALIGNED
+from hybrids import QWEN
 from network import require_hosts
 
 pytestmark = pytest.mark.mori
@@ -53,14 +53,14 @@ def test_three_hosts_pass_kv_on(cluster: Cluster) -> None:
 
 def test_a_hybrid_model_s_state_crosses_hosts(cluster: Cluster) -> None:
     cluster.engines.end_started()
-    settings = {"model": "qwen_next", "arguments": ALIGNED}
-    tokens = prompt(1281, seed=980)
+    settings = {"model": QWEN.name, "arguments": QWEN.arguments}
+    tokens = prompt(769, seed=980)
     first = cluster.start(cluster.hosts[0], settings)
     with ThreadPoolExecutor(1) as threads:
         starting = threads.submit(cluster.start, cluster.hosts[1], settings)
         computed = first.answer(tokens)
         restored = starting.result().answer(tokens)
-    assert (computed.external_tokens, restored.external_tokens) == (0, 1280)
+    assert (computed.external_tokens, restored.external_tokens) == (0, 768)
     assert restored.tokens == computed.tokens
 
 

@@ -7,7 +7,7 @@ import shutil
 import attrs
 import pytest
 from engine import EngineSettings, full_blocks, prompt
-from hybrids import ALIGNED
+from hybrids import QWEN
 from model_changes import (
     answer_with_adapter,
     change_tensor,
@@ -138,10 +138,10 @@ def test_the_weights_of_every_rank_count(start, tmp_path):
 
 @pytest.mark.shared
 def test_a_hybrid_mixture_of_experts_restores_after_a_restart(start):
-    tokens = prompt(641, seed=1502)
-    cold = start("qwen_next", **ALIGNED).answer(tokens)
-    engine = start("qwen_next", **ALIGNED | {"max_num_seqs": 4, "max_num_batched_tokens": 1280})
-    assert engine.answer(tokens) == attrs.evolve(cold, external_tokens=640)
+    tokens = prompt(385, seed=1502)
+    cold = start(QWEN.name, **QWEN.arguments).answer(tokens)
+    engine = start(QWEN.name, **QWEN.arguments | {"max_num_seqs": 4, "max_num_batched_tokens": 768})
+    assert engine.answer(tokens) == attrs.evolve(cold, external_tokens=384)
 
 
 def test_an_adapter_is_known_by_its_content(start, tmp_path):

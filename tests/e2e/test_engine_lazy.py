@@ -40,9 +40,9 @@ MODELS: Final = {
     for model in (
         Model("llama", {"num_gpu_blocks_override": 44, "max_model_len": 512}, 230, 8),
         Model(
-            "qwen_next",
-            QWEN.arguments | {"max_num_batched_tokens": 704, "num_gpu_blocks_override": 64},
-            1500,
+            QWEN.name,
+            QWEN.arguments | {"max_num_batched_tokens": 448, "num_gpu_blocks_override": 64},
+            900,
             8,
             answer=1,
         ),
@@ -65,7 +65,7 @@ MODELS: Final = {
 CASES: Final = (
     ("llama", False),
     ("llama", True),
-    ("qwen_next", False),
+    (QWEN.name, False),
     ("gemma", True),
 )
 """A model, and ``save_decode_cache``."""

@@ -85,9 +85,8 @@ def test_the_predicted_pool_is_within_a_tenth_of_the_filled_one(engines, tmp_pat
 @pytest.mark.shared
 def test_the_unit_that_the_start_line_advises_restores_a_prompt_below_one_block(engines):
     def start(unit):
-        # vLLM chooses the state's type by the CPU, and with it the length of a block.
-        arguments = QWEN.arguments | {"prefix_match_unit": unit, "mamba_ssm_cache_dtype": "float32"}
-        engine, text = engines.process(), prompt(500, seed=1)
+        arguments = QWEN.arguments | {"prefix_match_unit": unit}
+        engine, text = engines.process(), prompt(300, seed=1)
         engine.run(log_start_line)
         engine.start(EngineSettings(model=QWEN.name, arguments=arguments), engines.models)
         cached = cached_answer(engine, text)
@@ -101,7 +100,7 @@ def test_the_unit_that_the_start_line_advises_restores_a_prompt_below_one_block(
 
     restored, (unit,) = start(None)
     assert restored == 0
-    assert start(int(unit)) == (496, set())
+    assert start(int(unit)) == (288, set())
 
 
 def _used_bytes(_):

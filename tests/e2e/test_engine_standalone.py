@@ -13,7 +13,7 @@ import attrs
 import pytest
 from engine import Engine, EngineSettings, full_blocks, prompt
 from engine_process import EngineProcess, Engines
-from hybrids import ALIGNED
+from hybrids import QWEN
 
 from umbp.backends.mori.server.address import ServerAddress, parse_address
 
@@ -97,16 +97,17 @@ def test_what_one_engine_stores_another_restores(
 def test_a_hybrid_model_s_state_is_shared_too(
     engines: Engines, address: ServerAddress, pair: tuple[EngineProcess, EngineProcess]
 ) -> None:
-    chosen = attrs.evolve(settings(address, "qwen_next", device_staging=False), arguments=ALIGNED)
+    chosen = settings(address, QWEN.name, device_staging=False)
+    chosen = attrs.evolve(chosen, arguments=QWEN.arguments)
     first, second = start(engines, chosen), start(engines, chosen)
-    tokens = prompt(1281, seed=904)
+    tokens = prompt(769, seed=904)
     cold = first.answer(tokens)
     local = first.answer(tokens)
     restored = second.answer(tokens)
     first.close()
     second.close()
     assert (cold.external_tokens, restored.local_tokens) == (0, 0)
-    assert restored.external_tokens == local.local_tokens == 1280
+    assert restored.external_tokens == local.local_tokens == 768
     assert cold.tokens == local.tokens == restored.tokens
 
 

@@ -14,16 +14,26 @@ from engine import Engine, EngineSettings, prompt
 from engine_process import EngineProcess
 from hybrids import HYBRIDS, MORE_HYBRIDS, Hybrid, cached_answer
 
+from umbp.connector.vllm_compat import tokens_per_block
+
 
 @pytest.fixture
 def settings(backend: str, hybrid: Hybrid) -> EngineSettings:
     return EngineSettings(model=hybrid.name, backend=backend, arguments=hybrid.arguments)
 
 
+def longest_block(engine):
+    groups = engine.scheduler.kv_cache_config.kv_cache_groups
+    return max(
+        tokens_per_block(group, engine.scheduler.vllm_config.parallel_config) for group in groups
+    )
+
+
 @pytest.mark.parametrize("hybrid", [*HYBRIDS, *MORE_HYBRIDS], indirect=True, scope="module")
 def test_restored_where_a_local_hit_ends_with_equal_output(
     engine: EngineProcess, hybrid: Hybrid
 ) -> None:
+    assert engine.run(longest_block) == hybrid.block_tokens, "the lengths miss the blocks' ends"
     for length in hybrid.lengths:
         tokens = prompt(length, seed=length)
         cold = engine.answer(tokens)

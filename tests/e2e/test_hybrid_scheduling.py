@@ -18,7 +18,7 @@ from hybrids import Hybrid, cached_answer
 
 LITTLE_ROOM: Final[dict[str, dict[str, Any]]] = {
     # A step takes a little more than a block of attention, ...
-    "qwen_next": {"max_num_batched_tokens": 704, "num_gpu_blocks_override": 20},
+    "qwen_small": {"max_num_batched_tokens": 448, "num_gpu_blocks_override": 20},
     # ... or less, so that chunks end inside blocks.
     "lfm": {
         "max_num_batched_tokens": 100,
@@ -33,10 +33,10 @@ LITTLE_ROOM: Final[dict[str, dict[str, Any]]] = {
         "num_gpu_blocks_override": 72,
     },
 }
-LONG: Final = {"qwen_next": 1500, "lfm": 700, "gemma": 700}
+LONG: Final = {"qwen_small": 900, "lfm": 700, "gemma": 700}
 """Tokens of a prompt that takes several steps."""
 
-CROWD: Final = {"qwen_next": (4, 600), "lfm": (4, 340), "gemma": (4, 220)}
+CROWD: Final = {"qwen_small": (4, 344), "lfm": (4, 340), "gemma": (4, 220)}
 """How many requests are too many at a time, and the tokens that their prompts share."""
 
 ANSWER_TOKENS: Final = 80

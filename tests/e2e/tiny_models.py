@@ -135,6 +135,9 @@ GRANITE: Final[dict[str, Any]] = {
 }
 """Mamba's recurrent state beside attention."""
 
+QWEN_SMALL: Final = QWEN_NEXT | {"linear_num_key_heads": 1, "linear_num_value_heads": 2}
+"""Half the state, and so shorter blocks. On a CPU, its layers take most of a test's time."""
+
 CONFIGS: Final = {
     "llama": LLAMA,
     "one_head": ONE_HEAD,
@@ -143,6 +146,7 @@ CONFIGS: Final = {
     "gemma": GEMMA,
     "gemma_wide": GEMMA | {"hidden_size": 256, "head_dim": 64, "query_pre_attn_scalar": 64},
     "qwen_next": QWEN_NEXT,
+    "qwen_small": QWEN_SMALL,
     "lfm": LFM,
     "gemma4": GEMMA4,
     "llama4": LLAMA4,

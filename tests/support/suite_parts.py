@@ -56,7 +56,7 @@ NOT_MAIN: Final = (
 """The exceptions, which take long."""
 ALSO_MAIN: Final = {
     "e2e/test_engine_restore.py": "*",
-    "e2e/test_hybrid_restore.py": "*memory-qwen_next*",
+    "e2e/test_hybrid_restore.py": "*memory-qwen_small*",
     "e2e/test_engine_distributed.py": "test_an_engine_restores_what_it_stored",
     "e2e/test_engine_standalone.py": "test_what_one_engine_stores_another_restores",
     "tools/test_docs.py": "*",
