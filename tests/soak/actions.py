@@ -19,6 +19,7 @@ _FLOOD: Final = OPEN_MAX + 32
 """More requests than may have an open lookup."""
 _REST_STEPS: Final = 12
 _LOAD_STEPS: Final = 8
+_SQUEEZED_BLOCKS: Final = 8
 _TRANSFER_FAULTS: Final = {
     fault: Feature(name) for name, fault in TRANSFERS.items() if fault is not TransferFault.NONE
 }
@@ -30,6 +31,7 @@ _LOOKUP_FAULTS: Final = {
 
 NEEDS: Final = {
     ActionKind.BURST: {Feature.BURSTS},
+    ActionKind.TRICKLE: {Feature.TRICKLES},
     ActionKind.CLIENTS: {Feature.ENDLESS_CLIENTS},
     ActionKind.REUSE_ID: {Feature.REUSED_IDS},
     ActionKind.ABORT: {Feature.ABORTS},
@@ -45,6 +47,7 @@ NEEDS: Final = {
     ActionKind.EVICTIONS: {Feature.EVICTIONS},
     ActionKind.EVICT: {Feature.EVICTIONS},
     ActionKind.REVIVE: {Feature.HELD, Feature.HUNG, Feature.LEFT},
+    ActionKind.SQUEEZE: {Feature.SQUEEZES},
     ActionKind.FAIL: {Feature.FAILED_STEPS},
 }
 """Each of these actions needs one of its features."""
@@ -90,6 +93,18 @@ def _burst(engine: ScenarioEngine, number: int) -> None:
             send(engine, prompt, answer, own, adapter=adapter_of(last))
         else:
             send(engine, prompt, answer, own)
+
+
+def _trickle(engine: ScenarioEngine, number: int) -> None:
+    chance, longest = random.Random(number), engine.options.max_tokens - _REST_STEPS
+    _step_while(engine, 3 * _REST_STEPS)
+    for index in range(chance.choice((2, 2, 3, 4))):
+        length = chance.randint(1, longest // 2) if index else longest - chance.randrange(8)
+        prompt = chance.choices(range(500), k=length)
+        send(engine, prompt, chance.choice((1, 2, _REST_STEPS)), chance.randrange(1 << 20))
+        _step_while(engine, 1)
+    for _ in range(3 * engine.has(Feature.SQUEEZES)):
+        _squeeze(engine, chance.randrange(1 << 20))
 
 
 def _clients(engine: ScenarioEngine, number: int) -> None:
@@ -285,6 +300,14 @@ def _revive(engine: ScenarioEngine, number: int) -> None:
         pools[number % len(pools)].revive()
 
 
+def _squeeze(engine: ScenarioEngine, number: int) -> None:
+    pool = engine.scheduler.kv_cache_manager.block_pool
+    left = number % (_SQUEEZED_BLOCKS * len(engine.world.model.groups))
+    held = pool.get_new_blocks(max(0, pool.get_num_free_blocks() - left))
+    _step_while(engine, 1)
+    pool.free_blocks(held)
+
+
 def _wait(engine: ScenarioEngine, number: int) -> None:
     is_long = engine.has(Feature.LONG_PAUSES) and number % 7 == 0
     if engine.has(Feature.PAUSES) or not engine.has_work():
@@ -294,6 +317,7 @@ def _wait(engine: ScenarioEngine, number: int) -> None:
 _ACTIONS: Final[dict[ActionKind, Callable[[ScenarioEngine, int], None]]] = {
     ActionKind.ADD: _add,
     ActionKind.BURST: _burst,
+    ActionKind.TRICKLE: _trickle,
     ActionKind.CLIENTS: _clients,
     ActionKind.REUSE_ID: _reuse_id,
     ActionKind.ABORT: _abort,
@@ -312,6 +336,7 @@ _ACTIONS: Final[dict[ActionKind, Callable[[ScenarioEngine, int], None]]] = {
     ActionKind.EVICTIONS: _evictions,
     ActionKind.EVICT: _evict,
     ActionKind.REVIVE: _revive,
+    ActionKind.SQUEEZE: _squeeze,
     ActionKind.WAIT: _wait,
     ActionKind.FAIL: _fail,
 }

@@ -7,8 +7,8 @@ so those that remain meet often. If each scenario had all, faults would hide wha
 
 import math
 import random
-from collections.abc import Iterable
-from typing import Any, Final
+from collections.abc import Iterable, Mapping
+from typing import Any, Final, NamedTuple
 
 import attrs
 
@@ -45,6 +45,7 @@ _MARGINS: Final = (0, 3, 4, 9)
 _WEIGHTS: Final = {
     ActionKind.ADD: 12,
     ActionKind.BURST: 2,
+    ActionKind.TRICKLE: 3,
     ActionKind.CLIENTS: 0.5,
     ActionKind.REUSE_ID: 2,
     ActionKind.ABORT: 3,
@@ -63,17 +64,60 @@ _WEIGHTS: Final = {
     ActionKind.EVICTIONS: 1,
     ActionKind.EVICT: 2,
     ActionKind.REVIVE: 2,
+    ActionKind.SQUEEZE: 2,
     ActionKind.WAIT: 3,
     ActionKind.FAIL: 2,
 }
 _SHARES: Final = {
     # In how many scenarios a feature is on, if not in half. With the rare ones, little is loaded.
     Feature.HUNG: 0.1,
+    Feature.SQUEEZES: 0.25,
     Feature.MOST_UNSTORED: 0.25,
     Feature.EXCLUSIVE_POOL: 0.25,
     Feature.MANY_TOPICS: 0.3,
     Feature.FORGETTING: 0.75,
 }
+
+
+class _Theme(NamedTuple):
+    """A situation that needs too many choices to meet often by chance. All else is still drawn."""
+
+    features: frozenset[Feature] = frozenset()
+    without: frozenset[Feature] = frozenset()
+    options: Mapping[str, tuple[Any, ...]] = {}
+    rooms: tuple[float, ...] = _ROOMS
+
+
+_PREEMPTIONS: Final = _Theme(
+    # vLLM plans a chunk of one request, and then finds no room for a more urgent one.
+    frozenset(
+        {Feature.RISING_PRIORITIES, Feature.MOST_UNSTORED, Feature.TRICKLES, Feature.SQUEEZES}
+    ),
+    frozenset({Feature.SHORT_MEMORY, Feature.ENDLESS_CLIENTS}),
+    {
+        "has_priorities": (True,),
+        "chunk_tokens": (4, 8, 16, 16),
+        "max_requests": (4, 8),
+        "step_tokens": (24, 33),
+        "max_tokens": (64, 128, 128),
+        "async_scheduling": (False, False, False, False, True),
+    },
+    (1.0, 1.0, 1.3),
+)
+_LATE_STORES: Final = _Theme(
+    # A store begins long after its step, while vLLM reuses blocks at once and loses steps.
+    frozenset({Feature.ABORTS, Feature.FAILED_STEPS, Feature.SPLIT_STEPS}),
+    frozenset({Feature.SHORT_MEMORY, Feature.MOST_UNSTORED}),
+    {
+        "lazy_offload": (True, True, False),
+        "async_scheduling": (True,),
+        "kv_role": ("kv_producer", "kv_both"),
+        "step_tokens": (8, 24),
+        "sibling": (None,),
+    },
+    (1.3, 2.0),
+)
+_THEMES: Final = (*[_Theme()] * 12, _PREEMPTIONS, _PREEMPTIONS, _LATE_STORES)
 
 
 def draw(
@@ -98,19 +142,22 @@ def draw(
     """
     source = random.Random(seed)
     is_calm = source.random() < _FAULT_FREE
+    theme = source.choice(_THEMES)
     drawn = {one for one in Feature if source.random() < _SHARES.get(one, 0.5)}
+    drawn = (drawn | theme.features) - theme.without
     on = frozenset(drawn - FAULTS if is_calm else drawn).union(features)
     is_real = not (is_quick or is_calm) and source.random() < _REAL_POOL / (1 - _FAULT_FREE)
     has_family = not (is_quick or is_real or vllm_is_before(0, 35)) and source.random() < _FAMILY
     family = source.choice(FAMILIES) if has_family else ""
     for _ in range(_TRIES):
-        scenario = _draw_speeds(source, _draw_engine(source, family, is_calm), is_calm)
+        scenario = _draw_speeds(source, _draw_engine(source, theme, family, is_calm), is_calm)
         scenario = _with(scenario, **options)
         if (reason := why_impossible(_with(scenario, num_blocks=ROOMY))) is None:
             break
     else:
         raise ValueError(f"no engine can run with {options}: {reason}; give other options")
-    blocks = 1 + int(request_blocks(scenario) * source.choice(_ROOMS)) + source.choice(_SPARES)
+    room = source.choice(theme.rooms)
+    blocks = 1 + int(request_blocks(scenario) * room) + source.choice(_SPARES)
     scenario = _with(scenario, num_blocks=options.get("num_blocks", blocks))
     if is_real:
         scenario = _with_real_pool(source, scenario)
@@ -160,7 +207,7 @@ def _with(scenario: Scenario, **options: Any) -> Scenario:
     return attrs.evolve(scenario, options=attrs.evolve(scenario.options, **options))
 
 
-def _draw_engine(source: random.Random, family: str, is_calm: bool) -> Scenario:
+def _draw_engine(source: random.Random, theme: _Theme, family: str, is_calm: bool) -> Scenario:
     pick = source.choice
 
     def sometimes(share: float) -> bool:
@@ -204,6 +251,7 @@ def _draw_engine(source: random.Random, family: str, is_calm: bool) -> Scenario:
         match_unit=pick((2, 2, 4, None)) if kind is ModelKind.HYBRID else 2,
         kv_role=pick((*["kv_both"] * 12, "kv_producer", "kv_producer", "kv_consumer")),
     )
+    options = attrs.evolve(options, **{name: pick(some) for name, some in theme.options.items()})
     scenario = Scenario(options=options, adapters=pick((1, 3, 8)) if max_loras else 0)
     return _with_family(source, scenario, family) if family else scenario
 

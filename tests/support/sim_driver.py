@@ -13,12 +13,9 @@ from umbp.sim.engine import SimEngine
 from umbp.sim.faults import CALM
 from umbp.sim.models import SimModel
 
-ROUGH: Final = (FAULTS - {Feature.EXCLUSIVE_POOL, Feature.FAILED_STEPS, Feature.LONG_PAUSES}) | {
-    Feature.ABORTS,
-    Feature.REUSED_IDS,
-    Feature.SPLIT_STEPS,
-    Feature.FORGETTING,
-}
+ROUGH: Final = (
+    FAULTS - {Feature.EXCLUSIVE_POOL, Feature.FAILED_STEPS, Feature.SQUEEZES, Feature.LONG_PAUSES}
+) | {Feature.ABORTS, Feature.REUSED_IDS, Feature.SPLIT_STEPS, Feature.FORGETTING}
 """Plain requests, and every fault of a pool."""
 
 
