@@ -22,8 +22,12 @@ from umbp.fsm import Core, RequestContext, TransferLease
 from umbp.fsm.table import LEASE_TABLE, REQUEST_TABLE, STAY
 
 SEARCHES = dict(EVERY_CHANGE)
-if os.environ.get("UMBP_HYPOTHESIS_PROFILE") == "nightly":
+PROFILE = os.environ.get("UMBP_HYPOTHESIS_PROFILE") or "dev"
+if PROFILE == "nightly":
     SEARCHES |= NIGHTLY
+elif PROFILE in ("dev", "ci"):
+    # It takes as long as all others together. `make prove` runs it.
+    del SEARCHES["two requests, three leases, two ranks"]
 WALK_STEPS = 6000
 
 
