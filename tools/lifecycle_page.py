@@ -11,11 +11,12 @@ from typing import Any, Final
 
 import attrs
 
+from umbp.connector.vllm_compat.last_steps import TIMEOUT_S as SHUTDOWN_S
 from umbp.fsm.compile import EffectMachine, compile_dispatch
 from umbp.fsm.core import LEASE_MACHINE, REQUEST_MACHINE
 from umbp.fsm.jobs import JOB_BOUNDS, JOB_MACHINE, JOB_STARTS, JOB_TABLE, JobState
 from umbp.fsm.lease import LeaseState
-from umbp.fsm.limits import CoreLimits
+from umbp.fsm.limits import PATIENCE_S, CoreLimits
 from umbp.fsm.request import RequestState
 from umbp.fsm.table import (
     LEASE_DEADLINES,
@@ -52,7 +53,8 @@ def lifecycle_page() -> str:
     requests = _machine_section(REQUEST_MACHINE, RequestState, REQUEST_TABLE, REQUEST_DEADLINES)
     leases = _machine_section(LEASE_MACHINE, LeaseState, LEASE_TABLE, LEASE_DEADLINES)
     sections = ["## Requests\n", *requests, "## Leases\n", *leases, "## Jobs\n", *_job_section()]
-    return "\n".join([_INTRODUCTION, "## Waits\n", *_wait_section(), *sections])
+    first = ["## Three promises\n", *_promise_section(), "## Waits\n", *_wait_section()]
+    return "\n".join([_INTRODUCTION, *first, *sections])
 
 
 def _limit(name: str) -> str:
@@ -81,19 +83,53 @@ def _machine_section(
     )
 
 
+def _promise_section() -> Iterator[str]:
+    yield (
+        "**Every wait that umbp causes ends, even if other requests never stop coming.** The first "
+        "request of the queue has the limited waits below. Besides, it waits at most three times "
+        "for the requests that have blocks: for a LoRA slot, for a place or for room, and for a "
+        "place after its load. vLLM's own rules still hold: more urgent requests go first, and an "
+        "adapter keeps its slot while it has running requests.\n"
+    )
+    yield (
+        "**Loads leave the engine idle only briefly.** A request that has nothing to load starts "
+        f"within {2 * PATIENCE_S:g} s, two lookups and a few steps, also if loads are slow or "
+        "hang. It must fit beside the blocks that loading requests need, and it may wait for the "
+        "lookups of those before it. It does not pass a request that waits for the blocks of a "
+        "store.\n"
+    )
+    yield (
+        "**Nothing is lost.** If the pool has room and copies keep up with computing, each "
+        "finished prompt later hits as far as it would in an unlimited cache of vLLM. With a disk "
+        f"or a shared pool, a shutdown spends up to {SHUTDOWN_S:g} s on the stores that are left. "
+        "There are three exceptions:\n\n"
+        "* [`lazy_offload`](operations.md#when-to-store) may store a block too late.\n"
+        "* With `load_async` off, stores wait for a step without a load, and may be lost.\n"
+        "* A preempted request may lose a recurrent state that ends inside a block.\n"
+    )
+    yield (
+        "Running stores pin at most `max_pinned_percent` of KV memory. Further stores keep their "
+        "blocks while they wait, so a new request may wait for `room`. They give the blocks up "
+        f"while copies lag: when a store takes {PATIENCE_S * 1000:g} ms longer than the engine "
+        f"needs to compute the pinned blocks, or about {_limit('store_wait_s')}.\n"
+    )
+
+
 def _wait_section() -> Iterator[str]:
     yield (
         "A request that does not compute has one wait, the first of this table that applies. "
         "`vllm:umbp_live_requests` and `umbp trace` show it.\n"
     )
     yield _markdown_table(
-        ("Wait", "Ends when", "Time limit", "Later requests"),
+        ("Wait", "Ends when", "Time limit, or why it ends", "Later requests"),
         (
             (
                 f"`{wait.value}`",
                 row.ends_when,
-                _limit(row.limit) if row.limit else "none of its own",
-                "may pass" if row.may_pass else "wait",
+                _limit(row.limit) if row.limit else row.ends_because,
+                "may pass"
+                if row.may_pass
+                else "wait" + ", unless a load is slow" * row.yields_if_slow,
             )
             for wait, row in WAITS.items()
         ),
@@ -103,6 +139,12 @@ def _wait_section() -> Iterator[str]:
         "or `store`), or that vLLM has preempted. vLLM's order decides which request is later. "
         f"A step passes over at most {SKIPS_MAX} waiting requests, apart from those whose lookup "
         "begins in it. The requests behind `lookup_again` may begin their lookups.\n"
+    )
+    yield (
+        f"A load is *slow* if it has outlasted {PATIENCE_S * 1000:g} ms and a step. If no request "
+        "runs meanwhile, these rules and `lora_slot` do not hold for a request that has nothing "
+        f"to load. vLLM then goes through the whole queue, at most every {PATIENCE_S * 1000:g} ms "
+        "unless it finds one.\n"
     )
     yield (
         "**A load starts only for a request that vLLM could soon run.** vLLM starts loaded "
@@ -121,7 +163,12 @@ def _wait_section() -> Iterator[str]:
     yield (
         f"So with priorities and fewer than {PLACES_PER_LEAD_BY_PRIORITY} places, a place stays "
         "empty during each load. If a restore saves less time than that, the engine is slower with "
-        "it. With more adapters than `--max-loras`, urgent requests may then wait longer, too.\n"
+        "it.\n"
+    )
+    yield (
+        "**LoRA slots go in the order of the queue.** If later requests have a slot only because "
+        "they loaded, it is *owed* to the first request that lacks one. Further requests of their "
+        "adapter wait until that request has started, even if places are free.\n"
     )
     yield (
         "A long lookup gets more time than the default of `lookup_timeout_ms`. Its request spends "

@@ -59,7 +59,7 @@ def _step_us(engine: SimEngine) -> float:
         took_s = time.thread_time() - begin_s
         return output
 
-    engine.scheduler.schedule = timed  # type: ignore[method-assign,assignment]
+    engine.scheduler.schedule = timed
     engine.step()
     del engine.scheduler.schedule
     if [one.source.num_computed_tokens > 0 for one in engine.live()] != [True, False]:

@@ -17,6 +17,8 @@ OVERLOAD: Final = "tests/cases/test_overload.py"
 FILLS: Final = "tests/unit/connector/test_load_fills.py"
 GPU_BLOCKS: Final = "tests/cases/test_gpu_blocks.py"
 UNFILLED: Final = "tests/cases/test_unfilled_blocks.py"
+PROMISES: Final = "tests/cases/test_promises.py"
+LAST_STORES: Final = "tests/e2e/test_last_stores.py"
 RESETS: Final = "tests/cases/test_busy_resets.py"
 SCHEDULER: Final = "tests/property/test_scheduler_machine.py"
 LAZY: Final = "tests/unit/connector/test_lazy.py"
@@ -67,6 +69,132 @@ MUTANTS: Final = (
         "        if index:",
         "        if False:",
         ("tests/unit/test_threads.py",),
+    ),
+    Mutant(
+        "promise 1: no adapter is ever closed",
+        "umbp/fsm/lora_slots.py",
+        "self.closed = taken - owners",
+        "self.closed = frozenset()",
+        (PROMISES,),
+    ),
+    Mutant(
+        "promise 1: a closed adapter keeps its slot by running",
+        "umbp/fsm/lora_slots.py",
+        "running - self.closed, queue",
+        "running, queue",
+        (PROMISES,),
+    ),
+    Mutant(
+        "promise 1: a loaded request is owed no slot",
+        "umbp/fsm/lora_slots.py",
+        "chain(loaded, running",
+        "chain(running",
+        (PROMISES,),
+    ),
+    Mutant(
+        "promise 1: all adapters are closed for one slot",
+        "umbp/fsm/lora_slots.py",
+        "self.closed = taken - owners",
+        "self.closed = taken if taken - owners else frozenset()",
+        (PROMISES,),
+    ),
+    Mutant(
+        "promise 2: an idle engine stops at the first request",
+        "umbp/fsm/admission.py",
+        "request.is_parked or facts.is_idle)",
+        "request.is_parked)",
+        (PROMISES,),
+    ),
+    Mutant(
+        "promise 2: a slow load keeps its LoRA slot from an idle engine",
+        "umbp/fsm/waits.py",
+        "(bool(hit) or not facts.is_idle)",
+        "True",
+        (PROMISES,),
+    ),
+    Mutant(
+        "promise 2: urgent loads keep all places of an idle engine",
+        "umbp/fsm/waits.py",
+        " and not is_first",
+        "",
+        (PROMISES,),
+    ),
+    Mutant(
+        "promise 2: no request passes the wait for a place",
+        "umbp/fsm/waits.py",
+        "        yields_if_slow=True,\n",
+        "",
+        (PROMISES,),
+    ),
+    Mutant(
+        "promise 2: every load counts as slow",
+        "umbp/fsm/queue_pass.py",
+        " and one.parked_s + PATIENCE_S < heard_s",
+        "",
+        (PROMISES,),
+    ),
+    Mutant(
+        "promise 2: an idle engine goes through its queue in every step",
+        "umbp/fsm/queue_pass.py",
+        "            self._searched_s = now_s\n",
+        "            pass\n",
+        (PROMISES,),
+    ),
+    Mutant(
+        "promise 2: a load passes others in an idle engine",
+        "umbp/fsm/queue_pass.py",
+        "if not facts.is_idle or inquiry.hit != 0:",
+        "if not facts.is_idle:",
+        (ADMISSION,),
+    ),
+    Mutant(
+        "promise 3: a store that waits has no pins",
+        "umbp/fsm/store_rules.py",
+        "(self.pinned_blocks if self.stores_keep_up else 0)",
+        "0",
+        (PROMISES,),
+    ),
+    Mutant(
+        "promise 3: stores that wait never give up their pins",
+        "umbp/fsm/store_queue.py",
+        "self._is_late, core.stores_keep_up = True, False",
+        "pass",
+        (PROMISES,),
+    ),
+    Mutant(
+        "promise 3: running stores exceed the limit on pins",
+        "umbp/fsm/steps.py",
+        "waits = room < 0",
+        "waits = False",
+        (PROMISES,),
+    ),
+    Mutant(
+        "promise 3: a shutdown leaves deferred stores out",
+        "umbp/connector/vllm_compat/last_steps.py",
+        "    stores.store_deferred()\n",
+        "",
+        (LAST_STORES,),
+    ),
+    Mutant(
+        "a search of the GPU's blocks holds after they were evicted",
+        "umbp/connector/vllm_compat/local_hits.py",
+        "if now == found.keys:",
+        "if True:",
+        (PROMISES,),
+    ),
+    Mutant(
+        "the GPU's blocks are searched in every step",
+        "umbp/connector/vllm_compat/local_hits.py",
+        "if now == found.keys:",
+        "if False:",
+        (PROMISES,),
+    ),
+    Mutant(
+        "a wait for the reserve is confirmed in every step",
+        "umbp/fsm/queue_pass.py",
+        "return request.wait is wait and now == then",
+        "return False and now == then",
+        (PROMISES,),
     ),
     Mutant(
         "an adapter that is not read in time counts as unchanged",
@@ -148,8 +276,8 @@ MUTANTS: Final = (
     Mutant(
         "vLLM stops before the parked requests that would free the reserve",
         "umbp/fsm/admission.py",
-        " and not request.is_parked",
-        "",
+        " or request.is_parked or facts",
+        " or facts",
         ("tests/property/test_second_connector.py",),
     ),
     Mutant(
@@ -190,7 +318,7 @@ MUTANTS: Final = (
     Mutant(
         "a store waits only for the step that carries it",
         "umbp/fsm/steps.py",
-        "next((one.number for one in self.under_way if one.computes), own)",
+        "next((one.number for one in self.under_way if one.tokens), own)",
         "own",
         (FAILED_STEPS,),
     ),
@@ -246,7 +374,7 @@ MUTANTS: Final = (
     Mutant(
         "a slow step counts against a transfer",
         "umbp/fsm/steps.py",
-        "self._heard_s < deadline_s",
+        "self.heard_s < deadline_s",
         "now_s < deadline_s",
         (SLOW_STEPS,),
     ),

@@ -11,6 +11,8 @@ umbp prevents a deadlock. In every state:
 * no step or store reads a block without KV, unless it waits for the load of that block;
 * two requests load the same block only after a failure or a deadline;
 * an offer that umbp repeats without an event is what the core would decide;
+* a request with nothing to load may break the rules on order only in an idle engine behind a slow
+  load, and may then not be kept waiting by loads, unless it would take their blocks;
 * all requests start if transfers and running requests end, and then nothing is left.
 """
 
@@ -31,7 +33,7 @@ from umbp.connector.scheduler.overlap import OverlapPlanner
 from umbp.connector.scheduler.side import SchedulerSide
 from umbp.connector.vllm_compat.batch import VllmBatch
 from umbp.errors import UmbpError
-from umbp.fsm import Core, CoreLimits, RequestState, Wait
+from umbp.fsm import Core, CoreLimits, LeaseKind, RequestState, Wait
 
 Status = enum.Enum("Status", "WAITING WAITING_FOR_REMOTE_KVS RUNNING PREEMPTED", module=__name__)
 
@@ -57,6 +59,8 @@ class Scene:
 class Request(FakeRequest):
     lora_request: object = None
     priority: int = 0
+    arrival_time: int = 0
+    num_preemptions: int = 0
     has_answer: bool = False
     table: list[int] = attrs.field(factory=list)
     has_wanted_room: bool = False
@@ -241,7 +245,7 @@ class World:
         prompt = self.scene.prompts[self.arrived]
         tokens = len(prompt) * UNIT_TOKENS + 1
         request = Request(str(self.arrived), tokens, tokens, [one.encode() for one in prompt])
-        request.status = Status.WAITING
+        request.status, request.arrival_time = Status.WAITING, self.arrived
         if not self.arrived and "unread adapter" in self.scene.events:
             request.lora_request = "adapter"
         if self.scene.loras:
@@ -269,6 +273,7 @@ class World:
         self.past.add("preempt")
         request = self.running.pop()
         request.status, request.has_wanted_room = Status.PREEMPTED, True
+        request.num_preemptions += 1
         self.pool.free(request)
         self.waiting.insert(0, request)
 
@@ -308,6 +313,7 @@ class World:
         self.near.flags.add(flag)
         self.lookups.is_silent = "silent backend" in self.near.flags
         self.invalid, skipped = set(), []
+        self.is_idle = self.side._questions.queue._is_idle
         for queue in (self.holding, self.waiting) if self.scene.priorities else ():
             queue.sort(key=lambda one: (one.priority, one.request_id))
         self.skipped, self.delayed, self.asked_again = skipped, [], False
@@ -347,6 +353,12 @@ class World:
         is_behind = any(one.has_wanted_room for one in asked)
         self.asked_again |= own.state is RequestState.ASKING and request.has_answer
         self.delayed.append(request)
+        if self.is_idle and not any(one in self.lookups.stored for one in request.block_hashes):
+            if wait in (Wait.TURN, Wait.PLACE, Wait.LORA_SLOT) and not self.running:
+                raise Violation("loads keep a request from an idle engine")
+            return tokens is None or self._admit(request, hit, 0, is_async=False)
+        if self.is_idle and tokens is None:
+            return True
         if self.near.is_stopped:
             waits_for_place = wait is Wait.PLACE and self._loading()
             if not (request.has_wanted_room or is_behind or waits_for_place):
@@ -502,6 +514,7 @@ class World:
 
     def key(self):
         core, now_s = self.core, self.near.now_s
+        queue, steps = self.side._questions.queue, self.side._steps
 
         def block(at):
             one = self.pool.blocks[at]
@@ -511,6 +524,7 @@ class World:
             return one and (
                 *(one.request_id, one.kind, one.state, one.mode, one.failed, one.is_orphan),
                 *(one.begin_tokens, one.block_count, one.ranks_arriving, one.epoch),
+                one.kind is LeaseKind.STORE and (one.delivered_s < now_s, steps.heard_s < now_s),
             )
 
         def request(one):
@@ -523,6 +537,7 @@ class World:
                 *(own.local_tokens, own.hit_end_tokens, own in core.refreshes.held),
                 not one.table and (own.answered_s < now_s, own.wait_deadline_s < now_s),
                 own.deadline_s < now_s,
+                own.is_parked and (own.parked_s < now_s, own.parked_s < steps.heard_s),
                 own.state is RequestState.ASKING and (own.is_asked_again, one.has_answer),
             )
 
@@ -533,7 +548,9 @@ class World:
             tuple((one.request and one.request.request_id, one.must_fail) for one in self.jobs),
             tuple((one.request.request_id, one.blocks_left) for one in core.postponed),
             *(self.arrived, core.reserved_blocks, core.local_cache_is_stale),
-            *map(frozenset, (self.near.flags, self.past, self.held)),
+            *map(frozenset, (self.near.flags, self.past, self.held, queue.slots.closed)),
+            *(queue._has_slow_load, queue._is_idle, core.stores_keep_up),
+            queue._has_slow_load and queue._searched_s < now_s,
         )
 
 

@@ -25,7 +25,7 @@ SCENES = {
     "synchronous loads": Scene(("Ab", "Ac"), 5, (), AdmissionOptions(load_async=False)),
     "another connector": Scene(("ab",), 3, ("other load", "failures", "aborts", "reset"), STORES),
     "a rejected step": Scene(("ab", "abC"), 6, ("other load fails", "aborts"), STORES),
-    "postponed stores": Scene(("abc", "de"), 5, ("reset",), STORES, pins=1),
+    "postponed stores": Scene(("abc", "de"), 5, ("reset", "pause"), STORES, pins=1),
     "a refused load": Scene(("A",), 2, ("short table", "deaf", "silent backend"), ASKS),
     "one place": Scene(("A", "B", "C"), 6, ("failures",), places=1),
     "an old answer and one place": Scene(
@@ -37,6 +37,8 @@ SCENES = {
     "a failed load and adapters": Scene(
         ("Abc", "d", "efg"), 6, ("failures",), loras="122", priorities="100"
     ),
+    "a slow load and memory": Scene(("AB", "CDE", "f"), 6, ("pause",)),
+    "a slow load and a slot": Scene(("A", "B", "c"), 6, ("pause",), places=1, loras="112"),
     "a preempted request": Scene(("A", "A"), 4, ("preempt",), AdmissionOptions(load_async=False)),
 }
 

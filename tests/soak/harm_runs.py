@@ -247,8 +247,11 @@ class _WatchedEngine(SimEngine):
         waiting = [one for one in live if one not in running]
         if any(one.started is not None for one in waiting):
             return  # Preempted requests have an order of their own.
+        closed, is_owed = self.connector.scheduler_side._questions.queue.slots.closed, False
         for one in waiting:
-            if not self._may_join(one, adapters):
+            is_owed |= not self._may_join(one, held_adapters)
+            # Without restores, the earlier request would have had this slot.
+            if not self._may_join(one, adapters) or (is_owed and one.ask.adapter in closed):
                 continue
             room -= blocks_needed(self._groups, one.source.num_tokens)
             if len(self._groups) == 1:

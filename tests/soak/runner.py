@@ -14,6 +14,8 @@ from soak.alone import hangs_without_umbp
 from soak.engine import ScenarioEngine, calm_plan, open_world
 from soak.harm_bounds import Comparison, require
 from soak.models import model_of
+from soak.promised_hits import NothingLost
+from soak.promises import NoIdling, WaitsEnd
 from soak.scenario import Scenario
 from soak.watcher import Watcher
 from umbp.sim.engine import NoProgress
@@ -22,7 +24,7 @@ from umbp.sim.requests import SimRequest
 
 Watch = Callable[[ScenarioEngine], Watcher]
 
-WATCHERS: Final[list[Watch]] = []
+WATCHERS: Final[list[Watch]] = [WaitsEnd, NoIdling, NothingLost]
 """The checks of every scenario, beside those of the simulator itself."""
 
 

@@ -1,0 +1,127 @@
+# SPDX-License-Identifier: Apache-2.0
+"""The promises of docs/lifecycle.md about waits. ``promised_hits`` has the third.
+
+They read vLLM's queue and blocks. Of umbp, they read only a request's wait and the reserve.
+"""
+
+from collections.abc import Container
+from typing import Final
+
+from vllm.v1.request import Request, RequestStatus
+
+from soak.engine import ScenarioEngine
+from soak.watcher import Watcher
+from umbp.connector.scheduler.facts import missing_blocks
+from umbp.fsm import Wait
+from umbp.fsm.limits import PATIENCE_S
+from umbp.fsm.waits import WAITS
+from umbp.keys import PREFIX_BYTES
+from umbp.sim.memory import OracleError
+from umbp.sim.workers import SimBatch
+
+TURNOVERS_MAX: Final = 3
+"""For a LoRA slot, then for a place or for room, and for a place after the request's load."""
+_OWN: Final = {wait for wait, row in WAITS.items() if row.limit} | {Wait.OTHER_LOAD}
+
+
+class Starved(OracleError):
+    """A request waits for as long as others keep coming."""
+
+
+class LeftIdle(OracleError):
+    """The engine computes nothing, although a request could start."""
+
+
+def _adapter(request: Request) -> int:
+    return request.lora_request.lora_int_id if request.lora_request else 0
+
+
+def _queue(engine: ScenarioEngine, running: Container[Request] = ()) -> list[Request]:
+    """Returns the other requests, in the order in which vLLM alone would start them."""
+    waiting = [one.source for one in engine.live() if one.source not in running]
+    if engine.options.has_priorities:
+        return sorted(waiting)
+    return sorted(waiting, key=lambda one: not one.num_preemptions)
+
+
+def _wait_of(engine: ScenarioEngine, request: Request) -> Wait | None:
+    return engine.connector.scheduler_side.core.requests[request.request_id].wait
+
+
+class WaitsEnd(Watcher):
+    """The first request of the queue outlasts few *turnovers*, apart from its limited waits.
+
+    A turnover ends when all requests that had blocks at its start have given them back.
+    """
+
+    def __init__(self, engine: ScenarioEngine) -> None:
+        super().__init__(engine)
+        self._first: Request | None = None
+        self._holders: set[Request] = set()
+        self._is_owed, self._turnovers = False, 0
+        self._running: list[Request] = []
+
+    def after_schedule(self, batch: SimBatch) -> None:
+        engine = self.engine
+        if not engine.scenario.is_fault_free:
+            return
+        old = {one for one in self._running if one.status == RequestStatus.RUNNING}
+        first = next(iter(_queue(engine, old)), None)
+        if first is not self._first:
+            self._first, self._holders, self._is_owed, self._turnovers = first, set(), False, 0
+        self._running = list(engine.scheduler.running)
+        if first is None or first.num_preemptions or first in self._running:
+            return
+        # vLLM itself passes over a request for as long as running ones have all slots.
+        others = set(map(_adapter, old)) - {0, _adapter(first)}
+        self._is_owed |= not _adapter(first) or len(others) < engine.options.max_loras
+        holders = {one.source for one in engine.live() if one.source.num_computed_tokens} - {first}
+        if not self._is_owed or not holders or not self._holders.isdisjoint(holders):
+            return
+        self._turnovers += bool(self._holders) and _wait_of(engine, first) not in _OWN
+        self._holders = holders
+        if self._turnovers > TURNOVERS_MAX:
+            raise Starved(f"{first.request_id} still waits for {_wait_of(engine, first)}")
+
+
+class NoIdling(Watcher):
+    """No request that has nothing to load, and that fits, sees an idle engine for long."""
+
+    def __init__(self, engine: ScenarioEngine) -> None:
+        super().__init__(engine)
+        options, step_s = engine.options, engine.scenario.step_s
+        # A load must prove slow, or a search must be due again. Then comes a lookup, and maybe an
+        # outdated one before it. Each of the three needs the steps under way, and one more.
+        self._limit_s = 2 * PATIENCE_S + 2 * options.lookup_timeout_ms / 1000
+        self._limit_s += 3 * (engine.depth + 1) * step_s
+        self._last_s = engine.world.clock.now()
+        self._idle_s: dict[Request, float] = {}
+
+    def after_schedule(self, batch: SimBatch) -> None:
+        engine, now_s = self.engine, self.engine.world.clock.now()
+        # A scenario may let time pass without steps.
+        passed_s, self._last_s = min(now_s - self._last_s, engine.scenario.step_s), now_s
+        ready = () if engine.scheduler.running or engine.options.real_pool else self._ready()
+        self._idle_s = {one: self._idle_s.get(one, -passed_s) + passed_s for one in ready}
+        for request, idle_s in self._idle_s.items():
+            if idle_s > self._limit_s:
+                raise LeftIdle(f"{request.request_id} waits for {_wait_of(engine, request)}")
+
+    def _ready(self) -> list[Request]:
+        engine, side = self.engine, self.engine.connector.scheduler_side
+        queue = [one for one in _queue(engine) if not one.num_computed_tokens]
+        waits = {_wait_of(engine, one) for one in queue}
+        # vLLM stops at a request that lacks room, and none may pass one that waits for stores.
+        if not queue or (not side.core.parked_loads and waits & {Wait.ROOM, Wait.STORE}):
+            return []
+        stored = {key[PREFIX_BYTES:] for store in set(engine.world.stores) for key in store}
+        free = engine.scheduler.kv_cache_manager.block_pool.get_num_free_blocks()
+        room = free - side.core.reserved_blocks
+        return [
+            one
+            for one in queue
+            if one.status != RequestStatus.WAITING_FOR_REMOTE_KVS
+            and _wait_of(engine, one) not in (Wait.ADAPTER, Wait.STORE)
+            and stored.isdisjoint(one.block_hashes)
+            and missing_blocks(side._questions._rules, one) <= room
+        ]
