@@ -48,6 +48,7 @@ NEEDS: Final = {
     ActionKind.EVICT: {Feature.EVICTIONS},
     ActionKind.REVIVE: {Feature.HELD, Feature.HUNG, Feature.LEFT},
     ActionKind.SQUEEZE: {Feature.SQUEEZES},
+    ActionKind.REFILL: {Feature.SQUEEZES},
     ActionKind.FAIL: {Feature.FAILED_STEPS},
 }
 """Each of these actions needs one of its features."""
@@ -258,6 +259,25 @@ def _fail(engine: ScenarioEngine, number: int) -> None:
     engine.fail(failure)
 
 
+def _refill(engine: ScenarioEngine, number: int) -> None:
+    pool, chance = engine.scheduler.kv_cache_manager.block_pool, random.Random(number)
+    prompt = chance.choices(range(500), k=chance.randint(1, engine.world.model.prompt_tokens))
+    for limits in ({}, {"max_offload_tokens": 0}):
+        _step_while(engine, _REST_STEPS)
+        evicted = pool.get_new_blocks(pool.get_num_free_blocks())
+        pool.free_blocks(sorted(evicted, key=lambda block: block.block_id))
+        request = engine.add(prompt, 1, sampling={"extra_args": {"kv_transfer_params": limits}})
+    _schedule(engine, 0)
+    held = pool.get_new_blocks(max(0, pool.get_num_free_blocks() - chance.randrange(16)))
+    if engine.has(Feature.ABORTS) and chance.random() < 0.7:
+        engine.abort(request.request_id)
+    _schedule(engine, 0)
+    pool.free_blocks(held)
+    if engine.has(Feature.FAILED_STEPS):
+        heard_ranks = chance.choice((0, *[engine.options.rank_count] * 3))
+        engine.fail(StepFailure(heard_ranks=heard_ranks, recomputes=chance.random() < 0.5))
+
+
 # ---------------------------------------------------------------- the world
 
 
@@ -338,5 +358,6 @@ _ACTIONS: Final[dict[ActionKind, Callable[[ScenarioEngine, int], None]]] = {
     ActionKind.REVIVE: _revive,
     ActionKind.SQUEEZE: _squeeze,
     ActionKind.WAIT: _wait,
+    ActionKind.REFILL: _refill,
     ActionKind.FAIL: _fail,
 }

@@ -66,6 +66,7 @@ _WEIGHTS: Final = {
     ActionKind.REVIVE: 2,
     ActionKind.SQUEEZE: 2,
     ActionKind.WAIT: 3,
+    ActionKind.REFILL: 1,
     ActionKind.FAIL: 2,
 }
 _SHARES: Final = {
@@ -106,7 +107,7 @@ _PREEMPTIONS: Final = _Theme(
 )
 _LATE_STORES: Final = _Theme(
     # A store begins long after its step, while vLLM reuses blocks at once and loses steps.
-    frozenset({Feature.ABORTS, Feature.FAILED_STEPS, Feature.SPLIT_STEPS}),
+    frozenset({Feature.ABORTS, Feature.FAILED_STEPS, Feature.SPLIT_STEPS, Feature.SQUEEZES}),
     frozenset({Feature.SHORT_MEMORY, Feature.MOST_UNSTORED}),
     {
         "lazy_offload": (True, True, False),

@@ -129,6 +129,9 @@ class ActionKind(enum.Enum):
     """For one step, another connector holds all but a few of vLLM's free blocks."""
     WAIT = "wait"
     """Time passes."""
+    REFILL = "refill"
+    """A prompt comes twice, and gets the same blocks although vLLM has evicted them in between.
+    Its second client asks for no store, and may give up before the step fails."""
     FAIL = "fail"
     """A step fails or is lost, often one with a load, and vLLM recovers."""
 

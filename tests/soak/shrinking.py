@@ -7,6 +7,7 @@ from typing import Any, Final
 
 import attrs
 
+from soak.actions import is_on
 from soak.findings import Finding
 from soak.models import why_impossible
 from soak.scenario import Feature, Scenario, changed_fields
@@ -43,6 +44,9 @@ def shrink(
 
 def _changes(scenario: Scenario) -> Iterator[Change]:
     """Yields one round of changes. Those that make later tries much faster come first."""
+    yield lambda old: attrs.evolve(
+        old, actions=[one for one in old.actions if is_on(one.kind, old.features)]
+    )
     count = len(scenario.actions)
     for parts in (2, 4, 8):
         yield from _cuts(count, -(-count // parts))

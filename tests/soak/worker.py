@@ -14,6 +14,7 @@ from soak.rows import counting_rows
 from soak.runner import check
 from soak.scenario import Scenario
 from soak.shrinking import shrink
+from umbp.sim.releases import vllm_is_before
 
 SORTS: Final = {
     "without faults": lambda scenario: scenario.is_fault_free,
@@ -44,7 +45,8 @@ class Report(NamedTuple):
 
 
 def scenario_of(seed: int, settings: Settings) -> Scenario:
-    if seed % _COMPARED == _COMPARED - 1:
+    # The comparison's measures model the queue of vLLM 0.35.
+    if seed % _COMPARED == _COMPARED - 1 and not vllm_is_before(0, 35):
         return draw_comparison(seed)
     return draw(seed, is_quick=settings.is_quick)
 

@@ -1,0 +1,82 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Scenarios that ``make soak`` has shrunk. Paste a new one here, and name it after its rule."""
+
+import pytest
+from soak.runner import check
+from soak.scenario import Scenario
+from soak.traffic import Traffic  # noqa: F401 - for pasted tests
+
+from umbp.sim.models import EngineOptions, ModelKind, Sibling  # noqa: F401 - the same
+from umbp.sim.releases import hybrid_may_run_ahead
+
+pytestmark = pytest.mark.usefixtures("quiet_simulation")
+
+
+def test_no_block_is_copied_before_it_is_filled():
+    scenario = Scenario(
+        options=EngineOptions(kind=ModelKind.HYBRID),
+        seed=16,
+        actions="add:639563 add:1046445",
+    )
+    check(scenario)
+
+
+def test_no_block_is_read_whose_request_was_preempted_as_it_was_planned():
+    scenario = Scenario(
+        options=EngineOptions(
+            num_blocks=38, lookup_async=True, has_priorities=True, chunk_tokens=16
+        ),
+        features="trickles rising_priorities",
+        seed=7000133,
+        actions="trickle:612013",
+    )
+    check(scenario)
+
+
+@pytest.mark.xfail(reason="a deferred store waits only for the step that first filled its block")
+def test_a_deferred_store_takes_no_block_that_a_failed_step_has_filled_again():
+    scenario = Scenario(
+        options=EngineOptions(
+            async_scheduling=True,
+            num_blocks=27,
+            lazy_offload=True,
+            max_tokens=64,
+            kv_role="kv_producer",
+        ),
+        features="aborts failed_steps squeezes",
+        actions="refill:0",
+    )
+    check(scenario)
+
+
+def test_real_pools_serve_a_pipeline():
+    pool = (("total_capacity_bytes", 1 << 20), ("disk_capacity_bytes", 1 << 23))
+    limits = {"timeout_ms": 20_000, "lookup_timeout_ms": 20_000}
+    scenario = Scenario(
+        options=EngineOptions(pp_size=2, max_tokens=64, real_pool=pool, **limits),
+        features="forgetting",
+        actions="add:12 step:3 restore:6",
+    )
+    assert check(scenario).counters["lookups"] == 2
+
+
+@pytest.mark.skipif(not hybrid_may_run_ahead(), reason="umbp refuses this engine on vLLM 0.31")
+def test_a_request_that_preempts_itself_for_ever_in_vllm_alone_is_no_finding():
+    scenario = Scenario(
+        options=EngineOptions(
+            kind=ModelKind.HYBRID,
+            ranks=2,
+            context_ranks=2,
+            async_scheduling=True,
+            num_blocks=9,
+            max_tokens=64,
+            match_unit=4,
+            kv_role="kv_producer",
+        ),
+        copy_s=0.003,
+        arrival_s=0.003,
+        features="endless_clients some_uncached",
+        seed=20992,
+        actions="clients:99234",
+    )
+    check(scenario)
