@@ -126,9 +126,8 @@ def judge(
             f" noise explains {limits.many:.2g}"
         )
         return Verdict(Result.UNDECIDED, cause, _QUIETER)
-    # Where another prompt's KV would stay within the limit, only the noise itself clears an answer.
-    largest = max(map(max, tallies[0].restores))
-    if not doubted and unrelated < limits.single and largest > max(limits.worst, unrelated / 2):
+    # If partly wrong KV would stay within the limit, only the noise itself clears an answer.
+    if not doubted and max(map(max, tallies[0].restores)) > max(limits.worst, unrelated / 3):
         doubted = [conversations]
     if doubted:
         cause = (
@@ -196,7 +195,7 @@ def _wrong(
     return Verdict(
         Result.WRONG,
         f"after a restore, {sum(tally.differing for tally in tallies)} of {total} answers differ"
-        f" by more than this server's noise, in {' and '.join(kinds)}",
+        f" by more than this server's noise, in {', '.join(kinds)}",
         "stop using this connector here, and send the output of --json to its authors",
     )
 
@@ -210,9 +209,10 @@ def _too_few(conversations: PromptGroup) -> Verdict:
     if conversations.own_share(counts.restored + counts.hit) >= ENOUGH and counts.foreign:
         cause = "vLLM's counters cannot tell the check's restores from those of other clients"
         return Verdict(Result.UNDECIDED, cause, "run the check while the server is idle")
+    own = sum(len(prompt.tokens) - prompt.shared_tokens for prompt in conversations.prompts)
     return Verdict(
         Result.UNDECIDED,
         f"the connector restored {f'only {share:.0%}' if share else 'none'} of the conversations",
-        "give it more room, or send fewer --conversations; if it has room, look for failed stores"
-        " and loads in vLLM's log",
+        f"give it more room than their {own:,} tokens, or lower --conversations or --max-length;"
+        " if it has room, look for failed stores and loads in vLLM's log",
     )

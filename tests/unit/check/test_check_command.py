@@ -221,7 +221,7 @@ def test_the_verdict_on_several_engines_names_what_all_of_them_cover(check):
     ("settings", "words"),
     [
         ({"pool": None}, "has no KV connector; start vLLM with --kv-transfer-config"),
-        ({"pool": 64}, "restored none of the conversations; give it more room"),
+        ({"pool": 64}, "restored none of the conversations; give it more room than their 2,200"),
         ({"misses": longer_than(600)}, "no long one was checked: a needle of 960 tokens missed"),
         ({"model_tokens": 8192, "cache": 2048}, "got no hit on the GPU to judge it by"),
         ({"dropped_blocks": 100}, "up to 513 tokens got no hit in vLLM's own cache"),

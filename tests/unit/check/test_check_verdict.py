@@ -101,11 +101,11 @@ def test_more_computed_answers_do_not_widen_the_limits_for_many_answers():
     assert (limits_of(trials).many, limits_of(trials).single) == pytest.approx((0.075, 0.3))
 
 
-def group_of(*restores):
+def group_of(*restores, unrelated=9):
     """Returns a group without noise. Each restore has how far its answers are off."""
     trials = []
     for number, offs in enumerate(zip(*restores, strict=True)):
-        hit, *restored = (answer({"a": -9 * (number % 2) - off}) for off in (0, *offs))
+        hit, *restored = (answer({"a": -unrelated * (number % 2) - off}) for off in (0, *offs))
         trials.append(Trial(CheckPrompt(Case(1, 100, 0.5), [], 0), [hit], (hit, hit), restored))
     return PromptGroup(trials, 800, [Counts(restored=800)] * len(restores))
 
@@ -128,3 +128,8 @@ CLEAN, TWO_FAR = [0] * 8, [1, 1] + [0] * 6
 def test_a_difference_must_return_or_be_in_many_prompts(restores, of_conversations, of_chats):
     assert judge(group_of(*restores), []).result is of_conversations
     assert judge(group_of(CLEAN), [], group_of(*restores)).result is of_chats
+
+
+@pytest.mark.parametrize(("unrelated", "result"), [(0.35, Result.UNDECIDED), (1.2, Result.RIGHT)])
+def test_an_answer_within_the_limit_stands_out_if_wrong_kv_changes_little_more(unrelated, result):
+    assert judge(group_of([0.14] + [0] * 7, unrelated=unrelated), []).result is result
