@@ -38,7 +38,7 @@ def _full_engine(kind: ModelKind, tokens: int, steps: int, *, is_stored: bool) -
     engine = SimEngine(SimWorld(sim_model(options), capacity_objects=1 << 20))
     engine.add(_text(0, tokens + 1), 1)
     engine.drain()
-    running = engine.add(_text(1, tokens // 2), steps + 2)
+    running = engine.add(_text(1, tokens // 2), steps + 3)
     while not running.received:
         engine.step()
     engine.forget(keeps=lambda _: True)

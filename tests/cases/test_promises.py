@@ -12,7 +12,7 @@ from soak.scenario import Scenario
 
 from umbp.connector.scheduler import facts
 from umbp.connector.vllm_compat.local_hits import LocalHits
-from umbp.fsm import Wait
+from umbp.fsm import LeasePart, LossFound, Wait
 from umbp.sim.adapters import adapter_request
 from umbp.sim.faults import TransferFault
 from umbp.sim.models import EngineOptions, ModelKind
@@ -201,6 +201,34 @@ def test_stores_that_hang_keep_only_their_share_of_the_blocks():
     batch = [ask(engine, seed, count=49) for seed in range(24)]
     assert steps_until_answered(engine, batch[-1])[1] <= 10
     assert engine.counters()["blocks_pinned"] <= 45
+
+
+def test_a_shutdown_stores_what_is_deferred_also_with_slow_copies():
+    engine = start(num_blocks=120, step_tokens=16, max_tokens=64, lazy_offload=True)
+    engine.plan(latency_s=(2.0, 2.0))
+    for seed in range(6):
+        ask(engine, seed, count=49)
+    engine.drain()
+    assert not engine.counters()["stores_started"]
+    engine.connector.scheduler_side.store_deferred()
+    engine.drain()
+    assert engine.counters()["lazy_blocks_stored"] == 6 * 12
+
+
+def test_no_store_waits_for_ever_behind_one_that_hangs():
+    """vLLM preempts no request while it expects a store to free blocks."""
+    engine = start(num_blocks=90, step_tokens=96, max_tokens=64, max_pinned_percent=15)
+    side = engine.connector.scheduler_side
+    sources = [ask(engine, seed, count=49).source for seed in range(2)]
+    engine.drain()
+    engine.plan(stores=(TransferFault.HELD,))
+    pool = engine.scheduler.kv_cache_manager.block_pool
+    for source in sources:
+        ids = [pool.get_cached_block(one, [0])[0].block_id for one in source.block_hashes]
+        side._driver.give(LossFound((LeasePart(0, source.block_hashes, ids),), source))
+    for _ in range(20):
+        engine.step()
+    assert side.core.pinned_blocks == 12
 
 
 # ---------------------------------------------------------------- no search in each step

@@ -171,7 +171,7 @@ MUTANTS: Final = (
     Mutant(
         "promise 3: a shutdown leaves deferred stores out",
         "umbp/connector/vllm_compat/last_steps.py",
-        "    stores.store_deferred()\n",
+        "        stores.store_deferred()\n",
         "",
         (LAST_STORES,),
     ),
@@ -195,6 +195,13 @@ MUTANTS: Final = (
         "return request.wait is wait and now == then",
         "return False and now == then",
         (PROMISES,),
+    ),
+    Mutant(
+        "a deferred store takes a free block that a step under way fills again",
+        "umbp/connector/scheduler/lazy.py",
+        "if self._frees_wait and steps.under_way:",
+        "if steps.under_way:",
+        ("tests/property/test_soak_findings.py",),
     ),
     Mutant(
         "an adapter that is not read in time counts as unchanged",
@@ -332,7 +339,7 @@ MUTANTS: Final = (
     Mutant(
         "a deferred store waits for no step",
         "umbp/connector/scheduler/driver.py",
-        "lazy.last_step(lease) if lazy",
+        "lazy.last_step() if lazy",
         "0 if lazy",
         (FAILED_STEPS,),
     ),

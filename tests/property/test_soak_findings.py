@@ -33,7 +33,6 @@ def test_no_block_is_read_whose_request_was_preempted_as_it_was_planned():
     check(scenario)
 
 
-@pytest.mark.xfail(reason="a deferred store waits only for the step that first filled its block")
 def test_a_deferred_store_takes_no_block_that_a_failed_step_has_filled_again():
     scenario = Scenario(
         options=EngineOptions(

@@ -45,7 +45,8 @@ def _queue(engine: ScenarioEngine, running: Container[Request] = ()) -> list[Req
 
 
 def _wait_of(engine: ScenarioEngine, request: Request) -> Wait | None:
-    return engine.connector.scheduler_side.core.requests[request.request_id].wait
+    context = engine.connector.scheduler_side.core.requests.get(request.request_id)
+    return context.wait if context else Wait.TURN  # umbp forgets a request after an hour.
 
 
 class WaitsEnd(Watcher):

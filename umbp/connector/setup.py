@@ -40,6 +40,7 @@ from umbp.connector.scheduler.overlap import OverlapPlanner
 from umbp.connector.scheduler.rates import StepTimes
 from umbp.connector.scheduler.side import SchedulerSide
 from umbp.connector.support import (
+    frees_wait_for_steps,
     why_load_async,
 )
 from umbp.connector.vllm_compat import is_cacheable, layer_specs, tokens_per_block
@@ -132,6 +133,7 @@ def open_scheduler_side(  # noqa: PLR0913 - keyword-only
             else None
         ),
         runner_rewinds=runner_rewinds(vllm_config),
+        frees_wait=frees_wait_for_steps(vllm_config, kv_cache_config),
         steps_under_way=vllm_config.max_concurrent_batches,
         overlap=_open_overlap(config, vllm_config, kv_cache_config, pinner, clock),
         clock=clock,

@@ -22,12 +22,17 @@ _SUBMITTED: Final = LeaseState.SUBMITTED
 
 
 class StoreQueue:
-    """Watches the oldest store that runs, and sets ``Core.stores_keep_up``."""
+    """Watches the oldest store that runs, and sets ``Core.stores_keep_up``.
+
+    Attributes:
+        is_limited: False at a shutdown, when no request needs the blocks.
+    """
 
     def __init__(self, core: Core, steps: Steps[Any]) -> None:
         self._core, self._steps = core, steps
         self._oldest: TransferLease | None = None
         self._is_late = False
+        self.is_limited = True
         core.stores_keep_up = True
 
     def watch(self) -> Iterator[StoreWithdrawn]:
@@ -44,20 +49,23 @@ class StoreQueue:
             computing_s = min(units * limits.hash_tokens * steps.token_s, limits.store_wait_s)
             if steps.heard_s > oldest.delivered_s + PATIENCE_S + computing_s:
                 self._is_late, core.stores_keep_up = True, False
-        if not core.stores_keep_up and core.pinned_blocks > limits.pinned_blocks_max:
+        if not core.stores_keep_up and self._excess() > 0:
             # The engine reuses blocks in this order, and the end of a prefix is worth the least.
             for lease in reversed(self._waiting()):
-                if lease.request is not None and core.pinned_blocks > limits.pinned_blocks_max:
+                if self._excess() > 0:
                     yield StoreWithdrawn(lease.job_id, is_postponed=True)
 
     def sendable_blocks(self) -> int | None:
         """Returns how many blocks the stores of the next message may have. None: all."""
-        excess = self._core.pinned_blocks - self._core.limits.pinned_blocks_max
-        if excess <= 0:
+        if (excess := self._excess()) <= 0:
             return None
         counts = [lease.block_count for lease in self._waiting()]
         # One store may always run, because loads may pin blocks for long.
         return max(sum(counts) - excess, 0 if self._running() else sum(counts[:1]))
+
+    def _excess(self) -> int:
+        core = self._core
+        return core.pinned_blocks - core.limits.pinned_blocks_max if self.is_limited else 0
 
     def _waiting(self) -> list[TransferLease]:
         return [one for one in self._steps.unsent if one.kind is _STORE and one.is_open]

@@ -19,7 +19,7 @@ class Engine:
         vars(self).update(fields)
 
     def step_fn(self):
-        self.steps += 1
+        self.steps, self.steps_under_way = self.steps + 1, 0
 
     def shutdown(self):
         self.shutdowns += 1

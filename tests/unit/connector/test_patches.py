@@ -29,7 +29,8 @@ NO_PATCHES = {
     "sim/": "async_scheduling cache_config decode_context_parallel_size failed_recving "
     "finished_recving finished_sending invalid_block_ids kv_cache_groups kv_connector_worker_meta "
     "kv_transfer_config mamba_cache_mode num_gpu_blocks num_hash_lookahead_tokens parallel_config "
-    "partial_rotary_factor prefix_match_unit",
+    "partial_rotary_factor prefix_match_unit scheduler_config policy lora_config "
+    "long_prefill_token_threshold",
     # What the rows' patches go through.
     "connector/vllm_compat/patching.py": f"{COMPUTED} __dict__ currentframe f_back f_locals",
 }

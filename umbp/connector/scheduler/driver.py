@@ -153,7 +153,7 @@ class CoreDriver:
                 case StartStore(lease=lease):
                     self._pins.pin(lease)
                     lazy = self._lazy if lease.is_deferred else None
-                    self.steps.add(lease, lazy.last_step(lease) if lazy else None)
+                    self.steps.add(lease, lazy.last_step() if lazy else None)
                 case PinBlocks(lease=lease):
                     if lease.ranks_stalled:
                         logger.warning("%s has stalled; its blocks stay in use", lease.identity)

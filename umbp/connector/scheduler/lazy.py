@@ -100,8 +100,10 @@ class LazyStores:
         groups: Sequence[Group] = (),
         always: bool = True,
         steps: Steps[Any] | None = None,
+        frees_wait: bool = False,
     ) -> None:
         self._core = core
+        self._frees_wait = frees_wait
         self._pool = block_pool
         self._groups = groups
         self._steps = steps or Steps()
@@ -113,8 +115,6 @@ class LazyStores:
         # ---- What to store. Only these fields decide whether a store is right.
         # Ids of blocks whose store was deferred, by vLLM's hash with its group.
         self._noted: dict[bytes, int] = {}
-        # By block id, the step in which a block was last noted. Its store waits for that step.
-        self._noted_in: dict[int, int] = {}
         # The notes are of this epoch. After a reset, their KV must not be stored.
         self._epoch = core.epoch
 
@@ -227,13 +227,20 @@ class LazyStores:
             group = itertools.repeat(part.group_index)
             keys = map(make_block_hash_with_group_id, part.block_hashes, group)
             self._noted.update(zip(keys, part.block_ids, strict=True))
-            self._noted_in.update(zip(part.block_ids, itertools.repeat(self._steps.number)))
         if len(self._noted) > 2 * self._pool.num_gpu_blocks:
             self._drop_dead_notes()
 
-    def last_step(self, lease: TransferLease) -> int:
-        """Returns the last step that may write the blocks of a deferred store."""
-        return max(max(map(self._noted_in.__getitem__, part.block_ids)) for part in lease.parts)
+    def last_step(self) -> int:
+        """Returns the last step that may write a block that is free now.
+
+        A note cannot tell, because vLLM may have filled its block again, for the same hash.
+        """
+        steps = self._steps
+        if any(group.is_state for group in self._groups):
+            return steps.number  # vLLM frees the copy of a state before the step makes it.
+        if self._frees_wait and steps.under_way:
+            return steps.under_way[0].number - 1
+        return steps.number - 1
 
     def forget(self, block_hashes: Sequence[bytes], groups: Iterable[Group]) -> None:
         """Forgets the notes about blocks."""
@@ -269,14 +276,12 @@ class LazyStores:
         return ReuseNeared(self._parts(found[:room]))
 
     def rest(self) -> Iterator[ReuseNeared]:
-        """Yields all deferred stores, whatever they pin, because no further request will come."""
+        """Yields the deferred stores of all free blocks, because no further request will come."""
         self._follow_epoch()
         if self._core.local_cache_is_stale:
             return
-        queue = self._pool.free_block_queue
         # What vLLM would keep longest comes last, so that a small pool keeps it, too.
-        used = (block for block in self._pool.blocks if block.ref_cnt)
-        blocks = itertools.chain(queue.iter_blocks_after(None), used)
+        blocks = self._pool.free_block_queue.iter_blocks_after(None)
         found = [(key, one.block_id) for one in blocks if (key := self._noted_hash(one))]
         self._beyond = None
         for begin in range(0, len(found), self._step):
@@ -407,6 +412,7 @@ def open_lazy_stores(  # noqa: PLR0913 - keyword-only
     *,
     always: bool = True,
     steps: Steps[Any] | None = None,
+    frees_wait: bool = False,
 ) -> LazyStores | None:
     """Starts lazy offload. Returns None if it is off or does not work with this vLLM release."""
     if step_tokens is None:
@@ -427,4 +433,6 @@ def open_lazy_stores(  # noqa: PLR0913 - keyword-only
         )
         return None
     blocks = step_blocks(groups, step_tokens)
-    return LazyStores(core, block_pool, blocks, groups=groups, always=always, steps=steps)
+    return LazyStores(
+        core, block_pool, blocks, groups=groups, always=always, steps=steps, frees_wait=frees_wait
+    )

@@ -58,7 +58,7 @@ class SchedulerSide:
 
     ``lazy_step_tokens`` is the largest number of tokens in a step, or None if umbp never defers
     a store. ``lazy_offload`` says whether it always does. ``exclusive_blocks`` is the capacity of
-    the pool if it can be exclusive, else 0.
+    the pool if it can be exclusive, else 0. ``frees_wait`` is from ``frees_wait_for_steps``.
     """
 
     core: Core
@@ -75,6 +75,7 @@ class SchedulerSide:
     _steps_under_way: int = 1
     adapters: AdapterHashes | None = None
     _runner_rewinds: bool = True
+    _frees_wait: bool = False
 
     def __attrs_post_init__(self) -> None:
         self.lookup_meter = LookupMeter(self._clock)
@@ -120,6 +121,7 @@ class SchedulerSide:
             self._lazy_step_tokens,
             always=self._lazy_offload,
             steps=self._steps,
+            frees_wait=self._frees_wait,
         )
         self._prefixes = Prefixes(
             core,
@@ -345,7 +347,8 @@ class SchedulerSide:
         return len(self._steps.under_way)
 
     def store_deferred(self) -> None:
-        """Plans all deferred stores, before the engine shuts down."""
+        """Plans all deferred stores and lets all stores run, before the engine shuts down."""
+        self._store_queue.is_limited = False
         for event in self._lazy.rest() if self._lazy is not None else ():
             self._driver.give(event)
 

@@ -59,9 +59,12 @@ def _run_steps(engine: Any, stores: Stores) -> None:
     give_up_s = time.monotonic() + TIMEOUT_S
     if engine.scheduler.has_unfinished_requests():
         engine.scheduler.finish_requests(None, RequestStatus.FINISHED_ABORTED)
-    stores.store_deferred()
-    while stores.has_open_transfers() and not engine.is_sleeping():
-        if time.monotonic() > give_up_s:
-            logger.warning("the newest KV was not stored within %g s", TIMEOUT_S)
-            return
-        engine.step_fn()
+    for _ in range(2):  # The steps under way may free further blocks.
+        stores.store_deferred()
+        while stores.has_open_transfers() or stores.steps_under_way:
+            if engine.is_sleeping():
+                return
+            if time.monotonic() > give_up_s:
+                logger.warning("the newest KV was not stored within %g s", TIMEOUT_S)
+                return
+            engine.step_fn()
