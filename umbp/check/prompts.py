@@ -64,7 +64,7 @@ class PromptWriter:
         case = Case(next(self._numbers), len(system) + length + len(self.ending), depth)
         head = [] if system else self._opening
         fact = await self._encode(f"\n\n{case.log.fact}\n\n")
-        log = head + await self._log(case.log, max(0, length - len(head) - len(fact)))
+        log = head + await self._log(case.log, max(8, length - len(head) - len(fact)))
         # The title tells the prompts apart, so it stays in front.
         place = max(int(depth * len(log)), min(len(log), len(head) + 8))
         own = (log[:place] + fact + log[place:])[:length]

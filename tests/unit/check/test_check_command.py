@@ -170,6 +170,11 @@ def test_right_says_if_it_covers_no_answers(check, settings):
     assert found["engines"][0]["chats"] is None
 
 
+def test_the_shortest_chats_share_no_block(check):
+    found = check(FakeVllm(**ANSWERS["a short model without a tokenizer"]))
+    assert found["engines"][0]["chats"]["restored_share"] == 1
+
+
 @pytest.mark.parametrize("keeps_answers", [True, False])
 def test_rounding_in_the_kv_of_answers_is_no_fault(check, keeps_answers):
     found = check(FakeVllm(rounding=lambda _: 0.3, keeps_answers=keeps_answers))
