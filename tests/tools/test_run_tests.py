@@ -74,7 +74,7 @@ def run(tmp_path, monkeypatch, capsys):
 @pytest.mark.parametrize(
     ("module", "meets"),
     [
-        ("tests/unit/fsm/test_table.py", False),
+        ("tests/unit/fsm/test_reset.py", False),
         ("tests/unit/backends/cache/test_manager.py", False),
         ("tests/unit/connector/test_lazy.py", True),
         ("tests/e2e/test_engine_restore.py", True),  # through its conftest.py
@@ -107,7 +107,7 @@ def test_an_import_inside_a_function_counts(tmp_path: Path) -> None:
         ("e2e/test_engine_restore.py", [], {"profile", "older"}),
         ("e2e/test_demo.py", ["shared", "mori"], {"shared"}),
         ("e2e/test_engine_restore.py", ["mori"], {"shared", "mori-new"}),
-        ("unit/fsm/test_table.py", [], {"shared"}),
+        ("unit/fsm/test_reset.py", [], {"shared"}),
         ("property/test_exhaustive.py", [], {"search"}),
     ],
 )
