@@ -1383,7 +1383,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "the check takes restored answers for hits",
-        "umbp/check/engine.py",
+        "umbp/check/yardstick.py",
         "return has_hit and counts.restored <= _allowed_tokens(counts, prompts)",
         "return True",
         ("tests/unit/check/test_check_command.py",),
