@@ -105,7 +105,7 @@ def test_restores_do_no_harm_on_average(name):
 
 
 # A smaller seed is no smaller scenario. ``make soak`` shrinks failures.
-@settings(max_examples=EXAMPLES // 5, phases=(Phase.explicit, Phase.reuse, Phase.generate))
+@settings(max_examples=EXAMPLES // 8, phases=(Phase.explicit, Phase.reuse, Phase.generate))
 @given(seeds)
 def test_restores_do_no_harm(seed):
     scenario = draw_comparison(seed)

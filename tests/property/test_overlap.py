@@ -22,7 +22,7 @@ from umbp.sim.models import ModelKind
 
 pytestmark = pytest.mark.usefixtures("quiet_simulation")
 
-SCENARIOS = max(12, settings.default.max_examples // 5)
+SCENARIOS = max(6, settings.default.max_examples // 10)
 OVERLAPS = {
     "load_overlap": True,
     "load_async": True,

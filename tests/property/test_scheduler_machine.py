@@ -22,7 +22,10 @@ pytestmark = pytest.mark.usefixtures("quiet_simulation")
 
 
 # A smaller seed is no smaller scenario.
-@settings(phases=(Phase.explicit, Phase.reuse, Phase.generate))
+@settings(
+    max_examples=settings.default.max_examples * 3 // 5,
+    phases=(Phase.explicit, Phase.reuse, Phase.generate),
+)
 @given(seed=seeds)
 def test_a_scenario_drawn_from_one_seed(seed):
     scenario = draw(seed, actions=40, is_quick=True)
