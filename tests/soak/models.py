@@ -116,6 +116,9 @@ def why_impossible(scenario: Scenario) -> str | None:
         "vLLM recovers from a load within a step only with one group": (
             sibling is not None and not sibling.load_async and len(groups) > 1
         ),
+        "an older vLLM admits too many adapters while a request waits for the pipeline": (
+            options.pp_size > 1 and scenario.adapters > options.max_loras and vllm_is_before(0, 35)
+        ),
         "vLLM refuses adapters without --enable-lora": scenario.adapters and not options.max_loras,
     }
     reason = next((reason for reason, holds in reasons.items() if holds), None)
