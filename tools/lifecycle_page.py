@@ -96,7 +96,7 @@ def _promise_section() -> Iterator[str]:
         f"within {2 * PATIENCE_S:g} s, two lookups and a few steps, also if loads are slow or "
         "hang. It must fit beside the blocks that loading requests need, and it may wait for the "
         "lookups of those before it. It does not pass a request that waits for the blocks of a "
-        "store.\n"
+        "store, or one that takes no KV from connectors, as with `prompt_logprobs`.\n"
     )
     yield (
         "**Nothing is lost.** If the pool has room and copies keep up with computing, each "

@@ -12,6 +12,7 @@ from vllm.v1.request import Request, RequestStatus
 from soak.engine import ScenarioEngine
 from soak.watcher import Watcher
 from umbp.connector.scheduler.facts import missing_blocks
+from umbp.connector.vllm_compat import may_read_external_kv
 from umbp.fsm import Wait
 from umbp.fsm.limits import PATIENCE_S
 from umbp.fsm.waits import WAITS
@@ -22,6 +23,7 @@ from umbp.sim.workers import SimBatch
 TURNOVERS_MAX: Final = 3
 """For a LoRA slot, then for a place or for room, and for a place after the request's load."""
 _OWN: Final = {wait for wait, row in WAITS.items() if row.limit} | {Wait.OTHER_LOAD}
+_HELD: Final = (Wait.RESERVED, Wait.ADAPTER)
 
 
 class Starved(OracleError):
@@ -114,6 +116,9 @@ class NoIdling(Watcher):
         waits = {_wait_of(engine, one) for one in queue}
         # vLLM stops at a request that lacks room, and none may pass one that waits for stores.
         if not queue or (not side.core.parked_loads and waits & {Wait.ROOM, Wait.STORE}):
+            return []
+        # vLLM cannot pass over a request that reads no cache.
+        if any(not may_read_external_kv(one) and _wait_of(engine, one) in _HELD for one in queue):
             return []
         stored = {key[PREFIX_BYTES:] for store in set(engine.world.stores) for key in store}
         free = engine.scheduler.kv_cache_manager.block_pool.get_num_free_blocks()

@@ -110,7 +110,7 @@ class Limits:
 
 
 def limits_of(trials: Sequence[Trial]) -> Limits:
-    # The largest of more and more answers would grow until it excuses a small fault of all loads.
+    # The largest of more and more answers would grow until it hides a small fault of all loads.
     rounds = itertools.zip_longest(*(trial.noises for trial in trials))
     limits = (_limits(sorted(one for one in noise if one is not None)) for noise in rounds)
     return functools.reduce(Limits.at_least, limits)

@@ -136,12 +136,12 @@ class Engine:
             self._chats = await chats.compare()
         verdict = await self._judge(look=1)
         for look in range(2, LOOKS + 1):
-            if not (doubted := verdict.doubted) or verdict.result is Result.WRONG:
+            if not (suspects := verdict.suspects) or verdict.result is Result.WRONG:
                 break
-            await self._store_again(doubted[::-1])
+            await self._store_again(suspects[::-1])
             await self._evictor.evict(least=1)
-            await self._restore(doubted)
-            if any(one.own_share(one.restores[-1].restored) < ENOUGH for one in doubted):
+            await self._restore(suspects)
+            if any(one.own_share(one.restores[-1].restored) < ENOUGH for one in suspects):
                 self._evictor.spares_pool = True
             verdict = await self._judge(look)
         return verdict
@@ -161,9 +161,9 @@ class Engine:
         """Judges all answers so far. If some stand out, it first measures more of the noise."""
         evidence = self._conversations, self._learned_needles()[::-1], self._chats
         verdict = judge(*evidence)
-        if not verdict.doubted:
+        if not verdict.suspects:
             return verdict
-        others = (group for group in verdict.doubted if group is not self._conversations)
+        others = (group for group in verdict.suspects if group is not self._conversations)
         await self._yardstick.compute_again([self._conversations, *others], parts=look)
         return judge(*evidence)
 

@@ -37,14 +37,14 @@ class Verdict:
     """A verdict.
 
     Attributes:
-        doubted: The groups whose answers stand out. More answers may change the verdict.
+        suspects: The groups whose answers stand out. More answers may change the verdict.
         lacks_restores: Whether no answer stands out, but too little was restored.
     """
 
     result: Result
     cause: str
     step: str = ""
-    doubted: Sequence["PromptGroup"] = ()
+    suspects: Sequence["PromptGroup"] = ()
     lacks_restores: bool = False
 
 
@@ -106,7 +106,7 @@ def judge(
         tallies.append(_Tally.of(chats, limits_of(chats.trials).at_least(limits)))
     far_prompts = sum(map(bool, (far for tally in tallies for far in tally.far)))
     looks = max(len(tally.group.restores) for tally in tallies)
-    doubted = [tally.group for tally in tallies if tally.stands_out]
+    suspects = [tally.group for tally in tallies if tally.stands_out]
 
     # Each further look gives noise another chance, so it takes one more prompt.
     if has_returned or far_prompts >= _SEVERAL + looks - 1 or any(t.is_moved for t in tallies):
@@ -116,7 +116,7 @@ def judge(
                 "answers changed after the eviction, but vLLM's counters prove no restore",
                 "check the server while it is idle, and without its connector",
             )
-        return attrs.evolve(_wrong(tallies, conversations, chats), doubted=doubted)
+        return attrs.evolve(_wrong(tallies, conversations, chats), suspects=suspects)
     if conversations.restored_share < ENOUGH and not far_prompts:
         return attrs.evolve(_too_few(conversations), lacks_restores=True)
     unrelated = unrelated_distance(trials)
@@ -127,15 +127,15 @@ def judge(
         )
         return Verdict(Result.UNDECIDED, cause, _QUIETER)
     # If partly wrong KV would stay within the limit, only the noise itself clears an answer.
-    if not doubted and max(map(max, tallies[0].restores)) > max(limits.worst, unrelated / 3):
-        doubted = [conversations]
-    if doubted:
+    if not suspects and max(map(max, tallies[0].restores)) > max(limits.worst, unrelated / 3):
+        suspects = [conversations]
+    if suspects:
         cause = (
             "some answers after a restore differ from the hits, too seldom or too little to tell"
             " a fault from noise"
         )
         step = f"run the check again, with more --conversations; or {_QUIETER}"
-        return Verdict(Result.UNDECIDED, cause, step, doubted)
+        return Verdict(Result.UNDECIDED, cause, step, suspects)
     return Verdict(Result.RIGHT, "answers from restored KV agree with hits on the GPU")
 
 

@@ -51,11 +51,11 @@ def verdicts(servers, noise, fault=lambda number: 0, conversations=64, computes_
             group.restores.append(Counts(restored=6400))
             for number, trial in enumerate(trials):
                 trial.restored.append(off(number, fault(number)))
-            if (verdict := judge(group, [])).doubted and computes_again:
+            if (verdict := judge(group, [])).suspects and computes_again:
                 for number, trial in enumerate(trials):
                     trial.computed.append(off(number))
                 verdict = judge(group, [])
-            if verdict.result is Result.WRONG or not verdict.doubted:
+            if verdict.result is Result.WRONG or not verdict.suspects:
                 break
         found[verdict.result] += 1
     return found

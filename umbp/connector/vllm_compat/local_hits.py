@@ -26,7 +26,7 @@ Blocks: TypeAlias = Mapping[int, Sequence[Any]]
 _HASH_OF: Final = operator.attrgetter("block_hash")
 
 
-class _Found(NamedTuple):
+class _Search(NamedTuple):
     """A search for a request that may wait. It holds while each block has its hash in ``keys``."""
 
     question: tuple[int, bytes]
@@ -88,7 +88,7 @@ class LocalHits:
         self._search.attention_groups = [
             one for one in coordinator.attention_groups if one.group_ids[0] in full_groups
         ]
-        self._found: weakref.WeakKeyDictionary[Any, _Found] = weakref.WeakKeyDictionary()
+        self._found: weakref.WeakKeyDictionary[Any, _Search] = weakref.WeakKeyDictionary()
         self._patches = contextlib.ExitStack()
 
     @classmethod
@@ -134,7 +134,7 @@ class LocalHits:
             step = manager.block_size // unit
             ends = hashes[step - 1 : len(blocks[index]) * step : step]
             keys[index] = [make_block_hash_with_group_id(one, index) for one in ends]
-        self._found[request] = _Found(question, blocks, keys)
+        self._found[request] = _Search(question, blocks, keys)
         return blocks
 
     def _search_attention(self, request: Any, limit_tokens: int) -> Blocks:
