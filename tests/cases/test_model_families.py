@@ -284,7 +284,9 @@ def test_what_is_read_is_right_under_preemptions_evictions_and_faults(
             ranks=2,
             match_unit=unit,
         )
-        for seed in range(SEEDS):
+        for seed in range(10 * SEEDS):
+            if seed >= SEEDS and (asynchronous or total["preemptions"]):  # Few scenarios preempt.
+                break
             actions = [*ONE_RESTORE, *rough_actions(random.Random(seed), 24)]
             scenario = Scenario(
                 options=model.options,

@@ -39,6 +39,9 @@ def scenario(seed, kind):
     for place in (32, 24, 16, 8):
         actions.insert(place, Action(ActionKind.RESTORE, actions[place - 1].number))
     features = (drawn.features | {Feature.FORGETTING}) - {Feature.MOST_UNSTORED}
+    if seed % 3 == 0:  # Questions for pins come late.
+        features |= {Feature.LOOKUP_SLOW}
+        actions.insert(0, Action(ActionKind.LOOKUPS, 1))
     return attrs.evolve(drawn, actions=actions, features=features)
 
 

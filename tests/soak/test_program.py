@@ -103,9 +103,8 @@ def test_a_bad_number_is_refused(capsys):
 
 
 def test_shrinking_keeps_just_what_a_failure_needs():
-    drawn = draw(
-        1, is_quick=True, features=[Feature.ABORTS], serialize=True, ranks=2, num_blocks=99
-    )
+    fixed = {"kind": options.ModelKind.WINDOW, "max_tokens": 128, "num_blocks": 99, "ranks": 2}
+    drawn = draw(1, is_quick=True, features=[Feature.ABORTS], serialize=True, **fixed)
     needed = (Action(ActionKind.ABORT, 7), Action(ActionKind.STEP, 7))
     actions = (*drawn.actions[:9], needed[0], *drawn.actions[9:], needed[1])
 
