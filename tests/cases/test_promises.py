@@ -110,6 +110,24 @@ def test_a_loaded_request_gets_back_the_slot_that_it_has_left_to_an_idle_engine(
     engine.drain()
 
 
+def test_a_request_that_waits_for_a_store_keeps_its_slot():
+    """Before 0.34, vLLM counts only the adapters of a step, and then fails its own assertion."""
+    engine = start(
+        max_loras=1, num_blocks=20, step_tokens=16, max_tokens=64, max_pinned_percent=100
+    )
+    engine.plan(latency_s=(0.1, 0.1))
+    steps_until_answered(engine, ask(engine, "stores", count=40))
+    long = ask(engine, "long", 8, adapter=1, count=24)
+    engine.step()
+    held = engine.scheduler.kv_cache_manager.block_pool.get_new_blocks(4)
+    ask(engine, "other", 30, adapter=2, count=1)
+    for _ in range(2):
+        engine.step()
+    assert engine.scheduler.running == [long.source]
+    engine.scheduler.kv_cache_manager.block_pool.free_blocks(held)
+    engine.drain()
+
+
 # ---------------------------------------------------------------- no idle engine
 
 

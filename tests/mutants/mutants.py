@@ -654,7 +654,7 @@ MUTANTS: Final = (
         "umbp/connector/groups.py",
         "if block_id != NULL_BLOCK_ID and (reachable is None or reachable[at])\n",
         "if reachable is None or reachable[at]\n",
-        (SCHEDULER,),
+        ("tests/unit/connector/test_groups.py",),
     ),
     Mutant(
         "a life that began before a reset stores under the new epoch",

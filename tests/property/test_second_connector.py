@@ -19,6 +19,7 @@ from sim_scenarios import (
 )
 from soak.runner import run
 from soak.scenario import Scenario
+from soak.watcher import Watcher
 
 from umbp.sim.engine import SimEngine
 from umbp.sim.models import EngineOptions, ModelKind, Sibling, sim_model
@@ -113,6 +114,14 @@ def test_a_prompt_of_over_half_the_kv_memory_gets_a_second_load(cause):
     assert engine.counters()["loads_settled"] == (2 if cause == "reset" else 1)
 
 
+class LaggingCopies(Watcher):
+    """Stores beyond the limit on pins are postponed from the start."""
+
+    def __init__(self, engine):
+        side = engine.connector.scheduler_side
+        side.core.stores_keep_up, side._store_queue.watch = False, tuple
+
+
 def test_a_postponed_store_takes_no_block_that_a_failed_load_has_reused_for_the_same_hash():
     options = EngineOptions(
         kind=ModelKind.SLIDING,
@@ -127,4 +136,4 @@ def test_a_postponed_store_takes_no_block_that_a_failed_load_has_reused_for_the_
     )
     actions = "add:1 forget:1 add:10 add:0 add:4 add:0 add:0 add:0"
     # The pool checks each object that it gets.
-    assert not run(scenario_of(options, actions, seed=0)).stopped
+    assert not run(scenario_of(options, actions, seed=0), watchers=[LaggingCopies]).stopped

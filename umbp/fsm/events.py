@@ -42,7 +42,7 @@ class AdmissionAsked:
         is_behind_lookup: It may not pass an earlier request, but its lookup may begin.
         joined_is_gone: The last load that it waited for has come, and may be evicted again.
         lapsed_blocks: The reserve of requests that have gone back into the queue after a failure.
-        batch: None if no request loads, and no LoRA slot is owed.
+        batch: None if no request loads, and its adapter has a slot.
         has_slow_load: A parked request's load has outlasted ``PATIENCE_S`` and a step.
         is_idle: Besides, no request runs. So any with nothing to load may start.
     """

@@ -119,7 +119,7 @@ class QueuePass:
                     break
         if core.parked_loads:
             after = _PARKED_LOADS
-        elif core.other_loads or self.slots.closed:
+        elif core.other_loads or request.adapter is not None or self.slots.closed:
             after = _OTHER_LOADS
         if core.reserved_blocks or request.is_parked:
             after += _RESERVE
