@@ -111,7 +111,7 @@ def test_a_loaded_request_gets_back_the_slot_that_it_has_left_to_an_idle_engine(
 
 
 def test_a_request_that_waits_for_a_store_keeps_its_slot():
-    """Before 0.34, vLLM counts only the adapters of a step, and then fails its own assertion."""
+    """Before 0.33, vLLM counts only the adapters of a step, and then fails its own assertion."""
     engine = start(
         max_loras=1, num_blocks=20, step_tokens=16, max_tokens=64, max_pinned_percent=100
     )

@@ -146,7 +146,7 @@ class Questions:
                 # It may be behind this request now, so to wait for it could hang the engine.
                 inquiry.facts.lapsed_blocks += one.reserved_blocks
                 scheduler.drop_reservation(one.source)
-        # Before 0.34, vLLM forgets the slot of a running request that waits for a store's blocks.
+        # Before 0.33, vLLM forgets the slot of a running request that waits for a store's blocks.
         if loading or context.source.lora_request is not None:
             share = batch_share(scheduler.batch, context.source, loading, self.queue.slots.closed)
             inquiry.facts.batch = share if loading or share.lacks_lora_slot else None
