@@ -113,7 +113,9 @@ def test_case_5_7_store_that_was_put_off_takes_the_blocks_that_are_there_now() -
         tables[one.request_id] = (bench.pool.take(count), bench.pool.take(count))
         bench.side.admitted(one, tables[one.request_id], 0)
     (pinning,) = bench.run(step_output({"b": 160}, tables)).stores
-    # No pin is left for the first store of the other one.
+    for bench.now_s in (0.0, 1.0, 1.0):
+        bench.idle_step()
+    # That store lags, so no pin is left for the first store of the other one.
     assert bench.run(step_output({"a": 32}, tables)).stores == []
     request.num_computed_tokens = 32
     # Four blocks later the window has moved, and another request has the blocks that left it.

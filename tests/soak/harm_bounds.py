@@ -94,6 +94,12 @@ class Comparison:
         return self.restore_steps + own_steps * self.scenario.options.pp_size
 
     @property
+    def loads_whole_prompts(self) -> bool:
+        """docs/models.md: behind another connector, umbp cannot use a hit of only some groups."""
+        options = self.scenario.options
+        return bool(options.sibling and options.sibling.is_first) and not options.kind.has_one_group
+
+    @property
     def only_places_limit(self) -> bool:
         options, traffic = self.scenario.options, self.scenario.traffic
         is_whole = options.step_tokens == WHOLE_PROMPTS and not options.chunk_tokens
@@ -136,8 +142,10 @@ def tokens_computed(both: Comparison) -> Bound | None:
     return Bound(found, both.ours.block_tokens + QUESTION_TOKENS + options.hash_lookahead_tokens)
 
 
-def blocks_loaded_again(both: Comparison) -> Bound:
+def blocks_loaded_again(both: Comparison) -> Bound | None:
     """A restore uses the blocks of full attention that the GPU has."""
+    if both.loads_whole_prompts:
+        return None
     return Bound(_most(both.ours, "reloaded_blocks"), 0)
 
 
@@ -146,6 +154,8 @@ def blocks_in_use(both: Comparison) -> Bound | None:
 
     vLLM itself computes it again if a state or a window is missing, which depends on the schedule.
     """
+    if both.loads_whole_prompts:
+        return None
     is_dense = both.scenario.options.kind in (ModelKind.DENSE, ModelKind.LATENT)
     if not is_dense and both.scenario.traffic.stored_percent < 100:
         return None

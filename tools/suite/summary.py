@@ -18,7 +18,7 @@ NEEDS_MORE = (
     "tests/ops/",
     "tests/distributed/test_nodes_on_hosts.py",
     "tests/e2e/test_engine_hosts.py",
-    "tests/unit/sizing/test_spans.py",
+    "tests/unit/sizing/test_span_files.py",
 )
 """Tests that need a GPU, Prometheus, jq or root, which no environment provides."""
 _SLOWEST_FILES = 20
