@@ -208,6 +208,7 @@ def judge(results: Results, plan: Plan) -> list[Judged]:
             results.waiting_hits[name_of(kind, is_stored=False)],
         )
         for kind in KINDS
+        if results.waiting_hits
     ]
     return judged + _judge_queue(results.queue, plan) + _growth(results, plan)
 

@@ -129,7 +129,7 @@ MUTANTS: Final = (
     Mutant(
         "promise 2: every load counts as slow",
         "umbp/fsm/queue_pass.py",
-        " and one.parked_s + PATIENCE_S < heard_s",
+        " and one.wait_deadline_s < heard_s",
         "",
         (PROMISES,),
     ),

@@ -537,7 +537,8 @@ class World:
                 *(own.local_tokens, own.hit_end_tokens, own in core.refreshes.held),
                 not one.table and (own.answered_s < now_s, own.wait_deadline_s < now_s),
                 own.deadline_s < now_s,
-                own.is_parked and (own.parked_s < now_s, own.parked_s < steps.heard_s),
+                own.is_parked
+                and (own.wait_deadline_s < now_s, own.wait_deadline_s < steps.heard_s),
                 own.state is RequestState.ASKING and (own.is_asked_again, one.has_answer),
             )
 

@@ -112,6 +112,15 @@ def test_every_target_can_be_kept(plane: ModuleType, cases: ModuleType) -> None:
     assert len(plane.judge(results, plane.USUAL)) == 6 + len(cases.GROWING) + 2
 
 
+@pytest.mark.parametrize(("hit_us", "count"), [(139.0, 0), (141.0, 2)])
+def test_a_waiting_hit_is_judged_against_a_miss(plane, cases, hit_us, count):
+    results = made_up(plane, cases)
+    for kind in plane.KINDS:
+        results.waiting_hits[plane.name_of(kind, is_stored=True)] = [hit_us]
+        results.waiting_hits[plane.name_of(kind, is_stored=False)] = [100.0]
+    assert len(missed(plane, results)) == count
+
+
 def test_every_target_can_be_missed(plane: ModuleType, cases: ModuleType) -> None:
     results = made_up(plane, cases, long_us=181.0)
     results.requests[1, 1, plane.SHORT]["v1/umbp"][cases.HIT] = [39.0]

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Final
 
 from umbp.fsm import commands, events
 from umbp.fsm.lease import LoadMode, TransferLease
+from umbp.fsm.limits import PATIENCE_S
 from umbp.fsm.request import ObjectPin, RequestContext, Wait
 from umbp.fsm.waits import SKIPS_MAX, WAITS, is_coming, wait_of
 
@@ -109,13 +110,15 @@ def leave_queue(core: "Core", request: RequestContext, _: object = None) -> None
 
 def park(core: "Core", request: RequestContext, _: events.OtherLoadAdmitted) -> None:
     """Lets the request wait for the other connector."""
-    request.wait, request.is_parked, request.parked_s = Wait.OTHER_LOAD, True, core.now_s
+    request.wait, request.is_parked = Wait.OTHER_LOAD, True
+    request.wait_deadline_s = core.now_s + PATIENCE_S
     core.other_loads[request] = None
 
 
 def reserve(core: "Core", request: RequestContext, load: TransferLease, blocks: int) -> None:
     """Parks a request for its load, and keeps free the blocks that it then needs to start."""
-    request.wait, request.is_parked, request.parked_s = Wait.LOAD, True, core.now_s
+    request.wait, request.is_parked = Wait.LOAD, True
+    request.wait_deadline_s = core.now_s + PATIENCE_S
     request.load, request.reserved_blocks = load, blocks
     core.parked_loads[load.job_id] = load
     core.reserved_blocks += blocks

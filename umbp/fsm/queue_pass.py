@@ -230,7 +230,7 @@ class QueuePass:
             self._searched_s = now_s
         own = (load.request for load in core.parked_loads.values())
         self._has_slow_load = any(
-            one is not None and one.wait in _FOR_LOAD and one.parked_s + PATIENCE_S < heard_s
+            one is not None and one.wait in _FOR_LOAD and one.wait_deadline_s < heard_s
             for one in itertools.chain(own, core.other_loads)
         )
         self._is_idle = (

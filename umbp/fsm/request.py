@@ -157,7 +157,7 @@ class RequestContext(Timed):
     hit: Any = None  # What it found. The core does not read it.
 
     # ---- The wait, and the last offer to the engine. ``admission`` writes these.
-    wait_deadline_s: float = math.inf  # When ``wait`` is overdue.
+    wait_deadline_s: float = math.inf  # When ``wait`` is overdue, or a load counts as slow.
     joined: "TransferLease | None" = None  # Another request's load that it has waited for.
     joined_tokens: int = 0  # Tokens in the engine's own cache when that wait began.
     load_begin_tokens: int = 0  # Where the engine's own hit ended at the last offer.
@@ -165,7 +165,6 @@ class RequestContext(Timed):
     object_pin: ObjectPin | None = None  # If the last offer was an ``in_step`` load.
     load: "TransferLease | None" = None  # The one that it is parked for, also after that has ended.
     reserved_blocks: int = 0  # The free blocks that it needs to start after that load.
-    parked_s: float = 0.0  # When it last got blocks for a load of any connector.
 
     # ---- Its transfers. ``effects`` and ``Core`` write these.
     load_job_id: int | None = None  # Of the load that this life waits for.
