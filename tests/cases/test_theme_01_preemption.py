@@ -246,6 +246,7 @@ def test_case_1_9_pins_are_bounded(make_rig: MakeRig) -> None:
         assert sum(job.object_count for job in rig.pool.stores) <= 5
         if rig.side.counters()["declined_pin_limit"]:
             break
+    assert rig.side.counters()["declined_pin_limit"] > 0
     for _ in range(12):
         assert rig.side.counters()["blocks_pinned"] <= 5
         rig.step()

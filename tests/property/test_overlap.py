@@ -23,6 +23,8 @@ from umbp.sim.models import ModelKind
 pytestmark = pytest.mark.usefixtures("quiet_simulation")
 
 SCENARIOS = max(6, settings.default.max_examples // 10)
+ENOUGH = max(8, settings.default.max_examples // 200)
+"""Each situation must occur more often than this."""
 OVERLAPS = {
     "load_overlap": True,
     "load_async": True,
@@ -50,11 +52,11 @@ def test_no_layer_is_read_before_it_arrives(kind):
     counted = Counter()
     names = ["loads_head_start", "preemptions", "epochs_raised"]
     names += ["loads_in_step"] * (kind is not ModelKind.HYBRID)
-    for seed in range(20 * SCENARIOS):
+    for seed in range(60 * SCENARIOS):
         counted.update(run(scenario(seed, kind)).counters)
-        if seed >= SCENARIOS and all(counted[name] > 2 for name in names):
+        if seed >= SCENARIOS and all(counted[name] > ENOUGH for name in names):
             break
-    assert [name for name in names if counted[name] <= 2] == []
+    assert [name for name in names if counted[name] <= ENOUGH] == []
     if kind is ModelKind.HYBRID:
         assert not counted["loads_in_step"], "vLLM copies recurrent state before any hook"
 
