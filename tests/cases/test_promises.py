@@ -191,7 +191,7 @@ def test_an_idle_engine_does_not_go_through_its_queue_in_every_step():
 @pytest.mark.parametrize("blocks", [36, 90])
 def test_a_batch_with_one_token_answers_is_stored_whole(kind, is_async, blocks):
     if is_async and kind is ModelKind.HYBRID and not hybrid_may_run_ahead():
-        pytest.skip("umbp refuses this engine")
+        pytest.skip("umbp refuses recurrent state with asynchronous scheduling on vLLM 0.31")
     engine = start(
         kind=kind, async_scheduling=is_async, num_blocks=blocks, step_tokens=96, max_tokens=64
     )

@@ -263,6 +263,7 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
         unit_tokens = kv_cache_manager.block_pool.hash_block_size
         rules = GroupRules(kv_cache_manager, sparse_groups(self._kv_cache_config, unit_tokens))
         self._unfilled = UnfilledBlocks(kv_cache_manager)
+        self._patches.callback(self._unfilled.close)
         scheduler = VllmScheduler.calling()
         full_groups = {one.index for one in rules.groups if one.is_full}
         local_hits = None if scheduler is None else scheduler.local_hits(self, full_groups)
@@ -503,8 +504,6 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
             self._model_watch.close()
         if self._worker_parts is None:
             self.scheduler_side.close()
-        if self._unfilled is not None:
-            self._unfilled.close()
         self._patches.close()
         if self._spans is not None:
             self._spans.close(_SPANS_TIMEOUT_S)

@@ -16,15 +16,6 @@ from umbp.sizing import reader
 LENGTHS = ("input_length", "output_length")
 
 
-@pytest.fixture
-def read(tmp_path):
-    def read(text, **how):
-        (tmp_path / "log").write_text(text, encoding="utf-8")
-        return sizing.read_log(tmp_path / "log", **how)
-
-    return read
-
-
 def quoted_table(rows):
     text = io.StringIO()
     csv.writer(text).writerows([rows[0], *(row.values() for row in rows)])

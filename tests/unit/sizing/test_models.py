@@ -6,20 +6,10 @@ import json
 import pytest
 from request_logs import REPLAYED, ROWS, json_lines, replayed, table, vllm_log
 
-from umbp import sizing
 from umbp.cli.main import main
 from umbp.errors import ConfigError
 
 OTHERS = [row | {"session_id": f"other-{row['session_id']}"} for row in ROWS[:6]]
-
-
-@pytest.fixture
-def read(tmp_path):
-    def read(text, **how):
-        (tmp_path / "log").write_text(text, encoding="utf-8")
-        return sizing.read_log(tmp_path / "log", **how)
-
-    return read
 
 
 def mixed(named=lambda name: {"model": name}):
