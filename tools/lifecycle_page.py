@@ -168,7 +168,9 @@ def _wait_section() -> Iterator[str]:
     yield (
         "**LoRA slots go in the order of the queue.** If later requests have a slot only because "
         "they loaded, it is *owed* to the first request that lacks one. Further requests of their "
-        "adapter wait until that request has started, even if places are free.\n"
+        "adapter wait until that request has started, even if places are free. An idle "
+        "engine lends the slot of a slow load to requests that have nothing to load. The loaded "
+        "request then waits until these have ended.\n"
     )
     yield (
         "A long lookup gets more time than the default of `lookup_timeout_ms`. Its request spends "

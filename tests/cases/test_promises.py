@@ -110,6 +110,18 @@ def test_a_loaded_request_gets_back_the_slot_that_it_has_left_to_an_idle_engine(
     engine.drain()
 
 
+def test_no_load_begins_for_a_slot_that_is_only_lent():
+    engine = start(max_loras=1, max_requests=32)
+    ask(engine, "later", adapter=2)
+    store(engine, 1, load_s=0.3, adapter=1)
+    ask(engine, 0, adapter=1)
+    borrower, later = ask(engine, "new", 4, adapter=2), ask(engine, "later", adapter=2)
+    steps_until_answered(engine, borrower)
+    assert wait_of(engine, later) is Wait.LORA_SLOT
+    engine.drain()
+    assert engine.counters()["loads_settled"] == 2
+
+
 def test_a_request_that_waits_for_a_store_keeps_its_slot():
     """Before 0.33, vLLM counts only the adapters of a step, and then fails its own assertion."""
     engine = start(

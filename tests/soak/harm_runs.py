@@ -247,7 +247,9 @@ class _WatchedEngine(SimEngine):
         waiting = [one for one in live if one not in running]
         if any(one.started is not None for one in waiting):
             return  # Preempted requests have an order of their own.
-        closed, is_owed = self.connector.scheduler_side._questions.queue.slots.closed, False
+        closed = self.connector.scheduler_side._questions.queue.slots.closed
+        # An idle engine has lent the slot of a request that loads.
+        is_owed = len(held_adapters) > max(1, self.options.max_loras)
         for one in waiting:
             is_owed |= not self._may_join(one, held_adapters)
             # Without restores, the earlier request would have had this slot.

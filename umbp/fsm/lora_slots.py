@@ -19,6 +19,10 @@ class LoraSlots:
     def __init__(self) -> None:
         self.closed: Set[int] = frozenset()
 
+    def lend(self, adapter: int) -> None:
+        """Closes an adapter that gets the slot of loading requests because the engine is idle."""
+        self.closed = self.closed | {adapter}
+
     def deal(
         self,
         slots: int,

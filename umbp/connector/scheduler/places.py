@@ -14,15 +14,18 @@ _WANTING: Final = frozenset({"WAITING", "WAITING_FOR_REMOTE_KVS", "PREEMPTED"})
 
 
 def batch_share(
-    batch: Batch, request: Request, loading: list[Request], closed: Set[int]
+    batch: Batch, request: Request, own: list[Request], others: list[Request], closed: Set[int]
 ) -> BatchShare:
-    """Returns what the loading requests leave for a request. ``LoraSlots`` has ``closed``."""
-    lacks_slot = False
+    """Returns what the loading requests leave for a request. ``LoraSlots`` has ``closed``.
+
+    umbp loads for ``own``, and another connector for ``others``.
+    """
+    loading, lacks_slot = own + others, False
     if slots := batch.lora_slots:
         loras = batch.running_loras()
         if len(loras) >= slots:
             # Another connector may load for any adapter. vLLM passes over such a request.
-            loading = [one for one in loading if _may_join(one, loras)]
+            loading = own + [one for one in others if _may_join(one, loras)]
         # Less urgent loads count, too. A slot that one of them gets first may never come back.
         loras.update(one.lora_request.lora_int_id for one in loading if one.lora_request)
         lacks_slot = len(loras) >= slots and not _may_join(request, loras - closed)

@@ -134,22 +134,28 @@ class Questions:
             return
         # If umbp does not park this request, the other connector may, by its own limits.
         counts_others = bool(inquiry.hit) and self._load_async
-        loading = []
+        own: list[Request] = []
+        others: list[Request] = []
         for one in (*(load.request for load in core.parked_loads.values()), *core.other_loads):
             if one is None or one is context:
                 continue
             if one.source.num_computed_tokens:
-                if counts_others or one.load is not None:
-                    loading.append(one.source)
+                if one.load is not None:
+                    own.append(one.source)
+                elif counts_others:
+                    others.append(one.source)
             elif not facts.is_loading(one.source):
                 # Its load has failed, and vLLM has passed over it, for example for its adapter.
                 # It may be behind this request now, so to wait for it could hang the engine.
                 inquiry.facts.lapsed_blocks += one.reserved_blocks
                 scheduler.drop_reservation(one.source)
         # Before 0.33, vLLM forgets the slot of a running request that waits for a store's blocks.
-        if loading or context.source.lora_request is not None:
-            share = batch_share(scheduler.batch, context.source, loading, self.queue.slots.closed)
-            inquiry.facts.batch = share if loading or share.lacks_lora_slot else None
+        lora, slots = context.source.lora_request, self.queue.slots
+        if own or others or lora is not None:
+            share = batch_share(scheduler.batch, context.source, own, others, slots.closed)
+            inquiry.facts.batch = share if own or others or share.lacks_lora_slot else None
+            if share.lacks_lora_slot and inquiry.facts.is_idle and not inquiry.hit:
+                slots.lend(lora.lora_int_id)
 
     def _blocks(self, inquiry: Inquiry) -> None:
         inquiry.facts.needed_blocks = facts.missing_blocks(self._rules, inquiry.source)
