@@ -92,6 +92,27 @@ MUTANTS: Final = (
         (PROMISES,),
     ),
     Mutant(
+        "promise 1: loads begin for a slot that is only lent",
+        "umbp/fsm/lora_slots.py",
+        "self.closed | {adapter}",
+        "self.closed",
+        (PROMISES,),
+    ),
+    Mutant(
+        "promise 1: a load gives up its place with its slot",
+        "umbp/connector/scheduler/places.py",
+        "own + [one for one in others if",
+        "[one for one in loading if",
+        ("tests/property/test_soak_findings.py",),
+    ),
+    Mutant(
+        "promise 3: a state of another connector is stored only if its request starts at once",
+        "umbp/connector/scheduler/admission.py",
+        "if unstored and had_kv:",
+        "if False:",
+        ("tests/property/test_soak_findings.py",),
+    ),
+    Mutant(
         "promise 1: all adapters are closed for one slot",
         "umbp/fsm/lora_slots.py",
         "self.closed = taken - owners",

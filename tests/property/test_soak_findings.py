@@ -4,12 +4,13 @@
 import pytest
 from soak.runner import check
 from soak.scenario import Scenario
-from soak.traffic import Traffic  # noqa: F401 - for pasted tests
+from soak.traffic import Traffic
 
-from umbp.sim.models import EngineOptions, ModelKind, Sibling  # noqa: F401 - the same
-from umbp.sim.releases import hybrid_may_run_ahead
+from umbp.sim.models import EngineOptions, ModelKind, Sibling
+from umbp.sim.releases import hybrid_may_run_ahead, vllm_is_before
 
 pytestmark = pytest.mark.usefixtures("quiet_simulation")
+compares = pytest.mark.skipif(vllm_is_before(0, 35), reason="the measures model the queue of 0.35")
 
 
 def test_no_block_is_copied_before_it_is_filled():
@@ -77,5 +78,34 @@ def test_a_request_that_preempts_itself_for_ever_in_vllm_alone_is_no_finding():
         features="endless_clients some_uncached",
         seed=20992,
         actions="clients:99234",
+    )
+    check(scenario)
+
+
+def test_a_state_of_another_connector_is_stored_after_a_wait_for_room():
+    scenario = Scenario(
+        options=EngineOptions(
+            kind=ModelKind.HYBRID,
+            num_blocks=16,
+            max_tokens=64,
+            sibling=Sibling(fail_percent=0),
+            match_unit=4,
+        ),
+        copy_s=0.003,
+        arrival_s=0,
+        features="trickles some_uncached",
+        seed=524965001105,
+        actions="trickle:593124 forget:903011",
+    )
+    check(scenario)
+
+
+@compares
+def test_a_load_keeps_its_place_while_its_slot_is_lent():
+    scenario = Scenario(
+        options=EngineOptions(kind=ModelKind.HYBRID, max_requests=2, max_loras=1),
+        adapters=3,
+        seed=524965000091,
+        traffic=Traffic(load_steps=12, requests=40, stored_percent=70),
     )
     check(scenario)

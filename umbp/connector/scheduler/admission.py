@@ -106,12 +106,13 @@ class Admission:
         if facts.is_loading(self.starting[-1][0].source):
             self._driver.give(OtherLoadAdmitted(self.starting.pop()[0].request_id))
 
-    def start(self, *, has_sync_loads: bool) -> None:
-        """Tells the core which requests start to compute in this step.
+    def start(self, *, has_sync_loads: bool) -> list[RequestContext]:
+        """Tells the core which requests start. Returns those that another connector has loaded.
 
         ``admit`` cannot do this, because vLLM sets ``num_computed_tokens`` only after ``admit``.
         """
         starting, self.starting = self.starting, []
+        handed_over = []
         for context, had_kv in starting:
             request = context.source
             if facts.is_loading(request):
@@ -124,7 +125,10 @@ class Admission:
                 store_end = self._options.store_end(request) if context.store_end_tokens else 0
             elif had_kv or has_sync_loads:
                 unstored = max(0, computed - context.load_begin_tokens)
+                if unstored and had_kv:
+                    handed_over.append(context)
             self._driver.give(ComputeAdmitted(context.request_id, computed, unstored, store_end))
+        return handed_over
 
     def _refuse(self, context: RequestContext, table: BlockTable) -> None:
         """Tells vLLM that a load has failed, so that vLLM computes the KV instead."""

@@ -258,8 +258,9 @@ class SchedulerSide:
         self._questions.end_step(self._admitted)
         self._outcomes.begin_planning()
         admitted, self._admitted = self._admitted, []
+        handed_over: Sequence[RequestContext] = ()
         if admitted:
-            self._admission.start(has_sync_loads=output.has_sync_kv_loads)
+            handed_over = self._admission.start(has_sync_loads=output.has_sync_kv_loads)
         for started in admitted:
             self._planner.watch(started.request_id)
         self._resets.follow_others()
@@ -269,7 +270,7 @@ class SchedulerSide:
             # A reset preempts requests between steps. vLLM may have admitted this one again.
             if context and context.is_admitted and context.source.status.name == "PREEMPTED":
                 self._driver.give(Preempted(request_id))
-        self._plan_stores(output)
+        self._plan_stores(output, handed_over)
         if core.refreshes.are_due(core.now_s):
             self._driver.give(StepPlanned())
         computes = bool(output.num_scheduled_tokens)
@@ -291,7 +292,7 @@ class SchedulerSide:
         self._outcomes.planned(output, metadata, sent, admitted)
         return metadata
 
-    def _plan_stores(self, output: Step) -> None:
+    def _plan_stores(self, output: Step, handed_over: Sequence[RequestContext]) -> None:
         core, give = self.core, self._driver.give
         if core.leases or not core.stores_keep_up:
             for withdrawn in self._store_queue.watch():
@@ -301,8 +302,8 @@ class SchedulerSide:
                 break
         for filled in self._planner.filled(output):
             give(filled)
-        if output.kv_connector_block_state.boundary_state_offloads:
-            self._offer_boundaries(output)
+        if handed_over or output.kv_connector_block_state.boundary_state_offloads:
+            self._offer_boundaries(output, handed_over)
         if self._lazy is not None:
             # This comes last, because the step has now taken its blocks from the queue.
             give(self._lazy.due(core.reserved_blocks))
@@ -315,11 +316,16 @@ class SchedulerSide:
         """Notes that vLLM's scheduler has the result of a step. Call ``reject_blocks`` first."""
         self._outcomes.received(output)
 
-    def _offer_boundaries(self, output: Step) -> None:
+    def _offer_boundaries(self, output: Step, handed_over: Sequence[RequestContext]) -> None:
         state = output.kv_connector_block_state
+        offered = dict(state.boundary_state_offloads)
+        for one in handed_over:
+            table = state.get_block_ids(one.request_id)
+            if table and (loaded := list(self._planner.loaded_states(one.source, table))):
+                offered[one.request_id] = [*offered.get(one.request_id, ()), *loaded]
         # These requests have lost their blocks, which may belong to other requests by now.
         gone = set(output.preempted_req_ids or ()) | output.finished_req_ids
-        for request_id, offers in state.boundary_state_offloads.items():
+        for request_id, offers in offered.items():
             context = self.core.requests.get(request_id)
             if context is not None and request_id not in gone:
                 scheduled = output.num_scheduled_tokens.get(request_id, 0)

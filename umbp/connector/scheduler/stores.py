@@ -10,7 +10,7 @@ from typing import Any, Final
 from umbp.connector.groups import GroupRules
 from umbp.connector.scheduler.block_pool import BlockPins
 from umbp.connector.scheduler.lazy import LazyStores
-from umbp.connector.scheduler.views import BlockTable
+from umbp.connector.scheduler.views import BlockTable, Request, StateOffer
 from umbp.fsm import (
     BlocksDeferred,
     BlocksFilled,
@@ -105,6 +105,25 @@ class StorePlanner:
                 parts.append(LeasePart(index, list(found), list(found.values()), part.parent_hash))
                 room -= len(found)
         return StoreResumed(tuple(parts), tuple(rest))
+
+    def loaded_states(self, request: Request, table: BlockTable) -> Iterator[StateOffer]:
+        """Yields the recurrent states that another connector has loaded for a starting request.
+
+        vLLM offers them only when the load ends, and the request may then still wait for room.
+        """
+        tokens, rules = request.num_computed_tokens, self._rules
+        hashes = request.block_hashes[: tokens // rules.hash_tokens]
+        for group in rules.groups:
+            count, inside = divmod(tokens, group.block_tokens)
+            if (
+                group.is_state
+                and count
+                and not inside
+                and len(hashes) * rules.hash_tokens == tokens
+            ):
+                block_id = table[group.index][count - 1]
+                if self._pins.is_cached(group.index, hashes[-1], block_id):
+                    yield group.index, block_id, tokens
 
     def boundaries(
         self,
