@@ -12,6 +12,7 @@ otherwise ``dev``. ``ci`` always tries the same examples, so only a change of th
 import gc
 import logging
 import os
+import signal
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -26,6 +27,9 @@ from suite_parts import may_have_tests, parts_of, scope_of
 os.environ["VLLM_CONFIGURE_LOGGING"] = "0"
 # Otherwise PyTorch's idle threads spin, and take the processor from tests that run beside them.
 os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")
+# A shell's background job ignores Ctrl-C, and so would every program that a test interrupts.
+if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
+    signal.signal(signal.SIGINT, signal.default_int_handler)
 lean_vllm.install()
 lean_imports.keep_entry_points()
 newer_python.install()

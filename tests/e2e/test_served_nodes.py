@@ -58,4 +58,5 @@ def test_no_rank_waits_for_one_that_cannot_register_its_memory(tmp_path):
     flags = {"tensor-parallel-size": 2, "worker-extension-cls": "served_failing_rank.Calls"}
     with two_nodes(tmp_path, flags, umbp(), umbp(total_capacity_bytes="128MiB")) as nodes:
         assert nodes[0].wait(PATIENCE_S) != 0
-    assert "rank 1: no memory to pin" in (tmp_path / "node0").read_text()
+    log = (tmp_path / "node0").read_text()
+    assert "rank 1: no memory to pin" in log, set(re.findall(r"\w+Error: .*", log))

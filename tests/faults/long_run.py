@@ -42,32 +42,39 @@ ERRORS = (errno.EIO, errno.EMFILE, errno.ENOSPC, errno.ESTALE, errno.ENOMEM)
 
 
 class OrderedEngine(SimEngine):
-    """Checks that a request is overtaken only while it waits for KV, which has a deadline."""
+    """Checks that a request is overtaken only while it waits for KV, which has a deadline.
+
+    If the engine runs nothing during a load, a request with nothing to load may pass any other.
+    """
 
     def __init__(self, world):
         super().__init__(world)
         self.overtakers = Counter()
         self._queue = []
+        self._idles = False
 
     def add(self, prompt, max_tokens):
         self._queue.append(super().add(prompt, max_tokens))
         return self._queue[-1]
 
     def schedule(self):
-        began_s = self.connector.scheduler_side.core.now_s
+        side = self.connector.scheduler_side
+        began_s = side.core.now_s
         batch, started = super().schedule(), 0
+        loading = [load.request.source for load in side.core.loads.values() if load.request]
         for request in self._queue[::-1]:
             if request.source.status.name != "WAITING":
-                started += not request.aborted
+                may_pass = self._idles and request.source not in loading
+                started += not (request.aborted or may_pass)
                 self._queue.remove(request)
             elif started:
                 self.overtakers[request] += started
-                side = self.connector.scheduler_side
                 context = side.core.requests[request.request_id]
                 wait = context.wait
                 if wait is Wait.TURN and context in side.delayed and context.answered_s >= began_s:
                     wait = Wait.LOOKUP  # Its answer came later in the same step.
                 assert wait in (Wait.LOOKUP, Wait.SHARED_LOAD, Wait.GPU_HIT), f"overtaken in {wait}"
+        self._idles = bool(side.core.parked_loads) and not self.scheduler.running
         return batch
 
 
@@ -277,7 +284,7 @@ def report(*, only="", rounds=ROUNDS, seed=0):
         print(
             f"\nfaults: {name}: {counted['requests']} requests, {counted['tokens_restored']} "
             f"tokens restored, {counted['disk errors']} disk errors, overtaken at most "
-            f"{counted['overtakers']} times and never for room, no container grows"
+            f"{counted['overtakers']} times and only within the rules, no container grows"
         )
         results.append(True)
     return results

@@ -6,6 +6,7 @@ import long_run
 import pytest
 
 from umbp.sim.engine import SimEngine
+from umbp.sim.faults import FaultPlan
 from umbp.sim.models import EngineOptions, ModelKind, sim_model
 from umbp.sim.site import SimWorld
 
@@ -18,6 +19,25 @@ def test_four_ranks_hold_up_under_overload_and_disk_errors(kind):
     for name in ("disk errors", "bytes_read_from_disk", "admissions_put_off", "epochs_raised"):
         assert counted[name], name
     assert counted["loads_in_step"] + counted["loads_head_start"]
+
+
+def test_a_new_prompt_may_overtake_while_the_engine_waits_for_a_slow_load():
+    """In the long run, only a busy machine has such loads."""
+    options = EngineOptions(num_blocks=40, timeout_ms=30_000)
+    engine = long_run.OrderedEngine(SimWorld(sim_model(options)))
+    prompts = [range(first, first + 65) for first in (0, 100, 200)]
+    for prompt in prompts:
+        engine.add(prompt, 1)
+        engine.drain()
+    engine.forget()
+    engine.world.faults.plan = FaultPlan(latency_s=(10, 10), lookup_s=(0, 0))
+    *_, last = (engine.add(prompt, 1) for prompt in prompts)
+    new = engine.add([7, 8], 1)
+    for _ in range(12):
+        engine.turn()
+        engine.world.clock.advance(0.02)
+    assert new.received
+    assert last.source.status.name == "WAITING"
 
 
 def test_a_leak_is_found_and_a_cache_that_fills_is_none():
