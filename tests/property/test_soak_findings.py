@@ -100,6 +100,23 @@ def test_a_state_of_another_connector_is_stored_after_a_wait_for_room():
     check(scenario)
 
 
+def test_a_long_block_is_stored_however_low_the_limit_on_pins():
+    scenario = Scenario(
+        options=EngineOptions(
+            kind=ModelKind.HYBRID,
+            ranks=2,
+            context_ranks=2,
+            num_blocks=15,
+            timeout_ms=40000,
+            max_pinned_percent=25,
+        ),
+        step_s=1.0,
+        features="forgetting short_memory",
+        actions="add:656737",
+    )
+    check(scenario)
+
+
 @compares
 def test_a_load_keeps_its_place_while_its_slot_is_lent():
     scenario = Scenario(

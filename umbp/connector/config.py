@@ -105,7 +105,10 @@ class ConnectorOptions:
     )
     max_pinned_percent: int = option(
         50,
-        help="Largest share of vLLM's KV blocks that running stores may pin. Further stores wait.",
+        help=(
+            "Largest share of vLLM's KV blocks that running stores may pin. Further stores wait. "
+            "The KV of one block of tokens always fits."
+        ),
         unit="%",
         minimum=1,
         maximum=100,
@@ -387,11 +390,13 @@ class ConnectorConfig:
         hash_tokens: int,
         block_count: int,
         blocks_per_unit: float = 1.0,
+        least_store_blocks: int = 1,
         spare_blocks: int = 0,
         pool_blocks: int = 0,
     ) -> CoreLimits:
         """Returns the limits of ``umbp.fsm.Core``. ``pool_blocks`` is 0 if it is unknown."""
         options = self.options
+        pinned_share = block_count * options.max_pinned_percent // 100
         return CoreLimits(
             hash_tokens=hash_tokens,
             blocks_per_unit=blocks_per_unit,
@@ -400,7 +405,7 @@ class ConnectorConfig:
             lookup_block_s=0.0 if self.has_lookup_timeout else LOOKUP_OBJECT_S * self.rank_count,
             transfer_timeout_s=options.timeout_ms / 1000,
             quarantine_s=self.quarantine_ms / 1000,
-            pinned_blocks_max=max(1, block_count * options.max_pinned_percent // 100),
+            pinned_blocks_max=max(least_store_blocks, pinned_share),
             lazy_blocks_max=spare_blocks,
             refreshes=True,
             # A prefix lasts longer in a larger pool. A refresh also finds losses, hence the cap.

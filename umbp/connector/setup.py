@@ -3,6 +3,7 @@
 
 import json
 import logging
+import math
 import secrets
 import time
 from collections.abc import Callable, Mapping
@@ -97,6 +98,7 @@ def open_scheduler_side(  # noqa: PLR0913 - keyword-only
         blocks_per_unit=blocks_per_unit(vllm_config, kv_cache_config, hash_tokens),
         block_count=kv_cache_config.num_blocks,
         # A pool that can be exclusive is in the worker, where a store that hangs stops the engine.
+        least_store_blocks=least_store_blocks(vllm_config, kv_cache_config),
         spare_blocks=spare or (kv_cache_config.num_blocks if exclusive else 0),
         pool_blocks=exclusive,
     )
@@ -243,6 +245,13 @@ def blocks_per_unit(vllm_config: Any, kv_cache_config: Any, hash_tokens: int) ->
         for group in kv_cache_config.kv_cache_groups
         if is_cacheable(group)
     )
+
+
+def least_store_blocks(vllm_config: Any, kv_cache_config: Any) -> int:
+    """Returns the blocks of all groups for the longest block. A shorter store may fill none."""
+    groups = filter(is_cacheable, kv_cache_config.kv_cache_groups)
+    lengths = [tokens_per_block(group, vllm_config.parallel_config) for group in groups]
+    return math.ceil(sum(max(lengths) / length for length in lengths))
 
 
 def _open_lookup(config: ConnectorConfig, keyspace: KeySpace) -> LookupClient:
