@@ -9,12 +9,13 @@ import random
 import attrs
 import pytest
 from partial_restores import serve
+from sim_driver import settle
 
 from umbp.connector.pool_sizes import finer_unit
 from umbp.errors import ConfigError
 from umbp.sim import models
 from umbp.sim.engine import SimEngine
-from umbp.sim.faults import CALM, TransferFault
+from umbp.sim.faults import CALM, FaultPlan, TransferFault
 from umbp.sim.models import EngineOptions, ModelKind, Sibling, sim_model
 from umbp.sim.releases import hybrid_may_run_ahead
 from umbp.sim.site import SimWorld
@@ -81,6 +82,36 @@ def test_a_hit_inside_a_block_of_the_same_step_waits_one_step(set_up, block):
         (attention,) = pool.get_cached_block(engine.requests[0].source.block_hashes[2], [2])
         pool.evict_blocks({attention.block_id})
     check_that_the_second_waits(engine, 6)
+
+
+@pytest.mark.parametrize("pause", [2, 3, 4])
+@pytest.mark.parametrize("pp_size", [1, 2])
+def test_a_postponed_store_takes_no_state_that_a_request_goes_on_from(pp_size, pause):
+    """vLLM fills the block again for the same hash, and the next step overwrites it."""
+    options = {"num_blocks": 60, "max_pinned_percent": 5, "timeout_ms": 30_000}
+    engine = start(ModelKind.HYBRID, pp_size=pp_size, **options)
+    core, pool = engine.connector.scheduler_side.core, engine.scheduler.kv_cache_manager.block_pool
+
+    def step(count):
+        for _ in range(count):
+            engine.turn()
+            engine.world.clock.advance(0.1)
+
+    engine.world.faults.plan = FaultPlan(stores=(TransferFault.HELD,))
+    for prompt in ([1, 2, 3], [4, 5, 6]):
+        engine.add(prompt, 2)
+        step(20)
+    (postponed,) = core.postponed
+    wanted = [block for part in postponed.parts for block in part.block_ids]
+    free = {one.block_id: one for one in pool.get_new_blocks(pool.get_num_free_blocks())}
+    pool.free_blocks([*map(free.pop, wanted), *free.values()])
+    engine.world.faults.plan = FaultPlan(latency_s=(0.5, 0.5))
+    for one in engine.site.pools:
+        one.revive()
+    step(pause)
+    engine.add([4, 5, 6], 4)
+    step(20)
+    settle(engine)
 
 
 def test_it_also_waits_with_context_parallelism_and_no_match_unit():

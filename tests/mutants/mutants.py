@@ -106,6 +106,13 @@ MUTANTS: Final = (
         ("tests/property/test_soak_findings.py",),
     ),
     Mutant(
+        "a postponed store takes a state that a request goes on from",
+        "umbp/connector/scheduler/stores.py",
+        " and not self._rules.is_working_state(group_index, block_id)",
+        "",
+        ("tests/cases/test_unfilled_blocks.py",),
+    ),
+    Mutant(
         "promise 3: a state of another connector is stored only if its request starts at once",
         "umbp/connector/scheduler/admission.py",
         "if unstored and had_kv:",

@@ -124,7 +124,7 @@ def idle_places(both: Comparison) -> Bound:
 
 
 def overtaking(both: Comparison) -> Bound:
-    """Later requests get blocks before a request starts only during its restore."""
+    """Later requests get blocks before a request starts only during its restore, or a slow load."""
     return Bound(_most(both.ours, "passed_steps"), both.restore_steps)
 
 

@@ -12,6 +12,8 @@ from soak.models import model_of
 from soak.scenario import ROOMY, Scenario
 from soak.traffic import OWN_TOKENS, QUESTION_TOKENS, TOKENS_MAX, Ask
 from umbp.connector.reporting.reports import INTERVAL_S, SchedulerReports
+from umbp.connector.scheduler.facts import is_loading
+from umbp.fsm.limits import PATIENCE_S
 from umbp.sim.adapters import adapter_request
 from umbp.sim.engine import NoProgress, SimEngine
 from umbp.sim.faults import FaultPlan, FaultSource
@@ -33,22 +35,27 @@ class Served:
     """What has happened to a request until its start, which is the first step that computes it.
 
     Attributes:
-        is_admitted: It has got blocks, to load or to compute.
+        admitted_s: When it got blocks, to load or to compute.
         reloaded_blocks: Blocks of full attention that it loaded although vLLM's cache had them.
         computed_tokens: How much of its prompt was left to compute at its start.
         idle_steps: Steps in a row that left a place empty, although it could have run there.
         passed_steps: Steps that gave blocks to later requests, although its adapter could have run.
+            A request that loads nothing may pass while a load is slow, so that does not count.
     """
 
     ask: Ask
     source: Any
     arrived: int
-    is_admitted: bool = False
+    admitted_s: float | None = None
     started: int | None = None
     reloaded_blocks: int = 0
     computed_tokens: int = 0
     idle_steps: int = 0
     passed_steps: int = 0
+
+    @property
+    def is_admitted(self) -> bool:
+        return self.admitted_s is not None
 
     @property
     def wait_steps(self) -> int:
@@ -150,6 +157,7 @@ class _WatchedEngine(SimEngine):
         self._record = Record(self._block_tokens)
         self._idle_steps: Counter[Served] = Counter()
         self._stale_steps = 0
+        self._has_slow_load = False
         self._gauges: dict[str, int] = {}
         clock = itertools.count(step=INTERVAL_S).__next__
         self._reports = SchedulerReports(self.connector.scheduler_side, "memory", "", clock=clock)
@@ -186,6 +194,8 @@ class _WatchedEngine(SimEngine):
     def schedule(self):
         live = [one for one in self._record.served if not one.source.is_finished()]
         cached = {one: self._cached_blocks(one.source) for one in live if not one.is_admitted}
+        slow_s = self.world.clock.now() - PATIENCE_S
+        self._has_slow_load = any(is_loading(x.source) and x.admitted_s < slow_s for x in live)
         batch = super().schedule()
         if live:
             self._watch(batch, live, cached)
@@ -201,7 +211,7 @@ class _WatchedEngine(SimEngine):
         admitted = [one for one in holders if not one.is_admitted]
         begins = {work.request_id: work.begin for work in batch.work}
         for one in admitted:
-            one.is_admitted = True
+            one.admitted_s = self.world.clock.now()
             end = begins.get(one.source.request_id, one.source.num_computed_tokens)
             one.reloaded_blocks = self._loaded_again(one, cached[one], tables[one][_ATTENTION], end)
         for one in running:
@@ -210,7 +220,10 @@ class _WatchedEngine(SimEngine):
                 one.computed_tokens = one.source.num_tokens - begins[one.source.request_id]
         # Without restores, a loading request would run, so its adapter counts.
         adapters = {one.ask.adapter for one in holders}
-        for one in live[: live.index(admitted[-1])] if admitted else ():
+        loads = self.connector.scheduler_side.core.loads.values()
+        restoring = {load.request.source for load in loads if load.request}
+        passing = [one for one in admitted if one.source in restoring or not self._has_slow_load]
+        for one in live[: live.index(passing[-1])] if passing else ():
             one.passed_steps += one.started is None and self._may_join(one, adapters)
         if self._admits_all(batch):
             idle = self._could_run(live, running, tables, adapters)

@@ -302,6 +302,19 @@ class GroupRules:
         """Returns the ``KVCacheBlock`` objects that a request holds now, for each group."""
         return [list(one.req_to_blocks.get(request_id, ())) for one in self._managers]
 
+    def is_working_state(self, group_index: int, block_id: int) -> bool:
+        """Returns whether a request's next step will overwrite a cached recurrent state.
+
+        If the state ends inside its block, vLLM moves the hash to a copy only in that step.
+        """
+        if not any(one.index == group_index and one.is_state for one in self.groups):
+            return False
+        manager = self._managers[group_index]
+        block = manager.block_pool.blocks[block_id]
+        place, inside = divmod(block.block_hash_num_tokens or 0, manager.block_size)
+        tables = manager.req_to_blocks.values() if inside and block.ref_cnt else ()
+        return any(place < len(table) and table[place] is block for table in tables)
+
     def cached_blocks(
         self,
         group: Group,

@@ -93,7 +93,7 @@ class StorePlanner:
         for part in self._core.postponed[0].parts:
             index, is_full = part.group_index, part.group_index in self._full
             blocks = list(zip(part.block_hashes[:room], part.block_ids[:room], strict=True))
-            cached = [self._pins.is_cached(index, *block) for block in blocks]
+            cached = [self._is_storable(index, *block) for block in blocks]
             if is_full and not all(cached):
                 del cached[cached.index(False) :]  # The blocks after a gap are useless.
             elif room < len(part.block_ids):
@@ -162,6 +162,11 @@ class StorePlanner:
         if count and self._core.may_postpone(context):
             return StorePostponed(context.request_id, end, end, parts)
         return None
+
+    def _is_storable(self, group_index: int, block_hash: bytes, block_id: int) -> bool:
+        """Without a pin, the block may by now be another request's, even with the same hash."""
+        is_cached = self._pins.is_cached(group_index, block_hash, block_id)
+        return is_cached and not self._rules.is_working_state(group_index, block_id)
 
     def _missing_tokens(self, context: RequestContext, computed: int) -> int:
         """Returns how many tokens a request must still decode before umbp stores its next blocks.
