@@ -117,6 +117,18 @@ def test_a_long_block_is_stored_however_low_the_limit_on_pins():
     check(scenario)
 
 
+def test_two_states_of_one_step_are_stored_although_they_exceed_the_limit_on_pins():
+    sizes = {"num_blocks": 16, "max_tokens": 64, "step_tokens": 64, "max_pinned_percent": 25}
+    scenario = Scenario(
+        options=EngineOptions(kind=ModelKind.HYBRID, **sizes),
+        copy_s=0.003,
+        arrival_s=0.003,
+        features="forgetting short_memory",
+        actions="add:58",
+    )
+    check(scenario)
+
+
 @compares
 def test_a_load_keeps_its_place_while_its_slot_is_lent():
     scenario = Scenario(

@@ -13,6 +13,7 @@ from soak.scenario import ROOMY, Scenario
 from soak.traffic import OWN_TOKENS, QUESTION_TOKENS, TOKENS_MAX, Ask
 from umbp.connector.reporting.reports import INTERVAL_S, SchedulerReports
 from umbp.connector.scheduler.facts import is_loading
+from umbp.fsm import Wait
 from umbp.fsm.limits import PATIENCE_S
 from umbp.sim.adapters import adapter_request
 from umbp.sim.engine import NoProgress, SimEngine
@@ -245,7 +246,9 @@ class _WatchedEngine(SimEngine):
             for work in batch.work
         )
         is_full = output.total_num_scheduled_tokens + self._block_tokens > self.options.step_tokens
-        return not (is_full or writes_states or output.preempted_req_ids)
+        # With lazy offload, free blocks are no room until they are stored. That wait has a limit.
+        stores = any(one.wait is Wait.STORE for one in self.connector.scheduler_side.delayed)
+        return not (is_full or writes_states or stores or output.preempted_req_ids)
 
     def _may_join(self, one: Served, adapters: set[int]) -> bool:
         return one.ask.adapter in adapters or len(adapters) < max(1, self.options.max_loras)

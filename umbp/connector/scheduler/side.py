@@ -236,7 +236,8 @@ class SchedulerSide:
         """Implements ``register_finished_partial_tail``, which vLLM calls before ``finished``."""
         context = self.core.requests.get(request.request_id)
         if context is not None:
-            self._driver.give(self._planner.boundaries(context, offers, block_ids, 0))
+            for event in self._planner.boundaries(context, offers, block_ids, 0):
+                self._driver.give(event)
 
     def finished(self, request: Request, block_ids: BlockTable) -> None:
         """Implements ``request_finished_all_groups``."""
@@ -330,7 +331,8 @@ class SchedulerSide:
             if context is not None and request_id not in gone:
                 scheduled = output.num_scheduled_tokens.get(request_id, 0)
                 table = state.get_block_ids(request_id)
-                self._driver.give(self._planner.boundaries(context, offers, table, scheduled))
+                for event in self._planner.boundaries(context, offers, table, scheduled):
+                    self._driver.give(event)
 
     def take_worker_answers(self, metadata: WorkerMetadata) -> None:
         """Implements ``update_connector_output``."""

@@ -131,37 +131,35 @@ class StorePlanner:
         offers: Sequence[tuple[int, int, int]],
         table: Sequence[Sequence[int]] | None,
         scheduled: int,
-    ) -> BoundaryOffered | StorePostponed | None:
-        """Plans a store of the recurrent states that vLLM offers.
+    ) -> Iterator[BoundaryOffered | StorePostponed]:
+        """Plans stores of the recurrent states that vLLM offers. Give each event before the next.
 
         An offer is (group, block id, boundary). ``table`` is None if vLLM has freed the blocks.
+        Each boundary has its own store, because several could exceed the limit on pins.
         """
+        if table is None:
+            return
         # vLLM has the state at the beginning of the step, at its end, or at a checkpoint in
         # between. vLLM 0.31 offers a boundary again after the state has moved past it.
         begin = context.source.num_computed_tokens
         computed = begin + scheduled
-        end = min(computed, context.store_end_tokens)
-        wanted = [offer for offer in offers if begin <= offer[2] <= end]
-        if table is None or not wanted:
-            return None
-        hashes = context.source.block_hashes
-        parts = self._rules.boundary_parts(hashes, table, wanted, computed)
-        count = sum(len(part.block_ids) for part in parts)
-        if self._lazy is not None and self._lazy.defers:
-            if self._core.decline_boundary(context, 0) != "declined_boundary":
-                self._lazy.note(parts)
-            return None
-        end = max(boundary for _, _, boundary in wanted)
-        if (
-            context.local_tokens < begin == end == context.hit_end_tokens
-            and not context.skips_lookups
-        ):
-            return None  # vLLM offers the state that the request has just loaded.
-        if count and self._core.may_store_boundary(context, count):
-            return BoundaryOffered(context.request_id, end, end, parts)
-        if count and self._core.may_postpone(context):
-            return StorePostponed(context.request_id, end, end, parts)
-        return None
+        last, hashes = min(computed, context.store_end_tokens), context.source.block_hashes
+        for end in sorted({boundary for _, _, boundary in offers if begin <= boundary <= last}):
+            wanted = [offer for offer in offers if offer[2] == end]
+            parts = self._rules.boundary_parts(hashes, table, wanted, computed)
+            count = sum(len(part.block_ids) for part in parts)
+            if self._lazy is not None and self._lazy.defers:
+                if self._core.decline_boundary(context, 0) != "declined_boundary":
+                    self._lazy.note(parts)
+            elif not count or (
+                context.local_tokens < begin == end == context.hit_end_tokens
+                and not context.skips_lookups
+            ):
+                pass  # vLLM also offers the state that the request has just loaded.
+            elif self._core.may_store_boundary(context, count):
+                yield BoundaryOffered(context.request_id, end, end, parts)
+            elif self._core.may_postpone(context):
+                yield StorePostponed(context.request_id, end, end, parts)
 
     def _is_storable(self, group_index: int, block_hash: bytes, block_id: int) -> bool:
         """Without a pin, the block may by now be another request's, even with the same hash."""
