@@ -58,9 +58,12 @@ class ScenarioEngine(SimEngine):
         if self.has(Feature.REFRESHES) or self.has(Feature.EXCLUSIVE_POOL):
             for pool, store in zip(self.site.pools, world.stores, strict=False):
                 pool.refresh = functools.partial(_refresh, store)
+        prefixes = self.connector.scheduler_side._prefixes
         if self.has(Feature.EXCLUSIVE_POOL):
-            prefixes = self.connector.scheduler_side._prefixes
             prefixes._choose_mode = functools.partial(_start_exclusive, prefixes)
+        elif scenario.is_fault_free:
+            # This pool has room, but umbp is told 4 GiB, which is little for a real model's blocks.
+            prefixes._choose_mode = lambda: None
 
     def has(self, feature: Feature) -> bool:
         return feature in self.scenario.features
