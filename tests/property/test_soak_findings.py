@@ -129,6 +129,21 @@ def test_two_states_of_one_step_are_stored_although_they_exceed_the_limit_on_pin
     check(scenario)
 
 
+def test_a_window_of_another_connector_is_stored_behind_many_tokens_without_blocks():
+    scenario = Scenario(
+        options=EngineOptions(
+            kind=ModelKind.SLIDING,
+            max_pinned_percent=25,
+            sibling=Sibling(load_async=False, fail_percent=0),
+        ),
+        copy_s=0.003,
+        arrival_s=0,
+        seed=13002399,
+        actions="forget:781787 forget:510478",
+    )
+    check(scenario)
+
+
 @compares
 def test_a_load_keeps_its_place_while_its_slot_is_lent():
     scenario = Scenario(

@@ -212,11 +212,18 @@ class StorePlanner:
                 self._lazy.note(parts)
                 yield BlocksDeferred(request_id, *span)
             return
-        while (span := core.storable(context, computed)) and (
-            parts := self._parts(context, span, get_table)
-        ):
-            yield BlocksFilled(request_id, *span, parts)
-            if not (core.stores_keep_up and context.planned_tokens == span[1] < computed):
+        while span := core.storable(context, computed):
+            begin, end = span
+            parts = self._parts(context, span, get_table)
+            if not parts and core.stores_keep_up and (rest := core.filled_span(context, computed)):
+                # The limit counts tokens, but those below a loaded window have no blocks.
+                while not parts and end < rest[1]:
+                    end = min(rest[1], end + span[1] - begin)
+                    parts = self._parts(context, (begin, end), get_table)
+            if not parts:
+                break
+            yield BlocksFilled(request_id, begin, end, parts)
+            if not (core.stores_keep_up and context.planned_tokens == end < computed):
                 break
         span = None if keeps_blocks else core.unstored_span(context, computed)
         if span and core.may_postpone(context) and (parts := self._parts(context, span, get_table)):
