@@ -384,7 +384,7 @@ class ConnectorConfig:
         chosen = self.options.load_failure_quarantine_ms
         return self.backend.load_failure_quarantine_ms if chosen is None else chosen
 
-    def core_limits(
+    def core_limits(  # noqa: PLR0913 - keyword-only
         self,
         *,
         hash_tokens: int,
