@@ -153,3 +153,15 @@ def test_a_load_keeps_its_place_while_its_slot_is_lent():
         traffic=Traffic(load_steps=12, requests=40, stored_percent=70),
     )
     check(scenario)
+
+
+def test_a_state_is_stored_in_the_step_that_reports_the_end_of_a_request_with_the_same_id():
+    scenario = Scenario(
+        options=EngineOptions(kind=ModelKind.HYBRID, has_priorities=True),
+        copy_s=0.003,
+        arrival_s=0.003,
+        features="aborts reused_ids rising_priorities",
+        seed=311155004404,
+        actions="forget:52057 abort:99695 reuse_id:457300",
+    )
+    check(scenario)

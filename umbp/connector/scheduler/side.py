@@ -326,6 +326,8 @@ class SchedulerSide:
                 offered[one.request_id] = [*offered.get(one.request_id, ()), *loaded]
         # These requests have lost their blocks, which may belong to other requests by now.
         gone = set(output.preempted_req_ids or ()) | output.finished_req_ids
+        # An id that computes has new blocks, and vLLM has dropped the offers of its old ones.
+        gone.difference_update(output.num_scheduled_tokens)
         for request_id, offers in offered.items():
             context = self.core.requests.get(request_id)
             if context is not None and request_id not in gone:
