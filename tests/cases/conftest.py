@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from held_pool import PATIENCE_S
 from scheduler_rig import Engine, MakeRig, Rig
 
 
@@ -19,6 +20,8 @@ def rig_folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def make_rig(rig_folder: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[MakeRig]:
     """Makes engines without a model; other fields than ``Engine``'s are connector options."""
     monkeypatch.setenv("UMBP_STRICT", "1")
+    # Who passes a held load must not depend on the machine's speed. The simulator has slow loads.
+    monkeypatch.setattr("umbp.fsm.admission.PATIENCE_S", PATIENCE_S)
     made: list[Rig] = []
 
     def make(**fields: Any) -> Rig:
