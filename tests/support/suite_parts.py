@@ -26,6 +26,7 @@ NEWEST_ONLY: Final = (
     "property/test_exhaustive_admission.py",
     "property/test_exhaustive_worker.py",
     "property/test_fingerprints.py",
+    "tools/test_control_plane_benchmark.py",
     "tools/test_conversations_benchmark.py",
     "tools/test_fresh_install.py",
     "tools/test_metrics_page.py",
@@ -41,6 +42,8 @@ NEWEST_ONLY: Final = (
 """Where all tests count as marked ``shared``."""
 ON_EVERY_RELEASE: Final = ("e2e/test_engine_restore.py", "e2e/test_hybrid_restore.py")
 """The exceptions: they show that umbp works with a release's model runner and KV layouts."""
+WITHOUT_VLLM: Final = ("unit/check/", "unit/sizing/")
+"""Their command line can import vLLM, but only for other commands."""
 MORI_ON_NEWEST: Final = (
     "e2e/test_engine_distributed.py",
     "e2e/test_engine_restore.py",
@@ -74,7 +77,7 @@ def parts_of(module: Path, markers: Container[str]) -> set[str]:
     name = _name(module)
     if "mori" in markers:
         return {"shared", "mori-new"} if name in MORI_ON_NEWEST else {"shared"}
-    if not meets_vllm(module):
+    if name.startswith(WITHOUT_VLLM) or not meets_vllm(module):
         return {"search" if name.startswith("property/") else "shared"}
     if "shared" in markers or (name.startswith(NEWEST_ONLY) and name not in ON_EVERY_RELEASE):
         return {"profile"}
