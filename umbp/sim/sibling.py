@@ -101,8 +101,10 @@ class SiblingConnector(KVConnectorBase_V1, SupportsHMA):
         work = Work(name, text_of_request(request), offer.start, offer.stop, table)
         lost = []
         if world.faults.index(100) < self._options.fail_percent:
-            size = self._model.groups[-1].block_tokens
-            places = table[-1][offer.start // size : offer.stop // size]
+            groups = self._model.groups
+            last = max(at for at, group in enumerate(groups) if not group.is_scratch)
+            size = groups[last].block_tokens
+            places = table[last][offer.start // size : offer.stop // size]
             targets = [block_id for block_id in places if block_id != NULL_BLOCK]
             lost = targets[world.faults.index(len(targets)) :][: 1 + world.faults.index(8)]
         due_s = world.clock.now() + world.faults.latency_s()
