@@ -33,6 +33,7 @@ from umbp.connector.vllm_compat.dry_run import empty_kv_caches
 from umbp.keys import split_prefix
 from umbp.model_config import UnknownSize, read_model, token_bytes
 from umbp.sim.engine import SimEngine
+from umbp.sim.models import Sibling
 from umbp.sim.releases import vllm_is_before
 from umbp.sim.site import SimWorld
 
@@ -132,6 +133,17 @@ def after_faults(model, seed):
         apply(engine, action)
     calm_down(engine)
     return None if engine.stopped else engine
+
+
+def test_a_load_of_another_connector_may_fail_beside_scratch_memory(cache_configs):
+    sibling = Sibling(load_percent=100, fail_percent=100)
+    model = family_model(cache_configs["GLM 5"], requests=3, sibling=sibling)
+    assert model.groups[-1].is_scratch
+    engine = SimEngine(SimWorld(model))
+    for blocks in (1, 3):  # The second load begins behind a hit.
+        engine.add(list(range(blocks * model.prompt_unit + 5)), 3)
+        engine.drain()
+    settle(engine)
 
 
 def first_computed(engine, prompt, answer=6):
