@@ -1,11 +1,12 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Faults of vLLM's own cache, on its scheduler without any connector.
+"""Faults of vLLM's own cache, on its scheduler without umbp.
 
 Each test passes while vLLM has the fault. If one fails in ``make next``, its message says what umbp
 no longer needs for that release. contributing/patches.md lists them.
 """
 
 import copy
+from unittest import mock
 
 from vllm.sampling_params import SamplingParams
 from vllm.v1.core.sched.async_scheduler import AsyncScheduler
@@ -83,3 +84,17 @@ def test_only_vllm_0_31_caches_a_state_that_the_next_token_changes():
     assert (decoding.block_hash is not None) == vllm_is_before(0, 32), (
         "spoils_states_inside_blocks names the wrong releases"
     )
+
+
+def test_vllm_reserves_too_few_blocks_for_a_load_with_a_window():
+    vllm = Vllm(kind=ModelKind.WINDOW, num_blocks=24, max_tokens=64, step_tokens=8)
+    scheduler, loads = vllm.scheduler, {"first": (32, True), "second": (28, True)}
+    scheduler.connector = mock.MagicMock()
+    scheduler.connector.get_num_new_matched_tokens = lambda one, _: loads[one.request_id]
+    vllm.add("first", range(37))
+    vllm.add("second", range(100, 132))
+    scheduler.schedule()
+    scheduler.finished_recving_kv_req_ids.update(loads)
+    steps = [scheduler.schedule().num_scheduled_tokens for _ in range(4)]
+    assert scheduler.requests["first"].num_computed_tokens
+    assert not any(steps), "vLLM has mended this: docs/models.md need not warn of the hang"

@@ -2,7 +2,9 @@
 """Scenarios that ``make soak`` has shrunk. Paste a new one here, and name it after its rule."""
 
 import pytest
-from soak.runner import check
+from soak.engine import ScenarioEngine, open_world
+from soak.models import model_of
+from soak.runner import calm_down, check
 from soak.scenario import Scenario
 from soak.traffic import Traffic
 
@@ -165,3 +167,17 @@ def test_a_state_is_stored_in_the_step_that_reports_the_end_of_a_request_with_th
         actions="forget:52057 abort:99695 reuse_id:457300",
     )
     check(scenario)
+
+
+def test_loads_of_another_connector_that_block_each_other_are_no_finding():
+    sibling = Sibling(is_first=True, load_percent=100, fail_percent=0)
+    scenario = Scenario(
+        options=EngineOptions(
+            kind=ModelKind.WINDOW, num_blocks=24, max_tokens=64, step_tokens=8, sibling=sibling
+        )
+    )
+    engine = ScenarioEngine(scenario, open_world(scenario, model_of(scenario)))
+    engine.add(list(range(37)), 1)
+    engine.add(list(range(100, 132)), 1)
+    calm_down(engine)
+    assert engine.vllm_hangs

@@ -9,12 +9,14 @@ import copy
 from collections import deque
 from collections.abc import Sequence
 from typing import Any, Final
+from unittest import mock
 
 from vllm.sampling_params import SamplingParams
 from vllm.v1.core.sched.async_scheduler import AsyncScheduler
 from vllm.v1.core.sched.scheduler import Scheduler
 from vllm.v1.request import Request
 
+from umbp.fsm import Wait
 from umbp.sim.engine import SimEngine
 from umbp.sim.requests import SimRequest
 from umbp.sim.workers import runner_output
@@ -54,6 +56,31 @@ def hangs_without_umbp(engine: SimEngine, requests: Sequence[SimRequest]) -> boo
             scheduler.update_from_output(output, runner_output(list(chunks), tokens, None))
             vain_steps *= not any(tokens)
     return vain_steps == _PATIENCE_STEPS
+
+
+def other_loads_block_each_other(engine: SimEngine) -> bool:
+    """Returns whether only another connector's loads have blocks, and vLLM cannot start one.
+
+    vLLM reserves too few blocks for such a load if its window begins with null blocks.
+    """
+    scheduler, core = engine.scheduler, engine.connector.scheduler_side.core
+    cache = scheduler.kv_cache_manager
+    holders = {one.source for one in engine.live() if any(cache.get_block_ids(one.request_id))}
+    loading = {one.source for one in core.other_loads if one.wait is Wait.OTHER_LOAD}
+    # umbp can cancel a reservation, and the hang would then be its own.
+    reserved = {*scheduler._inflight_prefills, *getattr(scheduler, "_parked_reservations", ())}
+    if core.leases or not holders <= loading & reserved:
+        return False
+    allocate, refused = cache.allocate_slots, set()
+
+    def watched(request: Any, *args: Any, **kwargs: Any) -> Any:
+        if (blocks := allocate(request, *args, **kwargs)) is None:
+            refused.add(request)
+        return blocks
+
+    with mock.patch.object(cache, "allocate_slots", watched):
+        engine.step()
+    return not holders.isdisjoint(refused)
 
 
 def _twin(request: SimRequest, hasher: Any) -> Any:
