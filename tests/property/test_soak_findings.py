@@ -181,3 +181,64 @@ def test_loads_of_another_connector_that_block_each_other_are_no_finding():
     engine.add(list(range(100, 132)), 1)
     calm_down(engine)
     assert engine.vllm_hangs
+
+
+@compares
+def test_a_hybrid_that_only_stores_may_compute_its_system_prompt_twice():
+    scenario = Scenario(
+        options=EngineOptions(
+            kind=ModelKind.HYBRID,
+            step_tokens=33,
+            transfer_polling=True,
+            kv_role="kv_producer",
+        ),
+        step_s=1.0,
+        lookup_s=0.008,
+        seed=674320009211,
+        traffic=Traffic(
+            room=1,
+            load_steps=3,
+            requests=40,
+            system_tokens=160,
+            burst=5,
+            pause_steps=15,
+        ),
+    )
+    check(scenario)
+
+
+def test_a_request_whose_hit_is_evicted_while_it_waits_still_has_something_to_load():
+    scenario = Scenario(
+        options=EngineOptions(
+            ranks=4,
+            context_ranks=2,
+            hosts=2,
+            lookup_async=True,
+            save_decode_cache=True,
+            max_tokens=64,
+            step_tokens=64,
+            load_overlap=True,
+            chunk_tokens=8,
+            max_loras=1,
+        ),
+        adapters=3,
+        copy_s=0.003,
+        features=(
+            "aborts bursts trickles one_token_answers some_unstored some_unloaded evictions late "
+            "partial"
+        ),
+        seed=674320010414,
+        actions=(
+            "burst:800889 forget:836227 add:144847 step:194512 abort:99168 restore:310357 "
+            "step:407602 burst:605431 stores:701941 add:880457 stores:359401 step:81994 "
+            "add:1041860 abort:697984 trickle:650300 step:412281 stores:663024 abort:509911 "
+            "forget:769887 burst:956196 step:1038945 step:517996 add:367120 restore:939664 "
+            "forget:65380 add:370784 wait:326316 stores:276746 abort:98913 add:575916 step:719859 "
+            "add:756171 add:525705 step:751048 abort:705390 add:616572 stores:126033 forget:176305 "
+            "stores:293490 trickle:894284 evict:716579 evictions:354377 restore:620385 step:985189 "
+            "step:910256 restore:964936 trickle:840864 step:370713 trickle:367859 step:904650 "
+            "abort:661793 abort:79645 step:949401 add:104241 loads:68428 burst:94320 "
+            "trickle:841040 add:1022169 step:836441 trickle:1023795"
+        ),
+    )
+    check(scenario)

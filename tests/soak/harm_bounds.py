@@ -156,8 +156,9 @@ def blocks_in_use(both: Comparison) -> Bound | None:
     """
     if both.loads_whole_prompts:
         return None
-    is_dense = both.scenario.options.kind in (ModelKind.DENSE, ModelKind.LATENT)
-    if not is_dense and both.scenario.traffic.stored_percent < 100:
+    options = both.scenario.options
+    restores_all = both.scenario.traffic.stored_percent == 100 and options.kv_role != "kv_producer"
+    if not (restores_all or options.kind in (ModelKind.DENSE, ModelKind.LATENT)):
         return None
     spare = both.ours.most_holders * SHORT_PREFIX_TOKENS // both.ours.block_tokens
     return Bound(both.ours.most_copies, both.plain.most_copies + spare)

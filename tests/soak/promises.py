@@ -1,7 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
 """The promises of docs/lifecycle.md about waits. ``promised_hits`` has the third.
 
-They read vLLM's queue and blocks. Of umbp, they read only a request's wait and the reserve.
+They read vLLM's queue and blocks. Of umbp, they read only waits, hits and the reserve.
 """
 
 from collections.abc import Container
@@ -49,6 +49,12 @@ def _queue(engine: ScenarioEngine, running: Container[Request] = ()) -> list[Req
 def _wait_of(engine: ScenarioEngine, request: Request) -> Wait | None:
     context = engine.connector.scheduler_side.core.requests.get(request.request_id)
     return context.wait if context else Wait.TURN  # umbp forgets a request after an hour.
+
+
+def _has_evicted_hit(engine: ScenarioEngine, request: Request) -> bool:
+    """The pool may lose a hit after its lookup. umbp then still has something to load."""
+    context = engine.connector.scheduler_side.core.requests.get(request.request_id)
+    return not engine.scenario.is_fault_free and context is not None and context.hit_end_tokens > 0
 
 
 class WaitsEnd(Watcher):
@@ -129,5 +135,6 @@ class NoIdling(Watcher):
             if one.status != RequestStatus.WAITING_FOR_REMOTE_KVS
             and _wait_of(engine, one) not in (Wait.ADAPTER, Wait.STORE)
             and stored.isdisjoint(one.block_hashes)
+            and not _has_evicted_hit(engine, one)
             and missing_blocks(side._questions._rules, one) <= room
         ]
