@@ -92,7 +92,8 @@ def _promise_section() -> Iterator[str]:
         "adapter keeps its slot while it has running requests.\n"
     )
     yield (
-        "**Loads leave the engine idle only briefly.** A request that has nothing to load starts "
+        "**Loads leave the engine idle only briefly.** A request whose lookup has found nothing "
+        "to load starts "
         f"within {2 * PATIENCE_S:g} s, two lookups and a few steps, also if loads are slow or "
         "hang. It must fit beside the blocks that loading requests need, and it may wait for the "
         "lookups of those before it. It does not pass a request that waits for the blocks of a "
