@@ -203,6 +203,9 @@ class RankMemory:
             page = self._pages[block_id]
             page.label, page.values[:] = EMPTY, [_NO_VALUE] * self._slots
         self._copy(copies, "copies into")
+        self._move_states(*work)
+
+    def _move_states(self, *work: Work) -> None:
         self._copy([move for one in work for move in self._state_moves(one)], "moves state into")
 
     def _copy(self, copies: Sequence[tuple[int, int]], what: str) -> None:
