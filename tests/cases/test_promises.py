@@ -184,6 +184,19 @@ def test_a_new_prompt_passes_no_request_while_loads_are_fast():
     assert all(one.source.num_computed_tokens for one in earlier)
 
 
+def test_no_load_passes_a_request_that_waits_for_room_in_an_idle_engine():
+    engine, counts = start(num_blocks=20, max_tokens=64), {"slow": 33, "long": 49, "short": 9}
+    for name, count in counts.items():
+        ask(engine, name, count=count)
+    store(engine, 0, load_s=1.0)
+    _, long, _ = (ask(engine, name, count=count) for name, count in counts.items())
+    for _ in range(30):
+        engine.step()
+    assert wait_of(engine, long) is Wait.RESERVED
+    assert engine.counters()["loads_started"] == 1
+    engine.drain()
+
+
 def test_an_idle_engine_does_not_go_through_its_queue_in_every_step():
     engine = start(max_requests=2)
     store(engine, 70, load_s=1.0)

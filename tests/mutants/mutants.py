@@ -173,7 +173,7 @@ MUTANTS: Final = (
         "umbp/fsm/queue_pass.py",
         "if not facts.is_idle or inquiry.hit != 0:",
         "if not facts.is_idle:",
-        (ADMISSION,),
+        (PROMISES,),
     ),
     Mutant(
         "promise 3: a store that waits has no pins",
