@@ -242,3 +242,16 @@ def test_a_request_whose_hit_is_evicted_while_it_waits_still_has_something_to_lo
         ),
     )
     check(scenario)
+
+
+@compares
+def test_a_block_that_the_same_step_evicts_and_fills_again_does_not_count_as_kept():
+    scenario = Scenario(
+        options=EngineOptions(
+            kind=ModelKind.HYBRID, step_tokens=96, max_loras=2, kv_role="kv_producer"
+        ),
+        adapters=3,
+        seed=546001003127,
+        traffic=Traffic(room=1, system_tokens=160),
+    )
+    check(scenario)

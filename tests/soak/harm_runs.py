@@ -290,8 +290,10 @@ class _WatchedEngine(SimEngine):
 
     def _loaded_again(self, one: Served, cached: list[int], table: list[int], end: int) -> int:
         """Returns how many of the blocks that the cache has kept the request does not use."""
-        kept = set(self._cached_blocks(one.source))
-        usable = itertools.takewhile(kept.__contains__, cached[: end // self._block_tokens])
+        # The same step may have evicted a block, and filled it with another part of this prompt.
+        kept = self._cached_blocks(one.source)[: end // self._block_tokens]
+        pairs = zip(cached, kept, strict=False)
+        usable = [old for old, _ in itertools.takewhile(lambda pair: pair[0] == pair[1], pairs)]
         return sum(ours != theirs for ours, theirs in zip(table, usable, strict=False))
 
     def _copies(self, tables) -> int:
