@@ -174,8 +174,6 @@ def main() -> int:
                 _run_mode(spanning, LOOKUP_FAULTS, expected, options, results)
         finally:
             engines.close()
-            for result in results:
-                print(result.line())
     if problem is not None:
         print(f"faults: hosts: skipped: {problem}")
     import long_run  # Only now: it imports vLLM, whose settings the engines would inherit.
@@ -211,6 +209,7 @@ def _run_mode(
         for fault in faults:
             print(f"{server.mode}: {fault.name}", flush=True)
             results.append(_suffer(server, pair, fault, expected=expected, seconds=options.seconds))
+            print(results[-1].line(), flush=True)
     finally:
         for process in pair:
             process.kill()
