@@ -154,35 +154,36 @@ def _asked(engine: PlaneEngine, request: Any, *, found: bool) -> tuple[float, fl
 
 
 def measure_decode(makers: Sequence[Callable[[], Connector]], rounds: int) -> dict[str, Samples]:
-    """Measures steps in which all requests decode."""
+    """Measures steps in which all requests decode, for each connector in turn."""
     shape = Shape(
         tokens=DECODE_PROMPT_TOKENS,
         requests=DECODING,
         blocks=DECODING * (DECODE_PROMPT_TOKENS + rounds + 64) // 16 + 1024,
     )
-    found = {}
-    for make in makers:
-        peer = make()
-        engine = PlaneEngine(peer, shape)
-        try:
+    with contextlib.ExitStack() as stack:
+        engines = {}
+        for make in makers:
+            peer = make()
+            engines[peer.name] = engine = PlaneEngine(peer, shape)
+            stack.callback(engine.close)
             for _ in range(DECODING):
                 engine.add(DECODE_PROMPT_TOKENS, outputs=rounds + 32)
             # These steps compute the prompts and store them.
             for _ in range(8):
                 engine.step()
-            gc.collect()
             engine.took_us.clear()
-            for _ in range(rounds):
+        gc.collect()
+        for _ in range(rounds):
+            for name, engine in engines.items():
                 if engine.step().total_num_scheduled_tokens != DECODING:
-                    raise RuntimeError(f"{peer.name}: not all requests decode")
-            empty_bytes = len(pickle.dumps(engine.metadata, pickle.HIGHEST_PROTOCOL))
-            found[peer.name] = {
+                    raise RuntimeError(f"{name}: not all requests decode")
+        return {
+            name: {
                 DECODE: list(engine.took_us[PLAN]),
-                EMPTY_BYTES: [float(empty_bytes)],
+                EMPTY_BYTES: [float(len(pickle.dumps(engine.metadata, pickle.HIGHEST_PROTOCOL)))],
             }
-        finally:
-            engine.close()
-    return found
+            for name, engine in engines.items()
+        }
 
 
 def measure_waiting(tokens: int, rounds: int) -> Samples:

@@ -182,7 +182,6 @@ def judge(results: Results, plan: Plan) -> list[Judged]:
             DECODE_MAX,
             results.decode[Umbp.name][cases.DECODE],
             samples[cases.DECODE],
-            paired=False,
         )
         for name, samples in results.decode.items()
         if name != Umbp.name
