@@ -23,7 +23,7 @@ from umbp.sim.workers import SimBatch
 TURNOVERS_MAX: Final = 3
 """For a LoRA slot, then for a place or for room, and for a place after the request's load."""
 _OWN: Final = {wait for wait, row in WAITS.items() if row.limit} | {Wait.OTHER_LOAD}
-_HELD: Final = (Wait.RESERVED, Wait.ADAPTER)
+_HELD: Final = (Wait.RESERVED, Wait.STORE, Wait.ADAPTER)
 
 
 class Starved(OracleError):
