@@ -103,10 +103,11 @@ def _promise_section() -> Iterator[str]:
         "**Nothing is lost.** If the pool has room and copies keep up with computing, each "
         "finished prompt later hits as far as it would in an unlimited cache of vLLM. With a disk "
         f"or a shared pool, a shutdown spends up to {SHUTDOWN_S:g} s on the stores that are left. "
-        "There are three exceptions:\n\n"
+        "There are four exceptions:\n\n"
         "* [`lazy_offload`](operations.md#when-to-store) may store a block too late.\n"
         "* With `load_async` off, stores wait for a step without a load, and may be lost.\n"
         "* A preempted request may lose a recurrent state that ends inside a block.\n"
+        "* With EAGLE or MTP, a prompt may lose [its last state](sizing.md#the-size-of-a-model).\n"
     )
     yield (
         "Running stores pin at most `max_pinned_percent` of KV memory. Further stores keep their "

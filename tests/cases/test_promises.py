@@ -7,6 +7,7 @@ from unittest import mock
 import pytest
 from soak.engine import ScenarioEngine, open_world
 from soak.models import model_of
+from soak.promised_hits import NothingLost
 from soak.runner import WATCHERS
 from soak.scenario import Scenario
 
@@ -16,7 +17,7 @@ from umbp.fsm import LeasePart, LossFound, Wait
 from umbp.sim.adapters import adapter_request
 from umbp.sim.faults import TransferFault
 from umbp.sim.models import EngineOptions, ModelKind
-from umbp.sim.releases import hybrid_may_run_ahead
+from umbp.sim.releases import hybrid_may_run_ahead, vllm_is_before
 
 ROOMY = {"num_blocks": 2000, "step_tokens": 256, "timeout_ms": 30_000, "lookup_timeout_ms": 100}
 
@@ -225,6 +226,21 @@ def test_a_batch_with_one_token_answers_is_stored_whole(kind, is_async, blocks):
     engine.drain()
     assert engine.counters()["tokens_stored"] == 24 * 48
     engine.close()
+
+
+@pytest.mark.skipif(vllm_is_before(0, 35), reason="0.35 caches a state when its hash comes")
+def test_a_state_whose_hash_needs_the_answer_costs_at_most_a_block():
+    engine = start(kind=ModelKind.HYBRID, hash_lookahead_tokens=1)
+    block = engine.world.model.groups[0].block_tokens
+    first = ask(engine, "turn", count=3 * block)
+    engine.drain()
+    longer = [*first.source.all_token_ids, 7]
+    for _ in range(2):
+        engine.add(longer, 1)
+        engine.drain()
+        engine.forget()
+    assert 2 * block <= engine.counters()["tokens_restored"] < 3 * block
+    next(one for one in engine.watchers if isinstance(one, NothingLost)).before_close()
 
 
 def test_stores_that_lag_do_not_slow_the_engine_down():

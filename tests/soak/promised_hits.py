@@ -4,6 +4,7 @@
 An unlimited cache of vLLM would have every block that vLLM's real cache has ever had.
 """
 
+import itertools
 from collections.abc import Container
 
 import numpy as np
@@ -55,6 +56,7 @@ class NothingLost(Watcher):
         if not self._applies:
             return
         cached = {(get_group_id(key), get_block_hash(key)) for key in self._cached}
+        cached -= self._late_states()
         stored = {
             (split_prefix(key)[1], key[PREFIX_BYTES:])
             for store in set(engine.world.stores)
@@ -64,6 +66,18 @@ class NothingLost(Watcher):
             found, wanted = self._hit(request, stored), self._hit(request, cached)
             if found < wanted:
                 raise HitLost(f"{request.request_id} would restore {found} of {wanted} tokens")
+
+    def _late_states(self) -> set[tuple[int, bytes]]:
+        """Returns the states of a prompt whose hashes reach into its answer.
+
+        vLLM offers them too late or never, and docs/lifecycle.md names this exception.
+        """
+        groups = [one.index for one in self._rules.groups if one.is_state]
+        unit, late = self._rules.hash_tokens, set()
+        for one in self.engine.requests:
+            begin, end = len(self._prompt_hashes(one)), one.prompt_tokens // unit
+            late.update(itertools.product(groups, one.source.block_hashes[begin:end]))
+        return late
 
     def _promised(self) -> list[SimRequest]:
         """Leaves out the prompts that may build on KV which umbp was not meant to store."""
