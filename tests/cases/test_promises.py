@@ -230,17 +230,17 @@ def test_a_batch_with_one_token_answers_is_stored_whole(kind, is_async, blocks):
 
 @pytest.mark.skipif(vllm_is_before(0, 35), reason="0.35 caches a state when its hash comes")
 def test_a_state_whose_hash_needs_the_answer_costs_at_most_a_block():
-    engine = start(kind=ModelKind.HYBRID, hash_lookahead_tokens=1)
+    engine = start(kind=ModelKind.HYBRID, hash_lookahead_tokens=1, save_decode_cache=True)
     block = engine.world.model.groups[0].block_tokens
     first = ask(engine, "turn", count=3 * block)
     engine.drain()
     longer = [*first.source.all_token_ids, 7]
-    for _ in range(2):
-        engine.add(longer, 1)
-        engine.drain()
-        engine.forget()
-    assert 2 * block <= engine.counters()["tokens_restored"] < 3 * block
+    engine.add(longer, 1)
     next(one for one in engine.watchers if isinstance(one, NothingLost)).before_close()
+    engine.forget()
+    engine.add(longer, 1)
+    engine.drain()
+    assert 2 * block <= engine.counters()["tokens_restored"] < 3 * block
 
 
 def test_stores_that_lag_do_not_slow_the_engine_down():
