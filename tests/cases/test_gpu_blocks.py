@@ -178,3 +178,21 @@ def test_blocks_from_before_a_reset_are_not_used(kind):
     keep_attention(engine, request, 32)
     groups = engine.world.model.groups
     assert serve(engine, prompt)[1][len(groups) - 1] * groups[-1].block_tokens == 64
+
+
+@pytest.mark.parametrize("length", [17, 21])
+def test_a_kept_block_is_still_zeroed_for_the_request_that_fills_it(kind, length):
+    """vLLM 0.31 spares all blocks of a connector's tokens, also those that no load writes."""
+    engine = start(kind)
+    _, prompt = stored(engine, length)
+    engine.forget()
+    for block_id in range(1, engine.world.model.options.num_blocks):
+        engine.site.memories[0].scribble(block_id)
+    fills = engine.add(prompt + text(16, "more"), 1, sampling={"skip_reading_prefix_cache": True})
+    keeps = engine.add(prompt, 1)
+    engine.schedule()
+    tables = engine.scheduler.kv_cache_manager.get_block_ids
+    whole = 16 // engine.world.model.groups[-1].block_tokens
+    assert tables(keeps.request_id)[-1][:whole] == tables(fills.request_id)[-1][:whole]
+    engine.drain()
+    assert engine.counters()["loads_settled"] == 1

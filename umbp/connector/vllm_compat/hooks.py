@@ -213,6 +213,9 @@ HOOKS: Final = (
          ask="divergent local hits also beside windows, and for a load of only a state"),
     Hook(_MANAGER, "leave the GPU's attention blocks out of a load",
          _REUSE, calls="create_kv_cache_blocks truncate_computed_blocks"),
+    Hook(_MANAGER, "leave the GPU's attention blocks out of a load",
+         _REUSE, replaces="get_zeroing_block_ids_in_range", until=(0, 31), need=Need.OPTIONAL,
+         where=f"{_HERE}local_hits.py", ask="nothing: vLLM 0.32 spares only the blocks of a load"),
     Hook("distributed.kv_transfer.kv_connector.v1.multi_connector.MultiConnector",
          "see whether it comes first", _REUSE, fields="_connectors"),
     # ---------------------------------------------------------------- stores

@@ -119,6 +119,18 @@ class LocalHits:
 
         patch = intercept(self._scheduler, "_get_local_prefix_cache_hit", search)
         self._patches.enter_context(patch)
+        if hasattr(self.manager, "get_zeroing_block_ids_in_range"):  # Before vLLM 0.32.
+            patch = intercept(self.manager, "get_zeroing_block_ids_in_range", self._loaded_only)
+            self._patches.enter_context(patch)
+
+    def _loaded_only(self, plain: Callable[..., list[int]], /, *args: Any) -> list[int]:
+        """Returns the blocks that vLLM must not zero, because a load writes them.
+
+        vLLM counts all blocks of the connector's tokens. But a kept one, which has a hash, may be
+        new to another request of this step.
+        """
+        blocks = self.manager.block_pool.blocks
+        return [block_id for block_id in plain(*args) if blocks[block_id].block_hash is None]
 
     def attention(self, request: Any, limit_tokens: int) -> Blocks:
         """Returns the whole blocks before ``limit_tokens`` that vLLM would take in a hit."""
