@@ -5,6 +5,7 @@ The simulator checks each stored object, each block that is read, and that nothi
 """
 
 import itertools
+from unittest import mock
 
 import pytest
 
@@ -170,6 +171,30 @@ def test_a_window_that_begins_after_a_failed_load_is_not_stored(runs_ahead):
     engine.drain()
     assert second.finished
     assert not any(engine.world.stores)
+
+
+@pytest.mark.parametrize("waiting", [1, 2])
+def test_only_one_request_caches_the_blocks_of_a_failed_load_again(waiting):
+    """vLLM rewinds the request that runs, and also one that waits for a load behind its blocks."""
+    sibling = Sibling(load_async=False, load_percent=100, fail_percent=100)
+    engine = engine_of(sibling=sibling, step_tokens=128)
+    other = engine.scheduler.connector.sub_connectors[1]
+    prompts = [[*range(17), *[100 + number] * 40] for number in range(waiting)]
+    with mock.patch.object(other, "on_new_request"):
+        assert [restored(engine, prompt) for prompt in prompts] == [0, 16][:waiting]
+        restored(engine, range(9))  # A request without any valid block would give up all blocks.
+        first, *later = (engine.add(prompt, 2) for prompt in (range(17), *prompts))
+    first.source.kv_transfer_params = {"max_load_tokens": 0}
+    other._offers = {first.request_id: range(16)}
+    (load,) = engine.schedule().sibling_loads
+    for request in later:
+        assert request.source.status.name == "WAITING_FOR_REMOTE_KVS"
+        (blocks,) = engine.scheduler.kv_cache_manager.get_block_ids(request.request_id)
+        assert load.lost[0] in blocks
+    engine.drain()
+    assert all(request.finished for request in (first, *later))
+    with mock.patch.object(other, "on_new_request"):
+        assert [restored(engine, prompt) for prompt in prompts] == [56] * waiting
 
 
 def test_a_window_starts_over_if_another_connector_has_loaded_a_part_of_it():

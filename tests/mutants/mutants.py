@@ -386,6 +386,13 @@ MUTANTS: Final = (
         (FAILED_STEPS,),
     ),
     Mutant(
+        "two requests cache the same block of a failed load again",
+        "umbp/connector/scheduler/outcomes.py",
+        " and taken.isdisjoint(own)",
+        "",
+        (FAILED_STEPS,),
+    ),
+    Mutant(
         "another request's postponed store keeps a block of a failed load",
         "umbp/connector/scheduler/outcomes.py",
         "not wrong.isdisjoint(part.block_hashes)",

@@ -103,4 +103,5 @@ def _twin(request: SimRequest, hasher: Any) -> Any:
         block_hasher=hasher,
     )
     twin.append_output_token_ids(list(source.output_token_ids))
+    twin.num_preemptions = source.num_preemptions
     return twin

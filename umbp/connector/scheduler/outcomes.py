@@ -160,14 +160,18 @@ class Outcomes:
                 or any(not wrong.isdisjoint(part.block_hashes) for part in lease.parts)
             )
         )
+        taken: set[int] = set()
         for start, place in readers.items():
             context, request = start.context, start.context.source
             valid_tokens = place * size
             self._pins.uncache(request, valid_tokens, self._rules)
-            # Of several requests with the same invalid block, only the first computes it again.
-            is_first = request.num_computed_tokens <= valid_tokens
+            # Of the requests with the same invalid block, vLLM rewinds one that runs and one that
+            # waits for a load. Only one of them may cache the block again.
+            own = {block.block_id for block in start.blocks[place:]}
+            is_first = request.num_computed_tokens <= valid_tokens and taken.isdisjoint(own)
             resumes = may_resume and self._runner_rewinds and is_first
             if self._scheduler is not None and resumes:
+                taken |= own
                 self._scheduler.cache_again(request.request_id, place)
             elif self._scheduler is not None:
                 self._scheduler.isolate(request)
