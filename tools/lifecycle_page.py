@@ -138,7 +138,8 @@ def _wait_section() -> Iterator[str]:
     )
     yield (
         "**No later request gets blocks before one that has waited for room** (`room`, `reserved` "
-        "or `store`), or that vLLM has preempted. vLLM's order decides which request is later. "
+        "or `store`), or that vLLM has preempted, unless that one lacks a LoRA slot. "
+        "vLLM's order decides which request is later. "
         f"A step passes over at most {SKIPS_MAX} waiting requests, apart from those whose lookup "
         "begins in it. The requests behind `lookup_again` may begin their lookups.\n"
     )

@@ -304,9 +304,16 @@ MUTANTS: Final = (
     Mutant(
         "a request loses its place when its answer grows old",
         "umbp/fsm/admission.py",
-        " and not request.keeps_place",
+        " and not keeps_place",
         "",
         (ADMISSION,),
+    ),
+    Mutant(
+        "a request keeps its place while it lacks a LoRA slot",
+        "umbp/fsm/admission.py",
+        " and wait is not _LORA_SLOT",
+        "",
+        ("tests/property/test_soak_findings.py",),
     ),
     Mutant(
         "vLLM stops before the parked requests that would free the reserve",

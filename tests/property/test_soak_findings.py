@@ -372,3 +372,14 @@ def test_a_load_may_begin_behind_the_blocks_of_a_load_that_then_fails():
         ),
     )
     check(scenario)
+
+
+@compares
+def test_a_request_that_has_waited_for_room_holds_up_no_other_while_it_lacks_a_slot():
+    scenario = Scenario(
+        options=EngineOptions(save_decode_cache=True, max_loras=2),
+        adapters=8,
+        seed=397245003827,
+        traffic=Traffic(room=4, requests=40),
+    )
+    check(scenario)

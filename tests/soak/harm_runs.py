@@ -224,10 +224,12 @@ class _WatchedEngine(SimEngine):
         loads = self.connector.scheduler_side.core.loads.values()
         restoring = {load.request.source for load in loads if load.request}
         passing = [one for one in admitted if one.source in restoring or not self._has_slow_load]
+        owing = set(self._owing([one for one in live if one not in running], adapters))
         for one in live[: live.index(passing[-1])] if passing else ():
-            one.passed_steps += one.started is None and self._may_join(one, adapters)
+            has_slot = self._may_join(one, adapters) and (one in holders or one not in owing)
+            one.passed_steps += one.started is None and has_slot
         if self._admits_all(batch):
-            idle = self._could_run(live, running, tables, adapters)
+            idle = self._could_run(live, running, tables, adapters, owing)
             self._idle_steps = Counter({one: self._idle_steps[one] + 1 for one in idle})
             for one, steps in self._idle_steps.items():
                 one.idle_steps = max(one.idle_steps, steps)
@@ -253,7 +255,17 @@ class _WatchedEngine(SimEngine):
     def _may_join(self, one: Served, adapters: set[int]) -> bool:
         return one.ask.adapter in adapters or len(adapters) < max(1, self.options.max_loras)
 
-    def _could_run(self, live, running, tables, held_adapters):
+    def _owing(self, waiting, held_adapters):
+        """Yields the requests whose slot an earlier request would have had without restores."""
+        closed = self.connector.scheduler_side._questions.queue.slots.closed
+        # An idle engine has lent the slot of a request that loads.
+        is_owed = len(held_adapters) > max(1, self.options.max_loras)
+        for one in waiting:
+            is_owed |= not self._may_join(one, held_adapters)
+            if is_owed and one.ask.adapter in closed:
+                yield one
+
+    def _could_run(self, live, running, tables, held_adapters, owing):
         """Yields the requests that vLLM would add to this step if none had to load."""
         in_use = {block for one in running for ids in tables[one] for block in ids}
         held = {block for table in tables.values() for ids in table for block in ids}
@@ -263,13 +275,8 @@ class _WatchedEngine(SimEngine):
         waiting = [one for one in live if one not in running]
         if any(one.started is not None for one in waiting):
             return  # Preempted requests have an order of their own.
-        closed = self.connector.scheduler_side._questions.queue.slots.closed
-        # An idle engine has lent the slot of a request that loads.
-        is_owed = len(held_adapters) > max(1, self.options.max_loras)
         for one in waiting:
-            is_owed |= not self._may_join(one, held_adapters)
-            # Without restores, the earlier request would have had this slot.
-            if not self._may_join(one, adapters) or (is_owed and one.ask.adapter in closed):
+            if not self._may_join(one, adapters) or one in owing:
                 continue
             room -= blocks_needed(self._groups, one.source.num_tokens)
             if len(self._groups) == 1:

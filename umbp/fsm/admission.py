@@ -20,6 +20,7 @@ if TYPE_CHECKING:
 _ROOM: Final = Wait.ROOM
 _SHARED_LOAD: Final = Wait.SHARED_LOAD
 _LOOKUP_LIMIT: Final = Wait.LOOKUP_LIMIT
+_LORA_SLOT: Final = Wait.LORA_SLOT
 _STORE: Final = Wait.STORE
 _FOR_BLOCKS: Final = (Wait.RESERVED, Wait.STORE)
 
@@ -71,7 +72,9 @@ def _wait(core: "Core", request: RequestContext, facts: events.AdmissionAsked, w
         core.counters.admissions_put_off += 1
     looks_ahead = row.looks_ahead or facts.is_behind_lookup
     gives_way = row.may_pass or (row.yields_if_slow and facts.has_slow_load)
-    skips = (gives_way or looks_ahead) and not request.keeps_place and facts.skipped < SKIPS_MAX
+    # Without a slot, it has no use for room. The engine itself passes over such a request, too.
+    keeps_place = request.keeps_place and wait is not _LORA_SLOT
+    skips = (gives_way or looks_ahead) and not keeps_place and facts.skipped < SKIPS_MAX
     may_pass = skips and gives_way
     # Behind a parked request, the engine has others that it must start to free their reserve.
     stops = not (skips or request.is_parked or facts.is_idle)
