@@ -383,3 +383,17 @@ def test_a_request_that_has_waited_for_room_holds_up_no_other_while_it_lacks_a_s
         traffic=Traffic(room=4, requests=40),
     )
     check(scenario)
+
+
+@compares
+def test_a_place_is_not_idle_for_a_request_that_the_step_has_no_tokens_for():
+    scenario = Scenario(
+        options=EngineOptions(
+            kind=ModelKind.SLIDING,
+            step_tokens=64,
+            max_requests=32,
+            has_priorities=True,
+        ),
+        traffic=Traffic(requests=40, system_tokens=160, stored_percent=30),
+    )
+    check(scenario)

@@ -229,7 +229,8 @@ class _WatchedEngine(SimEngine):
             has_slot = self._may_join(one, adapters) and (one in holders or one not in owing)
             one.passed_steps += one.started is None and has_slot
         if self._admits_all(batch):
-            idle = self._could_run(live, running, tables, adapters, owing)
+            fitting = self._could_run(live, running, tables, adapters, owing)
+            idle = self._within_step(fitting, batch.output.total_num_scheduled_tokens)
             self._idle_steps = Counter({one: self._idle_steps[one] + 1 for one in idle})
             for one, steps in self._idle_steps.items():
                 one.idle_steps = max(one.idle_steps, steps)
@@ -287,6 +288,16 @@ class _WatchedEngine(SimEngine):
             adapters.add(one.ask.adapter)
             if self._may_join(one, held_adapters):
                 yield one
+
+    def _within_step(self, waiting, used_tokens: int):
+        """Yields the requests that a step has tokens for, if their restores took no time."""
+        options, shared = self.options, self._scenario.traffic.system_tokens
+        for one in waiting:
+            if used_tokens >= options.step_tokens:
+                return
+            yield one
+            own = 0 if one.ask.is_stored else max(0, len(one.ask.conversation) - shared)
+            used_tokens += min(own + QUESTION_TOKENS, options.chunk_tokens or options.step_tokens)
 
     def _cached_blocks(self, request: Any) -> list[int]:
         """Returns the blocks of full attention with which vLLM's cache could begin a request."""
