@@ -410,3 +410,27 @@ def test_config_json_gives_the_engines_size_of_a_token_or_none(cache_configs, tm
             kv_memory(caches, config).layouts, config.kv_cache_groups, strict=True
         )
     )
+
+
+def test_a_step_that_only_copies_states_gives_their_blocks_back(cache_configs):
+    """vLLM would wait for a step that computes, although that may need these very blocks."""
+    options = {"async_scheduling": True, "has_priorities": True, "num_blocks": 37}
+    engine = SimEngine(SimWorld(family_model(cache_configs["Granite 4"], match_unit=16, **options)))
+    unstored = {"extra_args": {"kv_transfer_params": {"max_offload_tokens": 0}}}
+    engine.add(range(383), 1, sampling=unstored, priority=1)
+    engine.schedule()
+    engine.add(range(400, 500), 1, sampling=unstored)
+    engine.schedule()
+    engine.complete()
+    engine.complete()
+    batch = engine.schedule()
+    assert len(batch.output.preempted_req_ids) == 2
+    targets = [one.dst_block_id for one in batch.output.kv_cache_block_copies]
+    pool = engine.scheduler.kv_cache_manager.block_pool
+    assert targets
+    assert all(pool.blocks[block_id].ref_cnt for block_id in targets)
+    engine.complete()
+    assert pool.get_num_free_blocks() == 36
+    # Another connector's load does not wait for the GPU.
+    assert not any(map(engine.site.memories[0].stream.uses, targets))
+    engine.drain()

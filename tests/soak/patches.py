@@ -92,6 +92,9 @@ PROBES: Final = {
     "free the blocks of a failed step": Probe(
         VllmScheduler, "recover", changes=lambda ours, _: len(ours._scheduler.deferred_frees)
     ),
+    "free the blocks of a step that only copies": Probe(
+        VllmScheduler, "free_copied", changes=lambda ours: len(ours._scheduler.deferred_frees)
+    ),
     "search its pool by vLLM's rules, with a copy of this object": Probe(GroupRules, "_search"),
     "count a window's margin in that search, with a copy of this object": Probe(
         manager, "_with_margin", lambda wider, config: wider is not config

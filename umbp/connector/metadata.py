@@ -148,6 +148,7 @@ class StepMetadata(KVConnectorMetadata):
     last_pin_id: int = 0  # Pins up to this one end, unless a load of this step takes them.
     unread: list[int] = attrs.field(factory=list)  # Loads that this step need not wait for.
     zeroes_blocks: bool = False  # Loads must come after that.
+    only_copies: bool = False  # The step copies blocks, but has no pass that its result waits for.
     reset_job_id: int = 0  # Transfers up to this one are older than vLLM's last reset.
     empties_disk: bool = False  # The first step after this engine has reset a pool with a disk.
     # These are for ``umbp.connector.identity.changes``.

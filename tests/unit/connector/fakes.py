@@ -203,5 +203,6 @@ def step_output(
         preempted_req_ids=set(preempted),
         finished_req_ids=set(finished),
         kv_connector_block_state=state,
+        kv_cache_block_copies=None,
         has_sync_kv_loads=False,
     )

@@ -114,7 +114,16 @@ class Outcomes:
                 return
 
     def _receive(self) -> None:
-        self.mail.note_receipt(self._steps.receive(self._driver.clock()).source.message)
+        message = self._steps.receive(self._driver.clock()).source.message
+        self.mail.note_receipt(message)
+        if message.only_copies:
+            self._free_copied()
+
+    def _free_copied(self) -> None:
+        """Frees the blocks of vLLM's copies, unless the end of a later step will."""
+        later = (one.computes or one.source.message.only_copies for one in self._steps.under_way)
+        if self._scheduler is not None and not any(later):
+            self._scheduler.free_copied()
 
     def lose(self, count: int | None = None) -> None:
         """Gives up the oldest steps, or all. Any KV in vLLM's cache may build on theirs."""
@@ -132,6 +141,7 @@ class Outcomes:
             self._lazy.take_notes()
         assert self._scheduler is not None
         self._scheduler.recover(sum(step.computes for step in self._steps.under_way))
+        self._free_copied()
         for context in list(self._driver.core.requests.values()):
             if context.is_admitted and context.source.num_computed_tokens:
                 self._driver.give(KvRejected(context.request_id, None))

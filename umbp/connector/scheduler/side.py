@@ -283,6 +283,7 @@ class SchedulerSide:
         if not self._refresh_timing.puts_off(metadata, computes=computes, starts_requests=starts):
             metadata.refreshes = self._prefixes.take_plans()
         metadata.reset_job_id = self._resets.last_job_id
+        metadata.only_copies = not computes and bool(output.kv_cache_block_copies)
         if self._overlap is not None:
             metadata.zeroes_blocks = bool(output.new_block_ids_to_zero)
             metadata.last_pin_id = self._overlap.last_pin_id

@@ -81,5 +81,6 @@ class Step(Protocol):
     preempted_req_ids: set[str] | None
     finished_req_ids: set[str]
     new_block_ids_to_zero: list[int] | None
+    kv_cache_block_copies: Sequence[object] | None
     has_sync_kv_loads: bool
     kv_connector_block_state: BlockState

@@ -190,6 +190,10 @@ HOOKS: Final = (
     Hook(_SCHEDULER, "free the blocks of a failed step",
          _FAILURES, writes="processed_step_seq", calls="_drain_deferred_frees",
          fields="defer_block_free sched_step_seq", where=_IN_SCHEDULER, ask=_ASK_FAULT),
+    Hook(_SCHEDULER, "free the blocks of a step that only copies",
+         "cases/test_model_families.py", writes="sched_step_seq processed_step_seq",
+         calls="_drain_deferred_frees", where=_IN_SCHEDULER,
+         ask="counting a step with copies as one that writes KV"),
     # ---------------------------------------------------------------- hits
     Hook(_COORDINATOR, "search its pool by vLLM's rules, with a copy of this object",
          _SEARCH, writes="block_pool single_type_managers", calls="find_longest_cache_hit",

@@ -98,6 +98,18 @@ class VllmScheduler:
         if hasattr(self._scheduler, "_unreserve_parked"):  # Since vLLM 0.34.
             self._scheduler._unreserve_parked(request)
 
+    def free_copied(self) -> None:
+        """Frees the blocks that vLLM holds for its copies. No step may use the GPU now.
+
+        vLLM holds them until a step has computed. If it has preempted all requests in the step of
+        the copies, the next one may need these very blocks.
+        """
+        scheduler = self._scheduler
+        if scheduler.deferred_frees:
+            scheduler.sched_step_seq += 1
+            scheduler.processed_step_seq += 1
+            scheduler._drain_deferred_frees()
+
     # ------------------------------------------------------------ resets
 
     def reset_despite_pins(self, owner: PinOwner) -> None:

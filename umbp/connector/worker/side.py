@@ -133,6 +133,8 @@ class WorkerSide:
         """Implements ``bind_connector_metadata``."""
         if self._loads or self._stores:
             self._drop_unsent()
+        if metadata.only_copies and self._make_fence is not None:
+            self._make_fence()()  # The result of this step frees the blocks of its copies.
         self._step = metadata.number
         self._outbox.catch_up(metadata)
         if self._refreshes:
