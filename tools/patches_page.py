@@ -58,6 +58,10 @@ the patch that is needless.
    engine.
 
 `connector/vllm_compat/unfilled.py` has the rule for the first two, which all releases have.
+
+vLLM can also hang beside any connector that loads. With asynchronous scheduling, it keeps the
+blocks of its copies until a step has computed, also if that step needs them. umbp frees them.
+`tests/cases/test_model_families.py` shows the hang without umbp.
 """
 _NOTES: Final = {Need.LORA: ", only with LoRA", Need.OPTIONAL: ", optional"}
 

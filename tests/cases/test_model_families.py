@@ -15,6 +15,7 @@ from typing import Any
 
 import pytest
 import torch
+from bare_scheduler import BareScheduler
 from families import ENGINES, FAMILIES, MORE_HYBRIDS
 from partial_restores import check_partial_restores, serve
 from sim_driver import ROUGH, rough_actions, rough_engine, settle
@@ -434,3 +435,21 @@ def test_a_step_that_only_copies_states_gives_their_blocks_back(cache_configs):
     # Another connector's load does not wait for the GPU.
     assert not any(map(engine.site.memories[0].stream.uses, targets))
     engine.drain()
+
+
+@pytest.mark.parametrize("has_connector", [False, True])
+def test_vllm_hangs_beside_a_connector_after_a_step_that_only_copies(cache_configs, has_connector):
+    """The same steps without umbp. vLLM defers its frees only beside a connector."""
+    options = {"async_scheduling": True, "has_priorities": True, "num_blocks": 37}
+    model = family_model(cache_configs["Granite 4"], match_unit=16, **options)
+    vllm = BareScheduler(model, has_connector=has_connector)
+    vllm.add("low", range(383), priority=1)
+    first = vllm.plan()
+    vllm.add("high", range(400, 500))
+    for step in (first, vllm.plan()):
+        vllm.scheduler.update_from_output(*step)
+    output = vllm.step()
+    assert output.preempted_req_ids == {"low", "high"}
+    assert output.kv_cache_block_copies
+    hangs = not any(vllm.step().num_scheduled_tokens for _ in range(4))
+    assert hangs == has_connector, "vLLM has mended this: VllmScheduler.free_copied is needless"

@@ -5,53 +5,21 @@ Each test passes while vLLM has the fault. If one fails in ``make next``, its me
 no longer needs for that release. contributing/patches.md lists them.
 """
 
-import copy
 from unittest import mock
 
-from vllm.sampling_params import SamplingParams
-from vllm.v1.core.sched.async_scheduler import AsyncScheduler
-from vllm.v1.core.sched.scheduler import Scheduler
-from vllm.v1.request import Request
+from bare_scheduler import BareScheduler
 
 from umbp.sim.models import EngineOptions, ModelKind, sim_model
 from umbp.sim.releases import vllm_is_before
-from umbp.sim.workers import runner_output
 
 
-class Vllm:
+def bare(**options):
     """A dense model has blocks of 4 tokens. A hybrid has blocks of 8, and a match unit of 2."""
-
-    def __init__(self, **options):
-        model = sim_model(EngineOptions(**options))
-        config = copy.copy(model.vllm_config)
-        config.kv_transfer_config = None
-        self.scheduler = (AsyncScheduler if model.options.async_scheduling else Scheduler)(
-            vllm_config=config,
-            kv_cache_config=model.kv_cache_config,
-            structured_output_manager=model.structured_output,
-            block_size=model.block_tokens,
-            hash_block_size=model.hash_tokens,
-        )
-        self.cache, self._hasher = self.scheduler.kv_cache_manager, model.hasher
-
-    def add(self, name, prompt, answer=1, priority=0):
-        sampling = SamplingParams(max_tokens=answer, ignore_eos=True)
-        request = Request(
-            name, list(prompt), sampling, None, priority=priority, block_hasher=self._hasher
-        )
-        self.scheduler.add_request(request)
-        return request
-
-    def step(self):
-        output = self.scheduler.schedule()
-        names = list(output.num_scheduled_tokens)
-        tokens = [[] if self.scheduler.requests[one].is_prefill_chunk else [9] for one in names]
-        self.scheduler.update_from_output(output, runner_output(names, tokens, None))
-        return output
+    return BareScheduler(sim_model(EngineOptions(**options)))
 
 
 def test_vllm_copies_a_block_before_it_is_filled():
-    vllm = Vllm(kind=ModelKind.HYBRID, num_blocks=40, step_tokens=96)
+    vllm = bare(kind=ModelKind.HYBRID, num_blocks=40, step_tokens=96)
     turn = vllm.add("turn", range(7))
     while not turn.is_finished():
         vllm.step()
@@ -63,7 +31,7 @@ def test_vllm_copies_a_block_before_it_is_filled():
 
 
 def test_vllm_keeps_the_hashes_of_a_request_that_it_preempts_in_the_same_step():
-    vllm = Vllm(num_blocks=15, step_tokens=20, has_priorities=True, chunk_tokens=16)
+    vllm = bare(num_blocks=15, step_tokens=20, has_priorities=True, chunk_tokens=16)
     victim = vllm.add("victim", range(52), priority=1)
     vllm.step()
     vllm.add("urgent", range(100, 104), answer=2)
@@ -76,7 +44,7 @@ def test_vllm_keeps_the_hashes_of_a_request_that_it_preempts_in_the_same_step():
 
 
 def test_only_vllm_0_31_caches_a_state_that_the_next_token_changes():
-    vllm = Vllm(kind=ModelKind.HYBRID, num_blocks=40, async_scheduling=True)
+    vllm = bare(kind=ModelKind.HYBRID, num_blocks=40, async_scheduling=True)
     request = vllm.add("first", range(6), answer=3)
     while request.num_computed_tokens <= 6:
         vllm.scheduler.schedule()
@@ -87,7 +55,7 @@ def test_only_vllm_0_31_caches_a_state_that_the_next_token_changes():
 
 
 def test_vllm_reserves_too_few_blocks_for_a_load_with_a_window():
-    vllm = Vllm(kind=ModelKind.WINDOW, num_blocks=24, max_tokens=64, step_tokens=8)
+    vllm = bare(kind=ModelKind.WINDOW, num_blocks=24, max_tokens=64, step_tokens=8)
     scheduler, loads = vllm.scheduler, {"first": (32, True), "second": (28, True)}
     scheduler.connector = mock.MagicMock()
     scheduler.connector.get_num_new_matched_tokens = lambda one, _: loads[one.request_id]
