@@ -2,13 +2,15 @@
 """Scenarios that ``make soak`` has shrunk. Paste a new one here, and name it after its rule."""
 
 import pytest
+from bare_scheduler import BareScheduler
 from soak.engine import ScenarioEngine, open_world
 from soak.models import model_of
+from soak.promises import NoIdling
 from soak.runner import calm_down, check
 from soak.scenario import Scenario
 from soak.traffic import Traffic
 
-from umbp.sim.models import EngineOptions, ModelKind, Sibling
+from umbp.sim.models import EngineOptions, ModelKind, Sibling, sim_model
 from umbp.sim.releases import hybrid_may_run_ahead, vllm_is_before
 
 pytestmark = pytest.mark.usefixtures("quiet_simulation")
@@ -169,7 +171,8 @@ def test_a_state_is_stored_in_the_step_that_reports_the_end_of_a_request_with_th
     check(scenario)
 
 
-def test_loads_of_another_connector_that_block_each_other_are_no_finding():
+@pytest.mark.parametrize("short_prompts", [0, 1])
+def test_loads_of_another_connector_that_block_each_other_are_no_finding(short_prompts):
     sibling = Sibling(is_first=True, load_percent=100, fail_percent=0)
     scenario = Scenario(
         options=EngineOptions(
@@ -179,8 +182,28 @@ def test_loads_of_another_connector_that_block_each_other_are_no_finding():
     engine = ScenarioEngine(scenario, open_world(scenario, model_of(scenario)))
     engine.add(list(range(37)), 1)
     engine.add(list(range(100, 132)), 1)
+    engine.watchers.append(NoIdling(engine))
+    for _ in range(4):
+        engine.step()
+    for _ in range(short_prompts):  # It fits, but vLLM stops at a load that lacks room.
+        engine.add([200], 1)
     calm_down(engine)
     assert engine.vllm_hangs
+
+
+def test_loads_with_a_window_block_each_other_without_umbp():
+    options = EngineOptions(
+        kind=ModelKind.WINDOW, num_blocks=25, max_tokens=64, step_tokens=8, margin_tokens=3
+    )
+    vllm = BareScheduler(sim_model(options), has_connector=True)
+    hits = vllm.scheduler.connector.hits = {"first": 28, "second": 32}
+    requests = [vllm.add("first", range(35)), vllm.add("second", range(100, 135))]
+    vllm.step()
+    mended = "vLLM has mended this: remove it from docs/models.md and from soak/alone.py"
+    assert all(one.num_computed_tokens for one in requests), mended
+    vllm.step(loaded=hits)
+    vllm.add("short", [200])
+    assert not any(vllm.step().num_scheduled_tokens for _ in range(4)), mended
 
 
 @compares

@@ -24,6 +24,7 @@ TURNOVERS_MAX: Final = 3
 """For a LoRA slot, then for a place or for room, and for a place after the request's load."""
 _OWN: Final = {wait for wait, row in WAITS.items() if row.limit} | {Wait.OTHER_LOAD}
 _HELD: Final = (Wait.RESERVED, Wait.STORE, Wait.ADAPTER)
+_QUEUED: Final = (RequestStatus.WAITING, RequestStatus.PREEMPTED)
 
 
 class Starved(OracleError):
@@ -55,6 +56,12 @@ def _has_evicted_hit(engine: ScenarioEngine, request: Request) -> bool:
     """The pool may lose a hit after its lookup. umbp then still has something to load."""
     context = engine.connector.scheduler_side.core.requests.get(request.request_id)
     return not engine.scenario.is_fault_free and context is not None and context.hit_end_tokens > 0
+
+
+def _lacks_room_after_other_load(engine: ScenarioEngine, request: Request) -> bool:
+    """vLLM does not ask umbp about such a request, so in an idle engine only room can lack."""
+    is_loaded = request.num_computed_tokens and request.status in _QUEUED
+    return bool(is_loaded) and _wait_of(engine, request) is Wait.OTHER_LOAD
 
 
 class WaitsEnd(Watcher):
@@ -120,6 +127,8 @@ class NoIdling(Watcher):
         engine, side = self.engine, self.engine.connector.scheduler_side
         queue = [one for one in _queue(engine) if not one.num_computed_tokens]
         waits = {_wait_of(engine, one) for one in queue}
+        if any(_lacks_room_after_other_load(engine, one) for one in _queue(engine)):
+            waits.add(Wait.ROOM)
         # vLLM stops at a request that lacks room, and none may pass one that waits for stores.
         if not queue or (not side.core.parked_loads and waits & {Wait.ROOM, Wait.STORE}):
             return []

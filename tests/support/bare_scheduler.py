@@ -9,19 +9,21 @@ from vllm.distributed.kv_transfer.kv_connector.v1 import KVConnectorBase_V1, Sup
 from vllm.sampling_params import SamplingParams
 from vllm.v1.core.sched.async_scheduler import AsyncScheduler
 from vllm.v1.core.sched.scheduler import Scheduler
+from vllm.v1.outputs import KVConnectorOutput
 from vllm.v1.request import Request
 
 from umbp.sim.workers import runner_output
 
 
 class _IdleConnector(KVConnectorBase_V1, SupportsHMA):
-    """Finds nothing and holds nothing."""
+    """Holds nothing. It finds only the tokens that a test puts into ``hits``."""
 
     def __init__(self, config, role, kv_cache_config):  # As the scheduler names them.
         super().__init__(config, role, kv_cache_config)
+        self.hits = {}
 
-    def get_num_new_matched_tokens(self, *_):
-        return 0, False
+    def get_num_new_matched_tokens(self, request, _):
+        return self.hits.get(request.request_id, 0), request.request_id in self.hits
 
     def request_finished_all_groups(self, *_):
         return False, None
@@ -58,14 +60,16 @@ class BareScheduler:
         self.scheduler.add_request(request)
         return request
 
-    def plan(self):
+    def plan(self, loaded=()):
         """Returns a step and its result, for the scheduler's ``update_from_output``."""
         output = self.scheduler.schedule()
         names = list(output.num_scheduled_tokens)
         tokens = [[] if self.scheduler.requests[one].is_prefill_chunk else [9] for one in names]
-        return output, runner_output(names, tokens, None)
+        report = KVConnectorOutput(finished_recving=set(loaded)) if loaded else None
+        return output, runner_output(names, tokens, report)
 
-    def step(self):
-        output, result = self.plan()
+    def step(self, loaded=()):
+        """Runs a step, in which the loads of the named requests end."""
+        output, result = self.plan(loaded)
         self.scheduler.update_from_output(output, result)
         return output
