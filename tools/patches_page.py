@@ -62,6 +62,9 @@ the patch that is needless.
 vLLM can also hang beside any connector that loads. With asynchronous scheduling, it keeps the
 blocks of its copies until a step has computed, also if that step needs them. umbp frees them.
 `tests/cases/test_model_families.py` shows the hang without umbp.
+umbp does not mend the hang of another connector's loads with sliding windows, which
+[Models](../docs/models.md#a-second-connector-with-sliding-windows) describes.
+`tests/property/test_soak_findings.py` shows it without umbp.
 """
 _NOTES: Final = {Need.LORA: ", only with LoRA", Need.OPTIONAL: ", optional"}
 
