@@ -5,15 +5,13 @@ vLLM's check of KV memory at its start is not enough. It leaves out the states o
 and the copies that a hit inside a block needs.
 """
 
-import copy
 from collections import deque
 from collections.abc import Sequence
 from typing import Any, Final
 from unittest import mock
 
+from bare_scheduler import BareScheduler
 from vllm.sampling_params import SamplingParams
-from vllm.v1.core.sched.async_scheduler import AsyncScheduler
-from vllm.v1.core.sched.scheduler import Scheduler
 from vllm.v1.request import Request
 
 from umbp.fsm import Wait
@@ -27,15 +25,7 @@ _PATIENCE_STEPS: Final = 600
 def hangs_without_umbp(engine: SimEngine, requests: Sequence[SimRequest]) -> bool:
     """Takes over the prefix cache of a closed engine, and lets the requests go on there."""
     model = engine.world.model
-    config = copy.copy(model.vllm_config)
-    config.kv_transfer_config = None
-    scheduler = (AsyncScheduler if model.options.async_scheduling else Scheduler)(
-        vllm_config=config,
-        kv_cache_config=model.kv_cache_config,
-        structured_output_manager=model.structured_output,
-        block_size=model.block_tokens,
-        hash_block_size=model.hash_tokens,
-    )
+    scheduler = BareScheduler(model).scheduler
     scheduler.kv_cache_manager = engine.scheduler.kv_cache_manager
     twins = {one.request_id: (one.text, _twin(one, model.hasher)) for one in requests}
     for _, twin in twins.values():
@@ -47,7 +37,7 @@ def hangs_without_umbp(engine: SimEngine, requests: Sequence[SimRequest]) -> boo
         chunks = {name: twins[name][1].is_prefill_chunk for name in output.num_scheduled_tokens}
         under_way.append((output, chunks))
         vain_steps += 1
-        if len(under_way) == config.max_concurrent_batches:
+        if len(under_way) == model.vllm_config.max_concurrent_batches:
             output, chunks = under_way.popleft()
             tokens = [
                 [] if is_chunk else [twins[name][0].token(twins[name][1].num_tokens)]
