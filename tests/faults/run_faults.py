@@ -225,9 +225,9 @@ def _suffer(
     seconds: float,
 ) -> Result:
     """Sends requests to the engines before, during and after a fault."""
-    begun_s = time.time()
     # After the fault they run as long again, plus the time that a client takes to reconnect.
-    until_s = begun_s + BEFORE_S + 2 * seconds + 15.0
+    after_s = seconds + 15.0
+    until_s = time.time() + BEFORE_S + seconds + after_s
     with concurrent.futures.ThreadPoolExecutor(len(pair)) as pool:
         running = [pool.submit(_load, one, until_s) for one in pair]
         time.sleep(BEFORE_S)
@@ -237,8 +237,13 @@ def _suffer(
         if fault.kills_last:
             assert isinstance(running.pop().exception(), EngineError)
         reports: list[LoadReport] = [one.result() for one in running]
-    served = [one for report in reports for one in report.served]
     back_s = [_back_s(report, over_s) for report in reports]
+    for index, seen_s in enumerate(back_s):
+        # A fault that starts an engine can outlast the requests on a slow machine.
+        if seen_s is None and time.time() < over_s + after_s:
+            reports.append(_load(pair[index], over_s + after_s))
+            back_s[index] = _back_s(reports[-1], over_s)
+    served = [one for report in reports for one in report.served]
     return Result(
         mode=server.mode,
         fault=fault.name,
