@@ -112,6 +112,13 @@ def test_each_reason_stands_once_and_a_mended_fault_of_vllm_is_no_failure():
     assert findings.exit_status(list(findings.of_tests([Entry("a", "skipped")]))) == 3
 
 
+def test_a_list_that_lacks_a_new_setting_is_named_and_is_no_failure():
+    added = Entry("a", "failed", "AssertionError: vLLM has added keys: {'later'}")
+    found = list(findings.of_tests([added]))
+    assert findings.exit_status(found) == 0
+    assert "later" in findings.verdict(found, "0.99.0")
+
+
 def test_a_soak_that_fails_names_its_seed_or_its_error():
     log = "soak: seed 7 fails in chat: hang\nsoak: 1 failed\n"
     assert not list(findings.of_soak("one", 0, ""))

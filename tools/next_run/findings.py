@@ -23,7 +23,12 @@ PATCHES: Final = "All engines need names of contributing/patches.md that this vL
 RESTORED_SHARE_MIN: Final = 0.9
 """The timing of stores moves the hits of a small pool by a few percent."""
 
-_MENDED: Final = "vLLM has mended"
+_NEWS: Final = {
+    "vLLM has mended": "umbp may drop what it does against these faults",
+    "vLLM has added": "umbp works without these entries, but its lists should have them",
+}
+"""A test that fails with these words has found no fault of umbp. The values are titles."""
+
 _REASONS_MAX: Final = 12
 _WIDTH: Final = 100
 
@@ -113,17 +118,16 @@ def of_tests(entries: Sequence[Entry]) -> Iterator[Finding]:
     if not any(entry.outcome in ("passed", "failed") for entry in entries):
         yield Finding(Weight.OBSTACLE, "No test has run")
     failed: list[str] = []
-    mended: list[str] = []
+    news: dict[str, list[str]] = {title: [] for title in _NEWS.values()}
     for first, *others in sorted(groups.values(), key=len, reverse=True):
         more = f", and {len(others)} more" if others else ""
-        lines = mended if _MENDED in first.reason else failed
+        lines = next((news[_NEWS[words]] for words in _NEWS if words in first.reason), failed)
         lines.append(f"{first.reason[:400]} ({first.test}{more})")
     if len(failed) > _REASONS_MAX:
         failed[_REASONS_MAX:] = [f"{len(failed) - _REASONS_MAX} rarer reasons are in the log."]
     if failed:
         yield Finding(Weight.FAULT, "Tests fail", failed)
-    if mended:
-        yield Finding(Weight.NOTE, "umbp may drop what it does against these faults", mended)
+    yield from (Finding(Weight.NOTE, title, lines) for title, lines in news.items() if lines)
 
 
 def of_soak(name: str, status: int, log: str) -> Iterator[Finding]:

@@ -4,6 +4,7 @@
 from typing import Final
 
 from umbp.connector import vllm_compat
+from umbp.connector.vllm_compat.release import allows_any_release
 from umbp.doctor.finding import Finding, fail, ok, skip, warn
 from umbp.doctor.host import Host
 from umbp.doctor.plan import EnginePlan
@@ -41,7 +42,8 @@ def vllm(host: Host, _: EnginePlan) -> Finding:
         return fail("is not installed", advice)
     problem = vllm_compat.why_unsupported(found[1])
     if problem is not None:
-        return fail(problem, f"install {wanted}")
+        level = warn if allows_any_release(host.environment) else fail
+        return level(problem, f"install {wanted}")
     here = " ".join(found)
     if not vllm_compat.is_released(found[1]):
         return warn(f"{here} is not a release", f"use {wanted}")

@@ -89,6 +89,13 @@ def test_vllm(host: FakeHost, version: str | None, level: str) -> None:
     assert_found(found("vLLM", host), level, version or "")
 
 
+@pytest.mark.parametrize(("allowed", "level"), [("1", "warn"), ("0", "fail")])
+def test_an_unknown_vllm_fails_only_if_the_engine_refuses_it(host, allowed, level):
+    host.versions = {"vllm": "0.99.0"}
+    host.environment[vllm_compat.ALLOW_ANY] = allowed
+    assert_found(found("vLLM", host), level, "0.99.0 is not supported")
+
+
 @pytest.mark.parametrize(
     ("name", "module", "version", "level", "said"),
     [

@@ -280,7 +280,8 @@ def test_every_rule_of_the_engine_is_tried_on_the_doctor():
 
 def test_a_misspelt_flag_is_named_and_no_flag_of_vllm_is(parser, home, capsys):
     flags = dict.fromkeys(name[2:] for name in parser._option_string_actions)
-    assert ConfigFile({}, flags).misspelt_flags() == []
+    similar = ConfigFile({}, flags).misspelt_flags()
+    assert not similar, f"vLLM has added flags that the doctor takes for misspelt ones: {similar}"
     file = home / "vllm.yaml"
     file.write_text(yaml.safe_dump({"tensor-paralel-size": 2, "kv-transfer-config": umbp()}))
     main(["doctor", "--config", str(file)])
@@ -288,4 +289,7 @@ def test_a_misspelt_flag_is_named_and_no_flag_of_vllm_is(parser, home, capsys):
 
 
 def test_the_doctor_knows_the_keys_of_this_vllm():
-    assert set(transfer_keys(Host())) == {one.name for one in dataclasses.fields(KVTransferConfig)}
+    known = set(transfer_keys(Host()))
+    keys = {one.name for one in dataclasses.fields(KVTransferConfig)}
+    assert known <= keys
+    assert keys <= known, f"vLLM has added keys that umbp/doctor/engine.py lacks: {keys - known}"

@@ -9,10 +9,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import vllm
 from cli_calls import usage_error
 from fake_host import FakeHost, healthy_host
 
 from umbp.cli.main import main
+from umbp.connector.vllm_compat import why_unsupported
 from umbp.doctor import host as host_module
 from umbp.doctor.plan import EXTRA
 
@@ -197,7 +199,8 @@ def test_the_real_machine_is_fit_for_these_tests(capsys: pytest.CaptureFixture[s
         one["subject"]: one for one in json.loads(capsys.readouterr().out)["findings"]
     }
     assert found["backend"]["level"] == "ok"
-    assert found["vLLM"]["level"] == "ok"
+    # `make next` runs this on releases that umbp does not know.
+    assert found["vLLM"]["level"] == ("warn" if why_unsupported(vllm.__version__) else "ok")
     if has_mori:
         assert found["backend"]["what"] == "embedded, MORI 1.2.4"
         assert found["HIP runtime"]["level"] == "warn"

@@ -97,7 +97,8 @@ def test_the_settings_of_a_plugin_count_but_are_not_shown(model):
 
 def test_a_plain_engine_shows_all_its_settings(model):
     shown = identify(configure(model)).manifest["settings"]
-    assert [path for path, text in leaves(shown) if has_tag(text)] == []
+    paths = [path for path, text in leaves(shown) if has_tag(text)]
+    assert not paths, f"vLLM has added settings that identity/known.py does not show: {paths}"
 
 
 @pytest.mark.parametrize(
