@@ -1,6 +1,8 @@
 # SPDX-License-Identifier: Apache-2.0
 """Nodes and lookups while the master or another node is stopped, killed or full."""
 
+import os
+import signal
 import socket
 import time
 from collections.abc import Callable
@@ -64,8 +66,9 @@ def test_without_rdma_another_node_s_object_fails_to_load_once_as_a_whole(
 
 
 def test_a_killed_node_s_objects_fail_to_load_until_the_master_misses_it(
-    start_peer: Callable[[], PeerProcess], master: Master
+    start_peer: Callable[[], PeerProcess], start_master: Callable[..., Master]
 ) -> None:
+    master = start_master(missed_heartbeats=2)
     first, second = start_peer(), start_peer()
     for node in (first, second):
         node.run(node_calls.open_pool, master.options)
@@ -83,6 +86,29 @@ def test_a_killed_node_s_objects_fail_to_load_until_the_master_misses_it(
     # Now no node has it, so it is stored again.
     assert second.run(peer_calls.store, A).bytes_moved == OBJECT_BYTES
     assert second.run(peer_calls.load, {"a": 3}).outcome is DONE
+
+
+def test_only_a_new_master_finds_the_objects_of_a_node_that_was_taken_for_dead(
+    start_peer, start_master
+):
+    master = start_master(missed_heartbeats=2)
+    node, asker = start_peer(), start_peer()
+    node.run(node_calls.open_pool, master.options)
+    asker.run(node_calls.open_lookup, master.options)
+    node.run(peer_calls.fill, {0: 1, 1: 2})
+    node.run(peer_calls.until_done, "store", A)
+    asker.run(peer_calls.until_found, A)
+    os.kill(node.process_id, signal.SIGSTOP)
+    until(lambda: asker.run(peer_calls.look_up, A) == [False])
+    os.kill(node.process_id, signal.SIGCONT)
+    for objects in (A, B):
+        node.run(peer_calls.until_done, "store", objects)
+    asker.run(peer_calls.until_found, B)
+    assert asker.run(peer_calls.look_up, A) == [False], "MORI has mended this: see docs/mori.md"
+
+    master.kill()
+    master.start()
+    asker.run(peer_calls.until_found, A)
 
 
 def test_a_closed_node_s_objects_are_gone_at_once(

@@ -33,7 +33,7 @@ class Cluster:
         self.engines = Engines(folder, rdma_environment())
         with self.network.hub.entered():
             address = MasterAddress(self.network.hub.address, free_port())
-            settings = {"trust_network": True, "log_level": "warn"}
+            settings = {"trust_network": True, "log_level": "warn", "missed_heartbeats": 2}
             self.master = Master(folder / "master.log", settings, address)
             self.master.start()
 

@@ -110,9 +110,7 @@ class MasterServer(Master):
     mode = "distributed"
 
     def __init__(self, folder: Path, engines: Engines) -> None:
-        # Dead nodes expire after 30 s, as by default. If a master of MORI 1.2.4 is paused for
-        # longer, it may never list the nodes' earlier objects again.
-        super().__init__(folder / "master.log", {"missed_heartbeats": 15})
+        super().__init__(folder / "master.log")
         self._engines = engines
 
     def start_engines(self) -> list[EngineProcess]:

@@ -29,7 +29,10 @@ def _state(task: Path) -> str:
 
 @attrs.define(eq=False)
 class Master:
-    """A master on this host that misses a dead node after four seconds."""
+    """A master on this host. It misses a dead node after 30 s, as by default.
+
+    MORI 1.2.4 then forgets the node's objects for good, so a pause in a test must stay below that.
+    """
 
     log_path: Path
     settings: dict[str, Any] = attrs.field(factory=dict)
@@ -49,7 +52,7 @@ class Master:
     def start(self) -> None:
         settings = {
             "heartbeat_ttl_s": HEARTBEAT_TTL_S,
-            "missed_heartbeats": 2,
+            "missed_heartbeats": 15,
             "metrics_port": self.metrics_port,
             **self.settings,
         }
