@@ -50,7 +50,7 @@ def test_every_configuration_that_a_page_shows_is_taken(place: str, config: dict
 
 def test_the_example_for_a_program_gives_a_configuration_that_is_taken() -> None:
     page = (ROOT / "docs/quickstart.md").read_text(encoding="utf-8")
-    (example,) = re.findall(r"```python\n(.*?)^llm = ", page, re.M | re.S)
+    (example,) = re.findall(r"```python\n(.*?)^if __name__", page, re.M | re.S)
     names: dict[str, Any] = {}
     exec(example, names)
     assert names["umbp"].kv_connector == "UMBPConnector"
