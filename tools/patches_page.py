@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from umbp.connector.vllm_compat.hooks import HOOKS, Hook, Need
+from umbp.connector.vllm_compat.hooks import HOOKS, Hook, Need, Stake
 from umbp.connector.vllm_compat.release import NEWEST, OLDEST, SUPPORTED
 
 _HEAD: Final = f"""\
@@ -19,18 +19,25 @@ _HEAD: Final = f"""\
 
 vLLM's connector interface lacks some things that umbp needs. So umbp replaces methods of vLLM,
 writes some of its fields, and finds objects on the call stack. Each release of vLLM can break such
-a patch. This page shows the table in `umbp/connector/vllm_compat/hooks.py`.
+a patch. This page shows the table in `umbp/connector/vllm_compat/hooks.py`, sorted by what is at
+stake without a patch. Begin a port at the top.
+
+vLLM loads umbp's plugin in every engine. On a release that umbp refuses, the plugin only registers
+the connector's names. Otherwise it wraps methods of `EngineArgs`, `VllmConfig`, `EngineCore` and
+`WorkerBase`, and a function of the chat renderer. These do their usual work without the connector.
 
 An engine checks the table's names at its start, and refuses a vLLM that lacks one. It does not
 refuse for a row that says "optional". `make next` reports every name that a new release lacks.
 Both check only that a name exists. The row's test shows that the patch still works.
 
 In the tables, "all" releases are vLLM {SUPPORTED}. Source files are below `umbp/`, and tests below
-`tests/`.
-
+`tests/`. A row without a source file only reads or calls names that are no part of the connector
+interface.
+"""
+_TAIL: Final = """\
 ## Add a patch
 
-1. Add a row to the table, with a test that fails without the patch.
+1. Add a row to the table, with its stake and a test that fails without the patch.
 2. Replace a method with `intercept` or `intercept_class` from `vllm_compat/patching.py`. They
    refuse a name that the table lacks. The same file has the searches of the call stack.
 3. Run `make docs`.
@@ -84,19 +91,14 @@ def patches_page() -> str:
 def _sections() -> Iterator[str]:
     serving = [hook for hook in HOOKS if hook.need is not Need.TOOL]
     yield _HEAD
-    yield "## What an engine patches\n"
-    yield (
-        "vLLM loads umbp's plugin in every engine. The plugin wraps methods of `EngineArgs`,\n"
-        "`VllmConfig`, `EngineCore` and `WorkerBase`, which do their usual work without umbp's\n"
-        "connector.\n"
-    )
-    yield from _table([hook for hook in serving if hook.where], has_asks=True)
-    yield "## What an engine only reads or calls\n"
-    yield "These names are no part of the connector interface, and umbp does not import them.\n"
-    yield from _table([hook for hook in serving if not hook.where])
+    for stake in Stake:
+        yield f"## At stake: {stake.name.lower()}\n"
+        yield f"{stake.value}\n"
+        yield from _table([hook for hook in serving if hook.stake is stake], has_asks=True)
     yield "## What only a tool patches\n"
     yield "These changes stay in the process of `umbp doctor`, `umbp demo` or `umbp sim`.\n"
     yield from _table([hook for hook in HOOKS if hook.need is Need.TOOL])
+    yield _TAIL
 
 
 def _table(hooks: list[Hook], *, has_asks: bool = False) -> Iterator[str]:

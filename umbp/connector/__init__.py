@@ -13,8 +13,10 @@ def __getattr__(name: str) -> Any:
     if name in __all__:
         from umbp.connector.plugin import log_with_vllm
         from umbp.connector.vllm_compat import check_release
+        from umbp.connector.vllm_compat.engine import refuse_unknown_release
 
         log_with_vllm()
+        refuse_unknown_release()
         check_release()
         from umbp.connector.connector import UMBPConnector
 

@@ -20,6 +20,7 @@ from umbp.connector.vllm_compat.embeddings import keep_choice_of_embeddings
 from umbp.connector.vllm_compat.engine import has_rust_frontend, is_server, spans_nodes
 from umbp.connector.vllm_compat.nodes import before_kv_caches, promise_fingerprints
 from umbp.connector.vllm_compat.prompt_ids import guard_chat_template
+from umbp.connector.vllm_compat.release import why_refused
 from umbp.connector.vllm_compat.running import around_each_load, on_each_worker
 from umbp.errors import UmbpError
 
@@ -30,34 +31,50 @@ logger = logging.getLogger(__name__)
 
 
 def register() -> None:
-    """Adds the connector to vLLM's registry. vLLM calls this in each of its processes."""
-    for name in (CONNECTOR, OLD_CONNECTOR):
-        register_class(name, "umbp.connector")
+    """Adds the connector to vLLM's registry, and patches a vLLM that umbp does not refuse.
+
+    vLLM calls this in each of its processes, also for engines without umbp.
+    """
+    with _sparing_other_engines("register its connector"):
+        for name in (CONNECTOR, OLD_CONNECTOR):
+            register_class(name, "umbp.connector")
+    with _sparing_other_engines("patch vLLM"):
+        if why_refused() is None:
+            check_each_engine_config(_check_configuration, _check_arguments)
+            guard_embeddings()
+            guard_chat_template()
+            _patch_imported()
+
+
+@contextlib.contextmanager
+def _sparing_other_engines(action: str) -> Iterator[None]:
+    """Lets an engine start on a changed vLLM. If it has umbp, ``check_hooks`` refuses it later."""
+    try:
+        yield
+    except Exception as error:
+        logger.warning(
+            "umbp cannot %s, which matters only to an engine with umbp: %r", action, error
+        )
+
+
+def _patch_imported(vllm_config: Any = None) -> None:
+    """Patches vLLM's workers and its engine, which vLLM may import only after its plugins."""
+    before_kv_caches(_compare_ranks, imports=spans_nodes(vllm_config))
     on_each_worker(_watch_loads)
-    guard_embeddings()
-    guard_chat_template()
-    before_kv_caches(_compare_ranks)
-    check_each_engine_config(_check_configuration, _check_arguments)
 
 
 def guard_embeddings() -> None:
     """Leaves ``enable_mm_embeds`` to the user, unless another connector may need it."""
-    keep_choice_of_embeddings(_is_only_umbp, _warn_of_embeddings)
-
-
-def _is_only_umbp(transfer: object) -> bool:
-    return {one.is_ours for one in listed_connectors(transfer)} == {True}
+    keep_choice_of_embeddings(_warn_of_embeddings)
 
 
 def _warn_of_embeddings(transfer: object) -> None:
-    connectors = listed_connectors(transfer)
-    if any(one.is_ours for one in connectors):
-        log_with_vllm()
-        logger.warning(
-            "vLLM has turned enable_mm_embeds on, which %s may need: clients can now send "
-            "embeddings, and a wrong one can crash the engine; admit only trusted clients",
-            " or ".join(one.name for one in connectors if not one.is_ours) or "another connector",
-        )
+    log_with_vllm()
+    logger.warning(
+        "vLLM has turned enable_mm_embeds on, which %s may need: clients can now send "
+        "embeddings, and a wrong one can crash the engine; admit only trusted clients",
+        " or ".join(one.name for one in listed_connectors(transfer) if not one.is_ours),
+    )
 
 
 def _compare_ranks(transfers: Sequence[object]) -> None:
@@ -99,11 +116,8 @@ def _our_options(transfer: Any) -> list[dict[str, Any]]:
 
 def _check_configuration(vllm_config: Any, outer_extra: dict[str, Any] | None = None) -> None:
     """Raises an error if umbp's connector is configured but cannot work. Warns of mistakes."""
-    from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory
-
-    # vLLM may have imported its workers and its engine only after its plugins.
-    on_each_worker(_watch_loads)
-    before_kv_caches(_compare_ranks, imports=spans_nodes(vllm_config))
+    with _sparing_other_engines("patch vLLM"):
+        _patch_imported(vllm_config)
     transfer = vllm_config.kv_transfer_config
     if transfer is not None and transfer.kv_connector == "MultiConnector":
         extra = transfer.kv_connector_extra_config
@@ -114,6 +128,8 @@ def _check_configuration(vllm_config: Any, outer_extra: dict[str, Any] | None = 
                 _check_configuration(own, extra)
     if transfer is None or transfer.kv_connector not in (CONNECTOR, OLD_CONNECTOR):
         return
+    from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory
+
     connector: Any = KVConnectorFactory.get_connector_class(transfer)
     if connector.__name__ != CONNECTOR:
         log_with_vllm()

@@ -94,7 +94,8 @@ def test_an_engine_starts_without_a_name_that_it_can_spare(name, monkeypatch):
 def test_the_check_imports_nothing_and_still_misses_a_module(monkeypatch):
     unused = "vllm.v1.worker.gpu_worker"
     monkeypatch.delitem(sys.modules, unused, raising=False)
-    monkeypatch.setattr(hooks, "HOOKS", (*HOOKS, hooks.Hook("v1.moved.Core", "", "")))
+    moved = hooks.Hook("v1.moved.Core", "", "", hooks.Stake.HITS)
+    monkeypatch.setattr(hooks, "HOOKS", (*HOOKS, moved))
     assert missing() == ["vllm.v1.moved.Core"]
     assert unused not in sys.modules
 

@@ -85,6 +85,16 @@ def test_an_engine_without_umbp_is_left_alone() -> None:
         assert EngineArgs.create_engine_config(None, vllm_config) is vllm_config
 
 
+@pytest.mark.parametrize("name", ["_registry", "register_connector"])
+def test_a_changed_registry_costs_other_engines_only_a_line(name, monkeypatch, caplog):
+    monkeypatch.setattr(KVConnectorFactory, "_registry", {})
+    monkeypatch.delattr(KVConnectorFactory, name)
+    plugin.register()
+    (line,) = caplog.messages
+    assert line.startswith("umbp cannot register its connector")
+    assert name in line
+
+
 @pytest.fixture
 def vllm_log(monkeypatch: pytest.MonkeyPatch) -> Iterator[io.StringIO]:
     """What vLLM's logger writes, when vLLM has configured it. umbp's is as Python makes it."""

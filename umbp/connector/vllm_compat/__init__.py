@@ -1,10 +1,14 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Hides the differences between releases of vLLM.
+"""Patches vLLM where its connector interface lacks a hook, and hides how its releases differ.
+
+``hooks.py`` lists every patch, and says what is at stake without it. ``patching.py`` replaces the
+methods. umbp patches no release that ``release.py`` refuses.
 
 No code outside this package asks which release it runs on. If only some releases need a piece of
 code, a comment names these releases. Delete the code when umbp no longer supports them.
 
-This package imports vLLM only inside functions, because ``umbp doctor`` also runs without vLLM.
+The modules that this file imports load vLLM only inside functions, because ``umbp doctor`` also
+runs without vLLM.
 """
 
 from umbp.connector.vllm_compat.engine import (

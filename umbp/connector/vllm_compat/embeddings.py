@@ -12,33 +12,35 @@ import logging
 from collections.abc import Callable
 from typing import Any
 
+from umbp.connector.listed import listed_connectors
 from umbp.connector.vllm_compat.patching import intercept_class
 
 
 @functools.cache
-def keep_choice_of_embeddings(
-    is_only_umbp: Callable[[object], bool], on_accept: Callable[[object], None]
-) -> None:
-    """Makes vLLM decide as without a connector, if ``is_only_umbp(kv_transfer_config)``.
+def keep_choice_of_embeddings(on_accept: Callable[[object], None]) -> None:
+    """Makes vLLM decide as without a connector, if the engine has only connectors of umbp.
 
-    Otherwise calls ``on_accept(kv_transfer_config)`` when vLLM overrides the user's choice.
+    Beside others, calls ``on_accept(kv_transfer_config)`` when vLLM overrides the user's choice.
     """
     from vllm.config import VllmConfig
 
     if not hasattr(VllmConfig, "_resolve_mm_embedding_inputs"):
         return  # This runs in engines without umbp, too. ``check_hooks`` refuses the others.
 
-    def resolve_without_umbp(resolve: Any, self: Any) -> None:
-        transfer, media = self.kv_transfer_config, _media_config(self)
-        if media is None or transfer is None:
-            resolve(self)
-        elif is_only_umbp(transfer):
-            resolve(_with(self, kv_transfer_config=None))
-        else:
-            was_enabled = media.enable_mm_embeds
-            resolve(self)
-            if media.enable_mm_embeds and not was_enabled:
-                on_accept(transfer)
+    def resolve_without_umbp(plain: Any, self: Any, /, *args: Any, **kwargs: Any) -> Any:
+        def resolve(config: Any) -> Any:
+            return plain(config, *args, **kwargs)
+
+        transfer = self.kv_transfer_config
+        ours = [one.is_ours for one in listed_connectors(transfer)]
+        if not any(ours) or (media := _media_config(self)) is None:
+            return resolve(self)
+        if all(ours):
+            return resolve(_with(self, kv_transfer_config=None))
+        was_enabled, result = media.enable_mm_embeds, resolve(self)
+        if media.enable_mm_embeds and not was_enabled:
+            on_accept(transfer)
+        return result
 
     intercept_class(VllmConfig, "_resolve_mm_embedding_inputs", resolve_without_umbp)
 

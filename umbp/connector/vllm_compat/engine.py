@@ -6,8 +6,8 @@ import sys
 from collections.abc import Callable
 from typing import Any
 
-from umbp.connector.vllm_compat.patching import intercept_class
-from umbp.connector.vllm_compat.release import installed_has, release_of
+from umbp.connector.vllm_compat.patching import calling_object, intercept_class
+from umbp.connector.vllm_compat.release import installed_has, release_of, why_refused
 from umbp.errors import ConfigError
 
 
@@ -43,6 +43,7 @@ def unwrap_config_errors() -> None:
     vLLM calls the connector while pydantic validates this class. pydantic wraps each ``ValueError``
     in its own error, whose last line is a link and not our message.
     """
+    refuse_unknown_release()  # This is the first patch at the import of ``connector.py``.
     from pydantic import ValidationError
     from vllm.config import VllmConfig
 
@@ -56,6 +57,24 @@ def unwrap_config_errors() -> None:
             raise
 
     intercept_class(VllmConfig, "__init__", initialize_and_unwrap)
+
+
+def refuse_unknown_release() -> None:
+    """Raises a ``ConfigError`` on an unsupported vLLM, in one line and without any patch.
+
+    vLLM asks for the connector's class while it validates ``VllmConfig``, before the model loads.
+    """
+    if why := why_refused():
+        if calling_object("vllm.config", "VllmConfig") is None:
+            raise ConfigError(why)
+        raise _PastPydantic(why) from ConfigError(why)
+
+
+class _PastPydantic(ValueError):
+    """pydantic wraps the text of a ``ValueError``, but passes on what ``__str__`` raises."""
+
+    def __str__(self) -> str:
+        raise ConfigError(*self.args) from None
 
 
 def hub_commit(model_config: Any) -> str:

@@ -38,7 +38,9 @@ def before_kv_caches(compare: Callable[[Sequence[object]], None], *, imports: bo
 
 @functools.cache
 def _wrap_core(core: Any, compare: Callable[[Sequence[object]], None]) -> None:
-    def compare_first(plain: Any, self: Any, /, vllm_config: Any, *args: Any, **kwargs: Any) -> Any:
+    def compare_first(plain: Any, self: Any, /, *args: Any, **kwargs: Any) -> Any:
+        configs = (one for one in (*args, *kwargs.values()) if hasattr(one, "parallel_config"))
+        vllm_config: Any = next(configs, None)  # An untested vLLM may pass it in another way.
         # On one node, and under Ray, all workers get this process's configuration.
         if spans_nodes(vllm_config) and vllm_config.parallel_config.nnodes_within_dp > 1:
             try:
@@ -46,7 +48,7 @@ def _wrap_core(core: Any, compare: Callable[[Sequence[object]], None]) -> None:
             except ConfigError as error:
                 _end_other_nodes(self.model_executor, f"ConfigError: {error}")
                 raise
-        return plain(self, vllm_config, *args, **kwargs)
+        return plain(self, *args, **kwargs)
 
     intercept_class(core, "_initialize_kv_caches", compare_first)
 

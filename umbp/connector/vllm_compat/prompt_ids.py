@@ -29,11 +29,11 @@ def guard_chat_template(*, imports: bool = False) -> None:
 
 @functools.cache
 def _patch(module: Any) -> None:
-    def takes_ids(plain: Callable[[Any], bool], renderer: Any) -> bool:
+    def takes_ids(plain: Callable[..., bool], renderer: Any, /, *args: Any, **kwargs: Any) -> bool:
         connectors = listed_connectors(renderer.config.kv_transfer_config)
         others = [one.name for one in connectors if not one.is_ours]
         if len(others) == len(connectors):
-            return plain(renderer)
+            return plain(renderer, *args, **kwargs)
         return not module._OFFLOAD_ONLY_CONNECTORS.issuperset(others)
 
     intercept_class(module, "_has_prompt_token_id_reuse_connector", takes_ids)
