@@ -12,7 +12,7 @@ from umbp.cli.main import main
 from umbp.connector.namespace import digest
 
 
-@pytest.fixture(params=["0.6.0", "0.7.1"])
+@pytest.fixture(params=["0.6.0", "0.7.1", "0.8.0"])
 def release(request):
     return RELEASES / request.param
 
@@ -32,6 +32,9 @@ def test_an_engine_with_the_same_manifest_finds_the_kv_under_its_own_namespace(d
     options = MemoryOptions(disk_path=disk, disk_capacity_bytes=1 << 30)
     (stored,) = MemoryBackend.list_kv_on_disk(options, 0)
     assert stored.manifest == report["manifest"]
+    settings = report["manifest"]["settings"]
+    if settings["additional_config"]:  # Since 0.8.0, files have only tags for these values.
+        settings["additional_config"] = {"team": "search", "level": 2}
     assert stored.namespace == digest(report["manifest"])
     assert (stored.object_count, stored.size_bytes) == (1, 64 << 10)
 

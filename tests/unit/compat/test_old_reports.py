@@ -15,7 +15,8 @@ def explain(capsys, status, *arguments):
 
 
 @pytest.mark.parametrize(
-    ("release", "row_count"), [("0.2.0", 254), ("0.3.0", 256), ("0.6.0", 255), ("0.7.1", 255)]
+    ("release", "row_count"),
+    [("0.2.0", 254), ("0.3.0", 256), ("0.6.0", 255), ("0.7.1", 255), ("0.8.0", 265)],
 )
 def test_manifests_of_both_formats_are_compared_in_every_field(capsys, release, row_count):
     first, second = (RELEASES / release / f"{kind}.manifest.json" for kind in ("memory", "disk"))
@@ -34,6 +35,7 @@ def test_manifests_of_both_formats_are_compared_in_every_field(capsys, release, 
         ("0.3.0", "cmpl-87d2108c200eab82-0-8b6c24b1"),
         ("0.6.0", "cmpl-89edcb96f7ab800b-0-884db533"),
         ("0.7.1", "request-3-8c693b0b"),
+        ("0.8.0", "request-3-963d51cd"),
     ],
 )
 def test_a_lookup_log_gives_every_lookup_and_its_first_missing_block(capsys, release, third_id):

@@ -3,13 +3,11 @@
 
 import json
 
-import pytest
-from old_releases import NAMES, RELEASES
+from old_releases import RELEASES
 
 from umbp.cli.main import main
 
 
-@pytest.mark.parametrize("release", NAMES)
 def test_old_traces_replay(release, tmp_path, capsys):
     traces = sorted((RELEASES / release / "traces").iterdir())
     assert traces

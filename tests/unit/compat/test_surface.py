@@ -8,7 +8,7 @@ import operator
 import attrs
 import public_surface
 import pytest
-from old_releases import NAMES, RELEASES
+from old_releases import RELEASES
 
 from umbp.backends.base import LookupPart
 from umbp.compat import options as old_options
@@ -17,7 +17,6 @@ from umbp.connector.config import read_options
 from umbp.options import option, option_table, parse_options
 
 pytestmark = pytest.mark.shared
-each_release = pytest.mark.parametrize("release", NAMES)
 
 
 def facts(release, kind):
@@ -27,23 +26,19 @@ def facts(release, kind):
     return found
 
 
-@each_release
 def test_options_stay_or_are_retired(release):
     gone = facts(release, "option") - set(public_surface.options())
     assert {line.split()[-1] for line in gone} <= old_options.RETIRED.keys()
 
 
-@each_release
 def test_commands_and_flags_stay(release):
     assert facts(release, "flag") - set(public_surface.flags()) == set()
 
 
-@each_release
 def test_metrics_keep_their_labels_and_the_values_of_these(release):
     assert facts(release, "metric") - set(public_surface.metrics()) == set()
 
 
-@each_release
 def test_public_names_stay_and_take_the_same_arguments(release):
     broken = []
     for line in sorted(facts(release, "name")):

@@ -1,0 +1,53 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Each namespace has the epoch that 0.8.0 read from the same two files.
+
+An older epoch would bring back KV that a reset has dropped, and any other would lose all KV.
+"""
+
+import contextlib
+import json
+import shutil
+
+import pytest
+from old_releases import RELEASES
+
+from umbp.backends.shared_epoch import SharedEpoch
+
+SAMPLES = RELEASES / "0.8.0" / "epoch_files"
+EPOCHS = json.loads((SAMPLES / "epochs.json").read_text())
+each_sample = pytest.mark.parametrize("sample", EPOCHS)
+
+
+def opened(folder, namespace):
+    source = SharedEpoch(folder / "epoch")
+    source.narrow_to(bytes.fromhex(namespace))
+    return contextlib.closing(source)
+
+
+def epochs(folder, namespaces):
+    with contextlib.ExitStack() as stack:
+        return {one: stack.enter_context(opened(folder, one)).current() for one in namespaces}
+
+
+@pytest.fixture
+def folder(sample, tmp_path):
+    for file in (SAMPLES / sample).iterdir():
+        shutil.copyfile(file, tmp_path / file.name)
+        (tmp_path / file.name).chmod(0o600)
+    return tmp_path
+
+
+@each_sample
+def test_every_namespace_keeps_its_epoch(sample, folder):
+    assert epochs(folder, EPOCHS[sample]) == EPOCHS[sample]
+
+
+@each_sample
+@pytest.mark.parametrize("namespace", ["aa" * 16, "cc" * 16], ids=["reset before", "never reset"])
+def test_a_new_reset_spares_the_other_namespaces(sample, folder, namespace):
+    before = EPOCHS[sample]
+    with opened(folder, namespace) as source:
+        epoch = source.advance()
+    assert epoch not in before.values()
+    # A reader without a namespace sees every reset.
+    assert epochs(folder, before) == before | {namespace: epoch, "": epoch}
