@@ -1,77 +1,48 @@
 # SPDX-License-Identifier: Apache-2.0
 """Does with real engines what operators and their users do."""
 
-import functools
 import random
-import shutil
 import time
-from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import attrs
 
-from soak.engines.answers import Judges, text
+from soak.engines.answers import text
 from soak.engines.ctrl_c import position
 from soak.engines.findings import LOST_HIT, Finding
 from soak.engines.in_process import InProcess
-from soak.engines.models import ADAPTERS, BATCH, MODELS, VERSIONS, Shelf, engine_settings
-from soak.engines.processes import Process, Processes
-from soak.engines.promises import Promises, Prompt, Site
+from soak.engines.interface import Request
+from soak.engines.launcher import Launcher
+from soak.engines.models import ADAPTERS, BATCH, MODELS, VERSIONS, copy_files
+from soak.engines.promises import OPENING, Prompt, Site
 from soak.engines.scenario import Scenario
 from soak.engines.server import Server
 from soak.engines.session import COME_BACK_S, Session
-from soak.engines.summary import Tally
 from soak.engines.users import Users
-from soak.engines.volumes import Volume
 
 _STALL_S: Final = 2.5
 """Longer than umbp waits for a read, and than the kernel remembers a file's attributes."""
 
 
-@attrs.frozen
-class Host:
-    """What all scenarios of a soak share."""
-
-    processes: Processes
-    shelf: Shelf
-    judges: Judges
-    volume: type[Volume]
-
-
 class Operator:
-    """Runs a scenario in a folder. Each public method is an action, apart from ``run``."""
+    """Each public method is an action, apart from ``begin`` and ``end``."""
 
-    def __init__(self, scenario: Scenario, host: Host, folder: Path, tally: Tally) -> None:
-        self._scenario, self._host, self._folder, self._tally = scenario, host, folder, tally
+    def __init__(self, scenario: Scenario, launcher: Launcher, chance: random.Random) -> None:
+        self._scenario, self._launcher, self._chance = scenario, launcher, chance
         self._setup, self._model = scenario.setup, MODELS[scenario.setup.model]
-        self._site, self._processes = Site(), list[Process]()
-        self._versions = dict.fromkeys(ADAPTERS if self._model.has_adapters else (), 0)
-        self._chance = random.Random()
-        self._users = Users(self._chance, self._model)
+        self._shelf, self._folder = launcher.host.shelf, launcher.folder
+        self._volume, self._tally, self._site = launcher.volume, launcher.tally, Site()
+        names = ADAPTERS[: self._setup.slots[1]] if self._model.has_adapters else ()
+        self._versions = dict.fromkeys(names, 0)
+        self._users = Users(chance, self._model, names)
 
-    def run(self, end_s: float) -> None:
-        """Begins no action after this time of the monotonic clock."""
-        self._volume = (self._host.volume if self._setup.has_disk else Volume)(self._folder)
-        try:
-            for name in self._versions:
-                self._copy_adapter(name)
-            self._tally.story.append("start")
-            self._now = self._start(weights=0)
-            for index, action in enumerate(self._scenario.actions):
-                if time.monotonic() > end_s:
-                    break
-                # Timing changes how often an action draws, which must not change the next one.
-                self._chance.seed(f"{self._scenario.seed} {index}")
-                self._tally.story.append(action)
-                getattr(self, action)()
-                self._tally.actions[action] += 1
-            self._stop(self._now)
-        finally:
-            for process in self._processes:
-                process.kill()
-            self._volume.close()
-            for process in self._processes:
-                process.join()
+    def begin(self) -> None:
+        for name in self._versions:
+            self._copy_adapter(name)
+        self._now = self._start(weights=0)
+
+    def end(self) -> None:
+        self._stop(self._now)
 
     # Users
 
@@ -113,34 +84,33 @@ class Operator:
     def reset(self) -> None:
         now = self._now
         now.reset(connector=True)
-        misses_disk = self._setup.has_disk and not now.promises.has_disk
-        now.promises.reset(now.weights, misses_disk=misses_disk)
+        now.note_reset()
         self._users.converse(now, self._users.chats[-2:])
 
     def reload_weights(self) -> None:
         now = self._now
         now.weights = 1 - now.weights
-        now.engine.reload_weights(self._host.shelf.weights(self._setup.model, now.weights))
-        now.reset(connector=True)
-        now.promises.lose_disk()  # It shares no KV from now on.
-        now.promises.forget()
-        self._site.on_disk.clear()
+        for engine in now.engines:
+            engine.reload_weights(self._shelf.weights(self._setup.model, now.weights))
+        now.reset(connector=self._chance.random() < 0.5)
+        now.promises.change_weights()
         self._users.converse(now, self._users.chats[-2:])
-        now.promises.forget()  # umbp notices the weights in this step, and stores none of it.
 
     def update_adapter(self) -> None:
         """Follows the manual. A request may come between the new files and the unloading."""
-        now, name = self._now, self._chance.choice(ADAPTERS)
+        now, name = self._now, self._chance.choice(list(self._versions))
         now.settle()
         now.promises.forget(now.variants(name)[0])
         self._versions[name] = (self._versions[name] + 1) % VERSIONS
         now.files[name].append(self._copy_adapter(name))
         theirs = [attrs.evolve(one, adapter=name) for one in self._users.chats[-2:]]
         if self._chance.random() < 0.5:
-            self._note("with a request before it is loaded again")
+            self._tally.note("with a request before it is loaded again")
             now.ask(theirs[-1:])
-        now.engine.unload_adapter(name)
-        now.engine.load_adapter(name, self._folder / name)
+        now.outdate(name)
+        for engine in now.engines:
+            engine.unload_adapter(name)
+            engine.load_adapter(name, self._folder / name)
         del now.files[name][0]
         now.ask(theirs)
         self.recall()
@@ -223,7 +193,7 @@ class Operator:
         now.announce([*rehearsal, *requests])
         at = position(self._scenario.seed, self._tally.actions["interrupt"])
         line = now.engine.interrupt(rehearsal, requests, at)
-        self._note(f"at {line}" if line else "after the call, which has not reached the line")
+        self._tally.note(f"at {line}" if line else "after the call, which has not reached the line")
         self._tally.lines.update([line] if line else [])
         now.engine.stop()
         self._users.chats += new
@@ -231,10 +201,12 @@ class Operator:
 
     def start_second(self) -> None:
         """A second engine starts on the disk, may reset, and takes over when the first ends."""
-        first, chance = self._now, self._chance
+        first, chance, known = self._now, self._chance, self._users.chats[-BATCH:]
         first.settle()
         is_same, resets = chance.random() < 0.5, chance.random() < 0.5
-        self._note(f"with {'the same' if is_same else 'other'} weights" + ", and reset it" * resets)
+        self._tally.note(
+            f"with {'the same' if is_same else 'other'} weights" + ", and reset it" * resets
+        )
         second = self._start(first.weights if is_same else 1 - first.weights, has_disk=False)
         self._users.converse(second, self._users.some_requests())
         if resets:
@@ -242,8 +214,7 @@ class Operator:
             second.promises.forget()
             self._site.forget(second.weights)
             if is_same:
-                first.promises.forget()
-                first.promises.lose_disk()  # It may notice the reset after its next stores.
+                self._follow_reset(first, known)
         self.recall()
         self._users.converse(second, [self._users.new_request()])
         second.settle()
@@ -252,6 +223,17 @@ class Operator:
         self._now = second
         self._wait_for_disk(second)
         self.recall()
+
+    def _follow_reset(self, first: Session, known: list[Request]) -> None:
+        """An engine that shares KV must find none after an equal engine's reset."""
+        first.promises.forget()
+        if first.twin:
+            first.twin.outdate_all()
+        if first.promises.has_disk:
+            self._site.reset(first.weights)
+            first.ask(list({one.prompt[:OPENING]: one for one in known}.values()))
+            self._tally.counts["resets that an equal engine had to follow"] += 1
+        first.promises.lose_disk()  # It may notice the reset after its next stores.
 
     def _go_on(self, weights: int) -> None:
         """Starts the next engine, and asks it what the last one has worked on."""
@@ -262,52 +244,19 @@ class Operator:
         self.recall()
 
     def _start(self, weights: int, *, has_disk: bool = True) -> Session:
-        setup, host = self._setup, self._host
-        arguments, variables = engine_settings(
-            setup.model, setup.ranks, on_gpu=host.processes.on_gpu
-        )
-        log = self._folder / f"engine-{len(self._processes) + 1}.log"
-        self._processes.append(host.processes.start(log, variables | self._volume.variables))
-        engine = (Server if setup.is_served else InProcess)(self._processes[-1])
-        engine.start(
-            arguments
-            | {
-                "model": str(host.shelf.weights(setup.model, weights)),
-                "num_gpu_blocks_override": setup.blocks,
-                "max_num_batched_tokens": setup.step_tokens,
-                "kv_transfer_config": self._transfer_config(),
-            }
-        )
-        self._tally.counts["engines"] += 1
-        promises = Promises(self._site, self._model, has_disk=has_disk and setup.has_disk)
-        judge_of = functools.partial(host.judges.of, setup.model)
-        session = Session(engine, setup, weights, promises, judge_of, self._tally)
+        kind = Server if self._setup.is_served else InProcess
+        session = self._launcher.start(kind, self._site, weights, has_disk=has_disk)
         for name, version in self._versions.items():
-            engine.load_adapter(name, self._folder / name)
-            session.files[name] = [host.shelf.adapter(name, version).name]
+            for engine in session.engines:
+                engine.load_adapter(name, self._folder / name)
+            session.files[name] = [self._shelf.adapter(name, version).name]
         return session
-
-    def _transfer_config(self) -> dict[str, Any]:
-        setup = self._setup
-        small = "8MiB" if self._model.has_state or self._host.processes.on_gpu else "2MiB"
-        options = {
-            "total_capacity_bytes": small if setup.pool == "small" else "512MiB",
-            "lazy_offload": setup.pool == "lazy",
-            "lookup_async": setup.lookup_async,
-            "lookup_timeout_ms": 10_000,  # The host may be busy.
-        }
-        if setup.has_disk:
-            options |= {"disk_path": str(self._volume.path / "kv"), "disk_capacity_bytes": "1GiB"}
-        return {
-            "kv_connector": "UMBPConnector",
-            "kv_role": "kv_both",
-            "kv_connector_extra_config": options,
-        }
 
     def _stop(self, session: Session) -> None:
         if self._setup.blocks < max(self._model.blocks):
             session.settle()  # Only this tells whether copies have kept up.
-        session.engine.stop()
+        for engine in session.engines:
+            engine.stop()
         session.promises.shut_down()
 
     def _wait_for_disk(self, session: Session) -> None:
@@ -329,9 +278,6 @@ class Operator:
         return prompts[-1:] + self._chance.sample(prompts[:-1], min(BATCH - 1, len(prompts[:-1])))
 
     def _copy_adapter(self, name: str) -> str:
-        files = self._host.shelf.adapter(name, self._versions[name])
-        shutil.copytree(files, self._folder / name, dirs_exist_ok=True, copy_function=shutil.copy)
+        files = self._shelf.adapter(name, self._versions[name])
+        copy_files(files, self._folder / name)
         return files.name
-
-    def _note(self, details: str) -> None:
-        self._tally.story[-1] += f" {details}"

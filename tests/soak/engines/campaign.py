@@ -1,8 +1,10 @@
 # SPDX-License-Identifier: Apache-2.0
 """Runs scenarios with real engines until the time is over."""
 
+import contextlib
 import importlib.metadata
 import os
+import random
 import shutil
 import signal
 import tempfile
@@ -13,13 +15,15 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from soak.engines.actions import Host, Operator
+from soak.engines.actions import Operator
 from soak.engines.answers import Judges
 from soak.engines.findings import SOAK_ERROR, Finding
+from soak.engines.launcher import Host, Launcher
 from soak.engines.models import MODELS, Shelf
 from soak.engines.processes import START_S, Processes, Stopped
 from soak.engines.scenario import Scenario, draw
-from soak.engines.summary import Summary
+from soak.engines.summary import Summary, Tally
+from soak.engines.trainer import Trainer
 from soak.engines.volumes import best_volume
 from umbp.sim.releases import vllm_is_before
 
@@ -100,7 +104,7 @@ class _Campaign:
         folder, tally = self._folder / f"seed-{scenario.seed}", self.summary.begin()
         folder.mkdir()
         try:
-            Operator(scenario, self._host, folder, tally).run(self._end_s)
+            self._play(scenario, folder, tally)
             shutil.rmtree(folder)
         except (Exception, Stopped) as error:
             if self._host.processes.is_stopped:
@@ -112,3 +116,19 @@ class _Campaign:
             self.summary.add_failure(scenario, tally, finding, folder)
             print(f"soak: seed {scenario.seed} fails in {tally.story[-1]}: {finding}", flush=True)
         self.summary.add(scenario, tally)
+
+    def _play(self, scenario: Scenario, folder: Path, tally: Tally) -> None:
+        chance = random.Random(scenario.seed)
+        tally.story.append("start")
+        with contextlib.closing(Launcher(scenario.setup, self._host, folder, tally)) as launcher:
+            actor = (Trainer if scenario.setup.is_trained else Operator)(scenario, launcher, chance)
+            actor.begin()
+            for index, action in enumerate(scenario.actions):
+                if time.monotonic() > self._end_s:
+                    break
+                # Timing changes how often an action draws, which must not change the next one.
+                chance.seed(f"{scenario.seed} {index}")
+                tally.story.append(action)
+                getattr(actor, action)()
+                tally.actions[action] += 1
+            actor.end()

@@ -5,6 +5,8 @@ from typing import Final
 
 WRONG_ANSWER: Final = "wrong answer"
 LOST_HIT: Final = "lost hit"
+FEWER_HITS: Final = "fewer hits than without umbp"
+REFUSED_RESET: Final = "refused reset"
 FORBIDDEN_HIT: Final = "hit without stored KV"
 HANG: Final = "hang"
 CRASH: Final = "crash"

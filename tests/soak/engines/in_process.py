@@ -75,6 +75,17 @@ def _start(arguments: dict[str, Any]) -> None:
     from vllm import LLM
 
     _Program.llm = LLM(**known_arguments(arguments), disable_log_stats=False)
+    if "pipeline_parallel_size" in arguments:
+        _Program.llm.collective_rpc(_make_buffers)
+
+
+def _make_buffers(worker: Any) -> None:
+    """On an eager CPU, older releases skip the run in which a later stage gets its buffers."""
+    runner = worker.model_runner
+    if worker.rank and runner.intermediate_tensors is None:
+        runner.intermediate_tensors = worker.get_model().make_empty_intermediate_tensors(
+            runner.max_num_tokens, worker.model_config.dtype, runner.device
+        )
 
 
 def _greedy(length: int, **more: Any) -> Any:
@@ -85,29 +96,55 @@ def _greedy(length: int, **more: Any) -> Any:
     )
 
 
-def _ask(requests: Sequence[Request]) -> list[ModelAnswer | None]:
-    engine = _Program.llm.llm_engine
-    sent = {str(next(_Program.numbers)): request for request in requests}
-    for name, request in sent.items():
-        limits = {"kv_transfer_params": request.transfer_parameters}
-        engine.add_request(
-            name,
-            {"prompt_token_ids": list(request.prompt)},
-            _greedy(request.length, logprobs=LIKELIEST, extra_args=limits),
-            lora_request=_Program.adapters[request.adapter],
-        )
-    token_counts, answers = dict.fromkeys(sent, 0), {}
-    while token_counts:
-        for output in engine.step():
-            token_counts[output.request_id] = len(output.outputs[0].token_ids)
+class Batch:
+    """Requests that a program has sent. It may make other calls while they are under way."""
+
+    def __init__(self) -> None:
+        self._engine = _Program.llm.llm_engine
+        self._sent: dict[str, Request] = {}
+        self._token_counts: dict[str, int] = {}
+        self._outputs: dict[str, Any] = {}
+
+    def send(self, requests: Sequence[Request]) -> list[str]:
+        sent = {str(next(_Program.numbers)): request for request in requests}
+        for name, request in sent.items():
+            limits = {"kv_transfer_params": request.transfer_parameters}
+            self._engine.add_request(
+                name,
+                {"prompt_token_ids": list(request.prompt)},
+                _greedy(request.length, logprobs=LIKELIEST, extra_args=limits),
+                lora_request=_Program.adapters[request.adapter],
+            )
+            self._sent[name], self._token_counts[name] = request, 0
+        return list(sent)
+
+    def run_until(self, names: Sequence[str], token_count: int) -> None:
+        """Steps until each of these requests has so many tokens, or has ended."""
+        while any(self._token_counts.get(one, token_count) < token_count for one in names):
+            self._step()
+
+    def finish(self) -> list[ModelAnswer | None]:
+        while self._token_counts:
+            self._step()
+            for name, count in list(self._token_counts.items()):
+                if (enough := self._sent[name].abort_after) is not None and count >= enough:
+                    self._engine.abort_request([name])
+                    del self._token_counts[name]
+        outputs = map(self._outputs.get, self._sent)
+        return [None if one is None else _answer(one) for one in outputs]
+
+    def _step(self) -> None:
+        for output in self._engine.step():
+            self._token_counts[output.request_id] = len(output.outputs[0].token_ids)
             if output.finished:
-                answers[output.request_id] = output
-                del token_counts[output.request_id]
-        for name, count in list(token_counts.items()):
-            if (enough := sent[name].abort_after) is not None and count >= enough:
-                engine.abort_request([name])
-                del token_counts[name]
-    return [_answer(answers[name]) if name in answers else None for name in sent]
+                self._outputs[output.request_id] = output
+                del self._token_counts[output.request_id]
+
+
+def _ask(requests: Sequence[Request]) -> list[ModelAnswer | None]:
+    batch = Batch()
+    batch.send(requests)
+    return batch.finish()
 
 
 def _answer(output: Any) -> ModelAnswer:

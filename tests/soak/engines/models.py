@@ -2,6 +2,7 @@
 """The tiny models and adapters, and the arguments with which an engine runs them."""
 
 import json
+import shutil
 from pathlib import Path
 from typing import Any, Final
 
@@ -14,9 +15,19 @@ from umbp.sim.releases import hybrid_may_run_ahead
 
 MAX_TOKENS: Final = 1024
 BATCH: Final = 4
-ADAPTERS: Final = ("red", "blue")
+ADAPTERS: Final = ("red", "blue", "green")
 VERSIONS: Final = 3
 """How many different files each adapter has in turn."""
+
+TRAINED_MODELS: Final = ("plain", "adapters")
+NORMS: Final = {
+    2: "model.layers.0.input_layernorm.weight",
+    3: "model.layers.1.input_layernorm.weight",
+}
+"""Weights 2 and 3 of these models are weights 0 with this parameter negated.
+
+A CPU repacks linear layers, and ranks split them. Each pipeline stage has one of the two.
+"""
 
 _RANK: Final = 8
 
@@ -28,6 +39,7 @@ class Model:
     Attributes:
         on_cpu: Its name in ``tiny_models``, as is ``on_gpu``.
         layers: What it keeps of that model's layers. Fewer layers are faster, and round less.
+        groups: How many blocks a block's tokens take, if the model has no recurrent state.
         unit: A hit ends at a multiple of this many tokens.
         longest: The longest first prompt of a conversation.
         blocks: The sizes of KV memory that it may have. The least is full at times, unless the
@@ -40,6 +52,7 @@ class Model:
     layers: dict[str, Any]
     blocks: tuple[int, ...]
     arguments: dict[str, Any] = attrs.field(factory=dict)
+    groups: int = 1
     unit: int = 32
     longest: int = 400
     release: tuple[int, int] = (0, 31)
@@ -70,6 +83,7 @@ MODELS: Final = {
         "gemma_wide",
         _beside_attention("sliding_attention") | {"sliding_window": 96},
         (80, 512),
+        groups=2,
     ),
     # With a choice of experts or sharper attention, rounding would look like wrong KV.
     "mamba": Model(
@@ -95,7 +109,7 @@ MODELS: Final = {
 
 
 def engine_settings(
-    name: str, ranks: int, *, on_gpu: bool
+    name: str, ranks: int, *, on_gpu: bool, stages: int = 1
 ) -> tuple[dict[str, Any], dict[str, str]]:
     """Returns the arguments and variables that all engines of a model have on this device."""
     model = MODELS[name]
@@ -110,6 +124,8 @@ def engine_settings(
         variables = {"VLLM_CPU_OMP_THREADS_BIND": "nobind"}
         if ranks > 1:
             arguments |= {"tensor_parallel_size": ranks, "distributed_executor_backend": "mp"}
+    if stages > 1:
+        arguments |= {"pipeline_parallel_size": stages, "distributed_executor_backend": "mp"}
     if model.has_state and not hybrid_may_run_ahead():
         arguments["async_scheduling"] = False
     arguments |= {
@@ -139,6 +155,8 @@ class Shelf:
         for name in names:
             for seed in (0, 1):
                 make_model(self.weights(name, seed), MODELS[name].config(on_gpu=on_gpu), seed=seed)
+            for seed, norm in NORMS.items() if name in TRAINED_MODELS else ():
+                _write_negated(self.weights(name, 0), self.weights(name, seed), norm)
         width = MODELS["adapters"].config(on_gpu=on_gpu)["hidden_size"]
         for name in ADAPTERS:
             for version in range(VERSIONS):
@@ -147,6 +165,19 @@ class Shelf:
 
 def adapter_number(name: str, version: int) -> int:
     return 1 + ADAPTERS.index(name) * VERSIONS + version
+
+
+def copy_files(source: Path, target: Path) -> None:
+    """Overwrites files in place, and gives them new times."""
+    shutil.copytree(source, target, dirs_exist_ok=True, copy_function=shutil.copy)
+
+
+def _write_negated(source: Path, target: Path, name: str) -> None:
+    from safetensors.torch import load_file, save_file
+
+    copy_files(source, target)
+    tensors = load_file(source / "model.safetensors")
+    save_file(tensors | {name: -tensors[name]}, target / "model.safetensors", {"format": "pt"})
 
 
 def _write_adapter(folder: Path, width: int, seed: int) -> None:

@@ -8,7 +8,7 @@ import attrs
 
 from soak.engines.models import Model
 
-_OPENING: Final = 16
+OPENING: Final = 16
 """Prompts that differ in so many first tokens share no KV."""
 
 
@@ -31,7 +31,7 @@ class Prompt:
     @property
     def family(self) -> Family:
         """Equal for all prompts that may share KV."""
-        return self.variant, self.tokens[:_OPENING]
+        return self.variant, self.tokens[:OPENING]
 
 
 def full_hit(prompt: Prompt, model: Model) -> int:
@@ -58,6 +58,11 @@ class Site:
 
     def forget(self, weights: int) -> None:
         self.on_disk = {one: None for one in self.on_disk if one.variant.weights != weights}
+
+    def reset(self, weights: int) -> None:
+        """Notes a reset that reaches every cache with KV of these weights."""
+        self.forget(weights)
+        self.sent = {one for one in self.sent if one[0].weights != weights}
 
     def damage(self) -> None:
         self.on_disk.clear()
@@ -132,7 +137,13 @@ class Promises:
         self.forget()
         self._site.on_disk.clear()
         if not misses_disk:
-            self._site.sent = {one for one in self._site.sent if one[0].weights != weights}
+            self._site.reset(weights)
+
+    def change_weights(self) -> None:
+        """Notes new weights in the running engine, which shares no KV from now on."""
+        self.lose_disk()
+        self.forget()
+        self._site.on_disk.clear()
 
     def shut_down(self) -> None:
         """Notes an orderly end, which writes to disk what is left."""

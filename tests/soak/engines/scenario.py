@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Draws from a seed how engines are set up, and what their operator does."""
+"""Draws from a seed how engines are set up, and what their operator or trainer does."""
 
 import random
 from collections.abc import Collection, Iterator
@@ -8,6 +8,7 @@ from typing import Final
 import attrs
 
 from soak.engines.models import MODELS
+from umbp.sim.releases import vllm_is_before
 
 _MODELS: Final = ("plain", "adapters", "windows", "plain", "adapters", "mamba", "delta nets")
 _POOLS: Final = (*["large"] * 5, "small", *["large"] * 4, "lazy")
@@ -32,10 +33,28 @@ _ENDINGS: Final = {
     "damage_disk": 0.7,
 }
 """The actions after which another engine serves."""
-ACTIONS: Final = (*_ACTIONS, *_ENDINGS)
+_TRAINING: Final = {
+    "roll_out": 3,
+    "reset_plainly": 1.5,
+    "write_weights": 3,
+    "write_while_generating": 0.7,
+    "sleep": 1.5,
+    "replace_adapter": 6,
+    "replace_while_generating": 1,
+    "write_files": 1.5,
+    "write_files_in_queue": 3,
+}
+OPERATING: Final = (*_ACTIONS, *_ENDINGS)
+TRAINING: Final = (*_TRAINING, "resume")
+ACTIONS: Final = (*OPERATING, *TRAINING)
 _SERIES: Final = 13
-_SERIES_EVERY: Final = 4
-"""Few lines lead to a fault, so every fourth scenario is only a series of interrupts."""
+_SERIES_EVERY: Final = 8
+"""Few lines lead to a fault, so every fourth operator only interrupts."""
+
+_TRAINED: Final = ("adapters", "adapters", "adapters", "adapters", "plain")
+_SLOTS: Final = ((1, 1), (2, 3), (2, 2), (1, 3))
+_TRAINING_ACTIONS: Final = 30
+_TRAINING_BLOCKS: Final = 1024
 
 
 @attrs.frozen(kw_only=True)
@@ -44,16 +63,22 @@ class Setup:
 
     Attributes:
         pool: ``"large"``, ``"small"``, or ``"lazy"`` for a large one with ``lazy_offload``.
+        slots: How many adapters fit into a step, and into a worker.
+        has_twin: Whether an engine without umbp runs the same program.
     """
 
     model: str = "plain"
     is_served: bool = False
+    is_trained: bool = False
     ranks: int = 1
+    stages: int = 1
     has_disk: bool = True
     pool: str = "large"
     blocks: int = 256
     step_tokens: int = 1024
     lookup_async: bool = False
+    slots: tuple[int, int] = (2, 2)
+    has_twin: bool = False
 
     @property
     def keeps_all(self) -> bool:
@@ -62,7 +87,9 @@ class Setup:
 
     def allows(self, action: str) -> bool:
         model = MODELS[self.model]
-        if action == "update_adapter":
+        if action == "sleep":
+            return not (self.has_disk or vllm_is_before(0, 34))
+        if action == "update_adapter" or action.startswith(("replace_", "write_files")):
             return model.has_adapters
         if action == "reload_weights":
             return self.model == "plain"
@@ -73,8 +100,9 @@ class Setup:
     def sorts(self) -> list[str]:
         return [
             self.model,
+            "a trainer" if self.is_trained else "an operator",
             "served" if self.is_served else "in the caller's process",
-            "one rank" if self.ranks == 1 else "two ranks",
+            "two stages" if self.stages > 1 else "two ranks" if self.ranks > 1 else "one rank",
             "a disk" if self.has_disk else "no disk",
             f"a {self.pool} pool",
         ]
@@ -82,7 +110,7 @@ class Setup:
 
 @attrs.frozen
 class Scenario:
-    """Each action is a method of ``Operator``, which draws the details from the same seed."""
+    """Each action is a method of ``Operator`` or ``Trainer``, which draws the details."""
 
     seed: int
     setup: Setup
@@ -92,6 +120,8 @@ class Scenario:
 def draw(seed: int, models: Collection[str] = MODELS, most_ranks: int = 2) -> Scenario:
     """Returns a seed's scenario for a machine that runs these models, on so many ranks."""
     chance = random.Random(seed)
+    if not seed % 2:
+        return _draw_trainer(seed, chance, models, most_ranks)
     turns = [name for name in _MODELS if name in models]
     model = turns[seed % len(turns)]
     # The state of the tiny delta net has one head, which two ranks cannot share.
@@ -106,10 +136,40 @@ def draw(seed: int, models: Collection[str] = MODELS, most_ranks: int = 2) -> Sc
         step_tokens=chance.choice((512, 1024) if MODELS[model].has_state else (96, 256, 1024)),
         lookup_async=chance.random() < 0.3,
     )
-    if not seed % _SERIES_EVERY:
+    if seed % _SERIES_EVERY == _SERIES_EVERY - 1:
         setup = attrs.evolve(setup, is_served=False, ranks=1, has_disk=True)
         return Scenario(seed, setup, ("chat", *["interrupt"] * _SERIES))
+    if not (setup.is_served or has_two):
+        more = random.Random(f"{seed} in process")
+        has_stages = more.random() < 0.3 and most_ranks > 1
+        # If KV memory is full, or has recurrent state, timing decides what vLLM keeps.
+        is_steady = setup.blocks == max(MODELS[model].blocks) and not MODELS[model].has_state
+        setup = attrs.evolve(setup, stages=1 + has_stages, has_twin=is_steady)
     return Scenario(seed, setup, tuple(_actions(chance, setup)))
+
+
+def _draw_trainer(
+    seed: int, chance: random.Random, models: Collection[str], most_ranks: int
+) -> Scenario:
+    turns, turn = [name for name in _TRAINED if name in models], seed // 2
+    shapes = [(1, 1)] * 6 + [(1, 2), (1, 2), (1, 2), (2, 1)] * (most_ranks > 1)
+    ranks, stages = chance.choice(shapes)
+    setup = Setup(
+        model=turns[turn % len(turns)],
+        is_trained=True,
+        ranks=ranks,
+        stages=stages,
+        has_disk=chance.random() < 0.3,
+        pool=chance.choice((*["large"] * 7, "lazy", "lazy", "small")),
+        blocks=_TRAINING_BLOCKS,
+        step_tokens=chance.choice((96, 256, 1024)),
+        lookup_async=chance.random() < 0.3,
+        slots=_SLOTS[turn % len(_SLOTS)],
+        has_twin=True,
+    )
+    weights = {name: one for name, one in _TRAINING.items() if setup.allows(name)}
+    actions = [_pick(chance, weights) for _ in range(_TRAINING_ACTIONS)]
+    return Scenario(seed, setup, ("roll_out", *actions, *["resume"] * setup.has_disk))
 
 
 def _actions(chance: random.Random, setup: Setup) -> Iterator[str]:
@@ -118,7 +178,7 @@ def _actions(chance: random.Random, setup: Setup) -> Iterator[str]:
         for weights in (_ACTIONS, _ENDINGS)
     )
     # Starts take most of the time, so an engine whose start is slow does more.
-    is_slow = setup.is_served or setup.ranks > 1
+    is_slow = setup.is_served or setup.ranks * setup.stages > 1
     restarts = 1 if not setup.has_disk else 2 if is_slow else 4
     for life in range(restarts + 1):
         most = 20 if is_slow or not setup.has_disk else 10

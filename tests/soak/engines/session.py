@@ -3,24 +3,36 @@
 
 import time
 from collections.abc import Callable, Sequence
-from typing import Final
+from typing import Any, Final
 
 import attrs
 
 from soak.engines.answers import Judge
-from soak.engines.findings import FORBIDDEN_HIT, HANG, INTERNAL_FAULT, LOST_HIT, Finding
+from soak.engines.findings import (
+    FORBIDDEN_HIT,
+    HANG,
+    INTERNAL_FAULT,
+    LOST_HIT,
+    SOAK_ERROR,
+    WRONG_ANSWER,
+    Finding,
+)
 from soak.engines.interface import Engine, Request, Sample
 from soak.engines.models import BATCH, MODELS
 from soak.engines.processes import HANG_S
 from soak.engines.promises import Promises, Prompt, Variant, full_hit
 from soak.engines.scenario import Setup
-from soak.engines.summary import Margin, Tally
+from soak.engines.summary import COMPARED, Margin, Tally
+from soak.engines.twin import Twin
 from umbp.check.client import ModelAnswer
 
 COME_BACK_S: Final = 30.0
 """How long a disk may take to serve again. The manual says some seconds; the host may be busy."""
 
 _NUDGE: Final = Request((3, 4, 5), length=1)
+
+Script = Callable[[Any], list[ModelAnswer | None]]
+"""Has an engine answer requests, and makes other calls meanwhile."""
 
 
 @attrs.define
@@ -29,6 +41,7 @@ class Session:
 
     Attributes:
         files: For each adapter, the name of the files that vLLM has loaded, and then of newer ones.
+        twin: An engine without umbp that runs the same program.
     """
 
     engine: Engine
@@ -38,7 +51,13 @@ class Session:
     judge_of: Callable[[int], Judge]
     tally: Tally
     files: dict[str, list[str]] = attrs.field(factory=dict)
+    twin: Twin | None = None
     _given_up: float = 0.0
+
+    @property
+    def engines(self) -> list[Any]:
+        """All that must get each call of the program."""
+        return [self.engine, *([self.twin.engine] if self.twin else [])]
 
     def variants(self, adapter: str | None) -> list[Variant]:
         names = [None] if adapter is None else self.files[adapter]
@@ -54,16 +73,19 @@ class Session:
             for prompts in each
         ]
 
-    def ask(self, requests: Sequence[Request]) -> list[ModelAnswer | None]:
-        """Sends requests at once, and judges their answers and hits."""
-        are_new, answers = self.announce(requests), self.engine.ask(requests)
-        for request, answer, is_new in zip(requests, answers, are_new, strict=True):
+    def ask(
+        self, requests: Sequence[Request], script: Script | None = None
+    ) -> list[ModelAnswer | None]:
+        """Sends requests at once, or as a script does. Judges their answers and hits."""
+        are_new, script = self.announce(requests), script or (lambda one: one.ask(requests))
+        answers, *of_twin = map(script, self.engines)
+        alone = of_twin[0] if of_twin else [None] * len(requests)
+        for request, answer, other, is_new in zip(requests, answers, alone, are_new, strict=True):
             if answer is None:
                 self.tally.counts["aborted requests"] += 1
                 continue
-            variants, judge = self.variants(request.adapter), self.judge_of(self.weights)
-            gap = judge.gap(request, answer, variants)
-            self.tally.add_margin(self.setup.model, Margin(gap, judge.limit, judge.one_wrong_block))
+            variants = self.variants(request.adapter)
+            self._judge_answer(request, answer, other)
             self.tally.counts.update(
                 ["answers", *["answers with a hit"] * bool(answer.cached_tokens)]
             )
@@ -71,7 +93,21 @@ class Session:
             self._judge_hit(prompt, answer.cached_tokens, is_new=is_new)
             if request.stores and self.setup.keeps_all and len(variants) == 1:
                 self.promises.unsettled.append(prompt)
+        if self.twin:
+            self.tally.counts[COMPARED] += self.twin.compare(requests, answers, alone)
         return answers
+
+    def _judge_answer(
+        self, request: Request, answer: ModelAnswer, of_twin: ModelAnswer | None
+    ) -> None:
+        variants, judge = self.variants(request.adapter), self.judge_of(self.weights)
+        try:
+            gap = judge.gap(request, answer, variants)
+        except Finding as error:
+            if error.kind == WRONG_ANSWER and of_twin and self.twin and self.twin.is_fair(request):
+                _blame_the_program(lambda: judge.gap(request, of_twin, variants))
+            raise
+        self.tally.add_margin(self.setup.model, Margin(gap, judge.limit, judge.one_wrong_block))
 
     def _judge_hit(self, prompt: Prompt, cached: int, *, is_new: bool) -> None:
         if is_new:
@@ -142,6 +178,20 @@ class Session:
 
     def reset(self, *, connector: bool) -> None:
         wait_for(self.engine, "a reset to succeed", lambda: self.engine.reset(connector=connector))
+        if twin := self.twin:
+            wait_for(twin.engine, "the twin's reset", lambda: twin.engine.reset(connector=False))
+            twin.note_empty()
+
+    def note_reset(self) -> None:
+        """Notes a reset of the connector, while no other engine runs."""
+        misses_disk = self.setup.has_disk and not self.promises.has_disk
+        self.promises.reset(self.weights, misses_disk=misses_disk)
+
+    def outdate(self, adapter: str) -> None:
+        """Notes that an adapter's KV so far will be of no use."""
+        self.promises.forget(self.variants(adapter)[0])
+        if self.twin:
+            self.twin.outdate(adapter)
 
     def metric(self, name: str) -> float:
         return _sum(self.engine.metrics(), name)
@@ -154,6 +204,13 @@ def wait_for(engine: Engine, what: str, condition: Callable[[], bool]) -> None:
             raise Finding(HANG, f"the soak has waited {HANG_S:g} s for {what}")
         engine.metrics()
         time.sleep(0.01)
+
+
+def _blame_the_program(judge_twin: Callable[[], object]) -> None:
+    try:
+        judge_twin()
+    except Finding as error:
+        raise Finding(SOAK_ERROR, f"the program is wrong without umbp, too: {error}") from None
 
 
 def _sum(samples: Sequence[Sample], name: str, **labels: str) -> float:

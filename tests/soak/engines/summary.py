@@ -13,6 +13,7 @@ import attrs
 from soak.engines.findings import Finding
 from soak.engines.scenario import ACTIONS, Scenario
 
+COMPARED: Final = "answers whose hits were compared with vLLM alone"
 _ACTIONS_SHOWN: Final = 6
 
 
@@ -39,6 +40,9 @@ class Tally:
     lines: Counter[str] = attrs.field(factory=Counter)
     margins: dict[str, Margin] = attrs.field(factory=dict)
     story: list[str] = attrs.field(factory=list)
+
+    def note(self, details: str) -> None:
+        self.story[-1] += f" {details}"
 
     def add_margin(self, model: str, new: Margin) -> None:
         old = self.margins.get(model, new)
@@ -105,6 +109,8 @@ class Summary:
         total = self._total
         counts = {**total.counts, "different lines at which Ctrl-C came": len(total.lines)}
         lines = ["", *(f"{count:>12,}  {name}" for name, count in sorted(counts.items()))]
+        share = total.counts[COMPARED] / max(1, total.counts["answers"])
+        lines += ["", f"The hits of {share:.0%} of all prompts were compared with vLLM alone."]
         lines += ["", "Gaps to an engine without a connector. Another prompt's KV gives 100 %."]
         lines += [f"{'':>12}  {'largest':>8} {'limit':>8} {'one wrong block':>16}"]
         lines += [

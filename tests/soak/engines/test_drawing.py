@@ -11,14 +11,17 @@ import pytest
 from soak.engines import ctrl_c, sick_calls
 from soak.engines.actions import Operator
 from soak.engines.models import MODELS
-from soak.engines.scenario import ACTIONS, draw
+from soak.engines.scenario import OPERATING, TRAINING, draw
+from soak.engines.trainer import Trainer
 from soak.engines.volumes import Volume
 from umbp.check.client import ModelAnswer
 from umbp.check.compare import distance
+from umbp.sim.releases import vllm_is_before
 
 pytestmark = pytest.mark.shared
 
-SCENARIOS = [draw(seed) for seed in range(1000)]
+SCENARIOS = [draw(seed) for seed in range(2000)]
+TRAINERS, OPERATORS = SCENARIOS[::2], SCENARIOS[1::2]
 
 
 def test_a_seed_gives_the_same_scenario_again():
@@ -27,24 +30,44 @@ def test_a_seed_gives_the_same_scenario_again():
 
 def test_every_action_occurs_served_and_in_the_callers_process():
     for is_served, impossible in ((True, {"interrupt"}), (False, set())):
-        own = (one for one in SCENARIOS if one.setup.is_served == is_served)
-        assert {action for one in own for action in one.actions} == set(ACTIONS) - impossible
-    assert all(callable(getattr(Operator, name)) for name in ACTIONS)
+        own = (one for one in OPERATORS if one.setup.is_served == is_served)
+        assert {action for one in own for action in one.actions} == set(OPERATING) - impossible
+    assert all(callable(getattr(Operator, name)) for name in OPERATING)
+
+
+def test_trainers_do_everything_on_one_stage_and_on_two_beside_a_twin():
+    impossible = {"sleep"} if vllm_is_before(0, 34) else set()
+    for stages in (1, 2):
+        own = (one for one in TRAINERS if one.setup.stages == stages)
+        assert {action for one in own for action in one.actions} == set(TRAINING) - impossible
+    assert all(one.setup.is_trained and one.setup.has_twin for one in TRAINERS)
+    assert all(callable(getattr(Trainer, name)) for name in TRAINING)
+
+
+def test_nearly_any_four_trainers_change_the_files_of_an_evicted_adapter():
+    changes = [one.setup.slots[1] < 3 and "write_files_in_queue" in one.actions for one in TRAINERS]
+    assert sum(any(changes[at : at + 4]) for at in range(len(changes))) > 0.95 * len(changes)
+
+
+def test_operators_have_two_stages_and_twins():
+    assert {(one.setup.stages, one.setup.has_twin) for one in OPERATORS} == {
+        (stages, has_twin) for stages in (1, 2) for has_twin in (False, True)
+    }
 
 
 def test_every_model_has_a_disk_and_none_and_is_served_and_not():
-    sorts = {(one.setup.model, one.setup.has_disk, one.setup.is_served) for one in SCENARIOS}
+    sorts = {(one.setup.model, one.setup.has_disk, one.setup.is_served) for one in OPERATORS}
     assert len(sorts) == 4 * len(MODELS)
 
 
-def test_any_14_seeds_update_an_adapter_where_all_hits_are_promised():
-    updates = [one.setup.keeps_all and "update_adapter" in one.actions for one in SCENARIOS]
+def test_any_14_operators_update_an_adapter_where_all_hits_are_promised():
+    updates = [one.setup.keeps_all and "update_adapter" in one.actions for one in OPERATORS]
     assert all(any(updates[at : at + 14]) for at in range(len(updates) - 14))
 
 
 def test_a_machine_gets_only_what_it_can_run():
     setups = [draw(seed, ["plain"], most_ranks=1).setup for seed in range(50)]
-    assert {(one.model, one.ranks) for one in setups} == {("plain", 1)}
+    assert {(one.model, one.ranks, one.stages) for one in setups} == {("plain", 1, 1)}
     assert {one.setup.ranks for one in SCENARIOS} == {1, 2}
 
 
@@ -64,7 +87,7 @@ def test_ctrl_c_ends_a_call_at_any_line_and_loops_get_no_more_than_their_share()
 
 
 def test_a_series_of_interrupts_leaves_out_no_tenth_of_a_call():
-    for scenario in SCENARIOS[::4]:
+    for scenario in OPERATORS[3::4]:
         count = scenario.actions.count("interrupt")
         positions = sorted(ctrl_c.position(scenario.seed, index) for index in range(count))
         assert max(later - one for one, later in pairwise([0, *positions, 1])) < 0.1

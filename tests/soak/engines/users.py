@@ -2,14 +2,16 @@
 """What the users of a scenario send."""
 
 import random
+from collections.abc import Sequence
 from typing import Final
 
 import attrs
 
 from soak.engines.answers import text
 from soak.engines.interface import Request
-from soak.engines.models import ADAPTERS, BATCH, Model
-from soak.engines.session import Session
+from soak.engines.models import BATCH, Model
+from soak.engines.session import Script, Session
+from umbp.check.client import ModelAnswer
 from umbp.sim.releases import vllm_is_before
 
 _LONGEST_CONTINUED: Final = 700
@@ -22,17 +24,22 @@ class Users:
         chats: The requests so far.
     """
 
-    def __init__(self, chance: random.Random, model: Model) -> None:
+    def __init__(self, chance: random.Random, model: Model, adapters: Sequence[str]) -> None:
         self._chance, self._model = chance, model
-        self._adapters = [None, *(ADAPTERS if model.has_adapters else ())]
+        self._adapters = [None, *adapters]
         if model.has_adapters and vllm_is_before(0, 33):
             # On a CPU, vLLM itself gives the base model's requests an adapter of their batch.
             self._adapters.remove(None)
         self._replies: dict[tuple[int, ...], list[int]] = {}
         self.chats: list[Request] = []
 
-    def converse(self, session: Session, requests: list[Request]) -> None:
-        for request, answer in zip(requests, session.ask(requests), strict=True):
+    def converse(
+        self, session: Session, requests: list[Request], script: Script | None = None
+    ) -> None:
+        self.note(requests, session.ask(requests, script))
+
+    def note(self, requests: list[Request], answers: Sequence[ModelAnswer | None]) -> None:
+        for request, answer in zip(requests, answers, strict=True):
             self.chats.append(Request(request.prompt, request.adapter))
             if answer is not None:
                 self._replies[request.prompt] = answer.tokens
@@ -45,6 +52,24 @@ class Users:
         if self._chance.random() < 0.3:  # At the end of a block, or beside it.
             count = count // 32 * 32 + 32 + self._chance.randint(-1, 1)
         return Request(text(self._chance, count), self._chance.choice(self._adapters))
+
+    def some_adapter(self) -> str | None:
+        return self._chance.choice(self._adapters)
+
+    def rollouts(self, adapter: str | None, old: Sequence[Request] = ()) -> list[Request]:
+        """Returns some prompts for each of a few tasks: the old ones, or else new ones."""
+        chance, requests = self._chance, []
+        for task in old or [self.new_request() for _ in range(chance.randint(1, 2))]:
+            tails = chance.choice((0, 20))
+            prompts = (task.prompt + text(chance, tails) for _ in range(chance.randint(2, 4)))
+            requests += [Request(one[:_LONGEST_CONTINUED], adapter) for one in prompts]
+        if chance.random() < 0.3:
+            chance.shuffle(requests)
+        return requests
+
+    def next_turn(self, old: Request) -> Request:
+        start = (*old.prompt, *self._replies.get(old.prompt, ()))
+        return Request(start + text(self._chance, self._chance.randint(1, 40)), old.adapter)
 
     def _request(self) -> Request:
         """A new prompt, or an old one: as it was, for any adapter, edited or continued."""

@@ -1,0 +1,102 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Starts the engines of a scenario, and ends all that is left of them."""
+
+import functools
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import attrs
+
+from soak.engines.answers import Judges
+from soak.engines.interface import Engine
+from soak.engines.models import MODELS, Shelf, engine_settings
+from soak.engines.processes import Process, Processes
+from soak.engines.promises import Promises, Site
+from soak.engines.scenario import Setup
+from soak.engines.session import Session
+from soak.engines.summary import Tally
+from soak.engines.twin import Twin
+from soak.engines.volumes import Volume
+
+
+@attrs.frozen
+class Host:
+    """What all scenarios of a soak share."""
+
+    processes: Processes
+    shelf: Shelf
+    judges: Judges
+    volume: type[Volume]
+
+
+class Launcher:
+    """Keeps the logs and the volume of one scenario in a folder."""
+
+    def __init__(self, setup: Setup, host: Host, folder: Path, tally: Tally) -> None:
+        self.host, self.folder, self.tally = host, folder, tally
+        self.volume = (host.volume if setup.has_disk else Volume)(folder)
+        self._setup, self._model = setup, MODELS[setup.model]
+        self._processes: list[Process] = []
+        self._count = 0
+
+    def start(
+        self, kind: Callable[[Process], Engine], site: Site, weights: int, *, has_disk: bool = True
+    ) -> Session:
+        """Without ``has_disk``, another engine still has the disk."""
+        setup, self._count = self._setup, self._count + 1
+        engine = self._start(kind, "engine", weights, kv_transfer_config=self._transfer_config())
+        self.tally.counts["engines"] += 1
+        promises = Promises(site, self._model, has_disk=has_disk and setup.has_disk)
+        judge_of = functools.partial(self.host.judges.of, setup.model)
+        session = Session(engine, setup, weights, promises, judge_of, self.tally)
+        if setup.has_twin:
+            room = setup.blocks // self._model.groups * self._model.unit
+            session.twin = Twin(self._start(kind, "twin", weights), room)
+        return session
+
+    def close(self) -> None:
+        for process in self._processes:
+            process.kill()
+        self.volume.close()
+        for process in self._processes:
+            process.join()
+
+    def _start(
+        self, kind: Callable[[Process], Engine], role: str, weights: int, **more: Any
+    ) -> Engine:
+        setup, processes = self._setup, self.host.processes
+        arguments, variables = engine_settings(
+            setup.model, setup.ranks, on_gpu=processes.on_gpu, stages=setup.stages
+        )
+        arguments |= more | {
+            "model": str(self.host.shelf.weights(setup.model, weights)),
+            "num_gpu_blocks_override": setup.blocks,
+            "max_num_batched_tokens": setup.step_tokens,
+        }
+        if self._model.has_adapters:
+            arguments["max_loras"], arguments["max_cpu_loras"] = setup.slots
+        if processes.on_gpu and setup.is_trained and setup.allows("sleep"):
+            arguments["enable_sleep_mode"] = True  # A CPU sleeps without it, and frees nothing.
+        log = self.folder / f"{role}-{self._count}.log"
+        self._processes.append(processes.start(log, variables | self.volume.variables))
+        engine = kind(self._processes[-1])
+        engine.start(arguments)
+        return engine
+
+    def _transfer_config(self) -> dict[str, Any]:
+        setup = self._setup
+        small = "8MiB" if self._model.has_state or self.host.processes.on_gpu else "2MiB"
+        options = {
+            "total_capacity_bytes": small if setup.pool == "small" else "512MiB",
+            "lazy_offload": setup.pool == "lazy",
+            "lookup_async": setup.lookup_async,
+            "lookup_timeout_ms": 10_000,  # The host may be busy.
+        }
+        if setup.has_disk:
+            options |= {"disk_path": str(self.volume.path / "kv"), "disk_capacity_bytes": "1GiB"}
+        return {
+            "kv_connector": "UMBPConnector",
+            "kv_role": "kv_both",
+            "kv_connector_extra_config": options,
+        }

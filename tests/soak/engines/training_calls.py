@@ -1,0 +1,192 @@
+# SPDX-License-Identifier: Apache-2.0
+"""The calls that trainers make in a program with class ``LLM``."""
+
+import functools
+import json
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Any, Final
+
+import attrs
+
+from soak.engines.in_process import Batch, InProcess, _Program
+from soak.engines.interface import Request
+from soak.engines.models import NORMS, copy_files
+from umbp.check.client import ModelAnswer
+
+NO_FOLDER: Final = "no-such-folder"
+"""With an adapter's name, the path of one that has no files."""
+
+
+@attrs.frozen
+class Handle:
+    """What a ``LoRARequest`` says. ``folder`` is None if the adapter has no files."""
+
+    name: str
+    number: int
+    folder: str | None
+    is_inplace: bool = False
+
+
+class Trained(InProcess):
+    """Each engine has its own adapters' files, because they change in the middle of a batch."""
+
+    def write_files(self, handle: Handle, source: Path) -> None:
+        copy_files(source, Path(self._path(handle)))
+
+    def use_adapter(self, handle: Handle) -> None:
+        """Puts this handle into later requests. vLLM hears of it only from them."""
+        self.process.call(_use_adapter, handle, self._path(handle))
+
+    def add_adapter(self, handle: Handle) -> None:
+        self.process.call(_add_adapter, handle, self._path(handle))
+
+    def add_tensors(self, handle: Handle, source: Path) -> None:
+        self.process.call(_in_workers, _add_tensors, handle, self._path(handle), source)
+
+    def add_by_own_loader(self, handle: Handle, source: Path) -> None:
+        self.process.call(_in_workers, _teach_loader, self._path(handle), source)
+        self.add_adapter(handle)
+
+    def remove_adapter(self, handle: Handle) -> None:
+        self.process.call(_remove_adapter, handle.number)
+
+    def write_weights(self, way: str, source: Path) -> None:
+        """Copies ``NORMS`` into the parameters. ``way`` is the call of vLLM, or ``"no call"``."""
+        self.process.call(_write_weights, way, source)
+
+    def reset_running(self) -> bool:
+        return self.process.call(_reset_running)
+
+    def sleep(self, *, connector: bool) -> None:
+        self.process.call(_sleep, connector)
+
+    def wake_up(self) -> None:
+        self.process.call(_wake_up)
+
+    def begin(self, requests: Sequence[Request]) -> None:
+        """Returns when each of these requests generates. ``finish`` returns their answers."""
+        self.process.call(_begin, requests)
+
+    def send(self, requests: Sequence[Request], token_count: int) -> None:
+        """Adds to the batch, and returns when those that began it have so many tokens."""
+        self.process.call(_send, requests, token_count)
+
+    def finish(self) -> list[ModelAnswer | None]:
+        return self.process.call(_finish)
+
+    def _path(self, handle: Handle) -> str:
+        if handle.folder is None:
+            return f"{NO_FOLDER}-{handle.name}"
+        role = self.process.log.stem.partition("-")[0]
+        return str(self.process.log.with_name(f"{role}-adapters") / handle.folder)
+
+
+class _Open:
+    batch: Batch
+    first: list[str]
+
+
+def _begin(requests: Sequence[Request]) -> None:
+    _Open.batch = Batch()
+    _Open.first = _Open.batch.send(requests)
+    _Open.batch.run_until(_Open.first, 1)
+
+
+def _send(requests: Sequence[Request], token_count: int) -> None:
+    _Open.batch.send(requests)
+    _Open.batch.run_until(_Open.first, token_count)
+
+
+def _finish() -> list[ModelAnswer | None]:
+    return _Open.batch.finish()
+
+
+def _lora_request(handle: Handle, path: str) -> Any:
+    from vllm.lora.request import LoRARequest
+
+    return LoRARequest(handle.name, handle.number, path, load_inplace=handle.is_inplace)
+
+
+def _use_adapter(handle: Handle, path: str) -> None:
+    _Program.adapters[handle.name] = _lora_request(handle, path)
+
+
+def _add_adapter(handle: Handle, path: str) -> None:
+    _Program.llm.llm_engine.add_lora(_lora_request(handle, path))
+
+
+def _remove_adapter(number: int) -> None:
+    _Program.llm.llm_engine.remove_lora(number)
+
+
+def _in_workers(function: Callable[..., None], *arguments: Any) -> None:
+    _Program.llm.collective_rpc(function, args=arguments)
+
+
+def _add_tensors(worker: Any, handle: Handle, path: str, source: Path) -> None:
+    from safetensors.torch import load_file
+    from vllm.lora.request import _TensorLoRARequest
+
+    request = _TensorLoRARequest(
+        handle.name,
+        handle.number,
+        path,
+        _peft_config=json.loads((source / "adapter_config.json").read_text()),
+        _lora_tensors=load_file(source / "adapter_model.safetensors"),
+    )
+    worker.add_lora(request)
+
+
+_SOURCES: Final[dict[str, Path]] = {}
+
+
+def _teach_loader(_: Any, path: str, source: Path) -> None:
+    """Replaces the loader in its class, so that a path stands for weights from elsewhere."""
+    from msgspec.structs import replace
+    from vllm.lora.worker_manager import LRUCacheWorkerLoRAManager
+
+    if not _SOURCES:
+        load = LRUCacheWorkerLoRAManager._load_adapter
+
+        def load_from_elsewhere(manager: Any, request: Any) -> Any:
+            folder = _SOURCES.get(request.lora_path, request.lora_path)
+            return load(manager, replace(request, lora_path=str(folder)))
+
+        LRUCacheWorkerLoRAManager._load_adapter = load_from_elsewhere
+    _SOURCES[path] = source
+
+
+def _write_weights(way: str, source: Path) -> None:
+    llm = _Program.llm
+    if way == "apply_model":
+        llm.apply_model(functools.partial(_copy_norms, source=source))
+    elif way == "collective_rpc":
+        _in_workers(_copy_in_worker, source)
+    else:
+        _copy_in_worker(llm.llm_engine.model_executor.driver_worker, source)
+
+
+def _copy_in_worker(worker: Any, source: Path) -> None:
+    _copy_norms(worker.model_runner.model, source)
+
+
+def _copy_norms(model: Any, source: Path) -> None:
+    from safetensors.torch import load_file
+
+    tensors = load_file(source / "model.safetensors")
+    for name, parameter in model.named_parameters():
+        if name in NORMS.values():
+            parameter.data.copy_(tensors[name])
+
+
+def _reset_running() -> bool:
+    return bool(_Program.llm.reset_prefix_cache(reset_running_requests=True))
+
+
+def _sleep(connector: bool) -> None:
+    _Program.llm.sleep(level=1, reset_connector=connector)
+
+
+def _wake_up() -> None:
+    _Program.llm.wake_up()
