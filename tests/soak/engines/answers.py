@@ -119,6 +119,8 @@ class Judges:
         folder = self._shelf.weights(model, weights)
         log = self._logs / f"{folder.name}.log"
         engine = InProcess(self._processes.start(log, variables))
+        if MODELS[model].has_adapters:
+            arguments["max_cpu_loras"] = len(ADAPTERS) * VERSIONS
         engine.start(arguments | {"model": str(folder)})
         for name in ADAPTERS if MODELS[model].has_adapters else ():
             for version in range(VERSIONS):

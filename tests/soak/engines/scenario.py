@@ -139,12 +139,11 @@ def draw(seed: int, models: Collection[str] = MODELS, most_ranks: int = 2) -> Sc
     if seed % _SERIES_EVERY == _SERIES_EVERY - 1:
         setup = attrs.evolve(setup, is_served=False, ranks=1, has_disk=True)
         return Scenario(seed, setup, ("chat", *["interrupt"] * _SERIES))
-    if not (setup.is_served or has_two):
-        more = random.Random(f"{seed} in process")
-        has_stages = more.random() < 0.3 and most_ranks > 1
-        # If KV memory is full, or has recurrent state, timing decides what vLLM keeps.
-        is_steady = setup.blocks == max(MODELS[model].blocks) and not MODELS[model].has_state
-        setup = attrs.evolve(setup, stages=1 + has_stages, has_twin=is_steady)
+    # With recurrent state, timing decides what vLLM keeps, and each stage needs a layer with state.
+    if not (setup.is_served or has_two or MODELS[model].has_state):
+        has_stages = random.Random(f"{seed} in process").random() < 0.3 and most_ranks > 1
+        has_room = setup.blocks == max(MODELS[model].blocks)
+        setup = attrs.evolve(setup, stages=1 + has_stages, has_twin=has_room)
     return Scenario(seed, setup, tuple(_actions(chance, setup)))
 
 
