@@ -11,6 +11,8 @@ from soak.runner import check
 from soak.scenario import Scenario
 from soak.traffic import TOKENS_MAX, WHOLE_PROMPTS, Traffic
 
+from umbp.connector.groups import GroupRules
+from umbp.sim.memory import OracleError
 from umbp.sim.models import EngineOptions, ModelKind
 from umbp.sim.releases import vllm_is_before
 
@@ -99,6 +101,18 @@ MOSTLY_CHANCE = {
 @pytest.mark.parametrize("name", HARD_CASES)
 def test_restores_do_no_harm_in_a_hard_case(name):
     check(HARD_CASES[name])
+
+
+def test_a_drafters_tokens_cost_a_restore_one_block_of_state_at_most(monkeypatch):
+    def all_or_nothing(rules, tokens, hash_count, hit_limit=GroupRules.hit_limit):
+        limit = hit_limit(rules, tokens, hash_count)
+        return limit if limit == hash_count * rules.hash_tokens else 0
+
+    scenario = case(kind=ModelKind.HYBRID, hash_lookahead_tokens=3)
+    check(scenario)
+    monkeypatch.setattr(GroupRules, "hit_limit", all_or_nothing)
+    with pytest.raises(OracleError, match="tokens_computed"):
+        check(scenario)
 
 
 @pytest.mark.parametrize("name", MOSTLY_CHANCE)

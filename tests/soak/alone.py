@@ -18,6 +18,7 @@ from umbp.connector.groups import GroupRules
 from umbp.fsm import Wait
 from umbp.sim.engine import SimEngine
 from umbp.sim.requests import SimRequest
+from umbp.sim.site import SimWorld
 from umbp.sim.workers import runner_output
 
 _PATIENCE_STEPS: Final = 600
@@ -83,6 +84,40 @@ def other_loads_block_each_other(engine: SimEngine) -> bool:
     with mock.patch.object(cache, "allocate_slots", watched):
         engine.step()
     return not holders.isdisjoint(refused)
+
+
+class OfferingEngine(SimEngine):
+    """Notes umbp's answers to vLLM, so that no rule of umbp decides whose fault a hang is.
+
+    Attributes:
+        offered: For each request, where umbp's last offer of KV ends. 0: it has offered none.
+    """
+
+    def __init__(self, world: SimWorld) -> None:
+        super().__init__(world)
+        self.offered: dict[Request, int] = {}
+        match = self.connector.get_num_new_matched_tokens
+
+        def match_and_note(request: Request, local_tokens: int) -> tuple[int | None, bool]:
+            tokens, is_async = match(request, local_tokens)
+            self.offered[request] = local_tokens + tokens if tokens else 0
+            return tokens, is_async
+
+        if self.options.aligned_tokens:
+            self.connector.get_num_new_matched_tokens = match_and_note
+
+
+def restore_is_dead_end(engine: OfferingEngine) -> bool:
+    """Returns whether umbp has brought a request to a place from which no step ends its prompt.
+
+    vLLM alone would hang there, too, once it has the restored state in its cache.
+    """
+    return any(
+        0 < end <= request.num_computed_tokens < request.num_prompt_tokens
+        and not request.is_finished()
+        and not _gets_through(engine.scheduler, request, end)
+        for request, end in engine.offered.items()
+    )
 
 
 def last_chunk_is_empty(engine: SimEngine) -> bool:

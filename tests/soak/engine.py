@@ -8,11 +8,11 @@ from typing import Final
 
 import attrs
 
+from soak.alone import OfferingEngine
 from soak.scenario import Feature, Scenario
 from soak.watcher import Watcher
 from umbp.backends.base import Prefix, PrefixUse
 from umbp.connector.scheduler.prefixes import Prefixes
-from umbp.sim.engine import SimEngine
 from umbp.sim.faults import FaultPlan
 from umbp.sim.models import SimModel
 from umbp.sim.site import SimWorld
@@ -40,7 +40,7 @@ def open_world(scenario: Scenario, model: SimModel, *, shares_epoch: bool = Fals
     return world
 
 
-class ScenarioEngine(SimEngine):
+class ScenarioEngine(OfferingEngine):
     """The engine of a scenario.
 
     Attributes:

@@ -14,10 +14,11 @@ from typing import NamedTuple
 
 import attrs
 
-from soak.harm_runs import LOOKUP_TIMEOUT_MS, Record, run
+from soak.harm_runs import LOOKUP_TIMEOUT_MS, Record, VllmHangs, run
 from soak.models import model_of
 from soak.scenario import Scenario
 from soak.traffic import QUESTION_TOKENS, WHOLE_PROMPTS, Ask
+from umbp.sim.engine import NoProgress
 from umbp.sim.memory import OracleError
 from umbp.sim.models import ModelKind
 
@@ -49,6 +50,17 @@ class Comparison:
     @classmethod
     def of(cls, scenario: Scenario) -> "Comparison":
         return cls(scenario, run(scenario, restores=True), run(scenario, restores=False))
+
+    @classmethod
+    def with_whole_steps(cls, scenario: Scenario) -> "Comparison":
+        """Takes away the step's budget, which decides by chance which run meets ``VllmHangs``."""
+        options = attrs.evolve(scenario.options, step_tokens=WHOLE_PROMPTS, chunk_tokens=0)
+        whole = attrs.evolve(scenario, options=options)
+        plain = run(whole, restores=False)
+        try:
+            return cls(whole, run(whole, restores=True), plain)
+        except VllmHangs as error:
+            raise NoProgress(f"{error}, but not without them, and no step is full") from error
 
     def bounds(self) -> dict[str, Bound]:
         """Returns the bounds that apply to the scenario, by name."""
@@ -148,15 +160,21 @@ def tokens_computed(both: Comparison) -> Bound | None:
     model = model_of(both.scenario)
     sizes = [one.block_tokens for one in model.groups if one.is_state]
 
-    def may_hit(ask: Ask) -> bool:
-        """docs/models.md: not if a state's block ends among the tokens that a drafter reads."""
-        last = len(ask.conversation) + QUESTION_TOKENS - 1
-        end = (last + 1 - options.hash_lookahead_tokens) // model.hash_tokens * model.hash_tokens
-        return ask.is_stored and not any(
-            end % size and end // size < last // size for size in sizes
-        )
+    def hashed(tokens: int) -> int:
+        return (tokens - options.hash_lookahead_tokens) // model.hash_tokens * model.hash_tokens
 
-    found = _most(both.ours, "computed_tokens", may_hit)
+    def spared_tokens(ask: Ask) -> int:
+        """docs/models.md: a state's block, if it ends among the tokens that a drafter reads."""
+        tokens = len(ask.conversation) + QUESTION_TOKENS
+        end = hashed(tokens)
+        size = max((x for x in sizes if end % x and end // x < (tokens - 1) // x), default=0)
+        # A kernel with checkpoints keeps only the conversation's last state, maybe in that block.
+        if size and options.checkpoint_tokens and hashed(len(ask.conversation)) > end - end % size:
+            return tokens
+        return size
+
+    stored = (one for one in both.ours.served if one.ask.is_stored)
+    found = max((one.computed_tokens - spared_tokens(one.ask) for one in stored), default=0)
     return Bound(found, both.ours.block_tokens + QUESTION_TOKENS + options.hash_lookahead_tokens)
 
 

@@ -8,7 +8,7 @@ from typing import Any
 import attrs
 from vllm.v1.request import RequestStatus
 
-from soak.alone import last_chunk_is_empty
+from soak.alone import OfferingEngine, last_chunk_is_empty, restore_is_dead_end
 from soak.models import model_of
 from soak.scenario import ROOMY, Scenario
 from soak.traffic import OWN_TOKENS, QUESTION_TOKENS, TOKENS_MAX, Ask
@@ -17,7 +17,7 @@ from umbp.connector.scheduler.facts import is_loading
 from umbp.fsm import Wait
 from umbp.fsm.limits import PATIENCE_S
 from umbp.sim.adapters import adapter_request
-from umbp.sim.engine import NoProgress, SimEngine
+from umbp.sim.engine import NoProgress
 from umbp.sim.faults import FaultPlan, FaultSource
 from umbp.sim.models import SimGroup, SimModel
 from umbp.sim.site import SimWorld
@@ -136,7 +136,7 @@ def _model(scenario: Scenario, **changes: Any) -> SimModel:
 def _store(scenario: Scenario, asks: list[Ask], world: SimWorld) -> None:
     """Lets another engine fill the pool, because that of the scenario may store late or never."""
     eager = {"lazy_offload": False, "kv_role": "kv_both", "max_pinned_percent": 100}
-    engine = SimEngine(_World(scenario, _model(scenario, **eager)))
+    engine = OfferingEngine(_World(scenario, _model(scenario, **eager)))
     for ask in asks:
         engine.add(ask.conversation, 1, lora_request=adapter_request(ask.adapter))
         try:
@@ -147,8 +147,9 @@ def _store(scenario: Scenario, asks: list[Ask], world: SimWorld) -> None:
     world.stores, world.oracle = engine.world.stores, engine.world.oracle
 
 
-def _hang(engine: SimEngine, when: str) -> NoProgress:
-    error = VllmHangs if last_chunk_is_empty(engine) else NoProgress
+def _hang(engine: OfferingEngine, when: str) -> NoProgress:
+    is_vllms = last_chunk_is_empty(engine) and not restore_is_dead_end(engine)
+    error = VllmHangs if is_vllms else NoProgress
     return error(f"the engine hangs {when}")
 
 
@@ -164,7 +165,7 @@ class _World(SimWorld):
         return self.transfers
 
 
-class _WatchedEngine(SimEngine):
+class _WatchedEngine(OfferingEngine):
     def __init__(self, scenario: Scenario, world: _World) -> None:
         super().__init__(world)
         self._scenario = scenario

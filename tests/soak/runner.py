@@ -10,7 +10,12 @@ from typing import Final
 import attrs
 
 from soak.actions import apply
-from soak.alone import hangs_without_umbp, last_chunk_is_empty, other_loads_block_each_other
+from soak.alone import (
+    hangs_without_umbp,
+    last_chunk_is_empty,
+    other_loads_block_each_other,
+    restore_is_dead_end,
+)
 from soak.engine import ScenarioEngine, calm_plan, open_world
 from soak.harm_bounds import Comparison, require
 from soak.harm_runs import VllmHangs
@@ -38,6 +43,7 @@ class Outcome:
         requests: Requests that clients sent.
         stopped: The engine stopped early because a pool stalled.
         vllm_hangs: It stopped because vLLM cannot serve its queue without umbp either.
+        needs_whole_steps: A run of a comparison met ``VllmHangs``, so larger steps were judged.
         counters: umbp's counters.
         judged: For each promise that applies, how many requests could have broken it.
         digest: Checksum of everything that happened. Equal scenarios give equal digests.
@@ -46,7 +52,8 @@ class Outcome:
     steps: int
     requests: int
     stopped: bool
-    vllm_hangs: bool
+    vllm_hangs: bool = False
+    needs_whole_steps: bool = False
     counters: Mapping[str, int]
     judged: Mapping[str, int]
     digest: int
@@ -56,13 +63,14 @@ def check(scenario: Scenario) -> Outcome | None:
     """Raises an error if a scenario fails. It may have actions or traffic."""
     if scenario.traffic is None:
         return run(scenario)
-    try:
+    with contextlib.suppress(VllmHangs):
         require(Comparison.of(scenario).bounds())
-    except VllmHangs:
-        return Outcome(
-            steps=0, requests=0, stopped=True, vllm_hangs=True, counters={}, judged={}, digest=0
-        )
-    return None
+        return None
+    cut = Outcome(steps=0, requests=0, stopped=True, counters={}, judged={}, digest=0)
+    with contextlib.suppress(VllmHangs):
+        require(Comparison.with_whole_steps(scenario).bounds())
+        return attrs.evolve(cut, needs_whole_steps=True)
+    return attrs.evolve(cut, vllm_hangs=True)
 
 
 def run(
@@ -120,6 +128,8 @@ def calm_down(engine: ScenarioEngine) -> None:
 
 def _is_vllms_fault(engine: ScenarioEngine, waiting: Sequence[SimRequest]) -> bool:
     """Closes an engine that hangs, and gives its cache and its queue to vLLM alone."""
+    if restore_is_dead_end(engine):
+        return False
     engine.clients.clear()
     engine.watchers.clear()
     is_deadlocked = last_chunk_is_empty(engine) or other_loads_block_each_other(engine)

@@ -12,7 +12,7 @@ from soak.patches import ELSEWHERE, PATCHES, UNSIMULATED
 from soak.rows import IMPOSSIBLE_ROWS, ROWS
 from soak.runner import WATCHERS
 from soak.scenario import Scenario
-from soak.worker import REQUESTS, SORTS, VLLM_HANGS
+from soak.worker import REQUESTS, SORTS, VLLM_HANGS, WHOLE_STEPS
 
 _SEEDS_SHOWN: Final = 8
 _EXCUSED_PERCENT: Final = 1
@@ -37,7 +37,7 @@ class Summary:
         """Records a scenario. Returns whether it has failed in a new way."""
         self.scenarios += 1
         self._counts.update(counts)
-        if counts.get(VLLM_HANGS):
+        if counts.get(VLLM_HANGS) or counts.get(WHOLE_STEPS):
             self._excused.append(seed)
         if finding is None:
             return False
@@ -92,5 +92,5 @@ class Summary:
             shown = ", ".join(map(str, seeds[:_SEEDS_SHOWN]))
             lines += ["", f"{kind} ({len(seeds):,} in all; seeds {shown})"]
             lines += [textwrap.indent(finding.error, "    "), "", finding.as_test()]
-        sorts = ", ".join(f"{counts[name]:,} {name}" for name in (*SORTS, VLLM_HANGS))
+        sorts = ", ".join(f"{counts[name]:,} {name}" for name in (*SORTS, WHOLE_STEPS, VLLM_HANGS))
         return "\n".join([*lines, "", textwrap.fill(f"Scenarios: {sorts}.", 100), self.progress()])

@@ -24,6 +24,7 @@ SORTS: Final = {
 }
 """The summary says how many scenarios were of each sort."""
 VLLM_HANGS: Final = "in which vLLM hangs without umbp, too"
+WHOLE_STEPS: Final = "compared again with larger steps, because vLLM hangs after a full one"
 REQUESTS: Final = "requests"
 _ROUND: Final = 12
 """Of so many seeds, one gives a comparison, one a rare engine, and two lose nothing."""
@@ -64,6 +65,7 @@ def serve(parent: Connection, settings: Settings) -> None:
         if (outcome := check(scenario)) is None:
             return
         counts.update({VLLM_HANGS: outcome.vllm_hangs, REQUESTS: outcome.requests})
+        counts[WHOLE_STEPS] += outcome.needs_whole_steps
         for promise, judged in outcome.judged.items():
             counts.update({promise: 1, f"{promise}: {REQUESTS}": judged})
 
