@@ -134,6 +134,8 @@ class Prefixes:
                 return
         # A load that began after the lookup's first token has left out blocks of the GPU, too.
         has_more = context.load_begin_tokens > context.local_tokens
+        # vLLM does not tell the lookup of a hit's end inside a block.
+        has_more |= context.hit_end_tokens < context.planned_tokens
         on_gpu = context.planned_tokens if has_more else context.local_tokens
         end = min(on_gpu, context.planned_tokens)
         if end:
@@ -246,8 +248,10 @@ class Prefixes:
         }
         hashes, end = check.context.source.block_hashes, check.end_tokens // self._rules.hash_tokens
         for group in self._rules.groups:
-            places = (at for at in loss.places.get(group.index, ()) if at < end)
-            cached = self._rules.cached_blocks(group, hashes, check.blocks[group.index], places)
+            places = [at for at in loss.places.get(group.index, ()) if at < end]
+            cached = [*self._rules.cached_blocks(group, hashes, check.blocks[group.index], places)]
+            if end - 1 in places and (tail := self._rules.cached_tail(group, hashes, end - 1)):
+                cached.append((end - 1, tail))
             found = [(at, block_id) for at, block_id in cached if block_id not in storing][:room]
             if found:
                 room -= len(found)
