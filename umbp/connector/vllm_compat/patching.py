@@ -16,9 +16,13 @@ _LISTED: Final = frozenset(name for hook in HOOKS for name in hook.replaces.spli
 
 @contextlib.contextmanager
 def intercept(owner: Any, name: str, around: Callable[..., Any]) -> Iterator[None]:
-    """Replaces a method of one object with ``around(method, ...)``."""
+    """Replaces a method of one object with ``around(method, ...)``.
+
+    The wrapper hides the class, so it looks there at each call. Trainers patch classes late.
+    """
     method, was_own = _listed_method(owner, name), name in vars(owner)
-    wrapper = functools.partial(around, method)
+    plain = method if was_own else functools.partial(_call_hidden, owner, name)
+    wrapper = functools.partial(around, plain)
     # Cheaper than ``functools.wraps``. A full engine comes here in most steps.
     vars(wrapper).update(getattr(method, "__dict__", {}), __name__=name, __wrapped__=method)
     setattr(owner, name, wrapper)
@@ -29,6 +33,15 @@ def intercept(owner: Any, name: str, around: Callable[..., Any]) -> Iterator[Non
             delattr(owner, name)
             if was_own:
                 setattr(owner, name, method)
+
+
+def _call_hidden(owner: Any, name: str, /, *args: Any, **kwargs: Any) -> Any:
+    """Calls what ``owner`` would have under this name, without an attribute of its own."""
+    for kind in type(owner).__mro__:
+        if (found := kind.__dict__.get(name)) is not None:
+            bind = getattr(type(found), "__get__", None)
+            return (bind(found, owner, type(owner)) if bind else found)(*args, **kwargs)
+    return owner.__getattr__(name)(*args, **kwargs)
 
 
 def intercept_class(owner: Any, name: str, around: Callable[..., Any]) -> None:
