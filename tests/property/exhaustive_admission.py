@@ -164,13 +164,13 @@ class Neighbours:
     def is_ready(self, *_, gives_up):
         return "unread adapter" not in self.flags
 
-    def nothing(self, *_):
+    def nothing(self, *_, **__):
         return []
 
     def pass_over(self, request):
         return may_read_external_kv(request)
 
-    on_fault = allow_load = ended = nothing
+    on_fault = allow_load = ended = name = was_renamed = begin_step = nothing
     reset_despite_pins = hide_old_kv = isolate = cache_again = note = want = add = end_step = (
         nothing
     )

@@ -27,7 +27,7 @@ from umbp.keys import KeySpace
 
 SIDE_FIELDS: Final = {
     "itself": (
-        "rank layers refusal may_refuse refused_adapters "
+        "rank layers refusal may_refuse "
         "_pool _timeout_s _make_fence _make_load_fence _overlaps "
         "_manages_pool _clock _pause _keys _epochs _sleep _outbox _refresher _transfers "
         "_evictions load_seconds store_seconds _step _is_idle _unread _loads _stores _refreshes "

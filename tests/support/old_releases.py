@@ -6,7 +6,6 @@ from pathlib import Path
 from types import ModuleType
 
 RELEASES = Path(__file__).resolve().parents[1] / "releases"
-NAMES = ("fde7e0c", "367c53d", "0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.1")
 
 
 def install_backend(site: Path, name: str, target: str) -> None:

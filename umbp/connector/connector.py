@@ -63,6 +63,7 @@ from umbp.connector.vllm_compat.hooks import check_hooks
 from umbp.connector.vllm_compat.idle_steps import IdleSteps
 from umbp.connector.vllm_compat.last_steps import store_before_shutdown
 from umbp.connector.vllm_compat.nodes import promise_fingerprints
+from umbp.connector.vllm_compat.pauses import Pause
 from umbp.connector.vllm_compat.pipeline import is_before_last_pp_rank
 from umbp.connector.vllm_compat.prompt_ids import guard_chat_template
 from umbp.connector.vllm_compat.running import (
@@ -77,6 +78,7 @@ from umbp.connector.vllm_compat.step_watch import watch_steps
 from umbp.connector.vllm_compat.unfilled import UnfilledBlocks
 from umbp.connector.worker.parts import WorkerParts
 from umbp.connector.worker.side import WorkerSide
+from umbp.errors import ConfigError
 from umbp.keys import KeySpace
 from umbp.trace.otel import open_spans
 
@@ -108,7 +110,7 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
         self._config, keyspace = config, self._identity.keyspace
         self._is_lasting = config.backend.is_lasting(config.backend_options)
         self._model_watch: ModelWatch | None = None
-        self._was_reset = self._empties_disk = False
+        self._empties_disk = False
         self._backend_name = config.options.backend
         self._is_early_pp_rank = is_before_last_pp_rank(vllm_config.parallel_config)
         self._hit_source = config.backend.hit_source
@@ -173,7 +175,7 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
         # A program drives vLLM's scheduler without an engine, so no model edits the configuration.
         config, identity = self._name_engine()
         if config.backend.is_lasting(config.backend_options) and self._has_weights:
-            identity, _ = identify_worker(config, identity.manifest, self._vllm_config, None)
+            identity = identify_worker(config, identity.manifest, self._vllm_config, None)
         return config, identity
 
     def _ask_workers(self, config: ConnectorConfig) -> Sequence[handshake.Greeting | None] | None:
@@ -282,8 +284,9 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
         scheduler = VllmScheduler.calling()
         full_groups = {one.index for one in rules.groups if one.is_full}
         local_hits = None if scheduler is None else scheduler.local_hits(self, full_groups)
-        self.scheduler_side.bind(rules, kv_cache_manager.block_pool, scheduler, local_hits)
-        self._patches.enter_context(watch_steps(self.scheduler_side))
+        pause = self._patches.enter_context(contextlib.closing(Pause()))
+        self.scheduler_side.bind(rules, kv_cache_manager.block_pool, scheduler, local_hits, pause)
+        self._patches.enter_context(watch_steps(self.scheduler_side, self, kv_cache_manager))
         if self._is_lasting:
             self._patches.enter_context(store_before_shutdown(self.scheduler_side))
         if wants_kv_events(self._vllm_config):
@@ -347,12 +350,9 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
         metadata.empties_disk |= self._empties_disk
         self._empties_disk = False
         if self._idle_steps is not None and self._idle_steps.note_step() and metadata.is_idle:
-            work = (metadata.loads, metadata.stores, metadata.adapters, metadata.lost)
-            metadata.only_reports = not (metadata.empties_disk or any(work))
-        # The weights may still change after a step that umbp itself has caused.
-        if not (metadata.only_reports or (metadata.empties_disk and metadata.is_idle)):
-            metadata.was_reset |= self._was_reset
-            self._was_reset = False
+            work = (metadata.loads, metadata.stores, metadata.lost)
+            has_requests = bool(self.scheduler_side.core.requests)
+            metadata.only_reports = not (metadata.empties_disk or has_requests or any(work))
         return metadata
 
     def update_connector_output(self, connector_output: Any) -> None:
@@ -394,7 +394,7 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
     def has_pending_push_work(self) -> bool:
         """Returns whether vLLM must step: for a transfer, for metrics, or after a reset."""
         is_due = self._idle_steps is not None and self._idle_steps.is_due
-        return is_due or self._empties_disk or self.scheduler_side.has_open_transfers()
+        return is_due or self._empties_disk or self.scheduler_side.needs_steps()
 
     def has_pending_block_frees(self) -> bool:
         """Returns whether a transfer will soon free blocks. If so, vLLM preempts no request."""
@@ -406,7 +406,6 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
 
     def reset_cache(self) -> bool:
         """Hides all KV stored so far from future lookups. Returns False if this failed."""
-        self._was_reset = True
         self._empties_disk = self._config.backend.has_disk(self._config.backend_options)
         return self.scheduler_side.reset()
 
@@ -416,18 +415,28 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
     def register_kv_caches(self, kv_caches: "dict[str, torch.Tensor]") -> None:
         """Registers KV memory with the backend, and starts to answer lookups."""
         assert self._worker_parts is not None
-        worker, weights = calling_worker(), None
-        if self._is_lasting and self._has_weights:
-            identity, weights = identify_worker(
-                self._config, self.manifest, self._vllm_config, worker
+        if hasattr(self, "worker_side"):
+            raise ConfigError(
+                "this process has an engine with umbp already, and vLLM keeps one connector for "
+                "each process; shut that engine down first, or give each engine a process of its "
+                "own, as VLLM_ENABLE_V1_MULTIPROCESSING=1 does"
             )
+        worker = calling_worker()
+        if self._is_lasting and self._has_weights:
+            identity = identify_worker(self._config, self.manifest, self._vllm_config, worker)
             self._identity = self._worker_parts.identify_as(identity)
         self.worker_side = self._worker_parts.register(kv_caches, self._kv_cache_config)
         self.greeting = self._worker_parts.greeting(self._identity, self._kv_cache_config)
-        handshake.offer(self._config, attrs.evolve(self.greeting, has_worker=worker is not None))
         if worker is not None:
             timeout_s = self._config.options.timeout_ms / 1000
-            self._model_watch = ModelWatch(worker, self.worker_side, weights, timeout_s)
+            self._model_watch = ModelWatch(
+                worker, self.worker_side, timeout_s, is_shared=self._is_lasting
+            )
+        handshake.offer(
+            self._config,
+            attrs.evolve(self.greeting, has_worker=worker is not None),
+            self._model_watch.end_start if self._model_watch is not None else None,
+        )
         self._disk_speed = self._worker_parts.disk_speed
         self._reports = WorkerReports(self.worker_side, self._backend_name, self._hit_source)
 

@@ -54,10 +54,14 @@ class Greeting:
 _offered: Final[dict[str, Greeting]] = {}
 """The greetings of the worker in this process, by the name of their connector."""
 
+_when_asked: Final[dict[str, Callable[[], None] | None]] = {}
 
-def offer(config: ConnectorConfig, greeting: Greeting) -> None:
-    """Keeps a worker's greeting for ``ask_workers``."""
-    _offered[_name(config)] = greeting
+
+def offer(
+    config: ConnectorConfig, greeting: Greeting, when_asked: Callable[[], None] | None = None
+) -> None:
+    """Keeps a worker's greeting for ``ask_workers``. ``when_asked`` runs after vLLM's warm-up."""
+    _offered[_name(config)], _when_asked[_name(config)] = greeting, when_asked
 
 
 def ask_workers(config: ConnectorConfig) -> Sequence[Greeting | None] | None:
@@ -79,6 +83,8 @@ def _call_workers(function: Callable[[object], T]) -> list[T]:
 
 def _answer(name: str, worker: object) -> Greeting | None:
     greeting = _offered.get(name)
+    if (when_asked := _when_asked.pop(name, None)) is not None:
+        when_asked()
     # A program that has made the connectors itself has no worker to find.
     return attrs.evolve(greeting, has_worker=True) if greeting and worker is None else greeting
 

@@ -66,7 +66,6 @@ class TransferPlan:
     synchronous: bool = False  # This step's forward pass reads the loaded blocks.
     overlap: Overlap | None = None
     step: int = 0  # A store must wait for the GPU's work in this step.
-    adapter_id: int = 0  # Of a load's request. 0: the base model.
 
     @property
     def is_promised(self) -> bool:
@@ -153,10 +152,9 @@ class StepMetadata(KVConnectorMetadata):
     reset_job_id: int = 0  # Transfers up to this one are older than vLLM's last reset.
     empties_disk: bool = False  # The first step after this engine has reset a pool with a disk.
     # These are for ``umbp.connector.identity.changes``.
-    was_reset: bool = False  # This engine has reset the cache since the last step.
+    was_reset: bool = False  # A request wants to start after a reset, so the weights may be new.
     only_reports: bool = False  # An idle engine runs this step only for its metrics.
     model_version: int = 0  # Of the last ``ModelChange`` that the scheduler has heard of.
-    adapters: list[tuple[int, str]] = attrs.field(factory=list)  # Id and hashed content.
     # These are for ``umbp.connector.redelivery``.
     number: int = 0  # Counts the steps from 1.
     answered: tuple[int, ...] = ()  # For each rank, how many answers have come without a gap.
@@ -219,11 +217,13 @@ class ModelChange:
 
 @attrs.define
 class LoadedAdapter:
-    """A worker computes with this content under an adapter's id, from this step on at least."""
+    """From this step on, a worker has this content under an adapter's id. Empty: it has none."""
 
     rank: int
+    step: int
     adapter_id: int
     content: str
+    has_files: bool = False  # The content is the fingerprint of files, and not of tensors.
 
 
 @attrs.define

@@ -54,7 +54,6 @@ class SchedulerMail:
         if self._lost:
             message.lost, self._lost = self._lost, []
         for lost in reversed(message.lost):
-            message.adapters = lost.adapters + message.adapters
             message.was_reset |= lost.was_reset
             message.empties_disk |= lost.empties_disk
             # Plans without keys end a hold.

@@ -47,9 +47,10 @@ from umbp.connector.support import (
     why_load_async,
 )
 from umbp.connector.vllm_compat import is_cacheable, tokens_per_block
-from umbp.connector.vllm_compat.engine import runner_rewinds
+from umbp.connector.vllm_compat.engine import model_runner, runner_rewinds
 from umbp.connector.vllm_compat.groups import planned_block_bytes
 from umbp.connector.vllm_compat.pipeline import writes_states_late
+from umbp.connector.vllm_compat.running import calling_executor
 from umbp.connector.worker.parts import WorkerParts
 from umbp.errors import ConfigError
 from umbp.fsm import Core, CoreLimits
@@ -115,6 +116,7 @@ def open_scheduler_side(  # noqa: PLR0913 - keyword-only
     epoch = _first_epoch(config, shared_epoch)
     if pinner is None and (paths := config.addresses_of(keyspace).pins):
         pinner = PinClient(paths, keyspace.namespace, options.lookup_timeout_ms)
+    is_watched = calling_executor() is not None
     return SchedulerSide(
         make_core(limits, epoch)
         if make_core
@@ -135,16 +137,26 @@ def open_scheduler_side(  # noqa: PLR0913 - keyword-only
         shared_epoch=shared_epoch,
         lookup_log=_lookup_log(config, reports),
         strict=strict,
-        adapters=(
-            AdapterHashes(is_lasting=config.backend.is_lasting(config.backend_options))
-            if vllm_config.lora_config is not None
-            else None
-        ),
+        adapters=_open_adapters(config, vllm_config, is_watched=is_watched),
+        is_watched=is_watched,
         runner_rewinds=runner_rewinds(vllm_config),
         frees_wait=frees_wait_for_steps(vllm_config, kv_cache_config),
         steps_under_way=vllm_config.max_concurrent_batches,
         overlap=_open_overlap(config, vllm_config, kv_cache_config, pinner, clock),
         clock=clock,
+    )
+
+
+def _open_adapters(
+    config: ConnectorConfig, vllm_config: Any, *, is_watched: bool
+) -> AdapterHashes | None:
+    if vllm_config.lora_config is None:
+        return None
+    return AdapterHashes(
+        is_lasting=config.backend.is_lasting(config.backend_options),
+        is_watched=is_watched,
+        names_images=vllm_config.lora_config.enable_tower_connector_lora,
+        resends_images=model_runner(vllm_config) > 1,
     )
 
 

@@ -72,6 +72,16 @@ class Steps(Generic[SourceT]):
         """How long the engine has lately taken for a token."""
         return self._computing_s / self._tokens if self._tokens else 0.0
 
+    @property
+    def oldest(self) -> int:
+        """The number of the first step that is neither received nor lost."""
+        return self.under_way[0].number if self.under_way else self.number
+
+    @property
+    def is_computing(self) -> bool:
+        """Whether a step under way may still write KV."""
+        return any(step.computes for step in self.under_way)
+
     def begin(self) -> bool:
         """Notes that the engine begins to plan. Returns whether its last try was cut short."""
         was_cut, self.is_planning = self.is_planning, True

@@ -26,13 +26,14 @@ class StoreQueue:
 
     Attributes:
         is_limited: False at a shutdown, when no request needs the blocks.
+        is_flushing: The limit rests, because a pause waits for all stores.
     """
 
     def __init__(self, core: Core, steps: Steps[Any]) -> None:
         self._core, self._steps = core, steps
         self._oldest: TransferLease | None = None
         self._is_late = False
-        self.is_limited = True
+        self.is_limited, self.is_flushing = True, False
         core.stores_keep_up = True
 
     def watch(self) -> Iterator[StoreWithdrawn]:
@@ -64,8 +65,8 @@ class StoreQueue:
         return max(sum(counts) - excess, 0 if self._running() else sum(counts[:1]))
 
     def _excess(self) -> int:
-        core = self._core
-        return core.pinned_blocks - core.limits.pinned_blocks_max if self.is_limited else 0
+        core, is_limited = self._core, self.is_limited and not self.is_flushing
+        return core.pinned_blocks - core.limits.pinned_blocks_max if is_limited else 0
 
     def _waiting(self) -> list[TransferLease]:
         return [one for one in self._steps.unsent if one.kind is _STORE and one.is_open]

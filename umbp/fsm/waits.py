@@ -177,7 +177,7 @@ WAITS: Final = {
     # Keep this row above all that need the lookup, which would ask for another model's KV.
     Wait.ADAPTER: WaitRow(
         lambda _core, _request, facts, _hit: facts.lacks_adapter,
-        "umbp has read the files of its LoRA adapter.",
+        "Its block hashes have the content of its LoRA adapter.",
         may_pass=True,
         limit="transfer_timeout_s",
         needs=(Fact.ADAPTER,),

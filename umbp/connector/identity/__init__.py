@@ -2,6 +2,6 @@
 """Identifies an engine as it runs, so that it restores only KV that it would compute itself.
 
 ``engine`` makes the manifest from ``weights`` and ``settings``. ``stored`` compares it with the KV
-on disk. ``adapters`` and ``changes`` follow what changes after the start. ``hiding`` keeps
-credentials out of what umbp writes.
+on disk. ``changes`` follows new weights after the start, and ``adapters`` follows LoRA adapters.
+``hiding`` keeps credentials out of what umbp writes.
 """

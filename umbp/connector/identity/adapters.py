@@ -1,28 +1,25 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Identifies LoRA adapters by their content.
+"""Puts the content of LoRA adapters into the names of KV and of image embeddings.
 
-vLLM's block hashes cover only an adapter's name and path. Workers load an adapter after the first
-lookup, so the scheduler reads the files itself, and hashes the request's blocks again. The workers
-report what they load (``changes``), and ``adapter_names`` compares the two.
+vLLM's own names cover only an adapter's name and path. umbp has one rule: **the result of a step
+counts for a request only if its name stands for what the workers had loaded in that step.**
+Otherwise the request starts again, and ``scheduler.invalidation`` drops its KV.
+
+So any name is safe, and a wrong one costs a step. A request without KV gets the name of what the
+workers have. If vLLM will load the adapter first, the scheduler guesses from its files.
 """
 
-import contextlib
-import functools
-import hashlib
 import logging
 import secrets
-import time
-from collections import deque
-from collections.abc import Sequence
+from collections import Counter, deque
+from collections.abc import Iterable, Sequence
 from concurrent.futures import Future, wait
-from pathlib import Path
-from time import monotonic
 from typing import Any, Final, NamedTuple
 
 import attrs
 
-from umbp.connector.identity.adapter_names import AdapterNames
-from umbp.connector.identity.files import WEIGHT_FILES, files_digest, files_in
+from umbp.connector.identity.adapter_files import AdapterFiles
+from umbp.connector.identity.loaded_adapters import Loaded, LoadedAdapters
 from umbp.connector.metadata import LoadedAdapter
 from umbp.connector.vllm_compat import running
 from umbp.fsm.steps import Steps
@@ -30,168 +27,245 @@ from umbp.threads import DaemonExecutor
 
 logger = logging.getLogger(__name__)
 
-_FILES: Final = tuple(
-    name + end for name in ("adapter_", "new_embeddings") for end in ("*.json", *WEIGHT_FILES)
-)
-"""The endings leave out backups, and copies that are not yet renamed."""
-
 _WAIT_S: Final = 0.002
 """How long the scheduler waits for a look at the files, at most once in each step."""
 
-_LATE_S: Final = 0.5
-"""No request waits for a volume that takes longer to list an adapter's files."""
-
-_REST_S: Final = 1.5
-"""A write to a younger file may leave its times as they are. Some file systems count seconds."""
-
-_UNKNOWN: Final = ""
-"""The content of files that exist, but could not be read in time."""
-
-_TRIES: Final = 3
 _READERS: Final = 16
 """Each adapter on a volume that stalls keeps one of them."""
-_ADAPTERS_KEPT: Final = 4096
+
+_RESTARTS_MAX: Final = 3
+"""The last one gives a request a private name, so that it ends even if each step has news."""
+
+_RENAMED_TOKENS: Final = 1 << 17
+"""A step hashes about this many tokens of waiting requests again, before vLLM reaches them."""
+
+_NEVER_LOADED: Final = Loaded()
 
 
-class _Version(NamedTuple):
-    """Tells when a file must be read again, but not whether its content has changed."""
+class _Name(NamedTuple):
+    """``drops`` counts how often wrong KV had this content's name. Embeddings may be wrong, too."""
 
-    file: Path
-    device: int
-    inode: int
-    size_bytes: int
-    written_ns: int
-    changed_ns: int
-
-
-class AdapterFiles:
-    """Fingerprints adapters. With ``is_patient``, it waits for a change of their files to end.
-
-    Attributes:
-        touched: Gets the id and path of each adapter whose files are new, or were written again.
-    """
-
-    def __init__(self, *, is_patient: bool) -> None:
-        self._is_patient = is_patient
-        self.touched: set[tuple[int, str]] = set()
-        self._versions: dict[tuple[int, str], tuple[_Version, ...]] = {}
-        self._last: dict[tuple[int, str], str] = {}
-        self._folders: dict[tuple[int, str], Path] = {}
-        self._listing_since_s: dict[tuple[int, str], float] = {}
-
-    def late(self) -> set[tuple[int, str]]:
-        """Returns the id and path of each adapter whose volume does not answer. Thread-safe."""
-        listings = self._listing_since_s.copy().items()
-        return {key for key, since_s in listings if monotonic() > since_s + _LATE_S}
-
-    def identify(self, adapter: Any, *, ask_hub: bool) -> str | None:
-        """Returns the fingerprint for a ``LoRARequest``, or None if its files cannot be read.
-
-        The fingerprint is empty if the files keep changing.
-        Without ``ask_hub``, uses the folder of the last call, or else the adapter's path.
-        """
-        if not running.adapter_has_files(adapter):
-            return None
-        key = adapter.lora_int_id, adapter.lora_path
-        try:
-            self._folders.setdefault(key, Path(adapter.lora_path).expanduser())
-            self._listing_since_s[key] = monotonic()
-            try:
-                versions = _versions(self._folders[key])
-            finally:
-                self._listing_since_s.pop(key, None)
-            if ask_hub:
-                self._folders[key] = running.adapter_folder(adapter.lora_path)
-                versions = _versions(self._folders[key])
-            if versions != self._versions.get(key):
-                self._versions[key] = versions
-                self.touched.add(key)
-            found = _content(self._folders[key], versions, self._last.get(key))
-        except Exception as error:  # A hub's client may raise anything. vLLM will report it.
-            logger.debug("adapter %s cannot be read: %s", adapter.lora_path, error)
-            return None
-        if not found:
-            return found
-        if self._is_patient:
-            self._last[key] = found
-        return hashlib.sha256(f"{found}{adapter.is_3d_lora_weight}".encode()).hexdigest()[:32]
-
-
-class _RewrittenError(Exception):
-    """Files have changed while they were read."""
-
-
-def _content(folder: Path, versions: tuple[_Version, ...], expected: str | None) -> str | None:
-    """Returns a digest of the files. If it is not ``expected``, waits until they are at rest."""
-    for _ in range(_TRIES):
-        if not versions:
-            return None
-        # ``abs``, because the clock of a file server may be ahead.
-        age_s = min(abs(time.time() - one.changed_ns / 1e9) for one in versions)
-        is_at_rest = age_s >= _REST_S
-        with contextlib.suppress(_RewrittenError):
-            found = (_kept_digest if is_at_rest else _digest)(folder, versions)
-            if is_at_rest or expected in (None, found):
-                return found
-        if expected is not None:
-            time.sleep(_REST_S)  # A job may be copying the same bytes again.
-        versions = _versions(folder)
-    return _UNKNOWN
-
-
-def _versions(folder: Path) -> tuple[_Version, ...]:
-    found = ((file, file.stat()) for file in files_in(folder, _FILES))
-    return tuple(
-        _Version(file, stat.st_dev, stat.st_ino, stat.st_size, stat.st_mtime_ns, stat.st_ctime_ns)
-        for file, stat in found
-    )
-
-
-def _digest(folder: Path, versions: tuple[_Version, ...]) -> str:
-    digest = files_digest(one.file for one in versions)
-    if _versions(folder) != versions:
-        raise _RewrittenError
-    return digest
-
-
-_kept_digest: Final = functools.lru_cache(_ADAPTERS_KEPT)(_digest)
+    content: str
+    drops: int
 
 
 @attrs.define(eq=False)
-class Reading:
-    """The content of a request's adapter. None once the request's hashes cover it.
+class Naming:
+    """The name of one request, and what it depends on.
 
     Attributes:
-        first_step: Its result has all that the workers have loaded before the request came.
+        files: The fingerprint of the adapter's files when the request came.
+        held: The content that the workers had then, if any.
+        first_step: Its result has what the workers have loaded in an idle engine.
+        last_step: The last one in which the request computes.
+        is_private: No other request has its name, so it goes on whatever the workers load.
+        is_renamed: The core may still have a lookup for an earlier name.
     """
 
-    content: Future[str | None] | None
+    request: Any
+    files: Future[str | None]
+    held: str
     first_step: int = 0
+    last_step: int = 0
+    name: _Name | None = None
+    restart_count: int = 0
+    is_private: bool = False
+    is_renamed: bool = False
+    hasher: running.AdapterHasher | None = None
 
 
 class AdapterHashes:
-    """Puts the content of adapters into block hashes, in the scheduler.
+    """Names the requests of one engine, in its scheduler.
 
-    In a private pool, the first adapter at each path keeps vLLM's hashes, which costs no time.
+    In a private pool, the first content at each path keeps vLLM's hashes, which costs no time.
+
+    Args:
+        is_watched: Workers report their adapters.
+        names_images: Adapters also compute the embeddings of images.
+        resends_images: After a preemption, the workers get a request's images again.
     """
 
-    def __init__(self, *, is_lasting: bool) -> None:
+    def __init__(
+        self,
+        *,
+        is_lasting: bool,
+        is_watched: bool = False,
+        names_images: bool = False,
+        resends_images: bool = True,
+    ) -> None:
         self.steps: Steps[Any] = Steps()
-        self._is_lasting = is_lasting
-        self._files = AdapterFiles(is_patient=True)
-        self._names = AdapterNames()
+        self._is_lasting, self._is_watched = is_lasting, is_watched
+        self._names_images, self._resends_images = names_images, resends_images
+        self._loaded = LoadedAdapters()
+        self._files = AdapterFiles()
         self._readers = DaemonExecutor(_READERS, "umbp-adapter")
         self._reading: dict[tuple[int, str], Future[str | None]] = {}
         self._may_wait = True
-        self._has_warned = self._has_heard = False
-        self._touched_in: dict[tuple[int, str], int] = {}  # The step in which that was seen.
-        self._first_at: dict[str, str] = {}
-        # Keeps ended requests known, until the workers have reported on all of their steps.
-        self._ended: deque[tuple[int, Any]] = deque()
+        self._has_warned = False
+        self._unloaded_files: dict[int, str] = {}  # The last that a warning was about.
+        self._unknown = secrets.token_hex(16)
+        self._drops: Counter[tuple[str, str]] = Counter()
+        self._first_at: dict[tuple[str, str], _Name] = {}
+        self._namings: dict[str, Naming] = {}
+        self._to_review: deque[Naming] = deque()
+        # The number of each step under way, and the requests that compute in it.
+        self._computing: deque[tuple[int, list[Naming]]] = deque()
 
-    def add(self, request: Any) -> Reading:
-        """Begins to identify the adapter of a new request."""
-        adapter = request.lora_request
+    # ------------------------------------------------------------ a request
+
+    def add(self, request: Any, *, is_idle: bool = False) -> Naming:
+        """Begins to follow a new request. ``is_idle``: no step has brought news lately."""
+        known = self._namings.get(request.request_id)
+        if known is not None and known.request is request:
+            return known  # The core has forgotten an idle streaming prompt.
+        loaded = self._loaded_for(request)
+        held = loaded.content if loaded.is_present else ""
+        naming = Naming(request, self._read(request.lora_request), held)
+        self._namings[request.request_id] = naming
+        if is_idle and self._is_watched and not (held and held == _result(naming.files)):
+            naming.first_step = self.steps.number  # An empty step costs less than a wasted one.
+        return naming
+
+    def name(self, naming: Naming) -> None:
+        """Names a request that vLLM has not yet searched its own cache for, if that can be."""
+        self._update(naming)
+
+    def is_ready(self, _request: Any, naming: Naming, *, gives_up: bool) -> bool:
+        """Returns whether vLLM has just searched its own cache under the name that we expect."""
+        is_named = self._update(naming, gives_up=gives_up)
+        return is_named and (naming.first_step < self.steps.oldest or gives_up)
+
+    def was_renamed(self, naming: Naming) -> bool:
+        """Returns whether a request has got another name since the last call."""
+        is_renamed, naming.is_renamed = naming.is_renamed, False
+        return is_renamed
+
+    def ended(self, request: Any) -> None:
+        """Forgets a request. Warns if vLLM has computed it with an adapter older than its files."""
+        naming, adapter = self._namings.pop(request.request_id, None), request.lora_request
+        loaded, files = self._loaded_for(request), naming and _result(naming.files)
+        is_kept = naming is not None and loaded.has_files and loaded.content == naming.held
+        warned = self._unloaded_files.get(adapter.lora_int_id)
+        if files and is_kept and files not in (loaded.content, warned):
+            self._unloaded_files[adapter.lora_int_id] = files
+            logger.warning(
+                "the LoRA adapter with id %d has changed in %s, but vLLM computes with what it has "
+                "loaded before; unload the adapter and load it, or use load_inplace",
+                adapter.lora_int_id,
+                adapter.lora_path,
+            )
+
+    # ------------------------------------------------------------ a step
+
+    def begin_step(self) -> None:
+        """Names waiting requests again after news. Otherwise, each would lose a step for that."""
+        tokens, queue = 0, self._to_review
+        while queue and tokens < _RENAMED_TOKENS:
+            naming = queue[0]
+            if not (naming.request.num_computed_tokens or naming.request.is_finished()):
+                if naming.last_step >= self.steps.oldest:
+                    return
+                tokens += 0 if self._update(naming) else naming.request.num_tokens
+            queue.popleft()
+
+    def end_step(self, request_ids: Iterable[str]) -> None:
+        """Notes the requests that compute in the step that vLLM has planned."""
+        number = self.steps.number
+        computing = [*filter(None, map(self._namings.get, request_ids))]
+        for naming in computing:
+            naming.last_step = number
+        if computing and self._is_watched:
+            self._computing.append((number, computing))
+        self._has_warned = self._has_warned and bool(self._files.late())
+        self._may_wait = True
+
+    def outdated(self, step: int, reports: Sequence[LoadedAdapter]) -> list[Any]:
+        """Takes the result of a step. Returns its requests that must start again."""
+        news = self._loaded.hear(reports, step)
+        wrong = []
+        while self._computing and self._computing[0][0] <= step:
+            number, computing = self._computing.popleft()
+            if number == step:  # All KV of a lost step is dropped anyway.
+                wrong = [
+                    one for one in computing if not (one.is_private or self._is_right(one, news))
+                ]
+        if wrong:
+            # Other requests with these names may have had hits in their KV or embeddings.
+            self._drops.update({_key(one, one.name.content) for one in wrong if one.name})
+            gone = set(wrong)
+            for naming in wrong:
+                naming.restart_count += 1
+            for _, later in self._computing:
+                later[:] = [one for one in later if one not in gone]
+        if wrong or news:
+            self._to_review = deque(self._namings.values())
+        return [one.request for one in wrong]
+
+    def give_up(self, requests: Iterable[Any]) -> None:
+        """Lets outdated requests go on as they are, because they cannot start again."""
+        for naming in filter(None, (self._namings.get(one.request_id) for one in requests)):
+            naming.is_private = True
+
+    def close(self) -> None:
+        self._readers.shutdown(wait=False, cancel_futures=True)
+
+    # ------------------------------------------------------------ names
+
+    def _is_right(self, naming: Naming, news: dict[int, bool]) -> bool:
+        adapter = naming.request.lora_request
+        content = self._loaded.by_id.get(adapter.lora_int_id, _NEVER_LOADED).content
+        name = content, self._drops.get((adapter.lora_name, content), 0)
+        return naming.name == name and not news.get(adapter.lora_int_id)
+
+    def _update(self, naming: Naming, *, gives_up: bool = False) -> bool:
+        """Gives a request without KV the name that we expect. Returns whether it had that one."""
+        content = None if naming.is_private else self._expected(naming, gives_up=gives_up)
+        if content is None:
+            return naming.name is not None
+        name = _Name(content, self._drops[_key(naming, content)])
+        if name == naming.name:
+            return True
+        # The result of a step under way may still show that KV with its present hashes is wrong.
+        if naming.last_step < self.steps.oldest:
+            self._rename(naming, name)
+        return False
+
+    def _expected(self, naming: Naming, *, gives_up: bool) -> str | None:
+        """Returns the content that will probably compute a request. None: wait for its files."""
+        adapter, loaded = naming.request.lora_request, self._loaded_for(naming.request)
+        # Once it has computed, the workers have read the files later than the scheduler.
+        if loaded.is_present and (naming.last_step or not adapter.load_inplace):
+            return loaded.content
+        if not (naming.files.done() or gives_up or self._is_late(adapter)):
+            return None
+        files = None if naming.last_step and loaded.content else _result(naming.files)
+        return files or loaded.content or f"{self._unknown}{adapter.lora_int_id}"
+
+    def _rename(self, naming: Naming, name: _Name) -> None:
+        request, adapter = naming.request, naming.request.lora_request
+        has_images = self._names_images and bool(request.mm_features)
+        keeps_images = has_images and naming.last_step > 0 and not self._resends_images
+        is_private, first = keeps_images or naming.restart_count >= _RESTARTS_MAX, None
+        if is_private:
+            name = _Name(secrets.token_hex(16), 0)
+        elif not name.content.startswith(self._unknown):
+            first = self._first_at.setdefault((adapter.lora_name, adapter.lora_path), name)
+        if has_images and not keeps_images:
+            running.tag_images(request, "" if name == first else f"{name.content}.{name.drops}")
+        is_vllms = first is not None and first.content == name.content and not self._is_lasting
+        naming.name, naming.is_renamed = None, True  # An interrupt may leave half of the hashes.
+        if naming.hasher is not None:
+            naming.hasher.rename(request, None if is_vllms else name.content)
+        elif not is_vllms or (has_images and name != first):
+            naming.hasher = running.hash_with_adapter(request, None if is_vllms else name.content)
+        naming.name, naming.is_private = name, is_private
+
+    def _loaded_for(self, request: Any) -> Loaded:
+        return self._loaded.by_id.get(request.lora_request.lora_int_id, _NEVER_LOADED)
+
+    # ------------------------------------------------------------ files
+
+    def _read(self, adapter: Any) -> Future[str | None]:
         key = adapter.lora_int_id, adapter.lora_path
         reading = self._reading.get(key)
         if reading is None or reading.done():
@@ -201,33 +275,7 @@ class AdapterHashes:
             )
         if self._may_wait:
             self._may_wait = bool(wait([reading], _WAIT_S).done)
-        own = Reading(reading, self.steps.number)
-        self.is_ready(request, own, gives_up=False)
-        return own
-
-    def is_ready(self, request: Any, reading: Reading, *, gives_up: bool) -> bool:
-        """Returns whether vLLM has just searched its own cache with the request's final hashes."""
-        content, adapter = reading.content, request.lora_request
-        if content is None:
-            return True
-        if content.done():
-            is_final = self._step_to_hear(adapter, reading, content.result()) < self._oldest_step()
-        else:
-            is_final = self._is_late(adapter)
-        if is_final or gives_up:
-            reading.content = None
-            self._hash(request, content.result() if content.done() else _UNKNOWN)
-        return False
-
-    def _step_to_hear(self, adapter: Any, reading: Reading, content: str | None) -> int:
-        """vLLM may have loaded other files while it was idle, and only a step's result says so."""
-        key = adapter.lora_int_id, adapter.lora_path
-        if key in self._files.touched:
-            self._files.touched.discard(key)
-            # Before the first report, vLLM's cache has no KV of any adapter.
-            self._touched_in[key] = self.steps.number if self._has_heard else 0
-        differs = self._names.differs(adapter.lora_int_id, content)
-        return max(self._touched_in.get(key, 0), reading.first_step if differs else 0)
+        return reading
 
     def _is_late(self, adapter: Any) -> bool:
         late = self._files.late()
@@ -235,38 +283,15 @@ class AdapterHashes:
         if is_late and not self._has_warned:
             self._has_warned = True
             logger.warning(
-                "%s does not answer; until it does, the LoRA adapters there use no cached KV",
+                "%s does not answer; umbp no longer waits for the files of LoRA adapters there",
                 min(late)[1],
             )
         return is_late
 
-    def _oldest_step(self) -> int:
-        return self.steps.under_way[0].number if self.steps.under_way else self.steps.number
 
-    def _hash(self, request: Any, content: str | None) -> None:
-        path = request.lora_request.lora_path
-        # Files that are not read may be new.
-        name = None if content == _UNKNOWN else self._names.choose(request, content)
-        if name is None:
-            running.hash_with_adapter(request, secrets.token_hex(16))
-        elif self._is_lasting or self._first_at.setdefault(path, name) != name:
-            running.hash_with_adapter(request, name)
+def _key(naming: Naming, content: str) -> tuple[str, str]:
+    return naming.request.lora_request.lora_name, content
 
-    def ended(self, request: Any) -> None:
-        self._ended.append((self.steps.number, request))
 
-    def hear(self, reports: Sequence[LoadedAdapter]) -> list[Any]:
-        """Returns the requests whose hashes name another content than the workers have."""
-        self._has_heard = True
-        return self._names.hear(reports)
-
-    def end_step(self) -> list[tuple[int, str]]:
-        """Returns the id of each adapter whose hashes have changed, and the content they name."""
-        while self._ended and self._ended[0][0] <= self._oldest_step():
-            self._ended.popleft()
-        self._has_warned = self._has_warned and bool(self._files.late())
-        untold, self._names.untold, self._may_wait = self._names.untold, [], True
-        return untold
-
-    def close(self) -> None:
-        self._readers.shutdown(wait=False, cancel_futures=True)
+def _result(files: Future[str | None]) -> str | None:
+    return files.result() if files.done() and not files.cancelled() else None

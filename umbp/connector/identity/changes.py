@@ -1,77 +1,66 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Notices in a worker when weights or adapters change after the start.
+"""Notices in a worker when weights change after the start.
 
 After new weights, keys no longer say what has computed a block. So the worker refuses all transfers
 and tells the scheduler, which moves the engine to a random epoch of its own. The engine keeps using
 its pool, but finds no earlier KV there, and no other engine finds the new KV.
 
-An adapter concerns only its own requests. The worker reports what it has loaded, and refuses their
-loads until the scheduler expects the same content. ``adapters`` has the scheduler's half.
+umbp hears of vLLM's own ways to load weights. Only fingerprints show a direct write. The worker
+takes them whenever vLLM alone could have no old KV: in its first step, and after a reset.
 """
 
-import functools
-from collections import Counter
-from collections.abc import Callable, Mapping
+import logging
 from typing import Any
 
 import attrs
 
-from umbp.connector.identity.adapters import AdapterFiles
-from umbp.connector.identity.weights import Weights, read_again
-from umbp.connector.metadata import LoadedAdapter, ModelChange, StepMetadata, WorkerMetadata
+from umbp.connector.identity.adapter_watch import AdapterWatch
+from umbp.connector.identity.engine import shows_its_weights
+from umbp.connector.identity.weights import is_in_kernel, read_again
+from umbp.connector.metadata import ModelChange, StepMetadata, WorkerMetadata
 from umbp.connector.vllm_compat import running
 from umbp.connector.worker.side import WorkerSide
-from umbp.errors import BackendUnavailable
-from umbp.timeouts import bounded_call
+
+logger = logging.getLogger(__name__)
 
 
 class ModelWatch:
-    """Watches one of vLLM's workers. ``weights`` is None if the pool is private.
+    """Watches one of vLLM's workers. ``is_shared``: other engines may find its KV."""
 
-    When vLLM loads an adapter, umbp's own look at its files takes at most ``timeout_s``, twice.
-    """
-
-    def __init__(
-        self, worker: Any, side: WorkerSide, weights: Mapping[str, Weights] | None, timeout_s: float
-    ) -> None:
-        self._timeout_s = timeout_s
+    def __init__(self, worker: Any, side: WorkerSide, timeout_s: float, *, is_shared: bool) -> None:
         self._worker = worker
         self._side = side
-        self._is_shared = weights is not None
-        self._fingerprints: dict[str, dict[str, str]] = {}
-        # The load balancer moves experts between ranks, which changes no KV.
-        if weights and not worker.vllm_config.parallel_config.enable_eplb:
-            self._fingerprints = {
-                name: one.in_place for name, one in weights.items() if one.in_place
-            }
-        self._files = AdapterFiles(is_patient=False)
-        # The content of adapters by id, in this worker and in the scheduler's hashes.
-        self._loaded: dict[int, str] = {}
-        self._hashed: dict[int, str] = {}
-        self._load_counts: Counter[int] = Counter()
-        self._untold: list[tuple[int, str]] = []
+        self._is_shared = is_shared
+        # What ``read_again`` has found for the weights of the present epoch. None: unknown.
+        self._weights: dict[str, object] | None = None
+        self._was_handed_out = False  # By ``apply_model``, since the last reset.
         self._epoch: int | None = None
         self._has_computed = False  # In this epoch.
         self._reason: str | None = None
         self._version = 0
         self._unreported: ModelChange | None = None
+        self._adapters = AdapterWatch(worker, side.rank, timeout_s, is_shared=is_shared)
         self._hooks = running.watch_worker(
             worker,
-            on_write=lambda: self._changed("vLLM has loaded weights again"),
+            on_write=self._before_write,
             on_access=self._check_later,
-            load_adapter=self._load_adapter,
+            load_adapter=self._adapters.load,
         )
+        side.may_refuse = True
+
+    def end_start(self) -> None:
+        """Notes the weights that the namespace stands for. vLLM's warm-up may have moved some."""
+        if self._is_shared:
+            self._weights = self._read()
 
     def begin_step(self, metadata: StepMetadata) -> None:
         """Decides whether the step's transfers may run."""
         if metadata.epoch != self._epoch:
             self._epoch, self._has_computed = metadata.epoch, False
-        for adapter_id, content in metadata.adapters:
-            self._note_adapter(self._hashed, adapter_id, content)
-        if metadata.lost:
-            self._untold[:0] = self._loaded.items()  # Their reports may be lost, too.
-        if metadata.was_reset or self._side.may_refuse:
-            self._check_weights()
+        self._adapters.begin_step(metadata)
+        # While the engine sleeps, its weights may not be mapped.
+        if metadata.was_reset or (self._side.may_refuse and not self._side.is_asleep):
+            self._check_weights(was_reset=metadata.was_reset)
             self._side.may_refuse = False
         if metadata.model_version and self._is_shared:
             self._is_shared = False
@@ -84,22 +73,25 @@ class ModelWatch:
 
     def completed(self, answers: WorkerMetadata | None) -> WorkerMetadata | None:
         """Adds the changes that the scheduler has not heard of to a step's answers."""
-        if self._unreported is None and not self._untold:
+        adapters = self._adapters.take_reports()
+        if self._unreported is None and not adapters:
             return answers
         change, self._unreported = self._unreported, None
-        untold, self._untold = self._untold, []
         return attrs.evolve(
-            answers or WorkerMetadata([]),
-            changes=(change,) if change else (),
-            adapters=tuple(LoadedAdapter(self._side.rank, *one) for one in untold),
+            answers or WorkerMetadata([]), changes=(change,) if change else (), adapters=adapters
         )
 
     def close(self) -> None:
         self._hooks.close()
-        self._worker = None
+        self._adapters.close()
+        self._worker = self._weights = None
+
+    def _before_write(self) -> None:
+        self._weights = None
+        self._changed("vLLM has loaded weights again")
 
     def _changed(self, reason: str) -> None:
-        self._reason = self._side.refusal = reason
+        self._reason = self._side.refusal = self._reason or reason
 
     def _settle(self) -> None:
         reason, self._reason = self._reason, None
@@ -109,44 +101,39 @@ class ModelWatch:
             self._unreported = ModelChange(self._version, self._has_computed, reason)
 
     def _check_later(self) -> None:
-        self._side.may_refuse = self._is_shared
+        self._was_handed_out = True
+        self._side.may_refuse |= self._is_shared
 
-    def _check_weights(self) -> None:
-        """Finds weights that were written directly. The writer must reset the cache, too."""
-        if not self._is_shared or not self._fingerprints:
-            return
-        changed = []
-        for role, before in self._fingerprints.items():
-            now = read_again(running.loaded_models(self._worker)[role])
-            changed += [name for name in before if now.get(name) != before[name]]
-        for names in running.gather(changed[:1], in_pp_rank=True):
-            if names:
-                self._changed(f"weight {names[0]} has changed")
+    def _check_weights(self, *, was_reset: bool) -> None:
+        """Finds weights that were written directly. All ranks of a pipeline stage must call it."""
+        before, now = self._weights, self._read()
+        reason = None
+        if before is None or now is None:
+            reason = (
+                "a reset may mean new weights, which umbp cannot compare" if was_reset else None
+            )
+        elif before != now:
+            name = next(one for one in before | now if before.get(one) != now.get(one))
+            reason = f"weight {name} has changed"
+        elif was_reset and self._was_handed_out and is_in_kernel(now):
+            reason = "apply_model may have changed weights that only a kernel can read"
+        self._was_handed_out &= not was_reset
+        for found in filter(None, running.gather(reason, in_pp_rank=True)):
+            self._changed(found)
+        self._weights = now
 
-    def _load_adapter(self, load: Callable[[Any], Any], lora_request: Any) -> Any:
-        adapter_id = lora_request.lora_int_id
-        before = self._identify(lora_request, ask_hub=True)
-        loaded = load(lora_request)
-        self._load_counts[adapter_id] += 1
-        is_known = before and before == self._identify(lora_request, ask_hub=self._is_shared)
-        # All ranks load alike, so they also agree on a content that they cannot read.
-        content = before if before and is_known else f"load {self._load_counts[adapter_id]}"
-        if content != self._loaded.get(adapter_id):
-            self._note_adapter(self._loaded, adapter_id, content)
-            self._untold.append((adapter_id, content))
-        return loaded
-
-    def _identify(self, lora_request: Any, *, ask_hub: bool) -> str | None:
-        call = functools.partial(self._files.identify, lora_request, ask_hub=ask_hub)
-        try:
-            return bounded_call(call, self._timeout_s, "an adapter was not read")
-        except BackendUnavailable:
+    def _read(self) -> dict[str, object] | None:
+        if not shows_its_weights(self._worker.vllm_config):
             return None
-
-    def _note_adapter(self, contents: dict[int, str], adapter_id: int, content: str) -> None:
-        contents[adapter_id] = content
-        hashed = self._hashed.get(adapter_id)
-        if not hashed or self._loaded.get(adapter_id, hashed) == hashed:
-            self._side.refused_adapters.discard(adapter_id)
-        else:
-            self._side.refused_adapters.add(adapter_id)
+        weights: dict[str, object] = {}
+        for role, model in running.loaded_models(self._worker).items():
+            try:
+                found = read_again(model)
+            except RuntimeError as error:  # Such as a GPU without room for the scratch memory.
+                logger.warning("umbp cannot read the weights: %s", error)
+                return None
+            if found is None:
+                return None
+            prefix = "" if role == "model" else f"{role}."
+            weights |= {prefix + name: one for name, one in found.items()}
+        return weights

@@ -70,15 +70,15 @@ def identify_configuration(configured: dict[str, Any]) -> Identity:
 
 def identify_worker(
     config: ConnectorConfig, configured: dict[str, Any], vllm_config: Any, worker: Any
-) -> tuple[Identity, dict[str, Weights]]:
-    """Returns the engine's identity, and the weights of this rank. Every rank must call this.
+) -> Identity:
+    """Returns the engine's identity. Every rank must call this.
 
     ``configured`` is from ``umbp.connector.namespace.manifest``. ``worker`` is vLLM's, or None.
     """
     begun_s = time.monotonic()
     parallel = vllm_config.parallel_config
     models = {} if worker is None else running.loaded_models(worker)
-    take_turns = vllm_config.offload_config.prefetch.offload_group_size > 0
+    take_turns = _layers_take_turns(vllm_config)
     # Elastic ranks start one after another, so they cannot exchange the fingerprints of experts.
     readable = {} if parallel.enable_elastic_ep else models
     weights = {name: read_weights(one, take_turns=take_turns) for name, one in readable.items()}
@@ -93,7 +93,7 @@ def identify_worker(
     }
     ranks = [(own, _weights_by_kind(config, configured, vllm_config, weights))]
     if worker is not None:
-        shares_experts = parallel.data_parallel_size > 1 and vllm_config.model_config.is_moe
+        shares_experts = _shares_experts(vllm_config)
         if shares_experts and readable:
             nodes.require_promises()
         ranks = running.gather(ranks[0], across_engines=bool(shares_experts and readable))
@@ -106,7 +106,23 @@ def identify_worker(
     earlier, on_disk = found if worker is None else running.gather(found)[0]
     namespace = digest(manifest)
     summary = f"; namespace {namespace.hex()[:12]} (fingerprint in {seconds:.2f} s){on_disk}"
-    return Identity(hidden(manifest), KeySpace(namespace), summary, earlier), weights
+    return Identity(hidden(manifest), KeySpace(namespace), summary, earlier)
+
+
+def shows_its_weights(vllm_config: Any) -> bool:
+    """Returns whether this engine's parameters hold all its weights, each in a place that lasts."""
+    parallel = vllm_config.parallel_config
+    experts_move = parallel.enable_eplb or parallel.enable_elastic_ep
+    return not (experts_move or _shares_experts(vllm_config) or _layers_take_turns(vllm_config))
+
+
+def _layers_take_turns(vllm_config: Any) -> bool:
+    return bool(vllm_config.offload_config.prefetch.offload_group_size > 0)
+
+
+def _shares_experts(vllm_config: Any) -> bool:
+    is_parallel = vllm_config.parallel_config.data_parallel_size > 1
+    return bool(is_parallel and vllm_config.model_config.is_moe)
 
 
 def _manifest(

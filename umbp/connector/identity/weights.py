@@ -52,13 +52,11 @@ class Weights:
 
     Attributes:
         unread: Names of weights that umbp could never read.
-        in_place: The fingerprints that ``read_again`` returns while the weights stay the same.
         load_seconds: How long umbp has delayed vLLM's loader. None: umbp has not seen the loader.
     """
 
     fingerprints: dict[str, str]
     unread: list[str]
-    in_place: dict[str, str]
     load_seconds: float | None
 
 
@@ -78,21 +76,50 @@ def read_weights(model: torch.nn.Module, *, take_turns: bool = False) -> Weights
     """Fingerprints a model. With ``take_turns``, its layers share the memory of parameters."""
     parameters = _parameters(model)
     readable = {} if take_turns else _readable(parameters)
-    in_place = {} if take_turns else read_again(model)
+    in_place = {} if take_turns else fingerprints(_readable(_saved(model)))
     found = in_place | fingerprints(_readable(_buffers(model, saved=None if take_turns else False)))
     load = _seen.get(model)
     if load is None:
         unread = [name for name in parameters if name not in readable and name.endswith("weight")]
-        return Weights(found, unread, in_place, None)
+        return Weights(found, unread, None)
     gone = [name for name, size in load.sizes.items() if not _has_room(readable.get(name), size)]
     found |= {name: load.fingerprints[name] for name in gone if name in load.fingerprints}
     unread = [name for name in gone if name not in load.fingerprints]
-    return Weights(found, unread, in_place, load.seconds)
+    return Weights(found, unread, load.seconds)
 
 
-def read_again(model: torch.nn.Module) -> dict[str, str]:
-    """Fingerprints the tensors that a checkpoint can change and that are readable now."""
-    return fingerprints(_readable(_parameters(model) | _buffers(model, saved=True)))
+def read_again(model: torch.nn.Module) -> dict[str, object] | None:
+    """Returns what a direct write into a model changes, by name. None: it could change more.
+
+    No write into a parameter reaches a weight that a kernel has taken away. A kernel that takes a
+    new one leaves a new placeholder.
+    """
+    tensors = {name: one for name, one in _saved(model).items() if one.numel() and not one.is_meta}
+    if len(_readable(tensors)) < len(tensors):
+        return None
+    placeholders: dict[str, object] = {
+        name: _Same(parameter)
+        for name, parameter in model.named_parameters()
+        if not any(inner.numel() for _, inner in inner_tensors(parameter))
+    }
+    return {**placeholders, **fingerprints(tensors)}
+
+
+def is_in_kernel(found: dict[str, object]) -> bool:
+    """Returns whether ``read_again`` has met the placeholder of a weight."""
+    return any(isinstance(one, _Same) and name.endswith("weight") for name, one in found.items())
+
+
+@attrs.frozen
+class _Same:
+    """Equals only a record of the very same object."""
+
+    kept: object = attrs.field(eq=id)
+
+
+def _saved(model: torch.nn.Module) -> dict[str, torch.Tensor]:
+    """Returns the tensors that a checkpoint can change."""
+    return _parameters(model) | _buffers(model, saved=True)
 
 
 def _parameters(model: torch.nn.Module) -> dict[str, torch.Tensor]:

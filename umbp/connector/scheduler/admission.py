@@ -11,6 +11,7 @@ from umbp.connector.scheduler import facts
 from umbp.connector.scheduler.driver import CoreDriver
 from umbp.connector.scheduler.overlap import OverlapPlanner
 from umbp.connector.scheduler.views import BlockTable, Request
+from umbp.connector.vllm_compat import may_read_external_kv
 from umbp.connector.vllm_compat.scheduler import is_isolated
 from umbp.errors import UsageError
 from umbp.fsm import (
@@ -34,6 +35,12 @@ class AdmissionOptions:
     lookup_async: bool = False
     store: bool = True
     save_decode_cache: bool = True
+    # False if umbp cannot make a request start again, as it must after a load for another adapter.
+    loads_adapters: bool = True
+
+    def may_load(self, request: Request) -> bool:
+        is_allowed = self.loads_adapters or request.lora_request is None
+        return is_allowed and may_read_external_kv(request)
 
     def store_end(self, request: Request) -> int:
         """Returns the position after which umbp stores none of a request's KV."""

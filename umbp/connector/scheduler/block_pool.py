@@ -9,6 +9,15 @@ from umbp.connector.vllm_compat.scheduler import evict_hashes
 from umbp.fsm import TransferLease
 
 
+def cached_keys(pool: BlockPool, block: Block) -> tuple[bytes, ...]:
+    """Returns each hash, with its group, under which vLLM still caches a block."""
+    if (key := block.block_hash) is None:
+        return ()
+    # If a prompt ends inside a block, the block may have a second hash.
+    others = pool.cached_block_hashes_by_block.get(block.block_id)
+    return (key, *others) if others else (key,)
+
+
 class BlockPins:
     """Pins the blocks of transfers with vLLM's reference counts.
 
@@ -41,9 +50,7 @@ class BlockPins:
     def is_cached(self, group_index: int, block_hash: bytes, block_id: int) -> bool:
         """Returns whether a block still has the KV for a hash."""
         key = make_block_hash_with_group_id(block_hash, group_index)
-        # If a prompt ends inside a block, the block may have a second hash.
-        others = self._pool.cached_block_hashes_by_block.get(block_id, ())
-        return self._pool.blocks[block_id].block_hash == key or key in others
+        return key in cached_keys(self._pool, self._pool.blocks[block_id])
 
     def uncache(self, request: Request, begin_tokens: int, rules: GroupRules) -> None:
         """Removes the blocks of a failed synchronous load from vLLM's prefix cache.

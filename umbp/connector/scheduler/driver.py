@@ -14,9 +14,9 @@ from umbp.connector.metadata import StepMetadata, TransferPlan, plan_of
 from umbp.connector.scheduler.block_pool import BlockPins
 from umbp.connector.scheduler.lazy import LazyStores
 from umbp.connector.scheduler.lookups import OpenLookups
-from umbp.connector.scheduler.outcomes import StepRecord
 from umbp.connector.scheduler.overlap import OverlapPlanner
 from umbp.connector.scheduler.prefixes import Prefixes
+from umbp.connector.scheduler.records import StepRecord
 from umbp.errors import UmbpError
 from umbp.fsm import (
     AdmissionAsked,

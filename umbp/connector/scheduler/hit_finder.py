@@ -9,7 +9,6 @@ from umbp.connector.scheduler.admission import AdmissionOptions
 from umbp.connector.scheduler.driver import CoreDriver
 from umbp.connector.scheduler.lookups import OpenLookups
 from umbp.connector.scheduler.views import Request
-from umbp.connector.vllm_compat import may_read_external_kv
 from umbp.fsm import LookupAsked, LookupSkipped, NoHitYet, RequestContext
 from umbp.fsm.queue_pass import Inquiry
 
@@ -37,7 +36,7 @@ class HitFinder:
             and self._lookups is not None
             and request.num_tokens > self._rules.hash_tokens
             and self._driver.core.may_lookup(request.request_id)
-            and may_read_external_kv(request)
+            and self._options.may_load(request)
         )
 
     def find(self, inquiry: Inquiry) -> None:
@@ -113,7 +112,7 @@ class HitFinder:
             lookups is not None
             and self._driver.core.may_lookup(request.request_id)
             and limit - limit % unit > local_tokens
-            and may_read_external_kv(request)
+            and self._options.may_load(request)
         )
         if useful and lookups is not None and lookups.are_many:
             return False

@@ -22,6 +22,7 @@ from vllm.v1.core.kv_cache_utils import (
 )
 
 from umbp.connector.hits import Group
+from umbp.connector.scheduler.block_pool import cached_keys
 from umbp.connector.scheduler.views import Request
 from umbp.connector.vllm_compat import (
     blocks_of_longest_request,
@@ -281,11 +282,21 @@ class LazyStores:
 
     def rest(self) -> Iterator[ReuseNeared]:
         """Yields the deferred stores of all free blocks, because no further request will come."""
+        # What vLLM would keep longest comes last, so that a small pool keeps it, too.
+        return self._stores_of(self._pool.free_block_queue.iter_blocks_after(None))
+
+    def flush(self) -> Iterator[ReuseNeared]:
+        """Yields all deferred stores, also of blocks in use. No step may be writing KV."""
+        if self._noted:
+            in_use = [block for block in self._pool.blocks if block.ref_cnt]
+            yield from self.rest()
+            yield from self._stores_of(in_use)
+            self._noted.clear()
+
+    def _stores_of(self, blocks: Iterable[Any]) -> Iterator[ReuseNeared]:
         self._follow_epoch()
         if self._core.local_cache_is_stale:
             return
-        # What vLLM would keep longest comes last, so that a small pool keeps it, too.
-        blocks = self._pool.free_block_queue.iter_blocks_after(None)
         found = [(key, one.block_id) for one in blocks if (key := self._noted_hash(one))]
         self._beyond = None
         for begin in range(0, len(found), self._step):
@@ -355,16 +366,9 @@ class LazyStores:
 
     def _noted_hash(self, block: Any) -> bytes | None:
         """Returns the hash noted for a block, or None if the block no longer has this hash."""
-        noted, block_id = self._noted, block.block_id
-        key: bytes | None = block.block_hash
-        if key is None:
-            return None
-        if noted.get(key) == block_id:
-            return key
-        # If a prompt ends inside a block, the block may have a second hash.
-        for other in self._pool.cached_block_hashes_by_block.get(block_id, ()):
-            if noted.get(other) == block_id:
-                return bytes(other)
+        for key in cached_keys(self._pool, block):
+            if self._noted.get(key) == block.block_id:
+                return key
         return None
 
     def _room(self, reserved_blocks: int, wanted: int) -> int:
@@ -397,12 +401,11 @@ class LazyStores:
 
     def _drop_dead_notes(self) -> None:
         """Forgets the notes about blocks that vLLM has reused."""
-        blocks, others = self._pool.blocks, self._pool.cached_block_hashes_by_block
+        blocks = self._pool.blocks
         self._noted = {
             key: block_id
             for key, block_id in self._noted.items()
-            if blocks[block_id].block_hash == key
-            or key in others.get(block_id, ())
+            if key in cached_keys(self._pool, blocks[block_id])
             # vLLM gives loaded blocks their hashes a step later.
             or (blocks[block_id].ref_cnt and blocks[block_id].block_hash is None)
         }

@@ -1,68 +1,36 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Follows what becomes of vLLM's steps, and keeps the KV that vLLM drops out of both caches.
-
-``umbp.fsm.steps`` makes each store wait for its steps, so none of that KV is in the pool yet.
-"""
+"""Follows what becomes of vLLM's steps. ``invalidation`` drops the KV of those that fail."""
 
 import logging
-from collections.abc import Iterable, Iterator, Sequence, Set
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterable, Sequence
+from typing import Final
 
 import attrs
 
 from umbp.connector.groups import GroupRules
 from umbp.connector.metadata import StepMetadata
 from umbp.connector.redelivery import SchedulerMail
-from umbp.connector.scheduler.block_pool import BlockPins
-from umbp.connector.scheduler.lazy import LazyStores
-from umbp.connector.scheduler.stores import StorePlanner
-from umbp.connector.scheduler.views import Block, Step
+from umbp.connector.scheduler.driver import CoreDriver
+from umbp.connector.scheduler.invalidation import Invalidation
+from umbp.connector.scheduler.records import Start, StepRecord
+from umbp.connector.scheduler.views import Step
 from umbp.connector.vllm_compat.scheduler import VllmScheduler
 from umbp.errors import UsageError
-from umbp.fsm import KvRejected, RequestContext, TransferLease, Wait
-
-if TYPE_CHECKING:
-    from umbp.connector.scheduler.driver import CoreDriver
+from umbp.fsm import RequestContext, TransferLease
 
 logger = logging.getLogger(__name__)
 
 _STEPS_MAX: Final = 1024
 
 
-@attrs.frozen(eq=False)
-class _Start:
-    """A life that began while a load inside a step could still fail, with its first KV."""
-
-    context: RequestContext
-    generation: int
-    blocks: Sequence[Block]
-    known_tokens: int
-
-
-@attrs.define(eq=False)
-class StepRecord:
-    """What umbp keeps of a step under way."""
-
-    output: Step
-    message: StepMetadata
-    starts: Sequence[_Start]
-
-
 @attrs.define(eq=False, slots=False, kw_only=True)
 class Outcomes:
-    """Each step is received, partly rejected, or lost.
+    """Each step is received, or lost."""
 
-    Attributes:
-        runner_rewinds: vLLM's model runner computes the blocks of a failed load again.
-    """
-
-    _driver: "CoreDriver"
+    _driver: CoreDriver
     _rules: GroupRules
-    _pins: BlockPins
-    _planner: StorePlanner
-    _lazy: LazyStores | None
+    _invalidation: Invalidation
     _scheduler: VllmScheduler | None
-    _runner_rewinds: bool
 
     def __attrs_post_init__(self) -> None:
         self._steps = self._driver.steps
@@ -77,7 +45,7 @@ class Outcomes:
             self._give_up(has_recovered=False)
         elif self._steps.has_lost_step:
             self._suspects = self._with_blocks(self._suspects)
-            self._drop_stores()
+            self._invalidation.drop_stores()
             if not self._suspects and self._scheduler is not None:
                 self._drop_cache(self._scheduler)
                 self._steps.has_lost_step = False
@@ -107,22 +75,28 @@ class Outcomes:
                 # Only models with one KV cache group can have blocks rejected.
                 blocks = self._rules.blocks_of(context.request_id)[0]
                 known = context.source.num_computed_tokens
-                starts.append(_Start(context, context.generation, blocks, known))
+                starts.append(Start(context, context.generation, blocks, known))
         record, tokens = StepRecord(output, message, starts), output.total_num_scheduled_tokens
         self.mail.complete(message)
         self._steps.plan(record, sent, self._driver.clock(), tokens=tokens)
 
-    def received(self, output: Step) -> None:
-        """Notes that vLLM's scheduler has the result of a step. It has lost all earlier ones."""
-        for count, step in enumerate(self._steps.under_way):
+    def number_of(self, output: Step) -> int | None:
+        """Returns the number of a step under way."""
+        for step in self._steps.under_way:
             # A subclass of the scheduler may have copied the output.
             if step.source.output.num_scheduled_tokens is output.num_scheduled_tokens:
-                if count:
-                    self._lose(count)
-                self._receive()
-                if count:
-                    self._give_up(has_recovered=False)
-                return
+                return step.number
+        return None
+
+    def received(self, output: Step) -> None:
+        """Notes that vLLM's scheduler has the result of a step. It has lost all earlier ones."""
+        if (number := self.number_of(output)) is None:
+            return
+        if count := number - self._steps.oldest:
+            self._lose(count)
+        self._receive()
+        if count:
+            self._give_up(has_recovered=False)
 
     def _receive(self) -> None:
         message = self._steps.receive(self._driver.clock()).source.message
@@ -158,7 +132,7 @@ class Outcomes:
         logger.warning("vLLM has dropped the result of one or more steps: umbp stores %s", then)
         if not has_recovered:
             self._suspects = self._with_blocks(self._driver.core.requests)
-        self._drop_stores(first_step if has_recovered else 0)
+        self._invalidation.drop_stores(first_step if has_recovered else 0)
         if scheduler is not None:
             self._drop_cache(scheduler)
             self._steps.has_lost_step = bool(self._suspects)
@@ -166,87 +140,6 @@ class Outcomes:
     def _with_blocks(self, request_ids: Iterable[str]) -> list[str]:
         return [one for one in request_ids if any(self._rules.blocks_of(one))]
 
-    def _drop_stores(self, first_step: int = 0) -> None:
-        self._driver.withdraw_stores(lambda lease: lease.step >= first_step)
-        if self._lazy is not None:
-            self._lazy.take_notes()
-
     def _drop_cache(self, scheduler: VllmScheduler) -> None:
-        scheduler.recover(sum(step.computes for step in self._steps.under_way))
+        self._invalidation.drop_cache(scheduler)
         self._free_copied()
-        for context in list(self._driver.core.requests.values()):
-            if context.is_admitted and context.source.num_computed_tokens:
-                self._driver.give(KvRejected(context.request_id, None))
-
-    def reject(self, invalid_ids: Set[int]) -> None:
-        """Drops what was computed from the blocks of a failed load, or would be."""
-        # vLLM goes on from the first invalid block, and a sliding window lacks the KV before it.
-        may_resume = self._rules.groups[0].is_full
-        if not may_resume:
-            self._start_over(invalid_ids)
-        readers = dict(self._readers_of(invalid_ids))
-        if not readers:
-            return
-        owners = {None, *(start.context for start in readers)}
-        size, unit = self._rules.groups[0].block_tokens, self._rules.hash_tokens
-        # Another request's postponed store may have taken a reader's block: vLLM can reuse a block
-        # for the very hash that it had before.
-        wrong = {
-            block_hash
-            for start, place in readers.items()
-            for block_hash in start.context.source.block_hashes[place * size // unit :]
-        }
-        self._driver.withdraw_stores(
-            lambda lease: (
-                lease.request in owners
-                or any(not wrong.isdisjoint(part.block_hashes) for part in lease.parts)
-            )
-        )
-        taken: set[int] = set()
-        for start, place in readers.items():
-            context, request = start.context, start.context.source
-            valid_tokens = place * size
-            self._pins.uncache(request, valid_tokens, self._rules)
-            # Of the requests with the same invalid block, vLLM rewinds one that runs and one that
-            # waits for a load. Only one of them may cache the block again.
-            own = {block.block_id for block in start.blocks[place:]}
-            is_first = request.num_computed_tokens <= valid_tokens and taken.isdisjoint(own)
-            resumes = may_resume and self._runner_rewinds and is_first
-            if is_preempted := request.status.name == "PREEMPTED":
-                resumes = True  # It begins again without these blocks, as all do since vLLM 0.36.
-            elif self._scheduler is not None and resumes:
-                taken |= own
-                self._scheduler.cache_again(request.request_id, place)
-            elif self._scheduler is not None:
-                self._scheduler.isolate(request)
-            if context.is_admitted and context.generation == start.generation:
-                resume = min(valid_tokens, context.load_begin_tokens) if resumes else None
-                self._driver.give(KvRejected(context.request_id, resume))
-                self._planner.watch(context.request_id)
-                if is_preempted:
-                    table = [[block.block_id for block in start.blocks]]
-                    self._driver.give(self._planner.left_behind(context, table, valid_tokens))
-
-    def _start_over(self, invalid_ids: Set[int]) -> None:
-        """Makes vLLM compute the whole prompts for which another connector's load has failed."""
-        for context in self._driver.core.requests.values():
-            if context.wait is Wait.OTHER_LOAD and self._scheduler is not None:
-                blocks = self._rules.blocks_of(context.request_id)[0]
-                if any(block.block_id in invalid_ids for block in blocks):
-                    self._scheduler.start_over(context.source)
-
-    def _readers_of(self, invalid_ids: Set[int]) -> Iterator[tuple[_Start, int]]:
-        """Yields each life with an invalid block under its KV, and how many blocks come before.
-
-        A sliding window may begin after that block. Then only the hashes show what it builds on.
-        """
-        size, unit = self._rules.groups[0].block_tokens, self._rules.hash_tokens
-        invalid_hashes: set[bytes] = set()
-        for start in (one for step in self._steps.under_way for one in step.source.starts):
-            hashes = start.context.source.block_hashes[:: size // unit]
-            for place, block in enumerate(start.blocks[: -(-start.known_tokens // size)]):
-                own = hashes[place : place + 1]
-                if block.block_id in invalid_ids or not invalid_hashes.isdisjoint(own):
-                    invalid_hashes.update(own)
-                    yield start, place
-                    break

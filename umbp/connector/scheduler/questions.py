@@ -5,6 +5,7 @@
 """
 
 from collections.abc import Sequence
+from typing import Final
 
 import attrs
 
@@ -19,9 +20,11 @@ from umbp.connector.scheduler.places import batch_share, deal_slots
 from umbp.connector.scheduler.reuse import GpuReuse
 from umbp.connector.scheduler.views import BlockPool, Request
 from umbp.connector.vllm_compat.scheduler import VllmScheduler
-from umbp.fsm import AdmissionAsked, Delay, Load, LoadMode, RequestContext
+from umbp.fsm import AdmissionAsked, Delay, Load, LoadMode, RequestContext, RequestState
 from umbp.fsm.queue_pass import Inquiry, QueuePass
 from umbp.fsm.waits import Fact, is_late
+
+_LOOKED_UP: Final = (RequestState.ASKING, RequestState.ANSWERED)
 
 
 @attrs.define(eq=False, slots=False, kw_only=True)
@@ -112,6 +115,8 @@ class Questions:
         gives_up = is_late(context, Fact.ADAPTER, self._driver.clock())
         is_ready = self._adapters.is_ready(context.source, context.adapter, gives_up=gives_up)
         inquiry.facts.lacks_adapter = not is_ready
+        if is_ready and self._adapters.was_renamed(context.adapter) and context.state in _LOOKED_UP:
+            self._finder.find_again(inquiry)
 
     def _open_loads(self, inquiry: Inquiry) -> None:
         inquiry.facts.hits_open_load = facts.hits_open_load(

@@ -3,7 +3,7 @@
 
 import logging
 import secrets
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from concurrent.futures import Future, wait
 from typing import Final
 
@@ -13,12 +13,9 @@ from umbp.backends.base import EpochSource
 from umbp.connector.epoch_watch import EpochWatch
 from umbp.connector.metadata import ModelChange
 from umbp.connector.scheduler.driver import CoreDriver
-from umbp.connector.scheduler.outdated import drop_kv
+from umbp.connector.scheduler.invalidation import Invalidation
 from umbp.connector.scheduler.prefixes import Prefixes
-from umbp.connector.scheduler.views import Request
-from umbp.connector.vllm_compat.scheduler import VllmScheduler
 from umbp.errors import BackendError
-from umbp.fsm import EpochRaised
 
 logger = logging.getLogger(__name__)
 
@@ -38,7 +35,7 @@ class Resets:
     _driver: CoreDriver
     _prefixes: Prefixes
     _shared_epoch: EpochSource | None
-    _scheduler: VllmScheduler | None
+    _invalidation: Invalidation
     model_version: int = attrs.field(default=0, init=False)
     last_job_id: int = attrs.field(default=0, init=False)
     # The reads of the epoch that new requests wait for, and the newest unless a step has waited.
@@ -54,7 +51,7 @@ class Resets:
             except BackendError as error:
                 logger.error("the store was not reset: %s", error)
                 return False
-        self._raise_epoch(None if self.model_version else epoch, has_old_kv=has_old_kv)
+        self._invalidation.raise_epoch(None if self.model_version else epoch, has_old_kv=has_old_kv)
         return True
 
     def newer_epoch(self) -> int | None:
@@ -66,7 +63,7 @@ class Resets:
 
     def follow_others(self) -> None:
         if (epoch := self.newer_epoch()) is not None:
-            self._raise_epoch(epoch, has_old_kv=True)
+            self._invalidation.raise_epoch(epoch, has_old_kv=True)
         if isinstance(self._shared_epoch, EpochWatch):
             self._shared_epoch.log_changes()
 
@@ -100,29 +97,16 @@ class Resets:
             return  # Another rank has reported it.
         self.model_version, core = change.version, self._driver.core
         has_old_kv = change.has_old_kv or core.local_cache_is_stale
-        self._raise_epoch(secrets.randbits(52), has_old_kv=has_old_kv)
-        advice = "; call reset_prefix_cache with reset_connector=True to drop vLLM's old KV"
+        self._invalidation.raise_epoch(secrets.randbits(52), has_old_kv=has_old_kv)
+        if core.local_cache_is_stale:
+            then = "call reset_prefix_cache with reset_connector=True to drop vLLM's old KV"
+        else:
+            then = "umbp leaves no old KV in vLLM's own prefix cache either, even without a reset"
         logger.warning(
-            "%s: from now on, this engine restores no earlier KV and shares none with others%s",
+            "%s: from now on, this engine restores no earlier KV and shares none with others; %s",
             change.reason,
-            advice * core.local_cache_is_stale,
+            then,
         )
-
-    def adapter_changed(self, outdated: Sequence[Request]) -> None:
-        """Drops the KV of these requests. If that cannot be, treats the adapter as new weights."""
-        if not outdated:
-            return
-        if self._scheduler is None or not drop_kv(outdated, self._driver, self._scheduler):
-            reason = "a LoRA adapter has changed under its requests"
-            self.model_changed(ModelChange(self.model_version + 1, True, reason))
-
-    def _raise_epoch(self, epoch: int | None, *, has_old_kv: bool) -> None:
-        """Begins an epoch. Old KV must leave vLLM's cache, or no request could store after it."""
-        if has_old_kv and self._scheduler is not None:
-            has_old_kv = not self._scheduler.hide_old_kv()
-        self._driver.give(EpochRaised(has_old_kv, epoch))
-        # New weights may have computed their blocks, and other engines may stay in the old epoch.
-        self._driver.withdraw_stores(lambda _: True)
 
     def pinned_block_ids(self) -> Iterator[int]:
         for lease in self._driver.core.leases.values():

@@ -16,7 +16,7 @@ from umbp.backends.base import EpochSource, LookupClient
 from umbp.connector.epoch_watch import EpochWatch
 from umbp.connector.groups import GroupRules
 from umbp.connector.identity.adapters import AdapterHashes
-from umbp.connector.metadata import StepMetadata, WorkerMetadata, event_of
+from umbp.connector.metadata import ModelChange, StepMetadata, WorkerMetadata, event_of
 from umbp.connector.reporting.dry_watch import DryWatch
 from umbp.connector.reporting.lookup_log import LookupLog
 from umbp.connector.reporting.samples import LookupMeter
@@ -24,17 +24,19 @@ from umbp.connector.scheduler.admission import Admission, AdmissionOptions
 from umbp.connector.scheduler.block_pool import BlockPins
 from umbp.connector.scheduler.driver import CoreDriver
 from umbp.connector.scheduler.hit_finder import HitFinder
+from umbp.connector.scheduler.invalidation import Invalidation
 from umbp.connector.scheduler.lazy import LazyCounters, open_lazy_stores
 from umbp.connector.scheduler.lookups import OpenLookups
-from umbp.connector.scheduler.outcomes import Outcomes, StepRecord
+from umbp.connector.scheduler.outcomes import Outcomes
 from umbp.connector.scheduler.overlap import OverlapPlanner
 from umbp.connector.scheduler.prefixes import Prefixes
 from umbp.connector.scheduler.questions import Questions
+from umbp.connector.scheduler.records import StepRecord
 from umbp.connector.scheduler.refresh_timing import RefreshTiming
 from umbp.connector.scheduler.resets import Resets
 from umbp.connector.scheduler.reuse import GpuReuse
 from umbp.connector.scheduler.stores import StorePlanner
-from umbp.connector.scheduler.views import BlockPool, BlockTable, Request, StateOffer, Step
+from umbp.connector.scheduler.views import BlockPool, BlockTable, Pause, Request, StateOffer, Step
 from umbp.connector.vllm_compat.local_hits import LocalHits
 from umbp.connector.vllm_compat.scheduler import VllmScheduler
 from umbp.errors import UsageError
@@ -51,6 +53,7 @@ from umbp.fsm import (
 from umbp.fsm.request import ADMITTED
 from umbp.fsm.steps import Steps
 from umbp.fsm.store_queue import StoreQueue
+from umbp.fsm.weight_checks import WeightChecks
 
 
 @attrs.define(eq=False, slots=False)
@@ -60,6 +63,7 @@ class SchedulerSide:
     ``lazy_step_tokens`` is the largest number of tokens in a step, or None if umbp never defers
     a store. ``lazy_offload`` says whether it always does. ``exclusive_blocks`` is the capacity of
     the pool if it can be exclusive, else 0. ``frees_wait`` is from ``frees_wait_for_steps``.
+    ``is_watched`` says whether the workers have a model, and report on it.
     """
 
     core: Core
@@ -77,6 +81,7 @@ class SchedulerSide:
     adapters: AdapterHashes | None = None
     _runner_rewinds: bool = True
     _frees_wait: bool = False
+    _is_watched: bool = False
 
     def __attrs_post_init__(self) -> None:
         self.lookup_meter = LookupMeter(self._clock)
@@ -84,6 +89,7 @@ class SchedulerSide:
         self._dry_watch = DryWatch()
         self._steps: Steps[StepRecord] = Steps()
         self._store_queue = StoreQueue(self.core, self._steps)
+        self._weight_checks = WeightChecks(self._steps)
         if self.adapters is not None:
             self.adapters.steps = self._steps
         self._scheduler: VllmScheduler | None = None
@@ -99,6 +105,7 @@ class SchedulerSide:
         block_pool: BlockPool,
         scheduler: VllmScheduler | None = None,
         local_hits: LocalHits | None = None,
+        pause: Pause | None = None,
     ) -> None:
         """Gives umbp access to vLLM's rules for cache hits, and to vLLM's ``BlockPool``."""
         core, unit = self.core, self.core.limits.hash_tokens
@@ -117,7 +124,9 @@ class SchedulerSide:
                 self._reuse.counts if self._reuse is not None else dict,
                 self._shared_epoch if isinstance(self._shared_epoch, EpochWatch) else None,
             )
-        self._scheduler = scheduler
+        self._scheduler, self._pause = scheduler, pause
+        if scheduler is None and self._is_watched:
+            self._options = attrs.evolve(self._options, loads_adapters=False)
         self._lazy = open_lazy_stores(
             core,
             rules.groups,
@@ -162,8 +171,7 @@ class SchedulerSide:
             reuse=self._reuse,
         )
         self._planner = StorePlanner(core, rules, self._pins, self._lazy)
-        self._resets = Resets(self._driver, self._prefixes, self._shared_epoch, scheduler)
-        self._outcomes = Outcomes(
+        self._invalidation = invalidation = Invalidation(
             driver=self._driver,
             rules=rules,
             pins=self._pins,
@@ -171,6 +179,10 @@ class SchedulerSide:
             lazy=self._lazy,
             scheduler=scheduler,
             runner_rewinds=self._runner_rewinds,
+        )
+        self._resets = Resets(self._driver, self._prefixes, self._shared_epoch, invalidation)
+        self._outcomes = Outcomes(
+            driver=self._driver, rules=rules, invalidation=invalidation, scheduler=scheduler
         )
         if scheduler is not None:
             scheduler.reset_despite_pins(self._resets)
@@ -188,12 +200,15 @@ class SchedulerSide:
     def queued(self, request: Request) -> None:
         """Implements ``on_new_request``."""
         self._resets.follow_others()
-        self._arrive(request)
+        context = self._arrive(request)
+        if self.adapters is not None and context.adapter is not None:
+            self.adapters.name(context.adapter)
 
     def _arrive(self, request: Request) -> RequestContext:
         adapter = None
         if self.adapters is not None and request.lora_request is not None:
-            adapter = self.adapters.add(request)
+            is_busy = self._scheduler is not None and bool(self._scheduler.batch.running)
+            adapter = self.adapters.add(request, is_idle=not is_busy)
         self._driver.give(RequestArrived(request.request_id, request, adapter))
         self._resets.arrived(request.request_id)
         return self.core.requests[request.request_id]
@@ -203,7 +218,9 @@ class SchedulerSide:
         if self._reuse is not None and (answer := self._reuse.take_answer(request, local_tokens)):
             return answer
         context = self.core.requests.get(request.request_id) or self._arrive(request)
-        if self._shared_epoch is not None and self._resets.must_wait(request.request_id):
+        if (self._weight_checks.must_wait() and self._is_watched) or (
+            self._shared_epoch is not None and self._resets.must_wait(request.request_id)
+        ):
             self._questions.queue.is_closed = True
         elif self._shared_epoch is not None and self._resets.newer_epoch() is not None:
             if self._scheduler is None:
@@ -266,6 +283,8 @@ class SchedulerSide:
         self._outcomes.begin_planning()
         if self._shared_epoch is not None:
             self._resets.await_epoch()
+        if self.adapters is not None:
+            self.adapters.begin_step()
 
     def end_planning(self) -> None:
         """Notes that nothing has interrupted vLLM since ``begin_planning``."""
@@ -302,6 +321,7 @@ class SchedulerSide:
         if not self._refresh_timing.puts_off(metadata, computes=computes, starts_requests=starts):
             metadata.refreshes = self._prefixes.take_plans()
         metadata.reset_job_id = self._resets.last_job_id
+        metadata.was_reset = self._weight_checks.tells_of_reset
         metadata.only_copies = not computes and bool(output.kv_cache_block_copies)
         if self._overlap is not None:
             metadata.zeroes_blocks = bool(output.new_block_ids_to_zero)
@@ -309,16 +329,13 @@ class SchedulerSide:
             waits = len(metadata.unread) < len(core.loads)
             self._overlap.end_step(0 if waits else output.total_num_scheduled_tokens)
         if self.adapters is not None:
-            metadata.adapters = self.adapters.end_step()
-            for plan in metadata.loads:
-                owner = core.leases[plan.job_id].request
-                if owner is not None and (lora := owner.source.lora_request):
-                    plan.adapter_id = lora.lora_int_id
+            self.adapters.end_step(output.num_scheduled_tokens)
         self._outcomes.planned(output, metadata, sent, admitted)
         return metadata
 
     def _plan_stores(self, output: Step, handed_over: Sequence[RequestContext]) -> None:
         core, give = self.core, self._driver.give
+        self._store_queue.is_flushing = flushes = self._pause is not None and self._pause.keeps_kv
         if core.leases or not core.stores_keep_up:
             for withdrawn in self._store_queue.watch():
                 give(withdrawn)
@@ -332,10 +349,27 @@ class SchedulerSide:
         if self._lazy is not None:
             # This comes last, because the step has now taken its blocks from the queue.
             give(self._lazy.due(core.reserved_blocks))
+            if flushes and not (output.num_scheduled_tokens or self._steps.is_computing):
+                for event in self._lazy.flush():
+                    give(event)
 
     def reject_blocks(self, invalid_ids: Set[int]) -> None:
         """Keeps what was computed from blocks of a failed load out of both caches."""
-        self._outcomes.reject(invalid_ids)
+        self._invalidation.reject(invalid_ids)
+
+    def take_adapters(self, output: Step, message: object) -> None:
+        """Reads the workers' message in a step's result, before vLLM takes the step's tokens."""
+        if self.adapters is None or (number := self._outcomes.number_of(output)) is None:
+            return
+        reports = message.adapters if isinstance(message, WorkerMetadata) else ()
+        if not (outdated := self.adapters.outdated(number, reports)):
+            return
+        if self._scheduler is not None:
+            self._invalidation.restart(outdated, self._scheduler)
+        else:
+            self.adapters.give_up(outdated)
+            reason = "a LoRA adapter has changed under its requests"
+            self._resets.model_changed(ModelChange(self.model_version + 1, True, reason))
 
     def step_received(self, output: Step) -> None:
         """Notes that vLLM's scheduler has the result of a step. Call ``reject_blocks`` first."""
@@ -364,8 +398,6 @@ class SchedulerSide:
         """Implements ``update_connector_output``."""
         for change in metadata.changes:
             self._resets.model_changed(change)
-        if metadata.adapters and self.adapters is not None:
-            self._resets.adapter_changed(self.adapters.hear(metadata.adapters))
         for answer in metadata.answers:
             self._outcomes.mail.note_answer(answer)
             lease = self.core.leases.get(answer.job_id)
@@ -390,8 +422,19 @@ class SchedulerSide:
             self._driver.give(event)
 
     def has_open_transfers(self) -> bool:
-        """Returns whether a transfer is running. Implements ``has_pending_push_work``."""
+        """Returns whether a transfer is running."""
         return bool(self.core.leases or self.core.postponed)
+
+    def needs_steps(self) -> bool:
+        """Implements ``has_pending_push_work``. vLLM ends no pause while this holds."""
+        pause = self._pause
+        if pause is None or not pause.is_on:
+            return self.has_open_transfers()
+        # A stalled transfer may never end, and others may wait behind it. Their blocks stay pinned.
+        if any(lease.state is LeaseState.STALLED for lease in self.core.leases.values()):
+            return False
+        has_deferred = self._lazy is not None and self._lazy.has_notes
+        return self.has_open_transfers() or (has_deferred and pause.keeps_kv)
 
     def waits_for_blocks(self) -> bool:
         """Implements ``has_pending_block_frees``, which vLLM calls if a running request lacks room.
@@ -412,11 +455,16 @@ class SchedulerSide:
             for lease in self.core.leases.values()
         )
 
+    def cache_was_reset(self) -> None:
+        """Notes that vLLM has emptied its own cache, as trainers make it for new weights."""
+        self._weight_checks.note_reset()
+
     def reset(self) -> bool:
         """Implements ``reset_cache``: hides all KV stored so far from future lookups.
 
         Returns False if engines share an epoch and umbp could not change it.
         """
+        self._weight_checks.note_reset()
         # vLLM resets its own cache first. That fails while a request has blocks.
         return self._resets.reset(has_old_kv=self._pins.any_in_use())
 

@@ -49,6 +49,15 @@ class Batch(Protocol):
     def running_loras(self) -> set[int]: ...
 
 
+class Pause(Protocol):
+    """See ``vllm_compat.pauses``."""
+
+    @property
+    def is_on(self) -> bool: ...
+    @property
+    def keeps_kv(self) -> bool: ...
+
+
 class Block(Protocol):
     block_id: int
     ref_cnt: int

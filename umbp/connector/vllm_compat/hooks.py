@@ -92,6 +92,7 @@ _SEARCH: Final = "unit/connector/test_groups.py"
 _FILLS: Final = "unit/connector/test_load_fills.py"
 _UNFILLED: Final = "cases/test_unfilled_blocks.py"
 _IDENTITY: Final = "e2e/test_engine_identity.py"
+_ADAPTERS: Final = "cases/test_adapter_changes.py"
 _WRITERS: Final = "unit/connector/identity/test_weight_writers.py"
 _PLANS: Final = "unit/doctor/test_model_sizes.py"
 
@@ -109,6 +110,7 @@ _ASK_AGAIN: Final = "a method that returns a request with a lost load to the que
 _ASK_FAULT: Final = "a call of the connector after a failed step, and a recovery that frees all"
 _ASK_SEARCH: Final = "a search for hits that takes a pool and groups, and counts a window's margin"
 _ASK_WEIGHTS: Final = "a call of the connector before any weight changes"
+_ASK_RESTART: Final = "a way for a connector to reject a request's step, before its token counts"
 _ASK_FILLED: Final = "a cache that takes a block only after something has filled it"
 _ASK_QUEUE: Final = "a way to free blocks at their former place in the queue"
 
@@ -164,6 +166,10 @@ HOOKS: Final = (
          "e2e/test_last_stores.py", Stake.HITS, replaces="shutdown", finds="EngineCore",
          calls="is_sleeping", fields="scheduler step_fn batch_queue", where=f"{_HERE}last_steps.py",
          ask="steps until has_pending_push_work is false, before any engine shuts down"),
+    Hook(_CORE, "store deferred blocks before a sleep, and end a pause beside a stalled transfer",
+         "e2e/test_trainers.py", Stake.HANGS, replaces="pause_scheduler", finds="EngineCore",
+         calls="is_scheduler_paused", where=f"{_HERE}pauses.py",
+         ask="a call of the connector when a pause begins, with its arguments"),
     Hook(f"{_CORE}Proc", "report metrics while it is idle",
          "e2e/test_served_idle.py", Stake.COMFORT, finds="EngineCoreProc", calls="is_sleeping",
          fields="input_queue", where=f"{_HERE}idle_steps.py",
@@ -300,12 +306,27 @@ HOOKS: Final = (
     Hook("model_executor.models.llama.LlamaForCausalLM", "notice new weights, in any model",
          _WRITERS, Stake.TOKENS, replaces="load_weights", need=Need.OPTIONAL,
          where=_IN_RUNNING, ask=_ASK_WEIGHTS),
+    Hook(_MANAGER, "notice new weights after a reset that spares the connector",
+         "e2e/test_trainers.py", Stake.TOKENS, replaces="reset_prefix_cache",
+         where=f"{_HERE}step_watch.py", ask="a call of the connector after every reset"),
     Hook("lora.worker_manager.WorkerLoRAManager", "notice a changed adapter",
-         _IDENTITY, Stake.TOKENS, replaces="_load_adapter", need=Need.LORA,
+         _IDENTITY, Stake.TOKENS, replaces="_load_adapter", fields="_adapter_manager",
+         need=Need.LORA,
          where=_IN_RUNNING, ask="a call of the connector when a worker loads an adapter"),
+    Hook("lora.model_manager.LoRAModelManager", "notice a changed adapter",
+         _IDENTITY, Stake.TOKENS, calls="list_adapters", need=Need.LORA),
+    Hook(_SCHEDULER, "restart a request whose adapter has changed",
+         _ADAPTERS, Stake.TOKENS, writes="running", calls="_preempt_request get_kv_connector",
+         need=Need.LORA, where=_IN_SCHEDULER, ask=_ASK_RESTART),
+    Hook(_SCHEDULER, "restart a request whose adapter has changed",
+         _ADAPTERS, Stake.TOKENS, writes="prev_step_scheduled_req_ids", until=(0, 33),
+         need=Need.LORA, where=_IN_SCHEDULER, ask=_ASK_RESTART),
+    Hook(_REQUEST, "restart a request whose adapter has changed",
+         _ADAPTERS, Stake.TOKENS, writes="drop_stale_output num_preemptions",
+         fields="prefill_stats", need=Need.LORA, where=_IN_SCHEDULER, ask=_ASK_RESTART),
     Hook(_REQUEST, "name an adapter by its content",
          "unit/connector/identity/test_adapters.py", Stake.TOKENS, need=Need.LORA,
-         writes="_block_hasher block_hashes lora_request",
+         writes="_block_hasher block_hashes lora_request mm_features",
          where=_IN_RUNNING, ask="block hashes that cover an adapter's content, and not its path"),
     # ---------------------------------------------------------------- tools
     Hook("platforms", "pretend a GPU for umbp doctor",

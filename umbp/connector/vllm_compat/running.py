@@ -3,10 +3,12 @@
 
 import contextlib
 import copy
+import dataclasses
 import functools
+import secrets
 import sys
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, Final, NamedTuple, TypeVar
 
@@ -24,6 +26,8 @@ _WEIGHT_WRITERS: Final = (
     "update_weights",
     "finish_weight_update",
 )
+_TAG: Final = f":umbp-{secrets.token_hex(8)}:"
+"""Random, because a client can choose the identifier of its image."""
 _built_lengths: Final["weakref.WeakKeyDictionary[Any, int]"] = weakref.WeakKeyDictionary()
 
 # ---------------------------------------------------------------- who calls the connector
@@ -155,7 +159,7 @@ def watch_worker(
     *,
     on_write: Callable[[], None],
     on_access: Callable[[], None],
-    load_adapter: Callable[[Callable[[Any], Any], Any], Any],
+    load_adapter: Callable[..., Any],
 ) -> contextlib.ExitStack:
     """Follows a worker's model until the caller closes the result.
 
@@ -273,26 +277,71 @@ def adapter_has_files(adapter: Any) -> bool:
     return type(adapter) is LoRARequest
 
 
-def hash_with_adapter(request: Any, content: str) -> None:
-    """Makes all block hashes of a request cover ``content`` in place of its adapter's path."""
-    hasher, named = request._block_hasher, copy.copy(request.lora_request)
-    named.lora_path = content
+def loads_adapters_itself(worker: Any) -> bool:
+    """Returns False if a trainer has replaced vLLM's loader, which may then ignore the files."""
+    import vllm
 
-    def hash_blocks(asked: Any) -> Any:
-        adapter = asked.lora_request
-        # Another connector of umbp may have put its own name there. Both must count.
-        asked.lora_request = copy.copy(named)
-        if adapter.lora_path != path:
-            asked.lora_request.lora_path += adapter.lora_path
+    code = getattr(type(worker.model_runner.lora_manager)._load_adapter, "__code__", None)
+    return code is not None and Path(vllm.__file__).parent in Path(code.co_filename).parents
+
+
+def loaded_adapters(worker: Any) -> dict[int, Any]:
+    """Returns the ``LoRAModel`` that a worker has under each id."""
+    adapters: dict[int, Any] = worker.model_runner.lora_manager._adapter_manager.list_adapters()
+    return adapters
+
+
+class AdapterHasher:
+    """Hashes the blocks of one request with a content in place of its adapter's path."""
+
+    def __init__(self, request: Any) -> None:
+        self._hasher, self._path = request._block_hasher, request.lora_request.lora_path
+        self._content: str | None = None
+
+    def rename(self, request: Any, content: str | None) -> None:
+        """Hashes all blocks again. None: with the path, as vLLM does."""
+        self._content = content
+        request.block_hashes.clear()
+        request.update_block_hashes()
+
+    def __call__(self, asked: Any) -> Any:
+        adapter, features = asked.lora_request, asked.mm_features
         try:
-            return hasher(asked)
+            if self._content is not None:
+                asked.lora_request = named = copy.copy(adapter)
+                # Another connector of umbp may have put its own name there. Both must count.
+                others = "" if adapter.lora_path == self._path else adapter.lora_path
+                named.lora_path = self._content + others
+            if features and _TAG in features[0].identifier:
+                # The content is in the hash already, and disks have KV under vLLM's identifiers.
+                tag = features[0].identifier.rpartition(_TAG)[2]
+                if _TAG not in features[-1].identifier:  # A streaming prompt has got more.
+                    features = _tagged(features, tag)
+                asked.mm_features = _tagged(features, "")
+            return self._hasher(asked)
         finally:
-            asked.lora_request = adapter
+            asked.lora_request, asked.mm_features = adapter, features
 
-    path = request.lora_request.lora_path
-    request._block_hasher = hash_blocks
-    request.block_hashes.clear()
-    request.update_block_hashes()
+
+def hash_with_adapter(request: Any, content: str | None) -> AdapterHasher:
+    """Makes all block hashes of a request cover ``content`` in place of its adapter's path."""
+    request._block_hasher = hasher = AdapterHasher(request)
+    hasher.rename(request, content)
+    return hasher
+
+
+def tag_images(request: Any, tag: str) -> None:
+    """Sets what follows each key of a request in vLLM's encoder cache. It must hold none there."""
+    request.mm_features = _tagged(request.mm_features, tag)
+
+
+def _tagged(features: Sequence[Any], tag: str) -> list[Any]:
+    # These are copies, because the samples of one prompt may share theirs.
+    end = _TAG + tag if tag else ""
+    return [
+        dataclasses.replace(one, identifier=one.identifier.partition(_TAG)[0] + end)
+        for one in features
+    ]
 
 
 def check_adapter_hashes() -> None:

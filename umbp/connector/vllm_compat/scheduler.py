@@ -5,9 +5,10 @@ import contextlib
 import functools
 import itertools
 import secrets
+import time
 import weakref
 from collections import Counter
-from collections.abc import Callable, Iterable, Set
+from collections.abc import Callable, Iterable, Sequence, Set
 from typing import Any, Final, Protocol
 
 from umbp.connector.advice import Launch, log_advice
@@ -45,6 +46,8 @@ class VllmScheduler:
         self._stop: contextlib.ExitStack | None = None
         self._hidden_failures: list[Any] = []
         self._loaded_again: weakref.WeakSet[Any] = weakref.WeakSet()
+        # The true count of preemptions of each request that ``restart`` has hidden it for.
+        self._restarted: dict[Any, int] = {}
         self._fault_listeners: list[Callable[[], None]] = []
 
     @classmethod
@@ -108,6 +111,9 @@ class VllmScheduler:
             request.has_failed_kv_load = True
             if request.num_computed_tokens:
                 self._loaded_again.add(request)
+        if self._restarted:
+            for request in [one for one in self._restarted if one.status.name != "PREEMPTED"]:
+                request.num_preemptions = self._restarted.pop(request)
         if self._stop is not None:
             self._stop.close()
             self._stop = None
@@ -182,6 +188,25 @@ class VllmScheduler:
                 self._scheduler.finished_recving_kv_req_ids.add(request.request_id)
             request.num_computed_tokens = 0
             self._scheduler.failed_recving_kv_req_ids.add(request.request_id)
+
+    def restart(self, requests: Sequence[Any]) -> None:
+        """Makes requests give up their blocks, and the tokens of all their steps under way.
+
+        Call this before vLLM takes the result of a step.
+        """
+        scheduler, wanted = self._scheduler, set(requests)
+        running = [one for one in scheduler.running if one in wanted]
+        for request in wanted.difference(running):
+            request.drop_stale_output = True
+            self.start_over(request)
+        for request in reversed(running):  # Each goes to the front of the queue.
+            scheduler.running.remove(request)
+            scheduler._preempt_request(request, time.monotonic(), drop_stale_output=True)
+            # Before 0.34, vLLM takes a request of the last step to have stayed in the batch.
+            getattr(scheduler, "prev_step_scheduled_req_ids", set()).discard(request.request_id)
+            if request.prefill_stats is not None:
+                # vLLM counts cached tokens only before a preemption, and those were of no use.
+                self._restarted[request], request.num_preemptions = request.num_preemptions, 0
 
     def _count_free(self, loading: Iterable[Any], count_free: Callable[[], int]) -> int:
         """Counts the blocks that would be free without umbp."""

@@ -21,7 +21,6 @@ from umbp.connector.metadata import (
     RankEvictions,
     RefreshPlan,
     StepMetadata,
-    TransferPlan,
     WorkerMetadata,
 )
 from umbp.connector.topology import Topology
@@ -68,7 +67,6 @@ class WorkerSide:
         layers: Runs the loads whose objects are pinned. None if the pool cannot pin.
         refusal: Why no transfer may start. ``ModelWatch`` sets this and ``may_refuse``.
         may_refuse: Whether the next step may bring a refusal.
-        refused_adapters: The ids of the LoRA adapters for which no load may start.
     """
 
     def __init__(  # noqa: PLR0913 - keyword-only
@@ -93,7 +91,6 @@ class WorkerSide:
         self.layers: LayerLoads | None = None
         self.refusal: str | None = None
         self.may_refuse = False
-        self.refused_adapters: set[int] = set()
         self._pool = pool
         self._timeout_s = timeout_ms / 1000
         self._make_fence, self._make_load_fence = make_fence, make_load_fence
@@ -248,21 +245,16 @@ class WorkerSide:
 
     def _begin(self, job: OpenJob, fence: Fence | None) -> None:
         sleep, plan = self._sleep, job.plan
-        if reason := self._refusal_of(plan) or (sleep.objection(plan) if sleep.has_slept else None):
+        if reason := self.refusal or (sleep.objection(plan) if sleep.has_slept else None):
             self._transfers.refuse(job, reason)
         else:
             self._transfers.begin(job, fence)
-
-    def _refusal_of(self, plan: TransferPlan) -> str | None:
-        if plan.adapter_id in self.refused_adapters:
-            return f"the LoRA adapter with id {plan.adapter_id} has changed"
-        return self.refusal
 
     def _begin_layered(self, job: OpenJob, overlap: Overlap, *, is_fenced: bool) -> None:
         """Queues all copies of a load whose objects are pinned."""
         assert self.layers is not None, "only its ``PinTable`` grants pins"
         # A promised load cannot be taken back. ``keys_to_pin`` was the place to refuse it.
-        reason = self._refusal_of(job.plan) or self._sleep.objection(job.plan)
+        reason = self.refusal or self._sleep.objection(job.plan)
         if reason and not overlap.in_step:
             self._transfers.refuse(job, reason)
         else:
@@ -305,7 +297,7 @@ class WorkerSide:
 
     def keys_to_pin(self, question: LookupQuestion) -> GroupKeys | None:
         """Returns the keys that this rank loads for some blocks, or None to refuse. Thread-safe."""
-        if self.may_refuse or self.refusal or self.refused_adapters or self._sleep.is_asleep:
+        if self.may_refuse or self.refusal or self._sleep.is_asleep:
             return None
         return self._keys.of_question(question)
 

@@ -63,7 +63,7 @@ def manifest_of(vllm_config, key_namespace=""):
     groups = cache_config(8, [Layer(16).group("layer")])
     configured = manifest(vllm_config, groups, key_namespace=key_namespace, reads_weights=False)
     config = ConnectorConfig.from_vllm(vllm_config)
-    found = identify_worker(config, configured, vllm_config, None)[0].manifest
+    found = identify_worker(config, configured, vllm_config, None).manifest
     assert json.loads(json.dumps(found)) == found
     return found
 

@@ -41,7 +41,7 @@ NAMESPACES = {
 
 def identify(vllm_config, **options):
     vllm_config.kv_transfer_config = KVTransferConfig(kv_connector_extra_config=options)
-    return identify_worker(ConnectorConfig.from_vllm(vllm_config), PRIVATE, vllm_config, None)[0]
+    return identify_worker(ConnectorConfig.from_vllm(vllm_config), PRIVATE, vllm_config, None)
 
 
 def of_a_later_release(config, monkeypatch, name, value):

@@ -1,0 +1,167 @@
+# SPDX-License-Identifier: Apache-2.0
+"""States when umbp drops KV, and drops it. No other module withdraws a store as wrong.
+
+Wrong KV can wait in four places: in vLLM's prefix cache, in a pinned store that the workers do not
+have yet, and in a postponed or a deferred store. These two pin nothing, and take a block only while
+vLLM caches its hash, so they end with that hash. ``umbp.fsm.steps`` makes each store wait for the
+results of its steps. So no KV is in the pool before the scheduler could know that it is wrong.
+
+================ ===================== ============== ==========================================
+cause            vLLM's cache loses    pinned stores  requests with such KV
+================ ===================== ============== ==========================================
+a reset          all                   all            go on with a cache salt of their own
+new weights      all                   all            go on with a cache salt of their own
+a lost step      all                   from that step go on with a salt, or load again
+a failed load    the hashes from there these hashes   compute them again, or go on with a salt
+another adapter  the requests' hashes  these hashes   start again, without the step's token
+================ ===================== ============== ==========================================
+
+Only the first two also hide what the pool has, by a new epoch. ``lazy`` polls that epoch to forget
+its notes, because an interrupt cannot skip a poll. A reset that spares the connector drops nothing
+here, unless the workers then find new weights.
+"""
+
+from collections.abc import Iterator, Sequence, Set
+
+import attrs
+
+from umbp.connector.groups import GroupRules
+from umbp.connector.scheduler.block_pool import BlockPins
+from umbp.connector.scheduler.driver import CoreDriver
+from umbp.connector.scheduler.lazy import LazyStores
+from umbp.connector.scheduler.records import Start
+from umbp.connector.scheduler.stores import StorePlanner
+from umbp.connector.scheduler.views import Request
+from umbp.connector.vllm_compat.scheduler import VllmScheduler
+from umbp.fsm import EpochRaised, KvRejected, TransferLease, Wait
+
+
+@attrs.define(eq=False, slots=False, kw_only=True)
+class Invalidation:
+    """Has the methods for each cause.
+
+    Attributes:
+        runner_rewinds: vLLM's model runner computes the blocks of a failed load again.
+    """
+
+    _driver: CoreDriver
+    _rules: GroupRules
+    _pins: BlockPins
+    _planner: StorePlanner
+    _lazy: LazyStores | None
+    _scheduler: VllmScheduler | None
+    _runner_rewinds: bool
+
+    # ------------------------------------------------------------ a reset, or new weights
+
+    def raise_epoch(self, epoch: int | None, *, has_old_kv: bool) -> None:
+        """Begins an epoch. Old KV must leave vLLM's cache, or no request could store after it."""
+        if has_old_kv and self._scheduler is not None:
+            has_old_kv = not self._scheduler.hide_old_kv()
+        self._driver.give(EpochRaised(has_old_kv, epoch))
+        # New weights may have computed their blocks, and other engines may stay in the old epoch.
+        self._driver.withdraw_stores(lambda _: True)
+
+    # ------------------------------------------------------------ a lost step
+
+    def drop_stores(self, first_step: int = 0) -> None:
+        """Gives up the pinned stores from a step on, and all deferred ones."""
+        self._driver.withdraw_stores(lambda lease: lease.step >= first_step)
+        if self._lazy is not None:
+            self._lazy.take_notes()
+
+    def drop_cache(self, scheduler: VllmScheduler) -> None:
+        """Empties vLLM's cache, because any KV there may build on that of the lost step."""
+        scheduler.recover(sum(step.computes for step in self._driver.steps.under_way))
+        for context in list(self._driver.core.requests.values()):
+            if context.is_admitted and context.source.num_computed_tokens:
+                self._driver.give(KvRejected(context.request_id, None))
+
+    # ------------------------------------------------------------ another adapter
+
+    def restart(self, requests: Sequence[Request], scheduler: VllmScheduler) -> None:
+        """Drops the KV of requests whose hashes name another adapter than has computed it."""
+        hashes = {one for request in requests for one in request.block_hashes}
+        scheduler.evict(hashes)
+        self._driver.withdraw_stores(lambda lease: _stores_any(lease, hashes))
+        scheduler.restart(requests)
+        for request in requests:
+            context = self._driver.core.requests.get(request.request_id)
+            if context is not None and context.source is request and context.is_admitted:
+                self._driver.give(KvRejected(request.request_id, None))
+
+    # ------------------------------------------------------------ a failed load
+
+    def reject(self, invalid_ids: Set[int]) -> None:
+        """Drops what was computed from the blocks of a failed load, or would be."""
+        # vLLM goes on from the first invalid block, and a sliding window lacks the KV before it.
+        may_resume = self._rules.groups[0].is_full
+        if not may_resume:
+            self._start_over(invalid_ids)
+        readers = dict(self._readers_of(invalid_ids))
+        if not readers:
+            return
+        owners = {None, *(start.context for start in readers)}
+        size, unit = self._rules.groups[0].block_tokens, self._rules.hash_tokens
+        # Another request's postponed store may have taken a reader's block: vLLM can reuse a block
+        # for the very hash that it had before.
+        wrong = {
+            block_hash
+            for start, place in readers.items()
+            for block_hash in start.context.source.block_hashes[place * size // unit :]
+        }
+        self._driver.withdraw_stores(
+            lambda lease: lease.request in owners or _stores_any(lease, wrong)
+        )
+        taken: set[int] = set()
+        for start, place in readers.items():
+            context, request = start.context, start.context.source
+            valid_tokens = place * size
+            self._pins.uncache(request, valid_tokens, self._rules)
+            # Of the requests with the same invalid block, vLLM rewinds one that runs and one that
+            # waits for a load. Only one of them may cache the block again.
+            own = {block.block_id for block in start.blocks[place:]}
+            is_first = request.num_computed_tokens <= valid_tokens and taken.isdisjoint(own)
+            resumes = may_resume and self._runner_rewinds and is_first
+            if is_preempted := request.status.name == "PREEMPTED":
+                resumes = True  # It begins again without these blocks, as all do since vLLM 0.36.
+            elif self._scheduler is not None and resumes:
+                taken |= own
+                self._scheduler.cache_again(request.request_id, place)
+            elif self._scheduler is not None:
+                self._scheduler.isolate(request)
+            if context.is_admitted and context.generation == start.generation:
+                resume = min(valid_tokens, context.load_begin_tokens) if resumes else None
+                self._driver.give(KvRejected(context.request_id, resume))
+                self._planner.watch(context.request_id)
+                if is_preempted:
+                    table = [[block.block_id for block in start.blocks]]
+                    self._driver.give(self._planner.left_behind(context, table, valid_tokens))
+
+    def _start_over(self, invalid_ids: Set[int]) -> None:
+        """Makes vLLM compute the whole prompts for which another connector's load has failed."""
+        for context in self._driver.core.requests.values():
+            if context.wait is Wait.OTHER_LOAD and self._scheduler is not None:
+                blocks = self._rules.blocks_of(context.request_id)[0]
+                if any(block.block_id in invalid_ids for block in blocks):
+                    self._scheduler.start_over(context.source)
+
+    def _readers_of(self, invalid_ids: Set[int]) -> Iterator[tuple[Start, int]]:
+        """Yields each life with an invalid block under its KV, and how many blocks come before.
+
+        A sliding window may begin after that block. Then only the hashes show what it builds on.
+        """
+        size, unit = self._rules.groups[0].block_tokens, self._rules.hash_tokens
+        invalid_hashes: set[bytes] = set()
+        for start in (one for step in self._driver.steps.under_way for one in step.source.starts):
+            hashes = start.context.source.block_hashes[:: size // unit]
+            for place, block in enumerate(start.blocks[: -(-start.known_tokens // size)]):
+                own = hashes[place : place + 1]
+                if block.block_id in invalid_ids or not invalid_hashes.isdisjoint(own):
+                    invalid_hashes.update(own)
+                    yield start, place
+                    break
+
+
+def _stores_any(lease: TransferLease, block_hashes: Set[bytes]) -> bool:
+    return any(not block_hashes.isdisjoint(part.block_hashes) for part in lease.parts)
