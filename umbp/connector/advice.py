@@ -149,7 +149,8 @@ def _scheduler(launch: Launch) -> Advice | None:
         return None
     return Advice(
         "the class of --scheduler-cls is not derived from vLLM's Scheduler: requests may pass one "
-        "that waits for room, and a reset of the cache fails during transfers",
+        "that waits for room, a reset of the cache fails during transfers, and umbp restores no KV "
+        "of LoRA adapters",
         "derive it from vllm.v1.core.sched.scheduler.Scheduler",
     )
 

@@ -12,7 +12,7 @@ vLLM gives a block its hash when it plans the step that will fill it. The hash i
   writes and reads them for all requests, so a hit on them must wait, too.
 
 All other code of umbp relies on this: a block with a hash has its KV when the planned steps have
-run. ``scheduler/outcomes.py`` handles the steps and loads that fail.
+run. ``scheduler/invalidation.py`` handles the steps and loads that fail.
 """
 
 import contextlib
