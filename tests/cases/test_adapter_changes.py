@@ -67,7 +67,7 @@ class LoraRig(Rig):
         self.side.adapters._readers = SimpleNamespace(submit=at_once, shutdown=lambda **_: None)
         self._manager = SimpleNamespace(
             _load_adapter=lambda one: Adapter(one.lora_int_id, files[one.lora_path]),
-            _adapter_manager=SimpleNamespace(list_adapters=self.loaded.copy),
+            _adapter_manager=SimpleNamespace(list_adapters=self.loaded.copy, lora_index_to_id=[]),
         )
         worker = SimpleNamespace(
             vllm_config=engine.vllm_config(),

@@ -125,6 +125,33 @@ def a_late_loader_that_ignores_the_files(engine, folder):
     assert answers[0].tokens == answers[2].tokens != answers[1].tokens
 
 
+def scale_slot(worker, factor):
+    layer = worker.get_model().model.layers[0].self_attn.o_proj
+    layer.lora_b_stacked[0].data.mul_(factor)
+
+
+def a_direct_write_into_the_slot(engine, folder):
+    from vllm.lora.request import LoRARequest
+
+    def ask():
+        assert engine.reset_local()
+        answer = engine.answer(TOKENS, max_tokens=6, adapter=policy)
+        assert answer.tokens == fresh_tokens(engine, adapter=policy)
+        return answer
+
+    write_adapter(None, folder / "6", 6)
+    policy = LoRARequest("written", 6, str(folder / "6"))
+    engine.answer(TOKENS, max_tokens=1)
+    old = ask()
+    engine.workers(scale_slot, -4)
+    new, again = ask(), ask()
+    # vLLM copies the adapter into its slot again, and so undoes the write.
+    engine._engine.remove_lora(6)
+    assert hits([old, new, again, back := ask()]) == [0, 0, COVERED, COVERED]
+    assert old.tokens == back.tokens != new.tokens
+    assert engine.answer(TOKENS, max_tokens=1).external_tokens == COVERED
+
+
 def behind_another(settings):
     """Each of the two connectors must find its own workers' reports."""
     other = attrs.evolve(settings, options={"key_namespace": "other"}).transfer_config()
@@ -140,3 +167,4 @@ def test_what_the_workers_have_loaded_decides(engines, tmp_path, wrap):
     engine.start(wrap(EngineSettings(arguments=WITH_ADAPTERS)), tmp_path / "models")
     engine.run(new_files_while_a_request_waits, tmp_path)
     engine.run(a_late_loader_that_ignores_the_files, tmp_path)
+    engine.run(a_direct_write_into_the_slot, tmp_path)

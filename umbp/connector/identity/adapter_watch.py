@@ -2,10 +2,12 @@
 """Tells the scheduler which LoRA adapters a worker computes with. ``adapters`` has the other half.
 
 The content of an adapter is the fingerprint of its files, if vLLM's own loader has read them. Any
-other adapter has that of its tensors. The worker looks at vLLM's list of adapters in each step, so
-it also sees those that a trainer adds in its own way.
+other adapter has that of its tensors. A direct write into its slot changes the content. The worker
+looks at vLLM's list of adapters in each step, so it also sees those that a trainer adds in its own
+way.
 """
 
+import contextlib
 import functools
 import hashlib
 import logging
@@ -17,6 +19,7 @@ from typing import Any, Final
 import torch
 
 from umbp.connector.identity.adapter_files import AdapterFiles
+from umbp.connector.identity.adapter_slots import AdapterSlots
 from umbp.connector.identity.tensors import fingerprints
 from umbp.connector.metadata import LoadedAdapter, StepMetadata
 from umbp.connector.vllm_compat import running
@@ -36,12 +39,19 @@ class AdapterWatch:
         self._worker = worker if worker.vllm_config.lora_config is not None else None
         self._rank, self._timeout_s, self._is_shared = rank, timeout_s, is_shared
         self._files = AdapterFiles()
+        self._slots, self._hooks = AdapterSlots(), contextlib.ExitStack()
         self._of_files: weakref.WeakKeyDictionary[Any, str] = weakref.WeakKeyDictionary()
         # vLLM's adapters at the last look, and the contents that the scheduler was told, by id.
         self._seen: Mapping[int, Any] = {}
         self._told: dict[int, str] = {}
         self._reports: list[LoadedAdapter] = []
         self._step = 0
+
+    def end_start(self) -> None:
+        """Begins to follow the slots, which vLLM's warm-up has filled with dummies."""
+        if self._worker is not None:
+            filled = functools.partial(self._slots.filled, self._worker)
+            self._hooks = running.watch_slots(self._worker, filled)
 
     def load(
         self, load: Callable[..., Any], /, lora_request: Any, *args: Any, **kwargs: Any
@@ -55,8 +65,10 @@ class AdapterWatch:
             self._of_files[adapter] = before
         return adapter
 
-    def begin_step(self, metadata: StepMetadata) -> None:
+    def begin_step(self, metadata: StepMetadata, *, checks_weights: bool) -> None:
         """vLLM has loaded the adapters of this step by now."""
+        if checks_weights and self._worker is not None:
+            self._slots.check(self._worker)
         self._step = metadata.number
         if metadata.lost:
             self._seen, self._told = {}, {}  # Their reports may be lost, too.
@@ -69,24 +81,32 @@ class AdapterWatch:
         return reports
 
     def close(self) -> None:
+        self._hooks.close()
         self._worker, self._seen = None, {}
 
     def _look(self) -> None:
-        if self._worker is None or (now := running.loaded_adapters(self._worker)) == self._seen:
+        if self._worker is None:
+            return
+        now, written = running.loaded_adapters(self._worker), self._slots.changed
+        if now == self._seen and not written:
             return
         contents = {
-            adapter_id: self._of_files.get(adapter) or _of_tensors(adapter)
+            adapter_id: self._content(adapter)
             for adapter_id, adapter in now.items()
-            if self._seen.get(adapter_id) is not adapter
+            if self._seen.get(adapter_id) is not adapter or adapter_id in written
         }
         contents |= dict.fromkeys(self._seen.keys() - now.keys(), "")
         for adapter_id, content in contents.items():
             if content != self._told.get(adapter_id, ""):
-                has_files = now.get(adapter_id) in self._of_files
+                has_files = bool(content) and content == self._of_files.get(now[adapter_id])
                 report = LoadedAdapter(self._rank, self._step, adapter_id, content, has_files)
                 self._reports.append(report)
         self._told = {one: contents.get(one) or self._told[one] for one in now}
-        self._seen = now
+        self._seen, self._slots.changed = now, set()
+
+    def _content(self, adapter: Any) -> str:
+        content = self._of_files.get(adapter) or _of_tensors(adapter)
+        return content + self._slots.written(adapter)
 
     def _identify(self, lora_request: Any, *, ask_hub: bool) -> str | None:
         call = functools.partial(self._files.identify, lora_request, ask_hub=ask_hub)

@@ -50,6 +50,7 @@ class ModelWatch:
 
     def end_start(self) -> None:
         """Notes the weights that the namespace stands for. vLLM's warm-up may have moved some."""
+        self._adapters.end_start()
         if self._is_shared:
             self._weights = self._read()
 
@@ -57,9 +58,10 @@ class ModelWatch:
         """Decides whether the step's transfers may run."""
         if metadata.epoch != self._epoch:
             self._epoch, self._has_computed = metadata.epoch, False
-        self._adapters.begin_step(metadata)
         # While the engine sleeps, its weights may not be mapped.
-        if metadata.was_reset or (self._side.may_refuse and not self._side.is_asleep):
+        checks = metadata.was_reset or (self._side.may_refuse and not self._side.is_asleep)
+        self._adapters.begin_step(metadata, checks_weights=checks)
+        if checks:
             self._check_weights(was_reset=metadata.was_reset)
             self._side.may_refuse = False
         if metadata.model_version and self._is_shared:

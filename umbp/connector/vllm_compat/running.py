@@ -291,6 +291,33 @@ def loaded_adapters(worker: Any) -> dict[int, Any]:
     return adapters
 
 
+def watch_slots(worker: Any, on_fill: Callable[[int], None]) -> contextlib.ExitStack:
+    """Calls ``on_fill`` with an adapter's id when vLLM has copied it into a slot on the device."""
+
+    def activate(plain: Callable[..., Any], /, lora_id: int, *args: Any, **kwargs: Any) -> Any:
+        if is_new := plain(lora_id, *args, **kwargs):
+            on_fill(lora_id)
+        return is_new
+
+    hooks, manager = contextlib.ExitStack(), worker.model_runner.lora_manager._adapter_manager
+    hooks.enter_context(intercept(manager, "activate_adapter", activate))
+    return hooks
+
+
+def slot_tensors(worker: Any, adapter_id: int) -> list[Any]:
+    """Returns what the kernels read for an adapter. Empty if it has no slot."""
+    manager = worker.model_runner.lora_manager._adapter_manager
+    if adapter_id not in manager.lora_index_to_id:
+        return []
+    index, stacks = manager.lora_index_to_id.index(adapter_id), []
+    for module in manager.modules.values():
+        # A layer of experts also has lists, which only view its other tensors.
+        for name, value in vars(module).items():
+            if name.endswith("_stacked") and value is not None and not isinstance(value, list):
+                stacks += value if isinstance(value, tuple) else [value]
+    return [one[index] for one in stacks if one.numel() and len(one) > index]
+
+
 class AdapterHasher:
     """Hashes the blocks of one request with a content in place of its adapter's path."""
 

@@ -1,0 +1,91 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Notices a direct write into the slot from which vLLM's kernels read a LoRA adapter.
+
+A worker reads the slot when an adapter first gets one. It reads it again when it compares its
+weights, or at the adapter's next slot after that. So an engine without resets reads each once.
+"""
+
+import hashlib
+import logging
+import secrets
+import weakref
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+import attrs
+import torch
+
+from umbp.connector.identity.tensors import PIECE_BYTES, fingerprints
+from umbp.connector.vllm_compat import running
+
+logger = logging.getLogger(__name__)
+
+
+@attrs.define
+class _Slot:
+    """The fingerprints of one adapter in its slot. ``is_due``: it may have been written since."""
+
+    first: str
+    last: str
+    is_due: bool = False
+
+
+class AdapterSlots:
+    """Follows the adapters of one worker, which are vLLM's ``LoRAModel`` objects.
+
+    Attributes:
+        changed: Gets the id of each adapter for which ``written`` has a new result.
+    """
+
+    def __init__(self) -> None:
+        self.changed: set[int] = set()
+        self._slots: weakref.WeakKeyDictionary[Any, _Slot] = weakref.WeakKeyDictionary()
+
+    def written(self, adapter: Any) -> str:
+        """Returns a fingerprint of an adapter's slot if that was written directly, or else ""."""
+        slot = self._slots.get(adapter)
+        return "" if slot is None or slot.last == slot.first else slot.last
+
+    def filled(self, worker: Any, adapter_id: int) -> None:
+        """Notes that vLLM has copied an adapter into a slot, which undoes a write into the last."""
+        adapter = running.loaded_adapters(worker)[adapter_id]
+        slot = self._slots.get(adapter)
+        if slot is None or slot.is_due or slot.last != slot.first:
+            self._read(worker, adapter_id, adapter)
+
+    def check(self, worker: Any) -> None:
+        for slot in self._slots.values():
+            slot.is_due = True
+        for adapter_id, adapter in running.loaded_adapters(worker).items():
+            self._read(worker, adapter_id, adapter)
+
+    def _read(self, worker: Any, adapter_id: int, adapter: Any) -> None:
+        if not (tensors := running.slot_tensors(worker, adapter_id)):
+            return
+        try:
+            digests = [fingerprints({"": piece})[""] for piece in _joined(tensors)]
+        except RuntimeError as error:  # Such as a GPU without room for the scratch memory.
+            logger.debug("the slot of adapter %d cannot be read: %s", adapter_id, error)
+            digests = [secrets.token_hex(16)]
+        found = hashlib.sha256("".join(digests).encode()).hexdigest()
+        slot = self._slots.setdefault(adapter, _Slot(found, found))
+        if found != slot.last:
+            self.changed.add(adapter_id)
+        slot.last, slot.is_due = found, False
+
+
+def _joined(tensors: Sequence[torch.Tensor]) -> Iterator[torch.Tensor]:
+    """Joins small tensors. A slot has hundreds, and each fingerprint waits for the device."""
+    group: list[torch.Tensor] = []
+    size = 0
+    for tensor in tensors:
+        if tensor.nbytes > PIECE_BYTES // 2:
+            yield tensor
+            continue
+        if size + tensor.nbytes > PIECE_BYTES:
+            yield torch.cat(group)
+            group, size = [], 0
+        group.append(tensor.reshape(-1).view(torch.uint8))
+        size += tensor.nbytes
+    if group:
+        yield torch.cat(group)
