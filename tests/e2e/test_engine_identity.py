@@ -156,10 +156,9 @@ def test_the_weights_of_every_rank_count(start, tmp_path):
     assert "has changed" not in engine.log()
     engine.workers(scale_first_norm, 1)
     assert engine.reset_all()
-    stored = engine.counters()["bytes_stored"]
-    engine.answer(TOKENS[:40], max_tokens=1)
-    assert engine.counters()["bytes_stored"] == stored
+    assert engine.answer(TOKENS[:40], max_tokens=1).external_tokens == 0
     assert "input_layernorm.weight has changed" in engine.log()
+    assert start(**two).answer(TOKENS[:40], max_tokens=1).external_tokens == 0
 
 
 @pytest.mark.shared

@@ -212,7 +212,7 @@ def a_load_in_place_under_a_request(tenant):
     engine.step_until(lambda _: engine.state(running) == "RUNNING")
     tenant.write(2)
     load(engine, same_id(tenant.adapter, load_inplace=True))
-    engine.finish(running)
+    assert engine.finish(running)[0].tokens == tenant.new[:1]
     engine.settle()
 
 
@@ -226,7 +226,10 @@ def an_adapter_changes(engine, _, folder, change):
     change(tenant)
     assert [ask(engine, tokens, other).local_tokens for other in others] == [COVERED] * 2
     first = tenant.ask()
-    assert (first.tokens, first.local_tokens, first.external_tokens) == (tenant.new, 0, 0)
+    # Only a request that has started again has left KV of the new files.
+    has_restarted = change is a_load_in_place_under_a_request
+    assert first.tokens == tenant.new
+    assert (first.local_tokens, first.external_tokens) == (COVERED * has_restarted, 0)
     assert engine.reset_local()
     again = tenant.ask()
     assert (again.tokens, again.external_tokens) == (tenant.new, COVERED)
@@ -239,10 +242,7 @@ def an_adapter_changes(engine, _, folder, change):
     assert engine.reset_local()
     back = tenant.ask()
     assert back.tokens == tenant.old
-    assert back.external_tokens < COVERED or change in (
-        a_request_between_files_and_load,
-        a_load_in_place,
-    )
+    assert (back.external_tokens < COVERED) == has_restarted
 
 
 def no_load_is_for_files_that_the_worker_lacks(engine, _, folder):

@@ -557,6 +557,13 @@ MUTANTS: Final = (
         ("tests/cases/test_pauses.py",),
     ),
     Mutant(
+        "the plugin patches a vLLM that umbp refuses",
+        "umbp/connector/plugin.py",
+        "if why_refused() is None:",
+        "if True:",
+        ("tests/unit/connector/test_unknown_release.py",),
+    ),
+    Mutant(
         "a new request passes the read of the epoch",
         "umbp/connector/scheduler/resets.py",
         "self._reads.setdefault(read, set()).add(request_id)",

@@ -9,7 +9,7 @@ import hashlib
 import logging
 import secrets
 import weakref
-from collections.abc import Iterator, Sequence
+from collections.abc import Hashable, Iterator, Sequence
 from typing import Any
 
 import attrs
@@ -39,9 +39,9 @@ class AdapterSlots:
 
     def __init__(self) -> None:
         self.changed: set[int] = set()
-        self._slots: weakref.WeakKeyDictionary[Any, _Slot] = weakref.WeakKeyDictionary()
+        self._slots: weakref.WeakKeyDictionary[Hashable, _Slot] = weakref.WeakKeyDictionary()
 
-    def written(self, adapter: Any) -> str:
+    def written(self, adapter: Hashable) -> str:
         """Returns a fingerprint of an adapter's slot if that was written directly, or else ""."""
         slot = self._slots.get(adapter)
         return "" if slot is None or slot.last == slot.first else slot.last
@@ -59,7 +59,7 @@ class AdapterSlots:
         for adapter_id, adapter in running.loaded_adapters(worker).items():
             self._read(worker, adapter_id, adapter)
 
-    def _read(self, worker: Any, adapter_id: int, adapter: Any) -> None:
+    def _read(self, worker: Any, adapter_id: int, adapter: Hashable) -> None:
         if not (tensors := running.slot_tensors(worker, adapter_id)):
             return
         try:
