@@ -496,7 +496,7 @@ MUTANTS: Final = (
     Mutant(
         "a changed adapter has the name of its files",
         "umbp/connector/identity/adapters.py",
-        "if loaded.is_present and (naming.last_step or not adapter.load_inplace):",
+        "if loaded.is_present and not adapter.load_inplace:",
         "if False:",
         (ADAPTER_CHANGES,),
     ),

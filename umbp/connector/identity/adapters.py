@@ -233,13 +233,14 @@ class AdapterHashes:
     def _expected(self, naming: Naming, *, gives_up: bool) -> str | None:
         """Returns the content that will probably compute a request. None: wait for its files."""
         adapter, loaded = naming.request.lora_request, self._loaded_for(naming.request)
-        # Once it has computed, the workers have read the files later than the scheduler.
-        if loaded.is_present and (naming.last_step or not adapter.load_inplace):
+        if loaded.is_present and not adapter.load_inplace:
+            return loaded.content
+        # The workers have read the files later than the scheduler, or took other tensors.
+        if loaded.content and (naming.last_step or not loaded.has_files):
             return loaded.content
         if not (naming.files.done() or gives_up or self._is_late(adapter)):
             return None
-        files = None if naming.last_step and loaded.content else _result(naming.files)
-        return files or loaded.content or f"{self._unknown}{adapter.lora_int_id}"
+        return _result(naming.files) or loaded.content or f"{self._unknown}{adapter.lora_int_id}"
 
     def _rename(self, naming: Naming, name: _Name) -> None:
         request, adapter = naming.request, naming.request.lora_request
