@@ -90,7 +90,8 @@ class Trainer:
     def reset_plainly(self) -> None:
         """Without a change, umbp keeps its KV, also if the trainer has written the same values."""
         if self._chance.random() < 0.5:
-            self._write_weights(self._now.weights)
+            # On a CPU, ``apply_model`` counts as a change: only a kernel can read linear layers.
+            self._write_weights(self._now.weights, "collective_rpc")
         self._now.settle()
         self._reset("a plain reset")
         self._recall()
@@ -234,14 +235,14 @@ class Trainer:
             self._tally.note("through reload_weights")
             self._each(Trained.reload_weights, self._weights(now.weights))
         else:
-            self._write_weights(now.weights)
+            self._write_weights(now.weights, "apply_model", "collective_rpc")
         now.promises.change_weights()
         assert now.twin is not None
         now.twin.outdate_all()
 
-    def _write_weights(self, weights: int) -> None:
+    def _write_weights(self, weights: int, *calls: str) -> None:
         is_here = self._setup.ranks * self._setup.stages == 1
-        way = self._chance.choice(("apply_model", "collective_rpc", *["no call"] * is_here))
+        way = self._chance.choice((*calls, *["no call"] * is_here))
         self._tally.note(f"through {way}")
         self._each(Trained.write_weights, way, self._weights(weights))
 
