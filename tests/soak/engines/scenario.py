@@ -167,7 +167,8 @@ def _draw_trainer(
         has_twin=True,
     )
     weights = {name: one for name, one in _TRAINING.items() if setup.allows(name)}
-    actions = [_pick(chance, weights) for _ in range(_TRAINING_ACTIONS)]
+    # With two workers, a step takes several times as long.
+    actions = [_pick(chance, weights) for _ in range(_TRAINING_ACTIONS // (ranks * stages))]
     return Scenario(seed, setup, ("roll_out", *actions, *["resume"] * setup.has_disk))
 
 
