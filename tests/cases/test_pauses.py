@@ -4,7 +4,7 @@
 import pytest
 from scheduler_rig import STEPS_MAX
 from vllm.v1.core.sched.interface import PauseState
-from vllm.v1.engine.core import EngineCore
+from vllm.v1.engine.core import EngineCore, EngineCoreProc, EngineShutdownState
 
 from umbp.connector.vllm_compat import pauses
 from umbp.fsm import LeaseState
@@ -18,8 +18,8 @@ COVERED = 48
 def start(make_rig, monkeypatch):
     """Returns a rig, and vLLM's ``EngineCore`` around it. Its workers have nothing to unmap."""
 
-    def start_engine(**fields):
-        core = object.__new__(EngineCore)
+    def start_engine(kind=EngineCore, **fields):
+        core = object.__new__(kind)
         monkeypatch.setattr(pauses, "calling_object", lambda *_: core)
         rig, steps = make_rig(**fields), iter(range(10 * STEPS_MAX))
 
@@ -87,3 +87,16 @@ def test_a_stalled_store_keeps_its_blocks_but_no_pause_from_ending(start):
     rig.pool.is_mute = False
     rig.run()
     rig.check_at_rest()
+
+
+def test_a_stalled_store_keeps_no_server_from_shutting_down(start):
+    rig, core = start(EngineCoreProc, timeout_ms=50)
+    core.shutdown_state, core.engines_running = EngineShutdownState.RUNNING, False
+    rig.pool.is_mute = True
+    rig.add("first", PROMPTS[0])
+    while not rig.side.counters()["leases_stalled"]:
+        rig.step()
+    assert core.has_work()
+    core.shutdown_state = EngineShutdownState.SHUTTING_DOWN
+    assert not core.has_work()
+    rig.pool.is_mute = False

@@ -170,6 +170,8 @@ HOOKS: Final = (
          "e2e/test_trainers.py", Stake.HANGS, replaces="pause_scheduler", finds="EngineCore",
          calls="is_scheduler_paused", where=f"{_HERE}pauses.py",
          ask="a call of the connector when a pause begins, with its arguments"),
+    Hook(f"{_CORE}Proc", "end a shutdown beside a stalled transfer",
+         "cases/test_pauses.py", Stake.HANGS, calls="is_running"),
     Hook(f"{_CORE}Proc", "report metrics while it is idle",
          "e2e/test_served_idle.py", Stake.COMFORT, finds="EngineCoreProc", calls="is_sleeping",
          fields="input_queue", where=f"{_HERE}idle_steps.py",

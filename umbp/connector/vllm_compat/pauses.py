@@ -26,16 +26,21 @@ class Pause:
 
     @property
     def is_on(self) -> bool:
-        return self._engine is not None and bool(self._engine.is_scheduler_paused())
+        """A server's shutdown counts, too, because it waits for the connector in the same way."""
+        is_running = getattr(self._engine, "is_running", None)
+        return self._is_paused() or (is_running is not None and not is_running())
 
     @property
     def keeps_kv(self) -> bool:
         """Whether vLLM will empty only its own cache, so that the connector's KV is all it has."""
-        return self._spares_connector and self.is_on
+        return self._spares_connector and self._is_paused()
 
     def close(self) -> None:
         self._patch.close()
         self._engine = None
+
+    def _is_paused(self) -> bool:
+        return self._engine is not None and bool(self._engine.is_scheduler_paused())
 
     def _pause(self, plain: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         self._spares_connector = False

@@ -309,7 +309,8 @@ def slot_tensors(worker: Any, adapter_id: int) -> list[Any]:
     manager = worker.model_runner.lora_manager._adapter_manager
     if adapter_id not in manager.lora_index_to_id:
         return []
-    index, stacks = manager.lora_index_to_id.index(adapter_id), []
+    index = manager.lora_index_to_id.index(adapter_id)
+    stacks: list[Any] = []
     for module in manager.modules.values():
         # A layer of experts also has lists, which only view its other tensors.
         for name, value in vars(module).items():
