@@ -89,7 +89,8 @@ class LoraRig(Rig):
 
     def execute(self):
         # Like vLLM, this heeds `load_inplace` of only one request for each id.
-        for adapter in {row[0].lora_request for row in self.queue[0][1].values()} - {None}:
+        asked = filter(None, (row[0].lora_request for row in self.queue[0][1].values()))
+        for adapter in {one.lora_int_id: one for one in asked}.values():
             if adapter.load_inplace or adapter.lora_int_id not in self.loaded:
                 self.load(adapter)
         self.steps += 1
