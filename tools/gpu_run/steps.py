@@ -90,9 +90,9 @@ class _Planner:
 
     def soak(self) -> Step:
         """Beside the one or two engines of a scenario, each model has one without a connector."""
-        command = [sys.executable, "tests/soak", "--engines", "--jobs=1", "--seed=1"]
+        command = [sys.executable, "tests/soak", "--engines", "--jobs=1", "--seed=2"]
         command.append(f"--minutes={_SOAK_MINUTES[self.machine.device]}")
-        step = self.small("soak", "restarts, interrupts and sick disks", Kind.SOAK, command, 5)
+        step = self.small("soak", "trainers, restarts and sick disks", Kind.SOAK, command, 5)
         return _unless(self.machine.lacks.get("pytest", ""), attrs.evolve(step, cores=2))
 
     def benchmark(self, flags: Sequence[str], engines: Sequence[str]) -> Step:
