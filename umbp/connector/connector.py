@@ -63,7 +63,7 @@ from umbp.connector.vllm_compat.hooks import check_hooks
 from umbp.connector.vllm_compat.idle_steps import IdleSteps
 from umbp.connector.vllm_compat.last_steps import store_before_shutdown
 from umbp.connector.vllm_compat.nodes import promise_fingerprints
-from umbp.connector.vllm_compat.pauses import Pause
+from umbp.connector.vllm_compat.pauses import VllmPause
 from umbp.connector.vllm_compat.pipeline import is_before_last_pp_rank
 from umbp.connector.vllm_compat.prompt_ids import guard_chat_template
 from umbp.connector.vllm_compat.running import (
@@ -284,7 +284,7 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
         scheduler = VllmScheduler.calling()
         full_groups = {one.index for one in rules.groups if one.is_full}
         local_hits = None if scheduler is None else scheduler.local_hits(self, full_groups)
-        pause = self._patches.enter_context(contextlib.closing(Pause()))
+        pause = self._patches.enter_context(contextlib.closing(VllmPause()))
         self.scheduler_side.bind(rules, kv_cache_manager.block_pool, scheduler, local_hits, pause)
         self._patches.enter_context(watch_steps(self.scheduler_side, self, kv_cache_manager))
         if self._is_lasting:

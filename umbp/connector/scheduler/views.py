@@ -50,7 +50,7 @@ class Batch(Protocol):
 
 
 class Pause(Protocol):
-    """See ``vllm_compat.pauses``."""
+    """See ``VllmPause``."""
 
     @property
     def is_on(self) -> bool: ...

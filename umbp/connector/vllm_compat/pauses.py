@@ -13,7 +13,7 @@ from typing import Any
 from umbp.connector.vllm_compat.patching import calling_object, intercept
 
 
-class Pause:
+class VllmPause:
     """Patches the engine that is creating its scheduler, if there is one."""
 
     def __init__(self) -> None:
