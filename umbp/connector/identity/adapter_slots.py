@@ -22,7 +22,7 @@ logger = logging.getLogger(__name__)
 
 
 @attrs.define
-class _Slot:
+class _SlotPrints:
     """The fingerprints of one adapter in its slot. ``is_due``: it may have been written since."""
 
     first: str
@@ -39,7 +39,7 @@ class AdapterSlots:
 
     def __init__(self) -> None:
         self.changed: set[int] = set()
-        self._slots: weakref.WeakKeyDictionary[Hashable, _Slot] = weakref.WeakKeyDictionary()
+        self._slots: weakref.WeakKeyDictionary[Hashable, _SlotPrints] = weakref.WeakKeyDictionary()
 
     def written(self, adapter: Hashable) -> str:
         """Returns a fingerprint of an adapter's slot if that was written directly, or else ""."""
@@ -68,7 +68,7 @@ class AdapterSlots:
             logger.debug("the slot of adapter %d cannot be read: %s", adapter_id, error)
             digests = [secrets.token_hex(16)]
         found = hashlib.sha256("".join(digests).encode()).hexdigest()
-        slot = self._slots.setdefault(adapter, _Slot(found, found))
+        slot = self._slots.setdefault(adapter, _SlotPrints(found, found))
         if found != slot.last:
             self.changed.add(adapter_id)
         slot.last, slot.is_due = found, False
