@@ -225,6 +225,24 @@ def test_files_that_vllm_has_not_loaded_cost_no_hit_and_get_one_warning(open_rig
     with mock.patch("umbp.connector.identity.adapters.logger") as logger:
         assert counted_hits(rig, adapter, 2) == [32, 32]
     assert logger.warning.call_count == 1
+    assert not any(one.num_preemptions for one in rig.requests.values())
+
+
+def test_a_request_that_waits_for_room_is_looked_up_again_under_its_new_name(open_rig):
+    rig, adapter = open_rig(blocks=9, step_tokens=128), LoRARequest("red", 1, "red")
+    rig.files["red"] = 1
+    rig.ask(PROMPTS[0], adapter)
+    rig.run()
+    rig.forget_local()
+    rig.ask(range(300, 390), None, 12)
+    waiting = rig.ask(PROMPTS[0], adapter)
+    while not rig.side.counters()["lookup_hits"]:
+        rig.step()
+    rig.files["red"] = 2
+    rig.load(adapter)
+    rig.run()
+    assert list(waiting.output_token_ids) == [RIGHT]
+    assert rig.side.counters()["loads_started"] == 0
 
 
 def test_a_loaded_adapter_costs_no_step(open_rig):
