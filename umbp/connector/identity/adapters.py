@@ -130,7 +130,7 @@ class AdapterHashes:
         """Names a request that vLLM has not yet searched its own cache for, if that can be."""
         self._update(naming)
 
-    def is_ready(self, _request: Any, naming: Naming, *, gives_up: bool) -> bool:
+    def is_ready(self, naming: Naming, *, gives_up: bool) -> bool:
         """Returns whether vLLM has just searched its own cache under the name that we expect."""
         is_named = self._update(naming, gives_up=gives_up)
         return is_named and (naming.first_step < self.steps.oldest or gives_up)

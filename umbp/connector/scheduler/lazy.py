@@ -243,7 +243,7 @@ class LazyStores:
         if any(group.is_state for group in self._groups):
             return steps.number  # vLLM frees the copy of a state before the step makes it.
         if self._frees_wait and steps.under_way:
-            return steps.under_way[0].number - 1
+            return steps.oldest - 1
         return steps.number - 1
 
     def forget(self, block_hashes: Sequence[bytes], groups: Iterable[Group]) -> None:

@@ -113,7 +113,7 @@ class Outcomes:
     def lose(self) -> None:
         """Gives up all steps under way, after vLLM's recovery from a failure."""
         if self._steps.under_way:
-            had_lost_step, first = self._steps.has_lost_step, self._steps.under_way[0].number
+            had_lost_step, first = self._steps.has_lost_step, self._steps.oldest
             self._lose(len(self._steps.under_way))
             self._give_up(has_recovered=not had_lost_step, first_step=first)
 

@@ -113,7 +113,7 @@ class Questions:
         assert self._adapters is not None
         context = inquiry.request
         gives_up = is_late(context, Fact.ADAPTER, self._driver.clock())
-        is_ready = self._adapters.is_ready(context.source, context.adapter, gives_up=gives_up)
+        is_ready = self._adapters.is_ready(context.adapter, gives_up=gives_up)
         inquiry.facts.lacks_adapter = not is_ready
         if is_ready and self._adapters.was_renamed(context.adapter) and context.state in _LOOKED_UP:
             self._finder.find_again(inquiry)

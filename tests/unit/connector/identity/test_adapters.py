@@ -43,7 +43,7 @@ def request_for(folder, token_count=32, adapter_id=None):
 def hashed(request, hashes=None):
     hashes = hashes or AdapterHashes(is_lasting=True)
     reading = hashes.add(request)
-    until(lambda: hashes.is_ready(request, reading, gives_up=False))
+    until(lambda: hashes.is_ready(reading, gives_up=False))
     return request.block_hashes
 
 
@@ -175,8 +175,8 @@ def test_new_bytes_that_take_too_long_to_read_get_no_old_kv(folder, hashes, monk
     try:
         request = request_for(folder, adapter_id=1)
         reading = hashes.add(request)
-        assert not hashes.is_ready(request, reading, gives_up=True)
-        assert hashes.is_ready(request, reading, gives_up=True)
+        assert not hashes.is_ready(reading, gives_up=True)
+        assert hashes.is_ready(reading, gives_up=True)
         assert set(request.block_hashes).isdisjoint(before)
     finally:
         ended.set()
