@@ -1,10 +1,14 @@
 # SPDX-License-Identifier: Apache-2.0
 """Pins blocks in vLLM's block pool, and looks at its prefix cache."""
 
+import weakref
+from collections.abc import Sequence
+
 from vllm.v1.core.kv_cache_utils import make_block_hash_with_group_id
 
 from umbp.connector.groups import GroupRules
 from umbp.connector.scheduler.views import Block, BlockPool, Request
+from umbp.connector.vllm_compat import can_insert_free_blocks, insert_free_blocks
 from umbp.connector.vllm_compat.scheduler import evict_hashes
 from umbp.fsm import TransferLease
 
@@ -18,6 +22,11 @@ def cached_keys(pool: BlockPool, block: Block) -> tuple[bytes, ...]:
     return (key, *others) if others else (key,)
 
 
+def _is_idle(block: Block) -> bool:
+    """Returns whether a block is free and has cached KV. The null block never has."""
+    return not block.ref_cnt and block.block_hash is not None
+
+
 class BlockPins:
     """Pins the blocks of transfers with vLLM's reference counts.
 
@@ -27,17 +36,45 @@ class BlockPins:
 
     def __init__(self, block_pool: BlockPool) -> None:
         self._pool = block_pool
+        self._can_insert = can_insert_free_blocks(block_pool)
+        self._tables: weakref.WeakKeyDictionary[Request, Sequence[Sequence[Block]]]
+        self._tables = weakref.WeakKeyDictionary()
+
+    def follow(self, request: Request, table: Sequence[Sequence[Block]]) -> None:
+        """Keeps vLLM's own lists of a request's blocks, which outlast the request's end."""
+        if self._can_insert:
+            self._tables[request] = table
 
     def pin(self, lease: TransferLease) -> None:
         self._pool.touch(self._blocks(lease))
 
     def release(self, lease: TransferLease) -> None:
-        """Drops a reference from each block of a lease, the last block first.
+        """Drops a reference from each block of a lease, and keeps vLLM's order of eviction.
 
-        vLLM evicts blocks in the order in which they were freed, and it should evict the end of a
-        prefix first.
+        vLLM evicts blocks in the order in which they were freed, so it frees the end of a prefix
+        first. But it may have freed the beginning while this lease pinned the end.
         """
-        self._pool.free_blocks(reversed(self._blocks(lease)))
+        blocks = self._blocks(lease)
+        self._pool.free_blocks(reversed(blocks))
+        freed = {block.block_id for block in blocks if _is_idle(block)}
+        if freed and lease.source is not None and (table := self._tables.get(lease.source)):
+            for part in lease.parts:
+                self._put_in_order(table[part.group_index], freed.intersection(part.block_ids))
+
+    def _put_in_order(self, row: Sequence[Block], freed: set[int]) -> None:
+        """Moves each freed block of a request in front of the last idle block that it follows."""
+        queue, moving = self._pool.free_block_queue, []
+        for block in reversed(row):
+            if block.block_id in freed:
+                freed.remove(block.block_id)
+                moving.append(block)
+            elif moving and _is_idle(block):
+                for one in moving:
+                    queue.remove(one)
+                insert_free_blocks(queue, moving, block)
+                moving = []
+            if not (freed or moving):
+                return
 
     def pins_alone(self, lease: TransferLease) -> bool:
         """Returns whether releasing a lease would free one of its blocks."""

@@ -144,7 +144,7 @@ class SchedulerSide:
             pool_blocks=self._exclusive_blocks,
             clock=self._clock,
         )
-        self._pins = BlockPins(block_pool)
+        self._rules, self._pins = rules, BlockPins(block_pool)
         self._driver = CoreDriver(
             core,
             self._clock,
@@ -247,6 +247,7 @@ class SchedulerSide:
         self._has_admitted |= not external
         context = self.core.requests.get(request.request_id)
         if context is not None:
+            self._pins.follow(request, self._rules.own_lists(request.request_id))
             self._admission.admit(context, block_ids, external)
             self._admitted.append(context)
 

@@ -64,8 +64,13 @@ class Block(Protocol):
     block_hash: bytes | None
 
 
+class FreeQueue(Protocol):
+    def remove(self, block: Block, /) -> None: ...
+
+
 class BlockPool(Protocol):
     num_gpu_blocks: int
+    free_block_queue: FreeQueue
     blocks: Sequence[Block]
     cached_block_hashes_by_block: Mapping[int, set[bytes]]
 

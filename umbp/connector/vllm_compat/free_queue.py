@@ -1,7 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
 """vLLM's queue of free blocks.
 
-vLLM can return blocks only to the ends of the queue. Lazy offload returns some in between.
+vLLM can return blocks only to the ends of the queue. umbp returns some in between.
 """
 
 from collections.abc import Iterable
