@@ -1258,6 +1258,20 @@ MUTANTS: Final = (
         (DISK_EVICTION,),
     ),
     Mutant(
+        "objects from before the clock was set back outlast new ones",
+        "umbp/backends/cache/disk/times.py",
+        "if self._newest_ns > now_ns + _TOLERANCE_NS:",
+        "if False:",
+        ("tests/unit/backends/cache/disk/test_disk_clock.py",),
+    ),
+    Mutant(
+        "times in the future come back with a restart",
+        "umbp/backends/cache/disk/times.py",
+        "segment.save(range(slots[0], slots[-1] + 1))",
+        "pass",
+        ("tests/unit/backends/cache/disk/test_disk_clock.py",),
+    ),
+    Mutant(
         "a block is written although its parent was skipped",
         "umbp/backends/cache/disk/backlog.py",
         "chain.parent in self._lost",

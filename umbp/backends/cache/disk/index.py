@@ -11,6 +11,7 @@ from collections.abc import Iterable, Sequence
 from typing import Final
 
 import numpy as np
+import numpy.typing as npt
 
 from umbp.backends.cache.disk.formats import NO_PARENT
 from umbp.backends.cache.disk.segments import Segment
@@ -157,9 +158,9 @@ class DiskIndex:
                 return place
         return None
 
-    def backdate(self, segment: Segment, slots: list[int]) -> None:
-        """Makes objects decades older, so that they go first. They keep their order."""
-        segment.used_ns[slots] //= 2
+    def backdate(self, segment: Segment, slots: list[int], used_ns: npt.ArrayLike) -> None:
+        """Gives objects earlier times of use."""
+        segment.used_ns[slots] = used_ns
         for slot in slots:
             self._queue_if_leaf(segment, slot)
 

@@ -7,7 +7,6 @@ mix of sizes changes or the capacity shrinks: a segment then fills its gaps from
 
 import contextlib
 import math
-import time
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
@@ -23,6 +22,7 @@ from umbp.backends.cache.disk.formats import HEADER_BYTES, NO_PARENT, Shape, id_
 from umbp.backends.cache.disk.index import DiskIndex, Place
 from umbp.backends.cache.disk.segments import DataIO, Entry, Segment, new_pages
 from umbp.backends.cache.disk.survey import are_in, epochs
+from umbp.backends.cache.disk.times import UseTimes
 from umbp.errors import BackendError
 from umbp.keys import PREFIX_BYTES
 
@@ -114,7 +114,7 @@ class SegmentStore:
         self._growing: dict[Shape, Segment] = {}
         # Segments of other formats go before anything else, the last of this list first.
         self._read_only: list[Segment] = []
-        self._last_ns = 0
+        self._times = UseTimes(self.index, on_progress)
         self._last_number = 0
 
     @property
@@ -173,6 +173,7 @@ class SegmentStore:
 
     def _count_in(self, segment: Segment) -> None:
         self.used_bytes += segment.size_bytes
+        self._times.note(segment)
         if segment.is_writable:
             self._free.update(segment)
         else:
@@ -206,7 +207,7 @@ class SegmentStore:
         shape = Shape.of(object_bytes, max(map(len, keys)))
         parent_id = NO_PARENT if parent is None else id_of(parent)
         ids = list(map(id_of, keys))
-        used_ns = used_ns or self._now_ns()
+        used_ns = self._times.stamp(used_ns)
         rows = [
             (used_ns, 0, id_, before, formats.checksum(key, pages), len(key), key)
             for id_, before, key, pages in zip(ids, [parent_id, *ids], keys, objects, strict=False)
@@ -240,10 +241,10 @@ class SegmentStore:
 
     def touch(self, ids: Iterable[int], used_ns: int = 0) -> None:
         """Marks objects as used, by default now. That keeps the blocks before them, too."""
-        ends = self.index.ends(ids)
+        ends, used_ns = self.index.ends(ids), used_ns and self._times.stamp(used_ns)
         # Where a store has named no parent, the times keep the order of the prompt.
         for number, (segment, slot) in enumerate(reversed(ends)):
-            segment.used_ns[slot] = used_ns + number if used_ns else self._now_ns()
+            segment.used_ns[slot] = used_ns + number if used_ns else self._times.stamp()
         for segment, slots in _by_segment(ends).items():
             segment.save(slots)
 
@@ -264,6 +265,7 @@ class SegmentStore:
 
     def drop_older(self, time_ns: int, kept_epoch: int, namespaces: Sequence[bytes] = ()) -> None:
         """Removes the objects that were last used before a time, except those of one epoch."""
+        time_ns = self._times.stamp(time_ns)
         self._drop_where(
             lambda some: (
                 (some["used_ns"] < time_ns)
@@ -278,7 +280,8 @@ class SegmentStore:
         for segment, slots in self._where(
             lambda records: np.isin(records["key"].getfield(wanted.dtype), wanted)
         ):
-            self.index.backdate(segment, slots)
+            # Decades older, in the same order.
+            self.index.backdate(segment, slots, segment.used_ns[slots] // 2)
 
     def _drop_where(self, condition: _Condition) -> None:
         for segment, slots in self._where(condition):
@@ -325,10 +328,7 @@ class SegmentStore:
             donors = [one for one in +self._free.counts if is_over or one != shape]
             stranded_bytes = sum(self._free.counts[one] * one.disk_bytes for one in donors)
             leaf = self.index.oldest_leaf()
-            # A time in the future means that the clock was set back.
-            can_evict = leaf is not None and (
-                is_over or not used_ns < leaf[0].used_ns.item(leaf[1]) <= time.time_ns()
-            )
+            can_evict = leaf is not None and (is_over or leaf[0].used_ns.item(leaf[1]) <= used_ns)
             if self._read_only:
                 self._drop(self._read_only[-1])
             elif stranded_bytes > can_evict * _STRANDED_SHARE_MAX * self.capacity_bytes:
@@ -468,10 +468,6 @@ class SegmentStore:
     def _slots_max(self, shape: Shape) -> int:
         slots = self.segment_bytes // padded(max(1, shape.object_bytes))
         return min(max(1, slots), _SEGMENT_SLOTS_MAX)
-
-    def _now_ns(self) -> int:
-        self._last_ns = max(self._last_ns + 1, time.time_ns())
-        return self._last_ns
 
 
 def _by_segment(places: Iterable[Place]) -> dict[Segment, list[int]]:
