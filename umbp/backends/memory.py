@@ -37,9 +37,11 @@ from umbp.backends.cache.policies.priority import PriorityPolicy
 from umbp.backends.cache.server import CacheServer
 from umbp.backends.cache.tiered import TieredManager
 from umbp.backends.host import limits
+from umbp.backends.host.memory_volume import danger_of_disk, growth_bytes
 from umbp.backends.host.options import PoolOptions
 from umbp.backends.host.pool import HostCache, HostPool
 from umbp.backends.host.rocm import is_rocm
+from umbp.backends.records import PoolSite
 from umbp.backends.shared_epoch import EpochStart, SharedEpoch
 from umbp.errors import BackendUnavailable, ConfigError
 from umbp.options import format_size, option
@@ -95,6 +97,15 @@ class MemoryOptions(PoolOptions):
                 f"option disk_capacity_bytes is {format_size(self.disk_capacity_bytes)} and needs "
                 "option disk_path; set it to a directory"
             )
+
+
+def _warn_of_disk_in_memory(options: MemoryOptions, site: HostSite) -> None:
+    """Refuses nothing, because the disk may never fill, and a tmpfs can go to swap."""
+    pools = (site.pools or PoolSite.equal(site.rank_count)) * site.engine_count
+    share = int((options.disk_capacity_bytes or 0) * sum(one.share for one in pools))
+    growth = growth_bytes(options.disk_path, share)
+    if danger := danger_of_disk(options.bytes_of(pools), growth, limits.memory_limits()):
+        logger.warning("%s; %s", *danger)
 
 
 _OpenTier: TypeAlias = Callable[[LocalManager, memoryview], Tier]
@@ -237,6 +248,7 @@ class MemoryBackend(Backend):
         if options.disk_path and site.has_workers:
             for flaw in check_volume(options.disk_path).flaws:
                 logger.warning("%s", flaw)
+            _warn_of_disk_in_memory(options, site)
 
     @classmethod
     def keeps_one_copy(cls, options: MemoryOptions) -> bool:

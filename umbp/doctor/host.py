@@ -15,6 +15,8 @@ from typing import Any, Final
 
 import attrs
 
+from umbp.backends.host.limits import memory_limits
+from umbp.backends.host.memory_volume import is_in_memory
 from umbp.backends.mori.master.address import MasterAddress, Presence
 from umbp.doctor.probe import RESULT_MARK
 
@@ -72,6 +74,9 @@ class Host:
             found = os.statvfs(self.root / path)
         except OSError:
             return None
+        if not found.f_blocks and is_in_memory(self.root / path, self.root):
+            # A ramfs, or a tmpfs without a size.
+            return limits.available_bytes if (limits := memory_limits(self.root)) else None
         return found.f_bavail * found.f_frsize
 
     def version_of(self, *distributions: str) -> tuple[str, str] | None:
@@ -86,6 +91,9 @@ class Host:
     def has_module(self, name: str) -> bool:
         """Returns whether the package of a module is installed. Imports nothing."""
         return importlib.util.find_spec(name.partition(".")[0]) is not None
+
+    def has_entry_point(self, group: str, name: str) -> bool:
+        return bool(importlib.metadata.entry_points(group=group, name=name))
 
     def why_not_bound(self, address: str, port: int) -> str | None:
         """Returns why a server cannot listen at this address and port, or None if it can.

@@ -6,6 +6,7 @@ from typing import Final
 
 from umbp.backends.host.huge_pages import free_huge_pages, huge_pages_of
 from umbp.backends.host.limits import memory_limits
+from umbp.backends.host.memory_volume import danger_of_disk, growth_bytes
 from umbp.backends.host.options import PoolOptions
 from umbp.backends.mori.master.options import DistributedOptions
 from umbp.backends.mori.master.small_pages import danger_of_small_pages
@@ -15,9 +16,6 @@ from umbp.doctor.host import Host
 from umbp.doctor.plan import EnginePlan
 from umbp.doctor.software import gpu_nodes
 from umbp.options import format_size
-
-_TIGHT_PERCENT: Final = 80
-"""A pool that takes a larger share of the available memory leaves little for vLLM."""
 
 _SHARED_MEMORY_BYTES_MIN: Final = 1 << 30
 """vLLM's message queues and NCCL take about 100 MiB each. Containers have 64 MiB by default."""
@@ -46,7 +44,7 @@ def _transfer_bytes(plan: EnginePlan) -> int:
 
 
 def host_memory(host: Host, plan: EnginePlan) -> Finding:
-    """Checks that the pools fit into the available memory."""
+    """Checks that the pools fit into the available memory, and so does a disk on a tmpfs."""
     pools = pool_bytes(plan)
     if pools is None:
         return skip("the engine creates no pool of a known size")
@@ -61,8 +59,12 @@ def host_memory(host: Host, plan: EnginePlan) -> Finding:
         return skip("the system does not say how much there is")
     available = limits.available_bytes
     beside = f" and buffers {format_size(buffers)}" if buffers else ""
+    if growth := _disk_growth_bytes(host, plan):
+        beside += f" and a disk in memory up to {format_size(growth)} more"
     what = f"pools take {format_size(pools)}{beside}, {format_size(available)} are available"
-    if needed * 100 <= available * _TIGHT_PERCENT:
+    if danger := danger_of_disk(needed, growth, limits):
+        return (fail if needed > available else warn)(*danger)
+    if not limits.is_tight_after(needed):
         return ok(what)
     # The pools grow in proportion to the option, whatever the ranks, hosts and engines.
     name = "capacity_bytes" if plan.option("capacity_bytes") else "total_capacity_bytes"
@@ -72,6 +74,13 @@ def host_memory(host: Host, plan: EnginePlan) -> Finding:
     if needed > available:
         return fail(what, advice)
     return warn(what, f"{advice}, to leave more for vLLM and the page cache")
+
+
+def _disk_growth_bytes(host: Host, plan: EnginePlan) -> int:
+    if not (path := plan.option("disk_path")):
+        return 0
+    share = (plan.option("disk_capacity_bytes") or 0) * plan.local_engines // plan.hosts
+    return growth_bytes(path, share, host.root)
 
 
 def _local_pools(plan: EnginePlan) -> list[int]:

@@ -15,6 +15,9 @@ from umbp.doctor.plan import EnginePlan
 
 _ALLOCATORS: Final = ("PYTORCH_CUDA_ALLOC_CONF", "PYTORCH_HIP_ALLOC_CONF", "PYTORCH_ALLOC_CONF")
 _EXPANDABLE: Final = "expandable_segments:True"
+_PLUGINS: Final = "VLLM_PLUGINS"
+_PLUGIN: Final = "umbp"
+"""The name of the entry point in pyproject.toml."""
 _ROLES: Final = {"kv_producer": "loads nothing", "kv_consumer": "stores nothing"}
 _NO_TRANSFER: Final = skip("not given: pass all of --kv-transfer-config")
 
@@ -33,6 +36,24 @@ def connector(host: Host, plan: EnginePlan) -> Finding:
     if found is None or not has_own_umbp(found[1]):
         return warn(f"{name} is the old name, which vLLM 0.34 gives to another connector", advice)
     return fail(f"vLLM {found[1]} would run its own {name}, not umbp's", advice)
+
+
+def plugin(host: Host, plan: EnginePlan) -> Finding:
+    """Checks that vLLM loads umbp's plugin, which tells it the name of the connector."""
+    # As in vllm/envs.py: an empty list allows nothing, and spaces belong to the names.
+    allowed = host.environment.get(_PLUGINS)
+    if allowed is not None and _PLUGIN not in allowed.split(","):
+        what = f"{_PLUGINS} is {allowed!r}, so vLLM does not load {_PLUGIN}"
+        names = [*filter(None, map(str.strip, allowed.split(","))), _PLUGIN]
+        advice = f"set {_PLUGINS}={','.join(dict.fromkeys(names))}"
+    elif not host.has_entry_point("vllm.general_plugins", _PLUGIN):
+        what, advice = "vLLM does not find umbp's plugin", "install umbp with pip"
+    else:
+        return ok("vLLM loads it")
+    if plan.transfer is None or plan.transfer.get("kv_connector_module_path"):
+        # With the module's path, the engine starts.
+        return warn(what, advice)
+    return fail(f'{what}, and ends with "Unsupported connector type"', advice)
 
 
 def options(_: Host, plan: EnginePlan) -> Finding:

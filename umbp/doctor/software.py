@@ -11,7 +11,7 @@ from umbp.doctor.plan import EnginePlan
 from umbp.doctor.probe import BACKEND
 
 PYTHON_FIRST: Final = (3, 10)
-PYTHON_LAST: Final = (3, 13)
+PYTHON_LAST: Final = (3, 14)
 _VLLM_PYTHON: Final = (3, 11)
 """vLLM 0.32 and later need this Python or a newer one."""
 

@@ -26,6 +26,7 @@ CHECKS: Final = (
     Check("vLLM", software.vllm, needs_options=False),
     Check("PyTorch", software.gpus, needs_options=False),
     Check("connector", settings.connector, needs_options=False),
+    Check("plugin", settings.plugin, needs_options=False),
     Check("configuration", engine.transfer_config, needs_options=False),
     Check("options", settings.options, needs_options=False),
     Check("backend", software.backend),

@@ -62,7 +62,7 @@ def test_subjects_are_unique() -> None:
 
 @pytest.mark.parametrize(
     ("version", "level"),
-    [((3, 9), "fail"), ((3, 10), "ok"), ((3, 13), "ok"), ((3, 14), "warn")],
+    [((3, 9), "fail"), ((3, 10), "ok"), ((3, 14), "ok"), ((3, 15), "warn")],
 )
 def test_python(host: FakeHost, version: tuple[int, int], level: str) -> None:
     host.python = version
@@ -113,6 +113,31 @@ def test_a_name_that_means_another_connector_is_found(
     outcome = found("connector", host, transfer)
     assert_found(outcome, level, said)
     assert level == "ok" or '"kv_connector": "UMBPConnector"' in outcome[1]
+
+
+@pytest.mark.parametrize(
+    ("allowed", "module", "level", "said"),
+    [
+        ("umbp", None, "ok", ""),
+        ("resolver,umbp", None, "ok", ""),
+        ("resolver", None, "fail", 'connector type"; set VLLM_PLUGINS=resolver,umbp'),
+        ("resolver, umbp", None, "fail", "set VLLM_PLUGINS=resolver,umbp"),
+        ("umbp_extras", None, "fail", "set VLLM_PLUGINS=umbp_extras,umbp"),
+        ("", None, "fail", "set VLLM_PLUGINS=umbp"),
+        ("", "umbp.connector", "warn", "set VLLM_PLUGINS=umbp"),
+    ],
+)
+def test_a_list_of_plugins_must_name_umbp(host, allowed, module, level, said):
+    host.environment["VLLM_PLUGINS"] = allowed
+    own = TRANSFER | {"kv_connector_module_path": module}
+    several = {"kv_connector": "MultiConnector", "kv_connector_extra_config": {"connectors": [own]}}
+    for transfer in (own, several):
+        assert_found(found("plugin", host, transfer), level, said)
+
+
+def test_a_umbp_that_is_only_on_the_path_has_no_plugin(host, monkeypatch):
+    monkeypatch.setattr(FakeHost, "has_entry_point", lambda *_: False)
+    assert_found(found("plugin", host, TRANSFER), "fail", "install umbp with pip")
 
 
 def test_missing_vllm_names_what_an_old_python_can_have(host: FakeHost) -> None:

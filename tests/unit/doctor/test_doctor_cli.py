@@ -37,11 +37,11 @@ def test_a_healthy_machine_has_status_0(host: FakeHost, capsys: pytest.CaptureFi
 def test_warnings_have_status_0_and_failures_1(
     host: FakeHost, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    host.python = (3, 14)
+    host.python = (3, 15)
     assert main(["doctor"]) == 0
     first, advice, *_ = capsys.readouterr().out.splitlines()
     assert first.startswith("warn  Python")
-    assert advice.strip().startswith("-> use Python 3.10 to 3.13")
+    assert advice.strip().startswith("-> use Python 3.10 to 3.14")
     host.python = (3, 9)
     assert main(["doctor"]) == 1
     lines = capsys.readouterr().out.splitlines()

@@ -17,6 +17,8 @@ PIECE_BYTES: Final = 16 << 30
 No object and no copy may cross two pieces. One call for 512 GiB fails (vLLM issue 51080).
 """
 
+_TIGHT_PERCENT: Final = 80
+
 
 @attrs.frozen
 class MemoryLimits:
@@ -29,6 +31,10 @@ class MemoryLimits:
     def advised_bytes(self) -> int:
         """A size for the pools that passes all checks, even if a little less is free next time."""
         return min(self.available_bytes, self.total_bytes) * 3 // 4
+
+    def is_tight_after(self, taken_bytes: int) -> bool:
+        """Returns whether this share of the available memory leaves little for vLLM."""
+        return taken_bytes * 100 > self.available_bytes * _TIGHT_PERCENT
 
 
 def memory_limits(root: Path = Path("/")) -> MemoryLimits | None:

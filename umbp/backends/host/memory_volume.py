@@ -1,0 +1,72 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Counts a disk as host memory if its volume is a tmpfs or a ramfs, for the engine and the doctor.
+
+Source: ``/proc/self/mountinfo`` (proc_pid_mountinfo(5)).
+"""
+
+import os
+from pathlib import Path
+from typing import Final
+
+from umbp.backends.cache.disk.folder import own_folder
+from umbp.backends.host.limits import MemoryLimits
+from umbp.errors import BackendUnavailable
+from umbp.options import format_size
+from umbp.timeouts import bounded_call
+
+_IN_MEMORY: Final = ("tmpfs", "ramfs", "devtmpfs", "rootfs")
+_ANSWER_S: Final = 2.0
+"""A volume that takes longer to answer is not memory."""
+
+
+def is_in_memory(path: Path, root: Path = Path("/")) -> bool:
+    """Returns whether an existing path is in memory. ``root`` is the folder that has ``proc``."""
+    try:
+        device = path.stat().st_dev
+        mounts = (root / "proc/self/mountinfo").read_text(errors="replace").splitlines()
+    except OSError:
+        return False
+    # By device, because links and later mounts mislead a comparison of paths.
+    number = f"{os.major(device)}:{os.minor(device)}"
+    return any(
+        line.split(" ")[2] == number and line.partition(" - ")[2].split(" ")[0] in _IN_MEMORY
+        for line in filter(None, mounts)
+    )
+
+
+def growth_bytes(disk_path: str, capacity_bytes: int, root: Path = Path("/")) -> int:
+    """Returns how much more memory a disk takes as it fills. What it holds is in use already."""
+    try:
+        place = bounded_call(lambda: _place_in_memory(disk_path, root), _ANSWER_S, disk_path)
+        if place is None:
+            return 0
+        held = sum(file.stat().st_size for file in own_folder(disk_path).path.glob("dp*-rank*/*"))
+        volume = os.statvfs(place)
+    except (OSError, RuntimeError, BackendUnavailable):
+        return 0  # ``check_volume`` says what is wrong with the path.
+    growth = max(0, capacity_bytes - held)
+    # A volume without a size, as each ramfs, has no blocks.
+    return min(growth, volume.f_bavail * volume.f_frsize) if volume.f_blocks else growth
+
+
+def _place_in_memory(disk_path: str, root: Path) -> Path | None:
+    path = Path(disk_path).resolve()
+    place = path if path.exists() else path.parent
+    return place if is_in_memory(place, root) else None
+
+
+def danger_of_disk(
+    pool_bytes: int, disk_bytes: int, limits: MemoryLimits | None
+) -> tuple[str, str] | None:
+    """Returns (problem, advice) if pools and the growth of a disk leave too little memory."""
+    if not disk_bytes or limits is None or not limits.is_tight_after(pool_bytes + disk_bytes):
+        return None
+    is_over = pool_bytes + disk_bytes > limits.available_bytes
+    return (
+        f"option disk_path is in host memory (tmpfs or ramfs): pools take "
+        f"{format_size(pool_bytes)} and the disk up to {format_size(disk_bytes)} more, "
+        f"{format_size(limits.available_bytes)} are available"
+        + (", so Linux may kill the engine as the disk fills" if is_over else ""),
+        "put it on a drive, or lower the capacities of pool and disk until they take at most "
+        f"{format_size(limits.advised_bytes)} together",
+    )
