@@ -16,7 +16,7 @@ from umbp.check.engine import Engine, Outcome, shortest_hit
 from umbp.check.plan import CHATS, Hit, Plan, make_plan
 from umbp.check.prompts import PromptWriter
 from umbp.check.sender import Sender, together
-from umbp.check.server import Server, Undecided, has_traffic, read_server
+from umbp.check.server import ONE_SERVER, NotVllm, Server, Undecided, has_traffic, read_server
 from umbp.check.verdict import Result, Verdict
 from umbp.errors import ConfigError
 
@@ -107,8 +107,9 @@ async def _check(
         operator.tell("/tokenize does not work here, so the prompts mean nothing to the model.")
     if await has_traffic(client) and not operator.agrees():
         raise Undecided(
-            "the server has other traffic, which the check would slow down",
-            "run the check while the server is idle, or add --yes",
+            "the server has other traffic, which the check would slow down, or this is a router"
+            " that shows another engine's metrics each time",
+            "run the check on one vllm serve while it is idle, or add --yes",
         )
     are_several = len(server.engines) > 1
 
@@ -188,6 +189,7 @@ def _explain(error: Exception, *, has_key: bool) -> tuple[str, str]:
         return f"the connection broke ({error})", "check the URL, and look at vLLM's log"
     if error.status in (401, 403):
         return str(error), "check the API key" if has_key else "set VLLM_API_KEY, or give --api-key"
-    if error.status in (400, 429) or (error.status or 500) >= 500:
-        return str(error), "look at vLLM's flags and log"
-    return str(error), "give the URL of vllm serve itself"
+    is_failure = error.status in (400, 429) or (error.status or 500) >= 500
+    if is_failure and not isinstance(error, NotVllm):
+        return str(error), "look at vLLM's flags and log. If this is a router, give an engine's URL"
+    return str(error), ONE_SERVER

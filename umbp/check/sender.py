@@ -9,7 +9,7 @@ from typing import Final, TypeVar
 import attrs
 
 from umbp.check.client import Client, ModelAnswer, ServerError
-from umbp.check.server import Counts, Undecided, read_counts
+from umbp.check.server import ONE_SERVER, Counts, Undecided, read_counts
 
 T = TypeVar("T")
 
@@ -77,7 +77,4 @@ class Sender:
             if counts.foreign >= 0:
                 return answers, counts
             await asyncio.sleep(_COUNTER_PAUSE_S)
-        raise Undecided(
-            "the counters in /metrics have missed requests of the check",
-            "give the URL of one vLLM server, not that of a router or a load balancer",
-        )
+        raise Undecided("the counters in /metrics have missed requests of the check", ONE_SERVER)

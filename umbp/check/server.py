@@ -14,6 +14,16 @@ _BY_SOURCE: Final = "vllm:prompt_tokens_by_source_total"
 _WATCH_S: Final = 2.0
 _BLOCK_LABELS: Final = ("block_size", "effective_attention_block_size")
 
+ONE_SERVER: Final = (
+    "give the URL of one vllm serve, not that of a router or a load balancer. Dynamo's workers have"
+    " no such URL: start vllm serve with a worker's model and vLLM flags, and check that"
+)
+"""The advice for a URL that may be a router's."""
+
+
+class NotVllm(ServerError):
+    """Another program answers at the URL."""
+
 
 class Undecided(Exception):
     """The check cannot go on. The message is the cause, and ``step`` says what to do."""
@@ -73,13 +83,13 @@ async def read_server(client: Client) -> Server:
     try:
         model, model_tokens = str(listed["data"][0]["id"]), int(listed["data"][0]["max_model_len"])
     except (LookupError, TypeError, ValueError):
-        raise ServerError("/v1/models names no model with a max_model_len, as vLLM does") from None
+        raise NotVllm("/v1/models names no model with a max_model_len, as vLLM does") from None
     metrics = await client.metrics()
     engines = {labels.get("engine", "") for labels, _ in _samples(metrics, _BY_SOURCE)}
     if not engines:
         raise Undecided(
             f"/metrics has no {_BY_SOURCE}, which proves restores",
-            "give the URL of vLLM 0.31 or later itself, started without --disable-log-stats",
+            f"use vLLM 0.31 or later, without --disable-log-stats, and {ONE_SERVER}",
         )
     cache = next((labels for labels, _ in _samples(metrics, "vllm:cache_config_info")), {})
     if cache.get("enable_prefix_caching", "").lower() == "false":
@@ -95,7 +105,7 @@ async def read_server(client: Client) -> Server:
     if not cache_tokens:
         raise Undecided(
             "/metrics does not say how large the GPU's cache is",
-            "give the URL of vLLM 0.31 or later itself",
+            f"use vLLM 0.31 or later, and {ONE_SERVER}",
         )
     in_order = sorted(engines, key=lambda label: (len(label), label))
     return Server(model, model_tokens, tuple(in_order), cache_tokens, block_tokens)

@@ -53,7 +53,7 @@ def check(
     from umbp.check.run import Operator, Settings, run_check
 
     def agrees() -> bool:
-        question = "The server has other traffic, which the check will slow down. Go on?"
+        question = "This is a router, or it has other traffic that the check will slow down. Go on?"
         return yes or (sys.stdin.isatty() and typer.confirm(question, err=True))
 
     settings = Settings(

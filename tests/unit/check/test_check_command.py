@@ -279,6 +279,20 @@ def test_a_router_whose_metrics_are_those_of_one_server_is_undecided(check):
     assert "not that of a router" in said(check(FakeVllm(routes={"/metrics": metrics})))
 
 
+def test_an_idle_round_robin_is_named_as_a_possible_cause(check):
+    engines = itertools.cycle([FakeVllm(), FakeVllm(counts=Counter({(0, "local_compute"): 9}))])
+
+    async def metrics(_):
+        return web.Response(text=next(engines)._metrics())
+
+    assert "or this is a router" in said(check(FakeVllm(routes={"/metrics": metrics})))
+
+
+def test_a_router_with_metrics_of_its_own_is_named(check):
+    fake = FakeVllm(routes={"/metrics": replying(text="dynamo_frontend_requests_total 3\n")})
+    assert "not that of a router" in said(check(fake))
+
+
 class Terminal(io.StringIO):
     def isatty(self):
         return True
@@ -348,9 +362,12 @@ async def breaking(request):
     [
         ("/v1/models", replying(text="<html>"), "/v1/models does not answer as vLLM does"),
         ("/v1/models", replying(text='{"data": [{"id": "gpt"}]}'), "no model with a max_model_len"),
+        ("/v1/models", replying(text='{"data": [{"id": "gpt"}]}'), "Dynamo's workers have no such"),
+        ("/v1/models", replying(status=404), "start vllm serve with a worker's model"),
+        ("/v1/models", replying(status=503), "If this is a router"),
         ("/v1/models", replying(status=308, headers={"Location": "/new"}), "308 (moved to /new)"),
         ("/v1/models", silent, "no answer in time"),
-        ("/metrics", replying(status=404), "give the URL of vllm serve itself"),
+        ("/metrics", replying(status=404), "not that of a router"),
         ("/metrics", replying(text="<html>\n<a b c>"), "/metrics does not answer as vLLM does"),
         ("/v1/completions", replying(status=400, text='{"error": {"message": "a\\nb"}}'), "(a b)"),
         ("/v1/completions", replying(text='data: {"error": "dead"}\n'), "a request failed: dead"),
