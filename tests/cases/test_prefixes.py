@@ -260,3 +260,19 @@ def test_a_router_knows_what_an_exclusive_pool_holds(open_rig):
     assert known >= {(0, maybe_convert_block_hash(one)) for one in hashes}
     gpu = rig.scheduler.connector._kv_events._gpu
     assert len(gpu._kept) + len(gpu._unswept) <= 3 * 512
+
+
+@pytest.mark.parametrize("upset", ["reset", "late router"])
+def test_a_router_comes_to_know_an_exclusive_pool_again(open_rig, upset):
+    rig = open_small(open_rig, 512, events=True)
+    router = rig.scheduler.kv_event_publisher = Router()
+    assert [ask_all(rig, range(25)) for _ in range(3)][-1] == 25 * 30
+    if upset == "reset":
+        rig.forget_local()
+        ask_all(rig, [0])
+    else:
+        router = rig.scheduler.kv_event_publisher = Router()
+        ask_all(rig, range(25))
+    keys = list(rig.pool.stored_keys)
+    held = itertools.compress(keys, rig.pool.contains(keys))
+    assert router.copies["CPU"] == {(0, maybe_convert_block_hash(key[-32:])): 1 for key in held}

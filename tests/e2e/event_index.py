@@ -50,12 +50,14 @@ class EventIndex:
         blocks: For each medium, what was said of each block, by group and hash.
         stored: Blocks in all events of medium ``CPU`` that say stored.
         removed: The same for removed.
+        clear_count: How often ``AllBlocksCleared`` came.
     """
 
     def __init__(self, config: dict[str, Any]) -> None:
         self.blocks: dict[str, dict[tuple[int, int | bytes], Described]] = {"GPU": {}, "CPU": {}}
         self.stored = 0
         self.removed = 0
+        self.clear_count = 0
         self._context = zmq.Context()
         self._subscriber = self._context.socket(zmq.SUB)
         self._subscriber.setsockopt(zmq.SUBSCRIBE, b"")
@@ -107,6 +109,7 @@ class EventIndex:
             else:
                 # vLLM's prefix cache was reset; whatever else was reset says so itself.
                 self.blocks["GPU"].clear()
+                self.clear_count += 1
 
     def _store(self, event: BlockStored) -> None:
         known = self.blocks[event.medium]

@@ -63,13 +63,15 @@ def test_a_subscriber_knows_what_the_pool_holds(subscribed: Subscribed) -> None:
     assert index.blocks["CPU"] == {block: on_gpu[block] for block in index.blocks["CPU"]}
     assert {one.parent is None for one in on_gpu.values()} == {True, False}
 
-    # A router may forget all media when vLLM clears its cache. The next load tells it again.
+    # A reset of vLLM's own cache hides nothing, and the next load repeats what it has restored.
     described = dict(index.blocks["CPU"])
-    index.blocks["CPU"].clear()
     assert engine.reset_local()
+    engine.answer([5] * 8)
+    subscribed.check()
     assert engine.answer(PROMPTS[0]).external_tokens == 192
     subscribed.check()
     assert index.blocks["CPU"] == described
+    assert (index.clear_count, index.removed) == (0, len(described))
 
     # Evictions: 36 blocks go through a pool of 20.
     engine.generate(PROMPTS)

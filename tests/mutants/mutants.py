@@ -36,6 +36,7 @@ DISK_SHARES: Final = "tests/unit/backends/cache/disk/test_disk_shares.py"
 SEGMENTS: Final = "tests/unit/backends/cache/disk/test_segment_store.py"
 MANAGER: Final = "tests/unit/backends/cache/test_manager.py"
 PREFIXES: Final = "tests/cases/test_prefixes.py"
+ROUTERS: Final = "tests/cases/test_routers.py"
 PRIORITY: Final = "tests/property/test_priority_policy.py"
 CLIENT: Final = "tests/unit/backends/cache/test_client.py"
 EPOCH: Final = "tests/unit/backends/test_shared_epoch.py"
@@ -2141,6 +2142,34 @@ MUTANTS: Final = (
         "None if is_ordered else make_fence",
         "None",
         (WORKER_STREAMS,),
+    ),
+    Mutant(
+        "events: a reset removes one copy of each block",
+        "umbp/connector/reporting/gpu_events.py",
+        " for _ in range(counts[name])",
+        "",
+        (ROUTERS,),
+    ),
+    Mutant(
+        "events: a reset removes parents first",
+        "umbp/connector/reporting/gpu_events.py",
+        "reversed(counts)",
+        "counts",
+        (ROUTERS,),
+    ),
+    Mutant(
+        "events: a load repeats nothing before its own blocks",
+        "umbp/connector/reporting/kv_events.py",
+        "range(step - 1, len(hashes), step)",
+        "()",
+        (ROUTERS,),
+    ),
+    Mutant(
+        "events: a load repeats only the end of a chat",
+        "umbp/connector/reporting/kv_events.py",
+        "due |= known.keys() & loaded.keys()",
+        "pass",
+        (ROUTERS,),
     ),
     Mutant(
         "GPU: loads do not overlap by default",

@@ -179,10 +179,10 @@ def test_a_boundary_inside_a_block_is_told_as_the_unit_before_it() -> None:
 def test_what_a_hash_covers_beside_tokens_is_told() -> None:
     watched = Watched()
     lora = LoRARequest("poet", 7, "/poets/one")
-    job_id = watched.begin("a", 2, lora_request=lora, cache_salt="s")
+    job_id = watched.begin("a", 4, lora_request=lora, cache_salt="s")
     (event,) = watched.hear(RankAnswer(job_id, 0, True))
     assert (event.lora_id, event.lora_name) == (7, "poet")
-    assert event.extra_keys == [("poet", "s"), ("poet",)]
+    assert event.extra_keys == [("poet", "s"), *3 * [("poet",)]]
 
 
 # ---------------------------------------------------------------- removed

@@ -2,7 +2,7 @@
 """Remembers what vLLM's KV events have said about the blocks in KV memory.
 
 An exclusive pool stores a block long after its request has ended. Only vLLM's event about the block
-still has its tokens then.
+still has its tokens then. And after a reset, only the events say which blocks vLLM had.
 """
 
 import itertools
@@ -11,8 +11,10 @@ from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, Final
 
 import msgspec
-from vllm.distributed.kv_events import BlockStored
+from vllm.distributed.kv_events import AllBlocksCleared, BlockRemoved, BlockStored, KVCacheEvent
 from vllm.v1.core.kv_cache_utils import get_block_hash, get_group_id, maybe_convert_block_hash
+
+from umbp.connector.vllm_compat.events import replace_event
 
 if TYPE_CHECKING:
     from vllm.v1.core.block_pool import BlockPool
@@ -21,6 +23,9 @@ _PIECE_BLOCKS: Final = 32
 """Events are cut into pieces, so that a popular first block does not keep a long prompt alive."""
 
 _PER_BLOCK: Final = ("block_hashes", "extra_keys", "lookahead_token_ids")
+
+_COPIES_PER_BLOCK: Final = 8
+"""A block has few hashes. With more copies than this, vLLM has announced its hits as stores."""
 
 _Block = tuple[int, int | bytes]
 """Group index, and block hash as events have it."""
@@ -78,6 +83,56 @@ class GpuEvents:
         self._swept_count += count
         if self._swept_count >= pool.num_gpu_blocks:
             self._swept_count, self._kept, self._unswept = 0, {}, self._kept
+
+
+class GpuCopies:
+    """Counts vLLM's stores of each block as routers do, to undo them when vLLM resets its cache.
+
+    vLLM sends ``AllBlocksCleared`` then, which makes routers forget the pool, too.
+    """
+
+    def __init__(self, gpu_blocks: int) -> None:
+        self._total_max = _COPIES_PER_BLOCK * gpu_blocks
+        self._total = 0
+        # By medium and group, and then by hash. A parent comes before its children.
+        self._counts: dict[tuple[str | None, int | None], dict[int | bytes, int]] = {}
+
+    def follow(self, events: list[KVCacheEvent], *, spares_pool: bool) -> bool:
+        """Reads one batch of vLLM's events. Returns whether it makes routers forget everything.
+
+        With ``spares_pool``, ``BlockRemoved`` takes the place of ``AllBlocksCleared`` in the list.
+        """
+        replacements, clears_all = [], False
+        for at, event in enumerate(events):
+            is_counted = self._total <= self._total_max
+            if isinstance(event, AllBlocksCleared):
+                if spares_pool and is_counted:
+                    replacements.append((at, list(self._removals())))
+                else:
+                    clears_all = True
+                self._total, self._counts = 0, {}
+            elif is_counted and isinstance(event, BlockStored | BlockRemoved):
+                self._count(event)
+        for at, removals in reversed(replacements):
+            replace_event(events, at, removals)
+        return clears_all
+
+    def _count(self, event: BlockStored | BlockRemoved) -> None:
+        counts = self._counts.setdefault((event.medium, event.group_idx), {})
+        change = 1 if isinstance(event, BlockStored) else -1
+        for name in event.block_hashes:
+            count = counts.get(name, 0) + change
+            if count > 0:
+                counts[name] = count
+            elif counts.pop(name, None) is None:
+                continue
+            self._total += change
+
+    def _removals(self) -> Iterator[BlockRemoved]:
+        """Children come first, because Dynamo drops them with their parent, and then warns."""
+        for (medium, group_index), counts in self._counts.items():
+            if names := [name for name in reversed(counts) for _ in range(counts[name])]:
+                yield BlockRemoved(block_hashes=names, medium=medium, group_idx=group_index)
 
 
 def _cut(event: BlockStored, begin: int, end: int) -> BlockStored:

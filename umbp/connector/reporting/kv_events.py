@@ -6,23 +6,26 @@ with medium ``CPU``. umbp withdraws a block when any rank has evicted it, when i
 after a reset. So subscribers know which blocks this engine can find. At most ``ANNOUNCED_MAX``
 blocks are announced at a time. Beyond that, umbp withdraws the oldest blocks.
 
-When vLLM clears its own cache, some routers forget umbp's blocks, too, and others keep them. So
-umbp announces these blocks again at their next transfer, and still withdraws them.
+A router may have missed events, so a load announces its prompt again. Routers count the stores of a
+block, so umbp withdraws the block first. ``GpuCopies`` keeps a reset of only vLLM's own cache from
+hiding the pool.
 
 A rank always answers a store before it reports the eviction of the stored objects. If one rank
 evicts a block while other ranks still store it, umbp does not announce the block.
 """
 
-from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
+import math
+import time
+from collections.abc import Callable, Container, Iterable, Mapping
 from typing import Any, Final
 
 import attrs
-from vllm.distributed.kv_events import AllBlocksCleared, BlockRemoved, BlockStored
+from vllm.distributed.kv_events import BlockRemoved, BlockStored
 from vllm.v1.core.kv_cache_utils import maybe_convert_block_hash, to_event_extra_keys
 
 from umbp.connector import vllm_compat
 from umbp.connector.metadata import RankEvictions, WorkerMetadata
-from umbp.connector.reporting.gpu_events import GpuEvents
+from umbp.connector.reporting.gpu_events import GpuCopies, GpuEvents
 from umbp.fsm import Core, LeaseKind, LeasePart, TransferLease
 from umbp.keys import PREFIX_BYTES, split_prefix
 
@@ -30,6 +33,14 @@ MEDIUM: Final = "CPU"
 
 ANNOUNCED_MAX: Final = 1 << 19
 """Enough for 8 million tokens at 16 tokens per block. The list of blocks takes about 100 MB."""
+
+REPEAT_S: Final = 60.0
+"""A load repeats a block that no load has repeated for so long."""
+
+_DUE_SHARE: Final = 1 / 8
+"""If this share of a load's blocks is due, it repeats all: a prompt's end is no use alone."""
+
+_NEVER: Final = -math.inf
 
 _Block = tuple[int, bytes]
 """Group index and block hash."""
@@ -57,16 +68,18 @@ def event_groups(kv_cache_manager: Any) -> dict[int, EventGroup]:
 
 
 @attrs.frozen
-class _Place:
-    """A block of a request, and the range of tokens that it covers."""
+class _BlockRun:
+    """Consecutive blocks of a request, all of the same size."""
 
-    block_hash: bytes
     begin_tokens: int
-    end_tokens: int
+    size_tokens: int
+    block_hashes: list[bytes]
 
     @property
-    def size_tokens(self) -> int:
-        return self.end_tokens - self.begin_tokens
+    def ends(self) -> range:
+        """The token at which each block ends."""
+        first, size = self.begin_tokens + self.size_tokens, self.size_tokens
+        return range(first, first + size * len(self.block_hashes), size)
 
 
 @attrs.define(eq=False, slots=False)
@@ -77,11 +90,11 @@ class KVEvents:
     _groups: Mapping[int, EventGroup]
     _pool: Any = None
     _announced_max: int = ANNOUNCED_MAX
-    # Oldest first, each with the value of ``_clear_count`` when it was announced.
-    _announced: dict[_Block, int] = attrs.field(factory=dict, init=False)
+    _clock: Callable[[], float] = time.monotonic
+    # Oldest first, each with the time at which a load last repeated it.
+    _announced: dict[_Block, float] = attrs.field(factory=dict, init=False)
     # By job: blocks that one rank has stored and evicted, while other ranks have not answered.
     _lost: dict[int, set[_Block]] = attrs.field(factory=dict, init=False)
-    _clear_count: int = attrs.field(default=0, init=False)
     _events: list[Any] = attrs.field(factory=list, init=False)
     stored_count: int = attrs.field(default=0, init=False)
     removed_count: int = attrs.field(default=0, init=False)
@@ -91,6 +104,7 @@ class KVEvents:
         self._unit = self._core.limits.hash_tokens
         self._epoch = self._core.epoch
         self._gpu = GpuEvents(self._pool)
+        self._gpu_copies = GpuCopies(self._pool.num_gpu_blocks if self._pool is not None else 0)
         self._watch_vllm_events()
 
     @property
@@ -128,6 +142,8 @@ class KVEvents:
         """Implements ``take_events``: returns the events since the last call, in order."""
         self._follow_epoch()
         self._follow_vllm()
+        if self._gpu_copies.follow(self._vllm_events, spares_pool=bool(self._announced)):
+            self._announced = dict.fromkeys(self._announced, _NEVER)
         self._watch_vllm_events()
         events, self._events = self._events, []
         return events
@@ -140,9 +156,7 @@ class KVEvents:
     def _follow_vllm(self) -> None:
         unread, self._read_count = self._vllm_events[self._read_count :], len(self._vllm_events)
         for event in unread:
-            if isinstance(event, AllBlocksCleared):
-                self._clear_count += 1
-            elif isinstance(event, BlockStored) and self._core.limits.lazy_blocks_max:
+            if isinstance(event, BlockStored) and self._core.limits.lazy_blocks_max:
                 self._gpu.note(event)
 
     def _follow_epoch(self) -> None:
@@ -156,20 +170,47 @@ class KVEvents:
 
     def _store(self, lease: TransferLease, lost: Iterable[_Block]) -> None:
         gone = set(lost)
-        for part in lease.parts:
-            if lease.source is None:
+        if lease.source is None:
+            for part in lease.parts:
                 self._store_free_blocks(part, gone)
-            else:
-                self._store_blocks(lease, part, gone)
+        else:
+            moved: dict[int, dict[bytes, int]] = {index: {} for index in self._groups}
+            for part in lease.parts:
+                moved[part.group_index] |= self._positions(lease, part)
+            for group_index, positions in moved.items():
+                self._store_blocks(lease, group_index, positions, gone)
         self._forget_oldest()
 
-    def _store_blocks(self, lease: TransferLease, part: LeasePart, gone: Container[_Block]) -> None:
-        index = self._index(lease, part)
-        # A request may get other hashes during a transfer, as with streaming input.
-        known = filter(index.__contains__, part.block_hashes)
-        fresh = self._announce(part.group_index, known, gone)
-        for run in _runs(self._place(part.group_index, one, index[one]) for one in fresh):
-            self._events.append(self._stored_event(lease, part.group_index, run))
+    def _store_blocks(
+        self, lease: TransferLease, group_index: int, moved: dict[bytes, int], gone: set[_Block]
+    ) -> None:
+        now_s = self._clock()
+        due = self._due(lease, group_index, moved, now_s) if lease.kind is LeaseKind.LOAD else {}
+        self._withdraw((group_index, one) for one in reversed(due))
+        positions = moved | due
+        fresh = self._announce(group_index, sorted(positions, key=positions.__getitem__), gone)
+        for block_hash in due.keys() & fresh:
+            self._announced[group_index, block_hash] = now_s
+        for run in self._runs(group_index, fresh, positions):
+            self._events.append(self._stored_event(lease, group_index, run))
+
+    def _due(
+        self, lease: TransferLease, group_index: int, loaded: dict[bytes, int], now_s: float
+    ) -> dict[bytes, int]:
+        """Returns the announced blocks that a load repeats, in order, with their positions.
+
+        They include blocks before the load. A system prompt may never leave the GPU, and a router
+        that has missed it finds nothing behind it.
+        """
+        step = self._groups[group_index].block_tokens // self._unit
+        hashes = lease.source.block_hashes[: lease.end_tokens // self._unit]
+        prompt = {hashes[at]: at for at in range(step - 1, len(hashes), step)} | loaded
+        times = {one: self._announced.get((group_index, one)) for one in prompt}
+        known = {one: at_s for one, at_s in times.items() if at_s is not None}
+        due = {one for one, at_s in known.items() if now_s - at_s >= REPEAT_S}
+        if len(due & loaded.keys()) >= _DUE_SHARE * len(loaded):
+            due |= known.keys() & loaded.keys()
+        return {one: prompt[one] for one in known if one in due}
 
     def _store_free_blocks(self, part: LeasePart, gone: Container[_Block]) -> None:
         """Announces blocks that have no request, with what vLLM has said about them."""
@@ -189,8 +230,8 @@ class KVEvents:
         fresh = []
         for block_hash in block_hashes:
             block = (group_index, block_hash)
-            if self._announced.get(block) != self._clear_count and block not in gone:
-                self._announced[block] = self._clear_count
+            if block not in self._announced and block not in gone:
+                self._announced[block] = _NEVER
                 fresh.append(block_hash)
         self.stored_count += len(fresh)
         return fresh
@@ -204,8 +245,8 @@ class KVEvents:
             self.forgotten_count += excess
             self._remove(oldest)
 
-    def _index(self, lease: TransferLease, part: LeasePart) -> dict[bytes, int]:
-        """Returns where the hashes of a part, and maybe others, are in their request."""
+    def _positions(self, lease: TransferLease, part: LeasePart) -> dict[bytes, int]:
+        """Returns where the hashes of a part are in their request."""
         unit = self._unit
         hashes = lease.source.block_hashes
         # The hash of a drafter's block is one unit past the boundary.
@@ -214,22 +255,33 @@ class KVEvents:
         if not index.keys() >= set(part.block_hashes):
             # A boundary may be earlier, back to where the step began.
             index = {block_hash: at for at, block_hash in enumerate(hashes)}
-        return index
+        # A request may get other hashes during a transfer, as with streaming input.
+        return {one: index[one] for one in part.block_hashes if one in index}
 
-    def _place(self, group_index: int, block_hash: bytes, at: int) -> _Place:
-        block_tokens, end = self._groups[group_index].block_tokens, (at + 1) * self._unit
-        # If a boundary is inside a block, vLLM's events have only the last unit before it.
-        size = block_tokens if end % block_tokens == 0 else self._unit
-        return _Place(block_hash, end - size, end)
+    def _runs(
+        self, group_index: int, block_hashes: Iterable[bytes], positions: Mapping[bytes, int]
+    ) -> list[_BlockRun]:
+        block_tokens, unit = self._groups[group_index].block_tokens, self._unit
+        runs: list[_BlockRun] = []
+        last_end = last_size = 0
+        for block_hash in block_hashes:
+            end = (positions[block_hash] + 1) * unit
+            # If a boundary is inside a block, vLLM's events have only the last unit before it.
+            size = unit if end % block_tokens else block_tokens
+            if size != last_size or end - size != last_end:
+                runs.append(_BlockRun(end - size, size, []))
+            runs[-1].block_hashes.append(block_hash)
+            last_end, last_size = end, size
+        return runs
 
-    def _stored_event(self, lease: TransferLease, group_index: int, run: Sequence[_Place]) -> Any:
+    def _stored_event(self, lease: TransferLease, group_index: int, run: _BlockRun) -> Any:
         """Makes a ``BlockStored`` event with the same fields as vLLM's own events."""
         request = lease.source
         group = self._groups[group_index]
-        begin, end = run[0].begin_tokens, run[-1].end_tokens
+        begin, end = run.begin_tokens, run.ends[-1]
         lora = request.lora_request
         fields = {
-            "block_hashes": [maybe_convert_block_hash(place.block_hash) for place in run],
+            "block_hashes": list(map(maybe_convert_block_hash, run.block_hashes)),
             # The previous block of the prompt, even if no event has announced it.
             "parent_block_hash": (
                 maybe_convert_block_hash(request.block_hashes[begin // self._unit - 1])
@@ -237,30 +289,31 @@ class KVEvents:
                 else None
             ),
             "token_ids": list(request.all_token_ids[begin:end]),
-            "block_size": run[0].size_tokens,
+            "block_size": run.size_tokens,
             "lora_id": lora.adapter_id if lora else None,
             "medium": MEDIUM,
             "lora_name": lora.name if lora else None,
-            "extra_keys": to_event_extra_keys(self._extra_keys(request, run)),
+            "extra_keys": self._extra_keys(request, run),
             "group_idx": group_index,
             "kv_cache_spec_kind": group.kind,
             "kv_cache_spec_sliding_window": group.sliding_window,
             "session_id": request.session_id,
-            **vllm_compat.lookahead_fields(
-                self._pool, request, (place.end_tokens for place in run)
-            ),
+            **vllm_compat.lookahead_fields(self._pool, request, run.ends),
         }
         return BlockStored(**fields)
 
-    def _extra_keys(self, request: Any, run: Sequence[_Place]) -> list[Any]:
+    def _extra_keys(self, request: Any, run: _BlockRun) -> list[Any] | None:
         """Returns the extra keys in each block's hash, for example the name of a LoRA adapter."""
-        keys, feature = [], 0
-        for place in run:
+        keys, feature, ends = [], 0, run.ends
+        # In plain text, only a prompt's first block differs from the others: it has the salt.
+        is_text = not request.mm_features and request.prompt_embeds is None
+        for end in ends[:2] if is_text else ends:
             one, feature = vllm_compat.hash_extra_keys(
-                self._pool, request, place.begin_tokens, place.end_tokens, feature
+                self._pool, request, end - run.size_tokens, end, feature
             )
             keys.append(one)
-        return keys
+        told = to_event_extra_keys(keys)
+        return told and told + told[-1:] * (len(ends) - len(told))
 
     def _evict(self, evictions: RankEvictions, stored_since: Container[_Block]) -> None:
         rank = evictions.rank
@@ -304,20 +357,6 @@ class KVEvents:
                     group_idx=group_index,
                 )
             )
-
-
-def _runs(places: Iterable[_Place]) -> Iterator[list[_Place]]:
-    """Splits blocks into runs of consecutive blocks of the same size."""
-    run: list[_Place] = []
-    for place in places:
-        if run and (
-            place.begin_tokens != run[-1].end_tokens or place.size_tokens != run[-1].size_tokens
-        ):
-            yield run
-            run = []
-        run.append(place)
-    if run:
-        yield run
 
 
 def _stored_since(
