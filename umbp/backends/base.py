@@ -34,6 +34,7 @@ from typing import Any, ClassVar, Final, Literal, Protocol, get_args
 import attrs
 
 from umbp.backends.layered import PinObjects
+from umbp.backends.records import DISK_READ_RATE as DISK_READ_RATE
 from umbp.backends.records import FROM_DISK as FROM_DISK
 from umbp.backends.records import Arrival as Arrival
 from umbp.backends.records import HostSite as HostSite
@@ -132,6 +133,14 @@ class WorkerPool(_Contract, abc.ABC):
         0: missing. 1: in memory. ``FROM_DISK``: only on disk, or read from there for the next load.
         """
         return bytes(map(bool, self.contains(keys)))
+
+    def only_on_disk(self, keys: Sequence[bytes]) -> Sequence[bool]:
+        """Returns, for keys of one group that are ``FROM_DISK``, whether a load must still read.
+
+        If ``PoolStats.disk`` has ``DISK_READ_RATE``, umbp computes such blocks when that is faster.
+        Thread-safe.
+        """
+        return [False] * len(keys)
 
     @abc.abstractmethod
     def load(self, job: TransferJob) -> None:

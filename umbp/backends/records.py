@@ -18,6 +18,9 @@ Int64Array = npt.NDArray[np.int64]
 FROM_DISK: Final = 2
 """See ``WorkerPool.tiers_of``."""
 
+DISK_READ_RATE: Final = "disk_read_bytes_per_s"
+"""The name in ``PoolStats.disk`` of the rate of the last reads. 0: it is unknown."""
+
 
 def _int64(value: Any) -> Int64Array:
     return np.ascontiguousarray(value, dtype=np.int64)
@@ -334,6 +337,7 @@ class LookupAnswer:
             in this part. Returns a rank that lacks the block, or None if every rank has it. The
             attribute is None if the client cannot tell which ranks lack a block.
         from_disk: Like ``present``: True if any rank has the block from disk. None: none has any.
+        only_on_disk: Like ``from_disk``, but leaves out the blocks that all ranks have read ahead.
     """
 
     question_id: int
@@ -343,6 +347,7 @@ class LookupAnswer:
         default=None, eq=False, repr=False
     )
     from_disk: tuple[npt.NDArray[np.bool_], ...] | None = None
+    only_on_disk: tuple[npt.NDArray[np.bool_], ...] | None = None
 
 
 @attrs.frozen

@@ -150,6 +150,12 @@ class ConnectorOptions:
         unit="bytes",
         minimum=0,
     )
+    disk_restore: str = option(
+        "auto",
+        help="`auto`: compute a prompt if reading it from disk would delay its first token. "
+        "`always`: restore all that the disk has, to save GPU time.",
+        choices=("auto", "always"),
+    )
 
     def __attrs_post_init__(self) -> None:
         for name in ("explain_lookups", "trace_bytes"):

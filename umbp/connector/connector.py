@@ -40,7 +40,6 @@ from umbp.connector.plugin import (
     warn_without_plugin,
 )
 from umbp.connector.preflight import check_engine
-from umbp.connector.reporting.disk_speed import DiskSpeedWatch
 from umbp.connector.reporting.disk_tokens import DiskTokens
 from umbp.connector.reporting.kv_events import KVEvents, event_groups
 from umbp.connector.reporting.prom import UMBPPromMetrics
@@ -76,6 +75,7 @@ from umbp.connector.vllm_compat.running import (
 from umbp.connector.vllm_compat.scheduler import VllmScheduler
 from umbp.connector.vllm_compat.step_watch import watch_steps
 from umbp.connector.vllm_compat.unfilled import UnfilledBlocks
+from umbp.connector.worker.disk_speed import DiskSpeedWatch
 from umbp.connector.worker.parts import WorkerParts
 from umbp.connector.worker.side import WorkerSide
 from umbp.errors import ConfigError
@@ -344,7 +344,6 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
     def build_connector_meta(self, scheduler_output: Any) -> StepMetadata:
         """Plans the step's stores. Returns all new transfers, which vLLM sends to the workers."""
         metadata = self.scheduler_side.step_metadata(scheduler_output)
-        metadata.token_count = scheduler_output.total_num_scheduled_tokens
         metadata.is_idle = not scheduler_output.total_num_scheduled_tokens
         metadata.model_version = self.scheduler_side.model_version
         metadata.empties_disk |= self._empties_disk
@@ -454,8 +453,6 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
         super().bind_connector_metadata(connector_metadata)
         if self._model_watch is not None and not connector_metadata.only_reports:
             self._model_watch.begin_step(connector_metadata)
-        if self._disk_speed is not None:
-            self._disk_speed.note_step(connector_metadata.token_count)
         self.worker_side.take_metadata(connector_metadata)
 
     def start_load_kv(self, forward_context: Any, **kwargs: Any) -> None:
@@ -495,6 +492,8 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
 
     def build_connector_worker_meta(self) -> WorkerMetadata | None:
         answers = self.worker_side.take_answers()
+        if self._disk_speed is not None:
+            answers = self._disk_speed.completed(answers)
         return answers if self._model_watch is None else self._model_watch.completed(answers)
 
     # ------------------------------------------------------------ both

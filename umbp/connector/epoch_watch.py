@@ -81,7 +81,7 @@ class EpochWatch(EpochSource):
             return answer
         masks = zip(answer.present, answer.from_disk, strict=True)
         own = tuple(present & ~from_disk for present, from_disk in masks)
-        return attrs.evolve(answer, present=own, from_disk=None)
+        return attrs.evolve(answer, present=own, from_disk=None, only_on_disk=None)
 
     def log_changes(self) -> None:
         """Says once that the epoch is unknown, and once that it is known again."""

@@ -143,7 +143,6 @@ class StepMetadata(KVConnectorMetadata):
     # Loads that must fail at once, because vLLM waits for them.
     refused: list[TransferPlan] = attrs.field(factory=list)
     is_idle: bool = False  # The step computes nothing.
-    token_count: int = 0  # How many tokens the step computes.
     refreshes: list[RefreshPlan] = attrs.field(factory=list)  # Come before the stores.
     last_pin_id: int = 0  # Pins up to this one end, unless a load of this step takes them.
     unread: list[int] = attrs.field(factory=list)  # Loads that this step need not wait for.
@@ -227,6 +226,14 @@ class LoadedAdapter:
 
 
 @attrs.define
+class DiskSpeed:
+    """How many seconds a rank's disk takes for a block, by group."""
+
+    rank: int
+    block_s: dict[int, float]
+
+
+@attrs.define
 class WorkerMetadata(KVConnectorWorkerMetadata):
     """The message from the workers to the scheduler's side."""
 
@@ -235,6 +242,7 @@ class WorkerMetadata(KVConnectorWorkerMetadata):
     losses: list[RankLoss] = attrs.field(factory=list)
     changes: tuple[ModelChange, ...] = ()
     adapters: tuple[LoadedAdapter, ...] = ()
+    disks: tuple[DiskSpeed, ...] = ()
 
     def aggregate(self, other: KVConnectorWorkerMetadata) -> "WorkerMetadata":
         """Appends the metadata of another worker, or of a later step."""
@@ -247,6 +255,7 @@ class WorkerMetadata(KVConnectorWorkerMetadata):
             self.losses + other.losses,
             changes=self.changes + other.changes,
             adapters=self.adapters + other.adapters,
+            disks=self.disks + other.disks,
         )
 
     def _evictions_after(self, earlier: int) -> list[RankEvictions]:

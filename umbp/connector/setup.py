@@ -117,6 +117,7 @@ def open_scheduler_side(  # noqa: PLR0913 - keyword-only
     if pinner is None and (paths := config.addresses_of(keyspace).pins):
         pinner = PinClient(paths, keyspace.namespace, options.lookup_timeout_ms)
     is_watched = calling_executor() is not None
+    has_disk = config.backend.has_disk(config.backend_options)
     return SchedulerSide(
         make_core(limits, epoch)
         if make_core
@@ -139,6 +140,7 @@ def open_scheduler_side(  # noqa: PLR0913 - keyword-only
         strict=strict,
         adapters=_open_adapters(config, vllm_config, is_watched=is_watched),
         is_watched=is_watched,
+        disk_restore=options.disk_restore if has_disk else None,
         runner_rewinds=runner_rewinds(vllm_config),
         frees_wait=frees_wait_for_steps(vllm_config, kv_cache_config),
         steps_under_way=vllm_config.max_concurrent_batches,

@@ -55,6 +55,8 @@ def _row(line: dict[str, Any]) -> LookupRow:
 def _why(line: dict[str, Any]) -> str:
     if "failure" in line:
         return str(line["failure"])
+    if left := line.get("left_on_disk_tokens"):
+        return f"the disk has {left:,} more tokens, but computing them is faster"
     missing = line["first_missing"]
     counts = ", ".join(
         f"{one['present']} of {one['asked']}"

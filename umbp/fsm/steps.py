@@ -38,6 +38,7 @@ class PlannedStep(Generic[SourceT]):
     tokens: int
     sent: Sequence[TransferLease]
     source: SourceT
+    seconds: float = 0.0  # How long it has computed. Known once it is received.
 
     @property
     def computes(self) -> bool:
@@ -126,8 +127,8 @@ class Steps(Generic[SourceT]):
         """Notes that the scheduler has the output of the oldest step."""
         step = self.under_way.popleft()
         if step.tokens:
-            seconds = now_s - max(step.planned_s, self._received_s)
-            self._computing_s = self._computing_s * _DECAY + seconds
+            step.seconds = now_s - max(step.planned_s, self._received_s)
+            self._computing_s = self._computing_s * _DECAY + step.seconds
             self._tokens = self._tokens * _DECAY + step.tokens
         self.heard_s, self._received_s = step.planned_s, now_s
         for lease in step.sent:

@@ -79,6 +79,10 @@ class CacheManager(Protocol):
         """Acts like ``lookup``. See ``WorkerPool.tiers_of``."""
         return bytes(self.lookup(keys))
 
+    def only_below(self, keys: Sequence[bytes]) -> list[bool]:
+        """See ``WorkerPool.only_on_disk``."""
+        return [False] * len(keys)
+
     def prepare_store(self, chains: Sequence[Chain]) -> Placement:
         """Reserves space for the objects that the cache lacks. May evict objects of other chains.
 
@@ -183,6 +187,15 @@ class Tier(Copies, Protocol):
         """Reads the objects that host memory lacks, as many as fit, or raises ``BackendError``.
 
         Until this returns, the manager keeps the chain's objects from being evicted again.
+        """
+
+    def bytes_within(self, seconds: float) -> int:
+        """Returns how much the tier reads in this time. It is very much if that is unknown."""
+
+    def sample(self, keys: Sequence[bytes], *, were_read: bool) -> bool:
+        """Times a short read of these objects, which have one size, if the tier's rate is old.
+
+        ``were_read``: a load has used the tier since their lookup. Returns False to be asked again.
         """
 
     def drop_epoch(self, epoch: int) -> None:

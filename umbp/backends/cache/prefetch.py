@@ -3,6 +3,9 @@
 
 Requests are served in the order of vLLM's queue, as far as their prefixes fit into a share of host
 memory. Loads go first. The next refresh of a request, at its admission or abort, stops its reads.
+
+An engine that computes what a slow tier has would never notice that the tier is fast again. So the
+tier also times a short read of objects that a lookup has found there, and that nothing has read.
 """
 
 import contextlib
@@ -13,7 +16,7 @@ import operator
 import threading
 import time
 from collections import Counter, defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Final
 
 import attrs
@@ -36,11 +39,14 @@ _TURNOVER: Final = 1 / 8
 
 _PIECE_BYTES_MAX: Final = 64 << 20
 _PIECES_MIN: Final = 32
-"""A load waits for one piece at most, and a piece is at most 1/32 of the pool."""
+_PIECE_S: Final = 0.25
+"""A load waits for one piece at most. A piece is at most 1/32 of the pool, and takes this long."""
 
 _REQUESTS_MAX: Final = 256
 _LOOK_S: Final = 0.02
 _RETRY_S: Final = 1.0
+_LOAD_WAIT_S: Final = 0.25
+"""A load that follows its lookup within this time makes the sample needless."""
 
 
 @attrs.define(eq=False)
@@ -67,6 +73,9 @@ class Prefetcher:
         self._served: dict[_WaitingRequest, list[Chain]] = {}
         self._users: Counter[bytes] = Counter()
         self._used_bytes = 0
+        self._found: Sequence[bytes] = ()
+        self._sample_s = math.inf
+        self._has_loaded = False
         self.thread = Thread(self._run, "umbp-prefetch")
         self.thread.start()
 
@@ -80,12 +89,20 @@ class Prefetcher:
         elif self._waiting.pop(prefix.prefix_id, None):
             self._has_news.set()
 
+    def note_found(self, keys: Sequence[bytes]) -> None:
+        """Notes objects of one size that a lookup has found only in the lower tier."""
+        if len(keys) > len(self._found):
+            self._found = keys
+            self._sample_s = min(self._sample_s, time.monotonic() + _LOAD_WAIT_S)
+            self._has_news.set()
+
     @contextlib.contextmanager
     def paused(self) -> Iterator[None]:
         self._loads.add(load := object())
         try:
             yield
         finally:
+            self._has_loaded = bool(self._found)
             self._loads.remove(load)
 
     def close(self) -> None:
@@ -95,8 +112,13 @@ class Prefetcher:
 
     def _run(self) -> None:
         while not self._is_closed.is_set():
-            self._has_news.wait(_LOOK_S if self._waiting else None)
+            self._has_news.wait(_LOOK_S if self._waiting or self._found else None)
             self._has_news.clear()
+            if time.monotonic() > self._sample_s:
+                self._sample_s, found, self._found = math.inf, self._found, ()
+                were_read, self._has_loaded = self._has_loaded, False
+                if not self._tier.sample(found, were_read=were_read):
+                    self.note_found(found)
             try:
                 while not self._loads and (request := self._next()):
                     self._serve(request)
@@ -167,6 +189,7 @@ class Prefetcher:
     def _read(self, request: _WaitingRequest, chains: list[Chain]) -> bool:
         """Returns False if it has stopped early."""
         piece_bytes = min(_PIECE_BYTES_MAX, self._capacity_bytes // _PIECES_MIN)
+        piece_bytes = min(piece_bytes, self._tier.bytes_within(_PIECE_S))
         for chain in chains:
             absent = [at for at, is_here in enumerate(self._host.lookup(chain.keys)) if not is_here]
             step = max(1, piece_bytes // chain.object_bytes)

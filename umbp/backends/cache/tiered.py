@@ -58,16 +58,20 @@ class TieredManager(CacheManager):
             ]
         )
 
+    def only_below(self, keys: Sequence[bytes]) -> list[bool]:
+        lacking = [not is_here for is_here in self.host.lookup(keys)]
+        self._prefetcher.note_found(list(itertools.compress(keys, lacking)))
+        return lacking
+
     def _in_any_tier(self, keys: Sequence[bytes], in_host: list[bool]) -> list[bool]:
         if all(in_host):
             return in_host
         return [one or other for one, other in zip(in_host, self.tier.contains(keys), strict=True)]
 
     def prepare_store(self, chains: Sequence[Chain]) -> Placement:
-        # The first bytes under a key stay, so objects of the lower tier are not stored again.
-        keys = [key for chain in chains for key in chain.keys]
-        below = frozenset(itertools.compress(keys, self.tier.contains(keys)))
-        placement = self.host.prepare_store(chains, below)
+        # Host memory also takes what the lower tier has. If that tier is too slow to read, the
+        # engine would otherwise compute these blocks again for each turn of a chat.
+        placement = self.host.prepare_store(chains)
         self._stores[placement.ticket] = chains
         return placement
 

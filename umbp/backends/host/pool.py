@@ -158,6 +158,9 @@ class HostPool(JobPool):
     def tiers_of(self, keys: Sequence[bytes]) -> bytes:
         return self._manager.tiers_of(keys)
 
+    def only_on_disk(self, keys: Sequence[bytes]) -> list[bool]:
+        return self._manager.only_below(keys)
+
     def refresh(self, prefix: Prefix) -> Future[Sequence[bool]]:
         return self._upkeep.refresh(prefix)
 

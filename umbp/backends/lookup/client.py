@@ -26,6 +26,7 @@ from umbp.backends.base import FROM_DISK, LookupAnswer, LookupClient, LookupQues
 from umbp.backends.lookup.breaker import LinkBreaker
 from umbp.backends.lookup.local import (
     LOCAL_POOLS,
+    ONLY_ON_DISK,
     Contains,
     Mask,
     join_ranks,
@@ -355,6 +356,8 @@ def _masks(
         unpack_mask(mask, len(part.hashes))
         for mask, part in zip(reply.masks, question.parts, strict=True)
     ]
-    for at, (mask, packed) in enumerate(zip(masks, reply.disk_masks, strict=False)):
-        masks[at] = np.where(mask & unpack_mask(packed, len(mask)), np.uint8(FROM_DISK), mask)
+    for tier, of_tier in ((FROM_DISK, reply.disk_masks), (ONLY_ON_DISK, reply.unread_masks)):
+        for at, (mask, packed) in enumerate(zip(masks, of_tier, strict=False)):
+            is_there = np.logical_and(mask, unpack_mask(packed, len(mask)))
+            masks[at] = np.where(is_there, np.uint8(tier), mask)
     return masks

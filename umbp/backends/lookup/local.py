@@ -14,15 +14,17 @@ from typing import Final, TypeAlias
 import numpy as np
 import numpy.typing as npt
 
-from umbp.backends.base import FROM_DISK, LookupAnswer, LookupPart
+from umbp.backends.base import FROM_DISK, LookupAnswer, LookupPart, WorkerPool
 from umbp.errors import BackendError
 from umbp.keys import KeySpace
 
 BoolArray: TypeAlias = npt.NDArray[np.bool_]
 Contains: TypeAlias = Callable[[Sequence[bytes]], Sequence[bool] | bytes]
-"""``WorkerPool.contains`` or ``WorkerPool.tiers_of``."""
+"""``WorkerPool.contains``, or ``tiers_in`` for one pool."""
 Mask: TypeAlias = BoolArray | npt.NDArray[np.uint8]
 """What such a function returns. It has bools unless an object comes from disk."""
+
+ONLY_ON_DISK: Final = FROM_DISK + 1
 
 KEYS_PER_CALL: Final = 4096
 """Maximum number of keys in one call to a pool. So few stay in the CPU's cache, and a native pool
@@ -34,6 +36,18 @@ whose backend sets ``contains_is_local``."""
 
 # A forked child has a copy of its parent's pool that no longer changes.
 os.register_at_fork(after_in_child=LOCAL_POOLS.clear)
+
+
+def tiers_in(pool: WorkerPool, keys: Sequence[bytes]) -> bytes:
+    """Like ``WorkerPool.tiers_of``, but has ``ONLY_ON_DISK`` for objects that a load must read."""
+    tiers = pool.tiers_of(keys)
+    if FROM_DISK not in tiers:
+        return tiers
+    marked = np.frombuffer(bytearray(tiers), np.uint8)
+    places = np.flatnonzero(marked == FROM_DISK)
+    is_unread = pool.only_on_disk([keys[at] for at in places.tolist()])
+    marked[places[np.asarray(is_unread, np.bool_)]] = ONLY_ON_DISK
+    return marked.tobytes()
 
 
 def look_up(
@@ -49,7 +63,7 @@ def look_up(
             if len(found) != len(some):
                 raise BackendError(f"the pool gave {len(found)} results for {len(some)} keys")
             tiers += found if isinstance(found, bytes) else _as_bytes(found)
-        has_disk = FROM_DISK in tiers
+        has_disk = FROM_DISK in tiers or ONLY_ON_DISK in tiers
         masks.append(np.frombuffer(tiers, np.uint8) if has_disk else np.frombuffer(tiers, np.bool_))
     return masks
 
@@ -59,10 +73,10 @@ def _as_bytes(found: Sequence[bool]) -> bytes:
     return struct.pack(f"{len(found)}?", *found)
 
 
-def from_disk(masks: Sequence[Mask]) -> list[BoolArray]:
-    """Returns which blocks one rank has from disk, or an empty list if it has none."""
+def from_disk(masks: Sequence[Mask], tier: int = FROM_DISK) -> list[BoolArray]:
+    """Returns which blocks one rank has in ``tier`` or beyond. Empty: it has none from disk."""
     has_any = any(mask.dtype != np.bool_ for mask in masks)
-    return [mask == FROM_DISK for mask in masks] if has_any else []
+    return [mask >= tier for mask in masks] if has_any else []
 
 
 def join_ranks(
@@ -78,10 +92,16 @@ def join_ranks(
         return next((rank for rank, of_rank in numbered if not of_rank[part][block]), None)
 
     present = masks[0] if len(masks) == 1 else map(np.logical_and.reduce, zip(*masks, strict=True))
-    on_disks = zip(*filter(None, map(from_disk, masks)), strict=True)
+    on_disks = [of_rank for of_rank in masks if from_disk(of_rank)]
+
+    def on_any(tier: int) -> tuple[BoolArray, ...]:
+        by_part = zip(*(from_disk(of_rank, tier) for of_rank in on_disks), strict=True)
+        return tuple(map(np.logical_or.reduce, by_part))
+
     return LookupAnswer(
         question_id,
         tuple(one.astype(np.bool_, copy=False) for one in present),
         lacking=lacking,
-        from_disk=tuple(map(np.logical_or.reduce, on_disks)) or None,
+        from_disk=on_any(FROM_DISK) if on_disks else None,
+        only_on_disk=on_any(ONLY_ON_DISK) if on_disks else None,
     )

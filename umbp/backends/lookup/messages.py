@@ -5,8 +5,9 @@ Questions and replies begin with the protocol version and the question's id, in 
 server can send a refusal even if it cannot read the rest of a question.
 
     question  [protocol, question_id, namespace, epoch, hashes, [[group_index, places], ...]]
-    reply     [protocol, question_id, rank, masks or nil, error, masks of blocks from disk if any]
+    reply     [protocol, question_id, rank, masks or nil, error, from disk, only on disk]
 
+A reply has its last two lists of masks only if a block comes from disk.
 A question has each hash once; see ``hash_list``. A mask has one bit for each hash of a part, in the
 format of ``numpy.packbits``. ZeroMQ limits the size of a frame, so a longer question continues in
 further frames. Decoding checks types and counts.
@@ -91,6 +92,7 @@ class Reply(msgspec.Struct, array_like=True, frozen=True):
     masks: Annotated[tuple[bytes, ...], msgspec.Meta(max_length=PARTS_MAX)] | None
     error: _Error = ""
     disk_masks: Annotated[tuple[bytes, ...], msgspec.Meta(max_length=PARTS_MAX)] = ()
+    unread_masks: Annotated[tuple[bytes, ...], msgspec.Meta(max_length=PARTS_MAX)] = ()
 
 
 _encoder = msgspec.msgpack.Encoder()
@@ -124,7 +126,7 @@ def encode_reply(reply: Reply) -> bytes:
     # A file name that is not UTF-8 has lone surrogates in Python, which msgpack cannot carry.
     error = reply.error[:ERROR_CHARACTERS_MAX].encode(errors="replace").decode()
     fields = msgspec.structs.astuple(msgspec.structs.replace(reply, error=error))
-    return _encoder.encode(fields if reply.disk_masks else fields[:-1])
+    return _encoder.encode(fields if reply.disk_masks else fields[:-2])
 
 
 def decode(frame: bytes, kind: type[_Message]) -> _Message:

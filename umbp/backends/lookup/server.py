@@ -16,7 +16,7 @@ from typing import Final
 
 import zmq
 
-from umbp.backends.lookup.local import LOCAL_POOLS, Contains, Mask, from_disk, look_up
+from umbp.backends.lookup.local import LOCAL_POOLS, ONLY_ON_DISK, Contains, Mask, from_disk, look_up
 from umbp.backends.lookup.messages import (
     MESSAGE_BYTES_MAX,
     PROTOCOL,
@@ -174,8 +174,9 @@ class LookupServer:
         except Exception as failure:  # The pool may raise anything.
             error = f"{type(failure).__name__}: {' '.join(str(failure).split())}"
         else:
-            present, on_disk = (tuple(map(pack_mask, one)) for one in (masks, from_disk(masks)))
-            return Reply(PROTOCOL, envelope.question_id, self._rank, present, "", on_disk)
+            kinds = masks, from_disk(masks), from_disk(masks, ONLY_ON_DISK)
+            present, on_disk, unread = (tuple(map(pack_mask, one)) for one in kinds)
+            return Reply(PROTOCOL, envelope.question_id, self._rank, present, "", on_disk, unread)
         return Reply(PROTOCOL, envelope.question_id, self._rank, None, error)
 
     def _masks(self, envelope: Envelope, message: bytes) -> Sequence[Mask]:

@@ -30,8 +30,12 @@ class LookupLog:
         usable: Sequence[BoolArray],
         local_tokens: int,
         end_tokens: int,
+        left_tokens: int = 0,
     ) -> None:
-        """Logs an answer. ``usable`` marks found blocks that have not recently failed to load."""
+        """Logs an answer. ``usable`` marks found blocks that have not recently failed to load.
+
+        The disk has ``left_tokens`` beyond the hit, which are faster to compute than to read.
+        """
         groups = []
         missing: dict[str, Any] | None = None
         for index, (group, part, mask) in enumerate(
@@ -43,7 +47,7 @@ class LookupLog:
                 place = context.source.block_hashes.index(part.hashes[at])
                 end = (place + 1) * rules.hash_tokens
                 # Sliding windows and recurrent state do not need all blocks of a hit.
-                if end <= end_tokens:
+                if end <= end_tokens + left_tokens:
                     continue
                 if missing is None or end < missing["end_tokens"]:
                     missing = {
@@ -55,9 +59,10 @@ class LookupLog:
                         and bool(answer.present[index][at]),
                     }
                 break
-        self._add(
-            context, local_tokens, hit_end_tokens=end_tokens, groups=groups, first_missing=missing
-        )
+        facts = {"hit_end_tokens": end_tokens, "groups": groups, "first_missing": missing}
+        if left_tokens:
+            facts["left_on_disk_tokens"] = left_tokens
+        self._add(context, local_tokens, **facts)
 
     def note_failed(self, context: RequestContext, local_tokens: int, reason: str) -> None:
         self._add(context, local_tokens, failure=reason)

@@ -261,6 +261,11 @@ METRICS: Final = (
         "Objects not written to disk, because it was too slow or full.",
     ),
     _counter(
+        "disk_skipped_tokens_total",
+        "tokens_left_on_disk",
+        "Prompt tokens that the disk had, but that were faster to compute than to read.",
+    ),
+    _counter(
         "kv_event_blocks_total",
         {"kv_blocks_stored": "stored", "kv_blocks_removed": "removed"},
         "Blocks that KV events have announced as stored or removed.",

@@ -10,6 +10,7 @@ from umbp.connector.scheduler.driver import CoreDriver
 from umbp.connector.scheduler.lookups import OpenLookups
 from umbp.connector.scheduler.views import Request
 from umbp.fsm import LookupAsked, LookupSkipped, NoHitYet, RequestContext
+from umbp.fsm.disk_reads import DiskReads
 from umbp.fsm.queue_pass import Inquiry
 
 
@@ -21,6 +22,7 @@ class HitFinder:
     _rules: GroupRules
     _lookups: OpenLookups | None
     _options: AdmissionOptions
+    _reads: DiskReads | None = None
     # A poll has brought no answer.
     _has_polled: bool = attrs.field(default=False, init=False)
     # How long the step has waited for answers.
@@ -45,6 +47,8 @@ class HitFinder:
         found = driver.core.hit_tokens(context.request_id, local_tokens, driver.clock())
         if isinstance(found, int):
             inquiry.hit = found
+            if self.is_outdated(context):
+                self.find_again(inquiry)
             return
         if found is NoHitYet.ASK:
             if not self._ask(inquiry.source, local_tokens, is_repeated=not context.is_new):
@@ -54,6 +58,10 @@ class HitFinder:
             await_answer = self._poll if self._options.lookup_async else self._wait
             found = await_answer(context, local_tokens)
         inquiry.hit = found if isinstance(found, int) else None
+
+    def is_outdated(self, context: RequestContext) -> bool:
+        """Returns whether the disk may have read ahead what a request's answer has left there."""
+        return self._reads is not None and self._reads.is_outdated(context, self._driver.clock())
 
     def find_again(self, inquiry: Inquiry) -> None:
         """Replaces an answer that must not be used. It is a miss if too many lookups are open."""
@@ -104,6 +112,8 @@ class HitFinder:
     def _ask(self, request: Request, local_tokens: int, *, is_repeated: bool) -> bool:
         """Starts a lookup if a hit is possible. Returns False if too many lookups are open."""
         lookups, unit = self._lookups, self._rules.hash_tokens
+        if self._reads is not None and is_repeated:
+            self._reads.forget(self._driver.core.requests[request.request_id])
         limit = self._rules.hit_limit(request.num_tokens, len(request.block_hashes))
         if request.kv_transfer_params:
             limit = min(limit, local_tokens + facts.token_limit(request, "max_load_tokens"))

@@ -2,7 +2,7 @@
 """Asks the backend which blocks are stored, and turns its answers into hits."""
 
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
 import attrs
@@ -10,10 +10,12 @@ import numpy as np
 
 from umbp.backends.base import LookupAnswer, LookupClient, LookupQuestion
 from umbp.connector.epoch_watch import EpochWatch
-from umbp.connector.groups import GroupRules
+from umbp.connector.groups import BoolArray, GroupRules
+from umbp.connector.hits import Hit
 from umbp.connector.reporting.disk_tokens import hashes_from_disk
 from umbp.connector.reporting.lookup_log import LookupLog
 from umbp.connector.reporting.samples import LookupMeter
+from umbp.connector.scheduler.disk_hits import DiskAnswer, DiskHits
 from umbp.errors import BackendError
 from umbp.fsm import LookupAnswered, RequestContext, StartLookup
 from umbp.fsm.quarantine import Quarantine
@@ -49,6 +51,7 @@ class OpenLookups:
     # See ``GpuReuse.counts``.
     _on_gpu: Callable[[], Mapping[int, int]] = dict
     _epoch: EpochWatch | None = None
+    _disk: DiskHits | None = None
     _open: dict[int, _Lookup] = attrs.field(factory=dict, init=False)
     # Why the last lookup failed; empty if it did not.
     _failure: str = attrs.field(default="", init=False)
@@ -129,14 +132,21 @@ class OpenLookups:
                 usable[index] = present[index] & np.array(
                     [one not in listed for one in part.hashes]
                 )
-        hit = self._rules.hit(
-            usable,
-            context.source.block_hashes,
-            local_tokens=begin_tokens,
-            limit_tokens=lookup.end_tokens,
-            request_tokens=context.source.num_tokens,
-            on_gpu=lookup.on_gpu,
-        )
+
+        def search(masks: Sequence[BoolArray], limit_tokens: int) -> Hit:
+            return self._rules.hit(
+                masks,
+                context.source.block_hashes,
+                local_tokens=begin_tokens,
+                limit_tokens=limit_tokens,
+                request_tokens=context.source.num_tokens,
+                on_gpu=lookup.on_gpu,
+            )
+
+        hit = whole = search(usable, lookup.end_tokens)
+        if self._disk is not None and answer.only_on_disk is not None:
+            found = DiskAnswer(parts, usable, answer.only_on_disk, begin_tokens, lookup.on_gpu)
+            hit = self._disk.paying(context, whole, found, search)
         if answer.from_disk is not None:
             hit = attrs.evolve(hit, from_disk=hashes_from_disk(parts, answer))
         end_tokens = max(begin_tokens, hit.end_tokens)
@@ -149,6 +159,7 @@ class OpenLookups:
                 usable=usable,
                 local_tokens=begin_tokens,
                 end_tokens=end_tokens,
+                left_tokens=max(0, whole.end_tokens - end_tokens),
             )
         return LookupAnswered(context.request_id, answer.question_id, end_tokens, hit)
 

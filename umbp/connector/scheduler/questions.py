@@ -66,7 +66,8 @@ class Questions:
         driver, lazy, queue = self._driver, self._lazy, self.queue
         free = self._pool.get_num_free_blocks()
         has_unstored = lazy is not None and lazy.has_notes
-        if not has_unstored and (self._reuse is None or not self._reuse.concerns(context)):
+        may_differ = self._reuse is not None and self._reuse.concerns(context)
+        if not (has_unstored or may_differ or self._finder.is_outdated(context)):
             tokens = queue.standing_offer(context, local_tokens, free, driver.clock())
             if tokens is not None:
                 return self._offer(request, tokens, self._load_async) if tokens else (0, False)

@@ -1,11 +1,13 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Predicts how long a copy and a step will take, from those that the engine has run."""
+"""Predicts how long a copy, a step and a prefill will take, from those that the engine has run."""
 
 import logging
 import math
 import statistics
 from collections import defaultdict, deque
 from typing import Final
+
+import numpy as np
 
 logger = logging.getLogger(__name__)
 
@@ -123,3 +125,43 @@ class StepTimes:
         token_s = min(token_s for _, token_s in medians.values())
         most_tokens, _ = self._steps[max(medians)][-1]
         return max(shortest_s, token_s * min(tokens, most_tokens))
+
+
+class PrefillTimes:
+    """Seconds to compute tokens, by their position: attention makes later ones slower.
+
+    The estimate is low. If it is too low, the engine computes such tokens, and so corrects it.
+    """
+
+    def __init__(self) -> None:
+        self._most_tokens = 0
+        # (seconds for a token, position, tokens) of recent steps, by the position's power of two.
+        self._steps: dict[int, deque[tuple[float, float, int]]] = {}
+
+    @property
+    def is_known(self) -> bool:
+        return bool(self._steps)
+
+    def note(self, tokens: int, position: float, seconds: float) -> None:
+        """Records a step. ``position`` is the mean of its tokens."""
+        if tokens > self._most_tokens:
+            self._most_tokens = tokens
+            self._steps = {
+                kind: deque(kept, _STEPS_KEPT)
+                for kind, steps in self._steps.items()
+                if (kept := [one for one in steps if self._counts(one[2])])
+            }
+        if self._counts(tokens):
+            steps = self._steps.setdefault(int(position).bit_length(), deque(maxlen=_STEPS_KEPT))
+            steps.append((seconds / tokens, position, tokens))
+
+    def _counts(self, tokens: int) -> bool:
+        """A small step mostly shows what any step costs."""
+        return 4 * tokens >= self._most_tokens
+
+    def predict_s(self, begin_tokens: int, end_tokens: int) -> float:
+        # A step may have compiled a kernel or waited for a load, so the quick ones count.
+        quick = [sorted(steps)[len(steps) // 4] for _, steps in sorted(self._steps.items())]
+        token_s = np.minimum.accumulate([one[0] for one in reversed(quick)])[::-1]
+        at = np.interp((begin_tokens + end_tokens) / 2, [one[1] for one in quick], token_s)
+        return (end_tokens - begin_tokens) * float(at)

@@ -22,6 +22,7 @@ from umbp.connector.reporting.lookup_log import LookupLog
 from umbp.connector.reporting.samples import LookupMeter
 from umbp.connector.scheduler.admission import Admission, AdmissionOptions
 from umbp.connector.scheduler.block_pool import BlockPins
+from umbp.connector.scheduler.disk_hits import DiskHits
 from umbp.connector.scheduler.driver import CoreDriver
 from umbp.connector.scheduler.hit_finder import HitFinder
 from umbp.connector.scheduler.invalidation import Invalidation
@@ -63,7 +64,8 @@ class SchedulerSide:
     ``lazy_step_tokens`` is the largest number of tokens in a step, or None if umbp never defers
     a store. ``lazy_offload`` says whether it always does. ``exclusive_blocks`` is the capacity of
     the pool if it can be exclusive, else 0. ``frees_wait`` is from ``frees_wait_for_steps``.
-    ``is_watched`` says whether the workers have a model, and report on it.
+    ``is_watched`` says whether the workers have a model, and report on it. ``disk_restore`` is
+    that option, or None without a disk.
     """
 
     core: Core
@@ -82,6 +84,7 @@ class SchedulerSide:
     _runner_rewinds: bool = True
     _frees_wait: bool = False
     _is_watched: bool = False
+    _disk_restore: str | None = None
 
     def __attrs_post_init__(self) -> None:
         self.lookup_meter = LookupMeter(self._clock)
@@ -94,6 +97,7 @@ class SchedulerSide:
             self.adapters.steps = self._steps
         self._scheduler: VllmScheduler | None = None
         self._reuse: GpuReuse | None = None
+        self._disk: DiskHits | None = None
         self._refresh_timing = RefreshTiming(self.core, self._steps_under_way)
         # Of the step that vLLM is planning. The core may have forgotten an idle streaming prompt.
         self._admitted: list[RequestContext] = []
@@ -115,6 +119,16 @@ class SchedulerSide:
         if self._lookups is not None:
             if local_hits is not None:
                 self._reuse = GpuReuse(core, local_hits, self.matched_tokens)
+            if self._disk_restore is not None:
+                self._disk = DiskHits(
+                    core=core,
+                    rules=rules,
+                    steps=self._steps,
+                    batch=scheduler.batch if scheduler is not None else None,
+                    block_count=block_pool.num_gpu_blocks,
+                    restores_all=self._disk_restore == "always",
+                    clock=self._clock,
+                )
             lookups = OpenLookups(
                 self._lookups,
                 rules,
@@ -123,6 +137,7 @@ class SchedulerSide:
                 self._lookup_log,
                 self._reuse.counts if self._reuse is not None else dict,
                 self._shared_epoch if isinstance(self._shared_epoch, EpochWatch) else None,
+                self._disk,
             )
         self._scheduler, self._pause = scheduler, pause
         if scheduler is None and self._is_watched:
@@ -157,7 +172,8 @@ class SchedulerSide:
             overlap=self._overlap,
         )
         self._admission = Admission(self._driver, rules, self._options, self._overlap)
-        self._finder = HitFinder(self._driver, rules, lookups, self._options)
+        reads = self._disk.reads if self._disk is not None else None
+        self._finder = HitFinder(self._driver, rules, lookups, self._options, reads)
         self._questions = Questions(
             driver=self._driver,
             rules=rules,
@@ -250,6 +266,8 @@ class SchedulerSide:
             self._pins.follow(request, self._rules.own_lists(request.request_id))
             self._admission.admit(context, block_ids, external)
             self._admitted.append(context)
+            if self._disk is not None:
+                self._disk.reads.admitted(context)
 
     def finished_boundaries(
         self,
@@ -332,6 +350,8 @@ class SchedulerSide:
         if self.adapters is not None:
             self.adapters.end_step(output.num_scheduled_tokens)
         self._outcomes.planned(output, metadata, sent, admitted)
+        if self._disk is not None:
+            self._disk.planned(output)
         return metadata
 
     def _plan_stores(self, output: Step, handed_over: Sequence[RequestContext]) -> None:
@@ -408,6 +428,9 @@ class SchedulerSide:
                 if answer.seconds and self._overlap is not None:
                     self._overlap.note_answer(lease, answer)
             self._driver.give(event_of(answer))
+        if self._disk is not None:
+            for speed in metadata.disks:
+                self._disk.note_speed(speed)
         for loss in metadata.losses:
             self._driver.give(self._prefixes.lost(loss))
 
@@ -478,6 +501,7 @@ class SchedulerSide:
             **attrs.asdict(lazy, recurse=False),
             "events_refused": self._driver.refused_events,
             "overlap_pauses": self._overlap.rate.pauses if self._overlap is not None else 0,
+            "tokens_left_on_disk": self._disk.reads.left_tokens if self._disk is not None else 0,
             "lookups_failed": self.lookup_meter.failed,
             "requests_live": len(self.core.requests),
             "leases_open": len(self.core.leases),

@@ -4,6 +4,7 @@
 import logging
 import time
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import Any
 
 import attrs
@@ -17,6 +18,7 @@ from umbp.backends.base import (
 )
 from umbp.backends.compat.pools import implements
 from umbp.backends.layered import SPAN_ALIGNMENT_BYTES
+from umbp.backends.lookup.local import tiers_in
 from umbp.backends.lookup.pins import PinServer, PinTable
 from umbp.backends.lookup.server import LookupServer
 from umbp.connector.config import ConnectorConfig, wants_kv_events
@@ -33,17 +35,15 @@ from umbp.connector.overlap.engine import (
     why_unhooked,
 )
 from umbp.connector.pool_sizes import PoolSizes, block_bytes
-from umbp.connector.reporting.disk_speed import DiskSpeedWatch
 from umbp.connector.support import (
     frees_wait_for_steps,
     has_state,
-    keeps_blocks,
     loads_may_arrive,
     recomputes_failed_loads,
 )
-from umbp.connector.vllm_compat import tokens_per_block
 from umbp.connector.vllm_compat.groups import largest_block_bytes
 from umbp.connector.vllm_compat.running import of_each_rank
+from umbp.connector.worker.disk_speed import DiskSpeedWatch
 from umbp.connector.worker.layers import LayerLoads
 from umbp.connector.worker.side import WorkerSide
 from umbp.connector.worker.stages import LayerStages
@@ -93,7 +93,7 @@ class WorkerParts:
             has_disk = self._config.backend.has_disk(self._config.backend_options)
             self._server = LookupServer(
                 self._config.topology.for_lookups(
-                    self._pool.tiers_of if has_disk else self._pool.contains, self._rank
+                    partial(tiers_in, self._pool) if has_disk else self._pool.contains, self._rank
                 ),
                 keyspace=self._keyspace,
                 rank=self._rank,
@@ -122,8 +122,8 @@ class WorkerParts:
         self._capacities, self._layouts = zip(
             *of_each_rank(own, self._config.rank_count), strict=True
         )
+        self.disk_speed = self._watch_disk(self._side)
         if self._rank == 0:
-            self.disk_speed = self._watch_disk(self._side, kv_cache_config)
             summary = self._summary(kv_cache_config, describe_loads(*engine, obstacle))
             logger.info("%s%s", summary, self._identity_summary)
         return self._side
@@ -162,16 +162,15 @@ class WorkerParts:
         side.layers = LayerLoads(pins, stages, pass_kind, timeout_s, time.monotonic)
         return None
 
-    def _watch_disk(self, side: WorkerSide, kv_cache_config: Any) -> DiskSpeedWatch | None:
-        if not side.pool_stats().disk:
+    def _watch_disk(self, side: WorkerSide) -> DiskSpeedWatch | None:
+        topology, rank, sizes = self._config.topology, self._rank, {}
+        if self._server is None or not side.pool_stats().disk:
             return None
-        # Of a window or a recurrent state, a load reads only the end.
-        token_bytes = sum(
-            layout.object_bytes / tokens_per_block(group, self._vllm_config.parallel_config)
-            for layout in self._memory.layouts
-            if keeps_blocks(group := kv_cache_config.kv_cache_groups[layout.group_index])
-        )
-        return DiskSpeedWatch(token_bytes, lambda: side.pool_stats().disk)
+        for layout in self._memory.layouts:
+            own = topology.shard(layout.group_index, rank) is not None
+            shard_count = own + len(topology.shards_beside(layout.group_index, rank))
+            sizes[layout.group_index] = shard_count * layout.object_bytes
+        return DiskSpeedWatch(rank, sizes, side.pool_stats)
 
     def _summary(self, kv_cache_config: Any, loads: str) -> str:
         """Returns the line that umbp logs when the engine is ready."""

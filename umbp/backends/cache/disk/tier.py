@@ -9,19 +9,26 @@ Lookups then find nothing on disk until this read or write ends.
 """
 
 import contextlib
+import itertools
 import logging
 import math
+import sys
 import threading
 import time
+from collections import deque
 from collections.abc import Iterator, Sequence
 from concurrent.futures import FIRST_EXCEPTION, Future, wait
 from functools import partial
 from typing import Final
 
+from umbp.backends.base import DISK_READ_RATE
 from umbp.backends.cache.base import Chain, Tier
 from umbp.backends.cache.disk.bounce import BounceBuffer, objects_per_call
+from umbp.backends.cache.disk.formats import padded
 from umbp.backends.cache.disk.health import Health
 from umbp.backends.cache.disk.ranks import DiskShare
+from umbp.backends.cache.disk.read_rate import ReadRate
+from umbp.backends.cache.disk.segments import new_pages
 from umbp.backends.cache.disk.store import Damaged
 from umbp.backends.cache.disk.writer import RETRY_S, Writer
 from umbp.backends.cache.manager import LocalManager
@@ -39,6 +46,8 @@ _LOOK_S: Final = 0.1
 """How often a waiting load checks whether the disk is late."""
 
 _START_S: Final = 10.0
+_CALL_S: Final = 0.25
+_SAMPLE_S: Final = 0.125
 
 
 class DiskTier(Tier):
@@ -47,7 +56,8 @@ class DiskTier(Tier):
     def __init__(self, share: DiskShare, host: LocalManager, memory: memoryview) -> None:
         self.promoted = set()
         self._host = host
-        self._writer = Writer(share, host, lambda: bool(self._reads_begun_s))
+        self._rate = ReadRate()
+        self._writer = Writer(share, host, lambda: bool(self._rate.begun_s))
         self._store = self._writer.store
         self._catalog = self._writer.catalog
         self._is_read_only = False
@@ -55,11 +65,7 @@ class DiskTier(Tier):
         self._being_read: set[bytes] = set()
         self._read_ended = threading.Condition()
         self._readers = DaemonExecutor(_READERS, "umbp-disk-read")
-        self._lock = threading.Lock()
-        self._reads_begun_s: tuple[float, ...] = ()
         self._read_bytes = 0
-        self._reading_s = 0.0
-        self._reading_counted_s = 0.0
         host.copies = self
         # None after ``close``, so the system can free the memory when the threads have ended.
         self._bounce: BounceBuffer | None = BounceBuffer(memory)
@@ -75,7 +81,7 @@ class DiskTier(Tier):
     @property
     def is_late(self) -> bool:
         """Whether a read or write has been running for too long."""
-        return time.monotonic() - min((self._writer.begun_s, *self._reads_begun_s)) > LATE_S
+        return time.monotonic() - min((self._writer.begun_s, *self._rate.begun_s)) > LATE_S
 
     def contains(self, keys: Sequence[bytes]) -> list[bool]:
         return [False] * len(keys) if self.is_late else self.has(keys)
@@ -115,7 +121,8 @@ class DiskTier(Tier):
     def promote(self, chain: Chain, deadline_s: float) -> None:
         if self.is_late or time.monotonic() > deadline_s:
             raise BackendError("the disk is late")
-        step = objects_per_call(chain.object_bytes)
+        # The readers share the disk, and a slow disk must not seem to stall.
+        step = objects_per_call(chain.object_bytes, self.bytes_within(_CALL_S / _READERS))
         pending: set[Future[None]] = set()
         try:
             for first in range(0, len(chain.keys), step):
@@ -143,6 +150,26 @@ class DiskTier(Tier):
             for future in pending:
                 future.cancel()
 
+    def bytes_within(self, seconds: float) -> int:
+        return int(self._rate.bytes_per_s * seconds) if self._rate.bytes_per_s else sys.maxsize
+
+    def sample(self, keys: Sequence[bytes], *, were_read: bool) -> bool:
+        rate = self._rate
+        if rate.begun_s or self.is_late:
+            return False
+        if not rate.bytes_per_s or (were_read and not rate.is_doubtful):
+            return True
+        if not rate.is_stale:
+            return not rate.is_doubtful
+        left = deque(itertools.compress(keys, self.has(keys)))
+        if size := self.object_bytes(left[0]) if left else 0:
+            end_s = time.monotonic() + _SAMPLE_S
+            # A fault only ends the sample. The probe and the next load report it.
+            with contextlib.suppress(RuntimeError):
+                for _ in range(_READERS):
+                    self._readers.submit(self._read_sample, left, size, end_s)
+        return True
+
     def enter_epoch(self, start: EpochStart) -> None:
         self._writer.enter_epoch(start)
 
@@ -159,7 +186,8 @@ class DiskTier(Tier):
             "bytes_written_to_disk": self._writer.written_bytes,
             "objects_not_written": self._writer.backlog.skipped_count,
             "bytes_read_from_disk": self._read_bytes,
-            "disk_reading_us": math.ceil(self._reading_s * 1e6),
+            "disk_reading_us": math.ceil(self._rate.total_s * 1e6),
+            DISK_READ_RATE: self._rate.bytes_per_s,
             **self._health.gauges(),
         }
 
@@ -211,29 +239,27 @@ class DiskTier(Tier):
             try:
                 if keys := [chain.keys[at] for at in placement.positions[0].tolist()]:
                     offsets = placement.offsets[0].tolist()
-                    with self._reading(size * len(keys)):
+                    with self._rate.reading(size * len(keys)):
                         self._store.read(
                             self._catalog.as_stored(keys), bounce.pages(offsets, size), size
                         )
                         bounce.deliver(offsets, size)
                     self.promoted.update(keys)
+                    with self._read_ended:
+                        self._read_bytes += size * len(keys)
                 is_written = True
             finally:
                 self._host.complete_store(placement.ticket, is_written=is_written)
 
-    @contextlib.contextmanager
-    def _reading(self, size_bytes: int) -> Iterator[None]:
-        """Notes a read while it runs. Reads that overlap count their time only once."""
-        with self._lock:
-            begun_s = time.monotonic()
-            self._reads_begun_s += (begun_s,)
-        try:
-            yield
-        finally:
-            with self._lock:
-                now_s, running = time.monotonic(), list(self._reads_begun_s)
-                self._reading_s += now_s - max(running[0], self._reading_counted_s)
-                self._reading_counted_s = now_s
-                self._read_bytes += size_bytes
-                running.remove(begun_s)
-                self._reads_begun_s = tuple(running)
+    def _read_sample(self, keys: deque[bytes], size: int, end_s: float) -> None:
+        pages, step = memoryview(b""), padded(size)
+        count = objects_per_call(size, self.bytes_within(_SAMPLE_S / _READERS))
+        while keys and time.monotonic() < end_s and self._bounce is not None:
+            with self._read_ended:
+                some = [keys.popleft() for _ in range(min(count, len(keys)))]
+            if len(pages) < step * len(some):
+                pages = new_pages(step * len(some))
+            targets = [pages[at * step : (at + 1) * step] for at in range(len(some))]
+            with self._rate.reading(size * len(some)):
+                self._store.read(self._catalog.as_stored(some), targets, size)
+            count = min(2 * count, objects_per_call(size))

@@ -1,0 +1,83 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Measures how fast a disk reads, also while no load uses it."""
+
+import contextlib
+import math
+import threading
+import time
+from collections.abc import Callable, Iterator
+from typing import Final
+
+STALE_S: Final = 2.0
+"""A rate counts as old after this time. A disk may have been throttled, or freed, since."""
+
+_TELLING_S: Final = 0.1
+"""Shorter reads may show only the disk's latency, so they can raise a rate, but not lower it."""
+
+_OLD_WEIGHT_S: Final = 0.02
+
+_WINDOW_S: Final = 0.5
+"""The rate covers about this much of the last time spent reading."""
+
+
+class ReadRate:
+    """Times reads. Those that overlap count their time only once. Thread-safe.
+
+    Attributes:
+        begun_s: When each of the running reads began, the oldest first.
+        bytes_per_s: 0 until a read has shown it.
+        is_doubtful: The rate is the first, or has just halved. A stall may have caused that.
+    """
+
+    def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
+        self.begun_s: tuple[float, ...] = ()
+        self.bytes_per_s = 0
+        self.is_doubtful = False
+        self.total_s = 0.0
+        self._clock = clock
+        self._lock = threading.Lock()
+        self._counted_s = self._measured_s = -math.inf
+        # The reads in the rate, and those since.
+        self._bytes = self._seconds = self._new_bytes = self._new_s = 0.0
+        self._new_count = 0
+
+    @property
+    def is_stale(self) -> bool:
+        return not self.begun_s and self._clock() > self._measured_s + STALE_S
+
+    @contextlib.contextmanager
+    def reading(self, size_bytes: int) -> Iterator[None]:
+        """Notes a read while it runs. One that fails adds only its time."""
+        with self._lock:
+            if self.is_stale and self._seconds > _OLD_WEIGHT_S:
+                self._bytes, self._seconds = self.bytes_per_s * _OLD_WEIGHT_S, _OLD_WEIGHT_S
+            begun_s = self._clock()
+            self.begun_s += (begun_s,)
+        read_bytes = 0
+        try:
+            yield
+            read_bytes = size_bytes
+        finally:
+            with self._lock:
+                self._end(begun_s, read_bytes)
+
+    def _end(self, begun_s: float, read_bytes: int) -> None:
+        now_s, running = self._clock(), list(self.begun_s)
+        seconds = now_s - max(running[0], self._counted_s)
+        running.remove(begun_s)
+        self.begun_s, self._counted_s = tuple(running), now_s
+        self.total_s += seconds
+        self._new_bytes += read_bytes
+        self._new_s += seconds
+        self._new_count += 1
+        # The running reads have had a part of this time, so a short stretch would seem slow.
+        is_whole = not running or (self._new_s >= _WINDOW_S and self._new_count > 2 * len(running))
+        is_faster = self.bytes_per_s and self._new_bytes > self.bytes_per_s * self._new_s
+        if is_whole and self._new_bytes and (is_faster or self._new_s >= _TELLING_S):
+            weight = max(0.0, 1 - self._new_s / _WINDOW_S)
+            self._bytes = self._bytes * weight + self._new_bytes
+            self._seconds = self._seconds * weight + self._new_s
+            before, self.bytes_per_s = self.bytes_per_s, math.ceil(self._bytes / self._seconds)
+            self.is_doubtful, self._measured_s = not 0 < before < 2 * self.bytes_per_s, now_s
+        if is_whole:
+            self._new_bytes = self._new_s = self._new_count = 0

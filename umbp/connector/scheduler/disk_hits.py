@@ -1,0 +1,168 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Predicts how long it takes to read a hit from disk, and to compute it. ``DiskReads`` chooses."""
+
+import itertools
+import logging
+from collections import deque
+from collections.abc import Callable, Mapping, Sequence
+from typing import Final, TypeAlias
+
+import attrs
+import numpy as np
+
+from umbp.backends.base import LookupPart
+from umbp.connector.groups import BoolArray, GroupRules
+from umbp.connector.hits import Hit
+from umbp.connector.metadata import DiskSpeed
+from umbp.connector.scheduler.facts import missing_blocks
+from umbp.connector.scheduler.rates import PrefillTimes
+from umbp.connector.scheduler.records import StepRecord
+from umbp.connector.scheduler.views import Batch, Step
+from umbp.fsm import Core, RequestContext
+from umbp.fsm.disk_reads import DiskReads, Reach, Room, is_slow
+from umbp.fsm.steps import PlannedStep, Steps
+
+logger = logging.getLogger(__name__)
+
+_DECODE_TOKENS: Final = 16
+"""A request with no more tokens in a step may be generating, with a drafter."""
+
+Search: TypeAlias = Callable[[Sequence[BoolArray], int], Hit]
+"""Returns the hit that these blocks give, up to a position."""
+
+
+@attrs.frozen(eq=False)
+class DiskAnswer:
+    """What a lookup has found. The arrays follow ``parts``, which begin at ``begin_tokens``."""
+
+    parts: Sequence[LookupPart]
+    usable: Sequence[BoolArray]
+    only_on_disk: Sequence[BoolArray]
+    begin_tokens: int
+    on_gpu: Mapping[int, int]
+
+
+@attrs.define(eq=False, slots=False, kw_only=True)
+class DiskHits:
+    """Shortens hits that are slow to read. With ``restores_all``, it only warns of them."""
+
+    _core: Core
+    _rules: GroupRules
+    _steps: Steps[StepRecord]
+    _batch: Batch | None
+    _block_count: int
+    _restores_all: bool
+    _clock: Callable[[], float]
+
+    def __attrs_post_init__(self) -> None:
+        self.reads = DiskReads(self._core)
+        self._prefill = PrefillTimes()
+        self._block_s: dict[int, Mapping[int, float]] = {}  # By rank, then by group.
+        # Steps with prompts, each with the mean position of its tokens, until they are received.
+        self._timed: deque[tuple[PlannedStep[StepRecord], float]] = deque()
+        self._has_warned = False
+
+    def planned(self, output: Step) -> None:
+        """Notes the step that has just become the last one under way."""
+        self._time_steps()
+        counts = output.num_scheduled_tokens
+        if max(counts.values(), default=0) <= _DECODE_TOKENS:
+            return
+        tokens = positions = 0.0
+        for request_id, count in counts.items():
+            if count > _DECODE_TOKENS and (context := self._core.requests.get(request_id)):
+                tokens += count
+                positions += count * (context.source.num_computed_tokens + count / 2)
+        if 2 * tokens >= output.total_num_scheduled_tokens:
+            self._timed.append((self._steps.under_way[-1], positions / tokens))
+
+    def _time_steps(self) -> None:
+        while self._timed and self._timed[0][0].number < self._steps.oldest:
+            step, position = self._timed.popleft()
+            if step.seconds:  # A lost step has none.
+                self._prefill.note(step.tokens, position, step.seconds)
+
+    def note_speed(self, speed: DiskSpeed) -> None:
+        self._block_s[speed.rank] = speed.block_s
+        self.reads.note_read(self._clock())
+
+    def paying(self, context: RequestContext, whole: Hit, found: DiskAnswer, search: Search) -> Hit:
+        """Returns the part of a hit that the request should restore."""
+        self._time_steps()
+        begin = found.begin_tokens
+        if not (self._block_s and self._prefill.is_known) or whole.end_tokens <= begin:
+            return whole
+        unread = {
+            part.group_index: frozenset(itertools.compress(part.hashes, mask.tolist()))
+            for part, mask in zip(found.parts, found.only_on_disk, strict=True)
+        }
+        if not (read_s := self._read_s(whole, found, unread)):
+            return whole
+        masks = zip(found.usable, found.only_on_disk, strict=True)
+        near = search([usable & ~on_disk for usable, on_disk in masks], whole.end_tokens)
+        near_end = max(begin, near.end_tokens)
+        hits = {Reach(near_end, 0.0, self._prefill.predict_s(begin, near_end)): near}
+        cuts = sorted(self._cuts(context, found, near_end, whole.end_tokens, read_s))
+        for hit in (*(search(found.usable, cut) for cut in cuts), whole):
+            if (end := hit.end_tokens) > near_end:
+                compute_s = self._prefill.predict_s(begin, end)
+                hits[Reach(end, self._read_s(hit, found, unread), compute_s)] = hit
+        reaches = list(hits)
+        best = self.reads.choose(context, reaches, self._room(context), self._clock())
+        if best != reaches[-1]:
+            self._warn(best, reaches[-1])
+        if self._restores_all:
+            self.reads.forget(context)
+            return whole
+        return hits[best]
+
+    def _cuts(
+        self, context: RequestContext, found: DiskAnswer, begin: int, end: int, read_s: float
+    ) -> set[int]:
+        """Returns positions between ``begin`` and ``end`` at which it may pay to end a hit."""
+        cuts = set()
+        if read_s > self.reads.longest_s:
+            cuts.add(begin + int((end - begin) * self.reads.longest_s / read_s))
+        # Host memory may lack a few early blocks, and have many after them.
+        rows = zip(self._rules.groups, found.parts, found.only_on_disk, strict=True)
+        for group, part, mask in rows:
+            if group.is_full and mask.any():
+                edges = np.flatnonzero(np.diff(mask, prepend=False, append=False))
+                first = edges[2 * np.argmax(edges[1::2] - edges[::2])]
+                place = context.source.block_hashes.index(part.hashes[first])
+                cuts.add(place * self._rules.hash_tokens)
+        return {cut for cut in cuts if begin < cut < end}
+
+    def _read_s(self, hit: Hit, found: DiskAnswer, unread: Mapping[int, frozenset[bytes]]) -> float:
+        """Returns how long the slowest rank reads."""
+        begin, counts = found.begin_tokens, {}
+        sizes = {group.index: group.block_tokens for group in self._rules.groups}
+        for part in hit.objects(begin):
+            index = part.group_index
+            kept = max(0, found.on_gpu.get(index, 0) - begin // sizes[index])
+            counts[index] = len(unread[index].intersection(part.hashes[kept:]))
+        return max(
+            sum(count * block_s.get(index, 0.0) for index, count in counts.items())
+            for block_s in self._block_s.values()
+        )
+
+    def _room(self, context: RequestContext) -> Room:
+        if self._batch is None:
+            return Room()
+        share = missing_blocks(self._rules, context.source) / self._block_count
+        return Room(len(self._batch.running), self._batch.places, share)
+
+    def _warn(self, best: Reach, whole: Reach) -> None:
+        read_s, compute_s = whole.read_s - best.read_s, whole.compute_s - best.compute_s
+        if not self._has_warned and is_slow(read_s, compute_s):
+            self._has_warned = True
+            logger.warning(
+                "loading from disk is slower than computing: %.2f s against %.2f s for %d tokens, "
+                "so %s; use a faster disk or more host memory",
+                read_s,
+                compute_s,
+                whole.end_tokens - best.end_tokens,
+                "option disk_restore delays first tokens"
+                if self._restores_all
+                else "umbp computes what it has not read ahead",
+            )

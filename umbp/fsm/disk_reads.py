@@ -1,0 +1,144 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Decides how much of a hit on disk a request restores. It computes the rest.
+
+A read *pays* if it takes about as long as computing the same tokens, or less. A longer one delays
+the first token, so there are only two reasons to allow it:
+
+* The read is short, together with all that the disk must read before it.
+* Other requests wait, and the engine can compute them meanwhile. The read may then take a few times
+  as long as computing, if it ends before the engine would have computed the queue.
+
+Until both rates are known, every read pays. While a request waits, the pool reads its blocks ahead,
+so the choice is made again before the request starts.
+"""
+
+from collections.abc import Sequence
+from typing import Final
+
+import attrs
+
+from umbp.fsm.core import Core
+from umbp.fsm.request import RequestContext, RequestState, Wait
+
+SHORT_S: Final = 0.1
+"""A read may delay a first token by this much. A choice is also renewed at most this often."""
+
+_EVEN: Final = 1.15
+"""A read of up to this many times the time to compute pays, because it leaves the GPU to others."""
+
+_SLOWEST: Final = 4.0
+"""A read of more than this many times the time to compute never pays, whoever else waits."""
+
+_TIMEOUT_SHARE: Final = 0.4
+"""A pool gives a read half of the transfer's timeout. After that, all of it was in vain."""
+
+_UNDECIDED: Final = (RequestState.ANSWERED, RequestState.LOADING)
+
+
+@attrs.frozen
+class Reach:
+    """One way to end a hit, with the seconds to read its blocks, and to compute its tokens."""
+
+    end_tokens: int
+    read_s: float
+    compute_s: float
+
+
+@attrs.frozen
+class Room:
+    """What the engine has for other requests while this one loads.
+
+    Attributes:
+        running: How many requests run.
+        places: How many may. A loading request keeps others with a hit from its place.
+        share: The part of KV memory that this request takes.
+    """
+
+    running: int = 0
+    places: int = 0
+    share: float = 1.0
+
+
+@attrs.frozen
+class _Choice:
+    answered_s: float
+    read_s: float
+    share: float
+    left_tokens: int
+
+
+class DiskReads:
+    """Keeps the choices of the requests that have not started to compute.
+
+    Attributes:
+        left_tokens: Tokens that requests have computed although the disk had them.
+    """
+
+    def __init__(self, core: Core) -> None:
+        self.left_tokens = 0
+        self._core = core
+        self._choices: dict[RequestContext, _Choice] = {}
+        self._read_s = 0.0
+
+    @property
+    def longest_s(self) -> float:
+        """How long one read may take."""
+        return _TIMEOUT_SHARE * self._core.limits.transfer_timeout_s
+
+    def choose(
+        self, request: RequestContext, reaches: Sequence[Reach], room: Room, now_s: float
+    ) -> Reach:
+        """Returns the longest of some reaches that pays. The first needs no read."""
+        self._choices = {
+            one: choice for one, choice in self._choices.items() if one.state in _UNDECIDED
+        }
+        self.forget(request)
+        reading = [one for one in self._choices.values() if one.read_s]
+        backlog_s = sum(one.read_s for one in reading)
+        waiting = max(0, len(self._core.requests) - room.running - len(reading) - 1)
+        if len(reading) >= room.places or room.share + sum(one.share for one in reading) > 1 / 2:
+            waiting = 0  # The loads would leave no room for them.
+        best = reaches[0]
+        for reach in reaches[1:]:
+            read_s, compute_s = reach.read_s - best.read_s, reach.compute_s - best.compute_s
+            hidden_s = waiting * compute_s if read_s <= _SLOWEST * compute_s else 0.0
+            end_s = backlog_s + reach.read_s
+            is_in_time = reach.read_s <= self.longest_s and end_s <= 2 * self.longest_s
+            if is_in_time and (
+                not is_slow(read_s, compute_s)
+                or backlog_s + read_s <= compute_s + hidden_s + SHORT_S
+            ):
+                best = reach
+        left_tokens = reaches[-1].end_tokens - best.end_tokens
+        self._choices[request] = _Choice(now_s, best.read_s, room.share, left_tokens)
+        return best
+
+    def forget(self, request: RequestContext) -> None:
+        """Notes that a request's answer is replaced."""
+        self._choices.pop(request, None)
+
+    def note_read(self, now_s: float) -> None:
+        """Notes that a disk has read something."""
+        self._read_s = now_s
+
+    def is_outdated(self, request: RequestContext, now_s: float) -> bool:
+        """Returns whether a request should look again, because more of its hit may pay now."""
+        choice = self._choices.get(request)
+        return (
+            choice is not None
+            and choice.left_tokens > 0
+            and request.state is RequestState.ANSWERED
+            and self._read_s > choice.answered_s < now_s - SHORT_S
+            # It must use a repeated answer once. Otherwise, slow steps would outdate each one.
+            and not (request.is_asked_again and request.wait is Wait.TURN)
+        )
+
+    def admitted(self, request: RequestContext) -> None:
+        """Notes that a request has got blocks, for a load or to compute."""
+        if choice := self._choices.get(request):
+            self.left_tokens += choice.left_tokens
+            self._choices[request] = attrs.evolve(choice, left_tokens=0)
+
+
+def is_slow(read_s: float, compute_s: float) -> bool:
+    return read_s > _EVEN * compute_s
