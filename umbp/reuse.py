@@ -1,12 +1,14 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Learns from the requests of an engine which prompts come back, and how late.
+"""Learns from the requests of an engine which prompts come back, how late, and with which answers.
 
 The model reads only block hashes, and its clock counts requests. It runs once, in the scheduler, so
 all ranks get the same priorities and evict the same blocks. Sizes are numbers of hashes.
 """
 
+import enum
+import itertools
 import math
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Hashable, Sequence
 from typing import Final, NamedTuple
 
@@ -38,21 +40,120 @@ block takes about this share of the time to compute it."""
 _RECENT: Final = 256
 """About this many requests decide whether the pool is too small."""
 
+_ANSWERS: Final = 32
+"""About this many next turns decide whether the answers of a habit come back."""
+
+_ANSWER_CHANCE_MIN: Final = 0.2
+"""An answer is worth its room if it comes back at least this often when its prompt does."""
+
+_SILENCE_WEIGHT: Final = 1 / 32
+"""Each new answer counts as this part of a dropped one, so that traffic without next turns stops
+storing answers, too. It is little, because the next turn may come late, or to another engine."""
+
+_DROPS_MIN: Final = 8
+"""Until this many answers were dropped, a drop is no habit. A user may just have edited one."""
+
+
+class _Habit(enum.Enum):
+    """What a conversation did with its last answer. The value is the chance to begin with."""
+
+    UNKNOWN = 0.5
+    CONTINUES = 1.0
+    DROPS = 0.0
+
 
 @attrs.define(eq=False)
 class _Prompt:
-    """A past prompt. It shared ``known`` hashes with earlier prompts, ``taken`` with later ones."""
+    """A past prompt. It shared ``known`` hashes with earlier prompts, ``taken`` with later ones.
+
+    ``answer`` is a hash of its answer, if that has filled a block.
+    """
 
     number: int
     length: int
     known: int
     turn: int
     samples: dict[Hashable, int]
+    habit: _Habit
+    answer: Hashable | None
     taken: int = 0
+    is_answer_back: bool | None = None
 
     @property
     def kind(self) -> int:
         return min(self.turn.bit_length(), _KINDS - 1)
+
+    def is_turn_before(self, known: int) -> bool:
+        """Returns whether a prompt with this many of its hashes shares more than a common start."""
+        return known > self.known and 2 * known >= self.length
+
+
+class Dropped(NamedTuple):
+    """The end of a stored answer that the next turn lacks. ``number`` counts requests from 1."""
+
+    number: int
+    hashes: Sequence[Hashable]
+
+
+class _Answers:
+    """For each habit, the chance that the next turn contains the answer.
+
+    It sees the hashes of all answers, so it also learns from those that were not stored.
+    """
+
+    def __init__(self, pool_size: float) -> None:
+        self.chances = {habit: habit.value for habit in _Habit}
+        self.dropped: list[Dropped] = []
+        self._by_hash: dict[Hashable, _Prompt] = {}
+        self._drops = 0
+        # The newest stored answers without a next turn, as many as the pool can hold.
+        self._stored: OrderedDict[_Prompt, Sequence[Hashable]] = OrderedDict()
+        self._room = pool_size
+
+    def habit(self, earlier: _Prompt | None, known: int, new: Sequence[Hashable]) -> _Habit:
+        """Judges the answer before a prompt's ``new`` hashes. A second call counts nothing."""
+        # Several requests may have had the same prompt, so this need not be ``earlier``.
+        if (found := next(filter(self._by_hash.__contains__, reversed(new)), None)) is not None:
+            self._judge(self._by_hash[found], is_back=True)
+            self._take(self._by_hash[found])
+            return _Habit.CONTINUES
+        if earlier is None:
+            return _Habit.UNKNOWN
+        if not earlier.is_turn_before(known):
+            return earlier.habit if known == earlier.length else _Habit.UNKNOWN
+        if earlier.answer is None or not new:
+            return earlier.habit
+        self._judge(earlier, is_back=False)
+        if answer := self._take(earlier):
+            unused = itertools.dropwhile(set(new).__contains__, answer)
+            self.dropped.append(Dropped(earlier.number, list(unused)))
+        return _Habit.DROPS if self._drops >= _DROPS_MIN else _Habit.UNKNOWN
+
+    def add(self, prompt: _Prompt, stored: Sequence[Hashable]) -> None:
+        if prompt.answer is not None:
+            self._by_hash[prompt.answer] = prompt
+            self.chances[prompt.habit] *= 1 - _SILENCE_WEIGHT / _ANSWERS
+        if stored:
+            self._stored[prompt] = stored
+            self._room -= len(stored)
+            while self._room < 0:
+                self._take(next(iter(self._stored)))
+
+    def forget(self, prompt: _Prompt) -> None:
+        self._take(prompt)
+        if self._by_hash.get(prompt.answer) is prompt:
+            del self._by_hash[prompt.answer]
+
+    def _take(self, prompt: _Prompt) -> Sequence[Hashable]:
+        answer = self._stored.pop(prompt, ())
+        self._room += len(answer)
+        return answer
+
+    def _judge(self, prompt: _Prompt, *, is_back: bool) -> None:
+        if prompt.is_answer_back not in (True, is_back):
+            prompt.is_answer_back = is_back
+            self._drops += not is_back
+            self.chances[prompt.habit] += (is_back - self.chances[prompt.habit]) / _ANSWERS
 
 
 class _Penalties:
@@ -142,7 +243,7 @@ class SizeJudge:
 
 
 class ReuseModel:
-    """Gives each prompt a priority, and finds out whether the pool should be exclusive.
+    """Ranks prompts, chooses the answers to store, and says if the pool should be exclusive.
 
     An exclusive pool keeps no copies of blocks in KV memory, so both together hold more.
 
@@ -160,6 +261,7 @@ class ReuseModel:
         self.now = self._gpu_reset_at = 0
         self.reuse = Reuse()
         self._penalties = _Penalties()
+        self._answers = _Answers(pool_size)
         self._prompts: deque[_Prompt] = deque()
         self._by_sample: dict[Hashable, _Prompt] = {}
         # A ring with the blocks that each request was the last to use. Sums are stack distances.
@@ -180,26 +282,44 @@ class ReuseModel:
         """Whether enough prompts have come back just too late for the pool."""
         return self._judge.is_too_small
 
-    def observe(self, hashes: Sequence[Hashable], answer_size: int = 0) -> float:
-        """Notes the prompt of a request that has ended, and returns its priority."""
+    def keeps_answer(self, hashes: Sequence[Hashable]) -> bool:
+        """Learns from a prompt that begins, and returns whether to store its answer."""
+        earlier, known = self._match(hashes)
+        habit = self._answers.habit(earlier, known, hashes[known:])
+        return self._answers.chances[habit] >= _ANSWER_CHANCE_MIN
+
+    def take_dropped(self) -> list[Dropped]:
+        """Returns the answers that should go first. Their priority could keep them for long."""
+        dropped, self._answers.dropped = self._answers.dropped, []
+        return dropped
+
+    def observe(
+        self, hashes: Sequence[Hashable], answer: Sequence[Hashable] = (), *, is_kept: bool = True
+    ) -> float:
+        """Notes a request that has ended, and returns the priority of its prompt.
+
+        ``is_kept`` says whether the pool has the answer, which then has the same priority.
+        """
         self.now += 1
         if len(self._prompts) == _HISTORY:
             self._forget(self._prompts.popleft())
-        length, known, turn = len(hashes), 0, 0
+        length, answer_size, turn = len(hashes), len(answer) if is_kept else 0, 0
         reused = (0, 0)
         self._sizes[self.now % _HISTORY] = 0
-        sample = next(filter(self._by_sample.__contains__, reversed(hashes)), None)
-        if sample is not None:
-            earlier = self._by_sample[sample]
-            known = earlier.samples[sample]
+        earlier, known = self._match(hashes)
+        if earlier is not None:
             reused = self._count_reuse(earlier, known)
             # A common system prompt alone does not make a next turn.
-            if 2 * known > length or (known > earlier.known and 2 * known >= earlier.length):
+            if 2 * known > length or earlier.is_turn_before(known):
                 turn = earlier.turn + 1
         # Samples are dense near the end, where the next turn usually branches off.
         ends = [length + 1 - (1 << bit) for bit in range(length.bit_length())]
         samples = {hashes[end - 1]: end for end in (*ends, known) if end}
-        prompt = _Prompt(self.now, length, known, turn, samples)
+        habit = self._answers.habit(earlier, known, hashes[known:])
+        # An answer's first block has few of its tokens, and a template may change its end.
+        sample = answer[len(answer) // 4] if answer else None
+        prompt = _Prompt(self.now, length, known, turn, samples, habit, sample)
+        self._answers.add(prompt, answer[:answer_size])
         self._prompts.append(prompt)
         self._by_sample.update(dict.fromkeys(samples, prompt))
         self._sizes[self.now % _HISTORY] = length + answer_size
@@ -210,8 +330,10 @@ class ReuseModel:
 
     def reset(self) -> None:
         """Forgets all prompts after the pool was emptied. Priorities keep rising."""
-        self._prompts.clear()
+        while self._prompts:
+            self._answers.forget(self._prompts.pop())
         self._by_sample.clear()
+        self._answers.dropped.clear()
         self.reuse = Reuse()
         self._judge = attrs.evolve(self._judge, reset_cost=0.0)
 
@@ -219,6 +341,14 @@ class ReuseModel:
         """Notes that KV memory was emptied, and the pool was not."""
         self._gpu_reset_at = self.now
         self._judge = self._judge.after_gpu_reset(was_exclusive=was_exclusive)
+
+    def _match(self, hashes: Sequence[Hashable]) -> tuple[_Prompt | None, int]:
+        """Returns the past prompt that shares the most hashes with a prompt, and about how many."""
+        sample = next(filter(self._by_sample.__contains__, reversed(hashes)), None)
+        if sample is None:
+            return None, 0
+        earlier = self._by_sample[sample]
+        return earlier, earlier.samples[sample]
 
     def _count_reuse(self, earlier: _Prompt, known: int) -> tuple[int, int]:
         """Returns how much of a prompt is reused for the first time, and its stack distance."""
@@ -238,3 +368,4 @@ class ReuseModel:
         for sample in prompt.samples:
             if self._by_sample.get(sample) is prompt:
                 del self._by_sample[sample]
+        self._answers.forget(prompt)

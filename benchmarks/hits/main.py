@@ -1,11 +1,12 @@
 # SPDX-License-Identifier: Apache-2.0
 """Replays a trace through real connectors, and counts the prompt tokens that vLLM computes.
 
-python -m benchmarks.hits TRACE [--agents 32] [--pools 0.5 1 2 4 8]
+python -m benchmarks.hits TRACE [--agents 32] [--pools 0.5 1 2 4 8] [--answers-back 1 0.5 0]
 """
 
 import argparse
 import importlib.metadata
+import itertools
 import json
 import logging
 from collections.abc import Sequence
@@ -21,7 +22,7 @@ _BASELINE: Final = "offloading"
 _DEFAULTS: Final = (_BASELINE, "umbp", "simple", "simple-lazy")
 _AGENT_REQUESTS: Final = 3000
 _PROMPT_TOKENS_MAX: Final = 256_000
-_ROW: Final = "{:>5}  {:<12}{:>9}{:>14}{:>11}{:>11}"
+_ROW: Final = "{:>7}{:>6}  {:<12}{:>9}{:>14}{:>11}{:>11}"
 
 
 def _parser() -> argparse.ArgumentParser:
@@ -30,6 +31,14 @@ def _parser() -> argparse.ArgumentParser:
     add("trace", type=Path, help="a CSV file, see benchmarks/README.md")
     add("--connectors", nargs="+", default=_DEFAULTS, choices=(*_DEFAULTS, "umbp-lru", "umbp-lazy"))
     add("--pools", nargs="+", type=float, default=(0.5, 1, 2, 4, 8), help="times the GPU's KV")
+    add(
+        "--answers-back",
+        nargs="+",
+        type=float,
+        default=(1,),
+        help="share of the conversations whose next prompt contains the answer (default: 1)",
+    )
+    add("--thinking-tokens", type=int, default=2048, help="added to the answers of the others")
     add("--agents", type=int, default=32, help="conversations at a time, with several streams")
     add("--requests", type=int, help=f"default: all of one stream, {_AGENT_REQUESTS} of several")
     add("--gpu-tokens", type=int, default=1_000_000, help="size of the GPU's KV cache")
@@ -47,11 +56,14 @@ def _traffic(given: argparse.Namespace) -> Traffic:
     if block <= 0 or block % 16:
         raise ConfigError(f"--block-tokens is {block}; give a multiple of 16")
     least = {"agents": 1, "requests": 1, "step_tokens": block, "gpu_tokens": 8 * block}
-    for name, minimum in least.items():
+    for name, minimum in (least | {"thinking_tokens": 0}).items():
         if (value := getattr(given, name)) is not None and value < minimum:
             raise ConfigError(f"--{name.replace('_', '-')} is {value}; give at least {minimum}")
     if min(given.pools) <= 0:
         raise ConfigError(f"--pools has {min(given.pools):g}; give sizes above 0")
+    for share in given.answers_back:
+        if not 0 <= share <= 1:
+            raise ConfigError(f"--answers-back has {share:g}; give shares from 0 to 1")
     if given.json and not given.json.parent.is_dir():
         raise ConfigError(f"--json is {given.json}; name a file in a folder that exists")
     tokens_max = min(_PROMPT_TOKENS_MAX, given.gpu_tokens // 2)
@@ -70,23 +82,27 @@ def _measure(given: argparse.Namespace, traffic: Traffic) -> dict[str, Any]:
     if len(traffic.streams) == 1:
         requests = min(given.requests or traffic.usable_count, traffic.usable_count)
     setup = Setup(given.gpu_tokens, given.step_tokens, requests, given.delay_steps)
-    print(_ROW.format("pool", "connector", "computed", f"/ {_BASELINE}", "GB stored", "GB loaded"))
+    heads = ("answers", "pool", "connector", "computed", f"/ {_BASELINE}", "GB stored", "GB loaded")
+    print(_ROW.format(*heads))
     runs = []
-    for pool in given.pools:
-        shares = {}
+    for back, pool in itertools.product(given.answers_back, given.pools):
+        played = attrs.evolve(traffic, answers_back=back, thinking_tokens=given.thinking_tokens)
+        shares, case = {}, {"answers_back": back, "pool": pool}
         for name in sorted(given.connectors, key=lambda one: one != _BASELINE):
             connector = CONNECTORS[name](int(pool * given.gpu_tokens / given.block_tokens))
             with settled_heap():
-                result = Replay(connector, traffic, setup).run()
-            runs.append({"pool": pool, "connector": name, **attrs.asdict(result)})
+                result = Replay(connector, played, setup).run()
+            runs.append({**case, "connector": name, **attrs.asdict(result)})
             share = shares[name] = result.computed / max(1, result.prompt)
             ratio = f"{share / shares[_BASELINE]:.3f}" if shares.get(_BASELINE) else ""
             sizes = (f"{n * given.token_bytes / 1e9:,.0f}" for n in (result.stored, result.loaded))
-            print(_ROW.format(f"{pool:g}x", name, f"{share:.2%}", ratio, *sizes), flush=True)
+            cells = (f"{back:.0%}", f"{pool:g}x", name, f"{share:.2%}", ratio, *sizes)
+            print(_ROW.format(*cells), flush=True)
     return {
         "trace": given.trace.name,
         "vllm": importlib.metadata.version("vllm"),
         **{name: getattr(given, name) for name in ("agents", "seed", "block_tokens")},
+        "thinking_tokens": given.thinking_tokens,
         **attrs.asdict(setup),
         "runs": runs,
     }

@@ -3,6 +3,7 @@
 
 To save time, one of the engine's blocks stands for one of the trace's larger blocks. Steps take no
 time. After its prompt, a request gets no token, so it keeps its blocks until its duration is over.
+Then it computes its whole answer at once, and ends.
 """
 
 import heapq
@@ -12,7 +13,6 @@ from collections.abc import Iterator
 from typing import Any, Final
 
 import attrs
-import numpy as np
 from vllm.v1.outputs import KVConnectorOutput
 from vllm.v1.request import RequestStatus
 
@@ -47,6 +47,13 @@ class Result:
     loaded: int
 
 
+def _tokens(blocks: list[int]) -> list[int]:
+    """Only a block's last token has its id, so that an answer can complete its prompt's block."""
+    tokens = [0] * (len(blocks) * BLOCK_TOKENS)
+    tokens[BLOCK_TOKENS - 1 :: BLOCK_TOKENS] = blocks
+    return tokens
+
+
 class Replay:
     """One run with one connector."""
 
@@ -62,12 +69,13 @@ class Replay:
             step_tokens=step_tokens,
             model_tokens=traffic.tokens_max // self._scale + BLOCK_TOKENS,
         )
-        self._engine = PlaneEngine(connector, shape)
+        self._engine = PlaneEngine(connector, shape, timed_hooks=())
         self._now_s = 0.0
         # A turn arrives, or the request with this id ends.
         self._events: list[tuple[float, int, Turn | str, Iterator[Turn]]] = []
         self._order = itertools.count()
         self._unstarted: dict[str, tuple[Turn, Iterator[Turn]]] = {}
+        self._last_tokens: dict[str, list[int]] = {}
         self._answers: deque[tuple[list[Any], set[str]]] = deque()
         self._started = self._prompt = self._computed = 0
         for client in traffic.clients():
@@ -96,16 +104,30 @@ class Replay:
                 raise RuntimeError(f"{len(self._unstarted)} requests never start")
             self._now_s, _, event, client = heapq.heappop(self._events)
             if isinstance(event, Turn):
-                rest = max(1, event.tokens // self._scale % BLOCK_TOKENS)
-                tokens = np.repeat(event.blocks, BLOCK_TOKENS).tolist() + [0] * rest
-                self._unstarted[self._engine.add_prompt(tokens).request_id] = event, client
+                self._add(event, client)
             else:
-                self._engine.scheduler.finish_requests(event, RequestStatus.FINISHED_STOPPED)
+                self._end(event)
                 self._expect(client)
-            # A connector may put a request off for a step without a transfer.
-            while self._step() or (self._unstarted and self._step()):
-                pass
-            self._engine.took_us.clear()
+            self._settle()
+
+    def _add(self, turn: Turn, client: Iterator[Turn]) -> None:
+        rest = max(1, turn.tokens // self._scale % BLOCK_TOKENS)
+        answer = _tokens(turn.answer)[rest:]
+        request = self._engine.add_prompt(_tokens(turn.blocks) + [0] * rest, len(answer) + 1)
+        self._unstarted[request.request_id] = turn, client
+        self._last_tokens[request.request_id] = answer
+
+    def _end(self, request_id: str) -> None:
+        scheduler = self._engine.scheduler
+        if answer := self._last_tokens.pop(request_id):
+            scheduler.requests[request_id].append_output_token_ids(answer)
+            self._settle()
+        scheduler.finish_requests(request_id, RequestStatus.FINISHED_STOPPED)
+
+    def _settle(self) -> None:
+        # A connector may put a request off for a step without a transfer.
+        while self._step() or (self._unstarted and self._step()):
+            pass
 
     def _expect(self, client: Iterator[Turn]) -> None:
         if (turn := next(client, None)) is not None:
@@ -123,12 +145,14 @@ class Replay:
         is_due = len(self._answers) > self._setup.delay_steps
         answers, received = self._answers.popleft() if is_due else ([], set())
         ids = list(output.num_scheduled_tokens)
-        self._computed += output.total_num_scheduled_tokens
-        for request_id in ids:
+        for request_id, count in output.num_scheduled_tokens.items():
+            request = scheduler.requests[request_id]
+            answered = max(0, request.num_computed_tokens - request.num_prompt_tokens)
+            self._computed += max(0, count - answered)
             if request_id in self._unstarted:
                 turn, client = self._unstarted.pop(request_id)
                 self._started += 1
-                self._prompt += scheduler.requests[request_id].num_prompt_tokens
+                self._prompt += request.num_prompt_tokens
                 self._after(turn.duration_s, request_id, client)
         result = KVConnectorOutput(
             kv_connector_worker_meta=answers[0] if answers else None,

@@ -18,6 +18,9 @@ PAUSE_S_MAX: Final = 300.0
 _TOKEN_S: Final = 0.02
 """Time for each token of an answer, if the trace has no durations."""
 
+_HASH_TOKENS: Final = 512
+"""Traces count shared tokens in blocks of up to this size."""
+
 
 @attrs.frozen
 class Row:
@@ -28,6 +31,7 @@ class Row:
     tokens: int
     back: int
     shared: int
+    answer_tokens: int = 0
 
 
 @attrs.frozen
@@ -38,6 +42,8 @@ class Turn:
     duration_s: float
     tokens: int
     blocks: list[int]
+    answer: list[int] = attrs.field(factory=list)
+    keeps_answer: bool = True
 
 
 def read_streams(path: Path) -> list[list[Row]]:
@@ -67,18 +73,24 @@ def _row(line: dict[str, str], earlier: int) -> Row:
     if not 0 <= back <= earlier:
         raise ValueError(f"back is {back}, but the stream has {earlier} earlier rows")
     duration_s = float(line["duration_s"]) or 0.1 + output * _TOKEN_S
-    return Row(float(line["time_s"]), duration_s, tokens, back, min(shared, tokens))
+    return Row(float(line["time_s"]), duration_s, tokens, back, min(shared, tokens), output)
 
 
 @attrs.frozen
 class Traffic:
-    """A trace, without prompts over ``tokens_max``. ``agents`` play several streams at once."""
+    """A trace, without prompts over ``tokens_max``. ``agents`` play several streams at once.
+
+    The share ``answers_back`` of the conversations have each answer in their next prompt. The
+    others never do, and their answers are longer by ``thinking_tokens``.
+    """
 
     streams: Sequence[Sequence[Row]]
     block_tokens: int
     tokens_max: int
     agents: int
     seed: int
+    answers_back: float = 1.0
+    thinking_tokens: int = 0
 
     @property
     def usable_count(self) -> int:
@@ -103,10 +115,21 @@ class Traffic:
             rows, first = rng.choice(self.streams), 0
 
     def _turns(self, rows: Sequence[Row], ids: Iterator[int]) -> Iterator[Turn]:
-        prompts: list[list[int]] = []
+        turns: list[Turn] = []
+        size, rng = self.block_tokens, random.Random(f"{self.seed} {rows[0]}")
         for row in rows:
-            blocks = prompts[-row.back][: row.shared // self.block_tokens] if row.back else []
-            blocks += itertools.islice(ids, row.tokens // self.block_tokens - len(blocks))
-            prompts.append(blocks)
+            before = turns[-row.back] if row.back else None
+            blocks = before.blocks[: row.shared // size] if before else []
+            keeps = rng.random() < self.answers_back
+            if before and (len(self.streams) > 1 or 2 * row.shared > before.tokens):
+                keeps = before.keeps_answer
+            # A trace has no hashes of answers. A next turn has the whole prompt before it.
+            if before and before.keeps_answer and row.shared > before.tokens - _HASH_TOKENS:
+                blocks = (before.blocks + before.answer)[: row.tokens // size]
+            blocks += itertools.islice(ids, row.tokens // size - len(blocks))
+            end = row.tokens + row.answer_tokens + (0 if keeps else self.thinking_tokens)
+            count = max(0, min(end, self.tokens_max) // size - len(blocks))
+            answer = list(itertools.islice(ids, count))
+            turns.append(Turn(row.time_s, row.duration_s, row.tokens, blocks, answer, keeps))
             if row.tokens <= self.tokens_max:
-                yield Turn(row.time_s, row.duration_s, row.tokens, blocks)
+                yield turns[-1]

@@ -77,6 +77,20 @@ def _pasted(name: str) -> tuple[str]:
 
 MUTANTS: Final = (
     Mutant(
+        "answers are stored although they never come back",
+        "umbp/connector/scheduler/admission.py",
+        "if self.keeps_answer(request) else",
+        "if True else",
+        ("tests/cases/test_answers.py",),
+    ),
+    Mutant(
+        "an answer that the next turn lacks keeps the priority of its prompt",
+        "umbp/connector/scheduler/exclusive.py",
+        'RefreshPlan.of("", PrefixUse.SPARE, hashes, ranges)',
+        'RefreshPlan.of("", PrefixUse.SPARE, hashes, [])',
+        ("tests/cases/test_answers.py",),
+    ),
+    Mutant(
         "a restore ends where vLLM finds no next chunk",
         "umbp/connector/groups.py",
         "hashed -= hashed % size",

@@ -83,9 +83,10 @@ class NothingLost(Watcher):
                 self.judged.add(request)
 
     def _unstored_hashes(self, request: SimRequest) -> list[bytes]:
-        """Returns the hashes of the KV that the client or the options keep from the pool."""
+        """Returns the hashes of the KV that the client, the options or umbp keep from the pool."""
         source, hashes = request.source, request.source.block_hashes
-        stores_answers = self.engine.options.save_decode_cache
+        has_left = self.engine.connector.scheduler_side._prefixes.has_left_answers
+        stores_answers = self.engine.options.save_decode_cache and not has_left
         count = len(hashes if stores_answers else self._prompt_hashes(request))
         if (limit := (source.kv_transfer_params or {}).get("max_offload_tokens")) is not None:
             count = min(count, limit // self._rules.hash_tokens)

@@ -27,6 +27,29 @@ def test_only_an_exclusive_pool_holds_a_cycle_that_is_larger_than_itself(tmp_pat
     assert {(run["stored"], run["loaded"]) for run in runs if run["pool"] == 4} == {(0, 48 * 256)}
 
 
+@pytest.mark.shared
+def test_answers_take_room_and_may_come_back(tmp_path):
+    """Twenty conversations take five turns, each with two new blocks and four of answer."""
+    trace, results = tmp_path / "trace.csv", tmp_path / "results.json"
+    rows = (
+        f"0,{n},0.5,{33 + n // 20 * 96},64,{20 * (n >= 20)},{max(0, 33 + (n // 20 - 1) * 96)}\n"
+        for n in range(100)
+    )
+    trace.write_text(HEADER + "".join(rows))
+    options = "--gpu-tokens 1024 --block-tokens 16 --step-tokens 64 --pools 20 --answers-back 1 0 "
+    options += "--thinking-tokens 32 --connectors umbp offloading"
+    assert main([str(trace), "--json", str(results), *options.split()]) == 0
+    runs = {
+        (one["answers_back"], one["connector"]): one
+        for one in json.loads(results.read_text())["runs"]
+    }
+    computed = {case: run["computed"] / 80 for case, run in runs.items()}
+    assert computed.pop((1, "umbp")) == 33
+    assert set(computed.values()) == {97}
+    # The answers of the first turn after the warm-up are stored until eight were dropped.
+    assert runs[0, "umbp"]["stored"] - runs[0, "offloading"]["stored"] <= 8 * 96
+
+
 @pytest.mark.parametrize(
     ("content", "message"),
     [("", "has no requests"), ("a,b\n1,2\n", "line 2"), (HEADER + "0,0,0,9,1,3,0\n", "back is 3")],

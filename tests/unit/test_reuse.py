@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""The model of reuse: the priorities of prompts, and when a pool is too small."""
+"""The model of reuse: priorities, which answers to store, and when a pool is too small."""
 
 import pytest
 
@@ -89,3 +89,111 @@ def test_an_old_model_is_bounded_and_still_measures_distances(monkeypatch):
     assert not model.is_exclusive
     cycle(model, 42, 10)
     assert model.is_exclusive
+
+
+class Talk:
+    """A conversation. Its next prompt has the last answer if it ``continues``."""
+
+    def __init__(self, model, name, start=()):
+        self.model, self.name = model, name
+        self.hashes, self.answer = [*start, *prompt(name, 4)], []
+
+    def turn(self, *, continues=False, question=2, answer=8):
+        """Returns whether the turn's answer is stored."""
+        kept = self.answer if continues else []
+        self.hashes = [*self.hashes, *kept, *prompt(object(), question)]
+        self.answer = prompt(object(), answer)
+        keeps = self.model.keeps_answer(self.hashes)
+        self.model.observe(self.hashes, self.answer, is_kept=keeps)
+        return keeps
+
+
+def talks(model, count, turns, start=(), **how):
+    """Lets new conversations take turns. Returns how many answers each round has stored."""
+    all_talks = [Talk(model, object(), start) for _ in range(count)]
+    return [sum(talk.turn(**how) for talk in all_talks) for _ in range(turns)]
+
+
+@pytest.mark.parametrize("system", [[], prompt("system", 100)])
+@pytest.mark.parametrize("answer", [1, 8])
+def test_only_answers_that_come_back_are_stored(system, answer):
+    model = ReuseModel(100, 100)
+    assert talks(model, 200, 4, system, continues=True, answer=answer) == [200] * 4
+    assert talks(ReuseModel(100, 100), 40, 4, system, answer=answer)[2:] == [0, 0]
+
+
+def test_each_conversation_of_a_mix_keeps_its_habit():
+    model = ReuseModel(100, 100)
+    mix = [(Talk(model, number), number % 3 == 0) for number in range(60)]
+    for _ in range(3):
+        stored = [talk.turn(continues=is_agent) for talk, is_agent in mix]
+    assert stored == [is_agent for _, is_agent in mix]
+    # With large blocks, a turn may add no hash.
+    for _ in range(3):
+        assert [talk.turn(continues=one, question=0, answer=one) for talk, one in mix] == stored
+
+
+def test_the_model_learns_again_from_answers_that_were_not_stored():
+    model = ReuseModel(100, 100)
+    talks(model, 100, 3)
+    assert talks(model, 20, 2, continues=True) == [0, 20]
+    assert talks(model, 20, 2, continues=True) == [20, 20]
+
+
+def test_a_few_edits_are_no_habit():
+    assert talks(ReuseModel(100, 100), 1, 8) == [1] * 8
+
+
+def test_answers_are_stored_if_they_often_come_back_after_a_drop():
+    """An agent's template drops its reasoning whenever the user speaks."""
+    model = ReuseModel(100, 100)
+    agents = [Talk(model, number) for number in range(20)]
+    stored = [sum(one.turn(continues=turn % 3 != 2) for one in agents) for turn in range(9)]
+    assert stored[3:] == [20] * 6
+
+
+def test_the_rollouts_of_one_prompt_do_not_drop_each_other():
+    model = ReuseModel(100, 1000)
+    for name in range(50):
+        rollouts = [Talk(model, name) for _ in range(4)]
+        assert all(one.turn(question=0) for one in rollouts)
+        assert all(one.turn(continues=True) for one in rollouts)
+    assert not model.take_dropped()
+
+
+def test_traffic_without_next_turns_stops_storing_answers():
+    model = ReuseModel(100, 100)
+    assert talks(model, 900, 1) == [900]
+    talks(model, 100, 1)
+    assert talks(model, 100, 1) == [0]
+
+
+def test_answers_stay_if_most_next_turns_go_to_other_engines():
+    model = ReuseModel(100, 100)
+    for _ in range(100):
+        assert talks(model, 30, 1) == [30]
+        talks(model, 1, 2, continues=True)
+
+
+def test_a_lookup_that_is_repeated_counts_once():
+    model = ReuseModel(100, 100)
+    talk = Talk(model, "chat")
+    talk.turn()
+    assert all(model.keeps_answer([*talk.hashes, "question"]) for _ in range(100))
+    assert model.take_dropped() == [(1, talk.answer)]
+
+
+def test_the_part_of_an_answer_that_came_back_is_not_dropped():
+    model = ReuseModel(100, 100)
+    model.observe(prompt(1), answer := prompt("answer", 12))
+    model.keeps_answer([*prompt(1), *answer[:2], "question"])
+    assert model.take_dropped() == [(1, answer[2:])]
+
+
+def test_the_model_remembers_no_more_answers_than_the_pool_holds(monkeypatch):
+    monkeypatch.setattr(reuse, "_HISTORY", 64)
+    model = ReuseModel(100, 20)
+    talks(model, 100, 1)
+    assert (len(model._answers._stored), len(model._answers._by_hash)) == (2, 64)
+    model.reset()
+    assert not model._answers._by_hash

@@ -73,8 +73,8 @@ class ConnectorOptions:
     )
     save_decode_cache: bool = option(
         True,
-        help="Store answers, too, so that the next turn of a conversation restores prompt and "
-        "answer. If false, umbp stores only prompts.",
+        help="Store the answers that are likely to come back in the next turn of a "
+        "conversation. If false, umbp stores only prompts.",
     )
     lazy_offload: bool = option(
         False,

@@ -2,16 +2,19 @@
 """Finds the hits of pools of all sizes in one pass, by stack distances (Mattson et al., 1970).
 
 The pool evicts the lowest priority first, and priorities do not depend on its size. So a block is a
-hit if the blocks with a higher priority leave room for it. ``umbp.reuse`` gives the priorities and
-decides when a pool is exclusive, as in an engine. Then blocks on the GPU take no room.
+hit if the blocks with a higher priority leave room for it. ``umbp.reuse`` gives the priorities,
+chooses the answers to store, and decides when a pool is exclusive, as in an engine. Then blocks on
+the GPU take no room.
 
 The result is an estimate, because a real pool forgets the priority of a block that it evicts, and
 takes time to change its mode. Tests compare it with ``replay``.
 """
 
 import itertools
+import math
 from array import array
 from collections.abc import Iterator, Sequence
+from typing import NamedTuple
 
 import numpy as np
 
@@ -19,6 +22,18 @@ from umbp.backends.base import Int64Array
 from umbp.reuse import Reuse, ReuseModel, SizeJudge
 from umbp.sizing.gpu import PrefixCache, unshared_blocks
 from umbp.sizing.log import Log, PackedKeys, Progress, quiet, tracked
+
+
+class _Lesson(NamedTuple):
+    """What ``umbp.reuse`` makes of a request.
+
+    ``dropped`` has the answers that it shows to be useless: their request, and their last blocks.
+    """
+
+    priority: float
+    reuse: Reuse
+    stored_blocks: int
+    dropped: Sequence[tuple[int, int]] = ()
 
 
 class _Counts:
@@ -64,10 +79,11 @@ class HitCurve:
         self._block_tokens = log.block_tokens
         self._gpu_blocks = gpu_tokens // log.block_tokens
         blocks, self.block_count = numbered_blocks(log)
+        lessons = list(_lessons(log, blocks, progress))
         if is_lru:
-            ranks, self._reuses = list(range(len(blocks), 0, -1)), [Reuse()] * len(blocks)
-        else:
-            ranks, self._reuses = _ranks(log, blocks, progress)
+            lessons = [_Lesson(0, Reuse(), one.stored_blocks) for one in lessons]
+        order = np.argsort([one.priority for one in lessons], kind="stable")
+        ranks, self._lessons = (len(order) - np.argsort(order)).tolist(), lessons
         found, self.pool_count = iter(blocks), max(engines, default=0) + 1
         if engines:
             originals, original_count = blocks, self.block_count
@@ -80,7 +96,10 @@ class HitCurve:
         for index, request in enumerate(tracked(log.requests, "replaying the pools", progress)):
             for run in self._runs(stack, next(found)[: log.reusable_blocks(request)], hits[index]):
                 runs.extend((index, *run))
+            for earlier, count in lessons[index].dropped:
+                self._drop(stack, blocks[earlier][-count:])
             self._use(stack, index, blocks[index], ranks[index])
+        self.block_count = stack.stored_count
         self._requests, self._lengths, self._inclusive, self._exclusive = (
             np.array(runs, dtype=np.int64).reshape(-1, 4).T
         )
@@ -93,9 +112,9 @@ class HitCurve:
     def restored_tokens(self, pool_blocks: int) -> int:
         pool_blocks = min(pool_blocks, self.block_count * self.pool_count)
         judge, modes = SizeJudge(self._gpu_blocks, pool_blocks), []
-        for reuse in self._reuses:
+        for lesson in self._lessons:
             modes.append(judge.is_exclusive)
-            judge.observe(reuse)
+            judge.observe(lesson.reuse)
         distances = np.where(np.array(modes)[self._requests], self._exclusive, self._inclusive)
         spare_blocks = (pool_blocks - distances) // self.pool_count  # A run lies in one pool.
         return int(self._part_in_pool(spare_blocks).sum()) * self._block_tokens
@@ -104,7 +123,10 @@ class HitCurve:
         return list(stack.distances(blocks, hit))
 
     def _use(self, stack: "Stack", index: int, blocks: Int64Array, rank: int) -> None:
-        stack.use(blocks, rank)
+        stack.use(blocks, rank, self._lessons[index].stored_blocks)
+
+    def _drop(self, stack: "Stack", blocks: Int64Array) -> None:
+        stack.drop(blocks)
 
     def _part_in_pool(self, spare_blocks: Int64Array) -> Int64Array:
         """Returns how much of each run a pool holds that has this room beyond its distance."""
@@ -115,6 +137,7 @@ class Stack:
     """All blocks so far, in the order of eviction. Each has the best rank of its requests."""
 
     def __init__(self, block_count: int, rank_count: int, gpu_blocks: int) -> None:
+        self.stored_count = 0
         self._unseen = rank_count + 1
         self._ranks = np.full(block_count, self._unseen, dtype=np.int32)
         self._gpu: PrefixCache[int] = PrefixCache(gpu_blocks)
@@ -132,9 +155,11 @@ class Stack:
                 inclusive = int(self.counts.before(rank)) + on_gpu
                 yield end - begin - on_gpu, inclusive, int(self._off_gpu.before(rank))
 
-    def use(self, blocks: Int64Array, new_rank: int) -> None:
-        listed = blocks.tolist()
+    def use(self, blocks: Int64Array, new_rank: int, stored: int) -> None:
+        """Runs a request. The GPU gets all its blocks, and the pool the first ``stored``."""
+        listed, blocks = blocks.tolist(), blocks[:stored]
         on_gpu, kept = self._gpu.hit(listed), 0
+        self.stored_count += int(np.count_nonzero(self._ranks[blocks] == self._unseen))
         for rank, begin, end in self._runs(blocks):
             if end > on_gpu:
                 self._off_gpu.add(rank, max(begin, on_gpu) - end)
@@ -144,10 +169,19 @@ class Stack:
                 self.counts.add(rank, begin - end)
         self._ranks[blocks[kept:]] = new_rank
         self.counts.add(new_rank, len(blocks) - kept)
-        for rank, begin, end in self._runs(self._gpu.use(listed)):
+        evicted = np.array(self._gpu.use(listed), dtype=np.int64)
+        for rank, begin, end in self._runs(evicted[self._ranks[evicted] != self._unseen]):
             self._off_gpu.add(rank, end - begin)
 
-    def _runs(self, blocks: Int64Array | list[int]) -> Iterator[tuple[int, int, int]]:
+    def drop(self, blocks: Int64Array) -> None:
+        """Takes the end of a request out of the pool."""
+        on_gpu = self._gpu.hit(blocks.tolist())
+        for rank, begin, end in self._runs(blocks):
+            self.counts.add(rank, begin - end)
+            self._off_gpu.add(rank, min(max(begin, on_gpu) - end, 0))
+        self._ranks[blocks] = self._unseen
+
+    def _runs(self, blocks: Int64Array) -> Iterator[tuple[int, int, int]]:
         """Yields (rank, begin, end) for neighbours of one rank, up to the first new block."""
         end = 0
         for rank, run in itertools.groupby(self._ranks[blocks].tolist()):
@@ -184,16 +218,13 @@ def _newest_copies(
         newest[original] = own
 
 
-def _ranks(
-    log: Log, blocks: Sequence[Int64Array], progress: Progress
-) -> tuple[list[int], list[Reuse]]:
-    """Returns the rank of each request's priority, and what the request has reused."""
-    model, priorities, reuses = ReuseModel(0, 0), [], []
+def _lessons(log: Log, blocks: Sequence[Int64Array], progress: Progress) -> Iterator[_Lesson]:
+    model = ReuseModel(0, math.inf)
     for request, own in zip(
         tracked(log.requests, "ranking prompts", progress), blocks, strict=True
     ):
         prompt = own[: request.prompt_tokens // log.block_tokens].tolist()
-        priorities.append(model.observe(prompt, len(own) - len(prompt)))
-        reuses.append(model.reuse)
-    ranks = len(priorities) - np.argsort(np.argsort(priorities, kind="stable"))
-    return ranks.tolist(), reuses
+        is_kept = model.keeps_answer(prompt)
+        priority = model.observe(prompt, own[len(prompt) :].tolist(), is_kept=is_kept)
+        dropped = [(one.number - 1, len(one.hashes)) for one in model.take_dropped()]
+        yield _Lesson(priority, model.reuse, len(own if is_kept else prompt), dropped)

@@ -6,7 +6,7 @@ It makes the calls that the connector makes in an engine, for one request at a t
 
 import itertools
 from collections.abc import Sequence
-from typing import Final
+from typing import Final, cast
 
 from umbp.backends.base import Prefix, PrefixUse
 from umbp.backends.cache.base import Chain
@@ -71,7 +71,13 @@ class _Pool:
         """Runs a request that has ``hit`` blocks on the GPU, and computes from ``resumed``."""
         model, touch, deferred = self._model, self._manager.touch, self._deferred
         is_exclusive, defers = model.is_exclusive, model.is_too_small
-        has_lost = False
+        has_lost, keeps_answer = False, model.keeps_answer(keys[:prompt_end])
+        on_gpu, keys = keys, keys if keeps_answer else keys[:prompt_end]
+        for dropped in model.take_dropped():
+            answer = cast("Sequence[bytes]", dropped.hashes)
+            touch(Prefix(answer, PrefixUse.SPARE))
+            for key in answer:
+                deferred.pop(key, None)
         if is_exclusive:
             touch(Prefix(keys[:resumed], PrefixUse.SPARE))
         elif hit:
@@ -80,12 +86,12 @@ class _Pool:
             self._store(keys, resumed, prompt_end)
             self._store(keys, 0, hit if has_lost else 0)
             self._store(keys, prompt_end, len(keys))
-        priority = model.observe(keys[:prompt_end], len(keys) - prompt_end)
+        priority = model.observe(keys[:prompt_end], on_gpu[prompt_end:], is_kept=keeps_answer)
         touch(Prefix(keys, PrefixUse.SPARE if is_exclusive else PrefixUse.IDLE, priority=priority))
         for key in keys if is_exclusive else deferred.keys() & keys:
             deferred[key] = max(priority, deferred.get(key, priority))
-        dropped = filter(deferred.__contains__, self._gpu.use(keys))
-        for earned, run in itertools.groupby(dropped, deferred.pop):
+        evicted = filter(deferred.__contains__, self._gpu.use(on_gpu))
+        for earned, run in itertools.groupby(evicted, deferred.pop):
             due = list(run)[::-1]
             self._store(due, 0, len(due))
             touch(Prefix(due, PrefixUse.IDLE, priority=earned))

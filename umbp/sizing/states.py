@@ -3,7 +3,8 @@
 
 Such a prompt resumes only where a state was kept. vLLM keeps one near the end of each prompt, and
 one where a prompt leaves a prefix whose attention blocks are on the GPU. umbp stores these, and the
-state after each block of an answer. Sizes are in blocks of the log, and need not be whole.
+state after each block of an answer that it keeps. Sizes are in blocks of the log, and need not be
+whole.
 """
 
 import math
@@ -92,8 +93,11 @@ class StateCurve(HitCurve):
         self._unshared = unshared_blocks(log, gpu_tokens)
         # The rank and the size of the states after a block.
         self._kept: dict[int, tuple[int, float]] = {}
+        self._dropped_size = 0.0
         super().__init__(log, hits, gpu_tokens, progress, is_lru=is_lru, engines=engines)
-        self.block_count += math.ceil(sum(size for _, size in self._kept.values()))
+        self.block_count += math.ceil(
+            self._dropped_size + sum(one[1] for one in self._kept.values())
+        )
 
     def _runs(self, stack: Stack, blocks: Int64Array, hit: int) -> list[tuple[int, int, int]]:
         listed = blocks.tolist()
@@ -111,8 +115,8 @@ class StateCurve(HitCurve):
 
     def _use(self, stack: Stack, index: int, blocks: Int64Array, rank: int) -> None:
         super()._use(stack, index, blocks, rank)
-        listed = blocks.tolist()
-        used = {listed[end - 1]: size for end, size in self._states[index].items()}
+        listed, states = blocks[: self._lessons[index].stored_blocks].tolist(), self._states[index]
+        used = {listed[end - 1]: size for end, size in states.items() if end <= len(listed)}
         if (resumed := next(filter(self._kept.__contains__, reversed(listed)), None)) is not None:
             used[resumed] = 0
         for block, new_size in used.items():
@@ -120,6 +124,13 @@ class StateCurve(HitCurve):
             self._kept[block] = min(rank, old_rank), max(new_size, old_size)
             stack.counts.add(old_rank, -old_size)
             stack.counts.add(*self._kept[block])
+
+    def _drop(self, stack: Stack, blocks: Int64Array) -> None:
+        super()._drop(stack, blocks)
+        for block in self._kept.keys() & blocks.tolist():
+            rank, size = self._kept.pop(block)
+            stack.counts.add(rank, -size)
+            self._dropped_size += size
 
     def _part_in_pool(self, spare_blocks: Int64Array) -> Int64Array:
         return np.where(spare_blocks >= 0, self._lengths, 0)

@@ -33,3 +33,21 @@ def test_the_states_of_old_turns_need_no_room():
     assert curve.block_count == 11 + 11 * 5
     assert curve.restored_tokens(10 + 2 * 5) == curve.unlimited_tokens == 55 * 16
     assert curve.restored_tokens(9 + 2 * 5) == 45 * 16
+
+
+def test_answers_that_never_come_back_soon_need_no_room_for_blocks_or_states():
+    prompts = [[100 * user + at for at in range(end)] for end in (2, 3, 4) for user in range(20)]
+    plain = log_of(prompts)
+    thinking = log_of([[*ids, 10_000 + 2 * n, 10_001 + 2 * n] for n, ids in enumerate(prompts)])
+    requests = [
+        attrs.evolve(whole, prompt_tokens=request.prompt_tokens)
+        for request, whole in zip(plain.requests, thinking.requests, strict=True)
+    ]
+    sizes = attrs.evolve(SIZES, keeps_answer_states=True)
+    without, with_them = (
+        StateCurve(*keep_states(log, sizes, 0), 0)
+        for log in (plain, attrs.evolve(thinking, requests=requests))
+    )
+    # Answers are stored until the eighth is dropped. Each has two blocks and two states.
+    assert with_them.block_count == without.block_count + (20 + 7) * 2 * (1 + 5)
+    assert with_them.restored_tokens(with_them.block_count) == without.unlimited_tokens > 0

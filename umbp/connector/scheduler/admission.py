@@ -2,6 +2,7 @@
 """Tells the core which requests vLLM has given blocks, and plans their loads."""
 
 import logging
+from collections.abc import Callable
 
 import attrs
 
@@ -35,6 +36,7 @@ class AdmissionOptions:
     lookup_async: bool = False
     store: bool = True
     save_decode_cache: bool = True
+    keeps_answer: Callable[[Request], bool] = lambda _: True
     # False if umbp cannot make a request start again, as it must after a load for another adapter.
     loads_adapters: bool = True
 
@@ -48,7 +50,8 @@ class AdmissionOptions:
             return 0
         end = request.num_prompt_tokens
         if self.save_decode_cache:
-            end += request.max_tokens
+            # After a preemption, the answer so far has come back, and may do so again.
+            end = end + request.max_tokens if self.keeps_answer(request) else request.num_tokens
         if request.kv_transfer_params:
             end = min(end, facts.token_limit(request, "max_offload_tokens"))
         return end

@@ -8,7 +8,7 @@ to evict a block, and whether its cache was reset. docs/eviction.md gives the ru
 import itertools
 import logging
 from collections.abc import Iterator, Sequence
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
 import numpy as np
 
@@ -16,7 +16,7 @@ from umbp.backends.base import PrefixUse
 from umbp.connector.groups import GroupRules
 from umbp.connector.metadata import RefreshPlan
 from umbp.connector.scheduler.lazy import LazyStores
-from umbp.connector.scheduler.views import BlockTable
+from umbp.connector.scheduler.views import BlockTable, Request
 from umbp.fsm import LeasePart
 from umbp.reuse import ReuseModel
 
@@ -85,10 +85,31 @@ class ExclusiveMode:
         self._priorities = np.full(blocks, np.nan)
         self._places = np.zeros(blocks, dtype=np.int64)
 
-    def observe(self, hashes: Sequence[bytes], prompt_tokens: int, table: BlockTable) -> float:
+    def keeps_answer(self, request: Request) -> bool:
+        """Returns whether the answer to a request is likely enough to come back."""
+        keeps = self._model.keeps_answer(self._prompt(request))
+        self._give_up_answers()
+        return keeps
+
+    def _give_up_answers(self) -> None:
+        groups = self._rules.groups
+        for dropped in self._model.take_dropped():
+            hashes = cast("Sequence[bytes]", dropped.hashes)
+            ranges = [(group.index, 0, len(hashes), 1) for group in groups]
+            self._plans.append(RefreshPlan.of("", PrefixUse.SPARE, hashes, ranges))
+            if self._lazy is not None and self._lazy.has_notes:
+                self._lazy.forget(hashes, groups)
+
+    def _prompt(self, request: Request) -> Sequence[bytes]:
+        return request.block_hashes[: request.num_prompt_tokens // self._rules.hash_tokens]
+
+    def observe(self, request: Request, store_end_tokens: int, table: BlockTable) -> float:
         """Notes a request that ends, and returns its priority."""
-        prompt = hashes[: prompt_tokens // self._rules.hash_tokens]
-        priority = self._model.observe(prompt, len(hashes) - len(prompt))
+        prompt = self._prompt(request)
+        answer = request.block_hashes[len(prompt) :]
+        is_kept = store_end_tokens >= len(request.block_hashes) * self._rules.hash_tokens
+        priority = self._model.observe(prompt, answer, is_kept=is_kept)
+        self._give_up_answers()
         if self._gpu is None or self._gpu.has_evicted():
             return priority
         # Until vLLM evicts, the pool only insures against a reset, and stays plain LRU.

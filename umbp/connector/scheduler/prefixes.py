@@ -5,6 +5,7 @@ docs/eviction.md explains the refreshes of a request, and the exclusive mode.
 """
 
 import itertools
+import logging
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final
 
@@ -27,6 +28,8 @@ from umbp.fsm import (
     TransferLease,
 )
 from umbp.fsm.refreshes import PER_STEP
+
+logger = logging.getLogger(__name__)
 
 _CHECK_LIFETIME_S: Final = 5.0
 """How long after a hit in KV memory the workers may report that the pool lacks its blocks."""
@@ -74,7 +77,7 @@ class Prefixes:
         self._epoch = core.epoch
         per_unit = core.limits.blocks_per_unit
         self._mode = ExclusiveMode(rules, block_pool, lazy, pool_blocks, per_unit)
-        self.is_exclusive = False
+        self.is_exclusive = self.has_left_answers = False
         self._full = [group for group in rules.groups if group.is_full]
         self._plans: list[RefreshPlan] = []
         self._admitted: dict[RequestContext, _Admitted] = {}
@@ -82,6 +85,18 @@ class Prefixes:
         self._new_checks: list[_CheckedHit] = []
 
     # ------------------------------------------------------------ the life of a request
+
+    def keeps_answer(self, request: Request) -> bool:
+        """Returns whether to store the answer to a request that is looked up."""
+        self._follow_epoch()
+        keeps = self._mode.keeps_answer(request)
+        if not (keeps or self.has_left_answers):
+            self.has_left_answers = True
+            logger.info(
+                "later prompts lack many answers, as with reasoning models, so umbp now stores "
+                "only the answers that are likely to come back"
+            )
+        return keeps
 
     def finished(self, context: RequestContext, table: BlockTable) -> None:
         """Ranks a request that ends. Call this after its last store is planned."""
@@ -93,8 +108,7 @@ class Prefixes:
             return
         # A request with a synchronous load may end before the core hears of the load's end.
         admitted = self._admitted.setdefault(context, _Admitted(context.planned_tokens))
-        hashes = request.block_hashes
-        admitted.priority = self._mode.observe(hashes, request.num_prompt_tokens, table)
+        admitted.priority = self._mode.observe(request, context.store_end_tokens, table)
         self._choose_mode()
         admitted.is_spare = self._defer_again(context, table)
         self._mode.rank_blocks(table, context.local_tokens, admitted.priority)

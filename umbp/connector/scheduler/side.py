@@ -160,6 +160,7 @@ class SchedulerSide:
             clock=self._clock,
         )
         self._rules, self._pins = rules, BlockPins(block_pool)
+        self._options = attrs.evolve(self._options, keeps_answer=self._prefixes.keeps_answer)
         self._driver = CoreDriver(
             core,
             self._clock,

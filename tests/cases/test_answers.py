@@ -1,0 +1,151 @@
+# SPDX-License-Identifier: Apache-2.0
+"""umbp stores and keeps the answers that come back, on vLLM's scheduler with the real pool."""
+
+import contextlib
+import random
+
+import managers
+import pytest
+from waiting import until
+
+from umbp.keys import PREFIX_BYTES
+from umbp.sim.engine import SimEngine
+from umbp.sim.models import EngineOptions, ModelKind, sim_model
+from umbp.sim.releases import vllm_is_before
+from umbp.sim.site import SimWorld
+
+pytestmark = pytest.mark.usefixtures("quiet_simulation")
+
+QUESTION, ANSWER = 8, 24
+"""Tokens. Both are whole blocks in all kinds of models."""
+
+
+@pytest.fixture
+def start(tmp_path_factory):
+    with contextlib.ExitStack() as stack:
+
+        def start(kind=ModelKind.DENSE, blocks=400, **pool):
+            pool = {"total_capacity_bytes": 1 << 24, **pool}
+            options = EngineOptions(
+                kind=kind,
+                num_blocks=blocks,
+                max_tokens=192,
+                step_tokens=256,
+                save_decode_cache=True,
+                lookup_timeout_ms=30_000,
+                timeout_ms=30_000,
+                real_pool=(("socket_dir", str(tmp_path_factory.mktemp("s"))), *pool.items()),
+            )
+            return stack.enter_context(contextlib.closing(SimEngine(SimWorld(sim_model(options)))))
+
+        yield start
+
+
+class Users:
+    """Conversations whose prompts end one token after a block."""
+
+    def __init__(self, engine, count, seed=0):
+        self.engine, self.random = engine, random.Random(seed)
+        self.prompts = [self.words(2 * QUESTION + 1) for _ in range(count)]
+        self.answers = []
+
+    def words(self, count):
+        return self.random.choices(range(3, 500), k=count)
+
+    def ask(self, answer=ANSWER):
+        """Returns how many tokens the pool has restored for each prompt, on average."""
+        before = self.engine.counters()["tokens_restored"]
+        requests = [self.engine.add(prompt, answer) for prompt in self.prompts]
+        self.engine.drain()
+        self.answers = [list(one.source.output_token_ids) for one in requests]
+        return (self.engine.counters()["tokens_restored"] - before) / len(requests)
+
+    def go_on(self, *, continues, is_evicted=True, answer=ANSWER):
+        """Takes a turn. Returns how many tokens of the last turn the pool has not restored."""
+        for prompt, said in zip(self.prompts, self.answers, strict=True):
+            prompt.extend(said * continues + self.words(QUESTION))
+        if is_evicted:
+            self.engine.forget()
+        return len(self.prompts[0]) - QUESTION - 1 - self.ask(answer)
+
+
+def taught(engine):
+    """Returns chats that have dropped enough answers."""
+    chats = Users(engine, 8)
+    chats.ask()
+    assert chats.go_on(continues=False) == 0
+    return chats
+
+
+def stored_bytes(engine):
+    return engine.counters()["bytes_stored"]
+
+
+@pytest.mark.parametrize("kind", [ModelKind.DENSE, ModelKind.WINDOW, ModelKind.HYBRID])
+def test_agents_keep_their_answers_beside_chats_that_store_none(start, kind):
+    engine = start(kind)
+    chats, agents = taught(engine), Users(engine, 2, seed=1)
+    agents.ask()
+    for _ in range(2):
+        lost = agents.go_on(continues=True)
+        # These releases keep no recurrent state of an answer.
+        assert lost == (ANSWER if kind is ModelKind.HYBRID and vllm_is_before(0, 35) else 0)
+    sizes = []
+    for answer in (1, ANSWER):
+        before = stored_bytes(engine)
+        assert chats.go_on(continues=False, answer=answer) == 0
+        sizes.append(stored_bytes(engine) - before)
+    assert sizes[0] == sizes[1] > 0
+
+
+@pytest.mark.parametrize("is_evicted", [True, False])
+def test_chats_that_begin_to_continue_lose_one_answer_at_most(start, is_evicted):
+    engine = start()
+    chats = taught(engine)
+    chats.go_on(continues=False)
+    lost = chats.go_on(continues=True, is_evicted=is_evicted)
+    assert lost == ANSWER or not is_evicted
+    assert chats.go_on(continues=True) == 0
+
+
+def test_a_disk_gets_no_answers_that_never_come_back(start, tmp_path):
+    engine = start(disk_path=str(tmp_path), disk_capacity_bytes=1 << 26)
+    chats, manager = taught(engine), engine.workers.connectors[0].worker_side._pool._manager
+
+    def written():
+        until(lambda: all(manager.tier.contains(managers.held_keys(manager.host))))
+        return len(managers.held_keys(manager.host))
+
+    before = written()
+    chats.go_on(continues=False)
+    assert written() - before == 8 * QUESTION // engine.world.model.block_tokens
+
+
+@pytest.mark.parametrize("kind", [ModelKind.DENSE, ModelKind.HYBRID])
+def test_an_answer_that_the_next_turn_lacks_goes_first(start, kind):
+    engine = start(kind)
+    older, chat = Users(engine, 1, seed=1), Users(engine, 1)
+    manager = engine.workers.connectors[0].worker_side._pool._manager
+    older.ask()
+    chat.ask()
+    hashes = engine.requests[-1].source.block_hashes
+    late = hashes[len(chat.prompts[0]) // engine.world.model.hash_tokens :]
+    answer = [key for key in managers.held_keys(manager) if key[PREFIX_BYTES:] in late]
+    chat.go_on(continues=False)
+    first = list(manager._policy.victims())[: len(answer)]
+    assert answer
+    assert set(first) == set(manager._index.find(answer))
+
+
+def test_a_preempted_request_computes_its_answer_again_only_once(start, monkeypatch):
+    monkeypatch.setattr("umbp.connector.scheduler.stores._BATCH_TOKENS", 8)
+    engine = start()
+    chats = taught(engine)
+    request = engine.add(chats.prompts[0] + chats.words(QUESTION), 60)
+    for received in (24, 48):
+        while request.received < received or engine.pending:
+            engine.step()
+        before = engine.counters()["tokens_restored"]
+        assert engine.reset(running=True, connector=False)
+    engine.drain()
+    assert engine.counters()["tokens_restored"] - before == request.prompt_tokens - 1 + 24
