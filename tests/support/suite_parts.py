@@ -77,6 +77,7 @@ SCOPES: Final = (
     # Long runs of the tools and the benchmarks.
     (REST, "*", "e2e/test_engine_size*"),
     (REST, "*", "faults/*"),
+    (REST, "*", "routers/*"),
     (REST, "*", "soak/test_program.py"),
     (REST, "*", "tools/test_control_plane_benchmark.py"),
     (REST, "*", "tools/test_hits_benchmark.py"),

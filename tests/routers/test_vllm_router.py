@@ -1,0 +1,61 @@
+# SPDX-License-Identifier: Apache-2.0
+"""vllm-router's policy ``kv_aware`` in front of two engines.
+
+First turns pass the router by, so that it can know of them only from events.
+"""
+
+import json
+
+import pytest
+from chat_model import BLOCK_TOKENS
+from fleet import ENGINE_PORTS, MODEL_NAME, ROUTER_PORT, Fleet, engine_flags
+from routed_chats import Chats, follows_vllms_events
+
+pytestmark = [pytest.mark.e2e, pytest.mark.timeout(1800)]
+
+EVENT_PORTS = {port: port + 1000 for port in ENGINE_PORTS}
+
+
+@pytest.fixture(scope="module")
+def fleet(tmp_path_factory):
+    with Fleet(tmp_path_factory.mktemp("vllm-router")) as fleet:
+        serve = ("-m", "vllm.entrypoints.cli.main", "serve", fleet.model, "--host", "127.0.0.1")
+        for port, events in EVENT_PORTS.items():
+            flags = ["--enable-prompt-tokens-details", *engine_flags(endpoint=f"tcp://*:{events}")]
+            fleet.start(f"engine{port}", *serve, "--port", port, *flags)
+        for port in ENGINE_PORTS:
+            fleet.until_it_answers(port)
+        start_router(fleet)
+        yield fleet
+
+
+def start_router(fleet):
+    """The router gets no replay of earlier events."""
+    urls = {f"http://127.0.0.1:{port}": events for port, events in EVENT_PORTS.items()}
+    flags = ["--host", "127.0.0.1", "--port", ROUTER_PORT, "--policy", "kv_aware"]
+    flags += ["--worker-urls", *urls]
+    flags += ["--kv-event-model", MODEL_NAME, "--kv-event-block-size", BLOCK_TOKENS]
+    flags += [f"--kv-event-source={url}=tcp://127.0.0.1:{port}" for url, port in urls.items()]
+    fleet.start("router", "-m", "vllm_router.launch_router", *flags)
+    fleet.until_it_answers(ROUTER_PORT, "/v1/models", MODEL_NAME)
+    fleet.until(lambda: follows_vllms_events(fleet, ENGINE_PORTS))
+
+
+@pytest.mark.parametrize("is_reset", [False, True], ids=["plain", "after a reset"])
+def test_a_chat_goes_to_the_engine_whose_pool_has_it(fleet, is_reset):
+    chats = Chats(fleet)
+    chats.turn(at_home=True)
+    for port in ENGINE_PORTS if is_reset else ():
+        assert json.loads(fleet.call(port, "/reset_prefix_cache", {}))["success"]
+    assert chats.turn() >= 0.95
+    assert chats.turn() >= 0.95
+    fleet.until_both_have_restored()
+
+
+def test_a_restarted_router_learns_of_a_chat_at_its_next_restore(fleet):
+    chats = Chats(fleet)
+    chats.turn(at_home=True)
+    fleet.stop("router")
+    start_router(fleet)
+    chats.turn(at_home=True)
+    assert chats.turn() >= 0.95
