@@ -25,6 +25,8 @@ _KV_HEADS: Final = (
 )
 _HEAD_SIZE: Final = ("head_dim", "hidden_size_per_head", "kv_channels")
 _WIDTH: Final = ("hidden_size", "n_embd", "n_embed", "d_model", "dim")
+_MLP_WIDTH: Final = ("intermediate_size", "ffn_hidden_size", "ffn_dim", "n_inner")
+_ACTIVE_EXPERTS: Final = ("num_experts_per_tok", "experts_per_token", "top_k_experts", "moe_top_k")
 
 _ATTENTION: Final = frozenset(
     {
@@ -161,6 +163,17 @@ def token_bytes(  # noqa: PLR0913 - keyword-only
         copies = _stored_heads(1, ranks, reach)
         return copies * sum(_mla_bytes(layer, value_bytes) for layer in _layers(text))
     return value_bytes * sum(_values(layer, ranks, reach) for layer in _layers(text))
+
+
+def active_parameters(text: Config) -> int:
+    """Estimates how many weights of the layers a token passes. Raises ``UnknownSize``."""
+    width, heads = _count(text, _WIDTH), _count(text, _HEADS)
+    attention = 2 * (heads + _kv_heads(text)) * _count(text, _HEAD_SIZE, width // heads)
+    mlp = _count(text, _MLP_WIDTH, 3 * width)
+    if experts := _count(text, _ACTIVE_EXPERTS, 0):
+        experts += _count(text, ("n_shared_experts",), 0)
+        mlp = experts * _count(text, ("moe_intermediate_size",), mlp)
+    return _count(text, _LAYERS) * width * (attention + 3 * mlp)
 
 
 def why_not_split(text: Config, ranks: int) -> str | None:

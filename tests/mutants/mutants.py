@@ -1792,6 +1792,20 @@ MUTANTS: Final = (
         (GPU_BLOCKS,),
     ),
     Mutant(
+        "sizing counts restores from a disk that the engine would skip",
+        "umbp/sizing/disk_speed.py",
+        "if self.is_skipped:",
+        "if False:",
+        ("tests/unit/cli/test_size_deployments.py",),
+    ),
+    Mutant(
+        "sizing blames the router for a replica that has stopped",
+        "umbp/sizing/routing.py",
+        " and (not ends or at < ends[before])",
+        "",
+        ("tests/unit/sizing/test_lives.py",),
+    ),
+    Mutant(
         "sizing leaves an answer out of the next turn",
         "umbp/sizing/turns.py",
         "before.input_length + (before.output_length or 0)",

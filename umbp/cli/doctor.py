@@ -13,6 +13,8 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, Literal
 import attrs
 import typer
 
+from umbp.cli.numbers import prefill_speed
+
 if TYPE_CHECKING:
     from umbp.doctor.finding import Finding
 
@@ -60,6 +62,10 @@ def doctor(
         int | None, typer.Option(min=1, metavar="N", help="As for vLLM.")
     ] = None,
     nnodes: Annotated[int | None, typer.Option(min=1, metavar="N", help="As for vLLM.")] = None,
+    prefill_tokens_per_second: Annotated[
+        str | None,
+        typer.Option(metavar="N", help="How fast the GPUs compute prompts, to judge a disk."),
+    ] = None,
 ) -> int:
     """Check this machine and a configuration before an engine starts.
 
@@ -83,6 +89,7 @@ def doctor(
         kv_cache_dtype=kv_cache_dtype,
         trust_remote_code=trust_remote_code,
     )
+    plan = attrs.evolve(plan, prefill_tokens_per_s=prefill_speed(prefill_tokens_per_second))
     host = Host()
     findings = examine(host, plan)
     if gpu:

@@ -6,7 +6,7 @@ import json
 import re
 import sys
 import traceback
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
@@ -14,8 +14,9 @@ import attrs
 import typer
 
 from umbp.cli.console import progress_line
+from umbp.cli.numbers import number_flag, prefill_speed
 from umbp.errors import ConfigError
-from umbp.values import parse_count, parse_number, parse_size
+from umbp.values import parse_count, parse_size
 
 if TYPE_CHECKING:
     from umbp.connector.pool_sizes import PoolSizes
@@ -75,7 +76,7 @@ def size(
     session_field: Annotated[str, _field("session_id")] = "",
     hashes_field: Annotated[str, _field("hash_ids")] = "",
     time_format: Annotated[
-        str, typer.Option(metavar="FORMAT", help="For unusual times, such as '%d/%m/%Y %H:%M'.")
+        str, typer.Option(metavar="FORMAT", help="Such as '%d/%m/%Y %H:%M', or a unit: ms.")
     ] = "",
     exact: Annotated[
         bool, typer.Option("--exact", help="Replay even a large log once for each size. Slow.")
@@ -120,6 +121,10 @@ def size(
         ),
     ] = None,
     replica_field: Annotated[str, _field("the replica that served a request, such as pod")] = "",
+    disk_read_bytes_per_second: Annotated[
+        str | None,
+        typer.Option(metavar="SIZE", help="How fast an engine's disk reads. umbp doctor shows it."),
+    ] = None,
 ) -> int:
     """Find out how large a pool your traffic needs.
 
@@ -128,10 +133,13 @@ def size(
     and compares the ways to route requests to several replicas.
     """
     from umbp import sizing
+    from umbp.cli.size_disk import READ_FLAG
     from umbp.cli.size_plan import count_engines, read_deployment
     from umbp.cli.size_report import SizeQuestion, SizeReport
     from umbp.doctor.config_file import read_config_file
+    from umbp.doctor.paying_rate import paying_rate
     from umbp.doctor.plan import read_plan
+    from umbp.sizing.disk_speed import DiskSpeed
     from umbp.sizing.forecast import Forecast
 
     file = read_config_file(config)
@@ -148,16 +156,20 @@ def size(
     )
     if plan.problem:
         raise ConfigError(plan.problem)
-    room = int(_flag("--gpu-tokens", gpu_tokens, _parse_tokens, least=0))
-    speed = None
-    if prefill_tokens_per_second is not None:
-        speed = _flag("--prefill-tokens-per-second", prefill_tokens_per_second, _parse_speed)
+    room = int(number_flag("--gpu-tokens", gpu_tokens, _parse_tokens, least=0))
+    plan = attrs.evolve(plan, prefill_tokens_per_s=prefill_speed(prefill_tokens_per_second))
+    read_rate = None
+    if disk_read_bytes_per_second is not None:
+        read_rate = int(number_flag(READ_FLAG, disk_read_bytes_per_second, _parse_rate))
     sizes = _parse_sizes("--pool", pool)
     disks = [] if disk in (_AUTO, "none") else list(filter(None, _parse_sizes("--disk", disk)))
     disk_bytes = 0 if disk else plan.option("disk_capacity_bytes") or 0
     if (disks or disk == _AUTO) and not plan.option("disk_write_bytes_per_s"):
         raise ConfigError(f"--disk {disk}: backend {plan.backend_name} has no disk; omit the flag")
+    has_disk = bool(disks or disk_bytes) or disk == _AUTO
     kv, warnings = _kv_sizes(plan, bytes_per_token, bytes_per_state)
+    if read_rate and not has_disk:
+        warnings.append(f"{READ_FLAG} has no effect without a disk; see --disk")
     if exact and kv.state_bytes:
         warnings.append("--exact has no effect for a model with recurrent state")
     fields = {
@@ -181,20 +193,29 @@ def size(
         )
     log.notes.warnings.extend(plan.file.misspelt_flags() + warnings)
     count = count_engines(plan, log, replicas)
+    pays = paying_rate(plan, kv)
+    speed = DiskSpeed(
+        token_bytes=pays.token_bytes,
+        write_bytes_per_s=plan.option("disk_write_bytes_per_s"),
+        read_bytes_per_s=read_rate,
+        least_bytes_per_s=0 if plan.restores_slow_disk else pays.bytes_per_s,
+    )
+    deployment = attrs.evolve(read_deployment(plan, kv, room, count), disk_speed=speed)
     question = SizeQuestion(
         pools=sizes,
         disks=disks,
-        has_disk=bool(disks or disk_bytes) or disk == _AUTO,
+        has_disk=has_disk,
         disk_bytes=disk_bytes,
         write_bytes_per_s=plan.option("disk_write_bytes_per_s"),
-        tokens_per_s=speed,
+        tokens_per_s=plan.prefill_tokens_per_s,
+        pays=pays,
         engines_from=count.source,
         is_data_parallel=plan.file.count("data-parallel-size") > 1,
         knows_blocks=bytes_per_token is None,
     )
     shown = _warn(log.notes.lines())
     with _long_work(log_file) as progress:
-        forecast = Forecast(log, read_deployment(plan, kv, room, count), progress, exact=exact)
+        forecast = Forecast(log, deployment, progress, exact=exact)
         report = SizeReport(forecast, question)
     _warn(log.notes.lines()[shown:])
     if as_json:
@@ -224,22 +245,12 @@ def _long_work(log_file: Path) -> Iterator["Progress"]:
         raise ConfigError(f"{log_file}: umbp ran out of memory; {LESS_MEMORY}") from None
 
 
-def _flag(name: str, given: object, parse: Callable[[str], float], least: int = 1) -> float:
-    try:
-        value = parse(str(given))
-    except ValueError as error:
-        raise ConfigError(f"{name}: {error}") from error
-    if not least <= value < 1 << 63:
-        raise ConfigError(f"{name} is {given}, expected a number from {least} to 2**63")
-    return value
-
-
 def _parse_tokens(text: str) -> int:
     return parse_count(text.strip().removesuffix("tokens"))
 
 
-def _parse_speed(text: str) -> float:
-    return parse_count(text) if text[-1:].isalpha() else float(parse_number(text))
+def _parse_rate(text: str) -> int:
+    return parse_size(text.strip().removesuffix("/s"))
 
 
 def _parse_sizes(flag: str, text: str) -> Sequence[int]:
@@ -262,8 +273,10 @@ def _kv_sizes(
     from umbp.model_config import UnknownSize
 
     if token is not None:
-        state_bytes = int(_flag("--bytes-per-state", state or 0, parse_size, least=0))
-        token_bytes = _flag("--bytes-per-token", token, parse_size, least=0 if state_bytes else 1)
+        state_bytes = int(number_flag("--bytes-per-state", state or 0, parse_size, least=0))
+        token_bytes = number_flag(
+            "--bytes-per-token", token, parse_size, least=0 if state_bytes else 1
+        )
         unit = plan.file.count("prefix-match-unit") if state_bytes else 1
         sizes = PoolSizes(int(token_bytes), state_bytes, block_tokens=unit, unit_tokens=unit)
         warning = (

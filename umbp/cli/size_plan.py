@@ -11,7 +11,7 @@ from umbp.connector.pool_sizes import PoolSizes
 from umbp.doctor.plan import EnginePlan
 from umbp.sizing.fleet import Eviction
 from umbp.sizing.forecast import DISTRIBUTED, SHARED, Deployment
-from umbp.sizing.log import Log, ReplicaField
+from umbp.sizing.log import Lives, Log, ReplicaField
 
 
 class EngineCount(NamedTuple):
@@ -20,6 +20,7 @@ class EngineCount(NamedTuple):
     engines: int
     source: str
     follows_log: bool = False
+    lives: Lives | None = None
 
 
 def count_engines(plan: EnginePlan, log: Log, flag: int | None) -> EngineCount:
@@ -29,9 +30,11 @@ def count_engines(plan: EnginePlan, log: Log, flag: int | None) -> EngineCount:
     if field is None or (field.count == 1 and not field.names_engines):
         found = EngineCount(each, "data-parallel-size" if each > 1 else "")
     else:
-        found = _in_log(field, each)
+        found = _in_log(field, each, log.lives)
     if flag is not None and flag != found.engines:
         follows = field is not None and 1 < field.count == flag
+        if log.lives and not follows:
+            warn(f"with --replicas {flag}, the result leaves out that replicas start and stop")
         if found.engines > 1:
             warn(
                 f"--replicas {flag} counts all engines, in place of the {found.engines:,} that "
@@ -40,7 +43,8 @@ def count_engines(plan: EnginePlan, log: Log, flag: int | None) -> EngineCount:
         return EngineCount(flag, "--replicas", follows)
     if field is None or not found.follows_log:
         return found
-    if flag is None and found.engines > field.count:
+    count = log.lives.usual if log.lives else field.count
+    if flag is None and found.engines > count:
         warn(
             f"counted {each} data-parallel engines for each of the {field.count:,} values of "
             f"{field.name}, and kept each conversation on one of them; if these values are "
@@ -51,7 +55,13 @@ def count_engines(plan: EnginePlan, log: Log, flag: int | None) -> EngineCount:
             f"took the {each} values of {field.name} for the data-parallel engines; if each is a "
             f"server with {each} engines, give --replicas {each * each}"
         )
-    if field.at_once < field.count:
+    if log.lives:
+        warn(
+            f"replicas start, stop or restart within the log, and usually {count:,} of its "
+            f"{field.count:,} run at once; {_when_replaced(plan)}; if all ran throughout, give "
+            "--replicas with the number of all engines"
+        )
+    elif field.at_once < field.count:
         warn(
             f"at most {field.at_once:,} of the {field.count:,} replicas have requests at the same "
             "time; if some replaced others, give --replicas; if the log lists one after the other, "
@@ -60,10 +70,19 @@ def count_engines(plan: EnginePlan, log: Log, flag: int | None) -> EngineCount:
     return found
 
 
-def _in_log(field: ReplicaField, each: int) -> EngineCount:
-    if each == 1 or field.names_engines or (field.count == each and not field.names_servers):
-        return EngineCount(field.count, field.name, follows_log=field.count > 1)
-    return EngineCount(field.count * each, f"{field.name} and data-parallel-size", follows_log=True)
+def _when_replaced(plan: EnginePlan) -> str:
+    if plan.is_shared:
+        return "each starts with an empty GPU, and the shared pool stays"
+    if plan.backend_name == DISTRIBUTED and plan.option("io_engine_host"):
+        return "the result keeps the pool of a stopped one, so it is too high"
+    return "each starts with an empty GPU, pool and disk"
+
+
+def _in_log(field: ReplicaField, each: int, lives: Lives | None) -> EngineCount:
+    count = lives.usual if lives else field.count
+    if each == 1 or field.names_engines or (count == each and not field.names_servers):
+        return EngineCount(count, field.name, field.count > 1, lives)
+    return EngineCount(count * each, f"{field.name} and data-parallel-size", True, lives)
 
 
 def _server_engines(plan: EnginePlan) -> int:
@@ -96,6 +115,7 @@ def read_deployment(
         gpu_tokens=gpu_tokens,
         engines=count.engines,
         follows_log=count.follows_log,
+        lives=count.lives,
         pool_bytes=pool_bytes,
         sharing=sharing,
         eviction=Eviction(is_lru=is_lru, beside_tokens=gpu_tokens if is_exclusive else 0),

@@ -8,6 +8,8 @@ from typing import TYPE_CHECKING, Any, Final
 import attrs
 
 from umbp.cli.console import open_console, print_rows
+from umbp.cli.size_disk import DiskRates
+from umbp.doctor.paying_rate import PayingRate
 from umbp.options import format_size
 from umbp.sizing.fleet import ENOUGH
 from umbp.sizing.forecast import DISTRIBUTED, LOGGED, SHARED, SPREAD, STICKY, Forecast, Hits
@@ -50,6 +52,7 @@ class SizeQuestion:
     engines_from: str
     is_data_parallel: bool
     knows_blocks: bool
+    pays: PayingRate | None = None
 
 
 class SizeReport:
@@ -76,6 +79,10 @@ class SizeReport:
             for name in forecast.routings
         }
         self._finer = self._with_finer_unit()
+        self._rates = None
+        if question.pays and forecast.disk_bytes and self._best.restored:
+            size = own or self._enough or max(sizes, default=1)
+            self._rates = DiskRates(forecast, question.pays, size)
         for warning in self._disk_warnings():
             self._log.notes.warn(warning)
         self._advice = list(self._advise(self._enough or max(sizes, default=own)))
@@ -83,10 +90,11 @@ class SizeReport:
     def _choose_disk(self) -> None:
         forecast, question = self._forecast, self._question
         steps = forecast.disk_sizes()
-        self._enough_disk = steps[-1] if steps else None
+        is_read = steps and not self._deployment.disk_speed.is_skipped
+        self._enough_disk = steps[-1] if is_read else None
         self._disks = {size: forecast.disk_hits(size) for size in question.disks or steps}
         least = ENOUGH * forecast.hits(None, disk_bytes=sys.maxsize).restored
-        enough = (size for size, hits in self._disks.items() if hits.restored >= least)
+        enough = (size for size, hits in self._disks.items() if hits.held >= least)
         forecast.disk_bytes = question.disk_bytes or next(enough, max(self._disks, default=0))
 
     def _is_enough(self, size: int) -> bool:
@@ -111,7 +119,7 @@ class SizeReport:
         sizes = self._question.pools or [self._deployment.pool_bytes or self._enough or 0]
         for size in filter(None, sizes):
             hits, without = forecast.hits(size), forecast.hits(size, disk_bytes=0)
-            if without.restored > hits.restored or disk <= size:
+            if without.restored > hits.held or disk <= size:
                 fewer = (
                     f", which restores {self._share(without.restored)} of the prompt tokens "
                     f"without a disk, and {self._share(hits.restored)} with it"
@@ -122,22 +130,21 @@ class SizeReport:
                     "survive a restart"
                 )
                 break
+            if without.restored > hits.restored:
+                yield (
+                    f"a pool of {format_size(size)} restores {self._share(without.restored)} of "
+                    f"the prompt tokens without a disk, and {self._share(hits.restored)} with "
+                    "this slow one; remove the disk"
+                )
+                break
         if small := max(filter(self._starves_disk, filter(None, sizes)), default=0):
             yield (
                 f"a pool of {format_size(small)} cannot hold the longest request, "
                 f"{format_size(forecast.longest_bytes, round_up=True)}, until it is on disk, so it "
                 "may restore less than shown; enlarge the pool"
             )
-        if 0 < self._log.span_s < self._writing_s:
-            yield (
-                f"the disk falls behind, and restores less than shown: the log covers at most "
-                f"{self._log.span_s:,.0f} s, and writing takes {self._writing_s:,.0f} s; raise "
-                "disk_write_bytes_per_s if the disk is faster"
-            )
-
-    @property
-    def _writing_s(self) -> float:
-        return self._forecast.unlimited_bytes / self._question.write_bytes_per_s
+        if self._rates:
+            yield from self._rates.warnings()
 
     def _advise(self, size: int) -> Iterator[str]:
         yield self._pool_advice()
@@ -158,16 +165,15 @@ class SizeReport:
                 "would."
             )
         if self._enough_disk:
-            share = self._forecast.disk_hits(self._enough_disk).restored / self._best.restored
+            hits = self._forecast.disk_hits(self._enough_disk)
             yield (
-                f"For this log, a disk of {format_size(self._enough_disk)}{self._each} is enough: "
-                f"it restores {share:.0%} of what an unlimited one would."
+                f"For this log, a disk of {format_size(self._enough_disk)}{self._each} is enough"
+                + ", if it is fast enough" * (hits.left_on_disk > 0)
+                + f": it restores {hits.held / self._best.restored:.0%} of what an unlimited one "
+                "would."
             )
-            yield (
-                f"It must write at least {format_size(self._forecast.unlimited_bytes)}, which "
-                f"takes {self._writing_s:,.0f} s at disk_write_bytes_per_s. If the log covers less "
-                "time, the disk restores less."
-            )
+        if self._rates:
+            yield from self._rates.advice()
         if self._routings and size:
             yield from self._routing_advice(size if self._question.pools else own or size)
 
@@ -207,7 +213,8 @@ class SizeReport:
             f"and {self._share(found[SHARED])} if the engines share one pool."
         )
         if moved := self._forecast.moved_share:
-            yield f"In the log, {moved:.1%} of the later turns go to another engine."
+            runs = ", although theirs still runs" * bool(self._deployment.lives)
+            yield f"In the log, {moved:.1%} of the later turns go to another engine{runs}."
 
         def beats(name: str, other: str) -> bool:
             gain = found[name] - found[other]
@@ -220,7 +227,9 @@ class SizeReport:
         elif not beats(STICKY, SPREAD):
             yield "At this size, a router or backend standalone or distributed would gain little."
         else:
-            is_done = moved is not None and not beats(STICKY, self._forecast.routing)
+            is_done = self._forecast.is_routed or (
+                moved is not None and not beats(STICKY, self._forecast.routing)
+            )
             yield "Keep your routing." if is_done else f"Use {router}."
             if beats(SHARED, SPREAD):
                 across = ", or distributed across hosts" * beats(DISTRIBUTED, SPREAD)
@@ -235,6 +244,7 @@ class SizeReport:
 
     def as_json(self) -> dict[str, Any]:
         forecast, kv, notes = self._forecast, self._deployment.kv, self._log.notes
+        pays = self._question.pays if self._question.has_disk else None
         own = self._configured and self._row(self._deployment.pool_bytes, self._configured)
         return {
             "recommended_pool_bytes": self._enough,
@@ -253,6 +263,7 @@ class SizeReport:
             "configured": own,
             "disk_bytes": forecast.disk_bytes,
             "recommended_disk_bytes": self._enough_disk,
+            "disk_pays_from_bytes_per_s": pays.bytes_per_s if pays else None,
             "disks": [self._row(*pair, key="disk_bytes") for pair in self._disks.items()],
             "replicas": self._deployment.engines,
             "routing": forecast.routing,
@@ -270,6 +281,7 @@ class SizeReport:
             "computed_tokens": self._prompt_tokens - hits.found,
             "prefill_seconds_saved": hits.restored / (self._question.tokens_per_s or float("inf")),
             "disk_tokens": hits.from_disk,
+            "disk_skipped_tokens": hits.left_on_disk,
         }
 
     @property
@@ -328,7 +340,10 @@ class SizeReport:
             tokens = [hits.on_gpu, hits.restored, *[hits.from_disk] * has_disk, total - hits.found]
             cells.append([_name(size), *map(self._share, tokens), bar])
             if speed:
-                cells[-1].append(f"{hits.restored / speed:,.0f} s")
+                # Without the disk's rate, only what host memory restores is certain.
+                is_open = hits.from_disk and not self._deployment.disk_speed.read_bytes_per_s
+                least = f"{(hits.restored - hits.from_disk) / speed:,.0f} to " * bool(is_open)
+                cells[-1].append(f"{least}{hits.restored / speed:,.0f} s")
         print_rows(console, columns + ["prefill saved"] * bool(speed), cells, numbers=True)
 
     def _share(self, tokens: int) -> str:

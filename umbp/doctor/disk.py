@@ -1,6 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
 """Checks the disk that option ``disk_path`` names."""
 
+import contextlib
 import os
 import tempfile
 import time
@@ -14,15 +15,19 @@ from umbp.backends.cache.disk.store import SegmentStore
 from umbp.backends.cache.disk.volume import check_volume, unless_stalled
 from umbp.doctor.finding import Finding, Level, fail, ok, skip, warn
 from umbp.doctor.host import Host
+from umbp.doctor.model_sizes import model_sizes
+from umbp.doctor.paying_rate import SPEED_FLAG, PayingRate, paying_rate
 from umbp.doctor.plan import EnginePlan
 from umbp.errors import BackendError, ConfigError
+from umbp.model_config import UnknownSize
 from umbp.options import format_size
+from umbp.threads import DaemonExecutor
 
 _OBJECT_BYTES: Final = 8 << 20
 _OBJECTS: Final = 16
 _MEASURE_S: Final = 60.0
-_SLOW_BYTES_PER_S: Final = 500 << 20
-"""Below this speed, a GPU often computes the KV of a prompt sooner than the disk returns it."""
+_READERS: Final = 4
+"""As in an engine. One thread alone does not reach the rate of an NVMe disk."""
 
 
 def disk(host: Host, plan: EnginePlan) -> Finding:
@@ -30,9 +35,10 @@ def disk(host: Host, plan: EnginePlan) -> Finding:
     name = plan.option("disk_path")
     if not name:
         return skip("not asked for")
+    pays = _paying_rate(host, plan)
     try:
         place, flaws = check_volume(name)
-        found = unless_stalled(name, lambda: _space_and_speed(host, plan, place), _MEASURE_S)
+        found = unless_stalled(name, lambda: _space_and_speed(host, plan, place, pays), _MEASURE_S)
         flaws += tuple(unless_stalled(name, lambda: describe_leftovers(name), _MEASURE_S))
     except ConfigError as error:
         what, _, advice = str(error).rpartition("; ")
@@ -44,7 +50,14 @@ def disk(host: Host, plan: EnginePlan) -> Finding:
     return warn("; ".join((found.what, *whats)), advice)
 
 
-def _space_and_speed(host: Host, plan: EnginePlan, place: Path) -> Finding:
+def _paying_rate(host: Host, plan: EnginePlan) -> PayingRate:
+    sizes = None
+    with contextlib.suppress(UnknownSize):  # The check of the model reports it.
+        sizes = model_sizes(host, plan)[0] if plan.model else None
+    return paying_rate(plan, sizes)
+
+
+def _space_and_speed(host: Host, plan: EnginePlan, place: Path, pays: PayingRate) -> Finding:
     name = plan.option("disk_path")
     folder = own_folder(name)
     if folder.is_newer:
@@ -68,12 +81,23 @@ def _space_and_speed(host: Host, plan: EnginePlan, place: Path) -> Finding:
     )
     if not is_direct:
         what += " through the page cache, because the volume refuses direct I/O"
+    what += f"; reading pays from {pays}"
+    if plan.hosts > 1:
+        what += f", or {format_size(pays.bytes_per_s // plan.hosts)}/s on each host"
+    advice = []
     if room < share:
-        advice = f"lower option disk_capacity_bytes, which is {format_size(wanted)}"
-        return warn(what, advice)
-    if read_speed < _SLOW_BYTES_PER_S:
-        return warn(what, "use a local NVMe disk: this one may be slower than the GPU")
-    return ok(what)
+        advice.append(f"lower option disk_capacity_bytes, which is {format_size(wanted)}")
+    if read_speed * plan.hosts < pays.bytes_per_s:
+        what += (
+            ", so with disk_restore always, this disk delays the first token"
+            if plan.restores_slow_disk
+            else ", so this disk saves little: the engine computes most of what only the disk has"
+        )
+        advice.append("use a faster disk, such as local NVMe drives, or a larger pool")
+        if pays.assumed:
+            flags = SPEED_FLAG if plan.model else f"--model and {SPEED_FLAG}"
+            advice.append(f"if the assumption is wrong, give {flags}")
+    return warn(what, "; ".join(advice)) if advice else ok(what)
 
 
 def _measure(place: Path) -> tuple[int, int, bool]:
@@ -81,14 +105,25 @@ def _measure(place: Path) -> tuple[int, int, bool]:
     target = new_pages(_OBJECT_BYTES)
     target[:] = os.urandom(_OBJECT_BYTES)
     keys = [b"%d" % number for number in range(_OBJECTS)]
-    with tempfile.TemporaryDirectory(prefix="umbp-doctor-", dir=place) as folder:
+    # Filled, so that no read waits for Linux to provide the memory.
+    targets = [new_pages(_OBJECT_BYTES) for _ in range(_READERS)]
+    for one in targets:
+        one[:] = target
+
+    def read(reader: int) -> None:
+        for key in keys[reader::_READERS]:
+            files.read([key], [targets[reader]], _OBJECT_BYTES)
+
+    with (
+        tempfile.TemporaryDirectory(prefix="umbp-doctor-", dir=place) as folder,
+        DaemonExecutor(_READERS, "umbp-doctor-read") as readers,
+    ):
         files = SegmentStore(Path(folder), 1 << 40)
         times = [time.monotonic()]
         for key in keys:
             files.write([key], [target], _OBJECT_BYTES)
         times.append(time.monotonic())
-        for key in keys:
-            files.read([key], [target], _OBJECT_BYTES)
+        list(readers.map(read, range(_READERS)))
         times.append(time.monotonic())
     written_s, read_s = times[1] - times[0], times[2] - times[1]
     total_bytes = _OBJECT_BYTES * _OBJECTS

@@ -32,6 +32,17 @@ class UnsupportedModel(UnknownSize):
 
 def model_sizes(host: Host, plan: EnginePlan) -> tuple[PoolSizes, list[str]]:
     """Returns the sizes, and warnings about what they leave out. Raises ``UnknownSize``."""
+    if not plan.sizes:
+        try:
+            plan.sizes.append(_find(host, plan))
+        except UnknownSize as error:
+            plan.sizes.append(error)
+    if isinstance(found := plan.sizes[0], UnknownSize):
+        raise found
+    return found
+
+
+def _find(host: Host, plan: EnginePlan) -> tuple[PoolSizes, list[str]]:
     config, text = read_model(config_path(plan.model))
     installed, warnings = host.version_of(*VLLM_DISTRIBUTIONS), []
     if installed is None:

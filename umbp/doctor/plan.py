@@ -13,9 +13,10 @@ from umbp.backends.lookup.sockets import private_directory_of
 from umbp.connector.config import ConnectorOptions, own_options, read_options
 from umbp.connector.foreign.translation import Translation
 from umbp.connector.listed import CONNECTOR, OLD_CONNECTOR
+from umbp.connector.pool_sizes import PoolSizes
 from umbp.doctor.config_file import ConfigFile, shown
 from umbp.errors import ConfigError, UmbpError, UsageError
-from umbp.model_config import token_bytes
+from umbp.model_config import UnknownSize, token_bytes
 
 SEVERAL: Final = "MultiConnector"
 """vLLM's connector that combines several others. Its extra config lists them in ``connectors``."""
@@ -49,6 +50,11 @@ class EnginePlan:
     trusts_remote_code: bool = False
     file: ConfigFile = attrs.field(factory=lambda: ConfigFile({}))
     translation: Translation = attrs.field(factory=lambda: Translation({}))
+    prefill_tokens_per_s: float | None = None  # If the user has given it.
+    # Several checks need the size of the model, and vLLM takes many seconds to tell it.
+    sizes: list[tuple[PoolSizes, list[str]] | UnknownSize] = attrs.field(
+        factory=list, init=False, eq=False, repr=False
+    )
 
     @property
     def rank_count(self) -> int:
@@ -92,6 +98,11 @@ class EnginePlan:
         works = self.works
         is_able = works.backend.exclusive_bytes(works.backend_options, self.rank_count) > 0
         return is_able and works.options.load_async
+
+    @property
+    def restores_slow_disk(self) -> bool:
+        """Whether the engine reads from its disk even what it would compute sooner."""
+        return self.raw.get("disk_restore") == "always"
 
     @property
     def works(self) -> Checked:

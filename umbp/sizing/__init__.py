@@ -21,6 +21,10 @@ A file passes through these modules in order:
     states    the last three steps for a model with recurrent state
     fleet     these steps for several engines
     forecast  the hits of a deployment, with its disks and under each routing
+
+Beside these steps, ``load_generators`` knows the fields of AIPerf and inference-perf, ``trimming``
+finds clients that drop old messages, ``lives`` finds replicas that start or stop, and
+``disk_speed`` limits what a disk delivers.
 """
 
 from umbp.sizing.fields import Line

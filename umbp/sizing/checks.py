@@ -57,6 +57,7 @@ def check_entries(
     """Takes the requests in the order of their times."""
     _check_session_ids(entries, notes)
     _check_order(entries, notes)
+    _check_scripts(entries, notes)
     if not new_tokens_only:
         _warn_of_missing_hashes(entries, hash_tokens, notes)
     later = {id(turn) for _, turn in later_turns(entries)} if new_tokens_only else set()
@@ -101,6 +102,24 @@ def _check_session_ids(entries: Sequence[LogEntry], notes: Notes) -> None:
         )
 
 
+def _check_scripts(entries: Sequence[LogEntry], notes: Notes) -> None:
+    """A load generator repeats its data set or its system prompts, which session ids hide."""
+    sessions: dict[int | str | None, list[LogEntry]] = {}
+    for entry in entries:
+        if entry.script is not None:
+            sessions.setdefault(entry.session, []).append(entry)
+    openers = {turns[0].script: turns[0] for turns in reversed(sessions.values())}
+    repeats = [one[0] for one in sessions.values() if openers[one[0].script] is not one[0]]
+    if repeats:
+        computed = sum(turns[-1].input_length for turns in sessions.values())
+        is_doubtful = sum(first.input_length for first in repeats) * 10 > computed
+        (notes.warn_of_misreading if is_doubtful else notes.warn)(
+            f"{len(repeats):,} of {len(sessions):,} conversations begin like another, and the log "
+            "does not show how much they share, so an engine has more hits; give umbp size vLLM's "
+            "own log of this run"
+        )
+
+
 def _check_order(entries: Sequence[LogEntry], notes: Notes) -> None:
     """A pool's size depends on how many other requests come between two turns."""
     turns = sum(1 for _ in later_turns(entries))
@@ -123,7 +142,8 @@ def _check_lengths(entries: Sequence[LogEntry], notes: Notes) -> None:
         notes.warn_of_misreading(
             f"{len(shorter):,} of {len(pairs):,} later turns are shorter than the turn before; "
             f"{IF_NEW_TOKENS}; {_IF_CACHED}; if a session id covers several conversations, the "
-            "result is wrong; see --session-field"
+            "result is wrong; see --session-field; if clients drop old messages, only a log with "
+            "hash_ids gives the right result"
         )
     equal = sum(turn.input_length == before.input_length for before, turn in pairs)
     if equal * 4 > len(pairs):

@@ -15,6 +15,7 @@ import attrs
 import msgspec
 
 from umbp.errors import UsageError
+from umbp.sizing.load_generators import generator_of, other_file
 from umbp.sizing.log import BadLog, Notes, ReplicaValues
 from umbp.sizing.replicas import REPLICA_NAMES, replica_id
 from umbp.values import AmbiguousValue, parse_count
@@ -58,6 +59,15 @@ _MAY_BE_CACHED: Final = re.compile(
     re.IGNORECASE,
 )
 """Names that sound like a part of the prompt. Such a field only causes a warning."""
+_LIKELY: Final = {
+    "time": "time|start|date|creat",
+    "input": "(input|prompt|context|cache|prefix).*(tok|len)|isl",
+    "output": "(output|completion|answer|generat).*(tok|len)|osl",
+    "session": "session|conv|chat|thread|user|correlation|trace|hash",
+    "hashes": "hash|block",
+}
+"""If a message has no room for all names, those that sound like the missing field come first."""
+_LISTED_CHARS: Final = 300
 _STATUS: Final = ("status", "status_code", "http_status")
 _FAILED: Final = re.compile(r"[45]\d\d\b|fail|error", re.IGNORECASE)
 _NOTHING: Final = re.compile(
@@ -102,6 +112,8 @@ class Columns:
     delay: int | None = None
     models: Sequence[int] = ()
     replicas: Sequence[tuple[str, int]] = ()  # With the usual name of each field.
+    script: int | None = None
+    script_chars: int = 0
 
 
 @attrs.frozen
@@ -137,6 +149,11 @@ class Record:
             if isinstance(name, str) and not _is_nothing(name) and "{" not in name:
                 return sys.intern(name.strip())
         return None
+
+    def script(self) -> int | None:
+        at, chars = self.columns.script, self.columns.script_chars
+        text = "" if at is None else _text(self.values[at])
+        return hash(text[: chars or None]) if text and len(text) >= chars else None
 
     def replica(self) -> ReplicaValues:
         names, found = self.columns.names, self.columns.replicas
@@ -241,10 +258,12 @@ class Fields:
     def missing(self, field: str, names: Sequence[str]) -> str:
         """Says that no record has a field, and which names there are."""
         if field in self.chosen:
-            return f"has no field {self.chosen[field]!r} for --{field}-field; {listed(names)}"
+            chosen = self.chosen[field]
+            return f"has no field {chosen!r} for --{field}-field; {listed(names, field)}"
+        fix = f"{file}; in any other log, name it" if (file := other_file(names)) else "name it"
         return (
-            f"has no field with the {field}'s length in tokens, such as {NAMES[field][0]}; name it "
-            f"with --{field}-field; {listed(names)}"
+            f"has no field with the {field}'s length in tokens, such as {NAMES[field][0]}; {fix} "
+            f"with --{field}-field; {listed(names, field)}"
         )
 
     def _columns(
@@ -284,6 +303,9 @@ class Fields:
                 self.unseen_cached.discard(name)
                 added.add(found[0])
         taken = added.union(*positions.values())
+        generator = generator_of(names)
+        # The workers of a load generator are no replicas.
+        servers = () if generator and not self.replicas else names
         return Columns(
             names=names,
             positions=positions,
@@ -296,7 +318,9 @@ class Fields:
             status=_matches(own if self.has("input", own) else inner, _STATUS),
             request_ids=[at for at in _request_ids(inner) if at not in positions["session"]],
             models=_models(own) or _models(names),
-            replicas=self._replicas(["" if at in taken else one for at, one in enumerate(names)]),
+            replicas=self._replicas(["" if at in taken else one for at, one in enumerate(servers)]),
+            script=next(iter(_exactly(names, [generator.script] if generator else [])), None),
+            script_chars=generator.script_chars if generator else 0,
         )
 
     def _replicas(self, names: Sequence[str]) -> list[tuple[str, int]]:
@@ -316,6 +340,9 @@ class Fields:
     def _find(self, field: str, names: Sequence[str]) -> list[int]:
         if chosen := self.chosen.get(field):
             return _named(names, chosen)
+        generator = generator_of(names)
+        if generator and (found := _exactly(names, generator.fields.get(field, ()))):
+            return found[:1]
         if field in _SHORT_NAMES and set(_SHORT_NAMES.values()) <= set(names):
             return [names.index(_SHORT_NAMES[field])]
         if field == "time":
@@ -328,9 +355,16 @@ def no_length(part: str) -> str:
     return f"the {part} has no length, as if the request failed"
 
 
-def listed(names: Sequence[str]) -> str:
+def listed(names: Sequence[str], field: str = "") -> str:
     printable = [name for name in names if name and name.isprintable()]
-    return "its fields are " + textwrap.shorten(", ".join(printable), 300)
+    if field and len(", ".join(printable)) > _LISTED_CHARS:
+        likely = re.compile(_LIKELY[field], re.IGNORECASE)
+        printable.sort(key=lambda name: (not likely.search(name[-200:]), len(name)))
+    return "its fields are " + textwrap.shorten(", ".join(printable), _LISTED_CHARS)
+
+
+def _exactly(names: Sequence[str], wanted: Sequence[str]) -> list[int]:
+    return [names.index(name) for name in wanted if name in names]
 
 
 def _request_ids(names: Sequence[str]) -> list[int]:

@@ -76,6 +76,8 @@ class Pools:
 
     Attributes:
         unlimited_bytes: What the busiest pool would hold if it evicted nothing.
+        all_bytes: The same for all pools together.
+        busiest_share: The largest share that one pool has of ``unlimited_tokens``.
     """
 
     def __init__(
@@ -93,6 +95,9 @@ class Pools:
         self.gpu_tokens = sum(sum(part.hits) for part in parts) * block_tokens // draws
         self.unlimited_tokens = sum(curve.unlimited_tokens for curve in self._curves) // draws
         self.unlimited_bytes = max(curve.block_count for curve in self._curves) * self._block_bytes
+        self.all_bytes = sum(one.block_count for one in self._curves) * self._block_bytes // draws
+        most = max(curve.unlimited_tokens for curve in self._curves)
+        self.busiest_share = min(most / max(self.unlimited_tokens, 1), 1)
         self._estimated = functools.cache(self._estimate)
         self.restored = functools.cache(self._replay) if eviction.is_replayed else self._estimated
 

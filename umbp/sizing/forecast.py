@@ -9,9 +9,10 @@ import attrs
 
 from umbp.connector.pool_sizes import PoolSizes
 from umbp.sizing import routing
+from umbp.sizing.disk_speed import DiskSpeed
 from umbp.sizing.fleet import Eviction, Pools, Served, joined, serve
 from umbp.sizing.gpu import gpu_hits
-from umbp.sizing.log import Log, Progress
+from umbp.sizing.log import Lives, Log, Progress
 
 STICKY: Final = "sticky"
 SPREAD: Final = "spread"
@@ -38,6 +39,7 @@ class Deployment:
     Attributes:
         gpu_tokens: The KV memory of one engine.
         follows_log: Whether each request goes to the replica that the log names.
+        lives: The log's replicas, if they start or stop. ``engines`` is then the usual number.
         pool_bytes: The size that the configuration sets, or 0.
         sharing: Empty, ``DISTRIBUTED``, or ``SHARED``, which makes a size that of the one pool.
         eviction: That of an engine's own pool, if it has no disk.
@@ -47,21 +49,32 @@ class Deployment:
     gpu_tokens: int
     engines: int = 1
     follows_log: bool = False
+    lives: Lives | None = None
     pool_bytes: int = 0
     sharing: str = ""
     eviction: Eviction = attrs.field(factory=Eviction)
+    disk_speed: DiskSpeed = attrs.field(factory=DiskSpeed)
 
 
 class Hits(NamedTuple):
-    """Prompt tokens of all engines together. ``from_disk`` is a part of ``restored``."""
+    """Prompt tokens of all engines together. ``from_disk`` is a part of ``restored``.
+
+    ``left_on_disk`` is computed, although the disk is large enough for it.
+    """
 
     on_gpu: int
     restored: int
     from_disk: int = 0
+    left_on_disk: int = 0
 
     @property
     def found(self) -> int:
         return self.on_gpu + self.restored
+
+    @property
+    def held(self) -> int:
+        """What would be restored if the disk were fast enough."""
+        return self.restored + self.left_on_disk
 
 
 class Forecast:
@@ -73,6 +86,7 @@ class Forecast:
         routing: The one of the deployment. ``hits`` uses it by default.
         routings: All that are worth comparing. None for one engine.
         moved_share: The log's share of later turns that change their engine, if it names engines.
+        is_routed: Whether the log's conversations stay on their engine for as long as it runs.
     """
 
     def __init__(self, log: Log, deployment: Deployment, progress: Progress, *, exact: bool):
@@ -83,13 +97,14 @@ class Forecast:
         self.exact = (exact or length <= 1) and not deployment.kv.state_bytes
         self.disk_bytes = 0
         self.moved_share: float | None = None
+        self.is_routed = False
         self._served = functools.cache(self._serve)
         self._pools = functools.cache(self._new_pools)
         # For each routing, the engine of each request. Random routing has several such draws.
         self._draws = {STICKY: [[0] * len(log.requests)]}
         self.routing = self._placement = STICKY
         self.routings: list[str] = []
-        if deployment.engines > 1:
+        if deployment.engines > 1 or deployment.lives:
             self._route(max(min(int(_DRAWS_MAX / length), _DRAWS_MAX), 1))
 
     def _route(self, draw_count: int) -> None:
@@ -99,7 +114,15 @@ class Forecast:
             routing.spread(len(talks), engines, seed) for seed in range(draw_count)
         ]
         self._draws[STICKY] = [routing.sticky(talks, engines)]
-        if log.replicas and self.deployment.follows_log:
+        if lives := self.deployment.lives:
+            # The other routings keep their engines, so that they compare nothing but routing.
+            each = engines // lives.usual
+            logged = routing.as_logged(talks, lives.ids, len(lives.ends), each)
+            ends = [end for end in lives.ends for _ in range(each)]
+            self.moved_share = routing.moved_share(talks, logged, ends)
+            self.is_routed = self.moved_share <= _NEARLY_STICKY * (1 - 1 / engines)
+            self._placement, self._draws[LOGGED] = LOGGED, [logged]
+        elif log.replicas and self.deployment.follows_log:
             ids, count = log.replicas.ids, log.replicas.count
             logged = routing.as_logged(talks, ids, count, engines // count)
             self.moved_share = routing.moved_share(talks, logged)
@@ -112,7 +135,9 @@ class Forecast:
         self.routing = self._placement
         if sharing := self.deployment.sharing:
             self.routing = sharing if self._placement == SPREAD else LOGGED
-        self.routings = [STICKY, SPREAD, SHARED, DISTRIBUTED] + [LOGGED] * (self.routing == LOGGED)
+        if engines > 1:
+            self.routings = [STICKY, SPREAD, SHARED, DISTRIBUTED]
+            self.routings += [LOGGED] * (self.routing == LOGGED)
 
     def hits(self, size: int | None, name: str = "", *, disk_bytes: int | None = None) -> Hits:
         """Returns the hits with pools of this size, under the routing of this name."""
@@ -124,8 +149,28 @@ class Forecast:
             return Hits(pools.gpu_tokens, pools.unlimited_tokens if size is None else 0)
         # Both tiers get each block, and evict by age. So the larger holds all of the other.
         in_memory = pools.restored(int(size * self._scale(name)))
-        restored = max(in_memory, pools.restored(int(disk_bytes * _DISK_FILL)))
-        return Hits(pools.gpu_tokens, restored, restored - in_memory)
+        on_disk = max(pools.restored(int(disk_bytes * _DISK_FILL)) - in_memory, 0)
+        read = on_disk and self.deployment.disk_speed.delivered(
+            on_disk, self._busiest_share(pools), self._written_bytes(pools), self.log.span_s
+        )
+        return Hits(pools.gpu_tokens, in_memory + read, read, on_disk - read)
+
+    @property
+    def written_bytes(self) -> int:
+        """What the busiest disk has to write in the time of the log."""
+        return self._written_bytes(self._pools_of("", has_disk=True))
+
+    def read_bytes(self, tokens: int) -> int:
+        """Returns what the busiest disk has to read, if all disks together restore this much."""
+        share = self._busiest_share(self._pools_of("", has_disk=True))
+        return int(tokens * share * self.deployment.disk_speed.token_bytes)
+
+    # An engine that replaces another has a pool of its own, but only a part of the log's time.
+    def _written_bytes(self, pools: Pools) -> int:
+        return max(pools.unlimited_bytes, pools.all_bytes // self.deployment.engines)
+
+    def _busiest_share(self, pools: Pools) -> float:
+        return max(pools.busiest_share, 1 / self.deployment.engines)
 
     def total_bytes(self, size: int) -> int:
         """Returns the memory of all pools together. It is the same under each routing."""
@@ -157,7 +202,7 @@ class Forecast:
     def disk_sizes(self) -> list[int]:
         """Returns sizes of a disk to compare. Only the last one is large enough."""
         steps = self._pools_of("", has_disk=True).steps(_DISK_FILL)[-_ROWS:]
-        return [size for size in steps if self.disk_hits(size).restored]
+        return [size for size in steps if self.disk_hits(size).held]
 
     def disk_hits(self, size: int) -> Hits:
         """Returns the hits with a disk of this size, behind a pool that adds nothing."""
@@ -188,7 +233,7 @@ class Forecast:
         short = sum(request.prompt_tokens <= size for request in log.requests)
         if not on_gpu and 2 * short > len(log.requests):
             return f"most prompts do not fill a block of {size:,} tokens; see --block-tokens"
-        where = " to its engine" if self.routings else ""
+        where = " to its engine" if self.routings or self.deployment.lives else ""
         return f"no prefix comes back{where} after it has left the GPU"
 
     def _sharing(self, name: str) -> str:

@@ -47,6 +47,7 @@ class LogEntry(msgspec.Struct, gc=False):
     delay: float = 0
     model: str | None = None
     replica: ReplicaValues = ()
+    script: int | None = None  # Equal in conversations that a load generator begins alike.
 
 
 @attrs.frozen
@@ -92,6 +93,15 @@ class ReplicaField:
     names_servers: bool
 
 
+@attrs.frozen(kw_only=True)
+class Lives:
+    """Replicas that start or stop within a log. Each life begins with empty caches."""
+
+    ids: Sequence[int | None]  # For each request, from 0.
+    ends: Sequence[int]  # For each life, the number of the first request after it.
+    usual: int  # How many run at once, as a median.
+
+
 @attrs.define
 class Notes:
     """What a user must know about how the log was read. ``skipped`` counts lines by reason."""
@@ -134,6 +144,7 @@ class Log:
     notes: Notes = attrs.field(factory=Notes, eq=False)
     replicas: ReplicaField | None = None
     span_s: float = 0
+    lives: Lives | None = None
 
     @property
     def prompt_tokens(self) -> int:

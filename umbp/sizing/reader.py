@@ -7,6 +7,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
+import attrs
 import numpy as np
 import xxhash
 
@@ -16,6 +17,8 @@ from umbp.options import format_size
 from umbp.sizing.checks import Uncounted, check_entries
 from umbp.sizing.fields import BadLine, Fields, listed, no_length
 from umbp.sizing.lines import STANDARD_INPUT, NumberedLine, read_lines
+from umbp.sizing.lives import find_lives
+from umbp.sizing.load_generators import generator_of
 from umbp.sizing.log import (
     BadLog,
     Log,
@@ -31,6 +34,7 @@ from umbp.sizing.models import of_one_engine
 from umbp.sizing.records import NO_REQUEST, Prompt, Records
 from umbp.sizing.replicas import find_replicas
 from umbp.sizing.times import order_by_time
+from umbp.sizing.trimming import find_trimmed
 from umbp.sizing.turns import join_turns, time_turns, why_untimed
 
 DEFAULT_BLOCK_TOKENS: Final = 64
@@ -65,7 +69,8 @@ def read_log(  # noqa: PLR0913 - keyword-only
         fields: The log's own names for "time", "input", "output", "session" or "hashes".
             "cached" lists, with commas, the fields whose tokens "input" leaves out, and "replica"
             those that name the replica of a request.
-        time_format: How the log writes times, as for ``strptime``. Empty: in any usual way.
+        time_format: How the log writes times, as for ``strptime``, or the unit of its numbers,
+            such as "ms". Empty: in any usual way.
         new_tokens_only: Each turn leaves out the prompt and the answer of the turn before.
         only_model: Reads only the requests for these models. Commas separate their names.
     """
@@ -111,14 +116,25 @@ def read_log(  # noqa: PLR0913 - keyword-only
     except BadLog as error:
         message = " ".join(str(error).split())
         raise ConfigError(f"{name}{',' if message.startswith('line') else ''} {message}") from error
-    builder = _Builder(hash_tokens, step)
-    requests = list(map(builder.request, tracked(entries, "finding prefixes", progress)))
+    log = Log(hash_tokens * step, _requests(entries, hash_tokens, step, notes, progress), notes)
+    log = attrs.evolve(log, replicas=replicas, span_s=span_s)
+    return attrs.evolve(log, lives=find_lives(log, progress))
+
+
+def _requests(
+    entries: Sequence[LogEntry], hash_tokens: int, step: int, notes: Notes, progress: Progress
+) -> list[LoggedRequest]:
+    builder, trimmed = _Builder(hash_tokens, step), find_trimmed(entries, notes)
+    requests = [
+        builder.request(entry, is_trimmed=at in trimmed)
+        for at, entry in enumerate(tracked(entries, "finding prefixes", progress))
+    ]
     if builder.detours:
         notes.warn(
             f"took shorter prompts for side requests in {len(builder.detours):,} places (from line "
             f"{min(builder.detours)}), because a longer conversation goes on after them"
         )
-    return Log(builder.block_tokens, requests, notes, replicas, span_s)
+    return requests
 
 
 def _in_order(
@@ -169,6 +185,7 @@ def _entries(
             entries.append(LogEntry(number, line.timestamp, line.input_length, answer, keys, *rest))
             if record.columns.replicas:
                 entries[-1].replica = record.replica()
+            entries[-1].script = record.script()
             opened.append(record.opened)
             uncounted.observe(line.input_length, record.uncounted())
     if any(opened) and all(entry.session is None for entry in entries):
@@ -197,7 +214,7 @@ def _complete(
     for field in sorted(known.chosen.keys() - known.seen):
         raise BadLog(known.missing(field, records.names))
     for name in sorted(known.unseen_cached):
-        raise BadLog(f"has no field {name!r} for --cached-field; {listed(records.names)}")
+        raise BadLog(f"has no field {name!r} for --cached-field; {listed(records.names, 'input')}")
     for name in sorted(known.unseen_replicas):
         raise BadLog(f"has no field {name!r} for --replica-field; {listed(records.names)}")
     if not known.seen & {"session", "hashes"}:
@@ -206,15 +223,17 @@ def _complete(
                 "is umbp's log of lookups, which does not show what prompts share; read it with "
                 "umbp explain, and give umbp size the log of a gateway or of vLLM"
             )
+        if (generator := generator_of(records.names)) and generator.if_no_session:
+            raise BadLog(f"does not show what prompts share; {generator.if_no_session}")
         opening = (
             f"; --session-field also takes a field of the line that opens each conversation, and "
             f"for the first line, {listed(records.first_names)}"
         )
         raise BadLog(
             "has nothing that shows which requests share a prefix, such as session_id or hash_ids; "
-            f"name such a field with --session-field or --hashes-field; {listed(records.names)}"
-            + opening
-            * bool(records.first_names)
+            "name such a field with --session-field or --hashes-field; "
+            + listed(records.names, "session")
+            + opening * bool(records.first_names)
         )
     if "output" in known.seen:
         for entry in entries:
@@ -312,8 +331,10 @@ class _Builder:
         self.detours: list[int] = []
         """The lines after which a session returns to an interrupted conversation."""
 
-    def request(self, entry: LogEntry) -> LoggedRequest:
+    def request(self, entry: LogEntry, *, is_trimmed: bool = False) -> LoggedRequest:
         turns = [] if entry.session is None else self._sessions.setdefault(entry.session, [])
+        if is_trimmed:
+            turns.clear()
         before = self._take_turn_before(entry, turns)
         keys = self._known_keys(entry, before)
         # All further blocks are new: they equal no earlier block.

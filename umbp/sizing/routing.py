@@ -73,11 +73,15 @@ def as_logged(
     return found
 
 
-def moved_share(talks: Sequence[int], engines: Sequence[int]) -> float:
-    """Returns the share of later turns that go to another engine than the turn before."""
+def moved_share(talks: Sequence[int], engines: Sequence[int], ends: Sequence[int] = ()) -> float:
+    """Returns the share of later turns that go to another engine than the turn before.
+
+    ``ends`` has the first request after each engine has stopped. No router can return to it then.
+    """
     last: dict[int, int] = {}
     moves = 0
-    for first, engine in zip(talks, engines, strict=True):
-        moves += last.get(first, engine) != engine
+    for at, (first, engine) in enumerate(zip(talks, engines, strict=True)):
+        before = last.get(first, engine)
+        moves += before != engine and (not ends or at < ends[before])
         last[first] = engine
     return moves / max(len(talks) - len(last), 1)

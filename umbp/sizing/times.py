@@ -37,6 +37,7 @@ _ZONE_HOURS: Final = {
 _SHORT_DATE: Final = re.compile(r"(?<![\d/.:-])(\d\d?)([/.-])(\d\d?)\2(\d{4}|\d\d)(?!\d)")
 _WEB_SERVER: Final = re.compile(r"(/\d{4}):")
 """Web servers write 25/Dec/2026:10:00:00."""
+_UNITS_S: Final = {"s": 1, "ms": 1e-3, "us": 1e-6, "ns": 1e-9}
 _STRAYS_MAX: Final = 0.01
 """If fewer times than this share, or only one, are of another kind, their lines are damaged."""
 
@@ -54,8 +55,11 @@ def order_by_time(
 ) -> tuple[list[int], float]:
     """Sorts (line number, time) pairs. Returns their indexes, without those of unreadable times.
 
-    Also returns how many seconds they cover at most: plain numbers may have a smaller unit.
+    Also returns how many seconds they cover at most: plain numbers may have a smaller unit, unless
+    ``time_format`` names it.
     """
+    unit_s = _UNITS_S.get(time_format, 1)
+    time_format = "" if time_format in _UNITS_S else time_format
     texts = list({stamp.strip(): None for _, stamp in stamps if isinstance(stamp, str)})
     readings = [_read_all(stamps, reading, progress) for reading in _readings(texts, time_format)]
     times, *rivals = (found for found in readings if len(found) == max(map(len, readings)))
@@ -75,7 +79,8 @@ def order_by_time(
     for index, (number, _) in enumerate(stamps):
         if index not in times:
             notes.skip(number, "the time is missing or cannot be read")
-    return order, times[order[-1]].value - times[order[0]].value
+    first, last = times[order[0]], times[order[-1]]
+    return order, (last.value - first.value) * (unit_s if first.kind == _NUMBER else 1)
 
 
 def _readings(texts: Sequence[str], time_format: str) -> list[_Reading]:

@@ -106,6 +106,56 @@ def test_it_warns_if_the_disk_may_not_get_all_blocks(size, options, expected):
     assert f"warning: {expected}" in size(options=DISK | options, as_json=False).err
 
 
+def paced(rate, options=DISK):
+    """The GPU computes 1,024 tokens of 1 KiB in a second, so a disk pays from 1 MiB/s."""
+    return f"--prefill-tokens-per-second 1024 --disk-read-bytes-per-second {rate}", None, options
+
+
+def test_it_names_the_rate_from_which_a_disk_pays_and_what_it_has_assumed(size):
+    assumed, given = size(options=DISK), size("--prefill-tokens-per-second 1024", options=DISK)
+    assert assumed["disk_pays_from_bytes_per_s"] == 35_000 << 10
+    assert "35,000 tokens a second, assuming an 8B model on an H200" in assumed["advice"]
+    assert "reads at least 1 MiB/s (1 KiB for each of 1,024 tokens a second)" in given["advice"]
+    row = given["configured"]
+    in_memory, both = row["restored_tokens"] - row["disk_tokens"], row["restored_tokens"]
+    text = size("--prefill-tokens-per-second 1024", options=DISK, as_json=False).out
+    assert f" {in_memory / 1024:.0f} to {both / 1024:.0f} s" in text
+
+
+def test_a_disk_that_is_slower_than_the_gpu_saves_nothing(size):
+    slow, fast = size(*paced("1023KiB/s")), size(*paced("1MiB"))
+    in_memory = restored(size("--pool 4MiB", options=LRU))
+    assert slow["configured"]["prefill_seconds_saved"] == in_memory / 1024
+    assert slow["configured"]["disk_skipped_tokens"] == fast["configured"]["disk_tokens"] > 0
+    assert (slow["recommended_disk_bytes"], fast["warnings"]) == (None, [])
+    assert slow["recommended_pool_bytes"] == size(options=LRU)["recommended_pool_bytes"]
+    assert "remove the disk" in slow["warnings"][0]
+    assert "the result counts no restore from it" in slow["warnings"][1]
+
+
+def test_with_disk_restore_always_a_slow_disk_saves_gpu_time_but_no_ttft(size):
+    result = size(*paced("1023KiB/s", options=DISK | {"disk_restore": "always"}))
+    assert result["configured"] == size(*paced("1MiB"))["configured"]
+    assert "delay the first token" in result["warnings"][0]
+
+
+def test_a_disk_restores_no_more_than_it_reads_in_the_time_of_the_log(size):
+    flags = "--pool 2MiB --time-format ms --disk-read-bytes-per-second 64MiB"
+    result = size(flags, options=DISK)
+    assert result["pools"][1]["disk_tokens"] == int(64 * 1024 * 0.095)
+    assert "reading takes" in result["warnings"][0]
+    # One of four disks has nearly all the work, and the others cannot read for it.
+    rows = chats(pod=lambda chat, _: chat if chat < 4 else 0)
+    assert size(flags, rows, DISK)["pools"][1]["disk_tokens"] < 1.2 * 64 * 1024 * 0.095
+
+
+def test_a_disk_restores_only_the_share_that_it_writes_in_the_time_of_the_log(size):
+    fast = size(options=DISK)
+    rate = fast["unlimited_pool_bytes"] // 95 // 4
+    slow = size(options=DISK | {"disk_write_bytes_per_s": rate})["configured"]
+    assert slow["disk_tokens"] == pytest.approx(fast["configured"]["disk_tokens"] / 4, rel=0.01)
+
+
 def test_a_backend_without_a_disk_refuses_the_flag(size):
     printed = size("--disk 1GiB", options={"backend": "standalone"}, status=EXIT_USAGE)
     assert "backend standalone has no disk" in printed.err
@@ -146,7 +196,7 @@ def test_it_advises_for_one_engine_and_names_the_choice(size):
         ({"dp_rank": stays}, {"data-parallel-size": 4}, "", 4, "read 'dp_rank'"),
         ({"dp_rank": lambda *_: 0}, {"data-parallel-size": 4}, "", 1, None),
         ({"pod": stays}, {}, "--replicas 1", 1, "in place of the 4"),
-        ({"pod": lambda chat, at: chat % 2 + at // 48 * 2}, {}, "", 4, "at most 2 of the 4"),
+        ({"pod": lambda chat, at: chat % 2 + at // 48 * 2}, {}, "", 2, "usually 2 of its 4"),
         ({"box": stays}, {}, "--replica-field box", 4, None),
         ({}, {"data-parallel-size": 4}, "--replicas 2", 2, "follow from data-parallel-size"),
     ],
