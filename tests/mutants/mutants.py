@@ -1793,7 +1793,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "sizing counts restores from a disk that the engine would skip",
-        "umbp/sizing/disk_speed.py",
+        "umbp/sizing/disk_limits.py",
         "if self.is_skipped:",
         "if False:",
         ("tests/unit/cli/test_size_deployments.py",),

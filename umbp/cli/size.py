@@ -139,7 +139,7 @@ def size(
     from umbp.doctor.config_file import read_config_file
     from umbp.doctor.paying_rate import paying_rate
     from umbp.doctor.plan import read_plan
-    from umbp.sizing.disk_speed import DiskSpeed
+    from umbp.sizing.disk_limits import DiskLimits
     from umbp.sizing.forecast import Forecast
 
     file = read_config_file(config)
@@ -194,13 +194,13 @@ def size(
     log.notes.warnings.extend(plan.file.misspelt_flags() + warnings)
     count = count_engines(plan, log, replicas)
     pays = paying_rate(plan, kv)
-    speed = DiskSpeed(
+    speed = DiskLimits(
         token_bytes=pays.token_bytes,
         write_bytes_per_s=plan.option("disk_write_bytes_per_s"),
         read_bytes_per_s=read_rate,
         least_bytes_per_s=0 if plan.restores_slow_disk else pays.bytes_per_s,
     )
-    deployment = attrs.evolve(read_deployment(plan, kv, room, count), disk_speed=speed)
+    deployment = attrs.evolve(read_deployment(plan, kv, room, count), disk_limits=speed)
     question = SizeQuestion(
         pools=sizes,
         disks=disks,

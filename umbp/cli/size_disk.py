@@ -15,7 +15,7 @@ class DiskRates:
     """Compares the rates of the busiest disk with its work, behind a pool of ``pool_bytes``."""
 
     def __init__(self, forecast: Forecast, pays: PayingRate, pool_bytes: int) -> None:
-        self._speed, self._span_s = forecast.deployment.disk_speed, forecast.log.span_s
+        self._speed, self._span_s = forecast.deployment.disk_limits, forecast.log.span_s
         self._pays, self._pool_bytes = pays, pool_bytes
         hits = forecast.hits(pool_bytes)
         self._read_bytes = forecast.read_bytes(hits.from_disk + hits.left_on_disk)

@@ -90,7 +90,7 @@ class SizeReport:
     def _choose_disk(self) -> None:
         forecast, question = self._forecast, self._question
         steps = forecast.disk_sizes()
-        is_read = steps and not self._deployment.disk_speed.is_skipped
+        is_read = steps and not self._deployment.disk_limits.is_skipped
         self._enough_disk = steps[-1] if is_read else None
         self._disks = {size: forecast.disk_hits(size) for size in question.disks or steps}
         least = ENOUGH * forecast.hits(None, disk_bytes=sys.maxsize).restored
@@ -341,7 +341,7 @@ class SizeReport:
             cells.append([_name(size), *map(self._share, tokens), bar])
             if speed:
                 # Without the disk's rate, only what host memory restores is certain.
-                is_open = hits.from_disk and not self._deployment.disk_speed.read_bytes_per_s
+                is_open = hits.from_disk and not self._deployment.disk_limits.read_bytes_per_s
                 least = f"{(hits.restored - hits.from_disk) / speed:,.0f} to " * bool(is_open)
                 cells[-1].append(f"{least}{hits.restored / speed:,.0f} s")
         print_rows(console, columns + ["prefill saved"] * bool(speed), cells, numbers=True)

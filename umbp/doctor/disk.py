@@ -84,20 +84,20 @@ def _space_and_speed(host: Host, plan: EnginePlan, place: Path, pays: PayingRate
     what += f"; reading pays from {pays}"
     if plan.hosts > 1:
         what += f", or {format_size(pays.bytes_per_s // plan.hosts)}/s on each host"
-    advice = []
+    fixes = []
     if room < share:
-        advice.append(f"lower option disk_capacity_bytes, which is {format_size(wanted)}")
+        fixes.append(f"lower option disk_capacity_bytes, which is {format_size(wanted)}")
     if read_speed * plan.hosts < pays.bytes_per_s:
         what += (
             ", so with disk_restore always, this disk delays the first token"
             if plan.restores_slow_disk
             else ", so this disk saves little: the engine computes most of what only the disk has"
         )
-        advice.append("use a faster disk, such as local NVMe drives, or a larger pool")
+        fixes.append("use a faster disk, such as local NVMe drives, or a larger pool")
         if pays.assumed:
             flags = SPEED_FLAG if plan.model else f"--model and {SPEED_FLAG}"
-            advice.append(f"if the assumption is wrong, give {flags}")
-    return warn(what, "; ".join(advice)) if advice else ok(what)
+            fixes.append(f"if the assumption is wrong, give {flags}")
+    return warn(what, "; ".join(fixes)) if fixes else ok(what)
 
 
 def _measure(place: Path) -> tuple[int, int, bool]:

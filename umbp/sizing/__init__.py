@@ -24,7 +24,7 @@ A file passes through these modules in order:
 
 Beside these steps, ``load_generators`` knows the fields of AIPerf and inference-perf, ``trimming``
 finds clients that drop old messages, ``lives`` finds replicas that start or stop, and
-``disk_speed`` limits what a disk delivers.
+``disk_limits`` limits what a disk delivers.
 """
 
 from umbp.sizing.fields import Line

@@ -112,8 +112,8 @@ def _check_scripts(entries: Sequence[LogEntry], notes: Notes) -> None:
     repeats = [one[0] for one in sessions.values() if openers[one[0].script] is not one[0]]
     if repeats:
         computed = sum(turns[-1].input_length for turns in sessions.values())
-        is_doubtful = sum(first.input_length for first in repeats) * 10 > computed
-        (notes.warn_of_misreading if is_doubtful else notes.warn)(
+        is_large = sum(first.input_length for first in repeats) * 10 > computed
+        (notes.warn_of_misreading if is_large else notes.warn)(
             f"{len(repeats):,} of {len(sessions):,} conversations begin like another, and the log "
             "does not show how much they share, so an engine has more hits; give umbp size vLLM's "
             "own log of this run"

@@ -9,7 +9,7 @@ import attrs
 
 from umbp.connector.pool_sizes import PoolSizes
 from umbp.sizing import routing
-from umbp.sizing.disk_speed import DiskSpeed
+from umbp.sizing.disk_limits import DiskLimits
 from umbp.sizing.fleet import Eviction, Pools, Served, joined, serve
 from umbp.sizing.gpu import gpu_hits
 from umbp.sizing.log import Lives, Log, Progress
@@ -53,7 +53,7 @@ class Deployment:
     pool_bytes: int = 0
     sharing: str = ""
     eviction: Eviction = attrs.field(factory=Eviction)
-    disk_speed: DiskSpeed = attrs.field(factory=DiskSpeed)
+    disk_limits: DiskLimits = attrs.field(factory=DiskLimits)
 
 
 class Hits(NamedTuple):
@@ -150,7 +150,7 @@ class Forecast:
         # Both tiers get each block, and evict by age. So the larger holds all of the other.
         in_memory = pools.restored(int(size * self._scale(name)))
         on_disk = max(pools.restored(int(disk_bytes * _DISK_FILL)) - in_memory, 0)
-        read = on_disk and self.deployment.disk_speed.delivered(
+        read = on_disk and self.deployment.disk_limits.delivered(
             on_disk, self._busiest_share(pools), self._written_bytes(pools), self.log.span_s
         )
         return Hits(pools.gpu_tokens, in_memory + read, read, on_disk - read)
@@ -163,7 +163,7 @@ class Forecast:
     def read_bytes(self, tokens: int) -> int:
         """Returns what the busiest disk has to read, if all disks together restore this much."""
         share = self._busiest_share(self._pools_of("", has_disk=True))
-        return int(tokens * share * self.deployment.disk_speed.token_bytes)
+        return int(tokens * share * self.deployment.disk_limits.token_bytes)
 
     # An engine that replaces another has a pool of its own, but only a part of the log's time.
     def _written_bytes(self, pools: Pools) -> int:

@@ -18,8 +18,8 @@ _DROPS_SURE: Final = 5
 """Fewer drops may as well be questions that a user has edited or repeated."""
 _NEAR: Final = 3 / 4
 """Lengths at one limit differ by less. After a deeper cut, a conversation simply begins again."""
-_DOUBTFUL: Final = 0.08
-"""The result is doubtful if turns at a limit could change the hits by this share."""
+_UNSURE_MAX: Final = 0.08
+"""The log may be misread if turns at a limit could change the hits by this share."""
 
 
 class _Limit(NamedTuple):
@@ -46,18 +46,29 @@ def find_trimmed(entries: Sequence[LogEntry], notes: Notes) -> set[int]:
         all_tokens += sum(grown.values())
         if limit.drops >= least:
             count += 1
-            trimmed.update(own[turn] for turn in limit.turns)
-            # The turn before may have grown by more than it has lost.
-            unsure = (min(limit.turns) - 1, *limit.turns)
+            first = _first_trimmed([entries[at] for at in own], min(limit.turns))
+            turns = limit.turns.union(range(first, min(limit.turns)))
+            trimmed.update(own[turn] for turn in turns)
+            # The turn before may have gained more than it has lost.
+            unsure = (first - 1, *turns)
             unsure_tokens += sum(grown.get(turn, 0) for turn in unsure)
     if trimmed:
-        (notes.warn_of_misreading if unsure_tokens > _DOUBTFUL * all_tokens else notes.warn)(
+        (notes.warn_of_misreading if unsure_tokens > _UNSURE_MAX * all_tokens else notes.warn)(
             f"{count:,} of {len(sessions):,} conversations stop growing (from line "
             f"{entries[min(trimmed)].number}), as if their client dropped old messages, so "
             f"{len(trimmed):,} turns count as sharing nothing; only a log with hash_ids shows "
             "what they share"
         )
     return trimmed
+
+
+def _first_trimmed(turns: Sequence[LogEntry], drop: int) -> int:
+    """Goes back over turns that lack room for the last answer, unless all do, as with reasoning."""
+    for turn in range(drop - 1, 0, -1):
+        before = turns[turn - 1]
+        if turns[turn].input_length >= before.input_length + (before.output_length or 0):
+            return turn + 1
+    return drop
 
 
 def _is_usual(limits: Sequence[_Limit]) -> bool:

@@ -5,7 +5,7 @@ import attrs
 
 
 @attrs.frozen(kw_only=True)
-class DiskSpeed:
+class DiskLimits:
     """The disk of one engine. A rate of None sets no limit.
 
     Attributes:
