@@ -21,7 +21,7 @@ ON_CPU := $(filter --cpu,$(ARGS))
 help:  ## list the targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):.*## (.*)/make \1\t\2/' | expand -t 16
 
-setup:  ## create or update the environments (REQUIRE="mori plain newest": fail without them)
+setup:  ## create or update the environments (REQUIRE="mori plain newest image": all or fail)
 	@$(PYTHON) tools/setup.py --require "$(REQUIRE)"
 
 quick:  ## in a few minutes: one environment, lint, and tests without engines (ARGS="..." for pytest)

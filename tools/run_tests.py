@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING
 from setup_env import layout, vllm_release
 from setup_env.console import SetupError
 from setup_env.profiles import read_profiles
-from setup_env.runner import PROFILES, in_front, profile_environment
+from setup_env.runner import IMAGE, PROFILES, in_front, profile_environment
 from suite import processors
 from suite.summary import file_times, slow_tests, summarize
 from suite.workers import SEARCH, Workers
@@ -106,6 +106,8 @@ def environments(folders: Mapping[str, str], scope: str) -> dict[str, dict[str, 
         parts["mori-new"] = part("mori", "mori-new", release)
     if older and scope != MAIN:
         parts["oldest"] = part(older[0], "oldest")
+    if IMAGE in folders and scope != MAIN:
+        parts[IMAGE] = part(IMAGE, IMAGE)
     if scope not in (MAIN, CI):
         parts |= {profile: part(profile, "older") for profile in older[1:]}
         between = RELEASES_BETWEEN if newest == "newest" else {}

@@ -50,7 +50,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         "--require",
         default="",
         metavar="PROFILES",
-        help='fail unless these profiles are made, such as "mori plain newest"',
+        help='fail unless these profiles are made, such as "mori plain newest image"',
     )
     parser.add_argument(
         "--only",
@@ -95,19 +95,24 @@ def _set_up(console: Console, only: str | None = None) -> list[str]:
         return _make_one(choice, only, console)
     if choice.mori is not None:
         try:
-            _build_mori(choice.mori, console, beside=choice.plain)
+            _build_mori(choice.mori, console, beside=_without_mori(choice, console))
         except MoriUnavailableError as error:
             choice = with_plain(found, None, str(error))
     if choice.plain is not None:
-        Environment(choice.plain, console).build()
+        build_together(*_without_mori(choice, console))
     elif choice.mori is None:
         raise SetupError(choice.plain_reason)
     if choice.newest is not None:
         _add_newest(choice.newest, console)
-    plans = [plan for plan in (choice.mori, choice.plain, choice.newest) if plan is not None]
-    write_profiles(plans)
+    write_profiles(choice.plans)
     _report(choice, console)
-    return [plan.profile for plan in plans]
+    return [plan.profile for plan in choice.plans]
+
+
+def _without_mori(choice: Choice, console: Console) -> list[Environment]:
+    """Returns the environments of `plain` and `image`. They may be the same one."""
+    plans = {plan.interpreter: plan for plan in (choice.plain, choice.image) if plan}
+    return [Environment(plan, console) for plan in plans.values()]
 
 
 def _make_one(choice: Choice, profile: str, console: Console) -> list[str]:
@@ -132,14 +137,13 @@ def _make_one(choice: Choice, profile: str, console: Console) -> list[str]:
     return [one.profile for one in ready]
 
 
-def _build_mori(plan: Plan, console: Console, beside: Plan | None = None) -> None:
-    """Builds the environment for MORI, with its libraries, and meanwhile that of `beside`."""
+def _build_mori(plan: Plan, console: Console, beside: Sequence[Environment] = ()) -> None:
+    """Builds the environment for MORI, with its libraries, and meanwhile those in `beside`."""
     for program in ("make", "gcc"):
         if shutil.which(program) is None:
             raise MoriUnavailableError(f"{program} is not installed: install gcc and make")
     environment = Environment(plan, console)
-    others = [Environment(beside, console)] if beside else []
-    environment_digest, *_ = build_together(environment, *others)
+    environment_digest, *_ = build_together(environment, *beside)
     _build_hip_host(console)
     _build_verbs_tcp(console)
     checked = layout.NATIVE / "checked"
@@ -215,16 +219,17 @@ def _native_digest(environment_digest: str) -> str:
 
 
 def _report(choice: Choice, console: Console) -> None:
-    for plan in (choice.mori, choice.plain, choice.newest):
-        if plan is not None:
-            folder = layout.environment_folder(plan.interpreter.version).relative_to(layout.ROOT)
-            console.say(f"profile {plan.profile}: {folder} is ready")
+    for plan in choice.plans:
+        folder = layout.environment_folder(plan.interpreter.version).relative_to(layout.ROOT)
+        console.say(f"profile {plan.profile}: {folder} is ready")
     if choice.mori is None:
         console.say(f"profile mori: no backend `embedded` on this machine: {choice.mori_reason}")
     if choice.plain is None:
         console.say(f"profile plain: not made: {choice.plain_reason}")
     if choice.newest is None:
         console.say("profile newest: not made: it needs Python 3.11 or later: install one")
+    if choice.image is None:
+        console.say("profile image: not made: it needs Python 3.14, on PATH or in pyenv")
 
 
 if __name__ == "__main__":

@@ -3,8 +3,8 @@
 
 The profile `mori` has vLLM and MORI. The profile `plain` has only vLLM, and uses another Python
 version than `mori`. The profile `newest` uses one of these environments, but imports
-the newest supported vLLM. MORI has wheels for only two Python versions, and they do not run on
-every Linux.
+the newest supported vLLM. The profile `image` has that vLLM on the Python of vLLM's images. MORI
+has wheels for only two Python versions, and they do not run on every Linux.
 """
 
 from __future__ import annotations
@@ -23,7 +23,8 @@ if TYPE_CHECKING:
     from setup_env.interpreters import Interpreter
 
 # In order of preference. 3.10 comes last, because `mori` usually covers its older vLLM.
-PLAIN_VERSIONS = ((3, 11), (3, 12), (3, 13), (3, 10))
+PLAIN_VERSIONS = ((3, 11), (3, 12), (3, 13), (3, 14), (3, 10))
+IMAGE_VERSION = (3, 14)
 # vLLM 0.32 and later need this Python. `newest` runs on the compiled code of vLLM 0.32.
 OLDEST_FOR_NEWEST = (3, 11)
 
@@ -79,6 +80,7 @@ class Choice(NamedTuple):
     mori_reason: str
     plain: Plan | None
     plain_reason: str
+    image: Plan | None
 
     @property
     def newest(self) -> Plan | None:
@@ -87,6 +89,11 @@ class Choice(NamedTuple):
             if plan is not None and plan.interpreter.version >= OLDEST_FOR_NEWEST:
                 return Plan("newest", plan.interpreter, with_mori=False)
         return None
+
+    @property
+    def plans(self) -> list[Plan]:
+        """The profiles that this machine can have."""
+        return [plan for plan in (self.mori, self.plain, self.newest, self.image) if plan]
 
 
 def this_host() -> Host:
@@ -119,10 +126,12 @@ def choose(found: Mapping[tuple[int, int], Interpreter], host: Host) -> Choice:
 def with_plain(
     found: Mapping[tuple[int, int], Interpreter], mori: Plan | None, mori_reason: str
 ) -> Choice:
-    """Adds the profile `plain`, which needs another Python version than `mori`."""
+    """Adds the profile `plain`, which needs another Python version than `mori`, and `image`."""
+    image = Plan("image", found[IMAGE_VERSION], with_mori=False) if IMAGE_VERSION in found else None
     for version in PLAIN_VERSIONS:
         if version in found and (mori is None or version != mori.interpreter.version):
-            return Choice(mori, mori_reason, Plan("plain", found[version], with_mori=False), "")
+            plain = Plan("plain", found[version], with_mori=False)
+            return Choice(mori, mori_reason, plain, "", image)
     if mori is None:
         reason = (
             f"no Python of {_list_versions(PLAIN_VERSIONS)} found on PATH or in pyenv: install one"
@@ -130,7 +139,7 @@ def with_plain(
     else:
         version_text = _list_versions([mori.interpreter.version])
         reason = f"the only Python here, {version_text}, has the profile mori, which runs it all"
-    return Choice(mori, mori_reason, None, reason)
+    return Choice(mori, mori_reason, None, reason, image)
 
 
 def _mori_version(

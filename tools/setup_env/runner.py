@@ -13,6 +13,9 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 PROFILES = ("mori", "plain", "newest")
+"""In the order of their vLLM's age. Together, they run every test."""
+IMAGE = "image"
+"""Repeats some tests of `newest` on the Python of vLLM's images."""
 
 # Defaults for variables that the caller has not set.
 DEFAULTS = {
@@ -33,7 +36,7 @@ def profile_environment(profile: str, folder: Path, inherited: Mapping[str, str]
     """Returns the environment variables for a profile's programs.
 
     Args:
-        profile: "mori", "plain" or "newest".
+        profile: "mori", "plain", "newest" or "image".
         folder: The profile's virtual environment.
         inherited: The variables to start from.
     """
@@ -54,7 +57,7 @@ def profile_environment(profile: str, folder: Path, inherited: Mapping[str, str]
     else:
         for name in (*MORI_SETTINGS, "UMBP_REQUIRE_HOSTS"):
             result.pop(name, None)
-    if profile == "newest":
+    if profile in ("newest", IMAGE):
         result = in_front(layout.release_folder(vllm_release.pinned()), result)
     return result
 
