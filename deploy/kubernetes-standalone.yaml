@@ -1,7 +1,11 @@
 # SPDX-License-Identifier: Apache-2.0
 #
-# One pool for all engines of a node (backend standalone), on nodes with AMD GPUs and an image that
-# contains MORI. Not needed with the backend memory.
+# One pool for all engines of a node (backend standalone), on nodes with AMD GPUs. Not needed with
+# the backend memory. Replace the image with your own build of deploy/Dockerfile for ROCm.
+#
+# This pod cannot meet Pod Security "baseline" or "restricted": it is privileged, and has a hostPath.
+# Its engines need that hostPath and its user, root. So give them all a namespace with the label
+# pod-security.kubernetes.io/enforce=privileged.
 #
 # An engine that uses this pool needs in its own pod:
 #   * "backend": "standalone", "address": "unix:///run/umbp/pool/server.grpc.sock" and

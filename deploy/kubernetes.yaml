@@ -1,9 +1,10 @@
 # SPDX-License-Identifier: Apache-2.0
 #
-# vLLM with umbp's backend memory and a disk, and its Services. docs/deploy.md has the steps.
+# vLLM with umbp's backend memory, and its Services. docs/deploy.md has the steps, and adds a disk.
+# If you have applied this file from umbp 0.9 or earlier, read docs/upgrade.md first.
 # Replace the image with your own build of deploy/Dockerfile. Needs Kubernetes 1.30 or later.
 # For another model, replace qwen3-8b and Qwen/Qwen3-8B everywhere.
-# For AMD GPUs, replace nvidia.com/gpu with amd.com/gpu.
+# For AMD GPUs, replace nvidia.com/gpu with amd.com/gpu, and see supplementalGroups below.
 apiVersion: apps/v1
 # Each engine keeps its own volumes across restarts.
 kind: StatefulSet
@@ -13,7 +14,10 @@ metadata:
 spec:
   # Engines share no KV. Before you raise this, read the comment on sessionAffinity below.
   replicas: 1
-  # A new engine gets this long to fill its pool before the next one is replaced or added.
+  # With the default policy, a pod that was never ready would keep its wrong image or options.
+  # An update still replaces one pod after the other.
+  podManagementPolicy: Parallel
+  # A new engine gets this long to fill its pool before the next one is replaced.
   minReadySeconds: 120
   selector:
     matchLabels: {app.kubernetes.io/name: vllm, app.kubernetes.io/instance: qwen3-8b}
@@ -30,11 +34,24 @@ spec:
       # Otherwise, a Service named vllm would set VLLM_PORT to a URL, and vLLM would not start.
       enableServiceLinks: false
       # The engine gets 5 s to leave the Service, and 30 s (--shutdown-timeout) to finish requests
-      # and write umbp's last blocks to disk. The rest is reserve.
+      # and write umbp's last blocks to a disk. The rest is reserve.
       terminationGracePeriodSeconds: 60
+      # With the container's securityContext, this meets Pod Security "restricted".
+      securityContext:
+        runAsNonRoot: true
+        # The user vllm of vLLM's image, and its group.
+        runAsUser: 2000
+        runAsGroup: 0
+        fsGroup: 0
+        seccompProfile: {type: RuntimeDefault}
+        # For AMD GPUs, list the ids of the nodes' groups video and render.
+        supplementalGroups: []
       containers:
         - name: vllm
           image: vllm-umbp:0.36.0
+          securityContext:
+            allowPrivilegeEscalation: false
+            capabilities: {drop: [ALL]}
           command: [vllm, serve, Qwen/Qwen3-8B]
           args:
             - --port=8000
@@ -45,12 +62,13 @@ spec:
                 "kv_connector": "UMBPConnector",
                 "kv_role": "kv_both",
                 "kv_connector_extra_config": {
-                  "total_capacity_bytes": "64GiB",
-                  "disk_path": "/kv",
-                  "disk_capacity_bytes": "450GiB"
+                  "total_capacity_bytes": "64GiB"
                 }
               }
           env:
+            # PyTorch needs a name and a home, also in an image that does not know this user.
+            - {name: USER, value: vllm}
+            - {name: HOME, value: /home/vllm}
             # vLLM downloads the model to this volume.
             - {name: HF_HOME, value: /models}
             # For a gated model: kubectl create secret generic hf-token --from-literal=token=...
@@ -67,8 +85,8 @@ spec:
             limits: {memory: 88Gi, nvidia.com/gpu: "1"}
           volumeMounts:
             - {name: shm, mountPath: /dev/shm}
+            - {name: home, mountPath: /home/vllm}
             - {name: models, mountPath: /models}
-            - {name: kv, mountPath: /kv}
           # Loading the model may take up to 30 minutes.
           startupProbe:
             httpGet: {path: /health, port: http}
@@ -89,14 +107,10 @@ spec:
       volumes:
         - name: shm
           emptyDir: {medium: Memory, sizeLimit: 8Gi}
+        - name: home
+          emptyDir: {}
+  # A second apply cannot change these. If the cluster has no default class, set storageClassName.
   volumeClaimTemplates:
-    # Set storageClassName to a class of local NVMe drives. A slow disk restores more slowly than
-    # the GPU computes.
-    - metadata: {name: kv}
-      spec:
-        accessModes: [ReadWriteOnce]
-        resources:
-          requests: {storage: 500Gi}
     - metadata: {name: models}
       spec:
         accessModes: [ReadWriteOnce]

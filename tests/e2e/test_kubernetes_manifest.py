@@ -1,7 +1,8 @@
 # SPDX-License-Identifier: Apache-2.0
 """``vllm serve`` starts as deploy/kubernetes.yaml says, and finds its KV after a restart.
 
-Only the model, the sizes, the port and the paths of volumes differ from a cluster.
+It has the disk of docs/deploy.md. Only the user, the model, the sizes, the port and the paths of
+volumes differ from a cluster.
 """
 
 import contextlib
@@ -14,12 +15,12 @@ from pathlib import Path
 
 import yaml
 from engine import ENVIRONMENT, full_blocks, prompt
+from manifests import EXAMPLE, with_disk
 from random_model import make_model
 from served import free_port, request, wait_until_ready
 from tiny_models import LLAMA
 
-MANIFEST = Path(__file__).parents[2] / "deploy" / "kubernetes.yaml"
-WORKLOAD, *SERVICES = yaml.safe_load_all(MANIFEST.read_text())
+WORKLOAD, *SERVICES = yaml.safe_load_all(with_disk(EXAMPLE))
 POD = WORKLOAD["spec"]["template"]["spec"]
 (CONTAINER,) = POD["containers"]
 
@@ -76,7 +77,7 @@ def mount_volumes(root, claimed):
         if mount["name"] in claims:
             claimed[mount["name"]] = claimed.get(mount["name"], folder).rename(folder)
             (folder / "lost+found").mkdir(exist_ok=True)
-        # As the kubelet does at each mount in a cluster that sets fsGroup.
+        # As the kubelet does at each mount, because of fsGroup.
         for path in (folder, *folder.rglob("*")):
             path.chmod(path.stat().st_mode | (0o2770 if path.is_dir() else 0o660))
 

@@ -17,6 +17,7 @@ from typing import Any, Final
 
 import pytest
 import yaml
+from manifests import with_disk
 from typer.main import get_command
 
 from umbp.backends.mori.server.address import ServerAddress, parse_address
@@ -134,6 +135,28 @@ def test_umbp_takes_the_options_of_every_container() -> None:
         arguments = container["args"]
         config = json.loads(arguments[arguments.index("--kv-transfer-config") + 1])
         read_options(config["kv_connector_extra_config"])
+
+
+def test_only_the_manual_adds_a_disk_and_it_fits_its_volume():
+    def options(workload):
+        (container,) = workload["spec"]["template"]["spec"]["containers"]
+        return read_options(json.loads(container["args"][-1])["kv_connector_extra_config"])[2]
+
+    assert not options(WORKLOAD).disk_path
+    workload = next(yaml.safe_load_all(with_disk(ENGINES)))
+    (container,) = workload["spec"]["template"]["spec"]["containers"]
+    mounts = {one["mountPath"]: one["name"] for one in container["volumeMounts"]}
+    claims = {one["metadata"]["name"]: one for one in workload["spec"]["volumeClaimTemplates"]}
+    claim = claims[mounts[options(workload).disk_path]]["spec"]
+    assert claim["storageClassName"]
+    size = parse_size(claim["resources"]["requests"]["storage"] + "B")
+    assert options(workload).disk_capacity_bytes < size * 0.95
+
+
+def test_a_step_builds_every_image():
+    for text in (DOCKERFILE, (ROOT / "docs/deploy.md").read_text()):
+        built = set(re.findall(r"docker build .*-t (\S+)", text))
+        assert {one["image"] for pod in pods() for one in pod["containers"]} == built
 
 
 def test_each_service_reaches_its_own_engines_and_not_those_of_a_copy():
