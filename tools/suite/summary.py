@@ -20,7 +20,7 @@ NEEDS_MORE = (
     "tests/e2e/test_engine_hosts.py",
     "tests/unit/sizing/test_span_files.py",
 )
-"""Tests that need a GPU, Prometheus, jq or root, which no environment provides."""
+"""Tests that need a GPU, Prometheus, Kubernetes, jq or root, which no environment provides."""
 _SLOWEST_FILES = 20
 _SLOW_TEST_S = 5
 
