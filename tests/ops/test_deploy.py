@@ -153,6 +153,17 @@ def test_only_the_manual_adds_a_disk_and_it_fits_its_volume():
     assert options(workload).disk_capacity_bytes < size * 0.95
 
 
+def test_the_example_keeps_what_a_real_api_server_has_needed():
+    """test_kubernetes.py shows the effects, on a machine that has Kubernetes."""
+    assert WORKLOAD["spec"]["podManagementPolicy"] == "Parallel"
+    pod = WORKLOAD["spec"]["template"]["spec"]
+    context = pod["securityContext"] | pod["containers"][0]["securityContext"]
+    assert (context["runAsNonRoot"], context["allowPrivilegeEscalation"]) == (True, False)
+    assert context["runAsUser"] != 0
+    assert context["capabilities"] == {"drop": ["ALL"]}
+    assert context["seccompProfile"] == {"type": "RuntimeDefault"}
+
+
 def test_a_step_builds_every_image():
     for text in (DOCKERFILE, (ROOT / "docs/deploy.md").read_text()):
         built = set(re.findall(r"docker build .*-t (\S+)", text))

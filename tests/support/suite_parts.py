@@ -9,6 +9,7 @@ A *part* is a kind of test in one environment:
 * ``restore``: one real engine, on each other release.
 * ``shared``: tests that need MORI or never import vLLM. They run once, where MORI is.
 * ``mori-new``: engines on each backend of MORI again, with the newest vLLM.
+* ``image``: the unit tests and one real engine again, on the Python of vLLM's images.
 * ``search``: properties that never import vLLM. They compute for minutes, and wait for nothing.
 
 ``SCOPES`` says which command runs a test of a part.
@@ -33,6 +34,22 @@ SCOPES: Final = (
     # The releases between the oldest and the newest.
     (REST, "older", "*"),
     (REST, "restore", "*"),
+    # The Python of vLLM's images. The slowest files would take CI beyond its time.
+    (REST, "image", "unit/backends/cache/disk/test_disk_overload.py"),
+    (REST, "image", "unit/backends/cache/disk/test_disk_shares.py"),
+    (REST, "image", "unit/backends/test_third_party_backend.py"),
+    (REST, "image", "unit/check/test_check_command.py"),
+    (REST, "image", "unit/cli/test_sim_cli.py"),
+    (REST, "image", "unit/cli/test_size.py"),
+    (REST, "image", "unit/connector/test_namespace.py"),
+    (REST, "image", "unit/connector/test_unknown_release.py"),
+    (REST, "image", "unit/doctor/test_doctor_and_engine.py"),
+    (REST, "image", "unit/doctor/test_doctor_gpu.py"),
+    (REST, "image", "unit/doctor/test_model_sizes.py"),
+    (REST, "image", "unit/sim/test_sim_run.py"),
+    (REST, "image", "unit/sizing/test_checks.py"),
+    (REST, "image", "unit/sizing/test_hit_curve.py"),
+    (CI, "image", "*"),
     # The oldest release: vLLM's scheduler, a plain model and a hybrid.
     (CI, "oldest", "e2e/test_hybrid_restore.py::*local_hit_ends*memory-qwen_small*"),
     (REST, "oldest", "e2e/test_hybrid_restore.py"),
@@ -114,7 +131,7 @@ SCOPES: Final = (
 RELEASES_BETWEEN: Final = {"0.35.0": "older", "0.34.0": "restore", "0.33.0": "restore"}
 """The part for each supported release of vLLM that no profile has."""
 ONE_RESTORE: Final = "e2e/test_engine_restore.py"
-"""The module of the part ``restore``. Its tests share one engine."""
+"""The module of the part ``restore``, and the engine of ``image``. Its tests share one engine."""
 
 NEWEST_ONLY: Final = (
     # tests/cases runs these situations on the scheduler of every release.
@@ -154,11 +171,12 @@ def parts_of(module: Path, markers: Container[str]) -> set[str]:
     name = _name(module)
     if "mori" in markers:
         return {"shared", "mori-new"} if name in MORI_ON_NEWEST else {"shared"}
+    image = {"image"} if name.startswith(("unit/", ONE_RESTORE)) else set()
     if name.startswith(WITHOUT_VLLM) or not meets_vllm(module):
-        return {"search" if name.startswith("property/") else "shared"}
+        return {"search" if name.startswith("property/") else "shared", *image}
     if "shared" in markers or (name.startswith(NEWEST_ONLY) and name not in ON_EVERY_RELEASE):
-        return {"newest"}
-    return {"newest", "oldest", "older"} | ({"restore"} if name == ONE_RESTORE else set())
+        return {"newest", *image}
+    return {"newest", "oldest", "older", *image} | ({"restore"} if name == ONE_RESTORE else set())
 
 
 def scope_of(module: Path, test: str, part: str) -> str:

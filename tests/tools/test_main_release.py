@@ -15,6 +15,7 @@ from setup_env.profiles import Host
 from suite_parts import RELEASES_BETWEEN
 
 from umbp.connector.vllm_compat.release import NEWEST, OLDEST, SUPPORTED
+from umbp.doctor.software import PYTHON_LAST
 
 DEBIAN = Host("Linux", "x86_64", (2, 36), "debian")
 UBUNTU = Host("Linux", "x86_64", (2, 39), "ubuntu")
@@ -112,3 +113,29 @@ def test_the_demo_makes_one_environment_and_runs_on_the_newest_that_it_can(
     assert variables["VIRTUAL_ENV"] == str(folder)
     assert (variables.get("PYTHONPATH") == str(layout.release_folder(pinned))) == has_newest
     assert ("with an older vLLM" in capsys.readouterr().err) != has_newest
+
+
+@pytest.mark.parametrize(
+    ("minors", "built", "has_image"),
+    [((11, 12), [11], False), ((11, 14), [11, 14], True), ((14,), [14], True)],
+)
+def test_the_set_up_adds_the_python_of_the_images(minors, built, has_image, tmp_path, monkeypatch):
+    found = {(3, minor): Interpreter(f"/3.{minor}", (3, minor, 1), True) for minor in minors}
+    folders = []
+    for name, path in (("ROOT", ""), ("ENVS", "envs"), ("LOCK", "lock"), ("PROFILES", "json")):
+        monkeypatch.setattr(layout, name, tmp_path / path)
+    monkeypatch.setattr(setup, "find_interpreters", lambda: found)
+    monkeypatch.setattr(setup, "this_host", lambda: DEBIAN)
+    monkeypatch.setattr(setup.Environment, "build", lambda self: folders.append(self.label))
+    monkeypatch.setattr(vllm_release, "prepare", lambda *_: None)
+
+    assert setup.main(["--require", "plain newest image"]) == (0 if has_image else 1)
+
+    assert sorted(folders) == [f"py3.{minor}" for minor in built]
+    assert profiles.read_profiles().get("image") == ("envs/py3.14" if has_image else None)
+
+
+def test_ci_runs_the_newest_python_that_umbp_claims():
+    assert profiles.IMAGE_VERSION == PYTHON_LAST
+    assert re.search(r'REQUIRE=".*\bimage\b', read(".ci/run"))
+    assert f"Python 3.10 to 3.{PYTHON_LAST[1]} " in read("docs/models.md")

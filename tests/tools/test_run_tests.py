@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 import run_tests
 from setup_env import layout, vllm_release
-from setup_env.runner import PROFILES
+from setup_env.runner import IMAGE, PROFILES
 from suite.journal import Entry
 from suite.summary import skipped_everywhere, summarize
 from suite.workers import Workers
@@ -127,10 +127,11 @@ def test_an_import_inside_a_function_counts(tmp_path: Path) -> None:
         ("cases/test_prefixes.py", [], {"newest", "oldest", "older"}),
         ("cases/test_prefixes.py", ["shared"], {"newest"}),
         ("e2e/test_engine_reset.py", [], {"newest"}),
-        ("e2e/test_engine_restore.py", [], {"newest", "oldest", "older", "restore"}),
+        ("e2e/test_engine_restore.py", [], {"newest", "oldest", "older", "restore", "image"}),
         ("e2e/test_demo.py", ["shared", "mori"], {"shared"}),
         ("e2e/test_engine_restore.py", ["mori"], {"shared", "mori-new"}),
-        ("unit/fsm/test_reset.py", [], {"shared"}),
+        ("unit/fsm/test_reset.py", [], {"shared", "image"}),
+        ("unit/fsm/test_reset.py", ["mori"], {"shared"}),
         ("property/test_exhaustive.py", [], {"search"}),
     ],
 )
@@ -200,6 +201,7 @@ def test_each_row_decides_on_a_test(placed):
         ("newest", MAIN, ["memory"]),
         ("mori-new", MAIN, ["embedded", "standalone", "distributed"]),
         ("oldest", CI, ["memory"]),
+        ("image", CI, ["memory"]),
         ("shared", CI, ["embedded", "standalone", "distributed"]),
         ("older", REST, ["memory"]),
         ("restore", REST, ["memory"]),
@@ -216,7 +218,7 @@ def test_real_engines_restore_in_each_part(placed, part, scope, backends):
 
 
 def test_a_test_has_a_scope_in_which_its_part_runs(placed):
-    folders = {name: f".envs/{name}" for name in PROFILES}
+    folders = {name: f".envs/{name}" for name in (*PROFILES, IMAGE)}
     running = {
         (variables["UMBP_TESTS"], scope)
         for scope in (MAIN, CI, REST)
@@ -254,6 +256,16 @@ def test_ci_has_the_oldest_and_the_newest_release_and_only_test_all_has_each(
     if scope == "all":
         expected |= {max(mori, plain), *(f"vllm-{version}" for version in RELEASES_BETWEEN)}
     assert (set(found.values()), found["oldest"]) == (expected, "py3.10")
+
+
+def test_the_image_adds_one_part_on_the_newest_vllm(monkeypatch):
+    monkeypatch.delenv("PYTHONPATH")
+    folders = {name: f".envs/{name}" for name in PROFILES}
+    runs = run_tests.environments(folders | {IMAGE: "py3.14"}, CI)
+    image = runs.pop(IMAGE)
+    assert runs == run_tests.environments(folders, CI)
+    assert Path(image["VIRTUAL_ENV"]).name == "py3.14"
+    assert image["PYTHONPATH"] == runs["newest"]["PYTHONPATH"]
 
 
 @pytest.mark.parametrize("available", [PROFILES, PROFILES[:1]])

@@ -268,6 +268,8 @@ def _found(*minors: int) -> dict[tuple[int, int], Interpreter]:
         (DEBIAN_13, (12,), None, (12, "vllm-0.32.txt")),
         (DEBIAN_13, (10, 13), (10, "vllm-0.31.txt"), (13, "vllm-0.32.txt")),
         (DEBIAN_13, (13,), None, (13, "vllm-0.32.txt")),
+        (DEBIAN_12, (10, 11, 14), (10, "vllm-0.31.txt"), (11, "vllm-0.32.txt")),
+        (DEBIAN_13, (14,), None, (14, "vllm-0.32.txt")),
         (UBUNTU_22, (10,), (10, "vllm-0.31.txt"), None),
         (UBUNTU_24, (12,), (12, "vllm-0.32.txt"), None),
         (UBUNTU_24, (10, 12), (12, "vllm-0.32.txt"), (10, "vllm-0.31.txt")),
