@@ -23,7 +23,10 @@ def bounded_call(call: Callable[[], T], timeout_s: float, problem: str) -> T:
     thread.close(timeout_s)
     if not future.done():
         raise BackendUnavailable(f"{problem} within {timeout_s:.1f} s")
-    return future.result()
+    try:
+        return future.result()
+    finally:
+        del future  # An error holds this frame. A cycle would keep the memory of the call.
 
 
 def wait_until_solved(

@@ -36,7 +36,12 @@ class CallThread:
         future = self._thread.submit(function, *arguments)
         for timeout_s in attempts(wait_s + self._patience_s):
             if futures.wait([future], timeout_s).done:
-                return future.result()
+                try:
+                    return future.result()
+                finally:
+                    # An error holds this frame. In a cycle, it would keep the buffers of the call,
+                    # and Python 3.14 reports those of a BytesIO when it collects them.
+                    del future
         name = getattr(function, "__name__", repr(function))
         self._hung = ConformanceError(f"{name} does not return")
         raise self._hung
