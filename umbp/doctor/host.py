@@ -15,8 +15,7 @@ from typing import Any, Final
 
 import attrs
 
-from umbp.backends.host.limits import memory_limits
-from umbp.backends.host.memory_volume import is_in_memory
+from umbp.backends.host.limits import is_in_memory, memory_limits
 from umbp.backends.mori.master.address import MasterAddress, Presence
 from umbp.doctor.probe import RESULT_MARK
 

@@ -6,7 +6,6 @@ from typing import Final
 
 from umbp.backends.host.huge_pages import free_huge_pages, huge_pages_of
 from umbp.backends.host.limits import memory_limits
-from umbp.backends.host.memory_volume import danger_of_disk, growth_bytes
 from umbp.backends.host.options import PoolOptions
 from umbp.backends.mori.master.options import DistributedOptions
 from umbp.backends.mori.master.small_pages import danger_of_small_pages
@@ -45,6 +44,9 @@ def _transfer_bytes(plan: EnginePlan) -> int:
 
 def host_memory(host: Host, plan: EnginePlan) -> Finding:
     """Checks that the pools fit into the available memory, and so does a disk on a tmpfs."""
+    # Imports numpy, which `umbp --help` must not wait for.
+    from umbp.backends.host.memory_volume import danger_of_disk, growth_bytes
+
     pools = pool_bytes(plan)
     if pools is None:
         return skip("the engine creates no pool of a known size")
@@ -59,7 +61,9 @@ def host_memory(host: Host, plan: EnginePlan) -> Finding:
         return skip("the system does not say how much there is")
     available = limits.available_bytes
     beside = f" and buffers {format_size(buffers)}" if buffers else ""
-    if growth := _disk_growth_bytes(host, plan):
+    share = (plan.option("disk_capacity_bytes") or 0) * plan.local_engines // plan.hosts
+    path = plan.option("disk_path")
+    if growth := growth_bytes(path, share, host.root) if path else 0:
         beside += f" and a disk in memory up to {format_size(growth)} more"
     what = f"pools take {format_size(pools)}{beside}, {format_size(available)} are available"
     if danger := danger_of_disk(needed, growth, limits):
@@ -74,13 +78,6 @@ def host_memory(host: Host, plan: EnginePlan) -> Finding:
     if needed > available:
         return fail(what, advice)
     return warn(what, f"{advice}, to leave more for vLLM and the page cache")
-
-
-def _disk_growth_bytes(host: Host, plan: EnginePlan) -> int:
-    if not (path := plan.option("disk_path")):
-        return 0
-    share = (plan.option("disk_capacity_bytes") or 0) * plan.local_engines // plan.hosts
-    return growth_bytes(path, share, host.root)
 
 
 def _local_pools(plan: EnginePlan) -> list[int]:

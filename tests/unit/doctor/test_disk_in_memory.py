@@ -13,7 +13,7 @@ from fake_host import healthy_host
 
 from umbp.backends.base import HostSite
 from umbp.backends.host import limits
-from umbp.backends.host.memory_volume import growth_bytes, is_in_memory
+from umbp.backends.host.memory_volume import growth_bytes
 from umbp.backends.memory import MemoryBackend, MemoryOptions
 from umbp.doctor.config_file import ConfigFile
 from umbp.doctor.host import Host
@@ -98,7 +98,7 @@ def test_a_ramfs_has_no_size(host, tmp_path, monkeypatch):
 def test_a_link_leads_to_the_volume_that_counts(tmpfs, tmp_path):
     (tmp_path / "link").symlink_to(tmpfs / "kv")
     assert growth_bytes(str(tmp_path / "link"), MIB) == MIB
-    assert not is_in_memory(Path("/proc"))
+    assert not limits.is_in_memory(Path("/proc"))
 
 
 def test_a_drive_takes_no_memory(host, tmp_path):

@@ -1,10 +1,12 @@
 # SPDX-License-Identifier: Apache-2.0
 """Finds out how much memory this process may use, on the machine or in its container.
 
-Source: ``/proc/meminfo`` (proc(5)); ``memory.max``, ``memory.current`` and ``memory.stat`` of
-control groups v2, and ``memory.limit_in_bytes`` and ``memory.usage_in_bytes`` of v1.
+Source: ``/proc/meminfo`` and ``mountinfo`` (proc(5)); ``memory.max``, ``memory.current`` and
+``memory.stat`` of control groups v2, and ``memory.limit_in_bytes`` and ``memory.usage_in_bytes``
+of v1.
 """
 
+import os
 from collections.abc import Iterator
 from pathlib import Path, PurePosixPath
 from typing import Final
@@ -18,6 +20,7 @@ No object and no copy may cross two pieces. One call for 512 GiB fails (vLLM iss
 """
 
 _TIGHT_PERCENT: Final = 80
+_IN_MEMORY: Final = ("tmpfs", "ramfs", "devtmpfs", "rootfs")
 
 
 @attrs.frozen
@@ -52,6 +55,21 @@ def memory_limits(root: Path = Path("/")) -> MemoryLimits | None:
         total = min(total, limit)
         available = min(available, max(0, limit - used))
     return MemoryLimits(total_bytes=total, available_bytes=available)
+
+
+def is_in_memory(path: Path, root: Path = Path("/")) -> bool:
+    """Returns whether an existing path is in memory. ``root`` is the folder that has ``proc``."""
+    try:
+        device = path.stat().st_dev
+        mounts = (root / "proc/self/mountinfo").read_text(errors="replace").splitlines()
+    except OSError:
+        return False
+    # By device, because links and later mounts mislead a comparison of paths.
+    number = f"{os.major(device)}:{os.minor(device)}"
+    return any(
+        line.split(" ")[2] == number and line.partition(" - ")[2].split(" ")[0] in _IN_MEMORY
+        for line in filter(None, mounts)
+    )
 
 
 def _group_limits(root: Path) -> Iterator[tuple[int, int]]:

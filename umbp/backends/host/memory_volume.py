@@ -1,37 +1,18 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Counts a disk as host memory if its volume is a tmpfs or a ramfs, for the engine and the doctor.
-
-Source: ``/proc/self/mountinfo`` (proc_pid_mountinfo(5)).
-"""
+"""Counts a disk as host memory if its volume is a tmpfs or a ramfs, for engine and doctor."""
 
 import os
 from pathlib import Path
 from typing import Final
 
 from umbp.backends.cache.disk.folder import own_folder
-from umbp.backends.host.limits import MemoryLimits
+from umbp.backends.host.limits import MemoryLimits, is_in_memory
 from umbp.errors import BackendUnavailable
 from umbp.options import format_size
 from umbp.timeouts import bounded_call
 
-_IN_MEMORY: Final = ("tmpfs", "ramfs", "devtmpfs", "rootfs")
 _ANSWER_S: Final = 2.0
 """A volume that takes longer to answer is not memory."""
-
-
-def is_in_memory(path: Path, root: Path = Path("/")) -> bool:
-    """Returns whether an existing path is in memory. ``root`` is the folder that has ``proc``."""
-    try:
-        device = path.stat().st_dev
-        mounts = (root / "proc/self/mountinfo").read_text(errors="replace").splitlines()
-    except OSError:
-        return False
-    # By device, because links and later mounts mislead a comparison of paths.
-    number = f"{os.major(device)}:{os.minor(device)}"
-    return any(
-        line.split(" ")[2] == number and line.partition(" - ")[2].split(" ")[0] in _IN_MEMORY
-        for line in filter(None, mounts)
-    )
 
 
 def growth_bytes(disk_path: str, capacity_bytes: int, root: Path = Path("/")) -> int:
