@@ -19,6 +19,16 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: Lookups fail. The standalone server, the master or another host of the engine does not answer.
+      - alert: UmbpLoadsFail
+        # A few loads fail in any full pool. One unreachable engine of twenty causes about 5 %.
+        expr: |
+          sum without (outcome) (rate({__name__=~"vllm[:_]umbp_transfers_total", kind="load", outcome="failed"}[5m]))
+          / sum without (outcome) (rate({__name__=~"vllm[:_]umbp_transfers_total", kind="load"}[5m]))
+          > 0.04
+        for: 10m
+        labels: {severity: ticket}
+        annotations:
+          summary: Lookups find KV, but its loads keep failing.
       - alert: UmbpLookupsExpire
         expr: rate({__name__=~"vllm[:_]umbp_lookups_total", result="expired"}[5m]) > 0
         for: 10m

@@ -11,6 +11,7 @@ import numpy as np
 from masters import Master
 from peer_calls import NAMESPACE, keep_lookup, keep_pool, lookup, pool, site
 from peer_process import PATIENCE_S
+from waiting import until
 
 from umbp.backends.base import LookupAnswer, LookupQuestion, SchedulerSite
 from umbp.backends.distributed import DistributedBackend, DistributedPool
@@ -70,6 +71,11 @@ def capacity_bytes() -> int:
     """Returns how large the pool is."""
     size: int = pool().stats().capacity_bytes
     return size
+
+
+def until_marked() -> None:
+    """Waits until the node can notice that its master has forgotten it."""
+    until(lambda: pool()._master.is_marked(pool()._identity))
 
 
 def breaker_counters() -> dict[str, int]:

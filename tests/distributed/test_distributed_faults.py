@@ -88,9 +88,7 @@ def test_a_killed_node_s_objects_fail_to_load_until_the_master_misses_it(
     assert second.run(peer_calls.load, {"a": 3}).outcome is DONE
 
 
-def test_only_a_new_master_finds_the_objects_of_a_node_that_was_taken_for_dead(
-    start_peer, start_master
-):
+def test_a_node_that_was_taken_for_dead_lists_its_objects_again(start_peer, start_master):
     master = start_master(missed_heartbeats=2)
     node, asker = start_peer(), start_peer()
     node.run(node_calls.open_pool, master.options)
@@ -98,17 +96,14 @@ def test_only_a_new_master_finds_the_objects_of_a_node_that_was_taken_for_dead(
     node.run(peer_calls.fill, {0: 1, 1: 2})
     node.run(peer_calls.until_done, "store", A)
     asker.run(peer_calls.until_found, A)
-    os.kill(node.process_id, signal.SIGSTOP)
-    until(lambda: asker.run(peer_calls.look_up, A) == [False])
-    os.kill(node.process_id, signal.SIGCONT)
-    for objects in (A, B):
-        node.run(peer_calls.until_done, "store", objects)
-    asker.run(peer_calls.until_found, B)
-    assert asker.run(peer_calls.look_up, A) == [False], "MORI has mended this: see docs/mori.md"
-
-    master.kill()
-    master.start()
-    asker.run(peer_calls.until_found, A)
+    for _ in range(2):
+        node.run(node_calls.until_marked)
+        os.kill(node.process_id, signal.SIGSTOP)
+        until(lambda: asker.run(peer_calls.look_up, A) == [False])
+        os.kill(node.process_id, signal.SIGCONT)
+        asker.run(peer_calls.until_found, A)
+    node.run(peer_calls.until_done, "store", B)
+    asker.run(peer_calls.until_found, {**A, **B})
 
 
 def test_a_closed_node_s_objects_are_gone_at_once(

@@ -22,7 +22,6 @@ _READER_BYTES: Final = 64 << 10
 _QUARANTINE_MS: Final = 5000
 """How long umbp ignores KV that failed to load. A short time makes hits return sooner."""
 _BURST_BYTES: Final = 20_000
-_BROKEN_RDMA: Final = "transport retry counter exceeded"
 
 
 class Hosts:
@@ -49,17 +48,7 @@ class Hosts:
     def start_engines(self) -> list[EngineProcess]:
         """Starts both engines."""
         self._keeping = self._start_keeper()
-        self._reading = self._start(1, _READER_BYTES)
-        return [self._reading, self._keeping]
-
-    def mend_rdma(self) -> EngineProcess | None:
-        """Returns a new reader if an RDMA connection has broken. MORI never replaces one."""
-        if _BROKEN_RDMA not in self._reading.log():
-            return None
-        self._reading.kill()
-        self.cluster.wait_until_missed(self._reading)
-        self._reading = self._start(1, _READER_BYTES)
-        return self._reading
+        return [self._start(1, _READER_BYTES), self._keeping]
 
     def end(self) -> None:
         """Stops the engines and the master, and removes the hosts."""
@@ -111,6 +100,13 @@ def rdma_cut(hosts: Hosts) -> Iterator[None]:
 def parted_from_master(hosts: Hosts) -> Iterator[None]:
     """Cuts the connection between the reader and the master."""
     with hosts.network.parted(hosts.reader, hosts.network.hub):
+        yield
+
+
+@contextlib.contextmanager
+def master_cut_off(hosts: Hosts) -> Iterator[None]:
+    """Cuts the connections between the master and both hosts."""
+    with hosts.network.parted(hosts.keeper, hosts.network.hub), parted_from_master(hosts):
         yield
 
 

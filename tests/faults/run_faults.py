@@ -5,8 +5,8 @@
     make faults ARGS="--only standalone --seconds 10"
 
 The exit status is 0 if, under every fault, all requests got the right answer, no scheduling step
-took longer than its limit, and hits returned afterwards. The checks of ``long_run.py``, which comes
-last, must hold, too. If a cut has broken an RDMA connection, hits need only return after a restart.
+took longer than its limit, and hits returned within three minutes of its end. The checks of
+``long_run.py``, which comes last, must hold, too.
 """
 
 import argparse
@@ -41,6 +41,12 @@ PROMPTS: Final = [prompt(205 + 16 * index, seed=950 + index) for index in range(
 BEFORE_S: Final = 4.0
 """How long the engines run before the fault."""
 
+RDMA_BREAKS_S: Final = 8.0
+"""The stand-in for RDMA gives up after 5 s."""
+
+BACK_BOUND_S: Final = 180.0
+"""How soon after a fault hits must return."""
+
 STEP_BOUND_S: Final = LOOKUP_TIMEOUT_MS / 1000 + 0.25
 """The documented limit, ``lookup_timeout_ms`` for a new request, plus time for vLLM's own work."""
 
@@ -53,13 +59,13 @@ class Fault:
         name: Its name in the output.
         happens: A context manager that causes the fault, and ends it on exit.
         kills_last: Whether it kills the last engine, which then returns no report.
-        cuts_rdma: Whether it can break the first engine's RDMA connections.
+        at_least_s: How long it lasts even if ``--seconds`` is less.
     """
 
     name: str
     happens: Callable[[Any], AbstractContextManager[None]]
     kills_last: bool = False
-    cuts_rdma: bool = False
+    at_least_s: float = 0.0
 
 
 @contextmanager
@@ -91,9 +97,11 @@ SERVER_FAULTS: Final = (
 )
 HOST_FAULTS: Final = (
     Fault("none", nullcontext),
-    Fault("the engines do not reach each other", fault_hosts.parted, cuts_rdma=True),
-    Fault("RDMA breaks during a load", fault_hosts.rdma_cut, cuts_rdma=True),
+    Fault("the engines do not reach each other", fault_hosts.parted),
+    Fault("RDMA breaks during a load", fault_hosts.rdma_cut, at_least_s=RDMA_BREAKS_S),
+    Fault("RDMA breaks again, for a minute", fault_hosts.rdma_cut, at_least_s=60.0),
     Fault("an engine does not reach the master", fault_hosts.parted_from_master),
+    Fault("a minute without the master", fault_hosts.master_cut_off, at_least_s=60.0),
     Fault("delay of 50 ms with jitter", fault_hosts.delayed),
     Fault("5 % of packets lost", fault_hosts.lossy),
     Fault("the master restarts", fault_hosts.master_restarts),
@@ -119,7 +127,6 @@ class Result:
         longest_step_s: The longest scheduling step of any engine.
         back_s: Time from the end of the fault until every engine had restored a whole prompt; None
             if one never did.
-        restarted: Whether that took a restart, which docs/mori.md asks for after broken RDMA.
     """
 
     mode: str
@@ -129,7 +136,6 @@ class Result:
     lost: int
     longest_step_s: float
     back_s: float | None
-    restarted: bool = False
 
     @property
     def held(self) -> bool:
@@ -140,13 +146,12 @@ class Result:
             and not self.lost
             and self.longest_step_s <= STEP_BOUND_S
             and self.back_s is not None
+            and self.back_s <= BACK_BOUND_S
         )
 
     def line(self) -> str:
         """Describes it in one line."""
         back = "never" if self.back_s is None else f"{self.back_s:.1f} s"
-        if self.restarted:
-            back += ", with a restart for MORI's broken RDMA connection"
         return (
             f"faults: {self.mode}, {self.fault}: {self.requests} requests, {self.wrong} wrong "
             f"outputs, {self.lost} lost, longest scheduling step {self.longest_step_s * 1000:.0f} "
@@ -234,6 +239,7 @@ def _suffer(
     """Sends requests to the engines before, during and after a fault."""
     # After the fault they run as long again, plus the time that a client takes to reconnect.
     after_s = seconds + 15.0
+    seconds = max(seconds, fault.at_least_s)
     until_s = time.time() + BEFORE_S + seconds + after_s
     with concurrent.futures.ThreadPoolExecutor(len(pair)) as pool:
         running = [pool.submit(_load, one, until_s) for one in pair]
@@ -245,15 +251,10 @@ def _suffer(
             assert isinstance(running.pop().exception(), EngineError)
         reports: list[LoadReport] = [one.result() for one in running]
     back_s = [_back_s(report, over_s) for report in reports]
-    if restarted := fault.cuts_rdma and server.mend_rdma():
-        pair[0] = restarted
-        reports.append(_load(restarted, time.time() + after_s))
-        back_s[0] = _back_s(reports[-1], over_s)
-    for index, seen_s in enumerate(back_s):
-        # A fault that starts an engine can outlast the requests on a slow machine.
-        if seen_s is None and time.time() < over_s + after_s:
-            reports.append(_load(pair[index], over_s + after_s))
-            back_s[index] = _back_s(reports[-1], over_s)
+    while None in back_s and time.time() < over_s + BACK_BOUND_S:
+        index = back_s.index(None)
+        reports.append(_load(pair[index], time.time() + BEFORE_S))
+        back_s[index] = _back_s(reports[-1], over_s)
     served = [one for report in reports for one in report.served]
     return Result(
         mode=server.mode,
@@ -263,7 +264,6 @@ def _suffer(
         lost=sum(one.tokens is None for one in served),
         longest_step_s=max(report.longest_step_s for report in reports),
         back_s=None if None in back_s else max(back_s),
-        restarted=bool(restarted),
     )
 
 

@@ -11,6 +11,9 @@ tests:
       - {series: 'vllm:umbp_lookup_faults_total{fault="failed"}', values: 2x60}
       - {series: 'vllm:umbp_lookups_total{result="hit"}', values: 0+100x60}
       - {series: 'vllm:umbp_lookups_total{result="expired"}', values: 7x60}
+      - {series: 'vllm:umbp_transfers_total{kind="load",outcome="settled"}', values: 0+100x60}
+      - {series: 'vllm:umbp_transfers_total{kind="load",outcome="failed"}', values: 0+1x60}
+      - {series: 'vllm:umbp_transfers_total{kind="store",outcome="failed"}', values: 0+100x60}
       - {series: 'vllm:umbp_faults_total{fault="event_refused"}', values: 1x60}
       - {series: 'vllm:umbp_disk_state{state="ok"}', values: 1x30 0x30}
       - {series: 'vllm:umbp_disk_state{state="slow"}', values: 0x30 1x30}
@@ -21,6 +24,7 @@ tests:
       - {eval_time: 60m, alertname: UmbpDiskUnused, exp_alerts: []}
       - {eval_time: 60m, alertname: UmbpTransferStalled, exp_alerts: []}
       - {eval_time: 60m, alertname: UmbpServerSilent, exp_alerts: []}
+      - {eval_time: 60m, alertname: UmbpLoadsFail, exp_alerts: []}
       - {eval_time: 60m, alertname: UmbpLookupsExpire, exp_alerts: []}
       - {eval_time: 60m, alertname: UmbpBug, exp_alerts: []}
 
@@ -48,6 +52,23 @@ tests:
           - exp_labels: {severity: ticket, fault: failed}
             exp_annotations:
               summary: Lookups fail. The standalone server, the master or another host of the engine does not answer.
+
+  - name: loads fail for three minutes on one engine, and keep failing on another; a third is idle
+    interval: 1m
+    input_series:
+      - {series: 'vllm:umbp_transfers_total{instance="a",kind="load",outcome="settled"}', values: 0x3 100+100x30}
+      - {series: 'vllm:umbp_transfers_total{instance="a",kind="load",outcome="failed"}', values: 0+100x3 300x30}
+      - {series: 'vllm_umbp_transfers_total{instance="b",kind="load",outcome="settled"}', values: 0+90x30}
+      - {series: 'vllm_umbp_transfers_total{instance="b",kind="load",outcome="failed"}', values: 0+10x30}
+      - {series: 'vllm:umbp_transfers_total{instance="c",kind="load",outcome="settled"}', values: 5x30}
+      - {series: 'vllm:umbp_transfers_total{instance="c",kind="load",outcome="failed"}', values: 5x30}
+    alert_rule_test:
+      - {eval_time: 9m, alertname: UmbpLoadsFail, exp_alerts: []}
+      - eval_time: 12m
+        alertname: UmbpLoadsFail
+        exp_alerts:
+          - exp_labels: {severity: ticket, instance: b, kind: load}
+            exp_annotations: {summary: "Lookups find KV, but its loads keep failing."}
 
   - name: lookups expire
     interval: 1m

@@ -29,10 +29,7 @@ def _state(task: Path) -> str:
 
 @attrs.define(eq=False)
 class Master:
-    """A master on this host. It misses a dead node after 30 s, as by default.
-
-    MORI 1.2.4 then forgets the node's objects for good, so a pause in a test must stay below that.
-    """
+    """A master on this host. It misses a dead node after 30 s, as by default."""
 
     log_path: Path
     settings: dict[str, Any] = attrs.field(factory=dict)

@@ -13,8 +13,12 @@ umbp handles these faults:
 * If the master dies, umbp attempts no stores. Loads continue. The nodes tell a new master which
   objects they hold.
 * If a read takes too long, MORI may return wrong bytes. umbp then treats the load as failed.
+* If the master has forgotten a running node, the node lists its objects again (``master.listing``).
+* If an RDMA connection breaks, a second client takes over (``master.detour``). The pool stays.
 """
 
+import functools
+import logging
 from collections.abc import Sequence
 from itertools import compress
 
@@ -22,6 +26,7 @@ from umbp.backends.base import (
     BACKEND_API,
     HostSite,
     JobResult,
+    KVMemory,
     SchedulerSite,
     SharedBackend,
     TransferJob,
@@ -32,9 +37,12 @@ from umbp.backends.job_runner import JobLanes, StallPolicy, TransferKind
 from umbp.backends.mori.client import MoriClient
 from umbp.backends.mori.library import MoriLibrary, load_mori
 from umbp.backends.mori.lookup import MoriLookup
+from umbp.backends.mori.master.detour import Detour
 from umbp.backends.mori.master.link import MasterLink
+from umbp.backends.mori.master.listing import Listing
 from umbp.backends.mori.master.node import (
     READ_LEASE_MS,
+    NodePlan,
     join_as_node,
     join_to_ask,
     node_identity,
@@ -45,12 +53,17 @@ from umbp.backends.mori.master.node import (
 from umbp.backends.mori.master.options import DistributedOptions
 from umbp.backends.mori.master.refresh import refresh_on_nodes
 from umbp.backends.mori.master.small_pages import warn_of_small_pages
+from umbp.backends.mori.master.spare import open_spare
+from umbp.backends.mori.master.watch import Watch
 from umbp.backends.mori.options import MoriBackend, require_device
 from umbp.backends.mori.pool import ClientPool
 from umbp.backends.mori.refresh import LeaseBudget
 from umbp.backends.mori.rpc import RpcChannel
+from umbp.backends.mori.transfers import ObjectClient
 from umbp.backends.records import PoolSite
 from umbp.errors import BackendUnavailable
+
+logger = logging.getLogger(__name__)
 
 
 class DistributedPool(ClientPool):
@@ -83,6 +96,18 @@ class DistributedPool(ClientPool):
         self._identity = node_identity(f"rank{site.rank}", site.instance)
         self._budget = LeaseBudget(capacity_bytes * site.rank_count, node_read_lease_ms(), site)
         self._master: RpcChannel | None = None
+        self._detour: Detour | None = None
+        self._watch = Watch()
+
+    def register(self, memory: KVMemory) -> None:
+        super().register(memory)
+        if self._detour is not None and (transfers := self._require_open().transfers):
+            self._detour.set_regions(transfers.regions)
+
+    def unregister(self) -> None:
+        if self._detour is not None:
+            self._detour.set_regions(())
+        super().unregister()
 
     def contains(self, keys: Sequence[bytes]) -> Sequence[bool]:
         """Returns, for each key, whether any node has the object. Blocks while the master hangs."""
@@ -104,7 +129,26 @@ class DistributedPool(ClientPool):
         self._capacity_bytes = plan.capacity_bytes
         client = join_as_node(self._library, self._options, self._site, plan, self._identity)
         self._link = MasterLink(self._options.master(), client)
+        self._start_watching(client, plan)
         return client
+
+    def _start_watching(self, client: MoriClient, plan: NodePlan) -> None:
+        try:
+            self._master = master = RpcChannel(str(self._options.master()))
+        except BackendUnavailable as error:
+            logger.warning("this worker cannot recover from faults of the network: %s", error)
+            return
+        listing = Listing(master, self._identity, client.publish)
+        self._watch.start(listing.check, "list this worker's KV again")
+        if self._options.io_engine_host:
+            opener = functools.partial(
+                open_spare, self._library, self._options, self._site, plan, master
+            )
+            self._detour = Detour(client, self._identity, self._link, master, opener)
+            self._watch.start(self._detour.check, "mend a broken RDMA connection")
+
+    def _client_for_jobs(self, client: MoriClient) -> ObjectClient:
+        return self._detour or client
 
     def _close_client(self, client: MoriClient, *, is_busy: bool) -> None:
         """Removes the node from the master's list, and frees the pool.
@@ -112,7 +156,10 @@ class DistributedPool(ClientPool):
         If the master hangs or a call still runs, the pool stays allocated until the process ends.
         The master notices later that the node is gone.
         """
-        self._link.close(is_busy=is_busy)
+        is_idle = self._watch.close()
+        if self._detour is not None:
+            self._detour.close()
+        self._link.close(is_busy=is_busy or not is_idle)
         if self._master is not None:
             self._master.close()
 

@@ -273,6 +273,11 @@ class MoriClient:
                 batch, pointers, [[1]] * len(batch), [[0]] * len(batch)
             )
 
+    def can_read(self, name: str) -> bool:
+        """Returns whether a get of an object's first byte succeeds."""
+        get = self._client().batch_get_ranges_into_ptr
+        return all(get([name], [[self.sink.address]], [[1]], [[0]]))
+
     def take_id(self) -> None:
         """Makes a server's client choose its id now. Does not call the server."""
         # MORI chooses the id before it notices that the memory is not registered.

@@ -18,7 +18,7 @@ from umbp.backends.mori.columns import GroupColumns, group_columns
 from umbp.backends.mori.library import MoriLibrary
 from umbp.backends.mori.probe import prove_transfers
 from umbp.backends.mori.refresh import RefreshQueue
-from umbp.backends.mori.transfers import Transfers, move_job, open_transfers
+from umbp.backends.mori.transfers import ObjectClient, Transfers, move_job, open_transfers
 from umbp.errors import BackendError
 
 logger = logging.getLogger(__name__)
@@ -75,6 +75,10 @@ class ClientPool(RefreshingPool):
         """Frees the pool. If a call still runs, the pool stays allocated until the call returns."""
         client.close()
 
+    def _client_for_jobs(self, client: MoriClient) -> ObjectClient:
+        """Returns what moves the objects of jobs."""
+        return client
+
     def register(self, memory: KVMemory) -> None:
         """Registers KV memory with the client. Creates the client on the first call."""
         if self._opened is not None and self._opened.transfers is not None:
@@ -126,6 +130,7 @@ class ClientPool(RefreshingPool):
         opened = self._require_open()
         if opened.transfers is None:
             raise BackendError("KV memory is not registered")
+        client = self._client_for_jobs(opened.client)
         return move_job(
-            kind, job, opened.client, opened.columns, opened.transfers, self._announce_job(job)
+            kind, job, client, opened.columns, opened.transfers, self._announce_job(job)
         )

@@ -1,12 +1,12 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Two calls that MORI's servers answer, but that MORI's Python client does not offer.
+"""Calls that MORI's servers answer, but that MORI's Python client does not offer with a timeout.
 
-Neither moves KV. Source of names and field numbers: the ``.proto`` files of MORI 1.2.4.
+None moves KV. Source of names and field numbers: the ``.proto`` files of MORI 1.2.4.
 """
 
 import functools
 from collections.abc import Sequence
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from umbp.errors import BackendUnavailable
 
@@ -15,6 +15,19 @@ TIMEOUT_S: Final = 2.0
 _MESSAGES: Final = """
 name: "umbp_calls.proto" syntax: "proto3"
 message_type { name: "Client" field { name: "id" number: 1 type: TYPE_STRING } }
+message_type { name: "Key" field { name: "key" number: 1 type: TYPE_STRING } }
+message_type { name: "Resolved" field { name: "found" number: 1 type: TYPE_BOOL } }
+message_type {
+  name: "Node"
+  field { name: "id" number: 1 type: TYPE_STRING }
+  field { name: "address" number: 2 type: TYPE_STRING }
+}
+message_type {
+  name: "Mark"
+  field { name: "node_id" number: 1 type: TYPE_STRING }
+  field { name: "key" number: 2 type: TYPE_STRING }
+  field { name: "tier" number: 3 type: TYPE_UINT32 }
+}
 message_type {
   name: "RouteQuestion"
   field { name: "node_id" number: 1 type: TYPE_STRING }
@@ -23,10 +36,19 @@ message_type {
 }
 message_type {
   name: "Routes"
-  field { name: "nodes" number: 1 type: TYPE_MESSAGE type_name: ".Client" label: LABEL_REPEATED }
+  field { name: "nodes" number: 1 type: TYPE_MESSAGE type_name: ".Node" label: LABEL_REPEATED }
   field { name: "node_numbers" number: 2 type: TYPE_UINT32 label: LABEL_REPEATED }
 }
 """
+
+_DRAM_TIER: Final = 2
+
+
+class Node(NamedTuple):
+    """The identity of a node, and the address of its peer service."""
+
+    id: str
+    address: str
 
 
 class RpcChannel:
@@ -48,12 +70,32 @@ class RpcChannel:
         """Makes a standalone server unmap all memory of a client."""
         self._call("UMBPStandalone/DeregisterMemory", self._types["Client"](id=client_id))
 
-    def route(self, node_id: str, names: Sequence[str], excluded: Sequence[str]) -> list[str]:
-        """Asks a master for a node that holds each object, or "". This counts as a use."""
+    def route(
+        self, node_id: str, names: Sequence[str], excluded: Sequence[str]
+    ) -> list[Node | None]:
+        """Asks a master for a node that holds each object. This counts as a use."""
         question = self._types["RouteQuestion"](node_id=node_id, keys=names, excluded=excluded)
         routes = self._types["Routes"].FromString(self._call("UMBPMaster/BatchRouteGet", question))
-        nodes = ["", *(node.id for node in routes.nodes)]
+        nodes = [None, *(Node(node.id, node.address) for node in routes.nodes)]
         return [nodes[number] for number in routes.node_numbers]
+
+    def unregister(self, node_id: str) -> None:
+        """Makes a master forget a node and its objects."""
+        self._call("UMBPMaster/UnregisterClient", self._types["Client"](id=node_id))
+
+    def mark(self, node_id: str) -> None:
+        """Adds a node's name to the master's index of external KV, if the node counts as alive."""
+        mark = self._types["Mark"](node_id=node_id, key=node_id, tier=_DRAM_TIER)
+        self._call("UMBPMaster/ReportExternalKvBlocks", mark)
+
+    def is_marked(self, node_id: str) -> bool:
+        """Returns whether a master still has what ``mark`` has added."""
+        return bool(self._call("UMBPMaster/MatchExternalKv", self._types["Key"](key=node_id)))
+
+    def holds(self, name: str) -> bool:
+        """Asks a node's peer service whether it has an object. This begins a read lease."""
+        answer = self._call("UMBPPeer/ResolveKey", self._types["Key"](key=name))
+        return bool(self._types["Resolved"].FromString(answer).found)
 
     def close(self) -> None:
         self._channel.close()

@@ -12,6 +12,7 @@ from typing import Protocol
 import attrs
 
 from umbp.backends.base import (
+    Int64Array,
     JobResult,
     KVMemory,
     MemoryRegion,
@@ -21,17 +22,29 @@ from umbp.backends.base import (
 )
 from umbp.backends.copying.layouts import check_parts
 from umbp.backends.job_runner import AnnounceJob, TransferKind
-from umbp.backends.mori.client import MoriClient, Moved
+from umbp.backends.mori.client import Moved
 from umbp.backends.mori.columns import GroupColumns
 from umbp.backends.mori.library import MoriLibrary, host_memory
 from umbp.backends.mori.options import uses_bounce_buffer
+
+
+class ObjectClient(Protocol):
+    """The part of ``MoriClient`` that jobs use."""
+
+    def names(self, keys: Sequence[bytes], object_bytes: int = 0) -> list[str]: ...
+
+    def store(
+        self, names: Sequence[str], columns: GroupColumns, block_ids: Int64Array
+    ) -> Moved: ...
+
+    def load(self, names: Sequence[str], columns: GroupColumns, block_ids: Int64Array) -> Moved: ...
 
 
 @attrs.frozen
 class GroupBatch:
     """Objects of one KV cache group, and their blocks in KV memory."""
 
-    client: MoriClient
+    client: ObjectClient
     names: Sequence[str]
     part: TransferPart
 
@@ -112,7 +125,7 @@ def open_transfers(
 def move_job(  # noqa: PLR0913 - the last one is optional
     kind: TransferKind,
     job: TransferJob,
-    client: MoriClient,
+    client: ObjectClient,
     columns: Mapping[int, GroupColumns],
     transfers: Transfers,
     announce: AnnounceJob | None = None,

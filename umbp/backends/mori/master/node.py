@@ -173,14 +173,27 @@ def join_as_node(
 
 def join_to_ask(library: MoriLibrary, options: DistributedOptions, instance: str) -> MoriClient:
     """Creates a client that only looks up objects and has no pool."""
-    config = _base_config(library, options, node_identity("lookup", instance))
-    config.dram.capacity_bytes = 0
-    node = config.distributed
-    node.local_first = False
-    node.cache_remote_fetches = False
-    node.peer_service_port = 0
-    config.distributed = node
+    config = _config_without_pool(library, options, node_identity("lookup", instance))
     return _join(library, options, config)
+
+
+def join_as_spare(
+    library: MoriLibrary,
+    options: DistributedOptions,
+    plan: NodePlan,
+    identity: str,
+    relay_address: str,
+) -> MoriClient:
+    """Creates a client that has no pool, but exchanges objects with nodes over RDMA."""
+    config = _config_without_pool(library, options, identity)
+    node = config.distributed
+    node.master_config.master_address = relay_address
+    node.ranged_scratch_size = plan.scratch_bytes
+    node.ranged_locality_prefetch = False
+    # No node connects to this client, so it needs no port that a firewall knows.
+    node.io_engine.host = options.io_engine_host
+    config.distributed = node
+    return _client_of(library, options, config)
 
 
 def wait_for_master(
@@ -212,16 +225,32 @@ def _base_config(library: MoriLibrary, options: DistributedOptions, identity: st
     return config
 
 
+def _config_without_pool(library: MoriLibrary, options: DistributedOptions, identity: str) -> Any:
+    config = _base_config(library, options, identity)
+    config.dram.capacity_bytes = 0
+    node = config.distributed
+    node.local_first = False
+    node.cache_remote_fetches = False
+    node.peer_service_port = 0
+    config.distributed = node
+    return config
+
+
 def _join(
     library: MoriLibrary, options: DistributedOptions, config: Any, owner: str = ""
 ) -> MoriClient:
-    master = options.master()
-    wait_for_master(master, time.monotonic() + options.startup_timeout_ms / 1000)
+    wait_for_master(options.master(), time.monotonic() + options.startup_timeout_ms / 1000)
+    return _client_of(library, options, config, owner)
+
+
+def _client_of(
+    library: MoriLibrary, options: DistributedOptions, config: Any, owner: str = ""
+) -> MoriClient:
     return MoriClient(
         library,
         config,
         put_retries=options.put_retries,
         read_lease_ms=node_read_lease_ms(),
-        master=str(master),
+        master=str(options.master()),
         owner=owner,
     )

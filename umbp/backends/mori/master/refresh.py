@@ -8,10 +8,12 @@ objects that this node holds.
 """
 
 from collections.abc import Sequence
+from itertools import compress
 from typing import Final
 
 from umbp.backends.copying.layouts import cut
 from umbp.backends.mori.client import MoriClient
+from umbp.backends.mori.master.places import locate
 from umbp.backends.mori.rpc import RpcChannel
 
 _PIECES: Final = 8
@@ -26,15 +28,4 @@ def refresh_on_nodes(
     """Refreshes objects, so that the last one is evicted first."""
     step = min(_NAMES_PER_CALL, -(-len(names) // _PIECES))
     for piece in reversed(list(cut(len(names), step))):
-        client.touch(_own(master, node_id, names[piece]))
-
-
-def _own(master: RpcChannel, node_id: str, names: Sequence[str]) -> list[str]:
-    """Returns the objects that a node holds. The master names only one node for each call."""
-    excluded: set[str] = set()
-    while True:
-        nodes = master.route(node_id, names, sorted(excluded))
-        others = set(nodes) - {"", node_id} - excluded
-        if not others:
-            return [name for name, node in zip(names, nodes, strict=True) if node == node_id]
-        excluded |= others
+        client.touch(list(compress(names[piece], locate(master, node_id, names[piece]).is_own)))

@@ -1,0 +1,78 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Functions that tests run in a peer, on the spare client of its node."""
+
+import os
+import signal
+import time
+from pathlib import Path
+
+import peer_calls
+from peer_calls import pool
+
+from umbp.backends.base import TransferOutcome
+from umbp.backends.mori.master import detour, spare, watch
+from umbp.errors import BackendUnavailable
+
+
+def hurry():
+    """Shortens the waits of a pool that is opened later."""
+    detour.PAUSE_MIN_S = detour.PAUSE_SHARE = 0.0
+    watch.CHECK_INTERVAL_S = 0.05
+
+
+def has_spare():
+    return pool()._detour._spare is not None
+
+
+def check_now():
+    """Ends the regular checks, and checks the failure of a load."""
+    pool()._watch.close()
+    pool()._detour.check()
+
+
+def replace_spare():
+    pool()._detour._replace_spare(pool()._detour._open_spare())
+
+
+def usage():
+    """Returns the resident KiB, threads, descriptors and child processes of this process."""
+    status = dict(line.split(":") for line in Path("/proc/self/status").read_text().splitlines())
+    stats = []
+    for folder in Path("/proc").glob("[0-9]*"):
+        try:
+            stats.append((folder / "stat").read_text().rpartition(")")[2].split())
+        except OSError:  # That process has just ended.
+            continue
+    children = sum(int(fields[1]) == os.getpid() for fields in stats)
+    descriptors = len(os.listdir("/proc/self/fd"))
+    return int(status["VmRSS"].split()[0]), int(status["Threads"]), descriptors, children
+
+
+def use_new_spares(count, names):
+    for _ in range(count):
+        replace_spare()
+        assert peer_calls.load(names).outcome is TransferOutcome.DONE
+
+
+def open_while_master_stops(master_process_id):
+    """Stops the master just before MORI's constructor. Returns the error and the time taken."""
+    join = spare.join_as_spare
+
+    def stop_and_join(*arguments):
+        os.kill(master_process_id, signal.SIGSTOP)
+        return join(*arguments)
+
+    spare.join_as_spare = stop_and_join
+    begun_s = time.monotonic()
+    try:
+        replace_spare()
+    except BackendUnavailable as error:
+        return str(error), time.monotonic() - begun_s
+    finally:
+        spare.join_as_spare = join
+    raise AssertionError("it opened")
+
+
+def register_again():
+    pool().unregister()
+    peer_calls.keep_pool(pool())

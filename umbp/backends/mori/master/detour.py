@@ -1,0 +1,212 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Takes a node's transfers around its broken RDMA connections.
+
+A client of MORI 1.2.4 keeps a broken connection to a peer for good, and reports only False. A new
+node would connect again, but lose the pool, and hold the GIL while it allocates another. So the
+node stays, and still serves its own worker and all others. A spare client without a pool then does
+this worker's loads from other nodes. If a connection of the spare breaks, a new spare replaces it.
+
+A peer keeps the connections of each client until it ends, so new spares must be rare.
+"""
+
+import contextlib
+import logging
+import math
+import random
+import threading
+import time
+from collections.abc import Callable, Iterator, Sequence
+from itertools import compress
+from typing import Final, TypeAlias
+
+from umbp.backends.base import Int64Array, MemoryRegion
+from umbp.backends.mori.client import MoriClient, Moved
+from umbp.backends.mori.columns import GroupColumns
+from umbp.backends.mori.link import Link
+from umbp.backends.mori.master.places import living_holders, locate
+from umbp.backends.mori.master.spare import Spare
+from umbp.backends.mori.rpc import Node, RpcChannel
+from umbp.errors import BackendUnavailable
+
+logger = logging.getLogger(__name__)
+
+PAUSE_MIN_S: Final = 15.0
+PAUSE_MAX_S: Final = 3600.0
+PAUSE_SHARE: Final = 0.25
+"""The pause after a new spare is this share of the time for which connections keep breaking."""
+
+CALM_S: Final = 300.0
+"""If no spare is needed for this long after a pause, the next pause is the shortest again."""
+
+_TEST_READS: Final = 8
+"""MORI uses four connections to a peer in turn, and only some may be broken."""
+
+_Move: TypeAlias = Callable[[Sequence[str], GroupColumns, Int64Array], Moved]
+
+
+class Detour:
+    """The ``ObjectClient`` of a node with RDMA. Only one thread may call ``check``."""
+
+    def __init__(  # noqa: PLR0913 - the clock is for tests
+        self,
+        node: MoriClient,
+        node_id: str,
+        link: Link,
+        master: RpcChannel,
+        open_spare: Callable[[], Spare],
+        *,
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self._node = node
+        self._node_id = node_id
+        self._link = link
+        self._master = master
+        self._open_spare = open_spare
+        self._clock = clock
+        self._changed = threading.Condition()
+        self._spare: Spare | None = None
+        self._regions: Sequence[MemoryRegion] = ()
+        self._is_closed = False
+        self._suspect: str | None = None
+        """An object that has failed to load since the last check."""
+        self._breaking_since_s = self._paused_until_s = -math.inf
+
+    def names(self, keys: Sequence[bytes], object_bytes: int = 0) -> list[str]:
+        return self._node.names(keys, object_bytes)
+
+    def load(self, names: Sequence[str], columns: GroupColumns, block_ids: Int64Array) -> Moved:
+        with self._using_spare() as spare:
+            if spare is None:
+                moved = self._node.load(names, columns, block_ids)
+            else:
+                remote = list(compress(range(len(names)), self._is_remote(names)))
+                own = sorted(set(range(len(names))).difference(remote))
+                here = _move_some(self._node.load, own, names, columns, block_ids)
+                there = _move_some(spare.load, remote, names, columns, block_ids)
+                failed = tuple(sorted(here.failed + there.failed))
+                moved = Moved(here.object_count + there.object_count, failed)
+        if moved.failed:
+            # By chance, so that the objects of a dead node do not hide those of a living one.
+            self._suspect = names[_chance.choice(moved.failed)]
+        return moved
+
+    def store(self, names: Sequence[str], columns: GroupColumns, block_ids: Int64Array) -> Moved:
+        moved = self._node.store(names, columns, block_ids)
+        with self._using_spare() as spare:
+            if spare is None:
+                return moved
+            # If its pool is full, a node stores on others.
+            again = _move_some(spare.store, moved.failed, names, columns, block_ids)
+        return Moved(moved.object_count + again.object_count, again.failed)
+
+    def set_regions(self, regions: Sequence[MemoryRegion]) -> None:
+        """Says which memory transfers use from now on. No transfer may run."""
+        with self._changed:
+            before, self._regions = self._regions, regions
+            if self._spare is not None:
+                for region in before:
+                    self._spare.client.deregister(region)
+                for region in regions:
+                    self._spare.client.register(region)
+
+    def check(self) -> None:
+        """Opens a new spare if a load has failed because of a broken connection. May block."""
+        if self._suspect is None or self._clock() < self._paused_until_s:
+            return
+        name, self._suspect = self._suspect, None
+        peers = self._behind_broken_connection(name)
+        if not peers:
+            return
+        self._pause()
+        self._replace_spare(self._open_spare())
+        logger.warning(
+            "RDMA to %s is broken; a second client now loads from other workers",
+            " or ".join(sorted(peer.id for peer in peers)),
+        )
+
+    def close(self) -> None:
+        """Closes the spare. If a call still runs, its memory stays until the call returns."""
+        with self._changed:
+            self._is_closed = True
+            spare, self._spare = self._spare, None
+            self._changed.notify_all()
+        if spare is not None:
+            spare.close()
+
+    @contextlib.contextmanager
+    def _using_spare(self) -> Iterator[MoriClient | None]:
+        with self._changed:
+            if (spare := self._spare) is not None:
+                spare.user_count += 1
+        if spare is None:
+            yield None
+            return
+        try:
+            yield spare.client
+        finally:
+            with self._changed:
+                spare.user_count -= 1
+                self._changed.notify_all()
+
+    def _is_remote(self, names: Sequence[str]) -> Sequence[bool]:
+        """Without the master, all objects count as the node's own: it can still load those."""
+        with contextlib.suppress(BackendUnavailable):
+            linked = self._link.client()
+            try:
+                return locate(self._master, self._node_id, names).is_remote
+            except BackendUnavailable:
+                self._link.check_server(linked)
+        return [False] * len(names)
+
+    def _behind_broken_connection(self, name: str) -> frozenset[Node]:
+        """Returns the nodes of an object if they answer and have it, but a read still fails."""
+        if not living_holders(self._master, self._node_id, name):
+            return frozenset()
+        with self._using_spare() as spare:
+            # After a fault of the master, the node may reconnect later than this check does.
+            if spare is None and not all(self._node.contains([name])):
+                return frozenset()
+            if all((spare or self._node).can_read(name) for _ in range(_TEST_READS)):
+                return frozenset()
+        # A node may have died, or evicted the object, during the reads.
+        return living_holders(self._master, self._node_id, name)
+
+    def _pause(self) -> None:
+        now_s = self._clock()
+        if now_s > self._paused_until_s + CALM_S:
+            self._breaking_since_s = now_s
+        pause_s = PAUSE_SHARE * (now_s - self._breaking_since_s)
+        self._paused_until_s = now_s + min(max(pause_s, PAUSE_MIN_S), PAUSE_MAX_S)
+
+    def _replace_spare(self, new: Spare) -> None:
+        """Gives later transfers to ``new``. Closes the old spare when its transfers have ended."""
+        unused: Spare | None = new
+        try:
+            with self._changed:
+                if self._is_closed:
+                    raise BackendUnavailable("the pool is closed")
+                for region in self._regions:
+                    new.client.register(region)
+                unused, self._spare = self._spare, new
+                while unused is not None and unused.user_count and not self._is_closed:
+                    self._changed.wait()
+        finally:
+            if unused is not None:
+                unused.close()
+
+
+_chance: Final = random.Random()
+"""Not the module's own generator, which a seeded program shares."""
+
+
+def _move_some(
+    move: _Move,
+    indices: Sequence[int],
+    names: Sequence[str],
+    columns: GroupColumns,
+    block_ids: Int64Array,
+) -> Moved:
+    if not indices:
+        return Moved(0, ())
+    moved = move([names[index] for index in indices], columns, block_ids[list(indices)])
+    return Moved(moved.object_count, tuple(indices[at] for at in moved.failed))

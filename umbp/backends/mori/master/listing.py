@@ -1,0 +1,59 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Keeps a node's objects on the master's list.
+
+A master drops the objects of a silent node, but remembers its name. When the node is back, MORI
+1.2.4 reports only its new objects. A node sends its whole index only if the master does not know
+its name. So umbp removes the name.
+
+To notice the loss, umbp keeps a mark in the master's index of external KV. The master drops this
+mark together with the node's objects, but never evicts it.
+"""
+
+import contextlib
+import logging
+import time
+from collections.abc import Callable
+from typing import Final
+
+from umbp.backends.mori.rpc import RpcChannel
+from umbp.errors import BackendUnavailable
+
+logger = logging.getLogger(__name__)
+
+_JOIN_WAITS_S: Final = (0.01, 0.04, 0.15, 0.3)
+"""Pauses in which the node can join again. If it is slower, the next check starts over."""
+
+
+class Listing:
+    """A node's entry at the master. ``send_heartbeat`` must not block."""
+
+    def __init__(
+        self, master: RpcChannel, node_id: str, send_heartbeat: Callable[[], None]
+    ) -> None:
+        self._master = master
+        self._node_id = node_id
+        self._send_heartbeat = send_heartbeat
+        self._has_seen_mark = False
+
+    def check(self) -> None:
+        """Makes the node report all its objects if the master has lost them."""
+        with contextlib.suppress(BackendUnavailable):  # ``MasterLink`` logs a silent master.
+            if not self._has_seen_mark:
+                # If a master keeps no marks, a missing one must not count as a loss.
+                self._has_seen_mark = self._mark()
+            elif not self._master.is_marked(self._node_id):
+                self._join_again()
+
+    def _mark(self) -> bool:
+        self._master.mark(self._node_id)
+        return self._master.is_marked(self._node_id)
+
+    def _join_again(self) -> None:
+        self._master.unregister(self._node_id)
+        for wait_s in _JOIN_WAITS_S:
+            self._send_heartbeat()
+            time.sleep(wait_s)
+            if self._mark():
+                self._send_heartbeat()  # The heartbeat after the join has the index.
+                logger.warning("the master had forgotten this worker's KV; it is listed again")
+                return

@@ -1,0 +1,54 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Asks the master where objects are, and the nodes whether that is true."""
+
+import contextlib
+from collections.abc import Sequence
+
+import attrs
+
+from umbp.backends.mori.rpc import Node, RpcChannel
+from umbp.errors import BackendUnavailable
+
+
+@attrs.frozen
+class Places:
+    """Where some objects are, as one node sees it.
+
+    Attributes:
+        is_own: For each object, whether this node has it.
+        is_remote: For each object, whether only other nodes have it.
+        others: The other nodes that have any of the objects.
+    """
+
+    is_own: list[bool]
+    is_remote: list[bool]
+    others: frozenset[Node]
+
+
+def locate(master: RpcChannel, node_id: str, names: Sequence[str]) -> Places:
+    """Finds objects, which counts as a use. The master names only one node for each call."""
+    others: set[Node] = set()
+    first = last = master.route(node_id, names, ())
+    while more := {node for node in last if node and node.id != node_id} - others:
+        others |= more
+        last = master.route(node_id, names, sorted(node.id for node in others))
+    is_own = [node is not None and node.id == node_id for node in last]
+    is_remote = [node is not None and not own for node, own in zip(first, is_own, strict=True)]
+    return Places(is_own, is_remote, frozenset(others))
+
+
+def living_holders(master: RpcChannel, node_id: str, name: str) -> frozenset[Node]:
+    """Returns the nodes that a get of an object may go to, if each of them answers and has it.
+
+    Otherwise it returns none: a get may then fail although RDMA works.
+    """
+    with contextlib.suppress(BackendUnavailable):
+        places = locate(master, node_id, [name])
+        if all(places.is_remote) and all(_holds(node, name) for node in places.others):
+            return places.others
+    return frozenset()
+
+
+def _holds(node: Node, name: str) -> bool:
+    with contextlib.closing(RpcChannel(node.address)) as peer:
+        return peer.holds(name)
