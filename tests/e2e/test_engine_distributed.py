@@ -15,6 +15,7 @@ from engine import EngineSettings, full_blocks, prompt
 from engine_process import EngineProcess, Engines
 from hybrids import QWEN
 from masters import Master
+from waiting import until
 
 from umbp.sim.releases import vllm_is_before
 
@@ -92,6 +93,7 @@ def test_a_reset_concerns_the_engine_that_was_told(first: EngineProcess) -> None
 def test_a_stopped_master_costs_no_answer(first: EngineProcess, master: Master) -> None:
     tokens, other = prompt(205, seed=913), prompt(205, seed=914)
     cold = first.answer(tokens)
+    failed = first.counters()["lookups_failed"]
     master.stop()
     try:
         assert first.reset_local()
@@ -99,6 +101,7 @@ def test_a_stopped_master_costs_no_answer(first: EngineProcess, master: Master) 
         assert (computed.external_tokens, computed.tokens) == (0, cold.tokens)
         assert fresh.external_tokens == 0
         assert first.counters()["lookup_breaker_open"] == 1
+        assert first.counters()["lookups_failed"] > failed, "alert UmbpServerSilent needs this"
     finally:
         master.go_on()
     first.settle()
@@ -108,17 +111,26 @@ def test_a_stopped_master_costs_no_answer(first: EngineProcess, master: Master) 
     assert (counters["lookup_breaker_open"], counters["lookup_breaker_opened"]) == (0, 1)
 
 
+def _fails_a_lookup(engine: EngineProcess, tokens: list[int], failed_before: int) -> bool:
+    """Alert ``UmbpServerSilent`` needs this counter. For up to a second, lookups only miss."""
+    assert engine.reset_local()
+    engine.answer(tokens)
+    return engine.counters()["lookups_failed"] > failed_before
+
+
 def test_a_killed_master_costs_no_answer_and_a_new_one_is_used(
     first: EngineProcess, master: Master
 ) -> None:
     tokens = prompt(205, seed=915)
     cold = first.answer(tokens)
+    failed = first.counters()["lookups_failed"]
     master.kill()
     for _ in range(2):
         assert first.reset_local()
         answer = first.answer(tokens)
         assert (answer.external_tokens, answer.tokens) == (0, cold.tokens)
     assert first.unrest() == []
+    until(lambda: _fails_a_lookup(first, tokens, failed))
     master.start()
     _until_restored(first, tokens, cold.tokens, full_blocks(205))
 

@@ -48,6 +48,7 @@ ARRIVALS: Final = "tests/unit/connector/test_worker_arrivals.py"
 LAYER_COPIES: Final = "tests/unit/backends/copying/test_device_layers.py"
 DEVICE_COPIES: Final = "tests/unit/backends/copying/test_device_streams.py"
 WORKER_STREAMS: Final = "tests/unit/connector/test_worker_streams.py"
+DETOUR: Final = "tests/unit/backends/mori/test_detour.py"
 BOUNCED: Final = "tests/unit/backends/mori/test_bounced_transfers.py"
 
 
@@ -2216,5 +2217,26 @@ MUTANTS: Final = (
         "        reference.gather(known, part, found)\n"
         "        if not torch.equal(found, pattern):",
         (DEVICE_COPIES,),
+    ),
+    Mutant(
+        "a dead peer counts as a broken RDMA connection",
+        "umbp/backends/mori/master/places.py",
+        "all(_holds(node, name) for",
+        "any(_holds(node, name) for",
+        (DETOUR,),
+    ),
+    Mutant(
+        "an old spare client is closed under its transfer",
+        "umbp/backends/mori/master/detour.py",
+        "spare.user_count += 1",
+        "spare.user_count += 0",
+        (DETOUR,),
+    ),
+    Mutant(
+        "a node leaves a master that has lost nothing",
+        "umbp/backends/mori/master/listing.py",
+        "self._has_seen_mark = self._mark()",
+        "self._has_seen_mark = self._mark() or True",
+        ("tests/unit/backends/mori/test_listing.py",),
     ),
 )
