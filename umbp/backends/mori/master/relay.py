@@ -41,7 +41,7 @@ class Relay:
             undo.enter_context(self._line)
             with theirs:
                 command = [sys.executable, "-I", "-S", __file__, folder, host, str(port)]
-                process = subprocess.Popen(command, stdin=theirs, start_new_session=True)
+                process = subprocess.Popen(command, stdin=theirs.fileno(), start_new_session=True)
             undo.callback(process.wait)
             undo.callback(process.kill)
             self._line.settimeout(_START_TIMEOUT_S)
@@ -61,6 +61,7 @@ class Relay:
 
 def _serve(folder: str, master: tuple[str, int]) -> None:
     line = socket.socket(fileno=0)
+    line.setblocking(True)  # The worker may have a default timeout for its sockets.
     listener = socket.socket(socket.AF_UNIX)
     listener.bind(f"{folder}/{_SOCKET}")
     listener.listen()
