@@ -49,6 +49,7 @@ class ThrottledEngine:
         os.environ["VLLM_ENABLE_V1_MULTIPROCESSING"] = "0"
         os.environ.setdefault("VLLM_LOGGING_LEVEL", "ERROR")
         os.environ.setdefault("VLLM_CPU_KVCACHE_SPACE", "1")
+        os.environ.setdefault("OMP_NUM_THREADS", "1")  # Leaves a core to the disk's threads.
         os.environ["VLLM_NO_USAGE_STATS"] = "1"
         self.throttle = Throttle()
         from vllm import EngineArgs, LLMEngine
