@@ -15,6 +15,7 @@ FAILED_STEPS: Final = "tests/cases/test_failed_steps.py"
 INTERRUPTS: Final = "tests/cases/test_interrupts.py"
 SECOND: Final = "tests/property/test_second_connector.py"
 SLOW_STEPS: Final = "tests/cases/test_slow_steps.py"
+SLOW_DISK: Final = "tests/cases/test_slow_disk.py"
 OVERLOAD: Final = "tests/cases/test_overload.py"
 FILLS: Final = "tests/unit/connector/test_load_fills.py"
 GPU_BLOCKS: Final = "tests/cases/test_gpu_blocks.py"
@@ -2199,6 +2200,41 @@ MUTANTS: Final = (
         "due |= known.keys() & loaded.keys()",
         "pass",
         (ROUTERS,),
+    ),
+    Mutant(
+        "order: a stored end outlives its prompt's beginning",
+        "umbp/connector/scheduler/block_pool.py",
+        "elif moving and _is_idle(block):",
+        "elif False:",
+        ("tests/cases/test_eviction_order.py",),
+    ),
+    Mutant(
+        "slow disk: a request does not look again after the disk has read ahead",
+        "umbp/connector/scheduler/hit_finder.py",
+        "            if self.is_outdated(context):",
+        "            if False:",
+        (SLOW_DISK,),
+    ),
+    Mutant(
+        "slow disk: blocks that were read ahead count as unread",
+        "umbp/backends/cache/tiered.py",
+        "[not is_here for is_here in self.host.lookup(keys)]",
+        "[True] * len(keys)",
+        (SLOW_DISK,),
+    ),
+    Mutant(
+        "slow disk: an early block is never read for those in memory behind it",
+        "umbp/connector/scheduler/disk_hits.py",
+        "if group.is_full and mask.any():",
+        "if False:",
+        (SLOW_DISK,),
+    ),
+    Mutant(
+        "slow disk: no sample shows that it is fast again",
+        "umbp/backends/cache/prefetch.py",
+        "if time.monotonic() > self._sample_s:",
+        "if False:",
+        ("tests/unit/backends/cache/disk/test_read_rate.py",),
     ),
     Mutant(
         "GPU: loads do not overlap by default",

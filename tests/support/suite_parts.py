@@ -98,6 +98,7 @@ SCOPES: Final = (
     (REST, "*", "soak/test_program.py"),
     (REST, "*", "tools/test_control_plane_benchmark.py"),
     (REST, "*", "tools/test_hits_benchmark.py"),
+    (REST, "*", "tools/test_slow_disk_benchmark.py"),
     (REST, "*", "tools/test_gpu_report_on_cpu.py"),
     (REST, "*", "tools/test_programs.py::test_the_*"),
     # `make prove` runs the searches of the core, too.
@@ -147,6 +148,7 @@ NEWEST_ONLY: Final = (
     "tools/test_metrics_page.py",
     "tools/test_needle.py",
     "tools/test_options_page.py",
+    "tools/test_slow_disk_benchmark.py",
     "unit/backends/cache/",
     "unit/cli/test_demo_flow.py",
     "unit/cli/test_sim_cli.py",
