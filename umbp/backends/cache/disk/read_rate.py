@@ -26,13 +26,13 @@ class ReadRate:
     Attributes:
         begun_s: When each of the running reads began, the oldest first.
         bytes_per_s: 0 until a read has shown it.
-        is_doubtful: The rate is the first, or has just halved. A stall may have caused that.
+        is_unconfirmed: The rate is the first, or has just halved. A stall may have caused that.
     """
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self.begun_s: tuple[float, ...] = ()
         self.bytes_per_s = 0
-        self.is_doubtful = False
+        self.is_unconfirmed = False
         self.total_s = 0.0
         self._clock = clock
         self._lock = threading.Lock()
@@ -78,6 +78,7 @@ class ReadRate:
             self._bytes = self._bytes * weight + self._new_bytes
             self._seconds = self._seconds * weight + self._new_s
             before, self.bytes_per_s = self.bytes_per_s, math.ceil(self._bytes / self._seconds)
-            self.is_doubtful, self._measured_s = not 0 < before < 2 * self.bytes_per_s, now_s
+            self.is_unconfirmed = not 0 < before < 2 * self.bytes_per_s
+            self._measured_s = now_s
         if is_whole:
             self._new_bytes = self._new_s = self._new_count = 0

@@ -157,10 +157,10 @@ class DiskTier(Tier):
         rate = self._rate
         if rate.begun_s or self.is_late:
             return False
-        if not rate.bytes_per_s or (were_read and not rate.is_doubtful):
+        if not rate.bytes_per_s or (were_read and not rate.is_unconfirmed):
             return True
         if not rate.is_stale:
-            return not rate.is_doubtful
+            return not rate.is_unconfirmed
         left = deque(itertools.compress(keys, self.has(keys)))
         if size := self.object_bytes(left[0]) if left else 0:
             end_s = time.monotonic() + _SAMPLE_S
