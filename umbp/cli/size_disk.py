@@ -69,7 +69,7 @@ class DiskRates:
             f"{format_size(rate)}/s."
         )
         yield (
-            f"It must write {format_size(self._written_bytes)}, which takes "
+            f"The disk must write {format_size(self._written_bytes)}, which takes "
             f"{self._written_bytes / write:,.0f} s at disk_write_bytes_per_s."
             + reads
             * bool(self._read_bytes)

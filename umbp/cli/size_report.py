@@ -130,7 +130,7 @@ class SizeReport:
                     "survive a restart"
                 )
                 break
-            if without.restored > hits.restored:
+            if without.restored > hits.restored and self._deployment.disk_limits.is_skipped:
                 yield (
                     f"a pool of {format_size(size)} restores {self._share(without.restored)} of "
                     f"the prompt tokens without a disk, and {self._share(hits.restored)} with "

@@ -77,7 +77,7 @@ def read_log(  # noqa: PLR0913 - keyword-only
     notes = Notes()
     known = Fields(fields or {}, notes)
     name = "standard input" if path == STANDARD_INPUT else path
-    span_s = 0.0
+    span_s, trimmed = 0.0, set[int]()
     try:
         lines = _with_progress(read_lines(path, notes), progress)
         records, uncounted = Records(known, notes), Uncounted()
@@ -103,6 +103,7 @@ def read_log(  # noqa: PLR0913 - keyword-only
             if not new_tokens_only:
                 entries = of_one_engine(entries, only_model, notes)
             hash_tokens = block_tokens or _tokens_per_hash(entries, notes)
+            trimmed = set() if new_tokens_only else find_trimmed(entries, notes)
             check_entries(entries, hash_tokens, uncounted, notes, new_tokens_only=new_tokens_only)
             if new_tokens_only:
                 join_turns(entries)
@@ -116,15 +117,7 @@ def read_log(  # noqa: PLR0913 - keyword-only
     except BadLog as error:
         message = " ".join(str(error).split())
         raise ConfigError(f"{name}{',' if message.startswith('line') else ''} {message}") from error
-    log = Log(hash_tokens * step, _requests(entries, hash_tokens, step, notes, progress), notes)
-    log = attrs.evolve(log, replicas=replicas, span_s=span_s)
-    return attrs.evolve(log, lives=find_lives(log, progress))
-
-
-def _requests(
-    entries: Sequence[LogEntry], hash_tokens: int, step: int, notes: Notes, progress: Progress
-) -> list[LoggedRequest]:
-    builder, trimmed = _Builder(hash_tokens, step), find_trimmed(entries, notes)
+    builder = _Builder(hash_tokens, step)
     requests = [
         builder.request(entry, is_trimmed=at in trimmed)
         for at, entry in enumerate(tracked(entries, "finding prefixes", progress))
@@ -134,7 +127,8 @@ def _requests(
             f"took shorter prompts for side requests in {len(builder.detours):,} places (from line "
             f"{min(builder.detours)}), because a longer conversation goes on after them"
         )
-    return requests
+    log = Log(builder.block_tokens, requests, notes, replicas, span_s)
+    return attrs.evolve(log, lives=find_lives(log, progress))
 
 
 def _in_order(

@@ -38,6 +38,7 @@ _SHORT_DATE: Final = re.compile(r"(?<![\d/.:-])(\d\d?)([/.-])(\d\d?)\2(\d{4}|\d\
 _WEB_SERVER: Final = re.compile(r"(/\d{4}):")
 """Web servers write 25/Dec/2026:10:00:00."""
 _UNITS_S: Final = {"s": 1, "ms": 1e-3, "us": 1e-6, "ns": 1e-9}
+_POINTS_IN_THOUSANDS: Final = re.compile(r"0|[1-9]\d{0,2}(\.\d{3})*")
 _STRAYS_MAX: Final = 0.01
 """If fewer times than this share, or only one, are of another kind, their lines are damaged."""
 
@@ -98,6 +99,8 @@ def _readings(texts: Sequence[str], time_format: str) -> list[_Reading]:
         return [functools.partial(_read, order=order) for order in orders]
     if any(re.fullmatch(r"[\d.]+,\d+", text) for text in texts):
         return [_read_with_thousands, _read_with_decimal_comma]
+    if "." in "".join(texts) and all(map(_POINTS_IN_THOUSANDS.fullmatch, texts)):
+        return [_read, _read_with_decimal_comma]
     return [_read]
 
 
@@ -210,6 +213,6 @@ def _ambiguous(number: int, stamp: float | str) -> BadLog:
             "--time-format, such as '%d/%m/%Y %H:%M' or '%m/%d/%Y %H:%M'"
         )
     return BadLog(
-        f"line {number}: the place of the time {stamp!r} depends on whether commas mark thousands "
-        "or decimals; write times without commas"
+        f"line {number}: the place of the time {stamp!r} depends on whether commas or points mark "
+        "thousands or decimals; write times without commas, and with points only for decimals"
     )

@@ -275,3 +275,12 @@ def test_a_large_log_gets_larger_blocks_with_the_same_prefixes(read, monkeypatch
     monkeypatch.setattr(reader, "_REQUEST_BLOCKS_MIN", 6)
     text, expected = FORMATS[kind]
     assert replayed(read(text)) == [(tokens, shared // 256 * 256) for tokens, shared in expected]
+
+
+def test_points_that_may_mark_thousands_are_refused_only_if_the_order_depends_on_them(read):
+    def log(*times):
+        return "timestamp,session_id,input_length\n" + "".join(f"{at},a,900\n" for at in times)
+
+    assert read(log("0", "1.250", "12.500")).span_s == 12.5
+    with pytest.raises(ConfigError, match="points mark thousands"):
+        read(log("29", "870", "1.003"))

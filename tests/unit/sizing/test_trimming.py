@@ -57,7 +57,7 @@ def test_common_trimming_is_named_and_adds_no_hits(read, client, side_requests):
     text, shared = chats(TRIMMING[client], [3, 6, 20], side_requests=side_requests)
     log = read(text)
     assert log.notes.may_be_misread
-    assert "as if their client dropped old messages" in str(log.notes.warnings)
+    assert "as if their client dropped old messages" in log.notes.warnings[0]
     assert 0.8 * shared < hits(log) < 1.2 * shared
 
 
