@@ -226,7 +226,7 @@ def test_states_take_room_beside_the_tokens(capsys, log_file):
 
 
 def test_a_lack_of_memory_is_one_line(capsys, monkeypatch):
-    monkeypatch.setattr("umbp.sizing.curve._ranks", lambda *_: bytearray(1 << 60))
+    monkeypatch.setattr("umbp.sizing.curve.numbered_blocks", lambda *_: bytearray(1 << 60))
     assert main(["size", str(TRACE), "--gpu-tokens", "1", "--bytes-per-token", "1"]) == EXIT_USAGE
     assert "ran out of memory; give it a shorter part of the log" in capsys.readouterr().err
 
