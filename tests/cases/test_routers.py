@@ -11,6 +11,7 @@ from vllm.lora.request import LoRARequest
 from vllm.v1.core.kv_cache_utils import maybe_convert_block_hash
 
 from umbp.connector.reporting.kv_events import REPEAT_S
+from umbp.connector.scheduler.block_pool import cached_keys
 from umbp.sim.engine import SimEngine
 from umbp.sim.models import EngineOptions, ModelKind, sim_model
 from umbp.sim.site import SimWorld
@@ -102,6 +103,10 @@ def test_a_reset_of_vllms_own_cache_removes_exactly_its_blocks(open_engine, name
     for turn in range(3):
         blocks = routed.turn(turn)
         on_host, orphans = router.copies["CPU"].copy(), router.orphans
+        pool = routed.engine.scheduler.kv_cache_manager.block_pool
+        assert router.copies["GPU"].total() == sum(
+            len(cached_keys(pool, one)) for one in pool.blocks
+        )
         assert router.copies["GPU"]
         routed.reset()
         assert not router.copies["GPU"]

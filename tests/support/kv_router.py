@@ -29,6 +29,11 @@ class Router:
     def on_host(self):
         return set(self.copies["CPU"])
 
+    @property
+    def host_tokens(self):
+        """The tokens in the blocks of full attention that are on the host."""
+        return sum(len(self._described[one][1]) for one in self.on_host & self._described.keys())
+
     def knows(self, block):
         return any(block in copies for copies in self.copies.values())
 

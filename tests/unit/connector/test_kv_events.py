@@ -263,6 +263,19 @@ def test_blocks_of_another_engine_are_announced_when_every_rank_has_loaded_them(
     assert hashes(watched.hear(RankAnswer(load.job_id, 1, succeeds))) == announced
 
 
+def test_a_block_that_is_evicted_and_stored_again_during_its_load_stays_announced():
+    watched = Watched()
+    watched.store("a", 3)
+    job_id = watched.begin("again", 3)
+    watched.bench.store_hashes(3)
+    watched.bench.admit(EventRequest.of("b", 3 * UNIT_TOKENS + 1))
+    (load,) = watched.bench.idle_step().loads
+    assert hashes(watched.hear(evictions=[(0, [2])])) == [[2]]
+    assert hashes(watched.hear(RankAnswer(job_id, 0, True))) == [[2]]
+    assert hashes(watched.hear(RankAnswer(load.job_id, 0, True))) == [[1, 0], [0, 1]]
+    assert watched.events.announced_count == 3
+
+
 def test_what_cannot_be_loaded_is_withdrawn() -> None:
     watched = Watched()
     watched.store("a", 3)

@@ -186,6 +186,8 @@ class KVEvents:
     ) -> None:
         now_s = self._clock()
         due = self._due(lease, group_index, moved, now_s) if lease.kind is LeaseKind.LOAD else {}
+        if gone:  # If such a block is announced, a store has brought it back.
+            due = {one: at for one, at in due.items() if (group_index, one) not in gone}
         self._withdraw((group_index, one) for one in reversed(due))
         positions = moved | due
         fresh = self._announce(group_index, sorted(positions, key=positions.__getitem__), gone)
