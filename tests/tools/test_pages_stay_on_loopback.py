@@ -15,6 +15,8 @@ def openings(text):
     """Returns the commands that listen beyond loopback, as vLLM does by default."""
     text = text.replace("\\\n", " ")
     commands = re.sub(r"(?<!`)`[^`\n]+`(?!`)", "", text)  # Prose only names a flag.
+    # Routers need this form. Prose may name it, without a port to copy, and with the warning.
+    text = re.sub(r"`tcp://\*:PORT`,? \[behind a firewall\]", "", text)
     found = re.findall(r"tcp://(?:\*|0\.0\.0\.0|\[::\])\S*", text)
     if "VLLM_SERVER_DEV_MODE" in commands:
         serves = re.findall(r"vllm serve.*", commands) or ["VLLM_SERVER_DEV_MODE"]
@@ -38,6 +40,8 @@ def test_a_file_opens_nothing(path):
         "env: [{name: VLLM_SERVER_DEV_MODE, value: '1'}]",
         """    vllm serve M --kv-events-config '{"enable_kv_cache_events": true}'""",
         '    "replay_endpoint": "tcp://*:5558"',
+        "Use `tcp://*:PORT`.",
+        "Use `tcp://*:5557` [behind a firewall](security.md).",
     ],
 )
 def test_an_opening_is_found(text):
