@@ -14,6 +14,9 @@ STALE_S: Final = 2.0
 _TELLING_S: Final = 0.1
 """Shorter reads may show only the disk's latency, so they can raise a rate, but not lower it."""
 
+_GAP_S: Final = 0.02
+"""Reads with no longer pause count as one, because a load through a small pool has many pieces."""
+
 _OLD_WEIGHT_S: Final = 0.02
 
 _WINDOW_S: Final = 0.5
@@ -52,6 +55,8 @@ class ReadRate:
             if self.is_stale and self._seconds > _OLD_WEIGHT_S:
                 self._bytes, self._seconds = self.bytes_per_s * _OLD_WEIGHT_S, _OLD_WEIGHT_S
             begun_s = self._clock()
+            if not self.begun_s and begun_s > self._counted_s + _GAP_S:
+                self._new_bytes = self._new_s = self._new_count = 0
             self.begun_s += (begun_s,)
         read_bytes = 0
         try:
@@ -80,5 +85,4 @@ class ReadRate:
             before, self.bytes_per_s = self.bytes_per_s, math.ceil(self._bytes / self._seconds)
             self.is_unconfirmed = not 0 < before < 2 * self.bytes_per_s
             self._measured_s = now_s
-        if is_whole:
             self._new_bytes = self._new_s = self._new_count = 0

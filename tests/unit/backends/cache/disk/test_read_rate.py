@@ -34,6 +34,14 @@ def test_reads_that_overlap_count_their_time_once():
     assert Disk().read(8 * MB, 1.0, readers=4) == pytest.approx(32)
 
 
+def test_the_short_pieces_of_a_long_load_show_the_rate():
+    disk = Disk()
+    for _ in range(4):
+        disk.now_s += 0.005
+        rate = disk.read(MB, 0.04)
+    assert rate == pytest.approx(25)
+
+
 def test_small_reads_say_nothing_against_a_fast_disk():
     disk = Disk()
     assert disk.read(2 * MB, 0.03) == 0
