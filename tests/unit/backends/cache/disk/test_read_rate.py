@@ -45,6 +45,7 @@ def test_the_short_pieces_of_a_long_load_show_the_rate():
 def test_small_reads_say_nothing_against_a_fast_disk():
     disk = Disk()
     assert disk.read(2 * MB, 0.03) == 0
+    disk.now_s += 1
     disk.read(1000 * MB, 0.2)
     for _ in range(1000):
         disk.now_s += STALE_S + 1
