@@ -314,7 +314,7 @@ class KVEvents:
                 self._pool, request, end - run.size_tokens, end, feature
             )
             keys.append(one)
-        told = to_event_extra_keys(keys)
+        told: list[Any] | None = to_event_extra_keys(keys)
         return told and told + told[-1:] * (len(ends) - len(told))
 
     def _evict(self, evictions: RankEvictions, stored_since: Container[_Block]) -> None:
