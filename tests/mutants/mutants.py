@@ -2264,8 +2264,8 @@ MUTANTS: Final = (
     Mutant(
         "an old spare client is closed under its transfer",
         "umbp/backends/mori/master/detour.py",
-        "spare.user_count += 1",
-        "spare.user_count += 0",
+        "unused.user_count and not self._is_closed:",
+        "unused.user_count and self._is_closed:",
         (DETOUR,),
     ),
     Mutant(
