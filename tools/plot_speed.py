@@ -213,7 +213,11 @@ def draw_hits(record: Mapping[str, Any]) -> Figure:
         "simple-lazy": ("SimpleCPUOffload", ", lazy", ".--"),
     }
     for connector, (engine, variant, style) in lines.items():
-        runs = [run for run in record["runs"] if run["connector"] == connector]
+        runs = [
+            run
+            for run in record["runs"]
+            if run["connector"] == connector and run["answers_back"] == 1
+        ]
         axes.plot(
             [run["pool"] for run in runs],
             [100 * run["computed"] / run["prompt"] for run in runs],

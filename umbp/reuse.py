@@ -66,7 +66,8 @@ class _Habit(enum.Enum):
 class _Prompt:
     """A past prompt. It shared ``known`` hashes with earlier prompts, ``taken`` with later ones.
 
-    ``answer`` is a hash of its answer, if that has filled a block.
+    ``answer`` is a hash of its answer, if that has filled a block. Its conversation's last new
+    hashes begin at ``new_at``: with large blocks, a turn may add none.
     """
 
     number: int
@@ -76,16 +77,13 @@ class _Prompt:
     samples: dict[Hashable, int]
     habit: _Habit
     answer: Hashable | None
+    new_at: int
     taken: int = 0
     is_answer_back: bool | None = None
 
     @property
     def kind(self) -> int:
         return min(self.turn.bit_length(), _KINDS - 1)
-
-    def is_turn_before(self, known: int) -> bool:
-        """Returns whether a prompt with this many of its hashes shares more than a common start."""
-        return known > self.known and 2 * known >= self.length
 
 
 class Dropped(NamedTuple):
@@ -119,20 +117,23 @@ class _Answers:
             return _Habit.CONTINUES
         if earlier is None:
             return _Habit.UNKNOWN
-        if not earlier.is_turn_before(known):
+        if known <= earlier.new_at or 2 * known < earlier.length:  # Only a common beginning.
             return earlier.habit if known == earlier.length else _Habit.UNKNOWN
         if earlier.answer is None or not new:
             return earlier.habit
         self._judge(earlier, is_back=False)
-        if answer := self._take(earlier):
+        # After another question about the same document, the true next turn may still come.
+        if known >= earlier.length - 1 and (answer := self._take(earlier)):
             unused = itertools.dropwhile(set(new).__contains__, answer)
             self.dropped.append(Dropped(earlier.number, list(unused)))
         return _Habit.DROPS if self._drops >= _DROPS_MIN else _Habit.UNKNOWN
 
-    def add(self, prompt: _Prompt, stored: Sequence[Hashable]) -> None:
+    def add(self, prompt: _Prompt, stored: Sequence[Hashable], *, was_resumed: bool) -> None:
         if prompt.answer is not None:
             self._by_hash[prompt.answer] = prompt
             self.chances[prompt.habit] *= 1 - _SILENCE_WEIGHT / _ANSWERS
+            if was_resumed:
+                self._learn(prompt.habit, is_back=True)
         if stored:
             self._stored[prompt] = stored
             self._room -= len(stored)
@@ -153,7 +154,10 @@ class _Answers:
         if prompt.is_answer_back not in (True, is_back):
             prompt.is_answer_back = is_back
             self._drops += not is_back
-            self.chances[prompt.habit] += (is_back - self.chances[prompt.habit]) / _ANSWERS
+            self._learn(prompt.habit, is_back=is_back)
+
+    def _learn(self, habit: _Habit, *, is_back: bool) -> None:
+        self.chances[habit] += (is_back - self.chances[habit]) / _ANSWERS
 
 
 class _Penalties:
@@ -294,11 +298,17 @@ class ReuseModel:
         return dropped
 
     def observe(
-        self, hashes: Sequence[Hashable], answer: Sequence[Hashable] = (), *, is_kept: bool = True
+        self,
+        hashes: Sequence[Hashable],
+        answer: Sequence[Hashable] = (),
+        *,
+        is_kept: bool = True,
+        was_resumed: bool = False,
     ) -> float:
         """Notes a request that has ended, and returns the priority of its prompt.
 
         ``is_kept`` says whether the pool has the answer, which then has the same priority.
+        A request that ``was_resumed`` after a preemption has needed its own answer.
         """
         self.now += 1
         if len(self._prompts) == _HISTORY:
@@ -310,7 +320,7 @@ class ReuseModel:
         if earlier is not None:
             reused = self._count_reuse(earlier, known)
             # A common system prompt alone does not make a next turn.
-            if 2 * known > length or earlier.is_turn_before(known):
+            if 2 * known > length or (known > earlier.known and 2 * known >= earlier.length):
                 turn = earlier.turn + 1
         # Samples are dense near the end, where the next turn usually branches off.
         ends = [length + 1 - (1 << bit) for bit in range(length.bit_length())]
@@ -318,8 +328,9 @@ class ReuseModel:
         habit = self._answers.habit(earlier, known, hashes[known:])
         # An answer's first block has few of its tokens, and a template may change its end.
         sample = answer[len(answer) // 4] if answer else None
-        prompt = _Prompt(self.now, length, known, turn, samples, habit, sample)
-        self._answers.add(prompt, answer[:answer_size])
+        new_at = earlier.new_at if earlier and earlier.length == known == length else known
+        prompt = _Prompt(self.now, length, known, turn, samples, habit, sample, new_at)
+        self._answers.add(prompt, answer[:answer_size], was_resumed=was_resumed)
         self._prompts.append(prompt)
         self._by_sample.update(dict.fromkeys(samples, prompt))
         self._sizes[self.now % _HISTORY] = length + answer_size

@@ -137,6 +137,19 @@ def test_an_answer_that_the_next_turn_lacks_goes_first(start, kind):
     assert set(first) == set(manager._index.find(answer))
 
 
+def test_an_engine_that_preempts_stores_answers_without_next_turns(start, monkeypatch):
+    # Sixteen answers then count as much as a thousand.
+    monkeypatch.setattr("umbp.reuse._SILENCE_WEIGHT", 2)
+    for blocks, stores_answers in ((400, False), (30, True)):
+        engine = start(blocks=blocks)
+        Users(engine, 16).ask()
+        before = stored_bytes(engine)
+        Users(engine, 1, seed=1).ask(answer=1)
+        prompt_bytes = stored_bytes(engine) - before
+        Users(engine, 1, seed=2).ask()
+        assert (stored_bytes(engine) - before > 2 * prompt_bytes) == stores_answers
+
+
 def test_a_preempted_request_computes_its_answer_again_only_once(start, monkeypatch):
     monkeypatch.setattr("umbp.connector.scheduler.stores._BATCH_TOKENS", 8)
     engine = start()

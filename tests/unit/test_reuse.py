@@ -133,6 +133,13 @@ def test_each_conversation_of_a_mix_keeps_its_habit():
         assert [talk.turn(continues=one, question=0, answer=one) for talk, one in mix] == stored
 
 
+def test_the_model_learns_from_turns_that_are_shorter_than_a_block():
+    model = ReuseModel(100, 100)
+    chats = [Talk(model, number) for number in range(20)]
+    stored = [sum(one.turn(question=turn % 2) for one in chats) for turn in (1, 2, 3, 4, 5)]
+    assert stored == [20, 20, 7, 7, 0]
+
+
 def test_the_model_learns_again_from_answers_that_were_not_stored():
     model = ReuseModel(100, 100)
     talks(model, 100, 3)
@@ -188,6 +195,13 @@ def test_the_part_of_an_answer_that_came_back_is_not_dropped():
     model.observe(prompt(1), answer := prompt("answer", 12))
     model.keeps_answer([*prompt(1), *answer[:2], "question"])
     assert model.take_dropped() == [(1, answer[2:])]
+
+
+def test_another_question_about_a_document_drops_no_answer():
+    model = ReuseModel(100, 100)
+    for _ in range(2):
+        Talk(model, "document").turn()
+    assert not model.take_dropped()
 
 
 def test_the_model_remembers_no_more_answers_than_the_pool_holds(monkeypatch):

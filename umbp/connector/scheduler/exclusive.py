@@ -108,7 +108,8 @@ class ExclusiveMode:
         prompt = self._prompt(request)
         answer = request.block_hashes[len(prompt) :]
         is_kept = store_end_tokens >= len(request.block_hashes) * self._rules.hash_tokens
-        priority = self._model.observe(prompt, answer, is_kept=is_kept)
+        was_resumed = request.num_preemptions > 0
+        priority = self._model.observe(prompt, answer, is_kept=is_kept, was_resumed=was_resumed)
         self._give_up_answers()
         if self._gpu is None or self._gpu.has_evicted():
             return priority
