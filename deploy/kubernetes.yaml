@@ -1,7 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
 #
 # vLLM with umbp's backend memory, and its Services. docs/deploy.md has the steps, and adds a disk.
-# If you have applied this file from umbp 0.9 or earlier, read docs/upgrade.md first.
+# If you have applied this file from umbp 0.8 or earlier, read docs/upgrade.md first.
 # Replace the image with your own build of deploy/Dockerfile. Needs Kubernetes 1.30 or later.
 # For another model, replace qwen3-8b and Qwen/Qwen3-8B everywhere.
 # For AMD GPUs, replace nvidia.com/gpu with amd.com/gpu, and see supplementalGroups below.

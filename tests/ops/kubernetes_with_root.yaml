@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-# The StatefulSet of deploy/kubernetes.yaml in 0.8 and 0.9, from which users upgrade.
+# The StatefulSet of deploy/kubernetes.yaml in 0.8, from which users upgrade.
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
