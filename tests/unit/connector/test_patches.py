@@ -15,7 +15,8 @@ NO_PATCHES = {
     # Objects of Python and of other libraries, which vLLM does not see.
     "": "atexit",
     "backends/mori/": "argtypes restype environ cache_remote_fetches distributed dram_page_size "
-    "enabled local_first node_id numa_nodes page_size ranged_scratch_size standalone_process",
+    "enabled local_first node_id numa_nodes page_size ranged_locality_prefetch "
+    "ranged_scratch_size standalone_process",
     "cli/": "width __context__",
     "compat/imports.py": "__dict__ meta_path modules",
     "compat/lookups.py": "__init__",
