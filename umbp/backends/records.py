@@ -114,6 +114,8 @@ class TransferJob:
             function on its own thread before it copies. The job starts when the fence returns. If
             the fence hangs, the deadlines of this job and of the jobs behind it still apply.
         may_arrive: Whether ``poll`` may report this load as ``ARRIVING``.
+        stays_in_memory: If only a disk has a key of this store, memory may take the new bytes. An
+            engine would otherwise compute again, in each turn of a chat, what is slow to read.
     """
 
     job_id: int
@@ -121,6 +123,7 @@ class TransferJob:
     deadline_s: float
     fence: Callable[[], None] | None = None
     may_arrive: bool = False
+    stays_in_memory: bool = False
 
     @property
     def object_count(self) -> int:

@@ -29,11 +29,13 @@ class Chain:
 
     Attributes:
         parent: Key of the block before the first one. None if there is none, or if it is unknown.
+        stays_in_memory: For a store. See ``TransferJob``.
     """
 
     keys: Sequence[bytes]
     object_bytes: int
     parent: bytes | None = None
+    stays_in_memory: bool = False
 
     def cut(self, piece: slice) -> "Chain":
         """Returns consecutive objects of this chain, with their parent."""

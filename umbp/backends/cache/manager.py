@@ -116,7 +116,10 @@ class LocalManager(CacheManager):
             for one, old, new in zip(facts, slots, find(keys), strict=True)
         ]
 
-    def prepare_store(self, chains: Sequence[Chain]) -> Placement:
+    def prepare_store(
+        self, chains: Sequence[Chain], skipped: frozenset[bytes] = frozenset()
+    ) -> Placement:
+        """See ``CacheManager.prepare_store``. Objects in ``skipped`` need no space."""
         transfer = _Transfer(chains)
         positions, places, rejected = [], [], []
         with self._lock:
@@ -127,7 +130,11 @@ class LocalManager(CacheManager):
             ancestors = {self._slot_to_keep(chain.parent) for chain in chains}
             for chain, slots in zip(chains, found, strict=True):
                 keys = chain.keys
-                new = [at for at, slot in enumerate(slots) if slot == ABSENT]
+                new = [
+                    at
+                    for at, slot in enumerate(slots)
+                    if slot == ABSENT and keys[at] not in skipped
+                ]
                 reserved = [] if is_cut else self._allocate(chain.object_bytes, len(new), ancestors)
                 self._pin(transfer, reserved)
                 positions.append(new[: len(reserved)])

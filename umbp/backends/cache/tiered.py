@@ -69,9 +69,10 @@ class TieredManager(CacheManager):
         return [one or other for one, other in zip(in_host, self.tier.contains(keys), strict=True)]
 
     def prepare_store(self, chains: Sequence[Chain]) -> Placement:
-        # Host memory also takes what the lower tier has. If that tier is too slow to read, the
-        # engine would otherwise compute these blocks again for each turn of a chat.
-        placement = self.host.prepare_store(chains)
+        # The first bytes under a key stay, so objects of the lower tier are not stored again.
+        keys = [key for chain in chains if not chain.stays_in_memory for key in chain.keys]
+        below = frozenset(itertools.compress(keys, self.tier.contains(keys)))
+        placement = self.host.prepare_store(chains, below)
         self._stores[placement.ticket] = chains
         return placement
 

@@ -215,6 +215,8 @@ class HostPool(JobPool):
     def _store(self, copier: Copier, job: TransferJob) -> JobResult:
         self._upkeep.catch_up()
         chains = self._chains(job.parts)
+        if job.stays_in_memory and self._tier_lane is not None:
+            chains = [attrs.evolve(one, stays_in_memory=True) for one in chains]
         space = self._manager.prepare_store(chains)
         is_written = False
         try:

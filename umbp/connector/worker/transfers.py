@@ -112,7 +112,9 @@ class WorkerTransfers:
         job.begun_s = self._clock()
         deadline_s = job.begun_s + self._timeout_s
         may_arrive = self._loads_may_arrive and job.state is JobState.LOADING
-        transfer = TransferJob(plan.job_id, parts, deadline_s, fence, may_arrive=may_arrive)
+        transfer = TransferJob(
+            plan.job_id, parts, deadline_s, fence, may_arrive=may_arrive, stays_in_memory=is_store
+        )
         self.open[plan.job_id] = job
         try:
             if is_store:

@@ -4,13 +4,14 @@
 import contextlib
 import os
 import time
+from functools import partial
 
 import managers
 import pytest
 from disk_rig import BLOCK, DiskRig, prompt
 from waiting import until
 
-from umbp.backends.base import DISK_READ_RATE
+from umbp.backends.base import DISK_READ_RATE, TransferJob
 from umbp.backends.cache.disk.read_rate import STALE_S, ReadRate
 
 MB = 1 << 20
@@ -97,12 +98,15 @@ def test_a_lookup_alone_shows_that_a_disk_is_fast_again(tmp_path, monkeypatch):
         assert sum(rig.pool.only_on_disk(keys)) == 63
 
 
-def test_blocks_that_were_computed_again_return_to_host_memory(tmp_path):
+def test_blocks_that_were_computed_again_return_to_host_memory(tmp_path, monkeypatch):
     keys = prompt(0)
     with DiskRig(tmp_path) as rig:
         rig.write(keys)
         written = rig.count("bytes_written_to_disk")
         forget_in_memory(rig, keys)
+        rig.store(keys)
+        assert all(rig.pool.only_on_disk(keys))
+        monkeypatch.setattr("disk_rig.TransferJob", partial(TransferJob, stays_in_memory=True))
         rig.store(keys)
         assert rig.pool.tiers_of(keys) == b"\1" * len(keys)
         assert rig.restore(keys) == len(keys)
