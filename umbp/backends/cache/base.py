@@ -195,9 +195,9 @@ class Tier(Copies, Protocol):
         """Returns how much the tier reads in this time. It is very much if that is unknown."""
 
     def sample(self, keys: Sequence[bytes], *, were_read: bool) -> bool:
-        """Times a short read of these objects, which have one size, if the tier's rate is old.
+        """Times a short read of these objects, which have one size, if the rate may be wrong.
 
-        ``were_read``: a load has used the tier since their lookup. Returns False to be asked again.
+        ``were_read``: the tier was read since their lookup. Returns False to be asked again.
         """
 
     def drop_epoch(self, epoch: int) -> None:

@@ -118,6 +118,7 @@ class Prefetcher:
                 self._sample_s, found, self._found = math.inf, self._found, ()
                 were_read, self._has_loaded = self._has_loaded, False
                 if not self._tier.sample(found, were_read=were_read):
+                    self._has_loaded = True
                     self.note_found(found)
             try:
                 while not self._loads and (request := self._next()):

@@ -48,12 +48,22 @@ class ReadRate:
     def is_stale(self) -> bool:
         return not self.begun_s and self._clock() > self._measured_s + STALE_S
 
+    def begin_sample(self) -> None:
+        """Lets the next reads outweigh the rate."""
+        with self._lock:
+            self.is_unconfirmed = False
+            self._weaken()
+
+    def _weaken(self) -> None:
+        if self._seconds > _OLD_WEIGHT_S:
+            self._bytes, self._seconds = self.bytes_per_s * _OLD_WEIGHT_S, _OLD_WEIGHT_S
+
     @contextlib.contextmanager
     def reading(self, size_bytes: int) -> Iterator[None]:
         """Notes a read while it runs. One that fails adds only its time."""
         with self._lock:
-            if self.is_stale and self._seconds > _OLD_WEIGHT_S:
-                self._bytes, self._seconds = self.bytes_per_s * _OLD_WEIGHT_S, _OLD_WEIGHT_S
+            if self.is_stale:
+                self._weaken()
             begun_s = self._clock()
             if not self.begun_s and begun_s > self._counted_s + _GAP_S:
                 self._new_bytes = self._new_s = self._new_count = 0

@@ -157,18 +157,17 @@ class DiskTier(Tier):
         rate = self._rate
         if rate.begun_s or self.is_late:
             return False
-        if not rate.bytes_per_s or (were_read and not rate.is_unconfirmed):
+        if not (rate.is_unconfirmed or (rate.bytes_per_s and rate.is_stale and not were_read)):
             return True
-        if not rate.is_stale:
-            return not rate.is_unconfirmed
         left = deque(itertools.compress(keys, self.has(keys)))
         if size := self.object_bytes(left[0]) if left else 0:
+            rate.begin_sample()
             end_s = time.monotonic() + _SAMPLE_S
             # A fault only ends the sample. The probe and the next load report it.
             with contextlib.suppress(RuntimeError):
                 for _ in range(_READERS):
                     self._readers.submit(self._read_sample, left, size, end_s)
-        return True
+        return not size  # The sample itself may meet a stall.
 
     def enter_epoch(self, start: EpochStart) -> None:
         self._writer.enter_epoch(start)
