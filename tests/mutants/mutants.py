@@ -81,7 +81,7 @@ MUTANTS: Final = (
     Mutant(
         "answers are stored although they never come back",
         "umbp/connector/scheduler/admission.py",
-        "if self.keeps_answer(request) else",
+        "if is_kept else",
         "if True else",
         ("tests/cases/test_answers.py",),
     ),

@@ -2,7 +2,7 @@
 """Pins blocks in vLLM's block pool, and looks at its prefix cache."""
 
 import weakref
-from collections.abc import Sequence
+from collections.abc import MutableMapping, Sequence
 
 from vllm.v1.core.kv_cache_utils import make_block_hash_with_group_id
 
@@ -36,13 +36,14 @@ class BlockPins:
 
     def __init__(self, block_pool: BlockPool) -> None:
         self._pool = block_pool
-        self._can_insert = can_insert_free_blocks(block_pool)
-        self._tables: weakref.WeakKeyDictionary[Request, Sequence[Sequence[Block]]]
-        self._tables = weakref.WeakKeyDictionary()
+        # None if umbp does not know this vLLM's queue of free blocks.
+        self._tables: MutableMapping[Request, Sequence[Sequence[Block]]] | None = (
+            weakref.WeakKeyDictionary() if can_insert_free_blocks(block_pool) else None
+        )
 
     def follow(self, request: Request, table: Sequence[Sequence[Block]]) -> None:
         """Keeps vLLM's own lists of a request's blocks, which outlast the request's end."""
-        if self._can_insert:
+        if self._tables is not None:
             self._tables[request] = table
 
     def pin(self, lease: TransferLease) -> None:
@@ -57,7 +58,7 @@ class BlockPins:
         blocks = self._blocks(lease)
         self._pool.free_blocks(reversed(blocks))
         freed = {block.block_id for block in blocks if _is_idle(block)}
-        if freed and lease.source is not None and (table := self._tables.get(lease.source)):
+        if freed and self._tables and lease.source and (table := self._tables.get(lease.source)):
             for part in lease.parts:
                 self._put_in_order(table[part.group_index], freed.intersection(part.block_ids))
 
