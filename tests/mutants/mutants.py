@@ -2204,7 +2204,7 @@ MUTANTS: Final = (
     Mutant(
         "order: a stored end outlives its prompt's beginning",
         "umbp/connector/scheduler/block_pool.py",
-        "elif moving and _is_idle(block):",
+        "elif moving and is_idle(block):",
         "elif False:",
         ("tests/cases/test_eviction_order.py",),
     ),

@@ -12,6 +12,7 @@ from umbp.backends.cache.disk.folder import FULL, advice_for, own_folder
 from umbp.backends.cache.disk.leftovers import describe_leftovers
 from umbp.backends.cache.disk.segments import new_pages
 from umbp.backends.cache.disk.store import SegmentStore
+from umbp.backends.cache.disk.tier import READERS
 from umbp.backends.cache.disk.volume import check_volume, unless_stalled
 from umbp.doctor.finding import Finding, Level, fail, ok, skip, warn
 from umbp.doctor.host import Host
@@ -26,8 +27,6 @@ from umbp.threads import DaemonExecutor
 _OBJECT_BYTES: Final = 8 << 20
 _OBJECTS: Final = 16
 _MEASURE_S: Final = 60.0
-_READERS: Final = 4
-"""As in an engine. One thread alone does not reach the rate of an NVMe disk."""
 
 
 def disk(host: Host, plan: EnginePlan) -> Finding:
@@ -106,24 +105,24 @@ def _measure(place: Path) -> tuple[int, int, bool]:
     target[:] = os.urandom(_OBJECT_BYTES)
     keys = [b"%d" % number for number in range(_OBJECTS)]
     # Filled, so that no read waits for Linux to provide the memory.
-    targets = [new_pages(_OBJECT_BYTES) for _ in range(_READERS)]
+    targets = [new_pages(_OBJECT_BYTES) for _ in range(READERS)]
     for one in targets:
         one[:] = target
 
     def read(reader: int) -> None:
-        for key in keys[reader::_READERS]:
+        for key in keys[reader::READERS]:
             files.read([key], [targets[reader]], _OBJECT_BYTES)
 
     with (
         tempfile.TemporaryDirectory(prefix="umbp-doctor-", dir=place) as folder,
-        DaemonExecutor(_READERS, "umbp-doctor-read") as readers,
+        DaemonExecutor(READERS, "umbp-doctor-read") as readers,
     ):
         files = SegmentStore(Path(folder), 1 << 40)
         times = [time.monotonic()]
         for key in keys:
             files.write([key], [target], _OBJECT_BYTES)
         times.append(time.monotonic())
-        list(readers.map(read, range(_READERS)))
+        list(readers.map(read, range(READERS)))
         times.append(time.monotonic())
     written_s, read_s = times[1] - times[0], times[2] - times[1]
     total_bytes = _OBJECT_BYTES * _OBJECTS

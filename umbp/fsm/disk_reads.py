@@ -24,15 +24,15 @@ SHORT_S: Final = 0.1
 """A read may delay a first token by this much. A choice is also renewed at most this often."""
 
 _EVEN: Final = 1.15
-"""A read of up to this many times the time to compute pays, because it leaves the GPU to others."""
+"""A read still pays if it takes this many times as long as computing. It frees the GPU."""
 
 _SLOWEST: Final = 4.0
-"""A read of more than this many times the time to compute never pays, whoever else waits."""
+"""With a full queue, a read may take at most this many times as long as computing."""
 
 _TIMEOUT_SHARE: Final = 0.4
 """A pool gives a read half of the transfer's timeout. After that, all of it was in vain."""
 
-_UNDECIDED: Final = (RequestState.ANSWERED, RequestState.LOADING)
+_BEFORE_COMPUTING: Final = (RequestState.ANSWERED, RequestState.LOADING)
 
 
 @attrs.frozen
@@ -78,7 +78,7 @@ class DiskReads:
         self.left_tokens = 0
         self._core = core
         self._choices: dict[RequestContext, _Choice] = {}
-        self._read_s = 0.0
+        self._last_read_s = 0.0
 
     @property
     def longest_s(self) -> float:
@@ -90,7 +90,7 @@ class DiskReads:
     ) -> Reach:
         """Returns the longest of some reaches that pays. The first needs no read."""
         self._choices = {
-            one: choice for one, choice in self._choices.items() if one.state in _UNDECIDED
+            one: choice for one, choice in self._choices.items() if one.state in _BEFORE_COMPUTING
         }
         self.forget(request)
         reading = [one for one in self._choices.values() if one.read_s]
@@ -119,7 +119,7 @@ class DiskReads:
 
     def note_read(self, now_s: float) -> None:
         """Notes that a disk has read something."""
-        self._read_s = now_s
+        self._last_read_s = now_s
 
     def is_outdated(self, request: RequestContext, now_s: float) -> bool:
         """Returns whether a request should look again, because more of its hit may pay now."""
@@ -128,7 +128,7 @@ class DiskReads:
             choice is not None
             and choice.left_tokens > 0
             and request.state is RequestState.ANSWERED
-            and self._read_s > choice.answered_s < now_s - SHORT_S
+            and choice.answered_s < min(self._last_read_s, now_s - SHORT_S)
             # It must use a repeated answer once. Otherwise, slow steps would outdate each one.
             and not (request.is_asked_again and request.wait is Wait.TURN)
         )

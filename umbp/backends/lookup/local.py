@@ -92,16 +92,16 @@ def join_ranks(
         return next((rank for rank, of_rank in numbered if not of_rank[part][block]), None)
 
     present = masks[0] if len(masks) == 1 else map(np.logical_and.reduce, zip(*masks, strict=True))
-    on_disks = [of_rank for of_rank in masks if from_disk(of_rank)]
 
-    def on_any(tier: int) -> tuple[BoolArray, ...]:
-        by_part = zip(*(from_disk(of_rank, tier) for of_rank in on_disks), strict=True)
-        return tuple(map(np.logical_or.reduce, by_part))
+    def on_any(tier: int) -> tuple[BoolArray, ...] | None:
+        by_rank = filter(None, (from_disk(of_rank, tier) for of_rank in masks))
+        return tuple(map(np.logical_or.reduce, zip(*by_rank, strict=True))) or None
 
+    on_disk = on_any(FROM_DISK)
     return LookupAnswer(
         question_id,
         tuple(one.astype(np.bool_, copy=False) for one in present),
         lacking=lacking,
-        from_disk=on_any(FROM_DISK) if on_disks else None,
-        only_on_disk=on_any(ONLY_ON_DISK) if on_disks else None,
+        from_disk=on_disk,
+        only_on_disk=on_any(ONLY_ON_DISK) if on_disk else None,
     )

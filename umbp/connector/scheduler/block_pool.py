@@ -22,7 +22,7 @@ def cached_keys(pool: BlockPool, block: Block) -> tuple[bytes, ...]:
     return (key, *others) if others else (key,)
 
 
-def _is_idle(block: Block) -> bool:
+def is_idle(block: Block) -> bool:
     """Returns whether a block is free and has cached KV. The null block never has."""
     return not block.ref_cnt and block.block_hash is not None
 
@@ -57,7 +57,7 @@ class BlockPins:
         """
         blocks = self._blocks(lease)
         self._pool.free_blocks(reversed(blocks))
-        freed = {block.block_id for block in blocks if _is_idle(block)}
+        freed = {block.block_id for block in blocks if is_idle(block)}
         if freed and self._tables and lease.source and (table := self._tables.get(lease.source)):
             for part in lease.parts:
                 self._put_in_order(table[part.group_index], freed.intersection(part.block_ids))
@@ -69,7 +69,7 @@ class BlockPins:
             if block.block_id in freed:
                 freed.remove(block.block_id)
                 moving.append(block)
-            elif moving and _is_idle(block):
+            elif moving and is_idle(block):
                 for one in moving:
                     queue.remove(one)
                 insert_free_blocks(queue, moving, block)

@@ -109,8 +109,7 @@ class DiskHits:
                 hits[Reach(end, self._read_s(hit, found, unread), compute_s)] = hit
         reaches = list(hits)
         best = self.reads.choose(context, reaches, self._room(context), self._clock())
-        if best != reaches[-1]:
-            self._warn(best, reaches[-1])
+        self._warn(best, reaches[-1])
         if self._restores_all:
             self.reads.forget(context)
             return whole

@@ -22,7 +22,7 @@ from vllm.v1.core.kv_cache_utils import (
 )
 
 from umbp.connector.hits import Group
-from umbp.connector.scheduler.block_pool import cached_keys
+from umbp.connector.scheduler.block_pool import cached_keys, is_idle
 from umbp.connector.scheduler.views import Request
 from umbp.connector.vllm_compat import (
     blocks_of_longest_request,
@@ -311,7 +311,7 @@ class LazyStores:
         self._open_stores -= 1
         queue, beyond = self._pool.free_block_queue, self._beyond
         blocks = [self._pool.blocks[block] for part in lease.parts for block in part.block_ids]
-        free = [block for block in blocks if not block.ref_cnt and block.block_hash is not None]
+        free = list(filter(is_idle, blocks))
         for block in free:
             queue.remove(block)
         if beyond is None or beyond.ref_cnt or beyond.prev_free_block is None:

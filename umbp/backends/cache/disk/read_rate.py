@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Measures how fast a disk reads, also while no load uses it."""
+"""Measures how fast a disk reads."""
 
 import contextlib
 import math
@@ -15,7 +15,7 @@ _TELLING_S: Final = 0.1
 """Shorter reads may show only the disk's latency, so they can raise a rate, but not lower it."""
 
 _GAP_S: Final = 0.02
-"""Reads with no longer pause count as one, because a load through a small pool has many pieces."""
+"""Reads this close together count as one. A load through a small pool has many short pieces."""
 
 _OLD_WEIGHT_S: Final = 0.02
 

@@ -41,7 +41,9 @@ logger = logging.getLogger(__name__)
 LATE_S: Final = 2.0
 """How long one read or write may take. A working disk needs far less time."""
 
-_READERS: Final = 4
+READERS: Final = 4
+"""One thread alone does not reach the rate of an NVMe disk."""
+
 _LOOK_S: Final = 0.1
 """How often a waiting load checks whether the disk is late."""
 
@@ -64,7 +66,7 @@ class DiskTier(Tier):
         self._top_priority = 0.0
         self._being_read: set[bytes] = set()
         self._read_ended = threading.Condition()
-        self._readers = DaemonExecutor(_READERS, "umbp-disk-read")
+        self._readers = DaemonExecutor(READERS, "umbp-disk-read")
         self._read_bytes = 0
         host.copies = self
         # None after ``close``, so the system can free the memory when the threads have ended.
@@ -122,7 +124,7 @@ class DiskTier(Tier):
         if self.is_late or time.monotonic() > deadline_s:
             raise BackendError("the disk is late")
         # The readers share the disk, and a slow disk must not seem to stall.
-        step = objects_per_call(chain.object_bytes, self.bytes_within(_CALL_S / _READERS))
+        step = objects_per_call(chain.object_bytes, self.bytes_within(_CALL_S / READERS))
         pending: set[Future[None]] = set()
         try:
             for first in range(0, len(chain.keys), step):
@@ -165,7 +167,7 @@ class DiskTier(Tier):
             end_s = time.monotonic() + _SAMPLE_S
             # A fault only ends the sample. The probe and the next load report it.
             with contextlib.suppress(RuntimeError):
-                for _ in range(_READERS):
+                for _ in range(READERS):
                     self._readers.submit(self._read_sample, left, size, end_s)
         return not size  # The sample itself may meet a stall.
 
@@ -185,6 +187,7 @@ class DiskTier(Tier):
             "bytes_written_to_disk": self._writer.written_bytes,
             "objects_not_written": self._writer.backlog.skipped_count,
             "bytes_read_from_disk": self._read_bytes,
+            # umbp no longer reads this count, but programs may.
             "disk_reading_us": math.ceil(self._rate.total_s * 1e6),
             DISK_READ_RATE: self._rate.bytes_per_s,
             **self._health.gauges(),
@@ -252,7 +255,7 @@ class DiskTier(Tier):
 
     def _read_sample(self, keys: deque[bytes], size: int, end_s: float) -> None:
         pages, step = memoryview(b""), padded(size)
-        count = objects_per_call(size, self.bytes_within(_SAMPLE_S / _READERS))
+        count = objects_per_call(size, self.bytes_within(_SAMPLE_S / READERS))
         while keys and time.monotonic() < end_s and self._bounce is not None:
             with self._read_ended:
                 some = [keys.popleft() for _ in range(min(count, len(keys)))]
