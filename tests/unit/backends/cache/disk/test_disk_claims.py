@@ -28,6 +28,20 @@ def hurry(monkeypatch):
     monkeypatch.setattr(writer, "ROUND_S", 0.01)
 
 
+def keeps(rig):
+    """Waits until a rank has looked at the line. It may have to give way to a later start."""
+    claim, answers = rig.tier._writer.claim, []
+    ask = claim.must_yield
+
+    def note_answer():
+        answers.append(ask())
+        return answers[-1]
+
+    with mock.patch.object(claim, "must_yield", note_answer):
+        until(lambda: len(answers) > 1 or rig.state != "ok")
+    return not any(answers) and rig.state == "ok"
+
+
 class Fleet(contextlib.ExitStack):
     """The ranks of engines, by name. Each host has the volume that ``volumes`` names."""
 
@@ -57,12 +71,16 @@ class Fleet(contextlib.ExitStack):
         """Waits until each engine has all or nothing. Returns those that have all."""
         found = {}
 
-        def is_settled():
+        def is_divided():
             for name, ranks in self.ranks.items():
                 found[name] = {rig.state for rig in ranks.values()}
             return {"ok"} in found.values() and all(
                 one in ({"ok"}, {"held"}) for one in found.values()
             )
+
+        def is_settled():
+            owners = is_divided() and [name for name in found if found[name] == {"ok"}]
+            return owners and all(keeps(rig) for one in owners for rig in self.ranks[one].values())
 
         until(is_settled)
         return [name for name, states in found.items() if states == {"ok"}]

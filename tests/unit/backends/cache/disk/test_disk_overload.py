@@ -311,6 +311,18 @@ def test_writes_go_on_beside_a_read_that_never_pauses(tmp_path, monkeypatch):
         stack.callback(may_end.set)
         rig.pool.refresh(Prefix(prompt(1000), PrefixUse.WAITING))
         assert is_reading.wait(PATIENCE_S)
-        for number in range(400):
+        writer, write, busy_s, rests_s = rig.tier._writer, rig.tier._writer._write, [], []
+
+        def note_times(*arguments):
+            begun_s, written, ended_s = time.monotonic(), write(*arguments), time.monotonic()
+            busy_s.append(ended_s - begun_s)
+            rests_s.append(max(0, writer._next_write_s - ended_s))
+            return written
+
+        writer._write = note_times
+        for number in range(100):
             put(rig, prompt(number, 1), PAGE)
-        until(lambda: rig.count("disk_objects") == 416)
+        for count in range(17, 117):
+            until(lambda count=count: rig.count("disk_objects") >= count)
+        # A busy machine only makes the writes longer, and what is left of the rests shorter.
+        assert sum(rests_s) < sum(busy_s) / 4
