@@ -13,7 +13,8 @@ from vllm.v1.core.sched.scheduler import Scheduler
 from soak.alone import reserving_requests
 from umbp.connector import connector, vllm_compat
 from umbp.connector.groups import GroupRules
-from umbp.connector.scheduler import lazy
+from umbp.connector.reporting import gpu_events
+from umbp.connector.scheduler import block_pool, lazy
 from umbp.connector.scheduler.side import SchedulerSide
 from umbp.connector.vllm_compat import manager, running, scheduler
 from umbp.connector.vllm_compat.hooks import HOOKS, Hook, Need
@@ -58,6 +59,7 @@ def _is_installed(hook: Hook) -> bool:
     return not vllm_is_before(*hook.since) and vllm_is_before(major, minor + 1)
 
 
+_PUT_BACK: Final = Probe(block_pool, "insert_free_blocks")
 PROBES: Final = {
     # By the purposes in ``HOOKS``.
     "compute a failed load, and not fail its request": Probe(
@@ -115,6 +117,15 @@ PROBES: Final = {
     "evict stored blocks first": Probe(
         lazy, "insert_free_blocks", lambda _, _queue, blocks, _successor: blocks
     ),
+    "evict the end of a prompt first, also if a store has pinned it": _PUT_BACK,
+    "put pinned blocks back in their place": _PUT_BACK,
+    "keep routers from forgetting the pool when vLLM resets its own cache": Probe(
+        gpu_events, "replace_event"
+    ),
+    "notice new weights after a reset that spares the connector": Probe(
+        SchedulerSide, "cache_was_reset"
+    ),
+    "restart a request whose adapter has changed": Probe(VllmScheduler, "restart"),
     "store the state at the end of an answer, with a copy of this object": Probe(
         manager.KeptState, "find", lambda found, *_: found is not None
     ),
