@@ -8,6 +8,7 @@ import managers
 import pytest
 from waiting import until
 
+from umbp.fsm import LeaseState
 from umbp.keys import PREFIX_BYTES
 from umbp.sim.engine import SimEngine
 from umbp.sim.models import EngineOptions, ModelKind, sim_model
@@ -75,6 +76,15 @@ def taught(engine):
     chats.ask()
     assert chats.go_on(continues=False) == 0
     return chats
+
+
+def has_all_sent(engine):
+    """Returns whether the pool's thread has done the stores that the worker has got."""
+    side = engine.workers.connectors[0].worker_side
+    held = {key[PREFIX_BYTES:] for key in managers.held_keys(side._pool._manager)}
+    leases = engine.connector.scheduler_side.core.leases.values()
+    sent = (one for one in leases if one.state is LeaseState.IN_FLIGHT)
+    return all(held.issuperset(part.block_hashes) for one in sent for part in one.parts)
 
 
 def stored_bytes(engine):
@@ -158,6 +168,7 @@ def test_a_preempted_request_computes_its_answer_again_only_once(start, monkeypa
     for received in (24, 48):
         while request.received < received or engine.pending:
             engine.step()
+        until(lambda: has_all_sent(engine))
         before = engine.counters()["tokens_restored"]
         assert engine.reset(running=True, connector=False)
     engine.drain()
