@@ -320,9 +320,10 @@ def test_writes_go_on_beside_a_read_that_never_pauses(tmp_path, monkeypatch):
             return written
 
         writer._write = note_times
-        for number in range(100):
+        for number in range(400):
             put(rig, prompt(number, 1), PAGE)
-        for count in range(17, 117):
+        for count in range(17, 417):
             until(lambda count=count: rig.count("disk_objects") >= count)
+        assert rig.count("disk_objects") == 416
         # A busy machine only makes the writes longer, and what is left of the rests shorter.
         assert sum(rests_s) < sum(busy_s) / 4
