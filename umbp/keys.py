@@ -5,7 +5,7 @@ An object is the KV of one block of one cache group on one rank. Its key is a pr
 vLLM's hash of the block. This hash covers all tokens up to the end of the block. umbp never hashes
 tokens itself. The prefix contains:
 
-    namespace digest  16 bytes   model, dtype, layout, ... (``umbp.connector.namespace``)
+    namespace digest  16 bytes   model, dtype, layout, ... (``umbp.connector.identity.namespace``)
     epoch              8 bytes   changed by every reset, so that lookups find no older object
     group              2 bytes   index of the KV cache group
     rank               2 bytes   index of the worker; 0 if one copy serves all workers

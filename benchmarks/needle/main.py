@@ -19,7 +19,7 @@ from benchmarks.needle.run import answer_all
 from umbp.cli import engine
 from umbp.cli.chat_model import MODEL, fetch_model
 from umbp.cli.console import RunFailed, print_rows, run_with_log, step
-from umbp.connector.config import read_options
+from umbp.connector.start.config import read_options
 from umbp.errors import ConfigError, UmbpError
 
 LENGTHS_TOKENS = (500, 1500, 3000, 5000, 7500)

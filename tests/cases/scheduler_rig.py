@@ -39,8 +39,8 @@ from vllm.v1.request import Request, RequestStatus
 from vllm.v1.structured_output import StructuredOutputManager
 
 from umbp.backends.lookup.server import LookupServer
-from umbp.connector.config import ConnectorConfig
-from umbp.connector.layout import kv_memory
+from umbp.connector.kv.layout import kv_memory
+from umbp.connector.start.config import ConnectorConfig
 from umbp.connector.worker.side import WorkerSide
 from umbp.sim.cache_groups import Layer, cache_config
 from umbp.sim.releases import supported_arguments

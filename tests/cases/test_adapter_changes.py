@@ -17,8 +17,9 @@ from vllm.config import LoRAConfig
 from vllm.lora.request import LoRARequest
 
 from umbp.connector import setup
-from umbp.connector.identity import adapter_files, changes
-from umbp.connector.vllm_compat import running
+from umbp.connector.identity import adapter_files
+from umbp.connector.vllm_compat import lora, running
+from umbp.connector.worker import changes
 
 PROMPTS = [[*range(100, 132), *range(200 + 10 * one, 240 + 30 * one)] for one in range(3)]
 MIXED = -1
@@ -116,8 +117,8 @@ def open_rig(rig_folder, monkeypatch):
     files = Files()
     monkeypatch.setattr(setup, "calling_executor", object)
     monkeypatch.setattr(running, "gather", lambda one, **_: [one])
-    monkeypatch.setattr(running, "loads_adapters_itself", lambda _: True)
-    monkeypatch.setattr(running, "adapter_folder", Path)
+    monkeypatch.setattr(lora, "loads_adapters_itself", lambda _: True)
+    monkeypatch.setattr(lora, "adapter_folder", Path)
     monkeypatch.setattr(adapter_files, "_versions", lambda folder: files.times[folder.name])
     monkeypatch.setattr(
         adapter_files,

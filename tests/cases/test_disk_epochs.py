@@ -119,7 +119,7 @@ def test_a_change_of_the_model_leaves_the_kv_for_the_next_engine(start):
 
 
 def test_a_pool_without_enter_epoch_loads_on_another_host(start, monkeypatch):
-    monkeypatch.setattr("umbp.connector.topology.Topology.host_count", 2)
+    monkeypatch.setattr("umbp.connector.kv.topology.Topology.host_count", 2)
     with start("head", kind=MemoryPool) as rig:
         assert [restored(rig), restored(rig)] == [0, 48]
 

@@ -88,7 +88,7 @@ def test_another_connector_keeps_its_embeddings(configure, transfer, chosen, lin
 
 
 def test_the_old_name_alone_is_umbp_only_where_vllm_lacks_that_connector():
-    from umbp.connector.listed import listed_connectors
+    from umbp.connector.vllm_compat.listed import listed_connectors
 
     (listed,) = listed_connectors(KVTransferConfig(**OLD_NAME))
     assert listed.is_ours is not has_own_umbp(vllm.__version__)

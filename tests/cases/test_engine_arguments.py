@@ -14,7 +14,7 @@ from vllm.v1.request import RequestStatus
 from umbp.backends.compat.api1 import adapt_backend, starts_in_epoch_zero
 from umbp.backends.host.limits import MemoryLimits
 from umbp.connector.connector import UMBPConnector
-from umbp.connector.support import recomputes_failed_loads
+from umbp.connector.start.support import recomputes_failed_loads
 from umbp.errors import ConfigError
 
 SMALL = {"total_capacity_bytes": "16MiB"}

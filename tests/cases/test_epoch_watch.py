@@ -18,8 +18,8 @@ from umbp.backends.cache.disk.folder import open_folder
 from umbp.backends.cache.disk.survey import survey
 from umbp.backends.memory import DiskPool, MemoryOptions
 from umbp.backends.shared_epoch import SharedEpoch
-from umbp.connector import epoch_watch
-from umbp.connector.epoch_watch import EpochWatch
+from umbp.connector.identity import epoch_watch
+from umbp.connector.identity.epoch_watch import EpochWatch
 from umbp.connector.worker.side import WorkerSide
 from umbp.errors import BackendError
 

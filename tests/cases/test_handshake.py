@@ -20,8 +20,9 @@ from umbp.backends.lookup.pins import PinClient
 from umbp.backends.lookup.server import SERVERS
 from umbp.backends.memory import MemoryBackend, MemoryOptions
 from umbp.backends.standalone import StandaloneBackend
-from umbp.connector import handshake, setup
+from umbp.connector import setup
 from umbp.connector.connector import UMBPConnector
+from umbp.connector.identity import handshake
 from umbp.connector.vllm_compat.network import host_address
 from umbp.errors import ConfigError
 from umbp.keys import KeySpace

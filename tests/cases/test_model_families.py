@@ -25,10 +25,10 @@ from soak.runner import calm_down, run
 from soak.scenario import Action, ActionKind, Feature, Scenario
 
 from umbp.backends.standalone import StandaloneBackend, StandaloneOptions
-from umbp.connector.layout import kv_memory
-from umbp.connector.pool_sizes import PoolSizes, finer_unit
-from umbp.connector.support import sparse_groups
-from umbp.connector.topology import RankKV, Topology
+from umbp.connector.kv.kinds import sparse_groups
+from umbp.connector.kv.layout import kv_memory
+from umbp.connector.kv.pool_sizes import PoolSizes, finer_unit
+from umbp.connector.kv.topology import RankKV, Topology
 from umbp.connector.vllm_compat import reachable_share
 from umbp.connector.vllm_compat.dry_run import empty_kv_caches
 from umbp.connector.vllm_compat.groups import largest_block_bytes, planned_block_bytes

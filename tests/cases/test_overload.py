@@ -7,7 +7,7 @@ from unittest import mock
 import pytest
 from scheduler_rig import BLOCK_TOKENS
 
-from umbp.connector.reporting.reports import SchedulerReports
+from umbp.connector.reports import SchedulerReports
 from umbp.connector.scheduler.lookups import OPEN_MAX
 from umbp.connector.vllm_compat.scheduler import VllmScheduler
 from umbp.fsm.waits import SKIPS_MAX

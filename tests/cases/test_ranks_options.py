@@ -5,7 +5,7 @@ import pytest
 from test_engine_arguments import among_several, our_lines, ours
 from vllm.config import KVTransferConfig
 
-from umbp.connector.ranks import compare_ranks
+from umbp.connector.start.ranks import compare_ranks
 from umbp.errors import ConfigError
 
 DISK = {"disk_path": "/kv", "disk_capacity_bytes": "1GiB"}

@@ -4,7 +4,7 @@
 import pytest
 from scheduler_rig import BLOCK_TOKENS
 
-from umbp.connector.reporting.reports import SchedulerReports
+from umbp.connector.reports import SchedulerReports
 from umbp.connector.scheduler.lookups import OPEN_MAX
 
 

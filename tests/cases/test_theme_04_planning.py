@@ -7,7 +7,7 @@ from connector.fakes import FakeRequest, block_hash, step_output
 from connector.group_bench import full, make_manager, state
 from scheduler_rig import MakeRig
 
-from umbp.connector.groups import GroupRules
+from umbp.connector.kv.groups import GroupRules
 from umbp.connector.metadata import unpack_ids
 
 PROMPT = list(range(100, 150))

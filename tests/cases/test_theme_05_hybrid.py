@@ -13,8 +13,8 @@ from connector.group_bench import HASHES, config_of, find, full, make_manager, s
 from vllm.v1.core.kv_cache_utils import make_block_hash_with_group_id
 
 from umbp.backends.cache.manager import LocalManager
-from umbp.connector.groups import GroupRules
-from umbp.connector.hits import GroupsHit
+from umbp.connector.kv.groups import GroupRules
+from umbp.connector.kv.hits import GroupsHit
 from umbp.connector.metadata import unpack_ids
 from umbp.connector.setup import load_async
 from umbp.sim.cache_groups import Layer

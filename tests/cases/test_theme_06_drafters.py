@@ -7,7 +7,7 @@ import pytest
 from connector.group_bench import DROPS, HASHES, find, full, make_manager, state
 from connector.namespace_bench import engine, ns, of
 
-from umbp.connector.groups import GroupRules
+from umbp.connector.kv.groups import GroupRules
 
 drafters = pytest.mark.skipif(not DROPS, reason="vLLM 0.35 drops nothing for a drafter")
 

@@ -13,9 +13,9 @@ from vllm.config import ParallelConfig
 from umbp.backends.lookup.client import SocketLookupClient
 from umbp.backends.lookup.sockets import claim, socket_path
 from umbp.backends.memory import MemoryBackend, MemoryOptions
-from umbp.connector.config import ConnectorConfig
-from umbp.connector.support import check_supported
-from umbp.connector.topology import RankKV, Topology
+from umbp.connector.kv.topology import RankKV, Topology
+from umbp.connector.start.config import ConnectorConfig
+from umbp.connector.start.support import check_supported
 from umbp.errors import ConfigError
 from umbp.keys import KeySpace
 from umbp.sim.cache_groups import Layer

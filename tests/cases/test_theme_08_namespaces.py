@@ -14,7 +14,7 @@ from vllm.utils.hashing import get_hash_fn_by_name
 from vllm.v1.core.kv_cache_utils import get_request_block_hasher, init_none_hash
 from vllm.v1.request import Request
 
-from umbp.connector.support import refuse_random_hashes, warn_of_random_hashes
+from umbp.connector.start.support import refuse_random_hashes, warn_of_random_hashes
 from umbp.errors import ConfigError
 
 

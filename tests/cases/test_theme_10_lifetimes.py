@@ -20,7 +20,7 @@ from umbp.backends.lookup.sockets import SocketClaim, claim, socket_path
 from umbp.backends.registry import find_backend
 from umbp.connector.connector import UMBPConnector
 from umbp.connector.metadata import StepMetadata, TransferPlan
-from umbp.connector.support import refuse_sleep_mode
+from umbp.connector.start.support import refuse_sleep_mode
 from umbp.errors import ConfigError
 
 PATIENCE_S = 30.0

@@ -14,7 +14,7 @@ from partial_restores import serve
 from sim_driver import settle
 from vllm.v1 import kv_cache_interface as interface
 
-from umbp.connector.pool_sizes import finer_unit
+from umbp.connector.kv.pool_sizes import finer_unit
 from umbp.errors import ConfigError
 from umbp.sim import models
 from umbp.sim.cache_groups import Layer

@@ -9,8 +9,8 @@ import torch
 from scheduler_rig import BLOCK_TOKENS, Engine, Rig
 
 from umbp.connector import setup
-from umbp.connector.identity import changes
 from umbp.connector.vllm_compat import running
+from umbp.connector.worker import changes
 
 PROMPT = list(range(100, 149))
 COVERED = 48

@@ -3,7 +3,7 @@
 
 from pathlib import Path
 
-from umbp.connector import hosts
+from umbp.connector.start import hosts
 
 hosts._BOOT_ID = Path("/proc/sys/kernel/random/uuid")
 

@@ -16,7 +16,7 @@ from volumes import file_calls, stalled
 
 from umbp.backends.cache.disk.folder import open_folder
 from umbp.backends.shared_epoch import SharedEpoch
-from umbp.connector.epoch_watch import LATE_S
+from umbp.connector.identity.epoch_watch import LATE_S
 
 pytestmark = pytest.mark.shared
 

@@ -23,7 +23,7 @@ from typer.main import get_command
 from umbp.backends.mori.server.address import ServerAddress, parse_address
 from umbp.cli.main import app
 from umbp.connector import vllm_compat
-from umbp.connector.config import read_options
+from umbp.connector.start.config import read_options
 from umbp.options import parse_size
 
 ROOT: Final = Path(__file__).parents[2]

@@ -17,10 +17,11 @@ from exhaustive_worker import WorkerSpace
 
 from umbp.backends.base import LookupPart, LookupQuestion
 from umbp.backends.lookup.pins import PinTable
+from umbp.connector.kv.layout import LayerSpan
 from umbp.connector.metadata import Overlap, PlanPart, StepMetadata, TransferPlan, pack_ids
 from umbp.connector.worker.layers import LayerLoads
 from umbp.connector.worker.side import WorkerSide
-from umbp.connector.worker.stages import LayerSpan, LayerStages
+from umbp.connector.worker.stages import LayerStages
 from umbp.errors import BackendStalled
 from umbp.keys import KeySpace
 

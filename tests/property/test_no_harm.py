@@ -11,7 +11,7 @@ from soak.runner import check
 from soak.scenario import Scenario
 from soak.traffic import TOKENS_MAX, WHOLE_PROMPTS, Traffic
 
-from umbp.connector.groups import GroupRules
+from umbp.connector.kv.groups import GroupRules
 from umbp.sim.memory import OracleError
 from umbp.sim.models import EngineOptions, ModelKind
 from umbp.sim.releases import vllm_is_before

@@ -14,7 +14,7 @@ from bare_scheduler import BareScheduler
 from vllm.sampling_params import SamplingParams
 from vllm.v1.request import Request
 
-from umbp.connector.groups import GroupRules
+from umbp.connector.kv.groups import GroupRules
 from umbp.fsm import Wait
 from umbp.sim.engine import SimEngine
 from umbp.sim.requests import SimRequest

@@ -12,7 +12,7 @@ from soak.alone import OfferingEngine, last_chunk_is_empty, restore_is_dead_end
 from soak.models import model_of
 from soak.scenario import ROOMY, Scenario
 from soak.traffic import OWN_TOKENS, QUESTION_TOKENS, TOKENS_MAX, Ask
-from umbp.connector.reporting.reports import INTERVAL_S, SchedulerReports
+from umbp.connector.reports import INTERVAL_S, SchedulerReports
 from umbp.connector.scheduler.facts import is_loading
 from umbp.fsm import Wait
 from umbp.fsm.limits import PATIENCE_S

@@ -12,11 +12,11 @@ from vllm.v1.core.sched.scheduler import Scheduler
 
 from soak.alone import reserving_requests
 from umbp.connector import connector, vllm_compat
-from umbp.connector.groups import GroupRules
+from umbp.connector.kv.groups import GroupRules
 from umbp.connector.reporting import gpu_events
 from umbp.connector.scheduler import block_pool, lazy
 from umbp.connector.scheduler.side import SchedulerSide
-from umbp.connector.vllm_compat import manager, running, scheduler
+from umbp.connector.vllm_compat import lora, manager, scheduler
 from umbp.connector.vllm_compat.hooks import HOOKS, Hook, Need
 from umbp.connector.vllm_compat.local_hits import LocalHit, LocalHits
 from umbp.connector.vllm_compat.scheduler import VllmScheduler
@@ -129,7 +129,7 @@ PROBES: Final = {
     "store the state at the end of an answer, with a copy of this object": Probe(
         manager.KeptState, "find", lambda found, *_: found is not None
     ),
-    "name an adapter by its content": Probe(running, "hash_with_adapter"),
+    "name an adapter by its content": Probe(lora, "hash_with_adapter"),
 }
 
 _IN_ENGINES: Final = [hook for hook in HOOKS if hook.where and hook.need is not Need.TOOL]

@@ -12,7 +12,7 @@ from soak.models import model_of
 from soak.runner import calm_down, check
 from soak.scenario import Scenario
 from soak.traffic import Traffic
-from umbp.connector.groups import GroupRules
+from umbp.connector.kv.groups import GroupRules
 from umbp.connector.scheduler.hit_finder import HitFinder
 from umbp.sim.engine import NoProgress
 from umbp.sim.memory import OracleError

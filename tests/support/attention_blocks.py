@@ -9,7 +9,7 @@ def keep_attention(scheduler, tokens):
     """
     from vllm.v1.core.kv_cache_utils import get_group_id
 
-    from umbp.connector.groups import GroupRules
+    from umbp.connector.kv.groups import GroupRules
 
     manager = scheduler.kv_cache_manager
     sizes = {one.index: one.block_tokens for one in GroupRules(manager).groups if one.is_full}

@@ -12,7 +12,7 @@ import sys
 import attrs
 
 from umbp.backends.registry import find_backend
-from umbp.connector.config import ConnectorOptions
+from umbp.connector.start.config import ConnectorOptions
 
 BACKENDS = ("distributed", "embedded", "memory", "standalone")
 MODULES = (

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from umbp.connector.config import read_options
+from umbp.connector.start.config import read_options
 
 ROOT = Path(__file__).parents[2]
 PAGES = (ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md")))

@@ -10,7 +10,7 @@ from options_page import options_page
 
 from umbp.backends.registry import find_backend, installed_backends
 from umbp.cli.listing import options_by_owner
-from umbp.connector.config import ConnectorOptions
+from umbp.connector.start.config import ConnectorOptions
 
 PAGE = Path(__file__).parents[2] / "docs" / "options.md"
 

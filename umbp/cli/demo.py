@@ -16,7 +16,7 @@ from umbp.cli import engine
 from umbp.cli.arguments import check_output, write_json
 from umbp.cli.console import RunFailed, new_table, run_with_log, step
 from umbp.cli.demo_models import DemoModel
-from umbp.connector.config import read_options
+from umbp.connector.start.config import read_options
 from umbp.errors import ConfigError
 from umbp.options import format_size
 

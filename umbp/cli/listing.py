@@ -102,7 +102,7 @@ def _matching(sections: _Sections, word: str) -> _Sections:
 
 def options_by_owner(types: Mapping[str, type[Any]], *, with_connector: bool = True) -> _Sections:
     """Groups options by the backends that have them, so that each option is listed only once."""
-    from umbp.connector.config import ConnectorOptions
+    from umbp.connector.start.config import ConnectorOptions
     from umbp.options import option_rows
 
     owners: dict[OptionRow, tuple[str, ...]] = {}

@@ -19,7 +19,7 @@ from umbp.errors import ConfigError
 from umbp.values import parse_count, parse_size
 
 if TYPE_CHECKING:
-    from umbp.connector.pool_sizes import PoolSizes
+    from umbp.connector.kv.pool_sizes import PoolSizes
     from umbp.doctor.plan import EnginePlan
     from umbp.sizing.log import Progress
 
@@ -267,7 +267,7 @@ def _kv_sizes(
     plan: "EnginePlan", token: str | None, state: str | None
 ) -> tuple["PoolSizes", list[str]]:
     """Returns the sizes from the flags or from the model, and warnings."""
-    from umbp.connector.pool_sizes import PoolSizes
+    from umbp.connector.kv.pool_sizes import PoolSizes
     from umbp.doctor.host import Host
     from umbp.doctor.model_sizes import UnsupportedModel, model_sizes
     from umbp.model_config import UnknownSize

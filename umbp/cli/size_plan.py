@@ -7,7 +7,7 @@ import attrs
 
 from umbp.backends.host.options import PoolOptions
 from umbp.backends.memory import MemoryOptions
-from umbp.connector.pool_sizes import PoolSizes
+from umbp.connector.kv.pool_sizes import PoolSizes
 from umbp.doctor.plan import EnginePlan
 from umbp.sizing.fleet import Eviction
 from umbp.sizing.forecast import DISTRIBUTED, SHARED, Deployment

@@ -61,7 +61,7 @@ _IN_CONNECTOR: Final = {
 }
 _REPORTING: Final = (
     *("dry_watch", "kv_events", "lookup_log", "metric_table", "prom"),
-    *("report_files", "reports", "samples", "stats"),
+    *("report_files", "samples", "stats"),
 )
 _WORKLOAD: Final = ("cluster", "journal", "meter", "plan", "run", "schedule", "summary", "traffic")
 MOVED_MODULES: Final = {

@@ -20,54 +20,52 @@ from vllm.distributed.kv_transfer.kv_connector.v1.base import (
 )
 
 from umbp.backends.registry import find_backend
-from umbp.connector import handshake, vllm_compat
-from umbp.connector.config import (
-    ConnectorConfig,
-    kv_cache_access,
-    read_options,
-    wants_kv_events,
-)
-from umbp.connector.groups import GroupRules
-from umbp.connector.hosts import host_of_worker
-from umbp.connector.identity.changes import ModelWatch
+from umbp.connector import vllm_compat
+from umbp.connector.identity import handshake
 from umbp.connector.identity.engine import Identity, identify_configuration, identify_worker
+from umbp.connector.identity.namespace import manifest
+from umbp.connector.kv.groups import GroupRules
+from umbp.connector.kv.kinds import sparse_groups
+from umbp.connector.kv.topology import RankKV, Topology
 from umbp.connector.metadata import StepMetadata, WorkerMetadata
-from umbp.connector.namespace import manifest
 from umbp.connector.plugin import (
     advise_new_name,
     guard_embeddings,
     register_class,
     warn_without_plugin,
 )
-from umbp.connector.preflight import check_engine
 from umbp.connector.reporting.disk_tokens import DiskTokens
 from umbp.connector.reporting.kv_events import KVEvents, event_groups
 from umbp.connector.reporting.prom import UMBPPromMetrics
-from umbp.connector.reporting.reports import SchedulerReports, WorkerReports
 from umbp.connector.reporting.stats import UMBPStats
+from umbp.connector.reports import SchedulerReports, WorkerReports
 from umbp.connector.scheduler.side import SchedulerSide
 from umbp.connector.setup import (
     open_reports,
     open_scheduler_side,
     open_worker_parts,
 )
-from umbp.connector.support import (
-    sparse_groups,
-    warn_of_random_hashes,
+from umbp.connector.start.config import (
+    ConnectorConfig,
+    kv_cache_access,
+    read_options,
+    wants_kv_events,
 )
-from umbp.connector.topology import RankKV, Topology
+from umbp.connector.start.hosts import host_of_worker
+from umbp.connector.start.preflight import check_engine
+from umbp.connector.start.support import warn_of_random_hashes
 from umbp.connector.vllm_compat.engine import unwrap_config_errors
 from umbp.connector.vllm_compat.heads import head_copies
 from umbp.connector.vllm_compat.hooks import check_hooks
 from umbp.connector.vllm_compat.idle_steps import IdleSteps
 from umbp.connector.vllm_compat.last_steps import store_before_shutdown
+from umbp.connector.vllm_compat.lora import check_adapter_hashes
 from umbp.connector.vllm_compat.nodes import promise_fingerprints
 from umbp.connector.vllm_compat.pauses import VllmPause
 from umbp.connector.vllm_compat.pipeline import is_before_last_pp_rank
 from umbp.connector.vllm_compat.prompt_ids import guard_chat_template
 from umbp.connector.vllm_compat.running import (
     calling_worker,
-    check_adapter_hashes,
     failing_together,
     gather,
     loaded_models,
@@ -75,6 +73,7 @@ from umbp.connector.vllm_compat.running import (
 from umbp.connector.vllm_compat.scheduler import VllmScheduler
 from umbp.connector.vllm_compat.step_watch import watch_steps
 from umbp.connector.vllm_compat.unfilled import UnfilledBlocks
+from umbp.connector.worker.changes import ModelWatch
 from umbp.connector.worker.disk_speed import DiskSpeedWatch
 from umbp.connector.worker.parts import WorkerParts
 from umbp.connector.worker.side import WorkerSide

@@ -150,7 +150,7 @@ class StepMetadata(KVConnectorMetadata):
     only_copies: bool = False  # The step copies blocks, but has no pass that its result waits for.
     reset_job_id: int = 0  # Transfers up to this one are older than vLLM's last reset.
     empties_disk: bool = False  # The first step after this engine has reset a pool with a disk.
-    # These are for ``umbp.connector.identity.changes``.
+    # These are for ``umbp.connector.worker.changes``.
     was_reset: bool = False  # A request wants to start after a reset, so the weights may be new.
     only_reports: bool = False  # An idle engine runs this step only for its metrics.
     model_version: int = 0  # Of the last ``ModelChange`` that the scheduler has heard of.

@@ -14,10 +14,10 @@ from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Any
 
 from umbp.connector.advice import Launch, log_advice
-from umbp.connector.listed import CONNECTOR, OLD_CONNECTOR, listed_connectors
 from umbp.connector.vllm_compat import check_each_engine_config
 from umbp.connector.vllm_compat.embeddings import keep_choice_of_embeddings
 from umbp.connector.vllm_compat.engine import has_rust_frontend, is_server, spans_nodes
+from umbp.connector.vllm_compat.listed import CONNECTOR, OLD_CONNECTOR, listed_connectors
 from umbp.connector.vllm_compat.nodes import before_kv_caches, promise_fingerprints
 from umbp.connector.vllm_compat.prompt_ids import guard_chat_template
 from umbp.connector.vllm_compat.release import why_refused
@@ -79,7 +79,7 @@ def _warn_of_embeddings(transfer: object) -> None:
 
 def _compare_ranks(transfers: Sequence[object]) -> None:
     if any(map(_our_options, transfers)):
-        from umbp.connector.ranks import compare_ranks  # Only engines with umbp pay for this.
+        from umbp.connector.start.ranks import compare_ranks  # Only engines with umbp pay for this.
 
         log_with_vllm()
         compare_ranks(transfers)
@@ -140,7 +140,7 @@ def _check_configuration(vllm_config: Any, outer_extra: dict[str, Any] | None = 
         return
     guard_chat_template(imports=True)
     _log_own_names(vllm_config)
-    from umbp.connector.config import options_beside_connectors
+    from umbp.connector.start.config import options_beside_connectors
 
     config = connector.check_engine(vllm_config)
     log_advice(
@@ -154,7 +154,7 @@ def _check_configuration(vllm_config: Any, outer_extra: dict[str, Any] | None = 
 
 def _log_own_names(vllm_config: Any) -> None:
     """Says how umbp reads the options of vLLM's connectors, and what a move would lose."""
-    from umbp.connector.config import own_options
+    from umbp.connector.start.config import own_options
 
     raw = vllm_config.kv_transfer_config.kv_connector_extra_config or {}
     own = own_options(raw, rank_count=vllm_config.parallel_config.world_size)
@@ -189,7 +189,7 @@ def _has_lasting_pool(transfer: Any) -> bool:
 def _backends(extras: list[dict[str, Any]]) -> Iterator[tuple["type[Backend]", Any]]:
     """Yields the backend of each connector, and the backend's options."""
     for extra in extras:
-        from umbp.connector.config import read_options  # Only engines with umbp pay for this.
+        from umbp.connector.start.config import read_options  # Only engines with umbp pay for this.
 
         # umbp reports wrong options later.
         with contextlib.suppress(UmbpError):

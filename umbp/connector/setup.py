@@ -26,9 +26,8 @@ from umbp.backends.host.rocm import index_on_host
 from umbp.backends.lookup.client import SocketLookupClient
 from umbp.backends.lookup.pins import PinClient, Pinner
 from umbp.connector.advice import Launch, log_advice
-from umbp.connector.config import ConnectorConfig
-from umbp.connector.epoch_watch import open_epoch
 from umbp.connector.identity.adapters import AdapterHashes
+from umbp.connector.identity.epoch_watch import open_epoch
 from umbp.connector.overlap.engine import (
     allows_in_step,
     full_graph_tokens,
@@ -42,7 +41,8 @@ from umbp.connector.scheduler.lazy import spare_blocks
 from umbp.connector.scheduler.overlap import OverlapPlanner
 from umbp.connector.scheduler.rates import StepTimes
 from umbp.connector.scheduler.side import SchedulerSide
-from umbp.connector.support import (
+from umbp.connector.start.config import ConnectorConfig
+from umbp.connector.start.support import (
     frees_wait_for_steps,
     why_load_async,
 )

@@ -28,7 +28,7 @@ from umbp.backends.mori.options import MoriBackend
 from umbp.backends.mori.server.facts import ServerFacts
 from umbp.backends.mori.server.options import StandaloneOptions
 from umbp.backends.mori.server.process import ServerProcess, ServerSettings
-from umbp.connector.config import read_options
+from umbp.connector.start.config import read_options
 from umbp.doctor.finding import Finding, Level, fail, ok, warn
 from umbp.doctor.probe import RESULT_MARK
 from umbp.doctor.random_kv import BLOCK_BYTES, RandomKV, WrongBytes

@@ -7,8 +7,8 @@ from types import SimpleNamespace
 from typing import Any, Final
 
 from umbp.backends.registry import find_backend, installed_backends
-from umbp.connector.config import ConnectorOptions
-from umbp.connector.preflight import check_engine
+from umbp.connector.start.config import ConnectorOptions
+from umbp.connector.start.preflight import check_engine
 from umbp.connector.vllm_compat import VLLM_DISTRIBUTIONS, release_of
 from umbp.doctor.config_file import shown
 from umbp.doctor.finding import Finding, fail, ok, skip, warn

@@ -6,7 +6,7 @@ from typing import Any, Final
 import attrs
 
 from umbp.connector.advice import Launch, advice_for
-from umbp.connector.config import options_beside_connectors
+from umbp.connector.start.config import options_beside_connectors
 from umbp.doctor.config_file import TRANSFER_FLAG
 from umbp.doctor.finding import Finding, fail, skip, warn
 from umbp.doctor.host import Host

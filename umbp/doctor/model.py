@@ -4,7 +4,7 @@
 from collections.abc import Mapping
 from typing import Any, Final
 
-from umbp.connector.pool_sizes import PoolSizes
+from umbp.connector.kv.pool_sizes import PoolSizes
 from umbp.connector.vllm_compat import VLLM_DISTRIBUTIONS, release_of
 from umbp.doctor.finding import Finding, fail, ok, skip, warn
 from umbp.doctor.host import Host

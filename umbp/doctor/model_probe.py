@@ -12,11 +12,11 @@ import attrs
 import yaml
 
 from umbp.connector.advice import Launch, advice_for
-from umbp.connector.config import read_options
-from umbp.connector.layout import kv_memory
-from umbp.connector.pool_sizes import PoolSizes
-from umbp.connector.support import check_supported, why_load_async, why_states_are_wrong
-from umbp.connector.topology import RankKV, Topology
+from umbp.connector.kv.layout import kv_memory
+from umbp.connector.kv.pool_sizes import PoolSizes
+from umbp.connector.kv.topology import RankKV, Topology
+from umbp.connector.start.config import read_options
+from umbp.connector.start.support import check_supported, why_load_async, why_states_are_wrong
 from umbp.connector.vllm_compat import dry_run
 from umbp.connector.vllm_compat.pipeline import writes_states_late
 from umbp.connector.vllm_compat.pretend_gpu import pretend_gpu

@@ -10,7 +10,7 @@ from typing import Any, Final
 
 import yaml
 
-from umbp.connector.pool_sizes import PoolSizes
+from umbp.connector.kv.pool_sizes import PoolSizes
 from umbp.connector.vllm_compat import VLLM_DISTRIBUTIONS
 from umbp.doctor.host import Host, Probed
 from umbp.doctor.plan import EnginePlan

@@ -8,7 +8,7 @@ from umbp.backends.mori.master.address import PORT_MAX, Presence
 from umbp.backends.mori.master.options import DistributedOptions
 from umbp.backends.mori.server.address import how_to_start
 from umbp.backends.mori.server.options import StandaloneOptions
-from umbp.connector.config import ENGINE_DIGITS
+from umbp.connector.start.config import ENGINE_DIGITS
 from umbp.doctor.finding import Finding, Level, fail, ok, skip, warn
 from umbp.doctor.host import Host
 from umbp.doctor.plan import EnginePlan

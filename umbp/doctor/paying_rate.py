@@ -9,7 +9,7 @@ from typing import Final
 
 import attrs
 
-from umbp.connector.pool_sizes import PoolSizes
+from umbp.connector.kv.pool_sizes import PoolSizes
 from umbp.doctor.plan import EnginePlan
 from umbp.model_config import UnknownSize, active_parameters, config_path, read_model
 from umbp.options import format_size

@@ -10,10 +10,10 @@ import attrs
 
 from umbp.backends.base import Backend, HostSite
 from umbp.backends.lookup.sockets import private_directory_of
-from umbp.connector.config import ConnectorOptions, own_options, read_options
 from umbp.connector.foreign.translation import Translation
-from umbp.connector.listed import CONNECTOR, OLD_CONNECTOR
-from umbp.connector.pool_sizes import PoolSizes
+from umbp.connector.kv.pool_sizes import PoolSizes
+from umbp.connector.start.config import ConnectorOptions, own_options, read_options
+from umbp.connector.vllm_compat.listed import CONNECTOR, OLD_CONNECTOR
 from umbp.doctor.config_file import ConfigFile, shown
 from umbp.errors import ConfigError, UmbpError, UsageError
 from umbp.model_config import UnknownSize, token_bytes

@@ -6,9 +6,9 @@ from typing import Final
 
 from umbp.compat.options import RETIRED
 from umbp.connector.advice import HASH_SEED, has_random_hashes
-from umbp.connector.config import kv_cache_access
-from umbp.connector.listed import CONNECTOR
+from umbp.connector.start.config import kv_cache_access
 from umbp.connector.vllm_compat import VLLM_DISTRIBUTIONS, has_own_umbp
+from umbp.connector.vllm_compat.listed import CONNECTOR
 from umbp.doctor.finding import Finding, fail, ok, skip, warn
 from umbp.doctor.host import Host
 from umbp.doctor.plan import EnginePlan

@@ -1,7 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
 """Compares the manifests of two engines, field by field.
 
-Engines share objects only when all fields are equal (``umbp.connector.namespace``).
+Engines share objects only when all fields are equal (``umbp.connector.identity.namespace``).
 """
 
 import json

@@ -2,7 +2,7 @@
 """Says what each field of a manifest means, and what to do if it differs between two engines.
 
 If ``MEANINGS`` lacks a field, the meaning of its parent field applies.
-``umbp.connector.namespace`` and ``umbp.connector.identity`` make the manifest.
+``umbp.connector.identity.namespace`` and ``umbp.connector.identity`` make the manifest.
 """
 
 from typing import Final

@@ -14,13 +14,13 @@ from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorRole
 from umbp.backends.base import Backend, EpochSource, LookupClient
 from umbp.backends.lookup.pins import PinTable
 from umbp.backends.memory import MemoryBackend, MemoryOptions
-from umbp.connector.config import ConnectorConfig
 from umbp.connector.connector import UMBPConnector
-from umbp.connector.handshake import Greeting
+from umbp.connector.identity.handshake import Greeting
+from umbp.connector.kv.topology import RankKV
 from umbp.connector.scheduler.side import SchedulerSide
 from umbp.connector.setup import open_scheduler_side
-from umbp.connector.support import frees_wait_for_steps, loads_may_arrive
-from umbp.connector.topology import RankKV
+from umbp.connector.start.config import ConnectorConfig
+from umbp.connector.start.support import frees_wait_for_steps, loads_may_arrive
 from umbp.connector.worker.layers import LayerLoads
 from umbp.connector.worker.parts import WorkerParts
 from umbp.connector.worker.side import WorkerSide

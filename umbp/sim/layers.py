@@ -13,7 +13,8 @@ import attrs
 from umbp.backends.base import Int64Array, LookupQuestion
 from umbp.backends.layered import GroupKeys, LayeredLoad, PinnedObjects, Stage
 from umbp.backends.lookup.pins import PinTable
-from umbp.connector.worker.stages import LayerSpan, LayerStages
+from umbp.connector.kv.layout import LayerSpan
+from umbp.connector.worker.stages import LayerStages
 from umbp.sim.clock import VirtualClock
 from umbp.sim.faults import FaultSource, LookupFault
 from umbp.sim.memory import OracleError, RankMemory, Work

@@ -1,7 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
 """Where each rank of a simulated engine runs, and which ranks compute equal bytes.
 
-The checks must not learn this from ``umbp.connector.topology``, because they check that module.
+The checks must not learn this from ``umbp.connector.kv.topology``, because they check that module.
 """
 
 from collections.abc import Sequence

@@ -8,9 +8,9 @@ from collections.abc import Iterator, Sequence
 import attrs
 
 from umbp.backends.memory import MemoryBackend, MemoryOptions
-from umbp.connector.handshake import Greeting
-from umbp.connector.support import why_load_async
-from umbp.connector.topology import RankKV, Topology
+from umbp.connector.identity.handshake import Greeting
+from umbp.connector.kv.topology import RankKV, Topology
+from umbp.connector.start.support import why_load_async
 from umbp.errors import UsageError
 from umbp.fsm import Core, CoreLimits
 from umbp.sim.clock import VirtualClock

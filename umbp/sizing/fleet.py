@@ -9,7 +9,7 @@ from typing import Final
 
 import attrs
 
-from umbp.connector.pool_sizes import PoolSizes
+from umbp.connector.kv.pool_sizes import PoolSizes
 from umbp.options import format_size
 from umbp.sizing.curve import HitCurve
 from umbp.sizing.gpu import gpu_hits

@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 
 import attrs
 
-from umbp.connector.pool_sizes import PoolSizes
+from umbp.connector.kv.pool_sizes import PoolSizes
 from umbp.sizing import routing
 from umbp.sizing.disk_limits import DiskLimits
 from umbp.sizing.fleet import Eviction, Pools, Served, joined, serve

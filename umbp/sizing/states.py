@@ -15,7 +15,7 @@ import attrs
 import numpy as np
 
 from umbp.backends.base import Int64Array
-from umbp.connector.pool_sizes import PoolSizes
+from umbp.connector.kv.pool_sizes import PoolSizes
 from umbp.sizing.curve import HitCurve, Stack
 from umbp.sizing.gpu import PrefixCache, unshared_blocks
 from umbp.sizing.log import Log, LoggedRequest, PackedKeys, Progress, quiet, tracked

@@ -18,7 +18,7 @@ from umbp.backends.mori.master.process import (
     master_environment,
 )
 from umbp.backends.registry import find_backend
-from umbp.connector.config import ConnectorConfig, ConnectorOptions
+from umbp.connector.start.config import ConnectorConfig, ConnectorOptions
 from umbp.errors import ConfigError
 from umbp.options import parse_options
 

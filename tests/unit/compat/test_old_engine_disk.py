@@ -9,7 +9,7 @@ from old_releases import RELEASES
 
 from umbp.backends.memory import MemoryBackend, MemoryOptions
 from umbp.cli.main import main
-from umbp.connector.namespace import digest
+from umbp.connector.identity.namespace import digest
 
 
 @pytest.fixture(params=["0.6.0", "0.7.1", "0.8.0"])

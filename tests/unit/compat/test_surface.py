@@ -13,7 +13,7 @@ from old_releases import RELEASES
 from umbp.backends.base import LookupPart
 from umbp.compat import options as old_options
 from umbp.compat.imports import MOVED_MODULES
-from umbp.connector.config import read_options
+from umbp.connector.start.config import read_options
 from umbp.options import option, option_table, parse_options
 
 pytestmark = pytest.mark.shared

@@ -6,7 +6,7 @@ from unittest import mock
 
 import attrs
 
-from umbp.connector.groups import GroupRules
+from umbp.connector.kv.groups import GroupRules
 from umbp.connector.metadata import RankAnswer, StepMetadata, WorkerMetadata
 from umbp.connector.scheduler.admission import AdmissionOptions
 from umbp.connector.scheduler.side import SchedulerSide

@@ -11,7 +11,7 @@ import numpy as np
 from vllm.v1.core.kv_cache_manager import KVCacheManager
 
 from umbp.backends.base import EpochSource, LookupAnswer, LookupClient, LookupQuestion
-from umbp.connector.groups import GroupRules
+from umbp.connector.kv.groups import GroupRules
 from umbp.errors import BackendError
 from umbp.sim.cache_groups import Layer, cache_config
 

@@ -6,8 +6,8 @@ from typing import Any
 import numpy as np
 from vllm.v1.core.kv_cache_manager import KVCacheManager
 
-from umbp.connector.groups import GroupRules
-from umbp.connector.hits import Hit
+from umbp.connector.kv.groups import GroupRules
+from umbp.connector.kv.hits import Hit
 from umbp.sim.cache_groups import Layer, cache_config
 from umbp.sim.releases import vllm_is_before
 

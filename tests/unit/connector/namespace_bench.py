@@ -5,7 +5,7 @@ import types
 from dataclasses import dataclass
 from typing import Any
 
-from umbp.connector.namespace import digest, manifest
+from umbp.connector.identity.namespace import digest, manifest
 
 
 @dataclass(frozen=True)

@@ -5,8 +5,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from umbp.connector.groups import GroupRules
-from umbp.connector.hits import Group
+from umbp.connector.kv.groups import GroupRules
+from umbp.connector.kv.hits import Group
 from umbp.connector.scheduler.facts import missing_blocks, needed_blocks
 
 from .bench import Bench

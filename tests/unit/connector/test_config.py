@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from umbp.connector.config import ConnectorConfig
+from umbp.connector.start.config import ConnectorConfig
 from umbp.errors import BackendUnavailable, ConfigError
 from umbp.keys import KeySpace
 

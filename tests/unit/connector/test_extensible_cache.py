@@ -16,7 +16,7 @@ import pytest
 import torch
 
 from umbp.backends.copying.device import DeviceCopier
-from umbp.connector.layout import kv_memory
+from umbp.connector.kv.layout import kv_memory
 from umbp.sim.cache_groups import Layer, cache_config
 from umbp.sim.releases import vllm_is_before
 

@@ -11,10 +11,10 @@ from doctor_findings import found
 from fake_host import healthy_host
 
 from umbp.backends.memory import MemoryBackend, MemoryOptions
-from umbp.connector.config import own_options, read_options
 from umbp.connector.foreign.table import TABLE, TIERS
 from umbp.connector.foreign.translation import FOREIGN_NAMES
-from umbp.connector.ranks import compare_ranks
+from umbp.connector.start.config import own_options, read_options
+from umbp.connector.start.ranks import compare_ranks
 from umbp.doctor.plan import read_plan
 from umbp.errors import ConfigError
 from umbp.options import option

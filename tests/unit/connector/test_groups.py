@@ -8,9 +8,9 @@ from typing import Any
 import attrs
 import pytest
 
-from umbp.connector.groups import GroupRules
-from umbp.connector.hits import GroupsHit, Hit, RunHit
-from umbp.connector.support import sparse_groups
+from umbp.connector.kv.groups import GroupRules
+from umbp.connector.kv.hits import GroupsHit, Hit, RunHit
+from umbp.connector.kv.kinds import sparse_groups
 from umbp.errors import ConfigError
 from umbp.sim.cache_groups import Layer
 

@@ -12,7 +12,7 @@ from vllm.v1.core.sched.scheduler import Scheduler
 from vllm.v1.request import Request
 
 from umbp.connector import vllm_compat
-from umbp.connector.vllm_compat import hooks, patching, release, running
+from umbp.connector.vllm_compat import hooks, lora, patching, release
 from umbp.connector.vllm_compat.hooks import HOOKS, Need
 from umbp.errors import ConfigError
 
@@ -25,7 +25,7 @@ def missing(**options):
 
 def test_a_supported_vllm_has_every_hook():
     assert missing(imports=True) == []
-    running.check_adapter_hashes()
+    lora.check_adapter_hashes()
 
 
 def test_a_method_outside_the_table_is_not_replaced():
@@ -112,7 +112,7 @@ def test_a_vllm_whose_hashes_ignore_an_adapters_content_is_refused(change, monke
 
         monkeypatch.setattr(Request, "update_block_hashes", update)
     with pytest.raises(ConfigError, match="cannot tell adapters apart"):
-        running.check_adapter_hashes()
+        lora.check_adapter_hashes()
 
 
 @pytest.mark.parametrize(

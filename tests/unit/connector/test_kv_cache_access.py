@@ -10,8 +10,8 @@ from vllm.config import CompilationConfig, KVTransferConfig, VllmConfig
 from vllm.platforms import current_platform
 
 from umbp.backends.base import KVCacheAccess
-from umbp.connector.config import kv_cache_access, read_options
 from umbp.connector.connector import UMBPConnector
+from umbp.connector.start.config import kv_cache_access, read_options
 from umbp.errors import ConfigError
 from umbp.sim.releases import vllm_is_before
 

@@ -14,9 +14,9 @@ from vllm.lora.request import LoRARequest
 from vllm.v1.core.kv_cache_utils import maybe_convert_block_hash
 
 from umbp.backends.base import JobResult, TransferJob, TransferOutcome
-from umbp.connector.config import wants_kv_events
 from umbp.connector.metadata import RankAnswer, RankEvictions, StepMetadata, WorkerMetadata
 from umbp.connector.reporting.kv_events import EventGroup, KVEvents
+from umbp.connector.start.config import wants_kv_events
 from umbp.connector.worker.side import WorkerSide
 from umbp.fsm import LeaseKind, LeasePart, RequestContext, TransferLease
 from umbp.keys import PREFIX_BYTES

@@ -8,7 +8,7 @@ from collections.abc import Callable
 import pytest
 import torch
 
-from umbp.connector.layout import kv_memory
+from umbp.connector.kv.layout import kv_memory
 from umbp.errors import ConfigError
 
 BLOCKS, HEADS, TOKENS, CONTENT = 6, 3, 4, 8

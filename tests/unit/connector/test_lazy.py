@@ -9,7 +9,7 @@ import pytest
 from vllm.v1.core.block_pool import BlockPool
 from vllm.v1.core.kv_cache_utils import make_block_hash_with_group_id
 
-from umbp.connector.hits import Group
+from umbp.connector.kv.hits import Group
 from umbp.connector.scheduler.block_pool import BlockPins
 from umbp.connector.scheduler.lazy import LazyStores, spare_blocks, step_blocks
 from umbp.fsm import (

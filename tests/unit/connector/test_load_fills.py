@@ -6,7 +6,7 @@ from vllm.sampling_params import SamplingParams
 from vllm.v1.request import Request
 
 from umbp.connector import vllm_compat
-from umbp.connector.groups import GroupRules
+from umbp.connector.kv.groups import GroupRules
 from umbp.sim.cache_groups import Layer
 from umbp.sim.releases import vllm_is_before
 
@@ -52,7 +52,7 @@ def test_a_margin_that_umbp_does_not_know_is_a_miss_with_one_warning(monkeypatch
     assert find(rules, HASHES[:11], STORED, limit=160).end_tokens == 0
     narrow = find(with_window(full())[1], HASHES[:11], STORED, limit=160)
     assert rules.load_parts(narrow, "a", allocate(manager, 160)[1], 0) is None
-    assert sum(one.name == "umbp.connector.groups" for one in caplog.records) == 1
+    assert sum(one.name == "umbp.connector.kv.groups" for one in caplog.records) == 1
 
 
 @pytest.mark.skipif(vllm_is_before(0, 35), reason="vLLM 0.35 has added this kind of group")

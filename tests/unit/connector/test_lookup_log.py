@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 from umbp.backends.base import LookupAnswer
-from umbp.connector.groups import GroupRules
+from umbp.connector.kv.groups import GroupRules
 from umbp.connector.reporting.lookup_log import LookupLog
 from umbp.connector.reporting.report_files import BoundedLines, ReportFiles, write_whole
 from umbp.errors import ConfigError

@@ -17,9 +17,9 @@ from umbp.connector.reporting.metric_table import (
     PREFIX,
     Kind,
 )
-from umbp.connector.reporting.reports import INTERVAL_S, SchedulerReports, WorkerReports
 from umbp.connector.reporting.samples import SAMPLES_MAX, Samples
 from umbp.connector.reporting.stats import DURATIONS, UMBPStats, report
+from umbp.connector.reports import INTERVAL_S, SchedulerReports, WorkerReports
 from umbp.connector.worker.side import WorkerSide
 from umbp.fsm.counters import CoreCounters
 

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from umbp.connector.namespace import digest, manifest, weights_digest
+from umbp.connector.identity.namespace import digest, manifest, weights_digest
 from umbp.errors import ConfigError
 from umbp.keys import NAMESPACE_BYTES
 
@@ -93,7 +93,8 @@ def test_scheduler_and_worker_agree_if_only_one_knows_the_checkpoints_dtype(name
 
 SETS = """
 from connector.namespace_bench import engine
-from umbp.connector import namespace, vllm_compat
+from umbp.connector import vllm_compat
+from umbp.connector.identity import namespace
 
 vllm_compat.release_text = str  # vLLM need not be imported for this.
 vllm_config, kv_cache_config = engine()

@@ -6,9 +6,10 @@ from types import SimpleNamespace
 
 import pytest
 
+from umbp.connector.kv.layout import LayerSpan
 from umbp.connector.metadata import Overlap, PlanPart, TransferPlan, pack_ids
 from umbp.connector.worker.layers import LayerLoads
-from umbp.connector.worker.stages import LayerSpan, LayerStages
+from umbp.connector.worker.stages import LayerStages
 from umbp.errors import BackendStalled
 
 pytestmark = pytest.mark.shared

@@ -7,8 +7,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from umbp.connector.kv.layout import LayerSpan
 from umbp.connector.scheduler.rates import PAUSE_S, CopyRate, StepTimes
-from umbp.connector.worker.stages import STAGES_MAX, LayerSpan, LayerStages
+from umbp.connector.worker.stages import STAGES_MAX, LayerStages
 
 pytestmark = pytest.mark.shared
 

@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from umbp.connector.config import ConnectorConfig
-from umbp.connector.namespace import digest, manifest
+from umbp.connector.identity.namespace import digest, manifest
 from umbp.connector.reporting.report_files import ReportFiles
 from umbp.connector.setup import _lookup_log, _make_core, open_reports
+from umbp.connector.start.config import ConnectorConfig
 from umbp.errors import ConfigError
 from umbp.explain.manifests import compare, read_manifest
 from umbp.fsm import Core, CoreLimits, LookupAsked

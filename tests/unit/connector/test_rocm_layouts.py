@@ -13,7 +13,7 @@ from vllm.platforms import current_platform
 
 from umbp.backends.copying.device import DeviceCopier
 from umbp.backends.copying.host import HostCopier
-from umbp.connector.layout import kv_memory
+from umbp.connector.kv.layout import kv_memory
 from umbp.connector.vllm_compat.running import attention_kernels
 from umbp.sim.releases import vllm_is_before
 

@@ -13,8 +13,8 @@ from umbp.backends.embedded import EmbeddedBackend
 from umbp.backends.host.limits import MemoryLimits
 from umbp.backends.memory import MemoryBackend, MemoryOptions
 from umbp.backends.standalone import StandaloneBackend
-from umbp.connector.config import ConnectorConfig, ConnectorOptions
-from umbp.connector.topology import GroupKV, RankKV, Topology
+from umbp.connector.kv.topology import GroupKV, RankKV, Topology
+from umbp.connector.start.config import ConnectorConfig, ConnectorOptions
 from umbp.errors import ConfigError
 from umbp.keys import KeySpace
 

@@ -12,7 +12,7 @@ from old_releases import install_backend
 from umbp.backends.memory import MemoryBackend, MemoryOptions
 from umbp.cli.main import main
 from umbp.connector import plugin
-from umbp.connector.ranks import compare_ranks
+from umbp.connector.start.ranks import compare_ranks
 from umbp.doctor.host import Host, Probed
 from umbp.errors import ConfigError
 from umbp.options import option

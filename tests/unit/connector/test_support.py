@@ -8,14 +8,14 @@ import pytest
 import torch
 import vllm.config
 
+from umbp.connector.kv.kinds import sparse_groups
 from umbp.connector.setup import load_async
-from umbp.connector.support import (
+from umbp.connector.start.support import (
     check_supported,
     frees_wait_for_steps,
     loads_may_arrive,
     recomputes_failed_loads,
     refuse_weight_updates,
-    sparse_groups,
     why_load_async,
 )
 from umbp.errors import ConfigError

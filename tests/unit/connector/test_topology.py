@@ -13,7 +13,8 @@ from umbp.backends.distributed import DistributedBackend
 from umbp.backends.embedded import EmbeddedBackend
 from umbp.backends.memory import MemoryBackend, MemoryOptions
 from umbp.backends.standalone import StandaloneBackend
-from umbp.connector.layout import kv_memory
+from umbp.connector.kv.layout import kv_memory
+from umbp.connector.kv.topology import RankKV, Topology
 from umbp.connector.metadata import (
     PlanPart,
     RankLoss,
@@ -22,7 +23,6 @@ from umbp.connector.metadata import (
     TransferPlan,
     pack_ids,
 )
-from umbp.connector.topology import RankKV, Topology
 from umbp.connector.worker.side import WorkerSide
 from umbp.keys import KeySpace
 from umbp.sim.cache_groups import Layer, cache_config

@@ -7,10 +7,11 @@ from types import SimpleNamespace
 import pytest
 
 from umbp.backends.base import JobResult, PrefixUse, TransferOutcome
+from umbp.connector.kv.layout import LayerSpan
 from umbp.connector.metadata import Overlap, RefreshPlan, StepMetadata
 from umbp.connector.worker.layers import LayerLoads
 from umbp.connector.worker.side import WorkerSide
-from umbp.connector.worker.stages import LayerSpan, LayerStages
+from umbp.connector.worker.stages import LayerStages
 from umbp.errors import BackendUnavailable
 
 from .worker_bench import KEYS, FakeWorkerPool, make_side, plan, step

@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 
 from umbp.backends.base import TransferOutcome
+from umbp.connector.kv.topology import Topology
 from umbp.connector.metadata import RankAnswer, StepMetadata
-from umbp.connector.topology import Topology
 from umbp.connector.worker.side import WorkerSide
 from umbp.errors import BackendStalled
 

@@ -24,7 +24,7 @@ from umbp.backends.base import (
     TransferPart,
 )
 from umbp.connector.connector import UMBPConnector
-from umbp.connector.layout import kv_memory
+from umbp.connector.kv.layout import kv_memory
 from umbp.connector.metadata import Overlap, PlanPart, StepMetadata, TransferPlan, pack_ids
 from umbp.connector.worker import parts
 from umbp.errors import BackendStalled

@@ -17,10 +17,10 @@ from vllm.utils.argparse_utils import FlexibleArgumentParser
 from umbp.backends.base import WorkerSite
 from umbp.cli.main import main
 from umbp.connector.advice import RULES
-from umbp.connector.config import read_options
-from umbp.connector.listed import listed_connectors
 from umbp.connector.reporting.report_files import ReportFiles
-from umbp.connector.support import recomputes_failed_loads, warn_of_random_hashes
+from umbp.connector.start.config import read_options
+from umbp.connector.start.support import recomputes_failed_loads, warn_of_random_hashes
+from umbp.connector.vllm_compat.listed import listed_connectors
 from umbp.doctor.config_file import ConfigFile
 from umbp.doctor.engine import transfer_keys
 from umbp.doctor.host import Host, Probed

@@ -8,7 +8,7 @@ import pytest
 from fake_host import FakeHost
 
 from umbp.cli.main import EXIT_USAGE, main
-from umbp.connector.pool_sizes import PoolSizes
+from umbp.connector.kv.pool_sizes import PoolSizes
 from umbp.doctor import disk, model_sizes
 from umbp.doctor.model import model
 from umbp.doctor.paying_rate import paying_rate

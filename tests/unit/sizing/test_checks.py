@@ -11,7 +11,7 @@ import pytest
 from request_logs import json_lines, table
 
 from umbp.cli.main import main
-from umbp.connector.pool_sizes import PoolSizes
+from umbp.connector.kv.pool_sizes import PoolSizes
 
 
 def traffic(turns=5):

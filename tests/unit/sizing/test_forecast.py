@@ -8,7 +8,7 @@ import attrs
 import pytest
 from request_logs import conversations, log_of
 
-from umbp.connector.pool_sizes import PoolSizes
+from umbp.connector.kv.pool_sizes import PoolSizes
 from umbp.sizing import routing
 from umbp.sizing.forecast import Deployment, Forecast
 from umbp.sizing.log import ReplicaField, quiet

@@ -4,7 +4,7 @@
 import attrs
 from request_logs import log_of
 
-from umbp.connector.pool_sizes import PoolSizes
+from umbp.connector.kv.pool_sizes import PoolSizes
 from umbp.sizing.states import StateCurve, keep_states
 
 SIZES = PoolSizes(token_bytes=1, state_bytes=5 * 16)

@@ -11,7 +11,7 @@ from time import monotonic
 from typing import Any, Final, NamedTuple
 
 from umbp.connector.identity.files import WEIGHT_FILES, files_digest, files_in
-from umbp.connector.vllm_compat import running
+from umbp.connector.vllm_compat import lora
 
 logger = logging.getLogger(__name__)
 
@@ -58,7 +58,7 @@ class AdapterFiles:
 
         Without ``ask_hub``, uses the folder of the last call, or else the adapter's path.
         """
-        if not running.adapter_has_files(adapter):
+        if not lora.adapter_has_files(adapter):
             return None
         key = adapter.lora_int_id, adapter.lora_path
         try:
@@ -69,7 +69,7 @@ class AdapterFiles:
             finally:
                 self._listing_since_s.pop(key, None)
             if ask_hub:
-                self._folders[key] = running.adapter_folder(adapter.lora_path)
+                self._folders[key] = lora.adapter_folder(adapter.lora_path)
                 versions = _versions(self._folders[key])
             found = _content(self._folders[key], versions)
         except Exception as error:  # A hub's client may raise anything. vLLM will report it.

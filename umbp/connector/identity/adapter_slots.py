@@ -16,7 +16,7 @@ import attrs
 import torch
 
 from umbp.connector.identity.tensors import PIECE_BYTES, fingerprints
-from umbp.connector.vllm_compat import running
+from umbp.connector.vllm_compat import lora
 
 logger = logging.getLogger(__name__)
 
@@ -48,7 +48,7 @@ class AdapterSlots:
 
     def filled(self, worker: Any, adapter_id: int) -> None:
         """Notes that vLLM has copied an adapter into a slot, which undoes a write into the last."""
-        adapter = running.loaded_adapters(worker)[adapter_id]
+        adapter = lora.loaded_adapters(worker)[adapter_id]
         slot = self._slots.get(adapter)
         if slot is None or slot.is_due or slot.last != slot.first:
             self._read(worker, adapter_id, adapter)
@@ -56,11 +56,11 @@ class AdapterSlots:
     def check(self, worker: Any) -> None:
         for slot in self._slots.values():
             slot.is_due = True
-        for adapter_id, adapter in running.loaded_adapters(worker).items():
+        for adapter_id, adapter in lora.loaded_adapters(worker).items():
             self._read(worker, adapter_id, adapter)
 
     def _read(self, worker: Any, adapter_id: int, adapter: Hashable) -> None:
-        if not (tensors := running.slot_tensors(worker, adapter_id)):
+        if not (tensors := lora.slot_tensors(worker, adapter_id)):
             return
         try:
             digests = [fingerprints({"": piece})[""] for piece in _joined(tensors)]

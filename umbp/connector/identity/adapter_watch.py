@@ -22,7 +22,7 @@ from umbp.connector.identity.adapter_files import AdapterFiles
 from umbp.connector.identity.adapter_slots import AdapterSlots
 from umbp.connector.identity.tensors import fingerprints
 from umbp.connector.metadata import LoadedAdapter, StepMetadata
-from umbp.connector.vllm_compat import running
+from umbp.connector.vllm_compat import lora
 from umbp.errors import BackendUnavailable
 from umbp.timeouts import bounded_call
 
@@ -51,14 +51,14 @@ class AdapterWatch:
         """Begins to follow the slots, which vLLM's warm-up has filled with dummies."""
         if self._worker is not None:
             filled = functools.partial(self._slots.filled, self._worker)
-            self._hooks = running.watch_slots(self._worker, filled)
+            self._hooks = lora.watch_slots(self._worker, filled)
 
     def load(
         self, load: Callable[..., Any], /, lora_request: Any, *args: Any, **kwargs: Any
     ) -> Any:
         """Wraps vLLM's loader. Notes the files that it reads, unless they change meanwhile."""
         before = None
-        if running.loads_adapters_itself(self._worker):
+        if lora.loads_adapters_itself(self._worker):
             before = self._identify(lora_request, ask_hub=True)
         adapter = load(lora_request, *args, **kwargs)
         if before and before == self._identify(lora_request, ask_hub=self._is_shared):
@@ -87,7 +87,7 @@ class AdapterWatch:
     def _look(self) -> None:
         if self._worker is None:
             return
-        now, written = running.loaded_adapters(self._worker), self._slots.changed
+        now, written = lora.loaded_adapters(self._worker), self._slots.changed
         if now == self._seen and not written:
             return
         contents = {

@@ -21,7 +21,7 @@ import attrs
 from umbp.connector.identity.adapter_files import AdapterFiles
 from umbp.connector.identity.loaded_adapters import Loaded, LoadedAdapters
 from umbp.connector.metadata import LoadedAdapter
-from umbp.connector.vllm_compat import running
+from umbp.connector.vllm_compat import lora
 from umbp.fsm.steps import Steps
 from umbp.threads import DaemonExecutor
 
@@ -71,7 +71,7 @@ class Naming:
     restart_count: int = 0
     is_private: bool = False
     is_renamed: bool = False
-    hasher: running.AdapterHasher | None = None
+    hasher: lora.AdapterHasher | None = None
 
 
 class AdapterHashes:
@@ -252,13 +252,13 @@ class AdapterHashes:
         elif not name.content.startswith(self._unknown):
             first = self._first_at.setdefault((adapter.lora_name, adapter.lora_path), name)
         if has_images and not keeps_images:
-            running.tag_images(request, "" if name == first else f"{name.content}.{name.drops}")
+            lora.tag_images(request, "" if name == first else f"{name.content}.{name.drops}")
         is_vllms = first is not None and first.content == name.content and not self._is_lasting
         naming.name, naming.is_renamed = None, True  # An interrupt may leave half of the hashes.
         if naming.hasher is not None:
             naming.hasher.rename(request, None if is_vllms else name.content)
         elif not is_vllms or (has_images and name != first):
-            naming.hasher = running.hash_with_adapter(request, None if is_vllms else name.content)
+            naming.hasher = lora.hash_with_adapter(request, None if is_vllms else name.content)
         naming.name, naming.is_private = name, is_private
 
     def _loaded_for(self, request: Any) -> Loaded:

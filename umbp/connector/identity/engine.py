@@ -2,7 +2,7 @@
 """Makes the manifest of an engine whose KV other engines may find.
 
 Each worker describes what it has loaded. The workers exchange their descriptions, because the KV of
-one rank depends on the weights of all. ``umbp.connector.handshake`` tells the scheduler.
+one rank depends on the weights of all. ``handshake`` tells the scheduler.
 """
 
 import copy
@@ -16,13 +16,13 @@ from typing import Any, Final
 
 import attrs
 
-from umbp.connector.config import ConnectorConfig
 from umbp.connector.identity import settings
 from umbp.connector.identity.fields import differences
 from umbp.connector.identity.hiding import hidden
+from umbp.connector.identity.namespace import digest, model_parts, weights_digest
 from umbp.connector.identity.stored import survey_disk
 from umbp.connector.identity.weights import Weights, read_weights
-from umbp.connector.namespace import digest, model_parts, weights_digest
+from umbp.connector.start.config import ConnectorConfig
 from umbp.connector.vllm_compat import nodes, running
 from umbp.connector.vllm_compat.release import installed_has
 from umbp.errors import ConfigError
@@ -73,7 +73,7 @@ def identify_worker(
 ) -> Identity:
     """Returns the engine's identity. Every rank must call this.
 
-    ``configured`` is from ``umbp.connector.namespace.manifest``. ``worker`` is vLLM's, or None.
+    ``configured`` is from ``namespace.manifest``. ``worker`` is vLLM's, or None.
     """
     begun_s = time.monotonic()
     parallel = vllm_config.parallel_config

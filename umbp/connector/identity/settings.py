@@ -21,7 +21,7 @@ import torch
 
 from umbp.connector.identity.files import files_digest, files_in
 from umbp.connector.identity.harmless import is_harmless_field, is_harmless_variable
-from umbp.connector.namespace import without_volatile
+from umbp.connector.identity.namespace import without_volatile
 from umbp.connector.vllm_compat.embeddings import media_config_as_vllm_sets_it
 from umbp.connector.vllm_compat.running import local_folder
 

@@ -14,11 +14,11 @@ from pathlib import Path
 from typing import Any, Final
 
 from umbp.backends.base import StoredNamespace
-from umbp.connector.config import ConnectorConfig
 from umbp.connector.identity.fields import differences
 from umbp.connector.identity.hiding import comparable, filled, has_tag, hidden
+from umbp.connector.identity.namespace import digest, model_parts
 from umbp.connector.identity.settings import earlier_settings
-from umbp.connector.namespace import digest, model_parts
+from umbp.connector.start.config import ConnectorConfig
 from umbp.options import format_size
 
 logger = logging.getLogger(__name__)

@@ -8,9 +8,10 @@ from vllm.config import VllmConfig
 from vllm.forward_context import get_forward_context, is_forward_context_available
 from vllm.v1.kv_cache_interface import KVCacheConfig
 
-from umbp.connector.config import ConnectorOptions
+from umbp.connector.kv.kinds import has_state
 from umbp.connector.overlap.readers import why_unsafe
-from umbp.connector.support import has_state, why_load_async
+from umbp.connector.start.config import ConnectorOptions
+from umbp.connector.start.support import why_load_async
 from umbp.connector.vllm_compat import is_cacheable
 from umbp.connector.vllm_compat.engine import announces_end_of_forward, has_auxiliary_outputs
 from umbp.connector.vllm_compat.running import calling_worker

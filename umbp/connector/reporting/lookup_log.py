@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from umbp.backends.base import LookupAnswer, LookupQuestion
-from umbp.connector.groups import BoolArray, GroupRules
+from umbp.connector.kv.groups import BoolArray, GroupRules
 from umbp.connector.reporting.report_files import BoundedLines
 from umbp.fsm import RequestContext
 

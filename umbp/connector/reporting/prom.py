@@ -11,7 +11,6 @@ from typing import Any
 from prometheus_client import Counter, Gauge, Histogram
 from vllm.distributed.kv_transfer.kv_connector.v1.metrics import KVConnectorPromMetrics
 
-from umbp.connector.config import read_options
 from umbp.connector.reporting.metric_table import (
     BUCKETS_S,
     DISK_TOKENS,
@@ -21,6 +20,7 @@ from umbp.connector.reporting.metric_table import (
     Metric,
     samples_of,
 )
+from umbp.connector.start.config import read_options
 from umbp.errors import UmbpError
 
 

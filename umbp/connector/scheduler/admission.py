@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import attrs
 
-from umbp.connector.groups import GroupRules
+from umbp.connector.kv.groups import GroupRules
 from umbp.connector.metadata import PlanPart, TransferPlan, pack_ids
 from umbp.connector.scheduler import facts
 from umbp.connector.scheduler.driver import CoreDriver

@@ -6,7 +6,7 @@ from collections.abc import MutableMapping, Sequence
 
 from vllm.v1.core.kv_cache_utils import make_block_hash_with_group_id
 
-from umbp.connector.groups import GroupRules
+from umbp.connector.kv.groups import GroupRules
 from umbp.connector.scheduler.views import Block, BlockPool, Request
 from umbp.connector.vllm_compat import can_insert_free_blocks, insert_free_blocks
 from umbp.connector.vllm_compat.scheduler import evict_hashes

@@ -11,8 +11,8 @@ import attrs
 import numpy as np
 
 from umbp.backends.base import LookupPart
-from umbp.connector.groups import BoolArray, GroupRules
-from umbp.connector.hits import Hit
+from umbp.connector.kv.groups import BoolArray, GroupRules
+from umbp.connector.kv.hits import Hit
 from umbp.connector.metadata import DiskSpeed
 from umbp.connector.scheduler.facts import missing_blocks
 from umbp.connector.scheduler.rates import PrefillTimes

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, cast
 import numpy as np
 
 from umbp.backends.base import PrefixUse
-from umbp.connector.groups import GroupRules
+from umbp.connector.kv.groups import GroupRules
 from umbp.connector.metadata import RefreshPlan
 from umbp.connector.scheduler.lazy import LazyStores
 from umbp.connector.scheduler.views import BlockTable, Request

@@ -6,8 +6,8 @@ import sys
 from collections.abc import Sequence
 from typing import Final
 
-from umbp.connector.groups import GroupRules
-from umbp.connector.hits import NULL_BLOCK_ID, Group
+from umbp.connector.kv.groups import GroupRules
+from umbp.connector.kv.hits import NULL_BLOCK_ID, Group
 from umbp.connector.scheduler.views import BlockPool, BlockTable, Request
 from umbp.fsm import Core, RequestContext, TransferLease
 from umbp.fsm.waits import is_coming

@@ -3,7 +3,7 @@
 
 import attrs
 
-from umbp.connector.groups import GroupRules
+from umbp.connector.kv.groups import GroupRules
 from umbp.connector.scheduler import facts
 from umbp.connector.scheduler.admission import AdmissionOptions
 from umbp.connector.scheduler.driver import CoreDriver

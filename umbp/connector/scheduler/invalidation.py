@@ -25,7 +25,7 @@ from collections.abc import Iterator, Sequence, Set
 
 import attrs
 
-from umbp.connector.groups import GroupRules
+from umbp.connector.kv.groups import GroupRules
 from umbp.connector.scheduler.block_pool import BlockPins
 from umbp.connector.scheduler.driver import CoreDriver
 from umbp.connector.scheduler.lazy import LazyStores

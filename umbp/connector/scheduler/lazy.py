@@ -21,7 +21,7 @@ from vllm.v1.core.kv_cache_utils import (
     make_block_hash_with_group_id,
 )
 
-from umbp.connector.hits import Group
+from umbp.connector.kv.hits import Group
 from umbp.connector.scheduler.block_pool import cached_keys, is_idle
 from umbp.connector.scheduler.views import Request
 from umbp.connector.vllm_compat import (

@@ -9,9 +9,9 @@ import attrs
 import numpy as np
 
 from umbp.backends.base import LookupAnswer, LookupClient, LookupQuestion
-from umbp.connector.epoch_watch import EpochWatch
-from umbp.connector.groups import BoolArray, GroupRules
-from umbp.connector.hits import Hit
+from umbp.connector.identity.epoch_watch import EpochWatch
+from umbp.connector.kv.groups import BoolArray, GroupRules
+from umbp.connector.kv.hits import Hit
 from umbp.connector.reporting.disk_tokens import hashes_from_disk
 from umbp.connector.reporting.lookup_log import LookupLog
 from umbp.connector.reporting.samples import LookupMeter

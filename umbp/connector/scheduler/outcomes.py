@@ -7,7 +7,7 @@ from typing import Final
 
 import attrs
 
-from umbp.connector.groups import GroupRules
+from umbp.connector.kv.groups import GroupRules
 from umbp.connector.metadata import StepMetadata
 from umbp.connector.redelivery import SchedulerMail
 from umbp.connector.scheduler.driver import CoreDriver

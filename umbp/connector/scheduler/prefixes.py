@@ -12,7 +12,7 @@ from typing import Any, Final
 import attrs
 
 from umbp.backends.base import PrefixUse
-from umbp.connector.groups import GroupRules
+from umbp.connector.kv.groups import GroupRules
 from umbp.connector.metadata import HashRange, RankLoss, RefreshPlan
 from umbp.connector.scheduler.exclusive import ExclusiveMode
 from umbp.connector.scheduler.lazy import LazyStores

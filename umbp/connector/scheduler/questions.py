@@ -9,8 +9,8 @@ from typing import Final
 
 import attrs
 
-from umbp.connector.groups import GroupRules
 from umbp.connector.identity.adapters import AdapterHashes
+from umbp.connector.kv.groups import GroupRules
 from umbp.connector.scheduler import facts
 from umbp.connector.scheduler.driver import CoreDriver
 from umbp.connector.scheduler.hit_finder import HitFinder

@@ -10,7 +10,7 @@ from typing import Final
 import attrs
 
 from umbp.backends.base import EpochSource
-from umbp.connector.epoch_watch import EpochWatch
+from umbp.connector.identity.epoch_watch import EpochWatch
 from umbp.connector.metadata import ModelChange
 from umbp.connector.scheduler.driver import CoreDriver
 from umbp.connector.scheduler.invalidation import Invalidation

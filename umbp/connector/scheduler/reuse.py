@@ -7,7 +7,7 @@ Only full attention begins later, because each of its blocks is right whatever t
 
 from collections.abc import Callable, Mapping
 
-from umbp.connector.hits import GroupsHit
+from umbp.connector.kv.hits import GroupsHit
 from umbp.connector.scheduler.views import Request
 from umbp.connector.vllm_compat.local_hits import LocalHit, LocalHits
 from umbp.fsm import Core, RequestContext

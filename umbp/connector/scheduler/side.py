@@ -13,9 +13,9 @@ from collections.abc import Callable, Sequence, Set
 import attrs
 
 from umbp.backends.base import EpochSource, LookupClient
-from umbp.connector.epoch_watch import EpochWatch
-from umbp.connector.groups import GroupRules
 from umbp.connector.identity.adapters import AdapterHashes
+from umbp.connector.identity.epoch_watch import EpochWatch
+from umbp.connector.kv.groups import GroupRules
 from umbp.connector.metadata import ModelChange, StepMetadata, WorkerMetadata, event_of
 from umbp.connector.reporting.dry_watch import DryWatch
 from umbp.connector.reporting.lookup_log import LookupLog

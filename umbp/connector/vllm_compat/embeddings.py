@@ -12,7 +12,7 @@ import logging
 from collections.abc import Callable
 from typing import Any
 
-from umbp.connector.listed import listed_connectors
+from umbp.connector.vllm_compat.listed import listed_connectors
 from umbp.connector.vllm_compat.patching import intercept_class
 
 

@@ -99,6 +99,8 @@ _PLANS: Final = "unit/doctor/test_model_sizes.py"
 _HERE: Final = "connector/vllm_compat/"
 _IN_SCHEDULER: Final = f"{_HERE}scheduler.py"
 _IN_RUNNING: Final = f"{_HERE}running.py"
+_IN_LORA: Final = f"{_HERE}lora.py"
+_IN_GROUPS: Final = "connector/kv/groups.py"
 _IN_MANAGER: Final = f"{_HERE}manager.py"
 _IN_UNFILLED: Final = f"{_HERE}unfilled.py"
 _IN_DRY_RUN: Final = f"{_HERE}dry_run.py"
@@ -240,9 +242,9 @@ HOOKS: Final = (
     # ---------------------------------------------------------------- hits
     Hook(_COORDINATOR, "search its pool by vLLM's rules, with a copy of this object",
          _SEARCH, Stake.TOKENS, writes="block_pool single_type_managers",
-         calls="find_longest_cache_hit", where="connector/groups.py", ask=_ASK_SEARCH),
+         calls="find_longest_cache_hit", where=_IN_GROUPS, ask=_ASK_SEARCH),
     Hook(_GROUP, "search its pool by vLLM's rules, with a copy of this object",
-         _SEARCH, Stake.TOKENS, writes="block_pool", where="connector/groups.py", ask=_ASK_SEARCH),
+         _SEARCH, Stake.TOKENS, writes="block_pool", where=_IN_GROUPS, ask=_ASK_SEARCH),
     Hook(_GROUP, "count a window's margin in that search, with a copy of this object",
          _FILLS, Stake.HITS, writes="kv_cache_spec", until=(0, 34), need=Need.OPTIONAL,
          where=_IN_MANAGER, ask=_ASK_SEARCH),
@@ -324,7 +326,7 @@ HOOKS: Final = (
     Hook("lora.model_manager.LoRAModelManager", "notice a changed adapter",
          "e2e/test_trainers.py", Stake.TOKENS, replaces="activate_adapter", calls="list_adapters",
          fields="lora_index_to_id modules", need=Need.LORA,
-         where=_IN_RUNNING, ask="a call of the connector when a worker loads an adapter"),
+         where=_IN_LORA, ask="a call of the connector when a worker loads an adapter"),
     Hook(_SCHEDULER, "restart a request whose adapter has changed",
          _ADAPTERS, Stake.TOKENS, writes="running", calls="_preempt_request get_kv_connector",
          need=Need.LORA, where=_IN_SCHEDULER, ask=_ASK_RESTART),
@@ -337,7 +339,7 @@ HOOKS: Final = (
     Hook(_REQUEST, "name an adapter by its content",
          "unit/connector/identity/test_adapters.py", Stake.TOKENS, need=Need.LORA,
          writes="_block_hasher block_hashes lora_request mm_features",
-         where=_IN_RUNNING, ask="block hashes that cover an adapter's content, and not its path"),
+         where=_IN_LORA, ask="block hashes that cover an adapter's content, and not its path"),
     # ---------------------------------------------------------------- tools
     Hook("platforms", "pretend a GPU for umbp doctor",
          _PLANS, Stake.COMFORT, writes="_current_platform vllm_version_matches_substr",

@@ -11,7 +11,7 @@ import sys
 from collections.abc import Callable
 from typing import Any, Final
 
-from umbp.connector.listed import listed_connectors
+from umbp.connector.vllm_compat.listed import listed_connectors
 from umbp.connector.vllm_compat.patching import intercept_class
 from umbp.connector.vllm_compat.release import installed_has
 

@@ -8,7 +8,7 @@ import attrs
 
 from umbp.backends.base import EpochSource, WorkerPool
 from umbp.backends.shared_epoch import EpochStart, FollowsEpochs
-from umbp.connector.epoch_watch import LATE_S, EpochWatch
+from umbp.connector.identity.epoch_watch import LATE_S, EpochWatch
 from umbp.connector.metadata import StepMetadata
 from umbp.errors import BackendError
 

@@ -5,8 +5,8 @@ import attrs
 
 from umbp.backends.base import LookupQuestion, TransferPart
 from umbp.backends.layered import GroupKeys
+from umbp.connector.kv.topology import Topology
 from umbp.connector.metadata import PlanPart, TransferPlan, unpack_ids
-from umbp.connector.topology import Topology
 from umbp.keys import KeySpace
 
 

@@ -21,12 +21,12 @@ from umbp.backends.layered import SPAN_ALIGNMENT_BYTES
 from umbp.backends.lookup.local import tiers_in
 from umbp.backends.lookup.pins import PinServer, PinTable
 from umbp.backends.lookup.server import LookupServer
-from umbp.connector.config import ConnectorConfig, wants_kv_events
-from umbp.connector.epoch_watch import open_epoch
-from umbp.connector.handshake import Greeting
-from umbp.connector.hosts import this_host
 from umbp.connector.identity.engine import Identity
-from umbp.connector.layout import kv_memory, layer_spans
+from umbp.connector.identity.epoch_watch import open_epoch
+from umbp.connector.identity.handshake import Greeting
+from umbp.connector.kv.kinds import has_state
+from umbp.connector.kv.layout import kv_memory, layer_spans
+from umbp.connector.kv.pool_sizes import PoolSizes, block_bytes
 from umbp.connector.overlap.engine import (
     describe_loads,
     hooked_layers,
@@ -34,10 +34,10 @@ from umbp.connector.overlap.engine import (
     why_no_overlap,
     why_unhooked,
 )
-from umbp.connector.pool_sizes import PoolSizes, block_bytes
-from umbp.connector.support import (
+from umbp.connector.start.config import ConnectorConfig, wants_kv_events
+from umbp.connector.start.hosts import this_host
+from umbp.connector.start.support import (
     frees_wait_for_steps,
-    has_state,
     loads_may_arrive,
     recomputes_failed_loads,
 )

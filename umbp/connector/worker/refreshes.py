@@ -11,8 +11,8 @@ import attrs
 import numpy as np
 
 from umbp.backends.base import Int64Array, Prefix, PrefixUse, WorkerPool
+from umbp.connector.kv.topology import Topology
 from umbp.connector.metadata import PlanPart, RankLoss, RefreshPlan
-from umbp.connector.topology import Topology
 from umbp.errors import BackendError
 from umbp.failure_log import FailureLog
 from umbp.keys import with_rank

@@ -16,6 +16,7 @@ from typing import Final
 
 from umbp.backends.base import EpochSource, LookupQuestion, PoolStats, WorkerPool
 from umbp.backends.layered import GroupKeys
+from umbp.connector.kv.topology import Topology
 from umbp.connector.metadata import (
     Overlap,
     RankEvictions,
@@ -23,7 +24,6 @@ from umbp.connector.metadata import (
     StepMetadata,
     WorkerMetadata,
 )
-from umbp.connector.topology import Topology
 from umbp.connector.worker.epochs import WorkerEpochs
 from umbp.connector.worker.evictions import EvictionWatch
 from umbp.connector.worker.keys import RankKeys

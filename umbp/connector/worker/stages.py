@@ -7,20 +7,13 @@ call ``wait_for_layer_load`` before it reads KV, and if it has been seen to call
 
 import itertools
 from collections.abc import Collection, Hashable, Iterable, Mapping, Sequence
-from typing import Final, NamedTuple
+from typing import Final
 
 from umbp.backends.layered import Cut, Spans, Stage
+from umbp.connector.kv.layout import LayerSpan
 
 STAGES_MAX: Final = 16
 """Layers share a stage beyond this number, because each stage costs a launch and an event."""
-
-
-class LayerSpan(NamedTuple):
-    """Where the KV of a layer is in the objects of its group."""
-
-    group_index: int
-    begin: int
-    end: int
 
 
 class LayerStages:

@@ -7,7 +7,7 @@ from typing import Any, Final
 
 import attrs
 
-from umbp.connector.config import ConnectorOptions
+from umbp.connector.start.config import ConnectorOptions
 from umbp.errors import ConfigError
 from umbp.options import parse_options
 from umbp.sim.models import MAX_TOKENS_LIMIT, EngineOptions, ModelKind

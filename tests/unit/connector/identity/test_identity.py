@@ -17,11 +17,11 @@ from vllm.platforms import current_platform
 from vllm.v1.worker.worker_base import WorkerBase
 
 from umbp.connector import plugin
-from umbp.connector.config import ConnectorConfig
 from umbp.connector.identity import settings
 from umbp.connector.identity.engine import identify_worker
 from umbp.connector.identity.fields import differences, leaves
-from umbp.connector.namespace import manifest
+from umbp.connector.identity.namespace import manifest
+from umbp.connector.start.config import ConnectorConfig
 from umbp.connector.vllm_compat import running
 from umbp.errors import ConfigError
 from umbp.explain.meanings import MEANINGS, meaning_of

@@ -14,11 +14,11 @@ from vllm.config import CacheConfig, KVTransferConfig
 
 from umbp.backends.memory import MemoryBackend, MemoryOptions
 from umbp.cli.main import main
-from umbp.connector.config import ConnectorConfig
 from umbp.connector.identity import settings
 from umbp.connector.identity.engine import identify_worker
 from umbp.connector.identity.fields import differences, leaves
 from umbp.connector.identity.hiding import has_tag, hidden
+from umbp.connector.start.config import ConnectorConfig
 from umbp.connector.vllm_compat import release_text
 from umbp.explain.manifests import compare
 

@@ -11,8 +11,8 @@ import pytest
 from umbp.connector import vllm_compat
 from umbp.connector.identity import stored
 from umbp.connector.identity.hiding import hidden
+from umbp.connector.identity.namespace import digest, manifest
 from umbp.connector.identity.stored import earlier_namespace, survey_disk
-from umbp.connector.namespace import digest, manifest
 
 from ..namespace_bench import engine, ns
 

@@ -13,9 +13,9 @@ from typing import Final
 
 import attrs
 
-from umbp.connector.config import ConnectorOptions, own_options, read_options
 from umbp.connector.foreign.translation import Translation
-from umbp.connector.listed import Listed, listed_connectors
+from umbp.connector.start.config import ConnectorOptions, own_options, read_options
+from umbp.connector.vllm_compat.listed import Listed, listed_connectors
 from umbp.errors import ConfigError, UmbpError
 
 logger = logging.getLogger(__name__)

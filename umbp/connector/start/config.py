@@ -22,7 +22,7 @@ from umbp.connector.foreign.translation import (
     Translation,
     translate,
 )
-from umbp.connector.topology import Topology
+from umbp.connector.kv.topology import Topology
 from umbp.connector.vllm_compat.engine import is_one_of_several_servers
 from umbp.errors import ConfigError
 from umbp.fsm import CoreLimits

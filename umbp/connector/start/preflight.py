@@ -14,8 +14,8 @@ from umbp.backends.base import Backend
 from umbp.backends.compat.api1 import for_changing_weights
 from umbp.backends.registry import find_backend
 from umbp.connector import vllm_compat
-from umbp.connector.config import ConnectorConfig
-from umbp.connector.support import (
+from umbp.connector.start.config import ConnectorConfig
+from umbp.connector.start.support import (
     check_supported,
     refuse_random_hashes,
     refuse_sleep_mode,

@@ -10,7 +10,7 @@ from typing import Final
 import attrs
 
 from umbp.backends.lookup.sockets import private_directory_of
-from umbp.connector.config import ConnectorConfig
+from umbp.connector.start.config import ConnectorConfig
 from umbp.private_files import private_directory
 
 _BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")

@@ -7,14 +7,21 @@ scheduler's blocks. umbp reads all of this from shapes and strides, not from lay
 """
 
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 
 from umbp.backends.base import KVMemory, MemoryRegion, ObjectLayout
 from umbp.connector.vllm_compat import is_cacheable, own_groups
-from umbp.connector.worker.stages import LayerSpan
 from umbp.errors import ConfigError
+
+
+class LayerSpan(NamedTuple):
+    """Where the KV of a layer is in the objects of its group."""
+
+    group_index: int
+    begin: int
+    end: int
 
 
 def kv_memory(kv_caches: Mapping[str, Any], kv_cache_config: Any) -> KVMemory:

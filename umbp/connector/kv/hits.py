@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""The records of a cache group and of a hit. ``umbp.connector.groups`` makes them."""
+"""The records of a cache group and of a hit. ``umbp.connector.kv.groups`` makes them."""
 
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, TypeAlias

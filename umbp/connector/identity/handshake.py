@@ -18,10 +18,10 @@ import attrs
 from umbp.backends.lookup.ports import KeyPair, Port, RemoteSocket
 from umbp.backends.lookup.server import SERVERS
 from umbp.backends.lookup.sockets import listener
-from umbp.connector.config import Addresses, ConnectorConfig
-from umbp.connector.hosts import HostId, require_one_host, this_host
 from umbp.connector.identity.engine import Identity
-from umbp.connector.topology import Topology
+from umbp.connector.kv.topology import Topology
+from umbp.connector.start.config import Addresses, ConnectorConfig
+from umbp.connector.start.hosts import HostId, require_one_host, this_host
 from umbp.connector.vllm_compat.network import host_address
 from umbp.connector.vllm_compat.running import calling_executor
 from umbp.errors import ConfigError

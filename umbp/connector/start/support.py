@@ -4,18 +4,16 @@
 import logging
 import math
 import os
-from typing import Any, Final
+from typing import Any
 
 from umbp.backends.base import Backend
 from umbp.backends.mori.machines import if_mori_runs
 from umbp.connector.advice import Launch, has_random_hashes, log_advice
+from umbp.connector.kv.kinds import NO_PREFIX_CACHING, has_state, keeps_blocks
 from umbp.connector.vllm_compat import (
     announces_sleep,
     block_tokens,
     is_cacheable,
-    is_sparse,
-    layer_specs,
-    manager_config,
     may_change_weights,
     state_modes,
     tokens_per_block,
@@ -33,13 +31,6 @@ from umbp.connector.vllm_compat.groups import drops_blocks
 from umbp.errors import ConfigError
 
 logger = logging.getLogger(__name__)
-
-NO_PREFIX_CACHING: Final = (
-    "enable_prefix_caching is False, and a restored prompt continues like a hit in vLLM's prefix "
-    "cache; set --enable-prefix-caching, or remove --kv-transfer-config if vLLM switches prefix "
-    "caching off for this model"
-)
-"""vLLM disables prefix caching for some models, such as models with MLA on most CPUs."""
 
 
 def check_supported(vllm_config: Any, kv_cache_config: Any = None) -> None:
@@ -216,11 +207,6 @@ def loads_may_arrive(vllm_config: Any, kv_cache_config: Any) -> bool:
     )
 
 
-def has_state(kv_cache_config: Any) -> bool:
-    """Returns whether the model has recurrent state that umbp stores."""
-    return any(_is_state(spec) for group in whole_groups(kv_cache_config) for spec in _specs(group))
-
-
 def frees_wait_for_steps(vllm_config: Any, kv_cache_config: Any) -> bool:
     """Returns whether vLLM postpones freeing a block until the last step that uses it has run.
 
@@ -234,25 +220,6 @@ def frees_wait_for_steps(vllm_config: Any, kv_cache_config: Any) -> bool:
         and _engine_config(vllm_config).kv_transfer_config.is_kv_consumer
         and vllm_config.speculative_config is None
         and all(map(keeps_blocks, kv_cache_config.kv_cache_groups))
-    )
-
-
-def keeps_blocks(group: Any) -> bool:
-    """Returns whether a running request keeps all its blocks, as with full attention."""
-    # Compare names, because subclasses of these classes drop blocks.
-    managed = manager_config(group)
-    if managed is not None:
-        return bool(managed.manager_cls.__name__ == "FullAttentionManager")
-    names = {type(spec).__name__ for spec in layer_specs(group)}
-    return names <= {"FullAttentionSpec", "MLAAttentionSpec"}
-
-
-def sparse_groups(kv_cache_config: Any, unit_tokens: int = 1) -> frozenset[int]:
-    """Returns the indexes of the groups that cannot resume at every multiple of ``unit_tokens``."""
-    return frozenset(
-        index
-        for index, group in enumerate(whole_groups(kv_cache_config))
-        if any(is_sparse(spec, unit_tokens) for spec in _specs(group))
     )
 
 
@@ -275,12 +242,3 @@ def _group_problems(vllm_config: Any, groups: Any) -> list[str]:
             "--mamba-cache-mode align"
         )
     return problems
-
-
-def _specs(group: Any) -> list[Any]:
-    """Returns the specs of a cacheable group's layers, or an empty list for other groups."""
-    return layer_specs(group) if is_cacheable(group) else []
-
-
-def _is_state(spec: Any) -> bool:
-    return type(spec).__name__ == "MambaSpec"

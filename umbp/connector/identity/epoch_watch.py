@@ -11,7 +11,7 @@ import attrs
 
 from umbp.backends.base import EpochSource, LookupAnswer
 from umbp.backends.shared_epoch import SharedEpoch
-from umbp.connector.config import ConnectorConfig
+from umbp.connector.start.config import ConnectorConfig
 from umbp.errors import BackendError, ConfigError
 from umbp.threads import DaemonExecutor
 

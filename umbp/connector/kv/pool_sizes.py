@@ -9,8 +9,8 @@ from typing import Any, Final
 import attrs
 
 from umbp.backends.base import ObjectLayout
-from umbp.connector.support import keeps_blocks, sparse_groups
-from umbp.connector.topology import Topology
+from umbp.connector.kv.kinds import keeps_blocks, sparse_groups
+from umbp.connector.kv.topology import Topology
 from umbp.connector.vllm_compat import is_cacheable, reachable_share, state_modes, tokens_per_block
 from umbp.connector.vllm_compat.engine import spoils_states_inside_blocks
 from umbp.options import format_size

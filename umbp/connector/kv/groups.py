@@ -22,9 +22,9 @@ from vllm.v1.core.kv_cache_utils import make_block_hash_with_group_id
 
 from umbp.backends.base import LookupPart
 from umbp.connector import vllm_compat
-from umbp.connector.hits import NULL_BLOCK_ID, Group, GroupsHit, Hit, RunHit
+from umbp.connector.kv.hits import NULL_BLOCK_ID, Group, GroupsHit, Hit, RunHit
+from umbp.connector.kv.kinds import NO_PREFIX_CACHING
 from umbp.connector.metadata import HashRange
-from umbp.connector.support import NO_PREFIX_CACHING
 from umbp.errors import ConfigError
 from umbp.fsm import LeasePart
 
