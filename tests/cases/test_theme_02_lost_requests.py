@@ -161,18 +161,18 @@ def test_case_2_6_unanswered_lookup_becomes_a_miss_and_delays_no_other_request()
     bench.store_hashes(3)
     first, second = FakeRequest.of("a", 100), FakeRequest.of("b", 100)
     bench.lookups.is_silent = True
-    assert bench.side.matched_tokens(first, 0) == (None, False)
+    assert bench.ask(first, 0) == (None, False)
     (unanswered,) = bench.lookups.questions
     bench.lookups.questions.clear()
     bench.lookups.is_silent = False
     bench.now_s = 0.05
     bench.idle_step()
-    assert bench.side.matched_tokens(second, 0) == (48, True)
+    assert bench.ask(second, 0) == (48, True)
     bench.idle_step()
-    assert bench.side.matched_tokens(first, 0) == (None, False)
+    assert bench.ask(first, 0) == (None, False)
     bench.now_s = bench.core.limits.lookup_timeout_s + 0.001
     bench.idle_step()
-    assert bench.side.matched_tokens(first, 0) == (0, False)
+    assert bench.ask(first, 0) == (0, False)
     assert bench.lookups.forgotten == [unanswered.question_id]
     assert bench.core.counters.lookups == 2
 

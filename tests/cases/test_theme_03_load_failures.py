@@ -39,15 +39,15 @@ def test_case_3_1_quarantine_holds_for_everyone_until_its_time_is_over() -> None
     (load,) = bench.idle_step().loads
     failed = [block_hash(index) for index in range(3)]
     bench.answer(load.job_id, succeeded=False, failed_hashes=failed)
-    assert bench.side.matched_tokens(first, 0) == (0, False)
+    assert bench.ask(first, 0) == (0, False)
     bench.side.admitted(first, (table,), 0)
     (store,) = bench.run_prompt(first, table).stores
     bench.answer(store.job_id)
     # The request stored the block again, but a pool may keep listing the copy it cannot read.
     bench.now_s = 29.9
-    assert bench.side.matched_tokens(FakeRequest.of("b", 100), 0) == (0, False)
+    assert bench.ask(FakeRequest.of("b", 100), 0) == (0, False)
     bench.now_s = 30.1
-    assert bench.side.matched_tokens(FakeRequest.of("c", 100), 0) == (48, True)
+    assert bench.ask(FakeRequest.of("c", 100), 0) == (48, True)
 
 
 def test_case_3_1_load_that_was_not_attempted_is_no_reason_for_quarantine() -> None:
@@ -57,7 +57,7 @@ def test_case_3_1_load_that_was_not_attempted_is_no_reason_for_quarantine() -> N
     (load,) = bench.idle_step().loads
     failed = [block_hash(index) for index in range(3)]
     bench.answer(load.job_id, succeeded=False, attempted=False, failed_hashes=failed)
-    assert bench.side.matched_tokens(FakeRequest.of("b", 100), 0) == (48, True)
+    assert bench.ask(FakeRequest.of("b", 100), 0) == (48, True)
 
 
 @pytest.mark.parametrize("load_async", [True, False])
@@ -86,10 +86,10 @@ def test_case_3_3_sharer_waits_for_a_load_of_its_step_and_finds_nothing_that_fai
     table = bench.admit(owner)
     # vLLM lists the blocks of the load, and what the step computes from them, at once.
     bench.pool.cached = {block_hash(index): [table[index]] for index in range(3)}
-    assert bench.side.matched_tokens(sharer, 32) == (None, False)
+    assert bench.ask(sharer, 32) == (None, False)
     bench.fail_in_step(owner, table, 32)
     assert not any(bench.pool.cached.values())
-    assert bench.side.matched_tokens(sharer, 0) == (32, False)
+    assert bench.ask(sharer, 0) == (32, False)
 
 
 @pytest.mark.parametrize("missing", [0, 1])
@@ -134,7 +134,7 @@ def test_case_3_5_one_rank_that_fails_fails_the_load(bad_rank: int) -> None:
         bench.side.take_worker_answers(WorkerMetadata([answer]))
     assert bench.core.counters.loads_failed == 1
     assert bench.core.counters.tokens_restored == 0
-    assert bench.side.matched_tokens(request, 0) == (0, False)
+    assert bench.ask(request, 0) == (0, False)
 
 
 @pytest.mark.parametrize("load_async", [True, False])

@@ -41,7 +41,7 @@ def test_case_4_4_hit_inside_a_block_ends_where_it_ends() -> None:
     bench = Bench(rules=rules)
     bench.store_hashes(3)
     request = FakeRequest.of("a", 70)
-    assert bench.side.matched_tokens(request, 0) == (48, True)
+    assert bench.ask(request, 0) == (48, True)
     states, blocks = bench.pool.take(3), bench.pool.take(3)
     table = ([0, states[1], states[2]], blocks)
     bench.side.admitted(request, table, 48)

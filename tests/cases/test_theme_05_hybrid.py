@@ -46,7 +46,7 @@ def test_case_5_1_models_with_state_or_several_groups_load_between_steps(
     bench = Bench(load_async=chosen)
     bench.store_hashes(2)
     # vLLM keeps such a request out of every step until its load is reported.
-    assert bench.side.matched_tokens(FakeRequest.of("a", 40), 0) == (32, True)
+    assert bench.ask(FakeRequest.of("a", 40), 0) == (32, True)
     bench.admit(FakeRequest.of("b", 40))
     assert [plan.synchronous for plan in bench.idle_step().loads] == [False]
 
@@ -60,7 +60,7 @@ def test_case_5_1_one_group_of_attention_may_load_within_the_step() -> None:
 def test_case_5_3_state_is_stored_from_what_vllm_hands_off_and_never_by_place() -> None:
     bench = Bench(rules=GroupRules(make_manager(state(32), full(32), block=32, unit=16)))
     request = FakeRequest.of("a", 100)
-    assert bench.side.matched_tokens(request, 0) == (0, False)
+    assert bench.ask(request, 0) == (0, False)
     states, blocks = bench.pool.take(4), bench.pool.take(4)
     table = ([states[0], states[1], states[2]], blocks)
     bench.side.admitted(request, table, 0)
@@ -109,7 +109,7 @@ def test_case_5_7_store_that_was_put_off_takes_the_blocks_that_are_there_now() -
     request.block_hashes = [block_hash(100 + index) for index in range(7)]
     tables = {}
     for one, count in ((blocker, 10), (request, 7)):
-        assert bench.side.matched_tokens(one, 0) == (0, False)
+        assert bench.ask(one, 0) == (0, False)
         tables[one.request_id] = (bench.pool.take(count), bench.pool.take(count))
         bench.side.admitted(one, tables[one.request_id], 0)
     (pinning,) = bench.run(step_output({"b": 160}, tables)).stores
@@ -141,7 +141,7 @@ def test_case_5_7_store_that_was_put_off_takes_the_blocks_that_are_there_now() -
 def test_case_5_7_block_that_is_offered_twice_is_pinned_once() -> None:
     bench = Bench(rules=GroupRules(make_manager(state(32), full(32), block=32, unit=16)))
     request = FakeRequest.of("a", 100)
-    assert bench.side.matched_tokens(request, 0) == (0, False)
+    assert bench.ask(request, 0) == (0, False)
     states, blocks = bench.pool.take(4), bench.pool.take(4)
     bench.side.admitted(request, (states, blocks), 0)
     offers = {"a": [(0, states[0], 32), (0, states[0], 32)]}
@@ -180,4 +180,4 @@ def test_case_5_9_unfinished_object_is_a_miss_and_no_request_waits_for_it() -> N
             # The token after 16 * end tokens sees 31 tokens: two blocks.
             if all(kind == "S" for kind in pattern[max(0, end - 2) : end]):
                 expected = 16 * end
-        assert bench.side.matched_tokens(FakeRequest.of("a", 65), 0)[0] == expected, pattern
+        assert bench.ask(FakeRequest.of("a", 65), 0)[0] == expected, pattern

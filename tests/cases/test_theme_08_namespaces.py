@@ -110,7 +110,7 @@ def test_case_8_6_hit_ends_before_the_first_block_of_another_image() -> None:
 
     def hit(image: str | None) -> int | None:
         request = FakeRequest(f"ask for {image}", 100, 100, block_hashes(image))
-        return bench.side.matched_tokens(request, 0)[0]
+        return bench.ask(request, 0)[0]
 
     assert hit("cat") == 96
     # The image begins in the second block.

@@ -32,7 +32,7 @@ def bring_to(bench: Bench, state: str) -> tuple[FakeRequest, list[TransferPlan]]
     request = FakeRequest.of("a", 52)
     if state == "ASKING":
         bench.lookups.is_silent = True
-        assert bench.side.matched_tokens(request, 0) == (None, False)
+        assert bench.ask(request, 0) == (None, False)
         return request, []
     if state == "LOADING":
         bench.store_hashes(3)
@@ -85,7 +85,7 @@ def test_case_10_2_keys_from_before_a_reset_are_never_looked_up() -> None:
     bench = Bench(lookup_async=True)
     bench.lookups.is_silent = True
     bench.side.reset()
-    bench.side.matched_tokens(FakeRequest.of("a", 100), 0)
+    bench.ask(FakeRequest.of("a", 100), 0)
     (question,) = bench.lookups.questions
     assert question.epoch == 1
     hashes = [key[-32:] for key in part.keys]

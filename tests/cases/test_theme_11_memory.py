@@ -72,11 +72,11 @@ def events_of_planning(tokens: int, chunk: int) -> tuple[int, int]:
     table = list(range(1, tokens // 16 + 1))
     sys.setprofile(count)
     try:
-        external, _ = bench.side.matched_tokens(stored, 0)
+        external, _ = bench.ask(stored, 0)
         bench.side.admitted(stored, (table,), external or 0)
         bench.idle_step()
         looked_up = counts[0]
-        bench.side.matched_tokens(fresh, 0)
+        bench.ask(fresh, 0)
         bench.side.admitted(fresh, (table,), 0)
         fresh.num_computed_tokens = tokens - chunk
         bench.core.requests["b"].planned_tokens = tokens - chunk

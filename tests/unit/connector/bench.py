@@ -10,6 +10,7 @@ from umbp.connector.kv.groups import GroupRules
 from umbp.connector.metadata import RankAnswer, StepMetadata, WorkerMetadata
 from umbp.connector.scheduler.admission import AdmissionOptions
 from umbp.connector.scheduler.side import SchedulerSide
+from umbp.connector.vllm_compat.scheduler import VllmScheduler
 from umbp.fsm import Core, CoreLimits
 
 from .fakes import (
@@ -17,6 +18,7 @@ from .fakes import (
     FakeLookups,
     FakePool,
     FakeRequest,
+    FakeScheduler,
     block_hash,
     one_group_rules,
     step_output,
@@ -33,7 +35,10 @@ class _PromptSide(SchedulerSide):
 
 
 class Bench:
-    """A scheduler's side with all that is around it, and a clock that is set by hand."""
+    """A scheduler's side with all that is around it, and a clock that is set by hand.
+
+    ``is_foreign``: the engine has a ``--scheduler-cls`` that is not derived from vLLM's.
+    """
 
     def __init__(
         self,
@@ -42,6 +47,7 @@ class Bench:
         blocks: int = 64,
         rules: GroupRules | None = None,
         strict: bool = True,
+        is_foreign: bool = False,
         **options: Any,
     ) -> None:
         self.now_s = 0.0
@@ -73,15 +79,25 @@ class Bench:
             clock=lambda: self.now_s,
             **options,
         )
-        self.side.bind(rules or one_group_rules(), self.pool)
+        self.scheduler = FakeScheduler(self.pool)
+        scheduler = None if is_foreign else VllmScheduler(self.scheduler)
+        self.side.bind(rules or one_group_rules(), self.pool, scheduler)
         self.ranks = ranks
 
     def store_hashes(self, count: int) -> None:
         self.lookups.stored |= {block_hash(index) for index in range(count)}
 
+    def ask(self, request: FakeRequest, local_tokens: int) -> tuple[int | None, bool]:
+        """Returns umbp's answer to vLLM, with None also if umbp stops the queue at this request."""
+        manager = self.scheduler.kv_cache_manager
+        assert manager.allocate_slots(request), "vLLM would ask only in the next step"
+        self.scheduler.requests[request.request_id] = request
+        answer = self.side.matched_tokens(request, local_tokens)
+        return answer if manager.allocate_slots(request) else (None, False)
+
     def admit(self, request: FakeRequest, local_tokens: int = 0) -> list[int]:
         """Lets vLLM ask and allocate; returns the request's blocks."""
-        external, _ = self.side.matched_tokens(request, local_tokens)
+        external, _ = self.ask(request, local_tokens)
         assert external is not None
         table = self.pool.take(-(-request.num_tokens // UNIT_TOKENS))
         self.side.admitted(request, (table,), external)

@@ -2,6 +2,7 @@
 """Stand-ins for what vLLM hands to the connector, with the attributes that it reads."""
 
 import functools
+import hashlib
 import types
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -36,6 +37,8 @@ class FakeRequest:
     skip_reading_prefix_cache: bool = False
     max_tokens: int = 64
     kv_transfer_params: dict[str, Any] | None = None
+    lora_request: Any = None
+    cache_salt: str | None = None
     status: Any = attrs.field(factory=lambda: types.SimpleNamespace(name="WAITING"))
 
     @classmethod
@@ -43,6 +46,12 @@ class FakeRequest:
         """A request whose prompt has ``tokens`` tokens."""
         hashes = [block_hash(index) for index in range(tokens // UNIT_TOKENS)]
         return cls(request_id, tokens, tokens, hashes)
+
+    def update_block_hashes(self) -> None:
+        salt = (self.cache_salt or "").encode()
+        for index in range(len(self.block_hashes), self.num_tokens // UNIT_TOKENS):
+            plain = block_hash(index)
+            self.block_hashes.append(hashlib.sha256(salt + plain).digest() if salt else plain)
 
 
 @attrs.define(eq=False)
@@ -99,6 +108,42 @@ class FakePool:
     def evict_blocks(self, block_ids: set[int]) -> None:
         for cached in self.cached.values():
             cached[:] = [block_id for block_id in cached if block_id not in block_ids]
+
+
+class FakeManager:
+    """vLLM's ``KVCacheManager`` with one group."""
+
+    num_kv_cache_groups = 1
+
+    def __init__(self, block_pool: FakePool) -> None:
+        self.block_pool = block_pool
+        group = types.SimpleNamespace(num_cached_block={})
+        self.coordinator = types.SimpleNamespace(single_type_managers=[group])
+
+    def allocate_slots(self, request: FakeRequest) -> bool | None:
+        """Has room for all, unless umbp stops the queue. Tests take the blocks themselves."""
+        return True
+
+
+class FakeScheduler:
+    """vLLM's ``Scheduler``, with a batch that is never full."""
+
+    max_num_active_reqs = 256
+    max_num_scheduled_tokens = 8192
+    num_waiting_for_streaming_input = 0
+    policy = types.SimpleNamespace(value="fcfs")
+    lora_config = None
+    defer_block_free = False
+    deferred_frees = ()
+
+    def __init__(self, block_pool: FakePool) -> None:
+        self.kv_cache_manager = FakeManager(block_pool)
+        self.requests: dict[str, FakeRequest] = {}
+        self.running: list[FakeRequest] = []
+        self._inflight_prefills: set[FakeRequest] = set()
+
+    def reset_prefix_cache(self, reset_running_requests: bool = False) -> bool:
+        raise NotImplementedError("tests of vLLM's reset need its real scheduler")
 
 
 class FakeLookups(LookupClient):

@@ -25,10 +25,11 @@ def two_requests(blocks: int) -> tuple[Bench, FakeRequest, FakeRequest]:
 
 def admit(bench: Bench, request: FakeRequest) -> list[int]:
     """Gives a request the blocks of its load alone, as vLLM does."""
-    external, is_async = bench.side.matched_tokens(request, 0)
+    external, is_async = bench.ask(request, 0)
     assert (external, is_async) == (32, True)
     table = bench.pool.take(2)
     bench.side.admitted(request, (table,), 32)
+    request.num_computed_tokens = 32
     return table
 
 
@@ -36,13 +37,14 @@ def test_a_load_waits_while_those_before_it_could_not_start() -> None:
     bench, first, second = two_requests(9)
     admit(bench, first)
     # Seven blocks are free: the first needs four of them, the second six.
-    assert bench.side.matched_tokens(second, 0) == (None, False)
+    assert bench.ask(second, 0) == (None, False)
     assert bench.side.counters()["admissions_put_off"] == 1
     bench.answer(bench.idle_step().loads[0].job_id)
-    assert bench.side.matched_tokens(second, 0) == (None, False)
+    assert bench.ask(second, 0) == (None, False)
+    bench.idle_step()
     table = bench.pool.take(4)
     bench.side.admitted(first, (table,), 0)
-    assert bench.side.matched_tokens(second, 0) == (32, True)
+    assert bench.ask(second, 0) == (32, True)
 
 
 def test_a_request_without_a_hit_waits_too() -> None:
@@ -50,10 +52,10 @@ def test_a_request_without_a_hit_waits_too() -> None:
     bench, first, second = two_requests(9)
     admit(bench, first)
     bench.lookups.stored.clear()
-    assert bench.side.matched_tokens(second, 0) == (None, False)
+    assert bench.ask(second, 0) == (None, False)
     bench.answer(bench.idle_step().loads[0].job_id)
     bench.side.admitted(first, (bench.pool.take(4),), 0)
-    assert bench.side.matched_tokens(second, 0) == (0, False)
+    assert bench.ask(second, 0) == (0, False)
 
 
 def test_each_request_has_one_reservation() -> None:
@@ -64,7 +66,7 @@ def test_each_request_has_one_reservation() -> None:
     bench.answer(bench.idle_step().loads[0].job_id, succeeded=False)
     bench.pool.free(table)
     for _ in range(2):
-        assert bench.side.matched_tokens(first, 0) == (0, False)
+        assert bench.ask(first, 0) == (0, False)
         assert bench.core.reserved_blocks == 4
 
 
@@ -84,15 +86,15 @@ def test_a_request_that_ends_or_fails_to_load_cancels_its_reservation() -> None:
         bench, first, second = two_requests(9)
         table = admit(bench, first)
         (plan,) = bench.idle_step().loads
-        assert bench.side.matched_tokens(second, 0) == (None, False)
+        assert bench.ask(second, 0) == (None, False)
+        bench.idle_step()
         if end == "finish":
             bench.side.finished(first, (table,))
         else:
-            bench.idle_step()
             bench.answer(plan.job_id, succeeded=False)
-            assert bench.side.matched_tokens(first, 0) == (0, False)
+            assert bench.ask(first, 0) == (0, False)
         bench.pool.free(table)
-        assert bench.side.matched_tokens(second, 0) == (32, True)
+        assert bench.ask(second, 0) == (32, True)
 
 
 def test_state_goes_on_in_blocks_of_its_own() -> None:
@@ -137,12 +139,13 @@ def test_a_reservation_outlasts_the_time_after_which_the_core_forgets_a_request(
         bench.answer(bench.idle_step().loads[0].job_id)
         bench.now_s = 1e6
         bench.idle_step()
-        assert bench.side.matched_tokens(second, 0) == (None, False)
+        assert bench.ask(second, 0) == (None, False)
+        bench.idle_step()
         if end == "finish":
             bench.side.finished(first, (table,))
         else:
             bench.side.admitted(first, (table,), 0)
-        assert bench.side.matched_tokens(second, 0) == (32, True)
+        assert bench.ask(second, 0) == (32, True)
 
 
 def test_a_request_may_wait_for_its_turn_for_hours() -> None:

@@ -61,6 +61,6 @@ def test_the_engine_looks_whenever_a_request_ends(caplog: pytest.LogCaptureFixtu
     for number in range(LOOKUPS):
         assert not caplog.records
         request = FakeRequest.of(f"request-{number}", 40)
-        bench.side.matched_tokens(request, 0)
+        bench.ask(request, 0)
         bench.side.finished(request, ([],))
     assert "lookups have found nothing" in caplog.text

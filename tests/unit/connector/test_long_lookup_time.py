@@ -31,7 +31,7 @@ def request_of(name, blocks):
 
 
 def step(bench, *requests):
-    found = [bench.side.matched_tokens(one, 0)[0] for one in requests]
+    found = [bench.ask(one, 0)[0] for one in requests]
     bench.idle_step()
     return found
 

@@ -36,7 +36,7 @@ def make(path: Path, kept: int = 10, **options: Any) -> Bench:
 def test_the_first_missing_object_is_where_the_hit_ends(path: Path) -> None:
     bench = make(path)
     bench.lookups.stored = {block_hash(index) for index in (0, 1, 3)}
-    bench.side.matched_tokens(FakeRequest.of("a", 100), 0)
+    bench.ask(FakeRequest.of("a", 100), 0)
     assert logged(path) == [
         {
             "time_s": 12.0,
@@ -60,7 +60,7 @@ def test_the_first_missing_object_is_where_the_hit_ends(path: Path) -> None:
 def test_positions_count_what_the_engine_had(path: Path) -> None:
     bench = make(path)
     bench.store_hashes(3)
-    bench.side.matched_tokens(FakeRequest.of("a", 100), 16)
+    bench.ask(FakeRequest.of("a", 100), 16)
     (line,) = logged(path)
     assert line["local_tokens"] == 16
     assert line["first_missing"]["end_tokens"] == 64
@@ -80,7 +80,7 @@ def test_what_lies_before_the_hit_is_not_what_it_lacked(path: Path) -> None:
         return found
 
     bench.lookups._answer = answer  # type: ignore[method-assign]
-    bench.side.matched_tokens(FakeRequest.of("a", 100), 0)
+    bench.ask(FakeRequest.of("a", 100), 0)
     (line,) = logged(path)
     assert line["hit_end_tokens"] == 64
     assert [one["present"] for one in line["groups"]] == [4, 2]
@@ -96,7 +96,7 @@ def test_a_client_that_can_tell_names_the_rank(path: Path) -> None:
 
     bench.lookups._answer = answer  # type: ignore[method-assign]
     bench.store_hashes(3)
-    bench.side.matched_tokens(FakeRequest.of("a", 100), 0)
+    bench.ask(FakeRequest.of("a", 100), 0)
     assert logged(path)[0]["first_missing"]["rank"] == 3
 
 
@@ -104,7 +104,7 @@ def test_quarantined_objects_are_called_so(path: Path) -> None:
     bench = make(path, quarantine_s=5.0)
     bench.store_hashes(3)
     bench.core.quarantine.add((block_hash(1),), 0.0)
-    bench.side.matched_tokens(FakeRequest.of("a", 40), 0)
+    bench.ask(FakeRequest.of("a", 40), 0)
     (line,) = logged(path)
     assert line["first_missing"]["quarantined"]
     assert line["first_missing"]["end_tokens"] == 32
@@ -113,14 +113,14 @@ def test_quarantined_objects_are_called_so(path: Path) -> None:
 def test_nothing_is_missing_when_all_is_there(path: Path) -> None:
     bench = make(path)
     bench.store_hashes(10)
-    bench.side.matched_tokens(FakeRequest.of("a", 100), 0)
+    bench.ask(FakeRequest.of("a", 100), 0)
     assert logged(path)[0]["first_missing"] is None
 
 
 def test_failed_and_unanswered_lookups_are_written_down(path: Path) -> None:
     bench = make(path)
     bench.lookups.is_broken = True
-    bench.side.matched_tokens(FakeRequest.of("a", 40), 0)
+    bench.ask(FakeRequest.of("a", 40), 0)
     bench.lookups.is_silent = True
     real_answers = bench.lookups.answers
 
@@ -129,7 +129,7 @@ def test_failed_and_unanswered_lookups_are_written_down(path: Path) -> None:
         return real_answers(wait_s)
 
     bench.lookups.answers = answers  # type: ignore[method-assign]
-    bench.side.matched_tokens(FakeRequest.of("b", 40), 0)
+    bench.ask(FakeRequest.of("b", 40), 0)
     first, second = logged(path)
     assert (first["request"], first["failure"]) == ("a", "rank 1 is gone")
     assert (second["request"], second["failure"]) == ("b", "cancelled before the answer came")
@@ -140,7 +140,7 @@ def test_without_a_log_nothing_is_asked_of_the_answer() -> None:
     bench.lookups._answer = lambda question: LookupAnswer(  # type: ignore[method-assign]
         question.question_id, (np.zeros(2, dtype=bool),), lacking=lambda part, block: 1 // 0
     )
-    assert bench.side.matched_tokens(FakeRequest.of("a", 40), 0) == (0, False)
+    assert bench.ask(FakeRequest.of("a", 40), 0) == (0, False)
 
 
 # ---------------------------------------------------------------- files

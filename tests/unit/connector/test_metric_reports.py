@@ -141,7 +141,7 @@ def test_a_request_that_came_and_went_between_two_looks_is_reported() -> None:
     bench = Bench()
     reports = reports_of(bench)
     request = FakeRequest.of("a", 40)
-    bench.side.matched_tokens(request, 0)
+    bench.ask(request, 0)
     bench.side.finished(request, ([],))
     assert counts(reports.take()) == {"lookups": 1, "lookup_misses": 1}
 
@@ -150,7 +150,7 @@ def test_lookups_are_timed_and_failures_counted() -> None:
     bench = Bench()
     reports = reports_of(bench)
     bench.lookups.is_broken = True
-    bench.side.matched_tokens(FakeRequest.of("a", 40), 0)
+    bench.ask(FakeRequest.of("a", 40), 0)
     bench.now_s += INTERVAL_S
     stats = reports.take()
     assert counts(stats)["lookups_failed"] == 1
@@ -160,7 +160,7 @@ def test_lookups_are_timed_and_failures_counted() -> None:
 
 def test_every_state_of_a_request_is_told() -> None:
     bench = Bench()
-    bench.side.matched_tokens(FakeRequest.of("a", 40), 0)
+    bench.ask(FakeRequest.of("a", 40), 0)
     told = gauges(SchedulerReports(bench.side, BACKEND, "host", clock=lambda: 0.0).take())
     names = {f"requests_{state.value}" for state in LIVE_STATES}
     assert names <= told.keys() <= MEASURED

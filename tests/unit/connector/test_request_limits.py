@@ -32,7 +32,7 @@ def test_a_request_loads_no_more_tokens_than_it_allows(
 ) -> None:
     bench = Bench()
     bench.store_hashes(6)
-    found, _ = bench.side.matched_tokens(request_with(100, max_load_tokens=limit), local)
+    found, _ = bench.ask(request_with(100, max_load_tokens=limit), local)
     assert found == expected
     assert bench.core.counters.lookups == (expected > 0)
 
@@ -55,7 +55,7 @@ def test_what_is_no_limit_is_ignored_with_one_line_that_says_so(
 ) -> None:
     bench = Bench()
     bench.store_hashes(2)
-    assert bench.side.matched_tokens(request_with(40, **{name: value}), 0) == (32, True)
+    assert bench.ask(request_with(40, **{name: value}), 0) == (32, True)
     (record,) = caplog.records
     message = record.getMessage()
     assert f"{name} is {value!r}" in message

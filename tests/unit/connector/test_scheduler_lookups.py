@@ -16,7 +16,7 @@ from .fakes import FakeRequest, block_hash
 
 
 def test_miss_answers_zero_and_not_asynchronous() -> None:
-    assert Bench().side.matched_tokens(FakeRequest.of("a", 40), 0) == (0, False)
+    assert Bench().ask(FakeRequest.of("a", 40), 0) == (0, False)
 
 
 @pytest.mark.parametrize(
@@ -35,18 +35,17 @@ def test_hit_is_the_unbroken_run_beyond_local_tokens(
 ) -> None:
     bench = Bench()
     bench.store_hashes(stored)
-    assert bench.side.matched_tokens(FakeRequest.of("a", tokens), local)[0] == expected
+    assert bench.ask(FakeRequest.of("a", tokens), local)[0] == expected
 
 
 def test_hit_ends_at_the_first_hole() -> None:
     bench = Bench()
     bench.lookups.stored = {block_hash(0), block_hash(2), block_hash(3)}
-    assert bench.side.matched_tokens(FakeRequest.of("a", 100), 0) == (16, True)
+    assert bench.ask(FakeRequest.of("a", 100), 0) == (16, True)
 
 
 def test_lookups_that_go_on_to_fail_are_warned_of_once(caplog: pytest.LogCaptureFixture) -> None:
     bench = Bench()
-    side = bench.side
     caplog.set_level("WARNING")
     for name, is_broken, warning_count in (
         ("a", True, 1),
@@ -55,7 +54,7 @@ def test_lookups_that_go_on_to_fail_are_warned_of_once(caplog: pytest.LogCapture
         ("d", True, 2),
     ):
         bench.lookups.is_broken = is_broken
-        assert side.matched_tokens(FakeRequest.of(name, 40), 0) == (0, False)
+        assert bench.ask(FakeRequest.of(name, 40), 0) == (0, False)
         assert len(caplog.records) == warning_count, caplog.text
 
 
@@ -72,13 +71,13 @@ def test_a_step_waits_at_most_one_timeout_however_many_requests_are_new() -> Non
 
     bench.lookups.answers = answers  # type: ignore[method-assign]
     requests = [FakeRequest.of(f"r{index}", 100) for index in range(50)]
-    found = [side.matched_tokens(request, 0) for request in requests]
+    found = [bench.ask(request, 0) for request in requests]
     assert found == [(0, False)] + [(None, False)] * 49
     assert bench.now_s == pytest.approx(bench.core.limits.lookup_timeout_s)
     assert side.counters()["lookups_expired"] == 1
     assert bench.lookups.forgotten
     bench.idle_step()
-    assert {side.matched_tokens(request, 0) for request in requests[1:]} == {(0, False)}
+    assert {bench.ask(request, 0) for request in requests[1:]} == {(0, False)}
     assert bench.now_s == pytest.approx(2 * bench.core.limits.lookup_timeout_s)
 
 
@@ -103,7 +102,7 @@ def test_time_that_a_client_takes_to_ask_is_part_of_the_lookup() -> None:
 
     bench.lookups.ask = ask  # type: ignore[method-assign]
     bench.lookups.answers = answers  # type: ignore[method-assign]
-    bench.side.matched_tokens(FakeRequest.of("a", 40), 0)
+    bench.ask(FakeRequest.of("a", 40), 0)
     assert bench.side.lookup_meter.seconds.take() == [3 / 64]
 
 
@@ -113,29 +112,29 @@ def test_asynchronous_lookup_never_waits_and_asks_once() -> None:
     bench.store_hashes(3)
     request = FakeRequest.of("a", 100)
     for _ in range(3):
-        assert bench.side.matched_tokens(request, 0) == (None, False)
+        assert bench.ask(request, 0) == (None, False)
         bench.idle_step()
     assert len(bench.lookups.questions) == 1
     assert set(bench.lookups.waits_s) == {0.0}
     bench.lookups.is_silent = False
-    assert bench.side.matched_tokens(request, 0) == (48, True)
+    assert bench.ask(request, 0) == (48, True)
 
 
 def test_asynchronous_lookup_is_a_miss_after_its_deadline() -> None:
     bench = Bench(lookup_async=True)
     bench.lookups.is_silent = True
     request = FakeRequest.of("a", 100)
-    assert bench.side.matched_tokens(request, 0) == (None, False)
+    assert bench.ask(request, 0) == (None, False)
     bench.now_s = 0.2
     bench.idle_step()
-    assert bench.side.matched_tokens(request, 0) == (0, False)
+    assert bench.ask(request, 0) == (0, False)
 
 
 def test_asynchronous_lookup_polls_once_a_step_however_many_wait() -> None:
     bench = Bench(lookup_async=True)
     bench.lookups.is_silent = True
     for index in range(50):
-        bench.side.matched_tokens(FakeRequest.of(f"r{index}", 100), 0)
+        bench.ask(FakeRequest.of(f"r{index}", 100), 0)
     assert len(bench.lookups.waits_s) == 1
 
 
@@ -143,19 +142,19 @@ def test_asynchronous_lookup_delays_no_request_whose_answer_is_there_at_once() -
     bench = Bench(lookup_async=True)
     bench.store_hashes(3)
     queue = [FakeRequest.of(f"r{index}", 100) for index in range(4)]
-    assert [bench.side.matched_tokens(request, 0) for request in queue] == [(48, True)] * 4
+    assert [bench.ask(request, 0) for request in queue] == [(48, True)] * 4
 
 
 def test_a_lookup_that_cannot_be_sent_does_not_wait_behind_slow_ones() -> None:
     bench = Bench(lookup_async=True)
     bench.lookups.is_silent = True
-    assert bench.side.matched_tokens(FakeRequest.of("slow", 100), 0) == (None, False)
+    assert bench.ask(FakeRequest.of("slow", 100), 0) == (None, False)
 
     def ask(_: Any) -> None:
         raise BackendError("no connection")
 
     bench.lookups.ask = ask  # type: ignore[method-assign]
-    assert bench.side.matched_tokens(FakeRequest.of("a", 100), 0) == (0, False)
+    assert bench.ask(FakeRequest.of("a", 100), 0) == (0, False)
 
 
 def test_a_long_queue_asks_by_and_by_and_misses_nothing() -> None:
@@ -163,13 +162,14 @@ def test_a_long_queue_asks_by_and_by_and_misses_nothing() -> None:
     bench.lookups.is_silent = True
     bench.store_hashes(3)
     queue = [FakeRequest.of(f"r{index}", 100) for index in range(OPEN_MAX + 20)]
-    for request in queue:
-        assert bench.side.matched_tokens(request, 0) == (None, False)
+    for request in queue[: OPEN_MAX + 1]:
+        assert bench.ask(request, 0) == (None, False)
+    assert not bench.scheduler.kv_cache_manager.allocate_slots(queue[-1])
     assert len(bench.lookups.questions) == OPEN_MAX
     assert bench.side.counters()["lookups_put_off"] == 1  # The others wait behind that one.
     bench.lookups.is_silent = False
     bench.idle_step()
-    assert [bench.side.matched_tokens(request, 0) for request in queue] == [(48, True)] * len(queue)
+    assert [bench.ask(request, 0) for request in queue] == [(48, True)] * len(queue)
 
 
 @pytest.mark.parametrize("lookup_async", [False, True])
@@ -178,11 +178,11 @@ def test_a_client_that_raises_has_answered_every_question(lookup_async: bool) ->
     bench.store_hashes(3)
     bench.lookups.error = BackendError("the other side is gone")
     request = FakeRequest.of("a", 100)
-    assert bench.side.matched_tokens(request, 0) == (0, False)
+    assert bench.ask(request, 0) == (0, False)
     assert bench.lookups.forgotten
     bench.lookups.error = None
     bench.idle_step()
-    assert bench.side.matched_tokens(FakeRequest.of("b", 100), 0) == (48, True)
+    assert bench.ask(FakeRequest.of("b", 100), 0) == (48, True)
 
 
 def test_a_question_that_cannot_be_asked_is_a_miss() -> None:
@@ -192,7 +192,7 @@ def test_a_question_that_cannot_be_asked_is_a_miss() -> None:
         raise BackendError("no connection")
 
     bench.lookups.ask = ask  # type: ignore[method-assign]
-    assert bench.side.matched_tokens(FakeRequest.of("a", 100), 0) == (0, False)
+    assert bench.ask(FakeRequest.of("a", 100), 0) == (0, False)
 
 
 @pytest.mark.parametrize("extra_places", [-1, 1])
@@ -200,42 +200,42 @@ def test_an_answer_that_does_not_fit_its_question_is_a_miss(extra_places: int) -
     bench = Bench()
     bench.store_hashes(6)
     bench.lookups.extra_places = extra_places
-    assert bench.side.matched_tokens(FakeRequest.of("a", 100), 0) == (0, False)
+    assert bench.ask(FakeRequest.of("a", 100), 0) == (0, False)
 
 
 def test_a_rank_that_cannot_say_is_a_miss() -> None:
     bench = Bench()
     bench.lookups.is_broken = True
     bench.store_hashes(3)
-    assert bench.side.matched_tokens(FakeRequest.of("a", 100), 0) == (0, False)
+    assert bench.ask(FakeRequest.of("a", 100), 0) == (0, False)
 
 
 def test_repeated_question_is_answered_from_the_last_answer() -> None:
     bench = Bench()
     bench.store_hashes(3)
     request = FakeRequest.of("a", 100)
-    assert bench.side.matched_tokens(request, 0) == (48, True)
+    assert bench.ask(request, 0) == (48, True)
     bench.lookups.stored.clear()
-    assert bench.side.matched_tokens(request, 0) == (48, True)
-    assert bench.side.matched_tokens(request, 32) == (16, True)
+    assert bench.ask(request, 0) == (48, True)
+    assert bench.ask(request, 32) == (16, True)
 
 
 def test_old_answer_is_asked_for_again() -> None:
     bench = Bench()
     bench.store_hashes(3)
     request = FakeRequest.of("a", 100)
-    bench.side.matched_tokens(request, 0)
+    bench.ask(request, 0)
     bench.lookups.stored.clear()
     bench.now_s = bench.core.limits.answer_lifetime_s + 1
-    assert bench.side.matched_tokens(request, 0) == (0, False)
+    assert bench.ask(request, 0) == (0, False)
 
 
 def test_engine_that_lost_local_blocks_is_looked_up_again() -> None:
     bench = Bench()
     bench.store_hashes(4)
     request = FakeRequest.of("a", 100)
-    assert bench.side.matched_tokens(request, 32) == (32, True)
-    assert bench.side.matched_tokens(request, 0) == (64, True)
+    assert bench.ask(request, 32) == (32, True)
+    assert bench.ask(request, 0) == (64, True)
 
 
 def test_request_that_must_not_read_the_cache_asks_nothing_but_stores() -> None:
@@ -251,7 +251,7 @@ def test_request_that_must_not_read_the_cache_asks_nothing_but_stores() -> None:
 def test_prompt_is_not_copied_into_the_question() -> None:
     bench = Bench(lookup_async=True)
     bench.lookups.is_silent = True
-    bench.side.matched_tokens(FakeRequest.of("a", 100), 16)
+    bench.ask(FakeRequest.of("a", 100), 16)
     (question,) = bench.lookups.questions
     assert question.parts[0].hashes == [block_hash(index) for index in range(1, 6)]
 
@@ -283,10 +283,10 @@ def test_failed_load_is_tried_once_per_request() -> None:
     (plan,) = bench.idle_step().loads
     bench.answer(plan.job_id, succeeded=False)
     bench.pool.free(table)
-    assert bench.side.matched_tokens(request, 0) == (0, False)
+    assert bench.ask(request, 0) == (0, False)
     assert bench.core.counters.lookups == 1
     # Another request of the same prefix has its own try.
-    assert bench.side.matched_tokens(FakeRequest.of("b", 100), 0) == (48, True)
+    assert bench.ask(FakeRequest.of("b", 100), 0) == (48, True)
 
 
 def test_quarantine_makes_failed_keys_misses_for_everyone() -> None:
@@ -295,9 +295,9 @@ def test_quarantine_makes_failed_keys_misses_for_everyone() -> None:
     bench.admit(FakeRequest.of("a", 100))
     (plan,) = bench.idle_step().loads
     bench.answer(plan.job_id, succeeded=False, failed_hashes=[block_hash(1)])
-    assert bench.side.matched_tokens(FakeRequest.of("b", 100), 0) == (16, True)
+    assert bench.ask(FakeRequest.of("b", 100), 0) == (16, True)
     bench.now_s = 31.0
-    assert bench.side.matched_tokens(FakeRequest.of("c", 100), 0) == (48, True)
+    assert bench.ask(FakeRequest.of("c", 100), 0) == (48, True)
 
 
 def test_transfer_not_attempted_is_no_reason_for_quarantine() -> None:
@@ -306,14 +306,14 @@ def test_transfer_not_attempted_is_no_reason_for_quarantine() -> None:
     bench.admit(FakeRequest.of("a", 100))
     (plan,) = bench.idle_step().loads
     bench.answer(plan.job_id, succeeded=False, attempted=False, failed_hashes=[block_hash(0)])
-    assert bench.side.matched_tokens(FakeRequest.of("b", 100), 0) == (48, True)
+    assert bench.ask(FakeRequest.of("b", 100), 0) == (48, True)
 
 
 def test_load_that_cannot_be_planned_fails_at_once_instead_of_hanging_the_request() -> None:
     bench = Bench(strict=False)
     bench.store_hashes(3)
     request = FakeRequest.of("a", 100)
-    bench.side.matched_tokens(request, 0)
+    bench.ask(request, 0)
     # vLLM admits more tokens than the lookup found, so no load can fill the last blocks.
     bench.side.admitted(request, ([1, 2, 3, 4, 5, 6, 7],), 64)
     metadata = bench.idle_step()
@@ -327,7 +327,7 @@ def test_too_short_a_block_table_is_never_loaded_into() -> None:
     bench = Bench(strict=False)
     bench.store_hashes(3)
     request = FakeRequest.of("a", 100)
-    bench.side.matched_tokens(request, 0)
+    bench.ask(request, 0)
     bench.side.admitted(request, ([1, 2],), 48)
     assert len(bench.idle_step().refused) == 1
 
@@ -336,7 +336,7 @@ def test_a_refused_synchronous_load_blames_no_block_that_requests_share() -> Non
     bench = Bench(load_async=False, strict=False)
     bench.store_hashes(3)
     request = FakeRequest.of("a", 100)
-    assert bench.side.matched_tokens(request, 16) == (32, False)
+    assert bench.ask(request, 16) == (32, False)
     # More than was found. The first block comes from vLLM's prefix cache.
     bench.side.admitted(request, ([1, 2, 3, 4, 5, 6, 7],), 64)
     (plan,) = bench.idle_step().refused

@@ -1,6 +1,8 @@
 # SPDX-License-Identifier: Apache-2.0
 """An epoch that engines share: after any of them resets, none restores what was stored before."""
 
+import pytest
+
 from .bench import Bench
 from .fakes import FakeRequest, FakeSharedEpoch
 
@@ -13,27 +15,34 @@ def test_keys_carry_the_shared_epoch() -> None:
     assert bench.lookups.questions == []
 
 
-def test_a_reset_moves_every_engine() -> None:
+@pytest.mark.parametrize("is_foreign", [False, True])
+def test_a_reset_moves_every_engine(is_foreign: bool) -> None:
     shared = FakeSharedEpoch(41)
-    bench, other = Bench(shared_epoch=shared), Bench(shared_epoch=shared)
+    bench, other = Bench(shared_epoch=shared), Bench(shared_epoch=shared, is_foreign=is_foreign)
+    other.pool.blocks[1].block_hash, other.pool.cached[b"old"] = b"old", [1]
     assert bench.side.reset()
     assert bench.core.epoch == 51
     assert other.core.epoch == 41
     assert other.idle_step().epoch == 51
-    # Its own cache was not emptied: what starts from there must not be stored as new.
-    assert other.core.local_cache_is_stale
+    # If umbp cannot empty its own cache, what starts from there must not be stored as new.
+    assert other.core.local_cache_is_stale == bool(other.pool.cached[b"old"]) == is_foreign
     assert not bench.core.local_cache_is_stale
 
 
-def test_a_question_after_a_reset_elsewhere_is_of_the_new_epoch() -> None:
+@pytest.mark.parametrize("is_foreign", [False, True])
+def test_a_question_after_a_reset_elsewhere_is_of_the_new_epoch(is_foreign: bool) -> None:
     shared = FakeSharedEpoch(41)
-    bench = Bench(shared_epoch=shared, lookup_async=True)
+    bench = Bench(shared_epoch=shared, lookup_async=True, is_foreign=is_foreign)
     bench.store_hashes(2)
     request = FakeRequest.of("a", 40)
-    assert bench.side.matched_tokens(request, 0) == (32, True)
+    assert bench.ask(request, 0) == (32, True)
     bench.lookups.is_silent = True
     shared.advance()
-    assert bench.side.matched_tokens(request, 0) == (None, False)
+    assert bench.ask(request, 0) == (None, False)
+    if not is_foreign:  # umbp first empties vLLM's cache, at the end of this step.
+        assert bench.lookups.questions == []
+        bench.idle_step()
+        assert bench.ask(request, 0) == (None, False)
     assert [question.epoch for question in bench.lookups.questions][-1] == 51
 
 

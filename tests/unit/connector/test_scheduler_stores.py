@@ -255,10 +255,10 @@ def test_nothing_is_stored_while_a_synchronous_load_may_still_fail() -> None:
     bench.store_hashes(2)
     request, other = FakeRequest.of("a", 52), FakeRequest.of("b", 20)
     other.block_hashes[0] = b"another prompt's".ljust(32)
-    assert bench.side.matched_tokens(request, 0) == (32, False)
+    assert bench.ask(request, 0) == (32, False)
     tables = {"a": bench.pool.take(4), "b": bench.pool.take(2)}
     bench.side.admitted(request, (tables["a"],), 32)
-    assert bench.side.matched_tokens(other, 0) == (0, False)
+    assert bench.ask(other, 0) == (0, False)
     bench.side.admitted(other, (tables["b"],), 0)
     metadata = bench.run(step_output({"a": 20, "b": 20}, tables))
     assert len(metadata.loads) == 1
@@ -274,10 +274,10 @@ def test_a_request_does_not_share_blocks_that_the_same_step_loads() -> None:
     bench.store_hashes(2)
     request, sharer = FakeRequest.of("a", 52), FakeRequest.of("b", 100)
     table = bench.admit(request)
-    assert bench.side.matched_tokens(sharer, 32) == (None, False)
+    assert bench.ask(sharer, 32) == (None, False)
     (load,) = bench.side.step_metadata(step_output({"a": 20}, {"a": table})).loads
     bench.answer(load.job_id)
-    assert bench.side.matched_tokens(sharer, 32) == (0, False)
+    assert bench.ask(sharer, 32) == (0, False)
 
 
 def test_a_failed_synchronous_load_leaves_the_engines_own_cache() -> None:
@@ -357,10 +357,10 @@ def test_reset_changes_the_epoch_of_keys_and_drops_answers() -> None:
     bench = Bench()
     bench.store_hashes(3)
     request = FakeRequest.of("a", 100)
-    bench.side.matched_tokens(request, 0)
+    bench.ask(request, 0)
     assert bench.side.reset() is True
     bench.lookups.stored.clear()
-    assert bench.side.matched_tokens(request, 0) == (0, False)
+    assert bench.ask(request, 0) == (0, False)
     assert bench.idle_step().epoch == 1
 
 
@@ -377,7 +377,7 @@ def test_life_from_before_a_reset_stores_nothing_more() -> None:
 
 def test_local_hit_after_a_reset_that_vllm_could_not_follow_is_not_stored() -> None:
     """vLLM keeps its own cache while blocks are in use: KV from before may be shared through it."""
-    bench = Bench()
+    bench = Bench(is_foreign=True)
     holder = FakeRequest.of("holder", 64)
     table = bench.admit(holder)
     bench.side.reset()
@@ -394,13 +394,26 @@ def test_local_hit_after_a_reset_that_vllm_could_not_follow_is_not_stored() -> N
 
 def test_local_hit_inside_a_block_after_such_a_reset_is_not_stored() -> None:
     """When vLLM asks, it leaves out what its own hit has of a block; it says so on admission."""
-    bench = Bench()
+    bench = Bench(is_foreign=True)
     bench.admit(FakeRequest.of("holder", 64))
     bench.side.reset()
     sharer = FakeRequest.of("sharer", 64)
     shared = bench.admit(sharer, local_tokens=0)
     sharer.num_computed_tokens = 8
     assert bench.run_prompt(sharer, shared).stores == []
+
+
+def test_a_reset_hides_the_kv_of_a_running_request_from_later_ones() -> None:
+    bench, holder = Bench(), FakeRequest.of("holder", 64)
+    table, hashes = bench.admit(holder), list(holder.block_hashes)
+    holder.num_computed_tokens = 32
+    bench.pool.blocks[table[0]].block_hash, bench.pool.cached[hashes[0]] = hashes[0], table[:1]
+    bench.side.reset()
+    assert bench.pool.get_cached_block(hashes[0], [0]) is None
+    assert len(holder.block_hashes) == 4
+    assert set(holder.block_hashes).isdisjoint(hashes)
+    later = FakeRequest.of("later", 64)
+    assert len(bench.run_prompt(later, bench.admit(later)).stores) == 1
 
 
 def test_close_closes_the_lookup_client() -> None:

@@ -203,10 +203,10 @@ def test_a_file_system_that_hangs_holds_neither_scheduler_nor_request(tmp_path, 
         request = request_for(tmp_path)
         for bench.now_s in (0, 4, 6):
             assert request.block_hashes == request_for(tmp_path).block_hashes
-            assert bench.side.matched_tokens(request, 0) == (None, False)
+            assert bench.ask(request, 0) == (None, False)
             assert bench.core.requests[request.request_id].wait is Wait.ADAPTER
             bench.idle_step()
-        assert bench.side.matched_tokens(request, 0) == (0, False)
+        assert bench.ask(request, 0) == (0, False)
         assert request.block_hashes != request_for(tmp_path).block_hashes
     finally:
         ended.set()
