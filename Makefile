@@ -84,10 +84,10 @@ lint: setup  ## formatting and style alone
 	$(RUN) --profile best -- ruff format --check .
 	$(RUN) --profile best -- ruff check .
 
-diagram: setup  ## write docs/lifecycle.md, with the state diagrams, from the tables in the code
-	@$(RUN) --profile best -- python tools/lifecycle_page.py > docs/lifecycle.md.new \
-		&& mv docs/lifecycle.md.new docs/lifecycle.md \
-		|| { rm -f docs/lifecycle.md.new; exit 1; }
+diagram: setup  ## write contributing/lifecycle.md, with the state diagrams, from the tables in the code
+	@$(RUN) --profile best -- python tools/lifecycle_page.py > contributing/lifecycle.md.new \
+		&& mv contributing/lifecycle.md.new contributing/lifecycle.md \
+		|| { rm -f contributing/lifecycle.md.new; exit 1; }
 
 docs: diagram  ## write all generated pages: lifecycle.md, metrics.md, options.md and patches.md
 	$(RUN) --profile best -- python tools/options_page.py docs/options.md

@@ -79,6 +79,7 @@ nav:
       - compatibility.md
   - For programmers:
       - architecture.md
+      # tools/docs_site.py takes these from contributing/.
       - lifecycle.md
       - write-a-backend.md
-      - patches.md  # tools/docs_site.py takes it from contributing/.
+      - patches.md

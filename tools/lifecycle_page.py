@@ -1,7 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Generates docs/lifecycle.md from the tables of the state machines.
+"""Generates contributing/lifecycle.md from the tables of the state machines.
 
-python tools/lifecycle_page.py > docs/lifecycle.md
+python tools/lifecycle_page.py > contributing/lifecycle.md
 """
 
 import enum
@@ -41,7 +41,7 @@ _INTRODUCTION: Final = """\
 One state machine drives each request, and another each of its transfers, called leases.
 `umbp/fsm/table.py` holds every transition and explains how the two machines are coupled.
 
-This page is generated from the code: `python tools/lifecycle_page.py > docs/lifecycle.md`.
+This page is generated from the code: `python tools/lifecycle_page.py > contributing/lifecycle.md`.
 """
 
 _OPTIONS: Final = {"transfer_timeout_s": "timeout_ms", "lookup_timeout_s": "lookup_timeout_ms"}
@@ -105,12 +105,14 @@ def _promise_section() -> Iterator[str]:
         "cache of vLLM. With a disk "
         f"or a shared pool, a shutdown spends up to {SHUTDOWN_S:g} s on the stores that are left. "
         "There are five exceptions:\n\n"
-        "* KV that `max_offload_tokens`, `kv_role` or the [choice of answers](eviction.md#answers) "
-        "has left out may also miss after a hit on the GPU.\n"
-        "* [`lazy_offload`](eviction.md#when-to-store) may store a block too late.\n"
+        "* KV that `max_offload_tokens`, `kv_role` or the "
+        "[choice of answers](../docs/eviction.md#answers) has left out may also miss after a hit "
+        "on the GPU.\n"
+        "* [`lazy_offload`](../docs/eviction.md#when-to-store) may store a block too late.\n"
         "* With `load_async` off, stores wait for a step without a load, and may be lost.\n"
         "* A preempted or aborted request may lose a recurrent state that ends inside a block.\n"
-        "* With EAGLE or MTP, a prompt may lose [its last state](sizing.md#the-size-of-a-model).\n"
+        "* With EAGLE or MTP, a prompt may lose "
+        "[its last state](../docs/sizing.md#the-size-of-a-model).\n"
     )
     yield (
         "Running stores pin at most `max_pinned_percent` of KV memory. Further stores keep their "

@@ -73,7 +73,7 @@ vLLM can also hang beside any connector that loads. With asynchronous scheduling
 blocks of its copies until a step has computed, also if that step needs them. umbp frees them.
 `tests/cases/test_model_families.py` shows the hang without umbp.
 umbp does not mend the hang of another connector's loads with sliding windows, which
-[Models](../docs/models.md#a-second-connector-with-sliding-windows) describes.
+[A second connector](second-connector.md#with-sliding-windows) describes.
 `tests/property/test_soak_findings.py` shows it without umbp.
 
 With batch invariance, vLLM 0.36 may never end a hybrid's prompt that has one token after its last

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Hard cases for the three promises of docs/lifecycle.md, under the checks of the soak."""
+"""Hard cases for the three promises of contributing/lifecycle.md, under the checks of the soak."""
 
 import random
 from unittest import mock

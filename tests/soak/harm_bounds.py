@@ -72,7 +72,7 @@ class Comparison:
 
     @property
     def lead(self) -> int:
-        """The loads beyond ``--max-num-seqs`` that docs/lifecycle.md allows."""
+        """The loads beyond ``--max-num-seqs`` that contributing/lifecycle.md allows."""
         places = self.places
         return places // 16 if self.scenario.options.has_priorities else math.ceil(places / 8)
 

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""The third promise of docs/lifecycle.md: nothing is lost.
+"""The third promise of contributing/lifecycle.md: nothing is lost.
 
 An unlimited cache of vLLM would have every block that vLLM's real cache has ever had.
 """
@@ -93,7 +93,7 @@ class NothingLost(Watcher):
         return hashes[count:]
 
     def _unoffered_states(self) -> set[tuple[int, bytes]]:
-        """Returns the states that vLLM offers too late or never. docs/lifecycle.md names them."""
+        """Returns the states that vLLM offers too late or never. lifecycle.md names them."""
         unit, states = self._rules.hash_tokens, set()
         groups = (one for one in self._rules.groups if one.is_state)
         for group, request in itertools.product(groups, self.engine.requests):

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""The promises of docs/lifecycle.md about waits. ``promised_hits`` has the third.
+"""The promises of contributing/lifecycle.md about waits. ``promised_hits`` has the third.
 
 They read vLLM's queue and blocks. Of umbp, they read only waits, hits, open stores and the reserve.
 """

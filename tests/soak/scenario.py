@@ -223,7 +223,7 @@ class Scenario:
 
     @property
     def loses_nothing(self) -> bool:
-        """The third promise of docs/lifecycle.md applies. That page names each condition."""
+        """The third promise of contributing/lifecycle.md applies, which names each condition."""
         options = self.options
         return (
             attrs.evolve(self, features=self.features - HARMLESS).is_fault_free

@@ -11,12 +11,12 @@ from lifecycle_page import lifecycle_page
 from umbp.fsm import LeaseState, RequestState, Wait
 from umbp.fsm.table import LEASE_TABLE, REQUEST_TABLE
 
-PAGE = Path(__file__).parents[2] / "docs" / "lifecycle.md"
+PAGE = Path(__file__).parents[2] / "contributing" / "lifecycle.md"
 
 
 def test_the_page_is_up_to_date() -> None:
     assert PAGE.read_text(encoding="utf-8") == lifecycle_page(), (
-        "run: python tools/lifecycle_page.py > docs/lifecycle.md"
+        "run: python tools/lifecycle_page.py > contributing/lifecycle.md"
     )
 
 

@@ -22,7 +22,7 @@ from umbp.testing.conformance import (
 
 THIRD_PARTY = Path(__file__).parents[2] / "third_party"
 SOURCE = THIRD_PARTY / "umbp_example_backend"
-GUIDE = Path(__file__).parents[3] / "docs" / "write-a-backend.md"
+GUIDE = Path(__file__).parents[3] / "contributing" / "write-a-backend.md"
 USE = THIRD_PARTY / "use_directory_backend.py"
 
 FIND = """

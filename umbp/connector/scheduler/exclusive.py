@@ -2,7 +2,7 @@
 """Decides when the pool is exclusive, and keeps the priorities of blocks whose store is deferred.
 
 ``umbp.reuse`` judges the traffic. This module adds what only the engine knows: whether vLLM has had
-to evict a block, and whether its cache was reset. docs/eviction.md gives the rules.
+to evict a block, and whether its cache was reset. contributing/internals.md has the rules.
 """
 
 import itertools
