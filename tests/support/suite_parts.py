@@ -6,6 +6,7 @@ A *part* is a kind of test in one environment:
 * ``newest``: tests that import vLLM, on its newest release.
 * ``oldest``: those of them whose result can depend on the release, on the oldest one.
 * ``older``: the same tests, on a release between these two that has code paths of its own.
+  Of the properties, it repeats only the scenarios that have once failed.
 * ``restore``: one real engine, on each other release.
 * ``shared``: tests that need MORI or never import vLLM. They run once, where MORI is.
 * ``mori-new``: engines on each backend of MORI again, with the newest vLLM.
@@ -101,8 +102,6 @@ SCOPES: Final = (
     (REST, "*", "tools/test_slow_disk_benchmark.py"),
     (REST, "*", "tools/test_gpu_report_on_cpu.py"),
     (REST, "*", "tools/test_programs.py::test_the_*"),
-    # `make prove` runs the searches of the core, too.
-    (REST, "*", "property/test_exhaustive.py"),
     # These would take `make test` beyond its time.
     (CI, "*", "property/test_disk_errnos.py"),
     (CI, "*", "property/test_exhaustive_*"),
@@ -133,6 +132,10 @@ RELEASES_BETWEEN: Final = {"0.35.0": "older", "0.34.0": "restore", "0.33.0": "re
 """The part for each supported release of vLLM that no profile has."""
 ONE_RESTORE: Final = "e2e/test_engine_restore.py"
 """The module of the part ``restore``, and the engine of ``image``. Its tests share one engine."""
+
+ONLY_PROVED: Final = "property/test_exhaustive.py"
+"""It is in no part, because ``make prove`` runs the same searches."""
+_FINDINGS: Final = "property/test_soak_findings.py"
 
 NEWEST_ONLY: Final = (
     # tests/cases runs these situations on the scheduler of every release.
@@ -171,6 +174,8 @@ MORI_ON_NEWEST: Final = (
 def parts_of(module: Path, markers: Container[str]) -> set[str]:
     """Returns the parts that a test of this module belongs to."""
     name = _name(module)
+    if name == ONLY_PROVED:
+        return set()
     if "mori" in markers:
         return {"shared", "mori-new"} if name in MORI_ON_NEWEST else {"shared"}
     image = {"image"} if name.startswith(("unit/", ONE_RESTORE)) else set()
@@ -178,6 +183,8 @@ def parts_of(module: Path, markers: Container[str]) -> set[str]:
         return {"search" if name.startswith("property/") else "shared", *image}
     if "shared" in markers or (name.startswith(NEWEST_ONLY) and name not in ON_EVERY_RELEASE):
         return {"newest", *image}
+    if name.startswith("property/") and name != _FINDINGS:
+        return {"newest", "oldest"}
     return {"newest", "oldest", "older", *image} | ({"restore"} if name == ONE_RESTORE else set())
 
 

@@ -22,6 +22,7 @@ from suite_parts import (
     NEWEST_ONLY,
     ON_EVERY_RELEASE,
     ONE_RESTORE,
+    ONLY_PROVED,
     RELEASES_BETWEEN,
     REST,
     SCOPES,
@@ -132,7 +133,10 @@ def test_an_import_inside_a_function_counts(tmp_path: Path) -> None:
         ("e2e/test_engine_restore.py", ["mori"], {"shared", "mori-new"}),
         ("unit/fsm/test_reset.py", [], {"shared", "image"}),
         ("unit/fsm/test_reset.py", ["mori"], {"shared"}),
-        ("property/test_exhaustive.py", [], {"search"}),
+        ("property/test_core_model.py", [], {"search"}),
+        ("property/test_no_harm.py", [], {"newest", "oldest"}),
+        ("property/test_soak_findings.py", [], {"newest", "oldest", "older"}),
+        ("property/test_exhaustive.py", [], set()),
     ],
 )
 def test_a_test_runs_wherever_its_result_can_differ(module, markers, parts):
@@ -140,7 +144,7 @@ def test_a_test_runs_wherever_its_result_can_differ(module, markers, parts):
 
 
 def test_the_parts_name_only_tests_that_exist():
-    names = (*NEWEST_ONLY, *ON_EVERY_RELEASE, *MORI_ON_NEWEST, ONE_RESTORE)
+    names = (*NEWEST_ONLY, *ON_EVERY_RELEASE, *MORI_ON_NEWEST, ONE_RESTORE, ONLY_PROVED)
     assert [name for name in names if not (ROOT / "tests" / name).exists()] == []
 
 
