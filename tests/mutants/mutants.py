@@ -62,7 +62,8 @@ class Mutant:
         file: The file to edit, relative to the project's root.
         before: Text that occurs exactly once in the file.
         after: The text that replaces it.
-        tests: Test files, or single tests. At least one of their tests must fail.
+        tests: Test files, or single tests. At least one of their tests must fail. Name single
+            tests of a slow file, or ``make prove`` runs all those before them.
     """
 
     name: str
@@ -132,7 +133,9 @@ MUTANTS: Final = (
         "umbp/threads.py",
         "        if index:",
         "        if False:",
-        ("tests/unit/test_threads.py",),
+        (
+            "tests/unit/test_threads.py::test_a_rank_on_gpu_1_never_uses_gpu_0_and_a_scheduler_uses_none",
+        ),
     ),
     Mutant(
         "soak: vLLM stops for ever at a second load that it refuses",
@@ -340,7 +343,9 @@ MUTANTS: Final = (
         "umbp/fsm/lora_slots.py",
         "chain(loaded, running",
         "chain(running",
-        (PROMISES,),
+        (
+            f"{PROMISES}::test_a_loaded_request_gets_back_the_slot_that_it_has_left_to_an_idle_engine",
+        ),
     ),
     Mutant(
         "promise 1: loads begin for a slot that is only lent",
@@ -382,7 +387,7 @@ MUTANTS: Final = (
         "umbp/fsm/admission.py",
         "request.is_parked or facts.is_idle)",
         "request.is_parked)",
-        (PROMISES,),
+        (f"{PROMISES}::test_a_new_prompt_starts_behind_any_number_of_slow_loads",),
     ),
     Mutant(
         "promise 2: a slow load keeps its LoRA slot from an idle engine",
@@ -396,14 +401,14 @@ MUTANTS: Final = (
         "umbp/fsm/waits.py",
         " and not is_first",
         "",
-        (PROMISES,),
+        (f"{PROMISES}::test_a_new_prompt_starts_behind_any_number_of_slow_loads",),
     ),
     Mutant(
         "promise 2: no request passes the wait for a place",
         "umbp/fsm/waits.py",
         "        yields_if_slow=True,\n",
         "",
-        (PROMISES,),
+        (f"{PROMISES}::test_a_new_prompt_takes_a_free_place_beside_a_request_that_runs",),
     ),
     Mutant(
         "promise 2: every load counts as slow",
@@ -417,7 +422,7 @@ MUTANTS: Final = (
         "umbp/fsm/queue_pass.py",
         "            self._searched_s = now_s\n",
         "            pass\n",
-        (PROMISES,),
+        (f"{PROMISES}::test_an_idle_engine_does_not_go_through_its_queue_in_every_step",),
     ),
     Mutant(
         "promise 2: a load passes others in an idle engine",
@@ -431,49 +436,53 @@ MUTANTS: Final = (
         "umbp/fsm/store_rules.py",
         "(self.pinned_blocks if self.stores_keep_up else 0)",
         "0",
-        (PROMISES,),
+        (f"{PROMISES}::test_a_batch_with_one_token_answers_is_stored_whole",),
     ),
     Mutant(
         "promise 3: stores that wait never give up their pins",
         "umbp/fsm/store_queue.py",
         "self._is_late, core.stores_keep_up = True, False",
         "pass",
-        (PROMISES,),
+        (f"{PROMISES}::test_stores_that_lag_do_not_slow_the_engine_down",),
     ),
     Mutant(
         "promise 3: running stores exceed the limit on pins",
         "umbp/fsm/steps.py",
         "waits = room < 0",
         "waits = False",
-        (PROMISES,),
+        (f"{PROMISES}::test_stores_that_lag_do_not_slow_the_engine_down",),
     ),
     Mutant(
         "promise 3: a shutdown leaves deferred stores out",
         "umbp/connector/vllm_compat/last_steps.py",
         "        stores.store_deferred()\n",
         "",
-        (LAST_STORES,),
+        (f"{LAST_STORES}::test_the_last_call_reaches_the_disk_also_if_its_stores_are_deferred",),
     ),
     Mutant(
         "a search of the GPU's blocks holds after they were evicted",
         "umbp/connector/vllm_compat/local_hits.py",
         "if now == found.keys:",
         "if True:",
-        (PROMISES,),
+        (
+            f"{PROMISES}::test_a_hit_that_waits_for_room_is_searched_again_only_if_the_gpu_loses_a_block",
+        ),
     ),
     Mutant(
         "the GPU's blocks are searched in every step",
         "umbp/connector/vllm_compat/local_hits.py",
         "if now == found.keys:",
         "if False:",
-        (PROMISES,),
+        (
+            f"{PROMISES}::test_a_hit_that_waits_for_room_is_searched_again_only_if_the_gpu_loses_a_block",
+        ),
     ),
     Mutant(
         "a wait for the reserve is confirmed in every step",
         "umbp/fsm/queue_pass.py",
         "return request.wait is wait and now == then",
         "return False and now == then",
-        (PROMISES,),
+        (f"{PROMISES}::test_blocks_in_use_are_not_counted_in_each_step_of_a_wait_for_the_reserve",),
     ),
     Mutant(
         "a deferred store takes a free block that a step under way fills again",
@@ -508,21 +517,23 @@ MUTANTS: Final = (
         "umbp/connector/vllm_compat/scheduler.py",
         "if request.prefill_stats is not None:",
         "if False:",
-        (ADAPTER_CHANGES,),
+        (f"{ADAPTER_CHANGES}::test_a_batch_shares_its_prefix_after_an_update",),
     ),
     Mutant(
         "a changed adapter has the name of its files",
         "umbp/connector/identity/adapters.py",
         "if loaded.is_present and not adapter.load_inplace:",
         "if False:",
-        (ADAPTER_CHANGES,),
+        (
+            f"{ADAPTER_CHANGES}::test_files_that_vllm_has_not_loaded_cost_no_hit_and_get_one_warning",
+        ),
     ),
     Mutant(
         "a changed adapter restarts a request for ever",
         "umbp/connector/identity/adapters.py",
         "naming.restart_count += 1",
         "pass",
-        (ADAPTER_CHANGES,),
+        (f"{ADAPTER_CHANGES}::test_a_request_ends_although_its_adapter_changes_in_every_step",),
     ),
     Mutant(
         "a changed adapter's KV and embeddings stay good for other requests",
@@ -536,7 +547,9 @@ MUTANTS: Final = (
         "umbp/connector/scheduler/questions.py",
         "self._finder.find_again(inquiry)\n\n    def _open_loads",
         "pass\n\n    def _open_loads",
-        (ADAPTER_CHANGES,),
+        (
+            f"{ADAPTER_CHANGES}::test_a_request_that_waits_for_room_is_looked_up_again_under_its_new_name",
+        ),
     ),
     Mutant(
         "new weights: a plain reset checks none",
@@ -578,7 +591,9 @@ MUTANTS: Final = (
         "umbp/connector/plugin.py",
         "if why_refused() is None:",
         "if True:",
-        ("tests/unit/connector/test_unknown_release.py",),
+        (
+            "tests/unit/connector/test_unknown_release.py::test_umbp_patches_nothing_and_refuses_only_its_own_engines",
+        ),
     ),
     Mutant(
         "a new request passes the read of the epoch",
@@ -620,28 +635,34 @@ MUTANTS: Final = (
         "umbp/fsm/admission.py",
         "(starts_requests or ",
         "(False or ",
-        (ADMISSION,),
+        (
+            f"{ADMISSION}::test_the_rules_hold_in_every_state_and_the_search_takes_every_row_and_wait",
+        ),
     ),
     Mutant(
         "blocks of a store are not pinned",
         "umbp/connector/scheduler/driver.py",
         "self._pins.pin(lease)\n                    lazy = ",
         "lazy = ",
-        (SCHEDULER,),
+        (f"{SCHEDULER}::test_a_scenario_drawn_from_one_seed",),
     ),
     Mutant(
         "requests that have loaded may take all blocks, so that none can start",
         "umbp/fsm/waits.py",
         "core.reserved_blocks - request.reserved_blocks",
         "0",
-        (ADMISSION,),
+        (
+            f"{ADMISSION}::test_the_rules_hold_in_every_state_and_the_search_takes_every_row_and_wait",
+        ),
     ),
     Mutant(
         "later requests pass one that waits behind a failed load",
         "umbp/fsm/waits.py",
         ": facts.is_behind,",
         ": False,",
-        (ADMISSION,),
+        (
+            f"{ADMISSION}::test_the_rules_hold_in_every_state_and_the_search_takes_every_row_and_wait",
+        ),
     ),
     Mutant(
         "later requests pass one that waits for a store",
@@ -655,7 +676,9 @@ MUTANTS: Final = (
         "umbp/fsm/waits.py",
         'for all.",\n        may_pass=False',
         'for all.",\n        may_pass=True',
-        (ADMISSION,),
+        (
+            f"{ADMISSION}::test_the_rules_hold_in_every_state_and_the_search_takes_every_row_and_wait",
+        ),
     ),
     Mutant(
         "a slow lookup holds up the queue",
@@ -669,14 +692,18 @@ MUTANTS: Final = (
         "umbp/fsm/waits.py",
         "may_join and bool(facts.shared_job_id)",
         "False",
-        (ADMISSION,),
+        (
+            f"{ADMISSION}::test_the_rules_hold_in_every_state_and_the_search_takes_every_row_and_wait",
+        ),
     ),
     Mutant(
         "a request loses its place when its answer grows old",
         "umbp/fsm/admission.py",
         " and not keeps_place",
         "",
-        (ADMISSION,),
+        (
+            f"{ADMISSION}::test_the_rules_hold_in_every_state_and_the_search_takes_every_row_and_wait",
+        ),
     ),
     Mutant(
         "a request keeps its place while it lacks a LoRA slot",
@@ -690,7 +717,7 @@ MUTANTS: Final = (
         "umbp/fsm/admission.py",
         " or request.is_parked or facts",
         " or facts",
-        ("tests/property/test_second_connector.py",),
+        (f"{SECOND}::test_a_failed_load_without_room_does_not_block_the_loaded_request_behind_it",),
     ),
     Mutant(
         "vLLM passes over any number of requests",
@@ -760,21 +787,23 @@ MUTANTS: Final = (
         "umbp/connector/scheduler/invalidation.py",
         " or not invalid_hashes.isdisjoint(own)",
         "",
-        (FAILED_STEPS,),
+        (f"{FAILED_STEPS}::test_a_window_that_begins_after_a_failed_load_is_not_stored",),
     ),
     Mutant(
         "two requests cache the same block of a failed load again",
         "umbp/connector/scheduler/invalidation.py",
         " and taken.isdisjoint(own)",
         "",
-        (FAILED_STEPS,),
+        (f"{FAILED_STEPS}::test_only_one_request_caches_the_blocks_of_a_failed_load_again",),
     ),
     Mutant(
         "another request's postponed store keeps a block of a failed load",
         "umbp/connector/scheduler/invalidation.py",
         "_stores_any(lease, wrong)",
         "False",
-        ("tests/property/test_second_connector.py",),
+        (
+            f"{SECOND}::test_a_postponed_store_takes_no_block_that_a_failed_load_has_reused_for_the_same_hash",
+        ),
     ),
     Mutant(
         "a worker ignores the transfers of a lost step",
@@ -861,14 +890,14 @@ MUTANTS: Final = (
         "umbp/connector/worker/stages.py",
         "count - self._tails_first",
         "count",
-        (OVERLAP,),
+        (f"{OVERLAP}::test_no_layer_is_read_before_it_arrives",),
     ),
     Mutant(
         "a request runs before its recurrent state has arrived",
         "umbp/connector/worker/layers.py",
         "        if self.begun_s is None:\n            return False\n",
         "        if self.begun_s is None:\n            return True\n",
-        (OVERLAP,),
+        (f"{OVERLAP}::test_no_layer_is_read_before_it_arrives",),
     ),
     Mutant(
         "a load is promised although a rank has not pinned it",
@@ -905,7 +934,7 @@ MUTANTS: Final = (
         "            self._fire(request, _LEASE_CLOSED)\n",
         "        if request.state is not _LOADING:\n"
         "            self._fire(request, _LEASE_CLOSED)\n",
-        (SEARCH,),
+        (f"{SEARCH}::test_the_search_ends_and_counts[engine in any order]",),
     ),
     Mutant(
         "a load that has ended is reported in every step from then on",
@@ -919,14 +948,14 @@ MUTANTS: Final = (
         "umbp/fsm/core.py",
         "        self._all_ranks = (1 << limits.rank_count) - 1\n",
         "        self._all_ranks = (1 << max(1, limits.rank_count - 1)) - 1\n",
-        (SEARCH,),
+        (f"{SEARCH}::test_the_search_ends_and_counts[two requests, three leases, two ranks]",),
     ),
     Mutant(
         "keys do not carry the epoch",
         "umbp/keys.py",
         "        return _PREFIX.pack(self.namespace, epoch, group_index, rank)\n",
         "        return _PREFIX.pack(self.namespace, 0, group_index, rank)\n",
-        (SCHEDULER,),
+        (f"{SCHEDULER}::test_a_scenario_drawn_from_one_seed",),
     ),
     Mutant(
         "all ranks share one object",
@@ -940,7 +969,7 @@ MUTANTS: Final = (
         "umbp/fsm/table.py",
         '_P.ASKING: Deadline("lookup_timeout_s"',
         '_P.ASKING: Deadline("idle_timeout_s"',
-        (SCHEDULER, SEARCH),
+        (f"{SCHEDULER}::test_a_scenario_drawn_from_one_seed",),
     ),
     Mutant(
         "a boundary is keyed one unit off",
@@ -954,7 +983,7 @@ MUTANTS: Final = (
         "umbp/fsm/effects.py",
         "    lease.ranks_stalled |= 1 << event.rank\n    _pin_load(core, lease)\n",
         "    lease.ranks_stalled |= 1 << event.rank\n",
-        (SEARCH,),
+        (f"{SEARCH}::test_the_search_ends_and_counts[ranks that stall]",),
     ),
     Mutant(
         "a request whose load failed tries again",
@@ -982,7 +1011,7 @@ MUTANTS: Final = (
         "umbp/connector/worker/epochs.py",
         "        return epoch == self.current\n",
         "        return True\n",
-        (SCHEDULER,),
+        (f"{SCHEDULER}::test_a_scenario_drawn_from_one_seed",),
     ),
     Mutant(
         "what a failed synchronous load left behind stays in the engine's cache",
@@ -996,7 +1025,7 @@ MUTANTS: Final = (
         "umbp/fsm/effects.py",
         "    if lease.failed_after_success or (lease.synchronous and lease.failed):\n",
         "    if lease.failed_after_success:\n",
-        (SEARCH, SCHEDULER),
+        (f"{SEARCH}::test_the_search_ends_and_counts[synchronous loads]",),
     ),
     Mutant(
         "one rank that holds an object is enough for a hit",
@@ -1038,7 +1067,9 @@ MUTANTS: Final = (
         "umbp/backends/lookup/breaker.py",
         "self._timeouts += 1",
         "pass",
-        ("tests/unit/backends/lookup/test_lookup_ports.py",),
+        (
+            "tests/unit/backends/lookup/test_lookup_ports.py::test_a_slow_rank_costs_one_timeout_for_each_pause",
+        ),
     ),
     Mutant(
         "a port behind a firewall goes unnoticed",
@@ -1087,14 +1118,14 @@ MUTANTS: Final = (
         "            lease.pins_blocks = False\n"
         "            self.pinned_blocks -= lease.block_count\n"
         "            self.emit(commands.ReleasePins(lease))\n",
-        (SEARCH, SCHEDULER),
+        (f"{SEARCH}::test_the_search_ends_and_counts[free blocks]",),
     ),
     Mutant(
         "a free block is stored under the hash that it had when it was noted",
         "umbp/connector/scheduler/lazy.py",
         "for key in cached_keys(self._pool, block):",
         "for key in self._noted:",
-        (SCHEDULER, LAZY),
+        (f"{SCHEDULER}::test_a_scenario_drawn_from_one_seed",),
     ),
     Mutant(
         "any free block of a hash that was noted is stored",
@@ -1108,7 +1139,7 @@ MUTANTS: Final = (
         "umbp/fsm/store_rules.py",
         '        if self.local_cache_is_stale:\n            return "declined_stale_epoch"\n',
         "",
-        (SEARCH,),
+        (f"{SEARCH}::test_the_search_ends_and_counts[free blocks]",),
     ),
     Mutant(
         "blocks that admitted requests count on are pinned",
@@ -1218,7 +1249,7 @@ MUTANTS: Final = (
         "umbp/fsm/core.py",
         "_LOAD_STALLED if lease.failed else _LOAD_ARRIVED)\n",
         "_LOAD_ARRIVED)\n",
-        (SEARCH,),
+        (f"{SEARCH}::test_the_search_ends_and_counts[ranks that stall]",),
     ),
     Mutant(
         "lives go on storing that may have read a load which could not fail, and did",
@@ -1226,7 +1257,7 @@ MUTANTS: Final = (
         "        if lease.ranks_arriving >> event.rank & 1:\n"
         "            lease.failed_after_success = True\n",
         "",
-        (SEARCH,),
+        (f"{SEARCH}::test_the_search_ends_and_counts[ranks that arrive]",),
     ),
     Mutant(
         "what is computed beside a load waits for it",
@@ -1251,21 +1282,21 @@ MUTANTS: Final = (
         "                    part = slice(first, first + len(slots))\n"
         "                    segment.records[slots] = records[part]\n"
         "                    self.index.add(segment, slots)\n",
-        (DISK,),
+        (f"{DISK}::test_an_object_is_found_on_disk_only_after_it_was_written",),
     ),
     Mutant(
         "bytes from disk are not compared with their checksum",
         "umbp/backends/cache/disk/store.py",
         " != entry.checksum:",
         " is None:",
-        (SEGMENTS,),
+        (f"{SEGMENTS}::test_a_slot_that_is_reused_during_a_read_is_a_miss_and_no_damage",),
     ),
     Mutant(
         "a record that was cut short names an object on disk",
         "umbp/backends/cache/disk/formats.py",
         '    records["id"][records["crc"] != crcs(records)] = 0\n',
         "",
-        (SEGMENTS,),
+        (f"{SEGMENTS}::test_a_record_that_is_cut_short_or_damaged_names_no_object",),
     ),
     Mutant(
         "the disk evicts a block before its children",
@@ -1293,21 +1324,27 @@ MUTANTS: Final = (
         "umbp/backends/cache/disk/backlog.py",
         "chain.parent in self._lost",
         "False",
-        (DISK_EVICTION,),
+        (
+            f"{DISK_EVICTION}::test_the_rest_of_a_skipped_prompt_waits_until_its_beginning_is_written",
+        ),
     ),
     Mutant(
         "every read error counts as damage",
         "umbp/backends/cache/disk/store.py",
         "if last.segment.data_bytes() < behind:",
         "if True:",
-        ("tests/unit/backends/cache/disk/test_disk_errors.py",),
+        (
+            "tests/unit/backends/cache/disk/test_disk_errors.py::test_a_load_during_an_outage_changes_no_file_and_logs_one_line",
+        ),
     ),
     Mutant(
         "the files of a volume that is away count as missing",
         "umbp/backends/cache/disk/segments.py",
         "if path.name in os.listdir(path.parent):",
         "if False:",
-        ("tests/property/test_disk_errnos.py",),
+        (
+            "tests/property/test_disk_errnos.py::test_after_an_error_at_any_call_everything_restores",
+        ),
     ),
     Mutant(
         "a fast rank writes what a slow rank never will",
@@ -1363,21 +1400,23 @@ MUTANTS: Final = (
         "umbp/backends/cache/disk/store.py",
         "sizes.index(min(sizes))",
         "0",
-        (DISK_SHARES,),
+        (
+            f"{DISK_SHARES}::test_a_start_with_a_copy_for_each_rank_keeps_what_shared_pools_have_written",
+        ),
     ),
     Mutant(
         "each host writes other prompts",
         "umbp/backends/cache/disk/writer.py",
         "share.needs_lots",
         "False",
-        (DISK_OVERLOAD,),
+        (f"{DISK_OVERLOAD}::test_hosts_and_unlike_stages_write_largely_the_same_prompts",),
     ),
     Mutant(
         "a rank whose writes fail stops its host",
         "umbp/backends/cache/disk/writer.py",
         "self.ranks.step_aside()",
         "pass",
-        (DISK_OVERLOAD,),
+        (f"{DISK_OVERLOAD}::test_a_rank_whose_writes_fail_stops_no_other_rank_and_catches_up",),
     ),
     Mutant(
         "each rank of a pool reads the same object",
@@ -1560,7 +1599,9 @@ MUTANTS: Final = (
         "umbp/connector/vllm_compat/running.py",
         "if isinstance(one, _Failure):",
         "if False:",
-        ("tests/unit/connector/test_exchanges.py",),
+        (
+            "tests/unit/connector/test_exchanges.py::test_an_error_of_one_rank_ends_the_start_of_both",
+        ),
     ),
     Mutant(
         "running requests get no room while one waits",
@@ -1672,7 +1713,7 @@ MUTANTS: Final = (
         "umbp/connector/vllm_compat/unfilled.py",
         "tokens = request.num_computed_tokens\n",
         "tokens = request.num_computed_tokens - 1\n",
-        (UNFILLED,),
+        (f"{UNFILLED}::test_the_blocks_that_it_has_filled_stay_cached",),
     ),
     Mutant(
         "interrupts: a step that was cut short counts as none",
@@ -1700,7 +1741,7 @@ MUTANTS: Final = (
         "umbp/connector/scheduler/invalidation.py",
         "                if is_preempted:",
         "                if False:",
-        (SECOND,),
+        (f"{SECOND}::test_a_prompt_is_restored_whoever_has_brought_its_kv",),
     ),
     Mutant(
         "since 0.36: a hit is lengthened beside any option",
@@ -1714,14 +1755,14 @@ MUTANTS: Final = (
         "umbp/connector/vllm_compat/scheduler.py",
         "        self._hide_failure(request)\n        return heeds",
         "        return heeds",
-        (SECOND,),
+        (f"{SECOND}::test_a_failed_load_without_room_does_not_block_the_loaded_request_behind_it",),
     ),
     Mutant(
         "since 0.36: another connector fails for ever",
         "umbp/connector/vllm_compat/scheduler.py",
         " and request not in self._loaded_again:",
         ":",
-        (SECOND,),
+        (f"{SECOND}::test_umbps_hit_does_not_let_another_connector_fail_for_ever",),
     ),
     Mutant(
         "since 0.36: a restore leaves a chunk of one token",
@@ -1749,14 +1790,14 @@ MUTANTS: Final = (
         "umbp/connector/vllm_compat/unfilled.py",
         "0 if is_read_early else hit_tokens // size",
         "hit_tokens // size",
-        (UNFILLED,),
+        (f"{UNFILLED}::test_a_hit_on_a_convolutions_inputs_of_the_same_step_waits_one_step",),
     ),
     Mutant(
         "a hit copies an unfilled block that the step computes",
         "umbp/connector/vllm_compat/unfilled.py",
         "if filled < end_tokens and",
         "if is_hit and filled < end_tokens and",
-        (UNFILLED,),
+        (f"{UNFILLED}::test_a_hit_inside_a_block_of_the_same_step_waits_one_step",),
     ),
     Mutant(
         "a hit copies an unfilled block that is itself a copy",
@@ -1777,7 +1818,7 @@ MUTANTS: Final = (
         "umbp/connector/vllm_compat/unfilled.py",
         "self._planned.clear()",
         "pass",
-        (UNFILLED,),
+        (f"{UNFILLED}::test_only_the_requests_of_the_last_step_are_remembered",),
     ),
     Mutant(
         "an earlier connector gets the hit of full attention alone",
@@ -1903,21 +1944,23 @@ MUTANTS: Final = (
         "umbp/check/yardstick.py",
         "return has_hit and counts.restored <= _allowed_tokens(counts, prompts)",
         "return True",
-        ("tests/unit/check/test_check_command.py",),
+        ("tests/unit/check/test_check_command.py::test_a_fault_decides_the_verdict",),
     ),
     Mutant(
         "the check counts the restores of other clients",
         "umbp/check/verdict.py",
         "counts.restored - counts.foreign + min",
         "counts.restored + min",
-        ("tests/unit/check/test_check_command.py",),
+        (
+            "tests/unit/check/test_check_command.py::test_the_restores_of_other_clients_prove_nothing",
+        ),
     ),
     Mutant(
         "the check prints the API key",
         "umbp/check/run.py",
         '.replace(key, "***")',
         "",
-        ("tests/unit/check/test_check_command.py",),
+        ("tests/unit/check/test_check_command.py::test_the_key_is_sent_and_never_printed",),
     ),
     Mutant(
         "GPU: a layer does not wait for its stage",
@@ -2087,7 +2130,7 @@ MUTANTS: Final = (
         "umbp/connector/worker/layers.py",
         "        self._open[plan.job_id] = arrival\n",
         "        self._open[plan.job_id] = arrival\n        objects.release(was_loaded=True)\n",
-        (WORKER_STREAMS,),
+        (f"{WORKER_STREAMS}::test_the_pool_keeps_the_objects_until_the_gpu_has_read_them",),
     ),
     Mutant(
         "GPU: a load in stages does not wait until its blocks are zeroed",
@@ -2108,7 +2151,7 @@ MUTANTS: Final = (
         "umbp/connector/worker/side.py",
         "self._begin(job, self._load_fence)",
         "self._begin(job, None)",
-        (WORKER_STREAMS,),
+        (f"{WORKER_STREAMS}::test_a_load_between_steps_comes_after_earlier_writes_to_its_blocks",),
     ),
     Mutant(
         "GPU: a fence is on no stream",
@@ -2129,35 +2172,35 @@ MUTANTS: Final = (
         "umbp/backends/mori/bounced.py",
         "slot.stream.synchronize()\n",
         "pass\n",
-        (BOUNCED,),
+        (f"{BOUNCED}::test_a_slot_is_used_again_only_when_the_device_and_mori_have_left_it",),
     ),
     Mutant(
         "GPU: MORI fills a slot on the device before it is empty",
         "umbp/backends/mori/bounced.py",
         "slot.stream.synchronize()  # Now",
         "pass  # Now",
-        (BOUNCED,),
+        (f"{BOUNCED}::test_a_slot_is_used_again_only_when_the_device_and_mori_have_left_it",),
     ),
     Mutant(
         "GPU: MORI fills a slot in host memory before it is empty",
         "umbp/backends/mori/bounced.py",
         "emptied.synchronize()",
         "pass",
-        (BOUNCED,),
+        (f"{BOUNCED}::test_a_slot_is_used_again_only_when_the_device_and_mori_have_left_it",),
     ),
     Mutant(
         "GPU: MORI's slots do not wait for the block ids",
         "umbp/backends/mori/bounced.py",
         "ring.on_device[0].stream.synchronize()",
         "pass",
-        (BOUNCED,),
+        (f"{BOUNCED}::test_a_slot_is_used_again_only_when_the_device_and_mori_have_left_it",),
     ),
     Mutant(
         "GPU: a transfer of MORI does not wait for its streams",
         "umbp/backends/mori/bounce_rings.py",
         "ending.callback(slot.stream.synchronize)",
         "pass",
-        (BOUNCED,),
+        (f"{BOUNCED}::test_a_slot_is_used_again_only_when_the_device_and_mori_have_left_it",),
     ),
     Mutant(
         "GPU: the stores of an engine get no fence",
@@ -2192,7 +2235,7 @@ MUTANTS: Final = (
         "umbp/connector/reporting/kv_events.py",
         "range(step - 1, len(hashes), step)",
         "()",
-        (ROUTERS,),
+        (f"{ROUTERS}::test_a_late_router_learns_of_a_system_prompt_that_never_leaves_the_gpu",),
     ),
     Mutant(
         "events: a load repeats only the end of a chat",
@@ -2234,7 +2277,9 @@ MUTANTS: Final = (
         "umbp/backends/cache/prefetch.py",
         "if time.monotonic() > self._sample_s:",
         "if False:",
-        ("tests/unit/backends/cache/disk/test_read_rate.py",),
+        (
+            "tests/unit/backends/cache/disk/test_read_rate.py::test_a_lookup_alone_shows_that_a_disk_is_fast_again",
+        ),
     ),
     Mutant(
         "GPU: loads do not overlap by default",

@@ -31,6 +31,10 @@ def stale(root: Path, mutants: Iterable[Mutant]) -> list[str]:
         if gone := [file for file in files if not (root / file).is_file()]:
             lines.append(f"{gone[0]} of mutant {mutant.name!r} does not exist")
             continue
+        for test in mutant.tests:
+            file, _, name = test.partition("[")[0].partition("::")
+            if name and f"def {name}(" not in (root / file).read_text(encoding="utf-8"):
+                lines.append(f"{test} of mutant {mutant.name!r} does not exist")
         try:
             mutated_text(root, mutant)
         except ValueError as error:

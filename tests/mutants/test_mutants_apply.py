@@ -36,7 +36,9 @@ def test_each_pasted_scenario_has_a_mutant_of_its_own() -> None:
 def test_each_mutant_that_no_longer_applies_is_named() -> None:
     changed = Mutant("changed", "umbp/keys.py", "no such text", "", ())
     moved = Mutant("moved", "umbp/gone.py", "", "", ())
-    assert stale(ROOT, [changed, moved]) == [
+    renamed = Mutant("renamed", "umbp/keys.py", "class KeySpace", "", (f"{FINDINGS}::test_a[1]",))
+    assert stale(ROOT, [renamed, changed, moved]) == [
+        f"{FINDINGS}::test_a[1] of mutant 'renamed' does not exist",
         "umbp/keys.py has the text of mutant 'changed' 0 times",
         "umbp/gone.py of mutant 'moved' does not exist",
     ]
