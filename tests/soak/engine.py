@@ -2,9 +2,7 @@
 """A simulated engine that is set up as a scenario says, and that calls its watchers."""
 
 import functools
-import time
 from concurrent.futures import Future
-from typing import Final
 
 import attrs
 
@@ -18,9 +16,6 @@ from umbp.sim.models import SimModel
 from umbp.sim.site import SimWorld
 from umbp.sim.store import SimStore
 from umbp.sim.workers import SimBatch
-
-_REAL_REST_S: Final = (0.0005, 0.05)
-"""Each idle step of an engine with real pools waits longer by the first time, up to the second."""
 
 
 def calm_plan(scenario: Scenario) -> FaultPlan:
@@ -54,7 +49,6 @@ class ScenarioEngine(OfferingEngine):
         self.watchers: list[Watcher] = []
         self.clients: list[Watcher] = []
         self.vllm_hangs = False
-        self._idle_steps = 0
         if self.has(Feature.REFRESHES) or self.has(Feature.EXCLUSIVE_POOL):
             for pool, store in zip(self.site.pools, world.stores, strict=False):
                 pool.refresh = functools.partial(_refresh, store)
@@ -93,9 +87,7 @@ class ScenarioEngine(OfferingEngine):
     def step(self) -> bool:
         worked = self.turn()
         self.world.clock.advance(self.scenario.step_s)
-        self._idle_steps = 0 if worked else self._idle_steps + 1
-        if self.options.real_pool and not worked:
-            time.sleep(min(self._idle_steps * _REAL_REST_S[0], _REAL_REST_S[1]))
+        self._give_threads_time(worked=worked)
         return worked
 
     def idle(self) -> None:
