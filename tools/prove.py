@@ -12,6 +12,7 @@ import argparse
 import concurrent.futures
 import json
 import os
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -213,6 +214,8 @@ def _first_failure(tests: Sequence[str], mutant: Mutant | None, profile: str) ->
         status, output = _run_tests(run, profile)
         record = Path(scratch, ".pytest_cache/v/cache/lastfailed")
         failed = json.loads(record.read_bytes()) if record.exists() else tests
+    if bytecode := os.environ.get("PYTHONPYCACHEPREFIX"):
+        shutil.rmtree(bytecode + scratch, ignore_errors=True)  # Nothing else would remove it.
     if status == 0:
         return None
     if status != 1 or mutant is None:
