@@ -27,7 +27,7 @@ from vllm_imports import ROOT, meets_vllm
 MAIN: Final = "main"
 """``make test``, which is meant to take 15 minutes on two slow cores."""
 CI: Final = "ci"
-"""What CI runs after it. With the set-up, both are meant to take 40 minutes."""
+"""What CI runs after it. With the set-up, both may take 55 minutes."""
 REST: Final = "rest"
 """What only ``make test-all`` runs."""
 
@@ -35,6 +35,8 @@ SCOPES: Final = (
     # The releases between the oldest and the newest.
     (REST, "older", "*"),
     (REST, "restore", "*"),
+    # It lets vLLM plan the memory of many models, which takes minutes.
+    (REST, "*", "unit/doctor/test_model_sizes.py"),
     # The Python of vLLM's images. The slowest files would take CI beyond its time.
     (REST, "image", "unit/backends/cache/disk/test_disk_overload.py"),
     (REST, "image", "unit/backends/cache/disk/test_disk_shares.py"),
@@ -46,7 +48,6 @@ SCOPES: Final = (
     (REST, "image", "unit/connector/test_unknown_release.py"),
     (REST, "image", "unit/doctor/test_doctor_and_engine.py"),
     (REST, "image", "unit/doctor/test_doctor_gpu.py"),
-    (REST, "image", "unit/doctor/test_model_sizes.py"),
     (REST, "image", "unit/sim/test_sim_run.py"),
     (REST, "image", "unit/sizing/test_checks.py"),
     (REST, "image", "unit/sizing/test_hit_curve.py"),
@@ -57,7 +58,12 @@ SCOPES: Final = (
     (CI, "oldest", "property/test_scheduler_machine.py"),
     (CI, "oldest", "property/test_soak_findings.py"),
     (REST, "oldest", "property/*"),
-    (REST, "oldest", "unit/doctor/test_model_sizes.py"),
+    (REST, "oldest", "cases/test_adapter_changes.py::*[[]in step-*"),
+    (REST, "oldest", "cases/test_adapter_changes.py::*[[]lazy-*"),
+    (REST, "oldest", "cases/test_interrupts.py::*_at_any_line_*"),
+    (REST, "oldest", "cases/test_interrupts.py::test_no_later_step_*"),
+    (REST, "oldest", "unit/cli/test_size*"),
+    (REST, "oldest", "unit/doctor/test_doctor_and_engine.py"),
     (REST, "oldest", "unit/sim/test_sim_run.py"),
     (CI, "oldest", "*"),
     # Each backend restores.
@@ -74,17 +80,16 @@ SCOPES: Final = (
     (REST, "*", "e2e/test_hybrid_*"),
     (CI, "newest", "e2e/test_engine_identity.py"),
     (REST, "*", "e2e/*::*hybrid*"),
+    (REST, "*", "e2e/test_engine_lazy.py::*qwen_small*"),
     (REST, "*", "e2e/test_engine_stages.py::test_two_stages_recover_*"),
     # MORI's other engines run on the oldest release. Most others only repeat backend `memory`.
     (REST, "mori-new", "*"),
     (CI, "shared", "e2e/test_engine_distributed.py"),
-    (CI, "shared", "e2e/test_engine_hosts.py"),
     (CI, "shared", "e2e/test_engine_processes.py"),
     (CI, "shared", "e2e/test_engine_reset.py"),
     (CI, "shared", "e2e/test_engine_standalone.py"),
     (REST, "shared", "e2e/*"),
     # Each start of `vllm serve` or of the demo takes a minute or more.
-    (CI, "*", "e2e/test_check.py::test_64_conversations_*"),
     (CI, "*", "e2e/test_check.py::test_a_fault_of_loads_*"),
     (CI, "*", "e2e/test_demo.py::test_demo_restores_*"),
     (CI, "*", "e2e/test_served.py::*prefill_with_three_connectors*"),
@@ -102,6 +107,7 @@ SCOPES: Final = (
     (REST, "*", "tools/test_slow_disk_benchmark.py"),
     (REST, "*", "tools/test_gpu_report_on_cpu.py"),
     (REST, "*", "tools/test_programs.py::test_the_*"),
+    (REST, "*", "tools/test_programs.py::test_a_program_starts_*"),
     # These would take `make test` beyond its time.
     (CI, "*", "property/test_disk_errnos.py"),
     (CI, "*", "property/test_exhaustive_*"),
@@ -109,7 +115,6 @@ SCOPES: Final = (
     (CI, "*", "cases/test_adapter_changes.py::*[[]lazy-*"),
     (CI, "*", "unit/backends/cache/disk/test_disk_claims.py"),
     (CI, "*", "unit/check/test_check_command.py"),
-    (CI, "*", "unit/doctor/test_model_sizes.py"),
     (MAIN, "*", "cases/*"),
     (MAIN, "*", "mutants/*"),
     (MAIN, "*", "property/*"),
