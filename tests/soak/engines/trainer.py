@@ -282,6 +282,8 @@ class Trainer:
         old, chance, name = adapter.handle, self._chance, adapter.handle.name
         folder = chance.choice((old.folder or name, f"{name}-{next(self._numbers)}"))
         folder = folder if way in _WITH_FILES else None
+        if self._evicts and "unload" in way and not all(self._each(Trained.has_adapter, old)):
+            folder = old.folder  # Even after an unload, vLLM refuses an evicted id a new path.
         number = next(self._numbers) if way == "a new id" else old.number
         new = adapter.handle = Handle(name, number, folder, way == "load_inplace in generate")
         # At times, a step of training has changed nothing. Only files can show that.

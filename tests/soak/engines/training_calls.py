@@ -48,6 +48,9 @@ class Trained(InProcess):
         self.process.call(_in_workers, _teach_loader, self._path(handle), source)
         self.add_adapter(handle)
 
+    def has_adapter(self, handle: Handle) -> bool:
+        return self.process.call(_has_adapter, handle.number)
+
     def remove_adapter(self, handle: Handle) -> None:
         self.process.call(_remove_adapter, handle.number)
 
@@ -114,6 +117,10 @@ def _use_adapter(handle: Handle, path: str) -> None:
 
 def _add_adapter(handle: Handle, path: str) -> None:
     _Program.llm.llm_engine.add_lora(_lora_request(handle, path))
+
+
+def _has_adapter(number: int) -> bool:
+    return number in _Program.llm.llm_engine.list_loras()
 
 
 def _remove_adapter(number: int) -> None:
