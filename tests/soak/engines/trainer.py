@@ -39,11 +39,15 @@ _LONG: Final = 600
 
 @attrs.define
 class _Adapter:
-    """``loaded`` is the version that vLLM answers with, and ``written`` that of the files."""
+    """``loaded`` is the version that vLLM answers with, and ``written`` that of the files.
+
+    ``changes_loader``: vLLM's loader has read it, and the trainer's will read it next.
+    """
 
     handle: Handle
     loaded: int = 0
     written: int = 0
+    changes_loader: bool = False
 
 
 class Trainer:
@@ -60,6 +64,7 @@ class Trainer:
 
     def begin(self, weights: int = 0) -> None:
         self._now = self._launcher.start(Trained, self._site, weights)
+        self._has_own_loader = False
         for name, adapter in self._adapters.items():
             adapter.handle = attrs.evolve(adapter.handle, folder=adapter.handle.folder or name)
             self._write(adapter, adapter.written)
@@ -297,12 +302,24 @@ class Trainer:
         if way == "tensors":
             self._each(Trained.add_tensors, new, self._shelf.adapter(name, version))
         elif way == "its own loader":
+            self._note_own_loader()
             self._each(Trained.add_by_own_loader, new, self._shelf.adapter(name, version))
         elif way in ("unload and add", "load_inplace in add_lora"):
             inplace = attrs.evolve(new, is_inplace=way.startswith("load_inplace"))
             self._each(Trained.add_adapter, inplace)
         self._each(Trained.use_adapter, new)
         self._expect(adapter, version)
+
+    def _note_own_loader(self) -> None:
+        """umbp knows its adapters by their tensors, so they miss the KV of their files."""
+        if self._has_own_loader:
+            return
+        self._has_own_loader = True
+        for adapter in self._adapters.values():
+            handle = adapter.handle
+            adapter.changes_loader = handle.folder is not None
+            if handle.is_inplace or not all(self._each(Trained.has_adapter, handle)):
+                self._expect(adapter, adapter.loaded)
 
     def _some_adapter(self, *, with_files: bool = False) -> _Adapter:
         adapter = self._chance.choice(list(self._adapters.values()))
@@ -317,8 +334,9 @@ class Trainer:
     def _expect(self, adapter: _Adapter, version: int) -> None:
         """Notes the version that answers from now on."""
         name = adapter.handle.name
-        if name in self._now.files and version != adapter.loaded:
+        if name in self._now.files and (version != adapter.loaded or adapter.changes_loader):
             self._now.outdate(name)
+        adapter.changes_loader = False
         adapter.loaded, self._now.files[name] = version, [self._shelf.adapter(name, version).name]
 
     def _weights(self, weights: int) -> Path:
