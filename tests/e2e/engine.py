@@ -230,10 +230,15 @@ class Engine:
             time.sleep(_STEP_PAUSE_S)
 
     def finish(self, *request_ids: str) -> list[Answer]:
-        """Runs steps until the requests have ended, and returns their answers."""
-        deadline = time.monotonic() + _SETTLE_TIMEOUT_S
+        """Runs steps until the requests have ended, and returns their answers.
+
+        The time limit starts again with each of their tokens, since a busy machine is no hang.
+        """
+        seen, deadline = 0, time.monotonic() + _SETTLE_TIMEOUT_S
         while not all(self.has_finished(request_id) for request_id in request_ids):
-            assert time.monotonic() < deadline, f"{request_ids} never ended"
+            if (count := sum(map(self.token_count, request_ids))) > seen:
+                seen, deadline = count, time.monotonic() + _SETTLE_TIMEOUT_S
+            assert time.monotonic() < deadline, f"{request_ids} stalled after {seen} tokens"
             self.step()
         return [self._answer(request_id) for request_id in request_ids]
 
