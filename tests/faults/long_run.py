@@ -95,6 +95,8 @@ def open_engine(kind, folder):
         "total_capacity_bytes": 4 * objects * PAGE_BYTES,
         "disk_path": f"{folder}/disk",
         "disk_capacity_bytes": 24 * objects * PAGE_BYTES,
+        # On a busy machine, `auto` rightly computes a prompt that the checks must find on disk.
+        "disk_restore": "always",
         "socket_dir": str(folder),
         "dedup_tp_replicated_kv": True,
     }
@@ -179,7 +181,10 @@ class LongRun:
         self._rest()
         if not resets_pool:
             wait_until(lambda: self._are_on_disk(keys), "the disk has its earlier objects again")
-            assert self._restored(prompt) == len(prompt) - 1, "a prompt on disk does not restore"
+            before = Counter(self.engine.counters())
+            assert self._restored(prompt) == len(prompt) - 1, (
+                f"a prompt on disk does not restore: {Counter(self.engine.counters()) - before}"
+            )
             self._restore_chats()
         for connector in self._connectors:
             connector.get_kv_connector_stats()  # As vLLM does.
