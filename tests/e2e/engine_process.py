@@ -267,7 +267,10 @@ def _serve(connection: Connection, log_path: Path) -> None:
             reply: tuple[Any, Any] = (None, result)
         except BaseException as error:
             details = "".join(traceback.format_exception(error))
-            reply = ((type(error).__name__, str(error), details), None)
+            # A summary shows only the message, and here a bare ``assert`` has none.
+            place = traceback.extract_tb(error.__traceback__)[-1]
+            message = str(error) or f"{Path(place.filename).name}:{place.lineno}: {place.line}"
+            reply = ((type(error).__name__, message, details), None)
         connection.send(reply)
     if engine is not None:
         engine.close()

@@ -22,7 +22,8 @@ USERS, REQUESTS, ANSWER_TOKENS = 20, 200, 1
 def replicas(engines, tmp_path_factory):
     arguments = {"num_gpu_blocks_override": GPU_BLOCKS, "max_num_batched_tokens": 256}
     folders = [str(tmp_path_factory.mktemp("disk")) for _ in range(2)]
-    options = [SIZES | {"disk_path": folder} for folder in folders]
+    # On a busy machine, the engines would otherwise compute what the disk has.
+    options = [SIZES | {"disk_path": folder, "disk_restore": "always"} for folder in folders]
     return [engines.start(EngineSettings(options=one, arguments=arguments)) for one in options]
 
 

@@ -13,8 +13,10 @@ import pytest
 from engine import EngineSettings, full_blocks, prompt
 from model_changes import write_adapter
 from volumes import file_calls, stalled
+from waiting import until
 
 from umbp.backends.cache.disk.folder import open_folder
+from umbp.backends.disk_state import DiskState
 from umbp.backends.shared_epoch import SharedEpoch
 from umbp.connector.identity.epoch_watch import LATE_S
 
@@ -35,6 +37,7 @@ def engine(engines, volume, tmp_path_factory):
     options = {
         "disk_path": str(volume / "kv"),
         "disk_capacity_bytes": "256MiB",
+        "disk_restore": "always",  # A read that has met a stall makes the disk look slow.
         "total_capacity_bytes": "2MiB",
         "report_dir": str(volume / "reports"),
         "trace_bytes": "1GiB",
@@ -67,11 +70,27 @@ def only_on_disk(engine):
     def pool():
         return engine.workers(worker_side)[0].pool_stats()
 
-    ask(engine, tokens := new_prompt())
-    full = pool().disk["bytes_written_to_disk"] + 2 * pool().capacity_bytes
-    while pool().disk["bytes_written_to_disk"] < full:
-        ask(engine, new_prompt(300))
+    def written():
+        return pool().disk["bytes_written_to_disk"]
+
+    def store(tokens):
+        """Waits for the disk, which would skip prompts if it fell behind."""
+        lead = written() - engine.counters()["bytes_stored"]
+        ask(engine, tokens)
+        until(lambda: written() - engine.counters()["bytes_stored"] >= lead)
+
+    store(tokens := new_prompt())
+    full = written() + 2 * pool().capacity_bytes
+    while written() < full:
+        store(new_prompt(300))
     return tokens
+
+
+def wait_for_the_disk(engine):
+    """Sends no request: it would compute the prompt again, and hide that the disk has lost it."""
+    time.sleep(LATE_S)  # The state lags a little behind a stall.
+    side = engine.workers(worker_side)[0]
+    until(lambda: any(side.pool_stats().disk[one.gauge] for one in (DiskState.OK, DiskState.SLOW)))
 
 
 def worker_side(_):
@@ -138,7 +157,7 @@ def a_stall_costs_only_the_hits_of_the_volume(engine, volume, _):
             assert restored(engine, [*on_disk[:32], 7]) == 0
             assert restored(engine, with_adapter, None if error else adapter) == 0
             assert engine.reset_local()
-        time.sleep(LATE_S)
+        wait_for_the_disk(engine)
         assert restored(engine, on_disk) == COVERED
     assert restored(engine, with_adapter, adapter) == COVERED
 
