@@ -1,9 +1,11 @@
 # SPDX-License-Identifier: Apache-2.0
 """The load on an engine during a fault. Runs in the engine's process and records every answer."""
 
+import contextlib
 import time
 from collections.abc import Sequence
 from typing import Any, Final
+from unittest import mock
 
 import attrs
 from engine import Engine
@@ -38,12 +40,14 @@ class LoadReport:
         longest_step_s: Duration of vLLM's longest scheduling step.
         begun_s: When the first request was sent.
         ended_s: When the last one ended.
+        spare_s: The longest pause for opening a second client of MORI.
     """
 
     served: tuple[Served, ...]
     longest_step_s: float
     begun_s: float
     ended_s: float
+    spare_s: float = 0.0
 
 
 def answer_in_turn(engine: Engine, prompts: Sequence[list[int]], until_s: float) -> LoadReport:
@@ -57,12 +61,31 @@ def answer_in_turn(engine: Engine, prompts: Sequence[list[int]], until_s: float)
     timer = _StepTimer(engine.scheduler)
     begun_s = time.time()
     served = []
-    while time.time() < until_s:
-        index = len(served) % len(prompts)
-        engine.reset_local()
-        served.append(_serve(engine, prompts[index], index))
+    with _timed_spares() as pauses_s:
+        while time.time() < until_s:
+            index = len(served) % len(prompts)
+            engine.reset_local()
+            served.append(_serve(engine, prompts[index], index))
     timer.remove()
-    return LoadReport(tuple(served), timer.longest_s, begun_s, time.time())
+    return LoadReport(tuple(served), timer.longest_s, begun_s, time.time(), max(pauses_s))
+
+
+@contextlib.contextmanager
+def _timed_spares():
+    """Times the constructor of each spare. It holds the GIL, so it may stop a scheduling step."""
+    from umbp.backends.mori.master import spare
+
+    join, pauses_s = spare.join_as_spare, [0.0]
+
+    def timed(*arguments):
+        begun_s = time.perf_counter()
+        try:
+            return join(*arguments)
+        finally:
+            pauses_s.append(time.perf_counter() - begun_s)
+
+    with mock.patch.object(spare, "join_as_spare", timed):
+        yield pauses_s
 
 
 def _serve(engine: Engine, prompt: list[int], index: int) -> Served:
