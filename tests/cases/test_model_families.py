@@ -17,12 +17,14 @@ import pytest
 import torch
 from bare_scheduler import BareScheduler
 from families import ENGINES, FAMILIES, MORE_HYBRIDS
+from kv_router import Router
 from partial_restores import check_partial_restores, serve
 from sim_driver import ROUGH, rough_actions, rough_engine, settle
 from sim_families import family_model
 from soak.actions import apply
 from soak.runner import calm_down, run
 from soak.scenario import Action, ActionKind, Feature, Scenario
+from vllm.config import KVEventsConfig
 
 from umbp.backends.standalone import StandaloneBackend, StandaloneOptions
 from umbp.connector.kv.kinds import sparse_groups
@@ -160,6 +162,21 @@ def test_a_load_of_another_connector_may_fail_beside_scratch_memory(cache_config
 def first_computed(engine, prompt, answer=6):
     """Serves a prompt, and returns the position from which the engine has computed it."""
     return serve(engine, prompt, answer)[0]
+
+
+@pytest.mark.parametrize("family", FAMILIES)
+def test_a_restore_announces_the_groups_that_a_cache_keeps(cache_configs, family):
+    """The block of a ring buffer is shorter than the unit of hashes."""
+    model = family_model(cache_configs[family], requests=3)
+    for config in (model.vllm_config, *model.rank_configs):
+        config.kv_events_config = KVEventsConfig(enable_kv_cache_events=True, publisher="null")
+    engine, tokens = SimEngine(SimWorld(model)), 3 * model.prompt_unit
+    router = engine.scheduler.kv_event_publisher = Router()
+    for restored in (0, tokens):
+        assert first_computed(engine, range(tokens + 5)) == restored
+        engine.forget()
+    kept = {index for index, group in enumerate(model.groups) if not group.is_scratch}
+    assert {index for index, _ in router.on_host} == kept
 
 
 @pytest.mark.parametrize("asynchronous", [False, True])

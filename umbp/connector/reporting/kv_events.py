@@ -56,7 +56,7 @@ class EventGroup:
 
 
 def event_groups(kv_cache_manager: Any) -> dict[int, EventGroup]:
-    """Returns the groups of vLLM's ``KVCacheManager``, by index."""
+    """Returns the groups of vLLM's ``KVCacheManager`` whose blocks have hashes, by index."""
     coordinator = kv_cache_manager.coordinator
     groups = coordinator.kv_cache_config.kv_cache_groups
     return {
@@ -64,6 +64,7 @@ def event_groups(kv_cache_manager: Any) -> dict[int, EventGroup]:
         for index, (group, manager) in enumerate(
             zip(groups, coordinator.single_type_managers, strict=True)
         )
+        if vllm_compat.is_cacheable(group)
     }
 
 
