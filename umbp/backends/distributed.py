@@ -12,7 +12,8 @@ umbp handles these faults:
   because a node can load its own objects without the master.
 * If the master dies, umbp attempts no stores. Loads continue. The nodes tell a new master which
   objects they hold.
-* If a read takes too long, MORI may return wrong bytes. umbp then treats the load as failed.
+* After a stall, MORI may return wrong bytes. The load then fails its checksum
+  (``master.checksums``), and umbp removes the object (``master.wrong_copies``).
 * If the master has forgotten a running node, the node lists its objects again (``master.listing``).
 * If an RDMA connection breaks, a second client takes over (``master.detour``). The pool stays.
 """
@@ -22,11 +23,14 @@ import logging
 from collections.abc import Sequence
 from itertools import compress
 
+import attrs
+
 from umbp.backends.base import (
     BACKEND_API,
     HostSite,
     JobResult,
     KVMemory,
+    PoolStats,
     SchedulerSite,
     SharedBackend,
     TransferJob,
@@ -35,8 +39,10 @@ from umbp.backends.base import (
 )
 from umbp.backends.job_runner import JobLanes, StallPolicy, TransferKind
 from umbp.backends.mori.client import MoriClient
+from umbp.backends.mori.columns import GroupColumns
 from umbp.backends.mori.library import MoriLibrary, load_mori
 from umbp.backends.mori.lookup import MoriLookup
+from umbp.backends.mori.master.checksums import CheckedClient, open_checked_transfers
 from umbp.backends.mori.master.detour import Detour
 from umbp.backends.mori.master.link import MasterLink
 from umbp.backends.mori.master.listing import Listing
@@ -55,11 +61,12 @@ from umbp.backends.mori.master.refresh import refresh_on_nodes
 from umbp.backends.mori.master.small_pages import warn_of_small_pages
 from umbp.backends.mori.master.spare import open_spare
 from umbp.backends.mori.master.watch import Watch
+from umbp.backends.mori.master.wrong_copies import WrongCopies
 from umbp.backends.mori.options import MoriBackend, require_device
 from umbp.backends.mori.pool import ClientPool
 from umbp.backends.mori.refresh import LeaseBudget
 from umbp.backends.mori.rpc import RpcChannel
-from umbp.backends.mori.transfers import ObjectClient
+from umbp.backends.mori.transfers import ObjectClient, Transfers
 from umbp.backends.records import PoolSite
 from umbp.errors import BackendUnavailable
 
@@ -67,7 +74,7 @@ logger = logging.getLogger(__name__)
 
 
 class DistributedPool(ClientPool):
-    """The node of one worker. Its pool takes at most ``capacity_bytes``."""
+    """The node of one worker. Its pool holds at most ``capacity_bytes``."""
 
     def __init__(
         self,
@@ -98,6 +105,7 @@ class DistributedPool(ClientPool):
         self._master: RpcChannel | None = None
         self._detour: Detour | None = None
         self._watch = Watch()
+        self._wrong = WrongCopies(self._identity)
 
     def register(self, memory: KVMemory) -> None:
         super().register(memory)
@@ -114,20 +122,29 @@ class DistributedPool(ClientPool):
         client = self._require_open().client
         return client.contains(client.names(keys))
 
+    def stats(self) -> PoolStats:
+        return attrs.evolve(super().stats(), checksum_failures=self._wrong.count)
+
     def _refresh(self, keys: Sequence[bytes]) -> Sequence[bool]:
         columns = self._require_open().columns
         client = self._link.client().client
         names = client.names(keys)
         found = client.contains(names)
-        count = self._budget.grant(list(compress(keys, found)), columns)
+        kept = [
+            is_there and name not in self._wrong
+            for name, is_there in zip(names, found, strict=True)
+        ]
+        count = self._budget.grant(list(compress(keys, kept)), columns)
         self._master = self._master or RpcChannel(str(self._options.master()))
-        refresh_on_nodes(self._master, client, self._identity, list(compress(names, found))[:count])
+        refresh_on_nodes(self._master, client, self._identity, list(compress(names, kept))[:count])
         return found
 
     def _open_client(self, object_sizes: Sequence[int]) -> MoriClient:
         plan = plan_node(self._options, self._capacity_bytes, object_sizes)
         self._capacity_bytes = plan.capacity_bytes
-        client = join_as_node(self._library, self._options, self._site, plan, self._identity)
+        client, self._wrong.own_address = join_as_node(
+            self._library, self._options, self._site, plan, self._identity
+        )
         self._link = MasterLink(self._options.master(), client)
         self._start_watching(client, plan)
         return client
@@ -140,6 +157,8 @@ class DistributedPool(ClientPool):
             return
         listing = Listing(master, self._identity, client.publish)
         self._watch.start(listing.check, "list this worker's KV again")
+        remove = functools.partial(self._wrong.remove, master, client.contains)
+        self._watch.start(remove, "remove objects with wrong bytes")
         if self._options.io_engine_host:
             opener = functools.partial(
                 open_spare, self._library, self._options, self._site, plan, master
@@ -148,7 +167,12 @@ class DistributedPool(ClientPool):
             self._watch.start(self._detour.check, "mend a broken RDMA connection")
 
     def _client_for_jobs(self, client: MoriClient) -> ObjectClient:
-        return self._detour or client
+        return CheckedClient(self._detour or client, self._wrong)
+
+    def _open_transfers(self, memory: KVMemory, columns: dict[int, GroupColumns]) -> Transfers:
+        return open_checked_transfers(
+            memory, columns, device_staging=self._device_staging, thread_count=self._thread_count
+        )
 
     def _close_client(self, client: MoriClient, *, is_busy: bool) -> None:
         """Removes the node from the master's list, and frees the pool.

@@ -226,6 +226,7 @@ class PoolStats:
         used_bytes: Memory in use. The pool may round up the size of each object.
         disk: Counters and gauges of the pool's disk, by name.
             ``umbp.connector.reporting.metric_table`` lists the names.
+        checksum_failures: How many objects a load has found with wrong bytes, apart from a disk's.
     """
 
     capacity_bytes: int
@@ -233,6 +234,7 @@ class PoolStats:
     object_count: int | None = None
     evicted_count: int | None = None
     disk: Mapping[str, int] = attrs.field(factory=dict)
+    checksum_failures: int | None = None
 
 
 @attrs.frozen

@@ -178,6 +178,7 @@ class WorkerReports:
         gauges = {"jobs_open": side.open_jobs, **_pool_gauges(stats)}
         counters = {
             "objects_evicted": stats.evicted_count or 0,
+            "checksum_failures": stats.checksum_failures or 0,
             **stats.disk,
             "load_samples_dropped": side.load_seconds.dropped,
             "store_samples_dropped": side.store_seconds.dropped,

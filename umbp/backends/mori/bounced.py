@@ -6,7 +6,7 @@ which several threads take from one list. A chunk takes one of two routes:
 
 * MORI copies it between its pool and a slot in device memory. This needs no CPU.
 * MORI copies it between its pool and a slot in page-locked host memory, and the device does the
-  rest. If a server cannot reach the device, all chunks take this route.
+  rest. If a server cannot reach the device, or the CPU checks objects, all chunks take this route.
 
 A load can no longer fail when its last chunk has left the pool, and umbp then announces it. To get
 there sooner, a load uses both routes at once, and keeps chunks in host memory until the end.
@@ -88,7 +88,12 @@ class BouncedTransfers:
     """
 
     def __init__(
-        self, memory: KVMemory, thread_count: int, host_memory: Callable[[int], Any]
+        self,
+        memory: KVMemory,
+        thread_count: int,
+        host_memory: Callable[[int], Any],
+        *,
+        reaches_device: bool = True,
     ) -> None:
         devices = {(region.device_type, region.device_index) for region in memory.regions}
         if len(devices) > 1:
@@ -102,7 +107,7 @@ class BouncedTransfers:
         self._has_events = self._device.type != "cpu"
         self._gather = DeviceGather(memory)
         self._rings = BounceRings(memory, thread_count, host_memory)
-        self._reaches_device = True
+        self._reaches_device = reaches_device
         self._host_threads = min(HOST_THREADS, len(os.sched_getaffinity(0)))
         # The thread that calls ``store`` or ``load`` also works on one slot.
         helpers = bounce_rings.STORE_SLOTS - 1 + bounce_rings.LOAD_SLOTS - 1 + self._host_threads
@@ -183,7 +188,7 @@ class BouncedTransfers:
         return len(kept)
 
     def _load_through_host(self, ring: Ring, chunks: Sequence[_Chunk]) -> int:
-        """Like ``_load_into_device``, for a server that reaches only host memory."""
+        """Like ``_load_into_device``, for a client that reaches only host memory."""
         left = collections.deque(chunks)
         free: collections.deque[tuple[Slot, torch.Event | None]]
         free = collections.deque((slot, None) for slot in ring.in_host)

@@ -19,6 +19,7 @@ We found these problems by running MORI's wheel:
   takes longer, a put may evict these objects. The get then returns True with bytes of other
   objects. So in a private pool, umbp never runs puts and gets at the same time. In a shared pool,
   other processes may put at any time, so umbp makes small gets, and counts slow gets as failed.
+  Between nodes, that is not enough, and checksums decide (``umbp.backends.mori.master.checksums``).
 * If a client uses a standalone server, the client's destructor calls the server without a timeout,
   and holds the GIL. So umbp never destroys such a client, and leaks about 16 KiB for each.
 * If a process with a client forks, the child process hangs in the client's destructor when it
@@ -67,6 +68,20 @@ class Moved:
 
     object_count: int
     failed: tuple[int, ...]
+
+
+def move_some(
+    move: Callable[[Sequence[str], GroupColumns, Int64Array], Moved],
+    indices: Sequence[int],
+    names: Sequence[str],
+    columns: GroupColumns,
+    block_ids: Int64Array,
+) -> Moved:
+    """Moves only the objects at ``indices``. The result has indices in ``names``."""
+    if not indices:
+        return Moved(0, ())
+    moved = move([names[index] for index in indices], columns, block_ids[list(indices)])
+    return Moved(moved.object_count, tuple(indices[at] for at in moved.failed))
 
 
 def object_names(keys: Sequence[bytes], object_bytes: int) -> list[str]:
@@ -127,7 +142,7 @@ class MoriClient:
         put_retries: How often to retry a put that failed.
         objects_per_put: Function that returns how many objects of a given size fit in one put.
         read_lease_ms: How long a get protects its objects from eviction. None for a private pool,
-            which evicts objects only when this client writes.
+            which evicts objects only when this client writes. Infinite if the caller checks bytes.
         master: Address of the master, if the client joins one. Before you create or close the
             client, check that the master answers. MORI's constructor and destructor wait for the
             master without a timeout, and hold the GIL. ``abandon`` runs no destructor.
@@ -141,7 +156,7 @@ class MoriClient:
         *,
         put_retries: int,
         objects_per_put: Callable[[int], int] = lambda _: RANGES_PER_CALL,
-        read_lease_ms: int | None = None,
+        read_lease_ms: float | None = None,
         master: str | None = None,
         owner: str = "",
         clock: Callable[[], float] = time.monotonic,

@@ -44,7 +44,7 @@ def device_staging_option() -> Any:
         "object in one piece. This takes 128 MiB of GPU memory and 320 MiB of host memory, and "
         "more with several transfer_threads or objects above 32 MiB. null: true with backend "
         "`standalone`, whose server then maps no KV memory, and on NVIDIA GPUs, which cannot run "
-        "MORI's own gather kernel.",
+        "MORI's own gather kernel. On a GPU, backend `distributed` always uses these buffers.",
     )
 
 

@@ -79,6 +79,15 @@ class ClientPool(RefreshingPool):
         """Returns what moves the objects of jobs."""
         return client
 
+    def _open_transfers(self, memory: KVMemory, columns: dict[int, GroupColumns]) -> Transfers:
+        return open_transfers(
+            memory,
+            columns,
+            self._library,
+            device_staging=self._device_staging,
+            thread_count=self._thread_count,
+        )
+
     def register(self, memory: KVMemory) -> None:
         """Registers KV memory with the client. Creates the client on the first call."""
         if self._opened is not None and self._opened.transfers is not None:
@@ -89,13 +98,7 @@ class ClientPool(RefreshingPool):
             client = self._open_client([group.object_bytes for group in columns.values()])
             self._opened = Opened(client, columns)
             client.register(client.sink)
-        transfers = open_transfers(
-            memory,
-            columns,
-            self._library,
-            device_staging=self._device_staging,
-            thread_count=self._thread_count,
-        )
+        transfers = self._open_transfers(memory, columns)
         for region in transfers.regions:
             self._opened.client.register(region)
         self._opened = attrs.evolve(self._opened, columns=columns, transfers=transfers)

@@ -18,6 +18,19 @@ message_type { name: "Client" field { name: "id" number: 1 type: TYPE_STRING } }
 message_type { name: "Key" field { name: "key" number: 1 type: TYPE_STRING } }
 message_type { name: "Resolved" field { name: "found" number: 1 type: TYPE_BOOL } }
 message_type {
+  name: "Keys"
+  field { name: "keys" number: 1 type: TYPE_STRING label: LABEL_REPEATED }
+}
+message_type {
+  name: "Eviction"
+  field { name: "key" number: 1 type: TYPE_STRING }
+  field { name: "bytes_freed" number: 2 type: TYPE_UINT64 }
+}
+message_type {
+  name: "Evictions"
+  field { name: "all" number: 1 type: TYPE_MESSAGE type_name: ".Eviction" label: LABEL_REPEATED }
+}
+message_type {
   name: "Node"
   field { name: "id" number: 1 type: TYPE_STRING }
   field { name: "address" number: 2 type: TYPE_STRING }
@@ -96,6 +109,12 @@ class RpcChannel:
         """Asks a node's peer service whether it has an object. This begins a read lease."""
         answer = self._call("UMBPPeer/ResolveKey", self._types["Key"](key=name))
         return bool(self._types["Resolved"].FromString(answer).found)
+
+    def evict(self, names: Sequence[str]) -> set[str]:
+        """Returns the objects that a node's peer service has evicted: none under a read lease."""
+        answer = self._call("UMBPPeer/EvictKey", self._types["Keys"](keys=names))
+        evictions = self._types["Evictions"].FromString(answer).all
+        return {one.key for one in evictions if one.bytes_freed}
 
     def close(self) -> None:
         self._channel.close()

@@ -247,6 +247,12 @@ METRICS: Final = (
         "Objects that the pools of all ranks have evicted. Only for backend `memory`.",
     ),
     _counter(
+        "checksum_failures_total",
+        "checksum_failures",
+        "Objects that arrived with wrong bytes, so that their load failed. Only for backend "
+        "`distributed`.",
+    ),
+    _counter(
         "loaded_objects_total",
         {"objects_from_host": "host", "objects_from_disk": "disk"},
         "Objects that loads of all ranks took from host memory or disk. Only with `disk_path`.",

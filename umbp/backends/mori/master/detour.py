@@ -17,10 +17,10 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from itertools import compress
-from typing import Final, TypeAlias
+from typing import Final
 
 from umbp.backends.base import Int64Array, MemoryRegion
-from umbp.backends.mori.client import MoriClient, Moved
+from umbp.backends.mori.client import MoriClient, Moved, move_some
 from umbp.backends.mori.columns import GroupColumns
 from umbp.backends.mori.link import Link
 from umbp.backends.mori.master.places import living_holders, locate
@@ -40,8 +40,6 @@ CALM_S: Final = 300.0
 
 _TEST_READS: Final = 8
 """MORI uses four connections to a peer in turn, and only some may be broken."""
-
-_Move: TypeAlias = Callable[[Sequence[str], GroupColumns, Int64Array], Moved]
 
 
 class Detour:
@@ -81,8 +79,8 @@ class Detour:
             else:
                 remote = list(compress(range(len(names)), self._is_remote(names)))
                 own = sorted(set(range(len(names))).difference(remote))
-                here = _move_some(self._node.load, own, names, columns, block_ids)
-                there = _move_some(spare.load, remote, names, columns, block_ids)
+                here = move_some(self._node.load, own, names, columns, block_ids)
+                there = move_some(spare.load, remote, names, columns, block_ids)
                 failed = tuple(sorted(here.failed + there.failed))
                 moved = Moved(here.object_count + there.object_count, failed)
         if moved.failed:
@@ -96,7 +94,7 @@ class Detour:
             if spare is None:
                 return moved
             # If its pool is full, a node stores on others.
-            again = _move_some(spare.store, moved.failed, names, columns, block_ids)
+            again = move_some(spare.store, moved.failed, names, columns, block_ids)
         return Moved(moved.object_count + again.object_count, again.failed)
 
     def set_regions(self, regions: Sequence[MemoryRegion]) -> None:
@@ -197,16 +195,3 @@ class Detour:
 
 _chance: Final = random.Random()
 """Not the module's own generator, which a seeded program shares."""
-
-
-def _move_some(
-    move: _Move,
-    indices: Sequence[int],
-    names: Sequence[str],
-    columns: GroupColumns,
-    block_ids: Int64Array,
-) -> Moved:
-    if not indices:
-        return Moved(0, ())
-    moved = move([names[index] for index in indices], columns, block_ids[list(indices)])
-    return Moved(moved.object_count, tuple(indices[at] for at in moved.failed))

@@ -15,6 +15,7 @@ How umbp works around problems of MORI 1.2.4:
 """
 
 import logging
+import math
 import os
 import secrets
 import socket
@@ -28,6 +29,7 @@ from umbp.backends.base import WorkerSite
 from umbp.backends.mori.client import MoriClient
 from umbp.backends.mori.library import READ_LEASE_VARIABLE, MoriLibrary, parse_read_lease_ms
 from umbp.backends.mori.master.address import PORT_MAX, MasterAddress, Presence, bind_error
+from umbp.backends.mori.master.checksums import NAME_PREFIX
 from umbp.backends.mori.master.options import SCRATCH_BYTES, DistributedOptions
 from umbp.backends.mori.master.rdma import usable_devices
 from umbp.backends.mori.pages import WASTE_MAX, choose_page_bytes, pages_of
@@ -39,7 +41,10 @@ logger = logging.getLogger(__name__)
 
 READ_LEASE_MS: Final = 5000
 """How long a load protects its objects from eviction, unless ``UMBP_DRAM_READ_LEASE_MS`` is set.
-This is longer than MORI's default, because umbp counts gets that take longer as failed."""
+This is longer than MORI's default, because a get that takes longer may fail its checksum."""
+
+CHECKSUM_ROOM_BYTES: Final = 64
+"""What each page gets for a checksum, so that no object needs another page. A whole cache line."""
 
 _GREETING_TIMEOUT_S: Final = 0.5
 _NAME_CHARS_MAX: Final = 200
@@ -47,7 +52,10 @@ _NAME_CHARS_MAX: Final = 200
 
 @attrs.frozen
 class NodePlan:
-    """Sizes of one node's pool, and of the buffer for objects from other nodes."""
+    """Sizes of one node's pool, and of the buffer for objects from other nodes.
+
+    They count only KV. Each page and the buffer take another ``CHECKSUM_ROOM_BYTES``.
+    """
 
     page_bytes: int
     page_count: int
@@ -62,7 +70,7 @@ class NodePlan:
 def plan_node(
     options: DistributedOptions, capacity_bytes: int, object_sizes: Sequence[int]
 ) -> NodePlan:
-    """Plans a pool for objects of these sizes. The pool takes at most ``capacity_bytes``."""
+    """Plans a pool for objects of these sizes. Its KV takes at most ``capacity_bytes``."""
     largest_bytes = max(object_sizes)
     page_bytes = options.page_size_bytes or choose_page_bytes(object_sizes)
     needed_bytes = pages_of(largest_bytes, page_bytes) * page_bytes
@@ -89,7 +97,9 @@ def plan_node(
             f"option ranged_scratch_bytes is {format_size(scratch_bytes)}, but a KV block of this "
             f"model takes {format_size(largest_bytes, round_up=True)}; set it to at least that"
         )
-    return NodePlan(page_bytes, capacity_bytes // page_bytes, scratch_bytes)
+    # Operators reserve huge pages for the capacity, and MORI takes all that it needs or none.
+    page_count = capacity_bytes // (page_bytes + CHECKSUM_ROOM_BYTES * options.use_hugepages)
+    return NodePlan(page_bytes, max(page_count, needed_bytes // page_bytes), scratch_bytes)
 
 
 def node_identity(role: str, instance: str) -> str:
@@ -104,12 +114,12 @@ def node_read_lease_ms() -> int:
 
 
 def owner_of_objects(options: DistributedOptions, instance: str) -> str:
-    """Returns the prefix for the names of an engine's objects. It is empty if engines use RDMA.
+    """Returns the prefix for the names of an engine's objects. All engines with RDMA share one.
 
     Without RDMA, engines cannot load each other's objects. So each engine has its own prefix: it
     finds only objects that it can load, and stores blocks even if other engines have stored them.
     """
-    return "" if options.io_engine_host else f"{instance}/"
+    return NAME_PREFIX if options.io_engine_host else f"{NAME_PREFIX}{instance}/"
 
 
 def peer_service_port(options: DistributedOptions, site: WorkerSite) -> int:
@@ -146,29 +156,31 @@ def join_as_node(
     site: WorkerSite,
     plan: NodePlan,
     identity: str,
-) -> MoriClient:
-    """Creates the client of a node with a pool."""
+) -> tuple[MoriClient, str]:
+    """Creates the client of a node with a pool. Also returns the address of its peer service."""
     config = _base_config(library, options, identity)
     dram = config.dram
-    dram.capacity_bytes = plan.capacity_bytes
+    page_bytes = plan.page_bytes + CHECKSUM_ROOM_BYTES
+    dram.capacity_bytes = plan.page_count * page_bytes
     dram.prefault = options.prefault
     dram.use_hugepages = options.use_hugepages
     if options.numa_node is not None:
         dram.numa_nodes = [options.numa_node]
     node = config.distributed
-    node.dram_page_size = plan.page_bytes
-    node.ranged_scratch_size = plan.scratch_bytes
+    node.dram_page_size = page_bytes
+    node.ranged_scratch_size = plan.scratch_bytes + CHECKSUM_ROOM_BYTES
     node.local_first = True
     # This affects only plain gets. A ranged get keeps a copy of objects from other nodes.
     node.cache_remote_fetches = False
-    node.peer_service_port = peer_service_port(options, site)
+    node.peer_service_port = port = peer_service_port(options, site)
     if options.io_engine_host:
         usable_devices()
         node.io_engine.host = options.io_engine_host
         if options.io_engine_port is not None:
             node.io_engine.port = _port_of_rank("io_engine_port", options.io_engine_port, site)
     config.distributed = node
-    return _join(library, options, config, owner_of_objects(options, site.instance))
+    client = _join(library, options, config, owner_of_objects(options, site.instance))
+    return client, f"127.0.0.1:{port}"
 
 
 def join_to_ask(library: MoriLibrary, options: DistributedOptions, instance: str) -> MoriClient:
@@ -188,7 +200,7 @@ def join_as_spare(
     config = _config_without_pool(library, options, identity)
     node = config.distributed
     node.master_config.master_address = relay_address
-    node.ranged_scratch_size = plan.scratch_bytes
+    node.ranged_scratch_size = plan.scratch_bytes + CHECKSUM_ROOM_BYTES
     node.ranged_locality_prefetch = False
     # No node connects to this client, so it needs no port that a firewall knows.
     node.io_engine.host = options.io_engine_host
@@ -250,7 +262,7 @@ def _client_of(
         library,
         config,
         put_retries=options.put_retries,
-        read_lease_ms=node_read_lease_ms(),
+        read_lease_ms=math.inf,  # The lease of another node is unknown, and checksums decide.
         master=str(options.master()),
         owner=owner,
     )

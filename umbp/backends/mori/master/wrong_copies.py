@@ -1,0 +1,109 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Removes objects that have failed their checksum, from this node and from all others.
+
+MORI keeps a copy of what it reads from another node, before umbp can check it. umbp removes that
+copy at once, usually before the master has heard of it. A worker cannot tell whether the source
+was wrong, too, so it then removes every copy. A node refuses that during a read lease, so the
+worker tries again, and neither loads nor refreshes the object meanwhile.
+"""
+
+import contextlib
+import logging
+import threading
+import time
+from collections.abc import Callable, Sequence
+from itertools import compress
+from typing import Final
+
+import attrs
+
+from umbp.backends.mori.master.places import locate
+from umbp.backends.mori.rpc import RpcChannel
+from umbp.errors import BackendUnavailable
+from umbp.failure_log import FailureLog
+
+logger = logging.getLogger(__name__)
+
+GIVE_UP_S: Final = 120.0
+"""How long a worker tries to remove an object. The next load that fails begins again."""
+
+
+@attrs.define
+class _Removal:
+    """``holders`` has the addresses of the nodes that may still have the object."""
+
+    give_up_s: float
+    holders: set[str]
+    knows_others: bool = False
+
+
+class WrongCopies:
+    """The objects that a worker still has to remove. Only one thread may call ``remove``.
+
+    Attributes:
+        own_address: The address of this node's peer service. Set it before the first load.
+        count: How many objects have failed their checksum.
+    """
+
+    def __init__(self, node_id: str, clock: Callable[[], float] = time.monotonic) -> None:
+        self.own_address = ""
+        self.count = 0
+        self._node_id = node_id
+        self._clock = clock
+        self._lock = threading.Lock()
+        self._open: dict[str, _Removal] = {}
+        self._log = FailureLog(logger, "MORI has returned wrong bytes", clock)
+
+    def __contains__(self, name: str) -> bool:
+        removal = self._open.get(name)
+        return removal is not None and self._clock() < removal.give_up_s
+
+    def add(self, names: Sequence[str]) -> None:
+        """Notes objects whose checksum was wrong, and removes this node's new copies of them."""
+        self._log.note(
+            f"{len(names)} objects do not match their checksums; vLLM computes this KV, and umbp "
+            "removes the objects"
+        )
+        gone = _evict(self.own_address, names)
+        now_s = self._clock()
+        with self._lock:
+            self.count += len(names)
+            self._forget_late(now_s)
+            for name in names:
+                here = set() if name in gone else {self.own_address}
+                self._open[name] = _Removal(now_s + GIVE_UP_S, here)
+
+    def remove(self, master: RpcChannel, exists: Callable[[Sequence[str]], list[bool]]) -> None:
+        """Asks each node to evict its copies. ``exists`` must not count as a use. May block."""
+        with self._lock:
+            self._forget_late(self._clock())
+            removals = dict(self._open)
+        if not removals:
+            return
+        left = dict(compress(removals.items(), exists(list(removals))))
+        names_at: dict[str, list[str]] = {}
+        for name, removal in left.items():
+            if not removal.knows_others:
+                # Only once, because the master counts this as a use.
+                others = locate(master, self._node_id, [name]).others
+                removal.holders.update(node.address for node in others)
+                removal.knows_others = True
+            for address in removal.holders:
+                names_at.setdefault(address, []).append(name)
+        for address, names in names_at.items():
+            for name in _evict(address, names):
+                left[name].holders.discard(address)
+        with self._lock:
+            for name, removal in removals.items():
+                if self._open.get(name) is removal and not (name in left and removal.holders):
+                    del self._open[name]
+
+    def _forget_late(self, now_s: float) -> None:
+        self._open = {name: one for name, one in self._open.items() if now_s < one.give_up_s}
+
+
+def _evict(address: str, names: Sequence[str]) -> set[str]:
+    """Returns the objects that a node has evicted. A node that does not answer evicts none."""
+    with contextlib.suppress(BackendUnavailable), contextlib.closing(RpcChannel(address)) as node:
+        return node.evict(names)
+    return set()
