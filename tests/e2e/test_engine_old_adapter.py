@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""An engine finds the KV that 0.8.0 stored for a LoRA adapter, which no worker has loaded yet."""
+"""An engine finds the KV that a release stored for a LoRA adapter, which no worker has loaded."""
 
 import json
 import shutil
@@ -37,11 +37,11 @@ def hashes_of_0_8(engine, asked):
     return set(request.block_hashes)
 
 
-@pytest.fixture(scope="module")
-def served(engines, tmp_path_factory):
-    """Sends the request of 0.8.0 to a new engine on its disk."""
+@pytest.fixture(scope="module", params=["0.8.0", "0.9.0"])
+def served(request, engines, tmp_path_factory):
+    """Sends the request of a release to a new engine on its disk."""
     folder = tmp_path_factory.mktemp("old")
-    shutil.unpack_archive(RELEASES / "0.8.0" / "adapter_disk.zip", folder)
+    shutil.unpack_archive(RELEASES / request.param / "adapter_disk.zip", folder)
     disk, asked = folder / "kv", json.loads((folder / "request.json").read_text())
     (old,) = disk.rglob("manifests/*.json")
     old_manifest, old_hashes = (
@@ -79,5 +79,5 @@ def test_the_blocks_of_an_adapter_have_the_same_hashes(served):
 
 def test_an_equal_engine_restores_them(served):
     if served.differs:
-        pytest.skip(f"the engine of 0.8.0 had another {' and '.join(served.differs)}")
+        pytest.skip(f"the old engine had another {' and '.join(served.differs)}")
     assert served.answer == (served.asked["answer"][0], full_blocks(len(served.asked["prompt"])))

@@ -94,6 +94,8 @@ SCOPES: Final = (
     (CI, "*", "e2e/test_demo.py::test_demo_restores_*"),
     (CI, "*", "e2e/test_served.py::*prefill_with_three_connectors*"),
     (REST, "*", "e2e/test_check.py"),
+    (REST, "*", "e2e/test_engine_old_adapter.py::*0.9.0*"),
+    (REST, "*", "e2e/test_engine_old_launchers.py::test_a_server_*"),
     (REST, "*", "e2e/test_demo.py"),
     (REST, "*", "e2e/test_kubernetes_manifest.py"),
     (REST, "*", "e2e/test_served*"),

@@ -12,7 +12,7 @@ from umbp.cli.main import main
 from umbp.connector.identity.namespace import digest
 
 
-@pytest.fixture(params=["0.6.0", "0.7.1", "0.8.0"])
+@pytest.fixture(params=["0.6.0", "0.7.1", "0.8.0", "0.9.0"])
 def release(request):
     return RELEASES / request.param
 
@@ -43,3 +43,30 @@ def test_the_command_names_the_model_of_an_old_disk(disk, report, capsys):
     assert main(["disk", disk]) == 0
     shown = " ".join(capsys.readouterr().out.split())
     assert f"dp0-rank0 model {report['namespace'][:12]} 2 1 64 KiB" in shown
+
+
+def test_a_disk_has_the_kv_of_each_way_to_start_an_engine(tmp_path):
+    shutil.unpack_archive(RELEASES / "0.9.0" / "launchers_disk.zip", tmp_path)
+    engines = json.loads((tmp_path / "engines.json").read_text())["engines"].values()
+    options = MemoryOptions(disk_path=str(tmp_path / "kv"), disk_capacity_bytes=1 << 30)
+    stored = {one.namespace.hex(): one for one in MemoryBackend.list_kv_on_disk(options, 0)}
+    assert len(stored) == len(engines) == 3
+    without_variables = set()
+    for engine in engines:
+        one = stored[engine["namespace"]]
+        variables = one.manifest["environment"] | engine["variables"]  # In place of their tags.
+        assert digest(one.manifest | {"environment": variables}) == one.namespace
+        assert (one.object_count, one.size_bytes) == (1, 64 << 10)
+        without_variables.add(digest(one.manifest | {"environment": {}}))
+    assert len(without_variables) == 1
+
+
+def test_the_disks_of_an_adapter_have_one_namespace_in_both_releases(tmp_path):
+    found = []
+    for release in ("0.8.0", "0.9.0"):
+        shutil.unpack_archive(RELEASES / release / "adapter_disk.zip", tmp_path / release)
+        path = tmp_path / release / "kv"
+        options = MemoryOptions(disk_path=str(path), disk_capacity_bytes=1 << 30)
+        (stored,) = MemoryBackend.list_kv_on_disk(options, 0)
+        found.append((stored.namespace, stored.object_count))
+    assert found == [(stored.namespace, 2)] * 2

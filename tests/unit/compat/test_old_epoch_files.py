@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Each namespace has the epoch that 0.8.0 read from the same two files.
+"""Each namespace has the epoch that an earlier release read from the same two files.
 
 An older epoch would bring back KV that a reset has dropped, and any other would lose all KV.
 """
@@ -13,8 +13,13 @@ from old_releases import RELEASES
 
 from umbp.backends.shared_epoch import SharedEpoch
 
-SAMPLES = RELEASES / "0.8.0" / "epoch_files"
-EPOCHS = json.loads((SAMPLES / "epochs.json").read_text())
+EPOCHS = {
+    f"{release}/epoch_files/{sample}": epochs
+    for release in ("0.8.0", "0.9.0")
+    for sample, epochs in json.loads(
+        (RELEASES / release / "epoch_files" / "epochs.json").read_text()
+    ).items()
+}
 each_sample = pytest.mark.parametrize("sample", EPOCHS)
 
 
@@ -31,7 +36,7 @@ def epochs(folder, namespaces):
 
 @pytest.fixture
 def folder(sample, tmp_path):
-    for file in (SAMPLES / sample).iterdir():
+    for file in (RELEASES / sample).iterdir():
         shutil.copyfile(file, tmp_path / file.name)
         (tmp_path / file.name).chmod(0o600)
     return tmp_path

@@ -16,7 +16,14 @@ def explain(capsys, status, *arguments):
 
 @pytest.mark.parametrize(
     ("release", "row_count"),
-    [("0.2.0", 254), ("0.3.0", 256), ("0.6.0", 255), ("0.7.1", 255), ("0.8.0", 265)],
+    [
+        ("0.2.0", 254),
+        ("0.3.0", 256),
+        ("0.6.0", 255),
+        ("0.7.1", 255),
+        ("0.8.0", 265),
+        ("0.9.0", 265),
+    ],
 )
 def test_manifests_of_both_formats_are_compared_in_every_field(capsys, release, row_count):
     first, second = (RELEASES / release / f"{kind}.manifest.json" for kind in ("memory", "disk"))
@@ -36,6 +43,7 @@ def test_manifests_of_both_formats_are_compared_in_every_field(capsys, release, 
         ("0.6.0", "cmpl-89edcb96f7ab800b-0-884db533"),
         ("0.7.1", "request-3-8c693b0b"),
         ("0.8.0", "request-3-963d51cd"),
+        ("0.9.0", "request-3-a47d9fcd"),
     ],
 )
 def test_a_lookup_log_gives_every_lookup_and_its_first_missing_block(capsys, release, third_id):
