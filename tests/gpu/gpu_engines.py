@@ -120,7 +120,7 @@ def on_a_gpu(
 def _has_module(name: str) -> bool:
     try:
         return importlib.util.find_spec(name) is not None
-    except ModuleNotFoundError:
+    except Exception:  # The search imports its packages, which fail in any way without a library.
         return False
 
 
