@@ -168,7 +168,9 @@ def draw_restores(record: Mapping[str, Any]) -> Figure:
             label=stage,
             error_kw={"elinewidth": 1},
         )
-        axes.bar_label(bars, fmt="%.1f", padding=3, fontsize=9)
+        # The line of the limit must not strike through a number.
+        cover = {"facecolor": "white", "edgecolor": "none", "pad": 0}
+        axes.bar_label(bars, fmt="%.1f", padding=3, fontsize=9, bbox=cover)
     if limits := limits_of(record["samples"], OURS):
         limit_ms = 1e3 * statistics.median(one.seconds for one in limits)
         axes.axvline(limit_ms, color="#333333", linestyle=":", label="limit of a restore")
@@ -197,7 +199,8 @@ def draw_throughput(cases: Mapping[str, Any]) -> Figure:
         axes.bar_label(bars, fmt="%.0f", padding=3, fontsize=9)
         axes.margins(x=0.08)
         axes.invert_yaxis()
-        axes.set_title(FULL_LOADS[case])
+        chats = cases[case]["load"]["conversations"]
+        axes.set_title(f"{chats} chats without pauses: {FULL_LOADS[case]}")
     panels[-1].set_xlabel("answer tokens a second at full load: median, with quartiles")
     return figure
 
@@ -245,7 +248,7 @@ def main() -> int:
     parser.add_argument(
         "--summary",
         type=Path,
-        default=RESULTS / "conversations_h200.json",
+        default=RESULTS / "serve_h200.json",
         help="the samples of benchmarks/serve --summary",
     )
     arguments = parser.parse_args()

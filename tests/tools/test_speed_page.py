@@ -1,0 +1,76 @@
+# SPDX-License-Identifier: Apache-2.0
+"""The tables in the README and in docs/speed.md have the figures of their samples."""
+
+import json
+from pathlib import Path
+
+import pytest
+
+from benchmarks.serve.figures import THROUGHPUT, median, values
+
+ROOT = Path(__file__).parents[2]
+HYBRID = "hybrid agent_shared"
+NAMES = {
+    "umbp memory": "umbp",
+    "SimpleCPUOffload": "`SimpleCPUOffloadConnector`",
+    "Offloading": "`OffloadingConnector`",
+    "none": "none",
+}
+
+
+@pytest.fixture(scope="module")
+def samples():
+    cases = json.loads((ROOT / "benchmarks/results/serve_h200.json").read_text())["cases"]
+    return {name: case["samples"] for name, case in cases.items()}
+
+
+def page(name):
+    return (ROOT / name).read_text(encoding="utf-8")
+
+
+def row(*cells):
+    return f"| {' | '.join(cells)} |\n"
+
+
+@pytest.mark.parametrize(
+    ("case", "figure", "digits"),
+    [
+        ("restore", "restored", 0),
+        ("chat", "TTFT p50", 0),
+        ("agent", "TTFT p50", 0),
+        ("agent", "TTFT p90", 0),
+        ("agent", "ITL mean", 1),
+        (HYBRID, "TTFT p50", 0),
+        (HYBRID, "TTFT p90", 0),
+    ],
+)
+def test_a_row_of_the_readme_has_its_medians_and_marks_the_best(samples, case, figure, digits):
+    found = {name: round(median(rounds, figure), digits) for name, rounds in samples[case].items()}
+    cells = {name: f"{value:.{digits}f} ms" for name, value in found.items()}
+    cells |= {name: f"**{cells[name]}**" for name in found if found[name] == min(found.values())}
+    columns = ("none", "SimpleCPUOffload", "Offloading", "umbp memory")
+    assert row(*(cells.get(name, "not measured") for name in columns)) in page("README.md")
+
+
+def cells_of(case, rounds):
+    if case == "restore":
+        return [f"{median(rounds, one):.1f}" for one in ("cold", "restored", "GPU hit")]
+    if case == "full":
+        rates = values(rounds, THROUGHPUT)
+        return [f"{one:,.0f}" for one in (median(rounds, THROUGHPUT), min(rates), max(rates))]
+    first = [f"{median(rounds, f'TTFT {one}'):.0f}" for one in ("p50", "mean", "p90")]
+    return first + [f"{median(rounds, f'ITL {one}'):.1f}" for one in ("mean", "p99")]
+
+
+def test_the_manual_has_every_engine_of_every_case(samples):
+    for case, engines in samples.items():
+        for name, rounds in engines.items():
+            assert row(NAMES[name], *cells_of(case, rounds)) in page("docs/speed.md"), case
+
+
+@pytest.mark.parametrize("case", ["agent", HYBRID])
+def test_the_manual_has_the_computed_tokens_of_every_round(samples, case):
+    for name, rounds in samples[case].items():
+        computed = (f"{one['prompt_tokens'] - one['cached_tokens']:,}" for one in rounds)
+        label = "umbp" if name == "umbp memory" else "both of vLLM's"
+        assert row(label, *computed) in page("docs/speed.md")
