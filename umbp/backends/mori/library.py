@@ -18,6 +18,7 @@ import attrs
 
 from umbp.backends.mori.install import preload_hip_cuda
 from umbp.backends.mori.machines import why_no_mori
+from umbp.backends.mori.variables import drop_workload_trace
 from umbp.errors import BackendError, BackendUnavailable
 from umbp.options import format_size
 
@@ -29,6 +30,10 @@ READ_LEASE_VARIABLE: Final = "UMBP_DRAM_READ_LEASE_MS"
 
 DEFAULT_READ_LEASE_MS: Final = 500
 """The default of ``UMBP_DRAM_READ_LEASE_MS`` in MORI 1.2.4."""
+
+MESSAGE_BYTES_VARIABLE: Final = "UMBP_GRPC_MAX_MESSAGE_BYTES"
+MESSAGE_BYTES: Final = 1 << 30
+"""The largest message to or from a master. MORI's 64 MiB do not hold a large pool's index."""
 
 _DISTRIBUTION: Final = "amd-mori>=1.2.4"
 _NEEDED_CALLS: Final = (
@@ -70,8 +75,10 @@ def load_mori(
     Also sets environment variables for MORI, and for the servers that this process starts.
     ``log_level`` overwrites ``MORI_UMBP_LOG_LEVEL``. ``default_read_lease_ms`` applies only if
     ``UMBP_DRAM_READ_LEASE_MS`` is not set. On CUDA, umbp turns off MORI's gather kernel, unless
-    ``UMBP_DRAM_GATHER_KERNEL`` is set.
+    ``UMBP_DRAM_GATHER_KERNEL`` is set. The limit of messages is a default, too.
     """
+    drop_workload_trace()
+    os.environ.setdefault(MESSAGE_BYTES_VARIABLE, str(MESSAGE_BYTES))
     if log_level is not None:
         os.environ[_LOG_LEVEL_VARIABLE] = log_level
     if default_read_lease_ms is not None:

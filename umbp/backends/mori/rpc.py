@@ -8,6 +8,7 @@ import functools
 from collections.abc import Sequence
 from typing import Any, Final, NamedTuple
 
+from umbp.backends.mori.library import MESSAGE_BYTES
 from umbp.errors import BackendUnavailable
 
 TIMEOUT_S: Final = 2.0
@@ -56,6 +57,14 @@ message_type {
 
 _DRAM_TIER: Final = 2
 
+_SETTINGS: Final = {
+    # gRPC has one proxy for names and one for addresses.
+    "grpc.enable_http_proxy": 0,
+    "grpc.address_http_proxy_enabled_addresses": "",
+    "grpc.max_receive_message_length": MESSAGE_BYTES,
+    "grpc.max_reconnect_backoff_ms": 2000,
+}
+
 
 class Node(NamedTuple):
     """The identity of a node, and the address of its peer service."""
@@ -76,8 +85,7 @@ class RpcChannel:
             raise BackendUnavailable(f"{error}: pip install grpcio protobuf") from error
         self._address = address
         self._failure: type[Exception] = grpc.RpcError
-        settings = {"grpc.enable_http_proxy": 0, "grpc.max_reconnect_backoff_ms": 2000}
-        self._channel = grpc.insecure_channel(address, tuple(settings.items()))
+        self._channel = grpc.insecure_channel(address, tuple(_SETTINGS.items()))
 
     def release(self, client_id: str) -> None:
         """Makes a standalone server unmap all memory of a client."""

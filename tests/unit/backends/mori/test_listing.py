@@ -17,8 +17,8 @@ class Master:
     def __init__(self):
         self.knows_node = self.lists_objects = self.keeps_marks = self.hears_node = True
         self.has_mark = self.is_silent = self.owes_index = False
-        self.removals = 0
-        self.listing = Listing(self, "me", self.heartbeat)
+        self.removals = self.now_s = 0
+        self.listing = Listing(self, "me", self.heartbeat, lambda: self.now_s)
 
     def expire(self):
         self.lists_objects = self.has_mark = False
@@ -70,6 +70,20 @@ def test_a_node_that_reconnects_late_is_listed_then(master):
     master.hears_node = True
     master.check(1)
     assert master.lists_objects
+
+
+@pytest.mark.parametrize(("gap_s", "removals"), [(2, 1), (30, 2)])
+def test_a_node_that_joins_between_two_checks_stays_unless_it_may_have_expired(
+    master, gap_s, removals
+):
+    master.check()
+    master.expire()
+    master.hears_node = False
+    master.check()
+    master.knows_node = master.owes_index = master.hears_node = True
+    master.now_s += gap_s
+    master.check()
+    assert (master.lists_objects, master.removals) == (True, removals)
 
 
 @pytest.mark.parametrize("state", [{}, {"is_silent": True}, {"keeps_marks": False}], ids=str)

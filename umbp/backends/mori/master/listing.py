@@ -11,6 +11,7 @@ mark together with the node's objects, but never evicts it.
 
 import contextlib
 import logging
+import math
 import time
 from collections.abc import Callable
 from typing import Final
@@ -21,19 +22,29 @@ from umbp.errors import BackendUnavailable
 logger = logging.getLogger(__name__)
 
 _JOIN_WAITS_S: Final = (0.01, 0.04, 0.15, 0.3)
-"""Pauses in which the node can join again. If it is slower, the next check starts over."""
+"""Pauses in which the node can join again. If it is slower, the next checks wait for it."""
+
+_GAP_MAX_S: Final = 10.0
+"""After a longer gap between two checks, the node may have joined and been dropped again."""
 
 
 class Listing:
     """A node's entry at the master. ``send_heartbeat`` must not block."""
 
     def __init__(
-        self, master: RpcChannel, node_id: str, send_heartbeat: Callable[[], None]
+        self,
+        master: RpcChannel,
+        node_id: str,
+        send_heartbeat: Callable[[], None],
+        clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self._master = master
         self._node_id = node_id
         self._send_heartbeat = send_heartbeat
+        self._clock = clock
         self._has_seen_mark = False
+        self._unknown_s = -math.inf
+        """When the master was last seen without the node's name."""
 
     def check(self) -> None:
         """Makes the node report all its objects if the master has lost them."""
@@ -49,11 +60,17 @@ class Listing:
         return self._master.is_marked(self._node_id)
 
     def _join_again(self) -> None:
-        self._master.unregister(self._node_id)
+        # A node that is busy with a large index joins late. To remove its name again would make
+        # the master refuse each index that it sends.
+        if self._clock() - self._unknown_s > _GAP_MAX_S:
+            self._master.unregister(self._node_id)
         for wait_s in _JOIN_WAITS_S:
             self._send_heartbeat()
             time.sleep(wait_s)
+            asked_s = self._clock()
             if self._mark():
+                self._unknown_s = -math.inf
                 self._send_heartbeat()  # The heartbeat after the join has the index.
                 logger.warning("the master had forgotten this worker's KV; it is listed again")
                 return
+            self._unknown_s = asked_s

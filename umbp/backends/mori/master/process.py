@@ -21,6 +21,7 @@ import attrs
 from umbp.backends.mori.child_process import ChildProcess, add_library_directories
 from umbp.backends.mori.library import load_mori, runtime_directories, server_binary
 from umbp.backends.mori.master.address import MasterAddress, bind_error
+from umbp.backends.mori.variables import program_environment
 from umbp.errors import ConfigError
 
 DEFAULT_HEARTBEAT_TTL_S: Final = 10
@@ -74,16 +75,16 @@ def check_master_settings(settings: MasterSettings) -> None:
 def master_environment(
     settings: MasterSettings, inherited: Mapping[str, str], library_directories: list[str]
 ) -> dict[str, str]:
-    """Returns the environment for a master: a copy of ``inherited`` with the master's settings."""
-    result = dict(inherited)
-    add_library_directories(result, library_directories)
-    result["UMBP_ROUTE_PUT_NODE_AFFINITY"] = "local"
+    """Returns the environment for a master: its settings, and the safe part of ``inherited``."""
+    result = {"UMBP_ROUTE_PUT_NODE_AFFINITY": "local"}
     result["UMBP_HEARTBEAT_TTL_SEC"] = str(settings.heartbeat_ttl_s)
     result["UMBP_MAX_MISSED_HEARTBEATS"] = str(settings.missed_heartbeats)
     result["UMBP_REAPER_INTERVAL_SEC"] = str(max(1, settings.heartbeat_ttl_s // 2))
     result["UMBP_EVICTION_CHECK_INTERVAL_SEC"] = str(settings.eviction_interval_s)
     if settings.log_level is not None:
         result["MORI_UMBP_LOG_LEVEL"] = settings.log_level
+    result = program_environment(inherited, result, what="the master")
+    add_library_directories(result, library_directories)
     return result
 
 

@@ -7,7 +7,7 @@ How umbp works around problems of MORI 1.2.4:
   no objects. Before umbp starts a server, it locks the address and checks that no server listens.
 * A server leaves its socket files when it ends. umbp removes these files before it starts a server,
   and after it stops a server.
-* Environment variables that name a master turn a server into a node. umbp removes these variables.
+* Environment variables change a server, even against its settings. umbp passes on only a few.
 """
 
 import contextlib
@@ -40,20 +40,13 @@ from umbp.backends.mori.library import (
 )
 from umbp.backends.mori.server import facts
 from umbp.backends.mori.server.address import ServerAddress, how_to_start
+from umbp.backends.mori.variables import program_environment
 from umbp.errors import BackendUnavailable, ConfigError
 from umbp.options import format_size
 from umbp.timeouts import wait_until_solved
 
 _BINARY: Final = "umbp_standalone_server"
 _CAPACITY_BYTES_MIN: Final = 64 << 10
-_LEFT_OUT: Final = (
-    "UMBP_IO_ENGINE_HOST",
-    "UMBP_MASTER_ADDRESS",
-    "UMBP_NODE_ADDRESS",
-    "UMBP_NODE_ID",
-    # For the stand-in HIP runtime (native/hip_host). A server's own memory is not device memory.
-    "UMBP_HIP_HOST_REMAP",
-)
 
 
 @attrs.frozen(kw_only=True)
@@ -101,10 +94,8 @@ def check_settings(settings: ServerSettings) -> None:
 def server_environment(
     settings: ServerSettings, inherited: Mapping[str, str], library_directories: list[str]
 ) -> dict[str, str]:
-    """Returns the environment for a server: a copy of ``inherited`` with the server's settings."""
-    result = {name: value for name, value in inherited.items() if name not in _LEFT_OUT}
-    add_library_directories(result, library_directories)
-    result["UMBP_DRAM_CAPACITY"] = str(settings.capacity_bytes)
+    """Returns the environment for a server: its settings, and the safe part of ``inherited``."""
+    result = {"UMBP_DRAM_CAPACITY": str(settings.capacity_bytes)}
     result["UMBP_DRAM_HIGH_WM"] = str(settings.high_watermark)
     result["UMBP_DRAM_LOW_WM"] = str(settings.low_watermark)
     result["UMBP_DRAM_PREFAULT"] = "1" if settings.prefault else "0"
@@ -114,6 +105,8 @@ def server_environment(
         result["UMBP_EMBEDDED_DRAM_PAGE_SIZE"] = str(settings.page_size_bytes)
     if settings.log_level is not None:
         result["MORI_UMBP_LOG_LEVEL"] = settings.log_level
+    result = program_environment(inherited, result, what="the server")
+    add_library_directories(result, library_directories)
     return result
 
 
