@@ -50,6 +50,7 @@ LAYER_COPIES: Final = "tests/unit/backends/copying/test_device_layers.py"
 DEVICE_COPIES: Final = "tests/unit/backends/copying/test_device_streams.py"
 WORKER_STREAMS: Final = "tests/unit/connector/test_worker_streams.py"
 DETOUR: Final = "tests/unit/backends/mori/test_detour.py"
+CHECKED: Final = "tests/unit/backends/mori/test_checked_transfers.py"
 BOUNCED: Final = "tests/unit/backends/mori/test_bounced_transfers.py"
 
 
@@ -2319,5 +2320,33 @@ MUTANTS: Final = (
         "self._has_seen_mark = self._mark()",
         "self._has_seen_mark = self._mark() or True",
         ("tests/unit/backends/mori/test_listing.py",),
+    ),
+    Mutant(
+        "a checksum leaves out the key",
+        "umbp/backends/mori/master/checksums.py",
+        "xxhash.xxh3_128(name.encode())",
+        "xxhash.xxh3_128()",
+        (f"{CHECKED}::test_only_checked_bytes_reach_a_gpu",),
+    ),
+    Mutant(
+        "a load with a wrong checksum counts",
+        "umbp/backends/mori/master/checksums.py",
+        "right = arrived - wrong",
+        "right = arrived",
+        (f"{CHECKED}::test_only_checked_bytes_reach_a_gpu",),
+    ),
+    Mutant(
+        "MORI copies a node's objects to the GPU, unchecked",
+        "umbp/backends/mori/master/checksums.py",
+        "reaches_device=False",
+        "reaches_device=True",
+        (f"{CHECKED}::test_only_checked_bytes_reach_a_gpu",),
+    ),
+    Mutant(
+        "a wrong object stays on other nodes",
+        "umbp/backends/mori/master/wrong_copies.py",
+        "removal.holders.update(node.address for node in others)",
+        "removal.holders.update(node.address for node in others[:1])",
+        (f"{CHECKED}::test_each_copy_goes_when_its_lease_ends_and_the_master_is_asked_once",),
     ),
 )

@@ -102,6 +102,13 @@ def test_pages_and_scratch_memory_follow_from_the_objects(
         plan_node(chosen, 60 * KIB, [40 * KIB])
 
 
+def test_checksums_fit_into_the_huge_pages_that_are_reserved_for_the_capacity() -> None:
+    plan = plan_node(options(use_hugepages=True), 1 << 30, [2 << 20])
+    assert plan.page_count == 511
+    assert plan_node(options(), 1 << 30, [2 << 20]).page_count == 512
+    assert plan_node(options(use_hugepages=True), 2 << 20, [2 << 20]).page_count == 1
+
+
 def test_ports_follow_the_physical_device_and_on_a_cpu_the_rank() -> None:
     with socket.socket() as free:
         free.bind(("", 0))

@@ -37,6 +37,14 @@ def locate(master: RpcChannel, node_id: str, names: Sequence[str]) -> Places:
     return Places(is_own, is_remote, frozenset(others))
 
 
+def other_holders(master: RpcChannel, node_id: str, name: str) -> list[Node]:
+    """Returns every other node that has an object, even if this node has it, too. This is a use."""
+    others: list[Node] = []
+    while node := master.route(node_id, [name], [node_id, *(one.id for one in others)])[0]:
+        others.append(node)
+    return others
+
+
 def living_holders(master: RpcChannel, node_id: str, name: str) -> frozenset[Node]:
     """Returns the nodes that a get of an object may go to, if each of them answers and has it.
 

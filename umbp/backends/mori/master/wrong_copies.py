@@ -17,7 +17,7 @@ from typing import Final
 
 import attrs
 
-from umbp.backends.mori.master.places import locate
+from umbp.backends.mori.master.places import other_holders
 from umbp.backends.mori.rpc import RpcChannel
 from umbp.errors import BackendUnavailable
 from umbp.failure_log import FailureLog
@@ -85,7 +85,7 @@ class WrongCopies:
         for name, removal in left.items():
             if not removal.knows_others:
                 # Only once, because the master counts this as a use.
-                others = locate(master, self._node_id, [name]).others
+                others = other_holders(master, self._node_id, name)
                 removal.holders.update(node.address for node in others)
                 removal.knows_others = True
             for address in removal.holders:
