@@ -10,6 +10,8 @@ from pathlib import Path
 from typing import Any, Final
 
 import attrs
+import damaged_objects
+import engine_worker
 import pytest
 from engine import EngineSettings, full_blocks, prompt
 from engine_process import EngineProcess, Engines
@@ -17,6 +19,7 @@ from hybrids import QWEN
 from masters import Master
 from waiting import until
 
+from umbp.connector.reports import WorkerReports
 from umbp.sim.releases import vllm_is_before
 
 pytestmark = pytest.mark.mori
@@ -88,6 +91,58 @@ def test_a_reset_concerns_the_engine_that_was_told(first: EngineProcess) -> None
     again = first.answer(tokens)
     assert (again.external_tokens, again.tokens) == (0, cold.tokens)
     _until_restored(first, tokens, cold.tokens, full_blocks(205))
+
+
+def _note_stored_keys(_worker):
+    pool = engine_worker.worker_pool()
+    pool.stored_keys = []
+
+    def note_and_store(job):
+        pool.stored_keys += job.parts[0].keys
+        type(pool).store(pool, job)
+
+    pool.store = note_and_store
+
+
+def _damage_stored_keys(_worker, change):
+    pool = engine_worker.worker_pool()
+    del pool.store
+    damaged_objects.rewrite(pool, pool.stored_keys[2:4], change)
+
+
+def _reported_failures(_worker):
+    reports = WorkerReports(engine_worker._connector().worker_side, "distributed", "p2p")
+    return reports.take().data["distributed"]["counters"].get("checksum_failures", 0)
+
+
+def _quarantined(engine):
+    core = engine.scheduler.connector.scheduler_side.core
+    return core.quarantine.count(core.now_s)
+
+
+@pytest.mark.parametrize(
+    ("change", "wrong", "seed"),
+    [(damaged_objects.one_bit, 1, 917), (damaged_objects.swapped, 2, 918)],
+)
+def test_a_changed_object_costs_no_answer(first: EngineProcess, change, wrong, seed) -> None:
+    tokens = prompt(205, seed=seed)
+    first.workers(_note_stored_keys)
+    cold = first.answer(tokens)
+    first.settle()
+    first.workers(_damage_stored_keys, change)
+    before = first.counters()
+    (failures,), quarantined = first.workers(_reported_failures), first.run(_quarantined)
+
+    def fails_to_load():
+        assert first.reset_local()
+        assert first.answer(tokens).tokens == cold.tokens
+        return first.counters()["loads_failed"] > before["loads_failed"]
+
+    until(fails_to_load)
+    assert "MORI has returned wrong bytes" in first.log()
+    assert first.workers(_reported_failures) == [failures + wrong]
+    assert first.run(_quarantined) == quarantined + wrong
+    assert first.unrest() == []
 
 
 def test_a_stopped_master_costs_no_answer(first: EngineProcess, master: Master) -> None:

@@ -99,6 +99,9 @@ SCOPES: Final = (
     (REST, "*", "e2e/test_demo.py"),
     (REST, "*", "e2e/test_kubernetes_manifest.py"),
     (REST, "*", "e2e/test_served*"),
+    # These wait for MORI's 30 s.
+    (REST, "*", "distributed/test_checksums.py::test_a_paused_writer_*"),
+    (REST, "*", "standalone/test_standalone_stalls.py::*[[]long]"),
     # Long runs of the tools and the benchmarks.
     (REST, "*", "e2e/test_engine_size*"),
     (REST, "*", "faults/*"),
