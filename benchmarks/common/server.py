@@ -1,6 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Starts MORI's server for a benchmark of backend ``standalone``."""
+"""Starts MORI's server or master for a benchmark of backend ``standalone`` or ``distributed``."""
 
+import socket
 import tempfile
 import time
 from collections.abc import Iterator
@@ -8,6 +9,8 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from umbp.backends.mori.library import DEFAULT_READ_LEASE_MS
+from umbp.backends.mori.master.address import MasterAddress
+from umbp.backends.mori.master.process import MasterSettings, start_master
 from umbp.backends.mori.server.address import parse_address
 from umbp.backends.mori.server.process import (
     ServerProcess,
@@ -35,3 +38,17 @@ def standalone_server(capacity_bytes: int) -> Iterator[dict[str, str]]:
                 yield {"address": str(address)}
             finally:
                 server.stop()
+
+
+@contextmanager
+def local_master() -> Iterator[dict[str, str | bool]]:
+    """Runs a master, and yields the backend options with which a node joins it."""
+    with socket.create_server(("127.0.0.1", 0)) as own, socket.create_server(("", 0)) as metrics:
+        address = MasterAddress(*own.getsockname())
+        settings = MasterSettings(address=address, metrics_port=metrics.getsockname()[1])
+    with tempfile.TemporaryDirectory(prefix="umbp-benchmark-") as folder:
+        master = start_master(settings, Path(folder) / "master.log")
+        try:
+            yield {"master_address": str(address), "trust_network": True}
+        finally:
+            master.stop()

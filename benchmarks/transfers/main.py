@@ -25,7 +25,7 @@ from rich.table import Table
 
 from benchmarks.common.measure import origin
 from benchmarks.common.results import note, save
-from benchmarks.common.server import standalone_server
+from benchmarks.common.server import local_master, standalone_server
 from umbp.backends.base import (
     KVMemory,
     MemoryRegion,
@@ -117,6 +117,9 @@ class Rig:
         sized: dict[str, Any] = {"capacity_bytes": capacity}
         if backend_name == "standalone":
             sized = self._server.enter_context(standalone_server(capacity))
+        elif backend_name == "distributed":
+            # Its master evicts too slowly, so this pool holds all rounds.
+            sized = {"capacity_bytes": 3 * capacity, **self._server.enter_context(local_master())}
         options = backend.options_type(**sized)
         index = self._device.index
         site = WorkerSite(
