@@ -44,6 +44,7 @@ from umbp.backends.mori.library import MoriLibrary, load_mori
 from umbp.backends.mori.lookup import MoriLookup
 from umbp.backends.mori.master.checksums import CheckedClient, open_checked_transfers
 from umbp.backends.mori.master.detour import Detour
+from umbp.backends.mori.master.index_size import allow_for_index
 from umbp.backends.mori.master.link import MasterLink
 from umbp.backends.mori.master.listing import Listing
 from umbp.backends.mori.master.node import (
@@ -142,6 +143,8 @@ class DistributedPool(ClientPool):
     def _open_client(self, object_sizes: Sequence[int]) -> MoriClient:
         plan = plan_node(self._options, self._capacity_bytes, object_sizes)
         self._capacity_bytes = plan.capacity_bytes
+        owner = owner_of_objects(self._options, self._site.instance)
+        allow_for_index(plan.page_count, plan.page_bytes, object_sizes, owner)
         client, self._wrong.own_address = join_as_node(
             self._library, self._options, self._site, plan, self._identity
         )

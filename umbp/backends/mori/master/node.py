@@ -33,6 +33,7 @@ from umbp.backends.mori.master.checksums import NAME_PREFIX
 from umbp.backends.mori.master.options import SCRATCH_BYTES, DistributedOptions
 from umbp.backends.mori.master.rdma import usable_devices
 from umbp.backends.mori.pages import WASTE_MAX, choose_page_bytes, pages_of
+from umbp.backends.mori.proxy import bypass_proxy
 from umbp.errors import ConfigError
 from umbp.options import format_size
 from umbp.timeouts import wait_until_solved
@@ -233,6 +234,7 @@ def _base_config(library: MoriLibrary, options: DistributedOptions, identity: st
     node.master_config.master_address = str(options.master())
     node.master_config.node_id = identity
     node.master_config.node_address = options.node_address or options.master().address_towards()
+    bypass_proxy(options.master().host, node.master_config.node_address)
     config.distributed = node
     return config
 
