@@ -100,6 +100,8 @@ class WorkerParts:
                 path=self._config.socket_of(self._keyspace, self._rank),
                 contains_is_local=self._config.backend.contains_is_local,
             )
+        if memory.regions[0].device_type == "cpu":
+            _allow_amx()
         make_fence = _fence_maker(memory.regions[0].device_type)
         is_ordered = frees_wait_for_steps(self._vllm_config, kv_cache_config)
         engine = self._config.options, self._vllm_config, kv_cache_config
@@ -243,6 +245,15 @@ class WorkerParts:
         if self._side is not None and not self._side.open_jobs:
             self._side.layers = None  # It keeps the pool's memory allocated.
         self._pool.close(timeout_s)
+
+
+def _allow_amx() -> None:
+    """Asks Linux to let this process use AMX. Does nothing on a CPU without it.
+
+    vLLM's attention uses AMX without asking, and only the other kernels of a long step ask. After
+    a restore, the first step may be short, and Linux would end the worker for that instruction.
+    """
+    torch.cpu._init_amx()
 
 
 def _fence_maker(device_type: str) -> Callable[[], Callable[[], None]] | None:
