@@ -16,7 +16,12 @@ from typing import TYPE_CHECKING, Any
 from umbp.connector.advice import Launch, log_advice
 from umbp.connector.vllm_compat import check_each_engine_config
 from umbp.connector.vllm_compat.embeddings import keep_choice_of_embeddings
-from umbp.connector.vllm_compat.engine import has_rust_frontend, is_server, spans_nodes
+from umbp.connector.vllm_compat.engine import (
+    has_rust_frontend,
+    is_server,
+    keeps_request_ids,
+    spans_nodes,
+)
 from umbp.connector.vllm_compat.listed import CONNECTOR, OLD_CONNECTOR, listed_connectors
 from umbp.connector.vllm_compat.nodes import before_kv_caches, promise_fingerprints
 from umbp.connector.vllm_compat.prompt_ids import guard_chat_template
@@ -105,6 +110,7 @@ def _check_arguments(engine_args: Any) -> None:
             has_shutdown_timeout=bool(engine_args.shutdown_timeout),
             logs_stats=not engine_args.disable_log_stats,
             has_rust_frontend=has_rust_frontend(),
+            keeps_request_ids=keeps_request_ids(),
         )
     )
 

@@ -16,7 +16,16 @@ from umbp.doctor.probe import SCHEDULER
 _WITHOUT_UMBP: Final = "offloading flag"
 """After this warning, the engine restores nothing, so the doctor fails."""
 
-SUBJECTS: Final = (_WITHOUT_UMBP, "shutdown", "metrics", "frontend", "MultiConnector", "scheduler")
+_KEEPS_IDS: Final = "VLLM_DISABLE_REQUEST_ID_RANDOMIZATION"
+SUBJECTS: Final = (
+    _WITHOUT_UMBP,
+    "shutdown",
+    "metrics",
+    "frontend",
+    "request ids",
+    "MultiConnector",
+    "scheduler",
+)
 """The subjects of those rules for which the doctor has no check of its own."""
 
 
@@ -45,6 +54,7 @@ def _launch(host: Host, plan: EnginePlan) -> Launch:
         has_shutdown_timeout=_number(flags.get("shutdown-timeout")) > 0,
         logs_stats=flags.get("disable-log-stats") is not True,
         has_rust_frontend=_number(host.environment.get("VLLM_USE_RUST_FRONTEND")) > 0,
+        keeps_request_ids=_number(host.environment.get(_KEEPS_IDS)) > 0,
         hash_algorithm=plan.hash_algorithm,
         failure_policy="recompute" if keeps_policy else plan.failure_policy,
         has_foreign_scheduler=bool(

@@ -232,6 +232,8 @@ WARNINGS = [
     (umbp(), {"disable-log-stats": False}, {"VLLM_USE_RUST_FRONTEND": "0"}, []),
     (umbp(), {"disable_log_stats": True}, {}, ["metrics"]),
     (umbp(), {}, {"VLLM_USE_RUST_FRONTEND": "1"}, ["frontend"]),
+    (umbp(), {}, {"VLLM_DISABLE_REQUEST_ID_RANDOMIZATION": "0"}, []),
+    (umbp(), {}, {"VLLM_DISABLE_REQUEST_ID_RANDOMIZATION": "1"}, ["request ids"]),
     (umbp() | {"kv_role": "kv_producer"}, {}, {}, ["kv_role"]),
     (umbp(), {"prefix-caching-hash-algo": "xxhash"}, {}, []),
     (disk("~/new"), GRACE | {"prefix-caching-hash-algo": "xxhash"}, {}, ["block hashes"]),
