@@ -85,6 +85,7 @@ class Pool:
         self.num_gpu_blocks = count + 1
         self.blocks = [Block(at, ref_cnt=not at) for at in range(count + 1)]
         self.cached_block_hashes_by_block = {}
+        self.metrics_collector = None
 
     def get_num_free_blocks(self):
         return sum(not block.ref_cnt for block in self.blocks)

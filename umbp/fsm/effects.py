@@ -347,8 +347,17 @@ def close_lease(_core: "Core", request: RequestContext, _: events.LeaseClosed) -
     request.open_leases -= 1
 
 
-def finish_request(core: "Core", request: RequestContext, _: Any) -> None:
+def finish_request(core: "Core", request: RequestContext, event: events.RequestFinished) -> None:
     """Drops the request. Open transfers keep its context alive."""
+    if event.source is not None:
+        for lease in core.leases.values():
+            if lease.refill_source is request.source:
+                lease.refill_source = event.source
+        request.source, request.adapter = event.source, None
+    _drop_request(core, request)
+
+
+def _drop_request(core: "Core", request: RequestContext) -> None:
     _drop_question(core, request)
     if request.load is not None:
         request.load.is_orphan = True
@@ -358,9 +367,9 @@ def finish_request(core: "Core", request: RequestContext, _: Any) -> None:
     del core.requests[request.request_id]
 
 
-def forget_request(core: "Core", request: RequestContext, event: events.Forgotten) -> None:
+def forget_request(core: "Core", request: RequestContext, _: events.Forgotten) -> None:
     """Drops a request whose end the engine never reported."""
-    finish_request(core, request, event)
+    _drop_request(core, request)
     core.counters.requests_forgotten += 1
 
 

@@ -262,9 +262,13 @@ class Preempted:
 
 @value(eq=False)
 class RequestFinished:
-    """The engine has finished or aborted a request."""
+    """The engine has finished or aborted a request.
+
+    ``source`` takes the place of the engine's object, whose images must not stay in memory.
+    """
 
     request_id: str
+    source: Any = None
 
 
 @value(eq=False)

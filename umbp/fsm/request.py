@@ -111,7 +111,7 @@ class RequestContext(Timed):
     """
 
     request_id: str
-    source: Any  # The engine's request object. The core does not read it.
+    source: Any  # The engine's request object, or a small copy after its end. Never read here.
     generation: int  # Unique id of this life.
     epoch: int  # All keys of this life contain it.
     adapter: Any = None  # The reading of its LoRA adapter. The core does not look into it.

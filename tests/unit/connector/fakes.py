@@ -24,7 +24,7 @@ def block_hash(index: int) -> bytes:
     return index.to_bytes(32, "big")
 
 
-@attrs.define(eq=False)
+@attrs.define(eq=False, slots=False)
 class FakeRequest:
     """vLLM's ``Request``."""
 
@@ -39,6 +39,8 @@ class FakeRequest:
     kv_transfer_params: dict[str, Any] | None = None
     lora_request: Any = None
     cache_salt: str | None = None
+    mm_features: Sequence[Any] = ()
+    prompt_embeds: Any = None
     status: Any = attrs.field(factory=lambda: types.SimpleNamespace(name="WAITING"))
 
     @classmethod
@@ -73,6 +75,7 @@ class FakePool:
         self.blocks[0].is_null = True
         self.blocks[0].ref_cnt = 1
         self.cached_block_hashes_by_block: dict[int, set[bytes]] = {}
+        self.metrics_collector = None
         self.freed: list[int] = []
         self.cached: dict[bytes, list[int]] = {}
 

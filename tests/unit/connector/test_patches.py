@@ -26,6 +26,7 @@ NO_PATCHES = {
     "connector/plugin.py": "filename propagate kv_transfer_config",
     "connector/reporting/kv_events.py": "medium kv_cache_spec_kind kv_cache_spec_sliding_window",
     "connector/vllm_compat/embeddings.py": "__dict__",
+    "connector/vllm_compat/ended.py": "__dict__",
     "connector/vllm_compat/lora.py": "lora_path",
     "sim/": "async_scheduling cache_config decode_context_parallel_size failed_recving "
     "finished_recving finished_sending invalid_block_ids kv_cache_groups kv_connector_worker_meta "

@@ -9,6 +9,7 @@ from vllm.v1.core.kv_cache_utils import make_block_hash_with_group_id
 from umbp.connector.kv.groups import GroupRules
 from umbp.connector.scheduler.views import Block, BlockPool, Request
 from umbp.connector.vllm_compat import can_insert_free_blocks, insert_free_blocks
+from umbp.connector.vllm_compat.free_queue import add_references
 from umbp.connector.vllm_compat.scheduler import evict_hashes
 from umbp.fsm import TransferLease
 
@@ -46,8 +47,13 @@ class BlockPins:
         if self._tables is not None:
             self._tables[request] = table
 
+    def hand_over(self, request: Request, ended: Request) -> None:
+        """Keeps these lists for the copy that takes the place of a request at its end."""
+        if self._tables and (table := self._tables.pop(request, None)):
+            self._tables[ended] = table
+
     def pin(self, lease: TransferLease) -> None:
-        self._pool.touch(self._blocks(lease))
+        add_references(self._pool, self._blocks(lease))
 
     def release(self, lease: TransferLease) -> None:
         """Drops a reference from each block of a lease, and keeps vLLM's order of eviction.

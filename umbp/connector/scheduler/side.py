@@ -38,6 +38,7 @@ from umbp.connector.scheduler.resets import Resets
 from umbp.connector.scheduler.reuse import GpuReuse
 from umbp.connector.scheduler.stores import StorePlanner
 from umbp.connector.scheduler.views import BlockPool, BlockTable, Pause, Request, StateOffer, Step
+from umbp.connector.vllm_compat.ended import ended_copy
 from umbp.connector.vllm_compat.local_hits import LocalHits
 from umbp.connector.vllm_compat.scheduler import VllmScheduler
 from umbp.errors import UsageError
@@ -159,7 +160,7 @@ class SchedulerSide:
             pool_blocks=self._exclusive_blocks,
             clock=self._clock,
         )
-        self._rules, self._pins = rules, BlockPins(block_pool)
+        self._rules, self._block_pool, self._pins = rules, block_pool, BlockPins(block_pool)
         self._options = attrs.evolve(self._options, keeps_answer=self._prefixes.keeps_answer)
         self._driver = CoreDriver(
             core,
@@ -293,7 +294,10 @@ class SchedulerSide:
             for event in self._planner.filled_at_end(context, block_ids):
                 self._driver.give(event)
         self._prefixes.finished(context, block_ids)
-        self._driver.give(RequestFinished(request.request_id))
+        sizes = {self._rules.hash_tokens, *(group.block_tokens for group in self._rules.groups)}
+        ended = ended_copy(context.source, self._block_pool, sizes)
+        self._pins.hand_over(context.source, ended)
+        self._driver.give(RequestFinished(request.request_id, ended))
         self._dry_watch.look(self.core.counters)
 
     def begin_planning(self) -> None:

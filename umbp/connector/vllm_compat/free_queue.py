@@ -1,16 +1,30 @@
 # SPDX-License-Identifier: Apache-2.0
 """vLLM's queue of free blocks.
 
-vLLM can return blocks only to the ends of the queue. umbp returns some in between.
+vLLM can return blocks only to the ends of the queue. umbp returns some in between, and takes
+some out without a hit.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
 _QUEUE_FIELDS: Final = frozenset(
     # ``_cached_head`` exists since 0.35.
     {"num_free_blocks", "fake_free_list_head", "fake_free_list_tail", "_cached_head"}
 )
+
+
+def add_references(block_pool: Any, blocks: Sequence[Any]) -> None:
+    """Adds a reference to each block, but no reuse to vLLM's ``--kv-cache-metrics``."""
+    collector = block_pool.metrics_collector
+    if collector is None:
+        block_pool.touch(blocks)
+        return
+    try:
+        block_pool.metrics_collector = None
+        block_pool.touch(blocks)
+    finally:
+        block_pool.metrics_collector = collector
 
 
 def insert_free_blocks(queue: Any, blocks: Iterable[Any], successor: Any) -> None:
