@@ -18,7 +18,7 @@ from vllm.lora.request import LoRARequest
 
 from umbp.connector import setup
 from umbp.connector.identity import adapter_files
-from umbp.connector.vllm_compat import lora, running
+from umbp.connector.vllm_compat import lora
 from umbp.connector.worker import changes
 
 PROMPTS = [[*range(100, 132), *range(200 + 10 * one, 240 + 30 * one)] for one in range(3)]
@@ -77,9 +77,14 @@ class LoraRig(Rig):
             apply_model=print,
         )
         watch, side = changes.ModelWatch(worker, self.worker, 60, is_shared=False), self.worker
+        self._watch = watch
         take_metadata, take_answers = side.take_metadata, side.take_answers
         side.take_metadata = lambda one: watch.begin_step(one) or take_metadata(one)
         side.take_answers = lambda: watch.completed(take_answers())
+
+    def close(self):
+        self._watch.close()
+        super().close()
 
     def load(self, adapter):
         self.loaded[adapter.lora_int_id] = self._manager._load_adapter(adapter)
@@ -116,7 +121,6 @@ class LoraRig(Rig):
 def open_rig(rig_folder, monkeypatch):
     files = Files()
     monkeypatch.setattr(setup, "calling_executor", object)
-    monkeypatch.setattr(running, "gather", lambda one, **_: [one])
     monkeypatch.setattr(lora, "loads_adapters_itself", lambda _: True)
     monkeypatch.setattr(lora, "adapter_folder", Path)
     monkeypatch.setattr(adapter_files, "_versions", lambda folder: files.times[folder.name])

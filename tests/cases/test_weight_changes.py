@@ -7,9 +7,12 @@ from types import SimpleNamespace
 import pytest
 import torch
 from scheduler_rig import BLOCK_TOKENS, Engine, Rig
+from vllm.v1.executor.uniproc_executor import UniProcExecutor
 
 from umbp.connector import setup
-from umbp.connector.vllm_compat import running
+from umbp.connector.identity import snapshots
+from umbp.connector.metadata import StepMetadata
+from umbp.connector.vllm_compat.calls import wrap_calls
 from umbp.connector.worker import changes
 
 PROMPT = list(range(100, 149))
@@ -20,20 +23,22 @@ class Model(torch.nn.Linear):
     def __init__(self):
         super().__init__(1, 1, bias=False)
         self.load_weights(1)
+        self.table, self.calls = torch.zeros(1), 0
+        self.on_pass = lambda: None
 
     def load_weights(self, version):
         self.weight.data.fill_(version)
 
 
 class TrainedRig(Rig):
-    """A token's KV is the value of the only weight."""
+    """A token's KV is the sum of the only weight and of a plain tensor."""
 
     def __init__(self, engine, *, is_shared=False):
         super().__init__(engine)
-        self.model, self.config = Model(), engine.vllm_config()
+        self.model, self.drafter, self.config = Model(), Model(), engine.vllm_config()
         self.vllm_worker = SimpleNamespace(
             vllm_config=self.config,
-            model_runner=SimpleNamespace(),
+            model_runner=SimpleNamespace(get_draft_model=lambda: self.drafter),
             get_model=lambda: self.model,
             apply_model=lambda call: call(self.model),
         )
@@ -43,6 +48,17 @@ class TrainedRig(Rig):
         take_metadata, take_answers = side.take_metadata, side.take_answers
         side.take_metadata = lambda one: watch.begin_step(one) or take_metadata(one)
         side.take_answers = lambda: watch.completed(take_answers())
+
+    def close(self):
+        self.watch.close()
+        super().close()
+
+    def call(self, function):
+        """Sends a function through vLLM's executor, as ``collective_rpc`` does."""
+        executor = object.__new__(UniProcExecutor)
+        executor.driver_worker = self.vllm_worker
+        with wrap_calls(executor):
+            return executor.collective_rpc(function)
 
     def write(self, version):
         self.model.weight.data.fill_(version)
@@ -66,7 +82,9 @@ class TrainedRig(Rig):
             self.execute()
 
     def _forward(self, request, begin, end, table, samples):
-        version, flat = int(self.model.weight), self.kv.view(-1)
+        self.model.calls += 1
+        self.model.on_pass()
+        version, flat = int(self.model.weight + self.model.table), self.kv.view(-1)
         places = [table[at // BLOCK_TOKENS] * BLOCK_TOKENS + at % BLOCK_TOKENS for at in range(end)]
         if torch.any(flat[places[:begin]] != version):
             self.errors.append((request.request_id, begin))
@@ -77,7 +95,6 @@ class TrainedRig(Rig):
 @pytest.fixture(params=[False, True], ids=["sync", "async"])
 def open_rig(request, rig_folder, monkeypatch):
     monkeypatch.setattr(setup, "calling_executor", object)
-    monkeypatch.setattr(running, "gather", lambda one, **_: [one])
     with contextlib.ExitStack() as rigs:
         engine = Engine(rig_folder, asynchronous=request.param)
         yield lambda **more: rigs.enter_context(contextlib.closing(TrainedRig(engine, **more)))
@@ -152,12 +169,25 @@ def moving_experts(rig):
     rig.config.parallel_config.enable_eplb = True
 
 
+def layers_in_turns(rig):
+    rig.config.offload_config.prefetch.offload_group_size = 2
+
+
+def experts_elsewhere(rig):
+    rig.config.parallel_config.data_parallel_size = 2
+    rig.config.model_config.model_arch_config.num_experts = 4
+    assert rig.config.model_config.is_moe
+
+
 def freed_weight(rig):
     rig.model.extra = torch.nn.Parameter(torch.ones(4))
     rig.model.extra.untyped_storage().resize_(0)
 
 
-@pytest.mark.parametrize("hide", [moving_experts, freed_weight])
+PARTLY_HIDDEN = [moving_experts, layers_in_turns, experts_elsewhere]
+
+
+@pytest.mark.parametrize("hide", [*PARTLY_HIDDEN, freed_weight])
 @pytest.mark.parametrize("is_shared", [False, True], ids=["private", "shared"])
 def test_every_reset_counts_if_the_weights_cannot_be_read(open_rig, hide, is_shared):
     hide(rig := open_rig(is_shared=is_shared))
@@ -180,3 +210,142 @@ def test_a_weight_in_a_kernel_counts_as_changed_if_it_was_in_reach(open_rig, tou
     assert rig.hits() == [COVERED if touch == "nothing" else 0]
     rig.forget_local()
     assert rig.hits() == [COVERED]
+
+
+FIRST_ACTS = {
+    "a direct write": (lambda rig: rig.write(2), True),
+    "a hook": (lambda rig: rig.model.register_forward_hook(lambda *_: None), True),
+    # Either may write what another rank has, or what is not in its parameter.
+    "apply_model": (lambda rig: rig.vllm_worker.apply_model(lambda one: one.weight.sum()), True),
+    "a function": (lambda rig: rig.call(torch.no_grad()(lambda _: torch.ones(1))), True),
+    "a status": (lambda rig: rig.call(lambda worker: repr(worker.get_model())), False),
+}
+
+
+@pytest.mark.parametrize("hide", PARTLY_HIDDEN)
+@pytest.mark.parametrize("act", FIRST_ACTS)
+def test_what_ends_sharing_before_the_first_request_if_weights_are_hidden(open_rig, hide, act):
+    hide(rig := open_rig(is_shared=True))
+    rig.watch.end_start()
+    do, counts = FIRST_ACTS[act]
+    do(rig)
+    assert (rig.hits(2), rig.side.model_version) == ([0, COVERED], counts)
+
+
+@pytest.mark.parametrize("hide", PARTLY_HIDDEN)
+@pytest.mark.parametrize("is_shared", [False, True], ids=["private", "shared"])
+def test_a_later_call_counts_only_if_others_may_find_the_kv(open_rig, hide, is_shared):
+    hide(rig := open_rig(is_shared=is_shared))
+    rig.watch.end_start()
+    rig.hits()
+    rig.call(lambda _: torch.ones(1))
+    rig.hits()
+    assert rig.side.model_version == is_shared
+
+
+@pytest.mark.parametrize("hide", PARTLY_HIDDEN[:2])
+def test_weights_that_vllm_moves_before_the_first_request_are_no_change(open_rig, hide):
+    hide(rig := open_rig(is_shared=True))
+    rig.model.experts, rig.model.offloaded = Model(), Model()
+    rig.model.experts.get_expert_weights = list
+    rig.model.offloaded.forward = torch.nn.Identity().forward
+    rig.watch.end_start()
+    rig.model.experts.load_weights(2), rig.model.offloaded.load_weights(3)
+    assert (rig.hits(), rig.side.model_version) == ([0], 0)
+
+
+@pytest.mark.parametrize("is_shared", [False, True], ids=["private", "shared"])
+@pytest.mark.parametrize(
+    "write",
+    [
+        lambda table: table.data.add_(1),
+        lambda table: table[:1].__setitem__(0, 1),
+        lambda table: torch.add(table, 1, out=table),
+        torch.nn.init.ones_,
+        lambda table: setattr(table, "data", torch.ones(1)),
+    ],
+    ids=["method", "view", "out", "init", "data"],
+)
+def test_a_call_that_writes_a_plain_tensor_is_a_change(open_rig, write, is_shared):
+    rig = open_rig(is_shared=is_shared)
+    rig.hits()
+    rig.call(lambda worker: write(worker.get_model().table))
+    rig.forget_local()
+    assert rig.hits(2) == [0, COVERED]
+
+
+@pytest.mark.parametrize(
+    "change",
+    [lambda one: one.weight.data.add_(1), lambda one: one.register_forward_hook(lambda *_: None)],
+    ids=["weight", "hook"],
+)
+def test_the_drafter_counts_too(open_rig, change):
+    rig = open_rig()
+    rig.hits()
+    change(rig.drafter)
+    rig.forget_local()
+    assert rig.hits() == [0]
+
+
+@pytest.mark.parametrize("is_shared", [False, True], ids=["private", "shared"])
+@pytest.mark.parametrize("is_saved", [False, True], ids=["unsaved", "saved"])
+def test_what_forward_passes_write_is_no_change(open_rig, is_shared, is_saved):
+    model = (rig := open_rig(is_shared=is_shared)).model
+    for name in ("running_max", "constant", "_fp8_q_scale"):
+        model.register_buffer(name, torch.zeros(1), persistent=is_saved)
+    model.register_buffer("late", None, persistent=is_saved)
+    model.seconds, model.late_scale = 0.0, None
+
+    def on_pass():
+        model.running_max += 1
+        model.seconds += 0.5
+        if model.calls > 1:  # As only a step with an image does.
+            model._fp8_q_scale += 1
+            model.late, model.late_scale = torch.ones(1), 0.5
+
+    model.on_pass = on_pass
+    rig.watch.end_start()
+    for expected in (0, COVERED, COVERED):
+        assert rig.hits() == [expected]
+        rig.call(lambda worker: worker.get_model().weight.sum())
+        rig.forget_local()
+    model.constant += 1
+    assert rig.hits() == [0]
+
+
+def test_a_call_that_uses_no_tensor_costs_no_read(open_rig, monkeypatch):
+    rig, reads = open_rig(is_shared=True), []
+    rig.hits()
+    monkeypatch.setattr(snapshots, "parameters_now", lambda one, **_: reads.append(one) or {})
+    assert rig.call(lambda _: "healthy") == ["healthy"]
+    assert (rig.side.model_version, rig.worker.may_refuse, rig.hits(), reads) == (
+        0,
+        0,
+        [COVERED],
+        [],
+    )
+    rig.call(lambda worker: worker.get_model().weight.sum())
+    rig.hits(2)
+    assert reads == [rig.model, rig.drafter]
+
+
+def test_a_call_that_fails_has_its_own_error_and_still_counts(open_rig):
+    def fail(worker):
+        worker.get_model().calls = -1
+        raise KeyError("mine")
+
+    rig = open_rig()
+    rig.hits()
+    with pytest.raises(KeyError, match="mine"):
+        rig.call(fail)
+    rig.forget_local()
+    assert rig.hits() == [0]
+
+
+def test_the_report_of_a_change_is_repeated_after_a_lost_step(open_rig):
+    rig = open_rig(is_shared=True)
+    rig.write(2)
+    rig.watch.begin_step(lost := StepMetadata(0, number=1))
+    (change,) = rig.watch.completed(None).changes
+    rig.watch.begin_step(StepMetadata(0, number=2, lost=[lost]))
+    assert rig.watch.completed(None).changes == (change,)

@@ -65,6 +65,7 @@ SCOPES: Final = (
     (REST, "oldest", "unit/cli/test_size*"),
     (REST, "oldest", "unit/doctor/test_doctor_and_engine.py"),
     (REST, "oldest", "unit/sim/test_sim_run.py"),
+    (REST, "oldest", "e2e/test_first_tokens.py::*[[]sync*"),
     (CI, "oldest", "*"),
     # Each backend restores.
     (CI, "shared", "e2e/test_engine_restore.py"),
@@ -102,6 +103,11 @@ SCOPES: Final = (
     # These wait for MORI's 30 s.
     (REST, "*", "distributed/test_checksums.py::test_a_paused_writer_*"),
     (REST, "*", "standalone/test_standalone_stalls.py::*[[]long]"),
+    # Each way to change a model, and the second model runner, which needs no help with seeds.
+    (CI, "*", "e2e/test_changed_models.py::*[[]function-*"),
+    (CI, "*", "e2e/test_changed_models.py::test_calls_that_change_nothing_*"),
+    (REST, "*", "e2e/test_changed_models.py"),
+    (REST, "*", "e2e/test_first_tokens.py"),
     # Long runs of the tools and the benchmarks.
     (REST, "*", "e2e/test_engine_size*"),
     (REST, "*", "faults/*"),
@@ -170,7 +176,11 @@ NEWEST_ONLY: Final = (
     "unit/trace/",
 )
 """Where all tests count as marked ``shared``."""
-ON_EVERY_RELEASE: Final = ("e2e/test_engine_restore.py", "e2e/test_hybrid_restore.py")
+ON_EVERY_RELEASE: Final = (
+    "e2e/test_engine_restore.py",
+    "e2e/test_hybrid_restore.py",
+    "e2e/test_first_tokens.py",
+)
 """The exceptions: they show that umbp works with a release's model runner and KV layouts."""
 WITHOUT_VLLM: Final = ("unit/check/", "unit/sizing/")
 """Their command line can import vLLM, but only for other commands."""

@@ -54,6 +54,7 @@ from umbp.connector.start.config import (
 from umbp.connector.start.hosts import host_of_worker
 from umbp.connector.start.preflight import check_engine
 from umbp.connector.start.support import warn_of_random_hashes
+from umbp.connector.vllm_compat.calls import wrap_calls
 from umbp.connector.vllm_compat.engine import unwrap_config_errors
 from umbp.connector.vllm_compat.heads import head_copies
 from umbp.connector.vllm_compat.hooks import check_hooks
@@ -65,6 +66,7 @@ from umbp.connector.vllm_compat.pauses import VllmPause
 from umbp.connector.vllm_compat.pipeline import is_before_last_pp_rank
 from umbp.connector.vllm_compat.prompt_ids import guard_chat_template
 from umbp.connector.vllm_compat.running import (
+    calling_executor,
     calling_worker,
     failing_together,
     gather,
@@ -286,6 +288,7 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
         pause = self._patches.enter_context(contextlib.closing(VllmPause()))
         self.scheduler_side.bind(rules, kv_cache_manager.block_pool, scheduler, local_hits, pause)
         self._patches.enter_context(watch_steps(self.scheduler_side, self, kv_cache_manager))
+        self._patches.enter_context(wrap_calls(calling_executor()))
         if self._is_lasting:
             self._patches.enter_context(store_before_shutdown(self.scheduler_side))
         if wants_kv_events(self._vllm_config):

@@ -93,10 +93,10 @@ def identify_worker(
     }
     ranks = [(own, _weights_by_kind(config, configured, vllm_config, weights))]
     if worker is not None:
-        shares_experts = _shares_experts(vllm_config)
-        if shares_experts and readable:
+        across_engines = bool(shares_experts(vllm_config) and readable)
+        if across_engines:
             nodes.require_promises()
-        ranks = running.gather(ranks[0], across_engines=bool(shares_experts and readable))
+        ranks = running.gather(ranks[0], across_engines=across_engines)
     manifest = _manifest(configured, vllm_config, ranks)
     seconds = time.monotonic() - begun_s + sum(one.load_seconds or 0 for one in weights.values())
 
@@ -109,18 +109,19 @@ def identify_worker(
     return Identity(hidden(manifest), KeySpace(namespace), summary, earlier)
 
 
-def shows_its_weights(vllm_config: Any) -> bool:
-    """Returns whether this engine's parameters hold all its weights, each in a place that lasts."""
+def moves_weights(vllm_config: Any) -> bool:
+    """Returns whether vLLM puts other weights into some parameters while the engine runs."""
     parallel = vllm_config.parallel_config
     experts_move = parallel.enable_eplb or parallel.enable_elastic_ep
-    return not (experts_move or _shares_experts(vllm_config) or _layers_take_turns(vllm_config))
+    return bool(experts_move or _layers_take_turns(vllm_config))
 
 
 def _layers_take_turns(vllm_config: Any) -> bool:
     return bool(vllm_config.offload_config.prefetch.offload_group_size > 0)
 
 
-def _shares_experts(vllm_config: Any) -> bool:
+def shares_experts(vllm_config: Any) -> bool:
+    """Returns whether this engine's KV also depends on the weights of other engines."""
     is_parallel = vllm_config.parallel_config.data_parallel_size > 1
     return bool(is_parallel and vllm_config.model_config.is_moe)
 

@@ -17,7 +17,7 @@ import attrs
 import torch
 
 from umbp.connector.identity.tensors import fingerprints
-from umbp.connector.vllm_compat.running import inner_tensors
+from umbp.connector.vllm_compat.running import inner_tensors, may_move
 
 _SCRATCH: Final = re.compile(
     r".*(_buffer|workspace|counters?|counts|_amax|_ptrs)"
@@ -27,6 +27,11 @@ _SCRATCH: Final = re.compile(
 )
 """Names of buffers that a forward pass writes, or whose size depends on the batch. A scratch buffer
 that is missing here causes misses, and the start line names it."""
+
+_REWRITTEN: Final = re.compile(
+    r"_fp8_[qkv]_scale|_prefetched_lookup|prefill_topk_indices|pe|(temporal_)?pos_embed"
+)
+"""More buffers that some forward passes write, or enlarge. They stay part of the namespace."""
 
 _SHRINK_MAX: Final = 16
 """Quantization shrinks a weight less than this. A smaller parameter is only a placeholder."""
@@ -88,13 +93,22 @@ def read_weights(model: torch.nn.Module, *, take_turns: bool = False) -> Weights
     return Weights(found, unread, load.seconds)
 
 
-def read_again(model: torch.nn.Module) -> dict[str, object] | None:
-    """Returns what a direct write into a model changes, by name. None: it could change more.
+def parameters_now(model: torch.nn.Module, *, some_move: bool) -> dict[str, object] | None:
+    """Returns what a direct write into parameters changes, by name. None: it could change more.
 
     No write into a parameter reaches a weight that a kernel has taken away. A kernel that takes a
-    new one leaves a new placeholder.
+    new one leaves a new placeholder. ``some_move`` leaves out those that vLLM may move by itself.
     """
-    tensors = {name: one for name, one in _saved(model).items() if one.numel() and not one.is_meta}
+    moving = tuple(
+        f"{path}.".replace(".base_layer.", ".")
+        for path, module in model.named_modules()
+        if some_move and path and may_move(module)
+    )
+    tensors = {
+        name: one
+        for name, one in _parameters(model).items()
+        if one.numel() and not one.is_meta and not name.startswith(moving)
+    }
     if len(_readable(tensors)) < len(tensors):
         return None
     placeholders: dict[str, object] = {
@@ -105,9 +119,12 @@ def read_again(model: torch.nn.Module) -> dict[str, object] | None:
     return {**placeholders, **fingerprints(tensors)}
 
 
-def is_in_kernel(found: dict[str, object]) -> bool:
-    """Returns whether ``read_again`` has met the placeholder of a weight."""
-    return any(isinstance(one, _Same) and name.endswith("weight") for name, one in found.items())
+def buffers_now(model: torch.nn.Module) -> dict[str, str]:
+    """Fingerprints the buffers that no forward pass is known to write."""
+    buffers = _readable(_buffers(model, saved=None)).items()
+    return fingerprints(
+        {name: one for name, one in buffers if not _REWRITTEN.fullmatch(name.rpartition(".")[2])}
+    )
 
 
 @attrs.frozen

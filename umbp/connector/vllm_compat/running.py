@@ -74,19 +74,17 @@ def failing_together() -> Iterator[None]:
     gather(None)
 
 
-def gather(value: T, *, across_engines: bool = False, in_pp_rank: bool = False) -> list[T]:
+def gather(value: T, *, across_engines: bool = False) -> list[T]:
     """Returns the value of every rank, in the same order on all. Every rank must call this.
 
-    With ``across_engines``, the data-parallel ranks of a mixture of experts take part, too. Inside
-    a step, set ``in_pp_rank``: the next pipeline stage may be waiting for this one.
+    With ``across_engines``, the data-parallel ranks of a mixture of experts take part, too.
     """
     import torch
     from vllm.distributed import get_dp_group, get_pcp_group, get_pp_group, get_tp_group
 
     values = [value]
-    pipeline = [] if in_pp_rank else [get_pp_group()]
     engines = [get_dp_group()] if across_engines else []
-    for group in (get_tp_group(), get_pcp_group(), *pipeline, *engines):
+    for group in (get_tp_group(), get_pcp_group(), get_pp_group(), *engines):
         if group.world_size > 1:
             parts: list[list[T]] = [[] for _ in range(group.world_size)]
             torch.distributed.all_gather_object(parts, values, group=group.cpu_group)
@@ -153,30 +151,31 @@ def watch_worker(
     worker: Any,
     *,
     on_write: Callable[[], None],
-    on_access: Callable[[], None],
+    around_access: Callable[[], contextlib.AbstractContextManager[None]],
     load_adapter: Callable[..., Any],
 ) -> contextlib.ExitStack:
     """Follows a worker's model until the caller closes the result.
 
     Args:
         on_write: Runs before vLLM writes weights.
-        on_access: Runs before vLLM hands the model to a function of the user.
+        around_access: Surrounds a function of the user to which vLLM hands the model.
         load_adapter: Gets vLLM's function that loads a LoRA adapter, and the request for it.
     """
 
-    def after(note: Callable[[], None]) -> Callable[..., Any]:
-        def call(method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-            note()
-            return method(*args, **kwargs)
+    def write(method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        on_write()
+        return method(*args, **kwargs)
 
-        return call
+    def access(method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        with around_access():
+            return method(*args, **kwargs)
 
     hooks = contextlib.ExitStack()
     for owner in (worker, worker.model_runner, *loaded_models(worker).values()):
         for name in _WEIGHT_WRITERS:
             if hasattr(owner, name):
-                hooks.enter_context(intercept(owner, name, after(on_write)))
-    hooks.enter_context(intercept(worker, "apply_model", after(on_access)))
+                hooks.enter_context(intercept(owner, name, write))
+    hooks.enter_context(intercept(worker, "apply_model", access))
     if worker.vllm_config.lora_config is not None:
         manager = worker.model_runner.lora_manager
         hooks.enter_context(intercept(manager, "_load_adapter", load_adapter))
@@ -193,6 +192,11 @@ def loaded_models(worker: Any) -> dict[str, Any]:
     get_draft = getattr(worker.model_runner, "get_draft_model", lambda: None)
     models = {"model": worker.get_model(), "draft_model": get_draft()}
     return {name: one for name, one in models.items() if isinstance(one, torch.nn.Module)}
+
+
+def may_move(module: Any) -> bool:
+    """Returns whether a layer has experts to balance, or a ``forward`` of vLLM's offloader."""
+    return hasattr(module, "get_expert_weights") or "forward" in vars(module)
 
 
 def built_length(worker: Any) -> int | None:

@@ -1,6 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
 """umbp hears of each method of vLLM that writes weights, before the method runs."""
 
+import contextlib
 from types import SimpleNamespace
 
 import pytest
@@ -34,7 +35,7 @@ def test_umbp_hears_first_and_then_leaves_the_method_as_it_was(kind, name, monke
     with watch_worker(
         worker,
         on_write=lambda: heard.append("write"),
-        on_access=lambda: heard.append("access"),
+        around_access=lambda: contextlib.nullcontext(heard.append("access")),
         load_adapter=None,
     ):
         getattr(parts[kind], name)()

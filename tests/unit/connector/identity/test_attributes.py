@@ -1,0 +1,57 @@
+# SPDX-License-Identifier: Apache-2.0
+"""umbp tells a program's own code in a model from that of vLLM and its libraries."""
+
+import functools
+from types import MethodType
+
+import pytest
+import torch
+from vllm.model_executor.models.utils import PPMissingLayer
+
+from umbp.connector.identity.attributes import read_attributes
+
+
+def mine(*_):
+    return None
+
+
+class Plugin(torch.nn.Module):
+    def forward_oot(self):
+        return None
+
+
+def generated(layer):
+    """vLLM's backend for Transformers gives a mixture of experts such a ``forward``."""
+    code = torch.fx.symbolic_trace(torch.nn.ReLU()).graph.python_code("self")
+    exec(code.src, scope := dict(code.globals))
+    return MethodType(scope["forward"], layer)
+
+
+METHODS = {
+    "a function": (lambda _: mine, True),
+    "a partial": (lambda _: functools.partial(mine), True),
+    "under torch's decorator": (lambda _: torch.no_grad()(mine), True),
+    "named like the original": (lambda one: functools.wraps(one.forward)(lambda: None), True),
+    "vLLM's": (lambda _: PPMissingLayer().forward, False),
+    "vLLM's with a cache": (lambda _: functools.cache(PPMissingLayer().forward), False),
+    "generated": (generated, False),
+    "another method of the class": (lambda one: one.forward_oot, False),
+}
+
+
+@pytest.mark.parametrize("name", ["forward", "_forward_method"])
+@pytest.mark.parametrize("kind", METHODS)
+def test_only_a_foreign_method_makes_a_layer_hooked(name, kind):
+    (make, is_foreign), model = METHODS[kind], torch.nn.Sequential(layer := Plugin())
+    before = read_attributes({"model": model})
+    setattr(layer, name, make(layer))
+    now = read_attributes({"model": model})
+    assert (before.hooked, now.hooked) == (None, "model.0" if is_foreign else None)
+    assert before.code != now.code
+
+
+def test_a_hook_of_a_library_is_no_change():
+    model = torch.nn.Linear(2, 2)
+    before = read_attributes({"model": model})
+    model.register_forward_pre_hook(PPMissingLayer().forward)
+    assert read_attributes({"model": model}) == before

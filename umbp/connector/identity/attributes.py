@@ -1,0 +1,150 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Describes what a model consists of beside its tensors: layers, hooks and plain attributes.
+
+Nothing here reads a tensor, so it also works while the engine sleeps.
+"""
+
+import functools
+import math
+import sys
+from collections.abc import Iterator, Mapping, Set
+from typing import Final
+
+import attrs
+import torch
+
+from umbp.connector.identity.tensor_use import storages
+from umbp.connector.vllm_compat.calls import package_of
+
+_HELPERS: Final = ("config", "impl", "quant_method", "router")
+"""Under these names, vLLM's layers keep objects that compute for them, but are no modules."""
+
+_LIBRARIES: Final = frozenset(
+    {"vllm", "torch", "transformers", "transformers_modules", "umbp", None}
+)
+"""Code from anywhere else is *foreign*. ``transformers_modules`` is a checkpoint's own code."""
+
+_OF_TORCH: Final = frozenset(vars(torch.nn.Module())) - {"training"}
+
+_ITEMS_MAX: Final = 256
+"""Of a longer list, only the length counts."""
+
+
+@attrs.frozen
+class Attributes:
+    """It refers to none of the model's objects, so that their memory can be freed.
+
+    Attributes:
+        code: The class, methods, hooks and children of each layer.
+        values: All other attributes. vLLM's forward passes assign hundreds of these.
+        patches: The ids of the foreign functions in the layers' classes.
+        hooked: A layer with a foreign hook, or with a foreign function in place of a method.
+    """
+
+    code: dict[str, object]
+    values: dict[str, object]
+    patches: frozenset[int]
+    hooked: str | None
+
+
+def read_attributes(models: Mapping[str, torch.nn.Module]) -> Attributes:
+    """``models`` has each model under the start of its layers' names."""
+    code: dict[str, object] = {}
+    values: dict[str, object] = {}
+    methods: dict[type, tuple[frozenset[str], int]] = {}
+    patches: set[int] = set()
+    hooked = None
+    for path, part in _parts(models):
+        if (kind := type(part)) not in methods:
+            found = _methods(kind)
+            methods[kind] = frozenset(found), hash((kind, *map(id, found.values())))
+            patches.update(id(one) for one in found.values() if _is_foreign(one))
+        (names, version), own = methods[kind], vars(part)
+        # vLLM's ``CustomOp`` keeps the method of its choice in ``_forward_method``.
+        replaced = [own[name] for name in own if name in names or name == "_forward_method"]
+        hooks = [*filter(_is_foreign, _hooks(part))]
+        if hooks or any(_is_foreign(one) and not _is_method(one, part) for one in replaced):
+            hooked = hooked or path
+        children = [*own.get("_modules", {}).values()]
+        code[path] = version, *map(id, [*replaced, *hooks, *children])
+        for name, value in own.items():
+            if name not in _OF_TORCH:
+                values[f"{path}.{name}"] = _described(value)
+    everywhere = torch.nn.modules.module
+    hooks = [*everywhere._global_forward_pre_hooks.values()]
+    hooks = [*filter(_is_foreign, [*hooks, *everywhere._global_forward_hooks.values()])]
+    code["each layer"] = [*map(id, hooks)]
+    return Attributes(code, values, frozenset(patches), "each layer" if hooks else hooked)
+
+
+def attributes_in(models: Mapping[str, torch.nn.Module], addresses: Set[int]) -> list[str]:
+    """Names the plain attributes with a tensor in one of these storages.
+
+    It leaves out KV memory, and all that fingerprints cover: parameters, buffers and adapters.
+    """
+    found: dict[int, str] = {}
+    others: set[int] = set()
+    for path, part in _parts(models):
+        for name, value in vars(part).items():
+            if name in ("_parameters", "_buffers"):
+                others.update(storages([*value.values()]))
+            elif name == "kv_cache" or type(part).__module__.startswith("vllm.lora."):
+                others.update(storages(value))
+            else:
+                found |= dict.fromkeys(storages(value), f"{path}.{name}")
+    return [found[address] for address in (found.keys() & addresses) - others]
+
+
+def _parts(models: Mapping[str, torch.nn.Module]) -> Iterator[tuple[str, object]]:
+    seen: set[int] = set()
+    for prefix, model in models.items():
+        for path, module in model.named_modules(prefix=prefix):
+            yield path, module
+            for name in _HELPERS:
+                helper = vars(module).get(name)
+                if hasattr(helper, "__dict__") and id(helper) not in seen:
+                    seen.add(id(helper))
+                    yield f"{path}.{name}", helper
+
+
+def _methods(kind: type) -> dict[str, object]:
+    # ``torch.compile`` patches ``Module`` when it first runs.
+    return {
+        name: one
+        for base in reversed(kind.__mro__)
+        for name, one in vars(base).items()
+        if callable(one) and (base not in torch.nn.Module.__mro__ or name == "forward")
+    }
+
+
+def _hooks(part: object) -> list[object]:
+    own = vars(part)
+    return [*own.get("_forward_pre_hooks", {}).values(), *own.get("_forward_hooks", {}).values()]
+
+
+def _is_foreign(function: object) -> bool:
+    package = package_of(function)
+    inner = getattr(function, "__wrapped__", None)
+    if inner is None or isinstance(function, functools.partial):
+        return package not in _LIBRARIES
+    is_decorator = package in _LIBRARIES or package in sys.stdlib_module_names
+    return not is_decorator or _is_foreign(inner)
+
+
+def _is_method(function: object, part: object) -> bool:
+    """Returns whether the class of ``part`` has the function, as that of a plugin may."""
+    own = getattr(type(part), getattr(function, "__name__", ""), None)
+    return own is not None and own is getattr(function, "__func__", None)
+
+
+def _described(value: object, depth: int = 2) -> object:
+    if value is None or isinstance(value, int | str):
+        return value
+    if isinstance(value, float):
+        return "nan" if math.isnan(value) else value  # NaN would always differ.
+    if not (depth and isinstance(value, list | tuple | dict)):
+        return (id(value),)
+    if len(value) > _ITEMS_MAX:
+        return id(value), len(value)
+    items = value.values() if isinstance(value, dict) else value
+    return [_described(one, depth - 1) for one in items]
