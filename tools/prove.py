@@ -37,6 +37,8 @@ from mutate import copy_project, stale  # noqa: E402
 PROFILES: Final = ("dev", "ci", "long", "nightly")
 SOAK_SCENARIOS: Final = {"dev": 24, "ci": 24, "long": 480, "nightly": 24_000}
 """The soak runs this many seeds from 0, so only a change of the code can break it."""
+ALL_PAIRS_FROM: Final = 480
+"""In so many seeds, each family of models must meet each feature."""
 # One failing example is enough to catch a mutant, so this profile does not shrink it.
 MUTANT_PROFILE: Final = "mutant"
 MUTANT_TIMEOUT_S: Final = 900
@@ -152,8 +154,9 @@ def _hold(profile: str, pool: concurrent.futures.Executor) -> tuple[bool, int, i
 def _soak(count: int) -> bool:
     """Returns whether the first scenarios of the soak hold. Prints its summary only if not."""
     profile = _profiles()[0]
+    pairs = ["--all-pairs"] if count >= ALL_PAIRS_FROM else []
     soak = subprocess.run(
-        ["python", "tests/soak", "--seed=0", f"--count={count}", "--minutes=100000"],
+        ["python", "tests/soak", "--seed=0", f"--count={count}", "--minutes=100000", *pairs],
         cwd=ROOT,
         env=runner.profile_environment(profile, ROOT / read_profiles()[profile], os.environ),
         stdout=subprocess.PIPE,

@@ -4,13 +4,9 @@
 import contextlib
 import ctypes
 import json
-import os
 import pickle
 import random
-import subprocess
-import sys
 from collections import Counter
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -22,9 +18,9 @@ from partial_restores import check_partial_restores, serve
 from sim_driver import ROUGH, rough_actions, rough_engine, settle
 from sim_families import family_model
 from soak.actions import apply
+from soak.models import plans_folder
 from soak.runner import calm_down, run
 from soak.scenario import Action, ActionKind, Feature, Scenario
-from vllm.config import KVEventsConfig
 
 from umbp.backends.standalone import StandaloneBackend, StandaloneOptions
 from umbp.connector.kv.kinds import sparse_groups
@@ -57,13 +53,9 @@ ONE_RESTORE = (
 
 
 @pytest.fixture(scope="module")
-def cache_configs(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
+def cache_configs() -> dict[str, Any]:
     """vLLM's ``KVCacheConfig`` of each family, and the arguments of each of ``ENGINES``."""
-    folder = tmp_path_factory.mktemp("families")
-    path = [str(Path(__file__).parents[1] / "support"), os.environ.get("PYTHONPATH", "")]
-    variables = {**os.environ, "PYTHONPATH": os.pathsep.join(path)}
-    # Not in this process, because vLLM must believe that it has a GPU.
-    subprocess.run([sys.executable, "-m", "families", folder], env=variables, check=True)
+    folder = plans_folder()
     files = {name: folder / f"{name}.pickle" for name in (*FAMILIES, *MORE_HYBRIDS, *ENGINES)}
     return {name: pickle.loads(file.read_bytes()) for name, file in files.items()}
 
@@ -167,9 +159,7 @@ def first_computed(engine, prompt, answer=6):
 @pytest.mark.parametrize("family", FAMILIES)
 def test_a_restore_announces_the_groups_that_a_cache_keeps(cache_configs, family):
     """The block of a ring buffer is shorter than the unit of hashes."""
-    model = family_model(cache_configs[family], requests=3)
-    for config in (model.vllm_config, *model.rank_configs):
-        config.kv_events_config = KVEventsConfig(enable_kv_cache_events=True, publisher="null")
+    model = family_model(cache_configs[family], requests=3, has_kv_events=True)
     engine, tokens = SimEngine(SimWorld(model)), 3 * model.prompt_unit
     router = engine.scheduler.kv_event_publisher = Router()
     for restored in (0, tokens):

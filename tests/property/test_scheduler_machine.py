@@ -16,6 +16,7 @@ import pytest
 from hypothesis import Phase, given, note, settings
 from sim_scenarios import seeds
 from soak.generator import draw
+from soak.pairs import with_traits
 from soak.runner import run
 
 pytestmark = pytest.mark.usefixtures("quiet_simulation")
@@ -28,6 +29,6 @@ pytestmark = pytest.mark.usefixtures("quiet_simulation")
 )
 @given(seed=seeds)
 def test_a_scenario_drawn_from_one_seed(seed):
-    scenario = draw(seed, actions=40, is_quick=True)
+    scenario = with_traits(draw(seed, actions=40, is_quick=True))
     note(repr(scenario))
     run(scenario)

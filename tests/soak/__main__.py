@@ -35,6 +35,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
     from soak.campaign import Campaign
     from soak.models import plans_folder
+    from soak.pairs import all_pairs
     from soak.summary import Summary
     from soak.worker import Settings
     from umbp.sim.releases import vllm_is_before
@@ -44,7 +45,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     )
     if not (options.quick or vllm_is_before(0, 35)):
         plans_folder()  # Once, and not in each worker.
-    summary, status = Summary(), 0
+    summary, status = Summary(all_pairs(is_quick=options.quick)), 0
     settings = Settings(options.limit_s, options.shrink_s, options.quick)
     gc.freeze()  # The collector would look through PyTorch and vLLM again and again.
     try:
@@ -54,6 +55,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
     finally:
         gc.unfreeze()  # Otherwise Triton reports leaks at the exit.
     print(summary.text(), flush=True)
+    if options.all_pairs and (unmet := summary.unmet_pairs()):
+        print(f"soak: {len(unmet):,} pairs of a family and a feature were not met", flush=True)
+        status = status or 1
     return 1 if summary.findings else status
 
 
@@ -67,6 +71,7 @@ def _parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     add("--engines", action="store_true", help="run real engines in place of the simulator")
     add = parser.add_argument_group("only for the simulator").add_argument
     add("--quick", action="store_true", help="draw no real models and no real pools")
+    add("--all-pairs", action="store_true", help="fail unless each family has met each feature")
     add("--limit-s", type=_positive(float), default=300, help="for one scenario (default: 300)")
     add("--shrink-s", type=_positive(float), default=120, help="for each finding (default: 120)")
     return parser.parse_args(arguments)

@@ -20,6 +20,9 @@ _FLOOD: Final = OPEN_MAX + 32
 _REST_STEPS: Final = 12
 _LOAD_STEPS: Final = 8
 _SQUEEZED_BLOCKS: Final = 8
+_ROUND_TRIPS: Final = 8
+"""A second connector may take a hit."""
+_ROUND_TRIP_STEPS: Final = 300
 _TRANSFER_FAULTS: Final = {
     fault: Feature(name) for name, fault in TRANSFERS.items() if fault is not TransferFault.NONE
 }
@@ -214,6 +217,27 @@ def _restore(
         engine.checked_reset(running=True)
 
 
+def _round_trip(engine: ScenarioEngine, number: int) -> None:
+    chance, model, side = random.Random(number), engine.world.model, engine.connector.scheduler_side
+    length = min(max(model.prompt_tokens, model.block_tokens) + 3, engine.options.max_tokens - 1)
+
+    def serve(prompt: Sequence[int]) -> None:
+        engine.add(prompt, 1)
+        _step_while(engine, _ROUND_TRIP_STEPS)
+
+    engine.keeps_kv = True
+    for _ in range(_ROUND_TRIPS if engine.options.may_restore else 1):
+        serve(prompt := chance.choices(range(500), k=length))
+        side.store_deferred()  # It would take long to push the prompt out.
+        _step_while(engine, _ROUND_TRIP_STEPS)
+        side._store_queue.is_limited = True
+        engine.forget()
+        serve(prompt)
+        if engine.counters()["tokens_restored"]:
+            break
+    engine.keeps_kv = False
+
+
 def _step_while(
     engine: ScenarioEngine, count: int, condition: Callable[[], bool] = lambda: True
 ) -> None:
@@ -348,6 +372,7 @@ _ACTIONS: Final[dict[ActionKind, Callable[[ScenarioEngine, int], None]]] = {
     ActionKind.FORGET: _forget,
     ActionKind.RESTORE: _restore,
     ActionKind.RESTORE_REST: _restore_rest,
+    ActionKind.ROUND_TRIP: _round_trip,
     ActionKind.RESET: _reset,
     ActionKind.RESET_RUNNING: _reset_running,
     ActionKind.LOADS: _loads,

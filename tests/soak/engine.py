@@ -41,6 +41,7 @@ class ScenarioEngine(OfferingEngine):
     Attributes:
         clients: The endless clients. Their ``after_complete`` sends new requests.
         vllm_hangs: The engine has stopped, because vLLM cannot serve its queue without umbp either.
+        keeps_kv: For now, ``SHORT_MEMORY`` and ``EXCLUSIVE_POOL`` take no KV away.
     """
 
     def __init__(self, scenario: Scenario, world: SimWorld) -> None:
@@ -49,9 +50,12 @@ class ScenarioEngine(OfferingEngine):
         self.watchers: list[Watcher] = []
         self.clients: list[Watcher] = []
         self.vllm_hangs = False
+        self.keeps_kv = False
         if self.has(Feature.REFRESHES) or self.has(Feature.EXCLUSIVE_POOL):
             for pool, store in zip(self.site.pools, world.stores, strict=False):
-                pool.refresh = functools.partial(_refresh, store)
+                pool.refresh = functools.partial(_refresh, self, store)
+        if self.options.has_kv_events:
+            self.connector._kv_events._announced_max = scenario.announced_max
         prefixes = self.connector.scheduler_side._prefixes
         if self.has(Feature.EXCLUSIVE_POOL):
             prefixes._choose_mode = functools.partial(_start_exclusive, prefixes)
@@ -81,7 +85,8 @@ class ScenarioEngine(OfferingEngine):
             watcher.after_complete(batch)
         forgets = self.has(Feature.SHORT_MEMORY) and self.has(Feature.FORGETTING)
         # Lazy offload needs time to store anything.
-        if forgets and batch.number % (24 if self.options.lazy_offload else 3) == 0:
+        is_due = batch.number % (24 if self.options.lazy_offload else 3) == 0
+        if forgets and is_due and not self.keeps_kv:
             self.forget()
 
     def step(self) -> bool:
@@ -103,9 +108,9 @@ class ScenarioEngine(OfferingEngine):
             watcher.after_close()
 
 
-def _refresh(store: SimStore, prefix: Prefix) -> Future[list[bool]]:
+def _refresh(engine: ScenarioEngine, store: SimStore, prefix: Prefix) -> Future[list[bool]]:
     """Refreshes as a real pool does. Only the exclusive mode calls objects spare."""
-    if prefix.use is PrefixUse.SPARE:
+    if prefix.use is PrefixUse.SPARE and not engine.keeps_kv:
         store.evict(prefix.keys)
     for key in reversed(prefix.keys):
         store.get(key)

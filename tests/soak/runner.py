@@ -2,10 +2,12 @@
 """Runs a scenario under the simulator's checks, lets the engine finish, and says what happened."""
 
 import contextlib
+import os
 import tempfile
 import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Final
+from unittest import mock
 
 import attrs
 
@@ -22,6 +24,8 @@ from soak.harm_runs import VllmHangs
 from soak.models import model_of
 from soak.promised_hits import NothingLost
 from soak.promises import NoIdling, StoreWaitsEnd, WaitsEnd
+from soak.records import RecordsAgree
+from soak.router import RouterKnowsPool
 from soak.scenario import Scenario
 from soak.watcher import Watcher
 from umbp.sim.engine import NoProgress
@@ -30,7 +34,10 @@ from umbp.sim.requests import SimRequest
 
 Watch = Callable[[ScenarioEngine], Watcher]
 
-WATCHERS: Final[list[type[Watcher]]] = [WaitsEnd, StoreWaitsEnd, NoIdling, NothingLost]
+WATCHERS: Final[list[type[Watcher]]] = [
+    *(WaitsEnd, StoreWaitsEnd, NoIdling, NothingLost),
+    *(RouterKnowsPool, RecordsAgree),
+]
 """The checks of every scenario, beside those of the simulator itself."""
 
 
@@ -87,7 +94,8 @@ def run(
         OracleError: A check of the simulation failed.
         Exception: vLLM or umbp raised an error, which is a bug, too.
     """
-    with _with_folders(scenario) as placed:
+    variables = {"VLLM_KV_EVENTS_USE_INT_BLOCK_HASHES": "0"} if scenario.has_whole_hashes else {}
+    with with_folders(scenario) as placed, mock.patch.dict(os.environ, variables):
         engine = ScenarioEngine(scenario, open_world(scenario, model or model_of(placed)))
         try:
             engine.watchers += [watch(engine) for watch in (*watchers, *WATCHERS)]
@@ -95,7 +103,7 @@ def run(
                 apply(engine, action)
             calm_down(engine)
         except BaseException:
-            if scenario.options.real_pool:  # Its threads would run on.
+            if placed is not scenario:  # Its threads would run on.
                 engine.watchers.clear()
                 with contextlib.suppress(Exception):
                     engine.close()
@@ -141,15 +149,20 @@ def _is_vllms_fault(engine: ScenarioEngine, waiting: Sequence[SimRequest]) -> bo
 
 
 @contextlib.contextmanager
-def _with_folders(scenario: Scenario) -> Iterator[Scenario]:
-    """Gives real pools a disk and a place for their sockets."""
+def with_folders(scenario: Scenario) -> Iterator[Scenario]:
+    """Gives reports a directory, and real pools a disk and a place for their sockets."""
     options = scenario.options
-    if not options.real_pool:
+    has_reports = options.explain_lookups or options.trace_bytes
+    if not (options.real_pool or has_reports):
         yield scenario
         return
     with tempfile.TemporaryDirectory(prefix="umbp-") as folder:
-        pool = (*options.real_pool, ("disk_path", f"{folder}/disk"), ("socket_dir", folder))
-        yield attrs.evolve(scenario, options=attrs.evolve(options, real_pool=pool))
+        if options.real_pool:
+            pool = (*options.real_pool, ("disk_path", f"{folder}/disk"), ("socket_dir", folder))
+            options = attrs.evolve(options, real_pool=pool)
+        if has_reports:
+            options = attrs.evolve(options, report_dir=f"{folder}/reports")
+        yield attrs.evolve(scenario, options=options)
 
 
 def _digest(engine: ScenarioEngine) -> int:

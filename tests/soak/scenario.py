@@ -8,6 +8,7 @@ from typing import Final
 import attrs
 
 from soak.traffic import Traffic
+from umbp.connector.reporting.kv_events import ANNOUNCED_MAX
 from umbp.fsm.limits import PATIENCE_S
 from umbp.sim.options import EngineOptions
 
@@ -114,6 +115,9 @@ class ActionKind(enum.Enum):
     RESTORE_REST = "restore_rest"
     """Like ``RESTORE``, but vLLM's cache keeps the first blocks of full attention. The store may
     lack these, and vLLM may lose them after the lookup."""
+    ROUND_TRIP = "round_trip"
+    """A plain client sends a long prompt, and again when it has left vLLM's cache. It tries a few
+    prompts, until umbp has restored one."""
     RESET = "reset"
     """A trainer changes the weights and empties both caches, or an operator empties only vLLM's."""
     RESET_RUNNING = "reset_running"
@@ -180,6 +184,8 @@ class Scenario:
         copy_s: How long a transfer takes at most, without a fault.
         arrival_s: The last bytes of a load come at most this long after it can no longer fail.
         lookup_s: How long a lookup takes at most, without a fault.
+        announced_max: Takes the place of umbp's limit on the blocks that KV events announce.
+        has_whole_hashes: KV events name blocks by their hashes, and not by 64 bits of them.
         features: Also as a text, such as ``"aborts resets"``.
         seed: Decides which transfers and lookups fail, and how long each takes.
         actions: Also as a text, such as ``"add:12 step:3"``.
@@ -196,6 +202,8 @@ class Scenario:
     copy_s: float = 0.03
     arrival_s: float = 0.01
     lookup_s: float = 0.005
+    announced_max: int = ANNOUNCED_MAX
+    has_whole_hashes: bool = False
     features: frozenset[Feature] = attrs.field(default=frozenset(), converter=_features)
     seed: int = 0
     actions: tuple[Action, ...] = attrs.field(default=(), converter=_actions)

@@ -4,10 +4,11 @@
 import textwrap
 import time
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
 from soak.findings import Finding
+from soak.pairs import Pair, name_of_pair
 from soak.patches import ELSEWHERE, PATCHES, UNSIMULATED
 from soak.rows import IMPOSSIBLE_ROWS, ROWS
 from soak.runner import WATCHERS
@@ -21,11 +22,15 @@ _EXCUSED_PERCENT: Final = 1
 class Summary:
     """The results so far.
 
+    Args:
+        pairs: Those of a family of models and a feature that scenarios could meet.
+
     Attributes:
         findings: The smallest finding of each kind.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, pairs: Sequence[Pair]) -> None:
+        self._pairs = pairs
         self.scenarios = 0
         self.findings: dict[str, Finding] = {}
         self._seeds: dict[str, list[int]] = {}
@@ -58,6 +63,20 @@ class Summary:
     def shrunk(self, finding: Finding) -> None:
         self.findings[finding.kind] = finding
 
+    def unmet_pairs(self) -> list[Pair]:
+        return [one for one in self._pairs if not self._counts[name_of_pair(one)]]
+
+    def _pair_lines(self) -> list[str]:
+        unmet: dict[str, list[str]] = {}
+        for family, feature in self.unmet_pairs():
+            unmet.setdefault(family, []).append(feature)
+        count, total = sum(map(len, unmet.values())), len(self._pairs)
+        head = f"Scenarios have met {total - count:,} of {total:,} pairs of a family and a feature"
+        indents = {"initial_indent": " " * 4, "subsequent_indent": " " * 8}
+        rows = (f"{family}: {', '.join(features)}" for family, features in unmet.items())
+        lines = (textwrap.fill(row, 100, break_on_hyphens=False, **indents) for row in rows)
+        return ["", head + (". They have not met:" if unmet else "."), *lines]
+
     def progress(self) -> str:
         minutes, failed = (time.monotonic() - self._begun_s) / 60, len(self.findings)
         count = sum(map(len, self._seeds.values()))
@@ -87,6 +106,7 @@ class Summary:
             scenarios = counts[promise] / max(1, self.scenarios)
             requests = counts[f"{promise}: {REQUESTS}"] / max(1, counts[REQUESTS])
             lines += [f"{scenarios:>12.1%}{requests:>8.1%}  {promise}"]
+        lines += self._pair_lines()
         for kind, finding in self.findings.items():
             seeds = self._seeds[kind]
             shown = ", ".join(map(str, seeds[:_SEEDS_SHOWN]))

@@ -10,6 +10,7 @@ from soak.actions import apply
 from soak.engine import ScenarioEngine, open_world
 from soak.generator import ACTIONS, draw, draw_comparison, draw_lossless, draw_rare
 from soak.models import model_of, why_impossible
+from soak.pairs import ROWS, draw_pairs, families
 from soak.patches import counting_patches
 from soak.runner import calm_down, run
 from soak.scenario import Action, ActionKind, Feature, Scenario, changed_fields
@@ -36,15 +37,19 @@ def open_engine(features="", **options):
 
 
 def test_every_option_feature_and_action_is_drawn(drawn):
+    # The first family's scenarios have all traits.
+    turn = len(families(is_quick=True))
+    with_pairs = [*drawn, *(draw_pairs(row * turn, row, is_quick=True) for row in range(len(ROWS)))]
     left_out = set(attrs.fields_dict(EngineOptions)).difference(
-        *(changed_fields(one.options) for one in drawn)
+        *(changed_fields(one.options) for one in with_pairs)
     )
     old = {"hash_lookahead_tokens"} if vllm_is_before(0, 34) else set()
     old |= {"checkpoint_tokens", "aligned_tokens"} if vllm_is_before(0, 36) else set()
-    # A quick draw has no real pools, and only ``draw_rare`` has a drafter's window.
-    assert left_out == {"real_pool", "lookup_timeout_ms", "has_draft_window", *old}
+    # A quick draw has no real pools, and only ``draw_rare`` has a drafter's window. The runner
+    # makes the directory for reports.
+    assert left_out == {"real_pool", "has_draft_window", "report_dir", *old}
     assert {one.options.kind for one in drawn} == set(ModelKind)
-    assert {action.kind for one in drawn for action in one.actions} == set(ActionKind)
+    assert {action.kind for one in with_pairs for action in one.actions} == set(ActionKind)
     for feature in Feature:
         assert {feature in one.features for one in drawn} == {False, True}
     assert all(ACTIONS[0] <= len(one.actions) <= ACTIONS[1] for one in drawn)

@@ -141,3 +141,13 @@ def test_every_patch_of_the_scheduler_is_counted():
     assert files <= around_the_scheduler | {"prompt_ids.py", "running.py", "triton_rows.py"}, (
         "add a Probe"
     )
+
+
+def test_the_summary_names_the_pairs_that_no_scenario_has_met(soak):
+    status, output = soak(check, "--seed=1", "--count=1", "--all-pairs")
+    unmet = output.partition("They have not met:")[2].partition("\n\n")[0]
+    dense, _, others = " ".join(unmet.split()).partition(" hybrid: ")
+    assert status == 1
+    assert "a consumer" in dense
+    assert 0 < dense.count(",") < others.partition(" window: ")[0].count(",")
+    assert output.endswith("pairs of a family and a feature were not met\n")

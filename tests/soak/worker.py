@@ -9,6 +9,7 @@ from typing import Final, NamedTuple
 
 from soak.findings import Finding, attempt
 from soak.generator import draw, draw_comparison, draw_lossless, draw_rare, with_fewer_hangs
+from soak.pairs import draw_pairs, name_of_pair, pairs_of, with_traits
 from soak.patches import counting_patches
 from soak.rows import counting_rows
 from soak.runner import check
@@ -28,6 +29,7 @@ WHOLE_STEPS: Final = "compared again with larger steps, because vLLM hangs after
 REQUESTS: Final = "requests"
 _ROUND: Final = 12
 """Of so many seeds, one gives a comparison, one a rare engine, and two lose nothing."""
+_PAIRS_EVERY: Final = 4
 
 
 class Settings(NamedTuple):
@@ -51,9 +53,11 @@ def scenario_of(seed: int, settings: Settings) -> Scenario:
     if seed % _ROUND == _ROUND - 1 and not vllm_is_before(0, 35):
         return draw_comparison(seed)
     if seed % _ROUND == _ROUND - 2:
-        return draw_rare(seed)
+        return with_traits(draw_rare(seed))
+    if seed % _PAIRS_EVERY == 1:
+        return draw_pairs(seed // _PAIRS_EVERY, seed, is_quick=settings.is_quick)
     draw_one = draw_lossless if seed % _ROUND in (4, 8) else draw
-    return with_fewer_hangs(draw_one(seed, is_quick=settings.is_quick))
+    return with_traits(with_fewer_hangs(draw_one(seed, is_quick=settings.is_quick)))
 
 
 def serve(parent: Connection, settings: Settings) -> None:
@@ -66,6 +70,8 @@ def serve(parent: Connection, settings: Settings) -> None:
             return
         counts.update({VLLM_HANGS: outcome.vllm_hangs, REQUESTS: outcome.requests})
         counts[WHOLE_STEPS] += outcome.needs_whole_steps
+        has_restored = bool(outcome.counters.get("tokens_restored"))
+        counts.update(map(name_of_pair, pairs_of(scenario, has_restored=has_restored)))
         for promise, judged in outcome.judged.items():
             counts.update({promise: 1, f"{promise}: {REQUESTS}": judged})
 

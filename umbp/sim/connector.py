@@ -7,6 +7,7 @@ scheduler's and the workers' side.
 
 import functools
 from collections.abc import Mapping, Sequence
+from types import SimpleNamespace
 from typing import Any
 
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorRole
@@ -19,7 +20,7 @@ from umbp.connector.identity.handshake import Greeting
 from umbp.connector.kv.topology import RankKV
 from umbp.connector.scheduler.side import SchedulerSide
 from umbp.connector.setup import open_scheduler_side
-from umbp.connector.start.config import ConnectorConfig
+from umbp.connector.start.config import ConnectorConfig, wants_kv_events
 from umbp.connector.start.support import frees_wait_for_steps, loads_may_arrive
 from umbp.connector.worker.layers import LayerLoads
 from umbp.connector.worker.parts import WorkerParts
@@ -28,6 +29,7 @@ from umbp.keys import KeySpace
 from umbp.sim.layers import SimPinner
 from umbp.sim.lookup import SimLookupClient
 from umbp.sim.site import SimSite, current_site
+from umbp.trace.spans import SpanLog
 
 
 class _SimBackend(MemoryBackend):
@@ -59,6 +61,15 @@ class SiteConnector(UMBPConnector):
     def _ask_workers(self, config: ConnectorConfig) -> Sequence[Greeting]:
         return self._site.greetings
 
+    def _open_scheduler_side(self, config: ConnectorConfig, keyspace: KeySpace) -> SchedulerSide:
+        if self._spans is not None:  # Its thread would start with the first span.
+            sink: Any = SimpleNamespace(put=self._site.spans.append, close=lambda _: None)
+            self._spans = SpanLog(sink)
+        return self._open_side(config, keyspace)
+
+    def _open_side(self, config: ConnectorConfig, keyspace: KeySpace) -> SchedulerSide:
+        return super()._open_scheduler_side(config, keyspace)
+
 
 class SimStoreConnector(SiteConnector):
     """``UMBPConnector`` in a simulated engine. If the core refuses an event, it raises an error."""
@@ -77,17 +88,25 @@ class SimStoreConnector(SiteConnector):
         configured: tuple[ConnectorConfig, dict[str, Any]] = known[name]
         return configured
 
-    def _open_scheduler_side(self, config: ConnectorConfig, keyspace: KeySpace) -> SchedulerSide:
+    def bind_kv_cache_manager(self, kv_cache_manager: Any) -> None:
+        super().bind_kv_cache_manager(kv_cache_manager)
+        if self._kv_events is not None:
+            self._kv_events._clock = self._site.world.clock.now
+
+    def _open_side(self, config: ConnectorConfig, keyspace: KeySpace) -> SchedulerSide:
+        is_observed = self._spans is not None or config.options.trace_bytes
         return open_scheduler_side(
             config,
             keyspace,
             self._vllm_config,
             self._kv_cache_config,
             strict=True,
+            reports=self._report_files,
+            spans=self._spans,
             pinner=SimPinner(self._site.layers),
             open_lookup=functools.partial(_open_lookup, self._site),
             clock=self._site.world.clock.now,
-            make_core=self._site.world.make_core,
+            make_core=None if is_observed else self._site.world.make_core,
         )
 
     def _open_worker_parts(self, config: ConnectorConfig, keyspace: KeySpace) -> WorkerParts:
@@ -132,6 +151,7 @@ class _SimParts(WorkerParts):
             make_fence=self._make_fence,
             make_load_fence=None if is_ordered else self._make_fence,
             shared_epoch=self._shared_epoch,
+            tell_evictions=wants_kv_events(self._vllm_config),
             loads_may_arrive=loads_may_arrive(self._vllm_config, kv_cache_config),
             clock=self._clock.now,
             sleep=self._clock.rest,

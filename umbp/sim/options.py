@@ -8,6 +8,11 @@ import attrs
 
 MAX_TOKENS: Final = 128
 """Default limit for a prompt and its answer together."""
+_IF_SET: Final = (
+    *("enable_lookup", "keep_load_failure_policy", "key_namespace", "total_capacity_bytes"),
+    *("eviction_policy", "dedup_tp_replicated_kv", "report_dir", "explain_lookups", "trace_bytes"),
+)
+"""Options whose default in the simulator is that of umbp."""
 
 
 class ModelKind(enum.Enum):
@@ -93,6 +98,27 @@ class EngineOptions:
             keep a state from a multiple of this many of its tokens. 0: only its last state.
         aligned_tokens: With checkpoints, a prompt's chunks end at multiples of this, as for batch
             invariance. 0: anywhere.
+        enable_lookup: umbp's option.
+        has_lookup_timeout: If false, ``lookup_timeout_ms`` is not set, and must be umbp's default.
+        keep_load_failure_policy: umbp's option.
+        key_namespace: umbp's option.
+        total_capacity_bytes: umbp's option. A simulated pool still counts objects. None: not set.
+        eviction_policy: umbp's option. A simulated pool evicts alike, but is never exclusive.
+        dedup_tp_replicated_kv: umbp's option.
+        report_dir: umbp's option.
+        explain_lookups: umbp's option.
+        trace_bytes: umbp's option.
+        has_kv_events: vLLM makes KV events, and gives them to ``scheduler.kv_event_publisher``.
+        has_spans: vLLM's ``--otlp-traces-endpoint``. The spans go to ``SimSite.spans``.
+        has_metrics: vLLM collects statistics, also those of ``--kv-cache-metrics``.
+        hash_algorithm: vLLM's ``--prefix-caching-hash-algo``.
+        watermark: vLLM's option. It admits no request into this share of its blocks.
+        has_spare_limits: vLLM's limits for requests and tokens are twice as high, and
+            ``--max-num-active-seqs`` and ``--max-num-scheduled-tokens`` limit a step.
+        data_parallel_size: The engine is the last of so many. The others are not simulated.
+        has_microbatches: vLLM's ``--enable-dbo``.
+        full_graph_tokens: vLLM runs any step up to this size in a full graph. 0: only decoding.
+        has_tower_loras: vLLM's ``--enable-tower-connector-lora``. No prompt has an image.
     """
 
     kind: ModelKind = ModelKind.DENSE
@@ -129,11 +155,36 @@ class EngineOptions:
     kv_role: str = "kv_both"
     checkpoint_tokens: int = 0
     aligned_tokens: int = 0
+    enable_lookup: bool = True
+    has_lookup_timeout: bool = True
+    keep_load_failure_policy: bool = False
+    key_namespace: str = ""
+    total_capacity_bytes: int | None = None
+    eviction_policy: str = "prefix"
+    dedup_tp_replicated_kv: bool = True
+    report_dir: str = ""
+    explain_lookups: int = 0
+    trace_bytes: int = 0
+    has_kv_events: bool = False
+    has_spans: bool = False
+    has_metrics: bool = False
+    hash_algorithm: str = "sha256"
+    watermark: float = 0.0
+    has_spare_limits: bool = False
+    data_parallel_size: int = 1
+    has_microbatches: bool = False
+    full_graph_tokens: int = 0
+    has_tower_loras: bool = False
 
     @property
     def rank_count(self) -> int:
         """The workers of all pipeline stages."""
         return self.ranks * self.pp_size
+
+    @property
+    def may_restore(self) -> bool:
+        """Whether the engine loads what it has stored itself."""
+        return self.enable_lookup and self.kv_role == "kv_both"
 
     def extra_config(self) -> dict[str, Any]:
         """Returns ``kv_connector_extra_config``."""
@@ -144,9 +195,13 @@ class EngineOptions:
             "lookup_async": self.lookup_async,
             "save_decode_cache": self.save_decode_cache,
             "lazy_offload": self.lazy_offload,
-            "lookup_timeout_ms": self.lookup_timeout_ms,
+            **({"lookup_timeout_ms": self.lookup_timeout_ms} if self.has_lookup_timeout else {}),
             "timeout_ms": self.timeout_ms,
             "load_failure_quarantine_ms": self.load_failure_quarantine_ms,
             "max_pinned_percent": self.max_pinned_percent,
+            **{name: getattr(self, name) for name in _IF_SET if self._is_set(name)},
             **dict(self.real_pool),
         }
+
+    def _is_set(self, name: str) -> bool:
+        return bool(getattr(self, name) != attrs.fields_dict(EngineOptions)[name].default)

@@ -1,7 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
 """Checks that every stored object has the content that its key stands for."""
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
 from umbp.keys import PREFIX_BYTES, split_prefix
 from umbp.sim.memory import OracleError, StoredPage, page_label
@@ -21,6 +21,7 @@ class ObjectOracle:
         self._ranks = model.ranks
         self._unit = model.hash_tokens
         self._meanings: dict[bytes, tuple[Text, int]] = {}
+        self._parents: dict[bytes, bytes | None] = {}
         self._weights: dict[int, int] = {}
 
     def learn_epoch(self, epoch: int, weights: int) -> None:
@@ -38,6 +39,18 @@ class ObjectOracle:
                 # A hash covers all earlier blocks, so their hashes are known, too.
                 return
             self._meanings[block_hashes[index]] = (text, (index + 1) * self._unit)
+            self._parents[block_hashes[index]] = block_hashes[index - 1] if index else None
+
+    def meaning_of(self, block_hash: bytes) -> tuple[Text, int]:
+        """Returns a text that has this hash, and after how many tokens."""
+        return self._meanings[block_hash]
+
+    def hashes_before(self, block_hash: bytes) -> Iterator[bytes]:
+        """Yields a hash, and then all earlier ones of its text."""
+        known: bytes | None = block_hash
+        while known is not None:
+            yield known
+            known = self._parents[known]
 
     def check(self, key: bytes, content: StoredPage) -> None:
         """Checks an object that is about to be stored.

@@ -83,6 +83,7 @@ class SimPool(WorkerPool):
         timeout_s: How long a native call may take before the pool counts as stalled.
         synchronous: Whether workers wait for loads. A load that hangs then always raises
             ``BackendStalled``, or the worker would wait for ever.
+        is_manager: Of the ranks that share a store, only this one hears of evictions.
     """
 
     def __init__(  # noqa: PLR0913 - keyword-only
@@ -94,6 +95,7 @@ class SimPool(WorkerPool):
         faults: FaultSource,
         timeout_s: float,
         synchronous: bool,
+        is_manager: bool = True,
     ) -> None:
         self._memory = memory
         self._store = store
@@ -107,6 +109,7 @@ class SimPool(WorkerPool):
         # Held transfers that were reported as stalled.
         self._left: set[int] = set()
         self._synchronous = synchronous
+        self._is_manager = is_manager
         self._stalled = False
         self._may_stick = True
 
@@ -157,6 +160,10 @@ class SimPool(WorkerPool):
         job = self._jobs.get(job_id)
         if job is not None and not job.begun:
             self._end(job, TransferOutcome.NOT_ATTEMPTED, "cancelled")
+
+    def take_evictions(self) -> list[bytes]:
+        """Returns the keys that the store has evicted since the last call."""
+        return self._store.take_evictions() if self._is_manager else []
 
     def stats(self) -> PoolStats:
         """Says how full the store is."""

@@ -21,6 +21,7 @@ from umbp.sim.models import SimModel
 from umbp.sim.oracle import ObjectOracle
 from umbp.sim.pool import SimPool
 from umbp.sim.store import SimEpoch, SimStore
+from umbp.trace.spans import Lifecycle
 
 
 class SimWorld:
@@ -80,7 +81,8 @@ def _topology(model: SimModel) -> tuple[list[RankKV], Topology]:
         RankKV.of(config, rank.plan.kv_cache_config, rank.host, rank.plan.head_copies)
         for config, rank in zip(model.rank_configs, model.ranks, strict=True)
     ]
-    topology = Topology.of_ranks(ranks, MemoryBackend, MemoryOptions(dedup_tp_replicated_kv=True))
+    options = MemoryOptions(dedup_tp_replicated_kv=model.options.dedup_tp_replicated_kv)
+    topology = Topology.of_ranks(ranks, MemoryBackend, options)
     for pool in topology.pools:
         if len({model.ranks[rank].host for rank in pool.ranks}) > 1:
             raise OracleError(f"ranks {pool.ranks} share a pool, but not a host")
@@ -97,6 +99,7 @@ class SimSite:
         pools: The simulated pool of each rank.
         layers: The layers of each rank, if loads overlap with computing.
         greetings: What each rank tells the scheduler at the start.
+        spans: What umbp would send to OpenTelemetry, for each request that has ended.
     """
 
     world: SimWorld
@@ -104,6 +107,7 @@ class SimSite:
     pools: Sequence[SimPool]
     layers: Sequence[SimLayers] = ()
     greetings: list[Greeting] = attrs.field(factory=list)
+    spans: list[Lifecycle] = attrs.field(factory=list)
 
     @classmethod
     def make(cls, world: SimWorld) -> "SimSite":
@@ -126,13 +130,15 @@ class SimSite:
                 faults=world.faults_of(rank),
                 timeout_s=options.timeout_ms / 1000,
                 synchronous=synchronous,
+                is_manager=world.topology.manages_pool(rank),
             )
             for rank, (memory, store) in enumerate(zip(memories, world.stores, strict=True))
         ]
+        may_overlap = not (synchronous or options.has_microbatches or options.pp_size > 1)
         layers = [
             SimLayers(model.groups, memory, store, world.clock, world.faults_of(rank))
             for rank, (memory, store) in enumerate(zip(memories, world.stores, strict=True))
-            if options.load_overlap and not synchronous and options.pp_size == 1
+            if options.load_overlap and may_overlap
         ]
         return cls(world, memories, pools, layers)
 

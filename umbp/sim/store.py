@@ -1,13 +1,17 @@
 # SPDX-License-Identifier: Apache-2.0
 """A bounded dictionary of stored objects, which ranks and engines may share."""
 
-from collections import Counter, OrderedDict
+from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Iterator, Sequence
+from typing import Final
 
 import attrs
 
 from umbp.backends.base import EpochSource
 from umbp.sim.memory import StoredPage
+
+_EVICTIONS_MAX: Final = 1 << 16
+"""Without KV events, no one takes them."""
 
 
 class SimEpoch(EpochSource):
@@ -40,6 +44,7 @@ class SimStore:
         self._capacity = capacity_objects
         self._objects: OrderedDict[bytes, StoredPage] = OrderedDict()
         self._on_insert = on_insert
+        self._evictions: deque[bytes] = deque(maxlen=_EVICTIONS_MAX)
         self.evicted_count = 0
         self.pins: Counter[bytes] = Counter()
 
@@ -79,6 +84,11 @@ class SimStore:
         for key in keys:
             if not self.pins[key] and self._objects.pop(key, None) is not None:
                 self.evicted_count += 1
+                self._evictions.append(key)
+
+    def take_evictions(self) -> list[bytes]:
+        """Returns the keys that have been evicted since the last call."""
+        return [self._evictions.popleft() for _ in range(len(self._evictions))]
 
     def spoil_newest(self, count: int) -> None:
         """Corrupts the ``count`` newest objects, so that only a check can notice."""
