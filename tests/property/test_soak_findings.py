@@ -510,3 +510,22 @@ def test_no_restore_ends_earlier_in_that_block_either():
         kind=ModelKind.HYBRID, hash_lookahead_tokens=3, checkpoint_tokens=2, aligned_tokens=2
     )
     assert check(Scenario(options=options, seed=1, traffic=Traffic())) is None
+
+
+def test_events_withdraw_the_blocks_that_failed_to_load_on_each_rank():
+    scenario = Scenario(
+        options=EngineOptions(ranks=2, num_blocks=40, has_kv_events=True),
+        copy_s=0.003,
+        features="forgetting partial",
+        actions="round_trip:1 loads:12 restore:6",
+    )
+    assert check(scenario).counters["loads_failed"]
+
+
+def test_events_withdraw_the_blocks_whose_eviction_a_failed_step_has_lost():
+    scenario = Scenario(
+        options=EngineOptions(num_blocks=40, has_kv_events=True),
+        features="evictions failed_steps",
+        actions="round_trip:1 evict:2 fail:14",
+    )
+    check(scenario)

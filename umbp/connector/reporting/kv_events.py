@@ -124,11 +124,10 @@ class KVEvents:
         self._follow_epoch()
         self._follow_vllm()
         leases = list(leases)
-        failed = {
-            answer.job_id: answer.failed_hashes
-            for answer in metadata.answers
-            if answer.attempted and answer.failed_hashes
-        }
+        failed: dict[int, list[bytes]] = {}
+        for answer in metadata.answers:
+            if answer.attempted and answer.failed_hashes:
+                failed.setdefault(answer.job_id, []).extend(answer.failed_hashes)
         for lease in leases:
             if lease.job_id not in self._core.leases:
                 lost: Iterable[_Block] = self._lost.pop(lease.job_id, ())

@@ -1,14 +1,20 @@
 # SPDX-License-Identifier: Apache-2.0
 """Finds the objects that a worker's pool has evicted, for vLLM's KV events."""
 
+import itertools
 import logging
+from collections import deque
 from collections.abc import Callable, Container
+from typing import Final
 
 from umbp.backends.base import WorkerPool
 from umbp.errors import BackendError
 from umbp.failure_log import FailureLog
 
 logger = logging.getLogger(__name__)
+
+_RECENT_STEPS: Final = 32
+"""A worker hears of a failure within this many steps, even in a long pipeline."""
 
 
 class EvictionWatch:
@@ -18,7 +24,14 @@ class EvictionWatch:
         self._pool = pool
         self._being_stored = being_stored
         self._undecided: list[bytes] = []
+        self._recent: deque[list[bytes]] = deque([[]], maxlen=_RECENT_STEPS)
         self._failures = FailureLog(logger, "KV events may withdraw blocks that the pool has")
+
+    def begin_step(self, *, after_failure: bool) -> None:
+        """Repeats the reports that a failed step may have lost. ``take`` checks them again."""
+        if after_failure:
+            self._undecided += itertools.chain(*self._recent)
+        self._recent.append([])
 
     def take(self) -> list[bytes]:
         """Returns the keys of evicted objects, unless they are stored again or being stored."""
@@ -36,4 +49,6 @@ class EvictionWatch:
         gone = [key for key, is_there in zip(evicted, present, strict=True) if not is_there]
         storing = self._being_stored()
         self._undecided = [key for key in gone if key in storing]
-        return [key for key in gone if key not in storing]
+        reported = [key for key in gone if key not in storing]
+        self._recent[-1] += reported
+        return reported

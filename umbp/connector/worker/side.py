@@ -137,6 +137,9 @@ class WorkerSide:
             self._make_fence()()  # The result of this step frees the blocks of its copies.
         self._step = metadata.number
         self._outbox.catch_up(metadata)
+        if self._evictions is not None:
+            # Also with repeated answers, which may announce what has been evicted since.
+            self._evictions.begin_step(after_failure=bool(metadata.lost or metadata.repeat))
         if self._refreshes:
             self._refresh()
         if metadata.epoch != self._epochs.current:
