@@ -212,13 +212,18 @@ def test_a_weight_in_a_kernel_counts_as_changed_if_it_was_in_reach(open_rig, tou
     assert rig.hits() == [COVERED]
 
 
+@torch.no_grad()
+def status(worker):
+    return repr(worker.get_model()), torch.device("cpu")
+
+
 FIRST_ACTS = {
     "a direct write": (lambda rig: rig.write(2), True),
     "a hook": (lambda rig: rig.model.register_forward_hook(lambda *_: None), True),
     # Either may write what another rank has, or what is not in its parameter.
     "apply_model": (lambda rig: rig.vllm_worker.apply_model(lambda one: one.weight.sum()), True),
-    "a function": (lambda rig: rig.call(torch.no_grad()(lambda _: torch.ones(1))), True),
-    "a status": (lambda rig: rig.call(lambda worker: repr(worker.get_model())), False),
+    "a function": (lambda rig: rig.call(torch.no_grad()(lambda _: torch.ones(1).sum())), True),
+    "a status": (lambda rig: rig.call(status), False),
 }
 
 
@@ -238,7 +243,7 @@ def test_a_later_call_counts_only_if_others_may_find_the_kv(open_rig, hide, is_s
     hide(rig := open_rig(is_shared=is_shared))
     rig.watch.end_start()
     rig.hits()
-    rig.call(lambda _: torch.ones(1))
+    rig.call(lambda _: torch.ones(1).sum())
     rig.hits()
     assert rig.side.model_version == is_shared
 
@@ -349,3 +354,13 @@ def test_the_report_of_a_change_is_repeated_after_a_lost_step(open_rig):
     (change,) = rig.watch.completed(None).changes
     rig.watch.begin_step(StepMetadata(0, number=2, lost=[lost]))
     assert rig.watch.completed(None).changes == (change,)
+
+
+def test_a_call_that_only_assigns_a_buffer_ends_sharing_without_a_reset(open_rig):
+    rig, table = open_rig(is_shared=True), torch.ones(1)
+    rig.model.register_buffer("rotary", torch.zeros(1), persistent=False)
+    rig.watch.end_start()
+    rig.hits()
+    rig.call(lambda worker: setattr(worker.get_model(), "rotary", table))
+    rig.hits()
+    assert rig.side.model_version == 1

@@ -8,6 +8,7 @@ import functools
 import math
 import sys
 from collections.abc import Iterator, Mapping, Set
+from types import FunctionType
 from typing import Final
 
 import attrs
@@ -37,12 +38,14 @@ class Attributes:
     Attributes:
         code: The class, methods, hooks and children of each layer.
         values: All other attributes. vLLM's forward passes assign hundreds of these.
+        tensors: The ids of parameters and buffers. Only their fingerprints show a change.
         patches: The ids of the foreign functions in the layers' classes.
         hooked: A layer with a foreign hook, or with a foreign function in place of a method.
     """
 
     code: dict[str, object]
     values: dict[str, object]
+    tensors: list[int]
     patches: frozenset[int]
     hooked: str | None
 
@@ -52,6 +55,7 @@ def read_attributes(models: Mapping[str, torch.nn.Module]) -> Attributes:
     code: dict[str, object] = {}
     values: dict[str, object] = {}
     methods: dict[type, tuple[frozenset[str], int]] = {}
+    tensors: list[int] = []
     patches: set[int] = set()
     hooked = None
     for path, part in _parts(models):
@@ -59,7 +63,7 @@ def read_attributes(models: Mapping[str, torch.nn.Module]) -> Attributes:
             found = _methods(kind)
             methods[kind] = frozenset(found), hash((kind, *map(id, found.values())))
             patches.update(id(one) for one in found.values() if _is_foreign(one))
-        (names, version), own = methods[kind], vars(part)
+        (names, version), own = methods[kind], dict(vars(part))
         # vLLM's ``CustomOp`` keeps the method of its choice in ``_forward_method``.
         replaced = [own[name] for name in own if name in names or name == "_forward_method"]
         hooks = [*filter(_is_foreign, _hooks(part))]
@@ -67,6 +71,9 @@ def read_attributes(models: Mapping[str, torch.nn.Module]) -> Attributes:
             hooked = hooked or path
         children = [*own.get("_modules", {}).values()]
         code[path] = version, *map(id, [*replaced, *hooks, *children])
+        tensors += map(
+            id, [*own.get("_parameters", {}).values(), *own.get("_buffers", {}).values()]
+        )
         for name, value in own.items():
             if name not in _OF_TORCH:
                 values[f"{path}.{name}"] = _described(value)
@@ -74,7 +81,7 @@ def read_attributes(models: Mapping[str, torch.nn.Module]) -> Attributes:
     hooks = [*everywhere._global_forward_pre_hooks.values()]
     hooks = [*filter(_is_foreign, [*hooks, *everywhere._global_forward_hooks.values()])]
     code["each layer"] = [*map(id, hooks)]
-    return Attributes(code, values, frozenset(patches), "each layer" if hooks else hooked)
+    return Attributes(code, values, tensors, frozenset(patches), "each layer" if hooks else hooked)
 
 
 def attributes_in(models: Mapping[str, torch.nn.Module], addresses: Set[int]) -> list[str]:
@@ -113,7 +120,8 @@ def _methods(kind: type) -> dict[str, object]:
         name: one
         for base in reversed(kind.__mro__)
         for name, one in vars(base).items()
-        if callable(one) and (base not in torch.nn.Module.__mro__ or name == "forward")
+        if name == "forward"
+        or (isinstance(one, FunctionType | staticmethod) and base not in torch.nn.Module.__mro__)
     }
 
 
@@ -146,5 +154,5 @@ def _described(value: object, depth: int = 2) -> object:
         return (id(value),)
     if len(value) > _ITEMS_MAX:
         return id(value), len(value)
-    items = value.values() if isinstance(value, dict) else value
+    items = [*value.values()] if isinstance(value, dict) else value
     return [_described(one, depth - 1) for one in items]

@@ -85,25 +85,25 @@ class Snapshots:
             for name, value in before.constants.items()
             if later.get(name) not in (value, None) and name not in scratch
         ]
-        parameters = _differing(before.parameters, now.parameters) if now.parameters else []
+        are_known = before.parameters and now.parameters
+        parameters = _differing(before.parameters, now.parameters) if are_known else []
         code = _differing(before.attributes.code, now.attributes.code)
         return _as_reason([*parameters, *constants, *code])
 
-    def edit_since(self, before: Attributes, written: Set[int]) -> str | None:
+    def edit(self, before: Attributes, now: Attributes, written: Set[int]) -> str | None:
         """Names an attribute that a call has changed. ``written`` is from ``TensorUse``."""
-        now = self.attributes()
         names = _differing(before.code | before.values, now.code | now.values)
         return _as_reason(names or (attributes_in(self._models(), written) if written else []))
 
     def begin_step(self, *, computes: bool) -> None:
         """Learns from the first forward pass which buffers and floats are no constants."""
         learns = computes and self._scratch is None and self.sees_all_weights
-        self._before_pass = self._constants(self.attributes()) if learns else None
+        self._before_pass = (self._constants(self.attributes()) or {}) if learns else None
 
     def end_step(self) -> None:
         if (before := self._before_pass) is not None:
             now = self._constants(self.attributes()) or before
-            self._scratch, self._before_pass = set(_differing(before, now)), None
+            self._scratch, self._before_pass = before.keys() & _differing(before, now), None
 
     def close(self) -> None:
         self._worker = None

@@ -17,7 +17,7 @@ class TensorUse(TorchFunctionMode):
     """Sees only the thread that has entered it.
 
     Attributes:
-        has_happened: The thread has done anything with a tensor.
+        has_happened: The thread has passed a tensor to any operation.
         written: The address of each storage that an operation has written in place.
     """
 
@@ -28,7 +28,9 @@ class TensorUse(TorchFunctionMode):
     def __torch_function__(
         self, func: Callable[..., Any], types: Any, args: Any = (), kwargs: Any = None
     ) -> Any:
-        self.has_happened, kwargs = True, kwargs or {}
+        kwargs = kwargs or {}
+        # PyTorch also comes here to make a ``device``, or to turn off gradients.
+        self.has_happened = self.has_happened or any(map(_tensors, [*args, *kwargs.values()]))
         result = func(*args, **kwargs)
         if _IN_PLACE.fullmatch(getattr(func, "__name__", "")):
             self.written.update(storages(args[0] if args else result))
@@ -39,11 +41,15 @@ class TensorUse(TorchFunctionMode):
 
 def storages(value: object) -> Iterator[int]:
     """Yields the address of a tensor's storage, or those of a list of tensors. Reads no memory."""
-    for one in value if isinstance(value, list | tuple) else [value]:
-        if isinstance(one, torch.Tensor):
-            try:
-                address = one.untyped_storage().data_ptr()
-            except (RuntimeError, ValueError):  # A sparse tensor, or a wrapper of others.
-                continue
-            if address:
-                yield address
+    for one in _tensors(value):
+        try:
+            address = one.untyped_storage().data_ptr()
+        except (RuntimeError, ValueError):  # A sparse tensor, or a wrapper of others.
+            continue
+        if address:
+            yield address
+
+
+def _tensors(value: object) -> list[torch.Tensor]:
+    items = value if isinstance(value, list | tuple) else [value]
+    return [one for one in items if isinstance(one, torch.Tensor)]

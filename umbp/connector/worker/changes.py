@@ -131,9 +131,11 @@ class ModelWatch:
             with use:
                 yield
         finally:
-            self._found = self._found or self._snapshots.edit_since(before, use.written)
+            now = self._snapshots.attributes()
+            self._found = self._found or self._snapshots.edit(before, now, use.written)
+            uses_tensors = use.has_happened or now.tensors != before.tensors
             # A call that only reports a status costs no read. But a hook may obey any variable.
-            if use.has_happened or self._found or self._snapshots.foreign_code(before):
+            if uses_tensors or self._found or self._snapshots.foreign_code(before):
                 self._was_called = True
                 self._side.may_refuse |= self._is_shared
 
