@@ -67,6 +67,12 @@ class Cluster:
         with self.network.hub.entered():
             self.master.wait_for(name, value)
 
+    def free_bytes(self, engine: EngineProcess) -> float:
+        """Returns the room in an engine's pool, as of its last heartbeat."""
+        with self.network.hub.entered():
+            name = "mori_umbp_client_capacity_available_bytes"
+            return self.master.metric(name, f"-{engine.process_id}-rank0-")
+
     def wait_until_missed(self, killed: EngineProcess) -> None:
         """Waits until the master knows that an engine is dead and stops sending others there."""
         give_up_s = time.monotonic() + PATIENCE_S

@@ -1,8 +1,8 @@
 # SPDX-License-Identifier: Apache-2.0
 """Faults of two hosts and of the network between them.
 
-The first host's engine, the keeper, stores all KV. The second one, the reader, has room for only
-one object, so it loads nearly everything over the network.
+The first host's engine, the keeper, has the larger pool. The second one, the reader, has room for a
+few copies, but for no whole prompt. So it needs the network for each restore, and for most stores.
 """
 
 import contextlib
@@ -14,12 +14,12 @@ from typing import Final
 from bad_wire import bad_wire
 from cluster import Cluster
 from engine_process import EngineProcess
+from fault_load import BLOCK_BYTES, POOL_BYTES
 from fault_servers import LOOKUP_TIMEOUT_MS, TIMEOUT_MS
 from network import RDMA_PORT
 
-_KEEPER_BYTES: Final = 64 << 20
-_READER_BYTES: Final = 64 << 10
-_QUARANTINE_MS: Final = 5000
+_READER_BYTES: Final = 5 * BLOCK_BYTES
+QUARANTINE_MS: Final = 5000
 """How long umbp ignores KV that failed to load. A short time makes hits return sooner."""
 _BURST_BYTES: Final = 20_000
 
@@ -67,7 +67,7 @@ class Hosts:
         self._keeping = self._start_keeper()
 
     def _start_keeper(self) -> EngineProcess:
-        engine = self._start(0, _KEEPER_BYTES)
+        engine = self._start(0, POOL_BYTES)
         for tokens in self._prompts:
             engine.answer(tokens)
         return engine
@@ -78,7 +78,7 @@ class Hosts:
             total_capacity_bytes=capacity_bytes,
             lookup_timeout_ms=LOOKUP_TIMEOUT_MS,
             timeout_ms=TIMEOUT_MS,
-            load_failure_quarantine_ms=_QUARANTINE_MS,
+            load_failure_quarantine_ms=QUARANTINE_MS,
         )
 
 

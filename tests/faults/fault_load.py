@@ -2,8 +2,9 @@
 """The load on an engine during a fault. Runs in the engine's process and records every answer."""
 
 import contextlib
+import random
 import time
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, Final
 from unittest import mock
 
@@ -12,6 +13,12 @@ from engine import Engine
 
 REQUEST_TIMEOUT_S: Final = 60.0
 """A request that takes longer counts as lost."""
+
+BLOCK_BYTES: Final = 64 << 10
+"""The KV of one block of the engines' model."""
+
+POOL_BYTES: Final = 80 * BLOCK_BYTES
+"""Less than the prompts need. Pages change their owner only in a pool that evicts."""
 
 
 @attrs.frozen
@@ -50,20 +57,31 @@ class LoadReport:
     spare_s: float = 0.0
 
 
-def answer_in_turn(engine: Engine, prompts: Sequence[list[int]], until_s: float) -> LoadReport:
-    """Answers the prompts in turn until ``until_s``, and empties vLLM's own cache before each.
+def drawn(count: int, until_s: float) -> Iterator[int]:
+    """Yields random indices until ``until_s``. In a fixed order, a full pool would never hit."""
+    chance = random.Random()  # vLLM seeds the module's generator, in all engines alike.
+    while time.time() < until_s:
+        yield chance.randrange(count)
+
+
+def answer_until(engine: Engine, prompts: Sequence[list[int]], until_s: float) -> LoadReport:
+    """Answers prompts in a random order until ``until_s``."""
+    return answer_each(engine, prompts, drawn(len(prompts), until_s))
+
+
+def answer_each(engine: Engine, prompts: Sequence[list[int]], indices: Iterable[int]) -> LoadReport:
+    """Answers prompts, and empties vLLM's own cache before each.
 
     Args:
         engine: The engine. Call this in its process.
         prompts: Token ids.
-        until_s: When to stop, by ``time.time()``.
+        indices: Which prompts to answer.
     """
     timer = _StepTimer(engine.scheduler)
     begun_s = time.time()
     served = []
     with _timed_spares() as pauses_s:
-        while time.time() < until_s:
-            index = len(served) % len(prompts)
+        for index in indices:
             engine.reset_local()
             served.append(_serve(engine, prompts[index], index))
     timer.remove()

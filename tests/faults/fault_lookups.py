@@ -6,7 +6,7 @@ import time
 from urllib.parse import urlsplit
 
 from bad_wire import bad_wire
-from fault_load import LoadReport, Served
+from fault_load import LoadReport, Served, drawn
 from fault_servers import LOOKUP_TIMEOUT_MS
 from served import Row, umbp
 from served_cpu import ENVIRONMENT, FLAGS
@@ -48,13 +48,13 @@ class SpanningEngine:
 
     kill = end
 
-    def answer_in_turn(self, prompts, until_s):
-        """Does over HTTP what ``fault_load.answer_in_turn`` does."""
+    def answer_until(self, prompts, until_s):
+        """Does over HTTP what ``fault_load.answer_until`` does."""
         self._step_times.write_text("")
         begun_s, served = time.time(), []
-        while time.time() < until_s:
+        for index in drawn(len(prompts), until_s):
             self.server.forget()
-            index, sent_s = len(served) % len(prompts), time.time()
+            sent_s = time.time()
             try:
                 reply = self.server.answer(prompts[index])
                 served.append(Served(sent_s, index, tuple(reply.tokens), reply.cached))

@@ -10,6 +10,7 @@ from unittest import mock
 
 from engine import EngineSettings
 from engine_process import EngineProcess, Engines
+from fault_load import POOL_BYTES
 from masters import Master
 from test_engine_standalone import give_large_tensors_mappings_of_their_own
 
@@ -18,7 +19,6 @@ from umbp.backends.mori.server.process import ServerProcess, ServerSettings, wai
 
 LOOKUP_TIMEOUT_MS: Final = 200
 TIMEOUT_MS: Final = 1000
-_CAPACITY_BYTES: Final = 64 << 20
 _STARTUP_S: Final = 60.0
 _SHARING: Final = {"UMBP_HIP_HOST_DEVICES": "1", "UMBP_HIP_HOST_REMAP": "1"}
 """Makes the stand-in HIP runtime treat KV memory as a GPU's, in the engines and in the server."""
@@ -59,7 +59,7 @@ class StandaloneServer:
         self._log_path = folder / "server.log"
         self._settings = ServerSettings(
             address=parse_address(f"unix://{folder}/own/s.grpc.sock"),
-            capacity_bytes=_CAPACITY_BYTES,
+            capacity_bytes=POOL_BYTES,
             read_lease_ms=5000,
         )
         self._process: ServerProcess | None = None
@@ -115,7 +115,7 @@ class MasterServer(Master):
 
     def start_engines(self) -> list[EngineProcess]:
         """See ``Server``."""
-        options = {**self.options, "total_capacity_bytes": _CAPACITY_BYTES}
+        options = {**self.options, "total_capacity_bytes": POOL_BYTES}
         del options["capacity_bytes"]
         return _start_two(self._engines, self.mode, options, {})
 

@@ -5,12 +5,14 @@
     make faults ARGS="--only standalone --seconds 10"
 
 The exit status is 0 if, under every fault, all requests got the right answer, no scheduling step
-took longer than its limit, and hits returned within three minutes of its end. The checks of
-``long_run.py``, which comes last, must hold, too.
+took longer than its limit, and hits returned within three minutes of its end. A stall must also
+make MORI return wrong bytes, or it proves nothing. The checks of ``long_run.py``, which comes last,
+must hold, too.
 """
 
 import argparse
 import concurrent.futures
+import functools
 import sys
 import tempfile
 import time
@@ -26,9 +28,10 @@ sys.path[:0] = [str(_TESTS / name) for name in ("e2e", "support", "faults", "")]
 
 import fault_hosts  # noqa: E402
 import fault_lookups  # noqa: E402
+import fault_stalls  # noqa: E402
 from engine import EngineSettings, full_blocks, prompt  # noqa: E402
 from engine_process import EngineError, EngineProcess, Engines  # noqa: E402
-from fault_load import LoadReport, answer_in_turn  # noqa: E402
+from fault_load import LoadReport, answer_until  # noqa: E402
 from fault_servers import (  # noqa: E402
     LOOKUP_TIMEOUT_MS,
     MasterServer,
@@ -37,7 +40,9 @@ from fault_servers import (  # noqa: E402
 )
 from network import why_no_hosts  # noqa: E402
 
-PROMPTS: Final = [prompt(205 + 16 * index, seed=950 + index) for index in range(4)]
+PROMPTS: Final = [prompt(205 + 16 * (index % 4), seed=950 + index) for index in range(16)]
+"""They take 1.3 times ``POOL_BYTES``, so MORI evicts and reuses pages during each fault."""
+
 BEFORE_S: Final = 4.0
 """How long the engines run before the fault."""
 
@@ -69,6 +74,14 @@ class Fault:
     happens: Callable[[Any], AbstractContextManager[None]]
     kills_last: bool = False
     at_least_s: float = 0.0
+
+
+@attrs.frozen
+class Stall:
+    """A fault that must begin at one point of a transfer, and so sends its own requests."""
+
+    name: str
+    happens: Callable[[fault_stalls.FullPools], None]
 
 
 @contextmanager
@@ -110,6 +123,10 @@ HOST_FAULTS: Final = (
     Fault("the master restarts", fault_hosts.master_restarts),
     Fault("a host dies during a transfer", fault_hosts.dies_while_sending, kills_last=True),
 )
+STALLS: Final = (
+    Stall("an outage outlasts the read lease", fault_stalls.outage_outlasts_lease),
+    Stall("a worker is paused inside a store", fault_stalls.paused_inside_store),
+)
 LOOKUP_FAULTS: Final = (
     Fault("lookups between the hosts are cut", fault_lookups.cut),
     Fault("lookups take twice their timeout", fault_lookups.too_late),
@@ -131,6 +148,7 @@ class Result:
         back_s: Time from the end of the fault until every engine had restored a whole prompt; None
             if one never did.
         spare_s: The longest pause for opening a second client of MORI.
+        refused: Objects whose wrong bytes umbp has refused; None if the fault need not cause any.
     """
 
     mode: str
@@ -141,6 +159,7 @@ class Result:
     longest_step_s: float
     back_s: float | None
     spare_s: float = 0.0
+    refused: int | None = None
 
     @property
     def held(self) -> bool:
@@ -149,6 +168,7 @@ class Result:
             self.requests > 0
             and not self.wrong
             and not self.lost
+            and self.refused != 0
             and self.longest_step_s <= STEP_BOUND_S + self.spare_s
             and self.spare_s <= SPARE_BOUND_S
             and self.back_s is not None
@@ -159,10 +179,13 @@ class Result:
         """Describes it in one line."""
         back = "never" if self.back_s is None else f"{self.back_s:.1f} s"
         spare = f" and {self.spare_s * 1000:.0f} ms for a second client" if self.spare_s else ""
+        refused = "" if self.refused is None else f", {self.refused} wrong objects refused"
+        if self.refused == self.wrong == 0:
+            refused += ", so the fault did not take effect"
         return (
             f"faults: {self.mode}, {self.fault}: {self.requests} requests, {self.wrong} wrong "
             f"outputs, {self.lost} lost, longest scheduling step {self.longest_step_s * 1000:.0f} "
-            f"ms (bound {STEP_BOUND_S * 1000:.0f} ms{spare}), hits back after {back}"
+            f"ms (bound {STEP_BOUND_S * 1000:.0f} ms{spare}), hits back after {back}{refused}"
         )
 
 
@@ -179,18 +202,21 @@ def main() -> int:
     with tempfile.TemporaryDirectory(prefix="umbp-") as folder:
         engines = Engines(Path(folder))
         try:
-            expected = _expected(engines)
+            expected = functools.cache(lambda: _expected(engines))
+            suffer = functools.partial(_suffer, expected=expected, seconds=options.seconds)
             servers = [
                 (StandaloneServer(Path(folder), engines), SERVER_FAULTS),
                 (MasterServer(Path(folder), engines), SERVER_FAULTS),
             ]
             for server, faults in servers:
-                _run_mode(server, faults, expected, options, results)
+                results += _run_mode(server, faults, suffer, options.only)
             if problem is None:
                 hosts = fault_hosts.Hosts(Path(folder) / "hosts", PROMPTS)
-                _run_mode(hosts, HOST_FAULTS, expected, options, results)
+                results += _run_mode(hosts, HOST_FAULTS, suffer, options.only)
+                pools = fault_stalls.FullPools(Path(folder) / "full")
+                results += _run_mode(pools, STALLS, _suffer_stall, options.only)
                 spanning = fault_lookups.SpanningEngine(Path(folder) / "spanning")
-                _run_mode(spanning, LOOKUP_FAULTS, expected, options, results)
+                results += _run_mode(spanning, LOOKUP_FAULTS, suffer, options.only)
         finally:
             engines.close()
     if problem is not None:
@@ -210,14 +236,10 @@ def _expected(engines: Engines) -> list[tuple[int, ...]]:
 
 
 def _run_mode(
-    server: Any,
-    faults: Sequence[Fault],
-    expected: Sequence[tuple[int, ...]],
-    options: argparse.Namespace,
-    results: list[Result],
-) -> None:
-    """Adds the result of each fault."""
-    faults = [fault for fault in faults if options.only in f"{server.mode}, {fault.name}"]
+    server: Any, faults: Sequence[Fault | Stall], suffer: Callable[..., Result], only: str
+) -> Iterator[Result]:
+    """Yields the result of each fault."""
+    faults = [fault for fault in faults if only in f"{server.mode}, {fault.name}"]
     if not faults:
         return
     print(f"{server.mode}: starting the server and its engines", flush=True)
@@ -227,8 +249,9 @@ def _run_mode(
         pair += server.start_engines()
         for fault in faults:
             print(f"{server.mode}: {fault.name}", flush=True)
-            results.append(_suffer(server, pair, fault, expected=expected, seconds=options.seconds))
-            print(results[-1].line(), flush=True)
+            result = suffer(server, pair, fault)
+            print(result.line(), flush=True)
+            yield result
     finally:
         for process in pair:
             process.kill()
@@ -240,7 +263,7 @@ def _suffer(
     pair: list[EngineProcess],
     fault: Fault,
     *,
-    expected: Sequence[tuple[int, ...]],
+    expected: Callable[[], Sequence[tuple[int, ...]]],
     seconds: float,
 ) -> Result:
     """Sends requests to the engines before, during and after a fault."""
@@ -262,10 +285,34 @@ def _suffer(
         index = back_s.index(None)
         reports.append(_load(pair[index], time.time() + BEFORE_S))
         back_s[index] = _back_s(reports[-1], over_s)
+    return _judge(server.mode, fault.name, reports, expected(), back_s)
+
+
+def _suffer_stall(pools: fault_stalls.FullPools, pair: list[EngineProcess], stall: Stall) -> Result:
+    """Causes a stall. Hits are back when each engine restores what the other has stored."""
+    pools.reports.clear()
+    before = pools.checksum_failures()
+    stall.happens(pools)
+    over_s, refused = time.time(), pools.checksum_failures() - before
+    back_s = [
+        time.time() - over_s if pools.passes_kv(*way, over_s + BACK_BOUND_S) else None
+        for way in (pair, pair[::-1])
+    ]
+    result = _judge(pools.mode, stall.name, pools.reports, pools.expected(), back_s)
+    return attrs.evolve(result, refused=refused)
+
+
+def _judge(
+    mode: str,
+    fault: str,
+    reports: Sequence[LoadReport],
+    expected: Sequence[tuple[int, ...]],
+    back_s: Sequence[float | None],
+) -> Result:
     served = [one for report in reports for one in report.served]
     return Result(
-        mode=server.mode,
-        fault=fault.name,
+        mode=mode,
+        fault=fault,
         requests=len(served),
         wrong=sum(one.tokens not in (None, expected[one.prompt_index]) for one in served),
         lost=sum(one.tokens is None for one in served),
@@ -277,8 +324,8 @@ def _suffer(
 
 def _load(engine: EngineProcess | fault_lookups.SpanningEngine, until_s: float) -> LoadReport:
     if isinstance(engine, EngineProcess):
-        return engine.run(answer_in_turn, PROMPTS, until_s)
-    return engine.answer_in_turn(PROMPTS, until_s)
+        return engine.run(answer_until, PROMPTS, until_s)
+    return engine.answer_until(PROMPTS, until_s)
 
 
 def _back_s(report: LoadReport, over_s: float) -> float | None:

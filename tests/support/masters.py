@@ -74,13 +74,12 @@ class Master:
         os.kill(self.process.process_id, signal.SIGKILL)
         self.process.wait(PATIENCE_S)
 
-    def metric(self, name: str) -> float:
-        """Returns a metric of the master, summed over its labels."""
+    def metric(self, name: str, label: str = "") -> float:
+        """Returns a metric of the master, summed over the labels that contain ``label``."""
         with urllib.request.urlopen(f"http://127.0.0.1:{self.metrics_port}/metrics") as answer:
             lines = answer.read().decode().splitlines()
-        return sum(
-            float(line.rpartition(" ")[2]) for line in lines if re.match(rf"{name}[ {{]", line)
-        )
+        found = [line for line in lines if re.match(rf"{name}[ {{]", line) and label in line]
+        return sum(float(line.rpartition(" ")[2]) for line in found)
 
     def wait_for(self, name: str, value: float) -> None:
         """Waits until a metric has a value."""

@@ -129,15 +129,20 @@ class Network:
     @contextlib.contextmanager
     def parted(self, first: Host, second: Host) -> Iterator[None]:
         """Drops all packets between two hosts inside the ``with`` block."""
-        for host, other in ((first, second), (second, first)):
-            # Frames for an address that no host has.
-            nowhere = ["lladdr", "02:00:00:00:00:00", "dev", host.interface, "nud", "permanent"]
-            host.run("ip", "neighbour", "replace", other.address, *nowhere)
+        with self.unheard(first, second), self.unheard(second, first):
+            yield
+
+    @contextlib.contextmanager
+    def unheard(self, sender: Host, receiver: Host) -> Iterator[None]:
+        """Drops the packets of one direction inside the ``with`` block."""
+        entry = [receiver.address, "dev", sender.interface]
+        # Frames for an address that no host has.
+        nowhere = ["lladdr", "02:00:00:00:00:00", "nud", "permanent"]
+        sender.run("ip", "neighbour", "replace", *entry, *nowhere)
         try:
             yield
         finally:
-            for host, other in ((first, second), (second, first)):
-                host.run("ip", "neighbour", "delete", other.address, "dev", host.interface)
+            sender.run("ip", "neighbour", "delete", *entry)
 
     def close(self) -> None:
         """Releases the namespaces."""
