@@ -60,8 +60,8 @@ class Listing:
         return self._master.is_marked(self._node_id)
 
     def _join_again(self) -> None:
-        # A node that is busy with a large index joins late. To remove its name again would make
-        # the master refuse each index that it sends.
+        # A node that is busy with a large index joins late. To remove its name again could make
+        # the master refuse the next index, too.
         if self._clock() - self._unknown_s > _GAP_MAX_S:
             self._master.unregister(self._node_id)
         for wait_s in _JOIN_WAITS_S:
