@@ -13,6 +13,7 @@ import peer_calls
 import pytest
 from waiting import until
 
+from umbp.backends.copying.layouts import cut
 from umbp.backends.mori.master import index_size
 from umbp.errors import BackendUnavailable
 
@@ -97,15 +98,16 @@ def check_listed_again(master, start_peer, fault, count, **options):
     node, asker = start_peer(), start_peer()
     node.run(node_calls.open_pool, master.options | SMALL_PAGES | options)
     asker.run(node_calls.open_lookup, master.options)
-    for begin in range(0, count, 100):
-        node.run(put, range(begin, begin + 100))
-        until(lambda last=begin + 99: asker.run(is_listed, last))
+    for numbers in cut(count, count // 10):
+        node.run(put, range(count)[numbers])
+        until(lambda last=numbers.stop - 1: asker.run(is_listed, last))
     node.run(until_marked)
     fault(master, node, asker)
     node.run(until_marked)
     until(lambda: asker.run(is_listed, 0))
     node.run(put, [count])
     until(lambda: asker.run(is_listed, count))
+    assert asker.run(is_listed, 0)
 
 
 @pytest.mark.parametrize("fault", [restart, pause])
@@ -113,8 +115,10 @@ def test_an_index_above_64_mib_is_listed_again(start_master, start_peer, fault):
     check_listed_again(start_master(missed_heartbeats=3), start_peer, fault, 1100)
 
 
-def test_an_index_that_takes_longer_than_3_s_is_listed_again(master, start_peer):
-    with slow_link(master, 100 * NAME_BYTES / 4) as address:
+def test_a_slow_index_is_listed_again(start_master, start_peer):
+    """It takes 8 s. MORI gives a heartbeat 3 s, and this master drops a silent node after 6 s."""
+    master = start_master(missed_heartbeats=3)
+    with slow_link(master, 100 * NAME_BYTES / 8) as address:
         check_listed_again(master, start_peer, restart, 100, master_address=address)
 
 

@@ -110,6 +110,7 @@ SCOPES: Final = (
     (REST, "*", "e2e/test_first_tokens.py"),
     # Long runs of the tools and the benchmarks.
     (REST, "*", "e2e/test_engine_size*"),
+    (REST, "*", "distributed/test_large_index.py::test_a_slow_*"),
     (REST, "*", "faults/*"),
     (REST, "*", "routers/*"),
     (REST, "*", "soak/test_program.py"),

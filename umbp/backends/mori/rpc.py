@@ -104,6 +104,10 @@ class RpcChannel:
         """Makes a master forget a node and its objects."""
         self._call("UMBPMaster/UnregisterClient", self._types["Client"](id=node_id))
 
+    def keep_alive(self, node_id: str) -> None:
+        """Sends an empty heartbeat for a node, so that the master does not drop it."""
+        self._call("UMBPMaster/Heartbeat", self._types["Client"](id=node_id))
+
     def mark(self, node_id: str) -> None:
         """Adds a node's name to the master's index of external KV, if the node counts as alive."""
         mark = self._types["Mark"](node_id=node_id, key=node_id, tier=_DRAM_TIER)

@@ -17,7 +17,7 @@ class Master:
     def __init__(self):
         self.knows_node = self.lists_objects = self.keeps_marks = self.hears_node = True
         self.has_mark = self.is_silent = self.owes_index = False
-        self.removals = self.now_s = 0
+        self.removals = self.now_s = self.kept_alive = 0
         self.listing = Listing(self, "me", self.heartbeat, lambda: self.now_s)
 
     def expire(self):
@@ -33,6 +33,9 @@ class Master:
         self.expire()
         self.knows_node = False
         self.removals += 1
+
+    def keep_alive(self, node_id):
+        self.kept_alive += 1
 
     def mark(self, node_id):
         self.has_mark = self.knows_node and self.keeps_marks
@@ -84,6 +87,15 @@ def test_a_node_that_joins_between_two_checks_stays_unless_it_may_have_expired(
     master.now_s += gap_s
     master.check()
     assert (master.lists_objects, master.removals) == (True, removals)
+
+
+def test_a_node_is_kept_alive_only_while_it_may_be_sending_its_index(master):
+    master.check()
+    master.expire()
+    master.check(3)
+    master.now_s += listing.index_timeout_s()
+    master.check()
+    assert master.kept_alive == 2
 
 
 @pytest.mark.parametrize("state", [{}, {"is_silent": True}, {"keeps_marks": False}], ids=str)

@@ -7,7 +7,7 @@ from unittest import mock
 import pytest
 
 from umbp.backends.mori.master.address import MasterAddress
-from umbp.backends.mori.master.index_size import OBJECTS_MAX, allow_for_index
+from umbp.backends.mori.master.index_size import allow_for_index
 from umbp.backends.mori.master.process import MasterSettings, master_environment
 from umbp.backends.mori.proxy import bypass_proxy
 from umbp.backends.mori.server.address import parse_address
@@ -109,7 +109,7 @@ def test_nodes_with_names_need_an_exception(listed, warns, caplog):
 
 
 def test_a_pool_with_too_many_objects_gets_a_warning_with_the_size_that_fits(caplog):
-    allow_for_index(4 * OBJECTS_MAX, 1024, [4096, 8192], "")
+    allow_for_index(4 * 7_800_000, 1024, [4096, 8192], "")
     assert not caplog.messages
-    allow_for_index(8 * OBJECTS_MAX, 1024, [4096, 8192], "")
-    assert caplog.text.rstrip().endswith("raise --block-size, or lower its capacity to 15.2 GiB")
+    allow_for_index(4 * 7_900_000, 1024, [4096, 8192], "")
+    assert caplog.text.rstrip().endswith("raise --block-size, or lower its capacity to 30.1 GiB")

@@ -17,16 +17,13 @@ from umbp.options import format_size
 
 logger = logging.getLogger(__name__)
 
-OBJECTS_MAX: Final = 4_000_000
-"""A node sends no heartbeat while it builds its index, and the master drops it after 30 s."""
-
 _ENTRY_BYTES: Final = 136
 """A key with a SHA-256 hash in hexadecimal, and the other fields of an object."""
 
 _TIMEOUT_VARIABLE: Final = "UMBP_HEARTBEAT_RPC_TIMEOUT_MS"
 _TIMEOUT_MS_MIN: Final = 3000
-_PAGES_PER_MS: Final = 20
-"""A tenth of a master's speed, because all nodes send their index at once to a new master."""
+_OBJECTS_PER_MS: Final = 20
+"""Far less than a master can take, because all nodes send their index at once to a new master."""
 
 
 def allow_for_index(
@@ -36,23 +33,32 @@ def allow_for_index(
 
     Call it before the node joins. ``owner`` is the prefix of its objects' names.
     """
+    message_bytes = _number(MESSAGE_BYTES_VARIABLE, MESSAGE_BYTES)
+    fitting = message_bytes // (_ENTRY_BYTES + len(owner))
     # Not more than the pool needs, because closing a client waits for a running heartbeat.
-    timeout_ms = _TIMEOUT_MS_MIN + min(page_count, OBJECTS_MAX) // _PAGES_PER_MS
+    timeout_ms = _TIMEOUT_MS_MIN + min(page_count, fitting) // _OBJECTS_PER_MS
     os.environ.setdefault(_TIMEOUT_VARIABLE, str(timeout_ms))
 
     object_count = page_count // pages_of(min(object_sizes), page_bytes)
-    text = os.environ.get(MESSAGE_BYTES_VARIABLE, "")
-    message_bytes = int(text) if text.isdecimal() else MESSAGE_BYTES
-    fitting = min(OBJECTS_MAX, message_bytes // (_ENTRY_BYTES + len(owner)))
     if object_count <= fitting:
         return
     cure = f"lower its capacity to {format_size(page_count * fitting // object_count * page_bytes)}"
-    if fitting < OBJECTS_MAX:
-        cure = f"unset {MESSAGE_BYTES_VARIABLE}, which is {text}"
+    if message_bytes < MESSAGE_BYTES:
+        cure = f"unset {MESSAGE_BYTES_VARIABLE}, which is {message_bytes}"
     logger.warning(
-        "this worker's pool has room for %d objects, but with more than %d, it may never be listed "
+        "this worker's pool has room for %d objects, but with more than %d, it is never listed "
         "again after a fault of the master; raise --block-size, or %s",
         object_count,
         fitting,
         cure,
     )
+
+
+def index_timeout_s() -> float:
+    """Returns how long the node of this process may take to send its index."""
+    return _number(_TIMEOUT_VARIABLE, _TIMEOUT_MS_MIN) / 1000
+
+
+def _number(variable: str, default: int) -> int:
+    text = os.environ.get(variable, "")
+    return (int(text) if text.isdecimal() else 0) or default

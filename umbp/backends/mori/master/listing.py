@@ -7,6 +7,9 @@ its name. So umbp removes the name.
 
 To notice the loss, umbp keeps a mark in the master's index of external KV. The master drops this
 mark together with the node's objects, but never evicts it.
+
+A node is silent while it builds and sends its index. With a large one, the master would drop it
+again, time after time. So umbp sends heartbeats for it meanwhile.
 """
 
 import contextlib
@@ -16,6 +19,7 @@ import time
 from collections.abc import Callable
 from typing import Final
 
+from umbp.backends.mori.master.index_size import index_timeout_s
 from umbp.backends.mori.rpc import RpcChannel
 from umbp.errors import BackendUnavailable
 
@@ -45,6 +49,7 @@ class Listing:
         self._has_seen_mark = False
         self._unknown_s = -math.inf
         """When the master was last seen without the node's name."""
+        self._busy_until_s = -math.inf
 
     def check(self) -> None:
         """Makes the node report all its objects if the master has lost them."""
@@ -54,6 +59,8 @@ class Listing:
                 self._has_seen_mark = self._mark()
             elif not self._master.is_marked(self._node_id):
                 self._join_again()
+            elif self._clock() < self._busy_until_s:
+                self._master.keep_alive(self._node_id)
 
     def _mark(self) -> bool:
         self._master.mark(self._node_id)
@@ -69,7 +76,7 @@ class Listing:
             time.sleep(wait_s)
             asked_s = self._clock()
             if self._mark():
-                self._unknown_s = -math.inf
+                self._unknown_s, self._busy_until_s = -math.inf, asked_s + index_timeout_s()
                 self._send_heartbeat()  # The heartbeat after the join has the index.
                 logger.warning("the master had forgotten this worker's KV; it is listed again")
                 return
