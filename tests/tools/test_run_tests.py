@@ -166,7 +166,7 @@ def placed():
     files = {
         path for pattern in ("e2e/test_*.py", *by_test) for path in ROOT.glob(f"tests/{pattern}")
     }
-    files = {path for path in files if path.suffix == ".py"}
+    files = {path for path in files if path.match("test_*.py")}
     collected = subprocess.check_output(
         [sys.executable, "-c", COLLECT, *sorted(files)],
         cwd=ROOT,
