@@ -29,6 +29,9 @@ NORMS: Final = {
 A CPU repacks linear layers, and ranks split them. Each pipeline stage has one of the two.
 """
 
+SETTINGS: Final = {4: {"rope_theta": 2000.0}, 5: {"rms_norm_eps": 0.002}}
+"""Weights 4 and 5 are weights 0 with another rotary table, and with another plain attribute."""
+
 _RANK: Final = 8
 
 
@@ -157,6 +160,8 @@ class Shelf:
                 make_model(self.weights(name, seed), MODELS[name].config(on_gpu=on_gpu), seed=seed)
             for seed, norm in NORMS.items() if name in TRAINED_MODELS else ():
                 _write_negated(self.weights(name, 0), self.weights(name, seed), norm)
+            for seed, fields in SETTINGS.items() if name in TRAINED_MODELS else ():
+                _write_configured(self.weights(name, 0), self.weights(name, seed), fields)
         width = MODELS["adapters"].config(on_gpu=on_gpu)["hidden_size"]
         for name in ADAPTERS:
             for version in range(VERSIONS):
@@ -170,6 +175,12 @@ def adapter_number(name: str, version: int) -> int:
 def copy_files(source: Path, target: Path) -> None:
     """Overwrites files in place, and gives them new times."""
     shutil.copytree(source, target, dirs_exist_ok=True, copy_function=shutil.copy)
+
+
+def _write_configured(source: Path, target: Path, fields: dict[str, float]) -> None:
+    copy_files(source, target)
+    config = json.loads((source / "config.json").read_text())
+    (target / "config.json").write_text(json.dumps(config | fields))
 
 
 def _write_negated(source: Path, target: Path, name: str) -> None:

@@ -37,6 +37,7 @@ _TRAINING: Final = {
     "roll_out": 3,
     "reset_plainly": 1.5,
     "write_weights": 3,
+    "steer": 1,
     "write_while_generating": 0.7,
     "sleep": 1.5,
     "replace_adapter": 6,

@@ -17,7 +17,7 @@ from soak.engines.answers import text
 from soak.engines.findings import REFUSED_RESET, SOAK_ERROR, Finding
 from soak.engines.interface import Request
 from soak.engines.launcher import Launcher
-from soak.engines.models import ADAPTERS, BATCH, MODELS, NORMS, VERSIONS
+from soak.engines.models import ADAPTERS, BATCH, MODELS, NORMS, SETTINGS, VERSIONS
 from soak.engines.promises import Prompt, Site
 from soak.engines.scenario import Scenario
 from soak.engines.training_calls import Handle, Trained
@@ -25,7 +25,7 @@ from soak.engines.users import Users
 from umbp.check.client import ModelAnswer
 from umbp.sim.releases import vllm_is_before
 
-_WEIGHTS: Final = (0, *NORMS)
+_WEIGHTS: Final = (0, *NORMS, *SETTINGS)
 _WITH_FILES: Final = (
     *["unload"] * 3,
     "unload and add",
@@ -77,6 +77,11 @@ class Trainer:
     def resume(self) -> None:
         """The next run must find no KV on the disk that other weights or adapters have computed."""
         self.end()
+        if self._chance.random() < 0.5:
+            self.begin()
+            self._train()  # Before the first request, vLLM alone needs no reset.
+            self._now.ask(self._users.chats[:BATCH])
+            self.end()
         self.begin()
         for _ in range(2):
             chats = self._users.chats
@@ -95,8 +100,10 @@ class Trainer:
     def reset_plainly(self) -> None:
         """Without a change, umbp keeps its KV, also if the trainer has written the same values."""
         if self._chance.random() < 0.5:
-            # On a CPU, ``apply_model`` counts as a change: only a kernel can read linear layers.
+            # Before a reset, ``apply_model`` counts as a change.
             self._write_weights(self._now.weights, "collective_rpc")
+        elif self._chance.random() < 0.5:
+            self._each(Trained.look)
         self._now.settle()
         self._reset("a plain reset")
         self._recall()
@@ -126,6 +133,24 @@ class Trainer:
         self._roll_out(name, chance.sample(old, 2))
         if chance.random() < 0.5:
             self._recall()
+
+    def steer(self) -> None:
+        """A hook or a replaced ``forward`` negates a norm. A variable elsewhere says which."""
+        name, chance, now = self._users.some_adapter(), self._chance, self._now
+        old = self._roll_out(name)
+        now.settle()
+        self._write_weights(0, "collective_rpc")
+        kind = chance.choice(("a hook", "another forward"))
+        self._tally.note(f"with {kind}")
+        self._each(Trained.steer, self._way("apply_model", "collective_rpc"), kind)
+        for weights in (*chance.sample(list(NORMS), 2), 0):
+            self._each(Trained.aim, weights)
+            if not weights:
+                self._each(Trained.steer, self._way("apply_model", "collective_rpc"), None)
+            self._expect_weights(weights)
+            self._reset("a plain reset")
+            self._roll_out(name, old[:2])
+        self._recall()
 
     def write_while_generating(self) -> None:
         """vLLM computes the running requests again after the reset."""
@@ -234,22 +259,32 @@ class Trainer:
         users.converse(now, [users.next_turn(one) for one in requests])
 
     def _train(self) -> None:
-        now = self._now
-        now.weights = self._chance.choice([one for one in _WEIGHTS if one != now.weights])
+        weights = self._chance.choice([one for one in _WEIGHTS if one != self._now.weights])
+        ways = ["apply_model", "collective_rpc"]
         if self._setup.allows("reload_weights") and self._chance.random() < 0.25:
             self._tally.note("through reload_weights")
-            self._each(Trained.reload_weights, self._weights(now.weights))
-        else:
-            self._write_weights(now.weights, "apply_model", "collective_rpc")
+            self._each(Trained.reload_weights, self._weights(weights))
+            if SETTINGS.keys().isdisjoint((weights, self._now.weights)):
+                ways = []  # Only ``SETTINGS`` are in no checkpoint.
+        if ways:
+            self._write_weights(weights, *ways)
+        self._expect_weights(weights)
+
+    def _expect_weights(self, weights: int) -> None:
+        now = self._now
+        now.weights = weights
         now.promises.change_weights()
         assert now.twin is not None
         now.twin.outdate_all()
 
     def _write_weights(self, weights: int, *calls: str) -> None:
+        self._each(Trained.write_weights, self._way(*calls), self._weights(weights))
+
+    def _way(self, *calls: str) -> str:
         is_here = self._setup.ranks * self._setup.stages == 1
         way = self._chance.choice((*calls, *["no call"] * is_here))
         self._tally.note(f"through {way}")
-        self._each(Trained.write_weights, way, self._weights(weights))
+        return way
 
     def _reset(self, kind: str | None) -> None:
         """Trainers do not try again, because vLLM resets an idle engine at once."""

@@ -55,8 +55,19 @@ class Trained(InProcess):
         self.process.call(_remove_adapter, handle.number)
 
     def write_weights(self, way: str, source: Path) -> None:
-        """Copies ``NORMS`` into the parameters. ``way`` is the call of vLLM, or ``"no call"``."""
-        self.process.call(_write_weights, way, source)
+        """Copies ``NORMS`` and ``SETTINGS``. ``way`` is the call of vLLM, or ``"no call"``."""
+        self.process.call(_in_model, way, functools.partial(_copy_model, source=source))
+
+    def steer(self, way: str, kind: str | None) -> None:
+        """Puts a hook or another ``forward`` around the norms of ``NORMS``. None removes it."""
+        self.process.call(_in_model, way, functools.partial(_steer, kind=kind))
+
+    def aim(self, weights: int) -> None:
+        """Makes that code compute as these weights do. The model itself stays as it is."""
+        self.process.call(_in_workers, _aim, weights)
+
+    def look(self) -> None:
+        self.process.call(_in_model, "collective_rpc", _look)
 
     def reset_running(self) -> bool:
         return self.process.call(_reset_running)
@@ -164,27 +175,86 @@ def _teach_loader(_: Any, path: str, source: Path) -> None:
     _SOURCES[path] = source
 
 
-def _write_weights(way: str, source: Path) -> None:
+def _in_model(way: str, function: Callable[[Any], None]) -> None:
     llm = _Program.llm
     if way == "apply_model":
-        llm.apply_model(functools.partial(_copy_norms, source=source))
+        llm.apply_model(function)
     elif way == "collective_rpc":
-        _in_workers(_copy_in_worker, source)
+        _in_workers(functools.partial(_in_worker, function=function))
     else:
-        _copy_in_worker(llm.llm_engine.model_executor.driver_worker, source)
+        _in_worker(llm.llm_engine.model_executor.driver_worker, function)
 
 
-def _copy_in_worker(worker: Any, source: Path) -> None:
-    _copy_norms(worker.model_runner.model, source)
+def _in_worker(worker: Any, function: Callable[[Any], None]) -> None:
+    function(worker.model_runner.model)
 
 
-def _copy_norms(model: Any, source: Path) -> None:
+def _copy_model(model: Any, source: Path) -> None:
     from safetensors.torch import load_file
 
     tensors = load_file(source / "model.safetensors")
     for name, parameter in model.named_parameters():
         if name in NORMS.values():
             parameter.data.copy_(tensors[name])
+    config = json.loads((source / "config.json").read_text())
+    for layer in model.modules():
+        if hasattr(layer, "variance_epsilon"):
+            layer.variance_epsilon = config["rms_norm_eps"]
+        for name, table in layer.named_buffers(recurse=False):
+            if name in ("inv_freq", "cos_sin_cache"):
+                table.copy_(_rotary_table(layer, table, config.get("rope_theta")))
+
+
+_FIRST_TABLES: Final[dict[int, Any]] = {}
+
+
+def _rotary_table(layer: Any, table: Any, theta: float | None) -> Any:
+    import torch
+
+    first = _FIRST_TABLES.setdefault(id(layer), table.clone())
+    if theta is None:
+        return first
+    count = len(table) if table.dim() == 1 else table.shape[1] // 2
+    frequencies = 1 / theta ** (torch.arange(count) / count)
+    if table.dim() == 1:
+        return frequencies
+    angles = torch.outer(torch.arange(len(table)), frequencies)
+    return torch.cat([angles.cos(), angles.sin()], dim=-1)
+
+
+class _Steering:
+    negated: str | None = None
+
+
+def _steer(model: Any, kind: str | None) -> None:
+    for path, layer in model.named_modules():
+        if (name := f"{path}.weight") not in NORMS.values():
+            continue
+        if kind == "a hook":
+            layer.register_forward_hook(lambda _, __, output, name=name: _steered(name, output))
+        elif kind is not None:
+            layer.forward = functools.partial(_steered_forward, name, layer.forward)
+        else:
+            layer._forward_hooks.clear()
+            vars(layer).pop("forward", None)
+
+
+def _steered_forward(name: str, forward: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    return _steered(name, forward(*args, **kwargs))
+
+
+def _steered(name: str, output: Any) -> Any:
+    if name != _Steering.negated:
+        return output
+    return (-output[0], *output[1:]) if isinstance(output, tuple) else -output
+
+
+def _aim(_: Any, weights: int) -> None:
+    _Steering.negated = NORMS.get(weights)
+
+
+def _look(model: Any) -> None:
+    assert all(one.isfinite().all() for one in model.parameters())
 
 
 def _reset_running() -> bool:
