@@ -106,7 +106,7 @@ SCOPES: Final = (
     # Each way to change a model, and the second model runner, which needs no help with seeds.
     (CI, "*", "e2e/test_changed_models.py::*[[]function-*"),
     (CI, "*", "e2e/test_changed_models.py::test_calls_that_change_nothing_*"),
-    (REST, "*", "e2e/test_changed_models.py"),
+    (REST, "*", "e2e/test_changed_*"),
     (REST, "*", "e2e/test_first_tokens.py"),
     # Long runs of the tools and the benchmarks.
     (REST, "*", "e2e/test_engine_size*"),
