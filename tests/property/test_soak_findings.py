@@ -529,3 +529,13 @@ def test_events_withdraw_the_blocks_whose_eviction_a_failed_step_has_lost():
         actions="round_trip:1 evict:2 fail:14",
     )
     check(scenario)
+
+
+def test_events_need_not_repeat_the_load_of_a_request_that_has_got_a_salt():
+    scenario = Scenario(
+        options=EngineOptions(num_blocks=45, has_kv_events=True),
+        features="failed_steps squeezes",
+        seed=432,
+        actions="refill:627424",
+    )
+    check(scenario)

@@ -47,6 +47,12 @@ class _Transfer:
     epoch: int
     blocks: set[Block]
     ranks_left: set[int]
+    source: Any
+
+    @property
+    def is_described(self) -> bool:
+        """After a failure, umbp may give a request a salt. It then no longer knows these blocks."""
+        return self.source is None or not self.source.cache_salt
 
 
 class RouterKnowsPool(Watcher):
@@ -124,7 +130,10 @@ class RouterKnowsPool(Watcher):
                 for plan in plans:
                     ranks = set(range(self.engine.options.rank_count))
                     blocks = set(self._blocks(plan))
-                    self._transfers[plan.job_id] = _Transfer(is_load, plan.epoch, blocks, ranks)
+                    known = (one.source for one in reversed(self.engine.requests))
+                    source = next((one for one in known if one.request_id == plan.request_id), None)
+                    transfer = _Transfer(is_load, plan.epoch, blocks, ranks, source)
+                    self._transfers[plan.job_id] = transfer
 
     def _blocks(self, plan: TransferPlan) -> Iterator[Block]:
         for part in plan.parts:
@@ -244,7 +253,7 @@ class RouterKnowsPool(Watcher):
         if (failed - stored) & self._in_pool.keys():
             raise WrongEvent("a block is still announced after it has failed to load")
         if engine.scenario.announced_max == ANNOUNCED_MAX and not engine.options.real_pool:
-            self._check_complete(done)
+            self._check_complete([one for one in done if one.is_described])
         self._told, self._withdrawn = set(), set()
 
     def _take_answers(self, batch: SimBatch) -> tuple[list[_Transfer], set[Block]]:
