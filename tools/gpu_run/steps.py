@@ -180,7 +180,7 @@ def steps_for(machine: Machine, folder: Folder) -> list[Step]:
     served, ranks = "test_served_gpu.py", "test_two_ranks_gpu.py"
     both = "test_backends_gpu.py test_doctor_on_gpu.py"
     copies = f"{both} test_memory_backend_gpu.py test_arrivals_gpu.py test_pinning_gpu.py"
-    of_mori = f"{both} test_embedded_backend_gpu.py test_standalone_gpu.py"
+    of_mori = f"{both} test_embedded_backend_gpu.py test_standalone_gpu.py test_distributed_gpu.py"
     families = "memory and (qwen4exp or gpt-oss or kimi-k3)"
     # vLLM's defaults take 92 % of the GPU. The model is a file, and the pool has 32 GiB.
     no_readme = machine.shortage(max(28 * GIB, 0.92 * machine.gpu_total_bytes), 48 * GIB, 17 * GIB)
@@ -202,7 +202,12 @@ def steps_for(machine: Machine, folder: Folder) -> list[Step]:
         planner.compile(HYBRID, "agent_shared", 0.3),
         _unless(
             machine.lacks.get("MORI", ""),
-            tests("mori", "copies of MORI's backends", of_mori, "embedded or standalone"),
+            tests(
+                "mori",
+                "copies of MORI's backends",
+                of_mori,
+                "embedded or standalone or distributed",
+            ),
         ),
         _unless(
             "" if machine.has_cuda else "its models use NVIDIA's kernels",
