@@ -539,3 +539,12 @@ def test_events_need_not_repeat_the_load_of_a_request_that_has_got_a_salt():
         actions="refill:627424",
     )
     check(scenario)
+
+
+def test_events_need_not_repeat_a_load_that_has_stalled():
+    scenario = Scenario(
+        options=EngineOptions(num_blocks=40, has_kv_events=True),
+        features="forgetting pauses left",
+        actions="add:12 step:3 step:3 loads:17 restore:6 wait:4 wait:4 step:3 wait:4 step:3 revive",
+    )
+    assert check(scenario).counters["loads_stalled"]

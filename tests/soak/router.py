@@ -48,10 +48,14 @@ class _Transfer:
     blocks: set[Block]
     ranks_left: set[int]
     source: Any
+    has_stalled: bool = False
 
     @property
     def is_described(self) -> bool:
-        """After a failure, umbp may give a request a salt. It then no longer knows these blocks."""
+        """Whether umbp owes events for it, once all ranks have succeeded."""
+        if self.has_stalled:  # It then counts as failed, and vLLM has computed the prompt.
+            return False
+        # After a failure, umbp may give a request a salt. It then no longer knows these blocks.
         return self.source is None or not self.source.cache_salt
 
 
@@ -264,6 +268,7 @@ class RouterKnowsPool(Watcher):
             transfer = self._transfers.get(answer.job_id)
             if transfer is None or answer.arriving or transfer.epoch != epoch:
                 continue
+            transfer.has_stalled |= answer.stalled
             if answer.succeeded:
                 transfer.ranks_left.discard(answer.rank)
                 done += [] if transfer.ranks_left else [self._transfers.pop(answer.job_id)]
