@@ -23,12 +23,12 @@ logger = logging.getLogger(__name__)
 
 @attrs.frozen
 class Snapshot:
-    """``constants`` has buffers and floats. ``doubt`` says why a change may not show."""
+    """``constants`` has buffers and floats. ``caveat`` says why a change may not show."""
 
     parameters: dict[str, object]
     constants: dict[str, object]
     attributes: Attributes
-    doubt: str | None
+    caveat: str | None
 
 
 class Snapshots:
@@ -63,7 +63,7 @@ class Snapshots:
 
     def take(self, *, with_tensors: bool = True) -> Snapshot:
         attributes, config = self.attributes(), self._worker.vllm_config
-        doubt = self.foreign_code(attributes)
+        caveat = self.foreign_code(attributes)
         parameters: dict[str, object] | None = None
         constants: dict[str, object] | None = None
         if with_tensors:
@@ -73,8 +73,8 @@ class Snapshots:
             # An idle rank runs passes for its experts, before umbp has seen what passes write.
             constants = {} if shares_experts(config) else self._constants(attributes)
         if parameters is None or constants is None or not self.sees_all_weights:
-            doubt = "umbp cannot compare all weights"
-        return Snapshot(parameters or {}, constants or {}, attributes, doubt)
+            caveat = "umbp cannot compare all weights"
+        return Snapshot(parameters or {}, constants or {}, attributes, caveat)
 
     def change(self, before: Snapshot, now: Snapshot) -> str | None:
         """Names a change that no forward pass has made."""

@@ -143,19 +143,21 @@ class ModelWatch:
         """Finds the changes that umbp has not heard of."""
         snapshots, before = self._snapshots, self._weights
         counts = was_reset or self._is_shared or not self._has_computed
-        if not counts and (self._found or before is None or before.doubt):
+        if not counts and (self._found or before is None or before.caveat):
             self._was_called = False
             return  # The next reset will count as a change anyway.
         is_of_use = snapshots.sees_all_weights or (self._is_first and self._is_shared)
         now = self._weights = snapshots.take(with_tensors=is_of_use)
         if before is not None:
             self._found = self._found or snapshots.change(before, now)
-        doubt = now.doubt or ("umbp cannot compare the weights" if before is None else before.doubt)
+        caveat = now.caveat or (
+            "umbp cannot compare the weights" if before is None else before.caveat
+        )
         if was_reset and self._was_handed_out:
-            doubt = doubt or "apply_model can change more than umbp compares"
-        if doubt and (was_reset or self._was_called):
+            caveat = caveat or "apply_model can change more than umbp compares"
+        if caveat and (was_reset or self._was_called):
             cause = "a reset" if was_reset else "a call of collective_rpc or apply_model"
-            self._found = self._found or f"{cause} may mean a change, and {doubt}"
+            self._found = self._found or f"{cause} may mean a change, and {caveat}"
         if counts and self._found:
             self._changed(self._found)
             self._found = None
