@@ -21,6 +21,14 @@ from umbp.connector.start.config import ConnectorOptions
 PACKAGE: Final = Path(umbp.__file__).parent
 _OF_TOOLS: Final = ("dry_run.py", "pretend_gpu.py")
 """No engine runs these. They plan a model for the doctor."""
+_OF_OTHER_OBJECTS: Final = (
+    "block_size",
+    "cache_hit_alignment_tokens",
+    "manager_config",
+    "seed",
+    "type",
+)
+"""Cache groups, requests and devices have these, too."""
 _BY_NAME: Final = ("getattr", "hasattr", "attrgetter")
 _VARIABLE: Final = re.compile(r"[A-Z][A-Z0-9_]+")
 
@@ -69,8 +77,8 @@ def connector_sources() -> dict[str, str]:
 def settings_read(sources: Mapping[str, str]) -> dict[str, set[str]]:
     """Returns the fields and variables that these sources read, each with its files.
 
-    The source has few types of vLLM, so the name of an attribute decides. If umbp defines that name
-    itself, it counts only on an object that looks like a configuration.
+    The source has few types of vLLM, so the name of an attribute decides. If other objects have
+    that name, too, it counts only on one that looks like a configuration.
     """
     found: dict[str, set[str]] = {}
     for file, text in sources.items():
@@ -152,7 +160,7 @@ def _assignments(tree: ast.Module) -> Iterator[tuple[str, ast.expr]]:
 @functools.cache
 def _own_names() -> set[str]:
     """Returns the fields, attributes and methods of umbp's classes that the connector may use."""
-    names: set[str] = set()
+    names = set(_OF_OTHER_OBJECTS)
     for folder in ("connector", "backends", "fsm"):
         for file in (PACKAGE / folder).rglob("*.py"):
             for node in ast.walk(ast.parse(file.read_bytes())):

@@ -43,8 +43,7 @@ def test_each_option_is_drawn_or_has_a_reason():
 
 
 def test_each_setting_that_the_connector_reads_is_drawn_or_has_a_reason(read):
-    others = undrawn.OTHER_OBJECTS | undrawn.ALWAYS_SET
-    assert read.keys() - DRAWN - others == listed(undrawn.SETTINGS), ADVICE
+    assert read.keys() - DRAWN - undrawn.ALWAYS_SET == listed(undrawn.SETTINGS), ADVICE
 
 
 @pytest.mark.parametrize(
@@ -54,6 +53,7 @@ def test_each_setting_that_the_connector_reads_is_drawn_or_has_a_reason(read):
         ("def f(anything): return anything.max_logprobs", "max_logprobs"),
         ("a = b.cache_config\ngetattr(a, 'mamba_block_size', 0)", "mamba_block_size"),
         ("x, y = 1, self._vllm_config.parallel_config\ny.rank", "rank"),
+        ("request.seed, vllm_config.model_config.seed", "seed"),
         ("attrgetter('model_config.enforce_eager')", "enforce_eager"),
         ("envs.VLLM_BATCH_INVARIANT", "VLLM_BATCH_INVARIANT"),
         ("getattr(envs, 'VLLM_OF_A_LATER_RELEASE', 0)", "VLLM_OF_A_LATER_RELEASE"),

@@ -155,10 +155,15 @@ SETTINGS: Final = (
     Undrawn(
         """
         kv_offloading_size shutdown_timeout VLLM_WORKER_SHUTDOWN_TIMEOUT_SECONDS
-        VLLM_USE_RUST_FRONTEND
+        VLLM_USE_RUST_FRONTEND VLLM_DISABLE_REQUEST_ID_RANDOMIZATION
         """,
         "They only lead to advice in the log.",
         only_in="plugin.py advice.py vllm_compat/engine.py",
+    ),
+    Undrawn(
+        "block_size type",
+        "These are the scheduler's block and a device's type. Each family has its own blocks.",
+        only_in="vllm_compat/local_hits.py setup.py",
     ),
     Undrawn(
         "UMBP_STRICT UMBP_ALLOW_ANY_VLLM",
@@ -167,7 +172,5 @@ SETTINGS: Final = (
     ),
 )
 
-OTHER_OBJECTS: Final = {"block_size", "cache_hit_alignment_tokens", "manager_config", "type"}
-"""umbp reads these of cache groups and devices. vLLM also has settings with these names."""
 ALWAYS_SET: Final = {"kv_transfer_config"}
 """Without it, vLLM has no connector."""
