@@ -76,9 +76,10 @@ class FullPools:
         with contextlib.closing(self.cluster.engines.start(EngineSettings(backend=None))) as engine:
             return [engine.answer(tokens).tokens for tokens in self.prompts]
 
-    def new_prompt(self, block_count: int) -> int:
-        """Returns the index of a prompt that no engine has seen."""
-        self.prompts.append(prompt(block_count * BLOCK_TOKENS + 5, seed=2000 + len(self.prompts)))
+    def new_prompt(self, block_count: int, after: int | None = None) -> int:
+        """Returns the index of a prompt with new blocks, which may follow another prompt's."""
+        old = [] if after is None else self.prompts[after][:-5]
+        self.prompts.append(old + prompt(block_count * BLOCK_TOKENS + 5, 2000 + len(self.prompts)))
         return len(self.prompts) - 1
 
     def ask(self, engine: EngineProcess, indices: Sequence[int]) -> Sequence[Served]:
@@ -87,13 +88,13 @@ class FullPools:
         self.reports.append(report)
         return report.served
 
-    def store(self, engine: EngineProcess, block_count: int) -> int:
+    def store(self, engine: EngineProcess, block_count: int, after: int | None = None) -> int:
         """Stores a new prompt when the engine's own pool has room for it. Returns its index."""
         for _ in _patiently("the master makes no room in a pool"):
             # The master may not have heard of the last single block yet.
             if self.cluster.free_bytes(engine) >= max(2, block_count) * BLOCK_BYTES:
                 break
-        index = self.new_prompt(block_count)
+        index = self.new_prompt(block_count, after)
         self.ask(engine, [index])
         engine.settle()
         return index
@@ -128,13 +129,15 @@ def outage_outlasts_lease(pools: FullPools) -> None:
     """Stalls a load until its holder has evicted the objects, and stored others in their pages."""
     holder, reader = pools.small, pools.large
     pools.connect(holder, reader)
-    wanted = pools.store(holder, 2)
+    # The outage must end within 12 s, or TCP does not repeat the answer before gRPC gives up. So
+    # this prompt takes half of the pool, and is among the first that the holder evicts.
+    wanted = pools.store(holder, 2, pools.store(holder, 2, pools.store(holder, 2)))
     with ThreadPoolExecutor(1) as threads:
         with pools.answers_lost(holder, reader):
             loading = threads.submit(pools.ask, reader, [wanted])
             lease_over_s = time.monotonic() + READ_LEASE_MS / 1000 + 0.5
             stored = late = 0
-            while stored < _SMALL_BLOCKS or late < _SMALL_BLOCKS // 2:
+            while stored < _SMALL_BLOCKS - 4 or late < 3:
                 pools.store(holder, 1)
                 stored, late = stored + 1, late + (time.monotonic() > lease_over_s)
         loading.result()

@@ -58,6 +58,9 @@ STEP_BOUND_S: Final = LOOKUP_TIMEOUT_MS / 1000 + 0.25
 SPARE_BOUND_S: Final = 2.0
 """Opening a second client of MORI may pause an engine for this long, on top of a step's bound."""
 
+STALL_TRIES: Final = 3
+"""On a very busy machine, a stall may last so long that the connection breaks instead."""
+
 
 @attrs.frozen
 class Fault:
@@ -292,13 +295,17 @@ def _suffer_stall(pools: fault_stalls.FullPools, pair: list[EngineProcess], stal
     """Causes a stall. Hits are back when each engine restores what the other has stored."""
     pools.reports.clear()
     before = pools.checksum_failures()
-    stall.happens(pools)
-    over_s, refused = time.time(), pools.checksum_failures() - before
-    back_s = [
-        time.time() - over_s if pools.passes_kv(*way, over_s + BACK_BOUND_S) else None
-        for way in (pair, pair[::-1])
-    ]
-    result = _judge(pools.mode, stall.name, pools.reports, pools.expected(), back_s)
+    for _ in range(STALL_TRIES):
+        stall.happens(pools)
+        over_s, refused = time.time(), pools.checksum_failures() - before
+        back_s = [
+            time.time() - over_s if pools.passes_kv(*way, over_s + BACK_BOUND_S) else None
+            for way in (pair, pair[::-1])
+        ]
+        result = _judge(pools.mode, stall.name, pools.reports, pools.expected(), back_s)
+        if refused or not result.held:
+            break
+        print(f"{pools.mode}: MORI has returned no wrong bytes in this try", flush=True)
     return attrs.evolve(result, refused=refused)
 
 
