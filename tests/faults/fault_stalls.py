@@ -95,8 +95,8 @@ class FullPools:
             if self.cluster.free_bytes(engine) >= max(2, block_count) * BLOCK_BYTES:
                 break
         index = self.new_prompt(block_count, after)
-        self.ask(engine, [index])
-        engine.settle()
+        engine.answer(self.prompts[index], max_tokens=1)
+        time.sleep(0.05)  # For the heartbeat that reports it.
         return index
 
     def passes_kv(self, giver: EngineProcess, taker: EngineProcess, until_s: float) -> bool:

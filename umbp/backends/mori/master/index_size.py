@@ -22,7 +22,7 @@ _ENTRY_BYTES: Final = 136
 
 _TIMEOUT_VARIABLE: Final = "UMBP_HEARTBEAT_RPC_TIMEOUT_MS"
 _TIMEOUT_MS_MIN: Final = 3000
-_OBJECTS_PER_MS: Final = 20
+_OBJECTS_PER_MS: Final = 10
 """Far less than a master can take, because all nodes send their index at once to a new master."""
 
 
