@@ -2449,4 +2449,43 @@ MUTANTS: Final = (
         "",
         ("tests/distributed/test_proxy.py::test_a_full_pool_is_evicted",),
     ),
+    Mutant(
+        "soak: a router expects events of a load that has stalled",
+        "tests/soak/router.py",
+        "if self.has_stalled:",
+        "if False:",
+        (f"{FINDINGS}::test_events_need_not_repeat_a_load_that_has_stalled",),
+    ),
+    Mutant(
+        "new weights: a reset ignores buffers",
+        "umbp/connector/identity/snapshots.py",
+        "[*parameters, *constants, *code]",
+        "[*parameters, *code]",
+        ("tests/cases/test_weight_changes.py::test_what_forward_passes_write_is_no_change",),
+    ),
+    Mutant(
+        "new weights: what a pass writes counts as a change",
+        "umbp/connector/identity/snapshots.py",
+        " and name not in scratch",
+        "",
+        ("tests/cases/test_weight_changes.py::test_what_forward_passes_write_is_no_change",),
+    ),
+    Mutant(
+        "new weights: a call counts for nothing where weights are hidden",
+        "umbp/connector/worker/changes.py",
+        "(was_reset or self._was_called)",
+        "was_reset",
+        (
+            "tests/cases/test_weight_changes.py::test_a_later_call_counts_only_if_others_may_find_the_kv",
+        ),
+    ),
+    Mutant(
+        "new weights: a program's call is not watched",
+        "umbp/connector/vllm_compat/calls.py",
+        "method = functools.partial(_run_watched, method)",
+        "pass",
+        (
+            "tests/cases/test_weight_changes.py::test_a_call_that_fails_has_its_own_error_and_still_counts",
+        ),
+    ),
 )
