@@ -32,7 +32,11 @@ NO_PATCHES = {
     "finished_recving finished_sending invalid_block_ids kv_cache_groups kv_connector_worker_meta "
     "kv_transfer_config mamba_cache_mode num_gpu_blocks num_hash_lookahead_tokens parallel_config "
     "partial_rotary_factor prefix_match_unit scheduler_config policy lora_config "
-    "long_prefill_token_threshold",
+    "long_prefill_token_threshold enable_dbo data_parallel_size data_parallel_size_local "
+    "data_parallel_index watermark max_num_active_seqs max_num_seqs max_num_scheduled_tokens "
+    "max_num_batched_tokens prefix_caching_hash_algo kv_events_config observability_config "
+    "otlp_traces_endpoint kv_cache_metrics kv_cache_metrics_sample compilation_config "
+    "cudagraph_mode max_cudagraph_capture_size",
     # What the rows' patches go through.
     "connector/vllm_compat/patching.py": f"{COMPUTED} __dict__ currentframe f_back f_locals",
 }
