@@ -103,7 +103,7 @@ class _Objects(GroupColumns):
         """Computes the checksum of what a block holds now."""
         found = xxhash.xxh3_128(name.encode())
         for array_type, address in zip(self._kv_types, self._kv_addresses[index], strict=True):
-            # Unlike the one-shot functions, this lets vLLM's thread run.
+            # This lets vLLM's thread run. Since xxhash 4, it does so only above 64 KiB.
             found.update(array_type.from_address(address))
         return found.digest()
 
