@@ -17,6 +17,8 @@ FILES: Final = (
 VLLM_OWN: Final = {
     "external_prefix_cache_hits_total",
     "external_prefix_cache_queries_total",
+    "prefix_cache_hits_total",
+    "prefix_cache_queries_total",
     "prompt_tokens_cached_by_source_total",
     "prompt_tokens_total",
     "request_prefill_time_seconds_bucket",
