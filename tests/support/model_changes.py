@@ -61,7 +61,7 @@ def answer_with_adapter(engine, tokens, folder, adapter_id, **fields):
 # Each change takes a model and a switch. With False, it undoes itself.
 
 STRENGTH = [5.0]
-"""What ``steer`` and ``steered`` obey. It is no part of the model."""
+"""What ``steer`` and ``steered`` obey. It is not part of the model."""
 
 
 def _mlp(model):

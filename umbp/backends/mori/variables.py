@@ -50,7 +50,7 @@ _NOT_MEANT: Final = frozenset(
         "UMBP_STRICT",
     }
 )
-"""These are left out without a warning, because nobody has set them for a server."""
+"""These are left out without a warning, because they are not meant for a server."""
 
 _TRACE: Final = "UMBP_WORKLOAD_TRACE_PATH"
 
