@@ -289,6 +289,7 @@ class Backend(_Contract, abc.ABC):
         api: Version of the contract that the backend implements. Write a literal, such as ``2``.
         options_type: attrs class of the options. Declare each option with ``umbp.options.option``.
         pool_in_worker: Whether lookups ask the workers. Only ``SharedBackend`` changes this value.
+        pool_in_server: Whether another process keeps the pool, for several engines at once.
         hit_source: Where the backend keeps objects. Metrics show this. ``"p2p"`` means other hosts.
         load_failure_quarantine_ms: Default of the connector option with this name. Set it if
             lookups may find objects that no longer exist.
@@ -310,6 +311,7 @@ class Backend(_Contract, abc.ABC):
     api: ClassVar[int] = 0
     options_type: ClassVar[type[Any]] = NoOptions
     pool_in_worker: ClassVar[bool] = True
+    pool_in_server: ClassVar[bool] = False
     hit_source: ClassVar[HitSource] = "host"
     load_failure_quarantine_ms: ClassVar[int] = 0
     follows_sleep_mode: ClassVar[bool] = False
@@ -430,6 +432,7 @@ class SharedBackend(Backend):
     """A backend that finds objects without asking the workers, for example by asking a server."""
 
     pool_in_worker: ClassVar[bool] = False
+    pool_in_server: ClassVar[bool] = True
 
     finds_replicated_groups: ClassVar[bool] = False
     """Whether the lookup client follows ``SchedulerSite.replicated_groups``. If it does not,

@@ -24,7 +24,6 @@ from umbp.backends.base import (
 from umbp.backends.cache.base import CacheManager, Tier
 from umbp.backends.cache.client import CacheClient
 from umbp.backends.cache.disk.folder import open_folder
-from umbp.backends.cache.disk.formats import HEADER_BYTES, PAGE_BYTES, Shape
 from umbp.backends.cache.disk.leftovers import describe_leftovers
 from umbp.backends.cache.disk.ranks import DiskShare
 from umbp.backends.cache.disk.survey import StoredKV, survey
@@ -36,7 +35,7 @@ from umbp.backends.cache.policies.lru import LruPolicy
 from umbp.backends.cache.policies.priority import PriorityPolicy
 from umbp.backends.cache.server import CacheServer
 from umbp.backends.cache.tiered import TieredManager
-from umbp.backends.host import limits
+from umbp.backends.host import disk, limits
 from umbp.backends.host.memory_volume import danger_of_disk, growth_bytes
 from umbp.backends.host.options import PoolOptions
 from umbp.backends.host.pool import HostCache, HostPool
@@ -44,7 +43,7 @@ from umbp.backends.host.rocm import is_rocm
 from umbp.backends.records import PoolSite
 from umbp.backends.shared_epoch import EpochStart, SharedEpoch
 from umbp.errors import BackendUnavailable, ConfigError
-from umbp.options import format_size, option
+from umbp.options import option
 
 logger = logging.getLogger(__name__)
 
@@ -66,37 +65,13 @@ class MemoryOptions(PoolOptions):
         "prompt. This copies less, and restores less.",
         choices=("prefix", "lru"),
     )
-    disk_path: str = option(
-        "",
-        help="Directory for objects that outlast host memory and the engine. umbp makes a private "
-        "folder in it. Empty: umbp uses no disk.",
-        unit="path",
-    )
-    disk_capacity_bytes: int | None = option(
-        None,
-        help="Disk space for objects, summed over all ranks. Required with disk_path.",
-        unit="bytes",
-        minimum=1,
-    )
-    disk_write_bytes_per_s: int = option(
-        1 << 30,
-        help="Writes at most this much to disk per second, summed over all ranks.",
-        unit="bytes",
-        minimum=1,
-    )
+    disk_path: str = disk.path_option()
+    disk_capacity_bytes: int | None = disk.capacity_option()
+    disk_write_bytes_per_s: int = disk.write_rate_option()
 
     def __attrs_post_init__(self) -> None:
         super().__attrs_post_init__()
-        if self.disk_path and self.disk_capacity_bytes is None:
-            raise ConfigError(
-                f"option disk_path is {self.disk_path!r} and needs option disk_capacity_bytes; set "
-                'it to a size such as "500GiB"'
-            )
-        if self.disk_capacity_bytes is not None and not self.disk_path:
-            raise ConfigError(
-                f"option disk_capacity_bytes is {format_size(self.disk_capacity_bytes)} and needs "
-                "option disk_path; set it to a directory"
-            )
+        disk.require_both(self.disk_path, self.disk_capacity_bytes)
 
 
 def _warn_of_disk_in_memory(options: MemoryOptions, site: HostSite) -> None:
@@ -201,15 +176,7 @@ class DiskPool(MemoryPool):
             self._tier.enter_epoch(start)
 
     def register(self, memory: KVMemory) -> None:
-        largest = HEADER_BYTES + max(
-            Shape.of(one.object_bytes).disk_bytes for one in memory.layouts
-        )
-        if largest > self._share.capacity_bytes:
-            share = format_size(self._share.capacity_bytes)
-            raise ConfigError(
-                f"option disk_capacity_bytes gives each rank {share}, less than one KV block, "
-                f"{format_size(largest, round_up=True)}; raise it"
-            )
+        disk.require_room(self._share.capacity_bytes, [one.object_bytes for one in memory.layouts])
         super().register(memory)
 
 
@@ -236,14 +203,7 @@ class MemoryBackend(Backend):
                 "option load_async is false and disk_path is set: a step would wait for the disk; "
                 "remove load_async"
             )
-        if (
-            options.disk_capacity_bytes
-            and options.disk_capacity_bytes <= PAGE_BYTES * site.rank_count
-        ):
-            raise ConfigError(
-                f"option disk_capacity_bytes is {format_size(options.disk_capacity_bytes)}, which "
-                'holds no KV; write a size such as "500GiB"'
-            )
+        disk.require_plausible(options.disk_capacity_bytes, site.rank_count)
         options.check_host(site)
         if options.disk_path and site.has_workers:
             for flaw in check_volume(options.disk_path).flaws:

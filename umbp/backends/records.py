@@ -74,10 +74,15 @@ class MemoryRegion:
 
 @attrs.frozen(eq=False)
 class KVMemory:
-    """All KV memory of one worker: its allocations, and the layout of each group."""
+    """All KV memory of one worker: its allocations, and the layout of each group.
+
+    Attributes:
+        namespace: All keys of this engine begin with these bytes. Empty if they are unknown.
+    """
 
     regions: tuple[MemoryRegion, ...]
     layouts: tuple[ObjectLayout, ...]
+    namespace: bytes = b""
 
     def layout(self, group_index: int) -> ObjectLayout:
         """Returns the layout of a group, or raises ``KeyError``."""
@@ -227,6 +232,7 @@ class PoolStats:
         disk: Counters and gauges of the pool's disk, by name.
             ``umbp.connector.reporting.metric_table`` lists the names.
         checksum_failures: How many objects a load has found with wrong bytes, apart from a disk's.
+        is_reported_elsewhere: Whether this engine leaves the gauges to another of the same pool.
     """
 
     capacity_bytes: int
@@ -235,6 +241,7 @@ class PoolStats:
     evicted_count: int | None = None
     disk: Mapping[str, int] = attrs.field(factory=dict)
     checksum_failures: int | None = None
+    is_reported_elsewhere: bool = False
 
 
 @attrs.frozen

@@ -2,15 +2,21 @@
 """``umbp serve``: runs a server that engines share, in the foreground."""
 
 import contextlib
+import logging
+import os
+import re
+import sys
 import time
+from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Final, Literal
 
 import typer
 
-from umbp.cli.foreground import run_in_foreground
-from umbp.errors import BackendUnavailable
-from umbp.options import format_size, parse_size
+from umbp.cli.console import progress_line
+from umbp.cli.foreground import run_in_foreground, stop_on_signals
+from umbp.errors import BackendUnavailable, ConfigError
+from umbp.options import format_size, parse_options, parse_size
 
 if TYPE_CHECKING:
     from umbp.backends.mori.child_process import ChildProcess
@@ -57,6 +63,82 @@ _StartupTimeout = Annotated[
 ]
 
 serve: Final = typer.Typer(help="Run a server that several engines share.", rich_markup_mode=None)
+
+
+@serve.command()
+def shared(
+    address: Annotated[
+        str,
+        typer.Option(
+            help="Where to listen: unix:///absolute/path, in a directory that only this user can"
+            " enter. Engines set option address to the same."
+        ),
+    ],
+    capacity_bytes: Annotated[
+        int,
+        typer.Option(parser=parse_size, metavar="SIZE", help="Size of the pool, such as 32GiB."),
+    ],
+    disk_path: Annotated[
+        str,
+        typer.Option(
+            metavar="DIR",
+            help="Directory for KV that outlasts the pool. Engines must see it at the same path.",
+        ),
+    ] = "",
+    disk_capacity_bytes: Annotated[
+        int | None,
+        typer.Option(
+            parser=parse_size, metavar="SIZE", help="Disk space for KV. Required with --disk-path."
+        ),
+    ] = None,
+    disk_write_bytes_per_s: Annotated[
+        int | None,
+        typer.Option(
+            parser=parse_size,
+            metavar="SIZE",
+            help="Write at most this much to disk per second. Default: 1GiB.",
+        ),
+    ] = None,
+) -> int:
+    """Run umbp's own server for the engines of this host (backend shared).
+
+    The server outlives its engines. The first of them decides which sizes of KV blocks and how many
+    ranks it holds. Exit status 0: Ctrl-C or SIGTERM stopped the server.
+    """
+    from umbp.backends.sharing.address import parse_address
+    from umbp.backends.sharing.options import SharedOptions
+    from umbp.backends.sharing.server import PoolServer
+
+    place = parse_address(address, "--address")
+    given = {
+        "capacity_bytes": capacity_bytes,
+        "disk_path": disk_path,
+        "disk_capacity_bytes": disk_capacity_bytes,
+        "disk_write_bytes_per_s": disk_write_bytes_per_s,
+    }
+    logging.basicConfig(format="%(asctime)s %(levelname)s %(message)s")
+    logging.getLogger("umbp").setLevel(logging.INFO)
+    with _naming_flags(), stop_on_signals():
+        raw = {name: value for name, value in given.items() if value is not None}
+        (options,) = parse_options({"address": address, **raw}, SharedOptions)
+        settings = options.own_settings()
+        settings.require_plausible()
+        with contextlib.closing(PoolServer(place, settings, outlives_engines=True)) as server:
+            with progress_line(sys.stdout) as show:
+                server.allocate(lambda work: show(f"the server {work}"))
+            print(f"process {os.getpid()} serves {settings} at {place}; Ctrl-C ends it", flush=True)
+            server.run()
+    return 0
+
+
+@contextlib.contextmanager
+def _naming_flags() -> Iterator[None]:
+    """Makes errors about the options of an engine name the flags of the same meaning."""
+    try:
+        yield
+    except ConfigError as error:
+        text = re.sub(r"option (\w+)", lambda name: f"--{name[1].replace('_', '-')}", str(error))
+        raise ConfigError(text) from error
 
 
 @serve.command()

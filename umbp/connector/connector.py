@@ -299,7 +299,9 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
             )
         if self._config.backend.has_disk(self._config.backend_options):
             self._disk_tokens = DiskTokens(self.scheduler_side.core)
-        self._idle_steps = IdleSteps(repeats=self._disk_tokens is not None)
+        backend = self._config.backend
+        reports_server = backend.pool_in_server and backend.pool_in_worker
+        self._idle_steps = IdleSteps(repeats=self._disk_tokens is not None or reports_server)
         self._patches.callback(self._idle_steps.close)
         self._reports = SchedulerReports(
             self.scheduler_side,

@@ -166,6 +166,7 @@ class WorkerReports:
         self._clock = clock
         self._reporter = _Reporter(backend, source, f"rank {side.rank}, ", side.rank)
         self._due_s = clock()
+        self._pool: dict[str, int] = {}
 
     def take(self) -> UMBPStats | None:
         side = self._side
@@ -175,7 +176,10 @@ class WorkerReports:
             return None
         self._due_s = now_s + INTERVAL_S
         stats = side.pool_stats()
-        gauges = {"jobs_open": side.open_jobs, **_pool_gauges(stats)}
+        # A gauge keeps its last value, so an engine that hands the pool over must report zeros.
+        is_ours = not stats.is_reported_elsewhere
+        self._pool = _pool_gauges(stats) if is_ours else dict.fromkeys(self._pool, 0)
+        gauges = {"jobs_open": side.open_jobs, **self._pool}
         counters = {
             "objects_evicted": stats.evicted_count or 0,
             "checksum_failures": stats.checksum_failures or 0,

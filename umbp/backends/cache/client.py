@@ -10,7 +10,7 @@ import queue
 import secrets
 import socket
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -31,6 +31,9 @@ _READY_S: Final = 1800.0
 _UNPIN_S: Final = 0.01
 """How long ``complete_load`` waits. The call then goes on in the background."""
 
+_LOOK_S: Final = 0.1
+"""How often a waiting call looks at ``is_silent``."""
+
 _LATE_CALLS_MAX: Final = 16
 """With this many late calls, new ones fail at once, unless they give a ticket back."""
 
@@ -44,9 +47,28 @@ class CacheClient(CacheManager):
 
     ``memory_file`` has the pool's memory until ``close``. Only the server's process reports
     evictions and statistics, so that nothing counts twice.
+
+    Args:
+        owner: Names the server's process in errors.
+        start_s: How long to wait for the server.
+        note_stats: Gets the pool's statistics at the end of each transfer.
+
+    Attributes:
+        is_silent: Set it while the server is known to hang. All calls are then late at once.
     """
 
-    def __init__(self, path: Path, timeout_s: float) -> None:
+    def __init__(
+        self,
+        path: Path,
+        timeout_s: float,
+        *,
+        owner: str = "rank 0",
+        start_s: float | None = None,
+        note_stats: Callable[[PoolStats], None] | None = None,
+    ) -> None:
+        self.is_silent = False
+        self._owner = owner
+        self._note_stats = note_stats
         self._path = os.fspath(path)
         self._timeout_s = timeout_s
         self._id = secrets.randbits(63)
@@ -54,15 +76,33 @@ class CacheClient(CacheManager):
         self._idle: queue.SimpleQueue[protocol.Channel] = queue.SimpleQueue()
         self._late: set[protocol.Channel] = set()
         self._is_cut_off = False
-        self._generation, descriptor = self._await_greeting()
+        self._generation, descriptor = self._await_greeting(start_s or _START_S)
         self._memory = os.fdopen(descriptor, "rb")
         self.memory_file = Path(f"/proc/self/fd/{descriptor}")
+
+    @property
+    def generation(self) -> int:
+        """See ``protocol.GREETING``."""
+        return self._generation
+
+    @property
+    def is_cut_off(self) -> bool:
+        """Whether a connection has ended. No call succeeds after that."""
+        return self._is_cut_off
 
     def register(self, object_sizes: Sequence[int]) -> None:
         self._call(protocol.Register(object_sizes), _READY_S)
 
     def lookup(self, keys: Sequence[bytes]) -> list[bool]:
         return self._find(protocol.Lookup(keys))
+
+    def tiers_of(self, keys: Sequence[bytes]) -> bytes:
+        result = self._call(protocol.TiersOf(keys))
+        assert isinstance(result, bytes)
+        return result
+
+    def only_below(self, keys: Sequence[bytes]) -> list[bool]:
+        return self._find(protocol.OnlyBelow(keys))
 
     def prepare_store(self, chains: Sequence[Chain]) -> Placement:
         return self._place(protocol.PrepareStore(chains))
@@ -80,9 +120,9 @@ class CacheClient(CacheManager):
         return self._place(protocol.Promote(chain, timeout_s), timeout_s + self._timeout_s)
 
     def complete_load(self, ticket: int, *, is_use: bool = True) -> None:
-        # The bytes have arrived, so a slow server must not fail the load.
+        # The bytes have arrived, so a slow or dead server must not fail the load.
         if ticket != NO_TICKET:
-            with suppress(_LateError):
+            with suppress(BackendError):
                 self._call(protocol.CompleteLoad(ticket, is_use), _UNPIN_S)
 
     def touch(self, prefix: Prefix, timeout_s: float | None = None) -> list[bool]:
@@ -109,11 +149,11 @@ class CacheClient(CacheManager):
         self._memory.close()
         return True
 
-    def _await_greeting(self) -> tuple[int, int]:
+    def _await_greeting(self, start_s: float) -> tuple[int, int]:
         """Waits for the server. Returns its generation, and the file descriptor of its memory."""
-        give_up_s = time.monotonic() + _START_S
+        give_up_s = time.monotonic() + start_s
         while time.monotonic() < give_up_s:
-            with suppress(OSError), self._connect(_START_S) as connection:
+            with suppress(OSError), self._connect(start_s) as connection:
                 greeting, descriptors, _, _ = socket.recv_fds(connection, protocol.GREETING.size, 1)
                 if descriptors and greeting[0] == protocol.VERSION:
                     os.set_inheritable(descriptors[0], False)
@@ -121,12 +161,12 @@ class CacheClient(CacheManager):
                 if descriptors:
                     os.close(descriptors[0])
                     raise BackendUnavailable(
-                        f"rank 0 uses version {greeting[0]} of the pool's protocol, and this rank "
-                        f"version {protocol.VERSION}; install the same umbp for all ranks"
+                        f"{self._owner} uses version {greeting[0]} of the pool's protocol, and "
+                        f"this rank version {protocol.VERSION}; install the same umbp for all ranks"
                     )
             time.sleep(0.02)
         raise BackendUnavailable(
-            f"rank 0 has not opened its pool in {_START_S:g} s; its log says why"
+            f"{self._owner} has not opened its pool in {start_s:g} s; its log says why"
         )
 
     def _connect(self, timeout_s: float) -> socket.socket:
@@ -150,25 +190,42 @@ class CacheClient(CacheManager):
         return result
 
     def _call(self, request: protocol.Request, timeout_s: float | None = None) -> protocol.Result:
-        if len(self._late) >= _LATE_CALLS_MAX and not isinstance(request, protocol.Completion):
-            raise _LateError(f"rank 0 has not answered the last {_LATE_CALLS_MAX} calls")
+        is_completion = isinstance(request, protocol.Completion)
+        if len(self._late) >= _LATE_CALLS_MAX and not is_completion:
+            raise _LateError(f"{self._owner} has not answered the last {_LATE_CALLS_MAX} calls")
+        if self.is_silent and not is_completion:
+            raise _LateError(f"{self._owner} does not answer")
         timeout_s = self._timeout_s if timeout_s is None else timeout_s
         deadline_s = time.monotonic() + timeout_s
         channel = self._take_channel(timeout_s)
-        channel.put(protocol.Call(self._generation, self._id, request))
+        wants_stats = is_completion and self._note_stats is not None
+        channel.put(protocol.Call(self._generation, self._id, request, wants_stats))
         try:
-            reply = protocol.REPLIES.decode(channel.exchange(deadline_s))
+            reply = protocol.REPLIES.decode(self._exchange(channel, deadline_s))
         except TimeoutError:
             self._late.add(channel)
             Thread(partial(self._finish, channel, request), "umbp-cache-late").start()
-            raise _LateError(f"rank 0 has not answered within {timeout_s:g} s") from None
+            how = (
+                "does not answer" if self.is_silent else f"has not answered within {timeout_s:g} s"
+            )
+            raise _LateError(f"{self._owner} {how}") from None
         except OSError as error:
             self._is_cut_off = True
-            raise BackendError(f"rank 0 has closed the pool: {error}") from error
+            raise BackendError(f"{self._owner} has closed the pool: {error}") from error
         self._idle.put(channel)
         if reply.error:
             raise BackendError(reply.error)
+        if reply.stats is not None and self._note_stats is not None:
+            self._note_stats(reply.stats)
         return reply.result
+
+    def _exchange(self, channel: protocol.Channel, deadline_s: float) -> bytearray:
+        while True:
+            try:
+                return channel.exchange(min(deadline_s, time.monotonic() + _LOOK_S))
+            except TimeoutError:
+                if self.is_silent or time.monotonic() >= deadline_s:
+                    raise
 
     def _take_channel(self, timeout_s: float) -> protocol.Channel:
         """Returns a connection that no other call uses, so that none waits behind the disk."""
@@ -179,7 +236,7 @@ class CacheClient(CacheManager):
         try:
             channel = protocol.Channel(self._connect(timeout_s), protocol.GREETING.size)
         except OSError as error:
-            raise BackendError(f"rank 0's pool cannot be reached: {error}") from error
+            raise BackendError(f"{self._owner}'s pool cannot be reached: {error}") from error
         self._channels.append(channel)
         return channel
 

@@ -198,16 +198,21 @@ class LocalManager(CacheManager):
             self._lineage.note_touched(prefix)
         return [slot != ABSENT for slot in slots]
 
-    def drop_epoch(self, epoch: int) -> None:
+    def drop_epoch(self, epoch: int, namespace: bytes = b"") -> None:
+        """See ``CacheManager.drop_epoch``. With a namespace, the others keep their objects."""
+
+        def has_ended(key: bytes) -> bool:
+            return has_epoch(key, epoch) and key.startswith(namespace)
+
         with self._lock:
             for transfer in self._transfers.values():
-                stays = [not has_epoch(key, epoch) for key in transfer.new_keys]
+                stays = [not has_ended(key) for key in transfer.new_keys]
                 transfer.new_keys = list(itertools.compress(transfer.new_keys, stays))
                 transfer.new_slots = list(itertools.compress(transfer.new_slots, stays))
         for first in range(0, self._slabs.slot_count, _SWEEP_SLOTS):
             with self._lock:
                 objects = self._index.items(range(first, first + _SWEEP_SLOTS))
-                slots = [slot for slot, key in objects if has_epoch(key, epoch)]
+                slots = [slot for slot, key in objects if has_ended(key)]
                 self._policy.remove(slots, self._index.remove(slots), is_eviction=False)
                 self._free_unpinned(slots)
             time.sleep(_SWEEP_PAUSE_S)

@@ -89,6 +89,12 @@ class Prefetcher:
         elif self._waiting.pop(prefix.prefix_id, None):
             self._has_news.set()
 
+    def forget(self, id_start: str) -> None:
+        """Forgets the waiting requests whose ids begin like this."""
+        for prefix_id in list(self._waiting):
+            if prefix_id.startswith(id_start):
+                self.note(Prefix((), PrefixUse.RUNNING, prefix_id))
+
     def note_found(self, keys: Sequence[bytes]) -> None:
         """Notes objects of one size that a lookup has found only in the lower tier."""
         if len(keys) > len(self._found):

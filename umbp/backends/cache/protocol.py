@@ -15,7 +15,7 @@ from typing import Final, TypeAlias
 import msgspec
 import numpy as np
 
-from umbp.backends.base import Int64Array, Prefix
+from umbp.backends.base import Int64Array, PoolStats, Prefix
 from umbp.backends.cache.base import Chain, Placement
 
 VERSION: Final = 1
@@ -37,6 +37,14 @@ class Register(_Request, frozen=True):
 
 
 class Lookup(_Request, frozen=True):
+    keys: Sequence[bytes]
+
+
+class TiersOf(_Request, frozen=True):
+    keys: Sequence[bytes]
+
+
+class OnlyBelow(_Request, frozen=True):
     keys: Sequence[bytes]
 
 
@@ -83,6 +91,8 @@ Completion: TypeAlias = CompleteStore | CompleteLoad
 Request: TypeAlias = (
     Register
     | Lookup
+    | TiersOf
+    | OnlyBelow
     | PrepareStore
     | PrepareLoad
     | PinPresent
@@ -100,9 +110,10 @@ class Call(msgspec.Struct, frozen=True):
     generation: int
     client_id: int
     request: Request
+    wants_stats: bool = False
 
 
-Result: TypeAlias = Placement | list[bool] | None
+Result: TypeAlias = Placement | list[bool] | bytes | None
 
 
 class CallReply(msgspec.Struct, frozen=True):
@@ -110,6 +121,7 @@ class CallReply(msgspec.Struct, frozen=True):
 
     result: Result = None
     error: str = ""
+    stats: PoolStats | None = None
 
 
 def undoing(request: Request, ticket: int) -> Completion:
@@ -141,7 +153,7 @@ class Channel:
         self._unsent = bytearray()
         self._received = bytearray()
 
-    def put(self, message: Call | CallReply) -> None:
+    def put(self, message: msgspec.Struct) -> None:
         """Queues a message for ``exchange``."""
         data = _ENCODER.encode(message)
         self._unsent += _LENGTH.pack(len(data)) + data

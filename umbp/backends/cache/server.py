@@ -16,6 +16,7 @@ from typing import Final
 
 import attrs
 import msgspec
+from msgspec.structs import replace
 
 from umbp.backends.cache import protocol
 from umbp.backends.cache.base import CacheManager, Placement
@@ -39,12 +40,20 @@ class CacheServer:
 
     Clients get the memory at once, so that all ranks can register it with their GPUs at the same
     time. Their calls wait for ``serve``. ``memory_file`` is valid until ``close``.
+
+    Args:
+        memory: The descriptor of a memory file to use in place of a new one. It keeps its size.
+        grace_s: How long the tickets of a client outlast it.
     """
 
-    def __init__(self, path: Path, size_bytes: int) -> None:
+    def __init__(
+        self, path: Path, size_bytes: int, *, memory: int | None = None, grace_s: float = 0.0
+    ) -> None:
         self._claim = claim(path)
-        self._memory = create_memory_file("umbp")
-        os.ftruncate(self._memory, size_bytes)
+        self._memory = create_memory_file("umbp") if memory is None else os.dup(memory)
+        if memory is None:
+            os.ftruncate(self._memory, size_bytes)
+        self._grace_s = grace_s
         self.memory_file = Path(f"/proc/self/fd/{self._memory}")
         self._generation = secrets.randbits(63)
         self._manager: CacheManager | None = None
@@ -63,6 +72,11 @@ class CacheServer:
         """Starts to answer calls."""
         self._manager = manager
         self._has_started.set()
+
+    @property
+    def generation(self) -> int:
+        """See ``protocol.GREETING``."""
+        return self._generation
 
     def close(self) -> None:
         """Ends all connections. May be called again."""
@@ -116,15 +130,17 @@ class CacheServer:
             client.connection_count += 1
         try:
             while call.generation == self._generation and not self._is_closed.is_set():
-                channel.put(_answer(manager, client, call.request))
+                reply = _answer(manager, client, call.request)
+                channel.put(replace(reply, stats=manager.stats()) if call.wants_stats else reply)
                 call = protocol.CALLS.decode(channel.exchange())
         finally:
             with self._lock:
                 client.connection_count -= 1
-                # If the server has hung up, the client may still copy.
-                if not client.connection_count and not self._is_closed.is_set():
-                    for undo in self._clients.pop(client_id).tickets.values():
-                        _execute(manager, undo)
+                left = {} if client.connection_count else self._clients.pop(client_id).tickets
+            # If the server has hung up, the client may still copy.
+            if left and not self._is_closed.wait(self._grace_s):
+                for undo in left.values():
+                    _execute(manager, undo)
 
 
 def _answer(
@@ -148,6 +164,10 @@ def _execute(manager: CacheManager, request: protocol.Request) -> protocol.Resul
             manager.register(object_sizes)
         case protocol.Lookup(keys):
             result = manager.lookup(keys)
+        case protocol.TiersOf(keys):
+            result = manager.tiers_of(keys)
+        case protocol.OnlyBelow(keys):
+            result = manager.only_below(keys)
         case protocol.PrepareStore(chains):
             result = manager.prepare_store(chains)
         case protocol.CompleteStore(ticket, is_written):

@@ -7,6 +7,7 @@ buffer to the pool. A load does the same in reverse. No bytes are copied within 
 """
 
 import contextlib
+import copy
 import itertools
 import queue
 from collections.abc import Iterator, Sequence
@@ -102,6 +103,11 @@ class DeviceCopier:
             # Streams on a CPU have no events to wait for.
             announce = None
         self._copy(group_index, block_ids, offsets, into_pool=False, announce=announce)
+
+    def with_pool(self, pool: Any) -> "DeviceCopier":
+        other = copy.copy(self)
+        other._pool = pool
+        return other
 
     def _copy(
         self,

@@ -1,6 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
 """Loads objects stage by stage on CUDA and ROCm. Import this module only if Triton is installed."""
 
+import copy
 import itertools
 from collections.abc import Callable, Sequence
 from typing import Final
@@ -61,7 +62,6 @@ class DeviceLayerCopier:
             if (numbers % kernels.UNIT_BYTES).any():
                 raise BackendError(f"group {layout.group_index} is not aligned to 16 bytes")
         self._memory = memory
-        self._pool = pool  # Keeps the addresses valid.
         self._device = memory.regions[0].tensor.device
         self._piece_bytes = piece_bytes
         # For background loads and for urgent ones. The model's kernels must not starve either.
@@ -71,9 +71,7 @@ class DeviceLayerCopier:
         # sample stays, because unlocking it waits for the device.
         self._sample = open_sample(_SAMPLE_BYTES)
         with unmonitored(), torch.cuda.device(self._device):
-            self._pieces = np.array(
-                [self._address(piece) for piece in torch.split(pool, piece_bytes)]
-            )
+            self._use(pool)
             for stream in self._streams:
                 with stream:
                     self._prove()
@@ -104,6 +102,18 @@ class DeviceLayerCopier:
                     launch(objects, firsts[cut.part] + cut.first, cut.end - cut.first, tiles)
                 ends.append(self._mark(stream))
         return _StreamLoad(begin, ends)
+
+    def with_pool(self, pool: torch.Tensor) -> "DeviceLayerCopier":
+        other = copy.copy(self)
+        with torch.cuda.device(self._device):
+            other._use(pool)
+        return other
+
+    def _use(self, pool: torch.Tensor) -> None:
+        self._pool = pool  # Keeps the addresses valid.
+        self._pieces = np.array(
+            [self._address(piece) for piece in torch.split(pool, self._piece_bytes)]
+        )
 
     def _mark(self, stream: torch.Stream) -> torch.Event:
         event = torch.Event(self._device, enable_timing=True)

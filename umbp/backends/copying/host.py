@@ -15,6 +15,7 @@ torch could copy the rows, too, but it would start more OpenMP threads. These sl
 even while no KV is copied: on two cores, a step of a tiny model took 6.4 ms instead of 3.0.
 """
 
+import copy
 import ctypes
 from collections.abc import Callable, Iterator
 from typing import Any, Final, Protocol, TypeAlias
@@ -54,6 +55,9 @@ class Copier(Protocol):
         Calls ``announce`` at most once, when all copies are queued on a device and some are still
         running.
         """
+
+    def with_pool(self, pool: Any) -> "Copier":
+        """Returns a copier for another pool. It takes no more memory on the device."""
 
 
 class HostCopier:
@@ -96,6 +100,11 @@ class HostCopier:
         for part in _calls(layout, len(offsets)):
             in_pool = _pool_numbers(layout, offsets[part])
             kv_rows[self._kv_numbers(layout, block_ids[part])] = pool_rows[in_pool]
+
+    def with_pool(self, pool: Any) -> "HostCopier":
+        other = copy.copy(self)
+        other._pool = pool
+        return other
 
     def _tables(self, layout: ObjectLayout) -> tuple[Any, Any]:
         """Returns KV memory and the pool as tables. Row ``n`` of a table begins at byte ``n``."""

@@ -39,6 +39,9 @@ class LayerCopier(Protocol):
         is_fenced: bool,
     ) -> LayeredLoad: ...
 
+    def with_pool(self, pool: "torch.Tensor") -> "LayerCopier":
+        """Returns a copier for another pool that is page-locked in the same way."""
+
 
 def open_layer_copier(
     memory: KVMemory,
@@ -100,6 +103,9 @@ class HostLayerCopier:
         is_fenced: bool,
     ) -> LayeredLoad:
         return _HostLoad(self._memory, self._pool, parts, stages)
+
+    def with_pool(self, pool: "torch.Tensor") -> "HostLayerCopier":
+        return HostLayerCopier(self._memory, pool)
 
 
 @attrs.define(eq=False)

@@ -56,10 +56,12 @@ def open_buffer(  # noqa: PLR0913 - keyword-only
     device_type: str = "cpu",
     device_index: int | None = None,
     file: Path | None = None,
+    offset: int = 0,
 ) -> Any:
     """Allocates host memory for the KV of the given device. Returns a uint8 ``torch.Tensor``.
 
-    ``prefault`` touches every page now. Processes that open the same ``file`` share the memory.
+    ``prefault`` touches every page now. Processes that open the same ``file`` share the memory,
+    which begins at ``offset`` in it.
     Raises ``ConfigError`` if the system cannot provide the memory.
     """
     if file is None and device_type == "cuda" and is_rocm():
@@ -71,7 +73,7 @@ def open_buffer(  # noqa: PLR0913 - keyword-only
             mapping = mmap.mmap(-1, size_bytes, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
         else:
             with file.open("r+b") as opened:
-                mapping = mmap.mmap(opened.fileno(), size_bytes)
+                mapping = mmap.mmap(opened.fileno(), size_bytes, offset=offset)
     except (OSError, OverflowError) as error:
         raise ConfigError(
             f"a pool of {format_size(size_bytes)} cannot be allocated ({error}); lower option "

@@ -105,9 +105,6 @@ class HostPool(JobPool):
             raise BackendError("KV memory is already registered")
         if self._buffer is None:
             raise BackendError("the pool is closed")
-        device_types = {region.device_type for region in memory.regions}
-        if len(device_types) != 1:
-            raise BackendError(f"KV memory must be on one device type, got {sorted(device_types)}")
         sizes = [layout.object_bytes for layout in memory.layouts]
         if rounded(max(sizes), DEFAULT_ALIGNMENT_BYTES) > self._capacity_bytes:
             raise BackendError(
@@ -115,16 +112,13 @@ class HostPool(JobPool):
                 f"block, {format_size(max(sizes), round_up=True)}; raise option "
                 "total_capacity_bytes or capacity_bytes"
             )
-        copier: Copier
-        if device_types == {"cpu"}:
-            copier = HostCopier(memory, self._buffer)
-        else:
-            from umbp.backends.copying.device import DeviceCopier  # Imports torch.
-
-            copier = DeviceCopier(memory, self._buffer, 2 * self._transfer_threads)
+        copier = self._open_copier(memory, self._buffer)
         self._manager.register(sizes)
         self._layouts = {layout.group_index: layout for layout in memory.layouts}
         self._copier, self._memory = copier, memory
+
+    def _open_copier(self, memory: KVMemory, buffer: "torch.Tensor") -> Copier:
+        return open_copier(memory, buffer, self._transfer_threads)
 
     def adopt_namespaces(self, own: bytes, earlier: Sequence[bytes]) -> None:
         self._manager.adopt_namespaces(own, earlier)
@@ -132,15 +126,8 @@ class HostPool(JobPool):
     def open_pins(self) -> PinObjects | None:
         if self._memory is None or self._buffer is None:
             raise BackendError("no KV memory is registered")
-        from umbp.backends.host.buffer import open_sample  # Imports torch.
-
-        region = self._memory.regions[0]
-        like_pool = partial(
-            open_sample,
-            is_shared=self._server is not None or not self._is_local,
-            device_type=region.device_type,
-            device_index=region.device_index,
-        )
+        is_shared = self._server is not None or not self._is_local
+        like_pool = sampler(self._memory, is_shared=is_shared)
         copier = open_layer_copier(self._memory, self._buffer, limits.PIECE_BYTES, like_pool)
         if copier is None:
             return None
@@ -280,6 +267,31 @@ class HostPool(JobPool):
                     copier.load(part.group_index, part.block_ids[here], offsets, announce)
         finally:
             self._manager.complete_load(pins.ticket)
+
+
+def open_copier(memory: KVMemory, pool: "torch.Tensor", transfer_threads: int) -> Copier:
+    """Returns the copier for the device of KV memory."""
+    device_types = {region.device_type for region in memory.regions}
+    if len(device_types) != 1:
+        raise BackendError(f"KV memory must be on one device type, got {sorted(device_types)}")
+    if device_types == {"cpu"}:
+        return HostCopier(memory, pool)
+    from umbp.backends.copying.device import DeviceCopier  # Imports torch.
+
+    return DeviceCopier(memory, pool, 2 * transfer_threads)
+
+
+def sampler(memory: KVMemory, *, is_shared: bool) -> Callable[[int], "torch.Tensor"]:
+    """Returns a function that allocates some bytes in the way of a pool for this KV memory."""
+    from umbp.backends.host.buffer import open_sample  # Imports torch.
+
+    region = memory.regions[0]
+    return partial(
+        open_sample,
+        is_shared=is_shared,
+        device_type=region.device_type,
+        device_index=region.device_index,
+    )
 
 
 def _loaded(job: TransferJob, chains: Sequence[Chain]) -> JobResult:

@@ -12,12 +12,13 @@ import subprocess
 import sys
 from collections.abc import Mapping, MutableMapping, Sequence
 from pathlib import Path
-from typing import IO, Final
+from typing import Final
 
-from umbp.errors import BackendUnavailable, ConfigError
+from umbp.backends.host.servers import log_tail as log_tail
+from umbp.backends.host.servers import open_log as open_log
+from umbp.errors import BackendUnavailable
 
 STOP_TIMEOUT_S: Final = 5.0
-_LOG_TAIL_BYTES: Final = 400
 
 _RUN_TIED: Final = """
 import ctypes, os, signal, sys
@@ -97,25 +98,3 @@ def add_library_directories(
     """Puts directories at the front of ``LD_LIBRARY_PATH`` in a program's environment."""
     path = [*directories, environment.get("LD_LIBRARY_PATH", "")]
     environment["LD_LIBRARY_PATH"] = os.pathsep.join(part for part in path if part)
-
-
-def open_log(path: Path) -> IO[bytes]:
-    """Opens a log file to append to it, or raises ``ConfigError``."""
-    flags = os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_NOFOLLOW | os.O_CLOEXEC
-    try:
-        return os.fdopen(os.open(path, flags, 0o600), "ab")
-    except OSError as error:
-        raise ConfigError(
-            f"log file {path} cannot be opened: {error.strerror}; name another one"
-        ) from error
-
-
-def log_tail(path: Path | None) -> str:
-    """Returns the end of a log file as one line, to add to an error message."""
-    if path is None:
-        return ""
-    try:
-        text = path.read_bytes()[-_LOG_TAIL_BYTES:].decode(errors="replace")
-    except OSError:
-        return ""
-    return f"; {path} ends with: {' '.join(text.split())}" if text.strip() else f"; see {path}"

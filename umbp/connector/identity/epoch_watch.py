@@ -138,5 +138,5 @@ def open_epoch(config: ConnectorConfig, namespace: bytes) -> EpochSource | None:
     # A subclass may mean something else by its methods.
     if type(source) is not SharedEpoch:
         return source
-    has_own_memory = backend.pool_in_worker and backend.has_disk(options)
+    has_own_memory = not backend.pool_in_server and backend.has_disk(options)
     return EpochWatch(source, namespace, has_own_memory=has_own_memory)

@@ -216,7 +216,7 @@ def _read_own_options(
             "option lazy_offload is true and load_async is false, which do not work together; "
             "remove one of them"
         )
-    if not backend.pool_in_worker and not options.load_async:
+    if backend.pool_in_server and not options.load_async:
         raise ConfigError(
             f"option load_async is false, but the pool of backend {name!r} is another process: if "
             "that hangs, the engine would hang, too; remove load_async"

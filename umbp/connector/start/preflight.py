@@ -43,6 +43,6 @@ def check_engine(
     config.check_host(vllm_config.parallel_config, has_started=kv_cache_config is not None)
     name, is_lasting = config.options.backend, config.backend.is_lasting(config.backend_options)
     refuse_sleep_mode(vllm_config, name, config.backend, is_lasting=is_lasting)
-    refuse_random_hashes(vllm_config, is_shared=not config.backend.pool_in_worker)
+    refuse_random_hashes(vllm_config, is_shared=config.backend.pool_in_server)
     refuse_weight_updates(vllm_config, name, is_shared=is_lasting)
     return config

@@ -1,7 +1,8 @@
 # SPDX-License-Identifier: Apache-2.0
 """Makes an idle server run an empty step, because only a step carries metrics to the frontend.
 
-A server runs one at its start. With a disk, whose state may change at any time, it repeats this.
+A server runs one at its start. It repeats this if it reports on a disk or on a pool that other
+engines use, because their state may change at any time.
 """
 
 import threading

@@ -87,7 +87,9 @@ class WorkerParts:
 
     def register(self, kv_caches: Mapping[str, Any], kv_cache_config: Any) -> WorkerSide:
         """Registers KV memory with the backend. Some then answer the scheduler's lookups."""
-        self._memory = memory = kv_memory(kv_caches, kv_cache_config)
+        self._memory = memory = attrs.evolve(
+            kv_memory(kv_caches, kv_cache_config), namespace=self._keyspace.namespace
+        )
         self._pool.register(memory)
         if self._config.backend.pool_in_worker and self._config.topology.manages_pool(self._rank):
             has_disk = self._config.backend.has_disk(self._config.backend_options)
@@ -117,6 +119,7 @@ class WorkerParts:
             shared_epoch=open_epoch(self._config, self._keyspace.namespace),
             tell_evictions=wants_kv_events(self._vllm_config),
             overlaps=obstacle is None,
+            pool_in_server=self._config.backend.pool_in_server,
             loads_may_arrive=loads_may_arrive(self._vllm_config, kv_cache_config),
         )
         obstacle = obstacle or self._open_layers(self._side, kv_caches, kv_cache_config)

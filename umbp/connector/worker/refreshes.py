@@ -34,7 +34,10 @@ class _Check:
 
 
 class Refresher:
-    """Refreshes prefixes in one pool. ``make_keys`` takes an epoch and the blocks of one group."""
+    """Refreshes prefixes in one pool. ``make_keys`` takes an epoch and the blocks of one group.
+
+    ``may_ask``: whether a step may call the pool's ``contains``, which saves it some keys.
+    """
 
     def __init__(
         self,
@@ -42,7 +45,10 @@ class Refresher:
         make_keys: Callable[[int, PlanPart], list[bytes]],
         topology: Topology,
         rank: int = 0,
+        *,
+        may_ask: bool = True,
     ) -> None:
+        self._may_ask = may_ask
         self._rank = rank
         self._topology = topology
         self._pool = pool
@@ -97,11 +103,10 @@ class Refresher:
         self, keys: list[bytes], groups: Int64Array, others: Mapping[int, list[int]]
     ) -> tuple[list[bytes], list[int]]:
         """Adds the other ranks' keys of the blocks that exist. Also counts each block's keys."""
+        exist = self._pool.contains(keys) if self._may_ask else [True] * len(keys)
         blocks = [
             [key, *(with_rank(key, shard) for shard in others[group])] if is_there else [key]
-            for key, group, is_there in zip(
-                keys, groups.tolist(), self._pool.contains(keys), strict=True
-            )
+            for key, group, is_there in zip(keys, groups.tolist(), exist, strict=True)
         ]
         return [key for block in blocks for key in block], list(map(len, blocks))
 

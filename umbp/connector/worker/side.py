@@ -62,6 +62,7 @@ class WorkerSide:
         shared_epoch: The epoch that engines share. None: this engine has its own epoch.
         loads_may_arrive: Whether to report loads to vLLM before the GPU has copied all their KV.
         overlaps: Whether to do so beside running requests, too, if little is left.
+        pool_in_server: Whether ``pool.contains`` waits for another process.
 
     Attributes:
         layers: Runs the loads whose objects are pinned. None if the pool cannot pin.
@@ -83,6 +84,7 @@ class WorkerSide:
         tell_evictions: bool = False,
         loads_may_arrive: bool = False,
         overlaps: bool = False,
+        pool_in_server: bool = False,
         clock: Callable[[], float] = time.monotonic,
         sleep: Callable[[float], None] = time.sleep,
     ) -> None:
@@ -102,7 +104,9 @@ class WorkerSide:
         self._epochs = WorkerEpochs(pool, keyspace.namespace, shared_epoch, topology.host_count)
         self._sleep = SleepState()
         self._outbox = Outbox(rank)
-        self._refresher = Refresher(pool, self._keys.of_part, topology, rank)
+        self._refresher = Refresher(
+            pool, self._keys.of_part, topology, rank, may_ask=not pool_in_server
+        )
         self._transfers = transfers = WorkerTransfers(
             pool,
             self._keys,

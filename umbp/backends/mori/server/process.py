@@ -20,6 +20,7 @@ from typing import Final
 import attrs
 
 from umbp.backends.host.limits import memory_limits
+from umbp.backends.host.servers import detached
 from umbp.backends.lookup.sockets import lock_file
 from umbp.backends.mori.child_process import (
     ChildProcess,
@@ -180,10 +181,8 @@ def ensure_started(settings: ServerSettings, give_up_s: float) -> None:
         _clear_address(settings)
         log_path = settings.address.beside(".log")
         with open_log(log_path) as log:
-            # The shell exits at once, so the server is not a child of this process: this process
-            # need not wait for it, and signals to the engine's process group do not reach it.
             subprocess.run(
-                ["/bin/sh", "-c", '"$@" &', "sh", *command],
+                detached(command),
                 env=environment,
                 stdin=subprocess.DEVNULL,
                 stdout=log,

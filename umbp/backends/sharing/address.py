@@ -1,0 +1,84 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Where a server listens, and the files beside its socket.
+
+NAME         the socket at which ranks join
+NAME.R       the socket of the pool that rank R manages
+NAME.json    the server's ``Settings``
+NAME.epoch   the epoch file, unless the server has a disk
+NAME.log     the log of a server that an engine has started
+"""
+
+import hashlib
+import os
+import tempfile
+from pathlib import Path
+from typing import Final
+
+import attrs
+
+from umbp.backends.lookup.sockets import PATH_BYTES_MAX, listener, private_directory_of
+from umbp.errors import ConfigError
+from umbp.private_files import check_private_directory, private_directory
+
+SCHEME: Final = "unix://"
+
+_POOL_SUFFIX_BYTES: Final = len(".999")
+_NAME_DIGITS: Final = 12
+_WHAT: Final = "server socket directory"
+_ADVICE: Final = "set option address to a path in a directory that umbp may create for itself alone"
+
+
+@attrs.frozen
+class Address:
+    """``path`` is the absolute path of a server's socket."""
+
+    path: Path
+
+    def __str__(self) -> str:
+        return f"{SCHEME}{self.path}"
+
+    def beside(self, suffix: str | int) -> Path:
+        return self.path.with_name(f"{self.path.name}.{suffix}")
+
+    def listener(self) -> int | None:
+        """Returns the server's pid, 0 if the pid is unknown, or None if no process listens."""
+        return listener(self.path)
+
+    def check_private(self) -> None:
+        """Raises ``ConfigError`` if ``make_private`` would, but creates nothing."""
+        check_private_directory(self.path.parent, what=_WHAT, advice=_ADVICE)
+
+    def make_private(self) -> None:
+        """Creates the socket's directory. Raises ``ConfigError`` if other users may enter it."""
+        private_directory(self.path.parent, what=_WHAT, advice=_ADVICE)
+
+
+def parse_address(text: str, name: str = "option address") -> Address:
+    """Reads an address, or raises a ``ConfigError`` that calls it ``name``."""
+    path = text.removeprefix(SCHEME)
+    if not text.startswith(f"{SCHEME}/") or text.endswith("/"):
+        raise ConfigError(
+            f"{name} is {text!r}, expected unix:///absolute/path/of/a/socket: the server serves "
+            "its own host, over a Unix socket"
+        )
+    return _checked(Path(os.path.abspath(path)), f"{name} is {text!r}", "choose a shorter one")
+
+
+def default_folder() -> Path:
+    """Returns the directory of the servers that engines start without an address."""
+    return private_directory_of(tempfile.gettempdir())
+
+
+def default_address(namespace: bytes, disk_path: str) -> Address:
+    """Returns an address that only engines with this namespace and this disk have."""
+    name = hashlib.sha256(namespace + os.fsencode(disk_path)).hexdigest()[:_NAME_DIGITS]
+    path = default_folder() / f"shared-{name}.sock"
+    return _checked(path, f"the server's socket is {path}", "set a shorter TMPDIR")
+
+
+def _checked(path: Path, what: str, advice: str) -> Address:
+    if (excess := len(os.fsencode(path)) + _POOL_SUFFIX_BYTES - PATH_BYTES_MAX) > 0:
+        raise ConfigError(
+            f"{what}, {excess} bytes longer than a Unix socket's path may be; {advice}"
+        )
+    return Address(path)

@@ -1,0 +1,208 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Keeps a rank in its server, on a thread of its own: polls it, and joins the next one."""
+
+import logging
+import math
+import threading
+import time
+from collections import deque
+from collections.abc import Callable
+from typing import Final, TypeVar
+
+from umbp.backends.cache.base import EVICTIONS_KEPT_MAX
+from umbp.backends.shared_epoch import EpochStart
+from umbp.backends.sharing.address import Address
+from umbp.backends.sharing.launch import start_server
+from umbp.backends.sharing.link import Link
+from umbp.backends.sharing.messages import POLL_S, Join, Place, Poll
+from umbp.backends.sharing.session import Session
+from umbp.backends.sharing.settings import Settings
+from umbp.backends.sharing.tally import Tally
+from umbp.errors import BackendUnavailable
+from umbp.failure_log import FailureLog
+from umbp.threads import Thread
+
+logger = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+START_S: Final = 10.0
+"""How long an engine that starts waits for a server that hangs. Then it begins without a pool."""
+
+_LOOK_S: Final = 0.05
+_RETRY_S_MAX: Final = 5.0
+_NOTICES_MAX: Final = 64
+_MEANWHILE: Final = "this engine computes all KV meanwhile"
+
+
+class Member:
+    """No method but the constructor and ``close`` waits.
+
+    The constructor raises ``ConfigError`` if the server cannot start, or refuses this rank.
+
+    Args:
+        own: The settings of the server to start if none runs.
+        open_session: Maps a pool. It runs on the caller's thread at first, and later on another.
+
+    Attributes:
+        session: None while the rank has no server.
+    """
+
+    def __init__(
+        self,
+        address: Address,
+        own: Settings | None,
+        join: Join,
+        open_session: Callable[[Place], Session],
+        tally: Tally,
+    ) -> None:
+        self.session: Session | None = None
+        self._address = address
+        self._own = own
+        self._join = join
+        self._open_session = open_session
+        self._tally = tally
+        self._link: Link | None = None
+        self._entered: deque[EpochStart] = deque(maxlen=_NOTICES_MAX)
+        self._left: deque[int] = deque(maxlen=_NOTICES_MAX)
+        self._epoch: EpochStart | None = None
+        self._evictions: deque[bytes] = deque(maxlen=EVICTIONS_KEPT_MAX)
+        self._wants_evictions = False
+        self._has_news = threading.Event()
+        self._is_closed = threading.Event()
+        self._close_by_s = 0.0
+        self._failures = FailureLog(logger, "this engine has no pool yet")
+        self._enter_first()
+        self._thread = Thread(self._run, f"umbp-shared-{join.rank}")
+        self._thread.start()
+
+    @property
+    def working_session(self) -> Session | None:
+        """Returns the session, unless its server is known to hang."""
+        session = self.session
+        return None if session is None or session.client.is_silent else session
+
+    def enter_epoch(self, start: EpochStart) -> None:
+        self._epoch = start
+        self._entered.append(start)
+        self._has_news.set()
+
+    def drop_epoch(self, epoch: int) -> None:
+        if epoch not in tuple(self._left):
+            self._left.append(epoch)
+        self._has_news.set()
+
+    def take_evictions(self) -> list[bytes]:
+        self._wants_evictions = True
+        return _taken(self._evictions)
+
+    def close(self, timeout_s: float) -> None:
+        """Leaves the server. Waits for running copies, and for its end if this is its last."""
+        self._close_by_s = time.monotonic() + timeout_s
+        self._is_closed.set()
+        self._has_news.set()
+        if (session := self.session) is not None:
+            session.stop()
+        self._thread.join(timeout_s)
+
+    def _enter_first(self) -> None:
+        give_up_s = time.monotonic() + START_S
+        while True:
+            try:
+                self._enter(START_S)
+                return
+            except (OSError, BackendUnavailable) as error:
+                # A server that is ending hangs up, and the next attempt starts another.
+                if time.monotonic() > give_up_s:
+                    self._log(logging.WARNING, f"cannot be joined: {error}; {_MEANWHILE}")
+                    return
+            time.sleep(_LOOK_S)
+
+    def _enter(self, patience_s: float) -> None:
+        if self._own is not None and self._address.listener() is None:
+            start_server(self._address, self._own)
+        self._link = Link(self._address, self._is_closed)
+        try:
+            place = self._link.join(self._join, patience_s)
+            self._poll(patience_s)
+            self.session = self._open_session(place)
+        except BaseException:
+            self._leave(0.0)
+            raise
+
+    def _run(self) -> None:
+        pause_s = _LOOK_S
+        while not self._is_closed.is_set():
+            if self.session is not None:
+                self._follow(self.session)
+                pause_s = _LOOK_S
+                continue
+            try:
+                self._enter(math.inf)
+            except Exception as error:  # A GPU's driver may raise anything.
+                is_missing = isinstance(error, FileNotFoundError | ConnectionError)
+                if not (is_missing or self._is_closed.is_set()):
+                    self._failures.note(error)
+                # Looking for a server costs nothing, but starting one or page-locking does.
+                pause_s = min(2 * pause_s, POLL_S if is_missing else _RETRY_S_MAX)
+                self._is_closed.wait(pause_s)
+            else:
+                self._log(logging.INFO, "is back, and this engine uses its new pool")
+        if self.session is not None:
+            self._follow(self.session)
+
+    def _follow(self, session: Session) -> None:
+        """Polls until the server or this rank ends. Then frees the pool's memory."""
+        try:
+            while not (self._is_closed.is_set() or session.client.is_cut_off):
+                self._has_news.wait(POLL_S)
+                self._has_news.clear()
+                self._poll(math.inf)
+        except (OSError, BackendUnavailable):
+            pass
+        self.session = None
+        if not self._is_closed.is_set():
+            then = "starts another" if self._own else "waits for the next one"
+            self._log(logging.WARNING, f"has ended; this engine computes all KV while it {then}")
+        while not session.end(_LOOK_S):
+            if self._is_closed.is_set() and time.monotonic() > self._close_by_s:
+                logger.warning("a transfer still runs; its pool memory stays allocated")
+                break
+            time.sleep(_LOOK_S)
+        is_last_word = self._is_closed.is_set() and not session.client.is_silent
+        self._leave(max(0.0, self._close_by_s - time.monotonic()) if is_last_word else 0.0)
+
+    def _poll(self, patience_s: float) -> None:
+        assert self._link is not None
+        entered, left = _taken(self._entered), _taken(self._left)
+        poll = Poll(entered, left, self._wants_evictions)
+        status = self._link.poll(poll, self._note_silence, patience_s)
+        if (session := self.session) is not None and session.client.is_silent:
+            session.client.is_silent = False
+            self._log(logging.INFO, "answers again")
+        self._tally.note(status.stats, is_reporter=status.is_reporter)
+        self._evictions += status.evictions
+        for level, line in status.log:
+            logger.log(level, "the pool's server: %s", line)
+
+    def _note_silence(self) -> None:
+        if (session := self.session) is not None and not session.client.is_silent:
+            session.client.is_silent = True
+            self._log(logging.WARNING, f"does not answer; {_MEANWHILE}")
+
+    def _leave(self, timeout_s: float) -> None:
+        link, self._link = self._link, None
+        self._tally.lose_server()
+        if link is not None:
+            link.close(timeout_s)
+        if self._epoch is not None and not self._entered:
+            # The next server must know which KV on its disk is in use.
+            self._entered.append(self._epoch._replace(is_reset=False))
+
+    def _log(self, level: int, what: str) -> None:
+        level = logging.DEBUG if self._join.rank else level
+        logger.log(level, "the server at %s %s", self._address, what)
+
+
+def _taken(items: deque[T]) -> list[T]:
+    return [items.popleft() for _ in range(len(items))]

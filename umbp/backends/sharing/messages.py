@@ -1,0 +1,117 @@
+# SPDX-License-Identifier: Apache-2.0
+"""What a rank and its server say at the server's own socket, over a ``Channel``.
+
+A rank sends ``Join`` until its ``Welcome`` has a place. Then it sends ``Poll`` and gets ``Status``
+for as long as it lives. Its lookups and transfers go to the socket of its pool.
+
+A server may outlive an upgrade of its engines. So ``Versioned`` and ``Welcome.refusal`` must never
+change, and new fields need defaults.
+"""
+
+from fractions import Fraction
+from typing import Final
+
+import attrs
+import msgspec
+
+from umbp.backends.base import PoolSite, PoolStats, WorkerSite
+from umbp.backends.shared_epoch import EpochStart
+
+VERSION: Final = 1
+
+POLL_S: Final = 0.5
+
+SILENT_S: Final = 2.0
+"""The other side counts as hung after this long."""
+
+
+@attrs.frozen
+class Layout:
+    """How an engine spreads its KV over pools. See ``WorkerSite``.
+
+    Attributes:
+        shares: The ranks of each pool, and the numerator and denominator of its share.
+    """
+
+    shares: tuple[tuple[tuple[int, ...], int, int], ...]
+    shards: dict[int, tuple[int, ...]]
+
+    @classmethod
+    def of(cls, site: WorkerSite) -> "Layout":
+        shares = ((one.ranks, *one.share.as_integer_ratio()) for one in site.all_pools)
+        return cls(tuple(shares), dict(site.shards))
+
+    @property
+    def pools(self) -> tuple[PoolSite, ...]:
+        return tuple(PoolSite(ranks, Fraction(*share)) for ranks, *share in self.shares)
+
+    @property
+    def rank_count(self) -> int:
+        return sum(len(one.ranks) for one in self.pools)
+
+    def pool_of(self, rank: int) -> PoolSite:
+        return next(one for one in self.pools if rank in one.ranks)
+
+
+class Versioned(msgspec.Struct, frozen=True):
+    version: int
+
+
+class Join(Versioned, frozen=True, kw_only=True):
+    """Asks for a place in the pool.
+
+    Attributes:
+        name: Unique among all ranks. The ids of the rank's prefixes begin with it.
+        since_ns: When the engine started. The oldest reports on the pool.
+        earlier: See ``WorkerPool.adopt_namespaces``.
+        disk_path: The disk whose epoch file the engine follows. None: it takes the server's.
+    """
+
+    name: str
+    since_ns: int
+    namespace: bytes
+    earlier: tuple[bytes, ...]
+    rank: int
+    layout: Layout
+    object_sizes: tuple[int, ...]
+    has_gpu: bool
+    disk_path: str | None
+
+
+class Place(msgspec.Struct, frozen=True):
+    """Where a pool is in the server's memory file. ``generation`` is that of its socket."""
+
+    generation: int
+    offset: int
+    size_bytes: int
+    has_disk: bool
+
+
+class Welcome(msgspec.Struct, frozen=True):
+    """Has a place, a refusal with its cure, or what the server must finish first."""
+
+    place: Place | None = None
+    refusal: str = ""
+    work: str = ""
+
+
+class Poll(msgspec.Struct, frozen=True):
+    """Has the epochs that the rank has entered and left since its last poll."""
+
+    entered: list[EpochStart]
+    left: list[int]
+    wants_evictions: bool
+
+
+class Status(msgspec.Struct, frozen=True):
+    """The state of a rank's pool.
+
+    Attributes:
+        is_reporter: Whether this rank puts ``stats`` into its metrics. One rank of a pool does.
+        log: The server's new lines, each with its level.
+    """
+
+    stats: PoolStats
+    is_reporter: bool
+    evictions: list[bytes]
+    log: list[tuple[int, str]]

@@ -1,0 +1,90 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Options of the ``shared`` backend."""
+
+import os
+
+import attrs
+
+from umbp.backends.host import disk
+from umbp.backends.host.options import (
+    DEFAULT_TOTAL_CAPACITY_BYTES,
+    queue_limit_option,
+    transfer_threads_option,
+)
+from umbp.backends.sharing.address import Address, default_address, parse_address
+from umbp.backends.sharing.settings import Settings
+from umbp.errors import ConfigError
+from umbp.options import option
+
+
+@attrs.frozen(kw_only=True)
+class SharedOptions:
+    """Options of the ``shared`` backend."""
+
+    capacity_bytes: int | None = option(
+        None,
+        help="Host memory for the objects of all engines of this host that have the same model. "
+        "The first engine starts a server of this size. 4 GiB if there is no address either.",
+        unit="bytes",
+        minimum=1,
+    )
+    address: str = option(
+        "",
+        help="Where the server listens: unix:///absolute/path. Without capacity_bytes, the engine "
+        "joins the server of `umbp serve shared` there. Default: a socket for each model, in the "
+        "system's folder for temporary files.",
+    )
+    disk_path: str = disk.path_option()
+    disk_capacity_bytes: int | None = disk.capacity_option("engines and ranks")
+    disk_write_bytes_per_s: int = disk.write_rate_option("engines and ranks")
+    transfer_threads: int = transfer_threads_option()
+    queue_limit: int = queue_limit_option()
+
+    def __attrs_post_init__(self) -> None:
+        self.address_for(b"")
+        if self.starts_server:
+            disk.require_both(self.disk_path, self.disk_capacity_bytes)
+            return
+        for field in attrs.fields(SharedOptions):
+            if field.name.startswith("disk_") and getattr(self, field.name) != field.default:
+                raise ConfigError(
+                    f"option {field.name} is {getattr(self, field.name)!r}, but the server at "
+                    f"{self.address} has the disk that it was started with; remove the option, and "
+                    f"give `umbp serve shared` the flag --{field.name.replace('_', '-')}"
+                )
+
+    @property
+    def starts_server(self) -> bool:
+        """Whether the engine starts a server if none runs."""
+        return self.capacity_bytes is not None or not self.address
+
+    def address_for(self, namespace: bytes) -> Address:
+        """Returns the address of the server for an engine with this namespace."""
+        if self.address:
+            return parse_address(self.address)
+        return default_address(namespace, self._absolute_disk_path)
+
+    def own_settings(self) -> Settings | None:
+        """Returns the settings of the server that the engine starts, if it starts one."""
+        if not self.starts_server:
+            return None
+        return Settings(
+            capacity_bytes=self.capacity_bytes or DEFAULT_TOTAL_CAPACITY_BYTES,
+            disk_path=self._absolute_disk_path,
+            disk_capacity_bytes=self.disk_capacity_bytes,
+            disk_write_bytes_per_s=self.disk_write_bytes_per_s,
+        )
+
+    def server_settings(self) -> Settings | None:
+        """Returns the engine's own settings, or else those of the last server at ``address``."""
+        return self.own_settings() or Settings.read(parse_address(self.address))
+
+    def find_server(self) -> Settings | None:
+        """Returns the settings of the server that listens at ``address``, if there is one."""
+        if not self.address or (address := parse_address(self.address)).listener() is None:
+            return None
+        return Settings.read(address)
+
+    @property
+    def _absolute_disk_path(self) -> str:
+        return self.disk_path and os.path.abspath(self.disk_path)

@@ -1,0 +1,149 @@
+# SPDX-License-Identifier: Apache-2.0
+"""One rank's use of one server: the pool of ``memory``, over memory that the server has made.
+
+An offset means something only in the memory of the server that has told it. So a job or a pin
+belongs to one session, which has one server and one mapping.
+"""
+
+import threading
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+from umbp.backends.base import KVMemory, PoolStats, WorkerSite
+from umbp.backends.cache.client import CacheClient
+from umbp.backends.copying.host import Copier
+from umbp.backends.copying.layers import LayerCopier
+from umbp.backends.host.options import PoolOptions
+from umbp.backends.host.pins import HostPins
+from umbp.backends.host.pool import HostCache, HostPool
+from umbp.backends.layered import GroupKeys, PinnedObjects
+from umbp.backends.sharing.messages import Place
+from umbp.errors import BackendUnavailable, ConfigError
+
+if TYPE_CHECKING:
+    import torch
+
+_GREETING_S: Final = 10.0
+
+
+class _Client(CacheClient):
+    def register(self, object_sizes: Sequence[int]) -> None:
+        """The server has done this when the rank joined."""
+
+    def stop_persisting(self) -> None:
+        """Other engines use the disk, too. An engine with new weights has an epoch of its own."""
+
+    def close(self, timeout_s: float) -> bool:
+        """Leaves the connections open, because a pinned load may still run. See ``hang_up``."""
+        return True
+
+    def hang_up(self) -> None:
+        super().close(0.0)
+
+
+class Session(HostPool):
+    """Maps a pool and page-locks it, which may take minutes.
+
+    Attributes:
+        client: Calls the pool's manager.
+    """
+
+    def __init__(
+        self,
+        path: Path,
+        place: Place,
+        options: PoolOptions,
+        site: WorkerSite,
+        note_stats: Callable[[PoolStats], None],
+    ) -> None:
+        # All calls of a job must end before the runner considers it stalled.
+        timeout_s = site.transfer_timeout_ms / 5000
+        self.client = _Client(
+            path, timeout_s, owner="the server", start_s=_GREETING_S, note_stats=note_stats
+        )
+        try:
+            if self.client.generation != place.generation:
+                raise BackendUnavailable("the server has restarted")
+            self._mapping: torch.Tensor | None = _map(self.client.memory_file, place, site)
+        except BaseException:
+            self.client.hang_up()
+            raise
+        cache = HostCache(self.client, self._mapping, is_local=False, has_tier=place.has_disk)
+        super().__init__(cache, options, site)
+        self._lock = threading.Lock()
+        self._is_ending = False
+        self._model: Copier | None = None
+        self._pins: HostPins | None = None
+        # One item for each pin that is open, or on its way.
+        self._pinned: list[None] = []
+
+    def use(self, memory: KVMemory, copier: Copier) -> None:
+        """Registers KV memory, with a copier for it that has another pool."""
+        with self._lock:
+            if not self._is_ending:
+                self._model = copier
+                self.register(memory)
+
+    def allow_pins(self, copier: LayerCopier) -> None:
+        """Takes a copier that has another pool. Call it after ``use``."""
+        with self._lock:
+            if not self._is_ending and self._mapping is not None:
+                own = copier.with_pool(self._mapping)
+                self._pins = HostPins(self.client, own, self._layouts, self._unpin)
+
+    def pin(self, parts: GroupKeys) -> PinnedObjects | None:
+        """Implements ``PinObjects``."""
+        self._pinned.append(None)
+        pins, objects = self._pins, None
+        try:
+            objects = pins(parts) if pins else None
+        finally:
+            if objects is None:
+                self._pinned.pop()
+        return objects
+
+    def end(self, timeout_s: float) -> bool:
+        """Begins no more copies. Once all have ended, frees the memory and returns True.
+
+        The server gives a rank's objects away when its connections close, so they stay until then.
+        """
+        with self._lock:
+            self._is_ending, self._pins = True, None
+        if not self._runner.close(timeout_s) or self._pinned:
+            return False
+        self.close(0.0)
+        self.client.hang_up()
+        self._model = self._mapping = None
+        return True
+
+    def stop(self) -> None:
+        """Drops the jobs that have not begun. Does not wait."""
+        self._runner.close(0.0)
+
+    def _open_copier(self, memory: KVMemory, buffer: "torch.Tensor") -> Copier:
+        assert self._model is not None
+        return self._model.with_pool(buffer)
+
+    def _unpin(self, ticket: int, is_use: bool) -> None:
+        self._upkeep.unpin(ticket, is_use)
+        self._pinned.pop()
+
+
+def _map(file: Path, place: Place, site: WorkerSite) -> "torch.Tensor":
+    from umbp.backends.host.buffer import open_buffer  # Imports torch.
+
+    try:
+        buffer: torch.Tensor = open_buffer(
+            place.size_bytes,
+            device_type=site.device_type,
+            device_index=site.device_index,
+            file=file,
+            offset=place.offset,
+        )
+    except ConfigError as error:
+        problem = str(error).partition("; ")[0]
+        raise ConfigError(
+            f'{problem}; lower capacity_bytes, or set option backend to "memory"'
+        ) from error
+    return buffer

@@ -1,0 +1,97 @@
+# SPDX-License-Identifier: Apache-2.0
+"""The settings of a server, and whether this host can run it."""
+
+import contextlib
+import shlex
+from typing import Final
+
+import attrs
+import msgspec
+
+from umbp.backends.cache.disk import segments
+from umbp.backends.cache.disk.folder import own_folder
+from umbp.backends.cache.disk.volume import check_volume
+from umbp.backends.host import disk, limits
+from umbp.backends.host.memory_volume import danger_of_disk, growth_bytes
+from umbp.backends.sharing.address import Address
+from umbp.errors import ConfigError
+from umbp.options import format_size
+from umbp.private_files import replace_file
+
+_CAPACITY_BYTES_MIN: Final = 64 << 10
+
+
+@attrs.frozen(kw_only=True)
+class Settings:
+    """What a server is started with. It leaves them beside its socket, for engines to read.
+
+    Attributes:
+        disk_path: Absolute, or empty.
+        disk_inode: Tells the server's disk from another one that an engine has at the same path.
+    """
+
+    capacity_bytes: int
+    disk_path: str = ""
+    disk_capacity_bytes: int | None = None
+    disk_write_bytes_per_s: int = disk.DEFAULT_WRITE_BYTES_PER_S
+    disk_inode: int = 0
+
+    def require_plausible(self) -> None:
+        """Raises ``ConfigError`` if a size is obviously a mistake, such as 32 bytes."""
+        if self.capacity_bytes < _CAPACITY_BYTES_MIN:
+            raise ConfigError(
+                f"option capacity_bytes is {format_size(self.capacity_bytes)}, which holds no KV; "
+                'write a size such as "32GiB"'
+            )
+        disk.require_plausible(self.disk_capacity_bytes, 1)
+
+    def __str__(self) -> str:
+        below = f" and {format_size(self.disk_capacity_bytes or 0)} in {self.disk_path}"
+        return f"{format_size(self.capacity_bytes)} of memory{below if self.disk_path else ''}"
+
+    def check_host(self, *, may_run: bool = False) -> list[str]:
+        """Returns warnings, or raises ``ConfigError`` if this host cannot run the server.
+
+        ``may_run``: the server may have taken its memory already.
+        """
+        memory = limits.memory_limits()
+        if memory and self.capacity_bytes > (
+            room := memory.total_bytes if may_run else memory.available_bytes
+        ):
+            there = "this machine has {} in all" if may_run else "{} are available"
+            raise ConfigError(
+                f"option capacity_bytes is {format_size(self.capacity_bytes)}, but "
+                f"{there.format(format_size(room))}; set it to at most "
+                f"{format_size(memory.advised_bytes)}"
+            )
+        if not self.disk_path:
+            return []
+        warnings = list(check_volume(self.disk_path).flaws)
+        _require_one_engine(self.disk_path)
+        growth = growth_bytes(self.disk_path, self.disk_capacity_bytes or 0)
+        if danger := danger_of_disk(0 if may_run else self.capacity_bytes, growth, memory):
+            warnings.append("; ".join(danger))
+        return warnings
+
+    def write(self, address: Address) -> None:
+        replace_file(address.beside("json"), msgspec.json.encode(self).decode())
+
+    @classmethod
+    def read(cls, address: Address) -> "Settings | None":
+        """Returns the settings of the last server at an address, which may have ended."""
+        with contextlib.suppress(OSError, msgspec.MsgspecError):
+            return msgspec.json.decode(address.beside("json").read_bytes(), type=cls)
+        return None
+
+
+def _require_one_engine(disk_path: str) -> None:
+    """A server uses the folders of the first engine. Others would keep their space for ever."""
+    with contextlib.suppress(OSError):
+        folders = own_folder(disk_path).rank_folders().items()
+        if indexes := {dp for (dp, _), path in folders if dp and segments.stems(path)}:
+            raise ConfigError(
+                f"option disk_path is {disk_path!r}, where {len(indexes) + 1} data-parallel "
+                'engines of backend "memory" have their KV, and backend "shared" cannot join their '
+                f"folders; set another disk_path, or delete that KV: umbp disk "
+                f"{shlex.quote(disk_path)} --remove"
+            )
