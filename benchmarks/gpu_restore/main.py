@@ -13,7 +13,7 @@ from benchmarks.serve.cases import GAPS, RESTORE
 from benchmarks.serve.main import Command, make_parser
 from benchmarks.serve.record import Results
 
-CONNECTORS: Final = "none,umbp memory,umbp embedded,SimpleCPUOffload,Offloading,v1/umbp"
+CONNECTORS: Final = "none,umbp memory,umbp shared,umbp embedded,SimpleCPUOffload,Offloading,v1/umbp"
 
 
 def outline(arguments: argparse.Namespace, results: Results) -> dict[str, Any]:

@@ -14,6 +14,7 @@ from benchmarks.common.measure import REPOSITORY
 OURS: Final = "umbp memory"
 TRACED: Final = "umbp traced"
 """Like ``OURS``, with a trace. Recording takes time, so no target rests on this engine."""
+SHARED: Final = "umbp shared"
 EMBEDDED: Final = "umbp embedded"
 STANDALONE: Final = "umbp standalone"
 LMCACHE: Final = "LMCache"
@@ -21,7 +22,7 @@ FLOOR: Final = "floor"
 """An engine without a connector, whose KV memory holds everything."""
 NO_CONNECTOR: Final = ("none", FLOOR)
 PEERS: Final = ("SimpleCPUOffload", "Offloading", "v1/umbp", LMCACHE)
-KINDS: Final = (OURS, *PEERS, FLOOR, TRACED, EMBEDDED, STANDALONE, "none")
+KINDS: Final = (OURS, *PEERS, FLOOR, TRACED, SHARED, EMBEDDED, STANDALONE, "none")
 
 _PACKAGES: Final = {EMBEDDED: "mori", STANDALONE: "mori", "v1/umbp": "mori", LMCACHE: "lmcache"}
 _PREFAULT_MS: Final = 120_000
@@ -61,7 +62,7 @@ class Pool:
 
     @property
     def address(self) -> str:
-        """Where MORI's server listens."""
+        """Where the server of the pool listens."""
         return f"unix://{self.folder}/server/umbp.grpc.sock"
 
     @property
@@ -128,6 +129,7 @@ class Engine:
         table: dict[str, tuple[str, str | None, dict[str, Any]]] = {
             OURS: (*ours, {"backend": "memory", **capacity}),
             TRACED: (*ours, {"backend": "memory", **capacity, **trace}),
+            SHARED: (*ours, {"backend": "shared", "address": pool.address}),
             EMBEDDED: (*ours, {"backend": "embedded", "prefault": True, **capacity}),
             STANDALONE: (*ours, {"backend": "standalone", **server}),
             "SimpleCPUOffload": ("SimpleCPUOffloadConnector", None, cpu_bytes),
@@ -152,6 +154,12 @@ class Engine:
 
     def pool_server(self, pool: Pool) -> list[str]:
         """Returns the module and the arguments of the server that keeps the pool, if any."""
+        if self.kind == SHARED:
+            return [
+                *("umbp", "serve", "shared"),
+                f"--address={pool.address}",
+                f"--capacity-bytes={pool.size_bytes}",
+            ]
         if self.kind == STANDALONE:
             return [
                 *("umbp", "serve", "standalone", "--prefault"),

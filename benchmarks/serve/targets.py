@@ -15,6 +15,7 @@ from benchmarks.serve.engines import (
     NO_CONNECTOR,
     OURS,
     PEERS,
+    SHARED,
     STANDALONE,
     kind_of,
 )
@@ -69,6 +70,7 @@ TARGETS: Final = (
     Comparison(NO_HITS, "TTFT p50", rivals=NO_CONNECTOR, within_spread=True),
     Comparison(NO_HITS, "ITL mean", rivals=NO_CONNECTOR, within_spread=True),
     Comparison(RESTORE, "restored", 1.1, STANDALONE, rivals=[EMBEDDED]),
+    Comparison(RESTORE, "restored", 1.2, SHARED, rivals=[OURS]),
 )
 _WITHOUT_TARGET: Final = (
     *(Comparison(case, "TTFT p50", engine=FLOOR) for case in _PAUSING),

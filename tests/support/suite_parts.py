@@ -112,6 +112,7 @@ SCOPES: Final = (
     (REST, "*", "e2e/test_engine_size*"),
     (REST, "*", "distributed/test_large_index.py::test_a_slow_*"),
     (REST, "*", "faults/*"),
+    (REST, "*", "gpu/test_shared_gpu.py"),
     (REST, "*", "routers/*"),
     (REST, "*", "soak/test_program.py"),
     (REST, "*", "tools/test_control_plane_benchmark.py"),

@@ -14,6 +14,7 @@ pytest.importorskip("vllm")
 TYPES = {
     "umbp memory": "umbp.connector.connector.UMBPConnector",
     "umbp traced": "umbp.connector.connector.UMBPConnector",
+    "umbp shared": "umbp.connector.connector.UMBPConnector",
     "umbp embedded": "umbp.connector.connector.UMBPConnector",
     "umbp standalone": "umbp.connector.connector.UMBPConnector",
     "SimpleCPUOffload": "SimpleCPUOffloadConnector",

@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from benchmarks.serve import report
 from benchmarks.serve.cases import NO_HITS, RESTORE
-from benchmarks.serve.engines import EMBEDDED, FLOOR, OURS, PEERS, STANDALONE
+from benchmarks.serve.engines import EMBEDDED, FLOOR, OURS, PEERS, SHARED, STANDALONE
 from benchmarks.serve.figures import THROUGHPUT, median
 from benchmarks.serve.limit import LIMIT
 from benchmarks.serve.record import read
@@ -39,6 +39,7 @@ _FIGURES: Final = {
 }
 _ENGINES: Final = {
     OURS: "umbp",
+    SHARED: "umbp's backend `shared`",
     EMBEDDED: "umbp's backend `embedded`",
     STANDALONE: "umbp's backend `standalone`",
     "none": "no connector",

@@ -9,7 +9,7 @@ from typing import Final
 import attrs
 
 from benchmarks.serve.cases import RESTORE
-from benchmarks.serve.engines import EMBEDDED, FLOOR, LMCACHE, OURS, STANDALONE
+from benchmarks.serve.engines import EMBEDDED, FLOOR, LMCACHE, OURS, SHARED, STANDALONE
 from benchmarks.serve.main import make_parser
 from benchmarks.serve.models import HYBRID, PLAIN
 from benchmarks.serve.plan import Start, plan
@@ -180,6 +180,7 @@ def steps_for(machine: Machine, folder: Folder) -> list[Step]:
     served, ranks = "test_served_gpu.py", "test_two_ranks_gpu.py"
     both = "test_backends_gpu.py test_doctor_on_gpu.py"
     copies = f"{both} test_memory_backend_gpu.py test_arrivals_gpu.py test_pinning_gpu.py"
+    shared_copies = "test_shared_backend_gpu.py"
     of_mori = f"{both} test_embedded_backend_gpu.py test_standalone_gpu.py test_distributed_gpu.py"
     families = "memory and (qwen4exp or gpt-oss or kimi-k3)"
     # vLLM's defaults take 92 % of the GPU. The model is a file, and the pool has 32 GiB.
@@ -189,6 +190,8 @@ def steps_for(machine: Machine, folder: Folder) -> list[Step]:
         tests("copies", "bytes and order of copies", copies, "not embedded"),
         # With Gemma, vLLM measures free memory, which other steps would disturb.
         tests("overlap", "slow loads beside their step", "test_overlap_gpu.py", "not gemma", 2),
+        tests("shared-copies", "bytes of a shared pool, and a new server", shared_copies),
+        tests("shared", "two engines on one pool, and a new server", "test_shared_gpu.py", "", 2),
         tests("qwen3", "served, with EAGLE3 and a disk", served, "qwen3_eagle3"),
         tests("qwen3.5", "served, with recurrent state and MTP", served, "qwen35_state_mtp"),
         tests("deepseek", "served, with MLA and MTP", served, "deepseek_mla_mtp"),
@@ -216,6 +219,7 @@ def steps_for(machine: Machine, folder: Folder) -> list[Step]:
         _unless(no_readme, _alone(tests("readme", "the README's command", served, "readme"))),
         _unless(no_pair, _alone(tests("two-gpus", "ranks on two GPUs", "test_two_gpus.py"))),
         speed("speed-chats", PLAIN, [RESTORE, "chat", "full"], [*_PEERS, "none", LMCACHE]),
+        speed("speed-shared", PLAIN, [RESTORE, "chat"], [SHARED]),
         speed("speed-agents", PLAIN, ["agent"], [*_PEERS, LMCACHE]),
         speed("speed-hybrid", HYBRID, ["agent_shared"], [*_PEERS, LMCACHE]),
         speed("speed-limits", PLAIN, [RESTORE, "no_hits"], [FLOOR, EMBEDDED, STANDALONE]),
