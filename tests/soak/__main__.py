@@ -24,12 +24,17 @@ def main(arguments: Sequence[str] | None = None) -> int:
     """Returns 1 if a scenario has failed, 130 after Ctrl-C without a failure, and else 0."""
     options = _parse(arguments)
     first = secrets.randbelow(10**6) * 10**6 if options.seed is None else options.seed
-    seeds = itertools.islice(itertools.count(first), options.count)
     if options.engines:
         from soak.engines.campaign import soak
+        from soak.engines.scenario import backend_of
 
+        chosen = filter(
+            lambda one: options.backend in (None, backend_of(one)), itertools.count(first)
+        )
+        seeds = itertools.islice(chosen, options.count)
         has_failed, was_interrupted = soak(seeds, first, options.jobs, 60 * options.minutes)
         return 1 if has_failed else _INTERRUPTED if was_interrupted else 0
+    seeds = itertools.islice(itertools.count(first), options.count)
     logging.disable()  # Planned faults would fill the screen.
     import vllm
 
@@ -69,6 +74,8 @@ def _parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     add("--count", type=_positive(int), help="stop after this many scenarios")
     add("--jobs", type=_positive(int), default=cores, help="processes (default: one for each core)")
     add("--engines", action="store_true", help="run real engines in place of the simulator")
+    add = parser.add_argument_group("only with --engines").add_argument
+    add("--backend", choices=("memory", "shared"), help="skip the seeds of the other backend")
     add = parser.add_argument_group("only for the simulator").add_argument
     add("--quick", action="store_true", help="draw no real models and no real pools")
     add("--all-pairs", action="store_true", help="fail unless each family has met each feature")

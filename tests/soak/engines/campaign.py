@@ -15,9 +15,11 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
+from soak.engines import held_copies, plugins
 from soak.engines.actions import Operator
 from soak.engines.answers import Judges
 from soak.engines.findings import SOAK_ERROR, Finding
+from soak.engines.fleet import Fleet
 from soak.engines.launcher import Host, Launcher
 from soak.engines.models import MODELS, Shelf
 from soak.engines.processes import START_S, Processes, Stopped
@@ -69,6 +71,7 @@ class _Campaign:
         self._most_ranks = gpus or 2
         self._models = [name for name, one in MODELS.items() if not vllm_is_before(*one.release)]
         volume, shelf = best_volume(folder / "trial"), Shelf(folder / "models")
+        plugins.register(held_copies, folder / "plugins")
         processes = Processes(folder / "imports.log", on_gpu=gpus > 0)
         self._host = Host(processes, shelf, Judges(processes, shelf, folder), volume)
         self._threads: list[threading.Thread] = []
@@ -118,10 +121,11 @@ class _Campaign:
         self.summary.add(scenario, tally)
 
     def _play(self, scenario: Scenario, folder: Path, tally: Tally) -> None:
-        chance = random.Random(scenario.seed)
+        chance, setup = random.Random(scenario.seed), scenario.setup
+        kind = Trainer if setup.is_trained else Fleet if setup.engines > 1 else Operator
         tally.story.append("start")
-        with contextlib.closing(Launcher(scenario.setup, self._host, folder, tally)) as launcher:
-            actor = (Trainer if scenario.setup.is_trained else Operator)(scenario, launcher, chance)
+        with contextlib.closing(Launcher(setup, self._host, folder, tally)) as launcher:
+            actor = kind(scenario, launcher, chance)
             actor.begin()
             for index, action in enumerate(scenario.actions):
                 if time.monotonic() > self._end_s:

@@ -8,6 +8,7 @@ from typing import Any
 
 import attrs
 
+from soak.engines import held_copies
 from soak.engines.answers import Judges
 from soak.engines.interface import Engine
 from soak.engines.models import MODELS, Shelf, engine_settings
@@ -15,6 +16,7 @@ from soak.engines.processes import Process, Processes
 from soak.engines.promises import Promises, Site
 from soak.engines.scenario import Setup
 from soak.engines.session import Session
+from soak.engines.shared_pool import CommandServer, OwnServer
 from soak.engines.summary import Tally
 from soak.engines.twin import Twin
 from soak.engines.volumes import Volume
@@ -31,7 +33,7 @@ class Host:
 
 
 class Launcher:
-    """Keeps the logs and the volume of one scenario in a folder."""
+    """Keeps the logs, the volume and the pool's server of one scenario in a folder."""
 
     def __init__(self, setup: Setup, host: Host, folder: Path, tally: Tally) -> None:
         self.host, self.folder, self.tally = host, folder, tally
@@ -39,12 +41,18 @@ class Launcher:
         self._setup, self._model = setup, MODELS[setup.model]
         self._processes: list[Process] = []
         self._count = 0
+        self.server: OwnServer | None = None
+        if setup.backend == "shared":
+            kind = OwnServer if setup.starts_server else CommandServer
+            self.server = kind(folder, self._sizes("capacity_bytes"))
 
     def start(
         self, kind: Callable[[Process], Engine], site: Site, weights: int, *, has_disk: bool = True
     ) -> Session:
         """Without ``has_disk``, another engine still has the disk."""
         setup, self._count = self._setup, self._count + 1
+        if self.server:
+            self.server.start()
         engine = self._start(kind, "engine", weights, kv_transfer_config=self._transfer_config())
         self.tally.counts["engines"] += 1
         promises = Promises(site, self._model, has_disk=has_disk and setup.has_disk)
@@ -58,6 +66,8 @@ class Launcher:
     def close(self) -> None:
         for process in self._processes:
             process.kill()
+        if self.server:
+            self.server.close()
         self.volume.close()
         for process in self._processes:
             process.join()
@@ -79,22 +89,30 @@ class Launcher:
         if processes.on_gpu and setup.is_trained and setup.allows("sleep"):
             arguments["enable_sleep_mode"] = True  # A CPU sleeps without it, and frees nothing.
         log = self.folder / f"{role}-{self._count}.log"
+        if setup.engines > 1:
+            variables = variables | {held_copies.VARIABLE: str(log)}
         self._processes.append(processes.start(log, variables | self.volume.variables))
         engine = kind(self._processes[-1])
         engine.start(arguments)
         return engine
 
+    def _sizes(self, capacity_option: str) -> dict[str, str]:
+        small = "8MiB" if self._model.has_state or self.host.processes.on_gpu else "2MiB"
+        sizes = {capacity_option: small if self._setup.pool == "small" else "512MiB"}
+        if self._setup.has_disk:
+            sizes |= {"disk_path": str(self.volume.path / "kv"), "disk_capacity_bytes": "1GiB"}
+        return sizes
+
     def _transfer_config(self) -> dict[str, Any]:
         setup = self._setup
-        small = "8MiB" if self._model.has_state or self.host.processes.on_gpu else "2MiB"
         options = {
-            "total_capacity_bytes": small if setup.pool == "small" else "512MiB",
+            **(self.server.options if self.server else self._sizes("total_capacity_bytes")),
             "lazy_offload": setup.pool == "lazy",
             "lookup_async": setup.lookup_async,
             "lookup_timeout_ms": 10_000,  # The host may be busy.
         }
-        if setup.has_disk:
-            options |= {"disk_path": str(self.volume.path / "kv"), "disk_capacity_bytes": "1GiB"}
+        if setup.forces_overlap:
+            options["load_overlap"] = True
         return {
             "kv_connector": "UMBPConnector",
             "kv_role": "kv_both",

@@ -131,6 +131,14 @@ class Process:
             self._process.kill()
             self._signal_group(signal.SIGKILL)
 
+    @contextlib.contextmanager
+    def stopped(self) -> Iterator[None]:
+        self._signal_group(signal.SIGSTOP)
+        try:
+            yield
+        finally:
+            self._signal_group(signal.SIGCONT)
+
     def join(self) -> None:
         self._process.join(HANG_S)
         self._pipe.close()

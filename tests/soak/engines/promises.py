@@ -132,6 +132,11 @@ class Promises:
         self.unsettled = [one for one in self.unsettled if variant not in (None, one.variant)]
         self._stored = {one: None for one in self._stored if variant not in (None, one.variant)}
 
+    def give_up(self) -> None:
+        """Promises nothing more of the families so far, because a shared pool may lack a part."""
+        self.forget()
+        self._own.clear()
+
     def reset(self, weights: int, *, misses_disk: bool = False) -> None:
         """Notes a reset of the connector in the only engine. It may free all of the disk."""
         self.forget()

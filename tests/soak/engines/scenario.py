@@ -45,12 +45,29 @@ _TRAINING: Final = {
     "write_files": 1.5,
     "write_files_in_queue": 3,
 }
+_IN_A_FLEET: Final = {
+    "chat": 4,
+    "chat_at_once": 2,
+    "abort": 1,
+    "reset": 1.5,
+    "reload_weights": 1,
+    "update_adapter": 2,
+}
+_FAULTS: Final = (
+    *("kill_server", "kill_server", "stop_server", "restart_server"),
+    *("kill_engine", "stop_engine", "restart_engines", "stall_disk"),
+)
+"""A fleet meets all that it can have, in any order."""
 OPERATING: Final = (*_ACTIONS, *_ENDINGS)
 TRAINING: Final = (*_TRAINING, "resume")
-ACTIONS: Final = (*OPERATING, *TRAINING)
+SHARING: Final = tuple(dict.fromkeys((*_IN_A_FLEET, *_FAULTS, "recall")))
+ACTIONS: Final = tuple(dict.fromkeys((*OPERATING, *TRAINING, *SHARING)))
 _SERIES: Final = 13
 _SERIES_EVERY: Final = 8
 """Few lines lead to a fault, so every fourth operator only interrupts."""
+_FLEET_EVERY: Final = 8
+_SHARED_TRAINER_EVERY: Final = 14
+"""With these steps, such seeds still take every model, pool and number of slots in turn."""
 
 _TRAINED: Final = ("adapters", "adapters", "adapters", "adapters", "plain")
 _SLOTS: Final = ((1, 1), (2, 3), (2, 2), (1, 3))
@@ -63,12 +80,19 @@ class Setup:
     """What all engines of a scenario have in common.
 
     Attributes:
+        engines: How many use one pool at the same time.
+        starts_server: Whether engines start the server of ``shared``, and not a command.
+        forces_overlap: Whether loads overlap with computing even on a CPU.
         pool: ``"large"``, ``"small"``, or ``"lazy"`` for a large one with ``lazy_offload``.
         slots: How many adapters fit into a step, and into a worker.
         has_twin: Whether an engine without umbp runs the same program.
     """
 
     model: str = "plain"
+    backend: str = "memory"
+    engines: int = 1
+    starts_server: bool = False
+    forces_overlap: bool = False
     is_served: bool = False
     is_trained: bool = False
     ranks: int = 1
@@ -89,7 +113,9 @@ class Setup:
     def allows(self, action: str) -> bool:
         model = MODELS[self.model]
         if action == "sleep":
-            return not (self.has_disk or vllm_is_before(0, 34))
+            return not (self.has_disk or self.backend == "shared" or vllm_is_before(0, 34))
+        if action == "restart_server":
+            return not self.starts_server
         if action == "update_adapter" or action.startswith(("replace_", "write_files")):
             return model.has_adapters
         if action == "reload_weights":
@@ -99,9 +125,11 @@ class Setup:
         return self.has_disk or not (action.endswith("_disk") or action == "start_second")
 
     def sorts(self) -> list[str]:
+        server = "the engines' own server" if self.starts_server else "umbp serve shared"
         return [
             self.model,
-            "a trainer" if self.is_trained else "an operator",
+            *([f"{self.model} with shared", server] if self.backend == "shared" else []),
+            "a trainer" if self.is_trained else "a fleet" if self.engines > 1 else "an operator",
             "served" if self.is_served else "in the caller's process",
             "two stages" if self.stages > 1 else "two ranks" if self.ranks > 1 else "one rank",
             "a disk" if self.has_disk else "no disk",
@@ -111,11 +139,16 @@ class Setup:
 
 @attrs.frozen
 class Scenario:
-    """Each action is a method of ``Operator`` or ``Trainer``, which draws the details."""
+    """Each action is a method of ``Operator``, ``Trainer`` or ``Fleet``, and draws its details."""
 
     seed: int
     setup: Setup
     actions: tuple[str, ...]
+
+
+def backend_of(seed: int) -> str:
+    is_shared = seed % _FLEET_EVERY == 3 or seed % _SHARED_TRAINER_EVERY == 8
+    return "shared" if is_shared else "memory"
 
 
 def draw(seed: int, models: Collection[str] = MODELS, most_ranks: int = 2) -> Scenario:
@@ -137,6 +170,8 @@ def draw(seed: int, models: Collection[str] = MODELS, most_ranks: int = 2) -> Sc
         step_tokens=chance.choice((512, 1024) if MODELS[model].has_state else (96, 256, 1024)),
         lookup_async=chance.random() < 0.3,
     )
+    if backend_of(seed) == "shared":
+        return _draw_fleet(seed, chance, _with_server(seed, setup))
     if seed % _SERIES_EVERY == _SERIES_EVERY - 1:
         setup = attrs.evolve(setup, is_served=False, ranks=1, has_disk=True)
         return Scenario(seed, setup, ("chat", *["interrupt"] * _SERIES))
@@ -146,6 +181,26 @@ def draw(seed: int, models: Collection[str] = MODELS, most_ranks: int = 2) -> Sc
         has_room = setup.blocks == max(MODELS[model].blocks)
         setup = attrs.evolve(setup, stages=1 + has_stages, has_twin=has_room)
     return Scenario(seed, setup, tuple(_actions(chance, setup)))
+
+
+def _with_server(seed: int, setup: Setup) -> Setup:
+    chance = random.Random(f"{seed} shared")
+    starts_server, forces_overlap = (chance.random() < 0.5 for _ in range(2))
+    return attrs.evolve(
+        setup, backend="shared", starts_server=starts_server, forces_overlap=forces_overlap
+    )
+
+
+def _draw_fleet(seed: int, chance: random.Random, setup: Setup) -> Scenario:
+    is_slow = setup.is_served or setup.ranks > 1
+    engines = 2 if is_slow else chance.choice((2, 2, 3))
+    setup = attrs.evolve(setup, engines=engines, has_disk=chance.random() < 0.5)
+    weights = {name: one for name, one in _IN_A_FLEET.items() if setup.allows(name)}
+    faults, actions = [one for one in _FAULTS if setup.allows(one)], ["chat"]
+    chance.shuffle(faults)
+    for fault in faults:
+        actions += [_pick(chance, weights), fault]
+    return Scenario(seed, setup, (*actions, "chat", "recall"))
 
 
 def _draw_trainer(
@@ -167,6 +222,8 @@ def _draw_trainer(
         slots=_SLOTS[turn % len(_SLOTS)],
         has_twin=True,
     )
+    if backend_of(seed) == "shared":
+        setup = _with_server(seed, setup)
     weights = {name: one for name, one in _TRAINING.items() if setup.allows(name)}
     # With two workers, a step takes several times as long.
     actions = [_pick(chance, weights) for _ in range(_TRAINING_ACTIONS // (ranks * stages))]

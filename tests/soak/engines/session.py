@@ -35,7 +35,7 @@ Script = Callable[[Any], list[ModelAnswer | None]]
 """Has an engine answer requests, and makes other calls meanwhile."""
 
 
-@attrs.define
+@attrs.define(eq=False)
 class Session:
     """An engine, and what it must have.
 
@@ -119,7 +119,9 @@ class Session:
             if cached < least:
                 raise _lost(prompt, cached, least, "in memory")
 
-    def recall(self, prompts: Sequence[Prompt], patience_s: float = 0.0) -> None:
+    def recall(
+        self, prompts: Sequence[Prompt], patience_s: float = 0.0, place: str = "on the disk"
+    ) -> None:
         """Demands that umbp restores these prompts. A miss is not stored, so it may try again."""
         give_up_s, model = time.monotonic() + patience_s, MODELS[self.setup.model]
         for begin in range(0, len(prompts), BATCH):
@@ -135,7 +137,7 @@ class Session:
                 }
                 missing = [one for one in missing if hits[one] < full_hit(one, model)]
                 if missing and is_last_try:
-                    first, where = missing[0], f"on the disk for {patience_s:g} s"
+                    first, where = missing[0], f"{place} for {patience_s:g} s"
                     raise _lost(first, hits[first], full_hit(first, model), where)
                 if missing:
                     self.tally.counts["times that the disk needed another try"] += 1
@@ -154,10 +156,7 @@ class Session:
         """Waits until all stores have ended."""
         if not self.promises.unsettled:
             return
-        self.engine.ask([_NUDGE])  # Postponed stores need a step.
-        wait_for(
-            self.engine, "KV memory to be free", lambda: not self.metric("kv_cache_usage_perc")
-        )
+        self.wait_for_stores()
         samples = self.engine.metrics()
         if _sum(samples, "umbp_faults"):
             raise Finding(INTERNAL_FAULT, "vllm:umbp_faults_total has risen")
@@ -170,6 +169,12 @@ class Session:
             self.promises.unsettled.clear()
         self._given_up = given_up
         self.promises.settle()
+
+    def wait_for_stores(self) -> None:
+        self.engine.ask([_NUDGE])  # Postponed stores need a step.
+        wait_for(
+            self.engine, "KV memory to be free", lambda: not self.metric("kv_cache_usage_perc")
+        )
 
     def empty_gpu(self) -> None:
         """Empties vLLM's own cache."""

@@ -4,10 +4,8 @@
 import errno
 import fcntl
 import os
-import sys
 import time
 from collections.abc import Callable
-from pathlib import Path
 from typing import Any, Final
 
 VARIABLE: Final = "SOAK_VOLUME"
@@ -21,17 +19,6 @@ _CALLS: Final = (
     *("rename", "replace", "scandir", "stat", "statvfs", "unlink", "write"),
 )
 _access: Final = os.access
-
-
-def register(folder: Path) -> None:
-    """Makes vLLM load the plugin in every process that this one starts."""
-    metadata = folder / "soak_volume-1.dist-info"
-    metadata.mkdir()
-    (metadata / "METADATA").write_text("Metadata-Version: 2.1\nName: soak-volume\nVersion: 1\n")
-    (metadata / "entry_points.txt").write_text(
-        f"[vllm.general_plugins]\nsoak_volume = {__name__}:install\n"
-    )
-    sys.path.append(str(folder))
 
 
 def install() -> None:

@@ -4,14 +4,17 @@
 import os
 import random
 from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
 from itertools import pairwise
 
 import pytest
+from waiting import until
 
-from soak.engines import ctrl_c, sick_calls
+from soak.engines import ctrl_c, held_copies, sick_calls
 from soak.engines.actions import Operator
+from soak.engines.fleet import Fleet
 from soak.engines.models import MODELS
-from soak.engines.scenario import OPERATING, TRAINING, draw
+from soak.engines.scenario import OPERATING, SHARING, TRAINING, backend_of, draw
 from soak.engines.trainer import Trainer
 from soak.engines.volumes import Volume
 from umbp.check.client import ModelAnswer
@@ -21,7 +24,9 @@ from umbp.sim.releases import vllm_is_before
 pytestmark = pytest.mark.shared
 
 SCENARIOS = [draw(seed) for seed in range(2000)]
-TRAINERS, OPERATORS = SCENARIOS[::2], SCENARIOS[1::2]
+TRAINERS = SCENARIOS[::2]
+OPERATORS = [one for one in SCENARIOS[1::2] if one.setup.engines == 1]
+FLEETS = [one for one in SCENARIOS if one.setup.engines > 1]
 
 
 def test_a_seed_gives_the_same_scenario_again():
@@ -60,6 +65,29 @@ def test_every_model_has_a_disk_and_none_and_is_served_and_not():
     assert len(sorts) == 4 * len(MODELS)
 
 
+def test_every_model_shares_a_pool_with_a_disk_and_without_on_either_kind_of_server():
+    setups = [one.setup for one in FLEETS if one.setup.keeps_all]
+    assert len({(one.model, one.has_disk, one.starts_server) for one in setups}) == 4 * len(MODELS)
+    assert {one.setup.model for one in FLEETS[:7]} == set(MODELS)
+    assert {(one.ranks, one.is_served) for one in setups} == {
+        (ranks, is_served) for ranks in (1, 2) for is_served in (False, True)
+    }
+
+
+def test_every_fleet_loses_an_engine_and_its_server_in_both_ways():
+    faults = {"kill_server", "stop_server", "kill_engine", "stop_engine"}
+    assert all(faults < set(one.actions) for one in FLEETS)
+    assert {action for one in FLEETS for action in one.actions} == set(SHARING)
+    assert all(callable(getattr(Fleet, name)) for name in SHARING)
+
+
+def test_a_seed_says_its_backend_and_trainers_with_a_shared_pool_never_sleep():
+    assert all(one.setup.backend == backend_of(one.seed) for one in SCENARIOS)
+    sharing = [one for one in TRAINERS if one.setup.backend == "shared"]
+    assert {action for one in sharing for action in one.actions} == set(TRAINING) - {"sleep"}
+    assert {one.setup.slots for one in sharing} == {one.setup.slots for one in TRAINERS}
+
+
 def test_any_14_operators_update_an_adapter_where_all_hits_are_promised():
     updates = [one.setup.keeps_all and "update_adapter" in one.actions for one in OPERATORS]
     assert all(any(updates[at : at + 14]) for at in range(len(updates) - 14))
@@ -87,7 +115,7 @@ def test_ctrl_c_ends_a_call_at_any_line_and_loops_get_no_more_than_their_share()
 
 
 def test_a_series_of_interrupts_leaves_out_no_tenth_of_a_call():
-    for scenario in OPERATORS[3::4]:
+    for scenario in SCENARIOS[7::8]:
         count = scenario.actions.count("interrupt")
         positions = sorted(ctrl_c.position(scenario.seed, index) for index in range(count))
         assert max(later - one for one, later in pairwise([0, *positions, 1])) < 0.1
@@ -102,6 +130,17 @@ def test_the_imitated_volume_fails_for_its_own_files_until_it_is_repaired(tmp_pa
     assert stat(tmp_path)
     volume.repair()
     assert stat(volume.path)
+
+
+def test_only_the_copies_of_the_held_kind_wait(tmp_path):
+    path = tmp_path / "engine.log"
+    store, load = (held_copies._held(abs, path, kind) for kind in held_copies.KINDS)
+    with ThreadPoolExecutor(1) as thread, held_copies.holding(path, "store") as is_held:
+        assert (load(-1), is_held()) == (1, False)
+        stored = thread.submit(store, -2)
+        until(is_held)
+        assert not stored.done()
+    assert stored.result() == 2
 
 
 def test_damage_changes_large_files_and_keeps_their_size(tmp_path):

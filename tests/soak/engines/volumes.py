@@ -11,7 +11,7 @@ import time
 from pathlib import Path
 from typing import Final
 
-from soak.engines import sick_calls
+from soak.engines import plugins, sick_calls
 
 _MOUNT_S: Final = 30.0
 _DAMAGE_EVERY_BYTES: Final = 200_000
@@ -112,5 +112,5 @@ def best_volume(folder: Path) -> type[Volume]:
     with contextlib.suppress(OSError):
         FuseVolume(folder).close()
         return FuseVolume
-    sick_calls.register(folder)
+    plugins.register(sick_calls, folder)
     return Volume
