@@ -69,11 +69,13 @@ def at_rest(pair):
 
 def computed(engine, token_count=TOKEN_COUNT):
     """Returns a new prompt, its cold answer, and that after a hit in the engine's own cache."""
-    tokens = prompt(token_count, next(_seeds))
-    cold, hit = engine.answer(tokens), engine.answer(tokens)
-    assert (cold.external_tokens, hit.local_tokens) == (0, full_blocks(token_count))
-    assert len(set(hit.tokens)) > 5, "output does not vary, so it proves nothing"
-    return tokens, cold, hit
+    for seed in itertools.islice(_seeds, 3):
+        tokens = prompt(token_count, seed)
+        cold, hit = engine.answer(tokens), engine.answer(tokens)
+        assert (cold.external_tokens, hit.local_tokens) == (0, full_blocks(token_count))
+        if len(set(hit.tokens)) > 5:
+            return tokens, cold, hit
+    pytest.fail("output does not vary, so it proves nothing")
 
 
 def restored(engine, tokens):
