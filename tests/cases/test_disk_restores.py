@@ -24,6 +24,8 @@ PROMPT = range(100, 150)
 def rig(make_rig, tmp_path, monkeypatch):
     """Has the first third of the prompt in host memory, and the rest only on disk."""
     options = {"disk_path": str(tmp_path), "disk_capacity_bytes": 1 << 24}
+    # The probe would find deleted files before a load does, and the lookup would miss.
+    monkeypatch.setattr("umbp.backends.cache.disk.probe.Probe.run", lambda *_, **__: None)
     site = WorkerSite(0, 1, "cpu", None, "test", 60_000)
     pool = DiskPool(MemoryOptions(capacity_bytes=1 << 20, **options), site)
     monkeypatch.setattr("scheduler_rig.HeldPool", lambda: pool)

@@ -27,15 +27,20 @@ def content(key, size):
     return (hashlib.sha256(key).digest()[:31] * (size // 31 + 1))[:size]
 
 
+def _lasting(paths):
+    """Leaves out the probe's file, which comes and goes at any time."""
+    return [one for one in paths if one.name != "probe"]
+
+
 def used_bytes(path):
-    return sum(file.stat().st_size for file in path.rglob("dp*-rank*/*"))
+    return sum(file.stat().st_size for file in _lasting(path.rglob("dp*-rank*/*")))
 
 
 def snapshot(path):
     """Returns everything about a tree of files that a program could change."""
     return {
         one: (one.stat().st_mode, one.stat().st_mtime_ns, one.is_file() and one.read_bytes())
-        for one in (path, *path.rglob("*"))
+        for one in (path, *_lasting(path.rglob("*")))
     }
 
 

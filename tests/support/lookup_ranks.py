@@ -84,7 +84,7 @@ class Rank:
 
     def stop(self) -> None:
         if self.server is not None:
-            assert self.server.close(PATIENCE_S)
+            assert self.server.close(PATIENCE_S), "the thread of the server has not ended"
 
 
 @contextlib.contextmanager

@@ -319,6 +319,8 @@ class SocketLookupClient(LookupClient):
 
     def _connect(self, path: Path | RemoteSocket) -> "zmq.Socket[bytes]":
         dealer = self._context.socket(zmq.DEALER)
+        # Not only at the close: a connection that has failed before it would keep the default.
+        dealer.setsockopt(zmq.LINGER, 0)
         dealer.setsockopt(zmq.MAXMSGSIZE, MESSAGE_BYTES_MAX)
         dealer.setsockopt(zmq.SNDHWM, self._queue_limit)
         dealer.setsockopt(zmq.RCVHWM, self._queue_limit)

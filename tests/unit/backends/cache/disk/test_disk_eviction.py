@@ -119,6 +119,7 @@ def zero(file):
 
 
 @pytest.mark.parametrize("damage", [zero, os.unlink, lambda file: os.truncate(file, 0)])
+@pytest.mark.usefixtures("no_probe")
 def test_after_one_failed_load_a_damaged_prompt_is_whole_again(tmp_path, damage):
     keys = prompt(0, 192)
     with DiskRig(tmp_path) as rig:

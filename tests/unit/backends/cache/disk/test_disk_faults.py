@@ -248,6 +248,7 @@ def test_a_full_disk_costs_misses(
     assert caplog.text.count(os.strerror(code)) == 1
 
 
+@pytest.mark.usefixtures("no_probe")
 def test_nothing_is_written_to_a_folder_that_was_deleted_and_made_again(tmp_path, caplog):
     with DiskRig(tmp_path / "kv") as first:
         first.write(prompt(0))
