@@ -2,7 +2,7 @@
 """Finds backends by the names of their entry points, in the group ``umbp.backends``.
 
 umbp imports a backend's module only when that backend is used. If two distributions have a backend
-of the same name, neither can be used.
+of the same name, neither can be used, apart from ``_LATER_NAMES``.
 """
 
 import difflib
@@ -18,6 +18,9 @@ from umbp.compat.imports import keep_old_names
 from umbp.errors import ConfigError
 
 ENTRY_POINT_GROUP: Final = "umbp.backends"
+
+_LATER_NAMES: Final = ("shared",)
+"""umbp did not have these backends at first. Another distribution that uses the name keeps it."""
 
 _PLACES: Final = {
     **dict.fromkeys(
@@ -61,6 +64,8 @@ def find_backend(name: str) -> type[Backend]:
             + hint
             + f"installed: {known or 'none, so reinstall umbp'}"
         )
+    if name in _LATER_NAMES and len(found) > 1:
+        found = [one for one in found if one[0].distribution != "umbp"] or found
     if len(found) > 1:
         first, second = sorted(backend for backend, _ in found)[:2]
         raise ConfigError(

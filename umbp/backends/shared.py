@@ -105,7 +105,7 @@ class SharedPoolBackend(Backend):
             address = options.address_for(b"")
             _wait_for_server(address)
             address.make_private()
-            _require_same_disk(address)
+            require_same_disk(address)
         return SharedPool(options, site)
 
 
@@ -132,7 +132,7 @@ def _wait_for_server(address: Address) -> None:
     )
 
 
-def _require_same_disk(address: Address) -> None:
+def require_same_disk(address: Address) -> None:
     """Engines keep the epoch on the disk, so that a reset lasts as long as the KV that it hides."""
     settings = Settings.read(address)
     if settings is None or not settings.disk_path:

@@ -61,6 +61,11 @@ def test_a_backend_is_found_by_name(install: Install) -> None:
     assert find_backend("sample") is sys.modules[module].Sample
 
 
+def test_another_distribution_keeps_a_name_that_umbp_has_taken_later(install: Install) -> None:
+    module = install("shared", BACKEND)
+    assert find_backend("shared") is sys.modules[module].Sample
+
+
 def test_listing_imports_nothing(install: Install) -> None:
     module = install("sample", "raise RuntimeError('imported')")
     listed = [backend for backend in installed_backends() if backend.name == "sample"]

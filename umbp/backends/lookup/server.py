@@ -206,6 +206,9 @@ def _router(context: "zmq.Context[zmq.Socket[bytes]]") -> "zmq.Socket[bytes]":
     router.setsockopt(zmq.RCVHWM, QUEUE_LIMIT)
     # Raise if a reply cannot be sent. By default, ZeroMQ drops it silently.
     router.setsockopt(zmq.ROUTER_MANDATORY, 1)
+    # Not only at the close: connections keep the value that the socket had when it was bound. If a
+    # client left with unread replies just before the close, ZeroMQ would wait for it forever.
+    router.setsockopt(zmq.LINGER, 0)
     return router
 
 
