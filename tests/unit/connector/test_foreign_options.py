@@ -28,6 +28,7 @@ DISK = {"kv_offload_backend": "disk", "disk_path": "/mnt/kv"}
 MODE, EMBEDDED = {"mode": "embedded"} | EACH, {"backend": "embedded"} | EACH
 SERVER = {"mode": "standalone", "endpoint": "/run/kv/node.grpc.sock"}
 STANDALONE = {"backend": "standalone", "address": "unix:///run/kv/node.grpc.sock"}
+SHARED = {"backend": "shared"}
 NODE = {"master_address": "127.0.0.1:15558", "peer_service_port": 17100} | EACH
 MASTER = {"mode": "distributed", "trust_network": True} | NODE
 DISTRIBUTED = {
@@ -163,6 +164,21 @@ STARTS = [
     # Both kinds of names
     (CPU | {"total_capacity_bytes": "1GiB"} | on_disk(GIB), TOTAL | on_disk(GIB), ""),
     (MODE | EMBEDDED, EMBEDDED, ""),
+    # One pool for the engines of a host
+    (SHARED | CPU | {"eviction_policy": "lru"}, SHARED | EACH, "total"),
+    (SHARED | CPU | {"eviction_policy": "arc"}, SHARED | EACH, "total eviction_policy"),
+    (
+        SHARED | CPU | {"cpu_bytes_to_use_per_rank": "1GiB"},
+        SHARED | {"capacity_bytes": RANKS * GIB},
+        "per_rank",
+    ),
+    (SHARED | TIERED | {TIERS: [FS]}, SHARED | EACH | on_disk(100 * GIB), "total limit"),
+    (SHARED | DISK, SHARED | on_disk(RANKS * 100 * GIB), "capacity_bytes"),
+    (
+        SHARED | {"endpoint": "/run/kv/pool.sock", "num_workers": 2, "dram_numa_node": 0},
+        SHARED | {"address": "unix:///run/kv/pool.sock", "transfer_threads": 2},
+        "dram_numa_node",
+    ),
 ]
 
 REFUSED = [
@@ -206,6 +222,9 @@ REFUSED = [
     (CPU | EACH, r"remove one of them \(total_capacity_bytes stands for cpu_bytes_to_use\)"),
     (MODE | {"backend": "memory"}, "mode is 'embedded', which contradicts option backend"),
     ({"offload_prompt_only": True, "save_decode_cache": True}, "contradicts"),
+    (SHARED | TOTAL, "total_capacity_bytes is .* write its size as option capacity_bytes"),
+    (SHARED | CPU | {"capacity_bytes": "2GiB"}, "cpu_bytes_to_use .* contradicts .* capacity"),
+    (SHARED | {"cpu_bytes_to_use_per_rank": "much"}, "per_rank is 'much', expected"),
 ]
 
 

@@ -7,7 +7,7 @@ from typing import Any, Final, TypeAlias
 import attrs
 
 from umbp.backends.host.options import TRANSFER_THREADS_MAX
-from umbp.values import parse_bool, parse_count
+from umbp.values import parse_bool, parse_count, parse_size
 
 
 @attrs.frozen
@@ -50,6 +50,11 @@ TIERS: Final = "secondary_tiers"
 
 def _whole(size: Any) -> Any:
     return int(size) if isinstance(size, float) else size  # Scripts multiply GiB by 2 ** 30.
+
+
+def times(count: int, size: Any) -> int:
+    """Returns a multiple of a size, as a user may write it."""
+    return count * parse_size(str(_whole(size)))
 
 
 def _address(path: Any) -> Any:

@@ -6,6 +6,7 @@ declares itself, whatever its name.
 """
 
 import contextlib
+import functools
 import os
 from collections.abc import Callable, Mapping
 from typing import Any, Final, NamedTuple
@@ -13,12 +14,22 @@ from typing import Any, Final, NamedTuple
 import attrs
 
 from umbp.backends.host.options import DEFAULT_TOTAL_CAPACITY_BYTES, PoolOptions
-from umbp.connector.foreign.table import TABLE, TIERS, ByValue, Lacking, Meaning, Same, Tuning
+from umbp.connector.foreign.table import (
+    TABLE,
+    TIERS,
+    ByValue,
+    Lacking,
+    Meaning,
+    Same,
+    Tuning,
+    times,
+)
 from umbp.errors import ConfigError
 from umbp.options import format_size, parse_option, show_value
 from umbp.values import parse_size
 
 DEFAULT_BACKEND: Final = "memory"
+SHARED_BACKEND: Final = "shared"
 FOREIGN_NAMES: Final = frozenset(name.partition(".")[0] for name in TABLE)
 
 _DISK_BYTES: Final = 100 << 30
@@ -92,6 +103,8 @@ def translate(
     if "cpu_bytes_to_use_per_rank" in foreign:
         foreign.pop("cpu_bytes_to_use", None)  # As in vLLM.
     meanings = {name: _meaning(name, value) for name, value in foreign.items()}
+    if backend == SHARED_BACKEND:
+        meanings |= _sizes_of_host(result, foreign, rank_count)
     for name, meaning in meanings.items():
         if isinstance(meaning, Lacking):
             # A tier's settings may hold credentials.
@@ -105,15 +118,37 @@ def translate(
             _ignore(result, name, meaning.reason)
         elif isinstance(meaning, Same):
             _rename(result, name, foreign[name], meaning, owners)
-    if backend == "memory":
+    if backend in ("memory", SHARED_BACKEND):
         _keep_meaning_of_memory(result, foreign, owners, rank_count)
     if result.is_foreign:
         _keep_defaults(result, foreign, owners)
         if backend == "memory" and _LRU in result.options.items():
             what = 'option eviction_policy is "lru", which turns off umbp\'s own, better policy'
             result.differences.append(Difference(what, "delete option eviction_policy"))
+        if backend == SHARED_BACKEND and _LRU in result.options.items():
+            del result.options[_LRU[0]]  # This backend evicts so in any case.
     _warn_of_default_size(result, owners)
     return result
+
+
+def _sizes_of_host(
+    result: Translation, foreign: Mapping[str, Any], rank_count: int
+) -> dict[str, Meaning]:
+    """Returns what the sizes of one engine's pool mean for a pool of the whole host."""
+    if "total_capacity_bytes" in result.options:
+        raise ConfigError(
+            f"option total_capacity_bytes is {show_value(result.options['total_capacity_bytes'])}, "
+            f"but backend {SHARED_BACKEND!r} has one pool for all engines of the host; write its "
+            "size as option capacity_bytes"
+        )
+    meanings: dict[str, Meaning] = {}
+    for name, count in (("cpu_bytes_to_use", 1), ("cpu_bytes_to_use_per_rank", rank_count)):
+        if name in foreign:
+            meanings[name] = Same("capacity_bytes", functools.partial(times, count))
+            what = f"option {name} sized the pool of each engine, and now sizes one pool for all"
+            advice = "set option capacity_bytes to the total for the host"
+            result.differences.append(Difference(what, advice))
+    return meanings
 
 
 def _declared_by_umbp(types: tuple[type, ...]) -> frozenset[str]:
@@ -220,13 +255,17 @@ def _keep_defaults(
 def _warn_of_default_size(result: Translation, owners: Mapping[str, type]) -> None:
     """Also without a foreign option: a configuration may have only the names that both use."""
     sizes = ("total_capacity_bytes", "capacity_bytes")
-    owner = owners.get(sizes[0], object)
+    owner, options = owners.get(sizes[0], object), result.options
+    default = format_size(DEFAULT_TOTAL_CAPACITY_BYTES)
+    is_sized = options.get(sizes[1]) is not None or options.get("address")
+    if options.get("backend") == SHARED_BACKEND and not is_sized:
+        what = f"no option sizes the pool, so it has umbp's default, {default} for all engines"
+        result.differences.append(Difference(what, f"set option {sizes[1]}"))
     if not issubclass(owner, PoolOptions):
         return
     # Another package's backend may have a default of its own.
     fields = attrs.fields_dict(owner)
-    if all(result.options.get(name, fields[name].default) is None for name in sizes):
-        default = format_size(DEFAULT_TOTAL_CAPACITY_BYTES)
+    if all(options.get(name, fields[name].default) is None for name in sizes):
         what = f"no option sizes the pool, so it has umbp's default, {default} for all ranks"
         result.differences.append(Difference(what, f"set option {sizes[0]}"))
 
