@@ -66,6 +66,9 @@ def doctor(
         str | None,
         typer.Option(metavar="N", help="How fast the GPUs compute prompts, to judge a disk."),
     ] = None,
+    data_parallel_size: Annotated[
+        int | None, typer.Option(min=1, metavar="N", help="As for vLLM.")
+    ] = None,
 ) -> int:
     """Check this machine and a configuration before an engine starts.
 
@@ -84,6 +87,7 @@ def doctor(
         ranks=tensor_parallel_size,
         pp_size=pipeline_parallel_size,
         nodes=nnodes,
+        dp_size=data_parallel_size,
         hash_algorithm=prefix_caching_hash_algo,
         model=model,
         kv_cache_dtype=kv_cache_dtype,

@@ -51,6 +51,8 @@ def connector_options(backend: str, given: Mapping[str, Any]) -> dict[str, Any]:
     backend_options = attrs.fields_dict(find_backend(backend).options_type)
     if "total_capacity_bytes" in backend_options and "capacity_bytes" not in options:
         options.setdefault("total_capacity_bytes", _CAPACITY_BYTES)
+    elif backend == "shared" and "address" not in options:
+        options.setdefault("capacity_bytes", _CAPACITY_BYTES)
     return options
 
 

@@ -5,9 +5,11 @@ The engine logs these warnings, and ``umbp doctor`` shows them. Both fill a ``La
 all ``RULES`` to it. This module imports nothing of vLLM, because the doctor also runs without it.
 """
 
+import json
 import logging
+import shlex
 from collections.abc import Callable, Mapping, Sequence
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import attrs
 
@@ -26,12 +28,20 @@ class Advice(NamedTuple):
         return f"{self.what}; {self.fix}"
 
 
+class PrivatePools(NamedTuple):
+    """The data-parallel engines of a host, and the options with which they would share a pool."""
+
+    engine_count: int
+    shared_options: Mapping[str, Any]
+
+
 @attrs.frozen(kw_only=True)
 class Launch:
     """What is known of an engine. No default causes a warning, so a caller gives what it knows.
 
     Attributes:
         is_server: Whether ``vllm serve`` runs the engine, and its flags are known.
+        has_disk: See ``writes_until_shutdown``.
         is_lasting: Whether other or later engines may find this engine's KV.
         keeps_request_ids: Whether vLLM uses a client's id for a request, and adds nothing to it.
         failure_policy: vLLM's ``kv_load_failure_policy``, if umbp should change it but cannot.
@@ -39,6 +49,7 @@ class Launch:
         has_foreign_scheduler: Whether ``--scheduler-cls`` is not derived from vLLM's class.
         why_load_async: Why the engine ignores that option ``load_async`` is false.
         drops_answers: Whether the engine ignores that option ``save_decode_cache`` is true.
+        private_pools: Set if several engines of this host could share a pool, and do not.
     """
 
     environment: Mapping[str, str] = attrs.field(factory=dict)
@@ -58,6 +69,7 @@ class Launch:
     has_foreign_scheduler: bool = False
     why_load_async: str | None = None
     drops_answers: bool = False
+    private_pools: PrivatePools | None = None
 
 
 def has_random_hashes(algorithm: str, environment: Mapping[str, str]) -> bool:
@@ -66,6 +78,11 @@ def has_random_hashes(algorithm: str, environment: Mapping[str, str]) -> bool:
     Source: ``resolve_none_hash_seed`` in vLLM's v1/core/kv_cache_utils.py.
     """
     return algorithm.startswith("xxhash") and HASH_SEED not in environment
+
+
+def writes_until_shutdown(backend: Any, options: Any) -> bool:
+    """Returns whether the engine has a disk that may stop when the engine does."""
+    return bool(backend.has_disk(options) and getattr(options, "starts_server", True))
 
 
 def _offloading(launch: Launch) -> Advice | None:
@@ -184,6 +201,24 @@ def _answers(launch: Launch) -> Advice | None:
     )
 
 
+def _data_parallelism(launch: Launch) -> Advice | None:
+    if launch.private_pools is None:
+        return None
+    count, options = launch.private_pools
+    fix = (
+        "to share one pool of the same total size, set kv_connector_extra_config to "
+        f"{json.dumps(options, default=str)}"
+    )
+    if path := options.get("disk_path"):
+        fix += f", and delete the engines' old KV with umbp disk {shlex.quote(path)} --remove"
+    return Advice(
+        f"each of the {count} data-parallel engines on this host has a pool of its own, and vLLM's "
+        f"balancer ignores KV: only about 1 turn in {count} reaches the engine that has the turn "
+        "before it, and the others compute that KV again",
+        fix,
+    )
+
+
 RULES: Final[Mapping[str, Callable[[Launch], Advice | None]]] = {
     "offloading flag": _offloading,
     "shutdown": _shutdown,
@@ -197,6 +232,7 @@ RULES: Final[Mapping[str, Callable[[Launch], Advice | None]]] = {
     "scheduler": _scheduler,
     "load mode": _load_mode,
     "answers": _answers,
+    "data parallelism": _data_parallelism,
 }
 """Each rule, by its subject in the doctor's report."""
 

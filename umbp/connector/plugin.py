@@ -13,11 +13,12 @@ import os
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Any
 
-from umbp.connector.advice import Launch, log_advice
+from umbp.connector.advice import Launch, log_advice, writes_until_shutdown
 from umbp.connector.vllm_compat import check_each_engine_config
 from umbp.connector.vllm_compat.embeddings import keep_choice_of_embeddings
 from umbp.connector.vllm_compat.engine import (
     has_rust_frontend,
+    is_one_of_several_servers,
     is_server,
     keeps_request_ids,
     spans_nodes,
@@ -106,7 +107,7 @@ def _check_arguments(engine_args: Any) -> None:
             environment=os.environ,
             is_server=is_server(engine_args),
             is_rocm=is_rocm(),
-            has_disk=any(backend.has_disk(options) for backend, options in _backends(ours)),
+            has_disk=any(writes_until_shutdown(*one) for one in _backends(ours)),
             has_shutdown_timeout=bool(engine_args.shutdown_timeout),
             logs_stats=not engine_args.disable_log_stats,
             has_rust_frontend=has_rust_frontend(),
@@ -146,9 +147,14 @@ def _check_configuration(vllm_config: Any, outer_extra: dict[str, Any] | None = 
         return
     guard_chat_template(imports=True)
     _log_own_names(vllm_config)
+    from umbp.connector.private_pools import private_pools
     from umbp.connector.start.config import options_beside_connectors
 
     config = connector.check_engine(vllm_config)
+    # The process that starts several API servers has said it already.
+    if not is_one_of_several_servers(vllm_config.parallel_config):
+        raw = transfer.kv_connector_extra_config or {}
+        log_advice(Launch(private_pools=private_pools(vllm_config, raw, os.environ)))
     log_advice(
         Launch(
             role=transfer.kv_role,

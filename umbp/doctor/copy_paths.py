@@ -28,6 +28,7 @@ from umbp.backends.mori.options import MoriBackend
 from umbp.backends.mori.server.facts import ServerFacts
 from umbp.backends.mori.server.options import StandaloneOptions
 from umbp.backends.mori.server.process import ServerProcess, ServerSettings
+from umbp.backends.sharing.options import SharedOptions
 from umbp.connector.start.config import read_options
 from umbp.doctor.finding import Finding, Level, fail, ok, warn
 from umbp.doctor.probe import RESULT_MARK
@@ -192,6 +193,10 @@ def _with_small_pool(options: Any, kv: RandomKV, stack: contextlib.ExitStack) ->
     size_bytes = 2 * _ROUNDS * kv.size_bytes
     if isinstance(options, PoolOptions):
         return attrs.evolve(options, capacity_bytes=size_bytes, total_capacity_bytes=None)
+    if isinstance(options, SharedOptions):
+        # A running server would keep the sizes of these blocks, and then refuse every model.
+        folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="umbp-"))
+        return attrs.evolve(options, address=f"unix://{folder}/s.sock", capacity_bytes=size_bytes)
     if not (isinstance(options, StandaloneOptions) and options.auto_start):
         return options
     options = attrs.evolve(options, auto_start=False, capacity_bytes=None)

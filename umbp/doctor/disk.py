@@ -31,7 +31,7 @@ _MEASURE_S: Final = 60.0
 
 def disk(host: Host, plan: EnginePlan) -> Finding:
     """Checks that the directory ``disk_path`` can be used, has enough space and is fast."""
-    name = plan.option("disk_path")
+    name = plan.disk_path
     if not name:
         return skip("not asked for")
     pays = _paying_rate(host, plan)
@@ -57,7 +57,7 @@ def _paying_rate(host: Host, plan: EnginePlan) -> PayingRate:
 
 
 def _space_and_speed(host: Host, plan: EnginePlan, place: Path, pays: PayingRate) -> Finding:
-    name = plan.option("disk_path")
+    name = plan.disk_path
     folder = own_folder(name)
     if folder.is_newer:
         what = f"{place} has format {folder.format}, so this umbp would use only host memory"
@@ -72,8 +72,7 @@ def _space_and_speed(host: Host, plan: EnginePlan, place: Path, pays: PayingRate
     room = (host.free_bytes(str(place)) or 0) + sum(
         file.stat().st_size for file in folder.path.glob("*/*.data")
     )
-    wanted = plan.option("disk_capacity_bytes")
-    share = wanted * plan.local_engines // plan.hosts
+    wanted, share = plan.pool_settings.disk_capacity_bytes, plan.local_disk_bytes
     what = (
         f"objects take up to {format_size(share)}, {format_size(room)} are available; "
         f"writes {format_size(write_speed)}/s, reads {format_size(read_speed)}/s"

@@ -128,7 +128,7 @@ def _option_names() -> set[str]:
 def start(host: Host, plan: EnginePlan) -> Finding:
     """Runs the checks that the engine runs before it loads the model."""
     try:
-        check_engine(_vllm_config(host, plan))
+        check_engine(engine_config(host, plan))
     except UmbpError as error:
         return fail(" ".join(str(error).split()))
     except ImportError as error:
@@ -136,7 +136,7 @@ def start(host: Host, plan: EnginePlan) -> Finding:
     return ok("passes the engine's own checks")
 
 
-def _vllm_config(host: Host, plan: EnginePlan) -> SimpleNamespace:
+def engine_config(host: Host, plan: EnginePlan) -> SimpleNamespace:
     """Returns those settings of ``VllmConfig`` that ``check_engine`` reads."""
     file, flags = plan.file, plan.file.flags
     options = {**plan.raw, "socket_dir": str(plan.socket_directory(host.environment).parent)}

@@ -5,13 +5,16 @@ from typing import Any, Final
 
 import attrs
 
-from umbp.connector.advice import Launch, advice_for
+from umbp.connector.advice import Launch, PrivatePools, advice_for, writes_until_shutdown
+from umbp.connector.private_pools import private_pools
 from umbp.connector.start.config import options_beside_connectors
 from umbp.doctor.config_file import TRANSFER_FLAG
+from umbp.doctor.engine import engine_config
 from umbp.doctor.finding import Finding, fail, skip, warn
 from umbp.doctor.host import Host
 from umbp.doctor.plan import EXTRA, SEVERAL, EnginePlan
 from umbp.doctor.probe import SCHEDULER
+from umbp.errors import UmbpError
 
 _WITHOUT_UMBP: Final = "offloading flag"
 """After this warning, the engine restores nothing, so the doctor fails."""
@@ -25,6 +28,7 @@ SUBJECTS: Final = (
     "request ids",
     "MultiConnector",
     "scheduler",
+    "data parallelism",
 )
 """The subjects of those rules for which the doctor has no check of its own."""
 
@@ -66,11 +70,22 @@ def _launch(host: Host, plan: EnginePlan) -> Launch:
     backend, is_listed = checked.backend, whole.get("kv_connector") == SEVERAL
     return attrs.evolve(
         launch,
-        has_disk=backend.has_disk(checked.backend_options),
+        has_disk=writes_until_shutdown(backend, checked.backend_options),
         is_lasting=backend.is_lasting(checked.backend_options),
         role=launch.role if plan.transfer is None else str(plan.transfer.get("kv_role")),
         stray_options=options_beside_connectors(whole[EXTRA], backend) if is_listed else (),
+        private_pools=_private_pools(host, plan),
     )
+
+
+def _private_pools(host: Host, plan: EnginePlan) -> PrivatePools | None:
+    # With this flag, each engine has a port of its own, and the user's balancer chooses.
+    if plan.local_engines <= 1 or plan.file.is_on("data-parallel-multi-port-external-lb", False):
+        return None
+    try:
+        return private_pools(engine_config(host, plan), plan.raw, host.environment)
+    except UmbpError:
+        return None  # The check of the start reports it.
 
 
 def _number(value: Any) -> float:

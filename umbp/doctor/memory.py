@@ -10,9 +10,11 @@ from umbp.backends.host.options import PoolOptions
 from umbp.backends.mori.master.options import DistributedOptions
 from umbp.backends.mori.master.small_pages import danger_of_small_pages
 from umbp.backends.mori.server.options import StandaloneOptions
+from umbp.backends.sharing.options import SharedOptions
 from umbp.doctor.finding import Finding, fail, ok, skip, warn
 from umbp.doctor.host import Host
 from umbp.doctor.plan import EnginePlan
+from umbp.doctor.shared_pool import may_have_server
 from umbp.doctor.software import gpu_nodes
 from umbp.options import format_size
 
@@ -26,13 +28,15 @@ _NODES: Final = "sys/devices/system/node"
 
 
 def pool_bytes(plan: EnginePlan) -> int | None:
-    """Returns the total size of all pools that the engine creates, or None if it is unknown."""
+    """Returns the total size of all pools that the engine uses, or None if it is unknown."""
     options = plan.works.backend_options
     if isinstance(options, PoolOptions):
         return options.share_bytes(plan.rank_count) * plan.rank_count
     if isinstance(options, StandaloneOptions):
         # The engine starts a server, which has one pool of this size for all ranks.
         return options.capacity_bytes
+    if isinstance(options, SharedOptions) and (settings := plan.pool_settings) is not None:
+        return int(settings.capacity_bytes)
     return None
 
 
@@ -50,8 +54,11 @@ def host_memory(host: Host, plan: EnginePlan) -> Finding:
     pools = pool_bytes(plan)
     if pools is None:
         return skip("the engine creates no pool of a known size")
-    if isinstance(plan.works.backend_options, PoolOptions):
-        if plan.works.backend_options.gets_huge_pages(_local_pools(plan), host.root):
+    options = plan.works.backend_options
+    if isinstance(options, SharedOptions) and options.find_server() is not None:
+        return ok(f"the engine takes no pool: its server has {format_size(pools)}")
+    if isinstance(options, PoolOptions):
+        if options.gets_huge_pages(_local_pools(plan), host.root):
             return ok("the pools take huge pages")
         pools = pools * plan.local_engines // plan.hosts
     buffers = _transfer_bytes(plan) * plan.local_ranks * plan.local_engines
@@ -61,9 +68,8 @@ def host_memory(host: Host, plan: EnginePlan) -> Finding:
         return skip("the system does not say how much there is")
     available = limits.available_bytes
     beside = f" and buffers {format_size(buffers)}" if buffers else ""
-    share = (plan.option("disk_capacity_bytes") or 0) * plan.local_engines // plan.hosts
-    path = plan.option("disk_path")
-    if growth := growth_bytes(path, share, host.root) if path else 0:
+    path = plan.disk_path
+    if growth := growth_bytes(path, plan.local_disk_bytes, host.root) if path else 0:
         beside += f" and a disk in memory up to {format_size(growth)} more"
     what = f"pools take {format_size(pools)}{beside}, {format_size(available)} are available"
     if danger := danger_of_disk(needed, growth, limits):
@@ -71,10 +77,18 @@ def host_memory(host: Host, plan: EnginePlan) -> Finding:
     if not limits.is_tight_after(needed):
         return ok(what)
     # The pools grow in proportion to the option, whatever the ranks, hosts and engines.
-    name = "capacity_bytes" if plan.option("capacity_bytes") else "total_capacity_bytes"
+    is_total = isinstance(options, PoolOptions) and not options.capacity_bytes
+    name = "total_capacity_bytes" if is_total else "capacity_bytes"
     given = plan.option(name) or pool_bytes(plan) or 0
     room = given * max(0, limits.advised_bytes - buffers) // max(pools, 1)
     advice = f"set option {name} to at most {format_size(room)}"
+    if (
+        isinstance(options, SharedOptions)
+        and needed <= limits.total_bytes
+        and may_have_server(options)
+    ):
+        what += "; a server runs already, and an engine of its model takes no more memory"
+        return warn(what, f"for another model, {advice}")
     if needed > available:
         return fail(what, advice)
     return warn(what, f"{advice}, to leave more for vLLM and the page cache")
@@ -167,6 +181,10 @@ def numa(host: Host, plan: EnginePlan) -> Finding:
     if wanted is not None and wanted not in gpus:
         advice = f"set option numa_node to {gpus[0]}, so that copies do not cross sockets"
         return warn(f"{near}, the pools on node {wanted}", advice)
+    if isinstance(plan.works.backend_options, SharedOptions):
+        # Linux does not tell how a running server was started.
+        place = f"--preferred={gpus[0]}" if len(gpus) == 1 else "--interleave=all"
+        return ok(f"{near}; numactl {place} umbp serve shared puts the pool there")
     if wanted is None and len(gpus) == 1 and pool_bytes(plan):
         advice = f"set option numa_node to {gpus[0]}, or start vLLM under numactl"
         return warn(f"{near}, the pools on the node that first writes to them", advice)

@@ -8,7 +8,9 @@ from umbp.backends.mori.master.address import PORT_MAX, Presence
 from umbp.backends.mori.master.options import DistributedOptions
 from umbp.backends.mori.server.address import how_to_start
 from umbp.backends.mori.server.options import StandaloneOptions
+from umbp.backends.sharing.options import SharedOptions
 from umbp.connector.start.config import ENGINE_DIGITS
+from umbp.doctor import shared_pool
 from umbp.doctor.finding import Finding, Level, fail, ok, skip, warn
 from umbp.doctor.host import Host
 from umbp.doctor.plan import EnginePlan
@@ -97,10 +99,12 @@ def master(host: Host, plan: EnginePlan) -> Finding:
 
 
 def server(_: Host, plan: EnginePlan) -> Finding:
-    """Checks that the server of a standalone pool listens, or that the engine may start it."""
+    """Checks that the server of a host's pool listens, or that the engine may start it."""
     options = plan.works.backend_options
+    if isinstance(options, SharedOptions):
+        return shared_pool.server(options)
     if not isinstance(options, StandaloneOptions):
-        return skip("only backend standalone has one")
+        return skip("only backends shared and standalone have one")
     address = options.server_address()
     try:
         address.require_private()
@@ -120,7 +124,7 @@ def server(_: Host, plan: EnginePlan) -> Finding:
 
 def lookup_sockets(host: Host, plan: EnginePlan) -> Finding:
     """Checks that the engine may create its lookup sockets."""
-    if plan.is_shared:
+    if not plan.works.backend.pool_in_worker:
         return skip("the backend needs none")
     directory = plan.socket_directory(host.environment)
     try:

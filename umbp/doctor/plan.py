@@ -10,6 +10,7 @@ import attrs
 
 from umbp.backends.base import Backend, HostSite
 from umbp.backends.lookup.sockets import private_directory_of
+from umbp.backends.sharing.options import SharedOptions
 from umbp.connector.foreign.translation import Translation
 from umbp.connector.kv.pool_sizes import PoolSizes
 from umbp.connector.start.config import ConnectorOptions, own_options, read_options
@@ -73,7 +74,7 @@ class EnginePlan:
 
     @property
     def local_engines(self) -> int:
-        """How many data-parallel engines run on this host. Each has pools of its own."""
+        """How many data-parallel engines run on this host."""
         file = self.file
         is_single = "data-parallel-rank" in file.flags
         each = 1 if is_single else max(file.count("data-parallel-size") // file.count("nnodes"), 1)
@@ -86,7 +87,26 @@ class EnginePlan:
 
     @property
     def is_shared(self) -> bool:
-        return not self.works.backend.pool_in_worker
+        return self.works.backend.pool_in_server
+
+    @property
+    def disk_path(self) -> str:
+        """The directory of the disk below the pool, or an empty string."""
+        return getattr(self.pool_settings, "disk_path", None) or ""
+
+    @property
+    def local_disk_bytes(self) -> int:
+        """What the engines of this host may take on that disk."""
+        each = getattr(self.pool_settings, "disk_capacity_bytes", None) or 0
+        return each if self.is_shared else each * self.local_engines // self.hosts
+
+    @property
+    def pool_settings(self) -> Any:
+        """The backend's options, or the settings of the server that backend shared would use."""
+        options = self.works.backend_options
+        if isinstance(options, SharedOptions):
+            return options.find_server() or options.own_settings()
+        return options
 
     @property
     def has_kv_events(self) -> bool:
@@ -151,13 +171,14 @@ def read_plan(  # noqa: PLR0913 - keyword-only
     trust_remote_code: bool = False,
     pp_size: int | None = None,
     nodes: int | None = None,
+    dp_size: int | None = None,
 ) -> EnginePlan:
     """Reads the value of ``--kv-transfer-config``. ``config`` may also have just umbp's options.
 
     The other arguments take precedence over vLLM's YAML file, as vLLM's own flags do.
     """
     file = config if isinstance(config, ConfigFile) else ConfigFile(config)
-    given = {"pipeline-parallel-size": pp_size, "nnodes": nodes}
+    given = {"pipeline-parallel-size": pp_size, "nnodes": nodes, "data-parallel-size": dp_size}
     given = {flag: count for flag, count in given.items() if count}
     file = attrs.evolve(file, flags={**file.flags, **given})
     config, flags = file.transfer, file.flags

@@ -6,7 +6,17 @@ from typing import Final
 
 import attrs
 
-from umbp.doctor import disk, engine, launch, memory, model, network, settings, software
+from umbp.doctor import (
+    disk,
+    engine,
+    launch,
+    memory,
+    model,
+    network,
+    settings,
+    shared_pool,
+    software,
+)
 from umbp.doctor.finding import Finding, Level, skip
 from umbp.doctor.host import Host
 from umbp.doctor.plan import EnginePlan
@@ -35,6 +45,7 @@ CHECKS: Final = (
     Check("host memory", memory.host_memory),
     Check("huge pages", memory.huge_pages),
     Check("memlock", memory.locked_memory),
+    Check("page locking", shared_pool.page_locking),
     Check("/dev/shm", memory.shared_memory, needs_options=False),
     Check("NUMA", memory.numa),
     Check("disk", disk.disk),

@@ -46,6 +46,10 @@ def disk(path, **options):
     return umbp(**{"disk_path": path, "disk_capacity_bytes": "1Gi", **options})
 
 
+def shared(**options):
+    return umbp() | {EXTRA: {"backend": "shared", "capacity_bytes": "64MiB", **options}}
+
+
 def several(inner, **extra):
     return {
         "kv_connector": "MultiConnector",
@@ -80,6 +84,13 @@ BAD = [
     (umbp(total_capacity_bytes=32), "holds no KV"),
     (umbp(total_capacity_bytes="1Pi"), "at most"),
     (umbp(backend="standalone"), "no option 'total_capacity_bytes'"),
+    (umbp(backend="shared"), "as option capacity_bytes"),
+    (shared(capacity_bytes=32), "holds no KV"),
+    (shared(capacity_bytes="1Pi"), "at most"),
+    (shared(address="tcp://127.0.0.1:1"), "address"),
+    (shared(address="unix://" + "/x" * 60), "address"),
+    (shared(load_async=False), "load_async"),
+    (shared(disk_path="~/file", disk_capacity_bytes="1Gi"), "disk_path"),
     (umbp(backend="distributed"), "master_address"),
     (umbp(numa_node=999), "numa_node"),
     (umbp(report_dir="~/no/parent"), "report_dir"),
@@ -99,6 +110,7 @@ CASES = [
     *((transfer, {}, cause) for transfer, cause in BAD),
     (disk("~/new"), {"prefix_caching_hash_algo": "xxhash"}, None),
     (umbp(), {"pipeline-parallel-size": 2}, None),
+    (shared(), {"prefix_caching_hash_algo": "xxhash"}, "PYTHONHASHSEED"),
     (
         umbp(),
         {"tensor-parallel-size": 2, "distributed-executor-backend": "external_launcher"},
@@ -218,6 +230,7 @@ def of_the_engine(parser, file, caplog):
 
 
 GRACE = {"shutdown-timeout": 10}
+TWO, XXHASH = {"data-parallel-size": 2}, {"prefix-caching-hash-algo": "xxhash"}
 RECOMPUTE = {"kv_load_failure_policy": "recompute"}
 WARNINGS = [
     (umbp(), {}, {}, []),
@@ -238,6 +251,15 @@ WARNINGS = [
     (umbp(), {"prefix-caching-hash-algo": "xxhash"}, {}, []),
     (disk("~/new"), GRACE | {"prefix-caching-hash-algo": "xxhash"}, {}, ["block hashes"]),
     (disk("~/new"), GRACE | {"prefix-caching-hash-algo": "xxhash"}, {"PYTHONHASHSEED": "0"}, []),
+    (umbp(), TWO, {}, ["data parallelism"]),
+    (several(umbp()) | RECOMPUTE, TWO, {}, ["data parallelism"]),
+    (umbp(), TWO | XXHASH, {"PYTHONHASHSEED": "0"}, ["data parallelism"]),
+    (shared(), TWO, {}, []),
+    (umbp(), TWO | {"data-parallel-size-local": 1}, {}, []),
+    # Backend shared would refuse these engines.
+    (umbp(), TWO | XXHASH, {}, []),
+    (umbp(load_async=False), TWO, {}, []),
+    (umbp(), TWO | {"weight-transfer-config": {"backend": "nccl"}}, {}, []),
 ]
 
 
@@ -250,6 +272,60 @@ def test_doctor_and_engine_warn_alike(
     warnings = of_the_doctor(file, capsys)
     assert sorted(warnings) == subjects
     assert of_the_engine(parser, file, caplog) == set(warnings.values())
+
+
+@pytest.mark.parametrize(
+    "flags",
+    [
+        {"enable-sleep-mode": True},
+        {"data-parallel-backend": "ray"},
+        {"tensor-parallel-size": 2, "nnodes": 4},
+        {"data-parallel-rank": 1},
+        {"data-parallel-size-local": 2, "data-parallel-multi-port-external-lb": True},
+    ],
+)
+def test_a_shared_pool_is_not_advised_where_it_cannot_work_or_may_not_help(home, capsys, flags):
+    assert of_the_doctor(write(home, umbp(), TWO | flags), capsys) == {}
+
+
+@pytest.mark.parametrize(
+    ("options", "expected"),
+    [
+        ({"total_capacity_bytes": "64MiB", "prefault": True}, {"capacity_bytes": "192MiB"}),
+        (
+            {"cpu_bytes_to_use_per_rank": 1 << 20, "key_namespace": "a", "eviction_policy": "lru"},
+            {"capacity_bytes": "6MiB", "key_namespace": "a"},
+        ),
+        (
+            disk("~/new")[EXTRA],
+            {"capacity_bytes": "192MiB", "disk_capacity_bytes": "3GiB"},
+        ),
+    ],
+)
+def test_the_advised_options_keep_the_size_and_end_the_warning(
+    parser, home, capsys, caplog, options, expected
+):
+    flags = GRACE | {"data-parallel-size": 3, "tensor-parallel-size": 2}
+    (line,) = of_the_doctor(write(home, umbp() | {EXTRA: options}, flags), capsys).values()
+    advised = json.loads(line[line.index("{") : line.index("}") + 1])
+    path = {"disk_path": f"{home}/new"} if "disk_path" in options else {}
+    assert advised == {"backend": "shared", **expected, **path}
+    assert (f"umbp disk {home}/new --remove" in line) == bool(path)
+    file = write(home, umbp() | {EXTRA: advised}, flags)
+    assert of_the_engine(parser, file, caplog) == set()
+    assert of_the_doctor(file, capsys) == {}
+
+
+def test_only_the_process_that_starts_the_api_servers_advises_a_shared_pool(parser, home, caplog):
+    arguments = parser.parse_args(["--config", write(home, umbp(), TWO)])
+    advises = []
+    for rank in (-1, 0, 1):
+        caplog.clear()
+        engine = AsyncEngineArgs.from_cli_args(arguments)
+        engine._api_process_count, engine._api_process_rank = 2, rank
+        engine.create_engine_config()
+        advises.append('"backend": "shared"' in caplog.text)
+    assert advises == [True, False, False]
 
 
 def test_no_flag_is_missed_where_the_doctor_cannot_see_it_or_rocm_waits(home, capsys, monkeypatch):

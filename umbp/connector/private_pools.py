@@ -1,0 +1,68 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Finds data-parallel engines whose private pools could be one pool of backend ``shared``.
+
+The engine and ``umbp doctor`` both ask this, and pass the answer to ``umbp.connector.advice``.
+"""
+
+from collections.abc import Mapping
+from typing import Any, Final
+
+import attrs
+
+from umbp.backends.registry import find_backend
+from umbp.connector.advice import PrivatePools, has_random_hashes
+from umbp.connector.foreign.translation import SHARED_BACKEND
+from umbp.connector.start.config import ConnectorOptions, own_options, read_options
+from umbp.connector.vllm_compat.engine import may_change_weights
+
+_PRIVATE: Final = ("memory", "embedded")
+_OF_EACH_ENGINE: Final = ("disk_capacity_bytes", "disk_write_bytes_per_s")
+
+
+def private_pools(
+    vllm_config: Any, raw: Mapping[str, Any], environment: Mapping[str, str]
+) -> PrivatePools | None:
+    """Returns None if there is nothing to share, or if ``shared`` would refuse this engine."""
+    parallel = vllm_config.parallel_config
+    # Behind a balancer of the user's own, each engine has a command of its own, and counts 1.
+    count, ranks = parallel.data_parallel_size_local, parallel.world_size
+    if count <= 1:
+        return None
+    options, _, own = read_options(raw, rank_count=ranks)
+    if options.backend not in _PRIVATE or not _may_share(vllm_config, options, environment):
+        return None
+    given = own_options(raw, rank_count=ranks).options
+    kept = attrs.fields_dict(ConnectorOptions) | attrs.fields_dict(
+        find_backend(SHARED_BACKEND).options_type
+    )
+    sizes = {name: getattr(own, name) for name in _OF_EACH_ENGINE if given.get(name) is not None}
+    sizes = {"capacity_bytes": own.share_bytes(ranks) * ranks, **sizes}
+    changed = {
+        "backend": SHARED_BACKEND,
+        **{name: _size(count * one) for name, one in sizes.items()},
+    }
+    others = {name: one for name, one in given.items() if name in kept and name not in changed}
+    if "disk_path" in others:
+        others["disk_path"] = own.disk_path  # The advice quotes it, so no shell expands a "~".
+    return PrivatePools(count, changed | others)
+
+
+def _may_share(vllm_config: Any, options: ConnectorOptions, environment: Mapping[str, str]) -> bool:
+    parallel = vllm_config.parallel_config
+    algorithm = str(vllm_config.cache_config.prefix_caching_hash_algo)
+    return options.load_async and not (
+        # Ray places engines and their ranks later, on any hosts.
+        "ray" in (parallel.distributed_executor_backend, parallel.data_parallel_backend)
+        or parallel.nnodes_within_dp > 1
+        or vllm_config.model_config.enable_sleep_mode
+        or may_change_weights(vllm_config)
+        or has_random_hashes(algorithm, environment)
+    )
+
+
+def _size(count: int) -> str:
+    """Writes 1600 GiB as "1600GiB", which ``format_size`` would round to 1.5 TiB."""
+    for unit, shift in (("TiB", 40), ("GiB", 30), ("MiB", 20)):
+        if count % (1 << shift) == 0 or count >> shift >= 1000:
+            return f"{count >> shift}{unit}"
+    return str(count)

@@ -1,0 +1,61 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Checks of backend ``shared``. None joins a server, because its first engine fixes its sizes."""
+
+import attrs
+
+from umbp.backends.lookup.sockets import listener
+from umbp.backends.sharing.address import default_folder
+from umbp.backends.sharing.options import SharedOptions
+from umbp.doctor.finding import Finding, fail, ok, skip, warn
+from umbp.doctor.host import Host
+from umbp.doctor.plan import EnginePlan
+from umbp.errors import ConfigError
+
+
+def may_have_server(options: SharedOptions) -> bool:
+    """Returns whether some engine's server runs. Only the weights tell if it is this engine's."""
+    paths = () if options.address else default_folder().glob("shared-*.sock")
+    return any(listener(one) is not None for one in paths)
+
+
+def server(options: SharedOptions) -> Finding:
+    """Checks that the engine can start its server, or join the one that runs."""
+    from umbp.backends.shared import _require_same_disk  # Imports numpy.
+
+    if not options.address:
+        return ok(f"the first engine starts one for its model in {default_folder()}")
+    address, own = options.address_for(b""), options.own_settings()
+    if (process := address.listener()) is None:
+        if own is not None:
+            return ok(f"none at {address}: the first engine starts one")
+        start = f"run umbp serve shared --address {address} --capacity-bytes SIZE"
+        return fail(f"no server listens at {address}", f"{start}, or set option capacity_bytes")
+    who = f"process {process}" if process else "a process"
+    if (found := options.find_server()) is None:
+        what = f"{who} listens at {address}, but it is no server of backend shared"
+        return fail(what, "set option address to that of umbp serve shared")
+    what = f"{who} serves {found} at {address}"
+    if own is None:
+        try:
+            _require_same_disk(address)
+        except ConfigError as error:
+            return fail(*str(error).rsplit("; ", 1))
+    elif own != attrs.evolve(found, disk_inode=0):
+        level = warn if own.disk_path == found.disk_path else fail
+        advice = "remove option capacity_bytes and those of the disk, or end that server first"
+        return level(f"{what}, and the options ask for {own}", advice)
+    return ok(what)
+
+
+def page_locking(host: Host, plan: EnginePlan) -> Finding:
+    """Says how much of the pool each rank registers with its GPU's driver."""
+    if not isinstance(plan.works.backend_options, SharedOptions):
+        return skip("only backend shared has a pool that several engines page-lock")
+    what = "on a GPU, each rank of each engine page-locks the whole pool"
+    if plan.rank_count > 1:
+        what += " if all ranks hold the same KV, as with MLA, and otherwise its own share of it"
+    what += "; no host with several GPUs has tried that, and it has failed for others on ROCm"
+    torch = host.probe("torch").values
+    if torch.get("hip") or torch.get("devices", 0) > 1:
+        return warn(what, 'if the start fails, lower capacity_bytes, or use backend "memory"')
+    return ok(what)
