@@ -67,6 +67,7 @@ nav:
       - upgrade.md
   - Keep and share KV:
       - disk.md
+      - shared.md
       - mori.md
       - identity.md
   - Reference:

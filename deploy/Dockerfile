@@ -10,7 +10,7 @@
 #     docker build -f deploy/Dockerfile -t vllm-umbp:0.36.0-rocm \
 #         --build-arg VLLM_IMAGE=vllm/vllm-openai-rocm:v0.36.0 .
 #
-# The backend memory needs nothing else. The other backends need MORI, which has no wheel for the
+# The backends memory and shared need nothing else. The others need MORI, which has no wheel for the
 # Python 3.14 of these images. vLLM builds MORI 1.2.4 into its image for ROCm, and `umbp backends`
 # in the container shows whether umbp can use it (docs/mori.md).
 ARG VLLM_IMAGE=vllm/vllm-openai:v0.36.0

@@ -18,7 +18,7 @@ groups:
         for: 10m
         labels: {severity: ticket}
         annotations:
-          summary: Lookups fail. The standalone server, the master or another host of the engine does not answer.
+          summary: Lookups fail. The pool's server, the master or another host of the engine does not answer.
       - alert: UmbpLoadsFail
         # A few loads fail in any full pool. One unreachable engine of twenty causes about 5 %.
         expr: |

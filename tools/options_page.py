@@ -11,7 +11,8 @@ from typing import Final
 
 from umbp.backends.registry import find_backend, installed_backends
 from umbp.cli.listing import options_by_owner, title
-from umbp.options import DEFAULT_WHERE, OptionRow
+from umbp.connector.start.config import ConnectorOptions
+from umbp.options import DEFAULT_WHERE, OptionRow, option_rows
 
 _DISTRIBUTION: Final = "umbp"
 """The page lists only the backends of this distribution."""
@@ -37,11 +38,13 @@ _BEFORE_MAIN: Final = """\
 ## Most users need three
 
 All work with the default backend, `memory`. The first also works with `embedded` and `distributed`.
+[`shared`](shared.md) has `disk_path`, and [sizes of its own](#backend-shared)
+that count once for all engines of a host.
 """
 _BEFORE_RARE: Final = """\
 ## Rarely needed
 
-These work with each backend, but `standalone` lacks `prefault`.
+These work with each backend, but `shared` and `standalone` lack `prefault`.
 """
 _SPELLINGS: Final = """\
 ## How to write values
@@ -64,10 +67,13 @@ def options_page() -> str:
         if installed.distribution == _DISTRIBUTION
     }
     sections = options_by_owner(types)
-    by_name = {row.name: row for rows in sections.values() for row in rows}
+    by_name = {
+        row.name: row for row in (*option_rows(ConnectorOptions), *option_rows(types["memory"]))
+    }
+    common = [by_name[name] for name in (*_MAIN, *_RARE)]
     parts = [_INTRODUCTION, _BEFORE_MAIN, option_table(by_name[name] for name in _MAIN)]
     for owners, rows in sections.items():
-        others = [row for row in rows if row.name not in (*_MAIN, *_RARE)]
+        others = [row for row in rows if row not in common]
         parts += [f"## {title(owners)}\n", option_table(others)] if others else []
     parts += [_BEFORE_RARE, option_table(by_name[name] for name in _RARE)]
     return "\n".join([*parts, _SPELLINGS])

@@ -51,7 +51,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: ticket, fault: failed}
             exp_annotations:
-              summary: Lookups fail. The standalone server, the master or another host of the engine does not answer.
+              summary: Lookups fail. The pool's server, the master or another host of the engine does not answer.
 
   - name: loads fail for three minutes on one engine, and keep failing on another; a third is idle
     interval: 1m
@@ -124,6 +124,32 @@ tests:
           - exp_labels: {severity: ticket, instance: b, state: held}
             exp_annotations:
               summary: The engine has waited for its disk for longer than a rolling update takes.
+
+  - name: engine 1 takes over the report on a shared disk, which fills; then the server is gone
+    interval: 1m
+    input_series:
+      - {series: 'vllm:umbp_disk_state{engine="0",state="ok"}', values: 1x4 0x55}
+      - {series: 'vllm:umbp_disk_state{engine="0",state="full"}', values: 0x60}
+      - {series: 'vllm:umbp_disk_state{engine="0",state="held"}', values: 0x60}
+      - {series: 'vllm:umbp_disk_state{engine="1",state="ok"}', values: _x5 1x4 0x50}
+      - {series: 'vllm:umbp_disk_state{engine="1",state="full"}', values: _x5 0x4 1x9 0x40}
+      - {series: 'vllm:umbp_lookup_faults_total{engine="0",fault="failed"}', values: 0x60}
+      - {series: 'vllm:umbp_lookup_faults_total{engine="1",fault="failed"}', values: 0x19 0+5x40}
+    alert_rule_test:
+      - {eval_time: 8m, alertname: UmbpDiskFault, exp_alerts: []}
+      - eval_time: 15m
+        alertname: UmbpDiskFault
+        exp_alerts:
+          - exp_labels: {severity: ticket, engine: "1", state: full}
+            exp_annotations: {summary: The disk has a fault. Host memory still works.}
+      - {eval_time: 55m, alertname: UmbpDiskFault, exp_alerts: []}
+      - {eval_time: 55m, alertname: UmbpDiskUnused, exp_alerts: []}
+      - eval_time: 35m
+        alertname: UmbpServerSilent
+        exp_alerts:
+          - exp_labels: {severity: ticket, engine: "1", fault: failed}
+            exp_annotations:
+              summary: Lookups fail. The pool's server, the master or another host of the engine does not answer.
 
   - name: umbp has a bug
     interval: 1m

@@ -17,10 +17,11 @@ from typing import Any, Final
 
 import pytest
 import yaml
-from manifests import with_disk
+from manifests import changed, with_disk
 from typer.main import get_command
 
-from umbp.backends.mori.server.address import ServerAddress, parse_address
+from umbp.backends.mori.server.address import parse_address
+from umbp.backends.sharing.address import parse_address as parse_shared_address
 from umbp.cli.main import app
 from umbp.connector import vllm_compat
 from umbp.connector.start.config import read_options
@@ -67,12 +68,12 @@ def pods() -> list[dict[str, Any]]:
     return [one["spec"]["template"]["spec"] for one in objects if one["kind"] != "Service"]
 
 
-def served_address(command: list[str]) -> ServerAddress:
-    """Parses `umbp serve standalone ...` as umbp does; a wrong one ends the test."""
+def served_address(command: list[str]) -> Any:
+    """Parses `umbp serve ...` as umbp does; a wrong one ends the test."""
     serve, kind, *arguments = command[1:]
     parser: Any = get_command(app)
     options = parser.commands[serve].commands[kind].make_context(kind, arguments).params
-    return parse_address(options["address"])
+    return (parse_shared_address if kind == "shared" else parse_address)(options["address"])
 
 
 def test_dockerfile_passes_hadolint() -> None:
@@ -111,7 +112,7 @@ def test_memory_limits_are_the_sum_that_the_comment_explains() -> None:
         r"# (\d+Gi .*) = (\d+Gi)$", "\n".join(map(Path.read_text, MANIFESTS)), re.M
     )
     explained = {total: re.findall(r"(\d+)Gi (\w+)", parts) for parts, total in comments}
-    assert len(explained) == len(pods())
+    assert len(comments) == len(pods())
     for pod in pods():
         container = pod["containers"][0]
         resources = container["resources"]
@@ -202,8 +203,29 @@ def test_engine_has_time_to_stop() -> None:
     assert leave_s + int(finish.partition("=")[2]) + 5 < pod["terminationGracePeriodSeconds"]
 
 
-def test_the_pool_is_ready_only_while_its_server_listens(tmp_path_factory):
-    (pod,) = (one for one in pods() if one["containers"][0]["command"][0] == "umbp")
+def server_pod(kind):
+    (pod,) = (one for one in pods() if one["containers"][0]["command"] == ["umbp", "serve", kind])
+    return pod
+
+
+def test_the_engines_of_the_manual_reach_the_shared_pool():
+    server = server_pod("shared")
+    (container,), (first,) = server["containers"], server["initContainers"]
+    address = served_address([*container["command"], *container["args"]])
+    pod = next(yaml.safe_load_all(changed(ENGINES, "shared.md")))["spec"]["template"]["spec"]
+    (engine,) = pod["containers"]
+    options = read_options(json.loads(engine["args"][-1])["kv_connector_extra_config"])[2]
+    assert (options.address, options.starts_server) == (str(address), False)
+    user = pod["securityContext"]["runAsUser"]
+    assert server["securityContext"]["runAsUser"] == user
+    assert first["command"][-3:] == [f"--owner={user}", "--mode=0700", str(address.path.parent)]
+    assert server["volumes"][0] in pod["volumes"]
+    assert container["volumeMounts"][0] in engine["volumeMounts"]
+
+
+@pytest.mark.parametrize("kind", ["shared", "standalone"])
+def test_the_pool_is_ready_only_while_its_server_listens(tmp_path_factory, kind):
+    pod = server_pod(kind)
     container = pod["containers"][0]
     *probe, probed = container["readinessProbe"]["exec"]["command"]
     assert Path(probed) == served_address([*container["command"], *container["args"]]).path
@@ -235,8 +257,9 @@ def test_service_passes_systemd_analyze(tmp_path: Path) -> None:
     assert path.name not in run_tool("systemd-analyze", "verify", path)
 
 
-def test_umbp_takes_the_options_of_the_service() -> None:
-    command = re.search(r"^ExecStart=((?:.*\\\n)*.*)$", SERVICE, re.M)
+@pytest.mark.parametrize("comment", ["", "#"])
+def test_umbp_takes_the_options_of_the_service(comment) -> None:
+    command = re.search(rf"^{comment}ExecStart=((?:.*\\\n)*.*)$", SERVICE, re.M)
     assert command is not None
     address = served_address(shlex.split(command[1].replace("\\\n", "")))
     folder = re.search(r"^RuntimeDirectory=(.+)$", SERVICE, re.M)

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""The Kubernetes example, and the change that the manual shows for a disk."""
+"""The Kubernetes example, and the changes that the manual shows."""
 
 import re
 from pathlib import Path
@@ -9,11 +9,16 @@ EXAMPLE = (ROOT / "deploy/kubernetes.yaml").read_text()
 
 
 def with_disk(manifest):
-    """Puts the added lines of the manual's diff below their unchanged line."""
-    (diff,) = re.findall(r"```diff\n(.*?)```", (ROOT / "docs/deploy.md").read_text(), re.S)
-    hunks = re.findall(r"^ (.*\n)((?:\+.*\n)+)", diff, re.M)
-    assert "".join(f" {line}{added}" for line, added in hunks) == diff
-    for line, added in hunks:
-        assert manifest.count(f"\n{line}") == 1, line
-        manifest = manifest.replace(f"\n{line}", f"\n{line}" + re.sub(r"(?m)^\+", "", added))
+    return changed(manifest, "deploy.md")
+
+
+def changed(manifest, page):
+    """Applies the diff of a page. Each of its changes is below one unchanged line."""
+    (diff,) = re.findall(r"```diff\n(.*?)```", (ROOT / "docs" / page).read_text(), re.S)
+    hunks = re.findall(r"^ (.*\n)((?:-.*\n)*)((?:\+.*\n)+)", diff, re.M)
+    assert "".join(f" {''.join(hunk)}" for hunk in hunks) == diff
+    for line, *changes in hunks:
+        old, new = (f"\n{line}" + re.sub(r"(?m)^.", "", one) for one in changes)
+        assert manifest.count(old) == 1, old
+        manifest = manifest.replace(old, new)
     return manifest

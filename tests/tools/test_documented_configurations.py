@@ -36,7 +36,7 @@ CONFIGURATIONS = configurations()
 
 def test_configurations_are_found() -> None:
     named = {place.partition(":")[0] for place, _ in CONFIGURATIONS}
-    pages = {"README.md", "quickstart.md", "mori.md", "walkthrough.md"}
+    pages = {"README.md", "quickstart.md", "mori.md", "shared.md", "walkthrough.md"}
     assert named >= pages
 
 

@@ -25,7 +25,7 @@ def test_the_page_is_up_to_date() -> None:
 
 
 def test_every_backend_is_in_a_heading() -> None:
-    assert OURS == ["distributed", "embedded", "memory", "standalone"]
+    assert OURS == ["distributed", "embedded", "memory", "shared", "standalone"]
     text = options_page()
     headings = [line for line in text.splitlines() if line.startswith("## ")]
     assert headings[:2] == ["## Most users need three", "## Connector"]

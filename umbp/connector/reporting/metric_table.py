@@ -244,7 +244,7 @@ METRICS: Final = (
     _counter(
         "evicted_objects_total",
         "objects_evicted",
-        "Objects that the pools of all ranks have evicted. Only for backend `memory`.",
+        "Objects that the pools of all ranks have evicted. Only for `memory` and `shared`.",
     ),
     _counter(
         "checksum_failures_total",
@@ -331,18 +331,21 @@ METRICS: Final = (
     ),
     _gauge("open_jobs", "jobs_open", "Transfers that the worker's pool is running.", has_rank=True),
     _gauge(
-        "pool_capacity_bytes", "pool_capacity_bytes", "Size of the worker's pool.", has_rank=True
+        "pool_capacity_bytes",
+        "pool_capacity_bytes",
+        "Size of the worker's pool. With `shared`, only one engine reports the pool and its disk.",
+        has_rank=True,
     ),
     _gauge(
         "pool_used_bytes",
         "pool_used_bytes",
-        "Bytes in use in that pool. Only for backend `memory`.",
+        "Bytes in use in that pool. Only for `memory` and `shared`.",
         has_rank=True,
     ),
     _gauge(
         "pool_objects",
         "pool_objects",
-        "Objects in that pool. Only for backend `memory`.",
+        "Objects in that pool. Only for `memory` and `shared`.",
         has_rank=True,
     ),
     _gauge(

@@ -1,0 +1,65 @@
+# SPDX-License-Identifier: Apache-2.0
+#
+# One pool for all pods of one model on a node (backend shared). Data-parallel engines in one pod do
+# not need this file. Replace the image with your own build of deploy/Dockerfile, and for another
+# model, replace qwen3-8b everywhere. docs/shared.md has the changes to the engines' pods.
+#
+# This pod and its engines have a hostPath, so they cannot meet Pod Security "baseline". Give them a
+# namespace with the label pod-security.kubernetes.io/enforce=privileged.
+apiVersion: apps/v1
+kind: DaemonSet
+metadata:
+  name: qwen3-8b-pool
+  labels: {app: qwen3-8b-pool}
+spec:
+  selector:
+    matchLabels: {app: qwen3-8b-pool}
+  template:
+    metadata:
+      labels: {app: qwen3-8b-pool}
+    spec:
+      # Set by NVIDIA's GPU operator. Use a label that the nodes of this model have.
+      nodeSelector: {nvidia.com/gpu.present: "true"}
+      # The server needs no GPU, so Kubernetes does not add this toleration by itself.
+      tolerations:
+        - {key: nvidia.com/gpu, operator: Exists, effect: NoSchedule}
+      # With a disk, the server writes its last blocks for up to 10 s.
+      terminationGracePeriodSeconds: 30
+      # The engines' user in kubernetes.yaml.
+      securityContext: {runAsUser: 2000, runAsGroup: 0, seccompProfile: {type: RuntimeDefault}}
+      initContainers:
+        # Only root can make a folder in a hostPath.
+        - name: folder
+          image: vllm-umbp:0.36.0
+          command: [install, --directory, --owner=2000, --mode=0700, /run/umbp/qwen3-8b]
+          securityContext: {runAsUser: 0}
+          volumeMounts:
+            - {name: sockets, mountPath: /run/umbp}
+      containers:
+        - name: pool
+          image: vllm-umbp:0.36.0
+          command: [umbp, serve, shared]
+          args:
+            - --address=unix:///run/umbp/qwen3-8b/pool.sock
+            - --capacity-bytes=512GiB
+          securityContext:
+            allowPrivilegeEscalation: false
+            capabilities: {drop: [ALL]}
+          resources:
+            # 512Gi pool + 8Gi server = 520Gi
+            requests: {cpu: "2", memory: 520Gi}
+            limits: {memory: 520Gi}
+          readinessProbe:
+            # Connects, because a server that was killed leaves its socket's file behind.
+            exec:
+              command:
+                - python3
+                - -c
+                - import socket, sys; socket.socket(socket.AF_UNIX).connect(sys.argv[1])
+                - /run/umbp/qwen3-8b/pool.sock
+            timeoutSeconds: 5
+          volumeMounts:
+            - {name: sockets, mountPath: /run/umbp}
+      volumes:
+        - name: sockets
+          hostPath: {path: /run/umbp, type: DirectoryOrCreate}
