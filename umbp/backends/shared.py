@@ -26,7 +26,7 @@ from umbp.backends.shared_epoch import SharedEpoch
 from umbp.backends.sharing.address import Address, default_folder
 from umbp.backends.sharing.options import SharedOptions
 from umbp.backends.sharing.pool import SharedPool
-from umbp.backends.sharing.settings import Settings
+from umbp.backends.sharing.settings import PoolSettings
 from umbp.errors import BackendUnavailable, ConfigError
 from umbp.timeouts import wait_until_solved
 
@@ -80,12 +80,14 @@ class SharedPoolBackend(Backend):
 
     @classmethod
     def open_epoch(cls, options: SharedOptions) -> SharedEpoch:
+        # Without an address, the servers of all models have the same files.
+        place = (
+            options.address_for(b"") if options.address else Address(default_folder() / "shared")
+        )
         folder = _folder(options)
-        if folder is not None and not folder.is_newer:
-            return SharedEpoch(folder.epoch_path)
-        if options.address:
-            return SharedEpoch(options.address_for(b"").beside("epoch"))
-        return SharedEpoch(default_folder() / "shared.epoch")
+        if folder is None or folder.is_newer:
+            return SharedEpoch(place.beside("epoch"))
+        return SharedEpoch(folder.epoch_path, witness=place.beside("resets"))
 
     @classmethod
     def list_kv_on_disk(cls, options: SharedOptions, dp_index: int) -> list[StoredKV] | None:
@@ -134,7 +136,7 @@ def _wait_for_server(address: Address) -> None:
 
 def require_same_disk(address: Address) -> None:
     """Engines keep the epoch on the disk, so that a reset lasts as long as the KV that it hides."""
-    settings = Settings.read(address)
+    settings = PoolSettings.read(address)
     if settings is None or not settings.disk_path:
         return
     with contextlib.suppress(OSError):

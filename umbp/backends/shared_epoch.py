@@ -71,11 +71,18 @@ class SharedEpoch(EpochSource):
 
     Creates the file and its directory if they are missing. Raises ``ConfigError`` if the file
     cannot be used. If the objects are on disk, keep the file on the same disk. An engine uses this
-    object only on a thread of its own.
+    object only on a thread of its own, apart from ``last_reset``.
+
+    Attributes:
+        witness: A file on another volume that changes with each reset. It shows that no engine of
+            this host has made one while the volume of ``path`` does not answer.
     """
 
-    def __init__(self, path: Path) -> None:
+    witness: Path | None = None
+
+    def __init__(self, path: Path, witness: Path | None = None) -> None:
         self._file: int | None = None
+        self.witness = witness
         self.path = path
         self._namespace = b""
         # The number in the file, and the epoch that follows from it for the namespace.
@@ -133,6 +140,17 @@ class SharedEpoch(EpochSource):
         except OSError as error:
             raise BackendError(f"{problem}: {error.strerror or error}") from error
         return self.current()
+
+    def last_reset(self) -> bytes | None:
+        """Returns what the witness says. It is empty before the first reset."""
+        if self.witness is None:
+            return None
+        try:
+            return self.witness.read_bytes()
+        except FileNotFoundError:
+            return b""
+        except OSError:
+            return secrets.token_bytes()
 
     def close(self) -> None:
         """Closes the file. May be called again."""
@@ -199,6 +217,9 @@ class SharedEpoch(EpochSource):
             os.fsync(folder)
         finally:
             os.close(folder)
+        if self.witness is not None:
+            self.witness.parent.mkdir(mode=0o700, exist_ok=True)
+            replace_file(self.witness, secrets.token_hex())
 
     @contextlib.contextmanager
     def _locked(self, timeout_s: float) -> Iterator[int]:

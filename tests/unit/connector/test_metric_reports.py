@@ -307,3 +307,18 @@ def test_the_log_line_says_what_happened_and_nothing_else() -> None:
     }
     assert UMBPStats({}).is_empty()
     assert UMBPStats({}).reduce() == {}
+
+
+def test_a_worker_that_hands_its_pool_to_another_engine_takes_its_gauges_back(monkeypatch) -> None:
+    _, pool, reports, clock = worker_reports()
+
+    def reported(**fields):
+        clock.now_s += INTERVAL_S
+        stats = PoolStats(1000, 300, disk={"disk_is_ok": 1}, **fields)
+        monkeypatch.setattr(pool, "stats", lambda: stats)
+        return reports.take()
+
+    assert reported(is_reported_elsewhere=True) is None
+    own = gauges(reported())
+    assert (own["pool_capacity_bytes"], own["disk_is_ok"]) == (1000, 1)
+    assert gauges(reported(is_reported_elsewhere=True)) == dict.fromkeys(own, 0)

@@ -3,8 +3,9 @@
 
 NAME         the socket at which ranks join
 NAME.R       the socket of the pool that rank R manages
-NAME.json    the server's ``Settings``
+NAME.json    the server's ``PoolSettings``
 NAME.epoch   the epoch file, unless the server has a disk
+NAME.resets  with a disk, the witness of its epoch file; see ``SharedEpoch``
 NAME.log     the log of a server that an engine has started
 """
 

@@ -21,7 +21,7 @@ import msgspec
 from umbp.backends.host.servers import detached, log_tail, open_log
 from umbp.backends.sharing.address import Address
 from umbp.backends.sharing.server import CLOSE_S, AddressTaken, PoolServer
-from umbp.backends.sharing.settings import Settings
+from umbp.backends.sharing.settings import PoolSettings
 from umbp.errors import BackendUnavailable, ConfigError
 
 _CLAIM_S: Final = 2 * CLOSE_S
@@ -32,7 +32,7 @@ _RETRY_S: Final = 0.05
 _LISTENS: Final = "listens"
 
 
-def start_server(address: Address, settings: Settings) -> None:
+def start_server(address: Address, settings: PoolSettings) -> None:
     """Returns when a server has listened at an address.
 
     Raises ``ConfigError`` if none can, and ``BackendUnavailable`` if another one is in the way.
@@ -73,7 +73,7 @@ def start_server(address: Address, settings: Settings) -> None:
         raise ConfigError(f"no server has started at {address}{log_tail(address.beside('log'))}")
 
 
-def _open(address: Address, settings: Settings) -> PoolServer | None:
+def _open(address: Address, settings: PoolSettings) -> PoolServer | None:
     """Returns None if another server listens."""
     give_up_s = time.monotonic() + _CLAIM_S
     while address.listener() is None:
@@ -97,7 +97,7 @@ def _main(path: str, settings: str) -> None:
     logging.getLogger("umbp").setLevel(logging.INFO)
     signal.signal(signal.SIGTERM, lambda *_: sys.exit())
     try:
-        server = _open(Address(Path(path)), msgspec.json.decode(settings, type=Settings))
+        server = _open(Address(Path(path)), msgspec.json.decode(settings, type=PoolSettings))
     except ConfigError as error:
         _say(f"{type(error).__name__}: {error}")
         return

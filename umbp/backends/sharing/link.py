@@ -27,7 +27,7 @@ _ASK_AGAIN_S: Final = 0.01
 _PROGRESS_S: Final = 5.0
 
 
-class Link:
+class ServerLink:
     """For one thread at a time. All waits end when ``is_closed`` is set.
 
     Methods raise ``OSError`` if the server is gone, and ``BackendUnavailable`` if they give up.

@@ -13,11 +13,11 @@ from umbp.backends.cache.base import EVICTIONS_KEPT_MAX
 from umbp.backends.shared_epoch import EpochStart
 from umbp.backends.sharing.address import Address
 from umbp.backends.sharing.launch import start_server
-from umbp.backends.sharing.link import Link
+from umbp.backends.sharing.link import ServerLink
 from umbp.backends.sharing.messages import POLL_S, Join, Place, Poll
 from umbp.backends.sharing.session import Session
-from umbp.backends.sharing.settings import Settings
-from umbp.backends.sharing.tally import Tally
+from umbp.backends.sharing.settings import PoolSettings
+from umbp.backends.sharing.tally import PoolTally
 from umbp.errors import BackendUnavailable
 from umbp.failure_log import FailureLog
 from umbp.threads import Thread
@@ -51,10 +51,10 @@ class Member:
     def __init__(
         self,
         address: Address,
-        own: Settings | None,
+        own: PoolSettings | None,
         join: Join,
         open_session: Callable[[Place], Session],
-        tally: Tally,
+        tally: PoolTally,
     ) -> None:
         self.session: Session | None = None
         self._address = address
@@ -62,7 +62,7 @@ class Member:
         self._join = join
         self._open_session = open_session
         self._tally = tally
-        self._link: Link | None = None
+        self._link: ServerLink | None = None
         self._entered: deque[EpochStart] = deque(maxlen=_NOTICES_MAX)
         self._left: deque[int] = deque(maxlen=_NOTICES_MAX)
         self._epoch: EpochStart | None = None
@@ -121,7 +121,7 @@ class Member:
     def _enter(self, patience_s: float) -> None:
         if self._own is not None and self._address.listener() is None:
             start_server(self._address, self._own)
-        self._link = Link(self._address, self._is_closed)
+        self._link = ServerLink(self._address, self._is_closed)
         try:
             place = self._link.join(self._join, patience_s)
             self._poll(patience_s)

@@ -12,7 +12,7 @@ from umbp.backends.host.options import (
     transfer_threads_option,
 )
 from umbp.backends.sharing.address import Address, default_address, parse_address
-from umbp.backends.sharing.settings import Settings
+from umbp.backends.sharing.settings import PoolSettings
 from umbp.errors import ConfigError
 from umbp.options import option
 
@@ -64,26 +64,26 @@ class SharedOptions:
             return parse_address(self.address)
         return default_address(namespace, self._absolute_disk_path)
 
-    def own_settings(self) -> Settings | None:
+    def own_settings(self) -> PoolSettings | None:
         """Returns the settings of the server that the engine starts, if it starts one."""
         if not self.starts_server:
             return None
-        return Settings(
+        return PoolSettings(
             capacity_bytes=self.capacity_bytes or DEFAULT_TOTAL_CAPACITY_BYTES,
             disk_path=self._absolute_disk_path,
             disk_capacity_bytes=self.disk_capacity_bytes,
             disk_write_bytes_per_s=self.disk_write_bytes_per_s,
         )
 
-    def server_settings(self) -> Settings | None:
+    def server_settings(self) -> PoolSettings | None:
         """Returns the engine's own settings, or else those of the last server at ``address``."""
-        return self.own_settings() or Settings.read(parse_address(self.address))
+        return self.own_settings() or PoolSettings.read(parse_address(self.address))
 
-    def find_server(self) -> Settings | None:
+    def find_server(self) -> PoolSettings | None:
         """Returns the settings of the server that listens at ``address``, if there is one."""
         if not self.address or (address := parse_address(self.address)).listener() is None:
             return None
-        return Settings.read(address)
+        return PoolSettings.read(address)
 
     @property
     def _absolute_disk_path(self) -> str:

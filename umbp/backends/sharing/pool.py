@@ -34,8 +34,8 @@ from umbp.backends.sharing.member import Member
 from umbp.backends.sharing.messages import VERSION, Join, Layout, Place
 from umbp.backends.sharing.options import SharedOptions
 from umbp.backends.sharing.session import Session
-from umbp.backends.sharing.settings import Settings
-from umbp.backends.sharing.tally import Tally
+from umbp.backends.sharing.settings import PoolSettings
+from umbp.backends.sharing.tally import PoolTally
 from umbp.errors import BackendError, BackendUnavailable, UsageError
 
 logger = logging.getLogger(__name__)
@@ -58,7 +58,7 @@ class SharedPool(WorkerPool):
         self._name = f"{secrets.token_hex(8)}/"
         self._earlier: tuple[bytes, ...] = ()
         settings = options.server_settings()
-        self._tally = Tally(has_disk=bool(settings and settings.disk_path))
+        self._tally = PoolTally(has_disk=bool(settings and settings.disk_path))
         self._member: Member | None = None
         self._is_closed = False
         self._jobs: dict[int, Session | None] = {}
@@ -213,7 +213,7 @@ class SharedPool(WorkerPool):
             disk_path=own.disk_path if own else None,
         )
         member = Member(address, own, join, partial(self._open_session, address), self._tally)
-        found = Settings.read(address)
+        found = PoolSettings.read(address)
         if own and found and not site.rank and attrs.evolve(found, disk_inode=0) != own:
             logger.warning(
                 "the server at %s has %s, and keeps the settings that it was started with; this "

@@ -20,7 +20,7 @@ from umbp.backends.host import disk
 from umbp.backends.sharing.address import Address
 from umbp.backends.sharing.messages import Join, Layout
 from umbp.backends.sharing.served import ServedPool
-from umbp.backends.sharing.settings import Settings
+from umbp.backends.sharing.settings import PoolSettings
 from umbp.errors import ConfigError
 from umbp.options import format_size
 from umbp.threads import DaemonExecutor
@@ -29,14 +29,14 @@ _HUGE_PAGE_BYTES: Final = 2 << 20
 _ALLOCATION_BYTES: Final = 1 << 30
 
 
-class Pools:
+class ServedPools:
     """Has a server's memory. Only one thread at a time may call ``check`` or ``find``.
 
     Attributes:
         first: The first rank that has passed ``check``.
     """
 
-    def __init__(self, address: Address, settings: Settings, folder: DiskFolder | None) -> None:
+    def __init__(self, address: Address, settings: PoolSettings, folder: DiskFolder | None) -> None:
         self.first: Join | None = None
         self._address = address
         self._settings = settings

@@ -32,9 +32,9 @@ from umbp.backends.lookup.sockets import SocketClaim, claim
 from umbp.backends.sharing import messages
 from umbp.backends.sharing.address import Address
 from umbp.backends.sharing.messages import Join, Poll, Status, Welcome
-from umbp.backends.sharing.pools import Pools
+from umbp.backends.sharing.pools import ServedPools
 from umbp.backends.sharing.served import ServedPool
-from umbp.backends.sharing.settings import Settings
+from umbp.backends.sharing.settings import PoolSettings
 from umbp.errors import ConfigError
 from umbp.options import format_size
 from umbp.threads import Thread
@@ -62,7 +62,7 @@ class AddressTaken(ConfigError):
 
 @attrs.define(eq=False)
 class _Member:
-    """A rank that has passed ``Pools.check``. ``pool`` is None until it has got its place."""
+    """A rank that has passed ``ServedPools.check``. ``pool`` is None until it has got its place."""
 
     join: Join
     pool: ServedPool | None = None
@@ -98,7 +98,7 @@ class PoolServer:
     once. Otherwise, the engines do that when they page-lock it, and ``run`` ends after the last.
     """
 
-    def __init__(self, address: Address, settings: Settings, *, outlives_engines: bool) -> None:
+    def __init__(self, address: Address, settings: PoolSettings, *, outlives_engines: bool) -> None:
         self._address = address
         self._outlives_engines = outlives_engines
         self._lock = threading.Lock()
@@ -114,10 +114,11 @@ class PoolServer:
             on_error.callback(self._claim.release)
             warnings = settings.check_host()
             folder = open_folder(settings.disk_path) if settings.disk_path else None
-            self._pools = Pools(address, settings, folder)
+            self._pools = ServedPools(address, settings, folder)
             on_error.callback(self._pools.close, 0.0)
             inode = folder.path.stat().st_ino if folder else 0
-            attrs.evolve(settings, disk_inode=inode).write(address)
+            self._settings = attrs.evolve(settings, disk_inode=inode)
+            self._settings.write(address)
             self._listener = socket.socket(socket.AF_UNIX)
             on_error.callback(self._listener.close)
             self._listener.bind(os.fspath(address.path))
@@ -130,13 +131,13 @@ class PoolServer:
         logging.getLogger("umbp").addHandler(self._lines)
         for line in describe_leftovers(settings.disk_path) if folder else ():
             logger.warning("%s", line)
-        self._total = format_size(settings.capacity_bytes)
         Thread(self._accept, "umbp-join").start()
 
     def allocate(self, show: Callable[[str], None]) -> None:
         """Takes the pool's memory, and shows the progress. Ranks wait meanwhile."""
+        total = format_size(self._settings.capacity_bytes)
         for done in self._pools.allocate():
-            self._work = f"has allocated {format_size(done)} of {self._total}"
+            self._work = f"has allocated {format_size(done)} of {total}"
             show(self._work)
 
     def run(self) -> None:
@@ -154,6 +155,9 @@ class PoolServer:
                 is_open = True
             self._has_news.wait(messages.POLL_S)
             self._has_news.clear()
+            if not self._address.beside("json").exists():  # Cleaners of /tmp spare only sockets.
+                with contextlib.suppress(OSError):
+                    self._settings.write(self._address)
             with self._lock:
                 if time.monotonic() > give_up_s:
                     self._end_if_alone()

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 _GREETING_S: Final = 10.0
 
 
-class _Client(CacheClient):
+class _SessionClient(CacheClient):
     def register(self, object_sizes: Sequence[int]) -> None:
         """The server has done this when the rank joined."""
 
@@ -59,7 +59,7 @@ class Session(HostPool):
     ) -> None:
         # All calls of a job must end before the runner considers it stalled.
         timeout_s = site.transfer_timeout_ms / 5000
-        self.client = _Client(
+        self.client = _SessionClient(
             path, timeout_s, owner="the server", start_s=_GREETING_S, note_stats=note_stats
         )
         try:

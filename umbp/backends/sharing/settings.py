@@ -22,7 +22,7 @@ _CAPACITY_BYTES_MIN: Final = 64 << 10
 
 
 @attrs.frozen(kw_only=True)
-class Settings:
+class PoolSettings:
     """What a server is started with. It leaves them beside its socket, for engines to read.
 
     Attributes:
@@ -77,7 +77,7 @@ class Settings:
         replace_file(address.beside("json"), msgspec.json.encode(self).decode())
 
     @classmethod
-    def read(cls, address: Address) -> "Settings | None":
+    def read(cls, address: Address) -> "PoolSettings | None":
         """Returns the settings of the last server at an address, which may have ended."""
         with contextlib.suppress(OSError, msgspec.MsgspecError):
             return msgspec.json.decode(address.beside("json").read_bytes(), type=cls)

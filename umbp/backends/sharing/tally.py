@@ -16,7 +16,7 @@ _DISK_COUNTERS: Final = (
 )
 
 
-class Tally:
+class PoolTally:
     """Its counters rise only while this rank is its pool's reporter, and never fall. Thread-safe.
 
     Attributes:

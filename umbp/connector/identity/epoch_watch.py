@@ -33,6 +33,7 @@ class EpochWatch(EpochSource):
     """The epoch of one namespace, as it was last read. An idle engine reads nothing.
 
     ``has_own_memory``: the pool has only this engine's KV, apart from what comes from its disk.
+    KV of engines whose resets the file's witness shows counts as this engine's.
     """
 
     def __init__(self, file: SharedEpoch, namespace: bytes, *, has_own_memory: bool) -> None:
@@ -45,6 +46,7 @@ class EpochWatch(EpochSource):
         self._begun_s = math.inf
         self._was_late = False
         self._error = ""
+        self._last_reset: bytes | None = None
         file.narrow_to(namespace)
         self._asked_s = time.monotonic()
         self._last_read = self._thread.submit(self._read, math.inf)
@@ -75,7 +77,7 @@ class EpochWatch(EpochSource):
         """
         if answer.present is None or not (self._error or self.is_late()):
             return answer
-        if not self._has_own_memory:
+        if not self._has_own_memory or self._file.last_reset() != self._last_reset:
             return LookupAnswer(answer.question_id, None, "the epoch is unknown")
         if answer.from_disk is None:
             return answer
@@ -118,11 +120,12 @@ class EpochWatch(EpochSource):
         for _ in range(2):
             begun_s = self._begun_s = time.monotonic()
             try:
-                epoch = self._file.peek()
+                last_reset, epoch = self._file.last_reset(), self._file.peek()
                 # A late read makes no file, because the folder's deletion may be under way.
                 if epoch is None and time.monotonic() < asked_s + LATE_S:
                     epoch = self._file.read()
                 self._epoch, self._error = epoch or self._epoch, "" if epoch else "is gone"
+                self._last_reset = last_reset if epoch else self._last_reset
             except OSError as error:
                 self._error = f"cannot be read: {error.strerror or error}"
             self._was_late = time.monotonic() > begun_s + LATE_S
@@ -138,5 +141,6 @@ def open_epoch(config: ConnectorConfig, namespace: bytes) -> EpochSource | None:
     # A subclass may mean something else by its methods.
     if type(source) is not SharedEpoch:
         return source
-    has_own_memory = not backend.pool_in_server and backend.has_disk(options)
+    is_alone = not backend.pool_in_server or source.witness is not None
+    has_own_memory = is_alone and backend.has_disk(options)
     return EpochWatch(source, namespace, has_own_memory=has_own_memory)

@@ -121,3 +121,20 @@ def test_a_server_of_another_version_is_refused(tmp_path):
         with pytest.raises(BackendUnavailable, match=r"version 99 .* install the same umbp"):
             CacheClient(tmp_path / "pool", PATIENCE_S)
         thread.join()
+
+
+def test_the_tickets_of_a_client_outlast_it_for_the_grace(tmp_path, monkeypatch):
+    manager, path = open_manager(4), tmp_path / "s" / "pool"
+    with contextlib.closing(CacheServer(path, 4 * SIZE, grace_s=3600.0)) as server:
+        server.serve(manager)
+        waits, is_over = [], threading.Event()
+        monkeypatch.setattr(
+            server._is_closed, "wait", lambda s: waits.append(s) or not is_over.wait(PATIENCE_S)
+        )
+        client = CacheClient(path, PATIENCE_S)
+        reserve(client, b"a", b"b")
+        client.close(0)
+        until(lambda: waits == [3600.0])
+        assert manager.stats().used_bytes == 2 * SIZE
+        is_over.set()
+        until(lambda: not manager.stats().used_bytes)

@@ -1,0 +1,49 @@
+# SPDX-License-Identifier: Apache-2.0
+"""What engines of backend ``shared`` may restore while the volume of their epoch file is sick."""
+
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+from shared_rig import Host
+from volumes import stalled
+
+from umbp.backends.base import LookupAnswer
+from umbp.backends.shared import SharedPoolBackend
+from umbp.connector.identity.epoch_watch import open_epoch
+
+IN_MEMORY_AND_ON_DISK = LookupAnswer(
+    1, (np.array([True, True]),), from_disk=(np.array([False, True]),)
+)
+
+
+@pytest.fixture
+def host():
+    with Host() as host:
+        yield host
+
+
+def engine(options):
+    config = SimpleNamespace(backend=SharedPoolBackend, backend_options=options)
+    return open_epoch(config, bytes(16))
+
+
+def found_during_a_fault(watch, path):
+    with stalled(path, OSError("broken")):
+        watch.read_again().result()
+        present = watch.screened(IN_MEMORY_AND_ON_DISK).present
+    return present and present[0].tolist()
+
+
+def test_memory_still_hits_unless_the_engine_may_have_missed_a_reset(host):
+    ours, other = (engine(host.options(**host.disk())) for _ in range(2))
+    assert found_during_a_fault(ours, host.folder / "disk") == [True, False]
+    epoch = other.advance()
+    assert found_during_a_fault(ours, host.folder / "disk") is None
+    ours.read_again().result()
+    assert ours.current() == epoch
+    assert found_during_a_fault(ours, host.folder / "disk") == [True, False]
+
+
+def test_nothing_hits_while_the_file_beside_the_socket_fails(host):
+    assert found_during_a_fault(engine(host.options()), host.folder) is None

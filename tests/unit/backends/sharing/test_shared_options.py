@@ -1,0 +1,116 @@
+# SPDX-License-Identifier: Apache-2.0
+"""The options of backend ``shared``, and the flags of ``umbp serve shared``."""
+
+import os
+import signal
+import sys
+from pathlib import Path
+
+import pytest
+from cli_calls import usage_error
+from disk_rig import BLOCK, prompt
+from waiting import PATIENCE_S
+
+from umbp.backends.base import HostSite
+from umbp.backends.host import limits
+from umbp.backends.shared import SharedPoolBackend
+from umbp.backends.sharing.options import SharedOptions
+from umbp.errors import ConfigError
+from umbp.options import parse_options
+
+AT = "unix:///run/umbp/pool"
+EIGHT_ENGINES = HostSite(rank_count=1, engine_count=8)
+
+
+@pytest.mark.parametrize(
+    ("raw", "problem"),
+    [
+        ({"address": "tcp://localhost:1"}, "expected unix:///absolute/path"),
+        ({"address": "unix://pool"}, "expected unix:///absolute/path"),
+        ({"address": "unix:///run/umbp/"}, "expected unix:///absolute/path"),
+        ({"address": "unix:///" + "a" * 103}, "1 bytes longer than a Unix socket's path may be"),
+        ({"capacity_bytes": 32}, "capacity_bytes is 32 bytes, which holds no KV"),
+        ({"disk_path": "/kv"}, "needs option disk_capacity_bytes"),
+        ({"disk_capacity_bytes": "1TiB"}, "needs option disk_path"),
+        ({"disk_path": "/kv", "disk_capacity_bytes": 500}, "500 bytes, which holds no KV"),
+        ({"address": AT, "disk_path": "/kv"}, "give `umbp serve shared` the flag --disk-path"),
+        ({"address": AT, "disk_write_bytes_per_s": 9}, "the flag --disk-write-bytes-per-s"),
+    ],
+)
+def test_a_wrong_option_gets_its_cure_even_where_no_worker_runs(raw, problem):
+    def check():
+        (options,) = parse_options(raw, SharedOptions)
+        SharedPoolBackend.check_host(options, HostSite(rank_count=1, has_workers=False))
+
+    with pytest.raises(ConfigError, match=problem):
+        check()
+
+
+def test_the_capacity_counts_once_for_a_host_and_not_again_while_its_server_runs(host, monkeypatch):
+    options = SharedOptions(capacity_bytes=64 * BLOCK)
+
+    def check(total, available):
+        monkeypatch.setattr(limits, "memory_limits", lambda: limits.MemoryLimits(total, available))
+        SharedPoolBackend.check_host(options, EIGHT_ENGINES)
+
+    check(100 * BLOCK, 64 * BLOCK)
+    with pytest.raises(ConfigError, match="is 1 MiB, but 64 KiB are available; set it to at most"):
+        check(100 * BLOCK, 4 * BLOCK)
+    assert not list(host.folder.iterdir())
+    host.rank(options)
+    check(100 * BLOCK, 4 * BLOCK)
+    with pytest.raises(ConfigError, match="this machine has 512 KiB in all"):
+        check(32 * BLOCK, 4 * BLOCK)
+
+
+def test_an_engine_says_why_its_server_cannot_start(host, monkeypatch):
+    with pytest.raises(ConfigError, match=r"^option capacity_bytes is 1024 TiB, but .* available"):
+        host.rank(host.options((1 << 50) // BLOCK))
+    monkeypatch.setattr(sys, "executable", "/no/python")
+    with pytest.raises(ConfigError, match=r"no server has started .* ends with: .*/no/python"):
+        host.rank()
+
+
+def test_a_relative_disk_path_means_the_engines_working_directory(host, monkeypatch):
+    monkeypatch.chdir(host.folder)
+    host.rank(host.options(disk_path="kv", disk_capacity_bytes=64 * BLOCK)).write(prompt(1))
+    assert list(host.folder.glob("kv/*/dp0-rank0/*.data"))
+
+
+def test_the_command_takes_its_memory_at_once_and_outlives_its_engines(host):
+    server = host.serve(64 << 20)
+    files = Path(f"/proc/{server.pid}/fd").iterdir()
+    (memory,) = (one for one in files if os.readlink(one).startswith("/memfd:umbp"))
+    assert memory.stat().st_blocks * 512 == 64 << 20
+    assert "libtorch" not in Path(f"/proc/{server.pid}/maps").read_text()
+    first = host.rank(host.options(None))
+    first.store(prompt(1))
+    first.close()
+    assert host.rank(host.options(None)).restore(prompt(1)) == 16
+    server.send_signal(signal.SIGINT)
+    assert server.wait(PATIENCE_S) == 0
+    assert not host.address.path.exists()
+
+
+@pytest.mark.parametrize(
+    ("flags", "problem"),
+    [
+        (["--capacity-bytes=32"], "--capacity-bytes is 32 bytes, which holds no KV"),
+        (["--capacity-bytes=0"], "--capacity-bytes is 0"),
+        (["--capacity-bytes=1024TiB"], "are available; set it to at most"),
+        (["--disk-path=/kv"], "--disk-path is '/kv' and needs --disk-capacity-bytes"),
+        (["--disk-path=/no/kv", "--disk-capacity-bytes=1GiB"], "/no does not exist"),
+        (["--address=pool"], "--address is 'pool', expected unix:///"),
+    ],
+)
+def test_a_wrong_flag_gets_one_line_and_leaves_nothing(host, capsys, flags, problem):
+    usual = [f"--address={host.address}", "--capacity-bytes=1MiB"]
+    assert problem in usage_error(capsys, "serve", "shared", *usual, *flags)
+    assert not list(host.folder.iterdir())
+
+
+def test_a_second_server_leaves_the_first_alone(host, capsys):
+    server = host.serve()
+    flags = [f"--address={host.address}", "--capacity-bytes=2MiB"]
+    assert f"process {server.pid} has" in usage_error(capsys, "serve", "shared", *flags)
+    assert host.options(None).find_server().capacity_bytes == 64 * BLOCK
