@@ -20,7 +20,7 @@ def may_have_server(options: SharedOptions) -> bool:
 
 def server(options: SharedOptions) -> Finding:
     """Checks that the engine can start its server, or join the one that runs."""
-    from umbp.backends.shared import _require_same_disk  # Imports numpy.
+    from umbp.backends.shared import require_same_disk  # Imports numpy.
 
     if not options.address:
         return ok(f"the first engine starts one for its model in {default_folder()}")
@@ -37,7 +37,7 @@ def server(options: SharedOptions) -> Finding:
     what = f"{who} serves {found} at {address}"
     if own is None:
         try:
-            _require_same_disk(address)
+            require_same_disk(address)
         except ConfigError as error:
             return fail(*str(error).rsplit("; ", 1))
     elif own != attrs.evolve(found, disk_inode=0):
