@@ -6,11 +6,12 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 from shared_rig import Host
-from volumes import stalled
+from volumes import file_calls, stalled
+from waiting import PATIENCE_S
 
 from umbp.backends.base import LookupAnswer
 from umbp.backends.shared import SharedPoolBackend
-from umbp.connector.identity.epoch_watch import open_epoch
+from umbp.connector.identity import epoch_watch
 
 IN_MEMORY_AND_ON_DISK = LookupAnswer(
     1, (np.array([True, True]),), from_disk=(np.array([False, True]),)
@@ -18,20 +19,23 @@ IN_MEMORY_AND_ON_DISK = LookupAnswer(
 
 
 @pytest.fixture
-def host():
+def host(monkeypatch):
+    monkeypatch.setattr(epoch_watch, "_WITNESS_S", PATIENCE_S)
     with Host() as host:
         yield host
 
 
 def engine(options):
     config = SimpleNamespace(backend=SharedPoolBackend, backend_options=options)
-    return open_epoch(config, bytes(16))
+    return epoch_watch.open_epoch(config, bytes(16))
 
 
 def found_during_a_fault(watch, path):
     with stalled(path, OSError("broken")):
         watch.read_again().result()
-        present = watch.screened(IN_MEMORY_AND_ON_DISK).present
+        with file_calls() as calls:
+            present = watch.screened(IN_MEMORY_AND_ON_DISK).present
+    assert not calls
     return present and present[0].tolist()
 
 

@@ -4,6 +4,7 @@
 import contextlib
 import itertools
 import os
+import random
 import signal
 import subprocess
 import sys
@@ -12,10 +13,13 @@ import threading
 from pathlib import Path
 
 import attrs
-from disk_rig import BLOCK, NAMESPACE, DiskRig
+import numpy as np
+from disk_rig import BLOCK, NAMESPACE, DiskRig, content, prompt
 from waiting import PATIENCE_S, until
 from worker_sites import SITE
 
+from umbp.backends.base import Prefix, PrefixUse, TransferPart
+from umbp.backends.layered import Cut
 from umbp.backends.shared import SharedPoolBackend
 from umbp.backends.sharing.address import Address
 from umbp.backends.sharing.options import SharedOptions
@@ -173,3 +177,41 @@ def finish_held():
     _peer["may_go_on"].set()
     _peer["thread"].join(PATIENCE_S)
     return _peer["result"]
+
+
+def begin_traffic(options, seed):
+    """Opens a rank that stores and restores a few prompts for ever, and compares all bytes."""
+    rank, draw = Rank(options), random.Random(seed)
+    pin = rank.pool.open_pins()
+
+    def turn(keys):
+        rank.pool.refresh(Prefix(keys, draw.choice(list(PrefixUse)[:3]), "request"))
+        rank._kv.wipe()
+        if draw.random() < 0.5 and (pinned := pin([(0, keys)])):
+            stages = [[Cut(0, 0, len(keys), ((0, BLOCK),))]]
+            blocks = [np.arange(len(keys))]
+            pinned.load(blocks, stages, is_urgent=True, is_fenced=False).wait_for(0)
+            pinned.release(was_loaded=True)
+        elif not rank._run(rank.pool.load, TransferPart(0, keys, range(len(keys)))):
+            for block, key in enumerate(keys):
+                rank._kv.write(0, block, content(key, BLOCK))
+            rank._run(rank.pool.store, TransferPart(0, keys, range(len(keys))))
+            return
+        is_right = all(rank._kv.read(0, at) == content(key, BLOCK) for at, key in enumerate(keys))
+        _peer["loads" if is_right else "wrong"] += 1
+
+    def work():
+        try:
+            while True:
+                turn(prompt(draw.randrange(8), draw.randint(1, 64)))
+        except BaseException as error:
+            _peer["error"] = repr(error)
+
+    _peer.update(loads=0, wrong=0, error="")
+    threading.Thread(target=work, daemon=True).start()
+
+
+def count_loads():
+    """Returns how many loads have succeeded. Fails after a wrong byte or an error."""
+    assert (_peer["wrong"], _peer["error"]) == (0, "")
+    return _peer["loads"]

@@ -40,6 +40,8 @@ SCOPES: Final = (
     # The Python of vLLM's images. The slowest files would take CI beyond its time.
     (REST, "image", "unit/backends/cache/disk/test_disk_overload.py"),
     (REST, "image", "unit/backends/cache/disk/test_disk_shares.py"),
+    (REST, "image", "unit/backends/sharing/test_shared_[ct]*"),
+    (REST, "image", "unit/backends/sharing/test_shared_engines.py"),
     (REST, "image", "unit/backends/test_third_party_backend.py"),
     (REST, "image", "unit/check/test_check_command.py"),
     (REST, "image", "unit/cli/test_sim_cli.py"),
@@ -108,6 +110,9 @@ SCOPES: Final = (
     (CI, "*", "e2e/test_changed_models.py::test_calls_that_change_nothing_*"),
     (REST, "*", "e2e/test_changed_*"),
     (REST, "*", "e2e/test_first_tokens.py"),
+    # Each test of backend `shared` starts servers.
+    (REST, "*", "unit/backends/sharing/test_shared_traffic.py"),
+    (CI, "*", "unit/backends/sharing/test_shared_conformance.py"),
     # Long runs of the tools and the benchmarks.
     (REST, "*", "e2e/test_engine_size*"),
     (REST, "*", "distributed/test_large_index.py::test_a_slow_*"),

@@ -71,7 +71,7 @@ class SharedEpoch(EpochSource):
 
     Creates the file and its directory if they are missing. Raises ``ConfigError`` if the file
     cannot be used. If the objects are on disk, keep the file on the same disk. An engine uses this
-    object only on a thread of its own, apart from ``last_reset``.
+    object only on a thread of its own. ``last_reset`` is thread-safe.
 
     Attributes:
         witness: A file on another volume that changes with each reset. It shows that no engine of

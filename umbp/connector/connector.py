@@ -409,7 +409,7 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
 
     def reset_cache(self) -> bool:
         """Hides all KV stored so far from future lookups. Returns False if this failed."""
-        self._empties_disk = self._config.backend.has_disk(self._config.backend_options)
+        self._empties_disk = self._disk_tokens is not None
         return self.scheduler_side.reset()
 
     # ------------------------------------------------------------ worker's side

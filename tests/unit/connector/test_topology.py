@@ -122,7 +122,8 @@ def test_a_disk_restores_after_a_restart(tmp_path, writer):
         check_restore(ranks)
 
 
-def test_rank_0_refreshes_the_shards_of_all_ranks(tmp_path):
+@pytest.mark.parametrize("in_server", [False, True])
+def test_rank_0_refreshes_the_shards_of_all_ranks(tmp_path, in_server):
     refresh = RefreshPlan(
         request_id="request",
         use=PrefixUse.RUNNING.value,
@@ -135,6 +136,10 @@ def test_rank_0_refreshes_the_shards_of_all_ranks(tmp_path):
     with engine(MIXED, tmp_path) as ranks:
         for rank in ranks[:2]:
             rank.step(stores=[plan(0)])
+        if in_server:
+            pool = ranks[0].pool
+            ranks[0].side = WorkerSide(pool, KEYS, 0, 1000 * PATIENCE_S, MIXED, pool_in_server=True)
+            pool.contains = lambda _: pytest.fail("a step has waited for the server")
         reports = [rank.step(refreshes=[refresh]) for rank in ranks]
         give_up_s = time.monotonic() + PATIENCE_S
         while reports[0] is None:

@@ -26,6 +26,9 @@ _FRESH_S: Final = 0.1
 _RESET_S: Final = 5.0
 """How long a reset waits for the file. ``SharedEpoch`` gives up a little earlier."""
 
+_WITNESS_S: Final = 0.1
+"""How long a lookup waits for the witness. While that read hangs, no other lookup waits."""
+
 _START_S: Final = 60.0
 
 
@@ -40,6 +43,8 @@ class EpochWatch(EpochSource):
         self._file = file
         self._has_own_memory = has_own_memory
         self._thread = DaemonExecutor(1, "umbp-epoch")
+        self._witness_thread = DaemonExecutor(1, "umbp-epoch-witness")
+        self._witness_read: Future[bytes | None] | None = None
         self._has_warned = False
         # Only the thread writes these.
         self._epoch = 0
@@ -77,13 +82,21 @@ class EpochWatch(EpochSource):
         """
         if answer.present is None or not (self._error or self.is_late()):
             return answer
-        if not self._has_own_memory or self._file.last_reset() != self._last_reset:
+        if not self._has_own_memory or self._may_have_missed_a_reset():
             return LookupAnswer(answer.question_id, None, "the epoch is unknown")
         if answer.from_disk is None:
             return answer
         masks = zip(answer.present, answer.from_disk, strict=True)
         own = tuple(present & ~from_disk for present, from_disk in masks)
         return attrs.evolve(answer, present=own, from_disk=None, only_on_disk=None)
+
+    def _may_have_missed_a_reset(self) -> bool:
+        if self._file.witness is None:
+            return False
+        if self._witness_read is not None and not self._witness_read.done():
+            return True
+        self._witness_read = read = self._witness_thread.submit(self._file.last_reset)
+        return not wait([read], _WITNESS_S).done or read.result() != self._last_reset
 
     def log_changes(self) -> None:
         """Says once that the epoch is unknown, and once that it is known again."""
