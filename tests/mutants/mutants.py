@@ -51,6 +51,8 @@ DEVICE_COPIES: Final = "tests/unit/backends/copying/test_device_streams.py"
 WORKER_STREAMS: Final = "tests/unit/connector/test_worker_streams.py"
 DETOUR: Final = "tests/unit/backends/mori/test_detour.py"
 CHECKED: Final = "tests/unit/backends/mori/test_checked_transfers.py"
+SHARED_ENGINES: Final = "tests/unit/backends/sharing/test_shared_engines.py"
+SHARED_FAULTS: Final = "tests/unit/backends/sharing/test_shared_faults.py"
 BOUNCED: Final = "tests/unit/backends/mori/test_bounced_transfers.py"
 
 
@@ -2486,6 +2488,118 @@ MUTANTS: Final = (
         "pass",
         (
             "tests/cases/test_weight_changes.py::test_a_call_that_fails_has_its_own_error_and_still_counts",
+        ),
+    ),
+    Mutant(
+        "shared: a place is used with the next server's memory",
+        "umbp/backends/sharing/session.py",
+        "self.client.generation != place.generation",
+        "False",
+        (f"{SHARED_FAULTS}::test_a_place_in_one_server_is_never_used_with_the_memory_of_the_next",),
+    ),
+    Mutant(
+        "shared: a session hangs up before its last pin",
+        "umbp/backends/sharing/session.py",
+        " or self._pinned:",
+        ":",
+        (
+            f"{SHARED_FAULTS}::test_a_rank_that_has_lost_a_living_server_keeps_its_pins_until_their_release",
+        ),
+    ),
+    Mutant(
+        "shared: the memory of a dead server stays mapped",
+        "umbp/backends/sharing/session.py",
+        "self._model = self._mapping = None",
+        "self._model = None",
+        (
+            f"{SHARED_FAULTS}::test_restarts_leave_no_memory_thread_or_file_behind_even_without_the_collector",
+        ),
+    ),
+    Mutant(
+        "shared: a rank ignores where its pool begins",
+        "umbp/backends/sharing/session.py",
+        "offset=place.offset",
+        "offset=0",
+        (
+            f"{SHARED_ENGINES}::test_ranks_with_other_sizes_and_shares_each_have_their_own_part_of_the_memory",
+        ),
+    ),
+    Mutant(
+        "shared: a call waits for a server that is known to hang",
+        "umbp/backends/cache/client.py",
+        "if self.is_silent or time.monotonic() >= deadline_s",
+        "if time.monotonic() >= deadline_s",
+        (f"{SHARED_FAULTS}::test_a_hung_server_costs_one_wait_and_keeps_its_objects",),
+    ),
+    Mutant(
+        "shared: a server's death fails a load that has arrived",
+        "umbp/backends/cache/client.py",
+        "with suppress(BackendError):",
+        "with suppress(_LateError):",
+        (f"{SHARED_FAULTS}::test_a_load_whose_server_dies_during_the_copy_succeeds",),
+    ),
+    Mutant(
+        "shared: a killed rank's GPU gets no time to end its copies",
+        "umbp/backends/cache/server.py",
+        "self._is_closed.wait(self._grace_s)",
+        "self._is_closed.is_set()",
+        (f"{CLIENT}::test_the_tickets_of_a_client_outlast_it_for_the_grace",),
+    ),
+    Mutant(
+        "shared: a reset frees the KV of other models",
+        "umbp/backends/sharing/served.py",
+        "self._host.drop_epoch(*ended)",
+        "self._host.drop_epoch(ended[0])",
+        (f"{SHARED_ENGINES}::test_a_reset_frees_the_objects_of_its_own_model_only",),
+    ),
+    Mutant(
+        "shared: all models get one server",
+        "umbp/backends/sharing/address.py",
+        "namespace + os.fsencode(disk_path)",
+        "os.fsencode(disk_path)",
+        (f"{SHARED_ENGINES}::test_each_model_gets_a_pool_of_its_own_without_an_address",),
+    ),
+    Mutant(
+        "shared: the server ends with its first engine",
+        "umbp/backends/sharing/server.py",
+        "self._outlives_engines or self._members or",
+        "self._outlives_engines or",
+        (
+            f"{SHARED_ENGINES}::test_engines_that_start_at_once_get_one_server_which_ends_after_the_last",
+        ),
+    ),
+    Mutant(
+        "shared: every engine reports the pool",
+        "umbp/backends/sharing/server.py",
+        "member is oldest",
+        "oldest is not None",
+        (
+            f"{SHARED_ENGINES}::test_the_sum_over_engines_counts_the_pool_once_also_after_the_first_has_left",
+        ),
+    ),
+    Mutant(
+        "shared: the requests of an engine that has left are still read ahead",
+        "umbp/backends/sharing/served.py",
+        "self._prefetcher.forget(id_start)",
+        "pass",
+        (
+            f"{SHARED_FAULTS}::test_the_waiting_requests_of_an_engine_that_has_left_take_no_room_to_read_ahead",
+        ),
+    ),
+    Mutant(
+        "shared: a reset goes unnoticed during a stall",
+        "umbp/connector/identity/epoch_watch.py",
+        " or read.result() != self._last_reset",
+        "",
+        ("tests/cases/test_shared_pool_epochs.py",),
+    ),
+    Mutant(
+        "a lookup server waits for a client that has left",
+        "umbp/backends/lookup/server.py",
+        "router.setsockopt(zmq.LINGER, 0)",
+        "pass",
+        (
+            "tests/unit/backends/lookup/test_lookup_ports.py::test_no_connection_waits_to_deliver_after_a_close",
         ),
     ),
 )
