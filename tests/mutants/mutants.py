@@ -2602,4 +2602,11 @@ MUTANTS: Final = (
             "tests/unit/backends/lookup/test_lookup_ports.py::test_no_connection_waits_to_deliver_after_a_close",
         ),
     ),
+    Mutant(
+        "shared: each engine counts on the whole rate of the disk",
+        "umbp/backends/sharing/tally.py",
+        "rate / (1 + self.other_readers)",
+        "rate",
+        (f"{SHARED_ENGINES}::test_an_engine_expects_only_its_share_of_the_disks_rate",),
+    ),
 )

@@ -175,11 +175,12 @@ class Member:
     def _poll(self, patience_s: float) -> None:
         assert self._link is not None
         entered, left = _taken(self._entered), _taken(self._left)
-        poll = Poll(entered, left, self._wants_evictions)
+        poll = Poll(entered, left, self._wants_evictions, self._tally.reads.take_share())
         status = self._link.poll(poll, self._note_silence, patience_s)
         if (session := self.session) is not None and session.client.is_silent:
             session.client.is_silent = False
             self._log(logging.INFO, "answers again")
+        self._tally.other_readers = status.other_readers
         self._tally.note(status.stats, is_reporter=status.is_reporter)
         self._evictions += status.evictions
         for level, line in status.log:

@@ -96,11 +96,17 @@ class Welcome(msgspec.Struct, frozen=True):
 
 
 class Poll(msgspec.Struct, frozen=True):
-    """Has the epochs that the rank has entered and left since its last poll."""
+    """What has happened in a rank since its last poll.
+
+    Attributes:
+        entered, left: The epochs that it has entered and left.
+        reading_share: The part of that time in which one of its loads waited for the disk.
+    """
 
     entered: list[EpochStart]
     left: list[int]
     wants_evictions: bool
+    reading_share: float
 
 
 class Status(msgspec.Struct, frozen=True):
@@ -108,10 +114,12 @@ class Status(msgspec.Struct, frozen=True):
 
     Attributes:
         is_reporter: Whether this rank puts ``stats`` into its metrics. One rank of a pool does.
+        other_readers: How many other engines wait for the disk, on average.
         log: The server's new lines, each with its level.
     """
 
     stats: PoolStats
     is_reporter: bool
+    other_readers: float
     evictions: list[bytes]
     log: list[tuple[int, str]]

@@ -229,7 +229,7 @@ class SharedPool(WorkerPool):
             transfer_threads=options.transfer_threads, queue_limit=options.queue_limit
         )
         path = address.beside(site.pool.ranks[0])
-        session = Session(path, place, lanes, site, self._tally.note)
+        session = Session(path, place, lanes, site, self._tally)
         try:
             with self._lock:
                 self._prepare(session)

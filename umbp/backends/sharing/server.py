@@ -67,6 +67,7 @@ class _Member:
     join: Join
     pool: ServedPool | None = None
     heard_s: float = math.inf
+    reading_share: float = 0.0
     next_line: int = 0
     evictions: deque[bytes] = attrs.field(factory=lambda: deque(maxlen=EVICTIONS_KEPT_MAX))
 
@@ -164,6 +165,7 @@ class PoolServer:
                 for member in self._members:
                     if member.pool and time.monotonic() > member.heard_s + messages.SILENT_S:
                         member.pool.forget_requests(member.join.name)
+                        member.reading_share = 0.0
 
     def close(self) -> None:
         """Ends all connections, writes what the disk lacks, and frees the address."""
@@ -251,6 +253,7 @@ class PoolServer:
 
     def _status(self, member: _Member, pool: ServedPool, poll: Poll) -> Status:
         join, member.heard_s = member.join, time.monotonic()
+        member.reading_share = poll.reading_share
         pool.follow(join.namespace, poll.entered, poll.left)
         # As with ``memory``, the first rank of a pool speaks for the others.
         first = join.layout.pool_of(join.rank).ranks[0]
@@ -262,8 +265,9 @@ class PoolServer:
         if evictions:
             member.evictions.clear()
         oldest = min(speakers, key=lambda one: (one.join.since_ns, one.join.name), default=None)
+        readers = sum(one.reading_share for one in speakers if one is not member)
         log = [] if join.rank else self._lines.take(member)
-        return Status(pool.manager.stats(), member is oldest, evictions, log)
+        return Status(pool.manager.stats(), member is oldest, readers, evictions, log)
 
     def _remove(self, member: _Member) -> None:
         self._members.discard(member)

@@ -6,11 +6,12 @@ belongs to one session, which has one server and one mapping.
 """
 
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from umbp.backends.base import KVMemory, PoolStats, WorkerSite
+from umbp.backends.base import KVMemory, WorkerSite
+from umbp.backends.cache.base import Chain, Placement
 from umbp.backends.cache.client import CacheClient
 from umbp.backends.copying.host import Copier
 from umbp.backends.copying.layers import LayerCopier
@@ -19,6 +20,7 @@ from umbp.backends.host.pins import HostPins
 from umbp.backends.host.pool import HostCache, HostPool
 from umbp.backends.layered import GroupKeys, PinnedObjects
 from umbp.backends.sharing.messages import Place
+from umbp.backends.sharing.tally import PoolTally
 from umbp.errors import BackendUnavailable, ConfigError
 
 if TYPE_CHECKING:
@@ -28,6 +30,16 @@ _GREETING_S: Final = 10.0
 
 
 class _SessionClient(CacheClient):
+    def __init__(self, path: Path, timeout_s: float, tally: PoolTally) -> None:
+        super().__init__(
+            path, timeout_s, owner="the server", start_s=_GREETING_S, note_stats=tally.note
+        )
+        self._reads = tally.reads
+
+    def promote(self, chain: Chain, timeout_s: float) -> Placement:
+        with self._reads.call():
+            return super().promote(chain, timeout_s)
+
     def register(self, object_sizes: Sequence[int]) -> None:
         """The server has done this when the rank joined."""
 
@@ -55,13 +67,11 @@ class Session(HostPool):
         place: Place,
         options: PoolOptions,
         site: WorkerSite,
-        note_stats: Callable[[PoolStats], None],
+        tally: PoolTally,
     ) -> None:
         # All calls of a job must end before the runner considers it stalled.
         timeout_s = site.transfer_timeout_ms / 5000
-        self.client = _SessionClient(
-            path, timeout_s, owner="the server", start_s=_GREETING_S, note_stats=note_stats
-        )
+        self.client = _SessionClient(path, timeout_s, tally)
         try:
             if self.client.generation != place.generation:
                 raise BackendUnavailable("the server has restarted")

@@ -1,8 +1,12 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Turns a server's statistics into those of one rank, so that a sum over all engines is right."""
+"""Turns a server's statistics into those of one rank, which shares the pool with other engines."""
 
+import contextlib
+import math
 import threading
+import time
 from collections import Counter
+from collections.abc import Callable, Iterator
 from typing import Final
 
 import attrs
@@ -16,16 +20,54 @@ _DISK_COUNTERS: Final = (
 )
 
 
+class BusyTime:
+    """Measures the time in which at least one call runs. Thread-safe."""
+
+    def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
+        self._clock = clock
+        self._lock = threading.Lock()
+        self._call_count = 0
+        self._busy_s = 0.0
+        self._since_s = self._counted_s = clock()
+
+    @contextlib.contextmanager
+    def call(self) -> Iterator[None]:
+        with self._lock:
+            self._count(1)
+        try:
+            yield
+        finally:
+            with self._lock:
+                self._count(-1)
+
+    def take_share(self) -> float:
+        """Returns its part of the time since the last call of this method."""
+        with self._lock:
+            self._count(0)
+            share = self._busy_s and self._busy_s / (self._counted_s - self._since_s)
+            self._busy_s, self._since_s = 0.0, self._counted_s
+        return share
+
+    def _count(self, new_calls: int) -> None:
+        now_s = self._clock()
+        self._busy_s += now_s - self._counted_s if self._call_count else 0.0
+        self._counted_s, self._call_count = now_s, self._call_count + new_calls
+
+
 class PoolTally:
     """Its counters rise only while this rank is its pool's reporter, and never fall. Thread-safe.
 
     Attributes:
         stats: What ``WorkerPool.stats`` returns.
+        reads: The time in which this rank's loads wait for the disk.
+        other_readers: See ``Status``.
     """
 
     def __init__(self, *, has_disk: bool) -> None:
         disk = {DISK_READ_RATE: 0} if has_disk else {}
         self.stats = PoolStats(0, disk=disk, is_reported_elsewhere=True)
+        self.reads = BusyTime()
+        self.other_readers = 0.0
         self._lock = threading.Lock()
         self._own: Counter[str] = Counter()
         self._seen: Counter[str] | None = None
@@ -45,6 +87,9 @@ class PoolTally:
             # Two threads may bring the server's answers in the wrong order.
             self._seen = seen | counts
             own = {name: self._own[name] for name in _DISK_COUNTERS if stats.disk}
+            if rate := stats.disk.get(DISK_READ_RATE):
+                # With the whole rate, all engines would read at once what they compute faster.
+                own[DISK_READ_RATE] = math.ceil(rate / (1 + self.other_readers))
             self.stats = attrs.evolve(
                 stats,
                 evicted_count=self._own[_EVICTED],

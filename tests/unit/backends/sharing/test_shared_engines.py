@@ -4,19 +4,30 @@
 import logging
 import shutil
 import stat
+import threading
 from concurrent.futures import ThreadPoolExecutor
 from fractions import Fraction
 
 import pytest
 from disk_rig import BLOCK, NAMESPACE, DiskRig, prompt, snapshot
 from shared_rig import has_ended
-from waiting import until
+from waiting import PATIENCE_S, until
 
-from umbp.backends.base import FROM_DISK, HostSite, PoolSite, Prefix, PrefixUse
+from umbp.backends.base import (
+    DISK_READ_RATE,
+    FROM_DISK,
+    HostSite,
+    PoolSite,
+    PoolStats,
+    Prefix,
+    PrefixUse,
+)
+from umbp.backends.cache.client import CacheClient
 from umbp.backends.shared import SharedPoolBackend
 from umbp.backends.shared_epoch import EpochStart
 from umbp.backends.sharing import pool as pool_module
 from umbp.backends.sharing.options import SharedOptions
+from umbp.backends.sharing.tally import BusyTime, PoolTally
 from umbp.errors import ConfigError
 
 OTHER = bytes(range(100, 116))
@@ -226,3 +237,36 @@ def test_engines_log_and_report_what_is_wrong_with_the_servers_disk(host, caplog
         assert "the pool's server: another engine uses option disk_path" in caplog.text
     until(lambda: rank.state == "ok" and "this one does now" in caplog.text)
     assert caplog.text.count("another engine uses") == 1
+
+
+def test_an_engine_counts_as_a_reader_while_its_load_waits_for_the_disk(host, monkeypatch):
+    with DiskRig(host.folder / "disk") as private:
+        private.write(prompt(1))
+    reader, other = (host.rank(host.options(**host.disk())) for _ in range(2))
+    is_read, promote = threading.Event(), CacheClient.promote
+    monkeypatch.setattr(CacheClient, "promote", lambda *a: is_read.wait(PATIENCE_S) and promote(*a))
+    with ThreadPoolExecutor(1) as thread:
+        load = thread.submit(reader.restore, prompt(1))
+        until(lambda: other.pool._tally.other_readers > 0.99)
+        assert reader.pool._tally.other_readers == 0
+        is_read.set()
+        assert load.result() == 16
+    until(lambda: other.pool._tally.other_readers == 0)
+
+
+@pytest.mark.parametrize(("readers", "rate"), [(0, 800), (0.25, 640), (7, 100)])
+def test_an_engine_expects_only_its_share_of_the_disks_rate(readers, rate):
+    tally = PoolTally(has_disk=True)
+    tally.other_readers = readers
+    tally.note(PoolStats(1, disk={DISK_READ_RATE: 800}), is_reporter=False)
+    assert tally.stats.disk[DISK_READ_RATE] == rate
+
+
+def test_reads_that_overlap_count_their_time_once():
+    times = iter([0, 1, 2, 3, 4, 5, 8, 8])
+    reads = BusyTime(lambda: next(times))
+    with reads.call():
+        with reads.call():
+            pass
+        assert reads.take_share() == 3 / 4
+    assert (reads.take_share(), reads.take_share()) == (1 / 4, 0)
