@@ -2,22 +2,27 @@
 """The connectors to compare, each with a pool of a given number of blocks.
 
 vLLM's connectors evict in the scheduler, so their workers are simulated. umbp evicts in the worker,
-so it runs its real worker and pool.
+so it runs its real worker and pool, and with backend ``shared`` its real server.
 """
 
-from collections.abc import Callable
+import contextlib
+import tempfile
+from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any, Final, Protocol
+from unittest import mock
 
 from benchmarks.control_plane.engine import BLOCK_TOKENS, Connector, Shape
 from benchmarks.control_plane.ours import UmbpInProcess
 from benchmarks.control_plane.peers import CHUNK_BYTES, Offloading, SimpleCpu
+from umbp.connector.scheduler import resets
 from umbp.sim.cache_groups import Layer
 
 LAYERS: Final = 4
 """With fewer, small pools would be below the least capacity that umbp accepts."""
 
 _BLOCK_BYTES: Final = LAYERS * Layer(BLOCK_TOKENS).page_bytes
+_PATIENCE_S: Final = 60.0
 
 
 class Counted(Connector, Protocol):
@@ -41,6 +46,17 @@ class _Umbp(UmbpInProcess):
             else:
                 self.stored += answer.bytes_moved // _BLOCK_BYTES
         return messages, received
+
+
+class _Shared(_Umbp):
+    def __init__(self, blocks: int, address: str) -> None:
+        # The engines have no weights from which umbp could tell that they are the same.
+        super().__init__(blocks, backend="shared", address=address, key_namespace="hits")
+
+    def options(self, shape: Shape) -> dict[str, Any]:
+        options = super().options(shape)
+        options["capacity_bytes"] = options.pop("total_capacity_bytes")
+        return options
 
 
 class _Offloading(Offloading):
@@ -82,3 +98,20 @@ CONNECTORS: Final[dict[str, Callable[[int], Counted]]] = {
     "simple": partial(_Simple, is_lazy=False),
     "simple-lazy": partial(_Simple, is_lazy=True),
 }
+"""The connectors whose engines each have a pool of their own."""
+
+
+@contextlib.contextmanager
+def open_connectors(name: str, blocks: int, engine_count: int) -> Iterator[list[Counted]]:
+    """Gives a connector for each engine. Together, they have ``blocks`` for each engine."""
+    if name in CONNECTORS:
+        yield [CONNECTORS[name](blocks) for _ in range(engine_count)]
+        return
+    with (
+        # Each run has a server of its own, so that it finds no KV of the run before.
+        tempfile.TemporaryDirectory(prefix="umbp-hits-") as folder,
+        # A new request waits for a read of the epoch. That must take no time, like a transfer.
+        mock.patch.object(resets, "_WAIT_S", _PATIENCE_S),
+    ):
+        address = f"unix://{folder}/pool.sock"
+        yield [_Shared(blocks * engine_count, address) for _ in range(engine_count)]

@@ -2,6 +2,7 @@
 """Replays a trace through real connectors, and counts the prompt tokens that vLLM computes.
 
 python -m benchmarks.hits TRACE [--agents 32] [--pools 0.5 1 2 4 8] [--answers-back 1 0.5 0]
+python -m benchmarks.hits TRACE --engines 8 [--sticky offloading umbp]
 """
 
 import argparse
@@ -15,21 +16,31 @@ from typing import Any, Final
 
 import attrs
 
+from benchmarks.hits.balancers import BALANCERS, BLIND, STICKY
 from benchmarks.hits.trace import Traffic, read_streams
 from umbp.errors import ConfigError
 
 _BASELINE: Final = "offloading"
 _DEFAULTS: Final = (_BASELINE, "umbp", "simple", "simple-lazy")
+_FLEET_DEFAULTS: Final = ("umbp-shared", "umbp")
+_NAMES: Final = (*_DEFAULTS, "umbp-lru", "umbp-lazy", "umbp-shared")
 _AGENT_REQUESTS: Final = 3000
 _PROMPT_TOKENS_MAX: Final = 256_000
-_ROW: Final = "{:>7}{:>6}  {:<12}{:>9}{:>14}{:>11}{:>11}"
+_ROW: Final = "{:>7}{:>6}  {:<20}{:>9}{:>14}{:>11}{:>11}"
 
 
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(prog="benchmarks.hits", description=__doc__.split("\n")[0])
     add = parser.add_argument
     add("trace", type=Path, help="a CSV file, see benchmarks/README.md")
-    add("--connectors", nargs="+", default=_DEFAULTS, choices=(*_DEFAULTS, "umbp-lru", "umbp-lazy"))
+    add("--engines", type=int, default=1, help="each has --gpu-tokens, and its share of --pools")
+    add("--connectors", nargs="+", choices=_NAMES, help="behind a balancer that ignores KV")
+    add(
+        "--sticky",
+        nargs="*",
+        choices=_NAMES,
+        help=f"behind a perfect router (default with several engines: {_BASELINE})",
+    )
     add("--pools", nargs="+", type=float, default=(0.5, 1, 2, 4, 8), help="times the GPU's KV")
     add(
         "--answers-back",
@@ -39,7 +50,12 @@ def _parser() -> argparse.ArgumentParser:
         help="share of the conversations whose next prompt contains the answer (default: 1)",
     )
     add("--thinking-tokens", type=int, default=2048, help="added to the answers of the others")
-    add("--agents", type=int, default=32, help="conversations at a time, with several streams")
+    add(
+        "--agents",
+        type=int,
+        default=32,
+        help="conversations at a time in all, with several streams",
+    )
     add("--requests", type=int, help=f"default: all of one stream, {_AGENT_REQUESTS} of several")
     add("--gpu-tokens", type=int, default=1_000_000, help="size of the GPU's KV cache")
     add("--block-tokens", type=int, default=512, help="larger blocks run faster")
@@ -56,7 +72,7 @@ def _traffic(given: argparse.Namespace) -> Traffic:
     if block <= 0 or block % 16:
         raise ConfigError(f"--block-tokens is {block}; give a multiple of 16")
     least = {"agents": 1, "requests": 1, "step_tokens": block, "gpu_tokens": 8 * block}
-    for name, minimum in (least | {"thinking_tokens": 0}).items():
+    for name, minimum in (least | {"thinking_tokens": 0, "engines": 1}).items():
         if (value := getattr(given, name)) is not None and value < minimum:
             raise ConfigError(f"--{name.replace('_', '-')} is {value}; give at least {minimum}")
     if min(given.pools) <= 0:
@@ -73,9 +89,18 @@ def _traffic(given: argparse.Namespace) -> Traffic:
     return traffic
 
 
+def _contenders(given: argparse.Namespace) -> list[tuple[str, str]]:
+    """Returns each connector with its balancer. The baseline comes first."""
+    is_one = given.engines == 1
+    blind = given.connectors or (_DEFAULTS if is_one else _FLEET_DEFAULTS)
+    sticky = [_BASELINE] * (not is_one) if given.sticky is None else given.sticky
+    pairs = [(name, STICKY) for name in sticky] + [(name, BLIND) for name in blind]
+    return sorted(dict.fromkeys(pairs), key=lambda pair: pair[0] != _BASELINE)
+
+
 def _measure(given: argparse.Namespace, traffic: Traffic) -> dict[str, Any]:
     from benchmarks.control_plane.cases import settled_heap
-    from benchmarks.hits.connectors import CONNECTORS
+    from benchmarks.hits.connectors import open_connectors
     from benchmarks.hits.replay import Replay, Setup
 
     requests = given.requests or _AGENT_REQUESTS
@@ -87,21 +112,24 @@ def _measure(given: argparse.Namespace, traffic: Traffic) -> dict[str, Any]:
     runs = []
     for back, pool in itertools.product(given.answers_back, given.pools):
         played = attrs.evolve(traffic, answers_back=back, thinking_tokens=given.thinking_tokens)
-        shares, case = {}, {"answers_back": back, "pool": pool}
-        for name in sorted(given.connectors, key=lambda one: one != _BASELINE):
-            connector = CONNECTORS[name](int(pool * given.gpu_tokens / given.block_tokens))
-            with settled_heap():
-                result = Replay(connector, played, setup).run()
-            runs.append({**case, "connector": name, **attrs.asdict(result)})
-            share = shares[name] = result.computed / max(1, result.prompt)
+        shares: dict[str, float] = {}
+        case = {"answers_back": back, "pool": pool}
+        blocks = int(pool * given.gpu_tokens / given.block_tokens)
+        for name, balancer in _contenders(given):
+            with settled_heap(), open_connectors(name, blocks, given.engines) as connectors:
+                result = Replay(connectors, played, setup, BALANCERS[balancer]()).run()
+            runs.append({**case, "connector": name, "balancer": balancer, **attrs.asdict(result)})
+            share = result.computed / max(1, result.prompt)
+            shares.setdefault(name, share)
             ratio = f"{share / shares[_BASELINE]:.3f}" if shares.get(_BASELINE) else ""
             sizes = (f"{n * given.token_bytes / 1e9:,.0f}" for n in (result.stored, result.loaded))
-            cells = (f"{back:.0%}", f"{pool:g}x", name, f"{share:.2%}", ratio, *sizes)
+            label = f"{name}, {balancer}" if given.engines > 1 else name
+            cells = (f"{back:.0%}", f"{pool:g}x", label, f"{share:.2%}", ratio, *sizes)
             print(_ROW.format(*cells), flush=True)
     return {
         "trace": given.trace.name,
         "vllm": importlib.metadata.version("vllm"),
-        **{name: getattr(given, name) for name in ("agents", "seed", "block_tokens")},
+        **{name: getattr(given, name) for name in ("engines", "agents", "seed", "block_tokens")},
         "thinking_tokens": given.thinking_tokens,
         **attrs.asdict(setup),
         "runs": runs,

@@ -1,15 +1,16 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Replays traffic through a connector on vLLM's real scheduler, without a model.
+"""Replays traffic through connectors on vLLM's real scheduler, without a model.
 
 To save time, one of the engine's blocks stands for one of the trace's larger blocks. Steps take no
 time. After its prompt, a request gets no token, so it keeps its blocks until its duration is over.
 Then it computes its whole answer at once, and ends.
 """
 
+import contextlib
 import heapq
 import itertools
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final
 
 import attrs
@@ -17,6 +18,7 @@ from vllm.v1.outputs import KVConnectorOutput
 from vllm.v1.request import RequestStatus
 
 from benchmarks.control_plane.engine import BLOCK_TOKENS, PlaneEngine, Shape
+from benchmarks.hits.balancers import Balancer, sticky
 from benchmarks.hits.connectors import LAYERS, Counted
 from benchmarks.hits.trace import Traffic, Turn
 from umbp.sim.workers import runner_output
@@ -29,7 +31,7 @@ _RUNNING_MAX: Final = 256
 
 @attrs.frozen
 class Setup:
-    """The engine and the length of a run. A transfer ends ``delay_steps`` after its own step."""
+    """Each engine, and the length of a run. A transfer ends ``delay_steps`` after its own step."""
 
     gpu_tokens: int
     step_tokens: int
@@ -54,12 +56,16 @@ def _tokens(blocks: list[int]) -> list[int]:
     return tokens
 
 
-class Replay:
-    """One run with one connector."""
+class _Engine:
+    """An engine, and what it has computed. ``on_start`` gets the id of each request that starts."""
 
-    def __init__(self, connector: Counted, traffic: Traffic, setup: Setup) -> None:
-        self._connector = connector
-        self._setup = setup
+    def __init__(
+        self, connector: Counted, traffic: Traffic, setup: Setup, on_start: Callable[[str], None]
+    ) -> None:
+        self.connector = connector
+        self.prompt = self.computed = 0
+        self._on_start = on_start
+        self._delay_steps = setup.delay_steps
         self._scale = traffic.block_tokens // BLOCK_TOKENS
         step_tokens = setup.step_tokens // self._scale
         shape = Shape(
@@ -70,64 +76,131 @@ class Replay:
             model_tokens=traffic.tokens_max // self._scale + BLOCK_TOKENS,
         )
         self._engine = PlaneEngine(connector, shape, timed_hooks=())
+        self._unstarted: set[str] = set()
+        self._last_tokens: dict[str, list[int]] = {}
+        self._answers: deque[tuple[list[Any], set[str]]] = deque()
+
+    @property
+    def open_count(self) -> int:
+        """Number of requests that wait or run."""
+        return len(self._last_tokens)
+
+    def add(self, turn: Turn) -> str:
+        """Adds a request, and returns its id."""
+        rest = max(1, turn.tokens // self._scale % BLOCK_TOKENS)
+        answer = _tokens(turn.answer)[rest:]
+        request = self._engine.add_prompt(_tokens(turn.blocks) + [0] * rest, len(answer) + 1)
+        request_id: str = request.request_id
+        self._unstarted.add(request_id)
+        self._last_tokens[request_id] = answer
+        return request_id
+
+    def end(self, request_id: str) -> None:
+        """Computes the answer of a request, and ends it."""
+        scheduler = self._engine.scheduler
+        if answer := self._last_tokens.pop(request_id):
+            scheduler.requests[request_id].append_output_token_ids(answer)
+            self.settle()
+        scheduler.finish_requests(request_id, RequestStatus.FINISHED_STOPPED)
+
+    def settle(self) -> None:
+        """Runs steps until nothing more happens."""
+        # A connector may put a request off for a step without a transfer.
+        while self._step() or (self._unstarted and self._step()):
+            pass
+
+    def close(self) -> None:
+        """Shuts the engine down."""
+        self._engine.close()
+
+    def _step(self) -> bool:
+        """Runs a step. Returns whether it computed anything, or a transfer was under way."""
+        scheduler = self._engine.scheduler
+        output = scheduler.schedule()
+        self._answers.append(self.connector.execute(output.kv_connector_metadata))
+        is_busy = any(answers or received for answers, received in self._answers)
+        is_due = len(self._answers) > self._delay_steps
+        answers, received = self._answers.popleft() if is_due else ([], set())
+        ids = list(output.num_scheduled_tokens)
+        for request_id, count in output.num_scheduled_tokens.items():
+            request = scheduler.requests[request_id]
+            answered = max(0, request.num_computed_tokens - request.num_prompt_tokens)
+            self.computed += max(0, count - answered)
+            if request_id in self._unstarted:
+                self._unstarted.remove(request_id)
+                self.prompt += request.num_prompt_tokens
+                self._on_start(request_id)
+        result = KVConnectorOutput(
+            kv_connector_worker_meta=answers[0] if answers else None,
+            finished_recving=received or None,
+        )
+        scheduler.update_from_output(output, runner_output(ids, [[] for _ in ids], result))
+        return is_busy or bool(ids)
+
+
+class Replay:
+    """One run, with an engine for each connector."""
+
+    def __init__(
+        self,
+        connectors: Sequence[Counted],
+        traffic: Traffic,
+        setup: Setup,
+        balancer: Balancer = sticky,
+    ) -> None:
+        self._connectors = connectors
+        self._traffic = traffic
+        self._setup = setup
+        self._balancer = balancer
+        self._engines: list[_Engine] = []
         self._now_s = 0.0
         # A turn arrives, or the request with this id ends.
         self._events: list[tuple[float, int, Turn | str, Iterator[Turn]]] = []
         self._order = itertools.count()
-        self._unstarted: dict[str, tuple[Turn, Iterator[Turn]]] = {}
-        self._last_tokens: dict[str, list[int]] = {}
-        self._answers: deque[tuple[list[Any], set[str]]] = deque()
-        self._started = self._prompt = self._computed = 0
+        self._open: dict[str, tuple[_Engine, Turn, Iterator[Turn]]] = {}
+        self._started = 0
         for client in traffic.clients():
             self._expect(client)
 
     def run(self) -> Result:
-        """Replays the traffic, and closes the engine."""
-        connector, scale = self._connector, self._scale
-        try:
+        """Starts the engines, replays the traffic, and closes them."""
+        engines = self._engines
+        with contextlib.ExitStack() as stack:
+            for connector in self._connectors:
+                engines.append(_Engine(connector, self._traffic, self._setup, self._start))
+                stack.callback(engines[-1].close)
             self._play(int(WARM_UP * self._setup.requests))
-            self._prompt = self._computed = connector.stored = connector.loaded = 0
+            for one in engines:
+                one.prompt = one.computed = one.connector.stored = one.connector.loaded = 0
             self._play(self._setup.requests)
-        finally:
-            self._engine.close()
-        block = BLOCK_TOKENS * scale
+        block = self._traffic.block_tokens
+        scale = block // BLOCK_TOKENS
         return Result(
-            self._prompt * scale,
-            self._computed * scale,
-            connector.stored * block,
-            connector.loaded * block,
+            sum(one.prompt for one in engines) * scale,
+            sum(one.computed for one in engines) * scale,
+            sum(one.connector.stored for one in engines) * block,
+            sum(one.connector.loaded for one in engines) * block,
         )
 
     def _play(self, request_count: int) -> None:
         while self._started < request_count:
             if not self._events:
-                raise RuntimeError(f"{len(self._unstarted)} requests never start")
+                raise RuntimeError(f"{len(self._open)} requests never start")
             self._now_s, _, event, client = heapq.heappop(self._events)
             if isinstance(event, Turn):
-                self._add(event, client)
+                counts = [one.open_count for one in self._engines]
+                engine = self._engines[self._balancer(event, counts)]
+                self._open[engine.add(event)] = engine, event, client
             else:
-                self._end(event)
+                engine, _, _ = self._open.pop(event)
+                engine.end(event)
                 self._expect(client)
-            self._settle()
+            engine.settle()
 
-    def _add(self, turn: Turn, client: Iterator[Turn]) -> None:
-        rest = max(1, turn.tokens // self._scale % BLOCK_TOKENS)
-        answer = _tokens(turn.answer)[rest:]
-        request = self._engine.add_prompt(_tokens(turn.blocks) + [0] * rest, len(answer) + 1)
-        self._unstarted[request.request_id] = turn, client
-        self._last_tokens[request.request_id] = answer
-
-    def _end(self, request_id: str) -> None:
-        scheduler = self._engine.scheduler
-        if answer := self._last_tokens.pop(request_id):
-            scheduler.requests[request_id].append_output_token_ids(answer)
-            self._settle()
-        scheduler.finish_requests(request_id, RequestStatus.FINISHED_STOPPED)
-
-    def _settle(self) -> None:
-        # A connector may put a request off for a step without a transfer.
-        while self._step() or (self._unstarted and self._step()):
-            pass
+    def _start(self, request_id: str) -> None:
+        _, turn, client = self._open[request_id]
+        self._started += 1
+        self._after(turn.duration_s, request_id, client)
 
     def _expect(self, client: Iterator[Turn]) -> None:
         if (turn := next(client, None)) is not None:
@@ -135,28 +208,3 @@ class Replay:
 
     def _after(self, seconds: float, event: Turn | str, client: Iterator[Turn]) -> None:
         heapq.heappush(self._events, (self._now_s + seconds, next(self._order), event, client))
-
-    def _step(self) -> bool:
-        """Runs a step. Returns whether it computed anything, or a transfer was under way."""
-        scheduler = self._engine.scheduler
-        output = scheduler.schedule()
-        self._answers.append(self._connector.execute(output.kv_connector_metadata))
-        is_busy = any(answers or received for answers, received in self._answers)
-        is_due = len(self._answers) > self._setup.delay_steps
-        answers, received = self._answers.popleft() if is_due else ([], set())
-        ids = list(output.num_scheduled_tokens)
-        for request_id, count in output.num_scheduled_tokens.items():
-            request = scheduler.requests[request_id]
-            answered = max(0, request.num_computed_tokens - request.num_prompt_tokens)
-            self._computed += max(0, count - answered)
-            if request_id in self._unstarted:
-                turn, client = self._unstarted.pop(request_id)
-                self._started += 1
-                self._prompt += request.num_prompt_tokens
-                self._after(turn.duration_s, request_id, client)
-        result = KVConnectorOutput(
-            kv_connector_worker_meta=answers[0] if answers else None,
-            finished_recving=received or None,
-        )
-        scheduler.update_from_output(output, runner_output(ids, [[] for _ in ids], result))
-        return is_busy or bool(ids)

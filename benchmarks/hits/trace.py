@@ -36,7 +36,10 @@ class Row:
 
 @attrs.frozen
 class Turn:
-    """A request, with an id for each block. It comes ``pause_s`` after the last answer."""
+    """A request, with an id for each block. It comes ``pause_s`` after the last answer.
+
+    A router keeps the turns of one ``conversation`` on one engine.
+    """
 
     pause_s: float
     duration_s: float
@@ -44,6 +47,7 @@ class Turn:
     blocks: list[int]
     answer: list[int] = attrs.field(factory=list)
     keeps_answer: bool = True
+    conversation: int = 0
 
 
 def read_streams(path: Path) -> list[list[Row]]:
@@ -102,20 +106,23 @@ class Traffic:
         ids = itertools.count(1)
         if len(self.streams) == 1:
             return [iter([turn]) for turn in self._turns(self.streams[0], ids)]
-        seeds = range(self.seed * 1000, self.seed * 1000 + self.agents)
-        return [self._agent(random.Random(seed), ids) for seed in seeds]
+        return [self._agent(number, ids) for number in range(self.agents)]
 
-    def _agent(self, rng: random.Random, ids: Iterator[int]) -> Iterator[Turn]:
+    def _agent(self, number: int, ids: Iterator[int]) -> Iterator[Turn]:
         """Joins one conversation in the middle, then plays whole conversations without end."""
+        rng = random.Random(self.seed * 1000 + number)
         rows = rng.choice(self.streams)
         first = int(len(rows) * rng.uniform(0.25, 0.75))
         while True:
             for turn in itertools.islice(self._turns(rows, ids), first, None):
-                yield attrs.evolve(turn, pause_s=min(turn.pause_s, PAUSE_S_MAX))
+                # An agent stays on its engine, so that all engines have equally many.
+                pause_s = min(turn.pause_s, PAUSE_S_MAX)
+                yield attrs.evolve(turn, pause_s=pause_s, conversation=number)
             rows, first = rng.choice(self.streams), 0
 
     def _turns(self, rows: Sequence[Row], ids: Iterator[int]) -> Iterator[Turn]:
         turns: list[Turn] = []
+        conversations = itertools.count()
         size, rng = self.block_tokens, random.Random(f"{self.seed} {rows[0]}")
         for row in rows:
             before = turns[-row.back] if row.back else None
@@ -130,6 +137,11 @@ class Traffic:
             end = row.tokens + row.answer_tokens + (0 if keeps else self.thinking_tokens)
             count = max(0, min(end, self.tokens_max) // size - len(blocks))
             answer = list(itertools.islice(ids, count))
-            turns.append(Turn(row.time_s, row.duration_s, row.tokens, blocks, answer, keeps))
+            # A common system prompt alone does not make a next turn.
+            follows = before is not None and 2 * row.shared > min(before.tokens, row.tokens)
+            number = before.conversation if before and follows else next(conversations)
+            turns.append(
+                Turn(row.time_s, row.duration_s, row.tokens, blocks, answer, keeps, number)
+            )
             if row.tokens <= self.tokens_max:
                 yield turns[-1]

@@ -2,9 +2,11 @@
 """The benchmark of hits, on a trace whose right answers are known."""
 
 import json
+import random
 
 import pytest
 
+from benchmarks.hits.balancers import Blind
 from benchmarks.hits.main import main
 
 HEADER = "stream,time_s,duration_s,input,output,back,shared\n"
@@ -48,6 +50,31 @@ def test_answers_take_room_and_may_come_back(tmp_path):
     assert set(computed.values()) == {97}
     # The answers of the first turn after the warm-up are stored until eight were dropped.
     assert runs[0, "umbp"]["stored"] - runs[0, "offloading"]["stored"] <= 8 * 96
+
+
+@pytest.mark.shared
+def test_a_shared_pool_behind_a_balancer_hits_like_private_pools_behind_a_router(tmp_path):
+    """Twelve chats take five turns of 64 new tokens. The pools hold them only once."""
+    trace, results = tmp_path / "trace.csv", tmp_path / "results.json"
+    order = [chat for turn in range(5) for chat in random.Random(turn).sample(range(12), 12)]
+    rows = []
+    for at, chat in enumerate(order):
+        back = order[:at][::-1].index(chat) + 1 if at >= 12 else 0
+        tokens = 1025 + at // 12 * 64
+        rows.append(f"0,{at},0.5,{tokens},1,{back},{tokens - 65 if back else 0}\n")
+    trace.write_text(HEADER + "".join(rows))
+    options = "--engines 3 --gpu-tokens 2688 --block-tokens 16 --step-tokens 512 --pools 2"
+    assert main([str(trace), "--json", str(results), *options.split()]) == 0
+    runs = json.loads(results.read_text())["runs"]
+    computed = {(run["connector"], run["balancer"]): run["computed"] for run in runs}
+    assert computed.pop(("umbp", "blind")) > 4 * 48 * 65
+    assert computed == {("offloading", "sticky"): 48 * 65, ("umbp-shared", "blind"): 48 * 65}
+
+
+def test_the_balancer_takes_the_engine_with_the_fewest_requests_and_else_each_in_turn():
+    choose = Blind()
+    assert [choose(None, [1, 1, 1]) for _ in range(4)] == [0, 1, 2, 0]
+    assert [choose(None, [2, 3, 1]) for _ in range(3)] == [2, 2, 2]
 
 
 @pytest.mark.parametrize(
