@@ -10,10 +10,14 @@ import pytest
 from request_logs import conversations, log_of
 
 from benchmarks.hits import replay
-from benchmarks.hits.connectors import CONNECTORS
+from benchmarks.hits.connectors import CONNECTORS, open_connectors
 from benchmarks.hits.trace import Turn
 from umbp import sizing
+from umbp.connector.kv.pool_sizes import PoolSizes
+from umbp.sizing import routing
 from umbp.sizing.curve import HitCurve
+from umbp.sizing.forecast import SHARED, Deployment, Forecast
+from umbp.sizing.log import quiet
 
 pytestmark = [pytest.mark.shared, pytest.mark.usefixtures("quiet_simulation")]
 
@@ -53,7 +57,7 @@ def test_the_computed_share_is_within_two_points(monkeypatch, pool_blocks, make_
         block_tokens=BLOCK, tokens_max=70 * BLOCK, clients=lambda: [iter(turns)]
     )
     setup = replay.Setup(GPU_TOKENS, 8192, len(turns))
-    real = replay.Replay(CONNECTORS["umbp"](pool_blocks), traffic, setup).run()
+    real = replay.Replay([CONNECTORS["umbp"](pool_blocks)], traffic, setup).run()
 
     log = log_of([turn.blocks for turn in turns], BLOCK)
     answers = (turn.answer for turn in turns)
@@ -63,3 +67,23 @@ def test_the_computed_share_is_within_two_points(monkeypatch, pool_blocks, make_
     assert real.loaded > real.prompt / 10
     assert HitCurve(log, hits, GPU_TOKENS).restored_tokens(pool_blocks) == expected
     assert sizing.restored_tokens(log, hits, pool_blocks, 1, gpu_tokens=GPU_TOKENS) == expected
+
+
+def test_it_predicts_a_shared_pool_behind_a_balancer_within_two_points(monkeypatch):
+    monkeypatch.setattr(replay, "WARM_UP", 0)
+    prompts, engines, gpu_tokens, pool_blocks = conversations(1, 300), 3, 150 * BLOCK, 200
+    turns = [Turn(1, 1, len(ids) * BLOCK + 1, ids) for ids in prompts]
+    traffic = types.SimpleNamespace(
+        block_tokens=BLOCK, tokens_max=70 * BLOCK, clients=lambda: [iter(turns)]
+    )
+    chosen = iter(routing.spread(len(turns), engines, 0))
+    setup = replay.Setup(gpu_tokens, 32 * BLOCK, len(turns))
+    with open_connectors("umbp-shared", pool_blocks, engines) as connectors:
+        real = replay.Replay(connectors, traffic, setup, lambda *_: next(chosen)).run()
+
+    deployment = Deployment(kv=PoolSizes(1), gpu_tokens=gpu_tokens, engines=engines, sharing=SHARED)
+    forecast = Forecast(log_of(prompts, BLOCK), deployment, quiet, exact=False)
+    found = forecast.hits(engines * pool_blocks * BLOCK).found
+    assert real.loaded > real.prompt / 10
+    assert forecast.hits(None).found > found + real.prompt / 20
+    assert found == pytest.approx(real.prompt - real.computed, abs=real.prompt / 50)

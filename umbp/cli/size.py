@@ -134,7 +134,7 @@ def size(
     """
     from umbp import sizing
     from umbp.cli.size_disk import READ_FLAG
-    from umbp.cli.size_plan import count_engines, read_deployment
+    from umbp.cli.size_plan import count_engines, pool_option, read_deployment, warn_of_hosts
     from umbp.cli.size_report import SizeQuestion, SizeReport
     from umbp.doctor.config_file import read_config_file
     from umbp.doctor.paying_rate import paying_rate
@@ -163,8 +163,9 @@ def size(
         read_rate = int(number_flag(READ_FLAG, disk_read_bytes_per_second, _parse_rate))
     sizes = _parse_sizes("--pool", pool)
     disks = [] if disk in (_AUTO, "none") else list(filter(None, _parse_sizes("--disk", disk)))
-    disk_bytes = 0 if disk else plan.option("disk_capacity_bytes") or 0
-    if (disks or disk == _AUTO) and not plan.option("disk_write_bytes_per_s"):
+    disk_bytes = 0 if disk else pool_option(plan, "disk_capacity_bytes")
+    write_rate = pool_option(plan, "disk_write_bytes_per_s")
+    if (disks or disk == _AUTO) and not write_rate:
         raise ConfigError(f"--disk {disk}: backend {plan.backend_name} has no disk; omit the flag")
     has_disk = bool(disks or disk_bytes) or disk == _AUTO
     kv, warnings = _kv_sizes(plan, bytes_per_token, bytes_per_state)
@@ -193,10 +194,11 @@ def size(
         )
     log.notes.warnings.extend(plan.file.misspelt_flags() + warnings)
     count = count_engines(plan, log, replicas)
+    warn_of_hosts(plan, log, count.engines)
     pays = paying_rate(plan, kv)
     speed = DiskLimits(
         token_bytes=pays.token_bytes,
-        write_bytes_per_s=plan.option("disk_write_bytes_per_s"),
+        write_bytes_per_s=write_rate,
         read_bytes_per_s=read_rate,
         least_bytes_per_s=0 if plan.restores_slow_disk else pays.bytes_per_s,
     )
@@ -206,7 +208,7 @@ def size(
         disks=disks,
         has_disk=has_disk,
         disk_bytes=disk_bytes,
-        write_bytes_per_s=plan.option("disk_write_bytes_per_s"),
+        write_bytes_per_s=write_rate,
         tokens_per_s=plan.prefill_tokens_per_s,
         pays=pays,
         engines_from=count.source,

@@ -7,6 +7,7 @@ import attrs
 
 from umbp.backends.host.options import PoolOptions
 from umbp.backends.memory import MemoryOptions
+from umbp.backends.sharing.options import SharedOptions
 from umbp.connector.kv.pool_sizes import PoolSizes
 from umbp.doctor.plan import EnginePlan
 from umbp.sizing.fleet import Eviction
@@ -95,6 +96,23 @@ def _server_engines(plan: EnginePlan) -> int:
     return file.count("data-parallel-size")
 
 
+def pool_option(plan: EnginePlan, name: str) -> int:
+    """Returns a size or a rate, or 0. An engine that only joins a server has the server's."""
+    options = plan.works.backend_options
+    server = options.server_settings() if isinstance(options, SharedOptions) else None
+    return getattr(server or options, name, None) or 0
+
+
+def warn_of_hosts(plan: EnginePlan, log: Log, engines: int) -> None:
+    """Warns if a shared pool is unlikely to reach all engines that the result counts for it."""
+    if plan.is_shared and engines > plan.local_engines > 1:
+        log.notes.warn(
+            f"counted one pool for all {engines:,} engines, but backend {plan.backend_name} has "
+            "one for each host; with several hosts, give the requests of one, and --replicas "
+            f"{plan.local_engines}"
+        )
+
+
 def read_deployment(
     plan: EnginePlan, kv: PoolSizes, gpu_tokens: int, count: EngineCount
 ) -> Deployment:
@@ -103,6 +121,8 @@ def read_deployment(
     if isinstance(options, PoolOptions):
         is_set = pool_bytes or options.total_capacity_bytes or plan.option("disk_path")
         pool_bytes = options.share_bytes(plan.rank_count) * plan.rank_count if is_set else 0
+    elif isinstance(options, SharedOptions) and (options.address or options.disk_path):
+        pool_bytes = pool_option(plan, "capacity_bytes")
     sharing = SHARED if plan.is_shared else ""
     if plan.backend_name == DISTRIBUTED:
         # Without RDMA, each engine restores only its own KV.

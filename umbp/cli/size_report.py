@@ -26,7 +26,7 @@ _BAR_COLUMNS: Final = 25
 _TITLES: Final = {
     STICKY: "stay (router)",
     SPREAD: "spread",
-    SHARED: "standalone",
+    SHARED: "shared",
     DISTRIBUTED: "distributed",
     LOGGED: "as logged",
 }
@@ -138,8 +138,9 @@ class SizeReport:
                 )
                 break
         if small := max(filter(self._starves_disk, filter(None, sizes)), default=0):
+            each = " once for each engine" * (self._is_shared and bool(self._routings))
             yield (
-                f"a pool of {format_size(small)} cannot hold the longest request, "
+                f"a pool of {format_size(small)} cannot hold the longest request{each}, "
                 f"{format_size(forecast.longest_bytes, round_up=True)}, until it is on disk, so it "
                 "may restore less than shown; enlarge the pool"
             )
@@ -178,10 +179,14 @@ class SizeReport:
             yield from self._routing_advice(size if self._question.pools else own or size)
 
     @property
+    def _is_shared(self) -> bool:
+        return self._deployment.sharing == SHARED
+
+    @property
     def _each(self) -> str:
         if not self._routings:
             return ""
-        return " for all engines" if self._deployment.sharing == SHARED else " for each engine"
+        return " for all engines" if self._is_shared else " for each engine"
 
     def _pool_advice(self) -> str:
         enough = self._enough
@@ -221,11 +226,17 @@ class SizeReport:
             return gain > _WORTH_A_CHANGE * (self._prompt_tokens - found[other])
 
         router = "a router that keeps each conversation on its engine"
-        if beats(SHARED, STICKY):
+        disk = self._forecast.disk_bytes
+        shared = "backend shared on one host"
+        if disk and not self._is_shared:
+            shared += f" (with a disk of {format_size(self._forecast.total_bytes(disk))})"
+        if self._is_shared and not beats(STICKY, SHARED):
+            yield "Keep the shared pool: its engines need no router."
+        elif beats(SHARED, STICKY):
             across = "backend distributed" if beats(DISTRIBUTED, STICKY) else router
-            yield f"Share one pool: use backend standalone on one host, or {across} across hosts."
+            yield f"Share one pool: use {shared}, or {across} across hosts."
         elif not beats(STICKY, SPREAD):
-            yield "At this size, a router or backend standalone or distributed would gain little."
+            yield "At this size, a router or backend shared or distributed would gain little."
         else:
             is_done = self._forecast.is_routed or (
                 moved is not None and not beats(STICKY, self._forecast.routing)
@@ -233,9 +244,9 @@ class SizeReport:
             yield "Keep your routing." if is_done else f"Use {router}."
             if beats(SHARED, SPREAD):
                 across = ", or distributed across hosts" * beats(DISTRIBUTED, SPREAD)
-                yield f"Without a router, use backend standalone on one host{across}."
+                yield f"Without a router, use {shared}{across}."
             else:
-                yield "At this size, backends standalone and distributed cannot replace it."
+                yield "At this size, backends shared and distributed cannot replace it."
             if self._question.is_data_parallel:
                 yield (
                     "vLLM spreads requests over its data-parallel engines, unless the router sets "
@@ -301,7 +312,8 @@ class SizeReport:
                 f"{_ROUTED[forecast.routing]}; sizes are{self._each}"
             )
         if forecast.disk_bytes:
-            print(f"a disk of {format_size(forecast.disk_bytes)} behind each pool")
+            which = "the" if self._is_shared else "each"
+            print(f"a disk of {format_size(forecast.disk_bytes)} behind {which} pool")
         print()
         sizes = sorted({0, self._deployment.pool_bytes, *filter(None, self._pools)})
         pools = {size: forecast.hits(size) for size in (*sizes, None)}
@@ -310,8 +322,8 @@ class SizeReport:
             print()
             self._print_sizes(console, "disk", self._disks, has_disk=False)
         if self._routings:
-            lacks = " The shared backends have no disk." * (forecast.disk_bytes > 0)
-            print(f"\nPrompt tokens on the GPU or restored, with equal host memory.{lacks}\n")
+            disks = " and disks. Backend distributed has no disk" * (forecast.disk_bytes > 0)
+            print(f"\nPrompt tokens on the GPU or restored, with equal host memory{disks}.\n")
             cells = [
                 [_name(size), *(self._share(one[size].found) for one in self._routings.values())]
                 for size in self._routings[STICKY]

@@ -6,7 +6,7 @@ import attrs
 
 @attrs.frozen(kw_only=True)
 class DiskLimits:
-    """The disk of one engine. A rate of None sets no limit.
+    """The disk behind one pool. A rate of None sets no limit.
 
     Attributes:
         token_bytes: What a restore reads for each token.

@@ -41,7 +41,8 @@ class Deployment:
         follows_log: Whether each request goes to the replica that the log names.
         lives: The log's replicas, if they start or stop. ``engines`` is then the usual number.
         pool_bytes: The size that the configuration sets, or 0.
-        sharing: Empty, ``DISTRIBUTED``, or ``SHARED``, which makes a size that of the one pool.
+        sharing: Empty, ``DISTRIBUTED``, or ``SHARED``, which makes a size that of the one pool,
+            and a disk that of all engines.
         eviction: That of an engine's own pool, if it has no disk.
     """
 
@@ -82,7 +83,7 @@ class Forecast:
 
     Attributes:
         exact: Whether pools are replayed for each size, where a curve is only an estimate.
-        disk_bytes: The disk of each engine that ``hits`` counts, or 0.
+        disk_bytes: The disk behind each pool that ``hits`` counts, or 0.
         routing: The one of the deployment. ``hits`` uses it by default.
         routings: All that are worth comparing. None for one engine.
         moved_share: The log's share of later turns that change their engine, if it names engines.
@@ -142,16 +143,19 @@ class Forecast:
     def hits(self, size: int | None, name: str = "", *, disk_bytes: int | None = None) -> Hits:
         """Returns the hits with pools of this size, under the routing of this name."""
         disk_bytes = self.disk_bytes if disk_bytes is None else disk_bytes
-        if self._sharing(name):
-            disk_bytes = 0  # No shared backend has one.
+        if self._sharing(name) == DISTRIBUTED:
+            disk_bytes = 0  # That backend has none.
         pools = self._pools_of(name, has_disk=disk_bytes > 0)
         if not size:
             return Hits(pools.gpu_tokens, pools.unlimited_tokens if size is None else 0)
         # Both tiers get each block, and evict by age. So the larger holds all of the other.
-        in_memory = pools.restored(int(size * self._scale(name)))
-        on_disk = max(pools.restored(int(disk_bytes * _DISK_FILL)) - in_memory, 0)
+        scale = self._scale(name)
+        in_memory = pools.restored(int(size * scale))
+        on_disk = max(pools.restored(int(disk_bytes * scale * _DISK_FILL)) - in_memory, 0)
+        # One disk for all engines has the size and the rates of their own disks together.
+        share, written = self._busiest_share(pools) / scale, int(self._written_bytes(pools) / scale)
         read = on_disk and self.deployment.disk_limits.delivered(
-            on_disk, self._busiest_share(pools), self._written_bytes(pools), self.log.span_s
+            on_disk, share, written, self.log.span_s
         )
         return Hits(pools.gpu_tokens, in_memory + read, read, on_disk - read)
 
@@ -184,15 +188,18 @@ class Forecast:
 
     @property
     def longest_bytes(self) -> int:
-        """What the longest request takes in the pool, where it must stay until it is on disk."""
+        """What the longest request takes in the pool, where it must stay until it is on disk.
+
+        A shared pool needs this room for each engine.
+        """
         kv, tokens = self.deployment.kv, max(request.kv_tokens for request in self.log.requests)
-        return tokens * kv.token_bytes + kv.state_bytes
+        return (tokens * kv.token_bytes + kv.state_bytes) * self._engines_per_size
 
     def pool_sizes(self, name: str = "") -> list[int]:
         """Returns sizes to compare. The last one is large enough without the help of a disk."""
         pools = self._pools_of(name, has_disk=self.disk_bytes > 0)
         steps = pools.steps(self._scale(name))
-        if not steps or not self.disk_bytes or self._sharing(name):
+        if not steps or not self.disk_bytes or name:
             return steps[-_ROWS:]
         # Below the disk's size, all pools restore the same. So the list begins with the least.
         least = min(self.longest_bytes, steps[-1])

@@ -3,11 +3,14 @@
 
 import json
 import random
+import tempfile
 
 import pytest
 import yaml
 from request_logs import table
 
+from umbp.backends.sharing.address import parse_address
+from umbp.backends.sharing.settings import PoolSettings
 from umbp.cli.main import EXIT_USAGE, main
 
 MIB = 1 << 20
@@ -180,7 +183,7 @@ def test_it_advises_for_one_engine_and_names_the_choice(size):
     assert four["pools"] == four["routings"]["sticky"] == size("--replicas 4", None, LRU)["pools"]
     sticky, spread, shared = (found(four, name)[-1] for name in ("sticky", "spread", "shared"))
     assert sticky == shared > 2 * spread
-    for words in ("for each engine", "Use a router", "standalone", "distributed", "X-data-paral"):
+    for words in ("for each engine", "Use a router", "backend shared", "distributed", "X-data"):
         assert words in four["advice"]
 
 
@@ -225,6 +228,73 @@ def test_a_shared_backend_is_sized_as_it_is_configured(size):
     assert restored(standalone) == own["shared"][1]["restored_tokens"]
     assert restored(distributed) == own["distributed"][1]["restored_tokens"] < restored(standalone)
     assert standalone["routings"]["sticky"][1] | {"pool_bytes": 3 * MIB} == own["sticky"][1]
+
+
+def test_backend_shared_is_sized_like_standalone(size):
+    serve, options = {"data-parallel-size": 4}, {"backend": "shared", "capacity_bytes": "12MiB"}
+    shared = size("", None, options, serve)
+    standalone = size("", None, options | {"backend": "standalone", "auto_start": True}, serve)
+    assert shared == standalone
+    assert (shared["routing"], shared["configured"]["pool_bytes"]) == ("shared", 12 * MIB)
+    assert "for all engines" in shared["advice"]
+    large = size("", None, options | {"capacity_bytes": "1GiB"}, serve)
+    assert large["advice"].endswith("Keep the shared pool: its engines need no router.")
+    assert size("", None, {"backend": "shared"}, serve)["configured"] is None
+
+
+def shared_disk(**options):
+    sizes = {"capacity_bytes": "8MiB", "disk_capacity_bytes": "16MiB"}
+    return {"backend": "shared", "disk_path": "kv"} | sizes | options
+
+
+@pytest.mark.parametrize(("write_kib", "read_kib"), [(1024, 1024), (10, 1024), (1024, 16)])
+def test_a_shared_disk_has_the_size_and_the_rates_of_the_engines_disks(size, write_kib, read_kib):
+    def sized(options, engines):
+        rate = {"disk_write_bytes_per_s": engines * write_kib << 10}
+        flags = "--prefill-tokens-per-second 1 --disk-read-bytes-per-second "
+        return size(f"{flags}{engines * read_kib}KiB", chats(pod=moves), options | rate)
+
+    def hits(result, routing, pool_bytes):
+        (row,) = (one for one in result["routings"][routing] if one["pool_bytes"] == pool_bytes)
+        return row["restored_tokens"], row["disk_tokens"], row["disk_skipped_tokens"]
+
+    own = sized(DISK | {"total_capacity_bytes": "2MiB", "disk_capacity_bytes": "4MiB"}, 1)
+    shared = sized(shared_disk(), 4)
+    for routing in ("sticky", "spread", "shared"):
+        assert hits(own, routing, 2 * MIB) == pytest.approx(hits(shared, routing, 8 * MIB), abs=2)
+    restored_tokens, from_disk, skipped = hits(shared, "shared", 8 * MIB)
+    assert shared["configured"]["disk_tokens"] == from_disk > 0
+    assert bool(skipped) == (min(write_kib, read_kib) < 1024)
+    in_memory = size(f"--pool {int(16 * MIB * 0.99)}", chats(pod=moves), {"backend": "shared"})
+    assert restored_tokens + skipped == restored(in_memory)
+    assert hits(own, "distributed", 2 * MIB)[1] == 0
+
+
+def test_with_disks_it_advises_backend_shared_and_the_size_of_its_disk(size):
+    advice = size(options=DISK, serve={"data-parallel-size": 4})["advice"]
+    assert "Without a router, use backend shared on one host (with a disk of 4 GiB)" in advice
+
+
+def test_a_shared_pool_before_a_disk_needs_room_for_a_request_of_each_engine(size):
+    options = shared_disk(capacity_bytes="2MiB", disk_capacity_bytes="1GiB")
+    result = size("--replicas 4", options=options)
+    assert result["recommended_pool_bytes"] == 6 * MIB
+    assert "cannot hold the longest request once for each engine" in result["warnings"][0]
+
+
+def test_an_engine_that_only_joins_a_server_is_sized_by_that_server(size, tmp_path):
+    with tempfile.TemporaryDirectory() as folder:
+        joins = {"backend": "shared", "address": f"unix://{folder}/pool.sock"}
+        assert size("--replicas 4 --disk auto", options=joins)["configured"] is None
+        own = shared_disk(disk_path=str(tmp_path))
+        sizes = {"capacity_bytes": 8 * MIB, "disk_capacity_bytes": 16 * MIB}
+        PoolSettings(disk_path=str(tmp_path), **sizes).write(parse_address(joins["address"]))
+        assert size("--replicas 4", options=joins) == size("--replicas 4", options=own)
+
+
+def test_it_warns_that_a_shared_pool_ends_at_its_host(size):
+    result = size("--pool 8MiB", chats(pod=stays), {"backend": "shared"}, {"data-parallel-size": 2})
+    assert "one pool for all 8 engines, but backend shared has one for" in result["warnings"][-1]
 
 
 def test_engines_that_need_no_pool_with_a_router_still_compare_routings(size):
