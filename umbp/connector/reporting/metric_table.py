@@ -255,7 +255,7 @@ METRICS: Final = (
     _counter(
         "loaded_objects_total",
         {"objects_from_host": "host", "objects_from_disk": "disk"},
-        "Objects that loads of all ranks took from host memory or disk. Only with `disk_path`.",
+        "Objects that loads of all ranks took from host memory or disk. Only with a disk.",
         labels="source",
     ),
     _counter(
