@@ -157,7 +157,7 @@ def test_a_place_in_one_server_is_never_used_with_the_memory_of_the_next(host):
     host.serve()
     until(lambda: rank.has_server)
     with pytest.raises(BackendUnavailable, match="has restarted"):
-        rank.pool._open_session(host.address, place)
+        rank.pool._open_session(host.address, place).end(PATIENCE_S)
 
 
 def test_a_hung_server_costs_one_wait_and_keeps_its_objects(host, caplog):
