@@ -113,6 +113,8 @@ class PoolServer:
         self._claim = _claim(address)
         with contextlib.ExitStack() as on_error:
             on_error.callback(self._claim.release)
+            if outlives_engines:  # An engine tries again by itself, but systemd would not.
+                settings.wait_for_memory(address)
             warnings = settings.check_host()
             folder = open_folder(settings.disk_path) if settings.disk_path else None
             self._pools = ServedPools(address, settings, folder)

@@ -2,7 +2,9 @@
 """The settings of a server, and whether this host can run it."""
 
 import contextlib
+import logging
 import shlex
+import time
 from typing import Final
 
 import attrs
@@ -18,7 +20,11 @@ from umbp.errors import ConfigError
 from umbp.options import format_size
 from umbp.private_files import replace_file
 
+logger = logging.getLogger(__name__)
+
 _CAPACITY_BYTES_MIN: Final = 64 << 10
+_RELEASE_S: Final = 120.0
+_LOOK_S: Final = 0.2
 
 
 @attrs.frozen(kw_only=True)
@@ -72,6 +78,20 @@ class PoolSettings:
         if danger := danger_of_disk(0 if may_run else self.capacity_bytes, growth, memory):
             warnings.append("; ".join(danger))
         return warnings
+
+    def wait_for_memory(self, address: Address) -> None:
+        """Gives engines the time to release the memory of the last server at this address."""
+        give_up_s, has_said = time.monotonic() + _RELEASE_S, False
+        while (
+            address.beside("json").exists()
+            and (memory := limits.memory_limits())
+            and memory.available_bytes < self.capacity_bytes <= memory.total_bytes
+            and time.monotonic() < give_up_s
+        ):
+            if not has_said:
+                has_said = True
+                logger.info("waiting up to %g s for the last server's memory", _RELEASE_S)
+            time.sleep(_LOOK_S)
 
     def write(self, address: Address) -> None:
         replace_file(address.beside("json"), msgspec.json.encode(self).decode())

@@ -15,6 +15,7 @@ from umbp.backends.base import HostSite
 from umbp.backends.host import limits
 from umbp.backends.shared import SharedPoolBackend
 from umbp.backends.sharing.options import SharedOptions
+from umbp.backends.sharing.server import PoolServer
 from umbp.errors import ConfigError
 from umbp.options import parse_options
 
@@ -114,3 +115,17 @@ def test_a_second_server_leaves_the_first_alone(host, capsys):
     flags = [f"--address={host.address}", "--capacity-bytes=2MiB"]
     assert f"process {server.pid} has" in usage_error(capsys, "serve", "shared", *flags)
     assert host.options(None).find_server().capacity_bytes == 64 * BLOCK
+
+
+def test_only_a_server_that_follows_another_waits_for_memory(host, monkeypatch):
+    settings = host.options().own_settings()
+
+    def start(*available):
+        limit = (limits.MemoryLimits(100 * BLOCK, blocks * BLOCK) for blocks in available)
+        monkeypatch.setattr(limits, "memory_limits", lambda: next(limit))
+        PoolServer(host.address, settings, outlives_engines=True).close()
+
+    with pytest.raises(ConfigError, match="64 KiB are available"):
+        start(4)
+    start(64)
+    start(4, 40, 64, 64)
