@@ -106,6 +106,14 @@ def test_a_port_is_open_at_one_address_until_its_server_closes(ranks):
     socket.create_server(("127.0.0.2", number)).close()
 
 
+def test_no_connection_waits_to_deliver_after_a_close(ranks):
+    """A connection copies the option when it is made. With the default, a close could hang."""
+    with asking(ranks[0].path, open_port(ranks[1])) as client:
+        ends = [ranks[0].server._socket, ranks[1].server._guard.router]
+        ends += [rank.socket for rank in client._ranks]
+        assert [end.linger for end in ends] == [0] * 4
+
+
 @pytest.mark.parametrize("address", ["0.0.0.0", "::", "192.0.2.1"])
 def test_a_port_needs_one_address_of_this_host(ranks, address):
     with pytest.raises(ConfigError, match=f"at {address}: .*; set VLLM_HOST_IP"):
