@@ -8,6 +8,7 @@ experts, which vLLM and umbp treat as a mixture.
 import asyncio
 import os
 
+import engine_worker
 import model_changes as changes
 from engine import _ARGUMENTS, EngineSettings, _fork_on_a_cpu, full_blocks, prompt
 from random_model import make_model
@@ -24,6 +25,9 @@ class Extension:
     def tell_rank(self):
         return self.rank
 
+    def count_objects(self):
+        return engine_worker.worker_pool().stats().object_count or 0
+
 
 def skip_idle_attention():
     """On some CPUs, vLLM's attention kernel dies in the dummy batch of an idle rank."""
@@ -35,7 +39,8 @@ def skip_idle_attention():
     CPUWorker.execute_dummy_batch = run
 
 
-async def answers(model, transfer, call):
+async def answers(model, transfer, call, objects):
+    """Each rank answers once. After an answer, the pool must reach this many objects."""
     from vllm import SamplingParams
     from vllm.config import KVTransferConfig
     from vllm.engine.arg_utils import AsyncEngineArgs
@@ -58,17 +63,19 @@ async def answers(model, transfer, call):
             asked = {"prompt_token_ids": TOKENS}, greedy, str(rank)
             *_, last = [one async for one in engine.generate(*asked, data_parallel_rank=rank)]
             found.append((list(last.outputs[0].token_ids), last.num_cached_tokens))
+            while objects and (await engine.collective_rpc("count_objects"))[0] < objects:
+                await asyncio.sleep(0.1)
     finally:
         engine.shutdown(timeout=30)
     return found
 
 
-def serve(_, folder, transfer, call):
+def serve(_, folder, transfer, call, objects=0):
     os.environ.update(VLLM_CPU_SIM_MULTI_NUMA="0", VLLM_CPU_OMP_THREADS_BIND="nobind")
     _fork_on_a_cpu()
     skip_idle_attention()
     model = make_model(folder / "model", LLAMA | {"num_local_experts": 4})
-    return asyncio.run(answers(model, transfer, call))
+    return asyncio.run(answers(model, transfer, call, objects))
 
 
 def test_a_write_before_the_first_request_finds_no_kv_and_leaves_none(engines, tmp_path):
