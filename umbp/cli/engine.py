@@ -13,6 +13,7 @@ from typing import Any, Final
 import attrs
 
 from umbp.backends.registry import find_backend
+from umbp.backends.sharing.options import SharedOptions
 from umbp.errors import ConfigError
 
 MODEL_TOKENS_MAX: Final = 8192
@@ -48,10 +49,11 @@ def connector_options(backend: str, given: Mapping[str, Any]) -> dict[str, Any]:
     """Returns ``kv_connector_extra_config``: the options in ``given`` and defaults for the demo."""
     # On a busy machine, a lookup must not time out.
     options: dict[str, Any] = {"backend": backend, "lookup_timeout_ms": 5000, **given}
-    backend_options = attrs.fields_dict(find_backend(backend).options_type)
+    options_type = find_backend(backend).options_type
+    backend_options = attrs.fields_dict(options_type)
     if "total_capacity_bytes" in backend_options and "capacity_bytes" not in options:
         options.setdefault("total_capacity_bytes", _CAPACITY_BYTES)
-    elif backend == "shared" and "address" not in options:
+    elif options_type is SharedOptions and "address" not in options:
         options.setdefault("capacity_bytes", _CAPACITY_BYTES)
     return options
 

@@ -15,9 +15,11 @@ from vllm.engine.arg_utils import AsyncEngineArgs, EngineArgs
 from vllm.utils.argparse_utils import FlexibleArgumentParser
 
 from umbp.backends.base import WorkerSite
+from umbp.backends.memory import MemoryBackend
 from umbp.cli.main import main
 from umbp.connector.advice import RULES
 from umbp.connector.reporting.report_files import ReportFiles
+from umbp.connector.start import private_pools
 from umbp.connector.start.config import read_options
 from umbp.connector.start.support import recomputes_failed_loads, warn_of_random_hashes
 from umbp.connector.vllm_compat.listed import listed_connectors
@@ -314,6 +316,11 @@ def test_the_advised_options_keep_the_size_and_end_the_warning(
     file = write(home, umbp() | {EXTRA: advised}, flags)
     assert of_the_engine(parser, file, caplog) == set()
     assert of_the_doctor(file, capsys) == {}
+
+
+def test_the_shared_backend_of_another_package_is_not_advised(home, capsys, monkeypatch):
+    monkeypatch.setattr(private_pools, "find_backend", lambda _: MemoryBackend)
+    assert of_the_doctor(write(home, umbp(), TWO), capsys) == {}
 
 
 def test_only_the_process_that_starts_the_api_servers_advises_a_shared_pool(parser, home, caplog):

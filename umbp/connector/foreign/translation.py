@@ -14,6 +14,7 @@ from typing import Any, Final, NamedTuple
 import attrs
 
 from umbp.backends.host.options import DEFAULT_TOTAL_CAPACITY_BYTES, PoolOptions
+from umbp.backends.sharing.options import SharedOptions
 from umbp.connector.foreign.table import (
     TABLE,
     TIERS,
@@ -29,7 +30,6 @@ from umbp.options import format_size, parse_option, show_value
 from umbp.values import parse_size
 
 DEFAULT_BACKEND: Final = "memory"
-SHARED_BACKEND: Final = "shared"
 FOREIGN_NAMES: Final = frozenset(name.partition(".")[0] for name in TABLE)
 
 _DISK_BYTES: Final = 100 << 30
@@ -103,7 +103,8 @@ def translate(
     if "cpu_bytes_to_use_per_rank" in foreign:
         foreign.pop("cpu_bytes_to_use", None)  # As in vLLM.
     meanings = {name: _meaning(name, value) for name, value in foreign.items()}
-    if backend == SHARED_BACKEND:
+    is_shared = SharedOptions in types  # Another package's backend may have its name.
+    if is_shared:
         meanings |= _sizes_of_host(result, foreign, rank_count)
     for name, meaning in meanings.items():
         if isinstance(meaning, Lacking):
@@ -118,14 +119,14 @@ def translate(
             _ignore(result, name, meaning.reason)
         elif isinstance(meaning, Same):
             _rename(result, name, foreign[name], meaning, owners)
-    if backend in ("memory", SHARED_BACKEND):
+    if backend == "memory" or is_shared:
         _keep_meaning_of_memory(result, foreign, owners, rank_count)
     if result.is_foreign:
         _keep_defaults(result, foreign, owners)
         if backend == "memory" and _LRU in result.options.items():
             what = 'option eviction_policy is "lru", which turns off umbp\'s own, better policy'
             result.differences.append(Difference(what, "delete option eviction_policy"))
-        if backend == SHARED_BACKEND and _LRU in result.options.items():
+        if is_shared and _LRU in result.options.items():
             del result.options[_LRU[0]]  # This backend evicts so in any case.
     _warn_of_default_size(result, owners)
     return result
@@ -138,7 +139,7 @@ def _sizes_of_host(
     if "total_capacity_bytes" in result.options:
         raise ConfigError(
             f"option total_capacity_bytes is {show_value(result.options['total_capacity_bytes'])}, "
-            f"but backend {SHARED_BACKEND!r} has one pool for all engines of the host; write its "
+            "but backend 'shared' has one pool for all engines of the host; write its "
             "size as option capacity_bytes"
         )
     meanings: dict[str, Meaning] = {}
@@ -258,7 +259,7 @@ def _warn_of_default_size(result: Translation, owners: Mapping[str, type]) -> No
     owner, options = owners.get(sizes[0], object), result.options
     default = format_size(DEFAULT_TOTAL_CAPACITY_BYTES)
     is_sized = options.get(sizes[1]) is not None or options.get("address")
-    if options.get("backend") == SHARED_BACKEND and not is_sized:
+    if owners.get(sizes[1]) is SharedOptions and not is_sized:
         what = f"no option sizes the pool, so it has umbp's default, {default} for all engines"
         result.differences.append(Difference(what, f"set option {sizes[1]}"))
     if not issubclass(owner, PoolOptions):

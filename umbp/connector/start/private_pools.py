@@ -10,12 +10,14 @@ from typing import Any, Final
 import attrs
 
 from umbp.backends.registry import find_backend
+from umbp.backends.sharing.options import SharedOptions
 from umbp.connector.advice import PrivatePools, has_random_hashes
-from umbp.connector.foreign.translation import SHARED_BACKEND
 from umbp.connector.start.config import ConnectorOptions, own_options, read_options
 from umbp.connector.vllm_compat.engine import may_change_weights
+from umbp.errors import UmbpError
 
 _PRIVATE: Final = ("memory", "embedded")
+_SHARED: Final = "shared"
 _OF_EACH_ENGINE: Final = ("disk_capacity_bytes", "disk_write_bytes_per_s")
 
 
@@ -31,20 +33,28 @@ def private_pools(
     options, _, own = read_options(raw, rank_count=ranks)
     if options.backend not in _PRIVATE or not _may_share(vllm_config, options, environment):
         return None
+    if not _is_ours():
+        return None
     given = own_options(raw, rank_count=ranks).options
-    kept = attrs.fields_dict(ConnectorOptions) | attrs.fields_dict(
-        find_backend(SHARED_BACKEND).options_type
-    )
+    kept = attrs.fields_dict(ConnectorOptions) | attrs.fields_dict(SharedOptions)
     sizes = {name: getattr(own, name) for name in _OF_EACH_ENGINE if given.get(name) is not None}
     sizes = {"capacity_bytes": own.share_bytes(ranks) * ranks, **sizes}
     changed = {
-        "backend": SHARED_BACKEND,
+        "backend": _SHARED,
         **{name: _size(count * one) for name, one in sizes.items()},
     }
     others = {name: one for name, one in given.items() if name in kept and name not in changed}
     if "disk_path" in others:
         others["disk_path"] = own.disk_path  # The advice quotes it, so no shell expands a "~".
     return PrivatePools(count, changed | others)
+
+
+def _is_ours() -> bool:
+    """Another package may own the name, and a fault of that package must not stop this engine."""
+    try:
+        return find_backend(_SHARED).options_type is SharedOptions
+    except UmbpError:
+        return False
 
 
 def _may_share(vllm_config: Any, options: ConnectorOptions, environment: Mapping[str, str]) -> bool:
