@@ -28,7 +28,13 @@ class Undrawn:
 
 OPTIONS: Final = (
     Undrawn(
-        "backend address auto_start read_lease_ms device_staging",
+        "backend address",
+        "The simulator has no server. The soak with real engines draws both for backend shared.",
+        tests="gpu/test_shared_gpu.py::test_the_engines_outlive_their_servers_and_do_not_grow",
+        action="kill_server",
+    ),
+    Undrawn(
+        "auto_start read_lease_ms device_staging",
         "Only real engines and a real server of MORI show them.",
         tests="""
         e2e/test_engine_standalone.py::test_what_one_engine_stores_another_restores
