@@ -95,15 +95,8 @@ class Fleet:
     def recall(self) -> None:
         """Demands from each engine what any equal one has stored."""
         self._take_over()
-        for session in self._sharing(self._engines):
-            for where, prompts, patience_s in (
-                ("in the pool", self._in_memory, 0.0),
-                ("on the pool's disk", self._on_disk, COME_BACK_S),
-            ):
-                own = [one for one in prompts if session.can_ask(one)]
-                some = own[-2:] + self._chance.sample(own[:-2], min(BATCH - 2, len(own[:-2])))
-                session.recall(some, patience_s, where)
-                self._tally.counts[f"prompts that had to hit {where}"] += len(some)
+        self._demand(self._in_memory, 0.0, "in the pool")
+        self._demand(self._on_disk, COME_BACK_S, "on the pool's disk")
 
     # Changes in one engine
 
@@ -138,11 +131,12 @@ class Fleet:
     # Faults
 
     def stall_disk(self) -> None:
-        """Engines may restore nothing meanwhile, because the disk has the epoch file."""
-        self._take_over()
+        """Host memory must hit meanwhile, although the disk has the epoch file."""
+        self.recall()
         self._writes_all = False
         self._launcher.volume.stall()
         self._go_on_without_pool(self._engines, _SILENCE_S)
+        self._demand(self._in_memory, 0.0, "in the pool while its disk stalls")
         self._launcher.volume.resume()
         self._wait_for_hits(self._engines)
         self.recall()
@@ -288,6 +282,13 @@ class Fleet:
         if has_hit and shares:
             self._in_memory[prompt] = None
         return has_hit
+
+    def _demand(self, prompts: dict[Prompt, None], patience_s: float, place: str) -> None:
+        for session in self._sharing(self._engines):
+            own = [one for one in prompts if session.can_ask(one)]
+            some = own[-2:] + self._chance.sample(own[:-2], min(BATCH - 2, len(own[:-2])))
+            session.recall(some, patience_s, place)
+            self._tally.counts[f"prompts that had to hit {place}"] += len(some)
 
     def _ask_again(self, requests: list[Request]) -> None:
         """Shows in each engine whether the pool has wrong KV for these."""
