@@ -2609,4 +2609,20 @@ MUTANTS: Final = (
         "rate",
         (f"{SHARED_ENGINES}::test_an_engine_expects_only_its_share_of_the_disks_rate",),
     ),
+    Mutant(
+        "shared: each API server gives the advice on private pools",
+        "umbp/connector/plugin.py",
+        "if not is_one_of_several_servers(vllm_config.parallel_config):",
+        "if True:",
+        (
+            "tests/unit/doctor/test_doctor_and_engine.py::test_only_the_process_that_starts_the_api_servers_advises_a_shared_pool",
+        ),
+    ),
+    Mutant(
+        "shared: the doctor counts the disk for each engine",
+        "umbp/doctor/plan.py",
+        "each if self.is_shared else ",
+        "",
+        ("tests/unit/doctor/test_doctor_shared.py::test_the_disk_counts_once_for_all_engines",),
+    ),
 )

@@ -71,9 +71,9 @@ class ServedPools:
             )
         layout = (self.first or join).layout
         if layout != join.layout:
-            counts = layout.rank_count, join.layout.rank_count
-            how = "has {} ranks, and this engine has {}".format(*counts)
-            how = "spreads its KV over its ranks in another way" if len({*counts}) == 1 else how
+            held, wanted = layout.rank_count, join.layout.rank_count
+            how = f"has {held} rank{'s' * (held > 1)}, and this engine has {wanted}"
+            how = "spreads its KV over its ranks in another way" if held == wanted else how
             raise ConfigError(f"the server at {self._address} holds a model that {how}; {other}")
         sizes = self._sizes.get(pool.ranks[0], join.object_sizes)
         if not set(join.object_sizes) <= set(sizes):

@@ -143,7 +143,7 @@ def test_every_engine_hears_of_an_eviction(host):
     ("details", "problem"),
     [
         ({"sizes": (2 * BLOCK,)}, "blocks have 16,384 bytes, and this engine's have 32,768; give"),
-        ({"rank_count": 2}, "has 1 ranks, and this engine has 2; give it a server of its own"),
+        ({"rank_count": 2}, "has 1 rank, and this engine has 2; give it a server of its own"),
         ({"shards": {0: (0,)}}, "spreads its KV over its ranks in another way"),
     ],
 )
