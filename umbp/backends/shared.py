@@ -121,17 +121,22 @@ def _folder(options: SharedOptions) -> DiskFolder | None:
 
 
 def _wait_for_server(address: Address) -> None:
-    problem = (
-        f"no server at {address}: start one with `umbp serve shared --address {address} "
-        "--capacity-bytes SIZE`, or set option capacity_bytes, and the engine starts it"
-    )
-    if address.listener() is None:
+    def problem() -> str | None:
+        if address.listener() is None:
+            return (
+                f"no server at {address}: start one with `umbp serve shared --address {address} "
+                "--capacity-bytes SIZE`, or set option capacity_bytes, and the engine starts it"
+            )
+        if PoolSettings.read(address) is None:
+            return (
+                f"{address} is no server of backend shared; set option address to that of `umbp "
+                "serve shared`, and mount the socket's whole folder"
+            )
+        return None
+
+    if problem():
         logger.info("waiting up to %g s for a server at %s", SERVER_WAIT_S, address)
-    wait_until_solved(
-        lambda: problem if address.listener() is None else None,
-        time.monotonic() + SERVER_WAIT_S,
-        lambda: None,
-    )
+    wait_until_solved(problem, time.monotonic() + SERVER_WAIT_S, lambda: None)
 
 
 def require_same_disk(address: Address) -> None:

@@ -9,6 +9,8 @@ from collections import deque
 from collections.abc import Callable
 from typing import Final, TypeVar
 
+import msgspec
+
 from umbp.backends.cache.base import EVICTIONS_KEPT_MAX
 from umbp.backends.shared_epoch import EpochStart
 from umbp.backends.sharing.address import Address
@@ -140,7 +142,7 @@ class Member:
             try:
                 self._enter(math.inf)
             except Exception as error:  # A GPU's driver may raise anything.
-                is_missing = isinstance(error, FileNotFoundError | ConnectionError)
+                is_missing = isinstance(error, FileNotFoundError | ConnectionRefusedError)
                 if not (is_missing or self._is_closed.is_set()):
                     self._failures.note(error)
                 # Looking for a server costs nothing, but starting one or page-locking does.
@@ -158,7 +160,7 @@ class Member:
                 self._has_news.wait(POLL_S)
                 self._has_news.clear()
                 self._poll(math.inf)
-        except (OSError, BackendUnavailable):
+        except (OSError, BackendUnavailable, msgspec.MsgspecError):
             pass
         self.session = None
         if not self._is_closed.is_set():

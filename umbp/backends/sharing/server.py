@@ -207,8 +207,10 @@ class PoolServer:
                 channel.exchange()
             if member is not None:
                 self._serve(member, channel)
-        except (OSError, msgspec.MsgspecError):
+        except OSError:
             pass  # The rank has left.
+        except msgspec.MsgspecError as error:
+            logger.info("hung up on a client whose message is unreadable: %s", error)
         finally:
             self._connections.discard(connection)
             with self._lock:

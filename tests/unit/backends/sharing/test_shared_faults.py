@@ -3,6 +3,7 @@
 
 import gc
 import os
+import socket
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
@@ -195,6 +196,18 @@ def test_an_engine_without_its_server_says_how_to_start_one(host, monkeypatch):
     monkeypatch.setattr(shared, "SERVER_WAIT_S", 0.0)
     with pytest.raises(BackendUnavailable, match=f"umbp serve shared --address {host.address} "):
         host.rank(host.options(None))
+    with socket.create_server(str(host.address.path), family=socket.AF_UNIX):
+        with pytest.raises(BackendUnavailable, match="is no server of backend shared"):
+            host.rank(host.options(None))
+        host.address.path.unlink()
+
+
+def test_a_rank_says_why_a_server_keeps_hanging_up(host, monkeypatch, caplog):
+    host.serve()
+    monkeypatch.setattr(member, "START_S", 0.3)
+    monkeypatch.setattr(member, "Poll", lambda *_: member.Place(0, 0, 0, False))
+    assert not host.rank(host.options(None)).has_server
+    until(lambda: "this engine has no pool yet: the connection is closed" in caplog.text)
 
 
 @pytest.mark.parametrize("method", ["store", "restore"])
