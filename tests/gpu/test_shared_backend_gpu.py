@@ -5,6 +5,7 @@ Without a GPU, ``FakeGpu`` stands in for it, and refuses host memory that is not
 """
 
 import contextlib
+import gc
 import itertools
 
 import attrs
@@ -122,6 +123,8 @@ def assert_both_load_what_either_stores(ranks):
 
 
 def pools():
+    if not HAS_GPU:
+        gc.collect()  # Triton's interpreter leaves the arguments of a kernel in reference cycles.
     return {one.inode for one in mapped_pools(CAPACITY_BYTES)}
 
 

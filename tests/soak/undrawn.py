@@ -122,13 +122,13 @@ SETTINGS: Final = (
         nnodes nnodes_within_dp node_rank_within_dp data_parallel_backend _api_process_count
         _api_process_rank VLLM_USE_RAY_V2_EXECUTOR_BACKEND
         """,
-        "They say which process checks which host at the start. A trait draws the hosts.",
-        only_in="start/config.py vllm_compat/engine.py vllm_compat/nodes.py",
+        "They say which process checks or advises which host at the start. A trait draws hosts.",
+        only_in="start/config.py start/private_pools.py vllm_compat/engine.py vllm_compat/nodes.py",
     ),
     Undrawn(
         "distributed_executor_backend",
         "The simulator is its own executor. umbp refuses some, and logs a line about others.",
-        only_in="start/config.py vllm_compat/engine.py overlap/engine.py",
+        only_in="start/config.py start/private_pools.py vllm_compat/engine.py overlap/engine.py",
     ),
     Undrawn(
         "engine_id VLLM_HOST_IP VLLM_RPC_BASE_PATH",
