@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.serve.figures import THROUGHPUT, median, values
+from benchmarks.serve.figures import THROUGHPUT, median, spread, values
 
 ROOT = Path(__file__).parents[2]
 HYBRID = "hybrid agent_shared"
@@ -66,6 +66,35 @@ def test_the_manual_has_every_engine_of_every_case(samples):
     for case, engines in samples.items():
         for name, rounds in engines.items():
             assert row(NAMES[name], *cells_of(case, rounds)) in page("docs/speed.md"), case
+
+
+@pytest.mark.parametrize("load", ["agents", "chat", "synthetic"])
+def test_the_manual_has_the_hits_of_several_engines(load):
+    record = json.loads((ROOT / f"benchmarks/results/hits_engines_{load}.json").read_text())
+    shares = {}
+    for run in record["runs"]:
+        by_pool = shares.setdefault((run["connector"], run["balancer"]), {})
+        by_pool[run["pool"]] = run["computed"] / run["prompt"]
+    theirs = shares.pop(("offloading", "sticky"))
+    assert (record["engines"], list(theirs)) == (8, [2, 4, 8])
+    cells = (f"{100 * share:.1f} %" for share in theirs.values())
+    assert row("`OffloadingConnector`", "sticky", *cells) in page("docs/speed.md")
+    for name, label in (("umbp-shared", "umbp, `shared`"), ("umbp", "umbp, `memory`")):
+        ours = shares[name, "blind"]
+        cells = (f"{100 * ours[pool]:.1f} % ({ours[pool] / theirs[pool]:.2f})" for pool in theirs)
+        assert row(label, "blind", *cells) in page("docs/speed.md")
+
+
+def test_the_manual_has_the_ratio_of_a_restore_from_a_shared_pool():
+    record = json.loads((ROOT / "benchmarks/results/restore_shared_cpu.json").read_text())
+    shared, memory = map(record["cases"]["restore"]["samples"].get, ("umbp shared", "umbp memory"))
+    ratio = median(shared, "restored") / median(memory, "restored")
+    pairs = zip(values(shared, "restored"), values(memory, "restored"), strict=True)
+    low, high = spread([one / other for one, other in pairs])
+    text = page("docs/speed.md")
+    assert f"took {ratio:.2f} times as long as one from `memory`" in text
+    assert f"TTFTs of {len(shared)} rounds" in text
+    assert f"quartiles of {low:.2f} and {high:.2f}" in text
 
 
 @pytest.mark.parametrize("case", ["agent", HYBRID])
