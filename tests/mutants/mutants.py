@@ -2625,4 +2625,20 @@ MUTANTS: Final = (
         "",
         ("tests/unit/doctor/test_doctor_shared.py::test_the_disk_counts_once_for_all_engines",),
     ),
+    Mutant(
+        "shared: a session copies through the first server's memory",
+        "umbp/backends/sharing/session.py",
+        "return self._model.with_pool(buffer)",
+        'return vars(self._model).setdefault("first", self._model.with_pool(buffer))',
+        (f"{SHARED_FAULTS}::test_a_rank_copies_through_the_memory_of_its_present_server",),
+    ),
+    Mutant(
+        "shared: umbp size counts one engine's disk for all",
+        "umbp/sizing/forecast.py",
+        "int(disk_bytes * scale * _DISK_FILL)",
+        "int(disk_bytes * _DISK_FILL)",
+        (
+            "tests/unit/cli/test_size_deployments.py::test_a_shared_disk_has_the_size_and_the_rates_of_the_engines_disks",
+        ),
+    ),
 )

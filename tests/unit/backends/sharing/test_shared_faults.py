@@ -51,6 +51,15 @@ def test_engines_start_their_server_again_and_find_what_its_disk_has(host, caplo
     assert first.restore(prompt(2)) == 16
 
 
+def test_a_rank_copies_through_the_memory_of_its_present_server(host):
+    old = host.rank()
+    restart(host, old)
+    new = host.rank()
+    old.store(prompt(1))
+    new.store(prompt(2))
+    assert new.restore(prompt(1)) == old.restore(prompt(2)) == 16
+
+
 def test_engines_wait_for_a_server_that_they_do_not_start(host):
     server = host.serve(**host.disk())
     rank = host.rank(host.options(None))
