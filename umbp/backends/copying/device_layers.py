@@ -105,7 +105,8 @@ class DeviceLayerCopier:
 
     def with_pool(self, pool: torch.Tensor) -> "DeviceLayerCopier":
         other = copy.copy(self)
-        with torch.cuda.device(self._device):
+        # On ROCm, Triton compiles a kernel again for a tensor above 2 GiB.
+        with unmonitored(), torch.cuda.device(self._device):
             other._use(pool)
         return other
 
