@@ -180,7 +180,7 @@ def finish_held():
 
 
 def begin_traffic(options, seed):
-    """Opens a rank that stores and restores a few prompts for ever, and compares all bytes."""
+    """Opens a rank that stores and restores a few prompts forever, and compares all bytes."""
     rank, draw = Rank(options), random.Random(seed)
     pin = rank.pool.open_pins()
 

@@ -129,7 +129,7 @@ def _wait_for_server(address: Address) -> None:
             )
         if PoolSettings.read(address) is None:
             return (
-                f"{address} is no server of backend shared; set option address to that of `umbp "
+                f"{address} is not a server of backend shared; set option address to that of `umbp "
                 "serve shared`, and mount the socket's whole folder"
             )
         return None

@@ -32,7 +32,7 @@ def server(options: SharedOptions) -> Finding:
         return fail(f"no server listens at {address}", f"{start}, or set option capacity_bytes")
     who = f"process {process}" if process else "a process"
     if (found := options.find_server()) is None:
-        what = f"{who} listens at {address}, but it is no server of backend shared"
+        what = f"{who} listens at {address}, but it is not a server of backend shared"
         return fail(what, "set option address to that of umbp serve shared")
     what = f"{who} serves {found} at {address}"
     if own is None:

@@ -144,7 +144,7 @@ class PoolServer:
             show(self._work)
 
     def run(self) -> None:
-        """Serves until no engine is left, or for ever."""
+        """Serves until no engine is left, or forever."""
         sys.setswitchinterval(_SWITCH_S)
         # One process has the sockets and the disk's files of all ranks.
         with contextlib.suppress(OSError, ValueError):

@@ -105,7 +105,7 @@ class PoolSettings:
 
 
 def _require_one_engine(disk_path: str) -> None:
-    """A server uses the folders of the first engine. Others would keep their space for ever."""
+    """A server uses the folders of the first engine. Others would keep their space forever."""
     with contextlib.suppress(OSError):
         folders = own_folder(disk_path).rank_folders().items()
         if indexes := {dp for (dp, _), path in folders if dp and segments.stems(path)}:

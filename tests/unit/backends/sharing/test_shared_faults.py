@@ -206,7 +206,7 @@ def test_an_engine_without_its_server_says_how_to_start_one(host, monkeypatch):
     with pytest.raises(BackendUnavailable, match=f"umbp serve shared --address {host.address} "):
         host.rank(host.options(None))
     with socket.create_server(str(host.address.path), family=socket.AF_UNIX):
-        with pytest.raises(BackendUnavailable, match="is no server of backend shared"):
+        with pytest.raises(BackendUnavailable, match="is not a server of backend shared"):
             host.rank(host.options(None))
         host.address.path.unlink()
 
