@@ -2,7 +2,6 @@
 """``umbp serve``: runs a server that engines share, in the foreground."""
 
 import contextlib
-import logging
 import os
 import re
 import sys
@@ -107,7 +106,7 @@ def shared(
     """
     from umbp.backends.sharing.address import parse_address
     from umbp.backends.sharing.options import SharedOptions
-    from umbp.backends.sharing.server import PoolServer
+    from umbp.backends.sharing.server import PoolServer, logging_to_stderr
 
     place = parse_address(address, "--address")
     given = {
@@ -116,9 +115,7 @@ def shared(
         "disk_capacity_bytes": disk_capacity_bytes,
         "disk_write_bytes_per_s": disk_write_bytes_per_s,
     }
-    logging.basicConfig(format="%(asctime)s %(levelname)s %(message)s")
-    logging.getLogger("umbp").setLevel(logging.INFO)
-    with _naming_flags(), stop_on_signals():
+    with logging_to_stderr(), _naming_flags(), stop_on_signals():
         raw = {name: value for name, value in given.items() if value is not None}
         (options,) = parse_options({"address": address, **raw}, SharedOptions)
         settings = options.own_settings()

@@ -177,5 +177,7 @@ def test_only_the_default_time_limit_grows_with_a_lookup(extra: Any, block_s: fl
 
 
 def test_an_option_of_another_backend_names_that_backend() -> None:
-    with pytest.raises(ConfigError, match=r"'disk_path' with backend 'embedded'.* backend memory$"):
+    with pytest.raises(
+        ConfigError, match=r"'disk_path' with backend 'embedded'.* memory or shared$"
+    ):
         ConnectorConfig.from_vllm(vllm_config(backend="embedded", disk_path="/kv"))

@@ -60,12 +60,12 @@ def test_each_engine_has_its_own_pool_and_disk(forecast, pool, disk):
 
 
 @pytest.mark.parametrize("pool", [80, 120])
-def test_shared_pools_have_the_same_memory_and_no_disk(forecast, pool):
+def test_shared_pools_have_the_same_memory_and_only_that_of_a_host_has_a_disk(forecast, pool):
     forecast.disk_bytes = 1 << 40
-    shared, copied = (
-        forecast.hits(pool * BLOCK_BYTES, name).restored for name in ("shared", "distributed")
-    )
+    on_host, copied = (forecast.hits(pool * BLOCK_BYTES, one) for one in ("shared", "distributed"))
+    shared, copied = on_host.restored - on_host.from_disk, copied.restored
     assert shared == restored([[Lru(ENGINES * pool)]] * ENGINES)
+    assert on_host.restored == restored([[Lru(1 << 30)]] * ENGINES) > shared
     expected = restored([[Lru(pool)] for _ in range(ENGINES)], asks_all=True)
     assert copied == pytest.approx(expected, rel=0.05)
     assert copied < 0.9 * shared

@@ -7,7 +7,6 @@ there why it cannot.
 """
 
 import contextlib
-import logging
 import os
 import signal
 import subprocess
@@ -20,7 +19,7 @@ import msgspec
 
 from umbp.backends.host.servers import detached, log_tail, open_log
 from umbp.backends.sharing.address import Address
-from umbp.backends.sharing.server import CLOSE_S, AddressTaken, PoolServer
+from umbp.backends.sharing.server import CLOSE_S, AddressTaken, PoolServer, logging_to_stderr
 from umbp.backends.sharing.settings import PoolSettings
 from umbp.errors import BackendUnavailable, ConfigError
 
@@ -92,9 +91,8 @@ def _say(line: str) -> None:
     os.dup2(sys.stderr.fileno(), sys.stdout.fileno())
 
 
+@logging_to_stderr()
 def _main(path: str, settings: str) -> None:
-    logging.basicConfig(format="%(asctime)s %(levelname)s %(message)s")
-    logging.getLogger("umbp").setLevel(logging.INFO)
     signal.signal(signal.SIGTERM, lambda *_: sys.exit())
     try:
         server = _open(Address(Path(path)), msgspec.json.decode(settings, type=PoolSettings))

@@ -16,7 +16,7 @@ import sys
 import threading
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Final
 
@@ -286,6 +286,21 @@ class PoolServer:
         self._is_ending = True
         self._has_news.set()
         return True
+
+
+@contextlib.contextmanager
+def logging_to_stderr() -> Iterator[None]:
+    """Gives a server's process its log, within a ``with`` block."""
+    ours, handler = logging.getLogger("umbp"), logging.StreamHandler()
+    handler.setFormatter(logging.Formatter("%(asctime)s %(levelname)s %(message)s"))
+    level = ours.level
+    ours.setLevel(logging.INFO)
+    ours.addHandler(handler)
+    try:
+        yield
+    finally:
+        ours.removeHandler(handler)
+        ours.setLevel(level)
 
 
 def _claim(address: Address) -> SocketClaim:

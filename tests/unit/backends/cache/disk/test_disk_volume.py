@@ -19,6 +19,7 @@ from umbp.backends.memory import MemoryBackend, MemoryOptions
 from umbp.cli.main import main
 from umbp.doctor import disk as doctor
 from umbp.doctor.host import Host
+from umbp.doctor.plan import read_plan
 from umbp.errors import ConfigError
 
 
@@ -38,7 +39,7 @@ def start(path):
 
 
 def examine(path):
-    found = doctor.disk(Host(), mock.Mock(option=options(path).get, local_engines=1, hosts=1))
+    found = doctor.disk(Host(), read_plan(options(path)))
     return found.level.value, f"{found.what}; {found.advice}"
 
 
