@@ -79,7 +79,8 @@ def test_an_h200_checks_all_tokens_before_it_measures(plan):
     assert left_out(plan(gpus=("H200", "H200"))) == {}
 
 
-def test_every_step_of_tests_selects_some(plan):
+def test_every_step_of_tests_selects_some(plan, monkeypatch):
+    monkeypatch.delenv("UMBP_TESTS", raising=False)  # `make gpu` runs no part of the suite.
     commands = [step.command[2:] for step in plan().values() if step.kind is Kind.TESTS]
     collected = subprocess.run(
         [
