@@ -115,7 +115,7 @@ def test_a_missing_server_fails_only_if_the_engine_starts_none(host, temporary):
     assert_found(found("server", host, options | {"capacity_bytes": GIB}), "ok", "starts one")
     assert_found(found("server", host, SHARED), "ok", "starts one")
     with socket.create_server(f"{temporary}/pool.sock", family=socket.AF_UNIX):
-        assert_found(found("server", host, options), "fail", "no server of backend shared")
+        assert_found(found("server", host, options), "fail", "not a server of backend shared")
 
 
 def test_a_running_server_has_the_memory_and_the_disk(host, served):
