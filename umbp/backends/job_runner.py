@@ -29,7 +29,9 @@ from umbp.threads import Thread
 MAX_LOADS_BEFORE_STORE: Final = 8
 """How many loads may overtake a store. Requests wait for loads, but waiting stores pin blocks."""
 
-_NOTICES: Final = (TransferOutcome.STALLED, TransferOutcome.ARRIVING)
+NOTICES: Final = (TransferOutcome.STALLED, TransferOutcome.ARRIVING)
+"""The outcomes that come before the end of a job."""
+
 _REASON_CHARS_MAX: Final = 200
 _PAUSE_S: Final = 0.2
 """How much longer a job may take once ``poll`` has found it late."""
@@ -375,7 +377,7 @@ class JobPool(WorkerPool):
 
     def poll(self) -> list[JobResult]:
         results = self._runner.poll()
-        self._open_ids -= {one.job_id for one in results if one.outcome not in _NOTICES}
+        self._open_ids -= {one.job_id for one in results if one.outcome not in NOTICES}
         return results
 
     def wait(self, timeout_s: float) -> None:

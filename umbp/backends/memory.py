@@ -7,7 +7,6 @@ contract in ``umbp.backends.base``.
 
 import contextlib
 import functools
-import importlib.util
 import logging
 from collections.abc import Callable, Mapping
 from typing import Any, TypeAlias
@@ -38,11 +37,11 @@ from umbp.backends.cache.tiered import TieredManager
 from umbp.backends.host import disk, limits
 from umbp.backends.host.memory_volume import danger_of_disk, growth_bytes
 from umbp.backends.host.options import PoolOptions
-from umbp.backends.host.pool import HostCache, HostPool
+from umbp.backends.host.pool import HostCache, HostPool, require_torch
 from umbp.backends.host.rocm import is_rocm
 from umbp.backends.records import PoolSite
 from umbp.backends.shared_epoch import EpochStart, SharedEpoch
-from umbp.errors import BackendUnavailable, ConfigError
+from umbp.errors import ConfigError
 from umbp.options import option
 
 logger = logging.getLogger(__name__)
@@ -193,8 +192,7 @@ class MemoryBackend(Backend):
 
     @classmethod
     def check_available(cls) -> None:
-        if importlib.util.find_spec("torch") is None:
-            raise BackendUnavailable("PyTorch is not installed; it comes with vLLM")
+        require_torch()
 
     @classmethod
     def check_host(cls, options: MemoryOptions, site: HostSite) -> None:

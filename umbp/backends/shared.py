@@ -12,7 +12,6 @@ parts. No byte is protected by time alone:
 """
 
 import contextlib
-import importlib.util
 import logging
 import time
 from collections.abc import Mapping
@@ -21,13 +20,13 @@ from typing import Any, Final
 from umbp.backends.base import BACKEND_API, Backend, HostSite, WorkerSite
 from umbp.backends.cache.disk.folder import DiskFolder, open_folder, own_folder
 from umbp.backends.cache.disk.survey import StoredKV, survey
-from umbp.backends.lookup.sockets import listener
+from umbp.backends.host.pool import require_torch
 from umbp.backends.shared_epoch import SharedEpoch
-from umbp.backends.sharing.address import Address, default_folder
+from umbp.backends.sharing.address import Address, default_folder, has_default_server
 from umbp.backends.sharing.options import SharedOptions
 from umbp.backends.sharing.pool import SharedPool
 from umbp.backends.sharing.settings import PoolSettings
-from umbp.errors import BackendUnavailable, ConfigError
+from umbp.errors import ConfigError
 from umbp.timeouts import wait_until_solved
 
 logger = logging.getLogger(__name__)
@@ -48,8 +47,7 @@ class SharedPoolBackend(Backend):
 
     @classmethod
     def check_available(cls) -> None:
-        if importlib.util.find_spec("torch") is None:
-            raise BackendUnavailable("PyTorch is not installed; it comes with vLLM")
+        require_torch()
 
     @classmethod
     def check_host(cls, options: SharedOptions, site: HostSite) -> None:
@@ -61,9 +59,8 @@ class SharedPoolBackend(Backend):
         if own is not None or address.path.parent.exists():
             address.check_private()
         if own is not None:
-            # The weights decide which of the servers without an address is this engine's.
-            paths = [address.path] if options.address else default_folder().glob("shared-*.sock")
-            for line in own.check_host(may_run=any(listener(one) is not None for one in paths)):
+            may_run = address.listener() is not None if options.address else has_default_server()
+            for line in own.check_host(may_run=may_run):
                 logger.warning("%s", line)
 
     @classmethod

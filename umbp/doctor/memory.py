@@ -10,11 +10,11 @@ from umbp.backends.host.options import PoolOptions
 from umbp.backends.mori.master.options import DistributedOptions
 from umbp.backends.mori.master.small_pages import danger_of_small_pages
 from umbp.backends.mori.server.options import StandaloneOptions
+from umbp.backends.sharing.address import has_default_server
 from umbp.backends.sharing.options import SharedOptions
 from umbp.doctor.finding import Finding, fail, ok, skip, warn
 from umbp.doctor.host import Host
 from umbp.doctor.plan import EnginePlan
-from umbp.doctor.shared_pool import may_have_server
 from umbp.doctor.software import gpu_nodes
 from umbp.options import format_size
 
@@ -85,7 +85,8 @@ def host_memory(host: Host, plan: EnginePlan) -> Finding:
     if (
         isinstance(options, SharedOptions)
         and needed <= limits.total_bytes
-        and may_have_server(options)
+        and not options.address
+        and has_default_server()
     ):
         what += "; a server runs already, and an engine of its model takes no more memory"
         return warn(what, f"for another model, {advice}")

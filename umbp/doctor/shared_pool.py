@@ -1,21 +1,12 @@
 # SPDX-License-Identifier: Apache-2.0
 """Checks of backend ``shared``. None joins a server, because its first engine fixes its sizes."""
 
-import attrs
-
-from umbp.backends.lookup.sockets import listener
 from umbp.backends.sharing.address import default_folder
 from umbp.backends.sharing.options import SharedOptions
 from umbp.doctor.finding import Finding, fail, ok, skip, warn
 from umbp.doctor.host import Host
 from umbp.doctor.plan import EnginePlan
 from umbp.errors import ConfigError
-
-
-def may_have_server(options: SharedOptions) -> bool:
-    """Returns whether some engine's server runs. Only the weights tell if it is this engine's."""
-    paths = () if options.address else default_folder().glob("shared-*.sock")
-    return any(listener(one) is not None for one in paths)
 
 
 def server(options: SharedOptions) -> Finding:
@@ -40,7 +31,7 @@ def server(options: SharedOptions) -> Finding:
             require_same_disk(address)
         except ConfigError as error:
             return fail(*str(error).rsplit("; ", 1))
-    elif own != attrs.evolve(found, disk_inode=0):
+    elif own != found:
         level = warn if own.disk_path == found.disk_path else fail
         advice = "remove option capacity_bytes and those of the disk, or end that server first"
         return level(f"{what}, and the options ask for {own}", advice)

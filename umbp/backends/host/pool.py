@@ -1,6 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
 """The ``WorkerPool`` over host memory: a cache manager decides, and a copier moves the bytes."""
 
+import importlib.util
 import logging
 import time
 from collections.abc import Callable, Sequence
@@ -34,7 +35,7 @@ from umbp.backends.host.pins import HostPins
 from umbp.backends.host.upkeep import Upkeep
 from umbp.backends.job_runner import JobLanes, JobPool, JobRunner, TransferKind
 from umbp.backends.layered import PinObjects
-from umbp.errors import BackendError
+from umbp.errors import BackendError, BackendUnavailable
 from umbp.options import format_size
 
 if TYPE_CHECKING:
@@ -267,6 +268,12 @@ class HostPool(JobPool):
                     copier.load(part.group_index, part.block_ids[here], offsets, announce)
         finally:
             self._manager.complete_load(pins.ticket)
+
+
+def require_torch() -> None:
+    """Raises ``BackendUnavailable`` if the one library that a ``HostPool`` needs is missing."""
+    if importlib.util.find_spec("torch") is None:
+        raise BackendUnavailable("PyTorch is not installed; it comes with vLLM")
 
 
 def open_copier(memory: KVMemory, pool: "torch.Tensor", transfer_threads: int) -> Copier:

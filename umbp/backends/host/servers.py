@@ -1,14 +1,44 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Starts a server that outlives this process, and opens and reads its log."""
+"""What the servers of a host have in common: their address, their start and their log."""
 
 import os
 from collections.abc import Sequence
 from pathlib import Path
 from typing import IO, Final
 
-from umbp.errors import ConfigError
+import attrs
 
+from umbp.backends.lookup.sockets import listener
+from umbp.errors import ConfigError
+from umbp.private_files import check_private_directory, private_directory
+
+SCHEME: Final = "unix://"
+
+_WHAT: Final = "server socket directory"
+_ADVICE: Final = "set option address to a path in a directory that umbp may create for itself alone"
 _LOG_TAIL_BYTES: Final = 400
+
+
+@attrs.frozen
+class UnixAddress:
+    """``path`` is the absolute path of a server's socket, in a private directory."""
+
+    path: Path
+
+    def __str__(self) -> str:
+        return f"{SCHEME}{self.path}"
+
+    def listener(self) -> int | None:
+        """Returns the server's pid, 0 if the pid is unknown, or None if no process listens."""
+        return listener(self.path)
+
+    def check_private(self) -> None:
+        """Raises ``ConfigError`` if ``make_private`` would, but creates nothing."""
+        check_private_directory(self.path.parent, what=_WHAT, advice=_ADVICE)
+
+    def make_private(self) -> None:
+        """Creates the socket's directory. Raises ``ConfigError`` if other users may enter it."""
+        private_directory(self.path.parent, what=_WHAT, advice=_ADVICE)
 
 
 def detached(command: Sequence[str]) -> list[str]:

@@ -17,41 +17,20 @@ from typing import Final
 
 import attrs
 
+from umbp.backends.host.servers import SCHEME, UnixAddress
 from umbp.backends.lookup.sockets import PATH_BYTES_MAX, listener, private_directory_of
 from umbp.errors import ConfigError
-from umbp.private_files import check_private_directory, private_directory
-
-SCHEME: Final = "unix://"
 
 _POOL_SUFFIX_BYTES: Final = len(".999")
 _NAME_DIGITS: Final = 12
-_WHAT: Final = "server socket directory"
-_ADVICE: Final = "set option address to a path in a directory that umbp may create for itself alone"
 
 
 @attrs.frozen
-class Address:
-    """``path`` is the absolute path of a server's socket."""
-
-    path: Path
-
-    def __str__(self) -> str:
-        return f"{SCHEME}{self.path}"
+class Address(UnixAddress):
+    """The address of a server of backend ``shared``."""
 
     def beside(self, suffix: str | int) -> Path:
         return self.path.with_name(f"{self.path.name}.{suffix}")
-
-    def listener(self) -> int | None:
-        """Returns the server's pid, 0 if the pid is unknown, or None if no process listens."""
-        return listener(self.path)
-
-    def check_private(self) -> None:
-        """Raises ``ConfigError`` if ``make_private`` would, but creates nothing."""
-        check_private_directory(self.path.parent, what=_WHAT, advice=_ADVICE)
-
-    def make_private(self) -> None:
-        """Creates the socket's directory. Raises ``ConfigError`` if other users may enter it."""
-        private_directory(self.path.parent, what=_WHAT, advice=_ADVICE)
 
 
 def parse_address(text: str, name: str = "option address") -> Address:
@@ -75,6 +54,11 @@ def default_address(namespace: bytes, disk_path: str) -> Address:
     name = hashlib.sha256(namespace + os.fsencode(disk_path)).hexdigest()[:_NAME_DIGITS]
     path = default_folder() / f"shared-{name}.sock"
     return _checked(path, f"the server's socket is {path}", "set a shorter TMPDIR")
+
+
+def has_default_server() -> bool:
+    """Returns whether some model's server runs. Only an engine's weights tell if it is its own."""
+    return any(listener(one) is not None for one in default_folder().glob("shared-*.sock"))
 
 
 def _checked(path: Path, what: str, advice: str) -> Address:

@@ -27,6 +27,7 @@ from umbp.backends.copying.layers import LayerCopier, open_layer_copier
 from umbp.backends.host import limits
 from umbp.backends.host.options import PoolOptions
 from umbp.backends.host.pool import open_copier, sampler
+from umbp.backends.job_runner import NOTICES
 from umbp.backends.layered import GroupKeys, PinnedObjects, PinObjects
 from umbp.backends.shared_epoch import EpochStart
 from umbp.backends.sharing.address import Address
@@ -41,7 +42,6 @@ from umbp.errors import BackendError, BackendUnavailable, UsageError
 logger = logging.getLogger(__name__)
 
 _STAND_IN_BYTES: Final = 64 << 10
-_NOTICES: Final = (TransferOutcome.STALLED, TransferOutcome.ARRIVING)
 _NO_SERVER: Final = "the pool's server is gone, or does not answer"
 
 
@@ -131,7 +131,7 @@ class SharedPool(WorkerPool):
         for session in filter(None, set(self._jobs.values())):
             results += session.poll()
         for result in results:
-            if result.outcome not in _NOTICES:
+            if result.outcome not in NOTICES:
                 del self._jobs[result.job_id]
         return results
 
@@ -214,7 +214,7 @@ class SharedPool(WorkerPool):
         )
         member = Member(address, own, join, partial(self._open_session, address), self._tally)
         found = PoolSettings.read(address)
-        if own and found and not site.rank and attrs.evolve(found, disk_inode=0) != own:
+        if own and found and not site.rank and found != own:
             logger.warning(
                 "the server at %s has %s, and keeps the settings that it was started with; this "
                 "engine's options apply only after all its engines have ended",

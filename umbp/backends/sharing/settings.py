@@ -40,7 +40,7 @@ class PoolSettings:
     disk_path: str = ""
     disk_capacity_bytes: int | None = None
     disk_write_bytes_per_s: int = disk.DEFAULT_WRITE_BYTES_PER_S
-    disk_inode: int = 0
+    disk_inode: int = attrs.field(default=0, eq=False)
 
     def require_plausible(self) -> None:
         """Raises ``ConfigError`` if a size is obviously a mistake, such as 32 bytes."""

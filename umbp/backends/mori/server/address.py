@@ -14,29 +14,23 @@ from typing import Final
 
 import attrs
 
-from umbp.backends.lookup.sockets import PATH_BYTES_MAX, listener, private_directory_of
+from umbp.backends.host.servers import SCHEME as SCHEME
+from umbp.backends.host.servers import UnixAddress
+from umbp.backends.lookup.sockets import PATH_BYTES_MAX, private_directory_of
 from umbp.errors import BackendUnavailable, ConfigError
-from umbp.private_files import check_private_directory, private_directory
 
-SCHEME: Final = "unix://"
 SUFFIX: Final = ".grpc.sock"
 """End of the socket's name. MORI also creates a second socket, whose name ends in ``.fd.sock``."""
 
 _SPELLINGS: Final = 4
-_ADVICE: Final = "set option address to a path in a directory that umbp may create for itself alone"
 
 FileIdentity = tuple[int, int, int]
 """Device, inode and time of change. File systems reuse inodes, so the inode alone is not enough."""
 
 
 @attrs.frozen
-class ServerAddress:
+class ServerAddress(UnixAddress):
     """The address of a server. ``path`` is the absolute path of its socket."""
-
-    path: Path
-
-    def __str__(self) -> str:
-        return f"{SCHEME}{self.path}"
 
     def spelled(self, number: int) -> str:
         """Returns the address in one of several spellings, such as ``/a/b`` and ``/a/./b``.
@@ -64,10 +58,6 @@ class ServerAddress:
             return None
         return (found.st_dev, found.st_ino, found.st_ctime_ns)
 
-    def listener(self) -> int | None:
-        """Returns the server's pid, 0 if the pid is unknown, or None if no process listens."""
-        return listener(self.path)
-
     def require_private(self) -> None:
         """Raises ``ConfigError`` if another user could start a server at this address.
 
@@ -81,15 +71,7 @@ class ServerAddress:
                 f"no server at {self}: {directory}: {error.strerror}; {how_to_start(self)}"
             ) from error
         if found.st_uid != os.geteuid() or stat.S_IMODE(found.st_mode) & 0o077:
-            private_directory(directory, what="server socket directory", advice=_ADVICE)
-
-    def check_private(self) -> None:
-        """Raises ``ConfigError`` if ``make_private`` would, but creates nothing."""
-        check_private_directory(self.path.parent, what="server socket directory", advice=_ADVICE)
-
-    def make_private(self) -> None:
-        """Creates the socket's private directory, or checks that an existing one is private."""
-        private_directory(self.path.parent, what="server socket directory", advice=_ADVICE)
+            self.make_private()
 
 
 def parse_address(text: str) -> ServerAddress:
