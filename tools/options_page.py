@@ -27,24 +27,24 @@ _RARE: Final = (
 _INTRODUCTION: Final = f"""\
 # Options
 
-Write all options into one JSON object, `{DEFAULT_WHERE}` in vLLM's
-`--kv-transfer-config`. An unknown name, a wrong type or a value out of range stops the engine
-before it loads the model. An *object* is the stored KV of one block, usually of one rank.
-`umbp options` lists those of other installed backends, too.
+All options go into `{DEFAULT_WHERE}`, which is a JSON object inside vLLM's
+`--kv-transfer-config`. The [quick start](quickstart.md#serve-and-check) shows a whole command.
+An unknown name, a wrong type or a value out of range stops the engine before it loads the model.
+The command `umbp options` also lists the options of backends from other packages.
 
 <!-- `make docs` generates this page from the code. -->
 """
 _BEFORE_MAIN: Final = """\
 ## Most users need three
 
-All work with the default backend, `memory`. The first also works with `embedded` and `distributed`.
-[`shared`](shared.md) has `disk_path`, and [sizes of its own](#backend-shared)
-that count once for all engines of a host.
+All three work with the default backend, `memory`. `total_capacity_bytes` also works with `embedded`
+and `distributed`. The backend [`shared`](shared.md) has `disk_path`, too, but it has
+[its own options for the sizes](#backend-shared), which are totals for all engines of a host.
 """
 _BEFORE_RARE: Final = """\
 ## Rarely needed
 
-These work with each backend, but `shared` and `standalone` lack `prefault`.
+These options work with every backend, except that `shared` and `standalone` lack `prefault`.
 """
 _SPELLINGS: Final = """\
 ## How to write values

@@ -41,21 +41,22 @@ class EmbeddedOptions(PoolOptions):
     high_watermark: float = option(
         0.95,
         help="Eviction starts when this share of the pool is in use. The rest stays free for new "
-        "objects, because MORI never evicts to make room for the object that it is storing. umbp "
-        "lowers this value if one object needs more free room.",
+        "blocks, because MORI never evicts to make room for the block that it is storing. umbp "
+        "lowers this value if one block needs more free room.",
         minimum=0.05,
         maximum=1.0,
     )
     low_watermark: float = option(
         0.9,
-        help="Share of the pool at which eviction ends. Less than high_watermark.",
+        help="Eviction ends when only this share of the pool is in use. It must be less than "
+        "high_watermark.",
         minimum=0.01,
         maximum=1.0,
     )
     page_size_bytes: int | None = option(
         None,
-        help="Page size of the pool. An object takes whole pages. null: the largest size with "
-        "which no object wastes more than 5 %.",
+        help="The page size of the pool. Each rank's KV of a block takes whole pages. The default "
+        "is the largest size that wastes at most 5 % of any block.",
         unit="bytes",
         minimum=64,
     )

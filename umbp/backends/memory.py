@@ -59,9 +59,9 @@ class MemoryOptions(PoolOptions):
     )
     eviction_policy: str = option(
         "prefix",
-        help="What host memory evicts first. `prefix`: prompts that are unlikely to come back, and "
-        "copies of blocks on the GPU while the pool is too small. `lru`: the least recently used "
-        "prompt. This copies less, and restores less.",
+        help="What a full pool evicts first. `prefix` evicts prompts that are unlikely to come "
+        "back. While the pool is too small, it also evicts blocks that the GPU still has. `lru` "
+        "evicts the least recently used prompt, which causes fewer copies and fewer hits.",
         choices=("prefix", "lru"),
     )
     disk_path: str = disk.path_option()

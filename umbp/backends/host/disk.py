@@ -15,8 +15,8 @@ def path_option() -> Any:
     """Declares the option ``disk_path``."""
     return option(
         "",
-        help="Directory for objects that outlast host memory and the engine. umbp makes a private "
-        "folder in it. Empty: umbp uses no disk.",
+        help="A directory for KV that outlasts the pool and the engine. umbp makes a private "
+        "folder in it. If this is empty, umbp uses no disk.",
         unit="path",
     )
 
@@ -25,7 +25,7 @@ def capacity_option(users: str = "ranks") -> Any:
     """Declares the option ``disk_capacity_bytes``."""
     return option(
         None,
-        help=f"Disk space for objects, summed over all {users}. Required with disk_path.",
+        help=f"The disk space for KV, summed over all {users}. It is required with disk_path.",
         unit="bytes",
         minimum=1,
     )
@@ -35,7 +35,7 @@ def write_rate_option(users: str = "ranks") -> Any:
     """Declares the option ``disk_write_bytes_per_s``."""
     return option(
         DEFAULT_WRITE_BYTES_PER_S,
-        help=f"Writes at most this much to disk per second, summed over all {users}.",
+        help=f"umbp writes at most this much to disk per second, summed over all {users}.",
         unit="bytes",
         minimum=1,
     )

@@ -27,7 +27,7 @@ def transfer_threads_option() -> Any:
     """Declares the option ``transfer_threads``."""
     return option(
         1,
-        help="Threads per rank that load objects, and as many that store them.",
+        help="How many threads of each rank load KV. As many other threads store KV.",
         minimum=1,
         maximum=TRANSFER_THREADS_MAX,
     )
@@ -37,7 +37,7 @@ def queue_limit_option() -> Any:
     """Declares the option ``queue_limit``."""
     return option(
         4096,
-        help="How many transfers may wait on each rank. umbp skips transfers beyond that.",
+        help="How many stores and loads may wait on each rank. umbp skips any further ones.",
         minimum=1,
     )
 
@@ -57,14 +57,15 @@ class PoolOptions:
 
     total_capacity_bytes: int | None = option(
         None,
-        help="Host memory for objects, summed over all ranks and hosts of an engine. 4 GiB if no "
-        "capacity is given.",
+        help="The size of the pool in host memory, summed over all ranks and hosts of an engine. "
+        "It is 4 GiB if you give no capacity.",
         unit="bytes",
         minimum=1,
     )
     capacity_bytes: int | None = option(
         None,
-        help="Host memory for objects on each rank, instead of total_capacity_bytes.",
+        help="The size of each rank's pool in host memory. Give either this or "
+        "total_capacity_bytes.",
         unit="bytes",
         minimum=1,
     )
@@ -72,8 +73,8 @@ class PoolOptions:
     queue_limit: int = queue_limit_option()
     numa_node: int | None = option(
         None,
-        help="Preferred NUMA node for the pool's memory. null: the node of the CPU that first uses "
-        "each page.",
+        help="The preferred NUMA node for the pool's memory. With null, each page goes to the node "
+        "of the CPU that first uses it.",
         minimum=0,
     )
     prefault: bool = option(

@@ -18,8 +18,8 @@ def put_retries_option() -> Any:
     """Declares the option ``put_retries``."""
     return option(
         5,
-        help="How many times to retry storing an object if the pool has no room for it. With the "
-        "default, this takes up to 15 ms.",
+        help="How many times umbp tries again to store a block if the pool has no room for it. "
+        "With the default, this takes up to 15 ms.",
         minimum=0,
         maximum=16,
     )
@@ -40,11 +40,12 @@ def device_staging_option() -> Any:
     """Declares the option ``device_staging``."""
     return option(
         None,
-        help="Collect the pieces of each object in a buffer on the GPU, so that MORI copies the "
-        "object in one piece. This takes 128 MiB of GPU memory and 320 MiB of host memory, and "
-        "more with several transfer_threads or objects above 32 MiB. null: true with backend "
-        "`standalone`, whose server then maps no KV memory, and on NVIDIA GPUs, which cannot run "
-        "MORI's own gather kernel. On a GPU, backend `distributed` always uses these buffers.",
+        help="Collect the pieces of each block in a buffer on the GPU, so that MORI copies the "
+        "block in one piece. This takes 128 MiB of GPU memory and 320 MiB of host memory, and more "
+        "with several transfer_threads or blocks above 32 MiB. The default is true with backend "
+        "`standalone`, whose server then need not map the GPU's KV cache, and on NVIDIA GPUs, "
+        "which cannot run MORI's own gather kernel. On a GPU, backend `distributed` always uses "
+        "these buffers.",
     )
 
 

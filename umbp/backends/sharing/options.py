@@ -23,8 +23,9 @@ class SharedOptions:
 
     capacity_bytes: int | None = option(
         None,
-        help="Host memory for the objects of all engines of this host that have the same model. "
-        "The first engine starts a server of this size. 4 GiB if there is no address either.",
+        help="The size of the pool that all engines of this host with the same model share. The "
+        "first engine starts a server of this size. It is 4 GiB if you give neither this nor an "
+        "address.",
         unit="bytes",
         minimum=1,
     )

@@ -113,12 +113,12 @@ METRICS: Final = (
     _counter(
         "stored_tokens_total",
         "tokens_stored",
-        "Tokens whose KV every rank has stored. For lazy offload, see `lazy_blocks_total`.",
+        "Tokens whose KV every rank has stored. With `lazy_offload`, see `lazy_blocks_total`.",
     ),
     _counter(
         "transfers_started_total",
         {"loads_started": "load", "stores_started": "store"},
-        "Transfers that have started.",
+        "Stores and loads that have started.",
         labels="kind",
     ),
     _counter(
@@ -129,7 +129,8 @@ METRICS: Final = (
             "stores_settled": "store settled",
             "stores_failed": "store failed",
         },
-        "Transfers that have ended: settled if every rank succeeded, otherwise failed.",
+        "Stores and loads that have ended. The outcome is `settled` if every rank succeeded, and "
+        "otherwise `failed`.",
         labels="kind outcome",
     ),
     _counter(
@@ -140,7 +141,8 @@ METRICS: Final = (
     _counter(
         "loads_arriving_total",
         "loads_arriving",
-        "Loads whose request could run before the last bytes were on the GPU. Includes in_step.",
+        "Loads whose request could run before the last bytes were on the GPU. This includes all "
+        "loads in the mode `in_step`.",
     ),
     _counter(
         "loads_overlapped_total",
@@ -161,14 +163,14 @@ METRICS: Final = (
     _counter(
         "stalls_total",
         {"leases_stalled": "deadline", "loads_stalled": "unreachable_rank"},
-        "Transfers that missed their deadline, and loads that a rank gave up although it may still "
-        "write their blocks.",
+        "Stores and loads that took longer than `timeout_ms`, and loads that a rank gave up "
+        "although the copy may still write to their blocks.",
         labels="reason",
     ),
     _counter(
         "transferred_bytes_total",
         {"bytes_loaded": "load", "bytes_stored": "store"},
-        "Bytes copied by all ranks. Objects that exist are not copied again.",
+        "Bytes that all ranks have copied. KV that the pool already has is not copied again.",
         labels="kind",
     ),
     _counter(
@@ -187,10 +189,12 @@ METRICS: Final = (
     _counter(
         "deferred_tokens_total",
         "tokens_deferred",
-        "Tokens that lazy offload will store when vLLM is about to reuse their blocks.",
+        "Tokens whose KV `lazy_offload` will store when vLLM is about to reuse their blocks.",
     ),
     _counter(
-        "lazy_stores_started_total", "lazy_stores_started", "Stores that lazy offload has started."
+        "lazy_stores_started_total",
+        "lazy_stores_started",
+        "Stores that `lazy_offload` has started.",
     ),
     _counter(
         "lazy_blocks_total",
@@ -200,15 +204,17 @@ METRICS: Final = (
             "lazy_blocks_left_no_room": "left_no_room",
             "lazy_blocks_left_limit": "left_limit",
         },
-        "Blocks that vLLM is about to reuse: checked, stored by every rank, or not stored because "
-        "too few blocks would be free or because of a limit. A block counts again in each check.",
+        "Blocks that umbp has checked because vLLM is about to reuse them (`seen`). Every rank has "
+        "stored them (`stored`), or umbp has left them out because too few blocks would be free "
+        "(`left_no_room`) or because stores were at a limit (`left_limit`). A block counts again "
+        "in each check.",
         labels="result",
     ),
     _counter(
         "admissions_delayed_total",
         "admissions_put_off",
-        "Times that a request waited so that loaded requests had enough blocks to start, or for "
-        "the store of blocks that it would overwrite.",
+        "Times that umbp held a request back, either to keep enough free blocks for requests that "
+        "were already loading, or to store blocks that the request would overwrite.",
     ),
     _counter(
         "lookups_delayed_total",
@@ -216,7 +222,11 @@ METRICS: Final = (
         "Times that a lookup waited because many others were open.",
     ),
     _counter("preemptions_total", "preemptions", "Preempted requests."),
-    _counter("resets_total", "epochs_raised", "Resets, also by engines that share the pool."),
+    _counter(
+        "resets_total",
+        "epochs_raised",
+        "Resets, including those by other engines that share the pool.",
+    ),
     _counter(
         "lookup_faults_total",
         {
@@ -237,8 +247,8 @@ METRICS: Final = (
             "answers_unknown": "answer_unknown",
             "requests_forgotten": "request_forgotten",
         },
-        "What should not happen: illegal events, answers for transfers that have ended, and "
-        "requests that vLLM never mentioned again.",
+        "Internal faults, which should never happen: events that umbp did not expect, results of "
+        "stores or loads that had already ended, and requests that vLLM never mentioned again.",
         labels="fault",
     ),
     _counter(
@@ -255,7 +265,8 @@ METRICS: Final = (
     _counter(
         "loaded_objects_total",
         {"objects_from_host": "host", "objects_from_disk": "disk"},
-        "Objects that loads of all ranks took from host memory or disk. Only with a disk.",
+        "Objects that the loads of all ranks took from host memory or from the disk. Only engines "
+        "with a disk report this.",
         labels="source",
     ),
     _counter(
@@ -264,7 +275,7 @@ METRICS: Final = (
     _counter(
         "disk_skipped_objects_total",
         "objects_not_written",
-        "Objects not written to disk, because it was too slow or full.",
+        "Objects that umbp did not write to the disk, because the disk was too slow or full.",
     ),
     _counter(
         "disk_skipped_tokens_total",
@@ -280,7 +291,8 @@ METRICS: Final = (
     _counter(
         "kv_event_blocks_forgotten_total",
         "kv_blocks_forgotten",
-        "Blocks announced as removed although they exist, because too many were announced.",
+        "Blocks that KV events have announced as removed although the pool has them, because too "
+        "many blocks were announced.",
     ),
     _counter(
         "samples_dropped_total",
@@ -295,7 +307,7 @@ METRICS: Final = (
     _gauge(
         "live_requests",
         {name: name for name in WAIT_GAUGES.values()},
-        "Requests by their state and by why they wait. Each counts once.",
+        "Requests by their state and by the reason why they wait. Each request counts once.",
         labels="state wait",
     ),
     _gauge(
@@ -308,10 +320,15 @@ METRICS: Final = (
     _gauge(
         "open_transfers",
         {f"leases_{kind.value}": kind.value for kind in LeaseKind},
-        "Transfers that at least one rank has not answered.",
+        "Stores and loads that at least one rank has not finished.",
         labels="kind",
     ),
-    _gauge("pinned_blocks", "blocks_pinned", "Blocks of KV memory that transfers pin."),
+    _gauge(
+        "pinned_blocks",
+        "blocks_pinned",
+        "Blocks of the GPU's KV cache that vLLM cannot reuse, because a store or a load is using "
+        "them.",
+    ),
     _gauge(
         "quarantined_blocks",
         "blocks_quarantined",
@@ -320,16 +337,18 @@ METRICS: Final = (
     _gauge(
         "lookup_breaker_open",
         "lookup_breaker_open",
-        "1 while umbp suspends lookups because the server, the master or another host of the "
-        "engine does not answer.",
+        "1 while umbp suspends lookups because the pool's server, the master or another host of "
+        "the engine does not respond.",
     ),
-    _gauge("epoch", "epoch", "The current epoch. Every reset changes this large number."),
+    _gauge("epoch", "epoch", "A large number that changes with every reset."),
     _gauge(
         "kv_event_blocks_announced",
         "kv_blocks_announced",
         "Blocks that KV events have announced as stored, and not as removed.",
     ),
-    _gauge("open_jobs", "jobs_open", "Transfers that the worker's pool is running.", has_rank=True),
+    _gauge(
+        "open_jobs", "jobs_open", "Stores and loads that are running on this rank.", has_rank=True
+    ),
     _gauge(
         "pool_capacity_bytes",
         "pool_capacity_bytes",
@@ -339,22 +358,27 @@ METRICS: Final = (
     _gauge(
         "pool_used_bytes",
         "pool_used_bytes",
-        "Bytes in use in that pool. Only for `memory` and `shared`.",
+        "Bytes in use in the worker's pool. Only for `memory` and `shared`.",
         has_rank=True,
     ),
     _gauge(
         "pool_objects",
         "pool_objects",
-        "Objects in that pool. Only for `memory` and `shared`.",
+        "Objects in the worker's pool. Only for `memory` and `shared`.",
         has_rank=True,
     ),
     _gauge(
         "disk_used_bytes",
         "disk_used_bytes",
-        "Disk space in use, or 0 while the disk serves nothing.",
+        "Disk space in use, or 0 while umbp cannot restore from the disk.",
         has_rank=True,
     ),
-    _gauge("disk_objects", "disk_objects", "Objects that the disk can serve.", has_rank=True),
+    _gauge(
+        "disk_objects",
+        "disk_objects",
+        "Objects that umbp can restore from the disk.",
+        has_rank=True,
+    ),
     _gauge(
         "disk_state",
         {state.gauge: state.value for state in DiskState},
@@ -368,10 +392,14 @@ METRICS: Final = (
     _histogram(
         "load_seconds",
         "load",
-        "Time from when a rank starts a load until it takes the result, which it does once per "
-        "step. Includes waiting for the GPU.",
+        "Time from when a rank starts a load until it sees that the load has ended, which it "
+        "checks once per step. This includes waiting for the GPU.",
     ),
-    _histogram("store_seconds", "store", "The same for stores."),
+    _histogram(
+        "store_seconds",
+        "store",
+        "Time from when a rank starts a store until it sees that the store has ended.",
+    ),
 )
 
 

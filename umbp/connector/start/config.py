@@ -51,30 +51,30 @@ class ConnectorOptions:
     )
     load_overlap: bool | None = option(
         None,
-        help="Lets a request compute while its KV is still being copied: the load modes `in_step` "
-        "and `head_start`. Default: true on a GPU, false on a CPU.",
+        help="Let a request compute while its KV is still being copied, in the load modes "
+        "`in_step` and `head_start`. The default is true on a GPU, and false on a CPU.",
     )
     lookup_async: bool = option(
         False,
         help="Let a request wait in vLLM's queue for its lookup. If false, the scheduling step "
-        "waits for the answer, at most `lookup_timeout_ms`.",
+        "waits for the lookup, for at most `lookup_timeout_ms`.",
     )
     lookup_timeout_ms: int = option(
         100,
-        help="A lookup that takes longer is a miss. If you do not set this, a long lookup gets "
-        "more time, but no step waits longer for it.",
+        help="A lookup that takes longer is a miss. If you do not set this, the lookup of a very "
+        "long prompt gets more time, but a step of the engine still waits only this long for it.",
         unit="ms",
         minimum=1,
     )
     load_async: bool = option(
         True,
-        help="Load KV while other requests run. If false, the whole batch waits: the load mode "
-        "`sync`. Some engines ignore that with a warning.",
+        help="Load KV while other requests run. If false, the whole batch waits for each load, "
+        "which is the load mode `sync`. Some engines ignore false, with a warning.",
     )
     save_decode_cache: bool = option(
         True,
-        help="Store the answers that are likely to come back in the next turn of a "
-        "conversation. If false, umbp stores only prompts.",
+        help="Store the KV of answers that are likely to come back in the next turn of a "
+        "conversation. If false, umbp stores only the KV of prompts.",
     )
     lazy_offload: bool = option(
         False,
@@ -84,17 +84,19 @@ class ConnectorOptions:
     )
     timeout_ms: int = option(
         30_000,
-        help="umbp cancels a transfer that takes longer, not counting its wait for slow steps. If "
-        "a copy inside the engine then still hangs, the engine stops, because the copy could "
-        "overwrite blocks. If a server hangs, vLLM computes the prompt.",
+        help="umbp cancels a store or a load that takes longer. The time that it waits for slow "
+        "steps does not count. If a cancelled copy inside the engine still hangs, the engine "
+        "stops, because the copy could overwrite blocks. If a pool's server hangs, vLLM computes "
+        "the prompt.",
         unit="ms",
         minimum=1,
     )
     load_failure_quarantine_ms: int | None = option(
         None,
-        help="After an object has failed to load, treat it as missing for this long. With 0, only "
-        "the request that failed stops using it. Default: 30000 with backend `distributed`, which "
-        "still lists the objects of a dead node for that long, and 0 with umbp's other backends.",
+        help="After a block has failed to load, treat it as missing for this long. With 0, only "
+        "the request whose load has failed stops using it. The default is 30000 with backend "
+        "`distributed`, whose master still lists the blocks of a dead worker for that long, and 0 "
+        "with umbp's other backends.",
         unit="ms",
         minimum=0,
     )
@@ -106,8 +108,9 @@ class ConnectorOptions:
     max_pinned_percent: int = option(
         50,
         help=(
-            "Largest share of vLLM's KV blocks that running stores may pin. Further stores wait. "
-            "The KV of one block of tokens always fits."
+            "vLLM cannot reuse a block of its KV cache while umbp is storing it. This is the "
+            "largest share of vLLM's blocks that running stores may occupy. Further stores wait, "
+            "but the KV of one block of tokens always fits."
         ),
         unit="%",
         minimum=1,
@@ -115,13 +118,14 @@ class ConnectorOptions:
     )
     key_namespace: str = option(
         "",
-        help="Engines with different values never share KV. umbp asks for it if it cannot "
-        "identify the weights.",
+        help="Any text. Engines with different values never share KV. umbp asks you to set this if "
+        "it cannot identify the weights by itself.",
     )
     disk_adopt: bool = option(
         False,
-        help="Also serve KV on disk for which an earlier umbp, such as 0.1, did not record all "
-        "weights and settings. Set this only if neither has changed.",
+        help="Also restore KV from the disk for which an earlier umbp, such as 0.1, did not record "
+        "all weights and settings. Set this only if neither the weights nor the settings have "
+        "changed.",
     )
     socket_dir: str = option(
         "",
@@ -131,29 +135,29 @@ class ConnectorOptions:
     )
     report_dir: str = option(
         "",
-        help="Directory for reports, with access for the engine's user only (`chmod 700`). The "
-        "engine writes a manifest there: what must be equal for engines to share KV. "
-        "`umbp explain` reads it. Empty: umbp writes no reports.",
+        help="A directory for reports, with access for the engine's user only (`chmod 700`). The "
+        "engine writes a manifest there, which lists what must be equal for engines to share KV. "
+        "`umbp explain` reads it. If this is empty, umbp writes no reports.",
         unit="path",
     )
     explain_lookups: int = option(
         0,
-        help="Writes at least this many of the last lookups to report_dir, each with the first "
-        "object that it did not find, for `umbp explain`. 0 disables it.",
+        help="Write at least this many of the last lookups to report_dir, for `umbp explain`. Each "
+        "names the first block that it did not find. With 0, umbp writes none.",
         minimum=0,
         maximum=1_000_000,
     )
     trace_bytes: int = option(
         0,
-        help="Writes a trace of requests and transfers to report_dir, using at most this much "
-        "disk, for `umbp trace`. 0 disables it.",
+        help="Write a trace of requests, stores and loads to report_dir, for `umbp trace`. The "
+        "trace takes at most this much disk space. With 0, umbp writes none.",
         unit="bytes",
         minimum=0,
     )
     disk_restore: str = option(
         "auto",
-        help="`auto`: compute a prompt if reading it from disk would delay its first token. "
-        "`always`: restore all that the disk has, to save GPU time.",
+        help="With `auto`, vLLM computes a prompt if reading its KV from disk would delay its "
+        "first token. With `always`, umbp restores all KV that the disk has, to save GPU time.",
         choices=("auto", "always"),
     )
 

@@ -27,37 +27,38 @@ class DistributedOptions(PoolOptions):
         False,
         help="Set this to true to confirm that you trust the network. Otherwise the engine does "
         "not start. MORI opens a port on every network interface of this host, and anyone who can "
-        "reach it can read, replace and evict objects without authentication.",
+        "reach it can read, replace and evict KV without authentication.",
     )
     node_address: str = option(
         "",
-        help="IP address or name by which other nodes reach this host. Default: the address from "
-        "which this host reaches the master.",
+        help="The IP address or name by which other hosts reach this host. The default is the "
+        "address from which this host reaches the master.",
     )
     peer_service_port: int | None = option(
         None,
-        help="First port on which the ranks of this host listen for other nodes. The rank on "
+        help="The first port on which the ranks of this host listen for other workers. The rank on "
         "device N uses this port plus N, where N is the device's index on the host. On a CPU, N is "
-        "the rank. null: the system chooses the ports.",
+        "the rank. With null, the system chooses the ports.",
         minimum=1,
         maximum=PORT_MAX,
     )
     io_engine_host: str = option(
         "",
-        help="IP address of the RDMA interface through which nodes exchange objects. Empty: nodes "
-        "exchange no objects, and each engine uses only its own.",
+        help="The IP address of the RDMA interface through which workers exchange KV. If this is "
+        "empty, workers exchange no KV, and each engine restores only its own.",
     )
     io_engine_port: int | None = option(
         None,
-        help="First port on which the ranks of this host accept RDMA connections, counted as for "
-        "`peer_service_port`. Only with `io_engine_host`. null: the system chooses the ports.",
+        help="The first port on which the ranks of this host accept RDMA connections, counted as "
+        "for `peer_service_port`. It applies only with `io_engine_host`. With null, the system "
+        "chooses the ports.",
         minimum=1,
         maximum=PORT_MAX,
     )
     page_size_bytes: int | None = option(
         None,
-        help="Page size of the pool. An object takes whole pages. null: the largest size with "
-        "which no object wastes more than 5 %.",
+        help="The page size of the pool. Each rank's KV of a block takes whole pages. The default "
+        "is the largest size that wastes at most 5 % of any block.",
         unit="bytes",
         minimum=64,
     )
@@ -68,9 +69,9 @@ class DistributedOptions(PoolOptions):
     )
     ranged_scratch_bytes: int | None = option(
         None,
-        help="Size of each of two buffers through which every rank exchanges objects with other "
-        "workers. At least one object. null: 16 MiB, or one object if that is larger. MORI takes "
-        "another 64 MiB on each rank.",
+        help="The size of each of the two buffers through which a rank exchanges KV with other "
+        "workers. It must hold that rank's KV of one block. The default is 16 MiB, or one block if "
+        "that is larger. MORI takes another 64 MiB on each rank.",
         unit="bytes",
         minimum=1,
     )

@@ -26,15 +26,15 @@ class StandaloneOptions:
     )
     capacity_bytes: int | None = option(
         None,
-        help="Host memory for the objects of all engines. Only with auto_start.",
+        help="The size of the pool that all engines share. It applies only with auto_start.",
         unit="bytes",
         minimum=1,
     )
     read_lease_ms: int = option(
         DEFAULT_READ_LEASE_MS,
-        help="The server keeps objects for this long after an engine starts to load them. A load "
-        "call that takes this long fails. Must not exceed the value that the server was started "
-        "with.",
+        help="The server keeps a block for this long after an engine starts to load it. A load "
+        "fails if one of its calls to the server takes this long. The value must not exceed the "
+        "one that the server was started with.",
         unit="ms",
         minimum=1,
         maximum=600_000,
