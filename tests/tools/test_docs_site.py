@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Pages lead to files and commands that exist. MkDocs checks the links within the manual."""
+"""Pages lead to files, headings and commands that exist."""
 
 import re
 import sys
@@ -31,6 +31,30 @@ def test_links_lead_to_files() -> None:
         text = page.read_text(encoding="utf-8")
         for target in re.findall(r"\]\(([^)#:]+)[)#]", text):
             assert (page.parent / target).exists(), f"{page.name}: {target}"
+
+
+def anchors(page: Path) -> set[str]:
+    """Returns the names by which GitHub links to the headings of a page."""
+    text = re.sub(r"^```.*?^```", "", page.read_text(encoding="utf-8"), flags=re.M | re.S)
+    headings = re.findall(r"^#+ (.*)", text, re.M)
+    return {re.sub(r"[^\w -]", "", one.lower()).replace(" ", "-") for one in headings}
+
+
+def test_links_lead_to_headings() -> None:
+    links = [
+        (page, target, anchor)
+        for page in PAGES
+        for target, anchor in re.findall(
+            r"\]\(([^)#:]+\.md)?#([^)]+)\)", page.read_text(encoding="utf-8")
+        )
+    ]
+    assert {"docs", "contributing"} <= {page.parent.name for page, _, _ in links}
+    broken = [
+        f"{page.name}: {target}#{anchor}"
+        for page, target, anchor in links
+        if anchor not in anchors(page.parent / (target or page.name))
+    ]
+    assert broken == []
 
 
 def test_every_make_target_that_a_page_names_exists() -> None:
