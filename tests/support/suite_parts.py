@@ -96,6 +96,7 @@ SCOPES: Final = (
     (REST, "*", "e2e/test_engine_old_launchers.py::test_a_server_*"),
     (REST, "*", "e2e/test_demo.py"),
     (REST, "*", "e2e/test_kubernetes_manifest.py"),
+    (REST, "*", "e2e/test_quickstart.py"),
     (REST, "*", "e2e/test_served*"),
     # These wait for MORI's 30 s.
     (REST, "*", "distributed/test_checksums.py::test_a_paused_writer_*"),

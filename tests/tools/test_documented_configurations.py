@@ -36,7 +36,7 @@ CONFIGURATIONS = configurations()
 
 def test_configurations_are_found() -> None:
     named = {place.partition(":")[0] for place, _ in CONFIGURATIONS}
-    pages = {"README.md", "quickstart.md", "mori.md", "shared.md", "walkthrough.md"}
+    pages = {"README.md", "quickstart.md", "disk.md", "mori.md", "shared.md", "walkthrough.md"}
     assert named >= pages
 
 
@@ -46,6 +46,23 @@ def test_every_configuration_that_a_page_shows_is_taken(place: str, config: dict
     if config["kv_connector"] == "MultiConnector":
         options = options["connectors"][0]["kv_connector_extra_config"]
     read_options(options)
+
+
+def test_no_page_shows_a_block_of_bare_options() -> None:
+    for path in PAGES:
+        for block in re.findall(r"```json\n(.*?)```", path.read_text(encoding="utf-8"), re.S):
+            assert "capacity_bytes" not in block or '"kv_connector"' in block, path.name
+
+
+def test_every_server_with_a_disk_gets_time_to_write_it() -> None:
+    found = {}
+    for path in PAGES:
+        text = path.read_text(encoding="utf-8").replace("\\\n", "")
+        for command in re.findall(r"^    \S.* --kv-transfer-config (?:'[^']*'|.*)", text, re.M):
+            if "disk_path" in command or "umbp.json" in command:
+                found[path.name, command] = "--shutdown-timeout" in command
+    assert {"quickstart.md", "disk.md", "shared.md", "deploy.md"} <= {name for name, _ in found}
+    assert [place for place, has_time in found.items() if not has_time] == []
 
 
 def test_the_example_for_a_program_gives_a_configuration_that_is_taken() -> None:
