@@ -18,7 +18,7 @@ from vllm.lora.request import LoRARequest
 
 from umbp.connector import setup
 from umbp.connector.identity import adapter_files
-from umbp.connector.vllm_compat import lora
+from umbp.connector.vllm_compat import lora, scheduler
 from umbp.connector.worker import changes
 
 PROMPTS = [[*range(100, 132), *range(200 + 10 * one, 240 + 30 * one)] for one in range(3)]
@@ -248,6 +248,24 @@ def test_a_request_that_waits_for_room_is_looked_up_again_under_its_new_name(ope
     rig.run()
     assert list(waiting.output_token_ids) == [RIGHT]
     assert rig.side.counters()["loads_started"] == 0
+
+
+def test_a_foreign_scheduler_restores_no_adapter_and_takes_its_change_for_new_weights(open_rig):
+    with mock.patch.object(scheduler, "calling_object", return_value=None):
+        rig, adapter = open_rig(), LoRARequest("red", 1, "red")
+    rig.files["red"] = 1
+    for one, restored in ((None, 32), (adapter, 0)):
+        assert counted_hits(rig, one, 1) == [0]
+        rig.forget_local()
+        assert counted_hits(rig, one, 1) == [restored]
+    request = rig.ask(PROMPTS[0], adapter, 8)
+    while not request.output_token_ids:
+        rig.step()
+    rig.files["red"] = 2
+    rig.load(adapter)
+    rig.run()
+    assert (len(request.output_token_ids), request.num_preemptions) == (8, 0)
+    assert rig.side.model_version == 1
 
 
 def test_a_loaded_adapter_costs_no_step(open_rig):

@@ -12,6 +12,7 @@ from scheduler_rig import Engine
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorRole
 
 from umbp.connector.connector import UMBPConnector
+from umbp.connector.vllm_compat.scheduler import ForeignScheduler
 
 PATIENCE_S = 30.0
 
@@ -58,7 +59,7 @@ def test_a_new_engine_finds_nothing_from_before_a_reset_of_its_predecessor(
         connector = UMBPConnector(
             engine.vllm_config(), KVConnectorRole.SCHEDULER, engine.kv_cache_config()
         )
-        connector.scheduler_side.bind(one_group_rules(), FakePool(4))
+        connector.scheduler_side.bind(one_group_rules(), FakePool(4), ForeignScheduler())
         epochs.add(connector.scheduler_side.core.epoch)
         connector.reset_cache()
         epochs.add(connector.scheduler_side.core.epoch)
@@ -74,7 +75,7 @@ def test_a_new_engine_goes_on_in_the_epoch_on_disk(rig_folder: Path, tmp_path: P
         connector = UMBPConnector(
             engine.vllm_config(), KVConnectorRole.SCHEDULER, engine.kv_cache_config()
         )
-        connector.scheduler_side.bind(one_group_rules(), FakePool(4))
+        connector.scheduler_side.bind(one_group_rules(), FakePool(4), ForeignScheduler())
         epochs.append(connector.scheduler_side.core.epoch)
         assert connector.reset_cache()
         epochs.append(connector.scheduler_side.core.epoch)

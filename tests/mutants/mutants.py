@@ -497,7 +497,7 @@ MUTANTS: Final = (
     Mutant(
         "a changed adapter leaves its blocks in vLLM's cache",
         "umbp/connector/scheduler/invalidation.py",
-        "        scheduler.evict(hashes)\n",
+        "        self._scheduler.evict(hashes)\n",
         "",
         (ADAPTER_CHANGES,),
     ),
@@ -846,8 +846,8 @@ MUTANTS: Final = (
     Mutant(
         "pinned blocks make a reset fail",
         "umbp/connector/scheduler/side.py",
-        "            scheduler.reset_despite_pins(self._resets)\n",
-        "            pass\n",
+        "        scheduler.reset_despite_pins(self._resets)\n",
+        "",
         (RESETS,),
     ),
     Mutant(
@@ -1735,8 +1735,8 @@ MUTANTS: Final = (
     Mutant(
         "interrupts: stores start again before the suspects have ended",
         "umbp/connector/scheduler/outcomes.py",
-        "if not self._suspects and self._scheduler",
-        "if self._scheduler",
+        "            if not self._suspects:\n                self._drop_cache()\n",
+        "            self._suspects = []\n            self._drop_cache()\n",
         (f"{INTERRUPTS}::test_nothing_is_stored_while_a_request_goes_on_that_has_missed_a_step",),
     ),
     Mutant(

@@ -149,6 +149,7 @@ class Neighbours:
 
     def stop_admitting(self):
         self.is_stopped = True
+        return True
 
     def resume_admitting(self):
         self.is_stopped = False

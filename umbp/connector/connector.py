@@ -284,7 +284,7 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
         self._patches.callback(self._unfilled.close)
         scheduler = VllmScheduler.calling()
         full_groups = {one.index for one in rules.groups if one.is_full}
-        local_hits = None if scheduler is None else scheduler.local_hits(self, full_groups)
+        local_hits = scheduler.local_hits(self, full_groups)
         pause = self._patches.enter_context(contextlib.closing(VllmPause()))
         self.scheduler_side.bind(rules, kv_cache_manager.block_pool, scheduler, local_hits, pause)
         self._patches.enter_context(watch_steps(self.scheduler_side, self, kv_cache_manager))

@@ -10,7 +10,7 @@ from umbp.connector.kv.groups import GroupRules
 from umbp.connector.metadata import RankAnswer, StepMetadata, WorkerMetadata
 from umbp.connector.scheduler.admission import AdmissionOptions
 from umbp.connector.scheduler.side import SchedulerSide
-from umbp.connector.vllm_compat.scheduler import VllmScheduler
+from umbp.connector.vllm_compat.scheduler import ForeignScheduler, VllmScheduler
 from umbp.fsm import Core, CoreLimits
 
 from .fakes import (
@@ -80,7 +80,7 @@ class Bench:
             **options,
         )
         self.scheduler = FakeScheduler(self.pool)
-        scheduler = None if is_foreign else VllmScheduler(self.scheduler)
+        scheduler = ForeignScheduler() if is_foreign else VllmScheduler(self.scheduler)
         self.side.bind(rules or one_group_rules(), self.pool, scheduler)
         self.ranks = ranks
 

@@ -49,7 +49,7 @@ class DiskHits:
     _core: Core
     _rules: GroupRules
     _steps: Steps[StepRecord]
-    _batch: Batch | None
+    _batch: Batch
     _block_count: int
     _restores_all: bool
     _clock: Callable[[], float]
@@ -146,8 +146,6 @@ class DiskHits:
         )
 
     def _room(self, context: RequestContext) -> Room:
-        if self._batch is None:
-            return Room()
         share = missing_blocks(self._rules, context.source) / self._block_count
         return Room(len(self._batch.running), self._batch.places, share)
 

@@ -32,7 +32,7 @@ from umbp.connector.scheduler.lazy import LazyStores
 from umbp.connector.scheduler.records import Start
 from umbp.connector.scheduler.stores import StorePlanner
 from umbp.connector.scheduler.views import Request
-from umbp.connector.vllm_compat.scheduler import VllmScheduler
+from umbp.connector.vllm_compat.scheduler import Scheduler
 from umbp.fsm import EpochRaised, KvRejected, TransferLease, Wait
 
 
@@ -49,15 +49,14 @@ class Invalidation:
     _pins: BlockPins
     _planner: StorePlanner
     _lazy: LazyStores | None
-    _scheduler: VllmScheduler | None
+    _scheduler: Scheduler
     _runner_rewinds: bool
 
     # ------------------------------------------------------------ a reset, or new weights
 
     def raise_epoch(self, epoch: int | None, *, has_old_kv: bool) -> None:
         """Begins an epoch. Old KV must leave vLLM's cache, or no request could store after it."""
-        if has_old_kv and self._scheduler is not None:
-            has_old_kv = not self._scheduler.hide_old_kv()
+        has_old_kv = has_old_kv and not self._scheduler.hide_old_kv()
         self._driver.give(EpochRaised(has_old_kv, epoch))
         # New weights may have computed their blocks, and other engines may stay in the old epoch.
         self._driver.withdraw_stores(lambda _: True)
@@ -70,21 +69,21 @@ class Invalidation:
         if self._lazy is not None:
             self._lazy.take_notes()
 
-    def drop_cache(self, scheduler: VllmScheduler) -> None:
+    def drop_cache(self) -> None:
         """Empties vLLM's cache, because any KV there may build on that of the lost step."""
-        scheduler.recover(sum(step.computes for step in self._driver.steps.under_way))
+        self._scheduler.recover(sum(step.computes for step in self._driver.steps.under_way))
         for context in list(self._driver.core.requests.values()):
             if context.is_admitted and context.source.num_computed_tokens:
                 self._driver.give(KvRejected(context.request_id, None))
 
     # ------------------------------------------------------------ another adapter
 
-    def restart(self, requests: Sequence[Request], scheduler: VllmScheduler) -> None:
+    def restart(self, requests: Sequence[Request]) -> None:
         """Drops the KV of requests whose hashes name another adapter than has computed it."""
         hashes = {one for request in requests for one in request.block_hashes}
-        scheduler.evict(hashes)
+        self._scheduler.evict(hashes)
         self._driver.withdraw_stores(lambda lease: _stores_any(lease, hashes))
-        scheduler.restart(requests)
+        self._scheduler.restart(requests)
         for request in requests:
             context = self._driver.core.requests.get(request.request_id)
             if context is not None and context.source is request and context.is_admitted:
@@ -125,10 +124,9 @@ class Invalidation:
             resumes = may_resume and self._runner_rewinds and is_first
             if is_preempted := request.status.name == "PREEMPTED":
                 resumes = True  # It begins again without these blocks, as all do since vLLM 0.36.
-            elif self._scheduler is not None and resumes:
+            elif resumes and self._scheduler.cache_again(request.request_id, place):
                 taken |= own
-                self._scheduler.cache_again(request.request_id, place)
-            elif self._scheduler is not None:
+            else:
                 self._scheduler.isolate(request)
             if context.is_admitted and context.generation == start.generation:
                 resume = min(valid_tokens, context.load_begin_tokens) if resumes else None
@@ -141,7 +139,7 @@ class Invalidation:
     def _start_over(self, invalid_ids: Set[int]) -> None:
         """Makes vLLM compute the whole prompts for which another connector's load has failed."""
         for context in self._driver.core.requests.values():
-            if context.wait is Wait.OTHER_LOAD and self._scheduler is not None:
+            if context.wait is Wait.OTHER_LOAD:
                 blocks = self._rules.blocks_of(context.request_id)[0]
                 if any(block.block_id in invalid_ids for block in blocks):
                     self._scheduler.start_over(context.source)

@@ -14,7 +14,7 @@ from umbp.connector.scheduler.driver import CoreDriver
 from umbp.connector.scheduler.invalidation import Invalidation
 from umbp.connector.scheduler.records import Start, StepRecord
 from umbp.connector.scheduler.views import Step
-from umbp.connector.vllm_compat.scheduler import VllmScheduler
+from umbp.connector.vllm_compat.scheduler import Scheduler
 from umbp.errors import UsageError
 from umbp.fsm import RequestContext, TransferLease
 
@@ -30,7 +30,7 @@ class Outcomes:
     _driver: CoreDriver
     _rules: GroupRules
     _invalidation: Invalidation
-    _scheduler: VllmScheduler | None
+    _scheduler: Scheduler
 
     def __attrs_post_init__(self) -> None:
         self._steps = self._driver.steps
@@ -46,9 +46,8 @@ class Outcomes:
         elif self._steps.has_lost_step:
             self._suspects = self._with_blocks(self._suspects)
             self._invalidation.drop_stores()
-            if not self._suspects and self._scheduler is not None:
-                self._drop_cache(self._scheduler)
-                self._steps.has_lost_step = False
+            if not self._suspects:
+                self._drop_cache()
 
     def planned(
         self,
@@ -107,7 +106,7 @@ class Outcomes:
     def _free_copied(self) -> None:
         """Frees the blocks of vLLM's copies, unless the end of a later step will."""
         later = (one.computes or one.source.message.only_copies for one in self._steps.under_way)
-        if self._scheduler is not None and not any(later):
+        if not any(later):
             self._scheduler.free_copied()
 
     def lose(self) -> None:
@@ -122,8 +121,7 @@ class Outcomes:
 
     def _give_up(self, *, has_recovered: bool, first_step: int = 0) -> None:
         """Drops the KV of missing steps. Any KV in vLLM's cache may build on theirs."""
-        scheduler = self._scheduler
-        if scheduler is None:
+        if not self._scheduler.can_evict:
             then = "nothing more, because it cannot empty the cache of this --scheduler-cls"
         elif has_recovered:
             then = "none of their KV, and empties vLLM's prefix cache"
@@ -133,13 +131,13 @@ class Outcomes:
         if not has_recovered:
             self._suspects = self._with_blocks(self._driver.core.requests)
         self._invalidation.drop_stores(first_step if has_recovered else 0)
-        if scheduler is not None:
-            self._drop_cache(scheduler)
-            self._steps.has_lost_step = bool(self._suspects)
+        self._drop_cache()
 
     def _with_blocks(self, request_ids: Iterable[str]) -> list[str]:
         return [one for one in request_ids if any(self._rules.blocks_of(one))]
 
-    def _drop_cache(self, scheduler: VllmScheduler) -> None:
-        self._invalidation.drop_cache(scheduler)
-        self._free_copied()
+    def _drop_cache(self) -> None:
+        if self._scheduler.can_evict:
+            self._invalidation.drop_cache()
+            self._free_copied()
+            self._steps.has_lost_step = bool(self._suspects)

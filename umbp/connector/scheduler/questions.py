@@ -4,7 +4,7 @@
 ``QueuePass`` says which facts to gather. Nothing here knows the rows of the table of waits.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Final
 
 import attrs
@@ -19,7 +19,7 @@ from umbp.connector.scheduler.overlap import OverlapPlanner
 from umbp.connector.scheduler.places import batch_share, deal_slots
 from umbp.connector.scheduler.reuse import GpuReuse
 from umbp.connector.scheduler.views import BlockPool, Request
-from umbp.connector.vllm_compat.scheduler import VllmScheduler
+from umbp.connector.vllm_compat.scheduler import Scheduler
 from umbp.fsm import AdmissionAsked, Delay, Load, LoadMode, RequestContext, RequestState
 from umbp.fsm.queue_pass import Inquiry, QueuePass
 from umbp.fsm.waits import Fact, is_late
@@ -39,16 +39,17 @@ class Questions:
     _overlap: OverlapPlanner | None
     _lazy: LazyStores | None
     _adapters: AdapterHashes | None
-    _scheduler: VllmScheduler | None
+    _scheduler: Scheduler
     _reuse: GpuReuse | None
 
     def __attrs_post_init__(self) -> None:
-        gatherers = {
+        self._sees_batch = bool(self._scheduler.batch.places)
+        gatherers: dict[Fact, Callable[[Inquiry], None]] = {
             Fact.ADAPTER: self._adapter,
             Fact.OPEN_LOADS: self._open_loads,
             Fact.HIT: self._finder.find,
             Fact.SHARED_LOAD: self._shared_load,
-            Fact.BATCH: self._batch,
+            Fact.BATCH: self._batch if self._sees_batch else lambda _: None,
             Fact.BLOCKS: self._blocks,
             Fact.BLOCKS_IN_USE: self._blocks_in_use,
             Fact.UNSTORED: self._unstored,
@@ -83,16 +84,13 @@ class Questions:
         if asked.unstored_depth and lazy is not None:
             lazy.want(asked.unstored_depth)
         # vLLM ignores None for a request that takes no KV from connectors.
-        if self._scheduler is not None and (
-            verdict.stops or not self._scheduler.pass_over(request)
-        ):
-            self._scheduler.stop_admitting()
+        must_stop = verdict.stops or not self._scheduler.pass_over(request)
+        if must_stop and self._scheduler.stop_admitting():
             return 0, False
         return None, False
 
     def _offer(self, request: Request, tokens: int, parks: bool) -> tuple[int, bool]:
-        if self._scheduler is not None:
-            self._scheduler.allow_load(request)
+        self._scheduler.allow_load(request)
         return tokens, parks
 
     def end_step(self, admitted: Sequence[RequestContext]) -> None:
@@ -100,11 +98,9 @@ class Questions:
         driver, queue = self._driver, self.queue
         self._finder.end_step()
         queue.end()
-        if self._scheduler is None:
-            return
         self._scheduler.resume_admitting()
         batch = self._scheduler.batch
-        if queue.minds_loads:
+        if queue.minds_loads and self._sees_batch:
             runs = bool(batch.running)
             queue.watch_loads(driver.steps.heard_s, driver.clock(), runs_requests=runs)
         if batch.lora_slots:
@@ -142,8 +138,6 @@ class Questions:
 
     def _batch(self, inquiry: Inquiry) -> None:
         core, scheduler, context = self._driver.core, self._scheduler, inquiry.request
-        if scheduler is None:
-            return
         # If umbp does not park this request, the other connector may, by its own limits.
         counts_others = bool(inquiry.hit) and self._load_async
         own: list[Request] = []

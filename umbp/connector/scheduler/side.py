@@ -40,7 +40,7 @@ from umbp.connector.scheduler.stores import StorePlanner
 from umbp.connector.scheduler.views import BlockPool, BlockTable, Pause, Request, StateOffer, Step
 from umbp.connector.vllm_compat.ended import ended_copy
 from umbp.connector.vllm_compat.local_hits import LocalHits
-from umbp.connector.vllm_compat.scheduler import VllmScheduler
+from umbp.connector.vllm_compat.scheduler import ForeignScheduler, Scheduler
 from umbp.errors import UsageError
 from umbp.fsm import (
     Core,
@@ -96,7 +96,7 @@ class SchedulerSide:
         self._weight_checks = WeightChecks(self._steps)
         if self.adapters is not None:
             self.adapters.steps = self._steps
-        self._scheduler: VllmScheduler | None = None
+        self._scheduler: Scheduler = ForeignScheduler()
         self._reuse: GpuReuse | None = None
         self._disk: DiskHits | None = None
         self._refresh_timing = RefreshTiming(self.core, self._steps_under_way)
@@ -108,7 +108,7 @@ class SchedulerSide:
         self,
         rules: GroupRules,
         block_pool: BlockPool,
-        scheduler: VllmScheduler | None = None,
+        scheduler: Scheduler,
         local_hits: LocalHits | None = None,
         pause: Pause | None = None,
     ) -> None:
@@ -125,7 +125,7 @@ class SchedulerSide:
                     core=core,
                     rules=rules,
                     steps=self._steps,
-                    batch=scheduler.batch if scheduler is not None else None,
+                    batch=scheduler.batch,
                     block_count=block_pool.num_gpu_blocks,
                     restores_all=self._disk_restore == "always",
                     clock=self._clock,
@@ -141,7 +141,7 @@ class SchedulerSide:
                 self._disk,
             )
         self._scheduler, self._pause = scheduler, pause
-        if scheduler is None and self._is_watched:
+        if self._is_watched and not scheduler.can_restart:
             self._options = attrs.evolve(self._options, loads_adapters=False)
         self._lazy = open_lazy_stores(
             core,
@@ -202,9 +202,8 @@ class SchedulerSide:
         self._outcomes = Outcomes(
             driver=self._driver, rules=rules, invalidation=invalidation, scheduler=scheduler
         )
-        if scheduler is not None:
-            scheduler.reset_despite_pins(self._resets)
-            scheduler.on_fault(self._outcomes.lose)
+        scheduler.reset_despite_pins(self._resets)
+        scheduler.on_fault(self._outcomes.lose)
 
     @property
     def model_version(self) -> int:
@@ -225,8 +224,7 @@ class SchedulerSide:
     def _arrive(self, request: Request) -> RequestContext:
         adapter = None
         if self.adapters is not None and request.lora_request is not None:
-            is_busy = self._scheduler is not None and bool(self._scheduler.batch.running)
-            adapter = self.adapters.add(request, is_idle=not is_busy)
+            adapter = self.adapters.add(request, is_idle=not self._scheduler.batch.running)
         self._driver.give(RequestArrived(request.request_id, request, adapter))
         self._resets.arrived(request.request_id)
         return self.core.requests[request.request_id]
@@ -241,12 +239,12 @@ class SchedulerSide:
         ):
             self._questions.queue.is_closed = True
         elif self._shared_epoch is not None and self._resets.newer_epoch() is not None:
-            if self._scheduler is None:
-                self._resets.follow_others()
-            else:
+            if self._scheduler.can_evict:
                 # vLLM has already searched its own cache, which umbp empties after this step.
                 self._questions.queue.is_closed = True
-        if context.is_parked and self._scheduler is not None:
+            else:
+                self._resets.follow_others()
+        if context.is_parked:
             self._scheduler.drop_reservation(request)
         if context.state in ADMITTED:
             self._driver.give(Preempted(context.request_id))  # By a reset between two steps.
@@ -315,8 +313,12 @@ class SchedulerSide:
         self._steps.is_planning = False
 
     def step_metadata(self, output: Step) -> StepMetadata:
-        """Implements ``build_connector_meta``: plans the stores of a step."""
+        """Implements ``build_connector_meta``: plans the stores of a step.
+
+        The core hears of the step first. ``take_metadata`` then collects what it has decided.
+        """
         core = self.core
+        # Before ``start``, which empties ``starting``.
         starts = self._has_admitted or bool(self._admission.starting)
         self._has_admitted = False
         self._questions.end_step(self._admitted)
@@ -325,8 +327,11 @@ class SchedulerSide:
         if admitted:
             handed_over = self._admission.start(has_sync_loads=output.has_sync_kv_loads)
         for started in admitted:
-            self._planner.watch(started.request_id)
+            self._planner.watch(started.request_id)  # So ``_plan_stores`` sees it in this step.
+        # After ``start``, because those requests have hits from before a reset elsewhere. Before
+        # the message, which must have the new epoch and no store of the old one.
         self._resets.follow_others()
+        # The message carries what a deadline cancels, and ``are_due`` needs the present time.
         self._driver.tick()
         for request_id in output.preempted_req_ids or ():
             context = core.requests.get(request_id)
@@ -334,6 +339,7 @@ class SchedulerSide:
             if context and context.is_admitted and context.source.status.name == "PREEMPTED":
                 self._driver.give(Preempted(request_id))
         self._plan_stores(output, handed_over)
+        # After the stores, because more prefixes are refreshed while a transfer is open.
         if core.refreshes.are_due(core.now_s):
             self._driver.give(StepPlanned())
         computes = bool(output.num_scheduled_tokens)
@@ -342,6 +348,7 @@ class SchedulerSide:
             starts_requests=starts,
             store_blocks=self._store_queue.sendable_blocks(),
         )
+        # Refreshes come after the message's transfers, which decide whether they can wait.
         if not self._refresh_timing.puts_off(metadata, computes=computes, starts_requests=starts):
             metadata.refreshes = self._prefixes.take_plans()
         metadata.reset_job_id = self._resets.last_job_id
@@ -354,9 +361,11 @@ class SchedulerSide:
             self._overlap.end_step(0 if waits else output.total_num_scheduled_tokens)
         if self.adapters is not None:
             self.adapters.end_step(output.num_scheduled_tokens)
+        # This adds what lost steps had to the finished message. It also moves on to the next
+        # step's number, and ``tells_of_reset`` and ``adapters`` above need the present one.
         self._outcomes.planned(output, metadata, sent, admitted)
         if self._disk is not None:
-            self._disk.planned(output)
+            self._disk.planned(output)  # It times the step that has just been noted.
         return metadata
 
     def _plan_stores(self, output: Step, handed_over: Sequence[RequestContext]) -> None:
@@ -390,8 +399,8 @@ class SchedulerSide:
         reports = message.adapters if isinstance(message, WorkerMetadata) else ()
         if not (outdated := self.adapters.outdated(number, reports)):
             return
-        if self._scheduler is not None:
-            self._invalidation.restart(outdated, self._scheduler)
+        if self._scheduler.can_restart:
+            self._invalidation.restart(outdated)
         else:
             self.adapters.give_up(outdated)
             reason = "a LoRA adapter has changed under its requests"
@@ -515,8 +524,7 @@ class SchedulerSide:
 
     def close(self) -> None:
         """Implements ``shutdown``."""
-        if self._scheduler is not None:
-            self._scheduler.close()
+        self._scheduler.close()
         if self._reuse is not None:
             self._reuse.close()
         if self.adapters is not None:

@@ -13,7 +13,7 @@ class VllmBatch:
 
     @property
     def places(self) -> int:
-        """How many requests may run at a time."""
+        """How many requests may run at a time. 0: umbp cannot see the batch."""
         return int(self._scheduler.max_num_active_reqs)
 
     @property

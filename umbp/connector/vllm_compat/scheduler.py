@@ -9,7 +9,8 @@ import time
 import weakref
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence, Set
-from typing import Any, Final, Protocol
+from types import SimpleNamespace
+from typing import Any, Final, Protocol, TypeAlias
 
 from umbp.connector.advice import Launch, log_advice
 from umbp.connector.vllm_compat.batch import VllmBatch
@@ -34,8 +35,27 @@ class PinOwner(Protocol):
         """Hears that vLLM has reset its prefix cache."""
 
 
+class ForeignScheduler:
+    """A scheduler that is not derived from vLLM's. umbp can neither see into it nor change it.
+
+    Its batch has no places, and each action of ``VllmScheduler`` does nothing and returns None.
+    """
+
+    can_evict = can_restart = False
+    batch = VllmBatch(SimpleNamespace(running=(), max_num_active_reqs=0, lora_config=None))
+
+    def _nothing(self, *_: object) -> Any:
+        return None
+
+    local_hits = stop_admitting = pass_over = allow_load = resume_admitting = _nothing
+    drop_reservation = free_copied = reset_despite_pins = close = start_over = restart = _nothing
+    hide_old_kv = evict = cache_again = isolate = on_fault = recover = _nothing
+
+
 class VllmScheduler:
     """vLLM's scheduler, as all connectors of umbp in one engine see it."""
+
+    can_evict = can_restart = True
 
     def __init__(self, scheduler: Any) -> None:
         self._scheduler = scheduler
@@ -51,13 +71,13 @@ class VllmScheduler:
         self._fault_listeners: list[Callable[[], None]] = []
 
     @classmethod
-    def calling(cls) -> "VllmScheduler | None":
-        """Returns the scheduler that is binding its connector, or None if it is not vLLM's."""
+    def calling(cls) -> "Scheduler":
+        """Returns the scheduler that is binding its connector."""
         scheduler = calling_object("vllm.v1.core.sched.scheduler", "Scheduler")
         if scheduler is None:
             if calling_executor() is not None:
                 log_advice(Launch(has_foreign_scheduler=True))
-            return None
+            return ForeignScheduler()
         return cls._known(scheduler) or cls(scheduler)
 
     @classmethod
@@ -72,14 +92,15 @@ class VllmScheduler:
 
     # ------------------------------------------------------------ the queue
 
-    def stop_admitting(self) -> None:
-        """Makes vLLM find no room for waiting requests, for the rest of its step.
+    def stop_admitting(self) -> bool:
+        """Makes vLLM find no room for waiting requests, for the rest of its step. Returns True.
 
         A connector's own way to make a request wait lets vLLM go on through the whole queue.
         """
         if self._stop is None:
             self._stop = contextlib.ExitStack()
             self._stop.enter_context(intercept(self._manager, "allocate_slots", _no_room))
+        return True
 
     def pass_over(self, request: Any) -> bool:
         """Returns whether vLLM will go on to the next request if a connector answers None.
@@ -244,12 +265,13 @@ class VllmScheduler:
         groups = range(self._manager.num_kv_cache_groups)
         evict_hashes(self._manager.block_pool, block_hashes, groups)
 
-    def cache_again(self, request_id: str, first: int) -> None:
-        """Lets vLLM cache a request's blocks from ``first`` on, when it computes them again."""
+    def cache_again(self, request_id: str, first: int) -> bool:
+        """Lets vLLM cache a request's blocks from ``first`` on once more. Returns True."""
         # Only models with one KV cache group repeat a step.
         counts = self._manager.coordinator.single_type_managers[0].num_cached_block
         if counts.get(request_id, 0) > first:
             counts[request_id] = first
+        return True
 
     def isolate(self, request: Any) -> bool:
         """Gives a request its own cache salt, so that no other one finds its further blocks."""
@@ -286,6 +308,9 @@ class VllmScheduler:
             # With a connector, vLLM frees a block only when it has received its last step.
             scheduler.processed_step_seq = scheduler.sched_step_seq - steps_under_way
             scheduler._drain_deferred_frees()
+
+
+Scheduler: TypeAlias = VllmScheduler | ForeignScheduler
 
 
 @functools.cache
