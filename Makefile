@@ -15,7 +15,7 @@ RUN_MAIN := $(RUN) --profile $(if $(ON_MORI),best,newest)
 ON_CPU := $(filter --cpu,$(ARGS))
 
 .DEFAULT_GOAL := help
-.PHONY: help setup quick test test-all next prove soak faults gpu demo bench needle check lint \
+.PHONY: help setup quick test test-all next prove soak faults gpu demo bench check lint \
 	diagram docs site clean
 
 help:  ## list the targets
@@ -72,9 +72,6 @@ bench: setup  ## set up and run the benchmarks, which print ratios (ARGS="..." f
 	@status=0; for script in benchmarks/[!_]*.py; do \
 		$(RUN) --profile newest -- python $$script $(ARGS) || status=1; \
 	done; exit $$status
-
-needle: setup  ## set up and compare answers from restored KV with those from the prefix cache
-	@$(RUN_MAIN) -- python benchmarks/needle $(ARGS)
 
 check: setup lint site  ## set up, then formatting, style, types, import contracts and the site
 	$(RUN) --profile best -- mypy

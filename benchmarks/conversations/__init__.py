@@ -1,2 +1,2 @@
 # SPDX-License-Identifier: Apache-2.0
-"""The benchmark of engines under load."""
+"""Replays a log of conversations under several policies."""

@@ -8,17 +8,13 @@ python benchmarks/serve [--connectors ...] [--models ...] [--cases ...] [--also 
 import argparse
 import signal
 import sys
-from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Any
-
-import attrs
 
 from benchmarks.common.results import note, report_missed
 from benchmarks.serve import report
 from benchmarks.serve.cases import LOADS, POOL_SHARE
 from benchmarks.serve.models import HYBRID, PLAIN
-from benchmarks.serve.plan import SUMMARY, Summary, plan
+from benchmarks.serve.plan import plan
 from benchmarks.serve.record import Record, Results, read
 from benchmarks.serve.run import Run
 from benchmarks.serve.targets import faults
@@ -31,9 +27,9 @@ def count(text: str) -> int:
     return int(text)
 
 
-def make_parser(description: str = __doc__) -> argparse.ArgumentParser:
+def make_parser() -> argparse.ArgumentParser:
     """Returns the parser of the command line."""
-    parser = argparse.ArgumentParser(description=description.split("\n")[0])
+    parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
     add = parser.add_argument_group("what to measure").add_argument
     add("--summary", action="store_true", help="the main engines and cases; other flags narrow it")
     add("--connectors", help="names, with commas between; NAME:OPTION=JSON adds an option")
@@ -81,63 +77,48 @@ def _check(arguments: argparse.Namespace) -> None:
         raise ValueError("--resume needs a file: add --json FILE")
 
 
-@attrs.frozen
-class Command:
-    """A command that runs this benchmark.
-
-    Attributes:
-        outline: Returns further entries for the top level of the file of results.
-    """
-
-    name: str
-    summary: Summary = SUMMARY
-    outline: Callable[[Results], Mapping[str, Any]] = lambda _: {}
-
-    def run(self, parser: argparse.ArgumentParser, arguments: argparse.Namespace) -> int:
-        """Measures, prints the results, and returns the exit status."""
-        try:
-            if arguments.show:
-                return self._report(read(arguments.show), check=arguments.check)
-            _check(arguments)
-            groups = plan(arguments, self.summary)
-            starts = [start for group in groups for start in group]
-            record = Record(self.name, arguments, starts, self.outline)
-            run = Run(arguments, record)
-        except (OSError, ValueError) as error:
-            parser.exit(2, f"error: {error}\n")
-        handler = signal.signal(signal.SIGTERM, signal.default_int_handler)
-        try:
-            for group in groups:
-                run.measure(group)
-        except KeyboardInterrupt:
-            self._report(record.results, check=False)
-            note("stopped early; --resume continues the file of --json")
-            return 130
-        finally:
-            signal.signal(signal.SIGTERM, handler)
-        if arguments.prepare:
-            return 1 if run.failed else 0
-        return self._report(record.results, check=arguments.check)
-
-    def _report(self, results: Results, *, check: bool) -> int:
-        cases = results["cases"]
-        if not any(entry["samples"] for entry in cases.values()):
-            print("no engine was measured")
-            return 1
-        report.print_tables(results)
-        broken = [
-            f"{label}: {name} {fault}"
-            for label, entry in cases.items()
-            for name, fault in faults(label, entry).items()
-            if name.startswith("umbp")
-        ]
-        return report_missed(report.judge(results) + broken, check=check)
+def _report(results: Results, *, check: bool) -> int:
+    cases = results["cases"]
+    if not any(entry["samples"] for entry in cases.values()):
+        print("no engine was measured")
+        return 1
+    report.print_tables(results)
+    broken = [
+        f"{label}: {name} {fault}"
+        for label, entry in cases.items()
+        for name, fault in faults(label, entry).items()
+        if name.startswith("umbp")
+    ]
+    return report_missed(report.judge(results) + broken, check=check)
 
 
 def main() -> int:
-    """Runs the benchmark, and returns the exit status."""
+    """Measures, prints the results, and returns the exit status."""
     parser = make_parser()
-    return Command("serve").run(parser, parser.parse_args())
+    arguments = parser.parse_args()
+    try:
+        if arguments.show:
+            return _report(read(arguments.show), check=arguments.check)
+        _check(arguments)
+        groups = plan(arguments)
+        starts = [start for group in groups for start in group]
+        record = Record(arguments, starts)
+        run = Run(arguments, record)
+    except (OSError, ValueError) as error:
+        parser.exit(2, f"error: {error}\n")
+    handler = signal.signal(signal.SIGTERM, signal.default_int_handler)
+    try:
+        for group in groups:
+            run.measure(group)
+    except KeyboardInterrupt:
+        _report(record.results, check=False)
+        note("stopped early; --resume continues the file of --json")
+        return 130
+    finally:
+        signal.signal(signal.SIGTERM, handler)
+    if arguments.prepare:
+        return 1 if run.failed else 0
+    return _report(record.results, check=arguments.check)
 
 
 if __name__ == "__main__":

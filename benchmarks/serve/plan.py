@@ -24,15 +24,13 @@ from benchmarks.serve.engines import (
 from benchmarks.serve.load import Load
 from benchmarks.serve.models import PLAIN, Model, models
 
-Summary = Mapping[str, Sequence[str]]
-"""The cases that each engine runs with ``--summary``."""
-
 _SMALL_POOLS: Final = ("full_small_pool", "hybrid full_small_pool")
 _SHARED: Final = ("agent_shared", "hybrid agent_shared")
 _AHEAD: Final = ("agent_ahead", "hybrid agent_ahead")
 _PAUSING: Final = (RESTORE, "chat", "agent", *_SHARED, "hybrid chat")
 _COMPARED: Final = (*_PAUSING, "full", "hybrid full", *_SMALL_POOLS)
-SUMMARY: Final[Summary] = {
+# The cases that each engine runs with ``--summary``.
+SUMMARY: Final[Mapping[str, Sequence[str]]] = {
     OURS: (*_COMPARED, NO_HITS, *_AHEAD),
     "SimpleCPUOffload": _COMPARED,
     "Offloading": _COMPARED,
@@ -98,7 +96,7 @@ def batches(
     return found
 
 
-def plan(arguments: argparse.Namespace, summary: Summary = SUMMARY) -> list[list[Start]]:
+def plan(arguments: argparse.Namespace) -> list[list[Start]]:
     """Returns groups of starts. The servers of a group have one model and one size of pool.
 
     Raises:
@@ -108,10 +106,10 @@ def plan(arguments: argparse.Namespace, summary: Summary = SUMMARY) -> list[list
     usual = (known, cases.LOADS) if arguments.summary else ([PLAIN], ["chat"])
     names = _chosen("--models", arguments.models, known) or usual[0]
     kinds = _chosen("--cases", arguments.cases, cases.LOADS) or usual[1]
-    engines = _engines(arguments, summary)
+    engines = _engines(arguments)
 
     def runs(engine: Engine, case: Case) -> bool:
-        own = summary.get(engine.name) or summary.get(engine.kind) or summary[OURS]
+        own = SUMMARY.get(engine.name) or SUMMARY.get(engine.kind) or SUMMARY[OURS]
         return case.rounds > 0 and (not arguments.summary or case.label in own)
 
     groups = []
@@ -138,8 +136,8 @@ def _chosen(flag: str, text: str | None, known: Collection[str]) -> list[str]:
     return names
 
 
-def _engines(arguments: argparse.Namespace, summary: Summary) -> list[Engine]:
-    usual = filter(is_installed, summary if arguments.summary else KINDS)
+def _engines(arguments: argparse.Namespace) -> list[Engine]:
+    usual = filter(is_installed, SUMMARY if arguments.summary else KINDS)
     names = dict.fromkeys(arguments.connectors.split(",") if arguments.connectors else usual)
     engines = [Engine.named(name, arguments.option) for name in names]
     for engine in map(Engine.of_checkout, arguments.also):

@@ -7,7 +7,7 @@ import importlib.metadata
 import json
 import platform
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -89,26 +89,17 @@ class Record:
     """Collects results, and saves them after each change.
 
     Args:
-        benchmark: The name of the command.
-        arguments: Its command line.
+        arguments: The command line.
         starts: What it will measure.
-        outline: Returns further entries for the file.
 
     Raises:
         ValueError: The file to resume has other conditions.
     """
 
-    def __init__(
-        self,
-        benchmark: str,
-        arguments: argparse.Namespace,
-        starts: Sequence[Start],
-        outline: Callable[[Results], Mapping[str, Any]],
-    ) -> None:
+    def __init__(self, arguments: argparse.Namespace, starts: Sequence[Start]) -> None:
         self._path: Path | None = arguments.json
-        self._outline = outline
         now, this_run = conditions(arguments, starts), origin(["torch", "numpy"], sys.argv[1:])
-        self.results: Results = {"benchmark": benchmark, "origin": this_run, "cases": {}}
+        self.results: Results = {"benchmark": "serve", "origin": this_run, "cases": {}}
         if arguments.resume and self._path is not None and self._path.exists():
             self.results = read(self._path)
             before = self.results.get("conditions", {"machine": "unknown"})
@@ -154,5 +145,4 @@ class Record:
         return entry
 
     def _save(self) -> None:
-        self.results.update(self._outline(self.results))
         save(self._path, self.results)

@@ -168,7 +168,6 @@ NEWEST_ONLY: Final = (
     "tools/test_conversations_benchmark.py",
     "tools/test_fresh_install.py",
     "tools/test_metrics_page.py",
-    "tools/test_needle.py",
     "tools/test_options_page.py",
     "tools/test_slow_disk_benchmark.py",
     "unit/backends/cache/",

@@ -54,8 +54,7 @@ def test_images_have_the_newest_release() -> None:
         ("demo", "--backend=embedded", ["mori"], "best"),
         ("quick", "", ["newest"], "newest"),
         ("gpu", "--cpu", ["newest"], "newest"),
-        *((target, "", [], "newest") for target in ("bench", "needle", "prove", "soak")),
-        ("needle", "--backend embedded", [], "best"),
+        *((target, "", [], "newest") for target in ("bench", "prove", "soak")),
     ],
 )
 def test_a_target_runs_on_the_newest_release_unless_it_needs_mori(

@@ -23,7 +23,6 @@ STARTS = {
     ],
     "faults": ["tests/faults/run_faults.py --help"],
     "gpu": ["tools/gpu_report.py --help"],  # test_gpu_report_on_cpu.py runs it to its end.
-    "needle": ["benchmarks/needle --help"],
     "next": ["tools/next_release.py --help"],
     "prove": ["tools/prove.py --check"],
     "quick": ["tools/setup.py --help"],
@@ -37,8 +36,7 @@ STARTS = {
 }
 """For each target of ``make``, short runs of the programs in its recipe."""
 WITHOUT_A_TARGET = [
-    "benchmarks/conversations --help",
-    "benchmarks/gpu_restore --help",
+    "benchmarks/conversations/policies.py --help",
     "benchmarks/hits --help",
     "benchmarks/serve --help",
     "tests/faults/kill_disk.py 1",

@@ -11,8 +11,6 @@ from pathlib import Path
 import attrs
 import pytest
 
-from benchmarks.conversations import main as conversations
-from benchmarks.gpu_restore import main as gpu_restore
 from benchmarks.serve import client, main, record, report, servers, targets
 from benchmarks.serve.load import Load
 from benchmarks.serve.rounds import converse
@@ -23,17 +21,17 @@ PUBLISHED = Path(__file__).parents[2] / "benchmarks/results/conversations_h200.j
 
 @pytest.fixture
 def run(monkeypatch, tmp_path):
-    """Runs a command on stand-ins for vLLM. Returns the exit status and the saved results."""
+    """Runs the benchmark on stand-ins for vLLM. Returns the exit status and the saved results."""
     monkeypatch.setattr(servers, "VLLM", "fake_serve")
     monkeypatch.setattr(client, "_QUIET_STEPS", 0)
     monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parent))
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
     saved = tmp_path / "results.json"
 
-    def run(*arguments, command=main):
+    def run(*arguments):
         usual = ["--small", "--pause=0", f"--json={saved}", f"--logs={tmp_path}", "--at-once=9"]
         monkeypatch.setattr(sys, "argv", ["benchmark", *usual, *arguments])
-        return command.main(), saved.exists() and json.loads(saved.read_text())
+        return main.main(), saved.exists() and json.loads(saved.read_text())
 
     return run
 
@@ -75,8 +73,8 @@ def test_a_file_has_one_machine_and_one_version_of_each_checkout(
     source.touch()
     (tmp_path / "old/COMMIT").write_text("abc123\n")
     flags = "--connectors=none", f"--also={tmp_path}/old", "--rounds=1", "--resume"
-    _, results = run(*flags, command=conversations)
-    assert list(results["samples"]) == ["none", "old"]
+    _, results = run(*flags)
+    assert list(results["cases"]["chat"]["samples"]) == ["none", "old"]
     assert "commit abc123" in results["conditions"]["code of old"]
 
     def refusal(*more):
@@ -94,11 +92,12 @@ def test_a_file_has_one_machine_and_one_version_of_each_checkout(
     assert "has machine" in refusal()
 
 
-def test_gpu_restore_keeps_its_flags_and_its_file(run):
-    flags = "--connectors=umbp memory", "--rounds=2", "--gap-rounds=1", "--output-tokens=5"
-    _, results = run(*flags, "--tokens=128", command=gpu_restore)
-    assert [one["restored_cached"] for one in results["samples"]["umbp memory"]] == [136, 136]
-    assert [len(gaps) for (gaps,) in results["gaps"]["umbp memory"].values()] == [16 * 4] * 3
+def test_flags_set_the_rounds_and_lengths_of_restores_and_gaps(run):
+    flags = "--connectors=umbp memory", "--restores=2", "--gap-rounds=1", "--output-tokens=5"
+    cases = run(*flags, "--tokens=128", "--cases=restore,gaps")[1]["cases"]
+    restores, (gaps,) = (cases[one]["samples"]["umbp memory"] for one in ("restore", "gaps"))
+    assert [one["restored_cached"] for one in restores] == [136, 136]
+    assert [len(gaps[kind]) for kind in ("quiet", "hits", "restores")] == [16 * 4] * 3
 
 
 def test_files_of_earlier_releases_open(run, tmp_path, capsys):
@@ -107,19 +106,16 @@ def test_files_of_earlier_releases_open(run, tmp_path, capsys):
     flat = {"benchmark": "conversations", "origin": published["origin"]}
     without_cases.write_text(json.dumps(flat | published["cases"]["chat"]))
     for path in (PUBLISHED, without_cases):
-        assert run(f"--show={path}", command=conversations)[0] == 0
+        assert run(f"--show={path}")[0] == 0
         assert "TTFT p50: umbp memory / SimpleCPUOffload = 0.693" in capsys.readouterr().out
-    verdicts = set()
-    for command in (main, conversations, gpu_restore):
-        assert run(f"--show={PUBLISHED}", "--check", command=command)[0] == 1
-        verdicts.add(tuple(re.findall("^missed: .*", capsys.readouterr().out, re.M)))
-    (missed,) = verdicts
+    assert run(f"--show={PUBLISHED}", "--check")[0] == 1
+    missed = re.findall("^missed: .*", capsys.readouterr().out, re.M)
     assert all("joins runs" in line for line in missed)
 
     gaps = {"umbp memory": {"quiet": [[1], [1]], "hits": [[2], [2]], "restores": [[3], [3]]}}
     flat |= {"benchmark": "gpu_restore", "gaps": gaps}
     without_cases.write_text(json.dumps(flat | published["cases"]["restore"]))
-    assert run(f"--show={without_cases}", command=gpu_restore)[0] == 0
+    assert run(f"--show={without_cases}")[0] == 0
     printed = capsys.readouterr().out
     assert "with restores: umbp memory / with hits = 1.500" in printed
     assert "umbp standalone / umbp embedded = 1.3" in printed

@@ -10,10 +10,11 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 import attrs
 
+from umbp.check.text import ACCESS_CODE, QUESTION
 from umbp.cli import engine
 from umbp.cli.chat_model import MODEL, fetch_model
 from umbp.cli.console import cache_directory, step
-from umbp.cli.demo_text import ACCESS_CODE, QUESTION, fit_prompt
+from umbp.cli.demo_text import fit_prompt
 from umbp.cli.random_model import QWEN_NEXT, make_model
 from umbp.errors import ConfigError
 

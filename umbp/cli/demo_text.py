@@ -4,19 +4,17 @@
 from bisect import bisect_right
 from collections.abc import Callable, Sequence
 
-from umbp.check.text import ACCESS_CODE, DEMO_LOG, ENTRY_TOKENS_MIN, QUESTION, NeedleLog, write_log
-
-__all__ = ["ACCESS_CODE", "QUESTION", "Encode", "NeedleLog", "fit_prompt", "write_log"]
+from umbp.check.text import ENTRY_TOKENS_MIN, QUESTION, write_log
 
 Encode = Callable[[Sequence[dict[str, str]]], list[int]]
 """Turns a chat into token ids."""
 
 
-def fit_prompt(token_max: int, encode: Encode, log: NeedleLog = DEMO_LOG) -> list[int]:
+def fit_prompt(token_max: int, encode: Encode) -> list[int]:
     """Returns the token ids of the longest prompt that has at most ``token_max`` tokens."""
 
     def prompt(entry_count: int) -> list[int]:
-        text = f"{write_log(entry_count, log)}\n\nQuestion: {QUESTION}"
+        text = f"{write_log(entry_count)}\n\nQuestion: {QUESTION}"
         return encode([{"role": "user", "content": text}])
 
     lengths = range(1, token_max // ENTRY_TOKENS_MIN + 2)

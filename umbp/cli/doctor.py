@@ -7,7 +7,7 @@ import shutil
 import sys
 import textwrap
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Annotated, Any, Final, Literal
 
 import attrs
@@ -106,13 +106,6 @@ def doctor(
         counts = Counter(finding.level for finding in findings)
         print(", ".join(f"{counts[level]} {level.value}" for level in Level))
     return 1 if any(finding.level is Level.FAIL for finding in findings) else 0
-
-
-def read_config(text: str) -> Mapping[str, Any]:
-    """Reads the option ``--config``: a JSON object, or a file that contains one."""
-    from umbp.doctor.config_file import read_config_file
-
-    return read_config_file(text).transfer
 
 
 def to_json(findings: Sequence["Finding"]) -> dict[str, Any]:

@@ -110,9 +110,6 @@ class DemoEngine:
         )
         return [int(token_id) for token_id in ids]
 
-    def decode(self, token_ids: Sequence[int]) -> str:
-        return str(self._engine.get_tokenizer().decode(list(token_ids)))
-
     def answer(self, prompt_token_ids: Sequence[int], max_tokens: int) -> RequestRecord:
         """Answers a prompt greedily. Returns when the answer is complete."""
         from vllm import SamplingParams

@@ -42,7 +42,6 @@ _DISPATCH: Final = {
 _ASKING: Final = RequestState.ASKING
 _ANSWERED: Final = RequestState.ANSWERED
 _LOADING: Final = RequestState.LOADING
-_RUNNING: Final = RequestState.RUNNING
 _STORING: Final = RequestState.STORING
 _SUBMITTED: Final = LeaseState.SUBMITTED
 _FAILED: Final = LeaseState.FAILED
@@ -224,16 +223,6 @@ class Core(StoreRules):
             return NoHitYet.ASK
         tokens = request.hit_end_tokens - local_tokens
         return tokens if tokens > 0 else 0  # Faster than ``max``.
-
-    @property
-    def all_ranks(self) -> int:
-        """Bit mask of the ranks that must answer a transfer."""
-        return self._all_ranks
-
-    @property
-    def submitted_s(self) -> float:
-        """Seconds that a transfer may wait before it is sent to the workers."""
-        return self._submitted_s
 
     def late_leases(self, now_s: float) -> list[TransferLease]:
         """Returns the transfers whose deadline has passed."""

@@ -13,8 +13,8 @@ from typing import Any
 import attrs
 import pytest
 
+from umbp.check.text import ACCESS_CODE
 from umbp.cli import chat_model, demo_models, engine
-from umbp.cli.demo_text import ACCESS_CODE
 from umbp.cli.engine import RequestRecord
 from umbp.cli.main import main
 from umbp.errors import ConfigError

@@ -6,7 +6,8 @@ from collections.abc import Mapping, Sequence
 
 import pytest
 
-from umbp.cli.demo_text import ACCESS_CODE, QUESTION, NeedleLog, fit_prompt, write_log
+from umbp.check.text import ACCESS_CODE, QUESTION, NeedleLog, write_log
+from umbp.cli.demo_text import fit_prompt
 
 
 def encode(messages: Sequence[Mapping[str, str]]) -> list[int]:
