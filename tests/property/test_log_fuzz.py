@@ -14,6 +14,7 @@ from request_logs import (
     in_containerd,
     in_docker,
     json_lines,
+    pairs,
     replayed,
     table,
     vllm_log,
@@ -32,6 +33,9 @@ TEXTS = (
     table(DATED),
     table(hashed_rows(), ";"),
     vllm_log(),
+    pairs(),
+    pairs(hashed_rows()).replace("timestamp=", 'msg="a \\"b\\"" ts='),
+    json_lines().replace('{"timestamp": ', "[pod/a/b] Dec 31 23:59:").replace(', "sess', ' {"sess'),
     in_docker(json_lines(), 50),
     in_containerd(table()),
 )

@@ -44,6 +44,10 @@ def hashed_rows():
     ]
 
 
+def pairs(rows=ROWS):
+    return "".join(" ".join(f"{key}={row[key]}" for key in row) + "\n" for row in rows)
+
+
 def vllm_log():
     return "".join(
         f"(APIServer pid=7) DEBUG 03-09 09:15:0{at} [logger.py:56] Request cmpl-{at} details: "

@@ -32,11 +32,12 @@ def _field(what: str) -> Any:
 
 
 def size(
-    log_file: Annotated[
-        Path,
+    log_files: Annotated[
+        list[Path],
         typer.Argument(
-            metavar="LOG",
-            help="JSON Lines, CSV or vLLM's log, also compressed. - is standard input.",
+            metavar="LOG...",
+            help="JSON Lines, CSV, key=value lines or vLLM's log, also compressed. Several files "
+            "count as one log. - is standard input.",
         ),
     ],
     gpu_tokens: Annotated[
@@ -182,9 +183,9 @@ def size(
         "cached": cached_field,
         "replica": replica_field,
     }
-    with _long_work(log_file) as progress:
+    with _long_work(log_files) as progress:
         log = sizing.read_log(
-            log_file,
+            log_files,
             block_tokens,
             fields={field: name for field, name in fields.items() if name},
             time_format=time_format,
@@ -216,7 +217,7 @@ def size(
         knows_blocks=bytes_per_token is None,
     )
     shown = _warn(log.notes.lines())
-    with _long_work(log_file) as progress:
+    with _long_work(log_files) as progress:
         forecast = Forecast(log, deployment, progress, exact=exact)
         report = SizeReport(forecast, question)
     _warn(log.notes.lines()[shown:])
@@ -234,7 +235,7 @@ def _warn(lines: Sequence[str]) -> int:
 
 
 @contextlib.contextmanager
-def _long_work(log_file: Path) -> Iterator["Progress"]:
+def _long_work(log_files: Sequence[Path]) -> Iterator["Progress"]:
     from umbp.sizing.reader import LESS_MEMORY
 
     try:
@@ -244,7 +245,7 @@ def _long_work(log_file: Path) -> Iterator["Progress"]:
         # The message needs memory, too.
         error.__context__ = None
         traceback.clear_frames(error.__traceback__)
-        raise ConfigError(f"{log_file}: umbp ran out of memory; {LESS_MEMORY}") from None
+        raise ConfigError(f"{log_files[0]}: umbp ran out of memory; {LESS_MEMORY}") from None
 
 
 def _parse_tokens(text: str) -> int:

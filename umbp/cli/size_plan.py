@@ -65,8 +65,9 @@ def count_engines(plan: EnginePlan, log: Log, flag: int | None) -> EngineCount:
     elif field.at_once < field.count:
         warn(
             f"at most {field.at_once:,} of the {field.count:,} replicas have requests at the same "
-            "time; if some replaced others, give --replicas; if the log lists one after the other, "
-            "merge their lines by time"
+            "time; if some replaced others, give --replicas"
+            + "; if the log lists one after the other, give each line its time"
+            * (not log.span_s)
         )
     return found
 

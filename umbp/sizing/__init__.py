@@ -3,12 +3,16 @@
 
 A file passes through these modules in order:
 
+    files     several files as one log
     lines     bytes to lines: compression, encodings, the logs of containers
     records   lines to records: JSON, tables, vLLM's log
+    prefixes  the time and the pod in front of a line
+    pairs     a line of key=value pairs to an object
     objects   JSON to records: JSON in texts, requests in lists
     spans     advice for the files of tracing systems
     fields    a record to the lengths and ids of a request
-    times     the order of the requests
+    times     the spellings of times
+    order     the order of the requests
     models    the requests of one model
     replicas  the replica that has served each request
     turns     whole prompts from turns that hold only their new tokens

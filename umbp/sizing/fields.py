@@ -26,6 +26,7 @@ NAMES: Final = {
     "time": (
         *("timestamp", "start_time", "started_at", "arrival_time", "created_at", "created"),
         *("datetime", "time_local", "time_iso8601", "asctime", "ts", "time", "date"),
+        "__REALTIME_TIMESTAMP",  # journalctl -o json
     ),
     "input": (
         *("input_length", "input_len", "input_tokens", "prompt_tokens", "prompt_length"),

@@ -6,6 +6,7 @@ import codecs
 import contextlib
 import gzip
 import io
+import itertools
 import lzma
 import os
 import re
@@ -31,6 +32,8 @@ LINE_CHARS_MAX: Final = 256 << 20
 
 STANDARD_INPUT: Final = Path("-")
 
+PACKED: Final = (".gz", ".bz2", ".xz", ".zst", ".zip")
+
 NumberedLine = tuple[int, str]
 
 _DECOMPRESSORS: Final[dict[bytes, Callable[[io.BufferedIOBase], io.BufferedIOBase]]] = {
@@ -46,13 +49,28 @@ _OTHER_FILES: Final = {
     (257, b"ustar\0"): "is a tar archive; run tar -xOf FILE | umbp size -",
     (257, b"ustar  \0"): "is a tar archive; run tar -xOf FILE | umbp size -",
 }
-_CRI: Final = re.compile(r"\d{4}-\S+ (stdout|stderr) ([PF])(?: |$)")
+_CRI: Final = re.compile(r"(\d{4}-\S+) (stdout|stderr) ([PF])(?: |$)")
 """containerd and CRI-O begin each line like this. P marks a part of a longer line."""
+_DOCKER_TIME: Final = re.compile(r"\d{4}-\d\d-\d\dT[\d:]{8}\.\d{9}Z ")
+_PIECE_BYTES: Final = 16_000
+"""Containers split a line after a little more than this."""
+_JOURNAL: Final = re.compile(r".{1,100}? (\S+\[\d+\]): ")
+_JOURNAL_BYTES: Final = 48 << 10
+"""journald splits a line after this many bytes, unless its setting LineMax has another value."""
 
 
-def read_lines(path: Path, notes: Notes) -> Iterator[NumberedLine]:
+class ContainerLine(str):
+    """A line from a container's log file, which has the line's time beside it."""
+
+    __slots__ = ("time",)
+    time: str
+
+
+def read_lines(
+    path: Path, notes: Notes, numbering: Callable[[int], int] = int
+) -> Iterator[NumberedLine]:
     """Yields each line of a file or of standard input, without its end. Raises ``BadLog``."""
-    return _unwrapped(_file_lines(path, notes))
+    return _unwrapped(_journal_joined(_file_lines(path, notes, numbering)))
 
 
 def too_long(number: int) -> BadLog:
@@ -61,13 +79,15 @@ def too_long(number: int) -> BadLog:
     )
 
 
-def _file_lines(path: Path, notes: Notes) -> Iterator[NumberedLine]:
-    number = 0
+def _file_lines(
+    path: Path, notes: Notes, numbering: Callable[[int], int]
+) -> Iterator[NumberedLine]:
+    number = numbering(0)
     try:
         with contextlib.ExitStack() as files:
             text = _open_text(path, files)
             while line := text.readline(LINE_CHARS_MAX + 1):
-                number += 1
+                number = numbering(number + 1)
                 if len(line) > LINE_CHARS_MAX and not line.endswith("\n"):
                     raise too_long(number)
                 # Joined files have byte order marks inside, and a crash leaves zeros.
@@ -135,43 +155,77 @@ def _only_member(file: io.BufferedIOBase) -> io.BufferedIOBase:
         raise BadLog(f"cannot be read: {error}") from error
 
 
+def _journal_joined(lines: Iterable[NumberedLine]) -> Iterator[NumberedLine]:
+    """Joins the lines that journald has split. journalctl names the process in front of each."""
+    unfinished: dict[str, tuple[int, list[str]]] = {}
+    for number, line in lines:
+        may_be_piece = unfinished or len(line) * 4 > _JOURNAL_BYTES
+        if not may_be_piece or not (found := _JOURNAL.match(line)):
+            yield number, line
+            continue
+        text = line[found.end() :]
+        first, pieces = unfinished.setdefault(found[1], (number, [found[0]]))
+        # A piece loses a space at its end.
+        lost = _JOURNAL_BYTES - len(text.encode(errors="replace"))
+        pieces.append(text + " " * (lost == 1))
+        if len(pieces) * _JOURNAL_BYTES > LINE_CHARS_MAX + 2 * _JOURNAL_BYTES:
+            raise too_long(first)
+        if lost not in (0, 1):
+            yield first, "".join(unfinished.pop(found[1])[1])
+    yield from ((first, "".join(pieces)) for first, pieces in unfinished.values())
+
+
 class _DockerLine(msgspec.Struct):
     """A line of Docker's JSON log. If ``log`` has no line end, the next line continues it."""
 
     log: str
     stream: str
+    time: Any = ""
+    timestamp: Any = ""
+    collected: Any = msgspec.field(name="@timestamp", default="")
 
 
 def _unwrapped(lines: Iterable[NumberedLine]) -> Iterator[NumberedLine]:
     """Unwraps the lines of containers, and joins those that were split after 16 KiB."""
-    unfinished: dict[str, tuple[int, io.StringIO]] = {}
+    unfinished: dict[str, tuple[int, str, io.StringIO]] = {}
     for number, line in lines:
         piece = _container_piece(line)
         if piece is None:
-            yield number, line
+            yield number, _without_inner_times(line)
             continue
-        stream, text, is_last = piece
-        first, whole = unfinished.setdefault(stream, (number, io.StringIO()))
+        stream, time, text, is_last = piece
+        first, _, whole = unfinished.setdefault(stream, (number, time, io.StringIO()))
         whole.write(text)
         if whole.tell() > LINE_CHARS_MAX:
             raise too_long(first)
         if is_last:
-            del unfinished[stream]
-            yield first, whole.getvalue().rstrip("\r\n")
-    for first, whole in unfinished.values():
-        yield first, whole.getvalue()
+            yield _joined(*unfinished.pop(stream))
+    yield from itertools.starmap(_joined, unfinished.values())
 
 
-def _container_piece(line: str) -> tuple[str, str, bool] | None:
-    """Returns (stream, text, whether it ends a line), or None if the line is not a container's."""
+def _joined(number: int, time: str, whole: io.StringIO) -> NumberedLine:
+    line = ContainerLine(whole.getvalue().rstrip("\r\n"))
+    line.time = time
+    return number, line
+
+
+def _without_inner_times(line: str) -> str:
+    """``docker logs --timestamps`` repeats the time in front of each piece of a long line."""
+    found = _DOCKER_TIME.search(line, 0, 200) if len(line) * 4 > _PIECE_BYTES else None
+    return line[: found.end()] + line[found.end() :].replace(found[0], "") if found else line
+
+
+def _container_piece(line: str) -> tuple[str, str, str, bool] | None:
+    """Returns (stream, time, text, whether it ends a line), or None if it is no container's."""
     if found := _CRI.match(line):
-        return found[1], line[found.end() :], found[2] == "F"
+        return found[2], found[1], line[found.end() :], found[3] == "F"
     if '"log"' in line:
         with contextlib.suppress(msgspec.MsgspecError, RecursionError):
             docker = msgspec.json.decode(line, type=_DockerLine)
             # Collectors of logs keep this form, but drop the line ends.
             is_last = docker.log.endswith("\n") or (
-                docker.log.endswith((".", "}")) and len(docker.log.encode()) < 16_000
+                docker.log.endswith((".", "}")) and len(docker.log.encode()) < _PIECE_BYTES
             )
-            return docker.stream, docker.log, is_last
+            time = docker.time or docker.timestamp or docker.collected or ""
+            return docker.stream, str(time), docker.log, is_last
     return None

@@ -48,6 +48,9 @@ class LogEntry(msgspec.Struct, gc=False):
     model: str | None = None
     replica: ReplicaValues = ()
     script: int | None = None  # Equal in conversations that a load generator begins alike.
+    file: int = 0
+    line_times: tuple[str, ...] = ()  # In front of the line, as is the pod.
+    pod: str = ""
 
 
 @attrs.frozen

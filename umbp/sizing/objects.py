@@ -3,6 +3,7 @@
 
 import ast
 import contextlib
+import functools
 import json
 import re
 from collections.abc import Iterator, Sequence
@@ -12,12 +13,13 @@ import msgspec
 
 from umbp.sizing.fields import Fields, Record
 from umbp.sizing.log import Notes
+from umbp.sizing.pairs import pairs_in
 from umbp.sizing.spans import Spans, spans_like
 
 Flat = dict[str, Any]
 
 _DEPTH_MAX: Final = 8
-_OBJECT_START: Final = re.compile(r'\{\s*"')
+OBJECT_START: Final = re.compile(r'\{\s*"')
 _LAST_COMMA: Final = re.compile(r",\s*\}")
 _OBJECT_TRIES: Final = 8
 _JSON: Final = json.JSONDecoder(strict=False)
@@ -27,6 +29,8 @@ _MESSAGE_FIELDS: Final = ("log", "message", "MESSAGE", "msg", "textPayload", "li
 _CHAT_FIELDS: Final = ("prompt", "question", "messages", "content", "answer", "completion")
 """JSON in these fields of a request is what a user or a model wrote."""
 _REQUEST_LISTS: Final = ("requests", "turns")
+_OF_VLLM: Final = re.compile(r"\d\d-\d\d \d\d:\d\d:\d\d\S* \S*\[\S+\.py:\d+\]")
+"""The messages of vLLM and of its plugins have pairs, but none is a request."""
 _ENCODED: Final = re.compile(r"""\s*"?(\[\s*)?\{\s*\\?["']""")
 
 
@@ -39,6 +43,7 @@ class Objects:
         self._scopes = 0
         self._opened: str | None = None
         self._opening_type: object = None
+        self._has_pairs = False
         self.names: Sequence[str] = ()
         self.first_names: Sequence[str] = ()
         """The fields of an object before the first request, which may open its conversation."""
@@ -47,6 +52,34 @@ class Objects:
     def records(self, found: Any) -> list[Record]:
         """Returns the requests in any JSON value."""
         return list(self._records(found, {}, 0, _DEPTH_MAX))
+
+    def request_pairs(self, text: str) -> tuple[Flat | None, bool]:
+        """Returns the ``key=value`` pairs of a text if they may be a request, and if it is cut off.
+
+        Any log has messages such as "limit input_tokens=4096", so a length alone is not enough.
+        """
+        if "=" not in text or _OF_VLLM.search(text, 0, 300):
+            return None, False
+        pairs, is_broken = pairs_in(text)
+        own = _flattened(pairs)
+        texts = self._in_texts(own, is_request=False)
+        names = (*own, *texts)
+        has = functools.partial(self._fields.has, names=names)
+        is_first = not self._fields.seen
+        if not has("input"):
+            if is_first and len(names) > max(len(self.names), 2):
+                self.names = names
+            # The pairs of a request may be within the quotes of its message.
+            inner = (own.get(name) for name in _MESSAGE_FIELDS)
+            if not any(isinstance(one, str) and self.request_pairs(one)[0] for one in inner):
+                return None, is_broken and self._has_pairs
+        elif not (
+            has("session") or has("hashes") or self._has_pairs or (is_first and has("output"))
+        ):
+            self.names = names if is_first else self.names
+            return None, False
+        self._has_pairs = True
+        return (None if is_broken else pairs), is_broken
 
     def _records(self, found: Any, outer: Flat, scope: int, depth: int) -> Iterator[Record]:
         found = _decoded(found)
@@ -106,7 +139,8 @@ class Objects:
         """Yields the lists in an object that may have requests."""
         lines = [name for name in _MESSAGE_FIELDS if isinstance(own.get(name), str)]
         if not is_request:
-            yield from (values_in(own[name])[0] for name in lines)
+            for name in lines:
+                yield values_in(own[name])[0] or [self.request_pairs(own[name])[0]]
         has_length = is_request or self._fields.has("input", tuple(texts))
         for name, value in (own | texts).items():
             is_list = isinstance(value, list) and value and name.partition(".")[0] not in lines
@@ -137,7 +171,7 @@ def values_in(line: str) -> tuple[list[Any], bool]:
     # Text may stand around an object, and a writer that was killed leaves half of one.
     line = _LAST_COMMA.sub("}", line)
     objects, position, failures = [], 0, 0
-    while failures < _OBJECT_TRIES and (start := _OBJECT_START.search(line, position)):
+    while failures < _OBJECT_TRIES and (start := OBJECT_START.search(line, position)):
         try:
             found, position = _JSON.raw_decode(line, start.start())
         except (ValueError, RecursionError):

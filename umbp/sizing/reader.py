@@ -1,7 +1,9 @@
 # SPDX-License-Identifier: Apache-2.0
 """Reads a log, and gives equal keys to the blocks of requests that have equal prefixes."""
 
+import contextlib
 import heapq
+import os
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
@@ -15,8 +17,16 @@ from umbp.backends.host.limits import memory_limits
 from umbp.errors import ConfigError
 from umbp.options import format_size
 from umbp.sizing.checks import Uncounted, check_entries
-from umbp.sizing.fields import BadLine, Fields, listed, no_length
-from umbp.sizing.lines import STANDARD_INPUT, NumberedLine, read_lines
+from umbp.sizing.fields import BadLine, Fields, Record, listed, no_length
+from umbp.sizing.files import (
+    name_of,
+    numbering,
+    oldest_first,
+    warn_of_idle_files,
+    warn_of_overlap,
+    without_copies,
+)
+from umbp.sizing.lines import NumberedLine, read_lines
 from umbp.sizing.lives import find_lives
 from umbp.sizing.load_generators import generator_of
 from umbp.sizing.log import (
@@ -31,11 +41,12 @@ from umbp.sizing.log import (
     tracked,
 )
 from umbp.sizing.models import of_one_engine
-from umbp.sizing.records import NO_REQUEST, Prompt, Records
+from umbp.sizing.order import ONE_AFTER_THE_OTHER, by_field, by_line
+from umbp.sizing.prefixes import Prefix
+from umbp.sizing.records import DAMAGED_PROMPT, NO_REQUEST, Prompt, Records
 from umbp.sizing.replicas import find_replicas
-from umbp.sizing.times import order_by_time
 from umbp.sizing.trimming import find_trimmed
-from umbp.sizing.turns import join_turns, time_turns, why_untimed
+from umbp.sizing.turns import join_turns, time_turns
 
 DEFAULT_BLOCK_TOKENS: Final = 64
 
@@ -46,11 +57,15 @@ this many. A hit loses half a block on average, so this costs at most 0.4 % of t
 _BLOCK_BYTES: Final = 24
 """About the memory that a replay takes for each block of each request."""
 
+_MANY_DAMAGED: Final = (
+    "many lines with token ids are damaged, as if a collector of logs had cut the longest prompts; "
+    "raise its limit for a line"
+)
 LESS_MEMORY: Final = "give it a shorter part of the log, or more memory"
 
 
 def read_log(  # noqa: PLR0913 - keyword-only
-    path: Path,
+    path: Path | Sequence[Path],
     block_tokens: int | None = None,
     *,
     fields: Mapping[str, str] | None = None,
@@ -64,7 +79,7 @@ def read_log(  # noqa: PLR0913 - keyword-only
     Raises ``ConfigError`` if the log cannot be replayed. ``Log.notes`` says what was skipped.
 
     Args:
-        path: A file, or "-" for standard input.
+        path: A file, or "-" for standard input, or the files of one log in any order.
         block_tokens: Tokens in a block, and for each hash of the log. None: the log decides.
         fields: The log's own names for "time", "input", "output", "session" or "hashes".
             "cached" lists, with commas, the fields whose tokens "input" leaves out, and "replica"
@@ -76,29 +91,40 @@ def read_log(  # noqa: PLR0913 - keyword-only
     """
     notes = Notes()
     known = Fields(fields or {}, notes)
-    name = "standard input" if path == STANDARD_INPUT else path
-    span_s, trimmed = 0.0, set[int]()
-    try:
-        lines = _with_progress(read_lines(path, notes), progress)
+    paths = oldest_first(map(Path, [path] if isinstance(path, str | os.PathLike) else path))
+    if not paths:
+        raise ConfigError("name at least one file with a log of requests")
+    trimmed = set[int]()
+    whole = f"the log of {len(paths)} files" if len(paths) > 1 else name_of(paths[0])
+    with _naming(whole, paths):
         records, uncounted = Records(known, notes), Uncounted()
         entries, prompts = _entries(
-            records, lines, block_tokens or DEFAULT_BLOCK_TOKENS, uncounted, notes
+            _in_files(paths, records, notes, progress),
+            block_tokens or DEFAULT_BLOCK_TOKENS,
+            uncounted,
+            notes,
         )
         # vLLM's log may quote JSON, and a prompt in JSON may quote vLLM's log.
         is_vllm = len(prompts) >= max(len(entries), 1)
         for stray in entries if is_vllm else prompts:
             notes.skip(stray.number, NO_REQUEST)
+        if not is_vllm and records.spans and not known.seen:
+            raise ConfigError(f"{name_of(paths[0])} {records.spans.advice(paths)}")
+        entries = prompts if is_vllm else _complete(entries, known, records, notes)
+        if len(paths) > 1:
+            warn_of_idle_files(paths, entries, notes)
+            entries = without_copies(entries, notes)
+        has_field = "time" in known.seen and not is_vllm
+        if has_field and new_tokens_only:
+            time_turns(entries)
+        sort = by_field if has_field else by_line
+        entries, span_s = sort(entries, time_format, notes, progress)
         if is_vllm:
-            entries = of_one_engine(prompts, only_model, notes)
+            if notes.skipped[DAMAGED_PROMPT] > max(len(entries) / 10, 2):
+                notes.warn_of_misreading(_MANY_DAMAGED)
+            entries = of_one_engine(entries, only_model, notes)
             hash_tokens = block_tokens or DEFAULT_BLOCK_TOKENS
-        elif records.spans and not known.seen:
-            raise ConfigError(f"{name} {records.spans.advice(path)}")
         else:
-            entries = _complete(entries, known, records, notes)
-            if "time" in known.seen:
-                if new_tokens_only:
-                    time_turns(entries)
-                entries, span_s = _in_order(entries, time_format, notes, progress)
             entries = _without_repeats(entries, notes)
             if not new_tokens_only:
                 entries = of_one_engine(entries, only_model, notes)
@@ -112,11 +138,12 @@ def read_log(  # noqa: PLR0913 - keyword-only
         replicas = find_replicas(entries, notes, is_chosen=bool(known.replicas))
         if known.replicas and replicas is None:
             raise BadLog(f"names no replica in --replica-field {','.join(known.replicas)}; omit it")
+        if replicas is None:
+            warn_of_overlap(entries, len(paths), notes)
+        elif not span_s and replicas.at_once == 1 < replicas.count:
+            notes.warn_of_misreading(ONE_AFTER_THE_OTHER)
         step = 1 if block_tokens else _hashes_per_block(entries, hash_tokens)
         _check_memory(_tokens(entries) // (hash_tokens * step))
-    except BadLog as error:
-        message = " ".join(str(error).split())
-        raise ConfigError(f"{name}{',' if message.startswith('line') else ''} {message}") from error
     builder = _Builder(hash_tokens, step)
     requests = [
         builder.request(entry, is_trimmed=at in trimmed)
@@ -131,16 +158,26 @@ def read_log(  # noqa: PLR0913 - keyword-only
     return attrs.evolve(log, lives=find_lives(log, progress))
 
 
-def _in_order(
-    entries: list[LogEntry], time_format: str, notes: Notes, progress: Progress
-) -> tuple[list[LogEntry], float]:
-    if why := why_untimed(entries):
-        if sum(entry.time == "" for entry in entries) * 2 > len(entries):
-            raise BadLog(why)
-        notes.warn_of_misreading(why)
-    stamps = [(entry.number, entry.time) for entry in entries]
-    order, span_s = order_by_time(stamps, time_format, notes, progress)
-    return [entries[at] for at in order], span_s
+@contextlib.contextmanager
+def _naming(name: str, paths: Sequence[Path]) -> Iterator[None]:
+    """Puts a name in front of a refusal. Among several files, a line's number has its own."""
+    try:
+        yield
+    except BadLog as error:
+        message = " ".join(str(error).split())
+        if not message.startswith("line"):
+            raise ConfigError(f"{name} {message}") from error
+        raise ConfigError(message if len(paths) > 1 else f"{name}, {message}") from error
+
+
+def _in_files(
+    paths: Sequence[Path], records: Records, notes: Notes, progress: Progress
+) -> Iterator[tuple[int, int, Record | Prompt, Prefix]]:
+    """Yields each record with the index of its file, and the number and the prefix of its line."""
+    for file, path in enumerate(paths):
+        lines = read_lines(path, notes, numbering(path) if len(paths) > 1 else int)
+        with _naming(name_of(path), paths):
+            yield from ((file, *found) for found in records.read(_with_progress(lines, progress)))
 
 
 def _with_progress(lines: Iterable[NumberedLine], progress: Progress) -> Iterator[NumberedLine]:
@@ -151,20 +188,23 @@ def _with_progress(lines: Iterable[NumberedLine], progress: Progress) -> Iterato
 
 
 def _entries(
-    records: Records,
-    lines: Iterator[NumberedLine],
+    records: Iterable[tuple[int, int, Record | Prompt, Prefix]],
     block_tokens: int,
     uncounted: Uncounted,
     notes: Notes,
 ) -> tuple[list[LogEntry], list[LogEntry]]:
-    """Returns the requests in JSON or in a table, and those in lines of vLLM."""
+    """Returns the requests in JSON, in pairs or in a table, and those in lines of vLLM."""
     entries, prompts, opened = [], [], []
-    for number, record in records.read(lines):
+    for file, number, record, prefix in records:
         if isinstance(record, Prompt):
             tokens = record.token_ids
             begins = range(0, len(tokens), block_tokens)
             keys = _chain(" ".join(tokens[begin : begin + block_tokens]) for begin in begins)
-            prompts.append(LogEntry(number, 0, len(tokens), 0, keys, replica=record.replica))
+            entry = LogEntry(number, "", len(tokens), 0, keys, request_id=record.request_id)
+            entry.file, (entry.line_times, entry.pod) = file, prefix
+            # Only here, because the pod in front of a gateway's line is that of the gateway.
+            entry.replica = (("pod", "pod", prefix.pod),) if prefix.pod else ()
+            prompts.append(entry)
             continue
         try:
             line = record.line()
@@ -179,6 +219,7 @@ def _entries(
             entries.append(LogEntry(number, line.timestamp, line.input_length, answer, keys, *rest))
             if record.columns.replicas:
                 entries[-1].replica = record.replica()
+            entries[-1].file, (entries[-1].line_times, entries[-1].pod) = file, prefix
             entries[-1].script = record.script()
             opened.append(record.opened)
             uncounted.observe(line.input_length, record.uncounted())
@@ -201,11 +242,11 @@ def _complete(
     entries: list[LogEntry], known: Fields, records: Records, notes: Notes
 ) -> list[LogEntry]:
     """Checks that the log has the fields for a replay. Returns the requests that have them."""
-    if not known.seen:
+    if not known.seen and not records.has_lengths:
         raise BadLog(records.why_none())
     if any(entry.session for entry in entries):
         known.seen.add("session")
-    for field in sorted(known.chosen.keys() - known.seen):
+    for field in sorted(known.chosen.keys() - known.seen - {"input"}):
         raise BadLog(known.missing(field, records.names))
     for name in sorted(known.unseen_cached):
         raise BadLog(f"has no field {name!r} for --cached-field; {listed(records.names, 'input')}")
@@ -238,8 +279,6 @@ def _complete(
         raise BadLog("; ".join(["has no requests", *notes.lines()]))
     if "output" not in known.seen:
         notes.warn("found no output_length, so answers are not counted; see --output-field")
-    if "time" not in known.seen:
-        notes.warn("found no timestamp, so requests keep the order of the file; see --time-field")
     return entries
 
 

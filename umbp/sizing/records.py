@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Finds the records in lines: JSON objects, rows of a table, or prompts that vLLM logged."""
+"""Finds the records in lines: JSON, key=value pairs, rows of a table, or prompts of vLLM."""
 
 import csv
 import itertools
@@ -12,17 +12,21 @@ import attrs
 
 from umbp.sizing.fields import NAMES, Fields, Record
 from umbp.sizing.lines import LINE_CHARS_MAX, NumberedLine, too_long
-from umbp.sizing.log import BadLog, Notes, ReplicaValues
-from umbp.sizing.objects import Objects, is_encoded, values_in
+from umbp.sizing.log import BadLog, Notes
+from umbp.sizing.objects import OBJECT_START, Objects, is_encoded, values_in
+from umbp.sizing.prefixes import PREFIX_CHARS_MAX, Prefix, prefix_of
 from umbp.sizing.spans import Spans
 
 NO_REQUEST: Final = "not a request"
+DAMAGED_PROMPT: Final = "the token ids are missing or damaged"
 
 _VLLM_MARK: Final = ", prompt_token_ids: "
 _VLLM_PROMPT: Final = re.compile(rf"{_VLLM_MARK}\[([\d, ]+)\], prompt_embeds shape: ")
 """With ``--enable-log-requests``, vLLM logs this for each request, after the prompt's text."""
-_POD: Final = re.compile(r"\[pod/([^/]+)/")
-"""``kubectl logs --prefix`` begins each line like this."""
+_VLLM_REQUEST: Final = re.compile(
+    r"(?:Received request|Request) (\S+)(?: details)?: prompt: |prompt: "
+)
+_FIRST_PAIR: Final = re.compile(r"=\S*")
 _VLLM_CUTS: Final = re.compile(r"non-default args: .*'max_log_len': (\d+)")
 
 _DELIMITERS: Final = ",;\t| "
@@ -36,7 +40,7 @@ class Prompt:
     """A prompt in vLLM's log."""
 
     token_ids: list[str]
-    replica: ReplicaValues = ()
+    request_id: str | None = None
 
 
 class Records:
@@ -49,11 +53,17 @@ class Records:
         self._has_found = False
         self._is_vllm = False
         self._titles: Sequence[str] = ()
+        self._last_header: tuple[str, list[str]] | None = None
 
     @property
     def names(self) -> Sequence[str]:
         """The names of fields in the log, for a user who has to choose among them."""
         return self._objects.names or self._titles
+
+    @property
+    def has_lengths(self) -> bool:
+        """Whether some pairs have a prompt's length, although too little else for a request."""
+        return not self._is_vllm and self._fields.has("input", tuple(self._objects.names))
 
     @property
     def first_names(self) -> Sequence[str]:
@@ -63,20 +73,26 @@ class Records:
     def spans(self) -> Spans | None:
         return self._objects.spans
 
-    def read(self, lines: Iterator[NumberedLine]) -> Iterator[tuple[int, Record | Prompt]]:
-        """Yields each record with the number of its line."""
+    def read(self, lines: Iterator[NumberedLine]) -> Iterator[tuple[int, Record | Prompt, Prefix]]:
+        """Yields each record of a file with the number and the prefix of its line."""
         csv.field_size_limit(LINE_CHARS_MAX)
         (lines,) = itertools.tee(_joined_objects(lines), 1)  # So that ``_header`` can look ahead.
+        self._has_found = False
         for number, line in lines:
             if not line.strip(" \t,;[]"):
                 continue
-            may_be_header = not self._has_found and number <= _HEADER_LINES
-            if may_be_header and (header := self._header(line, lines)):
-                yield from self._table(lines, *header)
-                return
-            for record in self._in_line(number, line):
-                self._has_found = True
-                yield number, record
+            if not self._has_found and number <= _HEADER_LINES:
+                header, rows = self._header(line, lines), lines
+                if not header and self._continues_table(line):
+                    header, rows = self._last_header, itertools.chain([(number, line)], lines)
+                if header:
+                    self._last_header = header
+                    yield from ((*row, Prefix()) for row in self._table(rows, *header))
+                    return
+            records, text = self._in_line(number, str(line))  # msgspec takes no subclass.
+            if records:
+                self._has_found, prefix = True, prefix_of(line, text)
+                yield from ((number, record, prefix) for record in records)
 
     def why_none(self) -> str:
         """Says what a log without records lacks."""
@@ -91,21 +107,29 @@ class Records:
             ["has no requests", *self._notes.lines(), "docs/request-logs.md lists the formats"]
         )
 
-    def _in_line(self, number: int, line: str) -> Iterator[Record | Prompt]:
+    def _in_line(self, number: int, line: str) -> tuple[Sequence[Record | Prompt], str]:
+        """Returns the records, and the text that the line's loggers have put around them."""
         # The last mark, because the prompt's text may contain one.
         if (mark := line.rfind(_VLLM_MARK)) >= 0:
-            if found := _VLLM_PROMPT.match(line, mark):
-                pod = _POD.match(line)
-                yield Prompt(found[1].split(", "), (("pod", "pod", pod[1]),) if pod else ())
-            else:
-                self._notes.skip(number, "the token ids are missing or damaged")
-            return
+            return self._prompt(number, line, mark)
         objects, is_broken = values_in(line)
+        start = OBJECT_START.search(line)
+        before = line[: start.start()] if start else line
         try:
             records = self._objects.records(objects)
+            if "=" in before and not any(map(_names_conversation, records)):
+                pairs, is_cut = self._objects.request_pairs(line)
+                is_broken = is_broken and not pairs
+                if is_cut and not records:
+                    self._notes.skip(number, "a value is unfinished or damaged")
+                    return [], ""
+                # JSON beside pairs is a request of its own, unless the pairs add its conversation.
+                found = self._objects.records(pairs)
+                if found and (not records or _names_conversation(found[0])):
+                    first = _FIRST_PAIR.search(before)
+                    records, before = found, before[: first.end() if first else 0]
         except BadLog as error:
             raise BadLog(f"line {number}: {error}") from error
-        yield from records
         if is_broken:
             self._notes.skip(number, "the JSON is unfinished or damaged")
         elif not records:
@@ -116,6 +140,26 @@ class Records:
                     f"line {number}: vLLM ran with --max-log-len {cut[1]}, which cuts the prompts "
                     "in its log; run it without this flag"
                 )
+        return records, before
+
+    def _prompt(self, number: int, line: str, mark: int) -> tuple[list[Prompt], str]:
+        found = _VLLM_PROMPT.match(line, mark)
+        if not found:
+            self._notes.skip(number, DAMAGED_PROMPT)
+            return [], ""
+        # A time or a pod in the prompt's text must not count. JSON has fields after it, too.
+        request = _VLLM_REQUEST.search(line, 0, min(mark, PREFIX_CHARS_MAX))
+        before = line[: request.start() if request else min(mark, 100)]
+        after = line[found.end() :] if line.startswith("{") else ""
+        return [Prompt(found[1].split(", "), request[1] if request else None)], after + before
+
+    def _continues_table(self, line: str) -> bool:
+        """After a rotation, only the oldest file may have the header."""
+        if self._last_header is None or line.startswith("{"):
+            return False
+        delimiter, names = self._last_header
+        cells = _cells([line], delimiter) or []
+        return len(cells) == len(names) and any(map(str.isdigit, cells))
 
     def _header(self, line: str, rest: Iterator[NumberedLine]) -> tuple[str, list[str]] | None:
         """Returns the delimiter and the names of the columns, if a line is a table's header."""
@@ -163,6 +207,10 @@ class Records:
                     yield number, attrs.evolve(record, has_decimal_comma=delimiter == ";")
                 if not records:
                     self._notes.skip(number, NO_REQUEST)
+
+
+def _names_conversation(record: Record) -> bool:
+    return bool(record.columns.positions["session"] or record.columns.positions["hashes"])
 
 
 def _joined_objects(lines: Iterable[NumberedLine]) -> Iterator[NumberedLine]:

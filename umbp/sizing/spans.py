@@ -2,13 +2,13 @@
 """Recognizes the files of tracing systems, and says how to turn them into a log."""
 
 import shlex
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
 import attrs
 
-from umbp.sizing.lines import STANDARD_INPUT
+from umbp.sizing.lines import PACKED, STANDARD_INPUT
 
 _OTLP: Final = ("attributes", ".value[]")
 _KINDS: Final = {
@@ -19,7 +19,6 @@ _KINDS: Final = {
     "startTime": ("Jaeger's spans", "tags", ".value"),
 }
 """By the field with the time: the name, the list of keys and values, and jq's path to a value."""
-_PACKED: Final = (".gz", ".bz2", ".xz", ".zst", ".zip")
 
 
 @attrs.frozen
@@ -29,10 +28,11 @@ class Spans:
     name: str
     program: str
 
-    def advice(self, path: Path) -> str:
+    def advice(self, paths: Sequence[Path]) -> str:
         what = f"has {self.name}, which list their fields as keys and values"
         command = f"jq -c '{self.program}'"
-        if path == STANDARD_INPUT or path.suffix in _PACKED or not path.is_file():
+        path, *others = paths
+        if others or path == STANDARD_INPUT or path.suffix in PACKED or not path.is_file():
             return f"{what}; pipe the uncompressed text through: {command} > spans.flat.jsonl"
         source, target = shlex.quote(str(path)), shlex.quote(f"{path.stem}.flat.jsonl")
         return f"{what}; convert it first: {command} {source} > {target}"

@@ -1,11 +1,12 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Puts the requests of a log in the order of their times.
+"""Reads the times of a log, however they are spelled.
 
 Only the order matters. So a spelling with two meanings, such as 01/02/2026, is refused only if both
 meanings fit the whole log and give different orders.
 """
 
 import functools
+import heapq
 import itertools
 import math
 import re
@@ -17,7 +18,7 @@ from typing import Final, NamedTuple
 
 from dateutil import parser
 
-from umbp.sizing.log import BadLog, Notes, Progress
+from umbp.sizing.log import BadLog, Progress
 from umbp.values import parse_number
 
 _NUMBER: Final = "a number"
@@ -25,11 +26,12 @@ _ABSOLUTE: Final = "a date with a time zone"
 _LOCAL: Final = "a date without a time zone"
 _NO_YEAR: Final = "a date without a year"
 _NO_DATE: Final = "a time without a date"
-_PERIODS_S: Final = {_NO_YEAR: 366 * 86_400, _NO_DATE: 86_400}
+_DAY_S: Final = 86_400
 
 _UNSET: Final = datetime(1904, 7, 31)
 """Fills in what a time leaves out. It is in a leap year, and before any log."""
-_ZONE_HOURS: Final = {
+_LEAP_DAY_S: Final = datetime(_UNSET.year, 2, 29, tzinfo=timezone.utc).timestamp()
+ZONE_HOURS: Final = {
     **{"WET": 0, "WEST": 1, "BST": 1, "CET": 1, "CEST": 2, "EET": 2, "EEST": 3, "JST": 9},
     **{"EST": -5, "EDT": -4, "CST": -6, "CDT": -5, "MST": -7, "MDT": -6, "PST": -8, "PDT": -7},
     **{"AEST": 10, "AEDT": 11},
@@ -37,6 +39,13 @@ _ZONE_HOURS: Final = {
 _SHORT_DATE: Final = re.compile(r"(?<![\d/.:-])(\d\d?)([/.-])(\d\d?)\2(\d{4}|\d\d)(?!\d)")
 _WEB_SERVER: Final = re.compile(r"(/\d{4}):")
 """Web servers write 25/Dec/2026:10:00:00."""
+_CLOCK: Final = re.compile(r"\d+:[\d:.,]+")
+_FAST_SPELLINGS: Final = (
+    (re.compile(r"^(?=(0\d|1[0-2])-\d\d \d\d:)"), f"{_UNSET.year}-"),  # vLLM's
+    (re.compile(r"^(\d{4})/(\d\d)/"), r"\1-\2-"),  # Go's
+    (re.compile(r"(?<=[+-]\d{4}) [A-Z]+ m=\S+$|(?<=[+-]\d{4}) [A-Z]+$"), ""),  # Go's time.Time
+)
+"""Makes ISO 8601 of common spellings."""
 _UNITS_S: Final = {"s": 1, "ms": 1e-3, "us": 1e-6, "ns": 1e-9}
 _POINTS_IN_THOUSANDS: Final = re.compile(r"0|[1-9]\d{0,2}(\.\d{3})*")
 _STRAYS_MAX: Final = 0.01
@@ -51,14 +60,19 @@ class _Time(NamedTuple):
 _Reading = Callable[[str], _Time]
 
 
-def order_by_time(
-    stamps: Sequence[tuple[int, float | str]], time_format: str, notes: Notes, progress: Progress
-) -> tuple[list[int], float]:
-    """Sorts (line number, time) pairs. Returns their indexes, without those of unreadable times.
+class Times(NamedTuple):
+    """``values`` has the readable times by their index. ``doubt`` says why they may mislead."""
 
-    Also returns how many seconds they cover at most: plain numbers may have a smaller unit, unless
-    ``time_format`` names it.
-    """
+    values: dict[int, float]
+    unit_s: float = 1  # At most: plain numbers may have a smaller unit than the user has named.
+    lacks_date: bool = False
+    doubt: str = ""
+
+
+def read_times(
+    stamps: Sequence[tuple[int, float | str]], time_format: str, progress: Progress
+) -> Times:
+    """Reads (line number, time) pairs. Raises ``BadLog`` if most are unreadable or ambiguous."""
     unit_s = _UNITS_S.get(time_format, 1)
     time_format = "" if time_format in _UNITS_S else time_format
     texts = list({stamp.strip(): None for _, stamp in stamps if isinstance(stamp, str)})
@@ -71,23 +85,31 @@ def order_by_time(
             "--time-format, such as '%d/%m/%Y %H:%M', or name another field with --time-field"
         )
     times = _of_one_kind(times, stamps)
-    order = _sorted(times)
     for rival in rivals:
-        for index, other in zip(order, _sorted(_of_one_kind(rival, stamps)), strict=False):
+        for index, other in zip(_sorted(times), _sorted(_of_one_kind(rival, stamps)), strict=False):
             if index != other:
                 raise _ambiguous(*stamps[index])
-    _refuse_turnover(times, stamps)
-    for index, (number, _) in enumerate(stamps):
-        if index not in times:
-            notes.skip(number, "the time is missing or cannot be read")
-    first, last = times[order[0]], times[order[-1]]
-    return order, (last.value - first.value) * (unit_s if first.kind == _NUMBER else 1)
+    kind = next(iter(times.values())).kind
+    values = {index: time.value for index, time in times.items()}
+    if kind == _NO_YEAR:
+        return _across_new_year(values)
+    if kind == _NO_DATE:
+        _refuse_midnight(values, stamps)
+    return Times(values, unit_s if kind == _NUMBER else 1, lacks_date=kind == _NO_DATE)
 
 
 def _readings(texts: Sequence[str], time_format: str) -> list[_Reading]:
     """Returns the ways in which these times may be meant."""
     if time_format:
-        return [lambda text: _of_date(datetime.strptime(text, time_format))]
+        has_day = re.search("%[djcx]", time_format) is not None
+        # strptime would take 1900, which has no 29 February.
+        has_year = re.search("%[YyGcx]", time_format) is not None
+        year, code = ("", "") if has_year else (f"{_UNSET.year} ", "%Y ")
+        return [
+            lambda text: _of_date(
+                datetime.strptime(year + text, code + time_format), has_day=has_day
+            )
+        ]
     if short := next(filter(None, map(_SHORT_DATE.search, texts)), None):
         orders = ["dmy"] if short[2] == "." else ["dmy", "mdy"]
         # With a year of two digits, every order may fit. A log does not cover several years.
@@ -144,11 +166,14 @@ def _read(text: str, order: str = "dmy") -> _Time:
                 return _Time(float(convert(text.removesuffix("s"))), _NUMBER)
             except ValueError:
                 continue
+    for spelling, iso in _FAST_SPELLINGS:
+        text = spelling.sub(iso, text)
     try:
         # Fifty times as fast as dateutil.
         return _of_date(datetime.fromisoformat(text.replace("Z", "+00:00")))
     except ValueError:
-        return _of_date(parser.parse(_WEB_SERVER.sub(r"\1 ", text), default=_UNSET, tzinfos=_zone))
+        date = parser.parse(_WEB_SERVER.sub(r"\1 ", text), default=_UNSET, tzinfos=_zone)
+        return _of_date(date, has_day=date.date() != _UNSET.date() or "31" in _CLOCK.sub("", text))
 
 
 def _read_with_thousands(text: str) -> _Time:
@@ -160,13 +185,13 @@ def _read_with_decimal_comma(text: str) -> _Time:
 
 
 def _zone(name: str | None, offset_s: int | None) -> int | None:
-    return _ZONE_HOURS[name] * 3600 if offset_s is None and name in _ZONE_HOURS else offset_s
+    return ZONE_HOURS[name] * 3600 if offset_s is None and name in ZONE_HOURS else offset_s
 
 
-def _of_date(date: datetime) -> _Time:
+def _of_date(date: datetime, *, has_day: bool = True) -> _Time:
     seconds = (date if date.tzinfo else date.replace(tzinfo=timezone.utc)).timestamp()
     if date.year <= _UNSET.year:
-        return _Time(seconds, _NO_YEAR)
+        return _Time(seconds, _NO_YEAR if has_day else _NO_DATE)
     return _Time(seconds, _ABSOLUTE if date.tzinfo else _LOCAL)
 
 
@@ -186,23 +211,33 @@ def _of_one_kind(
 
 
 def _sorted(times: dict[int, _Time]) -> list[int]:
-    """Sorts by time. Equal times keep their order, unless the file has its newest line first."""
-    steps = list(itertools.pairwise(times.values()))
-    is_backwards = all(a >= b for a, b in steps) and any(a > b for a, b in steps)
-    return sorted(reversed(times) if is_backwards else times, key=times.__getitem__)
+    return sorted(times, key=times.__getitem__)
 
 
-def _refuse_turnover(times: dict[int, _Time], stamps: Sequence[tuple[int, float | str]]) -> None:
-    """Refuses times without a date that pass midnight, and dates without a year that pass one."""
-    if next(iter(times.values())).kind != _NO_YEAR:
-        return
-    values = [time.value for time in times.values()]
-    kind = _NO_DATE if max(values) - min(values) < _PERIODS_S[_NO_DATE] else _NO_YEAR
-    for before, after in itertools.pairwise(times):
-        if times[before].value - times[after].value > _PERIODS_S[kind] / 2:
+def _across_new_year(values: dict[int, float]) -> Times:
+    """Dates without a year lie on a circle. The log begins after their longest pause."""
+    ordered = sorted(set(values.values()))
+    # Of the years in which nothing happens on 29 February, nearly all lack that day.
+    has_leap_day = any(0 <= value - _LEAP_DAY_S < _DAY_S for value in ordered)
+    lost_s = 0 if has_leap_day else _DAY_S
+    year_s = 366 * _DAY_S
+    pairs = itertools.pairwise([ordered[-1] - year_s, *ordered])
+    (longest, first), *others = heapq.nlargest(2, ((b - a, b) for a, b in pairs))
+    for index, value in values.items():
+        values[index] += (year_s - lost_s) * (value < first) - lost_s * (value > _LEAP_DAY_S)
+    doubt = (
+        "the dates have no year, and cover so many months that the order of the requests is "
+        "unknown; write whole dates, or give a shorter part of the log"
+    )
+    return Times(values, doubt=doubt if others and longest < 2 * others[0][0] else "")
+
+
+def _refuse_midnight(values: dict[int, float], stamps: Sequence[tuple[int, float | str]]) -> None:
+    for before, after in itertools.pairwise(values):
+        if values[before] - values[after] > _DAY_S / 2:
             raise BadLog(
-                f"line {stamps[after][0]}: {stamps[after][1]!r} is {kind}, and may be before or "
-                f"after {stamps[before][1]!r}; write whole dates"
+                f"line {stamps[after][0]}: {stamps[after][1]!r} is {_NO_DATE}, and may be before "
+                f"or after {stamps[before][1]!r}; write whole dates"
             )
 
 
