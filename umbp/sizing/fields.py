@@ -236,6 +236,7 @@ class Fields:
         self.unseen_cached, self.unseen_replicas = set(self._cached), set(self.replicas)
         self.seen: set[str] = set()
         """The fields that any record has."""
+        self.may_time_be_duration = False
         self._notes = notes
         self.columns = functools.lru_cache(1024)(self._columns)
         self._positions = functools.lru_cache(4096)(self._find)
@@ -292,6 +293,8 @@ class Fields:
             if found and field not in self.seen:
                 self.seen.add(field)
                 name, usual = names[found[0]], NAMES[field][0]
+                if field == "time" and field not in self.chosen:
+                    self.may_time_be_duration = _plain(name.rpartition(".")[2]) == "time"
                 if field not in self.chosen and _plain(name) != _plain(usual):
                     self._notes.warn(f"read the field {name!r} as {usual}")
         prefix, is_split, _ = names[positions["input"][0]].rpartition("input_tokens")

@@ -2,6 +2,7 @@
 """Puts the requests of a log in the order of their times, or says that it is unknown."""
 
 import itertools
+import re
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from typing import Final
@@ -19,11 +20,26 @@ _UNKNOWN_MAX: Final = 0.05
 """The result is doubtful if this share of the requests, or of their pairs, has no known order."""
 _LISTED_RUN: Final = 50
 """If a pod has this many lines in a row on average, the file lists one pod after the other."""
+_FEW_LINES: Final = 8
+"""A field whose values have fewer lines may be any id. Unlike a prefix, it need not be a pod."""
 _LATE_S: Final = 600
 """A line may be this much out of order, because some logs write a request's start at its end."""
+_DURATION: Final = re.compile(r"(\d+[hm])*(\d{1,8}(\.\d*)?(e-\d+)? ?[mµμun]?s?)?")
 
 _Stream = list[int]
 """The indexes of requests whose order in the file means something: those of a file, or of a pod."""
+
+
+def has_durations(entries: Sequence[LogEntry], notes: Notes) -> bool:
+    """Returns whether lines begin with a time, and their field holds how long the request took."""
+    if not all(one.line_times and _DURATION.fullmatch(str(one.time)) for one in entries):
+        return False
+    if len({entry.line_times for entry in entries}) == 1:
+        return False
+    notes.warn(
+        "took the time in front of each line, and the field for a duration; see --time-field"
+    )
+    return True
 
 
 def by_field(
@@ -108,8 +124,8 @@ def _in_order(
     """Requests with equal times keep the order of their stream. The oldest stream comes first."""
     values = times.values
     streams = [_oldest_first(stream, values) for stream in _streams(entries, values)]
-    if times.doubt:
-        notes.warn_of_misreading(times.doubt)
+    if times.warning:
+        notes.warn_of_misreading(times.warning)
     if times.lacks_date and _may_cover_days(entries, streams, values):
         notes.warn_of_misreading(
             "the times have no date, and may be of several days, so the order of the requests is "
@@ -127,14 +143,21 @@ def _streams(entries: Sequence[LogEntry], values: Mapping[int, float]) -> list[_
     streams = []
     for _, group in itertools.groupby(sorted(values), lambda at: entries[at].file):
         file = list(group)
+        names = [entries[at].pod for at in file]
+        if not any(names) and _is_listed([entries[at].replica for at in file], least=_FEW_LINES):
+            names = [str(entries[at].replica) for at in file]
         pods: dict[str, _Stream] = defaultdict(list)
-        for at in file:
-            pods[entries[at].pod].append(at)
-        runs = sum(1 for _ in itertools.groupby(file, lambda at: entries[at].pod))
-        is_listed = runs <= max(len(pods), len(file) / _LISTED_RUN)
-        is_merged = not is_listed and not all(_steps(file, values))
+        for at, name in zip(file, names, strict=True):
+            pods[name].append(at)
+        is_merged = not _is_listed(names, least=1) and not all(_steps(file, values))
         streams += [file] if is_merged else [pods[name] for name in sorted(pods)]
     return streams
+
+
+def _is_listed(names: Sequence[object], least: int) -> bool:
+    """Returns whether one name follows the other, each with ``least`` lines on average."""
+    runs = sum(1 for _ in itertools.groupby(names))
+    return runs * _LISTED_RUN <= len(names) or len(set(names)) == runs <= len(names) / least
 
 
 def _steps(stream: _Stream, values: Mapping[int, float]) -> tuple[int, int]:

@@ -36,28 +36,28 @@ _DATED: Final = re.compile(
 _UNDATED: Final = re.compile(rf"(?<![\w:.])(?=\d\d?:\d\d(?::\d\d| ?[AP]M)){_CLOCK}(?![\w:])")
 
 
-class Prefix(NamedTuple):
+class LinePrefix(NamedTuple):
     """``times`` begins with that of the outermost collector, and ends with the program's own."""
 
     times: tuple[str, ...] = ()
     pod: str = ""
 
 
-_NO_PREFIX: Final = Prefix()
+_NO_PREFIX: Final = LinePrefix()
 
 
 def without_colours(text: str) -> str:
     return _COLOUR.sub("", text)
 
 
-def prefix_of(line: str, text: str) -> Prefix:
+def prefix_of(line: str, text: str) -> LinePrefix:
     """``text`` is the part of the line that holds nothing of the request itself."""
     times = [line.time] if isinstance(line, ContainerLine) and line.time else []
     if not text:
-        return Prefix(tuple(times)) if times else _NO_PREFIX
+        return LinePrefix(tuple(times)) if times else _NO_PREFIX
     text = without_colours(text[:PREFIX_CHARS_MAX])
     for found in _DATED.finditer(text):
         klog = found["month"] and f"{found['month']}-{found['rest']}"
         times.append(found["unix"] or klog or found[0])
     pod = next((one[one.lastindex or 0] for one in _POD.finditer(text)), "")
-    return Prefix(tuple(times or _UNDATED.findall(text)[:1]), sys.intern(pod))
+    return LinePrefix(tuple(times or _UNDATED.findall(text)[:1]), sys.intern(pod))

@@ -41,8 +41,8 @@ from umbp.sizing.log import (
     tracked,
 )
 from umbp.sizing.models import of_one_engine
-from umbp.sizing.order import ONE_AFTER_THE_OTHER, by_field, by_line
-from umbp.sizing.prefixes import Prefix
+from umbp.sizing.order import ONE_AFTER_THE_OTHER, by_field, by_line, has_durations
+from umbp.sizing.prefixes import LinePrefix
 from umbp.sizing.records import DAMAGED_PROMPT, NO_REQUEST, Prompt, Records
 from umbp.sizing.replicas import find_replicas
 from umbp.sizing.trimming import find_trimmed
@@ -114,11 +114,16 @@ def read_log(  # noqa: PLR0913 - keyword-only
         if len(paths) > 1:
             warn_of_idle_files(paths, entries, notes)
             entries = without_copies(entries, notes)
-        has_field = "time" in known.seen and not is_vllm
-        if has_field and new_tokens_only:
-            time_turns(entries)
-        sort = by_field if has_field else by_line
-        entries, span_s = sort(entries, time_format, notes, progress)
+        if (
+            is_vllm
+            or "time" not in known.seen
+            or (known.may_time_be_duration and has_durations(entries, notes))
+        ):
+            entries, span_s = by_line(entries, time_format, notes, progress)
+        else:
+            if new_tokens_only:
+                time_turns(entries)
+            entries, span_s = by_field(entries, time_format, notes, progress)
         if is_vllm:
             if notes.skipped[DAMAGED_PROMPT] > max(len(entries) / 10, 2):
                 notes.warn_of_misreading(_MANY_DAMAGED)
@@ -172,7 +177,7 @@ def _naming(name: str, paths: Sequence[Path]) -> Iterator[None]:
 
 def _in_files(
     paths: Sequence[Path], records: Records, notes: Notes, progress: Progress
-) -> Iterator[tuple[int, int, Record | Prompt, Prefix]]:
+) -> Iterator[tuple[int, int, Record | Prompt, LinePrefix]]:
     """Yields each record with the index of its file, and the number and the prefix of its line."""
     for file, path in enumerate(paths):
         lines = read_lines(path, notes, numbering(path) if len(paths) > 1 else int)
@@ -188,7 +193,7 @@ def _with_progress(lines: Iterable[NumberedLine], progress: Progress) -> Iterato
 
 
 def _entries(
-    records: Iterable[tuple[int, int, Record | Prompt, Prefix]],
+    records: Iterable[tuple[int, int, Record | Prompt, LinePrefix]],
     block_tokens: int,
     uncounted: Uncounted,
     notes: Notes,

@@ -14,7 +14,7 @@ from umbp.sizing.fields import NAMES, Fields, Record
 from umbp.sizing.lines import LINE_CHARS_MAX, NumberedLine, too_long
 from umbp.sizing.log import BadLog, Notes
 from umbp.sizing.objects import OBJECT_START, Objects, is_encoded, values_in
-from umbp.sizing.prefixes import PREFIX_CHARS_MAX, Prefix, prefix_of
+from umbp.sizing.prefixes import PREFIX_CHARS_MAX, LinePrefix, prefix_of
 from umbp.sizing.spans import Spans
 
 NO_REQUEST: Final = "not a request"
@@ -73,7 +73,9 @@ class Records:
     def spans(self) -> Spans | None:
         return self._objects.spans
 
-    def read(self, lines: Iterator[NumberedLine]) -> Iterator[tuple[int, Record | Prompt, Prefix]]:
+    def read(
+        self, lines: Iterator[NumberedLine]
+    ) -> Iterator[tuple[int, Record | Prompt, LinePrefix]]:
         """Yields each record of a file with the number and the prefix of its line."""
         csv.field_size_limit(LINE_CHARS_MAX)
         (lines,) = itertools.tee(_joined_objects(lines), 1)  # So that ``_header`` can look ahead.
@@ -87,7 +89,7 @@ class Records:
                     header, rows = self._last_header, itertools.chain([(number, line)], lines)
                 if header:
                     self._last_header = header
-                    yield from ((*row, Prefix()) for row in self._table(rows, *header))
+                    yield from ((*row, LinePrefix()) for row in self._table(rows, *header))
                     return
             records, text = self._in_line(number, str(line))  # msgspec takes no subclass.
             if records:

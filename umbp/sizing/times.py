@@ -61,12 +61,12 @@ _Reading = Callable[[str], _Time]
 
 
 class Times(NamedTuple):
-    """``values`` has the readable times by their index. ``doubt`` says why they may mislead."""
+    """``values`` has the readable times by their index. ``warning`` says why they may mislead."""
 
     values: dict[int, float]
     unit_s: float = 1  # At most: plain numbers may have a smaller unit than the user has named.
     lacks_date: bool = False
-    doubt: str = ""
+    warning: str = ""
 
 
 def read_times(
@@ -225,11 +225,11 @@ def _across_new_year(values: dict[int, float]) -> Times:
     (longest, first), *others = heapq.nlargest(2, ((b - a, b) for a, b in pairs))
     for index, value in values.items():
         values[index] += (year_s - lost_s) * (value < first) - lost_s * (value > _LEAP_DAY_S)
-    doubt = (
+    warning = (
         "the dates have no year, and cover so many months that the order of the requests is "
         "unknown; write whole dates, or give a shorter part of the log"
     )
-    return Times(values, doubt=doubt if others and longest < 2 * others[0][0] else "")
+    return Times(values, warning=warning if others and longest < 2 * others[0][0] else "")
 
 
 def _refuse_midnight(values: dict[int, float], stamps: Sequence[tuple[int, float | str]]) -> None:

@@ -143,6 +143,12 @@ def test_it_does_not_matter_in_which_order_pods_are_printed(read, prefix):
         assert not log.notes.may_be_misread
 
 
+def test_nor_does_it_if_a_field_names_the_pod(read):
+    rows = [ROWS[at % 9] | {"timestamp": at // 4, "pod": at % 4} for at in range(100)]
+    pods = [json_lines(rows[pod::4]) for pod in range(4)]
+    assert read("".join(pods[::-1])) == read(json_lines(rows))
+
+
 def test_equal_times_keep_their_order_in_a_log_that_is_newest_first(read):
     text = log_of(
         lambda at, _: of_vllm(at, NEW_YEAR + timedelta(seconds=at // 5)), order=range(8, -1, -1)

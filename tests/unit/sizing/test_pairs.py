@@ -19,6 +19,7 @@ LINES = {
     "tracing": '2026-12-03T09:00:<t>.123456Z  INFO http{method=POST}:chat{session_id=Some("<s>")}: '
     "router::log: it's done prompt_tokens=Some(<i>) completion_tokens=<o> error=None",
     "env_logger": "[2026-12-03T09:00:<t>Z INFO  gw] (session=<s>, input_len=<i>,output_len=<o>)",
+    "duration": "2026/12/03 09:00:<t> done session=<s> input_len=<i> output_len=<o> time=1.5ms",
     "time of day": "09:00:<t>.000 INF done session='<s> 1' input_len=<i> output_len=<o>",
     "json as a value": 'ts=<t> session=<s> usage={"prompt_tokens": <i>, "completion_tokens": <o>}',
     "json in quotes": 'ts=<t> session=<s> usage="{\\"input_len\\":<i>,\\"output_len\\":<o>}"',
