@@ -17,7 +17,7 @@ ONE_AFTER_THE_OTHER: Final = (
 )
 
 _UNKNOWN_MAX: Final = 0.05
-"""The result is doubtful if this share of the requests, or of their pairs, has no known order."""
+"""The log may be misread if this share of the requests, or of their pairs, has no known order."""
 _LISTED_RUN: Final = 50
 """If a pod has this many lines in a row on average, the file lists one pod after the other."""
 _FEW_LINES: Final = 8
