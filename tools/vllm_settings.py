@@ -8,7 +8,11 @@ import dataclasses
 import typing
 from collections.abc import Iterator
 
-from umbp.connector.identity.harmless import is_harmless_field, is_harmless_variable
+from umbp.connector.identity.harmless import (
+    is_frontend_variable,
+    is_harmless_field,
+    is_harmless_variable,
+)
 
 
 def settings() -> dict[str, bool]:
@@ -16,7 +20,10 @@ def settings() -> dict[str, bool]:
     from vllm.config import VllmConfig
     from vllm.envs import environment_variables
 
-    found = {name: is_harmless_variable(name) for name in environment_variables}
+    found = {
+        name: is_harmless_variable(name) or is_frontend_variable(name, has_media=True)
+        for name in environment_variables
+    }
     for name, is_harmless in _fields(VllmConfig, (), is_harmless=False):
         found[name] = found.get(name, True) and is_harmless
     return found

@@ -23,6 +23,7 @@ from umbp.compat.imports import keep_old_names
 
 NAMESPACE_BYTES: Final = 16
 _PREFIX: Final = struct.Struct(f">{NAMESPACE_BYTES}sQHH")
+_EPOCHS: Final = struct.Struct(">QQ")
 PREFIX_BYTES: Final = _PREFIX.size
 GROUP_AND_RANK: Final = slice(PREFIX_BYTES - 4, PREFIX_BYTES)
 """The bytes in which the keys of one block differ."""
@@ -72,6 +73,20 @@ class KeySpace:
 def with_rank(key: bytes, rank: int) -> bytes:
     """Returns the key of the same block on another rank."""
     return key[: PREFIX_BYTES - 2] + rank.to_bytes(2, "big") + key[PREFIX_BYTES:]
+
+
+def in_other_epoch(namespace: bytes, epoch: int, own_epoch: int) -> bytes:
+    """Names an earlier namespace whose objects in ``epoch`` stand for those of ``own_epoch``.
+
+    If the epochs are equal, the result is just the namespace.
+    """
+    return namespace if epoch == own_epoch else namespace + _EPOCHS.pack(epoch, own_epoch)
+
+
+def replaced_prefixes(own: bytes, earlier: bytes) -> tuple[bytes, bytes]:
+    """Takes a result of ``in_other_epoch``. Returns how our keys begin, and how its keys do."""
+    end = NAMESPACE_BYTES + _EPOCHS.size // 2
+    return own + earlier[end:], earlier[:end]
 
 
 def split_prefix(key: bytes) -> tuple[int, int, int]:

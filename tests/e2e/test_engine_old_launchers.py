@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""``LLM(...)`` and ``vllm serve`` restore what they stored with 0.9.0, whatever their variables."""
+"""``LLM(...)`` and ``vllm serve`` restore what each stored with 0.9.0, with any variables."""
 
 import json
 import os
@@ -31,44 +31,55 @@ class OldDisk:
     def _manifest(self, pattern):
         return json.loads(next(self.folder.glob(pattern)).read_text())["manifest"]
 
-    def check(self, launcher, reply):
-        """Checks the reply to a launcher's prompt, if this host could have computed its KV."""
+    @property
+    def prompts(self):
+        return [old["prompt"] for old in self.engines.values()]
+
+    def check(self, replies):
+        """Checks the replies to all launchers' prompts, if this host could have computed the KV."""
         ours = self._manifest("reports/*.manifest.json")
         if differs := [one for one in ("vllm", "platform") if ours[one] != self.manifest[one]]:
             pytest.skip(f"the engines of 0.9.0 had another {' and '.join(differs)}")
-        old = self.engines[launcher]
-        assert reply == served.Reply(old["answer"], full_blocks(len(old["prompt"])))
+        for old, reply in zip(self.engines.values(), replies, strict=True):
+            assert reply == served.Reply(old["answer"], full_blocks(len(old["prompt"])))
 
 
 def write_model(folder):
     return make_model(folder, CONFIGS["llama"])
 
 
-def answer_with_llm(_, model, arguments, prompt):
+def answer_with_llm(_, model, arguments, prompts):
     from vllm import LLM, SamplingParams
 
     os.environ["VLLM_ENABLE_V1_MULTIPROCESSING"] = "0"
     llm = LLM(str(write_model(model)), **arguments)
     sampling = SamplingParams(temperature=0, max_tokens=6, ignore_eos=True, detokenize=False)
-    (output,) = llm.generate({"prompt_token_ids": prompt}, sampling, use_tqdm=False)
+    outputs = [llm.generate({"prompt_token_ids": one}, sampling, use_tqdm=False) for one in prompts]
     llm.llm_engine.engine_core.shutdown()
-    return served.Reply(list(output.outputs[0].token_ids), output.num_cached_tokens)
+    return [
+        served.Reply(list(one.outputs[0].token_ids), one.num_cached_tokens) for (one,) in outputs
+    ]
 
 
-def test_a_program_restores_what_it_stored(engines, tmp_path):
+def test_a_program_restores_what_all_launchers_stored(engines, tmp_path):
     disk = OldDisk(tmp_path)
     arguments = disk.arguments | {"kv_transfer_config": disk.transfer}
-    prompt = disk.engines["LLM"]["prompt"]
-    reply = engines.process().run(answer_with_llm, engines.models / "llama", arguments, prompt)
-    disk.check("LLM", reply)
+    model = engines.models / "llama"
+    disk.check(engines.process().run(answer_with_llm, model, arguments, disk.prompts))
 
 
-@pytest.mark.parametrize("launcher", ["serve", "serve with variables"])
-def test_a_server_restores_what_it_stored(launcher, tmp_path):
+@pytest.mark.parametrize(
+    ("launcher", "backend"),
+    [("serve", "memory"), ("serve with variables", "memory"), ("serve", "shared")],
+)
+def test_a_server_restores_what_all_launchers_stored(launcher, backend, tmp_path):
     disk = OldDisk(tmp_path)
+    if backend == "shared":
+        options = disk.transfer["kv_connector_extra_config"]
+        options.update(backend=backend, capacity_bytes=options.pop("total_capacity_bytes"))
     old = disk.engines[launcher]
     flags = {name.replace("_", "-"): value for name, value in disk.arguments.items()}
     flags |= {"kv-transfer-config": disk.transfer, "worker-extension-cls": ""}
     row = served.Row(model=write_model, flags=flags, environment=ENVIRONMENT | old["variables"])
     with served.running(row, tmp_path) as server:
-        disk.check(launcher, server.answer(old["prompt"], 6))
+        disk.check([server.answer(prompt, 6) for prompt in disk.prompts])

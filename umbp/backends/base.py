@@ -196,7 +196,8 @@ class WorkerPool(_Contract, abc.ABC):
 
         umbp calls this at most once, before ``register``, with namespaces that
         ``Backend.list_kv_on_disk`` has returned. New objects belong to ``own`` alone. Without this
-        method, the engine uses only the first of ``earlier``.
+        method, the engine uses only the first of ``earlier``. Only a pool that is ``FollowsEpochs``
+        also gets the longer names of ``umbp.keys.in_other_epoch``.
         """
 
     def take_evictions(self) -> list[bytes]:

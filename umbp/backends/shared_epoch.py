@@ -6,7 +6,8 @@ twice, even if the file is lost. Writers hold an ``flock``.
 
 Every reset changes the file, because releases before 0.8 read nothing else. A second file says
 which namespaces this change has spared, and in which epochs they stay. If it does not name the
-first file's epoch, no namespace is spared.
+first file's epoch, no namespace is spared. It also says which namespaces a release after 0.9 has
+reset, because such a reset ends the KV of all earlier namespaces of equal engines.
 """
 
 import contextlib
@@ -17,7 +18,7 @@ import os
 import secrets
 import struct
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Annotated, Final, NamedTuple, Protocol, TypeAlias, runtime_checkable
 
@@ -43,6 +44,8 @@ _STEP_TIMEOUT_S: Final = 0.01
 _Epochs: TypeAlias = dict[str, Annotated[int, msgspec.Meta(ge=1, le=_EPOCH_MAX)]]
 """The epoch of each namespace that was reset, in hex, and that of ``_OTHERS``."""
 _OTHERS: Final = "others"
+_WHOLE: Final = " and earlier"
+"""Follows a namespace in a second entry, whose epoch means nothing."""
 _SPARED: Final = msgspec.json.Decoder(dict[int, _Epochs])
 
 
@@ -140,6 +143,12 @@ class SharedEpoch(EpochSource):
         except OSError as error:
             raise BackendError(f"{problem}: {error.strerror or error}") from error
         return self.current()
+
+    def epochs_to_serve(self, own: bytes, earlier: Iterable[bytes]) -> dict[bytes, int]:
+        """Returns the epochs of these namespaces, without those that a reset of ours has ended."""
+        epochs = _epochs_at(self.path, self._read_number())
+        served = [own] if own.hex() + _WHOLE in epochs else [own, *earlier]
+        return {one: epochs.get(one.hex(), epochs[_OTHERS]) for one in served}
 
     def last_reset(self) -> bytes | None:
         """Returns what the witness says. It is empty before the first reset."""
@@ -261,7 +270,7 @@ def _epochs_at(path: Path, saved: int) -> _Epochs:
 def _spare_others(namespace: bytes, path: Path, saved: int, epoch: int) -> None:
     """Prepares a reset. What holds now stays in the file, in case the reset never comes."""
     now = _epochs_at(path, saved)
-    both = {saved: now, epoch: now | {namespace.hex(): epoch}}
+    both = {saved: now, epoch: now | {namespace.hex(): epoch, namespace.hex() + _WHOLE: epoch}}
     replace_file(_spared_path(path), msgspec.json.encode(both).decode())
 
 

@@ -19,6 +19,7 @@ import attrs
 from umbp.connector.identity import settings
 from umbp.connector.identity.fields import differences
 from umbp.connector.identity.hiding import hidden
+from umbp.connector.identity.launchers import common
 from umbp.connector.identity.namespace import digest, model_parts, weights_digest
 from umbp.connector.identity.stored import survey_disk
 from umbp.connector.identity.weights import Weights, read_weights
@@ -50,6 +51,7 @@ class Identity:
         manifest: Without the values of unknown settings, so its digest may not be the namespace.
         summary: For the start line.
         earlier: Namespaces under which earlier releases have left this engine's KV on disk.
+            See ``umbp.keys.in_other_epoch``.
     """
 
     manifest: dict[str, Any]
@@ -91,18 +93,19 @@ def identify_worker(
         "media": settings.media(vllm_config.model_config),
         "code": settings.code(models.values()),
     }
-    ranks = [(own, _weights_by_kind(config, configured, vllm_config, weights))]
+    ranks = [(own, common(own), _weights_by_kind(config, configured, vllm_config, weights))]
     if worker is not None:
         across_engines = bool(shares_experts(vllm_config) and readable)
         if across_engines:
             nodes.require_promises()
         ranks = running.gather(ranks[0], across_engines=across_engines)
-    manifest = _manifest(configured, vllm_config, ranks)
+    spelled = _manifest(configured, vllm_config, [(one, kinds) for one, _, kinds in ranks])
+    manifest = _manifest(configured, vllm_config, [(one, kinds) for _, one, kinds in ranks])
     seconds = time.monotonic() - begun_s + sum(one.load_seconds or 0 for one in weights.values())
 
     found: tuple[tuple[bytes, ...], str] = (), ""
     if worker is None or config.topology.is_first_on_host(parallel.rank % config.rank_count):
-        found = survey_disk(config, manifest, configured, vllm_config)
+        found = survey_disk(config, manifest, configured, vllm_config, spelled)
     earlier, on_disk = found if worker is None else running.gather(found)[0]
     namespace = digest(manifest)
     summary = f"; namespace {namespace.hex()[:12]} (fingerprint in {seconds:.2f} s){on_disk}"

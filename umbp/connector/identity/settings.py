@@ -74,7 +74,7 @@ def _settings(vllm_config: Any, replaced: Mapping[int, Any]) -> dict[str, Any]:
 
 
 def variables() -> dict[str, str]:
-    """Returns vLLM's environment variables that are set and not known to be harmless."""
+    """Returns vLLM's variables that are set and not harmless. ``launchers`` takes out more."""
     from vllm.envs import environment_variables
 
     names = sorted(os.environ.keys() & environment_variables.keys())

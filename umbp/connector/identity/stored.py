@@ -1,24 +1,29 @@
 # SPDX-License-Identifier: Apache-2.0
 """Compares an engine with the KV on its disk, and finds what earlier releases have left for it.
 
-An engine stores only under the digest of its manifest. It also serves the namespaces that umbp 0.2
-gave the same engine. The option ``disk_adopt`` adds those whose manifest does not prove this.
+An engine stores only under the digest of its manifest. It also serves the namespaces that earlier
+releases gave an equal engine: umbp 0.2 described it differently, and until 0.9 each launcher had
+its own. The option ``disk_adopt`` adds those whose manifest does not prove that it was equal.
 """
 
+import contextlib
 import copy
 import hashlib
 import logging
 import re
 from collections.abc import Collection, Sequence
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from umbp.backends.base import StoredNamespace
+from umbp.backends.shared_epoch import SharedEpoch
 from umbp.connector.identity.fields import differences
 from umbp.connector.identity.hiding import comparable, filled, has_tag, hidden
+from umbp.connector.identity.launchers import as_spelled_in, common
 from umbp.connector.identity.namespace import digest, model_parts
 from umbp.connector.identity.settings import earlier_settings
 from umbp.connector.start.config import ConnectorConfig
+from umbp.keys import NAMESPACE_BYTES, in_other_epoch
 from umbp.options import format_size
 
 logger = logging.getLogger(__name__)
@@ -50,23 +55,47 @@ _SAMPLE_BYTES: Final = 1 << 16
 _SAMPLES: Final = 8
 
 
+class _Match(NamedTuple):
+    """KV that an equal engine has computed, or may have, and that engine's manifest in 0.9."""
+
+    kv: StoredNamespace
+    spelled: dict[str, Any]
+    is_proven: bool
+
+
 def survey_disk(
-    config: ConnectorConfig, manifest: dict[str, Any], configured: dict[str, Any], vllm_config: Any
+    config: ConnectorConfig,
+    manifest: dict[str, Any],
+    configured: dict[str, Any],
+    vllm_config: Any,
+    spelled: dict[str, Any] | None = None,
 ) -> tuple[tuple[bytes, ...], str]:
-    """Returns the earlier namespaces to serve, and what the start line says about the disk."""
+    """Returns the earlier namespaces to serve, and what the start line says about the disk.
+
+    ``spelled`` is the manifest that umbp 0.9 would give this engine, if it is another.
+    """
     stored = config.backend.list_kv_on_disk(config.backend_options, config.dp_index)
     if stored is None:
         return (), ""
-    own = digest(manifest)
+    own, spelled = digest(manifest), spelled or manifest
     others = sorted(
         (one for one in stored if one.namespace != own), key=lambda one: -one.size_bytes
     )
-    proven, unproven = _of_this_engine(others, manifest, configured, vllm_config)
-    _advise(unproven, is_adopted=config.options.disk_adopt)
+    matches = _of_this_engine(others, manifest, spelled, configured, vllm_config)
+    is_adopted = config.options.disk_adopt
+    _advise([one.kv for one in matches if not one.is_proven], is_adopted=is_adopted)
+    # What this engine has found before the upgrade must not give way to another launcher's KV.
+    served = sorted(
+        (one for one in matches if one.is_proven or is_adopted),
+        key=lambda one: (one.spelled != spelled, one.is_proven),
+    )
     # The label keeps an option that stays set from handing this KV to other weights later.
-    labels = {one.namespace: manifest for one in unproven if config.options.disk_adopt}
-    labels |= {one.namespace: manifest | _RENAMED for one in proven}
-    earlier = tuple(labels)[:_EARLIER_MAX]
+    labels = {
+        one.kv.namespace: one.spelled | (_RENAMED if one.is_proven else {})
+        for one in served
+        if one.kv.namespace != digest(one.spelled)
+    }
+    earlier = _with_epochs(config, own, served)[:_EARLIER_MAX]
     model = vllm_config.model_config
     name = model.model_weights or model.model
     # Earlier releases have written all values, also those of engines that never start again.
@@ -83,7 +112,27 @@ def survey_disk(
             _as_written(label, namespace),
             _IN_URL.sub("", source),
         )
-    return earlier, f"; {_usable(stored, {own, *earlier}, manifest)}"
+    namespaces = {own, *(one[:NAMESPACE_BYTES] for one in earlier)}
+    return earlier, f"; {_usable(stored, namespaces, manifest)}"
+
+
+def _with_epochs(
+    config: ConnectorConfig, own: bytes, served: Sequence[_Match]
+) -> tuple[bytes, ...]:
+    """Returns the namespaces to serve. Until 0.9, a reset has reached only one launcher's KV."""
+    followed = {one.kv.namespace: digest(one.spelled) for one in served}
+    if set(followed.values()) <= {own}:
+        return tuple(followed)
+    source = config.backend.open_epoch(config.backend_options)
+    if type(source) is not SharedEpoch:
+        return tuple(followed)
+    with contextlib.closing(source):
+        epochs = source.epochs_to_serve(own, followed.values())
+    return tuple(
+        in_other_epoch(namespace, epochs[heir], epochs[own])
+        for namespace, heir in followed.items()
+        if heir in epochs
+    )
 
 
 def _as_written(label: dict[str, Any], namespace: bytes) -> dict[str, Any]:
@@ -103,31 +152,43 @@ def _as_meant(stored: StoredNamespace, *ours: dict[str, Any]) -> dict[str, Any]:
 def _of_this_engine(
     stored: Sequence[StoredNamespace],
     manifest: dict[str, Any],
+    spelled: dict[str, Any],
     configured: dict[str, Any],
     vllm_config: Any,
-) -> tuple[list[StoredNamespace], list[StoredNamespace]]:
+) -> list[_Match]:
     """Returns the KV that an equal engine has computed, and the KV for which this may be so."""
     if not stored:
-        return [], []
-    of_0_1 = earlier_namespace(configured, vllm_config)
-    of_0_2 = manifest | {"settings": earlier_settings(vllm_config)}
-    proven, unproven = [], []
+        return []
+    of_0_1, settings_of_0_2 = (
+        earlier_namespace(configured, vllm_config),
+        earlier_settings(vllm_config),
+    )
+    matches = []
     for one in stored:
-        label = _as_meant(one, manifest, of_0_2)
-        differing = [path for path in differences(of_0_2, label) if not _UNORDERED.fullmatch(path)]
-        # umbp 0.2 did not hash the files for a weight that stays there.
-        unhashed = manifest["weights"].keys() - label.get("weights", {}).keys()
-        unrecorded = {f"weights.{name}" for name in unhashed if name.startswith("files of ")}
-        # KV that is not named after its manifest has only been adopted.
-        if label == manifest | _RENAMED or (not differing and digest(label) == one.namespace):
-            proven.append(one)
-        elif (
-            label == manifest
-            or unrecorded.issuperset(differing)
-            or (not label and one.namespace == of_0_1)
-        ):
-            unproven.append(one)
-    return proven, unproven
+        guess = as_spelled_in(one.manifest or {}, manifest, spelled)
+        tried = (_match(one, ours, settings_of_0_2, of_0_1) for ours in (spelled, guess) if ours)
+        if match := next(filter(None, tried), None):
+            matches.append(match)
+    return matches
+
+
+def _match(
+    kv: StoredNamespace, spelled: dict[str, Any], settings_of_0_2: dict[str, Any], of_0_1: bytes
+) -> _Match | None:
+    of_0_2 = spelled | {"settings": settings_of_0_2}
+    label = _as_meant(kv, spelled, of_0_2)
+    differing = [path for path in differences(of_0_2, label) if not _UNORDERED.fullmatch(path)]
+    # umbp 0.2 did not hash the files for a weight that stays there.
+    unhashed = spelled["weights"].keys() - label.get("weights", {}).keys()
+    unrecorded = {f"weights.{name}" for name in unhashed if name.startswith("files of ")}
+    # KV that is not named after its manifest has only been adopted.
+    is_named = digest(label) == kv.namespace and (label == spelled or not differing)
+    if is_named or label == spelled | _RENAMED:
+        return _Match(kv, spelled, is_proven=True)
+    is_likely = label == spelled or unrecorded.issuperset(differing)
+    if is_likely or (not label and kv.namespace == of_0_1):
+        return _Match(kv, spelled, is_proven=False)
+    return None
 
 
 def _advise(unproven: Sequence[StoredNamespace], *, is_adopted: bool) -> None:
@@ -178,7 +239,9 @@ def _shown_differences(
     manifest: dict[str, Any], label: dict[str, Any]
 ) -> dict[str, tuple[str, str]]:
     marks = _RENAMED | {_DIGEST: ""}
-    return differences(*comparable(manifest | marks, label | marks))
+    shown = differences(*comparable(manifest | marks, common(label) | marks))
+    # If no guess has matched a tag, a harmless variable is all that hides the KV.
+    return shown or differences(*comparable(manifest | marks, label | marks))
 
 
 def earlier_namespace(configured: dict[str, Any], vllm_config: Any) -> bytes:

@@ -21,6 +21,7 @@ from umbp.backends.layered import SPAN_ALIGNMENT_BYTES
 from umbp.backends.lookup.local import tiers_in
 from umbp.backends.lookup.pins import PinServer, PinTable
 from umbp.backends.lookup.server import LookupServer
+from umbp.backends.shared_epoch import FollowsEpochs
 from umbp.connector.identity.engine import Identity
 from umbp.connector.identity.epoch_watch import open_epoch
 from umbp.connector.identity.handshake import Greeting
@@ -47,7 +48,7 @@ from umbp.connector.worker.disk_speed import DiskSpeedWatch
 from umbp.connector.worker.layers import LayerLoads
 from umbp.connector.worker.side import WorkerSide
 from umbp.connector.worker.stages import LayerStages
-from umbp.keys import KeySpace
+from umbp.keys import NAMESPACE_BYTES, KeySpace
 from umbp.options import format_size
 from umbp.threads import on_this_gpu
 
@@ -79,9 +80,14 @@ class WorkerParts:
         Returns the identity in use. A pool that cannot serve several namespaces keeps its old one.
         """
         if identity.earlier and implements(self._pool, "adopt_namespaces"):
-            self._pool.adopt_namespaces(identity.keyspace.namespace, identity.earlier)
+            takes_epochs = isinstance(self._pool, FollowsEpochs)
+            earlier = [
+                one for one in identity.earlier if takes_epochs or len(one) == NAMESPACE_BYTES
+            ]
+            self._pool.adopt_namespaces(identity.keyspace.namespace, tuple(earlier))
         elif identity.earlier:
-            identity = attrs.evolve(identity, keyspace=KeySpace(identity.earlier[0]))
+            first = identity.earlier[0][:NAMESPACE_BYTES]
+            identity = attrs.evolve(identity, keyspace=KeySpace(first))
         self._keyspace, self._identity_summary = identity.keyspace, identity.summary
         return identity
 

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 
 from umbp.backends.cache.disk.formats import id_of
 from umbp.backends.cache.disk.index import DiskIndex
-from umbp.keys import NAMESPACE_BYTES
+from umbp.keys import NAMESPACE_BYTES, replaced_prefixes
 
 
 class Catalog:
@@ -14,12 +14,16 @@ class Catalog:
     def __init__(self, index: DiskIndex, unverified: set[int]) -> None:
         self._index = index
         self._unverified = unverified
-        self._own = b""
-        self.earlier: tuple[bytes, ...] = ()
+        # How a namespace's keys begin, and how those of an earlier one do.
+        self._prefixes: tuple[tuple[bytes, bytes], ...] = ()
 
     def adopt(self, own: bytes, earlier: Sequence[bytes]) -> None:
-        """See ``WorkerPool.adopt_namespaces``."""
-        self._own, self.earlier = own, tuple(earlier)
+        """See ``WorkerPool.adopt_namespaces``. A server's disk may serve several models."""
+        others = (pair for pair in self._prefixes if not pair[0].startswith(own))
+        self._prefixes = (*others, *(replaced_prefixes(own, one) for one in earlier))
+
+    def earlier_of(self, own: bytes) -> list[bytes]:
+        return [theirs[:NAMESPACE_BYTES] for ours, theirs in self._prefixes if ours.startswith(own)]
 
     def has(self, keys: Sequence[bytes]) -> list[bool]:
         ids = map(id_of, self.as_stored(keys))
@@ -34,14 +38,19 @@ class Catalog:
     def as_stored(self, keys: Sequence[bytes]) -> Sequence[bytes]:
         """Replaces the keys of objects that only an adopted namespace has."""
         contains = self._index.contains
-        for namespace in self.earlier:
-            others = [namespace + key[NAMESPACE_BYTES:] for key in keys]
+        for own, earlier in self._prefixes:
+            if not any(key.startswith(own) for key in keys):
+                continue
+            others = [earlier + key[len(own) :] for key in keys]
             found = contains(map(id_of, keys)), contains(map(id_of, others))
             keys = [
-                other if has_other and not has_key and key.startswith(self._own) else key
+                other if has_other and not has_key and key.startswith(own) else key
                 for key, other, has_key, has_other in zip(keys, others, *found, strict=True)
             ]
         return keys
 
     def as_own(self, key: bytes) -> bytes:
-        return self._own + key[NAMESPACE_BYTES:] if key.startswith(self.earlier) else key
+        for own, earlier in self._prefixes:
+            if key.startswith(earlier):
+                return own + key[len(own) :]
+        return key

@@ -64,7 +64,8 @@ class Epochs:
         return current_epochs(self._folder, self._namespace) | own
 
     def _served(self) -> tuple[bytes, ...]:
-        return (self._namespace, *self._catalog.earlier) if self._namespace else ()
+        own = self._namespace
+        return (own, *self._catalog.earlier_of(own)) if own else ()
 
     def _follow(self, start: EpochStart, time_ns: int) -> None:
         self._namespace = start.namespace
