@@ -32,6 +32,19 @@ _DEPLOYMENT: Final = re.compile(
 
 _SETTINGS: Final = re.compile(r"[{:=]")
 
+_NOT_PLAIN: Final = (
+    "vLLM reads only UTF-8, and JSON only without a byte order mark; save the file as UTF-8 "
+    "without a byte order mark"
+)
+_NOT_JSON: Final = (
+    f"this file is YAML, and vLLM takes only JSON as --{TRANSFER_FLAG}; write it as JSON, or "
+    f'indent it below "{TRANSFER_FLAG}:" in the file of vllm serve --config'
+)
+_NOT_YAML: Final = (
+    f"this file has vLLM's flags, so it is no value for --{TRANSFER_FLAG}, and vllm serve --config "
+    f"takes only files that end in .yaml or .yml; rename it, or keep only the value of that flag"
+)
+
 _READ_FLAGS: Final = (
     *(f"{kind}-parallel-size" for kind in ("tensor", "pipeline", "data")),
     *(f"{kind}-context-parallel-size" for kind in ("decode", "prefill")),
@@ -55,7 +68,7 @@ class ConfigFile:
     Attributes:
         transfer: The value of ``--kv-transfer-config``, or just umbp's options.
         flags: The other flags in vLLM's YAML file, by their names with hyphens.
-        flaw: Why vLLM cannot read this file as it is, although its meaning is clear.
+        flaw: Why vLLM cannot read this file as it is, although its meaning is clear, and the fix.
     """
 
     transfer: Mapping[str, Any]
@@ -119,12 +132,20 @@ def read_config_file(given: str) -> ConfigFile:
     is_json = suffix not in (".yaml", ".yml") and bool(re.search(r"^[{\[]", text.lstrip(), re.M))
     found = _json(text, where) if is_json else _yaml(text, where)
     is_plain = encoding == "utf-8" or (encoding == "utf-8-sig" and not is_json)
-    flaw = "" if is_plain else "vLLM reads only UTF-8, and JSON only without a byte order mark"
+    flaw = "" if is_plain else _NOT_PLAIN
     flags = {_flag(name): value for name, value in found.items()}
     if (transfer := _section(flags, TRANSFER_FLAG, where)) is not None:
+        # Without a suffix, this may be a pipe or a copy of the file that vLLM gets.
+        if is_json or path.suffix not in ("", ".yaml", ".yml"):
+            flaw = flaw or _NOT_YAML
         return ConfigFile({"kv_connector": None, **transfer}, flags, flaw)
     if not is_json and ("model" in found or any("-" in str(name) for name in found)):
         raise ConfigError(f"{where} has no {TRANSFER_FLAG}, so vLLM would run without umbp; add it")
+    if not is_json:
+        try:
+            _json(text, where)
+        except ConfigError:
+            flaw = flaw or _NOT_JSON
     return ConfigFile(found, flaw=flaw)
 
 

@@ -49,14 +49,17 @@ def disk(host: Host, plan: EnginePlan) -> Finding:
     return warn("; ".join((found.what, *whats)), advice)
 
 
-def _paying_rate(host: Host, plan: EnginePlan) -> PayingRate:
+def _paying_rate(host: Host, plan: EnginePlan) -> PayingRate | None:
+    """Returns None if nothing says how fast the engine computes. CPUs differ too much to guess."""
+    if not plan.prefill_tokens_per_s and not host.probe("torch").values.get("devices"):
+        return None
     sizes = None
     with contextlib.suppress(UnknownSize):  # The check of the model reports it.
         sizes = model_sizes(host, plan)[0] if plan.model else None
     return paying_rate(plan, sizes)
 
 
-def _space_and_speed(host: Host, plan: EnginePlan, place: Path, pays: PayingRate) -> Finding:
+def _space_and_speed(host: Host, plan: EnginePlan, place: Path, pays: PayingRate | None) -> Finding:
     name = plan.disk_path
     folder = own_folder(name)
     if folder.is_newer:
@@ -79,13 +82,17 @@ def _space_and_speed(host: Host, plan: EnginePlan, place: Path, pays: PayingRate
     )
     if not is_direct:
         what += " through the page cache, because the volume refuses direct I/O"
-    what += f"; reading pays from {pays}"
-    if plan.hosts > 1:
+    what += (
+        f"; reading pays from {pays}"
+        if pays
+        else f"; without a GPU, only {SPEED_FLAG} can tell whether reading pays"
+    )
+    if pays and plan.hosts > 1:
         what += f", or {format_size(pays.bytes_per_s // plan.hosts)}/s on each host"
     fixes = []
     if room < share:
         fixes.append(f"lower option disk_capacity_bytes, which is {format_size(wanted)}")
-    if read_speed * plan.hosts < pays.bytes_per_s:
+    if pays and read_speed * plan.hosts < pays.bytes_per_s:
         what += (
             ", so with disk_restore always, this disk delays the first token"
             if plan.restores_slow_disk

@@ -2,6 +2,7 @@
 """Checks what vLLM and the connector check when an engine starts."""
 
 import difflib
+import re
 from collections.abc import Iterator, Mapping
 from types import SimpleNamespace
 from typing import Any, Final
@@ -37,6 +38,8 @@ _KEYS_OF_0_31: Final = {
     **dict.fromkeys(("kv_buffer_size", "kv_rank", "kv_parallel_size"), _NUMBER),
     "kv_ip": _TEXT,
 }
+_WHOLE_NUMBERS: Final = ("kv_port", "kv_rank", "kv_parallel_size")
+_WHOLE: Final = re.compile(r"[-+]?[0-9_]+(\.0+)?")
 _MAY_BE_NULL: Final = ("kv_connector_module_path", "engine_id", "kv_rank")
 _MODULES: Final = (None, "umbp.connector", "umbp.connector.connector")
 
@@ -58,9 +61,12 @@ def transfer_config(host: Host, plan: EnginePlan) -> Finding:
     for misspelt in plan.file.misspelt_flags():
         return warn(misspelt, "write its full name; vLLM refuses flags that it does not know")
     if plan.file.flaw:
-        return warn(plan.file.flaw, "save the file as UTF-8 without a byte order mark")
+        what, _, advice = plan.file.flaw.rpartition("; ")
+        return warn(what, advice)
     if plan.transfer is None:
         return skip("not given: pass all of --kv-transfer-config")
+    for finding in _transfer_flaws(plan.file.transfer, plan.transfer):
+        return finding
     return ok("vLLM knows all keys of --kv-transfer-config")
 
 
@@ -85,6 +91,16 @@ def _transfer_failures(host: Host, plan: EnginePlan, own: Mapping[str, Any]) -> 
         if name in known or name in _option_names() - {"log_level"}:
             parent = "kv-transfer-config" if name in known else EXTRA
             yield fail(f"{name} is not a flag of vLLM", f"indent it below {parent}")
+
+
+def _transfer_flaws(whole: Mapping[str, Any], own: Mapping[str, Any]) -> Iterator[Finding]:
+    """Yields what vLLM refuses, but what is no failure because earlier releases have passed it."""
+    for name in sorted(whole.keys() & _WHOLE_NUMBERS):
+        if (value := whole[name]) is not None and not _WHOLE.fullmatch(str(value).strip()):
+            yield warn(f"{name} is {shown(value)}, which vLLM refuses", "write a whole number")
+    if own is not whole and not all(one.get("kv_connector") for one in whole[EXTRA]["connectors"]):
+        what = "one of the connectors has no kv_connector, so vLLM refuses the list"
+        yield warn(what, "give it the name of its connector, or remove it")
 
 
 def _key_failures(

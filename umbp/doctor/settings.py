@@ -11,7 +11,7 @@ from umbp.connector.vllm_compat import VLLM_DISTRIBUTIONS, has_own_umbp
 from umbp.connector.vllm_compat.listed import CONNECTOR
 from umbp.doctor.finding import Finding, fail, ok, skip, warn
 from umbp.doctor.host import Host
-from umbp.doctor.plan import EnginePlan
+from umbp.doctor.plan import EXTRA, EnginePlan
 
 _ALLOCATORS: Final = ("PYTORCH_CUDA_ALLOC_CONF", "PYTORCH_HIP_ALLOC_CONF", "PYTORCH_ALLOC_CONF")
 _EXPANDABLE: Final = "expandable_segments:True"
@@ -24,6 +24,12 @@ _NO_TRANSFER: Final = skip("not given: pass all of --kv-transfer-config")
 
 def connector(host: Host, plan: EnginePlan) -> Finding:
     """Checks that ``kv_connector`` names umbp's connector, and not one of vLLM's own."""
+    if plan.transfer is None and plan.file.transfer:
+        whole = f'{{"kv_connector": "{CONNECTOR}", "kv_role": "kv_both", "{EXTRA}": {{...}}}}'
+        return warn(
+            "kv_connector is missing, and vLLM refuses bare options as --kv-transfer-config",
+            f"give vLLM {whole}, with these options in place of the dots",
+        )
     if plan.transfer is None:
         return _NO_TRANSFER
     name, module = plan.transfer.get("kv_connector"), plan.transfer.get("kv_connector_module_path")

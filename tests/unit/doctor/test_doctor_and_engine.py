@@ -1,6 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
 """The doctor and vLLM read the same file, and agree on what is wrong with it."""
 
+import contextlib
 import copy
 import dataclasses
 import json
@@ -196,6 +197,46 @@ def test_doctor_and_engine_agree(parser, home, capsys, transfer, flags, cause):
         with pytest.raises((SystemExit, ValueError, ImportError)) as refusal:
             configure()
         assert cause in str(refusal.value) + capsys.readouterr().err.partition("error: ")[2]
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "words"),
+    [
+        ("umbp.json", json.dumps(umbp()[EXTRA]), "kv_connector is missing"),
+        ("umbp.yaml", yaml.safe_dump(umbp()[EXTRA]), "kv_connector is missing"),
+        ("umbp.yaml", yaml.safe_dump(umbp()), "takes only JSON"),
+        ("umbp.json", json.dumps({"kv-transfer-config": umbp()}), "end in .yaml"),
+        ("vllm.txt", yaml.safe_dump({"kv-transfer-config": umbp()}), "end in .yaml"),
+        ("umbp.json", json.dumps(umbp() | {"kv_port": 1.5}), "whole number"),
+        ("umbp.json", json.dumps(umbp() | {"kv_port": "1e3"}), "whole number"),
+        ("umbp.json", json.dumps(umbp() | {"kv_port": 1e3}), ""),
+        ("umbp.yaml", json.dumps(umbp()), ""),
+        ("vllm.yml", json.dumps({"kv-transfer-config": umbp()}), ""),
+    ],
+)
+def test_the_doctor_warns_of_a_file_that_vllm_takes_in_no_way(
+    parser, home, capsys, name, text, words
+):
+    (file := home / name).write_text(text)
+    is_taken = False
+    for arguments in (["--kv-transfer-config", text], ["--config", str(file)]):
+        with contextlib.suppress(SystemExit, ValueError):
+            is_taken |= parser.parse_args(arguments).kv_transfer_config is not None
+    capsys.readouterr()
+    assert main(["doctor", "--json", "--config", str(file)]) == 0
+    warnings = [
+        one
+        for one in json.loads(capsys.readouterr().out)["findings"]
+        if one["level"] == "warn" and one["subject"] in ("connector", "configuration")
+    ]
+    assert (is_taken, not warnings, words in str(warnings)) == (not words, not words, True)
+
+
+def test_the_doctor_warns_of_a_listed_connector_without_a_name(home, capsys):
+    transfer = several(umbp())
+    transfer[EXTRA]["connectors"].append({"kv_role": "kv_both"})
+    assert main(["doctor", "--config", json.dumps(transfer)]) == 0
+    assert "has no kv_connector" in capsys.readouterr().out
 
 
 def write(home, transfer, flags=()):

@@ -5,11 +5,12 @@ import json
 
 import attrs
 import pytest
-from fake_host import FakeHost
+from fake_host import NO_GPU, FakeHost
 
 from umbp.cli.main import EXIT_USAGE, main
 from umbp.connector.kv.pool_sizes import PoolSizes
 from umbp.doctor import disk, model_sizes
+from umbp.doctor.host import Probed
 from umbp.doctor.model import model
 from umbp.doctor.paying_rate import paying_rate
 from umbp.doctor.plan import read_plan
@@ -37,10 +38,10 @@ def plan(tmp_path):
 
 @pytest.fixture
 def examine(monkeypatch):
-    def examine(plan, rate):
+    def examine(plan, rate, gpus=2):
         monkeypatch.setattr(disk, "_measure", lambda _: (rate, rate, True))
         monkeypatch.setattr(FakeHost, "free_bytes", lambda *_: GIB)
-        return disk.disk(FakeHost(versions={}), plan)
+        return disk.disk(FakeHost(versions={}, torch=Probed(NO_GPU | {"devices": gpus})), plan)
 
     return examine
 
@@ -75,6 +76,14 @@ def test_the_users_speed_replaces_the_assumption(plan, examine):
     found = examine(attrs.evolve(plan(QWEN3_8B), prefill_tokens_per_s=4000), 600 * MIB)
     assert found.level.value == "ok"
     assert found.what.endswith("562.5 MiB/s (144 KiB for each of 4,000 tokens a second)")
+
+
+def test_without_a_gpu_only_the_users_speed_judges_the_disk(plan, examine):
+    found = examine(plan(QWEN3_8B), MIB, gpus=0)
+    assert (found.level.value, "H200" in found.what) == ("ok", False)
+    assert "--prefill-tokens-per-second" in found.what
+    found = examine(attrs.evolve(plan(QWEN3_8B), prefill_tokens_per_s=100), MIB, gpus=0)
+    assert "saves little" in found.what
 
 
 def test_only_disk_restore_always_delays_the_first_token(plan, examine):
