@@ -53,7 +53,7 @@ class Objects:
         """Returns the requests in any JSON value."""
         return list(self._records(found, {}, 0, _DEPTH_MAX))
 
-    def request_pairs(self, text: str) -> tuple[Flat | None, bool]:
+    def request_pairs(self, text: str, *, is_inner: bool = False) -> tuple[Flat | None, bool]:
         """Returns the ``key=value`` pairs of a text if they may be a request, and if it is cut off.
 
         Any log has messages such as "limit input_tokens=4096", so a length alone is not enough.
@@ -70,8 +70,10 @@ class Objects:
             if is_first and len(names) > max(len(self.names), 2):
                 self.names = names
             # The pairs of a request may be within the quotes of its message.
-            inner = (own.get(name) for name in _MESSAGE_FIELDS)
-            if not any(isinstance(one, str) and self.request_pairs(one)[0] for one in inner):
+            inner = (own.get(name) for name in _MESSAGE_FIELDS if not is_inner)
+            if not any(
+                isinstance(one, str) and self.request_pairs(one, is_inner=True)[0] for one in inner
+            ):
                 return None, is_broken and self._has_pairs
         elif not (
             has("session") or has("hashes") or self._has_pairs or (is_first and has("output"))

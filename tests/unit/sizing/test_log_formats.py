@@ -180,6 +180,7 @@ def test_an_ordinary_log_gives_the_result_of_the_clean_one(read, kind):
         ("pairs", 'session_id=a input_length=5 msg="do', "a value is unfinished or damaged"),
         ("pairs", "session_id=a input_length=5 output_length=1 status=503", "the request failed"),
         ("pairs", "msg=listening port=80", "not a request"),
+        ("pairs", "msg=" * 5000, "not a request"),
         ("json", "INFO totals input_tokens=900 output_tokens=5", "not a request"),
         ("vllm", "INFO 03-09 09:15:00 [a.py:1] session=a prompt_len=5", "not a request"),
         ("vllm", "{'note': 1}", "not a request"),
