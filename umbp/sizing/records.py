@@ -119,15 +119,14 @@ class Records:
         before = line[: start.start()] if start else line
         try:
             records = self._objects.records(objects)
+            # JSON may be a whole request, or only the value of a pair such as "usage".
             if "=" in before and not any(map(_names_conversation, records)):
                 pairs, is_cut = self._objects.request_pairs(line)
                 is_broken = is_broken and not pairs
                 if is_cut and not records:
                     self._notes.skip(number, "a value is unfinished or damaged")
                     return [], ""
-                # JSON beside pairs is a request of its own, unless the pairs add its conversation.
-                found = self._objects.records(pairs)
-                if found and (not records or _names_conversation(found[0])):
+                if found := self._objects.records(pairs):
                     first = _FIRST_PAIR.search(before)
                     records, before = found, before[: first.end() if first else 0]
         except BadLog as error:

@@ -63,3 +63,5 @@ def test_the_flags_name_keys(read):
 def test_a_request_may_lack_its_conversation(read):
     log = read(pairs() + "timestamp=99 input_length=500 output_length=1\n")
     assert replayed(log) == [*REPLAYED, (500, 0)]
+    log = read(pairs() + 'timestamp=99 usage={"input_length": 500, "output_length": 1}\n')
+    assert replayed(log) == [*REPLAYED, (500, 0)]
