@@ -50,6 +50,8 @@ def _parser() -> argparse.ArgumentParser:
         help="share of the conversations whose next prompt contains the answer (default: 1)",
     )
     add("--thinking-tokens", type=int, default=2048, help="added to the answers of the others")
+    add("--system-tokens", type=int, default=0, help="a system prompt in front of all prompts")
+    add("--samples", type=int, default=1, help="answers to each request, as with n")
     add(
         "--agents",
         type=int,
@@ -72,7 +74,8 @@ def _traffic(given: argparse.Namespace) -> Traffic:
     if block <= 0 or block % 16:
         raise ConfigError(f"--block-tokens is {block}; give a multiple of 16")
     least = {"agents": 1, "requests": 1, "step_tokens": block, "gpu_tokens": 8 * block}
-    for name, minimum in (least | {"thinking_tokens": 0, "engines": 1}).items():
+    least |= {"thinking_tokens": 0, "system_tokens": 0, "samples": 1, "engines": 1}
+    for name, minimum in least.items():
         if (value := getattr(given, name)) is not None and value < minimum:
             raise ConfigError(f"--{name.replace('_', '-')} is {value}; give at least {minimum}")
     if min(given.pools) <= 0:
@@ -84,6 +87,7 @@ def _traffic(given: argparse.Namespace) -> Traffic:
         raise ConfigError(f"--json is {given.json}; name a file in a folder that exists")
     tokens_max = min(_PROMPT_TOKENS_MAX, given.gpu_tokens // 2)
     traffic = Traffic(read_streams(given.trace), block, tokens_max, given.agents, given.seed)
+    traffic = attrs.evolve(traffic, system_tokens=given.system_tokens, samples=given.samples)
     if not traffic.usable_count:
         raise ConfigError(f"all prompts have over {tokens_max} tokens; raise --gpu-tokens")
     return traffic
@@ -130,7 +134,7 @@ def _measure(given: argparse.Namespace, traffic: Traffic) -> dict[str, Any]:
         "trace": given.trace.name,
         "vllm": importlib.metadata.version("vllm"),
         **{name: getattr(given, name) for name in ("engines", "agents", "seed", "block_tokens")},
-        "thinking_tokens": given.thinking_tokens,
+        **{name: getattr(given, name) for name in ("thinking_tokens", "system_tokens", "samples")},
         **attrs.asdict(setup),
         "runs": runs,
     }

@@ -9,6 +9,7 @@ Then it computes its whole answer at once, and ends.
 import contextlib
 import heapq
 import itertools
+import random
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final
@@ -27,6 +28,9 @@ WARM_UP: Final = 0.2
 """This share of the requests fills the caches, and is not counted."""
 
 _RUNNING_MAX: Final = 256
+
+_FURTHER: Final[Iterator[Turn]] = iter(())
+"""The client of each sample after the first. It sends nothing."""
 
 
 @attrs.frozen
@@ -85,10 +89,10 @@ class _Engine:
         """Number of requests that wait or run."""
         return len(self._last_tokens)
 
-    def add(self, turn: Turn) -> str:
-        """Adds a request, and returns its id."""
+    def add(self, turn: Turn, answer_blocks: list[int]) -> str:
+        """Adds a request for one sample, and returns its id."""
         rest = max(1, turn.tokens // self._scale % BLOCK_TOKENS)
-        answer = _tokens(turn.answer)[rest:]
+        answer = _tokens(answer_blocks)[rest:]
         request = self._engine.add_prompt(_tokens(turn.blocks) + [0] * rest, len(answer) + 1)
         request_id: str = request.request_id
         self._unstarted.add(request_id)
@@ -157,8 +161,9 @@ class Replay:
         # A turn arrives, or the request with this id ends.
         self._events: list[tuple[float, int, Turn | str, Iterator[Turn]]] = []
         self._order = itertools.count()
-        self._open: dict[str, tuple[_Engine, Turn, Iterator[Turn]]] = {}
+        self._open: dict[str, tuple[_Engine, float, Iterator[Turn]]] = {}
         self._started = 0
+        self._random = random.Random(0)
         for client in traffic.clients():
             self._expect(client)
 
@@ -190,7 +195,11 @@ class Replay:
             if isinstance(event, Turn):
                 counts = [one.open_count for one in self._engines]
                 engine = self._engines[self._balancer(event, counts)]
-                self._open[engine.add(event)] = engine, event, client
+                self._open[engine.add(event, event.answer)] = engine, event.duration_s, client
+                # Samples differ in length, so other requests end between them.
+                for answer in event.other_answers:
+                    duration_s = event.duration_s * self._random.random()
+                    self._open[engine.add(event, answer)] = engine, duration_s, _FURTHER
             else:
                 engine, _, _ = self._open.pop(event)
                 engine.end(event)
@@ -198,9 +207,9 @@ class Replay:
             engine.settle()
 
     def _start(self, request_id: str) -> None:
-        _, turn, client = self._open[request_id]
-        self._started += 1
-        self._after(turn.duration_s, request_id, client)
+        _, duration_s, client = self._open[request_id]
+        self._started += client is not _FURTHER
+        self._after(duration_s, request_id, client)
 
     def _expect(self, client: Iterator[Turn]) -> None:
         if (turn := next(client, None)) is not None:

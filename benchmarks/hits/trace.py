@@ -38,7 +38,8 @@ class Row:
 class Turn:
     """A request, with an id for each block. It comes ``pause_s`` after the last answer.
 
-    A router keeps the turns of one ``conversation`` on one engine.
+    A router keeps the turns of one ``conversation`` on one engine. The ``other_answers`` are those
+    of further samples, which no later prompt contains.
     """
 
     pause_s: float
@@ -48,6 +49,7 @@ class Turn:
     answer: list[int] = attrs.field(factory=list)
     keeps_answer: bool = True
     conversation: int = 0
+    other_answers: Sequence[list[int]] = ()
 
 
 def read_streams(path: Path) -> list[list[Row]]:
@@ -85,7 +87,8 @@ class Traffic:
     """A trace, without prompts over ``tokens_max``. ``agents`` play several streams at once.
 
     The share ``answers_back`` of the conversations have each answer in their next prompt. The
-    others never do, and their answers are longer by ``thinking_tokens``.
+    others never do, and their answers are longer by ``thinking_tokens``. All prompts begin with the
+    same ``system_tokens``, and each request asks for ``samples`` answers.
     """
 
     streams: Sequence[Sequence[Row]]
@@ -95,15 +98,18 @@ class Traffic:
     seed: int
     answers_back: float = 1.0
     thinking_tokens: int = 0
+    system_tokens: int = 0
+    samples: int = 1
 
     @property
     def usable_count(self) -> int:
         """Number of requests in the trace that are not too long."""
-        return sum(row.tokens <= self.tokens_max for rows in self.streams for row in rows)
+        longest = self.tokens_max - self.system_tokens
+        return sum(row.tokens <= longest for rows in self.streams for row in rows)
 
     def clients(self) -> list[Iterator[Turn]]:
         """Returns clients, each of which sends one request at a time."""
-        ids = itertools.count(1)
+        ids = itertools.count(1 + self.system_tokens // self.block_tokens)
         if len(self.streams) == 1:
             return [iter([turn]) for turn in self._turns(self.streams[0], ids)]
         return [self._agent(number, ids) for number in range(self.agents)]
@@ -124,24 +130,29 @@ class Traffic:
         turns: list[Turn] = []
         conversations = itertools.count()
         size, rng = self.block_tokens, random.Random(f"{self.seed} {rows[0]}")
+        system = self.system_tokens
         for row in rows:
+            tokens = system + row.tokens
             before = turns[-row.back] if row.back else None
-            blocks = before.blocks[: row.shared // size] if before else []
+            before_tokens = before.tokens - system if before else 0
+            blocks = list(range(1, 1 + system // size))
+            if before:
+                blocks = before.blocks[: (system + row.shared) // size]
             keeps = rng.random() < self.answers_back
-            if before and (len(self.streams) > 1 or 2 * row.shared > before.tokens):
+            if before and (len(self.streams) > 1 or 2 * row.shared > before_tokens):
                 keeps = before.keeps_answer
             # A trace has no hashes of answers. A next turn has the whole prompt before it.
-            if before and before.keeps_answer and row.shared > before.tokens - _HASH_TOKENS:
-                blocks = (before.blocks + before.answer)[: row.tokens // size]
-            blocks += itertools.islice(ids, row.tokens // size - len(blocks))
-            end = row.tokens + row.answer_tokens + (0 if keeps else self.thinking_tokens)
+            if before and before.keeps_answer and row.shared > before_tokens - _HASH_TOKENS:
+                blocks = (before.blocks + before.answer)[: tokens // size]
+            blocks += itertools.islice(ids, tokens // size - len(blocks))
+            end = tokens + row.answer_tokens + (0 if keeps else self.thinking_tokens)
             count = max(0, min(end, self.tokens_max) // size - len(blocks))
-            answer = list(itertools.islice(ids, count))
+            answer, *others = (list(itertools.islice(ids, count)) for _ in range(self.samples))
             # A common system prompt alone does not make a next turn.
-            follows = before is not None and 2 * row.shared > min(before.tokens, row.tokens)
+            follows = before is not None and 2 * row.shared > min(before_tokens, row.tokens)
             number = before.conversation if before and follows else next(conversations)
             turns.append(
-                Turn(row.time_s, row.duration_s, row.tokens, blocks, answer, keeps, number)
+                Turn(row.time_s, row.duration_s, tokens, blocks, answer, keeps, number, others)
             )
-            if row.tokens <= self.tokens_max:
+            if tokens <= self.tokens_max:
                 yield turns[-1]
