@@ -8,12 +8,14 @@ all ranks get the same priorities and evict the same blocks. Sizes are numbers o
 import enum
 import itertools
 import math
-from collections import OrderedDict, deque
+from collections import Counter, OrderedDict, deque
 from collections.abc import Hashable, Sequence
 from typing import Final, NamedTuple
 
 import attrs
 import numpy as np
+
+from umbp.size_judge import Reuse, SizeJudge
 
 _HISTORY: Final = 8192
 """How many requests the model remembers."""
@@ -30,15 +32,11 @@ _PRIOR_REQUESTS: Final = 32
 _CHANCE_MIN, _CHANCE_MAX = 0.05, 0.8
 """Near 0 and 1, small errors in a chance would change its odds a lot."""
 
-_NEARLY: Final = 0.8
-"""A cache counts as full at this share, because the model does not see running requests."""
+_FORKS: Final = 8
+"""A prefix is common once this many prompts have left earlier ones at its end."""
 
-_GAIN_MIN: Final = 0.05
-"""An exclusive pool must gain this many blocks for each block that it copies once more. Copying a
-block takes about this share of the time to compute it."""
-
-_RECENT: Final = 256
-"""About this many requests decide whether the pool is too small."""
+_SAMPLE_GAP: Final = 4
+"""An equal prompt is another sample if it begins before this many later requests have ended."""
 
 _ANSWERS: Final = 32
 """About this many next turns decide whether the answers of a habit come back."""
@@ -63,6 +61,20 @@ class _Habit(enum.Enum):
 
 
 @attrs.define(eq=False)
+class _Common:
+    """A prefix that many prompts share, such as a system prompt. ``end`` is its last hash.
+
+    ``size`` leaves out a shorter common prefix. ``number`` is that of its last request.
+    """
+
+    end: Hashable
+    length: int
+    size: int
+    number: int = 0
+    priority: float = -math.inf
+
+
+@attrs.define(eq=False)
 class _Prompt:
     """A past prompt. It shared ``known`` hashes with earlier prompts, ``taken`` with later ones.
 
@@ -78,8 +90,14 @@ class _Prompt:
     habit: _Habit
     answer: Hashable | None
     new_at: int
+    common: _Common | None
     taken: int = 0
     is_answer_back: bool | None = None
+
+    @property
+    def base(self) -> int:
+        """Where its own hashes begin."""
+        return self.common.length if self.common else 0
 
     @property
     def kind(self) -> int:
@@ -170,13 +188,15 @@ class _Penalties:
 
     def __init__(self) -> None:
         self.by_kind = [0.0] * _KINDS
+        self.pause = 0.0
         self._seen = [0.0] * _KINDS
         self._reused = [0.0] * _KINDS
         self._pauses = self._requests = 0.0
 
-    def count_prompt(self, prompt: _Prompt) -> None:
-        self._seen[prompt.kind] += prompt.length
-        self._requests += 1
+    def count_prompt(self, prompt: _Prompt, *, is_sample: bool) -> None:
+        if not is_sample:
+            self._seen[prompt.kind] += prompt.length - prompt.base
+            self._requests += 1
         if prompt.number % _FIT_EVERY == 0:
             self._fit()
 
@@ -190,60 +210,13 @@ class _Penalties:
             prior = _PRIOR_REQUESTS / self._requests
             chance = (reused + prior * reused.sum()) / (seen + prior * seen.sum())
             chance = chance.clip(_CHANCE_MIN, _CHANCE_MAX)
-            shift = self._pauses / reused.sum() * np.log(chance / (1 - chance))
+            self.pause = self._pauses / reused.sum()
+            shift = self.pause * np.log(chance / (1 - chance))
             self.by_kind = (shift.max() - shift).tolist()
         decay = math.exp(-2 * _FIT_EVERY / _HISTORY)
         self._seen, self._reused = (seen * decay).tolist(), (reused * decay).tolist()
         self._pauses *= decay
         self._requests *= decay
-
-
-class Reuse(NamedTuple):
-    """A request reused ``size`` hashes at a stack distance. ``footprint``: all hashes so far."""
-
-    size: int = 0
-    distance: int = 0
-    footprint: int = 0
-
-
-@attrs.define(eq=False)
-class SizeJudge:
-    """Decides whether a pool of one size should be exclusive. See ``ReuseModel`` for the names."""
-
-    _gpu_size: float
-    _pool_size: float
-    is_too_small: bool = attrs.field(default=False, init=False)
-    wants_exclusive: bool = attrs.field(default=False, init=False)
-    is_exclusive: bool = attrs.field(default=False, init=False)
-    _in_time: float = attrs.field(default=0.0, init=False)
-    _just_late: float = attrs.field(default=0.0, init=False)
-    # What a reset of KV memory is expected to cost, and the blocks that were late since the last.
-    _reset_cost: float = 0.0
-    _late_total: int = attrs.field(default=0, init=False)
-
-    def observe(self, reuse: Reuse) -> None:
-        pool, gpu = self._pool_size, self._gpu_size
-        if reuse.distance > _NEARLY * gpu:
-            if reuse.distance <= pool:
-                self._in_time += reuse.size
-            elif reuse.distance <= pool + 2 * gpu:
-                self._late_total += reuse.size
-                self._just_late += reuse.size
-        self._in_time *= 1 - 1 / _RECENT
-        self._just_late *= 1 - 1 / _RECENT
-        # The copies begin at once, and the gains only when prompts come back. A short burst would
-        # be over by then, so the mode needs twice the gain to start.
-        gain_min = _GAIN_MIN if self.is_too_small else 2 * _GAIN_MIN
-        pays = self._just_late > gain_min * (self._in_time + 1)
-        self.is_too_small = pool > 0 and pays and self._late_total > self._reset_cost
-        is_filling = _NEARLY * pool < reuse.footprint < 2 * (pool + gpu)
-        is_on_trial = 0 < _NEARLY * pool < 2 * gpu and is_filling and not self._reset_cost
-        self.wants_exclusive = self.is_too_small or is_on_trial
-        self.is_exclusive = self.wants_exclusive and reuse.footprint > gpu
-
-    def after_gpu_reset(self, *, was_exclusive: bool) -> "SizeJudge":
-        """Returns a judge without evidence. After one costly reset, it expects more of them."""
-        return attrs.evolve(self, reset_cost=self._gpu_size if was_exclusive else self._reset_cost)
 
 
 class ReuseModel:
@@ -268,8 +241,10 @@ class ReuseModel:
         self._answers = _Answers(pool_size)
         self._prompts: deque[_Prompt] = deque()
         self._by_sample: dict[Hashable, _Prompt] = {}
+        self._forks: Counter[Hashable] = Counter()
+        self._commons: dict[Hashable, _Common] = {}
         # A ring with the blocks that each request was the last to use. Sums are stack distances.
-        self._sizes = np.zeros(_HISTORY, dtype=np.int64)
+        self._sizes = np.zeros(_HISTORY)
 
     @property
     def wants_exclusive(self) -> bool:
@@ -297,54 +272,58 @@ class ReuseModel:
         dropped, self._answers.dropped = self._answers.dropped, []
         return dropped
 
-    def observe(
+    def observe(  # noqa: PLR0913 - keyword-only
         self,
         hashes: Sequence[Hashable],
         answer: Sequence[Hashable] = (),
         *,
         is_kept: bool = True,
         was_resumed: bool = False,
+        began: int | None = None,
+        other_size: float = 0,
     ) -> float:
         """Notes a request that has ended, and returns the priority of its prompt.
 
-        ``is_kept`` says whether the pool has the answer, which then has the same priority.
-        A request that ``was_resumed`` after a preemption has needed its own answer.
+        Args:
+            hashes: Those of its prompt.
+            answer: Those of its answer.
+            is_kept: Whether the pool has the answer, which then has the same priority.
+            was_resumed: Whether it has needed its own answer after a preemption.
+            began: The value of ``now`` when it began. None: no request has ended since.
+            other_size: The room of states and windows, which no later prompt takes over.
         """
+        began = self.now if began is None else began
         self.now += 1
         if len(self._prompts) == _HISTORY:
             self._forget(self._prompts.popleft())
-        length, answer_size, turn = len(hashes), len(answer) if is_kept else 0, 0
-        reused = (0, 0)
         self._sizes[self.now % _HISTORY] = 0
         earlier, known = self._match(hashes)
-        if earlier is not None:
-            reused = self._count_reuse(earlier, known)
-            # A common system prompt alone does not make a next turn.
-            if 2 * known > length or (known > earlier.known and 2 * known >= earlier.length):
-                turn = earlier.turn + 1
-        # Samples are dense near the end, where the next turn usually branches off.
-        ends = [length + 1 - (1 << bit) for bit in range(length.bit_length())]
-        samples = {hashes[end - 1]: end for end in (*ends, known) if end}
-        habit = self._answers.habit(earlier, known, hashes[known:])
-        # An answer's first block has few of its tokens, and a template may change its end.
-        sample = answer[len(answer) // 4] if answer else None
-        new_at = earlier.new_at if earlier and earlier.length == known == length else known
-        prompt = _Prompt(self.now, length, known, turn, samples, habit, sample, new_at)
-        self._answers.add(prompt, answer[:answer_size], was_resumed=was_resumed)
+        prompt = self._describe(hashes, answer, earlier, known)
+        is_sample = False
+        if earlier is not None and known == len(hashes) == earlier.length:
+            is_sample = began - earlier.number < _SAMPLE_GAP
+            if is_sample:
+                prompt.known, prompt.turn = earlier.known, earlier.turn
+        reuse = self._take_over(prompt, earlier, known, is_sample=is_sample)
+        kept = answer if is_kept else ()
+        self._answers.add(prompt, kept, was_resumed=was_resumed)
         self._prompts.append(prompt)
-        self._by_sample.update(dict.fromkeys(samples, prompt))
-        self._sizes[self.now % _HISTORY] = length + answer_size
-        self.reuse = Reuse(*reused, self.reuse.footprint + length + answer_size - known)
-        self._penalties.count_prompt(prompt)
+        self._by_sample.update(dict.fromkeys(prompt.samples, prompt))
+        self._sizes[self.now % _HISTORY] += prompt.length - prompt.base + len(kept) + other_size
+        added = prompt.length - known + len(kept) + other_size
+        self.reuse = reuse._replace(footprint=self.reuse.footprint + added)
+        self._penalties.count_prompt(prompt, is_sample=is_sample)
         self._judge.observe(self.reuse)
-        return self.now - self._penalties.by_kind[prompt.kind]
+        priority = self._rank(prompt)
+        return self.now if self._judge.holds_all else priority
 
     def reset(self) -> None:
         """Forgets all prompts after the pool was emptied. Priorities keep rising."""
         while self._prompts:
             self._answers.forget(self._prompts.pop())
-        self._by_sample.clear()
-        self._answers.dropped.clear()
+        for outdated in (self._by_sample, self._forks, self._commons, self._answers.dropped):
+            outdated.clear()
+        self._sizes[:] = 0
         self.reuse = Reuse()
         self._judge = attrs.evolve(self._judge, reset_cost=0.0)
 
@@ -361,22 +340,89 @@ class ReuseModel:
         earlier = self._by_sample[sample]
         return earlier, earlier.samples[sample]
 
-    def _count_reuse(self, earlier: _Prompt, known: int) -> tuple[int, int]:
-        """Returns how much of a prompt is reused for the first time, and its stack distance."""
-        size = known - earlier.taken
-        if size <= 0:
-            return 0, 0
-        earlier.taken = known
-        self._penalties.count_reuse(earlier, size, self.now - earlier.number)
-        begin, end = earlier.number % _HISTORY, self.now % _HISTORY
-        sizes = self._sizes
+    def _describe(
+        self,
+        hashes: Sequence[Hashable],
+        answer: Sequence[Hashable],
+        earlier: _Prompt | None,
+        known: int,
+    ) -> _Prompt:
+        length, turn = len(hashes), 0
+        common = self._find_common(hashes[:known])
+        if earlier is not None:
+            base = common.length if common else 0
+            if base < known < min(length, earlier.length):
+                common = self._count_fork(hashes[known - 1], known, base) or common
+                base = common.length if common else 0
+            # Only what follows the common prefix can make a next turn.
+            shared, is_new = known - base, known > max(base, earlier.known)
+            if 2 * shared > length - base or (is_new and 2 * shared >= earlier.length - base):
+                turn = earlier.turn + 1
+        # Samples are dense near the end, where the next turn usually branches off.
+        ends = [length + 1 - (1 << bit) for bit in range(length.bit_length())]
+        samples = {hashes[end - 1]: end for end in (*ends, known) if end}
+        habit = self._answers.habit(earlier, known, hashes[known:])
+        # An answer's first block has few of its tokens, and a template may change its end.
+        sample = answer[len(answer) // 4] if answer else None
+        new_at = earlier.new_at if earlier and earlier.length == known == length else known
+        return _Prompt(self.now, length, known, turn, samples, habit, sample, new_at, common)
+
+    def _find_common(self, hashes: Sequence[Hashable]) -> _Common | None:
+        if not self._commons:
+            return None
+        return self._commons.get(next(filter(self._commons.__contains__, reversed(hashes)), None))
+
+    def _count_fork(self, end: Hashable, length: int, base: int) -> _Common | None:
+        """Notes that a prompt leaves an earlier one after ``end``. Returns a new common prefix."""
+        self._forks[end] += 1
+        if self._forks[end] < _FORKS:
+            return None
+        self._commons[end] = _Common(end, length, length - base)
+        return self._commons[end]
+
+    def _take_over(
+        self, prompt: _Prompt, earlier: _Prompt | None, known: int, *, is_sample: bool
+    ) -> Reuse:
+        """Moves the hashes that a prompt reuses to the top of the stack."""
+        reuse = Reuse()
+        if (common := prompt.common) is not None:
+            if common.number:
+                reuse = self._lift(common.number, common.size)
+            common.number = self.now
+        if earlier is not None and (size := known - max(earlier.taken, earlier.base)) > 0:
+            earlier.taken = known
+            reuse = self._lift(earlier.number, size)
+            if not is_sample:
+                self._penalties.count_reuse(earlier, size, self.now - earlier.number)
+        if common is not None:
+            self._sizes[self.now % _HISTORY] += common.size
+        return Reuse() if is_sample else reuse
+
+    def _lift(self, number: int, size: int) -> Reuse:
+        """Takes hashes from the request that was the last to use them."""
+        begin, end, sizes = number % _HISTORY, self.now % _HISTORY, self._sizes
         distance = sizes[begin:end].sum() if begin < end else sizes.sum() - sizes[end:begin].sum()
         sizes[begin] -= size
         # KV memory keeps nothing across a reset, so such a reuse says nothing about the mode.
-        return (size, int(distance)) if earlier.number > self._gpu_reset_at else (0, 0)
+        if number <= self._gpu_reset_at:
+            return Reuse()
+        return Reuse(size, float(distance))
+
+    def _rank(self, prompt: _Prompt) -> float:
+        priority = self.now - self._penalties.by_kind[prompt.kind]
+        if (common := prompt.common) is not None:
+            # A prefix has the best priority of its prompts. Now and then, one of them carries it.
+            is_sinking = max(common.priority, priority) < self.now - self._penalties.pause
+            if is_sinking and 2 * common.length > prompt.length:
+                priority = self.now
+            common.priority = max(common.priority, priority)
+        return priority
 
     def _forget(self, prompt: _Prompt) -> None:
         for sample in prompt.samples:
             if self._by_sample.get(sample) is prompt:
                 del self._by_sample[sample]
+                self._forks.pop(sample, None)
+        if prompt.common is not None and prompt.common.number == prompt.number:
+            del self._commons[prompt.common.end]
         self._answers.forget(prompt)

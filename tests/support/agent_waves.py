@@ -149,7 +149,10 @@ class _SlowStores:
         self.stored = 0
         self._worker, self._block_s, self._clock = worker, machine.block_s, clock
         self._open, self._loads, self._held, self._free_s = set(), set(), deque(), 0.0
-        self._bind, self._report = worker.bind_connector_metadata, worker.build_connector_worker_meta
+        self._bind, self._report = (
+            worker.bind_connector_metadata,
+            worker.build_connector_worker_meta,
+        )
         self._results = worker.get_transfer_results
         worker.bind_connector_metadata = self._note
         worker.get_transfer_results = self._wait

@@ -19,7 +19,8 @@ from typing import NamedTuple
 import numpy as np
 
 from umbp.backends.base import Int64Array
-from umbp.reuse import Reuse, ReuseModel, SizeJudge
+from umbp.reuse import ReuseModel
+from umbp.size_judge import Reuse, SizeJudge
 from umbp.sizing.gpu import PrefixCache, unshared_blocks
 from umbp.sizing.log import Log, PackedKeys, Progress, quiet, tracked
 
@@ -79,7 +80,7 @@ class HitCurve:
         self._block_tokens = log.block_tokens
         self._gpu_blocks = gpu_tokens // log.block_tokens
         blocks, self.block_count = numbered_blocks(log)
-        lessons = list(_lessons(log, blocks, progress))
+        lessons = list(_lessons(log, blocks, self._state_sizes(log), progress))
         if is_lru:
             lessons = [_Lesson(0, Reuse(), one.stored_blocks) for one in lessons]
         order = np.argsort([one.priority for one in lessons], kind="stable")
@@ -118,6 +119,9 @@ class HitCurve:
         distances = np.where(np.array(modes)[self._requests], self._exclusive, self._inclusive)
         spare_blocks = (pool_blocks - distances) // self.pool_count  # A run lies in one pool.
         return int(self._part_in_pool(spare_blocks).sum()) * self._block_tokens
+
+    def _state_sizes(self, log: Log) -> Sequence[float]:
+        return [0] * len(log.requests)
 
     def _runs(self, stack: "Stack", blocks: Int64Array, hit: int) -> list[tuple[int, int, int]]:
         return list(stack.distances(blocks, hit))
@@ -218,13 +222,16 @@ def _newest_copies(
         newest[original] = own
 
 
-def _lessons(log: Log, blocks: Sequence[Int64Array], progress: Progress) -> Iterator[_Lesson]:
+def _lessons(
+    log: Log, blocks: Sequence[Int64Array], state_sizes: Sequence[float], progress: Progress
+) -> Iterator[_Lesson]:
     model = ReuseModel(0, math.inf)
-    for request, own in zip(
-        tracked(log.requests, "ranking prompts", progress), blocks, strict=True
+    for request, own, state_size in zip(
+        tracked(log.requests, "ranking prompts", progress), blocks, state_sizes, strict=True
     ):
         prompt = own[: request.prompt_tokens // log.block_tokens].tolist()
         is_kept = model.keeps_answer(prompt)
-        priority = model.observe(prompt, own[len(prompt) :].tolist(), is_kept=is_kept)
+        answer = own[len(prompt) :].tolist()
+        priority = model.observe(prompt, answer, is_kept=is_kept, other_size=state_size)
         dropped = [(one.number - 1, len(one.hashes)) for one in model.take_dropped()]
         yield _Lesson(priority, model.reuse, len(own if is_kept else prompt), dropped)

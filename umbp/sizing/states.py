@@ -99,6 +99,9 @@ class StateCurve(HitCurve):
             self._dropped_size + sum(one[1] for one in self._kept.values())
         )
 
+    def _state_sizes(self, log: Log) -> Sequence[float]:
+        return [sum(one.values()) for one in self._states]
+
     def _runs(self, stack: Stack, blocks: Int64Array, hit: int) -> list[tuple[int, int, int]]:
         listed = blocks.tolist()
         ends = [end for end in range(len(listed), hit, -1) if listed[end - 1] in self._kept]

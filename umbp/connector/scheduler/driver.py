@@ -152,6 +152,7 @@ class CoreDriver:
                     reply = self._start_load(lease)
                 case StartStore(lease=lease):
                     self._pins.pin(lease)
+                    self._prefixes.stored(lease)
                     lazy = self._lazy if lease.is_deferred else None
                     self.steps.add(lease, lazy.last_step() if lazy else None)
                 case PinBlocks(lease=lease):

@@ -76,7 +76,12 @@ class ExclusiveMode:
         self._pool = block_pool
         self._lazy = lazy
         blocks = block_pool.num_gpu_blocks
-        self._model = ReuseModel(blocks / blocks_per_unit, pool_blocks / blocks_per_unit)
+        # Only full attention grows with a conversation. States and windows count when stored.
+        full = [group for group in rules.groups if group.is_full]
+        self._unit = sum(rules.hash_tokens / one.block_tokens for one in full) or blocks_per_unit
+        self._tail_counts = rules.tail_counts() if full else {}
+        self._other_blocks = 0
+        self._model = ReuseModel(blocks / self._unit, pool_blocks / self._unit)
         is_able = lazy is not None and pool_blocks and block_pool.enable_caching
         self._gpu = _GpuWatch(block_pool) if is_able else None
         self._is_on = self._has_spares = False
@@ -84,6 +89,17 @@ class ExclusiveMode:
         # For each block of KV memory: its priority, and the index of its hash in its prompt.
         self._priorities = np.full(blocks, np.nan)
         self._places = np.zeros(blocks, dtype=np.int64)
+
+    @property
+    def now(self) -> int:
+        """The number of requests that have ended."""
+        return self._model.now
+
+    def count_store(self, parts: Sequence[LeasePart]) -> None:
+        """Notes the room that a store's states and windows take in the pool."""
+        for part in parts:
+            if part.group_index in self._tail_counts:
+                self._other_blocks += len(part.block_ids)
 
     def keeps_answer(self, request: Request) -> bool:
         """Returns whether the answer to a request is likely enough to come back."""
@@ -103,13 +119,22 @@ class ExclusiveMode:
     def _prompt(self, request: Request) -> Sequence[bytes]:
         return request.block_hashes[: request.num_prompt_tokens // self._rules.hash_tokens]
 
-    def observe(self, request: Request, store_end_tokens: int, table: BlockTable) -> float:
-        """Notes a request that ends, and returns its priority."""
+    def observe(
+        self, request: Request, store_end_tokens: int, table: BlockTable, began: int
+    ) -> float:
+        """Notes a request that ends, and returns its priority. It ``began`` at this ``now``."""
         prompt = self._prompt(request)
         answer = request.block_hashes[len(prompt) :]
         is_kept = store_end_tokens >= len(request.block_hashes) * self._rules.hash_tokens
-        was_resumed = request.num_preemptions > 0
-        priority = self._model.observe(prompt, answer, is_kept=is_kept, was_resumed=was_resumed)
+        others, self._other_blocks = self._other_blocks, 0
+        priority = self._model.observe(
+            prompt,
+            answer,
+            is_kept=is_kept,
+            was_resumed=request.num_preemptions > 0,
+            began=began,
+            other_size=others / self._unit,
+        )
         self._give_up_answers()
         if self._gpu is None or self._gpu.has_evicted():
             return priority

@@ -40,6 +40,7 @@ class _Admitted:
     """A request that began to compute at ``resumed_tokens``. It gets its priority when it ends."""
 
     resumed_tokens: int
+    began: int
     priority: float | None = None
     is_spare: bool = False
 
@@ -107,8 +108,10 @@ class Prefixes:
         if context not in self._admitted and not context.is_admitted:
             return
         # A request with a synchronous load may end before the core hears of the load's end.
-        admitted = self._admitted.setdefault(context, _Admitted(context.planned_tokens))
-        admitted.priority = self._mode.observe(request, context.store_end_tokens, table)
+        admitted = self._admitted.get(context) or self._admit(context)
+        admitted.priority = self._mode.observe(
+            request, context.store_end_tokens, table, admitted.began
+        )
         self._choose_mode()
         admitted.is_spare = self._defer_again(context, table)
         self._mode.rank_blocks(table, context.local_tokens, admitted.priority)
@@ -137,8 +140,16 @@ class Prefixes:
         plans, self._plans = self._plans, []
         return plans + self._mode.take_plans()
 
+    def stored(self, lease: TransferLease) -> None:
+        """Notes a store that begins."""
+        self._mode.count_store(lease.parts)
+
+    def _admit(self, context: RequestContext) -> _Admitted:
+        admitted = self._admitted[context] = _Admitted(context.planned_tokens, self._mode.now)
+        return admitted
+
     def _start(self, context: RequestContext) -> None:
-        self._admitted[context] = admitted = _Admitted(context.planned_tokens)
+        admitted = self._admit(context)
         if self.is_exclusive or context.planned_tokens:
             self._choose_mode()
         if self.is_exclusive and context.planned_tokens:
