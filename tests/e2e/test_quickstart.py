@@ -68,6 +68,9 @@ def test_the_server_restores_from_its_disk_after_a_restart(tmp_path):
 def test_the_program_prints_what_the_page_shows(tmp_path):
     program = example(r"```python\n(.*?)```")
     program = program.replace("=umbp)", '=umbp, enforce_eager=True, dtype="float32")')
+    # After a refused reset, the hit would be on the GPU.
+    program, resets = re.subn(r"llm\.reset_prefix_cache\(\)", r"assert \g<0>", program)
+    assert resets == 1
     (tmp_path / "example.py").write_text(program)
     printed = subprocess.check_output(
         [sys.executable, tmp_path / "example.py"], env=os.environ | ON_A_CPU, text=True
