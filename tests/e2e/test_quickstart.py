@@ -14,7 +14,8 @@ from pathlib import Path
 
 import pytest
 from ports import free_port
-from served import PATIENCE_S, stop, wait_until_ready
+from served import PATIENCE_S, request, stop, wait_until_ready
+from waiting import until
 
 pytest.importorskip("vllm")
 hub = pytest.importorskip("huggingface_hub.constants")
@@ -22,6 +23,7 @@ hub = pytest.importorskip("huggingface_hub.constants")
 pytestmark = pytest.mark.e2e
 
 PAGE = (Path(__file__).parents[2] / "docs/quickstart.md").read_text(encoding="utf-8")
+COPIED = r"^vllm:umbp_(re)?stored_tokens_total\S* [1-9]"
 ON_A_CPU = {
     "TORCHDYNAMO_DISABLE": "1",
     "VLLM_CPU_KVCACHE_SPACE": "1",
@@ -52,7 +54,9 @@ def cached_tokens_of_a_new_server(home):
     try:
         wait_until_ready(server, port)
         response = subprocess.check_output(curl, shell=True, timeout=PATIENCE_S)
-        os.killpg(server.pid, signal.SIGINT)  # Ctrl-C reaches all processes of the server.
+        # Ctrl-C also reaches the worker, and no reader types it within a step of the response.
+        until(lambda: re.search(COPIED, request(port, "/metrics"), re.M))
+        os.killpg(server.pid, signal.SIGINT)
         server.wait(PATIENCE_S)
     finally:
         stop(server)
