@@ -12,7 +12,6 @@ from interrupts import interrupt, lines_of
 from test_failed_steps import PROMPT, engine_of, restored
 
 from umbp.connector.vllm_compat import last_steps
-from umbp.connector.vllm_compat.scheduler import ForeignScheduler, VllmScheduler
 from umbp.fsm.lease import LeaseKind
 from umbp.fsm.steps import Steps
 from umbp.sim.models import ModelKind
@@ -140,8 +139,7 @@ def test_no_store_starts_after_a_lost_step_although_its_own_step_has_come():
 
 
 def test_a_scheduler_of_another_class_stores_nothing_after_a_missing_step():
-    with mock.patch.object(VllmScheduler, "calling", ForeignScheduler):
-        engine = engine_of()
+    engine = engine_of(has_foreign_scheduler=True)
     restored(engine, range(100, 157))
     assert restored(engine, range(100, 157)) == 56
     request = engine.add(PROMPT, 2)

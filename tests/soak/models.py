@@ -175,6 +175,9 @@ def why_impossible(scenario: Scenario) -> str | None:
         "an older vLLM admits too many adapters while a request waits for the pipeline": (
             options.pp_size > 1 and scenario.adapters > options.max_loras and vllm_is_before(0, 35)
         ),
+        "vLLM alone may hang or read wrong KV after another connector's failed load": (
+            options.has_foreign_scheduler and sibling is not None and sibling.fail_percent
+        ),
         "vLLM refuses adapters without --enable-lora": scenario.adapters and not options.max_loras,
     }
     reason = next((reason for reason, holds in reasons.items() if holds), None)

@@ -237,6 +237,7 @@ class Scenario:
             attrs.evolve(self, features=self.features - HARMLESS).is_fault_free
             and self.copies_keep_up
             and options.kv_role != "kv_consumer"
+            and options.may_transfer
             and options.load_async
             and not options.lazy_offload
         )

@@ -224,4 +224,13 @@ TRAITS: Final = (
         "kv_connector kv_connector_extra_config kv_load_failure_policy",
         sibling=Sibling(load_percent=30),
     ),
+    # A new trait comes last, so that each seed keeps its other traits.
+    _trait("a foreign scheduler", "", 0.06, has_foreign_scheduler=True, has_fault_tolerance=False),
+    _trait(
+        "a foreign scheduler with fault tolerance",
+        "enable_fault_tolerance",
+        0.02,
+        has_foreign_scheduler=True,
+        has_fault_tolerance=True,
+    ),
 )

@@ -47,6 +47,7 @@ class Launch:
         failure_policy: vLLM's ``kv_load_failure_policy``, if umbp should change it but cannot.
         stray_options: umbp's options beside the ``connectors`` of a ``MultiConnector``.
         has_foreign_scheduler: Whether ``--scheduler-cls`` is not derived from vLLM's class.
+        has_other_connector: Whether a ``MultiConnector`` has another connector beside this one.
         why_load_async: Why the engine ignores that option ``load_async`` is false.
         drops_answers: Whether the engine ignores that option ``save_decode_cache`` is true.
         private_pools: Set if several engines of this host could share a pool, and do not.
@@ -67,6 +68,8 @@ class Launch:
     failure_policy: str = "recompute"
     stray_options: Sequence[str] = ()
     has_foreign_scheduler: bool = False
+    has_fault_tolerance: bool = False
+    has_other_connector: bool = False
     why_load_async: str | None = None
     drops_answers: bool = False
     private_pools: PrivatePools | None = None
@@ -176,10 +179,17 @@ def _stray_options(launch: Launch) -> Advice | None:
 def _scheduler(launch: Launch) -> Advice | None:
     if not launch.has_foreign_scheduler:
         return None
+    if launch.has_fault_tolerance:
+        effect = "with --enable-fault-tolerance, umbp then stores and loads nothing"
+    elif launch.has_other_connector:
+        effect = "beside another connector, umbp then stores and loads nothing"
+    else:
+        effect = (
+            "requests may pass one that waits for room, a reset of the cache fails during "
+            "transfers, and umbp restores no KV of LoRA adapters"
+        )
     return Advice(
-        "the class of --scheduler-cls is not derived from vLLM's Scheduler: requests may pass one "
-        "that waits for room, a reset of the cache fails during transfers, and umbp restores no KV "
-        "of LoRA adapters",
+        f"the class of --scheduler-cls is not derived from vLLM's Scheduler: {effect}",
         "derive it from vllm.v1.core.sched.scheduler.Scheduler",
     )
 

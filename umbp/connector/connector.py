@@ -282,7 +282,7 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
         rules = GroupRules(kv_cache_manager, sparse_groups(self._kv_cache_config, unit_tokens))
         self._unfilled = UnfilledBlocks(kv_cache_manager)
         self._patches.callback(self._unfilled.close)
-        scheduler = VllmScheduler.calling()
+        scheduler = VllmScheduler.calling(kv_cache_manager, self._vllm_config)
         full_groups = {one.index for one in rules.groups if one.is_full}
         local_hits = scheduler.local_hits(self, full_groups)
         pause = self._patches.enter_context(contextlib.closing(VllmPause()))

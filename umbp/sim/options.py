@@ -119,6 +119,9 @@ class EngineOptions:
         has_microbatches: vLLM's ``--enable-dbo``.
         full_graph_tokens: vLLM runs any step up to this size in a full graph. 0: only decoding.
         has_tower_loras: vLLM's ``--enable-tower-connector-lora``. No prompt has an image.
+        has_foreign_scheduler: ``--scheduler-cls`` is a copy of vLLM's class, and no subclass.
+        has_fault_tolerance: vLLM's ``--enable-fault-tolerance``. Only a foreign scheduler needs it
+            for ``SimEngine.fail``, because umbp reads it for no other.
     """
 
     kind: ModelKind = ModelKind.DENSE
@@ -175,6 +178,8 @@ class EngineOptions:
     has_microbatches: bool = False
     full_graph_tokens: int = 0
     has_tower_loras: bool = False
+    has_foreign_scheduler: bool = False
+    has_fault_tolerance: bool = False
 
     @property
     def rank_count(self) -> int:
@@ -184,7 +189,12 @@ class EngineOptions:
     @property
     def may_restore(self) -> bool:
         """Whether the engine loads what it has stored itself."""
-        return self.enable_lookup and self.kv_role == "kv_both"
+        return self.enable_lookup and self.kv_role == "kv_both" and self.may_transfer
+
+    @property
+    def may_transfer(self) -> bool:
+        """Whether umbp stores or loads anything under this scheduler."""
+        return not (self.has_foreign_scheduler and (self.has_fault_tolerance or self.sibling))
 
     def extra_config(self) -> dict[str, Any]:
         """Returns ``kv_connector_extra_config``."""

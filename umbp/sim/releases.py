@@ -4,6 +4,7 @@
 import functools
 import importlib.metadata
 import inspect
+import runpy
 from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
@@ -33,6 +34,21 @@ def hybrid_may_run_ahead() -> bool:
     vLLM 0.31 caches the state at the end of a prompt again one step later, when it has changed.
     """
     return not vllm_is_before(0, 32)
+
+
+@functools.cache
+def scheduler_class(*, is_async: bool, is_foreign: bool) -> Any:
+    """Returns vLLM's scheduler. A foreign one has the same code, and is not derived from it."""
+    from vllm.v1.core.sched.async_scheduler import AsyncScheduler
+    from vllm.v1.core.sched.scheduler import Scheduler
+
+    own = AsyncScheduler if is_async else Scheduler
+    if not is_foreign:
+        return own
+    copy = runpy.run_path(inspect.getfile(own), run_name=__name__)[own.__name__]
+    if is_async:
+        copy.__bases__ = (scheduler_class(is_async=False, is_foreign=True),)
+    return copy
 
 
 def recover(scheduler: Any, *, recomputes: bool) -> None:

@@ -9,7 +9,7 @@ from umbp.fsm import Core, RequestContext, Wait
 from umbp.fsm.lora_slots import LoraSlots
 from umbp.fsm.request import BatchShare
 
-_WANTING: Final = frozenset({"WAITING", "WAITING_FOR_REMOTE_KVS", "PREEMPTED"})
+WANTING: Final = frozenset({"WAITING", "WAITING_FOR_REMOTE_KVS", "PREEMPTED"})
 """A request in another status waits for its client or its grammar, and not for a slot."""
 
 
@@ -64,7 +64,7 @@ def deal_slots(
         waiting = [
             one.source
             for one in core.requests.values()
-            if one.source in new or one.source.status.name in _WANTING
+            if one.source in new or one.source.status.name in WANTING
         ]
         if batch.has_priorities:
             waiting.sort(key=lambda one: (one.priority, one.arrival_time))

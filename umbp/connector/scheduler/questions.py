@@ -16,7 +16,7 @@ from umbp.connector.scheduler.driver import CoreDriver
 from umbp.connector.scheduler.hit_finder import HitFinder
 from umbp.connector.scheduler.lazy import LazyStores
 from umbp.connector.scheduler.overlap import OverlapPlanner
-from umbp.connector.scheduler.places import batch_share, deal_slots
+from umbp.connector.scheduler.places import WANTING, batch_share, deal_slots
 from umbp.connector.scheduler.reuse import GpuReuse
 from umbp.connector.scheduler.views import BlockPool, Request
 from umbp.connector.vllm_compat.scheduler import Scheduler
@@ -44,6 +44,8 @@ class Questions:
 
     def __attrs_post_init__(self) -> None:
         self._sees_batch = bool(self._scheduler.batch.places)
+        # The requests that have got blocks and have not run since, if umbp cannot see the queue.
+        self._unstarted: list[Request] = []
         gatherers: dict[Fact, Callable[[Inquiry], None]] = {
             Fact.ADAPTER: self._adapter,
             Fact.OPEN_LOADS: self._open_loads,
@@ -84,12 +86,16 @@ class Questions:
         if asked.unstored_depth and lazy is not None:
             lazy.want(asked.unstored_depth)
         # vLLM ignores None for a request that takes no KV from connectors.
-        must_stop = verdict.stops or not self._scheduler.pass_over(request)
+        stops = verdict.stops and self._scheduler.sees_queue
+        must_stop = stops or not self._scheduler.pass_over(request)
         if must_stop and self._scheduler.stop_admitting():
             return 0, False
         return None, False
 
     def _offer(self, request: Request, tokens: int, parks: bool) -> tuple[int, bool]:
+        if parks and any(map(_has_lost_load, self._unstarted)):
+            # vLLM still reserves blocks for that request, and only a load must fit beside them.
+            return 0, False
         self._scheduler.allow_load(request)
         return tokens, parks
 
@@ -99,9 +105,16 @@ class Questions:
         self._finder.end_step()
         queue.end()
         self._scheduler.resume_admitting()
+        if not self._scheduler.sees_queue:
+            known = {*self._unstarted, *(one.source for one in admitted)}
+            self._unstarted = [one for one in known if one.status.name in WANTING]
         batch = self._scheduler.batch
-        if queue.minds_loads and self._sees_batch:
-            runs = bool(batch.running)
+        if queue.minds_loads:
+            if self._sees_batch:
+                runs = bool(batch.running)
+            else:
+                requests = driver.core.requests.values()
+                runs = any(one.source.status.name == "RUNNING" for one in requests)
             queue.watch_loads(driver.steps.heard_s, driver.clock(), runs_requests=runs)
         if batch.lora_slots:
             deal_slots(queue.slots, batch, driver.core, admitted)
@@ -184,3 +197,8 @@ class Questions:
         inquiry.facts.hides_in_step = self._overlap.hides_in_step(
             self._driver.core, inquiry.request, inquiry.facts.local_tokens
         )
+
+
+def _has_lost_load(request: Request) -> bool:
+    is_queued = request.status.name in WANTING and not facts.is_loading(request)
+    return is_queued and not request.num_computed_tokens

@@ -117,7 +117,9 @@ class SchedulerSide:
         if rules.hash_tokens != unit:
             raise UsageError(f"vLLM hashes {rules.hash_tokens} tokens at a time, umbp {unit}")
         lookups = None
-        if self._lookups is not None:
+        if not scheduler.may_transfer:
+            self._options = attrs.evolve(self._options, store=False)
+        elif self._lookups is not None:
             if local_hits is not None:
                 self._reuse = GpuReuse(core, local_hits, self.matched_tokens)
             if self._disk_restore is not None:

@@ -15,8 +15,14 @@ from typing import Any, Final, Protocol, TypeAlias
 from umbp.connector.advice import Launch, log_advice
 from umbp.connector.vllm_compat.batch import VllmBatch
 from umbp.connector.vllm_compat.engine import has_failed_load, heeds_connectors
+from umbp.connector.vllm_compat.listed import listed_connectors
 from umbp.connector.vllm_compat.local_hits import LocalHits
-from umbp.connector.vllm_compat.patching import calling_object, intercept, intercept_class
+from umbp.connector.vllm_compat.patching import (
+    calling_object,
+    calling_owner,
+    intercept,
+    intercept_class,
+)
 from umbp.connector.vllm_compat.running import calling_executor
 
 _ISOLATED: Final = ":umbp-isolated"
@@ -35,62 +41,14 @@ class PinOwner(Protocol):
         """Hears that vLLM has reset its prefix cache."""
 
 
-class ForeignScheduler:
-    """A scheduler that is not derived from vLLM's. umbp can neither see into it nor change it.
+class _Admissions:
+    """Makes requests wait under a scheduler of any class. It needs only the ``KVCacheManager``."""
 
-    Its batch has no places, and each action of ``VllmScheduler`` does nothing and returns None.
-    """
-
-    can_evict = can_restart = False
-    batch = VllmBatch(SimpleNamespace(running=(), max_num_active_reqs=0, lora_config=None))
-
-    def _nothing(self, *_: object) -> Any:
-        return None
-
-    local_hits = stop_admitting = pass_over = allow_load = resume_admitting = _nothing
-    drop_reservation = free_copied = reset_despite_pins = close = start_over = restart = _nothing
-    hide_old_kv = evict = cache_again = isolate = on_fault = recover = _nothing
-
-
-class VllmScheduler:
-    """vLLM's scheduler, as all connectors of umbp in one engine see it."""
-
-    can_evict = can_restart = True
-
-    def __init__(self, scheduler: Any) -> None:
-        self._scheduler = scheduler
-        self._manager = scheduler.kv_cache_manager
-        self.batch = VllmBatch(scheduler)
-        self._pin_owners: list[PinOwner] = []
-        self._reset_patch = contextlib.ExitStack()
+    def __init__(self, manager: Any) -> None:
+        self._manager = manager
         self._stop: contextlib.ExitStack | None = None
         self._hidden_failures: list[Any] = []
         self._loaded_again: weakref.WeakSet[Any] = weakref.WeakSet()
-        # The true count of preemptions of each request that ``restart`` has hidden it for.
-        self._restarted: dict[Any, int] = {}
-        self._fault_listeners: list[Callable[[], None]] = []
-
-    @classmethod
-    def calling(cls) -> "Scheduler":
-        """Returns the scheduler that is binding its connector."""
-        scheduler = calling_object("vllm.v1.core.sched.scheduler", "Scheduler")
-        if scheduler is None:
-            if calling_executor() is not None:
-                log_advice(Launch(has_foreign_scheduler=True))
-            return ForeignScheduler()
-        return cls._known(scheduler) or cls(scheduler)
-
-    @classmethod
-    def _known(cls, scheduler: Any) -> "VllmScheduler | None":
-        around = getattr(scheduler.reset_prefix_cache, "func", None)
-        known = getattr(around, "__self__", None)
-        return known if isinstance(known, cls) else None
-
-    def local_hits(self, connector: object, full_groups: Set[int]) -> LocalHits | None:
-        """Returns vLLM's own hits, if ``connector`` may lengthen them."""
-        return LocalHits.of(self._scheduler, connector, full_groups)
-
-    # ------------------------------------------------------------ the queue
 
     def stop_admitting(self) -> bool:
         """Makes vLLM find no room for waiting requests, for the rest of its step. Returns True.
@@ -132,12 +90,94 @@ class VllmScheduler:
             request.has_failed_kv_load = True
             if request.num_computed_tokens:
                 self._loaded_again.add(request)
-        if self._restarted:
-            for request in [one for one in self._restarted if one.status.name != "PREEMPTED"]:
-                request.num_preemptions = self._restarted.pop(request)
         if self._stop is not None:
             self._stop.close()
             self._stop = None
+
+
+class ForeignScheduler(_Admissions):
+    """A scheduler that is not derived from vLLM's. umbp can neither see into it nor repair it.
+
+    Its batch has no places, and the other actions of ``VllmScheduler`` do nothing and return None.
+    """
+
+    can_evict = can_restart = sees_queue = False
+    batch = VllmBatch(SimpleNamespace(running=(), max_num_active_reqs=0, lora_config=None))
+
+    def __init__(self, manager: Any = None, *, may_transfer: bool = True) -> None:
+        super().__init__(manager)
+        self.may_transfer = may_transfer
+
+    @classmethod
+    def calling(cls, manager: Any, vllm_config: Any) -> "ForeignScheduler":
+        """Returns the scheduler that is binding its connector.
+
+        A failed step, or another connector's failed load, leaves wrong KV and reserved blocks that
+        umbp cannot drop here. A load would build on that KV, and a store would spread it.
+        """
+        scheduler = calling_owner("update_from_output")
+        engine_config = getattr(scheduler, "vllm_config", vllm_config)
+        launch = Launch(
+            has_foreign_scheduler=True,
+            has_fault_tolerance=vllm_config.parallel_config.enable_fault_tolerance,
+            has_other_connector=len(listed_connectors(engine_config.kv_transfer_config)) > 1,
+        )
+        if calling_executor() is not None:
+            log_advice(launch)
+        is_alone = not launch.has_other_connector
+        if launch.has_fault_tolerance and is_alone and hasattr(scheduler, "defer_block_free"):
+            # vLLM frees blocks late only for loads, and would wait for ever for a lost step.
+            scheduler.defer_block_free = False
+        return cls(manager, may_transfer=is_alone and not launch.has_fault_tolerance)
+
+    def _nothing(self, *_: object) -> Any:
+        return None
+
+    local_hits = drop_reservation = free_copied = reset_despite_pins = close = _nothing
+    start_over = restart = hide_old_kv = evict = cache_again = isolate = _nothing
+    on_fault = recover = _nothing
+
+
+class VllmScheduler(_Admissions):
+    """vLLM's scheduler, as all connectors of umbp in one engine see it."""
+
+    can_evict = can_restart = sees_queue = may_transfer = True
+
+    def __init__(self, scheduler: Any) -> None:
+        super().__init__(scheduler.kv_cache_manager)
+        self._scheduler = scheduler
+        self.batch = VllmBatch(scheduler)
+        self._pin_owners: list[PinOwner] = []
+        self._reset_patch = contextlib.ExitStack()
+        # The true count of preemptions of each request that ``restart`` has hidden it for.
+        self._restarted: dict[Any, int] = {}
+        self._fault_listeners: list[Callable[[], None]] = []
+
+    @classmethod
+    def calling(cls, manager: Any, vllm_config: Any) -> "Scheduler":
+        """Returns the scheduler that is binding its connector."""
+        scheduler = calling_object("vllm.v1.core.sched.scheduler", "Scheduler")
+        if scheduler is None:
+            return ForeignScheduler.calling(manager, vllm_config)
+        return cls._known(scheduler) or cls(scheduler)
+
+    @classmethod
+    def _known(cls, scheduler: Any) -> "VllmScheduler | None":
+        around = getattr(scheduler.reset_prefix_cache, "func", None)
+        known = getattr(around, "__self__", None)
+        return known if isinstance(known, cls) else None
+
+    def local_hits(self, connector: object, full_groups: Set[int]) -> LocalHits | None:
+        """Returns vLLM's own hits, if ``connector`` may lengthen them."""
+        return LocalHits.of(self._scheduler, connector, full_groups)
+
+    # ------------------------------------------------------------ the queue
+
+    def resume_admitting(self) -> None:
+        super().resume_admitting()
+        if self._restarted:
+            for request in [one for one in self._restarted if one.status.name != "PREEMPTED"]:
+                request.num_preemptions = self._restarted.pop(request)
 
     def drop_reservation(self, request: Any) -> None:
         """Makes vLLM reserve no more blocks for a request that has lost those of its load.
