@@ -479,14 +479,15 @@ def test_vllm_hangs_beside_a_connector_after_a_step_that_only_copies(cache_confi
     assert hangs == has_connector, "vLLM has mended this: VllmScheduler.free_copied is needless"
 
 
-@pytest.mark.parametrize("has_umbp", [False, True])
-def test_only_umbp_frees_the_blocks_of_a_step_that_only_copies(has_umbp):
+@pytest.mark.parametrize(("has_umbp", "is_foreign"), [(False, False), (True, False), (True, True)])
+def test_only_umbp_frees_the_blocks_of_a_step_that_only_copies(has_umbp, is_foreign):
     """KV memory is nearly full. vLLM plans a copy for one request, and then preempts both."""
     options = {
         "async_scheduling": True,
         "has_priorities": True,
         "num_blocks": 60,
         "step_tokens": 48,
+        "has_foreign_scheduler": is_foreign,
     }
     model = sim_model(EngineOptions(kind=ModelKind.HYBRID, kv_role="kv_consumer", **options))
     if has_umbp:

@@ -41,11 +41,11 @@ class PinOwner(Protocol):
         """Hears that vLLM has reset its prefix cache."""
 
 
-class _Admissions:
-    """Makes requests wait under a scheduler of any class. It needs only the ``KVCacheManager``."""
+class _AnyScheduler:
+    """What umbp can do under a scheduler of any class. ``manager`` is its ``KVCacheManager``."""
 
-    def __init__(self, manager: Any) -> None:
-        self._manager = manager
+    def __init__(self, scheduler: Any, manager: Any) -> None:
+        self._scheduler, self._manager = scheduler, manager
         self._stop: contextlib.ExitStack | None = None
         self._hidden_failures: list[Any] = []
         self._loaded_again: weakref.WeakSet[Any] = weakref.WeakSet()
@@ -94,8 +94,21 @@ class _Admissions:
             self._stop.close()
             self._stop = None
 
+    def free_copied(self) -> None:
+        """Frees the blocks that vLLM holds for its copies. No step may use the GPU now.
 
-class ForeignScheduler(_Admissions):
+        vLLM holds them until a step has computed. If it has preempted all requests in the step of
+        the copies, the next one may need these very blocks.
+        """
+        scheduler = self._scheduler
+        # A foreign scheduler has this fault only if it is a copy of vLLM's.
+        if hasattr(scheduler, "_drain_deferred_frees") and scheduler.deferred_frees:
+            scheduler.sched_step_seq += 1
+            scheduler.processed_step_seq += 1
+            scheduler._drain_deferred_frees()
+
+
+class ForeignScheduler(_AnyScheduler):
     """A scheduler that is not derived from vLLM's. umbp can neither see into it nor repair it.
 
     Its batch has no places, and the other actions of ``VllmScheduler`` do nothing and return None.
@@ -104,8 +117,10 @@ class ForeignScheduler(_Admissions):
     can_evict = can_restart = sees_queue = False
     batch = VllmBatch(SimpleNamespace(running=(), max_num_active_reqs=0, lora_config=None))
 
-    def __init__(self, manager: Any = None, *, may_transfer: bool = True) -> None:
-        super().__init__(manager)
+    def __init__(
+        self, scheduler: Any = None, manager: Any = None, *, may_transfer: bool = True
+    ) -> None:
+        super().__init__(scheduler, manager)
         self.may_transfer = may_transfer
 
     @classmethod
@@ -128,24 +143,23 @@ class ForeignScheduler(_Admissions):
         if launch.has_fault_tolerance and is_alone and hasattr(scheduler, "defer_block_free"):
             # vLLM frees blocks late only for loads, and would wait for ever for a lost step.
             scheduler.defer_block_free = False
-        return cls(manager, may_transfer=is_alone and not launch.has_fault_tolerance)
+        return cls(scheduler, manager, may_transfer=is_alone and not launch.has_fault_tolerance)
 
     def _nothing(self, *_: object) -> Any:
         return None
 
-    local_hits = drop_reservation = free_copied = reset_despite_pins = close = _nothing
+    local_hits = drop_reservation = reset_despite_pins = close = _nothing
     start_over = restart = hide_old_kv = evict = cache_again = isolate = _nothing
     on_fault = recover = _nothing
 
 
-class VllmScheduler(_Admissions):
+class VllmScheduler(_AnyScheduler):
     """vLLM's scheduler, as all connectors of umbp in one engine see it."""
 
     can_evict = can_restart = sees_queue = may_transfer = True
 
     def __init__(self, scheduler: Any) -> None:
-        super().__init__(scheduler.kv_cache_manager)
-        self._scheduler = scheduler
+        super().__init__(scheduler, scheduler.kv_cache_manager)
         self.batch = VllmBatch(scheduler)
         self._pin_owners: list[PinOwner] = []
         self._reset_patch = contextlib.ExitStack()
@@ -187,18 +201,6 @@ class VllmScheduler(_Admissions):
         self._scheduler._inflight_prefills.discard(request)
         if hasattr(self._scheduler, "_unreserve_parked"):  # Since vLLM 0.34.
             self._scheduler._unreserve_parked(request)
-
-    def free_copied(self) -> None:
-        """Frees the blocks that vLLM holds for its copies. No step may use the GPU now.
-
-        vLLM holds them until a step has computed. If it has preempted all requests in the step of
-        the copies, the next one may need these very blocks.
-        """
-        scheduler = self._scheduler
-        if scheduler.deferred_frees:
-            scheduler.sched_step_seq += 1
-            scheduler.processed_step_seq += 1
-            scheduler._drain_deferred_frees()
 
     # ------------------------------------------------------------ resets
 
