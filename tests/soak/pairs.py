@@ -129,7 +129,9 @@ def _plan(
             break
     else:
         raise ValueError(f"no scenario of {family} has room for {left[0].name}; add one to ROWS")
-    further = [one for one in traits if one.may_restore and not one.needs_real_pool]
+    further = [
+        one for one in traits if one.may_restore and not (one.needs_real_pool or one.hides_faults)
+    ]
     for row in rows:
         for trait in source.sample(further, round(_FURTHER * len(further))):
             _place(family, trait, [row])
@@ -143,7 +145,8 @@ def _plan(
 def _rows_for(
     trait: Trait, rows: Sequence[dict[str, Any]], source: random.Random
 ) -> Iterator[dict[str, Any]]:
-    sorts = ("faults", "calm") if trait.may_restore else ("no restores",)
+    restoring = ("calm",) if trait.hides_faults else ("faults", "calm")
+    sorts = restoring if trait.may_restore else ("no restores",)
     for at in source.sample(range(len(ROWS)), len(ROWS)):
         if ROWS[at] in (("real pool",) if trait.needs_real_pool else sorts):
             yield rows[at]

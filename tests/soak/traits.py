@@ -46,6 +46,11 @@ class Trait:
         return "disk_capacity_bytes" in self.fields
 
     @property
+    def hides_faults(self) -> bool:
+        """No step of such an engine fails, and its resets may fail."""
+        return "has_foreign_scheduler" in self.fields
+
+    @property
     def may_restore(self) -> bool:
         return with_fields(Scenario(), self.values(Scenario())).options.may_restore
 
