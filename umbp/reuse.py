@@ -91,6 +91,7 @@ class _Prompt:
     answer: Hashable | None
     new_at: int
     common: _Common | None
+    tokens: int = 0
     taken: int = 0
     is_answer_back: bool | None = None
 
@@ -102,6 +103,9 @@ class _Prompt:
     @property
     def kind(self) -> int:
         return min(self.turn.bit_length(), _KINDS - 1)
+
+    def is_like(self, later: "_Prompt") -> bool:
+        return later.known == later.length == self.length and later.tokens == self.tokens
 
 
 class Dropped(NamedTuple):
@@ -279,6 +283,8 @@ class ReuseModel:
         *,
         is_kept: bool = True,
         was_resumed: bool = False,
+        tokens: int = 0,
+        found: int | None = None,
         began: int | None = None,
         other_size: float = 0,
     ) -> float:
@@ -289,6 +295,8 @@ class ReuseModel:
             answer: Those of its answer.
             is_kept: Whether the pool has the answer, which then has the same priority.
             was_resumed: Whether it has needed its own answer after a preemption.
+            tokens: The length of its prompt. A next turn may be too short to add a hash.
+            found: How many of its hashes it did not have to compute, if that is known.
             began: The value of ``now`` when it began. None: no request has ended since.
             other_size: The room of states and windows, which no later prompt takes over.
         """
@@ -299,11 +307,9 @@ class ReuseModel:
         self._sizes[self.now % _HISTORY] = 0
         earlier, known = self._match(hashes)
         prompt = self._describe(hashes, answer, earlier, known)
-        is_sample = False
-        if earlier is not None and known == len(hashes) == earlier.length:
-            is_sample = began - earlier.number < _SAMPLE_GAP
-            if is_sample:
-                prompt.known, prompt.turn = earlier.known, earlier.turn
+        prompt.tokens, is_sample = tokens, False
+        if earlier and earlier.is_like(prompt) and began - earlier.number < _SAMPLE_GAP:
+            prompt.known, prompt.turn, is_sample = earlier.known, earlier.turn, True
         reuse = self._take_over(prompt, earlier, known, is_sample=is_sample)
         kept = answer if is_kept else ()
         self._answers.add(prompt, kept, was_resumed=was_resumed)
@@ -312,10 +318,12 @@ class ReuseModel:
         self._sizes[self.now % _HISTORY] += prompt.length - prompt.base + len(kept) + other_size
         added = prompt.length - known + len(kept) + other_size
         self.reuse = reuse._replace(footprint=self.reuse.footprint + added)
+        if found is not None and self._is_lru():
+            self.reuse = self.reuse._replace(missed=min(max(known - found, 0), reuse.size))
         self._penalties.count_prompt(prompt, is_sample=is_sample)
         self._judge.observe(self.reuse)
         priority = self._rank(prompt)
-        return self.now if self._judge.holds_all else priority
+        return self.now if self._judge.is_ample else priority
 
     def reset(self) -> None:
         """Forgets all prompts after the pool was emptied. Priorities keep rising."""
@@ -331,6 +339,9 @@ class ReuseModel:
         """Notes that KV memory was emptied, and the pool was not."""
         self._gpu_reset_at = self.now
         self._judge = self._judge.after_gpu_reset(was_exclusive=was_exclusive)
+
+    def _is_lru(self) -> bool:
+        return self._judge.is_ample or not (self.wants_exclusive or any(self._penalties.by_kind))
 
     def _match(self, hashes: Sequence[Hashable]) -> tuple[_Prompt | None, int]:
         """Returns the past prompt that shares the most hashes with a prompt, and about how many."""

@@ -1,8 +1,8 @@
 # SPDX-License-Identifier: Apache-2.0
 """Judges from stack distances whether a pool of one size gains by more than plain LRU.
 
-The exclusive mode and priorities can both lose hits that LRU keeps, so a pool in which LRU misses
-nothing uses neither. Sizes are numbers of hashes, as in ``umbp.reuse``.
+The exclusive mode and priorities can both lose hits that LRU keeps, so a pool that holds all live
+prompts uses neither. Sizes are numbers of hashes, as in ``umbp.reuse``.
 """
 
 from typing import Final, NamedTuple
@@ -20,51 +20,56 @@ _RECENT: Final = 256
 """About this many requests decide whether the pool is too small."""
 
 
-_CALM_POOLS: Final = 4
-"""A pool holds all live prompts once it has restored this many times its size without a miss."""
+_DISTRUST: Final = 3
+"""A pool is ample once it has restored its own size without a miss. After a miss, it must first
+restore this many times its size."""
 
 
 class Reuse(NamedTuple):
-    """A request reused ``size`` hashes at a stack distance. ``footprint``: all hashes so far."""
+    """A request reused ``size`` hashes at a stack distance. ``footprint``: all hashes so far.
+
+    ``missed`` says how many of these the pool has lacked. It is None unless that pool is LRU.
+    """
 
     size: int = 0
     distance: float = 0
     footprint: float = 0
+    missed: int | None = None
 
 
 @attrs.define(eq=False)
 class SizeJudge:
-    """Decides how a pool of one size evicts. See ``ReuseModel`` for the names."""
+    """Decides how a pool of one size evicts. See ``ReuseModel`` for the names.
+
+    An *ample* pool evicts by age alone, until it misses as much as would start the exclusive mode.
+    """
 
     _gpu_size: float
     _pool_size: float
+    is_ample: bool = attrs.field(default=False, init=False)
     is_too_small: bool = attrs.field(default=False, init=False)
     wants_exclusive: bool = attrs.field(default=False, init=False)
     is_exclusive: bool = attrs.field(default=False, init=False)
     _in_time: float = attrs.field(default=0.0, init=False)
+    _late: float = attrs.field(default=0.0, init=False)
     _just_late: float = attrs.field(default=0.0, init=False)
-    # What has come back in time since the last miss.
-    _calm: int = attrs.field(default=0, init=False)
+    # What has come back since the last miss, less what a miss costs in trust.
+    _calm: float = attrs.field(default=0.0, init=False)
     # What a reset of KV memory is expected to cost, and the blocks that were late since the last.
     _reset_cost: float = 0.0
-    _late_total: int = attrs.field(default=0, init=False)
-
-    @property
-    def holds_all(self) -> bool:
-        """Whether the pool has long kept, by age alone, all that came back."""
-        return 0 < _CALM_POOLS * self._pool_size < self._calm
+    _late_total: float = attrs.field(default=0.0, init=False)
 
     def observe(self, reuse: Reuse) -> None:
         pool, gpu = self._pool_size, self._gpu_size
         if reuse.distance > _NEARLY * gpu:
-            self._calm = self._calm + reuse.size if reuse.distance <= pool else 0
-            if reuse.distance <= pool:
-                self._in_time += reuse.size
-            elif reuse.distance <= pool + 2 * gpu:
-                self._late_total += reuse.size
-                self._just_late += reuse.size
+            self._count(reuse)
         self._in_time *= 1 - 1 / _RECENT
+        self._late *= 1 - 1 / _RECENT
         self._just_late *= 1 - 1 / _RECENT
+        if self.is_ample:
+            self.is_ample = self._late <= 2 * _GAIN_MIN * self._in_time
+        elif 0 < pool < self._calm:
+            self.is_ample, self._late, self._just_late = True, 0.0, 0.0
         # The copies begin at once, and the gains only when prompts come back. A short burst would
         # be over by then, so the mode needs twice the gain to start.
         gain_min = _GAIN_MIN if self.is_too_small else 2 * _GAIN_MIN
@@ -73,8 +78,21 @@ class SizeJudge:
         # Copies of the GPU's blocks would fill such a pool, so it has next to nothing to lose.
         is_filling = _NEARLY * pool < reuse.footprint < 2 * (pool + gpu)
         is_on_trial = 0 < _NEARLY * pool < gpu and is_filling and not self._reset_cost
-        self.wants_exclusive = (self.is_too_small or is_on_trial) and not self.holds_all
+        self.wants_exclusive = self.is_too_small or (is_on_trial and not self.is_ample)
         self.is_exclusive = self.wants_exclusive and reuse.footprint > gpu
+
+    def _count(self, reuse: Reuse) -> None:
+        pool = self._pool_size
+        # LRU evicts a prompt from its end, so the beginning may still be there.
+        late = min(max(reuse.distance - pool, 0), reuse.size)
+        if reuse.missed is not None and reuse.distance > _NEARLY * pool:
+            late = reuse.missed  # Distances are only estimates.
+        self._calm = -_DISTRUST * pool if late else self._calm + reuse.size
+        self._in_time += reuse.size - late
+        self._late += late
+        if reuse.distance <= pool + 2 * self._gpu_size:
+            self._late_total += late
+            self._just_late += late
 
     def after_gpu_reset(self, *, was_exclusive: bool) -> "SizeJudge":
         """Returns a judge without evidence. After one costly reset, it expects more of them."""

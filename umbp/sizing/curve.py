@@ -232,6 +232,8 @@ def _lessons(
         prompt = own[: request.prompt_tokens // log.block_tokens].tolist()
         is_kept = model.keeps_answer(prompt)
         answer = own[len(prompt) :].tolist()
-        priority = model.observe(prompt, answer, is_kept=is_kept, other_size=state_size)
+        priority = model.observe(
+            prompt, answer, is_kept=is_kept, tokens=request.prompt_tokens, other_size=state_size
+        )
         dropped = [(one.number - 1, len(one.hashes)) for one in model.take_dropped()]
         yield _Lesson(priority, model.reuse, len(own if is_kept else prompt), dropped)

@@ -44,7 +44,7 @@ def restored_tokens(  # noqa: PLR0913 - keyword-only
     for request, hit in zip(tracked(log.requests, "replaying", progress), hits, strict=True):
         keys = request.keys[:]
         found = pool.load(keys[hit : log.reusable_blocks(request)])
-        pool.run(keys, hit, hit + found, request.prompt_tokens // size)
+        pool.run(keys, hit, hit + found, request.prompt_tokens // size, request.prompt_tokens)
         blocks += found
     return blocks * size
 
@@ -67,7 +67,9 @@ class _Pool:
             manager.complete_load(manager.prepare_load([Chain(keys[:found], _OBJECT_BYTES)]).ticket)
         return found
 
-    def run(self, keys: Sequence[bytes], hit: int, resumed: int, prompt_end: int) -> None:
+    def run(
+        self, keys: Sequence[bytes], hit: int, resumed: int, prompt_end: int, tokens: int
+    ) -> None:
         """Runs a request that has ``hit`` blocks on the GPU, and computes from ``resumed``."""
         model, touch, deferred = self._model, self._manager.touch, self._deferred
         is_exclusive, defers = model.is_exclusive, model.is_too_small
@@ -86,7 +88,8 @@ class _Pool:
             self._store(keys, resumed, prompt_end)
             self._store(keys, 0, hit if has_lost else 0)
             self._store(keys, prompt_end, len(keys))
-        priority = model.observe(keys[:prompt_end], on_gpu[prompt_end:], is_kept=keeps_answer)
+        prompt, said = keys[:prompt_end], on_gpu[prompt_end:]
+        priority = model.observe(prompt, said, is_kept=keeps_answer, tokens=tokens, found=resumed)
         touch(Prefix(keys, PrefixUse.SPARE if is_exclusive else PrefixUse.IDLE, priority=priority))
         for key in keys if is_exclusive else deferred.keys() & keys:
             deferred[key] = max(priority, deferred.get(key, priority))

@@ -120,7 +120,12 @@ class ExclusiveMode:
         return request.block_hashes[: request.num_prompt_tokens // self._rules.hash_tokens]
 
     def observe(
-        self, request: Request, store_end_tokens: int, table: BlockTable, began: int
+        self,
+        request: Request,
+        store_end_tokens: int,
+        table: BlockTable,
+        found_tokens: int,
+        began: int,
     ) -> float:
         """Notes a request that ends, and returns its priority. It ``began`` at this ``now``."""
         prompt = self._prompt(request)
@@ -132,6 +137,8 @@ class ExclusiveMode:
             answer,
             is_kept=is_kept,
             was_resumed=request.num_preemptions > 0,
+            tokens=request.num_prompt_tokens,
+            found=found_tokens // self._rules.hash_tokens,
             began=began,
             other_size=others / self._unit,
         )

@@ -110,7 +110,7 @@ class Prefixes:
         # A request with a synchronous load may end before the core hears of the load's end.
         admitted = self._admitted.get(context) or self._admit(context)
         admitted.priority = self._mode.observe(
-            request, context.store_end_tokens, table, admitted.began
+            request, context.store_end_tokens, table, admitted.resumed_tokens, admitted.began
         )
         self._choose_mode()
         admitted.is_spare = self._defer_again(context, table)
