@@ -19,10 +19,9 @@ block takes about this share of the time to compute it."""
 _RECENT: Final = 256
 """About this many requests decide whether the pool is too small."""
 
-
-_DISTRUST: Final = 3
-"""A pool is ample once it has restored its own size without a miss. After a miss, it must first
-restore this many times its size."""
+_DEBT_MAX: Final = 3
+"""A pool is ample once it has restored its own size with few misses. After many misses, it must
+first restore this many times its size."""
 
 
 class Reuse(NamedTuple):
@@ -53,8 +52,8 @@ class SizeJudge:
     _in_time: float = attrs.field(default=0.0, init=False)
     _late: float = attrs.field(default=0.0, init=False)
     _just_late: float = attrs.field(default=0.0, init=False)
-    # What has come back since the last miss, less what a miss costs in trust.
-    _calm: float = attrs.field(default=0.0, init=False)
+    # What has come back since the pool was last ample, less many times what it has missed.
+    _credit: float = attrs.field(default=0.0, init=False)
     # What a reset of KV memory is expected to cost, and the blocks that were late since the last.
     _reset_cost: float = 0.0
     _late_total: float = attrs.field(default=0.0, init=False)
@@ -67,8 +66,8 @@ class SizeJudge:
         self._late *= 1 - 1 / _RECENT
         self._just_late *= 1 - 1 / _RECENT
         if self.is_ample:
-            self.is_ample = self._late <= 2 * _GAIN_MIN * self._in_time
-        elif 0 < pool < self._calm:
+            self.is_ample, self._credit = self._late <= 2 * _GAIN_MIN * self._in_time, 0.0
+        elif 0 < pool < self._credit:
             self.is_ample, self._late, self._just_late = True, 0.0, 0.0
         # The copies begin at once, and the gains only when prompts come back. A short burst would
         # be over by then, so the mode needs twice the gain to start.
@@ -87,7 +86,7 @@ class SizeJudge:
         late = min(max(reuse.distance - pool, 0), reuse.size)
         if reuse.missed is not None and reuse.distance > _NEARLY * pool:
             late = reuse.missed  # Distances are only estimates.
-        self._calm = -_DISTRUST * pool if late else self._calm + reuse.size
+        self._credit = max(self._credit + reuse.size - late / _GAIN_MIN, -_DEBT_MAX * pool)
         self._in_time += reuse.size - late
         self._late += late
         if reuse.distance <= pool + 2 * self._gpu_size:

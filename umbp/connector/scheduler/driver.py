@@ -152,9 +152,9 @@ class CoreDriver:
                     reply = self._start_load(lease)
                 case StartStore(lease=lease):
                     self._pins.pin(lease)
-                    self._prefixes.stored(lease)
                     lazy = self._lazy if lease.is_deferred else None
                     self.steps.add(lease, lazy.last_step() if lazy else None)
+                    self._prefixes.stored(lease)
                 case PinBlocks(lease=lease):
                     if lease.ranks_stalled:
                         logger.warning("%s has stalled; its blocks stay in use", lease.identity)
