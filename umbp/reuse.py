@@ -208,9 +208,15 @@ class _Penalties:
         self._reused[prompt.kind] += size
         self._pauses += size * pause
 
+    def disregard(self, size: int) -> None:
+        """Begins again if much of the reuse so far has turned out to be that of a common prefix."""
+        if 4 * size > sum(self._reused):
+            self._seen, self._reused = [0.0] * _KINDS, [0.0] * _KINDS
+            self._pauses = self._requests = 0.0
+
     def _fit(self) -> None:
         seen, reused = np.array(self._seen), np.array(self._reused)
-        if reused.any():
+        if reused.any() and seen.any():
             prior = _PRIOR_REQUESTS / self._requests
             chance = (reused + prior * reused.sum()) / (seen + prior * seen.sum())
             chance = chance.clip(_CHANCE_MIN, _CHANCE_MAX)
@@ -388,6 +394,7 @@ class ReuseModel:
         self._forks[end] += 1
         if self._forks[end] < _FORKS:
             return None
+        self._penalties.disregard(_FORKS * (length - base))
         self._commons[end] = _Common(end, length, length - base)
         return self._commons[end]
 

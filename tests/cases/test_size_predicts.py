@@ -41,6 +41,14 @@ def with_answers():
     return turns
 
 
+def with_system_prompt():
+    return [([*range(150_000, 150_020), *ids], []) for ids, _ in without_answers()]
+
+
+def with_samples():
+    return [turn for turn in without_answers() for _ in range(2)]
+
+
 def answered(request, answer):
     keys = [*request.keys, *(one.to_bytes(8, "little") for one in answer)]
     return attrs.evolve(request, keys=keys, kv_tokens=max(request.kv_tokens, len(keys) * BLOCK))
@@ -48,13 +56,16 @@ def answered(request, answer):
 
 @pytest.mark.parametrize(
     ("pool_blocks", "make_turns"),
-    [(200, without_answers), (800, without_answers), (800, with_answers)],
+    [
+        *((200, without_answers), (800, without_answers), (800, with_answers)),
+        *((800, with_system_prompt), (800, with_samples)),
+    ],
 )
 def test_the_computed_share_is_within_two_points(monkeypatch, pool_blocks, make_turns):
     monkeypatch.setattr(replay, "WARM_UP", 0)
     turns = [Turn(1, 1, len(ids) * BLOCK + 1, ids, answer) for ids, answer in make_turns()]
     traffic = types.SimpleNamespace(
-        block_tokens=BLOCK, tokens_max=70 * BLOCK, clients=lambda: [iter(turns)]
+        block_tokens=BLOCK, tokens_max=90 * BLOCK, clients=lambda: [iter(turns)]
     )
     setup = replay.Setup(GPU_TOKENS, 8192, len(turns))
     real = replay.Replay([CONNECTORS["umbp"](pool_blocks)], traffic, setup).run()

@@ -53,6 +53,26 @@ def test_answers_take_room_and_may_come_back(tmp_path):
 
 
 @pytest.mark.shared
+@pytest.mark.parametrize("flags", ["--system-tokens 512", "--samples 2"])
+def test_chats_outlast_prompts_that_never_come_back(tmp_path, flags):
+    """Every fourth request is a turn of one of twelve chats. The pool has room for these alone."""
+    trace, results = tmp_path / "trace.csv", tmp_path / "results.json"
+    rows = []
+    for n in range(480):
+        turn = n // 48 * (n % 4 == 0)
+        shared = 96 + 16 * turn if turn else 0
+        rows.append(f"0,{n},3,{113 + 16 * turn + n % 4 * 80},1,{48 * bool(turn)},{shared}\n")
+    trace.write_text(HEADER + "".join(rows))
+    options = f"--gpu-tokens 2048 --block-tokens 16 --step-tokens 512 --pools 2 {flags} "
+    options += "--connectors umbp umbp-lru"
+    assert main([str(trace), "--json", str(results), *options.split()]) == 0
+    ours, lru = json.loads(results.read_text())["runs"]
+    assert ours["prompt"] > (2 if "samples" in flags else 3) * 384 * 240
+    earlier_turns = sum(12 * (96 + 16 * turn) for turn in range(2, 10))
+    assert lru["computed"] - ours["computed"] > 0.8 * earlier_turns
+
+
+@pytest.mark.shared
 def test_a_shared_pool_behind_a_balancer_hits_like_private_pools_behind_a_router(tmp_path):
     """Twelve chats take five turns of 64 new tokens. The pools hold them only once."""
     trace, results = tmp_path / "trace.csv", tmp_path / "results.json"

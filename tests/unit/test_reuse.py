@@ -1,6 +1,11 @@
 # SPDX-License-Identifier: Apache-2.0
 """The model of reuse: priorities, which answers to store, and when a pool is too small."""
 
+import math
+import random
+import statistics
+from collections import defaultdict
+
 import pytest
 
 from umbp import reuse
@@ -21,7 +26,7 @@ def test_without_evidence_priorities_are_those_of_lru():
     assert [model.observe(prompt(name)) for name in range(200)] == list(range(1, 201))
 
 
-@pytest.mark.parametrize("system", [[], prompt("system", 3)])
+@pytest.mark.parametrize("system", [[], prompt("system", 3), prompt("system", 125)])
 def test_a_conversation_outranks_newer_prompts_that_rarely_come_back(system):
     model = ReuseModel(100, 100)
     for number in range(300):
@@ -29,6 +34,100 @@ def test_a_conversation_outranks_newer_prompts_that_rarely_come_back(system):
         talk = model.observe([*system, *prompt(number % 10, 10 + number // 10), number])
         once = model.observe(system + prompt(f"once {number}"))
     assert talk > once + 20
+
+
+def lead_of_talks(systems=((),), samples=1, delay=0):
+    """Returns by how many rounds most prompts that never come back rank below the turns of talks.
+
+    Each sample after the first ends ``delay`` rounds later.
+    """
+    model, choose, later, leads = ReuseModel(100, 100), random.Random(0), defaultdict(list), []
+    for number in range(600):
+        talk = [*systems[number % 20 % len(systems)], *prompt(number % 20, 8 + number // 20)]
+        once = [*choose.choice(systems), *prompt(f"once {number}", choose.randint(2, 20))]
+        later[number + delay] += [(once, model.now), (talk, model.now)] * (samples - 1)
+        ranks = [model.observe(once), model.observe(talk)]
+        ranks += [model.observe(one, began=began) for one, began in later.pop(number, ())]
+        leads.append((ranks[1] - max(ranks[::2])) / (2 * samples))
+    return statistics.median(leads[300:])
+
+
+@pytest.mark.parametrize(
+    "traffic",
+    [
+        {"systems": [prompt("system", 125)]},
+        {"systems": [prompt(f"system {number}", 90 + number) for number in range(4)]},
+        {"systems": [prompt("tools", 60) + prompt(name, 40) for name in "abc"]},
+        {"samples": 2},
+        {"samples": 8},
+        {"samples": 2, "delay": 5},
+        {"samples": 2, "systems": [prompt("system", 125)]},
+    ],
+)
+def test_system_prompts_and_samples_say_nothing_about_who_comes_back(traffic):
+    assert lead_of_talks(**traffic) > 0.7 * lead_of_talks() > 20
+
+
+def test_a_common_prefix_stays_although_none_of_its_prompts_comes_back():
+    model, best = ReuseModel(100, 100), -math.inf
+    for number in range(600):
+        talk = model.observe(prompt(number % 10, 8 + number // 10))
+        once = model.observe(prompt("system", 50) + prompt(f"once {number}", 1 + number % 7))
+        best = max(best, once)
+        assert best > talk - 30
+
+
+def test_a_turn_that_adds_no_hash_is_no_sample():
+    def last_priority(grows):
+        model = ReuseModel(100, 100)
+        for number in range(200):
+            ranks = [model.observe(prompt(number), tokens=160 + turn * grows) for turn in range(2)]
+        return ranks[1] - ranks[0]
+
+    assert last_priority(grows=False) == 1 > last_priority(grows=True)
+
+
+def test_a_system_prompt_takes_room_only_once():
+    model = ReuseModel(100, 400)
+    for number in range(25 * 6):
+        model.observe(prompt("system", 60) + prompt(number % 25, 4 + number % 5 + number // 25))
+    assert 250 < model.reuse.distance < 400
+    assert not model.is_exclusive
+
+
+def test_states_take_room():
+    model = ReuseModel(100, 400)
+    for number in range(30 * 3):
+        model.observe(prompt(number % 30), other_size=5)
+    assert model.is_exclusive
+
+
+def test_a_pool_that_fills_up_without_a_miss_is_not_exclusive():
+    model = ReuseModel(100, 200)
+    for name in range(50):
+        model.observe(prompt(name))
+        assert not model.wants_exclusive
+
+
+@pytest.mark.parametrize(("found", "expected"), [(20, False), (0, True), (None, True)])
+def test_real_hits_count_for_more_than_distances(found, expected):
+    model = ReuseModel(100, 400)
+    for number in range(23 * 8):
+        model.observe(prompt(number % 23, 20), found=found)
+    assert model.is_exclusive == expected
+
+
+def test_a_pool_that_misses_nothing_evicts_by_age_until_it_misses():
+    model = ReuseModel(10, 400)
+
+    def penalty(strangers):
+        for number in range(200):
+            model.observe(prompt(number % 10))
+            ranks = [model.observe(prompt(object())) for _ in range(strangers)]
+        return model.now - ranks[-1]
+
+    assert penalty(strangers=1) == 0
+    assert penalty(strangers=5) > 20
 
 
 def test_first_turns_rank_higher_if_only_they_come_back():
@@ -85,6 +184,10 @@ def test_an_old_model_is_bounded_and_still_measures_distances(monkeypatch):
     for name in range(1000, 2000):
         model.observe(prompt(name, name % 11))
     assert len(model._by_sample) <= 64 * 4
+    for name in range(1000):
+        model.observe(prompt(name // 20, 8) + prompt(f"question {name}", 1))
+    assert 0 < len(model._commons) <= len(model._forks) <= 5
+    model.reset()
     cycle(model, 38, 10)
     assert not model.is_exclusive
     cycle(model, 42, 10)
