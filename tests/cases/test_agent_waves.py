@@ -1,0 +1,66 @@
+# SPDX-License-Identifier: Apache-2.0
+"""The default policy beside its own LRU, where stores take time and conversations end."""
+
+import agent_waves
+import attrs
+import pytest
+from agent_waves import Machine, Wave
+
+from umbp.sim.models import ModelKind
+
+pytestmark = pytest.mark.usefixtures("quiet_simulation")
+
+HYBRID = Machine(
+    kind=ModelKind.HYBRID, gpu_blocks=270, pool_blocks=827, step_tokens=112, block_s=0.00034
+)
+WINDOW = Machine(kind=ModelKind.WINDOW, gpu_blocks=900, pool_blocks=1700)
+SHARING = Wave(agents=20, turns=3, system_tokens=167, first_tokens=(62, 139), pause_s=4)
+
+
+@pytest.fixture
+def beside_lru(tmp_path_factory):
+    def play(machine, waves, seed):
+        return [
+            agent_waves.play(machine, waves, tmp_path_factory.mktemp("s"), seed, **options)
+            for options in ({}, {"eviction_policy": "lru"})
+        ]
+
+    return play
+
+
+@pytest.mark.parametrize(
+    ("machine", "waves", "seed"),
+    [
+        pytest.param(Machine(), [Wave()] * 3, 2, id="dense"),
+        pytest.param(HYBRID, [SHARING] * 4, 1, id="hybrid with a long system prompt"),
+        pytest.param(WINDOW, [Wave()] * 4, 1, id="window"),
+        pytest.param(
+            Machine(pool_blocks=1600), [Wave(turns=10, strangers=1)] * 2, 2, id="among strangers"
+        ),
+    ],
+)
+def test_a_pool_that_holds_all_live_agents_does_as_well_as_lru(beside_lru, machine, waves, seed):
+    for ours, lru in zip(*beside_lru(machine, waves, seed), strict=True):
+        assert ours.computed <= 1.02 * lru.computed
+        assert ours.stored <= 1.02 * lru.stored
+
+
+@pytest.mark.parametrize(
+    ("machine", "wave"),
+    [
+        pytest.param(Machine(), Wave(agents=16), id="dense"),
+        pytest.param(attrs.evolve(HYBRID, pool_blocks=350), SHARING, id="hybrid"),
+        pytest.param(
+            attrs.evolve(WINDOW, gpu_blocks=600, pool_blocks=900), Wave(agents=15), id="window"
+        ),
+    ],
+)
+def test_a_pool_that_is_too_small_keeps_its_lead(beside_lru, machine, wave):
+    ours, lru = (sum(one.computed for one in run) for run in beside_lru(machine, [wave] * 2, 0))
+    assert ours < 0.7 * lru
+
+
+def test_the_further_copies_end_soon_after_a_burst(beside_lru):
+    ours, lru = beside_lru(Machine(), [Wave(agents=17), *[Wave()] * 4], 0)
+    assert ours[0].computed < lru[0].computed
+    assert ours[-1].stored <= 1.02 * lru[-1].stored
