@@ -91,7 +91,7 @@ class _Prompt:
     answer: Hashable | None
     new_at: int
     common: _Common | None
-    tokens: int = 0
+    tokens: int
     taken: int = 0
     is_answer_back: bool | None = None
 
@@ -240,7 +240,7 @@ class ReuseModel:
 
     Attributes:
         now: Number of requests so far. No priority is higher.
-        reuse: What the last request has reused. It does not depend on the two sizes.
+        reuse: What the last request has reused. Without ``found``, the two sizes do not change it.
     """
 
     def __init__(self, gpu_size: float, pool_size: float) -> None:
@@ -290,7 +290,7 @@ class ReuseModel:
         is_kept: bool = True,
         was_resumed: bool = False,
         tokens: int = 0,
-        found: int | None = None,
+        found: int = 0,
         began: int | None = None,
         other_size: float = 0,
     ) -> float:
@@ -302,7 +302,7 @@ class ReuseModel:
             is_kept: Whether the pool has the answer, which then has the same priority.
             was_resumed: Whether it has needed its own answer after a preemption.
             tokens: The length of its prompt. A next turn may be too short to add a hash.
-            found: How many of its hashes it did not have to compute, if that is known.
+            found: How many of its hashes it is known not to have computed.
             began: The value of ``now`` when it began. None: no request has ended since.
             other_size: The room of states and windows, which no later prompt takes over.
         """
@@ -312,10 +312,9 @@ class ReuseModel:
             self._forget(self._prompts.popleft())
         self._sizes[self.now % _HISTORY] = 0
         earlier, known = self._match(hashes)
-        prompt = self._describe(hashes, answer, earlier, known)
-        prompt.tokens, is_sample = tokens, False
+        prompt, is_sample = self._describe(hashes, tokens, answer, earlier, known), False
         if earlier and earlier.is_like(prompt) and began - earlier.number < _SAMPLE_GAP:
-            prompt.known, prompt.turn, is_sample = earlier.known, earlier.turn, True
+            prompt, is_sample = attrs.evolve(prompt, known=earlier.known, turn=earlier.turn), True
         reuse = self._take_over(prompt, earlier, known, is_sample=is_sample)
         kept = answer if is_kept else ()
         self._answers.add(prompt, kept, was_resumed=was_resumed)
@@ -323,9 +322,9 @@ class ReuseModel:
         self._by_sample.update(dict.fromkeys(prompt.samples, prompt))
         self._sizes[self.now % _HISTORY] += prompt.length - prompt.base + len(kept) + other_size
         added = prompt.length - known + len(kept) + other_size
-        self.reuse = reuse._replace(footprint=self.reuse.footprint + added)
-        if found is not None and self._is_lru():
-            self.reuse = self.reuse._replace(missed=min(max(known - found, 0), reuse.size))
+        # vLLM computes a prompt's last block even after a hit.
+        was_found = found >= max(known - 1, 1) and self._is_lru()
+        self.reuse = Reuse(reuse.size, reuse.distance, self.reuse.footprint + added, was_found)
         self._penalties.count_prompt(prompt, is_sample=is_sample)
         self._judge.observe(self.reuse)
         priority = self._rank(prompt)
@@ -360,6 +359,7 @@ class ReuseModel:
     def _describe(
         self,
         hashes: Sequence[Hashable],
+        tokens: int,
         answer: Sequence[Hashable],
         earlier: _Prompt | None,
         known: int,
@@ -382,7 +382,9 @@ class ReuseModel:
         # An answer's first block has few of its tokens, and a template may change its end.
         sample = answer[len(answer) // 4] if answer else None
         new_at = earlier.new_at if earlier and earlier.length == known == length else known
-        return _Prompt(self.now, length, known, turn, samples, habit, sample, new_at, common)
+        return _Prompt(
+            self.now, length, known, turn, samples, habit, sample, new_at, common, tokens
+        )
 
     def _find_common(self, hashes: Sequence[Hashable]) -> _Common | None:
         if not self._commons:

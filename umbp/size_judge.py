@@ -19,28 +19,24 @@ block takes about this share of the time to compute it."""
 _RECENT: Final = 256
 """About this many requests decide whether the pool is too small."""
 
-_DEBT_MAX: Final = 3
-"""A pool is ample once it has restored its own size with few misses. After many misses, it must
-first restore this many times its size."""
-
 
 class Reuse(NamedTuple):
     """A request reused ``size`` hashes at a stack distance. ``footprint``: all hashes so far.
 
-    ``missed`` says how many of these the pool has lacked. It is None unless that pool is LRU.
+    ``was_found`` says that the engine is known to have had them, with a pool that evicts by age.
     """
 
     size: int = 0
     distance: float = 0
     footprint: float = 0
-    missed: int | None = None
+    was_found: bool = False
 
 
 @attrs.define(eq=False)
 class SizeJudge:
     """Decides how a pool of one size evicts. See ``ReuseModel`` for the names.
 
-    An *ample* pool evicts by age alone, until it misses as much as would start the exclusive mode.
+    An *ample* pool has restored its own size, with few misses. It evicts by age alone.
     """
 
     _gpu_size: float
@@ -52,11 +48,10 @@ class SizeJudge:
     _in_time: float = attrs.field(default=0.0, init=False)
     _late: float = attrs.field(default=0.0, init=False)
     _just_late: float = attrs.field(default=0.0, init=False)
-    # What has come back since the pool was last ample, less many times what it has missed.
-    _credit: float = attrs.field(default=0.0, init=False)
+    _in_time_total: int = attrs.field(default=0, init=False)
     # What a reset of KV memory is expected to cost, and the blocks that were late since the last.
     _reset_cost: float = 0.0
-    _late_total: float = attrs.field(default=0.0, init=False)
+    _late_total: int = attrs.field(default=0, init=False)
 
     def observe(self, reuse: Reuse) -> None:
         pool, gpu = self._pool_size, self._gpu_size
@@ -65,10 +60,8 @@ class SizeJudge:
         self._in_time *= 1 - 1 / _RECENT
         self._late *= 1 - 1 / _RECENT
         self._just_late *= 1 - 1 / _RECENT
-        if self.is_ample:
-            self.is_ample, self._credit = self._late <= 2 * _GAIN_MIN * self._in_time, 0.0
-        elif 0 < pool < self._credit:
-            self.is_ample, self._late, self._just_late = True, 0.0, 0.0
+        late_max = 2 * _GAIN_MIN if self.is_ample else _GAIN_MIN
+        self.is_ample = 0 < pool < self._in_time_total and self._late <= late_max * self._in_time
         # The copies begin at once, and the gains only when prompts come back. A short burst would
         # be over by then, so the mode needs twice the gain to start.
         gain_min = _GAIN_MIN if self.is_too_small else 2 * _GAIN_MIN
@@ -82,16 +75,15 @@ class SizeJudge:
 
     def _count(self, reuse: Reuse) -> None:
         pool = self._pool_size
-        # LRU evicts a prompt from its end, so the beginning may still be there.
-        late = min(max(reuse.distance - pool, 0), reuse.size)
-        if reuse.missed is not None and reuse.distance > _NEARLY * pool:
-            late = reuse.missed  # Distances are only estimates.
-        self._credit = max(self._credit + reuse.size - late / _GAIN_MIN, -_DEBT_MAX * pool)
-        self._in_time += reuse.size - late
-        self._late += late
+        # A distance is only an estimate, which is too long while requests queue up.
+        if reuse.distance <= pool or reuse.was_found:
+            self._in_time += reuse.size
+            self._in_time_total += reuse.size
+            return
+        self._late += reuse.size
         if reuse.distance <= pool + 2 * self._gpu_size:
-            self._late_total += late
-            self._just_late += late
+            self._late_total += reuse.size
+            self._just_late += reuse.size
 
     def after_gpu_reset(self, *, was_exclusive: bool) -> "SizeJudge":
         """Returns a judge without evidence. After one costly reset, it expects more of them."""

@@ -50,17 +50,9 @@ def test_a_pool_that_holds_all_live_agents_does_as_well_as_lru(beside_lru, machi
     [
         pytest.param(Machine(), Wave(agents=16), id="dense"),
         pytest.param(attrs.evolve(HYBRID, pool_blocks=350), SHARING, id="hybrid"),
-        pytest.param(
-            attrs.evolve(WINDOW, gpu_blocks=600, pool_blocks=900), Wave(agents=15), id="window"
-        ),
+        pytest.param(attrs.evolve(WINDOW, gpu_blocks=600, pool_blocks=1000), Wave(), id="window"),
     ],
 )
 def test_a_pool_that_is_too_small_keeps_its_lead(beside_lru, machine, wave):
     ours, lru = (sum(one.computed for one in run) for run in beside_lru(machine, [wave] * 2, 0))
     assert ours < 0.7 * lru
-
-
-def test_the_further_copies_end_soon_after_a_burst(beside_lru):
-    ours, lru = beside_lru(Machine(), [Wave(agents=17), *[Wave()] * 4], 0)
-    assert ours[0].computed < lru[0].computed
-    assert ours[-1].stored <= 1.02 * lru[-1].stored

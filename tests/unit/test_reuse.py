@@ -109,7 +109,7 @@ def test_a_pool_that_fills_up_without_a_miss_is_not_exclusive():
         assert not model.wants_exclusive
 
 
-@pytest.mark.parametrize(("found", "expected"), [(20, False), (0, True), (None, True)])
+@pytest.mark.parametrize(("found", "expected"), [(20, False), (15, True), (0, True)])
 def test_real_hits_count_for_more_than_distances(found, expected):
     model = ReuseModel(100, 400)
     for number in range(23 * 8):
