@@ -108,6 +108,13 @@ class _Prompt:
         return later.known == later.length == self.length and later.tokens == self.tokens
 
 
+class Queued(NamedTuple):
+    """The values of ``ReuseModel.now`` when a request came into the queue, and when it left."""
+
+    arrived: int
+    began: int
+
+
 class Dropped(NamedTuple):
     """The end of a stored answer that the next turn lacks. ``number`` counts requests from 1."""
 
@@ -240,7 +247,7 @@ class ReuseModel:
 
     Attributes:
         now: Number of requests so far. No priority is higher.
-        reuse: What the last request has reused. Without ``found``, the two sizes do not change it.
+        reuse: What the last request has reused. It does not depend on the two sizes.
     """
 
     def __init__(self, gpu_size: float, pool_size: float) -> None:
@@ -290,8 +297,7 @@ class ReuseModel:
         is_kept: bool = True,
         was_resumed: bool = False,
         tokens: int = 0,
-        found: int = 0,
-        began: int | None = None,
+        queued: Queued | None = None,
         other_size: float = 0,
     ) -> float:
         """Notes a request that has ended, and returns the priority of its prompt.
@@ -302,29 +308,26 @@ class ReuseModel:
             is_kept: Whether the pool has the answer, which then has the same priority.
             was_resumed: Whether it has needed its own answer after a preemption.
             tokens: The length of its prompt. A next turn may be too short to add a hash.
-            found: How many of its hashes it is known not to have computed.
-            began: The value of ``now`` when it began. None: no request has ended since.
+            queued: Its time in the queue. None: no request has ended since it arrived.
             other_size: The room of states and windows, which no later prompt takes over.
         """
-        began = self.now if began is None else began
+        queued = queued or Queued(self.now, self.now)
         self.now += 1
         if len(self._prompts) == _HISTORY:
             self._forget(self._prompts.popleft())
         self._sizes[self.now % _HISTORY] = 0
         earlier, known = self._match(hashes)
         prompt, is_sample = self._describe(hashes, tokens, answer, earlier, known), False
-        if earlier and earlier.is_like(prompt) and began - earlier.number < _SAMPLE_GAP:
+        if earlier and earlier.is_like(prompt) and queued.began - earlier.number < _SAMPLE_GAP:
             prompt, is_sample = attrs.evolve(prompt, known=earlier.known, turn=earlier.turn), True
-        reuse = self._take_over(prompt, earlier, known, is_sample=is_sample)
+        reuse = self._take_over(prompt, earlier, known, queued, is_sample=is_sample)
         kept = answer if is_kept else ()
         self._answers.add(prompt, kept, was_resumed=was_resumed)
         self._prompts.append(prompt)
         self._by_sample.update(dict.fromkeys(prompt.samples, prompt))
         self._sizes[self.now % _HISTORY] += prompt.length - prompt.base + len(kept) + other_size
         added = prompt.length - known + len(kept) + other_size
-        # vLLM computes a prompt's last block even after a hit.
-        was_found = found >= max(known - 1, 1) and self._is_lru()
-        self.reuse = Reuse(reuse.size, reuse.distance, self.reuse.footprint + added, was_found)
+        self.reuse = reuse._replace(footprint=self.reuse.footprint + added)
         self._penalties.count_prompt(prompt, is_sample=is_sample)
         self._judge.observe(self.reuse)
         priority = self._rank(prompt)
@@ -344,9 +347,6 @@ class ReuseModel:
         """Notes that KV memory was emptied, and the pool was not."""
         self._gpu_reset_at = self.now
         self._judge = self._judge.after_gpu_reset(was_exclusive=was_exclusive)
-
-    def _is_lru(self) -> bool:
-        return self._judge.is_ample or not (self.wants_exclusive or any(self._penalties.by_kind))
 
     def _match(self, hashes: Sequence[Hashable]) -> tuple[_Prompt | None, int]:
         """Returns the past prompt that shares the most hashes with a prompt, and about how many."""
@@ -401,32 +401,48 @@ class ReuseModel:
         return self._commons[end]
 
     def _take_over(
-        self, prompt: _Prompt, earlier: _Prompt | None, known: int, *, is_sample: bool
+        self,
+        prompt: _Prompt,
+        earlier: _Prompt | None,
+        known: int,
+        queued: Queued,
+        *,
+        is_sample: bool,
     ) -> Reuse:
         """Moves the hashes that a prompt reuses to the top of the stack."""
         reuse = Reuse()
         if (common := prompt.common) is not None:
             if common.number:
-                reuse = self._lift(common.number, common.size)
+                reuse = self._lift(common.number, common.size, queued)
             common.number = self.now
         if earlier is not None and (size := known - max(earlier.taken, earlier.base)) > 0:
             earlier.taken = known
-            reuse = self._lift(earlier.number, size)
+            reuse = self._lift(earlier.number, size, queued)
             if not is_sample:
                 self._penalties.count_reuse(earlier, size, self.now - earlier.number)
         if common is not None:
             self._sizes[self.now % _HISTORY] += common.size
         return Reuse() if is_sample else reuse
 
-    def _lift(self, number: int, size: int) -> Reuse:
+    def _lift(self, number: int, size: int, queued: Queued) -> Reuse:
         """Takes hashes from the request that was the last to use them."""
-        begin, end, sizes = number % _HISTORY, self.now % _HISTORY, self._sizes
-        distance = sizes[begin:end].sum() if begin < end else sizes.sum() - sizes[end:begin].sum()
-        sizes[begin] -= size
+        # The pool holds the prompt of a waiting request, so that it does not age.
+        held = self._room_of(max(queued.arrived, number) + 1, queued.began + 1)
+        distance = self._room_of(number, self.now) - held
+        self._sizes[number % _HISTORY] -= size
         # KV memory keeps nothing across a reset, so such a reuse says nothing about the mode.
         if number <= self._gpu_reset_at:
             return Reuse()
-        return Reuse(size, float(distance))
+        return Reuse(size, distance)
+
+    def _room_of(self, first: int, stop: int) -> float:
+        """Returns the size of what the requests with these numbers were the last to use."""
+        if stop <= first:
+            return 0
+        begin, end, sizes = first % _HISTORY, stop % _HISTORY, self._sizes
+        return float(
+            sizes[begin:end].sum() if begin < end else sizes.sum() - sizes[end:begin].sum()
+        )
 
     def _rank(self, prompt: _Prompt) -> float:
         priority = self.now - self._penalties.by_kind[prompt.kind]

@@ -21,15 +21,11 @@ _RECENT: Final = 256
 
 
 class Reuse(NamedTuple):
-    """A request reused ``size`` hashes at a stack distance. ``footprint``: all hashes so far.
-
-    ``was_found`` says that the engine is known to have had them, with a pool that evicts by age.
-    """
+    """A request reused ``size`` hashes at a stack distance. ``footprint``: all hashes so far."""
 
     size: int = 0
     distance: float = 0
     footprint: float = 0
-    was_found: bool = False
 
 
 @attrs.define(eq=False)
@@ -75,8 +71,7 @@ class SizeJudge:
 
     def _count(self, reuse: Reuse) -> None:
         pool = self._pool_size
-        # A distance is only an estimate, which is too long while requests queue up.
-        if reuse.distance <= pool or reuse.was_found:
+        if reuse.distance <= pool:
             self._in_time += reuse.size
             self._in_time_total += reuse.size
             return

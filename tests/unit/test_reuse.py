@@ -9,7 +9,7 @@ from collections import defaultdict
 import pytest
 
 from umbp import reuse
-from umbp.reuse import ReuseModel
+from umbp.reuse import Queued, ReuseModel
 
 
 def prompt(name, length=10):
@@ -47,7 +47,7 @@ def lead_of_talks(systems=((),), samples=1, delay=0):
         once = [*choose.choice(systems), *prompt(f"once {number}", choose.randint(2, 20))]
         later[number + delay] += [(once, model.now), (talk, model.now)] * (samples - 1)
         ranks = [model.observe(once), model.observe(talk)]
-        ranks += [model.observe(one, began=began) for one, began in later.pop(number, ())]
+        ranks += [model.observe(one, queued=Queued(at, at)) for one, at in later.pop(number, ())]
         leads.append((ranks[1] - max(ranks[::2])) / (2 * samples))
     return statistics.median(leads[300:])
 
@@ -109,11 +109,11 @@ def test_a_pool_that_fills_up_without_a_miss_is_not_exclusive():
         assert not model.wants_exclusive
 
 
-@pytest.mark.parametrize(("found", "expected"), [(20, False), (15, True), (0, True)])
-def test_real_hits_count_for_more_than_distances(found, expected):
+@pytest.mark.parametrize(("waited", "expected"), [(0, True), (4, True), (5, False), (99, False)])
+def test_a_prompt_does_not_age_while_its_request_waits(waited, expected):
     model = ReuseModel(100, 400)
-    for number in range(23 * 8):
-        model.observe(prompt(number % 23, 20), found=found)
+    for number in range(45 * 3):
+        model.observe(prompt(number % 45), queued=Queued(model.now - waited, model.now))
     assert model.is_exclusive == expected
 
 

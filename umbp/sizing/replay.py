@@ -89,7 +89,7 @@ class _Pool:
             self._store(keys, 0, hit if has_lost else 0)
             self._store(keys, prompt_end, len(keys))
         prompt, said = keys[:prompt_end], on_gpu[prompt_end:]
-        priority = model.observe(prompt, said, is_kept=keeps_answer, tokens=tokens, found=resumed)
+        priority = model.observe(prompt, said, is_kept=keeps_answer, tokens=tokens)
         touch(Prefix(keys, PrefixUse.SPARE if is_exclusive else PrefixUse.IDLE, priority=priority))
         for key in keys if is_exclusive else deferred.keys() & keys:
             deferred[key] = max(priority, deferred.get(key, priority))

@@ -18,7 +18,7 @@ from umbp.connector.metadata import RefreshPlan
 from umbp.connector.scheduler.lazy import LazyStores
 from umbp.connector.scheduler.views import BlockTable, Request
 from umbp.fsm import LeasePart
-from umbp.reuse import ReuseModel
+from umbp.reuse import Queued, ReuseModel
 
 if TYPE_CHECKING:
     from vllm.v1.core.block_pool import BlockPool
@@ -120,14 +120,9 @@ class ExclusiveMode:
         return request.block_hashes[: request.num_prompt_tokens // self._rules.hash_tokens]
 
     def observe(
-        self,
-        request: Request,
-        store_end_tokens: int,
-        table: BlockTable,
-        found_tokens: int,
-        began: int,
+        self, request: Request, store_end_tokens: int, table: BlockTable, queued: Queued
     ) -> float:
-        """Notes a request that ends, and returns its priority. It ``began`` at this ``now``."""
+        """Notes a request that ends, and returns its priority."""
         prompt = self._prompt(request)
         answer = request.block_hashes[len(prompt) :]
         is_kept = store_end_tokens >= len(request.block_hashes) * self._rules.hash_tokens
@@ -138,8 +133,7 @@ class ExclusiveMode:
             is_kept=is_kept,
             was_resumed=request.num_preemptions > 0,
             tokens=request.num_prompt_tokens,
-            found=found_tokens // self._rules.hash_tokens,
-            began=began,
+            queued=queued,
             other_size=others / self._unit,
         )
         self._give_up_answers()

@@ -28,6 +28,7 @@ from umbp.fsm import (
     TransferLease,
 )
 from umbp.fsm.refreshes import PER_STEP
+from umbp.reuse import Queued
 
 logger = logging.getLogger(__name__)
 
@@ -40,7 +41,7 @@ class _Admitted:
     """A request that began to compute at ``resumed_tokens``. It gets its priority when it ends."""
 
     resumed_tokens: int
-    began: int
+    queued: Queued
     priority: float | None = None
     is_spare: bool = False
 
@@ -82,6 +83,9 @@ class Prefixes:
         self._full = [group for group in rules.groups if group.is_full]
         self._plans: list[RefreshPlan] = []
         self._admitted: dict[RequestContext, _Admitted] = {}
+        # When each hold began. That of a request that starts has ended just before.
+        self._arrivals: dict[RequestContext, int] = {}
+        self._released = -1, 0
         self._checks: dict[int, _CheckedHit] = {}
         self._new_checks: list[_CheckedHit] = []
 
@@ -110,7 +114,7 @@ class Prefixes:
         # A request with a synchronous load may end before the core hears of the load's end.
         admitted = self._admitted.get(context) or self._admit(context)
         admitted.priority = self._mode.observe(
-            request, context.store_end_tokens, table, admitted.resumed_tokens, admitted.began
+            request, context.store_end_tokens, table, admitted.queued
         )
         self._choose_mode()
         admitted.is_spare = self._defer_again(context, table)
@@ -126,8 +130,10 @@ class Prefixes:
             case Occasion.ENDED if context in self._admitted:
                 self._end(context, self._admitted.pop(context))
             case Occasion.WAITING:
+                self._arrivals[context] = self._mode.now
                 self._hold(context.source)
             case Occasion.RELEASED:
+                self._released = context.generation, self._arrivals.pop(context, self._mode.now)
                 self._plan(context.source, PrefixUse.RUNNING, [])
             case Occasion.RUNNING:
                 self._renew(context, self._admitted[context])
@@ -145,7 +151,9 @@ class Prefixes:
         self._mode.count_store(lease.parts)
 
     def _admit(self, context: RequestContext) -> _Admitted:
-        admitted = self._admitted[context] = _Admitted(context.planned_tokens, self._mode.now)
+        now, (generation, arrived) = self._mode.now, self._released
+        queued = Queued(arrived if generation == context.generation else now, now)
+        admitted = self._admitted[context] = _Admitted(context.planned_tokens, queued)
         return admitted
 
     def _start(self, context: RequestContext) -> None:
