@@ -53,8 +53,7 @@ def test_answers_take_room_and_may_come_back(tmp_path):
 
 
 @pytest.mark.shared
-@pytest.mark.parametrize("flags", ["--system-tokens 512", "--samples 2"])
-def test_chats_outlast_prompts_that_never_come_back(tmp_path, flags):
+def test_a_system_prompt_or_samples_leave_the_lead_over_lru(tmp_path):
     """Every fourth request is a turn of one of twelve chats. The pool has room for these alone."""
     trace, results = tmp_path / "trace.csv", tmp_path / "results.json"
     rows = []
@@ -63,13 +62,16 @@ def test_chats_outlast_prompts_that_never_come_back(tmp_path, flags):
         shared = 96 + 16 * turn if turn else 0
         rows.append(f"0,{n},3,{113 + 16 * turn + n % 4 * 80},1,{48 * bool(turn)},{shared}\n")
     trace.write_text(HEADER + "".join(rows))
-    options = f"--gpu-tokens 2048 --block-tokens 16 --step-tokens 512 --pools 2 {flags} "
-    options += "--connectors umbp umbp-lru"
-    assert main([str(trace), "--json", str(results), *options.split()]) == 0
-    ours, lru = json.loads(results.read_text())["runs"]
-    assert ours["prompt"] > (2 if "samples" in flags else 3) * 384 * 240
-    earlier_turns = sum(12 * (96 + 16 * turn) for turn in range(2, 10))
-    assert lru["computed"] - ours["computed"] > 0.8 * earlier_turns
+    options = "--gpu-tokens 2048 --block-tokens 16 --step-tokens 512 --pools 2 "
+    options += "--connectors umbp umbp-lru "
+    prompts, leads = [], []
+    for flags in ("", "--system-tokens 512", "--samples 2"):
+        assert main([str(trace), "--json", str(results), *(options + flags).split()]) == 0
+        ours, lru = json.loads(results.read_text())["runs"]
+        prompts.append(ours["prompt"])
+        leads.append(lru["computed"] - ours["computed"])
+    assert prompts == pytest.approx([prompts[0], prompts[0] + 384 * 512, 2 * prompts[0]], rel=0.01)
+    assert min(leads) > 0.8 * leads[0] > 8000, leads
 
 
 @pytest.mark.shared

@@ -34,9 +34,7 @@ def advice(text):
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
-def test_a_page_has_no_word_for_programmers(page, request):
-    if page.name in ("eviction.md", "upgrade.md"):
-        request.applymarker(pytest.mark.xfail(reason='It still says "KV memory".', strict=True))
+def test_a_page_has_no_word_for_programmers(page):
     assert advice(page.read_text(encoding="utf-8")) == []
 
 

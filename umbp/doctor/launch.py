@@ -1,6 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
 """Applies the engine's own rules to a configuration. ``model_probe`` adds those of a model."""
 
+from collections.abc import Mapping
 from typing import Any, Final
 
 import attrs
@@ -64,6 +65,8 @@ def _launch(host: Host, plan: EnginePlan) -> Launch:
         has_foreign_scheduler=bool(
             scheduler and host.probe(f"{SCHEDULER}{scheduler}").values.get("is_foreign")
         ),
+        has_fault_tolerance=flags.get("enable-fault-tolerance") is True,
+        has_other_connector=_connector_count(whole) > 1,
     )
     if (checked := plan.checked) is None:
         return launch
@@ -86,6 +89,12 @@ def _private_pools(host: Host, plan: EnginePlan) -> PrivatePools | None:
         return private_pools(engine_config(host, plan), plan.raw, host.environment)
     except UmbpError:
         return None  # The check of the start reports it.
+
+
+def _connector_count(transfer: Mapping[str, Any]) -> int:
+    inner = transfer.get(EXTRA)
+    listed = inner.get("connectors") if isinstance(inner, Mapping) else None
+    return len(listed) if isinstance(listed, list) else 1
 
 
 def _number(value: Any) -> float:

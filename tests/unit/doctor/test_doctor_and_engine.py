@@ -396,6 +396,11 @@ def test_the_doctor_looks_at_the_class_of_the_scheduler(home, capsys, monkeypatc
         Host, "probe", lambda host, what: Probed(probe(what)) if name in what else faked(host, what)
     )
     assert list(of_the_doctor(write(home, umbp(), {"scheduler-cls": name}), capsys)) == subjects
+    beside = several(umbp()) | RECOMPUTE
+    beside["kv_connector_extra_config"]["connectors"] = [umbp(), {"kv_connector": "NixlConnector"}]
+    for transfer, flags in ((umbp(), {"enable-fault-tolerance": True}), (beside, {})):
+        found = of_the_doctor(write(home, transfer, flags | {"scheduler-cls": name}), capsys)
+        assert ("stores and loads nothing" in found.get("scheduler", "")) == bool(subjects)
 
 
 def test_every_rule_of_the_engine_is_tried_on_the_doctor():
