@@ -1,8 +1,8 @@
 # SPDX-License-Identifier: Apache-2.0
 """Waves of agents on vLLM's scheduler with the real pool. Steps and stores take simulated time.
 
-The sizes and speeds are those of the loads with agents in ``benchmarks/serve`` on an H200, where one
-token here stands for many. Each wave sends its first turns at once, and never comes back.
+The sizes and speeds are those of the loads with agents in ``benchmarks/serve`` on an H200. One
+token here stands for 64. Each wave sends its first turns at once, and never comes back.
 """
 
 import contextlib
