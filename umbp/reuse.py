@@ -330,7 +330,7 @@ class ReuseModel:
         self.reuse = reuse._replace(footprint=self.reuse.footprint + added)
         self._penalties.count_prompt(prompt, is_sample=is_sample)
         self._judge.observe(self.reuse)
-        priority = self._rank(prompt)
+        priority = self._rank(prompt, None if is_sample else earlier)
         return self.now if self._judge.is_ample else priority
 
     def reset(self) -> None:
@@ -444,8 +444,12 @@ class ReuseModel:
             sizes[begin:end].sum() if begin < end else sizes.sum() - sizes[end:begin].sum()
         )
 
-    def _rank(self, prompt: _Prompt) -> float:
-        priority = self.now - self._penalties.by_kind[prompt.kind]
+    def _rank(self, prompt: _Prompt, earlier: _Prompt | None) -> float:
+        penalties = self._penalties.by_kind
+        priority = self.now - penalties[prompt.kind]
+        if earlier and earlier.known == prompt.known < prompt.length:
+            # It may be a first turn, behind a prefix that is not yet known to be common.
+            priority = max(priority, self.now - penalties[0])
         if (common := prompt.common) is not None:
             # A prefix has the best priority of its prompts. Now and then, one of them carries it.
             is_sinking = max(common.priority, priority) < self.now - self._penalties.pause

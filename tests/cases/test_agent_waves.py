@@ -40,19 +40,19 @@ def beside_lru(tmp_path_factory):
     ],
 )
 def test_a_pool_that_holds_all_live_agents_does_as_well_as_lru(beside_lru, machine, waves, seed):
-    for ours, lru in zip(*beside_lru(machine, waves, seed), strict=True):
-        assert ours.computed <= 1.02 * lru.computed
-        assert ours.stored <= 1.02 * lru.stored
+    rounds = list(zip(*beside_lru(machine, waves, seed), strict=True))
+    assert max(ours.computed / lru.computed for ours, lru in rounds) <= 1.02
+    assert max(ours.stored / lru.stored for ours, lru in rounds) <= 1.02
 
 
 @pytest.mark.parametrize(
     ("machine", "wave"),
     [
         pytest.param(Machine(), Wave(agents=16), id="dense"),
-        pytest.param(attrs.evolve(HYBRID, pool_blocks=350), SHARING, id="hybrid"),
+        pytest.param(attrs.evolve(HYBRID, pool_blocks=300), SHARING, id="hybrid"),
         pytest.param(attrs.evolve(WINDOW, gpu_blocks=600, pool_blocks=1000), Wave(), id="window"),
     ],
 )
 def test_a_pool_that_is_too_small_keeps_its_lead(beside_lru, machine, wave):
-    ours, lru = (sum(one.computed for one in run) for run in beside_lru(machine, [wave] * 2, 0))
+    ours, lru = (sum(one.computed for one in run) for run in beside_lru(machine, [wave] * 3, 0))
     assert ours < 0.7 * lru

@@ -158,6 +158,18 @@ def test_blocks_stay_while_their_request_waits(open_rig, is_aborted):
     assert rig.side.counters()["tokens_restored"] == (0 if is_aborted else 20 * BLOCK_TOKENS)
 
 
+def test_a_prompt_that_the_pool_has_held_does_not_make_it_exclusive(open_rig):
+    rig = open_rig(34, 80, requests=1)
+    restored(rig, text(20, 0))
+    restored(rig, text(20, 1))
+    for seed in (2, 3, 4):
+        rig.add(f"ahead {seed}", text(20, seed))
+    rig.add("waiting", [*text(20, 0), 0])
+    rig.run()
+    assert rig.side.counters()["tokens_restored"]
+    assert not rig.side._prefixes.is_exclusive
+
+
 def test_lazy_offload_loses_nothing_to_a_long_load(open_rig):
     rig = open_rig(64, 1000, step_tokens=2 * BLOCK_TOKENS, lazy_offload=True)
     for seed in range(4):

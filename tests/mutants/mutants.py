@@ -2696,7 +2696,7 @@ MUTANTS: Final = (
         "umbp/connector/scheduler/prefixes.py",
         "arrived if generation == context.generation else now",
         "now",
-        ("tests/cases/test_agent_waves.py",),
+        (PREFIXES,),
     ),
     Mutant(
         "sizing puts January before December in vLLM's log",

@@ -77,6 +77,14 @@ def test_a_common_prefix_stays_although_none_of_its_prompts_comes_back():
         assert best > talk - 30
 
 
+def test_the_first_conversations_behind_a_new_system_prompt_rank_as_first_turns():
+    model = ReuseModel(100, 100)
+    for number in range(300):
+        model.observe(prompt(number)), model.observe(prompt(number - 10, 12))
+    ranks = [model.observe(prompt("system", 125) + prompt(f"new {at}", 3)) for at in range(20)]
+    assert ranks[2:] == list(range(603, 621))
+
+
 def test_a_turn_that_adds_no_hash_is_no_sample():
     def last_priority(grows):
         model = ReuseModel(100, 100)
