@@ -35,6 +35,9 @@ _CHANCE_MIN, _CHANCE_MAX = 0.05, 0.8
 _FORKS: Final = 8
 """A prefix is common once this many prompts have left earlier ones at its end."""
 
+_BUSY_PAUSE: Final = 16
+"""A common prefix that comes back within this many requests says nothing about the pauses."""
+
 _SAMPLE_GAP: Final = 4
 """An equal prompt is another sample if it begins before this many later requests have ended."""
 
@@ -65,6 +68,7 @@ class _Common:
     """A prefix that many prompts share, such as a system prompt. ``end`` is its last hash.
 
     ``size`` leaves out a shorter common prefix. ``number`` is that of its last request.
+    It ``is_rare`` if it may leave the GPU between two uses, as a popular document does.
     """
 
     end: Hashable
@@ -72,6 +76,7 @@ class _Common:
     size: int
     number: int = 0
     priority: float = -math.inf
+    is_rare: bool = False
 
 
 @attrs.define(eq=False)
@@ -215,6 +220,12 @@ class _Penalties:
         self._reused[prompt.kind] += size
         self._pauses += size * pause
 
+    def count_document(self, size: int, pause: int) -> None:
+        """Counts a rare common prefix as a prompt that has come back after many turns."""
+        self._seen[-1] += size
+        self._reused[-1] += size
+        self._pauses += size * pause
+
     def disregard(self, size: int) -> None:
         """Begins again if much of the reuse so far has turned out to be that of a common prefix."""
         if 4 * size > sum(self._reused):
@@ -223,7 +234,7 @@ class _Penalties:
 
     def _fit(self) -> None:
         seen, reused = np.array(self._seen), np.array(self._reused)
-        if reused.any() and seen.any():
+        if reused.any() and seen.any() and self._requests:
             prior = _PRIOR_REQUESTS / self._requests
             chance = (reused + prior * reused.sum()) / (seen + prior * seen.sum())
             chance = chance.clip(_CHANCE_MIN, _CHANCE_MAX)
@@ -247,11 +258,12 @@ class ReuseModel:
 
     Attributes:
         now: Number of requests so far. No priority is higher.
-        reuse: What the last request has reused. It does not depend on the two sizes.
+        reuse: What the last request has reused. It does not depend on the pool's size.
     """
 
     def __init__(self, gpu_size: float, pool_size: float) -> None:
         self._judge = SizeJudge(gpu_size, pool_size)
+        self._gpu_size = gpu_size
         self.now = self._gpu_reset_at = 0
         self.reuse = Reuse()
         self._penalties = _Penalties()
@@ -414,6 +426,10 @@ class ReuseModel:
         if (common := prompt.common) is not None:
             if common.number:
                 reuse = self._lift(common.number, common.size, queued)
+                pause = self.now - common.number
+                common.is_rare = pause > _BUSY_PAUSE and 2 * reuse.distance > self._gpu_size
+                if common.is_rare:
+                    self._penalties.count_document(common.size, pause)
             common.number = self.now
         if earlier is not None and (size := known - max(earlier.taken, earlier.base)) > 0:
             earlier.taken = known
@@ -453,7 +469,7 @@ class ReuseModel:
         if (common := prompt.common) is not None:
             # A prefix has the best priority of its prompts. Now and then, one of them carries it.
             is_sinking = max(common.priority, priority) < self.now - self._penalties.pause
-            if is_sinking and 2 * common.length > prompt.length:
+            if (common.is_rare or is_sinking) and 2 * common.length > prompt.length:
                 priority = self.now
             common.priority = max(common.priority, priority)
         return priority

@@ -2659,8 +2659,15 @@ MUTANTS: Final = (
     Mutant(
         "a common prefix sinks with its prompts",
         "umbp/reuse.py",
-        "if is_sinking and 2 * common.length > prompt.length:",
-        "if False:",
+        "(common.is_rare or is_sinking)",
+        "common.is_rare",
+        ("tests/unit/test_reuse.py",),
+    ),
+    Mutant(
+        "a popular document ranks like a system prompt",
+        "umbp/reuse.py",
+        "pause > _BUSY_PAUSE and",
+        "False and",
         ("tests/unit/test_reuse.py",),
     ),
     Mutant(

@@ -77,6 +77,14 @@ def test_a_common_prefix_stays_although_none_of_its_prompts_comes_back():
         assert best > talk - 30
 
 
+def test_a_popular_document_outranks_prompts_that_never_come_back():
+    model = ReuseModel(100, 100)
+    for number in range(1000):
+        asked = model.observe(prompt(f"document {number % 40}", 30) + prompt(number, 2))
+        once = model.observe(prompt(f"once {number}"))
+        assert number < 500 or asked > once + 80
+
+
 def test_the_first_conversations_behind_a_new_system_prompt_rank_as_first_turns():
     model = ReuseModel(100, 100)
     for number in range(300):

@@ -80,7 +80,7 @@ class HitCurve:
         self._block_tokens = log.block_tokens
         self._gpu_blocks = gpu_tokens // log.block_tokens
         blocks, self.block_count = numbered_blocks(log)
-        lessons = list(_lessons(log, blocks, self._state_sizes(log), progress))
+        lessons = list(_lessons(log, blocks, self._state_sizes(log), self._gpu_blocks, progress))
         if is_lru:
             lessons = [_Lesson(0, Reuse(), one.stored_blocks) for one in lessons]
         order = np.argsort([one.priority for one in lessons], kind="stable")
@@ -223,9 +223,13 @@ def _newest_copies(
 
 
 def _lessons(
-    log: Log, blocks: Sequence[Int64Array], state_sizes: Sequence[float], progress: Progress
+    log: Log,
+    blocks: Sequence[Int64Array],
+    state_sizes: Sequence[float],
+    gpu_blocks: int,
+    progress: Progress,
 ) -> Iterator[_Lesson]:
-    model = ReuseModel(0, math.inf)
+    model = ReuseModel(gpu_blocks, math.inf)
     for request, own, state_size in zip(
         tracked(log.requests, "ranking prompts", progress), blocks, state_sizes, strict=True
     ):
