@@ -56,6 +56,7 @@ class SharedPool(WorkerPool):
         self._options = options
         self._site = site
         self._name = f"{secrets.token_hex(8)}/"
+        self._own = b""
         self._earlier: tuple[bytes, ...] = ()
         settings = options.server_settings()
         self._tally = PoolTally(has_disk=bool(settings and settings.disk_path))
@@ -71,7 +72,7 @@ class SharedPool(WorkerPool):
         self._layers: LayerCopier | None = None
 
     def adopt_namespaces(self, own: bytes, earlier: Sequence[bytes]) -> None:
-        self._earlier = tuple(earlier)
+        self._own, self._earlier = own, tuple(earlier)
 
     def register(self, memory: KVMemory) -> None:
         if self._memory is not None:
@@ -204,7 +205,7 @@ class SharedPool(WorkerPool):
             version=VERSION,
             name=self._name,
             since_ns=time.time_ns(),
-            namespace=memory.namespace,
+            namespace=self._own or memory.namespace,
             earlier=self._earlier,
             rank=site.rank,
             layout=Layout.of(site),
