@@ -136,7 +136,7 @@ class Pool:
 class Neighbours:
     """Stands in for the parts whose facts the search chooses: ``flags`` are the true ones."""
 
-    has_notes = True
+    has_notes = can_evict = can_restart = sees_queue = may_transfer = True
 
     def __init__(self, flags):
         self.flags, self.is_stopped, self.now_s = flags, False, 0.0
