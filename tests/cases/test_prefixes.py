@@ -159,12 +159,12 @@ def test_blocks_stay_while_their_request_waits(open_rig, is_aborted):
 
 
 def test_a_prompt_that_the_pool_has_held_does_not_make_it_exclusive(open_rig):
-    rig = open_rig(34, 80, requests=1)
-    restored(rig, text(20, 0))
-    restored(rig, text(20, 1))
-    for seed in (2, 3, 4):
-        rig.add(f"ahead {seed}", text(20, seed))
-    rig.add("waiting", [*text(20, 0), 0])
+    rig = open_small(open_rig, 128, requests=1)
+    for seed in range(6):
+        restored(rig, text(30, seed))
+    for seed in range(6, 20):
+        rig.add(f"ahead {seed}", text(30, seed))
+    rig.add("waiting", [*text(30, 0), 0])
     rig.run()
     assert rig.side.counters()["tokens_restored"]
     assert not rig.side._prefixes.is_exclusive
