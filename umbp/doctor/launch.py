@@ -1,7 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """Applies the engine's own rules to a configuration. ``model_probe`` adds those of a model."""
 
-from collections.abc import Mapping
 from typing import Any, Final
 
 import attrs
@@ -13,7 +12,7 @@ from umbp.doctor.config_file import TRANSFER_FLAG
 from umbp.doctor.engine import engine_config
 from umbp.doctor.finding import Finding, fail, skip, warn
 from umbp.doctor.host import Host
-from umbp.doctor.plan import EXTRA, SEVERAL, EnginePlan
+from umbp.doctor.plan import EXTRA, SEVERAL, EnginePlan, connectors_in
 from umbp.doctor.probe import SCHEDULER
 from umbp.errors import UmbpError
 
@@ -66,7 +65,7 @@ def _launch(host: Host, plan: EnginePlan) -> Launch:
             scheduler and host.probe(f"{SCHEDULER}{scheduler}").values.get("is_foreign")
         ),
         has_fault_tolerance=flags.get("enable-fault-tolerance") is True,
-        has_other_connector=_connector_count(whole) > 1,
+        has_other_connector=len(connectors_in(whole)) > 1,
     )
     if (checked := plan.checked) is None:
         return launch
@@ -89,12 +88,6 @@ def _private_pools(host: Host, plan: EnginePlan) -> PrivatePools | None:
         return private_pools(engine_config(host, plan), plan.raw, host.environment)
     except UmbpError:
         return None  # The check of the start reports it.
-
-
-def _connector_count(transfer: Mapping[str, Any]) -> int:
-    inner = transfer.get(EXTRA)
-    listed = inner.get("connectors") if isinstance(inner, Mapping) else None
-    return len(listed) if isinstance(listed, list) else 1
 
 
 def _number(value: Any) -> float:

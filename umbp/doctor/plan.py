@@ -228,15 +228,20 @@ def _rank_count(file: ConfigFile, tensor_ranks: int) -> int:
     return tensor_ranks * pp_size * file.count("prefill-context-parallel-size")
 
 
+def connectors_in(config: Mapping[str, Any]) -> list[Any]:
+    """Returns the entries of a ``MultiConnector``, which nothing has checked yet."""
+    inner, is_several = config.get(EXTRA), config.get("kv_connector") == SEVERAL
+    listed = inner.get("connectors") if is_several and isinstance(inner, Mapping) else None
+    return listed if isinstance(listed, list) else []
+
+
 def _transfer(config: Mapping[str, Any]) -> Mapping[str, Any]:
     """Returns umbp's part of ``--kv-transfer-config``, which may list several connectors."""
     ours = (CONNECTOR, OLD_CONNECTOR)
     name = config.get("kv_connector")
     if name in ours:
         return config
-    inner = config.get(EXTRA)
-    listed = inner.get("connectors") if name == SEVERAL and isinstance(inner, Mapping) else None
-    for one in listed if isinstance(listed, list) else []:
+    for one in connectors_in(config):
         if isinstance(one, Mapping) and one.get("kv_connector") in ours:
             return one
     raise ConfigError(

@@ -79,7 +79,7 @@ class ExclusiveMode:
         # Only full attention grows with a conversation. States and windows count when stored.
         full = [group for group in rules.groups if group.is_full]
         self._unit = sum(rules.hash_tokens / one.block_tokens for one in full) or blocks_per_unit
-        self._tail_counts = rules.tail_counts() if full else {}
+        self._other_groups = {one.index for one in rules.groups if full and not one.is_full}
         self._other_blocks = 0
         self._model = ReuseModel(blocks / self._unit, pool_blocks / self._unit)
         is_able = lazy is not None and pool_blocks and block_pool.enable_caching
@@ -98,7 +98,7 @@ class ExclusiveMode:
     def count_store(self, parts: Sequence[LeasePart]) -> None:
         """Notes the room that a store's states and windows take in the pool."""
         for part in parts:
-            if part.group_index in self._tail_counts:
+            if part.group_index in self._other_groups:
                 self._other_blocks += len(part.block_ids)
 
     def keeps_answer(self, request: Request) -> bool:
