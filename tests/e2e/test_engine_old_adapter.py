@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 from engine import BLOCK_TOKENS, EngineSettings, full_blocks
 from model_changes import answer_with_adapter
-from old_releases import RELEASES
+from old_releases import computed_kv
 
 from umbp.backends.cache.disk import formats
 from umbp.keys import NAMESPACE_BYTES, PREFIX_BYTES
@@ -41,7 +41,7 @@ def hashes_of_0_8(engine, asked):
 def served(request, engines, tmp_path_factory):
     """Sends the request of a release to a new engine on its disk."""
     folder = tmp_path_factory.mktemp("old")
-    shutil.unpack_archive(RELEASES / request.param / "adapter_disk.zip", folder)
+    shutil.unpack_archive(computed_kv(f"{request.param}/adapter_disk.zip"), folder)
     disk, asked = folder / "kv", json.loads((folder / "request.json").read_text())
     (old,) = disk.rglob("manifests/*.json")
     old_manifest, old_hashes = (

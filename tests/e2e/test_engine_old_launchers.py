@@ -8,7 +8,7 @@ import shutil
 import pytest
 import served
 from engine import ENVIRONMENT, full_blocks
-from old_releases import RELEASES
+from old_releases import computed_kv
 from random_model import make_model
 from tiny_models import CONFIGS
 
@@ -17,7 +17,7 @@ class OldDisk:
     """``launchers_disk.zip``, unpacked beside its model."""
 
     def __init__(self, folder):
-        shutil.unpack_archive(RELEASES / "0.9.0" / "launchers_disk.zip", folder)
+        shutil.unpack_archive(computed_kv("0.9.0/launchers_disk.zip"), folder)
         described = json.loads((folder / "engines.json").read_text())
         self.folder, self.arguments, self.engines = folder, *described.values()
         self.manifest = self._manifest("kv/*/manifests/*.json")
@@ -39,7 +39,7 @@ class OldDisk:
         """Checks the replies to all launchers' prompts, if this host could have computed the KV."""
         ours = self._manifest("reports/*.manifest.json")
         if differs := [one for one in ("vllm", "platform") if ours[one] != self.manifest[one]]:
-            pytest.skip(f"the engines of 0.9.0 had another {' and '.join(differs)}")
+            pytest.skip(f"the old engine had another {' and '.join(differs)}")
         for old, reply in zip(self.engines.values(), replies, strict=True):
             assert reply == served.Reply(old["answer"], full_blocks(len(old["prompt"])))
 

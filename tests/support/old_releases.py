@@ -8,6 +8,15 @@ from types import ModuleType
 RELEASES = Path(__file__).resolve().parents[1] / "releases"
 
 
+def computed_kv(path: str) -> Path:
+    """Returns an archive with KV, from this kind of CPU if there is one. Other KV is a miss."""
+    import torch
+
+    first = RELEASES / path
+    own = first.with_stem(f"{first.stem}_{torch.backends.cpu.get_cpu_capability().lower()}")
+    return own if own.exists() else first
+
+
 def install_backend(site: Path, name: str, target: str) -> None:
     """Writes the metadata with which Python finds a backend, once ``site`` is on its path."""
     metadata = site / f"old_{name}-0.1.dist-info"

@@ -318,6 +318,14 @@ def test_a_test_that_every_run_skipped_is_named_and_fails_the_run():
     assert [summarize({"one": entries}, must_run_all=must) for must in (False, True)] == [0, 1]
 
 
+@pytest.mark.parametrize(
+    ("differs", "status"), [("platform", 0), ("vllm", 1), ("vllm and platform", 1)]
+)
+def test_an_old_disk_may_be_from_another_cpu_but_not_from_another_vllm(differs, status):
+    entries = [Entry("a.py::test_disk", "skipped", f"the old engine had another {differs}")]
+    assert summarize({"one": entries}, must_run_all=True) == status
+
+
 def test_a_crash_is_charged_to_its_test_and_loses_no_other_result(run):
     status, output = run({"one": "", "other": "-k before"}, test_a=CRASH)
     assert status == 1

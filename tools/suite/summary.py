@@ -21,6 +21,8 @@ NEEDS_MORE = (
     "tests/unit/sizing/test_span_files.py",
 )
 """Tests that need a GPU, Prometheus, Kubernetes, jq or root, which no environment provides."""
+NEEDS_OTHER_CPU = "the old engine had another platform"
+"""Why a test skips if no disk of an earlier release is from this kind of CPU."""
 _SLOWEST_FILES = 20
 _SLOW_TEST_S = 5
 
@@ -84,7 +86,7 @@ def skipped_everywhere(entries: Sequence[Entry]) -> dict[str, str]:
         test = entry.test.partition("[")[0]
         if entry.outcome != "skipped":
             ran.update((test, entry.file))  # Another environment may have skipped the whole file.
-        elif not test.startswith(NEEDS_MORE):
+        elif not test.startswith(NEEDS_MORE) and not entry.reason.endswith(NEEDS_OTHER_CPU):
             skipped[test] = entry.reason
     return {test: reason for test, reason in sorted(skipped.items()) if test not in ran}
 
