@@ -72,6 +72,17 @@ def test_a_release_is_downloaded_once(envs: Path, downloads: list[Sequence[Any]]
     assert [command[-1] for command in downloads] == ["vllm==9.9", "vllm==9.10"]
 
 
+@pytest.mark.parametrize("name", ["METADATA", "entry_points.txt"])
+def test_a_program_reads_whole_metadata_while_another_set_up_runs(envs, downloads, name):
+    file = vllm_release.prepare("9.9", envs / "py") / "vllm-9.9+cpu.dist-info" / name
+    whole = file.read_text()
+    file.write_text("what the program has opened")
+    with file.open() as opened:
+        vllm_release.prepare("9.9", envs / "py")
+        assert opened.read() == "what the program has opened"
+    assert file.read_text() == whole
+
+
 def test_a_failed_download_is_tried_again(
     envs: Path, downloads: list[Sequence[Any]], monkeypatch: pytest.MonkeyPatch
 ) -> None:

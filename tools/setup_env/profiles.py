@@ -15,6 +15,7 @@ import platform
 from typing import TYPE_CHECKING, NamedTuple
 
 from setup_env import layout
+from setup_env.files import replace_text
 from setup_env.os_release import read_os_release
 
 if TYPE_CHECKING:
@@ -186,7 +187,7 @@ def write_profiles(plans: Iterable[Plan], keep: Mapping[str, str] | None = None)
         )
         for plan in plans
     }
-    layout.PROFILES.write_text(json.dumps(record, indent=2) + "\n", encoding="utf-8")
+    replace_text(layout.PROFILES, json.dumps(record, indent=2) + "\n")
 
 
 def read_profiles() -> dict[str, str]:

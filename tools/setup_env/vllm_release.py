@@ -18,6 +18,7 @@ from pathlib import Path
 
 from setup_env import layout
 from setup_env.console import SetupError, run_logged
+from setup_env.files import replace_text
 
 PIN = "vllm-newest.txt"
 _KERNELS = "vllm_cpu_kernels"
@@ -110,8 +111,8 @@ def _name(version: str, folder: Path) -> None:
     listed = folder / f"vllm-{version}+cpu.dist-info"
     listed.mkdir(exist_ok=True)
     metadata = f"Metadata-Version: 2.1\nName: vllm\nVersion: {version}+cpu\n"
-    (listed / "METADATA").write_text(metadata, encoding="utf-8")
-    (listed / "entry_points.txt").write_text(_ENTRY_POINTS, encoding="utf-8")
+    replace_text(listed / "METADATA", metadata)
+    replace_text(listed / "entry_points.txt", _ENTRY_POINTS)
 
 
 def _link(target: Path, folder: Path) -> None:
