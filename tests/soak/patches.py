@@ -14,7 +14,7 @@ from soak.alone import reserving_requests
 from umbp.connector import connector, vllm_compat
 from umbp.connector.kv.groups import GroupRules
 from umbp.connector.reporting import gpu_events
-from umbp.connector.scheduler import block_pool, lazy
+from umbp.connector.scheduler import block_pool, lazy, side
 from umbp.connector.scheduler.side import SchedulerSide
 from umbp.connector.vllm_compat import lora, manager, scheduler
 from umbp.connector.vllm_compat.hooks import HOOKS, Hook, Need
@@ -114,6 +114,12 @@ PROBES: Final = {
         LocalHits, "attention", lambda blocks, *_: any(blocks.values())
     ),
     "leave the GPU's attention blocks out of a load": Probe(LocalHit, "lengthen"),
+    "keep its pins from counting as reuse in --kv-cache-metrics": Probe(
+        block_pool, "add_references", lambda _, pool, blocks: pool.metrics_collector and blocks
+    ),
+    "keep only a copy without images and embeddings after a request's end": Probe(
+        side, "ended_copy"
+    ),
     "evict stored blocks first": Probe(
         lazy, "insert_free_blocks", lambda _, _queue, blocks, _successor: blocks
     ),

@@ -138,9 +138,8 @@ def test_every_patch_of_the_scheduler_is_counted():
     files = {where.rpartition("/")[2] for where in UNSIMULATED.values()}
     around_the_scheduler = {"plugin.py", "engine.py", "embeddings.py", "nodes.py", "last_steps.py"}
     around_the_scheduler |= {"idle_steps.py", "lora.py", "pauses.py"}
-    assert files <= around_the_scheduler | {"prompt_ids.py", "running.py", "triton_rows.py"}, (
-        "add a Probe"
-    )
+    in_workers = {"calls.py", "first_token.py", "running.py", "triton_rows.py"}
+    assert files <= around_the_scheduler | in_workers | {"prompt_ids.py"}, "add a Probe"
 
 
 def test_the_summary_names_the_pairs_that_no_scenario_has_met(soak):
