@@ -149,6 +149,13 @@ MUTANTS: Final = (
         (f"{SECOND}::test_a_second_load_that_vllm_refuses_does_not_block_the_loads_behind_it",),
     ),
     Mutant(
+        "soak: a restore takes the blocks that another connector's load needs to start",
+        "umbp/fsm/waits.py",
+        "if core.parked_loads or (hit and not facts.is_synchronous):",
+        "if core.parked_loads:",
+        (f"{SECOND}::test_a_restore_leaves_the_blocks_that_another_connectors_load_needs_to_start",),
+    ),
+    Mutant(
         "soak: a request waits for a window that it does not read",
         "umbp/connector/scheduler/facts.py",
         "and _reads_enough(rules, load, context.hit_end_tokens)",

@@ -25,7 +25,7 @@ from umbp.sim.engine import SimEngine
 from umbp.sim.faults import FaultPlan
 from umbp.sim.models import EngineOptions, ModelKind, Sibling, sim_model
 from umbp.sim.releases import vllm_is_before
-from umbp.sim.sibling import SiblingConnector
+from umbp.sim.sibling import SiblingConnector, part_of
 from umbp.sim.site import SimWorld
 
 pytestmark = pytest.mark.usefixtures("quiet_simulation")
@@ -112,6 +112,27 @@ def test_two_failed_loads_with_windows_end_in_any_size_of_kv_memory(length):
         for one in requests:
             assert one.received == 1
             assert getattr(one.source, "has_failed_kv_load", True), "vLLM must keep its note"
+
+
+@pytest.mark.parametrize("loaders", ["other umbp", "other umbp other"])
+def test_a_restore_leaves_the_blocks_that_another_connectors_load_needs_to_start(loaders):
+    """vLLM reserves nothing for the window of that request, whose first blocks are null."""
+    sizes = {"max_tokens": 64, "kind": ModelKind.WINDOW}
+    for blocks in range(26, 50):
+        options = EngineOptions(num_blocks=blocks, sibling=Sibling(load_percent=0), **sizes)
+        engine = SimEngine(SimWorld(sim_model(options), capacity_objects=4000))
+        engine.world.faults.plan = FaultPlan(latency_s=(0.02, 0.02))
+        answer(engine, range(29))
+        engine.forget()
+        other, requests = part_of(engine.scheduler.connector, SiblingConnector), []
+        for at, loader in enumerate(loaders.split(), 1):
+            prompt = range(29) if loader == "umbp" else range(100 * at, 100 * at + 56)
+            requests.append(engine.add(prompt, 1))
+            if loader == "other":
+                other._offers[requests[-1].request_id] = range(48)
+        engine.drain(100)
+        assert {one.received for one in requests} == {1}
+        assert engine.counters()["loads_settled"] == 1
 
 
 def test_a_second_load_that_vllm_refuses_does_not_block_the_loads_behind_it():

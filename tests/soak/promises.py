@@ -194,6 +194,8 @@ class NoIdling(Watcher):
         stored = {key[PREFIX_BYTES:] for store in set(engine.world.stores) for key in store}
         free = engine.scheduler.kv_cache_manager.block_pool.get_num_free_blocks()
         room = free - side.core.reserved_blocks
+        if side.core.parked_loads:
+            room -= sum(side.core.other_loads.values())
         return [
             one
             for one in queue

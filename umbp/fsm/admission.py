@@ -111,11 +111,11 @@ def leave_queue(core: "Core", request: RequestContext, _: object = None) -> None
     core.refreshes.dequeue(request)
 
 
-def park(core: "Core", request: RequestContext, _: events.OtherLoadAdmitted) -> None:
+def park(core: "Core", request: RequestContext, event: events.OtherLoadAdmitted) -> None:
     """Lets the request wait for the other connector."""
     request.wait, request.is_parked = Wait.OTHER_LOAD, True
     request.wait_deadline_s = core.now_s + PATIENCE_S
-    core.other_loads[request] = None
+    core.other_loads[request] = event.missing_blocks
 
 
 def reserve(core: "Core", request: RequestContext, load: TransferLease, blocks: int) -> None:

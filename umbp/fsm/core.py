@@ -93,7 +93,7 @@ class Core(StoreRules):
         loads: The loads among them.
         parked_loads: The loads, open or not, whose requests have not started yet.
         reserved_blocks: The free blocks that these requests need to start.
-        other_loads: The requests that are parked for another connector's load.
+        other_loads: The same for each request that is parked for another connector's load.
         asked_blocks: Blocks that the open lookups ask about.
         store_waits: Steps that have waited for deferred stores since the last one ended.
         postponed: Stores that wait for room below the limits, the oldest first.
@@ -112,7 +112,7 @@ class Core(StoreRules):
         self.loads: dict[int, TransferLease] = {}
         self.parked_loads: dict[int, TransferLease] = {}
         self.reserved_blocks = 0
-        self.other_loads: dict[RequestContext, None] = {}
+        self.other_loads: dict[RequestContext, int] = {}
         self.asked_blocks: int = 0
         self.store_waits: int = 0
         self.postponed: deque[PostponedStore] = deque()

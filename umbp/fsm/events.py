@@ -45,6 +45,7 @@ class AdmissionAsked:
         batch: None if no request loads, and its adapter has a slot.
         has_slow_load: A parked request's load has outlasted ``PATIENCE_S`` and a step.
         is_idle: Besides, no request runs. So any with nothing to load may start.
+        others_blocks: The free blocks that another connector's loading requests need to start.
     """
 
     request_id: str
@@ -65,6 +66,7 @@ class AdmissionAsked:
     batch: BatchShare | None = None
     has_slow_load: bool = False
     is_idle: bool = False
+    others_blocks: int = 0
 
 
 @value(eq=False)
@@ -89,9 +91,14 @@ class BlocksGranted:
 
 @value(eq=False)
 class OtherLoadAdmitted:
-    """The request waits with its blocks for a load of another connector."""
+    """The request waits with its blocks for a load of another connector.
+
+    Attributes:
+        missing_blocks: How many more blocks the request needs to start.
+    """
 
     request_id: str
+    missing_blocks: int = 0
 
 
 @value(eq=False)

@@ -26,7 +26,7 @@ from umbp.fsm.events import AdmissionAsked
 from umbp.fsm.limits import PATIENCE_S
 from umbp.fsm.lora_slots import LoraSlots
 from umbp.fsm.request import RequestContext, Wait
-from umbp.fsm.waits import TESTED_ROWS, WAITS, Fact, wait_of
+from umbp.fsm.waits import TESTED_ROWS, WAITS, Fact, reserve_of, wait_of
 
 # Before Python 3.12, access to the members of an enum is slow.
 _ROOM: Final = Wait.ROOM
@@ -121,7 +121,7 @@ class QueuePass:
             after = _PARKED_LOADS
         elif core.other_loads or request.adapter is not None or self.slots.closed:
             after = _OTHER_LOADS
-        if core.reserved_blocks or request.is_parked:
+        if core.reserved_blocks or core.other_loads or request.is_parked:
             after += _RESERVE
         return before, after
 
@@ -199,7 +199,7 @@ class QueuePass:
     def _is_confirmed(self, inquiry: Inquiry, wait: Wait) -> bool:
         """Returns whether a request has this wait already, and nothing has made room since."""
         request, facts = inquiry.request, inquiry.facts
-        reserved = self._core.reserved_blocks - facts.lapsed_blocks
+        reserved = reserve_of(self._core, request, facts, inquiry.hit)
         now = request, facts.local_tokens, inquiry.whole_tokens, reserved
         then, free_blocks = self._confirmed_in
         self._confirmed_in = now, facts.free_blocks

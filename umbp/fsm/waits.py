@@ -154,13 +154,27 @@ def _lacks_place(_core: "Core", _: RequestContext, facts: AdmissionAsked, hit: i
     return batch.loading >= batch.free_places + lead or batch.backlog_steps >= LEAD_STEPS
 
 
-def _takes_reserve(core: "Core", request: RequestContext, facts: AdmissionAsked, _: object) -> bool:
+def reserve_of(core: "Core", request: RequestContext, facts: AdmissionAsked, hit: object) -> int:
+    """Returns the free blocks that a request must leave to those that load.
+
+    The engine may reserve too few for another connector's loads. These count only beside a load of
+    umbp, whose blocks could keep them from starting. Otherwise, all goes as without umbp.
+    """
+    blocks = core.reserved_blocks - request.reserved_blocks - facts.lapsed_blocks
+    if core.parked_loads or (hit and not facts.is_synchronous):
+        blocks += facts.others_blocks
+    return blocks
+
+
+def _takes_reserve(
+    core: "Core", request: RequestContext, facts: AdmissionAsked, hit: object
+) -> bool:
     """A loading request has only the blocks of its load, and the engine cannot preempt it.
 
     If such requests took all blocks, none could start, and the engine would hang. It would also
     hang at a request whose load has failed and that has no room, with other parked ones behind it.
     """
-    reserved = core.reserved_blocks - request.reserved_blocks - facts.lapsed_blocks
+    reserved = reserve_of(core, request, facts, hit)
     return (
         bool(reserved or request.is_parked) and facts.needed_blocks + reserved > facts.free_blocks
     )

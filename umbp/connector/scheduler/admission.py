@@ -115,7 +115,13 @@ class Admission:
         That request counts against the batch from now on, and not only from the end of the step.
         """
         if facts.is_loading(self.starting[-1][0].source):
-            self._driver.give(OtherLoadAdmitted(self.starting.pop()[0].request_id))
+            self._park(self.starting.pop()[0])
+
+    def _park(self, context: RequestContext) -> None:
+        rows = self._rules.own_lists(context.request_id)
+        table = [[block.block_id for block in row] for row in rows]
+        missing = facts.missing_blocks(self._rules, context.source, table)
+        self._driver.give(OtherLoadAdmitted(context.request_id, missing))
 
     def forget_finished(self) -> None:
         """Drops the requests that have ended since an exception cut their step short."""
@@ -131,7 +137,7 @@ class Admission:
         for context, had_kv in starting:
             request = context.source
             if facts.is_loading(request):
-                self._driver.give(OtherLoadAdmitted(context.request_id))
+                self._park(context)
                 continue
             computed, unstored, store_end = request.num_computed_tokens, 0, 0
             if context.is_admitted:

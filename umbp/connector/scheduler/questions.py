@@ -168,6 +168,8 @@ class Questions:
                 # It may be behind this request now, so to wait for it could hang the engine.
                 inquiry.facts.lapsed_blocks += one.reserved_blocks
                 scheduler.drop_reservation(one.source)
+                continue
+            inquiry.facts.others_blocks += core.other_loads.get(one, 0)
         # Before 0.33, vLLM forgets the slot of a running request that waits for a store's blocks.
         lora, slots = context.source.lora_request, self.queue.slots
         if own or others or lora is not None:
