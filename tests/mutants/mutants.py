@@ -153,7 +153,9 @@ MUTANTS: Final = (
         "umbp/fsm/waits.py",
         "if core.parked_loads or (hit and not facts.is_synchronous):",
         "if core.parked_loads:",
-        (f"{SECOND}::test_a_restore_leaves_the_blocks_that_another_connectors_load_needs_to_start",),
+        (
+            f"{SECOND}::test_a_restore_leaves_the_blocks_that_another_connectors_load_needs_to_start",
+        ),
     ),
     Mutant(
         "soak: a request waits for a window that it does not read",

@@ -135,6 +135,19 @@ def test_a_wait_that_runs_out_during_the_question_does_not_give_away_the_reserve
     assert engine.verdict().wait is Wait.RESERVED
 
 
+@pytest.mark.parametrize(
+    ("umbp_loads", "hit", "is_synchronous", "counted"),
+    [(True, 0, False, 3), (False, UNIT, False, 3), (False, UNIT, True, 0), (False, 0, False, 0)],
+)
+def test_another_connectors_reserve_counts_only_beside_a_request_that_umbp_parks(
+    umbp_loads, hit, is_synchronous, counted
+):
+    engine = Engine(is_busy=umbp_loads)
+    facts = AdmissionAsked("a", 0, FREE, is_synchronous=is_synchronous, others_blocks=3)
+    reserve = waits.reserve_of(engine.core, engine.request(), facts, hit)
+    assert reserve == engine.core.reserved_blocks + counted
+
+
 def test_an_offer_stands_until_a_fact_may_matter():
     engine = Engine(is_busy=False)
     engine.verdict()
