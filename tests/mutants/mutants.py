@@ -142,11 +142,11 @@ MUTANTS: Final = (
         ),
     ),
     Mutant(
-        "soak: vLLM stops for ever at a second load that it refuses",
+        "soak: vLLM stops at a second load that it refuses",
         "umbp/fsm/queue_pass.py",
         "if hit and request.is_parked and request.wait is _ROOM:",
         "if False:",
-        (f"{SECOND}::test_a_second_load_that_vllm_refuses_does_not_block_the_loads_behind_it",),
+        (f"{SECOND}::test_a_second_load_that_waits_for_a_long_prefill_lets_a_short_request_pass",),
     ),
     Mutant(
         "soak: a restore takes the blocks that another connector's load needs to start",

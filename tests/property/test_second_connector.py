@@ -151,6 +151,26 @@ def test_a_second_load_that_vllm_refuses_does_not_block_the_loads_behind_it():
         assert [one.received for one in requests] == [1, 1, 1]
 
 
+def test_a_second_load_that_waits_for_a_long_prefill_lets_a_short_request_pass():
+    """vLLM refuses that load, because it reserves blocks for the rest of the running prompt."""
+    sibling = Sibling(is_first=True, load_percent=0, fail_percent=100)
+    for blocks in range(24, 28):
+        options = EngineOptions(num_blocks=blocks, max_tokens=64, chunk_tokens=4, sibling=sibling)
+        engine = SimEngine(SimWorld(sim_model(options), capacity_objects=4000))
+        answer(engine, range(29))
+        engine.forget()
+        prompts = range(29), range(100, 105), range(200, 261)
+        stored, short, long = (engine.add(prompt, 1) for prompt in prompts)
+        other = part_of(engine.scheduler.connector, SiblingConnector)
+        other._offers.update({one.request_id: range(4) for one in (stored, short)})
+        for _ in range(6):
+            engine.step()
+        assert (short.received, long.received) == (1, 0)
+        engine.drain(60)
+        assert (stored.received, long.received) == (1, 1)
+        assert engine.counters()["loads_settled"] == 1
+
+
 @pytest.mark.parametrize("cause", ["reset", "failure of the other connector"])
 def test_a_prompt_of_over_half_the_kv_memory_gets_a_second_load(cause):
     """vLLM still reserves blocks for the first load, and both would not fit."""
