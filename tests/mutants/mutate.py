@@ -7,7 +7,7 @@ from pathlib import Path
 
 from mutants import Mutant
 
-_COPIED = ("umbp", "tests", "pyproject.toml")
+_COPIED = ("umbp", "tests", "tools", "pyproject.toml")
 
 
 def mutated_text(root: Path, mutant: Mutant) -> str:

@@ -5,7 +5,7 @@ import ast
 from pathlib import Path
 
 from mutants import FINDINGS, MUTANTS, Mutant
-from mutate import mutated_text, stale
+from mutate import copy_project, mutated_text, stale
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -31,6 +31,12 @@ def test_each_pasted_scenario_has_a_mutant_of_its_own() -> None:
         if isinstance(node, ast.FunctionDef) and "Scenario(" in ast.unparse(node)
     }
     assert pasted == {one.tests for one in MUTANTS if one.tests[0].startswith(f"{FINDINGS}::")}
+
+
+def test_a_copy_has_every_folder_that_tests_import_from(tmp_path, pytestconfig):
+    copy_project(ROOT, tmp_path, None)
+    folders = [path.resolve().relative_to(ROOT) for path in pytestconfig.getini("pythonpath")]
+    assert [folder for folder in folders if not (tmp_path / folder).is_dir()] == []
 
 
 def test_each_mutant_that_no_longer_applies_is_named() -> None:
