@@ -37,7 +37,7 @@ def hashes_of_0_8(engine, asked):
     return set(request.block_hashes)
 
 
-@pytest.fixture(scope="module", params=["0.8.0", "0.9.0"])
+@pytest.fixture(scope="module", params=["0.8.0", "0.9.0", "0.10.0"])
 def served(request, engines, tmp_path_factory):
     """Sends the request of a release to a new engine on its disk."""
     folder = tmp_path_factory.mktemp("old")

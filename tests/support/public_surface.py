@@ -14,7 +14,7 @@ import attrs
 from umbp.backends.registry import find_backend
 from umbp.connector.start.config import ConnectorOptions
 
-BACKENDS = ("distributed", "embedded", "memory", "standalone")
+BACKENDS = ("distributed", "embedded", "memory", "shared", "standalone")
 MODULES = (
     "umbp.backends.base",
     "umbp.backends.job_runner",

@@ -8,11 +8,13 @@ import pytest
 from old_releases import RELEASES
 
 from umbp.backends.memory import MemoryBackend, MemoryOptions
+from umbp.backends.shared import SharedPoolBackend
+from umbp.backends.sharing.options import SharedOptions
 from umbp.cli.main import main
 from umbp.connector.identity.namespace import digest
 
 
-@pytest.fixture(params=["0.6.0", "0.7.1", "0.8.0", "0.9.0"])
+@pytest.fixture(params=["0.6.0", "0.7.1", "0.8.0", "0.9.0", "0.10.0"])
 def release(request):
     return RELEASES / request.param
 
@@ -39,6 +41,12 @@ def test_an_engine_with_the_same_manifest_finds_the_kv_under_its_own_namespace(d
     assert (stored.object_count, stored.size_bytes) == (1, 64 << 10)
 
 
+def test_backend_shared_finds_the_same_kv(disk, report):
+    options = SharedOptions(disk_path=disk, disk_capacity_bytes=1 << 30)
+    (stored,) = SharedPoolBackend.list_kv_on_disk(options, 0)
+    assert (stored.namespace.hex(), stored.object_count) == (report["namespace"], 1)
+
+
 def test_the_command_names_the_model_of_an_old_disk(disk, report, capsys):
     assert main(["disk", disk]) == 0
     shown = " ".join(capsys.readouterr().out.split())
@@ -61,12 +69,21 @@ def test_a_disk_has_the_kv_of_each_way_to_start_an_engine(tmp_path):
     assert len(without_variables) == 1
 
 
-def test_the_disks_of_an_adapter_have_one_namespace_in_both_releases(tmp_path):
+def test_the_disks_of_an_adapter_have_one_namespace_in_all_releases(tmp_path):
     found = []
-    for release in ("0.8.0", "0.9.0"):
+    for release in ("0.8.0", "0.9.0", "0.10.0"):
         shutil.unpack_archive(RELEASES / release / "adapter_disk.zip", tmp_path / release)
         path = tmp_path / release / "kv"
         options = MemoryOptions(disk_path=str(path), disk_capacity_bytes=1 << 30)
         (stored,) = MemoryBackend.list_kv_on_disk(options, 0)
         found.append((stored.namespace, stored.object_count))
-    assert found == [(stored.namespace, 2)] * 2
+    assert found == [(stored.namespace, 2)] * 3
+
+
+@pytest.mark.parametrize("archive", ["windows_disk.zip", "windows_disk_avx2.zip"])
+def test_a_disk_of_0_10_has_every_block_of_each_sliding_window(archive, tmp_path):
+    shutil.unpack_archive(RELEASES / "0.10.0" / archive, tmp_path)
+    options = MemoryOptions(disk_path=str(tmp_path / "kv"), disk_capacity_bytes=1 << 30)
+    (stored,) = MemoryBackend.list_kv_on_disk(options, 0)
+    assert stored.namespace == digest(stored.manifest)
+    assert (len(stored.manifest["groups"]), stored.object_count) == (6, 6 * 8)

@@ -23,6 +23,7 @@ def explain(capsys, status, *arguments):
         ("0.7.1", 255),
         ("0.8.0", 265),
         ("0.9.0", 265),
+        ("0.10.0", 265),
     ],
 )
 def test_manifests_of_both_formats_are_compared_in_every_field(capsys, release, row_count):
@@ -44,6 +45,7 @@ def test_manifests_of_both_formats_are_compared_in_every_field(capsys, release, 
         ("0.7.1", "request-3-8c693b0b"),
         ("0.8.0", "request-3-963d51cd"),
         ("0.9.0", "request-3-a47d9fcd"),
+        ("0.10.0", "request-3-91db4915"),
     ],
 )
 def test_a_lookup_log_gives_every_lookup_and_its_first_missing_block(capsys, release, third_id):
