@@ -26,32 +26,34 @@ _PATIENCE_S: Final = 60.0
 
 
 class Counted(Connector, Protocol):
-    """A connector that counts the blocks that it copies."""
+    """A connector that counts what it copies, in blocks of KV memory."""
 
-    stored: int
-    loaded: int
+    stored: float
+    loaded: float
 
 
 class _Umbp(UmbpInProcess):
-    def __init__(self, blocks: int, **options: Any) -> None:
-        super().__init__(total_capacity_bytes=blocks * _BLOCK_BYTES, **options)
-        self.stored = self.loaded = 0
+    def __init__(self, blocks: int, block_bytes: int | None = None, **options: Any) -> None:
+        self._block_bytes = block_bytes or _BLOCK_BYTES
+        super().__init__(total_capacity_bytes=blocks * self._block_bytes, **options)
+        self.stored = self.loaded = 0.0
 
     def execute(self, metadata: Any) -> tuple[list[Any], set[str]]:
         messages, received = super().execute(metadata)
         loads = {plan.job_id for plan in metadata.loads}
         for answer in (one for message in messages for one in message.answers):
             if answer.job_id in loads:
-                self.loaded += answer.bytes_moved // _BLOCK_BYTES
+                self.loaded += answer.bytes_moved / self._block_bytes
             else:
-                self.stored += answer.bytes_moved // _BLOCK_BYTES
+                self.stored += answer.bytes_moved / self._block_bytes
         return messages, received
 
 
 class _Shared(_Umbp):
-    def __init__(self, blocks: int, address: str) -> None:
+    def __init__(self, blocks: int, block_bytes: int, address: str) -> None:
         # The engines have no weights from which umbp could tell that they are the same.
-        super().__init__(blocks, backend="shared", address=address, key_namespace="hits")
+        options = {"backend": "shared", "address": address, "key_namespace": "hits"}
+        super().__init__(blocks, block_bytes, **options)
 
     def options(self, shape: Shape) -> dict[str, Any]:
         options = super().options(shape)
@@ -60,13 +62,13 @@ class _Shared(_Umbp):
 
 
 class _Offloading(Offloading):
-    def __init__(self, blocks: int) -> None:
+    def __init__(self, blocks: int, block_bytes: int = _BLOCK_BYTES) -> None:
         super().__init__()
-        self._blocks = blocks
-        self.stored = self.loaded = 0
+        self._pool_bytes = blocks * -(-block_bytes // CHUNK_BYTES) * CHUNK_BYTES
+        self.stored = self.loaded = 0.0
 
     def options(self, shape: Shape) -> dict[str, Any]:
-        return {"cpu_bytes_to_use": self._blocks * CHUNK_BYTES}
+        return {"cpu_bytes_to_use": self._pool_bytes}
 
     def execute(self, metadata: Any) -> tuple[list[Any], set[str]]:
         self.stored += sum(len(job.src_spec.block_ids) for job in metadata.store_jobs.values())
@@ -75,11 +77,11 @@ class _Offloading(Offloading):
 
 
 class _Simple(SimpleCpu):
-    def __init__(self, blocks: int, *, is_lazy: bool) -> None:
+    def __init__(self, blocks: int, block_bytes: int = _BLOCK_BYTES, *, is_lazy: bool) -> None:
         super().__init__()
         # Its pool has a null block.
-        self._options = {"cpu_bytes_to_use": (blocks + 1) * _BLOCK_BYTES, "lazy_offload": is_lazy}
-        self.stored = self.loaded = 0
+        self._options = {"cpu_bytes_to_use": (blocks + 1) * block_bytes, "lazy_offload": is_lazy}
+        self.stored = self.loaded = 0.0
 
     def options(self, shape: Shape) -> dict[str, Any]:
         return dict(self._options)
@@ -90,7 +92,7 @@ class _Simple(SimpleCpu):
         return super().execute(metadata)
 
 
-CONNECTORS: Final[dict[str, Callable[[int], Counted]]] = {
+CONNECTORS: Final[dict[str, Callable[..., Counted]]] = {
     "umbp": _Umbp,
     "umbp-lru": partial(_Umbp, eviction_policy="lru"),
     "umbp-lazy": partial(_Umbp, lazy_offload=True),
@@ -98,20 +100,37 @@ CONNECTORS: Final[dict[str, Callable[[int], Counted]]] = {
     "simple": partial(_Simple, is_lazy=False),
     "simple-lazy": partial(_Simple, is_lazy=True),
 }
-"""The connectors whose engines each have a pool of their own."""
+"""The connectors whose engines each have a pool of their own. Each takes its number of blocks."""
 
 
 @contextlib.contextmanager
-def open_connectors(name: str, blocks: int, engine_count: int) -> Iterator[list[Counted]]:
+def open_connectors(
+    name: str, blocks: int, engine_count: int, block_bytes: int = _BLOCK_BYTES
+) -> Iterator[list[Counted]]:
     """Gives a connector for each engine. Together, they have ``blocks`` for each engine."""
     if name in CONNECTORS:
-        yield [CONNECTORS[name](blocks) for _ in range(engine_count)]
+        yield [CONNECTORS[name](blocks, block_bytes) for _ in range(engine_count)]
         return
     with (
-        # Each run has a server of its own, so that it finds no KV of the run before.
+        # Each run has a server or a disk of its own, so that it finds no KV of the run before.
         tempfile.TemporaryDirectory(prefix="umbp-hits-") as folder,
         # A new request waits for a read of the epoch. That must take no time, like a transfer.
         mock.patch.object(resets, "_WAIT_S", _PATIENCE_S),
     ):
-        address = f"unix://{folder}/pool.sock"
-        yield [_Shared(blocks * engine_count, address) for _ in range(engine_count)]
+        if name == "umbp-disk":
+            yield [_with_disk(blocks, block_bytes, f"{folder}/{n}") for n in range(engine_count)]
+        else:
+            address, total = f"unix://{folder}/pool.sock", blocks * engine_count
+            yield [_Shared(total, block_bytes, address) for _ in range(engine_count)]
+
+
+def _with_disk(blocks: int, block_bytes: int, path: str) -> Counted:
+    """The disk has the size of the other connectors' pools, and host memory half of it."""
+    return _Umbp(
+        blocks // 2,
+        block_bytes,
+        disk_path=path,
+        disk_capacity_bytes=blocks * block_bytes,
+        disk_restore="always",
+        key_namespace="hits",
+    )

@@ -1,6 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
 """Replays a trace through real connectors, and counts the prompt tokens that vLLM computes.
 
+python -m benchmarks.hits    (without a trace: the table of families, see table.py)
 python -m benchmarks.hits TRACE [--agents 32] [--pools 0.5 1 2 4 8] [--answers-back 1 0.5 0]
 python -m benchmarks.hits TRACE --engines 8 [--sticky offloading umbp]
 """
@@ -10,12 +11,15 @@ import importlib.metadata
 import itertools
 import json
 import logging
+import os
+import sys
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final
 
 import attrs
 
+from benchmarks.hits import table
 from benchmarks.hits.balancers import BALANCERS, BLIND, STICKY
 from benchmarks.hits.trace import Traffic, read_streams
 from umbp.errors import ConfigError
@@ -140,9 +144,20 @@ def _measure(given: argparse.Namespace, traffic: Traffic) -> dict[str, Any]:
     }
 
 
+def _names_trace(arguments: Sequence[str]) -> bool:
+    """A trace comes first, or else it is a file that no flag of the table names."""
+    if arguments and not arguments[0].startswith("-"):
+        return True
+    pairs = itertools.pairwise(arguments)
+    return any(os.path.isfile(one) and flag not in ("--json", "--reuse") for flag, one in pairs)
+
+
 def main(arguments: Sequence[str] | None = None) -> int:
     """Prints a row for each size of the pool and each connector."""
+    arguments = sys.argv[1:] if arguments is None else arguments
     parser = _parser()
+    if not _names_trace(arguments):
+        return table.main(arguments)
     given = parser.parse_args(arguments)
     try:
         results = _measure(given, _traffic(given))

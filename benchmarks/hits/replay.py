@@ -183,8 +183,8 @@ class Replay:
         return Result(
             sum(one.prompt for one in engines) * scale,
             sum(one.computed for one in engines) * scale,
-            sum(one.connector.stored for one in engines) * block,
-            sum(one.connector.loaded for one in engines) * block,
+            round(sum(one.connector.stored for one in engines) * block),
+            round(sum(one.connector.loaded for one in engines) * block),
         )
 
     def _play(self, request_count: int) -> None:

@@ -112,6 +112,7 @@ class EngineOptions:
         has_spans: vLLM's ``--otlp-traces-endpoint``. The spans go to ``SimSite.spans``.
         has_metrics: vLLM collects statistics, also those of ``--kv-cache-metrics``.
         hash_algorithm: vLLM's ``--prefix-caching-hash-algo``.
+        retention_tokens: vLLM's ``--prefix-cache-retention-interval``, if the model allows it.
         watermark: vLLM's option. It admits no request into this share of its blocks.
         has_spare_limits: vLLM's limits for requests and tokens are twice as high, and
             ``--max-num-active-seqs`` and ``--max-num-scheduled-tokens`` limit a step.
@@ -172,6 +173,7 @@ class EngineOptions:
     has_spans: bool = False
     has_metrics: bool = False
     hash_algorithm: str = "sha256"
+    retention_tokens: int | None = 0
     watermark: float = 0.0
     has_spare_limits: bool = False
     data_parallel_size: int = 1

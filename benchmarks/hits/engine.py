@@ -1,0 +1,249 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Runs requests on vLLM's scheduler with a family's KV cache, a step at a time and without a model.
+
+Steps and copies take simulated time, in the proportions of an 8B model on an H200.
+"""
+
+import contextlib
+import ctypes
+import functools
+import mmap
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, Final, NamedTuple
+from unittest import mock
+
+import torch
+from vllm.config import KVTransferConfig
+from vllm.sampling_params import SamplingParams
+from vllm.utils.hashing import get_hash_fn_by_name
+from vllm.v1.core import kv_cache_utils
+from vllm.v1.outputs import KVConnectorOutput
+from vllm.v1.request import Request
+from vllm.v1.structured_output import StructuredOutputManager
+
+from benchmarks.control_plane.engine import Shape
+from benchmarks.hits.connectors import Counted
+from benchmarks.hits.families import MODEL_TOKENS, TYPICAL_TOKENS, Plan
+from benchmarks.hits.traffic import Query
+from umbp.backends.host import buffer, options, pool
+from umbp.connector.identity import settings
+from umbp.connector.vllm_compat.dry_run import empty_kv_caches
+from umbp.sim.workers import runner_output
+
+CLIENTS: Final = 4
+
+_STEP_S: Final = 0.006
+_TOKEN_S: Final = 25e-6
+_CONTEXT_COPY_S: Final = TYPICAL_TOKENS * _TOKEN_S / 10
+_STRIDE: Final = 32
+"""Far from its end, an answer grows by up to this many tokens in a step, which saves time."""
+_STOP: Final = 2
+_IDLE_STEPS_MAX: Final = 5000
+_NO_RESERVE: Final = 0x4000  # Module mmap does not name it.
+
+
+class Hung(Exception):
+    """The engine has requests, and computes nothing."""
+
+
+class Counts(NamedTuple):
+    """Tokens of all prompts, tokens computed before answers went on, and bytes stored."""
+
+    prompt: int
+    computed: int
+    stored_bytes: int
+
+
+class _Report(NamedTuple):
+    due_s: float
+    answers: list[Any]
+    received: set[str]
+
+
+def _untouched(size_bytes: int, **_: Any) -> torch.Tensor:
+    """Returns a tensor that has addresses, but takes no memory."""
+    mapping = mmap.mmap(-1, size_bytes, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | _NO_RESERVE)
+    return torch.frombuffer((ctypes.c_uint8 * size_bytes).from_buffer(mapping), dtype=torch.uint8)
+
+
+class _NoCopies:
+    def store(self, *_: Any) -> None:
+        """Moves nothing."""
+
+    load = store
+
+    def with_pool(self, _: Any) -> "_NoCopies":
+        """Returns the copier for a server's pool."""
+        return self
+
+
+@contextlib.contextmanager
+def _without_bytes() -> Iterator[None]:
+    with (
+        mock.patch.object(buffer, "open_buffer", _untouched),
+        mock.patch.object(pool, "open_copier", return_value=_NoCopies()),
+        mock.patch.object(options, "memory_limits", return_value=None),
+        mock.patch.object(settings, "hardware", dict),
+    ):
+        yield
+
+
+class Hashes:
+    """vLLM's hashes of prompts. All runs share them, because they take much of a run's time."""
+
+    def __init__(self, plan: Plan, queries: Sequence[Query]) -> None:
+        config = plan.vllm_config
+        _, tokens = kv_cache_utils.resolve_kv_cache_block_sizes(plan.scheduler_cache, config)
+        function = get_hash_fn_by_name(config.cache_config.prefix_caching_hash_algo)
+        kv_cache_utils.init_none_hash(function)
+        self._hash = kv_cache_utils.get_request_block_hasher(
+            tokens, function, config.num_hash_lookahead_tokens
+        )
+        self._known = {one: _request("", one, self._hash).block_hashes for one in queries}
+
+    def request(self, request_id: str, query: Query) -> Request:
+        """Returns vLLM's request for a query."""
+        known = self._known[query]
+        return _request(
+            request_id, query, lambda one: self._hash(one) if one.block_hashes else known
+        )
+
+
+def _request(request_id: str, query: Query, hasher: Callable[[Request], Any]) -> Request:
+    # No connector may know where the answer ends.
+    room = MODEL_TOKENS - len(query.prompt)
+    sampling = SamplingParams(max_tokens=room, stop_token_ids=[_STOP], temperature=0.0)
+    return Request(request_id, list(query.prompt), sampling, None, block_hasher=hasher)
+
+
+class FamilyEngine:
+    """One run. It has what a ``Connector`` reads of a ``PlaneEngine``."""
+
+    shape = Shape()
+
+    def __init__(self, plan: Plan, connector: Counted, hashes: Hashes) -> None:
+        self._plan, self._connector, self._hashes = plan, connector, hashes
+        self.kv_cache_config = plan.worker_cache
+        self._block_s = _CONTEXT_COPY_S * plan.contexts / plan.scheduler_cache.num_blocks
+        self._running: dict[str, tuple[Request, Query]] = {}
+        # How far each request has once had KV, but at least the length of its prompt.
+        self._reached: dict[str, int] = {}
+        self._steps: deque[tuple[Any, set[str], KVConnectorOutput]] = deque()
+        self._reports: deque[_Report] = deque()
+        self._now_s = self._link_free_s = 0.0
+        self._computed = 0
+        self._drafts = plan.vllm_config.speculative_config is not None
+
+    def rank_config(self, _: int) -> Any:
+        """Returns vLLM's configuration as the worker sees it."""
+        return self._plan.vllm_config
+
+    def kv_caches(self) -> dict[str, torch.Tensor]:
+        """Returns vLLM's own views of KV memory, on memory that nothing touches."""
+        views = empty_kv_caches(self.kv_cache_config)
+        size_bytes = max(one.untyped_storage().nbytes() for one in views.values())
+        memory = _untouched(size_bytes).untyped_storage()
+        return {
+            name: torch.empty(0, dtype=one.dtype).set_(
+                memory, one.storage_offset(), one.shape, one.stride()
+            )
+            for name, one in views.items()
+        }
+
+    def run(self, queries: Sequence[Query]) -> Counts:
+        """Starts the engine, answers all queries, and closes it."""
+        connector, config = self._connector, self._plan.vllm_config
+        config.kv_transfer_config = KVTransferConfig(
+            kv_connector=connector.type_name,
+            kv_connector_module_path=connector.module,
+            kv_role="kv_both",
+            kv_connector_extra_config=connector.options(self.shape),
+        )
+        with _without_bytes(), contextlib.ExitStack() as stack:
+            connector.open(self)  # type: ignore[arg-type]
+            cache = self._plan.scheduler_cache
+            block_tokens, hash_tokens = kv_cache_utils.resolve_kv_cache_block_sizes(cache, config)
+            self.scheduler = config.scheduler_config.get_scheduler_cls()(
+                vllm_config=config,
+                kv_cache_config=cache,
+                structured_output_manager=StructuredOutputManager(config),
+                block_size=block_tokens,
+                hash_block_size=hash_tokens,
+            )
+            stack.callback(self.scheduler.shutdown)
+            stack.callback(connector.close)
+            self._play(deque(queries))
+        prompt = sum(len(one.prompt) for one in queries)
+        return Counts(prompt, self._computed, round(connector.stored * self._plan.block_bytes))
+
+    def _play(self, waiting: deque[Query]) -> None:
+        idle_steps = 0
+        while waiting or self._running:
+            while waiting and self._may_send(waiting[0]):
+                query = waiting.popleft()
+                request = self._hashes.request(f"request-{len(waiting)}", query)
+                self._running[request.request_id] = request, query
+                self._reached[request.request_id] = len(query.prompt)
+                self.scheduler.add_request(request)
+            idle_steps = 0 if self._step() else idle_steps + 1
+            if idle_steps > _IDLE_STEPS_MAX:
+                raise Hung(f"{len(self._running)} requests never end")
+
+    def _may_send(self, query: Query) -> bool:
+        return (query.is_rushed or len(self._running) < CLIENTS) and all(
+            one.conversation != query.conversation for _, one in self._running.values()
+        )
+
+    def _step(self) -> bool:
+        """Plans a step, and takes the result of the oldest one. Returns whether it computes."""
+        output, sampling = self.scheduler.schedule(), set()
+        for request_id, count in output.num_scheduled_tokens.items():
+            request, _ = self._running[request_id]
+            # After a preemption, vLLM computes the answer so far again.
+            known, end = self._reached[request_id], request.num_computed_tokens
+            self._computed += max(0, count - max(0, end - known))
+            self._reached[request_id] = max(known, end - request.num_output_placeholders)
+            if not request.is_prefill_chunk:
+                sampling.add(request_id)
+        tokens = output.total_num_scheduled_tokens
+        self._steps.append((output, sampling, self._transfer(output, tokens)))
+        if len(self._steps) >= self._plan.vllm_config.max_concurrent_batches:
+            self._complete(*self._steps.popleft())
+        return bool(tokens)
+
+    def _transfer(self, output: Any, tokens: int) -> KVConnectorOutput:
+        """Runs a step's transfers at once, but reports them only when a link would be done."""
+        connector, reports = self._connector, self._reports
+        before = connector.stored + connector.loaded
+        answers, received = connector.execute(output.kv_connector_metadata)
+        if answers or received:
+            took_s = (connector.stored + connector.loaded - before) * self._block_s
+            self._link_free_s = max(self._link_free_s, self._now_s) + took_s
+            reports.append(_Report(self._link_free_s, answers, received))
+        self._now_s += _STEP_S + tokens * _TOKEN_S
+        answers, received = [], set()
+        while reports and reports[0].due_s <= self._now_s:
+            answers += reports[0].answers
+            received |= reports.popleft().received
+        joined = functools.reduce(lambda one, other: one.aggregate(other), answers or [None])
+        return KVConnectorOutput(kv_connector_worker_meta=joined, finished_recving=received or None)
+
+    def _complete(self, output: Any, sampling: set[str], result: KVConnectorOutput) -> None:
+        ids, sampled = list(output.num_scheduled_tokens), []
+        for request_id in ids:
+            if request_id in sampling and request_id in self._running:
+                request, query = self._running[request_id]
+                # The model accepts the first draft.
+                count = 1 + bool(output.scheduled_spec_decode_tokens.get(request_id))
+                at = request.num_output_tokens
+                if not self._drafts:
+                    count = max(1, min(_STRIDE, (len(query.answer) - at) // 4))
+                    request.num_output_placeholders += count - 1
+                sampled.append([*query.answer[at : at + count], _STOP][:count])
+            else:
+                sampled.append([])
+        self.scheduler.update_from_output(output, runner_output(ids, sampled, result))
+        for request_id in ids:
+            if request_id in self._running and self._running[request_id][0].is_finished():
+                del self._running[request_id]
