@@ -7,6 +7,7 @@ without a key, and so is an object that was dropped during its load.
 
 import contextlib
 import itertools
+import math
 import threading
 import time
 from collections import deque
@@ -32,10 +33,13 @@ from umbp.backends.cache.policies.base import ABSENT, Access, PolicyFactory
 from umbp.backends.cache.policies.lru import LruPolicy
 from umbp.backends.cache.slabs import DEFAULT_ALIGNMENT_BYTES, SizeClass, Slabs
 from umbp.errors import BackendError
-from umbp.keys import has_epoch
+from umbp.keys import GROUP_AND_RANK, has_epoch, split_prefix
 
 _STRANDED_SHARE_MAX: Final = 0.02
 """If this share of the pool is free in the slabs of other classes, a slab changes its class."""
+
+_OLDEST_MAX: Final = 4096
+"""How many of the next victims a store searches for all objects of one slab."""
 
 _VICTIMS_PER_ROUND: Final = 256
 _ROUNDS_MAX: Final = 4
@@ -55,6 +59,20 @@ class _Transfer:
     pinned: list[int] = attrs.field(factory=list)
     new_keys: list[bytes] = attrs.field(factory=list)
     new_slots: list[int] = attrs.field(factory=list)
+
+
+def needed(prefix: Prefix, present: Sequence[bool]) -> list[bool]:
+    """Marks the objects that a load would read. The states and windows of earlier turns may age."""
+    marks, keys = list(present), prefix.keys
+    left: dict[bytes, float] = {}
+    for at in reversed(range(len(marks))):
+        if marks[at]:
+            row = keys[at][GROUP_AND_RANK]
+            if row not in left:
+                left[row] = prefix.tail_counts.get(split_prefix(keys[at])[1], math.inf)
+            left[row] -= 1
+            marks[at] = left[row] >= 0
+    return marks
 
 
 class LocalManager(CacheManager):
@@ -194,9 +212,13 @@ class LocalManager(CacheManager):
     def touch(self, prefix: Prefix, timeout_s: float | None = None) -> list[bool]:
         with self._locked_within(timeout_s):
             slots = self._index.find(prefix.keys)
+            present = [slot != ABSENT for slot in slots]
+            if prefix.tail_counts:
+                marked = zip(slots, needed(prefix, present), strict=True)
+                slots = [slot if is_needed else ABSENT for slot, is_needed in marked]
             self._policy.on_touch(slots, prefix)
             self._lineage.note_touched(prefix)
-        return [slot != ABSENT for slot in slots]
+        return present
 
     def drop_epoch(self, epoch: int, namespace: bytes = b"") -> None:
         """See ``CacheManager.drop_epoch``. With a namespace, the others keep their objects."""
@@ -393,8 +415,13 @@ class LocalManager(CacheManager):
         return bool(victims)
 
     def _vacate_slab(self, needy: SizeClass, ancestors: set[int]) -> bool:
-        """Evicts all objects of one slab of another class. Returns whether it found such a slab."""
-        for slots in self._slabs.donors(needy):
+        """Evicts all objects of one slab of another class. Returns whether it found such a slab.
+
+        The slab with the oldest objects goes first. The emptiest may have a few new ones, and a
+        hybrid's whole prompt is useless without one of its blocks.
+        """
+        slabs, oldest = self._slabs, itertools.islice(self._policy.victims(), _OLDEST_MAX)
+        for slots in itertools.chain(slabs.first_drained(needy, oldest), slabs.donors(needy)):
             if not any(self._pin_counts[slots.start : slots.stop]) and ancestors.isdisjoint(slots):
                 self._evict_slots([slot for slot, _ in self._index.items(slots)])
                 return True

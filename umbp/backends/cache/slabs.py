@@ -10,7 +10,7 @@ An object's *slot* is its offset divided by the smallest size. No two objects ha
 import heapq
 import math
 from collections import Counter
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import Final
 
 import attrs
@@ -196,7 +196,21 @@ class Slabs:
         richest = max(others, key=lambda other: other.spare_count * other.stride)
         for slab in sorted(richest.partial.values(), key=lambda slab: slab.used_count):
             if slab.size_bytes >= needy.stride:
-                yield range(slab.begin // self._unit, (slab.begin + slab.size_bytes) // self._unit)
+                yield self._slots_of(slab)
+
+    def first_drained(self, needy: SizeClass, victims: Iterable[int]) -> Iterator[range]:
+        """Like ``donors``, for each slab of another class once ``victims`` has named all it has."""
+        left: dict[int, int] = {}
+        for slot in victims:
+            slab = self._slabs[number := self._slab_of[slot]]
+            if slab.size_class is not needy and slab.size_bytes >= needy.stride:
+                count = left.get(number) or slab.used_count - len(self._holes.get(number, ()))
+                left[number] = count - 1
+                if count == 1:
+                    yield self._slots_of(slab)
+
+    def _slots_of(self, slab: _Slab) -> range:
+        return range(slab.begin // self._unit, (slab.begin + slab.size_bytes) // self._unit)
 
     def _make_hole(self, slot: int) -> bool:
         number = self._slab_of[slot]

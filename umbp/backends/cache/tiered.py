@@ -11,7 +11,7 @@ import attrs
 
 from umbp.backends.base import FROM_DISK, PoolStats, Prefix, PrefixUse
 from umbp.backends.cache.base import NO_TICKET, CacheManager, Chain, Placement, Tier
-from umbp.backends.cache.manager import LocalManager
+from umbp.backends.cache.manager import LocalManager, needed
 from umbp.backends.cache.prefetch import Prefetcher
 
 
@@ -101,9 +101,12 @@ class TieredManager(CacheManager):
 
     def touch(self, prefix: Prefix, timeout_s: float | None = None) -> list[bool]:
         self._prefetcher.note(prefix)
-        in_host = self.host.touch(prefix, timeout_s)
-        self.tier.touch(prefix.keys, prefix.priority if prefix.use is PrefixUse.IDLE else None)
-        return self._in_any_tier(prefix.keys, in_host)
+        keys = prefix.keys
+        present = self._in_any_tier(keys, self.host.touch(prefix, timeout_s))
+        if prefix.tail_counts:
+            keys = list(itertools.compress(keys, needed(prefix, present)))
+        self.tier.touch(keys, prefix.priority if prefix.use is PrefixUse.IDLE else None)
+        return present
 
     def drop_epoch(self, epoch: int) -> None:
         self.host.drop_epoch(epoch)

@@ -9,9 +9,12 @@ import numpy as np
 import pytest
 from managers import SIZE, found, held_keys, load, new_keys, open_manager, pin, reserve, store
 
-from umbp.backends.base import Prefix
+from umbp.backends.base import Prefix, PrefixUse
 from umbp.backends.cache.base import Chain
+from umbp.backends.cache.policies.lru import LruPolicy
+from umbp.backends.cache.policies.priority import PriorityPolicy
 from umbp.errors import BackendError
+from umbp.keys import KeySpace
 
 
 @pytest.fixture
@@ -182,6 +185,37 @@ def test_slabs_move_when_the_mix_of_sizes_changes():
     for _ in range(250):
         assert not store(manager, *new_keys(1), size=16 * SIZE).missing_keys
         assert manager.stats().used_bytes >= 0.95 * 4000 * SIZE
+
+
+def test_waves_of_a_hybrid_lose_no_live_object_to_a_slab_that_moves():
+    """First turns bring attention blocks, and later turns mostly states, which are smaller."""
+    block, state, chance = 72 * SIZE, 66 * SIZE, random.Random(0)
+    manager = open_manager(827 * 72, sizes=(block, state))
+    for _ in range(8):
+        talks = [[] for _ in range(20)]
+        for turn in range(3):
+            for keys in chance.sample(talks, len(talks)):
+                assert found(manager, *keys) == keys
+                blocks, states = new_keys(1 if turn else chance.randint(8, 17)), new_keys(3)
+                store(manager, *blocks, size=block)
+                store(manager, *states, size=state)
+                keys.extend(blocks + states)
+                manager.touch(Prefix(keys))
+
+
+@pytest.mark.parametrize("policy", [LruPolicy, PriorityPolicy])
+def test_a_waiting_request_lets_the_states_of_its_earlier_turns_age(policy):
+    manager, space = open_manager(7, policy=policy), KeySpace(bytes(16))
+    hashes = [bytes([at + 1]) * 32 for at in range(4)]
+    blocks, states = (space.keys(hashes, epoch=0, group_index=at, rank=0) for at in range(2))
+    store(manager, *states[:3])
+    store(manager, *blocks[:3])
+    store(manager, other := new_keys(1)[0])
+    keys = [key for pair in zip(blocks, states, strict=True) for key in pair]
+    present = manager.touch(Prefix(keys, PrefixUse.WAITING, "request", tail_counts={1: 1}))
+    assert present == [True] * 6 + [False] * 2
+    store(manager, *new_keys(2))
+    assert found(manager, *keys, other) == [*blocks[:3], states[2], other]
 
 
 def test_a_small_store_evicts_few_objects_even_in_a_large_pool():

@@ -12,6 +12,7 @@ from waiting import PATIENCE_S, until
 from umbp.backends.base import Prefix, PrefixUse
 from umbp.backends.cache.base import Chain
 from umbp.backends.cache.disk.store import SegmentStore
+from umbp.backends.cache.disk.tier import DiskTier
 
 
 @pytest.fixture
@@ -90,6 +91,14 @@ def test_of_a_window_only_the_end_is_read(path):
         queue(rig, 0, prompt(0, 20) + prompt(0, 20, group=1), tail_counts={1: 3})
         until(lambda: in_host(rig, prompt(0) + prompt(0, group=1)[-3:]) == 19)
         assert blocks_read(rig) == 19
+
+
+def test_the_disk_refreshes_only_that_end(path, monkeypatch):
+    touch, touched = DiskTier.touch, []
+    monkeypatch.setattr(DiskTier, "touch", lambda *one: touched.append(one[1]) or touch(*one))
+    with DiskRig(path, sizes=(BLOCK, BLOCK)) as rig:
+        queue(rig, 0, prompt(0, 20) + prompt(0, 20, group=1), tail_counts={1: 3})
+    assert touched == [[*prompt(0), *prompt(0, group=1)[-3:]]]
 
 
 def test_an_abort_stops_the_reads_and_holds_nothing(path, reads):
