@@ -35,8 +35,8 @@ _CHANCE_MIN, _CHANCE_MAX = 0.05, 0.8
 _FORKS: Final = 8
 """A prefix is common once this many prompts have left earlier ones at its end."""
 
-_BUSY_PAUSE: Final = 16
-"""A common prefix that comes back within this many requests says nothing about the pauses."""
+_BUSY_PAUSE: Final = 8
+"""A common prefix with a shorter mean pause, in requests, says nothing about other pauses."""
 
 _SAMPLE_GAP: Final = 4
 """An equal prompt is another sample if it begins before this many later requests have ended."""
@@ -67,14 +67,16 @@ class _Habit(enum.Enum):
 class _Common:
     """A prefix that many prompts share, such as a system prompt. ``end`` is its last hash.
 
-    ``size`` leaves out a shorter common prefix. ``number`` is that of its last request.
-    It ``is_rare`` if it may leave the GPU between two uses, as a popular document does.
+    ``size`` leaves out a shorter common prefix. ``number`` is that of its last request, and
+    ``pause`` the mean of the last pauses. It ``is_rare`` if it may leave the GPU between two uses,
+    as a popular document does.
     """
 
     end: Hashable
     length: int
     size: int
     number: int = 0
+    pause: float = 0
     priority: float = -math.inf
     is_rare: bool = False
 
@@ -274,6 +276,8 @@ class ReuseModel:
         self._commons: dict[Hashable, _Common] = {}
         # A ring with the blocks that each request was the last to use. Sums are stack distances.
         self._sizes = np.zeros(_HISTORY)
+        # No priority is lower. See ``SizeJudge.spare_size``.
+        self._floor = -math.inf
 
     @property
     def wants_exclusive(self) -> bool:
@@ -342,8 +346,9 @@ class ReuseModel:
         self.reuse = reuse._replace(footprint=self.reuse.footprint + added)
         self._penalties.count_prompt(prompt, is_sample=is_sample)
         self._judge.observe(self.reuse)
-        priority = self._rank(prompt, None if is_sample else earlier)
-        return self.now if self._judge.is_ample else priority
+        if reuse.size:  # So a batch of prompts that never come back cannot raise the floor.
+            self._floor = self._number_at(self._judge.spare_size)
+        return self._rank(prompt)
 
     def reset(self) -> None:
         """Forgets all prompts after the pool was emptied. Priorities keep rising."""
@@ -352,6 +357,7 @@ class ReuseModel:
         for outdated in (self._by_sample, self._forks, self._commons, self._answers.dropped):
             outdated.clear()
         self._sizes[:] = 0
+        self._floor = -math.inf
         self.reuse = Reuse()
         self._judge = attrs.evolve(self._judge, reset_cost=0.0)
 
@@ -427,7 +433,8 @@ class ReuseModel:
             if common.number:
                 reuse = self._lift(common.number, common.size, queued)
                 pause = self.now - common.number
-                common.is_rare = pause > _BUSY_PAUSE and 2 * reuse.distance > self._gpu_size
+                common.pause += (pause - common.pause) / _FORKS if common.pause else pause
+                common.is_rare = common.pause > _BUSY_PAUSE and 2 * reuse.distance > self._gpu_size
                 if common.is_rare:
                     self._penalties.count_document(common.size, pause)
             common.number = self.now
@@ -460,12 +467,17 @@ class ReuseModel:
             sizes[begin:end].sum() if begin < end else sizes.sum() - sizes[end:begin].sum()
         )
 
-    def _rank(self, prompt: _Prompt, earlier: _Prompt | None) -> float:
-        penalties = self._penalties.by_kind
-        priority = self.now - penalties[prompt.kind]
-        if earlier and earlier.known == prompt.known < prompt.length:
-            # It may be a first turn, behind a prefix that is not yet known to be common.
-            priority = max(priority, self.now - penalties[0])
+    def _number_at(self, distance: float) -> float:
+        """Returns the number of the request whose hashes have this stack distance."""
+        if distance <= 0:
+            return self.now
+        if distance == math.inf:
+            return -math.inf
+        newest_first = np.roll(self._sizes, -1 - self.now)[::-1]
+        return self.now - int(newest_first.cumsum().searchsorted(distance))
+
+    def _rank(self, prompt: _Prompt) -> float:
+        priority = max(self.now - self._penalties.by_kind[prompt.kind], self._floor)
         if (common := prompt.common) is not None:
             # A prefix has the best priority of its prompts. Now and then, one of them carries it.
             is_sinking = max(common.priority, priority) < self.now - self._penalties.pause

@@ -1,10 +1,13 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Judges from stack distances whether a pool of one size gains by more than plain LRU.
+"""Judges from stack distances how far a pool of one size may depart from plain LRU.
 
-The exclusive mode and priorities can both lose hits that LRU keeps, so a pool that holds all live
-prompts uses neither. Sizes are numbers of hashes, as in ``umbp.reuse``.
+The exclusive mode and priorities can both lose hits that LRU keeps. So a pool becomes exclusive
+only if LRU just misses prompts, and priorities may cost hits only if LRU misses them by far. Sizes
+are numbers of hashes, as in ``umbp.reuse``.
 """
 
+import math
+from collections import deque
 from typing import Final, NamedTuple
 
 import attrs
@@ -19,6 +22,12 @@ block takes about this share of the time to compute it."""
 _RECENT: Final = 256
 """About this many requests decide whether the pool is too small."""
 
+_PRIOR_PROMPTS: Final = 8
+"""So many prompts of the mean size count as in time, so that one or two late ones cannot decide."""
+
+_DISTANCES, _USUAL_SHARE = 64, 0.95
+"""The *usual* distance is this quantile of the last distances that LRU has restored."""
+
 
 class Reuse(NamedTuple):
     """A request reused ``size`` hashes at a stack distance. ``footprint``: all hashes so far."""
@@ -32,53 +41,80 @@ class Reuse(NamedTuple):
 class SizeJudge:
     """Decides how a pool of one size evicts. See ``ReuseModel`` for the names.
 
-    An *ample* pool has restored its own size, with few misses. It evicts by age alone.
+    A pool is *ample* while few prompts come back so late that the exclusive mode would miss them.
     """
 
     _gpu_size: float
     _pool_size: float
-    is_ample: bool = attrs.field(default=False, init=False)
+    is_ample: bool = attrs.field(default=True, init=False)
     is_too_small: bool = attrs.field(default=False, init=False)
     wants_exclusive: bool = attrs.field(default=False, init=False)
     is_exclusive: bool = attrs.field(default=False, init=False)
+    _distances: deque[float] = attrs.field(factory=lambda: deque(maxlen=_DISTANCES), init=False)
+    _prompts: float = attrs.field(default=0.0, init=False)
     _in_time: float = attrs.field(default=0.0, init=False)
     _late: float = attrs.field(default=0.0, init=False)
     _just_late: float = attrs.field(default=0.0, init=False)
+    _far_late: float = attrs.field(default=0.0, init=False)
     _in_time_total: int = attrs.field(default=0, init=False)
     # What a reset of KV memory is expected to cost, and the blocks that were late since the last.
     _reset_cost: float = 0.0
     _late_total: int = attrs.field(default=0, init=False)
 
+    @property
+    def spare_size(self) -> float:
+        """How much older than it is a prompt may count, as a stack distance.
+
+        In an ample pool, it must still be there if it comes back after the usual distance.
+        """
+        if not (self.is_ample and self._distances):
+            return math.inf
+        usual = sorted(self._distances)[int(_USUAL_SHARE * len(self._distances))]
+        return self._pool_size - usual / _NEARLY
+
     def observe(self, reuse: Reuse) -> None:
         pool, gpu = self._pool_size, self._gpu_size
+        if reuse.size and reuse.distance <= pool:
+            self._distances.append(reuse.distance)
         if reuse.distance > _NEARLY * gpu:
             self._count(reuse)
-        self._in_time *= 1 - 1 / _RECENT
-        self._late *= 1 - 1 / _RECENT
-        self._just_late *= 1 - 1 / _RECENT
-        late_max = 2 * _GAIN_MIN if self.is_ample else _GAIN_MIN
-        self.is_ample = 0 < pool < self._in_time_total and self._late <= late_max * self._in_time
+        self._decay()
+        prior = _PRIOR_PROMPTS * (self._in_time + self._late) / max(1.0, self._prompts)
+        gain_min = _GAIN_MIN * (self._in_time + prior)
+        self.is_ample = pool > 0 and self._far_late <= gain_min * (2 if self.is_ample else 1)
         # The copies begin at once, and the gains only when prompts come back. A short burst would
         # be over by then, so the mode needs twice the gain to start.
-        gain_min = _GAIN_MIN if self.is_too_small else 2 * _GAIN_MIN
-        pays = self._just_late > gain_min * (self._in_time + 1)
+        pays = self._just_late > gain_min * (1 if self.is_too_small else 2)
         self.is_too_small = pool > 0 and pays and self._late_total > self._reset_cost
         # Copies of the GPU's blocks would fill such a pool, so it has next to nothing to lose.
         is_filling = _NEARLY * pool < reuse.footprint < 2 * (pool + gpu)
         is_on_trial = 0 < _NEARLY * pool < gpu and is_filling and not self._reset_cost
-        self.wants_exclusive = self.is_too_small or (is_on_trial and not self.is_ample)
+        has_passed = self.is_ample and self._in_time_total > pool
+        self.wants_exclusive = self.is_too_small or (is_on_trial and not has_passed)
         self.is_exclusive = self.wants_exclusive and reuse.footprint > gpu
 
     def _count(self, reuse: Reuse) -> None:
-        pool = self._pool_size
-        if reuse.distance <= pool:
+        beyond = reuse.distance - self._pool_size
+        self._prompts += 1
+        if beyond <= 0:
             self._in_time += reuse.size
             self._in_time_total += reuse.size
             return
         self._late += reuse.size
-        if reuse.distance <= pool + 2 * self._gpu_size:
+        if beyond <= 2 * self._gpu_size:
             self._late_total += reuse.size
             self._just_late += reuse.size
+        # Running requests, and the blocks that are being stored, take the other half.
+        if beyond > self._gpu_size / 2:
+            self._far_late += reuse.size
+
+    def _decay(self) -> None:
+        kept = 1 - 1 / _RECENT
+        self._prompts *= kept
+        self._in_time *= kept
+        self._late *= kept
+        self._just_late *= kept
+        self._far_late *= kept
 
     def after_gpu_reset(self, *, was_exclusive: bool) -> "SizeJudge":
         """Returns a judge without evidence. After one costly reset, it expects more of them."""

@@ -1,11 +1,14 @@
 # SPDX-License-Identifier: Apache-2.0
 """The default policy beside its own LRU, where stores take time and conversations end."""
 
+from unittest import mock
+
 import agent_waves
 import attrs
 import pytest
 from agent_waves import Machine, Wave
 
+from umbp.reuse import ReuseModel
 from umbp.sim.models import ModelKind
 
 pytestmark = pytest.mark.usefixtures("quiet_simulation")
@@ -45,12 +48,21 @@ def test_a_pool_that_holds_all_live_agents_does_as_well_as_lru(beside_lru, machi
     assert max(ours.stored / lru.stored for ours, lru in rounds) <= 1.02
 
 
+def test_an_exclusive_pool_loses_no_prompt_whose_last_store_is_late(tmp_path):
+    """The strangers' stores fill the link, and their prompts the GPU, while a turn ends."""
+    machine, wave = Machine(pool_blocks=1300), Wave(turns=10, strangers=1)
+    with mock.patch.object(ReuseModel, "wants_exclusive", new=True):
+        (outcome,) = agent_waves.play(machine, [wave], tmp_path)
+    # A turn has at most 6 new tokens, and may compute those of a block again.
+    assert outcome.computed <= wave.agents * (wave.turns - 1) * (6 + 4)
+
+
 @pytest.mark.parametrize(
     ("machine", "wave"),
     [
         pytest.param(Machine(), Wave(agents=16), id="dense"),
         pytest.param(attrs.evolve(HYBRID, pool_blocks=300), SHARING, id="hybrid"),
-        pytest.param(attrs.evolve(WINDOW, gpu_blocks=600, pool_blocks=1000), Wave(), id="window"),
+        pytest.param(attrs.evolve(WINDOW, gpu_blocks=600, pool_blocks=520), Wave(), id="window"),
     ],
 )
 def test_a_pool_that_is_too_small_keeps_its_lead(beside_lru, machine, wave):

@@ -113,8 +113,7 @@ def test_the_gpu_may_lose_blocks_after_the_lookup(kind, lookup_async, pool_lacks
     assert (engine.counters()["lookup_hits"], engine.counters()["loads_started"]) == (1, 0)
     keep_attention(engine, request, left)
     pool.free_blocks(taken)
-    # A window reaches back to the start of a short prompt, so its blocks are a hit by themselves.
-    assert serve(engine, None)[0] == (begin or left * (kind is ModelKind.WINDOW))
+    assert serve(engine, None)[0] == begin
     assert engine.counters()["loads_failed"] == 0
 
 

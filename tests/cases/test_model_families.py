@@ -81,10 +81,24 @@ def test_a_prompt_is_restored_to_its_last_block(cache_configs: dict[str, Any], f
     settle(engine)
     if not any(group.is_state for group in model.groups):
         config = model.kv_cache_config
-        assert len(engine.world.stores[0]) == sum(
+        dense = sum(
             reachable_share(group, config) * tokens / group.block_size
             for group in config.kv_cache_groups
         )
+        # The prompt's last two points leave out the 24 blocks of windows at its first.
+        assert len(engine.world.stores[0]) == dense - 24 * (family == "DeepSeek-V4")
+
+
+@pytest.mark.parametrize(("retention", "tokens"), [(0, 256), (256, 512)])
+def test_deepseek_stores_an_answer_only_if_it_can_resume_there(cache_configs, retention, tokens):
+    options = {"save_decode_cache": True, "retention_tokens": retention}
+    engine = SimEngine(SimWorld(family_model(cache_configs["DeepSeek-V4"], requests=3, **options)))
+    request = engine.add(range(500), 40)
+    engine.drain()
+    assert engine.counters()["tokens_stored"] // 256 * 256 == tokens
+    engine.forget()
+    assert serve(engine, [*request.source.all_token_ids, 7])[0] == tokens
+    settle(engine)
 
 
 @pytest.mark.parametrize("family", ["Kimi K3", "GLM 5"])
@@ -405,7 +419,10 @@ def test_a_prompt_takes_its_tokens_and_one_state(cache_configs, family):
     object_bytes = {layout.group_index: layout.object_bytes for layout in layouts}
     stored = sum(object_bytes[split_prefix(key)[1]] for key in engine.world.stores[0])
     sizes = PoolSizes.of(layouts, Topology(), model.vllm_config, config)
-    assert stored == pytest.approx(tokens * sizes.token_bytes + sizes.state_bytes, rel=0.001)
+    # A template may drop the last five tokens and more. Gemma's window is longer than the prompt.
+    sets = {"DeepSeek-V4": 2, "Gemma 4": tokens / max(1, sizes.window_tokens)}.get(family, 1)
+    expected = tokens * sizes.attention_bytes + sets * sizes.state_bytes
+    assert stored == pytest.approx(expected, rel=0.001)
     settle(engine)
 
 

@@ -94,6 +94,22 @@ def test_a_hit_on_the_gpu_stores_what_the_pool_has_lost(open_rig, outputs):
     assert restored(rig, text(12, 1)) == 12
 
 
+def test_an_open_refill_hides_no_loss_of_another_prompt_with_its_system_prompt(open_rig):
+    rig, prompts = open_rig(64, 64), [text(1, 0) + text(8, seed) for seed in (1, 2)]
+    for prompt in prompts:
+        restored(rig, prompt)
+    rig.pool.evict_all()
+    rig.pool.holds_stores = True
+    for name, prompt in zip("ab", prompts, strict=True):
+        rig.add(name, [*prompt, 0], outputs=8)
+        for _ in range(6):
+            rig.step()
+    rig.pool.release()
+    rig.run()
+    rig.forget_local()
+    assert restored(rig, prompts[1]) == 9
+
+
 def test_a_refill_keeps_the_limit_of_its_request(open_rig):
     rig = open_rig(64, 64)
     for limit in (0, 3 * BLOCK_TOKENS):

@@ -37,6 +37,7 @@ DISK_SHARES: Final = "tests/unit/backends/cache/disk/test_disk_shares.py"
 SEGMENTS: Final = "tests/unit/backends/cache/disk/test_segment_store.py"
 MANAGER: Final = "tests/unit/backends/cache/test_manager.py"
 PREFIXES: Final = "tests/cases/test_prefixes.py"
+POINTS: Final = "tests/cases/test_resume_points.py"
 ROUTERS: Final = "tests/cases/test_routers.py"
 PRIORITY: Final = "tests/property/test_priority_policy.py"
 CLIENT: Final = "tests/unit/backends/cache/test_client.py"
@@ -1157,8 +1158,8 @@ MUTANTS: Final = (
     Mutant(
         "blocks that admitted requests count on are pinned",
         "umbp/connector/scheduler/lazy.py",
-        "get_num_free_blocks()) - reserved_blocks - self._step\n",
-        "get_num_free_blocks())\n",
+        "return reserved_blocks + self._step if self._always",
+        "return self._step if self._always",
         (LAZY,),
     ),
     Mutant(
@@ -2675,7 +2676,7 @@ MUTANTS: Final = (
     Mutant(
         "a popular document ranks like a system prompt",
         "umbp/reuse.py",
-        "pause > _BUSY_PAUSE and",
+        "common.pause > _BUSY_PAUSE and",
         "False and",
         ("tests/unit/test_reuse.py",),
     ),
@@ -2689,9 +2690,86 @@ MUTANTS: Final = (
     Mutant(
         "an ample pool evicts by priority",
         "umbp/reuse.py",
-        "self.now if self._judge.is_ample else priority",
-        "priority",
+        "self._number_at(self._judge.spare_size)",
+        "-math.inf",
         ("tests/unit/test_reuse.py",),
+    ),
+    Mutant(
+        "a batch of one-off prompts outranks the chats of an ample pool",
+        "umbp/reuse.py",
+        "if reuse.size:  #",
+        "if True:  #",
+        ("tests/unit/test_reuse.py",),
+    ),
+    Mutant(
+        "vLLM does not hear how far the pool's attention reaches",
+        "umbp/connector/scheduler/side.py",
+        "share_prefix(request, context.hit.shared_tokens)",
+        "share_prefix(request, 0)",
+        (POINTS,),
+    ),
+    Mutant(
+        "the pool gets every window",
+        "umbp/connector/scheduler/stores.py",
+        "*span, points=points)",
+        "*span)",
+        (POINTS,),
+    ),
+    Mutant(
+        "a preempted request leaves no window",
+        "umbp/connector/scheduler/side.py",
+        "if not waits and self._rules.points and",
+        "if False and",
+        (POINTS,),
+    ),
+    Mutant(
+        "a preempted request keeps the answer from before its last store",
+        "umbp/connector/scheduler/hit_finder.py",
+        "self._storing.add(request)",
+        "pass",
+        (POINTS,),
+    ),
+    Mutant(
+        "an answer leaves no window",
+        "umbp/connector/scheduler/stores.py",
+        "if count and core.may_store_boundary(context, count):",
+        "if False:",
+        (POINTS,),
+    ),
+    Mutant(
+        "a prompt has a point only at its very end",
+        "umbp/connector/kv/windows.py",
+        "prompt_tokens - self.slack_tokens",
+        "prompt_tokens",
+        (POINTS,),
+    ),
+    Mutant(
+        "the emptiest slab moves, whatever its objects' age",
+        "umbp/backends/cache/manager.py",
+        "self._policy.victims(), _OLDEST_MAX)",
+        "self._policy.victims(), 0)",
+        (MANAGER,),
+    ),
+    Mutant(
+        "a waiting request refreshes all its earlier states",
+        "umbp/backends/cache/manager.py",
+        "marks[at] = left[row] >= 0",
+        "pass",
+        (MANAGER,),
+    ),
+    Mutant(
+        "an open refill hides the losses of other prompts",
+        "umbp/connector/scheduler/prefixes.py",
+        "LeaseKind.STORE and lease.request is not None",
+        "LeaseKind.STORE and lease.source is not None",
+        (PREFIXES,),
+    ),
+    Mutant(
+        "a late refresh gives up blocks that the GPU has lost",
+        "umbp/connector/scheduler/prefixes.py",
+        "self._plan_still_spare(context)\n",
+        "self._plan_spare(context)\n",
+        ("tests/cases/test_agent_waves.py",),
     ),
     Mutant(
         "states count as if they grew with a conversation",

@@ -100,7 +100,8 @@ def values_of(scenario, name):
 
 @pytest.mark.parametrize("trait", [one for one in TRAITS if one.draws], ids=lambda one: one.name)
 def test_a_trait_changes_what_it_claims_to_draw(trait):
-    without = plain("hybrid" if trait in accepted("hybrid", is_quick=False) else "Kimi K3")
+    simple = (one for one in ("hybrid", "window") if trait in accepted(one, is_quick=False))
+    without = plain(next(simple, "Kimi K3"))
     scenario = with_fields(without, trait.values(without))
     for name in trait.draws:
         assert values_of(scenario, name) != values_of(without, name), name
@@ -127,7 +128,8 @@ def test_a_family_lacks_only_the_traits_that_cannot_run_or_mean_nothing():
     names = families(is_quick=False)
     counts = Counter(one.name for name in names for one in accepted(name, is_quick=False))
     partly = {one.name for one in TRAITS if counts[one.name] < len(names)}
-    assert partly == {"a drafter", "a match unit", "no match unit", "context parallelism"}
+    of_hybrids = {"a match unit", "no match unit", "an interval of retention"}
+    assert partly == {"a drafter", "context parallelism", *of_hybrids}
     assert len(counts) == len(TRAITS)
 
 

@@ -8,6 +8,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 import attrs
+from sim_families import has_only_windows
 
 from soak.models import cache_config_of, has_state, plan_of
 from soak.scenario import Scenario
@@ -237,5 +238,12 @@ TRAITS: Final = (
         0.02,
         has_foreign_scheduler=True,
         has_fault_tolerance=True,
+    ),
+    _trait(
+        "an interval of retention",
+        "prefix_cache_retention_interval",
+        0.25,
+        retention_tokens=tokens(8, 2),
+        applies=lambda one: has_only_windows(cache_config_of(one)),
     ),
 )

@@ -10,6 +10,7 @@ import pytest
 
 from umbp import reuse
 from umbp.reuse import Queued, ReuseModel
+from umbp.size_judge import Reuse, SizeJudge
 
 
 def prompt(name, length=10):
@@ -85,12 +86,13 @@ def test_a_popular_document_outranks_prompts_that_never_come_back():
         assert number < 500 or asked > once + 80
 
 
-def test_the_first_conversations_behind_a_new_system_prompt_rank_as_first_turns():
-    model = ReuseModel(100, 100)
-    for number in range(300):
-        model.observe(prompt(number)), model.observe(prompt(number - 10, 12))
-    ranks = [model.observe(prompt("system", 125) + prompt(f"new {at}", 3)) for at in range(20)]
-    assert ranks[2:] == list(range(603, 621))
+def test_each_of_many_system_prompts_is_ranked_by_its_mean_pause():
+    model, choose, kept = ReuseModel(100, 100), random.Random(0), []
+    for number in range(1000):
+        model.observe(prompt(number % 10, 8 + number // 10))
+        asked = prompt(f"system {choose.randrange(32)}", 30) + prompt(f"once {number}", 2)
+        kept.append(model.observe(asked) == model.now)
+    assert all(kept[500:])
 
 
 def test_a_turn_that_adds_no_hash_is_no_sample():
@@ -133,17 +135,51 @@ def test_a_prompt_does_not_age_while_its_request_waits(waited, expected):
     assert model.is_exclusive == expected
 
 
-def test_a_pool_that_misses_nothing_evicts_by_age_until_it_misses():
+def penalty_of_strangers(model, strangers):
+    """Ten talks take turns. Each has 10 hashes, and so has each of the strangers after it."""
+    for number in range(200):
+        model.observe(prompt(number % 10))
+        ranks = [model.observe(prompt(object())) for _ in range(strangers)]
+    return model.now - ranks[-1]
+
+
+@pytest.mark.parametrize("pool", [200, 250, 300, 400])
+def test_in_an_ample_pool_each_prompt_outlasts_the_usual_pause(pool):
+    depth = 10 * (penalty_of_strangers(ReuseModel(10, pool), strangers=1) - 1)
+    assert depth + 200 <= pool
+    assert depth >= pool - 280
+
+
+def test_a_pool_that_misses_by_far_ranks_only_by_the_chance_to_come_back():
     model = ReuseModel(10, 400)
+    assert penalty_of_strangers(model, strangers=3) <= 3
+    assert penalty_of_strangers(model, strangers=5) > 20
 
-    def penalty(strangers):
-        for number in range(200):
-            model.observe(prompt(number % 10))
-            ranks = [model.observe(prompt(object())) for _ in range(strangers)]
-        return model.now - ranks[-1]
 
-    assert penalty(strangers=1) == 0
-    assert penalty(strangers=5) > 20
+@pytest.mark.parametrize("documents", [20, 50])
+def test_a_batch_that_is_larger_than_an_ample_pool_ranks_below_its_talks(documents):
+    model, talks = ReuseModel(10, 500), {}
+    for number in range(400):
+        talks[number % 10] = model.observe(prompt(number % 10))
+        model.observe(prompt(object()))
+    batch = [model.observe(prompt(object(), 30)) for _ in range(documents)]
+    assert max(batch) < min(talks.values())
+
+
+@pytest.mark.parametrize(("distance", "expected"), [(440, True), (460, False)])
+def test_a_pool_is_ample_while_the_exclusive_mode_makes_up_for_it(distance, expected):
+    judge = SizeJudge(100, 400)
+    for _ in range(20):
+        judge.observe(Reuse(10, distance, 1000))
+    assert judge.is_exclusive
+    assert judge.is_ample == expected
+
+
+def test_the_first_late_prompt_does_not_start_the_mode():
+    judge = SizeJudge(100, 400)
+    for distance in (300, 300, 300, 450):
+        judge.observe(Reuse(10, distance, 1000))
+    assert not judge.wants_exclusive
 
 
 def test_first_turns_rank_higher_if_only_they_come_back():

@@ -41,6 +41,7 @@ class FakeRequest:
     cache_salt: str | None = None
     mm_features: Sequence[Any] = ()
     prompt_embeds: Any = None
+    shared_prefix_boundary: int = 0
     status: Any = attrs.field(factory=lambda: types.SimpleNamespace(name="WAITING"))
 
     @classmethod

@@ -206,6 +206,26 @@ def test_filled_blocks_skip_windows_that_have_moved_on_and_all_state() -> None:
     assert list(part.block_hashes) == [HASHES[1], HASHES[3]]
 
 
+@pytest.mark.parametrize("has_drafter", [False, pytest.param(True, marks=drafters)])
+@pytest.mark.parametrize("block", [16, 32])
+def test_the_window_where_prompts_part_gives_the_next_one_its_hit(has_drafter, block) -> None:
+    layers, eagle = (full(block), window(48)), (0, 1) if has_drafter else ()
+    manager = make_manager(*layers, block=block, unit=16, eagle=eagle, use_eagle=has_drafter)
+    manager.coordinator.kv_cache_config.prefix_cache_retention_interval = 0
+    rules, table = GroupRules(manager), (range(1, 41), range(101, 141))
+    stored: dict[int, set[bytes]] = {0: set(), 1: set()}
+
+    def store(shared_tokens):
+        points = rules.points.of_prompt(640, shared_tokens)
+        for part in rules.filled_parts(HASHES[:40], table, 0, 640, points=points):
+            stored[part.group_index] |= set(part.block_hashes)
+        return find(rules, [*HASHES[:20], *HASHES[44:]], stored, limit=639)
+
+    miss = store(0)
+    assert (miss.end_tokens, miss.shared_tokens) == (0, 320 - block * has_drafter)
+    assert store(miss.shared_tokens).end_tokens == miss.shared_tokens
+
+
 def test_boundary_inside_a_block_takes_the_attention_page_along() -> None:
     rules = GroupRules(make_manager(state(32), full(32), block=32, unit=16))
     parts = rules.boundary_parts(HASHES[:6], ([0, 5, 6], [1, 2, 3]), [(0, 9, 80)], 90)

@@ -36,7 +36,8 @@ NO_PATCHES = {
     "data_parallel_index watermark max_num_active_seqs max_num_seqs max_num_scheduled_tokens "
     "max_num_batched_tokens prefix_caching_hash_algo kv_events_config observability_config "
     "otlp_traces_endpoint kv_cache_metrics kv_cache_metrics_sample compilation_config "
-    "cudagraph_mode max_cudagraph_capture_size enable_fault_tolerance __bases__",
+    "cudagraph_mode max_cudagraph_capture_size enable_fault_tolerance __bases__ "
+    "prefix_cache_retention_interval",
     # What the rows' patches go through.
     "connector/vllm_compat/patching.py": f"{COMPUTED} __dict__ currentframe f_back f_locals",
 }

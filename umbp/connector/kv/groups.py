@@ -13,7 +13,7 @@ and ``block_hashes[i]`` is vLLM's hash of the tokens before ``(i + 1) * hash_tok
 import copy
 import logging
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
 from typing import Any, TypeAlias
 
 import numpy as np
@@ -24,6 +24,7 @@ from umbp.backends.base import LookupPart
 from umbp.connector import vllm_compat
 from umbp.connector.kv.hits import NULL_BLOCK_ID, Group, GroupsHit, Hit, RunHit
 from umbp.connector.kv.kinds import NO_PREFIX_CACHING
+from umbp.connector.kv.windows import ResumePoints
 from umbp.connector.metadata import HashRange
 from umbp.errors import ConfigError
 from umbp.fsm import LeasePart
@@ -96,6 +97,8 @@ class GroupRules:
         # Whether a hit is always a run of blocks without gaps, in one group.
         self.is_simple = names == ["FullAttentionManager"] and not self.groups[0].drops_unit
         self.has_state = any(group.is_state for group in self.groups)
+        sizes = {group.index: group.block_tokens for group in self.groups}
+        self.points = ResumePoints.of(coordinator.kv_cache_config, sizes)
         self._last_chunk_tokens = vllm_compat.last_chunk_tokens(coordinator)
         self._managers = managers
         self._shadows = self._coordinator.single_type_managers
@@ -193,7 +196,7 @@ class GroupRules:
             anywhere[ends[group]] = True
             pool.found[group.index] = anywhere.tobytes()
         try:
-            blocks, end_tokens = vllm_compat.find_hit(
+            blocks, end_tokens, further = vllm_compat.find_hit(
                 self._coordinator, block_hashes, limit_tokens, request_tokens
             )
         finally:
@@ -211,7 +214,8 @@ class GroupRules:
             }
             for group in self.groups
         }
-        return GroupsHit(end_tokens, hashes, gpu_counts=gpu_counts)
+        shared = end_tokens + further if further else 0
+        return GroupsHit(end_tokens, hashes, gpu_counts=gpu_counts, shared_tokens=shared)
 
     def _would_fill(self, hit: GroupsHit, local_tokens: int) -> bool:
         """Returns whether a hit reaches as far back as the blocks that vLLM will allocate."""
@@ -244,15 +248,20 @@ class GroupRules:
                 "computed; report this with the name of the model"
             )
 
-    def filled_parts(
+    def filled_parts(  # noqa: PLR0913 - keyword-only
         self,
         block_hashes: Sequence[bytes],
         table: Sequence[Sequence[int]],
         begin_tokens: int,
         end_tokens: int,
         groups: Iterable[Group] | None = None,
+        *,
+        points: Set[int] | None = None,
     ) -> tuple[LeasePart, ...]:
-        """Returns the attention blocks to store after a request has computed a range of tokens."""
+        """Returns the attention blocks to store after a request has computed a range of tokens.
+
+        With the request's own ``points``, this leaves out the windows that end at no point.
+        """
         parts = []
         for group in self.groups if groups is None else groups:
             if group.is_state:
@@ -263,7 +272,11 @@ class GroupRules:
             step = group.block_tokens // self.hash_tokens
             hashes = block_hashes[(first + 1) * step - 1 : last * step : step]
             block_ids = tuple(ids[first:last])
-            reachable = vllm_compat.reachable_blocks(self._shadows[group.index], first, last)
+            if points is not None and self.points and group.index in self.points.counts:
+                wanted = self.points.wanted(group, points, first, last)
+                reachable: list[bool] | None = [at in wanted for at in range(first, last)]
+            else:
+                reachable = vllm_compat.reachable_blocks(self._shadows[group.index], first, last)
             if reachable is not None or NULL_BLOCK_ID in block_ids:
                 kept = [
                     at
@@ -275,6 +288,32 @@ class GroupRules:
             if block_ids:
                 parent = self.parent_hash(group, block_hashes, (first + 1) * step - 1)
                 parts.append(LeasePart(group.index, hashes, block_ids, parent))
+        return tuple(parts)
+
+    def last_window_parts(
+        self,
+        block_hashes: Sequence[bytes],
+        table: Sequence[Sequence[int]],
+        end_tokens: int,
+        points: Set[int],
+    ) -> tuple[LeasePart, ...]:
+        """Returns what ``filled_parts`` has left out of the windows before ``end_tokens``.
+
+        Returns nothing if vLLM has freed one of these blocks, because no hit could use the others.
+        """
+        assert self.points is not None
+        parts = []
+        for group in self.groups:
+            if group.index not in self.points.counts:
+                continue
+            ids, step = table[group.index], group.block_tokens // self.hash_tokens
+            whole = self.points.window(group, end_tokens)
+            places = sorted(set(whole) - self.points.wanted(group, points, whole.start, whole.stop))
+            if any(at >= len(ids) or ids[at] == NULL_BLOCK_ID for at in places):
+                return ()
+            if places:
+                hashes = [block_hashes[(at + 1) * step - 1] for at in places]
+                parts.append(LeasePart(group.index, hashes, tuple(ids[at] for at in places)))
         return tuple(parts)
 
     def parent_hash(self, group: Group, block_hashes: Sequence[bytes], place: int) -> bytes | None:
@@ -295,7 +334,7 @@ class GroupRules:
         """
         ranges = []
         for group in sorted(self.groups, key=lambda one: not one.is_full):
-            begin = max(0, resumed_tokens - (0 if group.is_state else group.reach_tokens) - 1)
+            begin = max(0, resumed_tokens - max(1, 0 if group.is_state else group.reach_tokens))
             begin -= begin % group.block_tokens
             if group.is_full and not group.is_fine:
                 begin = 0
@@ -306,12 +345,19 @@ class GroupRules:
         return ranges
 
     def tail_counts(self) -> dict[int, int]:
-        """See ``Prefix.tail_counts``. Adds two, because a hit may end before the last object."""
+        """See ``Prefix.tail_counts``.
+
+        If the pool has all windows, or with a drafter, a hit may end two blocks before the last.
+        Otherwise, these blocks belong to earlier turns, and should age.
+        """
         counts = {}
+        ends_early = any(group.drops_unit for group in self.groups)
         for group in self.groups:
             if not group.is_full:
                 tokens = 1 if group.is_state else group.reach_tokens
-                counts[group.index] = -(-tokens // group.block_tokens) + 2
+                counts[group.index] = -(-tokens // group.block_tokens)
+                is_dense = not (group.is_state or self.points)
+                counts[group.index] += 2 * (ends_early or is_dense)
         return counts
 
     def blocks_of(self, request_id: str) -> list[list[Any]]:

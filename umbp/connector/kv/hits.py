@@ -90,6 +90,7 @@ class GroupsHit:
         gpu_counts: So many first blocks must come from the GPU, because the pool lacks the last.
         kept: The blocks that vLLM was last given for each group, if they differ in length. A load
             then begins after them.
+        shared_tokens: How far full attention reaches, if a state or a window is missing there.
     """
 
     end_tokens: int
@@ -97,6 +98,7 @@ class GroupsHit:
     from_disk: frozenset[bytes] = frozenset()
     gpu_counts: Mapping[Group, int] = attrs.field(factory=dict)
     kept: Mapping[int, Sequence[Any]] = attrs.field(factory=dict)
+    shared_tokens: int = 0
 
     def parts(
         self, table: Sequence[Sequence[int]], begin_tokens: int

@@ -11,6 +11,7 @@ import attrs
 from umbp.backends.base import ObjectLayout
 from umbp.connector.kv.kinds import keeps_blocks, sparse_groups
 from umbp.connector.kv.topology import Topology
+from umbp.connector.kv.windows import ResumePoints
 from umbp.connector.vllm_compat import is_cacheable, reachable_share, state_modes, tokens_per_block
 from umbp.connector.vllm_compat.engine import spoils_states_inside_blocks
 from umbp.options import format_size
@@ -27,11 +28,20 @@ class PoolSizes:
     """Bytes in the pools of all ranks together.
 
     Attributes:
-        state_bytes: The recurrent state of all layers at one position. vLLM keeps few positions.
+        token_bytes: Includes a token's share of the windows at regular intervals.
+        state_bytes: The recurrent state, or the sliding windows, of all layers at one position.
+            The pool has them for few positions.
         block_tokens: Tokens in the longest block. The default is that of vLLM.
         unit_tokens: A hit ends at a multiple of this.
-        keeps_answer_states: Whether umbp also stores the state after each block of an answer.
+        keeps_answer_states: Whether umbp also stores the state after each block of an answer, or
+            the windows at its end.
         finer_unit_tokens: A value for ``--prefix-match-unit`` that shortens the unit, or 0.
+        window_tokens: The longest window, or 0 unless ``state_bytes`` stands for windows.
+        window_block_tokens: Tokens in the shortest block of a window.
+        interval_tokens: See ``ResumePoints``.
+        slack_tokens: See ``ResumePoints``.
+        gpu_scale: KV memory has room for this many tokens of full attention for each token that
+            vLLM logs, because vLLM's number leaves out the room of states and windows.
     """
 
     token_bytes: int
@@ -40,6 +50,11 @@ class PoolSizes:
     unit_tokens: int = 16
     keeps_answer_states: bool = False
     finer_unit_tokens: int = 0
+    window_tokens: int = 0
+    window_block_tokens: int = 16
+    interval_tokens: int = 0
+    slack_tokens: int = 0
+    gpu_scale: float = 1.0
 
     @classmethod
     def of(
@@ -61,27 +76,67 @@ class PoolSizes:
         vllm_config: Any,
         kv_cache_config: Any,
     ) -> "PoolSizes":
-        token_bytes, state_bytes, longest = 0.0, 0, 1
-        for index, size in block_bytes(layouts, topology).items():
-            group = kv_cache_config.kv_cache_groups[index]
-            tokens = tokens_per_block(group, vllm_config.parallel_config)
-            longest = max(longest, tokens)
-            if state_modes(group):
-                state_bytes += size
+        groups, sizes = kv_cache_config.kv_cache_groups, block_bytes(layouts, topology)
+        tokens = {at: tokens_per_block(groups[at], vllm_config.parallel_config) for at in sizes}
+        points = ResumePoints.of(kv_cache_config, tokens)
+        counts = points.counts if points else {}
+        window = max((count * tokens[at] for at, count in counts.items()), default=0)
+        if points and points.interval_tokens <= max(window, points.unit_tokens):
+            points, counts = None, {}  # The regular windows leave no gap.
+        token_bytes, state_bytes, longest = 0.0, 0, max(tokens.values(), default=1)
+        for index, size in sizes.items():
+            if index in counts or state_modes(groups[index]):
+                state_bytes += size * counts.get(index, 1)
             else:
-                token_bytes += size * reachable_share(group, kv_cache_config) / tokens
+                share = reachable_share(groups[index], kv_cache_config)
+                token_bytes += size * share / tokens[index]
         finer = finer_unit(vllm_config, kv_cache_config)
-        return cls(math.ceil(token_bytes), state_bytes, longest, longest, finer_unit_tokens=finer)
+        found = cls(math.ceil(token_bytes), state_bytes, longest, longest, finer_unit_tokens=finer)
+        if points is None:
+            return found
+        return found.with_windows(points, window, min(tokens[at] for at in counts))
+
+    def with_windows(self, points: ResumePoints, tokens: int, block_tokens: int) -> "PoolSizes":
+        """Makes ``state_bytes`` stand for windows of this length, and adds the regular ones."""
+        return attrs.evolve(
+            self,
+            token_bytes=self.token_bytes + self.state_bytes // points.interval_tokens,
+            unit_tokens=points.unit_tokens,
+            window_tokens=tokens,
+            window_block_tokens=block_tokens,
+            interval_tokens=points.interval_tokens,
+            slack_tokens=points.slack_tokens,
+        )
+
+    @property
+    def attention_bytes(self) -> int:
+        """What a hit needs for each token."""
+        return self.token_bytes - (self.window_tokens and self.state_bytes // self.interval_tokens)
+
+    @property
+    def has_recurrent_state(self) -> bool:
+        return bool(self.state_bytes) and not self.window_tokens
+
+    @property
+    def state_name(self) -> str:
+        """What messages call the layers of ``state_bytes``."""
+        return "sliding windows" if self.window_tokens else "recurrent state"
 
     def __str__(self) -> str:
-        state = f" and {format_size(self.state_bytes)} for each state" if self.state_bytes else ""
+        each = "the windows of each prompt" if self.window_tokens else "each state"
+        state = f" and {format_size(self.state_bytes)} for {each}" if self.state_bytes else ""
         return f"{format_size(self.token_bytes)} of KV for each token{state}"
+
+    def prompt_bytes(self, tokens: int) -> int:
+        """Returns what a prompt takes, with one state or one set of windows."""
+        filled = min(tokens / self.window_tokens, 1) if self.window_tokens else 1
+        return tokens * self.token_bytes + math.ceil(filled * self.state_bytes)
 
     def room(self, pool_bytes: int, noun: str = "tokens") -> str:
         """Says how many tokens a pool holds."""
-        prompt_bytes = _PROMPT_TOKENS * self.token_bytes + self.state_bytes
+        tokens = pool_bytes * _PROMPT_TOKENS // self.prompt_bytes(_PROMPT_TOKENS)
         prompts = f" in prompts of {_PROMPT_TOKENS:,}" if self.state_bytes else ""
-        return f"{pool_bytes * _PROMPT_TOKENS // prompt_bytes:,} {noun}{prompts}"
+        return f"{tokens:,} {noun}{prompts}"
 
 
 def finer_unit(vllm_config: Any, kv_cache_config: Any) -> int:

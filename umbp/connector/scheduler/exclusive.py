@@ -8,7 +8,7 @@ to evict a block, and whether its cache was reset. contributing/internals.md has
 import itertools
 import logging
 from collections.abc import Iterator, Sequence
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING, Final, cast
 
 import numpy as np
 
@@ -25,12 +25,15 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
+_OLDEST_ENDS: Final = 64
+
 
 class _GpuWatch:
     """Watches vLLM's prefix cache, which does not tell a connector of evictions."""
 
-    def __init__(self, block_pool: "BlockPool") -> None:
+    def __init__(self, block_pool: "BlockPool", *, is_hybrid: bool) -> None:
         self._pool = block_pool
+        self._oldest_count = _OLDEST_ENDS if is_hybrid else 0
         # The hash of each request's last cached block, by block id. vLLM evicts these first.
         self._ends: dict[int, bytes] = {}
         self._has_evicted = False
@@ -52,10 +55,10 @@ class _GpuWatch:
         if self._ends:
             # vLLM takes blocks without a hash first, so it evicts only when none is left.
             first = next(self._pool.free_block_queue.iter_blocks_after(None), None)
-            if (first is None or first.block_hash is not None) and any(
-                self._pool.blocks[block_id].block_hash != key
-                for block_id, key in self._ends.items()
-            ):
+            # But a hybrid frees such blocks in each step, so its oldest ends always get a look.
+            count = None if first is None or first.block_hash is not None else self._oldest_count
+            ends = itertools.islice(self._ends.items(), count)
+            if any(self._pool.blocks[block_id].block_hash != key for block_id, key in ends):
                 self._has_evicted = True
                 self._ends.clear()
         return self._has_evicted
@@ -83,7 +86,9 @@ class ExclusiveMode:
         self._other_blocks = 0
         self._model = ReuseModel(blocks / self._unit, pool_blocks / self._unit)
         is_able = lazy is not None and pool_blocks and block_pool.enable_caching
-        self._gpu = _GpuWatch(block_pool) if is_able else None
+        self._gpu = _GpuWatch(block_pool, is_hybrid=not rules.is_simple) if is_able else None
+        # Without its last block of full attention, a hybrid loses its whole prompt.
+        self._may_start = rules.is_simple or (lazy is not None and lazy.sees_ahead)
         self._is_on = self._has_spares = False
         self._plans: list[RefreshPlan] = []
         # For each block of KV memory: its priority, and the index of its hash in its prompt.
@@ -146,7 +151,8 @@ class ExclusiveMode:
     def choose(self) -> bool:
         """Returns whether the pool is exclusive. Call this when a request starts or ends."""
         if self._gpu is not None:
-            self._switch(is_on=self._gpu.has_evicted() and self._model.wants_exclusive)
+            is_wanted = self._may_start and self._model.wants_exclusive
+            self._switch(is_on=self._gpu.has_evicted() and is_wanted)
         return self._is_on
 
     def reset(self) -> None:

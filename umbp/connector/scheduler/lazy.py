@@ -159,6 +159,11 @@ class LazyStores:
         return (self._always or self.is_pool_short) and self._core.may_defer()
 
     @property
+    def sees_ahead(self) -> bool:
+        """Whether the look-ahead covers two steps. If not, they often overwrite unstored blocks."""
+        return bool(2 * self._step <= self._pool.num_gpu_blocks // _SHARE)
+
+    @property
     def has_notes(self) -> bool:
         """Whether any store may be outstanding."""
         return bool(self._noted)
@@ -172,11 +177,12 @@ class LazyStores:
         self._asked_hit_blocks = self._blocks_for(local_tokens)
         loaded, free = self._blocks_for(load_tokens), self._pool.get_num_free_blocks()
         computed = self._blocks_for(request.num_tokens - local_tokens - load_tokens)
-        count = loaded + min(computed, self._step)
+        # Its later steps cannot wait, and an exclusive pool has given up its copies.
+        count = loaded + min(computed, self._step * (1 if self._always else _STEPS_AHEAD))
         search = (count, local_tokens, free)
         if loaded > free or search == self._cleared:
             return 0
-        has_room = free > self._core.reserved_blocks + self._step
+        has_room = free > self._kept_free(self._core.reserved_blocks)
         may_begin = has_room and not self._waited_in_vain and not self._core.decline_lazy(1)
         if not (self._open_stores or may_begin):
             return 0
@@ -245,6 +251,11 @@ class LazyStores:
         if self._frees_wait and steps.under_way:
             return steps.oldest - 1
         return steps.number - 1
+
+    def noted(self, block_hashes: Sequence[bytes], group: Group) -> list[bytes]:
+        """Returns the hashes of those blocks whose store has not begun."""
+        keys = map(make_block_hash_with_group_id, block_hashes, itertools.repeat(group.index))
+        return list(itertools.compress(block_hashes, map(self._noted.__contains__, keys)))
 
     def forget(self, block_hashes: Sequence[bytes], groups: Iterable[Group]) -> None:
         """Forgets the notes about blocks."""
@@ -371,9 +382,16 @@ class LazyStores:
                 return key
         return None
 
+    def _kept_free(self, reserved_blocks: int) -> int:
+        """Returns how many free blocks no store may pin.
+
+        An exclusive pool has given up its copies, so requests rather wait than overwrite blocks.
+        """
+        return reserved_blocks + self._step if self._always else 0
+
     def _room(self, reserved_blocks: int, wanted: int) -> int:
         """Returns how many blocks umbp may store now, and updates the metrics."""
-        free = int(self._pool.get_num_free_blocks()) - reserved_blocks - self._step
+        free = int(self._pool.get_num_free_blocks()) - self._kept_free(reserved_blocks)
         limit = self._core.lazy_room()
         room = max(0, min(free, limit))
         if room < wanted and limit <= free:

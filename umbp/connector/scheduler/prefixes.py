@@ -197,7 +197,7 @@ class Prefixes:
             ranges = rules.used_ranges(admitted.resumed_tokens, end)
             self._plan(request, PrefixUse.IDLE, ranges).priority = admitted.priority
         if admitted.is_spare:
-            self._plan_spare(context)
+            self._plan_still_spare(context)
 
     def _hold(self, request: Request) -> None:
         end = len(request.block_hashes) * self._rules.hash_tokens
@@ -252,7 +252,8 @@ class Prefixes:
         """Leaves out blocks that another request is storing. They are missing, but not lost."""
         hashes = check.context.source.block_hashes
         for lease in self._core.leases.values():
-            if lease.kind is LeaseKind.STORE and lease.source is not None:
+            # A refill has no range of tokens. ``_lost_parts`` leaves out its blocks.
+            if lease.kind is LeaseKind.STORE and lease.request is not None:
                 begin = lease.begin_tokens
                 at = slice(begin // self._rules.hash_tokens, begin // self._rules.hash_tokens + 1)
                 if begin < check.end_tokens and hashes[at] == lease.source.block_hashes[at]:
@@ -328,6 +329,15 @@ class Prefixes:
     def _plan_spare(self, context: RequestContext) -> None:
         ranges = [self._rules.block_ends(group, context.planned_tokens) for group in self._full]
         self._plan(context.source, PrefixUse.SPARE, ranges)
+
+    def _plan_still_spare(self, context: RequestContext) -> None:
+        """Leaves out what was stored again since the request's end: the GPU may have lost it."""
+        assert self._lazy is not None
+        for group in self._full:
+            index, *bounds = self._rules.block_ends(group, context.planned_tokens)
+            hashes = self._lazy.noted(context.source.block_hashes[slice(*bounds)], group)
+            ranges = [(index, 0, len(hashes), 1)]
+            self._plans.append(RefreshPlan.of(context.request_id, PrefixUse.SPARE, hashes, ranges))
 
     def offloaded(self, lease: TransferLease) -> None:
         """Gives free blocks that were just stored the priority of their last request."""

@@ -16,6 +16,7 @@ from umbp.backends.base import EpochSource, LookupClient
 from umbp.connector.identity.adapters import AdapterHashes
 from umbp.connector.identity.epoch_watch import EpochWatch
 from umbp.connector.kv.groups import GroupRules
+from umbp.connector.kv.hits import GroupsHit
 from umbp.connector.metadata import ModelChange, StepMetadata, WorkerMetadata, event_of
 from umbp.connector.reporting.dry_watch import DryWatch
 from umbp.connector.reporting.lookup_log import LookupLog
@@ -38,6 +39,7 @@ from umbp.connector.scheduler.resets import Resets
 from umbp.connector.scheduler.reuse import GpuReuse
 from umbp.connector.scheduler.stores import StorePlanner
 from umbp.connector.scheduler.views import BlockPool, BlockTable, Pause, Request, StateOffer, Step
+from umbp.connector.vllm_compat import share_prefix
 from umbp.connector.vllm_compat.ended import ended_copy
 from umbp.connector.vllm_compat.local_hits import LocalHits
 from umbp.connector.vllm_compat.scheduler import ForeignScheduler, Scheduler
@@ -143,6 +145,8 @@ class SchedulerSide:
                 self._disk,
             )
         self._scheduler, self._pause = scheduler, pause
+        if rules.points is not None and not rules.points.in_answers:
+            self._options = attrs.evolve(self._options, save_decode_cache=False)
         if self._is_watched and not scheduler.can_restart:
             self._options = attrs.evolve(self._options, loads_adapters=False)
         self._lazy = open_lazy_stores(
@@ -233,8 +237,14 @@ class SchedulerSide:
 
     def matched_tokens(self, request: Request, local_tokens: int) -> tuple[int | None, bool]:
         """Implements ``get_num_new_matched_tokens``."""
-        if self._reuse is not None and (answer := self._reuse.take_answer(request, local_tokens)):
-            return answer
+        answer = self._reuse.take_answer(request, local_tokens) if self._reuse else None
+        answer = answer or self._answer(request, local_tokens)
+        context = self.core.requests.get(request.request_id)
+        if context is not None and isinstance(context.hit, GroupsHit):
+            share_prefix(request, context.hit.shared_tokens)
+        return answer
+
+    def _answer(self, request: Request, local_tokens: int) -> tuple[int | None, bool]:
         context = self.core.requests.get(request.request_id) or self._arrive(request)
         if (self._weight_checks.must_wait() and self._is_watched) or (
             self._shared_epoch is not None and self._resets.must_wait(request.request_id)
@@ -290,9 +300,8 @@ class SchedulerSide:
         context = self.core.requests.get(request.request_id)
         if context is None:
             return
-        if request.request_id in self.core.filling:
-            for event in self._planner.filled_at_end(context, block_ids):
-                self._driver.give(event)
+        for event in self._planner.filled_at_end(context, block_ids):
+            self._driver.give(event)
         self._prefixes.finished(context, block_ids)
         sizes = {self._rules.hash_tokens, *(group.block_tokens for group in self._rules.groups)}
         ended = ended_copy(context.source, self._block_pool, sizes)
@@ -484,7 +493,17 @@ class SchedulerSide:
         """
         waits = self.may_free_blocks_soon()
         self._questions.queue.is_closed |= waits
+        if not waits and self._rules.points and (victim := self._scheduler.batch.victim):
+            self._store_before_preemption(victim)
         return waits
+
+    def _store_before_preemption(self, request: Request) -> None:
+        """Without its last window, a preempted request could not resume from its other blocks."""
+        if (context := self.core.requests.get(request.request_id)) is not None:
+            rows = self._rules.own_lists(request.request_id)
+            table = [[block.block_id for block in row] for row in rows]
+            for event in self._planner.filled_at_end(context, table):
+                self._driver.give(event)
 
     def may_free_blocks_soon(self) -> bool:
         """Returns whether a transfer is the only reason why a block is not free."""

@@ -8,6 +8,7 @@ from functools import partial
 from typing import Any, Final
 
 from umbp.connector.kv.groups import GroupRules
+from umbp.connector.kv.windows import ResumePoints
 from umbp.connector.scheduler.block_pool import BlockPins
 from umbp.connector.scheduler.lazy import LazyStores
 from umbp.connector.scheduler.views import BlockTable, Request, StateOffer
@@ -82,10 +83,30 @@ class StorePlanner:
     def filled_at_end(
         self, context: RequestContext, table: Sequence[Sequence[int]]
     ) -> Iterator[Event]:
-        """Plans the last store of a request that ends. The request must be in ``Core.filling``."""
-        return self._plan(
-            context, self._final_tokens(context.source), lambda: table, keeps_blocks=False
-        )
+        """Plans the last stores of a request that gives its blocks back."""
+        core, request, points = self._core, context.source, self._rules.points
+        if context.request_id in core.filling:
+            final = self._final_tokens(request)
+            yield from self._plan(context, final, lambda: table, keeps_blocks=False)
+        if points is None or (self._lazy is not None and self._lazy.defers):
+            return
+        # Before vLLM 0.35, a drafter needs the block after a hit, too.
+        ahead = max(one.block_tokens * one.drops_unit for one in self._rules.groups)
+        end = points.floor(context.planned_tokens - ahead)
+        if end > max(context.local_tokens, context.hit_end_tokens):
+            own = self._points(context, points)
+            parts = self._rules.last_window_parts(request.block_hashes, table, end, own)
+            count = sum(len(part.block_ids) for part in parts)
+            if count and core.may_store_boundary(context, count):
+                yield BoundaryOffered(context.request_id, end, end, parts)
+
+    def _points(self, context: RequestContext, points: ResumePoints) -> set[int]:
+        request = context.source
+        end = min(request.num_prompt_tokens, context.store_end_tokens)
+        own = points.of_prompt(end, request.shared_prefix_boundary)
+        if any(group.drops_unit for group in self._rules.groups):
+            own |= points.of_prompt(end - points.unit_tokens)
+        return own
 
     def left_behind(
         self, context: RequestContext, table: BlockTable, end_tokens: int
@@ -255,7 +276,8 @@ class StorePlanner:
         table = get_table()
         if table is None:
             return ()
-        parts = self._rules.filled_parts(request.block_hashes, table, *span)
+        points = self._points(context, self._rules.points) if self._rules.points else None
+        parts = self._rules.filled_parts(request.block_hashes, table, *span, points=points)
         if span[1] > request.num_prompt_tokens:
             parts += self._rules.kept_state_parts(request, *span)
         return parts

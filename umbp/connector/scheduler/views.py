@@ -29,6 +29,7 @@ class Request(Protocol):
     priority: int
     arrival_time: float
     num_preemptions: int
+    shared_prefix_boundary: int
 
 
 class Batch(Protocol):
@@ -46,6 +47,8 @@ class Batch(Protocol):
     def lora_slots(self) -> int: ...
     @property
     def running(self) -> Sequence[Request]: ...
+    @property
+    def victim(self) -> Request | None: ...
     def running_loras(self) -> set[int]: ...
 
 

@@ -35,6 +35,8 @@ from umbp.connector.vllm_compat.groups import (
     own_groups,
     ranks_hold_equal_kv,
     replicated_groups,
+    retention_interval,
+    sliding_reach,
     state_modes,
     tokens_per_block,
     whole_groups,
@@ -51,6 +53,7 @@ from umbp.connector.vllm_compat.manager import (
     reachable_blocks,
     reachable_share,
     search_margins,
+    share_prefix,
 )
 from umbp.connector.vllm_compat.release import (
     ALLOW_ANY,
@@ -110,7 +113,10 @@ __all__ = [
     "release_of",
     "release_text",
     "replicated_groups",
+    "retention_interval",
     "search_margins",
+    "share_prefix",
+    "sliding_reach",
     "state_modes",
     "tokens_per_block",
     "whole_groups",

@@ -42,6 +42,16 @@ class VllmBatch:
         running: Sequence[Any] = self._scheduler.running
         return running
 
+    @property
+    def victim(self) -> Any:
+        """The request that vLLM preempts if it now lacks room. None: it would wait for a step."""
+        if not (running := self.running):
+            return None
+        last = running[-1]
+        if self.has_priorities:
+            last = max(running, key=lambda one: (one.priority, one.arrival_time))
+        return last if self._scheduler._request_blocks_can_be_freed(last) else None
+
     def running_loras(self) -> set[int]:
         running = self._scheduler.running
         return {one.lora_request.lora_int_id for one in running if one.lora_request}

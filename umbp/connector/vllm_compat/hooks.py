@@ -270,6 +270,11 @@ HOOKS: Final = (
     Hook("distributed.kv_transfer.kv_connector.v1.multi_connector.MultiConnector",
          "see whether its hits come first", _REUSE, Stake.TOKENS,
          fields="_connectors _kv_transfer_config"),
+    Hook(_SCHEDULER, "store a request's last window before its preemption",
+         "cases/test_resume_points.py", Stake.HITS, calls="_request_blocks_can_be_freed"),
+    Hook(_REQUEST, "keep a state or a window where a prompt parts from a stored one",
+         "cases/test_resume_points.py", Stake.HITS, writes="shared_prefix_boundary",
+         where=_IN_MANAGER, ask="this position in the answer of a connector"),
     # ---------------------------------------------------------------- stores
     Hook(_POOL, "pin blocks during transfers",
          _LAZY, Stake.TOKENS, calls="touch free_blocks",

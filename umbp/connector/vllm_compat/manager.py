@@ -24,17 +24,26 @@ def groups_that_drop_a_unit(coordinator: Any) -> frozenset[int]:
 
 def find_hit(
     coordinator: Any, block_hashes: Any, limit_tokens: int, request_tokens: int
-) -> tuple[Any, int]:
-    """Asks vLLM's ``coordinator`` for the longest hit. Returns (blocks by group, tokens).
+) -> tuple[Any, int, int]:
+    """Asks vLLM's ``coordinator`` for the longest hit.
 
+    Returns the blocks by group, the hit's tokens, and how many more tokens some group has.
     ``request_tokens`` is the length of the request. Only vLLM 0.35 and later use it.
     """
     find = coordinator.find_longest_cache_hit
     if hasattr(coordinator, "eagle_group_ids"):
-        blocks, end_tokens, _ = find(block_hashes, limit_tokens)
+        blocks, end_tokens, further = find(block_hashes, limit_tokens)
     else:
-        blocks, end_tokens, _ = find(block_hashes, limit_tokens, request_tokens)
-    return blocks, end_tokens
+        blocks, end_tokens, further = find(block_hashes, limit_tokens, request_tokens)
+    return blocks, end_tokens, further
+
+
+def share_prefix(request: Any, tokens: int) -> None:
+    """Makes vLLM keep a state or a window where a request parts from an earlier prompt.
+
+    vLLM forgets this whenever it searches its own cache for the request.
+    """
+    request.shared_prefix_boundary = max(request.shared_prefix_boundary, tokens)
 
 
 def last_chunk_tokens(coordinator: Any) -> int:

@@ -198,7 +198,7 @@ class WorkerParts:
             if sizes.state_bytes:
                 summary += f" ({sizes})"
             self._warn_of_small_pool(capacity_bytes, kv_cache_config)
-        if sizes.state_bytes:
+        if sizes.has_recurrent_state:
             summary += f", blocks of {sizes.block_tokens:,} tokens"
         if unit := sizes.finer_unit_tokens:
             summary += f" (with --prefix-match-unit {unit}, a hit can end inside a block)"

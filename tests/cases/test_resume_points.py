@@ -1,0 +1,165 @@
+# SPDX-License-Identifier: Apache-2.0
+"""A hybrid resumes where prompts end or part, and the pool gets no other windows.
+
+The simulator checks each block that a step reads, so every hit here also has the right KV.
+"""
+
+import random
+from collections import Counter
+
+import pytest
+from partial_restores import serve
+
+from umbp.keys import split_prefix
+from umbp.sim import models
+from umbp.sim.engine import SimEngine
+from umbp.sim.models import EngineOptions, ModelKind, sim_model
+from umbp.sim.site import SimWorld
+
+pytestmark = pytest.mark.usefixtures("quiet_simulation")
+
+WINDOW, FULL = 0, 1
+SCHEDULING = pytest.mark.parametrize("async_scheduling", [False, True])
+
+
+@pytest.fixture(autouse=True)
+def whole_blocks(monkeypatch):
+    """As in real models, the window is a multiple of the block: 3 blocks of 4 tokens."""
+    monkeypatch.setattr(models, "_WINDOW_TOKENS", 12)
+
+
+def text(count, seed):
+    return random.Random(seed).choices(range(3, 500), k=count)
+
+
+def start(kind=ModelKind.WINDOW, retention=0, **options):
+    sizes = {"num_blocks": 600, "max_tokens": 1000, "step_tokens": 64, "timeout_ms": 30_000}
+    options = sizes | {"save_decode_cache": True, "match_unit": None} | options
+    model = sim_model(EngineOptions(kind=kind, retention_tokens=retention, **options))
+    return SimEngine(SimWorld(model, capacity_objects=10_000))
+
+
+def restored(engine, prompt, answer=1):
+    """Returns where a prompt resumes that the GPU has forgotten."""
+    engine.forget()
+    return serve(engine, prompt, answer)[0]
+
+
+def said(request):
+    return list(request.source.all_token_ids)
+
+
+def stored_blocks(engine):
+    return Counter(split_prefix(key)[1] for key in engine.world.stores[0])
+
+
+@pytest.mark.parametrize("kind", [ModelKind.WINDOW, ModelKind.HYBRID])
+@pytest.mark.parametrize(
+    "options",
+    [{}, {"lookup_async": True}, {"load_overlap": True}, {"ranks": 2}],
+    ids=str,
+)
+def test_the_third_question_on_a_document_resumes_at_its_end(kind, options):
+    engine, document = start(kind, **options), text(160, "document")
+    found = [restored(engine, document + text(45, question)) for question in range(4)]
+    assert found == [0, 0, 160, 160]
+
+
+@pytest.mark.parametrize("kind", [ModelKind.WINDOW, ModelKind.HYBRID])
+def test_a_document_behind_a_system_prompt_gets_a_point_after_a_load(kind):
+    engine, system, document = start(kind), text(80, "system"), text(120, "document")
+    found = [restored(engine, system + text(45, other)) for other in "ab"]
+    found += [restored(engine, system + document + text(45, question)) for question in range(3)]
+    assert found == [0, 0, 80, 80, 200]
+
+
+@pytest.mark.parametrize("kind", [ModelKind.WINDOW, ModelKind.HYBRID])
+def test_the_pool_may_reach_further_than_the_gpus_attention(kind):
+    engine, document = start(kind), text(160, "document")
+    serve(engine, document + text(45, 0))
+    kept = set(engine.requests[0].source.block_hashes[:5])
+    engine.forget(kept.__contains__)
+    serve(engine, document + text(45, 1))
+    assert restored(engine, document + text(45, 2)) == 160
+
+
+def test_a_long_prompt_stores_windows_at_its_end_and_at_intervals():
+    engine, prompt = start(), text(901, "prompt")
+    serve(engine, prompt, 1)
+    # Windows end at 384 and 768, and at each of the last five blocks.
+    assert stored_blocks(engine) == {FULL: 225, WINDOW: 3 + 3 + 7}
+    found = [restored(engine, prompt[:at] + text(9, at)) for at in (383, 700, 800)]
+    assert found == [0, 384, 768]
+
+
+@pytest.mark.parametrize(("retention", "expected"), [(None, 148), (32, 128)])
+def test_the_pool_keeps_the_windows_that_vllm_is_told_to_retain(retention, expected):
+    engine, prompt = start(retention=retention), text(301, "prompt")
+    serve(engine, prompt, 1)
+    assert restored(engine, prompt[:150] + text(9, "other")) == expected
+
+
+def test_without_full_attention_the_pool_keeps_all_windows():
+    engine, prompt = start(ModelKind.SLIDING), text(301, "prompt")
+    serve(engine, prompt, 1)
+    assert restored(engine, prompt[:150] + text(9, "other")) == 148
+
+
+@pytest.mark.parametrize("dropped", [1, 5, 16])
+@pytest.mark.parametrize("options", [{}, {"margin_tokens": 3}], ids=str)
+def test_a_template_may_drop_the_end_of_a_prompt(dropped, options):
+    engine, prompt = start(**options), text(200, "prompt")
+    serve(engine, prompt, 1)
+    assert restored(engine, prompt[:-dropped] + text(30, "turn")) == (200 - dropped) // 4 * 4
+
+
+def test_a_prompt_that_may_be_stored_in_part_resumes_at_the_end_of_that_part():
+    engine, prompt = start(), text(200, "prompt")
+    limit = {"extra_args": {"kv_transfer_params": {"max_offload_tokens": 100}}}
+    engine.add(prompt, 1, sampling=limit)
+    engine.drain()
+    assert restored(engine, prompt) == 100
+
+
+@SCHEDULING
+@pytest.mark.parametrize("answer", [6, 97, 98, 99])
+def test_an_answer_stores_only_its_last_window(async_scheduling, answer):
+    engine = start(async_scheduling=async_scheduling)
+    request = engine.add(text(100, "prompt"), answer)
+    engine.drain()
+    assert stored_blocks(engine)[WINDOW] == 7 + min(3, (answer - 1) // 4)
+    assert restored(engine, said(request) + text(9, "turn")) == (99 + answer) // 4 * 4
+
+
+def test_no_part_of_a_window_is_stored_if_vllm_has_freed_another():
+    """The answer's KV ends one token before the end of a block."""
+    engine = start()
+    request = engine.add(text(100, "prompt"), 100)
+    engine.drain()
+    assert stored_blocks(engine)[WINDOW] == 7
+    assert restored(engine, said(request) + text(9, "turn")) == 100
+
+
+@SCHEDULING
+@pytest.mark.parametrize("has_priorities", [False, True])
+def test_a_preempted_request_resumes_near_the_end_of_its_answer(async_scheduling, has_priorities):
+    engine = start(
+        async_scheduling=async_scheduling,
+        has_priorities=has_priorities,
+        num_blocks=90,
+        max_tokens=260,
+    )
+    # With priorities, vLLM preempts the first of these.
+    requests = [engine.add(text(41, at), 200, priority=-at) for at in range(2)]
+    engine.step()
+    while not (victims := [one for one in requests if one.source.num_preemptions]):
+        engine.step()
+    (victim,) = victims
+    tokens = len(said(victim))
+    assert tokens > 150
+    for _ in range(10):
+        engine.step()
+    for other in set(requests) - {victim}:
+        engine.abort(other.request_id)
+    engine.forget()
+    assert serve(engine, None)[0] > tokens - 8

@@ -1,0 +1,99 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Chooses the positions of a request at which the pool gets the blocks of sliding windows.
+
+A hit needs all blocks of full attention, but of each window only those just before its end. The
+windows of all positions would take up to 25 times the room of full attention. The doctor and
+``umbp size`` import this without vLLM.
+"""
+
+import math
+from collections.abc import Iterable, Mapping
+from typing import Any, Final
+
+import attrs
+
+from umbp.connector.kv.hits import Group
+from umbp.connector.kv.kinds import keeps_blocks
+from umbp.connector.vllm_compat import retention_interval, sliding_reach, state_modes
+
+FULL_TO_WINDOWS: Final = 32
+"""Full attention takes this many times the room of the windows at regular intervals."""
+
+_TEMPLATE_TOKENS: Final = 16
+"""A chat template may drop this many of a prompt's last tokens in the next turn."""
+
+_SLACK_UNITS, SLACK_TOKENS_MAX = 4, 64
+"""Where the windows of neighbouring points overlap, a few more points cost little."""
+
+
+@attrs.frozen
+class ResumePoints:
+    """Where a hit can end in a model with full attention and sliding windows.
+
+    Attributes:
+        unit_tokens: Each point is a multiple of this.
+        interval_tokens: Each multiple of this is a point.
+        slack_tokens: A next turn that lacks so many tokens of a prompt's end still has a point.
+        counts: How many blocks before a point a hit needs, by the index of each window's group.
+        in_answers: Whether an answer can have a point. If windows are shorter than a unit, vLLM
+            has freed the last one by the answer's end. Its other blocks would only mislead the next
+            turn, which would keep a window where it seems to part from them.
+    """
+
+    unit_tokens: int
+    interval_tokens: int
+    slack_tokens: int
+    counts: Mapping[int, int] = attrs.field(hash=False)
+    in_answers: bool = True
+
+    @classmethod
+    def of(cls, kv_cache_config: Any, block_tokens: Mapping[int, int]) -> "ResumePoints | None":
+        """Takes the tokens in a block of each cacheable group. None: the pool gets all windows.
+
+        Without full attention, no lookup shows where two prompts part. With recurrent state, vLLM
+        chooses where hits end.
+        """
+        groups = {index: kv_cache_config.kv_cache_groups[index] for index in block_tokens}
+        counts = {
+            index: -(-reach // block_tokens[index])
+            for index, group in groups.items()
+            if (reach := sliding_reach(group))
+        }
+        full = sum(1 / block_tokens[index] for index, one in groups.items() if keeps_blocks(one))
+        interval = retention_interval(kv_cache_config)
+        if not (counts and full) or interval is None or any(map(state_modes, groups.values())):
+            return None
+        unit = math.lcm(*block_tokens.values())
+        tokens = interval or sum(counts.values()) / full * FULL_TO_WINDOWS
+        longest = max(count * block_tokens[index] for index, count in counts.items())
+        slack = min(_SLACK_UNITS * unit, SLACK_TOKENS_MAX) if longest > unit else 0
+        slack = max(slack, _TEMPLATE_TOKENS)
+        in_answers = bool(interval) or longest >= unit
+        return cls(unit, math.ceil(tokens / unit) * unit, slack, counts, in_answers)
+
+    def of_prompt(self, prompt_tokens: int, shared_tokens: int = 0) -> set[int]:
+        """Returns the points at a prompt's end, and the one where it parts from another prompt."""
+        first = self.floor(max(0, prompt_tokens - self.slack_tokens))
+        points = {*range(first, prompt_tokens + 1, self.unit_tokens), self.floor(shared_tokens)}
+        return points - {0}
+
+    def regular(self, begin_tokens: int, end_tokens: int) -> range:
+        """Returns the points at regular intervals after one position, and up to another."""
+        step = self.interval_tokens
+        return range((begin_tokens // step + 1) * step, end_tokens + 1, step)
+
+    def floor(self, tokens: int) -> int:
+        """Returns the last position up to ``tokens`` at which a hit can end."""
+        return tokens - tokens % self.unit_tokens
+
+    def window(self, group: Group, point: int) -> range:
+        """Returns the places in a group's block table that a hit needs to end at a point."""
+        end = point // group.block_tokens
+        return range(max(0, end - self.counts[group.index]), end + group.drops_unit)
+
+    def wanted(self, group: Group, points: Iterable[int], first: int, end: int) -> set[int]:
+        """Returns the places from ``first`` to ``end - 1`` for these and the regular points."""
+        size = group.block_tokens
+        low, high = max(0, first - 1) * size, (end - 1 + self.counts[group.index]) * size
+        near = (*(one for one in points if low < one <= high), *self.regular(low, high))
+        return {at for one in near for at in self.window(group, one) if first <= at < end}
