@@ -16,6 +16,8 @@ from umbp.text_files import read_settings
 
 Config = Mapping[str, Any]
 
+SLIDING: Final = "sliding_attention"
+
 _TEXT_PARTS: Final = ("thinker_config", "text_config", "llm_config", "language_config")
 _LAYERS: Final = ("num_hidden_layers", "n_layer", "n_layers", "num_layers")
 _HEADS: Final = ("num_attention_heads", "n_head", "n_heads", "num_heads")
@@ -132,6 +134,20 @@ def layer_types(text: Config) -> list[str]:
     return list(map(str, types)) if isinstance(types, list) else []
 
 
+def window_tokens(text: Config) -> int:
+    """Returns the length of the sliding windows, or 0 unless full attention lies between them."""
+    kinds = set(_kinds(text))
+    return _count(text, ("sliding_window",), 0) if kinds == {SLIDING, "full_attention"} else 0
+
+
+def _kinds(text: Config) -> list[str]:
+    period = text.get("sliding_window_pattern")  # Gemma 3, as it was first published.
+    if layer_types(text) or type(period) is not int or period < 1:
+        return layer_types(text)
+    numbers = range(1, _count(text, _LAYERS) + 1)
+    return [SLIDING if number % period else "full_attention" for number in numbers]
+
+
 def token_bytes(  # noqa: PLR0913 - keyword-only
     text: Config,
     ranks: int,
@@ -141,28 +157,33 @@ def token_bytes(  # noqa: PLR0913 - keyword-only
     dtype: str = "auto",
     context_ranks: int = 1,
     host_ranks: int | None = None,
+    kind: str = "",
 ) -> int:
     """Returns the bytes of one token in the pools of all ranks. Raises ``UnknownSize``.
 
     With ``keeps_one_copy``, the backend stores MLA's KV and each repeated head only once, or once
     for each host of ``host_ranks`` ranks.
     ``context_ranks`` ranks with the same heads hold different tokens.
+    With ``kind``, only the layers of that type count.
     """
     if has_state(text):
         raise UnknownSize("it has recurrent state")
     for name in filter(text.get, _UNEQUAL_LAYERS):
         raise UnknownSize(f"its layers differ: it has {name}")
-    for kind in sorted(set(layer_types(text)) - _ATTENTION):
-        raise UnknownSize(f"it has layers of the type {kind:.40}")
+    for other in sorted(set(layer_types(text)) - _ATTENTION):
+        raise UnknownSize(f"it has layers of the type {other:.40}")
     if ranks % context_ranks:
         raise UnknownSize(f"decode-context-parallel-size {context_ranks} must divide {ranks} ranks")
     ranks //= context_ranks
     value_bytes = _value_bytes(text, kv_cache_dtype, dtype)
     reach = (host_ranks or ranks) if keeps_one_copy and context_ranks == 1 else 1
+    layers = list(_layers(text))
+    if kind:
+        layers = [one for one, own in zip(layers, _kinds(text), strict=False) if own == kind]
     if text.get("kv_lora_rank"):
         copies = _stored_heads(1, ranks, reach)
-        return copies * sum(_mla_bytes(layer, value_bytes) for layer in _layers(text))
-    return value_bytes * sum(_values(layer, ranks, reach) for layer in _layers(text))
+        return copies * sum(_mla_bytes(layer, value_bytes) for layer in layers)
+    return value_bytes * sum(_values(layer, ranks, reach) for layer in layers)
 
 
 def active_parameters(text: Config) -> int:

@@ -173,7 +173,7 @@ def size(
     if read_rate and not has_disk:
         warnings.append(f"{READ_FLAG} has no effect without a disk; see --disk")
     if exact and kv.state_bytes:
-        warnings.append("--exact has no effect for a model with recurrent state")
+        warnings.append(f"--exact has no effect for a model with {kv.state_name}")
     fields = {
         "time": time_field,
         "input": input_field,

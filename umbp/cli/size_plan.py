@@ -131,6 +131,7 @@ def read_deployment(
     # The alternative to a shared pool is backend memory, with its defaults.
     is_exclusive = bool(sharing) or _without_disk(plan).may_be_exclusive
     is_lru = not is_exclusive and plan.option("eviction_policy") != "prefix"
+    gpu_tokens = int(gpu_tokens * kv.gpu_scale)
     return Deployment(
         kv=kv,
         gpu_tokens=gpu_tokens,

@@ -299,7 +299,7 @@ class SizeReport:
     def _model_block(self) -> int | None:
         """Only vLLM knows the blocks, and only those of a model with recurrent state count here."""
         kv = self._deployment.kv
-        return kv.block_tokens if kv.state_bytes and self._question.knows_blocks else None
+        return kv.block_tokens if kv.has_recurrent_state and self._question.knows_blocks else None
 
     def print(self) -> None:
         forecast, console = self._forecast, open_console(sys.stdout)

@@ -58,7 +58,7 @@ def _size(host: Host, plan: EnginePlan, text: Mapping[str, Any]) -> Finding:
 def _room(pool: int | None, sizes: PoolSizes, warning: str) -> Finding:
     what = f"supported, with {sizes}"
     if pool is not None:
-        block_bytes = sizes.token_bytes * sizes.block_tokens + sizes.state_bytes
+        block_bytes = sizes.prompt_bytes(sizes.block_tokens)
         if pool < block_bytes:
             needed = f"a block of {sizes.block_tokens} tokens needs {format_size(block_bytes)}"
             return fail(f"{needed}, and the pool has {format_size(pool)}", "raise the capacity")

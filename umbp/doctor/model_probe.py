@@ -12,12 +12,13 @@ import attrs
 import yaml
 
 from umbp.connector.advice import Launch, advice_for
+from umbp.connector.kv.kinds import keeps_blocks
 from umbp.connector.kv.layout import kv_memory
 from umbp.connector.kv.pool_sizes import PoolSizes
 from umbp.connector.kv.topology import RankKV, Topology
 from umbp.connector.start.config import read_options
 from umbp.connector.start.support import check_supported, why_load_async, why_states_are_wrong
-from umbp.connector.vllm_compat import dry_run
+from umbp.connector.vllm_compat import blocks_of_longest_request, dry_run
 from umbp.connector.vllm_compat.pipeline import writes_states_late
 from umbp.connector.vllm_compat.pretend_gpu import pretend_gpu
 from umbp.errors import ConfigError
@@ -54,6 +55,7 @@ def answer(question: Path) -> dict[str, Any]:
 
 def _vllm_config(flags: Mapping[str, Any], file: Path) -> Any:
     from vllm.engine.arg_utils import EngineArgs
+    from vllm.usage.usage_lib import UsageContext
     from vllm.utils.argparse_utils import FlexibleArgumentParser
 
     parser = EngineArgs.add_cli_args(FlexibleArgumentParser(exit_on_error=False))
@@ -66,7 +68,7 @@ def _vllm_config(flags: Mapping[str, Any], file: Path) -> Any:
     file.write_text(yaml.safe_dump(kept), encoding="utf-8")
     fixed = ["--skip-tokenizer-init", "--enforce-eager", "--language-model-only"]
     arguments = parser.parse_args(["--config", str(file), *fixed])
-    return EngineArgs.from_cli_args(arguments).create_engine_config()
+    return EngineArgs.from_cli_args(arguments).create_engine_config(UsageContext.OPENAI_API_SERVER)
 
 
 def _sizes(
@@ -92,13 +94,21 @@ def _sizes(
         pipeline[0].kv_cache_config,
     )
     sizes = PoolSizes.of_ranks(layouts, topology, vllm_config, caches)
+    keeps_states = dry_run.keeps_answer_states() and not writes_states_late(vllm_config, caches)
     return attrs.evolve(
         sizes,
         unit_tokens=dry_run.hit_unit_tokens(vllm_config, caches) or sizes.block_tokens,
-        keeps_answer_states=options.save_decode_cache
-        and dry_run.keeps_answer_states()
-        and not writes_states_late(vllm_config, caches),
+        keeps_answer_states=options.save_decode_cache and (keeps_states or sizes.window_tokens > 0),
+        gpu_scale=_gpu_scale(vllm_config, caches) if sizes.state_bytes else 1.0,
     )
+
+
+def _gpu_scale(vllm_config: Any, caches: Any) -> float:
+    """vLLM logs the tokens of as many requests of the greatest length as can run at once."""
+    groups = caches.kv_cache_groups
+    blocks = [blocks_of_longest_request(group, vllm_config) for group in groups]
+    full = sum(count for count, group in zip(blocks, groups, strict=True) if keeps_blocks(group))
+    return sum(blocks) / full if full else 1.0
 
 
 def _launch(vllm_config: Any, caches: Any, raw_options: Mapping[str, Any]) -> Launch:

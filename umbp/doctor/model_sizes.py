@@ -11,11 +11,12 @@ from typing import Any, Final
 import yaml
 
 from umbp.connector.kv.pool_sizes import PoolSizes
+from umbp.connector.kv.windows import FULL_TO_WINDOWS, SLACK_TOKENS_MAX, ResumePoints
 from umbp.connector.vllm_compat import VLLM_DISTRIBUTIONS
 from umbp.doctor.host import Host, Probed
 from umbp.doctor.plan import EnginePlan
 from umbp.doctor.probe import MODEL
-from umbp.model_config import Config, UnknownSize, config_path, read_model
+from umbp.model_config import SLIDING, Config, UnknownSize, config_path, read_model, window_tokens
 
 _DRAFTER: Final = ("speculative-config", "spec-")
 _ONLY_VLLM_KNOWS: Final = (
@@ -24,6 +25,10 @@ _ONLY_VLLM_KNOWS: Final = (
     "prefill-context-parallel-size",
 )
 """Flags that begin like this may change the size, and ``umbp.model_config`` does not read them."""
+_ALL_FULL: Final = ("disable-hybrid-kv-cache-manager", "disable-sliding-window")
+_INTERVAL: Final = "prefix-cache-retention-interval"
+_BLOCK_TOKENS: Final = 16
+"""The length of vLLM's usual blocks."""
 
 
 class UnsupportedModel(UnknownSize):
@@ -59,7 +64,7 @@ def _find(host: Host, plan: EnginePlan) -> tuple[PoolSizes, list[str]]:
         if "sizes" in found.values:
             sizes = PoolSizes(**found.values["sizes"])
             warnings += found.values.get("warnings", ())
-            if sizes.state_bytes and flags.get("prefix-cache-retention-interval"):
+            if sizes.has_recurrent_state and flags.get(_INTERVAL):
                 warnings.append("the size leaves out the states of prefix-cache-retention-interval")
             return sizes, warnings
         if found.values.get("is_unsupported"):
@@ -67,12 +72,30 @@ def _find(host: Host, plan: EnginePlan) -> tuple[PoolSizes, list[str]]:
         why = f"vLLM {installed[1]} did not build the model: {found.problem}"
         warnings = [f"the size is from config.json alone, because {why}"]
     try:
-        sizes = PoolSizes(plan.token_bytes(text))
+        sizes = _from_config(plan, text)
     except UnknownSize as error:
         raise UnknownSize(f"{error}; {why}") from error
     if ignored := [name for name in plan.file.flags if name.startswith(_ONLY_VLLM_KNOWS)]:
         warnings.append(f"the size ignores {', '.join(ignored)}; {why}")
     return sizes, warnings
+
+
+def _from_config(plan: EnginePlan, text: Config) -> PoolSizes:
+    whole, file = plan.token_bytes(text), plan.file
+    window = -(-(window_tokens(text) - 1) // _BLOCK_TOKENS) * _BLOCK_TOKENS
+    sliding = plan.token_bytes(text, SLIDING) if window > 0 else 0
+    if not 0 < sliding < whole or any(file.is_on(flag, False) for flag in _ALL_FULL):
+        return PoolSizes(whole)
+    interval = FULL_TO_WINDOWS * window * sliding // (whole - sliding)
+    if file.flags.get(_INTERVAL) not in (None, 0, "0"):
+        interval = file.count(_INTERVAL)
+    if interval <= window:
+        return PoolSizes(whole)
+    interval += -interval % _BLOCK_TOKENS
+    keeps_answers = not plan.checked or plan.checked.options.save_decode_cache
+    sizes = PoolSizes(whole - sliding, sliding * window, keeps_answer_states=keeps_answers)
+    points = ResumePoints(_BLOCK_TOKENS, interval, SLACK_TOKENS_MAX, {})
+    return sizes.with_windows(points, window, _BLOCK_TOKENS)
 
 
 def _ask_vllm(host: Host, plan: EnginePlan, config: Config, flags: Mapping[str, Any]) -> Probed:

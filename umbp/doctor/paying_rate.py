@@ -23,7 +23,7 @@ _H200_SIZES: Final = PoolSizes(128 << 10)
 _SPEEDUP_MAX: Final = 6
 """A small model does not fill a GPU."""
 _PROMPT_TOKENS: Final = 8192
-"""A restore reads one recurrent state for this many tokens."""
+"""A restore reads one recurrent state, or one set of windows, for this many tokens."""
 
 
 @attrs.frozen
@@ -50,7 +50,7 @@ class PayingRate:
 def paying_rate(plan: EnginePlan, sizes: PoolSizes | None) -> PayingRate:
     """Takes what is known of the model's KV and of the speed of prefill, and assumes the rest."""
     kv = sizes or _H200_SIZES
-    token_bytes = kv.token_bytes + -(-kv.state_bytes // _PROMPT_TOKENS)
+    token_bytes = kv.attention_bytes + -(-kv.state_bytes // _PROMPT_TOKENS)
     if tokens_per_s := plan.prefill_tokens_per_s:
         return PayingRate(token_bytes, tokens_per_s, "" if sizes else "the KV of an 8B model")
     if sizes and plan.model:

@@ -135,8 +135,8 @@ class EnginePlan:
         """Returns an option of the backend, or None if it has no such option."""
         return getattr(self.works.backend_options, name, None)
 
-    def token_bytes(self, text: Mapping[str, Any]) -> int:
-        """Returns what a token of this model takes in the pool. Raises ``UnknownSize``."""
+    def token_bytes(self, text: Mapping[str, Any], kind: str = "") -> int:
+        """Returns the KV of a token, in all layers or those of a kind. Raises ``UnknownSize``."""
         checked = self.checked or Checked(*read_options({}))
         backend = checked.backend
         is_whole = bool(text.get("kv_lora_rank")) and self.rank_count == self.ranks
@@ -149,6 +149,7 @@ class EnginePlan:
             kv_cache_dtype=self.kv_cache_dtype,
             dtype=str(self.file.flags.get("dtype", "auto")),
             context_ranks=self.file.count("decode-context-parallel-size"),
+            kind=kind,
         )
 
     def socket_directory(self, environment: Mapping[str, str]) -> Path:

@@ -22,7 +22,7 @@ A file passes through these modules in order:
     gpu       hits in vLLM's prefix cache
     replay    hits in a pool of one size, or
     curve     an estimate for all sizes at once
-    states    the last three steps for a model with recurrent state
+    states    the last three steps for a model with recurrent state or sliding windows
     fleet     these steps for several engines
     forecast  the hits of a deployment, with its disks and under each routing
 

@@ -124,7 +124,7 @@ class Pools:
         is_lru, engines = self._eviction.is_lru, part.copying_engines
         if kv.state_bytes:
             return StateCurve(
-                part.log, part.hits, part.states, *rest, is_lru=is_lru, engines=engines
+                part.log, part.hits, part.states, *rest, is_lru=is_lru, engines=engines, sizes=kv
             )
         return HitCurve(part.log, part.hits, *rest, is_lru=is_lru, engines=engines)
 

@@ -37,7 +37,7 @@ class Deployment:
     """The engines that serve a log.
 
     Attributes:
-        gpu_tokens: The KV memory of one engine.
+        gpu_tokens: The KV memory of one engine, in tokens of full attention.
         follows_log: Whether each request goes to the replica that the log names.
         lives: The log's replicas, if they start or stop. ``engines`` is then the usual number.
         pool_bytes: The size that the configuration sets, or 0.
@@ -193,7 +193,7 @@ class Forecast:
         A shared pool needs this room for each engine.
         """
         kv, tokens = self.deployment.kv, max(request.kv_tokens for request in self.log.requests)
-        return (tokens * kv.token_bytes + kv.state_bytes) * self._engines_per_size
+        return kv.prompt_bytes(tokens) * self._engines_per_size
 
     def pool_sizes(self, name: str = "") -> list[int]:
         """Returns sizes to compare. The last one is large enough without the help of a disk."""
@@ -235,7 +235,7 @@ class Forecast:
                 )
             if sum(shared) * size > on_gpu:
                 return (
-                    "what comes back is still on the GPU, or has no recurrent state to resume from"
+                    f"what comes back is still on the GPU, or has no {kv.state_name} to resume from"
                 )
         short = sum(request.prompt_tokens <= size for request in log.requests)
         if not on_gpu and 2 * short > len(log.requests):

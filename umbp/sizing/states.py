@@ -1,27 +1,29 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Replays a log for a model with recurrent state.
+"""Replays a log for a model with recurrent state or sliding windows. Both are called states here.
 
-Such a prompt resumes only where a state was kept. vLLM keeps one near the end of each prompt, and
-one where a prompt leaves a prefix whose attention blocks are on the GPU. umbp stores these, and the
-state after each block of an answer that it keeps. Sizes are in blocks of the log, and need not be
-whole.
+Such a prompt resumes only where a state was kept: near the end of each prompt, in or after an
+answer that umbp keeps, and where a prompt leaves a prefix whose attention blocks are on the GPU or
+in the pool. A window has a part beside each block that it covers, so that windows can overlap.
+Sizes are in blocks of the log, and need not be whole.
 """
 
 import math
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from typing import NamedTuple
 
 import attrs
 import numpy as np
 
 from umbp.backends.base import Int64Array
 from umbp.connector.kv.pool_sizes import PoolSizes
+from umbp.connector.kv.windows import ResumePoints
 from umbp.sizing.curve import HitCurve, Stack
 from umbp.sizing.gpu import PrefixCache, unshared_blocks
 from umbp.sizing.log import Log, LoggedRequest, PackedKeys, Progress, quiet, tracked
 
 States = dict[int, float]
-"""The size of the states that a request leaves, by the number of blocks before them."""
+"""The size of the parts of states that a request leaves, by the number of blocks up to them."""
 
 
 def keep_states(
@@ -29,6 +31,7 @@ def keep_states(
 ) -> tuple[Log, list[int], list[States]]:
     """Returns the log with only the blocks that are kept, and each request's GPU hit and states."""
     size, unit = log.block_tokens, sizes.unit_tokens
+    span = _span(sizes, size)
     gpu: PrefixCache[bytes] = PrefixCache(gpu_tokens // size)
     # vLLM evicts a state first once a later one follows it, so only the last ones take room.
     cached: set[bytes] = set()
@@ -37,12 +40,17 @@ def keep_states(
     for request in tracked(log.requests, "replaying the GPU", progress):
         keys = request.keys[: request.kv_tokens // unit * unit // size]
         shared = gpu.hit(keys[: log.reusable_blocks(request)])
-        hit = next((end for end in range(shared, 0, -1) if keys[end - 1] in cached), 0)
-        states = _states(request, shared * size if shared > hit else 0, sizes, size)
-        cached.update(keys[end - 1] for end in states)
+        ends = (end for end in range(shared, 0, -1) if keys[end - 1] in cached)
+        hit = next((end for end in ends if cached.issuperset(keys[max(end - span, 0) : end])), 0)
+        fork = _fork(shared, sizes, size) if shared > hit else 0
+        states = _states({*_positions(request, sizes), fork}, sizes, size)
+        # vLLM itself keeps no window of an answer.
+        last = (request.prompt_tokens - 1) // unit * unit
+        on_gpu = _states({last, fork}, sizes, size) if sizes.window_tokens else states
+        cached.update(keys[end - 1] for end in on_gpu)
         latest.difference_update(keys)
-        latest.update(keys[end - 1] for end in sorted(states)[-1:])
-        room = len(latest) * sizes.state_bytes // block_bytes(sizes, size)
+        latest.update(keys[end - 1] for end in sorted(on_gpu)[-span:])
+        room = len(latest) * sizes.state_bytes // (span * block_bytes(sizes, size))
         evicted = gpu.use(keys, other_blocks=room)
         cached.difference_update(evicted)
         latest.difference_update(evicted)
@@ -54,28 +62,66 @@ def keep_states(
 
 def block_bytes(sizes: PoolSizes, block_tokens: int) -> int:
     """Never 0, even for a model without attention, because blocks measure all sizes."""
-    return max(sizes.token_bytes * block_tokens, 1)
+    return max(sizes.attention_bytes * block_tokens, 1)
 
 
-def _states(request: LoggedRequest, shared_tokens: int, sizes: PoolSizes, size: int) -> States:
+def _span(sizes: PoolSizes, size: int) -> int:
+    """Returns how many parts a state has."""
+    return max(-(-sizes.window_tokens // size), 1)
+
+
+def _fork(shared_blocks: int, sizes: PoolSizes, size: int) -> int:
+    """Returns the position of the state for a prompt that leaves another after these blocks."""
+    return shared_blocks * size // sizes.block_tokens * sizes.block_tokens
+
+
+def _positions(request: LoggedRequest, sizes: PoolSizes) -> Iterator[int]:
+    """Yields the positions at which a request leaves a state, whatever the caches hold."""
     block, unit, prompt = sizes.block_tokens, sizes.unit_tokens, request.prompt_tokens
-    positions = {(prompt - 1) // unit * unit, shared_tokens // block * block}
-    if sizes.keeps_answer_states:
-        positions.update(range((prompt // block + 1) * block, request.kv_tokens + 1, block))
+    end = request.kv_tokens if sizes.keeps_answer_states else prompt
+    if not sizes.window_tokens:
+        yield (prompt - 1) // unit * unit
+        yield from range((prompt // block + 1) * block, end + 1, block)
+        return
+    points = ResumePoints(unit, sizes.interval_tokens, sizes.slack_tokens, {})
+    yield from points.of_prompt(prompt)
+    yield from points.regular(0, end)
+    # vLLM may have freed the last window's first blocks, but the prompt's window may cover them.
+    last = points.floor(end)
+    if end - last < sizes.window_block_tokens or last - sizes.window_tokens + unit <= prompt:
+        yield last
+
+
+def _states(positions: Iterable[int], sizes: PoolSizes, size: int) -> States:
+    block, span, one_block = sizes.block_tokens, _span(sizes, size), block_bytes(sizes, size)
     states: States = defaultdict(float)
     for position in positions:
-        # A state inside a block needs its own copy of that block.
-        attention = block * sizes.token_bytes if position % block else 0
-        states[position // size] += (sizes.state_bytes + attention) / block_bytes(sizes, size)
+        end = position // size
+        if sizes.window_tokens:
+            ends = range(max(end - span, 0) + 1, end + 1)
+            states.update(dict.fromkeys(ends, sizes.state_bytes / span / one_block))
+        else:
+            # A state inside a block needs its own copy of that block.
+            attention = block * sizes.token_bytes if position % block else 0
+            states[end] += (sizes.state_bytes + attention) / one_block
     states.pop(0, None)
     return states
+
+
+class _Part(NamedTuple):
+    """A part of a state. A pool with fewer than ``least_blocks`` has not got it."""
+
+    rank: int
+    size: float
+    least_blocks: int = 0
 
 
 class StateCurve(HitCurve):
     """A ``HitCurve`` for the results of ``keep_states``.
 
     A state has the rank of the last request that left it or resumed from it. The blocks before it
-    stay at least as long, so the state alone decides a hit.
+    stay at least as long, so the state alone decides a hit. But where a prompt leaves a prefix that
+    the GPU lacks, only a pool that still has this prefix gets a state.
     """
 
     def __init__(  # noqa: PLR0913 - keyword-only
@@ -86,52 +132,94 @@ class StateCurve(HitCurve):
         gpu_tokens: int,
         progress: Progress = quiet,
         *,
+        sizes: PoolSizes,
         is_lru: bool = False,
         engines: Sequence[int] = (),
     ) -> None:
-        self._states = states
-        self._unshared = unshared_blocks(log, gpu_tokens)
-        # The rank and the size of the states after a block.
-        self._kept: dict[int, tuple[int, float]] = {}
+        self._states, self._sizes = states, sizes
+        self._span = _span(sizes, log.block_tokens)
+        # An exclusive pool gives up only its copies of attention, and states share the GPU with it.
+        lengths = [request.kv_tokens for request in log.requests]
+        share = sum(lengths) * sizes.attention_bytes / max(sum(map(sizes.prompt_bytes, lengths)), 1)
+        self._unshared = int(share * unshared_blocks(log, gpu_tokens))
+        self._kept: dict[int, _Part] = {}
+        # The states that the current request has only if it finds its prefix, and the room for it.
+        self._found: tuple[States, int] = {}, 0
         self._dropped_size = 0.0
         super().__init__(log, hits, gpu_tokens, progress, is_lru=is_lru, engines=engines)
         self.block_count += math.ceil(
-            self._dropped_size + sum(one[1] for one in self._kept.values())
+            self._dropped_size + sum(one.size for one in self._kept.values())
         )
 
     def _state_sizes(self, log: Log) -> Sequence[float]:
-        return [sum(one.values()) for one in self._states]
+        seen: set[bytes] = set()
+        totals = []
+        for request, states in zip(log.requests, self._states, strict=True):
+            keys = request.keys[:]
+            totals.append(sum(size for end, size in states.items() if keys[end - 1] not in seen))
+            seen.update(keys[end - 1] for end in states)
+        return totals
 
     def _runs(self, stack: Stack, blocks: Int64Array, hit: int) -> list[tuple[int, int, int]]:
-        listed = blocks.tolist()
-        ends = [end for end in range(len(listed), hit, -1) if listed[end - 1] in self._kept]
-        runs: list[tuple[int, int, int]] = []
-        best = None
+        points = list(self._points(stack, blocks.tolist(), hit))
+        ends = [*(end for end, _ in points), hit]
+        self._found = self._after_prefix(stack, blocks, hit, ends[0])
+        return [
+            (end - begin, needed, max(needed - self._unshared, 1))
+            for (end, needed), begin in zip(points, ends[1:], strict=True)
+        ]
+
+    def _points(self, stack: Stack, listed: Sequence[int], hit: int) -> Iterator[tuple[int, int]]:
+        """Yields the ends of hits, the longest first, each with the least pool that has it."""
+        kept, best, best_rank = self._kept, math.inf, math.inf
         # A pool that has lost the last state may still have an earlier one with a better rank.
-        for end, begin in zip(ends, [*ends[1:], hit], strict=False):
-            rank = self._kept[listed[end - 1]][0]
-            if best is None or rank < best:
-                best, needed = rank, round(stack.counts.before(rank + 1))
-                runs.append((0, needed, max(needed - self._unshared, 1)))
-            runs[-1] = (runs[-1][0] + end - begin, *runs[-1][1:])
-        return runs
+        for end in [end for end in range(len(listed), hit, -1) if listed[end - 1] in kept]:
+            window = listed[max(end - self._span, 0) : end]
+            if kept[window[-1]].rank >= best_rank or window[0] not in kept:
+                continue
+            parts = [kept[block] for block in window if block in kept]
+            if len(parts) < len(window):
+                continue
+            rank, least = max(one.rank for one in parts), max(one.least_blocks for one in parts)
+            needed = round(stack.counts.before(rank + 1))
+            if least <= needed:
+                best_rank = min(best_rank, rank)
+            if (needed := max(needed, least)) < best:
+                best = needed
+                yield end, needed
+
+    def _after_prefix(
+        self, stack: Stack, blocks: Int64Array, hit: int, resumed: int
+    ) -> tuple[States, int]:
+        """Returns the states where a prompt resumes and forks, and the least pool with both."""
+        size, runs = self._block_tokens, list(stack.distances(blocks, hit))
+        shared = hit + sum(length for length, _, _ in runs)
+        first = max(resumed - self._span, 0)
+        window = enumerate(map(self._kept.get, blocks[first:resumed].tolist()), first + 1)
+        states = {end: part.size for end, part in window if part}
+        if (fork := _fork(shared, self._sizes, size)) // size > resumed:
+            states |= _states([fork], self._sizes, size)
+        return states, runs[-1][0] + runs[-1][1] if runs else 0
 
     def _use(self, stack: Stack, index: int, blocks: Int64Array, rank: int) -> None:
         super()._use(stack, index, blocks, rank)
-        listed, states = blocks[: self._lessons[index].stored_blocks].tolist(), self._states[index]
-        used = {listed[end - 1]: size for end, size in states.items() if end <= len(listed)}
-        if (resumed := next(filter(self._kept.__contains__, reversed(listed)), None)) is not None:
-            used[resumed] = 0
-        for block, new_size in used.items():
-            old_rank, old_size = self._kept.get(block, (rank, 0))
-            self._kept[block] = min(rank, old_rank), max(new_size, old_size)
-            stack.counts.add(old_rank, -old_size)
-            stack.counts.add(*self._kept[block])
+        listed, own = blocks[: self._lessons[index].stored_blocks].tolist(), self._states[index]
+        found, least = self._found
+        changes: defaultdict[int, float] = defaultdict(float)
+        for end, size in (found | own).items():
+            if end <= len(listed):
+                old = self._kept.get(listed[end - 1], _Part(rank, 0))
+                new = _Part(min(rank, old.rank), max(size, old.size), 0 if end in own else least)
+                self._kept[listed[end - 1]] = new
+                changes[old.rank] -= old.size
+                changes[new.rank] += new.size
+        for change in changes.items():
+            stack.counts.add(*change)
 
     def _drop(self, stack: Stack, blocks: Int64Array) -> None:
         super()._drop(stack, blocks)
         for block in self._kept.keys() & blocks.tolist():
-            rank, size = self._kept.pop(block)
+            rank, size, _ = self._kept.pop(block)
             stack.counts.add(rank, -size)
             self._dropped_size += size
 

@@ -24,6 +24,11 @@ QWEN3_8B = {
 }
 GPT2 = {"n_layer": 12, "n_head": 12, "n_embd": 768}
 MLA = {"num_hidden_layers": 27, "kv_lora_rank": 512, "qk_rope_head_dim": 64}
+GEMMA3_27B = QWEN3_8B | {"num_hidden_layers": 62, "num_key_value_heads": 16, "sliding_window": 1024}
+WINDOWS = (
+    "82.4 KiB of KV for each token and 416 MiB for the windows of each prompt: "
+    "the pool holds 31,184 tokens in prompts of 8,192"
+)
 
 
 @pytest.mark.parametrize(
@@ -34,6 +39,8 @@ MLA = {"num_hidden_layers": 27, "kv_lora_rank": 512, "qk_rope_head_dim": 64}
         (QWEN3_8B, 16, "ok", "144 KiB"),
         ({"text_config": QWEN3_8B}, 1, "ok", "144 KiB"),
         (QWEN3_8B, 3, "fail", "32 attention heads cannot be split over 3 ranks"),
+        (GEMMA3_27B | {"sliding_window_pattern": 6}, 1, "ok", WINDOWS),
+        (GEMMA3_27B | {"layer_types": ["sliding_attention"] * 62}, 1, "ok", "496 KiB of KV"),
         (GPT2, 1, "ok", "36 KiB"),
         (MLA, 2, "ok", "30.3 KiB"),
         (QWEN3_8B | {"layer_types": ["linear_attention", "full_attention"]}, 1, "ok", "its state"),

@@ -109,6 +109,21 @@ def test_without_vllm_a_host_keeps_one_copy_of_a_head(plan, pp_size, nodes, head
     assert sizes.token_bytes == heads * 2048
 
 
+@pytest.mark.parametrize(
+    ("flags", "token_bytes", "state_bytes"),
+    [
+        ({}, 2048 + 64, 128 * 2048),
+        ({"prefix-cache-retention-interval": 256}, 2048 + 1024, 128 * 2048),
+        ({"prefix-cache-retention-interval": 128}, 4096, 0),
+        ({"disable-hybrid-kv-cache-manager": True}, 4096, 0),
+    ],
+)
+def test_without_vllm_windows_follow_the_flags(plan, flags, token_bytes, state_bytes):
+    windows = {"layer_types": ["sliding_attention", "full_attention"] * 2, "sliding_window": 128}
+    sizes, _ = model_sizes(FakeHost(versions={}), plan(LLAMA | windows, flags))
+    assert (sizes.token_bytes, sizes.state_bytes) == (token_bytes, state_bytes)
+
+
 def test_a_host_needs_memory_only_for_its_own_ranks():
     plan = read_plan({"capacity_bytes": "1MiB"}, ranks=4, pp_size=2, nodes=4)
     assert pool_bytes(plan) == 8 << 20

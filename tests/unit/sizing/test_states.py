@@ -1,13 +1,21 @@
 # SPDX-License-Identifier: Apache-2.0
-"""A model with recurrent state resumes only where a state was kept."""
+"""A model with recurrent state or sliding windows resumes only where a state was kept."""
 
 import attrs
+import pytest
 from request_logs import log_of
 
 from umbp.connector.kv.pool_sizes import PoolSizes
+from umbp.connector.kv.windows import ResumePoints
 from umbp.sizing.states import StateCurve, keep_states
 
 SIZES = PoolSizes(token_bytes=1, state_bytes=5 * 16)
+WINDOWS = PoolSizes(1, 4 * 5 * 16).with_windows(ResumePoints(16, 1600, 16, {}), 4 * 16, 16)
+"""A window covers four blocks, and takes five times their room."""
+
+
+def curve_of(log, sizes, **how):
+    return StateCurve(*keep_states(log, sizes, 0), 0, sizes=sizes, **how)
 
 
 def test_a_common_prefix_gets_its_state_from_the_second_prompt():
@@ -29,7 +37,7 @@ def test_an_answer_leaves_a_state_after_each_block():
 
 
 def test_the_states_of_old_turns_need_no_room():
-    curve = StateCurve(*keep_states(log_of([range(end) for end in range(1, 12)]), SIZES, 0), 0)
+    curve = curve_of(log_of([range(end) for end in range(1, 12)]), SIZES)
     assert curve.block_count == 11 + 11 * 5
     assert curve.restored_tokens(10 + 2 * 5) == curve.unlimited_tokens == 55 * 16
     assert curve.restored_tokens(9 + 2 * 5) == 45 * 16
@@ -45,9 +53,45 @@ def test_answers_that_never_come_back_soon_need_no_room_for_blocks_or_states():
     ]
     sizes = attrs.evolve(SIZES, keeps_answer_states=True)
     without, with_them = (
-        StateCurve(*keep_states(log, sizes, 0), 0)
-        for log in (plain, attrs.evolve(thinking, requests=requests))
+        curve_of(log, sizes) for log in (plain, attrs.evolve(thinking, requests=requests))
     )
     # Answers are stored until the eighth is dropped. Each has two blocks and two states.
     assert with_them.block_count == without.block_count + (20 + 7) * 2 * (1 + 5)
     assert with_them.restored_tokens(with_them.block_count) == without.unlimited_tokens > 0
+
+
+@pytest.mark.parametrize("sizes", [SIZES, WINDOWS])
+def test_a_document_that_only_the_pool_has_gets_its_state_from_the_second_question(sizes):
+    questions = [[*range(10), *range(at, at + 6)] for at in (100, 200, 300)]
+    restored = [curve_of(log_of(questions[:count]), sizes).unlimited_tokens for count in (2, 3)]
+    assert restored == [0, 10 * 16]
+
+
+def test_a_pool_that_has_lost_the_document_keeps_no_state_for_the_third_question():
+    first, *later = ([*range(10), at] for at in (100, 200, 300))
+    curve = curve_of(log_of([first, range(1000, 1050), *later]), SIZES, is_lru=True)
+    # The prompt in between takes 50 + 5 blocks.
+    assert [curve.restored_tokens(blocks) for blocks in (40, 70)] == [0, 10 * 16]
+
+
+def test_windows_that_overlap_share_their_room_and_serve_a_hit_between_their_ends():
+    curve = curve_of(log_of([range(20), range(24), [*range(22), 100]]), WINDOWS)
+    assert curve.unlimited_tokens == (20 + 22) * 16
+    assert curve.block_count == 25 + (5 + 4 + 1) * 5
+
+
+def test_a_long_prompt_has_windows_at_regular_intervals():
+    curve = curve_of(log_of([range(250), [*range(230), 1000]]), WINDOWS)
+    assert curve.unlimited_tokens == 200 * 16
+
+
+@pytest.mark.parametrize(
+    ("prompt_tokens", "kv_tokens", "is_kept"),
+    [(100, 640 + 15, True), (100, 640 + 16, False), (610, 640 + 16, True)],
+)
+def test_an_answer_leaves_its_last_window_if_vllm_still_has_it(prompt_tokens, kv_tokens, is_kept):
+    log = log_of([range(41)])
+    request = attrs.evolve(log.requests[0], prompt_tokens=prompt_tokens, kv_tokens=kv_tokens)
+    sizes = attrs.evolve(WINDOWS, block_tokens=32, unit_tokens=32, keeps_answer_states=True)
+    (states,) = keep_states(attrs.evolve(log, requests=[request]), sizes, 0)[2]
+    assert (40 in states) is is_kept
