@@ -50,9 +50,11 @@ SCOPES: Final = (
     # The oldest release: a real engine, its scheduler, and the places where umbp reaches into vLLM.
     (CI, "oldest", "e2e/test_engine_restore.py"),
     (CI, "oldest", "property/test_scheduler_machine.py"),
+    (CI, "oldest", "cases/test_resume_points.py"),
     (CI, "oldest", "cases/test_theme_05_hybrid.py"),
     (CI, "oldest", "cases/test_vllm_faults.py"),
     (CI, "oldest", "unit/connector/test_*patches.py"),
+    (CI, "oldest", "unit/connector/test_groups.py::test_the_window_*"),
     (CI, "oldest", "unit/connector/test_kv_cache_access.py"),
     (CI, "oldest", "unit/connector/test_support.py"),
     (CI, "oldest", "unit/connector/test_vllm_compat.py"),
@@ -68,6 +70,8 @@ SCOPES: Final = (
     (CI, "newest", "e2e/test_hybrid_restore.py::test_two_continuations_*"),
     (CI, "newest", "e2e/test_hybrid_scheduling.py::*memory-lfm*"),
     (CI, "mori-new", "e2e/test_engine_standalone.py::test_a_hybrid_*"),
+    (CI, "newest", "e2e/test_engine_points.py::*[[]gemma]"),
+    (REST, "*", "e2e/test_engine_points.py"),
     (REST, "*", "e2e/test_hybrid_*"),
     # Backend `shared`: one pair of engines, and two crashes of a server with a disk.
     (CI, "*", "e2e/test_engine_shared.py::test_each_restores_*"),
@@ -93,6 +97,7 @@ SCOPES: Final = (
     (CI, "*", "e2e/test_served.py::*prefill_with_three_connectors*"),
     (REST, "*", "e2e/test_check.py"),
     (REST, "*", "e2e/test_engine_old_adapter.py::*0.9.0*"),
+    (REST, "*", "e2e/test_engine_old_adapter.py::*0.10.0*"),
     (REST, "*", "e2e/test_engine_old_launchers.py::test_a_server_*"),
     (REST, "*", "e2e/test_demo.py"),
     (REST, "*", "e2e/test_kubernetes_manifest.py"),
@@ -183,6 +188,7 @@ ON_EVERY_RELEASE: Final = (
     "e2e/test_engine_restore.py",
     "e2e/test_hybrid_restore.py",
     "e2e/test_first_tokens.py",
+    "e2e/test_engine_points.py",
 )
 """The exceptions: they show that umbp works with a release's model runner and KV layouts."""
 WITHOUT_VLLM: Final = ("unit/check/", "unit/sizing/")

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from benchmarks.hits.table import LOST_RATIO, ratio, read_rows
 from benchmarks.serve.figures import THROUGHPUT, median, spread, values
 
 ROOT = Path(__file__).parents[2]
@@ -103,3 +104,22 @@ def test_the_manual_has_the_computed_tokens_of_every_round(samples, case):
         computed = (f"{one['prompt_tokens'] - one['cached_tokens']:,}" for one in rounds)
         label = "umbp" if name == "umbp memory" else "both of vLLM's"
         assert row(label, *computed) in page("docs/speed.md")
+
+
+def test_the_manual_has_the_range_of_each_family_and_names_every_lost_case():
+    _, rows = read_rows(ROOT / "benchmarks/results/hits_families.json")
+    ratios, manual = {case: ratio(runs) for case, runs in rows.items()}, page("docs/speed.md")
+    for family in {case.family for case in rows}:
+        own = [found for case, found in ratios.items() if case.family == family]
+        ample = [runs for case, runs in rows.items() if case.family == family and case.pool == 16]
+        stored = [{run.connector: run.stored_bytes for run in runs} for runs in ample]
+        most = max(one["umbp"] / one["offloading"] for one in stored)
+        lost = sum(one > LOST_RATIO for one in own)
+        cells = (str(len(own)), f"{min(own):.2f}", f"{max(own):.2f}", str(lost), f"{most:.2f}")
+        assert row(f"`{family}`", *cells) in manual
+    for (family, setup, traffic, pool), found in ratios.items():
+        line = f"| `{family}` | {setup} | `{traffic}` | {pool:g} | {found:.2f} |"
+        assert (line in manual) == (found > LOST_RATIO)
+    readme = page("README.md")
+    assert f"[{len(ratios)} simulated cases]" in readme
+    assert f"{min(ratios.values()):.2f} to {max(ratios.values()):.2f} times" in readme
