@@ -38,7 +38,7 @@ def computed(engine, tokens, **sampling):
 
 @pytest.mark.parametrize("hybrid", ["gemma", "qwen_small"], indirect=True, scope="module")
 def test_a_question_resumes_where_two_earlier_ones_have_parted(engine, hybrid):
-    document, length = prompt(384, seed=1), hybrid.block_tokens + 70
+    document, length = prompt(max(384, hybrid.block_tokens), seed=1), hybrid.block_tokens + 70
     first, second, third = (document + prompt(length, seed) for seed in (2, 3, 4))
     # A hit in vLLM's own cache has the same shapes as the restore.
     for tokens in (first, second):

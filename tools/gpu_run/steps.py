@@ -190,6 +190,7 @@ def steps_for(machine: Machine, folder: Folder) -> list[Step]:
         tests("copies", "bytes and order of copies", copies, "not embedded"),
         # With Gemma, vLLM measures free memory, which other steps would disturb.
         tests("overlap", "slow loads beside their step", "test_overlap_gpu.py", "not gemma", 2),
+        tests("points", "resuming at windows and states", "test_points_gpu.py"),
         tests("shared-copies", "bytes of a shared pool, and a new server", shared_copies),
         tests("shared", "two engines on one pool, and a new server", "test_shared_gpu.py", "", 2),
         tests("qwen3", "served, with EAGLE3 and a disk", served, "qwen3_eagle3"),

@@ -1,0 +1,45 @@
+# SPDX-License-Identifier: Apache-2.0
+"""The restores of ``tests/e2e/test_engine_points.py``, with a GPU's kernels and copies."""
+
+import attrs
+import pytest
+import test_engine_points as points
+import torch
+from gpu_engines import on_a_gpu
+from hybrids import GEMMA, QWEN
+
+pytestmark = [
+    pytest.mark.gpu,
+    pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a GPU"),
+]
+
+QWEN_NEXT = attrs.evolve(QWEN, name="qwen_next", block_tokens=640)
+
+
+@pytest.fixture
+def settings(hybrid):
+    settings = on_a_gpu("memory", hybrid.name, options={"save_decode_cache": True})
+    if hybrid.states:
+        return settings
+    # FlashAttention has no float32, and by default, Triton rounds the inputs of its products.
+    return attrs.evolve(
+        settings,
+        arguments=settings.arguments | points.WINDOW_ROOM | {"attention_backend": "TRITON_ATTN"},
+        environment=settings.environment | {"TRITON_F32_DEFAULT": "ieee"},
+    )
+
+
+@pytest.mark.parametrize(
+    ("hybrid", "check"),
+    [
+        (GEMMA, points.test_a_question_resumes_where_two_earlier_ones_have_parted),
+        (GEMMA, points.test_a_turn_resumes_at_the_end_of_a_long_answer),
+        (GEMMA, points.test_a_turn_resumes_although_its_template_drops_the_last_tokens),
+        (GEMMA, points.test_a_preempted_request_resumes_in_its_answer),
+        (QWEN_NEXT, points.test_a_question_resumes_where_two_earlier_ones_have_parted),
+    ],
+    ids=lambda value: getattr(value, "name", None),
+)
+def test_a_point(engines, settings, hybrid, check):
+    check(engines.shared(settings), hybrid)
+    assert engines.release(settings) == []
