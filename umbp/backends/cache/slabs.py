@@ -260,12 +260,13 @@ def _best_slab_bytes(capacity_bytes: int, strides: Sequence[int]) -> int:
     """Returns the multiple of the largest size that wastes the least memory.
 
     Small slabs waste their ends. Large slabs waste the one that each class has begun to fill.
+    Each prompt has objects of all classes, so they count as equal shares of the pool.
     """
     largest = max(strides)
     least = max(1, math.ceil(capacity_bytes / largest / _SLAB_COUNT_MAX))
 
     def waste(slab_bytes: int) -> float:
-        ends = max(slab_bytes % stride for stride in strides) / slab_bytes
+        ends = sum(slab_bytes % stride for stride in strides) / len(strides) / slab_bytes
         return ends * capacity_bytes + (len(strides) - 1) * slab_bytes
 
     # Among equals, the largest wins: fewer slabs are less work.

@@ -203,6 +203,16 @@ def test_waves_of_a_hybrid_lose_no_live_object_to_a_slab_that_moves():
                 manager.touch(Prefix(keys))
 
 
+def test_a_small_pool_of_similar_sizes_keeps_as_many_objects_as_with_the_larger_size():
+    block, state, chance = 72 * SIZE, 66 * SIZE, random.Random(0)
+    manager, oldest_first = open_manager(120 * 72, sizes=(block, state)), []
+    for _ in range(400):
+        keys = new_keys(chance.randint(1, 8))
+        store(manager, *keys, size=chance.choice((block, state)))
+        oldest_first += reversed(keys)
+        assert found(manager, *oldest_first[-120:]) == oldest_first[-120:]
+
+
 @pytest.mark.parametrize("policy", [LruPolicy, PriorityPolicy])
 def test_a_waiting_request_lets_the_states_of_its_earlier_turns_age(policy):
     manager, space = open_manager(7, policy=policy), KeySpace(bytes(16))
