@@ -6,15 +6,19 @@ so it runs its real worker and pool, and with backend ``shared`` its real server
 """
 
 import contextlib
+import math
 import tempfile
+import time
 from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any, Final, Protocol
 from unittest import mock
 
-from benchmarks.control_plane.engine import BLOCK_TOKENS, Connector, Shape
+from benchmarks.control_plane.engine import BLOCK_TOKENS, Connector, PlaneEngine, Shape
 from benchmarks.control_plane.ours import UmbpInProcess
 from benchmarks.control_plane.peers import CHUNK_BYTES, Offloading, SimpleCpu
+from umbp.backends.cache.disk import tier
+from umbp.backends.cache.disk.writer import Writer
 from umbp.connector.scheduler import resets
 from umbp.sim.cache_groups import Layer
 
@@ -59,6 +63,36 @@ class _Shared(_Umbp):
         options = super().options(shape)
         options["capacity_bytes"] = options.pop("total_capacity_bytes")
         return options
+
+
+class _Disk(_Umbp):
+    """The disk has the size of the other connectors' pools, and host memory half of it.
+
+    Its thread writes in real time, so each step waits for it. Simulated steps would outrun it.
+    """
+
+    def __init__(self, blocks: int, block_bytes: int, path: str) -> None:
+        disk = {"disk_path": path, "disk_capacity_bytes": blocks * block_bytes}
+        super().__init__(
+            blocks // 2, block_bytes, **disk, disk_restore="always", key_namespace="hits"
+        )
+        self._writers: list[Writer] = []
+
+    def open(self, engine: PlaneEngine) -> None:
+        def make_writer(*arguments: Any, **named: Any) -> Writer:
+            self._writers.append(Writer(*arguments, **named))
+            return self._writers[-1]
+
+        with mock.patch.object(tier, "Writer", make_writer):
+            super().open(engine)
+
+    def execute(self, metadata: Any) -> tuple[list[Any], set[str]]:
+        (writer,), give_up_s = self._writers, time.monotonic() + _PATIENCE_S
+        while writer.backlog.has_work or writer.begun_s < math.inf:
+            if time.monotonic() > give_up_s:
+                raise TimeoutError(f"the disk has not caught up in {_PATIENCE_S:g} s")
+            time.sleep(0.001)
+        return super().execute(metadata)
 
 
 class _Offloading(Offloading):
@@ -118,19 +152,7 @@ def open_connectors(
         mock.patch.object(resets, "_WAIT_S", _PATIENCE_S),
     ):
         if name == "umbp-disk":
-            yield [_with_disk(blocks, block_bytes, f"{folder}/{n}") for n in range(engine_count)]
+            yield [_Disk(blocks, block_bytes, f"{folder}/{n}") for n in range(engine_count)]
         else:
             address, total = f"unix://{folder}/pool.sock", blocks * engine_count
             yield [_Shared(total, block_bytes, address) for _ in range(engine_count)]
-
-
-def _with_disk(blocks: int, block_bytes: int, path: str) -> Counted:
-    """The disk has the size of the other connectors' pools, and host memory half of it."""
-    return _Umbp(
-        blocks // 2,
-        block_bytes,
-        disk_path=path,
-        disk_capacity_bytes=blocks * block_bytes,
-        disk_restore="always",
-        key_namespace="hits",
-    )
