@@ -133,6 +133,7 @@ SCOPES: Final = (
     (CI, "*", "property/test_exhaustive_*"),
     (CI, "*", "cases/test_adapter_changes.py::*[[]in step-*"),
     (CI, "*", "cases/test_adapter_changes.py::*[[]lazy-*"),
+    (CI, "*", "cases/test_size_of_families.py"),
     (CI, "*", "unit/backends/cache/disk/test_disk_claims.py"),
     (CI, "*", "unit/check/test_check_command.py"),
     (MAIN, "*", "cases/*"),
