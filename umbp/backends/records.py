@@ -212,8 +212,8 @@ class Prefix:
         prefix_id: The same in all refreshes for one request.
         priority: For ``IDLE``: the pool should evict lower priorities first. Priorities rise with
             time, and are higher for prompts that are likely to come back.
-        tail_counts: For ``WAITING``: how many objects a load needs from each group, counted back
-            from the last that exists. Only groups with a window or a recurrent state are listed.
+        tail_counts: Lists the groups with a window or a recurrent state. For ``WAITING``, the load
+            needs so many objects of each, counted back from the last that exists.
     """
 
     keys: Sequence[bytes]

@@ -17,7 +17,7 @@ from typing import Final
 import attrs
 import numpy as np
 
-from umbp.backends.base import PoolStats, Prefix
+from umbp.backends.base import PoolStats, Prefix, PrefixUse
 from umbp.backends.cache.base import (
     EVICTIONS_KEPT_MAX,
     NO_TICKET,
@@ -80,6 +80,7 @@ class LocalManager(CacheManager):
 
     Attributes:
         copies: A tier sets this to hear of evictions, and to say which objects it has.
+        tail_groups: The groups with a window or a recurrent state, as refreshes have named them.
     """
 
     def __init__(
@@ -91,6 +92,7 @@ class LocalManager(CacheManager):
         piece_bytes: int | None = None,
     ) -> None:
         self.copies: Copies | None = None
+        self.tail_groups: set[int] = set()
         self._capacity_bytes = capacity_bytes
         self._make_policy = policy
         self._alignment_bytes = alignment_bytes
@@ -213,7 +215,8 @@ class LocalManager(CacheManager):
         with self._locked_within(timeout_s):
             slots = self._index.find(prefix.keys)
             present = [slot != ABSENT for slot in slots]
-            if prefix.tail_counts:
+            self.tail_groups.update(prefix.tail_counts)
+            if prefix.tail_counts and prefix.use is PrefixUse.WAITING:
                 marked = zip(slots, needed(prefix, present), strict=True)
                 slots = [slot if is_needed else ABSENT for slot, is_needed in marked]
             self._policy.on_touch(slots, prefix)

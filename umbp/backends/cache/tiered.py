@@ -103,7 +103,7 @@ class TieredManager(CacheManager):
         self._prefetcher.note(prefix)
         keys = prefix.keys
         present = self._in_any_tier(keys, self.host.touch(prefix, timeout_s))
-        if prefix.tail_counts:
+        if prefix.tail_counts and prefix.use is PrefixUse.WAITING:
             keys = list(itertools.compress(keys, needed(prefix, present)))
         self.tier.touch(keys, prefix.priority if prefix.use is PrefixUse.IDLE else None)
         return present

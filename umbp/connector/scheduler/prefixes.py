@@ -81,6 +81,7 @@ class Prefixes:
         self._mode = ExclusiveMode(rules, block_pool, lazy, pool_blocks, per_unit)
         self.is_exclusive = self.has_left_answers = False
         self._full = [group for group in rules.groups if group.is_full]
+        self._tail_counts = rules.tail_counts()
         self._plans: list[RefreshPlan] = []
         self._admitted: dict[RequestContext, _Admitted] = {}
         # When each hold began. That of a request that starts has ended just before.
@@ -201,12 +202,12 @@ class Prefixes:
 
     def _hold(self, request: Request) -> None:
         end = len(request.block_hashes) * self._rules.hash_tokens
-        plan = self._plan(request, PrefixUse.WAITING, self._rules.used_ranges(0, end))
-        plan.tail_counts = self._rules.tail_counts()
+        self._plan(request, PrefixUse.WAITING, self._rules.used_ranges(0, end))
 
     def _plan(self, request: Request, use: PrefixUse, ranges: list[HashRange]) -> RefreshPlan:
         hashes = request.block_hashes[: max((stop for _, _, stop, _ in ranges), default=0)]
         plan = RefreshPlan.of(request.request_id, use, hashes, ranges)
+        plan.tail_counts = self._tail_counts
         self._plans.append(plan)
         return plan
 

@@ -191,26 +191,30 @@ class SegmentStore:
                     self._drop(segment)
             self._make_room(Shape.of(0), 0)
 
-    def write(
+    def write(  # noqa: PLR0913 - keyword-only
         self,
         keys: Sequence[bytes],
         objects: Sequence[memoryview],
         object_bytes: int,
         parent: bytes | None = None,
         used_ns: int = 0,
+        *,
+        are_linked: bool = True,
     ) -> int:
         """Writes consecutive blocks of a prompt, none of which is here. Returns how many fit.
 
         After an ``OSError``, the first ones may be stored. ``used_ns`` is the time of their last
-        use, by default now. They displace nothing that was used later.
+        use, by default now. They displace nothing that was used later. If they ``are_linked``,
+        each keeps the one before it from eviction.
         """
         shape = Shape.of(object_bytes, max(map(len, keys)))
         parent_id = NO_PARENT if parent is None else id_of(parent)
         ids = list(map(id_of, keys))
+        parents = [parent_id, *ids] if are_linked else [NO_PARENT] * len(ids)
         used_ns = self._times.stamp(used_ns)
         rows = [
             (used_ns, 0, id_, before, formats.checksum(key, pages), len(key), key)
-            for id_, before, key, pages in zip(ids, [parent_id, *ids], keys, objects, strict=False)
+            for id_, before, key, pages in zip(ids, parents, keys, objects, strict=False)
         ]
         records = np.array(rows, shape.record_type)
         records["crc"] = formats.crcs(records)

@@ -30,6 +30,7 @@ from umbp.backends.cache.disk.store import SegmentStore
 from umbp.backends.cache.manager import LocalManager
 from umbp.backends.shared_epoch import EpochStart
 from umbp.errors import BackendError
+from umbp.keys import split_prefix
 
 logger = logging.getLogger(__name__)
 
@@ -309,7 +310,12 @@ class Writer:
             begun_s = self.begun_s = time.monotonic()
             self._set_capacity()
             objects = bounce.collect(pinned.offsets[0][:count].tolist(), size)
-            written = self.store.write(chain.keys[:count], objects, size, parent, used_ns)
+            # A window slides on, and its earlier blocks must then be free to go.
+            tails = self._host.tail_groups
+            are_linked = not (tails and split_prefix(chain.keys[0])[1] in tails)
+            written = self.store.write(
+                chain.keys[:count], objects, size, parent, used_ns, are_linked=are_linked
+            )
         finally:
             self._host.complete_load(pinned.ticket, is_use=False)
         self.written_bytes += written * size

@@ -53,6 +53,22 @@ def test_a_use_keeps_a_prefix_beyond_a_restart(tmp_path, use):
         assert [rig.hit(prompt(number)) for number in range(4)] == [10, 6, 16, 16]
 
 
+def test_a_window_that_is_in_use_does_not_keep_the_blocks_that_it_has_left(tmp_path):
+    def end_turn(keys):
+        prefix = Prefix(keys, PrefixUse.IDLE, "request", tail_counts={1: 6})
+        assert all(rig.pool.refresh(prefix).result(PATIENCE_S))
+
+    window = prompt(0, group=1)
+    with DiskRig(tmp_path, disk=49, sizes=(BLOCK, BLOCK)) as rig:
+        end_turn([])
+        for keys in (window, prompt(1), prompt(2)):
+            rig.write(keys)
+        end_turn(window[-8:])
+    with DiskRig(tmp_path, disk=49, sizes=(BLOCK, BLOCK)) as rig:
+        rig.write(prompt(3, 8))
+        assert [rig.hit(keys) for keys in (prompt(1), prompt(2), window[-8:])] == [16, 16, 8]
+
+
 def test_loads_write_nothing_and_lose_nothing(tmp_path):
     with DiskRig(tmp_path, disk=400, host=64) as rig:
         for number in range(20):
