@@ -2725,7 +2725,7 @@ MUTANTS: Final = (
     Mutant(
         "a preempted request keeps the answer from before its last store",
         "umbp/connector/scheduler/hit_finder.py",
-        "self._storing.add(request)",
+        "self._storing.add(own)",
         "pass",
         (POINTS,),
     ),

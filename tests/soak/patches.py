@@ -114,6 +114,9 @@ PROBES: Final = {
         LocalHits, "attention", lambda blocks, *_: any(blocks.values())
     ),
     "leave the GPU's attention blocks out of a load": Probe(LocalHit, "lengthen"),
+    "keep a state or a window where a prompt parts from a stored one": Probe(
+        side, "share_prefix", changes=lambda request, _: request.shared_prefix_boundary
+    ),
     "keep its pins from counting as reuse in --kv-cache-metrics": Probe(
         block_pool, "add_references", lambda _, pool, blocks: pool.metrics_collector and blocks
     ),

@@ -37,9 +37,11 @@ def open_engine(features="", **options):
 
 
 def test_every_option_feature_and_action_is_drawn(drawn):
-    # The first family's scenarios have all traits.
-    turn = len(families(is_quick=True))
-    with_pairs = [*drawn, *(draw_pairs(row * turn, row, is_quick=True) for row in range(len(ROWS)))]
+    # The first family's scenarios have all traits but those of windows.
+    names, with_pairs = families(is_quick=True), list(drawn)
+    for row in range(len(ROWS)):
+        seeds = (row * len(names) + at for at in (0, names.index("window")))
+        with_pairs += (draw_pairs(seed, row, is_quick=True) for seed in seeds)
     left_out = set(attrs.fields_dict(EngineOptions)).difference(
         *(changed_fields(one.options) for one in with_pairs)
     )

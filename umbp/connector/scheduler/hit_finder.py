@@ -1,8 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """Starts the lookup of a waiting request, and waits for its answer as long as a step may."""
 
-import weakref
-
 import attrs
 
 from umbp.connector.kv.groups import GroupRules
@@ -30,7 +28,7 @@ class HitFinder:
     # How long the step has waited for answers.
     _waited_s: float = attrs.field(default=0.0, init=False)
     # Preempted requests whose lookup has come before their last window. This outlasts the step.
-    _storing: weakref.WeakSet[Request] = attrs.field(factory=weakref.WeakSet, init=False)
+    _storing: set[str] = attrs.field(factory=set, init=False)
 
     def may_load(self, request: Request) -> bool:
         """Implements ``may_load_async``: returns whether umbp might find KV for this request.
@@ -66,7 +64,7 @@ class HitFinder:
     def is_outdated(self, context: RequestContext) -> bool:
         """Returns whether a request's own stores have ended since its lookup, or the disk may have
         read ahead what its answer has left there."""
-        if self._storing and not context.open_leases and context.source in self._storing:
+        if context.request_id in self._storing and not context.open_leases:
             return True
         return self._reads is not None and self._reads.is_outdated(context, self._driver.clock())
 
@@ -122,9 +120,10 @@ class HitFinder:
         if self._reads is not None and is_repeated:
             self._reads.forget(self._driver.core.requests[request.request_id])
         if self._rules.points is not None:
-            self._storing.discard(request)
-            if self._driver.core.requests[request.request_id].open_leases:
-                self._storing.add(request)
+            live, own = self._driver.core.requests, request.request_id
+            self._storing = {one for one in self._storing if one in live and one != own}
+            if live[own].open_leases:
+                self._storing.add(own)
         limit = self._rules.hit_limit(request.num_tokens, len(request.block_hashes))
         if request.kv_transfer_params:
             limit = min(limit, local_tokens + facts.token_limit(request, "max_load_tokens"))
