@@ -191,14 +191,13 @@ class SegmentStore:
                     self._drop(segment)
             self._make_room(Shape.of(0), 0)
 
-    def write(  # noqa: PLR0913 - keyword-only
+    def write(  # noqa: PLR0913 - the fields of their records
         self,
         keys: Sequence[bytes],
         objects: Sequence[memoryview],
         object_bytes: int,
         parent: bytes | None = None,
         used_ns: int = 0,
-        *,
         are_linked: bool = True,
     ) -> int:
         """Writes consecutive blocks of a prompt, none of which is here. Returns how many fit.

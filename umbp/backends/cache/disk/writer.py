@@ -311,11 +311,9 @@ class Writer:
             self._set_capacity()
             objects = bounce.collect(pinned.offsets[0][:count].tolist(), size)
             # A window slides on, and its earlier blocks must then be free to go.
-            tails = self._host.tail_groups
-            are_linked = not (tails and split_prefix(chain.keys[0])[1] in tails)
-            written = self.store.write(
-                chain.keys[:count], objects, size, parent, used_ns, are_linked=are_linked
-            )
+            keys, tails = chain.keys[:count], self._host.tail_groups
+            are_linked = not (tails and split_prefix(keys[0])[1] in tails)
+            written = self.store.write(keys, objects, size, parent, used_ns, are_linked)
         finally:
             self._host.complete_load(pinned.ticket, is_use=False)
         self.written_bytes += written * size
