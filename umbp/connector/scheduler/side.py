@@ -364,6 +364,7 @@ class SchedulerSide:
             metadata.refreshes = self._prefixes.take_plans()
         metadata.reset_job_id = self._resets.last_job_id
         metadata.was_reset = self._weight_checks.tells_of_reset
+        metadata.follows_end = bool(output.finished_req_ids)
         metadata.only_copies = not computes and bool(output.kv_cache_block_copies)
         if self._overlap is not None:
             metadata.zeroes_blocks = bool(output.new_block_ids_to_zero)
