@@ -152,7 +152,7 @@ class StepMetadata(KVConnectorMetadata):
     empties_disk: bool = False  # The first step after this engine has reset a pool with a disk.
     # These are for ``umbp.connector.worker.changes``.
     was_reset: bool = False  # A request wants to start after a reset, so the weights may be new.
-    follows_end: bool = False  # A request has ended since the last step.
+    follows_end: bool = False  # A request has ended since the last pass or check of a reset.
     only_reports: bool = False  # An idle engine runs this step only for its metrics.
     model_version: int = 0  # Of the last ``ModelChange`` that the scheduler has heard of.
     # These are for ``umbp.connector.redelivery``.

@@ -8,10 +8,9 @@ import functools
 import math
 import sys
 from collections.abc import Iterator, Mapping, Set
-from types import FunctionType
-from typing import Final
+from types import FunctionType, SimpleNamespace
+from typing import Final, NamedTuple
 
-import attrs
 import torch
 
 from umbp.connector.identity.tensor_use import storages
@@ -25,85 +24,62 @@ _LIBRARIES: Final = frozenset(
 )
 """Code from anywhere else is *foreign*. ``transformers_modules`` is a checkpoint's own code."""
 
-_OF_TORCH: Final = frozenset(vars(torch.nn.Module())) - {"training"}
+_OF_TORCH: Final = frozenset(vars(torch.nn.Module())) - {"training", "_parameters", "_buffers"}
+_HOOKS: Final = ("_forward_pre_hooks", "_forward_hooks")
 
 _ITEMS_MAX: Final = 256
 """Of a longer list, only the length counts."""
 
 
-@attrs.frozen
-class Attributes:
-    """It refers to none of the model's objects, so that their memory can be freed.
+class Attributes(NamedTuple):
+    """It refers to none of the model's objects, so that their memory can be freed."""
 
-    Attributes:
-        code: The class, methods, hooks and children of each layer.
-        values: All other attributes. vLLM's forward passes assign hundreds of these.
-        tensors: The ids of parameters and buffers. Only their fingerprints show a change.
-        patches: The ids of the foreign functions in the layers' classes.
-        hooked: A layer with a foreign hook, or with a foreign function in place of a method.
-    """
-
-    code: dict[str, object]
-    values: dict[str, object]
-    tensors: list[int]
-    patches: frozenset[int]
-    hooked: str | None
+    code: dict[str, object]  # The class, methods, hooks and children of each layer.
+    values: dict[str, object]  # All else. vLLM's forward passes assign hundreds of these.
+    patches: frozenset[int]  # The ids of the foreign functions in the layers' classes.
+    hooked: str | None  # A layer with a foreign hook, or a foreign function in place of a method.
 
 
 def read_attributes(models: Mapping[str, torch.nn.Module]) -> Attributes:
     """``models`` has each model under the start of its layers' names."""
     code: dict[str, object] = {}
     values: dict[str, object] = {}
-    methods: dict[type, tuple[frozenset[str], int]] = {}
-    tensors: list[int] = []
+    methods: dict[type, tuple[set[str], int]] = {}
     patches: set[int] = set()
     hooked = None
     for path, part in _parts(models):
         if (kind := type(part)) not in methods:
             found = _methods(kind)
-            methods[kind] = frozenset(found), hash((kind, *map(id, found.values())))
+            # vLLM's ``CustomOp`` keeps the method of its choice in ``_forward_method``.
+            methods[kind] = {*found, "_forward_method"}, hash((kind, *map(id, found.values())))
             patches.update(id(one) for one in found.values() if _is_foreign(one))
         (names, version), own = methods[kind], dict(vars(part))
-        # vLLM's ``CustomOp`` keeps the method of its choice in ``_forward_method``.
-        replaced = [own[name] for name in own if name in names or name == "_forward_method"]
-        hooks = [*filter(_is_foreign, _hooks(part))]
+        replaced = [own[name] for name in own if name in names]
+        hooks = [one for name in _HOOKS for one in own.get(name, {}).values() if _is_foreign(one)]
         if hooks or any(_is_foreign(one) and not _is_method(one, part) for one in replaced):
             hooked = hooked or path
-        children = [*own.get("_modules", {}).values()]
-        code[path] = version, *map(id, [*replaced, *hooks, *children])
-        tensors += map(
-            id, [*own.get("_parameters", {}).values(), *own.get("_buffers", {}).values()]
-        )
+        code[path] = version, *map(id, [*replaced, *hooks, *own.get("_modules", {}).values()])
         for name, value in own.items():
             if name not in _OF_TORCH:
                 values[f"{path}.{name}"] = _described(value)
-    everywhere = torch.nn.modules.module
-    hooks = [*everywhere._global_forward_pre_hooks.values()]
-    hooks = [*filter(_is_foreign, [*hooks, *everywhere._global_forward_hooks.values()])]
-    code["each layer"] = [*map(id, hooks)]
-    return Attributes(code, values, tensors, frozenset(patches), "each layer" if hooks else hooked)
+    return Attributes(code, values, frozenset(patches), hooked)
 
 
 def attributes_in(models: Mapping[str, torch.nn.Module], addresses: Set[int]) -> list[str]:
-    """Names the plain attributes with a tensor in one of these storages.
-
-    It leaves out KV memory, and all that fingerprints cover: parameters, buffers and adapters.
-    """
-    found: dict[int, str] = {}
-    others: set[int] = set()
-    for path, part in _parts(models):
-        for name, value in vars(part).items():
-            if name in ("_parameters", "_buffers"):
-                others.update(storages([*value.values()]))
-            elif name == "kv_cache" or type(part).__module__.startswith("vllm.lora."):
-                others.update(storages(value))
-            else:
-                found |= dict.fromkeys(storages(value), f"{path}.{name}")
-    return [found[address] for address in (found.keys() & addresses) - others]
+    """Names the plain attributes with a tensor in one of these storages, except KV and adapters."""
+    return [
+        f"{path}.{name}"
+        for path, part in _parts(models)
+        if not type(part).__module__.startswith("vllm.lora.")
+        for name, value in dict(vars(part)).items()
+        if name != "kv_cache" and not addresses.isdisjoint(storages(value))
+    ]
 
 
 def _parts(models: Mapping[str, torch.nn.Module]) -> Iterator[tuple[str, object]]:
     seen: set[int] = set()
+    hooks = {name: getattr(torch.nn.modules.module, f"_global{name}") for name in _HOOKS}
+    yield "each layer", SimpleNamespace(**hooks)
     for prefix, model in models.items():
         for path, module in model.named_modules(prefix=prefix):
             yield path, module
@@ -123,11 +99,6 @@ def _methods(kind: type) -> dict[str, object]:
         if name == "forward"
         or (isinstance(one, FunctionType | staticmethod) and base not in torch.nn.Module.__mro__)
     }
-
-
-def _hooks(part: object) -> list[object]:
-    own = vars(part)
-    return [*own.get("_forward_pre_hooks", {}).values(), *own.get("_forward_hooks", {}).values()]
 
 
 def _is_foreign(function: object) -> bool:

@@ -1,85 +1,60 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Takes snapshots of a worker's models, and compares them.
+"""Keeps a snapshot of a worker's models, and compares them with it.
 
 A forward pass writes many attributes and some buffers. So two snapshots with steps between them
 are compared only in what passes leave alone: parameters, layers and hooks, constant buffers, and
-attributes that hold a float, such as a scale. Around a program's call, all attributes count.
+attributes that hold a float, such as a scale. Around a program's calls, all attributes count.
 """
 
+import contextlib
 import logging
-from collections.abc import Callable, Mapping, Sequence, Set
-from typing import Any
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, NamedTuple
 
-import attrs
 import torch
 
 from umbp.connector.identity.attributes import Attributes, attributes_in, read_attributes
 from umbp.connector.identity.engine import moves_weights, shares_experts
+from umbp.connector.identity.tensor_use import TensorUse
 from umbp.connector.identity.weights import buffers_now, parameters_now
 from umbp.connector.vllm_compat import running
 
 logger = logging.getLogger(__name__)
 
 
-@attrs.frozen
-class Snapshot:
-    """``constants`` has buffers and floats. ``caveat`` says why a change may not show."""
-
+class Snapshot(NamedTuple):
     parameters: dict[str, object]
-    constants: dict[str, object]
-    attributes: Attributes
-    caveat: str | None
+    constants: dict[str, object]  # Buffers and floats.
+    code: dict[str, object]
+    caveat: str | None  # Why a change may not show.
 
 
 class Snapshots:
-    """Reads the models of one of vLLM's workers."""
+    """Reads the models of one of vLLM's workers. A comparison returns its reason for a change."""
 
     def __init__(self, worker: Any) -> None:
-        self._worker = worker
+        self._worker, self._config = worker, worker.vllm_config
         self._patches: frozenset[int] = frozenset()
+        self._last: Snapshot | None = None
+        self._calls: tuple[Attributes, TensorUse] | None = None
         self._scratch: set[str] | None = None
         self._before_pass: dict[str, object] | None = None
+        self.was_used = False  # By a call that may have written weights.
 
-    @property
-    def sees_all_weights(self) -> bool:
-        """Whether the engine's parameters hold all its weights, each in a place that lasts."""
-        config = self._worker.vllm_config
-        return not (moves_weights(config) or shares_experts(config))
-
-    def end_start(self) -> None:
+    def end_start(self, *, is_shared: bool) -> None:
         """Notes the classes that the engine has started with. A plugin may have patched them."""
-        self._patches = self.attributes().patches
+        attributes = read_attributes(self._models())
+        self._patches = attributes.patches
+        self._last = self._take(attributes, must_read=True) if is_shared else None
 
-    def attributes(self) -> Attributes:
-        return read_attributes(self._models())
-
-    def foreign_code(self, attributes: Attributes) -> str | None:
-        """Names a program's own code in the model. It may compute with values from anywhere."""
-        if attributes.hooked is not None:
-            return f"umbp cannot compare the hook or replaced method of {attributes.hooked}"
-        if attributes.patches - self._patches:
-            return "umbp cannot compare the code that the model has got after its start"
-        return None
-
-    def take(self, *, with_tensors: bool = True) -> Snapshot:
-        attributes, config = self.attributes(), self._worker.vllm_config
-        caveat = self.foreign_code(attributes)
-        parameters: dict[str, object] | None = None
-        constants: dict[str, object] | None = None
-        if with_tensors:
-            parameters = self._read(
-                lambda model: parameters_now(model, some_move=moves_weights(config))
-            )
-            # An idle rank runs passes for its experts, before umbp has seen what passes write.
-            constants = {} if shares_experts(config) else self._constants(attributes)
-        if parameters is None or constants is None or not self.sees_all_weights:
-            caveat = "umbp cannot compare all weights"
-        return Snapshot(parameters or {}, constants or {}, attributes, caveat)
-
-    def change(self, before: Snapshot, now: Snapshot) -> str | None:
-        """Names a change that no forward pass has made."""
+    def compare(self, *, trusts: bool) -> str | None:
+        """Takes a new snapshot. Unless it ``trusts``, a change that may not show counts, too."""
+        before, attributes = self._last, read_attributes(self._models())
+        now = self._last = self._take(attributes, must_read=trusts and before is not None)
+        if before is None:
+            return "umbp cannot compare the weights"
         # A pass may empty a cache, and fill it at its next use.
-        later, scratch = now.attributes.values | now.constants, self._scratch or set()
+        later, scratch = attributes.values | now.constants, self._scratch or set()
         constants = [
             name
             for name, value in before.constants.items()
@@ -87,46 +62,80 @@ class Snapshots:
         ]
         are_known = before.parameters and now.parameters
         parameters = _differing(before.parameters, now.parameters) if are_known else []
-        code = _differing(before.attributes.code, now.attributes.code)
-        return _as_reason([*parameters, *constants, *code])
+        reason = _as_reason([*parameters, *constants, *_differing(before.code, now.code)])
+        return reason or (None if trusts else now.caveat or before.caveat)
 
-    def edit(self, before: Attributes, now: Attributes, written: Set[int]) -> str | None:
-        """Names an attribute that a call has changed. ``written`` is from ``TensorUse``."""
-        names = _differing(before.code | before.values, now.code | now.values)
-        return _as_reason(names or (attributes_in(self._models(), written) if written else []))
+    def forget(self) -> None:
+        if calls := self._calls:
+            calls[1].restack(enters=False)
+        self._last = self._calls = None
+
+    def around_call(self) -> contextlib.AbstractContextManager[object]:
+        """Watches a call, if there is a snapshot. Calls in a row share two lists of attributes."""
+        if self._last is None:
+            return contextlib.nullcontext()
+        calls = self._calls or (read_attributes(self._models()), TensorUse())
+        calls[1].open_calls += 1  # First, because Ray's compiled graph runs steps beside calls.
+        self._calls = calls
+        return calls[1]
+
+    def end_calls(self) -> str | None:
+        calls, self._calls = self._calls, None
+        if calls is None:
+            return None
+        before, use = calls
+        if use.is_blind or use.open_calls:
+            return "a program's call has run compiled code, or has overlapped a step"
+        # A call that only reports a status costs no read. But a hook may obey any variable.
+        self.was_used |= use.has_happened or bool(self._foreign_code(before))
+        now = read_attributes(models := self._models())
+        names = _differing(before.code, now.code) or _differing(before.values, now.values)
+        return _as_reason(names or (attributes_in(models, use.written) if use.written else []))
 
     def begin_step(self, *, computes: bool) -> None:
         """Learns from the first forward pass which buffers and floats are no constants."""
-        learns = computes and self._scratch is None and self.sees_all_weights
-        self._before_pass = (self._constants(self.attributes()) or {}) if learns else None
+        learns = computes and self._scratch is None and self._sees_all_weights()
+        self._before_pass = (self._constants() or {}) if learns else None
 
     def end_step(self) -> None:
         if (before := self._before_pass) is not None:
-            now = self._constants(self.attributes()) or before
+            now = self._constants() or before
             self._scratch, self._before_pass = before.keys() & _differing(before, now), None
 
     def close(self) -> None:
-        self._worker = None
+        self._worker = self._last = None
 
-    def _constants(self, attributes: Attributes) -> dict[str, object] | None:
-        buffers = self._read(buffers_now)
-        floats = {name: one for name, one in attributes.values.items() if isinstance(one, float)}
-        return None if buffers is None else buffers | floats
+    def _take(self, attributes: Attributes, *, must_read: bool) -> Snapshot:
+        caveat, parameters, constants = self._foreign_code(attributes), None, None
+        if must_read or (self._sees_all_weights() and not caveat):
+            some_move = moves_weights(self._config)
+            parameters = self._read(lambda model: parameters_now(model, some_move=some_move))
+            # An idle rank runs passes for its experts, before umbp has seen what passes write.
+            constants = {} if shares_experts(self._config) else self._constants(attributes)
+        if parameters is None or constants is None or not self._sees_all_weights():
+            caveat = caveat or "umbp cannot compare all weights"
+        return Snapshot(parameters or {}, constants or {}, attributes.code, caveat)
 
-    def _read(
-        self, read: Callable[[torch.nn.Module], Mapping[str, object] | None]
-    ) -> dict[str, object] | None:
-        tensors: dict[str, object] = {}
-        for role, model in self._models().items():
-            try:
-                found = read(model)
-            except RuntimeError as error:  # Such as a GPU without room for the scratch memory.
-                logger.warning("umbp cannot read the weights: %s", error)
-                return None
-            if found is None:
-                return None
-            tensors |= {f"{role}.{name}": one for name, one in found.items()}
-        return tensors
+    def _sees_all_weights(self) -> bool:
+        return not (moves_weights(self._config) or shares_experts(self._config))
+
+    def _foreign_code(self, attributes: Attributes) -> str | None:
+        where = attributes.hooked or ("a class" if attributes.patches - self._patches else None)
+        return where and f"umbp cannot compare the hook or replaced method of {where}"
+
+    def _constants(self, attributes: Attributes | None = None) -> dict[str, object] | None:
+        values = (attributes or read_attributes(self._models())).values
+        floats = {name: one for name, one in values.items() if isinstance(one, float)}
+        return None if (buffers := self._read(buffers_now)) is None else buffers | floats
+
+    def _read(self, read: Callable[[Any], Mapping[str, object] | None]) -> dict[str, object] | None:
+        try:
+            found = {role: read(model) for role, model in self._models().items()}
+        except RuntimeError as error:  # Such as a GPU without room for the scratch memory.
+            logger.warning("umbp cannot read the weights: %s", error)
+            return None
+        tensors = {f"{role}.{k}": v for role, own in found.items() for k, v in (own or {}).items()}
+        return None if None in found.values() else tensors
 
     def _models(self) -> dict[str, torch.nn.Module]:
         try:

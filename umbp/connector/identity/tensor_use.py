@@ -1,12 +1,14 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Follows what a program's call does with tensors, through PyTorch's ``TorchFunctionMode``."""
+"""Follows what a program's calls do with tensors, through PyTorch's ``TorchFunctionMode``."""
 
+import contextlib
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import Any, Final
 
 import torch
 from torch.overrides import TorchFunctionMode
+from torch.utils._device import DeviceContext
 
 _IN_PLACE: Final = re.compile(
     r".*[^_]_(\.\w+)?|__set(item)?__|__i(add|sub|mul|\w*div|pow|mod|and|x?or|[lr]shift)__"
@@ -14,40 +16,60 @@ _IN_PLACE: Final = re.compile(
 
 
 class TensorUse(TorchFunctionMode):
-    """Sees only the thread that has entered it.
+    """Sees only a thread that has entered it. ``written`` has the storages of writes in place."""
 
-    Attributes:
-        has_happened: The thread has passed a tensor to any operation.
-        written: The address of each storage that an operation has written in place.
-    """
+    is_blind = False  # For good, because compiled code runs again without showing an operation.
 
     def __init__(self) -> None:
-        self.has_happened = False
+        self.has_happened, self.open_calls = False, 0
         self.written: set[int] = set()
+
+    def __enter__(self) -> None:
+        self.restack(enters=not self.is_blind)
+
+    def __exit__(self, *_: object) -> None:
+        self.restack(enters=False)
+        self.open_calls -= 1
+
+    def restack(self, *, enters: bool) -> None:
+        """Stays below a program's modes, which may outlast a call, but above the default device."""
+        count = torch._C._len_torch_function_stack()
+        modes = [torch._C._pop_torch_function_stack() for _ in range(count)][::-1]
+        if enters:
+            modes.insert(bool(modes) and isinstance(modes[0], DeviceContext), self)
+        elif self in modes:
+            modes.remove(self)
+        for mode in modes:
+            torch._C._push_on_torch_function_stack(mode)
 
     def __torch_function__(
         self, func: Callable[..., Any], types: Any, args: Any = (), kwargs: Any = None
     ) -> Any:
         kwargs = kwargs or {}
+        if torch.compiler.is_compiling():
+            _go_blind()
+            return func(*args, **kwargs)
         # PyTorch also comes here to make a ``device``, or to turn off gradients.
         self.has_happened = self.has_happened or any(map(_tensors, [*args, *kwargs.values()]))
         result = func(*args, **kwargs)
         if _IN_PLACE.fullmatch(getattr(func, "__name__", "")):
             self.written.update(storages(args[0] if args else result))
-        if "out" in kwargs:
-            self.written.update(storages(kwargs["out"]))
+        self.written.update(storages(kwargs.get("out")))
         return result
 
 
-def storages(value: object) -> Iterator[int]:
-    """Yields the address of a tensor's storage, or those of a list of tensors. Reads no memory."""
+@torch.compiler.assume_constant_result  # So the compiler runs it, and adds nothing to the graph.
+def _go_blind() -> None:
+    TensorUse.is_blind = True
+
+
+def storages(value: object) -> set[int]:
+    """Returns the addresses of the storages of one or more tensors. A sparse one has none."""
+    found = set()
     for one in _tensors(value):
-        try:
-            address = one.untyped_storage().data_ptr()
-        except (RuntimeError, ValueError):  # A sparse tensor, or a wrapper of others.
-            continue
-        if address:
-            yield address
+        with contextlib.suppress(RuntimeError, ValueError), torch._C.DisableTorchFunction():
+            found.add(one.untyped_storage().data_ptr())
+    return found - {0}
 
 
 def _tensors(value: object) -> list[torch.Tensor]:

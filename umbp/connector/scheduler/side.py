@@ -105,6 +105,7 @@ class SchedulerSide:
         # Of the step that vLLM is planning. The core may have forgotten an idle streaming prompt.
         self._admitted: list[RequestContext] = []
         self._has_admitted = False
+        self._follows_end = True
 
     def bind(
         self,
@@ -364,7 +365,8 @@ class SchedulerSide:
             metadata.refreshes = self._prefixes.take_plans()
         metadata.reset_job_id = self._resets.last_job_id
         metadata.was_reset = self._weight_checks.tells_of_reset
-        metadata.follows_end = bool(output.finished_req_ids)
+        metadata.follows_end = self._follows_end or bool(output.finished_req_ids)
+        self._follows_end = metadata.follows_end and not (computes or metadata.was_reset)
         metadata.only_copies = not computes and bool(output.kv_cache_block_copies)
         if self._overlap is not None:
             metadata.zeroes_blocks = bool(output.new_block_ids_to_zero)

@@ -12,11 +12,10 @@ from typing import Any, Final
 
 from umbp.connector.vllm_compat.patching import intercept
 
-Watch = Callable[[], contextlib.AbstractContextManager[None]]
-
 _TIMEOUT_S: Final = 120
 
-_watches: Final[list[Watch]] = []
+WATCHES: Final[list[Callable[[bool], contextlib.AbstractContextManager[object]]]] = []
+"""Each surrounds a program's call with True, and vLLM's first call after one with False."""
 
 
 def package_of(function: object) -> str | None:
@@ -29,27 +28,21 @@ def package_of(function: object) -> str | None:
 
 
 @contextlib.contextmanager
-def around_calls(watch: Watch) -> Iterator[None]:
-    """Makes the worker of this process run each foreign call inside ``watch()``."""
-    _watches.append(watch)
-    try:
-        yield
-    finally:
-        _watches.remove(watch)
-
-
-@contextlib.contextmanager
 def wrap_calls(executor: Any) -> Iterator[None]:
-    """Patches an engine's executor, if there is one. vLLM's own calls pass as they are."""
+    """Patches an engine's executor, if there is one. vLLM's own calls end a row of calls."""
     if executor is None:
         yield
         return
     own = set(dir(executor)).union(*executor.collective_rpc(_methods_of_vllm, _TIMEOUT_S))
+    was_called = False
 
     def send(plain: Callable[..., Any], /, method: Any, *args: Any, **kwargs: Any) -> Any:
+        nonlocal was_called
         is_named = isinstance(method, str)
-        if not (method in own if is_named else package_of(method) in ("vllm", "umbp")):
-            method = functools.partial(_run_watched, method)
+        is_own = method in own if is_named else package_of(method) in ("vllm", "umbp")
+        follows_call, was_called = was_called, not is_own or method == "apply_model"
+        if not is_own or (follows_call and not was_called):
+            method = functools.partial(_run_watched, method, not is_own)
         return plain(method, *args, **kwargs)
 
     with intercept(executor, "collective_rpc", send):
@@ -61,10 +54,10 @@ def _methods_of_vllm(wrapper: Any) -> set[str]:
     return {name for kind in kinds if kind.__module__.startswith("vllm.") for name in vars(kind)}
 
 
-def _run_watched(method: Any, worker: Any, /, *args: Any, **kwargs: Any) -> Any:
+def _run_watched(method: Any, is_foreign: bool, worker: Any, /, *args: Any, **kwargs: Any) -> Any:
     from vllm.v1 import serial_utils
 
     with contextlib.ExitStack() as watches:
-        for watch in _watches:
-            watches.enter_context(watch())
+        for watch in WATCHES:
+            watches.enter_context(watch(is_foreign))
         return serial_utils.run_method(worker, method, args, kwargs)
