@@ -5,7 +5,6 @@ Nothing here reads a tensor, so it also works while the engine sleeps.
 """
 
 import functools
-import math
 import sys
 from collections.abc import Iterator, Mapping, Set
 from types import FunctionType, SimpleNamespace
@@ -26,6 +25,7 @@ _LIBRARIES: Final = frozenset(
 
 _OF_TORCH: Final = frozenset(vars(torch.nn.Module())) - {"training", "_parameters", "_buffers"}
 _HOOKS: Final = ("_forward_pre_hooks", "_forward_hooks")
+_PLAIN: Final = frozenset({type(None), bool, int, str})
 
 _ITEMS_MAX: Final = 256
 """Of a longer list, only the length counts."""
@@ -61,7 +61,7 @@ def read_attributes(models: Mapping[str, torch.nn.Module]) -> Attributes:
         code[path] = version, *map(id, [*replaced, *hooks, *own.get("_modules", {}).values()])
         for name, value in own.items():
             if name not in _OF_TORCH:
-                values[f"{path}.{name}"] = _described(value)
+                values[f"{path}.{name}"] = value if type(value) in _PLAIN else _described(value)
     return Attributes(code, values, frozenset(patches), hooked)
 
 
@@ -72,7 +72,7 @@ def attributes_in(models: Mapping[str, torch.nn.Module], addresses: Set[int]) ->
         for path, part in _parts(models)
         if not type(part).__module__.startswith("vllm.lora.")
         for name, value in dict(vars(part)).items()
-        if name != "kv_cache" and not addresses.isdisjoint(storages(value))
+        if type(value) not in _PLAIN and name != "kv_cache" and storages(value) & addresses
     ]
 
 
@@ -117,11 +117,9 @@ def _is_method(function: object, part: object) -> bool:
 
 
 def _described(value: object, depth: int = 2) -> object:
-    if value is None or isinstance(value, int | str):
-        return value
-    if isinstance(value, float):
-        return "nan" if math.isnan(value) else value  # NaN would always differ.
-    if not (depth and isinstance(value, list | tuple | dict)):
+    if value is None or isinstance(value, (int, str, float)):
+        return "nan" if value != value else value  # NaN would always differ.
+    if not (depth and isinstance(value, (list, tuple, dict))):
         return (id(value),)
     if len(value) > _ITEMS_MAX:
         return id(value), len(value)

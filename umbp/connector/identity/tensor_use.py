@@ -58,8 +58,9 @@ class TensorUse(TorchFunctionMode):
         return result
 
 
-@torch.compiler.assume_constant_result  # So the compiler runs it, and adds nothing to the graph.
+@torch.compiler.assume_constant_result  # type: ignore[untyped-decorator]
 def _go_blind() -> None:
+    """The compiler runs this while it traces, and adds nothing to the graph."""
     TensorUse.is_blind = True
 
 

@@ -151,7 +151,7 @@ def watch_worker(
     worker: Any,
     *,
     on_write: Callable[[], None],
-    around_access: Callable[[], contextlib.AbstractContextManager[None]],
+    around_access: Callable[[], contextlib.AbstractContextManager[object]],
     load_adapter: Callable[..., Any],
 ) -> contextlib.ExitStack:
     """Follows a worker's model until the caller closes the result.
