@@ -6,6 +6,13 @@
 #
 # This pod and its engines have a hostPath, so they cannot meet Pod Security "baseline". Give them a
 # namespace with the label pod-security.kubernetes.io/enforce=privileged.
+apiVersion: scheduling.k8s.io/v1
+kind: PriorityClass
+metadata:
+  name: umbp-pool
+value: 1000000
+description: Pools of umbp, which all engines of a node depend on.
+---
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:
@@ -18,6 +25,8 @@ spec:
     metadata:
       labels: {app: qwen3-8b-pool}
     spec:
+      # No engine's pod may displace the pool, and a full node must make room for it.
+      priorityClassName: umbp-pool
       # Set by NVIDIA's GPU operator. Use a label that the nodes of this model have.
       nodeSelector: {nvidia.com/gpu.present: "true"}
       # The server needs no GPU, so Kubernetes does not add this toleration by itself.
@@ -46,9 +55,11 @@ spec:
             allowPrivilegeEscalation: false
             capabilities: {drop: [ALL]}
           resources:
-            # 512Gi pool + 8Gi server = 520Gi
-            requests: {cpu: "2", memory: 520Gi}
-            limits: {memory: 520Gi}
+            # The server keeps one core busy for each rank whose KV differs.
+            # With a disk, the server maps the pool, and its page tables take 1/512 of that.
+            # 512Gi pool + 1Gi tables + 8Gi server = 521Gi
+            requests: {cpu: "2", memory: 521Gi}
+            limits: {memory: 521Gi}
           readinessProbe:
             # Connects, because a server that was killed leaves its socket's file behind.
             exec:

@@ -13,6 +13,13 @@
 #   * the volume below, mounted at the same path
 #   * the same user and the same HSA_ENABLE_IPC_MODE_LEGACY as below
 #   * a memory limit without the pool
+apiVersion: scheduling.k8s.io/v1
+kind: PriorityClass
+metadata:
+  name: umbp-pool
+value: 1000000
+description: Pools of umbp, which all engines of a node depend on.
+---
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:
@@ -25,6 +32,8 @@ spec:
     metadata:
       labels: {app: umbp-pool}
     spec:
+      # No engine's pod may displace the pool, and a full node must make room for it.
+      priorityClassName: umbp-pool
       # Set by AMD's GPU operator. Use a label that your GPU nodes have.
       nodeSelector: {feature.node.kubernetes.io/amd-gpu: "true"}
       # This pod requests no GPU, so Kubernetes does not add this toleration by itself.

@@ -1,7 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """Creates folders that only this user may enter, and locks files against other processes."""
 
-import contextlib
 import fcntl
 import os
 import stat
@@ -57,6 +56,14 @@ def check_private_directory(
         raise ConfigError(f"{what} {path} cannot be made: {error.strerror}; {advice}") from error
 
 
+def names(path: Path, file: os.stat_result | None) -> bool:
+    """Returns whether a path still leads to a file. Keep it open, or its inode may be reused."""
+    try:
+        return file is not None and os.path.samestat(path.lstat(), file)
+    except (FileNotFoundError, NotADirectoryError):
+        return False
+
+
 def open_locked(path: Path, give_up_s: float = 0.0) -> int:
     """Opens and locks a file, and returns its descriptor. Closing the descriptor unlocks the file.
 
@@ -69,9 +76,7 @@ def open_locked(path: Path, give_up_s: float = 0.0) -> int:
         try:
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
             # Another process may have removed or replaced the file since we opened it.
-            with contextlib.suppress(FileNotFoundError):
-                is_ours = os.path.samestat(path.lstat(), os.fstat(descriptor))
-            if is_ours:
+            if is_ours := names(path, os.fstat(descriptor)):
                 return descriptor
         except BlockingIOError:
             if time.monotonic() >= give_up_s:

@@ -10,7 +10,7 @@ from shared_rig import Host
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorRole
 from waiting import PATIENCE_S, until
 
-from umbp.backends import shared_epoch
+from umbp.backends import epoch_file, shared_epoch
 from umbp.backends.base import TransferJob, TransferPart
 from umbp.backends.cache.disk.folder import open_folder
 from umbp.connector.connector import UMBPConnector
@@ -59,6 +59,11 @@ def host():
         yield host
 
 
+def after_reset_of_0_9(table, namespace):
+    epoch = table.first().number
+    return epoch_file.EpochTable(epoch, table.epochs | {namespace.hex(): epoch})
+
+
 @pytest.fixture
 def start(rig_folder, host, monkeypatch):
     disk = host.disk()
@@ -71,7 +76,7 @@ def start(rig_folder, host, monkeypatch):
             if is_old:
                 patch.setattr(engine, "common", dict)
                 patch.setattr(stored, "as_spelled_in", lambda *_: None)
-                patch.setattr(shared_epoch, "_WHOLE", "")
+                patch.setattr(epoch_file.EpochTable, "after_reset", after_reset_of_0_9)
             rig = Engine(rig_folder, options={"capacity_bytes": 1 << 20} | disk | options)
             worker = UMBPConnector(rig.vllm_config(), KVConnectorRole.WORKER, rig.kv_cache_config())
             try:

@@ -11,6 +11,7 @@ from waiting import PATIENCE_S
 
 from umbp.backends.base import LookupAnswer
 from umbp.backends.shared import SharedPoolBackend
+from umbp.backends.shared_epoch import SharedEpoch
 from umbp.connector.identity import epoch_watch
 
 IN_MEMORY_AND_ON_DISK = LookupAnswer(
@@ -39,8 +40,14 @@ def found_during_a_fault(watch, path):
     return present and present[0].tolist()
 
 
-def test_memory_still_hits_unless_the_engine_may_have_missed_a_reset(host):
-    ours, other = (engine(host.options(**host.disk())) for _ in range(2))
+def test_a_sick_disk_hides_nothing_because_engines_follow_the_file_beside_the_socket(host):
+    watch = engine(host.options(**host.disk()))
+    assert found_during_a_fault(watch, host.folder / "disk") == [True, True]
+
+
+def test_with_a_witness_memory_still_hits_unless_the_engine_may_have_missed_a_reset(host):
+    files = (SharedEpoch(host.folder / "disk/epoch", host.folder / "witness") for _ in range(2))
+    ours, other = (epoch_watch.EpochWatch(one, bytes(16), has_own_memory=True) for one in files)
     assert found_during_a_fault(ours, host.folder / "disk") == [True, False]
     epoch = other.advance()
     assert found_during_a_fault(ours, host.folder / "disk") is None

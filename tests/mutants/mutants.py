@@ -37,6 +37,7 @@ DISK_SHARES: Final = "tests/unit/backends/cache/disk/test_disk_shares.py"
 SEGMENTS: Final = "tests/unit/backends/cache/disk/test_segment_store.py"
 MANAGER: Final = "tests/unit/backends/cache/test_manager.py"
 PREFIXES: Final = "tests/cases/test_prefixes.py"
+PROGRAM_CALLS: Final = "tests/cases/test_program_calls.py"
 POINTS: Final = "tests/cases/test_resume_points.py"
 ROUTERS: Final = "tests/cases/test_routers.py"
 PRIORITY: Final = "tests/property/test_priority_policy.py"
@@ -580,11 +581,11 @@ MUTANTS: Final = (
         ("tests/cases/test_weight_changes.py",),
     ),
     Mutant(
-        "new weights: a load by vLLM keeps the old fingerprints",
+        "new weights: umbp still watches after a change",
         "umbp/connector/worker/changes.py",
-        "        self._weights = None\n        self._changed",
-        "        self._changed",
-        ("tests/cases/test_weight_changes.py",),
+        "        self._snapshots.forget()\n",
+        "",
+        (PROGRAM_CALLS,),
     ),
     Mutant(
         "a pause waits for a stalled transfer",
@@ -1462,8 +1463,8 @@ MUTANTS: Final = (
     ),
     Mutant(
         "a reset is reported before it is on disk",
-        "umbp/backends/shared_epoch.py",
-        "            os.fsync(descriptor)\n",
+        "umbp/backends/epoch_file.py",
+        "    os.fsync(descriptor)\n",
         "",
         (EPOCH,),
     ),
@@ -1541,8 +1542,8 @@ MUTANTS: Final = (
     Mutant(
         "LRU evicts the beginning of a prompt first",
         "umbp/backends/cache/policies/lru.py",
-        "            anchor = slot\n",
-        "",
+        "anchor, first = last, ABSENT",
+        "first = ABSENT",
         (MANAGER,),
     ),
     Mutant(
@@ -2472,8 +2473,8 @@ MUTANTS: Final = (
     Mutant(
         "new weights: a reset ignores buffers",
         "umbp/connector/identity/snapshots.py",
-        "[*parameters, *constants, *code]",
-        "[*parameters, *code]",
+        "[*parameters, *constants, ",
+        "[*parameters, ",
         ("tests/cases/test_weight_changes.py::test_what_forward_passes_write_is_no_change",),
     ),
     Mutant(
@@ -2486,8 +2487,8 @@ MUTANTS: Final = (
     Mutant(
         "new weights: a call counts for nothing where weights are hidden",
         "umbp/connector/worker/changes.py",
-        "(was_reset or self._was_called)",
-        "was_reset",
+        "trusts=is_first and not was_reset",
+        "trusts=not was_reset",
         (
             "tests/cases/test_weight_changes.py::test_a_later_call_counts_only_if_others_may_find_the_kv",
         ),
@@ -2495,11 +2496,39 @@ MUTANTS: Final = (
     Mutant(
         "new weights: a program's call is not watched",
         "umbp/connector/vllm_compat/calls.py",
-        "method = functools.partial(_run_watched, method)",
+        "method = functools.partial(_run_watched, method, not is_own)",
         "pass",
         (
             "tests/cases/test_weight_changes.py::test_a_call_that_fails_has_its_own_error_and_still_counts",
         ),
+    ),
+    Mutant(
+        "new weights: each call of an update costs a read",
+        "umbp/fsm/model_watch.py",
+        '["JUST_READ"], "UPDATING", "assume a change"',
+        '["JUST_READ"], "CALLED", None',
+        (f"{PROGRAM_CALLS}::test_an_update_tensor_by_tensor_costs_at_most_two_reads",),
+    ),
+    Mutant(
+        "new weights: a reset during an update keeps the epoch",
+        "umbp/connector/worker/changes.py",
+        "at_once=was_reset",
+        "at_once=False",
+        (f"{PROGRAM_CALLS}::test_each_reset_of_an_update_ends_the_epoch",),
+    ),
+    Mutant(
+        "new weights: a write of compiled code does not count",
+        "umbp/connector/identity/snapshots.py",
+        "use.is_blind or ",
+        "",
+        (f"{PROGRAM_CALLS}::test_each_write_of_compiled_code_is_a_change",),
+    ),
+    Mutant(
+        "new weights: a step ends the watch over an open call",
+        "umbp/connector/identity/snapshots.py",
+        " or use.open_calls",
+        "",
+        (f"{PROGRAM_CALLS}::test_a_call_that_outlasts_the_begin_of_a_step_is_a_change",),
     ),
     Mutant(
         "shared: a place is used with the next server's memory",
@@ -2564,6 +2593,84 @@ MUTANTS: Final = (
         (f"{SHARED_ENGINES}::test_a_reset_frees_the_objects_of_its_own_model_only",),
     ),
     Mutant(
+        "shared: a reset does not reach the disk",
+        "umbp/backends/shared.py",
+        "source.after_reset = disk.save_reset",
+        "pass",
+        (
+            "tests/unit/backends/sharing/test_shared_maintenance.py::test_a_reset_outlasts_the_host_on_a_disk_of_0_10",
+        ),
+    ),
+    Mutant(
+        "shared: an older disk undoes a reset",
+        "umbp/backends/sharing/epochs.py",
+        "saved.with_resets_of(own) if own and saved else own or saved",
+        "saved or own",
+        ("tests/unit/backends/test_epoch_tables.py",),
+    ),
+    Mutant(
+        "shared: a reset on the disk gives way to an older one",
+        "umbp/backends/epoch_file.py",
+        "theirs if ended == ours else _new_epoch()",
+        "theirs",
+        ("tests/unit/backends/test_epoch_tables.py",),
+    ),
+    Mutant(
+        "shared: a restored epoch file undoes a reset before the cleaning",
+        "umbp/backends/sharing/epochs.py",
+        " or number_in(file) != kept.number:",
+        ":",
+        (
+            "tests/unit/backends/sharing/test_shared_maintenance.py::test_a_server_that_restores_its_files_undoes_no_reset_that_it_has_not_seen",
+        ),
+    ),
+    Mutant(
+        "shared: a restored epoch file undoes a reset after the cleaning",
+        "umbp/backends/sharing/epochs.py",
+        "kept.with_resets_of(found or kept)",
+        "kept",
+        (
+            "tests/unit/backends/sharing/test_shared_maintenance.py::test_a_server_that_restores_its_files_undoes_no_reset_that_it_has_not_seen",
+        ),
+    ),
+    Mutant(
+        "shared: an engine's detour frees the pool's KV",
+        "umbp/backends/sharing/server.py",
+        " if epoch != present]",
+        "]",
+        ("tests/unit/backends/sharing/test_shared_maintenance.py::test_a_cleaning_costs_no_kv",),
+    ),
+    Mutant(
+        "shared: an engine's detour frees the disk's KV",
+        "umbp/backends/sharing/server.py",
+        " if one.epoch == present]",
+        "]",
+        ("tests/unit/backends/sharing/test_shared_maintenance.py::test_a_cleaning_costs_no_kv",),
+    ),
+    Mutant(
+        "a server removes the files of its successor",
+        "umbp/backends/lookup/sockets.py",
+        "        if self._has_lock():\n            own",
+        "        if self._bound:\n            own",
+        ("tests/unit/backends/lookup/test_cleaned_sockets.py",),
+    ),
+    Mutant(
+        "the index trusts a stale guess",
+        "umbp/backends/cache/index.py",
+        " and self._keys.take(slots).tolist() == piece",
+        "",
+        ("tests/unit/backends/cache/test_long_prompts.py",),
+    ),
+    Mutant(
+        "shared: an engine that rests stays the reporter",
+        "umbp/backends/sharing/attendee.py",
+        "max(REST_S, now_s - self._reported_s)",
+        "REST_S",
+        (
+            "tests/unit/backends/sharing/test_shared_engines.py::test_the_sum_of_gauges_follows_the_pool_while_the_oldest_engine_rests",
+        ),
+    ),
+    Mutant(
         "shared: all models get one server",
         "umbp/backends/sharing/address.py",
         "namespace + os.fsencode(disk_path)",
@@ -2581,9 +2688,9 @@ MUTANTS: Final = (
     ),
     Mutant(
         "shared: every engine reports the pool",
-        "umbp/backends/sharing/server.py",
-        "member is oldest",
-        "oldest is not None",
+        "umbp/backends/sharing/attendee.py",
+        "self is reporter",
+        "reporter is not None",
         (
             f"{SHARED_ENGINES}::test_the_sum_over_engines_counts_the_pool_once_also_after_the_first_has_left",
         ),
@@ -2837,7 +2944,7 @@ MUTANTS: Final = (
     Mutant(
         "a restart brings back another launcher's KV from before a reset",
         "umbp/backends/shared_epoch.py",
-        "served = [own] if own.hex() + _WHOLE in epochs else [own, *earlier]",
+        "served = [own] if table.has_ended_earlier(own) else [own, *earlier]",
         "served = [own, *earlier]",
         ("tests/cases/test_launchers_disk.py",),
     ),

@@ -65,7 +65,7 @@ def run_tool(name: str, *arguments: object) -> str:
 def pods() -> list[dict[str, Any]]:
     """Returns the specification of every pod in the manifests."""
     objects = [one for path in MANIFESTS for one in yaml.safe_load_all(path.read_text())]
-    return [one["spec"]["template"]["spec"] for one in objects if one["kind"] != "Service"]
+    return [one["spec"]["template"]["spec"] for one in objects if "template" in one.get("spec", {})]
 
 
 def served_address(command: list[str]) -> Any:
@@ -238,6 +238,14 @@ def test_the_pool_is_ready_only_while_its_server_listens(tmp_path_factory, kind)
     assert subprocess.call([*probe, path]) != 0
 
 
+@pytest.mark.parametrize("kind", ["shared", "standalone"])
+def test_a_pool_has_a_higher_priority_than_its_engines(kind):
+    priority, _ = yaml.safe_load_all((DEPLOY / f"kubernetes-{kind}.yaml").read_text())
+    assert server_pod(kind)["priorityClassName"] == priority["metadata"]["name"]
+    assert priority["value"] > 0
+    assert "priorityClassName" not in WORKLOAD["spec"]["template"]["spec"]
+
+
 def test_every_pod_may_run_on_a_tainted_gpu_node():
     for pod in pods():
         tolerated = [one["key"] for one in pod.get("tolerations", ())]
@@ -249,20 +257,24 @@ def test_service_has_no_setting_that_hides_the_gpus():
     assert not re.findall(r"^(PrivateDevices|ProtectClock|Device\w+)=", SERVICE, re.M)
 
 
-def test_service_passes_systemd_analyze(tmp_path: Path) -> None:
+@pytest.mark.parametrize("kind", ["shared", "standalone"])
+def test_service_passes_systemd_analyze(tmp_path: Path, kind) -> None:
     # The program in ExecStart must exist.
-    path = tmp_path / "umbp-standalone.service"
-    path.write_text(SERVICE.replace("/opt/vllm/bin/umbp", sys.executable))
+    path = tmp_path / f"umbp-{kind}.service"
+    path.write_text((DEPLOY / path.name).read_text().replace("/opt/vllm/bin/umbp", sys.executable))
     # A misspelt setting is only a warning.
     assert path.name not in run_tool("systemd-analyze", "verify", path)
 
 
-@pytest.mark.parametrize("comment", ["", "#"])
-def test_umbp_takes_the_options_of_the_service(comment) -> None:
-    command = re.search(rf"^{comment}ExecStart=((?:.*\\\n)*.*)$", SERVICE, re.M)
+@pytest.mark.parametrize("kind", ["shared", "standalone"])
+def test_umbp_takes_the_options_of_the_service_whose_folder_outlasts_a_stop(kind) -> None:
+    unit = (DEPLOY / f"umbp-{kind}.service").read_text()
+    command = re.search(r"^ExecStart=((?:.*\\\n)*.*)$", unit, re.M)
     assert command is not None
+    assert f" serve {kind} " in command[1]
+    assert "RuntimeDirectoryPreserve=yes" in unit.splitlines()
     address = served_address(shlex.split(command[1].replace("\\\n", "")))
-    folder = re.search(r"^RuntimeDirectory=(.+)$", SERVICE, re.M)
+    folder = re.search(r"^RuntimeDirectory=(.+)$", unit, re.M)
     assert folder is not None
     assert address.path.parent == Path("/run", folder[1])
 

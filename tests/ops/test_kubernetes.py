@@ -110,7 +110,8 @@ def test_the_upgrade_replaces_one_pod_after_the_other_and_keeps_the_volumes(conf
 
 @pytest.mark.parametrize(("level", "is_admitted"), [("baseline", False), ("privileged", True)])
 def test_the_pool_needs_the_level_that_its_comment_names(config, level, is_admitted):
-    template = yaml.safe_load(POOL)["spec"]["template"]
+    template = list(yaml.safe_load_all(POOL))[-1]["spec"]["template"]
+    del template["spec"]["priorityClassName"]  # The class is the cluster's, and not in question.
     pod = template | {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "pool"}}
     done = namespace(config, level).attempt("apply", "-f", "-", text=yaml.safe_dump(pod))
     assert (done.returncode == 0, "violates PodSecurity" in done.stderr) == (

@@ -3,6 +3,7 @@
 
 import os
 import re
+import shutil
 import signal
 import subprocess
 import sys
@@ -169,6 +170,23 @@ def test_the_first_engine_starts_the_server_and_it_outlives_all(
     assert third.run(peer_calls.load, {"a": 0}).outcome is DONE
     os.kill(server_id, signal.SIGKILL)
     wait_until_gone(server_id)
+
+
+def test_a_server_whose_folder_is_cleaned_ends_and_leaves_the_next_one_alone(serve, address, peer):
+    process = serve()
+    assert any("Ctrl-C ends it" in line for line in process.stdout)
+    first = address.listener()
+    shutil.rmtree(address.path.parent)
+    peer.run(peer_pool.open_pool, auto_start(address))
+    _, message = process.communicate(timeout=PATIENCE_S)
+    assert (process.returncode, "was deleted" in message) == (1, True)
+    wait_until_gone(first)
+    assert peer.run(peer_calls.store, {"a": 0}).outcome is DONE
+    assert address.beside(".json").exists()
+    second = address.listener()
+    time.sleep(1.5)  # Its watch must have seen the socket.
+    shutil.rmtree(address.path.parent)
+    wait_until_gone(second)
 
 
 def test_a_file_of_another_kind_is_left_alone(address: ServerAddress, peer: Peer) -> None:

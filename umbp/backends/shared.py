@@ -11,22 +11,21 @@ parts. No byte is protected by time alone:
 * If the server dies, its memory lasts until the last copy has ended. The next has new memory.
 """
 
-import contextlib
 import logging
 import time
 from collections.abc import Mapping
 from typing import Any, Final
 
 from umbp.backends.base import BACKEND_API, Backend, HostSite, WorkerSite
-from umbp.backends.cache.disk.folder import DiskFolder, open_folder, own_folder
-from umbp.backends.cache.disk.survey import StoredKV, survey
+from umbp.backends.cache.disk.survey import StoredKV
 from umbp.backends.host.pool import require_torch
 from umbp.backends.shared_epoch import SharedEpoch
-from umbp.backends.sharing.address import Address, default_folder, has_default_server
+from umbp.backends.sharing.address import Address, default_servers
+from umbp.backends.sharing.messages import Label
 from umbp.backends.sharing.options import SharedOptions
 from umbp.backends.sharing.pool import SharedPool
+from umbp.backends.sharing.server_disk import ServerDisk
 from umbp.backends.sharing.settings import PoolSettings
-from umbp.errors import ConfigError
 from umbp.timeouts import wait_until_solved
 
 logger = logging.getLogger(__name__)
@@ -59,8 +58,13 @@ class SharedPoolBackend(Backend):
         if own is not None or address.path.parent.exists():
             address.check_private()
         if own is not None:
-            may_run = address.listener() is not None if options.address else has_default_server()
-            for line in own.check_host(may_run=may_run):
+            servers = [address] if options.address else default_servers()
+            running = [one for one in servers if one.listener() is not None]
+            # A path that a running server has used is no mistake, even if its volume is gone.
+            disks = [found.disk_path for found in map(PoolSettings.read, running) if found]
+            for line in own.check_host(
+                may_run=bool(running), needs_disk=own.disk_path not in disks
+            ):
                 logger.warning("%s", line)
 
     @classmethod
@@ -69,7 +73,8 @@ class SharedPoolBackend(Backend):
 
     @classmethod
     def has_disk(cls, options: SharedOptions) -> bool:
-        return bool(_disk_path(options))
+        settings = options.server_settings()
+        return bool(settings and settings.disk_path)
 
     @classmethod
     def is_lasting(cls, options: SharedOptions) -> bool:
@@ -77,26 +82,21 @@ class SharedPoolBackend(Backend):
 
     @classmethod
     def open_epoch(cls, options: SharedOptions) -> SharedEpoch:
-        # Without an address, the servers of all models have the same files.
-        place = (
-            options.address_for(b"") if options.address else Address(default_folder() / "shared")
-        )
-        folder = _folder(options)
-        if folder is None or folder.is_newer:
-            return SharedEpoch(place.beside("epoch"))
-        return SharedEpoch(folder.epoch_path, witness=place.beside("resets"))
+        disk = ServerDisk(options)
+        disk.take_epoch()
+        source = SharedEpoch(options.epoch_path)
+        source.after_reset = disk.save_reset
+        return source
 
     @classmethod
     def list_kv_on_disk(cls, options: SharedOptions, dp_index: int) -> list[StoredKV] | None:
-        folder = _folder(options)
-        return None if folder is None else survey(folder, 0)
+        return ServerDisk(options).survey()
 
     @classmethod
     def label_kv_on_disk(
         cls, options: SharedOptions, namespace: bytes, manifest: Mapping[str, Any], model: str
     ) -> None:
-        if (folder := _folder(options)) is not None:
-            folder.save_manifest(namespace, manifest, model)
+        ServerDisk(options).label(Label(namespace, dict(manifest), model))
 
     @classmethod
     def open_worker(cls, options: SharedOptions, site: WorkerSite) -> SharedPool:
@@ -104,17 +104,7 @@ class SharedPoolBackend(Backend):
             address = options.address_for(b"")
             _wait_for_server(address)
             address.make_private()
-            require_same_disk(address)
         return SharedPool(options, site)
-
-
-def _disk_path(options: SharedOptions) -> str:
-    settings = options.server_settings()
-    return settings.disk_path if settings else ""
-
-
-def _folder(options: SharedOptions) -> DiskFolder | None:
-    return open_folder(path) if (path := _disk_path(options)) else None
 
 
 def _wait_for_server(address: Address) -> None:
@@ -134,17 +124,3 @@ def _wait_for_server(address: Address) -> None:
     if problem():
         logger.info("waiting up to %g s for a server at %s", SERVER_WAIT_S, address)
     wait_until_solved(problem, time.monotonic() + SERVER_WAIT_S, lambda: None)
-
-
-def require_same_disk(address: Address) -> None:
-    """Engines keep the epoch on the disk, so that a reset lasts as long as the KV that it hides."""
-    settings = PoolSettings.read(address)
-    if settings is None or not settings.disk_path:
-        return
-    with contextlib.suppress(OSError):
-        if own_folder(settings.disk_path).path.stat().st_ino == settings.disk_inode:
-            return
-    raise ConfigError(
-        f"the server at {address} has its disk in {settings.disk_path}, which is missing or "
-        "another folder here; mount the server's disk at the same path for this engine"
-    )

@@ -1,52 +1,40 @@
 # SPDX-License-Identifier: Apache-2.0
 """Keeps the epoch of a pool in a small file, because the pool's objects can outlive the engine.
 
-The file has eight bytes, little-endian. Epochs are random 63-bit numbers, so no epoch is used
-twice, even if the file is lost. Writers hold an ``flock``.
-
-Every reset changes the file, because releases before 0.8 read nothing else. A second file says
-which namespaces this change has spared, and in which epochs they stay. If it does not name the
-first file's epoch, no namespace is spared. It also says which namespaces a release after 0.9 has
-reset, because such a reset ends the KV of all earlier namespaces of equal engines.
+``umbp.backends.epoch_file`` has the format.
 """
 
 import contextlib
-import fcntl
 import hashlib
 import logging
 import os
 import secrets
-import struct
-import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable
 from pathlib import Path
-from typing import Annotated, Final, NamedTuple, Protocol, TypeAlias, runtime_checkable
-
-import msgspec
+from typing import Final, NamedTuple, Protocol, runtime_checkable
 
 from umbp.backends.base import EpochSource
+from umbp.backends.epoch_file import (
+    EPOCH_BITS,
+    LOCK_TIMEOUT_S,
+    NUMBER,
+    EpochTable,
+    locked,
+    number_in,
+    sync,
+    table_in,
+    write_table,
+)
 from umbp.errors import BackendError, ConfigError
-from umbp.private_files import open_locked, replace_file
+from umbp.private_files import replace_file
 from umbp.timeouts import bounded_call
 
 logger = logging.getLogger(__name__)
 
-EPOCH_BYTES: Final = 8
-_NUMBER: Final = struct.Struct("<Q")
-_EPOCH_BITS: Final = 63
-_EPOCH_MAX: Final = (1 << _EPOCH_BITS) - 1
-_LOCK_TIMEOUT_S: Final = 2.0
-"""How long to wait for the lock. Other processes hold it only briefly unless they are suspended."""
+EPOCH_BYTES: Final = NUMBER.size
 
 _STEP_TIMEOUT_S: Final = 0.01
 """How long one read waits for the lock. After a failure, later reads do not wait."""
-
-_Epochs: TypeAlias = dict[str, Annotated[int, msgspec.Meta(ge=1, le=_EPOCH_MAX)]]
-"""The epoch of each namespace that was reset, in hex, and that of ``_OTHERS``."""
-_OTHERS: Final = "others"
-_WHOLE: Final = " and earlier"
-"""Follows a namespace in a second entry, whose epoch means nothing."""
-_SPARED: Final = msgspec.json.Decoder(dict[int, _Epochs])
 
 
 class EpochStart(NamedTuple):
@@ -79,9 +67,11 @@ class SharedEpoch(EpochSource):
     Attributes:
         witness: A file on another volume that changes with each reset. It shows that no engine of
             this host has made one while the volume of ``path`` does not answer.
+        after_reset: Copies a reset to other places, or raises ``BackendError``.
     """
 
     witness: Path | None = None
+    after_reset: Callable[[], None] | None = None
 
     def __init__(self, path: Path, witness: Path | None = None) -> None:
         self._file: int | None = None
@@ -93,7 +83,7 @@ class SharedEpoch(EpochSource):
         self._own_epoch: int | None = None
         try:
             path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-            self._repair(_LOCK_TIMEOUT_S)
+            self._repair(LOCK_TIMEOUT_S)
             self._read()
         except OSError as error:
             raise ConfigError(
@@ -139,16 +129,18 @@ class SharedEpoch(EpochSource):
         """Starts a new epoch, writes it to disk, and returns it."""
         problem = f"epoch file {self.path} cannot be written"
         try:
-            bounded_call(self._write_and_sync, 2 * _LOCK_TIMEOUT_S, problem)
+            bounded_call(self._write_and_sync, 2 * LOCK_TIMEOUT_S, problem)
         except OSError as error:
             raise BackendError(f"{problem}: {error.strerror or error}") from error
+        if self.after_reset is not None:
+            self.after_reset()
         return self.current()
 
     def epochs_to_serve(self, own: bytes, earlier: Iterable[bytes]) -> dict[bytes, int]:
         """Returns the epochs of these namespaces, without those that a reset of ours has ended."""
-        epochs = _epochs_at(self.path, self._read_number())
-        served = [own] if own.hex() + _WHOLE in epochs else [own, *earlier]
-        return {one: epochs.get(one.hex(), epochs[_OTHERS]) for one in served}
+        table = EpochTable.at(self.path, self._read_number())
+        served = [own] if table.has_ended_earlier(own) else [own, *earlier]
+        return {one: table.epoch_of(one) for one in served}
 
     def last_reset(self) -> bytes | None:
         """Returns what the witness says. It is empty before the first reset."""
@@ -190,10 +182,10 @@ class SharedEpoch(EpochSource):
                 if isinstance(error, FileNotFoundError | NotADirectoryError):
                     return 0
                 raise
-            return _number_in(self._file)
+            return number_in(self._file)
         self.close()
         self._file = file
-        return _number_in(file)
+        return number_in(file)
 
     def _go_on_without(self, error: OSError) -> int:
         if self._own_epoch is None:
@@ -207,85 +199,34 @@ class SharedEpoch(EpochSource):
 
     def _repair(self, timeout_s: float) -> None:
         """Creates the file or its content if missing."""
-        with self._locked(timeout_s) as descriptor:
-            if not _number_in(descriptor):
-                _write(descriptor, _new_epoch())
+        with locked(self.path, timeout_s) as descriptor:
+            if not number_in(descriptor):
+                write_table(descriptor, self.path, EpochTable.first())
 
     def _write_and_sync(self) -> None:
-        """Writes a new epoch, and syncs file and folder, so that a host crash cannot undo it."""
-        with self._locked(_LOCK_TIMEOUT_S) as descriptor:
-            saved, epoch = _number_in(descriptor), _new_epoch()
-            if saved and self._namespace:
-                # If this fails or is lost, the reset only reaches more engines than it must.
-                with contextlib.suppress(OSError):
-                    _spare_others(self._namespace, self.path, saved, epoch)
-            _write(descriptor, epoch)
-            os.fsync(descriptor)
-        folder = os.open(self.path.parent, os.O_RDONLY | os.O_DIRECTORY)
-        try:
-            os.fsync(folder)
-        finally:
-            os.close(folder)
+        with locked(self.path, LOCK_TIMEOUT_S) as descriptor:
+            if not self._reset_own_namespace(descriptor):
+                write_table(descriptor, self.path, EpochTable.after_reset_of_all())
+            sync(descriptor, self.path)
         if self.witness is not None:
             self.witness.parent.mkdir(mode=0o700, exist_ok=True)
             replace_file(self.witness, secrets.token_hex())
 
-    @contextlib.contextmanager
-    def _locked(self, timeout_s: float) -> Iterator[int]:
-        """Opens and locks the file at the path, or raises ``OSError``."""
-        descriptor = open_locked(self.path, time.monotonic() + timeout_s)
-        try:
-            yield descriptor
-        finally:
-            # Closing is not enough: a forked child may have a duplicate with the same lock.
-            fcntl.flock(descriptor, fcntl.LOCK_UN)
-            os.close(descriptor)
+    def _reset_own_namespace(self, descriptor: int) -> bool:
+        """Returns False if it cannot spare the others, for example on a full volume."""
+        with contextlib.suppress(OSError):
+            if self._namespace and (table := table_in(descriptor, self.path)):
+                write_table(descriptor, self.path, table.after_reset(self._namespace))
+                return True
+        return False
 
 
 def epoch_of(namespace: bytes, path: Path, saved: int) -> int:
     """Returns the epoch of a namespace while the file at ``path`` has the number ``saved``."""
-    if not namespace:
-        return saved
-    epochs = _epochs_at(path, saved)
-    return epochs.get(namespace.hex(), epochs[_OTHERS])
+    return EpochTable.at(path, saved).epoch_of(namespace) if namespace else saved
 
 
 def stand_in(epoch: int) -> int:
     """Returns the epoch that replaces this one while its file is gone."""
-    number: int = _NUMBER.unpack_from(hashlib.sha256(_NUMBER.pack(epoch)).digest())[0]
-    return number >> (64 - _EPOCH_BITS)
-
-
-def _spared_path(path: Path) -> Path:
-    return path.with_name(f"{path.name}.spared")
-
-
-def _epochs_at(path: Path, saved: int) -> _Epochs:
-    found: _Epochs = {}
-    with contextlib.suppress(FileNotFoundError, msgspec.MsgspecError):
-        found = _SPARED.decode(_spared_path(path).read_bytes()).get(saved, {})
-    return found if _OTHERS in found else {_OTHERS: saved}
-
-
-def _spare_others(namespace: bytes, path: Path, saved: int, epoch: int) -> None:
-    """Prepares a reset. What holds now stays in the file, in case the reset never comes."""
-    now = _epochs_at(path, saved)
-    both = {saved: now, epoch: now | {namespace.hex(): epoch, namespace.hex() + _WHOLE: epoch}}
-    replace_file(_spared_path(path), msgspec.json.encode(both).decode())
-
-
-def _number_in(descriptor: int) -> int:
-    """Returns 0 if the file has no epoch."""
-    content = os.pread(descriptor, EPOCH_BYTES + 1, 0)
-    number: int = _NUMBER.unpack(content)[0] if len(content) == EPOCH_BYTES else 0
-    return number if number <= _EPOCH_MAX else 0
-
-
-def _new_epoch() -> int:
-    return secrets.randbelow(_EPOCH_MAX) + 1
-
-
-def _write(descriptor: int, epoch: int) -> None:
-    """Writes an epoch over the old one, then cuts off any bytes after it."""
-    os.pwrite(descriptor, _NUMBER.pack(epoch), 0)
-    os.ftruncate(descriptor, EPOCH_BYTES)
+    number: int = NUMBER.unpack_from(hashlib.sha256(NUMBER.pack(epoch)).digest())[0]
+    return number >> (64 - EPOCH_BITS)

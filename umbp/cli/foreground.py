@@ -38,8 +38,10 @@ def run_in_foreground(
             with step(console, what):
                 program = start()
                 await_ready(program)
+                program.require_running()
             console.print(f"{describe(program)}; Ctrl-C ends it", soft_wrap=True)
             while program.wait(1.0) is None:
+                program.require_running()
                 tend()
             program.require_running()
         except BackendUnavailable as error:

@@ -81,7 +81,7 @@ def shared(
         str,
         typer.Option(
             metavar="DIR",
-            help="Directory for KV that outlasts the pool. Engines must see it at the same path.",
+            help="Directory for KV that outlasts the pool and the server.",
         ),
     ] = "",
     disk_capacity_bytes: Annotated[
@@ -102,7 +102,7 @@ def shared(
     """Run umbp's own server for the engines of this host (backend shared).
 
     The server outlives its engines. The first of them decides which sizes of KV blocks and how many
-    ranks it holds. Exit status 0: Ctrl-C or SIGTERM stopped the server.
+    ranks it holds. Exit status 0: Ctrl-C or SIGTERM stopped the server; 1: it ended by itself.
     """
     from umbp.backends.sharing.address import parse_address
     from umbp.backends.sharing.options import SharedOptions
@@ -115,6 +115,7 @@ def shared(
         "disk_capacity_bytes": disk_capacity_bytes,
         "disk_write_bytes_per_s": disk_write_bytes_per_s,
     }
+    status = 0
     with logging_to_stderr(), _naming_flags(), stop_on_signals():
         raw = {name: value for name, value in given.items() if value is not None}
         (options,) = parse_options({"address": address, **raw}, SharedOptions)
@@ -124,8 +125,8 @@ def shared(
             with progress_line(sys.stdout) as show:
                 server.allocate(lambda work: show(f"the server {work}"))
             print(f"process {os.getpid()} serves {settings} at {place}; Ctrl-C ends it", flush=True)
-            server.run()
-    return 0
+            status = 1 if server.run() else 0
+    return status
 
 
 @contextlib.contextmanager

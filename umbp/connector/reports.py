@@ -178,7 +178,9 @@ class WorkerReports:
         stats = side.pool_stats()
         # A gauge keeps its last value, so an engine that hands the pool over must report zeros.
         is_ours = not stats.is_reported_elsewhere
-        self._pool = _pool_gauges(stats) if is_ours else dict.fromkeys(self._pool, 0)
+        self._pool = side.share_gauges(
+            _pool_gauges(stats) if is_ours else dict.fromkeys(self._pool, 0)
+        )
         gauges = {"jobs_open": side.open_jobs, **self._pool}
         counters = {
             "objects_evicted": stats.evicted_count or 0,

@@ -13,7 +13,7 @@ from umbp.backends.cache.disk.leftovers import describe_leftovers
 from umbp.backends.cache.disk.segments import new_pages
 from umbp.backends.cache.disk.store import SegmentStore
 from umbp.backends.cache.disk.tier import READERS
-from umbp.backends.cache.disk.volume import check_volume, unless_stalled
+from umbp.backends.cache.disk.volume import check_volume, held_bytes, unless_stalled
 from umbp.doctor.finding import Finding, Level, fail, ok, skip, warn
 from umbp.doctor.host import Host
 from umbp.doctor.model_sizes import model_sizes
@@ -34,6 +34,8 @@ def disk(host: Host, plan: EnginePlan) -> Finding:
     name = plan.disk_path
     if not name:
         return skip("not asked for")
+    if plan.option("disk_path") != name and not _sees_folder(name):
+        return skip(f"the server has it in {name}; run umbp doctor beside the server to check it")
     pays = _paying_rate(host, plan)
     try:
         place, flaws = check_volume(name)
@@ -47,6 +49,12 @@ def disk(host: Host, plan: EnginePlan) -> Finding:
     whats, _, advices = zip(*(flaw.rpartition("; ") for flaw in flaws), strict=True)
     advice = "; ".join(filter(None, dict.fromkeys((found.advice, *advices))))
     return warn("; ".join((found.what, *whats)), advice)
+
+
+def _sees_folder(disk_path: str) -> bool:
+    with contextlib.suppress(OSError, ConfigError):
+        return unless_stalled(disk_path, lambda: own_folder(disk_path).path, _MEASURE_S).exists()
+    return False
 
 
 def _paying_rate(host: Host, plan: EnginePlan) -> PayingRate | None:
@@ -72,9 +80,7 @@ def _space_and_speed(host: Host, plan: EnginePlan, place: Path, pays: PayingRate
             return warn(f"{place} is full", "free some space, or lower option disk_capacity_bytes")
         advice = advice_for(error, "set option disk_path to another directory")
         return fail(f"{place} cannot be used: {error}", advice)
-    room = (host.free_bytes(str(place)) or 0) + sum(
-        file.stat().st_size for file in folder.path.glob("*/*.data")
-    )
+    room = (host.free_bytes(str(place)) or 0) + held_bytes(name)
     wanted, share = plan.pool_settings.disk_capacity_bytes, plan.local_disk_bytes
     what = (
         f"objects take up to {format_size(share)}, {format_size(room)} are available; "

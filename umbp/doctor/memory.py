@@ -24,6 +24,9 @@ _SHARED_MEMORY_BYTES_MIN: Final = 1 << 30
 _CAP_IPC_LOCK: Final = 14
 """Number of the capability to lock memory without a limit. Source: capabilities(7)."""
 
+_BYTES_PER_TABLE_BYTE: Final = 512
+"""Each process needs an entry of 8 bytes for each page of 4 KiB that it maps."""
+
 _NODES: Final = "sys/devices/system/node"
 
 
@@ -56,18 +59,21 @@ def host_memory(host: Host, plan: EnginePlan) -> Finding:
         return skip("the engine creates no pool of a known size")
     options = plan.works.backend_options
     if isinstance(options, SharedOptions) and options.find_server() is not None:
-        return ok(f"the engine takes no pool: its server has {format_size(pools)}")
+        return _beside_server(host, plan, pools)
     if isinstance(options, PoolOptions):
         if options.gets_huge_pages(_local_pools(plan), host.root):
             return ok("the pools take huge pages")
         pools = pools * plan.local_engines // plan.hosts
     buffers = _transfer_bytes(plan) * plan.local_ranks * plan.local_engines
+    beside = f" and buffers {format_size(buffers)}" if buffers else ""
+    if tables := _page_table_bytes(plan, pools):
+        beside += f" and page tables up to {format_size(tables)}"
+        buffers += tables
     needed = pools + buffers
     limits = memory_limits(host.root)
     if limits is None:
         return skip("the system does not say how much there is")
     available = limits.available_bytes
-    beside = f" and buffers {format_size(buffers)}" if buffers else ""
     path = plan.disk_path
     if growth := growth_bytes(path, plan.local_disk_bytes, host.root) if path else 0:
         beside += f" and a disk in memory up to {format_size(growth)} more"
@@ -80,7 +86,7 @@ def host_memory(host: Host, plan: EnginePlan) -> Finding:
     is_total = isinstance(options, PoolOptions) and not options.capacity_bytes
     name = "total_capacity_bytes" if is_total else "capacity_bytes"
     given = plan.option(name) or pool_bytes(plan) or 0
-    room = given * max(0, limits.advised_bytes - buffers) // max(pools, 1)
+    room = given * max(0, limits.advised_bytes - buffers + tables) // max(pools + tables, 1)
     advice = f"set option {name} to at most {format_size(room)}"
     if (
         isinstance(options, SharedOptions)
@@ -93,6 +99,25 @@ def host_memory(host: Host, plan: EnginePlan) -> Finding:
     if needed > available:
         return fail(what, advice)
     return warn(what, f"{advice}, to leave more for vLLM and the page cache")
+
+
+def _page_table_bytes(plan: EnginePlan, pool_size: int) -> int:
+    """Returns what the ranks take to map a shared pool. With MLA, each maps all of it."""
+    if not isinstance(plan.works.backend_options, SharedOptions):
+        return 0
+    return pool_size // _BYTES_PER_TABLE_BYTE * plan.local_ranks * plan.local_engines
+
+
+def _beside_server(host: Host, plan: EnginePlan, pool_size: int) -> Finding:
+    tables, limits = _page_table_bytes(plan, pool_size), memory_limits(host.root)
+    what = (
+        f"the engine takes no pool: its server has {format_size(pool_size)}; page tables take up "
+        f"to {format_size(tables)}"
+    )
+    if limits is not None and limits.is_tight_after(tables):
+        available = format_size(limits.available_bytes)
+        return warn(f"{what}, {available} are available", "give the engine more memory")
+    return ok(what)
 
 
 def _local_pools(plan: EnginePlan) -> list[int]:

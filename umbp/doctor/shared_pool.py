@@ -6,13 +6,10 @@ from umbp.backends.sharing.options import SharedOptions
 from umbp.doctor.finding import Finding, fail, ok, skip, warn
 from umbp.doctor.host import Host
 from umbp.doctor.plan import EnginePlan
-from umbp.errors import ConfigError
 
 
 def server(options: SharedOptions) -> Finding:
     """Checks that the engine can start its server, or join the one that runs."""
-    from umbp.backends.shared import require_same_disk  # Imports numpy.
-
     if not options.address:
         return ok(f"the first engine starts one for its model in {default_folder()}")
     address, own = options.address_for(b""), options.own_settings()
@@ -26,15 +23,9 @@ def server(options: SharedOptions) -> Finding:
         what = f"{who} listens at {address}, but it is not a server of backend shared"
         return fail(what, "set option address to that of umbp serve shared")
     what = f"{who} serves {found} at {address}"
-    if own is None:
-        try:
-            require_same_disk(address)
-        except ConfigError as error:
-            return fail(*str(error).rsplit("; ", 1))
-    elif own != found:
-        level = warn if own.disk_path == found.disk_path else fail
+    if own not in (None, found):
         advice = "remove option capacity_bytes and those of the disk, or end that server first"
-        return level(f"{what}, and the options ask for {own}", advice)
+        return warn(f"{what}, and the options ask for {own}", advice)
     return ok(what)
 
 

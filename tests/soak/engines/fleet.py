@@ -3,6 +3,7 @@
 
 import contextlib
 import random
+import shutil
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -48,7 +49,7 @@ class Fleet:
         # What every equal engine must restore: at once, and after a while.
         self._in_memory: dict[Prompt, None] = {}
         self._on_disk: dict[Prompt, None] = {}
-        self._writes_all = self._setup.has_disk
+        self._writes_all = self._server.disk_path is not None
 
     def begin(self) -> None:
         """A third engine has other weights."""
@@ -131,7 +132,7 @@ class Fleet:
     # Faults
 
     def stall_disk(self) -> None:
-        """Host memory must hit meanwhile, although the disk has the epoch file."""
+        """Host memory must hit meanwhile, although the disk does not answer."""
         self.recall()
         self._writes_all = False
         self._launcher.volume.stall()
@@ -147,7 +148,7 @@ class Fleet:
         def fault(_: Session, others: list[Session]) -> None:
             self._server.kill()
             self._in_memory.clear()
-            self._writes_all = self._setup.has_disk
+            self._writes_all = self._server.disk_path is not None
             self._go_on_without_pool(others)
             self._server.start()
             self._wait_for_hits(others)
@@ -201,6 +202,81 @@ class Fleet:
         self.end()
         self.begin()
         self.recall()
+
+    # Maintenance
+
+    def clean_folder(self) -> None:
+        """The pool must keep its KV, and a new engine must find the same server."""
+        self.recall()
+        self._server.clean_folder()
+        self._go_on_without_pool(self._engines)
+        self._server.wait_until_whole()
+        self._check_after_maintenance()
+
+    def change_disk(self) -> None:
+        """The command restarts with another size, and gets, loses or swaps its disk."""
+        assert isinstance(self._server, CommandServer)
+        server, volume = self._server, self._launcher.volume.path
+        self._take_over()
+        server.terminate()
+        disks = [one for one in (volume / "kv", volume / "new", None) if one != server.disk_path]
+        size = "640MiB" if self._setup.pool != "small" else server.capacity_bytes
+        server.change(size, self._chance.choice(disks))
+        self._tally.note("to a disk" if server.disk_path else "to no disk")
+        self._note_orderly_end()
+        self._on_disk.clear()
+        server.start()
+        self._wait_for_hits(self._engines)
+        self._check_after_maintenance()
+
+    def delete_disk(self) -> None:
+        """An engine starts without the disk. A backup then brings back KV from before a reset."""
+        if (path := self._server.disk_path) is None:
+            return
+        self.recall()
+        backup, known = self._launcher.folder / "backup", self._users.chats[-BATCH:]
+        with self._server.stopped():
+            shutil.copytree(path, backup, dirs_exist_ok=True)
+            shutil.rmtree(path)
+        self._on_disk.clear()
+        self._in_memory.clear()  # The pool's memory may lack a part that only the disk had.
+        self._writes_all = False
+        time.sleep(_SILENCE_S)
+        self._check_after_maintenance()
+        self._end_everything()
+        shutil.rmtree(path, ignore_errors=True)
+        shutil.move(backup, path)
+        self.begin()
+        self._ask_again(known)
+        self.recall()
+
+    def restart_host(self) -> None:
+        """Only the disk is left. It must have the last reset, and the KV since then."""
+        known = self._users.chats[-BATCH:]
+        self.reset()
+        self.chat()
+        self._end_everything()
+        self._server.clean_folder()
+        self.begin()
+        self.recall()
+        self._ask_again(known)
+
+    def _check_after_maintenance(self) -> None:
+        """A new engine and the old ones must find each other's KV, and follow the same resets."""
+        self._take_over()
+        old = self._engines.pop(self._chance.randrange(len(self._engines)))
+        old.engine.stop()
+        self._start(old.weights if self._sharing([old]) else 0)
+        self._wait_for_hits(self._engines)
+        self.recall()
+        self._reset(self._chance.choice((self._engines[0], self._engines[-1])))
+        self._tally.counts["times that all engines had to share after maintenance"] += 1
+
+    def _end_everything(self) -> None:
+        self.end()
+        if isinstance(self._server, CommandServer):
+            self._server.terminate()
+            self._note_orderly_end()
 
     def _during_a_copy(
         self,
@@ -326,7 +402,7 @@ class Fleet:
         if self._writes_all:
             self._on_disk |= self._in_memory
         self._in_memory.clear()
-        self._writes_all = self._setup.has_disk
+        self._writes_all = self._server.disk_path is not None
 
     def _forget(self, *weights: int) -> None:
         for prompts in (self._in_memory, self._on_disk):

@@ -58,9 +58,11 @@ _FAULTS: Final = (
     *("kill_engine", "stop_engine", "restart_engines", "stall_disk"),
 )
 """A fleet meets all that it can have, in any order."""
+_MAINTENANCE: Final = ("clean_folder", "change_disk", "delete_disk", "restart_host")
+"""A fleet ends with two of these, because most restart an engine."""
 OPERATING: Final = (*_ACTIONS, *_ENDINGS)
 TRAINING: Final = (*_TRAINING, "resume")
-SHARING: Final = tuple(dict.fromkeys((*_IN_A_FLEET, *_FAULTS, "recall")))
+SHARING: Final = tuple(dict.fromkeys((*_IN_A_FLEET, *_FAULTS, *_MAINTENANCE, "recall")))
 ACTIONS: Final = tuple(dict.fromkeys((*OPERATING, *TRAINING, *SHARING)))
 _SERIES: Final = 13
 _SERIES_EVERY: Final = 8
@@ -114,7 +116,7 @@ class Setup:
         model = MODELS[self.model]
         if action == "sleep":
             return not (self.has_disk or self.backend == "shared" or vllm_is_before(0, 34))
-        if action == "restart_server":
+        if action in ("restart_server", "change_disk"):
             return not self.starts_server
         if action == "update_adapter" or action.startswith(("replace_", "write_files")):
             return model.has_adapters
@@ -200,6 +202,8 @@ def _draw_fleet(seed: int, chance: random.Random, setup: Setup) -> Scenario:
     chance.shuffle(faults)
     for fault in faults:
         actions += [_pick(chance, weights), fault]
+    for work in chance.sample([one for one in _MAINTENANCE if setup.allows(one)], 2):
+        actions += ["chat", work]
     return Scenario(seed, setup, (*actions, "chat", "recall"))
 
 

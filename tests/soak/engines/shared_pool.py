@@ -3,6 +3,7 @@
 
 import contextlib
 import os
+import shutil
 import signal
 import subprocess
 import sys
@@ -16,6 +17,7 @@ from pool_server import PoolServer
 from soak.engines.findings import CRASH, HANG, Finding
 from soak.engines.processes import HANG_S
 from umbp.backends.lookup.sockets import listener
+from umbp.backends.sharing.messages import POLL_S
 
 
 class OwnServer:
@@ -25,6 +27,22 @@ class OwnServer:
         (folder / "pool").mkdir(mode=0o700)
         self._socket, self._sizes = PoolServer(folder / "pool/pool.sock"), sizes
         self._address = f"unix://{self._socket.path}"
+        self._log = folder / "server.log"
+
+    @property
+    def disk_path(self) -> Path | None:
+        return Path(self._sizes["disk_path"]) if "disk_path" in self._sizes else None
+
+    def clean_folder(self) -> None:
+        """Deletes the socket's folder, as a cleaner or a restart of the host does."""
+        shutil.rmtree(self._socket.path.parent, ignore_errors=True)
+
+    def wait_until_whole(self) -> None:
+        """Waits until the server has undone a cleaning."""
+        names = ("pool.sock", "pool.sock.0", "pool.sock.json", "pool.sock.epoch")
+        folder = self._socket.path.parent
+        _wait_for("the server's files", lambda: all((folder / one).exists() for one in names))
+        time.sleep(3 * POLL_S)  # An engine may have been first with the epoch file.
 
     @property
     def options(self) -> dict[str, Any]:
@@ -79,10 +97,19 @@ class CommandServer(OwnServer):
             return
         sizes = (f"--{name.replace('_', '-')}={one}" for name, one in self._sizes.items())
         command = [sys.executable, "-m", "umbp", "serve", "shared", f"--address={self._address}"]
-        with self._socket.path.with_name("command.log").open("a") as log:
+        with self._log.open("a") as log:
             self._process = subprocess.Popen(
                 [*command, *sizes], stdout=log, stderr=log, start_new_session=True
             )
+
+    def change(self, capacity_bytes: str, disk_path: Path | None) -> None:
+        """Gives the next server other settings."""
+        disk = {"disk_path": str(disk_path), "disk_capacity_bytes": "1GiB"} if disk_path else {}
+        self._sizes = {"capacity_bytes": capacity_bytes, **disk}
+
+    @property
+    def capacity_bytes(self) -> str:
+        return self._sizes["capacity_bytes"]
 
     def kill(self) -> None:
         self._process_id()

@@ -81,6 +81,11 @@ def test_every_fleet_loses_an_engine_and_its_server_in_both_ways():
     assert all(callable(getattr(Fleet, name)) for name in SHARING)
 
 
+def test_every_model_meets_all_maintenance():
+    for work in ("clean_folder", "change_disk", "delete_disk", "restart_host"):
+        assert {one.setup.model for one in FLEETS if work in one.actions} == set(MODELS)
+
+
 def test_a_seed_says_its_backend_and_trainers_with_a_shared_pool_never_sleep():
     assert all(one.setup.backend == backend_of(one.seed) for one in SCENARIOS)
     sharing = [one for one in TRAINERS if one.setup.backend == "shared"]

@@ -19,7 +19,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from umbp.backends import shared_epoch
+from umbp import private_files
+from umbp.backends import epoch_file, shared_epoch
 from umbp.backends.base import EpochSource
 from umbp.backends.shared_epoch import SharedEpoch
 from umbp.errors import BackendError, ConfigError
@@ -135,7 +136,7 @@ def test_processes_that_lose_the_folder_continue_in_one_new_epoch(tmp_path: Path
 def test_a_writer_that_holds_the_lock_for_ever_is_waited_for_only_so_long(
     path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(shared_epoch, "_LOCK_TIMEOUT_S", 0.05)
+    monkeypatch.setattr(shared_epoch, "LOCK_TIMEOUT_S", 0.05)
     epoch = SharedEpoch(path)
     before = epoch.current()
     descriptor = os.open(path, os.O_RDWR)
@@ -158,10 +159,11 @@ def test_scheduling_steps_do_not_wait_for_a_process_that_is_stopped(
     fcntl.flock(descriptor, fcntl.LOCK_EX)
     slept_s: list[float] = [0.0]
     clock = SimpleNamespace(monotonic=lambda: sum(slept_s), sleep=slept_s.append)
-    monkeypatch.setattr(shared_epoch, "time", clock)
+    for module in (epoch_file, private_files):
+        monkeypatch.setattr(module, "time", clock)
     own = epoch.current()
     assert own != before
-    assert sum(slept_s) < 0.1 * shared_epoch._LOCK_TIMEOUT_S
+    assert sum(slept_s) < 0.1 * shared_epoch.LOCK_TIMEOUT_S
     slept_s.clear()
     assert [epoch.current() for _ in range(3)] == [own] * 3
     assert slept_s == []
@@ -192,7 +194,7 @@ def test_a_reset_is_on_disk_before_it_is_reported(
 def test_a_disk_that_hangs_delays_a_reset_only_so_long(
     path: Path, monkeypatch: pytest.MonkeyPatch, call: str
 ) -> None:
-    monkeypatch.setattr(shared_epoch, "_LOCK_TIMEOUT_S", 0.05)
+    monkeypatch.setattr(shared_epoch, "LOCK_TIMEOUT_S", 0.05)
     epoch = SharedEpoch(path)
     goes_on = threading.Event()
     monkeypatch.setattr(os, call, lambda *_: goes_on.wait())

@@ -124,19 +124,29 @@ def test_a_running_server_has_the_memory_and_the_disk(host, served):
     assert_found(found("host memory", host, options), "ok", "its server has 64 MiB")
     assert "take up to 256 MiB" in found("disk", host, options)[1]
     own = options | {"capacity_bytes": "64MiB"}
-    assert_found(found("server", host, own), "fail", "the options ask for")
+    assert_found(found("server", host, own), "warn", "the options ask for")
     own |= {"disk_path": disk, "disk_capacity_bytes": "256MiB"}
     assert_found(found("server", host, own), "ok")
     assert_found(found("server", host, own | {"capacity_bytes": GIB}), "warn", "ask for 1 GiB")
 
 
-def test_the_engine_must_see_the_disk_of_its_server(host, served):
+def test_the_engine_need_not_see_the_disk_of_its_server(host, served):
     options, disk, _ = served
     Path(disk).rename(f"{disk}.away")
     try:
-        assert_found(found("server", host, options), "fail", "at the same path")
+        assert_found(found("server", host, options), "ok")
+        assert_found(found("disk", host, options), "skip", "beside the server")
+        assert not Path(disk).exists()
     finally:
         Path(f"{disk}.away").rename(disk)
+
+
+def test_page_tables_count_for_each_rank_of_each_engine(host, served):
+    host.write("proc/meminfo", f"MemTotal: {3000 << 20} kB\nMemAvailable: {2060 << 20} kB")
+    large = SHARED | {"capacity_bytes": "2TiB"}
+    assert_found(found("host memory", host, large), "warn", "page tables up to 4 GiB")
+    assert_found(found("host memory", host, large, dp_size=8), "fail", "page tables up to 32 GiB")
+    assert_found(found("host memory", host, served[0], ranks=8), "ok", "tables take up to 1 MiB")
 
 
 def test_an_engine_needs_no_time_at_shutdown_for_the_disk_of_a_lasting_server(

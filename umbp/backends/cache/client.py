@@ -31,6 +31,12 @@ _READY_S: Final = 1800.0
 _UNPIN_S: Final = 0.01
 """How long ``complete_load`` waits. The call then goes on in the background."""
 
+_PIN_S_PER_OBJECT: Final = 20e-6
+"""A pin gets this time on top of its own limit, for the work and for the calls before it."""
+
+_REBIND_S: Final = 2.0
+"""How long a call waits for a free connection while the server's socket is deleted."""
+
 _LOOK_S: Final = 0.1
 """How often a waiting call looks at ``is_silent``."""
 
@@ -111,6 +117,8 @@ class CacheClient(CacheManager):
         self._call(protocol.CompleteStore(ticket, is_written))
 
     def prepare_load(self, chains: Sequence[Chain], timeout_s: float | None = None) -> Placement:
+        if timeout_s is not None:
+            timeout_s += round(_PIN_S_PER_OBJECT * sum(len(chain.keys) for chain in chains), 3)
         return self._place(protocol.PrepareLoad(chains), timeout_s)
 
     def pin_present(self, chains: Sequence[Chain]) -> Placement:
@@ -197,7 +205,8 @@ class CacheClient(CacheManager):
             raise _LateError(f"{self._owner} does not answer")
         timeout_s = self._timeout_s if timeout_s is None else timeout_s
         deadline_s = time.monotonic() + timeout_s
-        channel = self._take_channel(timeout_s)
+        # A ticket that is not given back pins its objects for as long as this client lives.
+        channel = self._take_channel(max(timeout_s, _REBIND_S * is_completion))
         wants_stats = is_completion and self._note_stats is not None
         channel.put(protocol.Call(self._generation, self._id, request, wants_stats))
         try:
@@ -236,6 +245,9 @@ class CacheClient(CacheManager):
         try:
             channel = protocol.Channel(self._connect(timeout_s), protocol.GREETING.size)
         except OSError as error:
+            if isinstance(error, FileNotFoundError) and self._channels:
+                with suppress(queue.Empty):  # After a cleaning, the old connections still work.
+                    return self._idle.get(timeout=min(timeout_s, _REBIND_S))
             raise BackendError(f"{self._owner}'s pool cannot be reached: {error}") from error
         self._channels.append(channel)
         return channel

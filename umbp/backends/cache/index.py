@@ -3,18 +3,31 @@
 
 Python holds the GIL while it rebuilds a dictionary, which takes seconds for millions of keys. So
 the index has many small dictionaries. The garbage collector does not visit their items.
+
+A turn names its whole prompt five times, and the next turn names it again. So the index remembers
+where it has found each piece of a long prompt. It compares the keys there, which is several times
+as fast as hashing them, and so a stale guess does no harm.
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
 import numpy as np
 
+from umbp.backends.base import Int64Array
 from umbp.backends.cache.policies.base import ABSENT
 
 _SHARD_SLOTS: Final = 1280
 """When CPython rebuilds a dictionary, it takes the power of two above three times its length. A
 shard stays just below 4096 / 3 keys, where that wastes the least."""
+
+_PIECE_KEYS: Final = 256
+_GUESSES_MAX: Final = 8192
+"""Enough for two million keys. They take 18 MiB."""
+
+
+def _pieces(keys: list[bytes]) -> Iterator[list[bytes]]:
+    return (keys[at : at + _PIECE_KEYS] for at in range(0, len(keys), _PIECE_KEYS))
 
 
 class Index:
@@ -24,16 +37,49 @@ class Index:
         self._shards: list[dict[bytes, int]] = [{} for _ in range(1 + slot_count // _SHARD_SLOTS)]
         self._keys = np.empty(slot_count, dtype=object)
         self._count = 0
+        self._guesses: dict[bytes, Int64Array] = {}  # The slots of a piece, by its last key.
+        # A lookup and a refresh may cut the same keys into different pieces.
+        self._guesses_max = min(_GUESSES_MAX, 4 * slot_count // _PIECE_KEYS)
 
     def __len__(self) -> int:
         return self._count
 
     def contains(self, keys: Iterable[bytes]) -> list[bool]:
-        shards, count = self._shards, len(self._shards)
-        return [key in shards[hash(key) % count] for key in keys]
+        if isinstance(keys, list) and len(keys) >= _PIECE_KEYS:
+            found: list[bool] = []
+            for piece in _pieces(keys):
+                is_known = self._recall(piece) is not None
+                found += [True] * len(piece) if is_known else self._contains(piece)
+            return found
+        return self._contains(keys)
 
     def find(self, keys: Iterable[bytes]) -> list[int]:
         """Returns the slot of each key, or ``ABSENT``."""
+        if isinstance(keys, list) and len(keys) >= _PIECE_KEYS:
+            slots: list[int] = []
+            for piece in _pieces(keys):
+                slots += self._find_piece(piece)
+            return slots
+        return self._find(keys)
+
+    def _recall(self, piece: list[bytes]) -> Int64Array | None:
+        slots = self._guesses.get(piece[-1])
+        return slots if slots is not None and self._keys.take(slots).tolist() == piece else None
+
+    def _find_piece(self, piece: list[bytes]) -> list[int]:
+        if (known := self._recall(piece)) is not None:
+            slots: list[int] = known.tolist()
+        elif ABSENT not in (slots := self._find(piece)) and len(piece) == _PIECE_KEYS:
+            if len(self._guesses) >= self._guesses_max:
+                self._guesses.clear()
+            self._guesses[piece[-1]] = np.array(slots, np.int64)
+        return slots
+
+    def _contains(self, keys: Iterable[bytes]) -> list[bool]:
+        shards, count = self._shards, len(self._shards)
+        return [key in shards[hash(key) % count] for key in keys]
+
+    def _find(self, keys: Iterable[bytes]) -> list[int]:
         shards, count = self._shards, len(self._shards)
         return [shards[hash(key) % count].get(key, ABSENT) for key in keys]
 

@@ -56,6 +56,7 @@ class _Transfer:
     """A ticket's objects. ``new_keys`` are not published yet, and will get ``new_slots``."""
 
     chains: Sequence[Chain]
+    places: list[list[int]] | None = None  # Of all keys of a load, so that none is looked up twice.
     pinned: list[int] = attrs.field(factory=list)
     new_keys: list[bytes] = attrs.field(factory=list)
     new_slots: list[int] = attrs.field(factory=list)
@@ -136,6 +137,14 @@ class LocalManager(CacheManager):
             for one, old, new in zip(facts, slots, find(keys), strict=True)
         ]
 
+    def parents_of(self, keys: Sequence[bytes]) -> dict[bytes, bytes | None]:
+        """Returns the parent of each object that is here. Takes no lock.
+
+        The parent of an object that is evicted meanwhile may be wrong.
+        """
+        parents, pairs = self._lineage.parents, zip(keys, self._index.find(keys), strict=True)
+        return {key: parents[slot] for key, slot in pairs if slot != ABSENT}
+
     def prepare_store(
         self, chains: Sequence[Chain], skipped: frozenset[bytes] = frozenset()
     ) -> Placement:
@@ -193,9 +202,10 @@ class LocalManager(CacheManager):
         with self._lock:
             if (transfer := self._transfers.pop(ticket, None)) is None:
                 return
+            is_whole = not self._unpin(transfer)
             if is_use:
-                self._policy.on_load(self._accesses(transfer.chains))
-            self._unpin(transfer)
+                places = transfer.places if is_whole else None
+                self._policy.on_load(self._accesses(transfer.chains, places))
 
     @contextlib.contextmanager
     def keeping(self, keys: Sequence[bytes]) -> Iterator[None]:
@@ -310,11 +320,13 @@ class LocalManager(CacheManager):
                     self._policy.on_store(self._accesses([one]))
                 lineage.note_stored(one)
 
-    def _accesses(self, chains: Sequence[Chain]) -> list[Access]:
+    def _accesses(
+        self, chains: Sequence[Chain], places: list[list[int]] | None = None
+    ) -> list[Access]:
         find = self._index.find
         return [
-            Access(one, find(one.keys), ABSENT if one.parent is None else find([one.parent])[0])
-            for one in chains
+            Access(one, slots, ABSENT if one.parent is None else find([one.parent])[0])
+            for one, slots in zip(chains, places or [find(one.keys) for one in chains], strict=True)
         ]
 
     def _pin_chains(self, chains: Sequence[Chain], *, needs_all: bool) -> Placement:
@@ -330,7 +342,7 @@ class LocalManager(CacheManager):
                 ]
         if missing and needs_all:
             return Placement(NO_TICKET, missing_keys=tuple(missing))
-        transfer = _Transfer(chains)
+        transfer = _Transfer(chains, None if missing else places)
         for slots in places:
             self._pin(transfer, slots)
         return self._place(transfer, positions, places, missing)
@@ -358,12 +370,14 @@ class LocalManager(CacheManager):
             pin_counts[slot] += 1
         transfer.pinned += slots
 
-    def _unpin(self, transfer: _Transfer) -> None:
+    def _unpin(self, transfer: _Transfer) -> list[int]:
+        """Returns the slots whose objects were dropped meanwhile, or never published."""
         pin_counts = self._pin_counts
         for slot in transfer.pinned:
             pin_counts[slot] -= 1
         # A transfer may name an object twice.
-        self._free_unpinned(sorted(set(self._index.vacant(transfer.pinned))))
+        self._free_unpinned(vacant := sorted(set(self._index.vacant(transfer.pinned))))
+        return vacant
 
     def _free_unpinned(self, slots: Sequence[int]) -> None:
         for slot in slots:

@@ -55,7 +55,7 @@ class _WaitingRequest:
 
     prefix: Prefix
     needed_bytes: int = 0
-    due_count: float = -math.inf
+    due_count: float = math.inf
 
 
 class Prefetcher:
@@ -85,8 +85,13 @@ class Prefetcher:
             self._waiting[prefix.prefix_id] = _WaitingRequest(prefix)
             for prefix_id in list(self._waiting)[:-_REQUESTS_MAX]:
                 self._waiting.pop(prefix_id, None)  # Its last refresh was probably lost.
-            self._has_news.set()
         elif self._waiting.pop(prefix.prefix_id, None):
+            self._has_news.set()
+
+    def plan(self, prefix: Prefix, *, needs_tier: bool) -> None:
+        """Call this once host memory has got the refresh of a waiting request."""
+        if (request := self._waiting.get(prefix.prefix_id)) is not None:
+            request.due_count = -math.inf if needs_tier else self._next_turnover()
             self._has_news.set()
 
     def forget(self, id_start: str) -> None:
@@ -144,9 +149,14 @@ class Prefetcher:
         for request in list(itertools.filterfalse(self._waits, self._served)):
             self._release(request)
         evicted_count = self._host.stats().evicted_count or 0
+        # A request that needs no reads is only served to keep its room from those behind it.
+        first = None
         for request in list(self._waiting.values()):
-            if request.due_count < evicted_count:
-                return request if self._fits(request.needed_bytes) else None
+            is_due = request.due_count < evicted_count
+            if first is None and (is_due or request not in self._served):
+                first = request
+            if is_due and first is not None:
+                return first if self._fits(first.needed_bytes) else None
         return None
 
     def _serve(self, request: _WaitingRequest) -> None:
@@ -166,8 +176,11 @@ class Prefetcher:
             is_read = self._read(request, chains)
             self._hold(request)
         if is_read:
-            stats = self._host.stats()
-            request.due_count = (stats.evicted_count or 0) + _TURNOVER * (stats.object_count or 0)
+            request.due_count = self._next_turnover()
+
+    def _next_turnover(self) -> float:
+        stats = self._host.stats()
+        return (stats.evicted_count or 0) + _TURNOVER * (stats.object_count or 0)
 
     def _release(self, request: _WaitingRequest) -> None:
         for chain in self._served.pop(request, ()):

@@ -12,7 +12,6 @@ import threading
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Final
 
 import attrs
 import msgspec
@@ -21,10 +20,8 @@ from msgspec.structs import replace
 from umbp.backends.cache import protocol
 from umbp.backends.cache.base import CacheManager, Placement
 from umbp.backends.cache.memory_file import create_memory_file
-from umbp.backends.lookup.sockets import claim
+from umbp.backends.lookup.stream import StreamListener
 from umbp.threads import Thread
-
-_RETRY_S: Final = 0.05
 
 
 @attrs.define(eq=False)
@@ -49,7 +46,7 @@ class CacheServer:
     def __init__(
         self, path: Path, size_bytes: int, *, memory: int | None = None, grace_s: float = 0.0
     ) -> None:
-        self._claim = claim(path)
+        self._listener = StreamListener(path)
         self._memory = create_memory_file("umbp") if memory is None else os.dup(memory)
         if memory is None:
             os.ftruncate(self._memory, size_bytes)
@@ -62,11 +59,7 @@ class CacheServer:
         self._lock = threading.Lock()
         self._clients: dict[int, _Client] = {}
         self._connections: set[socket.socket] = set()
-        self._listener = socket.socket(socket.AF_UNIX)
-        self._listener.bind(os.fspath(path))
-        self._listener.listen(socket.SOMAXCONN)
-        self._thread = Thread(self._accept, "umbp-cache")
-        self._thread.start()
+        self._listener.start(self._greet, "umbp-cache")
 
     def serve(self, manager: CacheManager) -> None:
         """Starts to answer calls."""
@@ -84,28 +77,15 @@ class CacheServer:
             return
         self._is_closed.set()
         self._has_started.set()
-        # Not every kernel wakes ``accept`` at a shutdown, and the socket's file may be gone.
-        with suppress(OSError), socket.socket(socket.AF_UNIX) as waker:
-            waker.connect(os.fspath(self._claim.path))
-        with suppress(OSError):
-            self._listener.shutdown(socket.SHUT_RDWR)
-        self._thread.join(1.0)
-        self._listener.close()
+        self._listener.stop()
         for connection in tuple(self._connections):
             with suppress(OSError):
                 connection.shutdown(socket.SHUT_RDWR)
         os.close(self._memory)
-        self._claim.release()
+        self._listener.release()
 
-    def _accept(self) -> None:
+    def _greet(self, connection: socket.socket) -> None:
         greeting = protocol.GREETING.pack(protocol.VERSION, self._generation)
-        while not self._is_closed.is_set():
-            try:
-                self._greet(self._listener.accept()[0], greeting)
-            except (OSError, RuntimeError):  # The client has left, or the process is at a limit.
-                self._is_closed.wait(_RETRY_S)
-
-    def _greet(self, connection: socket.socket, greeting: bytes) -> None:
         self._connections.add(connection)
         try:
             socket.send_fds(connection, [greeting], [self._memory])

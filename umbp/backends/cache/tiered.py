@@ -2,10 +2,11 @@
 """A cache manager with a tier below host memory, such as a disk."""
 
 import itertools
+import operator
 import threading
 import time
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 import attrs
 
@@ -22,6 +23,16 @@ class _Load:
     chains: Sequence[Chain]
     counter: str
     object_count: int
+
+
+def _found_below(
+    keys: Sequence[bytes], in_host: list[bool], ask: Callable[[Sequence[bytes]], list[bool]]
+) -> list[int]:
+    """Returns the positions of the objects that only the lower tier has."""
+    if all(in_host):
+        return []
+    lacking = list(itertools.compress(itertools.count(), map(operator.not_, in_host)))
+    return list(itertools.compress(lacking, ask([keys[at] for at in lacking])))
 
 
 class TieredManager(CacheManager):
@@ -48,15 +59,14 @@ class TieredManager(CacheManager):
 
     def tiers_of(self, keys: Sequence[bytes]) -> bytes:
         in_host, promoted = self.host.lookup(keys), self.tier.promoted
-        if all(in_host) and promoted.isdisjoint(keys):
-            return bytes(in_host)
-        places = zip(keys, in_host, self.tier.contains(keys), strict=True)
-        return bytes(
-            [
-                FROM_DISK if (key in promoted if here else below) else here
-                for key, here, below in places
-            ]
-        )
+        tiers = bytearray(in_host)
+        if promoted and not promoted.isdisjoint(keys):
+            for at, key in itertools.compress(enumerate(keys), in_host):
+                if key in promoted:
+                    tiers[at] = FROM_DISK
+        for at in _found_below(keys, in_host, self.tier.contains):
+            tiers[at] = FROM_DISK
+        return bytes(tiers)
 
     def only_below(self, keys: Sequence[bytes]) -> list[bool]:
         lacking = [not is_here for is_here in self.host.lookup(keys)]
@@ -64,9 +74,10 @@ class TieredManager(CacheManager):
         return lacking
 
     def _in_any_tier(self, keys: Sequence[bytes], in_host: list[bool]) -> list[bool]:
-        if all(in_host):
-            return in_host
-        return [one or other for one, other in zip(in_host, self.tier.contains(keys), strict=True)]
+        present = list(in_host)
+        for at in _found_below(keys, in_host, self.tier.contains):
+            present[at] = True
+        return present
 
     def prepare_store(self, chains: Sequence[Chain]) -> Placement:
         # The first bytes under a key stay, so objects of the lower tier are not stored again.
@@ -95,14 +106,23 @@ class TieredManager(CacheManager):
     def complete_load(self, ticket: int, *, is_use: bool = True) -> None:
         self.host.complete_load(ticket, is_use=is_use)
         if (load := self._loads.pop(ticket, None)) and is_use:
-            self.tier.write_behind(load.chains, is_reuse=True)
+            self._note_reuse(load.chains)
             with self._counts_lock:
                 self._counts[load.counter] += load.object_count
+
+    def _note_reuse(self, chains: Sequence[Chain]) -> None:
+        self.tier.write_behind(chains, is_reuse=True)
 
     def touch(self, prefix: Prefix, timeout_s: float | None = None) -> list[bool]:
         self._prefetcher.note(prefix)
         keys = prefix.keys
-        present = self._in_any_tier(keys, self.host.touch(prefix, timeout_s))
+        in_host = self.host.touch(prefix, timeout_s)
+        if prefix.use is PrefixUse.WAITING:
+            needs_tier = bool(_found_below(keys, in_host, self.tier.has))
+            self._prefetcher.plan(prefix, needs_tier=needs_tier)
+            if not needs_tier:
+                return in_host  # The tier hears of this use at the load, or at the request's end.
+        present = self._in_any_tier(keys, in_host)
         if prefix.tail_counts and prefix.use is PrefixUse.WAITING:
             keys = list(itertools.compress(keys, needed(prefix, present)))
         self.tier.touch(keys, prefix.priority if prefix.use is PrefixUse.IDLE else None)

@@ -2,6 +2,7 @@
 """What the servers of a host have in common: their address, their start and their log."""
 
 import os
+import sys
 from collections.abc import Sequence
 from pathlib import Path
 from typing import IO, Final
@@ -48,6 +49,12 @@ def detached(command: Sequence[str]) -> list[str]:
     wait for it, and signals to the engine's process group do not reach it.
     """
     return ["/bin/sh", "-c", '"$@" &', "sh", *command]
+
+
+def python_environment() -> dict[str, str]:
+    """Returns the variables of a Python that finds what this one finds, in any directory."""
+    python_path = os.pathsep.join(map(os.path.abspath, sys.path))
+    return os.environ | {"PYTHONPATH": python_path, "OPENBLAS_NUM_THREADS": "1"}
 
 
 def open_log(path: Path) -> IO[bytes]:

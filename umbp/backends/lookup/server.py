@@ -9,6 +9,7 @@ envelope gets no reply, because its question id is unknown.
 
 import logging
 import os
+import time
 from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
@@ -30,8 +31,9 @@ from umbp.backends.lookup.messages import (
     pack_mask,
 )
 from umbp.backends.lookup.ports import Port, PortGuard
-from umbp.backends.lookup.sockets import SocketClaim, claim
+from umbp.backends.lookup.sockets import RENEW_S, SocketClaim, claim
 from umbp.errors import BackendUnavailable, ConfigError
+from umbp.failure_log import FailureLog
 from umbp.keys import KeySpace
 from umbp.threads import Thread
 
@@ -70,12 +72,14 @@ class LookupServer:
         self._claim: SocketClaim = claim(path)
         self._context = zmq.Context()
         try:
-            self._socket = _bind(self._context, path)
+            self._socket = _router(self._context)
+            _bind(self._socket, self._claim)
         except zmq.ZMQError as error:
             self._context.destroy(linger=0)
             self._claim.release()
             raise BackendUnavailable(f"lookup socket {path} cannot be bound: {error}") from error
         self._guard: PortGuard | None = None
+        self._failures = FailureLog(logger, "a deleted lookup socket cannot be made again")
         self._is_closing = False
         self._wake: int | None = os.eventfd(0)
         # A daemon thread, so that the process can exit even if the pool hangs.
@@ -129,8 +133,7 @@ class LookupServer:
             self._socket.close(linger=0)
             if self._guard is not None:
                 self._guard.close()
-            # ZeroMQ removes the socket file on another thread, and term() waits for that thread.
-            # Release the path only now. Otherwise, ZeroMQ could remove the file of the next server.
+            # The socket listens on another thread, and term() waits for that thread.
             self._context.term()
             self._claim.release()
 
@@ -139,13 +142,25 @@ class LookupServer:
         guard, poller = self._guard, zmq.Poller()
         for source in (wake, self._socket, *((guard.router, guard.requests) if guard else ())):
             poller.register(source, zmq.POLLIN)
-        while wake not in (readable := dict(poller.poll())):
+        renew_s = time.monotonic() + RENEW_S
+        while wake not in (readable := dict(poller.poll(int(1000 * RENEW_S)))):
+            if time.monotonic() >= renew_s:
+                self._renew()
+                renew_s = time.monotonic() + RENEW_S
             for socket in readable:
                 if guard is not None and socket is guard.requests:
                     guard.decide()
                 else:
                     self._serve_one(socket)
         os.eventfd_read(wake)
+
+    def _renew(self) -> None:
+        try:
+            if self._claim.renew():
+                # The old listener stays, because its connections would end with it.
+                _bind(self._socket, self._claim)
+        except (ConfigError, OSError, zmq.ZMQError) as error:
+            self._failures.note(error)
 
     def _serve_one(self, router: "zmq.Socket[bytes]") -> None:
         try:
@@ -212,8 +227,6 @@ def _router(context: "zmq.Context[zmq.Socket[bytes]]") -> "zmq.Socket[bytes]":
     return router
 
 
-def _bind(context: "zmq.Context[zmq.Socket[bytes]]", path: Path) -> "zmq.Socket[bytes]":
-    router = _router(context)
-    router.bind(f"ipc://{path}")
-    path.chmod(0o600)
-    return router
+def _bind(router: "zmq.Socket[bytes]", own: SocketClaim) -> None:
+    router.bind(f"ipc://{own.path}")
+    own.note_bound()

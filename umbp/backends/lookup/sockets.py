@@ -5,6 +5,9 @@ The sockets of one user are in a private directory, ``umbp-<uid>``. The process 
 holds an ``flock`` on a lock file next to the socket. The kernel drops the lock when the process and
 its forked children have died, so a socket without a lock is stale and may be replaced. But a user
 may have deleted the lock file. So umbp first tries to connect, and keeps a socket that answers.
+
+A cleaner of temporary files may delete all of this at any time. So a server renews its claim every
+``RENEW_S``, and removes only the files that it has made itself.
 """
 
 import contextlib
@@ -19,10 +22,12 @@ from typing import Final
 
 from umbp.errors import ConfigError
 from umbp.keys import NAMESPACE_BYTES
-from umbp.private_files import open_locked, private_directory
+from umbp.private_files import names, open_locked, private_directory
 
 PATH_BYTES_MAX: Final = 107
 """Longest path: ``sockaddr_un`` has 108 bytes, and the last byte is zero. Source: unix(7)."""
+
+RENEW_S: Final = 0.5
 
 _NAMESPACE_DIGITS: Final = 8
 """How many hex digits of the namespace are in a file name. Messages have the whole namespace."""
@@ -103,49 +108,80 @@ def lock_file(
 
 
 class SocketClaim:
-    """The right to bind ``path``, until ``release`` or the end of the process."""
+    """The right to bind ``path``, until ``release`` or the end of the process. See ``claim``.
 
-    def __init__(self, path: Path, lock_descriptor: int) -> None:
-        self.path = path
-        self._lock_descriptor: int | None = lock_descriptor
-
-    def release(self) -> None:
-        """Removes the socket and the lock file, and frees the path. May be called again."""
-        if self._lock_descriptor is None:
-            return
-        descriptor, self._lock_descriptor = self._lock_descriptor, None
-        # Remove the files while the lock is held. Later, they could belong to the next owner.
-        self.path.unlink(missing_ok=True)
-        _lock_path(self.path).unlink(missing_ok=True)
-        os.close(descriptor)
-
-
-def claim(path: Path) -> SocketClaim:
-    """Claims a path for this process, and removes a stale socket.
-
-    Raises ``ConfigError`` if the directory is not private, or another process serves the path.
+    For one thread at a time.
     """
-    private_directory(path.parent)
 
-    def refusal(process_id: int) -> ConfigError:
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self._lock: int | None = None
+        self._bound: os.stat_result | None = None
+
+    def note_bound(self) -> None:
+        """Takes the socket at the path for this process's, and closes it to other users."""
+        self.path.chmod(0o600)
+        self._bound = self.path.lstat()
+
+    def renew(self) -> bool:
+        """Takes the path, or takes it back after a cleaning. Returns whether to bind it now.
+
+        Raises ``ConfigError`` if the directory is not private, or another process serves the path.
+        """
+        if not self._has_lock():
+            private_directory(self.path.parent)
+            lock = lock_file(_lock_path(self.path), "lookup socket lock", self._refusal)
+            self._unlock()
+            self._lock = lock
+        if names(self.path, self._bound):
+            return False
+        if os.path.lexists(self.path):
+            if not stat.S_ISSOCK(self.path.lstat().st_mode):
+                raise ConfigError(
+                    f"lookup socket {self.path} is another kind of file; move it away"
+                )
+            if (process_id := listener(self.path)) is not None:
+                self._unlock()
+                raise self._refusal(process_id)
+            self.path.unlink(missing_ok=True)
+        return True
+
+    def release(self, *others: Path) -> None:
+        """Frees the path. May be called again.
+
+        Removes the socket, the lock file and ``others``, unless a successor may own them by now.
+        """
+        if self._has_lock():
+            own = [self.path] if names(self.path, self._bound) else []
+            for path in (*others, *own, _lock_path(self.path)):
+                path.unlink(missing_ok=True)
+        self._unlock()
+
+    def _has_lock(self) -> bool:
+        return self._lock is not None and names(_lock_path(self.path), os.fstat(self._lock))
+
+    def _unlock(self) -> None:
+        lock, self._lock = self._lock, None
+        if lock is not None:
+            os.close(lock)
+
+    def _refusal(self, process_id: int) -> ConfigError:
         owner = f"process {process_id}" if process_id else "another process"
         return ConfigError(
-            f"lookup socket {path} is served by {owner}; end it, or give each engine its own "
+            f"lookup socket {self.path} is served by {owner}; end it, or give each engine its own "
             "engine_id, and each connector of a MultiConnector its own key_namespace"
         )
 
-    descriptor = lock_file(_lock_path(path), "lookup socket lock", refusal)
+
+def claim(path: Path) -> SocketClaim:
+    """Claims a path for this process, and removes a stale socket. See ``SocketClaim.renew``."""
+    made = SocketClaim(path)
     try:
-        if os.path.lexists(path):
-            if not stat.S_ISSOCK(path.lstat().st_mode):
-                raise ConfigError(f"lookup socket {path} is another kind of file; move it away")
-            if (process_id := listener(path)) is not None:
-                raise refusal(process_id)
-            path.unlink(missing_ok=True)
+        made.renew()
     except BaseException:
-        os.close(descriptor)
+        made.release()
         raise
-    return SocketClaim(path, descriptor)
+    return made
 
 
 def _lock_path(path: Path) -> Path:

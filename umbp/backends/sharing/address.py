@@ -4,8 +4,7 @@
 NAME         the socket at which ranks join
 NAME.R       the socket of the pool that rank R manages
 NAME.json    the server's ``PoolSettings``
-NAME.epoch   the epoch file, unless the server has a disk
-NAME.resets  with a disk, the witness of its epoch file; see ``SharedEpoch``
+NAME.epoch   the epoch file that its engines follow; see ``epochs``
 NAME.log     the log of a server that an engine has started
 """
 
@@ -58,7 +57,13 @@ def default_address(namespace: bytes, disk_path: str) -> Address:
 
 def has_default_server() -> bool:
     """Returns whether some model's server runs. Only an engine's weights tell if it is its own."""
-    return any(listener(one) is not None for one in default_folder().glob("shared-*.sock"))
+    return bool(default_servers())
+
+
+def default_servers() -> list[Address]:
+    """Returns the addresses of the running servers that engines have started without one."""
+    paths = default_folder().glob("shared-*.sock")
+    return [Address(one) for one in paths if listener(one) is not None]
 
 
 def _checked(path: Path, what: str, advice: str) -> Address:

@@ -17,9 +17,10 @@ from typing import Final
 
 import msgspec
 
-from umbp.backends.host.servers import detached, log_tail, open_log
+from umbp.backends.host.servers import detached, log_tail, open_log, python_environment
 from umbp.backends.sharing.address import Address
-from umbp.backends.sharing.server import CLOSE_S, AddressTaken, PoolServer, logging_to_stderr
+from umbp.backends.sharing.served import CLOSE_S
+from umbp.backends.sharing.server import AddressTaken, PoolServer, logging_to_stderr
 from umbp.backends.sharing.settings import PoolSettings
 from umbp.errors import BackendUnavailable, ConfigError
 
@@ -31,7 +32,7 @@ _RETRY_S: Final = 0.05
 _LISTENS: Final = "listens"
 
 
-def start_server(address: Address, settings: PoolSettings) -> None:
+def start_server(address: Address, settings: PoolSettings, epoch_path: Path) -> None:
     """Returns when a server has listened at an address.
 
     Raises ``ConfigError`` if none can, and ``BackendUnavailable`` if another one is in the way.
@@ -43,15 +44,14 @@ def start_server(address: Address, settings: PoolSettings) -> None:
         __name__,
         str(address.path),
         msgspec.json.encode(settings).decode(),
+        str(epoch_path),
     ]
-    # The server finds what this process finds, but keeps no working directory and its volume busy.
-    python_path = os.pathsep.join(map(os.path.abspath, sys.path))
     with open_log(address.beside("log")) as log:
         try:
             said = subprocess.run(
                 detached(command),
-                env=os.environ | {"PYTHONPATH": python_path, "OPENBLAS_NUM_THREADS": "1"},
-                cwd="/",
+                env=python_environment(),
+                cwd="/",  # The server must not keep a volume busy.
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.PIPE,
                 stderr=log,
@@ -72,12 +72,12 @@ def start_server(address: Address, settings: PoolSettings) -> None:
         raise ConfigError(f"no server has started at {address}{log_tail(address.beside('log'))}")
 
 
-def _open(address: Address, settings: PoolSettings) -> PoolServer | None:
+def _open(address: Address, settings: PoolSettings, epoch_path: Path) -> PoolServer | None:
     """Returns None if another server listens."""
     give_up_s = time.monotonic() + _CLAIM_S
     while address.listener() is None:
         try:
-            return PoolServer(address, settings, outlives_engines=False)
+            return PoolServer(address, settings, outlives_engines=False, epoch_path=epoch_path)
         except AddressTaken:
             if time.monotonic() > give_up_s:
                 raise
@@ -92,10 +92,11 @@ def _say(line: str) -> None:
 
 
 @logging_to_stderr()
-def _main(path: str, settings: str) -> None:
+def _main(path: str, settings: str, epoch_path: str) -> None:
     signal.signal(signal.SIGTERM, lambda *_: sys.exit())
     try:
-        server = _open(Address(Path(path)), msgspec.json.decode(settings, type=PoolSettings))
+        own = msgspec.json.decode(settings, type=PoolSettings)
+        server = _open(Address(Path(path)), own, Path(epoch_path))
     except ConfigError as error:
         _say(f"{type(error).__name__}: {error}")
         return

@@ -15,7 +15,7 @@ import msgspec
 
 from umbp.backends.cache.protocol import Channel
 from umbp.backends.sharing.address import Address
-from umbp.backends.sharing.messages import SILENT_S, Join, Place, Poll, Status, Welcome
+from umbp.backends.sharing.messages import SILENT_S, Errand, Join, Place, Poll, Status, Welcome
 from umbp.errors import BackendUnavailable, ConfigError
 
 logger = logging.getLogger(__name__)
@@ -57,6 +57,10 @@ class ServerLink:
                 logger.info("waiting for the server at %s, which %s", self._address, welcome.work)
             time.sleep(_ASK_AGAIN_S)
         return welcome.place
+
+    def run(self, errand: Errand, patience_s: float) -> None:
+        if refusal := self._ask(errand, Welcome, patience_s).refusal:
+            raise BackendUnavailable(refusal)
 
     def poll(
         self, poll: Poll, when_silent: Callable[[], None], patience_s: float = math.inf

@@ -14,11 +14,9 @@ import msgspec
 from umbp.backends.cache.base import EVICTIONS_KEPT_MAX
 from umbp.backends.shared_epoch import EpochStart
 from umbp.backends.sharing.address import Address
-from umbp.backends.sharing.launch import start_server
 from umbp.backends.sharing.link import ServerLink
 from umbp.backends.sharing.messages import POLL_S, Join, Place, Poll
 from umbp.backends.sharing.session import Session
-from umbp.backends.sharing.settings import PoolSettings
 from umbp.backends.sharing.tally import PoolTally
 from umbp.errors import BackendUnavailable
 from umbp.failure_log import FailureLog
@@ -43,7 +41,7 @@ class Member:
     The constructor raises ``ConfigError`` if the server cannot start, or refuses this rank.
 
     Args:
-        own: The settings of the server to start if none runs.
+        start_server: Starts a server if none runs. None: the engine waits for one.
         open_session: Maps a pool. It runs on the caller's thread at first, and later on another.
 
     Attributes:
@@ -53,14 +51,14 @@ class Member:
     def __init__(
         self,
         address: Address,
-        own: PoolSettings | None,
+        start_server: Callable[[], None] | None,
         join: Join,
         open_session: Callable[[Place], Session],
         tally: PoolTally,
     ) -> None:
         self.session: Session | None = None
         self._address = address
-        self._own = own
+        self._start_server = start_server
         self._join = join
         self._open_session = open_session
         self._tally = tally
@@ -94,6 +92,9 @@ class Member:
             self._left.append(epoch)
         self._has_news.set()
 
+    def poll_soon(self) -> None:
+        self._has_news.set()
+
     def take_evictions(self) -> list[bytes]:
         self._wants_evictions = True
         return _taken(self._evictions)
@@ -121,8 +122,8 @@ class Member:
             time.sleep(_LOOK_S)
 
     def _enter(self, patience_s: float) -> None:
-        if self._own is not None and self._address.listener() is None:
-            start_server(self._address, self._own)
+        if self._start_server is not None and self._address.listener() is None:
+            self._start_server()
         self._link = ServerLink(self._address, self._is_closed)
         try:
             place = self._link.join(self._join, patience_s)
@@ -164,7 +165,7 @@ class Member:
             pass
         self.session = None
         if not self._is_closed.is_set():
-            then = "starts another" if self._own else "waits for the next one"
+            then = "starts another" if self._start_server else "waits for the next one"
             self._log(logging.WARNING, f"has ended; this engine computes all KV while it {then}")
         while not session.end(_LOOK_S):
             if self._is_closed.is_set() and time.monotonic() > self._close_by_s:
@@ -177,13 +178,15 @@ class Member:
     def _poll(self, patience_s: float) -> None:
         assert self._link is not None
         entered, left = _taken(self._entered), _taken(self._left)
-        poll = Poll(entered, left, self._wants_evictions, self._tally.reads.take_share())
+        tally = self._tally
+        report = time.monotonic() - tally.reported_s, tally.shown
+        poll = Poll(entered, left, self._wants_evictions, tally.reads.take_share(), *report)
         status = self._link.poll(poll, self._note_silence, patience_s)
         if (session := self.session) is not None and session.client.is_silent:
             session.client.is_silent = False
             self._log(logging.INFO, "answers again")
-        self._tally.other_readers = status.other_readers
-        self._tally.note(status.stats, is_reporter=status.is_reporter)
+        tally.other_readers, tally.shown_elsewhere = status.other_readers, status.shown
+        tally.note(status.stats, is_reporter=status.is_reporter)
         self._evictions += status.evictions
         for level, line in status.log:
             logger.log(level, "the pool's server: %s", line)

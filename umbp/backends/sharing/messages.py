@@ -2,14 +2,15 @@
 """What a rank and its server say at the server's own socket, over a ``Channel``.
 
 A rank sends ``Join`` until its ``Welcome`` has a place. Then it sends ``Poll`` and gets ``Status``
-for as long as it lives. Its lookups and transfers go to the socket of its pool.
+for as long as it lives. Its lookups and transfers go to the socket of its pool. An ``Errand`` has a
+connection of its own, and gets one ``Welcome``.
 
 A server may outlive an upgrade of its engines. So ``Versioned`` and ``Welcome.refusal`` must never
 change, and new fields need defaults.
 """
 
 from fractions import Fraction
-from typing import Final
+from typing import Any, Final
 
 import attrs
 import msgspec
@@ -17,12 +18,16 @@ import msgspec
 from umbp.backends.base import PoolSite, PoolStats, WorkerSite
 from umbp.backends.shared_epoch import EpochStart
 
-VERSION: Final = 1
+VERSION: Final = 2
+"""The engines of version 1 may follow the epoch file of a disk, and would miss resets."""
 
 POLL_S: Final = 0.5
 
 SILENT_S: Final = 2.0
 """The other side counts as hung after this long."""
+
+REST_S: Final = 5.0
+"""An engine rests if it has not reported metrics for this long. Even an idle server reports."""
 
 
 @attrs.frozen
@@ -57,14 +62,28 @@ class Versioned(msgspec.Struct, frozen=True):
     version: int
 
 
+class Label(msgspec.Struct, frozen=True):
+    """See ``Backend.label_kv_on_disk``."""
+
+    namespace: bytes
+    manifest: dict[str, Any]
+    model: str
+
+
+class Errand(Versioned, frozen=True, kw_only=True):
+    """Asks to save a label on the disk, or else the last reset. A ``Join`` reads as no errand."""
+
+    is_errand: bool = False
+    label: Label | None = None
+
+
 class Join(Versioned, frozen=True, kw_only=True):
     """Asks for a place in the pool.
 
     Attributes:
         name: Unique among all ranks. The ids of the rank's prefixes begin with it.
-        since_ns: When the engine started. The oldest reports on the pool.
+        since_ns: When the engine started. The oldest that works reports on the pool.
         earlier: See ``WorkerPool.adopt_namespaces``.
-        disk_path: The disk whose epoch file the engine follows. None: it takes the server's.
     """
 
     name: str
@@ -75,7 +94,6 @@ class Join(Versioned, frozen=True, kw_only=True):
     layout: Layout
     object_sizes: tuple[int, ...]
     has_gpu: bool
-    disk_path: str | None
 
 
 class Place(msgspec.Struct, frozen=True):
@@ -101,12 +119,16 @@ class Poll(msgspec.Struct, frozen=True):
     Attributes:
         entered, left: The epochs that it has entered and left.
         reading_share: The part of that time in which one of its loads waited for the disk.
+        rest_s: How long ago its engine last reported metrics.
+        shown: The gauges of the pool in that report.
     """
 
     entered: list[EpochStart]
     left: list[int]
     wants_evictions: bool
     reading_share: float
+    rest_s: float
+    shown: dict[str, int]
 
 
 class Status(msgspec.Struct, frozen=True):
@@ -116,6 +138,7 @@ class Status(msgspec.Struct, frozen=True):
         is_reporter: Whether this rank puts ``stats`` into its metrics. One rank of a pool does.
         other_readers: How many other engines wait for the disk, on average.
         log: The server's new lines, each with its level.
+        shown: The sum of the gauges that other engines show. One that rests cannot withdraw them.
     """
 
     stats: PoolStats
@@ -123,3 +146,4 @@ class Status(msgspec.Struct, frozen=True):
     other_readers: float
     evictions: list[bytes]
     log: list[tuple[int, str]]
+    shown: dict[str, int]

@@ -2,6 +2,7 @@
 """Options of the ``shared`` backend."""
 
 import os
+from pathlib import Path
 
 import attrs
 
@@ -11,7 +12,7 @@ from umbp.backends.host.options import (
     queue_limit_option,
     transfer_threads_option,
 )
-from umbp.backends.sharing.address import Address, default_address, parse_address
+from umbp.backends.sharing.address import Address, default_address, default_folder, parse_address
 from umbp.backends.sharing.settings import PoolSettings
 from umbp.errors import ConfigError
 from umbp.options import option
@@ -65,6 +66,13 @@ class SharedOptions:
             return parse_address(self.address)
         return default_address(namespace, self._absolute_disk_path)
 
+    @property
+    def epoch_path(self) -> Path:
+        """Without an address, the servers of all models with the same disk have one file."""
+        if self.address or self.disk_path:
+            return self.address_for(b"").beside("epoch")
+        return default_folder() / "shared.epoch"
+
     def own_settings(self) -> PoolSettings | None:
         """Returns the settings of the server that the engine starts, if it starts one."""
         if not self.starts_server:
@@ -77,8 +85,9 @@ class SharedOptions:
         )
 
     def server_settings(self) -> PoolSettings | None:
-        """Returns the engine's own settings, or else those of the last server at ``address``."""
-        return self.own_settings() or PoolSettings.read(parse_address(self.address))
+        """Returns the settings of the server that runs, else the engine's own, else the last."""
+        found = self.find_server() or self.own_settings()
+        return found or PoolSettings.read(parse_address(self.address))
 
     def find_server(self) -> PoolSettings | None:
         """Returns the settings of the server that listens at ``address``, if there is one."""

@@ -5,7 +5,7 @@ import logging
 import secrets
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
 from functools import partial
 from typing import Final
@@ -31,8 +31,9 @@ from umbp.backends.job_runner import NOTICES
 from umbp.backends.layered import GroupKeys, PinnedObjects, PinObjects
 from umbp.backends.shared_epoch import EpochStart
 from umbp.backends.sharing.address import Address
+from umbp.backends.sharing.launch import start_server
 from umbp.backends.sharing.member import Member
-from umbp.backends.sharing.messages import VERSION, Join, Layout, Place
+from umbp.backends.sharing.messages import REST_S, VERSION, Join, Layout, Place
 from umbp.backends.sharing.options import SharedOptions
 from umbp.backends.sharing.session import Session
 from umbp.backends.sharing.settings import PoolSettings
@@ -59,7 +60,8 @@ class SharedPool(WorkerPool):
         self._own = b""
         self._earlier: tuple[bytes, ...] = ()
         settings = options.server_settings()
-        self._tally = PoolTally(has_disk=bool(settings and settings.disk_path))
+        self._expects_disk = bool(settings and settings.disk_path)
+        self._tally = PoolTally(has_disk=self._expects_disk)
         self._member: Member | None = None
         self._is_closed = False
         self._jobs: dict[int, Session | None] = {}
@@ -166,6 +168,14 @@ class SharedPool(WorkerPool):
     def stats(self) -> PoolStats:
         return self._tally.stats
 
+    def share_gauges(self, gauges: Mapping[str, int]) -> dict[str, int]:
+        """See ``SharesGauges``."""
+        has_rested = time.monotonic() > self._tally.reported_s + REST_S
+        own = self._tally.share_gauges(gauges)
+        if has_rested and self._member is not None:
+            self._member.poll_soon()  # The reporter may rest, and this request may be short.
+        return own
+
     def close(self, timeout_s: float) -> None:
         self._is_closed = True
         if self._member is not None:
@@ -211,9 +221,9 @@ class SharedPool(WorkerPool):
             layout=Layout.of(site),
             object_sizes=tuple(one.object_bytes for one in memory.layouts),
             has_gpu=site.device_type != "cpu",
-            disk_path=own.disk_path if own else None,
         )
-        member = Member(address, own, join, partial(self._open_session, address), self._tally)
+        start = partial(start_server, address, own, self._options.epoch_path) if own else None
+        member = Member(address, start, join, partial(self._open_session, address), self._tally)
         found = PoolSettings.read(address)
         if own and found and not site.rank and found != own:
             logger.warning(
@@ -230,6 +240,12 @@ class SharedPool(WorkerPool):
             transfer_threads=options.transfer_threads, queue_limit=options.queue_limit
         )
         path = address.beside(site.pool.ranks[0])
+        if place.has_disk and not (self._expects_disk or site.rank):
+            logger.warning(
+                "the server at %s has got a disk; this engine uses it, but until it restarts, it "
+                "reads from it even what it would compute sooner",
+                address,
+            )
         session = Session(path, place, lanes, site, self._tally)
         try:
             with self._lock:

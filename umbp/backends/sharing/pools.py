@@ -9,17 +9,18 @@ import errno
 import os
 import secrets
 from collections.abc import Iterator
+from functools import partial
 from typing import Final
 
 from umbp.backends.base import PoolSite
 from umbp.backends.cache.disk.folder import DiskFolder
-from umbp.backends.cache.disk.ranks import DiskShare
 from umbp.backends.cache.memory_file import create_memory_file
 from umbp.backends.cache.slabs import DEFAULT_ALIGNMENT_BYTES, rounded
 from umbp.backends.host import disk
 from umbp.backends.sharing.address import Address
-from umbp.backends.sharing.messages import Join, Layout
-from umbp.backends.sharing.served import ServedPool
+from umbp.backends.sharing.messages import Join, Place
+from umbp.backends.sharing.pool_process import PoolProcess
+from umbp.backends.sharing.served import Pool, PoolPlan, ServedPool
 from umbp.backends.sharing.settings import PoolSettings
 from umbp.errors import ConfigError
 from umbp.options import format_size
@@ -30,19 +31,22 @@ _ALLOCATION_BYTES: Final = 1 << 30
 
 
 class ServedPools:
-    """Has a server's memory. Only one thread at a time may call ``check`` or ``find``.
+    """Has a server's memory. Only one thread at a time may call ``check``.
 
     Attributes:
         first: The first rank that has passed ``check``.
+        fault: Why the pools can serve no more hits, if so.
     """
 
     def __init__(self, address: Address, settings: PoolSettings, folder: DiskFolder | None) -> None:
         self.first: Join | None = None
+        self.fault = ""
         self._address = address
         self._settings = settings
         self._folder = folder
         self._memory = create_memory_file("umbp")
-        self._by_rank: dict[int, ServedPool] = {}
+        self._pools: dict[int, Pool] = {}
+        self._is_open = False
         self._sizes: dict[int, tuple[int, ...]] = {}
 
     def allocate(self) -> Iterator[int]:
@@ -64,11 +68,6 @@ class ServedPools:
         """Raises ``ConfigError`` if the server cannot hold this rank's KV."""
         settings, pool = self._settings, join.layout.pool_of(join.rank)
         other = "give it a server of its own with another address, or restart this server"
-        if join.disk_path not in (None, settings.disk_path):
-            raise ConfigError(
-                f"option disk_path is {join.disk_path!r}, but the server at {self._address} has "
-                f"{settings}; give all its engines the same disk_path"
-            )
         layout = (self.first or join).layout
         if layout != join.layout:
             held, wanted = layout.rank_count, join.layout.rank_count
@@ -94,34 +93,50 @@ class ServedPools:
         self._sizes[pool.ranks[0]] = sizes
 
     def open(self) -> None:
-        """Opens the pools of ``first``. That takes up to ten seconds with a large disk."""
+        """Opens the pools of ``first``. That takes up to ten seconds with a large disk.
+
+        Several pools get a process each. These end with the caller's thread.
+        """
         assert self.first is not None
-        layout, engine, spans, end = self.first.layout, secrets.token_hex(8), [], 0
+        layout, engine, end = self.first.layout, secrets.token_hex(8), 0
+        plans = []
         for pool in layout.pools:
             begin = rounded(end, _HUGE_PAGE_BYTES)
-            spans.append(range(begin, end := begin + self._bytes_of(pool)))
+            plans.append(
+                PoolPlan(
+                    socket=os.fspath(self._address.beside(pool.ranks[0])),
+                    rank=pool.ranks[0],
+                    layout=layout,
+                    span=(begin, end := begin + self._bytes_of(pool)),
+                    settings=self._settings,
+                    folder=os.fspath(self._folder.path) if self._folder else "",
+                    engine=engine,
+                    has_gpu=self.first.has_gpu,
+                )
+            )
         os.ftruncate(self._memory, end)
-        has_gpu = self.first.has_gpu
+        for plan in plans:
+            self._pools[plan.rank] = (
+                PoolProcess(plan, self._memory, partial(self._note_end, plan.rank))
+                if len(plans) > 1
+                else ServedPool(plan, self._memory)
+            )
+        for one in self._pools.values():
+            if isinstance(one, PoolProcess):
+                one.wait_until_open()
+        self._is_open = True
 
-        def open_one(pool: PoolSite, span: range) -> ServedPool:
-            path, share = self._address.beside(pool.ranks[0]), self._share(layout, pool, engine)
-            return ServedPool(path, self._memory, span, share, has_gpu=has_gpu)
-
-        with DaemonExecutor(len(spans), "umbp-open") as threads:
-            opened = zip(layout.pools, threads.map(open_one, layout.pools, spans), strict=True)
-            self._by_rank = {rank: one for pool, one in opened for rank in pool.ranks}
-
-    def find(self, join: Join) -> ServedPool | None:
+    def admit(self, join: Join) -> tuple[Pool, Place] | None:
         """Returns the pool of a rank that has passed ``check``, or None before ``open``."""
-        if (pool := self._by_rank.get(join.rank)) is not None:
-            pool.manager.register(self._sizes[join.layout.pool_of(join.rank).ranks[0]])
-            if join.earlier:
-                pool.manager.adopt_namespaces(join.namespace, join.earlier)
-        return pool
+        if not self._is_open:
+            return None
+        first = join.layout.pool_of(join.rank).ranks[0]
+        pool = self._pools[first]
+        return pool, pool.admit(self._sizes[first], join.namespace, join.earlier)
 
     def close(self, timeout_s: float) -> None:
         """Closes all pools at once, because they write the same prompts to the disk."""
-        pools = set(self._by_rank.values())
+        pools = list(self._pools.values())
         with DaemonExecutor(len(pools), "umbp-close") as threads:
             list(threads.map(lambda one: one.close(timeout_s), pools))
         os.close(self._memory)
@@ -129,18 +144,9 @@ class ServedPools:
     def _bytes_of(self, pool: PoolSite) -> int:
         return int(self._settings.capacity_bytes * pool.share)
 
-    def _share(self, layout: Layout, pool: PoolSite, engine: str) -> DiskShare | None:
-        if self._folder is None:
-            return None
-        return DiskShare(
-            folder=self._folder,
-            capacity_bytes=int((self._settings.disk_capacity_bytes or 0) * pool.share),
-            write_bytes_per_s=float(self._settings.disk_write_bytes_per_s * pool.share),
-            rank=pool.ranks[0],
-            rank_count=layout.rank_count,
-            pools=layout.pools,
-            shards=layout.shards,
-            engine=engine,
+    def _note_end(self, rank: int, status: int) -> None:
+        self.fault = (
+            self.fault or f"the process of rank {rank}'s pool has ended with status {status}"
         )
 
 

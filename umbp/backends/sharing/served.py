@@ -3,14 +3,21 @@
 
 import itertools
 import mmap
+import resource
+import sys
+import threading
+import time
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Final
+from typing import Final, Protocol
 
 import attrs
+import msgspec
 
-from umbp.backends.base import Prefix, PrefixUse
+from umbp.backends.base import PoolStats, Prefix, PrefixUse
+from umbp.backends.cache.base import Chain
+from umbp.backends.cache.disk.folder import DiskFolder
 from umbp.backends.cache.disk.ranks import DiskShare
 from umbp.backends.cache.disk.tier import DiskTier
 from umbp.backends.cache.manager import LocalManager
@@ -19,72 +26,172 @@ from umbp.backends.cache.server import CacheServer
 from umbp.backends.cache.tiered import TieredManager
 from umbp.backends.host import limits
 from umbp.backends.shared_epoch import EpochStart
-from umbp.backends.sharing.messages import Place
+from umbp.backends.sharing.messages import Layout, Place
+from umbp.backends.sharing.settings import PoolSettings
+from umbp.errors import ConfigError
 from umbp.threads import DaemonExecutor
 
 GPU_GRACE_S: Final = 10.0
 """A GPU may finish its queued copies after Linux has closed the sockets of a killed worker."""
+
+CLOSE_S: Final = 10.0
+"""How long a server that ends may write to its disk."""
+
+_RETRY_S: Final = 0.05
+_SWITCH_S: Final = 0.001
+"""A lookup waits this long for each busy thread. Python's default is five times as long."""
 
 
 class _TiersOfEngines(TieredManager):
     def __init__(self, host: LocalManager, tier: DiskTier) -> None:
         super().__init__(host, tier)
         self._clock = itertools.count(1.0)
+        self._hears_of_ends = False
 
     def touch(self, prefix: Prefix, timeout_s: float | None = None) -> list[bool]:
         # Each engine counts requests by itself, so its priorities mean nothing to the others.
         if prefix.use is PrefixUse.IDLE:
             prefix = attrs.evolve(prefix, priority=next(self._clock))
+            self._hears_of_ends = True
         return super().touch(prefix, timeout_s)
+
+    def _note_reuse(self, chains: Sequence[Chain]) -> None:
+        # The end of the request gives its prompt the highest priority, so one touch is enough.
+        promoted = self.tier.promoted
+        was_read = promoted and not all(promoted.isdisjoint(one.keys) for one in chains)
+        if was_read or not self._hears_of_ends:
+            super()._note_reuse(chains)
 
     def forget_requests(self, id_start: str) -> None:
         self._prefetcher.forget(id_start)
 
 
-class ServedPool:
-    """Serves ``span`` of the file ``memory`` at ``path``. Thread-safe."""
+class PoolPlan(msgspec.Struct, frozen=True, kw_only=True):
+    """One pool of a server.
 
-    def __init__(
-        self, path: Path, memory: int, span: range, disk: DiskShare | None, *, has_gpu: bool
-    ) -> None:
-        self._host = LocalManager(len(span), LruPolicy, piece_bytes=limits.PIECE_BYTES)
-        self._disk = DiskTier(disk, self._host, _mapped(memory, span)) if disk else None
-        self.manager = _TiersOfEngines(self._host, self._disk) if self._disk else self._host
-        self._sweeper = DaemonExecutor(1, "umbp-sweep")
-        self._ended: set[tuple[int, bytes]] = set()
-        self._server = CacheServer(
-            path, len(span), memory=memory, grace_s=GPU_GRACE_S if has_gpu else 0.0
+    Attributes:
+        rank: The first rank of the pool.
+        span: Where it begins and ends in the server's memory file.
+        folder: umbp's folder on the disk. Empty: the pool has no disk.
+        engine: A name that all pools of the server have.
+    """
+
+    socket: str
+    rank: int
+    layout: Layout
+    span: tuple[int, int]
+    settings: PoolSettings
+    folder: str
+    engine: str
+    has_gpu: bool
+
+    @property
+    def disk(self) -> DiskShare | None:
+        if not self.folder:
+            return None
+        share = self.layout.pool_of(self.rank).share
+        return DiskShare(
+            folder=DiskFolder(Path(self.folder)),
+            capacity_bytes=int((self.settings.disk_capacity_bytes or 0) * share),
+            write_bytes_per_s=float(self.settings.disk_write_bytes_per_s * share),
+            rank=self.rank,
+            rank_count=self.layout.rank_count,
+            pools=self.layout.pools,
+            shards=self.layout.shards,
+            engine=self.engine,
         )
-        self._server.serve(self.manager)
-        self.place = Place(self._server.generation, span.start, len(span), bool(disk))
 
-    def follow(self, namespace: bytes, entered: Sequence[EpochStart], left: Sequence[int]) -> None:
+
+class News(msgspec.Struct, frozen=True):
+    stats: PoolStats
+    evictions: list[bytes]
+
+
+class Pool(Protocol):
+    """A pool as its server sees it. Thread-safe. Raises ``OSError`` once its process has ended."""
+
+    def admit(self, sizes: Sequence[int], own: bytes, earlier: Sequence[bytes]) -> Place:
+        """Prepares the pool for a rank. See ``WorkerPool.adopt_namespaces``."""
+
+    def follow(self, namespace: bytes, entered: Sequence[EpochStart], left: Sequence[int]) -> News:
         """Follows one engine's resets. Other namespaces may stay in an epoch that it has left."""
-        if self._disk is not None:
-            for start in entered:
-                self._disk.enter_epoch(start)
-            for epoch in left:
-                self._disk.drop_epoch(epoch)
-        for ended in {(epoch, namespace) for epoch in left} - self._ended:
-            self._ended.add(ended)
-            with suppress(RuntimeError):
-                self._sweeper.submit(self._sweep, ended)
 
     def forget_requests(self, name: str) -> None:
-        """Stops to read ahead for the requests of a rank, so that it takes no room from others."""
-        if isinstance(self.manager, _TiersOfEngines):
-            self.manager.forget_requests(name)
+        """Stops to read ahead for a rank, so that it takes no room from others. Does not wait."""
 
     def close(self, timeout_s: float) -> None:
         """Ends all connections, and writes to the disk what it lacks."""
+
+
+class ServedPool(Pool):
+    """Serves a part of the file ``memory``, in this process."""
+
+    def __init__(self, plan: PoolPlan, memory: int) -> None:
+        span, disk = range(*plan.span), plan.disk
+        self._server = _listen(plan, memory)
+        self._host = LocalManager(len(span), LruPolicy, piece_bytes=limits.PIECE_BYTES)
+        self._disk = DiskTier(disk, self._host, _mapped(memory, span)) if disk else None
+        self._manager = _TiersOfEngines(self._host, self._disk) if self._disk else self._host
+        self._sweeper = DaemonExecutor(1, "umbp-sweep")
+        self._ended: set[tuple[int, bytes]] = set()
+        self._lock = threading.Lock()
+        self._server.serve(self._manager)
+        self._place = Place(self._server.generation, span.start, len(span), bool(disk))
+
+    def admit(self, sizes: Sequence[int], own: bytes, earlier: Sequence[bytes]) -> Place:
+        with self._lock:
+            self._manager.register(sizes)
+            if earlier:
+                self._manager.adopt_namespaces(own, earlier)
+        return self._place
+
+    def follow(self, namespace: bytes, entered: Sequence[EpochStart], left: Sequence[int]) -> News:
+        with self._lock:
+            if self._disk is not None:
+                for start in entered:
+                    self._disk.enter_epoch(start)
+                for epoch in left:
+                    self._disk.drop_epoch(epoch)
+            for ended in {(epoch, namespace) for epoch in left} - self._ended:
+                self._ended.add(ended)
+                with suppress(RuntimeError):
+                    self._sweeper.submit(self._sweep, ended)
+            return News(self._manager.stats(), self._manager.take_evictions())
+
+    def forget_requests(self, name: str) -> None:
+        if isinstance(self._manager, _TiersOfEngines):
+            self._manager.forget_requests(name)
+
+    def close(self, timeout_s: float) -> None:
         self._server.close()
         self._sweeper.shutdown(wait=False, cancel_futures=True)
         if self._disk is not None:
-            self.manager.close(timeout_s)
+            self._manager.close(timeout_s)
 
     def _sweep(self, ended: tuple[int, bytes]) -> None:
         self._ended.discard(ended)
         self._host.drop_epoch(*ended)
+
+
+def _listen(plan: PoolPlan, memory: int) -> CacheServer:
+    """Waits for the socket, because a server that has lost the address may still have it."""
+    give_up_s, grace_s = time.monotonic() + CLOSE_S, GPU_GRACE_S if plan.has_gpu else 0.0
+    while True:
+        try:
+            return CacheServer(Path(plan.socket), 0, memory=memory, grace_s=grace_s)
+        except ConfigError:
+            if time.monotonic() > give_up_s:
+                raise
+        time.sleep(_RETRY_S)
+
+
+def use_whole_process() -> None:
+    """Tunes a process that does nothing but serve."""
+    sys.setswitchinterval(_SWITCH_S)
+    # It has the sockets of all engines, and the disk's files.
+    with suppress(OSError, ValueError):
+        most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+        resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
 
 
 def _mapped(memory: int, span: range) -> memoryview:

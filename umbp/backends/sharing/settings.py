@@ -11,8 +11,8 @@ import attrs
 import msgspec
 
 from umbp.backends.cache.disk import segments
-from umbp.backends.cache.disk.folder import own_folder
-from umbp.backends.cache.disk.volume import check_volume
+from umbp.backends.cache.disk.folder import DiskFolder, open_folder, own_folder
+from umbp.backends.cache.disk.volume import check_volume, room_bytes
 from umbp.backends.host import disk, limits
 from umbp.backends.host.memory_volume import danger_of_disk, growth_bytes
 from umbp.backends.sharing.address import Address
@@ -55,11 +55,35 @@ class PoolSettings:
         below = f" and {format_size(self.disk_capacity_bytes or 0)} in {self.disk_path}"
         return f"{format_size(self.capacity_bytes)} of memory{below if self.disk_path else ''}"
 
-    def check_host(self, *, may_run: bool = False) -> list[str]:
+    def check_host(self, *, may_run: bool = False, needs_disk: bool = True) -> list[str]:
         """Returns warnings, or raises ``ConfigError`` if this host cannot run the server.
 
         ``may_run``: the server may have taken its memory already.
         """
+        memory = self._check_memory(may_run)
+        try:
+            warnings = self._check_disk(memory, may_run)
+        except ConfigError as error:
+            if needs_disk:
+                raise
+            return [str(error)]
+        _require_one_engine(self.disk_path)
+        return warnings
+
+    def open_disk(self, *, needs_disk: bool) -> tuple[list[str], DiskFolder | None]:
+        """Acts like ``check_host`` in a server that starts. Also returns its folder on the disk."""
+        memory = self._check_memory(may_run=False)
+        try:
+            warnings = self._check_disk(memory, may_run=False)
+            folder = open_folder(self.disk_path) if self.disk_path else None
+        except ConfigError as error:
+            if needs_disk:
+                raise
+            return [f"the disk is off until the server restarts: {error}"], None
+        _require_one_engine(self.disk_path)
+        return warnings, folder
+
+    def _check_memory(self, may_run: bool) -> limits.MemoryLimits | None:
         memory = limits.memory_limits()
         if memory and self.capacity_bytes > (
             room := memory.total_bytes if may_run else memory.available_bytes
@@ -70,10 +94,18 @@ class PoolSettings:
                 f"{there.format(format_size(room))}; set it to at most "
                 f"{format_size(memory.advised_bytes)}"
             )
+        return memory
+
+    def _check_disk(self, memory: limits.MemoryLimits | None, may_run: bool) -> list[str]:
         if not self.disk_path:
             return []
-        warnings = list(check_volume(self.disk_path).flaws)
-        _require_one_engine(self.disk_path)
+        place, flaws = check_volume(self.disk_path)
+        warnings, wanted = list(flaws), self.disk_capacity_bytes or 0
+        if (room := room_bytes(self.disk_path, place)) is not None and room < wanted:
+            warnings.append(
+                f"the disk's objects take up to {format_size(wanted)}, but its volume has room for "
+                f"{format_size(room)}; lower disk_capacity_bytes, or umbp fills the volume"
+            )
         growth = growth_bytes(self.disk_path, self.disk_capacity_bytes or 0)
         if danger := danger_of_disk(0 if may_run else self.capacity_bytes, growth, memory):
             warnings.append("; ".join(danger))
@@ -106,6 +138,8 @@ class PoolSettings:
 
 def _require_one_engine(disk_path: str) -> None:
     """A server uses the folders of the first engine. Others would keep their space forever."""
+    if not disk_path:
+        return
     with contextlib.suppress(OSError):
         folders = own_folder(disk_path).rank_folders().items()
         if indexes := {dp for (dp, _), path in folders if dp and segments.stems(path)}:

@@ -6,7 +6,7 @@ import math
 import threading
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from typing import Final
 
 import attrs
@@ -61,6 +61,8 @@ class PoolTally:
         stats: What ``WorkerPool.stats`` returns.
         reads: The time in which this rank's loads wait for the disk.
         other_readers: See ``Status``.
+        shown_elsewhere: See ``Status.shown``.
+        shown, reported_s: The gauges of this rank's last report, and its time.
     """
 
     def __init__(self, *, has_disk: bool) -> None:
@@ -68,6 +70,9 @@ class PoolTally:
         self.stats = PoolStats(0, disk=disk, is_reported_elsewhere=True)
         self.reads = BusyTime()
         self.other_readers = 0.0
+        self.shown_elsewhere: Mapping[str, int] = {}
+        self.shown: dict[str, int] = {}
+        self.reported_s = -math.inf
         self._lock = threading.Lock()
         self._own: Counter[str] = Counter()
         self._seen: Counter[str] | None = None
@@ -96,6 +101,12 @@ class PoolTally:
                 disk={**stats.disk, **own},
                 is_reported_elsewhere=not is_reporter,
             )
+
+    def share_gauges(self, gauges: Mapping[str, int]) -> dict[str, int]:
+        """See ``SharesGauges``."""
+        others, self.reported_s = self.shown_elsewhere, time.monotonic()
+        self.shown = {name: max(0, one - others.get(name, 0)) for name, one in gauges.items()}
+        return self.shown
 
     def lose_server(self) -> None:
         """The next server counts from zero."""

@@ -15,6 +15,7 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from umbp.backends.base import EpochSource, LookupQuestion, PoolStats, WorkerPool
+from umbp.backends.gauges import SharesGauges
 from umbp.backends.layered import GroupKeys
 from umbp.connector.kv.topology import Topology
 from umbp.connector.metadata import (
@@ -341,6 +342,9 @@ class WorkerSide:
     @property
     def open_jobs(self) -> int:
         return len(self._transfers.open)
+
+    def share_gauges(self, gauges: dict[str, int]) -> dict[str, int]:
+        return self._pool.share_gauges(gauges) if isinstance(self._pool, SharesGauges) else gauges
 
     def pool_stats(self) -> PoolStats:
         try:

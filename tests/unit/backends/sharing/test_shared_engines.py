@@ -2,9 +2,9 @@
 """Several engines on one server: what they share, what they do not, and when the server ends."""
 
 import logging
-import shutil
 import stat
 import threading
+from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from fractions import Fraction
 
@@ -26,6 +26,7 @@ from umbp.backends.cache.client import CacheClient
 from umbp.backends.shared import SharedPoolBackend
 from umbp.backends.shared_epoch import EpochStart
 from umbp.backends.sharing import pool as pool_module
+from umbp.backends.sharing.messages import REST_S
 from umbp.backends.sharing.options import SharedOptions
 from umbp.backends.sharing.tally import BusyTime, PoolTally
 from umbp.errors import ConfigError
@@ -129,6 +130,24 @@ def test_the_sum_over_engines_counts_the_pool_once_also_after_the_first_has_left
     assert (stats.evicted_count, stats.capacity_bytes, stats.object_count) == (16, 16 * BLOCK, 16)
 
 
+def test_the_sum_of_gauges_follows_the_pool_while_the_oldest_engine_rests(host):
+    first, second = host.rank(), host.rank()
+
+    def report(rank):
+        stats = rank.pool.stats()
+        gauges = {"capacity": stats.capacity_bytes, "objects": stats.object_count}
+        return Counter(rank.pool.share_gauges({} if stats.is_reported_elsewhere else gauges))
+
+    first.store(prompt(1))
+    frozen = report(first)
+    assert frozen == {"capacity": 64 * BLOCK, "objects": 16}
+    second.store(prompt(2))
+    first.pool._tally.reported_s -= REST_S
+    until(lambda: frozen + report(second) == {"capacity": 64 * BLOCK, "objects": 32})
+    # It wakes, and takes the pool back.
+    until(lambda: (report(first), report(second)) == (frozen + Counter(objects=16), {}))
+
+
 def test_every_engine_hears_of_an_eviction(host):
     ranks = [host.rank(host.options(16)) for _ in range(2)]
     ranks[0].store(prompt(1))
@@ -171,26 +190,18 @@ def test_a_server_whose_only_engine_is_refused_ends(host):
 
 def test_an_engine_of_another_protocol_is_told_to_restart_the_server(host, monkeypatch):
     host.serve()
-    monkeypatch.setattr(pool_module, "VERSION", 2)
+    monkeypatch.setattr(pool_module, "VERSION", 1)
     with pytest.raises(ConfigError, match="restart the server with the engine's release"):
         host.rank(host.options(None))
 
 
-def test_an_engine_with_other_settings_is_warned_and_one_with_another_disk_refused(host, caplog):
+def test_an_engine_with_other_settings_is_warned_and_joins(host, caplog):
     host.rank().store(prompt(1))
     assert not caplog.messages
     assert host.rank(host.options(128)).restore(prompt(1)) == 16
     assert "has 1 MiB of memory, and keeps the settings" in caplog.text
-    with pytest.raises(ConfigError, match="give all its engines the same disk_path"):
-        host.rank(host.options(**host.disk()))
-
-
-def test_an_engine_that_sees_another_folder_at_the_path_of_the_disk_is_refused(host):
-    host.serve(**host.disk())
-    (host.folder / "disk").rename(host.folder / "moved")
-    shutil.copytree(host.folder / "moved", host.folder / "disk")
-    with pytest.raises(ConfigError, match="mount the server's disk at the same path"):
-        host.rank(host.options(None))
+    assert host.rank(host.options(**host.disk())).restore(prompt(1)) == 16
+    assert caplog.text.count("keeps the settings") == 2
 
 
 def test_only_the_servers_user_reaches_it(host):

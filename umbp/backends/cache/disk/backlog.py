@@ -101,18 +101,19 @@ class Backlog:
 
     def add(self, keys: Sequence[bytes], priority: float, used_ns: int) -> None:
         """Notes a use of one prompt. The keys of each group are in the order of the prompt."""
-        missing = self._missing(keys)
-        ends: dict[bytes, None] = {}
-        parents, size_bytes = set(), 0
-        for key, facts in zip(missing, self._host.describe(missing), strict=True):
-            if facts is not None:
-                size_bytes += facts[0]
-                if facts[1] is not None:
-                    parents.add(facts[1])
-                    ends.pop(facts[1], None)
-                ends[key] = None
+        self.add_missing(self._missing(keys), priority, used_ns, keys[:1])
+
+    def add_missing(
+        self, missing: Sequence[bytes], priority: float, used_ns: int, first: Sequence[bytes] = ()
+    ) -> None:
+        """Acts like ``add``, for the keys that the disk lacks. A store also names its ``first``."""
+        parent_of = self._host.parents_of(missing)
+        parents = set(filter(None, parent_of.values()))
+        ends = dict.fromkeys(itertools.filterfalse(parents.__contains__, parent_of))
+        described = self._host.describe(missing) if priority == NEW else ()
+        size_bytes = sum(facts[0] for facts in described if facts)
         with self._lock:
-            for key in set(filter(self._lost.__contains__, missing)):
+            for key in set(filter(self._lost.__contains__, missing)) if self._lost else ():
                 if key in ends or key in parents:
                     del self._lost[key]
             stored_bytes, lot = self._stored_bytes, 0
@@ -120,10 +121,10 @@ class Backlog:
                 self._stored_bytes += size_bytes
                 if any(map(self._has_begun, parents.difference(missing))):
                     priority = _BEGUN
-                elif self._draws_lots and keys:
+                elif self._draws_lots and first:
                     # A prompt keeps the lot of its first store.
                     lots = [self._ends[key].lot for key in parents if key in self._ends]
-                    lot = min(lots, default=zlib.crc32(_with_kind(keys[0])))
+                    lot = min(lots, default=zlib.crc32(_with_kind(first[0])))
             elif self._draws_lots:
                 priority -= _LOT_REQUESTS * (priority * _GOLDEN_RATIO % 1)
             turn = _Turn(-priority, lot, -used_ns, stored_bytes)

@@ -49,8 +49,11 @@ class DiskIndex:
             return None
         return segment, packed % _SLOTS
 
-    def ends(self, ids: Iterable[int]) -> list[Place]:
-        """Returns, in order, those of the objects that are not the parent of another of them."""
+    def ends(self, ids: Iterable[int]) -> tuple[list[Place], list[bool]]:
+        """Returns, in order, those of the objects that are not the parent of another of them.
+
+        Also returns, for each id, whether it has no object.
+        """
         shards, wanted = self._shards, list(ids)
         packed = np.array([shards[id_ & _SHARD_MASK].get(id_, -1) for id_ in wanted], np.int64)
         present = np.sort(packed[packed >= 0])
@@ -59,7 +62,8 @@ class DiskIndex:
             if len(some):
                 parents.update(self.segments[some[0] // _SLOTS].parents[some % _SLOTS].tolist())
         found = itertools.compress(wanted, (packed >= 0).tolist())
-        return [place for id_ in found if id_ not in parents and (place := self.find(id_))]
+        leaves = itertools.filterfalse(parents.__contains__, found)
+        return list(filter(None, map(self.find, leaves))), (packed < 0).tolist()
 
     def load(self, segments: Sequence[Segment]) -> None:
         """Fills an empty index. Of several copies of an object, the last one stays."""

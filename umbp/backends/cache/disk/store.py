@@ -242,14 +242,18 @@ class SegmentStore:
                 if entries == before:
                     raise
 
-    def touch(self, ids: Iterable[int], used_ns: int = 0) -> None:
-        """Marks objects as used, by default now. That keeps the blocks before them, too."""
-        ends, used_ns = self.index.ends(ids), used_ns and self._times.stamp(used_ns)
+    def touch(self, ids: Iterable[int], used_ns: int = 0) -> list[bool]:
+        """Marks objects as used, by default now. That keeps the blocks before them, too.
+
+        Returns, for each, whether the disk lacks it.
+        """
+        (ends, lacks), used_ns = self.index.ends(ids), used_ns and self._times.stamp(used_ns)
         # Where a store has named no parent, the times keep the order of the prompt.
         for number, (segment, slot) in enumerate(reversed(ends)):
             segment.used_ns[slot] = used_ns + number if used_ns else self._times.stamp()
         for segment, slots in _by_segment(ends).items():
             segment.save(slots)
+        return lacks
 
     def verify(self, id_: int) -> bool:
         """Reads an object, and removes it if it is damaged. Returns False in that case."""

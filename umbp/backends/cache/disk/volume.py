@@ -41,6 +41,25 @@ def check_volume(disk_path: str | Path) -> Volume:
     return unless_stalled(disk_path, lambda: _try_all(disk_path), TIMEOUT_S)
 
 
+def room_bytes(disk_path: str | Path, place: Path) -> int | None:
+    """Returns the free space at a ``Volume.place``, with what umbp's objects take there now."""
+
+    def measure() -> int | None:
+        with contextlib.suppress(OSError):
+            volume = os.statvfs(place)
+            # A volume without a size, as each ramfs, has no blocks.
+            if volume.f_blocks:
+                return volume.f_bavail * volume.f_frsize + held_bytes(disk_path)
+        return None
+
+    return unless_stalled(disk_path, measure, TIMEOUT_S)
+
+
+def held_bytes(disk_path: str | Path) -> int:
+    """Returns the size of this user's objects on a disk."""
+    return sum(file.stat().st_size for file in own_folder(disk_path).path.glob("*/*.data"))
+
+
 def unless_stalled(disk_path: str | Path, call: Callable[[], T], timeout_s: float) -> T:
     """Returns the result of a call that uses the volume, or raises ``ConfigError``."""
     problem = f"option disk_path is {str(disk_path)!r}, but its volume does not answer"

@@ -4,6 +4,7 @@
 ``backlog`` says what to write next, and ``ranks`` makes all ranks agree on it.
 """
 
+import itertools
 import logging
 import math
 import threading
@@ -252,9 +253,11 @@ class Writer:
         with self._lock:
             touches, self._touches, self._touched_count = self._touches, deque(), 0
         for keys, priority, used_ns in touches:
-            self.store.touch(map(id_of, self.catalog.as_stored(keys)), used_ns)
-            if priority is not None:
+            lacks = self.store.touch(map(id_of, self.catalog.as_stored(keys)), used_ns)
+            if priority is not None and self.checker.unverified:
                 self.backlog.add(keys, priority, used_ns)
+            elif priority is not None:
+                self.backlog.add_missing(list(itertools.compress(keys, lacks)), priority, used_ns)
             self._note_progress()
 
     def _plan(self, is_closing: bool) -> bool:

@@ -45,16 +45,31 @@ class LruPolicy(EvictionPolicy):
             self._unlink(slot)
 
     def _link_behind(self, anchor: int, slots: Sequence[int]) -> None:
-        older, newer, is_linked = self._older, self._newer, self._is_linked
+        """Moves each run of neighbours at once, because a prompt mostly comes as it came before."""
+        older, is_linked = self._older, self._is_linked
+        first = last = ABSENT
         for slot in slots:
-            if slot in (ABSENT, anchor):
+            if slot == ABSENT:
                 continue
-            if (behind := older[anchor]) != slot:
-                if is_linked[slot]:
-                    self._unlink(slot)
-                older[slot], newer[slot], is_linked[slot] = behind, anchor, True
-                older[anchor] = newer[behind] = slot
-            anchor = slot
+            if first != ABSENT:
+                if older[last] == slot != anchor and is_linked[last]:
+                    last = slot
+                    continue
+                self._splice(anchor, first, last)
+                anchor, first = last, ABSENT
+            if slot != anchor:
+                first = last = slot
+        if first != ABSENT:
+            self._splice(anchor, first, last)
+
+    def _splice(self, anchor: int, first: int, last: int) -> None:
+        older, newer = self._older, self._newer
+        if self._is_linked[first]:
+            behind, ahead = older[last], newer[first]
+            newer[behind], older[ahead] = ahead, behind
+        behind, self._is_linked[first] = older[anchor], True
+        older[last], newer[first] = behind, anchor
+        older[anchor], newer[behind] = first, last
 
     def _unlink(self, slot: int) -> None:
         behind, ahead = self._older[slot], self._newer[slot]

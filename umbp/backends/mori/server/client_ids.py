@@ -22,7 +22,7 @@ from umbp.backends.mori.client import MoriClient
 from umbp.backends.mori.rpc import RpcChannel
 from umbp.backends.mori.server.address import ServerAddress
 from umbp.errors import BackendUnavailable
-from umbp.private_files import open_locked
+from umbp.private_files import names, open_locked
 
 logger = logging.getLogger(__name__)
 
@@ -65,8 +65,9 @@ class ClientId:
         """Unlocks the id. ``is_clean`` says that the server maps no memory of this client."""
         with contextlib.suppress(IndexError):
             path, descriptor = self._locked.pop()  # Two threads may get here.
-            if is_clean:
-                with contextlib.suppress(OSError):
+            with contextlib.suppress(OSError):
+                # After a cleaning, the name may be that of a worker in another container.
+                if is_clean and names(path, os.fstat(descriptor)):
                     path.unlink()
             os.close(descriptor)
 

@@ -13,6 +13,7 @@ How umbp works around problems of MORI 1.2.4:
 import contextlib
 import os
 import subprocess
+import sys
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Final
@@ -39,7 +40,7 @@ from umbp.backends.mori.library import (
     runtime_directories,
     server_binary,
 )
-from umbp.backends.mori.server import facts
+from umbp.backends.mori.server import facts, watch
 from umbp.backends.mori.server.address import ServerAddress, how_to_start
 from umbp.backends.mori.variables import program_environment
 from umbp.errors import BackendUnavailable, ConfigError
@@ -47,6 +48,7 @@ from umbp.options import format_size
 from umbp.timeouts import wait_until_solved
 
 _BINARY: Final = "umbp_standalone_server"
+_WATCH: Final = (sys.executable, "-I", "-S", watch.__file__)
 _CAPACITY_BYTES_MIN: Final = 64 << 10
 
 
@@ -155,12 +157,23 @@ class ServerProcess(ChildProcess):
             )
         command, environment = _command(settings)
         _clear_address(settings)
+        self._watch = watch.SocketWatch(self._address.socket_files)
         super().__init__(command, environment, log_path, what=f"the server at {self._address}")
+
+    def require_running(self) -> None:
+        """Also raises ``BackendUnavailable`` once no client can reach the server any more."""
+        super().require_running()
+        if loss := self._watch.loss():
+            raise BackendUnavailable(loss)
 
     def stop(self) -> None:
         """Ends the server, even if it is suspended, and removes its sockets. Idempotent."""
+        # If its socket is gone, the files at the address may be those of a server that starts.
+        is_ours = self._process.poll() is not None or not self._watch.loss()
+        if not is_ours:
+            self._process.kill()
         super().stop()
-        if self._address.listener() is None:
+        if is_ours and self._address.listener() is None:
             remove_sockets(self._address)
             self._address.beside(facts.SUFFIX).unlink(missing_ok=True)
 
@@ -182,7 +195,7 @@ def ensure_started(settings: ServerSettings, give_up_s: float) -> None:
         log_path = settings.address.beside(".log")
         with open_log(log_path) as log:
             subprocess.run(
-                detached(command),
+                detached([*_WATCH, str(settings.address.path), *command]),
                 env=environment,
                 stdin=subprocess.DEVNULL,
                 stdout=log,

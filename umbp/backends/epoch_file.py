@@ -1,0 +1,174 @@
+# SPDX-License-Identifier: Apache-2.0
+"""The format of an epoch file, and how two of them become one.
+
+The file has eight bytes, little-endian. Epochs are random 63-bit numbers, so no epoch is used
+twice, even if the file is lost. Writers hold an ``flock``.
+
+Every reset changes the file, because releases before 0.8 read nothing else. A second file says
+which namespaces this change has spared, and in which epochs they stay. If it does not name the
+first file's epoch, no namespace is spared. It also says which namespaces a release after 0.9 has
+reset, because such a reset ends the KV of all earlier namespaces of equal engines.
+"""
+
+import contextlib
+import fcntl
+import os
+import secrets
+import struct
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Annotated, Final, NamedTuple, TypeAlias
+
+import msgspec
+
+from umbp.private_files import open_locked, replace_file
+
+NUMBER: Final = struct.Struct("<Q")
+EPOCH_BITS: Final = 63
+_EPOCH_MAX: Final = (1 << EPOCH_BITS) - 1
+
+LOCK_TIMEOUT_S: Final = 2.0
+"""How long to wait for the lock. Other processes hold it only briefly unless they are suspended."""
+
+_Epochs: TypeAlias = dict[str, Annotated[int, msgspec.Meta(ge=1, le=_EPOCH_MAX)]]
+"""The epoch of each namespace that was reset, in hex, and that of ``_OTHERS``."""
+_OTHERS: Final = "others"
+_WHOLE: Final = " and earlier"
+"""Follows a namespace in a second entry, which has the epoch that its last reset has ended. In
+0.10, it repeats the first entry."""
+_SPARED: Final = msgspec.json.Decoder(dict[int, _Epochs])
+
+_OF_ALL: Final = 0xFFFFF
+"""These bits tell a reset of all namespaces from a new file. They need no room in a second one."""
+
+
+class EpochTable(NamedTuple):
+    """What both files say: the number in the first, and the epochs that follow from it."""
+
+    number: int
+    epochs: _Epochs
+
+    @classmethod
+    def at(cls, path: Path, number: int) -> "EpochTable":
+        """Returns the table while the file at ``path`` has this number."""
+        found: _Epochs = {}
+        with contextlib.suppress(FileNotFoundError, msgspec.MsgspecError):
+            found = _SPARED.decode(_spared_path(path).read_bytes()).get(number, {})
+        return cls(number, found) if _OTHERS in found else cls._plain(number)
+
+    @classmethod
+    def first(cls) -> "EpochTable":
+        """Returns the table of a new file."""
+        return cls._plain(_new_epoch())
+
+    @classmethod
+    def after_reset_of_all(cls) -> "EpochTable":
+        return cls._plain(_new_epoch() | _OF_ALL)
+
+    @classmethod
+    def _plain(cls, number: int) -> "EpochTable":
+        return cls(number, {_OTHERS: number})
+
+    def epoch_of(self, namespace: bytes) -> int:
+        return self._epoch(namespace.hex())
+
+    def has_ended_earlier(self, namespace: bytes) -> bool:
+        """Returns whether a reset has ended the earlier namespaces of equal engines, too."""
+        return namespace.hex() + _WHOLE in self.epochs
+
+    def after_reset(self, namespace: bytes) -> "EpochTable":
+        name, epoch = namespace.hex(), _new_epoch()
+        return EpochTable(epoch, self.epochs | {name: epoch, name + _WHOLE: self._epoch(name)})
+
+    def with_resets_of(self, other: "EpochTable") -> "EpochTable":
+        """Returns this table, but without an epoch that a reset in the other may have ended."""
+        if other.number == self.number:  # One of them may have lost its second file.
+            return max(self, other, key=lambda one: len(one.epochs))
+        others = other.epochs[_OTHERS]
+        if others & _OF_ALL == _OF_ALL and others != self.epochs[_OTHERS]:
+            return self.after_reset_of_all()
+        epochs = dict(self.epochs)
+        for name, theirs in other.epochs.items():
+            ours, ended = self._epoch(name), other.epochs.get(name + _WHOLE, theirs)
+            if theirs not in (ended, ours, self.epochs.get(name + _WHOLE)):
+                # Unless their reset has followed ours, either may have ended the other's epoch.
+                epochs |= {name: theirs if ended == ours else _new_epoch(), name + _WHOLE: ours}
+        known = (one for one in (self, other) if one.epochs == epochs)
+        return next(known, EpochTable(_new_epoch(), epochs))
+
+    def _epoch(self, name: str) -> int:
+        return self.epochs.get(name, self.epochs[_OTHERS])
+
+
+def read_table(path: Path) -> EpochTable | None:
+    """Returns None if the file is missing or has no epoch. Takes no lock."""
+    try:
+        descriptor = os.open(path, os.O_RDONLY | os.O_NOFOLLOW)
+    except (FileNotFoundError, NotADirectoryError):
+        return None
+    try:
+        return table_in(descriptor, path)
+    finally:
+        os.close(descriptor)
+
+
+def table_in(descriptor: int, path: Path) -> EpochTable | None:
+    """Like ``read_table``, for a file that is open."""
+    while number := number_in(descriptor):
+        table = EpochTable.at(path, number)
+        # After two resets, the second file has forgotten this number.
+        if number_in(descriptor) == number:
+            return table
+    return None
+
+
+def number_in(descriptor: int) -> int:
+    """Returns 0 if the file has no epoch."""
+    content = os.pread(descriptor, NUMBER.size + 1, 0)
+    number: int = NUMBER.unpack(content)[0] if len(content) == NUMBER.size else 0
+    return number if number <= _EPOCH_MAX else 0
+
+
+@contextlib.contextmanager
+def locked(path: Path, timeout_s: float = LOCK_TIMEOUT_S) -> Iterator[int]:
+    """Opens and locks the file at the path, or raises ``OSError``."""
+    descriptor = open_locked(path, time.monotonic() + timeout_s)
+    try:
+        yield descriptor
+    finally:
+        # Closing is not enough: a forked child may have a duplicate with the same lock.
+        fcntl.flock(descriptor, fcntl.LOCK_UN)
+        os.close(descriptor)
+
+
+def write_table(descriptor: int, path: Path, table: EpochTable) -> None:
+    """Changes a locked file. An error leaves the old table in force."""
+    if EpochTable.at(path, table.number) != table:
+        # The old table stays in the second file, in case the first never changes.
+        old = table_in(descriptor, path) or table
+        both = {old.number: old.epochs, table.number: table.epochs}
+        replace_file(_spared_path(path), msgspec.json.encode(both).decode())
+    os.pwrite(descriptor, NUMBER.pack(table.number), 0)
+    os.ftruncate(descriptor, NUMBER.size)
+
+
+def sync(descriptor: int, path: Path) -> None:
+    """Syncs file and folder, so that a host crash cannot undo a reset.
+
+    If the second file is lost, the reset only reaches more engines than it must.
+    """
+    os.fsync(descriptor)
+    folder = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        os.fsync(folder)
+    finally:
+        os.close(folder)
+
+
+def _spared_path(path: Path) -> Path:
+    return path.with_name(f"{path.name}.spared")
+
+
+def _new_epoch() -> int:
+    return secrets.randbelow(_EPOCH_MAX) + 1

@@ -1,0 +1,175 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Runs a pool in a child of its server, so that the ranks of an engine wait for no common GIL.
+
+The child runs this module. It answers the server on a socket, and writes its log to its standard
+output. SIGTERM makes it close the pool. It never outlives the server.
+"""
+
+import ctypes
+import logging
+import os
+import signal
+import socket
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from typing import Final, TypeVar
+
+import msgspec
+
+from umbp.backends.cache.protocol import Channel
+from umbp.backends.host.servers import python_environment
+from umbp.backends.shared_epoch import EpochStart
+from umbp.backends.sharing.messages import POLL_S, SILENT_S, Place
+from umbp.backends.sharing.served import (
+    CLOSE_S,
+    News,
+    Pool,
+    PoolPlan,
+    ServedPool,
+    use_whole_process,
+)
+from umbp.threads import DaemonExecutor, Thread
+
+logger = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+_PR_SET_PDEATHSIG: Final = 1
+
+
+class _Admit(msgspec.Struct, frozen=True, tag=True):
+    sizes: Sequence[int]
+    own: bytes
+    earlier: Sequence[bytes]
+
+
+class _Follow(msgspec.Struct, frozen=True, tag=True):
+    namespace: bytes
+    entered: Sequence[EpochStart]
+    left: Sequence[int]
+
+
+class _Forget(msgspec.Struct, frozen=True, tag=True):
+    name: str
+
+
+class _Done(msgspec.Struct, frozen=True):
+    pass
+
+
+_CALLS: Final = msgspec.msgpack.Decoder(_Admit | _Follow | _Forget)
+
+
+class PoolProcess(Pool):
+    """Linux kills the child when the thread that has made this object ends.
+
+    ``on_end`` gets the child's exit status.
+    """
+
+    def __init__(self, plan: PoolPlan, memory: int, on_end: Callable[[int], None]) -> None:
+        ours, theirs = socket.socketpair()
+        with theirs:
+            files = theirs.fileno(), memory
+            self._process = subprocess.Popen(
+                [sys.executable, "-m", __name__, *map(str, files)],
+                env=python_environment(),
+                stdin=subprocess.DEVNULL,
+                stdout=subprocess.PIPE,
+                pass_fds=files,
+                start_new_session=True,
+            )
+        self._channel = Channel(ours)
+        self._calls = DaemonExecutor(1, "umbp-pool")
+        self._calls.submit(self._exchange, plan, _Done)
+        self._watcher = Thread(lambda: on_end(self._pass_log_on()), "umbp-pool-log")
+        self._watcher.start()
+
+    def admit(self, sizes: Sequence[int], own: bytes, earlier: Sequence[bytes]) -> Place:
+        return self._call(_Admit(sizes, own, earlier), Place)
+
+    def follow(self, namespace: bytes, entered: Sequence[EpochStart], left: Sequence[int]) -> News:
+        return self._call(_Follow(namespace, entered, left), News)
+
+    def forget_requests(self, name: str) -> None:
+        self._calls.submit(self._exchange, _Forget(name), _Done)
+
+    def wait_until_open(self) -> None:
+        """Also returns if the child has ended."""
+        self._calls.submit(lambda: None).result()
+
+    def close(self, timeout_s: float) -> None:
+        self._process.terminate()
+        self._process.send_signal(signal.SIGCONT)
+        self._watcher.join(timeout_s + SILENT_S)
+        self._process.kill()
+
+    def _call(self, call: msgspec.Struct, answer: type[T]) -> T:
+        return self._calls.submit(self._exchange, call, answer).result()
+
+    def _exchange(self, call: msgspec.Struct, answer: type[T]) -> T:
+        self._channel.put(call)
+        reply: T = msgspec.msgpack.decode(self._channel.exchange(), type=answer)
+        return reply
+
+    def _pass_log_on(self) -> int:
+        assert self._process.stdout is not None
+        with self._process.stdout as lines:
+            for line in lines:
+                level, _, text = line.decode(errors="replace").strip().partition(" ")
+                if level.isdecimal():  # A ``sitecustomize`` may print something, too.
+                    logger.log(int(level), "%s", text)
+        self._calls.submit(self._channel.socket.close)
+        return self._process.wait()
+
+
+def _answer(pool: Pool, call: _Admit | _Follow | _Forget) -> msgspec.Struct:
+    match call:
+        case _Admit(sizes, own, earlier):
+            return pool.admit(sizes, own, earlier)
+        case _Follow(namespace, entered, left):
+            return pool.follow(namespace, entered, left)
+        case _Forget(name):
+            pool.forget_requests(name)
+            return _Done()
+
+
+def _serve(pool: Pool, channel: Channel) -> None:
+    try:
+        channel.put(_Done())
+        while True:
+            channel.put(_answer(pool, _CALLS.decode(channel.exchange())))
+    except OSError:
+        pass  # The server has died.
+    except Exception:
+        logger.exception("a pool has failed")
+    os._exit(1)
+
+
+def _main(connection: int, memory: int) -> None:
+    ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
+    logging.basicConfig(stream=sys.stdout, level=logging.INFO, format="%(levelno)d %(message)s")
+    use_whole_process()
+    channel = Channel(socket.socket(fileno=connection))
+    with suppress(ConnectionError):
+        plan = msgspec.msgpack.decode(channel.exchange(), type=PoolPlan)
+        pool = ServedPool(plan, memory)
+        # A service's stop signals all its processes, and the server signals this one again.
+        signal.signal(signal.SIGTERM, _stop_once)
+        try:
+            Thread(lambda: _serve(pool, channel), "umbp-server").start()
+            while True:
+                time.sleep(POLL_S)  # Another thread may get the signal.
+        finally:
+            pool.close(CLOSE_S)
+
+
+def _stop_once(*_: object) -> None:
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)
+    sys.exit()
+
+
+if __name__ == "__main__":
+    _main(*map(int, sys.argv[1:]))

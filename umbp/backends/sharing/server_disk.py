@@ -1,0 +1,119 @@
+# SPDX-License-Identifier: Apache-2.0
+"""What an engine needs of its server's disk, which it may not see, and which may be broken."""
+
+import contextlib
+import logging
+import threading
+from collections.abc import Callable, Iterator
+from typing import Final, TypeVar
+
+from umbp.backends.cache.disk.folder import DiskFolder, open_folder, own_folder
+from umbp.backends.cache.disk.survey import StoredKV, survey
+from umbp.backends.sharing.epochs import reconcile
+from umbp.backends.sharing.link import ServerLink
+from umbp.backends.sharing.messages import VERSION, Errand, Label
+from umbp.backends.sharing.options import SharedOptions
+from umbp.errors import BackendError, BackendUnavailable, ConfigError
+from umbp.timeouts import bounded_call
+
+logger = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+_CALL_S: Final = 3.0
+"""Less than an engine waits for its reset."""
+
+_SURVEY_S: Final = 120.0
+
+
+class ServerDisk:
+    """Uses the disk itself if it sees it, because the server may be down. Else asks the server."""
+
+    def __init__(self, options: SharedOptions) -> None:
+        self._options = options
+        self._settings = options.server_settings()
+        self._was_seen = False
+
+    def survey(self) -> list[StoredKV] | None:
+        """Returns None if this engine cannot read the disk."""
+        with self._without_disk():
+            if (folder := self._bounded(self._open)) is not None:
+                return self._bounded(lambda: survey(folder, 0), _SURVEY_S)
+        return None
+
+    def label(self, label: Label) -> None:
+        def save() -> None:
+            if (folder := self._open()) is not None:
+                folder.save_manifest(label.namespace, label.manifest, label.model)
+            elif self._path:
+                self._ask_server(label)
+
+        with self._without_disk():
+            self._bounded(save)
+
+    def take_epoch(self) -> None:
+        """Lets an engine start in the epoch of the disk, even before its server runs."""
+
+        def take() -> None:
+            if (folder := self._open()) is not None:
+                self._options.address_for(b"").make_private()
+                reconcile(self._options.epoch_path, folder)
+
+        with self._without_disk():
+            self._bounded(take)
+
+    def save_reset(self) -> None:
+        """Raises ``BackendError`` if a restart of the host could undo the last reset."""
+        try:
+            self._bounded(self._save_reset)
+        except (OSError, BackendError, ConfigError) as error:
+            raise BackendUnavailable(
+                f"the reset has reached all engines, but not the disk in {self._path} ({error}); "
+                "repeat it when that disk and its server are back"
+            ) from error
+
+    @property
+    def _path(self) -> str:
+        return self._settings.disk_path if self._settings else ""
+
+    def _save_reset(self) -> None:
+        before, self._settings = self._path, self._options.server_settings() or self._settings
+        self._was_seen &= before == self._path
+        if (folder := self._find()) is not None:
+            reconcile(self._options.epoch_path, folder)
+        elif self._options.find_server() is not None:
+            if self._path:
+                self._ask_server(None)
+        elif self._path and not (self._was_seen and not own_folder(self._path).path.exists()):
+            raise BackendUnavailable("no server runs, and this engine does not see the disk")
+
+    def _open(self) -> DiskFolder | None:
+        if self._settings is not None and self._path and not self._settings.disk_inode:
+            self._was_seen = True  # The engine's own options name it.
+            return open_folder(self._path)
+        return self._find()
+
+    def _find(self) -> DiskFolder | None:
+        if self._settings is not None and self._path:
+            # In a container, the path may lead to another folder.
+            with contextlib.suppress(FileNotFoundError, NotADirectoryError, PermissionError):
+                folder = own_folder(self._path)
+                if self._settings.disk_inode in (0, folder.path.stat().st_ino):
+                    self._was_seen = True
+                    return folder
+        return None
+
+    def _ask_server(self, label: Label | None) -> None:
+        address = self._options.address_for(b"")
+        with contextlib.closing(ServerLink(address, threading.Event())) as link:
+            link.run(Errand(VERSION, is_errand=True, label=label), _CALL_S)
+
+    def _bounded(self, call: Callable[[], T], timeout_s: float = _CALL_S) -> T:
+        return bounded_call(call, timeout_s, "it has not answered")
+
+    @contextlib.contextmanager
+    def _without_disk(self) -> Iterator[None]:
+        try:
+            yield
+        except (OSError, BackendError, ConfigError) as error:
+            logger.info("this engine starts without reading the disk in %s: %s", self._path, error)
