@@ -144,6 +144,16 @@ def test_a_write_that_umbp_has_not_read_leaves_no_kv(rig, between):
         assert rig.hits(2) == [0, COVERED]
 
 
+def test_each_reset_of_an_update_ends_the_epoch(rig):
+    rig.add("rollout", [1, 2, 3], outputs=50)
+    reset_and_steps(rig)
+    for _ in range(4):
+        epoch = rig.side.core.epoch
+        rig.call(add_one)
+        reset_and_steps(rig)
+        assert rig.side.core.epoch != epoch
+
+
 def test_a_shared_pool_promises_no_load_until_a_call_is_judged(rig):
     rig.call(lambda worker: setattr(worker.get_model(), "calls", -1))
     assert bool(rig.worker.refusal) == rig.is_shared

@@ -39,6 +39,7 @@ WITHOUT_A_TARGET = [
     "benchmarks/conversations/policies.py --help",
     "benchmarks/hits --help",
     "benchmarks/serve --help",
+    "benchmarks/trainer --help",
     "tests/faults/kill_disk.py 1",
 ]
 COMMANDS = sorted({*WITHOUT_A_TARGET, *(one for some in STARTS.values() for one in some or ())})

@@ -1,0 +1,2 @@
+# SPDX-License-Identifier: Apache-2.0
+"""What umbp costs a program's calls, beside vLLM alone."""
