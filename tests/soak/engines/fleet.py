@@ -235,9 +235,11 @@ class Fleet:
             return
         self.recall()
         backup, known = self._launcher.folder / "backup", self._users.chats[-BATCH:]
-        with self._server.stopped():
-            shutil.copytree(path, backup, dirs_exist_ok=True)
-            shutil.rmtree(path)
+        path = self._launcher.volume.behind(path)
+        with contextlib.suppress(shutil.Error):  # The server's files come and go.
+            shutil.copytree(path, backup)
+        while path.exists():
+            shutil.rmtree(path, ignore_errors=True)
         self._on_disk.clear()
         self._in_memory.clear()  # The pool's memory may lack a part that only the disk had.
         self._writes_all = False
@@ -246,6 +248,7 @@ class Fleet:
         self._end_everything()
         shutil.rmtree(path, ignore_errors=True)
         shutil.move(backup, path)
+        time.sleep(_SILENCE_S)  # FUSE remembers the old files for a while.
         self.begin()
         self._ask_again(known)
         self.recall()

@@ -3,6 +3,7 @@
 
 import random
 from collections.abc import Collection, Iterator
+from itertools import chain
 from typing import Final
 
 import attrs
@@ -58,11 +59,11 @@ _FAULTS: Final = (
     *("kill_engine", "stop_engine", "restart_engines", "stall_disk"),
 )
 """A fleet meets all that it can have, in any order."""
-_MAINTENANCE: Final = ("clean_folder", "change_disk", "delete_disk", "restart_host")
-"""A fleet ends with two of these, because most restart an engine."""
+_MAINTENANCE: Final = (("clean_folder", "restart_host"), ("change_disk", "delete_disk"))
+"""A fleet ends with one of each pair, because each restarts an engine."""
 OPERATING: Final = (*_ACTIONS, *_ENDINGS)
 TRAINING: Final = (*_TRAINING, "resume")
-SHARING: Final = tuple(dict.fromkeys((*_IN_A_FLEET, *_FAULTS, *_MAINTENANCE, "recall")))
+SHARING: Final = tuple(dict.fromkeys((*_IN_A_FLEET, *_FAULTS, *chain(*_MAINTENANCE), "recall")))
 ACTIONS: Final = tuple(dict.fromkeys((*OPERATING, *TRAINING, *SHARING)))
 _SERIES: Final = 13
 _SERIES_EVERY: Final = 8
@@ -202,7 +203,8 @@ def _draw_fleet(seed: int, chance: random.Random, setup: Setup) -> Scenario:
     chance.shuffle(faults)
     for fault in faults:
         actions += [_pick(chance, weights), fault]
-    for work in chance.sample([one for one in _MAINTENANCE if setup.allows(one)], 2):
+    kinds = [[one for one in kind if setup.allows(one)] for kind in _MAINTENANCE]
+    for work in chance.sample([chance.choice(one) for one in kinds if one], sum(map(bool, kinds))):
         actions += ["chat", work]
     return Scenario(seed, setup, (*actions, "chat", "recall"))
 

@@ -48,6 +48,10 @@ class Volume:
     def close(self) -> None:
         self.resume()
 
+    def behind(self, path: Path) -> Path:
+        """Returns the real place of a path on the volume. FUSE would only hide an open file."""
+        return self._files / path.relative_to(self.path)
+
     def damage(self, chance: random.Random) -> None:
         """Overwrites places of the files that are large enough to have KV."""
         for path in sorted(one for one in self._files.rglob("*") if one.is_file()):
