@@ -25,7 +25,6 @@ _LIBRARIES: Final = frozenset(
 
 _OF_TORCH: Final = frozenset(vars(torch.nn.Module())) - {"training", "_parameters", "_buffers"}
 _HOOKS: Final = ("_forward_pre_hooks", "_forward_hooks")
-_PLAIN: Final = frozenset({type(None), bool, int, str})
 
 _ITEMS_MAX: Final = 256
 """Of a longer list, only the length counts."""
@@ -35,7 +34,7 @@ class Attributes(NamedTuple):
     """It refers to none of the model's objects, so that their memory can be freed."""
 
     code: dict[str, object]  # The class, methods, hooks and children of each layer.
-    values: dict[str, object]  # All else. vLLM's forward passes assign hundreds of these.
+    values: dict[str, dict[str, object]]  # All else, of which forward passes assign hundreds.
     patches: frozenset[int]  # The ids of the foreign functions in the layers' classes.
     hooked: str | None  # A layer with a foreign hook, or a foreign function in place of a method.
 
@@ -43,7 +42,7 @@ class Attributes(NamedTuple):
 def read_attributes(models: Mapping[str, torch.nn.Module]) -> Attributes:
     """``models`` has each model under the start of its layers' names."""
     code: dict[str, object] = {}
-    values: dict[str, object] = {}
+    values: dict[str, dict[str, object]] = {}
     methods: dict[type, tuple[set[str], int]] = {}
     patches: set[int] = set()
     hooked = None
@@ -59,9 +58,7 @@ def read_attributes(models: Mapping[str, torch.nn.Module]) -> Attributes:
         if hooks or any(_is_foreign(one) and not _is_method(one, part) for one in replaced):
             hooked = hooked or path
         code[path] = version, *map(id, [*replaced, *hooks, *own.get("_modules", {}).values()])
-        for name, value in own.items():
-            if name not in _OF_TORCH:
-                values[f"{path}.{name}"] = value if type(value) in _PLAIN else _described(value)
+        values[path] = {name: _described(own[name]) for name in own.keys() - _OF_TORCH}
     return Attributes(code, values, frozenset(patches), hooked)
 
 
@@ -72,7 +69,8 @@ def attributes_in(models: Mapping[str, torch.nn.Module], addresses: Set[int]) ->
         for path, part in _parts(models)
         if not type(part).__module__.startswith("vllm.lora.")
         for name, value in dict(vars(part)).items()
-        if type(value) not in _PLAIN and name != "kv_cache" and storages(value) & addresses
+        if name not in _OF_TORCH and isinstance(value, (list, tuple, torch.Tensor))
+        if name != "kv_cache" and storages(value) & addresses
     ]
 
 
@@ -124,4 +122,4 @@ def _described(value: object, depth: int = 2) -> object:
     if len(value) > _ITEMS_MAX:
         return id(value), len(value)
     items = [*value.values()] if isinstance(value, dict) else value
-    return [_described(one, depth - 1) for one in items]
+    return [_described(one, depth - 1) for one in items] if items else ()

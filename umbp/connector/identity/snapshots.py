@@ -54,7 +54,7 @@ class Snapshots:
         if before is None:
             return "umbp cannot compare the weights"
         # A pass may empty a cache, and fill it at its next use.
-        later, scratch = attributes.values | now.constants, self._scratch or set()
+        later, scratch = _flat(attributes.values) | now.constants, self._scratch or set()
         constants = [
             name
             for name, value in before.constants.items()
@@ -124,7 +124,7 @@ class Snapshots:
         return where and f"umbp cannot compare the hook or replaced method of {where}"
 
     def _constants(self, attributes: Attributes | None = None) -> dict[str, object] | None:
-        values = (attributes or read_attributes(self._models())).values
+        values = _flat((attributes or read_attributes(self._models())).values)
         floats = {name: one for name, one in values.items() if isinstance(one, float)}
         return None if (buffers := self._read(buffers_now)) is None else buffers | floats
 
@@ -134,14 +134,17 @@ class Snapshots:
         except RuntimeError as error:  # Such as a GPU without room for the scratch memory.
             logger.warning("umbp cannot read the weights: %s", error)
             return None
-        tensors = {f"{role}.{k}": v for role, own in found.items() for k, v in (own or {}).items()}
-        return None if None in found.values() else tensors
+        return None if None in found.values() else _flat(found)
 
     def _models(self) -> dict[str, torch.nn.Module]:
         try:
             return running.loaded_models(self._worker)
         except AttributeError:  # A program has deleted the model, to free its memory.
             return {}
+
+
+def _flat(parts: Mapping[str, Any]) -> dict[str, object]:
+    return {f"{path}.{name}": one for path, own in parts.items() for name, one in own.items()}
 
 
 def _differing(before: Mapping[str, object], now: Mapping[str, object]) -> list[str]:

@@ -54,7 +54,8 @@ class TensorUse(TorchFunctionMode):
         result = func(*args, **kwargs)
         if _IN_PLACE.fullmatch(getattr(func, "__name__", "")):
             self.written.update(storages(args[0] if args else result))
-        self.written.update(storages(kwargs.get("out")))
+        if "out" in kwargs:
+            self.written.update(storages(kwargs["out"]))
         return result
 
 
