@@ -158,7 +158,9 @@ class SocketClaim:
         self._unlock()
 
     def _has_lock(self) -> bool:
-        return self._lock is not None and names(_lock_path(self.path), os.fstat(self._lock))
+        with contextlib.suppress(PermissionError):  # Another user has made the directory again.
+            return self._lock is not None and names(_lock_path(self.path), os.fstat(self._lock))
+        return False
 
     def _unlock(self) -> None:
         lock, self._lock = self._lock, None

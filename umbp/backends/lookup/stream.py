@@ -21,11 +21,13 @@ class StreamListener:
     """Has ``path`` until ``release``. Raises ``ConfigError`` if it cannot get it.
 
     Attributes:
-        loss: Why the path does not lead to this socket, for as long as that is so.
+        loss: Why the path does not lead to this socket. A cleaning that is still under way may
+            spoil one attempt, so this is set only after two.
     """
 
     def __init__(self, path: Path) -> None:
         self.loss: Exception | None = None
+        self._has_failed = False
         self._claim = claim(path)
         self._socket: socket.socket | None = None
         self._thread: Thread | None = None
@@ -87,6 +89,6 @@ class StreamListener:
         try:
             if self._claim.renew():
                 self._bind()
-            self.loss = None
+            self.loss, self._has_failed = None, False
         except (ConfigError, OSError) as error:
-            self.loss = error
+            self.loss, self._has_failed = error if self._has_failed else None, True

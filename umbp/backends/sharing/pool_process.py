@@ -38,6 +38,7 @@ logger = logging.getLogger(__name__)
 T = TypeVar("T")
 
 _PR_SET_PDEATHSIG: Final = 1
+_LEVEL_END: Final = "\x1f"
 
 
 class _Admit(msgspec.Struct, frozen=True, tag=True):
@@ -76,6 +77,7 @@ class PoolProcess(Pool):
             self._process = subprocess.Popen(
                 [sys.executable, "-m", __name__, *map(str, files)],
                 env=python_environment(),
+                cwd="/",
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.PIPE,
                 pass_fds=files,
@@ -117,10 +119,11 @@ class PoolProcess(Pool):
     def _pass_log_on(self) -> int:
         assert self._process.stdout is not None
         with self._process.stdout as lines:
+            level = logging.DEBUG  # A ``sitecustomize`` may print something, too.
             for line in lines:
-                level, _, text = line.decode(errors="replace").strip().partition(" ")
-                if level.isdecimal():  # A ``sitecustomize`` may print something, too.
-                    logger.log(int(level), "%s", text)
+                number, _, text = line.decode(errors="replace").rstrip().rpartition(_LEVEL_END)
+                level = int(number) if number.isdecimal() else level  # A traceback goes on.
+                logger.log(level, "%s", text)
         self._calls.submit(self._channel.socket.close)
         return self._process.wait()
 
@@ -150,7 +153,9 @@ def _serve(pool: Pool, channel: Channel) -> None:
 
 def _main(connection: int, memory: int) -> None:
     ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
-    logging.basicConfig(stream=sys.stdout, level=logging.INFO, format="%(levelno)d %(message)s")
+    logging.basicConfig(
+        stream=sys.stdout, level=logging.INFO, format=f"%(levelno)d{_LEVEL_END}%(message)s"
+    )
     use_whole_process()
     channel = Channel(socket.socket(fileno=connection))
     with suppress(ConnectionError):

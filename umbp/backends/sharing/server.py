@@ -22,7 +22,7 @@ import attrs
 import msgspec
 
 import umbp
-from umbp.backends.cache.disk.folder import DiskFolder, is_file_locked
+from umbp.backends.cache.disk.folder import DiskFolder
 from umbp.backends.cache.disk.leftovers import describe_leftovers
 from umbp.backends.cache.protocol import Channel
 from umbp.backends.lookup.stream import StreamListener
@@ -164,8 +164,10 @@ class PoolServer:
     def _prepare_host(self, settings: PoolSettings) -> DiskFolder | None:
         if self._outlives_engines:  # An engine tries again by itself, but systemd would not.
             settings.wait_for_memory(self._address)
-        # An engine has checked its own options, and must not lose its pool to a later fault.
-        warnings, folder = settings.open_disk(needs_disk=self._outlives_engines)
+        # A path that an engine has checked, or the last server has had, is no mistake.
+        last = PoolSettings.read(self._address)
+        is_new = self._outlives_engines and (last is None or last.disk_path != settings.disk_path)
+        warnings, folder = settings.open_disk(needs_disk=is_new)
         for line in warnings if self._outlives_engines or folder is None else ():
             logger.warning("%s", line)
         return folder
@@ -173,9 +175,8 @@ class PoolServer:
     def _fault(self) -> str:
         if (loss := self._listener.loss) is None:
             return self._pools.fault
-        if self._address.listener() is None and not is_file_locked(self._address.beside("lock")):
-            return f"its socket was deleted, and cannot be made again: {loss}"
-        return f"its socket was deleted, and another server has {self._address} now"
+        reason = str(loss).partition("; ")[0].removeprefix("lookup ")
+        return f"its socket was deleted, and cannot be made again: {reason}"
 
     def _restore_files(self) -> None:
         """Undoes the work of a cleaner of temporary files."""

@@ -76,6 +76,12 @@ class ServerDisk:
     def _path(self) -> str:
         return self._settings.disk_path if self._settings else ""
 
+    @property
+    def _is_own(self) -> bool:
+        """Whether the engine's own options name the disk."""
+        own = self._options.own_settings()
+        return bool(own and self._path and own.disk_path == self._path)
+
     def _save_reset(self) -> None:
         before, self._settings = self._path, self._options.server_settings() or self._settings
         self._was_seen &= before == self._path
@@ -88,8 +94,9 @@ class ServerDisk:
             raise BackendUnavailable("no server runs, and this engine does not see the disk")
 
     def _open(self) -> DiskFolder | None:
-        if self._settings is not None and self._path and not self._settings.disk_inode:
-            self._was_seen = True  # The engine's own options name it.
+        # A server that runs would not use a new folder.
+        if self._is_own and self._options.find_server() is None:
+            self._was_seen = True
             return open_folder(self._path)
         return self._find()
 
@@ -98,7 +105,7 @@ class ServerDisk:
             # In a container, the path may lead to another folder.
             with contextlib.suppress(FileNotFoundError, NotADirectoryError, PermissionError):
                 folder = own_folder(self._path)
-                if self._settings.disk_inode in (0, folder.path.stat().st_ino):
+                if folder.path.stat().st_ino == self._settings.disk_inode or self._is_own:
                     self._was_seen = True
                     return folder
         return None

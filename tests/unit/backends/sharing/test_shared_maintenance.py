@@ -87,6 +87,18 @@ def test_engines_that_start_their_server_go_on_without_a_lost_volume(host, caplo
     assert host.rank(options).restore(prompt(1)) == 16
 
 
+def test_a_server_that_restarts_without_its_volume_serves_from_memory(host, caplog):
+    (volume := host.folder / "volume").mkdir()
+    disk = host.disk() | {"disk_path": str(volume / "kv")}
+    end(host.serve(**disk))
+    shutil.rmtree(volume)
+    host.serve(**disk)
+    epoch_of(host).advance()
+    host.rank(host.options(None)).store(prompt(1))
+    assert "the disk is off until the server restarts" in caplog.text
+    assert not volume.exists()
+
+
 @pytest.mark.parametrize("who", ["the engine", "the server", "the engine, while no server runs"])
 def test_a_reset_outlasts_the_host_on_a_disk_of_0_10(host, who, request):
     shutil.unpack_archive(RELEASES / "0.10.0/adapter_disk.zip", host.folder)
