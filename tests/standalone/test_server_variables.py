@@ -14,7 +14,12 @@ from peers import SHARING
 from umbp.backends.mori import variables
 from umbp.backends.mori.server.address import parse_address
 
-SAFE = {"UMBP_DRAM_NUMA_NODE": "0", "UMBP_DRAM_USE_HUGEPAGES": "1", "LOCAL_RANK": "1"}
+SAFE = {
+    "UMBP_DRAM_HUGEPAGE_SIZE": str(2 << 20),
+    "UMBP_DRAM_NUMA_NODE": "0",
+    "UMBP_DRAM_USE_HUGEPAGES": "1",
+    "LOCAL_RANK": "1",
+}
 
 
 def harmful(folder):

@@ -23,6 +23,7 @@ _PASSED_ON: Final = frozenset(
         # Where the pool's memory is, and how MORI copies. None changes what the pool holds.
         "UMBP_DRAM_GATHER_KERNEL",
         "UMBP_DRAM_HOST_REGISTER",
+        "UMBP_DRAM_HUGEPAGE_SIZE",
         "UMBP_DRAM_NUMA_NODE",
         "UMBP_DRAM_USE_HUGEPAGES",
         "UMBP_GRPC_MAX_MESSAGE_BYTES",
