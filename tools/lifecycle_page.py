@@ -17,6 +17,7 @@ from umbp.fsm.core import LEASE_MACHINE, REQUEST_MACHINE
 from umbp.fsm.jobs import JOB_BOUNDS, JOB_MACHINE, JOB_STARTS, JOB_TABLE, JobState
 from umbp.fsm.lease import LeaseState
 from umbp.fsm.limits import PATIENCE_S, CoreLimits
+from umbp.fsm.model_watch import WATCH_TABLE
 from umbp.fsm.request import RequestState
 from umbp.fsm.table import (
     LEASE_DEADLINES,
@@ -54,7 +55,7 @@ def lifecycle_page() -> str:
     leases = _machine_section(LEASE_MACHINE, LeaseState, LEASE_TABLE, LEASE_DEADLINES)
     sections = ["## Requests\n", *requests, "## Leases\n", *leases, "## Jobs\n", *_job_section()]
     first = ["## Three promises\n", *_promise_section(), "## Waits\n", *_wait_section()]
-    return "\n".join([_INTRODUCTION, *first, *sections])
+    return "\n".join([_INTRODUCTION, *first, *sections, "## The model\n", *_watch_section()])
 
 
 def _limit(name: str) -> str:
@@ -212,6 +213,20 @@ def _job_section() -> Iterator[str]:
     yield "### Time limits\n"
     yield _markdown_table(
         ("State", "Time limit"), ((state.name, limit) for state, limit in JOB_BOUNDS.items())
+    )
+
+
+def _watch_section() -> Iterator[str]:
+    yield (
+        "Each worker follows [what it knows of its model](identity.md#the-states-of-the-watch) by "
+        "`umbp/fsm/model_watch.py`. An event without a row changes nothing.\n"
+    )
+    yield _markdown_table(
+        ("Event", "In", "Next", "Effect"),
+        (
+            (event, ", ".join(sources), dest, effect or "")
+            for event, sources, dest, effect in WATCH_TABLE
+        ),
     )
 
 
