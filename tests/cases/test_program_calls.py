@@ -70,6 +70,7 @@ WAYS = {
     "equal values": lambda rig: rig.call(lambda worker: worker.get_model().bias.data.add_(0)),
     "a buffer outside the model": lambda rig: rig.call(lambda _: torch.ones(1).clone()),
 }
+NO_CHANGES = ("equal values", "a buffer outside the model")
 
 
 def reset_and_steps(rig):
@@ -87,8 +88,11 @@ BETWEEN = {
 }
 
 
-@pytest.mark.parametrize("between", BETWEEN)
-@pytest.mark.parametrize("way", WAYS)
+# A reset that finds the same weights keeps the hits, at the price of a read.
+@pytest.mark.parametrize(
+    ("way", "between"),
+    [(way, one) for way in WAYS for one in BETWEEN if one != "a reset" or way not in NO_CHANGES],
+)
 def test_an_update_tensor_by_tensor_costs_at_most_two_reads(rig, costs, way, between):
     request = rig.add("rollout", [1, 2, 3], outputs=5 * CALLS)
     rig.step()
@@ -131,17 +135,25 @@ def test_calls_that_read_tensors_in_an_idle_engine_cost_no_hit(rig):
     assert (rig.hits(), rig.side.model_version) == ([COVERED], 0)
 
 
-@pytest.mark.parametrize("between", ["a step", "a reset"])
-def test_a_write_that_umbp_has_not_read_leaves_no_kv(rig, between):
+@pytest.mark.parametrize(("way", "between"), [("equal values", "a step"), ("a copy", "a reset")])
+def test_a_write_that_umbp_has_not_read_leaves_no_kv(rig, way, between):
     rig.add("rollout", [1, 2, 3], outputs=20)
     for _ in range(3):
-        WAYS["equal values"](rig)
+        WAYS[way](rig)
         BETWEEN[between](rig)
     rig.run()
     for version in (2, 1):
         rig.call(lambda _, version=version: rig.write(version))
         rig.forget_local()
         assert rig.hits(2) == [0, COVERED]
+
+
+def test_resets_that_find_the_same_weights_cost_no_hit(rig):
+    rig.add("rollout", [1, 2, 3], outputs=50)
+    for _ in range(3):
+        WAYS["equal values"](rig)
+        reset_and_steps(rig)
+    assert (rig.hits(), rig.side.model_version) == ([COVERED], 0)
 
 
 def test_each_reset_of_an_update_ends_the_epoch(rig):

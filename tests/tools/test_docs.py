@@ -9,6 +9,7 @@ from pathlib import Path
 from lifecycle_page import lifecycle_page
 
 from umbp.fsm import LeaseState, RequestState, Wait
+from umbp.fsm.model_watch import WATCH_TABLE
 from umbp.fsm.table import LEASE_TABLE, REQUEST_TABLE
 
 PAGE = Path(__file__).parents[2] / "contributing" / "lifecycle.md"
@@ -37,6 +38,7 @@ def test_the_page_has_a_line_for_each_row_and_a_place_for_each_state() -> None:
     assert [name for name in described if name not in ("Wait", "Event", "---")] == [
         *(f"`{wait.value}`" for wait in Wait),
         *(row.event.__name__ for row in rows),
+        *(event for event, *_ in WATCH_TABLE),
     ]
     for state in (*RequestState, *LeaseState):
         assert any(line.startswith(f"    {state.name} --> ") for line in lines)

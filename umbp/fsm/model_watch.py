@@ -2,7 +2,7 @@
 """What a worker knows of its model, as a table. An event without a row changes nothing.
 
 A read of the weights stops the engine. So if a program keeps changing the model, the worker reads
-it once, and then assumes a change until a request has ended.
+it once, and then assumes a change until a request has ended, or a reset has found none.
 """
 
 from typing import Final, Literal
@@ -15,12 +15,12 @@ WatchState = Literal[
     "CHANGED",  # The next reset ends the epoch. The worker has no snapshot, and watches no call.
     "UPDATING",  # Like CHANGED, but no request has ended since the last read.
 ]
-WatchEvent = Literal["RequestEnded", "TensorUsed", "ChangeKnown", "StepBegan", "CacheReset"]
+WatchEvent = Literal["UpdateEnded", "TensorUsed", "ChangeKnown", "StepBegan", "CacheReset"]
 WatchEffect = Literal["compare", "assume a change", None]
 
 WATCH_TABLE: Final[list[tuple[WatchEvent, list[WatchState], WatchState, WatchEffect]]] = [
-    ("RequestEnded", ["JUST_READ"], "KNOWN", None),
-    ("RequestEnded", ["UPDATING"], "CHANGED", None),
+    ("UpdateEnded", ["JUST_READ"], "KNOWN", None),
+    ("UpdateEnded", ["UPDATING"], "CHANGED", None),
     ("TensorUsed", ["STARTED", "KNOWN"], "CALLED", None),
     ("TensorUsed", ["JUST_READ"], "UPDATING", "assume a change"),
     ("ChangeKnown", ["KNOWN", "CALLED"], "CHANGED", None),

@@ -80,10 +80,9 @@ class Snapshots:
         return calls[1]
 
     def end_calls(self) -> str | None:
-        calls, self._calls = self._calls, None
-        if calls is None:
+        if (calls := self._calls) is None:
             return None
-        before, use = calls
+        (before, use), self._calls = calls, None
         if use.is_blind or use.open_calls:
             return "a program's call has run compiled code, or has overlapped a step"
         # A call that only reports a status costs no read. But a hook may obey any variable.

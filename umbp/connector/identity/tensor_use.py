@@ -54,8 +54,7 @@ class TensorUse(TorchFunctionMode):
         result = func(*args, **kwargs)
         if _IN_PLACE.fullmatch(getattr(func, "__name__", "")):
             self.written.update(storages(args[0] if args else result))
-        if "out" in kwargs:
-            self.written.update(storages(kwargs["out"]))
+        self.written.update(storages(kwargs["out"]) if "out" in kwargs else ())
         return result
 
 

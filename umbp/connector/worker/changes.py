@@ -51,7 +51,7 @@ class ModelWatch:
         """Decides whether the step's transfers may run."""
         self._changed(self._snapshots.end_calls())
         if metadata.follows_end:
-            self._give("RequestEnded")
+            self._give("UpdateEnded")
         if self._snapshots.was_used:
             self._snapshots.was_used = False
             self._give("TensorUsed")
@@ -101,7 +101,9 @@ class ModelWatch:
             self._changed("a program keeps calling or changing the model", at_once=was_reset)
         elif effect == "compare":
             reason = self._snapshots.compare(trusts=is_first and not was_reset)
-            if was_reset or is_first or self._is_shared:  # The new snapshot begins the next epoch.
+            if was_reset and not reason:
+                self._give("UpdateEnded")
+            elif was_reset or is_first or self._is_shared:  # The snapshot begins the next epoch.
                 self._at_step = self._at_step or reason
             else:
                 self._changed(reason)
