@@ -158,8 +158,12 @@ def test_resets_that_find_the_same_weights_cost_no_hit(rig):
 
 def test_each_reset_of_an_update_ends_the_epoch(rig):
     rig.add("rollout", [1, 2, 3], outputs=50)
+    rig.call(add_one)
     reset_and_steps(rig)
-    for _ in range(4):
+    rig.model.load_weights(1)  # umbp reports this at once, and then watches nothing.
+    for _ in range(6):
+        rig.step()
+    for _ in range(3):
         epoch = rig.side.core.epoch
         rig.call(add_one)
         reset_and_steps(rig)
