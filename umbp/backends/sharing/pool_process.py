@@ -27,7 +27,7 @@ from umbp.backends.sharing.served import (
     CLOSE_S,
     News,
     Pool,
-    PoolPlan,
+    ServedPlan,
     ServedPool,
     use_whole_process,
 )
@@ -70,7 +70,7 @@ class PoolProcess(Pool):
     ``on_end`` gets the child's exit status.
     """
 
-    def __init__(self, plan: PoolPlan, memory: int, on_end: Callable[[int], None]) -> None:
+    def __init__(self, plan: ServedPlan, memory: int, on_end: Callable[[int], None]) -> None:
         ours, theirs = socket.socketpair()
         with theirs:
             files = theirs.fileno(), memory
@@ -159,7 +159,7 @@ def _main(connection: int, memory: int) -> None:
     use_whole_process()
     channel = Channel(socket.socket(fileno=connection))
     with suppress(ConnectionError):
-        plan = msgspec.msgpack.decode(channel.exchange(), type=PoolPlan)
+        plan = msgspec.msgpack.decode(channel.exchange(), type=ServedPlan)
         pool = ServedPool(plan, memory)
         # A service's stop signals all its processes, and the server signals this one again.
         signal.signal(signal.SIGTERM, _stop_once)

@@ -20,7 +20,7 @@ from umbp.backends.host import disk
 from umbp.backends.sharing.address import Address
 from umbp.backends.sharing.messages import Join, Place
 from umbp.backends.sharing.pool_process import PoolProcess
-from umbp.backends.sharing.served import Pool, PoolPlan, ServedPool
+from umbp.backends.sharing.served import Pool, ServedPlan, ServedPool
 from umbp.backends.sharing.settings import PoolSettings
 from umbp.errors import ConfigError
 from umbp.options import format_size
@@ -103,7 +103,7 @@ class ServedPools:
         for pool in layout.pools:
             begin = rounded(end, _HUGE_PAGE_BYTES)
             plans.append(
-                PoolPlan(
+                ServedPlan(
                     socket=os.fspath(self._address.beside(pool.ranks[0])),
                     rank=pool.ranks[0],
                     layout=layout,

@@ -66,7 +66,7 @@ class _TiersOfEngines(TieredManager):
         self._prefetcher.forget(id_start)
 
 
-class PoolPlan(msgspec.Struct, frozen=True, kw_only=True):
+class ServedPlan(msgspec.Struct, frozen=True, kw_only=True):
     """One pool of a server.
 
     Attributes:
@@ -126,7 +126,7 @@ class Pool(Protocol):
 class ServedPool(Pool):
     """Serves a part of the file ``memory``, in this process."""
 
-    def __init__(self, plan: PoolPlan, memory: int) -> None:
+    def __init__(self, plan: ServedPlan, memory: int) -> None:
         span, disk = range(*plan.span), plan.disk
         self._server = _listen(plan, memory)
         self._host = LocalManager(len(span), LruPolicy, piece_bytes=limits.PIECE_BYTES)
@@ -173,7 +173,7 @@ class ServedPool(Pool):
         self._host.drop_epoch(*ended)
 
 
-def _listen(plan: PoolPlan, memory: int) -> CacheServer:
+def _listen(plan: ServedPlan, memory: int) -> CacheServer:
     """Waits for the socket, because a server that has lost the address may still have it."""
     give_up_s, grace_s = time.monotonic() + CLOSE_S, GPU_GRACE_S if plan.has_gpu else 0.0
     while True:
