@@ -176,7 +176,11 @@ def test_a_cleaning_costs_no_kv(host, has_disk):
     until(lambda: source.current() == epoch)
     until(lambda: host.options(None).find_server() and host.address.beside(0).exists())
     assert host.rank(host.options(None)).restore(keys) == rank.restore(keys) == 16
-    assert not has_disk or rank.count("disk_objects") == 16
+    if has_disk:
+        # The disk has done all earlier work when it writes this, and has written nothing twice.
+        rank.store(prompt(2, 1, epoch=epoch))
+        until(lambda: rank.count("disk_objects") == 17)
+        assert rank.count("bytes_written_to_disk") == 17 * BLOCK
 
 
 @pytest.mark.parametrize("when", ["before", "after"])
