@@ -109,12 +109,11 @@ class PoolProcess(Pool):
         self._process.kill()
 
     def _call(self, call: msgspec.Struct, answer: type[T]) -> T:
-        return self._calls.submit(self._exchange, call, answer).result()
+        return self._calls.submit(lambda: self._exchange(call, answer)).result()
 
     def _exchange(self, call: msgspec.Struct, answer: type[T]) -> T:
         self._channel.put(call)
-        reply: T = msgspec.msgpack.decode(self._channel.exchange(), type=answer)
-        return reply
+        return msgspec.msgpack.decode(self._channel.exchange(), type=answer)
 
     def _pass_log_on(self) -> int:
         assert self._process.stdout is not None
