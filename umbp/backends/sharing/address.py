@@ -55,6 +55,12 @@ def default_address(namespace: bytes, disk_path: str) -> Address:
     return _checked(path, f"the server's socket is {path}", "set a shorter TMPDIR")
 
 
+def default_epoch_path(disk_path: str) -> Path:
+    """Returns the epoch file of all such servers with this disk. It outlasts them."""
+    name = hashlib.sha256(os.fsencode(disk_path)).hexdigest()[:_NAME_DIGITS]
+    return default_folder() / (f"shared.{name}.epoch" if disk_path else "shared.epoch")
+
+
 def has_default_server() -> bool:
     """Returns whether some model's server runs. Only an engine's weights tell if it is its own."""
     return bool(default_servers())

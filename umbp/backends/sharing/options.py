@@ -12,7 +12,12 @@ from umbp.backends.host.options import (
     queue_limit_option,
     transfer_threads_option,
 )
-from umbp.backends.sharing.address import Address, default_address, default_folder, parse_address
+from umbp.backends.sharing.address import (
+    Address,
+    default_address,
+    default_epoch_path,
+    parse_address,
+)
 from umbp.backends.sharing.settings import PoolSettings
 from umbp.errors import ConfigError
 from umbp.options import option
@@ -68,10 +73,10 @@ class SharedOptions:
 
     @property
     def epoch_path(self) -> Path:
-        """Without an address, the servers of all models with the same disk have one file."""
-        if self.address or self.disk_path:
-            return self.address_for(b"").beside("epoch")
-        return default_folder() / "shared.epoch"
+        """The epoch file that the engine follows."""
+        if self.address:
+            return parse_address(self.address).beside("epoch")
+        return default_epoch_path(self._absolute_disk_path)
 
     def own_settings(self) -> PoolSettings | None:
         """Returns the settings of the server that the engine starts, if it starts one."""
