@@ -7,15 +7,13 @@ import socket
 import statistics
 import tempfile
 import time
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final
 
+from benchmarks.cache.jobs import transfer
 from benchmarks.common.server import standalone_server
 from umbp.backends.base import (
     Prefix,
-    TransferJob,
-    TransferOutcome,
     TransferPart,
     WorkerPool,
     WorkerSite,
@@ -45,15 +43,6 @@ def open_options(backend: str, stack: contextlib.ExitStack) -> dict[str, Any]:
         stack.callback(start_master(MasterSettings(address=address, metrics_port=port), log).stop)
         options |= {"master_address": str(address), "trust_network": True}
     return options
-
-
-def transfer(pool: WorkerPool, start: Callable[[TransferJob], None], part: TransferPart) -> float:
-    begun_s = time.monotonic()
-    start(TransferJob(0, (part,), begun_s + 60))
-    while not (results := pool.poll()):
-        pool.wait(0.01)
-    assert results[0].outcome is TransferOutcome.DONE, results[0].reason
-    return time.monotonic() - begun_s
 
 
 def refresh(pool: WorkerPool, prefix: Prefix) -> tuple[float, float, float]:

@@ -24,13 +24,13 @@ from typing import Any, Final
 import attrs
 import psutil
 
+from benchmarks.cache.jobs import transfer
 from benchmarks.common.measure import origin
 from benchmarks.common.results import note, report_missed
 from umbp.backends.base import (
     Prefix,
     PrefixUse,
     TransferJob,
-    TransferOutcome,
     TransferPart,
     WorkerSite,
 )
@@ -89,7 +89,7 @@ class Rank:
         shape = [GroupShape(1, (_BLOCK_BYTES,))]
         self._kv = make_kv_memory(KVShape.LBH, shape, block_count=load.longest_blocks)
         self.pool.register(attrs.evolve(self._kv.memory, namespace=_NAMESPACE))
-        self._load, self._job_ids, draw = load, itertools.count(), random.Random(engine)
+        self._load, draw = load, random.Random(engine)
         *self._ended, self._chat = (
             KeySpace(_NAMESPACE).keys_of_joined(
                 draw.randbytes(32 * load.longest_blocks), 32, epoch=1, group_index=0, rank=rank
@@ -120,11 +120,7 @@ class Rank:
     def _move(
         self, start: Callable[[TransferJob], None], keys: list[bytes], parent: bytes | None = None
     ) -> None:
-        part = TransferPart(0, keys, range(len(keys)), parent)
-        start(TransferJob(next(self._job_ids), (part,), time.monotonic() + _TIMEOUT_S))
-        while not (results := self.pool.poll()):
-            self.pool.wait(0.01)
-        assert results[0].outcome is TransferOutcome.DONE, results[0].reason
+        transfer(self.pool, start, TransferPart(0, keys, range(len(keys)), parent))
 
 
 @contextlib.contextmanager

@@ -58,8 +58,10 @@ class SharedPoolBackend(Backend):
         if own is not None or address.path.parent.exists():
             address.check_private()
         if own is not None:
-            servers = [address] if options.address else default_servers()
-            running = [one for one in servers if one.listener() is not None]
+            if options.address:
+                running = [address] if address.listener() is not None else []
+            else:
+                running = default_servers()
             # A path that a running server has used is no mistake, even if its volume is gone.
             disks = [found.disk_path for found in map(PoolSettings.read, running) if found]
             for line in own.check_host(
