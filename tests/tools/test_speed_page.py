@@ -7,22 +7,27 @@ from pathlib import Path
 import pytest
 
 from benchmarks.hits.table import LOST_RATIO, ratio, read_rows
-from benchmarks.serve.figures import THROUGHPUT, median, spread, values
+from benchmarks.serve.figures import THROUGHPUT, median
 
 ROOT = Path(__file__).parents[2]
 HYBRID = "hybrid agent_shared"
 NAMES = {
     "umbp memory": "umbp",
+    "umbp shared": "umbp, `shared`",
     "SimpleCPUOffload": "`SimpleCPUOffloadConnector`",
     "Offloading": "`OffloadingConnector`",
     "none": "none",
 }
 
 
+def samples_of(name):
+    cases = json.loads((ROOT / f"benchmarks/results/{name}.json").read_text())["cases"]
+    return {name: case["samples"] for name, case in cases.items()}
+
+
 @pytest.fixture(scope="module")
 def samples():
-    cases = json.loads((ROOT / "benchmarks/results/serve_h200.json").read_text())["cases"]
-    return {name: case["samples"] for name, case in cases.items()}
+    return samples_of("serve_h200")
 
 
 def page(name):
@@ -38,27 +43,37 @@ def row(*cells):
     [
         ("restore", "restored", 0),
         ("chat", "TTFT p50", 0),
+        ("chat", "TTFT p90", 0),
+        ("chat", "ITL mean", 1),
         ("agent", "TTFT p50", 0),
-        ("agent", "TTFT p90", 0),
         ("agent", "ITL mean", 1),
         (HYBRID, "TTFT p50", 0),
-        (HYBRID, "TTFT p90", 0),
+        (HYBRID, "ITL mean", 1),
     ],
 )
 def test_a_row_of_the_readme_has_its_medians_and_marks_the_best(samples, case, figure, digits):
     found = {name: round(median(rounds, figure), digits) for name, rounds in samples[case].items()}
     cells = {name: f"{value:.{digits}f} ms" for name, value in found.items()}
     cells |= {name: f"**{cells[name]}**" for name in found if found[name] == min(found.values())}
-    columns = ("none", "SimpleCPUOffload", "Offloading", "umbp memory")
+    columns = ("SimpleCPUOffload", "umbp memory", "umbp shared")
     assert row(*(cells.get(name, "not measured") for name in columns)) in page("README.md")
+
+
+def test_the_readme_claims_the_range_of_all_loads(samples):
+    def percent(case, figure):
+        ours, theirs = map(samples[case].get, ("umbp memory", "SimpleCPUOffload"))
+        return round(100 * (median(ours, figure) / median(theirs, figure) - 1))
+
+    talks, text = samples.keys() - {"restore"}, page("README.md")
+    gains = [-percent("restore", "restored"), *(-percent(case, "TTFT p50") for case in talks)]
+    costs = [percent(case, "ITL mean") for case in talks]
+    assert f"{min(gains)} to {max(gains)} % shorter" in text
+    assert f"{min(costs)} to {max(costs)} % longer" in text
 
 
 def cells_of(case, rounds):
     if case == "restore":
         return [f"{median(rounds, one):.1f}" for one in ("cold", "restored", "GPU hit")]
-    if case == "full":
-        rates = values(rounds, THROUGHPUT)
-        return [f"{one:,.0f}" for one in (median(rounds, THROUGHPUT), min(rates), max(rates))]
     first = [f"{median(rounds, f'TTFT {one}'):.0f}" for one in ("p50", "mean", "p90")]
     return first + [f"{median(rounds, f'ITL {one}'):.1f}" for one in ("mean", "p99")]
 
@@ -86,24 +101,29 @@ def test_the_manual_has_the_hits_of_several_engines(load):
         assert row(label, "blind", *cells) in page("docs/speed.md")
 
 
-def test_the_manual_has_the_ratio_of_a_restore_from_a_shared_pool():
-    record = json.loads((ROOT / "benchmarks/results/restore_shared_cpu.json").read_text())
-    shared, memory = map(record["cases"]["restore"]["samples"].get, ("umbp shared", "umbp memory"))
-    ratio = median(shared, "restored") / median(memory, "restored")
-    pairs = zip(values(shared, "restored"), values(memory, "restored"), strict=True)
-    low, high = spread([one / other for one, other in pairs])
-    text = page("docs/speed.md")
-    assert f"took {ratio:.2f} times as long as one from `memory`" in text
-    assert f"TTFTs of {len(shared)} rounds" in text
-    assert f"quartiles of {low:.2f} and {high:.2f}" in text
+def test_the_manual_has_the_run_on_a_faster_host():
+    samples = samples_of("serve_h200_0.9")
+    for name, chats in samples["chat"].items():
+        cells = (
+            f"{median(samples['restore'][name], 'restored'):.0f}",
+            f"{median(chats, 'TTFT p50'):.0f}",
+            f"{median(chats, 'ITL mean'):.1f}",
+            f"{median(samples['full'][name], THROUGHPUT):,.0f}",
+        )
+        assert row(NAMES[name], *cells) in page("docs/speed.md")
 
 
-@pytest.mark.parametrize("case", ["agent", HYBRID])
-def test_the_manual_has_the_computed_tokens_of_every_round(samples, case):
-    for name, rounds in samples[case].items():
-        computed = (f"{one['prompt_tokens'] - one['cached_tokens']:,}" for one in rounds)
-        label = "umbp" if name == "umbp memory" else "both of vLLM's"
-        assert row(label, *computed) in page("docs/speed.md")
+def test_the_manual_compares_the_computed_tokens_of_every_round(samples):
+    def saved_percent(case):
+        ours, theirs = (
+            [one["prompt_tokens"] - one["cached_tokens"] for one in samples[case][name]]
+            for name in ("umbp memory", "SimpleCPUOffload")
+        )
+        return [100 * (1 - one / other) for one, other in zip(ours, theirs, strict=True)]
+
+    assert not any(saved_percent("agent"))
+    saved = saved_percent(HYBRID)
+    assert f"it computed {min(saved):.0f} to {max(saved):.0f} % fewer" in page("docs/speed.md")
 
 
 def test_the_manual_has_the_range_of_each_family_and_names_every_lost_case():
