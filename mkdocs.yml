@@ -51,36 +51,30 @@ validation:
     unrecognized_links: warn
 
 nav:
-  - Start:
-      - index.md
+  - index.md
+  - Guide:
       - quickstart.md
-      - walkthrough.md
-      - check.md
-      - migrate.md
-  - In production:
-      - models.md
       - sizing.md
-      - deploy.md
+      - recipes.md
       - operations.md
-      - security.md
       - troubleshooting.md
-      - upgrade.md
-  - Keep and share KV:
-      - disk.md
-      - shared.md
-      - mori.md
-      - identity.md
   - Reference:
       - options.md
       - metrics.md
+      - models.md
+      - pools.md
+      - identity.md
+      - deploy.md
+      - mori.md
       - request-logs.md
+      - diagnostics.md
+      - migrate.md
+      - security.md
+      - upgrade.md
       - speed.md
-      - overlap.md
-      - eviction.md
-      - compatibility.md
   - For programmers:
-      - architecture.md
       # tools/docs_site.py takes these from contributing/.
+      - architecture.md
       - lifecycle.md
       - write-a-backend.md
       - patches.md

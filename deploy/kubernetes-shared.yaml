@@ -2,7 +2,7 @@
 #
 # One pool for all pods of one model on a node (backend shared). Data-parallel engines in one pod do
 # not need this file. Replace the image with your own build of deploy/Dockerfile, and for another
-# model, replace qwen3-8b everywhere. docs/shared.md has the changes to the engines' pods.
+# model, replace qwen3-8b everywhere. docs/deploy.md has the changes to the engines' pods.
 #
 # This pod and its engines have a hostPath, so they cannot meet Pod Security "baseline". Give them a
 # namespace with the label pod-security.kubernetes.io/enforce=privileged.

@@ -1,6 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 #
-# vLLM with umbp's backend memory, and its Services. docs/deploy.md has the steps, and adds a disk.
+# vLLM with umbp's backend memory, and its Services. docs/recipes.md has the steps, and adds a disk.
 # If you have applied this file from umbp 0.8 or earlier, read docs/upgrade.md first.
 # Replace the image with your own build of deploy/Dockerfile. Needs Kubernetes 1.30 or later.
 # For another model, replace qwen3-8b and Qwen/Qwen3-8B everywhere.
@@ -126,7 +126,7 @@ metadata:
 spec:
   selector: {app.kubernetes.io/name: vllm, app.kubernetes.io/instance: qwen3-8b}
   # A turn hits only on the engine that has the turns before it. This keeps each client address on
-  # one pod. It does not help behind a gateway or a shared backend: see docs/deploy.md#replicas.
+  # one pod. It does not help behind a gateway or a shared backend: see docs/deploy.md#routers.
   sessionAffinity: ClientIP
   sessionAffinityConfig:
     clientIP: {timeoutSeconds: 10800}

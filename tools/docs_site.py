@@ -12,7 +12,7 @@ from typing import Any
 
 _LINK_OUTSIDE = re.compile(r"\[([^\]]*)\]\(\.\./([^)#]+)(?:#[^)]*)?\)")
 _SIBLING = re.compile(r"\]\((?=[\w-]+\.md)")
-_ADDED = ("lifecycle.md", "write-a-backend.md", "patches.md")
+_ADDED = ("architecture.md", "lifecycle.md", "write-a-backend.md", "patches.md")
 """These are in contributing/."""
 
 

@@ -107,13 +107,13 @@ def _promise_section() -> Iterator[str]:
         f"or a shared pool, a shutdown spends up to {SHUTDOWN_S:g} s on the stores that are left. "
         "There are five exceptions:\n\n"
         "* KV that `max_offload_tokens`, `kv_role` or the "
-        "[choice of answers](../docs/eviction.md#answers) has left out may also miss after a hit "
+        "[choice of answers](../docs/pools.md#what-umbp-stores) has left out may also miss after a hit "
         "on the GPU.\n"
-        "* [`lazy_offload`](../docs/eviction.md#when-to-store) may store a block too late.\n"
+        "* [`lazy_offload`](../docs/pools.md#what-umbp-stores) may store a block too late.\n"
         "* With `load_async` off, stores wait for a step without a load, and may be lost.\n"
         "* A preempted or aborted request may lose a recurrent state that ends inside a block.\n"
         "* With EAGLE or MTP, a prompt may lose "
-        "[its last state](../docs/sizing.md#the-size-of-a-model).\n"
+        "[its last state](../docs/models.md#the-size-of-a-models-kv).\n"
     )
     yield (
         "Running stores pin at most `max_pinned_percent` of KV memory. Further stores keep their "

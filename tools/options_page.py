@@ -9,42 +9,36 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
-from umbp.backends.registry import find_backend, installed_backends
-from umbp.cli.listing import options_by_owner, title
+from umbp.backends.registry import find_backend
 from umbp.connector.start.config import ConnectorOptions
 from umbp.options import DEFAULT_WHERE, OptionRow, option_rows
 
-_DISTRIBUTION: Final = "umbp"
-"""The page lists only the backends of this distribution."""
+BACKENDS: Final = ("memory", "shared", "embedded", "standalone", "distributed")
+"""umbp's own backends, in the order of the page."""
 
-_MAIN: Final = ("total_capacity_bytes", "disk_path", "disk_capacity_bytes")
-_RARE: Final = (
+_FIRST: Final = (
+    *("backend", "master_address", "trust_network", "total_capacity_bytes", "capacity_bytes"),
+    *("address", "disk_path", "disk_capacity_bytes"),
+)
+"""Most users need only these, so they lead their tables."""
+
+_LAST: Final = (
     *("load_async", "lookup_async", "load_overlap", "enable_lookup", "queue_limit", "prefault"),
     *("max_pinned_percent", "load_failure_quarantine_ms", "keep_load_failure_policy"),
     *("socket_dir", "disk_adopt"),
 )
+"""These are rarely needed."""
 
 _INTRODUCTION: Final = f"""\
 # Options
 
-All options go into `{DEFAULT_WHERE}`, which is a JSON object inside vLLM's
-`--kv-transfer-config`. The [quick start](quickstart.md#serve-and-check) shows a whole command.
-An unknown name, a wrong type or a value out of range stops the engine before it loads the model.
-The command `umbp options` also lists the options of backends from other packages.
+All options go into `{DEFAULT_WHERE}`, as in [this configuration](quickstart.md#configure).
+You need the table of [your backend](sizing.md#choose-a-backend), and that of
+[the connector](#connector), whose options work with every backend. The most common options come
+first. An unknown name, a wrong type or a value out of range stops the engine before it loads the
+model. The command `umbp options` also lists the options of backends from other packages.
 
 <!-- `make docs` generates this page from the code. -->
-"""
-_BEFORE_MAIN: Final = """\
-## Most users need three
-
-All three work with the default backend, `memory`. `total_capacity_bytes` also works with `embedded`
-and `distributed`. The backend [`shared`](shared.md) has `disk_path`, too, but it has
-[its own options for the sizes](#backend-shared), which are totals for all engines of a host.
-"""
-_BEFORE_RARE: Final = """\
-## Rarely needed
-
-These options work with every backend, except that `shared` and `standalone` lack `prefault`.
 """
 _SPELLINGS: Final = """\
 ## How to write values
@@ -61,22 +55,15 @@ _SPELLINGS: Final = """\
 
 
 def options_page() -> str:
-    types = {
-        installed.name: find_backend(installed.name).options_type
-        for installed in installed_backends()
-        if installed.distribution == _DISTRIBUTION
-    }
-    sections = options_by_owner(types)
-    by_name = {
-        row.name: row for row in (*option_rows(ConnectorOptions), *option_rows(types["memory"]))
-    }
-    common = [by_name[name] for name in (*_MAIN, *_RARE)]
-    parts = [_INTRODUCTION, _BEFORE_MAIN, option_table(by_name[name] for name in _MAIN)]
-    for owners, rows in sections.items():
-        others = [row for row in rows if row not in common]
-        parts += [f"## {title(owners)}\n", option_table(others)] if others else []
-    parts += [_BEFORE_RARE, option_table(by_name[name] for name in _RARE)]
+    owners = {f"Backend {name}": find_backend(name).options_type for name in BACKENDS}
+    parts = [_INTRODUCTION]
+    for heading, options_type in {**owners, "Connector": ConnectorOptions}.items():
+        parts += [f"## {heading}\n", option_table(sorted(option_rows(options_type), key=_place))]
     return "\n".join([*parts, _SPELLINGS])
+
+
+def _place(row: OptionRow) -> int:
+    return _FIRST.index(row.name) if row.name in _FIRST else len(_FIRST) + (row.name in _LAST)
 
 
 def option_table(rows: Iterable[OptionRow]) -> str:

@@ -1,7 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
 """``vllm serve`` starts as deploy/kubernetes.yaml says, and finds its KV after a restart.
 
-It has the disk of docs/deploy.md. Only the user, the model, the sizes, the port and the paths of
+It has the disk of docs/recipes.md. Only the user, the model, the sizes, the port and the paths of
 volumes differ from a cluster.
 """
 

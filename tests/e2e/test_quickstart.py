@@ -1,7 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
-"""The commands and the program of docs/quickstart.md restore a prompt, as the page says.
+"""The commands of docs/quickstart.md and the program of docs/recipes.md restore a prompt.
 
-Only the model, the sizes, the port and the home folder differ from the page.
+Only the model, the sizes, the port and the home folder differ from the pages.
 """
 
 import json
@@ -10,6 +10,7 @@ import re
 import signal
 import subprocess
 import sys
+import textwrap
 from pathlib import Path
 
 import pytest
@@ -22,7 +23,10 @@ hub = pytest.importorskip("huggingface_hub.constants")
 
 pytestmark = pytest.mark.e2e
 
-PAGE = (Path(__file__).parents[2] / "docs/quickstart.md").read_text(encoding="utf-8")
+PAGE, RECIPES = (
+    (Path(__file__).parents[2] / "docs" / name).read_text(encoding="utf-8")
+    for name in ("quickstart.md", "recipes.md")
+)
 COPIED = r"^vllm:umbp_(re)?stored_tokens_total\S* [1-9]"
 ON_A_CPU = {
     "TORCHDYNAMO_DISABLE": "1",
@@ -32,8 +36,8 @@ ON_A_CPU = {
 }
 
 
-def example(pattern):
-    text = re.search(pattern, PAGE, re.M | re.S)[1]
+def example(pattern, page=PAGE):
+    text = re.search(pattern, page, re.M | re.S)[1]
     text = text.replace("Qwen/Qwen3-8B", "HuggingFaceTB/SmolLM2-135M-Instruct")
     # On a busy machine, a lookup must not time out.
     text = text.replace('"total_capacity', '"lookup_timeout_ms": 10000, "total_capacity')
@@ -42,12 +46,15 @@ def example(pattern):
 
 def cached_tokens_of_a_new_server(home):
     port = free_port()
-    serve = example(r"^    vllm (serve .*?^    }')")
+    configure = textwrap.dedent(example(r"^(    cat > umbp.json .*?^    END\n)"))
+    subprocess.run(configure, shell=True, cwd=home, check=True)
+    serve = example(r"^    vllm (serve .*?)\n\n")
     serve = f"exec {sys.executable} -m vllm.entrypoints.cli.main {serve} --port {port}"
     curl = example(r"^    (curl .*?)\n\n").replace("localhost:8000", f"127.0.0.1:{port}")
     server = subprocess.Popen(
         f"{serve} --enforce-eager --dtype float32",
         shell=True,
+        cwd=home,
         env=os.environ | ON_A_CPU | {"HOME": str(home), "HF_HOME": hub.HF_HOME},
         start_new_session=True,
     )
@@ -70,7 +77,7 @@ def test_the_server_restores_from_its_disk_after_a_restart(tmp_path):
 
 
 def test_the_program_prints_what_the_page_shows(tmp_path):
-    program = example(r"```python\n(.*?)```")
+    program = example(r"```python\n(.*?)```", RECIPES)
     program = program.replace("=umbp)", '=umbp, enforce_eager=True, dtype="float32")')
     # After a refused reset, the hit would be on the GPU.
     program, resets = re.subn(r"llm\.reset_prefix_cache\(\)", r"assert \g<0>", program)
@@ -79,5 +86,5 @@ def test_the_program_prints_what_the_page_shows(tmp_path):
     printed = subprocess.check_output(
         [sys.executable, tmp_path / "example.py"], env=os.environ | ON_A_CPU, text=True
     )
-    (shown,) = re.findall(r"^    (umbp restored [1-9].*)", PAGE, re.M)
+    (shown,) = re.findall(r"^    (umbp restored [1-9].*)", RECIPES, re.M)
     assert shown in printed.splitlines()

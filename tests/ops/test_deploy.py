@@ -166,7 +166,7 @@ def test_the_example_keeps_what_a_real_api_server_has_needed():
 
 
 def test_a_step_builds_every_image():
-    for text in (DOCKERFILE, (ROOT / "docs/deploy.md").read_text()):
+    for text in (DOCKERFILE, "".join(page.read_text() for page in ROOT.glob("docs/*.md"))):
         built = set(re.findall(r"docker build .*-t (\S+)", text))
         assert {one["image"] for pod in pods() for one in pod["containers"]} == built
 
@@ -212,7 +212,7 @@ def test_the_engines_of_the_manual_reach_the_shared_pool():
     server = server_pod("shared")
     (container,), (first,) = server["containers"], server["initContainers"]
     address = served_address([*container["command"], *container["args"]])
-    pod = next(yaml.safe_load_all(changed(ENGINES, "shared.md")))["spec"]["template"]["spec"]
+    pod = next(yaml.safe_load_all(changed(ENGINES, "deploy.md")))["spec"]["template"]["spec"]
     (engine,) = pod["containers"]
     options = read_options(json.loads(engine["args"][-1])["kv_connector_extra_config"])[2]
     assert (options.address, options.starts_server) == (str(address), False)

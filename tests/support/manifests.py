@@ -9,7 +9,7 @@ EXAMPLE = (ROOT / "deploy/kubernetes.yaml").read_text()
 
 
 def with_disk(manifest):
-    return changed(manifest, "deploy.md")
+    return changed(manifest, "recipes.md")
 
 
 def changed(manifest, page):

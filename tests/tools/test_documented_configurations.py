@@ -25,9 +25,8 @@ def configurations() -> list[tuple[str, dict[str, Any]]]:
             text,
             re.M | re.S,
         ):
-            body = match[2].replace("$PWD", "/tmp")
             place = f"{path.name}:{text.count(chr(10), 0, match.start()) + 1}"
-            found.append((place, json.loads(body)))
+            found.append((place, json.loads(match[2])))
     return found
 
 
@@ -36,7 +35,7 @@ CONFIGURATIONS = configurations()
 
 def test_configurations_are_found() -> None:
     named = {place.partition(":")[0] for place, _ in CONFIGURATIONS}
-    pages = {"README.md", "quickstart.md", "disk.md", "mori.md", "shared.md", "walkthrough.md"}
+    pages = {"README.md", "quickstart.md", "recipes.md", "mori.md", "deploy.md"}
     assert named >= pages
 
 
@@ -61,12 +60,12 @@ def test_every_server_with_a_disk_gets_time_to_write_it() -> None:
         for command in re.findall(r"^    \S.* --kv-transfer-config (?:'[^']*'|.*)", text, re.M):
             if "disk_path" in command or "umbp.json" in command:
                 found[path.name, command] = "--shutdown-timeout" in command
-    assert {"quickstart.md", "disk.md", "shared.md", "deploy.md"} <= {name for name, _ in found}
+    assert {"quickstart.md", "recipes.md", "deploy.md"} <= {name for name, _ in found}
     assert [place for place, has_time in found.items() if not has_time] == []
 
 
 def test_the_example_for_a_program_gives_a_configuration_that_is_taken() -> None:
-    page = (ROOT / "docs/quickstart.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs/recipes.md").read_text(encoding="utf-8")
     (example,) = re.findall(r"```python\n(.*?)^if __name__", page, re.M | re.S)
     names: dict[str, Any] = {}
     exec(example, names)

@@ -6,10 +6,9 @@ from pathlib import Path
 
 import attrs
 import pytest
-from options_page import options_page
+from options_page import BACKENDS, options_page
 
 from umbp.backends.registry import find_backend, installed_backends
-from umbp.cli.listing import options_by_owner
 from umbp.connector.start.config import ConnectorOptions
 
 PAGE = Path(__file__).parents[2] / "docs" / "options.md"
@@ -24,20 +23,22 @@ def test_the_page_is_up_to_date() -> None:
     )
 
 
-def test_every_backend_is_in_a_heading() -> None:
-    assert OURS == ["distributed", "embedded", "memory", "shared", "standalone"]
-    text = options_page()
-    headings = [line for line in text.splitlines() if line.startswith("## ")]
-    assert headings[:2] == ["## Most users need three", "## Connector"]
-    for name in OURS:
-        assert any(name in heading for heading in headings)
+def tables() -> dict[str, list[str]]:
+    sections = re.findall(r"^## ([^\n]*)(.*?)(?=^## )", options_page(), re.M | re.S)
+    return {heading: re.findall(r"^\| `(\w+)` \|", text, re.M) for heading, text in sections}
 
 
-def test_each_option_has_one_row_and_the_size_is_the_first() -> None:
-    rows = [row for some in options_by_owner(TYPES).values() for row in some]
-    shown = re.findall(r"^\| `(\w+)` \|", options_page(), re.M)
-    assert sorted(shown) == sorted(row.name for row in rows)
-    assert shown[:3] == ["total_capacity_bytes", "disk_path", "disk_capacity_bytes"]
+def test_each_backend_has_one_table_with_all_its_options() -> None:
+    assert sorted(BACKENDS) == OURS
+    owners = {f"Backend {name}": TYPES[name] for name in OURS} | {"Connector": ConnectorOptions}
+    assert {heading: sorted(names) for heading, names in tables().items()} == {
+        heading: sorted(attrs.fields_dict(one)) for heading, one in owners.items()
+    }
+
+
+def test_the_page_begins_with_the_size_of_the_default_pool() -> None:
+    heading, names = next(iter(tables().items()))
+    assert (heading, names[0]) == ("Backend memory", "total_capacity_bytes")
 
 
 @pytest.mark.parametrize("name", ["", *OURS])

@@ -5,7 +5,7 @@ import enum
 
 
 class DiskState(enum.Enum):
-    """The values are those of the metric's label. docs/disk.md says what they mean."""
+    """The values are those of the metric's label. docs/troubleshooting.md explains them."""
 
     OK = "ok"
     SLOW = "slow"

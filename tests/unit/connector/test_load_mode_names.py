@@ -47,7 +47,7 @@ def test_the_start_line_the_metrics_and_the_manual_have_the_same_names():
     ]
     names = [re.fullmatch(r"load mode (\w+) \(.+\)", line)[1] for line in lines]
     assert sorted(names) == sorted(mode.value for mode in LoadMode)
-    assert re.findall(r"^\| `(\w+)` \|", read("docs/overlap.md"), re.M) == names
+    assert re.findall(r"^\| `(\w+)` \|", read("docs/pools.md"), re.M) == names
     assert lines[0] in read("docs/quickstart.md")
     (overlapped,) = [one for one in METRICS if one.name == "vllm:umbp_loads_overlapped_total"]
     assert [kind for (kind,) in overlapped.samples.values()] == names[:2]

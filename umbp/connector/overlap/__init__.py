@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Loads that overlap with the step that reads them. docs/overlap.md explains them.
+"""Loads that overlap with the step that reads them. docs/pools.md explains them.
 
 Both processes use ``engine``. The rest is in ``scheduler.overlap`` and ``worker.layers``.
 """

@@ -1,7 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
 """Tells the pool which prefixes requests use, and stores again what it has lost of them.
 
-docs/eviction.md explains the refreshes of a request, and the exclusive mode.
+contributing/internals.md explains the refreshes of a request, and the exclusive mode.
 """
 
 import itertools
