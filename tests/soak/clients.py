@@ -5,6 +5,8 @@ import random
 from collections.abc import Sequence
 from typing import Any, Final
 
+from kv_hints import OWN_INVALIDATION
+
 from soak.engine import ScenarioEngine
 from soak.scenario import Feature
 from soak.watcher import Watcher
@@ -78,6 +80,8 @@ def send(
         limits["max_offload_tokens"] = 0
     elif engine.has(Feature.SOME_UNSTORED) and stores % 4 == 0:
         limits["max_offload_tokens"] = tokens
+    if limits.get("max_offload_tokens") == 0 and stores >= 360:
+        limits, given["kv_hints"] = {}, OWN_INVALIDATION
     if engine.has(Feature.SOME_UNLOADED) and loads % 4 == 0:
         limits["max_load_tokens"] = tokens
     sampling: dict[str, Any] = {"extra_args": {"kv_transfer_params": limits}} if limits else {}

@@ -11,6 +11,7 @@ import numpy as np
 from vllm.v1.core.kv_cache_utils import get_block_hash, get_group_id
 
 from soak.engine import ScenarioEngine
+from soak.store_limits import store_limit
 from soak.watcher import Watcher
 from umbp.keys import PREFIX_BYTES, split_prefix
 from umbp.sim.memory import OracleError
@@ -88,7 +89,7 @@ class NothingLost(Watcher):
         has_left = self.engine.connector.scheduler_side._prefixes.has_left_answers
         stores_answers = self.engine.options.save_decode_cache and not has_left
         count = len(hashes if stores_answers else self._prompt_hashes(request))
-        if (limit := (source.kv_transfer_params or {}).get("max_offload_tokens")) is not None:
+        if (limit := store_limit(source)) is not None:
             count = min(count, limit // self._rules.hash_tokens)
         return hashes[count:]
 

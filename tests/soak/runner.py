@@ -27,6 +27,7 @@ from soak.promises import NoIdling, StoreWaitsEnd, WaitsEnd
 from soak.records import RecordsAgree
 from soak.router import RouterKnowsPool
 from soak.scenario import Scenario
+from soak.store_limits import StoreLimitsHold
 from soak.watcher import Watcher
 from umbp.sim.engine import NoProgress
 from umbp.sim.models import SimModel
@@ -35,7 +36,7 @@ from umbp.sim.requests import SimRequest
 Watch = Callable[[ScenarioEngine], Watcher]
 
 WATCHERS: Final[list[type[Watcher]]] = [
-    *(WaitsEnd, StoreWaitsEnd, NoIdling, NothingLost),
+    *(WaitsEnd, StoreWaitsEnd, NoIdling, NothingLost, StoreLimitsHold),
     *(RouterKnowsPool, RecordsAgree),
 ]
 """The checks of every scenario, beside those of the simulator itself."""

@@ -36,7 +36,8 @@ class Feature(enum.Enum):
     ONE_TOKEN_ANSWERS = "one_token_answers"
     LONG_ANSWERS = "long_answers"
     SOME_UNSTORED = "some_unstored"
-    """A quarter of the requests ask umbp to store nothing, or only their first tokens."""
+    """A quarter of the requests ask umbp to store only their first tokens, or nothing.
+    Half of those that want nothing stored say it with ``kv_hints``."""
     MOST_UNSTORED = "most_unstored"
     """Nine in ten ask umbp to store nothing. vLLM preempts no one while a store may free blocks."""
     SOME_UNLOADED = "some_unloaded"

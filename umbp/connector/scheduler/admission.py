@@ -10,6 +10,7 @@ from umbp.connector.kv.groups import GroupRules
 from umbp.connector.metadata import PlanPart, TransferPlan, pack_ids
 from umbp.connector.scheduler import facts
 from umbp.connector.scheduler.driver import CoreDriver
+from umbp.connector.scheduler.hints import invalidates_itself
 from umbp.connector.scheduler.overlap import OverlapPlanner
 from umbp.connector.scheduler.views import BlockTable, Request
 from umbp.connector.vllm_compat import may_read_external_kv
@@ -46,7 +47,7 @@ class AdmissionOptions:
 
     def store_end(self, request: Request) -> int:
         """Returns the position after which umbp stores none of a request's KV."""
-        if not self.store or is_isolated(request):
+        if not self.store or is_isolated(request) or invalidates_itself(request):
             return 0
         end = request.num_prompt_tokens
         if self.save_decode_cache:

@@ -25,6 +25,7 @@ from umbp.connector.scheduler.admission import Admission, AdmissionOptions
 from umbp.connector.scheduler.block_pool import BlockPins
 from umbp.connector.scheduler.disk_hits import DiskHits
 from umbp.connector.scheduler.driver import CoreDriver
+from umbp.connector.scheduler.hints import IgnoredHints
 from umbp.connector.scheduler.hit_finder import HitFinder
 from umbp.connector.scheduler.invalidation import Invalidation
 from umbp.connector.scheduler.lazy import LazyCounters, open_lazy_stores
@@ -93,6 +94,7 @@ class SchedulerSide:
         self.lookup_meter = LookupMeter(self._clock)
         self._bytes = {"bytes_loaded": 0, "bytes_stored": 0}
         self._dry_watch = DryWatch()
+        self._ignored_hints = IgnoredHints()
         self._steps: Steps[StepRecord] = Steps()
         self._store_queue = StoreQueue(self.core, self._steps)
         self._weight_checks = WeightChecks(self._steps)
@@ -224,6 +226,7 @@ class SchedulerSide:
     def queued(self, request: Request) -> None:
         """Implements ``on_new_request``."""
         self._resets.follow_others()
+        self._ignored_hints.look(request)
         context = self._arrive(request)
         if self.adapters is not None and context.adapter is not None:
             self.adapters.name(context.adapter)

@@ -92,7 +92,8 @@ class StorePlanner:
             return
         # Before vLLM 0.35, a drafter needs the block after a hit, too.
         ahead = max(one.block_tokens * one.drops_unit for one in self._rules.groups)
-        end = points.floor(context.planned_tokens - ahead)
+        # The planned tokens include a hit on the GPU, whatever the request may store.
+        end = points.floor(min(context.planned_tokens - ahead, context.store_end_tokens))
         if end > max(context.local_tokens, context.hit_end_tokens):
             own = self._points(context, points)
             parts = self._rules.last_window_parts(request.block_hashes, table, end, own)

@@ -1,0 +1,48 @@
+# SPDX-License-Identifier: Apache-2.0
+"""What a client keeps from the pool stays out of it."""
+
+from vllm.v1.request import Request
+
+from soak.engine import ScenarioEngine
+from soak.watcher import Watcher
+from umbp.fsm import LeaseKind
+from umbp.sim.memory import OracleError
+from umbp.sim.workers import SimBatch
+
+
+class StoredTooMuch(OracleError):
+    """A request stores KV beyond its own limit."""
+
+
+def store_limit(request: Request) -> int | None:
+    """Returns how many tokens a request may store. The soak's only hint is an invalidation."""
+    if request.kv_hints is not None:
+        return 0
+    return (request.kv_transfer_params or {}).get("max_offload_tokens")
+
+
+class StoreLimitsHold(Watcher):
+    """Sees the stores that have a request. A deferred store has none."""
+
+    promise = "no request stores more than it allows"
+
+    def __init__(self, engine: ScenarioEngine) -> None:
+        super().__init__(engine)
+        # By generation, because umbp keeps too little of a request that has ended.
+        self._limits: dict[int, int] = {}
+
+    def after_schedule(self, batch: SimBatch) -> None:
+        core = self.engine.connector.scheduler_side.core
+        for request in self.engine.live():
+            context, limit = core.requests.get(request.request_id), store_limit(request.source)
+            if limit is not None and context is not None and context.is_admitted:
+                self._limits[context.generation] = limit
+                self.judged.add(request)
+        for lease in core.leases.values():
+            if lease.kind is LeaseKind.STORE and lease.request is not None:
+                limit = self._limits.get(lease.generation, lease.end_tokens)
+                if lease.end_tokens > limit:
+                    raise StoredTooMuch(
+                        f"{lease.request.request_id} stores up to token {lease.end_tokens}, and "
+                        f"allows {limit}"
+                    )
