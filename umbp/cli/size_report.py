@@ -21,6 +21,8 @@ _WORTH_A_FLAG: Final = 0.05
 """``--prefix-match-unit`` is advised if it saves this share of the computed tokens."""
 _WORTH_A_CHANGE: Final = 0.02
 """Another routing or backend is advised if it saves this share of the computed tokens."""
+_WORTH_A_POOL: Final = 0.05
+"""umbp hardly helps if an unlimited pool saves less than this share of the prefill."""
 _BAR_COLUMNS: Final = 25
 
 _TITLES: Final = {
@@ -67,6 +69,8 @@ class SizeReport:
         if question.has_disk:
             self._choose_disk()
         self._best = forecast.hits(None)
+        # What vLLM computes without umbp.
+        self._prefill_tokens = self._prompt_tokens - self._best.on_gpu
         sizes = question.pools or forecast.pool_sizes()
         self._pools = {size: forecast.hits(size) for size in (0, *sizes, None)}
         self._enough = next(filter(self._is_enough, sizes), None)
@@ -152,8 +156,8 @@ class SizeReport:
         if self._finer:
             yield (
                 "Give vLLM and umbp size --prefix-match-unit "
-                f"{self._deployment.kv.finer_unit_tokens}: the GPU and an unlimited pool then have "
-                f"{self._share(self._finer)} of the prompt tokens, instead of "
+                f"{self._deployment.kv.finer_unit_tokens:d}: the GPU and an unlimited pool then "
+                f"have {self._share(self._finer)} of the prompt tokens, instead of "
                 f"{self._share(self._best.found)}."
             )
         if self._log.notes.may_be_misread:
@@ -163,20 +167,37 @@ class SizeReport:
             yield (
                 f"Your configuration, with {format_size(own)}, restores "
                 f"{self._configured.restored / self._best.restored:.0%} of what an unlimited pool "
-                "would."
+                f"would, and saves {self._saving(self._configured.restored)}."
             )
+        if not self._hardly_helps:
+            yield from self._disk_advice()
+        elif self._enough_disk and self._best.restored:
+            yield f"A disk saves no more, and would need {format_size(self._enough_disk)}."
+        if self._routings and size:
+            yield from self._routing_advice(size if self._question.pools else own or size)
+
+    def _disk_advice(self) -> Iterator[str]:
         if self._enough_disk:
             hits = self._forecast.disk_hits(self._enough_disk)
             yield (
                 f"For this log, a disk of {format_size(self._enough_disk)}{self._each} is enough"
                 + ", if it is fast enough" * (hits.left_on_disk > 0)
                 + f": it restores {hits.held / self._best.restored:.0%} of what an unlimited one "
-                "would."
+                f"would, and saves {self._saving(hits.held)}."
             )
         if self._rates:
             yield from self._rates.advice()
-        if self._routings and size:
-            yield from self._routing_advice(size if self._question.pools else own or size)
+
+    @property
+    def _hardly_helps(self) -> bool:
+        return self._saved_share(self._best.restored) < _WORTH_A_POOL
+
+    def _saved_share(self, restored_tokens: int) -> float:
+        return restored_tokens / max(self._prefill_tokens, 1)
+
+    def _saving(self, restored_tokens: int) -> str:
+        share = self._saved_share(restored_tokens)
+        return f"{'less than 0.1%' if 0 < share < 0.001 else f'{share:.1%}'} of the prefill"
 
     @property
     def _is_shared(self) -> bool:
@@ -191,23 +212,56 @@ class SizeReport:
     def _pool_advice(self) -> str:
         enough = self._enough
         if self._log.notes.may_be_misread:
-            found = f" As it was read, {format_size(enough)} would be enough." if enough else ""
-            return (
-                "Do not rely on this result: umbp may have misread the log. See the warnings."
-                + found
-            )
+            return self._misreading_advice()
         if not self._best.restored:
             what = "A pool or a disk" if self._question.has_disk else "A pool"
             return f"{what} would restore nothing: {self._forecast.why_nothing()}."
+        if self._hardly_helps:
+            return self._small_gain_advice()
         if enough is None:
-            return f"No size restores {ENOUGH:.0%} of what an unlimited pool would. Omit --pool."
+            return (
+                f"No size restores {ENOUGH:.0%} of what an unlimited pool would, which saves "
+                f"{self._saving(self._best.restored)}. Omit --pool."
+            )
         hits, disk = self._pools[enough], format_size(self._forecast.disk_bytes)
         return (
             f"Use {format_size(enough)}{self._each}: "
             + f"with a disk of {disk}, " * (hits.from_disk > 0)
             + f"it restores {hits.restored / self._best.restored:.0%} of what an unlimited pool "
-            "would." + " A larger pool reads less from disk." * (hits.from_disk > 0)
+            f"would, and saves {self._saving(hits.restored)}."
+            + " A larger pool reads less from disk."
+            * (hits.from_disk > 0)
         )
+
+    def _misreading_advice(self) -> str:
+        causes = [f'"{one.partition("; ")[0]}"' for one in self._log.notes.misreadings]
+        advice = (
+            "Do not rely on this result: umbp may have misread the log. See the "
+            f"warning{'s' * (len(causes) > 1)} {' and '.join(causes)}."
+        )
+        if self._enough:
+            advice += (
+                f" As it was read, {format_size(self._enough)} would be enough, and would save "
+                f"{'only ' * self._hardly_helps}{self._saving(self._pools[self._enough].restored)}."
+            )
+        return advice
+
+    def _small_gain_advice(self) -> str:
+        # The later lines of the advice say how a flag or another routing would gain more.
+        others = (rows[None].found for rows in self._routings.values())
+        gain = max([self._finer, *others]) - self._best.on_gpu
+        when = "as configured" if self._saved_share(gain) >= _WORTH_A_POOL else "with this traffic"
+        advice = (
+            f"umbp hardly helps {when}: even an unlimited pool saves only "
+            f"{self._saving(self._best.restored)}"
+        )
+        if speed := self._question.tokens_per_s:
+            advice += (
+                f", {self._best.restored / speed:,.0f} of {self._prefill_tokens / speed:,.0f} s"
+            )
+        if self._enough and not self._pools[self._enough].from_disk:
+            advice += f", and {ENOUGH:.0%} of that takes {format_size(self._enough)}{self._each}"
+        return f"{advice}."
 
     def _routing_advice(self, size: int) -> Iterator[str]:
         found = {name: rows[size].found for name, rows in self._routings.items()}
@@ -269,6 +323,8 @@ class SizeReport:
             "exact": forecast.exact,
             "advice": " ".join(self._advice),
             "doubtful": notes.may_be_misread,
+            "misreadings": notes.misreadings,
+            "hardly_helps": self._hardly_helps,
             "model_block_tokens": self._model_block,
             "recommended_prefix_match_unit": kv.finer_unit_tokens if self._finer else None,
             "configured": own,
@@ -291,6 +347,7 @@ class SizeReport:
             "restored_tokens": hits.restored,
             "computed_tokens": self._prompt_tokens - hits.found,
             "prefill_seconds_saved": hits.restored / (self._question.tokens_per_s or float("inf")),
+            "prefill_share_saved": self._saved_share(hits.restored),
             "disk_tokens": hits.from_disk,
             "disk_skipped_tokens": hits.left_on_disk,
         }

@@ -111,8 +111,12 @@ class Notes:
 
     skipped: Counter[str] = attrs.field(factory=Counter)
     warnings: list[str] = attrs.field(factory=list)
-    may_be_misread: bool = attrs.field(default=False, init=False)
+    misreadings: list[str] = attrs.field(factory=list, init=False)  # A part of the warnings.
     _first_lines: dict[str, int] = attrs.field(factory=dict)
+
+    @property
+    def may_be_misread(self) -> bool:
+        return bool(self.misreadings)
 
     def skip(self, number: int, reason: str, count: int = 1) -> None:
         self.skipped[reason] += count
@@ -124,7 +128,8 @@ class Notes:
 
     def warn_of_misreading(self, text: str) -> None:
         """Warns of something that may make the whole result wrong."""
-        self.may_be_misread = True
+        if text not in self.misreadings:
+            self.misreadings.append(text)
         self.warn(text)
 
     def lines(self) -> list[str]:

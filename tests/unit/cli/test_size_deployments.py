@@ -3,6 +3,7 @@
 
 import json
 import random
+import re
 import tempfile
 
 import pytest
@@ -61,6 +62,59 @@ def restored(result):
 
 def found(result, routing):
     return [row["gpu_tokens"] + row["restored_tokens"] for row in result["routings"][routing]]
+
+
+# ---------------------------------------------------------------- what umbp saves
+
+
+def few_return(count):
+    """Of 200 questions, this many get a second turn."""
+    turns = [(chat, 400) for chat in range(200)] + [(chat, 500) for chat in range(count)]
+    return [
+        {"timestamp": at, "session_id": chat, "input_length": length, "output_length": 1}
+        for at, (chat, length) in enumerate(turns)
+    ]
+
+
+def test_the_advice_names_the_share_of_what_vllm_would_compute_without_umbp(size):
+    result = size("--disk auto", options={"total_capacity_bytes": "4MiB"})
+    without = result["pools"][0]
+    assert without["gpu_tokens"] > 0
+    for row in (*result["pools"], *result["disks"], result["configured"]):
+        saved = 1 - row["computed_tokens"] / without["computed_tokens"]
+        assert row["prefill_share_saved"] == pytest.approx(saved)
+    sizes = {row["pool_bytes"]: row for row in result["pools"]}
+    advised = sizes[result["recommended_pool_bytes"]], result["configured"], result["disks"][-1]
+    shares = re.findall(r"saves (\S+) of the prefill", result["advice"])
+    assert shares == [f"{row['prefill_share_saved']:.1%}" for row in advised]
+    assert not result["hardly_helps"]
+
+
+@pytest.mark.parametrize("flags", ["", "--disk auto", "--pool 1MiB", "--replicas 2"])
+def test_a_small_gain_gets_no_advice_to_use_a_size(size, flags):
+    result = size(f"{flags} --prefill-tokens-per-second 100", few_return(5))
+    assert result["hardly_helps"]
+    assert result["advice"].startswith(
+        "umbp hardly helps with this traffic: even an unlimited pool saves only 2.3% of the "
+        "prefill, 19 of 825 s"
+    )
+    assert not re.search(r"Use \d|is enough|Omit", result["advice"])
+    assert bool(result["recommended_pool_bytes"]) == ("--pool" not in flags)
+    assert bool(result["recommended_disk_bytes"]) == ("--disk" in flags)
+
+
+def test_a_gain_of_a_twentieth_is_worth_a_pool(size):
+    assert size(rows=few_return(11))["advice"].startswith("umbp hardly helps")
+    assert size(rows=few_return(12))["advice"].startswith("Use ")
+
+
+def test_the_traffic_is_not_blamed_for_what_the_routing_loses(size):
+    rows = few_return(200)
+    for at, row in enumerate(rows):
+        row["replica"] = (row["session_id"] + (at >= 205)) % 2
+    advice = size("--replica-field replica", rows)["advice"]
+    assert advice.startswith("umbp hardly helps as configured")
+    assert "Use a router" in advice
 
 
 # ---------------------------------------------------------------- disks

@@ -119,6 +119,16 @@ def test_other_doubts_name_their_cause(size, log, flags, cause):
     found, messages = size(json_lines(log), *flags)
     assert found["advice"].startswith("Do not rely")
     assert cause in messages
+    (warning,) = (one for one in found["misreadings"] if cause in one)
+    assert f'"{warning.partition("; ")[0]}"' in found["advice"]
+
+
+def test_a_doubt_names_no_warning_that_is_harmless(size):
+    flags = ["--disk-read-bytes-per-second", "1GiB"]
+    found, _ = size(json_lines(new_only()), *flags)
+    assert any("has no effect" in one for one in found["warnings"])
+    assert "has no effect" not in found["advice"] + "".join(found["misreadings"])
+    assert 'See the warning "' in found["advice"]
 
 
 def test_cached_tokens_that_the_prompt_includes_raise_no_doubt(size):
