@@ -1,59 +1,97 @@
 # SPDX-License-Identifier: Apache-2.0
 """Creates folders that only this user may enter, and locks files against other processes."""
 
+import contextlib
 import fcntl
+import itertools
 import os
 import stat
 import tempfile
 import time
+from collections.abc import Callable
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from umbp.errors import ConfigError
+from umbp.shell import shell_word
 
-_ADVICE: Final = "set socket_dir to a directory in which umbp may create its own"
 _POLL_S: Final = 0.002
 
 
-def private_directory(
-    path: Path, *, what: str = "lookup socket directory", advice: str = _ADVICE
-) -> None:
-    """Creates a directory if it is missing, and checks that it is private and writable.
+class FolderUse(NamedTuple):
+    """What messages say about a private directory.
 
-    Raises ``ConfigError`` on failure. The message begins with ``what`` and ends with ``advice``.
+    Attributes:
+        what: Begins the message.
+        advice: Ends it. Others may need the directory as it is, so it asks for another one.
+        example: Returns a value of the option that makes umbp use the directory that it gets.
     """
+
+    what: str
+    advice: str
+    example: Callable[[Path], object] | None = None
+
+
+LOOKUP_SOCKETS: Final = FolderUse(
+    "lookup socket directory", "set socket_dir to a directory in which umbp may create its own"
+)
+REPORTS: Final = FolderUse(
+    "report directory", "set option report_dir to a new directory that umbp may create", str
+)
+
+
+def private_directory(path: Path, use: FolderUse = LOOKUP_SOCKETS) -> None:
+    """Creates a directory if it is missing. Raises ``ConfigError`` unless it is private."""
     try:
         path.mkdir(mode=0o700, exist_ok=True)
-        found = path.lstat()
+        problem = _why_not_private(path)
     except OSError as error:
-        raise ConfigError(f"{what} {path} cannot be made: {error.strerror}; {advice}") from error
-    mode = stat.S_IMODE(found.st_mode)
-    problem = None
-    if not stat.S_ISDIR(found.st_mode):
-        problem = "is not a directory"
-    elif found.st_uid != os.geteuid():
-        problem = f"belongs to user {found.st_uid}, not {os.geteuid()}"
-    elif mode & 0o077:
-        problem = f"has mode {mode:04o} and must have 0700 (chmod 700 {path})"
-    elif not os.access(path, os.W_OK | os.X_OK):
-        problem = "is not writable"
+        raise _cannot_be_made(path, use, error) from error
     if problem:
-        raise ConfigError(f"{what} {path} {problem}; {advice}")
+        inner = _usable_inside(path)
+        example = f", such as {shell_word(use.example(inner))}" if use.example and inner else ""
+        raise ConfigError(f"{use.what} {path} {problem}; {use.advice}{example}")
 
 
-def check_private_directory(
-    path: Path, *, what: str = "lookup socket directory", advice: str = _ADVICE
-) -> None:
+def check_private_directory(path: Path, use: FolderUse = LOOKUP_SOCKETS) -> None:
     """Raises ``ConfigError`` if ``private_directory`` would, but leaves nothing behind."""
     if os.path.lexists(path):
-        private_directory(path, what=what, advice=advice)
+        private_directory(path, use)
         return
     try:
         # Not ``path`` itself, which another engine may be about to use.
         with tempfile.TemporaryDirectory(prefix=".umbp-", dir=path.parent) as folder:
             Path(folder, path.name).mkdir()
     except OSError as error:
-        raise ConfigError(f"{what} {path} cannot be made: {error.strerror}; {advice}") from error
+        raise _cannot_be_made(path, use, error) from error
+
+
+def _cannot_be_made(path: Path, use: FolderUse, error: OSError) -> ConfigError:
+    return ConfigError(f"{use.what} {path} cannot be made: {error.strerror}; {use.advice}")
+
+
+def _why_not_private(path: Path) -> str:
+    found = path.lstat()
+    mode = stat.S_IMODE(found.st_mode)
+    if not stat.S_ISDIR(found.st_mode):
+        return "is not a directory"
+    if found.st_uid != os.geteuid():
+        return f"belongs to user {found.st_uid}, not {os.geteuid()}"
+    if mode & 0o077:
+        return f"has mode {mode:04o} and must have 0700"
+    return "" if os.access(path, os.W_OK | os.X_OK) else "is not writable"
+
+
+def _usable_inside(path: Path) -> Path | None:
+    """Returns a directory that ``private_directory`` would accept, unless ``path`` is another's."""
+    with contextlib.suppress(OSError):
+        owners = {path.lstat().st_uid, path.stat().st_uid}
+        if owners <= {0, os.geteuid()} and os.access(path, os.W_OK | os.X_OK):
+            inner = (path / f"umbp-private{number or ''}" for number in itertools.count())
+            return next(
+                one for one in inner if not (os.path.lexists(one) and _why_not_private(one))
+            )
+    return None
 
 
 def names(path: Path, file: os.stat_result | None) -> bool:

@@ -9,6 +9,7 @@ from scheduler_rig import BLOCK_TOKENS, Engine
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorRole
 
 import umbp
+from umbp.connector import plugin
 from umbp.connector.connector import UMBPConnector
 
 
@@ -50,3 +51,28 @@ def test_a_pool_that_only_mirrors_kv_memory_gets_a_warning(
     connector.register_kv_caches({"layer": cache})
     connector.shutdown()
     assert ("the pool will restore little" in caplog.text) is warns
+
+
+@pytest.mark.parametrize(
+    ("is_started_here", "is_dense"), [(True, True), (False, False), (False, True)]
+)
+def test_the_line_has_the_total_of_a_host_with_several_engines(
+    rig_folder, caplog, monkeypatch, is_started_here, is_dense
+):
+    monkeypatch.setenv("UMBP_HOST_ENGINES", "5 an-earlier-engine")
+    caplog.set_level(logging.INFO, "umbp")
+    engine = Engine(rig_folder, options={"capacity_bytes": "64MiB"})
+    config = engine.vllm_config()
+    config.parallel_config.data_parallel_size_local = 3
+    if is_started_here:
+        plugin._check_configuration(config)
+    # What vLLM does in the process of each engine.
+    config.kv_transfer_config.engine_id += "_dp0"
+    if is_dense:
+        config.parallel_config.reconfigure_for_independent_dp_rank()
+    connector = UMBPConnector(config, KVConnectorRole.WORKER, engine.kv_cache_config())
+    connector.register_kv_caches({"layer": engine.kv_cache()})
+    connector.shutdown()
+    (line,) = (one for one in caplog.messages if "tokens of this model" in one)
+    total = ", 192 MiB on this host (3 engines with 64 MiB each)"
+    assert f"this model{total * (is_started_here or not is_dense)}, load mode" in line

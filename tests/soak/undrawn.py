@@ -120,15 +120,21 @@ SETTINGS: Final = (
     Undrawn(
         """
         nnodes nnodes_within_dp node_rank_within_dp data_parallel_backend _api_process_count
-        _api_process_rank VLLM_USE_RAY_V2_EXECUTOR_BACKEND
+        _api_process_rank VLLM_USE_RAY_V2_EXECUTOR_BACKEND UMBP_HOST_ENGINES
         """,
         "They say which process checks or advises which host at the start. A trait draws hosts.",
-        only_in="start/config.py start/private_pools.py vllm_compat/engine.py vllm_compat/nodes.py",
+        only_in="""
+        start/config.py start/private_pools.py vllm_compat/engine.py vllm_compat/nodes.py
+        vllm_compat/host_engines.py
+        """,
     ),
     Undrawn(
         "distributed_executor_backend",
         "The simulator is its own executor. umbp refuses some, and logs a line about others.",
-        only_in="start/config.py start/private_pools.py vllm_compat/engine.py overlap/engine.py",
+        only_in="""
+        start/config.py start/private_pools.py vllm_compat/engine.py overlap/engine.py
+        vllm_compat/host_engines.py
+        """,
     ),
     Undrawn(
         "engine_id VLLM_HOST_IP VLLM_RPC_BASE_PATH",

@@ -26,6 +26,7 @@ from umbp.backends.sharing.options import SharedOptions
 from umbp.backends.sharing.pool import SharedPool
 from umbp.backends.sharing.server_disk import ServerDisk
 from umbp.backends.sharing.settings import PoolSettings
+from umbp.shell import shell_word
 from umbp.timeouts import wait_until_solved
 
 logger = logging.getLogger(__name__)
@@ -113,8 +114,9 @@ def _wait_for_server(address: Address) -> None:
     def problem() -> str | None:
         if address.listener() is None:
             return (
-                f"no server at {address}: start one with `umbp serve shared --address {address} "
-                "--capacity-bytes SIZE`, or set option capacity_bytes, and the engine starts it"
+                f"no server at {address}: start one with `umbp serve shared --address "
+                f"{shell_word(address)} --capacity-bytes SIZE`, or set option capacity_bytes, and "
+                "the engine starts it"
             )
         if PoolSettings.read(address) is None:
             return (

@@ -87,8 +87,8 @@ class SharedEpoch(EpochSource):
             self._read()
         except OSError as error:
             raise ConfigError(
-                f"epoch file {path} cannot be used: {error.strerror or error}; make its directory "
-                "writable for this user alone, or remove the file"
+                f"epoch file {path} cannot be used: {error.strerror or error}; check that this "
+                "user can write to its volume, or move the file away"
             ) from error
 
     def narrow_to(self, namespace: bytes) -> None:

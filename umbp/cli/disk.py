@@ -1,6 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
 """``umbp disk``: shows or deletes the KV that engines have stored in a ``disk_path``."""
 
+import os
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -97,6 +98,8 @@ def _remove(rank_folder: Path) -> str:
     from umbp.backends.cache.disk.folder import locked
     from umbp.backends.cache.disk.formats import NewerFormat
 
+    if any(map(_leads_to_another_user, (rank_folder.parent, rank_folder))):
+        return "not deleted, because it is a link to the files of another user"
     try:
         # Keep the file ``lock``: an engine that is starting may wait for it.
         with locked(rank_folder):
@@ -108,3 +111,8 @@ def _remove(rank_folder: Path) -> str:
     except NewerFormat as error:
         return f"format {error.number}, {_NEWER}"
     return "deleted"
+
+
+def _leads_to_another_user(path: Path) -> bool:
+    """Whoever can write to the volume could otherwise make root delete files anywhere."""
+    return path.lstat().st_uid not in (0, os.geteuid(), path.stat().st_uid)

@@ -11,6 +11,7 @@ import typer
 
 from umbp.cli.reports import LOOKUPS, MANIFESTS, newest, reports_in
 from umbp.errors import ConfigError
+from umbp.shell import shell_word
 
 _TRACE: Final = '{"umbp_trace"'
 
@@ -40,7 +41,7 @@ def explain(
     files = _files(files)
     for path in files:
         if path.read_bytes().startswith(_TRACE.encode()):
-            raise ConfigError(f"{path} is a trace; show it with `umbp trace {path}`")
+            raise ConfigError(f"{path} is a trace; show it with `umbp trace {shell_word(path)}`")
     if all(path.name.endswith(".jsonl") for path in files):
         return _explain_lookups(newest(files, "logs"), last, as_json=as_json)
     match files:

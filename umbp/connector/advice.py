@@ -7,7 +7,6 @@ all ``RULES`` to it. This module imports nothing of vLLM, because the doctor als
 
 import json
 import logging
-import shlex
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
@@ -33,6 +32,7 @@ class PrivatePools(NamedTuple):
 
     engine_count: int
     shared_options: Mapping[str, Any]
+    removal_command: str = ""  # For the KV on their disk.
 
 
 @attrs.frozen(kw_only=True)
@@ -214,13 +214,13 @@ def _answers(launch: Launch) -> Advice | None:
 def _data_parallelism(launch: Launch) -> Advice | None:
     if launch.private_pools is None:
         return None
-    count, options = launch.private_pools
+    count, options, removal = launch.private_pools
     fix = (
         "to share one pool of the same total size, set kv_connector_extra_config to "
         f"{json.dumps(options, default=str)}"
     )
-    if path := options.get("disk_path"):
-        fix += f", and delete the engines' old KV with umbp disk {shlex.quote(path)} --remove"
+    if removal:
+        fix += f", and delete the engines' old KV with {removal}"
     return Advice(
         f"each of the {count} data-parallel engines on this host has a pool of its own, and vLLM's "
         f"balancer ignores KV: only about 1 turn in {count} reaches the engine that has the turn "

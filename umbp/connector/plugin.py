@@ -23,6 +23,7 @@ from umbp.connector.vllm_compat.engine import (
     keeps_request_ids,
     spans_nodes,
 )
+from umbp.connector.vllm_compat.host_engines import pass_on_host_engines
 from umbp.connector.vllm_compat.listed import CONNECTOR, OLD_CONNECTOR, listed_connectors
 from umbp.connector.vllm_compat.nodes import before_kv_caches, promise_fingerprints
 from umbp.connector.vllm_compat.prompt_ids import guard_chat_template
@@ -126,6 +127,8 @@ def _check_configuration(vllm_config: Any, outer_extra: dict[str, Any] | None = 
     with _sparing_other_engines("patch vLLM"):
         _patch_imported(vllm_config)
     transfer = vllm_config.kv_transfer_config
+    if outer_extra is None and _our_options(transfer):
+        pass_on_host_engines(vllm_config)
     if transfer is not None and transfer.kv_connector == "MultiConnector":
         extra = transfer.kv_connector_extra_config
         for listed in extra.get("connectors") or ():

@@ -4,7 +4,7 @@
 import re
 from typing import Final
 
-from umbp.backends.host.huge_pages import free_huge_pages, huge_pages_of
+from umbp.backends.host.huge_pages import free_huge_pages, how_to_add_huge_pages, huge_pages_of
 from umbp.backends.host.limits import memory_limits
 from umbp.backends.host.options import PoolOptions
 from umbp.backends.mori.master.options import DistributedOptions
@@ -60,9 +60,12 @@ def host_memory(host: Host, plan: EnginePlan) -> Finding:
     options = plan.works.backend_options
     if isinstance(options, SharedOptions) and options.find_server() is not None:
         return _beside_server(host, plan, pools)
+    total = ""
     if isinstance(options, PoolOptions):
+        on_host = options.describe_host(pools // plan.hosts, plan.local_ranks, plan.local_engines)
+        total = on_host and f"; the pools are {on_host}"
         if options.gets_huge_pages(_local_pools(plan), host.root):
-            return ok("the pools take huge pages")
+            return ok(f"the pools take huge pages{total}")
         pools = pools * plan.local_engines // plan.hosts
     buffers = _transfer_bytes(plan) * plan.local_ranks * plan.local_engines
     beside = f" and buffers {format_size(buffers)}" if buffers else ""
@@ -72,12 +75,13 @@ def host_memory(host: Host, plan: EnginePlan) -> Finding:
     needed = pools + buffers
     limits = memory_limits(host.root)
     if limits is None:
-        return skip("the system does not say how much there is")
+        return skip(f"the system does not say how much there is{total}")
     available = limits.available_bytes
     path = plan.disk_path
     if growth := growth_bytes(path, plan.local_disk_bytes, host.root) if path else 0:
         beside += f" and a disk in memory up to {format_size(growth)} more"
     what = f"pools take {format_size(pools)}{beside}, {format_size(available)} are available"
+    what += total
     if danger := danger_of_disk(needed, growth, limits):
         return (fail if needed > available else warn)(*danger)
     if not limits.is_tight_after(needed):
@@ -131,14 +135,14 @@ def huge_pages(host: Host, plan: EnginePlan) -> Finding:
     danger = ""
     if isinstance(options, DistributedOptions):
         danger = danger_of_small_pages(options, pools, host.root)
-    needed = huge_pages_of(pools)
-    reserve = f"run sysctl vm.nr_hugepages={needed} soon after boot"
-    if not plan.option("use_hugepages"):
-        if danger:
-            return warn(danger, f"set option use_hugepages, and {reserve}")
+    if not (danger or plan.option("use_hugepages")):
         return skip("option use_hugepages is not set")
-    node = plan.option("numa_node")
+    needed, node = huge_pages_of(pools), plan.option("numa_node")
     free = free_huge_pages(node, host.root)
+    reserve = how_to_add_huge_pages(needed - free, node, host.root) if free < needed else ""
+    if not plan.option("use_hugepages"):
+        advice = f"set option use_hugepages, which takes {needed} huge pages"
+        return warn(danger, f"{advice}, and {reserve}" if reserve else advice)
     where = "" if node is None else f" on node {node}"
     what = f"{free} of 2 MiB are free{where}, the pools take {needed}"
     if free < needed:

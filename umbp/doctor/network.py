@@ -18,6 +18,7 @@ from umbp.doctor.probe import RDMA
 from umbp.errors import BackendUnavailable, ConfigError
 from umbp.keys import NAMESPACE_BYTES
 from umbp.private_files import check_private_directory
+from umbp.shell import shell_word
 
 _DEVICES: Final = "sys/class/infiniband"
 
@@ -75,7 +76,7 @@ def _ports(host: Host, plan: EnginePlan, name: str) -> Finding:
     taken = {port: reason for port in ports if (reason := host.why_not_bound("", port))}
     if taken:
         shown = ", ".join(f"{port} ({reason})" for port, reason in taken.items())
-        advice = f"stop what listens there (`ss -ltnp`), or change option {name}"
+        advice = f"change option {name}; `ss -ltnp` shows what listens there"
         return fail(f"in use or not available: {shown}", advice)
     return ok(f"{ports[0]} to {ports[-1]} are free")
 
@@ -90,8 +91,8 @@ def master(host: Host, plan: EnginePlan) -> Finding:
         case Presence.ANSWERS:
             return ok(f"{address} answers")
         case Presence.GONE:
-            advice = f"run umbp serve master --address {address}, or correct master_address"
-            return fail(f"no master listens at {address}", advice)
+            start = f"run umbp serve master --address {shell_word(address)}"
+            return fail(f"no master listens at {address}", f"{start}, or correct master_address")
         case Presence.SILENT:
             return fail(
                 f"{address} does not answer", "restart it, or open its port in the firewall"

@@ -6,6 +6,7 @@ from umbp.backends.sharing.options import SharedOptions
 from umbp.doctor.finding import Finding, fail, ok, skip, warn
 from umbp.doctor.host import Host
 from umbp.doctor.plan import EnginePlan
+from umbp.shell import shell_word
 
 
 def server(options: SharedOptions) -> Finding:
@@ -16,7 +17,7 @@ def server(options: SharedOptions) -> Finding:
     if (process := address.listener()) is None:
         if own is not None:
             return ok(f"none at {address}: the first engine starts one")
-        start = f"run umbp serve shared --address {address} --capacity-bytes SIZE"
+        start = f"run umbp serve shared --address {shell_word(address)} --capacity-bytes SIZE"
         return fail(f"no server listens at {address}", f"{start}, or set option capacity_bytes")
     who = f"process {process}" if process else "a process"
     if (found := options.find_server()) is None:

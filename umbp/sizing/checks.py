@@ -3,13 +3,13 @@
 
 import itertools
 import re
-import shlex
 import statistics
 import unicodedata
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Final
 
+from umbp.shell import shell_word
 from umbp.sizing.log import LogEntry, Notes
 from umbp.sizing.turns import IF_NEW_TOKENS, later_turns
 
@@ -65,7 +65,7 @@ def check_entries(
     if not new_tokens_only and (names := uncounted.names()):
         notes.warn_of_misreading(
             f"prompts are shorter than their {' or '.join(names)}, so their length seems to count "
-            f"only new tokens; give --cached-field {shlex.quote(','.join(names))}"
+            f"only new tokens; give --cached-field {shell_word(','.join(names))}"
         )
     elif median < _PROMPT_TOKENS_MIN:
         notes.warn_of_misreading(

@@ -3,12 +3,12 @@
 
 import itertools
 import re
-import shlex
 import unicodedata
 from collections import Counter, defaultdict
 from collections.abc import Sequence
 from typing import Final
 
+from umbp.shell import shell_word
 from umbp.sizing.log import LogEntry, Notes, ReplicaField
 
 _ENGINES: Final = (
@@ -121,7 +121,7 @@ def _usual_fields(columns: dict[str, _Column], names: dict[str, str], notes: Not
             flag = ",".join(names[one] for one in (usual, *engines))
             notes.warn(
                 f"the field {names[usual]!r} has {len(values[usual]):,} values; if they are "
-                f"replicas, give --replica-field {shlex.quote(flag)}"
+                f"replicas, give --replica-field {shell_word(flag)}"
             )
     return servers + engines
 

@@ -1,13 +1,15 @@
 # SPDX-License-Identifier: Apache-2.0
 """Recognizes the files of tracing systems, and says how to turn them into a log."""
 
-import shlex
+import itertools
+import os
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
 import attrs
 
+from umbp.shell import shell_word
 from umbp.sizing.lines import PACKED, STANDARD_INPUT
 
 _OTLP: Final = ("attributes", ".value[]")
@@ -33,9 +35,16 @@ class Spans:
         command = f"jq -c '{self.program}'"
         path, *others = paths
         if others or path == STANDARD_INPUT or path.suffix in PACKED or not path.is_file():
-            return f"{what}; pipe the uncompressed text through: {command} > spans.flat.jsonl"
-        source, target = shlex.quote(str(path)), shlex.quote(f"{path.stem}.flat.jsonl")
-        return f"{what}; convert it first: {command} {source} > {target}"
+            convert = f"{command} > {shell_word(_new_file('spans'))}"
+            return f"{what}; pipe the uncompressed text through: {convert}"
+        convert = f"{command} {shell_word(path)} > {shell_word(_new_file(path.stem))}"
+        return f"{what}; convert it first: {convert}"
+
+
+def _new_file(stem: str) -> str:
+    """Returns a name in the current directory that ``>`` cannot overwrite."""
+    names = (f"{stem}.flat{number or ''}.jsonl" for number in itertools.count())
+    return next(name for name in names if not os.path.lexists(name))
 
 
 def spans_like(found: Mapping[str, Any]) -> Spans | None:

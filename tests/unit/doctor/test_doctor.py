@@ -236,6 +236,34 @@ def test_a_capacity_that_holds_no_block_is_an_option_that_cannot_work(host: Fake
     assert_found(outcome, "fail", "total_capacity_bytes is 32 bytes, which holds no KV; write a")
 
 
+@pytest.mark.parametrize(
+    ("options", "layout", "total"),
+    [
+        ({"capacity_bytes": "4GiB"}, {}, ""),
+        ({"capacity_bytes": "4GiB"}, {"ranks": 2}, "8 GiB on this host (2 ranks with 4 GiB each)"),
+        (
+            {"capacity_bytes": "4GiB"},
+            {"ranks": 2, "dp_size": 2},
+            "16 GiB on this host (2 engines of 2 ranks with 4 GiB each)",
+        ),
+        (
+            {"capacity_bytes": "4GiB"},
+            {"ranks": 4, "nodes": 2},
+            "8 GiB on this host (2 ranks with 4 GiB each)",
+        ),
+        ({}, {"ranks": 3}, ""),
+        ({}, {"ranks": 2, "dp_size": 3}, "12 GiB on this host (3 engines with 4 GiB each)"),
+        ({}, {"ranks": 2, "nodes": 2}, "2 GiB on this host"),
+        ({"backend": "shared", "capacity_bytes": "4GiB"}, {"ranks": 2, "dp_size": 2}, ""),
+    ],
+)
+def test_the_total_of_the_host_is_named_where_the_option_does_not_say_it(
+    host, options, layout, total
+):
+    said = found("host memory", host, options, **layout)[1]
+    assert said.partition("; the pools are ")[2].removesuffix("; ") == total
+
+
 def test_huge_pages(host: FakeHost) -> None:
     config = {"backend": "embedded", "use_hugepages": True, "total_capacity_bytes": 64 << 20}
     assert_found(found("huge pages", host, {"backend": "embedded"}), "skip")
@@ -382,7 +410,7 @@ def test_lookup_sockets(host: FakeHost, tmp_path: Path) -> None:
 def test_lookup_sockets_need_a_private_directory(host: FakeHost, tmp_path: Path) -> None:
     folder = tmp_path / f"umbp-{os.getuid()}"
     folder.mkdir(mode=0o755)
-    assert_found(found("lookup sockets", host), "fail", "chmod 700", "socket_dir")
+    assert_found(found("lookup sockets", host), "fail", "must have 0700", "socket_dir")
     folder.rmdir()
     folder.write_text("")
     assert_found(found("lookup sockets", host), "fail", "File exists")

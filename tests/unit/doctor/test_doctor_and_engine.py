@@ -97,7 +97,7 @@ BAD = [
     (umbp(backend="distributed"), "master_address"),
     (umbp(numa_node=999), "numa_node"),
     (umbp(report_dir="~/no/parent"), "report_dir"),
-    (umbp(report_dir="~/open"), "chmod 700"),
+    (umbp(report_dir="~/open"), "/open/umbp-private"),
     (umbp(report_dir="~/file"), "report_dir"),
     (umbp(socket_dir="~/missing"), "socket_dir"),
     (umbp(socket_dir="~/" + "x" * 100), "shorter socket_dir"),
@@ -353,7 +353,7 @@ def test_the_advised_options_keep_the_size_and_end_the_warning(
     advised = json.loads(line[line.index("{") : line.index("}") + 1])
     path = {"disk_path": f"{home}/new"} if "disk_path" in options else {}
     assert advised == {"backend": "shared", **expected, **path}
-    assert (f"umbp disk {home}/new --remove" in line) == bool(path)
+    assert (f"umbp disk {home}/new/umbp-uid{os.geteuid()} --remove" in line) == bool(path)
     file = write(home, umbp() | {EXTRA: advised}, flags)
     assert of_the_engine(parser, file, caplog) == set()
     assert of_the_doctor(file, capsys) == {}

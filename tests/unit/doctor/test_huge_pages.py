@@ -93,3 +93,34 @@ def test_a_worker_allows_for_the_pages_of_other_ranks(
     site = attrs.evolve(SITE, rank=1, rank_count=2)
     DistributedBackend.open_worker(DistributedOptions(**OPTIONS | HUGE), site)
     assert ("until 1026 pages are free" in caplog.text) == warns
+
+
+NODE = "sys/devices/system/node/node1/hugepages/hugepages-2048kB"
+
+
+@pytest.mark.parametrize(
+    ("options", "default_kib", "available_gib", "advice"),
+    [
+        (HUGE, 2048, 32, "run sysctl vm.nr_hugepages=6000 "),
+        ({}, 2048, 32, "run sysctl vm.nr_hugepages=6000 "),
+        (HUGE, 1 << 20, 32, f"run echo 6000 > /{PAGES}/nr_hugepages "),
+        (HUGE | {"numa_node": 1}, 2048, 32, f"run echo 3026 > /{NODE}/nr_hugepages "),
+        (HUGE, 2048, 2, "lower the capacity"),
+    ],
+)
+def test_the_advised_command_takes_nothing_from_other_programs(
+    host, options, default_kib, available_gib, advice
+):
+    memory = {
+        "MemTotal": 64 << 20,
+        "MemAvailable": available_gib << 20,
+        "Hugepagesize": default_kib,
+    }
+    host.write("proc/meminfo", "\n".join(f"{name}:  {kib} kB" for name, kib in memory.items()))
+    host.write("sys/class/infiniband/rdma0/device/vendor", AMD)
+    host.write(f"{PAGES}/nr_hugepages", 5000)
+    host.write(f"{PAGES}/free_hugepages", 26)
+    host.write(f"{NODE}/nr_hugepages", 2000)
+    level, said = ask_doctor("huge pages", host, options)
+    assert_found((level, said), "warn", advice)
+    assert said.count("run ") == advice.count("run ")

@@ -93,6 +93,14 @@ def test_the_printed_line_converts_the_file(kind, tmp_path):
     assert (replayed(log), log.notes.may_be_misread) == (REPLAYED, False)
 
 
+def test_the_printed_line_overwrites_no_file(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "spans.flat.jsonl").write_text("an earlier result")
+    (tmp_path / "spans.flat1.jsonl").symlink_to("elsewhere")
+    (path := tmp_path / "spans.json").write_text(FILES["lines"][1], encoding="utf-8")
+    assert refusal(path).endswith(" > spans.flat2.jsonl")
+
+
 @needs_jq
 def test_a_compressed_file_gets_a_line_for_a_pipe(tmp_path):
     path, data = tmp_path / "spans.gz", FILES["lines"][1].encode()

@@ -155,6 +155,23 @@ class PoolOptions:
         total = self.total_capacity_bytes or DEFAULT_TOTAL_CAPACITY_BYTES
         return sum(int(total * one.share) for one in pools)
 
+    def describe_host(self, engine_bytes: int, rank_count: int, engine_count: int) -> str:
+        """Says what all pools of a host take, or returns "" if the option's value says it.
+
+        ``engine_bytes`` and ``rank_count`` are what this host has of each engine.
+        """
+        _, given, _ = self._share(1)
+        counts = [f"{engine_count} engines"] * (engine_count > 1)
+        each = engine_bytes
+        if self.capacity_bytes is not None and rank_count > 1:
+            counts, each = [*counts, f"{rank_count} ranks"], given
+        total = format_size(engine_bytes * engine_count)
+        if not (counts and engine_count):
+            # The ranks' shares are rounded down.
+            is_given = 0 <= given - engine_bytes * engine_count < rank_count
+            return "" if is_given else f"{total} on this host"
+        return f"{total} on this host ({' of '.join(counts)} with {format_size(each)} each)"
+
     def gets_huge_pages(self, sizes: Sequence[int], root: Path) -> bool:
         """Returns whether pools of these sizes get huge pages, and so take no other memory."""
         asks = getattr(self, "use_hugepages", False)

@@ -11,12 +11,10 @@ import attrs
 
 from umbp.backends.lookup.sockets import listener
 from umbp.errors import ConfigError
-from umbp.private_files import check_private_directory, private_directory
+from umbp.private_files import FolderUse, check_private_directory, private_directory
 
 SCHEME: Final = "unix://"
 
-_WHAT: Final = "server socket directory"
-_ADVICE: Final = "set option address to a path in a directory that umbp may create for itself alone"
 _LOG_TAIL_BYTES: Final = 400
 
 
@@ -35,11 +33,19 @@ class UnixAddress:
 
     def check_private(self) -> None:
         """Raises ``ConfigError`` if ``make_private`` would, but creates nothing."""
-        check_private_directory(self.path.parent, what=_WHAT, advice=_ADVICE)
+        check_private_directory(self.path.parent, self._use)
 
     def make_private(self) -> None:
         """Creates the socket's directory. Raises ``ConfigError`` if other users may enter it."""
-        private_directory(self.path.parent, what=_WHAT, advice=_ADVICE)
+        private_directory(self.path.parent, self._use)
+
+    @property
+    def _use(self) -> FolderUse:
+        return FolderUse(
+            "server socket directory",
+            "set option address to a path in a new directory that umbp may create",
+            lambda folder: UnixAddress(folder / self.path.name),
+        )
 
 
 def detached(command: Sequence[str]) -> list[str]:

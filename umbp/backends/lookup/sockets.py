@@ -100,7 +100,9 @@ def lock_file(
             owner = path.read_text(errors="replace").strip()
         raise refusal(int(owner) if owner.isdecimal() else 0) from None
     except OSError as error:
-        raise ConfigError(f"{what} {path} cannot be opened: {error.strerror}; remove it") from error
+        raise ConfigError(
+            f"{what} {path} cannot be opened: {error.strerror}; move it away"
+        ) from error
     with contextlib.suppress(OSError):  # On a full disk, messages lack the pid.
         os.ftruncate(descriptor, 0)
         os.pwrite(descriptor, f"{os.getpid()}\n".encode(), 0)

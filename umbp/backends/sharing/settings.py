@@ -3,7 +3,6 @@
 
 import contextlib
 import logging
-import shlex
 import time
 from typing import Final
 
@@ -141,11 +140,11 @@ def _require_one_engine(disk_path: str) -> None:
     if not disk_path:
         return
     with contextlib.suppress(OSError):
-        folders = own_folder(disk_path).rank_folders().items()
+        own = own_folder(disk_path)
+        folders = own.rank_folders().items()
         if indexes := {dp for (dp, _), path in folders if dp and segments.stems(path)}:
             raise ConfigError(
                 f"option disk_path is {disk_path!r}, where {len(indexes) + 1} data-parallel "
                 'engines of backend "memory" have their KV, and backend "shared" cannot join their '
-                f"folders; set another disk_path, or delete that KV: umbp disk "
-                f"{shlex.quote(disk_path)} --remove"
+                f"folders; set another disk_path, or delete that KV: {own.removal_command}"
             )

@@ -10,14 +10,13 @@ from collections import deque
 from pathlib import Path
 from typing import Final
 
-from umbp.private_files import open_locked, private_directory
+from umbp.private_files import REPORTS, open_locked, private_directory
 from umbp.write_behind import Write, WriteBehind, at_once
 
 logger = logging.getLogger(__name__)
 
 _MODE: Final = 0o600
 _UNWRITTEN_MAX: Final = 1 << 16
-_ADVICE: Final = "set option report_dir to a directory that only this user can enter"
 _APPEND: Final = os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_NOFOLLOW | os.O_CLOEXEC
 
 
@@ -32,7 +31,7 @@ class ReportFiles:
     """
 
     def __init__(self, directory: Path, name: str) -> None:
-        private_directory(directory, what="report directory", advice=_ADVICE)
+        private_directory(directory, REPORTS)
         names = itertools.chain([name], (f"{name}-{number}" for number in itertools.count(2)))
         self._path = next(
             path for path in map(directory.absolute().joinpath, names) if self._lock(path)

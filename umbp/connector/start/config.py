@@ -28,7 +28,7 @@ from umbp.errors import ConfigError
 from umbp.fsm import CoreLimits
 from umbp.keys import NAMESPACE_BYTES, KeySpace
 from umbp.options import DEFAULT_WHERE, option, parse_options
-from umbp.private_files import check_private_directory
+from umbp.private_files import REPORTS, check_private_directory
 
 ENGINE_DIGITS: Final = 8
 """Hex digits in the digest of an engine's id. Engines on one host need different digests."""
@@ -135,9 +135,9 @@ class ConnectorOptions:
     )
     report_dir: str = option(
         "",
-        help="A directory for reports, with access for the engine's user only (`chmod 700`). The "
-        "engine writes a manifest there, which lists what must be equal for engines to share KV. "
-        "`umbp explain` reads it. If this is empty, umbp writes no reports.",
+        help="A directory for reports. Name a new one, which umbp creates for the engine's user "
+        "alone. The engine writes a manifest there, which lists what must be equal for engines to "
+        "share KV. `umbp explain` reads it. If this is empty, umbp writes no reports.",
         unit="path",
     )
     explain_lookups: int = option(
@@ -370,11 +370,7 @@ class ConnectorConfig:
             self.socket_paths(KeySpace(bytes(NAMESPACE_BYTES)))  # They may be too long.
             check_private_directory(private_directory_of(self.socket_directory))
         if options.report_dir:
-            check_private_directory(
-                Path(options.report_dir),
-                what="report directory",
-                advice="set option report_dir to a directory that only this user can enter",
-            )
+            check_private_directory(Path(options.report_dir), REPORTS)
 
     def check_host_of_worker(self, parallel: Any) -> None:
         """Checks a host of an engine that spans several, now that its pools are known."""

@@ -9,6 +9,7 @@ from typing import Any, Final
 
 import attrs
 
+from umbp.backends.cache.disk.folder import usual_folder
 from umbp.backends.registry import find_backend
 from umbp.backends.sharing.options import SharedOptions
 from umbp.connector.advice import PrivatePools, has_random_hashes
@@ -44,9 +45,11 @@ def private_pools(
         **{name: _size(count * one) for name, one in sizes.items()},
     }
     others = {name: one for name, one in given.items() if name in kept and name not in changed}
-    if "disk_path" in others:
+    removal = ""
+    if others.get("disk_path"):
         others["disk_path"] = own.disk_path  # The advice quotes it, so no shell expands a "~".
-    return PrivatePools(count, changed | others)
+        removal = usual_folder(own.disk_path).removal_command
+    return PrivatePools(count, changed | others, removal)
 
 
 def _is_ours() -> bool:

@@ -365,6 +365,10 @@ HOOKS: Final = (
          "unit/connector/identity/test_adapters.py", Stake.TOKENS, need=Need.LORA,
          writes="_block_hasher block_hashes lora_request mm_features",
          where=_IN_LORA, ask="block hashes that cover an adapter's content, and not its path"),
+    Hook("", "tell workers how many engines their host has",
+         "cases/test_start_line.py", Stake.COMFORT, writes="environ", package="os",
+         need=Need.OPTIONAL, where=f"{_HERE}host_engines.py",
+         ask="a data_parallel_size_local that independent engines keep"),
     # ---------------------------------------------------------------- tools
     Hook("platforms", "pretend a GPU for umbp doctor",
          _PLANS, Stake.COMFORT, writes="_current_platform vllm_version_matches_substr",

@@ -17,6 +17,7 @@ from umbp.backends.base import (
     WorkerPool,
 )
 from umbp.backends.compat.pools import implements
+from umbp.backends.host.options import PoolOptions
 from umbp.backends.layered import SPAN_ALIGNMENT_BYTES
 from umbp.backends.lookup.local import tiers_in
 from umbp.backends.lookup.pins import PinServer, PinTable
@@ -43,6 +44,7 @@ from umbp.connector.start.support import (
     recomputes_failed_loads,
 )
 from umbp.connector.vllm_compat.groups import largest_block_bytes
+from umbp.connector.vllm_compat.host_engines import host_engines
 from umbp.connector.vllm_compat.running import of_each_rank
 from umbp.connector.worker.disk_speed import DiskSpeedWatch
 from umbp.connector.worker.layers import LayerLoads
@@ -197,6 +199,8 @@ class WorkerParts:
             )
             if sizes.state_bytes:
                 summary += f" ({sizes})"
+            if on_host := self._describe_host():
+                summary += f", {on_host}"
             self._warn_of_small_pool(capacity_bytes, kv_cache_config)
         if sizes.has_recurrent_state:
             summary += f", blocks of {sizes.block_tokens:,} tokens"
@@ -206,6 +210,15 @@ class WorkerParts:
             self._vllm_config, keeps_policy=self._config.options.keep_load_failure_policy
         )
         return f"{summary}, {loads}, {'recompute' if recomputes else 'error'} on failure"
+
+    def _describe_host(self) -> str:
+        options, topology = self._config.backend_options, self._config.topology
+        if not isinstance(options, PoolOptions):
+            return ""
+        pools = [one for one in topology.pools if one.host == topology.pool_of(self._rank).host]
+        # Not their real sizes, which a backend rounds to whole blocks or pages.
+        size_bytes, rank_count = options.bytes_of(pools), sum(len(one.ranks) for one in pools)
+        return options.describe_host(size_bytes, rank_count, host_engines(self._vllm_config))
 
     def _warn_of_small_pool(self, capacity_bytes: int, kv_cache_config: Any) -> None:
         """Warns if the pool will hold little more than copies of the blocks in KV memory."""

@@ -32,10 +32,12 @@ from umbp.backends.cache.disk import segments
 from umbp.backends.cache.disk.formats import FORMAT, NewerFormat
 from umbp.errors import ConfigError
 from umbp.private_files import open_locked, replace_file
+from umbp.shell import shell_word
 
 logger = logging.getLogger(__name__)
 
 _NAME: Final = "umbp-uid"
+_ELSEWHERE: Final = "set option disk_path to another directory"
 
 FULL: Final = (errno.ENOSPC, errno.EDQUOT)
 """The errors of a volume without free space."""
@@ -62,6 +64,11 @@ class DiskFolder:
     @property
     def epoch_path(self) -> Path:
         return self.path / "epoch"
+
+    @property
+    def removal_command(self) -> str:
+        """Deletes this folder's KV. On ``disk_path``, root would delete that of all users."""
+        return f"umbp disk {shell_word(self.path)} --remove"
 
     def mark_path(self, epoch: int) -> Path:
         return self.path / f"epoch-{epoch:016x}"
@@ -175,9 +182,14 @@ def find_folders(disk_path: str | Path) -> list[DiskFolder]:
     return [DiskFolder(path) for path in paths]
 
 
+def usual_folder(disk_path: str | Path) -> DiskFolder:
+    """Returns the folder of this user, unless it has one of format 1. Touches no file."""
+    return DiskFolder(Path(disk_path, f"{_NAME}{os.geteuid()}"))
+
+
 def own_folder(disk_path: str | Path) -> DiskFolder:
     """Returns the folder that an engine of this user takes. It may not exist yet."""
-    usual = DiskFolder(Path(disk_path).resolve() / f"{_NAME}{os.geteuid()}")
+    usual = usual_folder(Path(disk_path).resolve())
     found = find_folders(disk_path)
     if usual in found:
         return usual
@@ -226,13 +238,14 @@ def _try_private_folder(place: Path) -> None:
 def _require_ours(path: Path) -> None:
     found = path.lstat()
     if not stat.S_ISDIR(found.st_mode):
-        raise ConfigError(f"{path} is not a directory; remove it")
+        raise ConfigError(f"{path} is not a directory; {_ELSEWHERE}")
     if found.st_uid != os.geteuid():
         # A network file system may give our files another owner, as NFS does for root.
         with tempfile.TemporaryFile(dir=path.parent) as file:
             if os.fstat(file.fileno()).st_uid != found.st_uid:
                 raise ConfigError(
-                    f"{path} belongs to user {found.st_uid}; run chown -R {os.geteuid()} on it"
+                    f"{path} belongs to user {found.st_uid}; {_ELSEWHERE}, or, if a copy or a "
+                    f"restore has changed the owner of this KV, give it back to user {os.geteuid()}"
                 )
 
 
@@ -243,8 +256,8 @@ def _make_private(path: Path) -> None:
             path.chmod(0o700)
     if (mode := stat.S_IMODE(path.stat().st_mode)) & 0o077:
         raise ConfigError(
-            f"its volume gives folders the mode {mode:04o}, so others could read the KV; mount it "
-            "with the mode 0700"
+            f"its volume gives folders the mode {mode:04o}, so others could read the KV; set "
+            "option disk_path to another volume, or to a mount of its own with the mode 0700"
         )
 
 
@@ -273,7 +286,7 @@ def advice_for(error: Exception, otherwise: str) -> str:
     if code in FULL:
         return "free some space, or raise the quota"
     if code == errno.EROFS:
-        return "mount it read-write, and look for errors of its device in the kernel's log"
+        return "use a writable volume, and look for errors of its device in the kernel's log"
     if code in (errno.EIO, errno.ENOTCONN, errno.ESTALE, errno.ETIMEDOUT, errno.EHOSTDOWN):
         return "check its server or device, and mount it again"
     return otherwise

@@ -5,12 +5,12 @@ umbp deletes none of it, and evicts nothing for it: the other user's engine may 
 """
 
 import contextlib
-import shlex
 from pathlib import Path
 
 from umbp.backends.cache.disk import segments
 from umbp.backends.cache.disk.folder import DiskFolder, find_folders, own_folder
 from umbp.options import format_size
+from umbp.shell import shell_word
 
 
 def describe_leftovers(disk_path: str | Path) -> list[str]:
@@ -24,8 +24,8 @@ def describe_leftovers(disk_path: str | Path) -> list[str]:
                 size = "an unknown amount" if size_bytes is None else format_size(size_bytes)
                 lines.append(
                     f"{folder.path} has {size} of KV of user {user}, on top of option "
-                    f"disk_capacity_bytes; if no engine needs it, run as that user or root: umbp "
-                    f"disk {shlex.quote(str(folder.path))} --remove"
+                    "disk_capacity_bytes; list it as that user or root, and add --remove only if "
+                    f"nobody needs it: umbp disk {shell_word(folder.path)}"
                 )
     return lines
 

@@ -36,6 +36,7 @@ from umbp.backends.mori.pages import WASTE_MAX, choose_page_bytes, pages_of
 from umbp.backends.mori.proxy import bypass_proxy
 from umbp.errors import ConfigError
 from umbp.options import format_size
+from umbp.shell import shell_word
 from umbp.timeouts import wait_until_solved
 
 logger = logging.getLogger(__name__)
@@ -221,7 +222,8 @@ def wait_for_master(
         return (
             f"the master at {address} "
             f"{'does not answer' if presence is Presence.SILENT else 'is not there'}: start one "
-            f"with `umbp serve master --address {address}`, or correct option master_address"
+            f"with `umbp serve master --address {shell_word(address)}`, or correct option "
+            "master_address"
         )
 
     wait_until_solved(problem, give_up_s, check)

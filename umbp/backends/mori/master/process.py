@@ -63,12 +63,7 @@ def check_master_settings(settings: MasterSettings) -> None:
             "listen at 127.0.0.1, or add --trust-network if you trust everyone who can reach it to "
             "read, replace and evict objects"
         )
-    _require_free(
-        address.host,
-        address.port,
-        "address",
-        "end the process that listens there, or choose another",
-    )
+    _require_free(address.host, address.port, "address", "choose another by --address")
     _require_free("", settings.metrics_port, "metrics port", "choose another by --metrics-port")
 
 

@@ -45,7 +45,7 @@ def usable_devices() -> list[str]:
         if not any(_PCI_ADDRESS.fullmatch(part) for part in Path(path).resolve().parts):
             raise BackendUnavailable(
                 f"the RDMA device {name} is a software device such as Soft-RoCE, on which MORI "
-                f"hangs; remove it with `rdma link delete {name}`, or remove option io_engine_host"
+                "hangs; remove option io_engine_host, or use a host without that device"
             )
     if devices:
         _require_gpu()

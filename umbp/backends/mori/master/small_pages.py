@@ -50,7 +50,7 @@ def warn_of_small_pages(
     danger = danger_of_small_pages(options, sizes, _ROOT)
     needed, free = huge_pages_of(sizes), free_huge_pages(node, _ROOT)
     needed_now = huge_pages_of(options.bytes_of([one]) for one in new)
-    advice = f"raise the sysctl vm.nr_hugepages until {needed} pages are free"
+    advice = f"reserve huge pages until {needed} pages are free; `umbp doctor` shows the command"
     if options.use_hugepages and (free < needed_now or all_huge_pages(node, _ROOT) < needed):
         logger.warning(
             "option use_hugepages is set, but %d huge pages are free, so MORI falls back to normal "

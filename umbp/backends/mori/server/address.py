@@ -18,6 +18,7 @@ from umbp.backends.host.servers import SCHEME as SCHEME
 from umbp.backends.host.servers import UnixAddress
 from umbp.backends.lookup.sockets import PATH_BYTES_MAX, private_directory_of
 from umbp.errors import BackendUnavailable, ConfigError
+from umbp.shell import shell_word
 
 SUFFIX: Final = ".grpc.sock"
 """End of the socket's name. MORI also creates a second socket, whose name ends in ``.fd.sock``."""
@@ -99,6 +100,6 @@ def parse_address(text: str) -> ServerAddress:
 def how_to_start(address: ServerAddress) -> str:
     """Returns the part of an error message that says how to start a server."""
     return (
-        f"start one with `umbp serve standalone --address {address} --capacity-bytes ...`, or set "
-        "option auto_start"
+        f"start one with `umbp serve standalone --address {shell_word(address)} --capacity-bytes "
+        "...`, or set option auto_start"
     )

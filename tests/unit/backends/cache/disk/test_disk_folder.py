@@ -54,14 +54,14 @@ def a_file(path, _):
 
 def a_link_in_place_of_the_folder(path, _):
     own_folder(path).path.symlink_to(path)
-    return path, "is not a directory; remove it"
+    return path, "is not a directory; set option disk_path to another"
 
 
 def of_another_user(path, _):
     if os.geteuid():
         pytest.skip("needs root")
     os.chown(open_folder(path).path, 1234, -1)
-    return path, "belongs to user 1234; run chown"
+    return path, "belongs to user 1234; set option disk_path to another"
 
 
 def with_fixed_modes(path, monkeypatch):
@@ -75,7 +75,7 @@ def with_fixed_modes(path, monkeypatch):
     monkeypatch.setattr(os, "mkdir", open_to_all)
     monkeypatch.setattr(Path, "mkdir", open_to_all)
     monkeypatch.setattr(Path, "chmod", lambda *_: None)
-    return path, "the mode 0777, so others could read the KV; mount it"
+    return path, "the mode 0777, so others could read the KV; set option disk_path"
 
 
 @pytest.mark.parametrize(

@@ -54,10 +54,10 @@ def failing(name, code):
         ("fcntl.flock", errno.ENOLCK, "cannot lock a file with flock .*; mount it with locks"),
         ("os.replace", errno.EOPNOTSUPP, "cannot rename a file .*; set option disk_path"),
         ("os.ftruncate", errno.EPERM, "cannot overwrite and truncate .*; set option disk_path"),
-        ("os.pwrite", errno.EROFS, "cannot write .*; mount it read-write"),
+        ("os.pwrite", errno.EROFS, "cannot write .*; use a writable volume"),
         ("os.pwrite", errno.EDQUOT, "cannot write .*; free some space"),
         ("os.pread", errno.EIO, "cannot write and read .*; check its server or device"),
-        ("os.mkdir", errno.EROFS, "cannot make a folder .*; mount it read-write"),
+        ("os.mkdir", errno.EROFS, "cannot make a folder .*; use a writable volume"),
         ("os.mkdir", errno.ENOTCONN, "cannot make a folder .*; check its server or device"),
     ],
 )
@@ -128,7 +128,7 @@ def left(tmp_path):
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
-def test_kv_of_another_user_is_named_and_stays_until_the_named_command_runs(left, caplog):
+def test_kv_of_another_user_is_named_and_stays_until_the_user_adds_remove(left, caplog):
     os.chown(left, 20017, -1)
     before = snapshot(left)
     with DiskRig(left.parent, disk=20) as rig:
@@ -142,9 +142,37 @@ def test_kv_of_another_user_is_named_and_stays_until_the_named_command_runs(left
     assert (level, text.endswith(line)) == ("warn", True)
     assert snapshot(left) == before
     total_bytes, left_bytes = used_bytes(left.parent), used_bytes(left)
-    assert main(shlex.split(line.partition(": umbp ")[2])) == 0
+    command = shlex.split(line.partition(": umbp ")[2])
+    assert main(command) == 0
+    assert snapshot(left) == before
+    assert main([*command, "--remove"]) == 0
     assert used_bytes(left.parent) == total_bytes - left_bytes > 0
     assert describe_leftovers(left.parent) == []
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+def test_the_advised_removal_spares_other_users_of_the_volume(left):
+    os.chown(left, 20017, -1)
+    with DiskRig(left.parent) as rig:
+        rig.write(prompt(1))
+    own, before = open_folder(left.parent), snapshot(left)
+    assert main(shlex.split(own.removal_command)[1:]) == 0
+    assert not list(own.path.glob("*/*.data"))
+    assert snapshot(left) == before
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+@pytest.mark.parametrize("name", ["umbp-uid7", "umbp-uid7/dp0-rank0"])
+def test_root_deletes_nothing_through_a_users_link_to_files_of_another(left, tmp_path, name):
+    link, before = tmp_path / "volume" / name, snapshot(left)
+    link.parent.mkdir(parents=True)
+    link.symlink_to(left / name.partition("/")[2])
+    os.lchown(link, 7, -1)
+    assert main(["disk", str(tmp_path / "volume"), "--remove"]) == 0
+    assert snapshot(left) == before
+    os.lchown(link, 0, -1)
+    assert main(["disk", str(tmp_path / "volume"), "--remove"]) == 0
+    assert not list(left.glob("*/*.data"))
 
 
 def test_a_folder_that_is_closed_to_this_user_is_named_too(left):
