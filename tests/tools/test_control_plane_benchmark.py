@@ -8,7 +8,10 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
+import attrs
 import pytest
+
+from umbp.sim.releases import vllm_is_before
 
 
 @pytest.fixture
@@ -204,3 +207,16 @@ def test_the_quick_mode_measures_everything(
     assert len(result["hosts"]["2,048 tokens, two hosts"]) == plane.QUICK.rounds
     assert set(result["packages"]) == {"umbp", "vllm", "numpy", "pyzmq"}
     assert cases.REQUEST in capsys.readouterr().out
+
+
+@pytest.mark.skipif(vllm_is_before(0, 35), reason="the stand-in has the newest peer's calls")
+@pytest.mark.timeout(600)
+def test_the_threads_beside_a_forward_pass_are_counted(monkeypatch):
+    beside = importlib.import_module("benchmarks.control_plane.beside_copies")
+    monkeypatch.setattr(beside, "_LONG_TOKENS", 2000)
+    monkeypatch.setattr(beside, "_SHAPE", attrs.evolve(beside._SHAPE, blocks=250))
+    monkeypatch.setattr(beside, "_POOL_BYTES", 2000 * beside.BLOCK_BYTES)
+    # Each raises an error unless its stores and its kind of load have reached the stand-in.
+    wakes = {name: beside.measure(name, 2)[beside.WAKES] for name in beside.CONNECTORS}
+    assert min(wakes[beside.PLANTED][beside.QUIET]) > min(wakes["umbp"][beside.QUIET]) + 10
+    assert min(wakes["SimpleCPUOffload"][beside.RESTORE]) > 0
