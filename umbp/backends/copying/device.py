@@ -4,13 +4,17 @@
 In KV memory, a block consists of many small pieces. Copying each piece to the host by itself would
 be slow. So a store first gathers the pieces in a buffer in device memory, and then copies the whole
 buffer to the pool. A load does the same in reverse. No bytes are copied within host memory.
+
+A transfer's thread shares the GIL with the thread that launches the forward pass. So it prepares
+what it can once, and makes few calls for each buffer.
 """
 
 import contextlib
 import copy
+import functools
 import itertools
 import queue
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, Final, TypeVar
 
 import attrs
@@ -32,13 +36,16 @@ ARRIVAL_BYTES: Final = 1 << 30
 """``DeviceCopier.load`` calls ``announce`` when at most this many bytes are missing. The device
 copies them while the CPU submits the next step. At 50 GB/s, this takes about 20 ms."""
 
+_VIEWS_KEPT: Final = 64
+"""A buffer for eight objects has 36 ranges that a copy can use."""
+
 
 @attrs.frozen(eq=False)
 class _Slot:
-    """A bounce buffer, and the stream that uses it."""
+    """A bounce buffer, and the stream that uses it. ``bounce(begin, end)`` views its bytes."""
 
     stream: Any
-    bounce: Any
+    bounce: Callable[[int, int], Any]
 
 
 @attrs.frozen(eq=False)
@@ -119,7 +126,9 @@ class DeviceCopier:
         announce: Announce | None = None,
     ) -> None:
         object_bytes = self._gather.object_bytes(group_index)
-        chunks = self._gather.chunks(group_index, len(offsets), self._bounce_bytes)
+        at_once = self._bounce_bytes // object_bytes
+        runs = neighbour_runs(offsets, object_bytes, at_once)
+        chunks = itertools.groupby(runs, lambda run: run[0] - run[0] % at_once)
         with torch.inference_mode(), lent(self._idle) as slots:
             with slots[0].stream:
                 blocks = self._gather.locate(group_index, block_ids)
@@ -129,12 +138,13 @@ class DeviceCopier:
             # order, so its buffer can be reused at once.
             quiet_objects = len(offsets) - ARRIVAL_BYTES // object_bytes
             near_end = None
-            for slot, part in zip(itertools.cycle(slots), chunks, strict=False):
-                in_bounce = slot.bounce[: (part.stop - part.start) * object_bytes]
+            for slot, (first, of_chunk) in zip(itertools.cycle(slots), chunks, strict=False):
+                part = slice(first, min(first + at_once, len(offsets)))
+                in_bounce = slot.bounce(0, (part.stop - first) * object_bytes)
                 with slot.stream:
                     if into_pool:
                         self._gather.gather(blocks, part, in_bounce)
-                    self._move(object_bytes, in_bounce, offsets[part], into_pool=into_pool)
+                    self._move(object_bytes, slot, of_chunk, offsets, into_pool=into_pool)
                     if not into_pool:
                         self._gather.scatter(blocks, part, in_bounce)
                 if announce is not None and near_end is None and part.stop >= quiet_objects:
@@ -145,13 +155,20 @@ class DeviceCopier:
                 announce(StreamArrival(self._device, ends))
 
     def _move(
-        self, object_bytes: int, in_bounce: Any, offsets: Int64Array, *, into_pool: bool
+        self,
+        object_bytes: int,
+        slot: _Slot,
+        runs: Iterable[tuple[int, int]],
+        offsets: Int64Array,
+        *,
+        into_pool: bool,
     ) -> None:
-        """Queues the copies between a bounce buffer and the pool."""
-        for first, last in neighbour_runs(offsets, object_bytes):
-            begin = int(offsets[first])
-            stored = self._pool[begin : begin + (last - first) * object_bytes]
-            buffered = in_bounce[first * object_bytes : last * object_bytes]
+        """Queues the copies between the pool and a bounce buffer, which the runs fill in turn."""
+        end = 0
+        for first, last in runs:
+            begin, end = end, end + (last - first) * object_bytes
+            offset = offsets.item(first)
+            stored, buffered = self._pool[offset : offset + end - begin], slot.bounce(begin, end)
             if into_pool:
                 stored.copy_(buffered, non_blocking=True)
             else:
@@ -161,4 +178,6 @@ class DeviceCopier:
         stream = torch.Stream(device=self._device)
         with torch.inference_mode(), stream:
             bounce = device_buffer(self._bounce_bytes, self._device)
-        return _Slot(stream, bounce)
+        # torch releases the GIL whenever it deletes a view.
+        view = functools.lru_cache(_VIEWS_KEPT)(lambda begin, end: bounce[begin:end])
+        return _Slot(stream, view)

@@ -94,12 +94,18 @@ def check_parts(job: TransferJob, layouts: Mapping[int, ObjectLayout]) -> None:
             )
 
 
-def neighbour_runs(offsets: Int64Array, object_bytes: int) -> Iterator[tuple[int, int]]:
+def neighbour_runs(
+    offsets: Int64Array, object_bytes: int, chunk_objects: int | None = None
+) -> Iterator[tuple[int, int]]:
     """Yields runs of objects that are adjacent in the pool. One call can copy a whole run.
 
     A run ``(first, end)`` is a range of indices into ``offsets``, which is int64[objects].
+    A run also ends at each multiple of ``chunk_objects``.
     """
-    ends = np.flatnonzero(np.diff(offsets) != object_bytes) + 1
+    is_last = np.diff(offsets) != object_bytes
+    if chunk_objects:
+        is_last[chunk_objects - 1 :: chunk_objects] = True
+    ends = np.flatnonzero(is_last) + 1
     first = 0
     for end in (*ends.tolist(), len(offsets)):
         if first < end:

@@ -89,6 +89,7 @@ class TritonRows:
         self._tile_elements = min(
             _TILE_BYTES // element_bytes, triton.next_power_of_2(self._row_elements)
         )
+        self._tile_count = triton.cdiv(self._row_elements, self._tile_elements)
         self._bases = torch.from_numpy(layout.base_addresses).to(self._device)
         self._strides = torch.from_numpy(layout.block_strides).to(self._device)
 
@@ -107,11 +108,7 @@ class TritonRows:
         object_count = part.stop - part.start
         if bounce.numel() != object_count * self._object_bytes:
             raise ValueError(f"{bounce.numel()} bytes for {object_count} objects")
-        grid = (
-            object_count * self._row_count,
-            triton.cdiv(self._row_elements, self._tile_elements),
-        )
-        _move_rows[grid](
+        _move_rows[object_count * self._row_count, self._tile_count](
             self._bases,
             self._strides,
             located,

@@ -90,6 +90,17 @@ def test_runs_cover_all_objects_and_are_neighbours(slots, size):
     assert not joinable
 
 
+@settings(deadline=None)
+@given(st.lists(st.integers(0, 20), max_size=20, unique=True), st.integers(1, 9))
+def test_the_runs_of_all_chunks_are_those_of_each(slots, at_once):
+    offsets = np.array(slots, dtype=np.int64)
+    assert list(neighbour_runs(offsets, 1, at_once)) == [
+        (part.start + first, part.start + end)
+        for part in cut(len(slots), at_once)
+        for first, end in neighbour_runs(offsets[part], 1)
+    ]
+
+
 @given(st.integers(0, 20), st.integers(0, 25))
 def test_slices_cover_all_objects_and_are_as_long_as_they_may_be(object_count, count_max):
     parts = list(cut(object_count, count_max))
