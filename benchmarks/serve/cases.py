@@ -1,6 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
 """The cases of the benchmark: their loads, and the memory that engines get for them."""
 
+import math
 from typing import Final
 
 import attrs
@@ -11,8 +12,9 @@ from benchmarks.serve.models import PLAIN, Model
 RESTORE: Final = "restore"
 GAPS: Final = "gaps"
 NO_HITS: Final = "no_hits"
+DOCUMENTS: Final = "documents"
 CHATS: Final = ("chat", "full")
-AGENTS: Final = ("agent", "agent_shared", "agent_ahead")
+AGENTS: Final = ("agent", "agent_shared", "agent_ahead", DOCUMENTS)
 CROWDED: Final = {CHATS: 1 / 3, AGENTS: 0.6}
 """Cases whose conversations fit into the pool, and the share of them that fits into KV memory.
 
@@ -33,6 +35,8 @@ AMPLE_SHARE: Final = 1.25
 """Room for all of a load, even if its random lengths are above their mean."""
 STATES_OF_A_TURN: Final = 2
 """Recurrent states that a request holds while it runs, or leaves behind."""
+_TOKENS_UNDER_WAY: Final = 2 * 8192
+"""What vLLM computes in two steps. Meanwhile, it keeps these tokens in each sliding window."""
 
 
 def prompts(count: int, tokens: int, answer_tokens: int, interval_s: float = 0.5) -> Load:
@@ -63,6 +67,9 @@ _AGENT: Final = Load(
 _SHARED: Final = attrs.evolve(
     _AGENT, conversations=20, system_tokens=12000, first_tokens=(4500, 10000), pause_s=4.0
 )
+_DOCUMENTS: Final = attrs.evolve(
+    _SHARED, system_tokens=0, first_tokens=(7500, 10000), question_tokens=(20, 300), asks_anew=True
+)
 _AHEAD_S: Final = 0.5
 _FULL: Final = Load(conversations=32, turns=7, pause_s=0, opens_apart=True)
 LOADS: Final = {
@@ -71,6 +78,7 @@ LOADS: Final = {
     "agent": _AGENT,
     "agent_shared": _SHARED,
     "agent_ahead": attrs.evolve(_SHARED, ahead_s=_AHEAD_S),
+    DOCUMENTS: _DOCUMENTS,
     "full": _FULL,
     NO_HITS: prompts(12, 8192, 1024),
     "full_small_pool": _FULL,
@@ -82,6 +90,7 @@ SHORT_LOADS: Final = LOADS | {
     "agent": attrs.evolve(_AGENT, turns=4, first_tokens=(12000, 18000), pause_s=2.6),
     "agent_shared": attrs.evolve(_SHARED, turns=3),
     "agent_ahead": attrs.evolve(_SHARED, turns=3, ahead_s=_AHEAD_S),
+    DOCUMENTS: attrs.evolve(_DOCUMENTS, turns=3, pause_s=2.6),
     "full": attrs.evolve(_FULL, turns=4),
     NO_HITS: prompts(4, 8192, 256),
     "full_small_pool": attrs.evolve(_FULL, conversations=24, turns=4),
@@ -110,6 +119,7 @@ SMALL_LOADS: Final = {
     "agent": _SMALL_AGENT,
     "agent_shared": _SMALL_SHARED,
     "agent_ahead": attrs.evolve(_SMALL_SHARED, ahead_s=3.0),
+    DOCUMENTS: attrs.evolve(_SMALL_SHARED, system_tokens=0, asks_anew=True),
     "full": _SMALL_FULL,
     NO_HITS: prompts(2, 512, 8, interval_s=0.1),
     "full_small_pool": _SMALL_FULL,
@@ -158,7 +168,14 @@ def _tokens(model: Model, load: Load, turns: int) -> int:
 
 def request_tokens(model: Model, load: Load) -> int:
     """Returns the KV memory that the longest request needs. Blocks may be as large as a state."""
-    return load.max_tokens + (STATES_OF_A_TURN + 2) * model.state_tokens
+    in_windows = model.window_groups * min(load.max_tokens, _TOKENS_UNDER_WAY)
+    return load.max_tokens + in_windows + (STATES_OF_A_TURN + 2) * model.state_tokens
+
+
+def rounds_to_age(model: Model, load: Load, memory: Memory) -> int:
+    """Returns the number of the first round that finds the pool full of ended conversations."""
+    stored = load.tokens + load.conversations * model.state_tokens  # The least that a pool keeps.
+    return math.ceil(memory.pool_tokens / stored) + 1
 
 
 def ample_memory(model: Model, case: Case) -> Memory:

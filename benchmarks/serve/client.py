@@ -14,7 +14,11 @@ import attrs
 from umbp.check import client
 
 LOADED: Final = "loaded_bytes"
+LOADS: Final = "loads"
+PREFILL_US: Final = "prefill_us"
+"""The time of all ended requests from their first step to their first token."""
 
+_OF_LOADS: Final = {"vllm:umbp_transferred_bytes": LOADED, "vllm:umbp_transfers_started": LOADS}
 _QUIET_STEPS: Final = 5
 _RESET_S: Final = 20.0
 
@@ -44,14 +48,17 @@ class Client(client.Client):
             yield response
 
     async def counters(self) -> Counter[str]:
-        """Returns vLLM's and the connector's counters, summed over labels, and ``LOADED``."""
+        """Returns vLLM's and the connector's counters, summed over labels, and the three above."""
         found: Counter[str] = Counter()
         for family in await self.metrics():
             if family.type == "counter":
                 found[family.name] = int(sum(sample.value for sample in family.samples))
-            if family.name == "vllm:umbp_transferred_bytes":
+            if name := _OF_LOADS.get(family.name):
                 loads = [one for one in family.samples if one.labels["kind"] == "load"]
-                found[LOADED] = int(sum(one.value for one in loads))
+                found[name] = int(sum(one.value for one in loads if one.name.endswith("_total")))
+            if family.name == "vllm:request_prefill_time_seconds":
+                sums = [one.value for one in family.samples if one.name.endswith("_sum")]
+                found[PREFILL_US] = int(1e6 * sum(sums))
         return found
 
     async def version(self) -> str:

@@ -13,6 +13,7 @@ Rounds = Sequence[Mapping[str, Any]]
 _Figures = dict[str, Callable[[Mapping[str, Any]], float]]
 
 THROUGHPUT: Final = "tokens/s"
+COMPUTED: Final = "computed tokens"
 QUARTILE_ROUNDS: Final = 5
 
 
@@ -42,6 +43,7 @@ _OF_CONVERSATIONS: Final[_Figures] = {
     "lone step": lambda sample: 1e3 * sample.get("step_s", math.nan),
     "total s": lambda sample: sample["total_s"],
     "GPU idle s": lambda sample: math.nan if sample["gpu_idle_s"] is None else sample["gpu_idle_s"],
+    COMPUTED: lambda sample: sample["prompt_tokens"] - sample["cached_tokens"],
     "cached %": lambda sample: 100 * sample["cached_tokens"] / sample["prompt_tokens"],
     "restored %": lambda sample: 100 * sample["restored_tokens"] / sample["prompt_tokens"],
     "loaded GB": lambda sample: (sample.get("loaded_bytes") or math.nan) / 1e9,

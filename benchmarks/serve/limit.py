@@ -1,28 +1,35 @@
 # SPDX-License-Identifier: Apache-2.0
 """The limit of a restore: no connector is faster than a plain copy, or than a hit on the GPU."""
 
+import statistics
 from collections.abc import Mapping
 from typing import Any, Final
 
 import attrs
 
 from benchmarks.serve.engines import FLOOR
-from benchmarks.serve.figures import Rounds
+from benchmarks.serve.figures import Rounds, first_s
 
 LIMIT: Final = "limit"
 
 
 @attrs.frozen
 class Limit:
-    """The seconds for the bytes of a restore in a plain copy, and to the floor's first token."""
+    """The seconds for the bytes of a restore in a plain copy, and to the floor's first token.
+
+    Attributes:
+        outside_s: The part of the floor's time in which no copy can run: before the request's
+            first step, and after its last.
+    """
 
     copy_s: float
     floor_s: float
+    outside_s: float = 0.0
 
     @property
     def seconds(self) -> float:
         """The longer of both, because a load can overlap with its step."""
-        return max(self.copy_s, self.floor_s)
+        return max(self.outside_s + self.copy_s, self.floor_s)
 
 
 def copy_rate(samples: Mapping[str, Rounds]) -> float:
@@ -46,9 +53,24 @@ def limit_of(
 
 
 def limits_of(samples: Mapping[str, Rounds], name: str) -> list[Limit]:
-    """Returns the limit for each round of an engine in case restore, as far as it is known."""
+    """Returns the limit for each round of an engine, as far as it is known."""
+    if any("first_s" in one for one in samples.get(name, ())):
+        return _of_median_turns(samples, name)
     rounds = enumerate(samples.get(name, ()))
     found = (
         limit_of(samples, at, one["loaded_bytes"]) for at, one in rounds if "loaded_bytes" in one
     )
     return [one for one in found if one is not None]
+
+
+def _of_median_turns(samples: Mapping[str, Rounds], name: str) -> list[Limit]:
+    """Most turns have a load, so the median turn counts with a load of the mean size."""
+    rate, limits = copy_rate(samples), []
+    for own, floor in zip(samples[name], samples.get(FLOOR, ()), strict=False):
+        if not (rate and own.get("loads") and floor.get("prefill_s")):
+            break
+        waits_s = first_s(floor)
+        outside_s = statistics.fmean(waits_s) - floor["prefill_s"]
+        copy_s = own["loaded_bytes"] / own["loads"] / rate
+        limits.append(Limit(copy_s, statistics.median(waits_s), outside_s))
+    return limits

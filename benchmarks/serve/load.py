@@ -21,6 +21,7 @@ class Load:
         interval_s: Time between the beginnings of two conversations. None: they begin at random.
         opens_apart: Whether all first turns run at once, before the measurement begins.
         ahead_s: How long before a question the client sends the conversation so far. 0: never.
+        asks_anew: Whether each later prompt has only the first question's document, and no history.
     """
 
     conversations: int = 24
@@ -33,6 +34,7 @@ class Load:
     interval_s: float | None = None
     opens_apart: bool = False
     ahead_s: float = 0
+    asks_anew: bool = False
 
     @property
     def tokens(self) -> int:
@@ -52,11 +54,16 @@ class Load:
 
 @attrs.frozen
 class Turn:
-    """A question, the length of its answer, and the pause before the question."""
+    """A question, the length of its answer, and the pause before the question.
+
+    Attributes:
+        kept_tokens: How much of the conversation so far comes before the question. None: all.
+    """
 
     question: list[int]
     answer_tokens: int
     pause_s: float
+    kept_tokens: int | None = None
 
 
 def conversations(load: Load, seed: int | str, vocabulary: int) -> list[list[Turn]]:
@@ -69,7 +76,7 @@ def conversations(load: Load, seed: int | str, vocabulary: int) -> list[list[Tur
     system = text(load.system_tokens)
     found = []
     for number in range(load.conversations):
-        turns = []
+        turns, kept = [], None
         for index in range(load.turns):
             question = text(source.randint(*(load.question_tokens if index else load.first_tokens)))
             # Conversations begin within one mean pause.
@@ -82,7 +89,11 @@ def conversations(load: Load, seed: int | str, vocabulary: int) -> list[list[Tur
                     question if index else [*system, *question],
                     source.randint(*load.answer_tokens),
                     pause_s,
+                    kept,
                 )
             )
+            if load.asks_anew and not index:
+                # The first prompt, too, ends with a question that never comes back.
+                kept = len(turns[0].question) - source.randint(*load.question_tokens)
         found.append(turns)
     return found

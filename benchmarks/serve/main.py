@@ -13,7 +13,7 @@ from pathlib import Path
 from benchmarks.common.results import note, report_missed
 from benchmarks.serve import report
 from benchmarks.serve.cases import LOADS, POOL_SHARE
-from benchmarks.serve.models import HYBRID, PLAIN
+from benchmarks.serve.models import HYBRID, PLAIN, WINDOWS
 from benchmarks.serve.plan import plan
 from benchmarks.serve.record import Record, Results, read
 from benchmarks.serve.run import Run
@@ -33,13 +33,14 @@ def make_parser() -> argparse.ArgumentParser:
     add = parser.add_argument_group("what to measure").add_argument
     add("--summary", action="store_true", help="the main engines and cases; other flags narrow it")
     add("--connectors", help="names, with commas between; NAME:OPTION=JSON adds an option")
-    add("--models", help=f"some of {PLAIN},{HYBRID}")
+    add("--models", help=f"some of {PLAIN},{HYBRID},{WINDOWS}")
     add("--cases", help=f"some of {','.join(LOADS)}, which run in the given order")
     add("--option", action="append", default=[], metavar="NAME=JSON", help="for each umbp engine")
     add("--also", type=Path, action="append", default=[], help="another checkout of umbp")
 
     add = parser.add_argument_group("loads").add_argument
-    add("--rounds", type=count, default=3, help="of each case, for each engine")
+    add("--rounds", type=count, help="of each case; default: 3, or until the pool is full")
+    add("--timeline", action="store_true", help="one more round, which shows where time goes")
     add("--restores", type=count, default=7, help="rounds of the case restore")
     add("--gap-rounds", type=count, default=5, help="rounds of the case gaps")
     add("--short", action="store_true", help="rounds that take half as long")
@@ -73,6 +74,8 @@ def _check(arguments: argparse.Namespace) -> None:
             raise ValueError(f"--{name.replace('_', '-')} is {value}, expected more than 0")
     if arguments.output_tokens == 1:
         raise ValueError("--output-tokens is 1, but a time between tokens needs 2 or more")
+    if arguments.timeline and (ranks := arguments.tensor_parallel) > 1:
+        raise ValueError(f"--timeline needs one rank, and --tensor-parallel is {ranks}")
     if arguments.resume and not arguments.json:
         raise ValueError("--resume needs a file: add --json FILE")
 

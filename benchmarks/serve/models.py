@@ -11,6 +11,7 @@ from benchmarks.common.results import save
 
 PLAIN: Final = "llama"
 HYBRID: Final = "hybrid"
+WINDOWS: Final = "windows"
 
 _COMMON: Final[dict[str, Any]] = {
     "hidden_size": 4096,
@@ -51,6 +52,20 @@ _QWEN_9B: Final = _COMMON | {
         "mrope_interleaved": True,
     },
 }
+_GEMMA_4B: Final = _COMMON | {
+    "architectures": ["Gemma3ForCausalLM"],
+    "model_type": "gemma3_text",
+    "hidden_size": 2560,
+    "intermediate_size": 10240,
+    "num_hidden_layers": 34,
+    "num_attention_heads": 8,
+    "num_key_value_heads": 4,
+    "head_dim": 256,
+    "vocab_size": 262208,
+    "tie_word_embeddings": True,
+    "sliding_window": 1024,
+    "layer_types": (6 * [*5 * ["sliding_attention"], "full_attention"])[:34],
+}
 _SMALL: Final = {
     "hidden_size": 64,
     "intermediate_size": 64,
@@ -59,6 +74,14 @@ _SMALL: Final = {
     "vocab_size": 1024,
 }
 _SMALL_LLAMA: Final = _LLAMA_8B | _SMALL | {"num_hidden_layers": 2, "head_dim": 64}
+_SMALL_GEMMA: Final = {
+    **_GEMMA_4B,
+    **_SMALL,
+    "num_hidden_layers": 2,
+    "head_dim": 64,
+    "sliding_window": 64,
+    "layer_types": ["sliding_attention", "full_attention"],
+}
 _SMALL_QWEN: Final = {
     **_QWEN_9B,
     **_SMALL,
@@ -78,6 +101,11 @@ _SMALL_QWEN: Final = {
 }
 
 
+def cache_folder() -> Path:
+    """Returns the folder for what the benchmark keeps between its runs."""
+    return Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "umbp-benchmark"
+
+
 @attrs.frozen
 class Model:
     """A model without weights.
@@ -85,26 +113,30 @@ class Model:
     Attributes:
         weight_bytes: The size of its weights.
         state_tokens: The size of one recurrent state, as tokens whose KV is equally large.
-            vLLM gives the state a whole block in each of its cache groups.
+            vLLM gives the state a whole block in each of its cache groups. A model with sliding
+            windows has those in place of a state.
+        window_groups: Its cache groups with a sliding window.
     """
 
     name: str
     config: dict[str, Any] = attrs.field(eq=False)
     weight_bytes: int = 0
     state_tokens: int = 0
+    window_groups: int = 0
 
     @property
     def token_bytes(self) -> int:
-        """Bytes of KV for one token, on all ranks together."""
+        """Bytes of KV for one token in the layers of full attention, on all ranks together."""
         config = self.config
         layers = config["num_hidden_layers"] // config.get("full_attention_interval", 1)
+        if "layer_types" in config:
+            layers = config["layer_types"].count("full_attention")
         value_bytes = 2 if config["dtype"] == "bfloat16" else 4
         return int(2 * value_bytes * layers * config["num_key_value_heads"] * config["head_dim"])
 
     def write(self) -> Path:
         """Writes the model's folder. Its path is fixed, because vLLM's compile cache hashes it."""
-        cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
-        folder = cache / "umbp-benchmark" / f"{self.name}-{self.config['dtype']}"
+        folder = cache_folder() / f"{self.name}-{self.config['dtype']}"
         folder.mkdir(parents=True, exist_ok=True)
         save(folder / "config.json", self.config)
         return folder
@@ -118,8 +150,12 @@ def models(device: str, *, small: bool) -> dict[str, Model]:
         return {
             PLAIN: Model("small-Llama", _SMALL_LLAMA | dtype),
             HYBRID: Model("small-Qwen3-Next", _SMALL_QWEN, state_tokens=128),
+            WINDOWS: Model("small-Gemma", _SMALL_GEMMA | dtype, state_tokens=64, window_groups=1),
         }
     return {
         PLAIN: Model("Llama-3.1-8B", _LLAMA_8B | dtype, weight_bytes=15 << 30),
         HYBRID: Model("Qwen3.5-9B", _QWEN_9B, weight_bytes=17 << 30, state_tokens=3 * 576),
+        WINDOWS: Model(
+            "Gemma-3-4B", _GEMMA_4B | dtype, 8 << 30, state_tokens=6 * 1024, window_groups=6
+        ),
     }

@@ -8,7 +8,15 @@ from typing import Final
 import attrs
 
 from benchmarks.serve import cases
-from benchmarks.serve.cases import CROWDED, GAPS, NO_HITS, RESTORE, SMALL_POOL, Case, Memory
+from benchmarks.serve.cases import (
+    CROWDED,
+    GAPS,
+    NO_HITS,
+    RESTORE,
+    SMALL_POOL,
+    Case,
+    Memory,
+)
 from benchmarks.serve.engines import (
     EMBEDDED,
     FLOOR,
@@ -23,12 +31,14 @@ from benchmarks.serve.engines import (
 )
 from benchmarks.serve.load import Load
 from benchmarks.serve.models import PLAIN, Model, models
+from benchmarks.serve.targets import MIN_ROUNDS
 
 _SMALL_POOLS: Final = ("full_small_pool", "hybrid full_small_pool")
 _SHARED: Final = ("agent_shared", "hybrid agent_shared")
 _AHEAD: Final = ("agent_ahead", "hybrid agent_ahead")
 _PAUSING: Final = (RESTORE, "chat", "agent", *_SHARED, "hybrid chat")
-_COMPARED: Final = (*_PAUSING, "full", "hybrid full", *_SMALL_POOLS)
+_DOCUMENTS: Final = ("hybrid documents", "windows documents")
+_COMPARED: Final = (*_PAUSING, *_DOCUMENTS, "full", "hybrid full", *_SMALL_POOLS)
 # The cases that each engine runs with ``--summary``.
 SUMMARY: Final[Mapping[str, Sequence[str]]] = {
     OURS: (*_COMPARED, NO_HITS, *_AHEAD),
@@ -60,6 +70,11 @@ class Start:
     memory: Memory
     max_tokens: int
     cases: tuple[Case, ...]
+    has_timeline: bool = False
+
+    def rounds_of(self, case: Case) -> int:
+        """Returns how many rounds it plays. One with a timeline may follow the timed ones."""
+        return case.rounds + (self.has_timeline and case.load.turns > 1)
 
     @property
     def pool_bytes(self) -> int:
@@ -117,14 +132,16 @@ def plan(arguments: argparse.Namespace) -> list[list[Start]]:
         model = known[name]
         chosen = [_case(arguments, name, kind) for kind in kinds]
         chosen = [case for case in chosen if any(runs(engine, case) for engine in engines)]
-        for memory, together in _by_memory(arguments, model, chosen).items():
+        for memory, alike in _by_memory(arguments, model, chosen).items():
+            together = [_aging(arguments, model, memory, case) for case in alike]
             max_tokens = _max_tokens(arguments, model, memory, together)
             group = []
             for engine in engines:
                 if own := tuple(_for(engine, case) for case in together if runs(engine, case)):
                     ample = max(memory, *(cases.ample_memory(model, case) for case in own))
                     size = Memory(ample.kv_tokens, 0) if engine.kind == FLOOR else memory
-                    group.append(Start(engine, model, size, max_tokens, own))
+                    has_timeline = arguments.timeline and engine.kind not in (FLOOR, TRACED)
+                    group.append(Start(engine, model, size, max_tokens, own, has_timeline))
             groups.append(group)
     return groups
 
@@ -163,8 +180,17 @@ def _load(arguments: argparse.Namespace, kind: str) -> Load:
 
 
 def _case(arguments: argparse.Namespace, model: str, kind: str) -> Case:
-    rounds = {RESTORE: arguments.restores, GAPS: arguments.gap_rounds}.get(kind, arguments.rounds)
+    usual = MIN_ROUNDS if arguments.rounds is None else arguments.rounds
+    rounds = {RESTORE: arguments.restores, GAPS: arguments.gap_rounds}.get(kind, usual)
     return Case(cases.label_of(model, kind), _load(arguments, kind), rounds)
+
+
+def _aging(arguments: argparse.Namespace, model: Model, memory: Memory, case: Case) -> Case:
+    """A connector may lose hits only when ended conversations have filled its pool."""
+    if arguments.rounds is not None or not any(case.kind in kinds for kinds in CROWDED):
+        return case
+    rounds = cases.rounds_to_age(model, case.load, memory)
+    return attrs.evolve(case, rounds=max(case.rounds, rounds))
 
 
 def _for(engine: Engine, case: Case) -> Case:

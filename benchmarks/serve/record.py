@@ -115,13 +115,16 @@ class Record:
             self._save()  # A wrong path fails before any server starts.
 
     def rounds_done(self, start: Start, case: Case) -> int:
-        """Returns how many rounds of a case an engine has run."""
-        samples = self.results["cases"].get(case.label, {}).get("samples", {})
-        return len(samples.get(start.engine.name, ()))
+        """Returns how many rounds of a case an engine has run, with that of its timeline."""
+        entry, name = self.results["cases"].get(case.label, {}), start.engine.name
+        timed = len(entry.get("samples", {}).get(name, ()))
+        if timed < case.rounds:
+            return timed
+        return case.rounds + (name in entry.get("timelines", {}))
 
     def rest_of(self, start: Start) -> Start:
         """Returns a start without the cases that are complete."""
-        rest = [case for case in start.cases if self.rounds_done(start, case) < case.rounds]
+        rest = [one for one in start.cases if self.rounds_done(start, one) < start.rounds_of(one)]
         return attrs.evolve(start, cases=tuple(rest))
 
     def add(self, start: Start, case: Case, sample: Mapping[str, Any]) -> None:
@@ -131,6 +134,17 @@ class Record:
         entry["samples"].setdefault(name, []).append(sample)
         entry["failed"].pop(name, None)
         self._save()
+
+    def add_timeline(self, start: Start, case: Case, summary: Mapping[str, Any]) -> None:
+        """Adds where the time of a round has gone. Recording takes time, so it is no sample."""
+        entry = self._entry(start, case)
+        entry.setdefault("timelines", {})[start.engine.name] = summary
+        entry["failed"].pop(start.engine.name, None)
+        self._save()
+
+    def note_compile(self, start: Start) -> None:
+        """Notes that a server has not found its model in vLLM's compile cache."""
+        self.results.setdefault("compiled", []).append(f"{start.model.name}, {start.engine.name}")
 
     def fail(self, start: Start, reason: str) -> None:
         """Notes why an engine's remaining rounds are missing."""

@@ -22,6 +22,7 @@ from benchmarks.serve.figures import (
 from benchmarks.serve.limit import Limit, copy_rate, limit_of, limits_of
 from benchmarks.serve.split import PARTS
 from benchmarks.serve.targets import MET, TARGETS, faults, ratios
+from benchmarks.serve.timeline import FIRST_TOKENS, HOOKS, STEPS, Summary
 
 
 def _cell(rounds: Rounds, figure: str) -> str:
@@ -38,21 +39,20 @@ def _cell(rounds: Rounds, figure: str) -> str:
 
 
 def _describe(limits: Sequence[Limit], middle: Callable[[Iterable[float]], float]) -> str:
-    whole, copy, floor = (
+    whole, copy, floor, outside = (
         1e3 * middle(getattr(one, field) for one in limits)
-        for field in ("seconds", "copy_s", "floor_s")
+        for field in ("seconds", "copy_s", "floor_s", "outside_s")
     )
-    return f"limit {whole:.1f} ms (plain copy {copy:.1f}, floor's first token {floor:.1f})"
+    after = f" after {outside:.1f}" if outside else ""
+    return f"limit {whole:.1f} ms (plain copy {copy:.1f}{after}, floor's first token {floor:.1f})"
 
 
 def _restores(kind: str, samples: Mapping[str, Rounds]) -> Iterator[str]:
     """Yields the limit beside each engine's restores, and their parts if it has a trace."""
     for name, rounds in samples.items():
-        if kind == RESTORE and any(one.get("loaded_bytes") for one in rounds):
-            limits = limits_of(samples, name)
-            if limits:
-                restored_ms = median(rounds[: len(limits)], "restored")
-                yield f"{name}: {restored_ms:.1f} ms, {_describe(limits, statistics.median)}"
+        if any(one.get("loaded_bytes") for one in rounds) and (limits := limits_of(samples, name)):
+            took_ms = median(rounds[: len(limits)], "restored" if kind == RESTORE else "TTFT p50")
+            yield f"{name}: {took_ms:.1f} ms, {_describe(limits, statistics.median)}"
         if "splits" in rounds[0]:
             yield from _splits(name, samples)
 
@@ -77,6 +77,20 @@ def _splits(name: str, samples: Mapping[str, Rounds]) -> Iterator[str]:
         yield "  their limit needs the same rounds of the engine floor"
 
 
+def _timeline_tables(label: str, timelines: Mapping[str, Summary]) -> Iterator[Table]:
+    for title in (FIRST_TOKENS, STEPS, HOOKS):
+        rows = [(name, *row) for name, one in timelines.items() for row in one[title].items()]
+        if not rows:
+            continue
+        table = Table(f"{label}, timeline", title, box=None, padding=(0, 2, 0, 0))
+        for column in rows[0][2]:
+            table.add_column(column, justify="right")
+        for name, row, cells in rows:
+            texts = (f"{one:.{0 if column == 'count' else 2}f}" for column, one in cells.items())
+            table.add_row(name, row, *texts)
+        yield table
+
+
 def print_tables(results: Mapping[str, Any]) -> None:
     """Prints a table for each case, with a row for each engine, and then their origin."""
     console = Console(width=240, emoji=False, markup=False)
@@ -91,6 +105,8 @@ def print_tables(results: Mapping[str, Any]) -> None:
         console.print(table)
         if lines := list(_restores(kind_of_case(label), entry["samples"])):
             print(f"a plain copy: {copy_rate(entry['samples']) / 1e9:.1f} GB/s", *lines, sep="\n")
+        for table in _timeline_tables(label, entry.get("timelines", {})):
+            console.print("", table)
         for name, fault in faults(label, entry).items():
             print(f"{name} {fault}")
         print()

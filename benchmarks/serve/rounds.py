@@ -10,7 +10,7 @@ from typing import Any, Final
 import attrs
 
 from benchmarks.serve.cases import GAPS, RESTORE, Case, bystanders, prompts
-from benchmarks.serve.client import LOADED, Client
+from benchmarks.serve.client import LOADED, LOADS, PREFILL_US, Client
 from benchmarks.serve.gpu import ask_gpu
 from benchmarks.serve.load import Load, Turn, conversations
 from umbp.check.client import ModelAnswer
@@ -72,6 +72,7 @@ class _User:
 
         async def ask(turn: Turn) -> None:
             await asyncio.sleep(turn.pause_s)
+            self._so_far = self._so_far[: turn.kept_tokens]
             await self.ask(client, turn.question, turn.answer_tokens)
 
         for turn in self.turns[len(self.answers) :]:
@@ -96,6 +97,7 @@ async def converse(client: Client, load: Load, seed: str) -> Sample:
     await asyncio.gather(*(user.talk(client, load.ahead_s) for user in users))
     total_s = time.monotonic() - begun_s
     watch.cancel()
+    prefill_us = (await client.counters() - before)[PREFILL_US]
     await client.settle()
     counters = await client.counters() - before
     answers = [answer for user in users for answer in user.answers[load.opens_apart :]]
@@ -111,6 +113,8 @@ async def converse(client: Client, load: Load, seed: str) -> Sample:
         "answer_tokens": sum(len(answer.tokens) for answer in answers),
         "restored_tokens": counters[_RESTORED],
         LOADED: counters[LOADED],
+        LOADS: counters[LOADS],
+        "prefill_s": prefill_us / 1e6 / len(answers),
         "preemptions": counters["vllm:num_preemptions"],
         "counters": dict(counters),
     }

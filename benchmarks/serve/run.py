@@ -4,6 +4,7 @@
 import argparse
 import asyncio
 import gc
+import json
 import math
 import tempfile
 import time
@@ -15,7 +16,7 @@ from typing import Final
 import aiohttp
 
 from benchmarks.common.results import note
-from benchmarks.serve import rounds, split
+from benchmarks.serve import rounds, split, timeline
 from benchmarks.serve.cases import GAPS, Case
 from benchmarks.serve.client import Client, connected
 from benchmarks.serve.engines import TRACED
@@ -71,12 +72,14 @@ class Run:
 
     def _take_turns(self, servers: Sequence[Server]) -> None:
         for case in dict.fromkeys(case for server in servers for case in server.start.cases):
-            own = {one: mine.rounds for one in servers for mine in one.start.cases if mine == case}
+            own = {one: mine for one in servers for mine in one.start.cases if mine == case}
             players = list(own)
-            for index in range(max(own.values())):
+            for index in range(max(one.start.rounds_of(own[one]) for one in own)):
                 for server in players:
-                    if self._record.rounds_done(server.start, case) == index < own[server]:
-                        self._attempt(server, partial(self._round, case, index))
+                    start, mine = server.start, own[server]
+                    if self._record.rounds_done(start, mine) == index < start.rounds_of(mine):
+                        play = self._round if index < mine.rounds else self._timeline
+                        self._attempt(server, partial(play, mine, index))
                 players.append(players.pop(0))
 
     def _attempt(self, server: Server, step: _Step) -> None:
@@ -112,7 +115,10 @@ class Run:
                 if time.monotonic() > give_up_s:
                     raise asyncio.TimeoutError from None
                 await asyncio.sleep(_POLL_S)
-        self._progress(f"{server.start.engine.name} has started")
+        if has_compiled := server.has_compiled():
+            self._record.note_compile(server.start)
+        after = ", after compiling its model" if has_compiled else ""
+        self._progress(f"{server.start.engine.name} has started{after}")
 
     async def _warm_up(self, server: Server, client: Client) -> None:
         start, engine = server.start, server.start.engine
@@ -139,6 +145,18 @@ class Run:
         self._record.add(server.start, case, sample)
         name, line = server.start.engine.name, round_line(case.kind, sample)
         self._progress(f"{case.label} {index + 1}/{case.rounds}, {name}: {line}")
+
+    async def _timeline(self, case: Case, index: int, server: Server, client: Client) -> None:
+        seed = f"{case.kind} {index}"
+        path = server.log.with_suffix(f".{case.kind}.timeline.json").resolve()
+        await client.workers("use_second_stream")
+        await client.workers("begin_timeline")
+        sample = await rounds.play(client, case, seed)
+        await client.workers("save_timeline", str(path))
+        rows = json.loads(path.read_text(encoding="utf-8"))
+        summary = timeline.summarize(rows, seed, sample, client.sent_s)
+        self._record.add_timeline(server.start, case, summary)
+        self._progress(f"{case.label}, {server.start.engine.name}: its timeline is in {path}")
 
     def _progress(self, text: str) -> None:
         note(f"[{time.monotonic() - self._begun_s:4.0f} s] {text}")

@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Final
 
 from benchmarks.serve.engines import Pool
+from benchmarks.serve.models import cache_folder
 from benchmarks.serve.plan import Start
 
 VLLM: Final = "vllm.entrypoints.cli.main"
@@ -47,7 +48,8 @@ def flags(start: Start, pool: Pool, arguments: argparse.Namespace) -> list[str]:
     if arguments.device == "cuda":
         found.append("--max-cudagraph-capture-size=512")  # The default without --max-num-seqs.
     else:
-        found += ["--enforce-eager", *([] if start.model.state_tokens else ["--block-size=32"])]
+        has_state = start.model.state_tokens and not start.model.window_groups
+        found += ["--enforce-eager", *([] if has_state else ["--block-size=32"])]
         # vLLM would turn float32 into bfloat16, and then have room for twice the planned tokens.
         found.append(f"--dtype={start.model.config['dtype']}")
     if config := start.engine.transfer_config(pool):
@@ -55,16 +57,21 @@ def flags(start: Start, pool: Pool, arguments: argparse.Namespace) -> list[str]:
     return [*found, *arguments.vllm_flag]
 
 
-def _environment(checkout: Path) -> dict[str, str]:
+def _environment(start: Start, device: str) -> dict[str, str]:
     # On a CPU, vLLM would bind threads differently if an engine has a connector.
     variables = {"VLLM_CPU_OMP_THREADS_BIND": "nobind", "LMCACHE_LOG_LEVEL": "WARNING"}
     if not Path("/dev/kfd").exists():
         # MORI's gather kernel runs only on AMD GPUs. umbp turns it off elsewhere, v1/umbp does not.
         variables["UMBP_DRAM_GATHER_KERNEL"] = "0"
+    # By default, Inductor keeps its kernels in TMPDIR, which `make gpu` deletes after each step.
+    variables["TORCHINDUCTOR_CACHE_DIR"] = str(cache_folder() / "inductor")
     variables |= os.environ
+    if start.has_timeline and device == "cpu":
+        variables["VLLM_ENABLE_V1_MULTIPROCESSING"] = "0"  # The worker gets no process of its own.
     variables.pop("VLLM_CPU_KVCACHE_SPACE", None)  # It would override the size of KV memory.
+    folders = [str(start.engine.checkout), variables.get("PYTHONPATH")]
     return variables | {
-        "PYTHONPATH": os.pathsep.join(filter(None, [str(checkout), variables.get("PYTHONPATH")])),
+        "PYTHONPATH": os.pathsep.join(filter(None, folders)),
         "LMCACHE_TRACK_USAGE": "false",
         "VLLM_HOST_IP": "127.0.0.1",
         "VLLM_NO_USAGE_STATS": "1",
@@ -95,7 +102,7 @@ class Server(ExitStack):
                 print(shlex.join(["python", "-m", *command]), file=log, flush=True)
                 process = subprocess.Popen(
                     [sys.executable, _LAUNCHER, *command],
-                    env=_environment(start.engine.checkout),
+                    env=_environment(start, arguments.device),
                     stdin=subprocess.PIPE,
                     stdout=log,
                     stderr=log,
@@ -108,6 +115,10 @@ class Server(ExitStack):
         """Raises ``RuntimeError`` if a process has ended."""
         if any(process.poll() is not None for process in self.processes):
             raise RuntimeError("the server has ended")
+
+    def has_compiled(self) -> bool:
+        """Says whether vLLM has traced the model, instead of loading it from its cache."""
+        return b"Dynamo bytecode transform time" in self.log.read_bytes()
 
     def causes(self) -> list[str]:
         """Returns the log's last errors. The cause of a failure is often far above its end."""

@@ -2,6 +2,7 @@
 """Compares umbp with the other engines of a run, and judges the ratios."""
 
 import math
+import operator
 import statistics
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final
@@ -20,6 +21,7 @@ from benchmarks.serve.engines import (
     kind_of,
 )
 from benchmarks.serve.figures import (
+    COMPUTED,
     MAIN_FIGURES,
     THROUGHPUT,
     Rounds,
@@ -33,6 +35,7 @@ from benchmarks.serve.limit import LIMIT, limits_of
 
 MIN_ROUNDS: Final = 3
 MET: Final = "met"
+_SIDES: Final = {"above": operator.gt, "below": operator.lt, "at most": operator.le}
 
 
 @attrs.frozen
@@ -43,6 +46,7 @@ class Comparison:
         limit: The target for the ratio. Tokens a second must be above it, and times below.
         within_spread: Whether the target is the upper end of the rival's spread.
         rival_figure: The rival's figure, if it is another one.
+        in_every_round: Whether the worst round counts, each against its own best rival.
     """
 
     case: str
@@ -52,15 +56,27 @@ class Comparison:
     rivals: Sequence[str] = PEERS
     within_spread: bool = False
     rival_figure: str = ""
+    in_every_round: bool = False
+
+    @property
+    def side(self) -> str:
+        """Where the ratio must be. A limit of 1 asks for a lead."""
+        return "above" if self.figure == THROUGHPUT else "below" if self.limit == 1 else "at most"
 
     def is_rival(self, name: str) -> bool:
         """Says whether an engine is a rival. A peer is one with any options."""
         return (kind_of(name) if kind_of(name) in PEERS else name) in self.rivals
 
 
-_PAUSING: Final = {"chat": 0.6, "agent": 0.6, "agent_shared": 0.6, "hybrid agent_shared": 0.5}
+_AGENTS: Final = ("agent", "agent_shared", "hybrid agent_shared")
+_PAUSING: Final = ("chat", *_AGENTS)
+_DOCUMENTS: Final = ("hybrid documents", "windows documents")
 TARGETS: Final = (
-    *(Comparison(case, "TTFT p50", limit) for case, limit in _PAUSING.items()),
+    Comparison("chat", "TTFT p50", 0.6),
+    *(Comparison(case, "TTFT p50", 1.1, rivals=[LIMIT]) for case in _AGENTS),
+    *(Comparison(case, "TTFT p90", 1) for case in _PAUSING),
+    *(Comparison(case, "ITL mean", 1.02) for case in _PAUSING),
+    *(Comparison(case, COMPUTED, 1.02, in_every_round=True) for case in (*_PAUSING, *_DOCUMENTS)),
     Comparison(RESTORE, "restored", 1.25, rivals=[LIMIT]),
     Comparison("full", THROUGHPUT, 1),
     Comparison("full_small_pool", THROUGHPUT, 1),
@@ -74,6 +90,7 @@ TARGETS: Final = (
 )
 _WITHOUT_TARGET: Final = (
     *(Comparison(case, "TTFT p50", engine=FLOOR) for case in _PAUSING),
+    *(Comparison(case, "TTFT p50") for case in (*_AGENTS, *_DOCUMENTS)),
     *(Comparison(case, "TTFT p50") for case in ("small_pool", "hybrid chat", "hybrid agent")),
     Comparison(RESTORE, "restored"),
     Comparison(RESTORE, "cold", rivals=NO_CONNECTOR),
@@ -100,8 +117,7 @@ class Ratio:
         text += " ({:.2f}..{:.2f})".format(*self.spread)
         if self.limit is None:
             return text
-        side = "above" if one.figure == THROUGHPUT else "at most"
-        return f"{text}; target {side} {self.limit:.3f}: {self.verdict}"
+        return f"{text}; target {one.side} {self.limit:.3f}: {self.verdict}"
 
 
 def faults(label: str, entry: Mapping[str, Any]) -> dict[str, str]:
@@ -130,6 +146,11 @@ def compare(comparison: Comparison, entry: Mapping[str, Any], open_because: str)
     ours = values(samples[engine][:count], figure)
     theirs = values(samples[rival][:count], their_figure)
     value = _divide(statistics.median(ours), statistics.median(theirs))
+    if comparison.in_every_round:
+        theirs = list(
+            map(min, zip(*(values(samples[one], figure) for one in rivals), strict=False))
+        )
+        value = max(map(_divide, ours, theirs))
     limit = comparison.limit
     if comparison.within_spread:
         limit = _divide(spread(theirs)[1], statistics.median(theirs))
@@ -147,7 +168,7 @@ def compare(comparison: Comparison, entry: Mapping[str, Any], open_because: str)
     elif count < MIN_ROUNDS:
         verdict = f"open, with {count} of {MIN_ROUNDS} rounds"
     else:
-        verdict = MET if (value > limit if figure == THROUGHPUT else value <= limit) else "missed"
+        verdict = MET if _SIDES[comparison.side](value, limit) else "missed"
     return Ratio(comparison, rival, value, spread(list(map(_divide, ours, theirs))), limit, verdict)
 
 

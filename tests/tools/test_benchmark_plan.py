@@ -45,9 +45,22 @@ def test_a_case_has_the_same_memory_whatever_runs_beside_it(case, other):
     assert alone.memory == together.memory
 
 
-def test_the_short_summary_starts_each_model_with_three_sizes_of_memory():
+def test_the_short_summary_starts_each_model_with_at_most_three_sizes_of_memory():
     sizes = [group[0].model.token_bytes >> 10 for group in planned("--summary", "--short")]
-    assert sizes == [128] * 3 + [32] * 3
+    assert sizes == [128] * 3 + [32] * 3 + [20]
+
+
+@pytest.mark.parametrize(
+    ("label", "rounds"),
+    [("chat", 3), ("agent", 3), ("hybrid agent_shared", 4), ("windows documents", 5)],
+)
+def test_every_engine_plays_until_ended_conversations_fill_the_pool(label, rounds):
+    found = players(label, "--short")
+    assert {case.rounds for name, (_, case) in found.items() if name != TRACED} == {rounds}
+    start, case = found[OURS]
+    stored = case.load.tokens + case.load.conversations * start.model.state_tokens
+    assert (rounds - 1) * stored >= start.memory.pool_tokens
+    assert players(label, "--short", "--rounds=2")[OURS][1].rounds == 2
 
 
 def test_an_option_reaches_each_umbp_engine_that_does_not_set_it(tmp_path):

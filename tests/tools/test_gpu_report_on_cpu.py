@@ -31,7 +31,13 @@ def test_the_page_is_whole_after_two_stops(tmp_path):
     assert (status, page.splitlines()[0]) == (0, "# No step failed on a CPU, with tiny models"), (
         page
     )
-    assert "Steps: 3 passed, 1 done.\n" in page
+    assert "Steps: 3 passed, 2 done.\n" in page
+    assert re.search(
+        r"^\| questions on 20 documents, sliding windows \|.* [\d,]+ ms \|$", page, re.M
+    )
+    tables = (tmp_path / "speed.txt").read_text()
+    assert re.search(r"^chat, timeline +first tokens.*\numbp memory +all +16 ", tables, re.M)
+    assert re.search(r"^umbp memory +plain load +[1-9]", tables, re.M)
     assert re.search(r"^\* versions: Python 3.*, vllm 0\.", page, re.M)
     assert re.search(r"^ +8 at once +[\d,]+ +100% +8/8 +8/8", page, re.M)
     assert re.search(r"^\| a prompt of 520 tokens comes back \|( [\d,]+ ms \|)+$", page, re.M)

@@ -2,6 +2,7 @@
 """The steps of ``make gpu`` for machines that CI does not have, and its table of speed."""
 
 import ast
+import itertools
 import json
 import re
 import subprocess
@@ -70,13 +71,28 @@ def engines(step):
     return [start.engine.name for start in step.starts]
 
 
-def test_an_h200_checks_all_tokens_before_it_measures(plan):
+def test_an_h200_checks_tokens_before_each_part_that_measures(plan):
     steps = plan()
     assert left_out(steps) == {"two-gpus": "one GPU"}
-    is_speed = [step.kind is Kind.SPEED for step in steps.values()]
-    assert is_speed == sorted(is_speed)
+    parts = itertools.groupby(steps, lambda name: steps[name].kind is Kind.SPEED)
+    tokens, speed, _, more = (list(names) for _, names in parts)
+    assert {"points", "copies", "overlap", "shared", "trainer", "qwen3.5"} < set(tokens)
+    assert speed == ["speed-chats", "speed-windows", "speed-hybrid", "speed-agents"]
+    assert all("--timeline" in steps[name].command for name in (*speed, *more))
     assert all(step.is_alone for step in steps.values() if step.kind is Kind.SPEED)
     assert left_out(plan(gpus=("H200", "H200"))) == {}
+
+
+def test_the_first_part_compiles_each_model_and_layout_before_it_measures(plan):
+    def compiled(steps):
+        """vLLM's key has the model's length and the layout of KV, but not the size of memory."""
+        starts = [start for step in steps for start in step.starts]
+        return {(one.model, one.max_tokens, one.engine.kind == "Offloading") for one in starts}
+
+    steps = plan()
+    prepared = compiled(step for step in steps.values() if step.kind is Kind.COMPILE)
+    assert compiled(step for name, step in steps.items() if name.startswith("speed-")) <= prepared
+    assert compiled([steps["more-chats"], steps["more-agents"]]) <= prepared
 
 
 def test_every_step_of_tests_selects_some(plan, monkeypatch):
@@ -104,15 +120,15 @@ def test_a_small_gpu_runs_what_fits(plan):
     assert not {"copies", "qwen3", "check", "speed-chats"} & set(left_out(steps))
     chats = steps["speed-chats"]
     assert {"--cases=restore", "--at-once=1"} < set(chats.command)
-    assert chats.omissions == ["chat, full: needs 26 GiB of GPU memory, and 23 are free"]
+    assert chats.omissions == ["chat: needs 26 GiB of GPU memory, and 23 are free"]
 
 
 def test_missing_packages_cost_only_what_needs_them(plan):
     steps = plan(lacks={"MORI": "no MORI", "LMCache": "no LMCache"})
     assert left_out(steps) == {"mori": "no MORI", "two-gpus": "one GPU"}
     assert engines(steps["speed-limits"]) == ["umbp memory", "floor"]
-    assert steps["speed-agents"].omissions == ["LMCache: no LMCache"]
-    assert "LMCache" in engines(plan()["speed-agents"])
+    assert steps["more-agents"].omissions == ["LMCache: no LMCache"]
+    assert "LMCache" in engines(plan()["more-agents"])
     steps = plan(lacks={"pytest": "no pytest"})
     tests = {name for name in steps if steps[name].kind is Kind.TESTS}
     assert set(left_out(steps)) == {*tests, "soak"}
@@ -142,7 +158,7 @@ def test_the_samples_of_the_h200_give_their_table_and_name_what_has_not_worked(p
     table = "\n".join(speed_lines(folder))
     assert "| a prompt of 8,200 tokens comes back | 234 ms | 64 ms | failed | 42 ms |" in table
     assert "| later turns of 8 agents | not measured | 217 ms (1 of 3 rounds) |" in table
-    word, details = judge(plan()["speed-chats"], folder, 0)
+    word, details = judge(plan()["more-chats"], folder, 0)
     assert word == "failed"
     assert "restore: Offloading failed: the server has ended" in details
     assert "chat: umbp memory has 1 of 3 rounds" in details

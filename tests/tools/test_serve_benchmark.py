@@ -11,7 +11,7 @@ from pathlib import Path
 import attrs
 import pytest
 
-from benchmarks.serve import client, main, record, report, servers, targets
+from benchmarks.serve import client, main, record, report, servers, targets, timeline
 from benchmarks.serve.load import Load
 from benchmarks.serve.rounds import converse
 from umbp.check.client import ModelAnswer
@@ -141,8 +141,9 @@ def test_a_wrong_argument_gets_one_line(run, capsys, flag, named):
     assert named in line
 
 
-def rounds(*seconds, restored=1):
+def rounds(*seconds, restored=1, **more):
     same = {"gaps_s": [1], "answer_tokens": 1, "restored_tokens": restored, "warm_up_restored": 1}
+    same |= {"prompt_tokens": 200, "cached_tokens": 100, **more}
     return [{"first_s": [[99], [one]], "total_s": one, **same} for one in seconds]
 
 
@@ -153,9 +154,8 @@ def rounds(*seconds, restored=1):
         ("chat", rounds(7, 7, 7), rounds(10, 10, 10), 0.7, "missed"),
         ("chat", rounds(5, 9, 9), rounds(10), 0.5, "open"),
         ("chat", rounds(5, 5, 5), rounds(90, 90, 90, restored=0), 0.25, "open"),
-        ("agent_shared", rounds(6, 6, 6), rounds(10, 10, 10), 0.6, "met"),
-        ("hybrid agent_shared", rounds(5, 5, 5), rounds(10, 10, 10), 0.5, "met"),
-        ("hybrid agent_shared", rounds(6, 6, 6), rounds(10, 10, 10), 0.6, "missed"),
+        ("agent_shared", rounds(9, 9, 9), rounds(10, 10, 10), 0.9, "met"),
+        ("hybrid agent_shared", rounds(10, 10, 10), rounds(10, 10, 10), 1, "missed"),
         ("full", rounds(8, 8, 8), rounds(10, 10, 10), 1.25, "met"),
         ("full_small_pool", rounds(10, 10, 10), rounds(10, 10, 10, restored=0), 1, "missed"),
         ("no_hits", rounds(5, 5, 5), rounds(1, 1, 1), 1.25, "met"),
@@ -169,6 +169,43 @@ def test_a_target_needs_three_rounds_against_the_best_of_working_peers(
     samples["floor"] = rounds(3, 4, 5, restored=0)
     found = next(one for one in targets.ratios({case: {"samples": samples}}) if one.verdict)
     assert (found.value, found.verdict.partition(",")[0]) == (pytest.approx(ratio), verdict)
+
+
+def judged(case, figure, samples):
+    found = targets.ratios({case: {"samples": samples}})
+    (one,) = (one for one in found if one.verdict and one.comparison.figure == figure)
+    return round(one.value, 3), one.verdict
+
+
+@pytest.mark.parametrize("case", ["agent", "agent_shared", "hybrid agent_shared"])
+@pytest.mark.parametrize(
+    ("loaded_bytes", "expected"),
+    [(160, (1.09, "met")), (140, (1.211, "missed")), (20, (2.18, "missed"))],
+)
+def test_an_agents_limit_is_a_copy_that_hides_the_floors_step(case, loaded_bytes, expected):
+    ours = rounds(10.9, 10.9, 10.9, loaded_bytes=loaded_bytes, loads=10, copy_bytes_per_s=2)
+    samples = {"umbp memory": ours, "floor": rounds(5, 5, 5, prefill_s=3)}
+    assert judged(case, "TTFT p50", samples) == expected
+
+
+@pytest.mark.parametrize(("gap_s", "verdict"), [(1.02, "met"), (1.03, "missed")])
+def test_running_requests_may_be_two_percent_slower_than_with_the_best_peer(gap_s, verdict):
+    samples = {"umbp memory": rounds(1, 1, 1, gaps_s=[gap_s]), "Offloading": rounds(9, 9, 9)}
+    samples["SimpleCPUOffload"] = rounds(1, 1, 1, gaps_s=[2])
+    assert judged("chat", "ITL mean", samples) == (gap_s, verdict)
+
+
+def test_one_round_with_lost_hits_misses_the_target():
+    def computing(*tokens):
+        return [rounds(1, prompt_tokens=100 + one)[0] for one in tokens]
+
+    samples = {
+        "Offloading": computing(100, 100, 100, 300),
+        "LMCache": computing(200, 200, 200, 100),
+    }
+    for last, expected in ((102, (1.02, "met")), (136, (1.36, "missed"))):
+        samples["umbp memory"] = computing(90, 90, 90, last)
+        assert judged("windows documents", "computed tokens", samples) == expected
 
 
 def restores(restored_s, hit_s=1.0, rate=1.0, **more):
@@ -233,6 +270,51 @@ class Noting(client.Client):
 
     async def counters(self):
         return Counter()
+
+
+def test_each_question_on_a_document_replaces_the_one_before(monkeypatch):
+    monkeypatch.setattr(client, "_QUIET_STEPS", 0)
+    load = Load(1, 3, 0, (50, 50), (10, 10), (3, 3), pause_s=0, asks_anew=True)
+    noting = Noting(None, "", vocabulary=99)
+    asyncio.run(converse(noting, load, "seed"))
+    assert noting.asked[1:] == [(50, 3)] * 3
+
+
+def test_a_timeline_splits_a_first_token_and_names_what_ran_beside_each_step():
+    key = "cmpl-seed.1.0-0-abc"
+
+    def step(at_s, tokens, end_s, **more):
+        plan = {"tokens": tokens, "decoding": 2, "new": [], "modes": {}} | more
+        return [
+            ["plan", at_s, at_s + 1, plan, None, None],
+            ["launch", at_s + 1, at_s + 3, None, at_s + 2, end_s],
+        ]
+
+    rows = [
+        ["hash", 11, 13, key, None, None],
+        ["add", 16, 16, key, None, None],
+        *step(10, 2, 15),
+        *step(16, 2, 21, modes={key: "head start"}),
+        ["hook update_state_after_alloc", 16.25, 16.5, [key, 64], None, None],
+        ["staged", 17.5, 18, 7, None, None],
+        ["arrived", 21, 21.5, [7], None, None],
+        *step(22, 602, 31, new=[key]),
+        ["update", 31, 32, [key], None, None],
+        ["job", 33, 34, "store", None, None],
+        *step(32, 2, 37),
+        *step(38, 2, 42),
+    ]
+    sample = {"begun_s": 10, "total_s": 99, "first_s": [[99], [25]]}
+    found = timeline.summarize(rows, "seed", sample, {"seed.1.0": 10})
+    parts = [1e3 * one for one in (25, 1, 2, 3, 0.5, 5.5, 1, 1, 7, 1, 3)]
+    assert list(found["first tokens"]["head start"].values()) == [1, *parts]
+    assert {kind: row["of ITL"] for kind, row in found["steps"].items()} == {
+        "decode": 1250,
+        "decode beside a store": 1500,
+        "decode beside an overlapped load": 1500,
+        "prefill, over 512 tokens": 2500,
+    }
+    assert found["hooks"] == {"update_state_after_alloc": {"count": 1, "total": 250}}
 
 
 def test_a_conversation_goes_ahead_without_its_question_and_is_not_timed(monkeypatch):

@@ -6,10 +6,11 @@ from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
 from benchmarks.serve import report
-from benchmarks.serve.cases import NO_HITS, RESTORE
+from benchmarks.serve.cases import DOCUMENTS, NO_HITS, RESTORE, kind_of_case
 from benchmarks.serve.engines import EMBEDDED, FLOOR, OURS, PEERS, SHARED, STANDALONE
-from benchmarks.serve.figures import THROUGHPUT, median
+from benchmarks.serve.figures import COMPUTED, THROUGHPUT, median
 from benchmarks.serve.limit import LIMIT
+from benchmarks.serve.models import HYBRID, WINDOWS
 from benchmarks.serve.record import read
 from benchmarks.serve.targets import MET, MIN_ROUNDS, TARGETS, Ratio, faults, ratios
 from gpu_run.folder import Folder
@@ -19,6 +20,8 @@ _ROWS: Final = (
     ("chat", "TTFT p50", "follow-up questions in {conversations} chats"),
     ("agent", "TTFT p50", "later turns of {conversations} agents"),
     ("hybrid agent_shared", "TTFT p50", "{conversations} agents, a model with recurrent state"),
+    ("hybrid documents", "TTFT p50", "questions on {conversations} documents, the same model"),
+    ("windows documents", "TTFT p50", "questions on {conversations} documents, sliding windows"),
     ("full", THROUGHPUT, "answer tokens a second, {conversations} chats without pauses"),
 )
 _CASES: Final = {
@@ -27,10 +30,17 @@ _CASES: Final = {
     "chat": "In chats",
     "agent": "For agents",
     "agent_shared": "For agents with one system prompt",
+    DOCUMENTS: "For questions on documents",
     "full": "At full load",
     "full_small_pool": "At full load with a small pool",
 }
+_MODELS: Final = {
+    HYBRID: ", on a model with recurrent state",
+    WINDOWS: ", on a model with sliding windows",
+}
 _FIGURES: Final = {
+    "TTFT p90": "the 90th percentile of the time to the first token",
+    COMPUTED: "the number of prompt tokens computed in the worst round",
     "TTFT p50": "the time to the first token",
     "restored": "the time to the first token",
     "GPU hit": "the time to the first token of a hit on the GPU",
@@ -52,15 +62,15 @@ _LIMIT: Final = "the least possible (a plain copy of the KV, or a hit on the GPU
 
 def _sentence(ratio: Ratio) -> str:
     """Says what a ratio compares, without the benchmark's own terms."""
-    one, case = ratio.comparison, ratio.comparison.case.removeprefix("hybrid ")
-    where = _CASES[case] + (", on a model with recurrent state" if case != one.case else "")
+    one = ratio.comparison
+    where = _CASES[kind_of_case(one.case)] + _MODELS.get(one.case.split()[0], "")
     rival = f"that with {_ENGINES.get(ratio.rival, ratio.rival)}"
     verdict = {MET: "Goal met", "missed": "Goal missed"}.get(ratio.verdict)
     verdict = verdict or ratio.verdict.replace("open", "Undecided", 1)
     return (
         f"**{verdict}.** {where}: with {_ENGINES[one.engine]}, {_FIGURES[one.figure]} is "
         f"{ratio.value:.2f} times {_LIMIT if ratio.rival == LIMIT else rival}. "
-        f"The goal is {'more than' if one.figure == THROUGHPUT else 'at most'} {ratio.limit:.2f}. "
+        f"The goal is {one.side} {ratio.limit:.2f}. "
         f"Typical rounds gave {ratio.spread[0]:.2f} to {ratio.spread[1]:.2f}."
     )
 
@@ -101,5 +111,8 @@ def speed_lines(folder: Folder) -> Iterator[str]:
         f"* This run has measured {len(judged)} of umbp's {len(TARGETS)} goals for speed. A missed "
         "goal fails no step. `python benchmarks/serve --summary` measures all."
     )
+    if compiled := results.get("compiled"):
+        yield f"* These servers have found nothing in vLLM's compile cache: {'; '.join(compiled)}."
     yield ""
-    yield f"[All figures]({folder.tables.name}) come from [these samples]({folder.samples.name})."
+    samples = f"[these samples]({folder.samples.name})"
+    yield f"[All figures and timelines]({folder.tables.name}) come from {samples}."

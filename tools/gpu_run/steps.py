@@ -1,5 +1,9 @@
 # SPDX-License-Identifier: Apache-2.0
-"""The steps for a machine, the most valuable first: tokens, and then speed."""
+"""The steps for a machine, the most valuable first.
+
+The first part checks the tokens of copies, points and pools, and then measures umbp beside its
+fastest peer. The second part checks the other tokens, and measures the other engines.
+"""
 
 import enum
 import sys
@@ -8,10 +12,10 @@ from typing import Final
 
 import attrs
 
-from benchmarks.serve.cases import RESTORE
+from benchmarks.serve.cases import DOCUMENTS, RESTORE
 from benchmarks.serve.engines import EMBEDDED, FLOOR, LMCACHE, OURS, SHARED, STANDALONE
 from benchmarks.serve.main import make_parser
-from benchmarks.serve.models import HYBRID, PLAIN
+from benchmarks.serve.models import HYBRID, PLAIN, WINDOWS
 from benchmarks.serve.plan import Start, plan
 from gpu_run.folder import Folder
 from gpu_run.machine import GIB, Machine
@@ -22,7 +26,8 @@ _ENGINE_HOST_BYTES: Final = 7 * GIB
 _CORES_OF_A_SERVER: Final = 4
 _SOAK_MINUTES: Final = {"cuda": 5, "cpu": 1}
 _OPTIONAL_ENGINES: Final = {EMBEDDED: "MORI", STANDALONE: "MORI", LMCACHE: "LMCache"}
-_PEERS: Final = ("SimpleCPUOffload", "Offloading")
+_SIMPLE: Final = "SimpleCPUOffload"
+_OFFLOADING: Final = "Offloading"
 _WITHOUT_FLASHINFER: Final = '--vllm-flag=--additional-config={"gdn_prefill_backend":"triton"}'
 
 
@@ -114,14 +119,25 @@ class _Planner:
             left_out=self.machine.shortage(gpu, host) if self.machine.gpus else "",
         )
 
-    def compile(self, model: str, case: str, pool_share: float) -> Step:
+    def compile(self, model: str, case: str, pool_share: float, *others: str) -> Step:
+        """vLLM compiles once for each layout of KV, and ``OffloadingConnector`` has its own."""
         flags = [f"--models={model}", f"--cases={case}", f"--pool-share={pool_share}", "--prepare"]
-        what = "fills vLLM's compile cache for the benchmark"
-        return attrs.evolve(self.benchmark(flags, [OURS]), name=f"compile-{model}", what=what)
+        step = self.benchmark(flags, [OURS, *others])
+        count = min(len(step.starts), self._at_once(step.starts))
+        return attrs.evolve(
+            step,
+            name=f"compile-{model}",
+            what="fills vLLM's compile cache for the benchmark",
+            command=[*step.command, f"--at-once={count}"],
+            cores=count,
+            gpu_bytes=count * step.gpu_bytes,
+            host_bytes=count * step.host_bytes,
+        )
 
     def speed(self, name: str, model: str, cases: Sequence[str], others: Sequence[str]) -> Step:
         def of(engines: Sequence[str]) -> Step:
-            return self.benchmark([f"--models={model}", f"--cases={','.join(cases)}"], engines)
+            flags = [f"--models={model}", f"--cases={','.join(cases)}", "--timeline"]
+            return self.benchmark(flags, engines)
 
         omissions = []
         if (shortage := of([OURS]).left_out) and cases[0] == RESTORE:
@@ -176,6 +192,7 @@ def steps_for(machine: Machine, folder: Folder) -> list[Step]:
             planner.check(),
             planner.soak(),
             speed("speed-chats", PLAIN, [RESTORE, "chat"], ["none"]),
+            speed("speed-windows", WINDOWS, [DOCUMENTS], []),
         ]
     served, ranks = "test_served_gpu.py", "test_two_ranks_gpu.py"
     both = "test_backends_gpu.py test_doctor_on_gpu.py"
@@ -186,24 +203,31 @@ def steps_for(machine: Machine, folder: Folder) -> list[Step]:
     # vLLM's defaults take 92 % of the GPU. The model is a file, and the pool has 32 GiB.
     no_readme = machine.shortage(max(28 * GIB, 0.92 * machine.gpu_total_bytes), 48 * GIB, 17 * GIB)
     no_pair = machine.shortage(20 * GIB, 32 * GIB, 15 * GIB) if machine.gpus[1:] else "one GPU"
+    peers = [_SIMPLE, _OFFLOADING]
     return [
-        tests("copies", "bytes and order of copies", copies, "not embedded"),
+        planner.compile(HYBRID, "agent_shared", 0.3),
+        planner.compile(PLAIN, "chat", 0.45, _OFFLOADING),
+        planner.compile(WINDOWS, DOCUMENTS, 0.75, _OFFLOADING),
+        tests("points", "resuming at windows and states", "test_points_gpu.py"),
+        tests("qwen3.5", "served, with recurrent state and MTP", served, "qwen35_state_mtp"),
         # With Gemma, vLLM measures free memory, which other steps would disturb.
         tests("overlap", "slow loads beside their step", "test_overlap_gpu.py", "not gemma", 2),
-        tests("points", "resuming at windows and states", "test_points_gpu.py"),
-        tests("shared-copies", "bytes of a shared pool, and a new server", shared_copies),
+        tests("copies", "bytes and order of copies", copies, "not embedded"),
         tests("shared", "two engines on one pool, and a new server", "test_shared_gpu.py", "", 2),
+        tests("trainer", "new weights, resets, a second connector", served, "trainer"),
+        tests("shared-copies", "bytes of a shared pool, and a new server", shared_copies),
+        speed("speed-chats", PLAIN, [RESTORE, "chat"], [_SIMPLE, SHARED]),
+        speed("speed-windows", WINDOWS, [DOCUMENTS], peers),
+        speed("speed-hybrid", HYBRID, ["agent_shared"], [_SIMPLE, FLOOR]),
+        speed("speed-agents", PLAIN, ["agent"], [_SIMPLE, FLOOR]),
+        # The second part.
         tests("qwen3", "served, with EAGLE3 and a disk", served, "qwen3_eagle3"),
-        tests("qwen3.5", "served, with recurrent state and MTP", served, "qwen35_state_mtp"),
         tests("deepseek", "served, with MLA and MTP", served, "deepseek_mla_mtp"),
         tests("step3.5", "served, with windows and MTP, in a chat", served, "step_chat"),
-        tests("trainer", "new weights, resets, a second connector", served, "trainer"),
         planner.check(),
         planner.soak(),
         tests("two-ranks", "tensor parallelism on one GPU", ranks, "repeated_heads", 2),
         tests("two-stages", "pipeline stages on one GPU", ranks, "two_stages", 2),
-        planner.compile(PLAIN, "chat", 0.45),
-        planner.compile(HYBRID, "agent_shared", 0.3),
         _unless(
             machine.lacks.get("MORI", ""),
             tests(
@@ -219,9 +243,8 @@ def steps_for(machine: Machine, folder: Folder) -> list[Step]:
         ),
         _unless(no_readme, _alone(tests("readme", "the README's command", served, "readme"))),
         _unless(no_pair, _alone(tests("two-gpus", "ranks on two GPUs", "test_two_gpus.py"))),
-        speed("speed-chats", PLAIN, [RESTORE, "chat", "full"], [*_PEERS, "none", LMCACHE]),
-        speed("speed-shared", PLAIN, [RESTORE, "chat"], [SHARED]),
-        speed("speed-agents", PLAIN, ["agent"], [*_PEERS, LMCACHE]),
-        speed("speed-hybrid", HYBRID, ["agent_shared"], [*_PEERS, LMCACHE]),
+        speed("more-chats", PLAIN, [RESTORE, "chat", "full"], [*peers, "none", LMCACHE]),
+        speed("more-agents", PLAIN, ["agent"], [_OFFLOADING, LMCACHE]),
+        speed("more-hybrid", HYBRID, ["agent_shared", DOCUMENTS], [*peers, LMCACHE]),
         speed("speed-limits", PLAIN, [RESTORE, "no_hits"], [FLOOR, EMBEDDED, STANDALONE]),
     ]

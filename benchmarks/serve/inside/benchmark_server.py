@@ -11,6 +11,7 @@ import signal
 import sys
 import threading
 import time
+from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
@@ -43,6 +44,14 @@ class WorkerCalls:
             target.copy_(host)  # It returns when the last byte has arrived.
             times_s.append(time.perf_counter() - begun_s)
         return size / min(times_s)
+
+    def begin_timeline(self) -> None:
+        """Records the engine's calls from now on."""
+        self._probe = importlib.import_module("timeline_probe").Probe()
+
+    def save_timeline(self, path: str) -> None:
+        """Ends that recording, and writes it to a file."""
+        self._probe.save(Path(path))
 
     def use_second_stream(self) -> None:
         """Gives the engine the speed that it has alone on a GPU.
