@@ -51,7 +51,7 @@ def warnings(caplog):
 
 @KINDS
 @pytest.mark.parametrize(
-    "options", [{}, {"lazy_offload": True}, {"async_scheduling": True}], ids=str
+    "options", [{}, {"lazy_offload": True}, {"async_scheduling": True, "match_unit": None}], ids=str
 )
 def test_a_request_that_invalidates_itself_stores_nothing(kind, options, caplog):
     engine = start(kind, **options)

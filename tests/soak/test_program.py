@@ -137,7 +137,7 @@ def test_every_patch_of_the_scheduler_is_counted():
     assert PROBES.keys() <= {hook.purpose for hook in HOOKS}
     files = {where.rpartition("/")[2] for where in UNSIMULATED.values()}
     around_the_scheduler = {"plugin.py", "engine.py", "embeddings.py", "nodes.py", "last_steps.py"}
-    around_the_scheduler |= {"idle_steps.py", "lora.py", "pauses.py"}
+    around_the_scheduler |= {"idle_steps.py", "lora.py", "pauses.py", "host_engines.py"}
     in_workers = {"calls.py", "first_token.py", "running.py", "triton_rows.py"}
     assert files <= around_the_scheduler | in_workers | {"prompt_ids.py"}, "add a Probe"
 

@@ -175,7 +175,7 @@ def test_a_master_that_others_reach_or_whose_port_is_taken_is_refused() -> None:
         taken.listen()
         port = taken.getsockname()[1]
         settings = MasterSettings(address=MasterAddress("127.0.0.1", port))
-        with pytest.raises(ConfigError, match=rf"address 127.0.0.1:{port} is in use; end the"):
+        with pytest.raises(ConfigError, match=rf"address 127.0.0.1:{port} is in use; choose"):
             check_master_settings(settings)
     with socket.socket() as free:
         free.bind(("127.0.0.1", 0))
