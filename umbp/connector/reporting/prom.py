@@ -20,6 +20,7 @@ from umbp.connector.reporting.metric_table import (
     Metric,
     samples_of,
 )
+from umbp.connector.reporting.ray_metrics import keep_series
 from umbp.connector.start.config import read_options
 from umbp.errors import UmbpError
 
@@ -32,6 +33,8 @@ class _Registered:
             metric.name: _register(metric, classes, [*labels, *metric.own_labels])
             for metric in METRICS
         }
+        if classes[Gauge] is not Gauge:  # vLLM has other classes only for Ray.
+            self._metrics = keep_series(self._metrics)
         # Counters and histograms by engine and backend, then by reported value.
         self._series: dict[tuple[int, str], dict[str, Any]] = {}
         # By engine and backend, then by the name of the reporter: its rank and gauges.
