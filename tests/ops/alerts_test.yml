@@ -43,7 +43,7 @@ tests:
   - name: the server is silent, and the metrics have the names that Ray gives them
     interval: 1m
     input_series:
-      - {series: 'vllm_umbp_lookup_faults_total{fault="failed"}', values: 0x9 0+5x20}
+      - {series: 'ray_vllm_umbp_lookup_faults_total{fault="failed"}', values: 0x9 0+5x20}
     alert_rule_test:
       - {eval_time: 15m, alertname: UmbpServerSilent, exp_alerts: []}
       - eval_time: 25m

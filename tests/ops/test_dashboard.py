@@ -1,51 +1,47 @@
 # SPDX-License-Identifier: Apache-2.0
 """Runs every query of the dashboard and the alerts with a real Prometheus on umbp's metrics.
 
-Needs Prometheus' program, on PATH or named by ``UMBP_PROMETHEUS``; Debian has it in the package
-``prometheus``, which need not be installed: ``apt-get download prometheus`` and ``dpkg -x``.
+e2e/test_served_dashboard.py and routers/test_ray.py do so with real engines.
 """
 
-import json
-import os
 import re
-import shutil
-import socket
-import subprocess
 import time
 import types
-import urllib.error
-import urllib.parse
-import urllib.request
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 import pytest
-import yaml
 from prometheus_client import Counter, Gauge, Histogram, start_http_server
+from prometheus_rig import (
+    FIRST_SCREEN,
+    FOLDED,
+    PATIENCE_S,
+    RULES,
+    Prometheus,
+    expanded,
+    needs_prometheus,
+)
 from vllm.v1.metrics.prometheus import unregister_vllm_metrics
 
 from umbp.connector.reporting.metric_table import COUNTED, MEASURED
 from umbp.connector.reporting.prom import UMBPPromMetrics
 from umbp.connector.reporting.stats import DURATIONS, report
 
-PROGRAM = os.environ.get("UMBP_PROMETHEUS") or shutil.which("prometheus")
-ROOT = Path(__file__).parents[2]
 LABELS: dict[int, list[object]] = {0: ["a-model", "0"]}
-PATIENCE_S = 60.0
 PAUSE_S = 0.2
 
-pytestmark = pytest.mark.skipif(PROGRAM is None, reason="the program prometheus is not here")
+pytestmark = needs_prometheus
 
 
-def queries() -> list[str]:
-    panels = json.loads((ROOT / "dashboards" / "umbp.json").read_text())["panels"]
-    found = [target["expr"] for panel in panels for target in panel.get("targets", ())]
-    for name in ("model_name", "instance", "engine", "backend"):
-        found = [query.replace(f"${name}", ".*") for query in found]
-    (group,) = yaml.safe_load((ROOT / "deploy" / "alerts.yml").read_text())["groups"]
-    found += [rule["expr"] for rule in group["rules"]]
-    return [re.sub(r"\[(\$__rate_interval|\d+m)\]", "[10s]", query) for query in found]
+def queries() -> list[tuple[str, set[str | None]]]:
+    """Returns each query with the instances that it must show."""
+    found = [
+        (expanded(one["expr"]), {"a", "b"} if "{{instance}}" in one["legendFormat"] else {None})
+        for panel in FIRST_SCREEN + FOLDED
+        for one in panel["targets"]
+    ]
+    found += [(rule["expr"], {"a", "b"}) for rule in RULES]
+    return [(re.sub(r"\[\d+[mh]\]", "[10s]", query), instances) for query, instances in found]
 
 
 def observe(metrics: UMBPPromMetrics) -> None:
@@ -77,64 +73,23 @@ def metrics() -> Iterator[UMBPPromMetrics]:
 
 
 @pytest.fixture
-def address(metrics: UMBPPromMetrics, tmp_path: Path) -> Iterator[str]:
-    """Address of a Prometheus that scrapes this process twice, as two replicas."""
+def prometheus(metrics: UMBPPromMetrics, tmp_path: Path) -> Iterator[Prometheus]:
+    """A Prometheus that scrapes this process twice, as two replicas."""
     server, thread = start_http_server(0, addr="127.0.0.1")
-    (tmp_path / "prometheus.yml").write_text(
-        "scrape_configs:\n"
-        "  - job_name: vllm\n"
-        "    scrape_interval: 500ms\n"
-        "    scrape_timeout: 500ms\n"
-        "    static_configs:\n"
-        f"      - {{targets: ['127.0.0.1:{server.server_port}'], labels: {{instance: a}}}}\n"
-        f"      - {{targets: ['127.0.0.1:{server.server_port}'], labels: {{instance: b}}}}\n"
-    )
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        own = f"127.0.0.1:{probe.getsockname()[1]}"
-    assert PROGRAM is not None
-    with (tmp_path / "log").open("w") as log:
-        process = subprocess.Popen(
-            [
-                PROGRAM,
-                f"--config.file={tmp_path}/prometheus.yml",
-                f"--storage.tsdb.path={tmp_path}/data",
-                f"--web.listen-address={own}",
-            ],
-            stdout=log,
-            stderr=subprocess.STDOUT,
-        )
-    yield f"http://{own}"
-    process.terminate()
-    process.wait(PATIENCE_S)
+    target = f"127.0.0.1:{server.server_port}"
+    replicas = [{"targets": [target], "labels": {"instance": name}} for name in "ab"]
+    with Prometheus(tmp_path, {"static_configs": replicas}) as started:
+        yield started
     server.shutdown()
     server.server_close()
     thread.join(PATIENCE_S)
 
 
-def evaluate(address: str, query: str) -> list[Any]:
-    """Returns the series that a query finds; none while Prometheus does not answer yet."""
-    url = f"{address}/api/v1/query?{urllib.parse.urlencode({'query': query})}"
-    try:
-        with urllib.request.urlopen(url, timeout=PATIENCE_S) as answer:
-            found: list[Any] = json.load(answer)["data"]["result"]
-    except urllib.error.HTTPError as error:
-        if error.code == 503:
-            return []
-        raise AssertionError(f"{query}: {error.read().decode()}") from error
-    except urllib.error.URLError:
-        return []
-    # A rate of nothing is no number.
-    return [series for series in found if series["value"][1] != "NaN"]
-
-
-def replicas(found: list[Any]) -> set[str | None]:
-    return {series["metric"].get("instance") for series in found}
-
-
-def test_every_query_finds_something(metrics: UMBPPromMetrics, address: str) -> None:
+def test_every_query_finds_something(metrics: UMBPPromMetrics, prometheus: Prometheus) -> None:
     labels = ["model_name", "engine"]
-    tokens = Counter("vllm:prompt_tokens", "", labels).labels(*LABELS[0])
+    by_source = Counter("vllm:prompt_tokens_by_source", "", [*labels, "source"])
+    tokens = by_source.labels(*LABELS[0], "local_compute")
+    asked = Counter("vllm:prefix_cache_queries", "", labels).labels(*LABELS[0])
     first_tokens = Histogram("vllm:time_to_first_token_seconds", "", labels).labels(*LABELS[0])
     missing = queries()
     assert missing
@@ -143,7 +98,12 @@ def test_every_query_finds_something(metrics: UMBPPromMetrics, address: str) -> 
         assert time.monotonic() < deadline_s, missing
         observe(metrics)
         tokens.inc()
+        asked.inc()
         first_tokens.observe(0.1)
         time.sleep(PAUSE_S)
         # Both targets have the same values, and must still have their own series.
-        missing = [query for query in missing if replicas(evaluate(address, query)) != {"a", "b"}]
+        missing = [
+            (query, instances)
+            for query, instances in missing
+            if {labels.get("instance") for labels, _ in prometheus.query(query)} != instances
+        ]

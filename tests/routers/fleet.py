@@ -1,7 +1,8 @@
 # SPDX-License-Identifier: Apache-2.0
 """Engines and a router in a network namespace that has only ``lo``.
 
-The routers and vLLM bind the sockets for KV events to all interfaces.
+The routers and vLLM bind the sockets for KV events to all interfaces. Ray asks the metadata
+addresses of clouds at its start.
 """
 
 import contextlib
@@ -72,20 +73,20 @@ def engine_flags(**events):
 class Fleet(contextlib.ExitStack):
     """Starts Python programs, and ends them. Their logs stay in ``folder``."""
 
-    def __init__(self, folder):
+    def __init__(self, folder, packages="routers"):
         require_hosts(with_rdma=False)
         super().__init__()
         self.folder, self.model = folder, write_model(folder / "model")
         inherited = {name: one for name, one in os.environ.items() if name not in NOT_INHERITED}
-        path = os.pathsep.join([inherited["PYTHONPATH"], str(installed())])
+        path = os.pathsep.join([inherited["PYTHONPATH"], str(installed(packages))])
         own = {"PYTHONPATH": path, "DYN_FILE_KV": str(folder / "discovery")}
         self._variables = inherited | ENVIRONMENT | own
         self._running = {}
-        self._host = self.enter_context(_closed_host())
+        self.host = self.enter_context(_closed_host())
         self.callback(lambda: self.stop(*self._running))
 
     def start(self, name, *arguments, **variables):
-        with self._host.entered(), (self.folder / f"{name}.log").open("a") as log:
+        with self.host.entered(), (self.folder / f"{name}.log").open("a") as log:
             self._running[name] = subprocess.Popen(
                 [sys.executable, *map(str, arguments)],
                 env=self._variables | variables,
@@ -106,7 +107,7 @@ class Fleet(contextlib.ExitStack):
         """Sends a GET, or a POST if there is a body. Returns the text of the response."""
         method, content = ("GET", None) if body is None else ("POST", json.dumps(body))
         link = http.client.HTTPConnection("127.0.0.1", port, PATIENCE_S)
-        with self._host.entered(), contextlib.closing(link):
+        with self.host.entered(), contextlib.closing(link):
             link.request(method, path, content, {"Content-Type": "application/json"})
             response = link.getresponse()
             text = response.read().decode()

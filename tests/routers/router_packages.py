@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Installs the routers into a folder of their own, which changes no environment."""
+"""Installs the routers or Ray into a folder of their own, which changes no environment."""
 
 import fcntl
 import hashlib
@@ -10,19 +10,18 @@ from pathlib import Path
 
 from setup_env import layout
 
-PINS = layout.REQUIREMENTS / "routers.txt"
 
-
-def installed():
+def installed(name):
     """Returns the folder for ``PYTHONPATH``. The first call downloads the packages."""
-    pins = hashlib.sha256(PINS.read_bytes()).hexdigest()[:8]
-    folder = layout.release_folder(f"{sys.implementation.cache_tag}-{pins}", "routers")
+    pins = layout.REQUIREMENTS / f"{name}.txt"
+    digest = hashlib.sha256(pins.read_bytes()).hexdigest()[:8]
+    folder = layout.release_folder(f"{sys.implementation.cache_tag}-{digest}", name)
     with (layout.ENVS / "routers.lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not folder.exists():
             with tempfile.TemporaryDirectory(dir=layout.ENVS) as scratch:
                 target = Path(scratch) / "packages"
                 pip = [sys.executable, "-m", "pip", "install", "--no-input", "--no-deps"]
-                subprocess.run([*pip, "--only-binary=:all:", "-t", target, "-r", PINS], check=True)
+                subprocess.run([*pip, "--only-binary=:all:", "-t", target, "-r", pins], check=True)
                 target.rename(folder)
     return folder

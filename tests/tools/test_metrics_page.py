@@ -1,31 +1,33 @@
 # SPDX-License-Identifier: Apache-2.0
 """The page of metrics and the dashboard say what the table of metrics says."""
 
-import json
 import re
 from pathlib import Path
-from typing import Any
 
 import pytest
+from dashboard_json import dashboard_json
 from metrics_page import metrics_page
+from prometheus_rig import DASHBOARD, FIRST_SCREEN, FOLDED, RULES
 
 from umbp.connector.reporting.metric_table import METRICS
 
 ROOT = Path(__file__).parents[2]
-DASHBOARD: dict[str, Any] = json.loads((ROOT / "dashboards" / "umbp.json").read_text())
-PANELS = [panel for panel in DASHBOARD["panels"] if panel["type"] != "row"]
+PANELS = FIRST_SCREEN + FOLDED
 QUERIES = [target["expr"] for panel in PANELS for target in panel["targets"]]
+each_panel = pytest.mark.parametrize("panel", PANELS, ids=lambda panel: panel["title"])
 
-# Some store them with an underscore: docs/metrics.md.
-NAME = r'__name__=~"vllm\[:_\](umbp_\w+)"'
-SERIES = {name: metric for metric in METRICS for name in metric.series}
-VLLM_LABELS = {"__name__", "model_name", "engine", "le", "instance"}
-VLLM_OWN = r'__name__=~"vllm\[:_\](?:prompt_tokens_total|time_to_first_token_seconds_bucket)"'
+# A name has three spellings: docs/metrics.md.
+NAME = r'__name__=~"\(ray_\)\?vllm\[:_\](\w+)"'
+SERIES = {name.removeprefix("vllm:"): metric for metric in METRICS for name in metric.series}
+COMMON_LABELS = {"model_name", "engine", "le", "instance", "ReplicaId"}
 
 
-def asked(query: str) -> list[str]:
-    """Returns the series that a query asks for."""
-    return [f"vllm:{name}" for name in re.findall(NAME, query)]
+def selectors(query):
+    """Returns the name and the other matchers of each selector, and whether it is a rate."""
+    return [
+        (name, dict(re.findall(r'(\w+)(?:=~?|!=)"([^"]*)"', matchers)), bool(is_rate))
+        for is_rate, name, matchers in re.findall(rf"(rate\(|increase\()?{{{NAME}([^}}]*)}}", query)
+    ]
 
 
 def test_the_page_is_up_to_date() -> None:
@@ -40,49 +42,126 @@ def test_the_page_has_a_row_for_each_metric() -> None:
     assert sorted(rows) == sorted(metric.name for metric in METRICS)
 
 
-@pytest.mark.parametrize("query", QUERIES)
-def test_a_query_asks_for_metrics_and_labels_that_exist(query: str) -> None:
-    names = asked(query)
-    assert query.count("vllm") == len(names) + len(re.findall(VLLM_OWN, query)) > 0
-    assert set(names) <= SERIES.keys()
-    labels = {label for name in names for label in SERIES[name].own_labels} | VLLM_LABELS
-    grouped = re.findall(r"by \(([^)]*)\)", query)
-    used = {label.strip() for group in grouped for label in group.split(",")}
-    used |= set(re.findall(r"(\w+)=~?\"", query))
-    assert used <= labels
-    for name in names:
-        # A counter is shown by how fast it rises.
-        is_counter = SERIES[name].kind.value != "gauge"
-        short = name.removeprefix("vllm:")
-        rising = rf'(rate|increase)\({{__name__=~"vllm\[:_\]{short}"'
-        assert is_counter == bool(re.search(rising, query)), name
+def test_the_dashboard_is_up_to_date():
+    assert (ROOT / "dashboards" / "umbp.json").read_text(encoding="utf-8") == dashboard_json(), (
+        "run: python tools/dashboard_json.py dashboards/umbp.json"
+    )
 
 
-@pytest.mark.parametrize("target", [one for panel in PANELS for one in panel["targets"]])
-def test_a_query_tells_replicas_apart(target) -> None:
-    query = target["expr"]
-    assert query.count('instance=~"$instance"') == query.count("__name__")
-    assert len(re.findall(r"\bsum\b", query)) == query.count("sum by (instance")
-    assert "{{instance}}" in target["legendFormat"]
+def test_a_query_asks_for_metrics_and_labels_that_exist_in_each_spelling():
+    variables = [one["definition"] for one in DASHBOARD["templating"]["list"][1:]]
+    assert all(len(selectors(one)) == one.count("vllm") == 1 for one in variables)
+    for query in QUERIES + [rule["expr"] for rule in RULES]:
+        found = selectors(query)
+        assert query.count("vllm") == len(found) > 0, query
+        # ops/test_metric_names.py lists vLLM's own.
+        for name, matchers, is_rate in (one for one in found if one[0].startswith("umbp_")):
+            metric = SERIES[name]
+            grouped = re.findall(r"\w+", " ".join(re.findall(r"by \(([^)]*)\)", query)))
+            assert {*matchers, *grouped} <= {*metric.own_labels, *COMMON_LABELS}, query
+            for at, label in enumerate(metric.labels):
+                values = {sample[at] for sample in metric.samples.values()}
+                assert label not in matchers or set(matchers[label].split("|")) <= values, query
+            # A counter is shown by how fast it rises. A state only asks whether it exists.
+            assert is_rate == (metric.kind.value != "gauge") or query.startswith("vector("), query
 
 
-def test_every_metric_is_on_the_dashboard() -> None:
-    shown = {name for query in QUERIES for name in asked(query)}
-    missing = [metric.name for metric in METRICS if not shown & set(metric.series)]
-    assert missing == ["vllm:umbp_requests"]  # It is deprecated.
+def test_every_query_follows_the_variables():
+    for query in QUERIES:
+        for name, matchers, _ in selectors(query):
+            variables = ["model_name", "instance", "engine"] + ["backend"] * (name in SERIES)
+            assert all(matchers[one] == f"${one}" for one in variables), query
 
 
-def test_panels_have_titles_and_do_not_overlap() -> None:
-    places: set[tuple[int, int]] = set()
+def test_folded_rows_tell_replicas_apart():
+    for target in (one for panel in FOLDED for one in panel["targets"]):
+        if "umbp_epoch" not in (query := target["expr"]):  # It compares the replicas.
+            assert len(re.findall(r"\bsum\b", query)) == query.count("sum by (instance, ReplicaId")
+            assert target["legendFormat"].startswith("{{instance}} {{ReplicaId}}")
+
+
+def test_every_metric_is_on_the_dashboard_with_all_values_of_its_labels():
+    found = [one for query in QUERIES for one in selectors(query)]
+    missing = {
+        metric.name
+        for metric in METRICS
+        for values in metric.samples.values()
+        if not any(
+            SERIES.get(name) is metric
+            and all(
+                re.fullmatch(matchers.get(label, ".*"), value)
+                for label, value in zip(metric.labels, values, strict=True)
+            )
+            for name, matchers, _ in found
+        )
+    }
+    assert missing == {"vllm:umbp_requests"}  # It is deprecated.
+
+
+def test_the_first_screen_asks_three_questions():
+    rows = [one for one in DASHBOARD["panels"] if one["type"] == "row"]
+    assert [one["title"] for one in rows if not one["collapsed"]] == [
+        "Does umbp help?",
+        "Is the pool large enough?",
+        "Is anything broken?",
+    ]
+    assert len(FIRST_SCREEN) <= 8
+    assert max(one["gridPos"]["y"] + one["gridPos"]["h"] for one in FIRST_SCREEN) <= 22
+
+
+def unit_of(query):
+    """Derives a query's unit from its form and the name of its metric."""
+    name, _, is_rate = selectors(query)[0]
+    if "histogram_quantile" in query:
+        return "s"
+    per = "/min" if query.startswith("60 * ") else "/s" * is_rate
+    if "_bytes" in name:
+        return {"": "bytes", "/s": "binBps"}[per]
+    things = {
+        "tokens": "tokens",
+        "blocks|objects|checksum": "blocks",
+        "live_requests": "requests",
+        "_open_": "transfers",
+        "breaker": "engines",
+        "disk_state": "disks",
+        "epoch": "groups",
+    }
+    return "count:" + next((things[one] for one in things if re.search(one, name)), "") + per
+
+
+@each_panel
+def test_an_axis_has_one_unit(panel):
+    unit = panel["fieldConfig"]["defaults"]["unit"]
+    queries = [one["expr"] for one in panel["targets"]]
+    if unit == "percentunit":
+        assert all(" / " in one for one in queries)
+    elif panel["type"] == "timeseries":
+        assert {unit_of(one) for one in queries} == {unit}
+
+
+@each_panel
+def test_a_legend_has_no_inner_name(panel):
+    for target in panel["targets"]:
+        # The manual names the load modes as the code does.
+        legend = re.sub(
+            r"{{instance}}|{{ReplicaId}}|in_step|head_start", "", target["legendFormat"]
+        )
+        inner = r"[_{]|barred|boundary|breaker|epoch|lease|object|pin|quarantine|settled|p\d\d"
+        assert not re.search(inner, f"{panel['title']} {legend}", re.I)
+
+
+def test_panels_have_titles_and_do_not_overlap():
     titles = [panel["title"] for panel in PANELS]
     assert len(set(titles)) == len(titles)
-    for panel in PANELS:
-        at = panel["gridPos"]
-        cells = {
-            (x, y)
-            for x in range(at["x"], at["x"] + at["w"])
-            for y in range(at["y"], at["y"] + at["h"])
-        }
-        assert not cells & places, panel["title"]
-        assert max(x for x, _ in cells) < 24
-        places |= cells
+    for panels in (DASHBOARD["panels"], *(row.get("panels", ()) for row in DASHBOARD["panels"])):
+        places = set()
+        for panel in panels:
+            at = panel["gridPos"]
+            cells = {
+                (x, y)
+                for x in range(at["x"], at["x"] + at["w"])
+                for y in range(at["y"], at["y"] + at["h"])
+            }
+            assert not cells & places, panel["title"]
+            assert max(x for x, _ in cells) < 24
+            places |= cells

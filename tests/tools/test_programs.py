@@ -19,7 +19,8 @@ STARTS = {
     "demo": ["tools/setup.py --help"],  # tests/e2e/test_demo.py runs `umbp demo` to its end.
     "diagram": ["tools/lifecycle_page.py"],
     "docs": [
-        f"tools/{one}_page.py {{folder}}/page.md" for one in ("options", "metrics", "patches")
+        *(f"tools/{one}_page.py {{folder}}/page.md" for one in ("options", "metrics", "patches")),
+        "tools/dashboard_json.py {folder}/umbp.json",
     ],
     "faults": ["tests/faults/run_faults.py --help"],
     "gpu": ["tools/gpu_report.py --help"],  # test_gpu_report_on_cpu.py runs it to its end.

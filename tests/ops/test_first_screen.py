@@ -1,0 +1,164 @@
+# SPDX-License-Identifier: Apache-2.0
+"""What the dashboard's first screen and the alerts show for given series with Ray's names."""
+
+import re
+import subprocess
+from pathlib import Path
+
+import pytest
+import yaml
+from prometheus_rig import ALERTS, FIRST_SCREEN, PROGRAM, expanded, needs_prometheus, words_of
+
+PREFIX = "ray_vllm_"
+
+pytestmark = needs_prometheus
+
+
+def tokens(source, labels=""):
+    return f'prompt_tokens_by_source_total{{source="{source}",{labels}}}'
+
+
+def restored(source):
+    return f'umbp_restored_tokens_total{{source="{source}"}}'
+
+
+def transfers(kind, outcome):
+    return f'umbp_transfers_total{{kind="{kind}",outcome="{outcome}"}}'
+
+
+def disk(state, rank=0):
+    return f'umbp_disk_state{{state="{state}",rank="{rank}"}}'
+
+
+def shares(*values):
+    return dict(zip(("GPU", "pool", "disk", "computed"), values, strict=True))
+
+
+GPU, LOADED, COMPUTED = map(tokens, ("local_cache_hit", "external_kv_transfer", "local_compute"))
+USUAL = {GPU: 40, LOADED: 35, COMPUTED: 25, restored("host"): 30, restored("disk"): 5}
+ASKED, ON_GPU = "prefix_cache_queries_total", "prefix_cache_hits_total"
+POOL = {"umbp_pool_capacity_bytes": 80, "umbp_pool_used_bytes": 20, "umbp_pool_objects": 600}
+EVICTED = "umbp_evicted_objects_total"
+
+SHARES = {
+    "all sources": (USUAL, shares(0.4, 0.3, 0.05, 0.25)),
+    "other hosts": ({LOADED: 1, COMPUTED: 3, restored("p2p"): 1}, shares(0, 0.25, 0, 0.75)),
+    "Ray before the first hit": ({COMPUTED: 9, restored("host"): 0}, shares(0, 0, 0, 1)),
+    "another connector": (USUAL | {LOADED: 135}, shares(0.2, 0.15, 0.025, 0.125)),
+    "restores after preemptions": (
+        USUAL | {restored("host"): 90, restored("disk"): 15},
+        shares(0.4, 0.3, 0.05, 0.25),
+    ),
+    "engines without umbp": (
+        USUAL | {tokens("local_compute", one): 99 for one in ('instance="b"', 'WorkerId="b"')},
+        shares(0.4, 0.3, 0.05, 0.25),
+    ),
+    "no requests": (dict.fromkeys(USUAL, 0), shares(None, None, None, None)),
+}
+STATES = [
+    ("lookups", "OK", {'umbp_lookups_total{result="miss"}': 9, "umbp_lookup_breaker_open": 0}),
+    ("lookups", "Too slow", {'umbp_lookups_total{result="expired"}': 1}),
+    ("lookups", "Pool does not respond", {'umbp_lookup_faults_total{fault="failed"}': 1}),
+    ("lookups", "Pool does not respond", {"umbp_lookup_breaker_open": 1}),
+    ("loads and stores", "OK", {transfers("load", "failed"): 1, transfers("load", "settled"): 99}),
+    ("loads and stores", "Loads fail", {transfers("load", "failed"): 1}),
+    ("loads and stores", "Most stores fail", {transfers("store", "failed"): 1}),
+    ("loads and stores", "Stalled", {"umbp_stalls_total": 1, transfers("load", "failed"): 1}),
+    ("disk", "No disk", {restored("host"): 1}),
+    ("disk", "OK", {disk("ok"): 1, disk("full"): 0, restored("disk"): 0}),
+    ("disk", "Slow", {disk("ok"): 1, disk("slow", 1): 1}),
+    ("disk", "Not in use", {disk("held"): 1}),
+    ("disk", "Fault", {disk("held"): 1, disk("read_only", 1): 1}),
+    ("disk", "Not reported", {disk("ok"): 0}),
+    ("disk", "Not reported", {restored("disk"): 0}),
+    ("internal checks", "OK", {"umbp_faults_total": 0}),
+    ("internal checks", "Report a bug", {"umbp_faults_total": 1}),
+]
+
+
+def promtool(folder, content):
+    (folder / "test.yml").write_text(content)
+    command = [Path(PROGRAM).with_name("promtool"), "test", "rules", folder / "test.yml"]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+@pytest.fixture
+def check(tmp_path):
+    """Takes the value of each gauge and the rise of each counter in a minute. None is no line."""
+
+    def check(title, series, expected):
+        (panel,) = (one for one in FIRST_SCREEN if one["title"] == title)
+        queries = {one["legendFormat"]: one["expr"] for one in panel["targets"]}
+        numbers = {text: number for number, text in words_of(panel).items()}
+        inputs = [
+            {
+                "series": PREFIX + name,
+                "values": f"0+{value / 4}x300" if "_total" in name else f"{value}+0x300",
+            }
+            for name, value in ({"umbp_lookups_started_total": 1, "umbp_epoch": 7} | series).items()
+        ]
+        cases = [
+            {
+                "expr": f"round(1000 * ({expanded(queries[legend])}))",
+                "eval_time": "70m",
+                "exp_samples": [
+                    {"labels": "{}", "value": round(1000 * numbers.get(one, one))}
+                    for one in [value]
+                    if one is not None
+                ],
+            }
+            for legend, value in expected.items()
+        ]
+        test = {"interval": "15s", "input_series": inputs, "promql_expr_test": cases}
+        promtool(tmp_path, yaml.safe_dump({"tests": [test]}))
+
+    return check
+
+
+@pytest.mark.parametrize("title", ["Prompt tokens by source", "Prompt tokens over time"])
+@pytest.mark.parametrize("case", SHARES)
+def test_each_prompt_token_has_one_source(check, title, case):
+    check(title, *SHARES[case])
+
+
+@pytest.mark.parametrize(
+    ("series", "rate"),
+    [
+        ({ASKED: 100, ON_GPU: 60, "external_prefix_cache_hits_total": 30}, 0.75),
+        ({ASKED: 100, "external_prefix_cache_hits_total": 30}, 0.3),
+        ({ASKED: 100}, 0),
+        ({ASKED: 100, ON_GPU: 100}, None),
+    ],
+)
+def test_the_hit_rate_leaves_out_hits_on_the_gpu(check, series, rate):
+    check("Hit rate", series, {"{{instance}} {{ReplicaId}}": rate})
+
+
+@pytest.mark.parametrize(
+    ("series", "stay", "in_use"),
+    [
+        (POOL | {EVICTED: 60}, 600, 0.25),
+        (POOL | {EVICTED: 0}, "Hardly any evictions", 0.25),
+        (POOL | {EVICTED: 0, "umbp_pool_objects": 0}, "Hardly any evictions", 0.25),
+        # One of MORI's pools reports only its size.
+        (POOL | {EVICTED: 60, 'umbp_pool_capacity_bytes{instance="b"}': 99}, 600, 0.25),
+        ({EVICTED: 0, "umbp_pool_capacity_bytes": 99}, None, None),
+        # The server of `shared` is down.
+        (dict.fromkeys([*POOL, EVICTED], 0), None, None),
+    ],
+)
+def test_the_pool_is_described_only_while_an_engine_reports_it(check, series, stay, in_use):
+    check("How long the pool keeps KV", series, {"on average": stay})
+    check("Pool in use", series, {"in use": in_use})
+
+
+@pytest.mark.parametrize(("part", "state", "series"), STATES)
+def test_the_state_is_the_worst_of_all(check, part, state, series):
+    check("State", series, {part: state})
+
+
+def test_alerts_also_fire_with_rays_names(tmp_path):
+    cases = Path(__file__).with_name("alerts_test.yml").read_text()
+    cases = cases.replace("../../deploy/alerts.yml", str(ALERTS))
+    promtool(tmp_path, re.sub(r"(ray_)?vllm[:_]", PREFIX, cases))

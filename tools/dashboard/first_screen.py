@@ -1,0 +1,234 @@
+# SPDX-License-Identifier: Apache-2.0
+"""The open panels. Each works with the default options, and sums the selected engines.
+
+Under Ray, a counter of vLLM has no series before it rises, so queries put 0 in its place.
+"""
+
+from typing import Final
+
+from dashboard.grafana import Panel, Rows
+from dashboard.queries import STEP, by_replica, of_replica, rate, series, vllm_rate
+
+_DAY_S: Final = 24 * 3600
+_LATELY: Final = "5m"
+_NO_REQUESTS: Final = "No requests"
+_NO_POOL: Final = "No selected engine reports a pool"
+_COLORS: Final = {"GPU": "blue", "pool": "green", "disk": "purple", "computed": "orange"}
+
+_STATES: Final = {
+    "OK": "green",
+    "Pool does not respond": "red",
+    "Too slow": "orange",
+    "Stalled": "red",
+    "Loads fail": "orange",
+    "Most stores fail": "orange",
+    "Fault": "red",
+    "Not in use": "orange",
+    "Slow": "orange",
+    "Not reported": "orange",
+    "No disk": "text",
+    "Report a bug": "red",
+}
+
+
+def _shares(window: str) -> dict[str, str]:
+    def tokens(*labels: str) -> str:
+        return f"sum({vllm_rate('prompt_tokens_by_source_total', *labels, window=window)})"
+
+    def restored(*labels: str) -> str:
+        return f"sum({rate('restored_tokens_total', *labels, window=window)})"
+
+    # vLLM also counts other connectors, and umbp also counts what it restores after a preemption.
+    external = tokens('source="external_kv_transfer"')
+    of_prompts = f"clamp_max({external} / ({restored()} > 0), 1)"
+    parts = {
+        "GPU": tokens('source="local_cache_hit"'),
+        "pool": restored('source!="disk"') + f" * {of_prompts}",
+        "disk": restored('source="disk"') + f" * {of_prompts}",
+        "computed": tokens('source="local_compute"'),
+    }
+    return {name: f"({part} or vector(0)) / ({tokens()} > 0)" for name, part in parts.items()}
+
+
+def _hit_rate() -> str:
+    restored, asked, on_gpu = (
+        by_replica(vllm_rate(f"{name}_total"))
+        for name in ("external_prefix_cache_hits", "prefix_cache_queries", "prefix_cache_hits")
+    )
+    return f"({restored} or 0 * {asked}) / (({asked} - {on_gpu} or {asked}) > 0)"
+
+
+def _time_to_first_token(quantile: float) -> str:
+    buckets = vllm_rate("time_to_first_token_seconds_bucket")
+    return f"histogram_quantile({quantile}, sum by (le) ({buckets})) >= 0"
+
+
+def _stay() -> str:
+    """Little's law. Without evictions, the quotient is infinite."""
+    objects = f"sum({series('pool_objects')})"
+    evictions = f"sum({rate('evicted_objects_total', window=_LATELY)})"
+    has_pool = f"sum({series('pool_capacity_bytes')}) > 0"
+    return f"clamp_max(clamp_min({objects}, 1) / {evictions}, {_DAY_S}) and {has_pool}"
+
+
+def _in_use() -> str:
+    used = series("pool_used_bytes")
+    return f"sum({used}) / (sum({series('pool_capacity_bytes')} and {used}) > 0)"
+
+
+def _state(conditions: dict[str, str]) -> str:
+    """Returns the number of the first state whose condition finds something."""
+    return " or ".join(
+        f"vector({list(_STATES).index(state)}) and on () ({condition})"
+        for state, condition in conditions.items()
+    )
+
+
+def _states() -> dict[str, str]:
+    def rose(name: str, *labels: str) -> str:
+        return f"{rate(name, *labels, window=_LATELY)} > 0"
+
+    def fail(kind: str, share: float) -> str:
+        failed, ended = (
+            f"sum without (outcome) ({rate('transfers_total', *labels, window=_LATELY)})"
+            for labels in ([f'kind="{kind}"', 'outcome="failed"'], [f'kind="{kind}"'])
+        )
+        return f"{failed} / {ended} > {share}"
+
+    def disk(states: str) -> str:
+        return series("disk_state", f'state=~"{states}"') + " > 0"
+
+    runs = series("epoch")  # Ray keeps the counters of a replica that has ended.
+    has_disk = series("restored_tokens_total", 'source="disk"')
+    is_silent = rose("lookup_faults_total", 'fault="failed"')
+    lookups = {
+        "Pool does not respond": f"{is_silent} or {series('lookup_breaker_open')} > 0",
+        "Too slow": rose("lookups_total", 'result="expired"'),
+        "OK": runs,
+    }
+    transfers = {
+        "Stalled": rose("stalls_total"),
+        "Loads fail": fail("load", 0.04),  # As in the alert UmbpLoadsFail.
+        "Most stores fail": fail("store", 0.5),
+        "OK": runs,
+    }
+    disks = {
+        "Fault": disk("stalled|failing|read_only|full|off"),
+        "Not in use": disk("held|opening"),
+        "Slow": disk("slow"),
+        "OK": disk("ok"),
+        "Not reported": f"{series('disk_state')} or ({has_disk} and on () {runs})",
+        "No disk": runs,
+    }
+    return {
+        "lookups": _state(lookups),
+        "loads and stores": _state(transfers),
+        "disk": _state(disks),
+        "internal checks": _state({"Report a bug": rose("faults_total"), "OK": runs}),
+    }
+
+
+def _failures() -> dict[str, str]:
+    rates = {
+        "failed lookups": rate("lookup_faults_total", 'fault="failed"'),
+        "lookups that took too long": rate("lookups_total", 'result="expired"'),
+        "failed loads": rate("transfers_total", 'kind="load"', 'outcome="failed"'),
+        "failed stores": rate("transfers_total", 'kind="store"', 'outcome="failed"'),
+        "stalled loads and stores": rate("stalls_total"),
+        "failed internal checks": rate("faults_total"),
+    }
+    return {legend: f"60 * sum({one})" for legend, one in rates.items()}
+
+
+FIRST_SCREEN: Final[Rows] = {
+    "Does umbp help?": (
+        Panel(
+            "Prompt tokens by source",
+            "percentunit",
+            "Where the KV of all prompt tokens in the selected time came from. Without umbp, vLLM "
+            "would have computed the shares of the pool and the disk, too. If the sum stays below "
+            "100 %, another connector has loaded the rest.",
+            _shares("$__range"),
+            _NO_REQUESTS,
+            is_stat=True,
+            colors=_COLORS,
+        ),
+        Panel(
+            "Prompt tokens over time",
+            "percentunit",
+            "The same shares at each moment. If the pool's share stays near 0, either the GPU "
+            "alone holds all prompts that come back, or they come back after the pool has evicted "
+            "them, or they reach an engine with another pool.",
+            _shares(STEP),
+            _NO_REQUESTS,
+            width=6,
+            is_stacked=True,
+            colors=_COLORS,
+        ),
+        Panel(
+            "Hit rate",
+            "percentunit",
+            "Of the prompt tokens that were not on the GPU, the share that was restored. Each "
+            "replica has a line. New text is always a miss, so the rate does not reach 100 %.",
+            {of_replica(): _hit_rate()},
+            _NO_REQUESTS,
+            width=5,
+        ),
+        Panel(
+            "Time to first token",
+            "s",
+            "As vLLM measures it, with the time in the queue. It should fall when the hit rate "
+            "rises. If it does not, look at the times of lookups and loads in the rows below.",
+            {"median": _time_to_first_token(0.5), "99th percentile": _time_to_first_token(0.99)},
+            _NO_REQUESTS,
+            width=5,
+        ),
+    ),
+    "Is the pool large enough?": (
+        Panel(
+            "How long the pool keeps KV",
+            "s",
+            "How long a block stays in host memory on average, if the pool goes on evicting as in "
+            "the last 5 minutes. If your prompts come back later than this, enlarge the pool or "
+            "add a disk. `umbp size` says by how much. A disk keeps KV beyond this time. Only the "
+            "backends `memory` and `shared` report this.",
+            {"on average": _stay()},
+            _NO_POOL,
+            is_stat=True,
+            words={_DAY_S: ("Hardly any evictions", "green")},
+        ),
+        Panel(
+            "Pool in use",
+            "percentunit",
+            "A full pool is normal, because it evicts KV only to make room. A pool that never "
+            "fills could be smaller. Only the backends `memory` and `shared` report this. With "
+            "`shared`, one engine reports for all, so select all instances and engines.",
+            {"in use": _in_use()},
+            _NO_POOL,
+            width=16,
+        ),
+    ),
+    "Is anything broken?": (
+        Panel(
+            "State",
+            "none",
+            "The worst state of any selected engine: for the disk now, and otherwise in the last 5 "
+            'minutes. The disk is "Not in use" while it opens or another engine has it, and "Not '
+            'reported" while the server of `shared` is down or the engine that reports for all is '
+            "not selected. This panel does not notice an engine that has exited.",
+            _states(),
+            "No engine reports",
+            is_stat=True,
+            words=dict(enumerate(_STATES.items())),
+        ),
+        Panel(
+            "Failures",
+            "count:/min",
+            "A failure costs a hit, and vLLM then computes the KV. A few loads fail in any full "
+            "pool. All other lines should stay at 0.",
+            _failures(),
+            "No engine reports",
+            width=16,
+        ),
+    ),
+}
