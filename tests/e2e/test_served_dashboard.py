@@ -60,8 +60,9 @@ def test_the_default_options_leave_no_panel_empty(tmp_path):
 
 def test_two_engines_with_a_shared_pool_and_a_disk(tmp_path, tmp_path_factory):
     socket = tmp_path_factory.mktemp("pool") / "s"
-    own = {"total_capacity_bytes": None, "capacity_bytes": "8MiB", "address": f"unix://{socket}"}
-    connector = umbp(backend="shared", disk_restore="always", **own, **DISK)
+    pool = {"backend": "shared", "capacity_bytes": "8MiB", "address": f"unix://{socket}"}
+    connector = umbp(disk_restore="always", **pool, **DISK)
+    del connector["kv_connector_extra_config"]["total_capacity_bytes"]
     flags = {"kv-transfer-config": connector, "data-parallel-size": 2, "api-server-count": 1}
     with scraped(flags, tmp_path) as (server, prometheus):
         prompts = [new_prompt(PROMPT_TOKENS) for _ in range(14)]
