@@ -190,8 +190,8 @@ FIRST_SCREEN: Final[Rows] = {
             "s",
             "How long a block stays in host memory on average, if the pool goes on evicting as in "
             "the last 5 minutes. If your prompts come back later than this, enlarge the pool or "
-            "add a disk. `umbp size` says by how much. A disk keeps KV beyond this time. Only the "
-            "backends `memory` and `shared` report this.",
+            "add a disk. `umbp size` says by how much. The GPU and a disk may keep KV for longer. "
+            "Only the backends `memory` and `shared` report this.",
             {"on average": _stay()},
             _NO_POOL,
             is_stat=True,
