@@ -1,9 +1,10 @@
 # SPDX-License-Identifier: Apache-2.0
-"""The commands of docs/quickstart.md and the program of docs/recipes.md restore a prompt.
+"""The commands of docs/quickstart.md and docs/recipes.md restore a prompt, as the pages say.
 
-Only the model, the sizes, the port and the home folder differ from the pages.
+Only the model, the sizes, the ports and the home folder differ from the pages.
 """
 
+import contextlib
 import json
 import os
 import re
@@ -40,27 +41,34 @@ def example(pattern, page=PAGE):
     text = re.search(pattern, page, re.M | re.S)[1]
     text = text.replace("Qwen/Qwen3-8B", "HuggingFaceTB/SmolLM2-135M-Instruct")
     # On a busy machine, a lookup must not time out.
-    text = text.replace('"total_capacity', '"lookup_timeout_ms": 10000, "total_capacity')
+    text = re.sub(r'"(total_)?capacity', r'"lookup_timeout_ms": 10000, \g<0>', text)
     return re.sub(r'"\d+GiB"', '"256MiB"', text)
 
 
-def cached_tokens_of_a_new_server(home):
-    port = free_port()
-    configure = textwrap.dedent(example(r"^(    cat > umbp.json .*?^    END\n)"))
-    subprocess.run(configure, shell=True, cwd=home, check=True)
-    serve = example(r"^    vllm (serve .*?)\n\n")
+def shell(commands, home):
+    script = ["bash", "-c", textwrap.dedent(commands)]
+    return subprocess.check_output(script, cwd=home, text=True, timeout=PATIENCE_S)
+
+
+def start(serve, port, home):
     serve = f"exec {sys.executable} -m vllm.entrypoints.cli.main {serve} --port {port}"
-    curl = example(r"^    (curl .*?)\n\n").replace("localhost:8000", f"127.0.0.1:{port}")
-    server = subprocess.Popen(
+    return subprocess.Popen(
         f"{serve} --enforce-eager --dtype float32",
         shell=True,
         cwd=home,
         env=os.environ | ON_A_CPU | {"HOME": str(home), "HF_HOME": hub.HF_HOME},
         start_new_session=True,
     )
+
+
+def cached_tokens_of_a_new_server(home):
+    port = free_port()
+    shell(example(r"^(    cat > umbp.json .*?^    END\n)"), home)
+    curl = example(r"^    (curl .*?)\n\n").replace("localhost:8000", f"127.0.0.1:{port}")
+    server = start(example(r"^    vllm (serve .*?)\n\n"), port, home)
     try:
         wait_until_ready(server, port)
-        response = subprocess.check_output(curl, shell=True, timeout=PATIENCE_S)
+        response = shell(curl, home)
         # Ctrl-C also reaches the worker, and no reader types it within a step of the response.
         until(lambda: re.search(COPIED, request(port, "/metrics"), re.M))
         os.killpg(server.pid, signal.SIGINT)
@@ -74,6 +82,24 @@ def test_the_server_restores_from_its_disk_after_a_restart(tmp_path):
     assert cached_tokens_of_a_new_server(tmp_path) == 0
     promised = int(re.search(r"about ([\d,]+) `cached_tokens`", PAGE)[1].replace(",", ""))
     assert cached_tokens_of_a_new_server(tmp_path) == pytest.approx(promised, rel=0.1)
+
+
+def test_the_second_engine_restores_what_the_first_has_stored(tmp_path):
+    shell(example(r"^(    cat > shared.json .*?^    END\n)", RECIPES), tmp_path)
+    ask = example(r"^(    ask\(\) .*?^    }\n)", RECIPES)
+    ports, found = [], []
+    with contextlib.ExitStack() as servers:
+        for gpu in (0, 1):
+            ports.append(port := free_port())
+            serve = example(rf"^    CUDA_VISIBLE_DEVICES={gpu} vllm (serve [^\n]*)", RECIPES)
+            servers.callback(stop, server := start(serve, port, tmp_path))
+            wait_until_ready(server, port)
+        for port in ports:
+            found.append(int(shell(f"{ask}    ask {port}", tmp_path).partition(":")[2]))
+            until(lambda port=port: re.search(COPIED, request(port, "/metrics"), re.M))
+    shown = [int(one) for one in re.findall(r'^    "cached_tokens":(\d+)', RECIPES, re.M)]
+    assert shown[0] == 0 < shown[1]
+    assert found == pytest.approx(shown, rel=0.1)
 
 
 def test_the_program_prints_what_the_page_shows(tmp_path):
