@@ -11,6 +11,7 @@ import argparse
 import contextlib
 import json
 import logging
+import os
 import random
 import resource
 import statistics
@@ -156,6 +157,23 @@ def _of_other_threads() -> dict[str, float]:
 
 
 @contextlib.contextmanager
+def _on_separate_cores() -> Iterator[None]:
+    """On a small machine, Linux lets threads take turns on one core. A GPU's host has many."""
+
+    def place(own: set[int], others: set[int]) -> None:
+        for thread in map(int, os.listdir("/proc/self/task")):
+            with contextlib.suppress(ProcessLookupError):
+                os.sched_setaffinity(thread, own if thread == os.getpid() else others)
+
+    cores = os.sched_getaffinity(0)
+    place({min(cores)}, cores - {min(cores)} or cores)
+    try:
+        yield
+    finally:
+        place(cores, cores)
+
+
+@contextlib.contextmanager
 def _polling() -> Iterator[None]:
     stop = threading.Event()
 
@@ -203,28 +221,28 @@ class _Run:
     def _text(self, tokens: int) -> list[int]:
         return self._source.choices(range(10, 100_000), k=tokens)
 
-    def _ask(self, prompt: Sequence[int]) -> None:
-        """Runs a request until its copies have been reported, and at least ten steps."""
+    def _ask(self, prompt: Sequence[int], kind: str | None = None) -> None:
+        """Runs at least ten steps, until a request has ended and had a copy of this kind."""
         request = self.engine.add_prompt([*prompt, 7], 1) if prompt else None
-        quiet = 0
+        copied, quiet = self._gpu.copied, 0
+        expected = copied[kind] + 0.9 * len(prompt) / BLOCK_TOKENS * BLOCK_BYTES if kind else 0
         for step in range(1, STEPS_MAX):
-            copied = self._gpu.copied.total()
+            before = copied.total()
             self.engine.step()
-            is_copying = not self._gpu.is_idle or self._gpu.copied.total() > copied
-            quiet = 0 if is_copying or (request and not request.is_finished()) else quiet + 1
+            is_copying = not self._gpu.is_idle or copied.total() > before
+            is_open = (request and not request.is_finished()) or (kind and copied[kind] < expected)
+            quiet = 0 if is_copying or is_open else quiet + 1
             if quiet > 3 and step >= 10:
                 return
-        raise RuntimeError(f"{self._runner.name} has not ended a request in {STEPS_MAX} steps")
+        raise RuntimeError(f"{self._runner.name} has not ended a {kind} in {STEPS_MAX} steps")
 
     def _measure(self, case: str, prompt: Sequence[int], kind: str) -> None:
         times = self._runner.times = _Times()
-        before, copied = _of_other_threads(), self._gpu.copied[kind]
-        self._ask(prompt)
-        figures = {name: total - before[name] for name, total in _of_other_threads().items()}
+        with _on_separate_cores():
+            before = _of_other_threads()
+            self._ask(prompt, kind)
+            figures = {name: total - before[name] for name, total in _of_other_threads().items()}
         figures |= {DELAY: 1e3 * times.delay_s, HOOKS: 1e3 * times.hooks_s}
-        tokens = (self._gpu.copied[kind] - copied) // BLOCK_BYTES * BLOCK_TOKENS
-        if tokens < 0.9 * len(prompt):
-            raise RuntimeError(f"{self._runner.name}, {case}: its {kind} has {tokens} tokens")
         for figure, value in figures.items():
             self.samples[figure][case].append(value)
 
