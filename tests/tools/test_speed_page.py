@@ -2,6 +2,7 @@
 """The tables in the README and in docs/speed.md have the figures of their samples."""
 
 import json
+import statistics
 from pathlib import Path
 
 import pytest
@@ -143,3 +144,11 @@ def test_the_manual_has_the_range_of_each_family_and_names_every_lost_case():
     readme = page("README.md")
     assert f"[{len(ratios)} simulated cases]" in readme
     assert f"{min(ratios.values()):.2f} to {max(ratios.values()):.2f} times" in readme
+
+
+def test_the_page_of_benchmarks_has_the_medians_beside_copies():
+    samples = json.loads((ROOT / "benchmarks/results/beside_copies.json").read_text())["samples"]
+    for name, figures in samples.items():
+        busy, wakes, delay, _ = (map(statistics.median, one.values()) for one in figures.values())
+        cells = map("{:.0f} / {:.1f} / {:.0f}".format, delay, busy, wakes)
+        assert row(f"`{name}`", *cells) in page("benchmarks/README.md")
