@@ -65,7 +65,7 @@ def test_the_line_has_the_total_of_a_host_with_several_engines(
     config = engine.vllm_config()
     config.parallel_config.data_parallel_size_local = 3
     if is_started_here:
-        plugin._check_configuration(config)
+        plugin._accept_configuration(config)
     # What vLLM does in the process of each engine.
     config.kv_transfer_config.engine_id += "_dp0"
     if is_dense:

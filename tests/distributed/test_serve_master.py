@@ -91,7 +91,7 @@ def test_it_refuses_what_cannot_work_and_says_when_the_master_ends(
     serve: Serve, master: Master
 ) -> None:
     refusals = {
-        str(master.address): f"address {master.address} is in use; end the process that listens",
+        str(master.address): f"address {master.address} is in use; choose another by --address",
         f"0.0.0.0:{free_port()}": "add --trust-network if you trust everyone",
         "nowhere": "--address is 'nowhere', expected HOST:PORT",
     }

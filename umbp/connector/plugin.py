@@ -47,7 +47,7 @@ def register() -> None:
             register_class(name, "umbp.connector")
     with _sparing_other_engines("patch vLLM"):
         if why_refused() is None:
-            check_each_engine_config(_check_configuration, _check_arguments)
+            check_each_engine_config(_accept_configuration, _check_arguments)
             guard_embeddings()
             guard_chat_template()
             _patch_imported()
@@ -122,13 +122,17 @@ def _our_options(transfer: Any) -> list[dict[str, Any]]:
     return [one.options for one in listed_connectors(transfer) if one.is_ours]
 
 
+def _accept_configuration(vllm_config: Any) -> None:
+    _check_configuration(vllm_config)
+    if _our_options(vllm_config.kv_transfer_config):
+        pass_on_host_engines(vllm_config)
+
+
 def _check_configuration(vllm_config: Any, outer_extra: dict[str, Any] | None = None) -> None:
     """Raises an error if umbp's connector is configured but cannot work. Warns of mistakes."""
     with _sparing_other_engines("patch vLLM"):
         _patch_imported(vllm_config)
     transfer = vllm_config.kv_transfer_config
-    if outer_extra is None and _our_options(transfer):
-        pass_on_host_engines(vllm_config)
     if transfer is not None and transfer.kv_connector == "MultiConnector":
         extra = transfer.kv_connector_extra_config
         for listed in extra.get("connectors") or ():

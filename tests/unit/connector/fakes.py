@@ -37,6 +37,7 @@ class FakeRequest:
     skip_reading_prefix_cache: bool = False
     max_tokens: int = 64
     kv_transfer_params: dict[str, Any] | None = None
+    kv_hints: object = None
     lora_request: Any = None
     cache_salt: str | None = None
     mm_features: Sequence[Any] = ()

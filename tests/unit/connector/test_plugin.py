@@ -193,7 +193,8 @@ def test_the_engine_warns_of_what_a_move_would_lose(extra, advice, vllm_log):
 
 def warnings_at_start(given, options, vllm_log):
     config = types.SimpleNamespace(backend=MemoryBackend, backend_options=options)
-    parallel = types.SimpleNamespace(world_size=1, data_parallel_size_local=1)
+    backends = {"distributed_executor_backend": "uni", "data_parallel_backend": "mp"}
+    parallel = types.SimpleNamespace(world_size=1, data_parallel_size_local=1, **backends)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(UMBPConnector, "check_engine", lambda _: config)
         vllm_config = types.SimpleNamespace(kv_transfer_config=given, parallel_config=parallel)

@@ -42,7 +42,7 @@ class IgnoredHints:
 
 def _actions(request: Request) -> Sequence[object]:
     """Returns unreadable hints as one action."""
-    if (hints := getattr(request, "kv_hints", None)) is None:
+    if (hints := request.kv_hints) is None:
         return ()
     actions = _field(hints, "actions")
     return actions if isinstance(actions, list | tuple) else (None,)

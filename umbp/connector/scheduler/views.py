@@ -25,6 +25,7 @@ class Request(Protocol):
     num_computed_tokens: int
     max_tokens: int
     kv_transfer_params: Mapping[str, object] | None
+    kv_hints: object
     lora_request: Lora | None
     priority: int
     arrival_time: float
