@@ -9,7 +9,6 @@ forward pass is thousands of short calls that release the GIL. It needs two idle
 
 import argparse
 import contextlib
-import json
 import logging
 import os
 import random
@@ -31,7 +30,7 @@ from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorRole
 
 from benchmarks.common.measure import origin
-from benchmarks.common.results import note
+from benchmarks.common.results import note, save
 from benchmarks.control_plane.cases import settled_heap
 from benchmarks.control_plane.engine import BLOCK_TOKENS, STEPS_MAX, PlaneEngine, Shape
 from benchmarks.control_plane.ours import UmbpInProcess
@@ -283,9 +282,7 @@ def main() -> None:
             for case in (QUIET, SHORT_STORE, LONG_STORE, RESTORE)
         }
         print(*table(f"\n{figure}", rows, list(results)), sep="\n")
-    if options.json is not None:
-        found = {**origin(["umbp", "torch"], sys.argv), "samples": results}
-        options.json.write_text(json.dumps(found) + "\n", encoding="utf-8")
+    save(options.json, {**origin(["umbp", "torch"], sys.argv[1:]), "samples": results})
 
 
 if __name__ == "__main__":

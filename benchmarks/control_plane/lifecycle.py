@@ -276,7 +276,7 @@ def main() -> int:
     print_report(timings, memory)
     if options.json is not None:
         result = {
-            "origin": origin(("umbp", "attrs", "transitions"), sys.argv),
+            "origin": origin(("umbp", "attrs", "transitions"), sys.argv[1:]),
             "rounds_us": {name: timing.rounds_us for name, timing in timings.items()},
             "median_us": {name: timing.median_us for name, timing in timings.items()},
             "bytes": memory,

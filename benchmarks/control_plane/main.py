@@ -311,7 +311,7 @@ def _note(text: str) -> None:
 
 
 def _written(results: Results, judged: Sequence[Judged], plan: Plan) -> dict[str, Any]:
-    found = origin(["umbp", "numpy", "pyzmq"], sys.argv)
+    found = origin(["umbp", "numpy", "pyzmq"], sys.argv[1:])
     # vLLM's distribution has another name on a CPU.
     found["packages"]["vllm"] = vllm.__version__
     return {

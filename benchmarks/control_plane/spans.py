@@ -129,7 +129,7 @@ def main() -> int:
     print_report(timings)
     if options.json is not None:
         result = {
-            "origin": origin(("umbp", "opentelemetry-sdk"), sys.argv),
+            "origin": origin(("umbp", "opentelemetry-sdk"), sys.argv[1:]),
             "rounds_us": {name: timing.rounds_us for name, timing in timings.items()},
         }
         options.json.write_text(json.dumps(result, indent=1) + "\n", encoding="utf-8")
