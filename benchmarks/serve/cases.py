@@ -13,6 +13,7 @@ RESTORE: Final = "restore"
 GAPS: Final = "gaps"
 NO_HITS: Final = "no_hits"
 DOCUMENTS: Final = "documents"
+DOCUMENT_LABELS: Final = ("hybrid documents", "windows documents")
 CHATS: Final = ("chat", "full")
 AGENTS: Final = ("agent", "agent_shared", "agent_ahead", DOCUMENTS)
 CROWDED: Final = {CHATS: 1 / 3, AGENTS: 0.6}

@@ -8,15 +8,7 @@ from typing import Final
 import attrs
 
 from benchmarks.serve import cases
-from benchmarks.serve.cases import (
-    CROWDED,
-    GAPS,
-    NO_HITS,
-    RESTORE,
-    SMALL_POOL,
-    Case,
-    Memory,
-)
+from benchmarks.serve.cases import CROWDED, GAPS, NO_HITS, RESTORE, SMALL_POOL, Case, Memory
 from benchmarks.serve.engines import (
     EMBEDDED,
     FLOOR,
@@ -37,8 +29,7 @@ _SMALL_POOLS: Final = ("full_small_pool", "hybrid full_small_pool")
 _SHARED: Final = ("agent_shared", "hybrid agent_shared")
 _AHEAD: Final = ("agent_ahead", "hybrid agent_ahead")
 _PAUSING: Final = (RESTORE, "chat", "agent", *_SHARED, "hybrid chat")
-_DOCUMENTS: Final = ("hybrid documents", "windows documents")
-_COMPARED: Final = (*_PAUSING, *_DOCUMENTS, "full", "hybrid full", *_SMALL_POOLS)
+_COMPARED: Final = (*_PAUSING, *cases.DOCUMENT_LABELS, "full", "hybrid full", *_SMALL_POOLS)
 # The cases that each engine runs with ``--summary``.
 SUMMARY: Final[Mapping[str, Sequence[str]]] = {
     OURS: (*_COMPARED, NO_HITS, *_AHEAD),

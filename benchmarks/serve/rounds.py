@@ -33,6 +33,11 @@ def name_of(seed: str, turn: int = 0, user: int = 0) -> str:
     return f"{seed.replace(' ', '.')}.{turn}.{user}"
 
 
+def name_in(request_id: str) -> str:
+    """Returns the name in vLLM's id of a request, which is cmpl-NAME-0-RANDOM."""
+    return request_id.removeprefix("cmpl-").rpartition("-0-")[0]
+
+
 async def warm_up(client: Client, cases: Sequence[Case], max_tokens: int) -> int:
     """Stores and restores, because the first use compiles. Returns the restored tokens."""
     tokens = min(max_tokens // 2, _WARM_UP_TOKENS)

@@ -12,7 +12,7 @@ import attrs
 
 from benchmarks.serve.client import LOADED
 from benchmarks.serve.figures import timed_turns
-from benchmarks.serve.rounds import name_of
+from benchmarks.serve.rounds import name_in, name_of
 from umbp.trace.replay import Played, Transition, play
 
 PARTS: Final = ("arrival", "room", "lookup", "load", "step")
@@ -93,8 +93,7 @@ def of_round(
 ) -> Sequence[Mapping[str, float]]:
     """Returns turn, user, bytes and parts of each timed request that had a load of its own."""
     requests = histories(played)
-    # vLLM makes cmpl-NAME-0-RANDOM of a name.
-    named = {key.removeprefix("cmpl-").rpartition("-0-")[0]: one for key, one in requests.items()}
+    named = {name_in(key): one for key, one in requests.items()}
     # The trace counts blocks, and the metrics count bytes. All blocks are about equally large.
     blocks = sum(one.blocks(sample["begun_s"], math.inf) for one in requests.values())
     block_bytes = sample[LOADED] / max(blocks, 1)

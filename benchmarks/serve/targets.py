@@ -9,7 +9,7 @@ from typing import Any, Final
 
 import attrs
 
-from benchmarks.serve.cases import GAPS, NO_HITS, RESTORE, kind_of_case
+from benchmarks.serve.cases import DOCUMENT_LABELS, GAPS, NO_HITS, RESTORE, kind_of_case
 from benchmarks.serve.engines import (
     EMBEDDED,
     FLOOR,
@@ -70,13 +70,15 @@ class Comparison:
 
 _AGENTS: Final = ("agent", "agent_shared", "hybrid agent_shared")
 _PAUSING: Final = ("chat", *_AGENTS)
-_DOCUMENTS: Final = ("hybrid documents", "windows documents")
 TARGETS: Final = (
     Comparison("chat", "TTFT p50", 0.6),
     *(Comparison(case, "TTFT p50", 1.1, rivals=[LIMIT]) for case in _AGENTS),
     *(Comparison(case, "TTFT p90", 1) for case in _PAUSING),
     *(Comparison(case, "ITL mean", 1.02) for case in _PAUSING),
-    *(Comparison(case, COMPUTED, 1.02, in_every_round=True) for case in (*_PAUSING, *_DOCUMENTS)),
+    *(
+        Comparison(case, COMPUTED, 1.02, in_every_round=True)
+        for case in (*_PAUSING, *DOCUMENT_LABELS)
+    ),
     Comparison(RESTORE, "restored", 1.25, rivals=[LIMIT]),
     Comparison("full", THROUGHPUT, 1),
     Comparison("full_small_pool", THROUGHPUT, 1),
@@ -90,7 +92,7 @@ TARGETS: Final = (
 )
 _WITHOUT_TARGET: Final = (
     *(Comparison(case, "TTFT p50", engine=FLOOR) for case in _PAUSING),
-    *(Comparison(case, "TTFT p50") for case in (*_AGENTS, *_DOCUMENTS)),
+    *(Comparison(case, "TTFT p50") for case in (*_AGENTS, *DOCUMENT_LABELS)),
     *(Comparison(case, "TTFT p50") for case in ("small_pool", "hybrid chat", "hybrid agent")),
     Comparison(RESTORE, "restored"),
     Comparison(RESTORE, "cold", rivals=NO_CONNECTOR),

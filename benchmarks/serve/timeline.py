@@ -10,7 +10,7 @@ from typing import Any, Final
 import attrs
 
 from benchmarks.serve.figures import timed_turns
-from benchmarks.serve.rounds import name_of
+from benchmarks.serve.rounds import name_in, name_of
 
 FIRST_TOKENS: Final = "first tokens"
 STEPS: Final = "steps"
@@ -51,7 +51,7 @@ class _Timeline:
         self.steps: list[_Step] = []
         self.hooks: list[tuple[str, float, float]] = []
         self.copies: list[tuple[str, float, float]] = []
-        self._requests: defaultdict[str, _Request] = defaultdict(_Request)
+        self.by_name: defaultdict[str, _Request] = defaultdict(_Request)
         self._staged_s: dict[int, float] = {}
         for label, begin_s, end_s, detail, *on_gpu_s in sorted(rows, key=lambda row: row[1]):
             if label == "plan":
@@ -64,10 +64,8 @@ class _Timeline:
             else:
                 self._note(label, begin_s, end_s, detail)
 
-    def request(self, key: str) -> _Request:
-        """Takes vLLM's id, which is cmpl-NAME-0-RANDOM, or the name."""
-        is_id = key.startswith("cmpl-")
-        return self._requests[key.removeprefix("cmpl-").rpartition("-0-")[0] if is_id else key]
+    def request(self, request_id: str) -> _Request:
+        return self.by_name[name_in(request_id)]
 
     def _plan(self, begin_s: float, end_s: float, detail: Mapping[str, Any]) -> None:
         step = _Step(begin_s, end_s, detail["tokens"], detail["decoding"], end_s - begin_s)
@@ -159,7 +157,7 @@ def summarize(
     timeline, turns, hooks = _Timeline(rows), defaultdict(list), defaultdict(list)
     begin_s, end_s = sample["begun_s"], sample["begun_s"] + sample["total_s"]
     for (turn, user), waited_s in timed_turns(sample).items():
-        request = timeline.request(name := name_of(seed, turn, user))
+        request = timeline.by_name[name := name_of(seed, turn, user)]
         for mode in ("all", request.mode):
             turns[mode].append([1e3 * waited_s, *_parts_ms(request, sent_s[name], waited_s)])
     for hook, called_s, returned_s in timeline.hooks:
