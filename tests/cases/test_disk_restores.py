@@ -9,6 +9,7 @@ import pytest
 from waiting import until
 
 from umbp.backends.base import WorkerSite
+from umbp.backends.cache.prefetch import Prefetcher
 from umbp.backends.memory import DiskPool, MemoryBackend, MemoryOptions
 from umbp.connector.scheduler.lookups import OpenLookups
 from umbp.sim.engine import SimEngine
@@ -39,6 +40,12 @@ def rig(make_rig, tmp_path, monkeypatch):
     return rig
 
 
+@pytest.fixture
+def no_read_ahead(monkeypatch):
+    """Leaves the disk to the load, even if a slow read of the epoch makes a request wait a step."""
+    monkeypatch.setattr(Prefetcher, "_next", lambda _: None)
+
+
 def finish(rig):
     """Runs until all work has ended. Returns vLLM's tokens by source, and umbp's counters."""
     counts, connector = Counter(), rig.scheduler.connector
@@ -55,9 +62,13 @@ def finish(rig):
 
 
 @pytest.mark.parametrize("waits", [False, True])
-def test_a_request_that_has_waited_reads_nothing_and_its_tokens_still_count_as_disk(rig, waits):
+def test_a_request_that_has_waited_reads_nothing_and_its_tokens_still_count_as_disk(
+    rig, request, waits
+):
     if waits:
         rig.add("ahead", [1], outputs=3)
+    else:
+        request.getfixturevalue("no_read_ahead")
     rig.add("second", PROMPT)
     if waits:
         before = rig.pool.stats().object_count
@@ -76,6 +87,7 @@ def test_a_request_that_has_waited_reads_nothing_and_its_tokens_still_count_as_d
     assert vllm_is_before(0, 32) or sources == {"host": 48}
 
 
+@pytest.mark.usefixtures("no_read_ahead")
 def test_a_load_that_fails_counts_no_tokens_from_disk(rig, tmp_path):
     for file in tmp_path.rglob("*.data"):
         file.unlink()
