@@ -2371,6 +2371,13 @@ MUTANTS: Final = (
         (f"{FINDINGS}::test_events_withdraw_the_blocks_that_failed_to_load_on_each_rank",),
     ),
     Mutant(
+        "soak: a failed load from before a reset withdraws new blocks",
+        "umbp/connector/reporting/kv_events.py",
+        "leases = self._in_epoch(leases)",
+        "leases = list(leases)",
+        (f"{FINDINGS}::test_a_failed_load_from_before_a_reset_withdraws_no_block",),
+    ),
+    Mutant(
         "soak: a failed step loses evictions",
         "umbp/connector/worker/evictions.py",
         "        if after_failure:\n",

@@ -522,6 +522,19 @@ def test_events_withdraw_the_blocks_that_failed_to_load_on_each_rank():
     assert check(scenario).counters["loads_failed"]
 
 
+def test_a_failed_load_from_before_a_reset_withdraws_no_block():
+    scenario = Scenario(
+        options=EngineOptions(max_tokens=64, has_kv_events=True),
+        pool_objects=24,
+        features="forgetting resets late",
+        actions=(
+            "add:154255 step:131326 step:188253 step:636143 restore:796333 add:219822 "
+            "restore:666364"
+        ),
+    )
+    check(scenario)
+
+
 def test_events_withdraw_the_blocks_whose_eviction_a_failed_step_has_lost():
     scenario = Scenario(
         options=EngineOptions(num_blocks=40, has_kv_events=True),

@@ -299,6 +299,20 @@ def test_a_reset_withdraws_everything_and_ends_what_is_on_its_way() -> None:
     assert hashes([event]) == [[0, 1]]
 
 
+def test_a_store_from_before_a_reset_brings_no_evicted_block_back():
+    watched = Watched()
+    job_id = watched.begin("old", 1)
+    watched.bench.side.reset()
+    watched.store("new", 1)
+    gone = WorkerMetadata([], [RankEvictions(0, watched.keys(0, [0]))])
+    joined = gone.aggregate(WorkerMetadata([RankAnswer(job_id, 0, True)]))
+    leases = watched.events.leases_of(joined)
+    watched.bench.side.take_worker_answers(joined)
+    watched.events.follow(joined, leases)
+    assert hashes(watched.events.take()) == [[0]]
+    assert watched.events.announced_count == 0
+
+
 def test_beyond_the_limit_the_oldest_are_withdrawn_and_counted() -> None:
     watched = Watched(announced_max=3)
     watched.store("a", 2)

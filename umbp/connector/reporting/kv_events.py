@@ -123,7 +123,7 @@ class KVEvents:
         """Makes KV events from ``metadata``. Call this after the core gets ``metadata``."""
         self._follow_epoch()
         self._follow_vllm()
-        leases = list(leases)
+        leases = self._in_epoch(leases)
         failed: dict[int, list[bytes]] = {}
         for answer in metadata.answers:
             if answer.attempted and answer.failed_hashes:
@@ -131,7 +131,7 @@ class KVEvents:
         for lease in leases:
             if lease.job_id not in self._core.leases:
                 lost: Iterable[_Block] = self._lost.pop(lease.job_id, ())
-                if not lease.failed and lease.epoch == self._epoch:
+                if not lease.failed:
                     self._store(lease, lost)
             if lease.kind is LeaseKind.LOAD and lease.job_id in failed:
                 self._withdraw_failed(lease, failed[lease.job_id])
@@ -167,6 +167,10 @@ class KVEvents:
         self._lost.clear()
         gone, self._announced = self._announced, {}
         self._remove(gone)
+
+    def _in_epoch(self, leases: Iterable[TransferLease]) -> list[TransferLease]:
+        """A transfer from before a reset may have the same hashes, but it moves other objects."""
+        return [lease for lease in leases if lease.epoch == self._epoch]
 
     def _store(self, lease: TransferLease, lost: Iterable[_Block]) -> None:
         gone = set(lost)
@@ -328,7 +332,7 @@ class KVEvents:
         if not gone:
             return
         self._withdraw(gone)
-        for lease in self._core.leases.values():
+        for lease in self._in_epoch(self._core.leases.values()):
             # A store that this rank has not answered may bring the block back. A load cannot.
             if lease.kind is LeaseKind.LOAD or not lease.ranks_left >> rank & 1:
                 lost = _blocks(lease).intersection(gone)
