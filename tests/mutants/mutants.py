@@ -2378,6 +2378,15 @@ MUTANTS: Final = (
         (f"{FINDINGS}::test_a_failed_load_from_before_a_reset_withdraws_no_block",),
     ),
     Mutant(
+        "soak: events forget the tokens of a block that is being stored",
+        "umbp/connector/reporting/kv_events.py",
+        "GpuEvents(self._pool, self._moving_free_blocks)",
+        "GpuEvents(self._pool)",
+        (
+            f"{FINDINGS}::test_events_announce_a_deferred_store_that_has_outlasted_its_hashes_in_vllm",
+        ),
+    ),
+    Mutant(
         "soak: a failed step loses evictions",
         "umbp/connector/worker/evictions.py",
         "        if after_failure:\n",

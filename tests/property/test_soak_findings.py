@@ -535,6 +535,18 @@ def test_a_failed_load_from_before_a_reset_withdraws_no_block():
     check(scenario)
 
 
+def test_events_announce_a_deferred_store_that_has_outlasted_its_hashes_in_vllm():
+    scenario = Scenario(
+        options=EngineOptions(max_tokens=64, has_kv_events=True),
+        features="failed_steps squeezes exclusive_pool held",
+        seed=767539000466,
+        actions=(
+            "forget:358102 refill:1006879 forget:438447 stores:393927 refill:928880 refill:660599"
+        ),
+    )
+    check(scenario)
+
+
 def test_events_withdraw_the_blocks_whose_eviction_a_failed_step_has_lost():
     scenario = Scenario(
         options=EngineOptions(num_blocks=40, has_kv_events=True),

@@ -51,6 +51,22 @@ def test_a_hash_is_known_while_one_of_its_two_blocks_is_cached():
     assert not gpu.knows(1, seen[1])
 
 
+def test_a_block_that_has_lost_its_hash_is_known_until_its_store_has_ended():
+    pool, _ = open_pool(8)
+    (stored,), blocks, event = cache(pool, [99, 99])
+    moving = [(1, stored)]
+    gpu = GpuEvents(pool, lambda: moving)
+    gpu.note(event)
+    pool.evict_blocks({blocks[0].block_id})
+    for is_known in (True, False):
+        for token in range(40):
+            _, blocks, event = cache(pool, [token, token])
+            gpu.note(event)
+            pool.free_blocks(blocks)
+        assert gpu.knows(1, stored) == is_known
+        moving.clear()
+
+
 def test_an_event_that_skips_blocks_does_not_tell_their_tokens():
     pool, gpu = open_pool(8)
     hashes, _, event = cache(pool, range(4), block_mask=[False, True])

@@ -7,7 +7,7 @@ still has its tokens then. And after a reset, only the events say which blocks v
 
 import itertools
 from array import array
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -36,10 +36,16 @@ class GpuEvents:
 
     ``BlockRemoved`` does not say that a hash is gone, because two blocks may have it. So a sweep
     checks one block of KV memory for each new one, and drops what a whole round has not found.
+
+    ``moving`` returns the group and hash of the blocks in open transfers. Their events stay, too,
+    because a reset or a failed step takes the hashes from blocks that are still being stored.
     """
 
-    def __init__(self, block_pool: "BlockPool") -> None:
+    def __init__(
+        self, block_pool: "BlockPool", moving: Callable[[], Iterable[tuple[int, bytes]]] = tuple
+    ) -> None:
         self._pool = block_pool
+        self._moving = moving
         self._swept_count = 0
         self._kept: dict[_Block, BlockStored] = {}
         self._unswept: dict[_Block, BlockStored] = {}
@@ -77,12 +83,17 @@ class GpuEvents:
         for cached in pool.blocks[begin : begin + count]:
             others = pool.cached_block_hashes_by_block.get(cached.block_id, ())
             for key in filter(None, (cached.block_hash, *others)):
-                block = (get_group_id(key), maybe_convert_block_hash(get_block_hash(key)))
-                if block in self._unswept:
-                    self._kept.setdefault(block, self._unswept.pop(block))
+                self._keep(get_group_id(key), get_block_hash(key))
         self._swept_count += count
         if self._swept_count >= pool.num_gpu_blocks:
+            for group_index, block_hash in self._moving():
+                self._keep(group_index, block_hash)
             self._swept_count, self._kept, self._unswept = 0, {}, self._kept
+
+    def _keep(self, group_index: int, block_hash: bytes) -> None:
+        block = (group_index, maybe_convert_block_hash(block_hash))
+        if block in self._unswept:
+            self._kept.setdefault(block, self._unswept.pop(block))
 
 
 class GpuCopies:

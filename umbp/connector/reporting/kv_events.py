@@ -16,7 +16,7 @@ evicts a block while other ranks still store it, umbp does not announce the bloc
 
 import math
 import time
-from collections.abc import Callable, Container, Iterable, Mapping
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from typing import Any, Final
 
 import attrs
@@ -104,7 +104,7 @@ class KVEvents:
     def __attrs_post_init__(self) -> None:
         self._unit = self._core.limits.hash_tokens
         self._epoch = self._core.epoch
-        self._gpu = GpuEvents(self._pool)
+        self._gpu = GpuEvents(self._pool, self._moving_free_blocks)
         self._gpu_copies = GpuCopies(self._pool.num_gpu_blocks if self._pool is not None else 0)
         self._watch_vllm_events()
 
@@ -115,6 +115,7 @@ class KVEvents:
 
     def leases_of(self, metadata: WorkerMetadata) -> list[TransferLease]:
         """Returns the lease of each answered job. Call this before the core gets ``metadata``."""
+        self._follow_vllm()  # Now, while the stores that end in this step still count as moving.
         leases = self._core.leases
         job_ids = dict.fromkeys(answer.job_id for answer in metadata.answers)
         return [leases[job_id] for job_id in job_ids if job_id in leases]
@@ -122,7 +123,6 @@ class KVEvents:
     def follow(self, metadata: WorkerMetadata, leases: Iterable[TransferLease]) -> None:
         """Makes KV events from ``metadata``. Call this after the core gets ``metadata``."""
         self._follow_epoch()
-        self._follow_vllm()
         leases = self._in_epoch(leases)
         failed: dict[int, list[bytes]] = {}
         for answer in metadata.answers:
@@ -158,6 +158,11 @@ class KVEvents:
         for event in unread:
             if isinstance(event, BlockStored) and self._core.limits.lazy_blocks_max:
                 self._gpu.note(event)
+
+    def _moving_free_blocks(self) -> Iterator[_Block]:
+        for lease in self._core.leases.values():
+            if lease.source is None:
+                yield from _blocks(lease)
 
     def _follow_epoch(self) -> None:
         """Withdraws all announced blocks after a reset."""
