@@ -64,6 +64,17 @@ def test_only_the_twin_has_kv_of_its_own_answer_after_a_tie(twin):
     assert twin.compare([Request((*FIRST.prompt, 1, 2, 4))], answers(96), answers(96)) == 1
 
 
+def test_only_a_hit_that_ends_in_an_answer_of_its_own_batch_depends_on_timing(twin):
+    count = len(FIRST.prompt)
+    batch = [FIRST, Request((*FIRST.prompt, 1, 2, 7, 8))]
+    assert twin.compare(batch, answers(0, 64), answers(0, count + 1)) == 0
+    for in_twin in (count, count + 3):
+        with finding(findings.FEWER_HITS):
+            twin.compare(batch, answers(0, 64), answers(0, in_twin))
+    with finding(findings.FEWER_HITS):
+        twin.compare(batch[1:], answers(64), answers(count + 1))
+
+
 def test_a_session_compares_what_it_does_not_promise():
     session = start(cache := Cache(), pool="small")
     session.twin = Twin(Cache(), room=1000)

@@ -5,6 +5,7 @@ Prompts with the same adapter and opening are a *family*. umbp may change the or
 starts, and so which prompt computes what they share. So only the sum of a family counts.
 """
 
+import itertools
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 
@@ -73,7 +74,9 @@ class Twin:
         fair = [
             rows
             for rows in families.values()
-            if self._tokens <= self._room and all(self.is_fair(row[0]) for row in rows)
+            if self._tokens <= self._room
+            and all(self.is_fair(row[0]) for row in rows)
+            and not _hits_open_answer([(request, other) for request, _, other in rows])
         ]
         for rows in fair:
             _demand_no_fewer(*zip(*rows, strict=True))
@@ -87,6 +90,16 @@ class Twin:
         pairs = enumerate(zip(answer.tokens, own.tokens, strict=True))
         if differing := [at for at, (one, other) in pairs if one != other]:
             self._own_texts.append((*request.prompt, *own.tokens[: differing[0] + 1]))
+
+
+def _hits_open_answer(batch: Sequence[tuple[Request, ModelAnswer]]) -> bool:
+    """Returns whether a hit ends in another answer of its batch. An earlier start would lack it."""
+    return any(
+        later.cached_tokens > len(first.prompt)
+        and second.prompt[: later.cached_tokens]
+        == (*first.prompt, *answer.tokens)[: later.cached_tokens]
+        for (first, answer), (second, later) in itertools.permutations(batch, 2)
+    )
 
 
 def _demand_no_fewer(
