@@ -66,6 +66,11 @@ and names the patch that is needless.
 4. **Before 0.36, a hit reads Inkling's convolution state before it is written.** One kernel writes
    and reads that state for all requests of a step. umbp makes such a hit wait one step.
    `tests/cases/test_unfilled_blocks.py` shows the wait; no kernel of Inkling has run with umbp.
+5. **vLLM caches a state that the earlier pipeline stages have not written.** With a drafter and
+   more than two stages, they write a step's state only when they hear which drafts were accepted,
+   and never if the request has ended by then. umbp drops the hash of a state from an answer's
+   latest step. `tests/cases/test_unfilled_blocks.py` shows the fault in the simulator, whose stages
+   follow vLLM's source; no real engine has shown it.
 
 `connector/vllm_compat/unfilled.py` has the rule for all but the third.
 

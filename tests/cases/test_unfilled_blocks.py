@@ -4,6 +4,7 @@
 The simulator checks every read and every stored object. test_vllm_faults.py has vLLM without umbp.
 """
 
+import copy
 import random
 from types import SimpleNamespace
 
@@ -12,6 +13,8 @@ import pytest
 import torch
 from partial_restores import serve
 from sim_driver import settle
+from sim_families import family_model
+from soak.models import plan_of
 from vllm.v1 import kv_cache_interface as interface
 
 from umbp.connector.kv.pool_sizes import finer_unit
@@ -20,6 +23,7 @@ from umbp.sim import models
 from umbp.sim.cache_groups import Layer
 from umbp.sim.engine import SimEngine
 from umbp.sim.faults import CALM, FaultPlan, TransferFault
+from umbp.sim.memory import OracleError
 from umbp.sim.models import EngineOptions, ModelKind, Sibling, sim_model
 from umbp.sim.releases import hybrid_may_run_ahead, vllm_is_before
 from umbp.sim.site import SimWorld
@@ -333,3 +337,42 @@ def test_no_unit_is_advised_that_umbp_would_refuse(monkeypatch, runs_ahead):
     model = sim_model.__wrapped__(options)
     is_refused = runs_ahead and not hybrid_may_run_ahead()
     assert finer_unit(model.vllm_config, model.kv_cache_config) == (0 if is_refused else 16)
+
+
+def next_turn_hits(retention, answer):
+    """Plays chats whose answer begins just before the end of a block, with a drafter."""
+    plan = plan_of("Kimi K3 on three stages")
+    stages = copy.deepcopy(plan["groups"])
+    for stage in stages:
+        stage.kv_cache_config.prefix_cache_retention_interval = retention
+    model = family_model(
+        stages, drafter=plan["drafter"], requests=4, async_scheduling=True, hash_lookahead_tokens=1
+    )
+    engine, size, hits = SimEngine(SimWorld(model)), model.block_tokens, set()
+    for seed in range(8):
+        first = add_unstored(engine, text(size - 1, seed), answer)
+        engine.drain()
+        add_unstored(engine, [*first.source.all_token_ids, *text(9, 99)])
+        while not (begins := first_tokens(engine)):
+            pass
+        hits.update(begin // size for begin in begins.values())
+        engine.drain()
+    return hits
+
+
+has_plans = pytest.mark.skipif(vllm_is_before(0, 35), reason="plans of real models need 0.35")
+
+
+@has_plans
+@pytest.mark.parametrize("retention", [0, None])
+def test_no_turn_resumes_from_a_state_that_an_earlier_stage_has_not_written(retention, monkeypatch):
+    for answer in (2, 3, 4):  # With its two drafts, one step may compute all of these.
+        assert next_turn_hits(retention, answer) == {0}
+    monkeypatch.setattr("umbp.connector.connector.late_state_tokens", lambda *_: 0)
+    with pytest.raises(OracleError, match="is not the state"):
+        next_turn_hits(retention, answer=2)
+
+
+@has_plans
+def test_a_state_from_an_earlier_step_of_the_answer_stays_cached():
+    assert next_turn_hits(0, answer=5) == {1}

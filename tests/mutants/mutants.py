@@ -1724,6 +1724,13 @@ MUTANTS: Final = (
         (UNFILLED,),
     ),
     Mutant(
+        "a state that earlier stages have not written stays cached",
+        "umbp/connector/vllm_compat/unfilled.py",
+        "request.num_tokens - 1 - self._late_tokens",
+        "request.num_tokens - self._late_tokens",
+        (f"{UNFILLED}::test_no_turn_resumes_from_a_state_that_an_earlier_stage_has_not_written",),
+    ),
+    Mutant(
         "a preemption takes the last filled block for unfilled",
         "umbp/connector/vllm_compat/unfilled.py",
         "tokens = request.num_computed_tokens\n",

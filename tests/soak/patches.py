@@ -89,6 +89,9 @@ PROBES: Final = {
     "make a hit wait that would read a block of the same step too early": Probe(
         UnfilledBlocks, "_ends_in_unfilled", lambda waits, *_: waits
     ),
+    "drop the hash of a state that earlier pipeline stages may not write": Probe(
+        UnfilledBlocks, "_cache_states"
+    ),
     "reset the cache during transfers": Probe(
         VllmScheduler, "_count_free", lambda count, _ours, _loading, plain: count != plain()
     ),

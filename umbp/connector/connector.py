@@ -63,7 +63,7 @@ from umbp.connector.vllm_compat.last_steps import store_before_shutdown
 from umbp.connector.vllm_compat.lora import check_adapter_hashes
 from umbp.connector.vllm_compat.nodes import promise_fingerprints
 from umbp.connector.vllm_compat.pauses import VllmPause
-from umbp.connector.vllm_compat.pipeline import is_before_last_pp_rank
+from umbp.connector.vllm_compat.pipeline import is_before_last_pp_rank, late_state_tokens
 from umbp.connector.vllm_compat.prompt_ids import guard_chat_template
 from umbp.connector.vllm_compat.running import (
     calling_executor,
@@ -280,7 +280,9 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
         super().bind_kv_cache_manager(kv_cache_manager)
         unit_tokens = kv_cache_manager.block_pool.hash_block_size
         rules = GroupRules(kv_cache_manager, sparse_groups(self._kv_cache_config, unit_tokens))
-        self._unfilled = UnfilledBlocks(kv_cache_manager)
+        # Only now, because ``rules`` has copies of the objects that this patches.
+        late_tokens = late_state_tokens(self._vllm_config, self._kv_cache_config)
+        self._unfilled = UnfilledBlocks(kv_cache_manager, late_tokens)
         self._patches.callback(self._unfilled.close)
         scheduler = VllmScheduler.calling(kv_cache_manager, self._vllm_config)
         full_groups = {one.index for one in rules.groups if one.is_full}

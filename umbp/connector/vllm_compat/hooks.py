@@ -79,6 +79,7 @@ _COORDINATOR: Final = "v1.core.kv_cache_coordinator.KVCacheCoordinator"
 _HYBRID: Final = "v1.core.kv_cache_coordinator.HybridKVCacheCoordinator"
 _POOL: Final = "v1.core.block_pool.BlockPool"
 _GROUP: Final = "v1.core.single_type_kv_cache_manager.SingleTypeKVCacheManager"
+_MAMBA: Final = "v1.core.single_type_kv_cache_manager.MambaManager"
 _REQUEST: Final = "v1.request.Request"
 _WORKER: Final = "v1.worker.worker_base.WorkerBase"
 _GPU_WORKER: Final = "v1.worker.gpu_worker.Worker"
@@ -115,6 +116,8 @@ _ASK_WEIGHTS: Final = "a call of the connector before any weight changes"
 _ASK_RESTART: Final = "a way for a connector to reject a request's step, before its token counts"
 _ASK_FILLED: Final = "a cache that takes a block only after something has filled it"
 _ASK_QUEUE: Final = "a way to free blocks at their former place in the queue"
+
+_DROP_LATE: Final = "drop the hash of a state that earlier pipeline stages may not write"
 
 # fmt: off
 HOOKS: Final = (
@@ -202,6 +205,10 @@ HOOKS: Final = (
     Hook(_MANAGER, "make a hit wait that would read a block of the same step too early",
          _UNFILLED, Stake.TOKENS, replaces="allocate_slots new_step_starts", until=(0, 35),
          where=_IN_UNFILLED, ask="nothing: vLLM 0.36 makes such hits wait"),
+    Hook(_MAMBA, _DROP_LATE, _UNFILLED, Stake.TOKENS, replaces="cache_blocks",
+         need=Need.OPTIONAL, where=_IN_UNFILLED, ask=_ASK_FILLED),
+    Hook(_MAMBA, _DROP_LATE, _UNFILLED, Stake.TOKENS, replaces="cache_blocks_on_free",
+         since=(0, 35), need=Need.OPTIONAL, where=_IN_UNFILLED, ask=_ASK_FILLED),
     Hook("v1.core.kv_cache_utils.KVCacheBlock", "see how many tokens a block's hash covers",
          _UNFILLED, Stake.TOKENS, fields="block_hash_num_tokens"),
     # ---------------------------------------------------------------- resets and failed steps
@@ -299,8 +306,7 @@ HOOKS: Final = (
     Hook("v1.core.kv_cache_utils.KVCacheBlock", "put pinned blocks back in their place",
          _LAZY, Stake.HITS, writes="prev_free_block next_free_block", need=Need.OPTIONAL,
          where=f"{_HERE}free_queue.py", ask=_ASK_QUEUE),
-    Hook("v1.core.single_type_kv_cache_manager.MambaManager",
-         "store the state at the end of an answer, with a copy of this object",
+    Hook(_MAMBA, "store the state at the end of an answer, with a copy of this object",
          "cases/test_next_turn.py", Stake.HITS, writes="block_pool enable_caching",
          calls="cache_blocks_on_free", since=(0, 35), need=Need.OPTIONAL,
          where=_IN_MANAGER, ask="an offer of that state to connectors"),

@@ -24,3 +24,10 @@ def writes_states_late(vllm_config: Any, kv_cache_config: Any) -> bool:
         and vllm_config.speculative_config is not None
         and any(map(state_modes, kv_cache_config.kv_cache_groups))
     )
+
+
+def late_state_tokens(vllm_config: Any, kv_cache_config: Any) -> int:
+    """Returns the most tokens of a step whose state is written late, or 0 if no state is."""
+    if not writes_states_late(vllm_config, kv_cache_config):
+        return 0
+    return 1 + int(vllm_config.num_speculative_tokens)

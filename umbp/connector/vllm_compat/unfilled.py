@@ -2,7 +2,7 @@
 """Keeps blocks that vLLM has cached, but not filled, from being read.
 
 vLLM gives a block its hash when it plans the step that will fill it. The hash is a promise, and
-**only that step's forward pass keeps it.** vLLM forgets this in three places:
+**only that step's forward pass keeps it.** vLLM forgets this in four places:
 
 * With priorities, it may preempt a request that it has just planned. The pass then leaves the
   request out, so its new blocks must lose their hashes.
@@ -10,24 +10,31 @@ vLLM gives a block its hash when it plans the step that will fill it. The hash i
   the next step. vLLM itself waits only for recurrent state.
 * Before 0.36, it takes the inputs of Inkling's convolution for a sliding window. But one kernel
   writes and reads them for all requests, so a hit on them must wait, too.
+* With a drafter and more than two pipeline stages, it caches a recurrent state that the earlier
+  stages write later, or never. So the state of an answer's latest step must lose its hash.
 
 All other code of umbp relies on this: a block with a hash has its KV when the planned steps have
 run. ``scheduler/invalidation.py`` handles the steps and loads that fail.
 """
 
 import contextlib
+import functools
 from collections.abc import Callable
 from typing import Any
 
-from umbp.connector.vllm_compat.groups import is_convolution
+from umbp.connector.vllm_compat.groups import is_convolution, state_modes
 from umbp.connector.vllm_compat.patching import intercept
 from umbp.connector.vllm_compat.release import installed_has
 
 
 class UnfilledBlocks:
-    """Patches vLLM's ``KVCacheManager``, so that it holds for any scheduler and connectors."""
+    """Patches vLLM's ``KVCacheManager``, so that it holds for any scheduler and connectors.
 
-    def __init__(self, manager: Any) -> None:
+    ``late_tokens``: The most tokens of a step whose state is written late. 0: there is none.
+    """
+
+    def __init__(self, manager: Any, late_tokens: int = 0) -> None:
+        self._late_tokens = late_tokens
         self._groups = manager.coordinator.single_type_managers
         # For each request that has got blocks in this step: its tokens that have KV before the
         # step, and whether these are a new hit.
@@ -42,6 +49,12 @@ class UnfilledBlocks:
         if reads_early and not installed_has(0, 36):
             enter(intercept(manager, "new_step_starts", self._start_step))
             enter(intercept(manager, "allocate_slots", self._allocate))
+        for group, spec in zip(self._groups, groups, strict=True):
+            if late_tokens and state_modes(spec):
+                cache = functools.partial(self._cache_states, group)
+                enter(intercept(group, "cache_blocks", cache))
+                if installed_has(0, 35):
+                    enter(intercept(group, "cache_blocks_on_free", cache))
 
     def close(self) -> None:
         self._patches.close()
@@ -51,11 +64,16 @@ class UnfilledBlocks:
         if request.status.name == "RUNNING":
             tokens = request.num_computed_tokens
             for group in self._groups:
-                last = group.req_to_blocks.get(request.request_id, [])[tokens // group.block_size :]
-                group.block_pool.evict_blocks(
-                    {one.block_id for one in last if (one.block_hash_num_tokens or 0) > tokens}
-                )
+                _drop_hashes_after(tokens, group, request)
         plain(request)
+
+    def _cache_states(
+        self, group: Any, plain: Callable[..., None], /, request: Any, *args: Any, **kwargs: Any
+    ) -> None:
+        plain(request, *args, **kwargs)
+        # The last token has no KV yet.
+        written_tokens = request.num_tokens - 1 - self._late_tokens
+        _drop_hashes_after(max(request.num_prompt_tokens, written_tokens), group, request)
 
     def _start_step(self, plain: Callable[[], None], /) -> None:
         self._planned.clear()
@@ -104,3 +122,10 @@ class UnfilledBlocks:
             if filled < end_tokens and place < len(own) and own[place] is block:
                 return True
         return False
+
+
+def _drop_hashes_after(tokens: int, group: Any, request: Any) -> None:
+    last = group.req_to_blocks.get(request.request_id, [])[tokens // group.block_size :]
+    group.block_pool.evict_blocks(
+        {one.block_id for one in last if (one.block_hash_num_tokens or 0) > tokens}
+    )
