@@ -16,7 +16,7 @@ from umbp.connector.kv.groups import GroupRules
 from umbp.connector.reporting import gpu_events
 from umbp.connector.scheduler import block_pool, lazy, side
 from umbp.connector.scheduler.side import SchedulerSide
-from umbp.connector.vllm_compat import lora, manager, scheduler
+from umbp.connector.vllm_compat import lora, manager, scheduler, unfilled
 from umbp.connector.vllm_compat.hooks import HOOKS, Hook, Need
 from umbp.connector.vllm_compat.local_hits import LocalHit, LocalHits
 from umbp.connector.vllm_compat.scheduler import VllmScheduler
@@ -38,9 +38,15 @@ class Probe(NamedTuple):
     changes: Callable[..., object] | None = None
 
 
-def _hashed_blocks(unfilled: UnfilledBlocks, _: Any, request: Any) -> int:
+def _hashed_blocks(ours: UnfilledBlocks, _: Any, request: Any) -> int:
     is_preempted = request.status.name == "RUNNING"
-    blocks = unfilled._groups[0].block_pool.blocks if is_preempted else ()
+    blocks = ours._groups[0].block_pool.blocks if is_preempted else ()
+    return sum(block.block_hash is not None for block in blocks)
+
+
+def _hashed_states(tokens: int, group: Any, request: Any) -> int:
+    is_preemption = tokens == request.num_computed_tokens
+    blocks = () if is_preemption else group.req_to_blocks.get(request.request_id, ())
     return sum(block.block_hash is not None for block in blocks)
 
 
@@ -90,7 +96,7 @@ PROBES: Final = {
         UnfilledBlocks, "_ends_in_unfilled", lambda waits, *_: waits
     ),
     "drop the hash of a state that earlier pipeline stages may not write": Probe(
-        UnfilledBlocks, "_cache_states"
+        unfilled, "_drop_hashes_after", changes=_hashed_states
     ),
     "reset the cache during transfers": Probe(
         VllmScheduler, "_count_free", lambda count, _ours, _loading, plain: count != plain()
