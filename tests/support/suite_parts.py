@@ -194,6 +194,8 @@ ON_EVERY_RELEASE: Final = (
 """The exceptions: they show that umbp works with a release's model runner and KV layouts."""
 WITHOUT_VLLM: Final = ("unit/check/", "unit/sizing/")
 """Their command line can import vLLM, but only for other commands."""
+WITH_RAY: Final = "routers/test_ray.py"
+"""Only Ray imports vLLM there, and its release has no wheel for the Python that MORI runs on."""
 MORI_ON_NEWEST: Final = (
     "e2e/test_engine_distributed.py",
     "e2e/test_engine_restore.py",
@@ -206,6 +208,8 @@ def parts_of(module: Path, markers: Container[str]) -> set[str]:
     name = _name(module)
     if name == ONLY_PROVED:
         return set()
+    if name == WITH_RAY:
+        return {"newest"}
     if "mori" in markers:
         return {"shared", "mori-new"} if name in MORI_ON_NEWEST else {"shared"}
     image = {"image"} if name.startswith(("unit/", ONE_RESTORE)) else set()

@@ -26,6 +26,7 @@ from suite_parts import (
     RELEASES_BETWEEN,
     REST,
     SCOPES,
+    WITH_RAY,
     may_have_tests,
     parts_of,
     scope_of,
@@ -131,6 +132,7 @@ def test_an_import_inside_a_function_counts(tmp_path: Path) -> None:
         ("e2e/test_engine_restore.py", [], {"newest", "oldest", "older", "restore", "image"}),
         ("e2e/test_demo.py", ["shared", "mori"], {"shared"}),
         ("e2e/test_engine_restore.py", ["mori"], {"shared", "mori-new"}),
+        ("routers/test_ray.py", [], {"newest"}),
         ("unit/fsm/test_reset.py", [], {"shared", "image"}),
         ("unit/fsm/test_reset.py", ["mori"], {"shared"}),
         ("property/test_core_model.py", [], {"search"}),
@@ -144,7 +146,7 @@ def test_a_test_runs_wherever_its_result_can_differ(module, markers, parts):
 
 
 def test_the_parts_name_only_tests_that_exist():
-    names = (*NEWEST_ONLY, *ON_EVERY_RELEASE, *MORI_ON_NEWEST, ONE_RESTORE, ONLY_PROVED)
+    names = (*NEWEST_ONLY, *ON_EVERY_RELEASE, *MORI_ON_NEWEST, ONE_RESTORE, ONLY_PROVED, WITH_RAY)
     assert [name for name in names if not (ROOT / "tests" / name).exists()] == []
 
 
