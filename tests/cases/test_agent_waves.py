@@ -68,3 +68,9 @@ def test_an_exclusive_pool_loses_no_prompt_whose_last_store_is_late(tmp_path):
 def test_a_pool_that_is_too_small_keeps_its_lead(beside_lru, machine, wave):
     ours, lru = (sum(one.computed for one in run) for run in beside_lru(machine, [wave] * 3, 0))
     assert ours < 0.7 * lru
+
+
+def test_a_pool_that_only_its_windows_make_too_small_loses_no_prompt(beside_lru):
+    machine, wave = attrs.evolve(WINDOW, gpu_blocks=600, pool_blocks=700), Wave()
+    ours, lru = (max(one.computed for one in run) for run in beside_lru(machine, [wave] * 2, 1))
+    assert ours <= wave.agents * (wave.turns - 1) * (6 + 4) < lru

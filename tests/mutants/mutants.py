@@ -2913,7 +2913,9 @@ MUTANTS: Final = (
         "umbp/connector/scheduler/exclusive.py",
         "other_size=others / self._unit",
         "other_size=0",
-        ("tests/cases/test_agent_waves.py",),
+        (
+            "tests/cases/test_agent_waves.py::test_a_pool_that_only_its_windows_make_too_small_loses_no_prompt",
+        ),
     ),
     Mutant(
         "a prompt ages while the pool holds it",
