@@ -20,6 +20,11 @@ WINDOW = Machine(kind=ModelKind.WINDOW, gpu_blocks=900, pool_blocks=1700)
 SHARING = Wave(agents=20, turns=3, system_tokens=167, first_tokens=(62, 139), pause_s=4)
 
 
+def most_computed_without_a_miss(wave):
+    # A turn has at most 6 new tokens, and may compute those of a block again.
+    return wave.agents * (wave.turns - 1) * (6 + 4)
+
+
 @pytest.fixture
 def beside_lru(tmp_path_factory):
     def play(machine, waves, seed):
@@ -53,8 +58,7 @@ def test_an_exclusive_pool_loses_no_prompt_whose_last_store_is_late(tmp_path):
     machine, wave = Machine(pool_blocks=1300), Wave(turns=10, strangers=1)
     with mock.patch.object(ReuseModel, "wants_exclusive", new=True):
         (outcome,) = agent_waves.play(machine, [wave], tmp_path)
-    # A turn has at most 6 new tokens, and may compute those of a block again.
-    assert outcome.computed <= wave.agents * (wave.turns - 1) * (6 + 4)
+    assert outcome.computed <= most_computed_without_a_miss(wave)
 
 
 @pytest.mark.parametrize(
@@ -73,4 +77,4 @@ def test_a_pool_that_is_too_small_keeps_its_lead(beside_lru, machine, wave):
 def test_a_pool_that_only_its_windows_make_too_small_loses_no_prompt(beside_lru):
     machine, wave = attrs.evolve(WINDOW, gpu_blocks=600, pool_blocks=700), Wave()
     ours, lru = (max(one.computed for one in run) for run in beside_lru(machine, [wave] * 2, 1))
-    assert ours <= wave.agents * (wave.turns - 1) * (6 + 4) < lru
+    assert ours <= most_computed_without_a_miss(wave) < lru
