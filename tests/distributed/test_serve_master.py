@@ -97,7 +97,7 @@ def test_it_refuses_what_cannot_work_and_says_when_the_master_ends(
     }
     for process, words in [(serve(address), words) for address, words in refusals.items()]:
         _, message = process.communicate(timeout=PATIENCE_S)
-        assert (process.returncode, words in message) == (2, True), message
+        assert (process.returncode, words in message) == (1 if "in use" in words else 2, True)
         assert message.count("\n") == 1
 
     process = serve(f"127.0.0.1:{free_port()}")

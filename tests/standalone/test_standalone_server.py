@@ -94,7 +94,7 @@ def test_umbp_serve_serves_until_it_is_told_to_stop(
 
     second = serve()
     _, message = second.communicate(timeout=PATIENCE_S)
-    assert second.returncode == 2
+    assert second.returncode == 1
     assert f"process {process.pid} has started or is starting the server at" in message
 
     process.send_signal(signal.SIGTERM)
@@ -120,7 +120,7 @@ def test_umbp_serve_replaces_stale_sockets_and_refuses_live_ones(
 ) -> None:
     process = serve("--address", str(server.address))
     _, message = process.communicate(timeout=PATIENCE_S)
-    assert process.returncode == 2
+    assert process.returncode == 1
     assert server.process is not None
     assert f"process {server.process.process_id} listens at {server.address}" in message
     server.kill()

@@ -1,12 +1,17 @@
 # SPDX-License-Identifier: Apache-2.0
-"""``umbp serve``: runs a server that engines share, in the foreground."""
+"""``umbp serve``: runs a server that engines share, in the foreground.
+
+Status 2 ends the restarts of a service, so only a wrong flag may cause it. Each command checks its
+flags first. Whatever fails later, such as a busy address, may pass by itself, and has status 1.
+"""
 
 import contextlib
 import os
 import re
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Final, Literal
 
@@ -14,10 +19,11 @@ import typer
 
 from umbp.cli.console import progress_line
 from umbp.cli.foreground import run_in_foreground, stop_on_signals
-from umbp.errors import BackendUnavailable, ConfigError
+from umbp.errors import BackendUnavailable, ConfigError, UmbpError
 from umbp.options import format_size, parse_options, parse_size
 
 if TYPE_CHECKING:
+    from umbp.backends.host.servers import UnixAddress
     from umbp.backends.mori.child_process import ChildProcess
     from umbp.backends.mori.server.process import ServerSettings
 
@@ -102,11 +108,13 @@ def shared(
     """Run umbp's own server for the engines of this host (backend shared).
 
     The server outlives its engines. The first of them decides which sizes of KV blocks and how many
-    ranks it holds. Exit status 0: Ctrl-C or SIGTERM stopped the server; 1: it ended by itself.
+    ranks it holds. Exit status 0: Ctrl-C or SIGTERM stopped the server; 1: it cannot start now, or
+    ended by itself; 2: a flag is wrong.
     """
     from umbp.backends.sharing.address import parse_address
     from umbp.backends.sharing.options import SharedOptions
     from umbp.backends.sharing.server import PoolServer, logging_to_stderr
+    from umbp.backends.sharing.settings import ForeignDisk
 
     place = parse_address(address, "--address")
     given = {
@@ -115,18 +123,49 @@ def shared(
         "disk_capacity_bytes": disk_capacity_bytes,
         "disk_write_bytes_per_s": disk_write_bytes_per_s,
     }
-    status = 0
-    with logging_to_stderr(), _naming_flags(), stop_on_signals():
+    with _naming_flags():
         raw = {name: value for name, value in given.items() if value is not None}
         (options,) = parse_options({"address": address, **raw}, SharedOptions)
         settings = options.own_settings()
         settings.require_plausible()
-        with contextlib.closing(PoolServer(place, settings, outlives_engines=True)) as server:
+        _require_possible(place, capacity_bytes)
+
+    def run() -> int:
+        status = 0
+        with (
+            logging_to_stderr(),
+            _naming_flags(),
+            stop_on_signals(),
+            contextlib.closing(PoolServer(place, settings, outlives_engines=True)) as server,
+        ):
             with progress_line(sys.stdout) as show:
                 server.allocate(lambda work: show(f"the server {work}"))
             print(f"process {os.getpid()} serves {settings} at {place}; Ctrl-C ends it", flush=True)
             status = 1 if server.run() else 0
-    return status
+        return status
+
+    return _status_of(run, lasting=(ForeignDisk,))
+
+
+def _require_possible(address: "UnixAddress", capacity_bytes: int) -> None:
+    """Raises ``ConfigError`` for what no later start on this host would find changed."""
+    from umbp.backends.host import limits
+
+    if memory := limits.memory_limits():
+        memory.require_total(capacity_bytes)
+    if os.path.lexists(address.path.parent):
+        address.check_private()
+
+
+def _status_of(run: Callable[[], int], lasting: tuple[type[UmbpError], ...] = ()) -> int:
+    """Runs a server whose flags are right. Only errors of the kinds in ``lasting`` escape."""
+    try:
+        return run()
+    except lasting:
+        raise
+    except UmbpError as error:
+        print(f"umbp serve: {' '.join(str(error).split())}", file=sys.stderr)
+        return 1
 
 
 @contextlib.contextmanager
@@ -136,7 +175,7 @@ def _naming_flags() -> Iterator[None]:
         yield
     except ConfigError as error:
         text = re.sub(r"option (\w+)", lambda name: f"--{name[1].replace('_', '-')}", str(error))
-        raise ConfigError(text) from error
+        raise type(error)(text) from error
 
 
 @serve.command()
@@ -167,10 +206,10 @@ def standalone(
     """Run MORI's server for the engines of this host (backend standalone).
 
     The server keeps one pool of host memory for all engines that use its address. Exit status 0:
-    Ctrl-C or SIGTERM stopped the server; 1: it failed or ended by itself.
+    Ctrl-C or SIGTERM stopped the server; 1: it failed or ended by itself; 2: a flag is wrong.
     """
     from umbp.backends.mori.server.address import parse_address
-    from umbp.backends.mori.server.process import ServerSettings, check_settings
+    from umbp.backends.mori.server.process import ServerSettings, require_plausible
 
     settings = ServerSettings(
         address=parse_address(address),
@@ -182,12 +221,16 @@ def standalone(
         prefault=prefault,
         log_level=log_level,
     )
-    check_settings(settings)
+    require_plausible(settings)
+    _require_possible(settings.address, capacity_bytes)
     log_path = Path(log_file) if log_file else settings.address.beside(".log")
-    return _run_server(settings, None if log_file == "-" else log_path, startup_timeout_ms)
+    return _status_of(
+        lambda: _run_server(settings, None if log_file == "-" else log_path, startup_timeout_ms)
+    )
 
 
 def _run_server(settings: "ServerSettings", log_path: Path | None, startup_timeout_ms: int) -> int:
+    from umbp.backends.host import limits
     from umbp.backends.mori.library import load_mori
     from umbp.backends.mori.server import process
     from umbp.backends.mori.server.client_ids import release_dead_clients
@@ -205,6 +248,8 @@ def _run_server(settings: "ServerSettings", log_path: Path | None, startup_timeo
                 print(f"freed the memory of workers that have died: {count}", flush=True)
 
     with process.claimed(settings.address, time.monotonic()):
+        if memory := limits.memory_limits():
+            memory.require_available(settings.capacity_bytes)
         return run_in_foreground(
             f"start the server at {settings.address}",
             lambda: process.ServerProcess(settings, log_path),
@@ -248,11 +293,12 @@ def master(
     """Run MORI's master, which lists the objects of all nodes (backend distributed).
 
     The master holds no objects itself. It tells nodes with a full pool which objects to evict. Exit
-    status 0: Ctrl-C or SIGTERM stopped the master; 1: it failed or ended by itself.
+    status 0: Ctrl-C or SIGTERM stopped the master; 1: it failed or ended by itself; 2: a flag is
+    wrong.
     """
     from umbp.backends.mori.master.address import parse_master_address
     from umbp.backends.mori.master.node import wait_for_master
-    from umbp.backends.mori.master.process import MasterSettings, start_master
+    from umbp.backends.mori.master.process import MasterSettings, require_trust, start_master
 
     settings = MasterSettings(
         address=parse_master_address(address, "--address"),
@@ -263,7 +309,9 @@ def master(
         eviction_interval_s=eviction_interval_s,
         log_level=log_level,
     )
-    return run_in_foreground(
+    require_trust(settings)
+    run = partial(
+        run_in_foreground,
         f"start the master at {settings.address}",
         lambda: start_master(settings, None if log_file == "-" else Path(log_file)),
         lambda master: wait_for_master(
@@ -276,3 +324,4 @@ def master(
             f"{metrics_port}, log {'here' if log_file == '-' else log_file}"
         ),
     )
+    return _status_of(run)

@@ -13,6 +13,9 @@ from typing import Final
 
 import attrs
 
+from umbp.errors import ConfigError
+from umbp.options import format_size
+
 PIECE_BYTES: Final = 16 << 30
 """The GPU driver registers a pool in pieces that begin at multiples of this.
 
@@ -38,6 +41,25 @@ class MemoryLimits:
     def is_tight_after(self, taken_bytes: int) -> bool:
         """Returns whether this share of the available memory leaves little for vLLM."""
         return taken_bytes * 100 > self.available_bytes * _TIGHT_PERCENT
+
+    def require_total(self, capacity_bytes: int) -> None:
+        """Raises ``ConfigError`` if a server's pool can never fit."""
+        if capacity_bytes > self.total_bytes:
+            raise ConfigError(
+                f"option capacity_bytes is {format_size(capacity_bytes)}, but this machine has "
+                f"{format_size(self.total_bytes)} in all; set it to at most "
+                f"{format_size(self.advised_bytes)}"
+            )
+
+    def require_available(self, capacity_bytes: int) -> None:
+        """Raises ``ConfigError`` if a server's pool does not fit now. Advises no other size."""
+        if capacity_bytes > self.available_bytes:
+            raise ConfigError(
+                f"option capacity_bytes is {format_size(capacity_bytes)}, and this machine has "
+                f"{format_size(self.total_bytes)}, but only {format_size(self.available_bytes)} "
+                "are available now; start again when other processes have freed their memory, such "
+                "as engines that still have the last server's pool"
+            )
 
 
 def memory_limits(root: Path = Path("/")) -> MemoryLimits | None:

@@ -26,6 +26,10 @@ _RELEASE_S: Final = 120.0
 _LOOK_S: Final = 0.2
 
 
+class ForeignDisk(ConfigError):
+    """A disk has KV that no server can use. Unlike a fault of its volume, that does not pass."""
+
+
 @attrs.frozen(kw_only=True)
 class PoolSettings:
     """What a server is started with. It leaves them beside its socket, for engines to read.
@@ -69,15 +73,16 @@ class PoolSettings:
         _require_one_engine(self.disk_path)
         return warnings
 
-    def open_disk(self, *, needs_disk: bool) -> tuple[list[str], DiskFolder | None]:
-        """Acts like ``check_host`` in a server that starts. Also returns its folder on the disk."""
+    def open_disk(self, *, needs_disk: bool = False) -> tuple[list[str], DiskFolder | None]:
+        """Acts like ``check_host`` in a server that starts. Also returns its folder on the disk.
+
+        No engine starts without the server, so the server starts without a disk that it cannot use.
+        """
         memory = self._check_memory(may_run=False)
         try:
             warnings = self._check_disk(memory, may_run=False)
             folder = open_folder(self.disk_path) if self.disk_path else None
         except ConfigError as error:
-            if needs_disk:
-                raise
             return [f"the disk is off until the server restarts: {error}"], None
         _require_one_engine(self.disk_path)
         return warnings, folder
@@ -111,14 +116,15 @@ class PoolSettings:
         return warnings
 
     def wait_for_memory(self, address: Address) -> None:
-        """Gives engines the time to release the memory of the last server at this address."""
+        """Gives engines the time to release the memory of the last server at this address.
+
+        Raises ``ConfigError`` if the memory is still short.
+        """
         give_up_s, has_said = time.monotonic() + _RELEASE_S, False
-        while (
-            address.beside("json").exists()
-            and (memory := limits.memory_limits())
-            and memory.available_bytes < self.capacity_bytes <= memory.total_bytes
-            and time.monotonic() < give_up_s
-        ):
+        while (memory := limits.memory_limits()) and memory.available_bytes < self.capacity_bytes:
+            memory.require_total(self.capacity_bytes)
+            if not address.beside("json").exists() or time.monotonic() >= give_up_s:
+                memory.require_available(self.capacity_bytes)
             if not has_said:
                 has_said = True
                 logger.info("waiting up to %g s for the last server's memory", _RELEASE_S)
@@ -143,7 +149,7 @@ def _require_one_engine(disk_path: str) -> None:
         own = own_folder(disk_path)
         folders = own.rank_folders().items()
         if indexes := {dp for (dp, _), path in folders if dp and segments.stems(path)}:
-            raise ConfigError(
+            raise ForeignDisk(
                 f"option disk_path is {disk_path!r}, where {len(indexes) + 1} data-parallel "
                 'engines of backend "memory" have their KV, and backend "shared" cannot join their '
                 f"folders; set another disk_path, or delete that KV: {own.removal_command}"

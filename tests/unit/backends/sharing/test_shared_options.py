@@ -16,6 +16,7 @@ from umbp.backends.host import limits
 from umbp.backends.shared import SharedPoolBackend
 from umbp.backends.sharing.options import SharedOptions
 from umbp.backends.sharing.server import PoolServer
+from umbp.cli.main import main
 from umbp.errors import ConfigError
 from umbp.options import parse_options
 
@@ -98,9 +99,8 @@ def test_the_command_takes_its_memory_at_once_and_outlives_its_engines(host):
     [
         (["--capacity-bytes=32"], "--capacity-bytes is 32 bytes, which holds no KV"),
         (["--capacity-bytes=0"], "--capacity-bytes is 0"),
-        (["--capacity-bytes=1024TiB"], "are available; set it to at most"),
+        (["--capacity-bytes=1024TiB"], "in all; set it to at most"),
         (["--disk-path=/kv"], "--disk-path is '/kv' and needs --disk-capacity-bytes"),
-        (["--disk-path=/no/kv", "--disk-capacity-bytes=1GiB"], "/no does not exist"),
         (["--address=pool"], "--address is 'pool', expected unix:///"),
     ],
 )
@@ -113,8 +113,35 @@ def test_a_wrong_flag_gets_one_line_and_leaves_nothing(host, capsys, flags, prob
 def test_a_second_server_leaves_the_first_alone(host, capsys):
     server = host.serve()
     flags = [f"--address={host.address}", "--capacity-bytes=2MiB"]
-    assert f"process {server.pid} has" in usage_error(capsys, "serve", "shared", *flags)
+    assert main(["serve", "shared", *flags]) == 1
+    assert f"process {server.pid} has" in capsys.readouterr().err
     assert host.options(None).find_server().capacity_bytes == 64 * BLOCK
+
+
+@pytest.mark.parametrize("kind", ["shared", "standalone"])
+def test_only_what_cannot_pass_by_itself_has_status_2(host, capsys, monkeypatch, kind):
+    monkeypatch.setattr(limits, "memory_limits", lambda: limits.MemoryLimits(100 << 20, 26 << 20))
+
+    def serve(size, folder=host.folder):
+        flags = [f"--address=unix://{folder}/a.grpc.sock", f"--capacity-bytes={size}"]
+        return main(["serve", kind, *flags]), capsys.readouterr().err
+
+    status, said = serve("64MiB")
+    assert (status, said.count("\n")) == (1, 1)
+    assert "only 26 MiB are available now" in said
+    assert "at most" not in said
+    assert serve("1MiB", host.folder / "not/mounted")[0] == 1
+    assert serve("101MiB")[0] == 2
+    host.folder.chmod(0o755)
+    assert serve("1MiB")[0] == 2
+
+
+def test_the_first_server_of_a_host_starts_without_its_volume(host):
+    host.serve(**host.disk() | {"disk_path": host.folder / "not/mounted"})
+    rank = host.rank(host.options(None))
+    rank.store(prompt(1))
+    assert rank.restore(prompt(1)) == 16
+    assert not (host.folder / "not").exists()
 
 
 def test_only_a_server_that_follows_another_waits_for_memory(host, monkeypatch):
@@ -127,5 +154,5 @@ def test_only_a_server_that_follows_another_waits_for_memory(host, monkeypatch):
 
     with pytest.raises(ConfigError, match="64 KiB are available"):
         start(4)
-    start(64)
+    start(64, 64)
     start(4, 40, 64, 64)

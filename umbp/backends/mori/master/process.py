@@ -54,8 +54,8 @@ class MasterSettings:
     log_level: str | None = None
 
 
-def check_master_settings(settings: MasterSettings) -> None:
-    """Raises ``ConfigError`` if a port is unusable, or ``trust_network`` is needed but not set."""
+def require_trust(settings: MasterSettings) -> None:
+    """Raises ``ConfigError`` if ``trust_network`` is needed but not set."""
     address = settings.address
     if not (address.is_loopback or settings.trust_network):
         raise ConfigError(
@@ -63,6 +63,12 @@ def check_master_settings(settings: MasterSettings) -> None:
             "listen at 127.0.0.1, or add --trust-network if you trust everyone who can reach it to "
             "read, replace and evict objects"
         )
+
+
+def check_master_settings(settings: MasterSettings) -> None:
+    """Raises ``ConfigError`` if a port is unusable, or ``trust_network`` is needed but not set."""
+    require_trust(settings)
+    address = settings.address
     _require_free(address.host, address.port, "address", "choose another by --address")
     _require_free("", settings.metrics_port, "metrics port", "choose another by --metrics-port")
 

@@ -72,8 +72,8 @@ class ServerSettings:
     log_level: str | None = None
 
 
-def check_settings(settings: ServerSettings) -> None:
-    """Raises ``ConfigError`` if a server cannot work with these settings."""
+def require_plausible(settings: ServerSettings) -> None:
+    """Raises ``ConfigError`` if no host can run a server with these settings."""
     low, high = settings.low_watermark, settings.high_watermark
     if not 0 < low < high <= 1:
         raise ConfigError(
@@ -85,6 +85,11 @@ def check_settings(settings: ServerSettings) -> None:
             f"option capacity_bytes is {format_size(settings.capacity_bytes)}, too little for any "
             "KV block; give it with a unit, such as 32GiB"
         )
+
+
+def check_settings(settings: ServerSettings) -> None:
+    """Raises ``ConfigError`` if a server cannot work with these settings."""
+    require_plausible(settings)
     limits = memory_limits()
     if limits is not None and settings.capacity_bytes > limits.available_bytes:
         raise ConfigError(
