@@ -4,7 +4,7 @@
 NAME         the socket at which ranks join
 NAME.R       the socket of the pool that rank R manages
 NAME.json    the server's ``PoolSettings``
-NAME.epoch   the epoch file that its engines follow; see ``epochs``
+NAME.epoch   the epoch file that its engines follow; see ``epochs``, also for NAME.epoch.mount
 NAME.log     the log of a server that an engine has started
 """
 

@@ -6,13 +6,15 @@ two differ, the disk's epochs count, so that its KV is found. But a reset that e
 this address ends the KV of every disk that has not seen it.
 """
 
+import contextlib
 import logging
 import os
 import threading
 from pathlib import Path
 from typing import Final
 
-from umbp.backends.cache.disk.folder import DiskFolder
+from umbp.backends.cache.disk.folder import DiskFolder, open_folder, own_folder
+from umbp.backends.cache.disk.mounts import note_mount, require_mounted
 from umbp.backends.epoch_file import (
     EpochTable,
     locked,
@@ -23,7 +25,7 @@ from umbp.backends.epoch_file import (
     write_table,
 )
 from umbp.backends.sharing.messages import POLL_S
-from umbp.errors import BackendUnavailable
+from umbp.errors import BackendUnavailable, ConfigError
 from umbp.failure_log import FailureLog
 from umbp.private_files import names
 from umbp.threads import Thread
@@ -34,6 +36,9 @@ logger = logging.getLogger(__name__)
 _START_S: Final = 10.0
 _NOT_COPIED: Final = "the disk may lack a reset, and the server tries again"
 
+DISK_ERRORS: Final = (OSError, ConfigError, RuntimeError)
+"""Before Python 3.13, a loop of links is the last of these."""
+
 
 def reconcile(path: Path, folder: DiskFolder) -> None:
     """Makes the epoch file at ``path`` and that of a disk equal. Any process may call it.
@@ -42,17 +47,38 @@ def reconcile(path: Path, folder: DiskFolder) -> None:
     """
     copy = folder.epoch_path
     while read_table(path) != read_table(copy) and folder.path.exists() and not folder.is_newer:
-        with locked(copy) as on_disk:
-            own, saved = read_table(path), table_in(on_disk, copy)
-            table = saved.with_resets_of(own) if own and saved else own or saved
-            if table is None:
-                return
-            if table != saved and not _save(on_disk, copy, table):
-                return
-            if table != own:
-                with locked(path) as descriptor:
-                    if table_in(descriptor, path) == own:  # Else, an engine has just reset.
-                        write_table(descriptor, path, table)
+        if not _merge(path, copy):
+            return
+
+
+def save_reset(path: Path, folder: DiskFolder) -> None:
+    """Like ``reconcile``, but raises ``OSError`` unless the disk's device has all resets."""
+    if folder.is_newer:
+        raise OSError(f"{folder.path} belongs to a later release")
+    # Equal files prove nothing, because the sync of an earlier writer may have failed.
+    if _merge(path, folder.epoch_path, always_writes=True):
+        reconcile(path, folder)
+
+
+def mount_note(path: Path) -> Path:
+    """Returns the note on the disk's volume for the epoch file at ``path``. See ``mounts``."""
+    return path.with_name(f"{path.name}.mount")
+
+
+def _merge(path: Path, copy: Path, *, always_writes: bool = False) -> bool:
+    """Returns False if the disk is left without an epoch."""
+    with locked(copy) as on_disk:
+        own, saved = read_table(path), table_in(on_disk, copy)
+        table = saved.with_resets_of(own) if own and saved else own or saved
+        if table is None:
+            return False
+        if (always_writes or table != saved) and not _save(on_disk, copy, table):
+            return False
+        if table != own:
+            with locked(path) as descriptor:
+                if table_in(descriptor, path) == own:  # Else, an engine has just reset.
+                    write_table(descriptor, path, table)
+    return True
 
 
 def _save(descriptor: int, path: Path, table: EpochTable) -> bool:
@@ -68,21 +94,31 @@ def _save(descriptor: int, path: Path, table: EpochTable) -> bool:
 
 
 class EpochKeeper:
-    """The server's part: it reconciles the files, and restores a deleted one. Thread-safe."""
+    """The server's part: it reconciles the files, and restores a deleted one. Thread-safe.
 
-    def __init__(self, path: Path, folder: DiskFolder | None) -> None:
+    ``folder`` is None if the disk is off, or if ``disk_path`` is empty.
+    """
+
+    def __init__(self, path: Path, folder: DiskFolder | None, disk_path: str) -> None:
         self._path = path
         self._folder = folder
+        self._disk_path = disk_path
+        # Only an open folder shows whether it was deleted, or is hidden and may come back.
+        self._open_folder = os.open(folder.path, os.O_PATH) if folder else None
+        self._was_deleted = False
+        self._folder_lock = threading.Lock()
         self._lock = threading.Lock()
         self._table: EpochTable | None = None
         self._file: int | None = None
         self._is_closed = threading.Event()
         self._failures = FailureLog(logger, _NOT_COPIED)
         if folder is not None:
+            note_mount(disk_path, mount_note(path))
             try:
                 bounded_call(self._attempt, _START_S, f"{folder.path} has not answered")
             except BackendUnavailable as error:
                 self._failures.note(error)
+        if disk_path:
             # A thread of its own, because the volume may stall.
             Thread(self._run, "umbp-epoch").start()
 
@@ -97,11 +133,17 @@ class EpochKeeper:
                 logger.debug("epoch file %s cannot be used: %s", self._path, error)
             return self._table
 
-    def reconcile(self) -> None:
-        """Raises ``OSError`` if the disk may lack a reset."""
+    def save_reset(self) -> None:
+        """Raises one of ``DISK_ERRORS`` if KV from before the last reset could come back."""
         self.table()
-        if self._folder is not None:
-            reconcile(self._path, self._folder)
+        if not self._disk_path:
+            return
+        require_mounted(self._disk_path, mount_note(self._path))
+        if own_folder(self._disk_path).path.exists():
+            save_reset(self._path, open_folder(self._disk_path))
+            note_mount(self._disk_path, mount_note(self._path))
+        elif not self._is_deleted():
+            raise OSError("the server does not find its folder there")
 
     def close(self) -> None:
         with self._lock:
@@ -111,12 +153,37 @@ class EpochKeeper:
     def _run(self) -> None:
         while not self._is_closed.wait(POLL_S):
             self._attempt()
+        with self._folder_lock:
+            self._close_folder()
 
     def _attempt(self) -> None:
+        own = self.table()
         try:
-            self.reconcile()
-        except OSError as error:
+            if self._folder is not None:
+                reconcile(self._path, self._folder)
+                self._is_deleted()  # Lets go of the volume then, so that it can be unmounted.
+            # A disk that is off gets only resets, because its epochs would cost the pool's KV.
+            elif own and (saved := self._saved_table()) and saved.with_resets_of(own) != saved:
+                self.save_reset()
+        except DISK_ERRORS as error:
             self._failures.note(error)
+
+    def _saved_table(self) -> EpochTable | None:
+        with contextlib.suppress(*DISK_ERRORS):
+            return read_table(own_folder(self._disk_path).epoch_path)
+        return None
+
+    def _is_deleted(self) -> bool:
+        with self._folder_lock, contextlib.suppress(OSError):
+            if self._open_folder is not None and not os.fstat(self._open_folder).st_nlink:
+                self._was_deleted = True
+                self._close_folder()
+        return self._was_deleted
+
+    def _close_folder(self) -> None:
+        folder, self._open_folder = self._open_folder, None
+        if folder is not None:
+            os.close(folder)
 
     def _restore(self) -> None:
         kept, file, path = self._table, self._file, self._path

@@ -58,9 +58,10 @@ class ServerLink:
             time.sleep(_ASK_AGAIN_S)
         return welcome.place
 
-    def run(self, errand: Errand, patience_s: float) -> None:
-        if refusal := self._ask(errand, Welcome, patience_s).refusal:
-            raise BackendUnavailable(refusal)
+    def run(self, errand: Errand, patience_s: float) -> Welcome:
+        if (welcome := self._ask(errand, Welcome, patience_s)).refusal:
+            raise BackendUnavailable(welcome.refusal)
+        return welcome
 
     def poll(
         self, poll: Poll, when_silent: Callable[[], None], patience_s: float = math.inf

@@ -106,11 +106,16 @@ class Place(msgspec.Struct, frozen=True):
 
 
 class Welcome(msgspec.Struct, frozen=True):
-    """Has a place, a refusal with its cure, or what the server must finish first."""
+    """Has a place, a refusal with its cure, or what the server must finish first.
+
+    Attributes:
+        is_saved: The disk has the reset. A server of 0.11 also refuses none that its disk lacks.
+    """
 
     place: Place | None = None
     refusal: str = ""
     work: str = ""
+    is_saved: bool = False
 
 
 class Poll(msgspec.Struct, frozen=True):

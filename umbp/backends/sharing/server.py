@@ -24,13 +24,15 @@ import msgspec
 import umbp
 from umbp.backends.cache.disk.folder import DiskFolder
 from umbp.backends.cache.disk.leftovers import describe_leftovers
+from umbp.backends.cache.disk.mounts import missing_mount
+from umbp.backends.cache.disk.volume import TIMEOUT_S, unless_stalled
 from umbp.backends.cache.protocol import Channel
 from umbp.backends.lookup.stream import StreamListener
 from umbp.backends.shared_epoch import EpochStart
 from umbp.backends.sharing import messages
 from umbp.backends.sharing.address import Address
 from umbp.backends.sharing.attendee import Attendee
-from umbp.backends.sharing.epochs import EpochKeeper
+from umbp.backends.sharing.epochs import DISK_ERRORS, EpochKeeper, mount_note
 from umbp.backends.sharing.messages import Errand, Join, Poll, Welcome
 from umbp.backends.sharing.pools import ServedPools
 from umbp.backends.sharing.served import CLOSE_S, use_whole_process
@@ -104,10 +106,11 @@ class PoolServer:
             on_error.callback(self._listener.stop)
             logging.getLogger("umbp").addHandler(self._lines)
             on_error.callback(logging.getLogger("umbp").removeHandler, self._lines)
-            self._folder = self._prepare_host(settings)
+            epoch_path = epoch_path or address.beside("epoch")
+            self._folder = self._prepare_host(settings, mount_note(epoch_path))
             self._pools = ServedPools(address, settings, self._folder)
             on_error.callback(self._pools.close, 0.0)
-            self._epochs = EpochKeeper(epoch_path or address.beside("epoch"), self._folder)
+            self._epochs = EpochKeeper(epoch_path, self._folder, settings.disk_path)
             on_error.callback(self._epochs.close)
             inode = self._folder.path.stat().st_ino if self._folder else 0
             self._settings = attrs.evolve(settings, disk_inode=inode)
@@ -116,6 +119,11 @@ class PoolServer:
             on_error.pop_all()
         for line in describe_leftovers(settings.disk_path) if self._folder else ():
             logger.warning("%s", line)
+
+    @property
+    def summary(self) -> str:
+        """What the server offers, for its start line."""
+        return describe(self._settings)
 
     def allocate(self, show: Callable[[str], None]) -> None:
         """Takes the pool's memory, and shows the progress. Ranks wait meanwhile."""
@@ -161,13 +169,13 @@ class PoolServer:
         if self._last_connection is not None:
             self._last_connection.close()
 
-    def _prepare_host(self, settings: PoolSettings) -> DiskFolder | None:
+    def _prepare_host(self, settings: PoolSettings, note: Path) -> DiskFolder | None:
         if self._outlives_engines:  # An engine tries again by itself, but systemd would not.
             settings.wait_for_memory(self._address)
-        # A path that an engine has checked, or the last server has had, is no mistake.
-        last = PoolSettings.read(self._address)
-        is_new = self._outlives_engines and (last is None or last.disk_path != settings.disk_path)
-        warnings, folder = settings.open_disk(needs_disk=is_new)
+        if settings.disk_path and (problem := _volume_problem(settings.disk_path, note)):
+            logger.warning("the disk is off until the server restarts: %s", problem)
+            settings = attrs.evolve(settings, disk_path="")
+        warnings, folder = settings.open_disk()
         for line in warnings if self._outlives_engines or folder is None else ():
             logger.warning("%s", line)
         return folder
@@ -227,12 +235,12 @@ class PoolServer:
     def _run_errand(self, errand: Errand) -> Welcome:
         try:
             if errand.label is None:
-                self._epochs.reconcile()
+                self._epochs.save_reset()
             elif self._folder is not None:
                 self._folder.save_manifest(*msgspec.structs.astuple(errand.label))
-        except OSError as error:
+        except DISK_ERRORS as error:
             return Welcome(refusal=str(error))
-        return Welcome()
+        return Welcome(is_saved=True)
 
     def _admit(self, message: bytearray) -> Attendee | None:
         """Returns None if the server is ending. The rank then starts another."""
@@ -296,6 +304,21 @@ def logging_to_stderr() -> Iterator[None]:
     finally:
         ours.removeHandler(handler)
         ours.setLevel(level)
+
+
+def describe(settings: PoolSettings) -> str:
+    """Says what the server that has written these settings offers."""
+    if settings.disk_path and not settings.disk_inode:
+        return f"{attrs.evolve(settings, disk_path='')} (its disk in {settings.disk_path} is off)"
+    return str(settings)
+
+
+def _volume_problem(disk_path: str, note: Path) -> str:
+    """Keeps a server from making a new folder on a bare mount point."""
+    try:
+        return unless_stalled(disk_path, lambda: missing_mount(disk_path, note), TIMEOUT_S)
+    except ConfigError as error:
+        return str(error)
 
 
 def _require_version(version: int, address: Address) -> None:

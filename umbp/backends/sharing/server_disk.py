@@ -8,10 +8,11 @@ from collections.abc import Callable, Iterator
 from typing import Final, TypeVar
 
 from umbp.backends.cache.disk.folder import DiskFolder, open_folder, own_folder
+from umbp.backends.cache.disk.mounts import require_mounted
 from umbp.backends.cache.disk.survey import StoredKV, survey
-from umbp.backends.sharing.epochs import reconcile
+from umbp.backends.sharing.epochs import mount_note, reconcile, save_reset
 from umbp.backends.sharing.link import ServerLink
-from umbp.backends.sharing.messages import VERSION, Errand, Label
+from umbp.backends.sharing.messages import VERSION, Errand, Label, Welcome
 from umbp.backends.sharing.options import SharedOptions
 from umbp.errors import BackendError, BackendUnavailable, ConfigError
 from umbp.timeouts import bounded_call
@@ -85,18 +86,25 @@ class ServerDisk:
     def _save_reset(self) -> None:
         before, self._settings = self._path, self._options.server_settings() or self._settings
         self._was_seen &= before == self._path
-        if (folder := self._find()) is not None:
-            reconcile(self._options.epoch_path, folder)
-        elif self._options.find_server() is not None:
-            if self._path:
-                self._ask_server(None)
-        elif self._path and not (self._was_seen and not own_folder(self._path).path.exists()):
+        if not self._path:
+            return
+        server, folder = self._options.find_server(), self._find()
+        if folder and (server is None or folder.path.stat().st_ino == server.disk_inode):
+            self._require_mounted()
+            save_reset(self._options.epoch_path, folder)
+        elif server is None:
             raise BackendUnavailable("no server runs, and this engine does not see the disk")
+        # A server of 0.11 does not say that its disk is off, or has vanished.
+        elif not self._ask_server(None).is_saved and (self._was_seen or not server.disk_inode):
+            raise BackendUnavailable("the server does not have its folder there")
+
+    def _require_mounted(self) -> None:
+        require_mounted(self._path, mount_note(self._options.epoch_path))
 
     def _open(self) -> DiskFolder | None:
         # A server that runs would not use a new folder.
         if self._is_own and self._options.find_server() is None:
-            self._was_seen = True
+            self._require_mounted()
             return open_folder(self._path)
         return self._find()
 
@@ -105,15 +113,16 @@ class ServerDisk:
             # In a container, the path may lead to another folder.
             with contextlib.suppress(FileNotFoundError, NotADirectoryError, PermissionError):
                 folder = own_folder(self._path)
-                if folder.path.stat().st_ino == self._settings.disk_inode or self._is_own:
-                    self._was_seen = True
+                is_servers = folder.path.stat().st_ino == self._settings.disk_inode
+                self._was_seen |= is_servers
+                if is_servers or self._is_own:
                     return folder
         return None
 
-    def _ask_server(self, label: Label | None) -> None:
+    def _ask_server(self, label: Label | None) -> Welcome:
         address = self._options.address_for(b"")
         with contextlib.closing(ServerLink(address, threading.Event())) as link:
-            link.run(Errand(VERSION, is_errand=True, label=label), _CALL_S)
+            return link.run(Errand(VERSION, is_errand=True, label=label), _CALL_S)
 
     def _bounded(self, call: Callable[[], T], timeout_s: float = _CALL_S) -> T:
         return bounded_call(call, timeout_s, "it has not answered")

@@ -68,7 +68,9 @@ def test_an_engine_starts_and_resets_after_the_disk_was_deleted(host):
     assert host.rank(host.options(None)).restore(prompt(1)) == 16
     assert epoch_of(host).advance() == source.current()
     end(server)
-    source.advance()
+    # Only the server could tell a deleted folder from a hidden one.
+    with pytest.raises(BackendError, match="no server runs"):
+        source.advance()
     assert not (host.folder / "disk").exists()
 
 
@@ -93,7 +95,8 @@ def test_a_server_that_restarts_without_its_volume_serves_from_memory(host, capl
     end(host.serve(**disk))
     shutil.rmtree(volume)
     host.serve(**disk)
-    epoch_of(host).advance()
+    with pytest.raises(BackendError, match="has reached all engines, but not the disk"):
+        epoch_of(host).advance()
     host.rank(host.options(None)).store(prompt(1))
     assert "the disk is off until the server restarts" in caplog.text
     assert not volume.exists()

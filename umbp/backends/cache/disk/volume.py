@@ -12,6 +12,7 @@ from typing import Final, NamedTuple, TypeVar
 
 from umbp.backends.cache.disk.folder import FULL, advice_for, check_folder, own_folder
 from umbp.backends.cache.disk.formats import PAGE_BYTES
+from umbp.backends.cache.disk.mounts import missing_mount
 from umbp.backends.cache.disk.segments import DataIO, new_pages, write_whole
 from umbp.errors import BackendUnavailable, ConfigError
 from umbp.private_files import open_locked
@@ -147,7 +148,7 @@ def _try_all(disk_path: str | Path) -> Volume:
     place, folder = check_folder(disk_path), own_folder(disk_path)
     if folder.is_newer:
         return Volume(place)
-    flaws = []
+    flaws = [problem] if (problem := missing_mount(disk_path)) else []
     with contextlib.ExitStack() as stack:
         need = _NEEDS[0]
         try:

@@ -1,0 +1,144 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Tells a volume that is not mounted from an empty one. A reset must not miss its KV.
+
+A bare mount point looks like any directory. Two things give it away: an entry in ``/etc/fstab``, or
+a *note* of where the disk was last seen. The note is a small file on another volume.
+
+Source: ``mountinfo`` and ``fdinfo`` in proc(5), and fstab(5).
+"""
+
+import contextlib
+import hashlib
+import os
+import re
+import tempfile
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import msgspec
+
+from umbp.backends.cache.disk.folder import DiskFolder, own_folder
+from umbp.backends.lookup.sockets import private_directory_of
+from umbp.backends.shared_epoch import SharedEpoch
+from umbp.errors import BackendUnavailable, ConfigError
+from umbp.private_files import private_directory, replace_file
+
+FSTAB: Final = Path("/etc/fstab")
+
+
+class _Note(msgspec.Struct, frozen=True):
+    """``inode`` is that of the folder, which another container may mount in another way."""
+
+    mount_point: str
+    inode: int
+
+
+class _Mount(NamedTuple):
+    parent_id: str
+    device: str
+    root: Path
+    point: Path
+
+    def source_of(self, path: Path) -> tuple[str, Path]:
+        return self.device, self.root / os.path.relpath(path, self.point)
+
+
+def missing_mount(disk_path: str | Path, note: Path | None = None) -> str:
+    """Returns a problem and its cure if the volume of a disk is known not to be mounted."""
+    with contextlib.suppress(OSError, RuntimeError):  # ``check_volume`` reports these.
+        path, note = Path(disk_path).resolve(), note or _default_note(disk_path)
+        expected = dict.fromkeys(_listed_points(), f"remove it from {FSTAB}")
+        if (last := _read(note)) and last.inode != _inode(own_folder(path)):
+            expected.setdefault(Path(last.mount_point), f"delete {note}")
+        for point, cure in expected.items():
+            is_above = point != point.parent and path.is_relative_to(point)
+            if is_above and not (_mount_point(path) or point).is_relative_to(point):
+                return (
+                    f"option disk_path is {str(disk_path)!r}, but no volume is mounted at {point}; "
+                    f"mount it, or {cure} if it never comes back"
+                )
+    return ""
+
+
+def require_mounted(disk_path: str | Path, note: Path | None = None) -> None:
+    """Raises ``missing_mount`` as a ``ConfigError``."""
+    if problem := missing_mount(disk_path, note):
+        raise ConfigError(problem)
+
+
+def note_mount(disk_path: str | Path, note: Path | None = None) -> None:
+    """Notes where a disk's volume is mounted, unless an earlier one is missing."""
+    with contextlib.suppress(OSError, ConfigError):
+        folder, note = own_folder(disk_path), note or _default_note(disk_path)
+        point = _mount_point(folder.path)
+        if point and not note.is_relative_to(point) and not missing_mount(disk_path, note):
+            private_directory(note.parent)
+            replace_file(note, msgspec.json.encode(_Note(str(point), _inode(folder))).decode())
+
+
+def open_disk_epoch(disk_path: str, folder: DiskFolder) -> SharedEpoch:
+    """Opens the epoch file of a disk. Its resets report a failure while the volume is missing."""
+
+    def check() -> None:
+        if problem := missing_mount(disk_path):
+            raise BackendUnavailable(
+                f"the reset has reached all engines, but not their disk: {problem}; then repeat it"
+            )
+        note_mount(disk_path)
+
+    note_mount(disk_path)
+    source = SharedEpoch(folder.epoch_path)
+    source.after_reset = check
+    return source
+
+
+def _default_note(disk_path: str | Path) -> Path:
+    name = hashlib.sha256(os.fsencode(os.path.abspath(disk_path))).hexdigest()[:12]
+    return private_directory_of(tempfile.gettempdir()) / f"disk.{name}.mount"
+
+
+def _read(note: Path) -> _Note | None:
+    with contextlib.suppress(OSError, msgspec.MsgspecError):
+        return msgspec.json.decode(note.read_bytes(), type=_Note)
+    return None
+
+
+def _inode(folder: DiskFolder) -> int:
+    return folder.path.stat().st_ino if folder.path.exists() else 0
+
+
+def _listed_points() -> list[Path]:
+    with contextlib.suppress(OSError):
+        rows = [row for row in _rows(FSTAB) if len(row) > 1 and not row[0].startswith("#")]
+        return [Path(point) for source, point, *_ in rows if Path(source) != Path(point)]
+    return []
+
+
+def _mount_point(path: Path) -> Path | None:
+    """Returns where the volume of a resolved path is mounted, if Linux tells."""
+    place = os.open(next(one for one in (path, *path.parents) if one.exists()), os.O_PATH)
+    try:
+        ids = [row[1] for row in _rows(Path(f"/proc/self/fdinfo/{place}")) if row[0] == "mnt_id:"]
+    finally:
+        os.close(place)
+    mounts = {
+        own_id: _Mount(parent_id, device, Path(root), Path(point))
+        for own_id, parent_id, device, root, point, *_ in _rows(Path("/proc/self/mountinfo"))
+    }
+    mount = mounts.pop(ids[0], None) if ids else None
+    # A directory that is bound onto itself, as by systemd's ``ReadWritePaths``, is no volume.
+    while mount and (parent := mounts.pop(mount.parent_id, None)):
+        if parent.source_of(mount.point) != mount.source_of(mount.point):
+            break
+        mount = parent
+    return mount.point if mount else None
+
+
+def _rows(path: Path) -> list[list[str]]:
+    """Splits a table in which a blank within a field is written as three octal digits."""
+
+    def plain(field: bytes) -> str:
+        return os.fsdecode(re.sub(rb"\\([0-3][0-7]{2})", lambda m: bytes([int(m[1], 8)]), field))
+
+    lines = path.read_bytes().splitlines()
+    return [list(map(plain, line.split())) for line in lines if line.strip()]
