@@ -20,7 +20,7 @@ import torch
 
 from benchmarks.control_plane.engine import BLOCK_TOKENS
 from umbp.backends.base import KVMemory
-from umbp.backends.copying import device, device_layers, gather, triton_rows, triton_tiles
+from umbp.backends.copying import device, device_layers, gather, streams, triton_rows, triton_tiles
 from umbp.backends.host import pool
 from umbp.backends.sharing import pool as shared_pool
 from umbp.connector.worker import parts
@@ -183,6 +183,7 @@ class TimedGpu:
             yield user, "open_copier", open_copier
             yield user, "open_layer_copier", device_layers.DeviceLayerCopier
         yield device, "BOUNCE_BYTES", device.BOUNCE_BYTES // _SCALE
+        yield streams, "_taken", {}
         yield gather, "_open_rows", triton_rows.TritonRows
         yield triton_rows, "_move_rows", _Kernel(self._move_rows)
         yield triton_tiles, "load_tiles", _Kernel(self._load_tiles)

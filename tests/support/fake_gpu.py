@@ -21,7 +21,7 @@ from torch.utils._pytree import tree_leaves, tree_map_only
 from triton.runtime.interpreter import InterpretedFunction, interpreter_builder
 
 from umbp.backends.base import KVMemory
-from umbp.backends.copying import triton_rows, triton_tiles
+from umbp.backends.copying import streams, triton_rows, triton_tiles
 from umbp.backends.host import buffer
 
 
@@ -65,6 +65,7 @@ class FakeGpu:
         patch.setattr(FakeGpu, "present", self)
         self.model = _Stream()
         patch.setattr(torch, "Stream", _Stream)
+        patch.setattr(streams, "_taken", {})
         patch.setattr(torch, "Event", _Event)
         patch.setattr(torch.accelerator, "current_stream", self.current_stream)
         patch.setattr(torch.accelerator, "current_device_index", lambda: 0)
@@ -162,6 +163,7 @@ class _Stream:
         self.gpu = FakeGpu.present
         self.queued = collections.deque()
         self.done = 0
+        self.priority = priority
         self._number = len(self.gpu.streams)
         self.gpu.streams.append(self)
 

@@ -9,6 +9,7 @@ A transfer's thread shares the GIL with the thread that launches the forward pas
 what it can once, and makes few calls for each buffer.
 """
 
+import collections
 import contextlib
 import copy
 import functools
@@ -24,6 +25,7 @@ from umbp.backends.base import Int64Array, KVMemory
 from umbp.backends.copying.gather import DeviceGather, device_buffer
 from umbp.backends.copying.host import Announce
 from umbp.backends.copying.layouts import neighbour_runs
+from umbp.backends.copying.streams import CopyStream, SharedStream, copy_streams, is_rocm
 
 T = TypeVar("T", bound=tuple[Any, ...])
 
@@ -35,6 +37,9 @@ memory from the model."""
 ARRIVAL_BYTES: Final = 1 << 30
 """``DeviceCopier.load`` calls ``announce`` when at most this many bytes are missing. The device
 copies them while the CPU submits the next step. At 50 GB/s, this takes about 20 ms."""
+
+_TURN_CHUNKS: Final = 8
+"""How many buffers' worth a transfer may have queued while another one uses its streams."""
 
 _VIEWS_KEPT: Final = 64
 """A buffer for eight objects has 36 ranges that a copy can use."""
@@ -65,6 +70,21 @@ _Slots = tuple[_Slot, _Slot]
 """The two bounce buffers of one transfer."""
 
 
+@attrs.frozen(eq=False)
+class _Lane:
+    """The bounce buffers of ``size`` transfers. ``is_shared`` says that they share two streams."""
+
+    idle: "queue.SimpleQueue[_Slots]"
+    size: int
+    is_shared: bool
+
+    def give_way(self, queued: "collections.deque[torch.Event]", chunks_alone: int) -> None:
+        """Waits until a transfer has queued so little that a short one soon gets its turn."""
+        is_alone = self.idle.qsize() == self.size - 1
+        while len(queued) > (chunks_alone if is_alone else _TURN_CHUNKS):
+            queued.popleft().synchronize()
+
+
 @contextlib.contextmanager
 def lent(idle: "queue.SimpleQueue[T]") -> Iterator[T]:
     """Lends bounce buffers to a transfer, and takes them back when all copies have ended."""
@@ -85,6 +105,9 @@ class DeviceCopier:
 
     The constructor allocates all buffers, so an engine with too little memory fails at startup.
     Up to ``thread_count`` transfers run at a time. ``pool`` is a uint8 tensor in host memory.
+
+    The streams suffice for two transfers. With more threads, the loads share one half of the
+    streams and the stores the other, so that no load queues behind a store.
     """
 
     def __init__(self, memory: KVMemory, pool: Any, thread_count: int = 1) -> None:
@@ -92,9 +115,13 @@ class DeviceCopier:
         self._device = memory.regions[0].tensor.device
         self._gather = DeviceGather(memory)
         self._bounce_bytes = max(BOUNCE_BYTES, self._gather.object_bytes_max)
-        self._idle: queue.SimpleQueue[_Slots] = queue.SimpleQueue()
-        for _ in range(thread_count):
-            self._idle.put((self._open_slot(), self._open_slot()))
+        # On ROCm, loads in stages need two of the four streams.
+        halves = ((0, 0), (1, 1)) if is_rocm() else ((0, 1), (2, 3))
+        if thread_count <= len(halves):
+            self._loads = self._stores = self._open_lane(halves[:thread_count])
+        else:
+            self._loads = self._open_lane([halves[0]] * (thread_count - thread_count // 2))
+            self._stores = self._open_lane([halves[1]] * (thread_count // 2))
 
     def store(self, group_index: int, block_ids: Int64Array, offsets: Int64Array) -> None:
         self._copy(group_index, block_ids, offsets, into_pool=True)
@@ -129,7 +156,9 @@ class DeviceCopier:
         at_once = self._bounce_bytes // object_bytes
         runs = neighbour_runs(offsets, object_bytes, at_once)
         chunks = itertools.groupby(runs, lambda run: run[0] - run[0] % at_once)
-        with torch.inference_mode(), lent(self._idle) as slots:
+        lane = self._stores if into_pool else self._loads
+        queued: collections.deque[torch.Event] = collections.deque()
+        with torch.inference_mode(), lent(lane.idle) as slots:
             with slots[0].stream:
                 blocks = self._gather.locate(group_index, block_ids)
             # Wait, because both streams read ``blocks``.
@@ -149,6 +178,9 @@ class DeviceCopier:
                         self._gather.scatter(blocks, part, in_bounce)
                 if announce is not None and near_end is None and part.stop >= quiet_objects:
                     near_end = slot.stream.record_event()
+                if lane.is_shared and part.stop < len(offsets):
+                    queued.append(slot.stream.record_event())
+                    lane.give_way(queued, ARRIVAL_BYTES // (at_once * object_bytes))
             if announce is not None and near_end is not None:
                 ends = [slot.stream.record_event() for slot in slots]
                 near_end.synchronize()
@@ -174,8 +206,18 @@ class DeviceCopier:
             else:
                 buffered.copy_(stored, non_blocking=True)
 
-    def _open_slot(self) -> _Slot:
-        stream = torch.Stream(device=self._device)
+    def _open_lane(self, pairs: Sequence[tuple[int, int]]) -> _Lane:
+        """Opens two buffers for each pair of stream numbers."""
+        # Streams on a CPU have no events to wait for.
+        is_shared = len(set(pairs)) < len(pairs) and self._device.type != "cpu"
+        streams = copy_streams(self._device, [*itertools.chain(*pairs)], has_priority=False)
+        slots = [self._open_slot(SharedStream(one) if is_shared else one) for one in streams]
+        lane = _Lane(queue.SimpleQueue(), len(pairs), is_shared)
+        for pair in zip(slots[::2], slots[1::2], strict=True):
+            lane.idle.put(pair)
+        return lane
+
+    def _open_slot(self, stream: CopyStream) -> _Slot:
         with torch.inference_mode(), stream:
             bounce = device_buffer(self._bounce_bytes, self._device)
         # torch releases the GIL whenever it deletes a view.

@@ -13,6 +13,7 @@ import torch
 from umbp.backends.base import Int64Array, KVMemory, ObjectLayout
 from umbp.backends.copying import triton_tiles as kernels
 from umbp.backends.copying.layers import PlacedPart, tiles_of
+from umbp.backends.copying.streams import copy_streams
 from umbp.backends.copying.triton_rows import unmonitored
 from umbp.backends.layered import LayeredLoad, Spans, Stage
 from umbp.errors import BackendError
@@ -65,7 +66,7 @@ class DeviceLayerCopier:
         self._device = memory.regions[0].tensor.device
         self._piece_bytes = piece_bytes
         # For background loads and for urgent ones. The model's kernels must not starve either.
-        self._streams = [torch.Stream(self._device, priority=-1) for _ in range(2)]
+        self._streams = copy_streams(self._device, (2, 3), has_priority=True)
         self._tiles: dict[tuple[bool, int, Spans], torch.Tensor] = {}
         # On ROCm, the device's address of host memory depends on how that was page-locked. The
         # sample stays, because unlocking it waits for the device.

@@ -10,21 +10,22 @@ from typing import Final
 import triton
 import triton.language as tl
 
+from umbp.backends.copying.streams import is_rocm
+
+
 UNIT_BYTES: Final = 16
 """The kernel counts addresses and sizes in this unit, so that Triton emits its widest loads."""
 
 TILE_BYTES: Final = 4 << 10
 TILES_AT_ONCE: Final = 16
 WARPS: Final = 16
-PROGRAMS: Final = 4
-"""Enough reads in flight to fill the bus. Each program takes a multiprocessor from the model."""
 
 
 @triton.jit(
     do_not_specialize=["first", "object_count", "tile_count"],
     do_not_specialize_on_alignment=["objects", "tiles"],
 )
-def load_tiles(  # type: ignore[no-untyped-def] # noqa: PLR0913 - as Triton wants it
+def load_masked(  # type: ignore[no-untyped-def] # noqa: PLR0913 - as Triton wants it
     objects,
     first,
     object_count,
@@ -53,6 +54,48 @@ def load_tiles(  # type: ignore[no-untyped-def] # noqa: PLR0913 - as Triton want
         to_words = tl.multiple_of(target[:, None].to(tl.pointer_type(tl.int32)) + words, (16, 16))
         tl.store(to_words, tl.load(from_words, mask=inside), mask=inside)
         begin += tl.num_programs(0) * at_once
+
+
+@triton.jit(
+    do_not_specialize=["first", "object_count", "tile_count"],
+    do_not_specialize_on_alignment=["objects", "tiles"],
+)
+def load_unmasked(  # type: ignore[no-untyped-def] # noqa: PLR0913 - as Triton wants it
+    objects,
+    first,
+    object_count,
+    tiles,
+    tile_count,
+    tile_words: tl.constexpr,
+    at_once: tl.constexpr,
+):
+    """Like ``load_masked``, but lanes beyond the end of a tile copy its last unit again.
+
+    For AMD GPUs, Triton compiles a masked read to a branch that waits for earlier reads. Without
+    masks, all reads of a thread cross the bus together.
+    """
+    total = object_count * tile_count
+    units = tl.arange(0, tile_words // 4)[None, :, None]
+    words = tl.arange(0, 4)[None, None, :]
+    begin = tl.program_id(0) * at_once
+    while begin < total:
+        index = tl.minimum(begin + tl.arange(0, at_once), total - 1)[:, None, None]
+        of_object = objects + 2 * (first + index // tile_count)
+        of_tile = tiles + 4 * (index % tile_count)
+        inside = tl.minimum(units, tl.load(of_tile + 3).to(tl.int32) - 1)
+        target = 16 * (tl.load(of_tile) + tl.load(of_object) * tl.load(of_tile + 1) + inside)
+        source = 16 * (tl.load(of_object + 1) + tl.load(of_tile + 2) + inside)
+        from_words = tl.multiple_of(source.to(tl.pointer_type(tl.int32)) + words, (16, 16, 16))
+        to_words = tl.multiple_of(target.to(tl.pointer_type(tl.int32)) + words, (16, 16, 16))
+        tl.store(to_words, tl.load(from_words))
+        begin += tl.num_programs(0) * at_once
+
+
+KERNELS: Final = {"CUDA": (load_masked, 4), "ROCm": (load_unmasked, 32)}
+"""The kernel, and how many programs have enough reads in flight to fill the bus. Each program takes
+a multiprocessor from the model. SGLang has measured ROCm's number (pull requests 37635, 39036)."""
+
+load_tiles, PROGRAMS = KERNELS["ROCm" if is_rocm() else "CUDA"]
 
 
 @triton.jit(do_not_specialize_on_alignment=["memory", "address"])

@@ -12,6 +12,7 @@ import torch
 
 from umbp.backends.base import KVMemory, MemoryRegion, ObjectLayout
 from umbp.backends.copying.gather import device_buffer
+from umbp.backends.copying.streams import CopyStream, SharedStream, copy_streams
 from umbp.backends.host.buffer import page_lock
 from umbp.backends.job_runner import TransferKind
 from umbp.backends.mori.columns import GroupColumns
@@ -29,6 +30,9 @@ LOAD_SLOTS: Final = 2
 LOAD_HOST_SLOTS: Final = 8
 """Slots of all loads in host memory. While the device reads them, the CPU submits the next step."""
 
+_STREAMS: Final = {TransferKind.LOAD: (0, 1), TransferKind.STORE: (2, 3)}
+"""The numbers of the streams that all rings of a kind share."""
+
 _SLOT_ALIGNMENT: Final = 256
 """The size of a slot is a multiple of this, so torch can view a slot as elements of any type."""
 
@@ -45,12 +49,12 @@ class Slot:
 class DeviceSlot(Slot):
     """A slot in device memory, with the stream that runs all work on it."""
 
-    stream: torch.Stream
+    stream: CopyStream
     _lock: threading.Lock = attrs.field(factory=threading.Lock)
 
     @contextlib.contextmanager
     def selected(self) -> Iterator[None]:
-        """Queues this thread's work on the stream, with no work of other threads in between."""
+        """Queues this thread's work on the stream, with no other work on the slot in between."""
         with self._lock, torch.inference_mode(), self.stream:
             yield
 
@@ -85,8 +89,8 @@ class BounceRings:
             TransferKind.STORE: (STORE_SLOTS, STORE_SLOTS),
         }
         device_count, host_count = map(sum, zip(*counts.values(), strict=True))
-        # A server maps whole allocations. On a new stream, torch reuses none of the model's.
-        with torch.Stream(device=device):
+        # A server maps whole allocations. On our own stream, torch reuses none of the model's.
+        with copy_streams(device, (0,), has_priority=False)[0]:
             on_device = device_buffer(thread_count * device_count * size, device)
         host = host_memory(thread_count * host_count * size)
         in_host = torch.frombuffer(host, dtype=torch.uint8)
@@ -94,17 +98,23 @@ class BounceRings:
             page_lock(host, first.device_index)
         self.device_region = _region(on_device, first.device_type, first.device_index)
         self.host_region = _region(in_host, "cpu", None)
-        # With priority, because MORI's next call waits for the kernel that empties its slot.
-        device_slots = (
-            DeviceSlot(piece, _columns(piece, memory), torch.Stream(device=device, priority=-1))
-            for piece in on_device.view(-1, size)
-        )
+        pieces = iter(on_device.view(-1, size))
+        # Streams on a CPU have no events to wait for.
+        is_shared = thread_count > 1 and device.type != "cpu"
+
+        def device_slot(kind: TransferKind, place: int) -> DeviceSlot:
+            piece, number = next(pieces), _STREAMS[kind][place % 2]
+            # With priority, because MORI's next call waits for the kernel that empties its slot.
+            (stream,) = copy_streams(device, (number,), has_priority=True)
+            own = SharedStream(stream) if is_shared else stream
+            return DeviceSlot(piece, _columns(piece, memory), own)
+
         host_slots = (Slot(piece, _columns(piece, memory)) for piece in in_host.view(-1, size))
         self._idle = {kind: queue.SimpleQueue[Ring]() for kind in counts}
         for kind, (device_count, host_count) in [*counts.items()] * thread_count:
             self._idle[kind].put(
                 Ring(
-                    tuple(next(device_slots) for _ in range(device_count)),
+                    tuple(device_slot(kind, place) for place in range(device_count)),
                     tuple(next(host_slots) for _ in range(host_count)),
                 )
             )

@@ -4,6 +4,7 @@
 The interpreter takes more than the compiler does. A line for each target and element type.
 """
 
+import re
 import sys
 
 from triton import compiler
@@ -20,14 +21,32 @@ ELEMENTS = ("*u8", "*i64")
 FIXED = {"row_count": 3, "row_elements": 100, "tile_elements": 128}
 
 
+def round_trips(code: str) -> int:
+    """Returns how often a thread of an AMD GPU waits for the bus in one turn of the loop."""
+    pending, trips = [], 0  # Accesses end in their order.
+    for line in code.splitlines():
+        if re.match(r"\s+(global|buffer|flat)_(load|store)", line):
+            pending.append(trips + 1 if "load_dwordx4" in line and "global" in line else 0)
+        elif wait := re.match(r"\s+s_waitcnt.* vmcnt\((\d+)\)", line):
+            while len(pending) > int(wait[1]):
+                trips = max(trips, pending.pop(0))
+    return trips
+
+
 def compile_tiles(target: GPUTarget) -> None:
     fixed = {"tile_words": triton_tiles.TILE_BYTES // 4, "at_once": triton_tiles.TILES_AT_ONCE}
-    signature = dict.fromkeys(triton_tiles.load_tiles.arg_names, "i32")
+    kernel, _ = triton_tiles.KERNELS["ROCm" if target.backend == "hip" else "CUDA"]
+    signature = dict.fromkeys(kernel.arg_names, "i32")
     signature |= {"objects": "*i64", "tiles": "*i64", **dict.fromkeys(fixed, "constexpr")}
-    source = compiler.ASTSource(triton_tiles.load_tiles, signature, fixed)
+    # ROCm's launcher says this of each tensor below 2 GiB.
+    small = [["tt.pointer_range", 32]] if target.backend == "hip" else []
+    source = compiler.ASTSource(kernel, signature, fixed, {(0,): small, (3,): small})
     code = compiler.compile(source, target, {"num_warps": triton_tiles.WARPS}).asm
     # With narrow loads, the kernel would not fill the bus.
     assert "ld.global.v4" in code["ptx"] if "ptx" in code else "load_dwordx4" in code["amdgcn"]
+    if "amdgcn" in code:
+        assert round_trips(code["amdgcn"]) == 1
+        assert ".vgpr_spill_count: 0" in code["amdgcn"]
     source = compiler.ASTSource(triton_tiles.find_address, {"memory": "*u8", "address": "*i64"})
     compiler.compile(source, target)
 

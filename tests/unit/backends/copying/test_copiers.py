@@ -168,7 +168,7 @@ def test_a_copier_has_slots_for_each_thread_and_gets_them_back_after_an_error():
     for _ in range(3):
         with pytest.raises(IndexError):
             copier.store(0, np.array([7]), np.array([0]))
-    assert copier._idle.qsize() == 2
+    assert copier._stores.idle.qsize() == 2
 
 
 def test_a_device_without_memory_for_copies_says_what_to_lower(monkeypatch):

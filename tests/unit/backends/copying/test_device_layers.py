@@ -8,6 +8,7 @@ import pytest
 import torch
 from fake_gpu import FakeGpu, Pace
 
+from umbp.backends.copying import triton_tiles
 from umbp.backends.copying.device_layers import DeviceLayerCopier
 from umbp.backends.copying.layers import PlacedPart, open_layer_copier
 from umbp.backends.host.buffer import open_sample
@@ -75,8 +76,32 @@ def up_to(last):
     return [number for number in range(last + 1) if STAGES[number]]
 
 
+@pytest.fixture(params=triton_tiles.KERNELS)
+def each_kernel(request, monkeypatch):
+    kernel, programs = triton_tiles.KERNELS[request.param]
+    monkeypatch.setattr(triton_tiles, "load_tiles", kernel)
+    monkeypatch.setattr(triton_tiles, "PROGRAMS", programs)
+
+
+@pytest.mark.parametrize(("size", "count"), [(16, 1), (48, 530), (4080, 17), (4096, 3), (8208, 11)])
+def test_a_kernel_copies_tails_and_no_byte_beyond(monkeypatch, each_kernel, size, count):
+    gpu = FakeGpu(monkeypatch)
+    kv = make_kv_memory(KVShape.LBH, [GroupShape(1, (size + 32,))], block_count=count + 1)
+    pool = like_pool(count * (size + 32)).random_(1, 256)
+    objects, blocks = pool.numpy().reshape(count, -1), np.arange(count)[::-1]
+    copier = DeviceLayerCopier(gpu.holding(kv.memory), pool, len(pool), like_pool)
+    part = PlacedPart(0, blocks, np.arange(count) * (size + 32))
+    copier.load([part], [[Cut(0, 0, count, ((16, 16 + size),))]], is_urgent=True, is_fenced=False)
+    gpu.finish()
+    expected = [bytes(16) + one[16:-16].tobytes() + bytes(16) for one in objects]
+    assert [kv.read(0, block) for block in (*blocks.tolist(), count)] == [
+        *expected,
+        bytes(size + 32),
+    ]
+
+
 @pytest.mark.parametrize("shape", KVShape)
-def test_bytes_arrive_where_they_belong_and_nowhere_else(monkeypatch, shape):
+def test_bytes_arrive_where_they_belong_and_nowhere_else(monkeypatch, each_kernel, shape):
     bench = Bench(monkeypatch, shape=shape).open()
     assert isinstance(bench.copier, DeviceLayerCopier)
     bench.load()

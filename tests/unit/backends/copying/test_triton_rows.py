@@ -2,6 +2,7 @@
 """The kernel that gathers and scatters KV: interpreted, every layout byte by byte; and compiled."""
 
 import os
+import runpy
 import subprocess
 import sys
 from pathlib import Path
@@ -39,6 +40,16 @@ def test_the_kernel_moves_every_layout_as_by_hand() -> None:
 
 def test_the_kernel_compiles_for_gpus_of_both_makers(tmp_path: Path) -> None:
     assert len(run("compiled_rows.py", TRITON_CACHE_DIR=str(tmp_path))) == COMPILED_COUNT
+
+
+@pytest.mark.parametrize(
+    ("hip", "chosen"), [(None, ("load_masked", 4)), ("7.2", ("load_unmasked", 32))]
+)
+def test_each_maker_gets_its_kernel_and_width(monkeypatch, hip, chosen):
+    kernels = pytest.importorskip("umbp.backends.copying.triton_tiles")
+    monkeypatch.setattr("torch.version.hip", hip)
+    found = runpy.run_path(kernels.__file__)
+    assert (found["load_tiles"].__name__, found["PROGRAMS"]) == chosen
 
 
 def test_vllm_does_not_hear_of_a_kernel_that_is_compiled_at_the_start(

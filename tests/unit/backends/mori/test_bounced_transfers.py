@@ -210,10 +210,11 @@ def no_lag(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.parametrize("reaches_device", [False, True])
 @pytest.mark.parametrize("announced", [False, True])
+@pytest.mark.parametrize("threads", [1, 3])
 def test_a_slot_is_used_again_only_when_the_device_and_mori_have_left_it(
-    late_streams: FakeGpu, no_lag: None, announced: bool, reaches_device: bool
+    late_streams: FakeGpu, no_lag: None, announced: bool, reaches_device: bool, threads: int
 ) -> None:
-    rig = open_rig(reaches_device=reaches_device)
+    rig = open_rig(thread_count=threads, reaches_device=reaches_device)
     announce = (lambda *_: None) if announced else None
     for round_index, pace in enumerate(list(Pace) * 4):
         late_streams.pace = pace
