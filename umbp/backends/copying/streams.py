@@ -15,7 +15,6 @@ from typing import Final, Protocol
 
 import torch
 
-
 _NORMAL: Final = 0
 _HIGH: Final = -1
 _COUNT: Final = 4

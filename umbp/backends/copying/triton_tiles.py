@@ -12,7 +12,6 @@ import triton.language as tl
 
 from umbp.backends.copying.streams import is_rocm
 
-
 UNIT_BYTES: Final = 16
 """The kernel counts addresses and sizes in this unit, so that Triton emits its widest loads."""
 
