@@ -47,18 +47,23 @@ class Host(contextlib.ExitStack):
     def rank(self, options=None, **details):
         return self.enter_context(Rank(options or self.options(), **details))
 
-    def serve(self, capacity_bytes=64 * BLOCK, **flags):
-        """Runs ``umbp serve shared``, and returns its process once it has its memory."""
+    def serve(self, capacity_bytes=64 * BLOCK, *, program=("-m", "umbp"), release=None, **flags):
+        """Runs ``umbp serve shared``, and returns its process once it has its memory.
+
+        ``release`` is a folder with another umbp. The process gets the attribute ``start_line``.
+        """
         flags |= {"address": self.address, "capacity_bytes": capacity_bytes}
         words = [f"--{name.replace('_', '-')}={value}" for name, value in flags.items()]
         server = subprocess.Popen(
-            [sys.executable, "-m", "umbp", "serve", "shared", *words],
+            [sys.executable, *program, "serve", "shared", *words],
+            cwd=release,
+            env=os.environ | ({"PYTHONPATH": str(release)} if release else {}),
             stdout=subprocess.PIPE,
             text=True,
         )
         self.enter_context(server)
         self.callback(server.kill)
-        assert any("Ctrl-C ends it" in line for line in server.stdout)
+        server.start_line = next(line for line in server.stdout if "Ctrl-C ends it" in line)
         return server
 
     @property
@@ -75,6 +80,22 @@ class Host(contextlib.ExitStack):
     def stopped_server(self):
         with stopped(self.server_id):
             yield
+
+
+def epoch_of(host, options=None, namespace=NAMESPACE):
+    source = SharedPoolBackend.open_epoch(options or host.options(None))
+    source.narrow_to(namespace)
+    return source
+
+
+def clean(host):
+    for path in host.folder.glob("pool*"):
+        path.unlink()
+
+
+def end(server):
+    server.terminate()
+    assert server.wait(PATIENCE_S) == 0
 
 
 def state_of(process_id):

@@ -10,10 +10,12 @@ from typing import Final, TypeVar
 from umbp.backends.cache.disk.folder import DiskFolder, open_folder, own_folder
 from umbp.backends.cache.disk.mounts import require_mounted
 from umbp.backends.cache.disk.survey import StoredKV, survey
+from umbp.backends.sharing.address import Address, default_servers
 from umbp.backends.sharing.epochs import mount_note, reconcile, save_reset
 from umbp.backends.sharing.link import ServerLink
 from umbp.backends.sharing.messages import VERSION, Errand, Label, Welcome
 from umbp.backends.sharing.options import SharedOptions
+from umbp.backends.sharing.settings import PoolSettings
 from umbp.errors import BackendError, BackendUnavailable, ConfigError
 from umbp.timeouts import bounded_call
 
@@ -47,7 +49,7 @@ class ServerDisk:
             if (folder := self._open()) is not None:
                 folder.save_manifest(label.namespace, label.manifest, label.model)
             elif self._path:
-                self._ask_server(label)
+                _ask(self._options.address_for(b""), label)
 
         with self._without_disk():
             self._bounded(save)
@@ -88,15 +90,22 @@ class ServerDisk:
         self._was_seen &= before == self._path
         if not self._path:
             return
-        server, folder = self._options.find_server(), self._find()
+        (address, server), folder = self._find_server(), self._find()
         if folder and (server is None or folder.path.stat().st_ino == server.disk_inode):
             self._require_mounted()
             save_reset(self._options.epoch_path, folder)
         elif server is None:
             raise BackendUnavailable("no server runs, and this engine does not see the disk")
         # A server of 0.11 does not say that its disk is off, or has vanished.
-        elif not self._ask_server(None).is_saved and (self._was_seen or not server.disk_inode):
+        elif not _ask(address, None).is_saved and (self._was_seen or not server.disk_inode):
             raise BackendUnavailable("the server does not have its folder there")
+
+    def _find_server(self) -> tuple[Address, PoolSettings | None]:
+        """Without an address, the servers of all models with this disk have one epoch file."""
+        for address in () if self._options.address else default_servers():
+            if (found := PoolSettings.read(address)) and found.disk_path == self._path:
+                return address, found
+        return self._options.address_for(b""), self._options.find_server()
 
     def _require_mounted(self) -> None:
         require_mounted(self._path, mount_note(self._options.epoch_path))
@@ -119,11 +128,6 @@ class ServerDisk:
                     return folder
         return None
 
-    def _ask_server(self, label: Label | None) -> Welcome:
-        address = self._options.address_for(b"")
-        with contextlib.closing(ServerLink(address, threading.Event())) as link:
-            return link.run(Errand(VERSION, is_errand=True, label=label), _CALL_S)
-
     def _bounded(self, call: Callable[[], T], timeout_s: float = _CALL_S) -> T:
         return bounded_call(call, timeout_s, "it has not answered")
 
@@ -133,3 +137,8 @@ class ServerDisk:
             yield
         except (OSError, BackendError, ConfigError) as error:
             logger.info("this engine starts without reading the disk in %s: %s", self._path, error)
+
+
+def _ask(address: Address, label: Label | None) -> Welcome:
+    with contextlib.closing(ServerLink(address, threading.Event())) as link:
+        return link.run(Errand(VERSION, is_errand=True, label=label), _CALL_S)

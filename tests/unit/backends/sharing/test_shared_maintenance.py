@@ -9,7 +9,7 @@ from pathlib import Path
 import psutil
 import pytest
 from disk_rig import BLOCK, NAMESPACE, prompt
-from shared_rig import has_ended, stopped
+from shared_rig import clean, end, epoch_of, has_ended, stopped
 from waiting import PATIENCE_S, until
 
 from umbp.backends.base import HostSite
@@ -21,22 +21,6 @@ from umbp.backends.sharing.settings import PoolSettings
 from umbp.errors import BackendError, ConfigError
 
 RELEASES = Path(__file__).parents[3] / "releases"
-
-
-def epoch_of(host, options=None, namespace=NAMESPACE):
-    source = SharedPoolBackend.open_epoch(options or host.options(None))
-    source.narrow_to(namespace)
-    return source
-
-
-def clean(host):
-    for path in host.folder.glob("pool*"):
-        path.unlink()
-
-
-def end(server):
-    server.terminate()
-    assert server.wait(PATIENCE_S) == 0
 
 
 @pytest.fixture
