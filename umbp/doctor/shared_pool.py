@@ -1,17 +1,25 @@
 # SPDX-License-Identifier: Apache-2.0
 """Checks of backend ``shared``. None joins a server, because its first engine fixes its sizes."""
 
-from umbp.backends.sharing.address import default_folder
+from typing import Final
+
+from umbp.backends.sharing.address import default_folder, default_servers
 from umbp.backends.sharing.options import SharedOptions
+from umbp.backends.sharing.probe import silent_part
+from umbp.backends.sharing.server import describe
 from umbp.doctor.finding import Finding, fail, ok, skip, warn
 from umbp.doctor.host import Host
 from umbp.doctor.plan import EnginePlan
 from umbp.shell import shell_word
 
+_IF_SILENT: Final = "wait if it has just started; otherwise continue that process, or kill it"
+
 
 def server(options: SharedOptions) -> Finding:
     """Checks that the engine can start its server, or join the one that runs."""
     if not options.address:
+        if silent := next(filter(None, map(silent_part, default_servers())), None):
+            return warn(f"{silent}, so engines of its model get no hits", _IF_SILENT)
         return ok(f"the first engine starts one for its model in {default_folder()}")
     address, own = options.address_for(b""), options.own_settings()
     if (process := address.listener()) is None:
@@ -23,7 +31,11 @@ def server(options: SharedOptions) -> Finding:
     if (found := options.find_server()) is None:
         what = f"{who} listens at {address}, but it is not a server of backend shared"
         return fail(what, "set option address to that of umbp serve shared")
-    what = f"{who} serves {found} at {address}"
+    if silent := silent_part(address):
+        return fail(f"{silent}, so engines get no hits", _IF_SILENT)
+    what = f"{who} serves {describe(found)} at {address}"
+    if found.disk_path and not found.disk_inode:
+        return warn(f"{what}, so resets fail", "mend what its log names, and restart the server")
     if own not in (None, found):
         advice = "remove option capacity_bytes and those of the disk, or end that server first"
         return warn(f"{what}, and the options ask for {own}", advice)

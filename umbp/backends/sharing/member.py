@@ -206,8 +206,9 @@ class Member:
             self._entered.append(self._epoch._replace(is_reset=False))
 
     def _log(self, level: int, what: str) -> None:
-        level = logging.DEBUG if self._join.rank else level
-        logger.log(level, "the server at %s %s", self._address, what)
+        # Each rank has a pool of its own, which may fail alone.
+        rank = f" (rank {self._join.rank})" if self._join.layout.rank_count > 1 else ""
+        logger.log(level, "the server at %s %s%s", self._address, what, rank)
 
 
 def _taken(items: deque[T]) -> list[T]:

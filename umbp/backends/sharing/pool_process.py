@@ -2,7 +2,8 @@
 """Runs a pool in a child of its server, so that the ranks of an engine wait for no common GIL.
 
 The child runs this module. It answers the server on a socket, and writes its log to its standard
-output. SIGTERM makes it close the pool. It never outlives the server.
+output. SIGTERM makes it close the pool. It never outlives the server, and the server does not
+outlive a child that has ended or hangs.
 """
 
 import ctypes
@@ -14,6 +15,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Sequence
+from concurrent.futures import Future, wait
 from contextlib import suppress
 from typing import Final, TypeVar
 
@@ -22,6 +24,7 @@ import msgspec
 from umbp.backends.cache.protocol import Channel
 from umbp.backends.host.servers import python_environment
 from umbp.backends.shared_epoch import EpochStart
+from umbp.backends.sharing.hangs import HangClock
 from umbp.backends.sharing.messages import POLL_S, SILENT_S, Place
 from umbp.backends.sharing.served import (
     CLOSE_S,
@@ -36,6 +39,9 @@ from umbp.threads import DaemonExecutor, Thread
 logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
+
+HUNG_S: Final = 60.0
+"""The server kills a child that has hung for this long. See ``HangClock``."""
 
 _PR_SET_PDEATHSIG: Final = 1
 _LEVEL_END: Final = "\x1f"
@@ -57,17 +63,21 @@ class _Forget(msgspec.Struct, frozen=True, tag=True):
     name: str
 
 
+class _Ping(msgspec.Struct, frozen=True, tag=True):
+    pass
+
+
 class _Done(msgspec.Struct, frozen=True):
     pass
 
 
-_CALLS: Final = msgspec.msgpack.Decoder(_Admit | _Follow | _Forget)
+_CALLS: Final = msgspec.msgpack.Decoder(_Admit | _Follow | _Forget | _Ping)
 
 
 class PoolProcess(Pool):
     """Linux kills the child when the thread that has made this object ends.
 
-    ``on_end`` gets the child's exit status.
+    ``on_end`` gets the child's exit status. It gets it twice for a child that has hung.
     """
 
     def __init__(self, plan: ServedPlan, memory: int, on_end: Callable[[int], None]) -> None:
@@ -85,9 +95,11 @@ class PoolProcess(Pool):
             )
         self._channel = Channel(ours)
         self._calls = DaemonExecutor(1, "umbp-pool")
-        self._calls.submit(self._exchange, plan, _Done)
+        self._rank = plan.rank
+        self._opening = self._calls.submit(self._exchange, plan, _Done)
         self._watcher = Thread(lambda: on_end(self._pass_log_on()), "umbp-pool-log")
         self._watcher.start()
+        Thread(lambda: self._end_if_hung(on_end), "umbp-pool-ping").start()
 
     def admit(self, sizes: Sequence[int], own: bytes, earlier: Sequence[bytes]) -> Place:
         return self._call(_Admit(sizes, own, earlier), Place)
@@ -115,6 +127,32 @@ class PoolProcess(Pool):
         self._channel.put(call)
         return msgspec.msgpack.decode(self._channel.exchange(), type=answer)
 
+    def _end_if_hung(self, on_end: Callable[[int], None]) -> None:
+        while self._watcher.is_alive():
+            if self._hangs(self._calls.submit(self._exchange, _Ping(), _Done)):
+                # The child's end may wait for a stalled disk, and nothing here must wait for that.
+                on_end(-signal.SIGKILL)
+                self._process.kill()
+                with suppress(OSError):
+                    self._channel.socket.shutdown(socket.SHUT_RDWR)
+                return
+            time.sleep(POLL_S)
+
+    def _hangs(self, answer: Future[_Done]) -> bool:
+        clock, has_warned = HangClock(self._process.pid, POLL_S), False
+        who = f"process {self._process.pid}, which has the pool of rank {self._rank},"
+        while not wait([answer], POLL_S).done:
+            hung_s = clock.look(is_starting=not self._opening.done())
+            if hung_s >= HUNG_S:
+                logger.error("%s has hung for %g s, so the server kills it", who, HUNG_S)
+                return True
+            if hung_s >= SILENT_S and not has_warned:
+                has_warned = True
+                logger.warning("%s hangs; the server ends if that lasts %g s", who, HUNG_S)
+        if has_warned and answer.exception() is None:
+            logger.info("%s answers again", who)
+        return False
+
     def _pass_log_on(self) -> int:
         assert self._process.stdout is not None
         with self._process.stdout as lines:
@@ -127,7 +165,7 @@ class PoolProcess(Pool):
         return self._process.wait()
 
 
-def _answer(pool: Pool, call: _Admit | _Follow | _Forget) -> msgspec.Struct:
+def _answer(pool: ServedPool, call: _Admit | _Follow | _Forget | _Ping) -> msgspec.Struct:
     match call:
         case _Admit(sizes, own, earlier):
             return pool.admit(sizes, own, earlier)
@@ -136,9 +174,12 @@ def _answer(pool: Pool, call: _Admit | _Follow | _Forget) -> msgspec.Struct:
         case _Forget(name):
             pool.forget_requests(name)
             return _Done()
+        case _Ping():
+            pool.ping()
+            return _Done()
 
 
-def _serve(pool: Pool, channel: Channel) -> None:
+def _serve(pool: ServedPool, channel: Channel) -> None:
     try:
         channel.put(_Done())
         while True:

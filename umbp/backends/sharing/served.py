@@ -162,6 +162,11 @@ class ServedPool(Pool):
         if isinstance(self._manager, _TiersOfEngines):
             self._manager.forget_requests(name)
 
+    def ping(self) -> None:
+        """Waits for the lock that each transfer needs, and never for the disk."""
+        with self._host.keeping(()):
+            pass
+
     def close(self, timeout_s: float) -> None:
         self._server.close()
         self._sweeper.shutdown(wait=False, cancel_futures=True)

@@ -8,7 +8,9 @@ delays no other.
 import contextlib
 import itertools
 import logging
+import math
 import os
+import select
 import socket
 import threading
 import time
@@ -94,7 +96,7 @@ class PoolServer:
         self._outlives_engines = outlives_engines
         self._lock = threading.Lock()
         self._has_news = threading.Event()
-        self._members: set[Attendee] = set()
+        self._members: dict[Attendee, socket.socket] = {}
         self._connections: set[socket.socket] = set()
         self._last_connection: socket.socket | None = None
         self._is_ending = False
@@ -153,6 +155,7 @@ class PoolServer:
                 for member in self._members:
                     if time.monotonic() > member.heard_s + messages.SILENT_S:
                         member.fall_silent()
+                self._remove_departed()
         return ""
 
     def close(self) -> None:
@@ -210,7 +213,7 @@ class PoolServer:
                     channel.put(self._run_errand(errand))
                     channel.exchange()
                 else:
-                    member = self._admit(message)
+                    member = self._admit(message, connection)
             except ConfigError as error:
                 logger.info("refused an engine: %s", error)
                 channel.put(Welcome(refusal=str(error)))
@@ -224,7 +227,7 @@ class PoolServer:
         finally:
             self._connections.discard(connection)
             with self._lock:
-                if member is not None:
+                if member in self._members:
                     self._remove(member)
                 if has_asked and self._end_if_alone():
                     # This rank waits for its end, or a container could end before the disk is done.
@@ -242,14 +245,14 @@ class PoolServer:
             return Welcome(refusal=str(error))
         return Welcome(is_saved=True)
 
-    def _admit(self, message: bytearray) -> Attendee | None:
+    def _admit(self, message: bytearray, connection: socket.socket) -> Attendee | None:
         """Returns None if the server is ending. The rank then starts another."""
         member = Attendee(msgspec.msgpack.decode(message, type=Join))
         with self._lock:
             if self._is_ending:
                 return None
             self._pools.check(member.join)
-            self._members.add(member)
+            self._members[member] = connection
         self._has_news.set()
         logger.info("rank %d of %s has joined", member.join.rank, _engine_of(member))
         return member
@@ -277,8 +280,16 @@ class PoolServer:
         entered = [one for one in poll.entered if one.epoch == present]
         return entered, [epoch for epoch in poll.left if epoch != present]
 
+    def _remove_departed(self) -> None:
+        """A rank's thread cannot notice that the rank has left while it waits for a pool."""
+        for member, connection in tuple(self._members.items()):
+            if member.heard_s == math.inf and _has_hung_up(connection):
+                self._remove(member)
+                if self._end_if_alone():
+                    self._last_connection = connection.dup()
+
     def _remove(self, member: Attendee) -> None:
-        self._members.discard(member)
+        del self._members[member]
         member.fall_silent()
         logger.info("rank %d of %s has left", member.join.rank, _engine_of(member))
 
@@ -343,6 +354,12 @@ def _claim(address: Address) -> StreamListener:
 
 def _engine_of(member: Attendee) -> str:
     return f"an engine with namespace {member.join.namespace.hex()[:12]}"
+
+
+def _has_hung_up(connection: socket.socket) -> bool:
+    poller = select.poll()
+    poller.register(connection, select.POLLRDHUP)
+    return bool(poller.poll(0))
 
 
 def _hang_up(connection: socket.socket) -> None:
