@@ -1,0 +1,137 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Engines and servers of backend ``shared`` work with those of 0.11.0, in both directions.
+
+The code of that release comes from the history. Without one, these tests are skipped.
+"""
+
+import ast
+import os
+import shutil
+import subprocess
+import sys
+
+import psutil
+import pytest
+from disk_rig import prompt
+from old_releases import RELEASES
+from shared_rig import Host, clean, end, epoch_of, stopped
+from waiting import until
+
+from umbp.backends.sharing import probe
+from umbp.doctor import shared_pool
+from umbp.doctor.finding import Level
+from umbp.errors import BackendError
+
+COMMIT = "b10bb8e7"
+
+ENGINE = """
+import os, sys, umbp
+from disk_rig import NAMESPACE, prompt
+from shared_rig import BackendError, Rank, SharedOptions, SharedPoolBackend, until
+
+assert umbp.__file__.startswith(os.getcwd())
+options = SharedOptions(address=sys.argv[1])
+ranks = [Rank(options, rank=rank, rank_count=2) for rank in range(2)]
+source = SharedPoolBackend.open_epoch(options)
+source.narrow_to(NAMESPACE)
+for line in sys.stdin:
+    try:
+        print(repr(eval(line)), flush=True)
+    except BackendError as error:
+        print(repr(str(error)), flush=True)
+"""
+
+
+@pytest.fixture(scope="module")
+def old(tmp_path_factory):
+    """A folder with the package of the release, and with the rigs of its tests."""
+    folder = tmp_path_factory.mktemp("release")
+    command = ["git", "archive", f"--output={folder}/all.zip", COMMIT, "umbp", "tests/support"]
+    root = RELEASES.parents[1]
+    if not shutil.which("git") or subprocess.run(command, cwd=root, check=False).returncode:
+        pytest.skip(f"this copy of the project lacks commit {COMMIT}")
+    shutil.unpack_archive(folder / "all.zip", folder)
+    return folder
+
+
+@pytest.fixture
+def host():
+    with Host() as host:
+        yield host
+
+
+def start_old_engine(host, old):
+    """Returns a function that evaluates an expression in an engine of the release."""
+    process = subprocess.Popen(
+        [sys.executable, "-c", ENGINE, str(host.address)],
+        cwd=old,
+        env=os.environ | {"PYTHONPATH": f"{old}{os.pathsep}{old}/tests/support"},
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        text=True,
+    )
+    host.enter_context(process)
+    host.callback(process.kill)
+
+    def ask(expression):
+        print(expression, file=process.stdin, flush=True)
+        return ast.literal_eval(process.stdout.readline())
+
+    return ask
+
+
+@pytest.mark.parametrize("first", ["the old server", "the new server"])
+def test_old_and_new_engines_share_kv_and_resets_also_after_a_change_of_server(host, old, first):
+    releases = (old, None) if first == "the old server" else (None, old)
+    server = host.serve(release=releases[0], **host.disk())
+    ask, source = start_old_engine(host, old), epoch_of(host)
+    ranks = [host.rank(host.options(None), rank=rank, rank_count=2) for rank in range(2)]
+    assert source.advance() == ask("source.current()")
+    epoch = ask("source.advance()")
+    assert source.current() == epoch
+    for rank, one in enumerate(ranks):
+        one.store(prompt(1, epoch=epoch, rank=rank))
+        assert ask(f"ranks[{rank}].restore(prompt(1, {epoch=}, {rank=}))") == 16
+        ask(f"ranks[{rank}].store(prompt(2, {epoch=}, {rank=}))")
+        assert one.restore(prompt(2, epoch=epoch, rank=rank)) == 16
+
+    end(server)
+    clean(host)
+    host.serve(release=releases[1], **host.disk())
+    until(lambda: source.current() == ask("source.current()") == epoch)
+    until(lambda: all(one.has_server for one in ranks))
+    ask("until(lambda: all(one.has_server for one in ranks))")
+    for rank, one in enumerate(ranks):
+        assert one.restore(prompt(1, epoch=epoch, rank=rank)) == 16
+        assert ask(f"ranks[{rank}].restore(prompt(2, {epoch=}, {rank=}))") == 16
+
+
+def test_an_old_engine_hears_from_a_new_server_that_the_disk_lacks_its_reset(host, old):
+    host.serve(**host.disk() | {"disk_path": host.folder / "not/mounted"})
+    ask, source = start_old_engine(host, old), epoch_of(host)
+    before = ask("source.current()")
+    assert "has reached all engines, but not the disk" in ask("source.advance()")
+    assert source.current() != before
+
+
+def test_a_new_engine_finds_out_that_the_disk_of_an_old_server_lacks_its_reset(host, old):
+    (volume := host.folder / "volume").mkdir()
+    disk = host.disk() | {"disk_path": volume / "kv"}
+    server, source = host.serve(release=old, **disk), epoch_of(host)
+    volume.rename(host.folder / "away")
+    with pytest.raises(BackendError, match="the server does not have its folder"):
+        source.advance()
+    end(server)
+    host.serve(release=old, **disk)
+    with pytest.raises(BackendError, match="the server does not have its folder"):
+        epoch_of(host).advance()
+
+
+def test_the_doctor_judges_an_old_server(host, old, monkeypatch):
+    server, options = host.serve(release=old), host.options(None)
+    host.rank(options, rank=0, rank_count=2)
+    assert shared_pool.server(options).level is Level.OK
+    monkeypatch.setattr(probe, "ANSWER_S", 0.5)
+    for process in (server, psutil.Process(server.pid).children()[1]):
+        with stopped(process.pid):
+            assert shared_pool.server(options).level is Level.FAIL
