@@ -24,6 +24,7 @@ from umbp.backends.cache.base import CacheManager, Tier
 from umbp.backends.cache.client import CacheClient
 from umbp.backends.cache.disk.folder import open_folder
 from umbp.backends.cache.disk.leftovers import describe_leftovers
+from umbp.backends.cache.disk.mounts import open_disk_epoch
 from umbp.backends.cache.disk.ranks import DiskShare
 from umbp.backends.cache.disk.survey import StoredKV, survey
 from umbp.backends.cache.disk.tier import DiskTier
@@ -232,7 +233,7 @@ class MemoryBackend(Backend):
         if not options.disk_path:
             return None
         folder = open_folder(options.disk_path)
-        return None if folder.is_newer else SharedEpoch(folder.epoch_path)
+        return None if folder.is_newer else open_disk_epoch(options.disk_path, folder)
 
     @classmethod
     def list_kv_on_disk(cls, options: MemoryOptions, dp_index: int) -> list[StoredKV] | None:

@@ -140,7 +140,8 @@ def shared(
         ):
             with progress_line(sys.stdout) as show:
                 server.allocate(lambda work: show(f"the server {work}"))
-            print(f"process {os.getpid()} serves {settings} at {place}; Ctrl-C ends it", flush=True)
+            what = f"process {os.getpid()} serves {server.summary} at {place}"
+            print(f"{what}; Ctrl-C ends it", flush=True)
             status = 1 if server.run() else 0
         return status
 

@@ -73,7 +73,7 @@ class PoolSettings:
         _require_one_engine(self.disk_path)
         return warnings
 
-    def open_disk(self, *, needs_disk: bool = False) -> tuple[list[str], DiskFolder | None]:
+    def open_disk(self) -> tuple[list[str], DiskFolder | None]:
         """Acts like ``check_host`` in a server that starts. Also returns its folder on the disk.
 
         No engine starts without the server, so the server starts without a disk that it cannot use.
