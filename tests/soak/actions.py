@@ -14,6 +14,8 @@ from umbp.sim.requests import SimRequest
 
 _WAITS_S: Final = (0.005, 0.03, 0.06, 0.45, 1.0)
 _LONG_WAIT_S: Final = 4000.0
+_GPU_PAUSES: Final = (0.8, 1.2, 1.9, 5.8, 18.2)
+"""In units of ``timeout_ms``. With its default, these are 24 to 545 s, as logged on AMD's GPUs."""
 _CROWD: Final = 3
 _FLOOD: Final = OPEN_MAX + 32
 """More requests than may have an open lookup."""
@@ -53,6 +55,7 @@ NEEDS: Final = {
     ActionKind.SQUEEZE: {Feature.SQUEEZES},
     ActionKind.REFILL: {Feature.SQUEEZES},
     ActionKind.FAIL: {Feature.FAILED_STEPS},
+    ActionKind.PAUSE_GPU: {Feature.GPU_PAUSES},
 }
 """Each of these actions needs one of its features."""
 
@@ -344,6 +347,33 @@ def _revive(engine: ScenarioEngine, number: int) -> None:
         pools[number % len(pools)].revive()
 
 
+def _pause_gpu(engine: ScenarioEngine, number: int) -> None:
+    chance, pools = random.Random(number), engine.site.pools
+    if not (pools and engine.options.stall_limit_ms) or any(one.pause.is_on for one in pools):
+        return
+    if chance.random() < 0.7 and (over := _finished(engine)):
+        _step_while(engine, _REST_STEPS)
+        if engine.has(Feature.FORGETTING):
+            engine.forget()
+        last = chance.choice(over)
+        send(engine, last.source.prompt_token_ids, 2, number, adapter=adapter_of(last))
+    else:
+        _add(engine, number)
+    _step_while(engine, chance.randrange(4))
+    timeout_s = engine.options.timeout_ms / 1000
+    seconds = chance.choice(_GPU_PAUSES) * timeout_s
+    for pool in chance.choice((pools, [chance.choice(pools)])):
+        pool.pause.begin(seconds)
+    for _ in range(chance.randrange(5)):
+        _step_while(engine, 3)
+        engine.world.clock.advance(0.6 * timeout_s)
+        if chance.random() < 0.5:
+            _add(engine, chance.randrange(1 << 20))
+    if chance.random() < 0.5:
+        _step_while(engine, _REST_STEPS)
+        engine.world.clock.advance(seconds)
+
+
 def _squeeze(engine: ScenarioEngine, number: int) -> None:
     pool = engine.scheduler.kv_cache_manager.block_pool
     left = number % (_SQUEEZED_BLOCKS * len(engine.world.model.groups))
@@ -385,4 +415,5 @@ _ACTIONS: Final[dict[ActionKind, Callable[[ScenarioEngine, int], None]]] = {
     ActionKind.WAIT: _wait,
     ActionKind.REFILL: _refill,
     ActionKind.FAIL: _fail,
+    ActionKind.PAUSE_GPU: _pause_gpu,
 }

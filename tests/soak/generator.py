@@ -26,6 +26,9 @@ NUMBERS: Final = 1 << 20
 _FAULT_FREE: Final = 0.36
 _FAMILY: Final = 0.12
 _REAL_POOL: Final = 0.02
+_GPU_PAUSES: Final = 0.3
+_STALL_LIMIT: Final = 20
+"""umbp's default limit for a copy, in units of its default ``timeout_ms``."""
 _TRIES: Final = 200
 _SQUEEZES: Final = 12
 
@@ -148,7 +151,8 @@ def draw(
     source = random.Random(seed)
     is_calm = source.random() < _FAULT_FREE
     theme = source.choice(_THEMES)
-    drawn = {one for one in Feature if source.random() < _SHARES.get(one, 0.5)}
+    usual = (one for one in Feature if one is not Feature.GPU_PAUSES)
+    drawn = {one for one in usual if source.random() < _SHARES.get(one, 0.5)}
     drawn = (drawn | theme.features) - theme.without
     on = frozenset(drawn - FAULTS if is_calm else drawn).union(features)
     is_real = not (is_quick or is_calm) and source.random() < _REAL_POOL / (1 - _FAULT_FREE)
@@ -167,8 +171,26 @@ def draw(
     if is_real:
         scenario = _with_real_pool(source, scenario)
     count = round(math.exp(source.uniform(*map(math.log, ACTIONS))))
-    return attrs.evolve(
+    scenario = attrs.evolve(
         scenario, features=on, seed=seed, actions=draw_actions(source, actions or count, on)
+    )
+    # A source of their own, so that the other seeds keep the scenarios that tests rely on.
+    source = random.Random(f"{seed} pauses")
+    has_pauses = not (is_calm or is_real) and source.random() < _GPU_PAUSES
+    return with_pauses(source, scenario) if has_pauses or Feature.GPU_PAUSES in on else scenario
+
+
+def with_pauses(source: random.Random, scenario: Scenario) -> Scenario:
+    """Turns about every twelfth action into a pause of the GPU."""
+    actions = [
+        Action(ActionKind.PAUSE_GPU, one.number)
+        if source.random() < 1 / 12 and one.kind is not ActionKind.ROUND_TRIP
+        else one
+        for one in scenario.actions
+    ]
+    return _with(
+        attrs.evolve(scenario, features=scenario.features | {Feature.GPU_PAUSES}, actions=actions),
+        stall_limit_ms=_STALL_LIMIT * scenario.options.timeout_ms,
     )
 
 
@@ -183,6 +205,7 @@ def draw_lossless(seed: int, *, is_quick: bool = False) -> Scenario:
         sibling=sibling,
         real_pool=(),
         timeout_ms=3_000_000,
+        stall_limit_ms=None,
     )
 
 

@@ -13,7 +13,7 @@ from typing import Any, Final
 
 import attrs
 
-from soak.generator import draw, draw_actions
+from soak.generator import draw, draw_actions, with_pauses
 from soak.models import FAMILIES, request_blocks, why_impossible
 from soak.scenario import FAULTS, ROOMY, Action, ActionKind, Feature, Scenario
 from soak.traits import REAL_POOL, TRAITS, Trait, field_of, tokens, with_fields
@@ -111,7 +111,8 @@ def draw_pairs(number: int, seed: int, *, is_quick: bool = False) -> Scenario:
     scenario = with_fields(scenario, {"num_blocks": _beside_watermark(scenario, blocks)})
     features |= drawn.features - (FAULTS if sort == "calm" else set())
     actions = [Action(ActionKind.ROUND_TRIP, seed), *draw_actions(source, _ACTIONS[sort], features)]
-    return attrs.evolve(scenario, features=features, seed=seed, actions=actions)
+    scenario = attrs.evolve(scenario, features=features, seed=seed, actions=actions)
+    return with_pauses(source, scenario) if Feature.GPU_PAUSES in features else scenario
 
 
 @functools.lru_cache(maxsize=64)

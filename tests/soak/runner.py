@@ -26,10 +26,11 @@ from soak.promised_hits import NothingLost
 from soak.promises import NoIdling, StoreWaitsEnd, WaitsEnd
 from soak.records import RecordsAgree
 from soak.router import RouterKnowsPool
-from soak.scenario import Scenario
+from soak.scenario import Feature, Scenario
 from soak.store_limits import StoreLimitsHold
 from soak.watcher import Watcher
 from umbp.sim.engine import NoProgress
+from umbp.sim.memory import OracleError
 from umbp.sim.models import SimModel
 from umbp.sim.requests import SimRequest
 
@@ -40,6 +41,8 @@ WATCHERS: Final[list[type[Watcher]]] = [
     *(RouterKnowsPool, RecordsAgree),
 ]
 """The checks of every scenario, beside those of the simulator itself."""
+
+_ENDLESS: Final = frozenset({Feature.HELD, Feature.HUNG, Feature.LEFT})
 
 
 @attrs.frozen(kw_only=True)
@@ -103,6 +106,9 @@ def run(
             for action in scenario.actions:
                 apply(engine, action)
             calm_down(engine)
+            may_stop = engine.vllm_hangs or not scenario.features.isdisjoint(_ENDLESS)
+            if engine.stopped and engine.has(Feature.GPU_PAUSES) and not may_stop:
+                raise OracleError("umbp has stopped the engine, although each copy would end")
         except BaseException:
             if placed is not scenario:  # Its threads would run on.
                 engine.watchers.clear()

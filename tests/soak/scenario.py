@@ -54,6 +54,8 @@ class Feature(enum.Enum):
     """Time passes although the engine has work."""
     LONG_PAUSES = "long_pauses"
     """With ``PAUSES``, some take over an hour, after which umbp forgets idle requests."""
+    GPU_PAUSES = "gpu_pauses"
+    """The driver stops copies, but never for as long as ``EngineOptions.stall_limit_ms``."""
     EVICTIONS = "evictions"
     EXCLUSIVE_POOL = "exclusive_pool"
     """The pool is short of room, so it drops the objects that vLLM's cache also has."""
@@ -144,6 +146,9 @@ class ActionKind(enum.Enum):
     Its second client asks for no store, and may give up before the step fails."""
     FAIL = "fail"
     """A step fails or is lost, often one with a load, and vLLM recovers."""
+    PAUSE_GPU = "pause_gpu"
+    """The copies of one rank or of all stop for up to 18 times ``timeout_ms``, often during a
+    restore. Clients go on meanwhile, and so may the next actions."""
 
 
 @attrs.frozen

@@ -154,9 +154,9 @@ class WorkerPool(_Contract, abc.ABC):
     def poll(self) -> list[JobResult]:
         """Returns the results that are new since the last call.
 
-        A job stalls if it runs longer than ``transfer_timeout_ms``. If the job waits for a server,
-        ``poll`` then returns the outcome ``STALLED``, and the engine continues. If no server is
-        involved, ``poll`` raises ``BackendStalled``, and the engine stops.
+        A job stalls if it runs longer than ``transfer_timeout_ms``. ``poll`` then returns the
+        outcome ``STALLED``, and the engine continues. If the job waits for no server, ``poll``
+        raises ``BackendStalled`` at ``WorkerSite.stall_limit_ms``, and the engine stops.
         """
 
     @abc.abstractmethod

@@ -89,6 +89,7 @@ class EmbeddedPool(ClientPool):
             thread_count=options.transfer_threads,
             queue_limit=options.queue_limit,
             timeout_ms=site.transfer_timeout_ms,
+            limit_ms=site.stall_limit_ms,
             name=f"umbp-embedded-{site.rank}",
         )
         super().__init__(

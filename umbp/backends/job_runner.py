@@ -4,7 +4,7 @@
 If a backend copies with blocking calls, it can derive its pool from ``JobPool``. This class follows
 the rules for jobs in ``umbp.backends.base``: its methods never block, the queue has a limit, and a
 job starts before its deadline or not at all. A job that takes too long may still use KV memory, so
-``poll`` reports it as stalled or raises an error (``StallPolicy``).
+``poll`` reports it as stalled. At a second limit, ``poll`` raises an error (``StallPolicy``).
 
 A job first waits in a queue, then waits for the GPU (``TransferJob.fence``), then runs. Until it
 runs, it can be dropped. Only a thread that holds the lock ``_changed`` may start, drop or end a
@@ -45,12 +45,15 @@ class TransferKind(enum.Enum):
 
 
 class StallPolicy(enum.Enum):
-    """What ``poll`` does if a job takes too long."""
+    """Whether a stalled job may run for ever.
+
+    ``poll`` reports ``STALLED`` once. No other job starts until the stalled job has ended.
+    """
 
     RAISE = "raise"
-    """Raises ``BackendStalled``. Use this for backends that need no server."""
+    """Raises ``BackendStalled`` at the runner's limit. Use this for backends without a server."""
     REPORT = "report"
-    """Reports ``STALLED`` once. No other job starts until the stalled job has ended."""
+    """Never raises it, because the engine can do without a server."""
 
 
 class AnnounceJob(Protocol):
@@ -62,11 +65,12 @@ class AnnounceJob(Protocol):
 @attrs.define
 class _Running:
     kind: TransferKind
+    job: TransferJob
     begun_s: float
     late_s: float = math.inf
     """When ``poll`` first found that the job takes too long."""
     stalled: bool = False
-    """Whether ``poll`` has reported the job as stalled."""
+    """Whether ``poll`` has found it late twice."""
 
 
 class JobRunner:
@@ -80,6 +84,9 @@ class JobRunner:
         run: Executes one job on a thread and returns its result. If ``run`` raises, the job fails.
             It returns None if it has passed the job on to another runner.
         timeout_ms: How long ``run`` may take before the job counts as stalled.
+        limit_ms: With ``StallPolicy.RAISE``, how long it may take before the engine stops. Until
+            then, essential jobs wait: they are not dropped, and not reported as stalled. None: the
+            engine stops after ``timeout_ms``.
         clock: Returns the time in seconds, by the same clock as ``TransferJob.deadline_s``.
     """
 
@@ -92,6 +99,7 @@ class JobRunner:
         timeout_ms: int,
         name: str,
         on_stall: StallPolicy = StallPolicy.RAISE,
+        limit_ms: int | None = None,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self._run = run
@@ -99,7 +107,7 @@ class JobRunner:
         self._queue_limit = queue_limit
         self._timeout_ms = timeout_ms
         self._name = name
-        self._on_stall = on_stall
+        self._limit_ms = (limit_ms or timeout_ms) if on_stall is StallPolicy.RAISE else math.inf
         self._clock = clock
         self._changed = threading.Condition()
         self._is_answered = threading.Event()  # Set if ``_results`` may have a result.
@@ -119,10 +127,12 @@ class JobRunner:
         with self._changed:
             if self.is_open(job.job_id):
                 raise UsageError(f"job {job.job_id} is already waiting or running")
-            refusal = self._refusal()
+            refusal = self._refusal(job)
             if refusal is not None:
                 self._answer(_not_attempted(job.job_id, refusal))
                 return
+            if self._outlasts_stalls(job):
+                job = attrs.evolve(job, deadline_s=job.deadline_s + self._limit_ms / 1000)
             queue = self._loads if kind is TransferKind.LOAD else self._stores
             queue[job.job_id] = job
             self._next_deadline_s = min(self._next_deadline_s, job.deadline_s)
@@ -150,7 +160,7 @@ class JobRunner:
                 self._next_deadline_s = min(deadlines, default=math.inf)
             for job_id, running in self._running.items():
                 elapsed_s = now_s - running.begun_s
-                if running.stalled or elapsed_s * 1000 <= self._timeout_ms:
+                if elapsed_s * 1000 <= (self._limit_ms if running.stalled else self._timeout_ms):
                     continue
                 # Look twice: the whole process may have been paused.
                 running.late_s = min(running.late_s, now_s)
@@ -175,7 +185,8 @@ class JobRunner:
         """Drops a job that has not started. Ignores running and unknown jobs."""
         with self._changed:
             for jobs in self._not_begun:
-                if jobs.pop(job_id, None) is not None:
+                if job_id in jobs and not self._outlasts_stalls(jobs[job_id]):
+                    del jobs[job_id]
                     self._answer(_not_attempted(job_id, "cancelled"))
 
     def close(self, timeout_s: float) -> bool:
@@ -194,15 +205,20 @@ class JobRunner:
         return not any(thread.is_alive() for thread in threads)
 
     def _note_stall(self, job_id: int, running: _Running, elapsed_s: float) -> None:
-        reason = (
-            f"{running.kind.value} job {job_id} has run for {elapsed_s:.1f} s, longer than "
-            f"{self._timeout_ms} ms"
-        )
-        if self._on_stall is StallPolicy.RAISE:
-            raise BackendStalled(f"{reason}; it may still write to KV memory, so the engine stops")
-        running.stalled = True
-        self._answer(JobResult(job_id, TransferOutcome.STALLED, reason=reason))
-        self._give_up("another transfer has stalled")
+        late = f"{running.kind.value} job {job_id} has run for {elapsed_s:.1f} s, longer than"
+        if elapsed_s * 1000 > self._limit_ms:
+            raise BackendStalled(
+                f"{late} {self._limit_ms} ms; it may still write to KV memory, so the engine stops"
+            )
+        running.stalled, running.late_s = True, math.inf
+        if not self._outlasts_stalls(running.job):
+            reason = f"{late} {self._timeout_ms} ms"
+            self._answer(JobResult(job_id, TransferOutcome.STALLED, reason=reason))
+        self._give_up("another transfer has stalled", lambda job: not self._outlasts_stalls(job))
+
+    def _outlasts_stalls(self, job: TransferJob) -> bool:
+        """Only a limit keeps the wait of an essential job from lasting for ever."""
+        return job.is_essential and self._timeout_ms < self._limit_ms < math.inf
 
     def _answer(self, *results: JobResult) -> None:
         """Keeps results for ``poll``. The caller must hold ``_changed``."""
@@ -223,11 +239,11 @@ class JobRunner:
                 del jobs[job.job_id]
                 self._answer(_not_attempted(job.job_id, reason))
 
-    def _refusal(self) -> str | None:
-        """Returns why no job can be queued, or None. Starts the threads if necessary."""
+    def _refusal(self, job: TransferJob) -> str | None:
+        """Returns why a job cannot be queued, or None. Starts the threads if necessary."""
         if self._closed:
             return "closed"
-        if self.is_stalled:
+        if self.is_stalled and not self._outlasts_stalls(job):
             return "another transfer has stalled"
         waiting_count = len(self._loads) + len(self._stores)
         if waiting_count >= self._queue_limit:
@@ -266,7 +282,7 @@ class JobRunner:
                 del self._at_fence[job.job_id]
                 if self._refuse_late(job):
                     continue
-                self._running[job.job_id] = _Running(kind, self._clock())
+                self._running[job.job_id] = _Running(kind, job, self._clock())
             result = failure or self._execute(kind, job)
             with self._changed:
                 del self._running[job.job_id]

@@ -121,6 +121,8 @@ class TransferJob:
         may_arrive: Whether ``poll`` may report this load as ``ARRIVING``.
         stays_in_memory: If only a disk has a key of this store, memory may take the new bytes. An
             engine would otherwise compute again, in each turn of a chat, what is slow to read.
+        is_essential: Giving this load up costs more than a hit: a forward pass waits for it, or
+            vLLM would fail its request. A pool that outlasts stalls should let it wait, too.
     """
 
     job_id: int
@@ -129,6 +131,7 @@ class TransferJob:
     fence: Callable[[], None] | None = None
     may_arrive: bool = False
     stays_in_memory: bool = False
+    is_essential: bool = False
 
     @property
     def object_count(self) -> int:
@@ -283,6 +286,8 @@ class WorkerSite:
             rank has its own pool. See ``Backend.keeps_one_copy``.
         pools: All pools of the engine. Empty: they are equal, and on one host.
         shards: See ``SchedulerSite``.
+        stall_limit_ms: How long a copy inside the engine may run before the engine stops. None if
+            the user has set ``timeout_ms``, which is then the limit.
     """
 
     rank: int
@@ -296,6 +301,7 @@ class WorkerSite:
     pool_socket: Path | None = None
     pools: tuple[PoolSite, ...] = ()
     shards: Mapping[int, tuple[int, ...]] = attrs.field(factory=dict, hash=False)
+    stall_limit_ms: int | None = None
 
     @property
     def pool(self) -> PoolSite:
@@ -395,6 +401,7 @@ class HostSite:
         load_async: The connector's option. If False, a forward pass waits for each load.
         engine_count: How many data-parallel engines start together on this host.
         pools: What this host has of an engine that spans several. Empty: it has all ranks.
+        kv_copies: How many ranks of an engine hold the same KV, as with MLA. None: it is unknown.
     """
 
     rank_count: int
@@ -402,3 +409,4 @@ class HostSite:
     has_workers: bool = True
     load_async: bool = True
     pools: tuple[PoolSite, ...] = ()
+    kv_copies: int | None = None

@@ -337,6 +337,7 @@ def open_worker_parts(config: ConnectorConfig, keyspace: KeySpace, vllm_config: 
         pool_socket=config.socket_of(keyspace, manager).with_suffix(".pool") if others else None,
         pools=config.topology.pools,
         shards=config.topology.shards_by_group(),
+        stall_limit_ms=config.stall_limit_ms,
     )
     pool = config.backend.open_worker(config.backend_options, site)
     if is_of_api_1(pool) and not isinstance(pool, OldPool):

@@ -150,16 +150,22 @@ JOB_STARTS: Final = (_S.STORING, _S.LOADING, _S.SYNC_LOADING, _S.REPORTED)
 
 _BACKEND_LIMIT: Final = (
     "The backend drops a job that has not begun within `timeout_ms`. If a running job takes "
-    "longer, the backend reports a stall or stops the engine."
+    "longer, the backend reports a stall. A copy inside the engine stops the engine after ten "
+    "minutes, or after `timeout_ms` if the user has set that."
 )
 
 JOB_BOUNDS: Final = {
     _S.STORING: _BACKEND_LIMIT,
     _S.LOADING: _BACKEND_LIMIT,
-    _S.SYNC_LOADING: "The worker stops the engine after twice `timeout_ms` plus one second.",
+    _S.SYNC_LOADING: (
+        "The worker stops the engine after ten minutes, or after twice `timeout_ms` if the user "
+        "has set that."
+    ),
     _S.ARRIVING: "As for LOADING.",
     _S.REPORTED: "As for LOADING.",
-    _S.STALLED: "None. Nothing waits for the job, and its blocks stay pinned until it ends.",
+    _S.STALLED: (
+        "As for LOADING. Nothing waits for the job, and its blocks stay pinned until it ends."
+    ),
 }
 """What limits the time that a job spends in each state, except the final states."""
 

@@ -22,7 +22,6 @@ from umbp.connector.scheduler.side import SchedulerSide
 from umbp.connector.setup import open_scheduler_side
 from umbp.connector.start.config import ConnectorConfig, wants_kv_events
 from umbp.connector.start.support import frees_wait_for_steps, loads_may_arrive
-from umbp.connector.worker.layers import LayerLoads
 from umbp.connector.worker.parts import WorkerParts
 from umbp.connector.worker.side import WorkerSide
 from umbp.keys import KeySpace
@@ -137,6 +136,7 @@ class _SimParts(WorkerParts):
         super().__init__(config, keyspace, rank, site.pools[rank], vllm_config=vllm_config)
         self._clock = site.world.clock
         self._shared_epoch = site.world.epoch
+        self._stall_limit_ms = site.world.model.options.stall_limit_ms
         self._layers = site.layers[rank] if site.layers else None
         self._make_fence = site.memories[rank].stream.make_fence
 
@@ -148,6 +148,8 @@ class _SimParts(WorkerParts):
             rank=self._rank,
             topology=self._config.topology,
             timeout_ms=self._config.options.timeout_ms,
+            stall_limit_ms=self._stall_limit_ms,
+            loads_are_essential=self._failed_loads_fail_requests,
             make_fence=self._make_fence,
             make_load_fence=None if is_ordered else self._make_fence,
             shared_epoch=self._shared_epoch,
@@ -159,8 +161,5 @@ class _SimParts(WorkerParts):
         )
         if (layers := self._layers) is not None:
             layers.table = PinTable(layers, side.keys_to_pin)
-            timeout_s = 2 * self._config.options.timeout_ms / 1000
-            side.layers = LayerLoads(
-                layers.table, layers.stages(), lambda: layers.kind, timeout_s, self._clock.now
-            )
+            side.open_layers(layers.table, layers.stages(), lambda: layers.kind)
         return side

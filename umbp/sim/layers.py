@@ -19,6 +19,7 @@ from umbp.sim.clock import VirtualClock
 from umbp.sim.faults import FaultSource, LookupFault
 from umbp.sim.memory import OracleError, RankMemory, Work
 from umbp.sim.models import SimGroup
+from umbp.sim.pauses import GpuPause
 from umbp.sim.store import SimStore
 
 INDEXER, FIRST, SECOND, DRAFTER = LAYERS = range(4)
@@ -42,6 +43,7 @@ class SimLayers:
     store: SimStore
     clock: VirtualClock
     faults: FaultSource
+    pause: GpuPause
     kind: str | None = None
     missing: dict[int, set[int]] = attrs.field(factory=dict)
     open_pins: int = 0
@@ -140,8 +142,9 @@ class _SimLoad:
 
     def _plan_next(self) -> None:
         def go_on() -> None:
-            self.wait_for(self._done)
-            self._plan_next()
+            if not self._rank.pause.holds(go_on):
+                self.wait_for(self._done)
+                self._plan_next()
 
         if self._done < len(self._stages):
             self._rank.clock.call_in(self._rank.faults.arrival_s() / 2, go_on)

@@ -74,6 +74,8 @@ class EngineOptions:
         lazy_offload: umbp's option.
         lookup_timeout_ms: umbp's option.
         timeout_ms: umbp's option.
+        stall_limit_ms: If set, ``timeout_ms`` stands for umbp's default, and this for the ten
+            minutes that a copy may then take.
         load_failure_quarantine_ms: umbp's option.
         max_pinned_percent: umbp's option.
         serialize: Send metadata to the workers as bytes.
@@ -139,6 +141,7 @@ class EngineOptions:
     lazy_offload: bool = False
     lookup_timeout_ms: int = 50
     timeout_ms: int = 400
+    stall_limit_ms: int | None = None
     load_failure_quarantine_ms: int = 0
     max_pinned_percent: int = 50
     serialize: bool = False

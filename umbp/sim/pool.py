@@ -23,6 +23,7 @@ from umbp.errors import BackendStalled
 from umbp.sim.clock import VirtualClock
 from umbp.sim.faults import FaultSource, TransferFault
 from umbp.sim.memory import RankMemory, StoredPage
+from umbp.sim.pauses import GpuPause
 from umbp.sim.store import SimStore
 
 OBJECT_BYTES = 1
@@ -84,6 +85,9 @@ class SimPool(WorkerPool):
         synchronous: Whether workers wait for loads. A load that hangs then always raises
             ``BackendStalled``, or the worker would wait for ever.
         is_manager: Of the ranks that share a store, only this one hears of evictions.
+
+    Attributes:
+        pause: Of the rank's GPU. The pool outlasts it as a ``JobRunner`` with a limit does.
     """
 
     def __init__(  # noqa: PLR0913 - keyword-only
@@ -97,6 +101,7 @@ class SimPool(WorkerPool):
         synchronous: bool,
         is_manager: bool = True,
     ) -> None:
+        self.pause = GpuPause(clock)
         self._memory = memory
         self._store = store
         self._clock = clock
@@ -180,6 +185,8 @@ class SimPool(WorkerPool):
         """Lets all held transfers continue. With ``for_good``, no later one is held, either."""
         self._stalled = False
         self._may_stick = not for_good
+        if for_good:
+            self.pause.end()
         stuck, self._stuck = self._stuck, {}
         for go_on in stuck.values():
             go_on()
@@ -188,7 +195,7 @@ class SimPool(WorkerPool):
 
     def _submit(self, job: _Job) -> None:
         self._jobs[job.job.job_id] = job
-        if self._left:
+        if self._left and not self._outlasts_stalls(job):
             self._end(job, TransferOutcome.NOT_ATTEMPTED, _LEFT)
             return
         match job.fault:
@@ -242,16 +249,39 @@ class SimPool(WorkerPool):
             self._stalled = True
 
     def _leave(self, job: _Job) -> None:
-        if job.job.job_id not in self._stuck:
+        if job.job.job_id in self._stuck:
+            self._stall(job, is_reported=True)
+
+    def _stall(self, job: _Job, *, is_reported: bool) -> None:
+        job_id = job.job.job_id
+        if job_id in self._left:
             return
-        self._left.add(job.job.job_id)
-        self._results.append(JobResult(job.job.job_id, TransferOutcome.STALLED, reason="held up"))
+        self._left.add(job_id)
+        if is_reported:
+            self._results.append(JobResult(job_id, TransferOutcome.STALLED, reason="held up"))
         for other in list(self._jobs.values()):
-            if not other.begun:
+            if not (other.begun or self._outlasts_stalls(other)):
                 self._end(other, TransferOutcome.NOT_ATTEMPTED, _LEFT)
+
+    def _outlasts_stalls(self, job: _Job) -> bool:
+        return job.job.is_essential and self.pause.is_on
+
+    def _is_paused(self, job: _Job, go_on: Callable[[_Job], None]) -> bool:
+        """Puts ``go_on`` off while the GPU pauses. The transfer stalls if that takes too long."""
+
+        def look() -> None:
+            if self.pause.is_on and job.job.job_id in self._jobs:
+                self._stall(job, is_reported=not job.job.is_essential)
+
+        if not self.pause.holds(lambda: go_on(job)):
+            return False
+        self._clock.call_at(job.begun_s + self._timeout_s, look)
+        return True
 
     def _half(self, job: _Job) -> None:
         """Moves every second object of a load. The others follow when it ends."""
+        if self._is_paused(job, self._half):
+            return
         delay_s = self._faults.latency_s() / 4
         if job.fault is TransferFault.LATE:
             delay_s = self._timeout_s * 0.4
@@ -288,6 +318,8 @@ class SimPool(WorkerPool):
                 self._memory.write(block_id, content)
 
     def _finish(self, job: _Job) -> None:
+        if self._is_paused(job, self._finish):
+            return
         pairs = job.pairs()
         lost = self._lost(job, pairs)
         if job.is_load:

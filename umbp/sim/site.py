@@ -136,7 +136,9 @@ class SimSite:
         ]
         may_overlap = not (synchronous or options.has_microbatches or options.pp_size > 1)
         layers = [
-            SimLayers(model.groups, memory, store, world.clock, world.faults_of(rank))
+            SimLayers(
+                model.groups, memory, store, world.clock, world.faults_of(rank), pools[rank].pause
+            )
             for rank, (memory, store) in enumerate(zip(memories, world.stores, strict=True))
             if options.load_overlap and may_overlap
         ]

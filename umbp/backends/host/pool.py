@@ -79,6 +79,7 @@ class HostPool(JobPool):
                 thread_count=threads,
                 queue_limit=options.queue_limit,
                 timeout_ms=site.transfer_timeout_ms,
+                limit_ms=site.stall_limit_ms,
                 name=f"umbp-memory-{site.rank}-{name}",
             )
 
@@ -95,8 +96,9 @@ class HostPool(JobPool):
         self._capacity_bytes = len(cache.buffer)
         self._upkeep = Upkeep(cache.manager, is_local=cache.is_local)
         self._transfer_threads = options.transfer_threads
-        # A load must give up before the runner considers it stalled. That would end the engine.
+        # A load must give up before the runner considers it stalled. That stops other loads.
         self._tier_timeout_s = site.transfer_timeout_ms / 2000
+        self._outlasts_stalls = site.stall_limit_ms is not None
         self._layouts: dict[int, ObjectLayout] = {}
         self._copier: Copier | None = None
         self._memory: KVMemory | None = None
@@ -237,9 +239,17 @@ class HostPool(JobPool):
         """Executes a load that needs the lower tier, on a thread that only runs such loads."""
         copier, chains = self._checked(job), self._chains(job.parts)
         give_up_s = time.monotonic() + self._tier_timeout_s
+
+        def copy(parts: Sequence[TransferPart], pins: Placement) -> None:
+            nonlocal give_up_s
+            begun_s = time.monotonic()
+            self._copy_pinned(copier, parts, pins)
+            if job.is_essential and self._outlasts_stalls:
+                give_up_s += time.monotonic() - begun_s  # The GPU may have paused.
+
         # Load from host memory first, because promoted objects may evict objects there.
         present = self._manager.pin_present(chains)
-        self._copy_pinned(copier, job.parts, present)
+        copy(job.parts, present)
         for part, chain, done in zip(job.parts, chains, present.positions, strict=True):
             rest = np.delete(np.arange(len(part.keys)), done)
             for piece in cut(len(rest), self._capacity_bytes // _TIER_PIECES // chain.object_bytes):
@@ -251,7 +261,7 @@ class HostPool(JobPool):
                 if pins.missing_keys:
                     return _failed(job, pins.missing_keys, "host memory is in use")
                 target = TransferPart(part.group_index, wanted.keys, part.block_ids[rest[piece]])
-                self._copy_pinned(copier, [target], pins)
+                copy([target], pins)
         return _loaded(job, chains)
 
     def _copy_pinned(

@@ -50,6 +50,8 @@ class Resets:
                 epoch = self._shared_epoch.advance()
             except BackendError as error:
                 logger.error("the store was not reset: %s", error)
+                if self.model_version:  # This engine follows no file, so nothing else resets it.
+                    self._invalidation.raise_epoch(None, has_old_kv=has_old_kv)
                 return False
         self._invalidation.raise_epoch(None if self.model_version else epoch, has_old_kv=has_old_kv)
         return True

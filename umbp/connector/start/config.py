@@ -36,6 +36,10 @@ ENGINE_DIGITS: Final = 8
 LOOKUP_OBJECT_S: Final = 10e-6
 """Several times what the slowest pool needs to find one object."""
 
+STALL_LIMIT_MS: Final = 600_000
+"""How long a copy inside the engine may run, unless the user has set ``timeout_ms``. AMD's driver
+has paused GPUs for up to 545 s."""
+
 _VLLM_KEYS: Final = {"kv_role", "kv_load_failure_policy", "kv_connector_module_path", "engine_id"}
 
 
@@ -84,10 +88,10 @@ class ConnectorOptions:
     )
     timeout_ms: int = option(
         30_000,
-        help="umbp cancels a store or a load that takes longer. The time that it waits for slow "
-        "steps does not count. If a cancelled copy inside the engine still hangs, the engine "
-        "stops, because the copy could overwrite blocks. If a pool's server hangs, vLLM computes "
-        "the prompt.",
+        help="umbp gives up a store or a load that takes longer, and vLLM computes the prompt. The "
+        "time that it waits for slow steps does not count. A copy that has begun keeps its blocks "
+        "until it ends. If a copy inside the engine hangs, the engine stops: after ten minutes, "
+        "or after this time if you set it.",
         unit="ms",
         minimum=1,
     )
@@ -299,6 +303,8 @@ class ConnectorConfig:
     block_bytes: int | None = None  # In the KV memory of rank 0.
     # A time limit that the user has chosen holds for lookups of any length.
     has_lookup_timeout: bool = False
+    # None: the user has set ``timeout_ms``, and a copy that hangs for so long stops the engine.
+    stall_limit_ms: int | None = None
 
     @classmethod
     def from_vllm(
@@ -323,6 +329,7 @@ class ConnectorConfig:
             engine_id=transfer.engine_id,
             socket_directory=_socket_directory(options.socket_dir),
             has_lookup_timeout="lookup_timeout_ms" in raw,
+            stall_limit_ms=None if "timeout_ms" in raw else STALL_LIMIT_MS,
         )
         if config.needs_one_host and (nodes := _nodes_of_engine(parallel)) > 1:
             raise config.refusal_of_hosts(
@@ -342,7 +349,9 @@ class ConnectorConfig:
             f'{reason}; run each engine on one host, or set option backend to "memory"'
         )
 
-    def check_host(self, parallel: Any, *, has_started: bool = False) -> None:
+    def check_host(
+        self, parallel: Any, *, has_started: bool = False, kv_copies: int | None = None
+    ) -> None:
         """Raises an error if this host cannot run umbp, for example for lack of memory.
 
         Checks only values if the workers may run on other hosts, or may have started.
@@ -362,6 +371,7 @@ class ConnectorConfig:
             has_workers=has_workers,
             load_async=options.load_async,
             pools=(of_node,) if nodes > 1 else (),
+            kv_copies=kv_copies,
         )
         self.backend.check_host(self.backend_options, site)
         if not has_workers:
@@ -382,7 +392,8 @@ class ConnectorConfig:
         if self.backend.pool_in_worker and topology.is_first_on_host(rank):
             host = topology.pool_of(rank).host
             pools = tuple(one for one in topology.pools if one.host == host)
-            site = HostSite(rank_count=self.rank_count, pools=pools)
+            kv_copies = max(len(one.ranks) for one in pools)
+            site = HostSite(rank_count=self.rank_count, pools=pools, kv_copies=kv_copies)
             self.backend.check_host(self.backend_options, site)
 
     @property

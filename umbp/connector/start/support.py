@@ -81,14 +81,21 @@ def why_states_are_wrong(vllm_config: Any, kv_cache_config: Any) -> str | None:
     )
 
 
+def fails_requests(vllm_config: Any, *, keeps_policy: bool) -> bool:
+    """Returns whether vLLM ends a request with an error if its KV fails to load."""
+    transfer = _engine_config(vllm_config).kv_transfer_config
+    is_changed = transfer is vllm_config.kv_transfer_config and not keeps_policy
+    return transfer.kv_load_failure_policy != "recompute" and not is_changed
+
+
 def recomputes_failed_loads(vllm_config: Any, *, keeps_policy: bool = False) -> bool:
-    """Returns whether vLLM recomputes KV that fails to load. Logs what may surprise the user."""
+    """Returns the opposite of ``fails_requests``. Logs what may surprise the user."""
     transfer = _engine_config(vllm_config).kv_transfer_config
     if transfer.kv_load_failure_policy == "recompute":
         return True
     if keeps_policy:
         return False
-    if transfer is vllm_config.kv_transfer_config:
+    if not fails_requests(vllm_config, keeps_policy=keeps_policy):
         # vLLM does not record whether the user wrote "fail".
         logger.info(
             'umbp changes kv_load_failure_policy from "fail", vLLM\'s default, to "recompute"; to '

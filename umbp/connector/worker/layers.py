@@ -21,7 +21,7 @@ class LayerArrival:
 
     Attributes:
         ends: How many bytes have arrived after each stage.
-        deadline_s: When the running stage counts as hung. Infinite while the load is queued.
+        deadline_s: When the running stage counts as hung, or the load's wait in the queue.
         begun_s: When stage 0 was first seen to have ended. Until then, the load may be queued.
     """
 
@@ -30,6 +30,7 @@ class LayerArrival:
     copies: LayeredLoad
     ends: Sequence[int]
     deadline_s: float = math.inf
+    is_queued: bool = True
     begun_s: float | None = None
     stages_done: int = 0
     _awaited: int = -1
@@ -66,6 +67,8 @@ class LayerLoads:
 
     Args:
         pass_kind: Returns the kind of the coming forward pass, or None if it calls no hooks.
+        timeout_s: How long a stage may run before the engine stops.
+        queued_s: How long a load may wait for earlier work on the GPU before the engine stops.
     """
 
     pins: PinTable
@@ -73,6 +76,7 @@ class LayerLoads:
     _pass_kind: Callable[[], Hashable]
     _timeout_s: float
     _clock: Callable[[], float]
+    _queued_s: float = math.inf
     _open: dict[int, LayerArrival] = attrs.field(factory=dict, init=False)
     # Of the forward pass that is being submitted.
     _kind: Hashable = attrs.field(default=None, init=False)
@@ -92,7 +96,7 @@ class LayerLoads:
         )
         copies = objects.load(block_ids, stages, is_urgent=overlap.in_step, is_fenced=is_fenced)
         ends = list(itertools.accumulate(map(stage_bytes, stages)))
-        arrival = LayerArrival(overlap, objects, copies, ends)
+        arrival = LayerArrival(overlap, objects, copies, ends, self._clock() + self._queued_s)
         self._open[plan.job_id] = arrival
         return arrival
 
@@ -108,9 +112,9 @@ class LayerLoads:
                 results.append(JobResult(job_id, TransferOutcome.DONE, load.ends[-1]))
             elif load.stages_done > before:
                 load.begun_s = now_s if load.begun_s is None else load.begun_s
-                load.deadline_s = now_s + self._timeout_s
-            elif load.deadline_s == math.inf and load.can_copy():
-                load.deadline_s = now_s + self._timeout_s
+                load.is_queued, load.deadline_s = False, now_s + self._timeout_s
+            elif load.is_queued and load.can_copy():
+                load.is_queued, load.deadline_s = False, now_s + self._timeout_s
             elif now_s > load.deadline_s:
                 raise BackendStalled(
                     f"load job {job_id} has run for more than {self._timeout_s:.1f} s without "

@@ -2,7 +2,6 @@
 """The lifetime of umbp in a worker: registering KV memory, sleep, and shutdown."""
 
 import logging
-import time
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any
@@ -39,6 +38,7 @@ from umbp.connector.overlap.engine import (
 from umbp.connector.start.config import ConnectorConfig, wants_kv_events
 from umbp.connector.start.hosts import this_host
 from umbp.connector.start.support import (
+    fails_requests,
     frees_wait_for_steps,
     loads_may_arrive,
     recomputes_failed_loads,
@@ -47,7 +47,6 @@ from umbp.connector.vllm_compat.groups import largest_block_bytes
 from umbp.connector.vllm_compat.host_engines import host_engines
 from umbp.connector.vllm_compat.running import of_each_rank
 from umbp.connector.worker.disk_speed import DiskSpeedWatch
-from umbp.connector.worker.layers import LayerLoads
 from umbp.connector.worker.side import WorkerSide
 from umbp.connector.worker.stages import LayerStages
 from umbp.keys import NAMESPACE_BYTES, KeySpace
@@ -122,6 +121,8 @@ class WorkerParts:
             rank=self._rank,
             topology=self._config.topology,
             timeout_ms=self._config.options.timeout_ms,
+            stall_limit_ms=self._config.stall_limit_ms,
+            loads_are_essential=self._failed_loads_fail_requests,
             make_fence=make_fence,
             make_load_fence=None if is_ordered else make_fence,
             shared_epoch=open_epoch(self._config, self._keyspace.namespace),
@@ -140,6 +141,11 @@ class WorkerParts:
             summary = self._summary(kv_cache_config, describe_loads(*engine, obstacle))
             logger.info("%s%s", summary, self._identity_summary)
         return self._side
+
+    @property
+    def _failed_loads_fail_requests(self) -> bool:
+        keeps_policy = self._config.options.keep_load_failure_policy
+        return fails_requests(self._vllm_config, keeps_policy=keeps_policy)
 
     def greeting(self, identity: Identity, kv_cache_config: Any) -> Greeting:
         """Returns what the scheduler must know of this rank. Call it after ``register``."""
@@ -170,9 +176,7 @@ class WorkerParts:
         path = self._config.pin_paths(self._keyspace)[self._rank]
         self._pin_server = PinServer(pins, keyspace=self._keyspace, rank=self._rank, path=path)
         stages = LayerStages(spans, known, tails_first=has_state(kv_cache_config))
-        # As for any job: it may queue for this long, and then run for as long again.
-        timeout_s = 2 * self._config.options.timeout_ms / 1000
-        side.layers = LayerLoads(pins, stages, pass_kind, timeout_s, time.monotonic)
+        side.open_layers(pins, stages, pass_kind)
         return None
 
     def _watch_disk(self, side: WorkerSide) -> DiskSpeedWatch | None:

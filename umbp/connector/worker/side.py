@@ -10,13 +10,15 @@ This module decides when a job starts, and what the GPU waits for. ``transfers``
 """
 
 import logging
+import math
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from typing import Final
 
 from umbp.backends.base import EpochSource, LookupQuestion, PoolStats, WorkerPool
 from umbp.backends.gauges import SharesGauges
 from umbp.backends.layered import GroupKeys
+from umbp.backends.lookup.pins import PinTable
 from umbp.connector.kv.topology import Topology
 from umbp.connector.metadata import (
     Overlap,
@@ -32,6 +34,7 @@ from umbp.connector.worker.layers import LayerLoads
 from umbp.connector.worker.outbox import Outbox
 from umbp.connector.worker.refreshes import Refresher
 from umbp.connector.worker.sleep import SleepState
+from umbp.connector.worker.stages import LayerStages
 from umbp.connector.worker.transfers import Fence, OpenJob, WorkerTransfers, load_job
 from umbp.errors import BackendError, BackendStalled
 from umbp.fsm.jobs import JobState
@@ -58,6 +61,8 @@ class WorkerSide:
     """Runs the transfers of one vLLM worker.
 
     Args:
+        stall_limit_ms: See ``WorkerSite``.
+        loads_are_essential: Whether vLLM fails the request of a load that fails.
         make_fence: Returns a function that waits for the GPU work submitted so far. None on a CPU.
         make_load_fence: Like ``make_fence``, for loads. None if loads need not wait for GPU work.
         shared_epoch: The epoch that engines share. None: this engine has its own epoch.
@@ -79,6 +84,8 @@ class WorkerSide:
         timeout_ms: int,
         topology: Topology | None = None,
         *,
+        stall_limit_ms: int | None = None,
+        loads_are_essential: bool = False,
         make_fence: Callable[[], Fence] | None = None,
         make_load_fence: Callable[[], Fence] | None = None,
         shared_epoch: EpochSource | None = None,
@@ -96,6 +103,10 @@ class WorkerSide:
         self.may_refuse = False
         self._pool = pool
         self._timeout_s = timeout_ms / 1000
+        # The backend drops a job that has not begun by its deadline. It reports a stall if a job
+        # then runs for as long again.
+        self._limit_s = (stall_limit_ms or 2 * timeout_ms) / 1000
+        self._queued_s = self._limit_s if stall_limit_ms else math.inf
         self._make_fence, self._make_load_fence = make_fence, make_load_fence
         self._overlaps = overlaps
         self._manages_pool = topology.manages_pool(rank)
@@ -115,6 +126,7 @@ class WorkerSide:
             self._outbox,
             timeout_s=self._timeout_s,
             loads_may_arrive=loads_may_arrive,
+            loads_are_essential=loads_are_essential,
             clock=clock,
         )
         self._evictions = (
@@ -131,6 +143,13 @@ class WorkerSide:
         self._refreshes: list[RefreshPlan] = []
         self._load_fence: Fence | None = None
         self._fences: dict[int, Fence] = {}  # By the number of their step.
+
+    def open_layers(
+        self, pins: PinTable, stages: LayerStages, pass_kind: Callable[[], Hashable]
+    ) -> None:
+        """Lets loads overlap with computing. ``LayerLoads`` explains the arguments."""
+        limit_s, clock = self._limit_s, self._clock
+        self.layers = LayerLoads(pins, stages, pass_kind, limit_s, clock, self._queued_s)
 
     # ------------------------------------------------------------ hooks, in vLLM's order
 
@@ -210,7 +229,8 @@ class WorkerSide:
             # something, ``take_metadata`` has already made the GPU wait for these loads.
             self._order_arrivals()
         step, fences = self._step, self._fences
-        if self._make_fence is not None:
+        # Idle steps go on while the GPU pauses. Their fences would fill its queue, and block them.
+        if self._make_fence is not None and (stores or not self._is_idle):
             fences[step] = self._make_fence()
             if len(fences) > _FENCES_KEPT:
                 del fences[next(iter(fences))]
@@ -220,7 +240,9 @@ class WorkerSide:
         is_arriving = self._transfers.reported_arrivals(self._unread)
         oldest = step if is_arriving else step - _FENCES_KEPT + 1
         for job in stores:
-            self._begin(job, fences.get(max(job.plan.step, oldest)) or fences.get(step))
+            first = max(job.plan.step, oldest)
+            later = (fence for number, fence in fences.items() if number >= first)
+            self._begin(job, next(later, fences.get(step)))
 
     def poll(self, *, between_steps: bool = False) -> tuple[set[str], set[str]]:
         """Implements ``get_transfer_results``.
@@ -289,9 +311,7 @@ class WorkerSide:
             self._transfers.refuse(job, "step cut short")
 
     def _await(self, job_ids: set[int], what: str) -> None:
-        # The backend drops a job that has not begun by its deadline. It reports a stall if a job
-        # then runs for as long again. If it stays silent for longer, it has broken its contract.
-        give_up_s = self._clock() + 2 * self._timeout_s + _GRACE_S
+        give_up_s = self._clock() + self._limit_s + _GRACE_S
         while True:
             self._transfers.take_results(self.layers)
             open_count = len(job_ids & self._transfers.open.keys())

@@ -18,6 +18,7 @@ from umbp.connector.worker.epochs import WorkerEpochs
 from umbp.connector.worker.keys import RankKeys
 from umbp.connector.worker.layers import LayerArrival, LayerLoads
 from umbp.connector.worker.outbox import Outbox
+from umbp.connector.worker.stalls import StallLog
 from umbp.errors import BackendError, BackendStalled, IllegalTransition
 from umbp.failure_log import FailureLog
 from umbp.fsm.jobs import (
@@ -40,6 +41,9 @@ Fence: TypeAlias = Callable[[], None]
 _SHORT_REST_BYTES: Final = 256 << 20
 """Running requests may wait for this much of a load that has no stages: 5 ms at 50 GB/s."""
 
+_REPORT_S: Final = 1.0
+"""A backend has this long to report a stall, before the worker itself logs a late load."""
+
 _EVENTS: Final[dict[TransferOutcome, type[Any]]] = {
     TransferOutcome.DONE: JobSucceeded,
     TransferOutcome.FAILED: JobFailed,
@@ -59,6 +63,8 @@ class OpenJob:
     arrival: Arrival | None = None
     has_short_rest: bool = False
     is_cancelled: bool = False
+    is_essential: bool = False
+    is_logged: bool = False  # As late.
 
 
 def load_job(plan: TransferPlan) -> OpenJob:
@@ -83,6 +89,7 @@ class WorkerTransfers:
         *,
         timeout_s: float,
         loads_may_arrive: bool,
+        loads_are_essential: bool,
         clock: Callable[[], float],
     ) -> None:
         self._pool = pool
@@ -91,7 +98,9 @@ class WorkerTransfers:
         self._outbox = outbox
         self._timeout_s = timeout_s
         self._loads_may_arrive = loads_may_arrive
+        self._loads_are_essential = loads_are_essential
         self._clock = clock
+        self._stalls = StallLog()
         self.open: dict[int, OpenJob] = {}
         self.load_seconds = Samples()
         self.store_seconds = Samples()
@@ -112,8 +121,15 @@ class WorkerTransfers:
         job.begun_s = self._clock()
         deadline_s = job.begun_s + self._timeout_s
         may_arrive = self._loads_may_arrive and job.state is JobState.LOADING
+        job.is_essential = plan.synchronous or (self._loads_are_essential and not is_store)
         transfer = TransferJob(
-            plan.job_id, parts, deadline_s, fence, may_arrive=may_arrive, stays_in_memory=is_store
+            plan.job_id,
+            parts,
+            deadline_s,
+            fence,
+            may_arrive=may_arrive,
+            stays_in_memory=is_store,
+            is_essential=job.is_essential,
         )
         self.open[plan.job_id] = job
         try:
@@ -133,7 +149,7 @@ class WorkerTransfers:
             self._failed_loads.note(reason := "its objects are not pinned")
             self.refuse(job, reason)
             return
-        job.arrival, job.begun_s = arrival, self._clock()
+        job.arrival, job.begun_s, job.is_essential = arrival, self._clock(), True
         self.open[job.plan.job_id] = job
         if job.state is not JobState.REPORTED:
             self._move(job, JobArriving, JobResult(job.plan.job_id, TransferOutcome.ARRIVING))
@@ -193,6 +209,20 @@ class WorkerTransfers:
 
     def take_results(self, layers: LayerLoads | None) -> None:
         """Fetches the results of the loads in stages, and then those of the backend."""
+        try:
+            self._take_results(layers)
+        except BackendStalled:
+            self._stalls.note_stop()
+            raise
+        give_up_s = self._clock() - self._timeout_s - _REPORT_S
+        for job in self.open.values():
+            if job.begun_s > give_up_s:
+                break
+            if job.is_essential and not job.is_logged:  # No backend reports it as stalled.
+                job.is_logged = True
+                self._stalls.note_wait(job.plan.job_id, self._clock() - job.begun_s)
+
+    def _take_results(self, layers: LayerLoads | None) -> None:
         is_timed = layers is not None  # The scheduler plans overlap with these times.
         for result in layers.poll() if layers is not None else ():
             self._take_result(self.open[result.job_id], result, is_timed=is_timed)
@@ -234,13 +264,13 @@ class WorkerTransfers:
             left = result.bytes_left
             job.has_short_rest = left is not None and left <= _SHORT_REST_BYTES
         elif event is JobStalled:
-            logger.warning(
-                "%s; no request waits for it, but its blocks stay in use until it ends",
-                result.reason,
-            )
+            job.is_logged = True
+            self._stalls.note_stall(result.reason)
         elif was_attempted:
             samples = self.store_seconds if is_store else self.load_seconds
-            samples.add(self._clock() - job.begun_s)
+            samples.add(seconds := self._clock() - job.begun_s)
+            if job.is_logged or seconds > self._timeout_s:
+                self._stalls.note_end(job.plan.job_id, seconds, was_logged=job.is_logged)
 
     def _time(self, job: OpenJob, answer: RankAnswer) -> None:
         """Adds how long a load took to its answer."""

@@ -1,0 +1,66 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Tells the operator of copies that are late. On ROCm, it names their likely cause."""
+
+import logging
+import os
+from collections.abc import Callable
+from typing import Final
+
+import attrs
+
+from umbp.backends.host.gpu_pauses import Evicted, read_evicted
+from umbp.backends.host.rocm import is_rocm
+from umbp.errors import BackendUnavailable
+from umbp.timeouts import bounded_call
+
+logger = logging.getLogger(__name__)
+
+_READ_S: Final = 0.1
+"""How long a step waits for the driver's figure."""
+
+_PAUSE_MS: Final = 1000
+"""The driver also pauses a healthy process, for a few milliseconds at a time."""
+
+
+@attrs.define(eq=False)
+class StallLog:
+    """The driver counts a pause when it ends, so only the line about a copy's end has all of it."""
+
+    _read: Callable[[int], Evicted | None] = read_evicted
+    _shown_ms: int = attrs.field(default=0, init=False)
+
+    def note_stall(self, reason: str) -> None:
+        self._warn(f"{reason}; no request waits for it, but its blocks stay in use until it ends")
+
+    def note_wait(self, job_id: int, seconds: float) -> None:
+        self._warn(f"load job {job_id} has not ended after {seconds:.1f} s; its request waits")
+
+    def note_end(self, job_id: int, seconds: float, *, was_logged: bool) -> None:
+        """A job may also seem late because a step was slow, for example during a pause."""
+        evicted = self._evicted()
+        has_paused = evicted is not None and evicted.ms >= self._shown_ms + _PAUSE_MS
+        if was_logged or has_paused:
+            self._warn(f"job {job_id} has ended after {seconds:.1f} s")
+
+    def note_stop(self) -> None:
+        if is_rocm():
+            self._warn("umbp stops the engine")
+
+    def _warn(self, line: str) -> None:
+        if is_rocm():
+            evicted = self._evicted()
+            self._shown_ms = evicted.ms if evicted is not None else self._shown_ms
+            line += (
+                "; on ROCm, the driver pauses the GPU when Linux moves a page of the pool "
+                f"({evicted or 'evicted_ms is unknown'}); reserved huge pages prevent that, with "
+                "option use_hugepages"
+            )
+        logger.warning("%s", line)
+
+    def _evicted(self) -> Evicted | None:
+        if not is_rocm():
+            return None
+        try:
+            return bounded_call(lambda: self._read(os.getpid()), _READ_S, "no figure")
+        except BackendUnavailable:
+            return None
