@@ -2,7 +2,7 @@
 """Notices a direct write into the slot from which vLLM's kernels read a LoRA adapter.
 
 A worker reads the slot when an adapter first gets one. It reads it again when it compares its
-weights, or at the adapter's next slot after that. So an engine without resets reads each once.
+weights, and at the adapter's next slot after that. So an engine without resets reads each once.
 """
 
 import hashlib
@@ -54,10 +54,11 @@ class AdapterSlots:
             self._read(worker, adapter_id, adapter)
 
     def check(self, worker: Any) -> None:
-        for slot in self._slots.values():
-            slot.is_due = True
         for adapter_id, adapter in lora.loaded_adapters(worker).items():
             self._read(worker, adapter_id, adapter)
+        # A write into vLLM's copy on the host shows only in the next slot.
+        for slot in self._slots.values():
+            slot.is_due = True
 
     def _read(self, worker: Any, adapter_id: int, adapter: Hashable) -> None:
         if not (tensors := lora.slot_tensors(worker, adapter_id)):
