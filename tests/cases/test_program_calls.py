@@ -312,3 +312,61 @@ def test_a_call_raises_its_own_error(rig, error):
     assert (caught.value, _get_current_function_mode_stack()) == (error, [])
     rig.hits()
     assert rig.side.model_version == 0
+
+
+@pytest.mark.parametrize("read", [torch.numel, lambda one: one.dtype], ids=["method", "property"])
+def test_calls_that_read_metadata_beside_a_request_cost_no_read_and_no_hit(rig, costs, read):
+    rig.add("rollout", [1, 2, 3], outputs=20)
+    for _ in range(3):
+        rig.call(lambda worker: [*map(read, worker.get_model().state_dict().values())])
+        rig.step()
+    assert (rig.hits(), rig.side.model_version, costs["reads"]) == ([COVERED], 0, 0)
+
+
+WAYS_TO_WRITE = {
+    "data_ptr": torch.Tensor.data_ptr,
+    "data": lambda one: one.data,
+    "detach": torch.Tensor.detach,
+    "storage": torch.Tensor.untyped_storage,
+    "view": lambda one: one.view(-1),
+    "transpose": lambda one: one.T,
+    "the same type": lambda one: one.type(one.dtype),
+}
+
+
+@pytest.mark.parametrize("way", WAYS_TO_WRITE)
+def test_a_call_that_gets_a_way_to_write_costs_a_read(rig, costs, way):
+    rig.call(lambda worker: WAYS_TO_WRITE[way](worker.get_model().weight))
+    rig.hits()
+    assert costs["reads"] == 1
+
+
+def test_a_parameter_that_moves_and_keeps_its_values_costs_no_hit(rig):
+    weight = rig.model.weight
+    rig.call(lambda _: setattr(weight, "data", weight.data.clone()))
+    rig.forget_local()
+    assert (rig.hits(), rig.side.model_version) == ([COVERED], 0)
+
+
+def test_a_parameter_with_the_same_id_in_other_memory_costs_a_read(rig, costs):
+    """So it is if two calls replace it. They need no operation for that, and this call has none."""
+    bias, values = rig.model.bias, torch.ones(1)
+    rig.call(lambda _: in_a_thread(setattr, bias, "data", values))
+    rig.hits()
+    assert (costs["reads"], rig.side.model_version) == (1, rig.is_shared)
+
+
+def test_a_call_may_swap_tensors(rig):
+    """PyTorch refuses this if a tensor has a weak reference."""
+    rig.call(lambda worker: torch.utils.swap_tensors(worker.get_model().table, torch.ones(1)))
+    rig.forget_local()
+    assert rig.hits(2) == [0, COVERED]
+
+
+def test_a_broadcast_into_a_plain_tensor_is_a_change(rig, monkeypatch):
+    monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
+    group = torch.distributed.ProcessGroupGloo(torch.distributed.HashStore(), 0, 1)
+    table = rig.model.table
+    rig.call(lambda _: torch.distributed.broadcast(table, group=group, group_src=0))
+    rig.forget_local()
+    assert rig.hits(2) == [0, COVERED]

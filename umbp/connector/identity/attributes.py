@@ -6,9 +6,10 @@ Nothing here reads a tensor, so it also works while the engine sleeps.
 
 import functools
 import sys
+import weakref
 from collections.abc import Iterator, Mapping, Set
 from types import FunctionType, SimpleNamespace
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import torch
 
@@ -23,19 +24,25 @@ _LIBRARIES: Final = frozenset(
 )
 """Code from anywhere else is *foreign*. ``transformers_modules`` is a checkpoint's own code."""
 
-_OF_TORCH: Final = frozenset(vars(torch.nn.Module())) - {"training", "_parameters", "_buffers"}
+_OF_TORCH: Final = frozenset(vars(torch.nn.Module())) - {"training", "_buffers"}
 _HOOKS: Final = ("_forward_pre_hooks", "_forward_hooks")
 
+_CONTAINERS: Final = (list, tuple, dict, set, frozenset, SimpleNamespace)
+_DEPTH: Final = 2
 _ITEMS_MAX: Final = 256
-"""Of a longer list, only the length counts."""
+"""The items of a deeper or a longer container are compared by identity, which is faster."""
 
 
 class Attributes(NamedTuple):
-    """It refers to none of the model's objects, so that their memory can be freed."""
+    """It keeps no layer and no tensor alive, unless one is inside an object that it must hold.
+
+    It holds what allows no weak reference, and the items of deep or long containers.
+    """
 
     code: dict[str, object]  # The class, methods, hooks and children of each layer.
     values: dict[str, dict[str, object]]  # All else, of which forward passes assign hundreds.
-    patches: frozenset[int]  # The ids of the foreign functions in the layers' classes.
+    places: list[object]  # Where the parameters are. They may move, and keep their values.
+    patches: dict[int, object]  # The foreign functions in the layers' classes.
     hooked: str | None  # A layer with a foreign hook, or a foreign function in place of a method.
 
 
@@ -43,23 +50,28 @@ def read_attributes(models: Mapping[str, torch.nn.Module]) -> Attributes:
     """``models`` has each model under the start of its layers' names."""
     code: dict[str, object] = {}
     values: dict[str, dict[str, object]] = {}
-    methods: dict[type, tuple[set[str], int]] = {}
-    patches: set[int] = set()
+    places: list[object] = []
+    methods: dict[type, tuple[set[str], object]] = {}
+    patches: dict[int, object] = {}
     hooked = None
     for path, part in _parts(models):
         if (kind := type(part)) not in methods:
             found = _methods(kind)
             # vLLM's ``CustomOp`` keeps the method of its choice in ``_forward_method``.
-            methods[kind] = {*found, "_forward_method"}, hash((kind, *map(id, found.values())))
-            patches.update(id(one) for one in found.values() if _is_foreign(one))
+            methods[kind] = {*found, "_forward_method"}, [*map(_identity, [kind, *found.values()])]
+            patches.update(_identity(one) for one in found.values() if _is_foreign(one))
         (names, version), own = methods[kind], dict(vars(part))
         replaced = [own[name] for name in own if name in names]
         hooks = [one for name in _HOOKS for one in own.get(name, {}).values() if _is_foreign(one)]
         if hooks or any(_is_foreign(one) and not _is_method(one, part) for one in replaced):
             hooked = hooked or path
-        code[path] = version, *map(id, [*replaced, *hooks, *own.get("_modules", {}).values()])
-        values[path] = {name: _described(own[name]) for name in own.keys() - _OF_TORCH}
-    return Attributes(code, values, frozenset(patches), hooked)
+        layers, parameters = own.get("_modules", {}), own.get("_parameters", {})
+        code[path] = version, *map(_identity, [*replaced, *hooks, *layers.values()])
+        with torch._C.DisableTorchFunction():
+            values[path] = {name: _described(own[name]) for name in own.keys() - _OF_TORCH}
+            places += map(_described, parameters.values())
+        values[path]["_parameters"] = [*map(id, parameters.values())]  # ``places`` has the rest.
+    return Attributes(code, values, places, patches, hooked)
 
 
 def attributes_in(models: Mapping[str, torch.nn.Module], addresses: Set[int]) -> list[str]:
@@ -69,8 +81,8 @@ def attributes_in(models: Mapping[str, torch.nn.Module], addresses: Set[int]) ->
         for path, part in _parts(models)
         if not type(part).__module__.startswith("vllm.lora.")
         for name, value in dict(vars(part)).items()
-        if name not in _OF_TORCH and isinstance(value, (list, tuple, torch.Tensor))
-        if name != "kv_cache" and storages(value) & addresses
+        if name not in _OF_TORCH and isinstance(value, (torch.Tensor, *_CONTAINERS))
+        if name not in ("kv_cache", "_buffers") and storages(_leaves(value)) & addresses
     ]
 
 
@@ -90,12 +102,13 @@ def _parts(models: Mapping[str, torch.nn.Module]) -> Iterator[tuple[str, object]
 
 def _methods(kind: type) -> dict[str, object]:
     # ``torch.compile`` patches ``Module`` when it first runs.
-    return {
+    bases = [base for base in reversed(kind.__mro__) if base not in torch.nn.Module.__mro__]
+    inherited = {"forward": torch.nn.Module.forward} if issubclass(kind, torch.nn.Module) else {}
+    return inherited | {
         name: one
-        for base in reversed(kind.__mro__)
+        for base in bases
         for name, one in vars(base).items()
-        if name == "forward"
-        or (isinstance(one, FunctionType | staticmethod) and base not in torch.nn.Module.__mro__)
+        if name == "forward" or isinstance(one, (FunctionType, staticmethod))
     }
 
 
@@ -114,12 +127,47 @@ def _is_method(function: object, part: object) -> bool:
     return own is not None and own is getattr(function, "__func__", None)
 
 
-def _described(value: object, depth: int = 2) -> object:
+def _described(value: object, depth: int = _DEPTH) -> object:
     if value is None or isinstance(value, (int, str, float)):
         return "nan" if value != value else value  # NaN would always differ.
-    if not (depth and isinstance(value, (list, tuple, dict))):
-        return (id(value),)
-    if len(value) > _ITEMS_MAX:
-        return id(value), len(value)
-    items = [*value.values()] if isinstance(value, dict) else value
-    return [_described(one, depth - 1) for one in items] if items else ()
+    if not isinstance(value, _CONTAINERS):
+        return _view(value) if isinstance(value, torch.Tensor) else _identity(value)
+    if not (items := _items(value)):
+        return ()
+    if not depth or len(items) > _ITEMS_MAX:
+        return [*map(id, items)], items
+    return [type(value), *[_described(one, depth - 1) for one in items]]
+
+
+def _identity(value: object) -> tuple[int, object]:
+    """Equals only a record of the same object. An id alone would not do: Python reuses it.
+
+    An object has one plain weak reference, and the record keeps the id of that from being reused.
+    The id comes first, so that no ``__eq__`` of the object ever runs.
+    """
+    kept = weakref.ref(value) if type(value).__weakrefoffset__ else value
+    return id(kept), kept
+
+
+def _view(tensor: torch.Tensor) -> object:
+    """Refers to the storage, because ``swap_tensors`` refuses a tensor with a weak reference."""
+    try:
+        layout = tensor.storage_offset(), tensor.shape, tensor.stride(), tensor.dtype
+        return id(tensor), _identity(tensor.untyped_storage()), layout
+    except RuntimeError:  # A sparse tensor has no storage.
+        return _identity(tensor)
+
+
+def _items(container: Any) -> list[object]:
+    container = vars(container) if isinstance(container, SimpleNamespace) else container
+    return [*container, *container.values()] if isinstance(container, dict) else [*container]
+
+
+def _leaves(value: object) -> list[object]:
+    """Returns an attribute with all that a listing finds in it."""
+    level = [value]
+    found = level.copy()
+    for _ in range(_DEPTH + 1):
+        level = [item for one in level if isinstance(one, _CONTAINERS) for item in _items(one)]
+        found += level
+    return found

@@ -34,7 +34,7 @@ class Snapshots:
 
     def __init__(self, worker: Any) -> None:
         self._worker, self._config = worker, worker.vllm_config
-        self._patches: frozenset[int] = frozenset()
+        self._patches: dict[int, object] = {}
         self._last: Snapshot | None = None
         self._calls: tuple[Attributes, TensorUse] | None = None
         self._scratch: set[str] | None = None
@@ -85,9 +85,10 @@ class Snapshots:
         (before, use), self._calls = calls, None
         if use.is_blind or use.open_calls:
             return "a program's call has run compiled code, or has overlapped a step"
-        # A call that only reports a status costs no read. But a hook may obey any variable.
-        self.was_used |= use.has_happened or bool(self._foreign_code(before))
         now = read_attributes(models := self._models())
+        # A call that only reports a status costs no read. But a hook may obey any variable.
+        is_used = use.has_happened or before.places != now.places
+        self.was_used |= is_used or bool(self._foreign_code(before))
         names = _differing(before.code, now.code) or _differing(before.values, now.values)
         return _as_reason(names or (attributes_in(models, use.written) if use.written else []))
 
@@ -102,7 +103,7 @@ class Snapshots:
             self._scratch, self._before_pass = before.keys() & _differing(before, now), None
 
     def close(self) -> None:
-        self._worker = self._last = None
+        self._worker = self._last = self._calls = None
 
     def _take(self, attributes: Attributes, *, must_read: bool) -> Snapshot:
         caveat, parameters, constants = self._foreign_code(attributes), None, None
@@ -119,7 +120,8 @@ class Snapshots:
         return not (moves_weights(self._config) or shares_experts(self._config))
 
     def _foreign_code(self, attributes: Attributes) -> str | None:
-        where = attributes.hooked or ("a class" if attributes.patches - self._patches else None)
+        is_patched = attributes.patches.keys() - self._patches.keys()
+        where = attributes.hooked or ("a class" if is_patched else None)
         return where and f"umbp cannot compare the hook or replaced method of {where}"
 
     def _constants(self, attributes: Attributes | None = None) -> dict[str, object] | None:

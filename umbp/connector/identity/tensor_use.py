@@ -3,6 +3,7 @@
 
 import contextlib
 import re
+import sys
 from collections.abc import Callable
 from typing import Any, Final
 
@@ -12,7 +13,14 @@ from torch.utils._device import DeviceContext
 
 _IN_PLACE: Final = re.compile(
     r".*[^_]_(\.\w+)?|__set(item)?__|__i(add|sub|mul|\w*div|pow|mod|and|x?or|[lr]shift)__"
+    r"|broadcast|i?recv|all_reduce"
 )
+_METADATA: Final = re.compile(
+    r"is_[a-z_]+|shape|size|n?dim(ension|_order)?|numel|nelement|__len__|names|d?type|itemsize"
+    r"|element_size|nbytes|(get_)?device|layout|stride|storage_offset|requires_grad|grad(_fn)?"
+    r"|_version"
+)
+"""Operations and properties that give no way to read or write values, unless they give a tensor."""
 
 
 class TensorUse(TorchFunctionMode):
@@ -49,10 +57,18 @@ class TensorUse(TorchFunctionMode):
         if torch.compiler.is_compiling():
             _go_blind()
             return func(*args, **kwargs)
+        name = getattr(func, "__name__", "")
+        if _METADATA.fullmatch(_property_of(func) if name == "__get__" else name):
+            result = func(*args, **kwargs)
+            self.has_happened = self.has_happened or isinstance(result, torch.Tensor)
+            return result
+        # ``state_dict`` gives no more than ``parameters`` does, and each use of that comes here.
+        if name == "detach" and sys._getframe(1).f_code.co_name == "_save_to_state_dict":
+            return func(*args, **kwargs)
         # PyTorch also comes here to make a ``device``, or to turn off gradients.
         self.has_happened = self.has_happened or any(map(_tensors, [*args, *kwargs.values()]))
         result = func(*args, **kwargs)
-        if _IN_PLACE.fullmatch(getattr(func, "__name__", "")):
+        if _IN_PLACE.fullmatch(name) or kwargs.get("inplace"):
             self.written.update(storages(args[0] if args else result))
         self.written.update(storages(kwargs["out"]) if "out" in kwargs else ())
         return result
@@ -71,6 +87,10 @@ def storages(value: object) -> set[int]:
         with contextlib.suppress(RuntimeError, ValueError), torch._C.DisableTorchFunction():
             found.add(one.untyped_storage().data_ptr())
     return found - {0}
+
+
+def _property_of(getter: Any) -> str:
+    return getattr(getter.__self__, "__name__", "")
 
 
 def _tensors(value: object) -> list[torch.Tensor]:
