@@ -64,7 +64,7 @@ class WatchedEngine:
         self.version = self.number = 0
         self.must_check, self.was_reset, self.follows_end = True, False, True
         self.owes_reset, self.is_calm, self.has_patch = False, True, False
-        self.addresses = {}
+        self.spares = {}  # For each cleared place, an object at the address of its last.
 
     def call(self, function, way="collective_rpc"):
         if way == "collective_rpc":
@@ -131,16 +131,17 @@ class WatchedEngine:
         self.has_patch |= name == "method of the class"
 
         def clear(model):
-            self.addresses[name] = id(place.get(model))
+            address = id(place.get(model))
             place.put(model, None)
+            if act == "replace after a collection":
+                gc.collect(1)
+            self.spares[name] = place.make_at(number, address)
 
         def assign(model):
-            place.put(model, place.make_at(number, self.addresses.pop(name, None)))
+            place.put(model, self.spares.pop(name) if name in self.spares else place.make(number))
 
         if act in ("clear", "replace", "replace after a collection"):
             self.call(clear, way)
-        if act == "replace after a collection":
-            gc.collect(1)
         if act in place.writes and place.get(self.model) is not None:
             self.call(lambda model: place.writes[act](place.get(model), number), way)
         elif act != "clear":

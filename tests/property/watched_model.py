@@ -150,7 +150,7 @@ class Place:
     def make_at(self, number, address):
         """An allocator may hand out a free address at any time. This one does whenever it can."""
         made = []
-        while len(made) < (TRIES if address else 1):
+        while len(made) < TRIES:
             made.append(self.make(number))
             if id(made[-1]) == address:
                 break
