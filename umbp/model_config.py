@@ -205,6 +205,11 @@ def why_not_split(text: Config, ranks: int) -> str | None:
     return None
 
 
+def kv_copies(text: Config, ranks: int) -> int:
+    """Returns how many tensor-parallel ranks hold the same KV. Raises ``UnknownSize``."""
+    return ranks if text.get("kv_lora_rank") else max(ranks // _kv_heads(text), 1)
+
+
 def _layers(text: Config) -> Iterator[Config]:
     """Yields the configuration of each layer that has KV of its own."""
     changes = text.get("per_layer_config")

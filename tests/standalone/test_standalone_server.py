@@ -18,9 +18,11 @@ import pytest
 from lookup_ranks import wait_until
 from mapped_memory import shared_memory
 from peers import PATIENCE_S, SHARING, Peer, Server
+from reserved_pages import PAGE, count, huge_mappings, reserved_pages
 
 from umbp.backends.base import TransferOutcome
 from umbp.backends.mori.server.address import ServerAddress, parse_address
+from umbp.backends.mori.server.facts import ServerFacts
 
 DONE = TransferOutcome.DONE
 CAPACITY_BYTES = 32 << 20
@@ -102,6 +104,17 @@ def test_umbp_serve_serves_until_it_is_told_to_stop(
     assert process.returncode == 0
     wait_until_gone(server_id)
     assert not any(path.exists() for path in address.socket_files)
+
+
+def test_umbp_serve_puts_the_pool_into_huge_pages(serve, address, peer):
+    with reserved_pages(CAPACITY_BYTES // PAGE):
+        process = serve("--use-hugepages")
+        assert any("Ctrl-C ends it" in line for line in process.stdout)
+        assert (huge_mappings(address.listener()), count("free")) == ([CAPACITY_BYTES], 0)
+        assert ServerFacts.read(address).use_hugepages
+        peer.run(peer_pool.open_pool, {"address": str(address)})
+        assert peer.run(peer_calls.store, {"a": 0}).outcome is DONE
+        assert peer.run(peer_calls.load, {"a": 0}).outcome is DONE
 
 
 def test_the_server_ends_when_its_umbp_serve_is_killed(

@@ -54,6 +54,7 @@ class Host(contextlib.ExitStack):
         """
         flags |= {"address": self.address, "capacity_bytes": capacity_bytes}
         words = [f"--{name.replace('_', '-')}={value}" for name, value in flags.items()]
+        words = [word.removesuffix("=True") for word in words]
         server = subprocess.Popen(
             [sys.executable, *program, "serve", "shared", *words],
             cwd=release,

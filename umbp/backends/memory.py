@@ -8,7 +8,9 @@ contract in ``umbp.backends.base``.
 import contextlib
 import functools
 import logging
-from collections.abc import Callable, Mapping
+import os
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
 from typing import Any, TypeAlias
 
 import attrs
@@ -21,7 +23,7 @@ from umbp.backends.base import (
     WorkerSite,
 )
 from umbp.backends.cache.base import CacheManager, Tier
-from umbp.backends.cache.client import CacheClient
+from umbp.backends.cache.client import READY_S, CacheClient
 from umbp.backends.cache.disk.folder import open_folder
 from umbp.backends.cache.disk.leftovers import describe_leftovers
 from umbp.backends.cache.disk.mounts import open_disk_epoch
@@ -35,7 +37,8 @@ from umbp.backends.cache.policies.lru import LruPolicy
 from umbp.backends.cache.policies.priority import PriorityPolicy
 from umbp.backends.cache.server import CacheServer
 from umbp.backends.cache.tiered import TieredManager
-from umbp.backends.host import disk, limits
+from umbp.backends.host import disk, huge_pages, limits
+from umbp.backends.host.amd_driver import Registrations
 from umbp.backends.host.memory_volume import danger_of_disk, growth_bytes
 from umbp.backends.host.options import PoolOptions
 from umbp.backends.host.pool import HostCache, HostPool, require_torch
@@ -65,6 +68,7 @@ class MemoryOptions(PoolOptions):
         "evicts the least recently used prompt, which causes fewer copies and fewer hits.",
         choices=("prefix", "lru"),
     )
+    use_hugepages: bool | None = huge_pages.huge_pages_option()
     disk_path: str = disk.path_option()
     disk_capacity_bytes: int | None = disk.capacity_option()
     disk_write_bytes_per_s: int = disk.write_rate_option()
@@ -73,13 +77,49 @@ class MemoryOptions(PoolOptions):
         super().__attrs_post_init__()
         disk.require_both(self.disk_path, self.disk_capacity_bytes)
 
+    @property
+    def keeps_one_copy(self) -> bool:
+        chosen = self.dedup_tp_replicated_kv
+        return not is_rocm() if chosen is None else chosen
+
+    def registrations(self, site: HostSite) -> Registrations:
+        ranks = _ranks_on_host(site)
+        copies = min(site.kv_copies or ranks, ranks) if self.keeps_one_copy else 1
+        return Registrations(copies, is_guess=site.kv_copies is None)
+
+    def gets_huge_pages(self, sizes: Sequence[int], root: Path) -> bool:
+        if self.use_hugepages is None:
+            return not huge_pages.shortage(sum(map(huge_pages.whole_pages, sizes)), root)
+        return self.use_hugepages
+
+    def huge_pages_at(self, site: HostSite) -> int:
+        """Returns the most pages that the pools of a host take, however ranks share them."""
+        ranks = _ranks_on_host(site)
+        size_bytes = self.bytes_of(site.pools or PoolSite.equal(site.rank_count, is_shared=True))
+        return max(huge_pages.whole_pages(size_bytes), ranks) * site.engine_count
+
+
+def _ranks_on_host(site: HostSite) -> int:
+    return sum(len(one.ranks) for one in site.pools) or site.rank_count
+
+
+def _check_huge_pages(options: MemoryOptions, site: HostSite) -> None:
+    needed, node = options.huge_pages_at(site), options.numa_node
+    problem = huge_pages.shortage(needed)
+    huge_pages.refuse_or_warn(problem, is_required=bool(options.use_hugepages))
+    if node is not None and not problem and (far := huge_pages.shortage_on_node(needed, node)):
+        logger.warning("%s", far)
+
 
 def _warn_of_disk_in_memory(options: MemoryOptions, site: HostSite) -> None:
     """Refuses nothing, because the disk may never fill, and a tmpfs can go to swap."""
     pools = (site.pools or PoolSite.equal(site.rank_count)) * site.engine_count
     share = int((options.disk_capacity_bytes or 0) * sum(one.share for one in pools))
     growth = growth_bytes(options.disk_path, share)
-    if danger := danger_of_disk(options.bytes_of(pools), growth, limits.memory_limits()):
+    taken = options.bytes_of(pools)
+    if options.gets_huge_pages([taken], Path("/")):
+        taken = 0
+    if danger := danger_of_disk(taken, growth, limits.memory_limits()):
         logger.warning("%s; %s", *danger)
 
 
@@ -88,23 +128,32 @@ _OpenTier: TypeAlias = Callable[[LocalManager, memoryview], Tier]
 
 def _open_cache(options: PoolOptions, site: WorkerSite, open_tier: _OpenTier | None) -> HostCache:
     """Opens this rank's own cache, or one that ranks share. The first of them manages it."""
-    from umbp.backends.host.buffer import open_buffer  # Imports torch.
+    from umbp.backends.host.buffer import open_buffer, open_huge_file  # Imports torch.
 
-    client, server, file = None, None, None
-    with contextlib.ExitStack() as on_error:
+    client, server, file, huge = None, None, None, None
+    wish = options.use_hugepages if isinstance(options, MemoryOptions) else False
+    with contextlib.ExitStack() as files, contextlib.ExitStack() as on_error:
         if site.pool_socket and site.rank != site.pool.ranks[0]:
             # All calls of a job must end before the runner considers it stalled.
-            client = CacheClient(site.pool_socket, timeout_s=site.transfer_timeout_ms / 4000)
+            client = CacheClient(
+                site.pool_socket,
+                timeout_s=site.transfer_timeout_ms / 4000,
+                start_s=None if wish is False else READY_S,
+            )
             on_error.callback(client.close, 0.0)
             file = client.memory_file
             capacity_bytes = file.stat().st_size
-        elif site.pool_socket:
-            capacity_bytes = options.capacity_at(site)
-            server = CacheServer(site.pool_socket, capacity_bytes)
-            on_error.callback(server.close)
-            file = server.memory_file
         else:
             capacity_bytes = options.capacity_at(site)
+            if wish is not False:
+                huge = open_huge_file(capacity_bytes, options.numa_node, is_required=bool(wish))
+            if huge is not None:
+                files.callback(os.close, huge)
+                file, capacity_bytes = Path(f"/proc/self/fd/{huge}"), os.fstat(huge).st_size
+            if site.pool_socket:
+                server = CacheServer(site.pool_socket, capacity_bytes, memory=huge)
+                on_error.callback(server.close)
+                file = server.memory_file
         buffer = open_buffer(
             capacity_bytes,
             numa_node=options.numa_node,
@@ -112,6 +161,7 @@ def _open_cache(options: PoolOptions, site: WorkerSite, open_tier: _OpenTier | N
             device_type=site.device_type,
             device_index=site.device_index,
             file=file,
+            is_private=not site.pool_socket,
         )
         manager = client or _open_manager(buffer.numpy().data, _policy(options), open_tier)
         on_error.pop_all()
@@ -204,6 +254,8 @@ class MemoryBackend(Backend):
             )
         disk.require_plausible(options.disk_capacity_bytes, site.rank_count)
         options.check_host(site)
+        if options.use_hugepages is not False and site.has_workers:
+            _check_huge_pages(options, site)
         if options.disk_path and site.has_workers:
             for flaw in check_volume(options.disk_path).flaws:
                 logger.warning("%s", flaw)
@@ -211,8 +263,7 @@ class MemoryBackend(Backend):
 
     @classmethod
     def keeps_one_copy(cls, options: MemoryOptions) -> bool:
-        chosen = options.dedup_tp_replicated_kv
-        return not is_rocm() if chosen is None else chosen
+        return options.keeps_one_copy
 
     @classmethod
     def exclusive_bytes(cls, options: MemoryOptions, rank_count: int) -> int:

@@ -18,6 +18,8 @@ from typing import Any, Final
 
 from umbp.backends.base import BACKEND_API, Backend, HostSite, WorkerSite
 from umbp.backends.cache.disk.survey import StoredKV
+from umbp.backends.host import limits
+from umbp.backends.host.amd_driver import amd_driver
 from umbp.backends.host.pool import require_torch
 from umbp.backends.shared_epoch import SharedEpoch
 from umbp.backends.sharing.address import Address, default_servers
@@ -58,6 +60,8 @@ class SharedPoolBackend(Backend):
             return
         if own is not None or address.path.parent.exists():
             address.check_private()
+        driver = amd_driver(limits.memory_limits())
+        counted = driver.of_shared_pool(site)
         if own is not None:
             if options.address:
                 running = [address] if address.listener() is not None else []
@@ -66,9 +70,19 @@ class SharedPoolBackend(Backend):
             # A path that a running server has used is no mistake, even if its volume is gone.
             disks = [found.disk_path for found in map(PoolSettings.read, running) if found]
             for line in own.check_host(
-                may_run=bool(running), needs_disk=own.disk_path not in disks
+                may_run=bool(running), needs_disk=own.disk_path not in disks, counted=counted
             ):
                 logger.warning("%s", line)
+        if (used := options.server_settings()) is None:
+            return
+        if danger := driver.danger(used.capacity_bytes, counted, options.size_setting):
+            logger.warning("%s; %s", *danger)
+        if own is None and options.use_hugepages is not False and used.use_hugepages is False:
+            logger.warning(
+                "option use_hugepages has no effect, because the server at %s has normal pages; "
+                "give `umbp serve shared` the flag --use-hugepages",
+                address,
+            )
 
     @classmethod
     def keeps_one_copy(cls, options: SharedOptions) -> bool:

@@ -51,6 +51,14 @@ _HighWatermark = Annotated[
         " block of one group on one rank.",
     ),
 ]
+_HugePages = Annotated[
+    bool,
+    typer.Option(
+        "--use-hugepages",
+        help="Put the pool into reserved huge pages of 2 MiB. If too few are free, the server does"
+        " not start.",
+    ),
+]
 _PageSize = Annotated[
     int | None,
     typer.Option(
@@ -104,6 +112,7 @@ def shared(
             help="Write at most this much to disk per second. Default: 1GiB.",
         ),
     ] = None,
+    use_hugepages: _HugePages = False,
 ) -> int:
     """Run umbp's own server for the engines of this host (backend shared).
 
@@ -122,13 +131,14 @@ def shared(
         "disk_path": disk_path,
         "disk_capacity_bytes": disk_capacity_bytes,
         "disk_write_bytes_per_s": disk_write_bytes_per_s,
+        "use_hugepages": use_hugepages,
     }
     with _naming_flags():
         raw = {name: value for name, value in given.items() if value is not None}
         (options,) = parse_options({"address": address, **raw}, SharedOptions)
         settings = options.own_settings()
         settings.require_plausible()
-        _require_possible(place, capacity_bytes)
+        _require_possible(place, capacity_bytes, is_huge=use_hugepages, is_mapped=True)
 
     def run() -> int:
         status = 0
@@ -148,12 +158,29 @@ def shared(
     return _status_of(run, lasting=(ForeignDisk,))
 
 
-def _require_possible(address: "UnixAddress", capacity_bytes: int) -> None:
-    """Raises ``ConfigError`` for what no later start on this host would find changed."""
+def _require_possible(
+    address: "UnixAddress", capacity_bytes: int, *, is_huge: bool, is_mapped: bool
+) -> None:
+    """Raises ``ConfigError`` for what no later start on this host would find changed.
+
+    ``is_mapped``: engines register the pool with the driver of their GPUs.
+    """
     from umbp.backends.host import limits
+    from umbp.backends.host.amd_driver import Registrations, amd_driver
 
     if memory := limits.memory_limits():
-        memory.require_total(capacity_bytes)
+        driver = amd_driver(memory)
+        counted = driver.on_each_gpu() if is_mapped else Registrations()
+        # A container's limit of memory leaves huge pages out.
+        total = memory.host_bytes if is_huge else memory.total_bytes
+        if capacity_bytes > total:
+            most = driver.capped(total * 3 // 4 if is_huge else memory.advised_bytes, counted)
+            raise ConfigError(
+                f"option capacity_bytes is {format_size(capacity_bytes)}, but this machine has "
+                f"{format_size(total)} in all; set it to at most {format_size(most)}"
+            )
+        if danger := driver.danger(capacity_bytes, counted, "--capacity-bytes"):
+            print(f"warning: {'; '.join(danger)}", file=sys.stderr)
     if os.path.lexists(address.path.parent):
         address.check_private()
 
@@ -203,6 +230,7 @@ def standalone(
         ),
     ] = "",
     startup_timeout_ms: _StartupTimeout = 30_000,
+    use_hugepages: _HugePages = False,
 ) -> int:
     """Run MORI's server for the engines of this host (backend standalone).
 
@@ -220,10 +248,13 @@ def standalone(
         low_watermark=low_watermark,
         page_size_bytes=page_size_bytes,
         prefault=prefault,
+        use_hugepages=use_hugepages,
         log_level=log_level,
     )
     require_plausible(settings)
-    _require_possible(settings.address, capacity_bytes)
+    _require_possible(
+        settings.address, capacity_bytes, is_huge=settings.asks_for_huge_pages, is_mapped=False
+    )
     log_path = Path(log_file) if log_file else settings.address.beside(".log")
     return _status_of(
         lambda: _run_server(settings, None if log_file == "-" else log_path, startup_timeout_ms)
@@ -249,8 +280,12 @@ def _run_server(settings: "ServerSettings", log_path: Path | None, startup_timeo
                 print(f"freed the memory of workers that have died: {count}", flush=True)
 
     with process.claimed(settings.address, time.monotonic()):
-        if memory := limits.memory_limits():
-            memory.require_available(settings.capacity_bytes)
+        with _naming_flags():
+            if settings.use_hugepages and (problem := settings.huge_page_shortage):
+                raise ConfigError(problem)
+            memory = None if settings.gets_huge_pages else limits.memory_limits()
+            if memory and (problem := memory.shortage(settings.capacity_bytes)):
+                raise ConfigError(problem)
         return run_in_foreground(
             f"start the server at {settings.address}",
             lambda: process.ServerProcess(settings, log_path),

@@ -135,7 +135,13 @@ def size(
     """
     from umbp import sizing
     from umbp.cli.size_disk import READ_FLAG
-    from umbp.cli.size_plan import count_engines, pool_option, read_deployment, warn_of_hosts
+    from umbp.cli.size_plan import (
+        count_engines,
+        driver_limit,
+        pool_option,
+        read_deployment,
+        warn_of_hosts,
+    )
     from umbp.cli.size_report import SizeQuestion, SizeReport
     from umbp.doctor.config_file import read_config_file
     from umbp.doctor.paying_rate import paying_rate
@@ -215,6 +221,7 @@ def size(
         engines_from=count.source,
         is_data_parallel=plan.file.count("data-parallel-size") > 1,
         knows_blocks=bytes_per_token is None,
+        driver=driver_limit(plan, count.engines),
     )
     shown = _warn(log.notes.lines())
     with _long_work(log_files) as progress:

@@ -5,6 +5,8 @@ from typing import NamedTuple
 
 import attrs
 
+from umbp.backends.host import limits
+from umbp.backends.host.amd_driver import Registrations, amd_driver
 from umbp.backends.host.options import PoolOptions
 from umbp.backends.memory import MemoryOptions
 from umbp.backends.sharing.options import SharedOptions
@@ -112,6 +114,36 @@ def warn_of_hosts(plan: EnginePlan, log: Log, engines: int) -> None:
             "one for each host; with several hosts, give the requests of one, and --replicas "
             f"{plan.local_engines}"
         )
+
+
+class DriverLimit(NamedTuple):
+    """The largest pools that AMD's driver allows on this host. None: it allows any.
+
+    Attributes:
+        own_bytes: The pool of the configured backend.
+        shared_bytes: One pool of backend shared for all engines.
+    """
+
+    own_bytes: int | None = None
+    shared_bytes: int | None = None
+
+
+def driver_limit(plan: EnginePlan, engines: int) -> DriverLimit:
+    driver = amd_driver(limits.memory_limits())
+    if (limit := driver.limit_bytes) is None:
+        return DriverLimit()
+
+    def most(counted: Registrations, pool_count: int = 1) -> int | None:
+        size_bytes = driver.capped(limit, counted) // pool_count
+        return None if counted.processes == 1 else size_bytes >> 30 << 30 or size_bytes
+
+    options, site = plan.works.backend_options, plan.site
+    # The result counts one shared pool for all engines, so they are on one host.
+    shared = most(driver.of_shared_pool(attrs.evolve(site, engine_count=engines)))
+    if isinstance(options, PoolOptions):
+        own = most(options.registrations(site), site.engine_count)
+        return DriverLimit(own and own * plan.hosts, shared)
+    return DriverLimit(shared if isinstance(options, SharedOptions) else None, shared)
 
 
 def read_deployment(

@@ -7,8 +7,10 @@ from typing import TYPE_CHECKING, Any, Final
 
 import attrs
 
+from umbp.backends.host.amd_driver import LIFT_LIMIT
 from umbp.cli.console import open_console, print_rows
 from umbp.cli.size_disk import DiskRates
+from umbp.cli.size_plan import DriverLimit
 from umbp.doctor.paying_rate import PayingRate
 from umbp.options import format_size
 from umbp.sizing.fleet import ENOUGH
@@ -55,6 +57,7 @@ class SizeQuestion:
     is_data_parallel: bool
     knows_blocks: bool
     pays: PayingRate | None = None
+    driver: DriverLimit = attrs.Factory(DriverLimit)
 
 
 class SizeReport:
@@ -74,6 +77,11 @@ class SizeReport:
         sizes = question.pools or forecast.pool_sizes()
         self._pools = {size: forecast.hits(size) for size in (0, *sizes, None)}
         self._enough = next(filter(self._is_enough, sizes), None)
+        most = question.driver.own_bytes
+        self._is_capped = bool(most and self._enough and self._enough > most)
+        if most and self._is_capped:
+            self._enough, self._pools[most] = most, forecast.hits(most)
+            self._pools = {size: self._pools[size] for size in (*sorted({0, most, *sizes}), None)}
         own = self._deployment.pool_bytes
         self._configured = forecast.hits(own) if own else None
         if forecast.routings and not sizes:  # Only another routing needs a pool.
@@ -153,6 +161,12 @@ class SizeReport:
 
     def _advise(self, size: int) -> Iterator[str]:
         yield self._pool_advice()
+        most, own = self._question.driver.own_bytes, self._deployment.pool_bytes
+        if most and (self._is_capped or own > most):
+            yield (
+                f"AMD's driver counts a pool once for each process, so for more than "
+                f"{format_size(most)}, {LIFT_LIMIT}."
+            )
         if self._finer:
             yield (
                 "Give vLLM and umbp size --prefix-match-unit "
@@ -162,7 +176,6 @@ class SizeReport:
             )
         if self._log.notes.may_be_misread:
             return
-        own = self._deployment.pool_bytes
         if self._configured and self._best.restored and own != self._enough:
             yield (
                 f"Your configuration, with {format_size(own)}, restores "
@@ -239,7 +252,7 @@ class SizeReport:
             "Do not rely on this result: umbp may have misread the log. See the "
             f"warning{'s' * (len(causes) > 1)} {' and '.join(causes)}."
         )
-        if self._enough:
+        if self._enough and not self._is_capped:
             advice += (
                 f" As it was read, {format_size(self._enough)} would be enough, and would save "
                 f"{'only ' * self._hardly_helps}{self._saving(self._pools[self._enough].restored)}."
@@ -259,7 +272,7 @@ class SizeReport:
             advice += (
                 f", {self._best.restored / speed:,.0f} of {self._prefill_tokens / speed:,.0f} s"
             )
-        if self._enough and not self._pools[self._enough].from_disk:
+        if self._enough and not (self._is_capped or self._pools[self._enough].from_disk):
             advice += f", and {ENOUGH:.0%} of that takes {format_size(self._enough)}{self._each}"
         return f"{advice}."
 
@@ -284,6 +297,9 @@ class SizeReport:
         shared = "backend shared on one host"
         if disk and not self._is_shared:
             shared += f" (with a disk of {format_size(self._forecast.total_bytes(disk))})"
+        most = self._question.driver.shared_bytes
+        if most and not self._is_shared and self._forecast.total_bytes(size) > most:
+            shared += f" (for more than {format_size(most)}, {LIFT_LIMIT})"
         if self._is_shared and not beats(STICKY, SHARED):
             yield "Keep the shared pool: its engines need no router."
         elif beats(SHARED, STICKY):

@@ -33,6 +33,7 @@ class PrivatePools(NamedTuple):
     engine_count: int
     shared_options: Mapping[str, Any]
     removal_command: str = ""  # For the KV on their disk.
+    is_capped: bool = False  # Whether AMD's driver refuses one pool of their total size.
 
 
 @attrs.frozen(kw_only=True)
@@ -214,11 +215,14 @@ def _answers(launch: Launch) -> Advice | None:
 def _data_parallelism(launch: Launch) -> Advice | None:
     if launch.private_pools is None:
         return None
-    count, options, removal = launch.private_pools
-    fix = (
-        "to share one pool of the same total size, set kv_connector_extra_config to "
-        f"{json.dumps(options, default=str)}"
-    )
+    count, options, removal, is_capped = launch.private_pools
+    goal = "to share one pool of the same total size"
+    if is_capped:
+        goal = (
+            "AMD's driver allows one pool of the same total size only if you boot the host with "
+            "amdgpu.no_system_mem_limit=1; without that, to share a smaller pool"
+        )
+    fix = f"{goal}, set kv_connector_extra_config to {json.dumps(options, default=str)}"
     if removal:
         fix += f", and delete the engines' old KV with {removal}"
     return Advice(

@@ -154,6 +154,7 @@ def _check_configuration(vllm_config: Any, outer_extra: dict[str, Any] | None = 
         return
     guard_chat_template(imports=True)
     _log_own_names(vllm_config)
+    from umbp.connector.start.amd_hosts import warn_of_gpu_tables
     from umbp.connector.start.config import options_beside_connectors
     from umbp.connector.start.private_pools import private_pools
 
@@ -162,6 +163,7 @@ def _check_configuration(vllm_config: Any, outer_extra: dict[str, Any] | None = 
     if not is_one_of_several_servers(vllm_config.parallel_config):
         raw = transfer.kv_connector_extra_config or {}
         log_advice(Launch(private_pools=private_pools(vllm_config, raw, os.environ)))
+        warn_of_gpu_tables(config.backend_options, vllm_config)
     log_advice(
         Launch(
             role=transfer.kv_role,

@@ -144,7 +144,7 @@ def _option_names() -> set[str]:
 def start(host: Host, plan: EnginePlan) -> Finding:
     """Runs the checks that the engine runs before it loads the model."""
     try:
-        check_engine(engine_config(host, plan))
+        check_engine(engine_config(host, plan), kv_copies=plan.kv_copies)
     except UmbpError as error:
         return fail(" ".join(str(error).split()))
     except ImportError as error:

@@ -8,6 +8,7 @@ import attrs
 from umbp.connector.advice import Launch, PrivatePools, advice_for, writes_until_shutdown
 from umbp.connector.start.config import options_beside_connectors
 from umbp.connector.start.private_pools import private_pools
+from umbp.doctor.amd import driver_of
 from umbp.doctor.config_file import TRANSFER_FLAG
 from umbp.doctor.engine import engine_config
 from umbp.doctor.finding import Finding, fail, skip, warn
@@ -85,7 +86,9 @@ def _private_pools(host: Host, plan: EnginePlan) -> PrivatePools | None:
     if plan.local_engines <= 1 or plan.file.is_on("data-parallel-multi-port-external-lb", False):
         return None
     try:
-        return private_pools(engine_config(host, plan), plan.raw, host.environment)
+        return private_pools(
+            engine_config(host, plan), plan.raw, host.environment, driver_of(host), plan.kv_copies
+        )
     except UmbpError:
         return None  # The check of the start reports it.
 

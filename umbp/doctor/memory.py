@@ -4,7 +4,14 @@
 import re
 from typing import Final
 
-from umbp.backends.host.huge_pages import free_huge_pages, how_to_add_huge_pages, huge_pages_of
+from umbp.backends.host.huge_pages import (
+    free_huge_pages,
+    how_to_add_huge_pages,
+    huge_pages_of,
+    shortage,
+    shortage_on_node,
+    whole_pages,
+)
 from umbp.backends.host.limits import memory_limits
 from umbp.backends.host.options import PoolOptions
 from umbp.backends.mori.master.options import DistributedOptions
@@ -12,6 +19,7 @@ from umbp.backends.mori.master.small_pages import danger_of_small_pages
 from umbp.backends.mori.server.options import StandaloneOptions
 from umbp.backends.sharing.address import has_default_server
 from umbp.backends.sharing.options import SharedOptions
+from umbp.doctor import amd
 from umbp.doctor.finding import Finding, fail, ok, skip, warn
 from umbp.doctor.host import Host
 from umbp.doctor.plan import EnginePlan
@@ -61,6 +69,8 @@ def host_memory(host: Host, plan: EnginePlan) -> Finding:
     if isinstance(options, SharedOptions) and options.find_server() is not None:
         return _beside_server(host, plan, pools)
     total = ""
+    if isinstance(options, SharedOptions) and plan.pool_settings.gets_huge_pages(host.root):
+        return ok("the pool takes huge pages")
     if isinstance(options, PoolOptions):
         on_host = options.describe_host(pools // plan.hosts, plan.local_ranks, plan.local_engines)
         total = on_host and f"; the pools are {on_host}"
@@ -91,6 +101,10 @@ def host_memory(host: Host, plan: EnginePlan) -> Finding:
     name = "total_capacity_bytes" if is_total else "capacity_bytes"
     given = plan.option(name) or pool_bytes(plan) or 0
     room = given * max(0, limits.advised_bytes - buffers + tables) // max(pools + tables, 1)
+    driver = amd.driver_of(host)
+    if driver.limit_bytes is not None:
+        most = driver.capped(pools, amd.pool_of(plan, driver).counted)
+        room = min(room, given * most // max(pools, 1))
     advice = f"set option {name} to at most {format_size(room)}"
     if (
         isinstance(options, SharedOptions)
@@ -109,6 +123,8 @@ def _page_table_bytes(plan: EnginePlan, pool_size: int) -> int:
     """Returns what the ranks take to map a shared pool. With MLA, each maps all of it."""
     if not isinstance(plan.works.backend_options, SharedOptions):
         return 0
+    if plan.pool_settings.use_hugepages:
+        pool_size //= _BYTES_PER_TABLE_BYTE  # A huge page has 512 normal ones.
     return pool_size // _BYTES_PER_TABLE_BYTE * plan.local_ranks * plan.local_engines
 
 
@@ -130,11 +146,23 @@ def _local_pools(plan: EnginePlan) -> list[int]:
 
 
 def huge_pages(host: Host, plan: EnginePlan) -> Finding:
-    """Checks that the pools get huge pages, if they ask for them or an RDMA card needs them."""
+    """Checks that the pools get huge pages, if they ask for them or the hardware needs them."""
+    from umbp.backends.memory import MemoryOptions  # Imports numpy.
+
     options, pools = plan.works.backend_options, _local_pools(plan)
     danger = ""
     if isinstance(options, DistributedOptions):
         danger = danger_of_small_pages(options, pools, host.root)
+    if not danger and amd.has_rocm(host):
+        pool = amd.pool_of(plan, amd.driver_of(host))
+        if pauses := pool.danger_of_pauses():
+            count, node = huge_pages_of([pool.size_bytes]), plan.option("numa_node")
+            if (missing := count - free_huge_pages(node, host.root)) <= 0:
+                return warn(pauses.what, pool.to_huge_pages)
+            reserve = how_to_add_huge_pages(missing, node, host.root)
+            return warn(pauses.what, f"{pool.to_huge_pages}; for its {count} pages, {reserve}")
+    if isinstance(options, MemoryOptions | SharedOptions):
+        return _own_huge_pages(host, plan)
     if not (danger or plan.option("use_hugepages")):
         return skip("option use_hugepages is not set")
     needed, node = huge_pages_of(pools), plan.option("numa_node")
@@ -149,6 +177,28 @@ def huge_pages(host: Host, plan: EnginePlan) -> Finding:
         advice = f"{reserve}; otherwise MORI uses normal pages"
         return warn(f"{what}; {danger}" if danger else what, advice)
     return ok(what)
+
+
+def _own_huge_pages(host: Host, plan: EnginePlan) -> Finding:
+    """Checks the pools that umbp allocates itself."""
+    options, size_bytes = plan.works.backend_options, pool_bytes(plan)
+    is_shared = isinstance(options, SharedOptions)
+    if is_shared and (server := options.find_server()) and server.use_hugepages is not False:
+        return ok(f"the server has {server}")
+    if options.use_hugepages is False:
+        return skip("option use_hugepages is not set")
+    if is_shared and options.find_server():
+        return warn("the server has normal pages", "give `umbp serve shared` --use-hugepages")
+    if size_bytes is None:
+        return skip("the server decides")
+    needed = whole_pages(size_bytes) if is_shared else options.huge_pages_at(plan.site)
+    may_run = is_shared and not options.address and has_default_server()
+    if problem := shortage(needed, host.root, may_have_them=may_run):
+        return (fail if options.use_hugepages else warn)(*problem.split("; ", 1))
+    node = plan.option("numa_node")
+    if node is not None and (problem := shortage_on_node(needed, node, host.root)):
+        return warn(*problem.split("; ", 1))
+    return ok(f"{free_huge_pages(None, host.root)} of 2 MiB are free, the pools take {needed}")
 
 
 def locked_memory(host: Host, plan: EnginePlan) -> Finding:

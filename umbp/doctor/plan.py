@@ -1,14 +1,17 @@
 # SPDX-License-Identifier: Apache-2.0
 """Reads the configuration that ``umbp doctor`` checks. Does not need vLLM."""
 
+import contextlib
 import tempfile
 from collections.abc import Mapping
+from fractions import Fraction
 from pathlib import Path
 from typing import Any, Final
 
 import attrs
 
-from umbp.backends.base import Backend, HostSite
+from umbp.backends.base import Backend, HostSite, PoolSite
+from umbp.backends.host.options import DEFAULT_TOTAL_CAPACITY_BYTES, PoolOptions
 from umbp.backends.lookup.sockets import private_directory_of
 from umbp.backends.sharing.options import SharedOptions
 from umbp.connector.foreign.translation import Translation
@@ -17,7 +20,7 @@ from umbp.connector.start.config import ConnectorOptions, own_options, read_opti
 from umbp.connector.vllm_compat.listed import CONNECTOR, OLD_CONNECTOR
 from umbp.doctor.config_file import ConfigFile, shown
 from umbp.errors import ConfigError, UmbpError, UsageError
-from umbp.model_config import UnknownSize, token_bytes
+from umbp.model_config import UnknownSize, config_path, kv_copies, read_model, token_bytes
 
 SEVERAL: Final = "MultiConnector"
 """vLLM's connector that combines several others. Its extra config lists them in ``connectors``."""
@@ -79,6 +82,38 @@ class EnginePlan:
         is_single = "data-parallel-rank" in file.flags
         each = 1 if is_single else max(file.count("data-parallel-size") // file.count("nnodes"), 1)
         return file.count("data-parallel-size-local", each, least=0)
+
+    @property
+    def kv_copies(self) -> int | None:
+        """How many ranks of an engine hold the same KV, or None if the model is unknown."""
+        flags = ("decode-context-parallel-size", "prefill-context-parallel-size")
+        if self.ranks == 1 or max(map(self.file.count, flags)) > 1:
+            return 1
+        with contextlib.suppress(UnknownSize):
+            if self.model:
+                return kv_copies(read_model(config_path(self.model))[1], self.ranks)
+        return None
+
+    @property
+    def site(self) -> HostSite:
+        """What this host has of the engines."""
+        here = PoolSite(tuple(range(self.local_ranks)), Fraction(1, self.hosts))
+        return HostSite(
+            rank_count=self.rank_count,
+            engine_count=max(self.local_engines, 1),
+            pools=(here,) if self.hosts > 1 else (),
+            kv_copies=self.kv_copies,
+        )
+
+    @property
+    def size_setting(self) -> tuple[str, int | None]:
+        """The name of what sizes the pool, and its value, unless the pool is a server's."""
+        options = self.works.backend_options
+        if not isinstance(options, PoolOptions):
+            return getattr(options, "size_setting", "capacity_bytes"), None
+        if options.capacity_bytes:
+            return "capacity_bytes", options.capacity_bytes
+        return "total_capacity_bytes", options.total_capacity_bytes or DEFAULT_TOTAL_CAPACITY_BYTES
 
     @property
     def backend_name(self) -> str:

@@ -7,6 +7,7 @@ from typing import Final
 import attrs
 
 from umbp.doctor import (
+    amd,
     disk,
     engine,
     launch,
@@ -14,7 +15,6 @@ from umbp.doctor import (
     model,
     network,
     settings,
-    shared_pool,
     software,
 )
 from umbp.doctor.finding import Finding, Level, skip
@@ -45,7 +45,7 @@ CHECKS: Final = (
     Check("host memory", memory.host_memory),
     Check("huge pages", memory.huge_pages),
     Check("memlock", memory.locked_memory),
-    Check("page locking", shared_pool.page_locking),
+    Check("page locking", amd.page_locking),
     Check("/dev/shm", memory.shared_memory, needs_options=False),
     Check("NUMA", memory.numa),
     Check("disk", disk.disk),

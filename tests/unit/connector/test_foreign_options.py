@@ -94,7 +94,7 @@ STARTS = [
         "use_page_cache disk_buffer_slots",
     ),
     (CPU | on_disk(GIB) | {"kv_offload_backend": "cpu"}, TOTAL, "disk_path disk_capacity_bytes"),
-    (CPU | {"cpu_hugepage_block_size": "2MB"}, TOTAL, "use_hugepages"),
+    (CPU | {"cpu_hugepage_block_size": "2MB"}, TOTAL | {"use_hugepages": None}, ""),
     (CPU | {"cpu_hugepage_block_size": "none"}, TOTAL, ""),
     (CPU | {"canonical_kv": True}, TOTAL, "canonical_kv"),
     (CPU | {"canonical_kv": False}, TOTAL, ""),

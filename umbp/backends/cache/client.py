@@ -25,7 +25,7 @@ from umbp.threads import Thread
 _START_S: Final = 60.0
 """How long a rank waits for rank 0 to create the pool."""
 
-_READY_S: Final = 1800.0
+READY_S: Final = 1800.0
 """How long it then waits for rank 0 to serve the pool. Page-locking terabytes takes minutes."""
 
 _UNPIN_S: Final = 0.01
@@ -97,7 +97,7 @@ class CacheClient(CacheManager):
         return self._is_cut_off
 
     def register(self, object_sizes: Sequence[int]) -> None:
-        self._call(protocol.Register(object_sizes), _READY_S)
+        self._call(protocol.Register(object_sizes), READY_S)
 
     def lookup(self, keys: Sequence[bytes]) -> list[bool]:
         return self._find(protocol.Lookup(keys))

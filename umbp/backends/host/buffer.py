@@ -7,7 +7,8 @@ torch's own allocator of such memory is not used, because it rounds up to a powe
 take nearly twice the capacity (vLLM issue 53042).
 
 On ROCm, the driver allocates a private pool itself, because AMD advises against registering many
-gigabytes. It cannot share such memory between processes, so a shared pool is registered there, too.
+gigabytes. It cannot share such memory between processes, nor take it from reserved huge pages. So a
+pool in a memory file is registered there, too.
 """
 
 import ctypes
@@ -17,7 +18,7 @@ import os
 import time
 import weakref
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
@@ -26,8 +27,9 @@ import numpy as np
 import numpy.typing as npt
 import torch
 
-from umbp.backends.cache.memory_file import create_memory_file
-from umbp.backends.host import limits
+from umbp.backends.cache.memory_file import create_memory_file, populate
+from umbp.backends.host import huge_file, huge_pages, limits
+from umbp.backends.host.amd_driver import LIFT_LIMIT
 from umbp.backends.host.rocm import is_rocm
 from umbp.errors import ConfigError
 from umbp.options import format_size
@@ -40,9 +42,7 @@ _TOUCH_THREADS: Final = 8
 _PROGRESS_S: Final = 5.0
 
 _MPOL_PREFERRED: Final = 1
-# Module mmap does not name these values of madvise(2). They are equal on x86 and Arm.
-_WIPE_ON_FORK: Final = 18
-_POPULATE_WRITE: Final = 23
+_WIPE_ON_FORK: Final = 18  # Module mmap does not name it. It is equal on x86 and Arm.
 _REGISTER_FLAGS: Final = 1 | 2  # Portable and mapped: every GPU may use it, also from kernels.
 _HIP_NUMA_USER: Final = 0x20000000  # Without this flag, HIP takes the node nearest to the GPU.
 _NODES: Final = Path("/sys/devices/system/node")
@@ -57,11 +57,12 @@ def open_buffer(  # noqa: PLR0913 - keyword-only
     device_index: int | None = None,
     file: Path | None = None,
     offset: int = 0,
+    is_private: bool = False,
 ) -> Any:
     """Allocates host memory for the KV of the given device. Returns a uint8 ``torch.Tensor``.
 
     ``prefault`` touches every page now. Processes that open the same ``file`` share the memory,
-    which begins at ``offset`` in it.
+    which begins at ``offset`` in it. ``is_private`` says that no other process does.
     Raises ``ConfigError`` if the system cannot provide the memory.
     """
     if file is None and device_type == "cuda" and is_rocm():
@@ -96,8 +97,33 @@ def open_buffer(  # noqa: PLR0913 - keyword-only
     if prefault or device_type == "cuda":
         for piece in _touched_pieces(tensor.numpy(), is_shared=file is not None):
             if device_type == "cuda":
-                _register(memory, piece, device_index, is_shared=file is not None)
+                _register(memory, piece, device_index, is_shared=bool(file) and not is_private)
     return tensor
+
+
+def open_huge_file(size_bytes: int, numa_node: int | None, *, is_required: bool) -> int | None:
+    """Returns the descriptor of a pool's file in huge pages, with all pages allocated.
+
+    If there are too few, raises ``ConfigError``, or warns and returns None.
+    """
+
+    def take() -> int | None:
+        if numa_node is not None:
+            _prefer_node(numa_node)
+        try:
+            with ExitStack() as on_error:
+                file = huge_file.reserve(huge_pages.whole_pages(size_bytes))
+                on_error.callback(os.close, file)
+                huge_file.allocate_and_log(file)
+                on_error.pop_all()
+        except ConfigError as error:
+            huge_pages.refuse_or_warn(str(error), is_required=is_required)
+            return None
+        return file
+
+    # On a thread that ends, because these pages follow the NUMA policy of the thread.
+    with DaemonExecutor(1, "umbp-allocate") as thread:
+        return thread.submit(take).result()
 
 
 def open_sample(
@@ -152,7 +178,7 @@ def _touched_pieces(memory: npt.NDArray[np.uint8], *, is_shared: bool) -> Iterat
     def touch(pages: npt.NDArray[np.uint8]) -> None:
         if not is_shared:
             pages.fill(0)
-        elif not _populate(pages.ctypes.data, len(pages) * mmap.PAGESIZE):
+        elif not populate(pages.ctypes.data, len(pages) * mmap.PAGESIZE):
             # Another rank may have stored objects, so only read. That allocates, too, but the
             # kernel may take such pages back.
             pages.max(initial=0)
@@ -176,12 +202,6 @@ def _touched_pieces(memory: npt.NDArray[np.uint8], *, is_shared: bool) -> Iterat
                 )
 
 
-def _populate(address: int, size_bytes: int) -> bool:
-    """Allocates pages as a write would, but keeps their content. Fails before Linux 5.14."""
-    madvise = ctypes.CDLL(None).madvise  # ``mmap.madvise`` would hold the GIL.
-    return not madvise(ctypes.c_void_p(address), ctypes.c_size_t(size_bytes), _POPULATE_WRITE)
-
-
 def _register(memory: Any, piece: slice, device_index: int | None, *, is_shared: bool) -> None:
     whole = torch.frombuffer(memory, dtype=torch.uint8)
     address, size_bytes = whole[piece].data_ptr(), len(whole[piece])
@@ -194,10 +214,12 @@ def _register(memory: Any, piece: slice, device_index: int | None, *, is_shared:
         own = (
             "set option dedup_tp_replicated_kv to false (each rank then registers only its share), "
         )
+        # The driver counts the pool once for each process.
+        lift = f"; or {LIFT_LIMIT}" if is_shared and is_rocm() else ""
         raise ConfigError(
             f"the GPU driver refuses to register {format_size(len(whole))} of host memory (error "
             f"{status}{taken}); {own if is_shared else ''}lower option total_capacity_bytes or "
-            "capacity_bytes"
+            f"capacity_bytes{lift}"
         )
     _when_freed(memory, partial(runtime.cudaHostUnregister, address), device_index)
 

@@ -1,17 +1,86 @@
 # SPDX-License-Identifier: Apache-2.0
 """Counts the huge pages that the kernel has set aside. They are no part of its available memory."""
 
+import contextlib
+import logging
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
-from umbp.backends.host.limits import memory_limits
-from umbp.options import format_size
+from umbp.backends.host.limits import group_folders, memory_limits
+from umbp.errors import ConfigError
+from umbp.options import format_size, option
 from umbp.shell import shell_word
 
-_PAGE_BYTES: Final = 2 << 20
-"""The size that MORI asks for, whatever the kernel's default is."""
+logger = logging.getLogger(__name__)
+
+PAGE_BYTES: Final = 2 << 20
+"""The size that umbp and MORI ask for, whatever the kernel's default is."""
+
+_ROOT: Final = Path("/")
+
+
+def huge_pages_option(further: str = "") -> Any:
+    """Declares ``use_hugepages`` for umbp's own pools. ``further`` is appended to the help text."""
+    return option(
+        False,
+        help="Put the pool into reserved huge pages of 2 MiB. If too few are free, true stops the "
+        f"start, and null takes normal pages, with a warning.{further}",
+    )
+
+
+def whole_pages(size_bytes: int) -> int:
+    """Returns the pages of one of umbp's own pools. Rounds down, so 512 a GiB always suffice."""
+    return max(size_bytes // PAGE_BYTES, 1)
+
+
+def shortage(needed: int, root: Path | None = None, *, may_have_them: bool = False) -> str:
+    """Returns why this process cannot get so many pages, and the cure, or "" if it can.
+
+    ``may_have_them``: the pages may be in use by the very pool that they are meant for.
+    """
+    root = root or _ROOT
+    begin = f"option use_hugepages asks for {needed} huge pages of 2 MiB, but"
+    reserved = all_huge_pages(None, root)
+    free = reserved if may_have_them else max(free_huge_pages(None, root), 0)
+    if free < needed:
+        cure = how_to_add_huge_pages(needed - free, None, root)
+        if needed <= reserved:
+            cure = f"wait until other processes have freed their {reserved - free}, or {cure}"
+        return f"{begin} {free} are free; {cure}"
+    if not may_have_them and (nodes := _usable_nodes(root)):
+        free = sum(free_huge_pages(node, root) for node in nodes)
+        if free < needed:
+            where = f"NUMA node {', '.join(map(str, nodes))}, to which this process is bound"
+            cure = how_to_add_huge_pages(needed - free, nodes[0], root)
+            return f"{begin} {free} are free on {where}; {cure}"
+    rooms = (limit - (0 if may_have_them else used) for limit, used in _group_limits(root))
+    if (room := max(min(rooms, default=needed), 0)) < needed:
+        more = format_size((needed - room) * PAGE_BYTES, round_up=True)
+        return (
+            f"{begin} the container may take {room}; raise its limit by {more}: hugepages-2Mi in "
+            "Kubernetes, or hugetlb.2MB.max of its control group"
+        )
+    return ""
+
+
+def shortage_on_node(needed: int, node: int, root: Path | None = None) -> str:
+    """Like ``shortage``, for a node that a pool only prefers."""
+    if (free := free_huge_pages(node, root or _ROOT)) >= needed:
+        return ""
+    return (
+        f"option numa_node is {node}, which has {free} of the {needed} huge pages, so the rest "
+        f"comes from other nodes; {how_to_add_huge_pages(needed - free, node, root or _ROOT)}"
+    )
+
+
+def refuse_or_warn(problem: str, *, is_required: bool) -> None:
+    """Acts on a shortage, if there is one, as option ``use_hugepages`` says."""
+    if problem and is_required:
+        raise ConfigError(problem)
+    if problem:
+        logger.warning("%s; until then, umbp takes normal pages", problem)
 
 
 def all_huge_pages(numa_node: int | None, root: Path) -> int:
@@ -27,12 +96,12 @@ def free_huge_pages(numa_node: int | None, root: Path) -> int:
 
 def huge_pages_of(sizes: Iterable[int]) -> int:
     """Returns how many huge pages buffers of these sizes take."""
-    return sum(-(-size // _PAGE_BYTES) for size in sizes)
+    return sum(-(-size // PAGE_BYTES) for size in sizes)
 
 
 def how_to_add_huge_pages(count: int, numa_node: int | None, root: Path) -> str:
     """Returns advice that leaves other programs their huge pages, and enough normal memory."""
-    limits, size_bytes = memory_limits(root), count * _PAGE_BYTES
+    limits, size_bytes = memory_limits(root), count * PAGE_BYTES
     if limits is not None and limits.is_tight_after(size_bytes):
         return (
             f"lower the capacity, because the missing huge pages would take "
@@ -45,17 +114,44 @@ def how_to_add_huge_pages(count: int, numa_node: int | None, root: Path) -> str:
     return f"run echo {total:d} > {shell_word('/' / _file('nr', numa_node))} soon after boot"
 
 
+def _usable_nodes(root: Path) -> list[int]:
+    """Returns the nodes that a cpuset and ``numactl --membind`` allow, or [] if they allow all."""
+    nodes = {int(path.name[4:]) for path in root.glob("sys/devices/system/node/node[0-9]*")}
+    allowed = set(nodes)
+    for name, pattern in (
+        ("status", r"Mems_allowed_list:\s*([\d,-]+)"),
+        ("numa_maps", r"\A\w+ bind[^: ]*:([\d,-]+)"),
+    ):
+        with contextlib.suppress(OSError), (root / "proc/self" / name).open("rb") as file:
+            # Linux walks the pages of each mapping that is read.
+            text = file.read() if name == "status" else file.readline()
+            if found := re.search(pattern, text.decode(errors="replace")):
+                spans = [list(map(int, one.split("-"))) for one in found[1].split(",")]
+                allowed &= {node for one in spans for node in range(one[0], one[-1] + 1)}
+    return [] if allowed == nodes else sorted(allowed)
+
+
+def _group_limits(root: Path) -> Iterator[tuple[int, int]]:
+    """Yields (limit, used) in pages, of each limit on the pages that are touched or reserved."""
+    for folder, is_v2 in group_folders(root, "hugetlb"):
+        names = ("max", "current") if is_v2 else ("limit_in_bytes", "usage_in_bytes")
+        for stem in ("hugetlb.2MB", "hugetlb.2MB.rsvd"):
+            with contextlib.suppress(OSError, ValueError):  # No such file, or "max".
+                limit, used = (int((folder / f"{stem}.{name}").read_text()) for name in names)
+                yield limit // PAGE_BYTES, used // PAGE_BYTES
+
+
 def _has_default_size(root: Path) -> bool:
     try:
         found = re.search(r"Hugepagesize: *(\d+) kB", (root / "proc/meminfo").read_text())
     except OSError:
         return False
-    return found is None or int(found[1]) << 10 == _PAGE_BYTES
+    return found is None or int(found[1]) << 10 == PAGE_BYTES
 
 
 def _file(kind: str, numa_node: int | None) -> Path:
     base = "kernel/mm" if numa_node is None else f"devices/system/node/node{numa_node}"
-    return Path("sys", base, f"hugepages/hugepages-{_PAGE_BYTES >> 10}kB/{kind}_hugepages")
+    return Path("sys", base, f"hugepages/hugepages-{PAGE_BYTES >> 10}kB/{kind}_hugepages")
 
 
 def _count(kind: str, numa_node: int | None, root: Path) -> int:

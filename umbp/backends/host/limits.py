@@ -13,7 +13,6 @@ from typing import Final
 
 import attrs
 
-from umbp.errors import ConfigError
 from umbp.options import format_size
 
 PIECE_BYTES: Final = 16 << 30
@@ -28,10 +27,17 @@ _IN_MEMORY: Final = ("tmpfs", "ramfs", "devtmpfs", "rootfs")
 
 @attrs.frozen
 class MemoryLimits:
-    """Memory that this process may use, and how much of it is available without swapping."""
+    """Memory that this process may use, and how much of it is available without swapping.
+
+    Attributes:
+        host_bytes: All memory of the host, whatever the container's limit is.
+    """
 
     total_bytes: int
     available_bytes: int
+    host_bytes: int = attrs.field(
+        default=attrs.Factory(lambda self: self.total_bytes, takes_self=True), eq=False
+    )
 
     @property
     def advised_bytes(self) -> int:
@@ -42,24 +48,16 @@ class MemoryLimits:
         """Returns whether this share of the available memory leaves little for vLLM."""
         return taken_bytes * 100 > self.available_bytes * _TIGHT_PERCENT
 
-    def require_total(self, capacity_bytes: int) -> None:
-        """Raises ``ConfigError`` if a server's pool can never fit."""
-        if capacity_bytes > self.total_bytes:
-            raise ConfigError(
-                f"option capacity_bytes is {format_size(capacity_bytes)}, but this machine has "
-                f"{format_size(self.total_bytes)} in all; set it to at most "
-                f"{format_size(self.advised_bytes)}"
-            )
-
-    def require_available(self, capacity_bytes: int) -> None:
-        """Raises ``ConfigError`` if a server's pool does not fit now. Advises no other size."""
-        if capacity_bytes > self.available_bytes:
-            raise ConfigError(
-                f"option capacity_bytes is {format_size(capacity_bytes)}, and this machine has "
-                f"{format_size(self.total_bytes)}, but only {format_size(self.available_bytes)} "
-                "are available now; start again when other processes have freed their memory, such "
-                "as engines that still have the last server's pool"
-            )
+    def shortage(self, capacity_bytes: int) -> str:
+        """Says why a server's pool does not fit now, or returns "". Advises no other size."""
+        if capacity_bytes <= self.available_bytes:
+            return ""
+        return (
+            f"option capacity_bytes is {format_size(capacity_bytes)}, and this machine has "
+            f"{format_size(self.total_bytes)}, but only {format_size(self.available_bytes)} are "
+            "available now; start again when other processes have freed their memory, such as "
+            "engines that still have the last server's pool"
+        )
 
 
 def memory_limits(root: Path = Path("/")) -> MemoryLimits | None:
@@ -69,14 +67,14 @@ def memory_limits(root: Path = Path("/")) -> MemoryLimits | None:
     """
     try:
         meminfo = _fields(root / "proc/meminfo")
-        total = meminfo["MemTotal:"] * 1024
+        total = host = meminfo["MemTotal:"] * 1024
         available = meminfo["MemAvailable:"] * 1024
     except (OSError, KeyError):
         return None
     for limit, used in _group_limits(root):
         total = min(total, limit)
         available = min(available, max(0, limit - used))
-    return MemoryLimits(total_bytes=total, available_bytes=available)
+    return MemoryLimits(total_bytes=total, available_bytes=available, host_bytes=host)
 
 
 def is_in_memory(path: Path, root: Path = Path("/")) -> bool:
@@ -94,27 +92,31 @@ def is_in_memory(path: Path, root: Path = Path("/")) -> bool:
     )
 
 
-def _group_limits(root: Path) -> Iterator[tuple[int, int]]:
-    """Yields (limit, used bytes) of each control group that limits the memory of this process."""
+def group_folders(root: Path, controller: str) -> Iterator[tuple[Path, bool]]:
+    """Yields the folder of each control group that may limit this process, and whether it is v2."""
     try:
         lines = (root / "proc/self/cgroup").read_text().splitlines()
     except OSError:
         return
     for line in lines:
         _, controllers, path = line.split(":", 2)
-        if not controllers:
-            mount, names = "sys/fs/cgroup", ("memory.max", "memory.current", "")
-        elif "memory" in controllers.split(","):
-            mount, names = (
-                "sys/fs/cgroup/memory",
-                ("memory.limit_in_bytes", "memory.usage_in_bytes", "total_"),
-            )
-        else:
+        if controllers and controller not in controllers.split(","):
             continue
         # Parent groups have limits, too. In a container, maybe only the root of the path exists.
         inner = PurePosixPath(path.lstrip("/"))
-        for folder in (inner, *inner.parents):
-            yield from _group_limit(root / mount / folder, *names)
+        for mount in (controller,) if controllers else ("", "unified"):
+            for folder in (inner, *inner.parents):
+                yield root / "sys/fs/cgroup" / mount / folder, not controllers
+
+
+def _group_limits(root: Path) -> Iterator[tuple[int, int]]:
+    """Yields (limit, used bytes) of each control group that limits the memory of this process."""
+    for folder, is_v2 in group_folders(root, "memory"):
+        if is_v2:
+            yield from _group_limit(folder, "memory.max", "memory.current", "")
+        else:
+            names = "memory.limit_in_bytes", "memory.usage_in_bytes", "total_"
+            yield from _group_limit(folder, *names)
 
 
 def _group_limit(

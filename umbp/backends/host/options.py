@@ -1,6 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
 """Options that several backends have, such as the capacity of a pool in host memory."""
 
+import logging
 from collections.abc import Sequence
 from fractions import Fraction
 from pathlib import Path
@@ -8,11 +9,14 @@ from typing import Any, Final
 
 import attrs
 
+from umbp.backends.host.amd_driver import Registrations, amd_driver
 from umbp.backends.host.huge_pages import free_huge_pages, huge_pages_of
 from umbp.backends.host.limits import MemoryLimits, memory_limits
 from umbp.backends.records import HostSite, PoolSite, WorkerSite
 from umbp.errors import ConfigError
 from umbp.options import format_size, option
+
+logger = logging.getLogger(__name__)
 
 DEFAULT_TOTAL_CAPACITY_BYTES: Final = 4 << 30
 TRANSFER_THREADS_MAX: Final = 16
@@ -98,9 +102,18 @@ class PoolOptions:
             self.require_numa_node()
             # Only now can the sum be checked: later, some ranks have taken their share already.
             pools = site.pools or PoolSite.equal(site.rank_count)
+            limits, counted = memory_limits(), self.registrations(site)
             self._require_memory(
-                pools, pools * site.engine_count, memory_limits(), site.engine_count
+                pools, pools * site.engine_count, limits, site.engine_count, counted
             )
+            name, given, _ = self._share(1)
+            size_bytes = self.bytes_of(pools) * site.engine_count
+            if danger := amd_driver(limits).danger(size_bytes, counted, name, given):
+                logger.warning("%s; %s", *danger)
+
+    def registrations(self, site: HostSite) -> Registrations:
+        """Returns how many processes register each byte of the pools with the GPU's driver."""
+        return Registrations()
 
     def require_numa_node(self) -> None:
         """Raises ``ConfigError`` if this machine lacks the NUMA node in option ``numa_node``."""
@@ -145,7 +158,8 @@ class PoolOptions:
 
     def capacity_at(self, site: WorkerSite) -> int:
         """Like ``resolve_capacity_bytes``, for the pool of a worker and the others on its host."""
-        self._require_memory(site.pools_on_host, [site.pool], memory_limits())
+        counted = Registrations(len(site.pool.ranks))
+        self._require_memory(site.pools_on_host, [site.pool], memory_limits(), counted=counted)
         return self.bytes_of([site.pool])
 
     def bytes_of(self, pools: Sequence[PoolSite]) -> int:
@@ -183,6 +197,7 @@ class PoolOptions:
         new: Sequence[PoolSite],
         limits: MemoryLimits | None,
         engine_count: int = 1,
+        counted: Registrations | None = None,
     ) -> None:
         """Checks this host's pools against the whole memory, and ``new`` against what is free."""
         if limits is None or self.gets_huge_pages([self.bytes_of([one]) for one in new], _ROOT):
@@ -199,7 +214,8 @@ class PoolOptions:
             count, noun, share = count * sum(len(one.ranks) for one in pools), "ranks", Fraction(1)
         each = f" on each of {count} {noun}" if count > 1 else ""
         here = f" ({format_size(self.bytes_of(pools))} on this host)" if share < 1 else ""
-        most = limits.advised_bytes // (count * share)
+        counted = counted or Registrations()
+        most = amd_driver(limits).capped(limits.advised_bytes, counted) // (count * share)
         raise ConfigError(
             f"option {name} is {format_size(given)}{here}{each}, but {there}; set it to at most "
             f"{format_size(most)}"

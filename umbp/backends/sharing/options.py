@@ -7,6 +7,7 @@ from pathlib import Path
 import attrs
 
 from umbp.backends.host import disk
+from umbp.backends.host.huge_pages import huge_pages_option
 from umbp.backends.host.options import (
     DEFAULT_TOTAL_CAPACITY_BYTES,
     queue_limit_option,
@@ -41,6 +42,9 @@ class SharedOptions:
         "joins the server of `umbp serve shared` there. Default: a socket for each model, in the "
         "system's folder for temporary files.",
     )
+    use_hugepages: bool | None = huge_pages_option(
+        " A server that runs already keeps the pages that it has."
+    )
     disk_path: str = disk.path_option()
     disk_capacity_bytes: int | None = disk.capacity_option("engines and ranks")
     disk_write_bytes_per_s: int = disk.write_rate_option("engines and ranks")
@@ -65,6 +69,11 @@ class SharedOptions:
         """Whether the engine starts a server if none runs."""
         return self.capacity_bytes is not None or not self.address
 
+    @property
+    def size_setting(self) -> str:
+        """Names what sizes the pool, for advice."""
+        return "capacity_bytes" if self.starts_server else "the server's --capacity-bytes"
+
     def address_for(self, namespace: bytes) -> Address:
         """Returns the address of the server for an engine with this namespace."""
         if self.address:
@@ -84,6 +93,7 @@ class SharedOptions:
             return None
         return PoolSettings(
             capacity_bytes=self.capacity_bytes or DEFAULT_TOTAL_CAPACITY_BYTES,
+            use_hugepages=self.use_hugepages,
             disk_path=self._absolute_disk_path,
             disk_capacity_bytes=self.disk_capacity_bytes,
             disk_write_bytes_per_s=self.disk_write_bytes_per_s,

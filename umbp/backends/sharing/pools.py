@@ -16,7 +16,7 @@ from umbp.backends.base import PoolSite
 from umbp.backends.cache.disk.folder import DiskFolder
 from umbp.backends.cache.memory_file import create_memory_file
 from umbp.backends.cache.slabs import DEFAULT_ALIGNMENT_BYTES, rounded
-from umbp.backends.host import disk
+from umbp.backends.host import disk, huge_file, huge_pages
 from umbp.backends.sharing.address import Address
 from umbp.backends.sharing.messages import Join, Place
 from umbp.backends.sharing.pool_process import PoolProcess
@@ -26,7 +26,6 @@ from umbp.errors import ConfigError
 from umbp.options import format_size
 from umbp.threads import DaemonExecutor
 
-_HUGE_PAGE_BYTES: Final = 2 << 20
 _ALLOCATION_BYTES: Final = 1 << 30
 
 
@@ -44,13 +43,22 @@ class ServedPools:
         self._address = address
         self._settings = settings
         self._folder = folder
-        self._memory = create_memory_file("umbp")
+        self._is_huge = settings.use_hugepages is not False
+        self._is_allocated = False
+        try:
+            self._memory = self._create_memory()
+        except ConfigError as error:
+            self._memory = self._without_huge_pages(error)
         self._pools: dict[int, Pool] = {}
         self._is_open = False
         self._sizes: dict[int, tuple[int, ...]] = {}
 
     def allocate(self) -> Iterator[int]:
         """Takes the memory for this process's container. Yields how many bytes it has so far."""
+        if self._is_huge:
+            yield from huge_file.allocate(self._memory)
+            self._is_allocated = True
+            return
         total = self._settings.capacity_bytes
         for begin in range(0, total, _ALLOCATION_BYTES):
             yield begin
@@ -98,10 +106,15 @@ class ServedPools:
         Several pools get a process each. These end with the caller's thread.
         """
         assert self.first is not None
+        try:
+            self._allocate_huge_pages()
+        except ConfigError as error:
+            self.fault = str(error)
+            return
         layout, engine, end = self.first.layout, secrets.token_hex(8), 0
         plans = []
         for pool in layout.pools:
-            begin = rounded(end, _HUGE_PAGE_BYTES)
+            begin = rounded(end, huge_pages.PAGE_BYTES)
             plans.append(
                 ServedPlan(
                     socket=os.fspath(self._address.beside(pool.ranks[0])),
@@ -142,7 +155,29 @@ class ServedPools:
         os.close(self._memory)
 
     def _bytes_of(self, pool: PoolSite) -> int:
+        if self._is_huge:
+            # A rank maps exactly this much, and could never unmap a part of a page.
+            return int(self._settings.huge_page_count * pool.share) * huge_pages.PAGE_BYTES
         return int(self._settings.capacity_bytes * pool.share)
+
+    def _create_memory(self) -> int:
+        if self._is_huge:
+            return huge_file.reserve(self._settings.huge_page_count)
+        return create_memory_file("umbp")
+
+    def _without_huge_pages(self, error: ConfigError) -> int:
+        huge_pages.refuse_or_warn(str(error), is_required=bool(self._settings.use_hugepages))
+        self._is_huge = False
+        return self._create_memory()
+
+    def _allocate_huge_pages(self) -> None:
+        """Unlike normal pages, these cannot be left to the engines."""
+        try:
+            if self._is_huge and not self._is_allocated:
+                huge_file.allocate_and_log(self._memory)
+        except ConfigError as error:
+            huge, self._memory = self._memory, self._without_huge_pages(error)
+            os.close(huge)
 
     def _note_end(self, rank: int, status: int) -> None:
         self.fault = (

@@ -152,8 +152,8 @@ def _map(file: Path, place: Place, site: WorkerSite) -> "torch.Tensor":
             offset=place.offset,
         )
     except ConfigError as error:
-        problem = str(error).partition("; ")[0]
+        problem, _, *lift = str(error).split("; ")
         raise ConfigError(
-            f'{problem}; lower capacity_bytes, or set option backend to "memory"'
+            "; ".join([problem, 'lower capacity_bytes, or set option backend to "memory"', *lift])
         ) from error
     return buffer

@@ -4,6 +4,7 @@
 import contextlib
 import logging
 import time
+from pathlib import Path
 from typing import Final
 
 import attrs
@@ -12,7 +13,8 @@ import msgspec
 from umbp.backends.cache.disk import segments
 from umbp.backends.cache.disk.folder import DiskFolder, open_folder, own_folder
 from umbp.backends.cache.disk.volume import check_volume, room_bytes
-from umbp.backends.host import disk, limits
+from umbp.backends.host import disk, huge_pages, limits
+from umbp.backends.host.amd_driver import Registrations, amd_driver
 from umbp.backends.host.memory_volume import danger_of_disk, growth_bytes
 from umbp.backends.sharing.address import Address
 from umbp.errors import ConfigError
@@ -35,6 +37,7 @@ class PoolSettings:
     """What a server is started with. It leaves them beside its socket, for engines to read.
 
     Attributes:
+        use_hugepages: None: if enough are free.
         disk_path: Absolute, or empty.
         disk_inode: Tells the server's disk from another one that an engine has at the same path.
     """
@@ -44,6 +47,7 @@ class PoolSettings:
     disk_capacity_bytes: int | None = None
     disk_write_bytes_per_s: int = disk.DEFAULT_WRITE_BYTES_PER_S
     disk_inode: int = attrs.field(default=0, eq=False)
+    use_hugepages: bool | None = attrs.field(default=False, eq=lambda wish: wish is not False)
 
     def require_plausible(self) -> None:
         """Raises ``ConfigError`` if a size is obviously a mistake, such as 32 bytes."""
@@ -56,14 +60,35 @@ class PoolSettings:
 
     def __str__(self) -> str:
         below = f" and {format_size(self.disk_capacity_bytes or 0)} in {self.disk_path}"
-        return f"{format_size(self.capacity_bytes)} of memory{below if self.disk_path else ''}"
+        kind = {False: "memory", True: "huge pages", None: "huge or normal pages"}
+        size = format_size(self.capacity_bytes)
+        return f"{size} of {kind[self.use_hugepages]}{below if self.disk_path else ''}"
 
-    def check_host(self, *, may_run: bool = False, needs_disk: bool = True) -> list[str]:
+    @property
+    def huge_page_count(self) -> int:
+        return huge_pages.whole_pages(self.capacity_bytes)
+
+    def gets_huge_pages(self, root: Path | None = None, *, may_run: bool = False) -> bool:
+        """Returns whether the pool takes no normal memory."""
+        if self.use_hugepages is None:
+            return not huge_pages.shortage(self.huge_page_count, root, may_have_them=may_run)
+        return self.use_hugepages
+
+    def check_host(
+        self,
+        *,
+        may_run: bool = False,
+        needs_disk: bool = True,
+        counted: Registrations | None = None,
+    ) -> list[str]:
         """Returns warnings, or raises ``ConfigError`` if this host cannot run the server.
 
         ``may_run``: the server may have taken its memory already.
         """
-        memory = self._check_memory(may_run)
+        if self.use_hugepages is not False:
+            problem = huge_pages.shortage(self.huge_page_count, may_have_them=may_run)
+            huge_pages.refuse_or_warn(problem, is_required=bool(self.use_hugepages))
+        memory = self._check_memory(may_run, counted)
         try:
             warnings = self._check_disk(memory, may_run)
         except ConfigError as error:
@@ -87,16 +112,22 @@ class PoolSettings:
         _require_one_engine(self.disk_path)
         return warnings, folder
 
-    def _check_memory(self, may_run: bool) -> limits.MemoryLimits | None:
+    def _check_memory(
+        self, may_run: bool, counted: Registrations | None = None
+    ) -> limits.MemoryLimits | None:
         memory = limits.memory_limits()
+        if self.gets_huge_pages(may_run=may_run):
+            return memory
         if memory and self.capacity_bytes > (
             room := memory.total_bytes if may_run else memory.available_bytes
         ):
             there = "this machine has {} in all" if may_run else "{} are available"
+            driver = amd_driver(memory)
+            most = driver.capped(memory.advised_bytes, counted or driver.on_each_gpu())
             raise ConfigError(
                 f"option capacity_bytes is {format_size(self.capacity_bytes)}, but "
                 f"{there.format(format_size(room))}; set it to at most "
-                f"{format_size(memory.advised_bytes)}"
+                f"{format_size(most)}"
             )
         return memory
 
@@ -111,7 +142,8 @@ class PoolSettings:
                 f"{format_size(room)}; lower disk_capacity_bytes, or umbp fills the volume"
             )
         growth = growth_bytes(self.disk_path, self.disk_capacity_bytes or 0)
-        if danger := danger_of_disk(0 if may_run else self.capacity_bytes, growth, memory):
+        taken = 0 if may_run or self.gets_huge_pages() else self.capacity_bytes
+        if danger := danger_of_disk(taken, growth, memory):
             warnings.append("; ".join(danger))
         return warnings
 
@@ -121,14 +153,22 @@ class PoolSettings:
         Raises ``ConfigError`` if the memory is still short.
         """
         give_up_s, has_said = time.monotonic() + _RELEASE_S, False
-        while (memory := limits.memory_limits()) and memory.available_bytes < self.capacity_bytes:
-            memory.require_total(self.capacity_bytes)
+        while problem := self._shortage():
             if not address.beside("json").exists() or time.monotonic() >= give_up_s:
-                memory.require_available(self.capacity_bytes)
+                raise ConfigError(problem)
             if not has_said:
                 has_said = True
                 logger.info("waiting up to %g s for the last server's memory", _RELEASE_S)
             time.sleep(_LOOK_S)
+
+    def _shortage(self) -> str:
+        """Says what the host lacks now. Raises ``ConfigError`` if no engine can free that much."""
+        if self.use_hugepages:
+            lasting = huge_pages.shortage(self.huge_page_count, may_have_them=True)
+            huge_pages.refuse_or_warn(lasting, is_required=True)
+            return huge_pages.shortage(self.huge_page_count)
+        memory = limits.memory_limits()
+        return memory.shortage(self.capacity_bytes) if memory else ""
 
     def write(self, address: Address) -> None:
         replace_file(address.beside("json"), msgspec.json.encode(self).decode())

@@ -106,6 +106,8 @@ def translate(
     is_shared = SharedOptions in types  # Another package's backend may have its name.
     if is_shared:
         meanings |= _sizes_of_host(result, foreign, rank_count)
+    if backend == "memory" or is_shared:
+        meanings |= _huge_pages_if_free(result, meanings)
     for name, meaning in meanings.items():
         if isinstance(meaning, Lacking):
             # A tier's settings may hold credentials.
@@ -150,6 +152,19 @@ def _sizes_of_host(
             advice = "set option capacity_bytes to the total for the host"
             result.differences.append(Difference(what, advice))
     return meanings
+
+
+def _huge_pages_if_free(
+    result: Translation, meanings: Mapping[str, Meaning | None]
+) -> dict[str, Meaning]:
+    """Earlier releases ignored these options, so too few huge pages must not stop the engine."""
+    name = "use_hugepages"
+    own = result.options.get(name)  # It says what happens then, if it is given.
+    return {
+        foreign: Same(name, lambda _: own, tunes=True)
+        for foreign, meaning in meanings.items()
+        if isinstance(meaning, Same) and meaning.name == name
+    }
 
 
 def _declared_by_umbp(types: tuple[type, ...]) -> frozenset[str]:

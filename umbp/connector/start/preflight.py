@@ -22,6 +22,7 @@ from umbp.connector.start.support import (
     refuse_weight_updates,
     why_states_are_wrong,
 )
+from umbp.connector.vllm_compat.heads import planned_copies
 from umbp.errors import ConfigError
 
 
@@ -29,10 +30,12 @@ def check_engine(
     vllm_config: Any,
     kv_cache_config: Any = None,
     find: Callable[[str], type[Backend]] = find_backend,
+    kv_copies: int | None = None,
 ) -> ConnectorConfig:
     """Returns umbp's configuration. Raises an error if umbp cannot serve this engine.
 
-    ``kv_cache_config`` is None before vLLM has loaded the model.
+    ``kv_cache_config`` is None before vLLM has loaded the model. ``kv_copies`` is that of
+    ``HostSite``, if ``vllm_config`` cannot tell it.
     """
     check_supported(vllm_config, kv_cache_config)
     if kv_cache_config is not None and (why := why_states_are_wrong(vllm_config, kv_cache_config)):
@@ -40,7 +43,11 @@ def check_engine(
     config = ConnectorConfig.from_vllm(vllm_config, find)
     if vllm_config.model_config.enable_sleep_mode or vllm_compat.may_change_weights(vllm_config):
         config = attrs.evolve(config, backend=for_changing_weights(config.backend))
-    config.check_host(vllm_config.parallel_config, has_started=kv_cache_config is not None)
+    config.check_host(
+        vllm_config.parallel_config,
+        has_started=kv_cache_config is not None,
+        kv_copies=kv_copies or planned_copies(vllm_config),
+    )
     name, is_lasting = config.options.backend, config.backend.is_lasting(config.backend_options)
     refuse_sleep_mode(vllm_config, name, config.backend, is_lasting=is_lasting)
     refuse_random_hashes(vllm_config, is_shared=config.backend.pool_in_server)

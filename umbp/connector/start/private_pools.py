@@ -9,12 +9,16 @@ from typing import Any, Final
 
 import attrs
 
+from umbp.backends.base import HostSite
 from umbp.backends.cache.disk.folder import usual_folder
+from umbp.backends.host import limits
+from umbp.backends.host.amd_driver import AmdDriver, amd_driver
 from umbp.backends.registry import find_backend
 from umbp.backends.sharing.options import SharedOptions
 from umbp.connector.advice import PrivatePools, has_random_hashes
 from umbp.connector.start.config import ConnectorOptions, own_options, read_options
 from umbp.connector.vllm_compat.engine import may_change_weights
+from umbp.connector.vllm_compat.heads import planned_copies
 from umbp.errors import UmbpError
 
 _PRIVATE: Final = ("memory", "embedded")
@@ -23,9 +27,16 @@ _OF_EACH_ENGINE: Final = ("disk_capacity_bytes", "disk_write_bytes_per_s")
 
 
 def private_pools(
-    vllm_config: Any, raw: Mapping[str, Any], environment: Mapping[str, str]
+    vllm_config: Any,
+    raw: Mapping[str, Any],
+    environment: Mapping[str, str],
+    driver: AmdDriver | None = None,
+    kv_copies: int | None = None,
 ) -> PrivatePools | None:
-    """Returns None if there is nothing to share, or if ``shared`` would refuse this engine."""
+    """Returns None if there is nothing to share, or if ``shared`` would refuse this engine.
+
+    The doctor gives ``driver`` and ``kv_copies``, which an engine finds by itself.
+    """
     parallel = vllm_config.parallel_config
     # Behind a balancer of the user's own, each engine has a command of its own, and counts 1.
     count, ranks = parallel.data_parallel_size_local, parallel.world_size
@@ -44,12 +55,19 @@ def private_pools(
         "backend": _SHARED,
         **{name: _size(count * one) for name, one in sizes.items()},
     }
+    driver = driver or amd_driver(limits.memory_limits())
+    copies, total = kv_copies or planned_copies(vllm_config), count * sizes["capacity_bytes"]
+    counted = driver.of_shared_pool(
+        HostSite(rank_count=ranks, engine_count=count, kv_copies=copies)
+    )
+    if is_capped := not driver.allows(total, counted):
+        changed["capacity_bytes"] = _size(driver.capped(total, counted) >> 20 << 20)
     others = {name: one for name, one in given.items() if name in kept and name not in changed}
     removal = ""
     if others.get("disk_path"):
         others["disk_path"] = own.disk_path  # The advice quotes it, so no shell expands a "~".
         removal = usual_folder(own.disk_path).removal_command
-    return PrivatePools(count, changed | others, removal)
+    return PrivatePools(count, changed | others, removal, is_capped)
 
 
 def _is_ours() -> bool:

@@ -6,13 +6,26 @@ drafters may have their own numbers of heads. But the projection that computes a
 """
 
 from collections.abc import Iterable, Iterator
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 if TYPE_CHECKING:
     from torch.nn import Module
 
 _WHOLE_INDEXES: Final = frozenset({"QSACompressedKeyCache", "MiniMaxM3IndexerCache"})
 """Indexes of sparse attention that every rank computes whole. Other models split theirs."""
+
+
+def planned_copies(vllm_config: Any) -> int | None:
+    """Estimates how many ranks hold the same KV, before the model loads. None: it is unknown."""
+    parallel, model = vllm_config.parallel_config, vllm_config.model_config
+    try:
+        # With context parallelism, each rank has different tokens.
+        if parallel.decode_context_parallel_size * parallel.prefill_context_parallel_size > 1:
+            return 1
+        heads = 1 if model.use_mla else model.get_total_num_kv_heads()
+        return max(int(parallel.tensor_parallel_size // max(heads, 1)), 1)
+    except AttributeError:  # The doctor has only a part of the configuration.
+        return None
 
 
 def head_copies(models: Iterable["Module"]) -> dict[str, int]:

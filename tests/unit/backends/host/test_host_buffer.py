@@ -134,7 +134,7 @@ def test_touching_shared_memory_allocates_it_and_keeps_its_content(
 
 
 def test_a_kernel_that_cannot_populate_memory_has_it_read(shared_file, monkeypatch):
-    monkeypatch.setattr("umbp.backends.host.buffer._POPULATE_WRITE", -1)
+    monkeypatch.setattr("umbp.backends.cache.memory_file._POPULATE_WRITE", -1)
     open_buffer(SIZE, file=shared_file)[0] = 7
     second = open_buffer(SIZE, file=shared_file, prefault=True)
     assert second[0] == 7

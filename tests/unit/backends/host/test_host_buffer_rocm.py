@@ -3,6 +3,7 @@
 
 import contextlib
 import ctypes
+import gc
 import mmap
 import os
 import shutil
@@ -10,10 +11,14 @@ import subprocess
 import types
 from pathlib import Path
 
+import attrs
 import pytest
 import torch
+from reserved_pages import huge_mappings, reserved_pages
+from worker_sites import SITE
 
 from umbp.backends.host import buffer
+from umbp.backends.memory import MemoryBackend, MemoryOptions
 from umbp.errors import ConfigError
 
 SOURCE = Path(__file__).resolve().parents[4] / "native" / "hip_host"
@@ -83,6 +88,17 @@ def test_the_driver_allocates_a_private_pool_and_frees_it_with_its_last_view(cal
 def test_only_shared_memory_is_registered(calls, is_shared, expected):
     buffer.open_sample(SIZE, is_shared=is_shared, **ON_A_GPU)
     assert calls == [(name, 0) for name in expected]
+
+
+def test_a_private_pool_in_huge_pages_is_registered(calls):
+    options = MemoryOptions(capacity_bytes=SIZE, use_hugepages=True)
+    with reserved_pages(2):
+        pool = MemoryBackend.open_worker(options, attrs.evolve(SITE, **ON_A_GPU))
+        assert (calls, huge_mappings()) == ([("hipHostRegister", 0)], [SIZE])
+        pool.close(10.0)
+        del pool
+        gc.collect()
+        assert (calls[1:], huge_mappings()) == ([("hipHostUnregister", 0)], [])
 
 
 def test_a_pool_for_a_cpu_needs_no_driver(calls):

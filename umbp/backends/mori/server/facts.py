@@ -24,6 +24,7 @@ class ServerFacts:
     capacity_bytes: int = 4 << 30
     read_lease_ms: int | None = None
     gpus: tuple[str, ...] | None = None
+    use_hugepages: bool = False
 
     def has_gpu(self, index: int) -> bool:
         """Returns whether the server is known to have this process's GPU under the same number.

@@ -20,6 +20,7 @@ from typing import Final
 
 import attrs
 
+from umbp.backends.host import huge_pages
 from umbp.backends.host.limits import memory_limits
 from umbp.backends.host.servers import detached
 from umbp.backends.lookup.sockets import lock_file
@@ -47,6 +48,7 @@ from umbp.errors import BackendUnavailable, ConfigError
 from umbp.options import format_size
 from umbp.timeouts import wait_until_solved
 
+_HUGE_PAGES_VARIABLE: Final = "UMBP_DRAM_USE_HUGEPAGES"
 _BINARY: Final = "umbp_standalone_server"
 _WATCH: Final = (sys.executable, "-I", "-S", watch.__file__)
 _CAPACITY_BYTES_MIN: Final = 64 << 10
@@ -70,6 +72,25 @@ class ServerSettings:
     page_size_bytes: int | None = None
     prefault: bool = False
     log_level: str | None = None
+    use_hugepages: bool = False
+
+    @property
+    def asks_for_huge_pages(self) -> bool:
+        return self.use_hugepages or inherits_huge_pages()
+
+    @property
+    def huge_page_shortage(self) -> str:
+        return huge_pages.shortage(huge_pages.huge_pages_of([self.capacity_bytes]))
+
+    @property
+    def gets_huge_pages(self) -> bool:
+        """Whether the pool would take no normal memory now. MORI takes that if it must."""
+        return self.asks_for_huge_pages and not self.huge_page_shortage
+
+
+def inherits_huge_pages() -> bool:
+    """Returns whether MORI's variable asks for them, which a new server would inherit."""
+    return os.environ.get(_HUGE_PAGES_VARIABLE, "").lower() in ("1", "true", "yes", "on")
 
 
 def require_plausible(settings: ServerSettings) -> None:
@@ -90,7 +111,7 @@ def require_plausible(settings: ServerSettings) -> None:
 def check_settings(settings: ServerSettings) -> None:
     """Raises ``ConfigError`` if a server cannot work with these settings."""
     require_plausible(settings)
-    limits = memory_limits()
+    limits = None if settings.gets_huge_pages else memory_limits()
     if limits is not None and settings.capacity_bytes > limits.available_bytes:
         raise ConfigError(
             f"option capacity_bytes is {format_size(settings.capacity_bytes)}, but "
@@ -109,6 +130,10 @@ def server_environment(
     result["UMBP_DRAM_PREFAULT"] = "1" if settings.prefault else "0"
     result[READ_LEASE_VARIABLE] = str(settings.read_lease_ms)
     result["UMBP_SSD_ENABLED"] = "0"
+    if settings.use_hugepages:
+        result[_HUGE_PAGES_VARIABLE] = "1"
+        result["UMBP_DRAM_HUGEPAGE_SIZE"] = str(huge_pages.PAGE_BYTES)
+        result["UMBP_DRAM_PREFAULT"] = "1"  # A page that Linux refuses later would kill the server.
     if settings.page_size_bytes is not None:
         result["UMBP_EMBEDDED_DRAM_PAGE_SIZE"] = str(settings.page_size_bytes)
     if settings.log_level is not None:
@@ -255,7 +280,9 @@ def shake_hands(library: MoriLibrary, address: ServerAddress, timeout_ms: int) -
 def _clear_address(settings: ServerSettings) -> None:
     """Replaces the files of the last server. The new server will see this process's GPUs."""
     remove_sockets(settings.address)
-    known = facts.ServerFacts(settings.capacity_bytes, settings.read_lease_ms, hip_bus_ids())
+    known = facts.ServerFacts(
+        settings.capacity_bytes, settings.read_lease_ms, hip_bus_ids(), settings.gets_huge_pages
+    )
     known.write(settings.address)
 
 

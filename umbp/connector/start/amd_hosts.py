@@ -1,0 +1,118 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Advises on the pool of a host with AMD GPUs. The engine and ``umbp doctor`` both ask this."""
+
+import logging
+from typing import Any, Final, NamedTuple
+
+from umbp.backends.base import HostSite, PoolSite
+from umbp.backends.host import limits, rocm
+from umbp.backends.host.amd_driver import AmdDriver, Registrations, amd_driver, gpu_table_bytes
+from umbp.backends.host.options import PoolOptions
+from umbp.backends.mori.server.facts import ServerFacts
+from umbp.backends.mori.server.options import StandaloneOptions
+from umbp.backends.sharing.options import SharedOptions
+from umbp.connector.advice import Advice
+from umbp.connector.start.config import ConnectorConfig
+from umbp.connector.vllm_compat.heads import planned_copies
+from umbp.connector.vllm_compat.host_engines import host_engines
+from umbp.options import format_size
+
+logger = logging.getLogger(__name__)
+
+_LARGE_BYTES: Final = 64 << 30
+"""AMD has logged pauses of minutes from 189 GiB on. They grow with the pool."""
+
+_SPARE_GPU_BYTES: Final = 1 << 30
+"""What vLLM leaves free on a GPU. Source: extensible_kv_cache.py."""
+
+_SET_OPTION: Final = "set option use_hugepages"
+
+
+class PoolOnHost(NamedTuple):
+    """The pools that the engines of one command use on a host.
+
+    Attributes:
+        to_huge_pages: How to put them into huge pages. Empty: they ask for those, or cannot.
+        is_file: Whether they are in a memory file that processes share.
+    """
+
+    size_bytes: int
+    to_huge_pages: str
+    counted: Registrations = Registrations()
+    is_file: bool = False
+
+    @property
+    def gpu_table_bytes(self) -> int:
+        """Counts only files, because other memory may have transparent huge pages."""
+        size_bytes = self.size_bytes * self.is_file
+        return gpu_table_bytes(size_bytes, self.counted, is_huge=not self.to_huge_pages)
+
+    def danger_of_pauses(self) -> Advice | None:
+        if self.size_bytes < _LARGE_BYTES or not self.to_huge_pages:
+            return None
+        return Advice(
+            f"AMD's driver may pause the GPUs for minutes when Linux moves a page of the "
+            f"{format_size(self.size_bytes)} of pool",
+            f"reserve huge pages, and {self.to_huge_pages}",
+        )
+
+    def danger_of_tables(self) -> Advice | None:
+        if self.gpu_table_bytes <= _SPARE_GPU_BYTES:
+            return None
+        return Advice(
+            f"the pool's page tables take up to {format_size(self.gpu_table_bytes, round_up=True)} "
+            f"on each GPU, where vLLM leaves {format_size(_SPARE_GPU_BYTES)} free",
+            f"reserve huge pages and {self.to_huge_pages}, or lower --gpu-memory-utilization",
+        )
+
+
+def pool_on_host(options: Any, site: HostSite, driver: AmdDriver) -> PoolOnHost:
+    """Takes the options of any backend. The size is 0 if it is unknown."""
+    if isinstance(options, PoolOptions):
+        pools = (site.pools or PoolSite.equal(site.rank_count)) * site.engine_count
+        how = _SET_OPTION if getattr(options, "use_hugepages", None) is False else ""
+        counted = options.registrations(site)
+        return PoolOnHost(options.bytes_of(pools), how, counted, counted.processes > 1)
+    if isinstance(options, SharedOptions) and (settings := options.server_settings()):
+        how = _SET_OPTION if options.starts_server else "give `umbp serve shared` --use-hugepages"
+        how *= settings.use_hugepages is False
+        return PoolOnHost(settings.capacity_bytes, how, driver.of_shared_pool(site), is_file=True)
+    if isinstance(options, StandaloneOptions):
+        return _of_standalone(options)
+    return PoolOnHost(0, "")
+
+
+def _of_standalone(options: StandaloneOptions) -> PoolOnHost:
+    from umbp.backends.mori.server.process import inherits_huge_pages  # Few engines need MORI.
+
+    address, how = options.server_address(), "run `umbp serve standalone` with --use-hugepages"
+    if options.capacity_bytes and address.listener() is None:
+        return PoolOnHost(options.capacity_bytes, "" if inherits_huge_pages() else how)
+    facts = ServerFacts.read(address)
+    return PoolOnHost(facts.capacity_bytes, "" if facts.use_hugepages else how)
+
+
+def warn_of_gpu_tables(options: Any, vllm_config: Any) -> None:
+    """Call it before the model loads. Later, a GPU may have run out of memory."""
+    if rocm.is_rocm():
+        parallel = vllm_config.parallel_config
+        site = HostSite(
+            rank_count=parallel.world_size,
+            engine_count=max(parallel.data_parallel_size_local, 1),
+            kv_copies=planned_copies(vllm_config),
+        )
+        pool = pool_on_host(options, site, amd_driver(limits.memory_limits()))
+        if danger := pool.danger_of_tables():
+            logger.warning("%s", danger)
+
+
+def start_line_advice(config: ConnectorConfig, vllm_config: Any) -> str:
+    """Returns what rank 0 appends to the start line, if anything."""
+    if not rocm.is_rocm():
+        return ""
+    pools = tuple(one for one in config.topology.pools if one.host == 0)
+    site = HostSite(
+        rank_count=config.rank_count, engine_count=host_engines(vllm_config), pools=pools
+    )
+    danger = pool_on_host(config.backend_options, site, AmdDriver()).danger_of_pauses()
+    return f"; {danger}" if danger else ""
