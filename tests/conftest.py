@@ -1,9 +1,9 @@
 # SPDX-License-Identifier: Apache-2.0
 """Sets how many examples property tests try, and selects the tests that run.
 
-``UMBP_HYPOTHESIS_PROFILE`` names a Hypothesis profile. The default is ``ci`` if ``CI`` is ``true``,
-otherwise ``dev``. ``ci`` always tries the same examples, so only a change of the code can break it.
-``make prove`` uses ``long``.
+``UMBP_HYPOTHESIS_PROFILE`` names a Hypothesis profile. The default is ``ci``, which always tries
+the same examples, so only a change of the code can break it. ``make prove`` uses ``long``, which
+does so, too. ``dev`` and ``nightly`` draw new examples.
 
 ``UMBP_TESTS`` selects one of the parts in ``support/suite_parts.py``. Without it, all tests run.
 ``UMBP_SCOPE`` narrows the part to one of the scopes there.
@@ -21,6 +21,7 @@ import lean_vllm
 import newer_python
 import pytest
 from hypothesis import HealthCheck, Phase, settings
+from hypothesis.internal.conjecture import providers
 from suite_parts import may_have_tests, parts_of, scope_of
 
 # Otherwise vLLM handles all log lines, even umbp's, and pytest's caplog sees none.
@@ -43,6 +44,7 @@ settings.register_profile(
     max_examples=50,
     deadline=None,
     print_blob=True,
+    derandomize=False,  # Hypothesis has another default where the variable CI is set.
     suppress_health_check=[*settings.default.suppress_health_check, HealthCheck.too_slow],
 )
 settings.register_profile("ci", settings.get_profile("dev"), derandomize=True)
@@ -53,9 +55,11 @@ settings.register_profile(
 )
 settings.register_profile("nightly", settings.get_profile("dev"), max_examples=20_000)
 
-settings.load_profile(
-    os.environ.get("UMBP_HYPOTHESIS_PROFILE") or ("ci" if os.environ.get("CI") == "true" else "dev")
-)
+settings.load_profile(os.environ.get("UMBP_HYPOTHESIS_PROFILE") or "ci")
+if settings.default.derandomize:
+    # Hypothesis also draws the literals of all imported modules of the project. Which those are
+    # depends on the files that a worker has run before.
+    providers.is_local_module_file = lambda _: False
 
 
 @pytest.fixture(scope="module")
