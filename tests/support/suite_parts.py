@@ -120,6 +120,7 @@ SCOPES: Final = (
     (REST, "*", "faults/*"),
     (REST, "*", "gpu/test_shared_gpu.py"),
     (REST, "*", "routers/*"),
+    (REST, "*", "ops/test_systemd.py"),
     (CI, "*", "soak/test_program.py::test_every_patch_*"),
     (REST, "*", "soak/test_program.py"),
     (REST, "*", "tools/test_control_plane_benchmark.py"),
