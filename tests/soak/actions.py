@@ -355,16 +355,17 @@ def _pause_gpu(engine: ScenarioEngine, number: int) -> None:
         _step_while(engine, _REST_STEPS)
         if engine.has(Feature.FORGETTING):
             engine.forget()
-        last = chance.choice(over)
+        last = max(over[-4:], key=lambda one: len(one.source.prompt_token_ids))
         send(engine, last.source.prompt_token_ids, 2, number, adapter=adapter_of(last))
+        _step_while(engine, _LOAD_STEPS, lambda: not engine.connector.scheduler_side.core.loads)
     else:
         _add(engine, number)
-    _step_while(engine, chance.randrange(4))
+    _step_while(engine, chance.choice((0, 0, 1, 2)))
     timeout_s = engine.options.timeout_ms / 1000
     seconds = chance.choice(_GPU_PAUSES) * timeout_s
     for pool in chance.choice((pools, [chance.choice(pools)])):
         pool.pause.begin(seconds)
-    for _ in range(chance.randrange(5)):
+    for _ in range(chance.choice((0, 2, 3, 4))):
         _step_while(engine, 3)
         engine.world.clock.advance(0.6 * timeout_s)
         if chance.random() < 0.5:

@@ -14,6 +14,7 @@ from soak.engines.in_process import InProcess
 from soak.engines.interface import Request
 from soak.engines.launcher import Launcher
 from soak.engines.models import ADAPTERS, BATCH, MODELS, VERSIONS, copy_files
+from soak.engines.pauses import pause_gpu
 from soak.engines.promises import OPENING, Prompt, Site
 from soak.engines.scenario import Scenario
 from soak.engines.server import Server
@@ -114,6 +115,9 @@ class Operator:
         del now.files[name][0]
         now.ask(theirs)
         self.recall()
+
+    def pause_gpu(self) -> None:
+        pause_gpu(self._now, self._users, self._chance)
 
     # The disk
 

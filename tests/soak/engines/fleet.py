@@ -17,6 +17,7 @@ from soak.engines.in_process import InProcess
 from soak.engines.interface import Engine, Request
 from soak.engines.launcher import Launcher
 from soak.engines.models import ADAPTERS, BATCH, MODELS, VERSIONS
+from soak.engines.pauses import pause_gpu
 from soak.engines.promises import OPENING, Promises, Prompt, Site, full_hit
 from soak.engines.scenario import Scenario
 from soak.engines.server import Server
@@ -100,6 +101,11 @@ class Fleet:
         self._demand(self._on_disk, COME_BACK_S, "on the pool's disk")
 
     # Changes in one engine
+
+    def pause_gpu(self) -> None:
+        self._take_over()
+        pause_gpu(self._any(), self._users, self._chance)
+        self.recall()
 
     def reset(self) -> None:
         self._take_over()

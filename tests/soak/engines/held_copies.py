@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any, Final
 
 VARIABLE: Final = "SOAK_COPIES"
-"""While a file with this path and the suffix of a kind exists, copies of that kind wait."""
+"""Copies of a kind wait until the time of change of the file with this path and that suffix."""
 KINDS: Final = ("store", "load")
 
 _REACHED: Final = ".reached"
@@ -22,15 +22,18 @@ _HOLD_S: Final = 20.0
 
 
 @contextlib.contextmanager
-def holding(path: Path, kind: str) -> Iterator[Callable[[], bool]]:
-    """Holds the copies of one kind. Yields what says whether one is waiting."""
-    order, reached = path.with_suffix(f".{kind}"), path.with_suffix(_REACHED)
+def holding(path: Path, *kinds: str, seconds: float = _HOLD_S) -> Iterator[Callable[[], bool]]:
+    """Holds the copies of some kinds. Yields what says whether one has had to wait."""
+    orders, reached = [path.with_suffix(f".{kind}") for kind in kinds], path.with_suffix(_REACHED)
     reached.unlink(missing_ok=True)
-    order.touch()
+    for order in orders:
+        order.touch()
+        os.utime(order, (time.time() + seconds,) * 2)
     try:
         yield reached.exists
     finally:
-        order.unlink()
+        for order in orders:
+            order.unlink()
 
 
 @functools.cache
@@ -39,19 +42,29 @@ def install() -> None:
         return
     from umbp.backends.copying.device import DeviceCopier
     from umbp.backends.copying.host import HostCopier
-    from umbp.backends.copying.layers import HostLayerCopier
+    from umbp.backends.copying.layers import _HostLoad
 
-    for copier in (DeviceCopier, HostCopier, HostLayerCopier):
-        for kind in set(KINDS) & vars(copier).keys():
+    for copier in (DeviceCopier, HostCopier):
+        for kind in KINDS:
             setattr(copier, kind, _held(getattr(copier, kind), Path(path), kind))
+    # As on a GPU, an overlapped load holds up only a step that needs it.
+    go_on = _HostLoad.stages_done
+    _HostLoad.wait_for = _held(_HostLoad.wait_for, Path(path), "load")
+    _HostLoad.stages_done = lambda load: load._done if _is_held(Path(path), "load") else go_on(load)
+
+
+def _is_held(path: Path, kind: str) -> bool:
+    with contextlib.suppress(FileNotFoundError):
+        if time.time() < path.with_suffix(f".{kind}").stat().st_mtime:
+            path.with_suffix(_REACHED).touch()
+            return True
+    return False
 
 
 def _held(copy: Callable[..., Any], path: Path, kind: str) -> Callable[..., Any]:
     def held_copy(*arguments: Any, **named: Any) -> Any:
-        with contextlib.suppress(FileNotFoundError):
-            while time.time() < path.with_suffix(f".{kind}").stat().st_mtime + _HOLD_S:
-                path.with_suffix(_REACHED).touch()
-                time.sleep(0.01)
+        while _is_held(path, kind):
+            time.sleep(0.01)
         return copy(*arguments, **named)
 
     return held_copy

@@ -89,7 +89,7 @@ class Launcher:
         if processes.on_gpu and setup.is_trained and setup.allows("sleep"):
             arguments["enable_sleep_mode"] = True  # A CPU sleeps without it, and frees nothing.
         log = self.folder / f"{role}-{self._count}.log"
-        if setup.engines > 1:
+        if not setup.is_trained:
             variables = variables | {held_copies.VARIABLE: str(log)}
         self._processes.append(processes.start(log, variables | self.volume.variables))
         engine = kind(self._processes[-1])

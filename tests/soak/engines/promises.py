@@ -1,6 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
 """Says which prompts the manual promises to keep, and which no cache can have."""
 
+import contextlib
 from collections.abc import Iterable, Iterator
 from typing import Final
 
@@ -131,6 +132,14 @@ class Promises:
         """Gives up what the engine has stored, or only that of one variant."""
         self.unsettled = [one for one in self.unsettled if variant not in (None, one.variant)]
         self._stored = {one: None for one in self._stored if variant not in (None, one.variant)}
+
+    @contextlib.contextmanager
+    def suspended(self) -> Iterator[None]:
+        """Promises no hit for a while, and none later of the prompts that come meanwhile."""
+        stored, self._stored = self._stored, {}
+        yield
+        self._stored = stored
+        self.unsettled.clear()
 
     def give_up(self) -> None:
         """Promises nothing more of the families so far, because a shared pool may lack a part."""

@@ -61,9 +61,11 @@ _FAULTS: Final = (
 """A fleet meets all that it can have, in any order."""
 _MAINTENANCE: Final = (("clean_folder", "restart_host"), ("change_disk", "delete_disk"))
 """A fleet ends with one of each pair, because each restarts an engine."""
-OPERATING: Final = (*_ACTIONS, *_ENDINGS)
+OPERATING: Final = (*_ACTIONS, *_ENDINGS, "pause_gpu")
 TRAINING: Final = (*_TRAINING, "resume")
-SHARING: Final = tuple(dict.fromkeys((*_IN_A_FLEET, *_FAULTS, *chain(*_MAINTENANCE), "recall")))
+SHARING: Final = tuple(
+    dict.fromkeys((*_IN_A_FLEET, *_FAULTS, *chain(*_MAINTENANCE), "recall", "pause_gpu"))
+)
 ACTIONS: Final = tuple(dict.fromkeys((*OPERATING, *TRAINING, *SHARING)))
 _SERIES: Final = 13
 _SERIES_EVERY: Final = 8
@@ -183,7 +185,15 @@ def draw(seed: int, models: Collection[str] = MODELS, most_ranks: int = 2) -> Sc
         has_stages = random.Random(f"{seed} in process").random() < 0.3 and most_ranks > 1
         has_room = setup.blocks == max(MODELS[model].blocks)
         setup = attrs.evolve(setup, stages=1 + has_stages, has_twin=has_room)
-    return Scenario(seed, setup, tuple(_actions(chance, setup)))
+    return _with_pause(Scenario(seed, setup, tuple(_actions(chance, setup))))
+
+
+def _with_pause(scenario: Scenario) -> Scenario:
+    """A pause of the GPU takes up to a minute, so a scenario has at most one, near its start."""
+    chance, actions = random.Random(f"{scenario.seed} pause"), list(scenario.actions)
+    if chance.random() < 0.5:
+        actions.insert(chance.randint(1, 2), "pause_gpu")
+    return attrs.evolve(scenario, actions=tuple(actions))
 
 
 def _with_server(seed: int, setup: Setup) -> Setup:
@@ -206,7 +216,7 @@ def _draw_fleet(seed: int, chance: random.Random, setup: Setup) -> Scenario:
     kinds = [[one for one in kind if setup.allows(one)] for kind in _MAINTENANCE]
     for work in chance.sample([chance.choice(one) for one in kinds if one], sum(map(bool, kinds))):
         actions += ["chat", work]
-    return Scenario(seed, setup, (*actions, "chat", "recall"))
+    return _with_pause(Scenario(seed, setup, (*actions, "chat", "recall")))
 
 
 def _draw_trainer(

@@ -81,6 +81,12 @@ def test_every_fleet_loses_an_engine_and_its_server_in_both_ways():
     assert all(callable(getattr(Fleet, name)) for name in SHARING)
 
 
+def test_every_model_meets_a_pause_of_the_gpu_with_either_backend():
+    setups = [one.setup for one in SCENARIOS if "pause_gpu" in one.actions]
+    assert len({(one.model, one.backend) for one in setups}) == 2 * len(MODELS)
+    assert {one.forces_overlap for one in setups} == {False, True}
+
+
 def test_every_model_meets_all_maintenance():
     for work in ("clean_folder", "change_disk", "delete_disk", "restart_host"):
         assert {one.setup.model for one in FLEETS if work in one.actions} == set(MODELS)

@@ -217,6 +217,49 @@ def test_a_stall_may_be_news_and_nothing_is_begun_until_the_call_returns(bench):
     assert answers(runner, 1)[3].outcome is DONE
 
 
+def look_twice(bench, runner, now_s):
+    bench.now_s = now_s
+    first = runner.poll()
+    bench.now_s += 0.5
+    return {one.job_id: one.outcome for one in first + runner.poll()}
+
+
+def test_a_stall_stops_the_engine_only_at_the_limit(bench):
+    runner = bench.busy_runner(timeout_ms=30_000, limit_ms=600_000)
+    assert look_twice(bench, runner, 31) == {0: STALLED}
+    assert look_twice(bench, runner, 599) == {}
+    bench.now_s = 601
+    assert runner.poll() == []  # The process may have been paused.
+    with pytest.raises(BackendStalled, match=r"601\.5 s, longer than 600000 ms; it may still"):
+        look_twice(bench, runner, 601)
+
+
+def essential(job_id):
+    return attrs.evolve(job(job_id, deadline_s=30), is_essential=True)
+
+
+def test_essential_jobs_outlast_a_stall(bench):
+    runner = bench.runner(timeout_ms=30_000, limit_ms=600_000)
+    runner.submit(LOAD, essential(0))
+    assert bench.held.wait(PATIENCE_S)
+    runner.submit(LOAD, essential(1))
+    runner.submit(LOAD, job(2))
+    assert look_twice(bench, runner, 31) == {2: NOT_ATTEMPTED}
+    runner.cancel(1)
+    runner.submit(LOAD, essential(3))
+    assert look_twice(bench, runner, 545) == {}
+    bench.free.set()
+    assert {one.outcome for one in answers(runner, 3).values()} == {DONE}
+
+
+@pytest.mark.parametrize("on_stall", StallPolicy)
+def test_without_a_later_limit_an_essential_job_is_like_any_other(bench, on_stall):
+    runner = bench.busy_runner(timeout_ms=30_000, on_stall=on_stall)
+    runner.submit(LOAD, essential(1))
+    runner.cancel(1)
+    assert answers(runner, 1)[1].outcome is NOT_ATTEMPTED
+
+
 def test_close_does_not_wait_for_a_stalled_call(bench):
     runner = bench.busy_runner(on_stall=StallPolicy.REPORT)
     bench.now_s = 2.0

@@ -41,6 +41,11 @@ def test_memory_is_the_default_backend() -> None:
     assert not config.options.lookup_async
 
 
+def test_a_timeout_that_is_set_is_the_limit_of_a_copy_also_at_its_default() -> None:
+    assert ConnectorConfig.from_vllm(vllm_config()).stall_limit_ms == 600_000
+    assert ConnectorConfig.from_vllm(vllm_config(timeout_ms=30_000)).stall_limit_ms is None
+
+
 def test_one_object_is_split_between_connector_and_backend() -> None:
     config = ConnectorConfig.from_vllm(
         vllm_config(lookup_timeout_ms=7, total_capacity_bytes=1 << 24)

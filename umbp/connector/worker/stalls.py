@@ -3,7 +3,6 @@
 
 import logging
 import os
-from collections.abc import Callable
 from typing import Final
 
 import attrs
@@ -26,7 +25,6 @@ _PAUSE_MS: Final = 1000
 class StallLog:
     """The driver counts a pause when it ends, so only the line about a copy's end has all of it."""
 
-    _read: Callable[[int], Evicted | None] = read_evicted
     _shown_ms: int = attrs.field(default=0, init=False)
 
     def note_stall(self, reason: str) -> None:
@@ -61,6 +59,6 @@ class StallLog:
         if not is_rocm():
             return None
         try:
-            return bounded_call(lambda: self._read(os.getpid()), _READ_S, "no figure")
+            return bounded_call(lambda: read_evicted(os.getpid()), _READ_S, "no figure")
         except BackendUnavailable:
             return None

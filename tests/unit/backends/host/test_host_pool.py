@@ -6,6 +6,7 @@ import itertools
 import random
 import threading
 import time
+from types import SimpleNamespace
 
 import attrs
 import pytest
@@ -67,6 +68,26 @@ def open_rank(tmp_path):
 
     with contextlib.ExitStack() as stack:
         yield open_one
+
+
+def test_a_paused_copy_takes_none_of_an_essential_loads_time_for_the_disk(open_rank, monkeypatch):
+    rank, keys = open_rank(32, 256, stall_limit_ms=600_000), prompt(0, 16)
+    for stored in (keys, prompt(1, 16), prompt(2, 16)):
+        rank.store(stored)
+    assert not any(rank.pool._manager.host.lookup(keys))
+    paused_s, copy, promote, times_left = [0], rank.pool._copier.load, rank.tier.promote, []
+    clock = SimpleNamespace(monotonic=lambda: time.monotonic() + sum(paused_s))
+    monkeypatch.setattr("umbp.backends.host.pool.time", clock)
+    rank.pool._copier.load = lambda *given: (paused_s.append(545), copy(*given))
+    rank.tier.promote = lambda chain, end_s: (
+        times_left.append(end_s - time.monotonic()),
+        promote(chain, end_s),
+    )
+    part = TransferPart(0, keys, range(len(keys)))
+    rank.pool.load(TransferJob(99, (part,), time.monotonic() + PATIENCE_S, is_essential=True))
+    rank.require_loaded(keys)
+    assert len(times_left) > 1
+    assert min(times_left) > 0
 
 
 @pytest.mark.parametrize(("host", "disk"), [(256, 0), (64, 256)])
