@@ -319,3 +319,20 @@ def test_no_change_is_missed_and_metadata_costs_no_hit(program, is_shared):
         lambda: WatchMachine(places, is_shared=is_shared),
         settings=settings(stateful_step_count=length),
     )
+
+
+@pytest.mark.parametrize(
+    "writes",
+    [
+        pytest.param([(False, 2, [2, 1])], id="the next slot shows a write on the host"),
+        pytest.param([(True, 3, [1]), (False, 2, [1]), (True, 1, [1])], id="the slot is undone"),
+    ],
+)
+def test_a_written_adapter_shares_no_kv_with_another(writes):
+    machine = WatchMachine(list(PLACES), is_shared=False)
+    with machine.engine.stack:
+        for in_slot, number, then in writes:
+            machine.write_adapter_and_reset(1, in_slot, number, "no call", then)
+        machine.replace_adapter(1, 2)
+        machine.compute(1, ends=True)
+        assert len({content for _, content in machine.engine.pool}) > 2

@@ -28,6 +28,7 @@ from umbp.timeouts import bounded_call
 
 logger = logging.getLogger(__name__)
 
+_DIGITS: Final = 32
 _DEPTH_MAX: Final = 8
 """The tensors of an adapter lie four levels deep. A trainer's own classes may refer back."""
 
@@ -91,7 +92,7 @@ class AdapterWatch:
         if now == self._seen and not written:
             return
         contents = {
-            adapter_id: self._content(adapter)
+            adapter_id: self._content(adapter_id, adapter)
             for adapter_id, adapter in now.items()
             if self._seen.get(adapter_id) is not adapter or adapter_id in written
         }
@@ -104,8 +105,10 @@ class AdapterWatch:
         self._told = {one: contents.get(one) or self._told[one] for one in now}
         self._seen, self._slots.changed = now, set()
 
-    def _content(self, adapter: Any) -> str:
-        content = self._of_files.get(adapter) or _of_tensors(adapter)
+    def _content(self, adapter_id: int, adapter: Any) -> str:
+        # The tensors on the host may have been written since, and the slot may not have them.
+        told = self._told[adapter_id] if self._seen.get(adapter_id) is adapter else ""
+        content = self._of_files.get(adapter) or told[:_DIGITS] or _of_tensors(adapter)
         return content + self._slots.written(adapter)
 
     def _identify(self, lora_request: Any, *, ask_hub: bool) -> str | None:
@@ -125,8 +128,8 @@ def _of_tensors(adapter: Any) -> str:
         found = leaves | fingerprints({name: one.detach() for name, one in tensors.items()})
     except (TypeError, RuntimeError) as error:
         logger.debug("the tensors of an adapter cannot be read: %s", error)
-        return secrets.token_hex(16)
-    return hashlib.sha256(repr(sorted(found.items())).encode()).hexdigest()[:32]
+        return secrets.token_hex(_DIGITS // 2)
+    return hashlib.sha256(repr(sorted(found.items())).encode()).hexdigest()[:_DIGITS]
 
 
 def _leaves(path: str, value: Any, depth: int) -> Iterator[tuple[str, object]]:
