@@ -165,3 +165,22 @@ def test_the_log_has_umbps_names_for_the_options_of_another_connector(
         "disk_capacity_bytes": 2 * 10**8,
     }
     assert warning.startswith("option use_page_cache has no effect")
+
+
+@pytest.mark.parametrize(("heads", "warns"), [(1, True), (2, False)])
+def test_on_rocm_ranks_with_the_same_kv_each_count_a_shared_pool(
+    rig_folder, monkeypatch, caplog, heads, warns
+):
+    limits = MemoryLimits(total_bytes=1000 << 30, available_bytes=900 << 30)
+    monkeypatch.setattr("umbp.backends.host.limits.memory_limits", lambda: limits)
+    monkeypatch.setattr("umbp.backends.host.rocm.is_rocm", lambda: True)
+    monkeypatch.setattr("umbp.backends.host.amd_driver._ROOT", rig_folder)
+    EngineArgs(
+        model=model_config(rig_folder).model,
+        skip_tokenizer_init=True,
+        hf_overrides={"num_attention_heads": 2, "num_key_value_heads": heads},
+        kv_transfer_config=KVTransferConfig(**ours(backend="shared", capacity_bytes="500GiB")),
+        tensor_parallel_size=2,
+    ).create_engine_config()
+    for words in ("no_system_mem_limit", "page tables take up to 2 GiB on each GPU"):
+        assert any(words in line for line in our_lines(caplog)) == warns

@@ -76,3 +76,20 @@ def test_the_line_has_the_total_of_a_host_with_several_engines(
     (line,) = (one for one in caplog.messages if "tokens of this model" in one)
     total = ", 192 MiB on this host (3 engines with 64 MiB each)"
     assert f"this model{total * (is_started_here or not is_dense)}, load mode" in line
+
+
+@pytest.mark.parametrize("is_rocm", [True, False])
+def test_on_rocm_the_line_advises_huge_pages_for_a_large_pool(
+    rig_folder, caplog, monkeypatch, is_rocm
+):
+    monkeypatch.setattr("umbp.backends.host.rocm.is_rocm", lambda: is_rocm)
+    monkeypatch.setattr("umbp.connector.start.amd_hosts._LARGE_BYTES", 64 << 20)
+    caplog.set_level(logging.INFO, "umbp")
+    engine = Engine(rig_folder, options={"capacity_bytes": "64MiB"})
+    connector = UMBPConnector(
+        engine.vllm_config(), KVConnectorRole.WORKER, engine.kv_cache_config()
+    )
+    connector.register_kv_caches({"layer": engine.kv_cache()})
+    connector.shutdown()
+    (line,) = (one for one in caplog.messages if "tokens of this model" in one)
+    assert line.endswith("reserve huge pages, and set option use_hugepages") == is_rocm

@@ -42,7 +42,7 @@ OPTIONS: Final = (
         """,
     ),
     Undrawn(
-        "high_watermark low_watermark page_size_bytes put_retries use_hugepages",
+        "high_watermark low_watermark page_size_bytes put_retries",
         "They change nothing outside MORI's own pool.",
         tests="embedded/test_embedded.py::test_every_kind_of_pool_works",
     ),
@@ -59,6 +59,11 @@ OPTIONS: Final = (
         distributed/test_serve_master.py::test_it_lists_objects_until_it_is_told_to_stop
         unit/connector/test_foreign_options.py::test_a_node_has_vllms_address_of_the_host
         """,
+    ),
+    Undrawn(
+        "use_hugepages",
+        "It only chooses the pages of a pool, which the host must have reserved.",
+        tests="e2e/test_engine_huge_pages.py::test_both_backends_restore_from_huge_pages_and_from_a_disk_below_them",
     ),
     Undrawn(
         "numa_node",

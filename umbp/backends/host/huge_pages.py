@@ -48,7 +48,7 @@ def shortage(needed: int, root: Path | None = None, *, may_have_them: bool = Fal
         cure = how_to_add_huge_pages(needed - free, None, root)
         if needed <= reserved:
             cure = f"wait until other processes have freed their {reserved - free}, or {cure}"
-        return f"{begin} {free} are free; {cure}"
+        return f"{begin} {free} are {'reserved' if may_have_them else 'free'}; {cure}"
     if not may_have_them and (nodes := _usable_nodes(root)):
         free = sum(free_huge_pages(node, root) for node in nodes)
         if free < needed:

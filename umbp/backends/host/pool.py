@@ -91,6 +91,8 @@ class HostPool(JobPool):
         super().__init__(JobLanes(lanes, lambda kind, _: int(kind is TransferKind.STORE)))
         self._manager = cache.manager
         self._is_local = cache.is_local
+        # The driver then registers the pool, like a shared one.
+        self._asks_for_huge_pages = getattr(options, "use_hugepages", False) is not False
         self._server = cache.server
         self._buffer: torch.Tensor | None = cache.buffer
         self._capacity_bytes = len(cache.buffer)
@@ -129,7 +131,7 @@ class HostPool(JobPool):
     def open_pins(self) -> PinObjects | None:
         if self._memory is None or self._buffer is None:
             raise BackendError("no KV memory is registered")
-        is_shared = self._server is not None or not self._is_local
+        is_shared = self._server is not None or not self._is_local or self._asks_for_huge_pages
         like_pool = sampler(self._memory, is_shared=is_shared)
         copier = open_layer_copier(self._memory, self._buffer, limits.PIECE_BYTES, like_pool)
         if copier is None:

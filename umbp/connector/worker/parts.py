@@ -35,6 +35,7 @@ from umbp.connector.overlap.engine import (
     why_no_overlap,
     why_unhooked,
 )
+from umbp.connector.start.amd_hosts import start_line_advice
 from umbp.connector.start.config import ConnectorConfig, wants_kv_events
 from umbp.connector.start.hosts import this_host
 from umbp.connector.start.support import (
@@ -213,7 +214,8 @@ class WorkerParts:
         recomputes = recomputes_failed_loads(
             self._vllm_config, keeps_policy=self._config.options.keep_load_failure_policy
         )
-        return f"{summary}, {loads}, {'recompute' if recomputes else 'error'} on failure"
+        advice = start_line_advice(self._config, self._vllm_config)
+        return f"{summary}, {loads}, {'recompute' if recomputes else 'error'} on failure{advice}"
 
     def _describe_host(self) -> str:
         options, topology = self._config.backend_options, self._config.topology

@@ -106,7 +106,7 @@ def test_too_few_pages_stop_the_start_early_and_say_how_many(host, raw, site):
 def test_a_server_without_its_pages_is_worth_another_start(host, capsys, kind):
     flags = [f"--address=unix://{host.folder}/a.grpc.sock", "--capacity-bytes=10MiB"]
     assert main(["serve", kind, *flags, "--use-hugepages"]) == 1
-    assert "--use-hugepages asks for 5 huge pages of 2 MiB, but 4 are" in capsys.readouterr().err
+    assert "--use-hugepages asks for 5 huge pages of 2 MiB, but 4 are " in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("foreign", [{"dram_use_hugepages": 1}, {"cpu_hugepage_block_size": "2MB"}])
