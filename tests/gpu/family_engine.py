@@ -59,6 +59,8 @@ def prepare_vllm(config):
     from vllm.model_executor.models import registry
 
     registry._run_in_subprocess = lambda inspect: inspect()  # Saves a second import of vLLM.
+    if torch.version.hip:
+        return  # vLLM has other code for these models there.
     if config["model_type"] == "qwen4_exp_text" and importlib.util.find_spec("cutlass") is None:
         # Small batches take the path of large ones through the residual mixers, which hold no KV.
         from vllm.models.qwen4_exp.nvidia import hyperconnection, model

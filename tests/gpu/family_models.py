@@ -1,7 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
 """Models with the head sizes of real families, few layers and experts, and random weights.
 
-They need Triton, FlashAttention 3 and vLLM's own kernels, and no other library of kernels.
+They need Triton, vLLM's own kernels and on NVIDIA FlashAttention 3, but no other kernels.
 """
 
 import math

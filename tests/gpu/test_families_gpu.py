@@ -21,7 +21,6 @@ from umbp.sim.releases import vllm_is_before
 pytestmark = [
     pytest.mark.gpu,
     pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a GPU"),
-    pytest.mark.skipif(bool(torch.version.hip), reason="these models use NVIDIA's kernels"),
     pytest.mark.skipif(vllm_is_before(0, 35), reason="these models need vLLM 0.35"),
 ]
 

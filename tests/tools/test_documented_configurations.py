@@ -3,11 +3,14 @@
 
 import json
 import re
+import shlex
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from umbp.backends.host.amd_driver import amd_driver
+from umbp.backends.host.limits import MemoryLimits
 from umbp.connector.start.config import read_options
 
 ROOT = Path(__file__).parents[2]
@@ -45,6 +48,25 @@ def test_every_configuration_that_a_page_shows_is_taken(place: str, config: dict
     if config["kv_connector"] == "MultiConnector":
         options = options["connectors"][0]["kv_connector_extra_config"]
     read_options(options)
+
+
+def test_the_recipe_for_amd_reserves_its_pool_and_stays_within_the_drivers_limit():
+    from vllm.entrypoints.cli.serve import make_arg_parser
+    from vllm.utils.argparse_utils import FlexibleArgumentParser
+
+    page = (ROOT / "docs/recipes.md").read_text(encoding="utf-8")
+    recipe = page.partition("## Kimi K3 on eight MI355X")[2].partition("\n## ")[0]
+    assert "**This recipe has not run,**" in recipe
+    (command,) = re.findall(r"vllm serve (.*?}')", recipe.replace("\\\n", ""), re.S)
+    flags = make_arg_parser(FlexibleArgumentParser()).parse_args(shlex.split(command))
+    options, _, pool = read_options(flags.kv_transfer_config.kv_connector_extra_config)
+    (pages,) = re.findall(r"echo (\d+) .*2048kB/nr_hugepages", recipe)
+    ranks, size = flags.tensor_parallel_size, pool.total_capacity_bytes
+    assert (options.backend, pool.use_hugepages, size) == ("memory", True, int(pages) << 21)
+    assert flags.decode_context_parallel_size == ranks == 8
+    assert f"a pool of {size // ranks >> 30} GiB" in recipe
+    host = MemoryLimits(total_bytes=3 * 10**12, available_bytes=3 * 10**12)
+    assert size <= min(host.advised_bytes, amd_driver(host, is_rocm=True).limit_bytes or size)
 
 
 def test_no_page_shows_a_block_of_bare_options() -> None:

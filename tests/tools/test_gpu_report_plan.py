@@ -4,19 +4,22 @@
 import ast
 import itertools
 import json
+import os
 import re
 import subprocess
 import sys
+import time
 
 import attrs
 import pytest
 import vllm  # noqa: F401  The tests on a GPU import it.
-from gpu_run import ROOT, CannotRun
+from gpu_run import ROOT, CannotRun, pauses
 from gpu_run.folder import Folder
 from gpu_run.machine import GIB, Machine, examine
 from gpu_run.page import write_page
+from gpu_run.runner import Runner
 from gpu_run.speed_table import _sentence, speed_lines
-from gpu_run.steps import Kind, steps_for
+from gpu_run.steps import Kind, Step, steps_for
 from gpu_run.verdicts import judge
 
 from benchmarks.serve.targets import TARGETS, Ratio
@@ -30,6 +33,7 @@ H200 = Machine(
     gpu_bytes=138 * GIB,
     gpu_total_bytes=140 * GIB,
 )
+MI355X = {"runtime": "ROCm 7.2", "gpus": ("MI355X",) * 8, "host_bytes": 2700 * GIB}
 PUBLISHED = ROOT / "benchmarks/results/conversations_h200.json"
 COLLECTS = """
 import json, sys, pytest
@@ -97,7 +101,7 @@ def test_the_first_part_compiles_each_model_and_layout_before_it_measures(plan):
 
 def test_every_step_of_tests_selects_some(plan, monkeypatch):
     monkeypatch.delenv("UMBP_TESTS", raising=False)  # `make gpu` runs no part of the suite.
-    commands = [step.command[2:] for step in plan().values() if step.kind is Kind.TESTS]
+    commands = [step.command[2:] for step in plan(**MI355X).values() if step.kind is Kind.TESTS]
     collected = subprocess.run(
         [
             sys.executable,
@@ -186,7 +190,7 @@ def imported_by(path, seen):
     return seen
 
 
-def test_no_test_on_an_amd_gpu_imports_nvidias_modules(plan):
+def test_no_test_on_an_amd_gpu_imports_nvidias_modules(plan, monkeypatch):
     def nvidias(steps):
         seen = set()
         for step in steps.values():
@@ -195,10 +199,84 @@ def test_no_test_on_an_amd_gpu_imports_nvidias_modules(plan):
                     imported_by(ROOT / file, seen)
         return [name for name in seen if re.search("nvidia|nvml|flashinfer|cutlass", name)]
 
-    on_rocm = plan(runtime="ROCm 7.0", gpus=("MI300X", "MI300X"))
-    assert list(left_out(on_rocm)) == ["families"]
+    on_rocm = plan(**MI355X)
+    assert left_out(on_rocm) == {}
+    of_families = nvidias({"families": on_rocm.pop("families")})
     assert nvidias(on_rocm) == []
-    assert nvidias(plan())
+    assert {name.partition(".nvidia")[0] for name in of_families} == {"vllm.models.qwen4_exp"}
+
+    monkeypatch.syspath_prepend(ROOT / "tests/gpu")
+    monkeypatch.syspath_prepend(ROOT / "tests/e2e")
+    from family_engine import prepare_vllm
+
+    monkeypatch.setattr("vllm.model_executor.models.registry._run_in_subprocess", None)
+    monkeypatch.setitem(sys.modules, "vllm.models.qwen4_exp.nvidia", None)
+    monkeypatch.setitem(sys.modules, "cutlass", None)
+    monkeypatch.setattr("torch.version.hip", None)
+    with pytest.raises(ImportError):
+        prepare_vllm({"model_type": "qwen4_exp_text"})
+    monkeypatch.setattr("torch.version.hip", "7.2")
+    prepare_vllm({"model_type": "qwen4_exp_text"})
+
+
+@pytest.mark.parametrize(
+    ("gpus", "free_gib", "huge_gib", "pool_gib", "is_huge"),
+    [
+        (8, 2700, 0, 1320, False),
+        (8, 6000, 0, 1664, False),
+        (8, 1000, 1664, 1664, True),
+        (8, 2700, 16, 1320, False),
+        (3, 120, 0, 48, False),
+        (1, 8, 4, 4, True),
+    ],
+)
+def test_all_amd_gpus_get_a_pool_that_the_host_can_spare(
+    plan, gpus, free_gib, huge_gib, pool_gib, is_huge
+):
+    host = {"gpus": ("MI355X",) * gpus, "host_bytes": free_gib * GIB, "huge_bytes": huge_gib * GIB}
+    steps = plan(**MI355X | host)
+    assert set(steps) - set(plan(**host)) == {"all-gpus-memory", "all-gpus-shared"}
+    for step in (steps["all-gpus-memory"], steps["all-gpus-shared"]):
+        pool = json.loads(step.variables["UMBP_TEST_POOL"])
+        assert pool == {"total_capacity_bytes": pool_gib * GIB, "use_hugepages": is_huge}
+        assert step.is_alone
+        assert f" {pool_gib} GiB " in step.what
+        assert bool(step.left_out) == (free_gib == 8)  # Its engine needs more.
+
+
+def test_a_host_without_room_for_a_pool_leaves_out_the_step_for_all_gpus(plan):
+    step = plan(**MI355X | {"host_bytes": 40 * GIB})["all-gpus-memory"]
+    assert step.left_out == "needs 72 GiB of host memory, and 40 are free"
+
+
+@pytest.mark.parametrize(
+    ("pids", "row"),
+    [("4026531836", "| pool | 24000 | the step |"), ("4026532000", "| pool | 90000 | the host |")],
+    ids=["host", "container"],
+)
+def test_the_report_keeps_evicted_ms_of_a_process_that_has_ended(tmp_path, monkeypatch, pids, row):
+    monkeypatch.setattr(pauses, "_ROOT", tmp_path)
+    driver, folder = tmp_path / "sys/class/kfd/kfd/proc", Folder(tmp_path / "report")
+    (driver / "1/stats_7").mkdir(parents=True)
+    (driver / "1/stats_7/evicted_ms").write_text("90000\n")
+    (tmp_path / "proc/self/ns").mkdir(parents=True)
+    (tmp_path / "proc/self/ns/pid").symlink_to(f"pid:[{pids}]")
+    script = f"""
+        mkdir -p {driver}/$$/stats_7; echo $PAUSE_MS > {driver}/$$/stats_7/evicted_ms
+        until grep -q evicted {folder.path}/state.json; do sleep 0.1; done; rm -r {driver}/$$"""
+    command, variables = ["sh", "-c", script], {"PAUSE_MS": "24000"}
+    step = Step(name="pool", what="", kind=Kind.COMPILE, command=command, variables=variables)
+    machine, lock, give_up_s = attrs.evolve(H200, **MI355X), folder.open(), time.monotonic() + 60
+    write_page([step], folder, machine)
+    assert "The driver has shown no `evicted_ms`" in folder.page.read_text()
+    Runner(machine, folder, os.environ, lock, int).run([step], lambda: time.monotonic() > give_up_s)
+    os.close(lock)
+    later = Folder(folder.path)
+    os.close(later.open())
+    write_page([step], later, machine)
+    assert row in folder.page.read_text()
+    write_page([step], later, H200)
+    assert "evicted_ms" not in folder.page.read_text()
 
 
 def test_the_benchmark_does_not_load_nvml_on_an_amd_gpu(tmp_path):

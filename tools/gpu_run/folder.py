@@ -90,6 +90,13 @@ class Folder:
         self.state["begun"][step]["seconds"] += seconds
         self._save()
 
+    def note_evicted(self, step: str, ms: int, *, is_own: bool) -> None:
+        """Keeps the largest ``evicted_ms`` of a step."""
+        begun = self.state["begun"][step]
+        if "evicted" not in begun or ms > begun["evicted"][0]:
+            begun["evicted"] = [ms, is_own]
+            self._save()
+
     def end(self, step: str, verdict: str, details: str) -> None:
         """Notes that a step need not run again."""
         self.state["ended"][step] = [verdict, details]

@@ -22,20 +22,21 @@ _POLL_S: Final = 0.1
 _CLOSING_S: Final = 5.0
 
 
-def _descendants() -> list[int]:
+def descendants(ancestor: int) -> list[int]:
+    """Returns the ids of all processes below this one."""
     parents = {}
     for process in filter(str.isdigit, os.listdir("/proc")):
         with contextlib.suppress(OSError, IndexError):
             fields = Path("/proc", process, "stat").read_bytes().rpartition(b")")[2].split()
             parents[int(process)] = int(fields[1])
-    found = [os.getpid()]
+    found = [ancestor]
     for known in found:
         found += [child for child, parent in parents.items() if parent == known]
     return found[1:]
 
 
 def _signal_all(number: int) -> None:
-    for process in _descendants():
+    for process in descendants(os.getpid()):
         with contextlib.suppress(ProcessLookupError):
             os.kill(process, number)
 

@@ -13,6 +13,7 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Mapping
+from pathlib import Path
 from typing import Final
 
 import attrs
@@ -20,6 +21,7 @@ import attrs
 from benchmarks.common.measure import origin
 from gpu_run import ROOT, CannotRun
 from gpu_run.environment import in_front
+from umbp.backends.host import huge_pages
 from umbp.backends.host.limits import memory_limits
 
 GIB: Final = 1 << 30
@@ -54,6 +56,7 @@ class Machine:
 
     Attributes:
         gpu_bytes: Free memory of the first GPU. ``host_bytes`` and ``disk_bytes`` are free, too.
+        huge_bytes: Reserved huge pages that a pool can get. They are no part of ``host_bytes``.
         lacks: Why the machine does not have "pytest", "MORI", "FlashInfer" or "LMCache".
     """
 
@@ -64,6 +67,7 @@ class Machine:
     runtime: str = ""
     gpu_bytes: float = 0
     gpu_total_bytes: float = 0
+    huge_bytes: int = 0
     lacks: Mapping[str, str] = attrs.field(factory=dict)
 
     @property
@@ -75,6 +79,11 @@ class Machine:
     def has_cuda(self) -> bool:
         """Whether the GPUs are NVIDIA's."""
         return self.runtime.startswith("CUDA")
+
+    @property
+    def has_rocm(self) -> bool:
+        """Whether the GPUs are AMD's."""
+        return self.runtime.startswith("ROCm")
 
     def shortage(self, gpu_bytes: float, host_bytes: float, disk_bytes: float = 0) -> str:
         """Says what is too small for a step. Empty if it fits."""
@@ -129,6 +138,12 @@ def _why_no_mori(runtime: str, variables: dict[str, str]) -> str:
     return problem and f"MORI does not load: {problem}"
 
 
+def _huge_bytes(root: Path = Path("/")) -> int:
+    """Returns 0 if a container or a binding to NUMA nodes allows only some of the free pages."""
+    free = max(huge_pages.free_huge_pages(None, root), 0)
+    return 0 if huge_pages.shortage(free, root) else free * huge_pages.PAGE_BYTES
+
+
 def examine(variables: dict[str, str], *, on_cpu: bool) -> Machine:
     """Returns the machine, and adds what it needs to the variables of the steps."""
     lacks = {
@@ -143,6 +158,7 @@ def examine(variables: dict[str, str], *, on_cpu: bool) -> Machine:
         cores=len(os.sched_getaffinity(0)),
         host_bytes=limits.available_bytes if limits else math.inf,
         disk_bytes=shutil.disk_usage(tempfile.gettempdir()).free,
+        huge_bytes=_huge_bytes(),
         lacks=lacks,
     )
     if on_cpu:

@@ -9,6 +9,7 @@ from typing import Final
 from gpu_run import journal
 from gpu_run.folder import Folder
 from gpu_run.machine import Machine
+from gpu_run.pauses import pause_lines
 from gpu_run.speed_table import speed_lines
 from gpu_run.steps import Step
 from gpu_run.verdicts import (
@@ -100,6 +101,8 @@ def _lines(rows: _Rows, folder: Folder, machine: Machine) -> Iterator[str]:
         yield from (f"    {line}".rstrip() for line in text.splitlines())
         if "random weights" in text.partition("\n")[0] and " codes" in text:
             yield from ("", _RANDOM_WEIGHTS)
+    if machine.has_rocm:
+        yield from ("", "## Pauses of the GPU", "", *pause_lines(folder))
     yield from ("", "## Speed", "", *speed_lines(folder))
     yield from ("", "## Left out", "", *_left_out(rows, folder, machine))
     yield from ("", "## Send this report", "", *how_to_send(folder))

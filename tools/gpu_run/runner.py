@@ -16,12 +16,14 @@ from gpu_run import ROOT
 from gpu_run.environment import in_front
 from gpu_run.folder import Folder
 from gpu_run.machine import Machine
+from gpu_run.pauses import note_pauses
 from gpu_run.steps import Kind, Step
 from gpu_run.verdicts import judge
 
 _GUARD: Final = Path(__file__).with_name("guard.py")
 _POLL_S: Final = 0.1
 _PROGRESS_S: Final = 30.0
+_PAUSES_S: Final = 1.0
 
 
 @attrs.define
@@ -30,6 +32,7 @@ class _Running:
     guard: "subprocess.Popen[bytes]"
     begun_s: float = attrs.field(factory=time.monotonic)
     is_overdue: bool = False
+    pauses_due_s: float = 0.0
 
     def stop(self) -> None:
         assert self.guard.stdin is not None
@@ -85,13 +88,14 @@ class Runner:
         )
 
     def _start(self, step: Step) -> None:
-        variables = {**self.variables, "PYTHON": sys.executable}
+        variables = {**self.variables, **step.variables, "PYTHON": sys.executable}
         if step.kind is Kind.TESTS:
             in_front(variables, "PYTHONPATH", ROOT / "tools")  # For the plugin.
         self.folder.begin(step.name, step.what, step.omissions)
         self._say(f"{step.name}: starting ({step.what})")
         with self.folder.log(step.name).open("a", encoding="utf-8") as log:
-            print(f"$ {shlex.join(step.command)}", file=log, flush=True)
+            settings = [f"{name}={shlex.quote(value)}" for name, value in step.variables.items()]
+            print("$", *settings, shlex.join(step.command), file=log, flush=True)
             guard = subprocess.Popen(
                 [sys.executable, _GUARD, *step.command],
                 cwd=ROOT,
@@ -118,6 +122,9 @@ class Runner:
             elif seconds > step.patience_s:
                 one.is_overdue = True
                 one.stop()
+            elif self.machine.has_rocm and seconds >= one.pauses_due_s:
+                one.pauses_due_s = seconds + _PAUSES_S
+                note_pauses(self.folder, step.name, one.guard.pid)
 
     def _show_progress(self, waiting: int) -> None:
         text = f"{', '.join(one.step.name for one in self._running)} running, {waiting} to come"

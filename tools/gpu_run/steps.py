@@ -6,8 +6,9 @@ fastest peer. The second part checks the other tokens, and measures the other en
 """
 
 import enum
+import json
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Final
 
 import attrs
@@ -23,6 +24,8 @@ from gpu_run.machine import GIB, Machine
 _ENGINE_GPU_BYTES: Final = 4 * GIB
 _ENGINE_HOST_BYTES: Final = 7 * GIB
 """Estimates for an engine with a tiny model, and for the test that drives it."""
+_RANK_POOL_GIB: Final = 208
+"""A rank's pool in the manual's recipe for eight MI355X."""
 _CORES_OF_A_SERVER: Final = 4
 _SOAK_MINUTES: Final = {"cuda": 5, "cpu": 1}
 _OPTIONAL_ENGINES: Final = {EMBEDDED: "MORI", STANDALONE: "MORI", LMCACHE: "LMCache"}
@@ -46,6 +49,7 @@ class Step:
     """A command, and its share of the machine.
 
     Attributes:
+        variables: What it gets beside the variables of all steps.
         is_alone: Whether it needs the whole GPU, or measures time.
         starts: The servers of a step of the benchmark.
         left_out: Why this machine cannot run it.
@@ -57,6 +61,7 @@ class Step:
     what: str
     kind: Kind
     command: Sequence[str] = ()
+    variables: Mapping[str, str] = attrs.field(factory=dict)
     cores: int = 1
     gpu_bytes: float = 0
     host_bytes: float = 0
@@ -87,6 +92,30 @@ class _Planner:
         command += ["-p", "gpu_run.plugin", f"--journal={self.folder.journal(name)}"]
         step = self.small(name, what, Kind.TESTS, command, engines)
         return _unless(self.machine.lacks.get("pytest", ""), step)
+
+    def all_gpus(self, backend: str) -> Step:
+        """Takes free huge pages, or half of the free memory. The ranks hold different KV, so the
+        driver counts the pool only once, and allows it."""
+        machine, ranks = self.machine, len(self.machine.gpus)
+        engines = ranks * _ENGINE_HOST_BYTES
+        normal, huge = (
+            int(min(free / ranks / GIB, _RANK_POOL_GIB)) * ranks
+            for free in ((machine.host_bytes - engines) / 2, machine.huge_bytes)
+        )
+        gib, is_huge = max(normal, huge, ranks), huge >= max(normal, ranks)
+        pool = {"total_capacity_bytes": gib * GIB, "use_hugepages": is_huge}
+        what = f"a rank on each GPU fills {gib} GiB of `{backend}`{' in huge pages' * is_huge}"
+        step = self.tests(f"all-gpus-{backend}", what, "test_all_gpus.py", f"[{backend}]", 2)
+        host = engines + (0 if is_huge else 2 * gib * GIB)
+        step = attrs.evolve(
+            step,
+            # The step's own limit applies, and its log shows how long the start has taken.
+            command=[*step.command, "-s", "-o", "timeout=0"],
+            variables={"UMBP_TEST_POOL": json.dumps(pool)},
+            is_alone=True,
+            patience_s=3600,
+        )
+        return _unless(machine.shortage(0, host), step)
 
     def check(self) -> Step:
         command = [sys.executable, "tools/gpu_run/served_check.py", self.machine.device]
@@ -237,12 +266,10 @@ def steps_for(machine: Machine, folder: Folder) -> list[Step]:
                 "embedded or standalone or distributed",
             ),
         ),
-        _unless(
-            "" if machine.has_cuda else "its models use NVIDIA's kernels",
-            tests("families", "gpt-oss, Kimi K3, Qwen4Exp", "test_families_gpu.py", families, 3),
-        ),
+        tests("families", "gpt-oss, Kimi K3, Qwen4Exp", "test_families_gpu.py", families, 3),
         _unless(no_readme, _alone(tests("readme", "the README's command", served, "readme"))),
         _unless(no_pair, _alone(tests("two-gpus", "ranks on two GPUs", "test_two_gpus.py"))),
+        *(planner.all_gpus(backend) for backend in ("memory", "shared") if machine.has_rocm),
         speed("more-chats", PLAIN, [RESTORE, "chat", "full"], [*peers, "none", LMCACHE]),
         speed("more-agents", PLAIN, ["agent"], [_OFFLOADING, LMCACHE]),
         speed("more-hybrid", HYBRID, ["agent_shared", DOCUMENTS], [*peers, LMCACHE]),
