@@ -1,6 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
 """umbp takes every configuration that a page shows."""
 
+import itertools
 import json
 import re
 import shlex
@@ -51,19 +52,17 @@ def test_every_configuration_that_a_page_shows_is_taken(place: str, config: dict
 
 
 def test_the_recipe_for_amd_reserves_its_pool_and_stays_within_the_drivers_limit():
-    from vllm.entrypoints.cli.serve import make_arg_parser
-    from vllm.utils.argparse_utils import FlexibleArgumentParser
-
     page = (ROOT / "docs/recipes.md").read_text(encoding="utf-8")
     recipe = page.partition("## Kimi K3 on eight MI355X")[2].partition("\n## ")[0]
     assert "**This recipe has not run,**" in recipe
     (command,) = re.findall(r"vllm serve (.*?}')", recipe.replace("\\\n", ""), re.S)
-    flags = make_arg_parser(FlexibleArgumentParser()).parse_args(shlex.split(command))
-    options, _, pool = read_options(flags.kv_transfer_config.kv_connector_extra_config)
+    flags = dict(itertools.pairwise(shlex.split(command)))
+    config = json.loads(flags["--kv-transfer-config"])
+    options, _, pool = read_options(config["kv_connector_extra_config"])
     (pages,) = re.findall(r"echo (\d+) .*2048kB/nr_hugepages", recipe)
-    ranks, size = flags.tensor_parallel_size, pool.total_capacity_bytes
+    ranks, size = int(flags["--tensor-parallel-size"]), pool.total_capacity_bytes
     assert (options.backend, pool.use_hugepages, size) == ("memory", True, int(pages) << 21)
-    assert flags.decode_context_parallel_size == ranks == 8
+    assert int(flags["--decode-context-parallel-size"]) == ranks == 8
     assert f"a pool of {size // ranks >> 30} GiB" in recipe
     host = MemoryLimits(total_bytes=3 * 10**12, available_bytes=3 * 10**12)
     assert size <= min(host.advised_bytes, amd_driver(host, is_rocm=True).limit_bytes or size)

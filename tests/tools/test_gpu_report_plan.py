@@ -9,6 +9,7 @@ import re
 import subprocess
 import sys
 import time
+from unittest import mock
 
 import attrs
 import pytest
@@ -209,7 +210,7 @@ def test_no_test_on_an_amd_gpu_imports_nvidias_modules(plan, monkeypatch):
     monkeypatch.syspath_prepend(ROOT / "tests/e2e")
     from family_engine import prepare_vllm
 
-    monkeypatch.setattr("vllm.model_executor.models.registry._run_in_subprocess", None)
+    monkeypatch.setitem(sys.modules, "vllm.model_executor.models", mock.Mock())  # Slow to import.
     monkeypatch.setitem(sys.modules, "vllm.models.qwen4_exp.nvidia", None)
     monkeypatch.setitem(sys.modules, "cutlass", None)
     monkeypatch.setattr("torch.version.hip", None)

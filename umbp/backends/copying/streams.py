@@ -81,7 +81,7 @@ def _stream(device: torch.device, priority: int, number: int) -> torch.Stream:
         if key not in _taken:
             _taken[key] = torch.Stream(device=device, priority=priority)
         stream = _taken[key]
-    if not isinstance(stream, torch._C.Stream):  # A stand-in for a GPU.
+    if type(stream) is not torch._C.Stream:  # A stand-in for a GPU.
         return stream
     # ``with stream`` notes the previous stream in the object, so threads must not share an object.
     return torch._C.Stream(stream.stream_id, stream.device_index, stream.device_type)
