@@ -25,7 +25,8 @@ class GpuPause:
     def begin(self, seconds: float) -> None:
         """Begins a pause, unless one is on."""
         if self._held is None:
-            self._held = held = []
+            held: list[Callable[[], None]] = []
+            self._held = held
             self._clock.call_in(seconds, lambda: self.end() if self._held is held else None)
 
     def holds(self, go_on: Callable[[], None]) -> bool:
