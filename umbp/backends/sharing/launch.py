@@ -98,7 +98,8 @@ def _main(path: str, settings: str, epoch_path: str) -> None:
         own = msgspec.json.decode(settings, type=PoolSettings)
         server = _open(Address(Path(path)), own, Path(epoch_path))
     except ConfigError as error:
-        _say(f"{type(error).__name__}: {error}")
+        kind = AddressTaken if isinstance(error, AddressTaken) else ConfigError
+        _say(f"{kind.__name__}: {error}")
         return
     _say(_LISTENS)
     if server is not None:
