@@ -120,7 +120,12 @@ SETTINGS: Final = (
     Undrawn(
         "prefill_context_parallel_size",
         "umbp reads it only as it reads decode_context_parallel_size, which a trait draws.",
-        only_in="identity vllm_compat/groups.py",
+        only_in="identity vllm_compat/groups.py vllm_compat/heads.py",
+    ),
+    Undrawn(
+        "use_mla get_total_num_kv_heads",
+        "They only decide on a warning before the model loads, and on the size that it advises.",
+        only_in="vllm_compat/heads.py",
     ),
     Undrawn(
         """
