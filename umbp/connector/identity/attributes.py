@@ -25,8 +25,10 @@ _LIBRARIES: Final = frozenset(
 """Code from anywhere else is *foreign*. ``transformers_modules`` is a checkpoint's own code."""
 
 _OF_TORCH: Final = frozenset(vars(torch.nn.Module())) - {"training", "_buffers"}
+_NO_ATTRIBUTES: Final = _OF_TORCH | {"_buffers", "kv_cache"}
 _HOOKS: Final = ("_forward_pre_hooks", "_forward_hooks")
 
+_SCALARS: Final = frozenset({type(None), bool, int, str})
 _CONTAINERS: Final = (list, tuple, dict, set, frozenset, SimpleNamespace)
 _DEPTH: Final = 2
 _ITEMS_MAX: Final = 256
@@ -61,14 +63,19 @@ def read_attributes(models: Mapping[str, torch.nn.Module]) -> Attributes:
             methods[kind] = {*found, "_forward_method"}, [*map(_identity, [kind, *found.values()])]
             patches.update(_identity(one) for one in found.values() if _is_foreign(one))
         (names, version), own = methods[kind], dict(vars(part))
-        replaced = [own[name] for name in own if name in names]
-        hooks = [one for name in _HOOKS for one in own.get(name, {}).values() if _is_foreign(one)]
-        if hooks or any(_is_foreign(one) and not _is_method(one, part) for one in replaced):
+        replaced = [own[name] for name in sorted(names.intersection(own))]
+        all_hooks = filter(None, map(own.get, _HOOKS))
+        hooks = [one for some in all_hooks for one in some.values() if _is_foreign(one)]
+        if hooks or [one for one in replaced if _is_foreign(one) and not _is_method(one, part)]:
             hooked = hooked or path
         layers, parameters = own.get("_modules", {}), own.get("_parameters", {})
         code[path] = version, *map(_identity, [*replaced, *hooks, *layers.values()])
         with torch._C.DisableTorchFunction():
-            values[path] = {name: _described(own[name]) for name in own.keys() - _OF_TORCH}
+            values[path] = {
+                name: one if type(one) in _SCALARS else _described(one)
+                for name, one in own.items()
+                if name not in _OF_TORCH
+            }
             places += map(_described, parameters.values())
         values[path]["_parameters"] = [*map(id, parameters.values())]  # ``places`` has the rest.
     return Attributes(code, values, places, patches, hooked)
@@ -81,8 +88,8 @@ def attributes_in(models: Mapping[str, torch.nn.Module], addresses: Set[int]) ->
         for path, part in _parts(models)
         if not type(part).__module__.startswith("vllm.lora.")
         for name, value in dict(vars(part)).items()
-        if name not in _OF_TORCH and isinstance(value, (torch.Tensor, *_CONTAINERS))
-        if name not in ("kv_cache", "_buffers") and storages(_leaves(value)) & addresses
+        if type(value) not in _SCALARS and name not in _NO_ATTRIBUTES
+        if isinstance(value, (torch.Tensor, *_CONTAINERS)) and storages(_leaves(value)) & addresses
     ]
 
 
@@ -93,8 +100,8 @@ def _parts(models: Mapping[str, torch.nn.Module]) -> Iterator[tuple[str, object]
     for prefix, model in models.items():
         for path, module in model.named_modules(prefix=prefix):
             yield path, module
-            for name in _HELPERS:
-                helper = vars(module).get(name)
+            for name in filter(vars(module).__contains__, _HELPERS):
+                helper = vars(module)[name]
                 if hasattr(helper, "__dict__") and id(helper) not in seen:
                     seen.add(id(helper))
                     yield f"{path}.{name}", helper
@@ -132,8 +139,10 @@ def _described(value: object, depth: int = _DEPTH) -> object:
         return "nan" if value != value else value  # NaN would always differ.
     if not isinstance(value, _CONTAINERS):
         return _view(value) if isinstance(value, torch.Tensor) else _identity(value)
-    if not (items := _items(value)):
+    if not value or not (items := _items(value)):
         return ()
+    if _SCALARS.issuperset(map(type, items)):
+        return type(value), items
     if not depth or len(items) > _ITEMS_MAX:
         return [*map(id, items)], items
     return [type(value), *[_described(one, depth - 1) for one in items]]

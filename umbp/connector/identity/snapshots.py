@@ -54,7 +54,9 @@ class Snapshots:
         if before is None:
             return "umbp cannot compare the weights"
         # A pass may empty a cache, and fill it at its next use.
-        later, scratch = _flat(attributes.values) | now.constants, self._scratch or set()
+        are_gone = before.constants.keys() - now.constants.keys()
+        later = _flat(attributes.values) | now.constants if are_gone else now.constants
+        scratch = self._scratch or set()
         constants = [
             name
             for name, value in before.constants.items()
@@ -125,8 +127,12 @@ class Snapshots:
         return where and f"umbp cannot compare the hook or replaced method of {where}"
 
     def _constants(self, attributes: Attributes | None = None) -> dict[str, object] | None:
-        values = _flat((attributes or read_attributes(self._models())).values)
-        floats = {name: one for name, one in values.items() if isinstance(one, float)}
+        floats = {
+            f"{path}.{name}": one
+            for path, own in (attributes or read_attributes(self._models())).values.items()
+            for name, one in own.items()
+            if isinstance(one, float)
+        }
         return None if (buffers := self._read(buffers_now)) is None else buffers | floats
 
     def _read(self, read: Callable[[Any], Mapping[str, object] | None]) -> dict[str, object] | None:
