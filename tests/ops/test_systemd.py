@@ -127,8 +127,7 @@ def test_a_server_without_its_volume_serves_from_memory(host, volume, fault):
     elif fault == "read-only":
         host.add_unit("nvme.mount", "[Mount]\nWhat=/host/volume\nWhere=/nvme\nOptions=bind,ro\n")
     else:
-        (host.disk / "units/nvme.mount").unlink()
-        host.add_settings("gone", "ExecStartPre=-+/bin/rmdir /nvme")
+        host.add_unit(host.name, with_disk(shipped_unit("shared")).replace("nvme", "absent"))
     host.boot()
     assert "is off" in host.wait_for_start(1)
     assert restored_blocks(host, "store") == 16
