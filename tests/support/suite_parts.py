@@ -80,6 +80,10 @@ SCOPES: Final = (
     (CI, "*", "e2e/test_engine_shared.py::test_a_load_*"),
     (CI, "*", "e2e/test_engine_shared.py::test_a_killed_server_*-2]"),
     (REST, "*", "e2e/test_engine_shared.py"),
+    # Each pause of a GPU needs an engine of its own.
+    (CI, "newest", "e2e/test_engine_pauses.py::*late_load*memory*"),
+    (CI, "newest", "e2e/test_engine_pauses.py::test_overlapped_*"),
+    (REST, "*", "e2e/test_engine_pauses.py"),
     (CI, "newest", "e2e/test_engine_identity.py"),
     (REST, "*", "e2e/*::*hybrid*"),
     (REST, "*", "e2e/test_engine_lazy.py::*qwen_small*"),
@@ -114,11 +118,14 @@ SCOPES: Final = (
     # Each test of backend `shared` starts servers.
     (REST, "*", "unit/backends/sharing/test_shared_traffic.py"),
     (CI, "*", "unit/backends/sharing/test_shared_conformance.py"),
+    (CI, "*", "unit/backends/sharing/test_shared_hangs.py"),
+    (CI, "*", "unit/compat/test_old_shared.py"),
     # Long runs of the tools and the benchmarks.
     (REST, "*", "e2e/test_engine_size*"),
     (REST, "*", "distributed/test_large_index.py::test_a_slow_*"),
     (REST, "*", "faults/*"),
     (REST, "*", "gpu/test_shared_gpu.py"),
+    (REST, "*", "gpu/test_all_gpus.py"),
     (REST, "*", "routers/*"),
     (REST, "*", "ops/test_systemd.py"),
     (CI, "*", "soak/test_program.py::test_every_patch_*"),

@@ -20,7 +20,7 @@ NEEDS_MORE = (
     "tests/e2e/test_engine_hosts.py",
     "tests/unit/sizing/test_span_files.py",
 )
-"""Tests that need a GPU, Prometheus, Kubernetes, jq or root, which no environment provides."""
+"""Tests that need a GPU, Prometheus, Kubernetes, systemd, jq or root. No environment has them."""
 NEEDS_OTHER_CPU = "the old engine had another platform"
 """Why a test skips if no disk of an earlier release is from this kind of CPU."""
 _SLOWEST_FILES = 20
