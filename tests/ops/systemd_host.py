@@ -49,7 +49,7 @@ def with_disk(unit):
 
 
 class Host:
-    """One machine. ``disk`` is its folder ``/host``, which outlasts a reboot."""
+    """One machine. ``disk`` is its folder ``/host``, which the test can change."""
 
     def __init__(self, folder, kind):
         self._cgroup = own_cgroup() / f"umbp-test-{os.getpid()}"
@@ -97,8 +97,7 @@ class Host:
         self.add_unit(f"{self.name}.d/{name}.conf", "\n".join(("[Service]", *lines, "")))
 
     def boot(self):
-        """Starts systemd and the unit. If they run, the power fails first."""
-        self.power_off()
+        """Starts systemd and the unit."""
         self._cgroup.mkdir()
         command = ["sh", "-c", 'echo $$ > "$0"; exec "$@"', self._cgroup / "cgroup.procs"]
         command += ["unshare", "--mount", "--pid", "--net", "--uts", "--ipc", "--cgroup"]

@@ -19,7 +19,7 @@ from shared_rig import Rank
 from umbp.backends.sharing.options import SharedOptions
 
 with Rank(SharedOptions(address="unix:///{SOCKETS["shared"]}")) as rank:
-    keys = prompt(1, epoch=0)
+    keys = prompt(1)
     if sys.argv[1]:
         getattr(rank, sys.argv[1])(keys)
     print(json.dumps(rank.restore(keys)))
