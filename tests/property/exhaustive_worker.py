@@ -28,7 +28,7 @@ from umbp.keys import KeySpace
 SIDE_FIELDS: Final = {
     "itself": (
         "rank layers refusal may_refuse "
-        "_pool _timeout_s _make_fence _make_load_fence _overlaps "
+        "_pool _timeout_s _limit_s _queued_s _make_fence _make_load_fence _overlaps "
         "_manages_pool _clock _pause _keys _epochs _sleep _outbox _refresher _transfers "
         "_evictions load_seconds store_seconds _step _is_idle _unread _loads _stores _refreshes "
         "_load_fence _fences"
@@ -37,8 +37,9 @@ SIDE_FIELDS: Final = {
     "_sleep": "is_asleep has_slept _epoch _reset_job_id",
     "_outbox": "_rank _mail _received _failed _error_blocks _answers",
     "_transfers": (
-        "_pool _keys _epochs _outbox _timeout_s _loads_may_arrive _clock open load_seconds "
-        "store_seconds _failed_loads _failed_stores _failed_cancels _failed_polls"
+        "_pool _keys _epochs _outbox _timeout_s _loads_may_arrive _loads_are_essential _clock "
+        "_stalls open load_seconds store_seconds _failed_loads _failed_stores _failed_cancels "
+        "_failed_polls"
     ),
 }
 """Fields of a worker side and its parts. ``World.key`` must include each one that influences the

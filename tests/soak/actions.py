@@ -353,9 +353,10 @@ def _pause_gpu(engine: ScenarioEngine, number: int) -> None:
         return
     if chance.random() < 0.7 and (over := _finished(engine)):
         _step_while(engine, _REST_STEPS)
-        if engine.has(Feature.FORGETTING):
-            engine.forget()
-        last = max(over[-4:], key=lambda one: len(one.source.prompt_token_ids))
+        engine.forget()
+        last = max(
+            chance.choice((over, over[-4:])), key=lambda one: len(one.source.prompt_token_ids)
+        )
         send(engine, last.source.prompt_token_ids, 2, number, adapter=adapter_of(last))
         _step_while(engine, _LOAD_STEPS, lambda: not engine.connector.scheduler_side.core.loads)
     else:
