@@ -20,7 +20,7 @@ from umbp.backends.lookup.server import SERVERS
 from umbp.backends.lookup.sockets import listener
 from umbp.connector.identity.engine import Identity
 from umbp.connector.kv.topology import Topology
-from umbp.connector.start.config import Addresses, ConnectorConfig
+from umbp.connector.start.config import STALL_LIMIT_MS, Addresses, ConnectorConfig
 from umbp.connector.start.hosts import HostId, require_one_host, this_host
 from umbp.connector.vllm_compat.network import host_address
 from umbp.connector.vllm_compat.running import calling_executor
@@ -30,8 +30,8 @@ logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-_TIMEOUT_S: Final = 120
-"""The workers have warmed up and are idle, so they answer at once unless one hangs."""
+_TIMEOUT_S: Final = STALL_LIMIT_MS // 1000
+"""The workers have warmed up and are idle. But they read weights, and their GPU may pause."""
 
 
 @attrs.frozen(kw_only=True)
