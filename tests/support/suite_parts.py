@@ -84,6 +84,7 @@ SCOPES: Final = (
     (CI, "newest", "e2e/test_engine_pauses.py::*late_load*memory*"),
     (CI, "newest", "e2e/test_engine_pauses.py::test_overlapped_*"),
     (REST, "*", "e2e/test_engine_pauses.py"),
+    (REST, "*", "e2e/test_engine_huge_pages.py"),
     (CI, "newest", "e2e/test_engine_identity.py"),
     (REST, "*", "e2e/*::*hybrid*"),
     (REST, "*", "e2e/test_engine_lazy.py::*qwen_small*"),
@@ -120,6 +121,7 @@ SCOPES: Final = (
     (CI, "*", "unit/backends/sharing/test_shared_conformance.py"),
     (CI, "*", "unit/backends/sharing/test_shared_hangs.py"),
     (CI, "*", "unit/compat/test_old_shared.py"),
+    (CI, "*", "unit/backends/host/test_huge_pools.py"),
     # Long runs of the tools and the benchmarks.
     (REST, "*", "e2e/test_engine_size*"),
     (REST, "*", "distributed/test_large_index.py::test_a_slow_*"),
