@@ -29,6 +29,7 @@ _NO_ATTRIBUTES: Final = _OF_TORCH | {"_buffers", "kv_cache"}
 _HOOKS: Final = ("_forward_pre_hooks", "_forward_hooks")
 
 _SCALARS: Final = frozenset({type(None), bool, int, str})
+_NUMBERS_AND_TEXTS: Final = (type(None), int, str, float)
 _CONTAINERS: Final = (list, tuple, dict, set, frozenset, SimpleNamespace)
 _DEPTH: Final = 2
 _ITEMS_MAX: Final = 256
@@ -50,6 +51,11 @@ class Attributes(NamedTuple):
 
 def read_attributes(models: Mapping[str, torch.nn.Module]) -> Attributes:
     """``models`` has each model under the start of its layers' names."""
+    with torch._C.DisableTorchFunction():
+        return _read(models)
+
+
+def _read(models: Mapping[str, torch.nn.Module]) -> Attributes:
     code: dict[str, object] = {}
     values: dict[str, dict[str, object]] = {}
     places: list[object] = []
@@ -63,20 +69,21 @@ def read_attributes(models: Mapping[str, torch.nn.Module]) -> Attributes:
             methods[kind] = {*found, "_forward_method"}, [*map(_identity, [kind, *found.values()])]
             patches.update(_identity(one) for one in found.values() if _is_foreign(one))
         (names, version), own = methods[kind], dict(vars(part))
-        replaced = [own[name] for name in sorted(names.intersection(own))]
-        all_hooks = filter(None, map(own.get, _HOOKS))
-        hooks = [one for some in all_hooks for one in some.values() if _is_foreign(one)]
-        if hooks or [one for one in replaced if _is_foreign(one) and not _is_method(one, part)]:
-            hooked = hooked or path
+        replaced, hooks = [], []
+        if not names.isdisjoint(own) or any(map(own.get, _HOOKS)):
+            replaced = [own[name] for name in sorted(names.intersection(own))]
+            hooks = [one for name in _HOOKS for one in own.get(name, {}).values()]
+            hooks = [*filter(_is_foreign, hooks)]
+            if hooks or any(_is_foreign(one) and not _is_method(one, part) for one in replaced):
+                hooked = hooked or path
         layers, parameters = own.get("_modules", {}), own.get("_parameters", {})
         code[path] = version, *map(_identity, [*replaced, *hooks, *layers.values()])
-        with torch._C.DisableTorchFunction():
-            values[path] = {
-                name: one if type(one) in _SCALARS else _described(one)
-                for name, one in own.items()
-                if name not in _OF_TORCH
-            }
-            places += map(_described, parameters.values())
+        values[path] = {
+            name: one if type(one) in _SCALARS else _described(one)
+            for name, one in own.items()
+            if name not in _OF_TORCH
+        }
+        places += map(_described, parameters.values())
         values[path]["_parameters"] = [*map(id, parameters.values())]  # ``places`` has the rest.
     return Attributes(code, values, places, patches, hooked)
 
@@ -102,7 +109,7 @@ def _parts(models: Mapping[str, torch.nn.Module]) -> Iterator[tuple[str, object]
             yield path, module
             for name in filter(vars(module).__contains__, _HELPERS):
                 helper = vars(module)[name]
-                if hasattr(helper, "__dict__") and id(helper) not in seen:
+                if id(helper) not in seen and hasattr(helper, "__dict__"):
                     seen.add(id(helper))
                     yield f"{path}.{name}", helper
 
@@ -134,18 +141,19 @@ def _is_method(function: object, part: object) -> bool:
     return own is not None and own is getattr(function, "__func__", None)
 
 
-def _described(value: object, depth: int = _DEPTH) -> object:
-    if value is None or isinstance(value, (int, str, float)):
+def _described(value: Any, depth: int = _DEPTH) -> object:
+    kind = type(value)  # ``isinstance`` would run the slow ``__getattribute__`` of configurations.
+    if issubclass(kind, _NUMBERS_AND_TEXTS):
         return "nan" if value != value else value  # NaN would always differ.
-    if not isinstance(value, _CONTAINERS):
-        return _view(value) if isinstance(value, torch.Tensor) else _identity(value)
+    if not issubclass(kind, _CONTAINERS):
+        return _view(value) if issubclass(kind, torch.Tensor) else _identity(value)
     if not value or not (items := _items(value)):
         return ()
     if _SCALARS.issuperset(map(type, items)):
-        return type(value), items
+        return kind, items
     if not depth or len(items) > _ITEMS_MAX:
         return [*map(id, items)], items
-    return [type(value), *[_described(one, depth - 1) for one in items]]
+    return [kind, *[_described(one, depth - 1) for one in items]]
 
 
 def _identity(value: object) -> tuple[int, object]:
