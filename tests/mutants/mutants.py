@@ -56,6 +56,8 @@ CHECKED: Final = "tests/unit/backends/mori/test_checked_transfers.py"
 SHARED_ENGINES: Final = "tests/unit/backends/sharing/test_shared_engines.py"
 SHARED_FAULTS: Final = "tests/unit/backends/sharing/test_shared_faults.py"
 FOREIGN: Final = "tests/cases/test_foreign_scheduler.py"
+WATCH_MACHINE: Final = "tests/property/test_watch_machine.py"
+STREAMS: Final = "tests/unit/backends/copying/test_streams.py"
 BOUNCED: Final = "tests/unit/backends/mori/test_bounced_transfers.py"
 
 
@@ -998,7 +1000,10 @@ MUTANTS: Final = (
         "umbp/fsm/effects.py",
         "    lease.ranks_stalled |= 1 << event.rank\n    _pin_load(core, lease)\n",
         "    lease.ranks_stalled |= 1 << event.rank\n",
-        (f"{SEARCH}::test_the_search_ends_and_counts[ranks that stall]",),
+        (
+            "tests/cases/test_gpu_pauses.py::test_a_late_load_keeps_its_blocks_and_hits_return",
+            f"{SEARCH}::test_the_search_ends_and_counts[ranks that stall]",
+        ),
     ),
     Mutant(
         "a request whose load failed tries again",
@@ -3037,5 +3042,216 @@ MUTANTS: Final = (
         (
             "tests/cases/test_model_families.py::test_only_umbp_frees_the_blocks_of_a_step_that_only_copies",
         ),
+    ),
+    Mutant(
+        "new weights: an object is known by its address",
+        "umbp/connector/identity/attributes.py",
+        "    return id(kept), kept",
+        "    return id(value), None",
+        (WATCH_MACHINE,),
+    ),
+    Mutant(
+        "new weights: a look at a shape is a use",
+        "umbp/connector/identity/tensor_use.py",
+        "isinstance(result, torch.Tensor)",
+        "True",
+        (WATCH_MACHINE,),
+    ),
+    Mutant(
+        "adapters: a write on the host is missed",
+        "umbp/connector/identity/adapter_slots.py",
+        "slot.is_due = True",
+        "pass",
+        (f"{WATCH_MACHINE}::test_a_written_adapter_shares_no_kv_with_another",),
+    ),
+    Mutant(
+        "adapters: a slot gets the name of written tensors",
+        "umbp/connector/identity/adapter_watch.py",
+        "told[:_DIGITS] or ",
+        "",
+        (f"{WATCH_MACHINE}::test_a_written_adapter_shares_no_kv_with_another",),
+    ),
+    Mutant(
+        "shared: a hidden folder counts as deleted",
+        "umbp/backends/sharing/epochs.py",
+        "elif not self._is_deleted():",
+        "elif False:",
+        (
+            "tests/unit/backends/sharing/test_shared_volumes.py::test_a_folder_that_was_moved_away_is_not_taken_for_deleted",
+        ),
+    ),
+    Mutant(
+        "shared: a reset counts before its copy is synced",
+        "umbp/backends/sharing/epochs.py",
+        "always_writes=True",
+        "always_writes=False",
+        (
+            "tests/unit/backends/sharing/test_shared_volumes.py::test_a_reset_fails_if_its_copy_is_only_in_the_page_cache",
+        ),
+    ),
+    Mutant(
+        "shared: a server makes its folder on a bare mount point",
+        "umbp/backends/sharing/server.py",
+        "lambda: missing_mount(disk_path, note)",
+        'lambda: ""',
+        (
+            "tests/unit/backends/sharing/test_shared_volumes.py::test_after_a_restart_of_the_host_the_table_of_file_systems_names_the_volume",
+        ),
+    ),
+    Mutant(
+        "shared: a silent server of 0.11 confirms a reset",
+        "umbp/backends/sharing/server_disk.py",
+        "(self._was_seen or not server.disk_inode)",
+        "self._was_seen",
+        (
+            "tests/unit/compat/test_old_shared.py::test_a_new_engine_finds_out_that_the_disk_of_an_old_server_lacks_its_reset",
+        ),
+    ),
+    Mutant(
+        "shared: a wait for a device counts as a hang",
+        "umbp/backends/sharing/hangs.py",
+        'is_starting or b"D" in states',
+        "is_starting",
+        (
+            "tests/unit/backends/sharing/test_shared_hangs.py::test_a_wait_for_a_page_or_a_cpu_is_no_hang",
+        ),
+    ),
+    Mutant(
+        "shared: a long start counts as a hang",
+        "umbp/backends/sharing/pool_process.py",
+        "is_starting=not self._opening.done()",
+        "is_starting=False",
+        (
+            "tests/unit/backends/sharing/test_shared_hangs.py::test_a_long_start_a_stalled_disk_and_a_paused_host_end_no_server",
+        ),
+    ),
+    Mutant(
+        "shared: a stopped pool keeps its server alive",
+        "umbp/backends/sharing/server.py",
+        "                self._remove_departed()\n",
+        "",
+        (
+            "tests/unit/backends/sharing/test_shared_hangs.py::test_a_server_ends_after_its_last_engine_although_a_pool_is_stopped",
+        ),
+    ),
+    Mutant(
+        "memory: a reset on a bare mount point succeeds",
+        "umbp/backends/cache/disk/mounts.py",
+        "source.after_reset = check",
+        "pass",
+        (
+            "tests/unit/backends/sharing/test_shared_volumes.py::test_a_reset_of_backend_memory_fails_while_its_volume_is_not_mounted",
+        ),
+    ),
+    Mutant(
+        "idle steps fill the queue of a paused GPU",
+        "umbp/connector/worker/side.py",
+        " and (stores or not self._is_idle):",
+        ":",
+        ("tests/unit/connector/test_worker_stalls.py",),
+    ),
+    Mutant(
+        "an overlapped load may wait for ever for a GPU that hangs",
+        "umbp/connector/worker/side.py",
+        "self._limit_s if stall_limit_ms else math.inf",
+        "math.inf",
+        ("tests/unit/connector/test_worker_stalls.py",),
+    ),
+    Mutant(
+        "a stall drops a load whose request would fail",
+        "umbp/backends/job_runner.py",
+        "return job.is_essential and self._timeout_ms",
+        "return False and self._timeout_ms",
+        ("tests/unit/backends/test_job_runner.py",),
+    ),
+    Mutant(
+        "a paused copy uses up a load's time for the disk",
+        "umbp/backends/host/pool.py",
+        "give_up_s += time.monotonic() - begun_s",
+        "pass",
+        ("tests/unit/backends/host/test_host_pool.py",),
+    ),
+    Mutant(
+        "a timeout_ms that is set no longer stops the engine",
+        "umbp/connector/start/config.py",
+        'None if "timeout_ms" in raw else STALL_LIMIT_MS',
+        "STALL_LIMIT_MS",
+        ("tests/unit/connector/test_config.py",),
+    ),
+    Mutant(
+        "huge pages: a server's pool ends inside a page",
+        "umbp/backends/sharing/pools.py",
+        "return int(self._settings.huge_page_count * pool.share) * huge_pages.PAGE_BYTES",
+        "return int(self._settings.capacity_bytes * pool.share) - 4096",
+        (
+            "tests/unit/backends/host/test_huge_pools.py::test_options_that_a_release_ignored_take_pages_only_if_enough_are_free",
+        ),
+    ),
+    Mutant(
+        "huge pages: they are reserved, but not allocated",
+        "umbp/backends/host/buffer.py",
+        "huge_file.allocate_and_log(file)",
+        "pass",
+        (
+            "tests/unit/backends/host/test_huge_pools.py::test_a_page_that_linux_refuses_after_the_reservation_is_an_error",
+        ),
+    ),
+    Mutant(
+        "AMD: the limit leaves out ranks with the same KV",
+        "umbp/backends/host/amd_driver.py",
+        "engines * (site.kv_copies or site.rank_count)",
+        "engines",
+        (
+            "tests/unit/backends/host/test_amd_driver.py::test_the_engine_warns_above_the_limit_and_advises_a_size_below",
+        ),
+    ),
+    Mutant(
+        "GPU: each copier takes new streams",
+        "umbp/backends/copying/streams.py",
+        "if key not in _taken:",
+        "if True:",
+        (STREAMS,),
+    ),
+    Mutant(
+        "GPU: copies on ROCm share the model's queues",
+        "umbp/backends/copying/streams.py",
+        "if has_priority or is_rocm():",
+        "if has_priority:",
+        (STREAMS,),
+    ),
+    Mutant(
+        "GPU: a thread does not wait for its work on a shared stream",
+        "umbp/backends/copying/streams.py",
+        "self.record_event().synchronize()",
+        "pass",
+        (STREAMS,),
+    ),
+    Mutant(
+        "GPU: a thread waits for the later work of others",
+        "umbp/backends/copying/streams.py",
+        "self.record_event().synchronize()",
+        "self._stream.synchronize()",
+        (STREAMS,),
+    ),
+    Mutant(
+        "GPU: a thread waits only for its earlier work on a shared stream",
+        "umbp/backends/copying/streams.py",
+        "        self._end = None\n        self._stream.__enter__()",
+        "        self._stream.__enter__()",
+        (f"{BOUNCED}::test_a_slot_is_used_again_only_when_the_device_and_mori_have_left_it",),
+    ),
+    Mutant(
+        "GPU: loads queue behind stores",
+        "umbp/backends/copying/device.py",
+        "self._stores if into_pool else self._loads",
+        "self._loads",
+        (STREAMS,),
+    ),
+    Mutant(
+        "GPU: a long load fills the streams that it shares",
+        "umbp/backends/copying/device.py",
+        "queued.popleft().synchronize()",
+        "queued.popleft()",
+        (STREAMS,),
     ),
 )
