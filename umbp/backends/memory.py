@@ -77,14 +77,9 @@ class MemoryOptions(PoolOptions):
         super().__attrs_post_init__()
         disk.require_both(self.disk_path, self.disk_capacity_bytes)
 
-    @property
-    def keeps_one_copy(self) -> bool:
-        chosen = self.dedup_tp_replicated_kv
-        return not is_rocm() if chosen is None else chosen
-
     def registrations(self, site: HostSite) -> Registrations:
         ranks = _ranks_on_host(site)
-        copies = min(site.kv_copies or ranks, ranks) if self.keeps_one_copy else 1
+        copies = min(site.kv_copies or ranks, ranks) if MemoryBackend.keeps_one_copy(self) else 1
         return Registrations(copies, is_guess=site.kv_copies is None)
 
     def gets_huge_pages(self, sizes: Sequence[int], root: Path) -> bool:
@@ -263,7 +258,8 @@ class MemoryBackend(Backend):
 
     @classmethod
     def keeps_one_copy(cls, options: MemoryOptions) -> bool:
-        return options.keeps_one_copy
+        chosen = options.dedup_tp_replicated_kv
+        return not is_rocm() if chosen is None else chosen
 
     @classmethod
     def exclusive_bytes(cls, options: MemoryOptions, rank_count: int) -> int:

@@ -20,6 +20,7 @@ NO_PATCHES = {
     "cli/": "width __context__",
     "compat/imports.py": "__dict__ meta_path modules",
     "compat/lookups.py": "__init__",
+    "connector/identity/tensor_use.py": "_getframe",
     "options.py": "maxother maxstring",
     # umbp's logger, and plain data of vLLM's classes that umbp has made or copied for itself.
     "connector/identity/settings.py": "max_model_len",
