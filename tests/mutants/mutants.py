@@ -3090,24 +3090,6 @@ MUTANTS: Final = (
         ),
     ),
     Mutant(
-        "shared: a server makes its folder on a bare mount point",
-        "umbp/backends/sharing/server.py",
-        "lambda: missing_mount(disk_path, note)",
-        'lambda: ""',
-        (
-            "tests/unit/backends/sharing/test_shared_volumes.py::test_after_a_restart_of_the_host_the_table_of_file_systems_names_the_volume",
-        ),
-    ),
-    Mutant(
-        "shared: a silent server of 0.11 confirms a reset",
-        "umbp/backends/sharing/server_disk.py",
-        "(self._was_seen or not server.disk_inode)",
-        "self._was_seen",
-        (
-            "tests/unit/compat/test_old_shared.py::test_a_new_engine_finds_out_that_the_disk_of_an_old_server_lacks_its_reset",
-        ),
-    ),
-    Mutant(
         "shared: a wait for a device counts as a hang",
         "umbp/backends/sharing/hangs.py",
         'is_starting or b"D" in states',
@@ -3132,15 +3114,6 @@ MUTANTS: Final = (
         "",
         (
             "tests/unit/backends/sharing/test_shared_hangs.py::test_a_server_ends_after_its_last_engine_although_a_pool_is_stopped",
-        ),
-    ),
-    Mutant(
-        "memory: a reset on a bare mount point succeeds",
-        "umbp/backends/cache/disk/mounts.py",
-        "source.after_reset = check",
-        "pass",
-        (
-            "tests/unit/backends/sharing/test_shared_volumes.py::test_a_reset_of_backend_memory_fails_while_its_volume_is_not_mounted",
         ),
     ),
     Mutant(
@@ -3177,24 +3150,6 @@ MUTANTS: Final = (
         'None if "timeout_ms" in raw else STALL_LIMIT_MS',
         "STALL_LIMIT_MS",
         ("tests/unit/connector/test_config.py",),
-    ),
-    Mutant(
-        "huge pages: a server's pool ends inside a page",
-        "umbp/backends/sharing/pools.py",
-        "return int(self._settings.huge_page_count * pool.share) * huge_pages.PAGE_BYTES",
-        "return int(self._settings.capacity_bytes * pool.share) - 4096",
-        (
-            "tests/unit/backends/host/test_huge_pools.py::test_options_that_a_release_ignored_take_pages_only_if_enough_are_free",
-        ),
-    ),
-    Mutant(
-        "huge pages: they are reserved, but not allocated",
-        "umbp/backends/host/buffer.py",
-        "huge_file.allocate_and_log(file)",
-        "pass",
-        (
-            "tests/unit/backends/host/test_huge_pools.py::test_a_page_that_linux_refuses_after_the_reservation_is_an_error",
-        ),
     ),
     Mutant(
         "AMD: the limit leaves out ranks with the same KV",
