@@ -40,8 +40,9 @@ def host(tmp_path, kind):
 
 @pytest.fixture
 def volume(host):
-    """An empty volume of root's, as after ``mkfs``. It is mounted unless a test removes it."""
+    """An empty volume of the unit's user. It is mounted unless a test removes it."""
     (host.disk / "volume").mkdir()
+    shutil.chown(host.disk / "volume", USER_ID)
     host.add_unit(host.name, with_disk(shipped_unit("shared")))
     # systemd would make a missing source of a bind mount, but not the target of a link.
     (host.disk / "device").symlink_to("volume")
@@ -120,10 +121,12 @@ def test_a_server_uses_an_empty_volume_and_its_kv_outlasts_a_restart(host, volum
     assert restored_blocks(host, "write") == 16
 
 
-@pytest.mark.parametrize("fault", ["the mount fails", "no mount point", "read-only"])
+@pytest.mark.parametrize("fault", ["the mount fails", "no mount point", "read-only", "root's"])
 def test_a_server_without_its_volume_serves_from_memory(host, volume, fault):
     if fault == "the mount fails":
         volume.rmdir()
+    elif fault == "root's":  # As a new file system is.
+        shutil.chown(volume, 0)
     elif fault == "read-only":
         host.add_unit("nvme.mount", "[Mount]\nWhat=/host/volume\nWhere=/nvme\nOptions=bind,ro\n")
     else:
