@@ -1,9 +1,9 @@
 # SPDX-License-Identifier: Apache-2.0
 """The few GPU streams on which a process copies KV.
 
-PyTorch has 32 streams for each priority, and hands them out in turn. So whoever keeps asking gets
-the model's stream, and then the model and the copies wait for each other. umbp asks once for each
-of its streams, however many threads copy, and however often KV memory is registered.
+PyTorch has 32 streams for each priority, and hands them out in turn. After 32 requests, it hands
+out the model's stream again. The model and the copies would then wait for each other. So umbp asks
+only once for each of its streams, and all threads and all later copiers reuse them.
 
 HIP puts all streams of one priority on four hardware queues. vLLM computes at normal priority, and
 takes only a few side streams of a higher one. So on ROCm, umbp has four streams of high priority.
@@ -58,7 +58,7 @@ class SharedStream:
 
 
 def is_rocm() -> bool:
-    """Returns whether PyTorch is built for ROCm."""
+    """Like ``host.rocm.is_rocm``, which this lower layer may not import."""
     return torch.version.hip is not None
 
 

@@ -61,7 +61,7 @@ def save_reset(path: Path, folder: DiskFolder) -> None:
 
 
 def mount_note(path: Path) -> Path:
-    """Returns the note on the disk's volume for the epoch file at ``path``. See ``mounts``."""
+    """Returns the file beside an epoch file that says where its disk was mounted."""
     return path.with_name(f"{path.name}.mount")
 
 
