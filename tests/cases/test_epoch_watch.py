@@ -123,9 +123,10 @@ def test_a_shared_pool_misses_while_the_epoch_is_unknown(watch, tmp_path):
 
 
 def test_a_reset_behind_a_stall_fails_and_does_not_happen_later(watch, tmp_path, monkeypatch):
-    monkeypatch.setattr(epoch_watch, "_RESET_S", 0.05)
     before = watch.current()
-    with stalled(tmp_path):
+    # The last reset really syncs a file, so it keeps the usual time.
+    with stalled(tmp_path), monkeypatch.context() as patch:
+        patch.setattr(epoch_watch, "_RESET_S", 0.05)
         watch.read_again()
         with pytest.raises(BackendError, match="does not answer"):
             watch.advance()
