@@ -81,7 +81,7 @@ def test_an_h200_checks_tokens_before_each_part_that_measures(plan):
     assert left_out(steps) == {"two-gpus": "one GPU"}
     parts = itertools.groupby(steps, lambda name: steps[name].kind is Kind.SPEED)
     tokens, speed, _, more = (list(names) for _, names in parts)
-    assert {"points", "copies", "overlap", "shared", "trainer", "qwen3.5"} < set(tokens)
+    assert {"points", "copies", "streams", "overlap", "shared", "trainer", "qwen3.5"} < set(tokens)
     assert speed == ["speed-chats", "speed-windows", "speed-hybrid", "speed-agents"]
     assert all("--timeline" in steps[name].command for name in (*speed, *more))
     assert all(step.is_alone for step in steps.values() if step.kind is Kind.SPEED)

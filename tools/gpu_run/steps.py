@@ -242,6 +242,9 @@ def steps_for(machine: Machine, folder: Folder) -> list[Step]:
         # With Gemma, vLLM measures free memory, which other steps would disturb.
         tests("overlap", "slow loads beside their step", "test_overlap_gpu.py", "not gemma", 2),
         tests("copies", "bytes and order of copies", copies, "not embedded"),
+        tests(
+            "streams", "copies beside a busy model, and both kernels", "test_copy_streams_gpu.py"
+        ),
         tests("shared", "two engines on one pool, and a new server", "test_shared_gpu.py", "", 2),
         tests("trainer", "new weights, resets, a second connector", served, "trainer"),
         tests("shared-copies", "bytes of a shared pool, and a new server", shared_copies),
