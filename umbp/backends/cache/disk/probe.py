@@ -9,7 +9,7 @@ from pathlib import Path
 from umbp.backends.cache.disk.checker import Checker
 from umbp.backends.cache.disk.formats import PAGE_BYTES
 from umbp.backends.cache.disk.retries import ErrorLog
-from umbp.backends.cache.disk.segments import new_pages
+from umbp.backends.cache.disk.segments import Segment, new_pages
 from umbp.backends.cache.disk.store import SegmentStore
 
 
@@ -44,20 +44,28 @@ class Probe:
         """Reads from another segment each time, which also finds those that were deleted."""
         if self._checker.due_s <= time.monotonic():
             return  # It is about to read anyway.
-        could_read, self.can_read = self.can_read, True
         segments = list(self._store.index.segments.values())
         if not segments or not (segment := segments[next(self._turns) % len(segments)]).ids.any():
+            self.can_read = True
             return
+        # The gauges read ``can_read`` at any time, so it changes only when the result is known.
+        try:
+            self._read_page(segment)
+        except OSError:
+            self.can_read = False
+            raise
+        if not self.can_read:
+            self.can_read = True
+            self._checker.recheck(None)  # Ends its pause.
+
+    def _read_page(self, segment: Segment) -> None:
+        """A file that is missing or too short is damage, and no error of the disk."""
         try:
             self._store.io.read(segment.data_path, self._pages, 0)
         except OSError:
-            self.can_read = False
             if segment.data_bytes() >= PAGE_BYTES:
                 raise
-            self.can_read = True
             self._checker.recheck(segment)
-        if not could_read:
-            self._checker.recheck(None)  # Ends its pause.
 
     def _write(self) -> None:
         self._pages[0][:] = bytes(PAGE_BYTES)  # It has held KV.

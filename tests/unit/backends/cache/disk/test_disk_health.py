@@ -13,6 +13,7 @@ from disk_rig import BLOCK, DiskRig, prompt
 from waiting import PATIENCE_S, until
 
 from umbp.backends.cache.disk import health, space, tier, writer
+from umbp.backends.cache.disk.segments import Segment
 
 
 @pytest.fixture(autouse=True)
@@ -75,6 +76,18 @@ def test_a_disk_that_refuses_reads_counts_nothing(rig):
     until(lambda: shown(rig) == ("ok", 16, True))
 
 
+def test_it_also_counts_nothing_while_the_probe_tries_again(rig):
+    counts = []
+
+    def fail(*_):
+        counts.append(rig.count("disk_objects"))
+        raise OSError(errno.EIO, os.strerror(errno.EIO))
+
+    with mock.patch("os.preadv", fail):
+        until(lambda: len(counts) >= 3)
+    assert counts[:3] == [16, 0, 0]
+
+
 def test_an_index_that_cannot_be_read_keeps_the_disk_failing(tmp_path, monkeypatch):
     monkeypatch.setattr(health, "_ERROR_S", 0)
     with DiskRig(tmp_path) as rig:
@@ -126,6 +139,20 @@ def test_deleted_files_do_not_count(rig, tmp_path):
         file.unlink()
     until(lambda: shown(rig) == ("ok", 0, False))
     rig.write(prompt(0))
+
+
+def test_a_deleted_file_counts_as_long_as_lookups_find_it(rig, tmp_path, monkeypatch):
+    data_bytes, seen = Segment.data_bytes, []
+
+    def look(segment):
+        seen.append((rig.count("disk_objects"), rig.hit(prompt(0))))
+        return data_bytes(segment)
+
+    monkeypatch.setattr(Segment, "data_bytes", look)
+    for file in tmp_path.rglob("*.data"):
+        file.unlink()
+    until(lambda: (0, 0) in seen)
+    assert all(count == hits for count, hits in seen)
 
 
 def test_a_disk_of_another_engine_is_held(rig, tmp_path):
