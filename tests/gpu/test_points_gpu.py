@@ -14,6 +14,8 @@ pytestmark = [
 ]
 
 QWEN_NEXT = attrs.evolve(QWEN, name="qwen_next", block_tokens=640)
+# On a GPU, vLLM schedules one step ahead, and so needs more blocks for a request's windows.
+WINDOW_ROOM = points.WINDOW_ROOM | {"max_model_len": 736}
 
 
 @pytest.fixture
@@ -24,7 +26,7 @@ def settings(hybrid):
     # FlashAttention has no float32, and by default, Triton rounds the inputs of its products.
     return attrs.evolve(
         settings,
-        arguments=settings.arguments | points.WINDOW_ROOM | {"attention_backend": "TRITON_ATTN"},
+        arguments=settings.arguments | WINDOW_ROOM | {"attention_backend": "TRITON_ATTN"},
         environment=settings.environment | {"TRITON_F32_DEFAULT": "ieee"},
     )
 
