@@ -12,6 +12,7 @@ from benchmarks.serve.cases import GAPS, NO_HITS, RESTORE, SMALL_POOL
 Rounds = Sequence[Mapping[str, Any]]
 _Figures = dict[str, Callable[[Mapping[str, Any]], float]]
 
+TURN: Final = "whole turn"
 THROUGHPUT: Final = "tokens/s"
 COMPUTED: Final = "computed tokens"
 QUARTILE_ROUNDS: Final = 5
@@ -28,7 +29,20 @@ def first_s(sample: Mapping[str, Any]) -> list[float]:
     return list(timed_turns(sample).values())
 
 
+def turn_s(sample: Mapping[str, Any]) -> float:
+    """Returns the mean time from a question to its answer's last token, of all turns on the clock.
+
+    An answer has one token more than gaps, and turns before the clock stand first in ``first_s``.
+    """
+    if "answer_tokens" not in sample:
+        return math.nan
+    count: int = sample["answer_tokens"] - len(sample["gaps_s"])
+    firsts = [one for turn in sample["first_s"] for one in turn][-count:]
+    return math.fsum([*firsts, *sample["gaps_s"]]) / count
+
+
 _TIMES: Final[_Figures] = {
+    TURN: lambda sample: 1e3 * turn_s(sample),
     "TTFT mean": lambda sample: 1e3 * statistics.fmean(first_s(sample)),
     "TTFT p50": lambda sample: 1e3 * statistics.median(first_s(sample)),
     "TTFT p90": lambda sample: 1e3 * percentile(first_s(sample), 0.9),
@@ -36,7 +50,7 @@ _TIMES: Final[_Figures] = {
     "ITL p50": lambda sample: 1e3 * statistics.median(sample["gaps_s"]),
     "ITL p99": lambda sample: 1e3 * percentile(sample["gaps_s"], 0.99),
 }
-"""Milliseconds to the first token (TTFT) and between tokens (ITL)."""
+"""Milliseconds to the last token, to the first token (TTFT) and between tokens (ITL)."""
 _OF_CONVERSATIONS: Final[_Figures] = {
     **_TIMES,
     THROUGHPUT: lambda sample: sample.get("answer_tokens", math.nan) / sample["total_s"],
@@ -62,7 +76,16 @@ _OF_GAPS: Final[_Figures] = {
     "with restores": lambda sample: 1e3 * percentile(sample["restores"], 0.99),
 }
 FIGURES: Final = _OF_CONVERSATIONS | _OF_A_RESTORE | _OF_GAPS
-MAIN_FIGURES: Final = ("TTFT p50", "ITL mean", THROUGHPUT, "cold", "GPU hit", "restored", *_OF_GAPS)
+MAIN_FIGURES: Final = (
+    TURN,
+    "TTFT p50",
+    "ITL mean",
+    THROUGHPUT,
+    "cold",
+    "GPU hit",
+    "restored",
+    *_OF_GAPS,
+)
 
 
 def figures_of(kind: str) -> list[str]:

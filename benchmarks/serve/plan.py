@@ -29,10 +29,17 @@ _SMALL_POOLS: Final = ("full_small_pool", "hybrid full_small_pool")
 _SHARED: Final = ("agent_shared", "hybrid agent_shared")
 _AHEAD: Final = ("agent_ahead", "hybrid agent_ahead")
 _PAUSING: Final = (RESTORE, "chat", "agent", *_SHARED, "hybrid chat")
-_COMPARED: Final = (*_PAUSING, *cases.DOCUMENT_LABELS, "full", "hybrid full", *_SMALL_POOLS)
+_COMPARED: Final = (
+    *_PAUSING,
+    *cases.DOCUMENT_LABELS,
+    "full",
+    "hybrid full",
+    *_SMALL_POOLS,
+    NO_HITS,
+)
 # The cases that each engine runs with ``--summary``.
 SUMMARY: Final[Mapping[str, Sequence[str]]] = {
-    OURS: (*_COMPARED, NO_HITS, *_AHEAD),
+    OURS: (*_COMPARED, *_AHEAD),
     "SimpleCPUOffload": _COMPARED,
     "Offloading": _COMPARED,
     # Its pool then has no copies of blocks on the GPU, which matters if memory is scarce.

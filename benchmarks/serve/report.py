@@ -94,7 +94,10 @@ def _timeline_tables(label: str, timelines: Mapping[str, Summary]) -> Iterator[T
 def print_tables(results: Mapping[str, Any]) -> None:
     """Prints a table for each case, with a row for each engine, and then their origin."""
     console = Console(width=240, emoji=False, markup=False)
-    print("Medians of the rounds (spread). TTFT: ms to the first token. ITL: ms between tokens.")
+    print(
+        "Medians of the rounds (spread). Whole turn: mean ms to the last token. "
+        "TTFT: ms to the first token. ITL: ms between tokens."
+    )
     for label, entry in results["cases"].items():
         figures = figures_of(kind_of_case(label))
         table = Table(label, box=None, padding=(0, 2, 0, 0))

@@ -24,6 +24,7 @@ from benchmarks.serve.figures import (
     COMPUTED,
     MAIN_FIGURES,
     THROUGHPUT,
+    TURN,
     Rounds,
     figures_of,
     has_restored,
@@ -70,7 +71,11 @@ class Comparison:
 
 _AGENTS: Final = ("agent", "agent_shared", "hybrid agent_shared")
 _PAUSING: Final = ("chat", *_AGENTS)
+_FULL: Final = ("full", "full_small_pool", "hybrid full", "hybrid full_small_pool")
+_TURNS: Final = (*_PAUSING, "hybrid chat", *DOCUMENT_LABELS, *_FULL, NO_HITS)
 TARGETS: Final = (
+    *(Comparison(case, TURN, 1) for case in _TURNS),
+    Comparison(RESTORE, "restored", 1),  # Its answer has one token.
     Comparison("chat", "TTFT p50", 0.6),
     *(Comparison(case, "TTFT p50", 1.1, rivals=[LIMIT]) for case in _AGENTS),
     *(Comparison(case, "TTFT p90", 1) for case in _PAUSING),
@@ -80,10 +85,7 @@ TARGETS: Final = (
         for case in (*_PAUSING, *DOCUMENT_LABELS)
     ),
     Comparison(RESTORE, "restored", 1.25, rivals=[LIMIT]),
-    Comparison("full", THROUGHPUT, 1),
-    Comparison("full_small_pool", THROUGHPUT, 1),
-    Comparison("hybrid full", THROUGHPUT, 1),
-    Comparison("hybrid full_small_pool", THROUGHPUT, 1),
+    *(Comparison(case, THROUGHPUT, 1) for case in _FULL),
     Comparison(RESTORE, "GPU hit", rivals=NO_CONNECTOR, within_spread=True),
     Comparison(NO_HITS, "TTFT p50", rivals=NO_CONNECTOR, within_spread=True),
     Comparison(NO_HITS, "ITL mean", rivals=NO_CONNECTOR, within_spread=True),
@@ -94,7 +96,7 @@ _WITHOUT_TARGET: Final = (
     *(Comparison(case, "TTFT p50", engine=FLOOR) for case in _PAUSING),
     *(Comparison(case, "TTFT p50") for case in (*_AGENTS, *DOCUMENT_LABELS)),
     *(Comparison(case, "TTFT p50") for case in ("small_pool", "hybrid chat", "hybrid agent")),
-    Comparison(RESTORE, "restored"),
+    *(Comparison(case, TURN) for case in ("small_pool", "hybrid agent")),
     Comparison(RESTORE, "cold", rivals=NO_CONNECTOR),
     Comparison(GAPS, "with restores", rivals=[OURS], rival_figure="with hits"),
 )

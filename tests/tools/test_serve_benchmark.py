@@ -11,7 +11,7 @@ from pathlib import Path
 import attrs
 import pytest
 
-from benchmarks.serve import client, main, record, report, servers, targets, timeline
+from benchmarks.serve import client, figures, main, plan, record, report, servers, targets, timeline
 from benchmarks.serve.load import Load
 from benchmarks.serve.rounds import converse
 from umbp.check.client import ModelAnswer
@@ -43,7 +43,7 @@ def test_engines_take_turns_and_a_failure_loses_only_its_own_rounds(run, capsys)
     flags = f"--connectors=umbp memory,{refused},{crashing},{idle}", "--cases=full", "--rounds=2"
     status, results = run(*flags, "--check")
     full, printed = results["cases"]["full"], capsys.readouterr()
-    turns = re.findall(r"full \d/2, (.*): TTFT", printed.err)
+    turns = re.findall(r"full \d/2, (.*): whole turn", printed.err)
     assert turns == ["umbp memory", crashing, idle, idle, "umbp memory"]
     assert (status, list(full["failed"])) == (1, [refused, crashing])
     assert "ValueError: wrong option" in printed.out
@@ -53,7 +53,7 @@ def test_engines_take_turns_and_a_failure_loses_only_its_own_rounds(run, capsys)
     assert first["restored_tokens"] == first["cached_tokens"] > 0.9 * first["prompt_tokens"]
 
     resumed = run(*flags, "--resume")[1]["cases"]["full"]
-    assert re.findall(r"full (\d)/2, (.*): TTFT", capsys.readouterr().err) == [("2", crashing)]
+    assert re.findall(r"full (\d)/2, (.*): whole", capsys.readouterr().err) == [("2", crashing)]
     assert resumed["samples"]["umbp memory"] == full["samples"]["umbp memory"]
     assert list(resumed["failed"]) == [refused]
 
@@ -142,7 +142,7 @@ def test_a_wrong_argument_gets_one_line(run, capsys, flag, named):
 
 
 def rounds(*seconds, restored=1, **more):
-    same = {"gaps_s": [1], "answer_tokens": 1, "restored_tokens": restored, "warm_up_restored": 1}
+    same = {"gaps_s": [1], "answer_tokens": 2, "restored_tokens": restored, "warm_up_restored": 1}
     same |= {"prompt_tokens": 200, "cached_tokens": 100, **more}
     return [{"first_s": [[99], [one]], "total_s": one, **same} for one in seconds]
 
@@ -167,7 +167,8 @@ def test_a_target_needs_three_rounds_against_the_best_of_working_peers(
 ):
     samples = {"umbp memory": ours, "Offloading:a=1": peer, "LMCache": rounds(20, 20, 20)}
     samples["floor"] = rounds(3, 4, 5, restored=0)
-    found = next(one for one in targets.ratios({case: {"samples": samples}}) if one.verdict)
+    ratios = targets.ratios({case: {"samples": samples}})
+    found = next(one for one in ratios if one.verdict and one.comparison.figure != figures.TURN)
     assert (found.value, found.verdict.partition(",")[0]) == (pytest.approx(ratio), verdict)
 
 
@@ -193,6 +194,23 @@ def test_running_requests_may_be_two_percent_slower_than_with_the_best_peer(gap_
     samples = {"umbp memory": rounds(1, 1, 1, gaps_s=[gap_s]), "Offloading": rounds(9, 9, 9)}
     samples["SimpleCPUOffload"] = rounds(1, 1, 1, gaps_s=[2])
     assert judged("chat", "ITL mean", samples) == (gap_s, verdict)
+
+
+@pytest.mark.parametrize(("gaps", "verdict"), [(19, "met"), (20, "missed"), (80, "missed")])
+def test_an_earlier_first_token_wins_only_until_slower_tokens_have_used_it_up(gaps, verdict):
+    def answering(first_s, gap_s):
+        return rounds(*[first_s] * 3, gaps_s=[gap_s] * gaps, answer_tokens=gaps + 1)
+
+    samples = {"umbp memory": answering(40, 7.5), "Offloading": answering(1, 99)}
+    samples["SimpleCPUOffload"] = answering(50, 7)
+    assert judged("chat", figures.TURN, samples)[1] == verdict
+
+
+def test_the_first_target_is_a_shorter_turn_in_every_load_that_a_peer_runs():
+    assert targets.TARGETS[0].figure == figures.TURN
+    ahead = [one for one in targets.TARGETS if one.limit == 1 and one.rivals == targets.PEERS]
+    turns = {one.case for one in ahead if one.figure in (figures.TURN, "restored")}
+    assert turns == set(plan.SUMMARY["SimpleCPUOffload"])
 
 
 def test_one_round_with_lost_hits_misses_the_target():
@@ -270,6 +288,25 @@ class Noting(client.Client):
 
     async def counters(self):
         return Counter()
+
+
+@pytest.mark.parametrize("opens_apart", [False, True])
+def test_a_whole_turn_is_the_mean_time_to_the_last_token_of_turns_on_the_clock(
+    monkeypatch, opens_apart
+):
+    class Timed(Noting):
+        async def ask(self, prompt, length):
+            times_s = [len(prompt) + at**2 for at in range(length)]
+            if "request_id" in self.fields and length > 2:  # A turn before the clock has two.
+                self.asked.append(times_s[-1])
+            return ModelAnswer(len(prompt), tokens=[7] * length, times_s=times_s)
+
+    monkeypatch.setattr(client, "_QUIET_STEPS", 0)
+    load = Load(3, 3, 0, (40, 50), (5, 10), (3, 9), pause_s=0, opens_apart=opens_apart)
+    timed = Timed(None, "", vocabulary=99)
+    sample = asyncio.run(converse(timed, load, "seed"))
+    assert len(timed.asked) == (6 if opens_apart else 9)
+    assert figures.turn_s(sample) == pytest.approx(sum(timed.asked) / len(timed.asked))
 
 
 def test_each_question_on_a_document_replaces_the_one_before(monkeypatch):

@@ -8,7 +8,7 @@ from typing import Any, Final
 from benchmarks.serve import report
 from benchmarks.serve.cases import DOCUMENTS, NO_HITS, RESTORE, kind_of_case
 from benchmarks.serve.engines import EMBEDDED, FLOOR, OURS, PEERS, SHARED, STANDALONE
-from benchmarks.serve.figures import COMPUTED, THROUGHPUT, median
+from benchmarks.serve.figures import COMPUTED, THROUGHPUT, TURN, median
 from benchmarks.serve.limit import LIMIT
 from benchmarks.serve.models import HYBRID, WINDOWS
 from benchmarks.serve.record import read
@@ -17,6 +17,7 @@ from gpu_run.folder import Folder
 
 _ROWS: Final = (
     (RESTORE, "restored", "a prompt of {first_tokens[0]:,} tokens comes back"),
+    ("chat", TURN, "a whole turn in {conversations} chats, up to the last token"),
     ("chat", "TTFT p50", "follow-up questions in {conversations} chats"),
     ("agent", "TTFT p50", "later turns of {conversations} agents"),
     ("hybrid agent_shared", "TTFT p50", "{conversations} agents, a model with recurrent state"),
@@ -39,6 +40,7 @@ _MODELS: Final = {
     WINDOWS: ", on a model with sliding windows",
 }
 _FIGURES: Final = {
+    TURN: "the time of a whole turn",
     "TTFT p90": "the 90th percentile of the time to the first token",
     COMPUTED: "the number of prompt tokens computed in the worst round",
     "TTFT p50": "the time to the first token",
@@ -96,7 +98,8 @@ def speed_lines(folder: Folder) -> Iterator[str]:
         report.judge(results)
     tried = {name for entry in cases.values() for name in (*entry["samples"], *entry["failed"])}
     engines = [name for name in ("none", *PEERS, OURS) if name in tried]
-    yield "Times are to the first token. Each figure is the median of several rounds."
+    yield "Times are to the first token, unless a row says otherwise."
+    yield "Each figure is the median of several rounds."
     yield ""
     yield f"| | {' | '.join(_ENGINES.get(one, one) for one in engines)} |"
     yield "| --- " * (1 + len(engines)) + "|"
