@@ -7,6 +7,7 @@ Steps and copies take simulated time, in the proportions of an 8B model on an H2
 import contextlib
 import ctypes
 import functools
+import importlib.metadata
 import mmap
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
@@ -24,7 +25,7 @@ from vllm.v1.structured_output import StructuredOutputManager
 
 from benchmarks.control_plane.engine import Shape
 from benchmarks.hits.connectors import Counted
-from benchmarks.hits.families import MODEL_TOKENS, TYPICAL_TOKENS, Plan
+from benchmarks.hits.families import Plan
 from benchmarks.hits.traffic import Query
 from umbp.backends.host import buffer, options, pool
 from umbp.connector.identity import settings
@@ -35,12 +36,13 @@ CLIENTS: Final = 4
 
 _STEP_S: Final = 0.006
 _TOKEN_S: Final = 25e-6
-_CONTEXT_COPY_S: Final = TYPICAL_TOKENS * _TOKEN_S / 10
 _STRIDE: Final = 32
 """Far from its end, an answer grows by up to this many tokens in a step, which saves time."""
 _STOP: Final = 2
 _IDLE_STEPS_MAX: Final = 5000
 _NO_RESERVE: Final = 0x4000  # Module mmap does not name it.
+_entry_points: Final = functools.cache(importlib.metadata.entry_points)
+"""Each start of umbp searches all installed packages several times."""
 
 
 class Hung(Exception):
@@ -85,6 +87,7 @@ def _without_bytes() -> Iterator[None]:
         mock.patch.object(pool, "open_copier", return_value=_NoCopies()),
         mock.patch.object(options, "memory_limits", return_value=None),
         mock.patch.object(settings, "hardware", dict),
+        mock.patch.object(importlib.metadata, "entry_points", _entry_points),
     ):
         yield
 
@@ -100,21 +103,21 @@ class Hashes:
         self._hash = kv_cache_utils.get_request_block_hasher(
             tokens, function, config.num_hash_lookahead_tokens
         )
-        self._known = {one: _request("", one, self._hash).block_hashes for one in queries}
+        self._model_tokens = plan.scale.model_tokens
+        self._known = {one: self._request("", one, self._hash).block_hashes for one in queries}
 
     def request(self, request_id: str, query: Query) -> Request:
         """Returns vLLM's request for a query."""
         known = self._known[query]
-        return _request(
+        return self._request(
             request_id, query, lambda one: self._hash(one) if one.block_hashes else known
         )
 
-
-def _request(request_id: str, query: Query, hasher: Callable[[Request], Any]) -> Request:
-    # No connector may know where the answer ends.
-    room = MODEL_TOKENS - len(query.prompt)
-    sampling = SamplingParams(max_tokens=room, stop_token_ids=[_STOP], temperature=0.0)
-    return Request(request_id, list(query.prompt), sampling, None, block_hasher=hasher)
+    def _request(self, request_id: str, query: Query, hasher: Callable[[Request], Any]) -> Request:
+        # No connector may know where the answer ends.
+        room = self._model_tokens - len(query.prompt)
+        sampling = SamplingParams(max_tokens=room, stop_token_ids=[_STOP], temperature=0.0)
+        return Request(request_id, list(query.prompt), sampling, None, block_hasher=hasher)
 
 
 class FamilyEngine:
@@ -125,7 +128,8 @@ class FamilyEngine:
     def __init__(self, plan: Plan, connector: Counted, hashes: Hashes) -> None:
         self._plan, self._connector, self._hashes = plan, connector, hashes
         self.kv_cache_config = plan.worker_cache
-        self._block_s = _CONTEXT_COPY_S * plan.contexts / plan.scheduler_cache.num_blocks
+        context_copy_s = plan.scale.typical_tokens * _TOKEN_S / 10
+        self._block_s = context_copy_s * plan.contexts / plan.scheduler_cache.num_blocks
         self._running: dict[str, tuple[Request, Query]] = {}
         # How far each request has once had KV, but at least the length of its prompt.
         self._reached: dict[str, int] = {}
@@ -192,7 +196,8 @@ class FamilyEngine:
 
     def _may_send(self, query: Query) -> bool:
         return (query.is_rushed or len(self._running) < CLIENTS) and all(
-            one.conversation != query.conversation for _, one in self._running.values()
+            one.conversation != query.conversation or one.prompt is query.prompt
+            for _, one in self._running.values()
         )
 
     def _step(self) -> bool:
@@ -238,8 +243,10 @@ class FamilyEngine:
                 count = 1 + bool(output.scheduled_spec_decode_tokens.get(request_id))
                 at = request.num_output_tokens
                 if not self._drafts:
-                    count = max(1, min(_STRIDE, (len(query.answer) - at) // 4))
-                    request.num_output_placeholders += count - 1
+                    # vLLM would hash and check these one by one.
+                    stride = max(1, min(_STRIDE, (len(query.answer) - at) // 4))
+                    request.append_output_token_ids(query.answer[at : at + stride - 1])
+                    at += stride - 1
                 sampled.append([*query.answer[at : at + count], _STOP][:count])
             else:
                 sampled.append([])

@@ -82,6 +82,7 @@ _GEMMA_4: Final = _model(
     vocab_size_per_layer_input=512,
     hidden_size_per_layer_input=0,
 )
+_PHI_3: Final = _model("Phi3ForCausalLM", "phi3", 2, **_heads(32, 32, 96), sliding_window=2047)
 _DEEPSEEK: Final = _model(
     "DeepseekV4ForCausalLM",
     "deepseek_v4",
@@ -135,13 +136,23 @@ class Family:
 FAMILIES: Final = {
     "llama": Family(_LLAMA, narrow=_heads(32, 1, 64), drafter="eagle3"),
     "gpt-oss": Family(_GPT_OSS, drafter="eagle3"),
-    # With vLLM's default, the windows of one step of these three would fill the small GPU.
+    # With vLLM's default, the windows of one step of these four would fill the small GPU.
     "gemma3": Family(_GEMMA_3, {"max_num_batched_tokens": 4096}, narrow=_heads(32, 1, 64)),
     "gemma4": Family(_GEMMA_4, {"max_num_batched_tokens": 2048}),
+    "phi3": Family(_PHI_3, {"max_num_batched_tokens": 2048}),
     "deepseek-v4": Family(_DEEPSEEK, {"max_num_batched_tokens": 256}),
     "qwen3.5": Family(_QWEN_3_5, narrow={**_heads(16, 1, 256), **_delta_net(4, 8)}, drafter="mtp"),
     "kimi-linear": Family(_KIMI),
 }
+
+
+@attrs.frozen
+class Scale:
+    """Tokens of the longest request and of a typical one, and the typical ones in the GPU."""
+
+    model_tokens: int
+    typical_tokens: int
+    gpu_contexts: int
 
 
 @attrs.frozen(eq=False)
@@ -153,9 +164,12 @@ class Plan:
     worker_cache: Any
     block_bytes: int
     contexts: float
+    scale: Scale
 
 
-def plan(family: Family, folder: Path, *, is_narrow: bool, drafts: bool) -> Plan:
+def plan(
+    family: Family, folder: Path, *, is_narrow: bool, drafts: bool, scale: Scale | None = None
+) -> Plan:
     """Plans an engine with the defaults of ``vllm serve``. A process can do that only once."""
     from vllm.config import DeviceConfig
     from vllm.engine.arg_utils import EngineArgs
@@ -165,6 +179,7 @@ def plan(family: Family, folder: Path, *, is_narrow: bool, drafts: bool) -> Plan
     from umbp.connector.vllm_compat.dry_run import plan_pp_ranks
     from umbp.connector.vllm_compat.groups import blocks_of_longest_request, planned_block_bytes
 
+    scale = scale or Scale(MODEL_TOKENS, TYPICAL_TOKENS, GPU_CONTEXTS)
     model = {**family.config, **((is_narrow and family.narrow) or {})}
     arguments = dict(family.arguments)
     if drafts:
@@ -178,7 +193,7 @@ def plan(family: Family, folder: Path, *, is_narrow: bool, drafts: bool) -> Plan
     config = EngineArgs(
         model=_write(folder / "model", model),
         skip_tokenizer_init=True,
-        max_model_len=MODEL_TOKENS,
+        max_model_len=scale.model_tokens,
         enforce_eager=True,
         **arguments,
     ).create_engine_config(UsageContext.OPENAI_API_SERVER)
@@ -186,8 +201,8 @@ def plan(family: Family, folder: Path, *, is_narrow: bool, drafts: bool) -> Plan
 
     def sized(vllm_config: Any, layers: Any, memory: Any, groups: Any) -> Any:
         longest = sum(blocks_of_longest_request(one, vllm_config) for one in groups)
-        resting = sum(map(_resting_blocks, groups))
-        blocks = max(GPU_CONTEXTS * resting, longest) + 1
+        resting = sum(_resting_blocks(one, scale.typical_tokens) for one in groups)
+        blocks = max(scale.gpu_contexts * resting, longest) + 1
         vllm_config.cache_config.num_gpu_blocks_override = blocks
         cache, workers = planner(vllm_config, layers, memory, groups)
         planned.append((cache, blocks / resting))
@@ -197,7 +212,7 @@ def plan(family: Family, folder: Path, *, is_narrow: bool, drafts: bool) -> Plan
         worker_cache = plan_pp_ranks(config)[0].kv_cache_config
     config.device_config = DeviceConfig("cpu")
     ((cache, contexts),) = planned
-    return Plan(config, cache, worker_cache, planned_block_bytes(cache), contexts)
+    return Plan(config, cache, worker_cache, planned_block_bytes(cache), contexts, scale)
 
 
 def _write(folder: Path, config: Config) -> str:
@@ -206,7 +221,7 @@ def _write(folder: Path, config: Config) -> str:
     return str(folder)
 
 
-def _resting_blocks(group: Any) -> int:
+def _resting_blocks(group: Any, typical_tokens: int) -> int:
     """Returns the blocks of a group with which a typical context can go on."""
     from umbp.connector import vllm_compat
 
@@ -214,4 +229,4 @@ def _resting_blocks(group: Any) -> int:
         return 0
     if vllm_compat.state_modes(group):
         return 1
-    return int(-(-(vllm_compat.event_fields(group)[1] or TYPICAL_TOKENS) // group.block_size))
+    return int(-(-(vllm_compat.event_fields(group)[1] or typical_tokens) // group.block_size))

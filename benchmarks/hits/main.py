@@ -4,6 +4,7 @@
 python -m benchmarks.hits    (without a trace: the table of families, see table.py)
 python -m benchmarks.hits TRACE [--agents 32] [--pools 0.5 1 2 4 8] [--answers-back 1 0.5 0]
 python -m benchmarks.hits TRACE --engines 8 [--sticky offloading umbp]
+python -m benchmarks.hits TRACE --family qwen3.5 [--pools 1 2]
 """
 
 import argparse
@@ -19,7 +20,7 @@ from typing import Any, Final
 
 import attrs
 
-from benchmarks.hits import table
+from benchmarks.hits import family_replay, table
 from benchmarks.hits.balancers import BALANCERS, BLIND, STICKY
 from benchmarks.hits.trace import Traffic, read_streams
 from umbp.errors import ConfigError
@@ -34,7 +35,11 @@ _ROW: Final = "{:>7}{:>6}  {:<20}{:>9}{:>14}{:>11}{:>11}"
 
 
 def _parser() -> argparse.ArgumentParser:
-    parser = argparse.ArgumentParser(prog="benchmarks.hits", description=__doc__.split("\n")[0])
+    parser = argparse.ArgumentParser(
+        prog="benchmarks.hits",
+        description=__doc__.split("\n")[0],
+        epilog="For a family of models with its real blocks: benchmarks.hits TRACE --help --family",
+    )
     add = parser.add_argument
     add("trace", type=Path, help="a CSV file, see benchmarks/README.md")
     add("--engines", type=int, default=1, help="each has --gpu-tokens, and its share of --pools")
@@ -158,6 +163,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser = _parser()
     if not _names_trace(arguments):
         return table.main(arguments)
+    if any(one.partition("=")[0] == "--family" for one in arguments):
+        return family_replay.main(arguments)
     given = parser.parse_args(arguments)
     try:
         results = _measure(given, _traffic(given))

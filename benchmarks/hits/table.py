@@ -5,6 +5,7 @@ python benchmarks/hits [--families gemma3] [--traffic agents] [--pools 4] [--see
 """
 
 import argparse
+import atexit
 import gc
 import importlib.metadata
 import itertools
@@ -26,18 +27,37 @@ if TYPE_CHECKING:
 LOST_RATIO: Final = 1.05
 """umbp loses a case if it computes more than this many times the tokens of the best peer."""
 
+POOL_MIN: Final = 0.25
+
 _LOAD: Final = 4
 """The traffic has this many times as many contexts as the GPU holds."""
 
 _PEERS: Final = ("offloading", "simple")
-_CONNECTORS: Final = ("umbp", "umbp-lru", *_PEERS)
+_DEFAULTS: Final = ("umbp", *_PEERS)
+CONNECTORS: Final = ("umbp", "umbp-lru", *_PEERS)
+_REFUSED: Final = {("phi3", "simple")}
+"""This peer does not start without a layer of full attention."""
 _SETUPS: Final = ("memory", "shared", "disk", "drafter")
 _WITH_BYTES: Final = ("shared", "disk")
 """These set-ups need real memory or files, so they run with narrow pages."""
-_WHOLE: Final = (tuple(TRAFFIC), (2, 4, 16))
-_BRIEF: Final = (("long-chats", "agents", "documents"), (4,))
-"""The traffic and the pools that ``memory`` runs by default, and those of the other set-ups."""
-_ROW: Final = "{:<13}{:<9}{:<12}{:>5}{:>30}{:>8}{:>26}  {}"
+_EDGE: Final = 4
+"""A pool of this size is at the edge of most traffic, where connectors differ most."""
+_ALL: Final = tuple(FAMILIES)
+_KINDS: Final = ("llama", "gemma3", "qwen3.5")
+"""One family with full attention alone, one with windows, and one with recurrent state."""
+_POOLS: Final[dict[str, dict[float, Sequence[str]]]] = {
+    "chats": {2: _KINDS, _EDGE: _ALL},
+    "long-chats": {2: _ALL, _EDGE: _ALL, 16: _ALL},
+    "long-agents": {_EDGE: _KINDS},
+    "samples": {_EDGE: _ALL, 8: ("qwen3.5",)},
+    "documents": {2: _KINDS, _EDGE: _ALL},
+    "long-documents": {_EDGE: _ALL, 8: ("qwen3.5",)},
+    "waves": {2: _ALL},
+}
+"""The families that run a kind of traffic with each pool. Other kinds run all at the edge."""
+_BRIEF: Final = ("mixed",)
+"""The traffic of the set-ups other than ``memory``."""
+_ROW: Final = "{:<13}{:<9}{:<15}{:>5}{:>30}{:>8}{:>30}  {}"
 
 
 class Case(NamedTuple):
@@ -68,12 +88,12 @@ def _parser() -> argparse.ArgumentParser:
     add = partial(parser.add_argument, nargs="+")
     add("--families", choices=FAMILIES, default=list(FAMILIES))
     add("--setups", choices=_SETUPS, default=_SETUPS, help="each runs with some of the families")
-    add("--traffic", choices=TRAFFIC, help="default: all with memory, and three with the others")
-    add("--pools", type=float, help="times the GPU's KV cache (default: 2, 4 and 16, or only 4)")
+    add("--traffic", choices=TRAFFIC, help="default: all with memory, and mixed with the others")
+    add("--pools", type=float, help="times the GPU's KV cache (default: 4, and more for some rows)")
     add("--seeds", type=int, default=[0, 1, 2], help="each figure is the sum of these")
-    add("--connectors", choices=_CONNECTORS, default=_CONNECTORS)
+    add("--connectors", choices=CONNECTORS, default=_DEFAULTS)
     parser.add_argument("--jobs", type=int, default=2, help="how many families run at a time")
-    parser.add_argument("--json", type=Path, help="write the results to this file")
+    parser.add_argument("--json", type=Path, help="write the results to this file, as they come")
     parser.add_argument("--reuse", type=Path, help="take the other connectors from these results")
     return parser
 
@@ -83,9 +103,14 @@ def _cases(given: argparse.Namespace) -> Iterator[list[Case]]:
     for setup, name in itertools.product(given.setups, given.families):
         family = FAMILIES[name]
         if setup == "memory" or (family.drafter if setup == "drafter" else family.narrow):
-            kinds, pools = _WHOLE if setup == "memory" else _BRIEF
-            pairs = itertools.product(given.traffic or kinds, given.pools or pools)
-            yield [Case(name, setup, kind, float(pool)) for kind, pool in pairs]
+            cases: list[Case] = []
+            for kind in given.traffic or (TRAFFIC if setup == "memory" else _BRIEF):
+                usual = _POOLS.get(kind, {_EDGE: _ALL}) if setup == "memory" else {_EDGE: _ALL}
+                pools = [pool for pool, families in usual.items() if name in families]
+                if pools or given.traffic:
+                    pools = given.pools or pools or [_EDGE]
+                    cases += (Case(name, setup, kind, float(pool)) for pool in pools)
+            yield cases
 
 
 def _run_engine(given: argparse.Namespace, kept: Sequence[Run], cases: list[Case]) -> list[Run]:
@@ -103,15 +128,26 @@ def _run_engine(given: argparse.Namespace, kept: Sequence[Run], cases: list[Case
             writers = (Writer(f"{kind} {seed}") for seed in given.seeds)
             loads = [list(TRAFFIC[kind](one, round(_LOAD * made.contexts))) for one in writers]
             hashes = Hashes(made, [query for load in loads for query in load])
-            gc.collect()
+            prompt = sum(len(query.prompt) for load in loads for query in load)
             gc.freeze()  # Or each collection would walk all these tokens.
             for case in same:
-                row = [one for one in kept if one.case == case]
-                row += filter(None, (_run(made, case, one, loads, hashes) for one in names))
-                print(_row(case, row), flush=True)
+                earlier = [one for one in kept if one.case == case]
+                row = [one for one in earlier if one.prompt == prompt]
+                # The traffic has changed since these ran.
+                due = names + [one.connector for one in earlier if one not in row]
+                row += run_case(made, case, due, loads, hashes)
+                print_row(case, row)
                 runs += row
-            gc.unfreeze()
     return runs
+
+
+def run_case(
+    made: Plan, case: Case, names: Iterable[str], loads: Sequence[Sequence[Query]], hashes: "Hashes"
+) -> list[Run]:
+    """Runs a case with each of these connectors that can run it."""
+    gc.collect()
+    able = (one for one in names if (case.family, one) not in _REFUSED)
+    return list(filter(None, (_run(made, case, one, loads, hashes) for one in able)))
 
 
 def _run(
@@ -141,15 +177,23 @@ def ratio(row: Iterable[Run]) -> float | None:
     return computed["umbp"] / min(peers) if peers and "umbp" in computed else None
 
 
-def _row(case: Case, row: Sequence[Run]) -> str:
-    runs = list(map({one.connector: one for one in row}.get, _CONNECTORS))
+def print_heads() -> None:
+    """Prints the names of the columns."""
+    print(f"Columns of four: {', '.join(CONNECTORS)}")
+    heads = ("family", "set-up", "traffic", "pool", "computed %", "/ best", "GiB stored", "")
+    print(_ROW.format(*heads).rstrip(), flush=True)
+
+
+def print_row(case: Case, row: Sequence[Run]) -> None:
+    """Prints the runs of a case."""
+    runs = list(map({one.connector: one for one in row}.get, CONNECTORS))
     shares = (f"{100 * one.computed / one.prompt:7.1f}" if one else "      -" for one in runs)
-    stored = (f"{one.stored_bytes / 2**30:6.2f}" if one else "     -" for one in runs)
+    stored = (f"{one.stored_bytes / 2**30:7.2f}" if one else "      -" for one in runs)
     *names, pool = case
     found = ratio(row)
-    verdict = ("-", "") if found is None else (f"{found:.2f}", "LOST" * (found > LOST_RATIO))
-    cells = (f"{pool:g}", "".join(shares), verdict[0], "".join(stored), verdict[1])
-    return _ROW.format(*names, *cells).rstrip()
+    judged = ("-", "") if found is None else (f"{found:.2f}", "LOST" * (found > LOST_RATIO))
+    cells = (f"{pool:g}", "".join(shares), judged[0], "".join(stored), judged[1])
+    print(_ROW.format(*names, *cells).rstrip(), flush=True)
 
 
 def read_rows(path: Path) -> tuple[dict[str, Any], dict[Case, list[Run]]]:
@@ -167,8 +211,8 @@ def _by_case(runs: Iterable[Run]) -> dict[Case, list[Run]]:
 
 def _checked(parser: argparse.ArgumentParser, given: argparse.Namespace) -> list[Run]:
     """Refuses bad arguments. Returns the runs to reuse."""
-    if given.pools and min(given.pools) < 0.25:
-        parser.exit(2, f"--pools has {min(given.pools):g}; give sizes of at least 0.25\n")
+    if given.pools and min(given.pools) < POOL_MIN:
+        parser.exit(2, f"--pools has {min(given.pools):g}; give sizes of at least {POOL_MIN}\n")
     if given.jobs < 1:
         parser.exit(2, f"--jobs is {given.jobs}; give at least 1\n")
     if given.json and not given.json.parent.is_dir():
@@ -196,6 +240,8 @@ def _pretend_gpu() -> None:
     pretend_gpu()
     for module in ("vllm.v1.engine.core", "benchmarks.hits.engine"):
         importlib.import_module(module)
+    gc.freeze()
+    atexit.register(gc.unfreeze)  # Or Triton would report its frozen objects as leaks.
 
 
 def main(arguments: Sequence[str]) -> int:
@@ -204,15 +250,19 @@ def main(arguments: Sequence[str]) -> int:
     given = parser.parse_args(arguments)
     kept = _checked(parser, given)
     _pretend_gpu()
-    print(f"Columns of four: {', '.join(_CONNECTORS)}")
-    heads = ("family", "set-up", "traffic", "pool", "computed %", "/ best", "GiB stored", "")
-    print(_ROW.format(*heads).rstrip(), flush=True)
+    print_heads()
+    runs: list[Run] = []
+    results = {"vllm": importlib.metadata.version("vllm"), "seeds": given.seeds, "runs": runs}
     with multiprocessing.get_context("fork").Pool(given.jobs, maxtasksperchild=1) as pool:
-        engines = pool.map(partial(_run_engine, given, kept), _cases(given), chunksize=1)
-    runs = [run for engine in engines for run in engine]
-    if given.json:
-        results = {"vllm": importlib.metadata.version("vllm"), "seeds": given.seeds, "runs": runs}
-        given.json.write_text(json.dumps(results) + "\n", encoding="utf-8")
+        for engine in pool.imap(partial(_run_engine, given, kept), _cases(given)):
+            runs += engine
+            if given.json:
+                given.json.write_text(json.dumps(results) + "\n", encoding="utf-8")
+    return verdict(runs)
+
+
+def verdict(runs: Iterable[Run]) -> int:
+    """Prints how many cases umbp loses. Returns 1 if it loses any."""
     ratios = {case: found for case, row in _by_case(runs).items() if (found := ratio(row))}
     if not ratios:
         return 0

@@ -18,7 +18,7 @@ PAUSE_S_MAX: Final = 300.0
 _TOKEN_S: Final = 0.02
 """Time for each token of an answer, if the trace has no durations."""
 
-_HASH_TOKENS: Final = 512
+HASH_TOKENS: Final = 512
 """Traces count shared tokens in blocks of up to this size."""
 
 
@@ -142,7 +142,7 @@ class Traffic:
             if before and (len(self.streams) > 1 or 2 * row.shared > before_tokens):
                 keeps = before.keeps_answer
             # A trace has no hashes of answers. A next turn has the whole prompt before it.
-            if before and before.keeps_answer and row.shared > before_tokens - _HASH_TOKENS:
+            if before and before.keeps_answer and row.shared > before_tokens - HASH_TOKENS:
                 blocks = (before.blocks + before.answer)[: tokens // size]
             blocks += itertools.islice(ids, tokens // size - len(blocks))
             end = tokens + row.answer_tokens + (0 if keeps else self.thinking_tokens)
