@@ -97,8 +97,8 @@ class QueuePass:
         # The lookup that was open before the present question.
         self._question_id: int | None = None
         self.slots = LoraSlots()
-        # See ``AdmissionAsked``. Both hold for a whole step.
-        self._has_slow_load = self._is_idle = False
+        # See ``AdmissionAsked``. They hold for a whole step.
+        self._has_slow_load = self._is_idle = self._has_backlog = False
         # When a way through the whole queue last found no request to start.
         self._searched_s = -math.inf
         # The circumstances in which a costly fact last confirmed a wait, and the free blocks then.
@@ -138,6 +138,7 @@ class QueuePass:
             or local_tokens != request.load_begin_tokens
             or free_blocks > request.offered_free_blocks
             or request.object_pin is not None
+            or request.runs_next
             or self._may_matter(request) != _NOTHING
         ):
             return None
@@ -194,6 +195,7 @@ class QueuePass:
             and not facts.unstored_depth
             and not wait_of(core, request, facts, hit, rows[tested:])
         ):
+            facts.has_backlog = self._has_backlog
             gatherers[_OVERLAP](inquiry)
 
     def _is_confirmed(self, inquiry: Inquiry, wait: Wait) -> bool:
@@ -218,8 +220,11 @@ class QueuePass:
         if not delay.may_pass and self._first is None:
             self._first, self._looks_ahead = request, WAITS[delay.wait].looks_ahead
 
-    def end(self) -> None:
-        """Notes that the engine asks about no more requests in this step."""
+    def end(self, running: int) -> None:
+        """Notes that the engine asks about no more requests in this step, and how many run."""
+        core = self._core
+        parked = len(core.parked_loads) + len(core.other_loads)
+        self._has_backlog = len(core.requests) > running + parked
         self._first, self._looks_ahead, self._skipped, self.is_closed = None, False, 0, False
         self.delayed, self._delaying = self._delaying, set()
 

@@ -55,6 +55,7 @@ class Wait(enum.Enum):
     LOOKUP_LIMIT = "lookup_limit"
     SHARED_LOAD = "shared_load"
     LORA_SLOT = "lora_slot"
+    HEAD_START = "head_start"
     PLACE = "place"
     RESERVED = "reserved"
     STORE = "store"
@@ -73,6 +74,12 @@ class ObjectPin:
     copy_s: float  # How long it should take.
     hide_s: float  # Its request may run when this much is left.
     in_step: bool  # Its request runs in the step that starts it.
+    next_step: bool = False  # Its request runs in the step after that, however little has arrived.
+
+    @property
+    def is_short(self) -> bool:
+        """Whether all of the load can hide behind a step. It then passes the longer loads."""
+        return self.in_step or self.next_step
 
 
 @value
@@ -163,6 +170,7 @@ class RequestContext(Timed):
     load_begin_tokens: int = 0  # Where the engine's own hit ended at the last offer.
     offered_free_blocks: int = -1  # The most blocks that were free when the engine took no offer.
     object_pin: ObjectPin | None = None  # If the last offer was an ``in_step`` load.
+    runs_next: bool = False  # The last offer was a short load with a head start of one step.
     load: "TransferLease | None" = None  # The one that it is parked for, also after that has ended.
     reserved_blocks: int = 0  # The free blocks that it needs to start after that load.
 

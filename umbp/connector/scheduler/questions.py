@@ -46,6 +46,8 @@ class Questions:
         self._sees_batch = bool(self._scheduler.batch.places)
         # The requests that have got blocks and have not run since, if umbp cannot see the queue.
         self._unstarted: list[Request] = []
+        # Of the step that vLLM is planning. The second is valid after its first question.
+        self._has_asked = self._ran_before = False
         gatherers: dict[Fact, Callable[[Inquiry], None]] = {
             Fact.ADAPTER: self._adapter,
             Fact.OPEN_LOADS: self._open_loads,
@@ -67,6 +69,8 @@ class Questions:
     ) -> tuple[int | None, bool]:
         """Returns the tokens to load, or None to wait, and whether vLLM parks the request."""
         driver, lazy, queue = self._driver, self._lazy, self.queue
+        if not self._has_asked:
+            self._has_asked, self._ran_before = True, bool(self._scheduler.batch.running)
         free = self._pool.get_num_free_blocks()
         has_unstored = lazy is not None and lazy.has_notes
         may_differ = self._reuse is not None and self._reuse.concerns(context)
@@ -103,12 +107,13 @@ class Questions:
         """Notes that vLLM asks about no more requests in this step, and who has got blocks."""
         driver, queue = self._driver, self.queue
         self._finder.end_step()
-        queue.end()
+        batch = self._scheduler.batch
+        queue.end(batch.taken_places)
+        self._has_asked = False
         self._scheduler.resume_admitting()
         if not self._scheduler.sees_queue:
             known = {*self._unstarted, *(one.source for one in admitted)}
             self._unstarted = [one for one in known if one.status.name in WANTING]
-        batch = self._scheduler.batch
         if queue.minds_loads:
             if self._sees_batch:
                 runs = bool(batch.running)
@@ -199,6 +204,7 @@ class Questions:
         inquiry.facts.hides_in_step = self._overlap.hides_in_step(
             self._driver.core, inquiry.request, inquiry.facts.local_tokens
         )
+        inquiry.facts.runs_requests = self._ran_before and self._overlap.reports_in_one_step
 
 
 def _has_lost_load(request: Request) -> bool:

@@ -17,11 +17,15 @@ class VllmBatch:
         return int(self._scheduler.max_num_active_reqs)
 
     @property
-    def free_places(self) -> int:
+    def taken_places(self) -> int:
         scheduler = self._scheduler
         # A streaming prompt keeps its place between its pieces.
         taken: int = len(scheduler.running) + scheduler.num_waiting_for_streaming_input
-        return self.places - taken
+        return taken
+
+    @property
+    def free_places(self) -> int:
+        return self.places - self.taken_places
 
     @property
     def step_tokens(self) -> int:
