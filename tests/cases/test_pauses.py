@@ -2,13 +2,17 @@
 """vLLM's own pause, on its scheduler: it ends beside a stalled transfer, and can keep all KV."""
 
 import pytest
+from partial_restores import serve
 from scheduler_rig import STEPS_MAX
 from vllm.v1.core.sched.interface import PauseState
 from vllm.v1.engine.core import EngineCore, EngineCoreProc, EngineShutdownState
 
 from umbp.connector.vllm_compat import pauses
 from umbp.fsm import LeaseState
+from umbp.sim.engine import SimEngine
+from umbp.sim.models import EngineOptions, ModelKind, sim_model
 from umbp.sim.releases import vllm_is_before
+from umbp.sim.site import SimWorld
 
 PROMPTS = [list(range(start, start + 49)) for start in (100, 200, 300)]
 COVERED = 48
@@ -59,6 +63,35 @@ def test_a_pause_that_keeps_the_kv_stores_all_deferred_blocks(start, mode, async
     rig.scheduler.set_pause_state(PauseState.UNPAUSED)
     assert [restored(rig, prompt) for prompt in PROMPTS] == [COVERED] * 3
     rig.check_at_rest()
+
+
+@pytest.mark.skipif(vllm_is_before(0, 35), reason="vLLM keeps no state of an answer")
+@pytest.mark.usefixtures("quiet_simulation")
+@pytest.mark.parametrize("kind", [ModelKind.HYBRID, ModelKind.WINDOW])
+@pytest.mark.parametrize("asynchronous", [False, True], ids=["sync", "async"])
+def test_a_pause_that_keeps_the_kv_lets_answers_go_on(monkeypatch, kind, asynchronous):
+    core = object.__new__(EngineCore)
+    monkeypatch.setattr(pauses, "calling_object", lambda *_: core)
+    options = {"num_blocks": 200, "save_decode_cache": True, "async_scheduling": asynchronous}
+    engine = SimEngine(SimWorld(sim_model(EngineOptions(kind=kind, **options))))
+    steps = iter(range(STEPS_MAX))
+
+    def step():
+        next(steps)
+        engine.step()
+        return None, False
+
+    def finish(*_):
+        assert engine.reset(running=True, connector=False)
+
+    vars(core).update(scheduler=engine.scheduler, batch_queue=None, step_fn=step)
+    vars(core).update(post_step=id, _finish_pause=finish)
+    request = engine.add(PROMPTS[0], 70)
+    while request.source.num_computed_tokens < 96:
+        engine.step()
+    core.pause_scheduler("keep", True, False)
+    engine.scheduler.set_pause_state(PauseState.UNPAUSED)
+    assert serve(engine, None)[0] == 96
 
 
 @pytest.mark.parametrize("clear_cache", [False, True])

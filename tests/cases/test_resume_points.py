@@ -9,17 +9,20 @@ from collections import Counter
 
 import pytest
 from partial_restores import serve
+from vllm.v1.core.sched import scheduler
 
 from umbp.keys import split_prefix
 from umbp.sim import models
 from umbp.sim.engine import SimEngine
 from umbp.sim.models import EngineOptions, ModelKind, sim_model
+from umbp.sim.releases import vllm_is_before
 from umbp.sim.site import SimWorld
 
 pytestmark = pytest.mark.usefixtures("quiet_simulation")
 
 WINDOW, FULL = 0, 1
 SCHEDULING = pytest.mark.parametrize("async_scheduling", [False, True])
+KEEPS_STATES = pytest.mark.skipif(vllm_is_before(0, 35), reason="vLLM keeps no state of an answer")
 
 
 @pytest.fixture(autouse=True)
@@ -99,10 +102,18 @@ def test_the_pool_keeps_the_windows_that_vllm_is_told_to_retain(retention, expec
     assert restored(engine, prompt[:150] + text(9, "other")) == expected
 
 
-def test_without_full_attention_the_pool_keeps_all_windows():
-    engine, prompt = start(ModelKind.SLIDING), text(301, "prompt")
+def test_without_full_attention_a_prompt_stores_windows_at_its_end_and_at_intervals():
+    engine, prompt = start(ModelKind.SLIDING), text(901, "prompt")
     serve(engine, prompt, 1)
-    assert restored(engine, prompt[:150] + text(9, "other")) == 148
+    assert stored_blocks(engine) == {WINDOW: 3 + 3 + 7}
+    found = [restored(engine, prompt[:at] + text(30, at)) for at in (383, 800, 890)]
+    assert found == [0, 768, 888]
+
+
+def test_without_full_attention_a_stored_window_shows_where_prompts_part():
+    engine, document = start(ModelKind.SLIDING), text(160, "document")
+    found = [restored(engine, document + text(25, question)) for question in range(4)]
+    assert found == [0, 0, 160, 160]
 
 
 @pytest.mark.parametrize("dropped", [1, 5, 16])
@@ -122,9 +133,10 @@ def test_a_prompt_that_may_be_stored_in_part_resumes_at_the_end_of_that_part():
 
 
 @SCHEDULING
+@pytest.mark.parametrize("kind", [ModelKind.WINDOW, ModelKind.SLIDING])
 @pytest.mark.parametrize("answer", [6, 97, 98, 99])
-def test_an_answer_stores_only_its_last_window(async_scheduling, answer):
-    engine = start(async_scheduling=async_scheduling)
+def test_an_answer_stores_only_its_last_window(async_scheduling, kind, answer):
+    engine = start(kind, async_scheduling=async_scheduling)
     request = engine.add(text(100, "prompt"), answer)
     engine.drain()
     assert stored_blocks(engine)[WINDOW] == 7 + min(3, (answer - 1) // 4)
@@ -140,13 +152,68 @@ def test_no_part_of_a_window_is_stored_if_vllm_has_freed_another():
     assert restored(engine, said(request) + text(9, "turn")) == 100
 
 
+@KEEPS_STATES
+@SCHEDULING
+@pytest.mark.parametrize("aborts", [False, True])
+@pytest.mark.parametrize("options", [{}, {"match_unit": 2}, {"hash_lookahead_tokens": 1}], ids=str)
+def test_an_answer_stores_only_its_last_state(async_scheduling, aborts, options):
+    engine = start(ModelKind.HYBRID, async_scheduling=async_scheduling, **options)
+    request = engine.add(text(97, "prompt"), 100 + 50 * aborts)
+    while request.received < 100:
+        engine.step()
+    engine.abort(request.request_id)
+    engine.drain()
+    assert stored_blocks(engine) == {0: 2, 1: 2, 2: 24}
+    assert restored(engine, said(request)[:-4] + text(9, "turn")) == 192
+    # Without the tokens of that state, a next turn resumes where the prompt has ended.
+    assert restored(engine, said(request)[:191] + text(9, "turn")) == 96
+
+
+@KEEPS_STATES
+def test_a_last_state_waits_for_room_among_the_pins():
+    engine = start(ModelKind.HYBRID, max_pinned_percent=1)
+    requests = [engine.add(text(17, at), 100) for at in range(4)]
+    engine.drain()
+    assert [restored(engine, said(one) + text(9, "turn")) for one in requests] == [112] * 4
+
+
+@pytest.mark.skipif(not vllm_is_before(0, 35), reason="later releases drop no block")
+@SCHEDULING
+@pytest.mark.parametrize("kind", [ModelKind.WINDOW, ModelKind.SLIDING])
+def test_an_answer_is_restored_although_a_drafter_drops_a_block(
+    monkeypatch, async_scheduling, kind
+):
+    manager = scheduler.KVCacheManager
+    monkeypatch.setattr(
+        scheduler, "KVCacheManager", lambda **of: manager(**of | {"use_eagle": True})
+    )
+    engine = start(kind, async_scheduling=async_scheduling)
+    for answer in range(97, 101):
+        request = engine.add(text(100, answer), answer)
+        engine.drain()
+        assert restored(engine, said(request) + text(9, "turn")) == (99 + answer) // 4 * 4 - 4
+    document = text(160, "document")
+    found = [restored(engine, document + text(27, question)) for question in range(3)]
+    assert found == [0, 0, 156]
+
+
 @SCHEDULING
 @pytest.mark.parametrize("has_priorities", [False, True])
-def test_a_preempted_request_resumes_near_the_end_of_its_answer(async_scheduling, has_priorities):
+@pytest.mark.parametrize(
+    ("kind", "blocks"),
+    [
+        (ModelKind.WINDOW, 90),
+        pytest.param(ModelKind.HYBRID, 50, marks=KEEPS_STATES),
+    ],
+)
+def test_a_preempted_request_resumes_near_the_end_of_its_answer(
+    async_scheduling, has_priorities, kind, blocks
+):
     engine = start(
+        kind,
         async_scheduling=async_scheduling,
         has_priorities=has_priorities,
-        num_blocks=90,
+        num_blocks=blocks,
         max_tokens=260,
     )
     # With priorities, vLLM preempts the first of these.
@@ -162,4 +229,4 @@ def test_a_preempted_request_resumes_near_the_end_of_its_answer(async_scheduling
     for other in set(requests) - {victim}:
         engine.abort(other.request_id)
     engine.forget()
-    assert serve(engine, None)[0] > tokens - 8
+    assert serve(engine, None)[0] > tokens - 4 - engine.world.model.block_tokens

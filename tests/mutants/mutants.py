@@ -273,8 +273,8 @@ MUTANTS: Final = (
     Mutant(
         "soak: tokens without blocks use up the limit on pins",
         "umbp/connector/scheduler/stores.py",
-        "while not parts and end < rest[1]:",
-        "while False:",
+        "return parts if parts or not self._full else None",
+        "return parts or None",
         _pasted("a_window_of_another_connector_is_stored_behind_many_tokens_without_blocks"),
     ),
     Mutant(
@@ -2851,9 +2851,9 @@ MUTANTS: Final = (
         (POINTS,),
     ),
     Mutant(
-        "a preempted request leaves no window",
+        "a preempted request leaves no window or state",
         "umbp/connector/scheduler/side.py",
-        "if not waits and self._rules.points and",
+        "if not waits and self._rules.has_last_point and",
         "if False and",
         (POINTS,),
     ),
@@ -2865,11 +2865,32 @@ MUTANTS: Final = (
         (POINTS,),
     ),
     Mutant(
-        "an answer leaves no window",
+        "an answer leaves no window or state",
         "umbp/connector/scheduler/stores.py",
-        "if count and core.may_store_boundary(context, count):",
+        "if end > resumed:",
         "if False:",
         (POINTS,),
+    ),
+    Mutant(
+        "an answer's last state is keyed one unit off",
+        "umbp/connector/kv/groups.py",
+        "request.block_hashes[end // self.hash_tokens - 1]",
+        "request.block_hashes[end // self.hash_tokens - 2]",
+        (POINTS,),
+    ),
+    Mutant(
+        "without full attention, nothing shows where prompts part",
+        "umbp/connector/kv/groups.py",
+        "return shared if shared > end_tokens else 0",
+        "return 0",
+        (POINTS,),
+    ),
+    Mutant(
+        "a pause takes the last points of running requests",
+        "umbp/connector/scheduler/side.py",
+        "if is_at_rest and self._has_unstored_points():",
+        "if False:",
+        ("tests/cases/test_pauses.py",),
     ),
     Mutant(
         "a prompt has a point only at its very end",

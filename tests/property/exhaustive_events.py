@@ -19,6 +19,7 @@ from umbp.fsm import (
     ComputeAdmitted,
     EpochRaised,
     Event,
+    LeasePart,
     LeaseSent,
     LeaseState,
     LoadAdmitted,
@@ -119,7 +120,7 @@ def _unfit_for(world: World, request: RequestContext) -> Iterator[Unfit]:
         yield BlocksFilled(name, planned, planned, _ONE_BLOCK), UsageError
         yield BlocksDeferred(name, planned, planned), UsageError
         yield BlocksFilled(name, planned + UNIT, planned + 2 * UNIT, _ONE_BLOCK), UsageError
-        yield BlocksFilled(name, planned, planned + UNIT, ()), UsageError
+        yield BlocksFilled(name, planned, planned + UNIT, (LeasePart(0, (), ()),)), UsageError
         yield BoundaryOffered(name, UNIT, UNIT, ()), UsageError
 
 

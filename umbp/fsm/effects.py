@@ -240,7 +240,8 @@ def _skip_stores_if_stale(core: "Core", request: RequestContext, local_tokens: i
 def start_store(core: "Core", request: RequestContext, event: events.BlocksFilled) -> None:
     """Opens a lease to store the blocks that this step fills."""
     _check_span(request, event)
-    _start_store(core, _open_lease(core, request, _STORE, event))
+    if event.parts:
+        _start_store(core, _open_lease(core, request, _STORE, event))
     request.planned_tokens = event.end_tokens
     core.note_filling(request)
 

@@ -204,7 +204,7 @@ class BlocksFilled:
     """The step being planned fills these blocks of a request. Their store waits for its result.
 
     Take ``begin_tokens`` and ``end_tokens`` from ``Core.storable``, which checks what may be stored
-    now. ``Core.step`` does not check this.
+    now. ``Core.step`` does not check this. Without ``parts``, these tokens need no store.
     """
 
     request_id: str

@@ -98,15 +98,17 @@ class GroupRules:
         self.is_simple = names == ["FullAttentionManager"] and not self.groups[0].drops_unit
         self.has_state = any(group.is_state for group in self.groups)
         sizes = {group.index: group.block_tokens for group in self.groups}
-        self.points = ResumePoints.of(coordinator.kv_cache_config, sizes)
+        drops = any(group.drops_unit for group in self.groups)
+        self.points = ResumePoints.of(coordinator.kv_cache_config, sizes, drops_unit=drops)
         self._last_chunk_tokens = vllm_compat.last_chunk_tokens(coordinator)
         self._managers = managers
         self._shadows = self._coordinator.single_type_managers
         self._has_warned = False
         found = ((one.index, vllm_compat.kept_state(managers[one.index])) for one in self.groups)
         self._kept_states = {index: kept for index, kept in found if kept is not None}
-        # Whether vLLM keeps recurrent state for the next turn, without offering it to connectors.
-        self.keeps_states = bool(self._kept_states)
+        # Whether a request that gives its blocks back has a state or a window to store.
+        has_window = self.points is not None and not self.points.is_dense_in_answers
+        self.has_last_point = bool(self._kept_states) if self.has_state else has_window
 
     def hit_limit(self, request_tokens: int, hash_count: int) -> int:
         """Returns how far a request's hit may reach, so that vLLM can compute the rest."""
@@ -172,6 +174,8 @@ class GroupRules:
             if not cut:
                 break
             counts |= cut
+        if not any(group.is_full for group in self.groups):
+            hit.shared_tokens = self._parting(stored, hit.end_tokens)
         if hit.end_tokens > local_tokens and not self._would_fill(hit, local_tokens):
             self._warn_of_unfilled()
             return GroupsHit(local_tokens, {})
@@ -216,6 +220,15 @@ class GroupRules:
         }
         shared = end_tokens + further if further else 0
         return GroupsHit(end_tokens, hashes, gpu_counts=gpu_counts, shared_tokens=shared)
+
+    def _parting(self, stored: Mapping[Group, BoolArray], end_tokens: int) -> int:
+        """Returns where a prompt leaves another's last stored block, if no hit can end there."""
+        shared = 0
+        for group, found in stored.items():
+            if (places := np.flatnonzero(found)).size:
+                tokens = (int(places[-1]) + 1) * self.hash_tokens
+                shared = max(shared, tokens - group.drops_unit * group.block_tokens)
+        return shared if shared > end_tokens else 0
 
     def _would_fill(self, hit: GroupsHit, local_tokens: int) -> bool:
         """Returns whether a hit reaches as far back as the blocks that vLLM will allocate."""
@@ -290,31 +303,35 @@ class GroupRules:
                 parts.append(LeasePart(group.index, hashes, block_ids, parent))
         return tuple(parts)
 
-    def last_window_parts(
-        self,
-        block_hashes: Sequence[bytes],
-        table: Sequence[Sequence[int]],
-        end_tokens: int,
-        points: Set[int],
-    ) -> tuple[LeasePart, ...]:
-        """Returns what ``filled_parts`` has left out of the windows before ``end_tokens``.
+    def last_point_parts(
+        self, request: Any, table: Sequence[Sequence[int]], most_tokens: int, points: Set[int]
+    ) -> tuple[int, tuple[LeasePart, ...]]:
+        """Returns a request's last point, and the states and windows that ``filled_parts`` omits.
 
-        Returns nothing if vLLM has freed one of these blocks, because no hit could use the others.
+        Returns no parts if the point is after ``most_tokens``, or if vLLM has freed one of the
+        blocks, because no hit could use the others.
         """
-        assert self.points is not None
+        end = self.points.floor(most_tokens) if self.points else 0
         parts = []
+        for index, kept in self._kept_states.items():
+            block_id, boundary = kept.find(request) or (NULL_BLOCK_ID, 0)
+            if not 0 < boundary <= most_tokens or (parts and boundary != end):
+                return 0, ()
+            end = boundary
+            block_hash = request.block_hashes[end // self.hash_tokens - 1]
+            parts.append(LeasePart(index, (block_hash,), (block_id,)))
         for group in self.groups:
-            if group.index not in self.points.counts:
+            if self.points is None or group.index not in self.points.counts:
                 continue
             ids, step = table[group.index], group.block_tokens // self.hash_tokens
-            whole = self.points.window(group, end_tokens)
+            whole = self.points.window(group, end)
             places = sorted(set(whole) - self.points.wanted(group, points, whole.start, whole.stop))
             if any(at >= len(ids) or ids[at] == NULL_BLOCK_ID for at in places):
-                return ()
+                return 0, ()
             if places:
-                hashes = [block_hashes[(at + 1) * step - 1] for at in places]
+                hashes = [request.block_hashes[(at + 1) * step - 1] for at in places]
                 parts.append(LeasePart(group.index, hashes, tuple(ids[at] for at in places)))
-        return tuple(parts)
+        return end, tuple(parts)
 
     def parent_hash(self, group: Group, block_hashes: Sequence[bytes], place: int) -> bytes | None:
         """Returns the hash of the block that the block with hash ``place`` is useless without."""
@@ -409,18 +426,6 @@ class GroupRules:
         if not found or self.is_working_state(group.index, found[0].block_id):
             return None
         return int(found[0].block_id)
-
-    def kept_state_parts(
-        self, request: Any, begin_tokens: int, end_tokens: int
-    ) -> tuple[LeasePart, ...]:
-        """Returns the blocks with recurrent state that vLLM keeps for the next turn of a chat."""
-        parts = []
-        for index, kept in self._kept_states.items():
-            block_id, boundary = kept.find(request) or (NULL_BLOCK_ID, 0)
-            if begin_tokens < boundary <= end_tokens:
-                block_hash = request.block_hashes[boundary // self.hash_tokens - 1]
-                parts.append(LeasePart(index, (block_hash,), (block_id,)))
-        return tuple(parts)
 
     def _asked(
         self, group: Group, local_tokens: int, hash_count: int

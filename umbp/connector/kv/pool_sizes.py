@@ -33,8 +33,7 @@ class PoolSizes:
             The pool has them for few positions.
         block_tokens: Tokens in the longest block. The default is that of vLLM.
         unit_tokens: A hit ends at a multiple of this.
-        keeps_answer_states: Whether umbp also stores the state after each block of an answer, or
-            the windows at its end.
+        keeps_answer_states: Whether umbp also stores the state or the windows at an answer's end.
         finer_unit_tokens: A value for ``--prefix-match-unit`` that shortens the unit, or 0.
         window_tokens: The longest window, or 0 unless ``state_bytes`` stands for windows.
         window_block_tokens: Tokens in the shortest block of a window.
@@ -92,7 +91,8 @@ class PoolSizes:
                 token_bytes += size * share / tokens[index]
         finer = finer_unit(vllm_config, kv_cache_config)
         found = cls(math.ceil(token_bytes), state_bytes, longest, longest, finer_unit_tokens=finer)
-        if points is None:
+        # Beside recurrent state, a position's windows count as a part of its state.
+        if points is None or any(state_modes(groups[index]) for index in sizes):
             return found
         return found.with_windows(points, window, min(tokens[at] for at in counts))
 

@@ -17,7 +17,11 @@ from umbp.connector.kv.kinds import keeps_blocks
 from umbp.connector.vllm_compat import retention_interval, sliding_reach, state_modes
 
 FULL_TO_WINDOWS: Final = 32
-"""Full attention takes this many times the room of the windows at regular intervals."""
+"""Full attention takes this many times the room of the windows at regular intervals. In a model
+without it, all windows would."""
+
+_NEVER: Final = 1 << 40
+"""An interval that no request reaches."""
 
 _TEMPLATE_TOKENS: Final = 16
 """A chat template may drop this many of a prompt's last tokens in the next turn."""
@@ -28,7 +32,7 @@ _SLACK_UNITS, SLACK_TOKENS_MAX = 4, 64
 
 @attrs.frozen
 class ResumePoints:
-    """Where a hit can end in a model with full attention and sliding windows.
+    """Where a hit can end in a model with sliding windows.
 
     Attributes:
         unit_tokens: Each point is a multiple of this.
@@ -38,6 +42,7 @@ class ResumePoints:
         in_answers: Whether an answer can have a point. If windows are shorter than a unit, vLLM
             has freed the last one by the answer's end. Its other blocks would only mislead the next
             turn, which would keep a window where it seems to part from them.
+        is_dense_in_answers: An answer has a point at each unit, instead of one at its end.
     """
 
     unit_tokens: int
@@ -45,13 +50,17 @@ class ResumePoints:
     slack_tokens: int
     counts: Mapping[int, int] = attrs.field(hash=False)
     in_answers: bool = True
+    is_dense_in_answers: bool = False
 
     @classmethod
-    def of(cls, kv_cache_config: Any, block_tokens: Mapping[int, int]) -> "ResumePoints | None":
+    def of(
+        cls, kv_cache_config: Any, block_tokens: Mapping[int, int], *, drops_unit: bool = False
+    ) -> "ResumePoints | None":
         """Takes the tokens in a block of each cacheable group. None: the pool gets all windows.
 
-        Without full attention, no lookup shows where two prompts part. With recurrent state, vLLM
-        chooses where hits end.
+        With ``drops_unit``, a hit needs the block after its end, too. So a prompt's points begin a
+        unit earlier. And when that block is full, vLLM has freed the first one of the window, so
+        an answer's last window cannot wait for its end.
         """
         groups = {index: kv_cache_config.kv_cache_groups[index] for index in block_tokens}
         counts = {
@@ -59,23 +68,38 @@ class ResumePoints:
             for index, group in groups.items()
             if (reach := sliding_reach(group))
         }
-        full = sum(1 / block_tokens[index] for index, one in groups.items() if keeps_blocks(one))
+        states = [block_tokens[index] for index, one in groups.items() if state_modes(one)]
         interval = retention_interval(kv_cache_config)
-        if not (counts and full) or interval is None or any(map(state_modes, groups.values())):
+        # A window with shorter blocks lets vLLM keep states inside their blocks.
+        if (
+            not counts
+            or interval is None
+            or any(block_tokens[at] < max(states, default=0) for at in counts)
+        ):
             return None
         unit = math.lcm(*block_tokens.values())
-        tokens = interval or sum(counts.values()) / full * FULL_TO_WINDOWS
+        full = [index for index, one in groups.items() if keeps_blocks(one)]
+        blocks = sum(1 / block_tokens[index] for index in full or counts)
+        # A window is useless without a state, and vLLM keeps states at no interval but the user's.
+        tokens = interval or (_NEVER if states else sum(counts.values()) / blocks * FULL_TO_WINDOWS)
         longest = max(count * block_tokens[index] for index, count in counts.items())
         slack = min(_SLACK_UNITS * unit, SLACK_TOKENS_MAX) if longest > unit else 0
-        slack = max(slack, _TEMPLATE_TOKENS)
+        slack = max(slack, _TEMPLATE_TOKENS) + drops_unit * unit
         in_answers = bool(interval) or longest >= unit
-        return cls(unit, math.ceil(tokens / unit) * unit, slack, counts, in_answers)
+        interval = math.ceil(tokens / unit) * unit
+        return cls(unit, interval, slack, counts, in_answers, drops_unit and not states)
 
     def of_prompt(self, prompt_tokens: int, shared_tokens: int = 0) -> set[int]:
         """Returns the points at a prompt's end, and the one where it parts from another prompt."""
         first = self.floor(max(0, prompt_tokens - self.slack_tokens))
         points = {*range(first, prompt_tokens + 1, self.unit_tokens), self.floor(shared_tokens)}
         return points - {0}
+
+    def of_answer(self, begin_tokens: int, end_tokens: int) -> range:
+        """Returns the points whose windows are stored while an answer fills this span."""
+        if not self.is_dense_in_answers or end_tokens <= begin_tokens:
+            return range(0)
+        return range(self.floor(begin_tokens), end_tokens + self.unit_tokens, self.unit_tokens)
 
     def regular(self, begin_tokens: int, end_tokens: int) -> range:
         """Returns the points at regular intervals after one position, and up to another."""

@@ -27,7 +27,7 @@ class HitFinder:
     _has_polled: bool = attrs.field(default=False, init=False)
     # How long the step has waited for answers.
     _waited_s: float = attrs.field(default=0.0, init=False)
-    # Preempted requests whose lookup has come before their last window. This outlasts the step.
+    # Preempted requests whose lookup has come before their last point. This outlasts the step.
     _storing: set[str] = attrs.field(factory=set, init=False)
 
     def may_load(self, request: Request) -> bool:
@@ -119,7 +119,7 @@ class HitFinder:
         lookups, unit = self._lookups, self._rules.hash_tokens
         if self._reads is not None and is_repeated:
             self._reads.forget(self._driver.core.requests[request.request_id])
-        if self._rules.points is not None:
+        if self._rules.points is not None or self._rules.has_last_point:
             live, own = self._driver.core.requests, request.request_id
             self._storing = {one for one in self._storing if one in live and one != own}
             if live[own].open_leases:

@@ -108,6 +108,8 @@ class SchedulerSide:
         self._admitted: list[RequestContext] = []
         self._has_admitted = False
         self._follows_end = True
+        # Whether the running requests have stored their last points in this pause.
+        self._has_flushed = False
 
     def bind(
         self,
@@ -398,12 +400,24 @@ class SchedulerSide:
             give(filled)
         if handed_over or output.kv_connector_block_state.boundary_state_offloads:
             self._offer_boundaries(output, handed_over)
+        is_at_rest = flushes and not (output.num_scheduled_tokens or self._steps.is_computing)
+        if is_at_rest and self._has_unstored_points():
+            for request in self._scheduler.batch.running:
+                self._store_before_preemption(request)
+        self._has_flushed = is_at_rest
         if self._lazy is not None:
             # This comes last, because the step has now taken its blocks from the queue.
             give(self._lazy.due(core.reserved_blocks))
-            if flushes and not (output.num_scheduled_tokens or self._steps.is_computing):
-                for event in self._lazy.flush():
-                    give(event)
+            for event in self._lazy.flush() if is_at_rest else ():
+                give(event)
+
+    def _has_unstored_points(self) -> bool:
+        """A pause that empties vLLM's cache preempts all running requests when it ends."""
+        return (
+            self._rules.has_last_point
+            and bool(self._scheduler.batch.running)
+            and not self._has_flushed
+        )
 
     def reject_blocks(self, invalid_ids: Set[int]) -> None:
         """Keeps what was computed from blocks of a failed load out of both caches."""
@@ -489,7 +503,9 @@ class SchedulerSide:
         if any(lease.state is LeaseState.STALLED for lease in self.core.leases.values()):
             return False
         has_deferred = self._lazy is not None and self._lazy.has_notes
-        return self.has_open_transfers() or (has_deferred and pause.keeps_kv)
+        return self.has_open_transfers() or (
+            pause.keeps_kv and (has_deferred or self._has_unstored_points())
+        )
 
     def waits_for_blocks(self) -> bool:
         """Implements ``has_pending_block_frees``, which vLLM calls if a running request lacks room.
@@ -499,12 +515,12 @@ class SchedulerSide:
         """
         waits = self.may_free_blocks_soon()
         self._questions.queue.is_closed |= waits
-        if not waits and self._rules.points and (victim := self._scheduler.batch.victim):
+        if not waits and self._rules.has_last_point and (victim := self._scheduler.batch.victim):
             self._store_before_preemption(victim)
         return waits
 
     def _store_before_preemption(self, request: Request) -> None:
-        """Without its last window, a preempted request could not resume from its other blocks."""
+        """Without its last window or state, a request could not resume from its other blocks."""
         if (context := self.core.requests.get(request.request_id)) is not None:
             rows = self._rules.own_lists(request.request_id)
             table = [[block.block_id for block in row] for row in rows]

@@ -8,7 +8,6 @@ from functools import partial
 from typing import Any, Final
 
 from umbp.connector.kv.groups import GroupRules
-from umbp.connector.kv.windows import ResumePoints
 from umbp.connector.scheduler.block_pool import BlockPins
 from umbp.connector.scheduler.lazy import LazyStores
 from umbp.connector.scheduler.views import BlockTable, Request, StateOffer
@@ -44,10 +43,7 @@ class StorePlanner:
         self._block_tokens = min(group.block_tokens for group in rules.groups)
         # A block must be stored before it leaves its sliding window.
         windows = [group.window_tokens for group in rules.groups if group.window_tokens]
-        # If vLLM keeps recurrent state, umbp stores it at every block end: a preempted request
-        # resumes from the last stored state.
-        batch_tokens = 0 if rules.keeps_states else min([_BATCH_TOKENS, *windows])
-        self._batch_blocks = max(1, batch_tokens // self._block_tokens)
+        self._batch_blocks = max(1, min([_BATCH_TOKENS, *windows]) // self._block_tokens)
         self._step = 0
         # Ids of the requests to check in each coming step. A request that decodes is checked when
         # its next batch is full, so that most steps check none.
@@ -83,31 +79,46 @@ class StorePlanner:
     def filled_at_end(
         self, context: RequestContext, table: Sequence[Sequence[int]]
     ) -> Iterator[Event]:
-        """Plans the last stores of a request that gives its blocks back."""
-        core, request, points = self._core, context.source, self._rules.points
-        if context.request_id in core.filling:
+        """Plans the last stores of a request that gives its blocks back.
+
+        Only now does an answer get its window or its state: no later prompt needs an earlier one.
+        """
+        request = context.source
+        if context.request_id in self._core.filling:
             final = self._final_tokens(request)
             yield from self._plan(context, final, lambda: table, keeps_blocks=False)
-        if points is None or (self._lazy is not None and self._lazy.defers):
-            return
-        # Before vLLM 0.35, a drafter needs the block after a hit, too.
-        ahead = max(one.block_tokens * one.drops_unit for one in self._rules.groups)
         # The planned tokens include a hit on the GPU, whatever the request may store.
-        end = points.floor(min(context.planned_tokens - ahead, context.store_end_tokens))
-        if end > max(context.local_tokens, context.hit_end_tokens):
-            own = self._points(context, points)
-            parts = self._rules.last_window_parts(request.block_hashes, table, end, own)
-            count = sum(len(part.block_ids) for part in parts)
-            if count and core.may_store_boundary(context, count):
-                yield BoundaryOffered(context.request_id, end, end, parts)
+        most = min(context.planned_tokens, context.store_end_tokens)
+        resumed = max(context.local_tokens, context.hit_end_tokens)
+        if self._rules.has_last_point and most > resumed:
+            points = self._points(context, (most, most))
+            end, parts = self._rules.last_point_parts(request, table, most, points)
+            if end > resumed:
+                yield from self._store_point(context, end, parts)
 
-    def _points(self, context: RequestContext, points: ResumePoints) -> set[int]:
-        request = context.source
-        end = min(request.num_prompt_tokens, context.store_end_tokens)
-        own = points.of_prompt(end, request.shared_prefix_boundary)
-        if any(group.drops_unit for group in self._rules.groups):
-            own |= points.of_prompt(end - points.unit_tokens)
-        return own
+    def _points(self, context: RequestContext, span: tuple[int, int]) -> set[int]:
+        """Returns a request's own points, at least those that need blocks of a span."""
+        request, points = context.source, self._rules.points
+        if points is None:
+            return set()
+        prompt = min(request.num_prompt_tokens, context.store_end_tokens)
+        own = points.of_prompt(prompt, request.shared_prefix_boundary)
+        return own.union(points.of_answer(max(prompt, span[0]), span[1]))
+
+    def _store_point(
+        self, context: RequestContext, end: int, parts: tuple[LeasePart, ...]
+    ) -> Iterator[BoundaryOffered | StorePostponed]:
+        """Plans a store of the states or windows with which a hit can end at a position."""
+        core, count = self._core, sum(len(part.block_ids) for part in parts)
+        if not count:
+            return
+        if lazy := self._deferring():
+            if core.decline_boundary(context, 0) != "declined_boundary":
+                lazy.note(parts)
+        elif core.may_store_boundary(context, count):
+            yield BoundaryOffered(context.request_id, end, end, parts)
+        elif core.may_postpone(context):
+            yield StorePostponed(context.request_id, end, end, parts)
 
     def left_behind(
         self, context: RequestContext, table: BlockTable, end_tokens: int
@@ -182,19 +193,14 @@ class StorePlanner:
         for end in sorted({boundary for _, _, boundary in offers if begin <= boundary <= last}):
             wanted = [offer for offer in offers if offer[2] == end]
             parts = self._rules.boundary_parts(hashes, table, wanted, computed)
-            count = sum(len(part.block_ids) for part in parts)
-            if self._lazy is not None and self._lazy.defers:
-                if self._core.decline_boundary(context, 0) != "declined_boundary":
-                    self._lazy.note(parts)
-            elif not count or (
-                context.local_tokens < begin == end == context.hit_end_tokens
-                and not context.skips_lookups
-            ):
-                pass  # vLLM also offers the state that the request has just loaded.
-            elif self._core.may_store_boundary(context, count):
-                yield BoundaryOffered(context.request_id, end, end, parts)
-            elif self._core.may_postpone(context):
-                yield StorePostponed(context.request_id, end, end, parts)
+            # vLLM also offers the state that the request has just loaded.
+            is_loaded = context.local_tokens < begin == end == context.hit_end_tokens
+            if not is_loaded or context.skips_lookups or self._deferring():
+                yield from self._store_point(context, end, parts)
+
+    def _deferring(self) -> LazyStores | None:
+        """Returns where to note blocks, if their stores are deferred now."""
+        return self._lazy if self._lazy is not None and self._lazy.defers else None
 
     def _is_storable(self, group_index: int, block_hash: bytes, block_id: int) -> bool:
         """Without a pin, the block may by now be another request's, even with the same hash."""
@@ -222,10 +228,6 @@ class StorePlanner:
 
     def _final_tokens(self, request: Any) -> int:
         """Returns how many tokens have KV now. Excludes tokens that vLLM may reject."""
-        if self._rules.keeps_states:
-            # vLLM keeps a state once it has the result of the step that computed the state.
-            # Attention blocks wait for this result as well, so that one store takes both.
-            return int(request.num_computed_tokens - request.num_in_flight_tokens)
         return int(request.num_computed_tokens - request.num_output_placeholders)
 
     def _plan(
@@ -240,25 +242,22 @@ class StorePlanner:
         core, request_id = self._core, context.request_id
         # A block needs a hash to be stored. Hashes of decoded blocks come a step later.
         computed = min(computed, len(context.source.block_hashes) * core.limits.hash_tokens)
-        if self._lazy is not None and self._lazy.defers:
+        if lazy := self._deferring():
             # A deferred store pins no blocks, so no limit applies.
             span = core.filled_span(context, computed)
-            if span and (parts := self._parts(context, span, get_table)):
-                self._lazy.note(parts)
+            if span and (parts := self._parts(context, span, get_table)) is not None:
+                lazy.note(parts)
                 yield BlocksDeferred(request_id, *span)
             return
         while span := core.storable(context, computed):
             begin, end = span
-            parts = self._parts(context, span, get_table)
-            if not parts and core.stores_keep_up and (rest := core.filled_span(context, computed)):
-                # The limit counts tokens, but those below a loaded window have no blocks.
-                while not parts and end < rest[1]:
-                    end = min(rest[1], end + span[1] - begin)
-                    parts = self._parts(context, (begin, end), get_table)
-            if not parts:
+            if (parts := self._parts(context, span, get_table)) is None:
                 break
+            # Without full attention, most spans have no blocks to store.
             yield BlocksFilled(request_id, begin, end, parts)
-            if not (core.stores_keep_up and context.planned_tokens == end < computed):
+            if not (
+                (core.stores_keep_up or not parts) and context.planned_tokens == end < computed
+            ):
                 break
         span = None if keeps_blocks else core.unstored_span(context, computed)
         if span and core.may_postpone(context) and (parts := self._parts(context, span, get_table)):
@@ -269,16 +268,13 @@ class StorePlanner:
         context: RequestContext,
         span: tuple[int, int],
         get_table: Callable[[], BlockTable | None],
-    ) -> tuple[LeasePart, ...]:
-        request, size = context.source, self._block_tokens
-        if span[0] // size == span[1] // size:
-            return ()  # No block ends in this span.
+    ) -> tuple[LeasePart, ...] | None:
+        """Returns the blocks to store for a span. None: its tokens must go with later ones."""
+        if span[0] // self._block_tokens == span[1] // self._block_tokens:
+            return None
         # Get the table only now: vLLM creates it on demand, and most steps fill no block.
-        table = get_table()
-        if table is None:
-            return ()
-        points = self._points(context, self._rules.points) if self._rules.points else None
-        parts = self._rules.filled_parts(request.block_hashes, table, *span, points=points)
-        if span[1] > request.num_prompt_tokens:
-            parts += self._rules.kept_state_parts(request, *span)
-        return parts
+        if (table := get_table()) is None:
+            return None
+        hashes, points = context.source.block_hashes, self._points(context, span)
+        parts = self._rules.filled_parts(hashes, table, *span, points=points)
+        return parts if parts or not self._full else None
