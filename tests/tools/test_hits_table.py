@@ -8,7 +8,10 @@ from pathlib import Path
 import pytest
 
 from benchmarks.hits import table
+from benchmarks.hits.families import MODEL_TOKENS
+from benchmarks.hits.family_replay import Arrivals
 from benchmarks.hits.main import main
+from benchmarks.hits.trace import Row
 from benchmarks.hits.traffic import TRAFFIC, Writer
 from umbp.sim.releases import vllm_is_before
 
@@ -40,6 +43,44 @@ def test_a_seed_fixes_the_traffic(kind):
         [(one.prompt, one.answer) for one in TRAFFIC[kind](Writer(seed), 6)] for seed in (0, 0, 1)
     )
     assert first == again != other
+
+
+@pytest.mark.parametrize("kind", TRAFFIC)
+def test_answers_have_real_lengths_and_fit_the_model(kind):
+    load = list(TRAFFIC[kind](Writer(0), 20))
+    assert sum(len(one.answer) for one in load) > 250 * len(load)
+    assert max(len(one.prompt) + len(one.answer) for one in load) < MODEL_TOKENS
+
+
+def test_one_of_four_samples_comes_back():
+    load = list(TRAFFIC["samples"](Writer(0), 1))
+    first, second = load[:4], load[4].prompt
+    assert all(one.prompt is first[0].prompt for one in first)
+    said = [one.prompt + one.answer for one in first]
+    assert sum(second[: len(one)] == one for one in said) == 1
+
+
+@pytest.mark.parametrize("comes_back", [True, False])
+def test_a_next_turn_of_a_trace_has_the_answer_only_if_it_comes_back(comes_back):
+    rows = [Row(0, 1, 2000, 0, 0, 300), Row(1, 1, 2500, 1, 1984, 9), Row(2, 1, 900, 1, 64, 9)]
+    first, second, other = Arrivals([rows], 8192, float(comes_back), 0).first(5, 1)
+    assert [len(one.prompt) for one in (first, second, other)] == [2000, 2500, 900]
+    assert second.prompt[:1996] == first.prompt[:1996]
+    assert (second.prompt[2000:2300] == first.answer) == comes_back
+    assert other.prompt[:64] == first.prompt[:64]
+    assert first.conversation is second.conversation is not other.conversation
+
+
+@pytest.mark.parametrize(
+    ("flag", "message"), [("--longest=2000", "no prompt fits"), ("--pools=0", "--pools has 0")]
+)
+def test_a_bad_flag_of_a_trace_on_a_family_gets_one_line(tmp_path, capsys, flag, message):
+    trace = tmp_path / "trace.csv"
+    trace.write_text("stream,time_s,duration_s,input,output,back,shared\n0,0,0,100,9,0,0\n")
+    with pytest.raises(SystemExit):
+        main([str(trace), "--family", "llama", flag])
+    (line,) = capsys.readouterr().err.splitlines()
+    assert message in line
 
 
 @pytest.mark.parametrize(
