@@ -93,7 +93,7 @@ class _Times:
         return sum(self.layers_s) - len(self.layers_s) * float(np.quantile(self.layers_s, 0.1))
 
 
-class _Runner:
+class Runner:
     """A ``Connector`` with its real worker, which it calls as vLLM's model runner does."""
 
     finds_any = False
@@ -194,7 +194,7 @@ class _Run:
 
     def __init__(self, name: str, folder: str, gpu: TimedGpu) -> None:
         self.samples: Samples = defaultdict(lambda: defaultdict(list))
-        self._runner, self._gpu, self._source = _Runner(name, folder), gpu, random.Random(0)
+        self._runner, self._gpu, self._source = Runner(name, folder), gpu, random.Random(0)
         self.engine = PlaneEngine(self._runner, _SHAPE, timed_hooks=())
         self._contexts = [self._text(_LONG_TOKENS) for _ in range(_CONTEXTS)]
 

@@ -1,7 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
 """Times umbp in the scheduler and the forward thread, compared with vLLM's own connectors.
 
-python benchmarks/control_plane.py [--quick | --full | --queue | --hosts] [--json FILE]
+python benchmarks/control_plane.py [--quick | --full | --queue | --hosts | --turn] [--json FILE]
 
 vLLM's real scheduler calls each connector, but no model runs. Times are processor time of the
 calling thread. Each ratio divides times of the same round. The exit status is 1 if a ratio exceeds
@@ -21,7 +21,7 @@ import attrs
 import vllm
 
 from benchmarks.common.measure import origin
-from benchmarks.control_plane import cases
+from benchmarks.control_plane import cases, turns
 from benchmarks.control_plane.engine import Shape
 from benchmarks.control_plane.hosts import RANKS, measure_lookups
 from benchmarks.control_plane.long_queue import measure_steps
@@ -48,6 +48,8 @@ QUEUE_MAX = 1.1
 """Highest allowed time for a step with a long queue, against the fastest other connector."""
 WAITING_HIT_MAX = 1.4
 """Highest allowed time to plan a step while a hit waits, against the same step with a miss."""
+TURN_MAX = 1.5
+"""Highest allowed time of the step that computes a chat's turn, against ``SimpleCpu``."""
 
 
 @attrs.frozen
@@ -63,6 +65,7 @@ class Plan:
         waiting_tokens: Prompt length of each waiting request.
         queue_length: Requests that wait for room in the full engine.
         queue_rounds: Its rounds. Most of a step is vLLM's own time, so the ratio needs many.
+        turn_rounds: Turns of a chat.
     """
 
     short: int
@@ -73,6 +76,7 @@ class Plan:
     waiting_tokens: int = 2048
     queue_length: int = 2000
     queue_rounds: int = 60
+    turn_rounds: int = 60
 
 
 QUICK = Plan(
@@ -84,6 +88,7 @@ QUICK = Plan(
     waiting_tokens=64,
     queue_length=20,
     queue_rounds=2,
+    turn_rounds=2,
 )
 USUAL = Plan(
     SHORT,
@@ -114,6 +119,7 @@ class Results:
         queue: ``queue[connector]`` has samples of vLLM's whole step in the full engine.
         hosts: Samples of the wait for a lookup, with ranks on one host and on two.
         waiting_hits: Samples of planning a step while a long conversation waits for room.
+        turns: ``turns[connector]`` has samples of the steps of a chat's turn.
     """
 
     requests: Mapping[tuple[int, int, int], Mapping[str, cases.Samples]]
@@ -124,6 +130,7 @@ class Results:
     queue: cases.Samples = attrs.field(factory=dict)
     hosts: cases.Samples = attrs.field(factory=dict)
     waiting_hits: cases.Samples = attrs.field(factory=dict)
+    turns: Mapping[str, cases.Samples] = attrs.field(factory=dict)
 
 
 def measure(plan: Plan) -> Results:
@@ -154,7 +161,15 @@ def measure(plan: Plan) -> Results:
     queue, hosts = _measure_queue(plan), _measure_hosts(plan)
     _note("a conversation with windows or state that waits for room")
     hits = measure_waiting_hits(plan.short, plan.decode_rounds)
-    return Results(requests, decode, waiting, store, skipped, queue, hosts, hits)
+    return Results(requests, decode, waiting, store, skipped, queue, hosts, hits, _turns(plan))
+
+
+def _turns(plan: Plan) -> Mapping[str, cases.Samples]:
+    if vllm_is_before(0, 35):
+        _note("no chats, because the stand-in for a GPU needs vLLM 0.35")
+        return {}
+    _note("the turns of chats")
+    return turns.measure_turns(plan.turn_rounds)
 
 
 def _measure_hosts(plan: Plan) -> cases.Samples:
@@ -213,7 +228,21 @@ def judge(results: Results, plan: Plan) -> list[Judged]:
         for kind in KINDS
         if results.waiting_hits
     ]
-    return judged + _judge_queue(results.queue, plan) + _growth(results, plan)
+    judged += _judge_queue(results.queue, plan) + _judge_turns(results.turns)
+    return judged + _growth(results, plan)
+
+
+def _judge_turns(by_connector: Mapping[str, cases.Samples]) -> list[Judged]:
+    return [
+        ratio(
+            f"{turns.PROMPT_STEP}, {name}, against {SimpleCpu.name}",
+            TURN_MAX,
+            samples[turns.PROMPT_STEP],
+            by_connector[SimpleCpu.name][turns.PROMPT_STEP],
+        )
+        for name, samples in by_connector.items()
+        if name != SimpleCpu.name
+    ]
 
 
 def _request_us(samples: cases.Samples) -> list[float]:
@@ -257,11 +286,7 @@ def report(results: Results, plan: Plan) -> list[str]:
     for (groups, ranks, tokens), by_connector in results.requests.items():
         title = f"\nmicroseconds: {tokens:,} tokens, {groups} groups, {ranks} ranks"
         medians = {name: cases.medians(samples) for name, samples in by_connector.items()}
-        rows: dict[str, dict[str, float]] = {}
-        for connector, values in medians.items():
-            for name, value in values.items():
-                rows.setdefault(name, {})[connector] = value
-        lines += table(title, rows, list(medians))
+        lines += _table_of(title, medians)
         if len(medians) > 1:
             lines += bars(
                 f"\n{cases.REQUEST}, {tokens:,} tokens",
@@ -294,7 +319,21 @@ def report(results: Results, plan: Plan) -> list[str]:
         cases.medians(results.waiting_hits),
         "µs",
     )
-    return lines + _report_queue(results.queue, plan) + _report_hosts(results.hosts)
+    lines += _report_queue(results.queue, plan) + _report_hosts(results.hosts)
+    return lines + _report_turns(results.turns)
+
+
+def _table_of(title: str, medians: Mapping[str, Mapping[str, float]]) -> list[str]:
+    rows: dict[str, dict[str, float]] = {}
+    for connector, values in medians.items():
+        for name, value in values.items():
+            rows.setdefault(name, {})[connector] = value
+    return table(title, rows, list(medians))
+
+
+def _report_turns(by_connector: Mapping[str, cases.Samples]) -> list[str]:
+    title = f"\nmicroseconds: {turns.STORED_TOKENS:,} restored and {turns.NEW_TOKENS} new tokens"
+    return _table_of(title, {name: cases.medians(one) for name, one in by_connector.items()})
 
 
 def _report_hosts(hosts: cases.Samples) -> list[str]:
@@ -329,6 +368,7 @@ def _written(results: Results, judged: Sequence[Judged], plan: Plan) -> dict[str
         "queue": results.queue,
         "hosts": results.hosts,
         "waiting_hits": results.waiting_hits,
+        "turns": results.turns,
     }
 
 
@@ -340,6 +380,7 @@ def main() -> int:
     how_much.add_argument("--full", action="store_true", help="every size and layout")
     how_much.add_argument("--queue", action="store_true", help="only the long queue")
     how_much.add_argument("--hosts", action="store_true", help="only lookups on two hosts")
+    how_much.add_argument("--turn", action="store_true", help="only the turns of chats")
     parser.add_argument("--check", action="store_true", help="as without; for make bench")
     parser.add_argument("--json", type=Path, help="write all samples to this file")
     options = parser.parse_args()
@@ -351,6 +392,9 @@ def main() -> int:
         elif options.hosts:
             results = Results({}, {}, {}, {}, (), hosts=_measure_hosts(plan))
             tables, judged = _report_hosts(results.hosts), []
+        elif options.turn:
+            results = Results({}, {}, {}, {}, (), turns=_turns(plan))
+            tables, judged = _report_turns(results.turns), _judge_turns(results.turns)
         else:
             results = measure(plan)
             tables, judged = report(results, plan), [] if options.quick else judge(results, plan)

@@ -228,8 +228,6 @@ class Core(StoreRules):
 
     def late_leases(self, now_s: float) -> list[TransferLease]:
         """Returns the transfers whose deadline has passed."""
-        if not self.deadlines.may_be_due(now_s):
-            return []
         return [lease for lease in self.leases.values() if lease.deadline_s <= now_s]
 
     def may_lookup(self, request_id: str) -> bool:

@@ -223,10 +223,11 @@ class QueuePass:
     def end(self, running: int) -> None:
         """Notes that the engine asks about no more requests in this step, and how many run."""
         core = self._core
-        parked = len(core.parked_loads) + len(core.other_loads)
-        self._has_backlog = len(core.requests) > running + parked
+        others = len(core.requests) - running
+        self._has_backlog = others > 0 and others > len(core.parked_loads) + len(core.other_loads)
         self._first, self._looks_ahead, self._skipped, self.is_closed = None, False, 0, False
-        self.delayed, self._delaying = self._delaying, set()
+        if self.delayed or self._delaying:
+            self.delayed, self._delaying = self._delaying, set()
 
     def watch_loads(self, heard_s: float, now_s: float, *, runs_requests: bool) -> None:
         """Finds out how the next step treats loads. Call this after ``end``.

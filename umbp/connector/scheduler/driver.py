@@ -107,11 +107,11 @@ class CoreDriver:
 
     def tick(self) -> None:
         """Handles every deadline that has passed."""
-        now_s, timeout_s = self.clock(), self.core.limits.transfer_timeout_s
+        now_s = self.clock()
         if self.core.deadlines.may_be_due(now_s):
             # A step may take longer than a lookup may, and no one reads answers meanwhile.
             self.take_answers(0.0)
-        if late := self.core.late_leases(now_s):
+            late, timeout_s = self.core.late_leases(now_s), self.core.limits.transfer_timeout_s
             for event in self.steps.extensions(late, now_s, timeout_s):
                 self.give(event)
         commands = self.core.tick(now_s)

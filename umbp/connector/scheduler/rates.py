@@ -103,13 +103,16 @@ class StepTimes:
 
         The gap between two plans would miss the part of a step that runs while it is submitted.
         """
-        *earlier, tokens = list(self._tokens)[: self._depth]
+        recent, sharing = self._tokens, self._depth
+        tokens = recent[sharing - 1]
         kind = tokens.bit_length()
-        if max(self._tokens).bit_length() > kind:
+        if max(recent) >> kind:
             return  # A larger neighbour has taken most of this time.
-        smaller = [count for count in earlier if count.bit_length() < kind]
-        seconds -= sum(map(self.predict_s, smaller))
-        self._steps[kind].append((tokens, max(0.0, seconds) / (self._depth - len(smaller))))
+        if min(recent).bit_length() < kind:
+            smaller = [one for one in list(recent)[: sharing - 1] if one.bit_length() < kind]
+            seconds = max(0.0, seconds - sum(map(self.predict_s, smaller)))
+            sharing -= len(smaller)
+        self._steps[kind].append((tokens, seconds / sharing))
         self._medians.pop(kind, None)
 
     def predict_s(self, tokens: int) -> float:
