@@ -3,6 +3,7 @@
 
 import ctypes
 import mmap
+import time
 from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
@@ -15,7 +16,10 @@ from umbp.backends.copying import device as device_copier
 from umbp.backends.copying import streams
 from umbp.backends.host.buffer import open_buffer
 from umbp.backends.host.pool import open_copier
+from umbp.backends.job_runner import TransferKind
 from umbp.backends.mori.bounce_rings import BounceRings
+from umbp.connector.worker.parts import _fence_maker
+from umbp.threads import DaemonExecutor
 
 pytestmark = [
     pytest.mark.gpu,
@@ -34,6 +38,84 @@ def maker(request, monkeypatch):
 
 def host_pool(device, size):
     return open_buffer(size, device_type="cuda", device_index=device.index)
+
+
+def host_memory(size):
+    return (ctypes.c_uint8 * size).from_buffer(mmap.mmap(-1, size))
+
+
+def occupy(*busy_streams):
+    """Queues a kernel of about a quarter of a second on each stream."""
+    for stream in busy_streams:
+        with stream:
+            torch.cuda._sleep(500_000_000)
+
+
+def assert_sleeps(wait):
+    """A thread that spins would use about all of the time that it waits."""
+
+    def timed():
+        begun_s, used_s = time.perf_counter(), time.thread_time()
+        wait()
+        return time.thread_time() - used_s, time.perf_counter() - begun_s
+
+    with DaemonExecutor(1, "waiter") as thread:
+        used_s, waited_s = thread.submit(timed).result()
+    assert used_s < waited_s / 4
+
+
+def test_a_thread_sleeps_at_a_fence(device):
+    model = torch.Stream(device)
+    occupy(model)
+    with model:
+        fence = _fence_maker(device.type)()
+    assert_sleeps(fence)
+    assert model.query()
+
+
+@pytest.mark.parametrize("threads", [1, 2], ids=["own streams", "shared streams"])
+@pytest.mark.parametrize("kind", ["store", "load", "announced load"])
+def test_a_thread_sleeps_until_its_copies_have_ended(device, maker, monkeypatch, kind, threads):
+    monkeypatch.setattr(device_copier, "BOUNCE_BYTES", SIZE)
+    kv, pool = make_kv(device, Shape.PER_LAYER), host_pool(device, 24 * SIZE)
+    copier, blocks = open_copier(kv.memory, pool, threads), np.arange(24)
+    copy = copier.store if kind == "store" else copier.load
+    given = 0, blocks, blocks * SIZE, *[lambda _: None] * (kind == "announced load")
+    move, slots = device_copier.DeviceCopier._move, set()
+
+    def move_late(self, object_bytes, slot, *rest, **named):
+        if slot not in slots:
+            slots.add(slot)
+            torch.cuda._sleep(500_000_000)
+        move(self, object_bytes, slot, *rest, **named)
+
+    copy(*given)
+    monkeypatch.setattr(device_copier.DeviceCopier, "_move", move_late)
+    assert_sleeps(lambda: copy(*given))
+    assert all(stream.query() for stream in streams._taken.values())
+
+
+@pytest.mark.skipif(streams.is_rocm(), reason="HIP waits for uploads that are not page-locked")
+def test_a_thread_sleeps_until_its_block_ids_are_on_the_device(device):
+    kv, pool = make_kv(device, Shape.PER_LAYER), host_pool(device, SIZE)
+    copier, blocks = open_copier(kv.memory, pool, 2), np.arange(1)
+    for _ in range(2):
+        copier.store(0, blocks, blocks)
+    occupy(*streams.copy_streams(device, range(4), has_priority=False))
+    assert_sleeps(lambda: copier.store(0, blocks, blocks))
+    torch.cuda.synchronize()
+
+
+@pytest.mark.parametrize("threads", [1, 2], ids=["own streams", "shared streams"])
+def test_a_thread_sleeps_until_the_buffers_of_mori_are_empty(device, threads):
+    rings = BounceRings(make_kv(device, Shape.WHOLE).memory, threads, host_memory)
+
+    def transfer():
+        with rings.ring(TransferKind.LOAD) as ring:
+            occupy(*(slot.stream for slot in ring.on_device))
+
+    assert_sleeps(transfer)
+    assert all(stream.query() for stream in streams._taken.values())
 
 
 @pytest.mark.parametrize("threads", [1, 8])
@@ -71,9 +153,7 @@ def test_no_stream_is_one_of_vllms(device, maker):
     with of_vllm[0]:
         for _ in range(3):
             open_copier(kv.memory, pool, 8)
-            BounceRings(
-                kv.memory, 2, lambda size: (ctypes.c_uint8 * size).from_buffer(mmap.mmap(-1, size))
-            )
+            BounceRings(kv.memory, 2, host_memory)
         assert torch.accelerator.current_stream(device) == of_vllm[0]
     ours = {stream.stream_id for stream in streams._taken.values()}
     assert len(ours) == len(streams._taken) == (4 if streams.is_rocm() else 8)

@@ -2078,8 +2078,36 @@ MUTANTS: Final = (
     Mutant(
         "GPU: the model does not wait for an arrival",
         "umbp/backends/copying/device.py",
-        "stream.wait_event(end)",
+        "end.wait(stream)",
         "pass",
+        (DEVICE_COPIES,),
+    ),
+    Mutant(
+        "sleep: a stream of another class is to wait for an arrival",
+        "umbp/backends/copying/device.py",
+        "end.wait(stream)",
+        "torch.accelerator.current_stream(self.device).wait_event(end)",
+        (DEVICE_COPIES,),
+    ),
+    Mutant(
+        "sleep: events have the class that ignores the flag",
+        "umbp/backends/copying/streams.py",
+        "torch.cuda.Event(blocking=True)",
+        "torch.Event(blocking=True)",
+        (WORKER_STREAMS,),
+    ),
+    Mutant(
+        "sleep: a thread sleeps for an idle stream",
+        "umbp/backends/copying/streams.py",
+        "if not self._stream.query():",
+        "if True:",
+        (DEVICE_COPIES,),
+    ),
+    Mutant(
+        "sleep: a thread spins while the block ids are uploaded",
+        "umbp/backends/copying/triton_rows.py",
+        ", non_blocking=True)",
+        ")",
         (DEVICE_COPIES,),
     ),
     Mutant(
@@ -3205,8 +3233,8 @@ MUTANTS: Final = (
     Mutant(
         "GPU: a thread waits for the later work of others",
         "umbp/backends/copying/streams.py",
-        "self.record_event().synchronize()",
-        "self._stream.synchronize()",
+        "if self._is_shared:",
+        "if False:",
         (STREAMS,),
     ),
     Mutant(

@@ -4,6 +4,9 @@
 A late stream works only when something waits for it. An early stream works at once, and makes late
 ones do only what it waits for. So if a wait between two streams is missing, and the first is late
 and the second early, the work happens in the wrong order. Triton's interpreter runs the kernels.
+
+A wait that would spin in a real driver raises ``SpinError``. Copies that wait, such as ``cpu()``,
+spin too. umbp may use them while it starts, so they are only counted.
 """
 
 import collections
@@ -42,11 +45,17 @@ class Pace(enum.Enum):
         return self in (Pace.EARLY, Pace.EARLY_COPIES, half)
 
 
+class SpinError(AssertionError):
+    pass
+
+
 class FakeGpu:
     """Stands in for torch's GPU and its driver, until ``patch`` is undone.
 
     Attributes:
         clock_ms: Each piece of work takes one millisecond.
+        waiting_copies: How many copies have made the host wait for them.
+        sleeps: How often a thread has slept until an event was reached.
         page_locked: Sizes by address.
         seen_instead: By its address, host memory that kernels see elsewhere, as on ROCm.
     """
@@ -56,6 +65,7 @@ class FakeGpu:
     def __init__(self, patch, pace=Pace.LATE):
         self.pace = pace
         self.clock_ms = 0
+        self.waiting_copies = self.sleeps = 0
         self.page_locked = {}
         self.seen_instead = {}
         self.lock = threading.RLock()  # The interpreter runs one kernel at a time.
@@ -67,7 +77,11 @@ class FakeGpu:
         patch.setattr(torch, "Stream", _Stream)
         patch.setattr(streams, "_taken", {})
         patch.setattr(torch, "Event", _Event)
+        patch.setattr(torch.cuda, "Event", _CudaEvent)
         patch.setattr(torch.accelerator, "current_stream", self.current_stream)
+        patch.setattr(
+            torch.cuda, "current_stream", lambda _=None: _CudaStream(self.current_stream())
+        )
         patch.setattr(torch.accelerator, "current_device_index", lambda: 0)
         patch.setattr(torch, "empty", partial(self._allocate, torch.empty, is_empty=True))
         patch.setattr(torch, "zeros", partial(self._allocate, torch.zeros, is_empty=False))
@@ -112,12 +126,12 @@ class FakeGpu:
     def read(self, work, *arguments):
         """Like ``run``, but waits for this thread's stream, and for no other."""
         result = self.run(work, *arguments)
-        self.current_stream().synchronize()
+        self.current_stream().finish()
         return result.result()
 
     def finish(self):
         for stream in self.streams:
-            stream.synchronize()
+            stream.finish()
 
     @property
     def is_idle(self):
@@ -188,8 +202,15 @@ class _Stream:
                 self.done += 1
                 self.queued.popleft()()
 
+    def finish(self):
+        self.record_event().reach()
+
+    def query(self):
+        with self.gpu.lock:
+            return not self.queued
+
     def synchronize(self):
-        self.record_event().synchronize()
+        raise SpinError("a thread spins while it waits for a stream")
 
     def record_event(self):
         event = _Event()
@@ -197,7 +218,8 @@ class _Stream:
         return event
 
     def wait_event(self, event):
-        self.queue(event.synchronize)
+        if type(event) is _Event:  # Some releases of torch silently ignore the other class.
+            self.queue(event.reach)
 
     def wait_stream(self, other):
         self.wait_event(other.record_event())
@@ -206,7 +228,7 @@ class _Stream:
 class _Event:
     """As with CUDA, an event that was never recorded counts as reached."""
 
-    def __init__(self, device=None, *, enable_timing=False):
+    def __init__(self, device=None, *, enable_timing=False, blocking=False):
         self._gpu = FakeGpu.present
         self._stream, self._end = self._gpu.model, 0
         self._is_timed, self._time_ms = enable_timing, None
@@ -218,11 +240,14 @@ class _Event:
         self._stream = stream or self._gpu.current_stream()
         self._end = self._stream.queue(reach)
 
-    def wait(self):
-        self._gpu.current_stream().wait_event(self)
+    def wait(self, stream=None):
+        (stream or self._gpu.current_stream()).queue(self.reach)
+
+    def reach(self):
+        self._stream.work_until(self._end)
 
     def synchronize(self):
-        self._stream.work_until(self._end)
+        raise SpinError("a thread spins while it waits for an event")
 
     def query(self):
         """After each no, the stream does one piece of work, so a caller that polls gets a yes."""
@@ -236,6 +261,33 @@ class _Event:
         if self._time_ms is None or later._time_ms is None:
             raise RuntimeError("both events must be timed and reached")
         return later._time_ms - self._time_ms
+
+
+@attrs.frozen
+class _CudaStream:
+    """A ``torch.cuda.Stream``, the only class that ``torch.cuda.Event`` takes in all releases."""
+
+    plain: _Stream
+
+
+class _CudaEvent(_Event):
+    """Unlike ``torch.Event``, it obeys ``blocking``."""
+
+    def __init__(self, *, enable_timing=False, blocking=False):
+        super().__init__(enable_timing=enable_timing)
+        self._is_blocking = blocking
+
+    def record(self, stream=None):
+        super().record(stream and stream.plain)
+
+    def wait(self, stream=None):
+        super().wait(stream and stream.plain)
+
+    def synchronize(self):
+        if not self._is_blocking:
+            super().synchronize()
+        self._gpu.sleeps += 1
+        self.reach()
 
 
 class _Kernel:
@@ -295,8 +347,11 @@ class _GpuTensor(torch.Tensor):
         if gpu is None:  # pytest prints the tensors of a test that has failed.
             return call()
         if name in _READS:
+            gpu.waiting_copies += 1
             return gpu.read(lambda: tree_map_only(torch.Tensor, torch.clone, call()))
         if name == "copy_":
+            is_in_host = not all(isinstance(one, cls) for one in arguments[:2])
+            gpu.waiting_copies += is_in_host and not named.get("non_blocking")
             for tensor in arguments[:2]:
                 if not isinstance(tensor, cls):
                     gpu.require_page_locked(tensor)
@@ -319,6 +374,7 @@ def _to(tensor, *arguments, real=torch.Tensor.to, **options):
     if isinstance(tensor, _GpuTensor) and arguments == ("cpu",):
         return FakeGpu.present.computed(_in_host(tensor), _in_host(tensor).clone)
     if arguments and arguments[0] is DEVICE:
+        FakeGpu.present.waiting_copies += not options.get("non_blocking")
         return on_gpu(FakeGpu.present.computed(tensor, tensor.clone().detach))
     return real(tensor, *arguments, **options)
 

@@ -117,7 +117,7 @@ class Worker:
 
     def read_step(self, **metadata):
         reads = self.step(self.restored, **metadata)
-        self.gpu.model.synchronize()
+        self.gpu.model.finish()
         return {name: read.result() for name, read in reads.items()}
 
     def poll_until(self, is_reached):

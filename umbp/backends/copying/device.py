@@ -25,7 +25,14 @@ from umbp.backends.base import Int64Array, KVMemory
 from umbp.backends.copying.gather import DeviceGather, device_buffer
 from umbp.backends.copying.host import Announce
 from umbp.backends.copying.layouts import neighbour_runs
-from umbp.backends.copying.streams import CopyStream, SharedStream, copy_streams, is_rocm
+from umbp.backends.copying.streams import (
+    CopyStream,
+    Event,
+    copy_streams,
+    current_stream,
+    for_one_user,
+    is_rocm,
+)
 
 T = TypeVar("T", bound=tuple[Any, ...])
 
@@ -58,12 +65,12 @@ class StreamArrival:
     """An ``Arrival`` for a load whose copies are queued on several streams."""
 
     device: Any
-    ends: Sequence[Any]
+    ends: Sequence[Event]
 
     def wait(self) -> None:
-        stream = torch.accelerator.current_stream(self.device)
+        stream = current_stream(self.device)
         for end in self.ends:
-            stream.wait_event(end)
+            end.wait(stream)
 
 
 _Slots = tuple[_Slot, _Slot]
@@ -78,7 +85,7 @@ class _Lane:
     size: int
     is_shared: bool
 
-    def give_way(self, queued: "collections.deque[torch.Event]", chunks_alone: int) -> None:
+    def give_way(self, queued: "collections.deque[Event]", chunks_alone: int) -> None:
         """Waits until a transfer has queued so little that a short one soon gets its turn."""
         is_alone = self.idle.qsize() == self.size - 1
         while len(queued) > (chunks_alone if is_alone else _TURN_CHUNKS):
@@ -157,7 +164,7 @@ class DeviceCopier:
         runs = neighbour_runs(offsets, object_bytes, at_once)
         chunks = itertools.groupby(runs, lambda run: run[0] - run[0] % at_once)
         lane = self._stores if into_pool else self._loads
-        queued: collections.deque[torch.Event] = collections.deque()
+        queued: collections.deque[Event] = collections.deque()
         with torch.inference_mode(), lent(lane.idle) as slots:
             with slots[0].stream:
                 blocks = self._gather.locate(group_index, block_ids)
@@ -211,7 +218,9 @@ class DeviceCopier:
         # Streams on a CPU have no events to wait for.
         is_shared = len(set(pairs)) < len(pairs) and self._device.type != "cpu"
         streams = copy_streams(self._device, [*itertools.chain(*pairs)], has_priority=False)
-        slots = [self._open_slot(SharedStream(one) if is_shared else one) for one in streams]
+        slots = [
+            self._open_slot(for_one_user(self._device, one, is_shared=is_shared)) for one in streams
+        ]
         lane = _Lane(queue.SimpleQueue(), len(pairs), is_shared)
         for pair in zip(slots[::2], slots[1::2], strict=True):
             lane.idle.put(pair)

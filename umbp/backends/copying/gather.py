@@ -1,8 +1,8 @@
 # SPDX-License-Identifier: Apache-2.0
 """Gathers objects from KV memory into a buffer, and scatters a buffer into KV memory.
 
-The buffer is on the same device as KV memory. ``gather`` and ``scatter`` only queue copies on the
-current stream, so the caller must wait for that stream.
+The buffer is on the same device as KV memory. ``locate``, ``gather`` and ``scatter`` only queue
+copies on the current stream, so the caller must wait for that stream.
 """
 
 import logging
@@ -26,7 +26,11 @@ class Rows(Protocol):
     """Copies KV between a buffer and the blocks of one group. Thread-safe and without state."""
 
     def locate(self, block_ids: Int64Array) -> Any:
-        """Prepares blocks for ``gather`` and ``scatter``, which take the result as ``located``."""
+        """Prepares blocks for ``gather`` and ``scatter``, which take the result as ``located``.
+
+        Only queues the upload, because torch would spin while it waits for the stream. The driver
+        has read memory that is not page-locked when the call returns.
+        """
 
     def gather(self, located: Any, part: slice, bounce: Any) -> None:
         """Queues copies from located blocks into a buffer.

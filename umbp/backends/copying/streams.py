@@ -7,6 +7,10 @@ only once for each of its streams, and all threads and all later copiers reuse t
 
 HIP puts all streams of one priority on four hardware queues. vLLM computes at normal priority, and
 takes only a few side streams of a higher one. So on ROCm, umbp has four streams of high priority.
+
+A thread that waits for a stream, or for a plain event, spins in the driver. It takes a core, and
+competes for the driver's lock with the thread that launches the forward pass. So umbp's threads
+wait only for events that let them sleep.
 """
 
 import threading
@@ -23,6 +27,16 @@ _taken: dict[tuple[torch.device, int, int], torch.Stream] = {}
 _lock: Final = threading.Lock()
 
 
+class Event(Protocol):
+    """What ``torch.Event`` and ``torch.cuda.Event`` have in common."""
+
+    def record(self, stream: torch.Stream = ..., /) -> None: ...
+
+    def wait(self, stream: torch.Stream, /) -> None: ...
+
+    def synchronize(self) -> None: ...
+
+
 class CopyStream(Protocol):
     """What a bounce buffer needs of a ``torch.Stream``."""
 
@@ -30,17 +44,21 @@ class CopyStream(Protocol):
 
     def __exit__(self, kind: object, error: object, traceback: object, /) -> object: ...
 
-    def record_event(self) -> torch.Event: ...
+    def record_event(self) -> Event: ...
 
     def synchronize(self) -> None: ...
 
 
-class SharedStream:
-    """A ``CopyStream`` for one of a stream's users. It waits for no later work of the others."""
+class _DeviceStream:
+    """A ``CopyStream`` for one user. On a shared stream, it waits for no later work of others."""
 
-    def __init__(self, stream: torch.Stream) -> None:
+    def __init__(self, device: torch.device, stream: torch.Stream, is_shared: bool) -> None:
+        self._device_type = device.type
         self._stream = stream
-        self._end: torch.Event | None = None
+        self._is_shared = is_shared
+        self._end: Event | None = None
+        with stream:
+            self._for_events = current_stream(device)
 
     def __enter__(self) -> None:
         self._end = None
@@ -48,13 +66,43 @@ class SharedStream:
 
     def __exit__(self, kind: object, error: object, traceback: object, /) -> None:
         self._stream.__exit__(kind, error, traceback)
-        self._end = self._stream.record_event()
+        if self._is_shared:
+            self._end = self.record_event()
 
-    def record_event(self) -> torch.Event:
-        return self._stream.record_event() if self._end is None else self._end
+    def record_event(self) -> Event:
+        if self._end is not None:
+            return self._end
+        event = sleeping_event(self._device_type)
+        event.record(self._for_events)
+        return event
 
     def synchronize(self) -> None:
-        self.record_event().synchronize()
+        # Even on an idle stream, a new event would cost a sleep and a wake-up.
+        if not self._stream.query():
+            self.record_event().synchronize()
+
+
+def for_one_user(device: torch.device, stream: torch.Stream, *, is_shared: bool) -> CopyStream:
+    """Returns a stream for which threads wait asleep. Streams on a CPU have no events."""
+    return stream if device.type == "cpu" else _DeviceStream(device, stream, is_shared)
+
+
+def sleeping_event(device_type: str) -> Event:
+    """Returns an event whose ``synchronize`` sleeps, on CUDA and ROCm.
+
+    ``torch.Event`` takes the same flag, but ignores it. Let a stream wait with ``event.wait``,
+    because ``torch.Stream.wait_event`` may take this class for an event that was never recorded.
+    """
+    if device_type == "cuda":
+        return torch.cuda.Event(blocking=True)  # type: ignore[no-untyped-call]
+    return torch.Event(device_type)
+
+
+def current_stream(device: torch.device) -> torch.Stream:
+    """Returns this thread's stream, in the class that a ``sleeping_event`` accepts."""
+    if device.type == "cuda":
+        return torch.cuda.current_stream(device)
+    return torch.accelerator.current_stream(device)
 
 
 def is_rocm() -> bool:

@@ -56,7 +56,7 @@ class TorchRows:
         return [
             torch.from_numpy(
                 (run.layout.addresses(block_ids) - run.address) // self._element_bytes
-            ).to(self._device)
+            ).to(self._device, non_blocking=True)
             for run in self._runs
         ]
 

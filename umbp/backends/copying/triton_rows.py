@@ -96,7 +96,7 @@ class TritonRows:
     def locate(self, block_ids: Int64Array) -> Any:
         """Returns the block ids on the device: int64[objects]."""
         # Copy them, because torch warns of read-only arrays, such as ids from a step's metadata.
-        return torch.from_numpy(block_ids.copy()).to(self._device)
+        return torch.from_numpy(block_ids.copy()).to(self._device, non_blocking=True)
 
     def gather(self, located: Any, part: slice, bounce: Any) -> None:
         self._launch(located, part, bounce, into_bounce=True)

@@ -12,7 +12,7 @@ import torch
 
 from umbp.backends.base import KVMemory, MemoryRegion, ObjectLayout
 from umbp.backends.copying.gather import device_buffer
-from umbp.backends.copying.streams import CopyStream, SharedStream, copy_streams
+from umbp.backends.copying.streams import CopyStream, copy_streams, for_one_user
 from umbp.backends.host.buffer import page_lock
 from umbp.backends.job_runner import TransferKind
 from umbp.backends.mori.columns import GroupColumns
@@ -99,14 +99,12 @@ class BounceRings:
         self.device_region = _region(on_device, first.device_type, first.device_index)
         self.host_region = _region(in_host, "cpu", None)
         pieces = iter(on_device.view(-1, size))
-        # Streams on a CPU have no events to wait for.
-        is_shared = thread_count > 1 and device.type != "cpu"
 
         def device_slot(kind: TransferKind, place: int) -> DeviceSlot:
             piece, number = next(pieces), _STREAMS[kind][place % 2]
             # With priority, because MORI's next call waits for the kernel that empties its slot.
             (stream,) = copy_streams(device, (number,), has_priority=True)
-            own = SharedStream(stream) if is_shared else stream
+            own = for_one_user(device, stream, is_shared=thread_count > 1)
             return DeviceSlot(piece, _columns(piece, memory), own)
 
         host_slots = (Slot(piece, _columns(piece, memory)) for piece in in_host.view(-1, size))

@@ -34,6 +34,7 @@ import torch
 from umbp.backends.base import Int64Array, KVMemory, MemoryRegion
 from umbp.backends.copying.device import StreamArrival
 from umbp.backends.copying.gather import Blocks, DeviceGather
+from umbp.backends.copying.streams import Event
 from umbp.backends.job_runner import AnnounceJob, TransferKind
 from umbp.backends.mori import bounce_rings
 from umbp.backends.mori.bounce_rings import BounceRings, DeviceSlot, Ring, Slot
@@ -190,7 +191,7 @@ class BouncedTransfers:
     def _load_through_host(self, ring: Ring, chunks: Sequence[_Chunk]) -> int:
         """Like ``_load_into_device``, for a client that reaches only host memory."""
         left = collections.deque(chunks)
-        free: collections.deque[tuple[Slot, torch.Event | None]]
+        free: collections.deque[tuple[Slot, Event | None]]
         free = collections.deque((slot, None) for slot in ring.in_host)
         slots = itertools.cycle(ring.on_device)
 

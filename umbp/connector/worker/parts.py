@@ -16,6 +16,7 @@ from umbp.backends.base import (
     WorkerPool,
 )
 from umbp.backends.compat.pools import implements
+from umbp.backends.copying.streams import sleeping_event
 from umbp.backends.host.options import PoolOptions
 from umbp.backends.layered import SPAN_ALIGNMENT_BYTES
 from umbp.backends.lookup.local import tiers_in
@@ -290,7 +291,7 @@ def _fence_maker(device_type: str) -> Callable[[], Callable[[], None]] | None:
         return None
 
     def make_fence() -> Callable[[], None]:
-        event = torch.Event(device_type)
+        event = sleeping_event(device_type)
         event.record()
         return on_this_gpu(event.synchronize)  # A backend may wait on a plain thread of its own.
 

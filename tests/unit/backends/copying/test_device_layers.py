@@ -124,7 +124,7 @@ def test_a_layer_reads_the_stages_that_it_has_waited_for(monkeypatch, pace, is_u
     for stage in range(len(STAGES)):
         load.wait_for(stage)
         reads.append(bench.gpu.run(bench.arrived))
-    bench.gpu.model.synchronize()
+    bench.gpu.model.finish()
     for stage, read in enumerate(reads):
         assert set(read.result()) >= set(up_to(stage))
 

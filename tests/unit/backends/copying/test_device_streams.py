@@ -96,17 +96,29 @@ def test_a_load_is_announced_when_its_tail_is_to_come(monkeypatch, tail_objects,
     assert bench.loaded() == bench.content
 
 
-@pytest.mark.parametrize("is_announced", [False, True])
-def test_only_a_load_that_is_announced_records_events(monkeypatch, is_announced):
+@pytest.mark.parametrize(("is_announced", "count"), [(False, 3), (True, 6)])
+def test_a_load_records_no_event_for_each_buffer(monkeypatch, is_announced, count):
+    """It waits for the block ids and for both streams. An announcement needs three more."""
     gpu, events = FakeGpu(monkeypatch), []
-    bench, record = Bench(gpu, monkeypatch), torch.Stream.record_event
+    bench, record = Bench(gpu, monkeypatch), torch.cuda.Event.record
     bench.store()
-    monkeypatch.setattr(torch.Stream, "record_event", lambda one: events.append(one) or record(one))
-    # The stand-in would record one for each wait of the host.
-    monkeypatch.setattr(torch.Stream, "synchronize", lambda one: record(one).synchronize())
+    monkeypatch.setattr(torch.cuda.Event, "record", lambda *given: events.append(record(*given)))
     bench.copier.load(0, TARGETS, OFFSETS, *[lambda _: None] * is_announced)
     assert bench.loaded() == bench.content
-    assert bool(events) == is_announced
+    assert len(events) == count
+
+
+@pytest.mark.parametrize("has_triton", [True, False], ids=["Triton", "torch"])
+@pytest.mark.parametrize("pace", [Pace.LATE, Pace.EARLY])
+def test_a_transfer_never_spins_and_sleeps_only_for_a_busy_stream(monkeypatch, pace, has_triton):
+    gpu = FakeGpu(monkeypatch, pace)
+    if not has_triton:
+        gpu.remove_triton()
+    bench = Bench(gpu, monkeypatch, at_once=3)
+    gpu.waiting_copies = 0
+    bench.round_trip()
+    assert not gpu.waiting_copies
+    assert bool(gpu.sleeps) == (pace is Pace.LATE)
 
 
 def test_a_load_that_has_failed_writes_nothing_afterwards(monkeypatch):
