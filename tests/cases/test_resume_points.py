@@ -7,6 +7,7 @@ The simulator checks each block that a step reads, so every hit here also has th
 import random
 from collections import Counter
 
+import attrs
 import pytest
 from partial_restores import serve
 from vllm.v1.core.sched import scheduler
@@ -169,6 +170,25 @@ def test_an_answer_stores_only_its_last_state(async_scheduling, aborts, options)
     assert restored(engine, said(request)[:191] + text(9, "turn")) == 96
 
 
+@SCHEDULING
+@pytest.mark.parametrize("has_full", [False, True])
+def test_beside_recurrent_state_only_its_positions_get_a_window(
+    monkeypatch, async_scheduling, has_full
+):
+    state, _, full = models._layers(EngineOptions(kind=ModelKind.HYBRID))
+    layers = [attrs.evolve(full, sliding_window=24), state, *[full] * has_full]
+    monkeypatch.setattr(models, "_layers", lambda _: layers)
+    monkeypatch.setitem(globals(), "sim_model", sim_model.__wrapped__)
+    engine = start(ModelKind.HYBRID, async_scheduling=async_scheduling)
+    request = engine.add(text(801, "prompt"), 100)
+    engine.drain()
+    has_answer = not vllm_is_before(0, 35)
+    assert [stored_blocks(engine)[at] for at in (0, 1)] == [7 + 3 * has_answer, 1 + has_answer]
+    assert restored(engine, said(request) + text(9, "turn")) == (896 if has_answer else 800)
+    document = text(160, "document")
+    assert [restored(engine, document + text(25, at)) for at in range(3)] == [0, 0, 160]
+
+
 @KEEPS_STATES
 def test_a_last_state_waits_for_room_among_the_pins():
     engine = start(ModelKind.HYBRID, max_pinned_percent=1)
@@ -198,7 +218,7 @@ def test_an_answer_is_restored_although_a_drafter_drops_a_block(
 
 
 @SCHEDULING
-@pytest.mark.parametrize("has_priorities", [False, True])
+@pytest.mark.parametrize("options", [{}, {"has_priorities": True}, {"lazy_offload": True}], ids=str)
 @pytest.mark.parametrize(
     ("kind", "blocks"),
     [
@@ -207,15 +227,10 @@ def test_an_answer_is_restored_although_a_drafter_drops_a_block(
     ],
 )
 def test_a_preempted_request_resumes_near_the_end_of_its_answer(
-    async_scheduling, has_priorities, kind, blocks
+    async_scheduling, options, kind, blocks
 ):
-    engine = start(
-        kind,
-        async_scheduling=async_scheduling,
-        has_priorities=has_priorities,
-        num_blocks=blocks,
-        max_tokens=260,
-    )
+    sizes = {"num_blocks": blocks, "max_tokens": 260}
+    engine = start(kind, async_scheduling=async_scheduling, **sizes, **options)
     # With priorities, vLLM preempts the first of these.
     requests = [engine.add(text(41, at), 200, priority=-at) for at in range(2)]
     engine.step()
@@ -224,7 +239,7 @@ def test_a_preempted_request_resumes_near_the_end_of_its_answer(
     (victim,) = victims
     tokens = len(said(victim))
     assert tokens > 150
-    for _ in range(10):
+    for _ in range(20):
         engine.step()
     for other in set(requests) - {victim}:
         engine.abort(other.request_id)

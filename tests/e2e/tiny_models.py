@@ -62,6 +62,13 @@ GEMMA: Final[dict[str, Any]] = {
 }
 """Two kinds of attention, so that vLLM makes more than one KV cache group of it."""
 
+MISTRAL: Final = LLAMA | {
+    "architectures": ["MistralForCausalLM"],
+    "model_type": "mistral",
+    "sliding_window": 256,
+}
+"""Every layer has a window."""
+
 LFM: Final[dict[str, Any]] = {
     "architectures": ["Lfm2ForCausalLM"],
     "model_type": "lfm2",
@@ -145,6 +152,7 @@ CONFIGS: Final = {
     "llama_8b": LLAMA_8B,
     "gemma": GEMMA,
     "gemma_wide": GEMMA | {"hidden_size": 256, "head_dim": 64, "query_pre_attn_scalar": 64},
+    "mistral": MISTRAL,
     "qwen_next": QWEN_NEXT,
     "qwen_small": QWEN_SMALL,
     "lfm": LFM,

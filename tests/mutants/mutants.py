@@ -2914,6 +2914,13 @@ MUTANTS: Final = (
         (POINTS,),
     ),
     Mutant(
+        "a preempted request's stores stay deferred",
+        "umbp/connector/scheduler/stores.py",
+        "if goes_on and lazy and",
+        "if False and",
+        (POINTS,),
+    ),
+    Mutant(
         "a pause takes the last points of running requests",
         "umbp/connector/scheduler/side.py",
         "if is_at_rest and self._has_unstored_points():",

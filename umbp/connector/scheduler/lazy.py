@@ -291,6 +291,15 @@ class LazyStores:
         self._open_stores, self._waited_in_vain = self._open_stores + 1, False
         return ReuseNeared(self._parts(found[:room]))
 
+    def early(self, block_ids: Iterable[int]) -> Iterator[ReuseNeared]:
+        """Yields the deferred stores of blocks that vLLM is about to free and reuse at once."""
+        self._follow_epoch()
+        blocks = (self._pool.blocks[block_id] for block_id in block_ids)
+        found = [(key, one.block_id) for one in blocks if (key := self._noted_hash(one))]
+        if found and (room := self._core.lazy_room()):
+            self._open_stores += 1
+            yield ReuseNeared(self._parts(found[:room]))
+
     def rest(self) -> Iterator[ReuseNeared]:
         """Yields the deferred stores of all free blocks, because no further request will come."""
         # What vLLM would keep longest comes last, so that a small pool keeps it, too.

@@ -524,7 +524,7 @@ class SchedulerSide:
         if (context := self.core.requests.get(request.request_id)) is not None:
             rows = self._rules.own_lists(request.request_id)
             table = [[block.block_id for block in row] for row in rows]
-            for event in self._planner.filled_at_end(context, table):
+            for event in self._planner.filled_at_end(context, table, goes_on=True):
                 self._driver.give(event)
 
     def may_free_blocks_soon(self) -> bool:

@@ -77,13 +77,15 @@ class StorePlanner:
             self._checks[self._step + steps][request_id] = None
 
     def filled_at_end(
-        self, context: RequestContext, table: Sequence[Sequence[int]]
+        self, context: RequestContext, table: Sequence[Sequence[int]], *, goes_on: bool = False
     ) -> Iterator[Event]:
         """Plans the last stores of a request that gives its blocks back.
 
         Only now does an answer get its window or its state: no later prompt needs an earlier one.
+        If the request ``goes_on`` after a preemption, no store is deferred. vLLM lacks room then,
+        and would reuse the blocks before a deferred store could begin.
         """
-        request = context.source
+        request, lazy = context.source, self._deferring()
         if context.request_id in self._core.filling:
             final = self._final_tokens(request)
             yield from self._plan(context, final, lambda: table, keeps_blocks=False)
@@ -94,7 +96,10 @@ class StorePlanner:
             points = self._points(context, (most, most))
             end, parts = self._rules.last_point_parts(request, table, most, points)
             if end > resumed:
-                yield from self._store_point(context, end, parts)
+                yield from self._store_point(context, end, parts, None if goes_on else lazy)
+        if goes_on and lazy and self._core.may_store_again(context):
+            parts = self._rules.filled_parts(request.block_hashes, table, 0, most)
+            yield from lazy.early(block_id for part in parts for block_id in part.block_ids)
 
     def _points(self, context: RequestContext, span: tuple[int, int]) -> set[int]:
         """Returns a request's own points, at least those that need blocks of a span."""
@@ -106,13 +111,17 @@ class StorePlanner:
         return own.union(points.of_answer(max(prompt, span[0]), span[1]))
 
     def _store_point(
-        self, context: RequestContext, end: int, parts: tuple[LeasePart, ...]
+        self,
+        context: RequestContext,
+        end: int,
+        parts: tuple[LeasePart, ...],
+        lazy: LazyStores | None,
     ) -> Iterator[BoundaryOffered | StorePostponed]:
         """Plans a store of the states or windows with which a hit can end at a position."""
         core, count = self._core, sum(len(part.block_ids) for part in parts)
         if not count:
             return
-        if lazy := self._deferring():
+        if lazy is not None:
             if core.decline_boundary(context, 0) != "declined_boundary":
                 lazy.note(parts)
         elif core.may_store_boundary(context, count):
@@ -195,8 +204,8 @@ class StorePlanner:
             parts = self._rules.boundary_parts(hashes, table, wanted, computed)
             # vLLM also offers the state that the request has just loaded.
             is_loaded = context.local_tokens < begin == end == context.hit_end_tokens
-            if not is_loaded or context.skips_lookups or self._deferring():
-                yield from self._store_point(context, end, parts)
+            if (lazy := self._deferring()) or not is_loaded or context.skips_lookups:
+                yield from self._store_point(context, end, parts, lazy)
 
     def _deferring(self) -> LazyStores | None:
         """Returns where to note blocks, if their stores are deferred now."""
