@@ -1,10 +1,12 @@
 # SPDX-License-Identifier: Apache-2.0
 """The hybrid models that tests run, with their prompt lengths and settings."""
 
+import contextlib
+from collections.abc import Iterator
 from typing import Any, Final
 
 import attrs
-from engine import Answer
+from engine import Answer, Engine
 from engine_process import EngineProcess
 
 
@@ -66,10 +68,12 @@ GEMMA: Final = Hybrid(
     (),
     32,
 )
+MISTRAL: Final = attrs.evolve(GEMMA, name="mistral", lengths=(33, 257, 700))
 HYBRIDS: Final = {hybrid.name: hybrid for hybrid in (QWEN, LFM, GEMMA)}
 MORE_HYBRIDS: Final = {
     hybrid.name: hybrid
     for hybrid in (
+        MISTRAL,
         Hybrid("gemma4", GEMMA.arguments, (63, 65, 257, 700), (), 64, (0, 35)),
         Hybrid("llama4", GEMMA.arguments, (31, 33, 289, 700), (), 32, (0, 35)),
         # Mamba's states are stored inside blocks of attention, too.
@@ -87,3 +91,17 @@ def cached_answer(engine: EngineProcess, tokens: list[int]) -> Answer:
     """
     engine.answer(tokens)
     return engine.answer(tokens)
+
+
+@contextlib.contextmanager
+def admitting(engine: Engine, pause_state: str) -> Iterator[None]:
+    """Keeps vLLM from scheduling new requests, or all. Transfers go on."""
+    from vllm.v1.core.sched.interface import PauseState
+
+    engine.scheduler.set_pause_state(PauseState[pause_state])
+    yield
+    engine.scheduler.set_pause_state(PauseState.UNPAUSED)
+
+
+def has_no_transfers(engine: Engine) -> bool:
+    return not engine.scheduler.connector.scheduler_side.has_open_transfers()

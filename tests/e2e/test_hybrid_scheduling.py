@@ -14,7 +14,7 @@ from typing import Any, Final
 import pytest
 from engine import Answer, Engine, EngineSettings, prompt
 from engine_process import EngineProcess
-from hybrids import Hybrid, cached_answer
+from hybrids import Hybrid, admitting, cached_answer, has_no_transfers
 
 LITTLE_ROOM: Final[dict[str, dict[str, Any]]] = {
     # A step takes a little more than a block of attention, ...
@@ -56,7 +56,7 @@ def settings(backend: str, hybrid: Hybrid) -> EngineSettings:
 def reaches(hybrid: Hybrid, restored_tokens: int, local_tokens: int) -> bool:
     """Says whether an answer was restored as far as it must be.
 
-    vLLM keeps a window at the ends of prompts only; umbp stores every block, and gets further.
+    vLLM keeps a window at the ends of prompts only; umbp also stores an answer's last one.
     """
     if hybrid.states:
         return restored_tokens == local_tokens
@@ -149,6 +149,10 @@ def _preempt_in_the_middle(
     before = engine.counters()
     request_id = engine.submit(tokens, max_tokens=ANSWER_TOKENS)
     engine.step_until(_decodes_without_transfers, request_id)
+    # vLLM asks this before it preempts for lack of room, and the request then waits for room.
+    engine.scheduler.connector.has_pending_block_frees()
+    with admitting(engine, "PAUSED_ALL"):
+        engine.step_until(has_no_transfers)
     engine.preempt_all(keep_cache=keep_cache)
     (answer,) = engine.finish(request_id)
     engine.settle()
