@@ -94,7 +94,7 @@ class Chats:
 
 
 @pytest.mark.parametrize("options", [{}, {"ranks": 2}, {"async_scheduling": False}], ids=str)
-def test_a_turn_beside_running_requests_waits_one_step_however_late_its_kv_comes(options):
+def test_a_turn_waits_one_step_however_late_its_kv_comes(options):
     chats = Chats(**options).decode()
     chats.engine.plan(arrival_s=(1.0, 1.0))
     assert chats.waits([chats.turn(1), chats.turn(2)]) == [1, 1]

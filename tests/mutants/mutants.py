@@ -47,6 +47,7 @@ EPOCH_WATCH: Final = "tests/cases/test_epoch_watch.py"
 ADAPTER_CHANGES: Final = "tests/cases/test_adapter_changes.py"
 OVERLAP: Final = "tests/property/test_overlap.py"
 CHOICES: Final = "tests/cases/test_overlap_choices.py"
+HEAD_START: Final = "tests/cases/test_head_start.py"
 ARRIVALS: Final = "tests/unit/connector/test_worker_arrivals.py"
 LAYER_COPIES: Final = "tests/unit/backends/copying/test_device_layers.py"
 DEVICE_COPIES: Final = "tests/unit/backends/copying/test_device_streams.py"
@@ -915,6 +916,69 @@ MUTANTS: Final = (
         "        if self.begun_s is None:\n            return False\n",
         "        if self.begun_s is None:\n            return True\n",
         (f"{OVERLAP}::test_no_layer_is_read_before_it_arrives",),
+    ),
+    Mutant(
+        "head start: a short load stays in the step of its prompt",
+        "umbp/fsm/admission.py",
+        "is_short and facts.runs_requests and not facts.has_backlog",
+        "False",
+        (f"{HEAD_START}::test_a_turn_waits_one_step_however_late_its_kv_comes",),
+    ),
+    Mutant(
+        "head start: an idle engine gives one",
+        "umbp/fsm/admission.py",
+        "is_short and facts.runs_requests and",
+        "is_short and",
+        (f"{HEAD_START}::test_a_burst_at_an_idle_engine_runs_at_once",),
+    ),
+    Mutant(
+        "head start: a burst counts as running requests",
+        "umbp/connector/scheduler/questions.py",
+        "if not self._has_asked:",
+        "if True:",
+        (f"{HEAD_START}::test_a_burst_at_an_idle_engine_runs_at_once",),
+    ),
+    Mutant(
+        "head start: a queue gets one after another",
+        "umbp/fsm/admission.py",
+        " and not facts.has_backlog",
+        "",
+        (f"{HEAD_START}::test_a_queue_waits_one_step_in_all",),
+    ),
+    Mutant(
+        "head start: later requests pass it",
+        "umbp/fsm/admission.py",
+        "        core.short_load_id = lease.job_id\n",
+        "        pass\n",
+        (f"{HEAD_START}::test_no_request_of_a_burst_starts_more_than_one_step_later",),
+    ),
+    Mutant(
+        "head start: a load without a pin holds up the queue",
+        "umbp/fsm/admission.py",
+        "lease.object_pin is not None and request.runs_next",
+        "request.runs_next",
+        (f"{HEAD_START}::test_a_load_that_a_rank_cannot_pin_holds_up_nobody",),
+    ),
+    Mutant(
+        "head start: a short load is reported only after its first stage",
+        "umbp/connector/worker/layers.py",
+        "if self.plan.is_short:",
+        "if False:",
+        (f"{HEAD_START}::test_a_turn_waits_one_step_however_late_its_kv_comes",),
+    ),
+    Mutant(
+        "head start: a short load queues behind the long ones",
+        "umbp/connector/worker/layers.py",
+        "is_urgent=overlap.is_short",
+        "is_urgent=overlap.in_step",
+        (f"{HEAD_START}::test_a_short_load_does_not_queue_behind_a_long_one",),
+    ),
+    Mutant(
+        "head start: the short loads of a step do not add up",
+        "umbp/connector/scheduler/overlap.py",
+        "pin.is_short and",
+        "pin.in_step and",
+        (f"{HEAD_START}::test_only_the_short_loads_that_hide_together_are_reported_at_once",),
     ),
     Mutant(
         "a load is promised although a rank has not pinned it",
