@@ -56,8 +56,11 @@ class _Runner(Runner):
         return [] if answer is None else [answer], set(received or ())
 
     def open(self, engine: PlaneEngine) -> None:
-        with mock.patch.object(parts, "pass_kind", lambda: "prompt" if self.has_prompt else None):
+        with mock.patch.object(parts, "pass_kind", self._pass_kind):
             super().open(engine)
+
+    def _pass_kind(self) -> str | None:
+        return "prompt" if self.has_prompt else None
 
 
 class _Chats:
