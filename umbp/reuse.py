@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 import attrs
 import numpy as np
 
-from umbp.size_judge import Reuse, SizeJudge
+from umbp.size_judge import NEARLY, Reuse, SizeJudge
 
 _HISTORY: Final = 8192
 """How many requests the model remembers."""
@@ -41,26 +41,28 @@ _BUSY_PAUSE: Final = 8
 _SAMPLE_GAP: Final = 4
 """An equal prompt is another sample if it begins before this many later requests have ended."""
 
-_ANSWERS: Final = 32
-"""About this many next turns decide whether the answers of a habit come back."""
+_BALANCE_MIN, _BALANCE_MAX = -32, 128
+"""Bounds for the balance of a sort of answers, so that it soon follows a change of the traffic."""
 
-_ANSWER_CHANCE_MIN: Final = 0.2
-"""An answer is worth its room if it comes back at least this often when its prompt does."""
+_DEBT_MAX: Final = 7
+"""Below this debt, a next turn without the answer stops no store. A user may just have edited."""
 
-_SILENCE_WEIGHT: Final = 1 / 32
-"""Each new answer counts as this part of a dropped one, so that traffic without next turns stops
-storing answers, too. It is little, because the next turn may come late, or to another engine."""
-
-_DROPS_MIN: Final = 8
-"""Until this many answers were dropped, a drop is no habit. A user may just have edited one."""
+_LATELY: Final = 1024
+"""For this many answers, the model remembers a return, a preemption, or a prompt that came late."""
 
 
-class _Habit(enum.Enum):
-    """What a conversation did with its last answer. The value is the chance to begin with."""
+class _Sort(enum.Enum):
+    """What a prompt says about its answer. One answer that comes back pays for ``value`` of them.
 
-    UNKNOWN = 0.5
-    CONTINUES = 1.0
-    DROPS = 0.0
+    An answer is worth its room if it comes back half as often as its prompt. Real traffic brings
+    back about two of five new prompts, and nearly all that have come back before.
+    """
+
+    NEW = 5.0
+    REPEATED = 2.0
+    """The prompt is a sample, or most of it has come back without an answer."""
+    PROVED = math.inf
+    """The prompt has brought back the only answer to an earlier one."""
 
 
 @attrs.define(eq=False)
@@ -86,21 +88,25 @@ class _Prompt:
     """A past prompt. It shared ``known`` hashes with earlier prompts, ``taken`` with later ones.
 
     ``answer`` is a hash of its answer, if that has filled a block. Its conversation's last new
-    hashes begin at ``new_at``: with large blocks, a turn may add none.
+    hashes begin at ``new_at``: with large blocks, a turn may add none. It ``has_dropped`` if it is
+    a next turn without the last answer, and ``has_samples`` if it was asked more than once.
     """
 
-    number: int
     length: int
     known: int
-    turn: int
-    samples: dict[Hashable, int]
-    habit: _Habit
-    answer: Hashable | None
+    tokens: int
     new_at: int
     common: _Common | None
-    tokens: int
+    number: int = 0
+    turn: int = 0
     taken: int = 0
-    is_answer_back: bool | None = None
+    priority: float = 0
+    samples: dict[Hashable, int] = attrs.field(factory=dict)
+    answer: Hashable | None = None
+    sort: _Sort = _Sort.NEW
+    has_dropped: bool = False
+    has_samples: bool = False
+    is_answer_back: bool = False
 
     @property
     def base(self) -> int:
@@ -110,6 +116,11 @@ class _Prompt:
     @property
     def kind(self) -> int:
         return min(self.turn.bit_length(), _KINDS - 1)
+
+    @property
+    def has_come_back(self) -> bool:
+        """A system prompt or an instruction that is in constant use does not count."""
+        return self.turn > 0 or (self.common is not None and self.common.is_rare)
 
     def is_like(self, later: "_Prompt") -> bool:
         return later.known == later.length == self.length and later.tokens == self.tokens
@@ -123,77 +134,138 @@ class Queued(NamedTuple):
 
 
 class Dropped(NamedTuple):
-    """The end of a stored answer that the next turn lacks. ``number`` counts requests from 1."""
+    """The end of a stored answer that should go first. ``number`` counts requests from 1.
+
+    With a ``priority``, it takes an earlier drop back.
+    """
 
     number: int
     hashes: Sequence[Hashable]
+    priority: float | None = None
+
+
+@attrs.define(eq=False)
+class _Account:
+    """The answers of one sort. Each takes 1 from the ``balance``, also if it was not stored.
+
+    ``stored`` has the newest that have not come back, as many as the pool has ``room`` for.
+    ``on_trial`` has those that were dropped before the pool has lost any prompt.
+    """
+
+    room: float
+    balance: float = 0
+    stored: OrderedDict[_Prompt, Sequence[Hashable]] = attrs.field(factory=OrderedDict)
+    on_trial: dict[_Prompt, Sequence[Hashable]] = attrs.field(factory=dict)
+
+    def add(self, prompt: _Prompt, stored: Sequence[Hashable]) -> None:
+        if prompt.sort is not _Sort.PROVED:
+            self.balance = max(min(self.balance, _BALANCE_MAX) - 1, _BALANCE_MIN)
+        if stored:
+            self.stored[prompt] = stored
+            self.room -= len(stored)
+            while self.room < 0:
+                self.take(next(iter(self.stored)))
+
+    def take(self, prompt: _Prompt) -> Sequence[Hashable]:
+        self.on_trial.pop(prompt, None)
+        answer = self.stored.pop(prompt, ())
+        self.room += len(answer)
+        return answer
 
 
 class _Answers:
-    """For each habit, the chance that the next turn contains the answer.
-
-    It sees the hashes of all answers, so it also learns from those that were not stored.
-    """
+    """Keeps answers while they pay for their room, or while nothing else needs that room."""
 
     def __init__(self, pool_size: float) -> None:
-        self.chances = {habit: habit.value for habit in _Habit}
         self.dropped: list[Dropped] = []
+        self._accounts = {sort: _Account(pool_size) for sort in _Sort}
         self._by_hash: dict[Hashable, _Prompt] = {}
-        self._drops = 0
-        # The newest stored answers without a next turn, as many as the pool can hold.
-        self._stored: OrderedDict[_Prompt, Sequence[Hashable]] = OrderedDict()
-        self._room = pool_size
+        # In any other pool, silence says nothing: the next turn may have gone to another engine.
+        self._judged = {_Sort.REPEATED, _Sort.NEW} if pool_size else {_Sort.REPEATED}
+        # For how many more answers each of these counts as having happened lately.
+        self._returns, self._preemptions, self._losses = _LATELY, 0, 0
 
-    def habit(self, earlier: _Prompt | None, known: int, new: Sequence[Hashable]) -> _Habit:
-        """Judges the answer before a prompt's ``new`` hashes. A second call counts nothing."""
+    def keeps(self, prompt: _Prompt) -> bool:
+        """Returns whether to store the answer to a prompt."""
+        balance = self._accounts[prompt.sort].balance
+        # A preempted request needs its answer, even if no next turn does.
+        is_short = self._losses > 0 >= self._preemptions and prompt.sort in self._judged
+        if is_short or self._returns <= 0:
+            return balance >= 0
+        return not prompt.has_dropped or balance > -_DEBT_MAX
+
+    def judge(self, prompt: _Prompt, earlier: _Prompt | None, new: Sequence[Hashable]) -> None:
+        """Sorts a prompt by the answer before its ``new`` hashes. A second call counts nothing."""
+        if prompt.has_come_back or prompt.has_samples:
+            prompt.sort = _Sort.REPEATED
         # Several requests may have had the same prompt, so this need not be ``earlier``.
         if (found := next(filter(self._by_hash.__contains__, reversed(new)), None)) is not None:
-            self._judge(self._by_hash[found], is_back=True)
-            self._take(self._by_hash[found])
-            return _Habit.CONTINUES
-        if earlier is None:
-            return _Habit.UNKNOWN
-        if known <= earlier.new_at or 2 * known < earlier.length:  # Only a common beginning.
-            return earlier.habit if known == earlier.length else _Habit.UNKNOWN
-        if earlier.answer is None or not new:
-            return earlier.habit
-        self._judge(earlier, is_back=False)
-        # After another question about the same document, the true next turn may still come.
-        if known >= earlier.length - 1 and (answer := self._take(earlier)):
-            unused = itertools.dropwhile(set(new).__contains__, answer)
-            self.dropped.append(Dropped(earlier.number, list(unused)))
-        return _Habit.DROPS if self._drops >= _DROPS_MIN else _Habit.UNKNOWN
+            self._count_return(self._by_hash[found])
+            prompt.sort = _Sort.REPEATED if self._by_hash[found].has_samples else _Sort.PROVED
+        elif earlier is None or prompt.known < earlier.length - 1:
+            return  # After another question about a document, the true next turn may still come.
+        elif earlier.answer is None or not new:
+            # With large blocks, a turn may show nothing of the last answer.
+            prompt.has_dropped = earlier.has_dropped
+            if earlier.answer is None and not prompt.has_samples:
+                prompt.sort = earlier.sort
+        elif prompt.known > earlier.new_at:
+            prompt.sort, prompt.has_dropped = _Sort.REPEATED, True
+            if answer := self._accounts[earlier.sort].take(earlier):
+                unused = itertools.dropwhile(set(new).__contains__, answer)
+                self.dropped.append(Dropped(earlier.number, list(unused)))
 
-    def add(self, prompt: _Prompt, stored: Sequence[Hashable], *, was_resumed: bool) -> None:
+    def add(self, prompt: _Prompt, earlier: _Prompt | None, stored: Sequence[Hashable]) -> None:
+        """Notes the answer to a request that has ended."""
+        if prompt.has_samples and earlier is not None and not earlier.has_samples:
+            # The first sample looked like any other request.
+            before, earlier.sort = self._accounts[earlier.sort], prompt.sort
+            earlier.has_samples = True
+            if earlier.answer is not None and not earlier.is_answer_back:
+                before.balance += 1
+                self._accounts[earlier.sort].add(earlier, before.take(earlier))
         if prompt.answer is not None:
             self._by_hash[prompt.answer] = prompt
-            self.chances[prompt.habit] *= 1 - _SILENCE_WEIGHT / _ANSWERS
-            if was_resumed:
-                self._learn(prompt.habit, is_back=True)
-        if stored:
-            self._stored[prompt] = stored
-            self._room -= len(stored)
-            while self._room < 0:
-                self._take(next(iter(self._stored)))
+            self._accounts[prompt.sort].add(prompt, stored)
+            self._returns -= 1
+            self._preemptions -= 1
+            self._losses -= 1
+
+    def count_preemption(self, prompt: _Prompt) -> None:
+        if prompt.has_dropped:
+            account = self._accounts[prompt.sort]
+            account.balance = max(account.balance, 0)
+        self._returns = self._preemptions = _LATELY
+
+    def count_loss(self) -> None:
+        """Notes a prompt that has come back too late for the pool, or nearly so."""
+        self._losses = _LATELY
+
+    def give_up(self, *, is_filling: bool) -> None:
+        """Drops the stored answers that do not pay, if the pool is short of room or may be soon."""
+        for account in self._accounts.values():
+            if self._losses > 0 or not is_filling:
+                account.on_trial.clear()
+            # The last answer may be the first of several samples.
+            while account.balance < -1 and account.stored and (is_filling or self._losses > 0):
+                prompt = next(iter(account.stored))
+                account.on_trial[prompt] = answer = account.take(prompt)
+                self.dropped.append(Dropped(prompt.number, answer))
+            while account.balance >= 0 and account.on_trial:
+                prompt, answer = account.on_trial.popitem()
+                self.dropped.append(Dropped(prompt.number, answer, prompt.priority))
 
     def forget(self, prompt: _Prompt) -> None:
-        self._take(prompt)
+        self._accounts[prompt.sort].take(prompt)
         if self._by_hash.get(prompt.answer) is prompt:
             del self._by_hash[prompt.answer]
 
-    def _take(self, prompt: _Prompt) -> Sequence[Hashable]:
-        answer = self._stored.pop(prompt, ())
-        self._room += len(answer)
-        return answer
-
-    def _judge(self, prompt: _Prompt, *, is_back: bool) -> None:
-        if prompt.is_answer_back not in (True, is_back):
-            prompt.is_answer_back = is_back
-            self._drops += not is_back
-            self._learn(prompt.habit, is_back=is_back)
-
-    def _learn(self, habit: _Habit, *, is_back: bool) -> None:
-        self.chances[habit] += (is_back - self.chances[habit]) / _ANSWERS
+    def _count_return(self, prompt: _Prompt) -> None:
+        if not prompt.is_answer_back:
+            prompt.is_answer_back, self._returns = True, _LATELY
+            account = self._accounts[prompt.sort]
+            account.balance += prompt.sort.value
+            account.take(prompt)
 
 
 class _Penalties:
@@ -265,7 +337,7 @@ class ReuseModel:
 
     def __init__(self, gpu_size: float, pool_size: float) -> None:
         self._judge = SizeJudge(gpu_size, pool_size)
-        self._gpu_size = gpu_size
+        self._gpu_size, self._pool_size = gpu_size, pool_size
         self.now = self._gpu_reset_at = 0
         self.reuse = Reuse()
         self._penalties = _Penalties()
@@ -294,11 +366,11 @@ class ReuseModel:
         """Whether enough prompts have come back just too late for the pool."""
         return self._judge.is_too_small
 
-    def keeps_answer(self, hashes: Sequence[Hashable]) -> bool:
+    def keeps_answer(self, hashes: Sequence[Hashable], *, tokens: int = 0) -> bool:
         """Learns from a prompt that begins, and returns whether to store its answer."""
         earlier, known = self._match(hashes)
-        habit = self._answers.habit(earlier, known, hashes[known:])
-        return self._answers.chances[habit] >= _ANSWER_CHANCE_MIN
+        common = self._find_common(hashes[:known])
+        return self._answers.keeps(self._describe(hashes, tokens, earlier, known, common))
 
     def take_dropped(self) -> list[Dropped]:
         """Returns the answers that should go first. Their priority could keep them for long."""
@@ -313,6 +385,7 @@ class ReuseModel:
         is_kept: bool = True,
         was_resumed: bool = False,
         tokens: int = 0,
+        found: float = math.inf,
         queued: Queued | None = None,
         other_size: float = 0,
     ) -> float:
@@ -324,6 +397,7 @@ class ReuseModel:
             is_kept: Whether the pool has the answer, which then has the same priority.
             was_resumed: Whether it has needed its own answer after a preemption.
             tokens: The length of its prompt. A next turn may be too short to add a hash.
+            found: At most so many of its hashes were in the pool or in KV memory.
             queued: Its time in the queue. None: no request has ended since it arrived.
             other_size: The room of states and windows, which no later prompt takes over.
         """
@@ -333,12 +407,24 @@ class ReuseModel:
             self._forget(self._prompts.popleft())
         self._sizes[self.now % _HISTORY] = 0
         earlier, known = self._match(hashes)
-        prompt, is_sample = self._describe(hashes, tokens, answer, earlier, known), False
-        if earlier and earlier.is_like(prompt) and queued.began - earlier.number < _SAMPLE_GAP:
+        common = self._find_common(hashes[:known])
+        base = common.length if common else 0
+        if earlier is not None and base < known < min(len(hashes), earlier.length):
+            common = self._count_fork(hashes[known - 1], known, base) or common
+        prompt, is_sample = self._describe(hashes, tokens, earlier, known, common), False
+        prompt.number = self.now
+        # Samples are dense near the end, where the next turn usually branches off.
+        ends = [prompt.length + 1 - (1 << bit) for bit in range(prompt.length.bit_length())]
+        prompt.samples = {hashes[end - 1]: end for end in (*ends, known) if end}
+        # An answer's first block has few of its tokens, and a template may change its end.
+        prompt.answer = answer[len(answer) // 4] if answer else None
+        if earlier and prompt.has_samples and queued.began - earlier.number < _SAMPLE_GAP:
             prompt, is_sample = attrs.evolve(prompt, known=earlier.known, turn=earlier.turn), True
         reuse = self._take_over(prompt, earlier, known, queued, is_sample=is_sample)
         kept = answer if is_kept else ()
-        self._answers.add(prompt, kept, was_resumed=was_resumed)
+        self._answers.add(prompt, earlier, kept)
+        if was_resumed:
+            self._answers.count_preemption(prompt)
         self._prompts.append(prompt)
         self._by_sample.update(dict.fromkeys(prompt.samples, prompt))
         self._sizes[self.now % _HISTORY] += prompt.length - prompt.base + len(kept) + other_size
@@ -346,9 +432,20 @@ class ReuseModel:
         self.reuse = reuse._replace(footprint=self.reuse.footprint + added)
         self._penalties.count_prompt(prompt, is_sample=is_sample)
         self._judge.observe(self.reuse)
-        if reuse.size:  # So a batch of prompts that never come back cannot raise the floor.
+        if reuse.size and prompt.has_come_back:
+            # So a batch of prompts that never come back cannot raise the floor.
             self._floor = self._number_at(self._judge.spare_size)
-        return self._rank(prompt)
+            # No pool can have what had not ended when the request arrived.
+            is_lost = earlier and earlier.number <= queued.arrived and found < known
+            if is_lost or 0 < NEARLY * self._pool_size < reuse.distance:
+                self._answers.count_loss()
+        # A pool that fills up for the first time cannot know yet whether it is large enough.
+        # The requests that still run have stored at most what KV memory holds.
+        pool = self._pool_size
+        is_filling = max(pool / 2, pool - self._gpu_size) < self.reuse.footprint < 2 * pool
+        self._answers.give_up(is_filling=is_filling)
+        prompt.priority = self._rank(prompt)
+        return prompt.priority
 
     def reset(self) -> None:
         """Forgets all prompts after the pool was emptied. Priorities keep rising."""
@@ -378,31 +475,22 @@ class ReuseModel:
         self,
         hashes: Sequence[Hashable],
         tokens: int,
-        answer: Sequence[Hashable],
         earlier: _Prompt | None,
         known: int,
+        common: _Common | None,
     ) -> _Prompt:
-        length, turn = len(hashes), 0
-        common = self._find_common(hashes[:known])
+        length = len(hashes)
+        new_at = earlier.new_at if earlier and earlier.length == known == length else known
+        prompt = _Prompt(length, known, tokens, new_at, common)
         if earlier is not None:
-            base = common.length if common else 0
-            if base < known < min(length, earlier.length):
-                common = self._count_fork(hashes[known - 1], known, base) or common
-                base = common.length if common else 0
             # Only what follows the common prefix can make a next turn.
+            base = prompt.base
             shared, is_new = known - base, known > max(base, earlier.known)
             if 2 * shared > length - base or (is_new and 2 * shared >= earlier.length - base):
-                turn = earlier.turn + 1
-        # Samples are dense near the end, where the next turn usually branches off.
-        ends = [length + 1 - (1 << bit) for bit in range(length.bit_length())]
-        samples = {hashes[end - 1]: end for end in (*ends, known) if end}
-        habit = self._answers.habit(earlier, known, hashes[known:])
-        # An answer's first block has few of its tokens, and a template may change its end.
-        sample = answer[len(answer) // 4] if answer else None
-        new_at = earlier.new_at if earlier and earlier.length == known == length else known
-        return _Prompt(
-            self.now, length, known, turn, samples, habit, sample, new_at, common, tokens
-        )
+                prompt.turn = earlier.turn + 1
+            prompt.has_samples = earlier.is_like(prompt)
+        self._answers.judge(prompt, earlier, hashes[known:])
+        return prompt
 
     def _find_common(self, hashes: Sequence[Hashable]) -> _Common | None:
         if not self._commons:

@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 
 import attrs
 
-_NEARLY: Final = 0.8
+NEARLY: Final = 0.8
 """A cache counts as full at this share, because the model does not see running requests."""
 
 _GAIN_MIN: Final = 0.05
@@ -70,13 +70,13 @@ class SizeJudge:
         if not (self.is_ample and self._distances):
             return math.inf
         usual = sorted(self._distances)[int(_USUAL_SHARE * len(self._distances))]
-        return self._pool_size - usual / _NEARLY
+        return self._pool_size - usual / NEARLY
 
     def observe(self, reuse: Reuse) -> None:
         pool, gpu = self._pool_size, self._gpu_size
         if reuse.size and reuse.distance <= pool:
             self._distances.append(reuse.distance)
-        if reuse.distance > _NEARLY * gpu:
+        if reuse.distance > NEARLY * gpu:
             self._count(reuse)
         self._decay()
         prior = _PRIOR_PROMPTS * (self._in_time + self._late) / max(1.0, self._prompts)
@@ -87,8 +87,8 @@ class SizeJudge:
         pays = self._just_late > gain_min * (1 if self.is_too_small else 2)
         self.is_too_small = pool > 0 and pays and self._late_total > self._reset_cost
         # Copies of the GPU's blocks would fill such a pool, so it has next to nothing to lose.
-        is_filling = _NEARLY * pool < reuse.footprint < 2 * (pool + gpu)
-        is_on_trial = 0 < _NEARLY * pool < gpu and is_filling and not self._reset_cost
+        is_filling = NEARLY * pool < reuse.footprint < 2 * (pool + gpu)
+        is_on_trial = 0 < NEARLY * pool < gpu and is_filling and not self._reset_cost
         has_passed = self.is_ample and self._in_time_total > pool
         self.wants_exclusive = self.is_too_small or (is_on_trial and not has_passed)
         self.is_exclusive = self.wants_exclusive and reuse.footprint > gpu

@@ -6,6 +6,7 @@ import random
 
 import managers
 import pytest
+from agent_waves import PAGE_BYTES
 from waiting import until
 
 from umbp.fsm import LeaseState
@@ -147,9 +148,47 @@ def test_an_answer_that_the_next_turn_lacks_goes_first(start, kind):
     assert set(first) == set(manager._index.find(answer))
 
 
+def ask_about_documents(engine, rounds, answer):
+    """Returns the share of 24 documents that the pool has restored in each round."""
+    users, shares = Users(engine, 0), []
+    documents = [users.words(8 * QUESTION) for _ in range(24)]
+    for _ in range(rounds):
+        restored = 0
+        for document in documents:
+            users.prompts = [document + users.words(1)]
+            restored += users.ask(answer)
+        shares.append(restored / sum(map(len, documents)))
+    return shares
+
+
+@pytest.mark.parametrize("kind", [ModelKind.DENSE, ModelKind.HYBRID])
+@pytest.mark.parametrize(
+    ("policy", "first_whole_round"), [({}, 1), ({"eviction_policy": "lru"}, 3)]
+)
+def test_answers_that_nobody_brings_back_evict_no_document(
+    start, monkeypatch, kind, policy, first_whole_round
+):
+    # A simulated worker's pages are larger than those that its model declares.
+    monkeypatch.setattr("umbp.connector.setup._block_bytes", lambda *_: PAGE_BYTES)
+    plain = start(kind, blocks=100)
+    ask_about_documents(plain, 1, answer=1)
+    engine = start(kind, blocks=100, total_capacity_bytes=int(1.2 * stored_bytes(plain)), **policy)
+    assert min(ask_about_documents(engine, 4, ANSWER)[first_whole_round:]) == 1
+
+
+def test_an_answer_that_was_given_up_stays_while_the_pool_has_room(start, monkeypatch):
+    monkeypatch.setattr("umbp.connector.setup._block_bytes", lambda *_: PAGE_BYTES)
+    engine = start(total_capacity_bytes=256 * PAGE_BYTES)
+    chats = Users(engine, 20)
+    chats.ask()
+    manager = engine.workers.connectors[0].worker_side._pool._manager
+    assert manager._policy.is_spare(next(manager._policy.victims()))
+    chats.prompts, chats.answers = chats.prompts[:4], chats.answers[:4]
+    assert chats.go_on(continues=True) == 0
+
+
 def test_an_engine_that_preempts_stores_answers_without_next_turns(start, monkeypatch):
-    # Sixteen answers then count as much as a thousand.
-    monkeypatch.setattr("umbp.reuse._SILENCE_WEIGHT", 2)
+    monkeypatch.setattr("umbp.reuse._LATELY", 16)
     for blocks, stores_answers in ((400, False), (30, True)):
         engine = start(blocks=blocks)
         Users(engine, 16).ask()

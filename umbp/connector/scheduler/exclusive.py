@@ -7,7 +7,7 @@ to evict a block, and whether its cache was reset. contributing/internals.md has
 
 import itertools
 import logging
-from collections.abc import Iterator, Sequence
+from collections.abc import Container, Iterator, Sequence
 from typing import TYPE_CHECKING, Final, cast
 
 import numpy as np
@@ -18,7 +18,7 @@ from umbp.connector.metadata import RefreshPlan
 from umbp.connector.scheduler.lazy import LazyStores
 from umbp.connector.scheduler.views import BlockTable, Request
 from umbp.fsm import LeasePart
-from umbp.reuse import Queued, ReuseModel
+from umbp.reuse import Dropped, Queued, ReuseModel
 
 if TYPE_CHECKING:
     from vllm.v1.core.block_pool import BlockPool
@@ -84,6 +84,8 @@ class ExclusiveMode:
         self._unit = sum(rules.hash_tokens / one.block_tokens for one in full) or blocks_per_unit
         self._other_groups = {one.index for one in rules.groups if full and not one.is_full}
         self._other_blocks = 0
+        # A hit ends at a block's end, and a drafter gives up one more block.
+        self._rounding_tokens = 2 * max(one.block_tokens for one in rules.groups)
         self._model = ReuseModel(blocks / self._unit, pool_blocks / self._unit)
         is_able = lazy is not None and pool_blocks and block_pool.enable_caching
         self._gpu = _GpuWatch(block_pool, is_hybrid=not rules.is_simple) if is_able else None
@@ -91,6 +93,7 @@ class ExclusiveMode:
         self._may_start = rules.is_simple or (lazy is not None and lazy.sees_ahead)
         self._is_on = self._has_spares = False
         self._plans: list[RefreshPlan] = []
+        self._dropped: list[Dropped] = []
         # For each block of KV memory: its priority, and the index of its hash in its prompt.
         self._priorities = np.full(blocks, np.nan)
         self._places = np.zeros(blocks, dtype=np.int64)
@@ -108,29 +111,36 @@ class ExclusiveMode:
 
     def keeps_answer(self, request: Request) -> bool:
         """Returns whether the answer to a request is likely enough to come back."""
-        keeps = self._model.keeps_answer(self._prompt(request))
-        self._give_up_answers()
-        return keeps
+        return self._model.keeps_answer(self._prompt(request), tokens=request.num_prompt_tokens)
 
-    def _give_up_answers(self) -> None:
-        groups = self._rules.groups
-        for dropped in self._model.take_dropped():
-            hashes = cast("Sequence[bytes]", dropped.hashes)
-            ranges = [(group.index, 0, len(hashes), 1) for group in groups]
-            self._plans.append(RefreshPlan.of("", PrefixUse.SPARE, hashes, ranges))
-            if self._lazy is not None and self._lazy.has_notes:
-                self._lazy.forget(hashes, groups)
+    def _give_up(self, dropped: Dropped) -> None:
+        groups, hashes = self._rules.groups, cast("Sequence[bytes]", dropped.hashes)
+        ranges = [(group.index, 0, len(hashes), 1) for group in groups]
+        if dropped.priority is not None:
+            self._plans.append(RefreshPlan.of("", PrefixUse.IDLE, hashes, ranges))
+            self._plans[-1].priority = dropped.priority
+            return
+        self._plans.append(RefreshPlan.of("", PrefixUse.SPARE, hashes, ranges))
+        if self._lazy is not None and self._lazy.has_notes:
+            self._lazy.forget(hashes, groups)
 
     def _prompt(self, request: Request) -> Sequence[bytes]:
         return request.block_hashes[: request.num_prompt_tokens // self._rules.hash_tokens]
 
     def observe(
-        self, request: Request, store_end_tokens: int, table: BlockTable, queued: Queued
+        self,
+        request: Request,
+        store_end_tokens: int,
+        table: BlockTable,
+        queued: Queued,
+        resumed_tokens: int,
     ) -> float:
         """Notes a request that ends, and returns its priority."""
         prompt = self._prompt(request)
         answer = request.block_hashes[len(prompt) :]
         is_kept = store_end_tokens >= len(request.block_hashes) * self._rules.hash_tokens
+        # A hybrid's pool may have had the prompt, but no state where the next one leaves it.
+        found = max(resumed_tokens, request.shared_prefix_boundary)
         others, self._other_blocks = self._other_blocks, 0
         priority = self._model.observe(
             prompt,
@@ -138,10 +148,10 @@ class ExclusiveMode:
             is_kept=is_kept,
             was_resumed=request.num_preemptions > 0,
             tokens=request.num_prompt_tokens,
+            found=(found + self._rounding_tokens) / self._rules.hash_tokens,
             queued=queued,
             other_size=others / self._unit,
         )
-        self._give_up_answers()
         if self._gpu is None or self._gpu.has_evicted():
             return priority
         # Until vLLM evicts, the pool only insures against a reset, and stays plain LRU.
@@ -159,6 +169,7 @@ class ExclusiveMode:
         """Forgets all prompts after the pool was emptied."""
         self._model.reset()
         self._plans.clear()
+        self._dropped.clear()
         self._has_spares = False
         if self._gpu is not None:
             self._gpu.restart()
@@ -176,8 +187,14 @@ class ExclusiveMode:
                 self._plans += (plan for plan, _, _ in self.refreshes(self._last_first(part)))
         self._has_spares = False
 
-    def take_plans(self) -> list[RefreshPlan]:
-        """Returns the refreshes that go after all others of a step."""
+    def take_plans(self, ending: Container[int]) -> list[RefreshPlan]:
+        """Returns the refreshes that go after all others of a step.
+
+        The answers of ``ending`` requests wait, because their last refresh would lift them again.
+        """
+        due, self._dropped = self._dropped + self._model.take_dropped(), []
+        for dropped in due:
+            (self._dropped.append if dropped.number in ending else self._give_up)(dropped)
         plans, self._plans = self._plans, []
         return plans
 

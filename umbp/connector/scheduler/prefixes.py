@@ -43,6 +43,7 @@ class _Admitted:
     resumed_tokens: int
     queued: Queued
     priority: float | None = None
+    number: int = 0
     is_spare: bool = False
 
 
@@ -84,6 +85,8 @@ class Prefixes:
         self._tail_counts = rules.tail_counts()
         self._plans: list[RefreshPlan] = []
         self._admitted: dict[RequestContext, _Admitted] = {}
+        # The numbers of the requests that have ended, but still wait for their last refresh.
+        self._ending: set[int] = set()
         # When each hold began. That of a request that starts has ended just before.
         self._arrivals: dict[RequestContext, int] = {}
         self._released = -1, 0
@@ -99,8 +102,8 @@ class Prefixes:
         if not (keeps or self.has_left_answers):
             self.has_left_answers = True
             logger.info(
-                "later prompts lack many answers, as with reasoning models, so umbp now stores "
-                "only the answers that are likely to come back"
+                "later prompts lack many answers, as with reasoning models or documents, so umbp "
+                "now stores only the answers that are likely to come back"
             )
         return keeps
 
@@ -115,8 +118,11 @@ class Prefixes:
         # A request with a synchronous load may end before the core hears of the load's end.
         admitted = self._admitted.get(context) or self._admit(context)
         admitted.priority = self._mode.observe(
-            request, context.store_end_tokens, table, admitted.queued
+            request, context.store_end_tokens, table, admitted.queued, admitted.resumed_tokens
         )
+        self._ending.discard(admitted.number)
+        admitted.number = self._mode.now
+        self._ending.add(admitted.number)
         self._choose_mode()
         admitted.is_spare = self._defer_again(context, table)
         self._mode.rank_blocks(table, context.local_tokens, admitted.priority)
@@ -145,7 +151,7 @@ class Prefixes:
         while self._new_checks:
             self._skip_open_stores(self._new_checks.pop())
         plans, self._plans = self._plans, []
-        return plans + self._mode.take_plans()
+        return plans + self._mode.take_plans(self._ending)
 
     def stored(self, lease: TransferLease) -> None:
         """Notes a store that begins."""
@@ -192,6 +198,7 @@ class Prefixes:
     def _end(self, context: RequestContext, admitted: _Admitted) -> None:
         if admitted.priority is None:
             return
+        self._ending.discard(admitted.number)
         request, rules = context.source, self._rules
         if not (admitted.is_spare and rules.is_simple):
             end = len(request.block_hashes) * rules.hash_tokens
@@ -215,7 +222,7 @@ class Prefixes:
         if self._epoch == self._core.epoch:
             return
         self._epoch = self._core.epoch
-        for outdated in (self._admitted, self._checks):
+        for outdated in (self._admitted, self._checks, self._ending):
             outdated.clear()
         # Plans without keys end a hold.
         self._plans = [plan for plan in self._plans if not plan.ranges]
