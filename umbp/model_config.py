@@ -17,6 +17,7 @@ from umbp.text_files import read_settings
 Config = Mapping[str, Any]
 
 SLIDING: Final = "sliding_attention"
+_ONLY_WINDOWS: Final = ("mistral", "mixtral", "phi3", "starcoder2")
 
 _TEXT_PARTS: Final = ("thinker_config", "text_config", "llm_config", "language_config")
 _LAYERS: Final = ("num_hidden_layers", "n_layer", "n_layers", "num_layers")
@@ -135,12 +136,21 @@ def layer_types(text: Config) -> list[str]:
 
 
 def window_tokens(text: Config) -> int:
-    """Returns the length of the sliding windows, or 0 unless full attention lies between them."""
-    kinds = set(_kinds(text))
-    return _count(text, ("sliding_window",), 0) if kinds == {SLIDING, "full_attention"} else 0
+    """Returns the length of the sliding windows, or 0 if none slides, or other kinds are beside."""
+    window, longest = text.get("sliding_window"), text.get("max_position_embeddings")
+    if type(window) is type(longest) is int and window >= longest:
+        return 0
+    kinds = set(_kinds(text)) - {"full_attention"}
+    return _count(text, ("sliding_window",), 0) if kinds == {SLIDING} else 0
 
 
 def _kinds(text: Config) -> list[str]:
+    if (
+        text.get("model_type") in _ONLY_WINDOWS
+        and text.get("sliding_window")
+        and not layer_types(text)
+    ):
+        return [SLIDING] * _count(text, _LAYERS)
     period = text.get("sliding_window_pattern")  # Gemma 3, as it was first published.
     if layer_types(text) or type(period) is not int or period < 1:
         return layer_types(text)

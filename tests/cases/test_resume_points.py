@@ -111,6 +111,15 @@ def test_without_full_attention_a_prompt_stores_windows_at_its_end_and_at_interv
     assert found == [0, 768, 888]
 
 
+def test_a_window_that_never_slides_needs_no_points(monkeypatch):
+    monkeypatch.setattr(models, "_WINDOW_TOKENS", 4096)
+    engine = start(ModelKind.SLIDING, max_tokens=999)
+    request = engine.add(text(20, "prompt"), 400)
+    while request.received < 300:
+        engine.step()
+    assert stored_blocks(engine) == {WINDOW: (20 + 256) // 4}
+
+
 def test_without_full_attention_a_stored_window_shows_where_prompts_part():
     engine, document = start(ModelKind.SLIDING), text(160, "document")
     found = [restored(engine, document + text(25, question)) for question in range(4)]
@@ -222,8 +231,8 @@ def test_an_answer_is_restored_although_a_drafter_drops_a_block(
 @pytest.mark.parametrize(
     ("kind", "blocks"),
     [
-        (ModelKind.WINDOW, 90),
-        pytest.param(ModelKind.HYBRID, 50, marks=KEEPS_STATES),
+        (ModelKind.WINDOW, 136),
+        pytest.param(ModelKind.HYBRID, 75, marks=KEEPS_STATES),
     ],
 )
 def test_a_preempted_request_resumes_near_the_end_of_its_answer(
@@ -232,7 +241,7 @@ def test_a_preempted_request_resumes_near_the_end_of_its_answer(
     sizes = {"num_blocks": blocks, "max_tokens": 260}
     engine = start(kind, async_scheduling=async_scheduling, **sizes, **options)
     # With priorities, vLLM preempts the first of these.
-    requests = [engine.add(text(41, at), 200, priority=-at) for at in range(2)]
+    requests = [engine.add(text(41, at), 200, priority=-at) for at in range(3)]
     engine.step()
     while not (victims := [one for one in requests if one.source.num_preemptions]):
         engine.step()

@@ -19,7 +19,7 @@ pytestmark = [
     pytest.mark.skipif(vllm_is_before(0, 36), reason="benchmarks/hits plans as vLLM 0.36 does"),
 ]
 
-FAMILIES = ("llama", "gemma3", "qwen3.5")
+FAMILIES = ("llama", "gemma3", "qwen3.5", "phi3")
 
 
 @pytest.fixture(scope="module")
@@ -44,8 +44,11 @@ def test_the_computed_share_is_within_a_few_points(folder, family, traffic):
     assert tight["engine"] > large["engine"] + 0.01
 
 
-def test_config_json_alone_gives_the_same_sizes_of_windows(folder):
-    planned = PoolSizes(**results_of(folder, "gemma3")["sizes"])
-    read, _ = model_sizes(FakeHost(versions={}), read_plan({}, model=str(folder / "gemma3/model")))
+@pytest.mark.parametrize("family", ["gemma3", "phi3"])
+def test_config_json_alone_gives_the_same_sizes_of_windows(folder, family):
+    planned = PoolSizes(**results_of(folder, family)["sizes"])
+    read, _ = model_sizes(
+        FakeHost(versions={}), read_plan({}, model=str(folder / family / "model"))
+    )
     names = ("token_bytes", "state_bytes", "window_tokens", "interval_tokens", "slack_tokens")
     assert [getattr(read, name) for name in names] == [getattr(planned, name) for name in names]

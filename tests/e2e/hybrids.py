@@ -81,6 +81,7 @@ MORE_HYBRIDS: Final = {
     )
 }
 """Further models, which only the comparison of answers runs."""
+WITH_FULL_ATTENTION: Final = [name for name in HYBRIDS | MORE_HYBRIDS if name != MISTRAL.name]
 
 
 def cached_answer(engine: EngineProcess, tokens: list[int]) -> Answer:

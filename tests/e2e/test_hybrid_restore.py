@@ -13,7 +13,7 @@ import pytest
 from attention_blocks import keep_attention
 from engine import Engine, EngineSettings, prompt
 from engine_process import EngineProcess
-from hybrids import HYBRIDS, MORE_HYBRIDS, Hybrid, cached_answer
+from hybrids import HYBRIDS, MORE_HYBRIDS, WITH_FULL_ATTENTION, Hybrid, cached_answer
 
 from umbp.connector.vllm_compat import tokens_per_block
 from umbp.sim.releases import vllm_is_before
@@ -81,7 +81,7 @@ def forget_but_attention(engine, tokens):
     return keep_attention(engine.scheduler, tokens)
 
 
-@pytest.mark.parametrize("hybrid", [*HYBRIDS, *MORE_HYBRIDS], indirect=True, scope="module")
+@pytest.mark.parametrize("hybrid", WITH_FULL_ATTENTION, indirect=True, scope="module")
 def test_a_restore_onto_the_gpus_attention_blocks_has_equal_output(engine, hybrid):
     length = hybrid.lengths[-1]
     tokens = prompt(length, seed=11)

@@ -99,14 +99,18 @@ def _sizes(
         sizes,
         unit_tokens=dry_run.hit_unit_tokens(vllm_config, caches) or sizes.block_tokens,
         keeps_answer_states=options.save_decode_cache and (keeps_states or sizes.window_tokens > 0),
-        gpu_scale=_gpu_scale(vllm_config, caches) if sizes.state_bytes else 1.0,
+        gpu_scale=_gpu_scale(vllm_config, caches, sizes) if sizes.state_bytes else 1.0,
     )
 
 
-def _gpu_scale(vllm_config: Any, caches: Any) -> float:
+def _gpu_scale(vllm_config: Any, caches: Any, sizes: PoolSizes) -> float:
     """vLLM logs the tokens of as many requests of the greatest length as can run at once."""
     groups = caches.kv_cache_groups
     blocks = [blocks_of_longest_request(group, vllm_config) for group in groups]
+    if sizes.has_only_windows:
+        return float(
+            max(blocks) * sizes.window_block_tokens / vllm_config.model_config.max_model_len
+        )
     full = sum(count for count, group in zip(blocks, groups, strict=True) if keeps_blocks(group))
     return sum(blocks) / full if full else 1.0
 

@@ -84,9 +84,9 @@ def _from_config(plan: EnginePlan, text: Config) -> PoolSizes:
     whole, file = plan.token_bytes(text), plan.file
     window = -(-(window_tokens(text) - 1) // _BLOCK_TOKENS) * _BLOCK_TOKENS
     sliding = plan.token_bytes(text, SLIDING) if window > 0 else 0
-    if not 0 < sliding < whole or any(file.is_on(flag, False) for flag in _ALL_FULL):
+    if not sliding or any(file.is_on(flag, False) for flag in _ALL_FULL):
         return PoolSizes(whole)
-    interval = FULL_TO_WINDOWS * window * sliding // (whole - sliding)
+    interval = FULL_TO_WINDOWS * window * sliding // (whole - sliding or sliding)
     if file.flags.get(_INTERVAL) not in (None, 0, "0"):
         interval = file.count(_INTERVAL)
     if interval <= window:

@@ -1,7 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
 """Replays a log for a model with recurrent state or sliding windows. Both are called states here.
 
-Such a prompt resumes only where a state was kept: near the end of each prompt, in or after an
+Such a prompt resumes only where a state was kept: near the end of each prompt and of each
 answer that umbp keeps, and where a prompt leaves a prefix whose attention blocks are on the GPU or
 in the pool. A window has a part beside each block that it covers, so that windows can overlap.
 Sizes are in blocks of the log, and need not be whole.
@@ -39,19 +39,24 @@ def keep_states(
     requests, hits, kept = [], [], []
     for request in tracked(log.requests, "replaying the GPU", progress):
         keys = request.keys[: request.kv_tokens // unit * unit // size]
-        shared = gpu.hit(keys[: log.reusable_blocks(request)])
+        reusable = keys[: log.reusable_blocks(request)]
+        shared = len(reusable) if sizes.has_only_windows else gpu.hit(reusable)
         ends = (end for end in range(shared, 0, -1) if keys[end - 1] in cached)
         hit = next((end for end in ends if cached.issuperset(keys[max(end - span, 0) : end])), 0)
-        fork = _fork(shared, sizes, size) if shared > hit else 0
+        fork = _fork(shared, sizes, size) if shared > hit and not sizes.has_only_windows else 0
         states = _states({*_positions(request, sizes), fork}, sizes, size)
         # vLLM itself keeps no window of an answer.
         last = (request.prompt_tokens - 1) // unit * unit
         on_gpu = _states({last, fork}, sizes, size) if sizes.window_tokens else states
         cached.update(keys[end - 1] for end in on_gpu)
-        latest.difference_update(keys)
-        latest.update(keys[end - 1] for end in sorted(on_gpu)[-span:])
-        room = len(latest) * sizes.state_bytes // (span * block_bytes(sizes, size))
-        evicted = gpu.use(keys, other_blocks=room)
+        if sizes.has_only_windows:
+            used = sorted({*range(max(hit - span, 0) + 1, hit + 1), *on_gpu})
+            evicted = gpu.use([keys[end - 1] for end in used])
+        else:
+            latest.difference_update(keys)
+            latest.update(keys[end - 1] for end in sorted(on_gpu)[-span:])
+            room = len(latest) * sizes.state_bytes // (span * block_bytes(sizes, size))
+            evicted = gpu.use(keys, other_blocks=room)
         cached.difference_update(evicted)
         latest.difference_update(evicted)
         requests.append(attrs.evolve(request, keys=PackedKeys(b"".join(keys))))
@@ -81,7 +86,8 @@ def _positions(request: LoggedRequest, sizes: PoolSizes) -> Iterator[int]:
     end = request.kv_tokens if sizes.keeps_answer_states else prompt
     if not sizes.window_tokens:
         yield (prompt - 1) // unit * unit
-        yield from range((prompt // block + 1) * block, end + 1, block)
+        if end // block > prompt // block:
+            yield end // block * block
         return
     points = ResumePoints(unit, sizes.interval_tokens, sizes.slack_tokens, {})
     yield from points.of_prompt(prompt)
@@ -197,7 +203,11 @@ class StateCurve(HitCurve):
         first = max(resumed - self._span, 0)
         window = enumerate(map(self._kept.get, blocks[first:resumed].tolist()), first + 1)
         states = {end: part.size for end, part in window if part}
-        if (fork := _fork(shared, self._sizes, size)) // size > resumed:
+        fork = _fork(shared, self._sizes, size)
+        # Without full attention, only a stored window shows where prompts part.
+        if fork // size > resumed and (
+            not self._sizes.has_only_windows or blocks[fork // size - 1] in self._kept
+        ):
             states |= _states([fork], self._sizes, size)
         return states, runs[-1][0] + runs[-1][1] if runs else 0
 

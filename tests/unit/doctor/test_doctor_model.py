@@ -29,6 +29,7 @@ WINDOWS = (
     "82.4 KiB of KV for each token and 416 MiB for the windows of each prompt: "
     "the pool holds 31,184 tokens in prompts of 8,192"
 )
+ONLY_WINDOWS = "15.5 KiB of KV for each token and 496 MiB for the windows"
 
 
 @pytest.mark.parametrize(
@@ -40,7 +41,9 @@ WINDOWS = (
         ({"text_config": QWEN3_8B}, 1, "ok", "144 KiB"),
         (QWEN3_8B, 3, "fail", "32 attention heads cannot be split over 3 ranks"),
         (GEMMA3_27B | {"sliding_window_pattern": 6}, 1, "ok", WINDOWS),
-        (GEMMA3_27B | {"layer_types": ["sliding_attention"] * 62}, 1, "ok", "496 KiB of KV"),
+        (GEMMA3_27B | {"layer_types": ["sliding_attention"] * 62}, 1, "ok", ONLY_WINDOWS),
+        (GEMMA3_27B | {"model_type": "phi3"}, 1, "ok", ONLY_WINDOWS),
+        (GEMMA3_27B | {"model_type": "phi3", "max_position_embeddings": 1024}, 1, "ok", "496 KiB"),
         (GPT2, 1, "ok", "36 KiB"),
         (MLA, 2, "ok", "30.3 KiB"),
         (QWEN3_8B | {"layer_types": ["linear_attention", "full_attention"]}, 1, "ok", "its state"),

@@ -28,12 +28,12 @@ def test_states_take_room_on_the_gpu():
     assert [keep_states(log, SIZES, blocks * 16)[1][2] for blocks in (13, 14)] == [0, 2]
 
 
-def test_an_answer_leaves_a_state_after_each_block():
+def test_an_answer_leaves_a_state_after_its_last_block():
     log = log_of([range(7)])
     log = attrs.evolve(log, requests=[attrs.evolve(log.requests[0], prompt_tokens=50)])
     sizes = attrs.evolve(SIZES, block_tokens=32, keeps_answer_states=True)
     # The prompt ends inside a block, of which its state needs a copy.
-    assert keep_states(log, sizes, 0)[2] == [{3: 7, 4: 5, 6: 5}]
+    assert keep_states(log, sizes, 0)[2] == [{3: 7, 6: 5}]
 
 
 def test_the_states_of_old_turns_need_no_room():
@@ -55,8 +55,8 @@ def test_answers_that_never_come_back_soon_need_no_room_for_blocks_or_states():
     without, with_them = (
         curve_of(log, sizes) for log in (plain, attrs.evolve(thinking, requests=requests))
     )
-    # Answers are stored until the eighth is dropped. Each has two blocks and two states.
-    assert with_them.block_count == without.block_count + (20 + 7) * 2 * (1 + 5)
+    # Answers are stored until the eighth is dropped. Each has two blocks and one state.
+    assert with_them.block_count == without.block_count + (20 + 7) * (2 + 5)
     assert with_them.restored_tokens(with_them.block_count) == without.unlimited_tokens > 0
 
 
@@ -95,3 +95,18 @@ def test_an_answer_leaves_its_last_window_if_vllm_still_has_it(prompt_tokens, kv
     sizes = attrs.evolve(WINDOWS, block_tokens=32, unit_tokens=32, keeps_answer_states=True)
     (states,) = keep_states(attrs.evolve(log, requests=[request]), sizes, 0)[2]
     assert (40 in states) is is_kept
+
+
+def test_with_only_windows_both_caches_need_room_only_for_the_last_ones():
+    sizes = PoolSizes(0, 4 * 5 * 16).with_windows(ResumePoints(16, 1600, 16, {}), 4 * 16, 16)
+    log = log_of([range(50), range(100, 150), range(51)])
+    assert [keep_states(log, sizes, blocks * 16)[1][2] for blocks in (7, 8)] == [0, 50]
+    curve, part_bytes = curve_of(log, sizes), 5 * 16
+    assert [curve.restored_tokens(parts * part_bytes) for parts in (9, 12)] == [0, 50 * 16]
+
+
+@pytest.mark.parametrize(("question_blocks", "restored"), [(3, 10 * 16), (6, 0)])
+def test_with_only_windows_a_long_question_hides_where_prompts_part(question_blocks, restored):
+    sizes = PoolSizes(0, 4 * 5 * 16).with_windows(ResumePoints(16, 1600, 16, {}), 4 * 16, 16)
+    questions = [[*range(10), *range(at, at + question_blocks)] for at in (100, 200, 300)]
+    assert curve_of(log_of(questions), sizes).unlimited_tokens == restored

@@ -99,7 +99,9 @@ class GroupRules:
         self.has_state = any(group.is_state for group in self.groups)
         sizes = {group.index: group.block_tokens for group in self.groups}
         drops = any(group.drops_unit for group in self.groups)
-        self.points = ResumePoints.of(coordinator.kv_cache_config, sizes, drops_unit=drops)
+        self.points = ResumePoints.of(
+            coordinator.kv_cache_config, sizes, kv_cache_manager.max_model_len, drops_unit=drops
+        )
         self._last_chunk_tokens = vllm_compat.last_chunk_tokens(coordinator)
         self._managers = managers
         self._shadows = self._coordinator.single_type_managers

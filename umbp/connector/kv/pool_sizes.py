@@ -40,7 +40,8 @@ class PoolSizes:
         interval_tokens: See ``ResumePoints``.
         slack_tokens: See ``ResumePoints``.
         gpu_scale: KV memory has room for this many tokens of full attention for each token that
-            vLLM logs, because vLLM's number leaves out the room of states and windows.
+            vLLM logs, because vLLM's number leaves out the room of states and windows. With
+            only windows, these are tokens of all layers.
     """
 
     token_bytes: int
@@ -77,7 +78,7 @@ class PoolSizes:
     ) -> "PoolSizes":
         groups, sizes = kv_cache_config.kv_cache_groups, block_bytes(layouts, topology)
         tokens = {at: tokens_per_block(groups[at], vllm_config.parallel_config) for at in sizes}
-        points = ResumePoints.of(kv_cache_config, tokens)
+        points = ResumePoints.of(kv_cache_config, tokens, vllm_config.model_config.max_model_len)
         counts = points.counts if points else {}
         window = max((count * tokens[at] for at, count in counts.items()), default=0)
         if points and points.interval_tokens <= max(window, points.unit_tokens):
@@ -112,6 +113,10 @@ class PoolSizes:
     def attention_bytes(self) -> int:
         """What a hit needs for each token."""
         return self.token_bytes - (self.window_tokens and self.state_bytes // self.interval_tokens)
+
+    @property
+    def has_only_windows(self) -> bool:
+        return bool(self.window_tokens) and not self.attention_bytes
 
     @property
     def has_recurrent_state(self) -> bool:

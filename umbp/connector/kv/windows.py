@@ -54,9 +54,16 @@ class ResumePoints:
 
     @classmethod
     def of(
-        cls, kv_cache_config: Any, block_tokens: Mapping[int, int], *, drops_unit: bool = False
+        cls,
+        kv_cache_config: Any,
+        block_tokens: Mapping[int, int],
+        model_tokens: int,
+        *,
+        drops_unit: bool = False,
     ) -> "ResumePoints | None":
         """Takes the tokens in a block of each cacheable group. None: the pool gets all windows.
+
+        A window that covers ``model_tokens`` never slides, as in Phi-4-mini, and gets no points.
 
         With ``drops_unit``, a hit needs the block after its end, too. So a prompt's points begin a
         unit earlier. And when that block is full, vLLM has freed the first one of the window, so
@@ -66,7 +73,7 @@ class ResumePoints:
         counts = {
             index: -(-reach // block_tokens[index])
             for index, group in groups.items()
-            if (reach := sliding_reach(group))
+            if 0 < (reach := sliding_reach(group)) < model_tokens - 1
         }
         states = [block_tokens[index] for index, one in groups.items() if state_modes(one)]
         interval = retention_interval(kv_cache_config)
