@@ -36,6 +36,7 @@ DISK_OVERLOAD: Final = "tests/unit/backends/cache/disk/test_disk_overload.py"
 DISK_SHARES: Final = "tests/unit/backends/cache/disk/test_disk_shares.py"
 SEGMENTS: Final = "tests/unit/backends/cache/disk/test_segment_store.py"
 MANAGER: Final = "tests/unit/backends/cache/test_manager.py"
+BULK_WORK: Final = "tests/unit/backends/cache/test_bulk_work.py"
 PREFIXES: Final = "tests/cases/test_prefixes.py"
 PROGRAM_CALLS: Final = "tests/cases/test_program_calls.py"
 POINTS: Final = "tests/cases/test_resume_points.py"
@@ -1561,37 +1562,36 @@ MUTANTS: Final = (
     Mutant(
         "a second store of a key replaces the first",
         "umbp/backends/cache/index.py",
-        "            if shards[hash(key) % count].setdefault(",
-        "            shards[hash(key) % count].pop(key, None)\n"
-        "            if shards[hash(key) % count].setdefault(",
+        "        held = list(",
+        "        list(map(dict.pop, shards, keys, slots))\n        held = list(",
         (MANAGER,),
     ),
     Mutant(
         "an evicted key still names its slot",
         "umbp/backends/cache/index.py",
-        "            del shards[hash(key) % count][key]\n",
-        "",
+        "map(dict.pop, ",
+        "map(dict.get, ",
         (MANAGER,),
     ),
     Mutant(
         "a pinned object is evicted",
         "umbp/backends/cache/manager.py",
-        "            elif not pin_counts[slot]:\n",
-        "            elif True:\n",
+        "unpinned = self._unpinned(batch)",
+        "unpinned = batch",
         (MANAGER,),
     ),
     Mutant(
         "no slab moves when the mix of sizes changes",
         "umbp/backends/cache/manager.py",
-        "if not any(self._pin_counts[slots.start : slots.stop])",
+        "if not any(map(self._is_pinned, slots))",
         "if False",
         (MANAGER,),
     ),
     Mutant(
         "a reset frees an object during its load",
         "umbp/backends/cache/manager.py",
-        "            if not self._pin_counts[slot]:\n",
-        "            if True:\n",
+        "self._slabs.free(self._unpinned(slots))",
+        "self._slabs.free(slots)",
         (MANAGER,),
     ),
     Mutant(
@@ -1653,8 +1653,8 @@ MUTANTS: Final = (
     Mutant(
         "the default policy evicts the beginning of a prompt first",
         "umbp/backends/cache/policies/priority.py",
-        "dtype=np.int64)[::-1]",
-        "dtype=np.int64)",
+        "as_array(slots)[::-1]",
+        "as_array(slots)",
         (PRIORITY,),
     ),
     Mutant(
@@ -3335,6 +3335,55 @@ MUTANTS: Final = (
         (
             "tests/unit/backends/host/test_amd_driver.py::test_the_engine_warns_above_the_limit_and_advises_a_size_below",
         ),
+    ),
+    Mutant(
+        "bulk: a store evicts all victims of a slab",
+        "umbp/backends/cache/slabs.py",
+        "del some[max(1, missing) :]",
+        "pass",
+        (BULK_WORK,),
+    ),
+    Mutant(
+        "bulk: a slab keeps the offsets of its last class",
+        "umbp/backends/cache/slabs.py",
+        "offset_of[slot] = offset",
+        "pass",
+        (MANAGER,),
+    ),
+    Mutant(
+        "bulk: a run never ends between two pieces",
+        "umbp/backends/cache/columns.py",
+        "numbers[at - 1 : at + PIECE]",
+        "numbers[at - 1 : at + PIECE - 1]",
+        (BULK_WORK,),
+    ),
+    Mutant(
+        "bulk: a batch loses the victims before an ancestor",
+        "umbp/backends/cache/manager.py",
+        "yield batch[begin:at]",
+        "pass",
+        (BULK_WORK,),
+    ),
+    Mutant(
+        "bulk: the policy hears of slots that were dropped",
+        "umbp/backends/cache/manager.py",
+        "transfer.places = [None] * len(transfer.chains)",
+        "pass",
+        (MANAGER,),
+    ),
+    Mutant(
+        "bulk: a slot that a chain names twice is linked twice",
+        "umbp/backends/cache/policies/lru.py",
+        "len(distinct := set(slots)) < len(slots)",
+        "not (distinct := set(slots))",
+        (BULK_WORK,),
+    ),
+    Mutant(
+        "bulk: a store gives up the GIL",
+        "umbp/backends/cache/columns.py",
+        "_OBJECT_PIECE: Final = 127",
+        "_OBJECT_PIECE: Final = 500",
+        (BULK_WORK,),
     ),
     Mutant(
         "GPU: each copier takes new streams",

@@ -10,11 +10,12 @@ as fast as hashing them, and so a stale guess does no harm.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
-from typing import Final
+from typing import Final, TypeAlias
 
 import numpy as np
 
 from umbp.backends.base import Int64Array
+from umbp.backends.cache.columns import as_array, put_objects, take_objects
 from umbp.backends.cache.policies.base import ABSENT
 
 _SHARD_SLOTS: Final = 1280
@@ -25,6 +26,8 @@ _PIECE_KEYS: Final = 256
 _GUESSES_MAX: Final = 8192
 """Enough for two million keys. They take 18 MiB."""
 
+Shard: TypeAlias = dict[bytes, int]
+
 
 def _pieces(keys: list[bytes]) -> Iterator[list[bytes]]:
     return (keys[at : at + _PIECE_KEYS] for at in range(0, len(keys), _PIECE_KEYS))
@@ -34,8 +37,9 @@ class Index:
     """The published objects. Only ``contains``, ``find`` and ``len`` may run beside a change."""
 
     def __init__(self, slot_count: int) -> None:
-        self._shards: list[dict[bytes, int]] = [{} for _ in range(1 + slot_count // _SHARD_SLOTS)]
+        self._shards: list[Shard] = [{} for _ in range(1 + slot_count // _SHARD_SLOTS)]
         self._keys = np.empty(slot_count, dtype=object)
+        self._shard_of = np.empty(slot_count, dtype=object)
         self._count = 0
         self._guesses: dict[bytes, Int64Array] = {}  # The slots of a piece, by its last key.
         # A lookup and a refresh may cut the same keys into different pieces.
@@ -62,6 +66,11 @@ class Index:
             return slots
         return self._find(keys)
 
+    def shards_of(self, keys: Iterable[bytes]) -> list[Shard]:
+        """Returns where keys belong. That is half of a lookup's work, so a store does it once."""
+        shards, count = self._shards, len(self._shards)
+        return [shards[number % count] for number in map(hash, keys)]
+
     def _recall(self, piece: list[bytes]) -> Int64Array | None:
         slots = self._guesses.get(piece[-1])
         return slots if slots is not None and self._keys.take(slots).tolist() == piece else None
@@ -70,10 +79,18 @@ class Index:
         if (known := self._recall(piece)) is not None:
             slots: list[int] = known.tolist()
         elif ABSENT not in (slots := self._find(piece)) and len(piece) == _PIECE_KEYS:
-            if len(self._guesses) >= self._guesses_max:
-                self._guesses.clear()
-            self._guesses[piece[-1]] = np.array(slots, np.int64)
+            self._guess(piece[-1], as_array(slots))
         return slots
+
+    def remember(self, keys: Sequence[bytes], slots: Int64Array) -> None:
+        """Notes the slots of a chain, as ``find`` would."""
+        for end in range(_PIECE_KEYS, len(keys) + 1, _PIECE_KEYS):
+            self._guess(keys[end - 1], slots[end - _PIECE_KEYS : end].copy())
+
+    def _guess(self, last_key: bytes, slots: Int64Array) -> None:
+        if len(self._guesses) >= self._guesses_max:
+            self._guesses.clear()
+        self._guesses[last_key] = slots
 
     def _contains(self, keys: Iterable[bytes]) -> list[bool]:
         shards, count = self._shards, len(self._shards)
@@ -88,25 +105,33 @@ class Index:
         keys = self._keys[slots.start : slots.stop].tolist()
         return [(slot, key) for slot, key in enumerate(keys, slots.start) if key is not None]
 
-    def vacant(self, slots: Iterable[int]) -> list[int]:
+    def vacant(self, slots: Int64Array) -> list[int]:
         """Returns those of the slots that have no key."""
-        keys = self._keys
-        return [slot for slot in slots if keys[slot] is None]
+        if all(keys := take_objects(self._keys, slots)):
+            return []
+        return [slot for slot, key in zip(slots.tolist(), keys, strict=True) if key is None]
 
-    def add(self, keys: Sequence[bytes], slots: Sequence[int]) -> None:
+    def add(
+        self, keys: Sequence[bytes], slots: Sequence[int], shards: Sequence[Shard] | None = None
+    ) -> None:
         """Gives each key its slot. A key that has a slot already keeps that one."""
-        shards, count, key_of = self._shards, len(self._shards), self._keys
-        for key, slot in zip(keys, slots, strict=True):
-            if shards[hash(key) % count].setdefault(key, slot) == slot:
-                key_of[slot] = key
+        shards, places = shards or self.shards_of(keys), as_array(slots)
+        held = list(map(dict.setdefault, shards, keys, slots))
+        put_objects(self._shard_of, places, shards)
+        if held == slots:
+            put_objects(self._keys, places, keys)
+            self._count += len(held)
+            return
+        for key, slot, holder in zip(keys, slots, held, strict=True):
+            if slot == holder:
+                self._keys[slot] = key
                 self._count += 1
 
     def remove(self, slots: Sequence[int]) -> list[bytes]:
         """Removes the objects in these slots, and returns their keys."""
-        shards, count, key_of = self._shards, len(self._shards), self._keys
-        keys = [key_of[slot] for slot in slots]
-        for key, slot in zip(keys, slots, strict=True):
-            del shards[hash(key) % count][key]
-            key_of[slot] = None
+        places = as_array(slots)
+        keys: list[bytes] = take_objects(self._keys, places)
+        self._keys[places] = None
+        list(map(dict.pop, take_objects(self._shard_of, places), keys))  # Faster than a loop.
         self._count -= len(keys)
         return keys

@@ -10,8 +10,9 @@ from typing import Final
 
 import numpy as np
 
-from umbp.backends.base import Prefix, PrefixUse
+from umbp.backends.base import Int64Array, Prefix, PrefixUse
 from umbp.backends.cache.base import Chain
+from umbp.backends.cache.columns import pick, put_objects
 from umbp.backends.cache.recent import Recent
 
 _ENDS_MAX: Final = 4096
@@ -36,11 +37,9 @@ class Lineage:
         parent = chain.parent
         return parent is not None and parent in self._ends and not self._exists(parent)
 
-    def note_reserved(self, chain: Chain, positions: Sequence[int], slots: Sequence[int]) -> None:
-        parents, before = self.parents, (chain.parent, *chain.keys)
-        for at, slot in zip(positions, slots, strict=True):
-            parents[slot] = before[at]
-        if slots:
+    def note_reserved(self, chain: Chain, positions: Sequence[int], slots: Int64Array) -> None:
+        if positions:
+            put_objects(self.parents, slots, pick((chain.parent, *chain.keys), positions))
             self._ends.pop(chain.keys[positions[-1]], None)
 
     def note_stored(self, chain: Chain) -> None:

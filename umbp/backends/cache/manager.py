@@ -8,6 +8,7 @@ without a key, and so is an object that was dropped during its load.
 import contextlib
 import itertools
 import math
+import operator
 import threading
 import time
 from collections import deque
@@ -17,7 +18,7 @@ from typing import Final
 import attrs
 import numpy as np
 
-from umbp.backends.base import PoolStats, Prefix, PrefixUse
+from umbp.backends.base import Int64Array, PoolStats, Prefix, PrefixUse
 from umbp.backends.cache.base import (
     EVICTIONS_KEPT_MAX,
     NO_TICKET,
@@ -26,8 +27,8 @@ from umbp.backends.cache.base import (
     Copies,
     Placement,
 )
-from umbp.backends.cache.columns import column
-from umbp.backends.cache.index import Index
+from umbp.backends.cache.columns import FEW, as_array, pick, pieces, take_objects
+from umbp.backends.cache.index import Index, Shard
 from umbp.backends.cache.lineage import Lineage
 from umbp.backends.cache.policies.base import ABSENT, Access, PolicyFactory
 from umbp.backends.cache.policies.lru import LruPolicy
@@ -41,6 +42,7 @@ _STRANDED_SHARE_MAX: Final = 0.02
 _OLDEST_MAX: Final = 4096
 """How many of the next victims a store searches for all objects of one slab."""
 
+_BATCH_MIN: Final = 16
 _VICTIMS_PER_ROUND: Final = 256
 _ROUNDS_MAX: Final = 4
 """After this many rounds that gain nothing for its class, a store takes a slab of another class.
@@ -53,13 +55,19 @@ _SWEEP_PAUSE_S: Final = 0.0001
 
 @attrs.define(eq=False)
 class _Transfer:
-    """A ticket's objects. ``new_keys`` are not published yet, and will get ``new_slots``."""
+    """A ticket's objects. ``new_keys`` are not published yet, and will get ``new_slots``.
+
+    Attributes:
+        places: For each chain, the slots of all its keys, so that none is looked up twice. None
+            if some key has no slot.
+    """
 
     chains: Sequence[Chain]
-    places: list[list[int]] | None = None  # Of all keys of a load, so that none is looked up twice.
-    pinned: list[int] = attrs.field(factory=list)
+    places: list[list[int] | None] = attrs.field(factory=list)
+    pinned: list[Int64Array] = attrs.field(factory=list)
     new_keys: list[bytes] = attrs.field(factory=list)
     new_slots: list[int] = attrs.field(factory=list)
+    new_shards: list[Shard] = attrs.field(factory=list)
 
 
 def needed(prefix: Prefix, present: Sequence[bool]) -> list[bool]:
@@ -109,7 +117,8 @@ class LocalManager(CacheManager):
         self._index = Index(slabs.slot_count)
         self._lineage = Lineage(slabs.slot_count, self._exists)
         self._policy = self._make_policy(slabs.slot_count)
-        self._pin_counts = column(slabs.slot_count, np.int32)
+        self._pin_counts = np.zeros(slabs.slot_count, np.int32)
+        self._is_pinned = self._pin_counts.data.__getitem__
         self._transfers: dict[int, _Transfer] = {}
         self._awaited: dict[_Transfer, frozenset[bytes]] = {}
 
@@ -150,28 +159,29 @@ class LocalManager(CacheManager):
     ) -> Placement:
         """See ``CacheManager.prepare_store``. Objects in ``skipped`` need no space."""
         transfer = _Transfer(chains)
-        positions, places, rejected = [], [], []
+        positions, places = [], []
+        rejected: list[bytes] = []
         with self._lock:
             self._require_classes([chain.object_bytes for chain in chains])
-            found = [self._index.find(chain.keys) for chain in chains]
-            self._pin(transfer, [slot for slots in found for slot in slots if slot != ABSENT])
+            shards = [self._index.shards_of(chain.keys) for chain in chains]
+            absent = [
+                self._pin_stored(transfer, chain.keys, of_keys, skipped)
+                for chain, of_keys in zip(chains, shards, strict=True)
+            ]
             is_cut = any(map(self._lineage.is_cut, chains))
             ancestors = {self._slot_to_keep(chain.parent) for chain in chains}
-            for chain, slots in zip(chains, found, strict=True):
-                keys = chain.keys
-                new = [
-                    at
-                    for at, slot in enumerate(slots)
-                    if slot == ABSENT and keys[at] not in skipped
-                ]
+            for chain, new, of_keys in zip(chains, absent, shards, strict=True):
                 reserved = [] if is_cut else self._allocate(chain.object_bytes, len(new), ancestors)
-                self._pin(transfer, reserved)
                 positions.append(new[: len(reserved)])
-                places.append(reserved)
-                self._lineage.note_reserved(chain, positions[-1], reserved)
-                transfer.new_keys += [keys[at] for at in positions[-1]]
+                places.append(self._pin(transfer, reserved))
+                self._lineage.note_reserved(chain, positions[-1], places[-1])
+                if is_whole := len(reserved) == len(chain.keys):
+                    self._index.remember(chain.keys, places[-1])
+                transfer.places.append(reserved if is_whole else None)
+                transfer.new_keys += pick(chain.keys, positions[-1])
                 transfer.new_slots += reserved
-                rejected += [keys[at] for at in new[len(reserved) :]]
+                transfer.new_shards += pick(of_keys, positions[-1])
+                rejected += pick(chain.keys, new[len(reserved) :])
             return self._place(transfer, positions, places, rejected)
 
     def complete_store(self, ticket: int, *, is_written: bool = True) -> None:
@@ -179,12 +189,12 @@ class LocalManager(CacheManager):
             if (transfer := self._transfers.pop(ticket, None)) is None:
                 return
             if is_written:
-                self._index.add(transfer.new_keys, transfer.new_slots)
-                self._policy.on_store(self._accesses(transfer.chains))
+                self._index.add(transfer.new_keys, transfer.new_slots, transfer.new_shards)
                 for keeper, keys in self._awaited.items():
                     self._pin(keeper, self._index.find(keys.intersection(transfer.new_keys)))
             self._unpin(transfer)
             if is_written:
+                self._policy.on_store(self._accesses(transfer.chains, transfer.places))
                 self._join_prompts(transfer)
 
     def prepare_load(self, chains: Sequence[Chain], timeout_s: float | None = None) -> Placement:
@@ -202,10 +212,9 @@ class LocalManager(CacheManager):
         with self._lock:
             if (transfer := self._transfers.pop(ticket, None)) is None:
                 return
-            is_whole = not self._unpin(transfer)
+            self._unpin(transfer)
             if is_use:
-                places = transfer.places if is_whole else None
-                self._policy.on_load(self._accesses(transfer.chains, places))
+                self._policy.on_load(self._accesses(transfer.chains, transfer.places))
 
     @contextlib.contextmanager
     def keeping(self, keys: Sequence[bytes]) -> Iterator[None]:
@@ -244,6 +253,7 @@ class LocalManager(CacheManager):
                 stays = [not has_ended(key) for key in transfer.new_keys]
                 transfer.new_keys = list(itertools.compress(transfer.new_keys, stays))
                 transfer.new_slots = list(itertools.compress(transfer.new_slots, stays))
+                transfer.new_shards = list(itertools.compress(transfer.new_shards, stays))
         for first in range(0, self._slabs.slot_count, _SWEEP_SLOTS):
             with self._lock:
                 objects = self._index.items(range(first, first + _SWEEP_SLOTS))
@@ -311,78 +321,94 @@ class LocalManager(CacheManager):
             for one in (chain, *(lineage.followers(chain) if is_news else ())):
                 if lineage.is_cut(one):
                     slots = dict.fromkeys(self._index.find(reversed(one.keys)))
-                    self._evict_slots(
-                        [at for at in slots if at != ABSENT and not self._pin_counts[at]]
-                    )
+                    self._evict_slots(self._unpinned([at for at in slots if at != ABSENT]))
                 elif one is not chain:
                     if not self._exists(one.keys[0]):
                         break
-                    self._policy.on_store(self._accesses([one]))
+                    self._policy.on_store(self._accesses([one], [None]))
                 lineage.note_stored(one)
 
-    def _accesses(
-        self, chains: Sequence[Chain], places: list[list[int]] | None = None
-    ) -> list[Access]:
+    def _accesses(self, chains: Sequence[Chain], places: list[list[int] | None]) -> list[Access]:
         find = self._index.find
         return [
-            Access(one, slots, ABSENT if one.parent is None else find([one.parent])[0])
-            for one, slots in zip(chains, places or [find(one.keys) for one in chains], strict=True)
+            Access(
+                one,
+                slots or find(one.keys),
+                ABSENT if one.parent is None else find([one.parent])[0],
+            )
+            for one, slots in zip(chains, places, strict=True)
         ]
 
     def _pin_chains(self, chains: Sequence[Chain], *, needs_all: bool) -> Placement:
-        positions, places, missing = [], [], []
+        transfer = _Transfer(chains)
+        positions, found = [], []
+        missing: list[bytes] = []
         for chain in chains:
             slots = self._index.find(chain.keys)
-            fits = self._slabs.have_size(slots, chain.object_bytes)
-            positions.append(list(itertools.compress(itertools.count(), fits)))
-            places.append(list(itertools.compress(slots, fits)))
-            if not all(fits):
-                missing += [
-                    key for key, is_here in zip(chain.keys, fits, strict=True) if not is_here
-                ]
+            positions.append(here := self._slabs.with_size(slots, chain.object_bytes))
+            found.append(pick(slots, here))
+            transfer.places.append(slots if len(here) == len(slots) else None)
+            if len(here) < len(slots):
+                missing += pick(chain.keys, sorted(set(range(len(slots))).difference(here)))
         if missing and needs_all:
             return Placement(NO_TICKET, missing_keys=tuple(missing))
-        transfer = _Transfer(chains, None if missing else places)
-        for slots in places:
-            self._pin(transfer, slots)
+        places = [self._pin(transfer, slots) for slots in found]
         return self._place(transfer, positions, places, missing)
 
     def _place(
         self,
         transfer: _Transfer,
-        positions: list[list[int]],
-        places: list[list[int]],
+        positions: list[Sequence[int]],
+        places: list[Int64Array],
         missing: list[bytes],
     ) -> Placement:
-        ticket, offsets = next(self._tickets), self._slabs.offsets
+        ticket = next(self._tickets)
         self._transfers[ticket] = transfer
-        return Placement(
-            ticket,
-            tuple(np.array(some, np.int64) for some in positions),
-            # numpy's own indexing would give up the GIL, and wait for it with the lock held.
-            tuple(np.array([offsets[slot] for slot in slots], np.int64) for slots in places),
-            tuple(missing),
-        )
+        offsets = tuple(map(self._slabs.offsets, places))
+        return Placement(ticket, tuple(map(as_array, positions)), offsets, tuple(missing))
 
-    def _pin(self, transfer: _Transfer, slots: list[int]) -> None:
-        pin_counts = self._pin_counts
-        for slot in slots:
-            pin_counts[slot] += 1
-        transfer.pinned += slots
+    def _pin_stored(
+        self,
+        transfer: _Transfer,
+        keys: Sequence[bytes],
+        shards: list[Shard],
+        skipped: frozenset[bytes],
+    ) -> Sequence[int]:
+        """Pins the objects that are here. Returns the positions of those that need space."""
+        if not skipped and not any(map(operator.contains, shards, keys)):
+            return range(len(keys))
+        slots = list(map(dict.get, shards, keys, itertools.repeat(ABSENT)))
+        self._pin(transfer, [slot for slot in slots if slot != ABSENT])
+        return [at for at, slot in enumerate(slots) if slot == ABSENT and keys[at] not in skipped]
 
-    def _unpin(self, transfer: _Transfer) -> list[int]:
-        """Returns the slots whose objects were dropped meanwhile, or never published."""
-        pin_counts = self._pin_counts
-        for slot in transfer.pinned:
-            pin_counts[slot] -= 1
-        # A transfer may name an object twice.
-        self._free_unpinned(vacant := sorted(set(self._index.vacant(transfer.pinned))))
-        return vacant
+    def _pin(self, transfer: _Transfer, slots: Sequence[int]) -> Int64Array:
+        """Returns the slots as an array. A slot that a piece has twice gets only one pin."""
+        places = as_array(slots)
+        for piece in pieces(places):
+            self._pin_counts[piece] += 1
+            transfer.pinned.append(piece)
+        return places
 
-    def _free_unpinned(self, slots: Sequence[int]) -> None:
-        for slot in slots:
-            if not self._pin_counts[slot]:
-                self._slabs.free(slot)
+    def _unpin(self, transfer: _Transfer) -> None:
+        """Also frees the slots whose objects were dropped meanwhile, or never published."""
+        vacant = []
+        for piece in transfer.pinned:
+            self._pin_counts[piece] -= 1
+            vacant += self._index.vacant(piece)
+        if vacant:
+            transfer.places = [None] * len(transfer.chains)
+            self._free_unpinned(sorted(set(vacant)))  # A transfer may name an object twice.
+
+    def _unpinned(self, slots: list[int]) -> list[int]:
+        counts = self._pin_counts
+        if len(slots) < FEW or any(
+            np.count_nonzero(counts[one]) for one in pieces(as_array(slots))
+        ):
+            return list(itertools.filterfalse(self._is_pinned, slots))
+        return slots
+
+    def _free_unpinned(self, slots: list[int]) -> None:
+        self._slabs.free(self._unpinned(slots))
 
     def _allocate(self, object_bytes: int, count: int, ancestors: set[int]) -> list[int]:
         """Returns up to ``count`` slots in ascending order, and in long runs if possible."""
@@ -401,7 +427,7 @@ class LocalManager(CacheManager):
         """
         slabs, needy = self._slabs, self._slabs.classes[object_bytes]
         futile_rounds = 0
-        while (free_count := needy.spare_count + needy.empty_count) < count:
+        while (free_count := needy.free_count) < count:
             share = _STRANDED_SHARE_MAX if futile_rounds < _ROUNDS_MAX else 0
             if slabs.stranded_bytes(needy) > share * self._capacity_bytes and self._vacate_slab(
                 needy, ancestors
@@ -409,27 +435,36 @@ class LocalManager(CacheManager):
                 continue
             if not (self._evict(needy, count, ancestors) or slabs.free_all_holes()):
                 break
-            futile_rounds += needy.spare_count + needy.empty_count == free_count
+            futile_rounds += needy.free_count == free_count
         return slabs.allocate(object_bytes, count)
 
     def _evict(self, needy: SizeClass, count: int, ancestors: set[int]) -> bool:
-        """Evicts for one round, or until ``count`` objects fit. Returns whether it evicted any.
-
-        Spares ``ancestors``. A block comes before its parent, so the set grows just in time.
-        """
-        victims = []
-        free, pin_counts = self._slabs.free, self._pin_counts
+        """Evicts for one round, or until ``count`` objects fit. Returns whether it evicted any."""
+        victims: list[int] = []
         limit = count + min(_VICTIMS_PER_ROUND, int(_STRANDED_SHARE_MAX * len(self._index)))
-        for slot in self._policy.victims():
-            if slot in ancestors:
-                ancestors.add(self._slot_to_keep(self._lineage.parents[slot]))
-            elif not pin_counts[slot]:
-                free(slot)
-                victims.append(slot)
-                if needy.spare_count + needy.empty_count >= count or len(victims) == limit:
-                    break
+        for batch in self._victims(max(_BATCH_MIN, count - needy.free_count), ancestors):
+            unpinned = self._unpinned(batch)
+            victims += self._slabs.free_until(unpinned[: limit - len(victims)], needy, count)
+            if needy.free_count >= count or len(victims) == limit:
+                break
         self._forget(victims)
         return bool(victims)
+
+    def _victims(self, batch_size: int, ancestors: set[int]) -> Iterator[list[int]]:
+        """Yields the policy's victims in batches, without ``ancestors``.
+
+        A block comes before its parent, so the set grows just in time.
+        """
+        order = iter(self._policy.victims())
+        while batch := list(itertools.islice(order, batch_size)):
+            begin = 0
+            for at, slot in enumerate(() if ancestors.isdisjoint(batch) else batch):
+                if slot in ancestors:
+                    if begin < at:
+                        yield batch[begin:at]
+                    ancestors.add(self._slot_to_keep(self._lineage.parents[slot]))
+                    begin = at + 1
+            yield batch[begin:]
 
     def _vacate_slab(self, needy: SizeClass, ancestors: set[int]) -> bool:
         """Evicts all objects of one slab of another class. Returns whether it found such a slab.
@@ -439,7 +474,7 @@ class LocalManager(CacheManager):
         """
         slabs, oldest = self._slabs, itertools.islice(self._policy.victims(), _OLDEST_MAX)
         for slots in itertools.chain(slabs.first_drained(needy, oldest), slabs.donors(needy)):
-            if not any(self._pin_counts[slots.start : slots.stop]) and ancestors.isdisjoint(slots):
+            if not any(map(self._is_pinned, slots)) and ancestors.isdisjoint(slots):
                 self._evict_slots([slot for slot, _ in self._index.items(slots)])
                 return True
         return False
@@ -454,4 +489,4 @@ class LocalManager(CacheManager):
         self._evicted_keys.extend(keys)
         self._evicted_count += len(keys)
         if self.copies is not None:
-            self.copies.note_evicted(keys, [self._lineage.parents[slot] for slot in victims])
+            self.copies.note_evicted(keys, take_objects(self._lineage.parents, as_array(victims)))

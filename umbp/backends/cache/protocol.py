@@ -6,6 +6,7 @@ with a ``GREETING``, which carries the file descriptor of the pool's memory. Aft
 ``Call`` gets one ``CallReply``.
 """
 
+import math
 import socket
 import struct
 import time
@@ -182,5 +183,7 @@ class Channel:
         timeout_s = None if deadline_s is None else deadline_s - time.monotonic()
         if timeout_s is not None and timeout_s <= 0:
             raise TimeoutError
+        # ``poll`` rounds up like this anyway. An unchanged limit saves a system call.
+        timeout_s = timeout_s and math.ceil(1000 * timeout_s) / 1000
         if timeout_s != self.socket.gettimeout():
             self.socket.settimeout(timeout_s)

@@ -8,15 +8,16 @@ An object's *slot* is its offset divided by the smallest size. No two objects ha
 """
 
 import heapq
+import itertools
 import math
-from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import Final
 
 import attrs
 import numpy as np
 
-from umbp.backends.cache.columns import column
+from umbp.backends.base import Int64Array
+from umbp.backends.cache.columns import FEW, as_array, column, run_ends, take
 from umbp.backends.cache.policies.base import ABSENT
 
 DEFAULT_ALIGNMENT_BYTES: Final = 64
@@ -48,12 +49,16 @@ class SizeClass:
     spare_count: int = 0
     empty_count: int = 0
 
+    @property
+    def free_count(self) -> int:
+        return self.spare_count + self.empty_count
+
 
 @attrs.define(eq=False)
 class _Slab:
     begin: int
     size_bytes: int
-    size_class: SizeClass  # Has no meaning while the slab is empty.
+    size_class: SizeClass  # An empty slab keeps its last class, and the offsets of that class.
     free_slots: list[int] = attrs.field(factory=list)
     used_count: int = 0
 
@@ -64,7 +69,6 @@ class Slabs:
     No object, and no run of adjacent objects, crosses a multiple of ``piece_bytes``.
 
     Attributes:
-        offsets: Where the object of each allocated slot begins.
         used_bytes: Bytes of all allocated slots, with their rounding.
     """
 
@@ -88,13 +92,19 @@ class Slabs:
             if size_bytes >= self._unit
         ]
         self._empty = list(range(len(self._slabs)))  # A heap, so that a store ascends.
-        for slab in self._slabs:
+        self._offsets = np.zeros(self.slot_count, np.int64)
+        slab_of = np.zeros(self.slot_count, np.min_scalar_type(len(self._slabs)))
+        for number, slab in enumerate(self._slabs):
             self._count_empty(slab, 1)
-        self.offsets = column(self.slot_count, np.int64)
+            slots = self._slots_of(slab)
+            slab_of[slots.start : slots.stop] = number
+            self._offsets[slots.start : slots.stop] = slab.begin + self._unit * np.arange(
+                len(slots)
+            )
+        self._slab_numbers, self._slab_of = slab_of, slab_of.data  # See ``column``.
         self._size_ids = {size: number for number, size in enumerate(strides)}
         self._sizes = list(strides)
         self._size_id_of = column(self.slot_count, np.min_scalar_type(len(strides)))
-        self._slab_of = column(self.slot_count, np.min_scalar_type(len(self._slabs)))
         self.used_bytes = 0
         self._holes: dict[int, list[int]] = {}  # By slab, in which they count as used.
         self._hole_bytes = 0
@@ -103,52 +113,66 @@ class Slabs:
     def allocate(self, object_bytes: int, count: int) -> list[int]:
         """Returns ``count`` slots, or as many as are free, in the order of their offsets."""
         size_class = self.classes[object_bytes]
-        count = min(count, size_class.spare_count + size_class.empty_count)
+        count = min(count, size_class.free_count)
         slots: list[int] = []
         while (wanted := count - len(slots)) > 0:
             if not size_class.partial:
                 self._assign(size_class)
             # The slab that got its free space last may still be draining, so it comes last.
-            number, slab = next(iter(size_class.partial.items()))
-            slab.free_slots.sort()
-            taken, slab.free_slots = slab.free_slots[:wanted], slab.free_slots[wanted:]
-            if not slab.free_slots:
+            slab = size_class.partial[number := next(iter(size_class.partial))]
+            if len(taken := slab.free_slots) <= wanted:
+                slab.free_slots = []
                 del size_class.partial[number]
+            else:
+                taken.sort()
+                taken, slab.free_slots = taken[:wanted], taken[wanted:]
             slab.used_count += len(taken)
             slots += taken
         size_class.spare_count -= count
         self.used_bytes += count * size_class.stride
-        size_id_of, size_id = self._size_id_of, self._size_ids[object_bytes]
-        for slot in slots:
-            size_id_of[slot] = size_id
+        if len(self._sizes) > 1:
+            size_id_of, size_id = self._size_id_of, self._size_ids[object_bytes]
+            for slot in slots:
+                size_id_of[slot] = size_id
         return sorted(slots)
 
-    def have_size(self, slots: Sequence[int], object_bytes: int) -> list[bool]:
-        """Returns, for each slot, whether it was allocated for this size. False for ``ABSENT``."""
+    def offsets(self, slots: Int64Array) -> Int64Array:
+        """Returns where the objects of allocated slots begin."""
+        return take(self._offsets, slots)
+
+    def with_size(self, slots: Sequence[int], object_bytes: int) -> Sequence[int]:
+        """Returns the positions of the slots that were allocated for this size."""
+        if self._sizes == [object_bytes] and ABSENT not in slots:
+            return range(len(slots))
         size_id_of, size_id = self._size_id_of, self._size_ids.get(object_bytes)
-        return [slot != ABSENT and size_id_of[slot] == size_id for slot in slots]
+        return [
+            at for at, slot in enumerate(slots) if slot != ABSENT and size_id_of[slot] == size_id
+        ]
 
     def size_of(self, slot: int) -> int:
         return self._sizes[self._size_id_of[slot]]
 
-    def free(self, slot: int) -> None:
-        """Frees an allocated slot."""
-        number = self._slab_of[slot]
-        if number in self._holes:
+    def free(self, slots: list[int]) -> None:
+        """Frees allocated slots."""
+        for number, some in self._by_slab(slots):
             self._free_holes(number)
-        slab = self._slabs[number]
-        size_class = slab.size_class
-        slab.free_slots.append(slot)
-        slab.used_count -= 1
-        size_class.partial[number] = slab
-        size_class.spare_count += 1
-        self.used_bytes -= size_class.stride
-        if not slab.used_count:
-            del size_class.partial[number]
-            size_class.spare_count -= len(slab.free_slots)
-            slab.free_slots = []
-            self._count_empty(slab, 1)
-            heapq.heappush(self._empty, number)
+            self._free_in(number, some)
+
+    def free_until(self, slots: list[int], needy: SizeClass, count: int) -> list[int]:
+        """Like ``free``, but stops once ``count`` objects fit. Returns the slots that it freed."""
+        freed: list[int] = []
+        for number, some in self._by_slab(slots):
+            if number in self._holes:
+                self._free_holes(number)
+            missing = count - needy.spare_count - needy.empty_count
+            # A slab of another class helps only when its last slot is free.
+            if len(some) > missing and self._slabs[number].size_class is needy:
+                del some[max(1, missing) :]
+            self._free_in(number, some)
+            freed += some
+            if needy.spare_count + needy.empty_count >= count:
+                break
+        return freed
 
     def without_short_runs(self, slots: list[int]) -> list[int]:
         """Takes sorted slots that were just allocated. Leaves the shortest runs out, as *holes*.
@@ -159,18 +183,19 @@ class Slabs:
         """
         if len(slots) <= _SHORT_RUN:
             return slots
-        stride, offsets = self._slabs[self._slab_of[slots[0]]].size_class.stride, self.offsets
-        if offsets[slots[-1]] - offsets[slots[0]] == (len(slots) - 1) * stride:
+        stride = self._slabs[self._slab_of[slots[0]]].size_class.stride
+        if (
+            self._offsets.item(slots[-1]) - self._offsets.item(slots[0])
+            == (len(slots) - 1) * stride
+        ):
             return slots
-        origins = [offsets[slot] - at * stride for at, slot in enumerate(slots)]
-        kept, end = [], 0
-        for length in Counter(origins).values():  # The slots of a run have the same origin.
-            run, end = slots[end : end + length], end + length
-            # The more holes there are, the shorter the next one must be.
-            left = 1 - (self._hole_bytes + _SHORT_RUN * stride) / self._hole_bytes_max
-            is_short = length < _SHORT_RUN * left
-            kept += [slot for slot in run if not self._make_hole(slot)] if is_short else run
-        return kept
+        kept, done, shortest = [], 0, self._shortest_run(stride)
+        for begin, end in itertools.pairwise([0, *run_ends(self.offsets(as_array(slots)), stride)]):
+            if end - begin < shortest:
+                kept += slots[done:begin]
+                kept += itertools.filterfalse(self._make_hole, slots[begin:end])
+                done, shortest = end, self._shortest_run(stride)
+        return kept + slots[done:]
 
     def free_all_holes(self) -> bool:
         """Makes all holes free slots. Returns whether there were any."""
@@ -209,6 +234,21 @@ class Slabs:
                 if count == 1:
                     yield self._slots_of(slab)
 
+    def _shortest_run(self, stride: int) -> float:
+        """The more holes there are, the shorter the next one must be."""
+        return _SHORT_RUN * (1 - (self._hole_bytes + _SHORT_RUN * stride) / self._hole_bytes_max)
+
+    def _by_slab(self, slots: list[int]) -> list[tuple[int, list[int]]]:
+        """Cuts slots wherever their slab changes. Returns each part with its slab's number."""
+        if len(slots) < FEW:
+            parts = itertools.groupby(slots, self._slab_of.__getitem__)
+            return [(number, list(some)) for number, some in parts]
+        ends = run_ends(take(self._slab_numbers, as_array(slots)), 0)
+        return [
+            (self._slab_of[slots[at]], slots[at:end])
+            for at, end in zip([0, *ends], ends, strict=False)
+        ]
+
     def _slots_of(self, slab: _Slab) -> range:
         return range(slab.begin // self._unit, (slab.begin + slab.size_bytes) // self._unit)
 
@@ -223,12 +263,26 @@ class Slabs:
         return True
 
     def _free_holes(self, number: int) -> None:
-        holes = self._holes.pop(number)
-        size_bytes = len(holes) * self._slabs[number].size_class.stride
-        self._hole_bytes -= size_bytes
-        self.used_bytes += size_bytes
-        for slot in holes:
-            self.free(slot)
+        if holes := self._holes.pop(number, None):
+            size_bytes = len(holes) * self._slabs[number].size_class.stride
+            self._hole_bytes -= size_bytes
+            self.used_bytes += size_bytes
+            self._free_in(number, holes)
+
+    def _free_in(self, number: int, slots: list[int]) -> None:
+        slab, count = self._slabs[number], len(slots)
+        size_class = slab.size_class
+        slab.free_slots += slots
+        slab.used_count -= count
+        size_class.partial[number] = slab
+        size_class.spare_count += count
+        self.used_bytes -= count * size_class.stride
+        if not slab.used_count:
+            del size_class.partial[number]
+            size_class.spare_count -= len(slab.free_slots)
+            slab.free_slots = []
+            self._count_empty(slab, 1)
+            heapq.heappush(self._empty, number)
 
     def _assign(self, size_class: SizeClass) -> None:
         """Gives a class the first empty slab that is large enough. There must be one."""
@@ -238,12 +292,16 @@ class Slabs:
         for other in too_short:
             heapq.heappush(self._empty, other)
         slab = size_class.partial[number] = self._slabs[number]
-        slab.size_class = size_class
         self._count_empty(slab, -1)
         offsets = range(slab.begin, slab.begin + slab.size_bytes - stride + 1, stride)
-        slab.free_slots = [offset // self._unit for offset in offsets]
-        for slot, offset in zip(slab.free_slots, offsets, strict=True):
-            self.offsets[slot], self._slab_of[slot] = offset, number
+        if stride == self._unit:
+            slab.free_slots = list(range(first := slab.begin // stride, first + len(offsets)))
+        else:
+            slab.free_slots = [offset // self._unit for offset in offsets]
+        if slab.size_class is not size_class:
+            slab.size_class, offset_of = size_class, self._offsets.data
+            for slot, offset in zip(slab.free_slots, offsets, strict=True):
+                offset_of[slot] = offset
         size_class.spare_count += len(offsets)
 
     def _count_empty(self, slab: _Slab, sign: int) -> None:

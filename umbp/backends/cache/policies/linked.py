@@ -2,21 +2,22 @@
 """A doubly linked list in arrays, which moves a run of neighbours with one splice."""
 
 from collections.abc import Iterator
-from typing import Final
 
 import numpy as np
 import numpy.typing as npt
 
 from umbp.backends.base import Int64Array
-
-ROOT: Final = 0
-"""The node before the first and after the last."""
+from umbp.backends.cache.columns import FEW
 
 
 class LinkedList:
-    """Orders some of the numbers from 1 to ``count - 1``. It starts empty."""
+    """Orders some of the numbers below ``count``. It starts empty.
 
-    def __init__(self, count: int) -> None:
+    ``root`` is the node before the first and after the last.
+    """
+
+    def __init__(self, count: int, root: int) -> None:
+        self._root = root
         self._before = np.zeros(count, dtype=np.int32)
         self._after = np.zeros(count, dtype=np.int32)
         self._scratch = np.zeros(count, dtype=np.int32)
@@ -24,14 +25,21 @@ class LinkedList:
         self._is_linked = np.zeros(count, dtype=bool)
         # Views are several times as fast as arrays for single items.
         self._before_one, self._after_one = self._before.data, self._after.data
+        self._is_linked_one = self._is_linked.data
+        self._before[root] = self._after[root] = root
 
-    def __iter__(self) -> Iterator[int]:
-        after, node = self._after_one, ROOT
-        while node := after[node]:
-            yield node
+    def below_root(self) -> Iterator[int]:
+        """Yields, in order, the nodes whose number is less than the root's."""
+        after = self._after_one
+        node = root = self._root
+        while True:
+            if (node := after[node]) < root:
+                yield node
+            elif node == root:
+                return
 
     def __contains__(self, node: int) -> bool:
-        return bool(self._is_linked[node])
+        return bool(self._is_linked_one[node])
 
     def before(self, node: int) -> int:
         return self._before_one[node]
@@ -53,15 +61,23 @@ class LinkedList:
     def insert_before(self, anchor: int, nodes: Int64Array) -> None:
         """Inserts one or more nodes that are not in the list."""
         before, after = self._before_one, self._after_one
-        self._after[nodes[:-1]], self._before[nodes[1:]] = nodes[1:], nodes[:-1]
+        links = nodes.astype(np.int32)  # The assignment would convert them without the GIL.
+        self._after[nodes[:-1]], self._before[nodes[1:]] = links[1:], links[:-1]
         first, last, behind = int(nodes[0]), int(nodes[-1]), before[anchor]
         after[behind], before[first] = first, behind
         after[last], before[anchor] = anchor, last
         self._is_linked[nodes] = True
 
+    def remove_one(self, node: int) -> None:
+        before, after = self._before_one, self._after_one
+        behind, ahead = before[node], after[node]
+        after[behind], before[ahead], self._is_linked_one[node] = ahead, behind, False
+
     def remove(self, nodes: Int64Array) -> None:
         """Removes nodes of the list. This is fastest if they come in the order of the list."""
-        if not len(nodes):
+        if len(nodes) < FEW:
+            for node in nodes.tolist():
+                self.remove_one(node)
             return
         (breaks,) = (self._after[nodes[:-1]] != nodes[1:]).nonzero()
         firsts = [int(nodes[0]), *nodes[breaks + 1].tolist()]

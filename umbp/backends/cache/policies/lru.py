@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 import numpy as np
 
 from umbp.backends.base import Prefix
-from umbp.backends.cache.columns import column
+from umbp.backends.cache.columns import FEW, as_array, column, pieces, take
 from umbp.backends.cache.policies.base import ABSENT, Access, EvictionPolicy
 
 
@@ -25,7 +25,8 @@ class LruPolicy(EvictionPolicy):
             # A block is useless without its parent, so it must not outlive it.
             parent = access.parent_slot
             has_parent = parent != ABSENT and self._is_linked[parent]
-            self._link_behind(parent if has_parent else self._root, access.slots)
+            link = self._add_behind if self._are_many_and_new(access.slots) else self._link_behind
+            link(parent if has_parent else self._root, access.slots)
 
     def on_load(self, accesses: Sequence[Access]) -> None:
         for access in reversed(accesses):
@@ -41,8 +42,30 @@ class LruPolicy(EvictionPolicy):
             yield slot
 
     def remove(self, slots: Sequence[int], keys: Sequence[bytes], *, is_eviction: bool) -> None:
+        """Closes the gap once for each run of neighbours, because victims come in this order."""
+        older, newer, is_linked = self._older, self._newer, self._is_linked
+        behind, ahead = self._root, newer[self._root]
         for slot in slots:
-            self._unlink(slot)
+            if slot != ahead:
+                newer[behind], older[ahead] = ahead, behind
+                behind = older[slot]
+            ahead, is_linked[slot] = newer[slot], False
+        newer[behind], older[ahead] = ahead, behind
+
+    def _are_many_and_new(self, slots: Sequence[int]) -> bool:
+        if len(slots) < FEW or len(distinct := set(slots)) < len(slots) or ABSENT in distinct:
+            return False
+        return 1 not in take(np.asarray(self._is_linked), as_array(slots)).tobytes()
+
+    def _add_behind(self, anchor: int, slots: Sequence[int]) -> None:
+        older, newer, is_linked = map(np.asarray, (self._older, self._newer, self._is_linked))
+        for piece in pieces(as_array(slots)):
+            first, last, behind = piece.item(0), piece.item(-1), self._older[anchor]
+            links = piece.astype(np.int32)
+            older[piece[:-1]], newer[piece[1:]], is_linked[piece] = links[1:], links[:-1], True
+            older[last], newer[first] = behind, anchor
+            older[anchor], newer[behind] = first, last
+            anchor = last
 
     def _link_behind(self, anchor: int, slots: Sequence[int]) -> None:
         """Moves each run of neighbours at once, because a prompt mostly comes as it came before."""
@@ -70,7 +93,3 @@ class LruPolicy(EvictionPolicy):
         behind, self._is_linked[first] = older[anchor], True
         older[last], newer[first] = behind, anchor
         older[anchor], newer[behind] = first, last
-
-    def _unlink(self, slot: int) -> None:
-        behind, ahead = self._older[slot], self._newer[slot]
-        self._newer[behind], self._older[ahead], self._is_linked[slot] = ahead, behind, False

@@ -15,8 +15,9 @@ from typing import Final
 import numpy as np
 
 from umbp.backends.base import Int64Array, Prefix, PrefixUse
+from umbp.backends.cache.columns import as_array, pieces
 from umbp.backends.cache.policies.base import ABSENT, Access, EvictionPolicy
-from umbp.backends.cache.policies.linked import ROOT, LinkedList
+from umbp.backends.cache.policies.linked import LinkedList
 
 _SPARE: Final = -math.inf
 _HELD: Final = 2.0**51
@@ -25,16 +26,8 @@ _HELD: Final = 2.0**51
 MARKS: Final = 1 << 14
 """How many levels the policy tells apart. Beyond that, it merges the lowest two."""
 
-_PIECE: Final = 500
-"""For longer arrays, numpy gives up the GIL. A transfer's thread would then wait for it after every
-operation, with the manager's lock held."""
-
 _HOLDS_MAX: Final = 256
 """Beyond this number, the oldest hold ends, because its last refresh was probably lost."""
-
-
-def _pieces(slots: Sequence[int]) -> list[Sequence[int]]:
-    return [slots[at : at + _PIECE] for at in range(0, len(slots), _PIECE)]
 
 
 class PriorityPolicy(EvictionPolicy):
@@ -45,41 +38,42 @@ class PriorityPolicy(EvictionPolicy):
 
     def __init__(self, slot_count: int, *, keeps_new: bool = False) -> None:
         self._keeps_new = keeps_new
-        # The nodes are the root, the marks, and then the slots.
-        self._first = 1 + MARKS
-        self._list = LinkedList(self._first + slot_count)
-        self._level = np.zeros(self._first + slot_count)
+        # The nodes are the slots, the root, and then the marks.
+        self._root = root = slot_count
+        self._list = LinkedList(root + 1 + MARKS, root)
+        self._level = np.zeros(slot_count)
         # The highest priority that each slot has had. NaN: none yet.
-        self._earned = np.zeros(self._first + slot_count)
+        self._earned = np.zeros(slot_count)
         self._now = 0.0
-        self._free_marks = list(range(MARKS, 1, -1))
-        self._marks = {_SPARE: 1}
+        self._free_marks = list(range(root + MARKS, root + 1, -1))
+        self._marks = {_SPARE: root + 1}
         self._levels = [_SPARE]
-        self._list.insert_before(ROOT, np.array([1]))
+        self._list.insert_before(root, np.array([root + 1]))
         self._holds: dict[str, tuple[float, Int64Array]] = {}
         self._hold_levels = itertools.count(2 * _HELD, -1.0)
 
     def on_store(self, accesses: Sequence[Access]) -> None:
         for access in reversed(accesses):
-            parent = access.parent_slot + self._first
+            parent = access.parent_slot
             has_parent = (
-                access.parent_slot != ABSENT
-                and parent in self._list
-                and _SPARE < self._level[parent] < _HELD
+                parent != ABSENT and parent in self._list and _SPARE < self._level[parent] < _HELD
             )
-            for piece in reversed(_pieces(access.slots)):
+            level, before = (self._level[parent], parent) if has_parent else (self._now, None)
+            for piece in reversed(pieces(access.slots)):
                 nodes = self._nodes(piece)
-                new = nodes[~self._list.has(nodes)]
+                is_known = self._list.has(nodes)
+                if not np.count_nonzero(is_known):
+                    self._earned[nodes] = math.nan
+                    self._insert(nodes, level, before)
+                    continue
+                new = nodes[~is_known]
                 self._earned[new], self._level[new] = math.nan, self._now
                 nodes = self._not_held(nodes)
-                if has_parent:
-                    self._move(nodes[nodes != parent], self._level[parent], parent)
-                else:
-                    self._move(nodes, self._now)
+                self._move(nodes[nodes != parent] if has_parent else nodes, level, before)
 
     def on_load(self, accesses: Sequence[Access]) -> None:
         for access in reversed(accesses):
-            for piece in reversed(_pieces(access.slots)):
+            for piece in reversed(pieces(access.slots)):
                 nodes = self._not_held(self._nodes(piece))
                 # A request may start, and declare its blocks spare, before its load has ended.
                 self._move(nodes[self._level[nodes] != _SPARE], self._now)
@@ -101,25 +95,24 @@ class PriorityPolicy(EvictionPolicy):
                 self._move(nodes, _SPARE)
 
     def is_spare(self, slot: int) -> bool:
-        return self._level.item(slot + self._first) == _SPARE
+        return self._level.item(slot) == _SPARE
 
     def victims(self) -> Iterator[int]:
         # Otherwise, every call would walk past the marks of all evicted prompts.
         while len(self._levels) > 1 and self._is_empty(self._levels[1]):
             self._drop_mark(self._levels[1])
-        first = self._first
-        return (node - first for node in self._list if node >= first)
+        return self._list.below_root()
 
     def remove(self, slots: Sequence[int], keys: Sequence[bytes], *, is_eviction: bool) -> None:
-        for piece in _pieces(slots):
-            nodes = np.asarray(piece, dtype=np.int64) + self._first
+        for piece in pieces(slots):
+            nodes = as_array(piece)
             self._list.remove(nodes)
             self._level[nodes] = _SPARE
 
     def _nodes(self, slots: Sequence[int]) -> Int64Array:
         """Returns the nodes of a prompt's slots, the last first, and each only once."""
-        found = np.asarray(slots, dtype=np.int64)[::-1]
-        return self._list.distinct(found[found != ABSENT] + self._first)
+        found = as_array(slots)[::-1]
+        return self._list.distinct(found[found != ABSENT])
 
     def _not_held(self, nodes: Int64Array) -> Int64Array:
         return nodes[self._level[nodes] < _HELD] if self._holds else nodes
@@ -159,7 +152,11 @@ class PriorityPolicy(EvictionPolicy):
         """Puts nodes at the end of a level, or before one of its nodes."""
         if len(nodes):
             self._list.remove(nodes[self._list.has(nodes)])
-            self._list.insert_before(before or self._mark(level), nodes)
+            self._insert(nodes, level, before)
+
+    def _insert(self, nodes: Int64Array, level: float, before: int | None) -> None:
+        if len(nodes):
+            self._list.insert_before(self._mark(level) if before is None else before, nodes)
             self._level[nodes] = level
 
     def _mark(self, level: float) -> int:
@@ -174,10 +171,10 @@ class PriorityPolicy(EvictionPolicy):
         return self._marks[level]
 
     def _is_empty(self, level: float) -> bool:
-        return self._list.before(self._marks[level]) < self._first
+        return self._list.before(self._marks[level]) >= self._root
 
     def _drop_mark(self, level: float) -> None:
         del self._levels[bisect.bisect_left(self._levels, level)]
         mark = self._marks.pop(level)
-        self._list.remove(np.array([mark]))
+        self._list.remove_one(mark)
         self._free_marks.append(mark)
