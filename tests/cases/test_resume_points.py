@@ -238,7 +238,8 @@ def test_an_answer_is_restored_although_a_drafter_drops_a_block(
 def test_a_preempted_request_resumes_near_the_end_of_its_answer(
     async_scheduling, options, kind, blocks
 ):
-    sizes = {"num_blocks": blocks, "max_tokens": 260}
+    # Deferred stores may pin only the blocks that the longest request leaves.
+    sizes = {"num_blocks": blocks, "max_tokens": 260, "step_tokens": 16}
     engine = start(kind, async_scheduling=async_scheduling, **sizes, **options)
     # With priorities, vLLM preempts the first of these.
     requests = [engine.add(text(41, at), 200, priority=-at) for at in range(3)]

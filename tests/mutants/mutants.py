@@ -3041,6 +3041,13 @@ MUTANTS: Final = (
         (POINTS,),
     ),
     Mutant(
+        "umbp size counts the room of answers that a full pool leaves out",
+        "umbp/sizing/curve.py",
+        "if index in unpaid:",
+        "if False:",
+        ("tests/unit/sizing/test_hit_curve.py",),
+    ),
+    Mutant(
         "a pause takes the last points of running requests",
         "umbp/connector/scheduler/side.py",
         "if is_at_rest and self._has_unstored_points():",

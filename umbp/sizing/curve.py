@@ -4,7 +4,7 @@
 The pool evicts the lowest priority first, and priorities do not depend on its size. So a block is a
 hit if the blocks with a higher priority leave room for it. ``umbp.reuse`` gives the priorities,
 chooses the answers to store, and decides when a pool is exclusive, as in an engine. Then blocks on
-the GPU take no room.
+the GPU take no room. An answer that only a pool with room keeps ranks below all other blocks.
 
 The result is an estimate, because a real pool forgets the priority of a block that it evicts, and
 takes time to change its mode. Tests compare it with ``replay``.
@@ -81,6 +81,7 @@ class HitCurve:
         self._gpu_blocks = gpu_tokens // log.block_tokens
         blocks, self.block_count = numbered_blocks(log)
         lessons = list(_lessons(log, blocks, self._state_sizes(log), self._gpu_blocks, progress))
+        unpaid = _unpaid_answers(log, blocks, self._gpu_blocks, progress, is_lru=is_lru)
         if is_lru:
             lessons = [_Lesson(0, Reuse(), one.stored_blocks) for one in lessons]
         order = np.argsort([one.priority for one in lessons], kind="stable")
@@ -92,14 +93,18 @@ class HitCurve:
                 [own + original_count * one for own, one in zip(originals, engines, strict=True)]
             )
             found = _newest_copies(originals, original_count, blocks)
-        stack = Stack(self.block_count, len(ranks), unshared_blocks(log, gpu_tokens))
+        stack = Stack(self.block_count, 2 * len(ranks), unshared_blocks(log, gpu_tokens))
         runs = array("q")
         for index, request in enumerate(tracked(log.requests, "replaying the pools", progress)):
             for run in self._runs(stack, next(found)[: log.reusable_blocks(request)], hits[index]):
                 runs.extend((index, *run))
             for earlier, count in lessons[index].dropped:
                 self._drop(stack, blocks[earlier][-count:])
-            self._use(stack, index, blocks[index], ranks[index])
+            stored = lessons[index].stored_blocks
+            if index in unpaid:
+                self._use(stack, index, blocks[index], len(ranks) + ranks[index], stored)
+                stored = request.prompt_tokens // log.block_tokens
+            self._use(stack, index, blocks[index], ranks[index], stored)
         self.block_count = stack.stored_count
         self._requests, self._lengths, self._inclusive, self._exclusive = (
             np.array(runs, dtype=np.int64).reshape(-1, 4).T
@@ -126,8 +131,8 @@ class HitCurve:
     def _runs(self, stack: "Stack", blocks: Int64Array, hit: int) -> list[tuple[int, int, int]]:
         return list(stack.distances(blocks, hit))
 
-    def _use(self, stack: "Stack", index: int, blocks: Int64Array, rank: int) -> None:
-        stack.use(blocks, rank, self._lessons[index].stored_blocks)
+    def _use(self, stack: "Stack", index: int, blocks: Int64Array, rank: int, stored: int) -> None:
+        stack.use(blocks, rank, stored)
 
     def _drop(self, stack: "Stack", blocks: Int64Array) -> None:
         stack.drop(blocks)
@@ -234,10 +239,27 @@ def _lessons(
         tracked(log.requests, "ranking prompts", progress), blocks, state_sizes, strict=True
     ):
         prompt = own[: request.prompt_tokens // log.block_tokens].tolist()
-        is_kept = model.keeps_answer(prompt)
+        is_kept = model.keeps_answer(prompt, tokens=request.prompt_tokens)
         answer = own[len(prompt) :].tolist()
         priority = model.observe(
             prompt, answer, is_kept=is_kept, tokens=request.prompt_tokens, other_size=state_size
         )
         dropped = [(one.number - 1, len(one.hashes)) for one in model.take_dropped()]
         yield _Lesson(priority, model.reuse, len(own if is_kept else prompt), dropped)
+
+
+def _unpaid_answers(
+    log: Log, blocks: Sequence[Int64Array], gpu_blocks: int, progress: Progress, *, is_lru: bool
+) -> set[int]:
+    """Returns the requests whose answers a pool leaves out if it is too small."""
+    ends = [request.prompt_tokens // log.block_tokens for request in log.requests]
+    if all(len(own) <= end for own, end in zip(blocks, ends, strict=True)):
+        return set()
+    model, unpaid = ReuseModel(gpu_blocks, 0 if is_lru else math.inf), set()
+    for index, request in enumerate(tracked(log.requests, "judging answers", progress)):
+        own, end, tokens = blocks[index].tolist(), ends[index], request.prompt_tokens
+        is_kept = model.keeps_answer(own[:end], tokens=tokens)
+        model.observe(own[:end], own[end:], is_kept=is_kept, tokens=tokens, found=0)
+        if not is_kept:
+            unpaid.add(index)
+    return unpaid

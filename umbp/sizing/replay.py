@@ -73,13 +73,9 @@ class _Pool:
         """Runs a request that has ``hit`` blocks on the GPU, and computes from ``resumed``."""
         model, touch, deferred = self._model, self._manager.touch, self._deferred
         is_exclusive, defers = model.is_exclusive, model.is_too_small
-        has_lost, keeps_answer = False, model.keeps_answer(keys[:prompt_end])
+        has_lost, keeps_answer = False, model.keeps_answer(keys[:prompt_end], tokens=tokens)
         on_gpu, keys = keys, keys if keeps_answer else keys[:prompt_end]
-        for dropped in model.take_dropped():
-            answer = cast("Sequence[bytes]", dropped.hashes)
-            touch(Prefix(answer, PrefixUse.SPARE))
-            for key in answer:
-                deferred.pop(key, None)
+        self._give_up_answers()
         if is_exclusive:
             touch(Prefix(keys[:resumed], PrefixUse.SPARE))
         elif hit:
@@ -89,15 +85,28 @@ class _Pool:
             self._store(keys, 0, hit if has_lost else 0)
             self._store(keys, prompt_end, len(keys))
         prompt, said = keys[:prompt_end], on_gpu[prompt_end:]
-        priority = model.observe(prompt, said, is_kept=keeps_answer, tokens=tokens)
+        priority = model.observe(
+            prompt, said, is_kept=keeps_answer, tokens=tokens, found=resumed + 2
+        )
         touch(Prefix(keys, PrefixUse.SPARE if is_exclusive else PrefixUse.IDLE, priority=priority))
         for key in keys if is_exclusive else deferred.keys() & keys:
             deferred[key] = max(priority, deferred.get(key, priority))
+        self._give_up_answers()
         evicted = filter(deferred.__contains__, self._gpu.use(on_gpu))
         for earned, run in itertools.groupby(evicted, deferred.pop):
             due = list(run)[::-1]
             self._store(due, 0, len(due))
             touch(Prefix(due, PrefixUse.IDLE, priority=earned))
+
+    def _give_up_answers(self) -> None:
+        for dropped in self._model.take_dropped():
+            answer = cast("Sequence[bytes]", dropped.hashes)
+            if dropped.priority is not None:
+                self._manager.touch(Prefix(answer, PrefixUse.IDLE, priority=dropped.priority))
+                continue
+            self._manager.touch(Prefix(answer, PrefixUse.SPARE))
+            for key in answer:
+                self._deferred.pop(key, None)
 
     def _store(self, keys: Sequence[bytes], begin: int, end: int) -> None:
         if begin < end:

@@ -211,9 +211,9 @@ class StateCurve(HitCurve):
             states |= _states([fork], self._sizes, size)
         return states, runs[-1][0] + runs[-1][1] if runs else 0
 
-    def _use(self, stack: Stack, index: int, blocks: Int64Array, rank: int) -> None:
-        super()._use(stack, index, blocks, rank)
-        listed, own = blocks[: self._lessons[index].stored_blocks].tolist(), self._states[index]
+    def _use(self, stack: Stack, index: int, blocks: Int64Array, rank: int, stored: int) -> None:
+        super()._use(stack, index, blocks, rank, stored)
+        listed, own = blocks[:stored].tolist(), self._states[index]
         found, least = self._found
         changes: defaultdict[int, float] = defaultdict(float)
         for end, size in (found | own).items():

@@ -1,6 +1,10 @@
 # SPDX-License-Identifier: Apache-2.0
 """The replay on the real pool, the estimate in one pass, and a slow and obvious LRU agree."""
 
+import itertools
+import random
+
+import attrs
 import pytest
 from request_logs import conversations, log_of
 
@@ -38,3 +42,18 @@ def test_the_estimate_is_within_a_point_of_the_replay(gpu_blocks):
         replayed = sizing.restored_tokens(log, hits, room, 1, gpu_tokens=gpu_tokens)
         assert 0 < replayed < curve.unlimited_tokens
         assert curve.restored_tokens(room) == pytest.approx(replayed, abs=log.prompt_tokens / 100)
+
+
+def test_answers_about_documents_take_no_room_in_a_pool_that_is_too_small():
+    ids, chance = itertools.count(), random.Random(0)
+    documents = [[*itertools.islice(ids, 20)] for _ in range(30)]
+    texts = [[*chance.choice(documents), *itertools.islice(ids, 12)] for _ in range(200)]
+    log = log_of(texts)
+    requests = [attrs.evolve(one, prompt_tokens=22 * 16 + 1) for one in log.requests]
+    log = attrs.evolve(log, requests=requests)
+    hits = sizing.gpu_hits(log, 1600)
+    curve = HitCurve(log, hits, 1600)
+    for room in (300, 900):
+        replayed = sizing.restored_tokens(log, hits, room, 1, gpu_tokens=1600)
+        assert curve.restored_tokens(room) == pytest.approx(replayed, abs=log.prompt_tokens / 50)
+    assert replayed > 0.98 * curve.unlimited_tokens > 0
