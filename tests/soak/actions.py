@@ -241,6 +241,25 @@ def _round_trip(engine: ScenarioEngine, number: int) -> None:
     engine.keeps_kv = False
 
 
+def _chat(engine: ScenarioEngine, number: int) -> None:
+    chance = random.Random(number)
+    _step_while(engine, _ROUND_TRIP_STEPS, lambda: not engine.clients)
+    if engine.stopped or engine.has_work() or not (over := _finished(engine)):
+        return
+    engine.forget()
+    running = engine.add([chance.randrange(500)], min(_REST_STEPS, engine.options.max_tokens - 1))
+    _step_while(engine, _REST_STEPS, lambda: not running.received)
+    over.sort(key=lambda one: -len(one.source.prompt_token_ids))
+    for turn in range(chance.choice((1, 1, 2, 4))):
+        own, last = chance.randrange(1 << 20), chance.choice(over[:6])
+        if turn and chance.random() < 0.6:
+            _add(engine, own)
+        else:
+            send(engine, last.source.prompt_token_ids, 1 + own % 3, own, adapter=adapter_of(last))
+    _schedule(engine, 0)
+    _step_while(engine, chance.choice((0, 0, 1, 3)))
+
+
 def _step_while(
     engine: ScenarioEngine, count: int, condition: Callable[[], bool] = lambda: True
 ) -> None:
@@ -405,6 +424,7 @@ _ACTIONS: Final[dict[ActionKind, Callable[[ScenarioEngine, int], None]]] = {
     ActionKind.RESTORE: _restore,
     ActionKind.RESTORE_REST: _restore_rest,
     ActionKind.ROUND_TRIP: _round_trip,
+    ActionKind.CHAT: _chat,
     ActionKind.RESET: _reset,
     ActionKind.RESET_RUNNING: _reset_running,
     ActionKind.LOADS: _loads,

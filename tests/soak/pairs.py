@@ -25,6 +25,7 @@ ROWS: Final = ("faults", "calm", "faults", "real pool", "no restores", "no resto
 _ACTIONS: Final = {"faults": 40, "calm": 30, "real pool": 10, "no restores": 10}
 _FURTHER: Final = 0.25
 """How likely a scenario also gets a trait that another one has."""
+_ACTIONS_PER_CHAT: Final = 15
 _SPARE_BLOCKS: Final = 6
 _TRIES: Final = 50
 _KEPT: Final = {
@@ -112,7 +113,18 @@ def draw_pairs(number: int, seed: int, *, is_quick: bool = False) -> Scenario:
     features |= drawn.features - (FAULTS if sort == "calm" else set())
     actions = [Action(ActionKind.ROUND_TRIP, seed), *draw_actions(source, _ACTIONS[sort], features)]
     scenario = attrs.evolve(scenario, features=features, seed=seed, actions=actions)
-    return with_pauses(source, scenario) if Feature.GPU_PAUSES in features else scenario
+    scenario = with_pauses(source, scenario) if Feature.GPU_PAUSES in features else scenario
+    return with_chats(scenario)
+
+
+def with_chats(scenario: Scenario) -> Scenario:
+    """Adds chats if loads may overlap. Other actions leave a queue, which gets no head start."""
+    if not scenario.options.load_overlap:
+        return scenario
+    source, actions = random.Random(f"chats {scenario.seed}"), list(scenario.actions)
+    for place in reversed(range(1, len(actions) + 1, _ACTIONS_PER_CHAT)):
+        actions.insert(place, Action(ActionKind.CHAT, source.randrange(1 << 20)))
+    return attrs.evolve(scenario, actions=actions)
 
 
 @functools.lru_cache(maxsize=64)

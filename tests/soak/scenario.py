@@ -121,6 +121,9 @@ class ActionKind(enum.Enum):
     ROUND_TRIP = "round_trip"
     """A plain client sends a long prompt, and again when it has left vLLM's cache. It tries a few
     prompts, until umbp has restored one."""
+    CHAT = "chat"
+    """The engine finishes other work. While one request decodes, an old prompt comes again, and
+    maybe further ones behind it. The next actions often meet its head start."""
     RESET = "reset"
     """A trainer changes the weights and empties both caches, or an operator empties only vLLM's."""
     RESET_RUNNING = "reset_running"

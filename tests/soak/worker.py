@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 
 from soak.findings import Finding, attempt
 from soak.generator import draw, draw_comparison, draw_lossless, draw_rare, with_fewer_hangs
-from soak.pairs import draw_pairs, name_of_pair, pairs_of, with_traits
+from soak.pairs import draw_pairs, name_of_pair, pairs_of, with_chats, with_traits
 from soak.patches import counting_patches
 from soak.rows import counting_rows
 from soak.runner import check
@@ -57,7 +57,7 @@ def scenario_of(seed: int, settings: Settings) -> Scenario:
     if seed % _PAIRS_EVERY == 1:
         return draw_pairs(seed // _PAIRS_EVERY, seed, is_quick=settings.is_quick)
     draw_one = draw_lossless if seed % _ROUND in (4, 8) else draw
-    return with_traits(with_fewer_hangs(draw_one(seed, is_quick=settings.is_quick)))
+    return with_chats(with_traits(with_fewer_hangs(draw_one(seed, is_quick=settings.is_quick))))
 
 
 def serve(parent: Connection, settings: Settings) -> None:
