@@ -128,6 +128,12 @@ def test_a_queue_waits_one_step_in_all():
     assert chats.modes() == [3, 1]
 
 
+def test_a_request_that_waits_for_its_lookup_is_no_queue():
+    chats = Chats(lookup_async=True).decode()
+    chats.waits([chats.turn(1)])
+    assert chats.modes() == [0, 1]
+
+
 def test_urgent_turns_in_every_step_do_not_starve_a_request():
     chats = Chats(has_priorities=True).decode()
     late = chats.miss(5, priority=1)

@@ -947,6 +947,13 @@ MUTANTS: Final = (
         (f"{HEAD_START}::test_a_queue_waits_one_step_in_all",),
     ),
     Mutant(
+        "head start: an open lookup counts as a queue",
+        "umbp/fsm/queue_pass.py",
+        "self._looking_up += delay.wait is _LOOKUP",
+        "pass",
+        (f"{HEAD_START}::test_a_request_that_waits_for_its_lookup_is_no_queue",),
+    ),
+    Mutant(
         "head start: later requests pass it",
         "umbp/fsm/admission.py",
         "        core.short_load_id = lease.job_id\n",

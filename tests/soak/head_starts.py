@@ -32,7 +32,8 @@ class HeadStartsAreShort(Watcher):
         )
         self._running: set[Request] = set()
         self._parked: set[Request] = set()
-        self._has_backlog = False
+        # An answer to a lookup may have come since, so the reason of a wait is not always known.
+        self._has_backlog = self._may_have_backlog = False
         self._held_steps: Counter[Request] = Counter()
         self._ahead: dict[SimBatch, list[Request]] = {}
 
@@ -43,10 +44,10 @@ class HeadStartsAreShort(Watcher):
         loads = [one for one in batch.metadata.loads if one.overlap is not None]
         ahead = [scheduler.requests[one.request_id] for one in loads if one.overlap.next_step]
         running = set(scheduler.running)
-        is_due = self._may_give and not self._has_backlog and not running.isdisjoint(self._running)
-        if is_due and any(one.overlap.in_step for one in loads):
+        may_give = self._may_give and not running.isdisjoint(self._running)
+        if may_give and not self._may_have_backlog and any(one.overlap.in_step for one in loads):
             raise WrongHeadStart("a load begins in the step of its prompt, although requests run")
-        if ahead and not is_due:
+        if ahead and (self._has_backlog or not may_give):
             raise WrongHeadStart("a short load has a head start in an idle or backlogged engine")
         if ahead:
             self._ahead[batch] = ahead
@@ -55,7 +56,9 @@ class HeadStartsAreShort(Watcher):
         self._check_waits(running)
         waiting = {one.source for one in self.engine.live()} - running
         self._running, self._parked = running, {one for one in waiting if one.num_computed_tokens}
-        self._has_backlog = waiting != self._parked
+        asking = {one.source for one in self._side.delayed if one.wait in (Wait.LOOKUP, Wait.TURN)}
+        self._may_have_backlog = waiting != self._parked
+        self._has_backlog = bool(waiting - self._parked - asking)
 
     def _check_order(self, ahead: list[Request], started: set[str]) -> None:
         def place(request: Request) -> tuple[int, float]:

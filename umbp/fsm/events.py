@@ -40,7 +40,7 @@ class AdmissionAsked:
         is_synchronous: The engine is set to load before the forward pass.
         hides_in_step: Its load would take no longer than the step.
         runs_requests: Requests of earlier steps run, and a head start would take only one step.
-        has_backlog: The last step has left requests in the queue.
+        has_backlog: The last step has left requests in the queue, other than for their lookups.
         is_behind_lookup: It may not pass an earlier request, but its lookup may begin.
         joined_is_gone: The last load that it waited for has come, and may be evicted again.
         lapsed_blocks: The reserve of requests that have gone back into the queue after a failure.

@@ -30,6 +30,7 @@ from umbp.fsm.waits import TESTED_ROWS, WAITS, Fact, reserve_of, wait_of
 
 # Before Python 3.12, access to the members of an enum is slow.
 _ROOM: Final = Wait.ROOM
+_LOOKUP: Final = Wait.LOOKUP
 _FOR_LOAD: Final = (Wait.LOAD, Wait.OTHER_LOAD)
 _HIT: Final = Fact.HIT
 _GPU_BLOCKS: Final = Fact.GPU_BLOCKS
@@ -93,7 +94,7 @@ class QueuePass:
         # The request that no later one may pass.
         self._first: RequestContext | None = None
         self._looks_ahead = False
-        self._skipped = 0
+        self._skipped = self._looking_up = 0
         # The lookup that was open before the present question.
         self._question_id: int | None = None
         self.slots = LoraSlots()
@@ -216,6 +217,7 @@ class QueuePass:
         """Notes that the core has made the request of the present question wait."""
         request = delay.request
         self._delaying.add(request)
+        self._looking_up += delay.wait is _LOOKUP
         self._skipped += request.question_id in (None, self._question_id)
         if not delay.may_pass and self._first is None:
             self._first, self._looks_ahead = request, WAITS[delay.wait].looks_ahead
@@ -223,7 +225,7 @@ class QueuePass:
     def end(self, running: int) -> None:
         """Notes that the engine asks about no more requests in this step, and how many run."""
         core = self._core
-        others = len(core.requests) - running
+        others, self._looking_up = len(core.requests) - running - self._looking_up, 0
         self._has_backlog = others > 0 and others > len(core.parked_loads) + len(core.other_loads)
         self._first, self._looks_ahead, self._skipped, self.is_closed = None, False, 0, False
         if self.delayed or self._delaying:
