@@ -20,7 +20,7 @@ from unittest import mock
 
 import attrs
 
-from benchmarks.hits.families import FAMILIES, plan
+from benchmarks.hits.families import FAMILIES, MODEL_TOKENS, TYPICAL_TOKENS, Scale, plan
 from benchmarks.hits.traffic import TRAFFIC, Query, Writer
 from umbp.connector.vllm_compat.pretend_gpu import pretend_gpu
 
@@ -28,6 +28,8 @@ _CONTEXTS: Final = 20
 _HASH_TOKENS: Final = 64
 _STEP_TOKENS: Final = 1024
 """As in a real engine, a step takes a small part of KV memory."""
+_SCALES: Final = {"qwen3.5": Scale(MODEL_TOKENS, TYPICAL_TOKENS, 6)}
+"""Beside a smaller GPU, its pool could not be exclusive, as it is beside one of real size."""
 
 
 def _log(queries: Sequence[Query]) -> str:
@@ -64,7 +66,8 @@ def _compare(name: str, given: argparse.Namespace) -> None:
     folder, family = given.folder / name, FAMILIES[name]
     folder.mkdir()
     arguments = {"max_num_batched_tokens": _STEP_TOKENS}
-    made = plan(attrs.evolve(family, arguments=arguments), folder, is_narrow=False, drafts=False)
+    family = attrs.evolve(family, arguments=arguments)
+    made = plan(family, folder, is_narrow=False, drafts=False, scale=_SCALES.get(name))
     sizes = model_probe._sizes(made.vllm_config, [PlannedPPRank(made.worker_cache, {})], {}, 1)
     gpu_tokens, _ = get_kv_cache_capacity(made.vllm_config, made.scheduler_cache)
     shares = {}
