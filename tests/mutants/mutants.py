@@ -3362,7 +3362,7 @@ MUTANTS: Final = (
         "umbp/backends/cache/slabs.py",
         "offset_of[slot] = offset",
         "pass",
-        (MANAGER,),
+        (BULK_WORK,),
     ),
     Mutant(
         "bulk: a run never ends between two pieces",
@@ -3383,7 +3383,7 @@ MUTANTS: Final = (
         "umbp/backends/cache/manager.py",
         "transfer.places = [None] * len(transfer.chains)",
         "pass",
-        (MANAGER,),
+        (BULK_WORK,),
     ),
     Mutant(
         "bulk: a slot that a chain names twice is linked twice",

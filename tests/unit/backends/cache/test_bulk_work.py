@@ -53,6 +53,26 @@ def test_pieces_and_batches_give_the_result_of_single_slots(monkeypatch, policy,
     assert history(policy, sizes) == in_bulk
 
 
+def test_a_slab_has_the_offsets_of_whichever_class_takes_it():
+    manager = open_manager(60, (2 * SIZE, 3 * SIZE))
+    for size in (3 * SIZE, 2 * SIZE, 2 * SIZE, 3 * SIZE):
+        places = list(range(0, 60 * SIZE, size))
+        assert store(manager, *new_keys(len(places)), size=size).offsets[0].tolist() == places
+
+
+@every_policy
+def test_the_policy_gets_no_slot_that_has_lost_its_key_during_a_transfer(policy):
+    manager, ended, kept = open_manager(9, policy=policy), new_keys(4, epoch=1), new_keys(2)
+    store(manager, *ended[:2])
+    loading = pin(manager, *ended[:2])
+    storing = [reserve(manager, *keys) for keys in (ended[2:], kept, kept)]
+    manager.drop_epoch(1)
+    manager.complete_load(loading.ticket)
+    for one in storing:
+        manager.complete_store(one.ticket)
+    assert list(manager._policy.victims()) == manager._index.find(kept[::-1])
+
+
 @pytest.mark.parametrize("count", [0, 1, 500, 501, 502, 1200])
 def test_runs_end_only_where_the_step_changes(count):
     gaps = [at for at in (1, 500, 501, 1000, 1199) if at < count]
