@@ -180,8 +180,8 @@ def test_a_window_that_begins_after_a_failed_load_is_not_stored(runs_ahead):
     assert second.finished
     stored = {key[PREFIX_BYTES:] for store in engine.world.stores for key in store}
     assert stored.isdisjoint(wrong)
-    # Since 0.36, vLLM computes the first prompt again from its start.
-    assert stored == set(() if vllm_is_before(0, 36) else first.source.block_hashes[:8])
+    # Since 0.36, vLLM computes the first prompt again from its start. No point needs block 0.
+    assert stored == set(() if vllm_is_before(0, 36) else first.source.block_hashes[1:8])
 
 
 @pytest.mark.parametrize("waiting", [1, 2])
