@@ -209,7 +209,7 @@ LIMITS = [
     {"max_requests": 4},
     {"has_priorities": True, "step_tokens": 16},
     {"chunk_tokens": 8, "step_tokens": 24},
-    {"ranks": 2, "hash_lookahead_tokens": 1},
+    {"ranks": 2, "hash_lookahead_tokens": int(POLLS)},
 ]
 
 
