@@ -180,16 +180,17 @@ class _Answers:
         self.dropped: list[Dropped] = []
         self._accounts = {sort: _Account(pool_size) for sort in _Sort}
         self._by_hash: dict[Hashable, _Prompt] = {}
-        # In any other pool, silence says nothing: the next turn may have gone to another engine.
-        self._judged = {_Sort.REPEATED, _Sort.NEW} if pool_size else {_Sort.REPEATED}
+        self._can_give_up = pool_size > 0
         # For how many more answers each of these counts as having happened lately.
         self._returns, self._preemptions, self._losses = _LATELY, 0, 0
 
     def keeps(self, prompt: _Prompt) -> bool:
         """Returns whether to store the answer to a prompt."""
         balance = self._accounts[prompt.sort].balance
+        # Other pools may be shared, and the next turn may have gone to another engine.
+        is_judged = self._can_give_up or prompt.has_come_back or prompt.has_samples
         # A preempted request needs its answer, even if no next turn does.
-        is_short = self._losses > 0 >= self._preemptions and prompt.sort in self._judged
+        is_short = is_judged and self._losses > 0 >= self._preemptions
         if is_short or self._returns <= 0:
             return balance >= 0
         return not prompt.has_dropped or balance > -_DEBT_MAX
@@ -235,7 +236,9 @@ class _Answers:
         if prompt.has_dropped:
             account = self._accounts[prompt.sort]
             account.balance = max(account.balance, 0)
-        self._returns = self._preemptions = _LATELY
+        self._returns = _LATELY
+        # An answer that the pool gives up at its end costs little room.
+        self._preemptions = _LATELY if self._can_give_up else _DEBT_MAX
 
     def count_loss(self) -> None:
         """Notes a prompt that has come back too late for the pool, or nearly so."""

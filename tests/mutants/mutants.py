@@ -2952,8 +2952,8 @@ MUTANTS: Final = (
     Mutant(
         "answers go by silence in a pool that other engines use",
         "umbp/reuse.py",
-        " and prompt.sort in self._judged",
-        "",
+        "is_judged and self._losses",
+        "self._losses",
         ("tests/unit/test_reuse.py",),
     ),
     Mutant(

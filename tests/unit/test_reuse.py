@@ -404,6 +404,14 @@ def test_a_full_pool_stores_answers_while_the_engine_preempts():
     assert len(model.take_dropped()) == 60
 
 
+def test_one_preemption_does_not_flood_a_pool_that_cannot_give_up_answers():
+    model = ReuseModel(100, UNKNOWN)
+    for _ in range(3):
+        questions(model, found=0)
+    Talk(model, "preempted").turn(was_resumed=True)
+    assert [questions(model) for _ in range(2)] == [7, 0]
+
+
 def test_a_preemption_lets_chats_that_drop_answers_store_a_few():
     model = ReuseModel(100, ROOMY)
     chats = [Talk(model, number) for number in range(30)]
