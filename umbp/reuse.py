@@ -332,14 +332,15 @@ class ReuseModel:
     Args:
         gpu_size: Capacity of KV memory.
         pool_size: Capacity of the pool, or 0 if it cannot be exclusive.
+        stores_twice: Whether the exclusive mode stores new blocks at once, and again later.
 
     Attributes:
         now: Number of requests so far. No priority is higher.
         reuse: What the last request has reused. It does not depend on the pool's size.
     """
 
-    def __init__(self, gpu_size: float, pool_size: float) -> None:
-        self._judge = SizeJudge(gpu_size, pool_size)
+    def __init__(self, gpu_size: float, pool_size: float, *, stores_twice: bool = False) -> None:
+        self._judge = SizeJudge(gpu_size, pool_size, stores_twice)
         self._gpu_size, self._pool_size = gpu_size, pool_size
         self.now = self._gpu_reset_at = 0
         self.reuse = Reuse()

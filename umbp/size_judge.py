@@ -42,10 +42,12 @@ class SizeJudge:
     """Decides how a pool of one size evicts. See ``ReuseModel`` for the names.
 
     A pool is *ample* while few prompts come back so late that the exclusive mode would miss them.
+    With ``stores_twice``, that mode also copies each new block once more, as it does in a hybrid.
     """
 
     _gpu_size: float
     _pool_size: float
+    _stores_twice: bool = False
     is_ample: bool = attrs.field(default=True, init=False)
     is_too_small: bool = attrs.field(default=False, init=False)
     wants_exclusive: bool = attrs.field(default=False, init=False)
@@ -56,6 +58,8 @@ class SizeJudge:
     _late: float = attrs.field(default=0.0, init=False)
     _just_late: float = attrs.field(default=0.0, init=False)
     _far_late: float = attrs.field(default=0.0, init=False)
+    _new: float = attrs.field(default=0.0, init=False)
+    _footprint: float = attrs.field(default=math.inf, init=False)
     _in_time_total: int = attrs.field(default=0, init=False)
     # What a reset of KV memory is expected to cost, and the blocks that were late since the last.
     _reset_cost: float = 0.0
@@ -78,13 +82,16 @@ class SizeJudge:
             self._distances.append(reuse.distance)
         if reuse.distance > NEARLY * gpu:
             self._count(reuse)
+        self._new += max(0.0, reuse.footprint - self._footprint)
+        self._footprint = reuse.footprint
         self._decay()
         prior = _PRIOR_PROMPTS * (self._in_time + self._late) / max(1.0, self._prompts)
         gain_min = _GAIN_MIN * (self._in_time + prior)
         self.is_ample = pool > 0 and self._far_late <= gain_min * (2 if self.is_ample else 1)
         # The copies begin at once, and the gains only when prompts come back. A short burst would
         # be over by then, so the mode needs twice the gain to start.
-        pays = self._just_late > gain_min * (1 if self.is_too_small else 2)
+        cost = gain_min + _GAIN_MIN * self._new * self._stores_twice
+        pays = self._just_late > cost * (1 if self.is_too_small else 2)
         self.is_too_small = pool > 0 and pays and self._late_total > self._reset_cost
         # Copies of the GPU's blocks would fill such a pool, so it has next to nothing to lose.
         is_filling = NEARLY * pool < reuse.footprint < 2 * (pool + gpu)
@@ -110,6 +117,7 @@ class SizeJudge:
 
     def _decay(self) -> None:
         kept = 1 - 1 / _RECENT
+        self._new *= kept
         self._prompts *= kept
         self._in_time *= kept
         self._late *= kept

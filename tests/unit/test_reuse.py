@@ -179,6 +179,20 @@ def test_a_pool_is_ample_while_the_exclusive_mode_makes_up_for_it(distance, expe
     assert judge.is_ample == expected
 
 
+@pytest.mark.parametrize(
+    ("stores_twice", "strangers", "expected"),
+    [(False, 21, True), (True, 21, False), (True, 2, True)],
+)
+def test_the_mode_must_pay_for_the_second_copies_of_new_prompts(stores_twice, strangers, expected):
+    model = ReuseModel(100, 400, stores_twice=stores_twice)
+    talks = 45 // (1 + strangers)
+    for number in range(10 * talks):
+        model.observe(prompt(number % talks))
+        for _ in range(strangers):
+            model.observe(prompt(object()))
+    assert model.is_exclusive == expected
+
+
 def test_the_first_late_prompt_does_not_start_the_mode():
     judge = SizeJudge(100, 400)
     for distance in (300, 300, 300, 450):

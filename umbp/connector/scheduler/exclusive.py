@@ -86,7 +86,8 @@ class ExclusiveMode:
         self._other_blocks = 0
         # A hit ends at a block's end, and a drafter gives up one more block.
         self._rounding_tokens = 2 * max(one.block_tokens for one in rules.groups)
-        self._model = ReuseModel(blocks / self._unit, pool_blocks / self._unit)
+        twice = not (rules.is_simple or (lazy is not None and lazy.defers))
+        self._model = ReuseModel(blocks / self._unit, pool_blocks / self._unit, stores_twice=twice)
         is_able = lazy is not None and pool_blocks and block_pool.enable_caching
         self._gpu = _GpuWatch(block_pool, is_hybrid=not rules.is_simple) if is_able else None
         # Without its last block of full attention, a hybrid loses its whole prompt.
