@@ -5,16 +5,15 @@ The model reads only block hashes, and its clock counts requests. It runs once, 
 all ranks get the same priorities and evict the same blocks. Sizes are numbers of hashes.
 """
 
-import enum
-import itertools
 import math
-from collections import Counter, OrderedDict, deque
+from collections import Counter, deque
 from collections.abc import Hashable, Sequence
 from typing import Final, NamedTuple
 
 import attrs
 import numpy as np
 
+from umbp.answers import Answer, Answers, Dropped
 from umbp.size_judge import NEARLY, Reuse, SizeJudge
 
 _HISTORY: Final = 8192
@@ -41,29 +40,6 @@ _BUSY_PAUSE: Final = 8
 _SAMPLE_GAP: Final = 4
 """An equal prompt is another sample if it begins before this many later requests have ended."""
 
-_BALANCE_MIN, _BALANCE_MAX = -32, 128
-"""Bounds for the balance of a sort of answers, so that it soon follows a change of the traffic."""
-
-_DEBT_MAX: Final = 7
-"""Below this debt, a next turn without the answer stops no store. A user may just have edited."""
-
-_LATELY: Final = 1024
-"""For this many answers, the model remembers a return, a preemption, or a prompt that came late."""
-
-
-class _Sort(enum.Enum):
-    """What a prompt says about its answer. One answer that comes back pays for ``value`` of them.
-
-    An answer is worth its room if it comes back half as often as its prompt. Real traffic brings
-    back about two of five new prompts, and nearly all that have come back before.
-    """
-
-    NEW = 5.0
-    REPEATED = 2.0
-    """The prompt is a sample, or most of it has come back without an answer."""
-    PROVED = math.inf
-    """The prompt has brought back the only answer to an earlier one."""
-
 
 @attrs.define(eq=False)
 class _Common:
@@ -87,9 +63,7 @@ class _Common:
 class _Prompt:
     """A past prompt. It shared ``known`` hashes with earlier prompts, ``taken`` with later ones.
 
-    ``answer`` is a hash of its answer, if that has filled a block. Its conversation's last new
-    hashes begin at ``new_at``: with large blocks, a turn may add none. It ``has_dropped`` if it is
-    a next turn without the last answer, and ``has_samples`` if it was asked more than once.
+    Its conversation's last new hashes begin at ``new_at``: with large blocks, a turn may add none.
     """
 
     length: int
@@ -100,13 +74,8 @@ class _Prompt:
     number: int = 0
     turn: int = 0
     taken: int = 0
-    priority: float = 0
     samples: dict[Hashable, int] = attrs.field(factory=dict)
-    answer: Hashable | None = None
-    sort: _Sort = _Sort.NEW
-    has_dropped: bool = False
-    has_samples: bool = False
-    is_answer_back: bool = False
+    answer: Answer = attrs.field(factory=Answer)
 
     @property
     def base(self) -> int:
@@ -131,144 +100,6 @@ class Queued(NamedTuple):
 
     arrived: int
     began: int
-
-
-class Dropped(NamedTuple):
-    """The end of a stored answer that should go first. ``number`` counts requests from 1.
-
-    With a ``priority``, it takes an earlier drop back.
-    """
-
-    number: int
-    hashes: Sequence[Hashable]
-    priority: float | None = None
-
-
-@attrs.define(eq=False)
-class _Account:
-    """The answers of one sort. Each takes 1 from the ``balance``, also if it was not stored.
-
-    ``stored`` has the newest that have not come back, as many as the pool has ``room`` for.
-    ``on_trial`` has those that were dropped before the pool has lost any prompt.
-    """
-
-    room: float
-    balance: float = 0
-    stored: OrderedDict[_Prompt, Sequence[Hashable]] = attrs.field(factory=OrderedDict)
-    on_trial: dict[_Prompt, Sequence[Hashable]] = attrs.field(factory=dict)
-
-    def add(self, prompt: _Prompt, stored: Sequence[Hashable]) -> None:
-        if prompt.sort is not _Sort.PROVED:
-            self.balance = max(min(self.balance, _BALANCE_MAX) - 1, _BALANCE_MIN)
-        if stored:
-            self.stored[prompt] = stored
-            self.room -= len(stored)
-            while self.room < 0:
-                self.take(next(iter(self.stored)))
-
-    def take(self, prompt: _Prompt) -> Sequence[Hashable]:
-        self.on_trial.pop(prompt, None)
-        answer = self.stored.pop(prompt, ())
-        self.room += len(answer)
-        return answer
-
-
-class _Answers:
-    """Keeps answers while they pay for their room, or while nothing else needs that room."""
-
-    def __init__(self, pool_size: float) -> None:
-        self.dropped: list[Dropped] = []
-        self._accounts = {sort: _Account(pool_size) for sort in _Sort}
-        self._by_hash: dict[Hashable, _Prompt] = {}
-        self._can_give_up = pool_size > 0
-        # For how many more answers each of these counts as having happened lately.
-        self._returns, self._preemptions, self._losses = _LATELY, 0, 0
-
-    def keeps(self, prompt: _Prompt) -> bool:
-        """Returns whether to store the answer to a prompt."""
-        balance = self._accounts[prompt.sort].balance
-        # Other pools may be shared, and the next turn may have gone to another engine.
-        is_judged = self._can_give_up or prompt.has_come_back or prompt.has_samples
-        # A preempted request needs its answer, even if no next turn does.
-        is_short = is_judged and self._losses > 0 >= self._preemptions
-        if is_short or self._returns <= 0:
-            return balance >= 0
-        return not prompt.has_dropped or balance > -_DEBT_MAX
-
-    def judge(self, prompt: _Prompt, earlier: _Prompt | None, new: Sequence[Hashable]) -> None:
-        """Sorts a prompt by the answer before its ``new`` hashes. A second call counts nothing."""
-        if prompt.has_come_back or prompt.has_samples:
-            prompt.sort = _Sort.REPEATED
-        # Several requests may have had the same prompt, so this need not be ``earlier``.
-        if (found := next(filter(self._by_hash.__contains__, reversed(new)), None)) is not None:
-            self._count_return(self._by_hash[found])
-            prompt.sort = _Sort.REPEATED if self._by_hash[found].has_samples else _Sort.PROVED
-        elif earlier is None or prompt.known < earlier.length - 1:
-            return  # After another question about a document, the true next turn may still come.
-        elif earlier.answer is None or not new:
-            # With large blocks, a turn may show nothing of the last answer.
-            prompt.has_dropped = earlier.has_dropped
-            if earlier.answer is None and not prompt.has_samples:
-                prompt.sort = earlier.sort
-        elif prompt.known > earlier.new_at:
-            prompt.sort, prompt.has_dropped = _Sort.REPEATED, True
-            if answer := self._accounts[earlier.sort].take(earlier):
-                unused = itertools.dropwhile(set(new).__contains__, answer)
-                self.dropped.append(Dropped(earlier.number, list(unused)))
-
-    def add(self, prompt: _Prompt, earlier: _Prompt | None, stored: Sequence[Hashable]) -> None:
-        """Notes the answer to a request that has ended."""
-        if prompt.has_samples and earlier is not None and not earlier.has_samples:
-            # The first sample looked like any other request.
-            before, earlier.sort = self._accounts[earlier.sort], prompt.sort
-            earlier.has_samples = True
-            if earlier.answer is not None and not earlier.is_answer_back:
-                before.balance += 1
-                self._accounts[earlier.sort].add(earlier, before.take(earlier))
-        if prompt.answer is not None:
-            self._by_hash[prompt.answer] = prompt
-            self._accounts[prompt.sort].add(prompt, stored)
-            self._returns -= 1
-            self._preemptions -= 1
-            self._losses -= 1
-
-    def count_preemption(self, prompt: _Prompt) -> None:
-        if prompt.has_dropped:
-            account = self._accounts[prompt.sort]
-            account.balance = max(account.balance, 0)
-        self._returns = _LATELY
-        # An answer that the pool gives up at its end costs little room.
-        self._preemptions = _LATELY if self._can_give_up else _DEBT_MAX
-
-    def count_loss(self) -> None:
-        """Notes a prompt that has come back too late for the pool, or nearly so."""
-        self._losses = _LATELY
-
-    def give_up(self, *, is_filling: bool) -> None:
-        """Drops the stored answers that do not pay, if the pool is short of room or may be soon."""
-        for account in self._accounts.values():
-            if self._losses > 0 or not is_filling:
-                account.on_trial.clear()
-            # The last answer may be the first of several samples.
-            while account.balance < -1 and account.stored and (is_filling or self._losses > 0):
-                prompt = next(iter(account.stored))
-                account.on_trial[prompt] = answer = account.take(prompt)
-                self.dropped.append(Dropped(prompt.number, answer))
-            while account.balance >= 0 and account.on_trial:
-                prompt, answer = account.on_trial.popitem()
-                self.dropped.append(Dropped(prompt.number, answer, prompt.priority))
-
-    def forget(self, prompt: _Prompt) -> None:
-        self._accounts[prompt.sort].take(prompt)
-        if self._by_hash.get(prompt.answer) is prompt:
-            del self._by_hash[prompt.answer]
-
-    def _count_return(self, prompt: _Prompt) -> None:
-        if not prompt.is_answer_back:
-            prompt.is_answer_back, self._returns = True, _LATELY
-            account = self._accounts[prompt.sort]
-            account.balance += prompt.sort.value
-            account.take(prompt)
 
 
 class _Penalties:
@@ -345,7 +176,7 @@ class ReuseModel:
         self.now = self._gpu_reset_at = 0
         self.reuse = Reuse()
         self._penalties = _Penalties()
-        self._answers = _Answers(pool_size)
+        self._answers = Answers(pool_size)
         self._prompts: deque[_Prompt] = deque()
         self._by_sample: dict[Hashable, _Prompt] = {}
         self._forks: Counter[Hashable] = Counter()
@@ -374,7 +205,7 @@ class ReuseModel:
         """Learns from a prompt that begins, and returns whether to store its answer."""
         earlier, known = self._match(hashes)
         common = self._find_common(hashes[:known])
-        return self._answers.keeps(self._describe(hashes, tokens, earlier, known, common))
+        return self._answers.keeps(self._describe(hashes, tokens, earlier, known, common).answer)
 
     def take_dropped(self) -> list[Dropped]:
         """Returns the answers that should go first. Their priority could keep them for long."""
@@ -416,19 +247,19 @@ class ReuseModel:
         if earlier is not None and base < known < min(len(hashes), earlier.length):
             common = self._count_fork(hashes[known - 1], known, base) or common
         prompt, is_sample = self._describe(hashes, tokens, earlier, known, common), False
-        prompt.number = self.now
+        prompt.number = prompt.answer.number = self.now
         # Samples are dense near the end, where the next turn usually branches off.
         ends = [prompt.length + 1 - (1 << bit) for bit in range(prompt.length.bit_length())]
         prompt.samples = {hashes[end - 1]: end for end in (*ends, known) if end}
         # An answer's first block has few of its tokens, and a template may change its end.
-        prompt.answer = answer[len(answer) // 4] if answer else None
-        if earlier and prompt.has_samples and queued.began - earlier.number < _SAMPLE_GAP:
-            prompt, is_sample = attrs.evolve(prompt, known=earlier.known, turn=earlier.turn), True
+        prompt.answer.key = answer[len(answer) // 4] if answer else None
+        if earlier and prompt.answer.is_sample:
+            self._answers.make_sample(earlier.answer)
+            if is_sample := queued.began - earlier.number < _SAMPLE_GAP:
+                prompt.known, prompt.turn = earlier.known, earlier.turn
         reuse = self._take_over(prompt, earlier, known, queued, is_sample=is_sample)
         kept = answer if is_kept else ()
-        self._answers.add(prompt, earlier, kept)
-        if was_resumed:
-            self._answers.count_preemption(prompt)
+        self._answers.add(prompt.answer, kept, was_resumed=was_resumed)
         self._prompts.append(prompt)
         self._by_sample.update(dict.fromkeys(prompt.samples, prompt))
         self._sizes[self.now % _HISTORY] += prompt.length - prompt.base + len(kept) + other_size
@@ -442,19 +273,19 @@ class ReuseModel:
             # No pool can have what had not ended when the request arrived.
             is_lost = earlier and earlier.number <= queued.arrived and found < known
             if is_lost or 0 < NEARLY * self._pool_size < reuse.distance:
-                self._answers.count_loss()
+                self._answers.count_shortage()
         # A pool that fills up for the first time cannot know yet whether it is large enough.
         # The requests that still run have stored at most what KV memory holds.
         pool = self._pool_size
         is_filling = max(pool / 2, pool - self._gpu_size) < self.reuse.footprint < 2 * pool
         self._answers.give_up(is_filling=is_filling)
-        prompt.priority = self._rank(prompt)
-        return prompt.priority
+        prompt.answer.priority = self._rank(prompt)
+        return prompt.answer.priority
 
     def reset(self) -> None:
         """Forgets all prompts after the pool was emptied. Priorities keep rising."""
         while self._prompts:
-            self._answers.forget(self._prompts.pop())
+            self._answers.forget(self._prompts.pop().answer)
         for outdated in (self._by_sample, self._forks, self._commons, self._answers.dropped):
             outdated.clear()
         self._sizes[:] = 0
@@ -486,14 +317,19 @@ class ReuseModel:
         length = len(hashes)
         new_at = earlier.new_at if earlier and earlier.length == known == length else known
         prompt = _Prompt(length, known, tokens, new_at, common)
+        answer, last, is_next = prompt.answer, None, False
         if earlier is not None:
             # Only what follows the common prefix can make a next turn.
             base = prompt.base
             shared, is_new = known - base, known > max(base, earlier.known)
             if 2 * shared > length - base or (is_new and 2 * shared >= earlier.length - base):
                 prompt.turn = earlier.turn + 1
-            prompt.has_samples = earlier.is_like(prompt)
-        self._answers.judge(prompt, earlier, hashes[known:])
+            answer.is_sample = earlier.is_like(prompt)
+            # After another question about a document, the true next turn may still come.
+            if known >= earlier.length - 1:
+                last, is_next = earlier.answer, known > earlier.new_at
+        answer.is_repeated = prompt.has_come_back or answer.is_sample
+        self._answers.judge(answer, last, hashes[known:], is_next=is_next)
         return prompt
 
     def _find_common(self, hashes: Sequence[Hashable]) -> _Common | None:
@@ -585,4 +421,4 @@ class ReuseModel:
                 self._forks.pop(sample, None)
         if prompt.common is not None and prompt.common.number == prompt.number:
             del self._commons[prompt.common.end]
-        self._answers.forget(prompt)
+        self._answers.forget(prompt.answer)

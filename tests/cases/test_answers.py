@@ -188,7 +188,7 @@ def test_an_answer_that_was_given_up_stays_while_the_pool_has_room(start, monkey
 
 
 def test_an_engine_that_preempts_stores_answers_without_next_turns(start, monkeypatch):
-    monkeypatch.setattr("umbp.reuse._LATELY", 16)
+    monkeypatch.setattr("umbp.answers._LATELY", 16)
     for blocks, stores_answers in ((400, False), (30, True)):
         engine = start(blocks=blocks)
         Users(engine, 16).ask()

@@ -9,7 +9,8 @@ from collections import defaultdict
 import pytest
 
 from umbp import reuse
-from umbp.reuse import Dropped, Queued, ReuseModel
+from umbp.answers import Dropped
+from umbp.reuse import Queued, ReuseModel
 from umbp.size_judge import Reuse, SizeJudge
 
 
@@ -364,7 +365,7 @@ def test_a_pool_of_unknown_size_is_full_once_it_has_lost_a_prompt(found, waited,
 
 
 def test_a_pool_that_has_room_again_gets_answers_again(monkeypatch):
-    monkeypatch.setattr(reuse, "_LATELY", 50)
+    monkeypatch.setattr("umbp.answers._LATELY", 50)
     model = ReuseModel(100, UNKNOWN)
     for _ in range(3):
         questions(model, found=0)
@@ -408,31 +409,15 @@ def test_a_full_pool_keeps_first_answers_again_soon_after_documents_give_way_to_
     assert talks(model, 8, 1) == [8]
 
 
-def test_a_full_pool_stores_answers_while_the_engine_preempts():
-    model = ReuseModel(100, TIGHT)
-    for _ in range(3):
-        questions(model)
-    Talk(model, "preempted").turn(was_resumed=True)
-    model.take_dropped()
-    assert [questions(model) for _ in range(5)] == [12] * 5
-    assert len(model.take_dropped()) == 60
-
-
-def test_one_preemption_does_not_flood_a_pool_that_cannot_give_up_answers():
-    model = ReuseModel(100, UNKNOWN)
-    for _ in range(3):
+@pytest.mark.parametrize(("pool", "dropped"), [(TIGHT, 16), (UNKNOWN, 0)])
+def test_a_preemption_has_the_next_answers_stored_while_their_requests_run(pool, dropped):
+    model = ReuseModel(100, pool)
+    for _ in range(4):
         questions(model, found=0)
     Talk(model, "preempted").turn(was_resumed=True)
-    assert [questions(model) for _ in range(2)] == [7, 0]
-
-
-def test_a_preemption_lets_chats_that_drop_answers_store_a_few():
-    model = ReuseModel(100, ROOMY)
-    chats = [Talk(model, number) for number in range(30)]
-    for _ in range(3):
-        stored = sum(one.turn() for one in chats)
-    chats[0].turn(was_resumed=True)
-    assert stored == 0 < sum(one.turn() for one in chats) < 10
+    model.take_dropped()
+    assert [questions(model) for _ in range(3)] == [12, 4, 0]
+    assert len(model.take_dropped()) == dropped
 
 
 def test_each_conversation_of_a_mix_keeps_its_habit():
@@ -527,6 +512,6 @@ def test_the_model_remembers_no_more_answers_than_the_pool_holds(monkeypatch):
     model = ReuseModel(100, 20)
     talks(model, 100, 1)
     stored = sum(len(one.stored) for one in model._answers._accounts.values())
-    assert (stored, len(model._answers._by_hash)) == (2, 64)
+    assert (stored, len(model._answers._by_key)) == (2, 64)
     model.reset()
-    assert not model._answers._by_hash
+    assert not model._answers._by_key

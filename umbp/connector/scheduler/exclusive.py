@@ -12,13 +12,14 @@ from typing import TYPE_CHECKING, Final, cast
 
 import numpy as np
 
+from umbp.answers import Dropped
 from umbp.backends.base import PrefixUse
 from umbp.connector.kv.groups import GroupRules
 from umbp.connector.metadata import RefreshPlan
 from umbp.connector.scheduler.lazy import LazyStores
 from umbp.connector.scheduler.views import BlockTable, Request
 from umbp.fsm import LeasePart
-from umbp.reuse import Dropped, Queued, ReuseModel
+from umbp.reuse import Queued, ReuseModel
 
 if TYPE_CHECKING:
     from vllm.v1.core.block_pool import BlockPool
