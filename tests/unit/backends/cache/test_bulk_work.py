@@ -2,6 +2,7 @@
 """The manager works on many slots at once. That changes no result, and never gives up the GIL."""
 
 import gc
+import itertools
 import random
 import sys
 import threading
@@ -70,7 +71,8 @@ def test_the_policy_gets_no_slot_that_has_lost_its_key_during_a_transfer(policy)
     manager.complete_load(loading.ticket)
     for one in storing:
         manager.complete_store(one.ticket)
-    assert list(manager._policy.victims()) == manager._index.find(kept[::-1])
+    victims = list(itertools.islice(manager._policy.victims(), 9))
+    assert victims == manager._index.find(kept[::-1])
 
 
 @pytest.mark.parametrize("count", [0, 1, 500, 501, 502, 1200])
@@ -86,7 +88,8 @@ def test_lru_orders_a_long_chain_from_its_end(odd):
     policy.on_store([Access(None, [1400, 1300])])
     policy.on_store([Access(None, slots, 1400)])
     last_first = [slot for slot in dict.fromkeys(reversed(slots)) if slot != ABSENT]
-    assert list(policy.victims()) == [1300] * (1300 not in odd) + last_first + [1400]
+    victims = list(itertools.islice(policy.victims(), 2000))  # A broken list may have no end.
+    assert victims == [1300] * (1300 not in odd) + last_first + [1400]
 
 
 @every_policy
