@@ -314,7 +314,7 @@ class GroupRules:
         blocks, because no hit could use the others.
         """
         end = self.points.floor(most_tokens) if self.points else 0
-        parts = []
+        parts: list[LeasePart] = []
         for index, kept in self._kept_states.items():
             block_id, boundary = kept.find(request) or (NULL_BLOCK_ID, 0)
             if not 0 < boundary <= most_tokens or (parts and boundary != end):
