@@ -275,9 +275,7 @@ class ReuseModel:
             if is_lost or 0 < NEARLY * self._pool_size < reuse.distance:
                 self._answers.count_shortage()
         # A pool that fills up for the first time cannot know yet whether it is large enough.
-        # The requests that still run have stored at most what KV memory holds.
-        pool = self._pool_size
-        is_filling = max(pool / 2, pool - self._gpu_size) < self.reuse.footprint < 2 * pool
+        is_filling = self._pool_size / 2 < self.reuse.footprint < 2 * self._pool_size
         self._answers.give_up(is_filling=is_filling)
         prompt.answer.priority = self._rank(prompt)
         return prompt.answer.priority
