@@ -22,8 +22,9 @@ _DEBT_MAX: Final = 7
 _LATELY: Final = 1024
 """For this many answers, umbp remembers that one has come back, or that the pool was short."""
 
-_AFTER_PREEMPTION: Final = 16
-"""After a preemption, so many answers are stored in any case, because their requests need them."""
+_AFTER_PREEMPTION: Final = 3
+"""After a preemption, so many answers are stored in any case, because their requests may need them.
+It is few, because an answer evicts prompts even while its request runs."""
 
 
 class _Sort(enum.Enum):

@@ -409,14 +409,14 @@ def test_a_full_pool_keeps_first_answers_again_soon_after_documents_give_way_to_
     assert talks(model, 8, 1) == [8]
 
 
-@pytest.mark.parametrize(("pool", "dropped"), [(TIGHT, 16), (UNKNOWN, 0)])
+@pytest.mark.parametrize(("pool", "dropped"), [(TIGHT, 3), (UNKNOWN, 0)])
 def test_a_preemption_has_the_next_answers_stored_while_their_requests_run(pool, dropped):
     model = ReuseModel(100, pool)
     for _ in range(4):
         questions(model, found=0)
     Talk(model, "preempted").turn(was_resumed=True)
     model.take_dropped()
-    assert [questions(model) for _ in range(3)] == [12, 4, 0]
+    assert [questions(model) for _ in range(2)] == [3, 0]
     assert len(model.take_dropped()) == dropped
 
 
