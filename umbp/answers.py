@@ -42,7 +42,7 @@ class _Sort(enum.Enum):
 
 
 @attrs.define(eq=False)
-class Answer:
+class AnswerRecord:
     """The answer to a prompt. ``key`` is one of its hashes, if it has filled a block.
 
     Attributes:
@@ -81,10 +81,10 @@ class _Account:
 
     room: float
     balance: int = 0
-    stored: OrderedDict[Answer, Sequence[Hashable]] = attrs.field(factory=OrderedDict)
-    on_trial: dict[Answer, Sequence[Hashable]] = attrs.field(factory=dict)
+    stored: OrderedDict[AnswerRecord, Sequence[Hashable]] = attrs.field(factory=OrderedDict)
+    on_trial: dict[AnswerRecord, Sequence[Hashable]] = attrs.field(factory=dict)
 
-    def add(self, answer: Answer, stored: Sequence[Hashable]) -> None:
+    def add(self, answer: AnswerRecord, stored: Sequence[Hashable]) -> None:
         if answer.sort is not _Sort.PROVED:
             self.balance = max(min(self.balance, _BALANCE_MAX) - 1, _BALANCE_MIN)
         if stored:
@@ -93,7 +93,7 @@ class _Account:
             while self.room < 0:
                 self.take(next(iter(self.stored)))
 
-    def take(self, answer: Answer) -> Sequence[Hashable]:
+    def take(self, answer: AnswerRecord) -> Sequence[Hashable]:
         self.on_trial.pop(answer, None)
         hashes = self.stored.pop(answer, ())
         self.room += len(hashes)
@@ -106,12 +106,12 @@ class Answers:
     def __init__(self, pool_size: float) -> None:
         self.dropped: list[Dropped] = []
         self._accounts = {sort: _Account(pool_size) for sort in _Sort}
-        self._by_key: dict[Hashable, Answer] = {}
+        self._by_key: dict[Hashable, AnswerRecord] = {}
         self._is_private = pool_size > 0
         # For how many more answers each of these still counts.
         self._return, self._shortage, self._preemption = _LATELY, 0, 0
 
-    def keeps(self, answer: Answer) -> bool:
+    def keeps(self, answer: AnswerRecord) -> bool:
         """Returns whether to store an answer."""
         balance = self._accounts[answer.sort].balance
         if balance >= 0 or self._preemption > 0:
@@ -122,7 +122,12 @@ class Answers:
         return not (is_short or is_useless)
 
     def judge(
-        self, answer: Answer, last: Answer | None, new: Sequence[Hashable], *, is_next: bool
+        self,
+        answer: AnswerRecord,
+        last: AnswerRecord | None,
+        new: Sequence[Hashable],
+        *,
+        is_next: bool,
     ) -> None:
         """Sorts an answer by the ``new`` hashes of its prompt. A second call counts nothing.
 
@@ -146,18 +151,22 @@ class Answers:
                 unused = itertools.dropwhile(set(new).__contains__, hashes)
                 self.dropped.append(Dropped(last.number, list(unused)))
 
-    def add(self, answer: Answer, stored: Sequence[Hashable], *, was_resumed: bool) -> None:
+    def add(self, answer: AnswerRecord, stored: Sequence[Hashable], *, was_resumed: bool) -> None:
         """Notes the answer of a request that has ended."""
         if answer.key is not None:
+            # A greedy retry has the same blocks, which a next turn may already use.
+            if (same := self._by_key.get(answer.key)) is not None:
+                self._accounts[same.sort].take(same)
+                answer.is_back = same.is_back
             self._by_key[answer.key] = answer
-            self._accounts[answer.sort].add(answer, stored)
+            self._accounts[answer.sort].add(answer, () if answer.is_back else stored)
             self._return -= 1
             self._shortage -= 1
             self._preemption -= 1
         if was_resumed:
             self._return, self._preemption = _LATELY, _AFTER_PREEMPTION
 
-    def make_sample(self, answer: Answer) -> None:
+    def make_sample(self, answer: AnswerRecord) -> None:
         """Notes that an answer was the first of several samples."""
         if not answer.is_sample:
             before, answer.sort, answer.is_sample = (
@@ -188,13 +197,13 @@ class Answers:
                 answer, hashes = account.on_trial.popitem()
                 self.dropped.append(Dropped(answer.number, hashes, answer.priority))
 
-    def forget(self, answer: Answer) -> None:
+    def forget(self, answer: AnswerRecord) -> None:
         """Forgets an answer, but not what it has cost."""
         self._accounts[answer.sort].take(answer)
         if self._by_key.get(answer.key) is answer:
             del self._by_key[answer.key]
 
-    def _count_return(self, answer: Answer) -> None:
+    def _count_return(self, answer: AnswerRecord) -> None:
         if not answer.is_back:
             answer.is_back, self._return = True, _LATELY
             account = self._accounts[answer.sort]

@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 import attrs
 import numpy as np
 
-from umbp.answers import Answer, Answers, Dropped
+from umbp.answers import AnswerRecord, Answers, Dropped
 from umbp.size_judge import NEARLY, Reuse, SizeJudge
 
 _HISTORY: Final = 8192
@@ -75,7 +75,7 @@ class _Prompt:
     turn: int = 0
     taken: int = 0
     samples: dict[Hashable, int] = attrs.field(factory=dict)
-    answer: Answer = attrs.field(factory=Answer)
+    answer: AnswerRecord = attrs.field(factory=AnswerRecord)
 
     @property
     def base(self) -> int:

@@ -500,6 +500,20 @@ def test_the_part_of_an_answer_that_came_back_is_not_dropped():
     assert model.take_dropped() == [Dropped(1, answer[2:])]
 
 
+@pytest.mark.parametrize("retries_before", [0, 1])
+def test_an_answer_that_came_back_is_not_dropped_as_that_of_a_retry(retries_before):
+    model, answer = ReuseModel(100, 1000), prompt("answer", 8)
+    for _ in range(1 + retries_before):
+        model.observe(prompt(1), answer)
+    model.observe([*prompt(1), *answer, "question"])
+    model.observe(prompt(1), answer)
+    talks(model, 5, 1, samples=4)
+    model.observe(prompt("long", 500))
+    dropped = [one.hashes for one in model.take_dropped()]
+    assert len(dropped) == 20
+    assert answer not in dropped
+
+
 def test_another_question_about_a_document_drops_no_answer():
     model = ReuseModel(100, 100)
     for _ in range(2):
