@@ -1,7 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
 """The engines that people run: ``vllm serve``, with each worker in a process of its own.
 
-A start is expensive, so a row combines features. Drafters need a GPU (``test_served_gpu.py``).
+A start is expensive, so a row combines features. Drafters are in ``test_served_gpu.py``.
 """
 
 import asyncio

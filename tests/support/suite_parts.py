@@ -71,7 +71,9 @@ SCOPES: Final = (
     (CI, "newest", "e2e/test_hybrid_scheduling.py::*memory-lfm*"),
     (CI, "mori-new", "e2e/test_engine_standalone.py::test_a_hybrid_*"),
     (CI, "newest", "e2e/test_engine_points.py::*[[]gemma]"),
+    (CI, "newest", "e2e/test_engine_points.py::test_a_request_that_lacks_room*[[]lfm]"),
     (REST, "*", "e2e/test_engine_points.py"),
+    (REST, "*", "e2e/test_engine_drafter.py"),
     (REST, "*", "e2e/test_hybrid_*"),
     # Backend `shared`: one pair of engines, and two crashes of a server with a disk.
     (CI, "*", "e2e/test_engine_shared.py::test_each_restores_*"),
@@ -144,6 +146,7 @@ SCOPES: Final = (
     (CI, "*", "cases/test_adapter_changes.py::*[[]in step-*"),
     (CI, "*", "cases/test_adapter_changes.py::*[[]lazy-*"),
     (CI, "*", "cases/test_size_of_families.py"),
+    (CI, "*", "cases/test_head_start.py::test_nor_does_one_with_a_real_models_cache*"),
     (CI, "*", "unit/backends/cache/disk/test_disk_claims.py"),
     (CI, "*", "unit/check/test_check_command.py"),
     (MAIN, "*", "cases/*"),
@@ -200,6 +203,7 @@ ON_EVERY_RELEASE: Final = (
     "e2e/test_hybrid_restore.py",
     "e2e/test_first_tokens.py",
     "e2e/test_engine_points.py",
+    "e2e/test_engine_drafter.py",
 )
 """The exceptions: they show that umbp works with a release's model runner and KV layouts."""
 WITHOUT_VLLM: Final = ("unit/check/", "unit/sizing/")
