@@ -80,7 +80,9 @@ class HitCurve:
         self._block_tokens = log.block_tokens
         self._gpu_blocks = gpu_tokens // log.block_tokens
         blocks, self.block_count = numbered_blocks(log)
-        lessons = list(_lessons(log, blocks, self._state_sizes(log), self._gpu_blocks, progress))
+        state_sizes = self._state_sizes(log)
+        self._stores_twice = any(state_sizes)
+        lessons = list(_lessons(log, blocks, state_sizes, self._gpu_blocks, progress))
         unpaid = _unpaid_answers(log, blocks, self._gpu_blocks, progress, is_lru=is_lru)
         if is_lru:
             lessons = [_Lesson(0, Reuse(), one.stored_blocks) for one in lessons]
@@ -117,7 +119,7 @@ class HitCurve:
 
     def restored_tokens(self, pool_blocks: int) -> int:
         pool_blocks = min(pool_blocks, self.block_count * self.pool_count)
-        judge, modes = SizeJudge(self._gpu_blocks, pool_blocks), []
+        judge, modes = SizeJudge(self._gpu_blocks, pool_blocks, self._stores_twice), []
         for lesson in self._lessons:
             modes.append(judge.is_exclusive)
             judge.observe(lesson.reuse)

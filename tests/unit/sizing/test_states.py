@@ -110,3 +110,15 @@ def test_with_only_windows_a_long_question_hides_where_prompts_part(question_blo
     sizes = PoolSizes(0, 4 * 5 * 16).with_windows(ResumePoints(16, 1600, 16, {}), 4 * 16, 16)
     questions = [[*range(10), *range(at, at + question_blocks)] for at in (100, 200, 300)]
     assert curve_of(log_of(questions), sizes).unlimited_tokens == restored
+
+
+@pytest.mark.parametrize(("strangers", "is_exclusive"), [(2, True), (21, False)])
+def test_a_pool_is_exclusive_only_if_that_pays_for_second_copies(strangers, is_exclusive):
+    talks, prompts = 45 // (1 + strangers), []
+    for number in range(10 * talks):
+        firsts = [number % talks, *range(100 + len(prompts), 100 + len(prompts) + strangers)]
+        prompts += [range(10 * first, 10 * first + 10) for first in firsts]
+    sizes, gpu_tokens = PoolSizes(token_bytes=16, state_bytes=1), 100 * 16
+    curve = StateCurve(*keep_states(log_of(prompts), sizes, gpu_tokens), gpu_tokens, sizes=sizes)
+    # The prompts come back after about 450 blocks.
+    assert (2 * curve.restored_tokens(400) > curve.restored_tokens(500) > 0) == is_exclusive
