@@ -205,7 +205,7 @@ class ReuseModel:
         """Learns from a prompt that begins, and returns whether to store its answer."""
         earlier, known = self._match(hashes)
         common = self._find_common(hashes[:known])
-        return self._answers.keeps(self._describe(hashes, tokens, earlier, known, common).answer)
+        return self._answers.keeps(self._new_prompt(hashes, tokens, earlier, known, common).answer)
 
     def take_dropped(self) -> list[Dropped]:
         """Returns the answers that should go first. Their priority could keep them for long."""
@@ -246,7 +246,7 @@ class ReuseModel:
         base = common.length if common else 0
         if earlier is not None and base < known < min(len(hashes), earlier.length):
             common = self._count_fork(hashes[known - 1], known, base) or common
-        prompt, is_sample = self._describe(hashes, tokens, earlier, known, common), False
+        prompt, is_sample = self._new_prompt(hashes, tokens, earlier, known, common), False
         prompt.number = prompt.answer.number = self.now
         # Samples are dense near the end, where the next turn usually branches off.
         ends = [prompt.length + 1 - (1 << bit) for bit in range(prompt.length.bit_length())]
@@ -304,7 +304,7 @@ class ReuseModel:
         earlier = self._by_sample[sample]
         return earlier, earlier.samples[sample]
 
-    def _describe(
+    def _new_prompt(
         self,
         hashes: Sequence[Hashable],
         tokens: int,
