@@ -129,7 +129,6 @@ def test_the_manual_compares_the_computed_tokens_of_every_round(samples):
 
 def test_the_manual_has_the_range_of_each_family_and_names_every_lost_case():
     _, rows = read_rows(ROOT / "benchmarks/results/hits_families.json")
-    rows = {case: runs for case, runs in rows.items() if ratio(runs)}
     ratios, manual = {case: ratio(runs) for case, runs in rows.items()}, page("docs/speed.md")
     for family in {case.family for case in rows}:
         own = [found for case, found in ratios.items() if case.family == family]
