@@ -963,8 +963,8 @@ MUTANTS: Final = (
     Mutant(
         "head start: a load without a pin holds up the queue",
         "umbp/fsm/admission.py",
-        "lease.object_pin is not None and request.runs_next",
-        "request.runs_next",
+        "lease.object_pin is not None and request in core.runs_next",
+        "request in core.runs_next",
         (f"{HEAD_START}::test_a_load_that_a_rank_cannot_pin_holds_up_nobody",),
     ),
     Mutant(

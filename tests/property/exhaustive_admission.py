@@ -541,7 +541,7 @@ class World:
                 *(one.request_id, one.status, one.num_computed_tokens, len(one.table)),
                 *(one.has_wanted_room, one.outcome, own.state, own.wait, own.keeps_place),
                 *(own.is_parked, lease(own.load), lease(own.joined), own.offered_free_blocks),
-                own.runs_next,
+                own in core.runs_next,
                 *(own.skips_lookups, own.skips_stores, own.planned_tokens, own.epoch),
                 *(own.local_tokens, own.hit_end_tokens, own in core.refreshes.held),
                 not one.table and (own.answered_s < now_s, own.wait_deadline_s < now_s),

@@ -34,7 +34,8 @@ def enqueue(core: "Core", request: RequestContext, event: events.RequestArrived)
 def decide(core: "Core", request: RequestContext, facts: events.AdmissionAsked) -> None:
     """Answers the engine: wait, compute or load."""
     _end_reservation(core, request)  # If it had a load, that has failed, and its blocks are gone.
-    request.object_pin, request.runs_next = None, False
+    request.object_pin = None
+    core.runs_next.discard(request)
     found = core.hit_tokens(request.request_id, facts.local_tokens, core.now_s)
     hit = found if isinstance(found, int) else None
     wait = wait_of(core, request, facts, hit)
@@ -44,7 +45,8 @@ def decide(core: "Core", request: RequestContext, facts: events.AdmissionAsked) 
     is_short = facts.hides_in_step and may_pin(request, facts.free_blocks)
     # A prompt's step waits for the host, and the running requests with it. So a load's host work
     # goes into the step before. With a backlog, that one computes prompts, too, or is long anyway.
-    request.runs_next = is_short and facts.runs_requests and not facts.has_backlog
+    if is_short and facts.runs_requests and not facts.has_backlog:
+        core.runs_next.add(request)
     request.wait, request.keeps_place = _ROOM, True
     request.load_begin_tokens = facts.local_tokens
     request.offered_free_blocks = max(request.offered_free_blocks, facts.free_blocks)
@@ -52,7 +54,7 @@ def decide(core: "Core", request: RequestContext, facts: events.AdmissionAsked) 
         core.emit(commands.Compute(request))
     elif facts.is_synchronous:
         core.emit(commands.Load(request, hit, LoadMode.SYNC))
-    elif is_short and not request.runs_next:
+    elif is_short and request not in core.runs_next:
         core.emit(commands.PinObjects(request, LoadMode.IN_STEP))
     else:
         core.emit(commands.Load(request, hit, LoadMode.BETWEEN_STEPS))
@@ -96,9 +98,9 @@ def start_ahead(core: "Core", request: RequestContext, event: events.ObjectsPinn
     """Starts the load, as `head_start` if every rank has pinned its objects."""
     assert request.load_job_id is not None
     lease = core.leases[request.load_job_id]
-    lease.object_pin = _pin_of(event, in_step=False, next_step=request.runs_next)
+    lease.object_pin = _pin_of(event, in_step=False, next_step=request in core.runs_next)
     core.counters.loads_head_start += lease.object_pin is not None
-    if lease.object_pin is not None and request.runs_next:
+    if lease.object_pin is not None and request in core.runs_next:
         core.short_load_id = lease.job_id
     core.emit(commands.StartLoad(lease))
 

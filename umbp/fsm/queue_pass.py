@@ -139,7 +139,7 @@ class QueuePass:
             or local_tokens != request.load_begin_tokens
             or free_blocks > request.offered_free_blocks
             or request.object_pin is not None
-            or request.runs_next
+            or request in self._core.runs_next
             or self._may_matter(request) != _NOTHING
         ):
             return None

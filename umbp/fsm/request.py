@@ -170,7 +170,6 @@ class RequestContext(Timed):
     load_begin_tokens: int = 0  # Where the engine's own hit ended at the last offer.
     offered_free_blocks: int = -1  # The most blocks that were free when the engine took no offer.
     object_pin: ObjectPin | None = None  # If the last offer was an ``in_step`` load.
-    runs_next: bool = False  # The last offer was a short load with a head start of one step.
     load: "TransferLease | None" = None  # The one that it is parked for, also after that has ended.
     reserved_blocks: int = 0  # The free blocks that it needs to start after that load.
 
