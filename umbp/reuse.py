@@ -232,7 +232,7 @@ class ReuseModel:
             is_kept: Whether the pool has the answer, which then has the same priority.
             was_resumed: Whether it has needed its own answer after a preemption.
             tokens: The length of its prompt. A next turn may be too short to add a hash.
-            found: At most so many of its hashes were in the pool or in KV memory.
+            found: An upper bound for the number of its hashes that the pool or KV memory had.
             queued: Its time in the queue. None: no request has ended since it arrived.
             other_size: The room of states and windows, which no later prompt takes over.
         """

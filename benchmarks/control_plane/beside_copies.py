@@ -97,6 +97,7 @@ class Runner:
     """A ``Connector`` with its real worker, which it calls as vLLM's model runner does."""
 
     finds_any = False
+    shape = _SHAPE
 
     def __init__(self, name: str, folder: str) -> None:
         self.name, self.times = name, _Times()

@@ -16,9 +16,9 @@ from unittest import mock
 
 from benchmarks.control_plane.beside_copies import Runner
 from benchmarks.control_plane.cases import Samples
-from benchmarks.control_plane.engine import PlaneEngine, Shape
+from benchmarks.control_plane.engine import PlaneEngine
 from benchmarks.control_plane.peers import SimpleCpu
-from benchmarks.control_plane.timed_gpu import LAYERS, TimedGpu
+from benchmarks.control_plane.timed_gpu import TimedGpu
 from umbp.connector.worker import parts
 
 CONNECTORS: Final = ("umbp", "umbp shared", SimpleCpu.name)
@@ -35,7 +35,6 @@ _RUNNING: Final = 4
 _TURN_STEPS: Final = 10
 _DECODE_S: Final = 0.006
 _PROMPT_S: Final = 0.010
-_SHAPE: Final = Shape(layers=LAYERS, blocks=1500, requests=16, step_tokens=8192)
 
 
 class _Runner(Runner):
@@ -69,7 +68,7 @@ class _Chats:
     def __init__(self, name: str, folder: str) -> None:
         self.samples: Samples = defaultdict(list)
         self._runner, self._source = _Runner(name, folder), random.Random(0)
-        self.engine = PlaneEngine(self._runner, _SHAPE, timed_hooks=())
+        self.engine = PlaneEngine(self._runner, Runner.shape, timed_hooks=())
         self._chats = [self._text(STORED_TOKENS) for _ in range(_CHATS)]
 
     def _text(self, tokens: int) -> list[int]:

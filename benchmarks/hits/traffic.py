@@ -62,7 +62,7 @@ class Talk:
         thinking: Tokens before each answer, which the next prompt lacks.
         template: Tokens at the end of each prompt, which the next prompt lacks.
         edits: The chance that a turn changes the middle of its history.
-        samples: Answers to each prompt, of which the next prompt has one.
+        samples: The number of answers to each prompt. The next prompt contains one of them.
     """
 
     first: Lengths = _FIRST
@@ -74,7 +74,7 @@ class Talk:
     samples: int = 1
 
     def turns(self, writer: Writer, system: Tokens) -> Iterator[Query]:
-        """Yields the requests of one conversation. It begins anew when it outgrows the model."""
+        """Yields the requests of one conversation. It starts again at the model's length limit."""
         name, history = object(), system + writer.text(self.first)
         while True:
             answer = writer.text(self.answer)

@@ -1,5 +1,8 @@
 # SPDX-License-Identifier: Apache-2.0
-"""While requests run, a short load begins one step before its prompt, and costs nobody more."""
+"""While requests run, a short load begins one step before its prompt.
+
+No request waits more than that one step.
+"""
 
 import random
 

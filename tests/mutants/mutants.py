@@ -2994,8 +2994,8 @@ MUTANTS: Final = (
     Mutant(
         "answers that were given up rise with their request's last refresh",
         "umbp/connector/scheduler/exclusive.py",
-        "if dropped.number in ending else",
-        "if False else",
+        "if dropped.number in ending:",
+        "if False:",
         ("tests/cases/test_answers.py",),
     ),
     Mutant(

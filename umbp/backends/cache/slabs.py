@@ -164,13 +164,13 @@ class Slabs:
         for number, some in self._by_slab(slots):
             if number in self._holes:
                 self._free_holes(number)
-            missing = count - needy.spare_count - needy.empty_count
+            missing = count - needy.free_count
             # A slab of another class helps only when its last slot is free.
             if len(some) > missing and self._slabs[number].size_class is needy:
                 del some[max(1, missing) :]
             self._free_in(number, some)
             freed += some
-            if needy.spare_count + needy.empty_count >= count:
+            if needy.free_count >= count:
                 break
         return freed
 

@@ -196,7 +196,10 @@ class ExclusiveMode:
         """
         due, self._dropped = self._dropped + self._model.take_dropped(), []
         for dropped in due:
-            (self._dropped.append if dropped.number in ending else self._give_up)(dropped)
+            if dropped.number in ending:
+                self._dropped.append(dropped)
+            else:
+                self._give_up(dropped)
         plans, self._plans = self._plans, []
         return plans
 
