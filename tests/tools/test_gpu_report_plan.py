@@ -82,7 +82,8 @@ def test_an_h200_checks_tokens_before_each_part_that_measures(plan):
     parts = itertools.groupby(steps, lambda name: steps[name].kind is Kind.SPEED)
     tokens, speed, _, more = (list(names) for _, names in parts)
     assert {"points", "copies", "streams", "overlap", "shared", "trainer", "qwen3.5"} < set(tokens)
-    assert speed == ["speed-chats", "speed-windows", "speed-hybrid", "speed-agents"]
+    assert speed == ["speed-chats", "speed-hybrid", "speed-agents", "speed-windows"]
+    assert all("none" in engines(steps[name]) for name in speed[:3])  # For the README.
     assert all("--timeline" in steps[name].command for name in (*speed, *more))
     assert all(step.is_alone for step in steps.values() if step.kind is Kind.SPEED)
     assert left_out(plan(gpus=("H200", "H200"))) == {}
@@ -125,7 +126,7 @@ def test_a_small_gpu_runs_what_fits(plan):
     assert not {"copies", "qwen3", "check", "speed-chats"} & set(left_out(steps))
     chats = steps["speed-chats"]
     assert {"--cases=restore", "--at-once=1"} < set(chats.command)
-    assert chats.omissions == ["chat: needs 26 GiB of GPU memory, and 23 are free"]
+    assert chats.omissions == ["chat, full: needs 26 GiB of GPU memory, and 23 are free"]
 
 
 def test_missing_packages_cost_only_what_needs_them(plan):
@@ -163,7 +164,7 @@ def test_the_samples_of_the_h200_give_their_table_and_name_what_has_not_worked(p
     table = "\n".join(speed_lines(folder))
     assert "| a prompt of 8,200 tokens comes back | 234 ms | 64 ms | failed | 42 ms |" in table
     assert "| later turns of 8 agents | not measured | 217 ms (1 of 3 rounds) |" in table
-    word, details = judge(plan()["more-chats"], folder, 0)
+    word, details = judge(plan()["speed-chats"], folder, 0)
     assert word == "failed"
     assert "restore: Offloading failed: the server has ended" in details
     assert "chat: umbp memory has 1 of 3 rounds" in details

@@ -1,8 +1,9 @@
 # SPDX-License-Identifier: Apache-2.0
 """The steps for a machine, the most valuable first.
 
-The first part checks the tokens of copies, points and pools, and then measures umbp beside its
-fastest peer. The second part checks the other tokens, and measures the other engines.
+The first part checks the tokens of copies, points and pools, and then measures umbp beside vLLM
+alone and its fastest peer. The second part checks the other tokens, and measures the other
+engines.
 """
 
 import enum
@@ -248,10 +249,10 @@ def steps_for(machine: Machine, folder: Folder) -> list[Step]:
         tests("shared", "two engines on one pool, and a new server", "test_shared_gpu.py", "", 2),
         tests("trainer", "new weights, resets, a second connector", served, "trainer"),
         tests("shared-copies", "bytes of a shared pool, and a new server", shared_copies),
-        speed("speed-chats", PLAIN, [RESTORE, "chat"], [_SIMPLE, SHARED]),
+        speed("speed-chats", PLAIN, [RESTORE, "chat", "full"], ["none", *peers]),
+        speed("speed-hybrid", HYBRID, ["agent_shared"], [_SIMPLE, "none"]),
+        speed("speed-agents", PLAIN, ["agent"], [_SIMPLE, "none"]),
         speed("speed-windows", WINDOWS, [DOCUMENTS], peers),
-        speed("speed-hybrid", HYBRID, ["agent_shared"], [_SIMPLE, FLOOR]),
-        speed("speed-agents", PLAIN, ["agent"], [_SIMPLE, FLOOR]),
         # The second part.
         tests("qwen3", "served, with EAGLE3 and a disk", served, "qwen3_eagle3"),
         tests("deepseek", "served, with MLA and MTP", served, "deepseek_mla_mtp"),
@@ -273,8 +274,8 @@ def steps_for(machine: Machine, folder: Folder) -> list[Step]:
         _unless(no_readme, _alone(tests("readme", "the README's command", served, "readme"))),
         _unless(no_pair, _alone(tests("two-gpus", "ranks on two GPUs", "test_two_gpus.py"))),
         *(planner.all_gpus(backend) for backend in ("memory", "shared") if machine.has_rocm),
-        speed("more-chats", PLAIN, [RESTORE, "chat", "full"], [*peers, "none", LMCACHE]),
-        speed("more-agents", PLAIN, ["agent"], [_OFFLOADING, LMCACHE]),
-        speed("more-hybrid", HYBRID, ["agent_shared", DOCUMENTS], [*peers, LMCACHE]),
+        speed("more-chats", PLAIN, [RESTORE, "chat", "full"], [SHARED, LMCACHE]),
+        speed("more-agents", PLAIN, ["agent"], [_OFFLOADING, FLOOR, LMCACHE]),
+        speed("more-hybrid", HYBRID, ["agent_shared", DOCUMENTS], [*peers, FLOOR, LMCACHE]),
         speed("speed-limits", PLAIN, [RESTORE, "no_hits"], [FLOOR, EMBEDDED, STANDALONE]),
     ]
