@@ -1766,7 +1766,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "a request shares the GPU's block in which its hit ends",
-        "umbp/connector/scheduler/reuse.py",
+        "umbp/connector/scheduler/gpu_blocks.py",
         "[: hit.end_tokens // group.block_tokens]",
         "[: -(-hit.end_tokens // group.block_tokens)]",
         (GPU_BLOCKS,),
@@ -1787,7 +1787,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "a restore uses attention blocks from before a reset",
-        "umbp/connector/scheduler/reuse.py",
+        "umbp/connector/scheduler/gpu_blocks.py",
         "if self._core.local_cache_is_stale:",
         "if False:",
         (GPU_BLOCKS,),

@@ -13,11 +13,11 @@ from umbp.connector.identity.adapters import AdapterHashes
 from umbp.connector.kv.groups import GroupRules
 from umbp.connector.scheduler import facts
 from umbp.connector.scheduler.driver import CoreDriver
+from umbp.connector.scheduler.gpu_blocks import GpuReuse
 from umbp.connector.scheduler.hit_finder import HitFinder
 from umbp.connector.scheduler.lazy import LazyStores
 from umbp.connector.scheduler.overlap import OverlapPlanner
 from umbp.connector.scheduler.places import WANTING, batch_share, deal_slots
-from umbp.connector.scheduler.reuse import GpuReuse
 from umbp.connector.scheduler.views import BlockPool, Request
 from umbp.connector.vllm_compat.scheduler import Scheduler
 from umbp.fsm import AdmissionAsked, Delay, Load, LoadMode, RequestContext, RequestState

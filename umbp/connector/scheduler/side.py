@@ -25,6 +25,7 @@ from umbp.connector.scheduler.admission import Admission, AdmissionOptions
 from umbp.connector.scheduler.block_pool import BlockPins
 from umbp.connector.scheduler.disk_hits import DiskHits
 from umbp.connector.scheduler.driver import CoreDriver
+from umbp.connector.scheduler.gpu_blocks import GpuReuse
 from umbp.connector.scheduler.hints import IgnoredHints
 from umbp.connector.scheduler.hit_finder import HitFinder
 from umbp.connector.scheduler.invalidation import Invalidation
@@ -37,7 +38,6 @@ from umbp.connector.scheduler.questions import Questions
 from umbp.connector.scheduler.records import StepRecord
 from umbp.connector.scheduler.refresh_timing import RefreshTiming
 from umbp.connector.scheduler.resets import Resets
-from umbp.connector.scheduler.reuse import GpuReuse
 from umbp.connector.scheduler.stores import StorePlanner
 from umbp.connector.scheduler.views import BlockPool, BlockTable, Pause, Request, StateOffer, Step
 from umbp.connector.vllm_compat import share_prefix
