@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Draws the charts of docs/speed.md from the samples in benchmarks/results.
+"""Draws the charts of the README and of docs/speed.md from the samples in benchmarks/results.
 
 python tools/plot_speed.py [--into docs] [--summary FILE]
 
@@ -26,7 +26,7 @@ ROOT: Final = Path(__file__).resolve().parents[1]
 sys.path.append(str(ROOT))
 
 from benchmarks.serve.engines import OURS, TRACED, kind_of  # noqa: E402
-from benchmarks.serve.figures import THROUGHPUT, values  # noqa: E402
+from benchmarks.serve.figures import THROUGHPUT, median, values  # noqa: E402
 from benchmarks.serve.limit import limits_of  # noqa: E402
 
 RESULTS: Final = ROOT / "benchmarks/results"
@@ -68,6 +68,16 @@ COLOURS: Final = {
     "Offloading": "#4a9c6d",
 }
 BAR_HEIGHT: Final = 0.26
+GAINS: Final = (
+    ("chat", "TTFT p50", "Time to the first token\n(lower is better)", "{:,.0f} ms"),
+    ("chat", "ITL mean", "Time between tokens\n(lower is better)", "{:,.1f} ms"),
+    ("full", THROUGHPUT, "Answer tokens a second at full load\n(higher is better)", "{:,.0f}"),
+)
+GAINERS: Final = {
+    "none": "vLLM alone",
+    "SimpleCPUOffload": NAMES["SimpleCPUOffload"],
+    OURS: "umbp",
+}
 
 
 def read(name: str) -> Any:
@@ -103,6 +113,32 @@ def spread(found: Sequence[float]) -> tuple[float, float, float]:
 def new_figure(height: float) -> Figure:
     """Returns an empty chart, ten inches wide."""
     return Figure(figsize=(10, height), layout="constrained")
+
+
+def has_gains(cases: Mapping[str, Any]) -> bool:
+    """Returns whether a run has all that the README's chart shows."""
+    return all(
+        cases.get(case, {}).get("samples", {}).get(engine)
+        for case, *_ in GAINS
+        for engine in GAINERS
+    )
+
+
+def draw_gains(cases: Mapping[str, Any]) -> Figure:
+    """Draws the README's chart, which is flat, so that it fits on the first screen."""
+    figure = new_figure(1.5)
+    panels = figure.subplots(1, len(GAINS), sharey=True)
+    for (case, name, title, label), axes in zip(GAINS, panels, strict=True):
+        found = [median(cases[case]["samples"][engine], name) for engine in GAINERS]
+        bars = axes.barh(list(GAINERS.values()), found, color=[COLOURS[one] for one in GAINERS])
+        axes.bar_label(bars, fmt=label, padding=3)
+        axes.margins(x=0.3)
+        axes.set_title(title, fontsize=10, loc="left")
+        axes.set_xticks([])
+        axes.tick_params(length=0)
+        axes.spines[["top", "right", "bottom"]].set_visible(False)
+    panels[0].invert_yaxis()
+    return figure
 
 
 def draw_conversations(cases: Mapping[str, Any]) -> Figure:
@@ -257,6 +293,8 @@ def main() -> int:
     # With a fixed salt, equal samples give equal files.
     mpl.rcParams["svg.hashsalt"] = "umbp"
     figures = {"speed_hits": draw_hits(read("hits_agents"))}
+    if has_gains(cases):
+        figures["speed_gains"] = draw_gains(cases)
     if cases.keys() & TITLES.keys():
         figures["speed_conversations"] = draw_conversations(cases)
     if cases.keys() & FULL_LOADS.keys():

@@ -1,17 +1,21 @@
 # SPDX-License-Identifier: Apache-2.0
 """The tables in the README and in docs/speed.md have the figures of their samples."""
 
+import itertools
 import json
+import re
 import statistics
 from pathlib import Path
 
 import pytest
 
 from benchmarks.hits.table import LOST_RATIO, ratio, read_rows
-from benchmarks.serve.figures import THROUGHPUT, median
+from benchmarks.serve.figures import THROUGHPUT, TURN, median
 
 ROOT = Path(__file__).parents[2]
 HYBRID = "hybrid agent_shared"
+TALKS = ("chat", "agent", HYBRID)
+OURS, SIMPLE = "umbp memory", "SimpleCPUOffload"
 NAMES = {
     "umbp memory": "umbp",
     "umbp shared": "umbp, `shared`",
@@ -39,48 +43,65 @@ def row(*cells):
     return f"| {' | '.join(cells)} |\n"
 
 
+def test_the_readme_begins_with_the_gain_over_vllm_alone_and_its_chart_agrees():
+    samples, start = samples_of("serve_h200_0.9"), page("README.md").partition("\n## ")[0]
+    shown = (
+        ("chat", "TTFT p50", ",.0f"),
+        ("chat", "ITL mean", ".1f"),
+        ("full", THROUGHPUT, ",.0f"),
+    )
+    first, between, throughput = figures = [
+        [format(median(samples[case][name], figure), form) for name in ("none", OURS, SIMPLE)]
+        for case, figure, form in shown
+    ]
+    assert f"after {first[1]} ms with umbp, and after {first[0]} ms with vLLM alone" in start
+    assert f"fell from {between[0]} to {between[1]} ms" in start
+    assert f"rose from {throughput[0]} to {throughput[1]} tokens a second" in start
+    assert "(docs/speed_gains.svg)" in start
+    # matplotlib draws text as paths, and repeats it in a comment.
+    labels = re.findall(r"<!-- ([\d,.]+)(?: ms)? -->", page("docs/speed_gains.svg"))
+    assert sorted(labels) == sorted(itertools.chain(*figures))
+
+
 @pytest.mark.parametrize(
-    ("case", "figure", "digits"),
+    ("title", "figure"),
     [
-        ("restore", "restored", 0),
-        ("chat", "TTFT p50", 0),
-        ("chat", "TTFT p90", 0),
-        ("chat", "ITL mean", 1),
-        ("agent", "TTFT p50", 0),
-        ("agent", "ITL mean", 1),
-        (HYBRID, "TTFT p50", 0),
-        (HYBRID, "ITL mean", 1),
+        ("to the first token: median", "TTFT p50"),
+        ("to the first token: 90th percentile", "TTFT p90"),
+        ("between tokens: mean", "ITL mean"),
+        ("of a whole turn: mean", TURN),
     ],
 )
-def test_a_row_of_the_readme_has_its_medians_and_marks_the_best(samples, case, figure, digits):
-    found = {name: round(median(rounds, figure), digits) for name, rounds in samples[case].items()}
-    cells = {name: f"{value:.{digits}f} ms" for name, value in found.items()}
-    cells |= {name: f"**{cells[name]}**" for name in found if found[name] == min(found.values())}
-    columns = ("SimpleCPUOffload", "umbp memory", "umbp shared")
-    assert row(*(cells.get(name, "not measured") for name in columns)) in page("README.md")
+def test_a_row_of_the_readme_has_the_range_of_all_loads(title, figure):
+    def cell(samples):
+        ratios = [
+            median(samples[case][OURS], figure) / median(samples[case][SIMPLE], figure)
+            for case in TALKS
+        ]
+        return " to ".join(f"{100 * (one(ratios) - 1):+.0f}" for one in (min, max)) + " %"
+
+    cells = (cell(samples_of(name)) for name in ("serve_h200_0.9", "serve_h200"))
+    assert row(title, *cells) in page("README.md")
 
 
-def test_the_readme_claims_the_range_of_all_loads(samples):
-    def percent(case, figure):
-        ours, theirs = map(samples[case].get, ("umbp memory", "SimpleCPUOffload"))
-        return round(100 * (median(ours, figure) / median(theirs, figure) - 1))
-
-    talks, text = samples.keys() - {"restore"}, page("README.md")
-    gains = [-percent("restore", "restored"), *(-percent(case, "TTFT p50") for case in talks)]
-    costs = [percent(case, "ITL mean") for case in talks]
-    assert f"{min(gains)} to {max(gains)} % shorter" in text
-    assert f"{min(costs)} to {max(costs)} % longer" in text
+def test_the_readme_warns_of_the_same_stored_kv_as_the_page_on_upgrades():
+    section = page("docs/upgrade.md").partition("## When to drop stored KV")[2]
+    latest = re.search(r"^\| up to (\S+) \|", section, re.M)[1]
+    assert f"KV from umbp {latest} or earlier" in section
+    assert f"KV that umbp {latest} or earlier has stored" in page("README.md")
 
 
 def cells_of(case, rounds):
     if case == "restore":
         return [f"{median(rounds, one):.1f}" for one in ("cold", "restored", "GPU hit")]
     first = [f"{median(rounds, f'TTFT {one}'):.0f}" for one in ("p50", "mean", "p90")]
-    return first + [f"{median(rounds, f'ITL {one}'):.1f}" for one in ("mean", "p99")]
+    between = [f"{median(rounds, f'ITL {one}'):.1f}" for one in ("mean", "p99")]
+    return [*first, *between, f"{median(rounds, TURN):,.0f}"]
 
 
 def test_the_manual_has_every_engine_of_every_case(samples):
-    for case, engines in samples.items():
+    fast = samples_of("serve_h200_0.9")
+    for case, engines in (*samples.items(), *((one, fast[one]) for one in TALKS)):
         for name, rounds in engines.items():
             assert row(NAMES[name], *cells_of(case, rounds)) in page("docs/speed.md"), case
 
@@ -102,7 +123,7 @@ def test_the_manual_has_the_hits_of_several_engines(load):
         assert row(label, "blind", *cells) in page("docs/speed.md")
 
 
-def test_the_manual_has_the_run_on_a_faster_host():
+def test_the_manual_has_the_run_with_vllm_alone():
     samples = samples_of("serve_h200_0.9")
     for name, chats in samples["chat"].items():
         cells = (
