@@ -19,6 +19,8 @@ FROM ${VLLM_IMAGE} AS wheel
 WORKDIR /src
 COPY pyproject.toml README.md LICENSE ./
 COPY umbp umbp
+COPY dashboards dashboards
+COPY deploy deploy
 RUN uv build --wheel --out-dir /wheel
 
 FROM ${VLLM_IMAGE}

@@ -3,6 +3,7 @@
 
 import json
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -27,9 +28,14 @@ def run(tmp_path_factory: pytest.TempPathFactory) -> Run:
     folder = tmp_path_factory.mktemp("install")
     # pip would write its build folder into the source.
     ignored = shutil.ignore_patterns("__pycache__")
-    shutil.copytree(ROOT / "umbp", folder / "source/umbp", ignore=ignored)
-    for name in ("pyproject.toml", "README.md", "LICENSE"):
-        shutil.copy(ROOT / name, folder / "source")
+    (folder / "source").mkdir()
+    # The image's wheel is built from only these files, and Docker copies a link as a link.
+    copied = re.findall(r"^COPY (.+) \S+$", (ROOT / "deploy/Dockerfile").read_text(), re.M)
+    for name in " ".join(copied).split():
+        if (ROOT / name).is_dir():
+            shutil.copytree(ROOT / name, folder / "source" / name, symlinks=True, ignore=ignored)
+        else:
+            shutil.copy(ROOT / name, folder / "source")
     environment = {name: text for name, text in os.environ.items() if "PYTHON" not in name}
 
     def run(program: str, *arguments: str) -> "subprocess.CompletedProcess[str]":
@@ -48,6 +54,7 @@ def run(tmp_path_factory: pytest.TempPathFactory) -> Run:
         ["pip", "--python", python, "install", "--no-compile", "--quiet", str(folder / "source")],
     ):
         subprocess.run([sys.executable, "-m", *command], env=environment, check=True)
+    shutil.rmtree(folder / "source")
     return run
 
 
@@ -64,6 +71,17 @@ def test_every_command_has_help(run: Run) -> None:
         assert (done.returncode, done.stderr) == (0, "")
     for kind in ("standalone", "master"):
         assert run("umbp", "serve", kind, "--help").stdout.startswith("Usage: umbp serve")
+
+
+def test_the_wheel_has_the_dashboard_the_alerts_the_units_and_the_manifests(run: Run) -> None:
+    files = {path.name: path for path in (ROOT / "deploy").iterdir() if path.name != "Dockerfile"}
+    files["dashboard.json"] = ROOT / "dashboards/umbp.json"
+    assert run("umbp", "file").stdout.split() == sorted(files)
+    for name, path in files.items():
+        assert run("umbp", "file", name).stdout == path.read_text()
+    done = run("umbp", "file", "umbp.json")
+    assert (done.returncode, done.stdout) == (2, "")
+    assert "no file 'umbp.json'; choose one of alerts.yml, dashboard.json" in done.stderr
 
 
 @pytest.mark.skipif(not (shutil.which("gcc") and shutil.which("make")), reason="needs gcc and make")

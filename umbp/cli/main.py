@@ -25,6 +25,7 @@ from umbp.cli.check import check
 from umbp.cli.disk import disk
 from umbp.cli.doctor import doctor
 from umbp.cli.explain import explain
+from umbp.cli.file import file
 from umbp.cli.listing import backends, options
 from umbp.cli.mori_setup import mori_setup
 from umbp.cli.serve import serve
@@ -147,6 +148,7 @@ for command in (
     sim,
     backends,
     options,
+    file,
     mori_setup,
 ):
     app.command()(command)
