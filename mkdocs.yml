@@ -12,7 +12,7 @@ theme:
   font: false  # Those of the reader's system, instead of fetching some.
   features:
     - navigation.sections
-    - navigation.indexes
+    - toc.integrate  # Tables need the room of a third column.
     - content.code.copy
   palette:
     - media: "(prefers-color-scheme: light)"
@@ -22,6 +22,9 @@ theme:
 
 extra:
   homepage: index.html  # Its folder, which is the default, is a list of files without a server.
+
+extra_css:
+  - site.css  # tools/docs_site.py takes it from tools/.
 
 hooks:
   - tools/docs_site.py
