@@ -91,7 +91,7 @@ def test_the_second_engine_restores_what_the_first_has_stored(tmp_path):
     with contextlib.ExitStack() as servers:
         for gpu in (0, 1):
             ports.append(port := free_port())
-            serve = example(rf"^    CUDA_VISIBLE_DEVICES={gpu} vllm (serve [^\n]*)", RECIPES)
+            serve = example(rf"^    CUDA_VISIBLE_DEVICES={gpu} vllm (serve .*?)\n\n", RECIPES)
             servers.callback(stop, server := start(serve, port, tmp_path))
             wait_until_ready(server, port)
         for port in ports:

@@ -22,15 +22,10 @@ def configurations() -> list[tuple[str, dict[str, Any]]]:
     """Finds every whole configuration that a page shows."""
     found = []
     for path in PAGES:
-        # It begins a line or an argument, and ends with a brace that is indented as its line is.
         text = path.read_text(encoding="utf-8")
-        for match in re.finditer(
-            r"^(?P<indent> *)(?:[^\n]*')?(\{\n *\"kv_connector\".*?^(?P=indent)\})",
-            text,
-            re.M | re.S,
-        ):
+        for match in re.finditer(r'\{\n *"kv_connector"', text):
             place = f"{path.name}:{text.count(chr(10), 0, match.start()) + 1}"
-            found.append((place, json.loads(match[2])))
+            found.append((place, json.JSONDecoder().raw_decode(text, match.start())[0]))
     return found
 
 
