@@ -47,6 +47,11 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: The disk has a fault. Host memory still works.
+      - alert: UmbpDiskDamaged
+        expr: increase({__name__=~"(ray_)?vllm[:_]umbp_disk_damaged_objects_total"}[15m]) > 0
+        labels: {severity: ticket}
+        annotations:
+          summary: The disk has damaged blocks. umbp has removed them, so answers are correct.
       - alert: UmbpDiskUnused
         expr: '{__name__=~"(ray_)?vllm[:_]umbp_disk_state", state=~"held|opening"} > 0'
         for: 30m

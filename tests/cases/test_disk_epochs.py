@@ -3,6 +3,7 @@
 
 import contextlib
 import functools
+import shutil
 
 import pytest
 from disk_rig import used_bytes
@@ -129,3 +130,12 @@ def test_the_weights_are_checked_at_the_first_request_after_a_reset(start):
         reset(rig)
         rig.add("next", [1])
         assert rig.step().kv_connector_metadata.was_reset
+
+
+def test_a_deleted_folder_counts_as_a_reset_and_host_memory_then_goes_on(start, tmp_path):
+    """The folder may have had the reset of another engine, which an idle engine has not read."""
+    with start("worker") as rig:
+        assert [restored(rig), restored(rig)] == [0, 48]
+        while (tmp_path / "worker").exists():
+            shutil.rmtree(tmp_path / "worker", ignore_errors=True)
+        assert [restored(rig), restored(rig)] == [0, 48]

@@ -19,6 +19,7 @@ pytestmark = [needs_prometheus, pytest.mark.timeout(1200)]
 
 PROMPT_TOKENS = 650
 STAY = "How long the pool keeps KV"
+TOO_LATE = "Tokens that came back too late"
 
 
 @contextlib.contextmanager
@@ -52,7 +53,8 @@ def test_the_default_options_leave_no_panel_empty(tmp_path):
         (hit_rate,) = prometheus.panel("Hit rate").values()
         assert hit_rate == pytest.approx(restored / (3 * PROMPT_TOKENS - on_gpu), abs=0.005)
         assert prometheus.panel(STAY) == {"on average": "Hardly any evictions"}
-        assert 0 < prometheus.panel("Pool in use")["in use"] < 0.01
+        assert prometheus.panel(TOO_LATE) == {"size": "Large enough", "of all tokens": 0}
+        assert 0 < prometheus.panel("Pool in use")["pool"] < 0.01
         assert prometheus.panel("State") == HEALTHY | {"disk": "No disk"}
         assert not any(prometheus.panel("Failures").values())
         assert not prometheus.alerts()
@@ -76,8 +78,10 @@ def test_two_engines_with_a_shared_pool_and_a_disk(tmp_path, tmp_path_factory):
 
         has_shares(prometheus, 17, GPU=on_gpu, pool=from_pool, disk=from_disk)
         assert prometheus.empty_panels(FIRST_SCREEN) == []
-        assert 0 < prometheus.panel(STAY)["on average"] < 600
-        assert 0.7 < prometheus.panel("Pool in use")["in use"] <= 1
+        assert prometheus.panel(STAY) == {"on average": "Hardly any evictions"}
+        assert prometheus.panel(TOO_LATE) == {"size": "Large enough", "of all tokens": 0}
+        in_use = prometheus.panel("Pool in use")
+        assert 0 < in_use["disk"] < 0.7 < in_use["pool"] <= 1
         assert prometheus.panel("State") == HEALTHY
         assert not prometheus.alerts()
 

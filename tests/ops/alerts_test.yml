@@ -15,6 +15,7 @@ tests:
       - {series: 'vllm:umbp_transfers_total{kind="load",outcome="failed"}', values: 0+1x60}
       - {series: 'vllm:umbp_transfers_total{kind="store",outcome="failed"}', values: 0+100x60}
       - {series: 'vllm:umbp_faults_total{fault="event_refused"}', values: 1x60}
+      - {series: 'vllm:umbp_disk_damaged_objects_total', values: 5x60}
       - {series: 'vllm:umbp_disk_state{state="ok"}', values: 1x30 0x30}
       - {series: 'vllm:umbp_disk_state{state="slow"}', values: 0x30 1x30}
       - {series: 'vllm:umbp_disk_state{state="off"}', values: 0x60}
@@ -22,11 +23,25 @@ tests:
     alert_rule_test:
       - {eval_time: 60m, alertname: UmbpDiskFault, exp_alerts: []}
       - {eval_time: 60m, alertname: UmbpDiskUnused, exp_alerts: []}
+      - {eval_time: 60m, alertname: UmbpDiskDamaged, exp_alerts: []}
       - {eval_time: 60m, alertname: UmbpTransferStalled, exp_alerts: []}
       - {eval_time: 60m, alertname: UmbpServerSilent, exp_alerts: []}
       - {eval_time: 60m, alertname: UmbpLoadsFail, exp_alerts: []}
       - {eval_time: 60m, alertname: UmbpLookupsExpire, exp_alerts: []}
       - {eval_time: 60m, alertname: UmbpBug, exp_alerts: []}
+
+  - name: one load finds that the disk is damaged
+    interval: 1m
+    input_series:
+      - {series: 'vllm:umbp_disk_damaged_objects_total', values: 0x9 630x20}
+    alert_rule_test:
+      - eval_time: 11m
+        alertname: UmbpDiskDamaged
+        exp_alerts:
+          - exp_labels: {severity: ticket}
+            exp_annotations:
+              summary: The disk has damaged blocks. umbp has removed them, so answers are correct.
+      - {eval_time: 30m, alertname: UmbpDiskDamaged, exp_alerts: []}
 
   - name: one transfer hangs
     interval: 1m

@@ -30,6 +30,10 @@ def disk(state, rank=0):
     return f'umbp_disk_state{{state="{state}",rank="{rank}"}}'
 
 
+def returned(result, pause="seconds"):
+    return f'umbp_returned_tokens_total{{result="{result}",pause="{pause}"}}'
+
+
 def shares(*values):
     return dict(zip(("GPU", "pool", "disk", "computed"), values, strict=True))
 
@@ -39,6 +43,10 @@ USUAL = {GPU: 40, LOADED: 35, COMPUTED: 25, restored("host"): 30, restored("disk
 ASKED, ON_GPU = "prefix_cache_queries_total", "prefix_cache_hits_total"
 POOL = {"umbp_pool_capacity_bytes": 80, "umbp_pool_used_bytes": 20, "umbp_pool_objects": 600}
 EVICTED = "umbp_evicted_objects_total"
+DISK_EVICTED, UNWRITTEN = "umbp_disk_evicted_objects_total", "umbp_disk_skipped_objects_total"
+DISK = {"umbp_disk_capacity_bytes": 800, "umbp_disk_used_bytes": 400, "umbp_disk_objects": 6000}
+BOTH = POOL | DISK | {EVICTED: 600, DISK_EVICTED: 0, UNWRITTEN: 0}
+LEFT_ON_DISK = "umbp_disk_skipped_tokens_total"
 
 SHARES = {
     "all sources": (USUAL, shares(0.4, 0.3, 0.05, 0.25)),
@@ -67,6 +75,7 @@ STATES = [
     ("disk", "No disk", {restored("host"): 1}),
     ("disk", "OK", {disk("ok"): 1, disk("full"): 0, restored("disk"): 0}),
     ("disk", "Slow", {disk("ok"): 1, disk("slow", 1): 1}),
+    ("disk", "Damaged", {disk("slow"): 1, "umbp_disk_damaged_objects_total": 1}),
     ("disk", "Not in use", {disk("held"): 1}),
     ("disk", "Fault", {disk("held"): 1, disk("read_only", 1): 1}),
     ("disk", "Not reported", {disk("ok"): 0}),
@@ -87,14 +96,19 @@ def promtool(folder, content):
 def check(tmp_path):
     """Takes the value of each gauge and the rise of each counter in a minute. None is no line."""
 
-    def check(title, series, expected):
+    def check(title, series, expected, idle_minutes=0):
         (panel,) = (one for one in FIRST_SCREEN if one["title"] == title)
         queries = {one["legendFormat"]: one["expr"] for one in panel["targets"]}
         numbers = {text: number for number, text in words_of(panel).items()}
+        steps = 4 * (70 - idle_minutes)
+
+        def rising(step):
+            return f"0+{step}x{steps} {step * steps}+0x300"
+
         inputs = [
             {
                 "series": PREFIX + name,
-                "values": f"0+{value / 4}x300" if "_total" in name else f"{value}+0x300",
+                "values": rising(value / 4) if "_total" in name else f"{value}+0x300",
             }
             for name, value in ({"umbp_lookups_started_total": 1, "umbp_epoch": 7} | series).items()
         ]
@@ -150,7 +164,54 @@ def test_the_hit_rate_leaves_out_hits_on_the_gpu(check, series, rate):
 )
 def test_the_pool_is_described_only_while_an_engine_reports_it(check, series, stay, in_use):
     check("How long the pool keeps KV", series, {"on average": stay})
-    check("Pool in use", series, {"in use": in_use})
+    check("Pool in use", series, {"pool": in_use, "disk": None})
+
+
+@pytest.mark.parametrize(
+    ("series", "stay", "in_use"),
+    [
+        (BOTH, "Hardly any evictions", 0.5),
+        (BOTH | {DISK_EVICTED: 600}, 600, 0.5),
+        (BOTH | {DISK_EVICTED: 200, UNWRITTEN: 400}, 600, 0.5),
+        # The disk is smaller than the pool.
+        (BOTH | {DISK_EVICTED: 600, "umbp_disk_objects": 100}, 60, 0.5),
+        # The disk is off.
+        (BOTH | dict.fromkeys(DISK, 0), 60, None),
+        # A server of 0.11 reports neither the size of its disk nor its evictions.
+        ({name: BOTH[name] for name in BOTH if name != "umbp_disk_capacity_bytes"}, 60, None),
+    ],
+)
+def test_the_tier_that_keeps_kv_longest_counts(check, series, stay, in_use):
+    check("How long the pool keeps KV", series, {"on average": stay})
+    check("Pool in use", series, {"pool": 0.25, "disk": in_use})
+
+
+@pytest.mark.parametrize(
+    ("found", "missed", "left_on_disk", "size", "share"),
+    [
+        (74, 1, 0, "Large enough", 0.01),
+        (0, 20, 0, "Too small", 0.2),
+        (60, 20, 20, "Large enough", 0),
+        (0, 0, 0, None, None),
+    ],
+)
+def test_the_pool_is_too_small_if_many_tokens_come_back_too_late(
+    check, found, missed, left_on_disk, size, share
+):
+    series = {returned("found"): found, returned("missed"): missed, LEFT_ON_DISK: left_on_disk}
+    check("Tokens that came back too late", USUAL | series, {"size": size, "of all tokens": share})
+
+
+@pytest.mark.parametrize(("minutes", "size"), [(6, "Too small"), (50, "Too small"), (65, None)])
+def test_idle_minutes_make_no_pool_large_enough(check, minutes, size):
+    series = USUAL | BOTH | {DISK_EVICTED: 600, returned("missed"): 20, LEFT_ON_DISK: 0}
+    check("Tokens that came back too late", series, {"size": size}, minutes)
+    check("How long the pool keeps KV", series, {"on average": None}, minutes)
+
+
+def test_hits_and_misses_both_say_when_prompts_come_back(check):
+    series = {returned("found"): 50, returned("found", "hours"): 5, returned("missed", "hours"): 15}
+    check("When prompts come back", USUAL | series, {"within 1 min": 0.5, "later": 0.2})
 
 
 @pytest.mark.parametrize(("part", "state", "series"), STATES)

@@ -159,5 +159,6 @@ def test_the_first_fault_raises_its_alert(fleet, prometheus):
 
     fleet.stop("pool")
     ask(fleet, ["new"])
-    eventually(prometheus.alerts, {"UmbpServerSilent"})
+    # The server may have noticed the loss of a file before that of the folder.
+    eventually(lambda: prometheus.alerts() - {"UmbpDiskDamaged"}, {"UmbpServerSilent"})
     assert prometheus.panel("State")["lookups"] == "Pool does not respond"

@@ -105,7 +105,7 @@ def test_the_first_screen_asks_three_questions():
         "Is the pool large enough?",
         "Is anything broken?",
     ]
-    assert len(FIRST_SCREEN) <= 8
+    assert len(FIRST_SCREEN) <= 10
     assert max(one["gridPos"]["y"] + one["gridPos"]["h"] for one in FIRST_SCREEN) <= 22
 
 

@@ -15,6 +15,17 @@ _NO_REQUESTS: Final = "No requests"
 _NO_POOL: Final = "No selected engine reports a pool"
 _COLORS: Final = {"GPU": "blue", "pool": "green", "disk": "purple", "computed": "orange"}
 
+_TOO_LATE_SHARE_MAX: Final = 0.05
+_LARGE_ENOUGH: Final = 2
+"""The number behind these words. No share can reach it."""
+
+_PAUSES: Final = {
+    "seconds": "within 1 min",
+    "minutes": "1 to 10 min",
+    "tens_of_minutes": "10 to 60 min",
+    "hours": "later",
+}
+
 _STATES: Final = {
     "OK": "green",
     "Pool does not respond": "red",
@@ -23,6 +34,7 @@ _STATES: Final = {
     "Loads fail": "orange",
     "Most stores fail": "orange",
     "Fault": "red",
+    "Damaged": "red",
     "Not in use": "orange",
     "Slow": "orange",
     "Not reported": "orange",
@@ -63,17 +75,52 @@ def _time_to_first_token(quantile: float) -> str:
     return f"histogram_quantile({quantile}, sum by (le) ({buckets})) >= 0"
 
 
+def _of_prompt_tokens(part: str, window: str) -> str:
+    tokens = vllm_rate("prompt_tokens_by_source_total", window=window)
+    return f"clamp_max({part} / (sum({tokens}) > 0), 1)"
+
+
+def _too_late() -> dict[str, str]:
+    """A share of tokens does not change while the engines are idle."""
+
+    def total(name: str, *labels: str) -> str:
+        return f"sum({rate(name, *labels, window='$__range')})"
+
+    missed = total("returned_tokens_total", 'result="missed"')
+    lost = f"clamp_min({missed} - {total('disk_skipped_tokens_total')}, 0)"
+    share = f"{_of_prompt_tokens(lost, '$__range')} and {total('returned_tokens_total')} > 0"
+    return {
+        "size": f"{_LARGE_ENOUGH} + (({share}) > bool {_TOO_LATE_SHARE_MAX})",
+        "of all tokens": share,
+    }
+
+
+def _pauses() -> dict[str, str]:
+    rates = {
+        legend: rate("returned_tokens_total", f'pause="{pause}"')
+        for pause, legend in _PAUSES.items()
+    }
+    return {legend: _of_prompt_tokens(f"sum({one})", STEP) for legend, one in rates.items()}
+
+
 def _stay() -> str:
-    """Little's law. Without evictions, the quotient is infinite."""
-    objects = f"sum({series('pool_objects')})"
-    evictions = f"sum({rate('evicted_objects_total', window=_LATELY)})"
-    has_pool = f"sum({series('pool_capacity_bytes')}) > 0"
-    return f"clamp_max(clamp_min({objects}, 1) / {evictions}, {_DAY_S}) and {has_pool}"
+    """Little's law, for the tier that keeps KV longest. Without losses, it gives infinity."""
+
+    def of_tier(tier: str, *losses: str) -> str:
+        objects = f"sum({series(f'{tier}_objects')})"
+        lost = " + ".join(f"sum({rate(one, window=_LATELY)})" for one in losses)
+        exists = f"sum({series(f'{tier}_capacity_bytes')}) > 0"
+        return f"(clamp_max(clamp_min({objects}, 1) / ({lost}), {_DAY_S}) and {exists})"
+
+    pool = of_tier("pool", "evicted_objects_total")
+    disk = of_tier("disk", "disk_evicted_objects_total", "disk_skipped_objects_total")
+    is_busy = f"sum({rate('lookups_started_total', window=_LATELY)}) > 0"
+    return f"({disk} > {pool} or {pool}) and {is_busy}"
 
 
-def _in_use() -> str:
-    used = series("pool_used_bytes")
-    return f"sum({used}) / (sum({series('pool_capacity_bytes')} and {used}) > 0)"
+def _in_use(tier: str) -> str:
+    used, capacity = (series(f"{tier}_{name}_bytes") for name in ("used", "capacity"))
+    return f"sum({used} and {capacity}) / (sum({capacity} and {used}) > 0)"
 
 
 def _state(conditions: dict[str, str]) -> str:
@@ -114,6 +161,7 @@ def _states() -> dict[str, str]:
     }
     disks = {
         "Fault": disk("stalled|failing|read_only|full|off"),
+        "Damaged": rose("disk_damaged_objects_total"),
         "Not in use": disk("held|opening"),
         "Slow": disk("slow"),
         "OK": disk("ok"),
@@ -186,34 +234,60 @@ FIRST_SCREEN: Final[Rows] = {
     ),
     "Is the pool large enough?": (
         Panel(
+            "Tokens that came back too late",
+            "percentunit",
+            "The share of all prompt tokens in the selected time that an engine had served before, "
+            "but that neither the GPU, the pool nor the disk still had. Above 5 %, enlarge the "
+            "disk, or the pool if you have no disk. `umbp size` says by how much. Look at "
+            '"State" first, because a fault or a slow disk loses KV, too.',
+            _too_late(),
+            "No prompt has come back",
+            width=6,
+            is_stat=True,
+            words={
+                _LARGE_ENOUGH: ("Large enough", "green"),
+                _LARGE_ENOUGH + 1: ("Too small", "orange"),
+            },
+        ),
+        Panel(
+            "When prompts come back",
+            "percentunit",
+            "The share of prompt tokens that an engine had served before, by the pause since "
+            "then. Hits and misses both count. KV must be kept for longer than these pauses.",
+            _pauses(),
+            _NO_REQUESTS,
+            is_stacked=True,
+        ),
+        Panel(
             "How long the pool keeps KV",
             "s",
-            "How long a block stays in host memory on average, if the pool goes on evicting as in "
-            "the last 5 minutes. If your prompts come back later than this, enlarge the pool or "
-            "add a disk. `umbp size` says by how much. The GPU and a disk may keep KV for longer. "
-            "Only the backends `memory` and `shared` report this.",
+            "How long a block stays in the pool or on its disk on average, if traffic goes on as "
+            "in the last 5 minutes. The GPU may keep KV for longer. Only the backends `memory` and "
+            "`shared` report this.",
             {"on average": _stay()},
-            _NO_POOL,
+            "No requests, or no report",
+            width=5,
             is_stat=True,
-            words={_DAY_S: ("Hardly any evictions", "green")},
+            words={_DAY_S: ("Hardly any evictions", "text")},
         ),
         Panel(
             "Pool in use",
             "percentunit",
-            "A full pool is normal, because it evicts KV only to make room. A pool that never "
+            "A full pool or disk is normal, because it evicts KV only to make room. One that never "
             "fills could be smaller. Only the backends `memory` and `shared` report this. With "
             "`shared`, one engine reports for all, so select all instances and engines.",
-            {"in use": _in_use()},
+            {tier: _in_use(tier) for tier in ("pool", "disk")},
             _NO_POOL,
-            width=16,
+            width=5,
+            colors=_COLORS,
         ),
     ),
     "Is anything broken?": (
         Panel(
             "State",
             "none",
-            "The worst state of any selected engine: for the disk now, and otherwise in the last 5 "
-            'minutes. The disk is "Not in use" while it opens or another engine has it, and "Not '
+            "The worst state of any selected engine in the last 5 minutes, or the disk's present "
+            'one. The disk is "Not in use" while it opens or another engine has it, and "Not '
             'reported" while the server of `shared` is down or the engine that reports for all is '
             "not selected. This panel does not notice an engine that has exited.",
             _states(),

@@ -84,7 +84,8 @@ _TRANSFERS: Final = (
     Panel(
         "Loads",
         "count:/s",
-        "A load fails if the pool evicts its KV after the lookup, or if a server stops.",
+        "A load fails if the pool evicts its KV after the lookup, if a block on the disk is "
+        "damaged, or if a server stops.",
         _rate("started", "transfers_started_total", 'kind="load"')
         | _rate("succeeded", "transfers_total", 'kind="load"', 'outcome="settled"')
         | _rate("failed", "transfers_total", 'kind="load"', 'outcome="failed"')
@@ -186,7 +187,7 @@ _POOL: Final = (
     Panel(
         "Evictions",
         "count:blocks/s",
-        "Many evictions and a low hit rate suggest that the pool is too small.",
+        "Blocks that have left host memory. A disk may still have them.",
         _rate("", "evicted_objects_total"),
     ),
     Panel(
@@ -223,7 +224,7 @@ _DISK: Final = (
         "Space on the disk",
         "bytes",
         "It is 0 while umbp cannot restore from the disk.",
-        _gauge("", "disk_used_bytes"),
+        _gauge("size", "disk_capacity_bytes") | _gauge("in use", "disk_used_bytes"),
         _NO_DISK,
     ),
     Panel(
@@ -240,13 +241,15 @@ _DISK: Final = (
         _rate("", "disk_written_bytes_total"),
     ),
     Panel(
-        "Blocks loaded or not written",
+        "Blocks loaded or lost",
         "count:blocks/s",
         "If most blocks come from the disk, a larger pool makes loads faster. If many are not "
         "written, the disk is too slow or full.",
         _rate("loaded from the pool", "loaded_objects_total", 'source="host"')
         | _rate("loaded from the disk", "loaded_objects_total", 'source="disk"')
-        | _rate("not written", "disk_skipped_objects_total"),
+        | _rate("not written", "disk_skipped_objects_total")
+        | _rate("evicted from the disk", "disk_evicted_objects_total")
+        | _rate("damaged", "disk_damaged_objects_total"),
     ),
     Panel(
         "Tokens computed although the disk had them",

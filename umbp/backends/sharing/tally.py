@@ -17,6 +17,7 @@ _EVICTED: Final = "evicted"
 _DISK_COUNTERS: Final = (
     *("bytes_written_to_disk", "bytes_read_from_disk", "disk_reading_us"),
     *("objects_not_written", "objects_from_host", "objects_from_disk"),
+    *("objects_evicted_from_disk", "objects_damaged"),
 )
 
 

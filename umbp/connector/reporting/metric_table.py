@@ -10,6 +10,7 @@ removes such metrics from the registry, so the new engine can register them agai
 
 import enum
 import functools
+import math
 from collections.abc import Iterator, Mapping
 from typing import Final
 
@@ -35,6 +36,14 @@ WAIT_GAUGES: Final = {
     for wait in (None, *Wait)
 }
 """The names of these values are their labels."""
+
+PAUSES_S: Final = {"seconds": 60, "minutes": 600, "tens_of_minutes": 3600, "hours": math.inf}
+"""The pauses after which a prompt can come back, each with its upper bound."""
+
+
+def returned(result: str, pause: str) -> str:
+    """Returns the name of a reported value of the metric ``returned_tokens_total``."""
+    return f"tokens_{result}_after_{pause}"
 
 
 class Kind(enum.Enum):
@@ -109,6 +118,18 @@ METRICS: Final = (
         "tokens_restored",
         "Prompt tokens whose KV was loaded.",
         has_source=True,
+    ),
+    _counter(
+        "returned_tokens_total",
+        {
+            returned(result, pause): f"{result} {pause}"
+            for result in ("found", "missed")
+            for pause in PAUSES_S
+        },
+        "An estimate of the prompt tokens that an earlier request of this engine had, too. Their "
+        "KV came from the GPU or from umbp (`found`), or vLLM has computed it again (`missed`). "
+        "The pauses since that request end at 1, 10 and 60 minutes.",
+        labels="result pause",
     ),
     _counter(
         "stored_tokens_total",
@@ -275,7 +296,19 @@ METRICS: Final = (
     _counter(
         "disk_skipped_objects_total",
         "objects_not_written",
-        "Objects that umbp did not write to the disk, because the disk was too slow or full.",
+        "Objects that umbp did not write to the disk, because the disk was too slow or full. An "
+        "object also counts if the disk has lost it before host memory evicts it.",
+    ),
+    _counter(
+        "disk_evicted_objects_total",
+        "objects_evicted_from_disk",
+        "Objects that the disks of all ranks have evicted to make room for new ones.",
+    ),
+    _counter(
+        "disk_damaged_objects_total",
+        "objects_damaged",
+        "Objects that umbp has removed from the disk, because their checksum was wrong, or their "
+        "file was too short or missing.",
     ),
     _counter(
         "disk_skipped_tokens_total",
@@ -365,6 +398,12 @@ METRICS: Final = (
         "pool_objects",
         "pool_objects",
         "Objects in the worker's pool. Only for `memory` and `shared`.",
+        has_rank=True,
+    ),
+    _gauge(
+        "disk_capacity_bytes",
+        "disk_capacity_bytes",
+        "Disk space that umbp may use, or 0 while it cannot restore from the disk.",
         has_rank=True,
     ),
     _gauge(

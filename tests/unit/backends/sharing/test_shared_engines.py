@@ -116,6 +116,18 @@ def test_a_reset_empties_the_disk_of_its_own_model_only(host):
     assert host.rank(options, namespace=OTHER).restore(theirs) == 16
 
 
+def test_only_one_engine_counts_what_the_disk_evicts_and_loses(host):
+    options = host.options(256, **host.disk(64))
+    first, second = host.rank(options), host.rank(options)
+    for number in range(6):
+        second.store(prompt(number))
+    until(lambda: first.count("objects_evicted_from_disk"))
+    for file in host.folder.rglob("*.data"):
+        file.unlink()
+    until(lambda: first.count("objects_damaged"))
+    assert second.count("objects_evicted_from_disk") == second.count("objects_damaged") == 0
+
+
 def test_the_sum_over_engines_counts_the_pool_once_also_after_the_first_has_left(host):
     first, second = host.rank(host.options(16)), host.rank(host.options(16))
     for number in range(3):

@@ -69,7 +69,8 @@ class Backlog:
     Attributes:
         queue: What has been chosen, each chain with the time of its last use.
         reach_bytes: After stores of this size, some rank's host memory may have lost a prompt.
-        skipped_count: How many objects were given up.
+        skipped_count: How many objects were given up, also if the disk has had them before.
+        overdue_count: Rises when a prompt has waited too long for its write.
     """
 
     def __init__(
@@ -81,7 +82,7 @@ class Backlog:
     ) -> None:
         self.queue: deque[tuple[Chain, int]] = deque()
         self.reach_bytes = math.inf
-        self.skipped_count = 0
+        self.skipped_count = self.overdue_count = 0
         self._host = host
         self._on_disk = on_disk
         self._draws_lots = draws_lots
@@ -145,6 +146,7 @@ class Backlog:
         with self._lock:
             for key in filter(self._ends.__contains__, keys):
                 turn = self._ends.pop(key)
+                self.overdue_count += bool(self._missing([key]))
                 end: bytes | None = key
                 while end in parent_of:
                     end = parent_of.pop(end)
@@ -220,6 +222,8 @@ class Backlog:
                     best = self._ends.pop(key)
                     if self._stored_bytes - turn.stored_bytes <= self.reach_bytes:
                         choices.append(Choice(key, -turn.minus_used_ns))
+                    else:
+                        self.overdue_count += 1
         return choices
 
     def _oldest_if_keeping_up(self) -> _Turn | None:

@@ -25,7 +25,7 @@ _STALL_S: Final = 3.0
 """A stall ends after this long without a late call, so that a series of them is one stall."""
 
 _SLOW_S: Final = 15.0
-"""A disk is slow for this long after it has skipped an object."""
+"""A disk is slow for this long after a prompt has waited for it in vain."""
 
 _READ_ONLY: Final = (errno.EROFS, errno.EACCES, errno.EPERM)
 
@@ -63,6 +63,7 @@ class Health:
         serves = writer.is_open and writer.probe.can_read and not is_away
         object_count = writer.store.index.object_count - len(writer.checker.unverified)
         return {
+            "disk_capacity_bytes": writer.store.capacity_bytes if serves else 0,
             "disk_used_bytes": writer.store.used_bytes if serves else 0,
             "disk_objects": max(0, object_count) if serves else 0,
             **_GAUGES[state],
@@ -79,12 +80,12 @@ class Health:
         return DiskState.SLOW if time.monotonic() < self._skipped_s + _SLOW_S else DiskState.OK
 
     def _watch(self) -> None:
-        writer, skipped_count = self._writer, 0
+        writer, overdue_count = self._writer, 0
         first_late_s = last_late_s = 0.0
         while not self._is_closed.wait(_LOOK_S):
             now_s = time.monotonic()
-            before, skipped_count = skipped_count, writer.backlog.skipped_count
-            if skipped_count > before and self.state in (DiskState.OK, DiskState.SLOW):
+            before, overdue_count = overdue_count, writer.backlog.overdue_count
+            if overdue_count > before and self.state in (DiskState.OK, DiskState.SLOW):
                 self._skipped_s = now_s
             if self._is_late():
                 last_late_s = now_s

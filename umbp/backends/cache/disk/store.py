@@ -90,6 +90,7 @@ class SegmentStore:
     Attributes:
         capacity_bytes: Limit for all files together. A change takes effect at the next write.
         gone: The keys of objects that were evicted or lost.
+        evicted_count, damaged_count: How many gave way to a write, and how many were damaged.
         unread: The sizes of the segments that ``open`` could not read. They stay as they are.
         is_volume_full: Whether to evict an object that must move if the volume refuses its copy.
     """
@@ -105,6 +106,7 @@ class SegmentStore:
         self.used_bytes = 0
         self.index = DiskIndex()
         self.gone: deque[bytes] = deque(maxlen=EVICTIONS_KEPT_MAX)
+        self.evicted_count = self.damaged_count = 0
         self.unread: dict[Path, int] = {}
         self.is_volume_full = False
         self._folders = [folder, *other_folders]
@@ -219,7 +221,9 @@ class SegmentStore:
         records["crc"] = formats.crcs(records)
         self.index.retain(parent_id)  # A prompt must not displace its own beginning.
         try:
+            count_before = self.index.object_count
             count, first = self._make_room(shape, len(keys), used_ns), 0
+            self.evicted_count += count_before - self.index.object_count
             while first < count:
                 with self._allocated(shape, count - first) as (segment, slots):
                     part = slice(first, first + len(slots))
@@ -262,6 +266,7 @@ class SegmentStore:
             try:
                 self._read_entries([entry], [new_pages(entry.size_bytes)])
             except Damaged:
+                self.damaged_count += 1
                 self._remove([place])
                 return False
         return True
@@ -393,6 +398,7 @@ class SegmentStore:
                 if isinstance(error, OSError) and not (self.is_volume_full and error.errno in FULL):
                     self._set_aside_if_protected(segment)
                     raise
+                self.damaged_count += isinstance(error, Damaged)
                 self.gone.append(entry.key)
                 self.index.remove(segment, last)
         self._trim(segment)

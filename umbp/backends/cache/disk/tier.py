@@ -186,6 +186,8 @@ class DiskTier(Tier):
         return {
             "bytes_written_to_disk": self._writer.written_bytes,
             "objects_not_written": self._writer.backlog.skipped_count,
+            "objects_evicted_from_disk": self._store.evicted_count,
+            "objects_damaged": self._store.damaged_count,
             "bytes_read_from_disk": self._read_bytes,
             # umbp no longer reads this count, but programs may.
             "disk_reading_us": math.ceil(self._rate.total_s * 1e6),

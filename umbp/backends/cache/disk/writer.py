@@ -308,6 +308,7 @@ class Writer:
         try:
             positions = pinned.positions[0].tolist()
             count = sum(at == position for at, position in enumerate(positions))
+            self.backlog.overdue_count += count < len(chain.keys)
             if not count:
                 return 0
             begun_s = self.begun_s = time.monotonic()

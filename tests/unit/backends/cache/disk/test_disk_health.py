@@ -6,6 +6,7 @@ import errno
 import os
 import shutil
 import threading
+import time
 from unittest import mock
 
 import pytest
@@ -137,7 +138,7 @@ def test_a_deleted_disk_is_off(rig, tmp_path):
 def test_deleted_files_do_not_count(rig, tmp_path):
     for file in tmp_path.rglob("*.data"):
         file.unlink()
-    until(lambda: shown(rig) == ("ok", 0, False))
+    until(lambda: shown(rig) == ("ok", 0, False) and rig.count("objects_damaged") == 16)
     rig.write(prompt(0))
 
 
@@ -167,3 +168,43 @@ def test_a_disk_that_falls_behind_is_slow(tmp_path):
         numbers = iter(range(10_000))
         until(lambda: rig.store(prompt(next(numbers), 4)) or rig.state == "slow")
         until(lambda: rig.state == "ok")
+
+
+def stays_ok_while_host_memory_turns_over(rig):
+    skipped = rig.count("objects_not_written")
+    for number in range(100, 104):
+        rig.write(prompt(number))
+        time.sleep(5 * health._LOOK_S)
+        assert rig.state == "ok"
+    assert rig.count("objects_not_written") > skipped
+
+
+def test_a_damaged_disk_counts_its_losses_and_is_not_slow(tmp_path):
+    with DiskRig(tmp_path, host=32) as rig:
+        for number in range(4):
+            rig.write(prompt(number))
+        for file in tmp_path.rglob("*.data"):
+            with file.open("r+b") as opened:
+                opened.write(os.urandom(file.stat().st_size))
+        assert rig.restore(prompt(0)) == 0
+        until(lambda: rig.count("objects_damaged") == 64)
+        stays_ok_while_host_memory_turns_over(rig)
+        assert rig.count("objects_evicted_from_disk") == 0
+
+
+def test_a_disk_that_is_smaller_than_its_pool_is_not_slow(tmp_path):
+    with DiskRig(tmp_path, disk=24, host=48) as rig:
+        stays_ok_while_host_memory_turns_over(rig)
+        assert rig.count("objects_damaged") == 0
+
+
+def test_a_full_disk_counts_its_evictions_also_of_an_earlier_engines_objects(tmp_path):
+    held = 0
+    for numbers in (range(6), range(6, 8)):
+        with DiskRig(tmp_path, disk=64) as rig:
+            assert rig.count("objects_evicted_from_disk") == 0
+            for number in numbers:
+                rig.write(prompt(number))
+            total, held = held + 16 * len(numbers), rig.count("disk_objects")
+            assert rig.count("objects_evicted_from_disk") == total - held > 0
+            assert rig.count("disk_capacity_bytes") == 64 * BLOCK
