@@ -106,10 +106,10 @@ def environments(folders: Mapping[str, str], scope: str) -> dict[str, dict[str, 
         parts["mori-new"] = part("mori", "mori-new", release)
     if older and scope != MAIN:
         parts["oldest"] = part(older[0], "oldest")
-    if IMAGE in folders and scope != MAIN:
+    if IMAGE in folders and scope not in (MAIN, REST):
         parts[IMAGE] = part(IMAGE, IMAGE)
     if scope not in (MAIN, CI):
-        parts |= {profile: part(profile, "older") for profile in older[1:]}
+        parts |= {profile: part(profile, "restore") for profile in older[1:]}
         between = RELEASES_BETWEEN if newest == "newest" else {}
         parts |= {release: part(newest, tests, release) for release, tests in between.items()}
     # The searches get little time as long as other tests compute.

@@ -5,12 +5,12 @@ A *part* is a kind of test in one environment:
 
 * ``newest``: tests that import vLLM, on its newest release.
 * ``oldest``: those of them whose result can depend on the release, on the oldest one.
-* ``older``: the same tests, on a release between these two that has code paths of its own.
+* ``older``: the same tests, on the release before the newest.
   Of the properties, it repeats only the scenarios that have once failed.
-* ``restore``: one real engine, on each other release.
+* ``restore``: one real engine and the namespace of stored KV, on each other release.
 * ``shared``: tests that need MORI or never import vLLM. They run once, where MORI is.
 * ``mori-new``: engines on each backend of MORI again, with the newest vLLM.
-* ``image``: the unit tests and one real engine again, on the Python of vLLM's images.
+* ``image``: one real engine and a few unit tests again, on the Python of vLLM's images.
 * ``search``: properties that never import vLLM. They compute for minutes, and wait for nothing.
 
 ``SCOPES`` says which command runs a test of a part.
@@ -37,16 +37,7 @@ SCOPES: Final = (
     (REST, "restore", "*"),
     # It lets vLLM plan the memory of many models, which takes minutes.
     (REST, "*", "unit/doctor/test_model_sizes.py"),
-    # The Python of vLLM's images: a real engine, and code that is close to the interpreter.
-    (CI, "image", "e2e/test_engine_restore.py"),
-    (CI, "image", "unit/test_*"),
-    (CI, "image", "unit/backends/host/*"),
-    (CI, "image", "unit/backends/sharing/test_shared_faults.py"),
-    (CI, "image", "unit/backends/test_memory_backend.py"),
-    (CI, "image", "unit/connector/identity/test_identity.py"),
-    (CI, "image", "unit/sizing/test_log_formats.py"),
-    (CI, "image", "unit/testing/test_failed_calls.py"),
-    (REST, "image", "*"),
+    (CI, "image", "*"),
     # The oldest release: a real engine, its scheduler, and the places where umbp reaches into vLLM.
     (CI, "oldest", "e2e/test_engine_restore.py"),
     (CI, "oldest", "property/test_scheduler_machine.py"),
@@ -170,7 +161,20 @@ SCOPES: Final = (
 RELEASES_BETWEEN: Final = {"0.35.0": "older", "0.34.0": "restore", "0.33.0": "restore"}
 """The part for each supported release of vLLM that no profile has."""
 ONE_RESTORE: Final = "e2e/test_engine_restore.py"
-"""The module of the part ``restore``, and the engine of ``image``. Its tests share one engine."""
+"""The engine of the parts ``restore`` and ``image``. Its tests share one engine."""
+ON_OTHER_RELEASES: Final = (ONE_RESTORE, "unit/connector/identity/test_secrets.py")
+"""The part ``restore``. The second module expects another namespace of each release."""
+ON_IMAGE: Final = (
+    ONE_RESTORE,
+    "unit/test_",
+    "unit/backends/host/",
+    "unit/backends/sharing/test_shared_faults.py",
+    "unit/backends/test_memory_backend.py",
+    "unit/connector/identity/test_identity.py",
+    "unit/sizing/test_log_formats.py",
+    "unit/testing/test_failed_calls.py",
+)
+"""How the modules of the part ``image`` begin. The unit tests are close to the interpreter."""
 
 ONLY_PROVED: Final = "property/test_exhaustive.py"
 """It is in no part, because ``make prove`` runs the same searches."""
@@ -226,14 +230,15 @@ def parts_of(module: Path, markers: Container[str]) -> set[str]:
         return {"newest"}
     if "mori" in markers:
         return {"shared", "mori-new"} if name in MORI_ON_NEWEST else {"shared"}
-    image = {"image"} if name.startswith(("unit/", ONE_RESTORE)) else set()
+    image = {"image"} if name.startswith(ON_IMAGE) else set()
     if name.startswith(WITHOUT_VLLM) or not meets_vllm(module):
         return {"search" if name.startswith("property/") else "shared", *image}
     if "shared" in markers or (name.startswith(NEWEST_ONLY) and name not in ON_EVERY_RELEASE):
         return {"newest", *image}
     if name.startswith("property/") and name != _FINDINGS:
         return {"newest", "oldest"}
-    return {"newest", "oldest", "older", *image} | ({"restore"} if name == ONE_RESTORE else set())
+    restore = {"restore"} if name in ON_OTHER_RELEASES else set()
+    return {"newest", "oldest", "older", *image, *restore}
 
 
 def scope_of(module: Path, test: str, part: str) -> str:

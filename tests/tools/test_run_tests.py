@@ -21,7 +21,8 @@ from suite_parts import (
     MORI_ON_NEWEST,
     NEWEST_ONLY,
     ON_EVERY_RELEASE,
-    ONE_RESTORE,
+    ON_IMAGE,
+    ON_OTHER_RELEASES,
     ONLY_PROVED,
     RELEASES_BETWEEN,
     REST,
@@ -133,8 +134,10 @@ def test_an_import_inside_a_function_counts(tmp_path: Path) -> None:
         ("e2e/test_demo.py", ["shared", "mori"], {"shared"}),
         ("e2e/test_engine_restore.py", ["mori"], {"shared", "mori-new"}),
         ("routers/test_ray.py", [], {"newest"}),
-        ("unit/fsm/test_reset.py", [], {"shared", "image"}),
-        ("unit/fsm/test_reset.py", ["mori"], {"shared"}),
+        ("unit/connector/identity/test_secrets.py", [], {"newest", "oldest", "older", "restore"}),
+        ("unit/fsm/test_reset.py", [], {"shared"}),
+        ("unit/sizing/test_log_formats.py", [], {"shared", "image"}),
+        ("unit/sizing/test_log_formats.py", ["mori"], {"shared"}),
         ("property/test_core_model.py", [], {"search"}),
         ("property/test_no_harm.py", [], {"newest", "oldest"}),
         ("property/test_soak_findings.py", [], {"newest", "oldest", "older"}),
@@ -146,8 +149,10 @@ def test_a_test_runs_wherever_its_result_can_differ(module, markers, parts):
 
 
 def test_the_parts_name_only_tests_that_exist():
-    names = (*NEWEST_ONLY, *ON_EVERY_RELEASE, *MORI_ON_NEWEST, ONE_RESTORE, ONLY_PROVED, WITH_RAY)
+    names = (*NEWEST_ONLY, *ON_EVERY_RELEASE, *MORI_ON_NEWEST, ONLY_PROVED, WITH_RAY)
     assert [name for name in names if not (ROOT / "tests" / name).exists()] == []
+    begins = (*ON_IMAGE, *ON_OTHER_RELEASES)
+    assert [begin for begin in begins if not any(ROOT.glob(f"tests/{begin}*"))] == []
 
 
 def test_a_module_is_collected_for_the_part_and_the_scope_of_each_of_its_tests():
@@ -239,7 +244,7 @@ def test_every_test_runs_in_some_environment(available):
     parts = {name: variables["UMBP_TESTS"] for name, variables in runs.items()}
     names = ["newest", "shared", "search"]
     names += ["mori-new"] * ("mori" in available) + ["oldest"] * (len(available) > 1)
-    expected = {name: name for name in names} | dict.fromkeys(available[1:-1], "older")
+    expected = {name: name for name in names} | dict.fromkeys(available[1:-1], "restore")
     assert parts == expected | (RELEASES_BETWEEN if "newest" in available else {})
     assert runs["shared"].get("UMBP_REQUIRE_MORI") == ("1" if "mori" in available else None)
 
@@ -272,6 +277,8 @@ def test_the_image_adds_one_part_on_the_newest_vllm(monkeypatch):
     assert runs == run_tests.environments(folders, CI)
     assert Path(image["VIRTUAL_ENV"]).name == "py3.14"
     assert image["PYTHONPATH"] == runs["newest"]["PYTHONPATH"]
+    assert IMAGE in run_tests.environments(folders | {IMAGE: "py3.14"}, "all")
+    assert IMAGE not in run_tests.environments(folders | {IMAGE: "py3.14"}, REST)
 
 
 @pytest.mark.parametrize("available", [PROFILES, PROFILES[:1]])
