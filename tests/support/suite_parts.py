@@ -129,7 +129,6 @@ SCOPES: Final = (
     (REST, "*", "tools/test_hits_benchmark.py"),
     (REST, "*", "tools/test_slow_disk_benchmark.py"),
     (REST, "*", "tools/test_gpu_report_on_cpu.py"),
-    (REST, "*", "tools/test_programs.py::test_the_*"),
     (REST, "*", "tools/test_programs.py::test_a_program_starts_*"),
     # These would take `make test` beyond its time.
     (CI, "*", "property/test_disk_errnos.py"),
@@ -189,7 +188,6 @@ NEWEST_ONLY: Final = (
     "property/test_exhaustive_worker.py",
     "property/test_fingerprints.py",
     "tools/test_control_plane_benchmark.py",
-    "tools/test_conversations_benchmark.py",
     "tools/test_fresh_install.py",
     "tools/test_metrics_page.py",
     "tools/test_options_page.py",

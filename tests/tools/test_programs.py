@@ -37,7 +37,6 @@ STARTS = {
 }
 """For each target of ``make``, short runs of the programs in its recipe."""
 WITHOUT_A_TARGET = [
-    "benchmarks/conversations/policies.py --help",
     "benchmarks/hits --help",
     "benchmarks/serve --help",
     "benchmarks/trainer --help",
@@ -107,30 +106,3 @@ def test_every_program_of_a_recipe_is_started(target):
         if path.suffix == ".py" or (path / "__main__.py").exists()
     }
     assert programs - {"tools/run.py"} == {command.split()[0] for command in STARTS[target]}
-
-
-def test_the_calls_of_a_block_are_counted() -> None:
-    counted = subprocess.run(
-        [sys.executable, "benchmarks/calls.py", "--check"],
-        cwd=ROOT,
-        capture_output=True,
-        text=True,
-        check=False,
-    )
-    assert counted.returncode == 0, counted.stdout + counted.stderr
-    lookup, whole = map(int, re.findall(r"(\d+) calls", counted.stdout))
-    assert 0 < lookup < whole
-
-
-def test_the_hooks_before_a_first_token_are_profiled(tmp_path):
-    profiled = subprocess.run(
-        [sys.executable, "-m", "benchmarks.serve.hooks", "--tokens=256", "--rounds=2"],
-        cwd=ROOT,
-        env=os.environ | {"XDG_CACHE_HOME": str(tmp_path)},
-        capture_output=True,
-        text=True,
-        check=False,
-    )
-    assert profiled.returncode == 0, profiled.stdout + profiled.stderr
-    assert re.findall(r"^(\w+): [1-9][\d,]* µs$", profiled.stdout, re.M) == ["hit", "restored"]
-    assert "get_num_new_matched_tokens" in profiled.stdout

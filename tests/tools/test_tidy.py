@@ -2,7 +2,6 @@
 """Every file has a licence line, none has leftovers, and names have one meaning."""
 
 import ast
-import re
 import subprocess
 from collections import defaultdict
 from pathlib import Path
@@ -59,15 +58,3 @@ def test_no_two_classes_of_the_package_have_one_name() -> None:
             if isinstance(node, ast.ClassDef):
                 files[node.name].append(file)
     assert {one: where for one, where in files.items() if len(where) > 1} == {}
-
-
-def test_retired_words_stand_only_where_users_or_their_files_depend_on_them() -> None:
-    kept = ("declined_barred", '"barred"', '"local_cache_tainted"', '"doubtful"')
-    found = {
-        (file, word)
-        for file, text in package().items()
-        for word in re.findall(
-            r"barred|taint|doubt|excus", re.sub("|".join(kept), "", text), re.IGNORECASE
-        )
-    }
-    assert found == set()

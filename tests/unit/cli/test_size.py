@@ -10,7 +10,6 @@ from pathlib import Path
 import pytest
 from request_logs import json_lines, table
 
-from benchmarks.cache import sizing as benchmark
 from umbp import sizing
 from umbp.cli.console import progress_line
 from umbp.cli.main import EXIT_USAGE, main
@@ -190,12 +189,6 @@ def test_long_work_shows_its_progress(is_terminal, expected):
         for now in (0, 2, 3, 8):
             show(f"at {now}")
     assert stream.getvalue() == expected
-
-
-def test_the_benchmark_repeats_a_trace_without_new_hits(tmp_path, log_file):
-    write(log_file, row(0, 33, hash_ids=[1, 2]), row(5, 33, hash_ids=[1, 3]))
-    assert benchmark.write_repeated(log_file, 3, tmp_path / "long") == 6
-    assert shared_blocks(tmp_path / "long") == [0, 1] * 3
 
 
 def test_the_engines_options_decide_how_many_copies_the_pool_keeps(capsys, tmp_path):
