@@ -2,6 +2,7 @@
 """Plays one round of a case against a server, and returns its samples."""
 
 import asyncio
+import itertools
 import statistics
 import time
 from collections.abc import Sequence
@@ -88,7 +89,7 @@ class _User:
 async def converse(client: Client, load: Load, seed: str) -> Sample:
     """Runs conversations. ``first_s[turn]`` has the times to the first token."""
     users = [_User(seed, *one) for one in enumerate(conversations(load, seed, client.vocabulary))]
-    step_s = statistics.median((await client.ask([10], 16)).gaps_s)
+    step_s = statistics.median(_gaps_s(await client.ask([10], 16)))
     if load.opens_apart:
         if load.system_tokens:
             # A server has long seen it. Hybrids that begin together would each compute their own.
@@ -112,7 +113,7 @@ async def converse(client: Client, load: Load, seed: str) -> Sample:
         "step_s": step_s,
         "gpu_idle_s": total_s * (1 - statistics.fmean(busy)) if busy else None,
         "first_s": [[user.answers[at].times_s[0] for user in users] for at in range(load.turns)],
-        "gaps_s": [gap for answer in answers for gap in answer.gaps_s],
+        "gaps_s": [gap for answer in answers for gap in _gaps_s(answer)],
         "prompt_tokens": sum(answer.prompt_tokens for answer in answers),
         "cached_tokens": sum(answer.cached_tokens for answer in answers),
         "answer_tokens": sum(len(answer.tokens) for answer in answers),
@@ -171,7 +172,7 @@ async def gaps(client: Client, load: Load, seed: str) -> Sample:
         await client.settle()
         running = asyncio.gather(*(client.ask(one, length, decoded.release) for one in short))
         answers, _ = await asyncio.gather(running, arrive())
-        return [gap for answer in answers for gap in answer.gaps_s]
+        return [gap for answer in answers for gap in _gaps_s(answer)]
 
     await client.forget()
     for prompt in long:
@@ -181,3 +182,8 @@ async def gaps(client: Client, load: Load, seed: str) -> Sample:
     before = await client.counters()
     sample["restores"] = await beside(long)
     return sample | {"restored_tokens": (await client.counters() - before)[_RESTORED]}
+
+
+def _gaps_s(answer: ModelAnswer) -> list[float]:
+    """Returns the times between tokens."""
+    return [later - earlier for earlier, later in itertools.pairwise(answer.times_s)]

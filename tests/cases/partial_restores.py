@@ -4,6 +4,8 @@
 from collections import Counter
 from unittest import mock
 
+from sim_resets import forget_stored_attention
+
 
 def first_hashes(engine, request, tokens):
     return set(request.source.block_hashes[: tokens // engine.world.model.hash_tokens])
@@ -16,7 +18,7 @@ def keep_attention(engine, request, tokens):
 
 def drop_stored_attention(engine, request, tokens):
     """Evicts the same blocks from the pool."""
-    engine.forget_stored_attention(first_hashes(engine, request, tokens))
+    forget_stored_attention(engine, first_hashes(engine, request, tokens))
 
 
 def serve(engine, prompt, answer=3):

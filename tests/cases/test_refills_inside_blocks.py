@@ -6,6 +6,7 @@ import random
 
 import pytest
 from partial_restores import serve
+from sim_resets import checked_reset
 
 from umbp.sim.engine import SimEngine
 from umbp.sim.models import EngineOptions, ModelKind, sim_model
@@ -52,5 +53,5 @@ def test_a_prompt_that_hits_inside_a_block_is_restored_as_far(first, length):
         for _ in range(100):
             if engine.counters()["bytes_stored"] == stored:
                 assert serve(engine, prompt, answer=8) == (end, {})
-        engine.checked_reset(connector=False)
+        checked_reset(engine, connector=False)
         assert serve(engine, prompt)[0] == end

@@ -10,6 +10,7 @@ from unittest import mock
 import managers
 import pytest
 from partial_restores import serve
+from sim_resets import checked_reset
 from waiting import until
 
 from umbp.backends.base import DISK_READ_RATE
@@ -43,7 +44,7 @@ class Site:
         self.managers = [one._manager for one in pools if hasattr(one._manager, "tier")]
         serve(self.engine, PROMPT)
         self.keys = [managers.held_keys(one.host) for one in self.managers]
-        self.engine.checked_reset(connector=False)
+        checked_reset(self.engine, connector=False)
         self.whole = serve(self.engine, PROMPT)[0]
         assert self.whole > 60
 
@@ -56,7 +57,7 @@ class Site:
             until(lambda: all(manager.tier.contains(keys)))  # noqa: B023
             held = managers.held_keys(manager.host)
             managers.evict(manager.host, [key for key in held if key.endswith(spilled)])
-        self.engine.checked_reset(connector=False)
+        checked_reset(self.engine, connector=False)
 
     def set_rate(self, bytes_per_s):
         self.rates[0] = bytes_per_s
@@ -103,7 +104,7 @@ def test_only_a_slow_disk_keeps_its_tokens(make_site, options):
     site.set_rate(SLOW)
     site.spill()
     assert (serve(site.engine, PROMPT)[0], site.left) == (0, site.whole)
-    site.engine.checked_reset(connector=False)
+    checked_reset(site.engine, connector=False)
     assert (serve(site.engine, PROMPT)[0], site.left) == (site.whole, site.whole)
 
 

@@ -32,7 +32,8 @@ def test_case_11_1_pool_takes_what_was_asked_for() -> None:
 @pytest.mark.parametrize("ranks", [1, 3, 8])
 def test_case_11_1_ranks_share_the_total(ranks: int) -> None:
     total = 1 << 20
-    each = PoolOptions(total_capacity_bytes=total).resolve_capacity_bytes(ranks)
+    site = WorkerSite(0, ranks, "cpu", None, "cases", 1000)
+    each = PoolOptions(total_capacity_bytes=total).capacity_at(site)
     assert total - ranks < each * ranks <= total
 
 

@@ -17,9 +17,13 @@ import tempfile
 import threading
 import time
 from collections import Counter, deque
+from pathlib import Path
 from unittest import mock
 
+sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "support"))
+
 import containers
+from sim_resets import checked_reset
 
 from umbp.backends.cache.disk.tier import DiskTier
 from umbp.fsm import Wait, limits
@@ -176,7 +180,7 @@ class LongRun:
         self._overload(REQUESTS // 3)
         with failing_disk(self._disk, self._source.choice(ERRORS), self.counted):
             self._overload(REQUESTS // 3)
-        self.engine.checked_reset(running=self._source.random() < 0.7, connector=resets_pool)
+        checked_reset(self.engine, running=self._source.random() < 0.7, connector=resets_pool)
         self._overload(REQUESTS // 3)
         self._rest()
         if not resets_pool:

@@ -4,6 +4,7 @@
 from hypothesis import settings
 from hypothesis import strategies as st
 from soak.generator import draw
+from soak.scenario import has_one_group
 
 from umbp.sim.models import Sibling
 
@@ -18,7 +19,7 @@ def siblings(kind):
     return st.builds(
         Sibling,
         is_first=st.booleans(),
-        load_async=st.booleans() if kind.has_one_group else st.just(True),
+        load_async=st.booleans() if has_one_group(kind) else st.just(True),
         failure_policy=st.sampled_from(("recompute", "fail")),
     )
 

@@ -5,9 +5,11 @@ import random
 from collections.abc import Callable, Sequence
 from typing import Final
 
+from sim_resets import checked_reset, forget_stored_attention
+
 from soak.clients import EndlessClients, adapter_of, new_prompt, next_turn, send
 from soak.engine import ScenarioEngine
-from soak.scenario import Action, ActionKind, Feature
+from soak.scenario import Action, ActionKind, Feature, may_restore
 from umbp.connector.scheduler.lookups import OPEN_MAX
 from umbp.sim.faults import LOOKUPS, TRANSFERS, LookupFault, StepFailure, TransferFault
 from umbp.sim.requests import SimRequest
@@ -175,7 +177,7 @@ def _restore_rest(engine: ScenarioEngine, number: int) -> None:
         kept = set(hashes[: -(-len(hashes) * (quarters + 1) // 4)])
         engine.forget(kept.__contains__)
         if loss > 1 and engine.has(Feature.EVICTIONS):
-            engine.forget_stored_attention(kept)
+            forget_stored_attention(engine, kept)
 
     def after_lookup() -> None:
         if loss == 3:
@@ -212,12 +214,12 @@ def _restore(
     if what < 2 and engine.has(Feature.RESETS):
         # Resets the store while the load can still fail.
         _step_while(engine, 2)
-        engine.checked_reset(running=what == 1)
+        checked_reset(engine, running=what == 1)
     _step_while(engine, _LOAD_STEPS, lambda: not (engine.loads_arriving or request.finished))
     if what in (2, 3) and engine.has(Feature.ABORTS):
         engine.abort(request.request_id)
     elif what == 4 and engine.has(Feature.RESETS):
-        engine.checked_reset(running=True)
+        checked_reset(engine, running=True)
 
 
 def _round_trip(engine: ScenarioEngine, number: int) -> None:
@@ -229,7 +231,7 @@ def _round_trip(engine: ScenarioEngine, number: int) -> None:
         _step_while(engine, _ROUND_TRIP_STEPS)
 
     engine.keeps_kv = True
-    for _ in range(_ROUND_TRIPS if engine.options.may_restore else 1):
+    for _ in range(_ROUND_TRIPS if may_restore(engine.options) else 1):
         serve(prompt := chance.choices(range(500), k=length))
         side.store_deferred()  # It would take long to push the prompt out.
         _step_while(engine, _ROUND_TRIP_STEPS)
@@ -273,11 +275,11 @@ def _reset(engine: ScenarioEngine, number: int) -> None:
     if number % 3 == 1:
         # The last answer has just arrived, so its stores are still open.
         _step_while(engine, _REST_STEPS, lambda: bool(engine.live()))
-    engine.checked_reset(connector=number % 4 != 3)
+    checked_reset(engine, connector=number % 4 != 3)
 
 
 def _reset_running(engine: ScenarioEngine, number: int) -> None:
-    engine.checked_reset(running=True, connector=number % 4 != 3)
+    checked_reset(engine, running=True, connector=number % 4 != 3)
 
 
 def _fail(engine: ScenarioEngine, number: int) -> None:

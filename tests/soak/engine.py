@@ -66,6 +66,16 @@ class ScenarioEngine(OfferingEngine):
     def has(self, feature: Feature) -> bool:
         return feature in self.scenario.features
 
+    def may_add(self, request_id: str) -> bool:
+        """Says whether vLLM has finished with the last request of this id.
+
+        Otherwise vLLM would credit the new request with results of a step that ran for the old one.
+        """
+        under_way = any(
+            work.request_id == request_id for batch in self._batches for work in batch.work
+        )
+        return not under_way and request_id not in self.scheduler.requests
+
     def plan(self, **changes: object) -> None:
         """Changes the plan of faults."""
         self.world.faults.plan = attrs.evolve(self.world.faults.plan, **changes)

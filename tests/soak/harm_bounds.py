@@ -16,7 +16,7 @@ import attrs
 
 from soak.harm_runs import LOOKUP_TIMEOUT_MS, Record, VllmHangs, run
 from soak.models import model_of
-from soak.scenario import Scenario
+from soak.scenario import Scenario, has_one_group
 from soak.traffic import QUESTION_TOKENS, WHOLE_PROMPTS, Ask
 from umbp.sim.engine import NoProgress
 from umbp.sim.memory import OracleError
@@ -111,7 +111,7 @@ class Comparison:
         """docs/models.md: if another connector may win, umbp uses no hit of only some groups."""
         options, sibling = self.scenario.options, self.scenario.options.sibling
         may_lose = bool(sibling and (sibling.is_first or sibling.load_policy))
-        return may_lose and not options.kind.has_one_group
+        return may_lose and not has_one_group(options.kind)
 
     @property
     def only_places_limit(self) -> bool:

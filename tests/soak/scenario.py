@@ -10,7 +10,21 @@ import attrs
 from soak.traffic import Traffic
 from umbp.connector.reporting.kv_events import ANNOUNCED_MAX
 from umbp.fsm.limits import PATIENCE_S
-from umbp.sim.options import EngineOptions
+from umbp.sim.options import EngineOptions, ModelKind
+
+
+def has_one_group(kind: ModelKind) -> bool:
+    return kind in (ModelKind.DENSE, ModelKind.LATENT, ModelKind.SLIDING)
+
+
+def may_transfer(options: EngineOptions) -> bool:
+    """Whether umbp stores or loads anything under this scheduler."""
+    return not (options.has_foreign_scheduler and (options.has_fault_tolerance or options.sibling))
+
+
+def may_restore(options: EngineOptions) -> bool:
+    """Whether the engine loads what it has stored itself."""
+    return options.enable_lookup and options.kv_role == "kv_both" and may_transfer(options)
 
 
 class Feature(enum.Enum):
@@ -246,7 +260,7 @@ class Scenario:
             attrs.evolve(self, features=self.features - HARMLESS).is_fault_free
             and self.copies_keep_up
             and options.kv_role != "kv_consumer"
-            and options.may_transfer
+            and may_transfer(options)
             and options.load_async
             and not options.lazy_offload
         )

@@ -15,6 +15,7 @@ from soak.engines.scenario import ACTIONS
 from soak.models import model_of, why_impossible
 from soak.pairs import ROWS, accepted, all_pairs, draw_pairs, families, pairs_of, plain
 from soak.runner import with_folders
+from soak.scenario import may_restore
 from soak.traits import TRAITS, with_fields
 from soak.worker import Settings, scenario_of
 from umbp.sim.releases import vllm_is_before
@@ -112,7 +113,7 @@ def test_the_seeds_of_make_prove_have_all_pairs():
     count = int(re.search(r'"long": (\d+)', (TESTS.parent / "tools/prove.py").read_text())[1])
     settings = Settings(0, 0, is_quick=False)
     drawn = [scenario_of(seed, settings) for seed in range(1, count, 4)]
-    met = {pair for one in drawn for pair in pairs_of(one, has_restored=one.options.may_restore)}
+    met = {pair for one in drawn for pair in pairs_of(one, has_restored=may_restore(one.options))}
     assert set(all_pairs(is_quick=False)) - met == set()
     assert {why_impossible(one) for one in drawn} == {None}
 

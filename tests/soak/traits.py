@@ -11,7 +11,7 @@ import attrs
 from sim_families import has_only_windows
 
 from soak.models import cache_config_of, has_state, plan_of
-from soak.scenario import Scenario
+from soak.scenario import Scenario, may_restore
 from umbp.sim.options import EngineOptions, Sibling
 
 REAL_POOL: Final = {
@@ -53,7 +53,7 @@ class Trait:
 
     @property
     def may_restore(self) -> bool:
-        return with_fields(Scenario(), self.values(Scenario())).options.may_restore
+        return may_restore(with_fields(Scenario(), self.values(Scenario())).options)
 
     def values(self, scenario: Scenario) -> dict[str, Any]:
         return {name: one(scenario) if callable(one) else one for name, one in self.fields.items()}

@@ -1,7 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 """Talks to ``vllm serve`` over HTTP, and notes when each token arrives."""
 
-import itertools
 import json
 import time
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
@@ -44,11 +43,6 @@ class ModelAnswer:
     times_s: list[float] = attrs.field(factory=list)
     logprobs: list[dict[str, float | None]] = attrs.field(factory=list)
     text: str = ""
-
-    @property
-    def gaps_s(self) -> list[float]:
-        """The times between tokens."""
-        return [later - earlier for earlier, later in itertools.pairwise(self.times_s)]
 
 
 @attrs.frozen

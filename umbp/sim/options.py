@@ -29,10 +29,6 @@ class ModelKind(enum.Enum):
     SLIDING = "sliding"
     """One group with a sliding window, so that a block table shows only the end of a prefix."""
 
-    @property
-    def has_one_group(self) -> bool:
-        return self in (ModelKind.DENSE, ModelKind.LATENT, ModelKind.SLIDING)
-
 
 @attrs.frozen(kw_only=True)
 class Sibling:
@@ -190,16 +186,6 @@ class EngineOptions:
     def rank_count(self) -> int:
         """The workers of all pipeline stages."""
         return self.ranks * self.pp_size
-
-    @property
-    def may_restore(self) -> bool:
-        """Whether the engine loads what it has stored itself."""
-        return self.enable_lookup and self.kv_role == "kv_both" and self.may_transfer
-
-    @property
-    def may_transfer(self) -> bool:
-        """Whether umbp stores or loads anything under this scheduler."""
-        return not (self.has_foreign_scheduler and (self.has_fault_tolerance or self.sibling))
 
     def extra_config(self) -> dict[str, Any]:
         """Returns ``kv_connector_extra_config``."""

@@ -144,20 +144,12 @@ class PoolOptions:
         given = self.total_capacity_bytes or DEFAULT_TOTAL_CAPACITY_BYTES
         return name, given, given // rank_count
 
-    def resolve_capacity_bytes(
-        self, rank_count: int, limits: MemoryLimits | None = None, *, is_plan: bool = False
-    ) -> int:
-        """Returns one rank's capacity, or raises ``ConfigError`` if there is too little memory.
-
-        The pools of all ranks together must not be larger than the machine's memory. This rank's
-        pool must also fit into the memory that is available now, unless ``is_plan`` is set.
-        """
-        pools = PoolSite.equal(rank_count)
-        self._require_memory(pools, () if is_plan else pools[:1], limits or memory_limits())
-        return self._share(rank_count)[2]
-
     def capacity_at(self, site: WorkerSite) -> int:
-        """Like ``resolve_capacity_bytes``, for the pool of a worker and the others on its host."""
+        """Returns the capacity of a worker's pool, or raises ``ConfigError`` if memory is short.
+
+        All pools of the worker's host together must not be larger than its memory. This pool must
+        also fit into the memory that is available now.
+        """
         counted = Registrations(len(site.pool.ranks))
         self._require_memory(site.pools_on_host, [site.pool], memory_limits(), counted=counted)
         return self.bytes_of([site.pool])

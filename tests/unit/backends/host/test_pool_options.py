@@ -1,9 +1,13 @@
 # SPDX-License-Identifier: Apache-2.0
 """PoolOptions: how much a rank gets, and what is refused."""
 
+from unittest import mock
+
+import attrs
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from worker_sites import SITE
 
 from umbp.backends.base import HostSite
 from umbp.backends.host.limits import MemoryLimits
@@ -19,19 +23,25 @@ def parse(**raw):
     return options
 
 
+def capacity_of(options, rank_count, limits):
+    """Returns what the first rank's worker gets on a machine with these limits."""
+    with mock.patch("umbp.backends.host.options.memory_limits", return_value=limits):
+        return options.capacity_at(attrs.evolve(SITE, rank_count=rank_count))
+
+
 @settings(deadline=None)
 @given(st.integers(1 << 20, 1 << 45), st.integers(1, 1024))
 def test_the_sum_over_ranks_never_exceeds_the_total(total, ranks):
-    capacity = PoolOptions(total_capacity_bytes=total).resolve_capacity_bytes(ranks, PLENTY)
+    capacity = capacity_of(PoolOptions(total_capacity_bytes=total), ranks, PLENTY)
     assert total - ranks < capacity * ranks <= total
 
 
 def test_capacity_per_rank_is_taken_as_it_is():
-    assert PoolOptions(capacity_bytes=1000).resolve_capacity_bytes(8, PLENTY) == 1000
+    assert capacity_of(PoolOptions(capacity_bytes=1000), 8, PLENTY) == 1000
 
 
 def test_the_default_is_shared_by_the_ranks():
-    assert parse().resolve_capacity_bytes(4, PLENTY) == DEFAULT_TOTAL_CAPACITY_BYTES // 4
+    assert capacity_of(parse(), 4, PLENTY) == DEFAULT_TOTAL_CAPACITY_BYTES // 4
 
 
 def test_both_capacities_are_refused():
@@ -66,24 +76,23 @@ def test_both_capacities_are_refused():
 def test_more_than_there_is_is_refused_by_name(given_options, message):
     limits = MemoryLimits(total_bytes=(2 << 30) - 1, available_bytes=512 << 20)
     with pytest.raises(ConfigError) as caught:
-        PoolOptions(**given_options).resolve_capacity_bytes(2, limits)
+        capacity_of(PoolOptions(**given_options), 2, limits)
     assert str(caught.value) == message
 
 
 def test_what_a_refusal_recommends_is_accepted():
     limits = MemoryLimits(total_bytes=1999, available_bytes=1000)
-    assert PoolOptions(capacity_bytes=500).resolve_capacity_bytes(2, limits) == 500
-    assert PoolOptions(total_capacity_bytes=1000).resolve_capacity_bytes(2, limits) == 500
+    assert capacity_of(PoolOptions(capacity_bytes=500), 2, limits) == 500
+    assert capacity_of(PoolOptions(total_capacity_bytes=1000), 2, limits) == 500
 
 
-def test_a_system_that_does_not_tell_refuses_nothing(monkeypatch):
-    monkeypatch.setattr("umbp.backends.host.options.memory_limits", lambda: None)
-    assert PoolOptions(capacity_bytes=1 << 60).resolve_capacity_bytes(1) == 1 << 60
+def test_a_system_that_does_not_tell_refuses_nothing():
+    assert capacity_of(PoolOptions(capacity_bytes=1 << 60), 1, None) == 1 << 60
 
 
 def test_this_system_is_asked_by_default():
     with pytest.raises(ConfigError, match="this machine has"):
-        PoolOptions(capacity_bytes=1 << 60).resolve_capacity_bytes(1)
+        PoolOptions(capacity_bytes=1 << 60).capacity_at(SITE)
 
 
 @pytest.mark.parametrize(
@@ -102,13 +111,6 @@ def test_this_system_is_asked_by_default():
 def test_a_value_out_of_range_or_type_is_refused_by_name(name, value):
     with pytest.raises(ConfigError, match=name):
         parse(**{name: value})
-
-
-def test_a_plan_is_refused_only_for_memory_that_this_machine_never_has():
-    limits = MemoryLimits(total_bytes=4 << 30, available_bytes=1 << 30)
-    PoolOptions(capacity_bytes=2 << 30).resolve_capacity_bytes(2, limits, is_plan=True)
-    with pytest.raises(ConfigError, match=r"this machine has 4 GiB in all; .* at most 768 MiB$"):
-        PoolOptions(total_capacity_bytes=5 << 30).resolve_capacity_bytes(2, limits, is_plan=True)
 
 
 def test_a_size_without_its_unit_is_refused():
