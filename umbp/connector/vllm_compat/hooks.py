@@ -43,7 +43,7 @@ class Hook(NamedTuple):
         owner: The class or module, below ``package``.
         purpose: Continues "umbp needs it to".
         test: A file in ``tests`` that uses the hook on the real class.
-        stake: What is at stake without it.
+        stake: What is at stake without it, and without the hooks that it installs.
         replaces: Methods that ``patching.py`` wraps, on the class or on one object.
         writes: Whatever else umbp assigns, or changes in place.
         finds: The class or the method that umbp looks for on the call stack.
@@ -126,8 +126,9 @@ HOOKS: Final = (
          "unit/connector/test_plugin.py", Stake.COMFORT, writes="_registry",
          calls="register_connector", where="connector/plugin.py",
          ask="an entry point for connectors"),
-    Hook("engine.arg_utils.EngineArgs", "refuse a configuration before the model loads",
-         "cases/test_engine_arguments.py", Stake.COMFORT, replaces="create_engine_config",
+    Hook("engine.arg_utils.EngineArgs",
+         "check a configuration, and patch workers, engine and renderer before they start",
+         "cases/test_engine_arguments.py", Stake.TOKENS, replaces="create_engine_config",
          where=f"{_HERE}engine.py", ask="a call of the connector's class with each configuration"),
     Hook("config.vllm.VllmConfig", "show its errors in one line",
          "cases/test_engine_arguments.py", Stake.COMFORT, replaces="__init__", finds="VllmConfig",
@@ -146,17 +147,17 @@ HOOKS: Final = (
     Hook("config.kv_transfer.KVTransferConfig", "compute a failed load, and not fail its request",
          "cases/test_theme_03_load_failures.py", Stake.HANGS, writes="kv_load_failure_policy",
          where="connector/connector.py", ask="a default of this policy for each connector"),
-    Hook("config.cache.CacheConfig", "advise a finer unit for hits",
-         "cases/test_model_families.py", Stake.COMFORT,
-         fields="prefix_match_unit enable_prefix_caching"),
+    Hook("config.cache.CacheConfig",
+         "refuse an engine whose cache is off or keeps wrong states, and advise a finer unit",
+         _UNFILLED, Stake.TOKENS, fields="prefix_match_unit enable_prefix_caching"),
     Hook(_CORE, "compare the options of all ranks",
          "e2e/test_served_nodes.py", Stake.HANGS, replaces="_initialize_kv_caches",
          where=f"{_HERE}nodes.py", ask="a comparison of --kv-transfer-config between nodes"),
     Hook(_CORE, "ask the workers what their KV is called",
          "e2e/test_engine_processes.py", Stake.HITS, finds="EngineCore", fields="model_executor",
          where=_IN_RUNNING, ask="a handshake for each connector in a MultiConnector"),
-    Hook("knobs.runtime", "compile its kernel without an alarm from vLLM's monitor",
-         "unit/backends/copying/test_triton_rows.py", Stake.COMFORT, writes="jit_post_compile_hook",
+    Hook("knobs.runtime", "compile its kernel without an exception from vLLM's monitor",
+         "unit/backends/copying/test_triton_rows.py", Stake.HANGS, writes="jit_post_compile_hook",
          package="triton", need=Need.OPTIONAL, where="backends/copying/triton_rows.py",
          ask="a call of the connector with the KV caches during warm-up"),
     # ---------------------------------------------------------------- the scheduler
