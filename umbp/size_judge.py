@@ -3,7 +3,11 @@
 
 The exclusive mode and priorities can both lose hits that LRU keeps. So a pool becomes exclusive
 only if LRU just misses prompts, and priorities may cost hits only if LRU misses them by far. Sizes
-are numbers of hashes, as in ``umbp.reuse``.
+are numbers of hashes, as in ``umbp.reuse``: each stands for vLLM's ``hash_block_size`` tokens, and
+``gpu_size`` is its ``num_gpu_blocks`` in that measure.
+
+A prompt's *stack distance* is the size of all that was used since its last use, so LRU keeps it if
+the pool is at least that large. ``connector/scheduler/exclusive.py`` shows how the parts connect.
 """
 
 import math
@@ -94,6 +98,7 @@ class SizeJudge:
         pays = self._just_late > cost * (1 if self.is_too_small else 2)
         self.is_too_small = pool > 0 and pays and self._late_total > self._reset_cost
         # Copies of the GPU's blocks would fill such a pool, so it has next to nothing to lose.
+        # It tries the mode as it first fills, unless ``reset_prefix_cache`` has cost it blocks.
         is_filling = NEARLY * pool < reuse.footprint < 2 * (pool + gpu)
         is_on_trial = 0 < NEARLY * pool < gpu and is_filling and not self._reset_cost
         has_passed = self.is_ample and self._in_time_total > pool

@@ -3,6 +3,19 @@
 
 ``umbp.reuse`` judges the traffic. This module adds what only the engine knows: whether vLLM has had
 to evict a block, and whether its cache was reset. contributing/internals.md has the rules.
+
+An *exclusive* pool evicts its copies of blocks in vLLM's prefix cache first, and stores a block
+when it nears the front of vLLM's ``free_block_queue``. Eviction is decided in this order:
+
+1. At ``request_finished``, ``umbp.reuse`` gives the prompt a priority. Its parts ``umbp.answers``
+   and ``umbp.size_judge`` say whether the answer is worth its room, and whether the pool is small.
+2. This module chooses the mode.
+3. ``prefixes.py`` sends both to the workers, as *refreshes* in the step's connector metadata.
+   ``lazy.py`` starts the deferred stores.
+4. In the pool, ``backends/cache/policies/priority.py`` orders the objects by these refreshes.
+
+``sizing/replay.py`` repeats this order for ``umbp size``, so change both together.
+A *unit* is ``hash_block_size`` tokens, and a *place* is an index into ``Request.block_hashes``.
 """
 
 import itertools

@@ -3,6 +3,17 @@
 
 A lookup always begins at vLLM's hit of all groups, and states and windows are loaded from there.
 Only full attention begins later, because each of its blocks is right whatever the others hold.
+
+vLLM settles its own hit before it asks a connector, but the longer hit is safe only if a load
+follows. So umbp answers before vLLM asks:
+
+1. ``Scheduler.schedule`` calls ``_get_local_prefix_cache_hit``, which ``vllm_compat/local_hits.py``
+   wraps. If full attention reaches further than the hit, the wrapper calls ``_answer_early``.
+2. That asks ``SchedulerSide.matched_tokens``. On the way, ``begin_tokens`` lengthens the hit. If
+   the answer is no load, vLLM gets its plain hit back.
+3. vLLM calls ``get_num_new_matched_tokens``, and ``take_answer`` returns the saved answer.
+
+``LocalHit.unit_tokens`` is the scheduler's ``block_size``, and not its ``hash_block_size``.
 """
 
 from collections.abc import Callable, Mapping

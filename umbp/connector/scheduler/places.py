@@ -1,5 +1,9 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Counts what the loading requests will take of vLLM's batch. vLLM starts them first."""
+"""Counts what the loading requests will take of vLLM's batch. vLLM starts them first.
+
+A request in ``WAITING_FOR_REMOTE_KVS`` counts against neither ``max_num_seqs`` (*places*) nor
+``max_loras`` (*slots*), so vLLM alone would let more requests load than can run.
+"""
 
 from collections.abc import Iterable, Iterator, Sequence, Set
 from typing import Final

@@ -1,7 +1,18 @@
 # SPDX-License-Identifier: Apache-2.0
 """Puts vLLM's questions about waiting requests to the core, and gives its answers to vLLM.
 
-``QueuePass`` says which facts to gather. Nothing here knows the rows of the table of waits.
+A question is one call of ``get_num_new_matched_tokens``. ``QueuePass`` says which facts to gather,
+and ``hit_finder.py``, ``facts.py`` and ``places.py`` gather them. The core then goes down the table
+in ``fsm/waits.py``, whose rows nothing here knows. vLLM gets its verdict in these forms:
+
+* ``Load``: an *offer* of ``(tokens, load_async)``. If vLLM then allocates blocks for an
+  asynchronous load, it *parks* the request in the status ``WAITING_FOR_REMOTE_KVS``.
+* ``Compute``: ``(0, False)``.
+* ``Delay``: ``(None, False)``, so vLLM skips the request. If no later one may pass, it is
+  ``(0, False)``, and a patch lets ``allocate_slots`` fail for the rest of the step.
+
+A *place* is one of the ``max_num_seqs`` requests that may run at a time, and a *slot* is one of the
+``max_loras`` adapters. A *unit* is ``hash_block_size`` tokens.
 """
 
 from collections.abc import Callable, Sequence

@@ -242,7 +242,12 @@ class SchedulerSide:
         return self.core.requests[request.request_id]
 
     def matched_tokens(self, request: Request, local_tokens: int) -> tuple[int | None, bool]:
-        """Implements ``get_num_new_matched_tokens``."""
+        """Implements ``get_num_new_matched_tokens``. ``local_tokens``: vLLM's own hit.
+
+        With windows or recurrent state, this may run twice for one question. ``gpu_blocks.py``
+        calls it first, from inside vLLM's ``_get_local_prefix_cache_hit``, and vLLM's own call then
+        takes the saved answer. ``questions.py`` says how an answer is found.
+        """
         answer = self._reuse.take_answer(request, local_tokens) if self._reuse else None
         answer = answer or self._answer(request, local_tokens)
         context = self.core.requests.get(request.request_id)

@@ -3,6 +3,16 @@
 
 After a change, it refuses all transfers until the scheduler has begun a random epoch. A shared pool
 must get no new KV under an old name. A private one keeps its KV until a reset, as vLLM alone does.
+
+News of a change comes in three ways:
+
+* vLLM writes weights, as in ``reload_weights`` or ``update_weights``. That is a change.
+* A program's *call*, through ``collective_rpc`` or ``apply_model``, may be one. A snapshot tells.
+* A *reset*, which is ``reset_prefix_cache``, may follow a write that umbp has not seen.
+
+vLLM's ``bind_connector_metadata`` calls ``begin_step``, which gives events to the table and notes a
+``ModelChange``. ``build_connector_worker_meta`` takes that to ``scheduler/resets.py``, in each step
+until the scheduler's ``model_version`` shows that it has heard.
 """
 
 from contextlib import AbstractContextManager, nullcontext
@@ -20,7 +30,13 @@ from umbp.fsm.model_watch import WATCH_DISPATCH, WatchEffect, WatchEvent, WatchS
 
 
 class ModelWatch:
-    """Watches one of vLLM's workers. ``is_shared``: other engines may find its KV."""
+    """Watches one of vLLM's workers. ``is_shared``: other engines may find its KV.
+
+    ``_state`` only decides when to read the weights. The fields beside it carry a change that was
+    found: it may wait in ``_at_reset`` for a reset, then waits in ``_at_step`` for the next step,
+    and then in ``_unheard`` for the scheduler. A private epoch ends only if a step has computed in
+    it (``_computed_epoch``).
+    """
 
     def __init__(self, worker: Any, side: WorkerSide, timeout_s: float, *, is_shared: bool) -> None:
         self._side, self._is_shared = side, is_shared
