@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from setup_env import runner
 from setup_env.profiles import read_profiles
-from suite.forks import Forks, Run
+from suite.forks import Forks, Run, exit_on_sigterm
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -89,11 +89,15 @@ def main() -> int:
         count = f"prove: {len(chosen) - len(problems)} of {len(chosen)} mutants apply"
         print(*problems, count, sep="\n")
         return int(bool(problems))
+    exit_on_sigterm()
     with concurrent.futures.ThreadPoolExecutor(options.jobs) as pool:
         try:
             return _prove(pool, chosen, None if options.only else options.profile)
         finally:
-            pool.shutdown(cancel_futures=True)
+            pool.shutdown(wait=False, cancel_futures=True)
+            for forks in list(_forks.values()):
+                forks.interrupt()  # Otherwise the threads would wait for the end of their runs.
+            pool.shutdown()
             for forks in _forks.values():
                 forks.close()
 

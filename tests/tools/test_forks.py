@@ -4,6 +4,8 @@
 import contextlib
 import fcntl
 import os
+import signal
+import subprocess
 import sys
 from pathlib import Path
 
@@ -24,6 +26,22 @@ def test_it():
         fcntl.flock(lock, fcntl.LOCK_EX)
         if os.fork() == 0:
             time.sleep(600)
+"""
+HANG = """
+import fcntl, pathlib, time
+def test_it():
+    with open("lock", "w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        pathlib.Path("locked").touch()
+        time.sleep(90)
+"""
+PROVE = """
+import prove
+from suite.forks import Run
+prove._PRELOADED, prove._VARIABLES = (), {{}}
+run, profile = {run!r}, prove._profiles()[0]
+prove._prove = lambda pool, *_: pool.submit(prove._run_tests, run, profile).result()
+prove.main()
 """
 
 
@@ -56,15 +74,31 @@ def test_a_run_that_hangs_fails_and_the_next_one_works(tmp_path):
         assert forks.run(run_in(tmp_path / "b", "def test_it(): pass"))[0] == 0
 
 
-def test_a_run_leaves_no_process(tmp_path):
-    def is_free():
-        with (tmp_path / "lock").open() as lock, contextlib.suppress(BlockingIOError):
-            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            return True
+def is_free(folder):
+    with (folder / "lock").open() as lock, contextlib.suppress(BlockingIOError):
+        fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        return True
 
+
+def test_a_run_leaves_no_process(tmp_path):
     with opened() as forks:
         assert forks.run(run_in(tmp_path, LEAVE))[0] == 0
-        until(is_free)
+        until(lambda: is_free(tmp_path))
+
+
+def test_sigterm_ends_the_proof_and_its_run(tmp_path):
+    run = run_in(tmp_path, HANG)
+    variables = os.environ | {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+    command = [sys.executable, "-c", PROVE.format(run=run), "--no-mutants"]
+    proof = subprocess.Popen(command, cwd=Path(__file__).parents[2] / "tools", env=variables)
+    try:
+        until((tmp_path / "locked").exists)
+        proof.terminate()
+        assert proof.wait(30) == 128 + signal.SIGTERM
+        until(lambda: is_free(tmp_path))
+    finally:
+        proof.kill()
+        proof.wait()
 
 
 def test_a_process_that_has_imported_umbp_runs_nothing(tmp_path):

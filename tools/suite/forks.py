@@ -64,13 +64,23 @@ class Forks:
         status, output = json.loads(reply)
         return status, output
 
+    def interrupt(self) -> None:
+        """Ends the process and its run. Any thread may call this."""
+        self._process.terminate()
+
     def close(self) -> None:
         self._process.communicate()
         self._log.close()
 
 
+def exit_on_sigterm() -> None:
+    """Lets SIGTERM run the ``finally`` blocks that end child processes."""
+    signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))
+
+
 def _serve(preloaded: Sequence[str]) -> None:
     del sys.path[0]
+    exit_on_sigterm()
     with open(os.dup(1), "w", encoding="utf-8") as replies:
         os.dup2(2, 1)  # Libraries may print.
         for name in preloaded:
@@ -110,6 +120,7 @@ def _wait(child: int, timeout_s: float | None) -> int | None:
 
 def _run_pytest(run: Run, output: int) -> int:
     try:
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)
         os.setsid()
         for source, target in ((os.open(os.devnull, os.O_RDONLY), 0), (output, 1), (output, 2)):
             os.dup2(source, target)
