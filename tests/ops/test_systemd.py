@@ -1,15 +1,21 @@
 # SPDX-License-Identifier: Apache-2.0
 """The units in deploy/ keep their servers up under a real systemd. This needs root."""
 
+import importlib.util
 import json
+import os
 import shutil
 import signal
 
 import pytest
 from systemd_host import SOCKETS, USER_ID, Host, shipped_unit, with_disk
 
+needs_mori = pytest.mark.skipif(
+    importlib.util.find_spec("mori") is None and os.environ.get("UMBP_REQUIRE_MORI") != "1",
+    reason="MORI is not installed",
+)
 each_unit = pytest.mark.parametrize(
-    "kind", ["shared", pytest.param("standalone", marks=pytest.mark.mori)]
+    "kind", ["shared", pytest.param("standalone", marks=[pytest.mark.mori, needs_mori])]
 )
 
 RANK = f"""
