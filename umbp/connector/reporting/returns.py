@@ -61,7 +61,10 @@ class Returns:
     def admitted(self, context: RequestContext) -> None:
         """Counts a prompt that begins to compute. Call it once vLLM has set the request's hit."""
         request = context.source
-        if request.num_preemptions or facts.is_loading(request) or not self._may_load(request):
+        # A request that has ended meanwhile has left only a small copy.
+        if not context.is_admitted or facts.is_loading(request):
+            return
+        if request.num_tokens > request.num_prompt_tokens or not self._may_load(request):
             return
         if request.kv_transfer_params and "max_load_tokens" in request.kv_transfer_params:
             return
