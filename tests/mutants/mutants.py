@@ -1933,6 +1933,29 @@ MUTANTS: Final = (
         (GPU_BLOCKS,),
     ),
     Mutant(
+        "sizing's times: Mooncake's are seconds",
+        "umbp/sizing/reader.py",
+        "        span = with_usual_unit(span, entries, hash_tokens)\n",
+        "",
+        ("tests/unit/cli/test_size_times.py::test_a_known_unit_gets_no_hint[Mooncake]",),
+    ),
+    Mutant(
+        "sizing's times: a guessed unit raises no doubt",
+        "umbp/cli/size_disk.py",
+        "if span.is_guessed:",
+        "if False:",
+        ("tests/unit/cli/test_size_times.py::test_a_guess_that_matters_begins_the_advice[ms]",),
+    ),
+    Mutant(
+        "sizing's times: the advised limit on writes is too low",
+        "umbp/cli/size_disk.py",
+        "-(-needed // unit) * unit",
+        "needed // unit * unit",
+        (
+            "tests/unit/cli/test_size_times.py::test_the_advised_limit_on_writes_saves_what_the_advice_says",
+        ),
+    ),
+    Mutant(
         "sizing counts restores from a disk that the engine would skip",
         "umbp/sizing/disk_limits.py",
         "if self.is_skipped:",

@@ -104,7 +104,8 @@ def doctor(
         shown = [one for one in findings if show_all or one.level is not Level.SKIP]
         print("\n".join(_lines(shown)))
         counts = Counter(finding.level for finding in findings)
-        print(", ".join(f"{counts[level]} {level.value}" for level in Level))
+        hidden = " (not run; --all says why)" * (shown != findings)
+        print(", ".join(f"{counts[level]} {level.value}" for level in Level) + hidden)
     return 1 if any(finding.level is Level.FAIL for finding in findings) else 0
 
 

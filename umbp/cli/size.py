@@ -16,6 +16,7 @@ import typer
 from umbp.cli.console import progress_line
 from umbp.cli.numbers import number_flag, prefill_speed
 from umbp.errors import ConfigError
+from umbp.options import format_size
 from umbp.values import parse_count, parse_size
 
 if TYPE_CHECKING:
@@ -77,7 +78,8 @@ def size(
     session_field: Annotated[str, _field("session_id")] = "",
     hashes_field: Annotated[str, _field("hash_ids")] = "",
     time_format: Annotated[
-        str, typer.Option(metavar="FORMAT", help="Such as '%d/%m/%Y %H:%M', or a unit: ms.")
+        str,
+        typer.Option(metavar="FORMAT", help="Such as '%d/%m/%Y %H:%M', or a unit: s, ms, us, ns."),
     ] = "",
     exact: Annotated[
         bool, typer.Option("--exact", help="Replay even a large log once for each size. Slow.")
@@ -138,6 +140,7 @@ def size(
     from umbp.cli.size_plan import (
         count_engines,
         driver_limit,
+        joins_server,
         pool_option,
         read_deployment,
         warn_of_hosts,
@@ -176,6 +179,11 @@ def size(
         raise ConfigError(f"--disk {disk}: backend {plan.backend_name} has no disk; omit the flag")
     has_disk = bool(disks or disk_bytes) or disk == _AUTO
     kv, warnings = _kv_sizes(plan, bytes_per_token, bytes_per_state)
+    warnings += _without_unit("--pool", pool, sizes, "GiB")
+    warnings += _without_unit("--disk", disk, disks, "GiB")
+    warnings += _without_unit(READ_FLAG, disk_read_bytes_per_second, [read_rate or 0], "MiB")
+    warnings += _without_unit("--bytes-per-token", bytes_per_token, [kv.token_bytes], "KiB")
+    warnings += _without_unit("--bytes-per-state", bytes_per_state, [kv.state_bytes], "KiB")
     if read_rate and not has_disk:
         warnings.append(f"{READ_FLAG} has no effect without a disk; see --disk")
     if exact and kv.state_bytes:
@@ -217,6 +225,7 @@ def size(
         disk_bytes=disk_bytes,
         write_bytes_per_s=write_rate,
         tokens_per_s=plan.prefill_tokens_per_s,
+        joins_server=joins_server(plan),
         pays=pays,
         engines_from=count.source,
         is_data_parallel=plan.file.count("data-parallel-size") > 1,
@@ -271,6 +280,18 @@ def _parse_sizes(flag: str, text: str) -> Sequence[int]:
         return sorted(set(map(parse_size, parts)))
     except ValueError as error:
         raise ConfigError(f"{flag} {text}: {error}") from error
+
+
+def _without_unit(flag: str, text: str | None, sizes: Sequence[int], unit: str) -> list[str]:
+    """Warns of a plain number that is less than one ``unit``, because that is hardly meant."""
+    plain = [part for part in (text or "").removesuffix("/s").split(",") if part[-1:].isdigit()]
+    size = min({*sizes} & {*_parse_sizes(flag, ",".join(plain))} - {0}, default=0)
+    if not 0 < size < parse_size(f"1{unit}"):
+        return []
+    return [
+        f"{flag} {text}: a number without a unit counts bytes, so umbp read {format_size(size)}; "
+        f"write each size with its unit, such as {plain[0].strip()}{unit}"
+    ]
 
 
 def _kv_sizes(

@@ -106,6 +106,12 @@ def pool_option(plan: EnginePlan, name: str) -> int:
     return getattr(server or options, name, None) or 0
 
 
+def joins_server(plan: EnginePlan) -> bool:
+    """Returns whether ``umbp serve shared`` has the disk, and not the engine's options."""
+    options = plan.works.backend_options
+    return isinstance(options, SharedOptions) and not options.starts_server
+
+
 def warn_of_hosts(plan: EnginePlan, log: Log, engines: int) -> None:
     """Warns if a shared pool is unlikely to reach all engines that the result counts for it."""
     if plan.is_shared and engines > plan.local_engines > 1:

@@ -9,7 +9,15 @@ import attrs
 
 from umbp.backends.host.amd_driver import LIFT_LIMIT
 from umbp.cli.console import open_console, print_rows
-from umbp.cli.size_disk import DiskRates
+from umbp.cli.size_disk import (
+    WRITE_OPTION,
+    DiskRates,
+    doubt_about_time,
+    higher_write_limit,
+    note_about_time,
+    shared_write_limit,
+    write_setting,
+)
 from umbp.cli.size_plan import DriverLimit
 from umbp.doctor.paying_rate import PayingRate
 from umbp.options import format_size
@@ -56,6 +64,7 @@ class SizeQuestion:
     engines_from: str
     is_data_parallel: bool
     knows_blocks: bool
+    joins_server: bool = False
     pays: PayingRate | None = None
     driver: DriverLimit = attrs.Factory(DriverLimit)
 
@@ -97,7 +106,28 @@ class SizeReport:
             self._rates = DiskRates(forecast, question.pays, size)
         for warning in self._disk_warnings():
             self._log.notes.warn(warning)
-        self._advice = list(self._advise(self._enough or max(sizes, default=own)))
+        self._is_misread = self._log.notes.may_be_misread
+        self._write_limit = None
+        if self._rates:
+            self._write_limit = higher_write_limit(forecast, self._pools_to_speed_up(sizes))
+        self._advice = [*self._doubt(), *self._advise(self._enough or max(sizes, default=own))]
+
+    def _pools_to_speed_up(self, sizes: Sequence[int]) -> list[int]:
+        own = [self._deployment.pool_bytes] * (not self._question.pools)
+        fitting = [size for size in (*own, *sizes) if size and not self._starves_disk(size)]
+        return fitting or self._forecast.pool_sizes()[:1]
+
+    def _doubt(self) -> Iterator[str]:
+        """Unlike a misread log, a doubtful length of time leaves the advice worth reading."""
+        disk, notes = max([self._forecast.disk_bytes, *self._disks]), self._log.notes
+        if not disk:
+            return
+        if note := note_about_time(self._forecast, disk):
+            notes.warn(note)
+        if doubt := doubt_about_time(self._forecast, disk):
+            notes.warn_of_misreading(doubt)
+            if not self._is_misread:
+                yield f"Do not rely on this result: {doubt}."
 
     def _choose_disk(self) -> None:
         forecast, question = self._forecast, self._question
@@ -174,7 +204,7 @@ class SizeReport:
                 f"have {self._share(self._finer)} of the prompt tokens, instead of "
                 f"{self._share(self._best.found)}."
             )
-        if self._log.notes.may_be_misread:
+        if self._is_misread:
             return
         if self._configured and self._best.restored and own != self._enough:
             yield (
@@ -190,13 +220,24 @@ class SizeReport:
             yield from self._routing_advice(size if self._question.pools else own or size)
 
     def _disk_advice(self) -> Iterator[str]:
+        if limit := self._write_limit:
+            now = self._forecast.hits(limit.pool_bytes)
+            setting = write_setting(limit.bytes_per_s, is_of_server=self._question.joins_server)
+            yield (
+                f"umbp's own limit on writes, {WRITE_OPTION}, is "
+                f"{format_size(self._question.write_bytes_per_s)}/s, and costs hits. If the disk "
+                f"can write {format_size(limit.bytes_per_s)}/s, {setting}: a pool of "
+                f"{format_size(limit.pool_bytes)} then saves {self._saving(limit.hits.restored)}, "
+                f"instead of {self._saved_share(now.restored):.1%}."
+            )
         if self._enough_disk:
             hits = self._forecast.disk_hits(self._enough_disk)
+            disk = f"For this log, a disk of {format_size(self._enough_disk)}{self._each}"
+            share = f"{hits.held / self._best.restored:.0%} of what an unlimited one would"
             yield (
-                f"For this log, a disk of {format_size(self._enough_disk)}{self._each} is enough"
-                + ", if it is fast enough" * (hits.left_on_disk > 0)
-                + f": it restores {hits.held / self._best.restored:.0%} of what an unlimited one "
-                f"would, and saves {self._saving(hits.held)}."
+                f"{disk} is large enough: it has room for {share} restore."
+                if hits.left_on_disk
+                else f"{disk} is enough: it restores {share}, and saves {self._saving(hits.held)}."
             )
         if self._rates:
             yield from self._rates.advice()
@@ -208,9 +249,11 @@ class SizeReport:
     def _saved_share(self, restored_tokens: int) -> float:
         return restored_tokens / max(self._prefill_tokens, 1)
 
-    def _saving(self, restored_tokens: int) -> str:
+    def _saving(self, restored_tokens: int, *, is_little: bool = False) -> str:
         share = self._saved_share(restored_tokens)
-        return f"{'less than 0.1%' if 0 < share < 0.001 else f'{share:.1%}'} of the prefill"
+        if 0 < share < 0.001:
+            return "less than 0.1% of the prefill"
+        return f"{'only ' * is_little}{share:.1%} of the prefill"
 
     @property
     def _is_shared(self) -> bool:
@@ -224,7 +267,7 @@ class SizeReport:
 
     def _pool_advice(self) -> str:
         enough = self._enough
-        if self._log.notes.may_be_misread:
+        if self._is_misread:
             return self._misreading_advice()
         if not self._best.restored:
             what = "A pool or a disk" if self._question.has_disk else "A pool"
@@ -232,10 +275,7 @@ class SizeReport:
         if self._hardly_helps:
             return self._small_gain_advice()
         if enough is None:
-            return (
-                f"No size restores {ENOUGH:.0%} of what an unlimited pool would, which saves "
-                f"{self._saving(self._best.restored)}. Omit --pool."
-            )
+            return self._too_small_advice()
         hits, disk = self._pools[enough], format_size(self._forecast.disk_bytes)
         return (
             f"Use {format_size(enough)}{self._each}: "
@@ -246,6 +286,22 @@ class SizeReport:
             * (hits.from_disk > 0)
         )
 
+    def _too_small_advice(self) -> str:
+        size = max(filter(None, self._pools), default=0)
+        hits = self._pools[size]
+        least, is_skipped = ENOUGH * self._best.restored, self._deployment.disk_limits.is_skipped
+        if hits.restored < least and (self._write_limit or (hits.held >= least and not is_skipped)):
+            return (
+                f"The disk falls behind: with a disk of {format_size(self._forecast.disk_bytes)}, "
+                f"a pool of {format_size(size)}{self._each} restores only "
+                f"{hits.restored / self._best.restored:.0%} of what an unlimited pool would, and "
+                f"saves {self._saving(hits.restored)}."
+            )
+        return (
+            f"No size restores {ENOUGH:.0%} of what an unlimited pool would, which saves "
+            f"{self._saving(self._best.restored)}. Omit --pool."
+        )
+
     def _misreading_advice(self) -> str:
         causes = [f'"{one.partition("; ")[0]}"' for one in self._log.notes.misreadings]
         advice = (
@@ -253,9 +309,10 @@ class SizeReport:
             f"warning{'s' * (len(causes) > 1)} {' and '.join(causes)}."
         )
         if self._enough and not self._is_capped:
+            saving = self._saving(self._pools[self._enough].restored, is_little=self._hardly_helps)
             advice += (
                 f" As it was read, {format_size(self._enough)} would be enough, and would save "
-                f"{'only ' * self._hardly_helps}{self._saving(self._pools[self._enough].restored)}."
+                f"{saving}."
             )
         return advice
 
@@ -265,8 +322,8 @@ class SizeReport:
         gain = max([self._finer, *others]) - self._best.on_gpu
         when = "as configured" if self._saved_share(gain) >= _WORTH_A_POOL else "with this traffic"
         advice = (
-            f"umbp hardly helps {when}: even an unlimited pool saves only "
-            f"{self._saving(self._best.restored)}"
+            f"umbp hardly helps {when}: even an unlimited pool saves "
+            f"{self._saving(self._best.restored, is_little=True)}"
         )
         if speed := self._question.tokens_per_s:
             advice += (
@@ -296,7 +353,9 @@ class SizeReport:
         disk = self._forecast.disk_bytes
         shared = "backend shared on one host"
         if disk and not self._is_shared:
-            shared += f" (with a disk of {format_size(self._forecast.total_bytes(disk))})"
+            rate = shared_write_limit(self._forecast, size)
+            limit = f"; {write_setting(rate)}" if rate else ""
+            shared += f" (with a disk of {format_size(self._forecast.total_bytes(disk))}{limit})"
         most = self._question.driver.shared_bytes
         if most and not self._is_shared and self._forecast.total_bytes(size) > most:
             shared += f" (for more than {format_size(most)}, {LIFT_LIMIT})"
@@ -326,6 +385,7 @@ class SizeReport:
     def as_json(self) -> dict[str, Any]:
         forecast, kv, notes = self._forecast, self._deployment.kv, self._log.notes
         pays = self._question.pays if self._question.has_disk else None
+        limit = self._write_limit
         own = self._configured and self._row(self._deployment.pool_bytes, self._configured)
         return {
             "recommended_pool_bytes": self._enough,
@@ -346,6 +406,7 @@ class SizeReport:
             "configured": own,
             "disk_bytes": forecast.disk_bytes,
             "recommended_disk_bytes": self._enough_disk,
+            "recommended_disk_write_bytes_per_s": limit.bytes_per_s if limit else None,
             "disk_pays_from_bytes_per_s": pays.bytes_per_s if pays else None,
             "disks": [self._row(*pair, key="disk_bytes") for pair in self._disks.items()],
             "replicas": self._deployment.engines,

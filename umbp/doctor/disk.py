@@ -16,6 +16,7 @@ from umbp.backends.cache.disk.tier import READERS
 from umbp.backends.cache.disk.volume import check_volume, held_bytes, unless_stalled
 from umbp.doctor.finding import Finding, Level, fail, ok, skip, warn
 from umbp.doctor.host import Host
+from umbp.doctor.memory import pool_bytes
 from umbp.doctor.model_sizes import model_sizes
 from umbp.doctor.paying_rate import SPEED_FLAG, PayingRate, paying_rate
 from umbp.doctor.plan import EnginePlan
@@ -34,7 +35,9 @@ def disk(host: Host, plan: EnginePlan) -> Finding:
     name = plan.disk_path
     if not name:
         return skip("not asked for")
-    if plan.option("disk_path") != name and not _sees_folder(name):
+    own = plan.option("disk_path")
+    is_own = own and os.path.abspath(own) == os.path.abspath(name)
+    if not is_own and not _sees_folder(name):
         return skip(f"the server has it in {name}; run umbp doctor beside the server to check it")
     pays = _paying_rate(host, plan)
     try:
@@ -98,6 +101,13 @@ def _space_and_speed(host: Host, plan: EnginePlan, place: Path, pays: PayingRate
     fixes = []
     if room < share:
         fixes.append(f"lower option disk_capacity_bytes, which is {format_size(wanted)}")
+    pool = pool_bytes(plan)
+    if pool and wanted < pool:
+        what += (
+            f"; the disk is smaller than the pool, {format_size(pool)}, and has copies of its KV, "
+            "so it adds hits only after a restart"
+        )
+        fixes.append("make option disk_capacity_bytes several times the pool, or the pool smaller")
     if pays and read_speed * plan.hosts < pays.bytes_per_s:
         what += (
             ", so with disk_restore always, this disk delays the first token"

@@ -14,6 +14,7 @@ from umbp.doctor import (
     memory,
     model,
     network,
+    paths,
     settings,
     software,
 )
@@ -39,6 +40,7 @@ CHECKS: Final = (
     Check("plugin", settings.plugin, needs_options=False),
     Check("configuration", engine.transfer_config, needs_options=False),
     Check("options", settings.options, needs_options=False),
+    Check("paths", paths.paths, needs_options=False),
     Check("backend", software.backend),
     Check("HIP runtime", software.hip_runtime),
     Check("model", model.model, needs_options=False),
@@ -72,5 +74,6 @@ def examine(host: Host, plan: EnginePlan, checks: Sequence[Check] = CHECKS) -> l
         found = skip("the options are not valid") if is_skipped else check.look(host, plan)
         if found.level is not Level.FAIL:
             found = warnings.get(check.subject, found)
+        found = paths.with_cause(found, host, plan)
         findings.append(attrs.evolve(found, subject=check.subject))
     return findings

@@ -12,6 +12,7 @@ A file passes through these modules in order:
     spans     advice for the files of tracing systems
     fields    a record to the lengths and ids of a request
     times     the spellings of times
+    units     the unit of times that are plain numbers
     order     the order of the requests
     models    the requests of one model
     replicas  the replica that has served each request

@@ -18,6 +18,7 @@ from umbp.errors import UsageError
 from umbp.sizing.load_generators import generator_of, other_file
 from umbp.sizing.log import BadLog, Notes, ReplicaValues
 from umbp.sizing.replicas import REPLICA_NAMES, replica_id
+from umbp.sizing.units import unit_in_name
 from umbp.values import AmbiguousValue, parse_count
 
 REQUEST_TOKENS_MAX: Final = 100_000_000
@@ -45,6 +46,8 @@ _LISTS: Final = ("cached", "replica")
 """The flags of these fields take several names."""
 _SHORT_NAMES: Final = {"time": "t", "input": "in", "output": "out", "hashes": "hash_ids"}
 """The names in traces of agents. They count only together, because each alone says too little."""
+_BAILIAN_MARK: Final = "parent_chat_id"
+"""The traces of Alibaba's Bailian have this field. They count seconds, as those of agents do."""
 _REQUEST_IDS: Final = (
     *("request_id", "req_id", "x_request_id", "response_id", "completion_id", "message_id"),
 )
@@ -237,9 +240,15 @@ class Fields:
         self.seen: set[str] = set()
         """The fields that any record has."""
         self.may_time_be_duration = False
+        self._time_units: set[str] = set()
         self._notes = notes
         self.columns = functools.lru_cache(1024)(self._columns)
         self._positions = functools.lru_cache(4096)(self._find)
+
+    @property
+    def time_unit(self) -> str:
+        """The unit that the names or the format of all records give their times, or nothing."""
+        return min(self._time_units) if len(self._time_units) == 1 else ""
 
     def has(self, field: str, names: tuple[str, ...]) -> bool:
         return bool(self._positions(field, names))
@@ -308,6 +317,7 @@ class Fields:
                 added.add(found[0])
         taken = added.union(*positions.values())
         generator = generator_of(names)
+        self._time_units.update(self._unit_of(names[at], names) for at in positions["time"])
         # The workers of a load generator are no replicas.
         servers = () if generator and not self.replicas else names
         return Columns(
@@ -326,6 +336,14 @@ class Fields:
             script=next(iter(_exactly(names, [generator.script] if generator else [])), None),
             script_chars=generator.script_chars if generator else 0,
         )
+
+    def _unit_of(self, time_name: str, names: Sequence[str]) -> str:
+        if (unit := unit_in_name(time_name)) or "time" in self.chosen:
+            return unit
+        if generator := generator_of(names):
+            return generator.time_unit
+        is_of_agents = set(_SHORT_NAMES.values()) <= set(names)
+        return "s" if is_of_agents or _BAILIAN_MARK in names else ""
 
     def _replicas(self, names: Sequence[str]) -> list[tuple[str, int]]:
         if not self.replicas:

@@ -140,8 +140,19 @@ class Forecast:
             self.routings = [STICKY, SPREAD, SHARED, DISTRIBUTED]
             self.routings += [LOGGED] * (self.routing == LOGGED)
 
-    def hits(self, size: int | None, name: str = "", *, disk_bytes: int | None = None) -> Hits:
-        """Returns the hits with pools of this size, under the routing of this name."""
+    def hits(
+        self,
+        size: int | None,
+        name: str = "",
+        *,
+        disk_bytes: int | None = None,
+        limits: DiskLimits | None = None,
+        span_s: float | None = None,
+    ) -> Hits:
+        """Returns the hits with pools of this size, under the routing of this name.
+
+        The other arguments replace what the deployment and the log have.
+        """
         disk_bytes = self.disk_bytes if disk_bytes is None else disk_bytes
         if self._sharing(name) == DISTRIBUTED:
             disk_bytes = 0  # That backend has none.
@@ -154,8 +165,8 @@ class Forecast:
         on_disk = max(pools.restored(int(disk_bytes * scale * _DISK_FILL)) - in_memory, 0)
         # One disk for all engines has the size and the rates of their own disks together.
         share, written = self._busiest_share(pools) / scale, int(self._written_bytes(pools) / scale)
-        read = on_disk and self.deployment.disk_limits.delivered(
-            on_disk, share, written, self.log.span_s
+        read = on_disk and (limits or self.deployment.disk_limits).delivered(
+            on_disk, share, written, self.log.span_s if span_s is None else span_s
         )
         return Hits(pools.gpu_tokens, in_memory + read, read, on_disk - read)
 

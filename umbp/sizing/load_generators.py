@@ -14,6 +14,7 @@ class LoadGenerator:
     Attributes:
         marks: Each of these fields shows that a record is one of its requests.
         fields: Its names for umbp's fields, the best first. The server counts the chat template.
+        time_unit: That of its times.
         script: The field that is equal in conversations that begin alike.
         script_chars: How much of that field must be equal. 0: all.
         summary_marks: Each of these fields shows that a file is another of its results.
@@ -22,6 +23,7 @@ class LoadGenerator:
 
     marks: Sequence[str]
     fields: Mapping[str, Sequence[str]]
+    time_unit: str
     script: str
     script_chars: int = 0
     summary_marks: Sequence[str]
@@ -43,6 +45,7 @@ _GENERATORS: Final = (
             # conversation_id names an entry of the data set, which several sessions may play.
             "session": ("metadata.x_correlation_id",),
         },
+        time_unit="ns",
         script="metadata.conversation_id",
         summary_marks=("aiperf_version", "payloads", "Metric"),
         file="AIPerf's requests are in profile_export.jsonl",
@@ -59,6 +62,7 @@ _GENERATORS: Final = (
             ),
             "session": ("info.extra_info.user_session",),
         },
+        time_unit="s",
         script="request",
         script_chars=500,
         summary_marks=("load_summary.count",),

@@ -144,15 +144,35 @@ class Notes:
 
 
 @attrs.frozen
+class Span:
+    """The time that a log covers, and how certain that is. A log without times has 0 seconds.
+
+    Attributes:
+        is_guessed: The times are plain numbers, and nothing says that they are seconds.
+        milliseconds_as_in: Names the format, if only that has given the times their unit.
+        has_placed_turns: Later turns have no time, so the log may cover more.
+    """
+
+    seconds: float = 0
+    is_guessed: bool = False
+    milliseconds_as_in: str = ""
+    has_placed_turns: bool = False
+
+
+@attrs.frozen
 class Log:
-    """All requests of a log, in order. They cover at most ``span_s`` seconds, or it is 0."""
+    """All requests of a log, in order."""
 
     block_tokens: int
     requests: Sequence[LoggedRequest]
     notes: Notes = attrs.field(factory=Notes, eq=False)
     replicas: ReplicaField | None = None
-    span_s: float = 0
+    span: Span = attrs.field(factory=Span)
     lives: Lives | None = None
+
+    @property
+    def span_s(self) -> float:
+        return self.span.seconds
 
     @property
     def prompt_tokens(self) -> int:

@@ -47,6 +47,7 @@ from umbp.sizing.records import DAMAGED_PROMPT, NO_REQUEST, Prompt, Records
 from umbp.sizing.replicas import find_replicas
 from umbp.sizing.trimming import find_trimmed
 from umbp.sizing.turns import join_turns, time_turns
+from umbp.sizing.units import with_usual_unit
 
 DEFAULT_BLOCK_TOKENS: Final = 64
 
@@ -119,11 +120,11 @@ def read_log(  # noqa: PLR0913 - keyword-only
             or "time" not in known.seen
             or (known.may_time_be_duration and has_durations(entries, notes))
         ):
-            entries, span_s = by_line(entries, time_format, notes, progress)
+            entries, span = by_line(entries, time_format, notes, progress)
         else:
-            if new_tokens_only:
-                time_turns(entries)
-            entries, span_s = by_field(entries, time_format, notes, progress)
+            is_placed = new_tokens_only and time_turns(entries)
+            entries, span = by_field(entries, time_format or known.time_unit, notes, progress)
+            span = attrs.evolve(span, has_placed_turns=is_placed)
         if is_vllm:
             if notes.skipped[DAMAGED_PROMPT] > max(len(entries) / 10, 2):
                 notes.warn_of_misreading(_MANY_DAMAGED)
@@ -140,12 +141,13 @@ def read_log(  # noqa: PLR0913 - keyword-only
                 join_turns(entries)
                 # Only now, because a prompt also holds the turns that went to another model.
                 entries = of_one_engine(entries, only_model, notes)
+        span = with_usual_unit(span, entries, hash_tokens)
         replicas = find_replicas(entries, notes, is_chosen=bool(known.replicas))
         if known.replicas and replicas is None:
             raise BadLog(f"names no replica in --replica-field {','.join(known.replicas)}; omit it")
         if replicas is None:
             warn_of_overlap(entries, len(paths), notes)
-        elif not span_s and replicas.at_once == 1 < replicas.count:
+        elif not span.seconds and replicas.at_once == 1 < replicas.count:
             notes.warn_of_misreading(ONE_AFTER_THE_OTHER)
         step = 1 if block_tokens else _hashes_per_block(entries, hash_tokens)
         _check_memory(_tokens(entries) // (hash_tokens * step))
@@ -159,7 +161,7 @@ def read_log(  # noqa: PLR0913 - keyword-only
             f"took shorter prompts for side requests in {len(builder.detours):,} places (from line "
             f"{min(builder.detours)}), because a longer conversation goes on after them"
         )
-    log = Log(builder.block_tokens, requests, notes, replicas, span_s)
+    log = Log(builder.block_tokens, requests, notes, replicas, span)
     return attrs.evolve(log, lives=find_lives(log, progress))
 
 

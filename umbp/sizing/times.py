@@ -1,7 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
 """Reads the times of a log, however they are spelled.
 
-Only the order matters. So a spelling with two meanings, such as 01/02/2026, is refused only if both
+The order matters most. So a spelling with two meanings, such as 01/02/2026, is refused only if both
 meanings fit the whole log and give different orders.
 """
 
@@ -19,6 +19,7 @@ from typing import Final, NamedTuple
 from dateutil import parser
 
 from umbp.sizing.log import BadLog, Progress
+from umbp.sizing.units import UNITS_S
 from umbp.values import parse_number
 
 _NUMBER: Final = "a number"
@@ -46,7 +47,6 @@ _FAST_SPELLINGS: Final = (
     (re.compile(r"(?<=[+-]\d{4}) [A-Z]+ m=\S+$|(?<=[+-]\d{4}) [A-Z]+$"), ""),  # Go's time.Time
 )
 """Makes ISO 8601 of common spellings."""
-_UNITS_S: Final = {"s": 1, "ms": 1e-3, "us": 1e-6, "ns": 1e-9}
 _POINTS_IN_THOUSANDS: Final = re.compile(r"0|[1-9]\d{0,2}(\.\d{3})*")
 _STRAYS_MAX: Final = 0.01
 """If fewer times than this share, or only one, are of another kind, their lines are damaged."""
@@ -64,7 +64,7 @@ class Times(NamedTuple):
     """``values`` has the readable times by their index. ``warning`` says why they may mislead."""
 
     values: dict[int, float]
-    unit_s: float = 1  # At most: plain numbers may have a smaller unit than the user has named.
+    unit_s: float | None = 1  # None: plain numbers, whose unit nothing has named.
     lacks_date: bool = False
     warning: str = ""
 
@@ -73,10 +73,12 @@ def read_times(
     stamps: Sequence[tuple[int, float | str]], time_format: str, progress: Progress
 ) -> Times:
     """Reads (line number, time) pairs. Raises ``BadLog`` if most are unreadable or ambiguous."""
-    unit_s = _UNITS_S.get(time_format, 1)
-    time_format = "" if time_format in _UNITS_S else time_format
+    unit_s = UNITS_S.get(time_format)
+    time_format = "" if time_format in UNITS_S else time_format
     texts = list({stamp.strip(): None for _, stamp in stamps if isinstance(stamp, str)})
-    readings = [_read_all(stamps, reading, progress) for reading in _readings(texts, time_format)]
+    readings = [
+        _read_all(stamps, reading, unit_s, progress) for reading in _readings(texts, time_format)
+    ]
     times, *rivals = (found for found in readings if len(found) == max(map(len, readings)))
     if len(times) * 2 < len(stamps):
         number, stamp = next(pair for index, pair in enumerate(stamps) if index not in times)
@@ -95,6 +97,8 @@ def read_times(
         return _across_new_year(values)
     if kind == _NO_DATE:
         _refuse_midnight(values, stamps)
+    if texts and all(text.endswith("s") for text in texts):
+        unit_s = unit_s or 1
     return Times(values, unit_s if kind == _NUMBER else 1, lacks_date=kind == _NO_DATE)
 
 
@@ -127,7 +131,10 @@ def _readings(texts: Sequence[str], time_format: str) -> list[_Reading]:
 
 
 def _read_all(
-    stamps: Sequence[tuple[int, float | str]], reading: _Reading, progress: Progress
+    stamps: Sequence[tuple[int, float | str]],
+    reading: _Reading,
+    unit_s: float | None,
+    progress: Progress,
 ) -> dict[int, _Time]:
     times = {}
     reading = functools.lru_cache(64)(reading)
@@ -141,15 +148,18 @@ def _read_all(
         except (ValueError, ArithmeticError, re.error):
             continue
     # Numbers that are all Unix times can be compared with dates, in whichever unit each of them is.
-    unix = {at: _unix_s(time.value) for at, time in times.items() if time.kind == _NUMBER}
+    unix = {at: _unix_s(time.value, unit_s) for at, time in times.items() if time.kind == _NUMBER}
     if all(unix.values()):
         times |= {index: _Time(seconds, _ABSOLUTE) for index, seconds in unix.items()}
     return times
 
 
-def _unix_s(number: float) -> float:
+def _unix_s(number: float, unit_s: float | None) -> float:
     """Converts a Unix time of this century, in s, ms, us or ns, to seconds. Otherwise returns 0."""
-    return next((number / unit for unit in (1, 1e3, 1e6, 1e9) if 1e9 <= number / unit < 4e9), 0)
+    # A clock that began weeks ago looks alike. So only a date of these years overrules a unit.
+    is_overruled = unit_s and not 1e9 <= number * unit_s < 4e9
+    first, last = (1.6e9, 2e9) if is_overruled else (1e9, 4e9)
+    return next((number / unit for unit in (1, 1e3, 1e6, 1e9) if first <= number / unit < last), 0)
 
 
 def _read(text: str, order: str = "dmy") -> _Time:

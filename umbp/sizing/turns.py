@@ -33,13 +33,14 @@ def why_untimed(entries: Sequence[LogEntry]) -> str | None:
     )
 
 
-def time_turns(entries: Sequence[LogEntry]) -> None:
-    """Places each turn without a time after the turn before, because none may be left out."""
-    for before, turn in later_turns(entries):
-        if turn.time == "":
-            turn.time = before.time
-            with contextlib.suppress(ValueError):  # Beside a date, a delay has no known unit.
-                turn.time = float(before.time) + max(turn.delay, 0)
+def time_turns(entries: Sequence[LogEntry]) -> bool:
+    """Places each turn without a time after the turn before. Returns whether there is one."""
+    untimed = [(before, turn) for before, turn in later_turns(entries) if turn.time == ""]
+    for before, turn in untimed:
+        turn.time = before.time
+        with contextlib.suppress(ValueError):  # Beside a date, a delay has no known unit.
+            turn.time = float(before.time) + max(turn.delay, 0)
+    return bool(untimed)
 
 
 def join_turns(entries: Sequence[LogEntry]) -> None:

@@ -165,7 +165,8 @@ def test_it_warns_if_the_disk_may_not_get_all_blocks(size, options, expected):
 
 def paced(rate, options=DISK):
     """The GPU computes 1,024 tokens of 1 KiB in a second, so a disk pays from 1 MiB/s."""
-    return f"--prefill-tokens-per-second 1024 --disk-read-bytes-per-second {rate}", None, options
+    flags = "--time-format s --prefill-tokens-per-second 1024 --disk-read-bytes-per-second"
+    return f"{flags} {rate}", None, options
 
 
 def test_it_names_the_rate_from_which_a_disk_pays_and_what_it_has_assumed(size):

@@ -158,7 +158,9 @@ def test_checks_that_do_not_apply_are_hidden(
     host: FakeHost, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert main(["doctor"]) == 0
-    assert "RDMA" not in capsys.readouterr().out
+    out = capsys.readouterr().out
+    assert "RDMA" not in out
+    assert out.endswith(" skip (not run; --all says why)\n")
     assert main(["doctor", "--all"]) == 0
     assert "skip  RDMA" in capsys.readouterr().out
 

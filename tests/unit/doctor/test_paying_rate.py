@@ -30,7 +30,8 @@ QWEN3_30B_A3B |= {"num_experts_per_tok": 8, "moe_intermediate_size": 768}
 def plan(tmp_path):
     def plan(config, **how):
         (tmp_path / "config.json").write_text(json.dumps(config))
-        options = {"disk_path": str(tmp_path / "kv"), "disk_capacity_bytes": "1MiB"}
+        options = {"disk_path": str(tmp_path / "kv"), "disk_capacity_bytes": "64MiB"}
+        options["total_capacity_bytes"] = "64MiB"
         return read_plan(options, model=str(tmp_path) if config else "", **how)
 
     return plan
