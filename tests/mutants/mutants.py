@@ -1412,6 +1412,20 @@ MUTANTS: Final = (
         ("tests/unit/backends/cache/disk/test_disk_clock.py",),
     ),
     Mutant(
+        "a disk that has lost blocks counts as slow",
+        "umbp/backends/cache/disk/health.py",
+        "writer.backlog.overdue_count",
+        "writer.backlog.skipped_count",
+        ("tests/unit/backends/cache/disk/test_disk_health.py",),
+    ),
+    Mutant(
+        "a prompt from before a reset counts as missed",
+        "umbp/connector/reporting/returns.py",
+        "return hash(block_hash) ^ context.epoch",
+        "return hash(block_hash)",
+        ("tests/cases/test_returned_tokens.py::test_a_reset_is_no_miss",),
+    ),
+    Mutant(
         "a block is written although its parent was skipped",
         "umbp/backends/cache/disk/backlog.py",
         "chain.parent in self._lost",

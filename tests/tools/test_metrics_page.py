@@ -7,8 +7,9 @@ from pathlib import Path
 import pytest
 from dashboard_json import dashboard_json
 from metrics_page import metrics_page
-from prometheus_rig import DASHBOARD, FIRST_SCREEN, FOLDED, RULES
+from prometheus_rig import DASHBOARD, FIRST_SCREEN, FOLDED, RULES, words_of
 
+from umbp.backends.disk_state import DiskState
 from umbp.connector.reporting.metric_table import METRICS
 
 ROOT = Path(__file__).parents[2]
@@ -107,6 +108,38 @@ def test_the_first_screen_asks_three_questions():
     ]
     assert len(FIRST_SCREEN) <= 10
     assert max(one["gridPos"]["y"] + one["gridPos"]["h"] for one in FIRST_SCREEN) <= 22
+
+
+def test_the_manual_explains_each_word_that_a_panel_shows_for_a_value():
+    pages = ("operations", "troubleshooting", "metrics")
+    manual = "".join((ROOT / "docs" / f"{name}.md").read_text() for name in pages)
+    words = [word for panel in PANELS for word in words_of(panel).values()]
+    assert words
+    assert [word for word in words if f'"{word}"' not in manual] == []
+
+
+def test_the_manual_has_a_row_for_each_state_that_names_its_alert_or_says_that_it_has_none():
+    (panel,) = (one for one in FIRST_SCREEN if one["title"] == "State")
+    shown = {
+        (target["legendFormat"], words_of(panel)[int(number)])
+        for target in panel["targets"]
+        for number in re.findall(r"vector\((\d+)\)", target["expr"])
+    }
+    page = (ROOT / "docs" / "troubleshooting.md").read_text()
+    rows = re.findall(r'^\| ([\w ]+) \| "([^"]+)" \|.*\| (.*) \|$', page, re.MULTILINE)
+    assert {row[:2] for row in rows} == {one for one in shown if one[1] != "OK"}
+    for *_, advice in rows:
+        alerts = set(re.findall(r"Umbp\w+", advice))
+        assert alerts <= {rule["alert"] for rule in RULES}
+        assert bool(alerts) != ("has no alert" in advice)
+
+
+def test_the_manual_and_the_dashboard_know_each_state_of_a_disk():
+    page = (ROOT / "docs" / "troubleshooting.md").read_text()
+    states = {one.value for one in DiskState} - {"ok"}
+    assert states <= set(re.findall(r"^\| `(\w+)` \|", page, re.MULTILINE))
+    first_screen = " ".join(one["expr"] for panel in FIRST_SCREEN for one in panel["targets"])
+    assert states <= set("|".join(re.findall(r'state=~"([^"]*)"', first_screen)).split("|"))
 
 
 def unit_of(query):

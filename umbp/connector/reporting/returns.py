@@ -29,6 +29,11 @@ _LOW: Final = (1 << _HALF) - 1
 _LIMITS_S: Final = tuple(PAUSES_S.values())
 
 
+def _number(block_hash: bytes, context: RequestContext) -> int:
+    """A prompt from before a reset has not come back too late."""
+    return hash(block_hash) ^ context.epoch
+
+
 class Returns:
     """Remembers some block hashes of each request that has ended.
 
@@ -55,7 +60,7 @@ class Returns:
         request, now_s = context.source, int(self._clock()) & _LOW
         end = 0 if context.skips_stores else context.store_end_tokens
         for hash_ in self._samples(request, min(end, request.num_computed_tokens))[1]:
-            number = hash(hash_) ^ context.epoch
+            number = _number(hash_, context)
             self._slots[number % _SLOTS] = (number & ~_LOW) | now_s
 
     def admitted(self, context: RequestContext) -> None:
@@ -71,7 +76,7 @@ class Returns:
         limit = self._rules.hit_limit(request.num_tokens, len(request.block_hashes))
         gap_tokens, samples = self._samples(request, limit)
         for count in range(len(samples), 0, -1):
-            number = hash(samples[count - 1]) ^ context.epoch
+            number = _number(samples[count - 1], context)
             if (slot := self._slots[number % _SLOTS]) >> _HALF == number >> _HALF:
                 pause_s = (int(self._clock()) - slot) & _LOW
                 self._count(request, count * gap_tokens - self._draft_tokens, pause_s)
