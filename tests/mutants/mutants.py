@@ -1420,7 +1420,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "a prompt from before a reset counts as missed",
-        "umbp/connector/reporting/returns.py",
+        "umbp/connector/scheduler/returns.py",
         "return hash(block_hash) ^ context.epoch",
         "return hash(block_hash)",
         ("tests/cases/test_returned_tokens.py::test_a_reset_is_no_miss",),
