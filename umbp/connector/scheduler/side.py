@@ -38,6 +38,7 @@ from umbp.connector.scheduler.questions import Questions
 from umbp.connector.scheduler.records import StepRecord
 from umbp.connector.scheduler.refresh_timing import RefreshTiming
 from umbp.connector.scheduler.resets import Resets
+from umbp.connector.scheduler.returns import Returns
 from umbp.connector.scheduler.stores import StorePlanner
 from umbp.connector.scheduler.views import BlockPool, BlockTable, Pause, Request, StateOffer, Step
 from umbp.connector.vllm_compat import share_prefix
@@ -103,6 +104,7 @@ class SchedulerSide:
         self._scheduler: Scheduler = ForeignScheduler()
         self._reuse: GpuReuse | None = None
         self._disk: DiskHits | None = None
+        self._returns: Returns | None = None
         self._refresh_timing = RefreshTiming(self.core, self._steps_under_way)
         # Of the step that vLLM is planning. The core may have forgotten an idle streaming prompt.
         self._admitted: list[RequestContext] = []
@@ -184,6 +186,8 @@ class SchedulerSide:
             steps=self._steps,
             overlap=self._overlap,
         )
+        if lookups is not None:
+            self._returns = Returns(rules, self._options.may_load, self._clock)
         self._admission = Admission(self._driver, rules, self._options, self._overlap)
         reads = self._disk.reads if self._disk is not None else None
         self._finder = HitFinder(self._driver, rules, lookups, self._options, reads)
@@ -314,6 +318,8 @@ class SchedulerSide:
         for event in self._planner.filled_at_end(context, block_ids):
             self._driver.give(event)
         self._prefixes.finished(context, block_ids)
+        if self._returns is not None:
+            self._returns.finished(context)
         sizes = {self._rules.hash_tokens, *(group.block_tokens for group in self._rules.groups)}
         ended = ended_copy(context.source, self._block_pool, sizes)
         self._pins.hand_over(context.source, ended)
@@ -350,6 +356,8 @@ class SchedulerSide:
             handed_over = self._admission.start(has_sync_loads=output.has_sync_kv_loads)
         for started in admitted:
             self._planner.watch(started.request_id)  # So ``_plan_stores`` sees it in this step.
+            if self._returns is not None:
+                self._returns.admitted(started)
         # After ``start``, because those requests have hits from before a reset elsewhere. Before
         # the message, which must have the new epoch and no store of the old one.
         self._resets.follow_others()
@@ -560,6 +568,7 @@ class SchedulerSide:
             **(self._lookups.counters() if self._lookups is not None else {}),
             **self.core.counters.as_dict(),
             **self._bytes,
+            **(self._returns.counters if self._returns is not None else {}),
             **attrs.asdict(lazy, recurse=False),
             "events_refused": self._driver.refused_events,
             "overlap_pauses": self._overlap.rate.pauses if self._overlap is not None else 0,
