@@ -144,7 +144,7 @@ class Notes:
 
 
 @attrs.frozen
-class Span:
+class Timespan:
     """The time that a log covers, and how certain that is. A log without times has 0 seconds.
 
     Attributes:
@@ -167,7 +167,7 @@ class Log:
     requests: Sequence[LoggedRequest]
     notes: Notes = attrs.field(factory=Notes, eq=False)
     replicas: ReplicaField | None = None
-    span: Span = attrs.field(factory=Span)
+    span: Timespan = attrs.field(factory=Timespan)
     lives: Lives | None = None
 
     @property

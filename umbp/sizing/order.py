@@ -7,7 +7,7 @@ from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from typing import Final
 
-from umbp.sizing.log import BadLog, LogEntry, Notes, Progress, Span
+from umbp.sizing.log import BadLog, LogEntry, Notes, Progress, Timespan
 from umbp.sizing.times import Times, read_times
 from umbp.sizing.turns import later_turns, why_untimed
 
@@ -44,7 +44,7 @@ def has_durations(entries: Sequence[LogEntry], notes: Notes) -> bool:
 
 def by_field(
     entries: list[LogEntry], time_format: str, notes: Notes, progress: Progress
-) -> tuple[list[LogEntry], Span]:
+) -> tuple[list[LogEntry], Timespan]:
     """Sorts requests that have a field with their time. Also returns the time they cover."""
     timed = {entry.file for entry in entries if entry.time != ""}
     for entry in entries:
@@ -70,14 +70,14 @@ def by_field(
 
 def by_line(
     entries: list[LogEntry], time_format: str, notes: Notes, progress: Progress
-) -> tuple[list[LogEntry], Span]:
+) -> tuple[list[LogEntry], Timespan]:
     """Sorts requests by the time in front of their lines. If that fails, they keep their order."""
     times = _line_times(entries, time_format, notes, progress)
     if times is None:
         notes.warn("found no timestamp, so requests keep the order of the file; see --time-field")
         entries, _ = _in_order(entries, Times(dict.fromkeys(range(len(entries)), 0)), notes)
         _check_direction(entries, notes)
-        return entries, Span()
+        return entries, Timespan()
     missing = [entry.number for at, entry in enumerate(entries) if at not in times.values]
     if missing:
         (notes.warn_of_misreading if len(missing) > _UNKNOWN_MAX * len(entries) else notes.warn)(
@@ -120,7 +120,7 @@ def _line_times(
 
 def _in_order(
     entries: Sequence[LogEntry], times: Times, notes: Notes
-) -> tuple[list[LogEntry], Span]:
+) -> tuple[list[LogEntry], Timespan]:
     """Requests with equal times keep the order of their stream. The oldest stream comes first."""
     values = times.values
     streams = [_oldest_first(stream, values) for stream in _streams(entries, values)]
@@ -136,7 +136,7 @@ def _in_order(
         _check_ties(streams, values, notes)
     order = sorted(itertools.chain(*streams), key=values.__getitem__)
     seconds = (values[order[-1]] - values[order[0]]) * (times.unit_s or 1)
-    return [entries[at] for at in order], Span(seconds, is_guessed=times.unit_s is None)
+    return [entries[at] for at in order], Timespan(seconds, is_guessed=times.unit_s is None)
 
 
 def _streams(entries: Sequence[LogEntry], values: Mapping[int, float]) -> list[_Stream]:

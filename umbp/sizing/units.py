@@ -7,7 +7,7 @@ from typing import Final
 
 import attrs
 
-from umbp.sizing.log import LogEntry, Span
+from umbp.sizing.log import LogEntry, Timespan
 
 UNITS_S: Final = {"s": 1, "ms": 1e-3, "us": 1e-6, "ns": 1e-9}
 UNIT_NAMES: Final = {
@@ -35,7 +35,7 @@ def unit_in_name(name: str) -> str:
     return next((unit for unit, word in _WORDS.items() if re.fullmatch(word, last)), "")
 
 
-def with_usual_unit(span: Span, entries: Sequence[LogEntry], hash_tokens: int) -> Span:
+def with_usual_unit(span: Timespan, entries: Sequence[LogEntry], hash_tokens: int) -> Timespan:
     """Mooncake's traces and AIPerf's inputs have umbp's own fields, but count milliseconds."""
     if not span.is_guessed:
         return span

@@ -7,7 +7,7 @@ import pytest
 from request_logs import REPLAYED, ROWS, json_lines, replayed
 
 from umbp.errors import ConfigError
-from umbp.sizing.log import Span
+from umbp.sizing.log import Timespan
 
 
 def aiperf(script=str, has_usage=True):
@@ -47,7 +47,7 @@ def inference_perf(script=str, has_sessions=True):
 )
 def test_results_are_read_without_a_flag(read, text):
     log = read(text)
-    assert (replayed(log), log.span) == (REPLAYED, Span(32))
+    assert (replayed(log), log.span) == (REPLAYED, Timespan(32))
     assert all(line.startswith("read the field") for line in log.notes.lines())
 
 
