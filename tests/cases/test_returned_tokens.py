@@ -7,6 +7,7 @@ from collections import Counter
 
 import pytest
 from partial_restores import serve
+from sim_resets import checked_reset
 from soak.scenario import has_one_group
 
 from umbp.connector.reporting.metric_table import COUNTED
@@ -88,7 +89,7 @@ def test_prompts_of_any_two_lengths_count_nearly_all_that_they_share(start, leng
 def test_a_reset_is_no_miss(start):
     engine = start()
     serve(engine, prompt(0))
-    engine.checked_reset()
+    checked_reset(engine)
     assert returned(engine, prompt(0)) == (0, 0, 0)
 
 
