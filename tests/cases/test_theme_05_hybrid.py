@@ -10,6 +10,7 @@ import pytest
 from connector.bench import Bench
 from connector.fakes import FakeRequest, block_hash, step_output
 from connector.group_bench import HASHES, config_of, find, full, make_manager, state, window
+from connector.namespace_bench import RUNNER
 from vllm.v1.core.kv_cache_utils import make_block_hash_with_group_id
 
 from umbp.backends.cache.manager import LocalManager
@@ -23,7 +24,7 @@ from umbp.sim.cache_groups import Layer
 IN_STEP = SimpleNamespace(
     scheduler_config=SimpleNamespace(async_scheduling=False),
     parallel_config=SimpleNamespace(pipeline_parallel_size=1),
-    use_v2_model_runner=False,
+    **RUNNER,
 )
 
 

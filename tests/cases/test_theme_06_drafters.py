@@ -59,5 +59,5 @@ def test_case_6_4_drafters_have_namespaces_of_their_own() -> None:
 def test_case_6_4_layers_of_a_drafter_are_part_of_the_object() -> None:
     vllm_config, kv_cache_config = engine()
     before = of(vllm_config, kv_cache_config)
-    kv_cache_config.kv_cache_groups[0].layer_names.append("draft.0")
+    kv_cache_config.kv_cache_groups = [full().group("l0", "l1", "draft.0")]
     assert of(vllm_config, kv_cache_config) != before

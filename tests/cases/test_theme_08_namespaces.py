@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from connector.bench import Bench
 from connector.fakes import FakeRequest
-from connector.namespace_bench import engine, of
+from connector.namespace_bench import HAS_TWO_RUNNERS, engine, of
 from vllm.multimodal.inputs import MultiModalFeatureSpec, PlaceholderRange
 from vllm.sampling_params import SamplingParams
 from vllm.utils.hashing import get_hash_fn_by_name
@@ -56,6 +56,7 @@ def test_case_8_4_layouts_have_namespaces_of_their_own(layout: str) -> None:
     assert len(seen) == 2
 
 
+@pytest.mark.skipif(not HAS_TWO_RUNNERS, reason="vLLM has one model runner since 0.34")
 def test_case_8_4_model_runners_have_namespaces_of_their_own() -> None:
     seen = set()
     for is_second in (False, True):

@@ -1,5 +1,8 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Stand-ins for what vLLM hands to the connector, with the attributes that it reads."""
+"""Stand-ins for what vLLM hands to the connector, with the attributes that it reads.
+
+They have the shapes of the installed vLLM. ``cases/test_fake_shapes.py`` compares them with it.
+"""
 
 import functools
 import hashlib
@@ -9,12 +12,16 @@ from typing import Any
 
 import attrs
 import numpy as np
+from vllm.sampling_params import SamplingParams
+from vllm.v1.core.block_pool import BlockPool
 from vllm.v1.core.kv_cache_manager import KVCacheManager
+from vllm.v1.request import Request
 
 from umbp.backends.base import EpochSource, LookupAnswer, LookupClient, LookupQuestion
 from umbp.connector.kv.groups import GroupRules
 from umbp.errors import BackendError
 from umbp.sim.cache_groups import Layer, cache_config
+from umbp.sim.releases import vllm_is_before
 
 UNIT_TOKENS = 16
 
@@ -24,6 +31,25 @@ def block_hash(index: int) -> bytes:
     return index.to_bytes(32, "big")
 
 
+def borrow(real: object, *names: str) -> Any:
+    """Gives a class those of these methods, properties and values that a real object has."""
+    known = vars(type(real)) | vars(real)
+
+    def add(fake: type) -> type:
+        for name in known.keys() & names:
+            setattr(fake, name, known[name])
+        return fake
+
+    return add
+
+
+@borrow(
+    Request("real", [0], SamplingParams(), None),
+    "has_failed_kv_load",
+    "prefix_cache_hit_limit",
+    "skip_reading_external_kv",
+    "skip_reading_prefix_cache",
+)
 @attrs.define(eq=False, slots=False)
 class FakeRequest:
     """vLLM's ``Request``."""
@@ -34,7 +60,6 @@ class FakeRequest:
     block_hashes: list[bytes]
     num_computed_tokens: int = 0
     num_output_placeholders: int = 0
-    skip_reading_prefix_cache: bool = False
     max_tokens: int = 64
     kv_transfer_params: dict[str, Any] | None = None
     kv_hints: object = None
@@ -50,6 +75,13 @@ class FakeRequest:
         """A request whose prompt has ``tokens`` tokens."""
         hashes = [block_hash(index) for index in range(tokens // UNIT_TOKENS)]
         return cls(request_id, tokens, tokens, hashes)
+
+    def skip_cache(self) -> None:
+        """Does what the sampling parameter ``skip_reading_prefix_cache`` does."""
+        if vllm_is_before(0, 34):
+            self.skip_reading_prefix_cache = True
+        else:
+            self.prefix_cache_hit_limit = 0
 
     def update_block_hashes(self) -> None:
         salt = (self.cache_salt or "").encode()
@@ -68,6 +100,7 @@ class FakeBlock:
     block_hash: bytes | None = None
 
 
+@borrow(BlockPool(2, True, UNIT_TOKENS), "generate_event_extra_keys", "num_hash_lookahead_tokens")
 class FakePool:
     """vLLM's ``BlockPool``, which refuses what the real one corrupts on."""
 
@@ -78,6 +111,7 @@ class FakePool:
         self.blocks[0].ref_cnt = 1
         self.cached_block_hashes_by_block: dict[int, set[bytes]] = {}
         self.metrics_collector = None
+        self.kv_event_queue: list[Any] = []
         self.freed: list[int] = []
         self.cached: dict[bytes, list[int]] = {}
 
@@ -140,6 +174,7 @@ class FakeScheduler:
     lora_config = None
     defer_block_free = False
     deferred_frees = ()
+    aux_output_connector = None
 
     def __init__(self, block_pool: FakePool) -> None:
         self.kv_cache_manager = FakeManager(block_pool)
@@ -149,6 +184,14 @@ class FakeScheduler:
 
     def reset_prefix_cache(self, reset_running_requests: bool = False) -> bool:
         raise NotImplementedError("tests of vLLM's reset need its real scheduler")
+
+    def _drain_deferred_frees(self) -> None:
+        raise NotImplementedError("the fake defers no free")
+
+    if not vllm_is_before(0, 34):
+
+        def _unreserve_parked(self, request: FakeRequest) -> None:
+            """Has reserved nothing."""
 
 
 class FakeLookups(LookupClient):

@@ -1,13 +1,16 @@
 # SPDX-License-Identifier: Apache-2.0
 """Cache groups of vLLM's own classes, and lookups in them; no model is run."""
 
+import dataclasses
 from typing import Any
 
 import numpy as np
+from vllm.v1 import kv_cache_interface as interface
 from vllm.v1.core.kv_cache_manager import KVCacheManager
 
 from umbp.connector.kv.groups import GroupRules
 from umbp.connector.kv.hits import Hit
+from umbp.connector.vllm_compat import layer_specs
 from umbp.sim.cache_groups import Layer, cache_config
 from umbp.sim.releases import vllm_is_before
 
@@ -27,6 +30,23 @@ def window(tokens: int, block: int = 16) -> Layer:
 
 def state(block: int = 16) -> Layer:
     return Layer(block, is_state=True)
+
+
+def spec_of(layer: Layer, **fields: Any) -> Any:
+    """vLLM's spec of a layer, with these fields changed."""
+    (spec,) = layer_specs(layer.group("layer"))
+    return dataclasses.replace(spec, **fields)
+
+
+def group_with(layer: Layer, *specs: Any) -> Any:
+    """A group that vLLM manages like ``layer``, with one layer for each spec."""
+    by_name = {f"l{index}": spec for index, spec in enumerate(specs)}
+    if not vllm_is_before(0, 35):
+        return dataclasses.replace(layer.group("layer"), kv_cache_specs=by_name)
+    spec = specs[0]
+    if len(set(specs)) > 1:
+        spec = interface.UniformTypeKVCacheSpecs(layer.block_size, by_name)
+    return interface.KVCacheGroupSpec(list(by_name), spec)
 
 
 def config_of(*layers: Layer, eagle: tuple[int, ...] = ()) -> Any:

@@ -2,20 +2,14 @@
 """Configurations with all fields that the namespace reads."""
 
 import types
-from dataclasses import dataclass
 from typing import Any
 
 from umbp.connector.identity.namespace import digest, manifest
+from umbp.sim.releases import vllm_is_before
 
-
-@dataclass(frozen=True)
-class Spec:
-    """A KV cache spec: whatever it says is part of the namespace."""
-
-    block_size: int = 16
-    num_kv_heads: int = 2
-    head_size: int = 32
-    dtype: str = "bfloat16"
+HAS_TWO_RUNNERS = vllm_is_before(0, 34)
+RUNNER = {"use_v2_model_runner": False} if HAS_TWO_RUNNERS else {}
+"""The fields of a ``VllmConfig`` that choose the first model runner, where vLLM still has it."""
 
 
 class HfConfig:
@@ -32,8 +26,8 @@ def ns(**fields: Any) -> types.SimpleNamespace:
     return types.SimpleNamespace(**fields)
 
 
-def engine() -> tuple[Any, Any]:
-    """Configurations with all fields that the namespace reads."""
+def engine_config() -> Any:
+    """A ``VllmConfig`` with all fields that the namespace reads."""
     model = ns(
         model="org/model",
         revision=None,
@@ -42,7 +36,7 @@ def engine() -> tuple[Any, Any]:
         quantization_config=None,
         hf_config=HfConfig(rope_theta=1e4, hidden_size=128, transformers_version="5"),
     )
-    vllm_config = ns(
+    return ns(
         model_config=model,
         cache_config=ns(cache_dtype="auto", prefix_caching_hash_algo="sha256"),
         parallel_config=ns(
@@ -55,10 +49,17 @@ def engine() -> tuple[Any, Any]:
         speculative_config=None,
         device_config=ns(device_type="cpu"),
         attention_config=ns(backend=None, backend_per_kind={}),
-        use_v2_model_runner=False,
+        **RUNNER,
     )
-    groups = [ns(layer_names=["l0", "l1"], kv_cache_spec=Spec())]
-    return vllm_config, ns(kv_cache_layout="LBHNC", kv_cache_groups=groups)
+
+
+def engine() -> tuple[Any, Any]:
+    """``engine_config``, and a ``KVCacheConfig`` with one group of two layers."""
+    from umbp.sim.cache_groups import Layer, cache_config  # It imports vLLM, which takes seconds.
+
+    kv_cache_config = cache_config(8, [Layer(16).group("l0", "l1")])
+    kv_cache_config.kv_cache_layout = "LBHNC"
+    return engine_config(), kv_cache_config
 
 
 def of(vllm_config: Any, kv_cache_config: Any, key_namespace: str = "") -> bytes:

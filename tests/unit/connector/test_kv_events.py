@@ -45,7 +45,7 @@ class Watched:
 
     def __init__(self, *, ranks: int = 1, announced_max: int = 1000) -> None:
         self.bench = Bench(ranks=ranks)
-        self.events = KVEvents(self.bench.core, GROUPS, announced_max=announced_max)
+        self.events = KVEvents(self.bench.core, GROUPS, self.bench.pool, announced_max)
 
     def begin(self, name: str, blocks: int, first: int = 0, **fields: Any) -> int:
         """Computes a prompt whose block hashes begin at ``first``; returns the storing job."""
@@ -160,7 +160,8 @@ def test_a_later_step_of_a_prompt_goes_on_where_the_one_before_ended() -> None:
 def test_a_boundary_inside_a_block_is_told_as_the_unit_before_it() -> None:
     # As vLLM does: a block of four units, and the state after the fifth and the sixth of them.
     bench = Bench()
-    events = KVEvents(bench.core, {0: EventGroup(4 * UNIT_TOKENS, "full_attention", 128)})
+    groups = {0: EventGroup(4 * UNIT_TOKENS, "full_attention", 128)}
+    events = KVEvents(bench.core, groups, bench.pool)
     request = EventRequest.of("a", 7 * UNIT_TOKENS)
     context = RequestContext("a", request, 1, 0)
     part = LeasePart(0, [block_hash(at) for at in (3, 4, 5)], [1, 2, 3])

@@ -2,14 +2,15 @@
 """Addresses that the columns give, against the views that vLLM registers, byte for byte."""
 
 import ctypes
-import types
 from collections.abc import Callable
+from typing import Any
 
 import pytest
 import torch
 
 from umbp.connector.kv.layout import kv_memory
 from umbp.errors import ConfigError
+from umbp.sim.cache_groups import Layer, cache_config
 
 BLOCKS, HEADS, TOKENS, CONTENT = 6, 3, 4, 8
 LAYERS = ("l0", "l1", "l2")
@@ -66,16 +67,8 @@ def shared_layer() -> Caches:
     return caches
 
 
-def group(names: tuple[str, ...], *, prefix_cacheable: bool = True) -> types.SimpleNamespace:
-    spec = types.SimpleNamespace(prefix_cacheable=prefix_cacheable)
-    return types.SimpleNamespace(layer_names=list(names), kv_cache_spec=spec)
-
-
-def config(*groups: tuple[str, ...]) -> types.SimpleNamespace:
-    return types.SimpleNamespace(
-        num_blocks=BLOCKS,
-        kv_cache_groups=[group(names) for names in groups],
-    )
+def config(*groups: tuple[str, ...]) -> Any:
+    return cache_config(BLOCKS, [Layer(TOKENS).group(*names) for names in groups])
 
 
 def read(address: int, size: int) -> bytes:
@@ -146,7 +139,7 @@ def test_groups_have_layouts_of_their_own() -> None:
 
 def test_scratch_groups_have_no_layout_and_keep_the_others_numbers() -> None:
     both = config(("l0",), ("l1",))
-    both.kv_cache_groups[0] = group(("l0",), prefix_cacheable=False)
+    both.kv_cache_groups[0] = Layer(TOKENS, is_scratch=True).group("l0")
     assert [layout.group_index for layout in kv_memory(contiguous(), both).layouts] == [1]
 
 

@@ -23,7 +23,10 @@ from umbp.fsm import (
     StartStore,
     TransferLease,
 )
+from umbp.sim.cache_groups import cache_config
 from umbp.sim.releases import vllm_is_before
+
+from .group_bench import full
 
 STEP = 3
 """Blocks that a step may take."""
@@ -398,15 +401,16 @@ def test_a_step_takes_blocks_of_every_group() -> None:
 
 def test_what_the_longest_request_needs_is_not_to_spare() -> None:
     def config(blocks: int) -> Any:
-        specs = [
-            SimpleNamespace(max_memory_usage_bytes=lambda _, size=size: size, page_size_bytes=10)
-            for size in (200, 45)
-        ]
-        groups = [SimpleNamespace(kv_cache_spec=spec) for spec in specs]
-        return SimpleNamespace(num_blocks=blocks, kv_cache_groups=groups)
+        return cache_config(blocks, [full(16).group("a"), full(64).group("b")])
 
     def engine(watermark: float) -> Any:
-        return SimpleNamespace(scheduler_config=SimpleNamespace(watermark=watermark))
+        """Its longest request has 20 small blocks, and 5 large ones."""
+        return SimpleNamespace(
+            scheduler_config=SimpleNamespace(watermark=watermark),
+            model_config=SimpleNamespace(max_model_len=310),
+            parallel_config=SimpleNamespace(decode_context_parallel_size=1),
+            max_in_flight_tokens=310,
+        )
 
     assert spare_blocks(engine(0.0), config(100)) == 100 - 1 - 21 - 6
     assert spare_blocks(engine(0.05), config(100)) == 100 - 1 - 21 - 6 - 5

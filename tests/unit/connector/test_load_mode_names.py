@@ -14,6 +14,8 @@ from umbp.connector.start.config import ConnectorOptions
 from umbp.fsm import LoadMode
 from umbp.sim.cache_groups import Layer, cache_config
 
+from .namespace_bench import RUNNER
+
 ROOT = Path(__file__).parents[3]
 OTHER_NAMES = re.compile(
     r"\bloads?\b[^.\"]{0,25}(layer by layer|inside \w+ step|within steps|before the forward pass)"
@@ -31,7 +33,7 @@ def logged(options, *, is_state=False):
         parallel_config=ParallelConfig(distributed_executor_backend="mp"),
         device_config=DeviceConfig("cpu"),
         scheduler_config=SimpleNamespace(async_scheduling=False),
-        use_v2_model_runner=False,
+        **RUNNER,
     )
     caches = cache_config(8, [Layer(16, is_state=is_state).group("layer")])
     engine = (ConnectorOptions(**options), config, caches)

@@ -16,10 +16,16 @@ from umbp.connector.identity.namespace import digest, manifest, weights_digest
 from umbp.errors import ConfigError
 from umbp.keys import NAMESPACE_BYTES
 
-from .group_bench import config_of, full, state, window
-from .namespace_bench import Spec, engine, ns, of
+from .group_bench import config_of, full, group_with, spec_of, state, window
+from .namespace_bench import HAS_TWO_RUNNERS, engine, ns, of
 
 UNIT = Path(__file__).parent.parent
+
+
+def with_group(layer: Any, count: int = 2, **fields: Any) -> Any:
+    group = group_with(layer, *[spec_of(layer, **fields)] * count)
+    return lambda v, k: setattr(k, "kv_cache_groups", [group])
+
 
 CHANGES = {
     "model": lambda v, k: setattr(v.model_config, "model", "org/other"),
@@ -34,10 +40,10 @@ CHANGES = {
     "tensor parallel": lambda v, k: setattr(v.parallel_config, "tensor_parallel_size", 2),
     "context parallel": lambda v, k: setattr(v.parallel_config, "decode_context_parallel_size", 2),
     "layout": lambda v, k: setattr(k, "kv_cache_layout", "LBNHC"),
-    "block size": lambda v, k: setattr(k.kv_cache_groups[0], "kv_cache_spec", Spec(block_size=32)),
-    "heads": lambda v, k: setattr(k.kv_cache_groups[0], "kv_cache_spec", Spec(num_kv_heads=4)),
-    "layers": lambda v, k: k.kv_cache_groups[0].layer_names.append("draft"),
-    "runner": lambda v, k: setattr(v, "use_v2_model_runner", True),
+    "block size": with_group(full(32)),
+    "heads": with_group(full(), num_kv_heads=4),
+    "layers": with_group(full(), 3),
+    "window": with_group(window(24)),
     "attention": lambda v, k: setattr(v.attention_config, "backend", "FLASHINFER"),
     "attention of a kind": lambda v, k: v.attention_config.backend_per_kind.update(mla="TRITON"),
     "drafter": lambda v, k: setattr(
@@ -46,6 +52,8 @@ CHANGES = {
         ns(method="eagle", num_speculative_tokens=2, draft_model_config=None),
     ),
 }
+if HAS_TWO_RUNNERS:
+    CHANGES["runner"] = lambda v, k: setattr(v, "use_v2_model_runner", True)
 
 
 @pytest.mark.parametrize("change", CHANGES)
@@ -54,6 +62,12 @@ def test_each_change_gives_another_namespace(change: str) -> None:
     before = of(vllm_config, kv_cache_config)
     CHANGES[change](vllm_config, kv_cache_config)
     assert of(vllm_config, kv_cache_config) != before
+
+
+def test_a_group_that_is_made_anew_gives_the_same_namespace() -> None:
+    vllm_config, kv_cache_config = engine()
+    with_group(full())(vllm_config, kv_cache_config)
+    assert of(vllm_config, kv_cache_config) == of(*engine())
 
 
 def test_two_drafters_of_one_target_do_not_share() -> None:
@@ -92,12 +106,12 @@ def test_scheduler_and_worker_agree_if_only_one_knows_the_checkpoints_dtype(name
 
 
 SETS = """
-from connector.namespace_bench import engine
+from connector.namespace_bench import engine_config, ns
 from umbp.connector import vllm_compat
 from umbp.connector.identity import namespace
 
 vllm_compat.release_text = str  # vLLM need not be imported for this.
-vllm_config, kv_cache_config = engine()
+vllm_config, kv_cache_config = engine_config(), ns(kv_cache_layout="LBHNC", kv_cache_groups=[])
 names = {"attention", "mamba", "window", "linear", "moe"}
 vllm_config.model_config.hf_config.values.update(kinds=names, nested=[{"of": frozenset(names)}])
 vllm_config.model_config.quantization_config = {"ignore": names}

@@ -242,7 +242,7 @@ def test_request_that_must_not_read_the_cache_asks_nothing_but_stores() -> None:
     bench = Bench()
     bench.store_hashes(3)
     request = FakeRequest.of("a", 64)
-    request.skip_reading_prefix_cache = True
+    request.skip_cache()
     table = bench.admit(request)
     assert bench.core.counters.lookups == 0
     assert len(bench.run_prompt(request, table).stores) == 1

@@ -1,12 +1,13 @@
 # SPDX-License-Identifier: Apache-2.0
 """What cannot work is refused with one line that says what to do."""
 
-import types
 from typing import Any
 
 import pytest
 import torch
 import vllm.config
+from vllm.v1 import kv_cache_interface as interface
+from vllm.v1.core import single_type_kv_cache_manager as managers
 
 from umbp.connector.kv.kinds import sparse_groups
 from umbp.connector.setup import load_async
@@ -19,57 +20,32 @@ from umbp.connector.start.support import (
     why_load_async,
 )
 from umbp.errors import ConfigError
+from umbp.sim.cache_groups import Layer, cache_config
 from umbp.sim.releases import vllm_is_before
 
+from .group_bench import full, group_with, spec_of, state, window
+from .namespace_bench import HAS_TWO_RUNNERS, RUNNER, ns
 
-def ns(**fields: Any) -> types.SimpleNamespace:
-    return types.SimpleNamespace(**fields)
-
-
-class Spec:
-    """Named as vLLM's classes below, which is all that is looked at beside a few fields."""
-
-    prefix_cacheable = True
+PAGE = {"block_size": 16, "num_kv_heads": 1, "head_size": 8, "dtype": torch.float32}
+FULL, WINDOW, STATE = (layer.group("l") for layer in (full(), window(32), state()))
+LATENT = Layer(16, is_latent=True).group("l")
 
 
-class FullAttentionSpec(Spec): ...
+def state_without_caching() -> Any:
+    if vllm_is_before(0, 35):
+        return group_with(state(), spec_of(state(), mamba_cache_mode="none"))
+    layer = managers.MambaManager.layer_config(spec_of(state()), enable_prefix_caching=False)
+    return interface.KVCacheGroup.from_layers({"l": layer})
 
 
-class MLAAttentionSpec(FullAttentionSpec):
-    def __init__(self, role: str = "sparse", tokens_per_state: int = 1) -> None:
-        self.cache_role = types.SimpleNamespace(value=role)
-        self.tokens_per_state = tokens_per_state
+def cross_attention() -> Any:
+    if vllm_is_before(0, 35):
+        return group_with(full(), interface.CrossAttentionSpec(**PAGE))
+    layer = managers.CrossAttentionManager.layer_config(spec_of(full()))
+    return interface.KVCacheGroup.from_layers({"l": layer})
 
 
-class SlidingWindowSpec(Spec): ...
-
-
-class ChunkedLocalAttentionSpec(Spec): ...
-
-
-class RSWASpec(FullAttentionSpec): ...
-
-
-class CircularBufferSpec(Spec):
-    prefix_cacheable = False
-
-
-class MambaSpec(Spec):
-    tokens_per_state = -1
-
-    def __init__(self, mode: str = "align") -> None:
-        self.mamba_cache_mode = mode
-
-
-def mixed(*specs: Any) -> Any:
-    """A group whose layers have unequal specs."""
-    return ns(
-        prefix_cacheable=True,
-        kv_cache_specs={f"l{index}": spec for index, spec in enumerate(specs)},
-    )
-
-
-def engine(*specs: Any, **fields: Any) -> Any:
+def engine(*groups: Any, **fields: Any) -> Any:
     vllm_config = ns(
         parallel_config=ns(
             pipeline_parallel_size=fields.get("pipeline", 1),
@@ -85,60 +61,60 @@ def engine(*specs: Any, **fields: Any) -> Any:
             kv_load_failure_policy=fields.get("policy", "recompute"),
             is_kv_consumer=fields.get("is_consumer", True),
         ),
-        use_v2_model_runner=False,
         speculative_config=fields.get("speculative"),
         max_concurrent_batches=fields.get("batches", 2),
+        **RUNNER,
     )
-    groups = [ns(kv_cache_spec=spec, layer_names=["l"]) for spec in specs]
-    return vllm_config, ns(kv_cache_groups=groups)
-
-
-FULL = FullAttentionSpec()
+    return vllm_config, cache_config(8, list(groups))
 
 
 @pytest.mark.parametrize(
-    "specs",
+    "groups",
     [
         [FULL],
-        [MLAAttentionSpec()],
-        [mixed(FULL, MLAAttentionSpec())],
-        [FULL, SlidingWindowSpec()],
-        [MambaSpec(), MambaSpec(), FULL],
-        [MambaSpec()],
+        [LATENT],
+        [group_with(full(), spec_of(full()), spec_of(Layer(16, is_latent=True)))],
+        [FULL, WINDOW],
+        [STATE, STATE, FULL],
+        [STATE],
         # Scratch space is left alone, whatever it is.
-        [FULL, CircularBufferSpec()],
+        [FULL, Layer(16, is_scratch=True).group("l")],
     ],
 )
-def test_supported_models(specs: list[Any]) -> None:
-    check_supported(*engine(*specs))
+def test_supported_models(groups: list[Any]) -> None:
+    check_supported(*engine(*groups))
 
 
 @pytest.mark.parametrize(
-    ("specs", "fields", "words"),
+    ("groups", "fields", "words"),
     [
         ([], {}, "no KV cache"),
-        ([ChunkedLocalAttentionSpec()], {}, "of kind ChunkedLocalAttentionSpec"),
-        # A subclass of full attention that drops blocks is no full attention.
-        ([RSWASpec()], {}, "of kind RSWASpec"),
-        ([mixed(FULL, RSWASpec())], {}, "RSWASpec"),
-        ([FULL, MambaSpec("none")], {}, "mamba_cache_mode is none.*--mamba-cache-mode align"),
+        ([cross_attention()], {}, "cannot store: .*CrossAttention.*remove --kv-transfer-config"),
+        ([FULL, state_without_caching()], {}, "mamba_cache_mode is none.*--mamba-cache-mode align"),
         ([FULL], {"caching": False}, "enable_prefix_caching is False.*--enable-prefix-caching"),
-        ([FULL, SlidingWindowSpec()], {"caching": False}, "--enable-prefix-caching"),
+        ([FULL, WINDOW], {"caching": False}, "--enable-prefix-caching"),
     ],
 )
 def test_refusals_name_the_condition_and_the_flag(
-    specs: list[Any], fields: dict[str, Any], words: str
+    groups: list[Any], fields: dict[str, Any], words: str
 ) -> None:
     with pytest.raises(ConfigError, match=words) as refusal:
-        check_supported(*engine(*specs, **fields))
+        check_supported(*engine(*groups, **fields))
     assert "\n" not in str(refusal.value)
+
+
+@pytest.mark.skipif(not vllm_is_before(0, 35), reason="groups name their manager since 0.35")
+def test_a_model_is_refused_by_the_classes_of_its_specs() -> None:
+    chunked = interface.ChunkedLocalAttentionSpec(**PAGE, attention_chunk_size=32)
+    # A subclass of full attention that drops blocks is no full attention.
+    dropping = interface.RSWASpec(**PAGE, rswa_window=32)
+    for specs in ([chunked], [dropping], [spec_of(full()), dropping]):
+        with pytest.raises(ConfigError, match=f"of kind {type(specs[-1]).__name__} only"):
+            check_supported(*engine(group_with(full(), *specs)))
 
 
 @pytest.mark.skipif(vllm_is_before(0, 35), reason="groups name their manager since 0.35")
 def test_a_model_is_accepted_if_vllm_can_look_its_blocks_up() -> None:
-    from vllm.v1 import kv_cache_interface as interface
-    from vllm.v1.core import single_type_kv_cache_manager as managers
-
     class Moving(managers.FullAttentionManager):
         """Moves blocks, as that of Mamba does."""
 
@@ -146,9 +122,8 @@ def test_a_model_is_accepted_if_vllm_can_look_its_blocks_up() -> None:
         def has_positionally_stable_blocks(self) -> bool:
             return False
 
-    page = interface.AttentionSpec(block_size=16, num_kv_heads=1, head_size=8, dtype=torch.float32)
+    page = interface.AttentionSpec(**PAGE)
     raw = interface.HiSparsePageSpec(block_size=16, page_size=64)
-    vllm_config, _ = engine()
     on_host = (
         managers.HiSparseSourceManager if vllm_is_before(0, 36) else managers.HiSparseHostManager
     )
@@ -157,7 +132,7 @@ def test_a_model_is_accepted_if_vllm_can_look_its_blocks_up() -> None:
         group = interface.KVCacheGroup.from_layers({"l": manager.layer_config(spec, **params)})
         group.host_resident = manager is on_host
         try:
-            check_supported(vllm_config, ns(kv_cache_groups=[group]))
+            check_supported(*engine(group))
         except ConfigError as error:
             return str(error)
         return ""
@@ -174,9 +149,9 @@ def test_a_model_is_accepted_if_vllm_can_look_its_blocks_up() -> None:
 
 def test_all_problems_are_named_at_once() -> None:
     with pytest.raises(ConfigError) as refusal:
-        check_supported(*engine(RSWASpec(), MambaSpec("none"), caching=False))
+        check_supported(*engine(cross_attention(), state_without_caching(), caching=False))
     words = (
-        "RSWASpec",
+        "CrossAttention",
         "mamba_cache_mode",
         "--enable-p",
     )
@@ -215,15 +190,17 @@ def test_stages_are_refused_where_vllm_still_has_its_first_executor_for_ray(monk
 
 def test_models_that_must_load_between_steps() -> None:
     assert why_load_async(*engine(FULL)) is None
-    assert "several KV cache groups" in str(why_load_async(*engine(FULL, SlidingWindowSpec())))
-    assert must_load_async(engine(SlidingWindowSpec()), "sliding window")
-    assert "recurrent state" in str(why_load_async(*engine(MambaSpec())))
+    assert "several KV cache groups" in str(why_load_async(*engine(FULL, WINDOW)))
+    assert must_load_async(engine(WINDOW), "sliding window")
+    assert "recurrent state" in str(why_load_async(*engine(STATE)))
 
 
-@pytest.mark.parametrize("is_second", [False, True])
+@pytest.mark.parametrize("is_second", [False, True] if HAS_TWO_RUNNERS else [True])
 def test_the_second_model_runner_must_load_between_steps_on_a_gpu(is_second: bool) -> None:
     vllm_config, kv_cache_config = engine(FULL)
-    vllm_config.use_v2_model_runner, vllm_config.device_config = is_second, ns(device_type="cuda")
+    vllm_config.device_config = ns(device_type="cuda")
+    if HAS_TWO_RUNNERS:
+        vllm_config.use_v2_model_runner = is_second
     assert (why_load_async(vllm_config, kv_cache_config) is not None) == (
         is_second and vllm_is_before(0, 36)
     )
@@ -235,41 +212,41 @@ def test_asynchronous_scheduling_must_load_between_steps() -> None:
 
 
 @pytest.mark.parametrize(
-    ("specs", "fields", "may"),
+    ("groups", "fields", "may"),
     [
         ([FULL], {}, True),
-        ([FULL, SlidingWindowSpec()], {"async_scheduling": True}, True),
-        ([FULL, MambaSpec()], {}, False),
-        ([mixed(FULL, MambaSpec())], {}, False),
+        ([FULL, WINDOW], {"async_scheduling": True}, True),
+        ([FULL, STATE], {}, False),
+        ([group_with(state(), spec_of(state()), spec_of(state(), shapes=((2,),)))], {}, False),
         ([FULL], {"ubatching": True}, False),
         ([FULL], {"data": 2}, False),
     ],
 )
 def test_where_a_step_may_be_submitted_before_its_load_has_ended(
-    specs: list[Any], fields: dict[str, Any], may: bool
+    groups: list[Any], fields: dict[str, Any], may: bool
 ) -> None:
-    assert loads_may_arrive(*engine(*specs, **fields)) is may
+    assert loads_may_arrive(*engine(*groups, **fields)) is may
 
 
 @pytest.mark.parametrize(
-    ("specs", "fields", "do"),
+    ("groups", "fields", "do"),
     [
         ([FULL], {}, True),
-        ([MLAAttentionSpec()], {}, True),
-        ([FULL, SlidingWindowSpec()], {}, False),
+        ([LATENT], {}, True),
+        ([FULL, WINDOW], {}, False),
         ([FULL], {"speculative": "a drafter"}, False),
         ([FULL], {"batches": 1}, False),
         ([FULL], {"is_consumer": False}, False),
     ],
 )
 def test_where_vllm_frees_blocks_only_after_the_steps_that_use_them(
-    specs: list[Any], fields: dict[str, Any], do: bool
+    groups: list[Any], fields: dict[str, Any], do: bool
 ) -> None:
-    assert frees_wait_for_steps(*engine(*specs, **fields)) is do
+    assert frees_wait_for_steps(*engine(*groups, **fields)) is do
 
 
 def test_option_load_async_is_overruled_with_one_warning(caplog: pytest.LogCaptureFixture) -> None:
-    hybrid = engine(FULL, MambaSpec())
+    hybrid = engine(FULL, STATE)
     assert load_async(True, *hybrid)
     assert not load_async(False, *engine(FULL))
     assert not caplog.records
@@ -279,8 +256,8 @@ def test_option_load_async_is_overruled_with_one_warning(caplog: pytest.LogCaptu
 
 
 def test_sparse_groups_are_those_whose_entries_a_unit_would_cut() -> None:
-    groups = engine(FULL, MLAAttentionSpec(), MLAAttentionSpec("indexer"), MambaSpec(),
-                    MLAAttentionSpec(tokens_per_state=4))[1]  # fmt: skip
+    compressed = Layer(16, is_latent=True, tokens_per_state=4).group("l")
+    groups = engine(FULL, LATENT, WINDOW, STATE, compressed)[1]
     assert [sparse_groups(groups, unit) for unit in (2, 4, 6, 16)] == [{4}, set(), {4}, set()]
 
 

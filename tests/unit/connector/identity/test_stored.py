@@ -4,6 +4,7 @@
 import copy
 import itertools
 import random
+from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
@@ -14,7 +15,7 @@ from umbp.connector.identity.hiding import hidden
 from umbp.connector.identity.namespace import digest, manifest
 from umbp.connector.identity.stored import earlier_namespace, survey_disk
 
-from ..namespace_bench import engine, ns
+from ..namespace_bench import engine_config, ns
 
 EARLIER = bytes.fromhex("748520dca8ea8fe53df0451393d0d552")
 """The namespace that umbp 0.1 computes for the fixture ``configs``."""
@@ -34,13 +35,25 @@ FITTED = described(length=100)
 """How umbp 0.2 describes the same engine."""
 
 
+@dataclass(frozen=True)
+class Spec:
+    block_size: int = 16
+    num_kv_heads: int = 2
+    head_size: int = 32
+    dtype: str = "bfloat16"
+
+
 @pytest.fixture
 def configs(tmp_path, monkeypatch):
+    """The objects from which ``EARLIER`` was computed. They imitate vLLM 0.33 on any release."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.delenv("PYTHONHASHSEED", raising=False)
     monkeypatch.setattr(vllm_compat, "release_text", lambda: "0.35")
     monkeypatch.setattr(stored, "earlier_settings", lambda _: FITTED["settings"])
-    vllm_config, kv_cache_config = engine()
+    vllm_config = engine_config()
+    vllm_config.use_v2_model_runner = False
+    groups = [ns(layer_names=["l0", "l1"], kv_cache_spec=Spec())]
+    kv_cache_config = ns(kv_cache_layout="LBHNC", kv_cache_groups=groups)
     vllm_config.model_config.model_weights = ""
     draft = copy.copy(vllm_config.model_config)
     vllm_config.speculative_config = ns(
