@@ -27,8 +27,11 @@ ONLY_FOR_TESTS = {
     "pool": {"cached", "free", "freed", "take"},
 }
 NEEDLESS = {
-    # Only a foreign scheduler is asked, or a restart of running requests, which the fake lacks.
+    # umbp asks for these only under a foreign scheduler, or to preempt, which the fake cannot do.
     "scheduler": {"vllm_config", "prev_step_scheduled_req_ids"},
+    # The search for hits asks for these, and it always gets vLLM's own cache manager.
+    "manager": {"get_zeroing_block_ids_in_range"},
+    "coordinator": {"eagle_group_ids"},
 }
 
 

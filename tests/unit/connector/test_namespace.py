@@ -110,7 +110,8 @@ from connector.namespace_bench import engine_config, ns
 from umbp.connector import vllm_compat
 from umbp.connector.identity import namespace
 
-vllm_compat.release_text = str  # vLLM need not be imported for this.
+# vLLM need not be imported for this.
+vllm_compat.release_text, vllm_compat.whole_groups = str, lambda _: []
 vllm_config, kv_cache_config = engine_config(), ns(kv_cache_layout="LBHNC", kv_cache_groups=[])
 names = {"attention", "mamba", "window", "linear", "moe"}
 vllm_config.model_config.hf_config.values.update(kinds=names, nested=[{"of": frozenset(names)}])
