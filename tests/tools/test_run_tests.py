@@ -180,7 +180,7 @@ def placed():
         env={name: value for name, value in os.environ.items() if name != "UMBP_TESTS"},
         text=True,
     )
-    tests = re.findall(r"^test (\S+) (\S+) (.+)$", collected, re.M)
+    tests = re.findall(r"^test (\S+) (\S*) (.+)$", collected, re.M)
     tests += [
         (path, "", test)
         for path in ROOT.glob("tests/**/test_*.py")
