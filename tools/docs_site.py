@@ -59,7 +59,7 @@ def on_page_content(html: str, **_: object) -> str:
 
 
 def _marked(code: str) -> str:
-    if "───" in code:  # A table that a command has printed.
+    if "───" in code:  # A printed table or a diagram, which wrapping would garble.
         return code.replace("<code", "<code data-columns", 1)
     return _TAG_OR_WORD.sub(_word, code)
 
@@ -69,7 +69,7 @@ def _word(match: re.Match[str]) -> str:
     if match[1]:
         return match[1]
     is_long = len(match[0]) > _WORD_CHARACTERS
-    parts = re.split(r"(?<=\w[/.,({])(?=\D)", match[0]) if is_long else [match[0]]
+    parts = re.split(r"(?<=[\w;][/.,({])(?=\D)", match[0]) if is_long else [match[0]]
     return "".join(f'<span class="word">{part}</span>' for part in parts)
 
 
