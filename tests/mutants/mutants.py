@@ -1421,8 +1421,8 @@ MUTANTS: Final = (
     Mutant(
         "a prompt from before a reset counts as missed",
         "umbp/connector/scheduler/returns.py",
-        "return hash(block_hash) ^ context.epoch",
-        "return hash(block_hash)",
+        "map(context.epoch.__xor__, map(hash, samples))",
+        "map(hash, samples)",
         ("tests/cases/test_returned_tokens.py::test_a_reset_is_no_miss",),
     ),
     Mutant(

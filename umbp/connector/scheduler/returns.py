@@ -6,7 +6,7 @@ The count comes from requests alone, so it covers every tier of every backend. I
 
 import bisect
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Final
 
 import numpy as np
@@ -29,9 +29,9 @@ _LOW: Final = (1 << _HALF) - 1
 _LIMITS_S: Final = tuple(PAUSES_S.values())
 
 
-def _number(block_hash: bytes, context: RequestContext) -> int:
+def _numbers(samples: Iterable[bytes], context: RequestContext) -> Iterator[int]:
     """A prompt from before a reset has not come back too late."""
-    return hash(block_hash) ^ context.epoch
+    return map(context.epoch.__xor__, map(hash, samples))
 
 
 class Returns:
@@ -59,8 +59,8 @@ class Returns:
         """Remembers the tokens of a request that umbp was meant to store."""
         request, now_s = context.source, int(self._clock()) & _LOW
         end = 0 if context.skips_stores else context.store_end_tokens
-        for hash_ in self._samples(request, min(end, request.num_computed_tokens))[1]:
-            number = _number(hash_, context)
+        _, samples = self._samples(request, min(end, request.num_computed_tokens))
+        for number in _numbers(samples, context):
             self._slots[number % _SLOTS] = (number & ~_LOW) | now_s
 
     def admitted(self, context: RequestContext) -> None:
@@ -75,11 +75,10 @@ class Returns:
             return
         limit = self._rules.hit_limit(request.num_tokens, len(request.block_hashes))
         gap_tokens, samples = self._samples(request, limit)
-        for count in range(len(samples), 0, -1):
-            number = _number(samples[count - 1], context)
+        for unknown, number in enumerate(_numbers(reversed(samples), context)):
             if (slot := self._slots[number % _SLOTS]) >> _HALF == number >> _HALF:
-                pause_s = (int(self._clock()) - slot) & _LOW
-                self._count(request, count * gap_tokens - self._draft_tokens, pause_s)
+                tokens = (len(samples) - unknown) * gap_tokens - self._draft_tokens
+                self._count(request, tokens, (int(self._clock()) - slot) & _LOW)
                 return
 
     def _samples(self, request: Request, end_tokens: int) -> tuple[int, Sequence[bytes]]:
