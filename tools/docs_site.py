@@ -69,7 +69,7 @@ def _word(match: re.Match[str]) -> str:
     if match[1]:
         return match[1]
     is_long = len(match[0]) > _WORD_CHARACTERS
-    parts = re.split(r"(?<=[\w;][/.,({])(?=\D)", match[0]) if is_long else [match[0]]
+    parts = re.split(r"(?<=[^/.][/.,({])(?=\D)", match[0]) if is_long else [match[0]]
     return "".join(f'<span class="word">{part}</span>' for part in parts)
 
 
