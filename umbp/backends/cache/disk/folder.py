@@ -271,7 +271,10 @@ def _explained(disk_path: str | Path) -> Iterator[None]:
         raise ConfigError(f"{begin} {error}") from error
     except FileNotFoundError as error:
         parent = Path(disk_path).resolve().parent
-        raise ConfigError(f"{begin} {parent} does not exist; mount or create it") from error
+        fix = "mount or create it"
+        if "$" in str(parent):
+            fix = "umbp expands no variable, so write the path without one"
+        raise ConfigError(f"{begin} {parent} does not exist; {fix}") from error
     except (OSError, RuntimeError) as error:  # Before Python 3.13, a loop of links is the latter.
         advice = advice_for(error, f"name a directory in which user {os.geteuid()} may write")
         raise ConfigError(

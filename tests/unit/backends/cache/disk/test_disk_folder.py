@@ -47,6 +47,10 @@ def without_parent(path, _):
     return path / "nvme" / "kv", "nvme does not exist; mount or create it"
 
 
+def with_a_variable(path, _):
+    return path / "$USER" / "kv", "does not exist; umbp expands no variable"
+
+
 def a_file(path, _):
     (path / "file").touch()
     return path / "file", "cannot make a folder there"
@@ -80,7 +84,14 @@ def with_fixed_modes(path, monkeypatch):
 
 @pytest.mark.parametrize(
     "make",
-    [without_parent, a_file, a_link_in_place_of_the_folder, of_another_user, with_fixed_modes],
+    [
+        without_parent,
+        with_a_variable,
+        a_file,
+        a_link_in_place_of_the_folder,
+        of_another_user,
+        with_fixed_modes,
+    ],
 )
 def test_the_early_check_refuses_what_the_engine_refuses(tmp_path, monkeypatch, make):
     path, message = make(tmp_path, monkeypatch)
