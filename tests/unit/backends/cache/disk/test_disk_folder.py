@@ -2,6 +2,7 @@
 """Any ordinary volume works, KV stays private on it, and a bad path is refused early."""
 
 import os
+import re
 import stat
 from pathlib import Path
 
@@ -95,8 +96,9 @@ def with_fixed_modes(path, monkeypatch):
 )
 def test_the_early_check_refuses_what_the_engine_refuses(tmp_path, monkeypatch, make):
     path, message = make(tmp_path, monkeypatch)
+    begin = re.escape(f"option disk_path is '{path}', but ")
     for call in (check_host, open_folder):
-        with pytest.raises(ConfigError, match=f"^option disk_path is '{path}', but .*{message}"):
+        with pytest.raises(ConfigError, match=f"^{begin}.*{message}"):
             call(path)
 
 
