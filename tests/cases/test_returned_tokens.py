@@ -86,6 +86,10 @@ def test_prompts_of_any_two_lengths_count_nearly_all_that_they_share(start, leng
     assert min(lengths) - max(lengths) / 16 <= missed <= min(lengths)
 
 
+def test_each_counter_exists_from_the_start(start):
+    assert set(counts(start())) == {name for name in COUNTED if "_after_" in name}
+
+
 def test_a_reset_is_no_miss(start):
     engine = start()
     serve(engine, prompt(0))
@@ -106,7 +110,7 @@ def test_equal_prompts_that_run_together_miss_nothing(start):
     for _ in range(3):
         engine.add(prompt(0), 3)
     engine.drain()
-    assert not counts(engine)
+    assert not any(counts(engine).values())
 
 
 def test_a_preempted_request_counts_once(start):

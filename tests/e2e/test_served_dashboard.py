@@ -77,7 +77,7 @@ def test_two_engines_with_a_shared_pool_and_a_disk(tmp_path, tmp_path_factory):
         assert min(from_pool, from_disk, on_gpu) > 600
 
         has_shares(prometheus, 17, GPU=on_gpu, pool=from_pool, disk=from_disk)
-        assert prometheus.empty_panels(FIRST_SCREEN) == []
+        eventually(lambda: prometheus.empty_panels(FIRST_SCREEN), [])
         assert prometheus.panel(STAY) == {"on average": "Hardly any evictions"}
         assert prometheus.panel(TOO_LATE) == {"size": "Large enough", "of all tokens": 0}
         in_use = prometheus.panel("Pool in use")

@@ -241,7 +241,7 @@ FIRST_SCREEN: Final[Rows] = {
             "disk, or the pool if you have no disk. `umbp size` says by how much. Look at "
             '"State" first, because a fault or a slow disk loses KV, too.',
             _too_late(),
-            "No prompt has come back",
+            "No engine has seen a prompt twice",
             width=6,
             is_stat=True,
             words={

@@ -37,6 +37,8 @@ WAIT_GAUGES: Final = {
 }
 """The names of these values are their labels."""
 
+RESULTS: Final = ("found", "missed")
+
 PAUSES_S: Final = {"seconds": 60, "minutes": 600, "tens_of_minutes": 3600, "hours": math.inf}
 """The pauses after which a prompt can come back, each with its upper bound."""
 
@@ -121,11 +123,7 @@ METRICS: Final = (
     ),
     _counter(
         "returned_tokens_total",
-        {
-            returned(result, pause): f"{result} {pause}"
-            for result in ("found", "missed")
-            for pause in PAUSES_S
-        },
+        {returned(result, pause): f"{result} {pause}" for result in RESULTS for pause in PAUSES_S},
         "An estimate of the prompt tokens that an earlier request of this engine had, too. Their "
         "KV came from the GPU or from umbp (`found`), or vLLM has computed it again (`missed`). "
         "The pauses since that request end at 1, 10 and 60 minutes.",

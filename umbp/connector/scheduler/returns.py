@@ -5,6 +5,8 @@ The count comes from requests alone, so it covers every tier of every backend. I
 """
 
 import bisect
+import itertools
+import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Final
@@ -12,7 +14,7 @@ from typing import Final
 import numpy as np
 
 from umbp.connector.kv.groups import GroupRules
-from umbp.connector.reporting.metric_table import PAUSES_S, returned
+from umbp.connector.reporting.metric_table import PAUSES_S, RESULTS, returned
 from umbp.connector.scheduler import facts
 from umbp.connector.scheduler.views import Request
 from umbp.fsm import RequestContext
@@ -31,7 +33,9 @@ _LIMITS_S: Final = tuple(PAUSES_S.values())
 
 def _numbers(samples: Iterable[bytes], context: RequestContext) -> Iterator[int]:
     """A prompt from before a reset has not come back too late."""
-    return map(context.epoch.__xor__, map(hash, samples))
+    # Unlike that of bytes, the hash of a number is the same in every run.
+    numbers = map(hash, map(int.from_bytes, samples, itertools.repeat(sys.byteorder)))
+    return map(context.epoch.__xor__, numbers)
 
 
 class Returns:
@@ -46,7 +50,7 @@ class Returns:
         may_load: Callable[[Request], bool],
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        self.counters: dict[str, int] = {}
+        self.counters = {returned(result, pause): 0 for result in RESULTS for pause in PAUSES_S}
         self._rules = rules
         self._may_load = may_load
         self._clock = clock
@@ -95,6 +99,5 @@ class Returns:
         # No pool has a state or a window at the place where a prompt first leaves an earlier one.
         found = min(tokens, max(request.num_computed_tokens, request.shared_prefix_boundary))
         pause = list(PAUSES_S)[bisect.bisect(_LIMITS_S, pause_s)]
-        for result, count in (("found", found), ("missed", tokens - found)):
-            name = returned(result, pause)
-            self.counters[name] = self.counters.get(name, 0) + count
+        for result, count in zip(RESULTS, (found, tokens - found), strict=True):
+            self.counters[returned(result, pause)] += count
