@@ -35,7 +35,7 @@ def _numbers(samples: Iterable[bytes], context: RequestContext) -> Iterator[int]
     """A prompt from before a reset has not come back too late."""
     # Unlike that of bytes, the hash of a number is the same in every run.
     numbers = map(hash, map(int.from_bytes, samples, itertools.repeat(sys.byteorder)))
-    return map(context.epoch.__xor__, numbers)
+    return map(hash(context.epoch).__xor__, numbers)
 
 
 class Returns:
