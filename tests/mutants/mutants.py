@@ -1421,7 +1421,7 @@ MUTANTS: Final = (
     Mutant(
         "a prompt from before a reset counts as missed",
         "umbp/connector/scheduler/returns.py",
-        "map(context.epoch.__xor__, numbers)",
+        "map(hash(context.epoch).__xor__, numbers)",
         "numbers",
         ("tests/cases/test_returned_tokens.py::test_a_reset_is_no_miss",),
     ),
