@@ -2,8 +2,10 @@
 """The count of tokens that come back misses only what a larger pool would have had."""
 
 import contextlib
+import mmap
 import random
 from collections import Counter
+from pathlib import Path
 
 import pytest
 from partial_restores import serve
@@ -16,6 +18,8 @@ from umbp.sim.models import EngineOptions, ModelKind, sim_model
 from umbp.sim.site import SimWorld
 
 pytestmark = pytest.mark.usefixtures("quiet_simulation")
+
+THP = Path("/sys/kernel/mm/transparent_hugepage/enabled")
 
 each_kind = pytest.mark.parametrize("kind", ModelKind, ids=lambda kind: kind.value)
 
@@ -136,3 +140,15 @@ def test_the_pause_counts_from_the_last_use(start, pause_s, name):
         engine.world.clock.advance(pause_s)
         serve(engine, prompt(0))
     assert +counts(engine) == {f"tokens_found_after_{name}": 160}
+
+
+@pytest.mark.skipif(
+    THP.exists() and "[always]" in THP.read_text(), reason="all memory has huge pages here"
+)
+def test_an_engine_with_few_requests_takes_little_memory_for_them(start):
+    def resident_mib():
+        serve(start(), prompt(0))
+        return int(Path("/proc/self/statm").read_text().split()[1]) * mmap.PAGESIZE / 2**20
+
+    sizes = [resident_mib() for _ in range(17)]
+    assert (sizes[-1] - sizes[0]) / 16 < 3

@@ -9,6 +9,7 @@ import attrs
 
 from umbp.doctor.paying_rate import SPEED_FLAG, PayingRate
 from umbp.options import format_size
+from umbp.shell import shell_word
 from umbp.sizing.forecast import SHARED, Forecast, Hits
 from umbp.sizing.units import UNIT_NAMES, UNITS_S
 
@@ -31,7 +32,7 @@ def write_setting(bytes_per_s: int, *, is_of_server: bool = False) -> str:
     """Returns what to paste. An engine that only joins a server refuses the option."""
     value = format_size(bytes_per_s, round_up=True).replace(" ", "")
     if is_of_server:
-        return f"give umbp serve shared --{WRITE_OPTION.replace('_', '-')} {value}"
+        return f"give umbp serve shared --disk-write-bytes-per-s {shell_word(value)}"
     return f'set "{WRITE_OPTION}": "{value}"'
 
 

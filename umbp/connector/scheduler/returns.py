@@ -6,12 +6,11 @@ The count comes from requests alone, so it covers every tier of every backend. I
 
 import bisect
 import itertools
+import mmap
 import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Final
-
-import numpy as np
 
 from umbp.connector.kv.groups import GroupRules
 from umbp.connector.reporting.metric_table import PAUSES_S, RESULTS, returned
@@ -23,7 +22,7 @@ _SAMPLES_MAX: Final = 32
 """A request's work does not grow with its length. The count is too low by at most a 16th of it."""
 
 _SLOTS: Final = 1 << 20
-"""They take 8 MiB. A sample is overwritten after some 50,000 requests, on average."""
+"""They take up to 8 MiB. A sample is overwritten after some 50,000 requests, on average."""
 
 _HALF: Final = 32
 _LOW: Final = (1 << _HALF) - 1
@@ -54,7 +53,8 @@ class Returns:
         self._rules = rules
         self._may_load = may_load
         self._clock = clock
-        self._slots = np.zeros(_SLOTS, np.int64).data
+        # NumPy would ask for huge pages, so the first request would take all of the memory.
+        self._slots = memoryview(mmap.mmap(-1, 8 * _SLOTS, mmap.MAP_PRIVATE)).cast("q")
         # Samples lie where a hit can end in all groups.
         self._block_tokens = max(group.block_tokens for group in rules.groups)
         self._draft_tokens = self._block_tokens * any(one.drops_unit for one in rules.groups)
