@@ -76,6 +76,7 @@ def test_exact_values_after_a_store_and_a_restore(engines: Engines) -> None:
         'load_seconds_count{backend="memory"}': 1,
         'transferred_bytes_total{backend="memory",kind="load"}': BLOCKS * OBJECT_BYTES,
         'restored_tokens_total{backend="memory",source="host"}': COVERED,
+        'returned_tokens_total{backend="memory",pause="seconds",result="found"}': COVERED,
     }
     assert restored['umbp_load_seconds_sum{backend="memory"}'] > 0
     by_source = 'prompt_tokens_cached_by_source_total{source="host"}'

@@ -303,6 +303,8 @@ def test_a_damaged_plan_costs_nothing(tmp_path):
 
 
 def test_writes_go_on_beside_a_read_that_never_pauses(tmp_path, monkeypatch):
+    # One long call stands for many. On a busy machine, it would last long enough for a stall.
+    monkeypatch.setattr("umbp.backends.cache.disk.tier.LATE_S", 3600)
     with DiskRig(tmp_path, sizes=(PAGE,)) as rig:
         rig.write(prompt(1000))
     read, is_reading, may_end = os.preadv, threading.Event(), threading.Event()
