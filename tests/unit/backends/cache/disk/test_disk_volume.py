@@ -39,7 +39,7 @@ def start(path):
 
 
 def examine(path):
-    found = doctor.disk(Host(), read_plan(options(path)))
+    found = doctor.disk(Host(), read_plan({"capacity_bytes": 1 << 20, **options(path)}))
     return found.level.value, f"{found.what}; {found.advice}"
 
 
