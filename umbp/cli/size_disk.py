@@ -64,7 +64,9 @@ def doubt_about_time(forecast: Forecast, disk_bytes: int) -> str:
     """Says why the log's times cannot show whether this disk keeps up, or returns nothing."""
     span, hits = forecast.log.span, forecast.disk_hits(disk_bytes)
     if not span.seconds:
-        return _matters(forecast, hits.from_disk) * (
+        if not _matters(forecast, hits.from_disk):
+            return ""
+        return (
             "the log has no times that show how long it is, so the result assumes that the disk "
             "keeps up; give each request its time, or see --time-field"
         )
@@ -84,20 +86,23 @@ def doubt_about_time(forecast: Forecast, disk_bytes: int) -> str:
                     f"({span.seconds:,.0f} s in all), but the disk restores less if they are "
                     f"{UNIT_NAMES[unit]}; give --time-format s or --time-format {unit}"
                 )
-    return (span.has_placed_turns and is_behind) * (
-        "later turns have no time, so the log may cover more time than umbp assumes, and the disk "
-        "may restore more; give each request its time"
-    )
+    if span.has_placed_turns and is_behind:
+        return (
+            "later turns have no time, so the log may cover more time than umbp assumes, and the "
+            "disk may restore more; give each request its time"
+        )
+    return ""
 
 
 def note_about_time(forecast: Forecast, disk_bytes: int) -> str:
     """Names the unit that only the log's format has given, if seconds would change the result."""
     span = forecast.log.span
+    if not span.milliseconds_as_in:
+        return ""
     in_seconds = forecast.hits(1, disk_bytes=disk_bytes, span_s=span.seconds / UNITS_S["ms"])
-    gain = in_seconds.restored - forecast.disk_hits(disk_bytes).restored
-    return (bool(span.milliseconds_as_in) and _matters(forecast, gain)) * (
-        f"read the times as milliseconds, as in {span.milliseconds_as_in}"
-    )
+    if not _matters(forecast, in_seconds.restored - forecast.disk_hits(disk_bytes).restored):
+        return ""
+    return f"read the times as milliseconds, as in {span.milliseconds_as_in}"
 
 
 def _matters(forecast: Forecast, tokens: int) -> bool:
