@@ -10,7 +10,7 @@ DOCS = Path(__file__).parents[2] / "docs"
 PATH = re.findall(r"^\d\. \[.*?\]\((.*?)\)", (DOCS / "index.md").read_text(encoding="utf-8"), re.M)
 COLUMNS = 78
 PRINTED = re.compile(r"umbp 0\.|right: |vllm:\w+\{.*\} \d|in umbp's own names|.*[█─]")
-"""A program prints these lines and the table of `umbp size` as they are. Nobody copies them."""
+"""These lines are the output of programs, such as the table of `umbp size`. They may be longer."""
 
 
 def long_lines(text):
