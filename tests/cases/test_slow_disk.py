@@ -15,6 +15,7 @@ from waiting import until
 
 from umbp.backends.base import DISK_READ_RATE
 from umbp.backends.cache.disk.tier import DiskTier
+from umbp.connector.scheduler import resets
 from umbp.connector.scheduler.rates import PrefillTimes
 from umbp.explain.lookups import read_lookups
 from umbp.fsm.disk_reads import SHORT_S
@@ -73,6 +74,8 @@ def make_site(tmp_path, monkeypatch):
     rates, counts = [0], DiskTier.counts
     monkeypatch.setattr(DiskTier, "counts", lambda tier: counts(tier) | {DISK_READ_RATE: rates[0]})
     monkeypatch.setattr(PrefillTimes, "predict_s", lambda _, begin, end: 0.01 * (end - begin))
+    # A request that waited a step for the epoch file would be read ahead, at the disk's real rate.
+    monkeypatch.setattr(resets, "_WAIT_S", 30)
     with contextlib.ExitStack() as sites:
 
         def make(extra=None, **options):

@@ -580,7 +580,8 @@ class AdmissionSpace:
         self._first = world = World(scene)
         self._table = {at: _Noted(rows, at, self.rows) for at, rows in world.core._table.items()}
         # No decision depends on what these remember, and they are slow to copy.
-        _SHARED.update((type(one), one) for one in (one_group_rules(), world.side._prefixes._mode))
+        shared = one_group_rules(), world.side._prefixes._mode, world.side._returns
+        _SHARED.update((type(one), one) for one in shared)
 
     def first(self):
         return self._keep(self._first)
