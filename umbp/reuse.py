@@ -74,6 +74,7 @@ class _Prompt:
     number: int = 0
     turn: int = 0
     taken: int = 0
+    stored: float = math.inf
     samples: dict[Hashable, int] = attrs.field(factory=dict)
     answer: AnswerRecord = attrs.field(factory=AnswerRecord)
 
@@ -221,6 +222,7 @@ class ReuseModel:
         was_resumed: bool = False,
         tokens: int = 0,
         found: float = math.inf,
+        stored: float = math.inf,
         queued: Queued | None = None,
         other_size: float = 0,
     ) -> float:
@@ -233,6 +235,7 @@ class ReuseModel:
             was_resumed: Whether it has needed its own answer after a preemption.
             tokens: The length of its prompt. A next turn may be too short to add a hash.
             found: An upper bound for the number of its hashes that the pool or KV memory had.
+            stored: How many of its hashes the pool may have got. It cannot lose the others.
             queued: Its time in the queue. None: no request has ended since it arrived.
             other_size: The room of states and windows, which no later prompt takes over.
         """
@@ -248,6 +251,7 @@ class ReuseModel:
             common = self._count_fork(hashes[known - 1], known, base) or common
         prompt, is_sample = self._new_prompt(hashes, tokens, earlier, known, common), False
         prompt.number = prompt.answer.number = self.now
+        prompt.stored = stored
         # Samples are dense near the end, where the next turn usually branches off.
         ends = [prompt.length + 1 - (1 << bit) for bit in range(prompt.length.bit_length())]
         prompt.samples = {hashes[end - 1]: end for end in (*ends, known) if end}
@@ -271,8 +275,8 @@ class ReuseModel:
             # So a batch of prompts that never come back cannot raise the floor.
             self._floor = self._number_at(self._judge.spare_size)
             # No pool can have what had not ended when the request arrived.
-            is_lost = earlier and earlier.number <= queued.arrived and found < known
-            if is_lost or 0 < NEARLY * self._pool_size < reuse.distance:
+            could_have = earlier.stored if earlier and earlier.number <= queued.arrived else 0
+            if found < min(known, could_have) or 0 < NEARLY * self._pool_size < reuse.distance:
                 self._answers.count_shortage()
         # A pool that fills up for the first time cannot know yet whether it is large enough.
         is_filling = self._pool_size / 2 < self.reuse.footprint < 2 * self._pool_size

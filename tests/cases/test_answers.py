@@ -3,6 +3,7 @@
 
 import contextlib
 import random
+from unittest import mock
 
 import managers
 import pytest
@@ -212,3 +213,60 @@ def test_a_preempted_request_computes_its_answer_again_only_once(start, monkeypa
         assert engine.reset(running=True, connector=False)
     engine.drain()
     assert engine.counters()["tokens_restored"] - before == request.prompt_tokens - 1 + 24
+
+
+def _limited(engine, prompt, **limit):
+    engine.add(prompt, 1, sampling={"extra_args": {"kv_transfer_params": limit}})
+
+
+def _store_a_part(engine, prompt):
+    _limited(engine, prompt, max_offload_tokens=8)
+
+
+def _abort_in_the_prompt(engine, prompt):
+    with mock.patch.object(engine.scheduler, "max_num_scheduled_tokens", 8):
+        request = engine.add(prompt, 1)
+        until(engine.step)
+        engine.abort(request.request_id)
+
+
+def _load_a_part(engine, prompt):
+    _limited(engine, prompt, max_load_tokens=8)
+
+
+def _read_no_cache(engine, prompt):
+    engine.add(prompt, 1, sampling={"prompt_logprobs": 1})
+
+
+def _ask(engine, prompt):
+    engine.add(prompt, 1)
+
+
+def _lose_and_ask(engine, prompt):
+    manager = engine.workers.connectors[0].worker_side._pool._manager
+    managers.evict(manager, managers.held_keys(manager))
+    _ask(engine, prompt)
+
+
+@pytest.mark.parametrize(
+    ("first", "again", "lost"),
+    [
+        (_store_a_part, _ask, 0),
+        (_abort_in_the_prompt, _ask, 0),
+        (_ask, _load_a_part, 0),
+        (_ask, _read_no_cache, 0),
+        (_ask, _lose_and_ask, ANSWER),
+    ],
+)
+def test_a_miss_that_a_client_has_caused_does_not_make_the_pool_short(start, first, again, lost):
+    engine = start()
+    Users(engine, 8).ask()
+    agent = Users(engine, 1, seed=1)
+    prompt = agent.words(81)
+    for ask in (first, again):
+        ask(engine, prompt)
+        engine.drain()
+        engine.forget()
+        prompt = prompt + agent.words(QUESTION)
+    agent.ask()
+    assert agent.go_on(continues=True) == lost

@@ -3022,6 +3022,27 @@ MUTANTS: Final = (
         ("tests/unit/test_reuse.py",),
     ),
     Mutant(
+        "answers: a limit on stores makes the pool short",
+        "umbp/connector/scheduler/exclusive.py",
+        "stored=min(store_end_tokens, request.num_computed_tokens) /",
+        "stored=request.num_computed_tokens /",
+        ("tests/cases/test_answers.py",),
+    ),
+    Mutant(
+        "answers: an aborted prompt makes the pool short",
+        "umbp/connector/scheduler/exclusive.py",
+        "stored=min(store_end_tokens, request.num_computed_tokens) /",
+        "stored=store_end_tokens /",
+        ("tests/cases/test_answers.py",),
+    ),
+    Mutant(
+        "answers: a limit on loads makes the pool short",
+        "umbp/connector/scheduler/exclusive.py",
+        "if limits_loads(request):",
+        "if False:",
+        ("tests/cases/test_answers.py",),
+    ),
+    Mutant(
         "answers are stored although the pool loses prompts",
         "umbp/connector/scheduler/exclusive.py",
         "found=(found + self._rounding_tokens) /",

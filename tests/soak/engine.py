@@ -119,8 +119,8 @@ class ScenarioEngine(OfferingEngine):
 
 
 def _refresh(engine: ScenarioEngine, store: SimStore, prefix: Prefix) -> Future[list[bool]]:
-    """Refreshes as a real pool does. Only the exclusive mode calls objects spare."""
-    if prefix.use is PrefixUse.SPARE and not engine.keeps_kv:
+    """Refreshes as a real pool does. One that may lack room evicts spare objects at once."""
+    if prefix.use is PrefixUse.SPARE and not (engine.keeps_kv or engine.scenario.loses_nothing):
         store.evict(prefix.keys)
     for key in reversed(prefix.keys):
         store.get(key)

@@ -201,8 +201,9 @@ class PrefixUse(enum.Enum):
     IDLE = "idle"
     """Its request and all stores of this request have ended."""
     SPARE = "spare"
-    """Evict it first: it is in KV memory, and umbp will store it again before vLLM drops it. Only
-    backends with ``Backend.exclusive_bytes`` get this value."""
+    """Evict it first: it is an answer that is unlikely to come back, or it is in KV memory, and
+    umbp will store it again before vLLM drops it. Only backends with ``Backend.exclusive_bytes``
+    get this value."""
 
 
 @attrs.frozen(eq=False)

@@ -20,6 +20,7 @@ A *unit* is ``hash_block_size`` tokens, and a *place* is an index into ``Request
 
 import itertools
 import logging
+import math
 from collections.abc import Container, Iterator, Sequence
 from typing import TYPE_CHECKING, Final, cast
 
@@ -29,6 +30,7 @@ from umbp.answers import Dropped
 from umbp.backends.base import PrefixUse
 from umbp.connector.kv.groups import GroupRules
 from umbp.connector.metadata import RefreshPlan
+from umbp.connector.scheduler.facts import limits_loads
 from umbp.connector.scheduler.lazy import LazyStores
 from umbp.connector.scheduler.views import BlockTable, Request
 from umbp.fsm import LeasePart
@@ -155,7 +157,9 @@ class ExclusiveMode:
         answer = request.block_hashes[len(prompt) :]
         is_kept = store_end_tokens >= len(request.block_hashes) * self._rules.hash_tokens
         # A hybrid's pool may have had the prompt, but no state where the next one leaves it.
-        found = max(resumed_tokens, request.shared_prefix_boundary)
+        found: float = max(resumed_tokens, request.shared_prefix_boundary)
+        if limits_loads(request):
+            found = math.inf
         others, self._other_blocks = self._other_blocks, 0
         priority = self._model.observe(
             prompt,
@@ -164,6 +168,7 @@ class ExclusiveMode:
             was_resumed=request.num_preemptions > 0,
             tokens=request.num_prompt_tokens,
             found=(found + self._rounding_tokens) / self._rules.hash_tokens,
+            stored=min(store_end_tokens, request.num_computed_tokens) / self._rules.hash_tokens,
             queued=queued,
             other_size=others / self._unit,
         )

@@ -9,6 +9,7 @@ from typing import Final
 from umbp.connector.kv.groups import GroupRules
 from umbp.connector.kv.hits import NULL_BLOCK_ID, Group
 from umbp.connector.scheduler.views import BlockPool, BlockTable, Request
+from umbp.connector.vllm_compat import may_read_external_kv
 from umbp.fsm import Core, RequestContext, TransferLease
 from umbp.fsm.waits import is_coming
 
@@ -130,6 +131,12 @@ def _agree(rules: GroupRules, load: TransferLease, request: Request, tokens: int
     at = (tokens - 1) // rules.hash_tokens
     ours, theirs = request.block_hashes, load.source.block_hashes
     return at < min(len(ours), len(theirs)) and ours[at] == theirs[at]
+
+
+def limits_loads(request: Request) -> bool:
+    """Returns whether a request may refuse KV, so that its misses say nothing about the pool."""
+    params = request.kv_transfer_params or ()
+    return "max_load_tokens" in params or not may_read_external_kv(request)
 
 
 def token_limit(request: Request, name: str) -> int:

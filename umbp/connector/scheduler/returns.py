@@ -75,7 +75,7 @@ class Returns:
             return
         if request.num_tokens > request.num_prompt_tokens or not self._may_load(request):
             return
-        if request.kv_transfer_params and "max_load_tokens" in request.kv_transfer_params:
+        if facts.limits_loads(request):
             return
         limit = self._rules.hit_limit(request.num_tokens, len(request.block_hashes))
         gap_tokens, samples = self._samples(request, limit)
