@@ -935,9 +935,16 @@ MUTANTS: Final = (
     Mutant(
         "head start: a burst counts as running requests",
         "umbp/connector/scheduler/questions.py",
-        "if not self._has_asked:",
-        "if True:",
+        "> len(self._admission.starting)",
+        "> 0",
         (f"{HEAD_START}::test_a_burst_at_an_idle_engine_runs_at_once",),
+    ),
+    Mutant(
+        "head start: a request that starts after its load counts as running",
+        "umbp/connector/scheduler/questions.py",
+        "> len(self._admission.starting)",
+        "> sum(not had_kv for _, had_kv in self._admission.starting)",
+        (f"{FINDINGS}::test_an_engine_is_idle_in_the_step_that_starts_a_loaded_request",),
     ),
     Mutant(
         "head start: a queue gets one after another",

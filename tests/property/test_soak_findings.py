@@ -573,3 +573,26 @@ def test_events_need_not_repeat_a_load_that_has_stalled():
         actions="add:12 step:3 step:3 loads:17 restore:6 wait:4 wait:4 step:3 wait:4 step:3 revive",
     )
     assert check(scenario).counters["loads_stalled"]
+
+
+def test_an_engine_is_idle_in_the_step_that_starts_a_loaded_request():
+    scenario = Scenario(
+        options=EngineOptions(
+            kind=ModelKind.WINDOW,
+            async_scheduling=True,
+            num_blocks=27,
+            timeout_ms=4000,
+            max_tokens=64,
+            load_overlap=True,
+            has_draft_window=True,
+            sibling=Sibling(fail_percent=0),
+        ),
+        step_s=0.1,
+        features="forgetting most_unstored",
+        seed=179689000162,
+        actions=(
+            "add:546477 add:587732 step:244207 add:637746 step:885367 forget:329620 step:163230 "
+            "step:563127 add:632720"
+        ),
+    )
+    check(scenario)

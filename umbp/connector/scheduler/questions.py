@@ -23,6 +23,7 @@ import attrs
 from umbp.connector.identity.adapters import AdapterHashes
 from umbp.connector.kv.groups import GroupRules
 from umbp.connector.scheduler import facts
+from umbp.connector.scheduler.admission import Admission
 from umbp.connector.scheduler.driver import CoreDriver
 from umbp.connector.scheduler.gpu_blocks import GpuReuse
 from umbp.connector.scheduler.hit_finder import HitFinder
@@ -46,6 +47,7 @@ class Questions:
     _rules: GroupRules
     _pool: BlockPool
     _finder: HitFinder
+    _admission: Admission
     _load_async: bool
     _overlap: OverlapPlanner | None
     _lazy: LazyStores | None
@@ -57,8 +59,6 @@ class Questions:
         self._sees_batch = bool(self._scheduler.batch.places)
         # The requests that have got blocks and have not run since, if umbp cannot see the queue.
         self._unstarted: list[Request] = []
-        # Of the step that vLLM is planning. The second is valid after its first question.
-        self._has_asked = self._ran_before = False
         gatherers: dict[Fact, Callable[[Inquiry], None]] = {
             Fact.ADAPTER: self._adapter,
             Fact.OPEN_LOADS: self._open_loads,
@@ -80,8 +80,6 @@ class Questions:
     ) -> tuple[int | None, bool]:
         """Returns the tokens to load, or None to wait, and whether vLLM parks the request."""
         driver, lazy, queue = self._driver, self._lazy, self.queue
-        if not self._has_asked:
-            self._has_asked, self._ran_before = True, bool(self._scheduler.batch.running)
         free = self._pool.get_num_free_blocks()
         has_unstored = lazy is not None and lazy.has_notes
         may_differ = self._reuse is not None and self._reuse.concerns(context)
@@ -120,7 +118,6 @@ class Questions:
         self._finder.end_step()
         batch = self._scheduler.batch
         queue.end(batch.taken_places)
-        self._has_asked = False
         self._scheduler.resume_admitting()
         if not self._scheduler.sees_queue:
             known = {*self._unstarted, *(one.source for one in admitted)}
@@ -215,7 +212,9 @@ class Questions:
         inquiry.facts.hides_in_step = self._overlap.hides_in_step(
             self._driver.core, inquiry.request, inquiry.facts.local_tokens
         )
-        inquiry.facts.runs_requests = self._ran_before and self._overlap.reports_in_one_step
+        # vLLM's list already has the requests that start in this step, also after a load.
+        ran_before = len(self._scheduler.batch.running) > len(self._admission.starting)
+        inquiry.facts.runs_requests = ran_before and self._overlap.reports_in_one_step
 
 
 def _has_lost_load(request: Request) -> bool:
