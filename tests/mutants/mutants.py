@@ -947,6 +947,20 @@ MUTANTS: Final = (
         (f"{FINDINGS}::test_an_engine_is_idle_in_the_step_that_starts_a_loaded_request",),
     ),
     Mutant(
+        "head start: a request without a hit passes",
+        "umbp/fsm/waits.py",
+        "load = None if hit else core.parked_loads.get(core.short_load_id)",
+        "load = None",
+        (f"{HEAD_START}::test_no_later_request_takes_the_last_place",),
+    ),
+    Mutant(
+        "soak: a load of the second connector must not pass a short load",
+        "tests/soak/head_starts.py",
+        "scheduled_new_reqs} - loaded",
+        "scheduled_new_reqs}",
+        (f"{FINDINGS}::test_a_load_of_the_second_connector_may_pass_a_short_load",),
+    ),
+    Mutant(
         "head start: a queue gets one after another",
         "umbp/fsm/admission.py",
         " and not facts.has_backlog",

@@ -596,3 +596,17 @@ def test_an_engine_is_idle_in_the_step_that_starts_a_loaded_request():
         ),
     )
     check(scenario)
+
+
+def test_a_load_of_the_second_connector_may_pass_a_short_load():
+    scenario = Scenario(
+        options=EngineOptions(
+            max_tokens=64,
+            load_overlap=True,
+            sibling=Sibling(load_async=False, fail_percent=0, load_policy="range_aware"),
+        ),
+        features="some_unloaded",
+        seed=487261000192,
+        actions="add:366998 chat:165767 add:206273 add:783173 add:962608 chat:520071",
+    )
+    check(scenario)

@@ -11,11 +11,19 @@ from umbp.connector.scheduler.facts import is_loading
 from umbp.connector.vllm_compat.engine import reports_in_one_step
 from umbp.fsm import Wait
 from umbp.sim.memory import OracleError
+from umbp.sim.sibling import SiblingMetadata, part_of
 from umbp.sim.workers import SimBatch
 
 
 class WrongHeadStart(OracleError):
     """A short load has the wrong mode, or has cost a request more than its step."""
+
+
+def _started(batch: SimBatch) -> set[str]:
+    """A request with a hit may pass, and vLLM may then give its load to the second connector."""
+    sibling = part_of(batch.output.kv_connector_metadata, SiblingMetadata)
+    loaded = {one.work.request_id for one in sibling.loads} if sibling else set()
+    return {one.req_id for one in batch.output.scheduled_new_reqs} - loaded
 
 
 class HeadStartsAreShort(Watcher):
@@ -52,7 +60,7 @@ class HeadStartsAreShort(Watcher):
         if ahead:
             self._ahead[batch] = ahead
             self.judged.update(ahead)
-            self._check_order(ahead, {one.req_id for one in batch.output.scheduled_new_reqs})
+            self._check_order(ahead, _started(batch))
         self._check_waits(running)
         waiting = {one.source for one in self.engine.live()} - running
         self._running, self._parked = running, {one for one in waiting if one.num_computed_tokens}
