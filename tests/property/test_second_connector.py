@@ -228,5 +228,6 @@ def test_a_postponed_store_takes_no_block_that_a_failed_load_has_reused_for_the_
         sibling=Sibling(is_first=False, load_async=False, failure_policy="recompute"),
     )
     actions = "add:1 forget:1 add:10 add:0 add:4 add:0 add:0 add:0"
-    # The pool checks each object that it gets.
-    assert not run(scenario_of(options, actions, seed=0), watchers=[LaggingCopies]).stopped
+    # The pool checks each object that it gets. Few seeds make vLLM reuse the block in time.
+    for seed in (300, 378, 380):
+        assert not run(scenario_of(options, actions, seed), watchers=[LaggingCopies]).stopped
