@@ -24,17 +24,15 @@ help:  ## list the targets
 setup:  ## create or update the environments (REQUIRE="mori plain newest image": all or fail)
 	@$(PYTHON) tools/setup.py --require "$(REQUIRE)"
 
-quick:  ## in a few minutes: one environment, lint, and tests without engines (ARGS="..." for pytest)
+test:  ## in five minutes: one environment, ruff, and the tests of plain pytest (ARGS="..." for pytest)
 	@$(PYTHON) tools/setup.py --only newest
 	$(RUN) --profile newest -- ruff format --check .
 	$(RUN) --profile newest -- ruff check .
-	$(RUN) --profile newest -- python -m pytest -q -m "not e2e and not mori and not gpu" \
-		-o testpaths="tests/unit tests/cases" $(ARGS)
+	$(RUN) --profile newest -- python -m pytest -q -n auto --dist loadfile $(ARGS)
 
-test: check  ## set up, check, and run the main tests, with real engines (ARGS="..." for pytest)
-	$(PYTHON) tools/run_tests.py --scope main $(ARGS)
+quick: test  ## another name for it
 
-test-all: check  ## the same with all tests and each supported release of vLLM (ARGS="..." for pytest)
+test-all: check  ## check, and run all tests with each supported release of vLLM (ARGS="..." for pytest)
 	$(PYTHON) tools/run_tests.py $(ARGS)
 
 next: setup  ## judge another release of vLLM (VERSION=0.35.0; default: the newest) or MORI (MORI=1.2.5)
@@ -42,7 +40,7 @@ ifdef MORI
 	@$(PYTHON) tools/next_release.py --mori "$(MORI)" -- python -m pytest \
 		$(or $(ARGS),tests/embedded tests/standalone tests/distributed)
 else ifdef ARGS
-	@UMBP_TESTS=newest $(PYTHON) tools/next_release.py --vllm "$(VERSION)" -- python -m pytest $(ARGS)
+	@$(PYTHON) tools/next_release.py --vllm "$(VERSION)" -- python -m pytest $(ARGS)
 else
 	@$(PYTHON) tools/next_release.py --vllm "$(VERSION)"
 endif

@@ -5,8 +5,7 @@
 the same examples, so only a change of the code can break it. ``make prove`` uses ``long``, which
 does so, too. ``dev`` and ``nightly`` draw new examples.
 
-``UMBP_TESTS`` selects one of the parts in ``support/suite_parts.py``. Without it, all tests run.
-``UMBP_SCOPE`` narrows the part to one of the scopes there.
+``support/selection.py`` says which tests run.
 """
 
 import gc
@@ -14,15 +13,16 @@ import logging
 import os
 import signal
 from collections.abc import Iterator
-from pathlib import Path
 
+import any_host
 import lean_imports
 import lean_vllm
 import newer_python
 import pytest
+import selection
 from hypothesis import HealthCheck, Phase, settings
 from hypothesis.internal.conjecture import providers
-from suite_parts import may_have_tests, parts_of, scope_of
+from suite import processors
 
 # Otherwise vLLM handles all log lines, even umbp's, and pytest's caplog sees none.
 os.environ["VLLM_CONFIGURE_LOGGING"] = "0"
@@ -31,6 +31,7 @@ os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")
 # A shell's background job ignores Ctrl-C, and so would every program that a test interrupts.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
+any_host.set_defaults()
 lean_vllm.install()
 lean_imports.keep_entry_points()
 newer_python.install()
@@ -75,27 +76,26 @@ def quiet_simulation() -> Iterator[None]:
         logger.setLevel(level)
 
 
-def pytest_ignore_collect(collection_path: Path) -> bool | None:
-    """Skips modules without a selected test, and folders without such a module."""
-    part, scope = os.environ.get("UMBP_TESTS"), os.environ.get("UMBP_SCOPE")
-    if part is None:
-        return None
-    if collection_path.is_dir():
-        modules = list(collection_path.rglob("test_*.py"))
-    elif collection_path.match("test_*.py"):
-        modules = [collection_path]
-    else:
-        return None
-    return None if any(may_have_tests(module, part, scope) for module in modules) else True
+def pytest_addoption(pluginmanager: pytest.PytestPluginManager) -> None:
+    """This is the only hook that runs before the folders' own files import vLLM."""
+    if not selection.wants_gpu(pluginmanager.get_plugin("pytestconfig")):
+        any_host.hide_gpus()
+
+
+@pytest.hookimpl(tryfirst=True)  # Before pytest reads the option.
+def pytest_configure(config: pytest.Config) -> None:
+    any_host.use_short_folder(config)
+
+
+@pytest.hookimpl(optionalhook=True)
+def pytest_xdist_auto_num_workers() -> int:
+    """pytest-xdist would ignore a container's quota. Each worker keeps engines in memory."""
+    return int(os.environ.get("PYTEST_XDIST_AUTO_NUM_WORKERS") or min(processors.usable(), 4))
 
 
 @pytest.hookimpl(trylast=True)  # Folders add their markers first.
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Selects the tests that ``UMBP_TESTS`` and ``UMBP_SCOPE`` name."""
-    part, scope = os.environ.get("UMBP_TESTS"), os.environ.get("UMBP_SCOPE")
-    if part is None:
-        return
-    left_out = {item for item in items if not _belongs_to(part, scope, item)}
+    left_out = selection.left_out(config, items)
     config.hook.pytest_deselected(items=list(left_out))
     items[:] = [item for item in items if item not in left_out]
 
@@ -106,10 +106,8 @@ def pytest_collection_finish(session: pytest.Session) -> None:
     session.config.add_cleanup(gc.unfreeze)  # Otherwise Triton reports leaks at the exit.
 
 
-def _belongs_to(part: str, scope: str | None, item: pytest.Item) -> bool:
-    parts = parts_of(item.path, {marker.name for marker in item.iter_markers()})
-    if not all(may_have_tests(item.path, one, None) for one in parts):
-        raise pytest.UsageError(
-            f"{item.nodeid} would never run: set mark.mori in its module or its folder's conftest"
-        )
-    return part in parts and scope in (None, scope_of(item.path, item.name, part))
+@pytest.hookimpl(tryfirst=True)  # Before any fixture.
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    selection.begin(item)
+    if item.get_closest_marker("e2e"):
+        any_host.require_cpu_engines()

@@ -24,6 +24,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from setup_env import runner
 from setup_env.profiles import read_profiles
 from suite.forks import Forks, Run, exit_on_sigterm
+from suite.parts import ANY
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -238,7 +239,7 @@ def _run_tests(run: Run, profile: str) -> tuple[int, str]:
         folder = ROOT / read_profiles()[profile]
         environment = runner.profile_environment(profile, folder, os.environ | _VARIABLES)
         _forks[key] = Forks(environment, _PRELOADED)
-    return _forks[key].run(run._replace(arguments=["-q", "-x", *run.arguments]))
+    return _forks[key].run(run._replace(arguments=["-q", "-x", "-m", ANY, *run.arguments]))
 
 
 if __name__ == "__main__":

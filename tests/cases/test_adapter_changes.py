@@ -164,6 +164,7 @@ def act(rig, draw, name, adapters, depth):
             rig.abort(draw.choice(sorted(rig.scheduler.requests)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("asynchronous", [False, True], ids=["sync", "async"])
 @pytest.mark.parametrize(
     "options", [{}, {"lazy_offload": True}, {"load_async": False}], ids=["eager", "lazy", "in step"]
@@ -203,6 +204,7 @@ def counted_hits(rig, adapter, count):
     return [one.num_local_cached_tokens + one.num_external_cached_tokens for one in stats]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_busy", [False, True], ids=["idle", "busy"])
 @pytest.mark.parametrize("name", ["red", "tensors"])
 @pytest.mark.parametrize("update", ["load", "unload", "in place"])

@@ -36,6 +36,7 @@ def beside_lru(tmp_path_factory):
     return play
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("machine", "waves", "seed"),
     [
@@ -53,6 +54,7 @@ def test_a_pool_that_holds_all_live_agents_does_as_well_as_lru(beside_lru, machi
     assert max(ours.stored / lru.stored for ours, lru in rounds) <= 1.02
 
 
+@pytest.mark.slow
 def test_an_exclusive_pool_loses_no_prompt_whose_last_store_is_late(tmp_path):
     """The strangers' stores fill the link, and their prompts the GPU, while a turn ends."""
     machine, wave = Machine(pool_blocks=1300), Wave(turns=10, strangers=1)
@@ -61,6 +63,7 @@ def test_an_exclusive_pool_loses_no_prompt_whose_last_store_is_late(tmp_path):
     assert outcome.computed <= most_computed_without_a_miss(wave)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("machine", "wave"),
     [
@@ -74,6 +77,7 @@ def test_a_pool_that_is_too_small_keeps_its_lead(beside_lru, machine, wave):
     assert ours < 0.7 * lru
 
 
+@pytest.mark.slow
 def test_a_pool_that_only_its_windows_make_too_small_loses_no_prompt(beside_lru):
     machine, wave = attrs.evolve(WINDOW, gpu_blocks=600, pool_blocks=700), Wave()
     ours, lru = (max(one.computed for one in run) for run in beside_lru(machine, [wave] * 2, 1))

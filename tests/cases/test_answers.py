@@ -162,6 +162,7 @@ def ask_about_documents(engine, rounds, answer):
     return shares
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [ModelKind.DENSE, ModelKind.HYBRID])
 @pytest.mark.parametrize(
     ("policy", "first_whole_round"), [({}, 1), ({"eviction_policy": "lru"}, 3)]

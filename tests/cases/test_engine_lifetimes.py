@@ -7,6 +7,7 @@ import threading
 from pathlib import Path
 from typing import Any
 
+import pytest
 from connector.fakes import FakePool, one_group_rules
 from scheduler_rig import Engine
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorRole
@@ -17,6 +18,7 @@ from umbp.connector.vllm_compat.scheduler import ForeignScheduler
 PATIENCE_S = 30.0
 
 
+@pytest.mark.slow
 def test_forked_child_that_ends_does_not_shut_the_engine_down(rig_folder: Path) -> None:
     engine = Engine(rig_folder)
     connector = UMBPConnector(

@@ -47,6 +47,7 @@ def fail(engine, failure):
     engine.fail(failure)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ModelKind)
 @pytest.mark.parametrize("runs_ahead", [False, True])
 def test_a_failed_step_leaves_no_kv_and_the_engine_stores_again(kind, runs_ahead):
@@ -95,6 +96,7 @@ def test_the_blocks_of_a_request_that_was_aborted_in_a_failed_step_leave_the_cac
     assert again.received == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "options",
     [{}, {"load_async": False}, {"load_overlap": True}, {"async_scheduling": True}],
@@ -118,6 +120,7 @@ def test_a_load_ends_whenever_a_step_fails(options, polls):
         assert engine.counters()["leases_stalled"] == 0, (failure, steps)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first", FAILURES[::2])
 def test_the_step_after_a_failed_one_may_fail_too(first):
     for second, steps in itertools.product(FAILURES[::2], range(3)):

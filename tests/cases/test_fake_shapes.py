@@ -20,7 +20,7 @@ from vllm.v1.request import Request
 
 import umbp.connector
 
-pytestmark = pytest.mark.usefixtures("quiet_simulation")
+pytestmark = [pytest.mark.oldest, pytest.mark.usefixtures("quiet_simulation")]
 
 ONLY_FOR_TESTS = {
     "request": {"of", "skip_cache"},

@@ -216,6 +216,7 @@ LIMITS = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("limits", LIMITS, ids=str)
 @pytest.mark.parametrize("kind", ModelKind)
 def test_no_request_of_a_burst_starts_more_than_one_step_later(kind, limits):
@@ -224,6 +225,7 @@ def test_no_request_of_a_burst_starts_more_than_one_step_later(kind, limits):
     compare(Scenario(options=options), range(2))
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(vllm_is_before(0, 35), reason="needs vLLM's plans for real models")
 @pytest.mark.parametrize("family", FAMILIES)
 def test_nor_does_one_with_a_real_models_cache(family):

@@ -55,6 +55,7 @@ def sent_stores(engine):
     return [plan for message in messages for plan in message.stores]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", ENGINES.values(), ids=ENGINES)
 def test_a_shutdown_after_an_interrupt_at_any_line_stores_only_right_kv(options):
     places = lines_of(in_mid_prompt(**options).step)
@@ -72,6 +73,7 @@ def test_a_shutdown_after_an_interrupt_at_any_line_stores_only_right_kv(options)
     assert len(stored) > 1, "the shutdown must store the rest if no step is missing"
 
 
+@pytest.mark.slow
 def test_no_later_step_sends_the_stores_of_an_interrupted_one():
     """This holds without the shutdown's own check, which runs no step after an interrupt."""
     places = lines_of(in_mid_prompt().scheduler.schedule)

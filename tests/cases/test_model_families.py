@@ -60,6 +60,7 @@ def cache_configs() -> dict[str, Any]:
     return {name: pickle.loads(file.read_bytes()) for name, file in files.items()}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("family", [*FAMILIES, *MORE_HYBRIDS])
 def test_scheduler_and_workers_agree_on_the_size_of_a_block(cache_configs, family):
     workers = cache_configs[family]
@@ -183,6 +184,7 @@ def test_a_restore_announces_the_groups_that_a_cache_keeps(cache_configs, family
     assert {index for index, _ in router.on_host} == kept
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("asynchronous", [False, True])
 @pytest.mark.parametrize("unit", [None, 16])
 @pytest.mark.parametrize("stages", ["two", "three"])
@@ -310,6 +312,7 @@ def test_umbp_and_vllm_refuse_the_same_units(cache_configs, family, ratio) -> No
     assert sparse_groups(config, ratio // 2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("family", "unit"),
     [*((name, None) for name in FAMILIES), ("GLM 5", 16), ("Qwen3.8-Flash-Next", 16)],
@@ -345,6 +348,7 @@ def test_what_is_read_is_right_under_preemptions_evictions_and_faults(
     assert total["tokens_restored"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("drafts", [False, True])
 @pytest.mark.parametrize(
     ("family", "unit"),
@@ -385,6 +389,7 @@ def test_a_restore_uses_the_gpus_attention_blocks(cache_configs, family, unit, d
     assert checked
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("family", FAMILIES)
 def test_an_object_has_all_bytes_of_a_block(cache_configs: dict[str, Any], family: str) -> None:
     from vllm.v1.kv_cache_layout import KVCacheLayout

@@ -59,6 +59,7 @@ def next_turns(engine: SimEngine, *, aborts: bool, keeps_cache: bool) -> dict[st
     return found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("aborts", [False, True], ids=["finished", "aborted"])
 @pytest.mark.parametrize("async_scheduling", [False, True], ids=["sync", "async"])
 def test_next_turn_resumes_where_the_prefix_cache_would(

@@ -290,6 +290,7 @@ def test_a_router_knows_what_an_exclusive_pool_holds(open_rig):
     assert len(gpu._kept) + len(gpu._unswept) <= 3 * 512
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("upset", ["reset", "late router"])
 def test_a_router_comes_to_know_an_exclusive_pool_again(open_rig, upset):
     rig = open_small(open_rig, 512, events=True)

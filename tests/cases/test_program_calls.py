@@ -89,6 +89,7 @@ BETWEEN = {
 
 
 # A reset that finds the same weights keeps the hits, at the price of a read.
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("way", "between"),
     [(way, one) for way in WAYS for one in BETWEEN if one != "a reset" or way not in NO_CHANGES],
@@ -242,6 +243,7 @@ def compiler(monkeypatch):
     assert graphs
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("function", [quantize, branch, with_a_break])
 def test_compiled_code_has_its_own_result(rig, compiler, function):
     compiled = compiler(function, fullgraph=function is not with_a_break)

@@ -64,6 +64,7 @@ def wait_of(engine, request):
 # ---------------------------------------------------------------- every wait ends
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_priorities", [False, True])
 @pytest.mark.parametrize("is_stored", [False, True])
 @pytest.mark.parametrize(("pause", "answer"), [(1, 1), (3, 2)])

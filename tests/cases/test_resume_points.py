@@ -19,7 +19,7 @@ from umbp.sim.models import EngineOptions, ModelKind, sim_model
 from umbp.sim.releases import vllm_is_before
 from umbp.sim.site import SimWorld
 
-pytestmark = pytest.mark.usefixtures("quiet_simulation")
+pytestmark = [pytest.mark.oldest, pytest.mark.usefixtures("quiet_simulation")]
 
 WINDOW, FULL = 0, 1
 SCHEDULING = pytest.mark.parametrize("async_scheduling", [False, True])
@@ -226,6 +226,7 @@ def test_an_answer_is_restored_although_a_drafter_drops_a_block(
     assert found == [0, 0, 156]
 
 
+@pytest.mark.slow
 @SCHEDULING
 @pytest.mark.parametrize("options", [{}, {"has_priorities": True}, {"lazy_offload": True}], ids=str)
 @pytest.mark.parametrize(

@@ -152,6 +152,7 @@ def test_hits_that_vllm_announces_as_stores_are_counted_up_to_a_limit(open_engin
     assert routed.router.on_host == set(blocks)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("missed", [1, 3])
 @pytest.mark.parametrize("name", ENGINES)
 def test_a_late_router_learns_of_a_chat_at_its_next_restore(open_engine, name, missed):

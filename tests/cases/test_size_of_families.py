@@ -15,6 +15,7 @@ from umbp.doctor.plan import read_plan
 from umbp.sim.releases import vllm_is_before
 
 pytestmark = [
+    pytest.mark.xslow,
     pytest.mark.shared,
     pytest.mark.skipif(vllm_is_before(0, 36), reason="benchmarks/hits plans as vLLM 0.36 does"),
 ]

@@ -53,6 +53,7 @@ def connector(rig_folder: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[UMB
     made.shutdown()
 
 
+@pytest.mark.slow
 def test_kv_memory_is_unmapped_only_while_the_connector_sleeps(connector: UMBPConnector) -> None:
     from vllm.v1.worker.gpu_worker import Worker
 

@@ -20,6 +20,8 @@ from umbp.connector.metadata import unpack_ids
 from umbp.connector.setup import load_async
 from umbp.sim.cache_groups import Layer
 
+pytestmark = pytest.mark.oldest
+
 # An engine that could load within a step.
 IN_STEP = SimpleNamespace(
     scheduler_config=SimpleNamespace(async_scheduling=False),

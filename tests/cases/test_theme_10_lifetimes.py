@@ -148,6 +148,7 @@ def test_case_10_4_request_that_was_kept_through_a_sleep_ends_right(make_rig: Ma
     rig.check_at_rest()
 
 
+@pytest.mark.slow
 def test_case_10_4_worker_gives_memory_up_and_takes_it_again(rig_folder: Path) -> None:
     engine = Engine(rig_folder)
     connector = UMBPConnector(

@@ -231,6 +231,7 @@ def preempt_planned_chunk(kind, prepare, **options):
     assert count
 
 
+@pytest.mark.slow
 @each_set_up
 @pytest.mark.parametrize("kind", ModelKind)
 def test_a_request_that_is_preempted_as_it_is_planned_leaves_only_its_kv(kind, set_up):

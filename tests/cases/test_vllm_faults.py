@@ -15,6 +15,8 @@ from umbp.connector.vllm_compat.engine import preempts_failed_loads
 from umbp.sim.models import EngineOptions, ModelKind, sim_model
 from umbp.sim.releases import vllm_is_before
 
+pytestmark = pytest.mark.oldest
+
 
 def bare(**options):
     """A dense model has blocks of 4 tokens. A hybrid has blocks of 8, and a match unit of 2."""

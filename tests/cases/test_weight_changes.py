@@ -121,6 +121,7 @@ def write_and_reset_all(rig, version):
     assert rig.scheduler.reset_prefix_cache(reset_connector=True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_shared", [False, True], ids=["private", "shared"])
 @pytest.mark.parametrize(
     "update", [write_and_reset, reset_and_write, load_and_reset, write_and_reset_all]
@@ -227,6 +228,7 @@ FIRST_ACTS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("hide", PARTLY_HIDDEN)
 @pytest.mark.parametrize("act", FIRST_ACTS)
 def test_what_ends_sharing_before_the_first_request_if_weights_are_hidden(open_rig, hide, act):

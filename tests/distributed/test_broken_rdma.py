@@ -18,6 +18,8 @@ from waiting import until
 from umbp.backends.base import TransferOutcome
 from umbp.backends.mori.master.address import MasterAddress
 
+pytestmark = pytest.mark.privileged
+
 DONE, FAILED = TransferOutcome.DONE, TransferOutcome.FAILED
 FIRST, THEIRS, OWN = {"first": 0}, {"theirs": 1}, {"own": 2}
 AT_ONCE_S = 20.0

@@ -177,6 +177,7 @@ def end_checks():
     pool()._watch.close()
 
 
+@pytest.mark.privileged
 def test_a_reader_keeps_no_wrong_copy(start_pair):
     pair = start_pair()
     share(pair, NAMES)
@@ -187,6 +188,7 @@ def test_a_reader_keeps_no_wrong_copy(start_pair):
     assert [pair.reader.run(has_own, name) for name in NAMES] == [False, True, True]
 
 
+@pytest.mark.privileged
 def test_a_reader_removes_the_source_of_wrong_bytes(start_pair):
     pair = start_pair()
     share(pair, NAMES)
@@ -206,6 +208,7 @@ def store_as_0_9(names):
     return opened.client.contains(old)
 
 
+@pytest.mark.privileged
 def test_engines_with_and_without_checksums_find_only_their_own_objects(start_pair):
     pair = start_pair()
     assert pair.keeper.run(store_as_0_9, {"a": 5}) == [True, False, False]
@@ -215,6 +218,7 @@ def test_engines_with_and_without_checksums_find_only_their_own_objects(start_pa
     assert pair.keeper.run(store_as_0_9, {"a": 5}) == [True, False, False]
 
 
+@pytest.mark.privileged
 def test_a_slow_load_with_the_right_bytes_counts(start_pair):
     pair = start_pair()
     share(pair, NAMES)
@@ -226,6 +230,7 @@ def test_a_slow_load_with_the_right_bytes_counts(start_pair):
     assert all(pair.reader.run(peer_calls.read, at) == pair.content[at] for at in NAMES.values())
 
 
+@pytest.mark.privileged
 @pytest.mark.parametrize("own_lease_ms", ["200", "30000"])
 def test_a_load_that_outlasts_the_keeper_s_lease_gives_no_wrong_bytes(start_pair, own_lease_ms):
     pair = start_pair((dict.fromkeys(SHORT_LEASE, own_lease_ms), SHORT_LEASE))
@@ -253,6 +258,8 @@ def test_a_load_that_outlasts_the_keeper_s_lease_gives_no_wrong_bytes(start_pair
         assert count_loads(peer, wanted, pair.content)[1] == 0
 
 
+@pytest.mark.privileged
+@pytest.mark.slow
 def test_a_paused_writer_spoils_no_load_of_another_node(start_pair):
     pair = start_pair(({}, {}), rooms=(1, 16))
     writer, keeper = pair.reader, pair.keeper

@@ -115,6 +115,7 @@ def test_an_index_above_64_mib_is_listed_again(start_master, start_peer, fault):
     check_listed_again(start_master(missed_heartbeats=3), start_peer, fault, 1100)
 
 
+@pytest.mark.slow
 def test_a_slow_index_is_listed_again(start_master, start_peer):
     """It takes 8 s. MORI gives a heartbeat 3 s, and this master drops a silent node after 6 s."""
     master = start_master(missed_heartbeats=3)

@@ -91,6 +91,7 @@ def test_umbp_s_own_calls_ignore_a_proxy_for_addresses(proxy, master, start_with
     assert not proxy.targets
 
 
+@pytest.mark.privileged
 def test_nodes_reach_each_other(start_with, tmp_path):
     require_hosts()
     with contextlib.ExitStack() as stack:

@@ -186,10 +186,12 @@ class Server:
         self.workers("overwrite_kv_memory", noise)
 
 
-def table(rows):
-    """Gives a test each ``row`` with each ``check`` of it."""
+def table(rows, xslow=()):
+    """Gives a test each ``row`` with each ``check`` of it. ``xslow`` names rows for that marker."""
     cases = [
-        pytest.param(row, check, id=f"{name}-{check.__name__}")
+        pytest.param(
+            row, check, id=f"{name}-{check.__name__}", marks=[pytest.mark.xslow] * (name in xslow)
+        )
         for name, row in rows.items()
         for check in row.checks
     ]

@@ -10,9 +10,12 @@ import os
 
 import engine_worker
 import model_changes as changes
+import pytest
 from engine import _ARGUMENTS, EngineSettings, _fork_on_a_cpu, full_blocks, prompt
 from random_model import make_model
 from tiny_models import LLAMA
+
+pytestmark = pytest.mark.xslow
 
 TOKENS = prompt(205, seed=7300)
 EXTENSION = "test_changed_experts.Extension"

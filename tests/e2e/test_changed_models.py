@@ -7,6 +7,8 @@ import model_changes as changes
 import pytest
 from engine import EngineSettings, full_blocks, prompt
 
+pytestmark = pytest.mark.xslow
+
 TOKENS, OTHER = prompt(205, seed=7100), prompt(205, seed=7101)
 COVERED = full_blocks(205)
 EXTENDED = {"worker_extension_cls": "model_changes.Extension"}

@@ -13,7 +13,10 @@ from tiny_models import LLAMA, QWEN_NEXT
 from umbp.cli.main import main
 from umbp.sim.releases import vllm_is_before
 
-pytestmark = pytest.mark.skipif(vllm_is_before(0, 35), reason="the newest vLLM is enough")
+pytestmark = [
+    pytest.mark.xslow,
+    pytest.mark.skipif(vllm_is_before(0, 35), reason="the newest vLLM is enough"),
+]
 
 
 def row(config, flags):

@@ -11,7 +11,7 @@ import pytest
 
 pytest.importorskip("vllm")
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.network, pytest.mark.xslow, pytest.mark.e2e]
 
 
 def run_demo(tmp_path: Path, *arguments: str) -> tuple[subprocess.CompletedProcess[str], Any]:

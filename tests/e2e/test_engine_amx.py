@@ -4,7 +4,10 @@
 import ctypes
 from unittest import mock
 
+import pytest
 from engine import Engine, EngineSettings
+
+pytestmark = pytest.mark.xslow
 
 ARCH_PRCTL, GET_PERMITTED_STATES, TILE_DATA = 158, 0x1022, 1 << 18
 """Linux's numbers on x86-64."""

@@ -9,6 +9,8 @@ import pytest
 from engine import BLOCK_TOKENS, Engine, EngineSettings, full_blocks, prompt
 from engine_process import EngineProcess
 
+pytestmark = pytest.mark.slow
+
 TOKENS = prompt(205, seed=310)
 COVERED = full_blocks(205)
 OTHERS = [prompt(480, seed=320 + index) for index in range(4)]

@@ -14,6 +14,8 @@ import pytest
 from engine import ANSWER_TOKENS, BLOCK_TOKENS, Answer, Engine, prompt
 from engine_process import EngineProcess
 
+pytestmark = pytest.mark.slow
+
 BLOCKS = 5
 # One token more than the blocks: everything but the last token is restored.
 TOKENS = prompt(BLOCKS * BLOCK_TOKENS + 1, seed=50)

@@ -5,6 +5,8 @@ import pytest
 from engine import EngineSettings, prompt
 from engine_process import EngineProcess, Engines
 
+pytestmark = pytest.mark.slow
+
 PROMPT = prompt(100, seed=80)
 
 

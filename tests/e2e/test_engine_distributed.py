@@ -68,6 +68,7 @@ def test_an_engine_restores_what_it_stored(first: EngineProcess) -> None:
     assert first.unrest() == []
 
 
+@pytest.mark.slow
 def test_without_rdma_an_engine_stores_and_restores_what_another_has_too(
     engines: Engines, settings: EngineSettings, first: EngineProcess
 ) -> None:
@@ -84,6 +85,7 @@ def test_without_rdma_an_engine_stores_and_restores_what_another_has_too(
         second.close()
 
 
+@pytest.mark.slow
 def test_a_reset_concerns_the_engine_that_was_told(first: EngineProcess) -> None:
     tokens = prompt(205, seed=912)
     cold = first.answer(tokens)
@@ -120,6 +122,7 @@ def _quarantined(engine):
     return core.quarantine.count(core.now_s)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("change", "wrong", "seed"),
     [(damaged_objects.one_bit, 1, 917), (damaged_objects.swapped, 2, 918)],
@@ -145,6 +148,7 @@ def test_a_changed_object_costs_no_answer(first: EngineProcess, change, wrong, s
     assert first.unrest() == []
 
 
+@pytest.mark.slow
 def test_a_stopped_master_costs_no_answer(first: EngineProcess, master: Master) -> None:
     tokens, other = prompt(205, seed=913), prompt(205, seed=914)
     cold = first.answer(tokens)
@@ -173,6 +177,7 @@ def _fails_a_lookup(engine: EngineProcess, tokens: list[int], failed_before: int
     return engine.counters()["lookups_failed"] > failed_before
 
 
+@pytest.mark.slow
 def test_a_killed_master_costs_no_answer_and_a_new_one_is_used(
     first: EngineProcess, master: Master
 ) -> None:
@@ -190,6 +195,7 @@ def test_a_killed_master_costs_no_answer_and_a_new_one_is_used(
     _until_restored(first, tokens, cold.tokens, full_blocks(205))
 
 
+@pytest.mark.slow
 def test_a_hybrid_model_s_state_is_restored_too(engines: Engines, settings: EngineSettings) -> None:
     engine = engines.start(attrs.evolve(settings, model=QWEN.name, arguments=QWEN.arguments))
     tokens = prompt(769, seed=916)

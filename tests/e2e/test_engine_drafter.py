@@ -9,6 +9,8 @@ from tiny_models import LLAMA
 
 from umbp.sim.releases import vllm_is_before
 
+pytestmark = pytest.mark.xslow
+
 
 def write_drafter(_, folder):
     """Writes one layer of Llama under the names that EAGLE has for it."""

@@ -5,6 +5,8 @@ import pytest
 from engine import EngineSettings, full_blocks, prompt
 from engine_process import EngineProcess
 
+pytestmark = pytest.mark.slow
+
 OBJECT_BYTES = 64 << 10
 """One block of the tiny model: 32 tokens, 4 layers, keys and values of 2 heads of 32 float32."""
 PROMPTS = [prompt(200, seed=230 + index) for index in range(6)]

@@ -1,7 +1,10 @@
 # SPDX-License-Identifier: Apache-2.0
 """A step computes wrong KV and fails. No later request gets that KV, from either cache."""
 
+import pytest
 from engine import full_blocks, prompt
+
+pytestmark = pytest.mark.slow
 
 TOKENS = prompt(600, seed=7)
 

@@ -16,7 +16,7 @@ from engine_process import EngineProcess
 from hybrids import QWEN
 from network import require_hosts
 
-pytestmark = pytest.mark.mori
+pytestmark = [pytest.mark.privileged, pytest.mark.xslow, pytest.mark.mori]
 
 PROMPT_TOKENS: Final = 805
 PROMPTS: Final = [prompt(PROMPT_TOKENS, seed=970 + index) for index in range(6)]

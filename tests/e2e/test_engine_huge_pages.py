@@ -11,6 +11,8 @@ from reserved_pages import PAGE, huge_mappings, reserved_pages
 from sharing_host import Host, shared, wait_for
 from test_engine_shared import COVERED, answers_alone, ask, disk_in, new_prompt, tokens_from_disk
 
+pytestmark = [pytest.mark.privileged, pytest.mark.xslow]
+
 PAGES = 8
 SIZE = PAGES * PAGE + 12345
 

@@ -21,6 +21,8 @@ from tiny_models import CONFIGS
 
 from umbp.sim.releases import vllm_is_before
 
+pytestmark = pytest.mark.xslow
+
 TOKENS = prompt(205, seed=1500)
 COVERED = full_blocks(205)
 # On a CPU, vLLM moves this weight into a kernel and leaves an empty parameter.

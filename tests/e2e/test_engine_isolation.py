@@ -1,8 +1,11 @@
 # SPDX-License-Identifier: Apache-2.0
 """Only requests with the same salt share KV, and some requests must not read any cache."""
 
+import pytest
 from engine import full_blocks, prompt
 from engine_process import EngineProcess
+
+pytestmark = pytest.mark.slow
 
 TOKENS = prompt(205, seed=200)
 COVERED = full_blocks(205)

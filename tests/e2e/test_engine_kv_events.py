@@ -12,6 +12,8 @@ from engine import Engine, EngineSettings, prompt
 from engine_process import EngineProcess, Engines
 from event_index import EventIndex, endpoints
 
+pytestmark = pytest.mark.xslow
+
 OBJECT_BYTES = 64 << 10
 """One block of the tiny model: 32 tokens, 4 layers, keys and values of 2 heads of 32 float32."""
 ROOM = 20

@@ -14,6 +14,8 @@ from engine import Answer, EngineSettings, full_blocks, prompt
 from engine_process import EngineProcess
 from hybrids import GEMMA, QWEN, cached_answer
 
+pytestmark = pytest.mark.xslow
+
 
 @attrs.frozen
 class Model:

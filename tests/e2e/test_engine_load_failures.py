@@ -9,6 +9,8 @@ import pytest
 from engine import Engine, EngineSettings, full_blocks, prompt
 from engine_process import EngineProcess, Engines
 
+pytestmark = pytest.mark.slow
+
 TOKENS = prompt(205, seed=100)
 COVERED = full_blocks(205)
 MODES = {"load_between_steps": True, "load_in_step": False}

@@ -5,6 +5,8 @@ import pytest
 from engine import EngineSettings, full_blocks, prompt
 from engine_process import EngineProcess
 
+pytestmark = pytest.mark.slow
+
 TOKENS = prompt(205, seed=140)
 COVERED = full_blocks(205)
 MODES = {"lookup_in_step": False, "lookup_in_queue": True}

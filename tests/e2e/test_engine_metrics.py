@@ -2,8 +2,11 @@
 """Metrics in vLLM's own registry, after stores and restores on the real engine."""
 
 import attrs
+import pytest
 from engine import Engine, EngineSettings, full_blocks, prompt
 from engine_process import EngineProcess, Engines
+
+pytestmark = pytest.mark.slow
 
 OBJECT_BYTES = 64 << 10
 """One block of the tiny model: 32 tokens, 4 layers, keys and values of 2 heads of 32 float32."""

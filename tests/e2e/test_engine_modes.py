@@ -7,6 +7,8 @@ import pytest
 from engine import BLOCK_TOKENS, EngineSettings, full_blocks, prompt
 from engine_process import EngineProcess
 
+pytestmark = pytest.mark.xslow
+
 MODES: dict[str, dict[str, Any]] = {
     "load_in_step": {"load_async": False},
     "lookup_in_queue": {"lookup_async": True},

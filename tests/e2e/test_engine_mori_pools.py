@@ -11,7 +11,7 @@ from mapped_memory import HOST_BUFFER, shared_memory
 
 from umbp.backends.mori.server.address import parse_address
 
-pytestmark = [pytest.mark.mori, pytest.mark.usefixtures("needs_mori")]
+pytestmark = [pytest.mark.xslow, pytest.mark.mori, pytest.mark.usefixtures("needs_mori")]
 
 POOL_BYTES = 120 * (64 << 10)
 """Three times the blocks that ``test_a_hot_prefix_stays_in_the_pool`` gives vLLM."""

@@ -5,6 +5,8 @@ import pytest
 from engine import EngineSettings, full_blocks, prompt
 from engine_process import EngineError, Engines
 
+pytestmark = pytest.mark.slow
+
 TOKENS = prompt(205, seed=190)
 COVERED = full_blocks(205)
 

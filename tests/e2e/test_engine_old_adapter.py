@@ -13,6 +13,8 @@ from old_releases import computed_kv
 from umbp.backends.cache.disk import formats
 from umbp.keys import NAMESPACE_BYTES, PREFIX_BYTES
 
+pytestmark = pytest.mark.xslow
+
 
 def stored_hashes(disk, namespace):
     tables = (formats.parse(file.read_bytes()).records for file in disk.rglob("*.index"))

@@ -10,6 +10,8 @@ import torch
 from engine import EngineSettings, full_blocks, prompt
 from old_releases import install_backend, old_module
 
+pytestmark = pytest.mark.xslow
+
 EXAMPLE = old_module("fde7e0c/umbp_example_backend/umbp_example_backend.py")
 TOKENS = prompt(205, seed=420)
 

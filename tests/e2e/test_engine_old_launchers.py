@@ -12,6 +12,8 @@ from old_releases import computed_kv
 from random_model import make_model
 from tiny_models import CONFIGS
 
+pytestmark = pytest.mark.xslow
+
 
 class OldDisk:
     """``launchers_disk.zip``, unpacked beside its model."""

@@ -9,6 +9,8 @@ from engine import BLOCK_TOKENS, Answer, EngineSettings
 from old_releases import computed_kv
 from random_model import make_model
 
+pytestmark = pytest.mark.xslow
+
 STORED_BLOCKS = 8
 
 

@@ -15,6 +15,8 @@ from overlapping import (
     with_overlap,
 )
 
+pytestmark = pytest.mark.slow
+
 DENSE = with_overlap(EngineSettings())
 WINDOWS = with_overlap(EngineSettings(model="gemma", arguments=HYBRIDS["gemma"].arguments))
 STATE = with_overlap(EngineSettings(model="lfm", arguments=HYBRIDS["lfm"].arguments))

@@ -19,6 +19,8 @@ from overlapping import HEAD_START, IN_STEP, force
 from sharing_host import Host, shared
 from soak.engines import held_copies
 
+pytestmark = pytest.mark.xslow
+
 LONGEST_S = 545
 LENGTH = 205
 COVERED = full_blocks(LENGTH)

@@ -1,7 +1,10 @@
 # SPDX-License-Identifier: Apache-2.0
 """An engine restores although its scheduler is on a host without workers, as it may with Ray."""
 
+import pytest
 from engine import EngineSettings, full_blocks, prompt
+
+pytestmark = pytest.mark.xslow
 
 
 def test_the_scheduler_looks_up_on_another_host(engines, backend):

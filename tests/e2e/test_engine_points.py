@@ -12,6 +12,8 @@ from hybrids import admitting, has_no_transfers
 
 from umbp.sim.releases import vllm_is_before
 
+pytestmark = pytest.mark.xslow
+
 
 def models(*names):
     return pytest.mark.parametrize("hybrid", names, indirect=True, scope="module")

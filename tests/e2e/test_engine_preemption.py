@@ -9,6 +9,8 @@ import pytest
 from engine import Answer, EngineSettings, prompt
 from engine_process import EngineProcess, Engines
 
+pytestmark = pytest.mark.slow
+
 PROMPTS = [prompt(100, seed=90 + index) for index in range(4)]
 ANSWER_TOKENS = 100
 SMALL = {"num_gpu_blocks_override": 20, "max_model_len": 512}

@@ -11,6 +11,8 @@ from engine import Engine, EngineSettings, full_blocks, prompt
 from engine_process import EngineProcess, Engines
 from engine_worker import REPORT_VARIABLE, describe_process
 
+pytestmark = pytest.mark.xslow
+
 TOKENS = prompt(205, seed=210)
 COVERED = full_blocks(205)
 DRAIN_TIMEOUT_S = 60.0

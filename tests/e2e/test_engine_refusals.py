@@ -12,6 +12,8 @@ from engine_process import EngineError, Engines
 from random_model import write_config
 from tiny_models import LLAMA
 
+pytestmark = pytest.mark.xslow
+
 
 @pytest.mark.parametrize(
     ("settings", "words"),

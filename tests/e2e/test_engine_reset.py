@@ -2,8 +2,11 @@
 """After a reset of the connector, lookups find only objects that were stored later."""
 
 import engine_worker
+import pytest
 from engine import Engine, full_blocks, prompt
 from engine_process import EngineProcess
+
+pytestmark = pytest.mark.slow
 
 TOKENS = prompt(205, seed=60)
 COVERED = full_blocks(205)

@@ -15,6 +15,8 @@ from live_patches import live_patches
 
 from umbp.backends.lookup.server import LookupServer
 
+pytestmark = pytest.mark.oldest
+
 
 @pytest.mark.parametrize("offset", [-1, 0, 1])
 @pytest.mark.parametrize("blocks", [1, 2, 3, 9, 20])

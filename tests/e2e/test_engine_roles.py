@@ -7,6 +7,8 @@ import pytest
 from engine import EngineSettings, prompt
 from engine_process import Engines
 
+pytestmark = pytest.mark.xslow
+
 TOKENS = prompt(205, seed=250)
 CASES: dict[str, tuple[dict[str, Any], dict[str, Any], bool, bool]] = {
     # transfer configuration, options, looks up, stores

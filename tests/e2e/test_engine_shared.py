@@ -29,6 +29,8 @@ from sharing_host import CAPACITY_BYTES, Host, footprint, shared, wait_for
 from test_engine_stages import STAGES, UNEQUAL, warm_up
 from tiny_models import LLAMA
 
+pytestmark = pytest.mark.slow
+
 LENGTH = 205
 COVERED = full_blocks(LENGTH)
 BLOCKS = 7
@@ -115,6 +117,7 @@ def answers_alone(host, settings, *prompts):
         return [alone.answer(tokens).tokens for tokens in prompts]
 
 
+@pytest.mark.xslow
 class TestAPair:
     """Two engines with no option but the capacity. The first has started the server."""
 
@@ -187,6 +190,7 @@ class TestAPair:
             assert second.reset_all()
 
 
+@pytest.mark.xslow
 def test_kv_outlives_a_killed_engine_and_the_server_ends_after_the_last(host, right):
     first, second = host.start(shared()), host.start(shared())
     tokens, unfinished, (server,) = new_prompt(), new_prompt(600), host.servers()
@@ -204,6 +208,7 @@ def test_kv_outlives_a_killed_engine_and_the_server_ends_after_the_last(host, ri
     assert list(host.folder.glob("*/shared-*")) == []
 
 
+@pytest.mark.xslow
 def test_the_server_ends_when_its_last_engine_is_killed(host):
     engine = host.start(shared())
     (server,) = host.servers()
@@ -211,6 +216,7 @@ def test_the_server_ends_when_its_last_engine_is_killed(host):
     wait_for(lambda: has_ended(server), "the server ends")
 
 
+@pytest.mark.xslow
 @pytest.mark.parametrize("name", ["qwen_small", "gemma"])
 def test_the_state_and_the_windows_of_a_hybrid_are_shared(host, name):
     settings = EngineSettings(model=name, arguments=HYBRIDS[name].arguments)
@@ -224,6 +230,7 @@ def test_the_state_and_the_windows_of_a_hybrid_are_shared(host, name):
     assert hit.local_tokens == 768
 
 
+@pytest.mark.xslow
 @pytest.mark.parametrize(
     "settings",
     [
@@ -249,6 +256,7 @@ def test_engines_of_several_workers_share_before_and_after_a_crash(host, setting
     assert [engine.unrest() for engine in pair] == [[], []]
 
 
+@pytest.mark.xslow
 def test_each_model_gets_a_pool_and_keeps_it_through_the_resets_of_others(host, other_weights):
     tokens, models = (
         new_prompt(),
@@ -265,6 +273,7 @@ def test_each_model_gets_a_pool_and_keeps_it_through_the_resets_of_others(host, 
         assert [ask(one, tokens) for one in engines] == list(zip(rights, restored, strict=True))
 
 
+@pytest.mark.xslow
 @pytest.mark.parametrize("way", ["reload", "direct write"])
 def test_new_weights_in_one_engine_give_no_engine_a_wrong_token(host, right, other_weights, way):
     def change(engine):
@@ -294,6 +303,7 @@ def test_new_weights_in_one_engine_give_no_engine_a_wrong_token(host, right, oth
     assert ask(other, by_other) == (old[2], COVERED)
 
 
+@pytest.mark.xslow
 def test_a_running_server_refuses_what_it_cannot_hold_and_outlives_its_engines(
     host, right, other_weights
 ):
@@ -320,6 +330,7 @@ def test_a_running_server_refuses_what_it_cannot_hold_and_outlives_its_engines(
     assert host.servers() == [server.pid]
 
 
+@pytest.mark.xslow
 @pytest.mark.parametrize("settings", [EngineSettings(), TWO_RANKS], ids=["one rank", "two ranks"])
 def test_backend_memory_and_this_one_use_each_other_s_disk(host, right, tmp_path, settings):
     private = attrs.evolve(settings, options=disk_in(tmp_path))
@@ -352,6 +363,7 @@ def held_and_told(engine):
     return found, connector._kv_events.stored_count, connector._kv_events.removed_count
 
 
+@pytest.mark.xslow
 def test_kv_events_withdraw_what_another_engine_evicts_or_resets(host):
     def known_count():
         """Waits until the subscriber knows exactly what the pool has of this engine's prompts."""
@@ -379,6 +391,7 @@ def test_kv_events_withdraw_what_another_engine_evicts_or_resets(host):
     assert known_count() == 6
 
 
+@pytest.mark.xslow
 def test_the_replicas_of_vllm_serve_share_and_count_one_pool_until_ctrl_c(host, right, tmp_path):
     connector = shared(**disk_in(tmp_path)).transfer_config()
     flags = {"data-parallel-size": 2, "api-server-count": 1, "kv-transfer-config": connector}
@@ -415,6 +428,7 @@ def test_the_replicas_of_vllm_serve_share_and_count_one_pool_until_ctrl_c(host, 
     assert list(host.folder.glob("*/shared-*")) == []
 
 
+@pytest.mark.xslow
 def test_the_replicas_of_a_mixture_of_experts_share_one_pool(host, tmp_path):
     def life(transfer, objects):
         with contextlib.closing(host.process()) as process:
@@ -431,7 +445,11 @@ def collect_only_on_demand(_):
 
 
 @pytest.mark.parametrize(
-    ("starter", "restarts"), [("an engine", 2), ("an engine", 10), ("an operator", 10)]
+    ("starter", "restarts"),
+    [
+        ("an engine", 2),
+        *(pytest.param(one, 10, marks=pytest.mark.xslow) for one in ("an engine", "an operator")),
+    ],
 )
 def test_a_killed_server_costs_no_answer_no_kv_on_disk_and_no_memory(
     host, right, tmp_path, starter, restarts

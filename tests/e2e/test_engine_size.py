@@ -18,6 +18,8 @@ from tiny_models import CONFIGS
 from umbp import sizing
 from umbp.cli.main import main
 
+pytestmark = pytest.mark.xslow
+
 OBJECT_BYTES = 64 << 10
 POOL_BYTES = 100 * OBJECT_BYTES
 GPU_BLOCKS = 64

@@ -11,6 +11,8 @@ from engine import BLOCK_TOKENS, EngineSettings, prompt
 
 from umbp.cli.main import main
 
+pytestmark = pytest.mark.xslow
+
 OBJECT_BYTES = 64 << 10
 GPU_BLOCKS = 40
 # The disk holds much more than the pool, but not all conversations.

@@ -10,7 +10,7 @@ from engine import EngineSettings, full_blocks, prompt
 from model_changes import log_start_line
 from waiting import until
 
-pytestmark = pytest.mark.shared
+pytestmark = [pytest.mark.xslow, pytest.mark.shared]
 
 BLOCK_BYTES = 1 << 16
 

@@ -13,6 +13,8 @@ from test_engine_mori_pools import server_options  # noqa: F401 - a fixture
 
 from umbp.sim.releases import vllm_is_before
 
+pytestmark = pytest.mark.xslow
+
 STAGES = {"pipeline_parallel_size": 2, "distributed_executor_backend": "mp"}
 UNEQUAL = {"VLLM_PP_LAYER_PARTITION": "1,3", "VLLM_CPU_OMP_THREADS_BIND": "nobind"}
 

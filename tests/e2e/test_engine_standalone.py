@@ -95,6 +95,7 @@ def test_what_one_engine_stores_another_restores(
     assert second.unrest() == []
 
 
+@pytest.mark.slow
 def test_a_hybrid_model_s_state_is_shared_too(
     engines: Engines, address: ServerAddress, pair: tuple[EngineProcess, EngineProcess]
 ) -> None:
@@ -114,6 +115,7 @@ def test_a_hybrid_model_s_state_is_shared_too(
     assert local.tokens == cold.tokens or not vllm_is_before(0, 36)
 
 
+@pytest.mark.slow
 def test_a_reset_of_one_engine_reaches_the_other(pair: tuple[EngineProcess, EngineProcess]) -> None:
     first, second = pair
     tokens = prompt(205, seed=901)
@@ -127,6 +129,7 @@ def test_a_reset_of_one_engine_reaches_the_other(pair: tuple[EngineProcess, Engi
     assert (restored.external_tokens, restored.tokens) == (full_blocks(205), cold.tokens)
 
 
+@pytest.mark.slow
 def test_a_stopped_server_costs_no_answer(
     pair: tuple[EngineProcess, EngineProcess], address: ServerAddress
 ) -> None:
@@ -149,6 +152,7 @@ def test_a_stopped_server_costs_no_answer(
         assert engine.answer(tokens).external_tokens == full_blocks(205)
 
 
+@pytest.mark.slow
 def test_a_killed_server_costs_no_answer_and_a_new_one_is_used(
     pair: tuple[EngineProcess, EngineProcess], address: ServerAddress
 ) -> None:

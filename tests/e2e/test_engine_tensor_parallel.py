@@ -10,6 +10,8 @@ import pytest
 from engine import BLOCK_TOKENS, Engine, EngineSettings, full_blocks, prompt
 from engine_process import EngineProcess, Engines
 
+pytestmark = pytest.mark.slow
+
 TOKENS = prompt(205, seed=180)
 COVERED = full_blocks(205)
 

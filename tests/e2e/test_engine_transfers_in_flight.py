@@ -10,6 +10,8 @@ import pytest
 from engine import BLOCK_TOKENS, Engine, EngineSettings, full_blocks, prompt
 from engine_process import EngineProcess, Engines
 
+pytestmark = pytest.mark.slow
+
 TOKENS = prompt(205, seed=150)
 COVERED = full_blocks(205)
 OTHERS = [prompt(480, seed=160 + index) for index in range(5)]

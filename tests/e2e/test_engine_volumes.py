@@ -20,7 +20,7 @@ from umbp.backends.disk_state import DiskState
 from umbp.backends.shared_epoch import SharedEpoch
 from umbp.connector.identity.epoch_watch import LATE_S
 
-pytestmark = pytest.mark.shared
+pytestmark = [pytest.mark.xslow, pytest.mark.shared]
 
 LENGTH = 100  # Two steps.
 COVERED = full_blocks(LENGTH)

@@ -4,6 +4,8 @@
 import pytest
 from engine import EngineSettings, full_blocks, prompt
 
+pytestmark = pytest.mark.xslow
+
 NO_PLUGIN = "vLLM has not loaded umbp's plugin"
 FOREIGN = "--scheduler-cls is not derived from vLLM's Scheduler"
 FOREIGN_ARGUMENTS = {"scheduler_cls": "foreign_scheduler.Scheduler", "async_scheduling": False}

@@ -7,6 +7,8 @@ from model_changes import write_adapter
 
 from umbp.sim.releases import vllm_is_before
 
+pytestmark = pytest.mark.xslow
+
 ARGUMENTS = {"enable_lora": True, "dtype": "bfloat16", "max_num_batched_tokens": 256}
 SAMPLINGS = [
     (100, {"seed": 5, "prompt_logprobs": 1}),

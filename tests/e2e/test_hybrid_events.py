@@ -6,6 +6,8 @@ from engine import EngineSettings, prompt
 from kv_router import Router
 from test_engine_identity import write_adapter
 
+pytestmark = pytest.mark.xslow
+
 
 @pytest.mark.parametrize(
     ("hybrid", "has_adapter"), [("lfm", False), ("gemma", True)], indirect=["hybrid"]

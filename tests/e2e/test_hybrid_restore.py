@@ -18,6 +18,8 @@ from hybrids import HYBRIDS, MORE_HYBRIDS, WITH_FULL_ATTENTION, Hybrid, cached_a
 from umbp.connector.vllm_compat import tokens_per_block
 from umbp.sim.releases import vllm_is_before
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def settings(backend: str, hybrid: Hybrid) -> EngineSettings:
@@ -31,7 +33,12 @@ def longest_block(engine):
     )
 
 
-@pytest.mark.parametrize("hybrid", [*HYBRIDS, *MORE_HYBRIDS], indirect=True, scope="module")
+@pytest.mark.parametrize(
+    "hybrid",
+    [*HYBRIDS, *(pytest.param(name, marks=pytest.mark.xslow) for name in MORE_HYBRIDS)],
+    indirect=True,
+    scope="module",
+)
 def test_restored_where_a_local_hit_ends_with_equal_output(
     engine: EngineProcess, hybrid: Hybrid
 ) -> None:
@@ -81,6 +88,7 @@ def forget_but_attention(engine, tokens):
     return keep_attention(engine.scheduler, tokens)
 
 
+@pytest.mark.xslow
 @pytest.mark.parametrize("hybrid", WITH_FULL_ATTENTION, indirect=True, scope="module")
 def test_a_restore_onto_the_gpus_attention_blocks_has_equal_output(engine, hybrid):
     length = hybrid.lengths[-1]
@@ -101,6 +109,7 @@ def test_a_restore_onto_the_gpus_attention_blocks_has_equal_output(engine, hybri
     assert loaded[0] > loaded[1] >= loaded[2] >= loaded[3] > 0
 
 
+@pytest.mark.xslow
 def test_prefixes_shared_by_requests_that_run_together(
     engine: EngineProcess, hybrid: Hybrid
 ) -> None:

@@ -16,6 +16,8 @@ from engine import Answer, Engine, EngineSettings, prompt
 from engine_process import EngineProcess
 from hybrids import Hybrid, admitting, cached_answer, has_no_transfers
 
+pytestmark = pytest.mark.xslow
+
 LITTLE_ROOM: Final[dict[str, dict[str, Any]]] = {
     # A step takes a little more than a block of attention, ...
     "qwen_small": {"max_num_batched_tokens": 448, "num_gpu_blocks_override": 20},

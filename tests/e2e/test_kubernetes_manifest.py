@@ -13,12 +13,15 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
 import yaml
 from engine import ENVIRONMENT, full_blocks, prompt
 from manifests import EXAMPLE, with_disk
 from random_model import make_model
 from served import free_port, request, wait_until_ready
 from tiny_models import LLAMA
+
+pytestmark = pytest.mark.xslow
 
 WORKLOAD, *SERVICES = yaml.safe_load_all(with_disk(EXAMPLE))
 POD = WORKLOAD["spec"]["template"]["spec"]

@@ -6,7 +6,7 @@ from unittest import mock
 import pytest
 from engine import EngineSettings, full_blocks, prompt
 
-pytestmark = pytest.mark.shared
+pytestmark = [pytest.mark.slow, pytest.mark.shared]
 
 PROMPTS = [prompt(205, seed) for seed in range(2)]
 

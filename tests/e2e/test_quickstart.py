@@ -22,7 +22,7 @@ from waiting import until
 pytest.importorskip("vllm")
 hub = pytest.importorskip("huggingface_hub.constants")
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.network, pytest.mark.xslow, pytest.mark.e2e]
 
 PAGE, RECIPES = (
     (Path(__file__).parents[2] / "docs" / name).read_text(encoding="utf-8")

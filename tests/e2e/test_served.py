@@ -35,7 +35,10 @@ from benchmarks.serve.cases import prompts
 from benchmarks.serve.client import connected
 from umbp.sim.releases import vllm_is_before
 
-pytestmark = pytest.mark.skipif(vllm_is_before(0, 35), reason="the newest vLLM is enough")
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(vllm_is_before(0, 35), reason="the newest vLLM is enough"),
+]
 
 
 def each_replica_restores_before_and_after_a_reset(server):
@@ -131,7 +134,7 @@ ROWS = {
 servers = served.servers
 
 
-@table(ROWS)
+@table(ROWS, xslow=ROWS.keys() - {"prefill_with_three_connectors"})
 def test_engine(servers, row, check):
     try:
         server = servers.of(row)

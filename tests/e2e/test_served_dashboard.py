@@ -15,7 +15,7 @@ from tiny_models import LLAMA
 
 from umbp.backends.lookup.sockets import listener
 
-pytestmark = [needs_prometheus, pytest.mark.timeout(1200)]
+pytestmark = [pytest.mark.xslow, needs_prometheus, pytest.mark.timeout(1200)]
 
 PROMPT_TOKENS = 650
 STAY = "How long the pool keeps KV"

@@ -9,8 +9,10 @@ from served_checks import restarts_with_less_memory, restores_a_chat
 from served_cpu import on_a_cpu
 from served_hosts import OWN_DISK, running_on_hosts
 from served_models import checkpoint
-from test_served import pytestmark  # noqa: F401 - the same releases
+from test_served import pytestmark as served_marks
 from tiny_models import LFM, LLAMA
+
+pytestmark = [pytest.mark.privileged, pytest.mark.xslow, *served_marks]
 
 UMBP = {"kv-transfer-config": umbp(**OWN_DISK)}
 TENSOR = on_a_cpu(checkpoint(LLAMA), UMBP | {"tensor-parallel-size": 2})

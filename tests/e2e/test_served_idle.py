@@ -5,6 +5,7 @@ import contextlib
 import re
 import shutil
 
+import pytest
 from served import request, running, umbp
 from served_checks import new_prompt
 from served_cpu import on_a_cpu
@@ -13,6 +14,8 @@ from tiny_models import LLAMA
 from waiting import until
 
 from umbp.backends.cache.disk.folder import locked, open_folder
+
+pytestmark = pytest.mark.xslow
 
 
 def states(server):

@@ -7,10 +7,14 @@ import re
 import signal
 import subprocess
 
+import pytest
 from served import PATIENCE_S, Server, free_port, umbp
 from served_models import checkpoint
-from test_served import on_a_cpu, pytestmark  # noqa: F401 - the same releases
+from test_served import on_a_cpu
+from test_served import pytestmark as served_marks
 from tiny_models import LLAMA
+
+pytestmark = [pytest.mark.xslow, *served_marks]
 
 
 @contextlib.contextmanager

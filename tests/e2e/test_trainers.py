@@ -9,6 +9,8 @@ from model_changes import scale_first_norm, write_adapter
 
 from umbp.sim.releases import vllm_is_before
 
+pytestmark = pytest.mark.xslow
+
 TOKENS = prompt(205, seed=7000)
 COVERED = full_blocks(205)
 WITH_ADAPTERS = {"enable_lora": True, "dtype": "bfloat16", "max_num_batched_tokens": 256}

@@ -12,7 +12,7 @@ from umbp.sim.faults import FaultPlan
 from umbp.sim.models import EngineOptions, ModelKind, sim_model
 from umbp.sim.site import SimWorld
 
-pytestmark = [pytest.mark.shared, pytest.mark.usefixtures("quiet_simulation")]
+pytestmark = [pytest.mark.xslow, pytest.mark.shared, pytest.mark.usefixtures("quiet_simulation")]
 
 
 @pytest.mark.parametrize("kind", [ModelKind.DENSE, ModelKind.LATENT], ids=["own pools", "one pool"])

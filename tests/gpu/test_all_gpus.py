@@ -45,7 +45,9 @@ TOKEN_BYTES = 2 * HEADS * HEAD_DIM * LAYERS * NUMBER_BYTES * RANKS
 PROMPT_BYTES = (TOKEN_COUNT + BLOCK_TOKENS) * TOKEN_BYTES
 POOL = {"total_capacity_bytes": 8 * PROMPT_BYTES} | json.loads(os.getenv("UMBP_TEST_POOL", "{}"))
 
-pytestmark = [pytest.mark.gpu] if HAS_GPU else [pytest.mark.e2e, pytest.mark.shared]
+pytestmark = (
+    [pytest.mark.gpu] if HAS_GPU else [pytest.mark.e2e, pytest.mark.shared, pytest.mark.xslow]
+)
 
 
 def settings_of(backend, options, model):

@@ -27,7 +27,9 @@ MAY_GROW = {"host bytes": 64 << 20, "GPU bytes": 32 << 20, "open files": 3, "thr
 TOKEN_COUNT = 650
 _seeds = itertools.count(1000)
 
-pytestmark = [pytest.mark.gpu] if HAS_GPU else [pytest.mark.e2e, pytest.mark.shared]
+pytestmark = (
+    [pytest.mark.gpu] if HAS_GPU else [pytest.mark.e2e, pytest.mark.shared, pytest.mark.xslow]
+)
 
 
 @pytest.fixture(scope="module")

@@ -4,12 +4,14 @@
 import ast
 from pathlib import Path
 
+import pytest
 from mutants import FINDINGS, MUTANTS, Mutant
 from mutate import copy_project, mutated_text, stale
 
 ROOT = Path(__file__).resolve().parents[2]
 
 
+@pytest.mark.slow
 def test_every_mutant_changes_the_program_and_leaves_a_program() -> None:
     assert stale(ROOT, MUTANTS) == []
     for mutant in MUTANTS:

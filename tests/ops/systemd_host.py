@@ -13,6 +13,7 @@ from pathlib import Path
 
 import psutil
 import pytest
+from selection import require_marker
 from waiting import until
 
 from umbp.backends.lookup.sockets import listener
@@ -26,6 +27,7 @@ _START_S = 120
 
 def own_cgroup():
     """Returns this process's folder in the unified hierarchy. Skips the test if it is unusable."""
+    require_marker("privileged")
     if os.geteuid() != 0:
         pytest.skip("only root may start systemd")
     if not Path("/lib/systemd/systemd").exists():

@@ -30,7 +30,7 @@ from umbp.connector.reporting.stats import DURATIONS, report
 LABELS: dict[int, list[object]] = {0: ["a-model", "0"]}
 PAUSE_S = 0.2
 
-pytestmark = needs_prometheus
+pytestmark = [pytest.mark.slow, needs_prometheus]
 
 
 def queries() -> list[tuple[str, set[str | None]]]:

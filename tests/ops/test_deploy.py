@@ -43,7 +43,7 @@ INSTALL: Final = {
     "systemd-analyze": "Debian's package systemd",
 }
 
-pytestmark = pytest.mark.shared
+pytestmark = [pytest.mark.slow, pytest.mark.shared]
 
 
 def run_tool(name: str, *arguments: object) -> str:
@@ -76,6 +76,7 @@ def served_address(command: list[str]) -> Any:
     return (parse_shared_address if kind == "shared" else parse_address)(options["address"])
 
 
+@pytest.mark.xslow
 def test_dockerfile_passes_hadolint() -> None:
     run_tool("hadolint", DEPLOY / "Dockerfile")
 

@@ -11,7 +11,7 @@ from prometheus_rig import ALERTS, FIRST_SCREEN, PROGRAM, expanded, needs_promet
 
 PREFIX = "ray_vllm_"
 
-pytestmark = needs_prometheus
+pytestmark = [pytest.mark.slow, needs_prometheus]
 
 
 def tokens(source, labels=""):

@@ -22,7 +22,7 @@ UPGRADE = re.search(r"```sh\n(.*?)```", (ROOT / "docs/upgrade.md").read_text(), 
 CHOWN, DELETE, _ = (shlex.split(line)[1:] for line in UPGRADE.splitlines())
 PODS = [f"qwen3-8b-{number}" for number in range(2)]
 
-pytestmark = pytest.mark.shared
+pytestmark = [pytest.mark.xslow, pytest.mark.shared]
 _numbers = itertools.count()
 
 

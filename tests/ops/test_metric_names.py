@@ -5,7 +5,11 @@ import re
 from pathlib import Path
 from typing import Final
 
+import pytest
+
 from umbp.connector.reporting.metric_table import METRICS
+
+pytestmark = pytest.mark.slow
 
 ROOT: Final = Path(__file__).parents[2]
 FILES: Final = (

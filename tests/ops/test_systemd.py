@@ -10,6 +10,8 @@ import signal
 import pytest
 from systemd_host import SOCKETS, USER_ID, Host, shipped_unit, with_disk
 
+pytestmark = [pytest.mark.privileged, pytest.mark.xslow]
+
 needs_mori = pytest.mark.skipif(
     importlib.util.find_spec("mori") is None and os.environ.get("UMBP_REQUIRE_MORI") != "1",
     reason="MORI is not installed",

@@ -29,6 +29,8 @@ from umbp.backends.cache.manager import LocalManager
 from umbp.backends.cache.tiered import TieredManager
 from umbp.errors import BackendError
 
+pytestmark = pytest.mark.slow
+
 ERRORS = [
     "EIO",
     "EMFILE",

@@ -21,6 +21,8 @@ from exhaustive_world import Bounds
 from umbp.fsm import Core, RequestContext, TransferLease
 from umbp.fsm.table import LEASE_TABLE, REQUEST_TABLE, STAY
 
+pytestmark = pytest.mark.xslow
+
 SEARCHES = dict(EVERY_CHANGE)
 PROFILE = os.environ.get("UMBP_HYPOTHESIS_PROFILE") or "dev"
 if PROFILE == "nightly":

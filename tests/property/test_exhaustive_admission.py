@@ -10,7 +10,7 @@ from umbp.connector.scheduler.admission import AdmissionOptions
 from umbp.fsm import Wait
 from umbp.fsm.table import LEASE_TABLE, REQUEST_TABLE
 
-pytestmark = pytest.mark.usefixtures("quiet_simulation")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quiet_simulation")]
 
 STORES = AdmissionOptions()
 ASKS = AdmissionOptions(store=False, lookup_async=True)

@@ -27,6 +27,8 @@ from umbp.fsm.jobs import (
     Report,
 )
 
+pytestmark = pytest.mark.slow
+
 EVERYTHING = Bounds(jobs=1, resets=True, sleeps=True, polls=True)
 
 # Bounds, states, transitions and depth. Update the numbers only if you know why they change.

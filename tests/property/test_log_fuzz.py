@@ -88,6 +88,7 @@ def test_damaged_bytes_give_a_result_or_one_line(path, log, edits):
     result_or_none(path, data)
 
 
+@pytest.mark.slow
 @seed(2)
 @given(
     rows=st.sampled_from([ROWS, DATED, hashed_rows()]),

@@ -115,12 +115,14 @@ def test_a_drafters_tokens_cost_a_restore_one_block_of_state_at_most(monkeypatch
         check(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", MOSTLY_CHANCE)
 def test_restores_do_no_harm_on_average(name):
     require(mean_bounds(MOSTLY_CHANCE[name], range(max(4, EXAMPLES // 25))))
 
 
 # A smaller seed is no smaller scenario. ``make soak`` shrinks failures.
+@pytest.mark.slow
 @settings(max_examples=EXAMPLES // 8, phases=(Phase.explicit, Phase.reuse, Phase.generate))
 @given(seeds)
 def test_restores_do_no_harm(seed):

@@ -47,6 +47,7 @@ def scenario(seed, kind):
     return attrs.evolve(drawn, actions=actions, features=features)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ModelKind)
 def test_no_layer_is_read_before_it_arrives(kind):
     counted = Counter()

@@ -30,6 +30,7 @@ def restored(engine, tokens):
     return engine.counters()["tokens_restored"] - before
 
 
+@pytest.mark.slow
 @some_examples
 @given(seeds, st.sampled_from((Feature.REFRESHES, Feature.EXCLUSIVE_POOL)))
 def test_any_scenario_stores_only_right_kv(seed, feature):

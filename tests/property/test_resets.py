@@ -59,6 +59,7 @@ def test_open_stores_do_not_make_a_reset_fail(seed, running, connector):
     calm_down(engine)
 
 
+@pytest.mark.slow
 @some_examples
 @given(seeds, st.integers(1, 3), st.integers(1, 4), st.booleans())
 # Faults keep ``SYSTEM`` out of the pool, and no reset takes it from vLLM's cache.

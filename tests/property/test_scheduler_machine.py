@@ -19,7 +19,7 @@ from soak.generator import draw
 from soak.pairs import with_traits
 from soak.runner import run
 
-pytestmark = pytest.mark.usefixtures("quiet_simulation")
+pytestmark = [pytest.mark.oldest, pytest.mark.usefixtures("quiet_simulation")]
 
 
 # A smaller seed is no smaller scenario.

@@ -36,6 +36,7 @@ def scenario_of(options, actions, seed):
     return Scenario(options=options, features=ROUGH, actions=actions, seed=seed, **speeds)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [ModelKind.DENSE, ModelKind.SLIDING])
 @pytest.mark.parametrize("lazy_offload", [False, True])
 @some_examples

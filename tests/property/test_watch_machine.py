@@ -311,6 +311,7 @@ PROGRAMS = {"only reads": ([], 4), "replaces objects": (OBJECTS, 6), "does all":
 """Places, and the length of a program. The narrow ones meet their faults in few examples."""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_shared", [False, True], ids=["private", "shared"])
 @pytest.mark.parametrize("program", PROGRAMS)
 def test_no_change_is_missed_and_metadata_costs_no_hit(program, is_shared):

@@ -8,11 +8,13 @@ import sys
 import tempfile
 from pathlib import Path
 
+from selection import require_marker
 from setup_env import layout
 
 
 def installed(name):
     """Returns the folder for ``PYTHONPATH``. The first call downloads the packages."""
+    require_marker("network")
     pins = layout.REQUIREMENTS / f"{name}.txt"
     digest = hashlib.sha256(pins.read_bytes()).hexdigest()[:8]
     folder = layout.release_folder(f"{sys.implementation.cache_tag}-{digest}", name)

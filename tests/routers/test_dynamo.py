@@ -8,7 +8,13 @@ import pytest
 from fleet import ENGINE_PORTS, MODEL_NAME, ROUTER_PORT, Fleet, engine_flags
 from routed_chats import Chats, follows_vllms_events
 
-pytestmark = [pytest.mark.e2e, pytest.mark.timeout(1800)]
+pytestmark = [
+    pytest.mark.network,
+    pytest.mark.privileged,
+    pytest.mark.xslow,
+    pytest.mark.e2e,
+    pytest.mark.timeout(1800),
+]
 
 
 @pytest.fixture(scope="module")

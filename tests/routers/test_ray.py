@@ -29,7 +29,15 @@ from prometheus_rig import (
     needs_prometheus,
 )
 
-pytestmark = [pytest.mark.e2e, pytest.mark.shared, pytest.mark.timeout(1800), needs_prometheus]
+pytestmark = [
+    pytest.mark.network,
+    pytest.mark.privileged,
+    pytest.mark.xslow,
+    pytest.mark.e2e,
+    pytest.mark.shared,
+    pytest.mark.timeout(1800),
+    needs_prometheus,
+]
 
 METRICS_PORT = 8080
 FORGETS_S = 35

@@ -11,7 +11,13 @@ from chat_model import BLOCK_TOKENS
 from fleet import ENGINE_PORTS, MODEL_NAME, ROUTER_PORT, Fleet, engine_flags
 from routed_chats import Chats, follows_vllms_events
 
-pytestmark = [pytest.mark.e2e, pytest.mark.timeout(1800)]
+pytestmark = [
+    pytest.mark.network,
+    pytest.mark.privileged,
+    pytest.mark.xslow,
+    pytest.mark.e2e,
+    pytest.mark.timeout(1800),
+]
 
 EVENT_PORTS = {port: port + 1000 for port in ENGINE_PORTS}
 

@@ -20,6 +20,7 @@ from umbp.sim.models import EngineOptions, ModelKind
 from umbp.sim.releases import vllm_is_before
 
 pytestmark = [
+    pytest.mark.slow,
     pytest.mark.usefixtures("quiet_simulation"),
     pytest.mark.skipif(vllm_is_before(0, 36), reason="vLLM aligns no chunks"),
 ]

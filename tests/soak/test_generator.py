@@ -21,7 +21,7 @@ from umbp.sim.engine import NoProgress
 from umbp.sim.models import EngineOptions, ModelKind, Sibling
 from umbp.sim.releases import vllm_is_before
 
-pytestmark = [pytest.mark.shared, pytest.mark.usefixtures("quiet_simulation")]
+pytestmark = [pytest.mark.slow, pytest.mark.shared, pytest.mark.usefixtures("quiet_simulation")]
 
 NAMES = {kind.__name__: kind for kind in (Scenario, EngineOptions, ModelKind, Sibling, Traffic)}
 

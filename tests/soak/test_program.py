@@ -22,7 +22,7 @@ from umbp.connector.vllm_compat.hooks import HOOKS
 from umbp.sim import options
 from umbp.sim.options import EngineOptions
 
-pytestmark = [pytest.mark.shared, pytest.mark.usefixtures("quiet_simulation")]
+pytestmark = [pytest.mark.xslow, pytest.mark.shared, pytest.mark.usefixtures("quiet_simulation")]
 
 
 @pytest.fixture

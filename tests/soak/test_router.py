@@ -19,7 +19,7 @@ from umbp.sim.options import EngineOptions
 from umbp.trace.recorder import TraceFile
 from umbp.trace.spans import SpanLog
 
-pytestmark = [pytest.mark.shared, pytest.mark.usefixtures("quiet_simulation")]
+pytestmark = [pytest.mark.slow, pytest.mark.shared, pytest.mark.usefixtures("quiet_simulation")]
 
 STORY = Scenario(
     options=EngineOptions(ranks=2, num_blocks=40, has_kv_events=True),

@@ -21,6 +21,7 @@ from soak.worker import Settings, scenario_of
 from umbp.sim.releases import vllm_is_before
 
 pytestmark = [
+    pytest.mark.slow,
     pytest.mark.shared,
     pytest.mark.skipif(vllm_is_before(0, 36), reason="the names are those of the newest release"),
 ]

@@ -50,6 +50,7 @@ def enter_container():
     return os.getpid()
 
 
+@pytest.mark.privileged
 def test_workers_with_equal_process_ids_do_not_disturb_each_other(start_peer, server):
     peers = [start_peer() for _ in range(3)]
     for peer in peers:

@@ -106,6 +106,7 @@ def test_umbp_serve_serves_until_it_is_told_to_stop(
     assert not any(path.exists() for path in address.socket_files)
 
 
+@pytest.mark.privileged
 def test_umbp_serve_puts_the_pool_into_huge_pages(serve, address, peer):
     with reserved_pages(CAPACITY_BYTES // PAGE):
         process = serve("--use-hugepages")

@@ -75,7 +75,8 @@ def open_two(start_peer, server):
 
 
 @pytest.mark.parametrize(
-    ("kind", "stall_s"), [("load", 1.5), ("store", 1.5), pytest.param("store", 35, id="long")]
+    ("kind", "stall_s"),
+    [("load", 1.5), ("store", 1.5), pytest.param("store", 35, id="long", marks=pytest.mark.slow)],
 )
 def test_no_put_runs_beside_a_stalled_copy(held_server, start_peer, folder, kind, stall_s):
     stalled, other, content, other_content = open_two(start_peer, held_server)

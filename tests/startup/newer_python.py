@@ -13,7 +13,7 @@ import typing
 
 
 def install():
-    if sys.version_info >= (3, 11) or os.environ.get("UMBP_TESTS") != "mori-new":
+    if sys.version_info >= (3, 11) or os.environ.get("UMBP_NEWER_PYTHON") != "1":
         return
     import typing_extensions
 

@@ -16,6 +16,7 @@ from typing import Any, Final
 
 import attrs
 import pytest
+from selection import require_marker
 
 RDMA_PORT: Final = 18600
 """Where the first process of a host listens for the stand-in for RDMA."""
@@ -39,6 +40,7 @@ def why_no_hosts(*, with_rdma: bool = True) -> str | None:
 
 def require_hosts(*, with_rdma: bool = True) -> None:
     """Skips a test if this machine cannot create hosts, or fails it if they are required."""
+    require_marker("privileged")
     problem = why_no_hosts(with_rdma=with_rdma)
     if problem is not None and os.environ.get("UMBP_REQUIRE_HOSTS") == "1":
         pytest.fail(f"UMBP_REQUIRE_HOSTS is 1, but {problem}", pytrace=False)

@@ -6,6 +6,7 @@ import fcntl
 from pathlib import Path
 
 import pytest
+from selection import require_marker
 
 FOLDER = Path("/sys/kernel/mm/hugepages/hugepages-2048kB")
 PAGE = 2 << 20
@@ -22,6 +23,7 @@ def free_pages():
 @contextlib.contextmanager
 def reserved_pages(page_count):
     """Within the block, exactly so many pages are free. Skips the test if that cannot be."""
+    require_marker("privileged")
     with contextlib.ExitStack() as stack:
         try:
             # Tests in other processes wait.

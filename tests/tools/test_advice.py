@@ -7,6 +7,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).resolve().parents[2]
 HARMFUL = re.compile(
     r"\b(chmod|chown|chgrp|setfacl|rm|rmdir|shred|mkfs|umount|pkill|killall|ipcrm|swapoff|sudo)\b"

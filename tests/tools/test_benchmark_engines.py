@@ -9,6 +9,8 @@ from benchmarks.serve.plan import plan
 from benchmarks.serve.servers import flags
 from umbp.sim.releases import vllm_is_before
 
+pytestmark = pytest.mark.xslow
+
 pytest.importorskip("vllm")
 
 TYPES = {

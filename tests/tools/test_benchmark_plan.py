@@ -13,6 +13,8 @@ from benchmarks.serve.main import make_parser
 from benchmarks.serve.plan import SUMMARY, batches, plan
 from benchmarks.serve.targets import MIN_ROUNDS, TARGETS
 
+pytestmark = pytest.mark.xslow
+
 H200_BYTES = 139 << 30, 124 << 30
 """What is free on the GPU, and on a host with 128 GiB."""
 WHOLE_SUMMARY = "--summary", f"--connectors={','.join(SUMMARY)}"

@@ -11,6 +11,8 @@ import pytest
 
 from umbp.fsm import Core, CoreLimits, LeaseState, RequestState
 
+pytestmark = pytest.mark.xslow
+
 
 @pytest.fixture
 def lifecycle() -> ModuleType:

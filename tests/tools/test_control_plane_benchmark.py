@@ -13,6 +13,8 @@ import pytest
 
 from umbp.sim.releases import vllm_is_before
 
+pytestmark = pytest.mark.xslow
+
 
 @pytest.fixture
 def plane() -> ModuleType:

@@ -7,6 +7,8 @@ from pathlib import Path
 import docs_site
 import pytest
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).parents[2]
 PAGES = [*ROOT.glob("*.md"), *ROOT.glob("[!.]*/*.md")]
 

@@ -14,6 +14,8 @@ from typing import Any
 import pytest
 from fork_server import start_fork_server
 
+pytestmark = pytest.mark.slow
+
 PATIENCE_S = 30.0
 _context = multiprocessing.get_context("forkserver")
 

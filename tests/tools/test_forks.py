@@ -13,6 +13,8 @@ import pytest
 from suite.forks import Forks, Run
 from waiting import until
 
+pytestmark = pytest.mark.slow
+
 TEST = """
 import subprocess, sys, umbp
 def test_it():

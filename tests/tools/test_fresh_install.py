@@ -17,6 +17,8 @@ from traced_cores import traced, whole_life
 import umbp
 from umbp.cli.main import app
 
+pytestmark = [pytest.mark.network, pytest.mark.slow]
+
 ROOT = Path(__file__).parents[2]
 
 Run = Callable[..., "subprocess.CompletedProcess[str]"]

@@ -12,7 +12,7 @@ import vllm  # noqa: F401  The steps need it.
 
 PROGRAM = Path(__file__).parents[2] / "tools/gpu_report.py"
 
-pytestmark = [pytest.mark.shared, pytest.mark.e2e]
+pytestmark = [pytest.mark.xslow, pytest.mark.shared, pytest.mark.e2e]
 
 
 @pytest.mark.timeout(1200)

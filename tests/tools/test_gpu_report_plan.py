@@ -53,7 +53,7 @@ cuda = types.SimpleNamespace(
 )
 """
 
-pytestmark = pytest.mark.shared
+pytestmark = [pytest.mark.slow, pytest.mark.shared]
 
 
 @pytest.fixture
@@ -101,8 +101,7 @@ def test_the_first_part_compiles_each_model_and_layout_before_it_measures(plan):
     assert compiled([steps["more-chats"], steps["more-agents"]]) <= prepared
 
 
-def test_every_step_of_tests_selects_some(plan, monkeypatch):
-    monkeypatch.delenv("UMBP_TESTS", raising=False)  # `make gpu` runs no part of the suite.
+def test_every_step_of_tests_selects_some(plan):
     commands = [step.command[2:] for step in plan(**MI355X).values() if step.kind is Kind.TESTS]
     collected = subprocess.run(
         [

@@ -3,7 +3,11 @@
 
 import json
 
+import pytest
+
 from benchmarks.cache import growth
+
+pytestmark = pytest.mark.xslow
 
 
 def test_the_default_policy_keeps_a_pool_of_mixed_sizes_full(tmp_path, capsys):

@@ -32,6 +32,8 @@ from hip_host_library import (
     Hip,
 )
 
+pytestmark = pytest.mark.slow
+
 HERE: Final = Path(__file__).resolve().parent
 NATIVE: Final = HERE.parents[1] / "native"
 SOURCES: Final = HERE.parents[1] / "umbp/backends/mori/hip_cuda"

@@ -37,6 +37,8 @@ from hip_host_library import (
     Hip,
 )
 
+pytestmark = pytest.mark.slow
+
 SOURCE = Path(__file__).resolve().parents[2] / "native" / "hip_host"
 NAME = "libamdhip64.so.7"
 DEVICE_COUNT = 2

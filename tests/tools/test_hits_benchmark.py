@@ -9,6 +9,8 @@ import pytest
 from benchmarks.hits.balancers import Blind
 from benchmarks.hits.main import main
 
+pytestmark = pytest.mark.xslow
+
 HEADER = "stream,time_s,duration_s,input,output,back,shared\n"
 
 

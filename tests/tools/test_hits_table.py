@@ -16,7 +16,7 @@ from benchmarks.hits.traffic import TRAFFIC, Writer
 from umbp.sim.releases import vllm_is_before
 
 ROOT = Path(__file__).resolve().parents[2]
-pytestmark = pytest.mark.shared
+pytestmark = [pytest.mark.xslow, pytest.mark.shared]
 
 
 @pytest.mark.skipif(vllm_is_before(0, 36), reason="the table plans its engines with vLLM 0.36")

@@ -12,7 +12,7 @@ import setup
 from setup_env import layout, profiles, vllm_release
 from setup_env.interpreters import Interpreter
 from setup_env.profiles import Host
-from suite_parts import RELEASES_BETWEEN
+from suite.parts import RELEASES_BETWEEN
 
 from umbp.connector.vllm_compat.release import NEWEST, OLDEST, SUPPORTED
 from umbp.doctor.software import PYTHON_LAST

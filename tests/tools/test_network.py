@@ -1,7 +1,10 @@
 # SPDX-License-Identifier: Apache-2.0
 """The hosts that tests create."""
 
+import pytest
 from network import Host, Network, require_hosts
+
+pytestmark = [pytest.mark.privileged, pytest.mark.slow]
 
 
 def hardware_address(host: Host) -> str:

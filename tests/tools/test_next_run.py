@@ -10,7 +10,9 @@ import pytest
 from next_run import findings, places, stages
 from next_run.findings import Weight
 from setup_env import vllm_release
-from suite.journal import Entry
+from suite.results import Entry
+
+pytestmark = pytest.mark.slow
 
 MULTI = "distributed/kv_transfer/kv_connector/v1/multi_connector.py"
 OLD_FILES = {

@@ -7,6 +7,8 @@ from pathlib import Path
 import pytest
 from suite import processors
 
+pytestmark = pytest.mark.slow
+
 V1 = "4:memory:/other\n3:cpuset:/other\n2:cpu,cpuacct:/job\n0::/"
 
 

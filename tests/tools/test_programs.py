@@ -26,11 +26,10 @@ STARTS = {
     "gpu": ["tools/gpu_report.py --help"],  # test_gpu_report_on_cpu.py runs it to its end.
     "next": ["tools/next_release.py --help"],
     "prove": ["tools/prove.py --check"],
-    "quick": ["tools/setup.py --help"],
     "setup": ["tools/setup.py --help"],
     "soak": ["tests/soak --help"],
     # CI runs these, or all that they run.
-    **dict.fromkeys(("check", "lint", "site", "test", "test-all"), None),
+    **dict.fromkeys(("check", "lint", "quick", "site", "test", "test-all"), None),
     # These run no program of the project.
     "clean": [],
     "help": [],
@@ -44,7 +43,7 @@ WITHOUT_A_TARGET = [
 ]
 COMMANDS = sorted({*WITHOUT_A_TARGET, *(one for some in STARTS.values() for one in some or ())})
 
-pytestmark = pytest.mark.shared
+pytestmark = [pytest.mark.slow, pytest.mark.shared]
 
 
 @pytest.fixture(scope="module")
@@ -61,6 +60,7 @@ def start():
         yield lambda folder, command: forks.run(Run(str(folder), command.split(), {}, None, script))
 
 
+@pytest.mark.xslow
 @pytest.mark.parametrize("command", COMMANDS)
 def test_a_program_starts_and_finds_what_it_imports_later(start, command, tmp_path):
     status, output = start(ROOT, command.format(folder=tmp_path))

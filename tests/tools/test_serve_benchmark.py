@@ -16,6 +16,8 @@ from benchmarks.serve.load import Load
 from benchmarks.serve.rounds import converse
 from umbp.check.client import ModelAnswer
 
+pytestmark = pytest.mark.xslow
+
 PUBLISHED = Path(__file__).parents[2] / "benchmarks/results/conversations_h200.json"
 
 

@@ -5,6 +5,8 @@ import pytest
 
 from benchmarks.serve import load as chat_load
 
+pytestmark = pytest.mark.xslow
+
 
 def test_a_seed_gives_every_engine_the_same_conversations() -> None:
     load = chat_load.Load(conversations=3, turns=2)

@@ -29,6 +29,8 @@ from setup_env.profiles import Host, Plan
 from setup_env.requirements_of import without_torch
 from setup_env.vllm_name import add_name
 
+pytestmark = pytest.mark.slow
+
 # -- apt's sources -----------------------------------------------------------------------------
 
 ONE_LINE = """

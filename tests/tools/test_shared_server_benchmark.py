@@ -5,6 +5,8 @@ import pytest
 
 from benchmarks.cache.shared_server import Load, measure
 
+pytestmark = pytest.mark.xslow
+
 
 @pytest.mark.parametrize(("engines", "ranks", "process_count"), [(2, 1, 1), (1, 2, 3)])
 def test_it_counts_each_process_while_stores_evict(engines, ranks, process_count):

@@ -11,6 +11,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.slow
+
 PYPROJECT = Path(__file__).resolve().parents[2] / "pyproject.toml"
 PASSES = "def test_it(tmp_path): pass"
 WARNS = """

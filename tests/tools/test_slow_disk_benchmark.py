@@ -10,6 +10,8 @@ import pytest
 
 from benchmarks.slow_disk.main import ALWAYS, AUTO, NONE, missed_limits
 
+pytestmark = pytest.mark.xslow
+
 
 def figures(first_s, queue_s):
     return {

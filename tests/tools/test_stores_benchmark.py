@@ -3,9 +3,13 @@
 
 import sys
 
+import pytest
+
 from benchmarks.cache import stores
 from benchmarks.common.measure import REPOSITORY
 from umbp.backends.cache import manager
+
+pytestmark = pytest.mark.xslow
 
 
 def test_each_cell_compares_two_checkouts(monkeypatch, capsys):

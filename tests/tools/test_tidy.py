@@ -2,6 +2,7 @@
 """Every file has a licence line, none has leftovers, and names have one meaning."""
 
 import ast
+import shutil
 import subprocess
 from collections import defaultdict
 from pathlib import Path
@@ -16,13 +17,17 @@ LEFTOVERS: Final = ("TO" + "DO", "FIX" + "ME", "XX" + "X")
 
 def python_files() -> list[Path]:
     """Every Python file under version control, or about to be."""
+    if shutil.which("git") is None:
+        pytest.skip("git is not installed", allow_module_level=True)
     listed = subprocess.run(
         ["git", "ls-files", "--cached", "--others", "--exclude-standard", "*.py"],
         cwd=ROOT,
-        check=True,
+        check=False,
         capture_output=True,
         text=True,
     )
+    if listed.returncode:
+        pytest.skip(f"git lists no files here: {listed.stderr.strip()}", allow_module_level=True)
     return [ROOT / line for line in listed.stdout.splitlines() if (ROOT / line).is_file()]
 
 

@@ -6,6 +6,8 @@ import pytest
 from benchmarks.trainer.engine import Sample
 from benchmarks.trainer.main import is_within_limit, ratio
 
+pytestmark = pytest.mark.xslow
+
 
 @pytest.mark.parametrize(("read_count", "expected"), [(0, 5), (1, 4), (2, 3), (4, 3)])
 def test_the_ratio_leaves_out_two_reads(read_count, expected):

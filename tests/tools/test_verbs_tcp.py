@@ -7,6 +7,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.slow
+
 
 def test_its_own_test_passes() -> None:
     test = Path(os.environ.get("UMBP_VERBS_TCP", "/nowhere")) / "selftest"

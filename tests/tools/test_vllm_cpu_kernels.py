@@ -12,6 +12,8 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "tools"))
 
 from vllm_cpu_kernels import checkpoints, kernels
 
+pytestmark = pytest.mark.slow
+
 # Two rows: request 2 with three tokens, then request 0 with one.
 ROWS = tensor([2, 0])
 STARTS = tensor([0, 3, 4])

@@ -20,6 +20,8 @@ from setup_env import layout, vllm_release
 from setup_env.console import SetupError
 from setup_env.runner import in_front
 
+pytestmark = pytest.mark.slow
+
 FILES = ("vllm/__init__.py", "vllm/v1/core.py", "vllm/_C.so", "vllm/a.json", "other/__init__.py")
 
 

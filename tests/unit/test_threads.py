@@ -73,6 +73,7 @@ def test_a_thread_does_not_import_pytorch():
     assert python("-c", code) == "False\n"
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(shutil.which("g++") is None, reason="needs g++")
 def test_a_rank_on_gpu_1_never_uses_gpu_0_and_a_scheduler_uses_none(tmp_path):
     assert json.loads(python(ROOT / "tests/support/two_devices.py", tmp_path)) == {

@@ -15,7 +15,7 @@ _FIXED: Final = {
     "PYTHONUNBUFFERED": "1",
     "VLLM_NO_USAGE_STATS": "1",
 }
-_NOT_INHERITED: Final = ("PYTEST_ADDOPTS", "UMBP_SCOPE", "UMBP_TESTS", "VLLM_API_KEY")
+_NOT_INHERITED: Final = ("PYTEST_ADDOPTS", "VLLM_API_KEY")
 
 
 def in_front(variables: dict[str, str], name: str, *folders: Path) -> None:

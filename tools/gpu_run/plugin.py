@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Final
 
 import pytest
-from suite.plugin import _entry
+from suite.results import cause
 
 from gpu_run import journal
 from gpu_run.journal import TestResult
@@ -65,5 +65,13 @@ class _Recorder:
             self._add(report)
 
     def _add(self, report: pytest.TestReport | pytest.CollectReport) -> None:
-        test, outcome, reason, _ = _entry(report)
-        journal.append(self._path, TestResult(test, outcome, reason[:200]))
+        if report.passed or hasattr(report, "wasxfail"):
+            journal.append(self._path, TestResult(report.nodeid, "passed", ""))
+            return
+        if isinstance(report.longrepr, tuple):
+            reason = report.longrepr[2].removeprefix("Skipped: ")
+        else:
+            crash = getattr(report.longrepr, "reprcrash", None)
+            message = crash.message if crash else report.longreprtext.rpartition("\n")[2]
+            reason = cause(message, report.capstdout + report.capstderr)
+        journal.append(self._path, TestResult(report.nodeid, report.outcome, reason[:200]))

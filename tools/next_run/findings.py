@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple, TypedDict
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
 
-    from suite.journal import Entry
+    from suite.results import Entry
 
 Facts = dict[str, dict[str, str]]
 """Lists by their titles. Each entry has a key, by which releases are compared, and a text."""

@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from setup_env import layout
 from setup_env.runner import in_front
-from suite import processors
-from suite.workers import Workers
+from suite import parts, processors, results
+from suite.vllm_imports import meets_vllm
 
 from next_run import findings
 from next_run.findings import Finding, Weight
@@ -25,7 +25,10 @@ if TYPE_CHECKING:
 SOAK_MINUTES: Final = 5
 _WORKERS_MAX: Final = 4
 _PROGRESS_S: Final = 30
-_MAIN_TESTS: Final = "tests/cases tests/e2e tests/property tests/unit"
+_MAIN_TESTS: Final = (
+    *("tests/cases/", "tests/property/", "tests/unit/", parts.ONE_RESTORE),
+    *("tests/e2e/test_hybrid_restore.py", "tests/e2e/test_served.py"),
+)
 _FURTHER_ENGINES: Final = (
     "engine_identity",
     "engine_kv_events",
@@ -38,9 +41,8 @@ _FURTHER_ENGINES: Final = (
     "engine_tensor_parallel",
     "hybrid_scheduling",
     "last_stores",
-    "served",
 )
-"""These use patches that the simulator does not reach. Their scope is ``ci``."""
+"""These use patches that the simulator does not reach."""
 
 
 class Release(NamedTuple):
@@ -105,15 +107,15 @@ class Trial:
             yield from findings.of_workloads(new, old, self._old.version)
 
     def _tests(self) -> Iterator[Finding]:
-        def part(scope: str, paths: str) -> dict[str, str]:
-            chosen = {"UMBP_TESTS": "newest", "UMBP_SCOPE": scope, "PYTEST_ADDOPTS": paths}
-            return {**self._new.variables, **chosen}
-
-        engines = " ".join(f"tests/e2e/test_{name}.py" for name in _FURTHER_ENGINES)
-        parts = {"main": part("main", _MAIN_TESTS), "e2e": part("ci", engines)}
-        (journals := self._folder / "journals").mkdir()
-        results = Workers(parts, [], journals).run(min(processors.usable(), _WORKERS_MAX))
-        entries = [entry for some in results.values() for entry in some]
+        main = [one for one in parts.files() if one.startswith(_MAIN_TESTS)]
+        main = [one for one in main if meets_vllm(layout.ROOT / one)]
+        engines = [f"tests/e2e/test_{name}.py" for name in _FURTHER_ENGINES]
+        calls = {"main": ["-m", "not (mori or xslow)", *main], "e2e": ["-m", "not mori", *engines]}
+        entries = [
+            entry
+            for name, arguments in calls.items()
+            for entry in results.run(arguments, self._new.variables, self._folder / f"{name}.xml")
+        ]
         self._say(f"{sum(one.outcome == 'passed' for one in entries):,} tests have passed")
         yield from findings.of_tests(entries)
 

@@ -45,6 +45,7 @@ def profile_environment(profile: str, folder: Path, inherited: Mapping[str, str]
     if result.pop("PYTHONDONTWRITEBYTECODE", ""):
         # Otherwise, each process would compile PyTorch and vLLM, which takes ten seconds.
         result["PYTHONPYCACHEPREFIX"] = str(layout.ENVS / "bytecode")
+    result["UMBP_REQUIRE_ENGINES"] = "1"  # Tests of engines fail instead of being skipped.
     result["VIRTUAL_ENV"] = str(folder)
     result["PATH"] = _prepend(str(folder / "bin"), inherited.get("PATH", ""))
     if profile == "mori":

@@ -1,2 +1,2 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Lets several processes of pytest share the tests, and sums up what they have found."""
+"""Runs pytest in several environments, and sums up what it has found."""

@@ -21,7 +21,7 @@ from umbp.check.client import ModelAnswer
 from umbp.check.compare import distance
 from umbp.sim.releases import vllm_is_before
 
-pytestmark = pytest.mark.shared
+pytestmark = [pytest.mark.slow, pytest.mark.shared]
 
 SCENARIOS = [draw(seed) for seed in range(2000)]
 TRAINERS = SCENARIOS[::2]

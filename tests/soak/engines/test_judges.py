@@ -18,7 +18,7 @@ from soak.engines.session import Session
 from soak.engines.summary import Tally
 from umbp.check.client import ModelAnswer
 
-pytestmark = pytest.mark.shared
+pytestmark = [pytest.mark.slow, pytest.mark.shared]
 
 LIMIT = LIMITS["bfloat16"]
 FIRST, SECOND = (Request(text(random.Random(seed), 100)) for seed in (1, 2))

@@ -14,7 +14,7 @@ from soak.engines.test_judges import FIRST, SECOND, Cache, finding, score, start
 from soak.engines.twin import Twin
 from umbp.check.client import ModelAnswer
 
-pytestmark = pytest.mark.shared
+pytestmark = [pytest.mark.slow, pytest.mark.shared]
 
 RED = Request(FIRST.prompt, "red")
 

@@ -39,6 +39,7 @@ def make(case):
     return MemoryBackend.open_worker(options, case.site)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("check", CHECKS, ids=lambda check: check.__name__)
 def test_conformance(check):
     check(make)

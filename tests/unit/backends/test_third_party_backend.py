@@ -81,6 +81,7 @@ def run(site_directory: Path, *arguments: str) -> list[str]:
     return done.stdout.splitlines()
 
 
+@pytest.mark.slow
 def test_the_package_has_nothing_but_an_entry_point(site_directory: Path) -> None:
     (metadata,) = site_directory.glob("*.dist-info")
     assert (metadata / "entry_points.txt").read_text().split("\n")[:2] == [
@@ -91,6 +92,7 @@ def test_the_package_has_nothing_but_an_entry_point(site_directory: Path) -> Non
     assert modules == ["umbp_example_backend.py"]
 
 
+@pytest.mark.slow
 def test_it_is_found_by_name_and_its_options_are_checked(site_directory: Path) -> None:
     assert run(site_directory, "-c", FIND) == [
         "['directory (umbp-example-backend 0.1)'] umbp_example_backend",
@@ -99,11 +101,13 @@ def test_it_is_found_by_name_and_its_options_are_checked(site_directory: Path) -
     ]
 
 
+@pytest.mark.slow
 def test_it_stores_answers_lookups_and_loads(site_directory: Path, tmp_path: Path) -> None:
     printed = run(site_directory, str(USE), str(tmp_path))
     assert printed == ["stored, found and restored"]
 
 
+@pytest.mark.slow
 def test_its_own_tests_pass(site_directory: Path, tmp_path: Path) -> None:
     tests = shutil.copy(SOURCE / "test_directory_backend.py", tmp_path)
     options = ["-q", "-W", "error", "-p", "no:cacheprovider", f"--rootdir={tmp_path}"]

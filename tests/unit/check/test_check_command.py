@@ -20,6 +20,8 @@ from fake_vllm import FakeVllm
 from umbp.check import chats, sender, server, yardstick
 from umbp.cli.main import main
 
+pytestmark = pytest.mark.slow
+
 STATUS = {"right": 0, "wrong": 1, "undecided": 3}
 BEFORE_EVICTION = 1 + 3 * 9 + 8
 """The compared answers: a warm-up, three to each prompt, and the first turns."""

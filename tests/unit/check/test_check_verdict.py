@@ -61,6 +61,7 @@ def verdicts(servers, noise, fault=lambda number: 0, conversations=64, computes_
     return found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", NOISES)
 def test_noise_is_never_wrong_and_seldom_undecided(kind):
     found = verdicts(100, NOISES[kind])

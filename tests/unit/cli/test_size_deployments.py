@@ -242,6 +242,7 @@ def test_it_advises_for_one_engine_and_names_the_choice(size):
         assert words in four["advice"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("fields", "serve", "flags", "engines", "warning"),
     [
@@ -285,6 +286,7 @@ def test_a_shared_backend_is_sized_as_it_is_configured(size):
     assert standalone["routings"]["sticky"][1] | {"pool_bytes": 3 * MIB} == own["sticky"][1]
 
 
+@pytest.mark.slow
 def test_backend_shared_is_sized_like_standalone(size):
     serve, options = {"data-parallel-size": 4}, {"backend": "shared", "capacity_bytes": "12MiB"}
     shared = size("", None, options, serve)

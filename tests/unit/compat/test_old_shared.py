@@ -22,6 +22,8 @@ from umbp.doctor import shared_pool
 from umbp.doctor.finding import Level
 from umbp.errors import BackendError
 
+pytestmark = pytest.mark.slow
+
 COMMIT = "b10bb8e7"
 
 ENGINE = """

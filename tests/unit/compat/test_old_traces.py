@@ -3,11 +3,13 @@
 
 import json
 
+import pytest
 from old_releases import RELEASES
 
 from umbp.cli.main import main
 
 
+@pytest.mark.slow
 def test_old_traces_replay(release, tmp_path, capsys):
     traces = sorted((RELEASES / release / "traces").iterdir())
     assert traces

@@ -86,6 +86,7 @@ def errors(tmp_path_factory):
     return {name: [one[name] for one in found] for name in STARTS}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("exchanges", range(3))
 def test_an_error_of_one_rank_ends_the_start_of_both(errors, exchanges):
     assert errors[f"fails after {exchanges}"] == ["rank 1: no memory", "no memory"]

@@ -249,6 +249,7 @@ def test_a_configuration_keeps_its_meaning(theirs, ours, words):
         assert word in "; ".join(difference)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("theirs", "ours", "words"), STARTS)
 def test_the_doctor_reads_it_as_the_engine_does(theirs, ours, words, host):
     how = {"ranks": RANKS // 2, "pp_size": 2}

@@ -206,6 +206,7 @@ def test_filled_blocks_skip_windows_that_have_moved_on_and_all_state() -> None:
     assert list(part.block_hashes) == [HASHES[1], HASHES[3]]
 
 
+@pytest.mark.oldest
 @pytest.mark.parametrize("has_drafter", [False, pytest.param(True, marks=drafters)])
 @pytest.mark.parametrize("block", [16, 32])
 def test_the_window_where_prompts_part_gives_the_next_one_its_hit(has_drafter, block) -> None:

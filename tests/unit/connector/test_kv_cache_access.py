@@ -15,6 +15,8 @@ from umbp.connector.start.config import kv_cache_access, read_options
 from umbp.errors import ConfigError
 from umbp.sim.releases import vllm_is_before
 
+pytestmark = pytest.mark.oldest
+
 STANDALONE = {"backend": "standalone", "address": "unix:///run/umbp/s.grpc.sock"}
 DISTRIBUTED = {
     "backend": "distributed",

@@ -25,6 +25,8 @@ from .bench import Bench
 from .fakes import UNIT_TOKENS, FakeRequest, block_hash, step_output
 from .worker_bench import KEYS, FakeWorkerPool, plan, step
 
+pytestmark = pytest.mark.oldest
+
 GROUPS = {0: EventGroup(UNIT_TOKENS, "full_attention", None)}
 
 

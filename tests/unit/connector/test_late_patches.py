@@ -12,6 +12,8 @@ import torch
 from umbp.connector.vllm_compat.hooks import HOOKS, _applies
 from umbp.connector.vllm_compat.patching import intercept
 
+pytestmark = pytest.mark.oldest
+
 
 def replaced_methods():
     import vllm

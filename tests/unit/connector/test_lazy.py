@@ -28,6 +28,8 @@ from umbp.sim.releases import vllm_is_before
 
 from .group_bench import full
 
+pytestmark = pytest.mark.oldest
+
 STEP = 3
 """Blocks that a step may take."""
 BLOCKS = 25

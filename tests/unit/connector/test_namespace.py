@@ -56,6 +56,7 @@ if HAS_TWO_RUNNERS:
     CHANGES["runner"] = lambda v, k: setattr(v, "use_v2_model_runner", True)
 
 
+@pytest.mark.oldest
 @pytest.mark.parametrize("change", CHANGES)
 def test_each_change_gives_another_namespace(change: str) -> None:
     vllm_config, kv_cache_config = engine()
@@ -120,6 +121,7 @@ print(namespace.manifest(vllm_config, kv_cache_config, key_namespace="")["model"
 """
 
 
+@pytest.mark.slow
 def test_processes_with_other_hash_seeds_agree() -> None:
     """Python orders a set of strings by hashes whose seed each process draws."""
     processes = [

@@ -78,6 +78,7 @@ def unlisted(changes):
     ]
 
 
+@pytest.mark.slow
 def test_the_table_has_every_patch(changes):
     if found := unlisted(changes):
         pytest.fail(

@@ -12,6 +12,8 @@ from umbp.errors import BackendError
 from .bench import Bench
 from .fakes import FakeRequest, block_hash
 
+pytestmark = pytest.mark.oldest
+
 # ---------------------------------------------------------------- lookups
 
 

@@ -26,6 +26,8 @@ from umbp.sim.releases import vllm_is_before
 from .group_bench import full, group_with, spec_of, state, window
 from .namespace_bench import HAS_TWO_RUNNERS, RUNNER, ns
 
+pytestmark = pytest.mark.oldest
+
 PAGE = {"block_size": 16, "num_kv_heads": 1, "head_size": 8, "dtype": torch.float32}
 FULL, WINDOW, STATE = (layer.group("l") for layer in (full(), window(32), state()))
 LATENT = Layer(16, is_latent=True).group("l")

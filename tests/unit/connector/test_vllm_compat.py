@@ -19,6 +19,8 @@ from umbp.sim.cache_groups import Layer
 
 from .group_bench import config_of
 
+pytestmark = pytest.mark.oldest
+
 LATENT = Layer(16, is_latent=True)
 PACKAGE = Path(umbp.__file__).parent
 

@@ -182,6 +182,7 @@ def test_a_terminal_gets_short_lines_and_colours(
     assert max(map(len, lines)) <= 60
 
 
+@pytest.mark.slow
 def test_the_real_machine_is_fit_for_these_tests(capsys: pytest.CaptureFixture[str]) -> None:
     """Runs everything for real; with MORI where there is one, on its stand-in for ROCm."""
     # The folder tests/unit/backends/mori may be found, too, as a package without an origin.

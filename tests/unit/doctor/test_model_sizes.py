@@ -17,6 +17,8 @@ from umbp.errors import ConfigError
 from umbp.model_config import UnknownSize
 from umbp.sim.releases import vllm_is_before
 
+pytestmark = pytest.mark.xslow
+
 LLAMA = {
     "architectures": ["LlamaForCausalLM"],
     "model_type": "llama",

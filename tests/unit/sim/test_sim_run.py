@@ -36,6 +36,7 @@ def events(run: SimRun) -> Sequence[str]:
     return [entry.event for entries in run.journal.entries.values() for entry in entries]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ModelKind)
 @pytest.mark.parametrize("shared_store", [True, False])
 def test_every_prompt_token_has_come_from_somewhere(kind: ModelKind, shared_store: bool) -> None:
@@ -63,6 +64,7 @@ def test_the_trace_of_each_engine_plays_to_the_same_end(tmp_path: Path) -> None:
         assert [one.difference for one in played if one.difference] == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ModelKind)
 @pytest.mark.parametrize("load_async", [True, False])
 def test_a_run_with_faults_ends_and_balances(kind: ModelKind, load_async: bool) -> None:

@@ -94,6 +94,7 @@ MISREAD = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", MISREAD)
 def test_the_first_flag_that_a_message_names_gives_the_right_result(size, kind):
     found, messages = size(MISREAD[kind])

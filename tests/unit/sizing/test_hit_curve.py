@@ -32,6 +32,7 @@ def test_until_the_policy_has_learnt_all_caches_are_lru(seed):
     assert HitCurve(log, cold, 0).restored_tokens(room) == sum(expected) * 16
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("gpu_blocks", [0, 300])
 def test_the_estimate_is_within_a_point_of_the_replay(gpu_blocks):
     log, gpu_tokens = log_of(conversations(1, 1000)), gpu_blocks * 16

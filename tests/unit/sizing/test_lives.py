@@ -51,6 +51,7 @@ def size(tmp_path, capsys):
     return size
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fleet", FLEETS)
 def test_a_router_is_not_blamed_for_replicas_that_stop(size, fleet):
     usual, running = FLEETS[fleet]
@@ -62,6 +63,7 @@ def test_a_router_is_not_blamed_for_replicas_that_stop(size, fleet):
     assert ("start, stop or restart" in str(result["warnings"])) is (fleet != "fixed")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fleet", ["rolling", "same names"])
 def test_a_load_balancer_is_still_noticed_and_a_restart_loses_the_pool(size, fleet):
     rows, found = traffic(FLEETS[fleet][1], has_router=False)

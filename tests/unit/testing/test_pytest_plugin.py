@@ -44,6 +44,7 @@ def harness_module(monkeypatch: pytest.MonkeyPatch) -> Iterator[object]:
         server.kill()
 
 
+@pytest.mark.slow
 def test_memory_passes(pytester: pytest.Pytester) -> None:
     result = check(pytester, "--umbp-backend", "memory")
     assert result.parseoutcomes() == {

@@ -109,6 +109,7 @@ def store_and_load(path, rank, others_have_stored, answers):
     this.pool.close(PATIENCE_S)
 
 
+@pytest.mark.slow
 def test_four_processes_keep_one_copy_and_read_all_of_it(path):
     spawn = multiprocessing.get_context("spawn")
     barrier, answers = spawn.Barrier(RANKS), spawn.Queue()

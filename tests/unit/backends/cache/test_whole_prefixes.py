@@ -92,6 +92,7 @@ def test_a_spare_beginning_gives_way_to_its_own_end():
     assert found(manager, *other, *keys) == other + keys[2:]
 
 
+@pytest.mark.slow
 @both_policies
 @pytest.mark.parametrize(
     "ranks", [[(1, 1), (2, 2), (3, 3)], [(1, 7)] * 4, [(2, 5), (1, 13), (2, 7), (1, 20)]], ids=str

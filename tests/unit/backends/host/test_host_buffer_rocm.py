@@ -90,6 +90,7 @@ def test_only_shared_memory_is_registered(calls, is_shared, expected):
     assert calls == [(name, 0) for name in expected]
 
 
+@pytest.mark.privileged
 def test_a_private_pool_in_huge_pages_is_registered(calls):
     options = MemoryOptions(capacity_bytes=SIZE, use_hugepages=True)
     with reserved_pages(2):

@@ -18,6 +18,8 @@ from umbp.cli.main import main
 from umbp.connector.start.config import read_options
 from umbp.errors import ConfigError
 
+pytestmark = pytest.mark.privileged
+
 HUGE = {"use_hugepages": True}
 BLOCKS = PAGE // BLOCK
 """So many fill a page."""

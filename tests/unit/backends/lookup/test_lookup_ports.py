@@ -193,6 +193,7 @@ def test_a_connection_that_zeromq_has_given_up_is_replaced(ranks):
         assert client.seen.connections_rebuilt == 1
 
 
+@pytest.mark.privileged
 def test_an_idle_client_notices_a_cut_link_and_its_repair(tmp_path):
     require_hosts(with_rdma=False)
     with Network(2) as network, contextlib.ExitStack() as stack:

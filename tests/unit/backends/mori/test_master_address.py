@@ -100,5 +100,9 @@ def test_an_address_without_a_listener_is_gone() -> None:
 
 def test_a_host_is_known_by_the_address_it_would_send_from() -> None:
     assert MasterAddress("127.0.0.1", 9).address_towards() == "127.0.0.1"
+
+
+@pytest.mark.network
+def test_a_name_that_no_resolver_knows_is_refused():
     with pytest.raises(ConfigError, match=r"but this host has no route to it .* node_address"):
         MasterAddress("host.invalid", 9).address_towards()

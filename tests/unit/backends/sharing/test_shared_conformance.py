@@ -10,6 +10,8 @@ from umbp.testing.conformance_class import CLASS_CHECKS
 from umbp.testing.conformance_files import FILE_CHECKS
 from umbp.testing.conformance_other_side import OTHER_SIDE_CHECKS
 
+pytestmark = pytest.mark.slow
+
 
 def names(check):
     return check.__name__

@@ -219,6 +219,7 @@ def test_a_rank_says_why_a_server_keeps_hanging_up(host, monkeypatch, caplog):
     until(lambda: "this engine has no pool yet: the connection is closed" in caplog.text)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["store", "restore"])
 def test_an_engine_that_is_stopped_in_a_copy_blocks_no_other_and_loses_no_byte(host, peer, method):
     rank = host.rank(options := host.options(32))

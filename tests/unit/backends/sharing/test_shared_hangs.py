@@ -19,6 +19,8 @@ from umbp.backends.sharing.options import SharedOptions
 from umbp.doctor import shared_pool
 from umbp.doctor.finding import Level
 
+pytestmark = pytest.mark.slow
+
 HUNG_S = 3.0
 IMPATIENT = (
     "-c",

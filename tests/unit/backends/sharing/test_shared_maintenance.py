@@ -86,6 +86,7 @@ def test_a_server_that_restarts_without_its_volume_serves_from_memory(host, capl
     assert not volume.exists()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("who", ["the engine", "the server", "the engine, while no server runs"])
 def test_a_reset_outlasts_the_host_on_a_disk_of_0_10(host, who, request):
     shutil.unpack_archive(RELEASES / "0.10.0/adapter_disk.zip", host.folder)

@@ -13,6 +13,8 @@ from waiting import until
 
 from umbp.backends.sharing.messages import SILENT_S
 
+pytestmark = pytest.mark.xslow
+
 FAULTS = ("kill the server", "stop the server", "kill an engine", "stop an engine")
 
 

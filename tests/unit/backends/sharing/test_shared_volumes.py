@@ -10,6 +10,7 @@ import tempfile
 
 import pytest
 from disk_rig import BLOCK, NAMESPACE, prompt
+from selection import require_marker
 from shared_rig import clean, end, epoch_of, stopped
 from waiting import until
 
@@ -35,6 +36,7 @@ class Volume:
         self.disk = host.disk() | {"disk_path": str(self.point / "kv")}
 
     def mount(self, *how):
+        require_marker("privileged")
         command = ["mount", *(how or ("--bind", self.device)), self.point]
         if not shutil.which("mount") or subprocess.run(command, check=False).returncode:
             pytest.skip("this user cannot mount")
@@ -76,6 +78,8 @@ def away(volume, how):
     volume.mount() if how == "not mounted" else volume.unmount()
 
 
+@pytest.mark.privileged
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["not mounted", "read-only"])
 def test_a_server_that_starts_without_its_volume_refuses_resets_and_copies_them_later(
     host, volume, how
@@ -94,6 +98,7 @@ def test_a_server_that_starts_without_its_volume_refuses_resets_and_copies_them_
     assert source.advance() == volume.saved_epoch()
 
 
+@pytest.mark.privileged
 @pytest.mark.parametrize("how", ["not mounted", "hidden", "read-only"])
 def test_a_reset_fails_while_the_volume_of_a_running_server_is_away(host, volume, how):
     volume.mount()
@@ -124,6 +129,7 @@ def test_the_server_of_engines_without_an_address_knows_whether_its_folder_was_d
     source.advance()
 
 
+@pytest.mark.privileged
 def test_engines_that_start_their_server_make_no_folder_on_a_bare_mount_point(host, volume):
     volume.mount()
     options = host.options(**volume.disk)
@@ -139,6 +145,7 @@ def test_engines_that_start_their_server_make_no_folder_on_a_bare_mount_point(ho
         assert not list(volume.point.iterdir())
 
 
+@pytest.mark.privileged
 def test_an_empty_volume_gets_a_new_folder(host, volume):
     for _ in range(2):
         volume.mount("-t", "tmpfs", "none")
@@ -149,6 +156,7 @@ def test_an_empty_volume_gets_a_new_folder(host, volume):
         volume.unmount()
 
 
+@pytest.mark.privileged
 def test_a_full_volume_lets_no_reset_be_undone(host, volume):
     volume.mount("-t", "tmpfs", "-o", f"size={8 * BLOCK}", "none")
     host.serve(**volume.disk)
@@ -178,6 +186,7 @@ def test_a_reset_fails_if_its_copy_is_only_in_the_page_cache(host, monkeypatch):
         save_reset()
 
 
+@pytest.mark.privileged
 def test_after_a_restart_of_the_host_the_table_of_file_systems_names_the_volume(host, volume):
     def summary():
         settings = host.options(**volume.disk).own_settings()
@@ -192,6 +201,7 @@ def test_after_a_restart_of_the_host_the_table_of_file_systems_names_the_volume(
     assert "is off" not in summary()
 
 
+@pytest.mark.privileged
 def test_a_directory_that_systemd_binds_onto_itself_is_no_volume(volume):
     mounts.FSTAB.write_text("/dev/nvme1n1 " + str(volume.point).replace(" ", r"\040"))
     volume.mount("--bind", volume.point)
@@ -201,6 +211,7 @@ def test_a_directory_that_systemd_binds_onto_itself_is_no_volume(volume):
     assert not mounts.missing_mount(volume.point / "kv")
 
 
+@pytest.mark.privileged
 def test_a_reset_of_backend_memory_fails_while_its_volume_is_not_mounted(volume, caplog):
     options = MemoryOptions(capacity_bytes=64 * BLOCK, **volume.disk)
     volume.mount()

@@ -82,6 +82,7 @@ def test_a_listing_keeps_no_code_alive(name, holder):
     assert before.code != read_attributes({"model": model}).code
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("holder", HOLDERS)
 def test_a_listing_keeps_no_memory_alive(holder):
     model, table = torch.nn.Linear(2, 2), torch.ones(1)

@@ -19,6 +19,8 @@ from umbp.backends.base import PoolSite
 from umbp.backends.cache.disk import segments, writer
 from umbp.backends.cache.disk.folder import is_locked, locked, open_folder
 
+pytestmark = pytest.mark.slow
+
 TWO_HOSTS = tuple(PoolSite((host,), Fraction(1, 2), host) for host in range(2))
 
 

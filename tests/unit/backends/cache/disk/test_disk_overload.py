@@ -88,6 +88,7 @@ def blocks_and_state(number, rank):
     return prompt(number, 5, rank=rank) + prompt(number, 5, rank=rank, group=1)[-1:]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("speeds", "pages", "disk", "refreshes"),
     [
@@ -193,6 +194,7 @@ def restorable_on_two_stages(path, hosts, groups, refreshes, count=600, speed=1)
     return len(whole[0] & whole[1]) / min(map(len, whole))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("hosts", "groups", "refreshes"),
     [

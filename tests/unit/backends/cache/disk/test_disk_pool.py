@@ -21,6 +21,7 @@ ONLY_MEMORY = ("check_capacity", "check_load_order_evicts")
 """What these say holds for host memory, and the disk keeps more."""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "check",
     [check for check in CHECKS if check.__name__ not in ONLY_MEMORY],
@@ -53,6 +54,7 @@ def test_new_objects_may_fill_host_memory_while_they_wait_for_the_disk(tmp_path:
         assert index.lookup([b"comes back"]) == [False]
 
 
+@pytest.mark.slow
 def test_a_pool_that_finds_objects_but_cannot_load_them_fails(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

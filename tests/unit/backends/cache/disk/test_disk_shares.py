@@ -77,6 +77,7 @@ def test_a_full_disk_of_0_2_serves_with_one_copy_and_again_with_all(tmp_path):
         assert (files(path), saved_epoch(open_folder(path))) == before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "width", "namespace"),
     [("eight", 4, NAMESPACE), ("eight", 4, bytes(16)), ("one", 8, NAMESPACE)],
@@ -91,6 +92,7 @@ def test_the_copies_that_0_2_has_left_go_before_what_serves(tmp_path, name, widt
     assert used_bytes(path) <= 128 * BLOCK
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("width", [4, 8])
 def test_a_full_disk_of_0_3_serves_whole_and_takes_new_prompts(tmp_path, width):
     """It has got prompts 0 to 18 from ``Engine.write``, with two pools."""

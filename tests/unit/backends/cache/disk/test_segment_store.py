@@ -47,6 +47,7 @@ def file_bytes(folder):
     return sum(file.stat().st_size for file in folder.iterdir())
 
 
+@pytest.mark.slow
 @settings(max_examples=8, deadline=None)
 @given(st.integers())
 def test_an_old_disk_with_mixed_sizes_has_no_holes_and_keeps_its_capacity(seed):
@@ -128,6 +129,7 @@ def test_a_record_that_a_power_failure_kept_does_not_name_the_slot_s_new_object(
         read(open_store(tmp_path, 33), prompt(0, 32))
 
 
+@pytest.mark.slow
 def test_a_record_that_is_cut_short_or_damaged_names_no_object(tmp_path):
     write(open_store(tmp_path, 1000), prompt(0, 3))
     index = tmp_path / "1.index"

@@ -1,8 +1,8 @@
 # SPDX-License-Identifier: Apache-2.0
 """Says whether a test module can meet vLLM, by following its imports.
 
-A module that cannot gives the same result with every vLLM, so one environment runs it for all: the
-one that has MORI.
+A module that cannot gives the same result with every vLLM, so the releases between the oldest and
+the newest leave it out.
 """
 
 import ast
