@@ -73,6 +73,7 @@ def test_kv_survives_restarts_until_a_reset_frees_it(start, tmp_path, host):
         assert [restored(rig), restored(rig)] == [0, 48]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("hosts", [("a", "b"), ("worker", "b"), ("a", "worker")], ids=str)
 def test_a_scheduler_that_comes_back_finds_its_kv_unless_another_has_reset(start, hosts):
     for host, tokens in zip([*hosts, hosts[0]], (0, 0, 48), strict=True):

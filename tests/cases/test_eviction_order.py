@@ -37,6 +37,7 @@ def with_and_without_stores(make_rig, program, **fields):
     return orders
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("asynchronous", [False, True])
 @pytest.mark.parametrize("outputs", [1, 20, 50])
 def test_requests_that_end_one_after_the_other(make_rig, outputs, asynchronous):

@@ -95,6 +95,7 @@ def fill(start, *launchers, **options):
             old.store(number)
 
 
+@pytest.mark.slow
 def test_each_launcher_finds_the_kv_of_all_equal_ones(start):
     fill(start, LLM, SERVE, SPELLED, OTHER)
     for variables in (LLM, SERVE, SPELLED):
@@ -120,6 +121,7 @@ def test_a_launcher_keeps_its_own_kv_however_many_others_there_are(start):
             assert number in new.found()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("backend", ["memory", "shared"])
 @pytest.mark.parametrize("was_reset", [[LLM], [SERVE], [LLM, SERVE]], ids=str)
 def test_a_reset_of_0_9_holds_for_its_launcher_alone(start, host, backend, was_reset):

@@ -73,6 +73,7 @@ def test_what_memory_reuses_is_stored_and_restored(rig: Rig) -> None:
     rig.check_at_rest()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lazy_offload", [False, True])
 @pytest.mark.parametrize("save_decode_cache", [False, True])
 def test_each_combination_restores_the_same(

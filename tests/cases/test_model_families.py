@@ -457,6 +457,7 @@ before_0_36 = pytest.mark.skipif(
 )
 
 
+@pytest.mark.xslow
 @before_0_36
 def test_a_step_that_only_copies_states_gives_their_blocks_back(cache_configs):
     """vLLM would wait for a step that computes, although that may need these very blocks."""
@@ -482,6 +483,7 @@ def test_a_step_that_only_copies_states_gives_their_blocks_back(cache_configs):
     engine.drain()
 
 
+@pytest.mark.xslow
 @before_0_36
 @pytest.mark.parametrize("has_connector", [False, True])
 def test_vllm_hangs_beside_a_connector_after_a_step_that_only_copies(cache_configs, has_connector):

@@ -219,6 +219,7 @@ def open_small(open_rig, gpu, **fields):
     return open_rig(gpu, 512, step_tokens=256, total_capacity_bytes=512 * BLOCK_BYTES, **fields)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("prompts", [16, 20])
 def test_resets_cost_nothing_if_the_gpu_has_evicted_nothing(open_rig, prompts):
     # 20 prompts take the last block.
@@ -270,6 +271,7 @@ def test_a_pool_becomes_exclusive_again_after_a_reset(open_rig):
     assert [ask_all(rig, range(25)) for _ in range(5)][-1] == 25 * 30
 
 
+@pytest.mark.slow
 def test_a_router_knows_what_an_exclusive_pool_holds(open_rig):
     rig = open_small(open_rig, 512, events=True)
     router = rig.scheduler.kv_event_publisher = Router()

@@ -336,6 +336,7 @@ WAYS_TO_WRITE = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", WAYS_TO_WRITE)
 def test_a_call_that_gets_a_way_to_write_costs_a_read(rig, costs, way):
     rig.call(lambda worker: WAYS_TO_WRITE[way](worker.get_model().weight))

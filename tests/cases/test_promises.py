@@ -178,6 +178,7 @@ def test_with_only_windows_a_request_waits_only_for_a_load_that_it_will_read(cou
 # ---------------------------------------------------------------- no idle engine
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", [TransferFault.NONE, TransferFault.HELD])
 @pytest.mark.parametrize(
     "options",
@@ -262,6 +263,7 @@ def test_an_idle_engine_does_not_go_through_its_queue_in_every_step():
 # ---------------------------------------------------------------- nothing is lost
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_async", [False, True])
 @pytest.mark.parametrize("kind", [ModelKind.DENSE, ModelKind.HYBRID, ModelKind.WINDOW])
 @pytest.mark.parametrize("blocks", [36, 90])

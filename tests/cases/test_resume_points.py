@@ -142,6 +142,7 @@ def test_a_prompt_that_may_be_stored_in_part_resumes_at_the_end_of_that_part():
     assert restored(engine, prompt) == 100
 
 
+@pytest.mark.slow
 @SCHEDULING
 @pytest.mark.parametrize("kind", [ModelKind.WINDOW, ModelKind.SLIDING])
 @pytest.mark.parametrize("answer", [6, 97, 98, 99])
@@ -162,6 +163,7 @@ def test_no_part_of_a_window_is_stored_if_vllm_has_freed_another():
     assert restored(engine, said(request) + text(9, "turn")) == 100
 
 
+@pytest.mark.slow
 @KEEPS_STATES
 @SCHEDULING
 @pytest.mark.parametrize("aborts", [False, True])

@@ -96,6 +96,7 @@ def open_engine(monkeypatch):
         yield make
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ENGINES)
 def test_a_reset_of_vllms_own_cache_removes_exactly_its_blocks(open_engine, name):
     routed = open_engine(**ENGINES[name])

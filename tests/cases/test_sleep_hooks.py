@@ -84,6 +84,7 @@ def test_kv_memory_is_unmapped_only_while_the_connector_sleeps(connector: UMBPCo
     ]
 
 
+@pytest.mark.slow
 def test_kv_memory_makes_room_for_new_weights_only_while_the_connector_sleeps(
     connector: UMBPConnector, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -9,6 +9,8 @@ from connector.namespace_bench import engine, ns, of
 
 from umbp.connector.kv.groups import GroupRules
 
+pytestmark = pytest.mark.oldest
+
 drafters = pytest.mark.skipif(not DROPS, reason="vLLM 0.35 drops nothing for a drafter")
 
 

@@ -56,6 +56,7 @@ def test_case_8_4_layouts_have_namespaces_of_their_own(layout: str) -> None:
     assert len(seen) == 2
 
 
+@pytest.mark.oldest
 @pytest.mark.skipif(not HAS_TWO_RUNNERS, reason="vLLM has one model runner since 0.34")
 def test_case_8_4_model_runners_have_namespaces_of_their_own() -> None:
     seen = set()

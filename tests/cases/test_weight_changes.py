@@ -188,6 +188,7 @@ def freed_weight(rig):
 PARTLY_HIDDEN = [moving_experts, layers_in_turns, experts_elsewhere]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("hide", [*PARTLY_HIDDEN, freed_weight])
 @pytest.mark.parametrize("is_shared", [False, True], ids=["private", "shared"])
 def test_every_reset_counts_if_the_weights_cannot_be_read(open_rig, hide, is_shared):
@@ -261,6 +262,7 @@ def test_weights_that_vllm_moves_before_the_first_request_are_no_change(open_rig
     assert (rig.hits(), rig.side.model_version) == ([0], 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_shared", [False, True], ids=["private", "shared"])
 @pytest.mark.parametrize(
     "write",

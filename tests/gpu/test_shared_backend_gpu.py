@@ -26,7 +26,7 @@ COUNT = 8 if HAS_GPU else 2
 SOURCES, TARGETS = np.arange(COUNT)[::-1].copy(), np.arange(COUNT) + COUNT
 _seeds = itertools.count(1)
 
-pytestmark = [pytest.mark.gpu] if HAS_GPU else []
+pytestmark = pytest.mark.gpu if HAS_GPU else pytest.mark.slow
 
 
 class Rank:

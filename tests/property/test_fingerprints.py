@@ -46,6 +46,7 @@ def places(tensor):
     return st.tuples(*(st.integers(0, size - 1) for size in tensor.shape))
 
 
+@pytest.mark.slow
 @seed(1)
 @settings(max_examples=150)
 @given(models(), st.integers(0, 2), st.integers(0, 7), st.data())

@@ -62,6 +62,7 @@ def test_no_layer_is_read_before_it_arrives(kind):
         assert not counted["loads_in_step"], "vLLM copies recurrent state before any hook"
 
 
+@pytest.mark.slow
 def test_the_driver_is_not_entered_while_it_performs_commands(monkeypatch):
     running, replies = [], set()
 

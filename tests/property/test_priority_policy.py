@@ -4,6 +4,7 @@
 import itertools
 from unittest import mock
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -94,6 +95,7 @@ _slot = st.integers(ABSENT, 7)
 _kinds = st.sampled_from(["store", "store", "load", "remove", *PrefixUse])
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(_kinds, st.lists(_slot, max_size=6), _slot), min_size=30))
 def test_every_slot_is_a_victim_exactly_once(calls):
     with mock.patch.object(priority, "MARKS", 4):

@@ -69,6 +69,7 @@ def test_a_state_goes_before_the_attention_blocks_that_it_needs():
     assert len({key[-32:] for key in oldest}) == 1
 
 
+@pytest.mark.slow
 @every_kind
 def test_spare_blocks_are_stored_again_before_vllm_reuses_them(kind):
     engine = open_engine(kind, Feature.EXCLUSIVE_POOL)

@@ -47,6 +47,7 @@ def test_nothing_of_a_failed_load_is_stored(lazy_offload, kind, sibling, seed):
     run_random(seed, kind=kind, sibling=sibling, **fixed)
 
 
+@pytest.mark.slow
 @some_examples
 @given(st.data(), st.booleans(), seeds)
 def test_a_prompt_is_restored_whoever_has_brought_its_kv(data, fails, seed):
@@ -86,6 +87,7 @@ def test_a_failed_step_is_stored_only_if_the_model_runner_computes_it_again(reco
         assert [restored(engine, range(33)) for _ in range(2)] == [32 * is_stored, 32]
 
 
+@pytest.mark.slow
 def test_a_failed_load_without_room_does_not_block_the_loaded_request_behind_it():
     """After the failure, the request needs blocks for more than its last window."""
     options = EngineOptions(
@@ -115,6 +117,7 @@ def test_two_failed_loads_with_windows_end_in_any_size_of_kv_memory(length):
             assert getattr(one.source, "has_failed_kv_load", True), "vLLM must keep its note"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("loaders", ["other umbp", "other umbp other"])
 def test_a_restore_leaves_the_blocks_that_another_connectors_load_needs_to_start(loaders):
     """vLLM reserves nothing for the window of that request, whose first blocks are null."""

@@ -134,7 +134,7 @@ def test_the_set_up_adds_the_python_of_the_images(minors, built, has_image, tmp_
     assert profiles.read_profiles().get("image") == ("envs/py3.14" if has_image else None)
 
 
-def test_ci_runs_the_newest_python_that_umbp_claims():
+def test_a_release_is_tested_on_the_newest_python_that_umbp_claims():
     assert profiles.IMAGE_VERSION == PYTHON_LAST
-    assert re.search(r'REQUIRE=".*\bimage\b', read(".ci/run"))
+    assert re.search(r'make test-all REQUIRE=".*\bimage\b', read("CONTRIBUTING.md"))
     assert f"Python 3.10 to 3.{PYTHON_LAST[1]} " in read("docs/models.md")

@@ -54,6 +54,7 @@ def lead_of_talks(systems=((),), samples=1, delay=0):
     return statistics.median(leads[300:])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "traffic",
     [

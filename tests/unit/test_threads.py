@@ -52,6 +52,7 @@ def test_the_search_finds_a_plain_thread(source):
     assert thread_makers(source)
 
 
+@pytest.mark.slow
 def test_one_module_makes_all_threads():
     files = [one for one in (ROOT / "umbp").rglob("*.py") if thread_makers(one.read_text())]
     # The relay's thread runs in a program of its own, which cannot import umbp or see a GPU.

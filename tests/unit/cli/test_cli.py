@@ -109,6 +109,7 @@ def test_interruption_has_status_130(monkeypatch: pytest.MonkeyPatch) -> None:
     assert main(["backends"]) == 130
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["options", "--help"])
 def test_a_closed_pipe_is_no_error(command: str) -> None:
     """As with `umbp options | head -0`; what is printed fits into the buffer, or does not."""

@@ -100,6 +100,7 @@ KNOWN = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", KNOWN)
 def test_a_known_unit_gets_no_hint(size, name):
     rows, flags = KNOWN[name]
@@ -122,6 +123,7 @@ DOUBTFUL = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", DOUBTFUL)
 def test_a_guess_that_matters_begins_the_advice(size, name):
     rows, words = DOUBTFUL[name]
@@ -151,6 +153,7 @@ def advised(result):
     return json.loads("{" + re.search(rf'"{OPTION}": "\w+"', result["advice"])[0] + "}")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("flags", "options"),
     [
@@ -202,6 +205,7 @@ def test_the_limit_of_a_server_is_its_flag(size, tmp_path):
     assert "give umbp serve shared --disk-write-bytes-per-s 3GiB:" in advice
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("flags", "fix"),
     [

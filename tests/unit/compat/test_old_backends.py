@@ -52,12 +52,14 @@ def server(request, tmp_path_factory):
     started.kill()
 
 
+@pytest.mark.slow
 def test_the_old_example_with_a_server_passes_the_kit(server):
     conformance.check_worker_pool(server.open_pool)
     conformance.check_lookup_client(server.harness())
     conformance.check_other_side(server.harness())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("server", [old_module("0.2.0/shared_dict.py")], indirect=True)
 def test_an_example_of_api_2_with_a_server_passes_the_kit(server):
     conformance.check_backend(server.harness())

@@ -92,6 +92,7 @@ def test_an_error_of_one_rank_ends_the_start_of_both(errors, exchanges):
     assert errors[f"fails after {exchanges}"] == ["rank 1: no memory", "no memory"]
 
 
+@pytest.mark.slow
 def test_engines_that_share_experts_must_all_promise_their_fingerprints(errors):
     assert errors["one promise"][0].startswith("data-parallel rank 1 has no umbp with a disk")
     assert errors["two promises"] == [None, None]

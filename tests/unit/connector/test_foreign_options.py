@@ -238,6 +238,7 @@ def no_host_address(monkeypatch):
     monkeypatch.delenv("VLLM_HOST_IP", raising=False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("theirs", "ours", "words"), STARTS)
 def test_a_configuration_keeps_its_meaning(theirs, ours, words):
     before = json.dumps(theirs)

@@ -16,6 +16,8 @@ from umbp.sim.cache_groups import Layer
 
 from .group_bench import DROPS, HASHES, config_of, find, full, make_manager, state, window
 
+pytestmark = pytest.mark.oldest
+
 drafters = pytest.mark.skipif(not DROPS, reason="vLLM 0.35 drops nothing for a drafter")
 
 # ---------------------------------------------------------------- the oracle
@@ -206,7 +208,6 @@ def test_filled_blocks_skip_windows_that_have_moved_on_and_all_state() -> None:
     assert list(part.block_hashes) == [HASHES[1], HASHES[3]]
 
 
-@pytest.mark.oldest
 @pytest.mark.parametrize("has_drafter", [False, pytest.param(True, marks=drafters)])
 @pytest.mark.parametrize("block", [16, 32])
 def test_the_window_where_prompts_part_gives_the_next_one_its_hit(has_drafter, block) -> None:

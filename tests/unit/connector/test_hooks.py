@@ -23,6 +23,7 @@ def missing(**options):
     return [name for name, _ in hooks.missing_hooks(**options)]
 
 
+@pytest.mark.slow
 def test_a_supported_vllm_has_every_hook():
     assert missing(imports=True) == []
     lora.check_adapter_hashes()

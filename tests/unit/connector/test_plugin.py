@@ -68,6 +68,7 @@ def test_under_multi_connector_the_log_line_shows_umbps_figures(
     assert rebuilt.reduce()["UMBPConnector"]["hits"] == 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["UMBPConnector", "UMBPStoreConnector"])
 def test_an_engine_is_refused_as_soon_as_vllm_has_its_configuration(name: str) -> None:
     vllm_config = types.SimpleNamespace(

@@ -58,6 +58,7 @@ def test_releases_outside_the_range_are_refused(
     vllm_compat.check_release()
 
 
+@pytest.mark.slow
 def test_the_connector_is_refused_before_it_is_imported() -> None:
     code = (
         "import vllm, umbp.connector, sys\n"

@@ -143,6 +143,7 @@ def start(monkeypatch, tmp_path_factory):
         worker.connector.shutdown()
 
 
+@pytest.mark.slow
 @every_pace
 @every_graph
 def test_the_step_that_starts_a_load_reads_what_was_computed(start, pace, graph):

@@ -102,6 +102,7 @@ OPTIONS = '{"total_capacity_bytes": "2Gi", "key_namespace": "é"}'
 WHOLE = f'{{"kv_connector": "UMBPConnector", "kv_role": "kv_both", "{EXTRA}": {OPTIONS}}}'
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("text", "encoding", "level"),
     [

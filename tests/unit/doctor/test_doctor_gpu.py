@@ -53,6 +53,7 @@ def swap_stages(real):
     return lambda self, parts, stages, **rest: real(self, parts, stages[::-1], **rest)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("copier", "method", "spoil"),
     [
@@ -68,6 +69,7 @@ def test_misplaced_or_late_bytes_fail_the_check(copier, method, spoil, monkeypat
     assert finding.what.endswith("bytes are wrong")
 
 
+@pytest.mark.slow
 def test_the_check_takes_neither_the_disk_nor_the_memory_of_the_engine(tmp_path):
     options = {"disk_path": str(tmp_path / "kv"), "total_capacity_bytes": 1 << 50}
     *_, finding = copy_paths.examine(options, CPU)

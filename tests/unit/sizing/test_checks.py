@@ -105,6 +105,7 @@ def test_the_first_flag_that_a_message_names_gives_the_right_result(size, kind):
     assert right["advice"].startswith("Use ")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("log", "flags", "cause"),
     [
@@ -132,6 +133,7 @@ def test_a_doubt_names_no_warning_that_is_harmless(size):
     assert 'See the warning "' in found["advice"]
 
 
+@pytest.mark.slow
 def test_cached_tokens_that_the_prompt_includes_raise_no_doubt(size):
     def lengths(old, new):
         others = {"cache_size_bytes": 1 << 20, "total_cached_tokens": 9 * old, "prefix_id": 70_000}
@@ -146,6 +148,7 @@ def test_a_misspelt_cached_field_is_refused(size):
     assert "has no field 'prefx' for --cached-field" in messages
 
 
+@pytest.mark.slow
 def test_a_line_without_a_request_may_open_a_conversation(size):
     lines = []
     for name, turns in itertools.groupby(whole(), lambda row: row.pop("session_id")):

@@ -51,6 +51,7 @@ def forecast():
     return Forecast(attrs.evolve(log_of(PROMPTS), replicas=field), deployment, quiet, exact=False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("pool", "disk"), [(150, 0), (50, 200), (200, 100)])
 def test_each_engine_has_its_own_pool_and_disk(forecast, pool, disk):
     hits = forecast.hits(pool * BLOCK_BYTES, disk_bytes=disk * BLOCK_BYTES)
@@ -59,6 +60,7 @@ def test_each_engine_has_its_own_pool_and_disk(forecast, pool, disk):
     assert hits.restored - hits.from_disk == restored([[Lru(pool)] for _ in range(ENGINES)])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pool", [80, 120])
 def test_shared_pools_have_the_same_memory_and_only_that_of_a_host_has_a_disk(forecast, pool):
     forecast.disk_bytes = 1 << 40
@@ -71,6 +73,7 @@ def test_shared_pools_have_the_same_memory_and_only_that_of_a_host_has_a_disk(fo
     assert copied < 0.9 * shared
 
 
+@pytest.mark.slow
 def test_a_log_without_replicas_is_spread_as_by_chance(forecast):
     deployment = attrs.evolve(forecast.deployment, follows_log=False)
     hits = Forecast(log_of(PROMPTS), deployment, quiet, exact=False).hits(

@@ -21,6 +21,7 @@ def lru_hits(prompts, room):
     return hits
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(20))
 def test_until_the_policy_has_learnt_all_caches_are_lru(seed):
     prompts = conversations(seed, 60, users=10)

@@ -130,6 +130,7 @@ def of_pods(prefix, second_of):
     return lines, [lines[pod::4] for pod in range(4)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("prefix", ["[pod/vllm-{}/vllm] ", "vllm-{}  | ", '{{pod="vllm-{}"}} '])
 def test_it_does_not_matter_in_which_order_pods_are_printed(read, prefix):
     merged, pods = of_pods(prefix, lambda at: at // 4)

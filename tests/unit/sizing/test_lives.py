@@ -72,6 +72,7 @@ def test_a_load_balancer_is_still_noticed_and_a_restart_loses_the_pool(size, fle
     assert "Use a router" in result["advice"]
 
 
+@pytest.mark.slow
 def test_idle_replicas_have_not_stopped(size):
     rows, found = traffic(lambda _: range(12), chats=60)
     result = size(rows)
@@ -79,12 +80,14 @@ def test_idle_replicas_have_not_stopped(size):
     assert result["pools"][-1]["restored_tokens"] == found
 
 
+@pytest.mark.slow
 def test_a_file_without_times_may_list_one_replica_after_the_other(size):
     rows = sorted(traffic(FLEETS["fixed"][1])[0], key=lambda row: row["pod"])
     result = size([{name: row[name] for name in list(row)[1:]} for row in rows])
     assert result["replicas"] == 4
 
 
+@pytest.mark.slow
 def test_each_server_of_a_rollout_has_its_data_parallel_engines(size, tmp_path):
     (tmp_path / "serve.yaml").write_text(
         "data-parallel-size: 2\nkv-transfer-config: {kv_connector: UMBPConnector}"

@@ -86,6 +86,7 @@ SAVED = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", SAVED)
 def test_it_does_not_matter_how_a_log_was_saved(read, monkeypatch, way):
     for text, expected in FORMATS.values():

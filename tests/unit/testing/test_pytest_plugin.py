@@ -80,6 +80,7 @@ def test_a_backend_that_breaks_a_rule_fails(pytester: pytest.Pytester) -> None:
     result.stdout.fnmatch_lines(["*ConformanceError: stats say*"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "line"),
     [

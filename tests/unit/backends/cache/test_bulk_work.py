@@ -39,6 +39,7 @@ def history(policy, sizes):
     return seen
 
 
+@pytest.mark.slow
 @every_policy
 @pytest.mark.parametrize("sizes", [(SIZE,), (SIZE, 3 * SIZE)], ids=["one size", "two sizes"])
 @pytest.mark.parametrize("few", [1, 1000], ids=["numpy", "loops"])

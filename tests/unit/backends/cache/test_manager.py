@@ -288,6 +288,7 @@ def runs_per_store_when_old(manager):
     return np.mean(runs[-300:])
 
 
+@pytest.mark.slow
 def test_a_few_holes_save_an_old_pool_many_copies():
     manager, packed = open_manager(5000), open_manager(5000)
     packed._slabs.without_short_runs = list

@@ -63,6 +63,7 @@ class Rank:
         return results[0].outcome
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("check", CHECKS, ids=lambda check: check.__name__)
 def test_rank_1_follows_every_rule_of_the_contract(check, path):
     def make(case):

@@ -83,6 +83,7 @@ def each_kernel(request, monkeypatch):
     monkeypatch.setattr(triton_tiles, "PROGRAMS", programs)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("size", "count"), [(16, 1), (48, 530), (4080, 17), (4096, 3), (8208, 11)])
 def test_a_kernel_copies_tails_and_no_byte_beyond(monkeypatch, each_kernel, size, count):
     gpu = FakeGpu(monkeypatch)
@@ -115,6 +116,7 @@ def test_bytes_arrive_where_they_belong_and_nowhere_else(monkeypatch, each_kerne
     assert (bench.pool.numpy() == bench.objects).all()
 
 
+@pytest.mark.slow
 @every_pace
 @both_streams
 def test_a_layer_reads_the_stages_that_it_has_waited_for(monkeypatch, pace, is_urgent):
@@ -156,6 +158,7 @@ def test_a_layer_waits_for_the_stage_after_those_that_are_done(monkeypatch):
     assert bench.gpu.read(bench.arrived) == up_to(3)
 
 
+@pytest.mark.slow
 @every_pace
 @both_streams
 def test_a_fenced_load_comes_after_the_models_use_of_its_blocks(monkeypatch, pace, is_urgent):

@@ -37,6 +37,7 @@ def asking(folder, way, count=2, **more):
             yield ranks, client
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("way", "tokens", "steps"),
     [

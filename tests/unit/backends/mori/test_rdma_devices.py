@@ -59,6 +59,7 @@ def test_a_device_that_mori_cannot_use_is_refused(
     assert "\n" not in str(raised.value)
 
 
+@pytest.mark.mori
 def test_the_stand_in_is_found_as_mori_finds_it() -> None:
     verbs, smi = rdma_libraries()
     if not verbs.exists():

@@ -170,6 +170,7 @@ def test_every_engine_hears_of_an_eviction(host):
         assert sorted(gone) == prompt(1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("details", "problem"),
     [

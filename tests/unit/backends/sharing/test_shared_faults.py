@@ -235,6 +235,7 @@ def test_an_engine_that_is_stopped_in_a_copy_blocks_no_other_and_loses_no_byte(h
     assert rank.restore(prompt(1)) == rank.restore(prompt(7)) == 16
 
 
+@pytest.mark.slow
 def test_half_a_store_of_a_killed_engine_is_never_found_and_its_room_comes_back(host, peer):
     peer.run(shared_rig.begin_held, options := host.options(16), "store", prompt(1))
     rank, server = host.rank(options), host.server_id

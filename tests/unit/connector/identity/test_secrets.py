@@ -54,6 +54,7 @@ def of_a_later_release(config, monkeypatch, name, value):
     return with_field, identify(config)
 
 
+@pytest.mark.oldest
 @pytest.mark.skipif(release_text() not in NAMESPACES, reason="0.7.1 has refused this vLLM")
 def test_an_engine_keeps_its_namespace(model, monkeypatch):
     configs = [configure(model, additional_config=one) for one in ({}, PLUGIN)]

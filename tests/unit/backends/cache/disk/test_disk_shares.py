@@ -68,6 +68,7 @@ class Engine(contextlib.ExitStack):
         return all(rig.restore(keys) == len(keys) for rig, keys in parts)
 
 
+@pytest.mark.slow
 def test_a_full_disk_of_0_2_serves_with_one_copy_and_again_with_all(tmp_path):
     path = unpack(tmp_path, "eight")
     before = files(path), saved_epoch(open_folder(path))
@@ -105,6 +106,7 @@ def test_a_full_disk_of_0_3_serves_whole_and_takes_new_prompts(tmp_path, width):
     assert used_bytes(tmp_path) <= 128 * BLOCK
 
 
+@pytest.mark.slow
 def test_a_start_with_a_copy_for_each_rank_keeps_what_shared_pools_have_written(tmp_path):
     with Engine(tmp_path, 4) as engine:
         engine.write(range(19))
