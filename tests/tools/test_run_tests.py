@@ -3,6 +3,7 @@
 
 import json
 import os
+import runpy
 import shutil
 import subprocess
 import sys
@@ -11,7 +12,6 @@ from pathlib import Path
 import pytest
 import yaml
 from _pytest.mark.expression import Expression
-from mutants.mutants import MUTANTS, SEARCH
 from selection import NOT_BY_DEFAULT, ONLY_BY_NAME, asks_for
 from setup_env import layout, vllm_release
 from setup_env.runner import IMAGE, PROFILES
@@ -108,9 +108,10 @@ def test_ci_imports_each_module_whose_markers_it_selects(markers):
 
 def test_ci_runs_each_test_that_a_mutant_names(markers):
     ran = by_default(markers).union(*(selected(markers, part) for part in parts.of_ci(FOLDERS)))
+    table = runpy.run_path(ROOT / "tests/mutants/mutants.py")
     # The first takes minutes, and the second waits for MORI's 30 s.
-    proved = (SEARCH, "tests/distributed/test_large_index.py::test_a_slow_index_is_listed_again")
-    named = {test for mutant in MUTANTS for test in mutant.tests if not test.startswith(proved)}
+    proved = (table["SEARCH"], "tests/distributed/test_large_index.py::test_a_slow_index_")
+    named = {test for one in table["MUTANTS"] for test in one.tests if not test.startswith(proved)}
     begins = tuple(f"{name}{mark}" for name in named for mark in ("::", "["))
     assert [one for one in markers.keys() - ran if one in named or one.startswith(begins)] == []
 
