@@ -14,7 +14,7 @@ from umbp.cli.main import main
 from umbp.connector.identity.namespace import digest
 
 
-@pytest.fixture(params=["0.6.0", "0.7.1", "0.8.0", "0.9.0", "0.10.0", "0.11.0"])
+@pytest.fixture(params=["0.6.0", "0.7.1", "0.8.0", "0.9.0", "0.10.0", "0.11.0", "0.12.0"])
 def release(request):
     return RELEASES / request.param
 

@@ -15,7 +15,7 @@ from umbp.backends.shared_epoch import SharedEpoch
 
 EPOCHS = {
     f"{release}/epoch_files/{sample}": epochs
-    for release in ("0.8.0", "0.9.0", "0.10.0", "0.11.0")
+    for release in ("0.8.0", "0.9.0", "0.10.0", "0.11.0", "0.12.0")
     for sample, epochs in json.loads(
         (RELEASES / release / "epoch_files" / "epochs.json").read_text()
     ).items()
@@ -66,6 +66,7 @@ def test_a_new_reset_spares_the_other_namespaces(sample, folder, namespace):
         ("0.10.0/epoch_files/two_namespaces", ["aa" * 16, "bb" * 16]),
         ("0.10.0/epoch_files/unfinished_reset", ["aa" * 16, "bb" * 16]),
         ("0.11.0/epoch_files/two_namespaces", ["aa" * 16, "bb" * 16]),
+        ("0.12.0/epoch_files/two_namespaces", ["aa" * 16, "bb" * 16]),
     ],
 )
 def test_a_reset_since_0_10_has_also_ended_the_earlier_namespaces(sample, folder, ended):

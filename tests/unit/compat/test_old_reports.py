@@ -25,6 +25,7 @@ def explain(capsys, status, *arguments):
         ("0.9.0", 265),
         ("0.10.0", 265),
         ("0.11.0", 265),
+        ("0.12.0", 265),
     ],
 )
 def test_manifests_of_both_formats_are_compared_in_every_field(capsys, release, row_count):
@@ -48,6 +49,7 @@ def test_manifests_of_both_formats_are_compared_in_every_field(capsys, release, 
         ("0.9.0", "request-3-a47d9fcd"),
         ("0.10.0", "request-3-91db4915"),
         ("0.11.0", "request-3-89efb007"),
+        ("0.12.0", "request-3-92ac4a0b"),
     ],
 )
 def test_a_lookup_log_gives_every_lookup_and_its_first_missing_block(capsys, release, third_id):

@@ -1,7 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Engines and servers of backend ``shared`` work with those of 0.11.0, in both directions.
+"""Engines and servers of backend ``shared`` work with those of 0.11.0 and 0.12.0, in both directions.
 
-The code of that release comes from the history. Without one, these tests are skipped.
+The code of these releases comes from the history. Without one, these tests are skipped.
 """
 
 import ast
@@ -22,7 +22,7 @@ from umbp.doctor import shared_pool
 from umbp.doctor.finding import Level
 from umbp.errors import BackendError
 
-COMMIT = "b10bb8e7"
+COMMITS = {"0.11.0": "b10bb8e7", "0.12.0": "9082cb0e"}
 
 ENGINE = """
 import os, sys, umbp
@@ -42,14 +42,15 @@ for line in sys.stdin:
 """
 
 
-@pytest.fixture(scope="module")
-def old(tmp_path_factory):
-    """A folder with the package of the release, and with the rigs of its tests."""
-    folder = tmp_path_factory.mktemp("release")
-    command = ["git", "archive", f"--output={folder}/all.zip", COMMIT, "umbp", "tests/support"]
+@pytest.fixture(scope="module", params=COMMITS)
+def old(request, tmp_path_factory):
+    """A folder with the package of a release, and with the rigs of its tests."""
+    folder, commit = tmp_path_factory.mktemp("release") / request.param, COMMITS[request.param]
+    folder.mkdir()
+    command = ["git", "archive", f"--output={folder}/all.zip", commit, "umbp", "tests/support"]
     root = RELEASES.parents[1]
     if not shutil.which("git") or subprocess.run(command, cwd=root, check=False).returncode:
-        pytest.skip(f"this copy of the project lacks commit {COMMIT}")
+        pytest.skip(f"this copy of the project lacks commit {commit}")
     shutil.unpack_archive(folder / "all.zip", folder)
     return folder
 
@@ -115,15 +116,17 @@ def test_an_old_engine_hears_from_a_new_server_that_the_disk_lacks_its_reset(hos
 
 
 def test_a_new_engine_finds_out_that_the_disk_of_an_old_server_lacks_its_reset(host, old):
+    # A server of 0.11 does not say it, so the engine looks for itself.
+    reason = f"the server does not {'have' if old.name == '0.11.0' else 'find'} its folder"
     (volume := host.folder / "volume").mkdir()
     disk = host.disk() | {"disk_path": volume / "kv"}
     server, source = host.serve(release=old, **disk), epoch_of(host)
     volume.rename(host.folder / "away")
-    with pytest.raises(BackendError, match="the server does not have its folder"):
+    with pytest.raises(BackendError, match=reason):
         source.advance()
     end(server)
     host.serve(release=old, **disk)
-    with pytest.raises(BackendError, match="the server does not have its folder"):
+    with pytest.raises(BackendError, match=reason):
         epoch_of(host).advance()
 
 
