@@ -40,6 +40,7 @@ BULK_WORK: Final = "tests/unit/backends/cache/test_bulk_work.py"
 PREFIXES: Final = "tests/cases/test_prefixes.py"
 PROGRAM_CALLS: Final = "tests/cases/test_program_calls.py"
 POINTS: Final = "tests/cases/test_resume_points.py"
+REUSABLE: Final = "tests/cases/test_reusable_kv.py"
 ROUTERS: Final = "tests/cases/test_routers.py"
 PRIORITY: Final = "tests/property/test_priority_policy.py"
 CLIENT: Final = "tests/unit/backends/cache/test_client.py"
@@ -3055,6 +3056,104 @@ MUTANTS: Final = (
         "stored=min(store_end_tokens, request.num_computed_tokens) /",
         "stored=store_end_tokens /",
         ("tests/cases/test_answers.py",),
+    ),
+    Mutant(
+        "reusable KV: a pruned video is restored",
+        "umbp/connector/scheduler/hit_finder.py",
+        "limit = min(limit, self._options.reusable.end_tokens(request))",
+        "pass",
+        (f"{REUSABLE}::test_what_an_earlier_release_has_stored_of_a_video_is_not_restored",),
+    ),
+    Mutant(
+        "reusable KV: a prompt without reusable KV counts as missed",
+        "umbp/connector/scheduler/admission.py",
+        "self.reusable.end_tokens(request) > 0",
+        "True",
+        (f"{REUSABLE}::test_several_items_restore_nothing_and_count_as_no_loss",),
+    ),
+    Mutant(
+        "reusable KV: a prompt without reusable KV makes the pool short",
+        "umbp/connector/scheduler/prefixes.py",
+        "if is_reusable else request.num_tokens",
+        "",
+        (f"{REUSABLE}::test_several_items_restore_nothing_and_count_as_no_loss",),
+    ),
+    Mutant(
+        "reusable KV: a video is stored after a sync load",
+        "umbp/connector/scheduler/admission.py",
+        "return min(end, self.reusable.end_tokens(request))",
+        "return end",
+        (f"{REUSABLE}::test_a_video_is_not_stored_after_a_load_within_the_step",),
+    ),
+    Mutant(
+        "reusable KV: a video in a later piece is stored",
+        "umbp/fsm/effects.py",
+        "if event.reusable_tokens is not None:",
+        "if False:",
+        (f"{REUSABLE}::test_a_later_piece_of_a_streaming_prompt_may_bring_the_video",),
+    ),
+    Mutant(
+        "reusable KV: a video's start token is restored",
+        "umbp/connector/scheduler/reusable.py",
+        "first.mm_position.offset - 1",
+        "first.mm_position.offset",
+        (f"{REUSABLE}::test_the_start_token_of_a_video_is_computed_with_it",),
+    ),
+    Mutant(
+        "reusable KV: text before several images is restored",
+        "umbp/connector/scheduler/reusable.py",
+        "if others:",
+        "if False:",
+        (f"{REUSABLE}::test_several_items_restore_nothing_and_count_as_no_loss",),
+    ),
+    Mutant(
+        "reusable KV: a spoiled image is stored",
+        "umbp/connector/scheduler/reusable.py",
+        "first.identifier not in self._spoiled and ",
+        "",
+        (REUSABLE,),
+    ),
+    Mutant(
+        "reusable KV: a tall image is reusable",
+        "umbp/connector/vllm_compat/positions.py",
+        "self.follow_width and height > width",
+        "False",
+        (f"{REUSABLE}::test_one_image_is_reusable_if_both_layouts_agree",),
+    ),
+    Mutant(
+        "reusable KV: a hit ends at an image's first token",
+        "umbp/connector/scheduler/lookups.py",
+        "(hit.end_tokens, shared)",
+        "(shared,)",
+        (f"{REUSABLE}::test_umbp_lets_no_step_begin_at_the_first_token_of_an_image",),
+    ),
+    Mutant(
+        "reusable KV: a step ends at an image's first token",
+        "umbp/connector/scheduler/lookups.py",
+        "(hit.end_tokens, shared)",
+        "(hit.end_tokens,)",
+        (f"{REUSABLE}::test_umbp_lets_no_step_begin_at_the_first_token_of_an_image",),
+    ),
+    Mutant(
+        "reusable KV: sound inside a video is reusable",
+        "umbp/connector/scheduler/reusable.py",
+        "itertools.pairwise(items)",
+        "()",
+        (f"{REUSABLE}::test_sound_inside_a_video_ends_the_reusable_kv",),
+    ),
+    Mutant(
+        "reusable KV: shifted positions are stored",
+        "umbp/connector/scheduler/reusable.py",
+        "if self.is_shifted(request):",
+        "if False:",
+        (f"{REUSABLE}::test_a_request_with_shifted_positions_stores_and_restores_nothing",),
+    ),
+    Mutant(
+        "reusable KV: shifted blocks stay in vLLM's cache",
+        "umbp/connector/scheduler/side.py",
+        "self._scheduler.isolate(request)",
+        "pass",
+        (f"{REUSABLE}::test_no_other_request_finds_the_shifted_blocks_in_the_cache_of_vllm",),
     ),
     Mutant(
         "answers: a limit on loads makes the pool short",

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""What a client keeps from the pool stays out of it."""
+"""What a client or a pruned video keeps from the pool stays out of it."""
 
 from vllm.v1.request import Request
 
@@ -18,7 +18,10 @@ def store_limit(request: Request) -> int | None:
     """Returns how many tokens a request may store. The soak's only hint is an invalidation."""
     if request.kv_hints is not None:
         return 0
-    return (request.kv_transfer_params or {}).get("max_offload_tokens")
+    limits = [max(0, video.mm_position.offset - 1) for video in request.mm_features]
+    if "max_offload_tokens" in (request.kv_transfer_params or {}):
+        limits.append(request.kv_transfer_params["max_offload_tokens"])
+    return min(limits, default=None)
 
 
 class StoreLimitsHold(Watcher):

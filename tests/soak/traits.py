@@ -246,4 +246,5 @@ TRAITS: Final = (
         retention_tokens=tokens(8, 2),
         applies=lambda one: has_only_windows(cache_config_of(one)),
     ),
+    _trait("pruned videos", "multimodal_config uses_mrope", 0.08, prunes_videos=True),
 )

@@ -85,8 +85,8 @@ SETTINGS: Final = (
     ),
     Undrawn(
         "hf_config",
-        "It only enters the namespace.",
-        only_in="identity vllm_compat/engine.py",
+        "It enters the namespace, and describes images, which no drawn prompt has.",
+        only_in="identity vllm_compat/engine.py vllm_compat/positions.py",
     ),
     Undrawn(
         "enable_eplb enable_elastic_ep is_moe offload_group_size is_quantized",
@@ -175,8 +175,8 @@ SETTINGS: Final = (
         only_in="identity start/config.py",
     ),
     Undrawn(
-        "multimodal_config enable_mm_embeds",
-        "They concern vLLM's frontend, and no simulated prompt has an image.",
+        "enable_mm_embeds",
+        "It concerns vLLM's frontend, which the simulator lacks.",
         only_in="vllm_compat/embeddings.py",
     ),
     Undrawn(

@@ -40,16 +40,19 @@ from umbp.connector.scheduler.admission import AdmissionOptions
 from umbp.connector.scheduler.lazy import spare_blocks
 from umbp.connector.scheduler.overlap import OverlapPlanner
 from umbp.connector.scheduler.rates import StepTimes
+from umbp.connector.scheduler.reusable import ReusableKv
 from umbp.connector.scheduler.side import SchedulerSide
 from umbp.connector.start.config import ConnectorConfig
 from umbp.connector.start.support import (
     frees_wait_for_steps,
+    warn_of_pruning,
     why_load_async,
 )
 from umbp.connector.vllm_compat import is_cacheable, tokens_per_block
 from umbp.connector.vllm_compat.engine import model_runner, reports_in_one_step, runner_rewinds
 from umbp.connector.vllm_compat.groups import planned_block_bytes
 from umbp.connector.vllm_compat.pipeline import writes_states_late
+from umbp.connector.vllm_compat.positions import Positions
 from umbp.connector.vllm_compat.running import calling_executor
 from umbp.connector.worker.parts import WorkerParts
 from umbp.errors import ConfigError
@@ -118,6 +121,8 @@ def open_scheduler_side(  # noqa: PLR0913 - keyword-only
         pinner = PinClient(paths, keyspace.namespace, options.lookup_timeout_ms)
     is_watched = calling_executor() is not None
     has_disk = config.backend.has_disk(config.backend_options)
+    positions = Positions.of(vllm_config)
+    warn_of_pruning(positions)
     return SchedulerSide(
         make_core(limits, epoch)
         if make_core
@@ -129,6 +134,7 @@ def open_scheduler_side(  # noqa: PLR0913 - keyword-only
             store=transfer.is_kv_producer,
             save_decode_cache=options.save_decode_cache
             and _may_store_answers(vllm_config, kv_cache_config),
+            reusable=ReusableKv(positions),
         ),
         lazy_step_tokens=(
             vllm_config.scheduler_config.max_num_batched_tokens if spare or exclusive else None

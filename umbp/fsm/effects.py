@@ -200,6 +200,8 @@ def start_compute(core: "Core", request: RequestContext, event: events.ComputeAd
     known_tokens -= known_tokens % core.limits.hash_tokens
     request.planned_tokens = max(request.planned_tokens, known_tokens)
     request.store_end_tokens = max(request.store_end_tokens, event.store_end_tokens)
+    if event.reusable_tokens is not None:
+        request.store_end_tokens = min(request.store_end_tokens, event.reusable_tokens)
     if request.state is not _RUNNING:
         # In state RUNNING, these tokens come from the request's own load.
         _skip_stores_if_stale(core, request, event.computed_tokens)

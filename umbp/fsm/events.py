@@ -173,12 +173,14 @@ class ComputeAdmitted:
         unstored_tokens: How many tokens at the end may still need a store. Another connector has
             brought them, or the request has computed them for an earlier piece of its prompt.
         store_end_tokens: Replaces the value of the lookup, if the prompt has grown since.
+        reusable_tokens: umbp must store nothing after this position, whatever it was told before.
     """
 
     request_id: str
     computed_tokens: int
     unstored_tokens: int = 0
     store_end_tokens: int = 0
+    reusable_tokens: int | None = None
 
 
 @value(eq=False)

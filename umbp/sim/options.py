@@ -121,6 +121,7 @@ class EngineOptions:
         has_foreign_scheduler: ``--scheduler-cls`` is a copy of vLLM's class, and no subclass.
         has_fault_tolerance: vLLM's ``--enable-fault-tolerance``. Only a foreign scheduler needs it
             for ``SimEngine.fail``, because umbp reads it for no other.
+        prunes_videos: vLLM's ``--video-pruning-rate``, for a model with M-RoPE.
     """
 
     kind: ModelKind = ModelKind.DENSE
@@ -181,6 +182,7 @@ class EngineOptions:
     has_tower_loras: bool = False
     has_foreign_scheduler: bool = False
     has_fault_tolerance: bool = False
+    prunes_videos: bool = False
 
     @property
     def rank_count(self) -> int:

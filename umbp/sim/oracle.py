@@ -56,7 +56,8 @@ class ObjectOracle:
         """Checks an object that is about to be stored.
 
         Raises:
-            OracleError: Its content does not match its key, or is older than its epoch.
+            OracleError: Its content does not match its key, is older than its epoch, or has
+                KV from a pruned video on.
         """
         epoch, group_index, rank = split_prefix(key)
         meaning = self._meanings.get(key[PREFIX_BYTES:])
@@ -69,6 +70,8 @@ class ObjectOracle:
         else:
             wanted = text.values((end - 1) // group.block_tokens * group.block_tokens, end)
         what = f"object of tokens up to {end}, group {group_index}, rank {rank}"
+        if text.video_offset is not None and end > text.video_offset:
+            raise OracleError(f"{what}: a pruned video begins at token {text.video_offset}")
         original = self._ranks[rank].originals.get(group_index)
         if original is None:
             raise OracleError(f"{what}: the rank has no layer of this group")

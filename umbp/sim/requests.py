@@ -1,11 +1,15 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Requests as their clients see them, and request ids that hash alike in every process."""
+"""Requests as their clients see them, their videos, and ids that hash alike in every process."""
 
+import itertools
+from collections.abc import Sequence
 from typing import Any
 
 import attrs
+from vllm.multimodal.inputs import MultiModalFeatureSpec, PlaceholderRange
+from vllm.v1.request import Request
 
-from umbp.sim.text import Text
+from umbp.sim.text import VIDEO_TOKEN, Text
 
 
 @attrs.define(eq=False)
@@ -29,6 +33,25 @@ class SimRequest:
     received: int = 0
     finished: bool = False
     aborted: bool = False
+
+
+class EncodedRequest(Request):  # type: ignore[misc]
+    """A request whose images and videos need no encoder, because the simulator has none."""
+
+    has_encoder_inputs = False
+
+
+def videos_in(prompt: Sequence[int]) -> list[MultiModalFeatureSpec]:
+    """Returns the ``mm_features`` of a prompt."""
+    videos, offset = [], 0
+    for token, run in itertools.groupby(prompt):
+        length = len(list(run))
+        if token == VIDEO_TOKEN:
+            videos.append(
+                MultiModalFeatureSpec(None, "video", "video", PlaceholderRange(offset, length))
+            )
+        offset += length
+    return videos
 
 
 class RequestId(str):

@@ -9,6 +9,9 @@ _INCREMENT: Final = 1442695040888963407
 _MASK: Final = (1 << 61) - 1
 _VOCABULARY: Final = 500
 
+VIDEO_TOKEN: Final = 510
+"""A run of these is a pruned video. No answer has one."""
+
 
 class Text:
     """A prompt and its one continuation.
@@ -19,11 +22,15 @@ class Text:
     Args:
         prompt: Token ids.
         adapter: Number of a LoRA adapter, which changes all KV. 0: the base model.
+
+    Attributes:
+        video_offset: Where its first video begins, if it has one.
     """
 
     def __init__(self, prompt: tuple[int, ...], adapter: int = 0) -> None:
         self._tokens = list(prompt)
         self._values = [_INCREMENT + adapter]
+        self.video_offset = prompt.index(VIDEO_TOKEN) if VIDEO_TOKEN in prompt else None
 
     def values(self, begin: int, end: int) -> list[int]:
         """Returns the KV of the tokens at positions ``begin`` to ``end - 1``."""

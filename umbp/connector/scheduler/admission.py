@@ -12,6 +12,7 @@ from umbp.connector.scheduler import facts
 from umbp.connector.scheduler.driver import CoreDriver
 from umbp.connector.scheduler.hints import invalidates_itself
 from umbp.connector.scheduler.overlap import OverlapPlanner
+from umbp.connector.scheduler.reusable import ALL, ReusableKv
 from umbp.connector.scheduler.views import BlockTable, Request
 from umbp.connector.vllm_compat import may_read_external_kv
 from umbp.connector.vllm_compat.scheduler import is_isolated
@@ -40,10 +41,13 @@ class AdmissionOptions:
     keeps_answer: Callable[[Request], bool] | None = None  # None: every answer is stored.
     # False if umbp cannot make a request start again, as it must after a load for another adapter.
     loads_adapters: bool = True
+    reusable: ReusableKv = attrs.Factory(ReusableKv)
 
     def may_load(self, request: Request) -> bool:
         is_allowed = self.loads_adapters or request.lora_request is None
-        return is_allowed and may_read_external_kv(request)
+        return (
+            is_allowed and may_read_external_kv(request) and self.reusable.end_tokens(request) > 0
+        )
 
     def store_end(self, request: Request) -> int:
         """Returns the position after which umbp stores none of a request's KV."""
@@ -56,7 +60,7 @@ class AdmissionOptions:
             end = end + request.max_tokens if is_kept else request.num_tokens
         if request.kv_transfer_params:
             end = min(end, facts.token_limit(request, "max_offload_tokens"))
-        return end
+        return min(end, self.reusable.end_tokens(request))
 
 
 @attrs.define(eq=False, slots=False)
@@ -149,7 +153,11 @@ class Admission:
                 unstored = max(0, computed - context.load_begin_tokens)
                 if unstored and had_kv:
                     handed_over.append(context)
-            self._driver.give(ComputeAdmitted(context.request_id, computed, unstored, store_end))
+            end = self._options.reusable.end_tokens(request)
+            limit = None if end == ALL else end
+            self._driver.give(
+                ComputeAdmitted(context.request_id, computed, unstored, store_end, limit)
+            )
         return handed_over
 
     def _refuse(self, context: RequestContext, table: BlockTable) -> None:

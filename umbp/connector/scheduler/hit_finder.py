@@ -125,6 +125,7 @@ class HitFinder:
             if live[own].open_leases:
                 self._storing.add(own)
         limit = self._rules.hit_limit(request.num_tokens, len(request.block_hashes))
+        limit = min(limit, self._options.reusable.end_tokens(request))
         if request.kv_transfer_params:
             limit = min(limit, local_tokens + facts.token_limit(request, "max_load_tokens"))
         store_end = self._options.store_end(request)

@@ -11,11 +11,12 @@ import numpy as np
 from umbp.backends.base import LookupAnswer, LookupClient, LookupQuestion
 from umbp.connector.identity.epoch_watch import EpochWatch
 from umbp.connector.kv.groups import BoolArray, GroupRules
-from umbp.connector.kv.hits import Hit
+from umbp.connector.kv.hits import GroupsHit, Hit
 from umbp.connector.reporting.disk_tokens import hashes_from_disk
 from umbp.connector.reporting.lookup_log import LookupLog
 from umbp.connector.reporting.samples import LookupMeter
 from umbp.connector.scheduler.disk_hits import DiskAnswer, DiskHits
+from umbp.connector.scheduler.reusable import ReusableKv
 from umbp.errors import BackendError
 from umbp.fsm import LookupAnswered, RequestContext, StartLookup
 from umbp.fsm.quarantine import Quarantine
@@ -52,6 +53,7 @@ class OpenLookups:
     _on_gpu: Callable[[], Mapping[int, int]] = dict
     _epoch: EpochWatch | None = None
     _disk: DiskHits | None = None
+    _reusable: ReusableKv = attrs.Factory(ReusableKv)
     _open: dict[int, _Lookup] = attrs.field(factory=dict, init=False)
     # Why the last lookup failed; empty if it did not.
     _failure: str = attrs.field(default="", init=False)
@@ -133,8 +135,10 @@ class OpenLookups:
                     [one not in listed for one in part.hashes]
                 )
 
+        fatal = self._reusable.fatal_tokens(context.source)
+
         def search(masks: Sequence[BoolArray], limit_tokens: int) -> Hit:
-            return self._rules.hit(
+            hit = self._rules.hit(
                 masks,
                 context.source.block_hashes,
                 local_tokens=begin_tokens,
@@ -142,6 +146,11 @@ class OpenLookups:
                 request_tokens=context.source.num_tokens,
                 on_gpu=lookup.on_gpu,
             )
+            # vLLM also ends a step where a prompt parts from a stored one.
+            shared = hit.shared_tokens if isinstance(hit, GroupsHit) else 0
+            if fatal and begin_tokens < fatal <= limit_tokens and fatal in (hit.end_tokens, shared):
+                return search(masks, fatal - 1)
+            return hit
 
         hit = whole = search(usable, lookup.end_tokens)
         if self._disk is not None and answer.only_on_disk is not None:

@@ -107,8 +107,13 @@ class Prefixes:
             )
         return keeps
 
-    def finished(self, context: RequestContext, table: BlockTable) -> None:
-        """Ranks a request that ends. Call this after its last store is planned."""
+    def finished(
+        self, context: RequestContext, table: BlockTable, *, is_reusable: bool = True
+    ) -> None:
+        """Ranks a request that ends. Call this after its last store is planned.
+
+        If none of its KV is reusable, its miss says nothing about the pool.
+        """
         self._follow_epoch()
         request = context.source
         if not self._core.limits.refreshes or context.epoch != self._epoch:
@@ -117,8 +122,9 @@ class Prefixes:
             return
         # A request with a synchronous load may end before the core hears of the load's end.
         admitted = self._admitted.get(context) or self._admit(context)
+        found = admitted.resumed_tokens if is_reusable else request.num_tokens
         admitted.priority = self._mode.observe(
-            request, context.store_end_tokens, table, admitted.queued, admitted.resumed_tokens
+            request, context.store_end_tokens, table, admitted.queued, found
         )
         self._ending.discard(admitted.number)
         admitted.number = self._mode.now

@@ -150,6 +150,7 @@ class SchedulerSide:
                 self._reuse.counts if self._reuse is not None else dict,
                 self._shared_epoch if isinstance(self._shared_epoch, EpochWatch) else None,
                 self._disk,
+                self._options.reusable,
             )
         self._scheduler, self._pause = scheduler, pause
         if rules.points is not None and not rules.points.in_answers:
@@ -234,6 +235,9 @@ class SchedulerSide:
         """Implements ``on_new_request``."""
         self._resets.follow_others()
         self._ignored_hints.look(request)
+        if self._options.reusable.is_shifted(request) and not request.cache_salt:
+            # Other requests would find its blocks in vLLM's own cache, and store them.
+            self._scheduler.isolate(request)
         context = self._arrive(request)
         if self.adapters is not None and context.adapter is not None:
             self.adapters.name(context.adapter)
@@ -318,7 +322,8 @@ class SchedulerSide:
             return
         for event in self._planner.filled_at_end(context, block_ids):
             self._driver.give(event)
-        self._prefixes.finished(context, block_ids)
+        is_reusable = self._options.reusable.end_tokens(request) > 0
+        self._prefixes.finished(context, block_ids, is_reusable=is_reusable)
         if self._returns is not None:
             self._returns.finished(context)
         sizes = {self._rules.hash_tokens, *(group.block_tokens for group in self._rules.groups)}
@@ -553,6 +558,7 @@ class SchedulerSide:
     def cache_was_reset(self) -> None:
         """Notes that vLLM has emptied its own cache, as trainers make it for new weights."""
         self._weight_checks.note_reset()
+        self._options.reusable.cache_was_reset()
 
     def reset(self) -> bool:
         """Implements ``reset_cache``: hides all KV stored so far from future lookups.

@@ -5,6 +5,8 @@ import enum
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Protocol, TypeAlias
 
+from umbp.connector.vllm_compat.positions import MediaItem
+
 BlockTable: TypeAlias = Sequence[Sequence[int]]
 """The ids of a request's blocks, for each KV cache group."""
 
@@ -26,6 +28,8 @@ class Request(Protocol):
     max_tokens: int
     kv_transfer_params: Mapping[str, object] | None
     kv_hints: object
+    cache_salt: str | None
+    mm_features: Sequence[MediaItem]
     lora_request: Lora | None
     priority: int
     arrival_time: float

@@ -1,0 +1,88 @@
+# SPDX-License-Identifier: Apache-2.0
+"""With ``--video-pruning-rate``, a real engine gives the same answers with and without restores."""
+
+import json
+import os
+import subprocess
+import sys
+
+import pytest
+import vision_engine
+
+RESTORED = {
+    "text": 128,
+    "video": 64,
+    "video at a block's start": 32,
+    "wide image": 128,
+    "tall image": 32,
+    "two images": 0,
+    "image and video": 0,
+}
+
+
+@pytest.fixture(scope="module", params=["Qwen2_5_VL", "Qwen3VL"])
+def family(request):
+    return request.param
+
+
+@pytest.fixture(scope="module")
+def run(family, tmp_path_factory):
+    folder = tmp_path_factory.mktemp("vision")
+    done = subprocess.run(
+        [sys.executable, vision_engine.__file__, family, folder],
+        env=os.environ | {"PYTHONPATH": os.pathsep.join(sys.path)},
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+        check=False,
+    )
+    assert done.returncode == 0, done.stdout[-4000:]
+    return json.loads((folder / "answers.json").read_text()) | {"log": done.stdout}
+
+
+@pytest.fixture
+def restored(family):
+    return RESTORED | ({"tall image": 128} if family == "Qwen3VL" else {})
+
+
+def each(answers, field):
+    return {name: answer[field] for name, answer in answers.items()}
+
+
+@pytest.mark.parametrize("turn", ["again", "old KV"])
+def test_a_restore_changes_no_answer(run, restored, turn):
+    assert each(run[turn], "tokens") == each(run["first"], "tokens")
+    assert each(run[turn], "restored") == restored
+
+
+def test_umbp_stores_no_more_than_it_would_restore(run, restored):
+    assert each(run["first"], "stored") == restored
+
+
+def test_longer_restores_would_change_answers(run, family):
+    """If a release of vLLM mends one of these, its rule in ``reusable.py`` may be needless."""
+    first = each(run["first"], "tokens")
+    changed = {
+        name for name, one in each(run["old release"], "tokens").items() if one != first[name]
+    }
+    limited = RESTORED.keys() - {"text", "wide image"}
+    assert (
+        changed == limited if family == "Qwen2_5_VL" else {"image and video"} <= changed <= limited
+    )
+
+
+def test_no_restore_ends_between_an_image_and_its_start_token(run):
+    _, restoring, computing = run["another image"]
+    assert (restoring["restored"], computing["restored"]) == (32, 0)
+    assert restoring["tokens"] == computing["tokens"]
+
+
+def test_a_wrong_hit_in_the_cache_of_vllm_does_not_reach_the_pool(run, family):
+    right, after_hit, later = (one["tokens"] for one in run["spoiled image"])
+    assert later == right
+    assert run["spoiled image"][-1]["restored"] == 64
+    assert after_hit != right or family == "Qwen3VL"  # That model's answer hardly depends on it.
+
+
+def test_the_engine_warns_once(run):
+    assert run["log"].count("with --video-pruning-rate, a hit in vLLM's own prefix cache") == 1

@@ -1,0 +1,72 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Says how much of a request's KV is reusable. umbp neither stores nor restores the rest.
+
+KV is reusable if its block hashes name all that it depends on, and if vLLM goes on after a hit as
+it would after computing it. contributing/rare-cases.md explains each case in which this fails.
+"""
+
+import itertools
+import sys
+from collections import OrderedDict
+from typing import Final
+
+import attrs
+
+from umbp.connector.scheduler.views import Request
+from umbp.connector.vllm_compat.positions import Positions
+
+ALL: Final = sys.maxsize
+
+_SPOILED_MAX: Final = 1 << 16
+"""vLLM's cache evicts an image long before so many others have been used."""
+
+
+@attrs.define(eq=False)
+class ReusableKv:
+    """Reads a request when it is looked up, starts or ends, and in no other step."""
+
+    _positions: Positions = attrs.Factory(Positions)
+    # The images whose blocks in vLLM's own cache may have wrong positions, least recent first.
+    _spoiled: OrderedDict[str, None] = attrs.field(factory=OrderedDict, init=False)
+
+    def end_tokens(self, request: Request) -> int:
+        """Returns where a request's reusable KV ends. Call this before the request computes."""
+        items = request.mm_features
+        if self.is_shifted(request):
+            return 0
+        if items and self._positions.are_pruned:
+            return self._end_with_pruning(request)
+        for item, following in itertools.pairwise(items):
+            # Sound inside a video: the hashes of these blocks name only one of the two.
+            if following.mm_position.offset < item.mm_position.offset + item.mm_position.length:
+                return item.mm_position.offset
+        return ALL
+
+    def is_shifted(self, request: Request) -> bool:
+        """Returns whether a request has other positions than its hashes stand for."""
+        return self._positions.are_shifted(request.kv_transfer_params) and all(
+            item.modality == "prompt_embeds" for item in request.mm_features
+        )
+
+    def fatal_tokens(self, request: Request) -> int | None:
+        """Returns where no step may begin: vLLM would miss an image's start token, and raise."""
+        items = request.mm_features
+        return items[0].mm_position.offset if items and self._positions.are_pruned else None
+
+    def cache_was_reset(self) -> None:
+        """Notes that vLLM has emptied its own cache."""
+        self._spoiled.clear()
+
+    def _end_with_pruning(self, request: Request) -> int:
+        first, *others = request.mm_features
+        if first.modality == "image" and (others or first.identifier in self._spoiled):
+            self._spoiled[first.identifier] = None
+            self._spoiled.move_to_end(first.identifier)
+            if len(self._spoiled) > _SPOILED_MAX:
+                self._spoiled.popitem(last=False)
+        if others:
+            # Where vLLM puts the later items depends on the token at which a step begins.
+            return 0
+        if first.identifier not in self._spoiled and self._positions.keeps_layout(first):
+            return ALL
+        return max(0, first.mm_position.offset - 1)  # Its start token belongs to it.
