@@ -107,12 +107,14 @@ def test_text_hits_as_without_the_flag(kind):
 
 def test_a_video_hits_without_the_flag():
     engine, video = start(prunes_videos=False), [item(18, modality="video")]
-    assert [restored(engine, text(49), mm_features=video) for _ in range(2)] == [0, 48]
+    assert [restored(engine, with_video(), mm_features=video) for _ in range(2)] == [0, 48]
 
 
 @pytest.mark.parametrize(("offset", "tokens"), [(0, 0), (1, 0), (16, 12), (17, 16)])
 def test_the_start_token_of_a_video_is_computed_with_it(offset, tokens):
     engine = start()
+    restored(engine, with_video(offset))
+    assert stored_end(engine, engine.requests[-1]) == tokens
     restored(engine, text(30))
     assert restored(engine, with_video(offset)) == tokens
 

@@ -8,6 +8,7 @@ import sys
 
 import pytest
 import vision_engine
+from engine import ENVIRONMENT
 
 RESTORED = {
     "text": 128,
@@ -30,7 +31,7 @@ def run(family, tmp_path_factory):
     folder = tmp_path_factory.mktemp("vision")
     done = subprocess.run(
         [sys.executable, vision_engine.__file__, family, folder],
-        env=os.environ | {"PYTHONPATH": os.pathsep.join(sys.path)},
+        env=os.environ | ENVIRONMENT | {"PYTHONPATH": os.pathsep.join(sys.path)},
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
         text=True,

@@ -167,7 +167,10 @@ class VisionEngine:
             max_num_batched_tokens=1024,
             max_num_seqs=4,
         )
-        self._scheduler = self.llm.llm_engine.engine_core.engine_core.scheduler
+        core = self.llm.llm_engine.engine_core.engine_core
+        self._scheduler, runner = core.scheduler, core.model_executor.driver_worker.model_runner
+        if hasattr(runner, "is_multimodal_pruning_enabled"):
+            runner.is_multimodal_pruning_enabled = True  # The first runner sets it only on a GPU.
 
     def ask(self, parts, text_seed, media_seed=0, *, keeps_cache=False):
         """Answers a prompt, by default after emptying vLLM's own cache."""

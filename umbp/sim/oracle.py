@@ -20,6 +20,7 @@ class ObjectOracle:
         self._groups = model.groups
         self._ranks = model.ranks
         self._unit = model.hash_tokens
+        self._prunes_videos = model.options.prunes_videos
         self._meanings: dict[bytes, tuple[Text, int]] = {}
         self._parents: dict[bytes, bytes | None] = {}
         self._weights: dict[int, int] = {}
@@ -70,7 +71,7 @@ class ObjectOracle:
         else:
             wanted = text.values((end - 1) // group.block_tokens * group.block_tokens, end)
         what = f"object of tokens up to {end}, group {group_index}, rank {rank}"
-        if text.video_offset is not None and end > text.video_offset:
+        if self._prunes_videos and text.video_offset is not None and end > text.video_offset:
             raise OracleError(f"{what}: a pruned video begins at token {text.video_offset}")
         original = self._ranks[rank].originals.get(group_index)
         if original is None:

@@ -35,7 +35,7 @@ class SimRequest:
     aborted: bool = False
 
 
-class EncodedRequest(Request):  # type: ignore[misc]
+class EncodedRequest(Request):
     """A request whose images and videos need no encoder, because the simulator has none."""
 
     has_encoder_inputs = False

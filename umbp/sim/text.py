@@ -10,7 +10,7 @@ _MASK: Final = (1 << 61) - 1
 _VOCABULARY: Final = 500
 
 VIDEO_TOKEN: Final = 510
-"""A run of these is a pruned video. No answer has one."""
+"""With ``EngineOptions.prunes_videos``, a run of these is a video. No answer has one."""
 
 
 class Text:

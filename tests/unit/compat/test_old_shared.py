@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Engines and servers of backend ``shared`` work with those of 0.11.0 and 0.12.0, in both directions.
+"""Engines and servers of backend ``shared`` work with those of 0.11 and 0.12, in both directions.
 
 The code of these releases comes from the history. Without one, these tests are skipped.
 """

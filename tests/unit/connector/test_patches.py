@@ -39,6 +39,7 @@ NO_PATCHES = {
     "otlp_traces_endpoint kv_cache_metrics kv_cache_metrics_sample compilation_config "
     "cudagraph_mode max_cudagraph_capture_size enable_fault_tolerance __bases__ "
     "prefix_cache_retention_interval",
+    "sim/models.py": "model_config multimodal_config __class__",
     # What the rows' patches go through.
     "connector/vllm_compat/patching.py": f"{COMPUTED} __dict__ currentframe f_back f_locals",
 }

@@ -23,6 +23,7 @@ class Placeholder(Protocol):
 
 
 class _Tensor(Protocol):
+    def flatten(self) -> "_Tensor": ...
     def tolist(self) -> list[int]: ...
 
 
@@ -76,7 +77,7 @@ class Positions:
         # With ``--mm-processor-cache-type shm``, only the workers have an image's data.
         if item.data is None or (grid := item.data.get("image_grid_thw")) is None:
             return not self.follow_width and item.mm_position.length <= _EXACT_SIDE
-        _, height, width = grid.data.tolist()
+        height, width = grid.data.flatten().tolist()[-2:]
         is_exact = max(height, width) <= _EXACT_SIDE * self.merge_size
         return is_exact and not (self.follow_width and height > width)
 
@@ -85,4 +86,4 @@ class Positions:
 
         Since 0.35, a prefill engine sends this field to a decode engine that gets no images.
         """
-        return self.has_mrope and params is not None and bool(params.get("mrope_position_delta"))
+        return self.has_mrope and bool(params and params.get("mrope_position_delta"))
