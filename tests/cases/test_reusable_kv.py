@@ -23,7 +23,6 @@ from vllm.multimodal.inputs import (
 
 from umbp.connector.identity import settings
 from umbp.connector.reporting.metric_table import returned
-from umbp.connector.scheduler import reusable
 from umbp.connector.scheduler.exclusive import ExclusiveMode
 from umbp.connector.scheduler.reusable import ALL, ReusableKv
 from umbp.connector.vllm_compat.positions import Positions
@@ -79,8 +78,10 @@ def stored_end(engine, request):
     return max(counts, default=0) * engine.world.model.hash_tokens
 
 
-def end_of(rule, *items, params=None):
-    return rule.end_tokens(SimpleNamespace(mm_features=items, kv_transfer_params=params))
+def end_of(rule, *items, params=None, resumable=False):
+    request = mock.MagicMock(mm_features=items, kv_transfer_params=params, resumable=resumable)
+    rule.arrive(request)
+    return rule.end_tokens(request)
 
 
 # ---------------------------------------------------------------- a pruned video
@@ -273,31 +274,36 @@ def test_several_items_restore_nothing_and_count_as_no_loss():
     assert stored_end(engine, engine.requests[-1]) == 20  # The blocks of the first prompt.
 
 
-def test_an_image_that_came_with_another_is_not_stored_until_vllm_drops_its_blocks():
-    engine = start()
+@EVERY_KIND
+def test_a_lone_image_never_gets_the_blocks_that_vllm_has_from_a_prompt_with_several(kind):
+    engine = start(kind)
+    restored(engine, text(18))  # A prompt with several items does not even store its text.
     restored(engine, text(49), mm_features=[item(18), item(36, 8, "dog")])
     restored(engine, text(49), mm_features=[item(18)], forgets=False)
-    assert stored_end(engine, engine.requests[-1]) == 0
-    assert engine.reset(connector=False)
-    assert [restored(engine, text(49), mm_features=[item(18)]) for _ in range(2)] == [0, 48]
+    several, alone = (one.source for one in engine.requests[1:])
+    shared = set(several.block_hashes) & set(alone.block_hashes)
+    assert len(shared) == 18 // engine.world.model.hash_tokens
+    assert alone.mm_features[0].identifier == "cat"
+    assert restored(engine, text(49), mm_features=[item(18)]) == 48
 
 
-def test_a_request_that_has_waited_does_not_store_what_a_later_one_has_spoiled():
-    engine = start(has_priorities=True, lookup_async=True, step_tokens=64)
-    first = engine.add(text(49), 1, mm_features=[item(18)], priority=1)
-    engine.step()
-    assert not first.source.num_computed_tokens
-    engine.add(text(49), 1, mm_features=[item(18), item(36, 8, "dog")], priority=0)
-    engine.drain()
-    assert stored_end(engine, first) == 0
+def test_a_lone_image_never_gets_what_an_earlier_release_has_stored_of_a_prompt_with_several():
+    engine = start()
+    with mock.patch.object(ReusableKv, "end_tokens", return_value=ALL):
+        restored(engine, text(49), mm_features=[item(18), item(36, 8, "dog")])
+    assert stored_end(engine, engine.requests[0]) == 48
+    assert [restored(engine, text(49), mm_features=[item(18)]) for _ in range(2)] == [16, 48]
 
 
-def test_only_the_spoiled_images_of_the_last_requests_are_remembered(monkeypatch):
-    monkeypatch.setattr(reusable, "_SPOILED_MAX", 2)
-    rule = ReusableKv(QWEN_3)
-    for name in "abac":
-        end_of(rule, item(5, name=name), item(30))
-    assert [end_of(rule, item(5, name=name)) for name in "abc"] == [4, ALL, 4]
+def test_the_image_of_a_streaming_prompt_may_not_stay_alone():
+    assert end_of(ReusableKv(QWEN_3), item(30), resumable=True) == 29
+
+
+def test_a_second_connector_of_umbp_changes_no_hash_again():
+    request = start().add(text(49), 1, mm_features=[item(18)]).source
+    hashes = list(request.block_hashes)
+    ReusableKv(QWEN_3).arrive(request)
+    assert request.block_hashes == hashes
 
 
 # ---------------------------------------------------------------- without the flag

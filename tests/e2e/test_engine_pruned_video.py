@@ -50,10 +50,14 @@ def each(answers, field):
     return {name: answer[field] for name, answer in answers.items()}
 
 
-@pytest.mark.parametrize("turn", ["again", "old KV"])
-def test_a_restore_changes_no_answer(run, restored, turn):
-    assert each(run[turn], "tokens") == each(run["first"], "tokens")
-    assert each(run[turn], "restored") == restored
+def test_a_restore_changes_no_answer(run, restored):
+    assert each(run["again"], "tokens") == each(run["first"], "tokens")
+    assert each(run["again"], "restored") == restored
+
+
+def test_nor_does_the_kv_of_an_earlier_release_whose_text_still_hits(run, restored):
+    assert each(run["old KV"], "tokens") == each(run["first"], "tokens")
+    assert each(run["old KV"], "restored") == restored | {"wide image": 32, "tall image": 32}
 
 
 def test_umbp_stores_no_more_than_it_would_restore(run, restored):
@@ -78,11 +82,13 @@ def test_no_restore_ends_between_an_image_and_its_start_token(run):
     assert restoring["tokens"] == computing["tokens"]
 
 
-def test_a_wrong_hit_in_the_cache_of_vllm_does_not_reach_the_pool(run, family):
-    right, after_hit, later = (one["tokens"] for one in run["spoiled image"])
-    assert later == right
-    assert run["spoiled image"][-1]["restored"] == 64
-    assert after_hit != right or family == "Qwen3VL"  # That model's answer hardly depends on it.
+def test_a_lone_image_gets_no_blocks_of_a_prompt_with_several(run, family):
+    right, after_hit, later = run["spoiled image"]
+    old, new = run["old image"]
+    assert after_hit["tokens"] == later["tokens"] == new["tokens"] == right["tokens"]
+    assert [one["restored"] for one in (after_hit, later, new)] == [64, 160, 64]
+    # Qwen3-VL's answer hardly depends on it.
+    assert old["tokens"] != right["tokens"] or family == "Qwen3VL"
 
 
 def test_the_engine_warns_once(run):

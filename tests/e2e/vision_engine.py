@@ -211,9 +211,14 @@ def main(family, folder):
     answers["spoiled image"] += [
         engine.ask(alone, "chat", keeps_cache=one) for one in (True, False)
     ]
-    with mock.patch.object(ReusableKv, "end_tokens", return_value=ALL):  # As up to 0.12.
+    assert engine.llm.reset_prefix_cache(reset_connector=True)
+    # As up to 0.12.
+    with mock.patch.multiple(ReusableKv, end_tokens=lambda *_: ALL, arrive=lambda *_: None):
+        engine.ask([*alone[:2], 40, (3, 3), 20], "chat")
+        answers["old image"] = [engine.ask(alone, "chat")]
         engine.ask_all()
         answers["old release"] = engine.ask_all()
+    answers["old image"].append(engine.ask(alone, "chat"))
     answers["old KV"] = engine.ask_all()
     (folder / "answers.json").write_text(json.dumps(answers))
     engine.llm.llm_engine.engine_core.shutdown()

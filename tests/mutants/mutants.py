@@ -3107,10 +3107,10 @@ MUTANTS: Final = (
         (f"{REUSABLE}::test_several_items_restore_nothing_and_count_as_no_loss",),
     ),
     Mutant(
-        "reusable KV: a spoiled image is stored",
+        "reusable KV: a lone image keeps vLLM's hashes",
         "umbp/connector/scheduler/reusable.py",
-        "first.identifier not in self._spoiled and ",
-        "",
+        "hash_image_apart(request)",
+        "pass",
         (REUSABLE,),
     ),
     Mutant(

@@ -7,18 +7,15 @@ it would after computing it. contributing/rare-cases.md explains each case in wh
 
 import itertools
 import sys
-from collections import OrderedDict
 from typing import Final
+from weakref import WeakSet
 
 import attrs
 
 from umbp.connector.scheduler.views import Request
-from umbp.connector.vllm_compat.positions import Positions
+from umbp.connector.vllm_compat.positions import Positions, hash_image_apart
 
 ALL: Final = sys.maxsize
-
-_SPOILED_MAX: Final = 1 << 16
-"""vLLM's cache evicts an image long before so many others have been used."""
 
 
 @attrs.define(eq=False)
@@ -26,8 +23,19 @@ class ReusableKv:
     """Reads a request when it is looked up, starts or ends, and in no other step."""
 
     _positions: Positions = attrs.Factory(Positions)
-    # The images whose blocks in vLLM's own cache may have wrong positions, least recent first.
-    _spoiled: OrderedDict[str, None] = attrs.field(factory=OrderedDict, init=False)
+    _with_lone_image: WeakSet[Request] = attrs.field(factory=WeakSet, init=False)
+
+    def arrive(self, request: Request) -> None:
+        """Call this before vLLM looks for the request's blocks.
+
+        The same image has other positions if another item follows it. vLLM's cache and the KV of
+        earlier releases have such blocks under vLLM's own hashes, so a lone image gets others.
+        """
+        if not self._positions.are_pruned or len(request.mm_features) != 1 or request.resumable:
+            return
+        if self._positions.keeps_layout(request.mm_features[0]):
+            hash_image_apart(request)
+            self._with_lone_image.add(request)
 
     def end_tokens(self, request: Request) -> int:
         """Returns where a request's reusable KV ends. Call this before the request computes."""
@@ -53,20 +61,11 @@ class ReusableKv:
         items = request.mm_features
         return items[0].mm_position.offset if items and self._positions.are_pruned else None
 
-    def cache_was_reset(self) -> None:
-        """Notes that vLLM has emptied its own cache."""
-        self._spoiled.clear()
-
     def _end_with_pruning(self, request: Request) -> int:
         first, *others = request.mm_features
-        if first.modality == "image" and (others or first.identifier in self._spoiled):
-            self._spoiled[first.identifier] = None
-            self._spoiled.move_to_end(first.identifier)
-            if len(self._spoiled) > _SPOILED_MAX:
-                self._spoiled.popitem(last=False)
         if others:
             # Where vLLM puts the later items depends on the token at which a step begins.
             return 0
-        if first.identifier not in self._spoiled and self._positions.keeps_layout(first):
+        if request in self._with_lone_image:
             return ALL
         return max(0, first.mm_position.offset - 1)  # Its start token belongs to it.

@@ -235,6 +235,7 @@ class SchedulerSide:
         """Implements ``on_new_request``."""
         self._resets.follow_others()
         self._ignored_hints.look(request)
+        self._options.reusable.arrive(request)
         if self._options.reusable.is_shifted(request) and not request.cache_salt:
             # Other requests would find its blocks in vLLM's own cache, and store them.
             self._scheduler.isolate(request)
@@ -558,7 +559,6 @@ class SchedulerSide:
     def cache_was_reset(self) -> None:
         """Notes that vLLM has emptied its own cache, as trainers make it for new weights."""
         self._weight_checks.note_reset()
-        self._options.reusable.cache_was_reset()
 
     def reset(self) -> bool:
         """Implements ``reset_cache``: hides all KV stored so far from future lookups.

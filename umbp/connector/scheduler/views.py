@@ -29,6 +29,7 @@ class Request(Protocol):
     kv_transfer_params: Mapping[str, object] | None
     kv_hints: object
     cache_salt: str | None
+    resumable: bool
     mm_features: Sequence[MediaItem]
     lora_request: Lora | None
     priority: int

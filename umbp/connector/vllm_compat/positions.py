@@ -5,8 +5,9 @@ Sources: ``recompute_mrope_positions`` in vLLM's multimodal/video_prune/evs.py, 
 in all supported releases, and its callers in both model runners.
 """
 
+import dataclasses
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 import attrs
 
@@ -15,6 +16,8 @@ if TYPE_CHECKING:
 
 _EXACT_SIDE: Final = 256
 """Positions travel as columns of an image's embeddings, and bfloat16 rounds larger numbers."""
+_ALONE: Final = ":umbp-alone"
+"""Follows the identifier of a prompt's only image in its block hashes. Stored KV depends on it."""
 
 
 class Placeholder(Protocol):
@@ -87,3 +90,22 @@ class Positions:
         Since 0.35, a prefill engine sends this field to a decode engine that gets no images.
         """
         return self.has_mrope and bool(params and params.get("mrope_position_delta"))
+
+
+def hash_image_apart(request: Any) -> None:
+    """Gives a request other block hashes from its image on. The encoder's cache keeps its key."""
+    hasher = request._block_hasher
+
+    def hash_blocks(asked: Any) -> Any:
+        (image,) = items = asked.mm_features
+        # Another connector of umbp may have added it.
+        name = image.identifier.removesuffix(_ALONE) + _ALONE
+        asked.mm_features = [dataclasses.replace(image, identifier=name)]
+        try:
+            return hasher(asked)
+        finally:
+            asked.mm_features = items
+
+    request._block_hasher = hash_blocks
+    request.block_hashes.clear()
+    request.update_block_hashes()
