@@ -1,0 +1,71 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Says how much of a request's KV is reusable. umbp neither stores nor restores the rest.
+
+KV is reusable if its block hashes name all that it depends on, and if vLLM goes on after a hit as
+it would after computing it. contributing/rare-cases.md explains each case in which this fails.
+"""
+
+import itertools
+import sys
+from typing import Final
+from weakref import WeakSet
+
+import attrs
+
+from umbp.connector.scheduler.views import Request
+from umbp.connector.vllm_compat.positions import Positions, hash_image_apart
+
+ALL: Final = sys.maxsize
+
+
+@attrs.define(eq=False)
+class ReusableKv:
+    """Reads a request when it is looked up, starts or ends, and in no other step."""
+
+    _positions: Positions = attrs.Factory(Positions)
+    _with_lone_image: WeakSet[Request] = attrs.field(factory=WeakSet, init=False)
+
+    def arrive(self, request: Request) -> None:
+        """Call this before vLLM looks for the request's blocks.
+
+        The same image has other positions if another item follows it. vLLM's cache and the KV of
+        earlier releases have such blocks under vLLM's own hashes, so a lone image gets others.
+        """
+        if not self._positions.are_pruned or len(request.mm_features) != 1 or request.resumable:
+            return
+        if self._positions.keeps_layout(request.mm_features[0]):
+            hash_image_apart(request)
+            self._with_lone_image.add(request)
+
+    def end_tokens(self, request: Request) -> int:
+        """Returns where a request's reusable KV ends. Call this before the request computes."""
+        items = request.mm_features
+        if self.is_shifted(request):
+            return 0
+        if items and self._positions.are_pruned:
+            return self._end_with_pruning(request)
+        for item, following in itertools.pairwise(items):
+            # Sound inside a video: the hashes of these blocks name only one of the two.
+            if following.mm_position.offset < item.mm_position.offset + item.mm_position.length:
+                return item.mm_position.offset
+        return ALL
+
+    def is_shifted(self, request: Request) -> bool:
+        """Returns whether a request has other positions than its hashes stand for."""
+        return self._positions.are_shifted(request.kv_transfer_params) and all(
+            item.modality == "prompt_embeds" for item in request.mm_features
+        )
+
+    def fatal_tokens(self, request: Request) -> int | None:
+        """Returns where no step may begin: vLLM would miss an image's start token, and raise."""
+        items = request.mm_features
+        return items[0].mm_position.offset if items and self._positions.are_pruned else None
+
+    def _end_with_pruning(self, request: Request) -> int:
+        first, *others = request.mm_features
+        if others:
+            # Where vLLM puts the later items depends on the token at which a step begins.
+            return 0
+        if request in self._with_lone_image:
+            return ALL
+        return max(0, first.mm_position.offset - 1)  # Its start token belongs to it.
