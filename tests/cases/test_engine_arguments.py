@@ -184,3 +184,22 @@ def test_on_rocm_ranks_with_the_same_kv_each_count_a_shared_pool(
     ).create_engine_config()
     for words in ("no_system_mem_limit", "page tables take up to 2 GiB on each GPU"):
         assert any(words in line for line in our_lines(caplog)) == warns
+
+
+@pytest.mark.parametrize(("share", "warns"), [(1.0, True), (0.9, False)])
+def test_on_nvidia_page_tables_get_a_warning_if_vllm_fills_the_gpu(
+    rig_folder, monkeypatch, caplog, share, warns
+):
+    limits = MemoryLimits(total_bytes=2000 << 30, available_bytes=1900 << 30)
+    monkeypatch.setattr("umbp.backends.host.limits.memory_limits", lambda: limits)
+    monkeypatch.setattr("umbp.backends.host.rocm.is_rocm", lambda: False)
+    monkeypatch.setattr("umbp.connector.vllm_compat.gpu_memory.is_cuda", lambda: True)
+    monkeypatch.setattr("umbp.connector.vllm_compat.gpu_memory.total_bytes", lambda: 80 << 30)
+    monkeypatch.setattr("mmap.PAGESIZE", 4096)
+    EngineArgs(
+        model=model_config(rig_folder).model,
+        skip_tokenizer_init=True,
+        gpu_memory_utilization=share,
+        kv_transfer_config=KVTransferConfig(**ours(backend="shared", capacity_bytes="1TiB")),
+    ).create_engine_config()
+    assert any("take up to 2 GiB on each GPU" in line for line in our_lines(caplog)) == warns

@@ -53,6 +53,13 @@ def test_a_pool_that_only_mirrors_kv_memory_gets_a_warning(
     assert ("the pool will restore little" in caplog.text) is warns
 
 
+def test_an_integrated_gpu_is_not_advised_a_larger_pool(rig_folder, caplog, monkeypatch):
+    monkeypatch.setattr("umbp.connector.worker.parts.is_integrated", lambda _: True)
+    test_a_pool_that_only_mirrors_kv_memory_gets_a_warning(
+        rig_folder, caplog, {"eviction_policy": "lru"}, times=1, warns=False
+    )
+
+
 @pytest.mark.parametrize(
     ("is_started_here", "is_dense"), [(True, True), (False, False), (False, True)]
 )
@@ -83,7 +90,7 @@ def test_on_rocm_the_line_advises_huge_pages_for_a_large_pool(
     rig_folder, caplog, monkeypatch, is_rocm
 ):
     monkeypatch.setattr("umbp.backends.host.rocm.is_rocm", lambda: is_rocm)
-    monkeypatch.setattr("umbp.connector.start.amd_hosts._LARGE_BYTES", 64 << 20)
+    monkeypatch.setattr("umbp.connector.start.host_pools._LARGE_BYTES", 64 << 20)
     caplog.set_level(logging.INFO, "umbp")
     engine = Engine(rig_folder, options={"capacity_bytes": "64MiB"})
     connector = UMBPConnector(

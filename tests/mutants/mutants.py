@@ -3437,6 +3437,101 @@ MUTANTS: Final = (
         ),
     ),
     Mutant(
+        "host memory: the memory of GPUs counts as host memory",
+        "umbp/backends/host/limits.py",
+        "host, host_available = min(host, own[0]), min(host_available, own[1])",
+        "pass",
+        (
+            "tests/unit/backends/host/test_gpu_nodes.py::test_only_the_cpus_memory_counts_whatever_a_container_hides",
+        ),
+    ),
+    Mutant(
+        "host memory: the free memory of GPUs is available",
+        "umbp/backends/host/limits.py",
+        "min(host_available, own[1])",
+        "host_available",
+        (
+            "tests/unit/backends/host/test_gpu_nodes.py::test_each_backend_refuses_a_pool_that_needs_the_gpus",
+        ),
+    ),
+    Mutant(
+        "host memory: CXL is the memory of a GPU",
+        "umbp/backends/host/numa.py",
+        "others if is_coherent and not",
+        "others if not",
+        (
+            "tests/unit/backends/host/test_gpu_nodes.py::test_cxl_and_the_hbm_of_a_cpu_are_host_memory",
+        ),
+    ),
+    Mutant(
+        "host memory: GPUs outside the container are host memory",
+        "umbp/backends/host/numa.py",
+        "return named | others if",
+        "return named if",
+        (
+            "tests/unit/backends/host/test_gpu_nodes.py::test_only_the_cpus_memory_counts_whatever_a_container_hides",
+        ),
+    ),
+    Mutant(
+        "host memory: a pool is interleaved over GPUs",
+        "umbp/backends/host/numa.py",
+        'listed(self.usable or self.of_host) if self.of_gpus else "all"',
+        '"all"',
+        (
+            "tests/unit/backends/host/test_gpu_nodes.py::test_the_doctor_interleaves_only_over_host_memory",
+        ),
+    ),
+    Mutant(
+        "host memory: huge pages on GPUs count",
+        "umbp/backends/host/huge_pages.py",
+        " - sum(_count(kind, node, root) for node in of_gpus)",
+        "",
+        (
+            "tests/unit/backends/host/test_gpu_nodes.py::test_huge_pages_on_gpus_neither_count_nor_are_advised",
+        ),
+    ),
+    Mutant(
+        "host memory: an integrated GPU's planned cache is free",
+        "umbp/connector/start/integrated_gpu.py",
+        "memory.after_gpu_takes(cache_bytes)",
+        "memory",
+        ("tests/unit/connector/test_integrated_gpu.py::test_a_pool_leaves_vllm_its_planned_cache",),
+    ),
+    Mutant(
+        "host memory: an integrated GPU's cache counts twice",
+        "umbp/connector/vllm_compat/gpu_memory.py",
+        "0 if extensible is None else extensible.physical_bytes",
+        "0",
+        (
+            "tests/unit/connector/test_integrated_gpu.py::test_neither_does_the_part_of_the_cache_that_vllm_has",
+        ),
+    ),
+    Mutant(
+        "host memory: an integrated GPU's cache counts against a container",
+        "umbp/backends/host/limits.py",
+        "max(self.host_available_bytes - size_bytes, 0)",
+        "max(self.available_bytes - size_bytes, 0)",
+        (
+            "tests/unit/connector/test_integrated_gpu.py::test_the_cache_does_not_count_against_a_container_s_limit",
+        ),
+    ),
+    Mutant(
+        "host memory: each NVIDIA GPU maps the pools of all ranks",
+        "umbp/connector/start/host_pools.py",
+        "self.counted.processes // self.gpu_count",
+        "self.counted.processes",
+        ("tests/unit/doctor/test_nvidia_tables.py::test_both_count_what_one_rank_page_locks",),
+    ),
+    Mutant(
+        "host memory: a lower share of the GPU leaves no room for page tables",
+        "umbp/connector/start/host_pools.py",
+        "if tables <= spare:",
+        "if False:",
+        (
+            "tests/unit/doctor/test_nvidia_tables.py::test_the_advised_share_ends_the_warning_and_a_larger_one_does_not",
+        ),
+    ),
+    Mutant(
         "bulk: a store evicts all victims of a slab",
         "umbp/backends/cache/slabs.py",
         "del some[max(1, missing) :]",

@@ -60,7 +60,8 @@ class SharedPoolBackend(Backend):
             return
         if own is not None or address.path.parent.exists():
             address.check_private()
-        driver = amd_driver(limits.memory_limits())
+        memory = limits.memory_limits()
+        driver = amd_driver(memory)
         counted = driver.of_shared_pool(site)
         if own is not None:
             if options.address:
@@ -73,6 +74,10 @@ class SharedPoolBackend(Backend):
                 may_run=bool(running), needs_disk=own.disk_path not in disks, counted=counted
             ):
                 logger.warning("%s", line)
+            if memory and not running:
+                new_bytes = 0 if own.gets_huge_pages() else own.capacity_bytes
+                for place in memory.dangers_of_place(new_bytes):
+                    logger.warning("%s; %s", *place)
         if (used := options.server_settings()) is None:
             return
         if danger := driver.danger(used.capacity_bytes, counted, options.size_setting):

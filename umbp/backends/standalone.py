@@ -36,6 +36,7 @@ from umbp.backends.base import (
     TransferOutcome,
     WorkerSite,
 )
+from umbp.backends.host import limits
 from umbp.backends.job_runner import JobLanes, StallPolicy, TransferKind
 from umbp.backends.mori.client import MoriClient, server_config, shared_names
 from umbp.backends.mori.columns import GroupColumns, group_columns
@@ -299,7 +300,11 @@ class StandaloneBackend(MoriBackend, SharedBackend):
         address = options.server_address()
         if options.auto_start and address.listener() is None:
             address.check_private()
-            check_settings(_settings(options))
+            check_settings(settings := _settings(options))
+            if memory := limits.memory_limits():
+                new_bytes = 0 if settings.gets_huge_pages else settings.capacity_bytes
+                for place in memory.dangers_of_place(new_bytes):
+                    logger.warning("%s; %s", *place)
         elif address.path.parent.exists():
             address.require_private()
 

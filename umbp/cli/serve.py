@@ -138,7 +138,9 @@ def shared(
         (options,) = parse_options({"address": address, **raw}, SharedOptions)
         settings = options.own_settings()
         settings.require_plausible()
-        _require_possible(place, capacity_bytes, is_huge=use_hugepages, is_mapped=True)
+        _require_possible(
+            place, capacity_bytes, is_huge=use_hugepages, is_mapped=True, has_disk=bool(disk_path)
+        )
 
     def run() -> int:
         status = 0
@@ -159,7 +161,12 @@ def shared(
 
 
 def _require_possible(
-    address: "UnixAddress", capacity_bytes: int, *, is_huge: bool, is_mapped: bool
+    address: "UnixAddress",
+    capacity_bytes: int,
+    *,
+    is_huge: bool,
+    is_mapped: bool,
+    has_disk: bool = False,
 ) -> None:
     """Raises ``ConfigError`` for what no later start on this host would find changed.
 
@@ -177,9 +184,17 @@ def _require_possible(
             most = driver.capped(total * 3 // 4 if is_huge else memory.advised_bytes, counted)
             raise ConfigError(
                 f"option capacity_bytes is {format_size(capacity_bytes)}, but this machine has "
-                f"{format_size(total)} in all; set it to at most {format_size(most)}"
+                f"{format_size(total)} in all{memory.outside_gpus}; set it to at most "
+                f"{format_size(most)}"
             )
+        dangers = memory.dangers_of_place(0 if is_huge else capacity_bytes)
         if danger := driver.danger(capacity_bytes, counted, "--capacity-bytes"):
+            dangers.append(danger)
+        if memory.has_integrated_gpu and not has_disk:
+            dangers.append(
+                (limits.NO_ROOM, "give `umbp serve shared` a small pool and --disk-path")
+            )
+        for danger in dangers:
             print(f"warning: {'; '.join(danger)}", file=sys.stderr)
     if os.path.lexists(address.path.parent):
         address.check_private()

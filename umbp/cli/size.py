@@ -144,6 +144,7 @@ def size(
         pool_option,
         read_deployment,
         warn_of_hosts,
+        warn_of_integrated_gpu,
     )
     from umbp.cli.size_report import SizeQuestion, SizeReport
     from umbp.doctor.config_file import read_config_file
@@ -210,6 +211,7 @@ def size(
     log.notes.warnings.extend(plan.file.misspelt_flags() + warnings)
     count = count_engines(plan, log, replicas)
     warn_of_hosts(plan, log, count.engines)
+    warn_of_integrated_gpu(log)
     pays = paying_rate(plan, kv)
     speed = DiskLimits(
         token_bytes=pays.token_bytes,

@@ -122,6 +122,15 @@ def warn_of_hosts(plan: EnginePlan, log: Log, engines: int) -> None:
         )
 
 
+def warn_of_integrated_gpu(log: Log) -> None:
+    """The result takes the pool for more memory, and there it is not."""
+    if (memory := limits.memory_limits()) and memory.has_integrated_gpu:
+        log.notes.warn(
+            f"{limits.NO_ROOM}; for an engine on this host, lower --gpu-tokens by what the pool "
+            "holds, and compare a small --pool with --disk auto"
+        )
+
+
 class DriverLimit(NamedTuple):
     """The largest pools that AMD's driver allows on this host. None: it allows any.
 

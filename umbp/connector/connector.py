@@ -52,6 +52,7 @@ from umbp.connector.start.config import (
     wants_kv_events,
 )
 from umbp.connector.start.hosts import host_of_worker
+from umbp.connector.start.integrated_gpu import check_integrated_gpu
 from umbp.connector.start.preflight import check_engine
 from umbp.connector.start.support import warn_of_random_hashes
 from umbp.connector.vllm_compat.calls import wrap_calls
@@ -163,6 +164,8 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
             config.check_host_of_worker(self._vllm_config.parallel_config)
             if config.backend.is_lasting(config.backend_options):
                 promise_fingerprints(self._vllm_config)  # Again, because umbp misses some loaders.
+        if self.role is KVConnectorRole.WORKER:
+            check_integrated_gpu(config, self._vllm_config, self._kv_cache_config)
         identity = identify_configuration(configured)
         return attrs.evolve(config, named_after=identity.keyspace), identity
 

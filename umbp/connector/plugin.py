@@ -154,8 +154,8 @@ def _check_configuration(vllm_config: Any, outer_extra: dict[str, Any] | None = 
         return
     guard_chat_template(imports=True)
     _log_own_names(vllm_config)
-    from umbp.connector.start.amd_hosts import warn_of_gpu_tables
     from umbp.connector.start.config import options_beside_connectors
+    from umbp.connector.start.host_pools import warn_of_gpu_tables
     from umbp.connector.start.private_pools import private_pools
 
     config = connector.check_engine(vllm_config)

@@ -8,8 +8,8 @@ import attrs
 from umbp.connector.advice import Launch, PrivatePools, advice_for, writes_until_shutdown
 from umbp.connector.start.config import options_beside_connectors
 from umbp.connector.start.private_pools import private_pools
-from umbp.doctor.amd import driver_of
 from umbp.doctor.config_file import TRANSFER_FLAG
+from umbp.doctor.drivers import driver_of
 from umbp.doctor.engine import engine_config
 from umbp.doctor.finding import Finding, fail, skip, warn
 from umbp.doctor.host import Host

@@ -13,13 +13,14 @@ from umbp.backends.host.huge_pages import (
     whole_pages,
 )
 from umbp.backends.host.limits import memory_limits
+from umbp.backends.host.numa import listed, read_nodes
 from umbp.backends.host.options import PoolOptions
 from umbp.backends.mori.master.options import DistributedOptions
 from umbp.backends.mori.master.small_pages import danger_of_small_pages
 from umbp.backends.mori.server.options import StandaloneOptions
 from umbp.backends.sharing.address import has_default_server
 from umbp.backends.sharing.options import SharedOptions
-from umbp.doctor import amd
+from umbp.doctor import drivers, integrated_gpu
 from umbp.doctor.finding import Finding, fail, ok, skip, warn
 from umbp.doctor.host import Host
 from umbp.doctor.plan import EnginePlan
@@ -34,8 +35,6 @@ _CAP_IPC_LOCK: Final = 14
 
 _BYTES_PER_TABLE_BYTE: Final = 512
 """Each process needs an entry of 8 bytes for each page of 4 KiB that it maps."""
-
-_NODES: Final = "sys/devices/system/node"
 
 
 def pool_bytes(plan: EnginePlan) -> int | None:
@@ -59,6 +58,10 @@ def _transfer_bytes(plan: EnginePlan) -> int:
 
 def host_memory(host: Host, plan: EnginePlan) -> Finding:
     """Checks that the pools fit into the available memory, and so does a disk on a tmpfs."""
+    return integrated_gpu.beside_gpu(host, plan, _pools_in_memory(host, plan))
+
+
+def _pools_in_memory(host: Host, plan: EnginePlan) -> Finding:
     # Imports numpy, which `umbp --help` must not wait for.
     from umbp.backends.host.memory_volume import danger_of_disk, growth_bytes
 
@@ -91,9 +94,11 @@ def host_memory(host: Host, plan: EnginePlan) -> Finding:
     if growth := growth_bytes(path, plan.local_disk_bytes, host.root) if path else 0:
         beside += f" and a disk in memory up to {format_size(growth)} more"
     what = f"pools take {format_size(pools)}{beside}, {format_size(available)} are available"
-    what += total
+    what += limits.outside_gpus + total
     if danger := danger_of_disk(needed, growth, limits):
         return (fail if needed > available else warn)(*danger)
+    if needed <= available and (danger := limits.danger_of_cpuset(pools)):
+        return warn(*danger)
     if not limits.is_tight_after(needed):
         return ok(what)
     # The pools grow in proportion to the option, whatever the ranks, hosts and engines.
@@ -101,9 +106,9 @@ def host_memory(host: Host, plan: EnginePlan) -> Finding:
     name = "total_capacity_bytes" if is_total else "capacity_bytes"
     given = plan.option(name) or pool_bytes(plan) or 0
     room = given * max(0, limits.advised_bytes - buffers + tables) // max(pools + tables, 1)
-    driver = amd.driver_of(host)
+    driver = drivers.driver_of(host)
     if driver.limit_bytes is not None:
-        most = driver.capped(pools, amd.pool_of(plan, driver).counted)
+        most = driver.capped(pools, drivers.pool_of(plan, driver).counted)
         room = min(room, given * most // max(pools, 1))
     advice = f"set option {name} to at most {format_size(room)}"
     if (
@@ -153,8 +158,8 @@ def huge_pages(host: Host, plan: EnginePlan) -> Finding:
     danger = ""
     if isinstance(options, DistributedOptions):
         danger = danger_of_small_pages(options, pools, host.root)
-    if not danger and amd.has_rocm(host):
-        pool = amd.pool_of(plan, amd.driver_of(host))
+    if not danger and drivers.has_rocm(host):
+        pool = drivers.pool_of(plan, drivers.driver_of(host))
         if pauses := pool.danger_of_pauses():
             count, node = huge_pages_of([pool.size_bytes]), plan.option("numa_node")
             if (missing := count - free_huge_pages(node, host.root)) <= 0:
@@ -241,29 +246,29 @@ def shared_memory(host: Host, plan: EnginePlan) -> Finding:
 
 
 def numa(host: Host, plan: EnginePlan) -> Finding:
-    """Checks that the pools are on the NUMA node of the GPUs."""
-    nodes = {
-        int(name.removeprefix("node"))
-        for name in host.names(_NODES)
-        if name.startswith("node") and name.removeprefix("node").isdecimal()
-    }
-    wanted = plan.option("numa_node")
-    if wanted is not None and wanted not in nodes:
-        there = ", ".join(map(str, sorted(nodes))) or "none"
+    """Checks that the pools are in host memory, and on the NUMA node nearest to the GPUs."""
+    nodes, wanted = read_nodes(host.root), plan.option("numa_node")
+    if wanted is not None and wanted not in nodes.ids:
+        there = ", ".join(map(str, sorted(nodes.of_host))) or "none"
         advice = "set option numa_node to one of them, or remove it"
         return fail(f"option numa_node is {wanted}; nodes here: {there}", advice)
-    if len(nodes) <= 1:
-        return ok("one node")
-    gpus = sorted({node for node in gpu_nodes(host) if node is not None})
+    if danger := nodes.danger_of_place(wanted, host.root):
+        return warn(*danger)
+    others = f", and node {listed(nodes.of_gpus)} is the memory of GPUs" * bool(nodes.of_gpus)
+    if len(nodes.of_host) <= 1:
+        return ok(f"one node{others}")
+    gpus = sorted({node for node in gpu_nodes(host) if node in nodes.of_host})
     if not gpus:
-        return skip(f"{len(nodes)} nodes, and no GPU says which is nearest")
-    near = f"GPUs are on node {', '.join(map(str, gpus))}"
+        return skip(f"{len(nodes.of_host)} nodes, and no GPU says which is nearest")
+    near = f"GPUs are on node {', '.join(map(str, gpus))}{others}"
     if wanted is not None and wanted not in gpus:
         advice = f"set option numa_node to {gpus[0]}, so that copies do not cross sockets"
         return warn(f"{near}, the pools on node {wanted}", advice)
     if isinstance(plan.works.backend_options, SharedOptions):
         # Linux does not tell how a running server was started.
-        place = f"--preferred={gpus[0]}" if len(gpus) == 1 else "--interleave=all"
+        place = (
+            f"--preferred={gpus[0]}" if len(gpus) == 1 else f"--interleave={nodes.for_interleaving}"
+        )
         return ok(f"{near}; numactl {place} umbp serve shared puts the pool there")
     if wanted is None and len(gpus) == 1 and pool_bytes(plan):
         advice = f"set option numa_node to {gpus[0]}, or start vLLM under numactl"

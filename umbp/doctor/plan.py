@@ -106,6 +106,16 @@ class EnginePlan:
         )
 
     @property
+    def utilization(self) -> float | None:
+        """The value of ``--gpu-memory-utilization``, if it is given, and vLLM would take it."""
+        flags = self.file.flags
+        given = flags.get("gpu-memory-utilization", flags.get("device-memory-utilization"))
+        with contextlib.suppress(ValueError):
+            if 0 < (share := float(str(given))) <= 1:
+                return share
+        return None
+
+    @property
     def size_setting(self) -> tuple[str, int | None]:
         """The name of what sizes the pool, and its value, unless the pool is a server's."""
         options = self.works.backend_options

@@ -8,6 +8,7 @@ python -m umbp.doctor.probe model:QUESTION.yaml
 python -m umbp.doctor.probe scheduler:MODULE.CLASS
 """
 
+import contextlib
 import json
 import pkgutil
 import sys
@@ -48,12 +49,18 @@ def probe(what: str) -> dict[str, Any]:
 def _torch() -> dict[str, Any]:
     import torch
 
-    return {
+    values = {
         "version": str(torch.__version__),
         "hip": getattr(torch.version, "hip", None),
         "cuda": torch.version.cuda,
         "devices": torch.cuda.device_count(),
     }
+    if values["cuda"] and values["devices"]:
+        # The driver may list a GPU that it cannot open.
+        with contextlib.suppress(RuntimeError, torch.cuda.DeferredCudaCallError):
+            gpu = torch.cuda.get_device_properties(0)
+            values |= {"gpu_bytes": gpu.total_memory, "is_integrated": bool(gpu.is_integrated)}
+    return values
 
 
 def _scheduler(name: str) -> dict[str, Any]:

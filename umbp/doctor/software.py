@@ -3,6 +3,7 @@
 
 from typing import Final
 
+from umbp.backends.host.pci import gpus_on_bus
 from umbp.connector import vllm_compat
 from umbp.connector.vllm_compat.release import allows_any_release
 from umbp.doctor.finding import Finding, fail, ok, skip, warn
@@ -14,10 +15,6 @@ PYTHON_FIRST: Final = (3, 10)
 PYTHON_LAST: Final = (3, 14)
 _VLLM_PYTHON: Final = (3, 11)
 """vLLM 0.32 and later need this Python or a newer one."""
-
-# PCI classes of VGA controllers, 3D controllers and accelerators, and ids of AMD and NVIDIA.
-_GPU_CLASSES: Final = ("0x0300", "0x0302", "0x1200")
-_GPU_VENDORS: Final = ("0x1002", "0x10de")
 
 
 def python(host: Host, _: EnginePlan) -> Finding:
@@ -129,15 +126,7 @@ def hip_runtime(host: Host, plan: EnginePlan) -> Finding:
 
 def gpu_nodes(host: Host) -> list[int | None]:
     """Returns the NUMA node of each GPU on the PCI bus. None stands for an unknown node."""
-    nodes: list[int | None] = []
-    folder = "sys/bus/pci/devices"
-    for name in host.names(folder):
-        kind = host.read(f"{folder}/{name}/class") or ""
-        if kind.startswith(_GPU_CLASSES) and host.read(f"{folder}/{name}/vendor") in _GPU_VENDORS:
-            node = host.read_number(f"{folder}/{name}/numa_node")
-            # Linux writes -1 if the firmware does not say.
-            nodes.append(node if node is not None and node >= 0 else None)
-    return nodes
+    return [gpu.node for gpu in gpus_on_bus(host.root)]
 
 
 def _dotted(version: tuple[int, int]) -> str:

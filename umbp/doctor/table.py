@@ -7,8 +7,8 @@ from typing import Final
 import attrs
 
 from umbp.doctor import (
-    amd,
     disk,
+    drivers,
     engine,
     launch,
     memory,
@@ -47,7 +47,7 @@ CHECKS: Final = (
     Check("host memory", memory.host_memory),
     Check("huge pages", memory.huge_pages),
     Check("memlock", memory.locked_memory),
-    Check("page locking", amd.page_locking),
+    Check("page locking", drivers.page_locking),
     Check("/dev/shm", memory.shared_memory, needs_options=False),
     Check("NUMA", memory.numa),
     Check("disk", disk.disk),

@@ -8,6 +8,7 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any, Final
 
+from umbp.backends.host import numa
 from umbp.backends.host.limits import group_folders, memory_limits
 from umbp.errors import ConfigError
 from umbp.options import format_size, option
@@ -85,13 +86,13 @@ def refuse_or_warn(problem: str, *, is_required: bool) -> None:
 
 def all_huge_pages(numa_node: int | None, root: Path) -> int:
     """Counts the pages of one NUMA node, or of all. ``root`` contains the folder ``sys``."""
-    return _count("nr", numa_node, root)
+    return _of_host("nr", numa_node, root)
 
 
 def free_huge_pages(numa_node: int | None, root: Path) -> int:
     """Counts those that a new pool can get."""
     # The kernel calls a page free until the process that has reserved it touches it.
-    return _count("free", numa_node, root) - _count("resv", numa_node, root)
+    return _of_host("free", numa_node, root) - _count("resv", numa_node, root)
 
 
 def huge_pages_of(sizes: Iterable[int]) -> int:
@@ -107,7 +108,13 @@ def how_to_add_huge_pages(count: int, numa_node: int | None, root: Path) -> str:
             f"lower the capacity, because the missing huge pages would take "
             f"{format_size(size_bytes)}, and {format_size(limits.available_bytes)} are available"
         )
-    total = all_huge_pages(numa_node, root) + count
+    total = _count("nr", numa_node, root) + count
+    if numa_node is None and (nodes := numa.read_nodes(root)).of_gpus:
+        # Linux would spread the pages over the GPUs, too.
+        return (
+            f"run echo {total:d} | numactl --membind={numa.listed(nodes.of_host)} tee "
+            f"{shell_word('/' / _file('nr', None))}_mempolicy soon after boot"
+        )
     # The sysctl counts pages of the default size, which may be 1 GiB, on all nodes together.
     if numa_node is None and _has_default_size(root):
         return f"run sysctl vm.nr_hugepages={total:d} soon after boot"
@@ -116,19 +123,9 @@ def how_to_add_huge_pages(count: int, numa_node: int | None, root: Path) -> str:
 
 def _usable_nodes(root: Path) -> list[int]:
     """Returns the nodes that a cpuset and ``numactl --membind`` allow, or [] if they allow all."""
-    nodes = {int(path.name[4:]) for path in root.glob("sys/devices/system/node/node[0-9]*")}
-    allowed = set(nodes)
-    for name, pattern in (
-        ("status", r"Mems_allowed_list:\s*([\d,-]+)"),
-        ("numa_maps", r"\A\w+ bind[^: ]*:([\d,-]+)"),
-    ):
-        with contextlib.suppress(OSError), (root / "proc/self" / name).open("rb") as file:
-            # Linux walks the pages of each mapping that is read.
-            text = file.read() if name == "status" else file.readline()
-            if found := re.search(pattern, text.decode(errors="replace")):
-                spans = [list(map(int, one.split("-"))) for one in found[1].split(",")]
-                allowed &= {node for one in spans for node in range(one[0], one[-1] + 1)}
-    return [] if allowed == nodes else sorted(allowed)
+    nodes, (mode, bound) = numa.read_nodes(root), numa.memory_policy(root)
+    allowed = nodes.usable & bound if mode == "bind" else nodes.usable
+    return [] if allowed == nodes.of_host else sorted(allowed)
 
 
 def _group_limits(root: Path) -> Iterator[tuple[int, int]]:
@@ -152,6 +149,12 @@ def _has_default_size(root: Path) -> bool:
 def _file(kind: str, numa_node: int | None) -> Path:
     base = "kernel/mm" if numa_node is None else f"devices/system/node/node{numa_node}"
     return Path("sys", base, f"hugepages/hugepages-{PAGE_BYTES >> 10}kB/{kind}_hugepages")
+
+
+def _of_host(kind: str, numa_node: int | None, root: Path) -> int:
+    """Like ``_count``, but the sum leaves out the pages in the memory of GPUs."""
+    of_gpus = numa.read_nodes(root).of_gpus if numa_node is None else ()
+    return _count(kind, numa_node, root) - sum(_count(kind, node, root) for node in of_gpus)
 
 
 def _count(kind: str, numa_node: int | None, root: Path) -> int:

@@ -9,6 +9,7 @@ from typing import Any, Final
 
 import attrs
 
+from umbp.backends.host import numa
 from umbp.backends.host.amd_driver import Registrations, amd_driver
 from umbp.backends.host.huge_pages import free_huge_pages, huge_pages_of
 from umbp.backends.host.limits import MemoryLimits, memory_limits
@@ -24,7 +25,6 @@ _CAPACITY_BYTES_MIN: Final = 64 << 10
 """With every common model, a KV block takes more than this on each rank."""
 
 _ROOT: Final = Path("/")
-_NODES: Final = Path("/sys/devices/system/node")
 
 
 def transfer_threads_option() -> Any:
@@ -110,6 +110,9 @@ class PoolOptions:
             size_bytes = self.bytes_of(pools) * site.engine_count
             if danger := amd_driver(limits).danger(size_bytes, counted, name, given):
                 logger.warning("%s; %s", *danger)
+            new_bytes = self.normal_bytes(pools * site.engine_count, _ROOT)
+            for danger in limits.dangers_of_place(new_bytes, self.numa_node) if limits else ():
+                logger.warning("%s; %s", *danger)
 
     def registrations(self, site: HostSite) -> Registrations:
         """Returns how many processes register each byte of the pools with the GPU's driver."""
@@ -117,10 +120,13 @@ class PoolOptions:
 
     def require_numa_node(self) -> None:
         """Raises ``ConfigError`` if this machine lacks the NUMA node in option ``numa_node``."""
-        if self.numa_node is not None and not (_NODES / f"node{self.numa_node}").is_dir():
+        if self.numa_node is None:
+            return
+        nodes = limits.nodes if (limits := memory_limits()) else numa.read_nodes(_ROOT)
+        if self.numa_node not in nodes.ids:
             raise ConfigError(
-                f"option numa_node is {self.numa_node}, but {_NODES} has no such node; name one "
-                "that it has"
+                f"option numa_node is {self.numa_node}, but /{numa.FOLDER} has no such node; name "
+                "one that it has"
             )
 
     def share_bytes(self, rank_count: int) -> int:
@@ -183,6 +189,11 @@ class PoolOptions:
         asks = getattr(self, "use_hugepages", False)
         return asks and 0 < huge_pages_of(sizes) <= free_huge_pages(self.numa_node, root)
 
+    def normal_bytes(self, pools: Sequence[PoolSite], root: Path) -> int:
+        """Returns how much normal memory these pools would take now."""
+        sizes = [self.bytes_of([one]) for one in pools]
+        return 0 if self.gets_huge_pages(sizes, root) else sum(sizes)
+
     def _require_memory(
         self,
         pools: Sequence[PoolSite],
@@ -192,12 +203,14 @@ class PoolOptions:
         counted: Registrations | None = None,
     ) -> None:
         """Checks this host's pools against the whole memory, and ``new`` against what is free."""
-        if limits is None or self.gets_huge_pages([self.bytes_of([one]) for one in new], _ROOT):
+        if limits is None or not self.normal_bytes(new, _ROOT):
             return
         if self.bytes_of(pools) * engine_count > limits.total_bytes:
-            there = f"this machine has {format_size(limits.total_bytes)} in all"
+            there = (
+                f"this machine has {format_size(limits.total_bytes)} in all{limits.outside_gpus}"
+            )
         elif self.bytes_of(new) > limits.available_bytes:
-            there = f"{format_size(limits.available_bytes)} are available"
+            there = f"{format_size(limits.available_bytes)} are available{limits.outside_gpus}"
         else:
             return
         name, given, _ = self._share(1)

@@ -360,7 +360,6 @@ class ConnectorConfig:
         nodes = _nodes_of_engine(parallel) if self.backend.pool_in_worker else 1
         # Each node of an engine runs a command of its own.
         is_local = (parallel.nnodes == 1 or nodes > 1) and "ray" not in executors
-        of_node = PoolSite(tuple(range(self.rank_count // nodes)), Fraction(1, nodes))
         # Each of several API servers makes a configuration of its own while the workers start.
         is_early = not has_started and not is_one_of_several_servers(parallel)
         has_workers = is_early and is_local and parallel.data_parallel_size_local > 0
@@ -370,7 +369,7 @@ class ConnectorConfig:
             engine_count=max(1, parallel.data_parallel_size_local),
             has_workers=has_workers,
             load_async=options.load_async,
-            pools=(of_node,) if nodes > 1 else (),
+            pools=planned_pools(parallel, self.rank_count) if nodes > 1 else (),
             kv_copies=kv_copies,
         )
         self.backend.check_host(self.backend_options, site)
@@ -472,6 +471,12 @@ class ConnectorConfig:
             instance=self._engine_digest,
             rank=rank,
         )
+
+
+def planned_pools(parallel: Any, rank_count: int) -> tuple[PoolSite, ...]:
+    """Returns ``HostSite.pools``, as far as vLLM's flags tell it."""
+    nodes = _nodes_of_engine(parallel)
+    return (PoolSite(tuple(range(rank_count // nodes)), Fraction(1, nodes)),) if nodes > 1 else ()
 
 
 def _nodes_of_engine(parallel: Any) -> int:

@@ -36,8 +36,8 @@ from umbp.connector.overlap.engine import (
     why_no_overlap,
     why_unhooked,
 )
-from umbp.connector.start.amd_hosts import start_line_advice
 from umbp.connector.start.config import ConnectorConfig, wants_kv_events
+from umbp.connector.start.host_pools import start_line_advice
 from umbp.connector.start.hosts import this_host
 from umbp.connector.start.support import (
     fails_requests,
@@ -45,6 +45,7 @@ from umbp.connector.start.support import (
     loads_may_arrive,
     recomputes_failed_loads,
 )
+from umbp.connector.vllm_compat.gpu_memory import is_integrated
 from umbp.connector.vllm_compat.groups import largest_block_bytes
 from umbp.connector.vllm_compat.host_engines import host_engines
 from umbp.connector.vllm_compat.running import of_each_rank
@@ -239,7 +240,7 @@ class WorkerParts:
         kv_bytes = kv_cache_config.num_blocks * min(
             block_bytes(self._layouts, config.topology).values()
         )
-        if capacity_bytes < 1.25 * kv_bytes:
+        if capacity_bytes < 1.25 * kv_bytes and not is_integrated(self._vllm_config):
             logger.warning(
                 "the pool will restore little: it has %s, and copies of vLLM's own KV cache take "
                 "up to %s; raise total_capacity_bytes",

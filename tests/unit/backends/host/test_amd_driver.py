@@ -18,8 +18,8 @@ from umbp.backends.base import HostSite
 from umbp.backends.host import limits
 from umbp.backends.sharing.settings import PoolSettings
 from umbp.cli.main import main
-from umbp.connector.start.amd_hosts import start_line_advice, warn_of_gpu_tables
 from umbp.connector.start.config import ConnectorConfig, read_options
+from umbp.connector.start.host_pools import start_line_advice, warn_of_gpu_tables
 from umbp.connector.vllm_compat.heads import planned_copies
 from umbp.doctor.host import Probed
 from umbp.errors import ConfigError
@@ -163,6 +163,7 @@ def engine(ranks=8, context_ranks=1, *, use_mla=True, heads=64):
             tensor_parallel_size=ranks,
             decode_context_parallel_size=context_ranks,
             prefill_context_parallel_size=1,
+            nnodes=1,
             data_parallel_size_local=1,
             data_parallel_backend="mp",
             distributed_executor_backend="mp",

@@ -1,7 +1,10 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Advises on the pool of a host with AMD GPUs. The engine and ``umbp doctor`` both ask this."""
+"""Says what the pools of any backend cost a host and its GPUs, for the engine and the doctor."""
 
 import logging
+import mmap
+from collections.abc import Callable
+from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from umbp.backends.base import HostSite, PoolSite
@@ -10,9 +13,11 @@ from umbp.backends.host.amd_driver import AmdDriver, Registrations, amd_driver, 
 from umbp.backends.host.options import PoolOptions
 from umbp.backends.mori.server.facts import ServerFacts
 from umbp.backends.mori.server.options import StandaloneOptions
+from umbp.backends.sharing.address import has_default_server
 from umbp.backends.sharing.options import SharedOptions
 from umbp.connector.advice import Advice
-from umbp.connector.start.config import ConnectorConfig
+from umbp.connector.start.config import ConnectorConfig, planned_pools
+from umbp.connector.vllm_compat import gpu_memory
 from umbp.connector.vllm_compat.heads import planned_copies
 from umbp.connector.vllm_compat.host_engines import host_engines
 from umbp.options import format_size
@@ -23,7 +28,14 @@ _LARGE_BYTES: Final = 64 << 30
 """AMD has logged pauses of minutes from 189 GiB on. They grow with the pool."""
 
 _SPARE_GPU_BYTES: Final = 1 << 30
-"""What vLLM leaves free on a GPU. Source: extensible_kv_cache.py."""
+_SPARE_NVIDIA_BYTES: Final = 1 << 29
+"""What vLLM leaves free at least, on AMD's GPUs and on NVIDIA's. Source: extensible_kv_cache.py."""
+
+_CONTEXT_BYTES: Final = 1 << 30
+"""An allowance for CUDA's context and NCCL, which ``--gpu-memory-utilization`` leaves out."""
+
+_USUAL_GPU_BYTES: Final = 80 << 30
+_TABLE_ENTRY_BYTES: Final = 8
 
 _SET_OPTION: Final = "set option use_hugepages"
 
@@ -34,18 +46,30 @@ class PoolOnHost(NamedTuple):
     Attributes:
         to_huge_pages: How to put them into huge pages. Empty: they ask for those, or cannot.
         is_file: Whether they are in a memory file that processes share.
+        gpu_count: Among how many GPUs the registrations are divided.
     """
 
     size_bytes: int
     to_huge_pages: str
     counted: Registrations = Registrations()
     is_file: bool = False
+    gpu_count: int = 1
 
     @property
     def gpu_table_bytes(self) -> int:
         """Counts only files, because other memory may have transparent huge pages."""
         size_bytes = self.size_bytes * self.is_file
         return gpu_table_bytes(size_bytes, self.counted, is_huge=not self.to_huge_pages)
+
+    @property
+    def nvidia_table_bytes(self) -> int:
+        """CUDA maps what a rank registers only on its own GPU, but never in huge pages.
+
+        Source: ``_memmgrGetOptimalSysmemPageSize`` in NVIDIA's open-gpu-kernel-modules. An H200
+        takes exactly this much.
+        """
+        registered_bytes = self.size_bytes * self.counted.processes // self.gpu_count
+        return registered_bytes // mmap.PAGESIZE * _TABLE_ENTRY_BYTES
 
     def danger_of_pauses(self) -> Advice | None:
         if self.size_bytes < _LARGE_BYTES or not self.to_huge_pages:
@@ -56,13 +80,30 @@ class PoolOnHost(NamedTuple):
             f"reserve huge pages, and {self.to_huge_pages}",
         )
 
-    def danger_of_tables(self) -> Advice | None:
+    def danger_of_amd_tables(self) -> Advice | None:
         if self.gpu_table_bytes <= _SPARE_GPU_BYTES:
             return None
         return Advice(
             f"the pool's page tables take up to {format_size(self.gpu_table_bytes, round_up=True)} "
             f"on each GPU, where vLLM leaves {format_size(_SPARE_GPU_BYTES)} free",
             f"reserve huge pages and {self.to_huge_pages}, or lower --gpu-memory-utilization",
+        )
+
+    def danger_of_nvidia_tables(
+        self, utilization: float, gpu_bytes: Callable[[], int | None]
+    ) -> Advice | None:
+        """Takes vLLM's share of a GPU. Asks for the GPU's size only if the pool is large."""
+        if (tables := self.nvidia_table_bytes) <= _SPARE_NVIDIA_BYTES:
+            return None
+        total = gpu_bytes() or _USUAL_GPU_BYTES
+        spare = max(int(total * (1 - utilization)) - _CONTEXT_BYTES, _SPARE_NVIDIA_BYTES)
+        if tables <= spare:
+            return None
+        percent = (total - tables - _CONTEXT_BYTES) * 100 // total
+        return Advice(
+            f"the pool's page tables take up to {format_size(tables, round_up=True)} on each GPU, "
+            f"where vLLM leaves {format_size(spare)} free",
+            f"set --gpu-memory-utilization to at most {percent / 100:g}, or make the pool smaller",
         )
 
 
@@ -72,11 +113,13 @@ def pool_on_host(options: Any, site: HostSite, driver: AmdDriver) -> PoolOnHost:
         pools = (site.pools or PoolSite.equal(site.rank_count)) * site.engine_count
         how = _SET_OPTION if getattr(options, "use_hugepages", None) is False else ""
         counted = options.registrations(site)
-        return PoolOnHost(options.bytes_of(pools), how, counted, counted.processes > 1)
+        ranks = sum(len(one.ranks) for one in pools)
+        return PoolOnHost(options.bytes_of(pools), how, counted, counted.processes > 1, ranks)
     if isinstance(options, SharedOptions) and (settings := options.server_settings()):
         how = _SET_OPTION if options.starts_server else "give `umbp serve shared` --use-hugepages"
         how *= settings.use_hugepages is False
-        return PoolOnHost(settings.capacity_bytes, how, driver.of_shared_pool(site), is_file=True)
+        counted, ranks = driver.of_shared_pool(site), site.rank_count * site.engine_count
+        return PoolOnHost(settings.capacity_bytes, how, counted, is_file=True, gpu_count=ranks)
     if isinstance(options, StandaloneOptions):
         return _of_standalone(options)
     return PoolOnHost(0, "")
@@ -92,18 +135,41 @@ def _of_standalone(options: StandaloneOptions) -> PoolOnHost:
     return PoolOnHost(facts.capacity_bytes, "" if facts.use_hugepages else how)
 
 
+def new_pool_bytes(options: Any, site: HostSite, root: Path = Path("/")) -> int:
+    """Returns the normal memory that the pools will surely take. A running server has its own."""
+    from umbp.backends.mori.server.process import inherits_huge_pages  # Few engines need MORI.
+
+    if isinstance(options, PoolOptions):
+        pools = (site.pools or PoolSite.equal(site.rank_count)) * site.engine_count
+        return options.normal_bytes(pools, root)
+    if isinstance(options, SharedOptions) and (own := options.own_settings()):
+        may_run = options.find_server() is not None if options.address else has_default_server()
+        return 0 if may_run or own.gets_huge_pages(root) else own.capacity_bytes
+    if isinstance(options, StandaloneOptions) and options.server_address().listener() is None:
+        return 0 if inherits_huge_pages() else options.capacity_bytes or 0
+    return 0
+
+
 def warn_of_gpu_tables(options: Any, vllm_config: Any) -> None:
     """Call it before the model loads. Later, a GPU may have run out of memory."""
+    if not (rocm.is_rocm() or gpu_memory.is_cuda()):
+        return
+    parallel = vllm_config.parallel_config
+    site = HostSite(
+        rank_count=parallel.world_size,
+        engine_count=max(parallel.data_parallel_size_local, 1),
+        pools=planned_pools(parallel, parallel.world_size),
+        kv_copies=planned_copies(vllm_config),
+    )
     if rocm.is_rocm():
-        parallel = vllm_config.parallel_config
-        site = HostSite(
-            rank_count=parallel.world_size,
-            engine_count=max(parallel.data_parallel_size_local, 1),
-            kv_copies=planned_copies(vllm_config),
-        )
         pool = pool_on_host(options, site, amd_driver(limits.memory_limits()))
-        if danger := pool.danger_of_tables():
-            logger.warning("%s", danger)
+        danger = pool.danger_of_amd_tables()
+    else:
+        danger = pool_on_host(options, site, AmdDriver()).danger_of_nvidia_tables(
+            gpu_memory.utilization(vllm_config), gpu_memory.total_bytes
+        )
+    if danger:
+        logger.warning("%s", danger)
 
 
 def start_line_advice(config: ConnectorConfig, vllm_config: Any) -> str:
