@@ -209,7 +209,7 @@ class TimedGpu:
             (torch.Tensor, "pin_memory", torch.Tensor.clone),
             (torch.accelerator, "current_stream", Stream.current),
             (torch.cuda, "Stream", Stream),
-            (torch.cuda, "Event", lambda blocking: _Event()),
+            (torch.cuda, "Event", lambda **_: _Event()),
             (torch.cuda, "current_stream", Stream.current),
             (torch.cuda, "device", contextlib.nullcontext),
             *self._for_umbp(),

@@ -2221,8 +2221,8 @@ MUTANTS: Final = (
     Mutant(
         "sleep: events have the class that ignores the flag",
         "umbp/backends/copying/streams.py",
-        "torch.cuda.Event(blocking=True)",
-        "torch.Event(blocking=True)",
+        "torch.cuda.Event(blocking=True",
+        "torch.Event(blocking=True",
         (WORKER_STREAMS,),
     ),
     Mutant(

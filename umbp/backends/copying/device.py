@@ -25,6 +25,7 @@ from umbp.backends.base import Int64Array, KVMemory
 from umbp.backends.copying.gather import DeviceGather, device_buffer
 from umbp.backends.copying.host import Announce
 from umbp.backends.copying.layouts import neighbour_runs
+from umbp.backends.copying.page_locks import piece_bytes_of
 from umbp.backends.copying.streams import (
     CopyStream,
     Event,
@@ -118,7 +119,7 @@ class DeviceCopier:
     """
 
     def __init__(self, memory: KVMemory, pool: Any, thread_count: int = 1) -> None:
-        self._pool = pool
+        self._pool, self._piece_bytes = pool, piece_bytes_of(pool)
         self._device = memory.regions[0].tensor.device
         self._gather = DeviceGather(memory)
         self._bounce_bytes = max(BOUNCE_BYTES, self._gather.object_bytes_max)
@@ -147,7 +148,7 @@ class DeviceCopier:
 
     def with_pool(self, pool: Any) -> "DeviceCopier":
         other = copy.copy(self)
-        other._pool = pool
+        other._pool, other._piece_bytes = pool, piece_bytes_of(pool)
         return other
 
     def _copy(
@@ -203,15 +204,18 @@ class DeviceCopier:
         into_pool: bool,
     ) -> None:
         """Queues the copies between the pool and a bounce buffer, which the runs fill in turn."""
-        end = 0
+        end, piece_bytes = 0, self._piece_bytes
         for first, last in runs:
-            begin, end = end, end + (last - first) * object_bytes
-            offset = offsets.item(first)
-            stored, buffered = self._pool[offset : offset + end - begin], slot.bounce(begin, end)
-            if into_pool:
-                stored.copy_(buffered, non_blocking=True)
-            else:
-                buffered.copy_(stored, non_blocking=True)
+            offset, left = offsets.item(first), (last - first) * object_bytes
+            while left:
+                # The driver refuses a copy that crosses two registrations.
+                size = min(left, piece_bytes - offset % piece_bytes)
+                stored, buffered = self._pool[offset : offset + size], slot.bounce(end, end + size)
+                if into_pool:
+                    stored.copy_(buffered, non_blocking=True)
+                else:
+                    buffered.copy_(stored, non_blocking=True)
+                offset, end, left = offset + size, end + size, left - size
 
     def _open_lane(self, pairs: Sequence[tuple[int, int]]) -> _Lane:
         """Opens two buffers for each pair of stream numbers."""

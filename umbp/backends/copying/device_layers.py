@@ -3,6 +3,7 @@
 
 import copy
 import itertools
+import logging
 from collections.abc import Callable, Sequence
 from typing import Final
 
@@ -13,10 +14,13 @@ import torch
 from umbp.backends.base import Int64Array, KVMemory, ObjectLayout
 from umbp.backends.copying import triton_tiles as kernels
 from umbp.backends.copying.layers import PlacedPart, tiles_of
+from umbp.backends.copying.page_locks import beside_captures, is_pageable, piece_bytes_of
 from umbp.backends.copying.streams import copy_streams
 from umbp.backends.copying.triton_rows import unmonitored
 from umbp.backends.layered import LayeredLoad, Spans, Stage
 from umbp.errors import BackendError
+
+logger = logging.getLogger(__name__)
 
 _SAMPLE_BYTES: Final = 64 << 10
 
@@ -104,18 +108,30 @@ class DeviceLayerCopier:
                 ends.append(self._mark(stream))
         return _StreamLoad(begin, ends)
 
-    def with_pool(self, pool: torch.Tensor) -> "DeviceLayerCopier":
+    def with_pool(self, pool: torch.Tensor) -> "DeviceLayerCopier | None":
+        if is_pageable(pool):
+            return None
         other = copy.copy(self)
-        # On ROCm, Triton compiles a kernel again for a tensor above 2 GiB.
-        with unmonitored(), torch.cuda.device(self._device):
-            other._use(pool)
+        try:
+            with unmonitored(), torch.cuda.device(self._device), beside_captures():
+                other._use(pool)
+        except BackendError as error:
+            logger.warning(
+                "loads cannot overlap with computing (%s); they run between steps", error
+            )
+            return None
         return other
 
     def _use(self, pool: torch.Tensor) -> None:
         self._pool = pool  # Keeps the addresses valid.
-        self._pieces = np.array(
-            [self._address(piece) for piece in torch.split(pool, self._piece_bytes)]
-        )
+        pieces = np.arange(0, len(pool), self._piece_bytes)
+        # A piece may have several registrations, and an object may cross those.
+        begins = np.union1d(pieces, np.arange(0, len(pool), piece_bytes_of(pool)))
+        addresses = self._addresses(pool, begins.tolist())
+        self._pieces = addresses[begins % self._piece_bytes == 0]
+        numbers, inside = np.divmod(begins, self._piece_bytes)
+        if (addresses != self._pieces[numbers] + inside).any():
+            raise BackendError("the GPU does not see the parts of the pool side by side")
 
     def _mark(self, stream: torch.Stream) -> torch.Event:
         event = torch.Event(self._device, enable_timing=True)
@@ -132,11 +148,13 @@ class DeviceLayerCopier:
     def _upload(self, table: Int64Array) -> torch.Tensor:
         return torch.from_numpy(table).pin_memory().to(self._device, non_blocking=True)
 
-    def _address(self, memory: torch.Tensor) -> int:
+    def _addresses(self, memory: torch.Tensor, offsets: Sequence[int]) -> Int64Array:
         """Returns where the device sees host memory. Triton raises if that is not page-locked."""
-        address = torch.zeros(1, dtype=torch.int64, device=self._device)
-        kernels.find_address[(1,)](memory, address)
-        return int(address)
+        found = torch.zeros(len(offsets), dtype=torch.int64, device=self._device)
+        for at, offset in enumerate(offsets):
+            kernels.find_address[(1,)](memory[offset : offset + 1], found[at : at + 1])
+        addresses: Int64Array = found.cpu().numpy()
+        return addresses
 
     def _prove(self) -> None:
         """Loads two random objects into a scratch buffer, and compares every byte."""
@@ -145,7 +163,7 @@ class DeviceLayerCopier:
         self._sample.numpy()[: noise.size] = noise.ravel()
         target = torch.zeros((3, size), dtype=torch.uint8, device=self._device)
         layout = ObjectLayout(0, 3, [target.data_ptr()], [size], [size])
-        addresses = (self._address(self._sample) + np.array([0, size])) // kernels.UNIT_BYTES
+        addresses = (self._addresses(self._sample, [0]) + np.array([0, size])) // kernels.UNIT_BYTES
         objects = self._upload(np.stack([[2, 0], addresses], axis=1))
         launch(objects, 0, 2, self._upload(tile_table(layout, ((0, size),))))
         loaded = target.cpu().numpy()

@@ -39,8 +39,8 @@ class LayerCopier(Protocol):
         is_fenced: bool,
     ) -> LayeredLoad: ...
 
-    def with_pool(self, pool: "torch.Tensor") -> "LayerCopier":
-        """Returns a copier for another pool that is page-locked in the same way."""
+    def with_pool(self, pool: "torch.Tensor") -> "LayerCopier | None":
+        """Returns a copier for another pool, or None if the device cannot read that."""
 
 
 def open_layer_copier(
@@ -51,11 +51,15 @@ def open_layer_copier(
 ) -> LayerCopier | None:
     """Returns a copier, or None if the device cannot read the pool.
 
-    The pool is registered with the device in pieces of ``piece_bytes``. No object crosses two.
+    No object crosses a multiple of ``piece_bytes``, so the device may see each such piece anywhere.
     ``open_sample`` allocates some bytes in the same way as the pool, for a test of the copier.
     """
     if memory.regions[0].device_type == "cpu":
         return HostLayerCopier(memory, pool)
+    from umbp.backends.copying.page_locks import is_pageable  # Imports torch.
+
+    if is_pageable(pool):
+        return None
     try:
         from umbp.backends.copying.device_layers import DeviceLayerCopier  # Imports Triton.
 

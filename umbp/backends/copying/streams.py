@@ -94,7 +94,9 @@ def sleeping_event(device_type: str) -> Event:
     because ``torch.Stream.wait_event`` may take this class for an event that was never recorded.
     """
     if device_type == "cuda":
-        return torch.cuda.Event(blocking=True)  # type: ignore[no-untyped-call]
+        # HIP sleeps only if an event has no other flag, and PyTorch adds one unless it is timed.
+        is_timed = is_rocm()
+        return torch.cuda.Event(blocking=True, enable_timing=is_timed)  # type: ignore[no-untyped-call]
     return torch.Event(device_type)
 
 

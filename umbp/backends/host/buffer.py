@@ -9,6 +9,9 @@ take nearly twice the capacity (vLLM issue 53042).
 On ROCm, the driver allocates a private pool itself, because AMD advises against registering many
 gigabytes. It cannot share such memory between processes, nor take it from reserved huge pages. So a
 pool in a memory file is registered there, too.
+
+If the driver refuses every size, the memory stays pageable. Copies then go through the driver's own
+buffers, and no kernel reads the pool.
 """
 
 import ctypes
@@ -28,24 +31,25 @@ import numpy.typing as npt
 import torch
 
 from umbp.backends.cache.memory_file import create_memory_file, populate
+from umbp.backends.copying import page_locks
+from umbp.backends.copying.page_locks import PageLocks, Pause
 from umbp.backends.host import huge_file, huge_pages, limits
 from umbp.backends.host.amd_driver import LIFT_LIMIT
+from umbp.backends.host.prefault import THREADS, Prefault, advise
 from umbp.backends.host.rocm import is_rocm
-from umbp.errors import ConfigError
+from umbp.errors import BackendUnavailable, ConfigError
 from umbp.options import format_size
 from umbp.threads import DaemonExecutor
 
 logger = logging.getLogger(__name__)
 
-_TOUCH_THREADS: Final = 8
-"""The driver faults pages in on one thread. With these, page-locking is three times as fast."""
 _PROGRESS_S: Final = 5.0
 
 _MPOL_PREFERRED: Final = 1
 _WIPE_ON_FORK: Final = 18  # Module mmap does not name it. It is equal on x86 and Arm.
-_REGISTER_FLAGS: Final = 1 | 2  # Portable and mapped: every GPU may use it, also from kernels.
 _HIP_NUMA_USER: Final = 0x20000000  # Without this flag, HIP takes the node nearest to the GPU.
 _NODES: Final = Path("/sys/devices/system/node")
+_SMALLER_POOL: Final = "lower option total_capacity_bytes or capacity_bytes"
 
 
 def open_buffer(  # noqa: PLR0913 - keyword-only
@@ -58,17 +62,26 @@ def open_buffer(  # noqa: PLR0913 - keyword-only
     file: Path | None = None,
     offset: int = 0,
     is_private: bool = False,
+    is_replaceable: bool = False,
+    pause: Pause | None = None,
 ) -> Any:
     """Allocates host memory for the KV of the given device. Returns a uint8 ``torch.Tensor``.
 
     ``prefault`` touches every page now. Processes that open the same ``file`` share the memory,
     which begins at ``offset`` in it. ``is_private`` says that no other process does.
-    Raises ``ConfigError`` if the system cannot provide the memory.
+    ``is_replaceable`` says that it may be freed while the model runs, with ``release``. ``pause``
+    says that the model runs now.
+
+    Raises:
+        ConfigError: The system cannot provide the memory.
+        BackendUnavailable: ``pause`` has reported a shutdown.
     """
     if file is None and device_type == "cuda" and is_rocm():
         # On a thread that ends, because the driver takes the NUMA policy from the thread.
         with DaemonExecutor(1, "umbp-allocate") as thread:
-            return thread.submit(_open_with_hip, size_bytes, numa_node, device_index).result()
+            allocated = thread.submit(_open_with_hip, size_bytes, numa_node, device_index).result()
+        if allocated is not None:
+            return allocated
     try:
         if file is None:
             mapping = mmap.mmap(-1, size_bytes, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
@@ -94,11 +107,30 @@ def open_buffer(  # noqa: PLR0913 - keyword-only
     tensor = torch.frombuffer(memory, dtype=torch.uint8)
     if numa_node is not None:
         _prefer_node(numa_node, tensor)
-    if prefault or device_type == "cuda":
-        for piece in _touched_pieces(tensor.numpy(), is_shared=file is not None):
-            if device_type == "cuda":
-                _register(memory, piece, device_index, is_shared=bool(file) and not is_private)
+    pieces = _touched_pieces(tensor.numpy(), pause, is_shared=file is not None)
+    if device_type == "cuda":
+        locks = _open_locks(memory, limits.PIECE_BYTES, device_index)
+        if is_replaceable:
+            locks.use_small_pieces()
+        cure = _cure(is_shared=bool(file) and not is_private)
+        for piece in pieces:
+            _register(locks, piece.stop, size_bytes, cure, pause)
+    elif prefault:
+        list(pieces)
     return tensor
+
+
+def release(buffer: torch.Tensor, pause: Pause) -> None:
+    """Unregisters a shared buffer piece by piece, while the model runs. No copy may follow."""
+    locks = page_locks.locks_of(buffer)
+    while locks is not None and (end := locks.locked_bytes):
+        begun_s = time.monotonic()
+        with torch.cuda.device(locks.device_index):
+            locks.unlock_last()
+        took_s, begin = time.monotonic() - begun_s, locks.locked_bytes
+        # The file keeps its content. Unmapping all at once would lock the address space for long.
+        advise(buffer.data_ptr() + begin, end - begin, mmap.MADV_DONTNEED)
+        pause(took_s)
 
 
 def open_huge_file(size_bytes: int, numa_node: int | None, *, is_required: bool) -> int | None:
@@ -144,38 +176,52 @@ def page_lock(memory: Any, device_index: int | None) -> None:
     This adds a finalizer to ``memory``, and Python runs the newest finalizer first. So if you
     free the memory in a finalizer of your own, add yours before you call ``page_lock``.
     """
-    _register(memory, slice(0, None), device_index, is_shared=False)
+    size_bytes = len(torch.frombuffer(memory, dtype=torch.uint8))
+    locks = _open_locks(memory, size_bytes, device_index, is_whole=True)
+    _register(locks, size_bytes, size_bytes, "lower option transfer_threads", None)
 
 
 def _hip() -> ctypes.CDLL:
-    """Returns a library that links to PyTorch's HIP runtime. A process may have several."""
-    return ctypes.CDLL(torch._C.__file__)
+    return page_locks.linked_runtime()
 
 
 def _open_with_hip(size_bytes: int, numa_node: int | None, device_index: int | None) -> Any:
-    """Allocates with ``hipHostMalloc``, which chooses the size of pages, and faults them all in."""
-    hip, address, flags = _hip(), ctypes.c_void_p(), _REGISTER_FLAGS
-    size = ctypes.c_size_t(size_bytes)
+    """Allocates with ``hipHostMalloc``, which chooses the size of pages, and faults them all in.
+
+    Returns None if the driver refuses every size.
+    """
+    hip, address, flags = _hip(), ctypes.c_void_p(), page_locks.FLAGS
     if numa_node is not None:
         _prefer_node(numa_node)
         flags |= _HIP_NUMA_USER
+
+    def allocate(size: int) -> int:
+        arguments = ctypes.byref(address), ctypes.c_size_t(size), flags
+        return page_locks.persist(partial(hip.hipHostMalloc, *arguments))
+
     with torch.cuda.device(device_index):
-        status = hip.hipHostMalloc(ctypes.byref(address), size, flags)
+        if (status := allocate(size_bytes)) != 0:
+            if allocate(mmap.PAGESIZE) != 0:
+                return None
+            hip.hipHostFree(address)
     if status != 0 or address.value is None:
         raise ConfigError(
-            f"the GPU driver refuses to allocate {format_size(size_bytes)} of host memory (error "
-            f"{status}); lower option total_capacity_bytes or capacity_bytes"
+            f"the GPU driver refuses to allocate {format_size(size_bytes)} of host memory "
+            f"({page_locks.cause(status)}); {_SMALLER_POOL}"
         )
-    ctypes.CDLL(None).madvise(address, size, mmap.MADV_DONTDUMP)
+    advise(address.value, size_bytes, mmap.MADV_DONTDUMP)
     memory = (ctypes.c_uint8 * size_bytes).from_address(address.value)
     _when_freed(memory, partial(hip.hipHostFree, address), device_index)
     return torch.frombuffer(memory, dtype=torch.uint8)
 
 
-def _touched_pieces(memory: npt.NDArray[np.uint8], *, is_shared: bool) -> Iterator[slice]:
+def _touched_pieces(
+    memory: npt.NDArray[np.uint8], pause: Pause | None, *, is_shared: bool
+) -> Iterator[slice]:
     """Faults the pages of each piece in, and yields the piece. Logs the progress."""
 
-    def touch(pages: npt.NDArray[np.uint8]) -> None:
+    def touch(part: slice) -> None:
+        pages = memory[part][:: mmap.PAGESIZE]
         if not is_shared:
             pages.fill(0)
         elif not populate(pages.ctypes.data, len(pages) * mmap.PAGESIZE):
@@ -183,13 +229,12 @@ def _touched_pieces(memory: npt.NDArray[np.uint8], *, is_shared: bool) -> Iterat
             # kernel may take such pages back.
             pages.max(initial=0)
 
+    prefault = Prefault(memory.ctypes.data, len(memory), touch, lambda: bool(pause and pause(0)))
     begun_s = logged_s = time.monotonic()
-    with DaemonExecutor(_TOUCH_THREADS, "umbp-prefault") as threads:
+    with DaemonExecutor(THREADS, "umbp-prefault") as threads:
         for begin in range(0, len(memory), limits.PIECE_BYTES):
             piece = slice(begin, min(begin + limits.PIECE_BYTES, len(memory)))
-            list(
-                threads.map(touch, np.array_split(memory[piece][:: mmap.PAGESIZE], _TOUCH_THREADS))
-            )
+            prefault.run(piece, threads)
             yield piece
             now_s = time.monotonic()
             if now_s - (begun_s if piece.stop == len(memory) else logged_s) >= _PROGRESS_S:
@@ -202,26 +247,45 @@ def _touched_pieces(memory: npt.NDArray[np.uint8], *, is_shared: bool) -> Iterat
                 )
 
 
-def _register(memory: Any, piece: slice, device_index: int | None, *, is_shared: bool) -> None:
-    whole = torch.frombuffer(memory, dtype=torch.uint8)
-    address, size_bytes = whole[piece].data_ptr(), len(whole[piece])
-    cuda: Any = torch.cuda  # With ROCm, these calls go to HIP under the same names.
-    runtime = cuda.cudart()
-    with torch.cuda.device(device_index):
-        status = int(runtime.cudaHostRegister(address, size_bytes, _REGISTER_FLAGS))
-    if status != 0:
-        taken = f" after the first {format_size(piece.start)}" if piece.start else ""
-        own = (
-            "set option dedup_tp_replicated_kv to false (each rank then registers only its share), "
-        )
-        # The driver counts the pool once for each process.
-        lift = f"; or {LIFT_LIMIT}" if is_shared and is_rocm() else ""
-        raise ConfigError(
-            f"the GPU driver refuses to register {format_size(len(whole))} of host memory (error "
-            f"{status}{taken}); {own if is_shared else ''}lower option total_capacity_bytes or "
-            f"capacity_bytes{lift}"
-        )
-    _when_freed(memory, partial(runtime.cudaHostUnregister, address), device_index)
+def _open_locks(
+    memory: Any, piece_bytes: int, device_index: int | None, *, is_whole: bool = False
+) -> PageLocks:
+    address = torch.frombuffer(memory, dtype=torch.uint8).data_ptr()
+    locks = PageLocks(address, piece_bytes, device_index, is_whole=is_whole)
+    _when_freed(memory, locks.close, device_index)
+    return locks
+
+
+def _register(locks: PageLocks, end: int, size_bytes: int, cure: str, pause: Pause | None) -> None:
+    """Page-locks a buffer of ``size_bytes`` up to ``end``."""
+    _rest(pause, 0.0)
+    while locks.locked_bytes < end and not locks.refusal:
+        begun_s = time.monotonic()
+        try:
+            with torch.cuda.device(locks.device_index):
+                locks.lock_next(end)
+        except page_locks.Refused as error:
+            taken = f", after the first {format_size(locks.locked_bytes)}" * bool(
+                locks.locked_bytes
+            )
+            raise ConfigError(
+                f"the GPU driver refuses to register {format_size(size_bytes)} of host memory "
+                f"({error}{taken}); {cure}"
+            ) from None
+        _rest(pause, time.monotonic() - begun_s)
+
+
+def _rest(pause: Pause | None, seconds: float) -> None:
+    if pause is not None and pause(seconds):
+        raise BackendUnavailable("the engine is shutting down")
+
+
+def _cure(*, is_shared: bool) -> str:
+    if not is_shared:
+        return _SMALLER_POOL
+    own = "set option dedup_tp_replicated_kv to false (each rank then registers only its share)"
+    # The driver counts the pool once for each process.
+    return f"{own}, {_SMALLER_POOL}" + (f"; or {LIFT_LIMIT}" if is_rocm() else "")
 
 
 def _when_freed(memory: Any, release: Callable[[], object], device_index: int | None) -> None:

@@ -7,7 +7,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable
-from typing import Final, TypeVar
+from typing import TYPE_CHECKING, Final, TypeVar
 
 import msgspec
 
@@ -21,6 +21,9 @@ from umbp.backends.sharing.tally import PoolTally
 from umbp.errors import BackendUnavailable
 from umbp.failure_log import FailureLog
 from umbp.threads import Thread
+
+if TYPE_CHECKING:
+    from umbp.backends.copying.page_locks import Pause
 
 logger = logging.getLogger(__name__)
 
@@ -43,6 +46,7 @@ class Member:
     Args:
         start_server: Starts a server if none runs. None: the engine waits for one.
         open_session: Maps a pool. It runs on the caller's thread at first, and later on another.
+            The model may run then, so it gets a ``Pause``.
 
     Attributes:
         session: None while the rank has no server.
@@ -53,7 +57,7 @@ class Member:
         address: Address,
         start_server: Callable[[], None] | None,
         join: Join,
-        open_session: Callable[[Place], Session],
+        open_session: Callable[[Place, "Pause | None"], Session],
         tally: PoolTally,
     ) -> None:
         self.session: Session | None = None
@@ -112,7 +116,7 @@ class Member:
         give_up_s = time.monotonic() + START_S
         while True:
             try:
-                self._enter(START_S)
+                self._enter(START_S, None)
                 return
             except (OSError, BackendUnavailable) as error:
                 # A server that is ending hangs up, and the next attempt starts another.
@@ -121,14 +125,14 @@ class Member:
                     return
             time.sleep(_LOOK_S)
 
-    def _enter(self, patience_s: float) -> None:
+    def _enter(self, patience_s: float, pause: "Pause | None") -> None:
         if self._start_server is not None and self._address.listener() is None:
             self._start_server()
         self._link = ServerLink(self._address, self._is_closed)
         try:
             place = self._link.join(self._join, patience_s)
             self._poll(patience_s)
-            self.session = self._open_session(place)
+            self.session = self._open_session(place, pause)
         except BaseException:
             self._leave(0.0)
             raise
@@ -141,7 +145,7 @@ class Member:
                 pause_s = _LOOK_S
                 continue
             try:
-                self._enter(math.inf)
+                self._enter(math.inf, self._is_closed.wait)
             except Exception as error:  # A GPU's driver may raise anything.
                 is_missing = isinstance(error, FileNotFoundError | ConnectionRefusedError)
                 if not (is_missing or self._is_closed.is_set()):
@@ -167,7 +171,7 @@ class Member:
         if not self._is_closed.is_set():
             then = "starts another" if self._start_server else "waits for the next one"
             self._log(logging.WARNING, f"has ended; this engine computes all KV while it {then}")
-        while not session.end(_LOOK_S):
+        while not session.end(_LOOK_S, self._is_closed.wait):
             if self._is_closed.is_set() and time.monotonic() > self._close_by_s:
                 logger.warning("a transfer still runs; its pool memory stays allocated")
                 break

@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
 from functools import partial
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import attrs
 
@@ -39,6 +39,9 @@ from umbp.backends.sharing.session import Session
 from umbp.backends.sharing.settings import PoolSettings
 from umbp.backends.sharing.tally import PoolTally
 from umbp.errors import BackendError, BackendUnavailable, UsageError
+
+if TYPE_CHECKING:
+    from umbp.backends.copying.page_locks import Pause
 
 logger = logging.getLogger(__name__)
 
@@ -234,7 +237,7 @@ class SharedPool(WorkerPool):
             )
         return member
 
-    def _open_session(self, address: Address, place: Place) -> Session:
+    def _open_session(self, address: Address, place: Place, pause: "Pause | None") -> Session:
         options, site = self._options, self._site
         lanes = PoolOptions(
             transfer_threads=options.transfer_threads, queue_limit=options.queue_limit
@@ -246,13 +249,13 @@ class SharedPool(WorkerPool):
                 "reads from it even what it would compute sooner",
                 address,
             )
-        session = Session(path, place, lanes, site, self._tally)
+        session = Session(path, place, lanes, site, self._tally, pause=pause)
         try:
             with self._lock:
                 self._prepare(session)
                 self._newest = session
         except BaseException:
-            session.end(0.0)
+            session.end(0.0, pause)
             raise
         return session
 

@@ -26,6 +26,8 @@ from umbp.errors import BackendUnavailable, ConfigError
 if TYPE_CHECKING:
     import torch
 
+    from umbp.backends.copying.page_locks import Pause
+
 _GREETING_S: Final = 10.0
 
 
@@ -57,17 +59,22 @@ class _SessionClient(CacheClient):
 class Session(HostPool):
     """Maps a pool and page-locks it, which may take minutes.
 
+    Args:
+        pause: Set if the model runs meanwhile. See ``open_buffer``.
+
     Attributes:
         client: Calls the pool's manager.
     """
 
-    def __init__(
+    def __init__(  # noqa: PLR0913 - the last is keyword-only
         self,
         path: Path,
         place: Place,
         options: PoolOptions,
         site: WorkerSite,
         tally: PoolTally,
+        *,
+        pause: "Pause | None" = None,
     ) -> None:
         # All calls of a job must end before the runner considers it stalled.
         timeout_s = site.transfer_timeout_ms / 5000
@@ -75,7 +82,7 @@ class Session(HostPool):
         try:
             if self.client.generation != place.generation:
                 raise BackendUnavailable("the server has restarted")
-            self._mapping: torch.Tensor | None = _map(self.client.memory_file, place, site)
+            self._mapping: torch.Tensor | None = _map(self.client.memory_file, place, site, pause)
         except BaseException:
             self.client.hang_up()
             raise
@@ -100,7 +107,7 @@ class Session(HostPool):
         with self._lock:
             if not self._is_ending and self._mapping is not None:
                 own = copier.with_pool(self._mapping)
-                self._pins = HostPins(self.client, own, self._layouts, self._unpin)
+                self._pins = own and HostPins(self.client, own, self._layouts, self._unpin)
 
     def pin(self, parts: GroupKeys) -> PinnedObjects | None:
         """Implements ``PinObjects``."""
@@ -113,7 +120,7 @@ class Session(HostPool):
                 self._pinned.pop()
         return objects
 
-    def end(self, timeout_s: float) -> bool:
+    def end(self, timeout_s: float, pause: "Pause | None" = None) -> bool:
         """Begins no more copies. Once all have ended, frees the memory and returns True.
 
         The server gives a rank's objects away when its connections close, so they stay until then.
@@ -124,7 +131,11 @@ class Session(HostPool):
             return False
         self.close(0.0)
         self.client.hang_up()
-        self._model = self._mapping = None
+        mapping, self._model, self._mapping = self._mapping, None, None
+        if mapping is not None and pause is not None:
+            from umbp.backends.host.buffer import release  # Imports torch.
+
+            release(mapping, pause)
         return True
 
     def stop(self) -> None:
@@ -140,7 +151,7 @@ class Session(HostPool):
         self._pinned.pop()
 
 
-def _map(file: Path, place: Place, site: WorkerSite) -> "torch.Tensor":
+def _map(file: Path, place: Place, site: WorkerSite, pause: "Pause | None") -> "torch.Tensor":
     from umbp.backends.host.buffer import open_buffer  # Imports torch.
 
     try:
@@ -150,6 +161,8 @@ def _map(file: Path, place: Place, site: WorkerSite) -> "torch.Tensor":
             device_index=site.device_index,
             file=file,
             offset=place.offset,
+            is_replaceable=True,
+            pause=pause,
         )
     except ConfigError as error:
         problem, _, *lift = str(error).split("; ")
