@@ -189,8 +189,9 @@ class Engine:
 
         self._request_count += 1
         request_id = f"request-{self._request_count}"
+        sampling.setdefault("temperature", 0.0)
         parameters = SamplingParams(
-            temperature=0.0, max_tokens=max_tokens, ignore_eos=True, detokenize=False, **sampling
+            max_tokens=max_tokens, ignore_eos=True, detokenize=False, **sampling
         )
         internal_id = self._engine.add_request(
             request_id,

@@ -1,6 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
 """Writes the page of a report. The worst finding comes first."""
 
+import re
 import shlex
 from collections import Counter
 from collections.abc import Iterator, Sequence
@@ -11,7 +12,7 @@ from gpu_run.folder import Folder
 from gpu_run.machine import Machine
 from gpu_run.pauses import pause_lines
 from gpu_run.speed_table import speed_lines
-from gpu_run.steps import Step
+from gpu_run.steps import PROBES, Step
 from gpu_run.verdicts import (
     FAILED,
     LEFT_OUT,
@@ -77,6 +78,12 @@ def _left_out(rows: _Rows, folder: Folder, machine: Machine) -> Iterator[str]:
     yield "* The rest of `tests/gpu`, which `tests/gpu/run.sh` runs. The benchmark uses `--short`."
 
 
+def _probes(folder: Folder) -> list[str]:
+    log = folder.log(PROBES)
+    text = log.read_text(encoding="utf-8", errors="replace") if log.exists() else ""
+    return [f"* {line}" for line in re.findall(r"^probe: (.+)", text, re.M)]
+
+
 def _lines(rows: _Rows, folder: Folder, machine: Machine) -> Iterator[str]:
     counts = Counter(verdict.word for _, verdict in rows)
     yield from _findings(rows, folder)
@@ -101,6 +108,8 @@ def _lines(rows: _Rows, folder: Folder, machine: Machine) -> Iterator[str]:
         yield from (f"    {line}".rstrip() for line in text.splitlines())
         if "random weights" in text.partition("\n")[0] and " codes" in text:
             yield from ("", _RANDOM_WEIGHTS)
+    if figures := _probes(folder):
+        yield from ("", "## Probes", "", *figures)
     if machine.has_rocm:
         yield from ("", "## Pauses of the GPU", "", *pause_lines(folder))
     yield from ("", "## Speed", "", *speed_lines(folder))

@@ -22,9 +22,13 @@ from benchmarks.serve.plan import Start, plan
 from gpu_run.folder import Folder
 from gpu_run.machine import GIB, Machine
 
+PROBES: Final = "probes"
+
 _ENGINE_GPU_BYTES: Final = 4 * GIB
 _ENGINE_HOST_BYTES: Final = 7 * GIB
 """Estimates for an engine with a tiny model, and for the test that drives it."""
+_PROBES_BYTES: Final = (16 * GIB, 32 * GIB)
+"""What the probes take of the GPU and of the host."""
 _RANK_POOL_GIB: Final = 208
 """A rank's pool in the manual's recipe for eight MI355X."""
 _CORES_OF_A_SERVER: Final = 4
@@ -117,6 +121,11 @@ class _Planner:
             patience_s=3600,
         )
         return _unless(machine.shortage(0, host), step)
+
+    def probes(self) -> Step:
+        step = self.tests(PROBES, "what a pool costs running requests", "test_probes_gpu.py")
+        step = attrs.evolve(step, command=[*step.command, "-s"], is_alone=True)
+        return _unless(self.machine.shortage(*_PROBES_BYTES), step)
 
     def check(self) -> Step:
         command = [sys.executable, "tools/gpu_run/served_check.py", self.machine.device]
@@ -227,7 +236,7 @@ def steps_for(machine: Machine, folder: Folder) -> list[Step]:
     served, ranks = "test_served_gpu.py", "test_two_ranks_gpu.py"
     both = "test_backends_gpu.py test_doctor_on_gpu.py"
     copies = f"{both} test_memory_backend_gpu.py test_arrivals_gpu.py test_pinning_gpu.py"
-    shared_copies = "test_shared_backend_gpu.py"
+    shared_copies, page_locks = "test_shared_backend_gpu.py", "test_page_locks_gpu.py"
     of_mori = f"{both} test_embedded_backend_gpu.py test_standalone_gpu.py test_distributed_gpu.py"
     families = "memory and (qwen4exp or gpt-oss or kimi-k3)"
     # vLLM's defaults take 92 % of the GPU. The model is a file, and the pool has 32 GiB.
@@ -249,6 +258,8 @@ def steps_for(machine: Machine, folder: Folder) -> list[Step]:
         tests("shared", "two engines on one pool, and a new server", "test_shared_gpu.py", "", 2),
         tests("trainer", "new weights, resets, a second connector", served, "trainer"),
         tests("shared-copies", "bytes of a shared pool, and a new server", shared_copies),
+        tests("page-locks", "a refused pool, and a new one beside a capture", page_locks, "", 2),
+        planner.probes(),
         speed("speed-chats", PLAIN, [RESTORE, "chat", "full"], ["none", *peers]),
         speed("speed-hybrid", HYBRID, ["agent_shared"], [_SIMPLE, "none"]),
         speed("speed-agents", PLAIN, ["agent"], [_SIMPLE, "none"]),
