@@ -52,6 +52,9 @@ HEAD_START: Final = "tests/cases/test_head_start.py"
 ARRIVALS: Final = "tests/unit/connector/test_worker_arrivals.py"
 LAYER_COPIES: Final = "tests/unit/backends/copying/test_device_layers.py"
 DEVICE_COPIES: Final = "tests/unit/backends/copying/test_device_streams.py"
+REFUSED_LOCKS: Final = "tests/unit/backends/host/test_refused_locks.py"
+REJOIN: Final = "tests/unit/backends/sharing/test_paced_rejoin.py"
+PREFAULT: Final = "tests/unit/backends/host/test_prefault.py"
 WORKER_STREAMS: Final = "tests/unit/connector/test_worker_streams.py"
 DETOUR: Final = "tests/unit/backends/mori/test_detour.py"
 CHECKED: Final = "tests/unit/backends/mori/test_checked_transfers.py"
@@ -2224,6 +2227,132 @@ MUTANTS: Final = (
         "torch.cuda.Event(blocking=True",
         "torch.Event(blocking=True",
         (WORKER_STREAMS,),
+    ),
+    Mutant(
+        "sleep: an event on ROCm is not timed",
+        "umbp/backends/copying/streams.py",
+        "is_timed = is_rocm()",
+        "is_timed = False",
+        (STREAMS,),
+    ),
+    Mutant(
+        "page locks: a refused call is not tried again",
+        "umbp/backends/copying/page_locks.py",
+        "if status == _NOT_SUPPORTED or (pause_s",
+        "if True or (pause_s",
+        (REFUSED_LOCKS,),
+    ),
+    Mutant(
+        "page locks: the driver's error stays for the next kernel",
+        "umbp/backends/copying/page_locks.py",
+        "    while status := call():\n        _clear_error()\n",
+        "    while status := call():\n",
+        (REFUSED_LOCKS,),
+    ),
+    Mutant(
+        "page locks: only one error means every size",
+        "umbp/backends/copying/page_locks.py",
+        "not self._begins and self._refuses_a_page()",
+        "False",
+        (REFUSED_LOCKS,),
+    ),
+    Mutant(
+        "page locks: each pageable buffer warns",
+        "umbp/backends/copying/page_locks.py",
+        "if not is_known:",
+        "if True:",
+        (REFUSED_LOCKS,),
+    ),
+    Mutant(
+        "page locks: the buffers of MORI are cut into pieces",
+        "umbp/backends/copying/page_locks.py",
+        " or self._is_whole or",
+        " or",
+        (REFUSED_LOCKS,),
+    ),
+    Mutant(
+        "page locks: a copy crosses two registrations",
+        "umbp/backends/copying/device.py",
+        "size = min(left, piece_bytes - offset % piece_bytes)",
+        "size = left",
+        (REFUSED_LOCKS,),
+    ),
+    Mutant(
+        "page locks: the kernel is tried on a pageable pool",
+        "umbp/backends/copying/layers.py",
+        "if is_pageable(pool):",
+        "if False:",
+        (REFUSED_LOCKS,),
+    ),
+    Mutant(
+        "rejoin: a copier keeps the pieces of its stand-in",
+        "umbp/backends/copying/device.py",
+        "other._pool, other._piece_bytes = pool, piece_bytes_of(pool)",
+        "other._pool = pool",
+        (REJOIN,),
+    ),
+    Mutant(
+        "rejoin: the kernel reads a pageable pool",
+        "umbp/backends/copying/device_layers.py",
+        "if is_pageable(pool):",
+        "if False:",
+        (REJOIN,),
+    ),
+    Mutant(
+        "rejoin: the kernel reads across pieces that lie apart",
+        "umbp/backends/copying/device_layers.py",
+        "if (addresses != self._pieces[numbers] + inside).any():",
+        "if False:",
+        (REJOIN,),
+    ),
+    Mutant(
+        "rejoin: pieces are small on ROCm",
+        "umbp/backends/copying/page_locks.py",
+        "self._is_whole or is_rocm():",
+        "self._is_whole:",
+        (REJOIN,),
+    ),
+    Mutant(
+        "rejoin: a call can break a capture",
+        "umbp/backends/copying/page_locks.py",
+        "_CAPTURE_RELAXED: Final = 2",
+        "_CAPTURE_RELAXED: Final = 0",
+        (REJOIN,),
+    ),
+    Mutant(
+        "rejoin: the new pool is locked without a pause",
+        "umbp/backends/sharing/member.py",
+        "self._enter(math.inf, self._is_closed.wait)",
+        "self._enter(math.inf, None)",
+        (REJOIN,),
+    ),
+    Mutant(
+        "rejoin: the old pool is unlocked without a pause",
+        "umbp/backends/sharing/member.py",
+        "session.end(_LOOK_S, self._is_closed.wait)",
+        "session.end(_LOOK_S)",
+        (REJOIN,),
+    ),
+    Mutant(
+        "rejoin: a shutdown waits for the whole pool",
+        "umbp/backends/host/buffer.py",
+        "if pause is not None and pause(seconds):",
+        "if pause is not None and pause(seconds) and False:",
+        (REJOIN,),
+    ),
+    Mutant(
+        "prefault: a slow host keeps huge pages",
+        "umbp/backends/host/prefault.py",
+        "if rate < self._slow_rate:",
+        "if False:",
+        (PREFAULT,),
+    ),
+    Mutant(
+        "prefault: a busy host loses huge pages",
+        "umbp/backends/host/prefault.py",
+        "elif rate > _GAIN * huge_rate:",
+        "elif True:",
+        (PREFAULT,),
     ),
     Mutant(
         "sleep: a thread sleeps for an idle stream",

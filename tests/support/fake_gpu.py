@@ -57,6 +57,9 @@ class FakeGpu:
         waiting_copies: How many copies have made the host wait for them.
         sleeps: How often a thread has slept until an event was reached.
         page_locked: Sizes by address.
+        refuse: Gets the size of a registration, and returns the driver's error or 0.
+        last_error: What torch would raise after its next kernel.
+        copies_pageable: Lets copies use any host memory while none is page-locked. Kernels cannot.
         seen_instead: By its address, host memory that kernels see elsewhere, as on ROCm.
     """
 
@@ -67,6 +70,9 @@ class FakeGpu:
         self.clock_ms = 0
         self.waiting_copies = self.sleeps = 0
         self.page_locked = {}
+        self.refuse = lambda size: 0
+        self.last_error = 0
+        self.copies_pageable = False
         self.seen_instead = {}
         self.lock = threading.RLock()  # The interpreter runs one kernel at a time.
         self.streams = []
@@ -141,8 +147,15 @@ class FakeGpu:
         return self.entered.streams[-1] if self.entered.streams else self.model
 
     def cudaHostRegister(self, address, size, flags):  # noqa: N802 - the driver's name
-        self.page_locked[address] = size
-        return 0
+        if error := self.refuse(size):
+            self.last_error = error
+        else:
+            self.page_locked[address] = size
+        return error
+
+    def cudaGetLastError(self):  # noqa: N802 - the driver's name
+        error, self.last_error = self.last_error, 0
+        return error
 
     def cudaHostUnregister(self, address):  # noqa: N802 - the driver's name
         del self.page_locked[address]
@@ -271,11 +284,11 @@ class _CudaStream:
 
 
 class _CudaEvent(_Event):
-    """Unlike ``torch.Event``, it obeys ``blocking``."""
+    """Unlike ``torch.Event``, it obeys ``blocking``. On ROCm, it must also be timed for that."""
 
     def __init__(self, *, enable_timing=False, blocking=False):
         super().__init__(enable_timing=enable_timing)
-        self._is_blocking = blocking
+        self._is_blocking = blocking and (enable_timing or torch.version.hip is None)
 
     def record(self, stream=None):
         super().record(stream and stream.plain)
@@ -353,7 +366,7 @@ class _GpuTensor(torch.Tensor):
             is_in_host = not all(isinstance(one, cls) for one in arguments[:2])
             gpu.waiting_copies += is_in_host and not named.get("non_blocking")
             for tensor in arguments[:2]:
-                if not isinstance(tensor, cls):
+                if not (isinstance(tensor, cls) or (gpu.copies_pageable and not gpu.page_locked)):
                     gpu.require_page_locked(tensor)
         if name == "set_":  # It only makes a view.
             return on_gpu(call())
