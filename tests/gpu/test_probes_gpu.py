@@ -31,8 +31,8 @@ pytestmark = [
 ]
 
 GIB = 1 << 30
-SAMPLE_GIB, POOL_GIB, KV_GIB = 8, 16, 10
-LONG_TOKENS = 65_537
+SAMPLE_GIB, POOL_GIB, KV_GIB = 8, 24, 20
+LONG_TOKENS = 131_073
 MODEL = LLAMA | {
     "hidden_size": 1024,
     "intermediate_size": 4096,
@@ -44,8 +44,8 @@ MODEL = LLAMA | {
     "max_position_embeddings": 2 * LONG_TOKENS,
 }
 """About the KV and the vocabulary of Llama-3.1-8B. Its blocks cross the pool's registrations."""
-REQUESTS = 8
-"""From five on, vLLM 0.36's sampler for ``top_p`` takes every multiprocessor of an H200."""
+REQUESTS = 16
+"""With eight, vLLM 0.36's sampler for ``top_p`` can still fit beside a load on an H200."""
 ANSWER_TOKENS = 1024
 CALM_STEPS, ROUNDS = 200, 3
 SAMPLING = {"greedy": {}, "`top_p` and a seed": {"temperature": 1.0, "top_p": 0.9, "seed": 1}}

@@ -2196,8 +2196,8 @@ MUTANTS: Final = (
     Mutant(
         "GPU: the pool's address is read before the kernel has found it",
         "umbp/backends/copying/device_layers.py",
-        "int(address)",
-        'int(address.to("cpu", non_blocking=True))',
+        "found.cpu()",
+        'found.to("cpu", non_blocking=True)',
         (LAYER_COPIES,),
     ),
     Mutant(
@@ -2332,6 +2332,20 @@ MUTANTS: Final = (
         "session.end(_LOOK_S, self._is_closed.wait)",
         "session.end(_LOOK_S)",
         (REJOIN,),
+    ),
+    Mutant(
+        "rejoin: each piece of the old pool waits for a step",
+        "umbp/backends/copying/page_locks.py",
+        "while self._begins and time.monotonic() < end_s:",
+        "while False:",
+        (REJOIN,),
+    ),
+    Mutant(
+        "GPU: a long stage is one launch",
+        "umbp/backends/copying/device_layers.py",
+        "max(1, _LAUNCH_BYTES // (len(tiles) * kernels.TILE_BYTES))",
+        "1 << 30",
+        (f"{LAYER_COPIES}::test_a_long_stage_takes_several_short_launches",),
     ),
     Mutant(
         "rejoin: a shutdown waits for the whole pool",

@@ -281,6 +281,19 @@ def test_the_report_keeps_evicted_ms_of_a_process_that_has_ended(tmp_path, monke
     assert "evicted_ms" not in folder.page.read_text()
 
 
+def test_the_probes_run_alone_after_the_tokens_and_their_figures_reach_the_page(plan, folder):
+    steps = plan()
+    names = list(steps)
+    assert names.index("page-locks") < names.index("probes") < names.index("speed-chats")
+    assert steps["probes"].is_alone
+    assert "-s" in steps["probes"].command
+    assert "probes" in left_out(plan(host_bytes=30 * GIB))
+    os.close(folder.open())
+    folder.log("probes").write_text("test_a \nprobe: It takes 2 MiB.\nPASSED\n")
+    write_page([steps["probes"]], folder, H200)
+    assert "## Probes\n\n* It takes 2 MiB.\n\n" in folder.page.read_text()
+
+
 def test_the_benchmark_does_not_load_nvml_on_an_amd_gpu(tmp_path):
     (tmp_path / "pynvml.py").write_text("raise SystemExit('loaded')")
     (tmp_path / "torch").mkdir()

@@ -27,7 +27,7 @@ PROBES: Final = "probes"
 _ENGINE_GPU_BYTES: Final = 4 * GIB
 _ENGINE_HOST_BYTES: Final = 7 * GIB
 """Estimates for an engine with a tiny model, and for the test that drives it."""
-_PROBES_BYTES: Final = (16 * GIB, 32 * GIB)
+_PROBES_BYTES: Final = (26 * GIB, 40 * GIB)
 """What the probes take of the GPU and of the host."""
 _RANK_POOL_GIB: Final = 208
 """A rank's pool in the manual's recipe for eight MI355X."""

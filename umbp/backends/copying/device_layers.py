@@ -24,6 +24,10 @@ logger = logging.getLogger(__name__)
 
 _SAMPLE_BYTES: Final = 64 << 10
 
+_LAUNCH_BYTES: Final = 256 << 20
+"""A kernel that needs every multiprocessor at once, such as vLLM's sampler for top-p, waits for the
+end of a launch. This much takes 5 ms on PCIe 5. Smaller launches would slow the load more."""
+
 
 @attrs.define(eq=False)
 class _StreamLoad:
@@ -104,7 +108,10 @@ class DeviceLayerCopier:
             for stage in stages:
                 for cut in stage:
                     tiles = self._tiles_of(is_urgent, parts[cut.part].group_index, cut.spans)
-                    launch(objects, firsts[cut.part] + cut.first, cut.end - cut.first, tiles)
+                    at_once = max(1, _LAUNCH_BYTES // (len(tiles) * kernels.TILE_BYTES))
+                    for first in range(cut.first, cut.end, at_once):
+                        count = min(at_once, cut.end - first)
+                        launch(objects, firsts[cut.part] + first, count, tiles)
                 ends.append(self._mark(stream))
         return _StreamLoad(begin, ends)
 

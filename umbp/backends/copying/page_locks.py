@@ -24,7 +24,7 @@ Pause: TypeAlias = Callable[[float], bool]
 """Waits for some seconds. Returns True, and at once, if the engine is shutting down."""
 
 SMALL_PIECE_BYTES: Final = 64 << 20
-"""The driver registers this much in about 10 ms."""
+"""The driver registers this much in 3 to 12 ms."""
 
 FLAGS: Final = 1 | 2
 """Portable and mapped: every GPU may use the memory, also from kernels."""
@@ -103,16 +103,32 @@ class PageLocks:
         elif status and not (size_bytes > SMALL_PIECE_BYTES and self.use_small_pieces()):
             raise Refused(cause(status))
 
-    def unlock_last(self) -> None:
-        self._end = self._begins.pop()
+    def unlock_some(self) -> None:
+        """Unregisters the last pieces, for about two steps of the model.
+
+        Each call first waits for all work that the GPU has queued. With a pause after each piece, a
+        large pool would take thousands of steps. Calls that follow at once find an idle GPU.
+        """
         with beside_captures():
-            if int(self._runtime.cudaHostUnregister(self._address + self._end) or 0):
-                _clear_error()
+            begun_s = time.monotonic()
+            self._unlock_last()
+            end_s = 2 * time.monotonic() - begun_s
+            while self._begins and time.monotonic() < end_s:
+                self._unlock_last()
 
     def close(self) -> None:
         _by_address.pop(self._address, None)
-        while self._begins:
-            self.unlock_last()
+        self._unlock_all()
+
+    def _unlock_all(self) -> None:
+        with beside_captures():
+            while self._begins:
+                self._unlock_last()
+
+    def _unlock_last(self) -> None:
+        self._end = self._begins.pop()
+        if int(self._runtime.cudaHostUnregister(self._address + self._end) or 0):
+            _clear_error()
 
     def _register(self, size_bytes: int) -> int:
         with beside_captures():
@@ -128,16 +144,15 @@ class PageLocks:
         if self._register(mmap.PAGESIZE):
             _clear_error()
             return True
-        self.unlock_last()
+        self._unlock_all()
         return False
 
     def _go_without(self, status: int) -> None:
-        while self._begins:
-            self.unlock_last()
+        self._unlock_all()
         is_known = bool(refusal())
         self.refusal = (
             f"the GPU driver refuses to page-lock host memory of any size ({cause(status)}); "
-            "copies are slower, and loads do not overlap with computing"
+            "copies are slower and delay steps, and loads do not overlap with computing"
         )
         if not is_known:
             logger.warning("%s", self.refusal)

@@ -121,12 +121,12 @@ def open_buffer(  # noqa: PLR0913 - keyword-only
 
 
 def release(buffer: torch.Tensor, pause: Pause) -> None:
-    """Unregisters a shared buffer piece by piece, while the model runs. No copy may follow."""
+    """Unregisters a shared buffer bit by bit, while the model runs. No copy may follow."""
     locks = page_locks.locks_of(buffer)
     while locks is not None and (end := locks.locked_bytes):
         begun_s = time.monotonic()
         with torch.cuda.device(locks.device_index):
-            locks.unlock_last()
+            locks.unlock_some()
         took_s, begin = time.monotonic() - begun_s, locks.locked_bytes
         # The file keeps its content. Unmapping all at once would lock the address space for long.
         advise(buffer.data_ptr() + begin, end - begin, mmap.MADV_DONTNEED)

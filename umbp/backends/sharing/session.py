@@ -131,11 +131,11 @@ class Session(HostPool):
             return False
         self.close(0.0)
         self.client.hang_up()
-        mapping, self._model, self._mapping = self._mapping, None, None
-        if mapping is not None and pause is not None:
+        if self._mapping is not None and pause is not None:
             from umbp.backends.host.buffer import release  # Imports torch.
 
-            release(mapping, pause)
+            release(self._mapping, pause)
+        self._model = self._mapping = None
         return True
 
     def stop(self) -> None:

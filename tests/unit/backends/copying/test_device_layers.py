@@ -8,7 +8,7 @@ import pytest
 import torch
 from fake_gpu import FakeGpu, Pace
 
-from umbp.backends.copying import triton_tiles
+from umbp.backends.copying import device_layers, triton_tiles
 from umbp.backends.copying.device_layers import DeviceLayerCopier
 from umbp.backends.copying.layers import PlacedPart, open_layer_copier
 from umbp.backends.host.buffer import open_sample
@@ -201,6 +201,23 @@ def test_the_wait_behind_the_model_does_not_count_as_copying(monkeypatch):
     begun_ms = bench.gpu.clock_ms
     bench.gpu.finish()
     assert load.seconds() == (bench.gpu.clock_ms - begun_ms) / 1000 > 0
+
+
+@pytest.mark.parametrize(("tiles_at_once", "counts"), [(0, [1] * 5), (2, [2, 2, 1]), (5, [5])])
+def test_a_long_stage_takes_several_short_launches(monkeypatch, tiles_at_once, counts):
+    gpu, size, launched = FakeGpu(monkeypatch), 48, []
+    kv = make_kv_memory(KVShape.LBH, [GroupShape(1, (size,))], block_count=7)
+    pool = like_pool(7 * size).random_(1, 256)
+    copier = DeviceLayerCopier(gpu.holding(kv.memory), pool, len(pool), like_pool)
+    real = device_layers.launch
+    monkeypatch.setattr(device_layers, "launch", lambda *one: (launched.append(one[2]), real(*one)))
+    monkeypatch.setattr(device_layers, "_LAUNCH_BYTES", tiles_at_once * triton_tiles.TILE_BYTES)
+    part = PlacedPart(0, np.arange(7), np.arange(7) * size)
+    copier.load([part], [[Cut(0, 1, 6, ((0, size),))]], is_urgent=False, is_fenced=False)
+    gpu.finish()
+    objects = [one.tobytes() for one in pool.numpy().reshape(7, -1)]
+    assert [kv.read(0, block) for block in range(7)] == [bytes(size), *objects[1:6], bytes(size)]
+    assert launched == counts
 
 
 def test_each_piece_of_the_pool_is_read_where_the_gpu_sees_it(monkeypatch):

@@ -3,7 +3,7 @@
 
 import mmap
 import threading
-import types
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -46,7 +46,8 @@ class Driver:
 
         gpu.cudaHostRegister, gpu.cudaHostUnregister = noted_register, noted_unregister
         monkeypatch.setattr(page_locks, "linked_runtime", lambda: self)
-        monkeypatch.setattr(buffer, "time", types.SimpleNamespace(monotonic=lambda: self.clock_s))
+        for module in (buffer, page_locks):
+            monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=lambda: self.clock_s))
 
     @property
     def mode(self):
@@ -98,16 +99,30 @@ def restart(host, rank):
     until(lambda: rank.pool._session not in (None, old))
 
 
-def test_a_rank_pauses_after_each_piece_only_while_its_model_may_run(host, gpu, driver):
+def test_a_rank_pauses_as_long_as_its_calls_took_only_while_its_model_may_run(host, gpu, driver):
     rank = join(host, gpu)
     assert (driver.calls, driver.mode) == ([("lock", PAGE)] * PIECES, GLOBAL)
     driver.calls.clear()
     driver.note_pauses(rank)
     restart(host, rank)
-    unlocks, locks = ([(name, PAGE), ("pause", 1)] * PIECES for name in ("unlock", "lock"))
-    assert driver.calls == unlocks + locks
+    unlocks = [("unlock", PAGE), ("unlock", PAGE), ("pause", 2)] * (PIECES // 2)
+    assert driver.calls == unlocks + [("lock", PAGE), ("pause", 1)] * PIECES
     objects = rank.store()
     assert rank.load() == rank.load_in_stages() == objects
+
+
+def test_the_old_pool_does_not_wait_for_a_step_of_the_model_for_each_piece(gpu, driver):
+    """NVIDIA's driver unregisters memory only when the GPU has done all its queued work."""
+    pool = buffer.open_buffer(PIECES * PAGE, device_type="cuda", is_replaceable=True)
+    unregister, queued, pauses = gpu.cudaHostUnregister, [10], []
+
+    def after_queued_work(address):
+        driver.clock_s += queued.pop() if queued else 0
+        unregister(address)
+
+    gpu.cudaHostUnregister = after_queued_work
+    buffer.release(pool, lambda seconds: (pauses.append(seconds), queued.append(10)))
+    assert (pauses, gpu.page_locked) == ([10 + PIECES], {})
 
 
 def test_no_call_of_a_rejoin_can_break_the_capture_of_a_graph(host, gpu, driver, monkeypatch):
