@@ -113,8 +113,12 @@ def open_buffer(  # noqa: PLR0913 - keyword-only
         if is_replaceable:
             locks.use_small_pieces()
         cure = _cure(is_shared=bool(file) and not is_private)
-        for piece in pieces:
-            _register(locks, piece.stop, size_bytes, cure, pause)
+        with ExitStack() as on_error:
+            if pause is not None:
+                on_error.callback(release, tensor, pause)
+            for piece in pieces:
+                _register(locks, piece.stop, size_bytes, cure, pause)
+            on_error.pop_all()
     elif prefault:
         list(pieces)
     return tensor
@@ -265,9 +269,8 @@ def _register(locks: PageLocks, end: int, size_bytes: int, cure: str, pause: Pau
             with torch.cuda.device(locks.device_index):
                 locks.lock_next(end)
         except page_locks.Refused as error:
-            taken = f", after the first {format_size(locks.locked_bytes)}" * bool(
-                locks.locked_bytes
-            )
+            locked = locks.locked_bytes
+            taken = f", after the first {format_size(locked)}" if locked else ""
             raise ConfigError(
                 f"the GPU driver refuses to register {format_size(size_bytes)} of host memory "
                 f"({error}{taken}); {cure}"

@@ -237,7 +237,9 @@ class SharedPool(WorkerPool):
             )
         return member
 
-    def _open_session(self, address: Address, place: Place, pause: "Pause | None") -> Session:
+    def _open_session(
+        self, address: Address, place: Place, pause: "Pause | None" = None
+    ) -> Session:
         options, site = self._options, self._site
         lanes = PoolOptions(
             transfer_threads=options.transfer_threads, queue_limit=options.queue_limit

@@ -107,7 +107,7 @@ class Session(HostPool):
         with self._lock:
             if not self._is_ending and self._mapping is not None:
                 own = copier.with_pool(self._mapping)
-                self._pins = own and HostPins(self.client, own, self._layouts, self._unpin)
+                self._pins = HostPins(self.client, own, self._layouts, self._unpin) if own else None
 
     def pin(self, parts: GroupKeys) -> PinnedObjects | None:
         """Implements ``PinObjects``."""

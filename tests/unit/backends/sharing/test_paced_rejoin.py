@@ -14,6 +14,7 @@ from waiting import PATIENCE_S, until
 from umbp.backends.copying import page_locks
 from umbp.backends.host import buffer
 from umbp.backends.sharing.options import SharedOptions
+from umbp.errors import ConfigError
 
 PAGE, PIECES = mmap.PAGESIZE, 8
 GLOBAL, RELAXED = 0, 2
@@ -46,8 +47,9 @@ class Driver:
 
         gpu.cudaHostRegister, gpu.cudaHostUnregister = noted_register, noted_unregister
         monkeypatch.setattr(page_locks, "linked_runtime", lambda: self)
+        clock = SimpleNamespace(monotonic=lambda: self.clock_s, sleep=lambda _: None)
         for module in (buffer, page_locks):
-            monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=lambda: self.clock_s))
+            monkeypatch.setattr(module, "time", clock)
 
     @property
     def mode(self):
@@ -123,6 +125,18 @@ def test_the_old_pool_does_not_wait_for_a_step_of_the_model_for_each_piece(gpu, 
     gpu.cudaHostUnregister = after_queued_work
     buffer.release(pool, lambda seconds: (pauses.append(seconds), queued.append(10)))
     assert (pauses, gpu.page_locked) == ([10 + PIECES], {})
+
+
+def test_a_new_pool_that_the_driver_refuses_halfway_is_given_back_with_pauses(gpu, driver):
+    gpu.refuse = lambda _: 2 * (len(gpu.page_locked) == PIECES // 2)
+
+    def pause(seconds):
+        driver.calls.append(("pause", seconds))
+
+    with pytest.raises(ConfigError, match="out of memory"):
+        buffer.open_buffer(PIECES * PAGE, device_type="cuda", is_replaceable=True, pause=pause)
+    assert driver.calls[-6:] == [("unlock", PAGE), ("unlock", PAGE), ("pause", 2)] * 2
+    assert not gpu.page_locked
 
 
 def test_no_call_of_a_rejoin_can_break_the_capture_of_a_graph(host, gpu, driver, monkeypatch):
