@@ -10,6 +10,8 @@ import pytest
 import vision_engine
 from engine import ENVIRONMENT
 
+pytestmark = pytest.mark.slow
+
 RESTORED = {
     "text": 128,
     "video": 64,
@@ -21,7 +23,7 @@ RESTORED = {
 }
 
 
-@pytest.fixture(scope="module", params=["Qwen2_5_VL", "Qwen3VL"])
+@pytest.fixture(scope="module", params=["Qwen2_5_VL", pytest.param("Qwen3VL", marks=pytest.mark.xslow)])
 def family(request):
     return request.param
 
