@@ -23,7 +23,9 @@ RESTORED = {
 }
 
 
-@pytest.fixture(scope="module", params=["Qwen2_5_VL", pytest.param("Qwen3VL", marks=pytest.mark.xslow)])
+@pytest.fixture(
+    scope="module", params=["Qwen2_5_VL", pytest.param("Qwen3VL", marks=pytest.mark.xslow)]
+)
 def family(request):
     return request.param
 

@@ -128,6 +128,11 @@ SETTINGS: Final = (
         only_in="identity vllm_compat/groups.py vllm_compat/heads.py",
     ),
     Undrawn(
+        "gpu_memory_utilization resolved_gpu_memory_utilization",
+        "They only decide on the warning that a pool's page tables do not fit on the GPU.",
+        only_in="vllm_compat/gpu_memory.py",
+    ),
+    Undrawn(
         "use_mla get_total_num_kv_heads",
         "They only decide on a warning before the model loads, and on the size that it advises.",
         only_in="vllm_compat/heads.py",
