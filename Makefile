@@ -28,7 +28,8 @@ test:  ## in five minutes: one environment, ruff, and the tests of plain pytest 
 	@$(PYTHON) tools/setup.py --only newest
 	$(RUN) --profile newest -- ruff format --check .
 	$(RUN) --profile newest -- ruff check .
-	$(RUN) --profile newest -- python -m pytest -q -n auto --dist loadfile $(ARGS)
+	$(RUN) --profile newest -- python -m pytest -q -n auto --dist loadfile \
+		--max-worker-restart 0 $(ARGS)
 
 quick: test  ## another name for it
 

@@ -28,10 +28,10 @@ import os, pytest, signal
 @pytest.mark.skip(reason="too old")
 def test_before(): pass
 def test_fails(): assert 1 == 2, "one is not two"
-def test_dies(): os.kill(os.getpid(), signal.SIGKILL)
-class TestLater:
+class TestInside:
     @pytest.mark.parametrize("one", ["a.b"])
-    def test_after(self, one): pass
+    def test_one(self, one): pass
+def test_dies(): os.kill(os.getpid(), signal.SIGKILL)
 """
 PROGRAMS = """
 import subprocess, sys
@@ -167,7 +167,7 @@ def test_an_import_inside_a_function_counts(tmp_path: Path) -> None:
         ("e2e/test_engine_reset.py", "newest mori"),
         (
             "e2e/test_engine_restore.py",
-            "newest mori mori-new oldest plain 0.35.0 0.34.0 0.33.0 image",
+            "newest mori mori-new oldest older 0.35.0 0.34.0 0.33.0 image",
         ),
         ("unit/fsm/test_reset.py", "newest oldest"),
         ("property/test_core_model.py", "newest"),
@@ -250,13 +250,13 @@ def test_an_old_disk_may_be_from_another_cpu_but_not_from_another_vllm(differs, 
     assert summarize({"one": entries}, may_skip=()) == status
 
 
-def test_a_crash_is_charged_to_its_test_and_loses_no_other_result(run):
+def test_a_crash_is_charged_to_its_test_and_loses_no_earlier_result(run):
     found = run(test_a=CRASH)
     assert "crashed while running" in found.pop("test_a.py::test_dies")[1]
     assert found == {
         "test_a.py::test_before": ("skipped", "too old"),
         "test_a.py::test_fails": ("failed", "AssertionError: one is not two"),
-        "test_a.py::TestLater::test_after[a.b]": ("passed", ""),
+        "test_a.py::TestInside::test_one[a.b]": ("passed", ""),
     }
 
 
@@ -271,7 +271,8 @@ def test_a_failure_names_the_error_of_a_program_or_a_server(run):
 @pytest.mark.parametrize("module", ["import missing", "import os; os._exit(1)"])
 def test_a_module_that_cannot_be_imported_fails_the_run(run, module):
     found = run(test_a=module, test_b="def test_one(): pass")
-    assert "failed" in [outcome for outcome, _ in found.values()]
+    entries = [Entry(test, *result) for test, result in found.items()]
+    assert summarize({"one": entries, "two": [Entry("b.py::test", "passed")]}, may_skip=()) == 1
 
 
 def test_a_module_that_skips_itself_is_named_with_its_reason(run):

@@ -30,7 +30,7 @@ show()
 def examples(*imported, **variables):
     unset = ("CI", "UMBP_HYPOTHESIS_PROFILE")
     variables |= {name: value for name, value in os.environ.items() if name not in unset}
-    folders = (TESTS, TESTS / "startup", TESTS / "support", TESTS.parent)
+    folders = (TESTS, TESTS / "startup", TESTS / "support", TESTS.parent, TESTS.parent / "tools")
     variables["PYTHONPATH"] = os.pathsep.join(map(str, folders))
     command = [sys.executable, "-c", PROPERTY, *imported]
     return subprocess.check_output(command, env=variables, text=True).split()

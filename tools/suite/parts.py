@@ -115,7 +115,7 @@ def of_all(folders: Mapping[str, str]) -> list[Part]:
         others = [file for file in files() if not meets_vllm(layout.ROOT / file)]
         chosen = {*of_releases, *(file for file in others if "/property/" not in file)}
         parts.append(Part("oldest", older[0], repeated, sorted(chosen)))
-    parts += [Part(profile, profile, once, ON_OTHER_RELEASES) for profile in older[1:]]
+    parts += [Part("older", profile, once, ON_OTHER_RELEASES) for profile in older[1:]]
     if newest == "newest":
         last, *earlier = RELEASES_BETWEEN
         short = [file for file in of_releases if "/property/" not in file or file == _FINDINGS]

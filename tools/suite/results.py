@@ -17,6 +17,7 @@ NO_TESTS: Final = 5
 _PYTEST: Final = (
     *("python", "-m", "pytest", "-q", "--numprocesses=auto"),
     "--dist=loadfile",  # The tests of a file share engines and servers.
+    "--max-worker-restart=0",  # Each new worker would begin with the test that has crashed.
 )
 _ERROR: Final = re.compile(
     r"\b\w+(?:Error|Exception): .*|.*(?:Segmentation fault|Illegal instruction).*"

@@ -53,7 +53,11 @@ def summarize(results: Mapping[str, Sequence[Entry]], *, may_skip: tuple[str, ..
     failed = [(name, entry) for name, entry in named if entry.outcome == "failed"]
     for name, entry in failed:
         print(f"== failed: {name}: {entry.test}: {entry.reason}")
-    skipped = {} if may_skip is None else skipped_everywhere(everything, may_skip)
+    skipped = {}
+    if may_skip is not None:
+        skipped = skipped_everywhere(everything, may_skip)
+        # pytest-xdist reports no failure if its workers die while they collect.
+        skipped |= {name: "this part has no results" for name in results if not results[name]}
     for test, reason in skipped.items():
         print(f"== not run in any environment: {test}: {reason}")
     print(f"== {_counts(everything)}")

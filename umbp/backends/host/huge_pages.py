@@ -112,8 +112,8 @@ def how_to_add_huge_pages(count: int, numa_node: int | None, root: Path) -> str:
     if numa_node is None and (nodes := numa.read_nodes(root)).of_gpus:
         # Linux would spread the pages over the GPUs, too.
         return (
-            f"run echo {total:d} | numactl --membind={numa.listed(nodes.of_host)} tee "
-            f"{shell_word('/' / _file('nr', None))}_mempolicy soon after boot"
+            f"run echo {total:d} | numactl --membind={shell_word(numa.listed(nodes.of_host))} "
+            f"tee {shell_word('/' / _file('nr', None))}_mempolicy soon after boot"
         )
     # The sysctl counts pages of the default size, which may be 1 GiB, on all nodes together.
     if numa_node is None and _has_default_size(root):

@@ -8,12 +8,11 @@ it would after computing it. contributing/rare-cases.md explains each case in wh
 import itertools
 import sys
 from typing import Final
-from weakref import WeakSet
 
 import attrs
 
 from umbp.connector.scheduler.views import Request
-from umbp.connector.vllm_compat.positions import Positions, hash_image_apart
+from umbp.connector.vllm_compat.positions import Positions, hash_image_apart, is_hashed_apart
 
 ALL: Final = sys.maxsize
 
@@ -23,7 +22,6 @@ class ReusableKv:
     """Reads a request when it is looked up, starts or ends, and in no other step."""
 
     _positions: Positions = attrs.Factory(Positions)
-    _with_lone_image: WeakSet[Request] = attrs.field(factory=WeakSet, init=False)
 
     def arrive(self, request: Request) -> None:
         """Call this before vLLM looks for the request's blocks.
@@ -35,7 +33,6 @@ class ReusableKv:
             return
         if self._positions.keeps_layout(request.mm_features[0]):
             hash_image_apart(request)
-            self._with_lone_image.add(request)
 
     def end_tokens(self, request: Request) -> int:
         """Returns where a request's reusable KV ends. Call this before the request computes."""
@@ -66,6 +63,6 @@ class ReusableKv:
         if others:
             # Where vLLM puts the later items depends on the token at which a step begins.
             return 0
-        if request in self._with_lone_image:
+        if is_hashed_apart(request):
             return ALL
         return max(0, first.mm_position.offset - 1)  # Its start token belongs to it.

@@ -6,7 +6,7 @@ in all supported releases, and its callers in both model runners.
 """
 
 import dataclasses
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 import attrs
@@ -92,20 +92,28 @@ class Positions:
         return self.has_mrope and bool(params and params.get("mrope_position_delta"))
 
 
-def hash_image_apart(request: Any) -> None:
-    """Gives a request other block hashes from its image on. The encoder's cache keeps its key."""
-    hasher = request._block_hasher
+@attrs.frozen
+class _LoneImageHasher:
+    """Shows vLLM's hasher another identifier. The encoder's cache keeps the real one."""
 
-    def hash_blocks(asked: Any) -> Any:
-        (image,) = items = asked.mm_features
-        # Another connector of umbp may have added it.
-        name = image.identifier.removesuffix(_ALONE) + _ALONE
-        asked.mm_features = [dataclasses.replace(image, identifier=name)]
+    _hash_blocks: Callable[[Any], list[bytes]]
+
+    def __call__(self, request: Any) -> list[bytes]:
+        (image,) = items = request.mm_features
+        request.mm_features = [dataclasses.replace(image, identifier=image.identifier + _ALONE)]
         try:
-            return hasher(asked)
+            return self._hash_blocks(request)
         finally:
-            asked.mm_features = items
+            request.mm_features = items
 
-    request._block_hasher = hash_blocks
-    request.block_hashes.clear()
-    request.update_block_hashes()
+
+def hash_image_apart(request: Any) -> None:
+    """Gives a request other block hashes from its only image on."""
+    if not is_hashed_apart(request):  # Another connector of umbp may have done it.
+        request._block_hasher = _LoneImageHasher(request._block_hasher)
+        request.block_hashes.clear()
+        request.update_block_hashes()
+
+
+def is_hashed_apart(request: Any) -> bool:
+    return isinstance(request._block_hasher, _LoneImageHasher)
