@@ -13,6 +13,7 @@ from umbp.sim.models import ModelKind
 
 pytestmark = pytest.mark.usefixtures("quiet_simulation")
 
+XSLOW = pytest.mark.xslow
 HYBRID = Machine(
     kind=ModelKind.HYBRID, gpu_blocks=270, pool_blocks=827, step_tokens=112, block_s=0.00034
 )
@@ -40,11 +41,15 @@ def beside_lru(tmp_path_factory):
 @pytest.mark.parametrize(
     ("machine", "waves", "seed"),
     [
-        pytest.param(Machine(), [Wave()] * 3, 2, id="dense"),
+        pytest.param(Machine(), [Wave()] * 3, 2, id="dense", marks=XSLOW),
         pytest.param(HYBRID, [SHARING] * 4, 1, id="hybrid with a long system prompt"),
-        pytest.param(WINDOW, [Wave()] * 4, 1, id="window"),
+        pytest.param(WINDOW, [Wave()] * 4, 1, id="window", marks=XSLOW),
         pytest.param(
-            Machine(pool_blocks=1600), [Wave(turns=10, strangers=1)] * 2, 2, id="among strangers"
+            Machine(pool_blocks=1600),
+            [Wave(turns=10, strangers=1)] * 2,
+            2,
+            id="among strangers",
+            marks=XSLOW,
         ),
     ],
 )
@@ -63,7 +68,7 @@ def test_an_exclusive_pool_loses_no_prompt_whose_last_store_is_late(tmp_path):
     assert outcome.computed <= most_computed_without_a_miss(wave)
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 @pytest.mark.parametrize(
     ("machine", "wave"),
     [

@@ -55,7 +55,7 @@ def sent_stores(engine):
     return [plan for message in messages for plan in message.stores]
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 @pytest.mark.parametrize("options", ENGINES.values(), ids=ENGINES)
 def test_a_shutdown_after_an_interrupt_at_any_line_stores_only_right_kv(options):
     places = lines_of(in_mid_prompt(**options).step)

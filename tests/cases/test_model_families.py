@@ -348,7 +348,7 @@ def test_what_is_read_is_right_under_preemptions_evictions_and_faults(
     assert total["tokens_restored"]
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 @pytest.mark.parametrize("drafts", [False, True])
 @pytest.mark.parametrize(
     ("family", "unit"),

@@ -54,7 +54,7 @@ def answered(request, answer):
     return attrs.evolve(request, keys=keys, kv_tokens=max(request.kv_tokens, len(keys) * BLOCK))
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 @pytest.mark.parametrize(
     ("pool_blocks", "make_turns"),
     [
@@ -81,7 +81,7 @@ def test_the_computed_share_is_within_two_points(monkeypatch, pool_blocks, make_
     assert sizing.restored_tokens(log, hits, pool_blocks, 1, gpu_tokens=GPU_TOKENS) == expected
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_it_predicts_a_shared_pool_behind_a_balancer_within_two_points(monkeypatch):
     monkeypatch.setattr(replay, "WARM_UP", 0)
     prompts, engines, gpu_tokens, pool_blocks = conversations(1, 300), 3, 150 * BLOCK, 200

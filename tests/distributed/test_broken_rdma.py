@@ -18,7 +18,7 @@ from waiting import until
 from umbp.backends.base import TransferOutcome
 from umbp.backends.mori.master.address import MasterAddress
 
-pytestmark = pytest.mark.privileged
+pytestmark = [pytest.mark.privileged, pytest.mark.slow]
 
 DONE, FAILED = TransferOutcome.DONE, TransferOutcome.FAILED
 FIRST, THEIRS, OWN = {"first": 0}, {"theirs": 1}, {"own": 2}

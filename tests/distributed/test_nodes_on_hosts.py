@@ -22,7 +22,7 @@ from umbp.backends.mori.master.address import MasterAddress, bind_error
 from umbp.testing.conformance import CHECKS, LOOKUP_CHECKS
 from umbp.testing.conformance_room import check_eviction_under_load
 
-pytestmark = pytest.mark.privileged
+pytestmark = [pytest.mark.privileged, pytest.mark.slow]
 
 NOT_KEPT_HERE = (*NOT_KEPT, check_eviction_under_load)
 """The other host has room for everything, and evicts nothing."""

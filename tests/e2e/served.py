@@ -187,10 +187,13 @@ class Server:
 
 
 def table(rows, xslow=()):
-    """Gives a test each ``row`` with each ``check`` of it. ``xslow`` names rows for that marker."""
+    """Gives a test each ``row`` with each ``check`` of it. ``xslow`` has names and checks."""
     cases = [
         pytest.param(
-            row, check, id=f"{name}-{check.__name__}", marks=[pytest.mark.xslow] * (name in xslow)
+            row,
+            check,
+            id=f"{name}-{check.__name__}",
+            marks=[pytest.mark.xslow] * (name in xslow or check in xslow),
         )
         for name, row in rows.items()
         for check in row.checks

@@ -14,7 +14,7 @@ import pytest
 from engine import ANSWER_TOKENS, BLOCK_TOKENS, Answer, Engine, prompt
 from engine_process import EngineProcess
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.xslow
 
 BLOCKS = 5
 # One token more than the blocks: everything but the last token is restored.

@@ -5,7 +5,7 @@ import pytest
 from engine import EngineSettings, full_blocks, prompt
 from engine_process import EngineProcess
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.xslow
 
 OBJECT_BYTES = 64 << 10
 """One block of the tiny model: 32 tokens, 4 layers, keys and values of 2 heads of 32 float32."""

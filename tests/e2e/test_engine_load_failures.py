@@ -62,6 +62,7 @@ def test_each_request_pays_for_one_failed_load(engine: EngineProcess) -> None:
     assert loads(engine) == len(prompts)
 
 
+@pytest.mark.xslow
 @pytest.mark.parametrize("failure", ["whole", "part"])
 @pytest.mark.parametrize("failing", [1, 2, 3])
 def test_requests_with_one_prefix_when_some_of_their_loads_fail(
@@ -170,6 +171,7 @@ def test_objects_in_quarantine_are_not_loaded_again(engines: Engines) -> None:
     assert engines.release(settings) == []
 
 
+@pytest.mark.xslow
 @pytest.mark.parametrize("load_async", MODES.values(), ids=MODES)
 def test_a_load_that_never_ends_is_given_up_at_its_deadline(
     engines: Engines, load_async: bool

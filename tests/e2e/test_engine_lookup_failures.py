@@ -5,7 +5,7 @@ import pytest
 from engine import EngineSettings, full_blocks, prompt
 from engine_process import EngineProcess
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.xslow
 
 TOKENS = prompt(205, seed=140)
 COVERED = full_blocks(205)

@@ -5,7 +5,7 @@ import pytest
 from engine import EngineSettings, full_blocks, prompt
 from engine_process import EngineError, Engines
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.xslow
 
 TOKENS = prompt(205, seed=190)
 COVERED = full_blocks(205)

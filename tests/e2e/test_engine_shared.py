@@ -117,7 +117,6 @@ def answers_alone(host, settings, *prompts):
         return [alone.answer(tokens).tokens for tokens in prompts]
 
 
-@pytest.mark.xslow
 class TestAPair:
     """Two engines with no option but the capacity. The first has started the server."""
 

@@ -54,6 +54,7 @@ def test_cold_cached_and_restored_output_are_equal(engine: EngineProcess, token_
     assert cold.tokens == cached.tokens == restored.tokens
 
 
+@pytest.mark.xslow
 @pytest.mark.parametrize("rank", [0, 1])
 def test_what_one_rank_does_not_have_is_a_miss(engines: Engines, rank: int) -> None:
     settings = two_workers("faulty")
@@ -110,6 +111,7 @@ def test_a_load_ends_when_the_slower_rank_has_ended_it(engines: Engines) -> None
     assert engines.release(settings) == []
 
 
+@pytest.mark.xslow
 @pytest.mark.parametrize("rank", [0, 1, None])
 def test_each_rank_waits_for_what_it_has_announced(engines: Engines, rank: int | None) -> None:
     settings = two_workers("faulty")

@@ -137,6 +137,7 @@ def test_blocks_of_stores_in_flight_are_pinned_after_the_request_has_ended(
     assert_restored(engine, cold.tokens)
 
 
+@pytest.mark.xslow
 def test_preemption_with_stores_in_flight(engines: Engines) -> None:
     settings = small(max_pinned_percent=100)
     engine = engines.shared(settings)

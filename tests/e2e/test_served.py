@@ -134,7 +134,10 @@ ROWS = {
 servers = served.servers
 
 
-@table(ROWS, xslow=ROWS.keys() - {"prefill_with_three_connectors"})
+XSLOW = ROWS.keys() - {"prefill_with_three_connectors"}
+
+
+@table(ROWS, xslow={*XSLOW, answers_the_benchmark, hands_over_to_a_decode_engine})
 def test_engine(servers, row, check):
     try:
         server = servers.of(row)

@@ -14,7 +14,7 @@ from embedded_rig import GROUP, PATIENCE_S, OpenRig
 from umbp.errors import BackendError, BackendStalled
 from umbp.testing.kv_memory import KVShape, make_kv_memory
 
-pytestmark = pytest.mark.mori
+pytestmark = [pytest.mark.mori, pytest.mark.slow]
 
 
 def test_a_call_that_does_not_return_is_a_stall_and_keeps_its_memory(open_rig: OpenRig) -> None:

@@ -1474,7 +1474,7 @@ MUTANTS: Final = (
         "if path.name in os.listdir(path.parent):",
         "if False:",
         (
-            "tests/property/test_disk_errnos.py::test_after_an_error_at_any_call_everything_restores",
+            "tests/property/test_disk_errnos.py::test_after_an_error_at_any_call_everything_restores[ENOENT]",
         ),
     ),
     Mutant(
@@ -1999,14 +1999,18 @@ MUTANTS: Final = (
         "umbp/sizing/disk_limits.py",
         "if self.is_skipped:",
         "if False:",
-        ("tests/unit/cli/test_size_deployments.py",),
+        (
+            "tests/unit/cli/test_size_deployments.py::test_a_disk_that_is_slower_than_the_gpu_saves_nothing",
+        ),
     ),
     Mutant(
         "sizing blames the router for a replica that has stopped",
         "umbp/sizing/routing.py",
         " and (not ends or at < ends[before])",
         "",
-        ("tests/unit/sizing/test_lives.py",),
+        (
+            "tests/unit/sizing/test_lives.py::test_a_router_is_not_blamed_for_replicas_that_stop[rolling]",
+        ),
     ),
     Mutant(
         "sizing leaves an answer out of the next turn",
@@ -3251,9 +3255,9 @@ MUTANTS: Final = (
     ),
     Mutant(
         "reusable KV: a lone image keeps vLLM's hashes",
-        "umbp/connector/scheduler/reusable.py",
-        "hash_image_apart(request)",
-        "pass",
+        "umbp/connector/vllm_compat/positions.py",
+        "image.identifier + _ALONE",
+        "image.identifier",
         (REUSABLE,),
     ),
     Mutant(
@@ -3422,14 +3426,19 @@ MUTANTS: Final = (
         "umbp/connector/scheduler/prefixes.py",
         "self._plan_still_spare(context)\n",
         "self._plan_spare(context)\n",
-        ("tests/cases/test_agent_waves.py",),
+        (
+            "tests/cases/test_agent_waves.py::test_an_exclusive_pool_loses_no_prompt_whose_last_store_is_late",
+        ),
     ),
     Mutant(
         "states count as if they grew with a conversation",
         "umbp/connector/scheduler/exclusive.py",
         "sum(rules.hash_tokens / one.block_tokens for one in full) or blocks_per_unit",
         "blocks_per_unit",
-        ("tests/cases/test_agent_waves.py",),
+        (
+            "tests/cases/test_agent_waves.py::test_a_pool_that_holds_all_live_agents_does_as_well_as_lru"
+            "[hybrid with a long system prompt]",
+        ),
     ),
     Mutant(
         "states and windows take no room in the pool",

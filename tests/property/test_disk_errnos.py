@@ -17,6 +17,7 @@ import traceback
 
 import pytest
 from disk_rig import content, prompt
+from selection import xslow_but
 from waiting import PATIENCE_S, until
 
 from umbp.backends.cache.base import Chain
@@ -127,7 +128,7 @@ def require_whole(folder):
     assert list(map(bytes, targets)) == [content(key, PAGE) for key in KEPT.keys]
 
 
-@pytest.mark.parametrize("name", ERRORS)
+@pytest.mark.parametrize("name", xslow_but(ERRORS, "EIO", "ENOENT"))
 def test_after_an_error_at_any_call_everything_restores(tmp_path, monkeypatch, name):
     monkeypatch.setattr("umbp.backends.cache.disk.writer.RETRY_S", 0.001)
     monkeypatch.setattr("umbp.backends.cache.disk.tier.LATE_S", PATIENCE_S)

@@ -100,6 +100,7 @@ def values_of(scenario, name):
     return values
 
 
+@pytest.mark.xslow
 @pytest.mark.parametrize("trait", [one for one in TRAITS if one.draws], ids=lambda one: one.name)
 def test_a_trait_changes_what_it_claims_to_draw(trait):
     simple = (one for one in ("hybrid", "window") if trait in accepted(one, is_quick=False))
@@ -109,6 +110,7 @@ def test_a_trait_changes_what_it_claims_to_draw(trait):
         assert values_of(scenario, name) != values_of(without, name), name
 
 
+@pytest.mark.xslow
 def test_the_seeds_of_make_prove_have_all_pairs():
     """``make prove`` also needs their scenarios to restore."""
     count = int(re.search(r'"long": (\d+)', (TESTS.parent / "tools/prove.py").read_text())[1])

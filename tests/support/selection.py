@@ -3,6 +3,7 @@
 
 import os
 import re
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
@@ -53,6 +54,11 @@ def left_out(config: pytest.Config, items: list[pytest.Item]) -> set[pytest.Item
         return bool(markers & unasked) or not (is_chosen or markers.isdisjoint(NOT_BY_DEFAULT))
 
     return set(filter(is_left_out, items))
+
+
+def xslow_but(values: Iterable[object], *kept: object) -> list[object]:
+    """Returns parameters of a test, of which CI runs only these."""
+    return [one if one in kept else pytest.param(one, marks=pytest.mark.xslow) for one in values]
 
 
 def begin(item: pytest.Item) -> None:

@@ -17,7 +17,7 @@ from traced_cores import traced, whole_life
 import umbp
 from umbp.cli.main import app
 
-pytestmark = [pytest.mark.network, pytest.mark.slow]
+pytestmark = [pytest.mark.network, pytest.mark.xslow]
 
 ROOT = Path(__file__).parents[2]
 

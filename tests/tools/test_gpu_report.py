@@ -35,7 +35,7 @@ class cuda: device_count = lambda: 0
 """
 """Stands in for PyTorch, which tests/gpu/run.sh imports for each step if MORI is installed."""
 
-pytestmark = [pytest.mark.slow, pytest.mark.shared]
+pytestmark = [pytest.mark.xslow, pytest.mark.shared]
 
 
 class Rig:

@@ -101,6 +101,7 @@ def test_the_first_part_compiles_each_model_and_layout_before_it_measures(plan):
     assert compiled([steps["more-chats"], steps["more-agents"]]) <= prepared
 
 
+@pytest.mark.xslow
 def test_every_step_of_tests_selects_some(plan):
     commands = [step.command[2:] for step in plan(**MI355X).values() if step.kind is Kind.TESTS]
     collected = subprocess.run(

@@ -4,7 +4,7 @@
 import pytest
 from network import Host, Network, require_hosts
 
-pytestmark = [pytest.mark.privileged, pytest.mark.slow]
+pytestmark = [pytest.mark.privileged, pytest.mark.mori]  # Only that profile makes hosts.
 
 
 def hardware_address(host: Host) -> str:

@@ -68,6 +68,7 @@ def test_a_program_starts_and_finds_what_it_imports_later(start, command, tmp_pa
     assert "usage:" in output or "--help" not in command
 
 
+@pytest.mark.xslow
 @pytest.mark.parametrize("later", ["def f():\n    import late", "PLUGIN = 'late.Plugin'"])
 def test_a_start_fails_if_a_later_import_needs_another_path(start, later, tmp_path):
     folder = tmp_path / "tests"

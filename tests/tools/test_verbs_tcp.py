@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.mori  # Only that profile has the stand-in.
 
 
 def test_its_own_test_passes() -> None:

@@ -107,7 +107,7 @@ def test_it_stores_answers_lookups_and_loads(site_directory: Path, tmp_path: Pat
     assert printed == ["stored, found and restored"]
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_its_own_tests_pass(site_directory: Path, tmp_path: Path) -> None:
     tests = shutil.copy(SOURCE / "test_directory_backend.py", tmp_path)
     options = ["-q", "-W", "error", "-p", "no:cacheprovider", f"--rootdir={tmp_path}"]

@@ -138,7 +138,7 @@ def test_whatever_umbp_raises_ends_the_run_too(
     assert outcome["lines"][0].startswith("Traceback")
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 @pytest.mark.shared
 def test_another_process_gives_the_same_output(
     capsys: pytest.CaptureFixture[str], tmp_path: Path

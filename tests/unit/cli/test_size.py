@@ -127,7 +127,7 @@ def run(capsys, *arguments):
     return output
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_it_recommends_the_smallest_size_that_is_nearly_as_good_as_any(capsys):
     arguments = (str(TRACE), "--gpu-tokens", "20000", "--bytes-per-token", "1024")
     found = json.loads(run(capsys, *arguments, "--json"))
@@ -192,7 +192,7 @@ def test_long_work_shows_its_progress(is_terminal, expected):
     assert stream.getvalue() == expected
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_the_engines_options_decide_how_many_copies_the_pool_keeps(capsys, tmp_path):
     model = tmp_path / "config.json"
     model.write_text('{"num_hidden_layers": 1, "kv_lora_rank": 512, "qk_rope_head_dim": 64}')
@@ -231,7 +231,7 @@ def test_it_says_when_a_pool_is_of_no_use(capsys):
     assert "A pool would restore nothing" in text
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 @pytest.mark.parametrize(
     ("config", "ranks", "token_bytes"),
     [

@@ -90,7 +90,7 @@ def test_the_advice_names_the_share_of_what_vllm_would_compute_without_umbp(size
     assert not result["hardly_helps"]
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 @pytest.mark.parametrize("flags", ["", "--disk auto", "--pool 1MiB", "--replicas 2"])
 def test_a_small_gain_gets_no_advice_to_use_a_size(size, flags):
     result = size(f"{flags} --prefill-tokens-per-second 100", few_return(5))
@@ -104,13 +104,13 @@ def test_a_small_gain_gets_no_advice_to_use_a_size(size, flags):
     assert bool(result["recommended_disk_bytes"]) == ("--disk" in flags)
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_a_gain_of_a_twentieth_is_worth_a_pool(size):
     assert size(rows=few_return(11))["advice"].startswith("umbp hardly helps")
     assert size(rows=few_return(12))["advice"].startswith("Use ")
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_the_traffic_is_not_blamed_for_what_the_routing_loses(size):
     rows = few_return(200)
     for at, row in enumerate(rows):
@@ -200,7 +200,7 @@ def test_with_disk_restore_always_a_slow_disk_saves_gpu_time_but_no_ttft(size):
     assert "delay the first token" in result["warnings"][0]
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_a_disk_restores_no_more_than_it_reads_in_the_time_of_the_log(size):
     flags = "--pool 2MiB --time-format ms --disk-read-bytes-per-second 64MiB"
     result = size(flags, options=DISK)
@@ -226,7 +226,7 @@ def test_a_backend_without_a_disk_refuses_the_flag(size):
 # ---------------------------------------------------------------- replicas
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_the_result_is_the_sum_of_the_pods_own_logs(size):
     rows = chats(pod=stays)
     whole = size("--pool 1MiB", rows)
@@ -237,7 +237,7 @@ def test_the_result_is_the_sum_of_the_pods_own_logs(size):
     assert "Keep your routing" in whole["advice"]
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_it_advises_for_one_engine_and_names_the_choice(size):
     one, four = size(options=LRU), size(options=LRU, serve={"data_parallel_size": 4})
     assert four["recommended_pool_bytes"] <= one["recommended_pool_bytes"] / 3
@@ -248,7 +248,7 @@ def test_it_advises_for_one_engine_and_names_the_choice(size):
         assert words in four["advice"]
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 @pytest.mark.parametrize(
     ("fields", "serve", "flags", "engines", "warning"),
     [
@@ -272,7 +272,7 @@ def test_flag_log_and_configuration_give_the_engines(size, fields, serve, flags,
     assert warning in result["warnings"][-1] if warning else not result["warnings"]
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 @pytest.mark.parametrize(
     ("pod", "routing"), [(moves, "spread"), (lambda chat, at: (chat + (at > 70)) % 4, "logged")]
 )
@@ -283,7 +283,7 @@ def test_the_table_follows_the_routing_of_the_log(size, pod, routing):
     assert "of the later turns go to another engine. Use a router" in result["advice"]
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_a_shared_backend_is_sized_as_it_is_configured(size):
     rows = chats(pod=moves)
     own = size("--pool 3MiB", rows)["routings"]
@@ -294,7 +294,7 @@ def test_a_shared_backend_is_sized_as_it_is_configured(size):
     assert standalone["routings"]["sticky"][1] | {"pool_bytes": 3 * MIB} == own["sticky"][1]
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_backend_shared_is_sized_like_standalone(size):
     serve, options = {"data-parallel-size": 4}, {"backend": "shared", "capacity_bytes": "12MiB"}
     shared = size("", None, options, serve)
@@ -348,7 +348,7 @@ def test_a_shared_pool_before_a_disk_needs_room_for_a_request_of_each_engine(siz
     assert "cannot hold the longest request once for each engine" in result["warnings"][0]
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_an_engine_that_only_joins_a_server_is_sized_by_that_server(size, tmp_path):
     with tempfile.TemporaryDirectory() as folder:
         joins = {"backend": "shared", "address": f"unix://{folder}/pool.sock"}
@@ -370,7 +370,7 @@ def test_engines_that_need_no_pool_with_a_router_still_compare_routings(size):
     assert found(result, "shared")[-2] > 5 * found(result, "spread")[-2]
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_recurrent_state_takes_room_on_each_disk(size):
     flags = "--replicas 2 --pool 2MiB --disk 12MiB --prefix-match-unit 64 --bytes-per-state"
     small, large = size(f"{flags} 1KiB"), size(f"{flags} 1MiB")
@@ -378,7 +378,7 @@ def test_recurrent_state_takes_room_on_each_disk(size):
     assert found(large, "spread")[-1] < found(large, "distributed")[-1]
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_the_text_has_a_table_for_pools_disks_and_routings(size):
     result = size("--replicas 2", options=DISK)
     lines = size("--replicas 2", options=DISK, as_json=False).out.splitlines()

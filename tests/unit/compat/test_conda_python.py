@@ -63,7 +63,7 @@ def test_the_search_finds_each_way_to_use_such_a_name(source, found):
     assert lacking_names(source) == found
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 @pytest.mark.parametrize("folder", ["umbp", "tools", "benchmarks", "tests"])
 def test_no_source_uses_a_name_that_conda_s_python_lacks(folder):
     files = list((ROOT / folder).rglob("*.py"))

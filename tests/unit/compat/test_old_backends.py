@@ -28,7 +28,7 @@ sys.exit(pytest.main(["-q", "-p", "no:cacheprovider", "--noconftest", "-W", "err
 """
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 @pytest.mark.parametrize(("release", "name"), [("fde7e0c", "dict"), ("367c53d", "directory")])
 def test_an_old_example_is_used_by_name_and_passes_its_own_tests(release, name, tmp_path_factory):
     site, source = tmp_path_factory.mktemp("old"), RELEASES / release / "umbp_example_backend"

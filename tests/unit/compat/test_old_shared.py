@@ -14,6 +14,7 @@ import psutil
 import pytest
 from disk_rig import prompt
 from old_releases import RELEASES
+from selection import xslow_but
 from shared_rig import Host, clean, end, epoch_of, stopped
 from waiting import until
 
@@ -44,7 +45,7 @@ for line in sys.stdin:
 """
 
 
-@pytest.fixture(scope="module", params=COMMITS)
+@pytest.fixture(scope="module", params=xslow_but(COMMITS, "0.11.0"))
 def old(request, tmp_path_factory):
     """A folder with the package of a release, and with the rigs of its tests."""
     folder, commit = tmp_path_factory.mktemp("release") / request.param, COMMITS[request.param]

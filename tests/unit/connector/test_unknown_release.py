@@ -90,7 +90,7 @@ def test_umbp_patches_nothing_and_refuses_only_its_own_engines():
     assert "umbp cannot" not in run(REFUSED, NEXT)
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 @pytest.mark.parametrize(("version", "is_allowed"), [(NEXT, True), ("0.1.dev12", False)])
 def test_an_engine_without_umbp_survives_the_patches_of_a_trial(version, is_allowed):
     assert "umbp cannot patch vLLM" in run(TRIED, version, is_allowed)

@@ -171,7 +171,7 @@ def open_as_after_loading(transfer):
         ReportFiles(Path(options.report_dir), "a")
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 @pytest.mark.parametrize(("transfer", "flags", "cause"), CASES)
 def test_doctor_and_engine_agree(parser, home, capsys, transfer, flags, cause):
     file = home / "vllm.yaml"
@@ -308,7 +308,7 @@ WARNINGS = [
 ]
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 @pytest.mark.parametrize(("transfer", "flags", "variables", "subjects"), WARNINGS)
 def test_doctor_and_engine_warn_alike(
     parser, home, capsys, caplog, transfer, flags, variables, subjects

@@ -30,7 +30,7 @@ def doctor(monkeypatch, capsys):
     return run
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_the_command_prints_the_rate_of_each_path(doctor):
     _, finding = doctor()
     assert (finding["level"], finding["subject"]) == ("ok", "CPU")

@@ -36,7 +36,7 @@ def events(run: SimRun) -> Sequence[str]:
     return [entry.event for entries in run.journal.entries.values() for entry in entries]
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 @pytest.mark.parametrize("kind", ModelKind)
 @pytest.mark.parametrize("shared_store", [True, False])
 def test_every_prompt_token_has_come_from_somewhere(kind: ModelKind, shared_store: bool) -> None:
@@ -64,7 +64,7 @@ def test_the_trace_of_each_engine_plays_to_the_same_end(tmp_path: Path) -> None:
         assert [one.difference for one in played if one.difference] == []
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 @pytest.mark.parametrize("kind", ModelKind)
 @pytest.mark.parametrize("load_async", [True, False])
 def test_a_run_with_faults_ends_and_balances(kind: ModelKind, load_async: bool) -> None:
@@ -77,7 +77,7 @@ def test_a_run_with_faults_ends_and_balances(kind: ModelKind, load_async: bool) 
     assert run.talks_over == TRAFFIC.conversations
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_a_shared_store_saves_what_an_own_one_computes_again() -> None:
     shared, own = (
         total(tallies(simulate(shared_store=shared_store))) for shared_store in (True, False)
@@ -86,7 +86,7 @@ def test_a_shared_store_saves_what_an_own_one_computes_again() -> None:
     assert shared.recomputed_tokens < own.recomputed_tokens
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_equal_seeds_give_equal_runs_and_faults_leave_traces() -> None:
     first, again, other = (as_json(simulate(seed=seed), None, None) for seed in (1, 1, 2))
     assert first == again
@@ -141,7 +141,7 @@ def test_faults_without_an_end_end_with_the_traffic() -> None:
     assert one.requests == one.answered
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_a_reset_makes_stored_objects_misses() -> None:
     calm, reset = (
         total(tallies(simulate(*faults, shared_store=False, sticky=True)))
@@ -151,7 +151,7 @@ def test_a_reset_makes_stored_objects_misses() -> None:
     assert reset.requests == reset.answered
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_a_forgetful_cache_is_made_up_for_by_the_store() -> None:
     forgets = [f"t={tenths / 10}  forget" for tenths in range(1, 20)]
     calm, forgetful = (total(tallies(simulate(*faults))) for faults in ((), forgets))
@@ -228,7 +228,7 @@ def test_deadlines_are_told_too() -> None:
     assert "deadline" in events(run)
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_a_preempted_request_says_so() -> None:
     traffic = Traffic(conversations=30, rate_per_s=100.0)
     run = simulate(traffic=traffic, engines=1, blocks=58, seed=2)

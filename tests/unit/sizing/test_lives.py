@@ -6,6 +6,7 @@ import random
 
 import pytest
 from request_logs import json_lines
+from selection import xslow_but
 
 from umbp.cli.main import main
 
@@ -52,7 +53,7 @@ def size(tmp_path, capsys):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("fleet", FLEETS)
+@pytest.mark.parametrize("fleet", xslow_but(FLEETS, "rolling"))
 def test_a_router_is_not_blamed_for_replicas_that_stop(size, fleet):
     usual, running = FLEETS[fleet]
     rows, found = traffic(running)
@@ -63,7 +64,7 @@ def test_a_router_is_not_blamed_for_replicas_that_stop(size, fleet):
     assert ("start, stop or restart" in str(result["warnings"])) is (fleet != "fixed")
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 @pytest.mark.parametrize("fleet", ["rolling", "same names"])
 def test_a_load_balancer_is_still_noticed_and_a_restart_loses_the_pool(size, fleet):
     rows, found = traffic(FLEETS[fleet][1], has_router=False)
@@ -72,7 +73,7 @@ def test_a_load_balancer_is_still_noticed_and_a_restart_loses_the_pool(size, fle
     assert "Use a router" in result["advice"]
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_idle_replicas_have_not_stopped(size):
     rows, found = traffic(lambda _: range(12), chats=60)
     result = size(rows)
@@ -80,14 +81,14 @@ def test_idle_replicas_have_not_stopped(size):
     assert result["pools"][-1]["restored_tokens"] == found
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_a_file_without_times_may_list_one_replica_after_the_other(size):
     rows = sorted(traffic(FLEETS["fixed"][1])[0], key=lambda row: row["pod"])
     result = size([{name: row[name] for name in list(row)[1:]} for row in rows])
     assert result["replicas"] == 4
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_each_server_of_a_rollout_has_its_data_parallel_engines(size, tmp_path):
     (tmp_path / "serve.yaml").write_text(
         "data-parallel-size: 2\nkv-transfer-config: {kv_connector: UMBPConnector}"

@@ -173,7 +173,7 @@ CASES = [
 ]
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 @pytest.mark.parametrize(
     ("check", "broken", "message"), CASES, ids=lambda part: getattr(part, "__name__", None)
 )
@@ -197,7 +197,7 @@ def test_every_check_is_listed_and_has_a_broken_backend():
     assert {check for check, _, _ in CASES} == listed
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_a_pool_that_announces_its_loads_passes():
     check_worker_pool(Arrives)
 
@@ -232,7 +232,7 @@ def test_a_pause_between_two_polls_is_not_the_fault_of_the_pool(monkeypatch):
         assert rig.finish(store).bytes_moved
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_all_checks_run_at_once():
     check_worker_pool(Broken)
     with pytest.raises(ConformanceError):

@@ -218,7 +218,7 @@ def break_server(server: Server, broken: type) -> None:
         server.client_type = broken
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 @pytest.mark.parametrize(
     ("check", "broken", "message"), CASES, ids=lambda part: getattr(part, "__name__", None)
 )
@@ -237,7 +237,7 @@ def test_every_check_has_a_broken_backend() -> None:
     assert written == listed
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_a_backend_in_another_process_passes_every_check(server: Server) -> None:
     check_backend(server.harness())
 

@@ -44,7 +44,7 @@ def harness_module(monkeypatch: pytest.MonkeyPatch) -> Iterator[object]:
         server.kill()
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_memory_passes(pytester: pytest.Pytester) -> None:
     result = check(pytester, "--umbp-backend", "memory")
     assert result.parseoutcomes() == {
@@ -80,7 +80,7 @@ def test_a_backend_that_breaks_a_rule_fails(pytester: pytest.Pytester) -> None:
     result.stdout.fnmatch_lines(["*ConformanceError: stats say*"])
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 @pytest.mark.parametrize(
     ("options", "line"),
     [

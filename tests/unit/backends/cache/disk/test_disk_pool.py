@@ -54,7 +54,7 @@ def test_new_objects_may_fill_host_memory_while_they_wait_for_the_disk(tmp_path:
         assert index.lookup([b"comes back"]) == [False]
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_a_pool_that_finds_objects_but_cannot_load_them_fails(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

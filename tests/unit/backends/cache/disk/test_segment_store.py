@@ -47,7 +47,7 @@ def file_bytes(folder):
     return sum(file.stat().st_size for file in folder.iterdir())
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 @settings(max_examples=8, deadline=None)
 @given(st.integers())
 def test_an_old_disk_with_mixed_sizes_has_no_holes_and_keeps_its_capacity(seed):
