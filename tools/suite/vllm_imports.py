@@ -57,7 +57,7 @@ def _imports(path: Path) -> frozenset[str]:
             names.add(node.module)
             names.update(f"{node.module}.{alias.name}" for alias in node.names)
         elif isinstance(node, ast.Call) and ast.unparse(node.func).endswith("import_module"):
-            names.update(arg.value for arg in node.args[:1] if isinstance(arg, ast.Constant))
+            names.update(str(arg.value) for arg in node.args[:1] if isinstance(arg, ast.Constant))
     return frozenset(names)
 
 
