@@ -182,6 +182,9 @@ def token_bytes(  # noqa: PLR0913 - keyword-only
         raise UnknownSize(f"its layers differ: it has {name}")
     for other in sorted(set(layer_types(text)) - _ATTENTION):
         raise UnknownSize(f"it has layers of the type {other:.40}")
+    if text.get("index_head_dim") and not text.get("kv_lora_rank"):
+        # Transformers gives MiniMax M3's layers the same type as DeepSeek's.
+        raise UnknownSize("it has an indexer without latent attention")
     if ranks % context_ranks:
         raise UnknownSize(f"decode-context-parallel-size {context_ranks} must divide {ranks} ranks")
     ranks //= context_ranks

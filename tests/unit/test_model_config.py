@@ -51,6 +51,7 @@ def test_the_size_of_a_token(config, how, size):
         ({"attn_type_list": [0, 1]}, "recurrent state"),
         ({"layer_types": ["new_attention"]}, "layers of the type new_attention"),
         ({"sparse_attention_config": {"sparse_index_dim": 128}}, "sparse_attention_config"),
+        ({"layer_types": ["indexed_attention"] * 36, "index_head_dim": 128}, "an indexer"),
         ({"block_configs": [{}]}, "its layers differ"),
         ({"quantization_config": {"kv_cache_scheme": {"num_bits": 8}}}, "--kv-cache-dtype"),
     ],

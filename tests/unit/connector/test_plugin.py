@@ -18,6 +18,7 @@ from vllm.logging_utils import NewLineFormatter
 from umbp.backends.memory import MemoryBackend, MemoryOptions
 from umbp.connector import UMBPConnector, plugin
 from umbp.connector.reporting.stats import report
+from umbp.connector.start import host_pools
 from umbp.connector.vllm_compat import has_own_umbp
 from umbp.errors import ConfigError
 
@@ -198,6 +199,7 @@ def warnings_at_start(given, options, vllm_log):
     parallel = types.SimpleNamespace(world_size=1, data_parallel_size_local=1, **backends)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(UMBPConnector, "check_engine", lambda _: config)
+        patch.setattr(host_pools, "warn_of_gpu_tables", lambda *_: None)  # It needs a real model.
         vllm_config = types.SimpleNamespace(kv_transfer_config=given, parallel_config=parallel)
         EngineArgs.create_engine_config(None, vllm_config)
     return [line for line in vllm_log.getvalue().splitlines() if line.startswith("WARNING [umbp/")]
