@@ -17,7 +17,7 @@ from umbp.sim.models import EngineOptions, ModelKind, sim_model
 from umbp.sim.releases import vllm_is_before
 from umbp.sim.site import SimWorld
 
-pytestmark = pytest.mark.usefixtures("quiet_simulation")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quiet_simulation")]
 
 QUESTION, ANSWER = 8, 24
 """Tokens. Both are whole blocks in all kinds of models."""
@@ -162,7 +162,6 @@ def ask_about_documents(engine, rounds, answer):
     return shares
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", [ModelKind.DENSE, ModelKind.HYBRID])
 @pytest.mark.parametrize(
     ("policy", "first_whole_round"), [({}, 1), ({"eviction_policy": "lru"}, 3)]

@@ -16,6 +16,8 @@ from umbp.backends.cache.disk.folder import open_folder
 from umbp.connector.connector import UMBPConnector
 from umbp.connector.identity import engine, stored
 
+pytestmark = pytest.mark.slow
+
 LLM = {}
 SERVE = {"VLLM_USE_RUST_FRONTEND": "0"}
 SPELLED = SERVE | {"VLLM_FLOAT32_MATMUL_PRECISION": "highest", "VLLM_MAX_STOP_STRINGS": "8"}
@@ -95,7 +97,6 @@ def fill(start, *launchers, **options):
             old.store(number)
 
 
-@pytest.mark.slow
 def test_each_launcher_finds_the_kv_of_all_equal_ones(start):
     fill(start, LLM, SERVE, SPELLED, OTHER)
     for variables in (LLM, SERVE, SPELLED):
@@ -121,7 +122,6 @@ def test_a_launcher_keeps_its_own_kv_however_many_others_there_are(start):
             assert number in new.found()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("backend", ["memory", "shared"])
 @pytest.mark.parametrize("was_reset", [[LLM], [SERVE], [LLM, SERVE]], ids=str)
 def test_a_reset_of_0_9_holds_for_its_launcher_alone(start, host, backend, was_reset):

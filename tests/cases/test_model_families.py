@@ -39,6 +39,7 @@ from umbp.sim.releases import vllm_is_before
 from umbp.sim.site import SimWorld
 
 pytestmark = [
+    pytest.mark.slow,
     pytest.mark.usefixtures("quiet_simulation"),
     pytest.mark.skipif(vllm_is_before(0, 35), reason="these models need vLLM 0.35"),
 ]
@@ -60,7 +61,6 @@ def cache_configs() -> dict[str, Any]:
     return {name: pickle.loads(file.read_bytes()) for name, file in files.items()}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("family", [*FAMILIES, *MORE_HYBRIDS])
 def test_scheduler_and_workers_agree_on_the_size_of_a_block(cache_configs, family):
     workers = cache_configs[family]
@@ -184,7 +184,7 @@ def test_a_restore_announces_the_groups_that_a_cache_keeps(cache_configs, family
     assert {index for index, _ in router.on_host} == kept
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 @pytest.mark.parametrize("asynchronous", [False, True])
 @pytest.mark.parametrize("unit", [None, 16])
 @pytest.mark.parametrize("stages", ["two", "three"])
@@ -312,7 +312,6 @@ def test_umbp_and_vllm_refuse_the_same_units(cache_configs, family, ratio) -> No
     assert sparse_groups(config, ratio // 2)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("family", "unit"),
     [*((name, None) for name in FAMILIES), ("GLM 5", 16), ("Qwen3.8-Flash-Next", 16)],
@@ -389,7 +388,6 @@ def test_a_restore_uses_the_gpus_attention_blocks(cache_configs, family, unit, d
     assert checked
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("family", FAMILIES)
 def test_an_object_has_all_bytes_of_a_block(cache_configs: dict[str, Any], family: str) -> None:
     from vllm.v1.kv_cache_layout import KVCacheLayout

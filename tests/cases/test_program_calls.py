@@ -20,6 +20,8 @@ from umbp.connector.identity.tensor_use import TensorUse
 from umbp.connector.metadata import StepMetadata
 from umbp.connector.vllm_compat.calls import wrap_calls
 
+pytestmark = pytest.mark.slow
+
 CALLS = 10
 
 
@@ -89,7 +91,6 @@ BETWEEN = {
 
 
 # A reset that finds the same weights keeps the hits, at the price of a read.
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("way", "between"),
     [(way, one) for way in WAYS for one in BETWEEN if one != "a reset" or way not in NO_CHANGES],
@@ -243,7 +244,6 @@ def compiler(monkeypatch):
     assert graphs
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("function", [quantize, branch, with_a_break])
 def test_compiled_code_has_its_own_result(rig, compiler, function):
     compiled = compiler(function, fullgraph=function is not with_a_break)
@@ -336,7 +336,6 @@ WAYS_TO_WRITE = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("way", WAYS_TO_WRITE)
 def test_a_call_that_gets_a_way_to_write_costs_a_read(rig, costs, way):
     rig.call(lambda worker: WAYS_TO_WRITE[way](worker.get_model().weight))

@@ -37,9 +37,9 @@ def engines(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Engines]:
 
 @pytest.fixture(scope="module", autouse=True)
 def no_engines_left(engines: Engines) -> Iterator[None]:
-    """Ends the engines that a module has started for itself, after its own fixtures have ended."""
+    """Ends a module's engines. Their counters would depend on which modules a worker has run."""
     yield
-    engines.end_started()
+    engines.close()
 
 
 @pytest.fixture(scope="session")

@@ -35,6 +35,7 @@ def test_next_turn_restores_the_last_answer(
     assert restored.tokens == cold.tokens
 
 
+@pytest.mark.xslow
 def test_engine_can_store_prompts_only(engines: Engines, backend: str) -> None:
     settings = EngineSettings(backend=backend, options={"save_decode_cache": False})
     engine = engines.shared(settings)

@@ -154,6 +154,7 @@ def test_a_store_that_fails_is_a_miss_later(engine: EngineProcess) -> None:
     assert engine.answer(TOKENS).external_tokens == COVERED
 
 
+@pytest.mark.xslow
 def test_objects_in_quarantine_are_not_loaded_again(engines: Engines) -> None:
     options = {"load_failure_quarantine_ms": 600_000}
     settings = EngineSettings(backend="faulty", options=options)

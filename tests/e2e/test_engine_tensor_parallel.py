@@ -9,6 +9,7 @@ import engine_worker
 import pytest
 from engine import BLOCK_TOKENS, Engine, EngineSettings, full_blocks, prompt
 from engine_process import EngineProcess, Engines
+from selection import xslow_but
 
 pytestmark = pytest.mark.slow
 
@@ -75,7 +76,7 @@ def test_what_one_rank_does_not_have_is_a_miss(engines: Engines, rank: int) -> N
     assert engines.release(settings) == []
 
 
-@pytest.mark.parametrize("failure", ["whole", "part", "raise"])
+@pytest.mark.parametrize("failure", xslow_but(["whole", "part", "raise"], "part"))
 @pytest.mark.parametrize("rank", [0, 1])
 def test_a_load_that_fails_on_one_rank_is_computed(
     engines: Engines, rank: int, failure: str
@@ -95,6 +96,7 @@ def test_a_load_that_fails_on_one_rank_is_computed(
     assert engines.release(settings) == []
 
 
+@pytest.mark.xslow
 def test_a_load_ends_when_the_slower_rank_has_ended_it(engines: Engines) -> None:
     settings = two_workers("faulty")
     engine = engines.shared(settings)

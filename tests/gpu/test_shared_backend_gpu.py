@@ -128,6 +128,7 @@ def pools():
     return {one.inode for one in mapped_pools(CAPACITY_BYTES)}
 
 
+@pytest.mark.slow
 def test_bytes_are_exact_before_and_after_a_new_server(server, ranks, fake):
     for _ in range(2):
         assert_both_load_what_either_stores(ranks)
@@ -142,6 +143,7 @@ def test_bytes_are_exact_before_and_after_a_new_server(server, ranks, fake):
         assert len(locked) == len(ranks)
 
 
+@pytest.mark.slow
 def test_objects_that_were_pinned_before_the_server_died_keep_their_bytes(server, ranks):
     """Such a load cannot miss, and the new pool has other objects at the same offsets."""
     writer, reader = ranks

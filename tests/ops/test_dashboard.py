@@ -85,6 +85,7 @@ def prometheus(metrics: UMBPPromMetrics, tmp_path: Path) -> Iterator[Prometheus]
     thread.join(PATIENCE_S)
 
 
+@pytest.mark.xslow
 def test_every_query_finds_something(metrics: UMBPPromMetrics, prometheus: Prometheus) -> None:
     labels = ["model_name", "engine"]
     by_source = Counter("vllm:prompt_tokens_by_source", "", [*labels, "source"])

@@ -103,6 +103,7 @@ def test_dockerfile_copies_all_that_the_wheel_needs(tmp_path: Path) -> None:
     assert "umbp/connector/connector.py" in names
 
 
+@pytest.mark.xslow
 @pytest.mark.parametrize("path", MANIFESTS, ids=lambda path: path.name)
 def test_manifest_fits_the_schema_of_kubernetes(path: Path) -> None:
     run_tool("kubernetes-validate", "--strict", path)

@@ -219,6 +219,7 @@ def test_the_state_is_the_worst_of_all(check, part, state, series):
     check("State", series, {part: state})
 
 
+@pytest.mark.xslow
 def test_alerts_also_fire_with_rays_names(tmp_path):
     cases = Path(__file__).with_name("alerts_test.yml").read_text()
     cases = cases.replace("../../deploy/alerts.yml", str(ALERTS))

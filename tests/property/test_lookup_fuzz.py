@@ -42,6 +42,8 @@ from umbp.backends.lookup.server import LookupServer
 from umbp.backends.lookup.sockets import socket_path
 from umbp.keys import NAMESPACE_BYTES, KeySpace
 
+pytestmark = pytest.mark.slow
+
 NAMESPACE = bytes(range(NAMESPACE_BYTES))
 LAST_ID = 2**63
 
@@ -138,7 +140,6 @@ def test_a_question_has_each_hash_once(lists: list[list[bytes]]) -> None:
     assert sorted(sent) == sorted(set().union(*lists))
 
 
-@pytest.mark.slow
 @on_any_machine
 @given(uint64s, uint16s, st.none() | st.lists(st.binary(max_size=9), max_size=4), st.text())
 def test_a_reply_comes_back_as_it_was(
@@ -205,7 +206,6 @@ def expected_reply(frame: bytes) -> tuple[int, bool] | None:
     )
 
 
-@pytest.mark.slow
 @on_any_machine
 @given(st.lists(frames, max_size=5))
 @example([b"\x91" * 100_000])

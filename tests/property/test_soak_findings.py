@@ -15,7 +15,7 @@ from soak.traffic import Traffic
 from umbp.sim.models import EngineOptions, ModelKind, Sibling, sim_model
 from umbp.sim.releases import hybrid_may_run_ahead, vllm_is_before
 
-pytestmark = pytest.mark.usefixtures("quiet_simulation")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quiet_simulation")]
 compares = pytest.mark.skipif(vllm_is_before(0, 35), reason="the measures model the queue of 0.35")
 
 

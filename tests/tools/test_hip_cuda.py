@@ -161,6 +161,7 @@ def mapped(*maps: Path) -> set[str]:
     return symbols
 
 
+@pytest.mark.xslow
 def test_it_exports_what_the_stand_in_on_host_memory_does_and_a_mark(folder: Path) -> None:
     symbols = exported(folder / "hip_cuda" / HIP)
     own = SOURCES / "hip_cuda.map"

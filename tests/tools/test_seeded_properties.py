@@ -36,12 +36,14 @@ def examples(*imported, **variables):
     return subprocess.check_output(command, env=variables, text=True).split()
 
 
+@pytest.mark.xslow
 def test_the_examples_depend_neither_on_the_machine_nor_on_earlier_imports():
     first = examples()
     assert len(first) == 300
     assert examples("umbp.sizing.times", "umbp.fsm", CI="true") == first
 
 
+@pytest.mark.xslow
 @pytest.mark.parametrize("profile", ["dev", "nightly"])
 def test_other_profiles_draw_new_examples_also_in_ci(profile):
     first, second = (examples(UMBP_HYPOTHESIS_PROFILE=profile, CI="true") for _ in range(2))

@@ -81,7 +81,7 @@ def run(site_directory: Path, *arguments: str) -> list[str]:
     return done.stdout.splitlines()
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_the_package_has_nothing_but_an_entry_point(site_directory: Path) -> None:
     (metadata,) = site_directory.glob("*.dist-info")
     assert (metadata / "entry_points.txt").read_text().split("\n")[:2] == [
@@ -101,7 +101,7 @@ def test_it_is_found_by_name_and_its_options_are_checked(site_directory: Path) -
     ]
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_it_stores_answers_lookups_and_loads(site_directory: Path, tmp_path: Path) -> None:
     printed = run(site_directory, str(USE), str(tmp_path))
     assert printed == ["stored, found and restored"]

@@ -115,6 +115,7 @@ def test_a_fault_decides_the_verdict(check, kind, fault, verdict):
     assert found["engines"][0]["conversations"]["restored_share"] == 1
 
 
+@pytest.mark.xslow
 @pytest.mark.parametrize("reported_block", [12288, 1536])
 def test_the_blocks_of_eight_context_parallel_ranks_are_checked(check, reported_block):
     found = check(FakeVllm(reported_block=reported_block, **LONG_BLOCKS))
@@ -133,6 +134,7 @@ def test_a_slight_fault_of_the_longest_prompts_is_wrong_when_it_comes_again(chec
     )
 
 
+@pytest.mark.xslow
 @pytest.mark.parametrize("off", [0.2, 5])
 def test_one_difference_that_does_not_come_again_is_neither_wrong_nor_right(check, off):
     offs = itertools.chain([off], itertools.repeat(0))
@@ -196,6 +198,7 @@ def test_rounding_in_what_is_computed_again_is_no_fault(check):
     assert check(fake)["verdict"] == "right"
 
 
+@pytest.mark.xslow
 @pytest.mark.parametrize(("fault", "verdict"), [(0, "right"), (1, "wrong")])
 @pytest.mark.parametrize("pool", [27_000, 12_000])
 def test_a_needle_that_missed_is_tried_again(check, pool, fault, verdict):
@@ -224,6 +227,7 @@ def test_the_verdict_on_several_engines_names_what_all_of_them_cover(check):
     assert "in restores of up to 8,128 tokens" in check(fake)["cause"]
 
 
+@pytest.mark.xslow
 @pytest.mark.parametrize(
     ("settings", "words"),
     [
@@ -400,6 +404,7 @@ def test_a_wrong_url_is_one_line(capsys, url):
     assert f"{url!r} is not the URL of a server" in usage_error(capsys, "check", url)
 
 
+@pytest.mark.xslow
 def test_it_imports_neither_vllm_nor_torch():
     program = (
         "import sys; from umbp.cli.main import main; status = main(sys.argv[1:]);"

@@ -13,6 +13,8 @@ from umbp.check.server import Counts
 from umbp.check.text import Case
 from umbp.check.verdict import LOOKS, PromptGroup, Result, judge
 
+pytestmark = pytest.mark.slow
+
 NOISES = {
     "dense": lambda chance: chance.lognormvariate(-3.5, 0.3),
     "experts, with rare jumps": lambda chance: chance.lognormvariate(-3.5, 0.8),
@@ -61,7 +63,7 @@ def verdicts(servers, noise, fault=lambda number: 0, conversations=64, computes_
     return found
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 @pytest.mark.parametrize("kind", NOISES)
 def test_noise_is_never_wrong_and_seldom_undecided(kind):
     found = verdicts(100, NOISES[kind])

@@ -14,6 +14,8 @@ from umbp.backends.sharing.address import parse_address
 from umbp.backends.sharing.settings import PoolSettings
 from umbp.cli.main import EXIT_USAGE, main
 
+pytestmark = pytest.mark.slow
+
 MIB = 1 << 20
 LRU = {"eviction_policy": "lru"}
 DISK = {"total_capacity_bytes": "4MiB", "disk_path": "kv", "disk_capacity_bytes": "1GiB"}
@@ -312,7 +314,6 @@ def shared_disk(**options):
     return {"backend": "shared", "disk_path": "kv"} | sizes | options
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("write_kib", "read_kib"), [(1024, 1024), (10, 1024), (1024, 16)])
 def test_a_shared_disk_has_the_size_and_the_rates_of_the_engines_disks(size, write_kib, read_kib):
     def sized(options, engines):

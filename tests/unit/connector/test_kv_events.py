@@ -441,6 +441,7 @@ class _SmallPool(_EvictingPool):
         return super().take_evictions()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(40))
 def test_at_rest_a_subscriber_knows_exactly_what_all_ranks_hold(seed: int) -> None:
     random_ = random.Random(seed)

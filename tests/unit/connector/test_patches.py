@@ -90,6 +90,7 @@ def test_the_table_has_every_patch(changes):
         )
 
 
+@pytest.mark.slow
 def test_every_patch_of_the_table_is_in_the_source(changes):
     gone = []
     for hook in HOOKS:

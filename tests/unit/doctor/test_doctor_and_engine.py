@@ -29,6 +29,8 @@ from umbp.doctor.engine import transfer_keys
 from umbp.doctor.host import Host, Probed
 from umbp.doctor.probe import probe
 
+pytestmark = pytest.mark.slow
+
 EXTRA = "kv_connector_extra_config"
 MODEL = {
     "architectures": ["LlamaForCausalLM"],
@@ -200,7 +202,6 @@ def test_doctor_and_engine_agree(parser, home, capsys, transfer, flags, cause):
         assert cause in str(refusal.value) + capsys.readouterr().err.partition("error: ")[2]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "text", "words"),
     [
@@ -320,7 +321,6 @@ def test_doctor_and_engine_warn_alike(
     assert of_the_engine(parser, file, caplog) == set(warnings.values())
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "flags",
     [
@@ -335,7 +335,7 @@ def test_a_shared_pool_is_not_advised_where_it_cannot_work_or_may_not_help(home,
     assert of_the_doctor(write(home, umbp(), TWO | flags), capsys) == {}
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 @pytest.mark.parametrize(
     ("options", "expected"),
     [
@@ -388,7 +388,6 @@ def test_no_flag_is_missed_where_the_doctor_cannot_see_it_or_rocm_waits(home, ca
     assert of_the_doctor(write(home, disk("~/new")), capsys) == {}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "subjects"),
     [

@@ -21,6 +21,8 @@ from umbp.doctor import copy_paths
 from umbp.doctor.finding import Level
 from umbp.doctor.host import Host, Probed
 
+pytestmark = pytest.mark.slow
+
 SHARED = {"backend": "shared"}
 
 
@@ -118,7 +120,6 @@ def test_a_missing_server_fails_only_if_the_engine_starts_none(host, temporary):
         assert_found(found("server", host, options), "fail", "not a server of backend shared")
 
 
-@pytest.mark.slow
 def test_a_running_server_has_the_memory_and_the_disk(host, served):
     options, disk, server = served
     assert_found(found("server", host, options), "ok", f"process {server.pid}", "64 MiB", disk)
@@ -173,7 +174,6 @@ def test_the_doctor_advises_a_shared_pool_and_leaves_nothing(temporary, capsys, 
     assert not list(temporary.iterdir())
 
 
-@pytest.mark.slow
 def test_the_copies_are_checked_with_a_server_that_ends_and_not_with_a_running_one(
     served, temporary
 ):

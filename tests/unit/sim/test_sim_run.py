@@ -18,7 +18,7 @@ from umbp.sim.workload.summary import as_json, tallies, total
 from umbp.sim.workload.traffic import Traffic
 from umbp.trace.replay import play
 
-pytestmark = pytest.mark.usefixtures("quiet_simulation")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quiet_simulation")]
 
 TRAFFIC = Traffic(conversations=16, rate_per_s=16.0)
 

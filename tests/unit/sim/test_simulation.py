@@ -42,7 +42,7 @@ def test_a_second_engine_restores_what_the_first_has_stored(kind: ModelKind, ran
         engine.close()
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 @pytest.mark.skipif(
     vllm_is_before(0, 34), reason="vLLM before 0.34 has no such hashes beside a connector"
 )
@@ -62,7 +62,7 @@ def test_hashes_that_come_late_because_of_a_drafter_do_no_harm(
     assert restored
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 @pytest.mark.parametrize("kind", [ModelKind.DENSE, ModelKind.HYBRID])
 def test_ranks_that_split_the_tokens_of_a_block_restore_them(kind: ModelKind) -> None:
     restored = 0

@@ -73,7 +73,7 @@ def test_shared_pools_have_the_same_memory_and_only_that_of_a_host_has_a_disk(fo
     assert copied < 0.9 * shared
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_a_log_without_replicas_is_spread_as_by_chance(forecast):
     deployment = attrs.evolve(forecast.deployment, follows_log=False)
     hits = Forecast(log_of(PROMPTS), deployment, quiet, exact=False).hits(

@@ -63,7 +63,7 @@ class Rank:
         return results[0].outcome
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 @pytest.mark.parametrize("check", CHECKS, ids=lambda check: check.__name__)
 def test_rank_1_follows_every_rule_of_the_contract(check, path):
     def make(case):
@@ -110,7 +110,7 @@ def store_and_load(path, rank, others_have_stored, answers):
     this.pool.close(PATIENCE_S)
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_four_processes_keep_one_copy_and_read_all_of_it(path):
     spawn = multiprocessing.get_context("spawn")
     barrier, answers = spawn.Barrier(RANKS), spawn.Queue()

@@ -39,7 +39,7 @@ def test_the_kernel_moves_every_layout_as_by_hand() -> None:
     assert len(run("interpreted_rows.py", TRITON_INTERPRET="1")) == LAYOUT_COUNT
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_the_kernel_compiles_for_gpus_of_both_makers(tmp_path: Path) -> None:
     assert len(run("compiled_rows.py", TRITON_CACHE_DIR=str(tmp_path))) == COMPILED_COUNT
 

@@ -181,6 +181,7 @@ def test_one_cpu_needs_no_advice_with_or_without_the_node_of_its_gpu(host):
     assert_found(found("NUMA", gh200(host)), "ok", "one node")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("policy", "warns"),
     [

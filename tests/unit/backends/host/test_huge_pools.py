@@ -63,6 +63,7 @@ def test_ranks_with_one_pool_share_its_pages(host):
         assert huge_mappings() == [4 * PAGE] * 2
 
 
+@pytest.mark.xslow
 @pytest.mark.parametrize("starter", ["the engine", "an operator"])
 def test_ranks_unmap_the_pool_of_a_dead_server_and_the_next_reads_the_disk(host, starter):
     # Neither the pool nor its halves are whole pages.
@@ -111,6 +112,7 @@ def test_a_server_without_its_pages_is_worth_another_start(host, capsys, kind):
     assert "--use-hugepages asks for 5 huge pages of 2 MiB, but 4 are " in capsys.readouterr().err
 
 
+@pytest.mark.xslow
 @pytest.mark.parametrize("foreign", [{"dram_use_hugepages": 1}, {"cpu_hugepage_block_size": "2MB"}])
 @pytest.mark.parametrize("backend", ["memory", "shared"])
 @pytest.mark.parametrize("pages", [4, 5])

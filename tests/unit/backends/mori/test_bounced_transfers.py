@@ -208,6 +208,7 @@ def no_lag(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(bounced, "_HOST_LAG", 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("reaches_device", [False, True])
 @pytest.mark.parametrize("announced", [False, True])
 @pytest.mark.parametrize("threads", [1, 3])

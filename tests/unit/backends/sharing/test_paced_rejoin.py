@@ -16,6 +16,8 @@ from umbp.backends.host import buffer
 from umbp.backends.sharing.options import SharedOptions
 from umbp.errors import ConfigError
 
+pytestmark = pytest.mark.slow
+
 PAGE, PIECES = mmap.PAGESIZE, 8
 GLOBAL, RELAXED = 0, 2
 

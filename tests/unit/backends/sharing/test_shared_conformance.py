@@ -52,6 +52,7 @@ def test_a_pool_with_a_disk(host, check):
     )
 
 
+@pytest.mark.xslow
 @pytest.mark.parametrize("check", CLASS_CHECKS, ids=names)
 def test_the_class_with_a_disk(host, check):
     check(SharedPoolBackend, lambda case, folder: on_disk(host, case, folder))

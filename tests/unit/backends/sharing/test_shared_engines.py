@@ -31,6 +31,8 @@ from umbp.backends.sharing.options import SharedOptions
 from umbp.backends.sharing.tally import BusyTime, PoolTally
 from umbp.errors import ConfigError
 
+pytestmark = pytest.mark.slow
+
 OTHER = bytes(range(100, 116))
 
 
@@ -170,7 +172,7 @@ def test_every_engine_hears_of_an_eviction(host):
         assert sorted(gone) == prompt(1)
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 @pytest.mark.parametrize(
     ("details", "problem"),
     [

@@ -22,6 +22,8 @@ from umbp.backends.layered import Cut
 from umbp.backends.sharing import member
 from umbp.errors import BackendError, BackendUnavailable
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def peer():
@@ -219,7 +221,6 @@ def test_a_rank_says_why_a_server_keeps_hanging_up(host, monkeypatch, caplog):
     until(lambda: "this engine has no pool yet: the connection is closed" in caplog.text)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("method", ["store", "restore"])
 def test_an_engine_that_is_stopped_in_a_copy_blocks_no_other_and_loses_no_byte(host, peer, method):
     rank = host.rank(options := host.options(32))
@@ -235,7 +236,6 @@ def test_an_engine_that_is_stopped_in_a_copy_blocks_no_other_and_loses_no_byte(h
     assert rank.restore(prompt(1)) == rank.restore(prompt(7)) == 16
 
 
-@pytest.mark.slow
 def test_half_a_store_of_a_killed_engine_is_never_found_and_its_room_comes_back(host, peer):
     peer.run(shared_rig.begin_held, options := host.options(16), "store", prompt(1))
     rank, server = host.rank(options), host.server_id

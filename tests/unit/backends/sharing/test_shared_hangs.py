@@ -50,6 +50,7 @@ def patch_pools(host, monkeypatch, code):
     monkeypatch.setenv("PYTHONPATH", str(host.folder), prepend=os.pathsep)
 
 
+@pytest.mark.xslow
 def test_a_pool_that_hangs_alone_ends_its_server_and_its_rank_says_so(host, caplog, capfd):
     server = host.serve(program=IMPATIENT)
     _, children = two_ranks(host, host.options(None))
@@ -65,6 +66,7 @@ def test_a_pool_that_hangs_alone_ends_its_server_and_its_rank_says_so(host, capl
     until(lambda: sum("has ended; this engine" in one for one in warnings()) == 2)
 
 
+@pytest.mark.xslow
 def test_a_pool_whose_lock_is_never_released_ends_its_server(host, monkeypatch):
     patch_pools(
         host,
@@ -117,6 +119,7 @@ def test_a_server_ends_after_its_last_engine_although_a_pool_is_stopped(host, mo
     assert (finding.level, "the pool of rank 1" in finding.what) == (Level.WARN, True)
 
 
+@pytest.mark.xslow
 def test_the_doctor_names_the_process_that_is_stopped(host, monkeypatch):
     server, options = host.serve(), host.options(None)
     _, children = two_ranks(host, options)

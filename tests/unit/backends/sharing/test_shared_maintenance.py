@@ -20,6 +20,8 @@ from umbp.backends.sharing import server_disk
 from umbp.backends.sharing.settings import PoolSettings
 from umbp.errors import BackendError, ConfigError
 
+pytestmark = pytest.mark.slow
+
 RELEASES = Path(__file__).parents[3] / "releases"
 
 
@@ -29,7 +31,6 @@ def without_mount(host, monkeypatch):
     monkeypatch.setattr(server_disk, "own_folder", lambda _: own_folder(host.folder / "unmounted"))
 
 
-@pytest.mark.slow
 def test_engines_from_before_and_after_a_new_disk_follow_one_epoch(host, caplog):
     server = host.serve()
     old, rank = epoch_of(host), host.rank(host.options(None))
@@ -74,7 +75,6 @@ def test_engines_that_start_their_server_go_on_without_a_lost_volume(host, caplo
     assert host.rank(options).restore(prompt(1)) == 16
 
 
-@pytest.mark.slow
 def test_a_server_that_restarts_without_its_volume_serves_from_memory(host, caplog):
     (volume := host.folder / "volume").mkdir()
     disk = host.disk() | {"disk_path": str(volume / "kv")}
@@ -88,7 +88,6 @@ def test_a_server_that_restarts_without_its_volume_serves_from_memory(host, capl
     assert not volume.exists()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("who", ["the engine", "the server", "the engine, while no server runs"])
 def test_a_reset_outlasts_the_host_on_a_disk_of_0_10(host, who, request):
     shutil.unpack_archive(RELEASES / "0.10.0/adapter_disk.zip", host.folder)
@@ -112,7 +111,6 @@ def test_a_reset_outlasts_the_host_on_a_disk_of_0_10(host, who, request):
     assert epoch_of(host, namespace=bytes(16)).current() == saved
 
 
-@pytest.mark.slow
 def test_a_reset_that_no_disk_has_got_fails_and_the_next_server_copies_it(host, without_mount):
     server = host.serve(**host.disk())
     SharedPoolBackend.label_kv_on_disk(host.options(None), NAMESPACE, {"a": 1}, "model")
@@ -129,7 +127,6 @@ def test_a_reset_that_no_disk_has_got_fails_and_the_next_server_copies_it(host, 
     assert epoch_of(host).current() == epoch != before
 
 
-@pytest.mark.slow
 def test_a_backup_of_the_disk_does_not_undo_a_reset(host):
     server, disk = host.serve(**host.disk()), host.folder / "disk"
     source = epoch_of(host)
@@ -152,7 +149,6 @@ def test_a_reset_on_the_disk_by_an_engine_of_0_10_reaches_the_servers_engines(ho
     until(lambda: source.current() != before)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("has_disk", [False, True])
 def test_a_cleaning_costs_no_kv(host, has_disk):
     host.serve(**host.disk() if has_disk else {})
@@ -191,7 +187,7 @@ def test_a_server_that_restores_its_files_undoes_no_reset_that_it_has_not_seen(h
         host.address.beside("json").unlink()
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_a_server_that_has_lost_its_address_ends_and_its_engines_join_the_next(host):
     old, rank = host.serve(), host.rank(host.options(None))
     with stopped(old.pid):
@@ -218,7 +214,7 @@ def two_ranks(host, **disk):
     return server, ranks, psutil.Process(server.pid).children()
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 def test_each_ranks_pool_has_a_process_which_writes_its_last_blocks_at_a_stop(host):
     slow = host.disk() | {"disk_write_bytes_per_s": BLOCK}
     server, ranks, children = two_ranks(host, **slow)
@@ -234,7 +230,7 @@ def test_each_ranks_pool_has_a_process_which_writes_its_last_blocks_at_a_stop(ho
         until(lambda one=one, rank=rank: one.has_server and one.restore(prompt(1, rank=rank)) == 16)
 
 
-@pytest.mark.slow
+@pytest.mark.xslow
 @pytest.mark.parametrize("victim", ["the server", "a pool"])
 def test_a_server_and_its_processes_end_together(host, victim):
     server, _, children = two_ranks(host)

@@ -99,6 +99,7 @@ ORDERS = [
 ]
 
 
+@pytest.mark.xslow
 @pytest.mark.parametrize("order", ORDERS)
 @pytest.mark.parametrize(
     ("volumes", "site"),

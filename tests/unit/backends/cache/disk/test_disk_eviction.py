@@ -15,6 +15,8 @@ from waiting import PATIENCE_S, until
 from umbp.backends.base import Prefix, PrefixUse
 from umbp.backends.memory import MemoryBackend
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("restarts", [False, True])
 def test_a_prompt_loses_its_end_first(tmp_path, restarts):
