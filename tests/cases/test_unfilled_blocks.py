@@ -364,6 +364,7 @@ def next_turn_hits(retention, answer):
 has_plans = pytest.mark.skipif(vllm_is_before(0, 35), reason="plans of real models need 0.35")
 
 
+@pytest.mark.slow
 @has_plans
 @pytest.mark.parametrize("retention", [0, None])
 def test_no_turn_resumes_from_a_state_that_an_earlier_stage_has_not_written(retention, monkeypatch):
@@ -374,6 +375,7 @@ def test_no_turn_resumes_from_a_state_that_an_earlier_stage_has_not_written(rete
         next_turn_hits(retention, answer=2)
 
 
+@pytest.mark.slow
 @has_plans
 def test_a_state_from_an_earlier_step_of_the_answer_stays_cached():
     assert next_turn_hits(0, answer=5) == {1}
