@@ -149,6 +149,7 @@ def test_rocm_s_allocator_gets_the_blame_for_a_size_only_if_it_takes_another(gpu
     assert page_locks.is_pageable(buffer.open_buffer(SIZE, **ON_A_GPU))
 
 
+@pytest.mark.mori  # Only that profile has PyTorch for a GPU.
 @pytest.mark.skipif(not torch.backends.cuda.is_built(), reason="needs PyTorch for a GPU")
 @pytest.mark.parametrize(
     "name", ["GetLastError", "ThreadExchangeStreamCaptureMode", "DeviceGetAttribute"]
