@@ -103,7 +103,7 @@ def _gpu_nodes(root: Path, statuses: list[str], without_cpus: frozenset[int]) ->
     others = without_cpus - named - _nodes_in(root, "has_normal_memory", _NONE)
     if not others:
         return named
-    # A container has the files of only its own GPUs, and with MIG, nobody can read them.
+    # A container sees only the status files of its own GPUs. MIG makes those files unreadable.
     gpus = [gpu for gpu in gpus_on_bus(root) if gpu.is_nvidia]
     is_coherent = bool(named) or "" in statuses or any(gpu.is_coherent for gpu in gpus)
     return named | others if is_coherent and not 0 < len(gpus) <= len(named) else named
