@@ -158,13 +158,6 @@ def _wait_section() -> Iterator[str]:
         "unless it finds one.\n"
     )
     yield (
-        "**The head start of a short load takes one step.** The workers report such a load as soon "
-        "as its copies are queued, and no request that has nothing to load passes it. A short load "
-        "gets a head start only if requests run, and if the last step has left none in the queue, "
-        "other than for its lookup or load. So each request waits for such head starts at most "
-        "once.\n"
-    )
-    yield (
         "**A load starts only for a request that vLLM could soon run.** vLLM starts loaded "
         "requests before all others, so umbp counts them against `--max-num-seqs` and "
         "`--max-loras`. To hide the copies, more requests may load than there are free places: one "

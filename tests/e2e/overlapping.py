@@ -8,8 +8,6 @@ import attrs
 from engine import prompt
 
 IN_STEP, HEAD_START = "loads_in_step", "loads_head_start"
-NEXT_STEP = "next_step"
-"""A short load, as if requests ran: vLLM hears of it before any of its KV has arrived."""
 LOADED_TOKENS = 700
 
 
@@ -17,26 +15,12 @@ def force(engine, kind):
     """Lets every load hide behind its step, however slow it is. A hybrid never loads in a step."""
     from umbp.connector.overlap.engine import allows_in_step
     from umbp.connector.scheduler import overlap, rates
-    from umbp.fsm.waits import Fact
 
     overlap.DELAY_S = rates.DELAY_S = 1e6
     scheduler = engine.scheduler
-    side = scheduler.connector.scheduler_side
-    side._overlap._allows_in_step = kind != HEAD_START and allows_in_step(
-        scheduler.vllm_config, scheduler.kv_cache_config
+    scheduler.connector.scheduler_side._overlap._allows_in_step = (
+        kind == IN_STEP and allows_in_step(scheduler.vllm_config, scheduler.kv_cache_config)
     )
-
-    def gather(inquiry):
-        side._questions._hides_in_step(inquiry)
-        # A request that really ran would change the batch, and with it the rounding.
-        inquiry.facts.runs_requests = kind == NEXT_STEP
-        inquiry.facts.has_backlog = False  # After a reset, a request waits for a step.
-
-    side._questions.queue._gatherers[Fact.OVERLAP] = gather
-
-
-def short_load_id(engine):
-    return engine.scheduler.connector.scheduler_side.core.short_load_id
 
 
 def skip_waits(_worker, is_skipping):
@@ -87,11 +71,9 @@ def hit_and_restored(process, kind, tokens, copies=1):
     hits = process.generate([tokens] * copies)
     assert len(set(hits[0].tokens)) > 5, "output does not vary, so it proves nothing"
     assert process.reset_local()
-    before, short_before = process.counters(), process.run(short_load_id)
+    before = process.counters()
     restored = process.generate([tokens] * copies)
     after = process.counters()
-    assert (process.run(short_load_id) != short_before) == (kind == NEXT_STEP)
-    kind = HEAD_START if kind == NEXT_STEP else kind
     assert after[kind] - before[kind] == after["loads_started"] - before["loads_started"] == 1
     assert restored[0].external_tokens == hits[0].local_tokens > 0
     return [one.tokens for one in hits], [one.tokens for one in restored]

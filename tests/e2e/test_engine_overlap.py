@@ -7,7 +7,6 @@ from hybrids import HYBRIDS
 from overlapping import (
     HEAD_START,
     IN_STEP,
-    NEXT_STEP,
     hit_and_restored,
     prepare,
     skip_waits,
@@ -30,7 +29,7 @@ TWO_RANKS = with_overlap(
 
 
 @pytest.mark.parametrize("settings", [DENSE], ids=["dense"])
-@pytest.mark.parametrize("kind", [IN_STEP, NEXT_STEP, HEAD_START])
+@pytest.mark.parametrize("kind", [IN_STEP, HEAD_START])
 def test_without_the_waits_the_answer_is_wrong(engine, kind):
     prepare(engine, kind)
     engine.workers(skip_waits, True)
@@ -42,10 +41,8 @@ def test_without_the_waits_the_answer_is_wrong(engine, kind):
     ("settings", "kind"),
     [
         pytest.param(DENSE, IN_STEP, id="dense, in step"),
-        pytest.param(DENSE, NEXT_STEP, id="dense, next step"),
         pytest.param(DENSE, HEAD_START, id="dense, head start"),
         pytest.param(WINDOWS, IN_STEP, id="windows"),
-        pytest.param(WINDOWS, NEXT_STEP, id="windows, next step"),
         pytest.param(TWO_RANKS, IN_STEP, id="two ranks, one pool"),
     ],
 )

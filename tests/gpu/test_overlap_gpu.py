@@ -9,7 +9,6 @@ from gpu_engines import on_a_gpu
 from overlapping import (
     HEAD_START,
     IN_STEP,
-    NEXT_STEP,
     hit_and_restored,
     prepare,
     skip_waits,
@@ -40,7 +39,7 @@ def engine(engines, model):
 
 
 @pytest.mark.parametrize("step", PROMPTS)
-@pytest.mark.parametrize("kind", [IN_STEP, NEXT_STEP, HEAD_START])
+@pytest.mark.parametrize("kind", [IN_STEP, HEAD_START])
 @pytest.mark.parametrize("model", ["llama_wide", "gemma_wide"])
 def test_the_answer_is_right_with_the_waits_and_wrong_without(engine, kind, step):
     prepare(engine, kind)
@@ -53,7 +52,7 @@ def test_the_answer_is_right_with_the_waits_and_wrong_without(engine, kind, step
     assert restored != hit
 
 
-@pytest.mark.parametrize("kind", [IN_STEP, NEXT_STEP, HEAD_START])
+@pytest.mark.parametrize("kind", [IN_STEP, HEAD_START])
 @pytest.mark.parametrize("model", ["llama_wide"])
 def test_requests_that_share_the_load_wait_for_it_too(engine, kind):
     prepare(engine, kind)
@@ -61,7 +60,7 @@ def test_requests_that_share_the_load_wait_for_it_too(engine, kind):
     assert restored == hit
 
 
-@pytest.mark.parametrize("kind", [IN_STEP, NEXT_STEP, HEAD_START])
+@pytest.mark.parametrize("kind", [IN_STEP, HEAD_START])
 @pytest.mark.parametrize("model", ["llama_wide"])
 def test_kv_that_is_stored_by_the_loading_step_is_right(engine, kind):
     prepare(engine, kind)

@@ -366,7 +366,7 @@ class World:
         if self.is_idle and tokens is None:
             return True
         if self.near.is_stopped:
-            waits_for_place = wait in (Wait.PLACE, Wait.HEAD_START) and self._loading()
+            waits_for_place = wait is Wait.PLACE and self._loading()
             if not (request.has_wanted_room or is_behind or waits_for_place):
                 raise Violation(f"a request that waits for {wait} holds up the queue")
             return False
@@ -530,8 +530,6 @@ class World:
             return one and (
                 *(one.request_id, one.kind, one.state, one.mode, one.failed, one.is_orphan),
                 *(one.begin_tokens, one.block_count, one.ranks_arriving, one.epoch),
-                one.object_pin is not None and one.object_pin.next_step,
-                one.job_id == core.short_load_id,
                 one.kind is LeaseKind.STORE and (one.delivered_s < now_s, steps.heard_s < now_s),
             )
 
@@ -541,7 +539,6 @@ class World:
                 *(one.request_id, one.status, one.num_computed_tokens, len(one.table)),
                 *(one.has_wanted_room, one.outcome, own.state, own.wait, own.keeps_place),
                 *(own.is_parked, lease(own.load), lease(own.joined), own.offered_free_blocks),
-                own in core.runs_next,
                 *(own.skips_lookups, own.skips_stores, own.planned_tokens, own.epoch),
                 *(own.local_tokens, own.hit_end_tokens, own in core.refreshes.held),
                 not one.table and (own.answered_s < now_s, own.wait_deadline_s < now_s),
@@ -560,7 +557,6 @@ class World:
             *(self.arrived, core.reserved_blocks, core.local_cache_is_stale),
             *map(frozenset, (self.near.flags, self.past, self.held, queue.slots.closed)),
             *(queue._has_slow_load, queue._is_idle, core.stores_keep_up),
-            "overlap" in self.scene.events and queue._has_backlog,
             queue._has_slow_load and queue._searched_s < now_s,
         )
 

@@ -152,8 +152,6 @@ LEASE_FIELDS = (
 )
 CORE_FIELDS = (
     "limits epoch requests leases loads parked_loads reserved_blocks other_loads "
-    # Only the fact ``runs_requests`` sets these, and ``exhaustive_admission`` searches it.
-    "runs_next short_load_id "
     "asked_blocks store_waits postponed "
     "filling counters quarantine deadlines pinned_blocks stores_keep_up sync_loads "
     "local_cache_is_stale now_s _all_ranks _table _submitted_s _out emit next_id refreshes "

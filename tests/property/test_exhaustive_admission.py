@@ -20,7 +20,7 @@ SCENES = {
     "a failed load before a good one": Scene(("Abc", "D", "E", "f"), 6, ("failures",)),
     "a shared load": Scene(("AB", "ABc", "AB"), 6, ("failures", "aborts")),
     "loads that overlap": Scene(("AB", "ABc", "D"), 5, ("overlap", "short step", "no pins")),
-    "a head start of one step": Scene(("", "A", "b"), 6, ("overlap", "no pins"), places=2),
+    "a load beside a running request": Scene(("", "A", "b"), 6, ("overlap", "no pins"), places=2),
     "slow lookups": Scene(("A", "bcd", ""), 5, ("silent backend", "pause"), ASKS),
     "an adapter and a store": Scene(("A", "b"), 4, ("unread adapter", "unstored blocks", "pause")),
     "synchronous loads": Scene(("Ab", "Ac"), 5, (), AdmissionOptions(load_async=False)),

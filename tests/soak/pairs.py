@@ -118,7 +118,7 @@ def draw_pairs(number: int, seed: int, *, is_quick: bool = False) -> Scenario:
 
 
 def with_chats(scenario: Scenario) -> Scenario:
-    """Adds chats if loads may overlap. Other actions leave a queue, which gets no head start."""
+    """Adds chats if loads may overlap. Other actions seldom load without a queue."""
     if not scenario.options.load_overlap:
         return scenario
     source, actions = random.Random(f"chats {scenario.seed}"), list(scenario.actions)

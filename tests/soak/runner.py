@@ -21,7 +21,6 @@ from soak.alone import (
 from soak.engine import ScenarioEngine, calm_plan, open_world
 from soak.harm_bounds import Comparison, require
 from soak.harm_runs import VllmHangs
-from soak.head_starts import HeadStartsAreShort
 from soak.models import model_of
 from soak.promised_hits import NothingLost
 from soak.promises import NoIdling, StoreWaitsEnd, WaitsEnd
@@ -39,7 +38,7 @@ Watch = Callable[[ScenarioEngine], Watcher]
 
 WATCHERS: Final[list[type[Watcher]]] = [
     *(WaitsEnd, StoreWaitsEnd, NoIdling, NothingLost, StoreLimitsHold),
-    *(RouterKnowsPool, RecordsAgree, HeadStartsAreShort),
+    *(RouterKnowsPool, RecordsAgree),
 ]
 """The checks of every scenario, beside those of the simulator itself."""
 

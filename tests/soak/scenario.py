@@ -137,7 +137,7 @@ class ActionKind(enum.Enum):
     prompts, until umbp has restored one."""
     CHAT = "chat"
     """The engine finishes other work. While one request decodes, an old prompt comes again, and
-    maybe further ones behind it. The next actions often meet its head start."""
+    maybe further ones behind it. The next actions often meet its load."""
     RESET = "reset"
     """A trainer changes the weights and empties both caches, or an operator empties only vLLM's."""
     RESET_RUNNING = "reset_running"

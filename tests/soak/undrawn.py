@@ -118,11 +118,6 @@ SETTINGS: Final = (
         only_in="vllm_compat/engine.py",
     ),
     Undrawn(
-        "runner_type",
-        "With a pooling model, short loads stay in their step, as they do before vLLM 0.35.",
-        only_in="identity vllm_compat/engine.py",
-    ),
-    Undrawn(
         "prefill_context_parallel_size",
         "umbp reads it only as it reads decode_context_parallel_size, which a trait draws.",
         only_in="identity vllm_compat/groups.py vllm_compat/heads.py",

@@ -49,7 +49,7 @@ from umbp.connector.start.support import (
     why_load_async,
 )
 from umbp.connector.vllm_compat import is_cacheable, tokens_per_block
-from umbp.connector.vllm_compat.engine import model_runner, reports_in_one_step, runner_rewinds
+from umbp.connector.vllm_compat.engine import model_runner, runner_rewinds
 from umbp.connector.vllm_compat.groups import planned_block_bytes
 from umbp.connector.vllm_compat.pipeline import writes_states_late
 from umbp.connector.vllm_compat.positions import Positions
@@ -217,7 +217,6 @@ def _open_overlap(
         clock=clock,
         may_delay=may_delay_steps(vllm_config),
         full_graph_tokens=full_graph_tokens(vllm_config),
-        reports_in_one_step=reports_in_one_step(vllm_config),
     )
 
 

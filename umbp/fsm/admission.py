@@ -35,18 +35,13 @@ def decide(core: "Core", request: RequestContext, facts: events.AdmissionAsked) 
     """Answers the engine: wait, compute or load."""
     _end_reservation(core, request)  # If it had a load, that has failed, and its blocks are gone.
     request.object_pin = None
-    core.runs_next.discard(request)
     found = core.hit_tokens(request.request_id, facts.local_tokens, core.now_s)
     hit = found if isinstance(found, int) else None
     wait = wait_of(core, request, facts, hit)
     if wait is not None:
         _wait(core, request, facts, wait)
         return
-    is_short = facts.hides_in_step and may_pin(request, facts.free_blocks)
-    # A prompt's step waits for the host, and the running requests with it. So a load's host work
-    # goes into the step before. With a backlog, that one computes prompts, too, or is long anyway.
-    if is_short and facts.runs_requests and not facts.has_backlog:
-        core.runs_next.add(request)
+    may_promise = facts.hides_in_step and may_pin(request, facts.free_blocks)
     request.wait, request.keeps_place = _ROOM, True
     request.load_begin_tokens = facts.local_tokens
     request.offered_free_blocks = max(request.offered_free_blocks, facts.free_blocks)
@@ -54,7 +49,7 @@ def decide(core: "Core", request: RequestContext, facts: events.AdmissionAsked) 
         core.emit(commands.Compute(request))
     elif facts.is_synchronous:
         core.emit(commands.Load(request, hit, LoadMode.SYNC))
-    elif is_short and request not in core.runs_next:
+    elif may_promise:
         core.emit(commands.PinObjects(request, LoadMode.IN_STEP))
     else:
         core.emit(commands.Load(request, hit, LoadMode.BETWEEN_STEPS))
@@ -89,7 +84,7 @@ def _wait(core: "Core", request: RequestContext, facts: events.AdmissionAsked, w
 
 def promise_load(core: "Core", request: RequestContext, event: events.ObjectsPinned) -> None:
     """Offers an `in_step` load if every rank has pinned its objects, or else `between_steps`."""
-    request.object_pin = _pin_of(event, in_step=True, next_step=False)
+    request.object_pin = _pin_of(event, in_step=True)
     mode = LoadMode.BETWEEN_STEPS if request.object_pin is None else LoadMode.IN_STEP
     core.emit(commands.Load(request, request.hit_end_tokens - request.load_begin_tokens, mode))
 
@@ -98,17 +93,13 @@ def start_ahead(core: "Core", request: RequestContext, event: events.ObjectsPinn
     """Starts the load, as `head_start` if every rank has pinned its objects."""
     assert request.load_job_id is not None
     lease = core.leases[request.load_job_id]
-    lease.object_pin = _pin_of(event, in_step=False, next_step=request in core.runs_next)
+    lease.object_pin = _pin_of(event, in_step=False)
     core.counters.loads_head_start += lease.object_pin is not None
-    if lease.object_pin is not None and request in core.runs_next:
-        core.short_load_id = lease.job_id
     core.emit(commands.StartLoad(lease))
 
 
-def _pin_of(event: events.ObjectsPinned, *, in_step: bool, next_step: bool) -> ObjectPin | None:
-    if not event.pin_id:
-        return None
-    return ObjectPin(event.pin_id, event.copy_s, event.hide_s, in_step, next_step)
+def _pin_of(event: events.ObjectsPinned, *, in_step: bool) -> ObjectPin | None:
+    return ObjectPin(event.pin_id, event.copy_s, event.hide_s, in_step) if event.pin_id else None
 
 
 def leave_queue(core: "Core", request: RequestContext, _: object = None) -> None:

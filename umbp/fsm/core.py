@@ -94,8 +94,6 @@ class Core(StoreRules):
         parked_loads: The loads, open or not, whose requests have not started yet.
         reserved_blocks: The free blocks that these requests need to start.
         other_loads: The same for each request that is parked for another connector's load.
-        runs_next: The requests whose last offer was a short load with a head start of one step.
-        short_load_id: The last load whose request is to run one step after its start, or 0.
         asked_blocks: Blocks that the open lookups ask about.
         store_waits: Steps that have waited for deferred stores since the last one ended.
         postponed: Stores that wait for room below the limits, the oldest first.
@@ -115,8 +113,6 @@ class Core(StoreRules):
         self.parked_loads: dict[int, TransferLease] = {}
         self.reserved_blocks = 0
         self.other_loads: dict[RequestContext, int] = {}
-        self.runs_next: set[RequestContext] = set()
-        self.short_load_id = 0
         self.asked_blocks: int = 0
         self.store_waits: int = 0
         self.postponed: deque[PostponedStore] = deque()

@@ -367,7 +367,6 @@ def _drop_request(core: "Core", request: RequestContext) -> None:
     admission.leave_queue(core, request)
     core.refreshes.release(request)
     core.filling.pop(request.request_id, None)
-    core.runs_next.discard(request)
     del core.requests[request.request_id]
 
 

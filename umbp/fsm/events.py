@@ -39,8 +39,6 @@ class AdmissionAsked:
         unstored_depth: How far its blocks reach into the free ones, if some are not stored yet.
         is_synchronous: The engine is set to load before the forward pass.
         hides_in_step: Its load would take no longer than the step.
-        runs_requests: Requests of earlier steps run, and a head start would take only one step.
-        has_backlog: The last step has left requests in the queue, other than for their lookups.
         is_behind_lookup: It may not pass an earlier request, but its lookup may begin.
         joined_is_gone: The last load that it waited for has come, and may be evicted again.
         lapsed_blocks: The reserve of requests that have gone back into the queue after a failure.
@@ -69,8 +67,6 @@ class AdmissionAsked:
     has_slow_load: bool = False
     is_idle: bool = False
     others_blocks: int = 0
-    runs_requests: bool = False
-    has_backlog: bool = False
 
 
 @value(eq=False)

@@ -49,7 +49,7 @@ class LoadMode(enum.Enum):
     BETWEEN_STEPS = "between_steps"
     """Its request waits for all of it, while others run."""
     HEAD_START = "head_start"
-    """Its request waits until the rest can hide behind a step, and for at least one step."""
+    """Its request waits until the rest can hide behind a step."""
     IN_STEP = "in_step"
     """Its request runs at once, and each layer waits for its own KV."""
 

@@ -30,7 +30,6 @@ from umbp.fsm.waits import TESTED_ROWS, WAITS, Fact, reserve_of, wait_of
 
 # Before Python 3.12, access to the members of an enum is slow.
 _ROOM: Final = Wait.ROOM
-_LOOKUP: Final = Wait.LOOKUP
 _FOR_LOAD: Final = (Wait.LOAD, Wait.OTHER_LOAD)
 _HIT: Final = Fact.HIT
 _GPU_BLOCKS: Final = Fact.GPU_BLOCKS
@@ -94,12 +93,12 @@ class QueuePass:
         # The request that no later one may pass.
         self._first: RequestContext | None = None
         self._looks_ahead = False
-        self._skipped = self._looking_up = 0
+        self._skipped = 0
         # The lookup that was open before the present question.
         self._question_id: int | None = None
         self.slots = LoraSlots()
-        # See ``AdmissionAsked``. They hold for a whole step.
-        self._has_slow_load = self._is_idle = self._has_backlog = False
+        # See ``AdmissionAsked``. Both hold for a whole step.
+        self._has_slow_load = self._is_idle = False
         # When a way through the whole queue last found no request to start.
         self._searched_s = -math.inf
         # The circumstances in which a costly fact last confirmed a wait, and the free blocks then.
@@ -139,7 +138,6 @@ class QueuePass:
             or local_tokens != request.load_begin_tokens
             or free_blocks > request.offered_free_blocks
             or request.object_pin is not None
-            or request in self._core.runs_next
             or self._may_matter(request) != _NOTHING
         ):
             return None
@@ -196,7 +194,6 @@ class QueuePass:
             and not facts.unstored_depth
             and not wait_of(core, request, facts, hit, rows[tested:])
         ):
-            facts.has_backlog = self._has_backlog
             gatherers[_OVERLAP](inquiry)
 
     def _is_confirmed(self, inquiry: Inquiry, wait: Wait) -> bool:
@@ -217,16 +214,12 @@ class QueuePass:
         """Notes that the core has made the request of the present question wait."""
         request = delay.request
         self._delaying.add(request)
-        self._looking_up += delay.wait is _LOOKUP
         self._skipped += request.question_id in (None, self._question_id)
         if not delay.may_pass and self._first is None:
             self._first, self._looks_ahead = request, WAITS[delay.wait].looks_ahead
 
-    def end(self, running: int) -> None:
-        """Notes that the engine asks about no more requests in this step, and how many run."""
-        core = self._core
-        others, self._looking_up = len(core.requests) - running - self._looking_up, 0
-        self._has_backlog = others > 0 and others > len(core.parked_loads) + len(core.other_loads)
+    def end(self) -> None:
+        """Notes that the engine asks about no more requests in this step."""
         self._first, self._looks_ahead, self._skipped, self.is_closed = None, False, 0, False
         if self.delayed or self._delaying:
             self.delayed, self._delaying = self._delaying, set()

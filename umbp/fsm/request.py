@@ -55,7 +55,6 @@ class Wait(enum.Enum):
     LOOKUP_LIMIT = "lookup_limit"
     SHARED_LOAD = "shared_load"
     LORA_SLOT = "lora_slot"
-    HEAD_START = "head_start"
     PLACE = "place"
     RESERVED = "reserved"
     STORE = "store"
@@ -74,12 +73,6 @@ class ObjectPin:
     copy_s: float  # How long it should take.
     hide_s: float  # Its request may run when this much is left.
     in_step: bool  # Its request runs in the step that starts it.
-    next_step: bool = False  # Its request runs in the step after that, however little has arrived.
-
-    @property
-    def is_short(self) -> bool:
-        """Whether all of the load can hide behind a step. It then passes the longer loads."""
-        return self.in_step or self.next_step
 
 
 @value

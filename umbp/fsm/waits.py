@@ -63,7 +63,7 @@ class Fact(enum.Enum):
     BLOCKS = "needed_blocks"
     BLOCKS_IN_USE = "needed_blocks, lowered by the blocks that it shares with running requests"
     UNSTORED = "unstored_depth"
-    OVERLAP = "hides_in_step, runs_requests, has_backlog. No row reads them: they choose a mode"
+    OVERLAP = "hides_in_step, which no row reads: it chooses the mode of a load"
 
     __hash__ = object.__hash__
 
@@ -136,16 +136,6 @@ def _shares_load(
 def _lacks_slot(_core: "Core", _: RequestContext, facts: AdmissionAsked, hit: int | None) -> bool:
     batch = facts.batch
     return batch is not None and batch.lacks_lora_slot and (bool(hit) or not facts.is_idle)
-
-
-def _follows_short_load(
-    core: "Core", _: RequestContext, facts: AdmissionAsked, hit: int | None
-) -> bool:
-    """A request that passed could take the place, or fill the next steps with its own prompt."""
-    load = None if hit else core.parked_loads.get(core.short_load_id)
-    if load is None or load.request is None or not (load.ranks_silent and is_coming(load)):
-        return False
-    return not (facts.has_slow_load and is_overdue(load.request, Wait.LOAD, core.now_s))
 
 
 def _lacks_place(_core: "Core", _: RequestContext, facts: AdmissionAsked, hit: int | None) -> bool:
@@ -250,13 +240,6 @@ WAITS: Final = {
         may_pass=True,
         needs=(Fact.BATCH,),
         ends_because="Once a slot is owed to it, no later request gets blocks for that slot.",
-    ),
-    Wait.HEAD_START: WaitRow(
-        _follows_short_load,
-        "An earlier request has had the one step of its head start.",
-        may_pass=False,
-        needs=(Fact.BATCH,),
-        ends_because="The workers report that load at once, and with a backlog no other begins.",
     ),
     Wait.PLACE: WaitRow(
         _lacks_place,

@@ -8,7 +8,7 @@ from typing import Any
 
 import attrs
 
-from umbp.compat.traces import current_limits
+from umbp.compat.traces import ShortHeadStarts, current_limits
 from umbp.errors import ConfigError, UmbpError
 from umbp.fsm import Core, CoreLimits, TransferLease
 from umbp.trace.codec import decode_event, encode_command
@@ -48,9 +48,11 @@ def play(lines: Iterable[str], where: str) -> Iterator[Played]:
     """Replays a trace, and yields each line. ``where`` is the trace's name in error messages."""
     transitions: list[Transition] = []
     has_waits = False  # Before format 3, traces lack the events that change a wait.
+    head_starts = ShortHeadStarts()
 
     def note(subject: Any, event: Any, source: Any, _: float) -> None:
         is_lease = isinstance(subject, TransferLease)
+        wait = subject.wait.value if has_waits and not is_lease and subject.wait else ""
         transitions.append(
             Transition(
                 str(subject.request_id),
@@ -60,7 +62,7 @@ def play(lines: Iterable[str], where: str) -> Iterator[Played]:
                 type(event).__name__,
                 source.name,
                 subject.state.name,
-                subject.wait.value if has_waits and not is_lease and subject.wait else "",
+                head_starts.recorded_wait(str(subject.request_id), wait),
             )
         )
 
@@ -73,7 +75,7 @@ def play(lines: Iterable[str], where: str) -> Iterator[Played]:
                 continue
             transitions.clear()
             has_waits |= line["event"] == "RequestArrived"
-            difference = _give(core, line)
+            difference = _give(core, head_starts.current_line(line))
             now_s = float(line["now_s"])
         except (ValueError, KeyError, TypeError) as error:
             if isinstance(error, UmbpError):

@@ -37,6 +37,8 @@ WAIT_GAUGES: Final = {
 }
 """The names of these values are their labels."""
 
+_OLD_WAIT_GAUGES: Final = tuple(f"{state.value} head_start" for state in LIVE_STATES)
+
 RESULTS: Final = ("found", "missed")
 
 PAUSES_S: Final = {"seconds": 60, "minutes": 600, "tens_of_minutes": 3600, "hours": math.inf}
@@ -337,8 +339,9 @@ METRICS: Final = (
     ),
     _gauge(
         "live_requests",
-        {name: name for name in WAIT_GAUGES.values()},
-        "Requests by their state and by the reason why they wait. Each request counts once.",
+        {name: name for name in (*WAIT_GAUGES.values(), *_OLD_WAIT_GAUGES)},
+        "Requests by their state and by the reason why they wait. Each request counts once. "
+        "Only umbp 0.12 reports the wait `head_start`.",
         labels="state wait",
     ),
     _gauge(

@@ -22,7 +22,6 @@ class OverlapPlanner:
         pin_wait_s: How long the planning of a step may wait for pins, in all.
         may_delay: Whether a load may make a step longer, by ``DELAY_S``.
         full_graph_tokens: A request with this few new tokens may wait for all layers at once.
-        reports_in_one_step: Whether a worker's report in a step is in time for the next step.
     """
 
     _pinner: Pinner | None
@@ -33,7 +32,6 @@ class OverlapPlanner:
     _clock: Callable[[], float]
     _may_delay: bool = True
     _full_graph_tokens: int = 0
-    reports_in_one_step: bool = True
     rate: CopyRate = attrs.field(factory=CopyRate, init=False)
     last_pin_id: int = attrs.field(default=0, init=False)
     # Of the step that vLLM is planning.
@@ -46,18 +44,17 @@ class OverlapPlanner:
         return self.rate.is_usable(self._clock())
 
     def hides_in_step(self, core: Core, context: RequestContext, local_tokens: int) -> bool:
-        """Returns whether the load of a hit would hide behind the first step of its request."""
+        """Returns whether the load of a hit would hide behind the step that vLLM is planning."""
         # A worker notices a changed adapter only during the step.
         if not (self._allows_in_step and self.is_active) or context.source.lora_request is not None:
             return False
         total_s, hide_s = self._predict(context, context.hit.objects(local_tokens))
         beside = 0
         for load in core.loads.values():
-            pin = load.object_pin
-            if pin is not None and pin.is_short and pin.pin_id >= self._first_pin_id:
-                total_s += pin.copy_s
-            elif load.ranks_silent:
+            if load.ranks_silent:
                 beside += load.block_count
+            elif load.object_pin is not None and load.object_pin.pin_id >= self._first_pin_id:
+                total_s += load.object_pin.copy_s
         # Background loads take half of the bus until they end.
         total_s += min(total_s, self.rate.predict_s(beside))
         return total_s <= hide_s and total_s * self.rate.early_share <= DELAY_S

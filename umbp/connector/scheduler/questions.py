@@ -23,7 +23,6 @@ import attrs
 from umbp.connector.identity.adapters import AdapterHashes
 from umbp.connector.kv.groups import GroupRules
 from umbp.connector.scheduler import facts
-from umbp.connector.scheduler.admission import Admission
 from umbp.connector.scheduler.driver import CoreDriver
 from umbp.connector.scheduler.gpu_blocks import GpuReuse
 from umbp.connector.scheduler.hit_finder import HitFinder
@@ -47,7 +46,6 @@ class Questions:
     _rules: GroupRules
     _pool: BlockPool
     _finder: HitFinder
-    _admission: Admission
     _load_async: bool
     _overlap: OverlapPlanner | None
     _lazy: LazyStores | None
@@ -116,12 +114,12 @@ class Questions:
         """Notes that vLLM asks about no more requests in this step, and who has got blocks."""
         driver, queue = self._driver, self.queue
         self._finder.end_step()
-        batch = self._scheduler.batch
-        queue.end(batch.taken_places)
+        queue.end()
         self._scheduler.resume_admitting()
         if not self._scheduler.sees_queue:
             known = {*self._unstarted, *(one.source for one in admitted)}
             self._unstarted = [one for one in known if one.status.name in WANTING]
+        batch = self._scheduler.batch
         if queue.minds_loads:
             if self._sees_batch:
                 runs = bool(batch.running)
@@ -212,9 +210,6 @@ class Questions:
         inquiry.facts.hides_in_step = self._overlap.hides_in_step(
             self._driver.core, inquiry.request, inquiry.facts.local_tokens
         )
-        # vLLM's list already has the requests that start in this step, also after a load.
-        ran_before = len(self._scheduler.batch.running) > len(self._admission.starting)
-        inquiry.facts.runs_requests = ran_before and self._overlap.reports_in_one_step
 
 
 def _has_lost_load(request: Request) -> bool:

@@ -197,7 +197,6 @@ class SchedulerSide:
             rules=rules,
             pool=block_pool,
             finder=self._finder,
-            admission=self._admission,
             load_async=self._options.load_async,
             overlap=self._overlap,
             lazy=self._lazy,

@@ -17,15 +17,11 @@ class VllmBatch:
         return int(self._scheduler.max_num_active_reqs)
 
     @property
-    def taken_places(self) -> int:
+    def free_places(self) -> int:
         scheduler = self._scheduler
         # A streaming prompt keeps its place between its pieces.
         taken: int = len(scheduler.running) + scheduler.num_waiting_for_streaming_input
-        return taken
-
-    @property
-    def free_places(self) -> int:
-        return self.places - self.taken_places
+        return self.places - taken
 
     @property
     def step_tokens(self) -> int:

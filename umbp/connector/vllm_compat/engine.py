@@ -203,19 +203,6 @@ def announces_end_of_forward(vllm_config: Any) -> bool:
     return bool(getattr(vllm_config, "use_v2_model_runner", True))
 
 
-def reports_in_one_step(vllm_config: Any) -> bool:
-    """Returns whether the scheduler has a worker's reports of a step before it plans the next.
-
-    With asynchronous scheduling, they must come with the output of the step before. vLLM 0.35 and
-    later send them so, except for pooling models.
-    """
-    from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorBase_V1
-
-    polls = hasattr(KVConnectorBase_V1, "supports_transfer_polling")
-    is_early = polls and vllm_config.model_config.runner_type != "pooling"
-    return bool(is_early or vllm_config.max_concurrent_batches == 1)
-
-
 def preempts_failed_loads() -> bool:
     """Returns whether vLLM preempts a request whose load has failed inside a step."""
     return installed_has(0, 36)

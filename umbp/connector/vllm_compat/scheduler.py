@@ -115,11 +115,7 @@ class ForeignScheduler(_AnyScheduler):
     """
 
     can_evict = can_restart = sees_queue = False
-    batch = VllmBatch(
-        SimpleNamespace(
-            running=(), num_waiting_for_streaming_input=0, max_num_active_reqs=0, lora_config=None
-        )
-    )
+    batch = VllmBatch(SimpleNamespace(running=(), max_num_active_reqs=0, lora_config=None))
 
     def __init__(
         self, scheduler: Any = None, manager: Any = None, *, may_transfer: bool = True

@@ -51,9 +51,7 @@ class LayerArrival:
         return ask is None or ask()
 
     def can_hide(self, now_s: float) -> bool:
-        """Returns whether all that has not arrived can hide behind the request's step."""
-        if self.plan.is_short:
-            return True
+        """Returns whether stage 0 has arrived, and the rest can hide behind the request's step."""
         if self.begun_s is None:
             return False
         ends, done = self.ends, self.stages_done
@@ -96,7 +94,7 @@ class LayerLoads:
         stages = self._stages.divide(
             [(part.group_index, len(ids)) for part, ids in zip(plan.parts, block_ids, strict=True)]
         )
-        copies = objects.load(block_ids, stages, is_urgent=overlap.is_short, is_fenced=is_fenced)
+        copies = objects.load(block_ids, stages, is_urgent=overlap.in_step, is_fenced=is_fenced)
         ends = list(itertools.accumulate(map(stage_bytes, stages)))
         arrival = LayerArrival(overlap, objects, copies, ends, self._clock() + self._queued_s)
         self._open[plan.job_id] = arrival
