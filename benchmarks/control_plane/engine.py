@@ -74,6 +74,8 @@ class Shape:
         blocks: KV blocks. None: enough for two of the longest prompts.
         step_tokens: Limit for the tokens of a step. None: enough for the longest prompt.
         model_tokens: vLLM's ``max_model_len``.
+        block_tokens: Tokens in a block.
+        scheduling: Further fields of vLLM's ``SchedulerConfig``, each with its value.
     """
 
     groups: int = 1
@@ -84,11 +86,13 @@ class Shape:
     blocks: int | None = None
     step_tokens: int | None = None
     model_tokens: int = TOKENS_MAX
+    block_tokens: int = BLOCK_TOKENS
+    scheduling: tuple[tuple[str, Any], ...] = ()
 
     @property
     def block_count(self) -> int:
         """Number of KV blocks."""
-        return self.blocks or self.groups * 2 * (self.tokens // BLOCK_TOKENS) + 1024
+        return self.blocks or self.groups * 2 * (self.tokens // self.block_tokens) + 1024
 
 
 class Connector(Protocol):
@@ -157,8 +161,8 @@ def _model_config(tokens: int) -> ModelConfig:
 
 
 def _layers(shape: Shape) -> list[Layer]:
-    window = Layer(BLOCK_TOKENS, sliding_window=WINDOW_TOKENS)
-    return [Layer(BLOCK_TOKENS), *[window] * (shape.groups - 1)]
+    window = Layer(shape.block_tokens, sliding_window=WINDOW_TOKENS)
+    return [Layer(shape.block_tokens), *[window] * (shape.groups - 1)]
 
 
 def kv_cache_config_of(shape: Shape) -> KVCacheConfig:
@@ -203,13 +207,13 @@ class PlaneEngine:
         self.kv_cache_config = kv_cache_config_of(shape)
         hash_function = get_hash_fn_by_name(self.vllm_config.cache_config.prefix_caching_hash_algo)
         init_none_hash(hash_function)
-        self._hasher = get_request_block_hasher(BLOCK_TOKENS, hash_function)
+        self._hasher = get_request_block_hasher(shape.block_tokens, hash_function)
         self.scheduler: Any = Scheduler(
             vllm_config=self.vllm_config,
             kv_cache_config=self.kv_cache_config,
             structured_output_manager=StructuredOutputManager(self.vllm_config),
-            block_size=BLOCK_TOKENS,
-            hash_block_size=BLOCK_TOKENS,
+            block_size=shape.block_tokens,
+            hash_block_size=shape.block_tokens,
         )
         self.connector: Any = self.scheduler.connector
         self.took_us: dict[str, list[float]] = defaultdict(list)
@@ -335,7 +339,7 @@ class PlaneEngine:
 def _vllm_config(peer: Connector, shape: Shape) -> VllmConfig:
     config = VllmConfig(
         model_config=_model_config(shape.model_tokens),
-        cache_config=CacheConfig(block_size=BLOCK_TOKENS, enable_prefix_caching=True),
+        cache_config=CacheConfig(block_size=shape.block_tokens, enable_prefix_caching=True),
         scheduler_config=SchedulerConfig(
             max_num_seqs=shape.requests,
             max_num_batched_tokens=shape.step_tokens
@@ -344,6 +348,7 @@ def _vllm_config(peer: Connector, shape: Shape) -> VllmConfig:
             enable_chunked_prefill=True,
             is_encoder_decoder=False,
             async_scheduling=False,
+            **dict(shape.scheduling),
         ),
         parallel_config=ParallelConfig(
             tensor_parallel_size=shape.ranks,

@@ -17,6 +17,7 @@ from unittest import mock
 from benchmarks.control_plane.engine import BLOCK_TOKENS, Connector, PlaneEngine, Shape
 from benchmarks.control_plane.ours import UmbpInProcess
 from benchmarks.control_plane.peers import CHUNK_BYTES, Offloading, SimpleCpu
+from benchmarks.hits import plain_pool
 from umbp.backends.cache.disk import tier
 from umbp.backends.cache.disk.writer import Writer
 from umbp.connector.scheduler import resets
@@ -30,10 +31,14 @@ _PATIENCE_S: Final = 60.0
 
 
 class Counted(Connector, Protocol):
-    """A connector that counts what it copies, in blocks of KV memory."""
+    """A connector that counts what it copies, in blocks of KV memory.
+
+    ``failed`` has the requests whose load has failed in the last call of ``execute``.
+    """
 
     stored: float
     loaded: float
+    failed: frozenset[str]
 
 
 class _Umbp(UmbpInProcess):
@@ -41,8 +46,20 @@ class _Umbp(UmbpInProcess):
         self._block_bytes = block_bytes or _BLOCK_BYTES
         super().__init__(total_capacity_bytes=blocks * self._block_bytes, **options)
         self.stored = self.loaded = 0.0
+        self.failed: frozenset[str] = frozenset()
+
+    def open(self, engine: PlaneEngine) -> None:
+        super().open(engine)
+        for worker in self.workers:
+            worker.get_transfer_results = partial(self._results, worker.get_transfer_results)
+
+    def _results(self, ask: Callable[[set[str]], Any], finished: set[str]) -> Any:
+        results = ask(finished)
+        self.failed |= results.failed_recving
+        return results
 
     def execute(self, metadata: Any) -> tuple[list[Any], set[str]]:
+        self.failed = frozenset()
         messages, received = super().execute(metadata)
         loads = {plan.job_id for plan in metadata.loads}
         for answer in (one for message in messages for one in message.answers):
@@ -51,6 +68,15 @@ class _Umbp(UmbpInProcess):
             else:
                 self.stored += answer.bytes_moved / self._block_bytes
         return messages, received
+
+
+class _Plain(_Umbp):
+    module = plain_pool.__name__
+    type_name = plain_pool.PlainConnector.__name__
+    worker_type = plain_pool.PlainConnector
+
+    def __init__(self, blocks: int, block_bytes: int | None = None) -> None:
+        super().__init__(round(blocks * plain_pool.USED_SHARE), block_bytes)
 
 
 class _Shared(_Umbp):
@@ -96,13 +122,16 @@ class _Disk(_Umbp):
 
 
 class _Offloading(Offloading):
-    def __init__(self, blocks: int, block_bytes: int = _BLOCK_BYTES) -> None:
+    failed: frozenset[str] = frozenset()
+
+    def __init__(self, blocks: int, block_bytes: int = _BLOCK_BYTES, **options: Any) -> None:
         super().__init__()
+        self._options = options
         self._pool_bytes = blocks * -(-block_bytes // CHUNK_BYTES) * CHUNK_BYTES
         self.stored = self.loaded = 0.0
 
     def options(self, shape: Shape) -> dict[str, Any]:
-        return {"cpu_bytes_to_use": self._pool_bytes}
+        return {"cpu_bytes_to_use": self._pool_bytes, **self._options}
 
     def execute(self, metadata: Any) -> tuple[list[Any], set[str]]:
         self.stored += sum(len(job.src_spec.block_ids) for job in metadata.store_jobs.values())
@@ -111,6 +140,8 @@ class _Offloading(Offloading):
 
 
 class _Simple(SimpleCpu):
+    failed: frozenset[str] = frozenset()
+
     def __init__(self, blocks: int, block_bytes: int = _BLOCK_BYTES, *, is_lazy: bool) -> None:
         super().__init__()
         # Its pool has a null block.
@@ -130,7 +161,11 @@ CONNECTORS: Final[dict[str, Callable[..., Counted]]] = {
     "umbp": _Umbp,
     "umbp-lru": partial(_Umbp, eviction_policy="lru"),
     "umbp-lazy": partial(_Umbp, lazy_offload=True),
+    "umbp-plain": _Plain,
+    "umbp-embedded": partial(_Umbp, backend="embedded"),
     "offloading": _Offloading,
+    "offloading-answers": partial(_Offloading, offload_prompt_only=False),
+    "offloading-arc": partial(_Offloading, offload_prompt_only=False, eviction_policy="arc"),
     "simple": partial(_Simple, is_lazy=False),
     "simple-lazy": partial(_Simple, is_lazy=True),
 }

@@ -5,6 +5,7 @@ python -m benchmarks.hits    (without a trace: the table of families, see table.
 python -m benchmarks.hits TRACE [--agents 32] [--pools 0.5 1 2 4 8] [--answers-back 1 0.5 0]
 python -m benchmarks.hits TRACE --engines 8 [--sticky offloading umbp]
 python -m benchmarks.hits TRACE --family qwen3.5 [--pools 1 2]
+python -m benchmarks.hits TRACE --clock [--agents 24 32]    (turns a minute, see clock/main.py)
 """
 
 import argparse
@@ -22,6 +23,7 @@ import attrs
 
 from benchmarks.hits import family_replay, table
 from benchmarks.hits.balancers import BALANCERS, BLIND, STICKY
+from benchmarks.hits.clock import main as clock
 from benchmarks.hits.trace import Traffic, read_streams
 from umbp.errors import ConfigError
 
@@ -38,7 +40,8 @@ def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="benchmarks.hits",
         description=__doc__.split("\n")[0],
-        epilog="For a family of models with its real blocks: benchmarks.hits TRACE --help --family",
+        epilog="For a family of models with its real blocks: benchmarks.hits TRACE --help --family."
+        " For turns a minute and TTFT: benchmarks.hits TRACE --clock --help",
     )
     add = parser.add_argument
     add("trace", type=Path, help="a CSV file, see benchmarks/README.md")
@@ -163,6 +166,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser = _parser()
     if not _names_trace(arguments):
         return table.main(arguments)
+    if "--clock" in arguments:
+        return clock.main(arguments)
     if any(one.partition("=")[0] == "--family" for one in arguments):
         return family_replay.main(arguments)
     given = parser.parse_args(arguments)

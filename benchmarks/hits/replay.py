@@ -82,7 +82,7 @@ class _Engine:
         self._engine = PlaneEngine(connector, shape, timed_hooks=())
         self._unstarted: set[str] = set()
         self._last_tokens: dict[str, list[int]] = {}
-        self._answers: deque[tuple[list[Any], set[str]]] = deque()
+        self._answers: deque[tuple[list[Any], set[str], frozenset[str]]] = deque()
 
     @property
     def open_count(self) -> int:
@@ -121,10 +121,11 @@ class _Engine:
         """Runs a step. Returns whether it computed anything, or a transfer was under way."""
         scheduler = self._engine.scheduler
         output = scheduler.schedule()
-        self._answers.append(self.connector.execute(output.kv_connector_metadata))
-        is_busy = any(answers or received for answers, received in self._answers)
+        answers, received = self.connector.execute(output.kv_connector_metadata)
+        self._answers.append((answers, received, self.connector.failed))
+        is_busy = any(map(any, self._answers))
         is_due = len(self._answers) > self._delay_steps
-        answers, received = self._answers.popleft() if is_due else ([], set())
+        answers, received, failed = self._answers.popleft() if is_due else ([], set(), frozenset())
         ids = list(output.num_scheduled_tokens)
         for request_id, count in output.num_scheduled_tokens.items():
             request = scheduler.requests[request_id]
@@ -137,6 +138,7 @@ class _Engine:
         result = KVConnectorOutput(
             kv_connector_worker_meta=answers[0] if answers else None,
             finished_recving=received or None,
+            failed_recving=set(failed),
         )
         scheduler.update_from_output(output, runner_output(ids, [[] for _ in ids], result))
         return is_busy or bool(ids)

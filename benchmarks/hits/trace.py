@@ -39,7 +39,8 @@ class Turn:
     """A request, with an id for each block. It comes ``pause_s`` after the last answer.
 
     A router keeps the turns of one ``conversation`` on one engine. The ``other_answers`` are those
-    of further samples, which no later prompt contains.
+    of further samples, which no later prompt contains. An earlier prompt had the first
+    ``shared_tokens``.
     """
 
     pause_s: float
@@ -50,6 +51,8 @@ class Turn:
     keeps_answer: bool = True
     conversation: int = 0
     other_answers: Sequence[list[int]] = ()
+    shared_tokens: int = 0
+    answer_tokens: int = 0
 
 
 def read_streams(path: Path) -> list[list[Row]]:
@@ -151,8 +154,7 @@ class Traffic:
             # A common system prompt alone does not make a next turn.
             follows = before is not None and 2 * row.shared > min(before_tokens, row.tokens)
             number = before.conversation if before and follows else next(conversations)
-            turns.append(
-                Turn(row.time_s, row.duration_s, tokens, blocks, answer, keeps, number, others)
-            )
+            parts = blocks, answer, keeps, number, others, system + row.shared, end - tokens
+            turns.append(Turn(row.time_s, row.duration_s, tokens, *parts))
             if tokens <= self.tokens_max:
                 yield turns[-1]
