@@ -7,6 +7,7 @@ import pytest
 from old_releases import RELEASES
 
 from umbp.cli.main import main
+from umbp.trace.replay import play
 
 
 @pytest.mark.slow
@@ -29,3 +30,17 @@ def test_deadlines_may_fire_in_another_order_but_none_may_be_missing(tmp_path):
         change()
         changed.write_text("\n".join(map(json.dumps, lines)))
         assert main(["trace", str(changed)]) == status
+
+
+def test_short_head_starts_replay_and_keep_the_name_of_their_wait():
+    lines = (RELEASES / "0.12.0/traces/head-starts.trace.jsonl").read_text().splitlines()
+    played = list(play(lines, "the trace"))
+    assert [one.difference for one in played if one.difference] == []
+    waits = [
+        (command["wait"], one.transitions[-1].wait)
+        for one in played
+        for command in one.line.get("commands", ())
+        if command["command"] == "Delay"
+    ]
+    assert {("head_start", "head_start"), ("turn", "turn")} <= set(waits)
+    assert all(recorded == shown for recorded, shown in waits)
