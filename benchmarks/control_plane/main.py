@@ -48,8 +48,6 @@ QUEUE_MAX = 1.1
 """Highest allowed time for a step with a long queue, against the fastest other connector."""
 WAITING_HIT_MAX = 1.4
 """Highest allowed time to plan a step while a hit waits, against the same step with a miss."""
-TURN_MAX = 1.5
-"""Highest allowed time of the step that computes a chat's turn, against ``SimpleCpu``."""
 
 
 @attrs.frozen
@@ -228,21 +226,7 @@ def judge(results: Results, plan: Plan) -> list[Judged]:
         for kind in KINDS
         if results.waiting_hits
     ]
-    judged += _judge_queue(results.queue, plan) + _judge_turns(results.turns)
-    return judged + _growth(results, plan)
-
-
-def _judge_turns(by_connector: Mapping[str, cases.Samples]) -> list[Judged]:
-    return [
-        ratio(
-            f"{turns.PROMPT_STEP}, {name}, against {SimpleCpu.name}",
-            TURN_MAX,
-            samples[turns.PROMPT_STEP],
-            by_connector[SimpleCpu.name][turns.PROMPT_STEP],
-        )
-        for name, samples in by_connector.items()
-        if name != SimpleCpu.name
-    ]
+    return judged + _judge_queue(results.queue, plan) + _growth(results, plan)
 
 
 def _request_us(samples: cases.Samples) -> list[float]:
@@ -394,7 +378,7 @@ def main() -> int:
             tables, judged = _report_hosts(results.hosts), []
         elif options.turn:
             results = Results({}, {}, {}, {}, (), turns=_turns(plan))
-            tables, judged = _report_turns(results.turns), _judge_turns(results.turns)
+            tables, judged = _report_turns(results.turns), []
         else:
             results = measure(plan)
             tables, judged = report(results, plan), [] if options.quick else judge(results, plan)

@@ -930,6 +930,13 @@ MUTANTS: Final = (
         (f"{HEAD_START}::test_a_short_load_and_the_prompt_behind_it_start_at_once",),
     ),
     Mutant(
+        "a replay lets a short load of 0.12 run in its step",
+        "umbp/compat/traces.py",
+        '"hides_in_step": False',
+        '"hides_in_step": True',
+        ("tests/unit/compat/test_old_traces.py::test_short_head_starts_of_0_12_replay",),
+    ),
+    Mutant(
         "the short loads of a step do not add up",
         "umbp/connector/scheduler/overlap.py",
         "total_s += load.object_pin.copy_s",

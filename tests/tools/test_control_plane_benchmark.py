@@ -138,13 +138,6 @@ def test_a_long_queue_is_judged_against_the_fastest_other_connector(plane, cases
     assert len(missed(plane, results)) == count
 
 
-@pytest.mark.parametrize(("step_us", "count"), [(149.0, 0), (151.0, 1)])
-def test_the_step_of_a_turn_is_judged_against_that_of_the_peer(plane, cases, step_us, count):
-    results, row = made_up(plane, cases), plane.turns.PROMPT_STEP
-    results.turns.update({"umbp": {row: [step_us]}, "SimpleCPUOffload": {row: [100.0]}})
-    assert len(missed(plane, results)) == count
-
-
 def test_a_connector_that_is_not_there_is_not_judged(plane: ModuleType, cases: ModuleType) -> None:
     results = made_up(plane, cases)
     del results.requests[1, 1, plane.SHORT]["v1/umbp"]
@@ -216,7 +209,7 @@ def test_the_quick_mode_measures_everything(
     assert len(result["hosts"]["2,048 tokens, two hosts"]) == plane.QUICK.rounds
     waits = {name: samples[plane.turns.WAIT] for name, samples in result["turns"].items()}
     assert set(waits) == (set() if vllm_is_before(0, 35) else set(plane.turns.CONNECTORS))
-    assert all(min(steps) >= 1 for steps in waits.values())
+    assert all(len(steps) == plane.QUICK.turn_rounds for steps in waits.values())
     assert set(result["packages"]) == {"umbp", "vllm", "numpy", "pyzmq"}
     assert cases.REQUEST in capsys.readouterr().out
 

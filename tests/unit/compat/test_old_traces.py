@@ -32,7 +32,7 @@ def test_deadlines_may_fire_in_another_order_but_none_may_be_missing(tmp_path):
         assert main(["trace", str(changed)]) == status
 
 
-def test_short_head_starts_replay_and_keep_the_name_of_their_wait():
+def test_short_head_starts_of_0_12_replay():
     lines = (RELEASES / "0.12.0/traces/head-starts.trace.jsonl").read_text().splitlines()
     played = list(play(lines, "the trace"))
     assert [one.difference for one in played if one.difference] == []
@@ -42,5 +42,4 @@ def test_short_head_starts_replay_and_keep_the_name_of_their_wait():
         for command in one.line.get("commands", ())
         if command["command"] == "Delay"
     ]
-    assert {("head_start", "head_start"), ("turn", "turn")} <= set(waits)
-    assert all(recorded == shown for recorded, shown in waits)
+    assert waits == [("head_start", "head_start")] * 3
