@@ -6,6 +6,7 @@ from typing import Final
 
 import attrs
 
+from benchmarks.serve.agents import AgentLoad
 from benchmarks.serve.load import Load
 from benchmarks.serve.models import PLAIN, Model
 
@@ -22,6 +23,11 @@ CROWDED: Final = {CHATS: 1 / 3, AGENTS: 0.6}
 The cases of a key have the same memory. Agents need room for six conversations: with less, turns
 wait for blocks, which no connector can change."""
 SMALL_POOL: Final = ("small_pool", "full_small_pool")
+UNDER_LOAD: Final = {"agents_below": 16, "agents_around": 24, "agents_beyond": 40}
+"""Cases whose agents never end, and how many there are."""
+KV_AGENTS: Final = 10
+POOL_AGENTS: Final = 20
+"""How many of their mean conversations fit into KV memory, and into the pool."""
 
 LEFT_TOKENS: Final = 8
 """Tokens after the last whole block, so that every engine computes the same tokens after a hit.
@@ -128,6 +134,14 @@ SMALL_LOADS: Final = {
     GAPS: prompts(4, 512 + LEFT_TOKENS, 20),
 }
 """The same cases for a tiny model on a CPU."""
+KINDS_OF_CASES: Final = (*LOADS, *UNDER_LOAD)
+
+
+def agent_load(agents: int, *, short: bool, small: bool) -> AgentLoad:
+    """Returns the load of a case in ``UNDER_LOAD``."""
+    if small:
+        return AgentLoad(agents, 0.2, 1.0, prompt_scale=256, question_scale=384, answer_scale=128)
+    return AgentLoad(agents, lead_s=2.0, timed_s=9.0) if short else AgentLoad(agents)
 
 
 def label_of(model: str, kind: str) -> str:
@@ -136,7 +150,7 @@ def label_of(model: str, kind: str) -> str:
 
 
 def kind_of_case(label: str) -> str:
-    """Returns the key in ``LOADS`` for the name of a case."""
+    """Returns one of ``KINDS_OF_CASES`` for the name of a case."""
     return label.split()[-1]
 
 
@@ -145,13 +159,18 @@ class Case:
     """A load, and how often each engine runs it."""
 
     label: str
-    load: Load
+    load: Load | AgentLoad
     rounds: int = attrs.field(eq=False)
 
     @property
     def kind(self) -> str:
-        """Its key in ``LOADS``."""
+        """One of ``KINDS_OF_CASES``."""
         return kind_of_case(self.label)
+
+    @property
+    def has_timeline(self) -> bool:
+        """Whether a timeline can split its first tokens."""
+        return isinstance(self.load, Load) and self.load.turns > 1
 
 
 @attrs.frozen(order=True)
@@ -167,7 +186,7 @@ def _tokens(model: Model, load: Load, turns: int) -> int:
     return load.tokens + load.conversations * turns * STATES_OF_A_TURN * model.state_tokens
 
 
-def request_tokens(model: Model, load: Load) -> int:
+def request_tokens(model: Model, load: Load | AgentLoad) -> int:
     """Returns the KV memory that the longest request needs. Blocks may be as large as a state."""
     in_windows = model.window_groups * min(load.max_tokens, _TOKENS_UNDER_WAY)
     return load.max_tokens + in_windows + (STATES_OF_A_TURN + 2) * model.state_tokens
@@ -181,6 +200,9 @@ def rounds_to_age(model: Model, load: Load, memory: Memory) -> int:
 
 def ample_memory(model: Model, case: Case) -> Memory:
     """Returns memory in which nothing of a round is evicted."""
+    if isinstance(case.load, AgentLoad):
+        tokens = case.load.conversations * request_tokens(model, case.load)
+        return Memory(tokens, tokens)
     loads = [case.load, bystanders(case.load)] if case.kind == GAPS else [case.load]
     tokens = int(AMPLE_SHARE * sum(_tokens(model, load, load.turns) for load in loads))
     longest = request_tokens(model, case.load)
@@ -198,3 +220,9 @@ def small_memory(model: Model, load: Load) -> Memory:
     """Returns the memory for a case in ``SMALL_POOL``."""
     half = _tokens(model, load, 1) // 2
     return Memory(half, half)
+
+
+def agents_memory(model: Model, load: AgentLoad) -> Memory:
+    """Returns the memory for a case in ``UNDER_LOAD``, whatever its number of agents."""
+    one = load.mean_tokens + STATES_OF_A_TURN * model.state_tokens
+    return Memory(KV_AGENTS * one, POOL_AGENTS * one)

@@ -24,6 +24,9 @@ NO_CONNECTOR: Final = ("none", FLOOR)
 PEERS: Final = ("SimpleCPUOffload", "Offloading", "v1/umbp", LMCACHE)
 KINDS: Final = (OURS, *PEERS, FLOOR, TRACED, SHARED, EMBEDDED, STANDALONE, "none")
 
+WINDOWED: Final = "SimpleCPUOffload:--cache-aware-admission-window=256"
+"""The best peer under load. With this flag, vLLM first admits the prompts that its GPU has."""
+
 _PACKAGES: Final = {EMBEDDED: "mori", STANDALONE: "mori", "v1/umbp": "mori", LMCACHE: "lmcache"}
 _PREFAULT_MS: Final = 120_000
 _TRACE_BYTES: Final = 1 << 40
@@ -37,8 +40,19 @@ def kind_of(name: str) -> str:
     return name.partition(":")[0]
 
 
+def _has_admission_window() -> bool:
+    """Reads vLLM's source, because importing it takes seconds."""
+    vllm = importlib.util.find_spec("vllm")
+    if vllm is None or vllm.origin is None:
+        return False
+    config = Path(vllm.origin).parent / "config/scheduler.py"
+    return config.exists() and b"cache_aware_admission_window" in config.read_bytes()
+
+
 def is_installed(name: str) -> bool:
-    """Says whether the optional package that an engine needs is there."""
+    """Says whether the optional package, or the flag of vLLM, that an engine needs is there."""
+    if name == WINDOWED:
+        return _has_admission_window()
     package = _PACKAGES.get(kind_of(name))
     return package is None or importlib.util.find_spec(package) is not None
 
@@ -80,22 +94,29 @@ class Engine:
         kind: One of ``KINDS``.
         options: The user's options for the connector.
         checkout: The folder whose umbp it uses.
+        vllm_flags: The user's flags for its ``vllm serve``.
     """
 
     name: str
     kind: str
     options: dict[str, Any] = attrs.field(factory=dict, eq=False)
     checkout: Path = REPOSITORY
+    vllm_flags: tuple[str, ...] = ()
 
     @classmethod
     def named(cls, name: str, umbp_options: Sequence[str] = ()) -> "Engine":
-        """Returns the engine for a text such as ``umbp memory:lazy_offload=true``."""
-        kind, *options = name.split(":")
+        """Returns the engine for a text such as ``umbp memory:lazy_offload=true``.
+
+        An option that begins with two dashes is a flag of vLLM.
+        """
+        kind, *rest = name.split(":")
+        flags = tuple(one for one in rest if one.startswith("--"))
+        options = [one for one in rest if one not in flags]
         if kind not in KINDS:
             raise ValueError(f"--connectors has {kind!r}, expected some of {list(KINDS)}")
         if kind.startswith("umbp"):
             options = [*umbp_options, *options]
-        return cls(name, kind, dict(map(read_option, options)))
+        return cls(name, kind, dict(map(read_option, options)), vllm_flags=flags)
 
     @classmethod
     def of_checkout(cls, path: Path) -> "Engine":

@@ -7,13 +7,14 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
 from benchmarks.common.measure import percentile
-from benchmarks.serve.cases import GAPS, NO_HITS, RESTORE, SMALL_POOL
+from benchmarks.serve.cases import GAPS, NO_HITS, RESTORE, SMALL_POOL, UNDER_LOAD
 
 Rounds = Sequence[Mapping[str, Any]]
 _Figures = dict[str, Callable[[Mapping[str, Any]], float]]
 
 TURN: Final = "whole turn"
 THROUGHPUT: Final = "tokens/s"
+TURNS: Final = "turns/min"
 COMPUTED: Final = "computed tokens"
 QUARTILE_ROUNDS: Final = 5
 
@@ -35,7 +36,7 @@ def turn_s(sample: Mapping[str, Any]) -> float:
     An answer has one token more than gaps, and turns before the clock stand first in ``first_s``.
     """
     if "answer_tokens" not in sample:
-        return math.nan
+        return float(sample.get("turn_s", math.nan))
     count: int = sample["answer_tokens"] - len(sample["gaps_s"])
     firsts = [one for turn in sample["first_s"] for one in turn][-count:]
     return math.fsum([*firsts, *sample["gaps_s"]]) / count
@@ -46,7 +47,7 @@ _TIMES: Final[_Figures] = {
     "TTFT mean": lambda sample: 1e3 * statistics.fmean(first_s(sample)),
     "TTFT p50": lambda sample: 1e3 * statistics.median(first_s(sample)),
     "TTFT p90": lambda sample: 1e3 * percentile(first_s(sample), 0.9),
-    "ITL mean": lambda sample: 1e3 * statistics.fmean(sample["gaps_s"]),
+    "ITL mean": lambda sample: 1e3 * (sample.get("gap_s") or statistics.fmean(sample["gaps_s"])),
     "ITL p50": lambda sample: 1e3 * statistics.median(sample["gaps_s"]),
     "ITL p99": lambda sample: 1e3 * percentile(sample["gaps_s"], 0.99),
 }
@@ -75,8 +76,16 @@ _OF_GAPS: Final[_Figures] = {
     "with hits": lambda sample: 1e3 * percentile(sample["hits"], 0.99),
     "with restores": lambda sample: 1e3 * percentile(sample["restores"], 0.99),
 }
-FIGURES: Final = _OF_CONVERSATIONS | _OF_A_RESTORE | _OF_GAPS
+_UNDER_LOAD: Final[_Figures] = {
+    TURNS: lambda sample: 60 * sample["ended_turns"] / sample["total_s"],
+    **{name: _TIMES[name] for name in ("TTFT p50", "TTFT p90")},
+    "TTFT longest": lambda sample: 1e3 * max(first_s(sample)),
+    "computed %": lambda sample: 100 * (1 - sample["cached_tokens"] / sample["prompt_tokens"]),
+    **{name: _OF_CONVERSATIONS[name] for name in (TURN, "ITL mean", "lone step", "preempted")},
+}
+FIGURES: Final = _OF_CONVERSATIONS | _OF_A_RESTORE | _OF_GAPS | _UNDER_LOAD
 MAIN_FIGURES: Final = (
+    TURNS,
     TURN,
     "TTFT p50",
     "ITL mean",
@@ -90,6 +99,8 @@ MAIN_FIGURES: Final = (
 
 def figures_of(kind: str) -> list[str]:
     """Returns the names of the figures of a case."""
+    if kind in UNDER_LOAD:
+        return list(_UNDER_LOAD)
     return list({RESTORE: _OF_A_RESTORE, GAPS: _OF_GAPS}.get(kind, _OF_CONVERSATIONS))
 
 
@@ -116,7 +127,7 @@ def has_restored(kind: str, rounds: Rounds) -> bool:
     if kind == RESTORE:
         # A connector's unit may be larger than a block.
         return all(one["restored_cached"] >= 0.9 * one["hit_cached"] > 0 for one in rounds)
-    if kind in (NO_HITS, *SMALL_POOL):
+    if kind in (NO_HITS, *SMALL_POOL, *UNDER_LOAD):
         # A working pool may have no hit here. Files of earlier releases lack the warm-up.
         return any(one["restored_tokens"] or one.get("warm_up_restored", 1) for one in rounds)
     return all(one.get("restored_tokens", kind == GAPS) for one in rounds)
@@ -124,5 +135,5 @@ def has_restored(kind: str, rounds: Rounds) -> bool:
 
 def round_line(kind: str, sample: Mapping[str, Any]) -> str:
     """Returns the main figures of one round."""
-    shown = [one for one in figures_of(kind) if one in (*MAIN_FIGURES, "restored %")]
+    shown = [one for one in figures_of(kind) if one in (*MAIN_FIGURES, "restored %", "computed %")]
     return ", ".join(f"{figure} {FIGURES[figure](sample):.1f}" for figure in shown)

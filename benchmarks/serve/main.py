@@ -12,7 +12,7 @@ from pathlib import Path
 
 from benchmarks.common.results import note, report_missed
 from benchmarks.serve import report
-from benchmarks.serve.cases import LOADS, POOL_SHARE
+from benchmarks.serve.cases import KINDS_OF_CASES, POOL_SHARE
 from benchmarks.serve.models import HYBRID, PLAIN, WINDOWS
 from benchmarks.serve.plan import plan
 from benchmarks.serve.record import Record, Results, read
@@ -32,9 +32,12 @@ def make_parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
     add = parser.add_argument_group("what to measure").add_argument
     add("--summary", action="store_true", help="the main engines and cases; other flags narrow it")
-    add("--connectors", help="names, with commas between; NAME:OPTION=JSON adds an option")
+    add(
+        "--connectors",
+        help="names, with commas between; NAME:OPTION=JSON or NAME:--FLAG adds to one",
+    )
     add("--models", help=f"some of {PLAIN},{HYBRID},{WINDOWS}")
-    add("--cases", help=f"some of {','.join(LOADS)}, which run in the given order")
+    add("--cases", help=f"some of {','.join(KINDS_OF_CASES)}, which run in the given order")
     add("--option", action="append", default=[], metavar="NAME=JSON", help="for each umbp engine")
     add("--also", type=Path, action="append", default=[], help="another checkout of umbp")
 

@@ -8,7 +8,17 @@ from typing import Final
 import attrs
 
 from benchmarks.serve import cases
-from benchmarks.serve.cases import CROWDED, GAPS, NO_HITS, RESTORE, SMALL_POOL, Case, Memory
+from benchmarks.serve.agents import AgentLoad
+from benchmarks.serve.cases import (
+    CROWDED,
+    GAPS,
+    NO_HITS,
+    RESTORE,
+    SMALL_POOL,
+    UNDER_LOAD,
+    Case,
+    Memory,
+)
 from benchmarks.serve.engines import (
     EMBEDDED,
     FLOOR,
@@ -18,6 +28,7 @@ from benchmarks.serve.engines import (
     SHARED,
     STANDALONE,
     TRACED,
+    WINDOWED,
     Engine,
     is_installed,
 )
@@ -39,14 +50,15 @@ _COMPARED: Final = (
 )
 # The cases that each engine runs with ``--summary``.
 SUMMARY: Final[Mapping[str, Sequence[str]]] = {
-    OURS: (*_COMPARED, *_AHEAD),
-    "SimpleCPUOffload": _COMPARED,
+    OURS: (*_COMPARED, *_AHEAD, *UNDER_LOAD),
+    "SimpleCPUOffload": (*_COMPARED, *UNDER_LOAD),
     "Offloading": _COMPARED,
     # Its pool then has no copies of blocks on the GPU, which matters if memory is scarce.
     "SimpleCPUOffload:lazy_offload=true": _SMALL_POOLS,
+    WINDOWED: tuple(UNDER_LOAD),
     FLOOR: (*_PAUSING, NO_HITS),
     TRACED: (*_PAUSING, *_AHEAD),
-    SHARED: (RESTORE, "chat"),
+    SHARED: (RESTORE, "chat", *UNDER_LOAD),
     EMBEDDED: (RESTORE, "chat"),
     STANDALONE: (RESTORE, "chat"),
     LMCACHE: _COMPARED,
@@ -72,7 +84,7 @@ class Start:
 
     def rounds_of(self, case: Case) -> int:
         """Returns how many rounds it plays. One with a timeline may follow the timed ones."""
-        return case.rounds + (self.has_timeline and case.load.turns > 1)
+        return case.rounds + (self.has_timeline and case.has_timeline)
 
     @property
     def pool_bytes(self) -> int:
@@ -116,9 +128,9 @@ def plan(arguments: argparse.Namespace) -> list[list[Start]]:
         ValueError: An argument is wrong.
     """
     known = models(arguments.device, small=arguments.small)
-    usual = (known, cases.LOADS) if arguments.summary else ([PLAIN], ["chat"])
+    usual = (known, cases.KINDS_OF_CASES) if arguments.summary else ([PLAIN], ["chat"])
     names = _chosen("--models", arguments.models, known) or usual[0]
-    kinds = _chosen("--cases", arguments.cases, cases.LOADS) or usual[1]
+    kinds = _chosen("--cases", arguments.cases, cases.KINDS_OF_CASES) or usual[1]
     engines = _engines(arguments)
 
     def runs(engine: Engine, case: Case) -> bool:
@@ -180,14 +192,20 @@ def _load(arguments: argparse.Namespace, kind: str) -> Load:
 def _case(arguments: argparse.Namespace, model: str, kind: str) -> Case:
     usual = MIN_ROUNDS if arguments.rounds is None else arguments.rounds
     rounds = {RESTORE: arguments.restores, GAPS: arguments.gap_rounds}.get(kind, usual)
-    return Case(cases.label_of(model, kind), _load(arguments, kind), rounds)
+    label = cases.label_of(model, kind)
+    if kind not in UNDER_LOAD:
+        return Case(label, _load(arguments, kind), rounds)
+    agents = arguments.conversations or UNDER_LOAD[kind]
+    return Case(
+        label, cases.agent_load(agents, short=arguments.short, small=arguments.small), rounds
+    )
 
 
 def _aging(arguments: argparse.Namespace, model: Model, memory: Memory, case: Case) -> Case:
     """A connector may lose hits only when ended conversations have filled its pool."""
     if arguments.rounds is not None or not any(case.kind in kinds for kinds in CROWDED):
         return case
-    rounds = cases.rounds_to_age(model, case.load, memory)
+    rounds = cases.rounds_to_age(model, _load(arguments, case.kind), memory)
     return attrs.evolve(case, rounds=max(case.rounds, rounds))
 
 
@@ -203,7 +221,9 @@ def _by_memory(
     """Sorts cases by the memory that they run with."""
     sizes = {}
     for case in chosen:
-        if alike := next((kinds for kinds in CROWDED if case.kind in kinds), None):
+        if isinstance(case.load, AgentLoad):
+            sizes[case] = cases.agents_memory(model, case.load)
+        elif alike := next((kinds for kinds in CROWDED if case.kind in kinds), None):
             # These loads have nearly the same size, unless the user changes it.
             kinds = [case.kind] if arguments.conversations else alike
             loads = [_load(arguments, kind) for kind in kinds]
@@ -212,7 +232,8 @@ def _by_memory(
             sizes[case] = cases.small_memory(model, case.load)
     # The other cases take equally long with any memory that is large enough.
     needs = {case: cases.ample_memory(model, case) for case in chosen if case not in sizes}
-    offers = [*sizes.values(), *sorted(needs.values(), reverse=True)]
+    offers = [sizes[case] for case in sizes if case.kind not in UNDER_LOAD]
+    offers += sorted(needs.values(), reverse=True)
     for case, need in needs.items():
         sizes[case] = next(
             one
@@ -234,4 +255,4 @@ def _max_tokens(
         )
     loads = [_load(arguments, kind) for kind in cases.LOADS]
     fitting = [one for one in loads if 1.1 * cases.request_tokens(model, one) <= memory.kv_tokens]
-    return max(load.max_tokens for load in (*fitting, *(case.load for case in together)))
+    return max([one.max_tokens for one in fitting] + [case.load.max_tokens for case in together])

@@ -96,7 +96,8 @@ def print_tables(results: Mapping[str, Any]) -> None:
     console = Console(width=240, emoji=False, markup=False)
     print(
         "Medians of the rounds (spread). Whole turn: mean ms to the last token. "
-        "TTFT: ms to the first token. ITL: ms between tokens."
+        "TTFT: ms to the first token. ITL: ms between tokens. "
+        "A ratio is the median of the ratios of the rounds."
     )
     for label, entry in results["cases"].items():
         figures = figures_of(kind_of_case(label))

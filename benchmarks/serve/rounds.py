@@ -3,13 +3,15 @@
 
 import asyncio
 import itertools
+import random
 import statistics
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
 import attrs
 
+from benchmarks.serve.agents import AgentLoad, agent_turns
 from benchmarks.serve.cases import GAPS, RESTORE, Case, bystanders, prompts
 from benchmarks.serve.client import LOADED, LOADS, PREFILL_US, Client
 from benchmarks.serve.gpu import ask_gpu
@@ -25,6 +27,8 @@ _WARM_UP_TOKENS: Final = 3000
 
 async def play(client: Client, case: Case, seed: str) -> Sample:
     """Plays a round. With the same seed, every engine gets the same questions."""
+    if isinstance(case.load, AgentLoad):
+        return await keep_busy(client, case.load, seed)
     how = {RESTORE: restore, GAPS: gaps}.get(case.kind, converse)
     return await how(client, case.load, seed)
 
@@ -121,6 +125,73 @@ async def converse(client: Client, load: Load, seed: str) -> Sample:
         LOADED: counters[LOADED],
         LOADS: counters[LOADS],
         "prefill_s": prefill_us / 1e6 / len(answers),
+        "preemptions": counters["vllm:num_preemptions"],
+        "counters": dict(counters),
+    }
+
+
+@attrs.define
+class _Agent:
+    """Sends its turns, each after the last answer and a pause.
+
+    Attributes:
+        answers: Its answers, each with the time of its question.
+    """
+
+    turns: Iterator[Turn]
+    answers: list[tuple[float, ModelAnswer]] = attrs.field(factory=list)
+    _so_far: list[int] = attrs.field(factory=list)
+
+    async def ask(self, client: Client, turn: Turn) -> ModelAnswer:
+        prompt = self._so_far[: turn.kept_tokens] + turn.question
+        answer = await client.ask(prompt, turn.answer_tokens)
+        self._so_far = prompt + answer.tokens
+        return answer
+
+    async def work(self, client: Client, until_s: float) -> None:
+        for turn in self.turns:
+            if time.monotonic() + turn.pause_s >= until_s:
+                return
+            await asyncio.sleep(turn.pause_s)
+            self.answers.append((time.monotonic(), await self.ask(client, turn)))
+
+
+async def keep_busy(client: Client, load: AgentLoad, seed: str) -> Sample:
+    """Runs agents for a fixed time, after vLLM has computed their conversations so far.
+
+    ``ended_turns`` counts the answers that end on the clock. The times are those of all turns that
+    wait for their first token on the clock, also if it comes afterwards.
+    """
+    agents = [
+        _Agent(agent_turns(load, seed, number, client.vocabulary))
+        for number in range(load.conversations)
+    ]
+    # The agents' numbers follow their lengths, and a pool keeps the latest.
+    random.Random(seed).shuffle(agents)
+    step_s = statistics.median(_gaps_s(await client.ask([10], 16)))
+    await asyncio.gather(*(agent.ask(client, next(agent.turns)) for agent in agents))
+    await client.settle()
+    before = await client.counters()
+    begun_s = time.monotonic() + load.lead_s
+    until_s = begun_s + load.timed_s
+    await asyncio.gather(*(agent.work(client, until_s) for agent in agents))
+    await client.settle()
+    counters = await client.counters() - before
+    asked = [one for agent in agents for one in agent.answers]
+    answers = [answer for at_s, answer in asked if at_s + answer.times_s[0] > begun_s]
+    if not (gaps_s := [gap for answer in answers for gap in _gaps_s(answer)]):
+        raise RuntimeError(f"no agent has had a turn in {load.timed_s:g} s")
+    return {
+        "total_s": load.timed_s,
+        "step_s": step_s,
+        "ended_turns": sum(begun_s < at_s + one.times_s[-1] <= until_s for at_s, one in asked),
+        "first_s": [[answer.times_s[0] for answer in answers]],
+        "turn_s": statistics.fmean(answer.times_s[-1] for answer in answers),
+        "gap_s": statistics.fmean(gaps_s),
+        "prompt_tokens": sum(answer.prompt_tokens for answer in answers),
+        "cached_tokens": sum(answer.cached_tokens for answer in answers),
+        "restored_tokens": counters[_RESTORED],
+        LOADED: counters[LOADED],
         "preemptions": counters["vllm:num_preemptions"],
         "counters": dict(counters),
     }

@@ -17,7 +17,7 @@ import aiohttp
 
 from benchmarks.common.results import note
 from benchmarks.serve import rounds, split, timeline
-from benchmarks.serve.cases import GAPS, Case
+from benchmarks.serve.cases import GAPS, UNDER_LOAD, Case
 from benchmarks.serve.client import Client, connected
 from benchmarks.serve.engines import TRACED
 from benchmarks.serve.figures import round_line
@@ -138,7 +138,7 @@ class Run:
         sample = await rounds.play(client, case, seed)
         server.require_running()
         sample["copy_bytes_per_s"] = sum(map(float, await client.workers("copy_rate")))
-        if server.start.engine.kind == TRACED and case.kind != GAPS:
+        if server.start.engine.kind == TRACED and case.kind not in (GAPS, *UNDER_LOAD):
             played = split.read(server.pool.reports)
             sample["splits"] = split.of_round(played, seed, sample, client.sent_s)
         sample["warm_up_restored"] = self._warm_up_restored[server]

@@ -54,7 +54,7 @@ def flags(start: Start, pool: Pool, arguments: argparse.Namespace) -> list[str]:
         found.append(f"--dtype={start.model.config['dtype']}")
     if config := start.engine.transfer_config(pool):
         found.append(f"--kv-transfer-config={json.dumps(config)}")
-    return [*found, *arguments.vllm_flag]
+    return [*found, *arguments.vllm_flag, *start.engine.vllm_flags]
 
 
 def _environment(start: Start, device: str) -> dict[str, str]:

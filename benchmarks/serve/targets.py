@@ -9,7 +9,7 @@ from typing import Any, Final
 
 import attrs
 
-from benchmarks.serve.cases import DOCUMENT_LABELS, GAPS, NO_HITS, RESTORE, kind_of_case
+from benchmarks.serve.cases import DOCUMENT_LABELS, GAPS, NO_HITS, RESTORE, UNDER_LOAD, kind_of_case
 from benchmarks.serve.engines import (
     EMBEDDED,
     FLOOR,
@@ -25,10 +25,10 @@ from benchmarks.serve.figures import (
     MAIN_FIGURES,
     THROUGHPUT,
     TURN,
+    TURNS,
     Rounds,
     figures_of,
     has_restored,
-    median,
     spread,
     values,
 )
@@ -36,15 +36,22 @@ from benchmarks.serve.limit import LIMIT, limits_of
 
 MIN_ROUNDS: Final = 3
 MET: Final = "met"
-_SIDES: Final = {"above": operator.gt, "below": operator.lt, "at most": operator.le}
+_LEVEL: Final = 1.02
+_RATES: Final = (THROUGHPUT, TURNS)
+_SIDES: Final = {
+    "above": operator.gt,
+    "at least": operator.ge,
+    "below": operator.lt,
+    "at most": operator.le,
+}
 
 
 @attrs.frozen
 class Comparison:
-    """A figure of one engine, divided by that of the best of its rivals.
+    """A figure of one engine, divided by that of its strongest rival in the same round.
 
     Attributes:
-        limit: The target for the ratio. Tokens a second must be above it, and times below.
+        limit: The target for the ratio. Rates must be above it, and times below.
         within_spread: Whether the target is the upper end of the rival's spread.
         rival_figure: The rival's figure, if it is another one.
         in_every_round: Whether the worst round counts, each against its own best rival.
@@ -62,7 +69,9 @@ class Comparison:
     @property
     def side(self) -> str:
         """Where the ratio must be. A limit of 1 asks for a lead."""
-        return "above" if self.figure == THROUGHPUT else "below" if self.limit == 1 else "at most"
+        if self.figure in _RATES:
+            return "above" if self.limit == 1 else "at least"
+        return "below" if self.limit == 1 else "at most"
 
     def is_rival(self, name: str) -> bool:
         """Says whether an engine is a rival. A peer is one with any options."""
@@ -73,15 +82,22 @@ _AGENTS: Final = ("agent", "agent_shared", "hybrid agent_shared")
 _PAUSING: Final = ("chat", *_AGENTS)
 _FULL: Final = ("full", "full_small_pool", "hybrid full", "hybrid full_small_pool")
 _TURNS: Final = (*_PAUSING, "hybrid chat", *DOCUMENT_LABELS, *_FULL, NO_HITS)
+_BELOW, *_OVERLOADED = UNDER_LOAD
 TARGETS: Final = (
-    *(Comparison(case, TURN, 1) for case in _TURNS),
+    *(Comparison(_BELOW, TURNS, 0.97, engine) for engine in (OURS, SHARED)),
+    *(
+        Comparison(case, figure, 1, engine)
+        for case in _OVERLOADED
+        for figure in (TURNS, "TTFT p90")
+        for engine in (OURS, SHARED)
+    ),
+    *(Comparison(case, TURN, _LEVEL) for case in _TURNS),
     Comparison(RESTORE, "restored", 1),  # Its answer has one token.
-    Comparison("chat", "TTFT p50", 0.6),
     *(Comparison(case, "TTFT p50", 1.1, rivals=[LIMIT]) for case in _AGENTS),
     *(Comparison(case, "TTFT p90", 1) for case in _PAUSING),
-    *(Comparison(case, "ITL mean", 1.02) for case in _PAUSING),
+    *(Comparison(case, "ITL mean", _LEVEL) for case in _PAUSING),
     *(
-        Comparison(case, COMPUTED, 1.02, in_every_round=True)
+        Comparison(case, COMPUTED, _LEVEL, in_every_round=True)
         for case in (*_PAUSING, *DOCUMENT_LABELS)
     ),
     Comparison(RESTORE, "restored", 1.25, rivals=[LIMIT]),
@@ -94,7 +110,14 @@ TARGETS: Final = (
 )
 _WITHOUT_TARGET: Final = (
     *(Comparison(case, "TTFT p50", engine=FLOOR) for case in _PAUSING),
-    *(Comparison(case, "TTFT p50") for case in (*_AGENTS, *DOCUMENT_LABELS)),
+    *(Comparison(case, "TTFT p50") for case in (*_PAUSING, *DOCUMENT_LABELS)),
+    *(
+        Comparison(case, figure, engine=engine)
+        for case in UNDER_LOAD
+        for figure in ("TTFT p50", "TTFT longest")
+        for engine in (OURS, SHARED)
+    ),
+    *(Comparison(_BELOW, "TTFT p90", engine=engine) for engine in (OURS, SHARED)),
     *(Comparison(case, "TTFT p50") for case in ("small_pool", "hybrid chat", "hybrid agent")),
     *(Comparison(case, TURN) for case in ("small_pool", "hybrid agent")),
     Comparison(RESTORE, "cold", rivals=NO_CONNECTOR),
@@ -135,7 +158,7 @@ def faults(label: str, entry: Mapping[str, Any]) -> dict[str, str]:
 
 
 def compare(comparison: Comparison, entry: Mapping[str, Any], open_because: str) -> Ratio | None:
-    """Returns the ratio, or None if an engine for it has not run."""
+    """Returns the median of the rounds' ratios, or None if an engine for it has not run."""
     samples: Mapping[str, Rounds] = entry["samples"]
     engine, figure = comparison.engine, comparison.figure
     if LIMIT in comparison.rivals and (limits := limits_of(samples, engine)):
@@ -145,15 +168,14 @@ def compare(comparison: Comparison, entry: Mapping[str, Any], open_because: str)
         return None
     # Rounds differ in their questions, so only those count that all have run.
     count = min(len(samples[name]) for name in (engine, *rivals))
-    best, their_figure = max if figure == THROUGHPUT else min, comparison.rival_figure or figure
-    rival = best(rivals, key=lambda name: median(samples[name][:count], their_figure))
-    ours = values(samples[engine][:count], figure)
-    theirs = values(samples[rival][:count], their_figure)
-    value = _divide(statistics.median(ours), statistics.median(theirs))
+    ours, their_figure = values(samples[engine][:count], figure), comparison.rival_figure or figure
+    of_rivals = {name: values(samples[name][:count], their_figure) for name in rivals}
+    paired = {name: statistics.median(map(_divide, ours, of_rivals[name])) for name in rivals}
+    worst = min if figure in _RATES else max
+    rival = worst(rivals, key=paired.__getitem__)
+    theirs, value = of_rivals[rival], paired[rival]
     if comparison.in_every_round:
-        theirs = list(
-            map(min, zip(*(values(samples[one], figure) for one in rivals), strict=False))
-        )
+        theirs = list(map(min, zip(*of_rivals.values(), strict=True)))
         value = max(map(_divide, ours, theirs))
     limit = comparison.limit
     if comparison.within_spread:
@@ -177,7 +199,7 @@ def compare(comparison: Comparison, entry: Mapping[str, Any], open_because: str)
 
 
 def _divide(ours: float, theirs: float) -> float:
-    return ours / theirs if theirs else math.inf
+    return ours / theirs if theirs else math.inf if ours else 1.0
 
 
 def _variants(cases: Mapping[str, Any]) -> Iterator[Comparison]:

@@ -47,9 +47,9 @@ def test_a_case_has_the_same_memory_whatever_runs_beside_it(case, other):
     assert alone.memory == together.memory
 
 
-def test_the_short_summary_starts_each_model_with_at_most_three_sizes_of_memory():
+def test_the_short_summary_starts_each_model_with_at_most_four_sizes_of_memory():
     sizes = [group[0].model.token_bytes >> 10 for group in planned("--summary", "--short")]
-    assert sizes == [128] * 3 + [32] * 3 + [20]
+    assert sizes == [128] * 4 + [32] * 3 + [20]
 
 
 @pytest.mark.parametrize(

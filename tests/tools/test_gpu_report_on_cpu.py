@@ -31,10 +31,11 @@ def test_the_page_is_whole_after_two_stops(tmp_path):
     assert (status, page.splitlines()[0]) == (0, "# No step failed on a CPU, with tiny models"), (
         page
     )
-    assert "Steps: 3 passed, 2 done.\n" in page
+    assert "Steps: 3 passed, 3 done.\n" in page
     assert re.search(
         r"^\| questions on 20 documents, sliding windows \|.* [\d,]+ ms \|$", page, re.M
     )
+    assert re.search(r"^\| 40 \| umbp \| [\d,]+ \|( [\d,]+ ms \|){3}$", page, re.M)
     tables = (tmp_path / "speed.txt").read_text()
     assert re.search(r"^chat, timeline +first tokens.*\numbp memory +all +16 ", tables, re.M)
     assert re.search(r"^umbp memory +plain load +[1-9]", tables, re.M)

@@ -23,6 +23,7 @@ from gpu_run.speed_table import _sentence, speed_lines
 from gpu_run.steps import Kind, Step, steps_for
 from gpu_run.verdicts import judge
 
+from benchmarks.serve.engines import WINDOWED
 from benchmarks.serve.targets import TARGETS, Ratio
 
 H200 = Machine(
@@ -82,11 +83,21 @@ def test_an_h200_checks_tokens_before_each_part_that_measures(plan):
     parts = itertools.groupby(steps, lambda name: steps[name].kind is Kind.SPEED)
     tokens, speed, _, more = (list(names) for _, names in parts)
     assert {"points", "copies", "streams", "overlap", "shared", "trainer", "qwen3.5"} < set(tokens)
-    assert speed == ["speed-chats", "speed-hybrid", "speed-agents", "speed-windows"]
-    assert all("none" in engines(steps[name]) for name in speed[:3])  # For the README.
+    assert speed == ["speed-load", "speed-chats", "speed-hybrid", "speed-agents", "speed-windows"]
+    assert all("none" in engines(steps[name]) for name in speed[1:4])  # For the README.
     assert all("--timeline" in steps[name].command for name in (*speed, *more))
     assert all(step.is_alone for step in steps.values() if step.kind is Kind.SPEED)
     assert left_out(plan(gpus=("H200", "H200"))) == {}
+
+
+@pytest.mark.parametrize(("has_window", "peer"), [(True, WINDOWED), (False, "SimpleCPUOffload")])
+def test_agents_under_load_start_three_servers_once(plan, monkeypatch, has_window, peer):
+    monkeypatch.setattr("benchmarks.serve.engines._has_admission_window", lambda: has_window)
+    step = plan()["speed-load"]
+    assert engines(step) == ["umbp memory", "umbp shared", peer]
+    assert "--at-once=4" in step.command
+    for start in step.starts:
+        assert [start.rounds_of(case) for case in start.cases] == [3, 3, 3]
 
 
 def test_the_first_part_compiles_each_model_and_layout_before_it_measures(plan):
@@ -284,7 +295,7 @@ def test_the_report_keeps_evicted_ms_of_a_process_that_has_ended(tmp_path, monke
 def test_the_probes_run_alone_after_the_tokens_and_their_figures_reach_the_page(plan, folder):
     steps = plan()
     names = list(steps)
-    assert names.index("page-locks") < names.index("probes") < names.index("speed-chats")
+    assert names.index("page-locks") < names.index("probes") < names.index("speed-load")
     assert steps["probes"].is_alone
     assert "-s" in steps["probes"].command
     assert "probes" in left_out(plan(host_bytes=30 * GIB))

@@ -12,6 +12,8 @@ import attrs
 import pytest
 
 from benchmarks.serve import client, figures, main, plan, record, report, servers, targets, timeline
+from benchmarks.serve.cases import UNDER_LOAD
+from benchmarks.serve.engines import WINDOWED
 from benchmarks.serve.load import Load
 from benchmarks.serve.rounds import converse
 from umbp.check.client import ModelAnswer
@@ -58,6 +60,18 @@ def test_engines_take_turns_and_a_failure_loses_only_its_own_rounds(run, capsys)
     assert re.findall(r"full (\d)/2, (.*): whole", capsys.readouterr().err) == [("2", crashing)]
     assert resumed["samples"]["umbp memory"] == full["samples"]["umbp memory"]
     assert list(resumed["failed"]) == [refused]
+
+
+def test_agents_under_load_run_beside_any_engine_and_their_file_shows(run, tmp_path, capsys):
+    names = "umbp memory", "umbp traced", WINDOWED, "floor"
+    flags = f"--connectors={','.join(names)}", "--cases=agents_beyond", "--rounds=1", "--timeline"
+    status, results = run(*flags)
+    entry, printed = results["cases"]["agents_beyond"], capsys.readouterr().out
+    assert (status, entry["failed"], tuple(entry["samples"])) == (0, {}, names)
+    assert all(rounds[0]["ended_turns"] > 0 for rounds in entry["samples"].values())
+    assert f"agents_beyond, turns/min: umbp memory / {WINDOWED} = " in printed
+    assert run(f"--show={tmp_path}/results.json")[0] == 0
+    assert f"agents_beyond, TTFT longest: umbp memory / {WINDOWED} = " in capsys.readouterr().out
 
 
 def test_a_server_that_hangs_is_given_up(run):
@@ -153,9 +167,10 @@ def rounds(*seconds, restored=1, **more):
     ("case", "ours", "peer", "ratio", "verdict"),
     [
         ("chat", rounds(5, 6, 70), rounds(10, 10, 10), 0.6, "met"),
-        ("chat", rounds(7, 7, 7), rounds(10, 10, 10), 0.7, "missed"),
+        ("chat", rounds(9, 21, 27), rounds(10, 20, 30), 0.9, "met"),
+        ("chat", rounds(11, 16, 22), rounds(10, 18, 20), 1.1, "missed"),
         ("chat", rounds(5, 9, 9), rounds(10), 0.5, "open"),
-        ("chat", rounds(5, 5, 5), rounds(90, 90, 90, restored=0), 0.25, "open"),
+        ("chat", rounds(5, 5, 5), rounds(90, 90, 90, restored=0), 0.125, "open"),
         ("agent_shared", rounds(9, 9, 9), rounds(10, 10, 10), 0.9, "met"),
         ("hybrid agent_shared", rounds(10, 10, 10), rounds(10, 10, 10), 1, "missed"),
         ("full", rounds(8, 8, 8), rounds(10, 10, 10), 1.25, "met"),
@@ -167,7 +182,7 @@ def rounds(*seconds, restored=1, **more):
 def test_a_target_needs_three_rounds_against_the_best_of_working_peers(
     case, ours, peer, ratio, verdict
 ):
-    samples = {"umbp memory": ours, "Offloading:a=1": peer, "LMCache": rounds(20, 20, 20)}
+    samples = {"umbp memory": ours, "Offloading:a=1": peer, "LMCache": rounds(20, 40, 40)}
     samples["floor"] = rounds(3, 4, 5, restored=0)
     ratios = targets.ratios({case: {"samples": samples}})
     found = next(one for one in ratios if one.verdict and one.comparison.figure != figures.TURN)
@@ -198,7 +213,7 @@ def test_running_requests_may_be_two_percent_slower_than_with_the_best_peer(gap_
     assert judged("chat", "ITL mean", samples) == (gap_s, verdict)
 
 
-@pytest.mark.parametrize(("gaps", "verdict"), [(19, "met"), (20, "missed"), (80, "missed")])
+@pytest.mark.parametrize(("gaps", "verdict"), [(19, "met"), (30, "met"), (31, "missed")])
 def test_an_earlier_first_token_wins_only_until_slower_tokens_have_used_it_up(gaps, verdict):
     def answering(first_s, gap_s):
         return rounds(*[first_s] * 3, gaps_s=[gap_s] * gaps, answer_tokens=gaps + 1)
@@ -208,11 +223,13 @@ def test_an_earlier_first_token_wins_only_until_slower_tokens_have_used_it_up(ga
     assert judged("chat", figures.TURN, samples)[1] == verdict
 
 
-def test_the_first_target_is_a_shorter_turn_in_every_load_that_a_peer_runs():
-    assert targets.TARGETS[0].figure == figures.TURN
-    ahead = [one for one in targets.TARGETS if one.limit == 1 and one.rivals == targets.PEERS]
-    turns = {one.case for one in ahead if one.figure in (figures.TURN, "restored")}
-    assert turns == set(plan.SUMMARY["SimpleCPUOffload"])
+def test_whole_turns_have_a_target_in_every_load_that_a_peer_runs():
+    of_peers = [one for one in targets.TARGETS if one.rivals == targets.PEERS]
+    level = {one.case for one in of_peers if (one.figure, one.limit) == (figures.TURN, 1.02)}
+    others = {one.case for one in of_peers if one.figure in (figures.TURNS, "restored")}
+    assert others == {"restore", *UNDER_LOAD}
+    assert level | others == set(plan.SUMMARY["SimpleCPUOffload"])
+    assert not [one for one in of_peers if one.figure == "TTFT p50"]
 
 
 def test_one_round_with_lost_hits_misses_the_target():

@@ -6,9 +6,9 @@ from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
 from benchmarks.serve import report
-from benchmarks.serve.cases import DOCUMENTS, NO_HITS, RESTORE, kind_of_case
-from benchmarks.serve.engines import EMBEDDED, FLOOR, OURS, PEERS, SHARED, STANDALONE
-from benchmarks.serve.figures import COMPUTED, THROUGHPUT, TURN, median
+from benchmarks.serve.cases import DOCUMENTS, NO_HITS, RESTORE, UNDER_LOAD, kind_of_case
+from benchmarks.serve.engines import EMBEDDED, FLOOR, OURS, PEERS, SHARED, STANDALONE, WINDOWED
+from benchmarks.serve.figures import COMPUTED, THROUGHPUT, TURN, TURNS, median
 from benchmarks.serve.limit import LIMIT
 from benchmarks.serve.models import HYBRID, WINDOWS
 from benchmarks.serve.record import read
@@ -34,6 +34,9 @@ _CASES: Final = {
     DOCUMENTS: "For questions on documents",
     "full": "At full load",
     "full_small_pool": "At full load with a small pool",
+    "agents_below": "For agents that fit into the pool",
+    "agents_around": "For agents that just outgrow the pool",
+    "agents_beyond": "For agents that outgrow GPU and pool",
 }
 _MODELS: Final = {
     HYBRID: ", on a model with recurrent state",
@@ -48,6 +51,7 @@ _FIGURES: Final = {
     "GPU hit": "the time to the first token of a hit on the GPU",
     "ITL mean": "the time between tokens",
     THROUGHPUT: "the number of answer tokens a second",
+    TURNS: "the number of turns a minute",
 }
 _ENGINES: Final = {
     OURS: "umbp",
@@ -57,6 +61,7 @@ _ENGINES: Final = {
     "none": "no connector",
     FLOOR: "no connector and all KV on the GPU",
     "SimpleCPUOffload": "vLLM's `SimpleCPUOffloadConnector`",
+    WINDOWED: "vLLM's `SimpleCPUOffloadConnector` and admission window",
     "Offloading": "vLLM's `OffloadingConnector`",
 }
 _LIMIT: Final = "the least possible (a plain copy of the KV, or a hit on the GPU if that is slower)"
@@ -82,8 +87,34 @@ def _cell(label: str, entry: Mapping[str, Any], engine: str, figure: str) -> str
         return fault.partition(":")[0]
     if not (rounds := entry["samples"].get(engine)):
         return "not measured"
-    text = f"{median(rounds, figure):,.0f}{'' if figure == THROUGHPUT else ' ms'}"
+    text = f"{median(rounds, figure):,.0f}{'' if figure in (THROUGHPUT, TURNS) else ' ms'}"
     return text if len(rounds) >= MIN_ROUNDS else f"{text} ({len(rounds)} of {MIN_ROUNDS} rounds)"
+
+
+def _under_load(cases: Mapping[str, Any]) -> Iterator[str]:
+    figures = (TURNS, "TTFT p50", "TTFT p90", "TTFT longest")
+    if not (entries := {label: cases[label] for label in UNDER_LOAD if label in cases}):
+        return
+    yield "| agents | | turns a minute | first token: median | 90th percentile | longest |"
+    yield "| --- " * (2 + len(figures)) + "|"
+    for label, entry in entries.items():
+        for engine in sorted({*entry["samples"], *entry["failed"]}):
+            cells = " | ".join(_cell(label, entry, engine, figure) for figure in figures)
+            yield f"| {entry['load']['conversations']} | {_ENGINES.get(engine, engine)} | {cells} |"
+    yield ""
+
+
+def _with_ample_pool(cases: Mapping[str, Any]) -> Iterator[str]:
+    if not (rows := [(cases[label], label, *rest) for label, *rest in _ROWS if label in cases]):
+        return
+    tried = {name for entry, *_ in rows for name in (*entry["samples"], *entry["failed"])}
+    engines = [name for name in ("none", *PEERS, OURS) if name in tried]
+    yield f"| | {' | '.join(_ENGINES.get(one, one) for one in engines)} |"
+    yield "| --- " * (1 + len(engines)) + "|"
+    for entry, label, figure, title in rows:
+        cells = [_cell(label, entry, engine, figure) for engine in engines]
+        yield f"| {title.format(**entry['load'])} | {' | '.join(cells)} |"
+    yield ""
 
 
 def speed_lines(folder: Folder) -> Iterator[str]:
@@ -96,18 +127,11 @@ def speed_lines(folder: Folder) -> Iterator[str]:
     with folder.tables.open("w", encoding="utf-8") as file, contextlib.redirect_stdout(file):
         report.print_tables(results)
         report.judge(results)
-    tried = {name for entry in cases.values() for name in (*entry["samples"], *entry["failed"])}
-    engines = [name for name in ("none", *PEERS, OURS) if name in tried]
     yield "Times are to the first token, unless a row says otherwise."
-    yield "Each figure is the median of several rounds."
+    yield "Each figure is the median of several rounds. A goal compares the engines round by round."
     yield ""
-    yield f"| | {' | '.join(_ENGINES.get(one, one) for one in engines)} |"
-    yield "| --- " * (1 + len(engines)) + "|"
-    for label, figure, title in _ROWS:
-        if entry := cases.get(label):
-            cells = [_cell(label, entry, engine, figure) for engine in engines]
-            yield f"| {title.format(**entry['load'])} | {' | '.join(cells)} |"
-    yield ""
+    yield from _under_load(cases)
+    yield from _with_ample_pool(cases)
     judged = [ratio for ratio in ratios(cases) if ratio.verdict]
     yield from (f"* {_sentence(ratio)}" for ratio in judged)
     yield (

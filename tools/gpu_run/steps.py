@@ -14,8 +14,17 @@ from typing import Final
 
 import attrs
 
-from benchmarks.serve.cases import DOCUMENTS, RESTORE
-from benchmarks.serve.engines import EMBEDDED, FLOOR, LMCACHE, OURS, SHARED, STANDALONE
+from benchmarks.serve.cases import DOCUMENTS, RESTORE, UNDER_LOAD
+from benchmarks.serve.engines import (
+    EMBEDDED,
+    FLOOR,
+    LMCACHE,
+    OURS,
+    SHARED,
+    STANDALONE,
+    WINDOWED,
+    is_installed,
+)
 from benchmarks.serve.main import make_parser
 from benchmarks.serve.models import HYBRID, PLAIN, WINDOWS
 from benchmarks.serve.plan import Start, plan
@@ -230,6 +239,7 @@ def steps_for(machine: Machine, folder: Folder) -> list[Step]:
             tests("restores", "a restore gives the same tokens", "test_engine_restore.py", chosen),
             planner.check(),
             planner.soak(),
+            speed("speed-load", PLAIN, list(UNDER_LOAD)[-1:], []),
             speed("speed-chats", PLAIN, [RESTORE, "chat"], ["none"]),
             speed("speed-windows", WINDOWS, [DOCUMENTS], []),
         ]
@@ -243,6 +253,7 @@ def steps_for(machine: Machine, folder: Folder) -> list[Step]:
     no_readme = machine.shortage(max(28 * GIB, 0.92 * machine.gpu_total_bytes), 48 * GIB, 17 * GIB)
     no_pair = machine.shortage(20 * GIB, 32 * GIB, 15 * GIB) if machine.gpus[1:] else "one GPU"
     peers = [_SIMPLE, _OFFLOADING]
+    under_load = [SHARED, WINDOWED if is_installed(WINDOWED) else _SIMPLE]
     return [
         planner.compile(HYBRID, "agent_shared", 0.3),
         planner.compile(PLAIN, "chat", 0.45, _OFFLOADING),
@@ -260,6 +271,7 @@ def steps_for(machine: Machine, folder: Folder) -> list[Step]:
         tests("shared-copies", "bytes of a shared pool, and a new server", shared_copies),
         tests("page-locks", "a refused pool, and a new one beside a capture", page_locks, "", 2),
         planner.probes(),
+        speed("speed-load", PLAIN, list(UNDER_LOAD), under_load),
         speed("speed-chats", PLAIN, [RESTORE, "chat", "full"], ["none", *peers]),
         speed("speed-hybrid", HYBRID, ["agent_shared"], [_SIMPLE, "none"]),
         speed("speed-agents", PLAIN, ["agent"], [_SIMPLE, "none"]),
