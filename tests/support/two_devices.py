@@ -19,7 +19,7 @@ import numpy as np
 import torch
 
 from umbp import threads
-from umbp.backends.base import TransferJob, TransferOutcome, TransferPart, WorkerSite
+from umbp.backends.base import Prefix, TransferJob, TransferOutcome, TransferPart, WorkerSite
 from umbp.backends.job_runner import TransferKind
 from umbp.backends.memory import MemoryBackend, MemoryOptions
 from umbp.backends.mori.refresh import RefreshQueue
@@ -73,7 +73,7 @@ def store_and_load(**options):
 
 
 def refresh_with_mori():
-    RefreshQueue(lambda _: use_a_stream()).submit([b"key"]).result()
+    RefreshQueue(lambda _: use_a_stream()).submit(Prefix([b"key"])).result()
 
 
 def main(folder):

@@ -21,7 +21,6 @@ umbp handles these faults:
 import functools
 import logging
 from collections.abc import Sequence
-from itertools import compress
 
 import attrs
 
@@ -31,6 +30,7 @@ from umbp.backends.base import (
     JobResult,
     KVMemory,
     PoolStats,
+    Prefix,
     SchedulerSite,
     SharedBackend,
     TransferJob,
@@ -126,18 +126,18 @@ class DistributedPool(ClientPool):
     def stats(self) -> PoolStats:
         return attrs.evolve(super().stats(), checksum_failures=self._wrong.count)
 
-    def _refresh(self, keys: Sequence[bytes]) -> Sequence[bool]:
+    def _refresh(self, prefix: Prefix) -> Sequence[bool]:
         columns = self._require_open().columns
         client = self._link.client().client
-        names = client.names(keys)
+        names = client.names(prefix.keys)
         found = client.contains(names)
         kept = [
             is_there and name not in self._wrong
             for name, is_there in zip(names, found, strict=True)
         ]
-        count = self._budget.grant(list(compress(keys, kept)), columns)
+        chosen = self._budget.choose(prefix, names, kept, columns)
         self._master = self._master or RpcChannel(str(self._options.master()))
-        refresh_on_nodes(self._master, client, self._identity, list(compress(names, kept))[:count])
+        refresh_on_nodes(self._master, client, self._identity, chosen)
         return found
 
     def _open_client(self, object_sizes: Sequence[int]) -> MoriClient:

@@ -9,7 +9,7 @@ from typing import Final
 
 import attrs
 
-from umbp.backends.base import BACKEND_API, JobResult, TransferJob, WorkerSite
+from umbp.backends.base import BACKEND_API, JobResult, Prefix, TransferJob, WorkerSite
 from umbp.backends.host.options import PoolOptions
 from umbp.backends.job_runner import JobLanes, TransferKind
 from umbp.backends.mori.client import MoriClient, pool_config
@@ -23,6 +23,7 @@ from umbp.backends.mori.options import (
 )
 from umbp.backends.mori.pages import plan_pool
 from umbp.backends.mori.pool import ClientPool
+from umbp.backends.mori.refresh import names_to_refresh
 from umbp.errors import ConfigError
 from umbp.keys import GROUP_AND_RANK
 from umbp.options import option
@@ -114,10 +115,11 @@ class EmbeddedPool(ClientPool):
     def contains(self, keys: Sequence[bytes]) -> Sequence[bool]:
         return list(map(bool, self._find(keys)))
 
-    def _refresh(self, keys: Sequence[bytes]) -> Sequence[bool]:
-        names = self._find(keys)
-        self._require_open().client.touch([name for name in names if name])
-        return list(map(bool, names))
+    def _refresh(self, prefix: Prefix) -> Sequence[bool]:
+        names = self._find(prefix.keys)
+        found = list(map(bool, names))
+        self._require_open().client.touch(names_to_refresh(prefix, names, found))
+        return found
 
     def _find(self, keys: Sequence[bytes]) -> list[str]:
         """Returns the name of each key's object, or "" if there is no such object."""

@@ -195,7 +195,8 @@ class PrefixUse(enum.Enum):
     """Why umbp refreshes a prefix. A backend may treat all values alike."""
 
     WAITING = "waiting"
-    """A request in vLLM's queue will load it. Evict it last, until the next refresh of its id."""
+    """A request in vLLM's queue will load it. Evict it last, until its id comes with another use.
+    umbp repeats this refresh while the request waits."""
     RUNNING = "running"
     """A request has begun to compute, and has found the prefix in KV memory."""
     IDLE = "idle"
@@ -218,6 +219,8 @@ class Prefix:
             time, and are higher for prompts that are likely to come back.
         tail_counts: Lists the groups with a window or a recurrent state. For ``WAITING``, the load
             needs so many objects of each, counted back from the last that exists.
+        is_renewal: It repeats a ``WAITING`` refresh. The renewals of an engine come in rounds, and
+            the request that starts next comes last in its round.
     """
 
     keys: Sequence[bytes]
@@ -225,6 +228,7 @@ class Prefix:
     prefix_id: str = ""
     priority: float = 0.0
     tail_counts: Mapping[int, int] = attrs.field(factory=dict)
+    is_renewal: bool = False
 
 
 @attrs.frozen

@@ -20,7 +20,6 @@ import logging
 import time
 from collections.abc import Sequence
 from functools import partial
-from itertools import compress
 from typing import Final
 
 from umbp.backends.base import (
@@ -30,6 +29,7 @@ from umbp.backends.base import (
     KVMemory,
     MemoryRegion,
     PoolStats,
+    Prefix,
     SchedulerSite,
     SharedBackend,
     TransferJob,
@@ -179,12 +179,11 @@ class StandalonePool(RefreshingPool):
         self._link.close()
         self._client_id.give_up(is_clean=is_clean)
 
-    def _refresh(self, keys: Sequence[bytes]) -> Sequence[bool]:
+    def _refresh(self, prefix: Prefix) -> Sequence[bool]:
         client = self._link.client().client
-        names = shared_names(keys)
+        names = shared_names(prefix.keys)
         found = client.contains(names)
-        count = self._budget.grant(list(compress(keys, found)), self._columns)
-        client.touch(list(compress(names, found))[:count])
+        client.touch(self._budget.choose(prefix, names, found, self._columns))
         return found
 
     def _connect(self, address: str) -> MoriClient:

@@ -114,6 +114,7 @@ class RefreshPlan:
     priority: float = 0.0
     check_id: int = 0  # Unless 0, workers report missing blocks under this id.
     tail_counts: dict[int, int] | None = None
+    is_renewal: bool = False
 
     @classmethod
     def of(

@@ -123,6 +123,8 @@ class Occasion(enum.Enum):
 
     WAITING = "waiting"
     """It is near the front of the queue. The pool should hold the prefix until ``RELEASED``."""
+    RENEWED = "renewed"
+    """It still waits, and its prefix has aged in a pool that has no holds."""
     RELEASED = "released"
     STARTED = "started"
     RUNNING = "running"

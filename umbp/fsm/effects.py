@@ -340,7 +340,7 @@ def preempt(core: "Core", request: RequestContext, _: Any) -> None:
     """Ends the current life of a request. Open transfers continue."""
     request.load_job_id = None
     request.wait = Wait.TURN
-    core.refreshes.enqueue(request)
+    core.refreshes.enqueue(request, request.planned_tokens)
     core.filling.pop(request.request_id, None)
     core.counters.preemptions += 1
 
@@ -487,6 +487,8 @@ def release_lease(core: "Core", lease: TransferLease, _: events.LeaseReleased) -
     core.loads.pop(lease.job_id, None)
     if not lease.is_refill:  # In a small pool, refills and refreshes would cause each other.
         core.refreshes.moved_blocks += lease.block_count
+    if lease.kind is _STORE:
+        core.refreshes.count_store(lease.block_count)
     if lease.pins_blocks:
         core.pinned_blocks -= lease.block_count
         core.emit(commands.ReleasePins(lease))

@@ -20,6 +20,7 @@ class RequestArrived:
     request_id: str
     source: Any
     adapter: Any = None
+    tokens: int = 0
 
 
 @attrs.define(eq=False)

@@ -37,6 +37,7 @@ class CoreLimits:
         refreshes: Whether the core gives the command ``RefreshPrefix``.
         refresh_blocks: A running request is refreshed when transfers have moved this many blocks.
         refresh_s: It is also refreshed after this time, because other engines may fill the pool.
+        renews_holds: Whether waiting requests are refreshed again. Old traces lack these commands.
         store_wait_s: How long a request waits for the store of blocks that it would overwrite.
     """
 
@@ -56,3 +57,4 @@ class CoreLimits:
     refresh_blocks: int = attrs.field(default=1 << 40, validator=_positive)
     refresh_s: float = attrs.field(default=30.0, validator=_positive)
     store_wait_s: float = attrs.field(default=1.0, validator=_positive)
+    renews_holds: bool = False

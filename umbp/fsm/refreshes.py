@@ -13,30 +13,49 @@ HELD_MAX: Final = 64
 """The pool keeps the prefixes of at most this many waiting requests, the oldest ones."""
 
 PER_STEP: Final = 4
-"""Limits the holds, and the refreshes of running requests, that a burst adds to one step."""
+"""Limits the holds, the renewals, and the refreshes of running requests, each in one step."""
+
+ROUNDS_PER_TURNOVER: Final = 8
+"""The holds are renewed this often while the engine stores as many blocks as they have. So each
+stored block costs at most this many keys, and an LRU pool of this part of the queue has hits."""
+
+RENEWED_BLOCKS_PER_S: Final = 16384
+ROUND_GAP_S: Final = 1.0
+"""Other engines may fill the pool. So time alone leads to renewals at this rate, in rounds that
+are between this time and ``CoreLimits.refresh_s`` apart."""
 
 
 class Refreshes:
     """Holds the prefixes of waiting requests, and keeps those of running requests from aging.
 
+    An LRU pool takes a hold as one use, and would evict each prompt just before its turn. So the
+    holds are renewed in *rounds*, from the end of the queue to its front. A pool with real holds
+    learns from a renewal that the engine lives, and which objects have come since.
+
     Attributes:
-        held: The requests whose prefixes the pool holds.
+        held: The requests whose prefixes the pool holds, and about how many blocks these have.
         moved_blocks: Blocks of all transfers but refills. Each makes the other objects older.
     """
 
     def __init__(self, limits: CoreLimits, emit: Callable[[Command], None]) -> None:
         self._limits = limits
         self._emit = emit
-        self._unheld: OrderedDict[RequestContext, None] = OrderedDict()
-        self.held: dict[RequestContext, None] = {}
+        self._unheld: OrderedDict[RequestContext, int] = OrderedDict()
+        self.held: dict[RequestContext, int] = {}
+        self._held_blocks = 0
+        # What is left of the present round, and what has happened since it began.
+        self._round: list[RequestContext] = []
+        self._stored_blocks = 0
+        self._round_s = 0.0
         self.moved_blocks = 0
         # At which ``moved_blocks``, and at the latest when, each is due. The earliest comes first.
         self._running: OrderedDict[RequestContext, tuple[int, float]] = OrderedDict()
 
-    def enqueue(self, request: RequestContext) -> None:
+    def enqueue(self, request: RequestContext, tokens: int) -> None:
         self._running.pop(request, None)
         if self._limits.refreshes:
-            self._unheld[request] = None
+            units = tokens // self._limits.hash_tokens
+            self._unheld[request] = int(units * self._limits.blocks_per_unit)
 
     def dequeue(self, request: RequestContext) -> None:
         """Notes that a request has blocks. Its hold lasts until its load has ended."""
@@ -46,7 +65,9 @@ class Refreshes:
         """Ends the hold and the refreshes of a request."""
         self._running.pop(request, None)
         if request in self.held:
-            del self.held[request]
+            self._held_blocks -= self.held.pop(request)
+            if request in self._round:
+                self._round.remove(request)
             self._emit(RefreshPrefix(request, Occasion.RELEASED))
 
     def refresh(self, request: RequestContext, occasion: Occasion, now_s: float) -> None:
@@ -55,24 +76,47 @@ class Refreshes:
         self._running[request] = self.moved_blocks + limits.refresh_blocks, now_s + limits.refresh_s
         self._emit(RefreshPrefix(request, occasion))
 
+    def count_store(self, block_count: int) -> None:
+        """Notes a store that has ended. Only stores evict."""
+        self._stored_blocks += block_count
+
     def end_epoch(self) -> None:
         self._running.clear()
 
     def are_due(self, now_s: float) -> bool:
-        return self._may_hold() or self._has_aged(now_s)
+        return self._may_hold() or self._has_aged(now_s) or self._may_renew(now_s)
 
     def give_due(self, now_s: float, *, has_transfers: bool = True) -> None:
-        """Without transfers, this engine evicts nothing, so one running request is enough."""
+        """Without transfers, this engine evicts nothing, so one request of a kind is enough."""
+        if not self.held:
+            self._stored_blocks, self._round_s = 0, now_s
+        elif not self._round and self._may_renew(now_s):
+            self._stored_blocks, self._round_s, self._round = 0, now_s, list(self.held)
         for turn in range(PER_STEP):
             if self._may_hold():
-                request, _ = self._unheld.popitem(last=False)
-                self.held[request] = None
+                request, blocks = self._unheld.popitem(last=False)
+                self._held_blocks += blocks - self.held.get(request, 0)
+                self.held[request] = blocks
                 self._emit(RefreshPrefix(request, Occasion.WAITING))
             if (has_transfers or not turn) and self._has_aged(now_s):
                 self.refresh(self._running.popitem(last=False)[0], Occasion.RUNNING, now_s)
+        for _ in range(min(len(self._round), PER_STEP if has_transfers else 1)):
+            self._emit(RefreshPrefix(self._round.pop(), Occasion.RENEWED))
 
     def _may_hold(self) -> bool:
         return bool(self._unheld) and len(self.held) < HELD_MAX
+
+    def _may_renew(self, now_s: float) -> bool:
+        if not (self.held and self._limits.renews_holds):
+            return False
+        limits, blocks = self._limits, self._held_blocks
+        gap_s = min(limits.refresh_s, max(ROUND_GAP_S, blocks / RENEWED_BLOCKS_PER_S))
+        return (
+            bool(self._round)
+            # A request that only waits for its lookup or its load needs no renewal.
+            or ROUNDS_PER_TURNOVER * self._stored_blocks >= max(blocks, limits.refresh_blocks)
+            or now_s >= self._round_s + gap_s
+        )
 
     def _has_aged(self, now_s: float) -> bool:
         for due_blocks, due_s in self._running.values():

@@ -42,7 +42,6 @@ _PIECES_MIN: Final = 32
 _PIECE_S: Final = 0.25
 """A load waits for one piece at most. A piece is at most 1/32 of the pool, and takes this long."""
 
-_REQUESTS_MAX: Final = 256
 _LOOK_S: Final = 0.02
 _RETRY_S: Final = 1.0
 _LOAD_WAIT_S: Final = 0.25
@@ -61,7 +60,8 @@ class _WaitingRequest:
 class Prefetcher:
     """Has one thread. No method waits."""
 
-    def __init__(self, host: LocalManager, tier: Tier) -> None:
+    def __init__(self, host: LocalManager, tier: Tier, requests_max: int) -> None:
+        self._requests_max = requests_max
         self._host = host
         self._tier = tier
         self._capacity_bytes = host.stats().capacity_bytes
@@ -79,11 +79,16 @@ class Prefetcher:
         self.thread = Thread(self._run, "umbp-prefetch")
         self.thread.start()
 
+    def knows(self, prefix: Prefix) -> bool:
+        """Returns whether a refresh only repeats one that it has. Its reads should then go on."""
+        request = self._waiting.get(prefix.prefix_id) if prefix.is_renewal else None
+        return request is not None and request.prefix.keys[-1:] == prefix.keys[-1:]
+
     def note(self, prefix: Prefix) -> None:
-        """Call this with each refresh, before host memory gets it."""
+        """Call this with each other refresh, before host memory gets it."""
         if prefix.use is PrefixUse.WAITING:
             self._waiting[prefix.prefix_id] = _WaitingRequest(prefix)
-            for prefix_id in list(self._waiting)[:-_REQUESTS_MAX]:
+            for prefix_id in list(self._waiting)[: -self._requests_max]:
                 self._waiting.pop(prefix_id, None)  # Its last refresh was probably lost.
         elif self._waiting.pop(prefix.prefix_id, None):
             self._has_news.set()
@@ -93,12 +98,6 @@ class Prefetcher:
         if (request := self._waiting.get(prefix.prefix_id)) is not None:
             request.due_count = -math.inf if needs_tier else self._next_turnover()
             self._has_news.set()
-
-    def forget(self, id_start: str) -> None:
-        """Forgets the waiting requests whose ids begin like this."""
-        for prefix_id in list(self._waiting):
-            if prefix_id.startswith(id_start):
-                self.note(Prefix((), PrefixUse.RUNNING, prefix_id))
 
     def note_found(self, keys: Sequence[bytes]) -> None:
         """Notes objects of one size that a lookup has found only in the lower tier."""

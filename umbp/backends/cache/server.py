@@ -9,6 +9,7 @@ import os
 import secrets
 import socket
 import threading
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -17,6 +18,7 @@ import attrs
 import msgspec
 from msgspec.structs import replace
 
+from umbp.backends.base import Prefix
 from umbp.backends.cache import protocol
 from umbp.backends.cache.base import CacheManager, Placement
 from umbp.backends.cache.memory_file import create_memory_file
@@ -54,6 +56,7 @@ class CacheServer:
         self.memory_file = Path(f"/proc/self/fd/{self._memory}")
         self._generation = secrets.randbits(63)
         self._manager: CacheManager | None = None
+        self._on_refresh: Callable[[Prefix], None] | None = None
         self._has_started = threading.Event()
         self._is_closed = threading.Event()
         self._lock = threading.Lock()
@@ -61,9 +64,11 @@ class CacheServer:
         self._connections: set[socket.socket] = set()
         self._listener.start(self._greet, "umbp-cache")
 
-    def serve(self, manager: CacheManager) -> None:
-        """Starts to answer calls."""
-        self._manager = manager
+    def serve(
+        self, manager: CacheManager, on_refresh: Callable[[Prefix], None] | None = None
+    ) -> None:
+        """Starts to answer calls. ``on_refresh`` sees each refresh once the manager has got it."""
+        self._manager, self._on_refresh = manager, on_refresh
         self._has_started.set()
 
     @property
@@ -111,6 +116,8 @@ class CacheServer:
         try:
             while call.generation == self._generation and not self._is_closed.is_set():
                 reply = _answer(manager, client, call.request)
+                if self._on_refresh is not None and isinstance(call.request, protocol.Touch):
+                    self._on_refresh(call.request.prefix)
                 channel.put(replace(reply, stats=manager.stats()) if call.wants_stats else reply)
                 call = protocol.CALLS.decode(channel.exchange())
         finally:

@@ -13,6 +13,7 @@ import attrs
 from umbp.backends.base import FROM_DISK, PoolStats, Prefix, PrefixUse
 from umbp.backends.cache.base import NO_TICKET, CacheManager, Chain, Placement, Tier
 from umbp.backends.cache.manager import LocalManager, needed
+from umbp.backends.cache.policies.priority import HOLDS_MAX
 from umbp.backends.cache.prefetch import Prefetcher
 
 
@@ -38,10 +39,10 @@ def _found_below(
 class TieredManager(CacheManager):
     """Tells ``tier`` of every use, and promotes its objects to ``host`` for a load."""
 
-    def __init__(self, host: LocalManager, tier: Tier) -> None:
+    def __init__(self, host: LocalManager, tier: Tier, *, holds_max: int = HOLDS_MAX) -> None:
         self.host = host
         self.tier = tier
-        self._prefetcher = Prefetcher(host, tier)
+        self._prefetcher = Prefetcher(host, tier, holds_max)
         self._stores: dict[int, Sequence[Chain]] = {}
         self._loads: dict[int, _Load] = {}
         self._counts: Counter[str] = Counter()
@@ -114,12 +115,14 @@ class TieredManager(CacheManager):
         self.tier.write_behind(chains, is_reuse=True)
 
     def touch(self, prefix: Prefix, timeout_s: float | None = None) -> list[bool]:
-        self._prefetcher.note(prefix)
+        if is_news := not self._prefetcher.knows(prefix):
+            self._prefetcher.note(prefix)
         keys = prefix.keys
         in_host = self.host.touch(prefix, timeout_s)
         if prefix.use is PrefixUse.WAITING:
             needs_tier = bool(_found_below(keys, in_host, self.tier.has))
-            self._prefetcher.plan(prefix, needs_tier=needs_tier)
+            if is_news:
+                self._prefetcher.plan(prefix, needs_tier=needs_tier)
             if not needs_tier:
                 return in_host  # The tier hears of this use at the load, or at the request's end.
         present = self._in_any_tier(keys, in_host)

@@ -41,10 +41,10 @@ class RefreshingPool(JobPool):
         self._refresher = RefreshQueue(self._refresh)
 
     def refresh(self, prefix: Prefix) -> Future[Sequence[bool]]:
-        return self._refresher.submit(prefix.keys)
+        return self._refresher.submit(prefix)
 
     @abc.abstractmethod
-    def _refresh(self, keys: Sequence[bytes]) -> Sequence[bool]:
+    def _refresh(self, prefix: Prefix) -> Sequence[bool]:
         """Refreshes objects, and returns which of them exist. May block."""
 
 

@@ -7,6 +7,7 @@ count, but a get of any length does. So umbp reads one byte of each object, the 
 
 import collections
 import contextlib
+import itertools
 import logging
 import struct
 import threading
@@ -15,7 +16,8 @@ from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future, InvalidStateError
 from typing import Final
 
-from umbp.backends.base import WorkerSite
+from umbp.backends.base import Prefix, PrefixUse, WorkerSite
+from umbp.backends.cache.manager import needed
 from umbp.backends.mori.columns import GroupColumns
 from umbp.failure_log import FailureLog
 from umbp.keys import split_prefix
@@ -32,35 +34,42 @@ LEASED_SHARE: Final = 0.25
 _CLOSE_S: Final = 1.0
 
 
+def names_to_refresh(prefix: Prefix, names: Sequence[str], present: Sequence[bool]) -> list[str]:
+    """Returns the names of the objects that exist. A waiting request needs only its last states."""
+    if prefix.tail_counts and prefix.use is PrefixUse.WAITING:
+        present = needed(prefix, present)
+    return list(itertools.compress(names, present))
+
+
 class RefreshQueue:
     """Runs refreshes in order on a daemon thread, because calls to MORI may block.
 
     ``run`` refreshes objects, and returns which of them exist.
     """
 
-    def __init__(self, run: Callable[[Sequence[bytes]], Sequence[bool]]) -> None:
+    def __init__(self, run: Callable[[Prefix], Sequence[bool]]) -> None:
         self._run = run
         self._thread = DaemonExecutor(1, "umbp-refresh")
         self._lock = threading.RLock()  # The callbacks of futures run under it.
         # Not in the executor's queue, where a dropped refresh would stay while a call hangs.
-        self._waiting = collections.deque[tuple[Sequence[bytes], Future[Sequence[bool]]]]()
+        self._waiting = collections.deque[tuple[Prefix, Future[Sequence[bool]]]]()
         self._key_count = 0
         self._is_working = self._is_closed = False
         self._failures = FailureLog(logger, "KV in use cannot be refreshed, and may be evicted")
 
-    def submit(self, keys: Sequence[bytes]) -> Future[Sequence[bool]]:
+    def submit(self, prefix: Prefix) -> Future[Sequence[bool]]:
         """Queues a refresh. Its future is cancelled if the refresh is dropped or fails."""
         future: Future[Sequence[bool]] = Future()
         with self._lock:
-            if not keys:
+            if not prefix.keys:
                 future.set_result([])
             elif self._is_closed or not self._start_working():
                 future.cancel()
             else:
                 while self._key_count > QUEUE_KEYS:
                     self._take()[1].cancel()
-                self._waiting.append((keys, future))
-                self._key_count += len(keys)
+                self._waiting.append((prefix, future))
+                self._key_count += len(prefix.keys)
         return future
 
     def close(self, timeout_s: float) -> bool:
@@ -78,10 +87,10 @@ class RefreshQueue:
                 self._is_working = True
         return self._is_working
 
-    def _take(self) -> tuple[Sequence[bytes], Future[Sequence[bool]]]:
-        keys, future = self._waiting.popleft()
-        self._key_count -= len(keys)
-        return keys, future
+    def _take(self) -> tuple[Prefix, Future[Sequence[bool]]]:
+        prefix, future = self._waiting.popleft()
+        self._key_count -= len(prefix.keys)
+        return prefix, future
 
     def _work(self) -> None:
         while True:
@@ -89,9 +98,9 @@ class RefreshQueue:
                 if not self._waiting:
                     self._is_working = False
                     return
-                keys, future = self._take()
+                prefix, future = self._take()
             try:
-                found = self._run(keys)
+                found = self._run(prefix)
             except Exception as error:  # Native code may raise anything.
                 if not self._is_closed:
                     self._failures.note(error)
@@ -121,6 +130,22 @@ class LeaseBudget:
         self._clock = clock
         self._leases = collections.OrderedDict[bytes, tuple[float, int]]()
         """End of the lease and size of each object, earliest first."""
+
+    def choose(
+        self,
+        prefix: Prefix,
+        names: Sequence[str],
+        present: Sequence[bool],
+        columns: Mapping[int, GroupColumns],
+    ) -> list[str]:
+        """Acts like ``names_to_refresh``, but stays within the limit.
+
+        A waiting request has no limit. Its prompt is meant to outlast the new objects.
+        """
+        chosen = names_to_refresh(prefix, names, present)
+        if prefix.use is PrefixUse.WAITING:
+            return chosen
+        return chosen[: self.grant(list(itertools.compress(prefix.keys, present)), columns)]
 
     def grant(self, keys: Sequence[bytes], columns: Mapping[int, GroupColumns]) -> int:
         """Returns how many of the first keys may be refreshed. Renewing a lease is free."""

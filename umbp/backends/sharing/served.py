@@ -9,6 +9,7 @@ import threading
 import time
 from collections.abc import Sequence
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Final, Protocol
 
@@ -21,11 +22,12 @@ from umbp.backends.cache.disk.folder import DiskFolder
 from umbp.backends.cache.disk.ranks import DiskShare
 from umbp.backends.cache.disk.tier import DiskTier
 from umbp.backends.cache.manager import LocalManager
-from umbp.backends.cache.policies.lru import LruPolicy
+from umbp.backends.cache.policies.priority import PriorityPolicy
 from umbp.backends.cache.server import CacheServer
 from umbp.backends.cache.tiered import TieredManager
 from umbp.backends.host import limits
 from umbp.backends.shared_epoch import EpochStart
+from umbp.backends.sharing.holds import HOLDS_MAX, HoldLeases
 from umbp.backends.sharing.messages import Layout, Place
 from umbp.backends.sharing.settings import PoolSettings
 from umbp.errors import ConfigError
@@ -44,7 +46,7 @@ _SWITCH_S: Final = 0.001
 
 class _TiersOfEngines(TieredManager):
     def __init__(self, host: LocalManager, tier: DiskTier) -> None:
-        super().__init__(host, tier)
+        super().__init__(host, tier, holds_max=HOLDS_MAX)
         self._clock = itertools.count(1.0)
         self._hears_of_ends = False
 
@@ -61,9 +63,6 @@ class _TiersOfEngines(TieredManager):
         was_read = promoted and not all(promoted.isdisjoint(one.keys) for one in chains)
         if was_read or not self._hears_of_ends:
             super()._note_reuse(chains)
-
-    def forget_requests(self, id_start: str) -> None:
-        self._prefetcher.forget(id_start)
 
 
 class ServedPlan(msgspec.Struct, frozen=True, kw_only=True):
@@ -117,7 +116,7 @@ class Pool(Protocol):
         """Follows one engine's resets. Other namespaces may stay in an epoch that it has left."""
 
     def forget_requests(self, name: str) -> None:
-        """Stops to read ahead for a rank, so that it takes no room from others. Does not wait."""
+        """Ends a rank's holds and reads, so that it takes no room from others. Does not wait."""
 
     def close(self, timeout_s: float) -> None:
         """Ends all connections, and writes to the disk what it lacks."""
@@ -129,13 +128,16 @@ class ServedPool(Pool):
     def __init__(self, plan: ServedPlan, memory: int) -> None:
         span, disk = range(*plan.span), plan.disk
         self._server = _listen(plan, memory)
-        self._host = LocalManager(len(span), LruPolicy, piece_bytes=limits.PIECE_BYTES)
+        policy = partial(PriorityPolicy, keeps_new=True, holds_max=HOLDS_MAX)
+        self._host = LocalManager(len(span), policy, piece_bytes=limits.PIECE_BYTES)
         self._disk = DiskTier(disk, self._host, _mapped(memory, span)) if disk else None
         self._manager = _TiersOfEngines(self._host, self._disk) if self._disk else self._host
         self._sweeper = DaemonExecutor(1, "umbp-sweep")
         self._ended: set[tuple[int, bytes]] = set()
         self._lock = threading.Lock()
-        self._server.serve(self._manager)
+        self._leases = HoldLeases()
+        self._releaser = DaemonExecutor(1, "umbp-release")
+        self._server.serve(self._manager, self._leases.note)
         self._place = Place(self._server.generation, span.start, len(span), bool(disk))
 
     def admit(self, sizes: Sequence[int], own: bytes, earlier: Sequence[bytes]) -> Place:
@@ -146,6 +148,7 @@ class ServedPool(Pool):
         return self._place
 
     def follow(self, namespace: bytes, entered: Sequence[EpochStart], left: Sequence[int]) -> News:
+        self._end_holds(self._leases.take_expired())
         with self._lock:
             if self._disk is not None:
                 for start in entered:
@@ -159,8 +162,7 @@ class ServedPool(Pool):
             return News(self._manager.stats(), self._manager.take_evictions())
 
     def forget_requests(self, name: str) -> None:
-        if isinstance(self._manager, _TiersOfEngines):
-            self._manager.forget_requests(name)
+        self._end_holds(self._leases.take_of(name))
 
     def ping(self) -> None:
         """Waits for the lock that each transfer needs, and never for the disk."""
@@ -169,9 +171,15 @@ class ServedPool(Pool):
 
     def close(self, timeout_s: float) -> None:
         self._server.close()
-        self._sweeper.shutdown(wait=False, cancel_futures=True)
+        for threads in (self._sweeper, self._releaser):
+            threads.shutdown(wait=False, cancel_futures=True)
         if self._disk is not None:
             self._manager.close(timeout_s)
+
+    def _end_holds(self, prefix_ids: Sequence[str]) -> None:
+        with suppress(RuntimeError):  # The pool is closed.
+            for one in prefix_ids:
+                self._releaser.submit(self._manager.touch, Prefix((), PrefixUse.RUNNING, one))
 
     def _sweep(self, ended: tuple[int, bytes]) -> None:
         self._ended.discard(ended)

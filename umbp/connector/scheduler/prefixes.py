@@ -145,6 +145,8 @@ class Prefixes:
             case Occasion.WAITING:
                 self._arrivals[context] = self._mode.now
                 self._hold(context.source)
+            case Occasion.RENEWED:
+                self._hold(context.source).is_renewal = True
             case Occasion.RELEASED:
                 self._released = context.generation, self._arrivals.pop(context, self._mode.now)
                 self._plan(context.source, PrefixUse.RUNNING, [])
@@ -213,9 +215,9 @@ class Prefixes:
         if admitted.is_spare:
             self._plan_still_spare(context)
 
-    def _hold(self, request: Request) -> None:
+    def _hold(self, request: Request) -> RefreshPlan:
         end = len(request.block_hashes) * self._rules.hash_tokens
-        self._plan(request, PrefixUse.WAITING, self._rules.used_ranges(0, end))
+        return self._plan(request, PrefixUse.WAITING, self._rules.used_ranges(0, end))
 
     def _plan(self, request: Request, use: PrefixUse, ranges: list[HashRange]) -> RefreshPlan:
         hashes = request.block_hashes[: max((stop for _, _, stop, _ in ranges), default=0)]

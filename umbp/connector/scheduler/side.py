@@ -246,7 +246,7 @@ class SchedulerSide:
         adapter = None
         if self.adapters is not None and request.lora_request is not None:
             adapter = self.adapters.add(request, is_idle=not self._scheduler.batch.running)
-        self._driver.give(RequestArrived(request.request_id, request, adapter))
+        self._driver.give(RequestArrived(request.request_id, request, adapter, request.num_tokens))
         self._resets.arrived(request.request_id)
         return self.core.requests[request.request_id]
 

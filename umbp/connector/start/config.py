@@ -425,6 +425,7 @@ class ConnectorConfig:
             pinned_blocks_max=max(least_store_blocks, pinned_share),
             lazy_blocks_max=spare_blocks,
             refreshes=True,
+            renews_holds=True,
             # A prefix lasts longer in a larger pool. A refresh also finds losses, hence the cap.
             refresh_blocks=max(1, block_count // 2, min(pool_blocks // 4, 2 * block_count)),
         )

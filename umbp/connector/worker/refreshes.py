@@ -71,6 +71,7 @@ class Refresher:
                     plan.request_id,
                     plan.priority,
                     plan.tail_counts or {},
+                    plan.is_renewal,
                 )
             )
         except BackendError as error:

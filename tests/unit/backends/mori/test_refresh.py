@@ -6,6 +6,7 @@ from types import SimpleNamespace
 
 from waiting import until
 
+from umbp.backends.base import Prefix
 from umbp.backends.mori import refresh
 from umbp.backends.mori.refresh import LeaseBudget, RefreshQueue
 from umbp.errors import BackendUnavailable
@@ -18,35 +19,35 @@ def test_behind_a_call_that_hangs_the_oldest_refreshes_are_dropped(monkeypatch):
     monkeypatch.setattr(refresh, "QUEUE_KEYS", 1)
     is_running, may_end, seen = threading.Event(), threading.Event(), []
 
-    def run(keys):
+    def run(prefix):
         is_running.set()
         assert may_end.wait(PATIENCE_S)
-        seen.extend(keys)
+        seen.extend(prefix.keys)
         return [True]
 
     refresher = RefreshQueue(run)
-    first = refresher.submit([b"a"])
+    first = refresher.submit(Prefix([b"a"]))
     assert is_running.wait(PATIENCE_S)
-    futures = [refresher.submit([key]) for key in (b"b", b"c", b"d")]
+    futures = [refresher.submit(Prefix([key])) for key in (b"b", b"c", b"d")]
     assert [future.cancelled() for future in futures] == [True, False, False]
     first.cancel()
     may_end.set()
     assert futures[-1].result(PATIENCE_S) == [True]
     assert seen == [b"a", b"c", b"d"]
     until(lambda: not refresher._is_working)
-    assert refresher.submit([b"after a pause"]).result(PATIENCE_S) == [True]
+    assert refresher.submit(Prefix([b"after a pause"])).result(PATIENCE_S) == [True]
     refresher.close(PATIENCE_S)
-    assert refresher.submit([b"e"]).cancelled()
+    assert refresher.submit(Prefix([b"e"])).cancelled()
 
 
 def test_refreshes_that_fail_are_cancelled_and_logged_once(caplog):
-    def run(keys):
-        if keys == [b"bad"]:
+    def run(prefix):
+        if prefix.keys == [b"bad"]:
             raise BackendUnavailable("no server listens")
         return [False]
 
     refresher = RefreshQueue(run)
-    *failed, last = [refresher.submit([key]) for key in (b"bad", b"bad", b"good")]
+    *failed, last = [refresher.submit(Prefix([key])) for key in (b"bad", b"bad", b"good")]
     assert last.result(PATIENCE_S) == [False]
     assert all(future.cancelled() for future in failed)
     assert caplog.text.count("no server listens") == 1

@@ -26,18 +26,22 @@ _HELD: Final = 2.0**51
 MARKS: Final = 1 << 14
 """How many levels the policy tells apart. Beyond that, it merges the lowest two."""
 
-_HOLDS_MAX: Final = 256
-"""Beyond this number, the oldest hold ends, because its last refresh was probably lost."""
+HOLDS_MAX: Final = 256
+"""Four times the holds of one engine."""
 
 
 class PriorityPolicy(EvictionPolicy):
     """One list of slots, sorted by level. A *mark* is a node that ends the slots of one level.
 
     With ``keeps_new``, no prompt counts as older than it is. A disk needs the time to write it.
+    Beyond ``holds_max``, the hold that was refreshed longest ago ends. Its end was probably lost.
     """
 
-    def __init__(self, slot_count: int, *, keeps_new: bool = False) -> None:
+    def __init__(
+        self, slot_count: int, *, keeps_new: bool = False, holds_max: int = HOLDS_MAX
+    ) -> None:
         self._keeps_new = keeps_new
+        self._holds_max = holds_max
         # The nodes are the slots, the root, and then the marks.
         self._root = root = slot_count
         self._list = LinkedList(root + 1 + MARKS, root)
@@ -51,6 +55,7 @@ class PriorityPolicy(EvictionPolicy):
         self._list.insert_before(root, np.array([root + 1]))
         self._holds: dict[str, tuple[float, Int64Array]] = {}
         self._hold_levels = itertools.count(2 * _HELD, -1.0)
+        self._renewed_levels = itertools.count(2 * _HELD + 1)
 
     def on_store(self, accesses: Sequence[Access]) -> None:
         for access in reversed(accesses):
@@ -80,10 +85,11 @@ class PriorityPolicy(EvictionPolicy):
 
     def on_touch(self, slots: Sequence[int], prefix: Prefix) -> None:
         nodes = self._nodes(slots)
-        held_at = self._release(prefix.prefix_id)
+        if prefix.use is not PrefixUse.WAITING:
+            self._release(prefix.prefix_id)
         match prefix.use:
             case PrefixUse.WAITING:
-                self._hold(prefix.prefix_id, nodes, held_at or next(self._hold_levels))
+                self._hold(prefix, nodes)
             case PrefixUse.RUNNING:
                 self._move(self._not_held(nodes), self._now)
             case PrefixUse.IDLE:
@@ -117,26 +123,50 @@ class PriorityPolicy(EvictionPolicy):
     def _not_held(self, nodes: Int64Array) -> Int64Array:
         return nodes[self._level[nodes] < _HELD] if self._holds else nodes
 
-    def _hold(self, prefix_id: str, nodes: Int64Array, level: float) -> None:
-        if len(self._holds) == _HOLDS_MAX:
+    def _hold(self, prefix: Prefix, nodes: Int64Array) -> None:
+        prefix_id = prefix.prefix_id
+        if prefix_id in self._holds:
+            level, before = self._holds[prefix_id]
+            levels = self._level[nodes]
+            had = np.count_nonzero(self._level[before] == level)
+            if np.count_nonzero(levels < level) or np.count_nonzero(levels == level) != had:
+                self._release(prefix_id)
+        else:
+            # The pool has lost this hold. Each renewal of a round starts before the earlier ones.
+            level = next(self._renewed_levels if prefix.is_renewal else self._hold_levels)
+        self._holds.pop(prefix_id, None)
+        if len(self._holds) == self._holds_max:
             self._release(next(iter(self._holds)))
         self._holds[prefix_id] = level, nodes
         self._move(nodes[self._level[nodes] < level], level)
 
-    def _release(self, prefix_id: str) -> float | None:
-        """Ends a hold, if there is one, and returns its level."""
+    def _release(self, prefix_id: str) -> None:
+        """Ends a hold, if there is one."""
         if prefix_id not in self._holds:
-            return None
+            return
         level, nodes = self._holds.pop(prefix_id)
-        nodes = nodes[self._level[nodes] == level]
-        # Other waiting requests may share the beginning of the prompt.
-        for other_level, others in sorted(self._holds.values(), key=lambda hold: -hold[0]):
-            if len(others) and self._level[others[-1]] >= level:
-                self._move(others[self._level[others] == level], other_level)
-        self._move(nodes[self._level[nodes] == level], self._now)
+        (own,) = (self._level[nodes] == level).nonzero()
+        if len(own):
+            self._hand_over(level, int(own[-1]) - len(nodes))
+            self._move(nodes[self._level[nodes] == level], self._now)
         if level in self._marks:
             self._drop_mark(level)
-        return level
+
+    def _hand_over(self, level: float, first: int) -> None:
+        """Gives the nodes of a hold to the other waiting requests that share them.
+
+        ``first`` is the index of its first node that no older hold has. A prompt that has left it
+        before that place costs one look, however long the system prompt of all requests is.
+        """
+        level_of = self._level.item
+
+        def shares(others: Int64Array) -> bool:
+            return len(others) >= -first and level_of(others.item(first)) >= level
+
+        heirs = [one for one in self._holds.values() if one[0] < level and shares(one[1])]
+        for other_level, others in sorted(heirs, key=lambda hold: -hold[0]):
+            if shares(others):
+                self._move(others[self._level[others] == level], other_level)
 
     def _settle(self, nodes: Int64Array) -> None:
         """Moves each node to the level that it has earned."""
