@@ -113,3 +113,45 @@ def test_every_slot_is_a_victim_exactly_once(calls):
         else:
             touch(policy, found, kind, str(number % 3), number)
         assert sorted(itertools.islice(policy.victims(), 99)) == sorted(present)
+
+
+def renew(policy, slots, name):
+    policy.on_touch(slots, Prefix((), WAITING, name, is_renewal=True))
+
+
+def test_a_renewal_keeps_the_place_of_a_hold_and_follows_its_objects():
+    policy = filled(6)
+    touch(policy, [0, 1], WAITING, "old")
+    touch(policy, [2, 3], WAITING, "new")
+    renew(policy, [0, 1], "old")
+    renew(policy, [2, 4], "new")
+    touch(policy, [5], IDLE, rank=1)
+    assert list(policy.victims()) == [3, 5, 4, 2, 1, 0]
+    renew(policy, [0], "old")
+    assert list(policy.victims()) == [3, 5, 1, 4, 2, 0]
+
+
+def test_a_round_of_renewals_brings_lost_holds_back_in_the_order_of_the_queue():
+    policy = filled(4)
+    touch(policy, [3], WAITING, "newest")
+    for slot in (2, 1, 0):
+        renew(policy, [slot], f"place {slot}")
+    assert list(policy.victims()) == [3, 2, 1, 0]
+
+
+def test_a_document_behind_a_system_prompt_is_held_until_its_last_request_starts():
+    policy = filled(6)
+    for name, slots in enumerate(([0], [0, 1, 2], [0, 3], [0, 1, 4])):
+        touch(policy, slots, WAITING, str(name))
+    touch(policy, [], RUNNING, "1")
+    touch(policy, [5], IDLE, rank=1)
+    assert list(policy.victims()) == [2, 5, 4, 1, 3, 0]
+
+
+def test_beyond_the_limit_the_hold_ends_that_nobody_renews():
+    policy = filled(3, holds_max=2)
+    touch(policy, [0], WAITING, "renewed")
+    touch(policy, [1], WAITING, "lost")
+    renew(policy, [0], "renewed")
+    touch(policy, [2], WAITING, "new")
+    assert list(policy.victims()) == [1, 2, 0]

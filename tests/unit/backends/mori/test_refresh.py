@@ -76,3 +76,17 @@ def test_a_block_counts_once_for_each_rank_unless_the_ranks_share_one_copy():
         keys = KeySpace(bytes(16)).keys(hashes, epoch=0, group_index=0, rank=key_rank)
         budget = LeaseBudget(400, 1000, SimpleNamespace(rank_count=4, shards=shards))
         assert budget.grant(keys, columns) == granted
+
+
+def test_a_waiting_request_has_no_limit_and_keeps_only_its_last_state():
+    columns = dict.fromkeys((0, 1), SimpleNamespace(object_bytes=10))
+    keys = [
+        KeySpace(bytes(16)).keys([b"%d" % block], epoch=0, group_index=group, rank=0)[0]
+        for block in range(3)
+        for group in columns
+    ]
+    budget = LeaseBudget(80, 1000, SimpleNamespace(rank_count=1, shards={}))
+    present = [True] * 5 + [False]
+    for use, chosen in ((PrefixUse.RUNNING, "aA"), (PrefixUse.WAITING, "abBc")):
+        prefix = Prefix(keys, use, tail_counts={1: 1})
+        assert budget.choose(prefix, "aAbBcC", present, columns) == list(chosen)

@@ -1,0 +1,97 @@
+# SPDX-License-Identifier: Apache-2.0
+"""When the holds of waiting requests are renewed, in which order, and at what cost."""
+
+import pytest
+
+from umbp.fsm import CoreLimits, Occasion
+from umbp.fsm.refreshes import HELD_MAX, PER_STEP, RENEWED_BLOCKS_PER_S, Refreshes
+
+
+class Queue:
+    """Requests are numbers here, and a block has one token."""
+
+    def __init__(self, count, blocks=80, **limits):
+        limits = {"renews_holds": True, "refresh_blocks": 16} | limits
+        self._out, self.now_s = [], 100.0
+        self.refreshes = Refreshes(
+            CoreLimits(hash_tokens=1, refreshes=True, **limits), self._out.append
+        )
+        for number in range(count):
+            self.refreshes.enqueue(number, blocks)
+        assert self.steps() == []
+
+    def step(self, *, has_transfers=True):
+        self._out.clear()
+        if self.refreshes.are_due(self.now_s):
+            self.refreshes.give_due(self.now_s, has_transfers=has_transfers)
+        return [one.request for one in self._out if one.occasion is Occasion.RENEWED]
+
+    def steps(self):
+        return [number for _ in range(HELD_MAX) for number in self.step()]
+
+
+def test_a_round_follows_stores_of_an_eighth_of_the_queue_and_ends_with_the_next_to_start():
+    queue = Queue(6)
+    for _ in range(2):
+        queue.refreshes.count_store(59)
+        assert queue.steps() == []
+        queue.refreshes.count_store(1)
+        assert [queue.step() for _ in range(3)] == [[5, 4, 3, 2], [1, 0], []]
+
+
+def test_a_step_without_transfers_renews_one_hold():
+    queue = Queue(6)
+    queue.now_s += 1
+    assert queue.step(has_transfers=False) == [5]
+
+
+def test_a_request_that_has_left_the_queue_is_not_held_again():
+    queue = Queue(6)
+    queue.refreshes.count_store(60)
+    queue.step()
+    queue.refreshes.release(0)
+    assert queue.steps() == [1]
+    queue.refreshes.count_store(50)
+    assert queue.steps() == [5, 4, 3, 2, 1]
+
+
+def test_what_came_before_a_queue_does_not_count():
+    queue = Queue(0)
+    queue.refreshes.count_store(1000)
+    queue.now_s += 1000
+    queue.refreshes.enqueue(0, 80)
+    assert queue.steps() == []
+
+
+def test_a_short_wait_of_a_short_prompt_needs_no_renewal():
+    queue = Queue(1, refresh_blocks=8000)
+    queue.refreshes.count_store(999)
+    assert queue.steps() == []
+
+
+@pytest.mark.parametrize(
+    ("blocks", "gap_s"), [(1, 1), (RENEWED_BLOCKS_PER_S, 2), (100 * RENEWED_BLOCKS_PER_S, 30)]
+)
+def test_an_engine_that_stores_nothing_renews_in_time(blocks, gap_s):
+    queue = Queue(2, blocks)
+    queue.now_s += gap_s - 0.25
+    assert queue.steps() == []
+    queue.now_s += 0.25
+    assert queue.steps() == [1, 0]
+
+
+def test_a_long_queue_costs_eight_keys_for_each_stored_block_at_most():
+    queue, renewed = Queue(4 * HELD_MAX, 6250), []
+    for _ in range(1000):
+        queue.refreshes.count_store(512)
+        renewed.append(queue.step())
+    assert max(map(len, renewed)) == PER_STEP
+    assert {number for step in renewed for number in step} == set(range(HELD_MAX))
+    assert 7 < 6250 * sum(map(len, renewed)) / (1000 * 512) <= 8
+
+
+def test_the_core_of_an_old_trace_renews_nothing():
+    queue = Queue(6, renews_holds=False)
+    queue.refreshes.count_store(1000)
+    queue.now_s += 1000
+    assert queue.steps() == []
