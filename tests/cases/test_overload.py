@@ -1,7 +1,9 @@
 # SPDX-License-Identifier: Apache-2.0
 """Long queues, long answers and stores at their limit, on vLLM's real scheduler."""
 
+import functools
 import itertools
+from collections import deque
 from unittest import mock
 
 import pytest
@@ -194,3 +196,25 @@ def test_a_scheduler_that_admits_first_preempts_no_running_request(make_rig):
     scheduler.resume_admitting()
     assert (running.num_preemptions, running.num_output_tokens) == (0, 2)
     assert waiting.num_computed_tokens == 0
+
+
+def test_a_queue_keeps_hits_in_a_pool_without_holds(make_rig, monkeypatch):
+    import held_pool
+    import scheduler_rig
+
+    lru = functools.partial(held_pool.MemoryOptions, eviction_policy="lru")
+    monkeypatch.setattr(held_pool, "MemoryOptions", lru)
+    monkeypatch.setattr("umbp.fsm.refreshes.ROUND_GAP_S", 1000.0)
+    # Twelve prompts go round, and the pool holds eight.
+    pool = scheduler_rig.HeldPool(capacity_bytes=8 * 16 * 128)
+    monkeypatch.setattr(scheduler_rig, "HeldPool", lambda: pool)
+    rig = make_rig(blocks=24, step_tokens=128, eviction_policy="lru")
+    waiting = deque(rig.add(f"turn {at}", prompt(at, 16)) for at in range(12))
+    for at in range(12, 36):
+        while not waiting[0].is_finished():
+            rig.step()
+        waiting.popleft()
+        waiting.append(rig.add(f"turn {at}", prompt(at % 12, 16)))
+    rig.run()
+    rig.check_at_rest()
+    assert rig.side.counters()["tokens_restored"] > 24 * 256 // 2

@@ -1,16 +1,15 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Holds are renewed only while their requests wait, and only a few in a step."""
+"""Holds are renewed only while their requests wait."""
 
 from soak.engine import ScenarioEngine
 from soak.watcher import Watcher
 from umbp.backends.base import PrefixUse
-from umbp.fsm.refreshes import PER_STEP
 from umbp.sim.memory import OracleError
 from umbp.sim.workers import SimBatch
 
 
 class WrongHold(OracleError):
-    """A pool would keep room for a request that no longer waits, or a step renews too much."""
+    """A pool would keep room for a request that no longer waits."""
 
 
 class RenewalsEnd(Watcher):
@@ -26,12 +25,10 @@ class RenewalsEnd(Watcher):
     def after_schedule(self, batch: SimBatch) -> None:
         if not self.applies:
             return
-        renewed = [plan.request_id for plan in batch.metadata.refreshes if plan.is_renewal]
-        if len(renewed) > PER_STEP:
-            raise WrongHold(f"a step renews {len(renewed)} holds")
-        self.judged.update(renewed)
         for plan in batch.metadata.refreshes:
             name = plan.request_id
+            if plan.is_renewal:
+                self.judged.add(name)
             if plan.is_renewal and name in self._ended:
                 raise WrongHold(f"{name} is renewed after its hold has ended")
             if plan.use != PrefixUse.WAITING.value:

@@ -13,9 +13,13 @@ HELD_MAX: Final = 64
 """The pool keeps the prefixes of at most this many waiting requests, the oldest ones."""
 
 PER_STEP: Final = 4
-"""Limits the holds, the renewals, and the refreshes of running requests, each in one step."""
+"""Limits the holds, and the refreshes of running requests, that a burst adds to one step."""
 
-ROUNDS_PER_TURNOVER: Final = 8
+RENEWED_BLOCKS_PER_STEP: Final = 32768
+"""A step renews at most this, or one hold. A round must be short, because until it has ended, an
+LRU pool evicts from the middle of the queue."""
+
+ROUNDS_PER_TURNOVER: Final = 16
 """The holds are renewed this often while the engine stores as many blocks as they have. So each
 stored block costs at most this many keys, and an LRU pool of this part of the queue has hits."""
 
@@ -100,8 +104,16 @@ class Refreshes:
                 self._emit(RefreshPrefix(request, Occasion.WAITING))
             if (has_transfers or not turn) and self._has_aged(now_s):
                 self.refresh(self._running.popitem(last=False)[0], Occasion.RUNNING, now_s)
-        for _ in range(min(len(self._round), PER_STEP if has_transfers else 1)):
-            self._emit(RefreshPrefix(self._round.pop(), Occasion.RENEWED))
+        if self._round:
+            self._renew(RENEWED_BLOCKS_PER_STEP if has_transfers else 0)
+
+    def _renew(self, room_blocks: int) -> None:
+        while True:
+            request = self._round.pop()
+            self._emit(RefreshPrefix(request, Occasion.RENEWED))
+            room_blocks -= self.held[request]
+            if not self._round or self.held[self._round[-1]] >= room_blocks:
+                return
 
     def _may_hold(self) -> bool:
         return bool(self._unheld) and len(self.held) < HELD_MAX

@@ -4,7 +4,7 @@
 import pytest
 
 from umbp.fsm import CoreLimits, Occasion
-from umbp.fsm.refreshes import HELD_MAX, PER_STEP, RENEWED_BLOCKS_PER_S, Refreshes
+from umbp.fsm.refreshes import HELD_MAX, RENEWED_BLOCKS_PER_S, Refreshes
 
 
 class Queue:
@@ -30,13 +30,13 @@ class Queue:
         return [number for _ in range(HELD_MAX) for number in self.step()]
 
 
-def test_a_round_follows_stores_of_an_eighth_of_the_queue_and_ends_with_the_next_to_start():
+def test_a_round_follows_stores_of_a_sixteenth_of_the_queue_and_ends_with_the_next_to_start():
     queue = Queue(6)
     for _ in range(2):
-        queue.refreshes.count_store(59)
+        queue.refreshes.count_store(29)
         assert queue.steps() == []
         queue.refreshes.count_store(1)
-        assert [queue.step() for _ in range(3)] == [[5, 4, 3, 2], [1, 0], []]
+        assert [queue.step() for _ in range(2)] == [[5, 4, 3, 2, 1, 0], []]
 
 
 def test_a_step_without_transfers_renews_one_hold():
@@ -47,11 +47,11 @@ def test_a_step_without_transfers_renews_one_hold():
 
 def test_a_request_that_has_left_the_queue_is_not_held_again():
     queue = Queue(6)
-    queue.refreshes.count_store(60)
-    queue.step()
+    queue.refreshes.count_store(30)
+    queue.step(has_transfers=False)
     queue.refreshes.release(0)
-    assert queue.steps() == [1]
-    queue.refreshes.count_store(50)
+    assert queue.steps() == [4, 3, 2, 1]
+    queue.refreshes.count_store(25)
     assert queue.steps() == [5, 4, 3, 2, 1]
 
 
@@ -65,7 +65,7 @@ def test_what_came_before_a_queue_does_not_count():
 
 def test_a_short_wait_of_a_short_prompt_needs_no_renewal():
     queue = Queue(1, refresh_blocks=8000)
-    queue.refreshes.count_store(999)
+    queue.refreshes.count_store(499)
     assert queue.steps() == []
 
 
@@ -80,14 +80,14 @@ def test_an_engine_that_stores_nothing_renews_in_time(blocks, gap_s):
     assert queue.steps() == [1, 0]
 
 
-def test_a_long_queue_costs_eight_keys_for_each_stored_block_at_most():
+def test_a_long_queue_costs_sixteen_keys_for_each_stored_block_at_most():
     queue, renewed = Queue(4 * HELD_MAX, 6250), []
     for _ in range(1000):
         queue.refreshes.count_store(512)
         renewed.append(queue.step())
-    assert max(map(len, renewed)) == PER_STEP
+    assert max(map(len, renewed)) == 5
     assert {number for step in renewed for number in step} == set(range(HELD_MAX))
-    assert 7 < 6250 * sum(map(len, renewed)) / (1000 * 512) <= 8
+    assert 14 < 6250 * sum(map(len, renewed)) / (1000 * 512) <= 16
 
 
 def test_the_core_of_an_old_trace_renews_nothing():

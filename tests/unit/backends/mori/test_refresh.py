@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 from waiting import until
 
-from umbp.backends.base import Prefix
+from umbp.backends.base import Prefix, PrefixUse
 from umbp.backends.mori import refresh
 from umbp.backends.mori.refresh import LeaseBudget, RefreshQueue
 from umbp.errors import BackendUnavailable
