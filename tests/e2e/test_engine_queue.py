@@ -5,9 +5,11 @@ Sixteen conversations go round without a pause. KV memory holds about three, and
 Plain LRU evicts each of them just before its turn, and the engine then computes every prompt.
 """
 
+import contextlib
 import math
 import os
 import signal
+import sys
 import tempfile
 
 import engine_worker
@@ -84,8 +86,8 @@ def measured(engines):
 @pytest.fixture
 def pool(request, tmp_path):
     """Returns a function from a pool's name and size to its backend and options."""
-    folder = tempfile.TemporaryDirectory(prefix="umbp-")
-    request.addfinalizer(folder.cleanup)
+    stack = contextlib.ExitStack()
+    folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="umbp-"))
 
     def end_server(address):
         if process_id := address.listener():
@@ -96,18 +98,18 @@ def pool(request, tmp_path):
         backend, _, variant = name.partition(", ")
         if backend not in ("memory", "shared"):
             request.getfixturevalue("needs_mori")
-            size_bytes = size_bytes * 5 // 4  # MORI keeps a fifth of its pool free.
+            size_bytes = size_bytes * 9 // 8  # MORI keeps a part of its pool free.
         options = {"total_capacity_bytes": size_bytes}
         if backend in ("shared", "standalone"):
             options = {"total_capacity_bytes": None, "capacity_bytes": size_bytes}
-            options["address"] = f"unix://{folder.name}/s.grpc.sock"
+            options["address"] = f"unix://{folder}/s.grpc.sock"
         if backend == "standalone":
             options |= {"auto_start": True, "startup_timeout_ms": 60_000}
-            request.addfinalizer(lambda: end_server(parse_address(options["address"])))
+            stack.callback(end_server, parse_address(options["address"]))
         if backend == "distributed":
             master = Master(tmp_path / "master.log")
             master.start()
-            request.addfinalizer(master.end)
+            stack.callback(master.end)
             options |= {"master_address": str(master.address), "trust_network": True}
         if variant == "lru":
             options["eviction_policy"] = "lru"
@@ -117,7 +119,8 @@ def pool(request, tmp_path):
             options["disk_restore"] = "always"
         return backend, options
 
-    return describe
+    with stack:
+        yield describe
 
 
 def _cases():
@@ -141,7 +144,7 @@ def test_a_queue_that_outgrows_the_pool_keeps_hits(engines, measured, pool, mode
     computed, answers = engine.run(take_turns, TURNS)
     unrest = engine.unrest()
     engine.close()
-    print(f"{model}, {name}: {computed:.1%} computed")
+    sys.stderr.write(f"{model}, {name}: {computed:.1%} computed\n")
     assert 0.1 < computed < COMPUTED_MAX
     assert not unrest
     # In bfloat16, the shape of a batch may decide a token.

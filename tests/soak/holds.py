@@ -31,7 +31,7 @@ class RenewalsEnd(Watcher):
                 self.judged.add(name)
             if plan.is_renewal and name in self._ended:
                 raise WrongHold(f"{name} is renewed after its hold has ended")
-            if plan.use != PrefixUse.WAITING.value:
-                self._ended.add(name)
-            else:
+            if plan.use == PrefixUse.WAITING.value:
                 self._ended.discard(name)
+            elif plan.use == PrefixUse.RUNNING.value:
+                self._ended.add(name)
