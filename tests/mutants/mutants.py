@@ -757,6 +757,43 @@ MUTANTS: Final = (
         (OVERLOAD,),
     ),
     Mutant(
+        "a round of renewals ends with the last of the queue",
+        "umbp/fsm/refreshes.py",
+        "request = self._round.pop()",
+        "request = self._round.pop(0)",
+        ("tests/unit/fsm/test_renewals.py",),
+    ),
+    Mutant(
+        "a request that has started is held again",
+        "umbp/fsm/refreshes.py",
+        "if request in self._round:",
+        "if False:",
+        ("tests/unit/fsm/test_renewals.py",),
+    ),
+    Mutant(
+        "stores lead to no renewal",
+        "umbp/fsm/effects.py",
+        "core.refreshes.count_store(lease.block_count)",
+        "pass",
+        (f"{OVERLOAD}::test_a_queue_keeps_hits_in_a_pool_without_holds",),
+    ),
+    Mutant(
+        "lost holds come back in the wrong order",
+        "umbp/backends/cache/policies/priority.py",
+        "if prefix.is_renewal else",
+        "if False else",
+        (PRIORITY,),
+    ),
+    Mutant(
+        "shared: the holds of one engine end those of another",
+        "umbp/backends/sharing/served.py",
+        "keeps_new=True, holds_max=HOLDS_MAX",
+        "keeps_new=True",
+        (
+            "tests/unit/backends/sharing/test_shared_holds.py::test_512_holds_last_until_their_engine_ends",
+        ),
+    ),
+    Mutant(
         "a postponed store takes blocks that vLLM has reused",
         "umbp/connector/scheduler/block_pool.py",
         "key in cached_keys(self._pool, self._pool.blocks[block_id])",
@@ -2961,7 +2998,7 @@ MUTANTS: Final = (
     Mutant(
         "shared: the requests of an engine that has left are still read ahead",
         "umbp/backends/sharing/served.py",
-        "self._prefetcher.forget(id_start)",
+        "self._end_holds(self._leases.take_of(name))",
         "pass",
         (
             f"{SHARED_FAULTS}::test_the_waiting_requests_of_an_engine_that_has_left_take_no_room_to_read_ahead",

@@ -22,6 +22,7 @@ from soak.engine import ScenarioEngine, calm_plan, open_world
 from soak.harm_bounds import Comparison, require
 from soak.harm_runs import VllmHangs
 from soak.models import model_of
+from soak.holds import RenewalsEnd
 from soak.promised_hits import NothingLost
 from soak.promises import NoIdling, StoreWaitsEnd, WaitsEnd
 from soak.records import RecordsAgree
@@ -38,7 +39,7 @@ Watch = Callable[[ScenarioEngine], Watcher]
 
 WATCHERS: Final[list[type[Watcher]]] = [
     *(WaitsEnd, StoreWaitsEnd, NoIdling, NothingLost, StoreLimitsHold),
-    *(RouterKnowsPool, RecordsAgree),
+    *(RouterKnowsPool, RecordsAgree, RenewalsEnd),
 ]
 """The checks of every scenario, beside those of the simulator itself."""
 
