@@ -21,8 +21,8 @@ from soak.alone import (
 from soak.engine import ScenarioEngine, calm_plan, open_world
 from soak.harm_bounds import Comparison, require
 from soak.harm_runs import VllmHangs
-from soak.models import model_of
 from soak.holds import RenewalsEnd
+from soak.models import model_of
 from soak.promised_hits import NothingLost
 from soak.promises import NoIdling, StoreWaitsEnd, WaitsEnd
 from soak.records import RecordsAgree
