@@ -41,8 +41,8 @@ class Setup:
 
     Attributes:
         gpu: The size of all GPU caches together, as a share of the pool.
-        told: Each model is told this many times its share of the pool.
-        drops: Whether the pool can give up an answer.
+        told: Each model is told this many times the pool's size.
+        drops: Whether the pool can give up an answer. That of several engines cannot.
         is_sticky: Whether a session stays on one engine. If not, each request goes to any engine.
     """
 
@@ -128,8 +128,9 @@ class Pool:
 
 def make_models(setup: Setup, gpu_size: int, pool_size: int) -> list[ReuseModel]:
     """Returns the model of each engine. ``gpu_size`` is that of one engine."""
-    share = setup.told * pool_size / setup.engines
-    return [ReuseModel(gpu_size, share) for _ in range(setup.engines)]
+    told = setup.told * pool_size
+    own = told if setup.drops and setup.engines == 1 else 0
+    return [ReuseModel(gpu_size, own, capacity=told) for _ in range(setup.engines)]
 
 
 class _Load:
@@ -214,7 +215,7 @@ def _parser() -> argparse.ArgumentParser:
     add("--draws", type=int, default=300)
     add("--seeds", type=int, nargs="+", help="run only these, and print their traffic")
     add("--gpu", type=float, default=0, help="GPU caches of this share of the pool, in all")
-    add("--told", type=float, default=1, help="tell each engine this many times its share")
+    add("--told", type=float, default=1, help="tell each engine this many times the pool's size")
     add("--no-drops", action="store_true", help="the pool cannot give up an answer")
     add("--engines", type=int, default=1, help="on one pool, behind a balancer that ignores KV")
     add("--sticky", action="store_true", help="a router keeps each conversation on one engine")

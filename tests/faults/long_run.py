@@ -257,7 +257,7 @@ class LongRun:
 
 
 # With its real limit, the history would look like a leak for a hundred rounds.
-@mock.patch("umbp.reuse._HISTORY", 2 * REQUESTS)
+@mock.patch("umbp.reuse.model._HISTORY", 2 * REQUESTS)
 # On a busy machine, overlap would pause nearly all the time.
 @mock.patch("umbp.connector.scheduler.rates.PAUSE_S", 0.0)
 def run(kind, *, rounds, seed, progress=lambda: None):

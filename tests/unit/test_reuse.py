@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""The model of reuse: priorities, which answers to store, and when a pool is too small."""
+"""The model of reuse: priorities, and when a pool is too small."""
 
 import math
 import random
@@ -8,10 +8,8 @@ from collections import defaultdict
 
 import pytest
 
-from umbp import reuse
-from umbp.answers import Dropped
 from umbp.reuse import Queued, ReuseModel
-from umbp.size_judge import Reuse, SizeJudge
+from umbp.reuse.size_judge import Reuse, SizeJudge
 
 
 def prompt(name, length=10):
@@ -113,6 +111,16 @@ def test_a_system_prompt_takes_room_only_once():
         model.observe(prompt("system", 60) + prompt(number % 25, 4 + number % 5 + number // 25))
     assert 250 < model.reuse.distance < 400
     assert not model.is_exclusive
+
+
+def test_a_prefix_takes_room_only_once_for_all_of_its_branches():
+    model = ReuseModel(100, 400)
+    model.observe(prompt("other"))
+    for branch in range(5):
+        model.observe(prompt("chat", 50) + prompt(branch, 5))
+        model.observe(prompt("chat", 50))
+    model.observe(prompt("other"))
+    assert model.reuse.distance == pytest.approx(10 + 50 + 5 * 5, abs=5)
 
 
 def test_states_take_room():
@@ -251,7 +259,7 @@ def test_a_pool_that_cannot_be_exclusive_never_is():
 
 
 def test_an_old_model_is_bounded_and_still_measures_distances(monkeypatch):
-    monkeypatch.setattr(reuse, "_HISTORY", 64)
+    monkeypatch.setattr("umbp.reuse.model._HISTORY", 64)
     model = ReuseModel(100, 400)
     for name in range(1000, 2000):
         model.observe(prompt(name, name % 11))
@@ -264,269 +272,3 @@ def test_an_old_model_is_bounded_and_still_measures_distances(monkeypatch):
     assert not model.is_exclusive
     cycle(model, 42, 10)
     assert model.is_exclusive
-
-
-ROOMY, TIGHT, UNKNOWN = 10**6, 300, 0
-"""Sizes of pools."""
-
-
-class Talk:
-    """A conversation. Its next prompt has the last answer if it ``continues``."""
-
-    def __init__(self, model, name, start=(), first=4):
-        self.model, self.name, self.tokens = model, name, 0
-        self.hashes, self.answer = [*start, *prompt(name, first)], []
-
-    def turn(self, *, continues=False, question=2, answer=8, samples=1, **facts):
-        """Returns how many of the turn's answers are stored. The last sample is the best."""
-        kept = self.answer if continues else []
-        self.hashes = [*self.hashes, *kept, *prompt(object(), question)]
-        self.tokens += 1
-        keeps = [self.model.keeps_answer(self.hashes, tokens=self.tokens) for _ in range(samples)]
-        for is_kept in keeps:
-            self.answer = prompt(object(), answer)
-            self.model.observe(
-                self.hashes, self.answer, is_kept=is_kept, tokens=self.tokens, **facts
-            )
-        return sum(keeps)
-
-
-def talks(model, count, turns, start=(), **how):
-    """Lets new conversations take turns. Returns how many answers each round has stored."""
-    all_talks = [Talk(model, object(), start) for _ in range(count)]
-    return [sum(talk.turn(**how) for talk in all_talks) for _ in range(turns)]
-
-
-def questions(model, start=(), question=4, **facts):
-    """Asks about each of 12 documents. Returns how many answers are stored."""
-    asked = (Talk(model, number, start, 20) for number in range(12))
-    return sum(one.turn(question=question, **facts) for one in asked)
-
-
-@pytest.mark.parametrize("pool", [ROOMY, TIGHT, UNKNOWN])
-@pytest.mark.parametrize("system", [[], prompt("system", 100)])
-@pytest.mark.parametrize("answer", [1, 8])
-def test_only_answers_that_come_back_are_stored(pool, system, answer):
-    assert talks(ReuseModel(100, pool), 200, 4, system, continues=True, answer=answer) == [200] * 4
-    assert talks(ReuseModel(100, pool), 40, 4, system, answer=answer)[2:] == [0, 0]
-
-
-@pytest.mark.parametrize("start", [[], prompt("instruction", 4), prompt("system", 30)])
-@pytest.mark.parametrize("question", [0, 1, 4])
-@pytest.mark.parametrize("chats", [0, 2, 30])
-def test_a_full_pool_keeps_the_answers_of_chats_but_none_about_documents(start, question, chats):
-    model = ReuseModel(100, TIGHT)
-    for _ in range(8):
-        about_documents = questions(model, start, question)
-        of_chats = talks(model, chats, 2, start, continues=True)
-    assert (about_documents, of_chats) == (0, [chats, chats])
-
-
-@pytest.mark.parametrize("samples", [3, 4, 16])
-def test_a_full_pool_gets_no_samples_of_which_one_comes_back(samples):
-    assert talks(ReuseModel(100, TIGHT), 20, 4, continues=True, samples=samples)[2:] == [0, 0]
-
-
-def test_a_full_pool_gets_few_answers_of_users_who_often_regenerate():
-    model = ReuseModel(100, TIGHT)
-    users = [Talk(model, number) for number in range(20)]
-    for _ in range(3):
-        stored = [one.turn(continues=True) for one in users]
-        for one in users * 2:
-            stored.append(model.keeps_answer(one.hashes, tokens=one.tokens))
-            one.answer = prompt(object(), 8)
-            model.observe(one.hashes, one.answer, is_kept=stored[-1], tokens=one.tokens)
-    assert sum(stored) < len(stored) / 4
-
-
-def test_the_first_sample_of_a_proved_conversation_goes_with_the_others():
-    model = ReuseModel(100, TIGHT)
-    talks(model, 20, 3, continues=True, samples=4)
-    talk = Talk(model, "chat")
-    talk.turn()
-    model.take_dropped()
-    assert talk.turn(continues=True, samples=4) == 4 == len(model.take_dropped())
-
-
-@pytest.mark.parametrize("pool", [ROOMY, UNKNOWN])
-def test_a_pool_with_room_keeps_answers_that_seldom_come_back(pool):
-    model = ReuseModel(100, pool)
-    assert [questions(model) for _ in range(10)] == [12] * 10
-    assert talks(model, 20, 4, continues=True, samples=8) == [160] * 4
-    assert talks(model, 100, 2, continues=True) == [100, 100]
-    assert not model.take_dropped()
-
-
-@pytest.mark.parametrize(("found", "waited", "stored"), [(0, 0, 0), (24, 0, 12), (0, 99, 12)])
-def test_a_pool_of_unknown_size_is_full_once_it_has_lost_a_prompt(found, waited, stored):
-    model = ReuseModel(100, UNKNOWN)
-    for _ in range(3):
-        questions(model, found=found, queued=Queued(model.now + 12 - waited, model.now + 12))
-    assert questions(model) == stored
-
-
-def test_a_pool_that_has_room_again_gets_answers_again(monkeypatch):
-    monkeypatch.setattr("umbp.answers._LATELY", 50)
-    model = ReuseModel(100, UNKNOWN)
-    for _ in range(3):
-        questions(model, found=0)
-    talks(model, 30, 2, continues=True)
-    assert questions(model) == 12
-
-
-@pytest.mark.parametrize(("continues", "dropped"), [(False, 30), (True, 0)])
-def test_a_pool_that_fills_up_gives_up_answers_unless_some_have_come_back(continues, dropped):
-    model = ReuseModel(500, 1000)
-    talks(model, 10, 1 + continues, continues=True)
-    assert talks(model, 20, 1) == [20]
-    model.observe(prompt("long", 200))
-    assert len(model.take_dropped()) == dropped
-
-
-def test_a_pool_that_fills_up_takes_answers_back_once_others_have_come_back():
-    model = ReuseModel(500, 1000)
-    chats = [Talk(model, number) for number in range(40)]
-    assert all(one.turn() for one in chats)
-    assert [one.priority for one in model.take_dropped()] == [None] * 40
-    assert all(one.turn(continues=True) for one in chats[-7:])
-    taken_back = {one.number: one.priority for one in model.take_dropped()}
-    assert taken_back == {number: number for number in range(1, 34)}
-
-
-def test_an_old_pool_that_has_missed_nothing_keeps_the_answers_of_new_chats():
-    model = ReuseModel(100, 1000)
-    talks(model, 200, 1)
-    model.take_dropped()
-    assert talks(model, 20, 2, continues=True) == [20, 20]
-    assert not model.take_dropped()
-
-
-def test_a_full_pool_keeps_first_answers_again_soon_after_documents_give_way_to_chats():
-    model = ReuseModel(100, TIGHT)
-    for _ in range(10):
-        talks(model, 12, 1)
-        questions(model)
-    assert talks(model, 8, 3, continues=True) == [0, 8, 8]
-    assert talks(model, 8, 1) == [8]
-
-
-@pytest.mark.parametrize(("pool", "dropped"), [(TIGHT, 3), (UNKNOWN, 0)])
-def test_a_preemption_has_the_next_answers_stored_while_their_requests_run(pool, dropped):
-    model = ReuseModel(100, pool)
-    for _ in range(4):
-        questions(model, found=0)
-    Talk(model, "preempted").turn(was_resumed=True)
-    model.take_dropped()
-    assert [questions(model) for _ in range(2)] == [3, 0]
-    assert len(model.take_dropped()) == dropped
-
-
-def test_each_conversation_of_a_mix_keeps_its_habit():
-    model = ReuseModel(100, 100)
-    mix = [(Talk(model, number), number % 3 == 0) for number in range(60)]
-    for _ in range(3):
-        stored = [talk.turn(continues=is_agent) for talk, is_agent in mix]
-    assert stored == [is_agent for _, is_agent in mix]
-    # With large blocks, a turn may add no hash.
-    for _ in range(3):
-        assert [talk.turn(continues=one, question=0, answer=one) for talk, one in mix] == stored
-
-
-def test_the_model_learns_from_turns_that_are_shorter_than_a_block():
-    model = ReuseModel(100, ROOMY)
-    chats = [Talk(model, number) for number in range(20)]
-    stored = [sum(one.turn(question=turn % 2) for one in chats) for turn in (1, 2, 3, 4, 5)]
-    assert stored == [20, 20, 0, 0, 0]
-
-
-def test_the_model_learns_again_from_answers_that_were_not_stored():
-    model = ReuseModel(100, ROOMY)
-    talks(model, 100, 3)
-    assert talks(model, 20, 2, continues=True) == [20, 20]
-    agents = [Talk(model, number) for number in range(20)]
-    stored = [sum(one.turn(continues=turn % 2 == 0) for one in agents) for turn in range(6)]
-    assert stored[1] == 0
-    assert stored[4:] == [20, 20]
-
-
-def test_a_few_edits_are_no_habit():
-    assert talks(ReuseModel(100, ROOMY), 1, 8) == [1] * 8
-
-
-@pytest.mark.parametrize("pool", [ROOMY, TIGHT])
-def test_answers_are_stored_if_they_often_come_back_after_a_drop(pool):
-    """An agent's template drops its reasoning whenever the user speaks."""
-    model = ReuseModel(100, pool)
-    agents = [Talk(model, number) for number in range(20)]
-    stored = [sum(one.turn(continues=turn % 3 != 2) for one in agents) for turn in range(9)]
-    assert stored[3:] == [20] * 6
-
-
-def test_the_rollouts_of_one_prompt_do_not_drop_each_other():
-    model = ReuseModel(100, 1000)
-    for name in range(50):
-        rollouts = [Talk(model, name) for _ in range(4)]
-        assert all(one.turn(question=0) for one in rollouts)
-        for _ in range(2):
-            assert all(one.turn(continues=True) for one in rollouts)
-    assert not model.take_dropped()
-
-
-def test_traffic_without_next_turns_stops_storing_answers():
-    model = ReuseModel(100, 100)
-    assert talks(model, 1000, 1) == [1000]
-    talks(model, 100, 1)
-    assert talks(model, 100, 1) == [0]
-
-
-def test_answers_stay_if_most_next_turns_go_to_other_engines():
-    model = ReuseModel(100, UNKNOWN)
-    for _ in range(100):
-        assert talks(model, 30, 1) == [30]
-        talks(model, 1, 2, continues=True, found=0)
-
-
-def test_a_lookup_that_is_repeated_counts_once():
-    model = ReuseModel(100, 100)
-    talk = Talk(model, "chat")
-    talk.turn()
-    assert all(model.keeps_answer([*talk.hashes, "question"]) for _ in range(100))
-    assert model.take_dropped() == [Dropped(1, talk.answer)]
-
-
-def test_the_part_of_an_answer_that_came_back_is_not_dropped():
-    model = ReuseModel(100, 100)
-    model.observe(prompt(1), answer := prompt("answer", 12))
-    model.keeps_answer([*prompt(1), *answer[:2], "question"])
-    assert model.take_dropped() == [Dropped(1, answer[2:])]
-
-
-@pytest.mark.parametrize("retries_before", [0, 1])
-def test_an_answer_that_came_back_is_not_dropped_as_that_of_a_retry(retries_before):
-    model, answer = ReuseModel(100, 1000), prompt("answer", 8)
-    for _ in range(1 + retries_before):
-        model.observe(prompt(1), answer)
-    model.observe([*prompt(1), *answer, "question"])
-    model.observe(prompt(1), answer)
-    talks(model, 5, 1, samples=4)
-    model.observe(prompt("long", 500))
-    dropped = [one.hashes for one in model.take_dropped()]
-    assert len(dropped) == 20
-    assert answer not in dropped
-
-
-def test_another_question_about_a_document_drops_no_answer():
-    model = ReuseModel(100, 100)
-    for _ in range(2):
-        Talk(model, "document").turn()
-    assert not model.take_dropped()
-
-
-def test_the_model_remembers_no_more_answers_than_the_pool_holds(monkeypatch):
-    monkeypatch.setattr(reuse, "_HISTORY", 64)
-    model = ReuseModel(100, 20)
-    talks(model, 100, 1)
-    stored = sum(len(one.stored) for one in model._answers._accounts.values())
-    assert (stored, len(model._answers._by_key)) == (2, 64)
-    model.reset()
-    assert not model._answers._by_key

@@ -382,6 +382,15 @@ class Backend(_Contract, abc.ABC):
         return 0
 
     @classmethod
+    def restorable_bytes(cls, options: Any, rank_count: int) -> int:
+        """Returns the capacity of the largest tier, for all ranks and engines together.
+
+        umbp decides by it which answers to store. The default is 0, for a size that is unknown.
+        umbp must then lose some prompts to find it.
+        """
+        return 0
+
+    @classmethod
     def is_lasting(cls, options: Any) -> bool:
         """Returns whether other engines can find this engine's objects, now or after it has ended.
 

@@ -168,6 +168,10 @@ class EmbeddedBackend(MoriBackend):
     default_read_lease_ms = _READ_LEASE_MS
 
     @classmethod
+    def restorable_bytes(cls, options: EmbeddedOptions, rank_count: int) -> int:
+        return options.share_bytes(rank_count) * rank_count
+
+    @classmethod
     def open_worker(cls, options: EmbeddedOptions, site: WorkerSite) -> EmbeddedPool:
         """Opens a worker's pool. Checks the options before it imports MORI."""
         require_device("embedded", site)

@@ -268,6 +268,10 @@ class MemoryBackend(Backend):
         return options.share_bytes(rank_count) * rank_count
 
     @classmethod
+    def restorable_bytes(cls, options: MemoryOptions, rank_count: int) -> int:
+        return max(options.share_bytes(rank_count) * rank_count, options.disk_capacity_bytes or 0)
+
+    @classmethod
     def has_disk(cls, options: MemoryOptions) -> bool:
         return bool(options.disk_path)
 

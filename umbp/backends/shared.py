@@ -94,6 +94,11 @@ class SharedPoolBackend(Backend):
         return True
 
     @classmethod
+    def restorable_bytes(cls, options: SharedOptions, rank_count: int) -> int:
+        settings = options.server_settings()
+        return max(settings.capacity_bytes, settings.disk_capacity_bytes or 0) if settings else 0
+
+    @classmethod
     def has_disk(cls, options: SharedOptions) -> bool:
         settings = options.server_settings()
         return bool(settings and settings.disk_path)

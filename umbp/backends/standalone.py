@@ -317,6 +317,10 @@ class StandaloneBackend(MoriBackend, SharedBackend):
         return options.dedup_tp_replicated_kv
 
     @classmethod
+    def restorable_bytes(cls, options: StandaloneOptions, rank_count: int) -> int:
+        return options.capacity_bytes or 0
+
+    @classmethod
     def open_worker(cls, options: StandaloneOptions, site: WorkerSite) -> StandalonePool:
         """Opens a worker's connection to the server. With ``auto_start``, may start the server."""
         require_device("standalone", site)

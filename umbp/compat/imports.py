@@ -69,6 +69,7 @@ MOVED_MODULES: Final = {
     **{f"umbp.connector.{name}": f"umbp.connector.reporting.{name}" for name in _REPORTING},
     **{f"umbp.connector.{old}": f"umbp.connector.{new}" for old, new in _IN_CONNECTOR.items()},
     **{f"umbp.sim.{name}": f"umbp.sim.workload.{name}" for name in _WORKLOAD},
+    **{f"umbp.{name}": f"umbp.reuse.{name}" for name in ("answers", "size_judge")},
     "umbp.backends.bounded_call": "umbp.timeouts",
     "umbp.compat.api1": "umbp.backends.compat.api1",
     "umbp.compat.metrics": "umbp.connector.reporting.compat",

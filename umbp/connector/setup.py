@@ -37,6 +37,7 @@ from umbp.connector.overlap.engine import (
 from umbp.connector.reporting.lookup_log import LookupLog
 from umbp.connector.reporting.report_files import BoundedLines, ReportFiles, write_whole
 from umbp.connector.scheduler.admission import AdmissionOptions
+from umbp.connector.scheduler.exclusive import PoolBlocks
 from umbp.connector.scheduler.lazy import spare_blocks
 from umbp.connector.scheduler.overlap import OverlapPlanner
 from umbp.connector.scheduler.rates import StepTimes
@@ -102,15 +103,15 @@ def open_scheduler_side(  # noqa: PLR0913 - keyword-only
             "blocks; blocks are stored when they are computed",
             kv_cache_config.num_blocks,
         )
-    exclusive = _exclusive_blocks(config, kv_cache_config)
+    pool = _pool_blocks(config, kv_cache_config)
     limits = config.core_limits(
         hash_tokens=hash_tokens,
         blocks_per_unit=blocks_per_unit(vllm_config, kv_cache_config, hash_tokens),
         block_count=kv_cache_config.num_blocks,
         # A pool that can be exclusive is in the worker, where a store that hangs stops the engine.
         least_store_blocks=least_store_blocks(vllm_config, kv_cache_config),
-        spare_blocks=spare or (kv_cache_config.num_blocks if exclusive else 0),
-        pool_blocks=exclusive,
+        spare_blocks=spare or (kv_cache_config.num_blocks if pool.exclusive else 0),
+        pool_blocks=pool.exclusive,
     )
     lookups = None
     if options.enable_lookup and transfer.is_kv_consumer:
@@ -137,10 +138,11 @@ def open_scheduler_side(  # noqa: PLR0913 - keyword-only
             reusable=ReusableKv(positions),
         ),
         lazy_step_tokens=(
-            vllm_config.scheduler_config.max_num_batched_tokens if spare or exclusive else None
+            vllm_config.scheduler_config.max_num_batched_tokens if spare or pool.exclusive else None
         ),
         lazy_offload=bool(spare),
-        exclusive_blocks=exclusive,
+        exclusive_blocks=pool.exclusive,
+        capacity_blocks=pool.capacity,
         shared_epoch=shared_epoch,
         lookup_log=_lookup_log(config, reports),
         strict=strict,
@@ -175,13 +177,13 @@ def _may_store_answers(vllm_config: Any, kv_cache_config: Any) -> bool:
     return False
 
 
-def _exclusive_blocks(config: ConnectorConfig, kv_cache_config: Any) -> int:
-    """Returns how many blocks the pool holds, or 0 if this engine cannot store free blocks."""
-    block_bytes = _block_bytes(config, kv_cache_config)
-    if not config.options.load_async:
-        return 0
-    pool_bytes = config.backend.exclusive_bytes(config.backend_options, config.rank_count)
-    return int(pool_bytes * config.topology.pools[0].share // block_bytes)
+def _pool_blocks(config: ConnectorConfig, kv_cache_config: Any) -> PoolBlocks:
+    """A pool is not exclusive if this engine cannot store free blocks."""
+    backend, given = config.backend, (config.backend_options, config.rank_count)
+    exclusive = backend.exclusive_bytes(*given) if config.options.load_async else 0
+    share, block_bytes = config.topology.pools[0].share, _block_bytes(config, kv_cache_config)
+    sizes = backend.restorable_bytes(*given), exclusive
+    return PoolBlocks(*(int(one * share // block_bytes) for one in sizes))
 
 
 def _block_bytes(config: ConnectorConfig, kv_cache_config: Any) -> int:

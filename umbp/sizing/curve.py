@@ -3,8 +3,8 @@
 
 The pool evicts the lowest priority first, and priorities do not depend on its size. So a block is a
 hit if the blocks with a higher priority leave room for it. ``umbp.reuse`` gives the priorities,
-chooses the answers to store, and decides when a pool is exclusive, as in an engine. Then blocks on
-the GPU take no room. An answer that only a pool with room keeps ranks below all other blocks.
+and decides when a pool is exclusive, as in an engine. Then blocks on the GPU take no room. An
+engine follows the better of two pools, with all answers and with none, so each of them gets a pass.
 
 The result is an estimate, because a real pool forgets the priority of a block that it evicts, and
 takes time to change its mode. Tests compare it with ``replay``.
@@ -20,21 +20,19 @@ import numpy as np
 
 from umbp.backends.base import Int64Array
 from umbp.reuse import ReuseModel
-from umbp.size_judge import Reuse, SizeJudge
+from umbp.reuse.size_judge import Reuse, SizeJudge
 from umbp.sizing.gpu import PrefixCache, unshared_blocks
 from umbp.sizing.log import Log, PackedKeys, Progress, quiet, tracked
 
 
-class _Lesson(NamedTuple):
-    """What ``umbp.reuse`` makes of a request.
+class _Pass(NamedTuple):
+    """The runs of known blocks in all prompts, as columns, and how many blocks were stored."""
 
-    ``dropped`` has the answers that it shows to be useless: their request, and their last blocks.
-    """
-
-    priority: float
-    reuse: Reuse
-    stored_blocks: int
-    dropped: Sequence[tuple[int, int]] = ()
+    requests: Int64Array
+    lengths: Int64Array
+    inclusive: Int64Array
+    exclusive: Int64Array
+    block_count: int
 
 
 class _Counts:
@@ -82,50 +80,52 @@ class HitCurve:
         blocks, self.block_count = numbered_blocks(log)
         state_sizes = self._state_sizes(log)
         self._stores_twice = any(state_sizes)
-        lessons = list(_lessons(log, blocks, state_sizes, self._gpu_blocks, progress))
-        unpaid = _unpaid_answers(log, blocks, self._gpu_blocks, progress, is_lru=is_lru)
-        if is_lru:
-            lessons = [_Lesson(0, Reuse(), one.stored_blocks) for one in lessons]
-        order = np.argsort([one.priority for one in lessons], kind="stable")
-        ranks, self._lessons = (len(order) - np.argsort(order)).tolist(), lessons
-        found, self.pool_count = iter(blocks), max(engines, default=0) + 1
+        priorities, self._reuses = [0.0] * len(blocks), [Reuse()] * len(blocks)
+        if not is_lru:
+            priorities, self._reuses = _learn(log, blocks, state_sizes, self._gpu_blocks, progress)
+        order = np.argsort(priorities, kind="stable")
+        ranks = (len(order) - np.argsort(order)).tolist()
+        originals, original_count = blocks, self.block_count
+        self.pool_count = max(engines, default=0) + 1
         if engines:
-            originals, original_count = blocks, self.block_count
             blocks, self.block_count = _numbered(
                 [own + original_count * one for own, one in zip(originals, engines, strict=True)]
             )
-            found = _newest_copies(originals, original_count, blocks)
-        stack = Stack(self.block_count, 2 * len(ranks), unshared_blocks(log, gpu_tokens))
-        runs = array("q")
-        for index, request in enumerate(tracked(log.requests, "replaying the pools", progress)):
-            for run in self._runs(stack, next(found)[: log.reusable_blocks(request)], hits[index]):
-                runs.extend((index, *run))
-            for earlier, count in lessons[index].dropped:
-                self._drop(stack, blocks[earlier][-count:])
-            stored = lessons[index].stored_blocks
-            if index in unpaid:
-                self._use(stack, index, blocks[index], len(ranks) + ranks[index], stored)
-                stored = request.prompt_tokens // log.block_tokens
-            self._use(stack, index, blocks[index], ranks[index], stored)
-        self.block_count = stack.stored_count
-        self._requests, self._lengths, self._inclusive, self._exclusive = (
-            np.array(runs, dtype=np.int64).reshape(-1, 4).T
-        )
+        wholes = [len(own) for own in blocks]
+        prompts = [
+            min(one.prompt_tokens // log.block_tokens, len(one.keys)) for one in log.requests
+        ]
+        self._passes = []
+        for stored in [wholes] if prompts == wholes else [wholes, prompts]:
+            found = _newest_copies(originals, original_count, blocks) if engines else iter(blocks)
+            stack = Stack(self.block_count, len(ranks), unshared_blocks(log, gpu_tokens))
+            runs = array("q")
+            for at, request in enumerate(tracked(log.requests, "replaying the pools", progress)):
+                for run in self._runs(stack, next(found)[: log.reusable_blocks(request)], hits[at]):
+                    runs.extend((at, *run))
+                self._use(stack, at, blocks[at], ranks[at], stored[at])
+            columns = np.array(runs, dtype=np.int64).reshape(-1, 4).T
+            self._passes.append(_Pass._make((*columns, self._end_pass(stack))))
+        best = max(self._passes, key=lambda one: (one.lengths.sum(), -one.block_count))
+        self.block_count, self._unlimited = best.block_count, int(best.lengths.sum())
 
     @property
     def unlimited_tokens(self) -> int:
         """The tokens that an unlimited pool restores. This number is exact."""
-        return int(self._lengths.sum()) * self._block_tokens
+        return self._unlimited * self._block_tokens
 
     def restored_tokens(self, pool_blocks: int) -> int:
         pool_blocks = min(pool_blocks, self.block_count * self.pool_count)
         judge, modes = SizeJudge(self._gpu_blocks, pool_blocks, self._stores_twice), []
-        for lesson in self._lessons:
+        for reuse in self._reuses:
             modes.append(judge.is_exclusive)
-            judge.observe(lesson.reuse)
-        distances = np.where(np.array(modes)[self._requests], self._exclusive, self._inclusive)
-        spare_blocks = (pool_blocks - distances) // self.pool_count  # A run lies in one pool.
-        return int(self._part_in_pool(spare_blocks).sum()) * self._block_tokens
+            judge.observe(reuse)
+        most = 0
+        for one in self._passes:
+            distances = np.where(np.array(modes)[one.requests], one.exclusive, one.inclusive)
+            spare_blocks = (pool_blocks - distances) // self.pool_count  # A run lies in one pool.
+            most = max(most, int(self._part_in_pool(spare_blocks, one.lengths).sum()))
+        return most * self._block_tokens
 
     def _state_sizes(self, log: Log) -> Sequence[float]:
         return [0] * len(log.requests)
@@ -136,12 +136,13 @@ class HitCurve:
     def _use(self, stack: "Stack", index: int, blocks: Int64Array, rank: int, stored: int) -> None:
         stack.use(blocks, rank, stored)
 
-    def _drop(self, stack: "Stack", blocks: Int64Array) -> None:
-        stack.drop(blocks)
+    def _end_pass(self, stack: "Stack") -> int:
+        """Returns the room of all that a pass has stored."""
+        return stack.stored_count
 
-    def _part_in_pool(self, spare_blocks: Int64Array) -> Int64Array:
+    def _part_in_pool(self, spare_blocks: Int64Array, lengths: Int64Array) -> Int64Array:
         """Returns how much of each run a pool holds that has this room beyond its distance."""
-        return spare_blocks.clip(0, self._lengths)
+        return spare_blocks.clip(0, lengths)
 
 
 class Stack:
@@ -184,14 +185,6 @@ class Stack:
         for rank, begin, end in self._runs(evicted[self._ranks[evicted] != self._unseen]):
             self._off_gpu.add(rank, end - begin)
 
-    def drop(self, blocks: Int64Array) -> None:
-        """Takes the end of a request out of the pool."""
-        on_gpu = self._gpu.hit(blocks.tolist())
-        for rank, begin, end in self._runs(blocks):
-            self.counts.add(rank, begin - end)
-            self._off_gpu.add(rank, min(max(begin, on_gpu) - end, 0))
-        self._ranks[blocks] = self._unseen
-
     def _runs(self, blocks: Int64Array) -> Iterator[tuple[int, int, int]]:
         """Yields (rank, begin, end) for neighbours of one rank, up to the first new block."""
         end = 0
@@ -229,39 +222,20 @@ def _newest_copies(
         newest[original] = own
 
 
-def _lessons(
+def _learn(
     log: Log,
     blocks: Sequence[Int64Array],
     state_sizes: Sequence[float],
     gpu_blocks: int,
     progress: Progress,
-) -> Iterator[_Lesson]:
-    model = ReuseModel(gpu_blocks, math.inf)
+) -> tuple[list[float], list[Reuse]]:
+    """Returns the priority of each request, and what it has reused."""
+    model, priorities, reuses = ReuseModel(gpu_blocks, math.inf), [], []
     for request, own, state_size in zip(
         tracked(log.requests, "ranking prompts", progress), blocks, state_sizes, strict=True
     ):
-        prompt = own[: request.prompt_tokens // log.block_tokens].tolist()
-        is_kept = model.keeps_answer(prompt, tokens=request.prompt_tokens)
-        answer = own[len(prompt) :].tolist()
-        priority = model.observe(
-            prompt, answer, is_kept=is_kept, tokens=request.prompt_tokens, other_size=state_size
-        )
-        dropped = [(one.number - 1, len(one.hashes)) for one in model.take_dropped()]
-        yield _Lesson(priority, model.reuse, len(own if is_kept else prompt), dropped)
-
-
-def _unpaid_answers(
-    log: Log, blocks: Sequence[Int64Array], gpu_blocks: int, progress: Progress, *, is_lru: bool
-) -> set[int]:
-    """Returns the requests whose answers a pool leaves out if it is too small."""
-    ends = [request.prompt_tokens // log.block_tokens for request in log.requests]
-    if all(len(own) <= end for own, end in zip(blocks, ends, strict=True)):
-        return set()
-    model, unpaid = ReuseModel(gpu_blocks, 0 if is_lru else math.inf), set()
-    for index, request in enumerate(tracked(log.requests, "judging answers", progress)):
-        own, end, tokens = blocks[index].tolist(), ends[index], request.prompt_tokens
-        is_kept = model.keeps_answer(own[:end], tokens=tokens)
-        model.observe(own[:end], own[end:], is_kept=is_kept, tokens=tokens, found=0)
-        if not is_kept:
-            unpaid.add(index)
-    return unpaid
+        tokens, end = request.prompt_tokens, request.prompt_tokens // log.block_tokens
+        prompt, answer = own[:end].tolist(), own[end:].tolist()
+        priorities.append(model.observe(prompt, answer, tokens=tokens, other_size=state_size))
+        reuses.append(model.reuse)
+    return priorities, reuses

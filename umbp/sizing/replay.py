@@ -39,7 +39,9 @@ def restored_tokens(  # noqa: PLR0913 - keyword-only
     room = min(pool_bytes // block_bytes, sum(len(request.keys) for request in log.requests))
     if not room:
         return 0
-    pool = _Pool(room, gpu_tokens // size, unshared_blocks(log, gpu_tokens))
+    pool = _Pool(
+        room, pool_bytes // block_bytes, gpu_tokens // size, unshared_blocks(log, gpu_tokens)
+    )
     blocks = 0
     for request, hit in zip(tracked(log.requests, "replaying", progress), hits, strict=True):
         keys = request.keys[:]
@@ -50,10 +52,13 @@ def restored_tokens(  # noqa: PLR0913 - keyword-only
 
 
 class _Pool:
-    """The pool, and the part of the connector that decides what to store in it."""
+    """The pool, and the part of the connector that decides what to store in it.
 
-    def __init__(self, pool_blocks: int, gpu_blocks: int, unshared: int) -> None:
-        self._manager = LocalManager(pool_blocks * _OBJECT_BYTES, PriorityPolicy)
+    ``room`` is less than ``pool_blocks`` if the log cannot fill the pool.
+    """
+
+    def __init__(self, room: int, pool_blocks: int, gpu_blocks: int, unshared: int) -> None:
+        self._manager = LocalManager(room * _OBJECT_BYTES, PriorityPolicy)
         self._manager.register([_OBJECT_BYTES])
         self._model = ReuseModel(gpu_blocks, pool_blocks)
         self._gpu: PrefixCache[bytes] = PrefixCache(unshared)
@@ -73,9 +78,8 @@ class _Pool:
         """Runs a request that has ``hit`` blocks on the GPU, and computes from ``resumed``."""
         model, touch, deferred = self._model, self._manager.touch, self._deferred
         is_exclusive, defers = model.is_exclusive, model.is_too_small
-        has_lost, keeps_answer = False, model.keeps_answer(keys[:prompt_end], tokens=tokens)
+        has_lost, keeps_answer = False, model.keeps_answer()
         on_gpu, keys = keys, keys if keeps_answer else keys[:prompt_end]
-        self._give_up_answers()
         if is_exclusive:
             touch(Prefix(keys[:resumed], PrefixUse.SPARE))
         elif hit:
@@ -85,9 +89,7 @@ class _Pool:
             self._store(keys, 0, hit if has_lost else 0)
             self._store(keys, prompt_end, len(keys))
         prompt, said = keys[:prompt_end], on_gpu[prompt_end:]
-        priority = model.observe(
-            prompt, said, is_kept=keeps_answer, tokens=tokens, found=resumed + 2
-        )
+        priority = model.observe(prompt, said, is_kept=keeps_answer, tokens=tokens)
         touch(Prefix(keys, PrefixUse.SPARE if is_exclusive else PrefixUse.IDLE, priority=priority))
         for key in keys if is_exclusive else deferred.keys() & keys:
             deferred[key] = max(priority, deferred.get(key, priority))

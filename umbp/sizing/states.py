@@ -151,11 +151,7 @@ class StateCurve(HitCurve):
         self._kept: dict[int, _Part] = {}
         # The states that the current request has only if it finds its prefix, and the room for it.
         self._found: tuple[States, int] = {}, 0
-        self._dropped_size = 0.0
         super().__init__(log, hits, gpu_tokens, progress, is_lru=is_lru, engines=engines)
-        self.block_count += math.ceil(
-            self._dropped_size + sum(one.size for one in self._kept.values())
-        )
 
     def _state_sizes(self, log: Log) -> Sequence[float]:
         seen: set[bytes] = set()
@@ -226,12 +222,9 @@ class StateCurve(HitCurve):
         for change in changes.items():
             stack.counts.add(*change)
 
-    def _drop(self, stack: Stack, blocks: Int64Array) -> None:
-        super()._drop(stack, blocks)
-        for block in self._kept.keys() & blocks.tolist():
-            rank, size, _ = self._kept.pop(block)
-            stack.counts.add(rank, -size)
-            self._dropped_size += size
+    def _end_pass(self, stack: Stack) -> int:
+        kept, self._kept = self._kept, {}
+        return stack.stored_count + math.ceil(sum(one.size for one in kept.values()))
 
-    def _part_in_pool(self, spare_blocks: Int64Array) -> Int64Array:
-        return np.where(spare_blocks >= 0, self._lengths, 0)
+    def _part_in_pool(self, spare_blocks: Int64Array, lengths: Int64Array) -> Int64Array:
+        return np.where(spare_blocks >= 0, lengths, 0)

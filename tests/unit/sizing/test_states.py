@@ -43,7 +43,7 @@ def test_the_states_of_old_turns_need_no_room():
     assert curve.restored_tokens(9 + 2 * 5) == 45 * 16
 
 
-def test_answers_that_never_come_back_soon_need_no_room_for_blocks_or_states():
+def test_answers_that_never_come_back_need_no_room_for_blocks_or_states():
     prompts = [[100 * user + at for at in range(end)] for end in (2, 3, 4) for user in range(20)]
     plain = log_of(prompts)
     thinking = log_of([[*ids, 10_000 + 2 * n, 10_001 + 2 * n] for n, ids in enumerate(prompts)])
@@ -55,8 +55,7 @@ def test_answers_that_never_come_back_soon_need_no_room_for_blocks_or_states():
     without, with_them = (
         curve_of(log, sizes) for log in (plain, attrs.evolve(thinking, requests=requests))
     )
-    # Answers are stored until the eighth is dropped. Each has two blocks and one state.
-    assert with_them.block_count == without.block_count + (20 + 7) * (2 + 5)
+    assert with_them.block_count == without.block_count
     assert with_them.restored_tokens(with_them.block_count) == without.unlimited_tokens > 0
 
 

@@ -7,8 +7,8 @@ to evict a block, and whether its cache was reset. contributing/internals.md has
 An *exclusive* pool evicts its copies of blocks in vLLM's prefix cache first, and stores a block
 when it nears the front of vLLM's ``free_block_queue``. Eviction is decided in this order:
 
-1. At ``request_finished``, ``umbp.reuse`` gives the prompt a priority. Its parts ``umbp.answers``
-   and ``umbp.size_judge`` say whether the answer is worth its room, and whether the pool is small.
+1. At ``request_finished``, ``umbp.reuse`` gives the prompt a priority. It also says whether
+   answers are worth their room, and whether the pool is small.
 2. This module chooses the mode.
 3. ``prefixes.py`` sends both to the workers, as *refreshes* in the step's connector metadata.
    ``lazy.py`` starts the deferred stores.
@@ -22,11 +22,10 @@ import itertools
 import logging
 import math
 from collections.abc import Container, Iterator, Sequence
-from typing import TYPE_CHECKING, Final, cast
+from typing import TYPE_CHECKING, Final, NamedTuple, cast
 
 import numpy as np
 
-from umbp.answers import Dropped
 from umbp.backends.base import PrefixUse
 from umbp.connector.kv.groups import GroupRules
 from umbp.connector.metadata import RefreshPlan
@@ -34,7 +33,7 @@ from umbp.connector.scheduler.facts import limits_loads
 from umbp.connector.scheduler.lazy import LazyStores
 from umbp.connector.scheduler.views import BlockTable, Request
 from umbp.fsm import LeasePart
-from umbp.reuse import Queued, ReuseModel
+from umbp.reuse import Dropped, Queued, ReuseModel
 
 if TYPE_CHECKING:
     from vllm.v1.core.block_pool import BlockPool
@@ -42,6 +41,13 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 _OLDEST_ENDS: Final = 64
+
+
+class PoolBlocks(NamedTuple):
+    """A pool's capacity, or 0 if it is unknown. ``exclusive`` is 0 if it cannot be exclusive."""
+
+    capacity: int = 0
+    exclusive: int = 0
 
 
 class _GpuWatch:
@@ -81,14 +87,14 @@ class _GpuWatch:
 
 
 class ExclusiveMode:
-    """Chooses the mode. ``pool_blocks`` is the pool's capacity if it can be exclusive, else 0."""
+    """Chooses the mode."""
 
     def __init__(
         self,
         rules: GroupRules,
         block_pool: "BlockPool",
         lazy: LazyStores | None,
-        pool_blocks: int,
+        pool: PoolBlocks,
         blocks_per_unit: float,
     ) -> None:
         self._rules = rules
@@ -100,11 +106,18 @@ class ExclusiveMode:
         self._unit = sum(rules.hash_tokens / one.block_tokens for one in full) or blocks_per_unit
         self._other_groups = {one.index for one in rules.groups if full and not one.is_full}
         self._other_blocks = 0
-        # A hit ends at a block's end, and a drafter gives up one more block.
-        self._rounding_tokens = 2 * max(one.block_tokens for one in rules.groups)
-        twice = not (rules.is_simple or (lazy is not None and lazy.defers))
-        self._model = ReuseModel(blocks / self._unit, pool_blocks / self._unit, stores_twice=twice)
-        is_able = lazy is not None and pool_blocks and block_pool.enable_caching
+        # A hit ends at a block's end.
+        self._block_hashes = max(one.block_tokens for one in rules.groups) // rules.hash_tokens
+        self._model = ReuseModel(
+            blocks / self._unit,
+            pool.exclusive / self._unit,
+            capacity=pool.capacity / self._unit,
+            point_size=sum(rules.tail_counts().values()) / self._unit if full else 0,
+            # A drafter gives up one more block.
+            rounding=2 * self._block_hashes,
+            stores_twice=not (rules.is_simple or (lazy is not None and lazy.defers)),
+        )
+        is_able = lazy is not None and pool.exclusive and block_pool.enable_caching
         self._gpu = _GpuWatch(block_pool, is_hybrid=not rules.is_simple) if is_able else None
         # Without its last block of full attention, a hybrid loses its whole prompt.
         self._may_start = rules.is_simple or (lazy is not None and lazy.sees_ahead)
@@ -126,9 +139,9 @@ class ExclusiveMode:
             if part.group_index in self._other_groups:
                 self._other_blocks += len(part.block_ids)
 
-    def keeps_answer(self, request: Request) -> bool:
-        """Returns whether the answer to a request is likely enough to come back."""
-        return self._model.keeps_answer(self._prompt(request), tokens=request.num_prompt_tokens)
+    def keeps_answers(self) -> bool:
+        """Returns whether answers are worth their room in the pool."""
+        return self._model.keeps_answer()
 
     def _give_up(self, dropped: Dropped) -> None:
         groups, hashes = self._rules.groups, cast("Sequence[bytes]", dropped.hashes)
@@ -141,9 +154,6 @@ class ExclusiveMode:
         if self._lazy is not None and self._lazy.has_notes:
             self._lazy.forget(hashes, groups)
 
-    def _prompt(self, request: Request) -> Sequence[bytes]:
-        return request.block_hashes[: request.num_prompt_tokens // self._rules.hash_tokens]
-
     def observe(
         self,
         request: Request,
@@ -153,9 +163,10 @@ class ExclusiveMode:
         resumed_tokens: int,
     ) -> float:
         """Notes a request that ends, and returns its priority."""
-        prompt = self._prompt(request)
-        answer = request.block_hashes[len(prompt) :]
-        is_kept = store_end_tokens >= len(request.block_hashes) * self._rules.hash_tokens
+        hashes, unit = request.block_hashes, self._rules.hash_tokens
+        prompt = hashes[: request.num_prompt_tokens // unit]
+        answer = hashes[len(prompt) : len(hashes) - len(hashes) % self._block_hashes]
+        is_kept = store_end_tokens >= len(hashes) * unit
         # A hybrid's pool may have had the prompt, but no state where the next one leaves it.
         found: float = max(resumed_tokens, request.shared_prefix_boundary)
         if limits_loads(request):
@@ -167,8 +178,8 @@ class ExclusiveMode:
             is_kept=is_kept,
             was_resumed=request.num_preemptions > 0,
             tokens=request.num_prompt_tokens,
-            found=(found + self._rounding_tokens) / self._rules.hash_tokens,
-            stored=min(store_end_tokens, request.num_computed_tokens) / self._rules.hash_tokens,
+            found=found / unit,
+            stored=min(store_end_tokens, request.num_computed_tokens) / unit,
             queued=queued,
             other_size=others / self._unit,
         )

@@ -14,7 +14,7 @@ import attrs
 from umbp.backends.base import PrefixUse
 from umbp.connector.kv.groups import GroupRules
 from umbp.connector.metadata import HashRange, RankLoss, RefreshPlan
-from umbp.connector.scheduler.exclusive import ExclusiveMode
+from umbp.connector.scheduler.exclusive import ExclusiveMode, PoolBlocks
 from umbp.connector.scheduler.lazy import LazyStores
 from umbp.connector.scheduler.views import BlockTable, Request
 from umbp.fsm import (
@@ -60,7 +60,7 @@ class _CheckedHit:
 
 
 class Prefixes:
-    """Plans refreshes. ``pool_blocks`` is the pool's capacity if it can be exclusive, else 0."""
+    """Plans refreshes."""
 
     def __init__(  # noqa: PLR0913 - keyword-only
         self,
@@ -69,7 +69,7 @@ class Prefixes:
         block_pool: Any,
         *,
         lazy: LazyStores | None,
-        pool_blocks: int,
+        pool_blocks: PoolBlocks,
         clock: Callable[[], float],
     ) -> None:
         self._core = core
@@ -95,15 +95,15 @@ class Prefixes:
 
     # ------------------------------------------------------------ the life of a request
 
-    def keeps_answer(self, request: Request) -> bool:
+    def keeps_answers(self) -> bool:
         """Returns whether to store the answer to a request that is looked up."""
         self._follow_epoch()
-        keeps = self._mode.keeps_answer(request)
+        keeps = self._mode.keeps_answers()
         if not (keeps or self.has_left_answers):
             self.has_left_answers = True
             logger.info(
-                "later prompts lack many answers, as with reasoning models or documents, so umbp "
-                "now stores only the answers that are likely to come back"
+                "answers do not pay for their room in the pool, as with reasoning models or "
+                "documents, so umbp stores them only while they do"
             )
         return keeps
 

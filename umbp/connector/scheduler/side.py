@@ -25,6 +25,7 @@ from umbp.connector.scheduler.admission import Admission, AdmissionOptions
 from umbp.connector.scheduler.block_pool import BlockPins
 from umbp.connector.scheduler.disk_hits import DiskHits
 from umbp.connector.scheduler.driver import CoreDriver
+from umbp.connector.scheduler.exclusive import PoolBlocks
 from umbp.connector.scheduler.gpu_blocks import GpuReuse
 from umbp.connector.scheduler.hints import IgnoredHints
 from umbp.connector.scheduler.hit_finder import HitFinder
@@ -70,7 +71,7 @@ class SchedulerSide:
     a store. ``lazy_offload`` says whether it always does. ``exclusive_blocks`` is the capacity of
     the pool if it can be exclusive, else 0. ``frees_wait`` is from ``frees_wait_for_steps``.
     ``is_watched`` says whether the workers have a model, and report on it. ``disk_restore`` is
-    that option, or None without a disk.
+    that option, or None without a disk. ``capacity_blocks`` is that of any pool, if it is known.
     """
 
     core: Core
@@ -90,6 +91,7 @@ class SchedulerSide:
     _frees_wait: bool = False
     _is_watched: bool = False
     _disk_restore: str | None = None
+    _capacity_blocks: int = 0
 
     def __attrs_post_init__(self) -> None:
         self.lookup_meter = LookupMeter(self._clock)
@@ -171,11 +173,11 @@ class SchedulerSide:
             rules,
             block_pool,
             lazy=self._lazy,
-            pool_blocks=self._exclusive_blocks,
+            pool_blocks=PoolBlocks(self._capacity_blocks, self._exclusive_blocks),
             clock=self._clock,
         )
         self._rules, self._block_pool, self._pins = rules, block_pool, BlockPins(block_pool)
-        self._options = attrs.evolve(self._options, keeps_answer=self._prefixes.keeps_answer)
+        self._options = attrs.evolve(self._options, keeps_answers=self._prefixes.keeps_answers)
         self._driver = CoreDriver(
             core,
             self._clock,

@@ -6,8 +6,7 @@ only if LRU just misses prompts, and priorities may cost hits only if LRU misses
 are numbers of hashes, as in ``umbp.reuse``: each stands for vLLM's ``hash_block_size`` tokens, and
 ``gpu_size`` is its ``num_gpu_blocks`` in that measure.
 
-A prompt's *stack distance* is the size of all that was used since its last use, so LRU keeps it if
-the pool is at least that large. ``connector/scheduler/exclusive.py`` shows how the parts connect.
+``stack.py`` explains stack distances. ``connector/scheduler/exclusive.py`` connects the parts.
 """
 
 import math

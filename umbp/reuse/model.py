@@ -8,13 +8,15 @@ all ranks get the same priorities and evict the same blocks. Sizes are numbers o
 import math
 from collections import Counter, deque
 from collections.abc import Hashable, Sequence
-from typing import Final, NamedTuple
+from typing import Final
 
 import attrs
 import numpy as np
 
-from umbp.answers import AnswerRecord, Answers, Dropped
-from umbp.size_judge import NEARLY, Reuse, SizeJudge
+from umbp.reuse.answers import AnswerRecord, Answers, Dropped
+from umbp.reuse.shadows import Reach, Shadows
+from umbp.reuse.size_judge import NEARLY, Reuse, SizeJudge
+from umbp.reuse.stack import Distance, Queued, Stack
 
 _HISTORY: Final = 8192
 """How many requests the model remembers."""
@@ -40,6 +42,9 @@ _BUSY_PAUSE: Final = 8
 _SAMPLE_GAP: Final = 4
 """An equal prompt is another sample if it begins before this many later requests have ended."""
 
+_USUAL_POOL: Final = 16
+"""A pool of unknown size counts as this many times KV memory, until hits or misses show more."""
+
 
 @attrs.define(eq=False)
 class _Common:
@@ -63,20 +68,19 @@ class _Common:
 class _Prompt:
     """A past prompt. It shared ``known`` hashes with earlier prompts, ``taken`` with later ones.
 
-    Its conversation's last new hashes begin at ``new_at``: with large blocks, a turn may add none.
+    ``heir`` is the last prompt that has taken some.
     """
 
     length: int
     known: int
     tokens: int
-    new_at: int
     common: _Common | None
     number: int = 0
     turn: int = 0
     taken: int = 0
     stored: float = math.inf
+    heir: "_Prompt | None" = None
     samples: dict[Hashable, int] = attrs.field(factory=dict)
-    answer: AnswerRecord = attrs.field(factory=AnswerRecord)
 
     @property
     def base(self) -> int:
@@ -94,13 +98,6 @@ class _Prompt:
 
     def is_like(self, later: "_Prompt") -> bool:
         return later.known == later.length == self.length and later.tokens == self.tokens
-
-
-class Queued(NamedTuple):
-    """The values of ``ReuseModel.now`` when a request came into the queue, and when it left."""
-
-    arrived: int
-    began: int
 
 
 class _Penalties:
@@ -164,26 +161,40 @@ class ReuseModel:
     Args:
         gpu_size: Capacity of KV memory.
         pool_size: Capacity of the pool, or 0 if it cannot be exclusive.
+        capacity: Capacity of a pool that cannot be exclusive, or 0 if it is unknown.
+        point_size: The room of the states or windows that a hit needs at its end.
+        rounding: How many hashes a whole hit may lack, because it ends at a block's end.
         stores_twice: Whether the exclusive mode stores new blocks at once, and again later.
 
     Attributes:
         now: Number of requests so far. No priority is higher.
-        reuse: What the last request has reused. It does not depend on the pool's size.
+        reuse: What the last request has reused, at its distance in the leading shadow.
     """
 
-    def __init__(self, gpu_size: float, pool_size: float, *, stores_twice: bool = False) -> None:
+    def __init__(  # noqa: PLR0913 - keyword-only
+        self,
+        gpu_size: float,
+        pool_size: float,
+        *,
+        capacity: float = 0,
+        point_size: float = 0,
+        rounding: float = 2,
+        stores_twice: bool = False,
+    ) -> None:
         self._judge = SizeJudge(gpu_size, pool_size, stores_twice)
-        self._gpu_size, self._pool_size = gpu_size, pool_size
+        self._gpu_size, self._point_size, self._rounding = gpu_size, point_size, rounding
+        self._reach = Reach(pool_size or capacity or _USUAL_POOL * gpu_size, _HISTORY)
+        self._shadows = Shadows(self._reach, pool_size and pool_size + gpu_size, _HISTORY)
+        self._is_own = pool_size > 0
         self.now = self._gpu_reset_at = 0
         self.reuse = Reuse()
         self._penalties = _Penalties()
-        self._answers = Answers(pool_size)
+        self._answers = Answers(needs_whole=point_size > 0)
         self._prompts: deque[_Prompt] = deque()
         self._by_sample: dict[Hashable, _Prompt] = {}
         self._forks: Counter[Hashable] = Counter()
         self._commons: dict[Hashable, _Common] = {}
-        # A ring with the blocks that each request was the last to use. Sums are stack distances.
-        self._sizes = np.zeros(_HISTORY)
+        self._stack = Stack(_HISTORY)
         # No priority is lower. See ``SizeJudge.spare_size``.
         self._floor = -math.inf
 
@@ -202,16 +213,13 @@ class ReuseModel:
         """Whether enough prompts have come back just too late for the pool."""
         return self._judge.is_too_small
 
-    def keeps_answer(self, hashes: Sequence[Hashable], *, tokens: int = 0) -> bool:
-        """Learns from a prompt that begins, and returns whether to store its answer."""
-        earlier, known = self._match(hashes)
-        common = self._find_common(hashes[:known])
-        return self._answers.keeps(self._new_prompt(hashes, tokens, earlier, known, common).answer)
+    def keeps_answer(self, hashes: Sequence[Hashable] = (), *, tokens: int = 0) -> bool:
+        """Returns whether to store the answer to a prompt that begins. All prompts are alike."""
+        return self._shadows.stores_answers
 
     def take_dropped(self) -> list[Dropped]:
         """Returns the answers that should go first. Their priority could keep them for long."""
-        dropped, self._answers.dropped = self._answers.dropped, []
-        return dropped
+        return self._answers.take_changes(drops=not self._shadows.answers_pay)
 
     def observe(  # noqa: PLR0913 - keyword-only
         self,
@@ -230,11 +238,11 @@ class ReuseModel:
 
         Args:
             hashes: Those of its prompt.
-            answer: Those of its answer.
+            answer: Those of its answer, up to the last place where a hit can end.
             is_kept: Whether the pool has the answer, which then has the same priority.
             was_resumed: Whether it has needed its own answer after a preemption.
             tokens: The length of its prompt. A next turn may be too short to add a hash.
-            found: An upper bound for the number of its hashes that the pool or KV memory had.
+            found: How many of its hashes the pool or KV memory had, if that is known.
             stored: How many of its hashes the pool may have got. It cannot lose the others.
             queued: Its time in the queue. None: no request has ended since it arrived.
             other_size: The room of states and windows, which no later prompt takes over.
@@ -243,54 +251,52 @@ class ReuseModel:
         self.now += 1
         if len(self._prompts) == _HISTORY:
             self._forget(self._prompts.popleft())
-        self._sizes[self.now % _HISTORY] = 0
+        self._stack.begin(self.now)
         earlier, known = self._match(hashes)
         common = self._find_common(hashes[:known])
         base = common.length if common else 0
         if earlier is not None and base < known < min(len(hashes), earlier.length):
             common = self._count_fork(hashes[known - 1], known, base) or common
         prompt, is_sample = self._new_prompt(hashes, tokens, earlier, known, common), False
-        prompt.number = prompt.answer.number = self.now
         prompt.stored = stored
-        # Samples are dense near the end, where the next turn usually branches off.
-        ends = [prompt.length + 1 - (1 << bit) for bit in range(prompt.length.bit_length())]
-        prompt.samples = {hashes[end - 1]: end for end in (*ends, known) if end}
-        # An answer's first block has few of its tokens, and a template may change its end.
-        prompt.answer.key = answer[len(answer) // 4] if answer else None
-        if earlier and prompt.answer.is_sample:
-            self._answers.make_sample(earlier.answer)
-            if is_sample := queued.began - earlier.number < _SAMPLE_GAP:
-                prompt.known, prompt.turn = earlier.known, earlier.turn
+        if earlier and earlier.is_like(prompt) and queued.began - earlier.number < _SAMPLE_GAP:
+            prompt.known, prompt.turn, is_sample = earlier.known, earlier.turn, True
+        self._take_answer(hashes[known:], queued)
         reuse = self._take_over(prompt, earlier, known, queued, is_sample=is_sample)
-        kept = answer if is_kept else ()
-        self._answers.add(prompt.answer, kept, was_resumed=was_resumed)
+        # No pool can have what had not ended when the request arrived.
+        if earlier and earlier.number <= queued.arrived and known <= earlier.stored:
+            self._note_outcome(reuse, known - found)
         self._prompts.append(prompt)
         self._by_sample.update(dict.fromkeys(prompt.samples, prompt))
-        self._sizes[self.now % _HISTORY] += prompt.length - prompt.base + len(kept) + other_size
-        added = prompt.length - known + len(kept) + other_size
+        # A shadow has the answer, with its states and windows, whatever the real pool has done.
+        answer_size = len(answer) + self._point_size if answer else 0
+        other_size -= self._point_size if answer and is_kept else 0
+        self._stack.add_prompt(self.now, prompt.length - prompt.base + other_size)
+        self._stack.add_answer(self.now, answer_size)
+        new = prompt.length - known + other_size
+        added = new + answer_size * self._shadows.answers_pay
         self.reuse = reuse._replace(footprint=self.reuse.footprint + added)
         self._penalties.count_prompt(prompt, is_sample=is_sample)
         self._judge.observe(self.reuse)
         if reuse.size and prompt.has_come_back:
             # So a batch of prompts that never come back cannot raise the floor.
-            self._floor = self._number_at(self._judge.spare_size)
-            # No pool can have what had not ended when the request arrived.
-            could_have = earlier.stored if earlier and earlier.number <= queued.arrived else 0
-            if found < min(known, could_have) or 0 < NEARLY * self._pool_size < reuse.distance:
-                self._answers.count_shortage()
-        # A pool that fills up for the first time cannot know yet whether it is large enough.
-        is_filling = self._pool_size / 2 < self.reuse.footprint < 2 * self._pool_size
-        self._answers.give_up(is_filling=is_filling)
-        prompt.answer.priority = self._rank(prompt)
-        return prompt.answer.priority
+            self._floor = self._stack.number_at(
+                self._judge.spare_size, self.now, with_answers=self._shadows.answers_pay
+            )
+        priority = self._rank(prompt)
+        self._shadows.add(new + answer_size, len(answer), was_resumed=was_resumed)
+        if answer:
+            record = AnswerRecord(self.now, answer, priority)
+            self._answers.add(record, is_stored=is_kept and self._is_own)
+        self._answers.forget(self.now - _HISTORY + 1, self._reach.size / NEARLY + self._gpu_size)
+        return priority
 
     def reset(self) -> None:
         """Forgets all prompts after the pool was emptied. Priorities keep rising."""
-        while self._prompts:
-            self._answers.forget(self._prompts.pop().answer)
-        for outdated in (self._by_sample, self._forks, self._commons, self._answers.dropped):
+        for outdated in (self._prompts, self._by_sample, self._forks, self._commons, self._stack):
             outdated.clear()
-        self._sizes[:] = 0
+        self._answers.forget(self.now, 0)
+        self._shadows.reset()
         self._floor = -math.inf
         self.reuse = Reuse()
         self._judge = attrs.evolve(self._judge, reset_cost=0.0)
@@ -317,21 +323,16 @@ class ReuseModel:
         common: _Common | None,
     ) -> _Prompt:
         length = len(hashes)
-        new_at = earlier.new_at if earlier and earlier.length == known == length else known
-        prompt = _Prompt(length, known, tokens, new_at, common)
-        answer, last, is_next = prompt.answer, None, False
+        prompt = _Prompt(length, known, tokens, common, self.now)
+        # Samples are dense near the end, where the next turn usually branches off.
+        ends = [length + 1 - (1 << bit) for bit in range(length.bit_length())]
+        prompt.samples = {hashes[end - 1]: end for end in (*ends, known) if end}
         if earlier is not None:
             # Only what follows the common prefix can make a next turn.
             base = prompt.base
             shared, is_new = known - base, known > max(base, earlier.known)
             if 2 * shared > length - base or (is_new and 2 * shared >= earlier.length - base):
                 prompt.turn = earlier.turn + 1
-            answer.is_sample = earlier.is_like(prompt)
-            # After another question about a document, the true next turn may still come.
-            if known >= earlier.length - 1:
-                last, is_next = earlier.answer, known > earlier.new_at
-        answer.is_repeated = prompt.has_come_back or answer.is_sample
-        self._answers.judge(answer, last, hashes[known:], is_next=is_next)
         return prompt
 
     def _find_common(self, hashes: Sequence[Hashable]) -> _Common | None:
@@ -347,6 +348,19 @@ class ReuseModel:
         self._penalties.disregard(_FORKS * (length - base))
         self._commons[end] = _Common(end, length, length - base)
         return self._commons[end]
+
+    def _note_outcome(self, reuse: Reuse, lacking: float) -> None:
+        """Learns the reach of a pool that others may use, from a reuse beyond KV memory."""
+        is_telling = reuse.distance > NEARLY * self._gpu_size and reuse.size > self._rounding
+        if is_telling and lacking > -math.inf and not self._is_own:
+            self._reach.note(self.now, reuse.distance, is_hit=lacking <= self._rounding)
+
+    def _take_answer(self, new: Sequence[Hashable], queued: Queued) -> None:
+        """Takes an answer that the ``new`` hashes of a prompt bring back out of the stack."""
+        number, size, usable = self._answers.take_back(new)
+        if size:
+            self._score(number, 0, usable, queued)
+            self._stack.add_answer(number, -size)
 
     def _take_over(
         self,
@@ -368,43 +382,37 @@ class ReuseModel:
                 if common.is_rare:
                     self._penalties.count_document(common.size, pause)
             common.number = self.now
-        if earlier is not None and (size := known - max(earlier.taken, earlier.base)) > 0:
-            earlier.taken = known
-            reuse = self._lift(earlier.number, size, queued)
-            if not is_sample:
-                self._penalties.count_reuse(earlier, size, self.now - earlier.number)
+        # Another branch of the conversation may have taken the beginning over.
+        holder = earlier
+        while holder is not None and known > prompt.base:
+            heir = holder.heir
+            if (size := known - max(holder.taken, holder.base)) > 0:
+                holder.taken, holder.heir, known = known, prompt, known - size
+                lifted = self._lift(holder.number, size, queued)
+                if holder is earlier:
+                    reuse = lifted
+                    if not is_sample:
+                        self._penalties.count_reuse(earlier, size, self.now - earlier.number)
+            holder = heir
         if common is not None:
-            self._sizes[self.now % _HISTORY] += common.size
+            self._stack.add_prompt(self.now, common.size)
         return Reuse() if is_sample else reuse
 
     def _lift(self, number: int, size: int, queued: Queued) -> Reuse:
         """Takes hashes from the request that was the last to use them."""
-        # The pool holds the prompt of a waiting request, so that it does not age.
-        held = self._room_of(max(queued.arrived, number) + 1, queued.began + 1)
-        distance = self._room_of(number, self.now) - held
-        self._sizes[number % _HISTORY] -= size
+        distance = self._score(number, size, 0, queued)
+        self._stack.add_prompt(number, -size)
         # KV memory keeps nothing across a reset, so such a reuse says nothing about the mode.
         if number <= self._gpu_reset_at:
             return Reuse()
-        return Reuse(size, distance)
+        return Reuse(size, distance[self._shadows.answers_pay])
 
-    def _room_of(self, first: int, stop: int) -> float:
-        """Returns the size of what the requests with these numbers were the last to use."""
-        if stop <= first:
-            return 0
-        begin, end, sizes = first % _HISTORY, stop % _HISTORY, self._sizes
-        return float(
-            sizes[begin:end].sum() if begin < end else sizes.sum() - sizes[end:begin].sum()
-        )
-
-    def _number_at(self, distance: float) -> float:
-        """Returns the number of the request whose hashes have this stack distance."""
-        if distance <= 0:
-            return self.now
-        if distance == math.inf:
-            return -math.inf
-        newest_first = np.roll(self._sizes, -1 - self.now)[::-1]
-        return self.now - int(newest_first.cumsum().searchsorted(distance))
+    def _score(self, number: int, prompt: int, answer: int, queued: Queued) -> Distance:
+        distance = self._stack.distance(number, self.now, queued)
+        # KV memory has all answers.
+        is_on_gpu = distance.with_answers <= NEARLY * self._gpu_size and number > self._gpu_reset_at
+        self._shadows.score(prompt, answer, distance, is_on_gpu=is_on_gpu)
+        return distance
 
     def _rank(self, prompt: _Prompt) -> float:
         priority = max(self.now - self._penalties.by_kind[prompt.kind], self._floor)
@@ -423,4 +431,3 @@ class ReuseModel:
                 self._forks.pop(sample, None)
         if prompt.common is not None and prompt.common.number == prompt.number:
             del self._commons[prompt.common.end]
-        self._answers.forget(prompt.answer)

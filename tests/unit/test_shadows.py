@@ -1,0 +1,249 @@
+# SPDX-License-Identifier: Apache-2.0
+"""The two shadows decide whether to store answers. test_answer_rule.py judges random traffic."""
+
+import importlib
+
+import pytest
+
+from umbp.reuse import Dropped, Queued, ReuseModel
+from umbp.reuse.shadows import Reach
+
+GPU, TIGHT, ROOMY = 50, 400, 20_000
+
+
+def text(length):
+    name = object()
+    return [(name, at) for at in range(length)]
+
+
+def own(size, **more):
+    return ReuseModel(GPU, size, **more)
+
+
+def shared(size, **more):
+    return ReuseModel(GPU, 0, capacity=size, **more)
+
+
+POOLS = pytest.mark.parametrize("pool", [own, shared])
+
+
+def ask(model, prompt, length=8, **facts):
+    """Returns the answer, and whether it is stored."""
+    answer, is_kept = text(length), model.keeps_answer()
+    model.observe(prompt, answer, is_kept=is_kept, tokens=len(prompt), **facts)
+    return answer, is_kept
+
+
+def talks(model, count, turns, brings=list, first=4, **facts):
+    """Lets new conversations take turns in lock step. Returns the stored answers of each turn."""
+    prompts, stored = [text(first) for _ in range(count)], []
+    for _ in range(turns):
+        asked = [(prompt, *ask(model, prompt, **facts)) for prompt in prompts]
+        prompts = [prompt + brings(answer) + text(2) for prompt, answer, _ in asked]
+        stored.append(sum(is_kept for *_, is_kept in asked))
+    return stored
+
+
+def lap(model, documents, length=8, **facts):
+    """Asks about each document. Returns how many answers are stored."""
+    return sum(ask(model, one + text(1), length, **facts)[1] for one in documents)
+
+
+def nothing(_):
+    return []
+
+
+@POOLS
+def test_the_first_wave_into_an_empty_pool_is_stored_and_so_are_all_that_pay(pool):
+    model = pool(ROOMY)
+    assert [talks(model, 900, 2) for _ in range(2)] == [[900, 900]] * 2
+
+
+@POOLS
+@pytest.mark.parametrize("turns", [1, 4])
+def test_answers_that_never_come_back_are_not_stored_for_long(pool, turns):
+    model = pool(TIGHT)
+    for _ in range(20 // turns):
+        stored = talks(model, 5, turns, nothing)
+    assert stored == [0] * turns
+
+
+@POOLS
+@pytest.mark.parametrize(("size", "stored"), [(TIGHT, 0), (4 * TIGHT, 12)])
+def test_answers_go_if_they_cost_documents_more_than_they_bring_to_chats(pool, size, stored):
+    model, documents = pool(size), [text(20) for _ in range(12)]
+    for _ in range(6):
+        about_documents = lap(model, documents, length=20)
+        talks(model, 6, 2, first=2, length=4)
+    assert about_documents == stored
+
+
+@POOLS
+def test_the_shadows_learn_from_answers_that_were_not_stored(pool):
+    model = pool(TIGHT)
+    talks(model, 200, 1)
+    assert talks(model, 12, 3) == [0, 11, 12]
+
+
+@POOLS
+def test_answers_that_come_back_too_late_do_not_pay(pool):
+    assert talks(pool(TIGHT), 100, 3)[1:] == [0, 0]
+
+
+@POOLS
+def test_one_return_in_a_hundred_keeps_answers_in_a_pool_with_room(pool):
+    """Behind a balancer that ignores KV, the other next turns reach other engines."""
+    model = pool(2500)
+    for _ in range(12):
+        stored = talks(model, 90, 1) + talks(model, 10, 1, brings=nothing)
+        answer, _ = ask(model, prompt := text(4))
+        talks(model, 5, 1)
+        ask(model, prompt + answer + text(2))
+    assert stored == [90, 10]
+
+
+@pytest.mark.parametrize(("point_size", "stored"), [(0, 8), (2, 0)])
+def test_a_rewritten_answer_pays_only_if_a_hit_can_end_inside_it(point_size, stored):
+    model = own(TIGHT, point_size=point_size)
+    for _ in range(20):
+        turns = talks(model, 8, 2, lambda answer: answer[:5] + text(3), other_size=point_size)
+    assert turns == [stored] * 2
+
+
+@pytest.mark.parametrize(("point_size", "stored"), [(0, 12), (20, 0)])
+def test_an_answer_takes_the_room_of_its_states_also_if_it_was_not_stored(point_size, stored):
+    model, documents = own(600, point_size=point_size), [text(20) for _ in range(12)]
+    for _ in range(8):
+        turns = [
+            ask(model, one + text(1), 2, other_size=point_size * model.keeps_answer())[1]
+            for one in documents
+        ]
+        talks(model, 3, 2, length=2, first=2, other_size=point_size * model.keeps_answer())
+    assert sum(turns) == stored
+
+
+def test_answers_that_the_gpu_restores_insure_but_evict_no_document():
+    quiet, busy, documents = own(TIGHT), own(TIGHT), [text(20) for _ in range(12)]
+    for _ in range(8):
+        for one in documents:
+            lap(busy, [one], length=0)
+            chats = [talks(model, 1, 2, first=1, length=12) for model in (quiet, busy)]
+    assert chats == [[1, 1], [0, 0]]
+
+
+def test_an_own_pool_evicts_answers_first_until_they_pay():
+    model, prompts = own(TIGHT), [text(4) for _ in range(10)]
+    answers = [ask(model, prompt)[0] for prompt in prompts]
+    assert model.take_dropped() == [Dropped(at, one) for at, one in enumerate(answers, 1)]
+    ask(model, prompts[0] + answers[0] + text(2))
+    assert model.take_dropped() == [Dropped(at, answers[at - 1], at) for at in range(2, 11)]
+    assert not model.take_dropped()
+
+
+def test_no_other_pool_is_asked_to_drop():
+    model = shared(TIGHT)
+    talks(model, 10, 1)
+    assert not model.take_dropped()
+
+
+def test_a_change_of_the_leader_is_spread_over_steps():
+    model = own(ROOMY)
+    talks(model, 100, 1)
+    assert [len(model.take_dropped()) for _ in range(5)] == [32, 32, 32, 4, 0]
+
+
+@pytest.mark.parametrize("retries_before", [0, 1])
+def test_an_answer_that_came_back_is_not_dropped_as_that_of_a_retry(retries_before):
+    model, prompt, answer = own(ROOMY), text(10), text(8)
+    for _ in range(1 + retries_before):
+        model.observe(prompt, answer)
+    model.observe(prompt + answer + text(1))
+    model.observe(prompt, answer)
+    talks(model, 30, 1)
+    dropped = [one.hashes for one in model.take_dropped()]
+    assert len(dropped) == 30
+    assert answer not in dropped
+
+
+@POOLS
+def test_a_preemption_has_the_next_answers_stored_while_their_requests_run(pool):
+    model = pool(TIGHT)
+    talks(model, 200, 1)
+    ask(model, text(4), was_resumed=True)
+    assert talks(model, 10, 1) == [3]
+
+
+@POOLS
+def test_an_emptied_pool_has_room_for_answers_again(pool):
+    model = pool(TIGHT)
+    talks(model, 200, 1)
+    model.reset()
+    assert talks(model, 25, 2) == [25, 25]
+
+
+def documents_beside_chats(model, **facts):
+    """Returns how many answers the last lap has stored. With answers, a lap takes 600 hashes."""
+    documents = [text(20) for _ in range(12)]
+    for _ in range(6):
+        found = {"found": 0 if model.keeps_answer() else 20} | facts
+        stored = lap(model, documents, length=20, **found)
+        talks(model, 6, 2, first=2, length=4)
+    return stored
+
+
+@pytest.mark.parametrize("capacity", [0, ROOMY])
+def test_misses_show_the_share_of_a_pool_that_others_use(capacity):
+    assert documents_beside_chats(ReuseModel(2 * GPU, 0, capacity=capacity)) == 0
+
+
+@pytest.mark.parametrize(
+    "facts", [{"found": 20}, {"found": 18}, {"stored": 5}, {"queued": Queued(0, 0)}]
+)
+def test_a_miss_that_the_pool_has_not_caused_shows_nothing(facts):
+    assert documents_beside_chats(shared(ROOMY), **facts) == 12
+
+
+def test_the_size_of_an_own_pool_is_known():
+    assert documents_beside_chats(own(ROOMY), found=0) == 12
+
+
+def test_a_reach_follows_misses_until_hits_contradict_them():
+    reach, sizes = Reach(1000, 100), []
+    for distance, is_hit in [*((one, False) for one in (10, 500, 400, 450)), *[(420, True)] * 3]:
+        reach.note(1, distance, is_hit=is_hit)
+        sizes.append(reach.size)
+    assert sizes == [1000, 1000, 500, 450, 500, 1000, 1000]
+
+
+def test_a_reach_forgets_old_misses():
+    reach = Reach(1000, 100)
+    for number in range(50):
+        reach.note(number, 400, is_hit=False)
+    reach.note(150, 10, is_hit=True)
+    assert reach.size == 1000
+
+
+def test_hits_show_that_a_pool_is_larger_than_it_says():
+    reach = Reach(1000, 100)
+    for distance in (1100, 3000, 3000, 3000):
+        reach.note(1, distance, is_hit=True)
+    assert reach.size == 4000
+
+
+def test_the_model_remembers_no_more_answers_than_a_pool_can_have(monkeypatch):
+    monkeypatch.setattr("umbp.reuse.model._HISTORY", 64)
+    model = own(24)
+    talks(model, 100, 1)
+    answers = model._answers
+    assert len(answers._open) == (24 / 0.8 + GPU) // 8
+    for _ in range(100):
+        talks(model, 1, 2)
+    assert len(answers._back) <= 64 // 2
+    model.reset()
+    assert not any((answers._by_key, answers._back, *answers._stored))
+
+
+@pytest.mark.parametrize(("old", "name"), [("answers", "Dropped"), ("size_judge", "SizeJudge")])
+def test_the_modules_keep_their_old_paths(old, name):
+    moved, module = (importlib.import_module(f"umbp.{one}{old}") for one in ("", "reuse."))
+    assert getattr(moved, name) is getattr(module, name)

@@ -1,0 +1,17 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Learns from an engine's requests what its pool should keep. It reads only block hashes.
+
+* ``model.py`` finds what each prompt reuses, and gives it a priority.
+* ``stack.py`` measures how far back each reuse lies, with all answers and with none.
+* ``shadows.py`` decides from these distances whether to store answers.
+* ``answers.py`` knows the answers that have not come back, so that a pool can give them up.
+* ``size_judge.py`` decides when the pool is exclusive.
+
+Sizes are numbers of hashes, and the clock counts requests.
+"""
+
+from umbp.reuse.answers import Dropped
+from umbp.reuse.model import ReuseModel
+from umbp.reuse.stack import Queued
+
+__all__ = ["Dropped", "Queued", "ReuseModel"]

@@ -1,0 +1,107 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Decides whether to store answers, by set dueling (Qureshi et al., 2007).
+
+Two *shadows* are LRU pools of the real size that exist only as stack distances. One stores all
+answers, and the other none. Each scores the blocks that it would have restored, and the real pool
+follows the leader.
+"""
+
+import bisect
+import math
+from typing import Final
+
+from umbp.reuse.size_judge import NEARLY
+from umbp.reuse.stack import Distance
+
+_STORE_COST: Final = 0.002
+"""A shadow pays this for each block of an answer, so that useless answers lose in any pool.
+It is small, because behind a balancer an engine sees only a few of its answers come back."""
+
+_ON_GPU: Final = 0.05
+"""A block that the GPU still had scores this much. The pool's copy only insures it."""
+
+_AFTER_PREEMPTION: Final = 3
+"""After a preemption, so many answers are stored in any case, because their requests may need them.
+It is few, because an answer evicts prompts even while its request runs."""
+
+_MISSES_MIN, _MISSES_MAX = 3, 16
+"""So many misses show where a pool ends, and so many are kept. A failed lookup misses, too."""
+
+
+class Reach:
+    """The stack distance up to which a pool restores, as this engine sees it.
+
+    It begins as the pool's capacity. Other engines take a share of that, and other hosts may add to
+    it, so the engine's own hits and misses correct it.
+    """
+
+    def __init__(self, capacity: float, memory: int) -> None:
+        self.size = self._capacity = capacity or math.inf
+        self._memory = memory
+        # The shortest misses that no hit has contradicted, each with the number of its request.
+        self._misses: list[tuple[float, int]] = []
+
+    def note(self, number: int, distance: float, *, is_hit: bool) -> None:
+        """Notes whether the pool has restored what a request has reused."""
+        misses = self._misses = [one for one in self._misses if one[1] > number - self._memory]
+        if not is_hit:
+            bisect.insort(misses, (distance, number))
+            del misses[_MISSES_MAX:]
+        elif misses and misses[0][0] < distance:
+            del misses[0]
+        elif NEARLY * distance > self._capacity:
+            self._capacity *= 2
+        shown = misses[_MISSES_MIN - 1][0] if len(misses) >= _MISSES_MIN else math.inf
+        self.size = min(self._capacity, shown)
+
+
+class Shadows:
+    """Keeps the difference of the two scores.
+
+    Args:
+        reach: The size of the shadows.
+        exclusive_size: Up to this stack distance, an exclusive pool and the GPU restore together.
+        memory: Scores fade within so many requests, or sooner if these fill the pool.
+    """
+
+    def __init__(self, reach: Reach, exclusive_size: float, memory: int) -> None:
+        self._reach, self._exclusive_size, self._memory = reach, exclusive_size, memory
+        self._lead, self._forced = 0.0, 0
+        # How much of the pool is still free. It fades as the scores do.
+        self._free = 1.0
+
+    @property
+    def answers_pay(self) -> bool:
+        """Whether the shadow with answers leads."""
+        return self._lead > 0
+
+    @property
+    def stores_answers(self) -> bool:
+        """No answer can have come back at first, so they have credit until they fill the pool."""
+        credit = 2 * _STORE_COST * self._free * self._reach.size
+        return self._lead > 0 or credit > -self._lead or self._forced > 0
+
+    def score(self, prompt: float, answer: float, distance: Distance, *, is_on_gpu: bool) -> None:
+        """Notes a reuse of so many hashes of an earlier prompt, or of an earlier answer."""
+        with_answers = (prompt + answer) * self._chance(distance.with_answers)
+        gain = with_answers - prompt * self._chance(distance.without_answers)
+        self._lead += gain * (_ON_GPU if is_on_gpu else 1)
+
+    def add(self, new: float, answer: float, *, was_resumed: bool) -> None:
+        """Notes a request that has ended. ``new`` is the room that it needs, with its answer."""
+        self._forced = _AFTER_PREEMPTION if was_resumed else self._forced - 1
+        kept = math.exp(-max(new / self._reach.size, 1 / self._memory))
+        self._lead = kept * self._lead - _STORE_COST * answer
+        self._free *= kept
+
+    def reset(self) -> None:
+        """Notes that the pool is empty again."""
+        self._free = 1.0
+
+    def _chance(self, distance: float) -> float:
+        """Hits fade out around the pool's edge, because the distances are not exact."""
+        size = self._reach.size
+        if distance <= NEARLY * size:
+            return 1
+        end = max(size / NEARLY, self._exclusive_size)
+        return max(0, end - distance) / (end - NEARLY * size)
