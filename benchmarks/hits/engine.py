@@ -38,6 +38,9 @@ _STEP_S: Final = 0.006
 _TOKEN_S: Final = 25e-6
 _STRIDE: Final = 32
 """Far from its end, an answer grows by up to this many tokens in a step, which saves time."""
+_LEAP: Final = 512
+_LAST_STEPS: Final = 3
+"""A leap ends this many tokens before its goal, because the scheduler plans ahead."""
 _STOP: Final = 2
 _IDLE_STEPS_MAX: Final = 5000
 _NO_RESERVE: Final = 0x4000  # Module mmap does not name it.
@@ -121,11 +124,20 @@ class Hashes:
 
 
 class FamilyEngine:
-    """One run. It has what a ``Connector`` reads of a ``PlaneEngine``."""
+    """One run. It has what a ``Connector`` reads of a ``PlaneEngine``.
+
+    With ``leaps``, an answer takes only a few steps, which saves most of a run's time.
+    """
 
     shape = Shape()
 
-    def __init__(self, plan: Plan, connector: Counted, hashes: Hashes) -> None:
+    def __init__(
+        self, plan: Plan, connector: Counted, hashes: Hashes, *, leaps: bool = False
+    ) -> None:
+        # If the leaps of all clients exceed a step, their windows cause preemptions.
+        step_tokens = plan.vllm_config.scheduler_config.max_num_batched_tokens
+        self._leaps = leaps and step_tokens >= CLIENTS * _LEAP
+        self._is_hybrid = len(plan.scheduler_cache.kv_cache_groups) > 1
         self._plan, self._connector, self._hashes = plan, connector, hashes
         self.kv_cache_config = plan.worker_cache
         context_copy_s = plan.scale.typical_tokens * _TOKEN_S / 10
@@ -234,6 +246,16 @@ class FamilyEngine:
         joined = functools.reduce(lambda one, other: one.aggregate(other), answers or [None])
         return KVConnectorOutput(kv_connector_worker_meta=joined, finished_recving=received or None)
 
+    def _stride(self, query: Query, at: int) -> int:
+        """Returns by how many tokens an answer may grow in this step."""
+        left = len(query.answer) - at
+        if not self._leaps:
+            return min(_STRIDE, left // 4)
+        # vLLM keeps a state at an answer's last boundary of blocks only if decode has crossed it.
+        to_boundary = left - (len(query.prompt) + len(query.answer)) % self.scheduler.block_size
+        goal = to_boundary if to_boundary >= 0 and self._is_hybrid else left
+        return min(_LEAP, goal - _LAST_STEPS)
+
     def _complete(self, output: Any, sampling: set[str], result: KVConnectorOutput) -> None:
         ids, sampled = list(output.num_scheduled_tokens), []
         for request_id in ids:
@@ -244,7 +266,7 @@ class FamilyEngine:
                 at = request.num_output_tokens
                 if not self._drafts:
                     # vLLM would hash and check these one by one.
-                    stride = max(1, min(_STRIDE, (len(query.answer) - at) // 4))
+                    stride = max(1, self._stride(query, at))
                     request.append_output_token_ids(query.answer[at : at + stride - 1])
                     at += stride - 1
                 sampled.append([*query.answer[at : at + count], _STOP][:count])

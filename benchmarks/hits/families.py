@@ -5,8 +5,10 @@ Each has one period of its model's layers. Hits depend only on the proportions o
 so the sizes that leave no trace in the KV cache are small.
 """
 
+import copy
+import functools
 import json
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, Final, TypeAlias
 from unittest import mock
@@ -125,12 +127,15 @@ class Family:
     Attributes:
         narrow: Makes all pages smaller by one factor, for a backend that needs real bytes.
         drafter: The method of speculative decoding, if the table runs one with this family.
+        drawn_tokens: The tokens for which a block of random traffic stands. A typical request
+            must fill several of the family's largest blocks, and costs time for each small one.
     """
 
     config: Config
     arguments: Config = attrs.field(factory=dict)
     narrow: Config | None = None
     drafter: str = ""
+    drawn_tokens: int = 64
 
 
 FAMILIES: Final = {
@@ -140,9 +145,9 @@ FAMILIES: Final = {
     "gemma3": Family(_GEMMA_3, {"max_num_batched_tokens": 4096}, narrow=_heads(32, 1, 64)),
     "gemma4": Family(_GEMMA_4, {"max_num_batched_tokens": 2048}),
     "phi3": Family(_PHI_3, {"max_num_batched_tokens": 2048}),
-    "deepseek-v4": Family(_DEEPSEEK, {"max_num_batched_tokens": 256}),
+    "deepseek-v4": Family(_DEEPSEEK, {"max_num_batched_tokens": 256}, drawn_tokens=32),
     "qwen3.5": Family(_QWEN_3_5, narrow={**_heads(16, 1, 256), **_delta_net(4, 8)}, drafter="mtp"),
-    "kimi-linear": Family(_KIMI),
+    "kimi-linear": Family(_KIMI, drawn_tokens=128),
 }
 
 
@@ -157,7 +162,13 @@ class Scale:
 
 @attrs.frozen(eq=False)
 class Plan:
-    """vLLM's configurations of an engine. ``contexts``: how many typical ones its GPU holds."""
+    """vLLM's configurations of an engine.
+
+    Attributes:
+        contexts: How many typical ones its GPU holds.
+        least_blocks: The smallest KV cache that holds the longest request.
+        replan: Lets vLLM plan the KV caches again, for the scheduler and for the workers.
+    """
 
     vllm_config: Any
     scheduler_cache: Any
@@ -165,6 +176,33 @@ class Plan:
     block_bytes: int
     contexts: float
     scale: Scale
+    least_blocks: int
+    replan: Callable[[], Any]
+
+    def with_gpu(self, blocks: int) -> "Plan":
+        """Returns the plan for another size of the KV cache. This one must not be used after it."""
+        from vllm.v1.engine import core
+
+        cache_config = self.vllm_config.cache_config
+        cache_config.num_gpu_blocks = cache_config.num_gpu_blocks_override = blocks
+        scheduler, (worker,) = self.replan()
+        caches = {}
+        for name, sized in (("scheduler_cache", scheduler), ("worker_cache", worker)):
+            cache = caches[name] = copy.copy(getattr(self, name))
+            cache.num_blocks, cache.kv_cache_tensors = sized.num_blocks, sized.kv_cache_tensors
+        core.update_kv_cache_capacity(self.vllm_config, caches["scheduler_cache"])
+        contexts = self.contexts * blocks / self.scheduler_cache.num_blocks
+        return attrs.evolve(self, **caches, contexts=contexts)
+
+    def room(self, tokens: int) -> float:
+        """Returns the blocks that a request adds to a pool, if it has this many new tokens."""
+        from umbp.connector import vllm_compat
+
+        room = 0.0
+        for group in filter(vllm_compat.is_cacheable, self.scheduler_cache.kv_cache_groups):
+            blocks = min(tokens, vllm_compat.event_fields(group)[1] or tokens) / group.block_size
+            room += min(1, blocks) if vllm_compat.state_modes(group) else blocks
+        return room
 
 
 def plan(
@@ -181,6 +219,7 @@ def plan(
 
     scale = scale or Scale(MODEL_TOKENS, TYPICAL_TOKENS, GPU_CONTEXTS)
     model = {**family.config, **((is_narrow and family.narrow) or {})}
+    model["max_position_embeddings"] = max(model["max_position_embeddings"], scale.model_tokens)
     arguments = dict(family.arguments)
     if drafts:
         drafter = arguments["speculative_config"] = {"method": family.drafter}
@@ -204,15 +243,17 @@ def plan(
         resting = sum(_resting_blocks(one, scale.typical_tokens) for one in groups)
         blocks = max(scale.gpu_contexts * resting, longest) + 1
         vllm_config.cache_config.num_gpu_blocks_override = blocks
-        cache, workers = planner(vllm_config, layers, memory, groups)
-        planned.append((cache, blocks / resting))
+        replan = functools.partial(planner, vllm_config, layers, memory, groups)
+        cache, workers = replan()
+        planned.append((cache, blocks / resting, longest + 1, replan))
         return cache, workers
 
     with mock.patch.object(core, "plan_kv_cache", sized):
         worker_cache = plan_pp_ranks(config)[0].kv_cache_config
     config.device_config = DeviceConfig("cpu")
-    ((cache, contexts),) = planned
-    return Plan(config, cache, worker_cache, planned_block_bytes(cache), contexts, scale)
+    ((cache, contexts, least, replan),) = planned
+    block_bytes = planned_block_bytes(cache)
+    return Plan(config, cache, worker_cache, block_bytes, contexts, scale, least, replan)
 
 
 def _write(folder: Path, config: Config) -> str:

@@ -21,6 +21,7 @@ import numpy as np
 
 from benchmarks.hits import table
 from benchmarks.hits.families import FAMILIES, Family, Scale, plan
+from benchmarks.hits.rows import CONNECTORS, Case, Run, print_heads, print_row, verdict
 from benchmarks.hits.trace import HASH_TOKENS, PAUSE_S_MAX, Row, read_streams
 from benchmarks.hits.traffic import Query, Tokens
 from umbp.errors import ConfigError
@@ -39,7 +40,7 @@ def _parser() -> argparse.ArgumentParser:
     add("trace", type=Path, help="a CSV file, see benchmarks/README.md")
     add("--family", choices=FAMILIES, required=True)
     add("--pools", nargs="+", type=float, default=(1, 2), help="times the GPU's KV cache")
-    add("--connectors", nargs="+", choices=table.CONNECTORS, default=table.CONNECTORS)
+    add("--connectors", nargs="+", choices=CONNECTORS, default=CONNECTORS)
     add("--gpu-tokens", type=int, default=500_000, help="in contexts of the trace's mean length")
     add(
         "--longest", type=int, default=131_072, help="vLLM's max_model_len; longer ones are skipped"
@@ -126,7 +127,7 @@ def _load(given: argparse.Namespace) -> list[Query]:
     return arrivals.first(given.requests, given.agents)
 
 
-def _measure(given: argparse.Namespace, load: Sequence[Query]) -> list[table.Run]:
+def _measure(given: argparse.Namespace, load: Sequence[Query]) -> list[Run]:
     from benchmarks.hits.engine import Hashes
 
     typical = sum(len(one.prompt) for one in load) // len(load)
@@ -140,11 +141,11 @@ def _measure(given: argparse.Namespace, load: Sequence[Query]) -> list[table.Run
         hashes = Hashes(made, load)
         gc.freeze()  # Or each collection would walk all these tokens.
         print(f"{len(load)} prompts of {typical:,} tokens; the GPU holds {made.contexts:.0f}")
-        table.print_heads()
+        print_heads()
         for pool in given.pools:
-            case = table.Case(given.family, "memory", given.trace.name.split(".")[0], float(pool))
+            case = Case(given.family, "memory", given.trace.name.split(".")[0], float(pool))
             row = table.run_case(made, case, given.connectors, [load], hashes)
-            table.print_row(case, row)
+            print_row(case, row)
             runs += row
     return runs
 
@@ -163,4 +164,4 @@ def main(arguments: Sequence[str]) -> int:
         settings = {name: getattr(given, name) for name in _SETTINGS}
         results = {"vllm": importlib.metadata.version("vllm"), **settings, "runs": runs}
         given.json.write_text(json.dumps(results) + "\n", encoding="utf-8")
-    return table.verdict(runs)
+    return verdict(runs)

@@ -347,9 +347,9 @@ def working_set(requests: Sequence[Request]) -> float:
     return float(distances[weights.cumsum().searchsorted(weights.sum() / 2)])
 
 
-def draw(seed: int, bounds: Bounds | None = None) -> Draw:
-    """Returns the draw of a seed. With an odd one, the traffic changes half way."""
-    dice, bounds = Dice(seed), bounds or Bounds()
+def draw(seed: int, bounds: Bounds | None = None, series: str = "") -> Draw:
+    """Returns the draw of a seed in a series. With an odd seed, the traffic changes half way."""
+    dice, bounds = Dice(f"{series} {seed}" if series else seed), bounds or Bounds()
     mixes = [_Mix(dice, bounds) for _ in range(1 + seed % 2)]
     least, most = bounds.half
     half = min(most, max(least, bounds.spans * max(one.span for one in mixes)))

@@ -1,7 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Compares umbp with vLLM's connectors for each family of models, kind of traffic and pool.
+"""Compares umbp with vLLM's connectors on random traffic, for each family of models.
 
-python benchmarks/hits [--families gemma3] [--traffic agents] [--pools 4] [--seeds 0 1 2]
+python benchmarks/hits [--families gemma3] [--setups memory] [--traffic random] [--seeds 5]
 """
 
 import argparse
@@ -9,32 +9,44 @@ import atexit
 import gc
 import importlib.metadata
 import itertools
-import json
 import multiprocessing
 import os
 import tempfile
 from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Final
 
+from benchmarks.hits import family_draws
 from benchmarks.hits.families import FAMILIES, Plan, plan
+from benchmarks.hits.rows import (
+    CONNECTORS,
+    PEERS,
+    RANDOM,
+    Case,
+    Run,
+    add_row,
+    print_heads,
+    print_row,
+    read_rows,
+    verdict,
+    write_runs,
+)
 from benchmarks.hits.traffic import TRAFFIC, Query, Writer
 
 if TYPE_CHECKING:
     from benchmarks.hits.engine import Hashes
 
-LOST_RATIO: Final = 1.05
-"""umbp loses a case if it computes more than this many times the tokens of the best peer."""
-
 POOL_MIN: Final = 0.25
 
 _LOAD: Final = 4
-"""The traffic has this many times as many contexts as the GPU holds."""
+"""Hand-made traffic has this many times as many contexts as the GPU holds."""
 
-_PEERS: Final = ("offloading", "simple")
-_DEFAULTS: Final = ("umbp", *_PEERS)
-CONNECTORS: Final = ("umbp", "umbp-lru", *_PEERS)
+_DEFAULTS: Final = ("umbp", *PEERS)
+_DRAWS: Final = 8
+"""The draws of each engine."""
+_SEEDS: Final = 0, 1, 2
+"""A hand-made row is the sum of these."""
 _REFUSED: Final = {("phi3", "simple")}
 """This peer does not start without a layer of full attention."""
 _SETUPS: Final = ("memory", "shared", "disk", "drafter")
@@ -42,41 +54,15 @@ _WITH_BYTES: Final = ("shared", "disk")
 """These set-ups need real memory or files, so they run with narrow pages."""
 _EDGE: Final = 4
 """A pool of this size is at the edge of most traffic, where connectors differ most."""
-_ALL: Final = tuple(FAMILIES)
 _KINDS: Final = ("llama", "gemma3", "qwen3.5")
 """One family with full attention alone, one with windows, and one with recurrent state."""
-_POOLS: Final[dict[str, dict[float, Sequence[str]]]] = {
-    "chats": {2: _KINDS, _EDGE: _ALL},
-    "long-chats": {2: _ALL, _EDGE: _ALL, 16: _ALL},
-    "long-agents": {_EDGE: _KINDS},
-    "samples": {_EDGE: _ALL, 8: ("qwen3.5",)},
-    "documents": {2: _KINDS, _EDGE: _ALL},
-    "long-documents": {_EDGE: _ALL, 8: ("qwen3.5",)},
-    "waves": {2: _ALL},
+_UNDRAWN: Final[dict[tuple[str, str], tuple[float, Sequence[str]]]] = {
+    ("memory", "long-chats"): (16, tuple(FAMILIES)),
+    ("memory", "bursts"): (_EDGE, _KINDS),
+    ("memory", "waves"): (2, _KINDS),
+    ("drafter", "mixed"): (_EDGE, tuple(FAMILIES)),
 }
-"""The families that run a kind of traffic with each pool. Other kinds run all at the edge."""
-_BRIEF: Final = ("mixed",)
-"""The traffic of the set-ups other than ``memory``."""
-_ROW: Final = "{:<13}{:<9}{:<15}{:>5}{:>30}{:>8}{:>30}  {}"
-
-
-class Case(NamedTuple):
-    """A row of the table. ``pool`` is in multiples of the GPU's KV cache."""
-
-    family: str
-    setup: str
-    traffic: str
-    pool: float
-
-
-class Run(NamedTuple):
-    """What one connector has counted in a case, summed over all seeds."""
-
-    case: Case
-    connector: str
-    prompt: int
-    computed: int
-    stored_bytes: int
+"""The pool and the families of the hand-made rows, which have what no draw has."""
 
 
 def _parser() -> argparse.ArgumentParser:
@@ -88,29 +74,52 @@ def _parser() -> argparse.ArgumentParser:
     add = partial(parser.add_argument, nargs="+")
     add("--families", choices=FAMILIES, default=list(FAMILIES))
     add("--setups", choices=_SETUPS, default=_SETUPS, help="each runs with some of the families")
-    add("--traffic", choices=TRAFFIC, help="default: all with memory, and mixed with the others")
-    add("--pools", type=float, help="times the GPU's KV cache (default: 4, and more for some rows)")
-    add("--seeds", type=int, default=[0, 1, 2], help="each figure is the sum of these")
+    add("--traffic", choices=(RANDOM, *TRAFFIC), help="default: random, and a few hand-made rows")
+    add("--pools", type=float, help="of hand-made rows, in times the GPU's KV cache (default: 4)")
+    add("--seeds", type=int, help=f"default: draws 0 to {_DRAWS - 1}; hand-made rows sum 0 to 2")
     add("--connectors", choices=CONNECTORS, default=_DEFAULTS)
     parser.add_argument("--jobs", type=int, default=2, help="how many families run at a time")
     parser.add_argument("--json", type=Path, help="write the results to this file, as they come")
     parser.add_argument("--reuse", type=Path, help="take the other connectors from these results")
+    parser.add_argument("--resume", action="store_true", help="run only what --json still lacks")
     return parser
 
 
 def _cases(given: argparse.Namespace) -> Iterator[list[Case]]:
-    """Yields the cases of each engine."""
+    """Yields the cases of each engine. A draw gets its pool only when it runs."""
     for setup, name in itertools.product(given.setups, given.families):
         family = FAMILIES[name]
-        if setup == "memory" or (family.drafter if setup == "drafter" else family.narrow):
-            cases: list[Case] = []
-            for kind in given.traffic or (TRAFFIC if setup == "memory" else _BRIEF):
-                usual = _POOLS.get(kind, {_EDGE: _ALL}) if setup == "memory" else {_EDGE: _ALL}
-                pools = [pool for pool, families in usual.items() if name in families]
-                if pools or given.traffic:
-                    pools = given.pools or pools or [_EDGE]
-                    cases += (Case(name, setup, kind, float(pool)) for pool in pools)
+        if not (setup == "memory" or (family.drafter if setup == "drafter" else family.narrow)):
+            continue
+        # With drafts, an answer cannot leap, so a draw would take minutes.
+        if RANDOM in (given.traffic or [RANDOM] * (setup != "drafter")):
+            yield [
+                Case(name, setup, f"{RANDOM} {seed}", 0) for seed in given.seeds or range(_DRAWS)
+            ]
+        cases: list[Case] = []
+        for kind in filter(TRAFFIC.__contains__, given.traffic or TRAFFIC):
+            usual, families = _UNDRAWN.get((setup, kind), (_EDGE, ()))
+            if given.traffic or name in families:
+                cases += (Case(name, setup, kind, float(pool)) for pool in given.pools or [usual])
+        if cases:
             yield cases
+
+
+def _loads(
+    given: argparse.Namespace, made: Plan, cases: Sequence[Case]
+) -> Iterator[tuple[Plan, Case, list[list[Query]]]]:
+    """Yields each case with its plan and the requests of its runs."""
+    for case in cases:
+        if case.seed is None:
+            writers = (Writer(f"{case.traffic} {seed}") for seed in given.seeds or _SEEDS)
+            count = round(_LOAD * made.contexts)
+            yield made, case, [list(TRAFFIC[case.traffic](one, count)) for one in writers]
+        else:
+            drawn = family_draws.draw_of(case.family, case.setup, case.seed)
+            tokens = FAMILIES[case.family].drawn_tokens
+            gpu, pool = family_draws.sizes(drawn, made, tokens)
+            sized = case._replace(pool=round(pool / gpu, 2))
+            yield made.with_gpu(gpu), sized, [family_draws.queries(drawn, tokens)]
 
 
 def _run_engine(given: argparse.Namespace, kept: Sequence[Run], cases: list[Case]) -> list[Run]:
@@ -118,26 +127,28 @@ def _run_engine(given: argparse.Namespace, kept: Sequence[Run], cases: list[Case
     from benchmarks.hits.engine import Hashes
 
     name, setup, *_ = cases[0]
-    has_bytes, runs = setup in _WITH_BYTES, []
+    family, has_bytes, runs = FAMILIES[name], setup in _WITH_BYTES, []
+    scale = None if cases[0].seed is None else family_draws.scale_of(family)
     # These two keep their host memory in the order of LRU anyway.
     names = [one for one in given.connectors if not (has_bytes and one == "umbp-lru")]
     with tempfile.TemporaryDirectory(prefix="umbp-hits-") as folder:
         os.environ["VLLM_CACHE_ROOT"] = folder
-        made = plan(FAMILIES[name], Path(folder), is_narrow=has_bytes, drafts=setup == "drafter")
-        for kind, same in itertools.groupby(cases, lambda case: case.traffic):
-            writers = (Writer(f"{kind} {seed}") for seed in given.seeds)
-            loads = [list(TRAFFIC[kind](one, round(_LOAD * made.contexts))) for one in writers]
-            hashes = Hashes(made, [query for load in loads for query in load])
+        drafts = setup == "drafter"
+        first = plan(family, Path(folder), is_narrow=has_bytes, drafts=drafts, scale=scale)
+        for made, case, loads in _loads(given, first, cases):
             prompt = sum(len(query.prompt) for load in loads for query in load)
-            gc.freeze()  # Or each collection would walk all these tokens.
-            for case in same:
-                earlier = [one for one in kept if one.case == case]
-                row = [one for one in earlier if one.prompt == prompt]
-                # The traffic has changed since these ran.
-                due = names + [one.connector for one in earlier if one not in row]
+            earlier = [one for one in kept if one.case.key == case.key]
+            # If the traffic has changed since an earlier run, it runs again.
+            row = [one for one in earlier if (one.case, one.prompt) == (case, prompt)]
+            wanted = dict.fromkeys([*names, *(one.connector for one in earlier)])
+            if due := [one for one in wanted if all(run.connector != one for run in row)]:
+                hashes = Hashes(made, [query for load in loads for query in load])
+                gc.freeze()  # Or each collection would walk all these tokens.
                 row += run_case(made, case, due, loads, hashes)
-                print_row(case, row)
-                runs += row
+            print_row(case, row)
+            if given.json:
+                add_row(given.json, case, row)
+            runs += row
     return runs
 
 
@@ -162,73 +173,48 @@ def _run(
     for load in loads:
         with open_connectors(opened, blocks, 1, made.block_bytes) as (connector,):
             try:
-                counts.append(FamilyEngine(made, connector, hashes).run(load))
+                engine = FamilyEngine(made, connector, hashes, leaps=case.seed is not None)
+                counts.append(engine.run(load))
             except Hung:
-                if name not in _PEERS:
+                if name not in PEERS:
                     raise
                 return None
     return Run(case, name, *map(sum, zip(*counts, strict=True)))
 
 
-def ratio(row: Iterable[Run]) -> float | None:
-    """Returns the tokens that umbp computes in a case, over those of the best peer."""
-    computed = {one.connector: one.computed for one in row}
-    peers = [computed[name] for name in _PEERS if name in computed]
-    return computed["umbp"] / min(peers) if peers and "umbp" in computed else None
-
-
-def print_heads() -> None:
-    """Prints the names of the columns."""
-    print(f"Columns of four: {', '.join(CONNECTORS)}")
-    heads = ("family", "set-up", "traffic", "pool", "computed %", "/ best", "GiB stored", "")
-    print(_ROW.format(*heads).rstrip(), flush=True)
-
-
-def print_row(case: Case, row: Sequence[Run]) -> None:
-    """Prints the runs of a case."""
-    runs = list(map({one.connector: one for one in row}.get, CONNECTORS))
-    shares = (f"{100 * one.computed / one.prompt:7.1f}" if one else "      -" for one in runs)
-    stored = (f"{one.stored_bytes / 2**30:7.2f}" if one else "      -" for one in runs)
-    *names, pool = case
-    found = ratio(row)
-    judged = ("-", "") if found is None else (f"{found:.2f}", "LOST" * (found > LOST_RATIO))
-    cells = (f"{pool:g}", "".join(shares), judged[0], "".join(stored), judged[1])
-    print(_ROW.format(*names, *cells).rstrip(), flush=True)
-
-
-def read_rows(path: Path) -> tuple[dict[str, Any], dict[Case, list[Run]]]:
-    """Returns the settings in a file of results, and the runs of each case."""
-    results = json.loads(path.read_text(encoding="utf-8"))
-    return results, _by_case(Run(Case(*case), *rest) for case, *rest in results.pop("runs"))
-
-
-def _by_case(runs: Iterable[Run]) -> dict[Case, list[Run]]:
-    rows: dict[Case, list[Run]] = {}
-    for run in runs:
-        rows.setdefault(run.case, []).append(run)
-    return rows
-
-
 def _checked(parser: argparse.ArgumentParser, given: argparse.Namespace) -> list[Run]:
-    """Refuses bad arguments. Returns the runs to reuse."""
+    """Refuses bad arguments. Returns the runs that need not run again."""
     if given.pools and min(given.pools) < POOL_MIN:
         parser.exit(2, f"--pools has {min(given.pools):g}; give sizes of at least {POOL_MIN}\n")
     if given.jobs < 1:
         parser.exit(2, f"--jobs is {given.jobs}; give at least 1\n")
     if given.json and not given.json.parent.is_dir():
         parser.exit(2, f"--json is {given.json}; name a file in a folder that exists\n")
+    if given.seeds and min(given.seeds) < 0:
+        parser.exit(2, f"--seeds has {min(given.seeds)}; give numbers of at least 0\n")
+    if given.resume and not given.json:
+        parser.exit(2, "--resume goes on from a file; name it with --json\n")
     if not any(_cases(given)):
         parser.exit(2, f"no family runs {', '.join(given.setups)}; omit --families\n")
-    if given.reuse is None:
-        return []
+    kept = _read(parser, given, "reuse") if given.reuse else []
+    runs = [one for one in kept if one.connector not in given.connectors]
+    runs += _read(parser, given, "json") if given.resume and given.json.exists() else []
+    return list({(one.case.key, one.connector): one for one in runs}.values())
+
+
+def _read(parser: argparse.ArgumentParser, given: argparse.Namespace, flag: str) -> list[Run]:
+    path = getattr(given, flag)
     try:
-        results, rows = read_rows(given.reuse)
+        results, rows = read_rows(path)
         seeds = results["seeds"]
     except (OSError, ValueError, LookupError, TypeError, AttributeError) as error:
-        parser.exit(2, f"--reuse is {given.reuse} ({error}); name a file that --json wrote\n")
-    if seeds != given.seeds:
-        parser.exit(2, f"{given.reuse} has other seeds; give --seeds {' '.join(map(str, seeds))}\n")
-    return [one for row in rows.values() for one in row if one.connector not in given.connectors]
+        parser.exit(2, f"--{flag} is {path} ({error}); name a file that --json wrote\n")
+    runs = [one for row in rows.values() for one in row]
+    if seeds == list(given.seeds or _SEEDS):
+        return runs
+    if any(case.seed is None for cases in _cases(given) for case in cases):
+        parser.exit(2, f"{path} has other seeds; give --seeds {' '.join(map(str, seeds))}\n")
+    return [one for one in runs if one.case.seed is not None]
 
 
 def _pretend_gpu() -> None:
@@ -245,28 +231,15 @@ def _pretend_gpu() -> None:
 
 
 def main(arguments: Sequence[str]) -> int:
-    """Prints the table. Returns 1 if umbp loses a case. vLLM must not be imported yet."""
+    """Prints the table. Returns 1 if umbp misses a limit. vLLM must not be imported yet."""
     parser = _parser()
     given = parser.parse_args(arguments)
     kept = _checked(parser, given)
     _pretend_gpu()
+    if given.json:
+        settings = {"vllm": importlib.metadata.version("vllm"), "seeds": given.seeds or _SEEDS}
+        write_runs(given.json, settings, kept if given.resume else [])
     print_heads()
-    runs: list[Run] = []
-    results = {"vllm": importlib.metadata.version("vllm"), "seeds": given.seeds, "runs": runs}
     with multiprocessing.get_context("fork").Pool(given.jobs, maxtasksperchild=1) as pool:
-        for engine in pool.imap(partial(_run_engine, given, kept), _cases(given)):
-            runs += engine
-            if given.json:
-                given.json.write_text(json.dumps(results) + "\n", encoding="utf-8")
-    return verdict(runs)
-
-
-def verdict(runs: Iterable[Run]) -> int:
-    """Prints how many cases umbp loses. Returns 1 if it loses any."""
-    ratios = {case: found for case, row in _by_case(runs).items() if (found := ratio(row))}
-    if not ratios:
-        return 0
-    lost, worst = sum(one > LOST_RATIO for one in ratios.values()), max(ratios.values())
-    where = ", ".join(str(one) for one in max(ratios, key=lambda case: ratios[case]))
-    print(f"umbp loses {lost} of {len(ratios)} cases; the worst ratio is {worst:.2f} ({where})")
-    return int(lost > 0)
+        engines = list(pool.imap(partial(_run_engine, given, kept), _cases(given)))
+    return verdict(itertools.chain(*engines))

@@ -7,34 +7,58 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.hits import table
 from benchmarks.hits.families import MODEL_TOKENS
 from benchmarks.hits.family_replay import Arrivals
 from benchmarks.hits.main import main
+from benchmarks.hits.rows import LOST_RATIO, ratio, read_rows, write_runs
 from benchmarks.hits.trace import Row
 from benchmarks.hits.traffic import TRAFFIC, Writer
 from umbp.sim.releases import vllm_is_before
 
 ROOT = Path(__file__).resolve().parents[2]
 pytestmark = [pytest.mark.xslow, pytest.mark.shared]
+needs_plans = pytest.mark.skipif(vllm_is_before(0, 36), reason="the table plans with vLLM 0.36")
 
 
-@pytest.mark.skipif(vllm_is_before(0, 36), reason="the table plans its engines with vLLM 0.36")
-def test_no_kind_of_model_computes_more_than_with_vllms_connectors(tmp_path):
-    flags = "--families llama gemma3 qwen3.5 --setups memory --traffic chats documents --pools 4 "
-    flags += f"--connectors umbp offloading simple --seeds 0 1 --json {tmp_path / 'table.json'}"
+def table(flags, path):
+    """Runs the table, which must meet its limits. Returns its rows."""
     # vLLM must take the code paths of a GPU from its first import.
-    command = [sys.executable, str(ROOT / "benchmarks" / "hits"), *flags.split()]
+    command = [sys.executable, str(ROOT / "benchmarks" / "hits"), *flags.split(), "--json", path]
     done = subprocess.run(command, capture_output=True, text=True, check=False, cwd=ROOT)
     assert done.returncode == 0, done.stdout + done.stderr
-    _, rows = table.read_rows(tmp_path / "table.json")
+    return read_rows(path)[1]
+
+
+@needs_plans
+def test_no_kind_of_model_computes_more_than_with_vllms_connectors(tmp_path):
+    flags = "--families llama gemma3 qwen3.5 --setups memory --traffic chats documents --pools 4 "
+    rows = table(flags + "--connectors umbp offloading simple --seeds 0 1", tmp_path / "table.json")
     assert len(rows) == 6
     for case, row in rows.items():
         ours, offloading, _ = row
-        assert table.ratio(row) <= table.LOST_RATIO, case
+        assert ratio(row) <= LOST_RATIO, case
         assert ours.stored_bytes <= 2 * offloading.stored_bytes, case
         # The pool misses some prompts, but not most, so that its policy counts.
         assert 0.25 < offloading.computed / offloading.prompt < 0.8, case
+
+
+@needs_plans
+def test_draws_reuse_the_peers_and_go_on_from_their_file(tmp_path):
+    peers, ours = tmp_path / "peers.json", tmp_path / "ours.json"
+    flags = "--families llama --setups memory --traffic random --seeds 2 6 --connectors "
+    before = table(flags + "simple", peers)
+    (kept,), (outdated,) = before.values()
+    assert 0 < outdated.computed < outdated.prompt
+    # No run would give these counts, so they show what has run again.
+    kept = kept._replace(computed=kept.prompt + 1)
+    done = kept._replace(connector="umbp", computed=1)
+    write_runs(peers, {"seeds": [0, 1, 2]}, [kept, outdated._replace(prompt=1, computed=1)])
+    write_runs(ours, {"seeds": [2, 6]}, [done])
+    after = table(flags + f"umbp --reuse {peers} --resume", ours)
+    assert set(after[kept.case]) == {kept, done}
+    umbp, simple = after[outdated.case]
+    assert simple == outdated
+    assert 0 < umbp.computed < umbp.prompt == simple.prompt
 
 
 @pytest.mark.parametrize("kind", TRAFFIC)
@@ -88,6 +112,8 @@ def test_a_bad_flag_of_a_trace_on_a_family_gets_one_line(tmp_path, capsys, flag,
     [
         ("--pools 0", "--pools has 0"),
         ("--jobs 0", "--jobs is 0"),
+        ("--seeds -1", "--seeds has -1"),
+        ("--resume", "name it with --json"),
         ("--families gemma4 --setups disk", "no family runs disk"),
         ("--reuse missing.json", "name a file that --json wrote"),
         ("--json missing/table.json", "a folder that exists"),

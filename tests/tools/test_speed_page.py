@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.hits.table import LOST_RATIO, ratio, read_rows
+from benchmarks.hits.rows import LOST_RATIO, ratio, read_rows
 from benchmarks.serve.figures import THROUGHPUT, TURN, median
 
 ROOT = Path(__file__).parents[2]
