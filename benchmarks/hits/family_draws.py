@@ -58,7 +58,8 @@ def sizes(drawn: Draw, made: Plan, block_tokens: int) -> tuple[int, int]:
 
     The draw's pool grows by the family's states and windows, so that it stays around the edge.
     """
-    seen, added = set(), []
+    seen: set[int] = set()
+    added = []
     for one in drawn.requests:
         pieces = (*one.prompt, one.answer)
         added.append(sum(len(piece) for piece in pieces if piece.start not in seen))
