@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""umbp stores and keeps the answers that come back, on vLLM's scheduler with the real pool."""
+"""umbp stores and keeps answers while they pay, on vLLM's scheduler with the real pool."""
 
 import contextlib
 import random
@@ -12,6 +12,7 @@ from waiting import until
 
 from umbp.fsm import LeaseState
 from umbp.keys import PREFIX_BYTES
+from umbp.reuse.shadows import Reach
 from umbp.sim.engine import SimEngine
 from umbp.sim.models import EngineOptions, ModelKind, sim_model
 from umbp.sim.releases import vllm_is_before
@@ -24,11 +25,13 @@ QUESTION, ANSWER = 8, 24
 
 
 @pytest.fixture
-def start(tmp_path_factory):
+def start(tmp_path_factory, monkeypatch):
+    # A simulated worker's pages are larger than those that its model declares.
+    monkeypatch.setattr("umbp.connector.setup._block_bytes", lambda *_: PAGE_BYTES)
     with contextlib.ExitStack() as stack:
 
         def start(kind=ModelKind.DENSE, blocks=400, **pool):
-            pool = {"total_capacity_bytes": 1 << 24, **pool}
+            pool = {"total_capacity_bytes": 512 * PAGE_BYTES, **pool}
             options = EngineOptions(
                 kind=kind,
                 num_blocks=blocks,
@@ -73,11 +76,13 @@ class Users:
 
 
 def taught(engine):
-    """Returns chats that have dropped enough answers."""
-    chats = Users(engine, 8)
-    chats.ask()
-    assert chats.go_on(continues=False) == 0
-    return chats
+    """Returns chats that begin after so many useless answers that the pool takes no more."""
+    for seed in range(100, 110):
+        (chats := Users(engine, 8, seed)).ask(answer=160)
+        if engine.connector.scheduler_side._prefixes.has_left_answers:
+            (chats := Users(engine, 8)).ask()
+            return chats
+    raise AssertionError("the pool still takes answers")
 
 
 def has_all_sent(engine):
@@ -94,59 +99,61 @@ def stored_bytes(engine):
 
 
 @pytest.mark.parametrize("kind", [ModelKind.DENSE, ModelKind.WINDOW, ModelKind.HYBRID])
-def test_agents_keep_their_answers_beside_chats_that_store_none(start, kind):
+def test_answers_are_left_out_until_they_come_back(start, kind):
     engine = start(kind)
-    chats, agents = taught(engine), Users(engine, 2, seed=1)
-    agents.ask()
-    for _ in range(2):
-        lost = agents.go_on(continues=True)
-        # These releases keep no recurrent state of an answer.
-        assert lost == (ANSWER if kind is ModelKind.HYBRID and vllm_is_before(0, 35) else 0)
-    sizes = []
+    chats, sizes = taught(engine), []
     for answer in (1, ANSWER):
         before = stored_bytes(engine)
         assert chats.go_on(continues=False, answer=answer) == 0
         sizes.append(stored_bytes(engine) - before)
     assert sizes[0] == sizes[1] > 0
+    assert chats.go_on(continues=True) == ANSWER
+    chats.go_on(continues=True)
+    # These releases keep no recurrent state of an answer.
+    is_lost = kind is ModelKind.HYBRID and vllm_is_before(0, 35)
+    assert chats.go_on(continues=True) == ANSWER * is_lost
 
 
-@pytest.mark.parametrize("is_evicted", [True, False])
-def test_chats_that_begin_to_continue_lose_one_answer_at_most(start, is_evicted):
-    engine = start()
+@pytest.mark.parametrize("kind", [ModelKind.DENSE, ModelKind.WINDOW, ModelKind.HYBRID])
+def test_answers_whose_end_is_rewritten_pay_only_with_full_attention(start, kind):
+    engine = start(kind)
     chats = taught(engine)
-    chats.go_on(continues=False)
-    lost = chats.go_on(continues=True, is_evicted=is_evicted)
-    assert lost == ANSWER or not is_evicted
-    assert chats.go_on(continues=True) == 0
+    for _ in range(2):
+        for said in chats.answers:
+            said[-QUESTION - 1] = 2
+        chats.go_on(continues=True)
+    assert engine.connector.scheduler_side._prefixes.keeps_answers() == (kind is ModelKind.DENSE)
 
 
 def test_a_disk_gets_no_answers_that_never_come_back(start, tmp_path):
-    engine = start(disk_path=str(tmp_path), disk_capacity_bytes=1 << 26)
+    engine = start(disk_path=str(tmp_path), disk_capacity_bytes=600 * PAGE_BYTES)
     chats, manager = taught(engine), engine.workers.connectors[0].worker_side._pool._manager
 
     def written():
         until(lambda: all(manager.tier.contains(managers.held_keys(manager.host))))
-        return len(managers.held_keys(manager.host))
+        return set(managers.held_keys(manager.host))
 
     before = written()
     chats.go_on(continues=False)
-    assert written() - before == 8 * QUESTION // engine.world.model.block_tokens
+    assert len(written() - before) == 8 * QUESTION // engine.world.model.block_tokens
 
 
 @pytest.mark.parametrize("kind", [ModelKind.DENSE, ModelKind.HYBRID])
-def test_an_answer_that_the_next_turn_lacks_goes_first(start, kind):
+def test_answers_go_first_until_one_has_come_back(start, kind):
     engine = start(kind)
-    older, chat = Users(engine, 1, seed=1), Users(engine, 1)
     manager = engine.workers.connectors[0].worker_side._pool._manager
-    older.ask()
-    chat.ask()
+    (chats := Users(engine, 2)).ask()
     hashes = engine.requests[-1].source.block_hashes
-    late = hashes[len(chat.prompts[0]) // engine.world.model.hash_tokens :]
-    answer = [key for key in managers.held_keys(manager) if key[PREFIX_BYTES:] in late]
-    chat.go_on(continues=False)
-    first = list(manager._policy.victims())[: len(answer)]
-    assert answer
-    assert set(first) == set(manager._index.find(answer))
+    late = hashes[len(chats.prompts[0]) // engine.world.model.hash_tokens :]
+    Users(engine, 1, seed=1).ask(answer=1)  # Its steps carry the last refreshes.
+    answer = manager._index.find(
+        [k for k in managers.held_keys(manager) if k[PREFIX_BYTES:] in late]
+    )
+    assert len(answer)
+    assert all(map(manager._policy.is_spare, answer))
+    del chats.prompts[1], chats.answers[1]
+    chats.go_on(continues=True)
+    assert not any(map(manager._policy.is_spare, answer))
 
 
 def ask_about_documents(engine, rounds, answer):
@@ -166,19 +173,14 @@ def ask_about_documents(engine, rounds, answer):
 @pytest.mark.parametrize(
     ("policy", "first_whole_round"), [({}, 1), ({"eviction_policy": "lru"}, 3)]
 )
-def test_answers_that_nobody_brings_back_evict_no_document(
-    start, monkeypatch, kind, policy, first_whole_round
-):
-    # A simulated worker's pages are larger than those that its model declares.
-    monkeypatch.setattr("umbp.connector.setup._block_bytes", lambda *_: PAGE_BYTES)
+def test_answers_that_nobody_brings_back_evict_no_document(start, kind, policy, first_whole_round):
     plain = start(kind, blocks=100)
     ask_about_documents(plain, 1, answer=1)
     engine = start(kind, blocks=100, total_capacity_bytes=int(1.2 * stored_bytes(plain)), **policy)
     assert min(ask_about_documents(engine, 4, ANSWER)[first_whole_round:]) == 1
 
 
-def test_an_answer_that_was_given_up_stays_while_the_pool_has_room(start, monkeypatch):
-    monkeypatch.setattr("umbp.connector.setup._block_bytes", lambda *_: PAGE_BYTES)
+def test_an_answer_that_was_given_up_stays_while_the_pool_has_room(start):
     engine = start(total_capacity_bytes=256 * PAGE_BYTES)
     chats = Users(engine, 20)
     chats.ask()
@@ -188,16 +190,17 @@ def test_an_answer_that_was_given_up_stays_while_the_pool_has_room(start, monkey
     assert chats.go_on(continues=True) == 0
 
 
-def test_an_engine_that_preempts_stores_answers_without_next_turns(start, monkeypatch):
-    monkeypatch.setattr("umbp.answers._LATELY", 16)
+def test_an_engine_that_preempts_stores_answers_without_next_turns(start):
     for blocks, stores_answers in ((400, False), (30, True)):
-        engine = start(blocks=blocks)
-        Users(engine, 16).ask()
-        before = stored_bytes(engine)
-        Users(engine, 1, seed=1).ask(answer=1)
-        prompt_bytes = stored_bytes(engine) - before
-        Users(engine, 1, seed=2).ask()
-        assert (stored_bytes(engine) - before > 2 * prompt_bytes) == stores_answers
+        engine = start(blocks=blocks, total_capacity_bytes=128 * PAGE_BYTES, eviction_policy="lru")
+        for seed in (3, 4):
+            Users(engine, 16, seed).ask()
+        users, prefixes = Users(engine, 16), engine.connector.scheduler_side._prefixes
+        requests, keeps = [engine.add(prompt, ANSWER) for prompt in users.prompts], False
+        while not all(one.finished for one in requests):
+            engine.step()
+            keeps |= prefixes.keeps_answers()
+        assert keeps == stores_answers
 
 
 def test_a_preempted_request_computes_its_answer_again_only_once(start, monkeypatch):
@@ -249,24 +252,22 @@ def _lose_and_ask(engine, prompt):
 
 
 @pytest.mark.parametrize(
-    ("first", "again", "lost"),
+    ("first", "again", "is_lost"),
     [
-        (_store_a_part, _ask, 0),
-        (_abort_in_the_prompt, _ask, 0),
-        (_ask, _load_a_part, 0),
-        (_ask, _read_no_cache, 0),
-        (_ask, _lose_and_ask, ANSWER),
+        (_store_a_part, _ask, False),
+        (_abort_in_the_prompt, _ask, False),
+        (_ask, _load_a_part, False),
+        (_ask, _read_no_cache, False),
+        (_ask, _lose_and_ask, True),
     ],
 )
-def test_a_miss_that_a_client_has_caused_does_not_make_the_pool_short(start, first, again, lost):
-    engine = start()
+def test_only_a_miss_that_the_pool_has_caused_shows_its_end(start, first, again, is_lost):
+    engine = start(blocks=60, eviction_policy="lru")
+    prompt = Users(engine, 0, seed=1).words(81)
+    first(engine, prompt)
+    engine.drain()
     Users(engine, 8).ask()
-    agent = Users(engine, 1, seed=1)
-    prompt = agent.words(81)
-    for ask in (first, again):
-        ask(engine, prompt)
+    with mock.patch.object(Reach, "note", autospec=True) as note:
+        again(engine, prompt + [3] * QUESTION)
         engine.drain()
-        engine.forget()
-        prompt = prompt + agent.words(QUESTION)
-    agent.ask()
-    assert agent.go_on(continues=True) == lost
+    assert [one.kwargs["is_hit"] for one in note.call_args_list] == [False] * is_lost

@@ -89,7 +89,7 @@ class Shadows:
 
     def add(self, new: float, answer: float, *, was_resumed: bool) -> None:
         """Notes a request that has ended. ``new`` is the room that it needs, with its answer."""
-        self._forced = _AFTER_PREEMPTION if was_resumed else self._forced - 1
+        self._forced = _AFTER_PREEMPTION if was_resumed else self._forced - bool(answer)
         kept = math.exp(-max(new / self._reach.size, 1 / self._memory))
         self._lead = kept * self._lead - _STORE_COST * answer
         self._free *= kept
