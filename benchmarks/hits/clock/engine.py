@@ -27,8 +27,6 @@ from umbp.sim.workers import runner_output
 _EMPTY_STEP_S: Final = 0.001
 _ARRIVAL_S: Final = 0.003
 """A new request waits this long for the end of a step that only decodes."""
-_QUIET_STEPS: Final = 2
-"""After this many steps in which nothing happens, the clock goes on to the next event."""
 _TIMERS_S: Final = 2.0
 """While an engine has requests, it runs a step at least this often, for a connector's timers."""
 _ROUNDING: Final = 1e-6
@@ -77,7 +75,7 @@ class TimedEngine:
         self._reports: deque[_Report] = deque()
         self._step: _Step | None = None
         self._loads_end_s = self._stores_end_s = 0.0
-        self._quiet_steps = 0
+        self._has_arrival = False
 
     def add(self, request_id: str, job: Job) -> None:
         """Puts a job into vLLM's queue."""
@@ -95,7 +93,7 @@ class TimedEngine:
         )
         self._scheduler.add_request(request)
         self.jobs[request_id] = job
-        self._quiet_steps = 0
+        self._has_arrival = True
         if self._step is None or self._step.decode_s is not None:
             self.next_s = min(self.next_s, job.arrived_s + _ARRIVAL_S)
 
@@ -109,14 +107,15 @@ class TimedEngine:
         for request_id in output.preempted_req_ids or ():
             decoding.pop(request_id, None)
         prefill_s = sum(map(self._prefill_s, output.num_scheduled_tokens.items()))
-        has_news |= self._transfer(output, now_s) or len(self.jobs) < count
-        self._quiet_steps = 0 if has_news or output.num_scheduled_tokens else self._quiet_steps + 1
+        has_news |= self._transfer(output, now_s) or len(self.jobs) < count or self._has_arrival
+        self._has_arrival = False
         jobs = list(decoding.values())
         decode_s = self._times.decode_s(len(jobs), sum(one.reached for one in jobs))
         self._step = _Step(output, now_s, jobs, None if prefill_s else decode_s)
         if prefill_s:
-            self.next_s = now_s + decode_s + prefill_s
-        elif self._quiet_steps < _QUIET_STEPS:
+            self.next_s = now_s + self._times.mixed_s(decode_s, prefill_s)
+        elif has_news or output.num_scheduled_tokens:
+            # A connector may put a request off for a step, so only an idle step is drawn out.
             self.next_s = now_s + (decode_s if jobs else _EMPTY_STEP_S)
         else:
             events = [now_s + max(1, one.tokens_to_event) * decode_s for one in jobs]
@@ -147,7 +146,8 @@ class TimedEngine:
         """Lets a running request go on with its answer. Returns its job if it still decodes."""
         job = self.jobs[request.request_id]
         if request.num_computed_tokens < request.num_tokens:
-            return None if request.num_computed_tokens < job.had_tokens or not job.first_s else job
+            is_prefill = job.first_s is None or request.num_computed_tokens < job.had_tokens
+            return None if is_prefill else job
         if job.first_s is None:
             job.begin_answer(now_s, self._blocks)
         if job.tokens_to_event > _ROUNDING:
@@ -166,12 +166,16 @@ class TimedEngine:
         return self._times.prefill_s(*self.jobs[request_id].compute(end - count, end, self._blocks))
 
     def _transfer(self, output: Any, now_s: float) -> bool:
-        """Runs a step's transfers at once, but reports them only when the link would be done."""
+        """Runs a step's transfers at once, but reports them only when the link would be done.
+
+        Returns whether the connector had any work.
+        """
         connector, due_s = self._connector, now_s
         stored, loaded = connector.stored, connector.loaded
         answers, received = connector.execute(output.kv_connector_metadata)
         if not (answers or received):
-            return False
+            # umbp spreads its refreshes over steps.
+            return bool(getattr(output.kv_connector_metadata, "refreshes", None))
         block_s = self._times.copy_s(self._blocks.tokens)
         if count := connector.loaded - loaded:
             due_s = self._loads_end_s = max(self._loads_end_s, now_s) + count * block_s

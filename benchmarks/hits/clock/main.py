@@ -5,17 +5,20 @@ python benchmarks/hits TRACE --clock [--agents 24 32] [--engines 4] [--json FILE
 """
 
 import argparse
+import contextlib
 import importlib.metadata
 import importlib.util
 import itertools
 import math
 import os
+import tempfile
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 import attrs
 
+from benchmarks.hits import table
 from benchmarks.hits.clock import results
 from benchmarks.hits.clock.cases import Contender, Load
 from benchmarks.hits.clock.jobs import Figures
@@ -27,6 +30,7 @@ from umbp.errors import ConfigError
 if TYPE_CHECKING:
     from benchmarks.hits.clock.models import Model
 
+_DENSE: Final = "llama"
 _CONTEXT_TOKENS: Final = 256_000
 _TUNED: Final = "simple-lazy+window+seqs=4+step=16384"
 _ONE_ENGINE: Final = (
@@ -37,7 +41,7 @@ _SEVERAL_ENGINES: Final = (
     *("umbp+sticky", "umbp-shared", "umbp-plain+sticky", "simple+sticky", "offloading+sticky"),
     *("simple+window+sticky", f"{_TUNED}+sticky", "simple+window"),
 )
-_BLOCK_TOKENS: Final = {"llama": 2048}
+_BLOCK_TOKENS: Final = {"llama": 2048, "qwen3.5": 16, "kimi-linear": 16, "gemma3": 1024}
 
 
 def _parser() -> argparse.ArgumentParser:
@@ -45,7 +49,7 @@ def _parser() -> argparse.ArgumentParser:
     add = parser.add_argument
     add("trace", type=Path, help="a CSV file with several streams, see benchmarks/README.md")
     add("--clock", action="store_true", required=True)
-    add("--family", choices=TIMES, default="llama")
+    add("--family", choices=TIMES, default=_DENSE)
     add("--engines", type=int, default=1)
     add("--agents", nargs="+", type=int, default=(16, 24, 32, 48), help="for each engine")
     add("--seeds", nargs="+", type=int, default=(1, 2, 3), help="each chooses the conversations")
@@ -110,6 +114,8 @@ def _streams(path: Path, longest: int) -> list[list[Row]]:
     streams = read_streams(path)
     if len(streams) == 1:
         raise ConfigError(f"{path} has one stream; name a trace with one for each conversation")
+    if any(row.tokens < 1 for rows in streams for row in rows):
+        raise ConfigError(f"{path} has an empty prompt; give each row an input of at least 1")
     if all(row.tokens > longest for rows in streams for row in rows):
         raise ConfigError(f"all prompts have over {longest} tokens; raise --gpu-tokens")
     return streams
@@ -117,38 +123,60 @@ def _streams(path: Path, longest: int) -> list[list[Row]]:
 
 def _require_packages(keys: Sequence[Key]) -> None:
     version = importlib.metadata.version("vllm")
-    for _, one, _ in keys:
+    is_old = tuple(map(int, version.split(".")[:2])) < (0, 36)
+    for load, one, _ in keys:
+        if one.connector == "umbp-embedded" and load.family != _DENSE:
+            raise ConfigError(f"umbp-embedded cannot run {load.family}; give umbp-plain")
         if one.connector == "umbp-embedded" and not importlib.util.find_spec("mori"):
             raise ConfigError("umbp-embedded needs MORI; install it, or give umbp-plain")
-        if one.window and tuple(map(int, version.split(".")[:2])) < (0, 36):
+        if one.window and is_old:
             raise ConfigError(f"{one} needs vLLM 0.36, not {version}; name other --connectors")
+        if load.family != _DENSE and is_old:
+            raise ConfigError(f"{load.family} needs vLLM 0.36, not {version}; omit --family")
 
 
-def _model(load: Load) -> "Model":
-    from benchmarks.hits.clock.models import Dense
+@contextlib.contextmanager
+def _model(load: Load) -> Iterator["Model"]:
+    sizes = load.gpu_tokens, load.block_tokens, _context_tokens(load)
+    if load.family == _DENSE:
+        from benchmarks.hits.clock.models import Dense
 
-    return Dense(load.gpu_tokens, load.block_tokens, _context_tokens(load))
+        yield Dense(*sizes)
+        return
+    table._pretend_gpu()
+    from benchmarks.hits.clock.models import Planned
+
+    with tempfile.TemporaryDirectory(prefix="umbp-hits-") as folder:
+        os.environ["VLLM_CACHE_ROOT"] = folder
+        yield Planned(load.family, Path(folder), *sizes)
 
 
-def _measure(keys: Sequence[Key], streams: Sequence[Sequence[Row]]) -> Iterator[Result]:
-    model = _model(keys[0].load)
+def _measure(key: Key, model: "Model", streams: Sequence[Sequence[Row]]) -> Result:
     from benchmarks.hits.clock.run import Run
 
-    blocks, version = model.blocks, importlib.metadata.version("vllm")
-    for key in keys:
-        load, contender, seed = key
-        begun_s, end_s = sum(os.times()[:4]), load.warm_up_s + load.seconds
-        agents = load.agents * load.engines
-        traffic = Traffic(streams, blocks.hash_tokens, blocks.context_tokens, agents, seed)
-        run = Run(traffic.clients(), load.warm_up_s / 2, seed)
-        with run.started(model, TIMES[load.family], contender, load.pool, load.engines):
-            run.play(end_s)
-        notes = {
-            "vllm": version,
-            "cpu_s": round(sum(os.times()[:4]) - begun_s, 1),
-            "failed_loads": sum(one.failed_loads for one in run.engines),
-        }
-        yield Result(key, Figures.of(run.jobs, load.warm_up_s, end_s, load.engines), notes)
+    (load, contender, seed), blocks = key, model.blocks
+    begun_s, end_s = sum(os.times()[:4]), load.warm_up_s + load.seconds
+    agents = load.agents * load.engines
+    traffic = Traffic(streams, blocks.hash_tokens, blocks.context_tokens, agents, seed)
+    run = Run(traffic.clients(), load.warm_up_s / 2, seed)
+    with run.started(model, TIMES[load.family], contender, load.pool, load.engines):
+        run.play(end_s)
+    notes = {
+        "vllm": importlib.metadata.version("vllm"),
+        "cpu_s": round(sum(os.times()[:4]) - begun_s, 1),
+        "failed_loads": sum(one.failed_loads for one in run.engines),
+    }
+    return Result(key, Figures.of(run.jobs, load.warm_up_s, end_s, load.engines), notes)
+
+
+def _measure_all(keys: Sequence[Key], trace: Path) -> Iterator[Result]:
+    _require_packages(keys)
+    streams = _streams(trace, _context_tokens(keys[0].load))
+    with _model(keys[0].load) as model:
+        for count, key in enumerate(keys, 1):
+            result = _measure(key, model, streams)
+            print(f"{count}/{len(keys)}  {result}", flush=True)
+            yield result
 
 
 def main(arguments: Sequence[str]) -> int:
@@ -159,19 +187,10 @@ def main(arguments: Sequence[str]) -> int:
         keys = _keys(given)
         known = results.read(given.json) if given.json else {}
         due = [one for one in keys if given.again or one not in known]
-        _require_packages(due)
-        new = _measure(due, _streams(given.trace, _context_tokens(due[0].load))) if due else ()
-        for count, result in enumerate(new, 1):
+        for result in _measure_all(due, given.trace) if due else ():
             known[result.key] = result
             if given.json:
                 results.add(given.json, result)
-            (load, contender, seed), figures = result.key, result.figures
-            print(
-                f"{count}/{len(due)}  seed {seed}, {load.agents} agents, {contender}: "
-                f"{figures.turns_a_minute:.1f} turns a minute, p90 {figures.ttft_p90_s:.1f} s, "
-                f"{figures.computed_share:.1%} computed ({result.notes['cpu_s']} s of CPU)",
-                flush=True,
-            )
     except ConfigError as error:
         parser.exit(2, f"{error}\n")
     asked = [known[one] for one in keys]

@@ -1,14 +1,43 @@
 # SPDX-License-Identifier: Apache-2.0
 """Starts vLLM's scheduler and a connector's worker for a family of models."""
 
+import copy
 from contextlib import ExitStack
+from pathlib import Path
 from typing import Any, Final, Protocol
+
+import attrs
+from vllm.config import KVTransferConfig
+from vllm.v1.core.kv_cache_utils import resolve_kv_cache_block_sizes
+from vllm.v1.structured_output import StructuredOutputManager
 
 from benchmarks.control_plane.engine import PlaneEngine, Shape
 from benchmarks.hits.clock.cases import Contender
 from benchmarks.hits.clock.jobs import Blocks
 from benchmarks.hits.connectors import Counted
+from benchmarks.hits.engine import FamilyEngine, Hashes
+from benchmarks.hits.families import FAMILIES, Config, Family, Scale, plan
 from umbp.sim.cache_groups import Layer
+
+_CONTEXTS: Final = 10
+"""The GPU's KV cache has the room that its tokens take as this many contexts at rest."""
+
+_QWEN, _KIMI = (FAMILIES[name].config for name in ("qwen3.5", "kimi-linear"))
+_NARROW: Final[dict[str, Config]] = {
+    "qwen3.5": {
+        "num_key_value_heads": 1,
+        "head_dim": 64,
+        "linear_num_key_heads": 1,
+        "linear_num_value_heads": 2,
+        "rope_parameters": _QWEN["rope_parameters"] | {"mrope_section": [3, 3, 2]},
+    },
+    "kimi-linear": {
+        "kv_lora_rank": 8,
+        "linear_attn_config": _KIMI["linear_attn_config"] | {"num_heads": 4},
+    },
+    "gemma3": {"num_key_value_heads": 1, "head_dim": 32},
+}
+"""Each makes all pages smaller by one factor, because the server of ``shared`` takes real memory."""
 
 
 class Model(Protocol):
@@ -46,3 +75,48 @@ class Dense:
         engine = PlaneEngine(connector, shape, timed_hooks=())
         stack.callback(engine.close)
         return engine.scheduler
+
+
+class Planned:
+    """The cache groups that vLLM plans for a family. A process can plan only one."""
+
+    def __init__(
+        self, name: str, folder: Path, gpu_tokens: int, block_tokens: int, context_tokens: int
+    ) -> None:
+        longest = context_tokens + 2048
+        config = {**FAMILIES[name].config, **_NARROW[name], "max_position_embeddings": longest}
+        family = Family(config, {"async_scheduling": False, "block_size": block_tokens})
+        scale = Scale(longest, gpu_tokens // _CONTEXTS, _CONTEXTS)
+        self._plan = made = plan(family, folder, is_narrow=False, drafts=False, scale=scale)
+        tokens, unit = resolve_kv_cache_block_sizes(made.scheduler_cache, made.vllm_config)
+        # vLLM makes the blocks of a model with recurrent state as large as a state.
+        self.blocks = Blocks(tokens, unit, tokens == block_tokens, context_tokens)
+        self.block_count = made.scheduler_cache.num_blocks - 1
+        self.block_bytes = made.block_bytes
+
+    def start(self, connector: Counted, contender: Contender, stack: ExitStack) -> Any:
+        """See ``Model``."""
+        config, cache = copy.copy(self._plan.vllm_config), self._plan.scheduler_cache
+        config.scheduler_config = copy.copy(config.scheduler_config)
+        flags = {"max_num_seqs": contender.seqs, "max_num_batched_tokens": contender.step}
+        for name, value in (*flags.items(), *contender.scheduling):
+            setattr(config.scheduler_config, name, value)
+        config.kv_transfer_config = KVTransferConfig(
+            kv_connector=connector.type_name,
+            kv_connector_module_path=connector.module,
+            kv_role="kv_both",
+            kv_load_failure_policy="recompute",
+            kv_connector_extra_config=connector.options(Shape()),
+        )
+        made = attrs.evolve(self._plan, vllm_config=config)
+        connector.open(FamilyEngine(made, connector, Hashes(made, ())))  # type: ignore[arg-type]
+        scheduler = config.scheduler_config.get_scheduler_cls()(
+            vllm_config=config,
+            kv_cache_config=cache,
+            structured_output_manager=StructuredOutputManager(config),
+            block_size=self.blocks.tokens,
+            hash_block_size=self.blocks.hash_tokens,
+        )
+        stack.callback(scheduler.shutdown)
+        stack.callback(connector.close)
+        return scheduler

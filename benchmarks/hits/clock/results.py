@@ -38,6 +38,14 @@ class Result:
     figures: Figures
     notes: dict[str, Any] = attrs.field(factory=dict)
 
+    def __str__(self) -> str:
+        (load, contender, seed), figures = self.key, self.figures
+        return (
+            f"seed {seed}, {load.agents} agents, {contender}: {figures.turns_a_minute:.1f} turns a "
+            f"minute, p90 {figures.ttft_p90_s:.1f} s, {figures.computed_share:.1%} computed "
+            f"({self.notes.get('cpu_s')} s of CPU)"
+        )
+
 
 def read(path: Path) -> dict[Key, Result]:
     """Returns the runs in a file, which need not exist yet."""
