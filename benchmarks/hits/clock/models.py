@@ -37,7 +37,7 @@ _NARROW: Final[dict[str, Config]] = {
     },
     "gemma3": {"num_key_value_heads": 1, "head_dim": 32},
 }
-"""Each makes all pages smaller by one factor, because the server of ``shared`` takes real memory."""
+"""Each makes all pages smaller by one factor, because the server of ``shared`` takes memory."""
 
 
 class Model(Protocol):

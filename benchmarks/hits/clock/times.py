@@ -48,8 +48,10 @@ class Times:
         return tokens * self.token_bytes / COPY_BYTES_PER_S
 
 
-def _gemma(step_s: float, weights: float, full: int, windows: int, width: int, kv: int) -> Times:
+def _gemma(step_s: float, weights: float, layers: int, width: int, kv: int) -> Times:
     """A layer's queries have ``width`` items, and its KV has ``kv`` bytes for a token."""
+    full = layers // 6
+    windows = layers - full
     return Times(
         step_s=step_s,
         token_flops=2 * weights + 4 * windows * width * 1024,
@@ -84,9 +86,9 @@ TIMES: Final = {
         request_bytes=2 * 20 * _STATE_BYTES,
         launch_s=_RECURRENT_LAUNCH_S,
     ),
-    "gemma3": _gemma(0.0145, 25.6e9, full=10, windows=52, width=4096, kv=8192),
+    "gemma3": _gemma(0.0145, 25.6e9, layers=62, width=4096, kv=8192),
 }
 """Llama-3.1-8B, Qwen3.5-9B, Kimi-Linear-48B and Gemma 3 27B."""
 
-GEMMA_4B: Final = _gemma(0.0034, 3.21e9, full=5, windows=29, width=2048, kv=4096)
+GEMMA_4B: Final = _gemma(0.0034, 3.21e9, layers=34, width=2048, kv=4096)
 """An H200 has run this one, so it tests the formula of the larger one."""
