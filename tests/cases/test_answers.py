@@ -180,6 +180,22 @@ def test_answers_that_nobody_brings_back_evict_no_document(start, kind, policy, 
     assert min(ask_about_documents(engine, 4, ANSWER)[first_whole_round:]) == 1
 
 
+@pytest.mark.parametrize("documents", [4, 9])
+def test_documents_that_have_ended_evict_no_new_chat(start, documents):
+    engine = start(blocks=100, total_capacity_bytes=340 * PAGE_BYTES)
+    readers = Users(engine, 0, seed=1)
+    for _ in range(documents):
+        readers.prompts = [readers.words(20 * QUESTION + 1)]
+        for _ in range(3):
+            engine.forget()
+            readers.ask(answer=1)
+    chats, lost = Users(engine, 16), []
+    chats.ask(answer=QUESTION + 1)
+    for _ in range(2):
+        lost.append(chats.go_on(continues=True, answer=QUESTION))
+    assert max(lost) < engine.world.model.block_tokens
+
+
 def test_an_answer_that_was_given_up_stays_while_the_pool_has_room(start):
     engine = start(total_capacity_bytes=256 * PAGE_BYTES)
     chats = Users(engine, 20)

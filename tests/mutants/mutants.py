@@ -3125,8 +3125,8 @@ MUTANTS: Final = (
     Mutant(
         "the first wave has no credit",
         "umbp/reuse/shadows.py",
-        " or credit > -self._lead",
-        "",
+        "self._lead + self._credit > 0",
+        "self._lead > 0",
         ("tests/unit/test_shadows.py",),
     ),
     Mutant(
@@ -3146,15 +3146,15 @@ MUTANTS: Final = (
     Mutant(
         "an answer's states take no room in its shadow",
         "umbp/reuse/model.py",
-        "len(answer) + self._point_size if",
+        "len(answer) + self._ends.point_size if",
         "len(answer) if",
         ("tests/unit/test_shadows.py",),
     ),
     Mutant(
         "answers that the GPU restores score in full",
-        "umbp/reuse/shadows.py",
-        "(_ON_GPU if is_on_gpu else 1)",
-        "1",
+        "umbp/reuse/model.py",
+        "if is_on_gpu and not",
+        "if False and not",
         ("tests/unit/test_shadows.py",),
     ),
     Mutant(

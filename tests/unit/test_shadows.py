@@ -5,7 +5,7 @@ import importlib
 
 import pytest
 
-from umbp.reuse import Dropped, Queued, ReuseModel
+from umbp.reuse import Dropped, HitEnds, Queued, ReuseModel
 from umbp.reuse.shadows import Reach
 
 GPU, TIGHT, ROOMY = 50, 400, 20_000
@@ -104,7 +104,7 @@ def test_one_return_in_a_hundred_keeps_answers_in_a_pool_with_room(pool):
 
 @pytest.mark.parametrize(("point_size", "stored"), [(0, 8), (2, 0)])
 def test_a_rewritten_answer_pays_only_if_a_hit_can_end_inside_it(point_size, stored):
-    model = own(TIGHT, point_size=point_size)
+    model = own(TIGHT, ends=HitEnds(point_size=point_size))
     for _ in range(20):
         turns = talks(model, 8, 2, lambda answer: answer[:5] + text(3), other_size=point_size)
     assert turns == [stored] * 2
@@ -112,7 +112,7 @@ def test_a_rewritten_answer_pays_only_if_a_hit_can_end_inside_it(point_size, sto
 
 @pytest.mark.parametrize(("point_size", "stored"), [(0, 12), (20, 0)])
 def test_an_answer_takes_the_room_of_its_states_also_if_it_was_not_stored(point_size, stored):
-    model, documents = own(600, point_size=point_size), [text(20) for _ in range(12)]
+    model, documents = own(600, ends=HitEnds(point_size=point_size)), [text(20) for _ in range(12)]
     for _ in range(8):
         turns = [
             ask(model, one + text(1), 2, other_size=point_size * model.keeps_answer())[1]
@@ -129,6 +129,14 @@ def test_answers_that_the_gpu_restores_insure_but_evict_no_document():
             lap(busy, [one], length=0)
             chats = [talks(model, 1, 2, first=1, length=12) for model in (quiet, busy)]
     assert chats == [[1, 1], [0, 0]]
+
+
+@pytest.mark.parametrize(("has_windows", "dropped"), [(False, 10), (True, 0)])
+def test_answers_that_the_gpu_restores_go_first_unless_it_lacks_their_windows(has_windows, dropped):
+    model = own(TIGHT, ends=HitEnds(has_windows=has_windows))
+    for _ in range(10):
+        talks(model, 1, 2)
+    assert len(model.take_dropped()) == dropped
 
 
 def test_an_own_pool_evicts_answers_first_until_they_pay():

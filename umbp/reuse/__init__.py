@@ -11,7 +11,7 @@ Sizes are numbers of hashes, and the clock counts requests.
 """
 
 from umbp.reuse.answers import Dropped
-from umbp.reuse.model import ReuseModel
+from umbp.reuse.model import HitEnds, ReuseModel
 from umbp.reuse.stack import Queued
 
-__all__ = ["Dropped", "Queued", "ReuseModel"]
+__all__ = ["Dropped", "HitEnds", "Queued", "ReuseModel"]

@@ -8,7 +8,7 @@ all ranks get the same priorities and evict the same blocks. Sizes are numbers o
 import math
 from collections import Counter, deque
 from collections.abc import Hashable, Sequence
-from typing import Final
+from typing import Final, NamedTuple
 
 import attrs
 import numpy as np
@@ -44,6 +44,20 @@ _SAMPLE_GAP: Final = 4
 
 _USUAL_POOL: Final = 16
 """A pool of unknown size counts as this many times KV memory, until hits or misses show more."""
+
+
+class HitEnds(NamedTuple):
+    """Where a model's hits can end.
+
+    Attributes:
+        rounding: How many hashes a whole hit may lack, because it ends at a block's end.
+        point_size: The room of the states or windows that a hit needs at its end.
+        has_windows: Whether it needs windows, of which vLLM keeps none for an answer.
+    """
+
+    rounding: float = 2
+    point_size: float = 0
+    has_windows: bool = False
 
 
 @attrs.define(eq=False)
@@ -162,8 +176,7 @@ class ReuseModel:
         gpu_size: Capacity of KV memory.
         pool_size: Capacity of the pool, or 0 if it cannot be exclusive.
         capacity: Capacity of a pool that cannot be exclusive, or 0 if it is unknown.
-        point_size: The room of the states or windows that a hit needs at its end.
-        rounding: How many hashes a whole hit may lack, because it ends at a block's end.
+        ends: Where hits can end. None: after any hash.
         stores_twice: Whether the exclusive mode stores new blocks at once, and again later.
 
     Attributes:
@@ -171,25 +184,24 @@ class ReuseModel:
         reuse: What the last request has reused, at its distance in the leading shadow.
     """
 
-    def __init__(  # noqa: PLR0913 - keyword-only
+    def __init__(
         self,
         gpu_size: float,
         pool_size: float,
         *,
         capacity: float = 0,
-        point_size: float = 0,
-        rounding: float = 2,
+        ends: HitEnds | None = None,
         stores_twice: bool = False,
     ) -> None:
         self._judge = SizeJudge(gpu_size, pool_size, stores_twice)
-        self._gpu_size, self._point_size, self._rounding = gpu_size, point_size, rounding
+        self._gpu_size, self._ends = gpu_size, ends or HitEnds()
         self._reach = Reach(pool_size or capacity or _USUAL_POOL * gpu_size, _HISTORY)
         self._shadows = Shadows(self._reach, pool_size and pool_size + gpu_size, _HISTORY)
         self._is_own = pool_size > 0
         self.now = self._gpu_reset_at = 0
         self.reuse = Reuse()
         self._penalties = _Penalties()
-        self._answers = Answers(needs_whole=point_size > 0)
+        self._answers = Answers(needs_whole=self._ends.point_size > 0 or self._ends.has_windows)
         self._prompts: deque[_Prompt] = deque()
         self._by_sample: dict[Hashable, _Prompt] = {}
         self._forks: Counter[Hashable] = Counter()
@@ -269,8 +281,8 @@ class ReuseModel:
         self._prompts.append(prompt)
         self._by_sample.update(dict.fromkeys(prompt.samples, prompt))
         # A shadow has the answer, with its states and windows, whatever the real pool has done.
-        answer_size = len(answer) + self._point_size if answer else 0
-        other_size -= self._point_size if answer and is_kept else 0
+        answer_size = len(answer) + self._ends.point_size if answer else 0
+        other_size -= self._ends.point_size if answer and is_kept else 0
         self._stack.add_prompt(self.now, prompt.length - prompt.base + other_size)
         self._stack.add_answer(self.now, answer_size)
         new = prompt.length - known + other_size
@@ -351,9 +363,9 @@ class ReuseModel:
 
     def _note_outcome(self, reuse: Reuse, lacking: float) -> None:
         """Learns the reach of a pool that others may use, from a reuse beyond KV memory."""
-        is_telling = reuse.distance > NEARLY * self._gpu_size and reuse.size > self._rounding
+        is_telling = reuse.distance > NEARLY * self._gpu_size and reuse.size > self._ends.rounding
         if is_telling and lacking > -math.inf and not self._is_own:
-            self._reach.note(self.now, reuse.distance, is_hit=lacking <= self._rounding)
+            self._reach.note(self.now, reuse.distance, is_hit=lacking <= self._ends.rounding)
 
     def _take_answer(self, new: Sequence[Hashable], queued: Queued) -> None:
         """Takes an answer that the ``new`` hashes of a prompt bring back out of the stack."""
@@ -409,9 +421,12 @@ class ReuseModel:
 
     def _score(self, number: int, prompt: int, answer: int, queued: Queued) -> Distance:
         distance = self._stack.distance(number, self.now, queued)
-        # KV memory has all answers.
+        # KV memory has all answers, but not their windows.
         is_on_gpu = distance.with_answers <= NEARLY * self._gpu_size and number > self._gpu_reset_at
-        self._shadows.score(prompt, answer, distance, is_on_gpu=is_on_gpu)
+        if is_on_gpu and not (answer and self._ends.has_windows):
+            self._shadows.insure(answer)
+        else:
+            self._shadows.score(prompt, answer, distance)
         return distance
 
     def _rank(self, prompt: _Prompt) -> float:

@@ -17,8 +17,8 @@ _STORE_COST: Final = 0.002
 """A shadow pays this for each block of an answer, so that useless answers lose in any pool.
 It is small, because behind a balancer an engine sees only a few of its answers come back."""
 
-_ON_GPU: Final = 0.05
-"""A block that the GPU still had scores this much. The pool's copy only insures it."""
+_INSURANCE: Final = 0.05
+"""A block of an answer that the GPU has restored earns this much credit, and no score."""
 
 _AFTER_PREEMPTION: Final = 3
 """After a preemption, so many answers are stored in any case, because their requests may need them.
@@ -58,6 +58,9 @@ class Reach:
 class Shadows:
     """Keeps the difference of the two scores.
 
+    With *credit*, a pool stores answers that do not pay yet, and evicts them first if it can. None
+    can have come back at first, so an empty pool has the credit to fill itself with answers.
+
     Args:
         reach: The size of the shadows.
         exclusive_size: Up to this stack distance, an exclusive pool and the GPU restore together.
@@ -67,8 +70,7 @@ class Shadows:
     def __init__(self, reach: Reach, exclusive_size: float, memory: int) -> None:
         self._reach, self._exclusive_size, self._memory = reach, exclusive_size, memory
         self._lead, self._forced = 0.0, 0
-        # How much of the pool is still free. It fades as the scores do.
-        self._free = 1.0
+        self._credit = self._credit_max
 
     @property
     def answers_pay(self) -> bool:
@@ -77,26 +79,31 @@ class Shadows:
 
     @property
     def stores_answers(self) -> bool:
-        """No answer can have come back at first, so they have credit until they fill the pool."""
-        credit = 2 * _STORE_COST * self._free * self._reach.size
-        return self._lead > 0 or credit > -self._lead or self._forced > 0
+        return self._lead + self._credit > 0 or self._forced > 0
 
-    def score(self, prompt: float, answer: float, distance: Distance, *, is_on_gpu: bool) -> None:
-        """Notes a reuse of so many hashes of an earlier prompt, or of an earlier answer."""
-        with_answers = (prompt + answer) * self._chance(distance.with_answers)
-        gain = with_answers - prompt * self._chance(distance.without_answers)
-        self._lead += gain * (_ON_GPU if is_on_gpu else 1)
+    @property
+    def _credit_max(self) -> float:
+        return 2 * _STORE_COST * self._reach.size
+
+    def score(self, prompt: float, answer: float, distance: Distance) -> None:
+        """Notes that a pool could restore so many hashes of an earlier prompt, or of an answer."""
+        self._lead += (prompt + answer) * self._chance(distance.with_answers)
+        self._lead -= prompt * self._chance(distance.without_answers)
+
+    def insure(self, answer: float) -> None:
+        """Notes an answer that has come back while the GPU still had it."""
+        self._credit += _INSURANCE * answer
 
     def add(self, new: float, answer: float, *, was_resumed: bool) -> None:
         """Notes a request that has ended. ``new`` is the room that it needs, with its answer."""
         self._forced = _AFTER_PREEMPTION if was_resumed else self._forced - bool(answer)
         kept = math.exp(-max(new / self._reach.size, 1 / self._memory))
         self._lead = kept * self._lead - _STORE_COST * answer
-        self._free *= kept
+        self._credit = min(kept * self._credit, self._credit_max)
 
     def reset(self) -> None:
         """Notes that the pool is empty again."""
-        self._free = 1.0
+        self._credit = self._credit_max
 
     def _chance(self, distance: float) -> float:
         """Hits fade out around the pool's edge, because the distances are not exact."""

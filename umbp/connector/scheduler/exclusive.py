@@ -33,7 +33,7 @@ from umbp.connector.scheduler.facts import limits_loads
 from umbp.connector.scheduler.lazy import LazyStores
 from umbp.connector.scheduler.views import BlockTable, Request
 from umbp.fsm import LeasePart
-from umbp.reuse import Dropped, Queued, ReuseModel
+from umbp.reuse import Dropped, HitEnds, Queued, ReuseModel
 
 if TYPE_CHECKING:
     from vllm.v1.core.block_pool import BlockPool
@@ -112,9 +112,11 @@ class ExclusiveMode:
             blocks / self._unit,
             pool.exclusive / self._unit,
             capacity=pool.capacity / self._unit,
-            point_size=sum(rules.tail_counts().values()) / self._unit if full else 0,
-            # A drafter gives up one more block.
-            rounding=2 * self._block_hashes,
+            ends=HitEnds(
+                rounding=2 * self._block_hashes,  # A drafter gives up one more block.
+                point_size=sum(rules.tail_counts().values()) / self._unit if full else 0,
+                has_windows=rules.points is not None,
+            ),
             stores_twice=not (rules.is_simple or (lazy is not None and lazy.defers)),
         )
         is_able = lazy is not None and pool.exclusive and block_pool.enable_caching
