@@ -35,21 +35,31 @@ logger = logging.getLogger(__name__)
 _CHECK_LIFETIME_S: Final = 5.0
 """How long after a hit in KV memory the workers may report that the pool lacks its blocks."""
 
+_SHORT_REQUESTS: Final = 64
+"""For how many ends of requests a pool counts as *short* after it has evicted a running prompt."""
+
 
 @attrs.define(eq=False)
 class _Admitted:
-    """A request that began to compute at ``resumed_tokens``. It gets its priority when it ends."""
+    """A request that began to compute at ``resumed_tokens``. It gets its priority when it ends.
+
+    It ``is_unkept`` once a short pool was left to evict its blocks of full attention.
+    """
 
     resumed_tokens: int
     queued: Queued
     priority: float | None = None
     number: int = 0
     is_spare: bool = False
+    is_unkept: bool = False
 
 
 @attrs.define(eq=False)
 class _CheckedHit:
-    """A hit in KV memory. Workers may report losses among its first ``end_tokens`` tokens."""
+    """A hit in KV memory. Workers may report losses among its first ``end_tokens`` tokens.
+
+    With ``was_stored``, the pool has had these blocks since the request began.
+    """
 
     context: RequestContext
     admitted: _Admitted
@@ -57,6 +67,7 @@ class _CheckedHit:
     blocks: Sequence[Sequence[Any]]
     end_tokens: int
     deadline_s: float
+    was_stored: bool = False
 
 
 class Prefixes:
@@ -92,6 +103,7 @@ class Prefixes:
         self._released = -1, 0
         self._checks: dict[int, _CheckedHit] = {}
         self._new_checks: list[_CheckedHit] = []
+        self._short_until = 0
 
     # ------------------------------------------------------------ the life of a request
 
@@ -141,7 +153,10 @@ class Prefixes:
             case Occasion.STARTED:
                 self._start(context)
             case Occasion.ENDED if context in self._admitted:
-                self._end(context, self._admitted.pop(context))
+                admitted = self._admitted.pop(context)
+                plan = self._end(context, admitted)
+                if plan and self._competes_with_holds() and not admitted.is_unkept:
+                    self._watch(context, admitted, plan, context.planned_tokens)
             case Occasion.WAITING:
                 self._arrivals[context] = self._mode.now
                 self._hold(context.source)
@@ -195,25 +210,28 @@ class Prefixes:
         hashed = len(context.source.block_hashes) * self._rules.hash_tokens
         end = min(context.planned_tokens, hashed)
         ranges = self._rules.used_ranges(min(admitted.resumed_tokens, end), end)
-        if self.is_exclusive:
-            # Blocks of full attention get a deferred store when the request ends.
+        admitted.is_unkept |= self._is_short() and self._core.may_store_again(context)
+        if self.is_exclusive or admitted.is_unkept:
+            # Blocks of full attention are stored again after the request's end.
             ranges = [one for one in ranges if all(one[0] != full.index for full in self._full)]
         if end and ranges:
-            self._check(
+            self._watch(
                 context, admitted, self._plan(context.source, PrefixUse.RUNNING, ranges), end
             )
 
-    def _end(self, context: RequestContext, admitted: _Admitted) -> None:
+    def _end(self, context: RequestContext, admitted: _Admitted) -> RefreshPlan | None:
         if admitted.priority is None:
-            return
+            return None
         self._ending.discard(admitted.number)
-        request, rules = context.source, self._rules
+        request, rules, plan = context.source, self._rules, None
         if not (admitted.is_spare and rules.is_simple):
             end = len(request.block_hashes) * rules.hash_tokens
             ranges = rules.used_ranges(admitted.resumed_tokens, end)
-            self._plan(request, PrefixUse.IDLE, ranges).priority = admitted.priority
+            plan = self._plan(request, PrefixUse.IDLE, ranges)
+            plan.priority = admitted.priority
         if admitted.is_spare:
             self._plan_still_spare(context)
+        return plan
 
     def _hold(self, request: Request) -> RefreshPlan:
         end = len(request.block_hashes) * self._rules.hash_tokens
@@ -281,6 +299,7 @@ class Prefixes:
         check = self._checks.get(loss.check_id)
         if check is None or check.context.skips_stores:
             return None
+        self._note_shortage(check, loss)
         if self._lazy is not None and self._lazy.defers:
             self._lazy.note(self._lost_parts(check, loss, self._pool.num_gpu_blocks))
             return None
@@ -318,6 +337,58 @@ class Prefixes:
         for check in self._checks.values():
             if check.context.source is lease.source and check.context not in self._admitted:
                 self._end(check.context, check.admitted)
+
+    # ------------------------------------------------------------ a pool that holds fill
+
+    def store_again(self, context: RequestContext) -> LossFound | None:
+        """Plans a store of the whole prompt of a request that ends, if a short pool may lack it.
+
+        Call this after ``finished``. The pool copies only the blocks that it lacks.
+        """
+        admitted = self._admitted.get(context)
+        if admitted is None or admitted.is_spare or not (admitted.is_unkept or self._is_short()):
+            return None
+        if not self._core.may_store_again(context):
+            return None
+        admitted.is_unkept, end = True, context.planned_tokens
+        ranges = [self._rules.block_ends(group, end) for group in self._full]
+        plan = self._plan(context.source, PrefixUse.RUNNING, ranges)
+        if (check := self._watch(context, admitted, plan, end)) is None:
+            return None
+        places = {index: list(range(*bounds)) for index, *bounds in ranges}
+        loss = RankLoss(plan.check_id, places)
+        parts = tuple(self._lost_parts(check, loss, self._core.refill_room()))
+        # What the workers report now only says whether the pool is still short.
+        check.blocks = [()] * len(check.blocks)
+        return LossFound(parts, context.source) if parts else None
+
+    def _competes_with_holds(self) -> bool:
+        """Returns whether requests wait, and the pool is meant to have the running prompts, too."""
+        defers = self.is_exclusive or (self._lazy is not None and self._lazy.defers)
+        return bool(self._core.refreshes.held) and not defers
+
+    def _is_short(self) -> bool:
+        return self._mode.now < self._short_until and self._competes_with_holds()
+
+    def _watch(
+        self, context: RequestContext, admitted: _Admitted, plan: RefreshPlan, end_tokens: int
+    ) -> _CheckedHit | None:
+        """Acts like ``_check``, for blocks whose loss shows that the pool is short."""
+        self._check(context, admitted, plan, end_tokens)
+        if not plan.check_id:
+            return None
+        self._checks[plan.check_id].was_stored = True
+        return self._checks[plan.check_id]
+
+    def _note_shortage(self, check: _CheckedHit, loss: RankLoss) -> None:
+        end = check.end_tokens // self._rules.hash_tokens
+        if not (check.was_stored and self._competes_with_holds()):
+            return
+        for group in self._full:
+            # The pool never had most of the hashes inside blocks.
+            step = group.block_tokens // self._rules.hash_tokens
+            if any(at < end and (at + 1) % step == 0 for at in loss.places.get(group.index, ())):
+                self._short_until = self._mode.now + _SHORT_REQUESTS
 
     # ------------------------------------------------------------ the exclusive mode
 

@@ -326,6 +326,7 @@ class SchedulerSide:
             self._driver.give(event)
         is_reusable = self._options.reusable.end_tokens(request) > 0
         self._prefixes.finished(context, block_ids, is_reusable=is_reusable)
+        self._driver.give(self._prefixes.store_again(context))
         if self._returns is not None:
             self._returns.finished(context)
         sizes = {self._rules.hash_tokens, *(group.block_tokens for group in self._rules.groups)}
