@@ -198,23 +198,42 @@ def test_a_scheduler_that_admits_first_preempts_no_running_request(make_rig):
     assert waiting.num_computed_tokens == 0
 
 
-def test_a_queue_keeps_hits_in_a_pool_without_holds(make_rig, monkeypatch):
+def take_turns(make_rig, monkeypatch, pool_prompts, *, outputs=1, **fields):
+    """Lets twelve prompts of eight blocks go round. Returns the rig, and the share of hits."""
     import held_pool
     import scheduler_rig
 
     lru = functools.partial(held_pool.MemoryOptions, eviction_policy="lru")
     monkeypatch.setattr(held_pool, "MemoryOptions", lru)
     monkeypatch.setattr("umbp.fsm.refreshes.ROUND_GAP_S", 1000.0)
-    # Twelve prompts go round, and the pool holds eight.
-    pool = scheduler_rig.HeldPool(capacity_bytes=8 * 16 * 128)
+    pool = held_pool.HeldPool(capacity_bytes=pool_prompts * 8 * 128)
     monkeypatch.setattr(scheduler_rig, "HeldPool", lambda: pool)
-    rig = make_rig(blocks=24, step_tokens=128, eviction_policy="lru")
-    waiting = deque(rig.add(f"turn {at}", prompt(at, 16)) for at in range(12))
-    for at in range(12, 36):
+    rig = make_rig(eviction_policy="lru", **fields)
+    waiting = deque(rig.add(f"turn {at}", prompt(at, 8), outputs=outputs) for at in range(12))
+    for at in range(12, 48):
         while not waiting[0].is_finished():
             rig.step()
         waiting.popleft()
-        waiting.append(rig.add(f"turn {at}", prompt(at % 12, 16)))
+        waiting.append(rig.add(f"turn {at}", prompt(at % 12, 8), outputs=outputs))
     rig.run()
     rig.check_at_rest()
-    assert rig.side.counters()["tokens_restored"] > 24 * 256 // 2
+    return rig, rig.side.counters()["tokens_restored"] / (36 * 8 * BLOCK_TOKENS)
+
+
+@pytest.mark.slow
+def test_a_queue_keeps_hits_in_a_pool_without_holds(make_rig, monkeypatch):
+    assert take_turns(make_rig, monkeypatch, 8, blocks=12)[1] > 0.5
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("asynchronous", [False, True])
+def test_a_queue_gets_the_room_of_running_prompts(make_rig, monkeypatch, asynchronous):
+    """Four prompts run at a time, so a pool of nine is enough for the others."""
+    _, hits = take_turns(make_rig, monkeypatch, 9, outputs=12, blocks=46, asynchronous=asynchronous)
+    assert hits > 0.9
+
+
+@pytest.mark.slow
+def test_a_pool_with_room_gets_each_block_once_under_a_queue(make_rig, monkeypatch):
+    rig, hits = take_turns(make_rig, monkeypatch, 13, outputs=12, blocks=46)
+    assert (hits, sum(job.object_count for job in rig.pool.stores)) == (1, 12 * 8)
