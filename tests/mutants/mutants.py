@@ -794,6 +794,20 @@ MUTANTS: Final = (
         ),
     ),
     Mutant(
+        "a pool never counts as short",
+        "umbp/connector/scheduler/prefixes.py",
+        "self._short_until = self._mode.now + _SHORT_REQUESTS",
+        "pass",
+        (f"{OVERLOAD}::test_a_queue_gets_the_room_of_running_prompts",),
+    ),
+    Mutant(
+        "every pool counts as short",
+        "umbp/connector/scheduler/prefixes.py",
+        "self._mode.now < self._short_until and ",
+        "",
+        (f"{OVERLOAD}::test_a_pool_with_room_gets_each_block_once_under_a_queue",),
+    ),
+    Mutant(
         "a postponed store takes blocks that vLLM has reused",
         "umbp/connector/scheduler/block_pool.py",
         "key in cached_keys(self._pool, self._pool.blocks[block_id])",
