@@ -28,6 +28,9 @@ ROUND_GAP_S: Final = 1.0
 """Other engines may fill the pool. So time alone leads to renewals at this rate, in rounds that
 are between this time and ``CoreLimits.refresh_s`` apart."""
 
+RENEWED_BLOCKS_PER_S_MAX: Final = 65536
+"""However fast the engines store, eight of them leave most of a server's time to transfers."""
+
 
 class Refreshes:
     """Holds the prefixes of waiting requests, and keeps those of running requests from aging.
@@ -88,7 +91,9 @@ class Refreshes:
         self._running.clear()
 
     def are_due(self, now_s: float) -> bool:
-        return self._may_hold() or self._has_aged(now_s) or self._may_renew(now_s)
+        if (self._unheld or self.held) and (self._may_hold() or self._may_renew(now_s)):
+            return True
+        return self._has_aged(now_s)
 
     def give_due(self, now_s: float, *, has_transfers: bool = True) -> None:
         """Without transfers, this engine evicts nothing, so one request of a kind is enough."""
@@ -123,12 +128,10 @@ class Refreshes:
             return False
         limits, blocks = self._limits, self._held_blocks
         gap_s = min(limits.refresh_s, max(ROUND_GAP_S, blocks / RENEWED_BLOCKS_PER_S))
-        return (
-            bool(self._round)
-            # A request that only waits for its lookup or its load needs no renewal.
-            or ROUNDS_PER_TURNOVER * self._stored_blocks >= max(blocks, limits.refresh_blocks)
-            or now_s >= self._round_s + gap_s
-        )
+        # A request that only waits for its lookup or its load needs no renewal.
+        if ROUNDS_PER_TURNOVER * self._stored_blocks >= max(blocks, limits.refresh_blocks):
+            gap_s = min(gap_s, blocks / RENEWED_BLOCKS_PER_S_MAX)
+        return bool(self._round) or now_s >= self._round_s + gap_s
 
     def _has_aged(self, now_s: float) -> bool:
         for due_blocks, due_s in self._running.values():

@@ -18,6 +18,7 @@ from selection import xslow_but
 from shared_rig import Host, clean, end, epoch_of, stopped
 from waiting import until
 
+from umbp.backends.base import Prefix, PrefixUse
 from umbp.backends.sharing import probe
 from umbp.doctor import shared_pool
 from umbp.doctor.finding import Level
@@ -31,6 +32,7 @@ ENGINE = """
 import os, sys, umbp
 from disk_rig import NAMESPACE, prompt
 from shared_rig import BackendError, Rank, SharedOptions, SharedPoolBackend, until
+from umbp.backends.base import Prefix, PrefixUse
 
 assert umbp.__file__.startswith(os.getcwd())
 options = SharedOptions(address=sys.argv[1])
@@ -141,3 +143,26 @@ def test_the_doctor_judges_an_old_server(host, old, monkeypatch):
     for process in (server, psutil.Process(server.pid).children()[1]):
         with stopped(process.pid):
             assert shared_pool.server(options).level is Level.FAIL
+
+
+@pytest.mark.xslow
+def test_an_old_server_takes_a_renewal_as_a_use(host, old):
+    host.serve(release=old)
+    rank = host.rank(host.options(None))
+    for number in range(12):
+        rank.store(prompt(number))
+        renewal = Prefix(prompt(0), PrefixUse.WAITING, "request", is_renewal=True)
+        assert all(rank.pool.refresh(renewal).result())
+    assert not rank.hit(prompt(1))
+
+
+@pytest.mark.xslow
+def test_a_new_server_holds_the_waiting_prompt_of_an_old_engine(host, old):
+    host.serve()
+    ask, rank = start_old_engine(host, old), host.rank(host.options(None), rank=0, rank_count=2)
+    rank.store(prompt(0))
+    hold = "Prefix(prompt(0), PrefixUse.WAITING, 'request')"
+    assert all(ask(f"ranks[0].pool.refresh({hold}).result()"))
+    for number in range(1, 12):
+        rank.store(prompt(number))
+    assert (rank.hit(prompt(0)), rank.hit(prompt(1))) == (16, 0)

@@ -20,6 +20,10 @@ class Queue:
             self.refreshes.enqueue(number, blocks)
         assert self.steps() == []
 
+    def store(self, blocks, seconds=0.125):
+        self.refreshes.count_store(blocks)
+        self.now_s += seconds
+
     def step(self, *, has_transfers=True):
         self._out.clear()
         if self.refreshes.are_due(self.now_s):
@@ -33,9 +37,9 @@ class Queue:
 def test_a_round_follows_stores_of_a_sixteenth_of_the_queue_and_ends_with_the_next_to_start():
     queue = Queue(6)
     for _ in range(2):
-        queue.refreshes.count_store(29)
+        queue.store(29)
         assert queue.steps() == []
-        queue.refreshes.count_store(1)
+        queue.store(1)
         assert [queue.step() for _ in range(2)] == [[5, 4, 3, 2, 1, 0], []]
 
 
@@ -47,17 +51,17 @@ def test_a_step_without_transfers_renews_one_hold():
 
 def test_a_request_that_has_left_the_queue_is_not_held_again():
     queue = Queue(6)
-    queue.refreshes.count_store(30)
+    queue.store(30)
     queue.step(has_transfers=False)
     queue.refreshes.release(0)
     assert queue.steps() == [4, 3, 2, 1]
-    queue.refreshes.count_store(25)
+    queue.store(25)
     assert queue.steps() == [5, 4, 3, 2, 1]
 
 
 def test_what_came_before_a_queue_does_not_count():
     queue = Queue(0)
-    queue.refreshes.count_store(1000)
+    queue.store(1000)
     queue.now_s += 1000
     queue.refreshes.enqueue(0, 80)
     assert queue.steps() == []
@@ -65,7 +69,7 @@ def test_what_came_before_a_queue_does_not_count():
 
 def test_a_short_wait_of_a_short_prompt_needs_no_renewal():
     queue = Queue(1, refresh_blocks=8000)
-    queue.refreshes.count_store(499)
+    queue.store(499)
     assert queue.steps() == []
 
 
@@ -83,15 +87,23 @@ def test_an_engine_that_stores_nothing_renews_in_time(blocks, gap_s):
 def test_a_long_queue_costs_sixteen_keys_for_each_stored_block_at_most():
     queue, renewed = Queue(4 * HELD_MAX, 6250), []
     for _ in range(1000):
-        queue.refreshes.count_store(512)
+        queue.store(512, 0.2)
         renewed.append(queue.step())
     assert max(map(len, renewed)) == 5
     assert {number for step in renewed for number in step} == set(range(HELD_MAX))
     assert 14 < 6250 * sum(map(len, renewed)) / (1000 * 512) <= 16
 
 
+def test_fast_stores_cannot_flood_the_pool_with_renewals():
+    queue, renewed = Queue(HELD_MAX, 6250), 0
+    for _ in range(6000):
+        queue.store(6250, 0.01)
+        renewed += 6250 * len(queue.step())
+    assert 50_000 < renewed / 60 <= 65_536
+
+
 def test_the_core_of_an_old_trace_renews_nothing():
     queue = Queue(6, renews_holds=False)
-    queue.refreshes.count_store(1000)
+    queue.store(1000)
     queue.now_s += 1000
     assert queue.steps() == []
