@@ -189,11 +189,11 @@ def test_documents_that_have_ended_evict_no_new_chat(start, documents):
         for _ in range(3):
             engine.forget()
             readers.ask(answer=1)
-    chats, lost = Users(engine, 16), []
-    chats.ask(answer=QUESTION + 1)
-    for _ in range(2):
-        lost.append(chats.go_on(continues=True, answer=QUESTION))
-    assert max(lost) < engine.world.model.block_tokens
+    (chats := Users(engine, 16)).ask(answer=QUESTION)
+    first, second = (chats.go_on(continues=True, answer=QUESTION) for _ in range(2))
+    # No answer has come back yet, so a full pool gives up the first ones.
+    assert first <= (QUESTION if documents > 4 else 0)
+    assert second == 0
 
 
 def test_an_answer_that_was_given_up_stays_while_the_pool_has_room(start):
