@@ -109,6 +109,7 @@ def test_the_times_are_as_near_to_those_of_the_h200_as_the_manual_says():
     for model, _, one in samples.compare(samples.SAMPLES):
         ratios.setdefault((model, one.what), []).append(one.ratio)
     manual = (Path(__file__).parents[2] / "benchmarks/README.md").read_text()
+    manual = manual.partition("| time | Llama-3.1-8B | Qwen3.5-9B | Gemma 3 4B |")[2]
     assert len(ratios) == 12
     for (model, what), some in ratios.items():
         spread = " to ".join(dict.fromkeys(f"{one:.2f}" for one in (min(some), max(some))))
