@@ -332,7 +332,7 @@ def of_format(path: Path) -> None:
         (lambda path: path.write_text(""), "is empty"),
         (lambda path: path.write_text("{"), "is empty"),
         (lambda path: path.write_text("[1]\n{}"), "line 1: not a line of a trace"),
-        (of_format, "the trace has format 9, and this umbp plays 1 to 6; use umbp 7.0"),
+        (of_format, "the trace has format 9, and this umbp plays 1 to 7; use umbp 7.0"),
     ],
 )
 def test_wrong_files_are_one_line(
