@@ -250,6 +250,8 @@ class StandalonePool(RefreshingPool):
 
     def _run(self, kind: TransferKind, job: TransferJob) -> JobResult:
         """Executes one job. ``JobRunner`` calls this method on its own threads."""
+        if kind is TransferKind.STORE:
+            self._refresher.catch_up()
         try:
             if self._runner.is_stalled:  # Loads and stores wait for the same server.
                 raise BackendUnavailable("another transfer has stalled")

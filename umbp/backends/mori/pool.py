@@ -130,6 +130,8 @@ class ClientPool(RefreshingPool):
 
     def _run(self, kind: TransferKind, job: TransferJob) -> JobResult:
         """Executes one job. Transfer threads call this method."""
+        if kind is TransferKind.STORE:
+            self._refresher.catch_up()
         opened = self._require_open()
         if opened.transfers is None:
             raise BackendError("KV memory is not registered")

@@ -13,7 +13,7 @@ import struct
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
-from concurrent.futures import Future, InvalidStateError
+from concurrent.futures import Future, InvalidStateError, wait
 from typing import Final
 
 from umbp.backends.base import Prefix, PrefixUse, WorkerSite
@@ -32,12 +32,16 @@ LEASED_SHARE: Final = 0.25
 """How much of a pool an engine's refreshes may keep under the read lease."""
 
 _CLOSE_S: Final = 1.0
+_CATCH_UP_S: Final = 0.1
 
 
 def names_to_refresh(prefix: Prefix, names: Sequence[str], present: Sequence[bool]) -> list[str]:
     """Returns the names of the objects that exist. A waiting request needs only its last states."""
     if prefix.tail_counts and prefix.use is PrefixUse.WAITING:
         present = needed(prefix, present)
+    elif prefix.is_renewal:
+        # MORI may evict a prompt's beginning first, and the blocks after a gap are useless.
+        present = list(itertools.takewhile(bool, present))
     return list(itertools.compress(names, present))
 
 
@@ -54,6 +58,7 @@ class RefreshQueue:
         # Not in the executor's queue, where a dropped refresh would stay while a call hangs.
         self._waiting = collections.deque[tuple[Prefix, Future[Sequence[bool]]]]()
         self._key_count = 0
+        self._last_renewal: Future[Sequence[bool]] | None = None
         self._is_working = self._is_closed = False
         self._failures = FailureLog(logger, "KV in use cannot be refreshed, and may be evicted")
 
@@ -70,7 +75,14 @@ class RefreshQueue:
                     self._take()[1].cancel()
                 self._waiting.append((prefix, future))
                 self._key_count += len(prefix.keys)
+                if prefix.is_renewal:
+                    self._last_renewal = future
         return future
+
+    def catch_up(self) -> None:
+        """Waits briefly for a round of renewals. A store in its middle evicts the wrong prompts."""
+        if (last := self._last_renewal) is not None and not last.done():
+            wait([last], _CATCH_UP_S)
 
     def close(self, timeout_s: float) -> bool:
         """Drops the refreshes that wait. Returns whether the thread has ended."""

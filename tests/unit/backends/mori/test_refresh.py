@@ -8,7 +8,7 @@ from waiting import until
 
 from umbp.backends.base import Prefix, PrefixUse
 from umbp.backends.mori import refresh
-from umbp.backends.mori.refresh import LeaseBudget, RefreshQueue
+from umbp.backends.mori.refresh import LeaseBudget, RefreshQueue, names_to_refresh
 from umbp.errors import BackendUnavailable
 from umbp.keys import KeySpace
 
@@ -90,3 +90,22 @@ def test_a_waiting_request_has_no_limit_and_keeps_only_its_last_state():
     for use, chosen in ((PrefixUse.RUNNING, "aA"), (PrefixUse.WAITING, "abBc")):
         prefix = Prefix(keys, use, tail_counts={1: 1})
         assert budget.choose(prefix, "aAbBcC", present, columns) == list(chosen)
+
+
+def test_a_renewal_leaves_out_the_blocks_after_a_gap():
+    for is_renewal, chosen in ((False, "abd"), (True, "ab")):
+        prefix = Prefix((), PrefixUse.WAITING, is_renewal=is_renewal)
+        assert names_to_refresh(prefix, "abcd", [True, True, False, True]) == list(chosen)
+
+
+def test_a_store_waits_for_renewals_but_not_for_ever(monkeypatch):
+    may_end = threading.Event()
+    refresher = RefreshQueue(lambda _: [may_end.wait(PATIENCE_S)])
+    renewal = refresher.submit(Prefix([b"a"], PrefixUse.WAITING, is_renewal=True))
+    refresher.catch_up()
+    assert not renewal.done()
+    monkeypatch.setattr(refresh, "_CATCH_UP_S", PATIENCE_S)
+    threading.Timer(0.05, may_end.set).start()
+    refresher.catch_up()
+    assert renewal.done()
+    refresher.close(PATIENCE_S)
