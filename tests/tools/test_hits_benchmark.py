@@ -50,8 +50,8 @@ def test_answers_take_room_and_may_come_back(tmp_path):
     computed = {case: run["computed"] / 80 for case, run in runs.items()}
     assert computed.pop((1, "umbp")) == 33
     assert set(computed.values()) == {97}
-    # The answers of the first turn after the warm-up are stored until eight were dropped.
-    assert runs[0, "umbp"]["stored"] - runs[0, "offloading"]["stored"] <= 8 * 96
+    # These answers take half of the pool, and a new pool stores answers until it has filled.
+    assert runs[0, "umbp"]["stored"] - runs[0, "offloading"]["stored"] == 80 * 96
 
 
 @pytest.mark.shared

@@ -113,6 +113,15 @@ def test_a_system_prompt_takes_room_only_once():
     assert not model.is_exclusive
 
 
+def test_a_prefix_that_becomes_common_is_not_counted_again():
+    model = ReuseModel(100, 400)
+    model.observe(prompt("other"))
+    for name in range(20):
+        model.observe(prompt("system", 61) + prompt(name, 3))
+    model.observe(prompt("other"))
+    assert model.reuse.distance == 10 + 61 + 20 * 3
+
+
 def test_a_prefix_takes_room_only_once_for_all_of_its_branches():
     model = ReuseModel(100, 400)
     model.observe(prompt("other"))

@@ -396,7 +396,7 @@ class ReuseModel:
             common.number = self.now
         # Another branch of the conversation may have taken the beginning over.
         holder = earlier
-        while holder is not None and known > prompt.base:
+        while holder is not None and (known > prompt.base or holder is earlier):
             heir = holder.heir
             if (size := known - max(holder.taken, holder.base)) > 0:
                 holder.taken, holder.heir, known = known, prompt, known - size
