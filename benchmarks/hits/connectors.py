@@ -162,7 +162,8 @@ CONNECTORS: Final[dict[str, Callable[..., Counted]]] = {
     "umbp-lru": partial(_Umbp, eviction_policy="lru"),
     "umbp-lazy": partial(_Umbp, lazy_offload=True),
     "umbp-plain": _Plain,
-    "umbp-embedded": partial(_Umbp, backend="embedded"),
+    # With the watermarks that a pool of real size has.
+    "umbp-embedded": partial(_Umbp, backend="embedded", high_watermark=0.99, low_watermark=0.98),
     "offloading": _Offloading,
     "offloading-answers": partial(_Offloading, offload_prompt_only=False),
     "offloading-arc": partial(_Offloading, offload_prompt_only=False, eviction_policy="arc"),

@@ -11,8 +11,8 @@ from umbp.backends.host.options import PoolOptions
 from umbp.backends.memory import MemoryPool
 from umbp.connector import UMBPConnector
 
-USED_SHARE: Final = 0.925
-"""The backend ``embedded`` evicts from 95 % of its pool down to 90 %."""
+USED_SHARE: Final = 0.985
+"""A pool of ``embedded`` of real size evicts from 99 % down to 98 %."""
 
 
 class PlainBackend(Backend):

@@ -21,7 +21,7 @@ from umbp.backends.mori.options import (
     put_retries_option,
     require_device,
 )
-from umbp.backends.mori.pages import plan_pool
+from umbp.backends.mori.pages import OWN_ROOM, plan_pool
 from umbp.backends.mori.pool import ClientPool
 from umbp.backends.mori.refresh import names_to_refresh
 from umbp.errors import ConfigError
@@ -39,18 +39,19 @@ time. With a longer lease, MORI would evict newer objects instead of the protect
 class EmbeddedOptions(PoolOptions):
     """Options of the ``embedded`` backend."""
 
-    high_watermark: float = option(
-        0.95,
+    high_watermark: float | None = option(
+        None,
         help="Eviction starts when this share of the pool is in use. The rest stays free for new "
-        "blocks, because MORI never evicts to make room for the block that it is storing. umbp "
-        "lowers this value if one block needs more free room.",
+        "blocks, because MORI never evicts to make room for the block that it is storing. The "
+        "default keeps 256 MiB free on each rank, but from 1 to 5 % of its pool. umbp lowers this "
+        "value if one block needs more free room.",
         minimum=0.05,
         maximum=1.0,
     )
-    low_watermark: float = option(
-        0.9,
+    low_watermark: float | None = option(
+        None,
         help="Eviction ends when only this share of the pool is in use. It must be less than "
-        "high_watermark.",
+        "high_watermark. The default lies below that by the room that umbp keeps free by default.",
         minimum=0.01,
         maximum=1.0,
     )
@@ -72,10 +73,10 @@ class EmbeddedOptions(PoolOptions):
 
     def __attrs_post_init__(self) -> None:
         super().__attrs_post_init__()
-        if self.low_watermark >= self.high_watermark:
+        if (self.low_watermark or 0) >= (self.high_watermark or 1):
             raise ConfigError(
                 f"option low_watermark is {self.low_watermark}, expected less than high_watermark, "
-                f"which is {self.high_watermark}; lower it"
+                f"which is {self.high_watermark or 'below 1'}; lower it"
             )
 
 
@@ -134,12 +135,14 @@ class EmbeddedPool(ClientPool):
 
     def _open_client(self, object_sizes: Sequence[int]) -> MoriClient:
         options = self._options
+        given = options.high_watermark, options.low_watermark
+        high, low = OWN_ROOM.watermarks(self._capacity_bytes, *given)
         plan = plan_pool(
             self._capacity_bytes,
             object_sizes,
             page_bytes=options.page_size_bytes,
-            high_watermark=options.high_watermark,
-            low_watermark=options.low_watermark,
+            high_watermark=high,
+            low_watermark=low,
         )
         self._capacity_bytes = plan.capacity_bytes
         config = pool_config(

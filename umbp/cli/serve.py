@@ -44,11 +44,11 @@ _ReadLease = Annotated[
     ),
 ]
 _HighWatermark = Annotated[
-    float,
+    float | None,
     typer.Option(
         metavar="SHARE",
         help="Evict when this share of the pool is full. The rest must hold the largest object: one"
-        " block of one group on one rank.",
+        " block of one group on one rank. The default keeps 1 GiB free, but from 1 to 10 %.",
     ),
 ]
 _HugePages = Annotated[
@@ -229,10 +229,11 @@ def standalone(
     ],
     address: _Address = "",
     read_lease_ms: _ReadLease = 5000,  # Ten times MORI's default, for loads on busy machines.
-    high_watermark: _HighWatermark = 0.9,
+    high_watermark: _HighWatermark = None,
     low_watermark: Annotated[
-        float, typer.Option(metavar="SHARE", help="Evict until this share of the pool is full.")
-    ] = 0.8,
+        float | None,
+        typer.Option(metavar="SHARE", help="Evict until this share of the pool is full."),
+    ] = None,
     page_size_bytes: _PageSize = None,
     prefault: Annotated[
         bool, typer.Option("--prefault", help="Touch the whole pool at start.")
@@ -252,15 +253,17 @@ def standalone(
     The server keeps one pool of host memory for all engines that use its address. Exit status 0:
     Ctrl-C or SIGTERM stopped the server; 1: it failed or ended by itself; 2: a flag is wrong.
     """
+    from umbp.backends.mori.pages import SERVER_ROOM
     from umbp.backends.mori.server.address import parse_address
     from umbp.backends.mori.server.process import ServerSettings, require_plausible
 
+    high, low = SERVER_ROOM.watermarks(capacity_bytes, high_watermark, low_watermark)
     settings = ServerSettings(
         address=parse_address(address),
         capacity_bytes=capacity_bytes,
         read_lease_ms=read_lease_ms,
-        high_watermark=high_watermark,
-        low_watermark=low_watermark,
+        high_watermark=high,
+        low_watermark=low,
         page_size_bytes=page_size_bytes,
         prefault=prefault,
         use_hugepages=use_hugepages,

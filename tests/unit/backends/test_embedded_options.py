@@ -74,10 +74,7 @@ def test_every_option_is_in_the_table() -> None:
             {"high_watermark": 0.6, "low_watermark": 0.6},
             "low_watermark is 0.6, expected less than high_watermark, which is 0.6; lower it",
         ),
-        (
-            {"high_watermark": 0.8},
-            "low_watermark is 0.9, expected less than high_watermark, which is 0.8; lower it",
-        ),
+        ({"low_watermark": 1.0}, "low_watermark is 1.0, expected less than high_watermark"),
         ({"page_size_bytes": 0}, "page_size_bytes is 0, expected"),
         ({"page_size_bytes": 4096.5}, "page_size_bytes is 4096.5, expected int"),
         ({"put_retries": 17}, "put_retries is 17, expected"),

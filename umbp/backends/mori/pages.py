@@ -27,6 +27,31 @@ PAGE_ALIGNMENT: Final = 256
 """``choose_page_bytes`` returns a multiple of this number, except for tiny objects. So objects have
 the same alignment as HIP's own allocations."""
 
+_FREE_SHARE_MIN: Final = 0.01
+
+
+@attrs.frozen
+class FreeRoom:
+    """What a pool keeps free for puts by default. A large pool needs only a small share."""
+
+    size_bytes: int
+    share_max: float
+
+    def watermarks(
+        self, capacity_bytes: int, high: float | None = None, low: float | None = None
+    ) -> tuple[float, float]:
+        """Returns the high and the low watermark. Chooses those that the user has not given."""
+        share = min(self.share_max, max(_FREE_SHARE_MIN, self.size_bytes / max(1, capacity_bytes)))
+        high = round(1 - share, 4) if high is None else high
+        return high, round(max(high - share, high / 2), 4) if low is None else low
+
+
+OWN_ROOM: Final = FreeRoom(256 << 20, 0.05)
+"""One thread puts into the pool of a rank."""
+
+SERVER_ROOM: Final = FreeRoom(1 << 30, 0.1)
+"""Each of 64 ranks can put 16 MiB at the same time."""
+
 
 @attrs.frozen
 class PoolPlan:

@@ -8,7 +8,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from umbp.backends.mori.pages import (
+    OWN_ROOM,
     PAGE_ALIGNMENT,
+    SERVER_ROOM,
     WASTE_MAX,
     PoolPlan,
     choose_page_bytes,
@@ -72,6 +74,22 @@ def test_default_watermarks_leave_a_twentieth_free() -> None:
     pool = plan(100 * MIB, 1 * MIB)
     assert (pool.page_count, pool.high_pages, pool.low_pages, pool.room_pages) == (100, 95, 90, 6)
     assert pool.objects_per_put(1 * MIB) == 6
+
+
+@pytest.mark.parametrize(
+    ("room", "gib", "given", "expected"),
+    [
+        (OWN_ROOM, 1, (), (0.95, 0.9)),
+        (OWN_ROOM, 32, (), (0.99, 0.98)),
+        (OWN_ROOM, 32, (0.95,), (0.95, 0.94)),
+        (OWN_ROOM, 1, (0.05,), (0.05, 0.025)),
+        (SERVER_ROOM, 1, (), (0.9, 0.8)),
+        (SERVER_ROOM, 20, (), (0.95, 0.9)),
+        (SERVER_ROOM, 500, (None, 0.5), (0.99, 0.5)),
+    ],
+)
+def test_a_large_pool_keeps_a_small_share_free(room, gib, given, expected):
+    assert room.watermarks(gib << 30, *given) == expected
 
 
 def test_watermarks_fall_until_the_largest_object_has_room() -> None:

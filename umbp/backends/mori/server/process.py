@@ -41,6 +41,7 @@ from umbp.backends.mori.library import (
     runtime_directories,
     server_binary,
 )
+from umbp.backends.mori.pages import SERVER_ROOM
 from umbp.backends.mori.server import facts, watch
 from umbp.backends.mori.server.address import ServerAddress, how_to_start
 from umbp.backends.mori.variables import program_environment
@@ -67,12 +68,20 @@ class ServerSettings:
     address: ServerAddress
     capacity_bytes: int
     read_lease_ms: int
-    high_watermark: float = 0.9
-    low_watermark: float = 0.8
+    high_watermark: float = attrs.field()
+    low_watermark: float = attrs.field()
     page_size_bytes: int | None = None
     prefault: bool = False
     log_level: str | None = None
     use_hugepages: bool = False
+
+    @high_watermark.default
+    def _usual_high(self) -> float:
+        return SERVER_ROOM.watermarks(self.capacity_bytes)[0]
+
+    @low_watermark.default
+    def _usual_low(self) -> float:
+        return SERVER_ROOM.watermarks(self.capacity_bytes, self.high_watermark)[1]
 
     @property
     def asks_for_huge_pages(self) -> bool:
