@@ -12,7 +12,7 @@ from waiting import until
 
 from umbp.fsm import LeaseState
 from umbp.keys import PREFIX_BYTES
-from umbp.reuse.shadows import Reach
+from umbp.reuse.shadows import Horizon
 from umbp.sim.engine import SimEngine
 from umbp.sim.models import EngineOptions, ModelKind, sim_model
 from umbp.sim.releases import vllm_is_before
@@ -283,7 +283,7 @@ def test_only_a_miss_that_the_pool_has_caused_shows_its_end(start, first, again,
     first(engine, prompt)
     engine.drain()
     Users(engine, 8).ask()
-    with mock.patch.object(Reach, "note", autospec=True) as note:
+    with mock.patch.object(Horizon, "note", autospec=True) as note:
         again(engine, prompt + [3] * QUESTION)
         engine.drain()
     assert [one.kwargs["is_hit"] for one in note.call_args_list] == [False] * is_lost

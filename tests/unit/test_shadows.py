@@ -6,7 +6,7 @@ import importlib
 import pytest
 
 from umbp.reuse import Dropped, HitEnds, Queued, ReuseModel
-from umbp.reuse.shadows import Reach
+from umbp.reuse.shadows import Horizon
 
 GPU, TIGHT, ROOMY = 50, 400, 20_000
 
@@ -92,7 +92,7 @@ def test_answers_that_come_back_too_late_do_not_pay(pool):
 
 @POOLS
 def test_one_return_in_a_hundred_keeps_answers_in_a_pool_with_room(pool):
-    """Behind a balancer that ignores KV, the other next turns reach other engines."""
+    """Behind a balancer that ignores KV, the other next turns horizon other engines."""
     model = pool(2500)
     for _ in range(12):
         stored = talks(model, 90, 1) + talks(model, 10, 1, brings=nothing)
@@ -215,27 +215,27 @@ def test_the_size_of_an_own_pool_is_known():
     assert documents_beside_chats(own(ROOMY), found=0) == 12
 
 
-def test_a_reach_follows_misses_until_hits_contradict_them():
-    reach, sizes = Reach(1000, 100), []
+def test_a_horizon_follows_misses_until_hits_contradict_them():
+    horizon, sizes = Horizon(1000, 100), []
     for distance, is_hit in [*((one, False) for one in (10, 500, 400, 450)), *[(420, True)] * 3]:
-        reach.note(1, distance, is_hit=is_hit)
-        sizes.append(reach.size)
+        horizon.note(1, distance, is_hit=is_hit)
+        sizes.append(horizon.size)
     assert sizes == [1000, 1000, 500, 450, 500, 1000, 1000]
 
 
-def test_a_reach_forgets_old_misses():
-    reach = Reach(1000, 100)
+def test_a_horizon_forgets_old_misses():
+    horizon = Horizon(1000, 100)
     for number in range(50):
-        reach.note(number, 400, is_hit=False)
-    reach.note(150, 10, is_hit=True)
-    assert reach.size == 1000
+        horizon.note(number, 400, is_hit=False)
+    horizon.note(150, 10, is_hit=True)
+    assert horizon.size == 1000
 
 
 def test_hits_show_that_a_pool_is_larger_than_it_says():
-    reach = Reach(1000, 100)
+    horizon = Horizon(1000, 100)
     for distance in (1100, 3000, 3000, 3000):
-        reach.note(1, distance, is_hit=True)
-    assert reach.size == 4000
+        horizon.note(1, distance, is_hit=True)
+    assert horizon.size == 4000
 
 
 def test_the_model_remembers_no_more_answers_than_a_pool_can_have(monkeypatch):

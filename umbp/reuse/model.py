@@ -14,9 +14,9 @@ import attrs
 import numpy as np
 
 from umbp.reuse.answers import AnswerRecord, Answers, Dropped
-from umbp.reuse.shadows import Reach, Shadows
+from umbp.reuse.shadows import Horizon, Shadows
 from umbp.reuse.size_judge import NEARLY, Reuse, SizeJudge
-from umbp.reuse.stack import Distance, Queued, Stack
+from umbp.reuse.stack import Distance, Queued, TwoStacks
 
 _HISTORY: Final = 8192
 """How many requests the model remembers."""
@@ -195,8 +195,8 @@ class ReuseModel:
     ) -> None:
         self._judge = SizeJudge(gpu_size, pool_size, stores_twice)
         self._gpu_size, self._ends = gpu_size, ends or HitEnds()
-        self._reach = Reach(pool_size or capacity or _USUAL_POOL * gpu_size, _HISTORY)
-        self._shadows = Shadows(self._reach, pool_size and pool_size + gpu_size, _HISTORY)
+        self._horizon = Horizon(pool_size or capacity or _USUAL_POOL * gpu_size, _HISTORY)
+        self._shadows = Shadows(self._horizon, pool_size and pool_size + gpu_size, _HISTORY)
         self._is_own = pool_size > 0
         self.now = self._gpu_reset_at = 0
         self.reuse = Reuse()
@@ -206,7 +206,7 @@ class ReuseModel:
         self._by_sample: dict[Hashable, _Prompt] = {}
         self._forks: Counter[Hashable] = Counter()
         self._commons: dict[Hashable, _Common] = {}
-        self._stack = Stack(_HISTORY)
+        self._stack = TwoStacks(_HISTORY)
         # No priority is lower. See ``SizeJudge.spare_size``.
         self._floor = -math.inf
 
@@ -300,7 +300,7 @@ class ReuseModel:
         if answer:
             record = AnswerRecord(self.now, answer, priority)
             self._answers.add(record, is_stored=is_kept and self._is_own)
-        self._answers.forget(self.now - _HISTORY + 1, self._reach.size / NEARLY + self._gpu_size)
+        self._answers.forget(self.now - _HISTORY + 1, self._horizon.size / NEARLY + self._gpu_size)
         return priority
 
     def reset(self) -> None:
@@ -362,10 +362,10 @@ class ReuseModel:
         return self._commons[end]
 
     def _note_outcome(self, reuse: Reuse, lacking: float) -> None:
-        """Learns the reach of a pool that others may use, from a reuse beyond KV memory."""
+        """Learns the horizon of a pool that others may use, from a reuse beyond KV memory."""
         is_telling = reuse.distance > NEARLY * self._gpu_size and reuse.size > self._ends.rounding
         if is_telling and lacking > -math.inf and not self._is_own:
-            self._reach.note(self.now, reuse.distance, is_hit=lacking <= self._ends.rounding)
+            self._horizon.note(self.now, reuse.distance, is_hit=lacking <= self._ends.rounding)
 
     def _take_answer(self, new: Sequence[Hashable], queued: Queued) -> None:
         """Takes an answer that the ``new`` hashes of a prompt bring back out of the stack."""

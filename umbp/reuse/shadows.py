@@ -28,7 +28,7 @@ _MISSES_MIN, _MISSES_MAX = 3, 16
 """So many misses show where a pool ends, and so many are kept. A failed lookup misses, too."""
 
 
-class Reach:
+class Horizon:
     """The stack distance up to which a pool restores, as this engine sees it.
 
     It begins as the pool's capacity. Other engines take a share of that, and other hosts may add to
@@ -62,13 +62,13 @@ class Shadows:
     can have come back at first, so an empty pool has the credit to fill itself with answers.
 
     Args:
-        reach: The size of the shadows.
+        horizon: The size of the shadows.
         exclusive_size: Up to this stack distance, an exclusive pool and the GPU restore together.
         memory: Scores fade within so many requests, or sooner if these fill the pool.
     """
 
-    def __init__(self, reach: Reach, exclusive_size: float, memory: int) -> None:
-        self._reach, self._exclusive_size, self._memory = reach, exclusive_size, memory
+    def __init__(self, horizon: Horizon, exclusive_size: float, memory: int) -> None:
+        self._horizon, self._exclusive_size, self._memory = horizon, exclusive_size, memory
         self._lead, self._forced = 0.0, 0
         self._credit = self._credit_max
 
@@ -83,7 +83,7 @@ class Shadows:
 
     @property
     def _credit_max(self) -> float:
-        return 2 * _STORE_COST * self._reach.size
+        return 2 * _STORE_COST * self._horizon.size
 
     def score(self, prompt: float, answer: float, distance: Distance) -> None:
         """Notes that a pool could restore so many hashes of an earlier prompt, or of an answer."""
@@ -97,7 +97,7 @@ class Shadows:
     def add(self, new: float, answer: float, *, was_resumed: bool) -> None:
         """Notes a request that has ended. ``new`` is the room that it needs, with its answer."""
         self._forced = _AFTER_PREEMPTION if was_resumed else self._forced - bool(answer)
-        kept = math.exp(-max(new / self._reach.size, 1 / self._memory))
+        kept = math.exp(-max(new / self._horizon.size, 1 / self._memory))
         self._lead = kept * self._lead - _STORE_COST * answer
         self._credit = min(kept * self._credit, self._credit_max)
 
@@ -107,7 +107,7 @@ class Shadows:
 
     def _chance(self, distance: float) -> float:
         """Hits fade out around the pool's edge, because the distances are not exact."""
-        size = self._reach.size
+        size = self._horizon.size
         if distance <= NEARLY * size:
             return 1
         end = max(size / NEARLY, self._exclusive_size)

@@ -25,7 +25,7 @@ class Distance(NamedTuple):
     with_answers: float
 
 
-class Stack:
+class TwoStacks:
     """A ring with the room of what each of the last ``length`` requests was the last to use."""
 
     def __init__(self, length: int) -> None:
