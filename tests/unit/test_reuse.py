@@ -132,6 +132,17 @@ def test_a_prefix_takes_room_only_once_for_all_of_its_branches():
     assert model.reuse.distance == pytest.approx(10 + 50 + 5 * 5, abs=5)
 
 
+@pytest.mark.parametrize(("is_kept", "distance"), [(True, 10 * 24), (False, 10 * 14)])
+def test_answers_take_room_only_if_they_are_stored_however_well_they_pay(is_kept, distance):
+    model = ReuseModel(50, 1000)
+    for turn in range(2):
+        for name in range(10):
+            text = prompt(name, 14 + 10 * turn)
+            model.observe(text[: 4 + 10 * turn], text[4 + 10 * turn :], is_kept=is_kept)
+    model.observe(prompt(0, 24))
+    assert model.reuse.distance == pytest.approx(distance, abs=10)
+
+
 def test_states_take_room():
     model = ReuseModel(100, 400)
     for number in range(30 * 3):

@@ -181,7 +181,7 @@ class ReuseModel:
 
     Attributes:
         now: Number of requests so far. No priority is higher.
-        reuse: What the last request has reused, at its distance in the leading shadow.
+        reuse: What the last request has reused, at its distance in the real pool.
     """
 
     def __init__(
@@ -198,6 +198,8 @@ class ReuseModel:
         self._horizon = Horizon(pool_size or capacity or _USUAL_POOL * gpu_size, _HISTORY)
         self._shadows = Shadows(self._horizon, pool_size and pool_size + gpu_size, _HISTORY)
         self._is_own = pool_size > 0
+        # Which of the two stacks stands for the real pool.
+        self._has_answers = False
         self.now = self._gpu_reset_at = 0
         self.reuse = Reuse()
         self._penalties = _Penalties()
@@ -264,6 +266,8 @@ class ReuseModel:
         if len(self._prompts) == _HISTORY:
             self._forget(self._prompts.popleft())
         self._stack.begin(self.now)
+        if answer:
+            self._has_answers = is_kept and (self._shadows.answers_pay or not self._is_own)
         earlier, known = self._match(hashes)
         common = self._find_common(hashes[:known])
         base = common.length if common else 0
@@ -286,14 +290,14 @@ class ReuseModel:
         self._stack.add_prompt(self.now, prompt.length - prompt.base + other_size)
         self._stack.add_answer(self.now, answer_size)
         new = prompt.length - known + other_size
-        added = new + answer_size * self._shadows.answers_pay
+        added = new + answer_size * self._has_answers
         self.reuse = reuse._replace(footprint=self.reuse.footprint + added)
         self._penalties.count_prompt(prompt, is_sample=is_sample)
         self._judge.observe(self.reuse)
         if reuse.size and prompt.has_come_back:
             # So a batch of prompts that never come back cannot raise the floor.
             self._floor = self._stack.number_at(
-                self._judge.spare_size, self.now, with_answers=self._shadows.answers_pay
+                self._judge.spare_size, self.now, with_answers=self._has_answers
             )
         priority = self._rank(prompt)
         self._shadows.add(new + answer_size, len(answer), was_resumed=was_resumed)
@@ -417,7 +421,7 @@ class ReuseModel:
         # KV memory keeps nothing across a reset, so such a reuse says nothing about the mode.
         if number <= self._gpu_reset_at:
             return Reuse()
-        return Reuse(size, distance[self._shadows.answers_pay])
+        return Reuse(size, distance[self._has_answers])
 
     def _score(self, number: int, prompt: int, answer: int, queued: Queued) -> Distance:
         distance = self._stack.distance(number, self.now, queued)
