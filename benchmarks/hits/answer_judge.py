@@ -154,8 +154,8 @@ class _Load:
         models = make_models(setup, gpu_size, drawn.pool) if keeps is None else []
         computed, stored = [0, 0], 0
         for now, (engine, end, text) in enumerate(self._requests, 1):
-            found = gpus[engine].found(text[:end]) if gpus else 0
-            found += pool.found(text[found:end])
+            on_gpu = gpus[engine].found(text[:end]) if gpus else 0
+            found = on_gpu + pool.found(text[on_gpu:end])
             computed[2 * now > len(self._requests)] += end - found
             prompt = text[:end].tolist() if models else []
             is_kept = models[engine].keeps_answer(prompt, tokens=end) if models else bool(keeps)
@@ -167,7 +167,13 @@ class _Load:
             if models:
                 model, answer = models[engine], text[end:].tolist()
                 model.observe(
-                    prompt, answer, is_kept=is_kept, tokens=end, found=found, stored=len(kept)
+                    prompt,
+                    answer,
+                    is_kept=is_kept,
+                    tokens=end,
+                    found=found,
+                    on_gpu=on_gpu,
+                    stored=len(kept),
                 )
                 for one in model.take_dropped():
                     if setup.drops:

@@ -3167,8 +3167,8 @@ MUTANTS: Final = (
     Mutant(
         "answers that the GPU restores score in full",
         "umbp/reuse/model.py",
-        "if is_on_gpu and not",
-        "if False and not",
+        "is_on_gpu=on_gpu > known",
+        "is_on_gpu=False",
         ("tests/unit/test_shadows.py",),
     ),
     Mutant(

@@ -14,20 +14,24 @@ from benchmarks.hits.random_traffic import Bounds, draw
 pytestmark = pytest.mark.slow
 
 _SHORT = Bounds(wave=200, half=(400, 600))
+_ALONE = 1.01, 1.06, 1.12
+_IN_FOUR = 1.02, 1.15, 1.3
+"""Each of four engines has only 200 to 300 requests to learn from."""
 
 
 @pytest.mark.parametrize(
-    ("setup", "seeds"),
+    ("setup", "seeds", "limits"),
     [
-        pytest.param(Setup(), range(24), id="one engine"),
-        pytest.param(Setup(gpu=0.25, drops=False), range(24, 36), id="no drops"),
-        pytest.param(Setup(engines=4, drops=False), range(36, 48), id="blind balancer"),
+        pytest.param(Setup(), range(24), _ALONE, id="one engine"),
+        pytest.param(Setup(gpu=0.25, drops=False), range(24, 36), _ALONE, id="no drops"),
+        pytest.param(Setup(engines=4, drops=False), range(36, 48), _IN_FOUR, id="blind balancer"),
     ],
 )
-def test_the_rule_follows_the_better_fixed_policy(setup, seeds):
+def test_the_rule_follows_the_better_fixed_policy(setup, seeds, limits):
+    median, whole, late = limits
     rows = [judge(draw(seed, _SHORT), setup) for seed in seeds]
     ratios = {one.seed: (round(one.whole, 3), round(one.late, 3)) for one in rows}
-    assert statistics.median(one.whole for one in rows) <= 1.01, ratios
+    assert statistics.median(one.whole for one in rows) <= median, ratios
     # One draw may lose more: at a pool's very edge, a few blocks decide.
-    assert sorted(one.whole for one in rows)[-2] <= 1.06, ratios
-    assert sorted(one.late for one in rows)[-2] <= 1.12, ratios
+    assert sorted(one.whole for one in rows)[-2] <= whole, ratios
+    assert sorted(one.late for one in rows)[-2] <= late, ratios

@@ -127,15 +127,15 @@ def test_answers_that_the_gpu_restores_insure_but_evict_no_document():
     for _ in range(8):
         for one in documents:
             lap(busy, [one], length=0)
-            chats = [talks(model, 1, 2, first=1, length=12) for model in (quiet, busy)]
+            chats = [talks(model, 1, 2, first=1, length=12, on_gpu=13) for model in (quiet, busy)]
     assert chats == [[1, 1], [0, 0]]
 
 
-@pytest.mark.parametrize(("has_windows", "dropped"), [(False, 10), (True, 0)])
-def test_answers_that_the_gpu_restores_go_first_unless_it_lacks_their_windows(has_windows, dropped):
-    model = own(TIGHT, ends=HitEnds(has_windows=has_windows))
+@pytest.mark.parametrize(("on_gpu", "dropped"), [(12, 10), (4, 0)])
+def test_answers_that_come_back_at_once_go_first_only_if_the_gpu_had_them(on_gpu, dropped):
+    model = own(TIGHT)
     for _ in range(10):
-        talks(model, 1, 2)
+        talks(model, 1, 2, on_gpu=on_gpu)
     assert len(model.take_dropped()) == dropped
 
 
@@ -165,7 +165,7 @@ def test_an_answer_that_came_back_is_not_dropped_as_that_of_a_retry(retries_befo
     model, prompt, answer = own(ROOMY), text(10), text(8)
     for _ in range(1 + retries_before):
         model.observe(prompt, answer)
-    model.observe(prompt + answer + text(1))
+    model.observe(prompt + answer + text(1), on_gpu=18)
     model.observe(prompt, answer)
     talks(model, 30, 1)
     dropped = [one.hashes for one in model.take_dropped()]

@@ -16,7 +16,7 @@ import numpy as np
 from umbp.reuse.answers import AnswerRecord, Answers, Dropped
 from umbp.reuse.shadows import Horizon, Shadows
 from umbp.reuse.size_judge import NEARLY, Reuse, SizeJudge
-from umbp.reuse.stack import Distance, Queued, TwoStacks
+from umbp.reuse.stack import Queued, TwoStacks
 
 _HISTORY: Final = 8192
 """How many requests the model remembers."""
@@ -52,7 +52,7 @@ class HitEnds(NamedTuple):
     Attributes:
         rounding: How many hashes a whole hit may lack, because it ends at a block's end.
         point_size: The room of the states or windows that a hit needs at its end.
-        has_windows: Whether it needs windows, of which vLLM keeps none for an answer.
+        has_windows: Whether it needs windows, which exist only at some points.
     """
 
     rounding: float = 2
@@ -196,7 +196,7 @@ class ReuseModel:
         self._judge = SizeJudge(gpu_size, pool_size, stores_twice)
         self._gpu_size, self._ends = gpu_size, ends or HitEnds()
         self._horizon = Horizon(pool_size or capacity or _USUAL_POOL * gpu_size, _HISTORY)
-        self._shadows = Shadows(self._horizon, pool_size and pool_size + gpu_size, _HISTORY)
+        self._shadows = Shadows(self._horizon, pool_size and gpu_size, _HISTORY)
         self._is_own = pool_size > 0
         # Which of the two stacks stands for the real pool.
         self._has_answers = False
@@ -244,6 +244,7 @@ class ReuseModel:
         was_resumed: bool = False,
         tokens: int = 0,
         found: float = math.inf,
+        on_gpu: float = 0,
         stored: float = math.inf,
         queued: Queued | None = None,
         other_size: float = 0,
@@ -257,6 +258,7 @@ class ReuseModel:
             was_resumed: Whether it has needed its own answer after a preemption.
             tokens: The length of its prompt. A next turn may be too short to add a hash.
             found: How many of its hashes the pool or KV memory had, if that is known.
+            on_gpu: How many of them KV memory had.
             stored: How many of its hashes the pool may have got. It cannot lose the others.
             queued: Its time in the queue. None: no request has ended since it arrived.
             other_size: The room of states and windows, which no later prompt takes over.
@@ -277,7 +279,7 @@ class ReuseModel:
         prompt.stored = stored
         if earlier and earlier.is_like(prompt) and queued.began - earlier.number < _SAMPLE_GAP:
             prompt.known, prompt.turn, is_sample = earlier.known, earlier.turn, True
-        self._take_answer(hashes[known:], queued)
+        self._take_answer(hashes[known:], queued, is_on_gpu=on_gpu > known)
         reuse = self._take_over(prompt, earlier, known, queued, is_sample=is_sample)
         # No pool can have what had not ended when the request arrived.
         if earlier and earlier.number <= queued.arrived and known <= earlier.stored:
@@ -294,6 +296,7 @@ class ReuseModel:
         self.reuse = reuse._replace(footprint=self.reuse.footprint + added)
         self._penalties.count_prompt(prompt, is_sample=is_sample)
         self._judge.observe(self.reuse)
+        self._shadows.is_exclusive = self._judge.is_exclusive
         if reuse.size and prompt.has_come_back:
             # So a batch of prompts that never come back cannot raise the floor.
             self._floor = self._stack.number_at(
@@ -371,12 +374,16 @@ class ReuseModel:
         if is_telling and lacking > -math.inf and not self._is_own:
             self._horizon.note(self.now, reuse.distance, is_hit=lacking <= self._ends.rounding)
 
-    def _take_answer(self, new: Sequence[Hashable], queued: Queued) -> None:
+    def _take_answer(self, new: Sequence[Hashable], queued: Queued, *, is_on_gpu: bool) -> None:
         """Takes an answer that the ``new`` hashes of a prompt bring back out of the stack."""
         number, size, usable = self._answers.take_back(new)
-        if size:
-            self._score(number, 0, usable, queued)
-            self._stack.add_answer(number, -size)
+        if not size:
+            return
+        if is_on_gpu:
+            self._shadows.insure(usable)
+        else:
+            self._shadows.score(0, usable, self._stack.distance(number, self.now, queued))
+        self._stack.add_answer(number, -size)
 
     def _take_over(
         self,
@@ -416,22 +423,13 @@ class ReuseModel:
 
     def _lift(self, number: int, size: int, queued: Queued) -> Reuse:
         """Takes hashes from the request that was the last to use them."""
-        distance = self._score(number, size, 0, queued)
-        self._stack.add_prompt(number, -size)
-        # KV memory keeps nothing across a reset, so such a reuse says nothing about the mode.
-        if number <= self._gpu_reset_at:
-            return Reuse()
-        return Reuse(size, distance[self._has_answers])
-
-    def _score(self, number: int, prompt: int, answer: int, queued: Queued) -> Distance:
         distance = self._stack.distance(number, self.now, queued)
-        # KV memory has all answers, but not their windows.
-        is_on_gpu = distance.with_answers <= NEARLY * self._gpu_size and number > self._gpu_reset_at
-        if is_on_gpu and not (answer and self._ends.has_windows):
-            self._shadows.insure(answer)
-        else:
-            self._shadows.score(prompt, answer, distance)
-        return distance
+        self._stack.add_prompt(number, -size)
+        was_reset = number <= self._gpu_reset_at
+        if was_reset or distance.with_answers > NEARLY * self._gpu_size:
+            self._shadows.score(size, 0, distance)
+        # KV memory keeps nothing across a reset, so such a reuse says nothing about the mode.
+        return Reuse() if was_reset else Reuse(size, distance[self._has_answers])
 
     def _rank(self, prompt: _Prompt) -> float:
         priority = max(self.now - self._penalties.by_kind[prompt.kind], self._floor)

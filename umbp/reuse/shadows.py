@@ -63,12 +63,16 @@ class Shadows:
 
     Args:
         horizon: The size of the shadows.
-        exclusive_size: Up to this stack distance, an exclusive pool and the GPU restore together.
+        gpu_size: What the GPU can add to a pool that may become exclusive, else 0.
         memory: Scores fade within so many requests, or sooner if these fill the pool.
+
+    Attributes:
+        is_exclusive: Whether the real pool is. It then holds more.
     """
 
-    def __init__(self, horizon: Horizon, exclusive_size: float, memory: int) -> None:
-        self._horizon, self._exclusive_size, self._memory = horizon, exclusive_size, memory
+    def __init__(self, horizon: Horizon, gpu_size: float, memory: int) -> None:
+        self._horizon, self._gpu_size, self._memory = horizon, gpu_size, memory
+        self.is_exclusive = False
         self._lead, self._forced = 0.0, 0
         self._credit = self._credit_max
 
@@ -108,7 +112,9 @@ class Shadows:
     def _chance(self, distance: float) -> float:
         """Hits fade out around the pool's edge, because the distances are not exact."""
         size = self._horizon.size
-        if distance <= NEARLY * size:
+        # Running requests, and the blocks that are being stored, take half of the GPU.
+        begin = NEARLY * (size + self.is_exclusive * self._gpu_size / 2)
+        if distance <= begin:
             return 1
-        end = max(size / NEARLY, self._exclusive_size)
-        return max(0, end - distance) / (end - NEARLY * size)
+        end = max(size / NEARLY, size + self._gpu_size)
+        return max(0, end - distance) / (end - begin)

@@ -89,7 +89,7 @@ class _Pool:
             self._store(keys, 0, hit if has_lost else 0)
             self._store(keys, prompt_end, len(keys))
         prompt, said = keys[:prompt_end], on_gpu[prompt_end:]
-        priority = model.observe(prompt, said, is_kept=keeps_answer, tokens=tokens)
+        priority = model.observe(prompt, said, is_kept=keeps_answer, tokens=tokens, on_gpu=hit)
         touch(Prefix(keys, PrefixUse.SPARE if is_exclusive else PrefixUse.IDLE, priority=priority))
         for key in keys if is_exclusive else deferred.keys() & keys:
             deferred[key] = max(priority, deferred.get(key, priority))
@@ -107,7 +107,7 @@ class _Pool:
                 self._manager.touch(Prefix(answer, PrefixUse.IDLE, priority=dropped.priority))
                 continue
             self._manager.touch(Prefix(answer, PrefixUse.SPARE))
-            for key in answer:
+            for key in () if self._model.keeps_answer() else answer:
                 self._deferred.pop(key, None)
 
     def _store(self, keys: Sequence[bytes], begin: int, end: int) -> None:

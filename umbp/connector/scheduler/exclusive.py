@@ -32,7 +32,7 @@ from umbp.connector.metadata import RefreshPlan
 from umbp.connector.scheduler.facts import limits_loads
 from umbp.connector.scheduler.lazy import LazyStores
 from umbp.connector.scheduler.views import BlockTable, Request
-from umbp.fsm import LeasePart
+from umbp.fsm import LeasePart, RequestContext
 from umbp.reuse import Dropped, HitEnds, Queued, ReuseModel
 
 if TYPE_CHECKING:
@@ -153,18 +153,20 @@ class ExclusiveMode:
             self._plans[-1].priority = dropped.priority
             return
         self._plans.append(RefreshPlan.of("", PrefixUse.SPARE, hashes, ranges))
-        if self._lazy is not None and self._lazy.has_notes:
+        # With credit, an answer still gets its deferred store.
+        if self._lazy is not None and self._lazy.has_notes and not self.keeps_answers():
             self._lazy.forget(hashes, groups)
 
     def observe(
         self,
-        request: Request,
-        store_end_tokens: int,
+        context: RequestContext,
         table: BlockTable,
         queued: Queued,
         resumed_tokens: int,
     ) -> float:
         """Notes a request that ends, and returns its priority."""
+        request: Request = context.source
+        store_end_tokens = context.store_end_tokens
         hashes, unit = request.block_hashes, self._rules.hash_tokens
         prompt = hashes[: request.num_prompt_tokens // unit]
         answer = hashes[len(prompt) : len(hashes) - len(hashes) % self._block_hashes]
@@ -181,6 +183,7 @@ class ExclusiveMode:
             was_resumed=request.num_preemptions > 0,
             tokens=request.num_prompt_tokens,
             found=found / unit,
+            on_gpu=context.local_tokens / unit,
             stored=min(store_end_tokens, request.num_computed_tokens) / unit,
             queued=queued,
             other_size=others / self._unit,

@@ -135,9 +135,7 @@ class Prefixes:
         # A request with a synchronous load may end before the core hears of the load's end.
         admitted = self._admitted.get(context) or self._admit(context)
         found = admitted.resumed_tokens if is_reusable else request.num_tokens
-        admitted.priority = self._mode.observe(
-            request, context.store_end_tokens, table, admitted.queued, found
-        )
+        admitted.priority = self._mode.observe(context, table, admitted.queued, found)
         self._ending.discard(admitted.number)
         admitted.number = self._mode.now
         self._ending.add(admitted.number)
