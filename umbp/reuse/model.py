@@ -269,7 +269,7 @@ class ReuseModel:
             self._forget(self._prompts.popleft())
         self._stack.begin(self.now)
         if answer:
-            self._has_answers = is_kept and (self._shadows.answers_pay or not self._is_own)
+            self._has_answers = is_kept
         earlier, known = self._match(hashes)
         common = self._find_common(hashes[:known])
         base = common.length if common else 0
