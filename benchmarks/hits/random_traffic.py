@@ -5,6 +5,7 @@ A text is a tuple of ranges of numbers. A number stands for a block, and like a 
 always follows the same beginning. A draw mixes up to three streams, each with a shape of its own.
 """
 
+import abc
 import heapq
 import itertools
 import math
@@ -110,7 +111,7 @@ class Dice(random.Random):
         return self.exactly(max(1, round(mean * self.uniform(1 - _SPREAD, 1 + _SPREAD))))
 
 
-class _Stream:
+class _Stream(abc.ABC):
     """Yields requests without end. Those of one list arrive together.
 
     ``span`` is the number of its requests between two uses of a text.
@@ -136,8 +137,8 @@ class _Stream:
         dice = self._dice
         return [Request(session, next(dice.conversations), prompt, dice.about(self._said))]
 
-    def __iter__(self) -> Iterator[list[Request]]:
-        raise NotImplementedError
+    @abc.abstractmethod
+    def __iter__(self) -> Iterator[list[Request]]: ...
 
 
 class _OneOffs(_Stream):
@@ -309,7 +310,8 @@ class _Chats(_Turns):
 class _Mix:
     def __init__(self, dice: Dice, bounds: Bounds) -> None:
         count = dice.choice([1, 1, 2, 2, 3])
-        kinds = dice.choices([_Chats, _Waves, _Documents, _OneOffs], [4, 3, 2, 1], k=count)
+        known: list[type[_Stream]] = [_Chats, _Waves, _Documents, _OneOffs]
+        kinds = dice.choices(known, [4, 3, 2, 1], k=count)
         if set(kinds) == {_OneOffs}:
             kinds.insert(0, _Chats)
         streams = [kind(dice, bounds) for kind in kinds]

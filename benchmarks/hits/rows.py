@@ -1,10 +1,8 @@
 # SPDX-License-Identifier: Apache-2.0
 """The rows of the table of hits: how they are printed, kept in a file, and judged."""
 
-import fcntl
 import heapq
 import json
-import os
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final, NamedTuple
@@ -12,6 +10,7 @@ from typing import Any, Final, NamedTuple
 import numpy as np
 
 from benchmarks.hits.family_draws import draw_of
+from benchmarks.hits.result_files import locked, replace_text
 
 LOST_RATIO: Final = 1.05
 """umbp loses a hand-made row if it computes more than this many times the best peer's tokens."""
@@ -112,22 +111,16 @@ def read_rows(path: Path) -> tuple[dict[str, Any], dict[Case, list[Run]]]:
 
 
 def write_runs(path: Path, settings: Mapping[str, Any], runs: Sequence[Run]) -> None:
-    """Replaces a file of results at once, so that a run can go on from it after any end."""
-    draft = path.with_name(f"{path.name}.new")
-    draft.write_text(json.dumps({**settings, "runs": runs}) + "\n", encoding="utf-8")
-    draft.replace(path)
+    """Replaces a file of results."""
+    replace_text(path, json.dumps({**settings, "runs": runs}) + "\n")
 
 
 def add_row(path: Path, case: Case, row: Sequence[Run]) -> None:
     """Puts the runs of a case into a file of results, to which other processes add, too."""
-    folder = os.open(path.parent, os.O_RDONLY)
-    try:
-        fcntl.flock(folder, fcntl.LOCK_EX)
+    with locked(path):
         settings, rows = read_rows(path)
         others = [run for one, runs in rows.items() if one.key != case.key for run in runs]
         write_runs(path, settings, [*others, *row])
-    finally:
-        os.close(folder)
 
 
 def _by_case(runs: Iterable[Run]) -> dict[Case, list[Run]]:

@@ -124,7 +124,7 @@ class Occasion(enum.Enum):
     WAITING = "waiting"
     """It is near the front of the queue. The pool should hold the prefix until ``RELEASED``."""
     RENEWED = "renewed"
-    """It still waits, and its prefix has aged in a pool that has no holds."""
+    """It still waits. Without this, an LRU pool would age its prefix, and a server end its hold."""
     RELEASED = "released"
     STARTED = "started"
     RUNNING = "running"

@@ -228,7 +228,7 @@ class ReuseModel:
         return self._judge.is_too_small
 
     def keeps_answer(self, hashes: Sequence[Hashable] = (), *, tokens: int = 0) -> bool:
-        """Returns whether to store the answer to a prompt that begins. All prompts are alike."""
+        """Returns whether to store answers now. The arguments remain for older callers."""
         return self._shadows.stores_answers
 
     def take_dropped(self) -> list[Dropped]:

@@ -107,8 +107,9 @@ class _Pool:
                 self._manager.touch(Prefix(answer, PrefixUse.IDLE, priority=dropped.priority))
                 continue
             self._manager.touch(Prefix(answer, PrefixUse.SPARE))
-            for key in () if self._model.keeps_answer() else answer:
-                self._deferred.pop(key, None)
+            if not self._model.keeps_answer():
+                for key in answer:
+                    self._deferred.pop(key, None)
 
     def _store(self, keys: Sequence[bytes], begin: int, end: int) -> None:
         if begin < end:

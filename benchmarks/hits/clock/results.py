@@ -1,10 +1,8 @@
 # SPDX-License-Identifier: Apache-2.0
 """Keeps the runs in a file, prints their means, and judges them."""
 
-import fcntl
 import itertools
 import json
-import os
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from statistics import fmean
@@ -14,6 +12,7 @@ import attrs
 
 from benchmarks.hits.clock.cases import OURS, PEERS, Contender, Load
 from benchmarks.hits.clock.jobs import Figures
+from benchmarks.hits.result_files import locked, replace_text
 from umbp.errors import ConfigError
 
 LEAST_RATIO: Final = 0.97
@@ -64,15 +63,9 @@ def read(path: Path) -> dict[Key, Result]:
 
 def add(path: Path, result: Result) -> None:
     """Adds a run to a file, or replaces it there. Several processes may fill one file."""
-    folder = os.open(path.parent, os.O_RDONLY)
-    try:
-        fcntl.flock(folder, fcntl.LOCK_EX)
+    with locked(path):
         lines = ",\n".join(map(_line, (read(path) | {result.key: result}).values()))
-        new = path.with_name(f"{path.name}.new")
-        new.write_text(f'{{"runs": [\n{lines}\n]}}\n', encoding="utf-8")
-        new.replace(path)
-    finally:
-        os.close(folder)
+        replace_text(path, f'{{"runs": [\n{lines}\n]}}\n')
 
 
 def _line(result: Result) -> str:
