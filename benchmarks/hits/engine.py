@@ -64,6 +64,7 @@ class _Report(NamedTuple):
     due_s: float
     answers: list[Any]
     received: set[str]
+    failed: frozenset[str]
 
 
 def _untouched(size_bytes: int, **_: Any) -> torch.Tensor:
@@ -175,6 +176,7 @@ class FamilyEngine:
             kv_connector_module_path=connector.module,
             kv_role="kv_both",
             kv_connector_extra_config=connector.options(self.shape),
+            kv_load_failure_policy="recompute",
         )
         with _without_bytes(), contextlib.ExitStack() as stack:
             connector.open(self)  # type: ignore[arg-type]
@@ -237,14 +239,19 @@ class FamilyEngine:
         if answers or received:
             took_s = (connector.stored + connector.loaded - before) * self._block_s
             self._link_free_s = max(self._link_free_s, self._now_s) + took_s
-            reports.append(_Report(self._link_free_s, answers, received))
+            reports.append(_Report(self._link_free_s, answers, received, connector.failed))
         self._now_s += _STEP_S + tokens * _TOKEN_S
-        answers, received = [], set()
+        due = []
         while reports and reports[0].due_s <= self._now_s:
-            answers += reports[0].answers
-            received |= reports.popleft().received
-        joined = functools.reduce(lambda one, other: one.aggregate(other), answers or [None])
-        return KVConnectorOutput(kv_connector_worker_meta=joined, finished_recving=received or None)
+            due.append(reports.popleft())
+        answers = [answer for one in due for answer in one.answers]
+        return KVConnectorOutput(
+            kv_connector_worker_meta=functools.reduce(
+                lambda one, other: one.aggregate(other), answers or [None]
+            ),
+            finished_recving={name for one in due for name in one.received} or None,
+            failed_recving={name for one in due for name in one.failed},
+        )
 
     def _stride(self, query: Query, at: int) -> int:
         """Returns by how many tokens an answer may grow in this step."""

@@ -19,11 +19,24 @@ ROOT = Path(__file__).resolve().parents[2]
 pytestmark = [pytest.mark.xslow, pytest.mark.shared]
 needs_plans = pytest.mark.skipif(vllm_is_before(0, 36), reason="the table plans with vLLM 0.36")
 
+WITH_FAILING_LOADS = """
+import sys
+from benchmarks.hits import table
+table._pretend_gpu()
+from benchmarks.hits.connectors import _Umbp
+def execute(self, metadata, real=_Umbp.execute):
+    answers, received = real(self, metadata)
+    self.failed = frozenset(received)
+    return answers, received
+_Umbp.execute = execute
+sys.exit(table.main(sys.argv[1:]))
+"""
 
-def table(flags, path):
+
+def table(flags, path, program=(str(ROOT / "benchmarks" / "hits"),)):
     """Runs the table, which must meet its limits. Returns its rows."""
     # vLLM must take the code paths of a GPU from its first import.
-    command = [sys.executable, str(ROOT / "benchmarks" / "hits"), *flags.split(), "--json", path]
+    command = [sys.executable, *program, *flags.split(), "--json", path]
     done = subprocess.run(command, capture_output=True, text=True, check=False, cwd=ROOT)
     assert done.returncode == 0, done.stdout + done.stderr
     return read_rows(path)[1]
@@ -59,6 +72,15 @@ def test_draws_reuse_the_peers_and_go_on_from_their_file(tmp_path):
     umbp, simple = after[outdated.case]
     assert simple == outdated
     assert 0 < umbp.computed < umbp.prompt == simple.prompt
+
+
+@needs_plans
+def test_a_load_that_fails_is_no_hit(tmp_path):
+    flags = "--families llama --setups memory --traffic documents --pools 16 --seeds 0 "
+    flags += "--connectors umbp"
+    ((good,),) = table(flags, tmp_path / "good.json").values()
+    ((bad,),) = table(flags, tmp_path / "bad.json", ("-c", WITH_FAILING_LOADS)).values()
+    assert bad.computed > 2 * good.computed
 
 
 @pytest.mark.parametrize("kind", TRAFFIC)
