@@ -129,6 +129,13 @@ MUTANTS: Final = (
         _pasted("a_request_waits_only_once_for_a_store_whose_room_others_take"),
     ),
     Mutant(
+        "a hybrid's load that just fits overwrites blocks that are not stored",
+        "umbp/connector/scheduler/lazy.py",
+        "if least > free or",
+        "if loaded > free or",
+        (f"{LAZY}::test_a_load_that_just_fits_waits_for_the_blocks_that_it_overwrites",),
+    ),
+    Mutant(
         "new requests take the blocks for which a running one waits",
         "umbp/connector/scheduler/side.py",
         "self._questions.queue.is_closed |= waits",

@@ -394,6 +394,25 @@ def test_notes_of_blocks_that_were_reused_do_not_pile_up() -> None:
 # ---------------------------------------------------------------- sizes
 
 
+@pytest.mark.parametrize(
+    "other",
+    [
+        Group(1, 4, False, False, False, max_blocks=9, window_tokens=4),
+        Group(1, 4, True, False, False, start_blocks=2),
+    ],
+)
+def test_a_load_that_just_fits_waits_for_the_blocks_that_it_overwrites(memory, other) -> None:
+    """Beside its full attention, the load takes one block."""
+    groups = [Group(0, 4, False, False, False), other]
+    memory.lazy = LazyStores(memory.core, memory.pool, STEP, groups=groups, always=False)
+    free = len(memory.compute(BLOCKS - 1))
+    depths = []
+    for blocks in (free - 1, free + 1):
+        request = SimpleNamespace(num_tokens=4 * blocks + 1, block_hashes=[])
+        depths.append(memory.lazy.unstored_depth(request, 0, 4 * blocks))
+    assert depths == [free, 0]
+
+
 def test_a_step_takes_blocks_of_every_group() -> None:
     attention = Group(0, 16, is_state=False, is_fine=False, drops_unit=False)
     state = Group(1, 64, is_state=True, is_fine=False, drops_unit=False, start_blocks=2)

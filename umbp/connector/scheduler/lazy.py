@@ -180,7 +180,9 @@ class LazyStores:
         # Its later steps cannot wait, and an exclusive pool has given up its copies.
         count = loaded + min(computed, self._step * (1 if self._always else _STEPS_AHEAD))
         search = (count, local_tokens, free)
-        if loaded > free or search == self._cleared:
+        # ``loaded`` may be too high for windows and states, so it cannot show that vLLM refuses.
+        least = sum(-(-load_tokens // one.block_tokens) for one in self._groups if one.is_full)
+        if least > free or search == self._cleared:
             return 0
         has_room = free > self._kept_free(self._core.reserved_blocks)
         may_begin = has_room and not self._waited_in_vain and not self._core.decline_lazy(1)
