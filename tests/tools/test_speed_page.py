@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.hits.rows import LOST_RATIO, ratio, read_rows
+from benchmarks.hits.rows import DRAWS_LIMIT, LOST_RATIO, ratio, read_rows, spreads
 from benchmarks.serve.figures import THROUGHPUT, TURN, median
 
 ROOT = Path(__file__).parents[2]
@@ -148,23 +148,34 @@ def test_the_manual_compares_the_computed_tokens_of_every_round(samples):
     assert f"it computed {min(saved):.0f} to {max(saved):.0f} % fewer" in page("docs/speed.md")
 
 
-def test_the_manual_has_the_range_of_each_family_and_names_every_lost_case():
+def test_the_manual_has_the_spread_of_each_family_and_names_every_lost_case():
     _, rows = read_rows(ROOT / "benchmarks/results/hits_families.json")
     ratios, manual = {case: ratio(runs) for case, runs in rows.items()}, page("docs/speed.md")
-    for family in {case.family for case in rows}:
-        own = [found for case, found in ratios.items() if case.family == family]
-        ample = [runs for case, runs in rows.items() if case.family == family and case.pool == 16]
-        stored = [{run.connector: run.stored_bytes for run in runs} for runs in ample]
-        most = max(one["umbp"] / one["offloading"] for one in stored)
-        lost = sum(one > LOST_RATIO for one in own)
-        cells = (str(len(own)), f"{min(own):.2f}", f"{max(own):.2f}", str(lost), f"{most:.2f}")
-        assert row(f"`{family}`", *cells) in manual
-    for (family, setup, traffic, pool), found in ratios.items():
-        line = f"| `{family}` | {setup} | `{traffic}` | {pool:g} | {found:.2f} |"
-        assert (line in manual) == (found > LOST_RATIO)
-    readme = page("README.md")
-    assert f"[{len(ratios)} simulated cases]" in readme
-    assert f"{min(ratios.values()):.2f} to {max(ratios.values()):.2f} times" in readme
+    stored = {
+        case.family: {run.connector: run.stored_bytes for run in runs}
+        for case, runs in rows.items()
+        if (case.seed, case.pool) == (None, 16)
+    }
+    labels = {"memory": "with `memory`", "shared": "with `shared`", "disk": "with a disk"}
+    labels |= {"all": "**all**", **{family: f"`{family}`" for family in stored}}
+    groups = spreads(ratios)
+    assert set(groups) == set(labels)
+    for name, (count, *figures) in groups.items():
+        size = f"{stored[name]['umbp'] / stored[name]['offloading']:.2f}" if name in stored else ""
+        assert row(labels[name], str(count), *(f"{one:.2f}" for one in figures), size) in manual
+    made = [found for case, found in ratios.items() if case.seed is None]
+    assert f"{len(made)} hand-made cases" in manual
+    assert f"Their ratios are {min(made):.2f} to {max(made):.2f}." in manual
+    for case, found in ratios.items():
+        line = (
+            f"| `{case.family}` | {case.setup} | `{case.traffic}` | {case.pool:g} | {found:.2f} |"
+        )
+        assert (line in manual) == (found > (LOST_RATIO if case.seed is None else DRAWS_LIMIT))
+        assert f"{line} CAUSE" not in manual
+    readme, every = page("README.md"), groups["all"]
+    assert f"[{every.draws} simulated draws" in readme
+    assert f"computes {every.median:.2f} times as many" in readme
+    assert f"{every.high:.2f} times at the 95th percentile" in readme
 
 
 def test_the_page_of_benchmarks_has_the_medians_beside_copies():
