@@ -114,7 +114,8 @@ def pool(request, tmp_path):
         if variant == "lru":
             options["eviction_policy"] = "lru"
         if variant == "disk":
-            # Neither tier holds the queue.
+            # The tiers may keep different prompts, but even together they cannot hold the queue.
+            options["capacity_bytes" if backend == "shared" else "total_capacity_bytes"] //= 2
             options |= {"disk_path": str(tmp_path / "kv"), "disk_capacity_bytes": size_bytes}
             options["disk_restore"] = "always"
         return backend, options

@@ -764,6 +764,13 @@ MUTANTS: Final = (
         (OVERLOAD,),
     ),
     Mutant(
+        "a waiting request keeps a prompt that has lost its state",
+        "umbp/backends/cache/manager.py",
+        "left[row] >= 0 and not is_past_end",
+        "left[row] >= 0",
+        ("tests/unit/backends/cache/test_manager.py",),
+    ),
+    Mutant(
         "a round of renewals ends with the last of the queue",
         "umbp/fsm/refreshes.py",
         "request = self._round.pop()",

@@ -218,7 +218,8 @@ class Prefix:
         priority: For ``IDLE``: the pool should evict lower priorities first. Priorities rise with
             time, and are higher for prompts that are likely to come back.
         tail_counts: Lists the groups with a window or a recurrent state. For ``WAITING``, the load
-            needs so many objects of each, counted back from the last that exists.
+            needs so many objects of each, counted back from the last that exists. It cannot use
+            the other groups' objects after that one.
         is_renewal: It repeats a ``WAITING`` refresh. The renewals of an engine come in rounds, and
             the request that starts next comes last in its round.
     """

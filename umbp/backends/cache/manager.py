@@ -70,17 +70,30 @@ class _Transfer:
     new_shards: list[Shard] = attrs.field(factory=list)
 
 
-def needed(prefix: Prefix, present: Sequence[bool]) -> list[bool]:
-    """Marks the objects that a load would read. The states and windows of earlier turns may age."""
-    marks, keys = list(present), prefix.keys
+def needed(prefix: Prefix, present: Sequence[bool], *, is_all: bool = True) -> list[bool]:
+    """Marks the objects that a load would read. The states and windows of earlier turns may age.
+
+    So may the full attention after the last state or window, because no hit ends there. That is
+    known only if ``present`` ``is_all`` that the pool has, in any tier.
+    """
+    marks, keys, counts = list(present), prefix.keys, prefix.tail_counts
     left: dict[bytes, float] = {}
+    # A pipeline stage may have no layer with a state or a window.
+    is_past_end = is_all and any(split_prefix(key)[1] in counts for key in keys)
+    next_blocks: dict[bytes, int] = {}
     for at in reversed(range(len(marks))):
         if marks[at]:
             row = keys[at][GROUP_AND_RANK]
             if row not in left:
-                left[row] = prefix.tail_counts.get(split_prefix(keys[at])[1], math.inf)
+                left[row] = counts.get(split_prefix(keys[at])[1], math.inf)
             left[row] -= 1
-            marks[at] = left[row] >= 0
+            is_past_end = is_past_end and left[row] == math.inf
+            marks[at] = left[row] >= 0 and not is_past_end
+            if is_past_end:
+                next_blocks[row] = at
+    # With a drafter, vLLM looks one block further than its hit.
+    for at in () if is_past_end else next_blocks.values():
+        marks[at] = True
     return marks
 
 
@@ -236,7 +249,8 @@ class LocalManager(CacheManager):
             present = [slot != ABSENT for slot in slots]
             self.tail_groups.update(prefix.tail_counts)
             if prefix.tail_counts and prefix.use is PrefixUse.WAITING:
-                marked = zip(slots, needed(prefix, present), strict=True)
+                marks = needed(prefix, present, is_all=self.copies is None)
+                marked = zip(slots, marks, strict=True)
                 slots = [slot if is_needed else ABSENT for slot, is_needed in marked]
             self._policy.on_touch(slots, prefix)
             self._lineage.note_touched(prefix)

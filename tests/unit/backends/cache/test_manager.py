@@ -228,6 +228,27 @@ def test_a_waiting_request_lets_the_states_of_its_earlier_turns_age(policy):
     assert found(manager, *keys, other) == [*blocks[:3], states[2], other]
 
 
+@pytest.mark.parametrize("policy", [LruPolicy, PriorityPolicy])
+@pytest.mark.parametrize(
+    ("state_count", "names_states", "kept"), [(0, True, 0), (1, True, 2), (0, False, 4)]
+)
+def test_a_waiting_request_keeps_no_blocks_at_which_no_hit_can_end(
+    policy, state_count, names_states, kept
+):
+    """A drafter needs one block after the state. A pipeline stage may have no states at all."""
+    manager, space = open_manager(8 + state_count, policy=policy), KeySpace(bytes(16))
+    hashes = [bytes([at + 1]) * 32 for at in range(4)]
+    blocks, states = (space.keys(hashes, epoch=0, group_index=at, rank=0) for at in range(2))
+    store(manager, *blocks, *states[:state_count])
+    store(manager, *new_keys(4))
+    keys = [key for pair in zip(blocks, states, strict=True) for key in pair[: 1 + names_states]]
+    manager.touch(Prefix(keys, PrefixUse.WAITING, "request", tail_counts={1: 1}))
+    store(manager, *new_keys(4))
+    assert found(manager, *keys) == [
+        key for key in keys if key in (*blocks[:kept], *states[:state_count])
+    ]
+
+
 def test_a_small_store_evicts_few_objects_even_in_a_large_pool():
     manager, _ = scattered_pool(100_000)
     assert not store(manager, *new_keys(1), size=16 * SIZE).missing_keys
