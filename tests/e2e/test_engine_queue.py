@@ -24,7 +24,7 @@ pytestmark = pytest.mark.xslow
 
 AGENTS, TURNS, FIRST_TOKENS, ADDED_TOKENS = 16, 4, 800, 32
 POOL_SHARE = 10 / AGENTS
-COMPUTED_MAX = 0.7
+COMPUTED_MAX = 0.65
 
 _STEPS = {"max_num_seqs": AGENTS, "max_model_len": 1024}
 MODELS = {

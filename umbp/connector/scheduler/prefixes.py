@@ -350,6 +350,10 @@ class Prefixes:
             return None
         admitted.is_unkept, end = True, context.planned_tokens
         ranges = [self._rules.block_ends(group, end) for group in self._full]
+        # The last window may begin in an earlier turn, and then no other store has all of it.
+        last = end - end % max(group.block_tokens for group in self._rules.groups)
+        windows = {one.index for one in self._rules.groups if not (one.is_full or one.is_state)}
+        ranges += (one for one in self._rules.used_ranges(last, last) if one[0] in windows)
         plan = self._plan(context.source, PrefixUse.RUNNING, ranges)
         if (check := self._watch(context, admitted, plan, end)) is None:
             return None
