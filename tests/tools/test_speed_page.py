@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from benchmarks.hits.clock import results as clock
 from benchmarks.hits.rows import DRAWS_LIMIT, LOST_RATIO, ratio, read_rows, spreads
 from benchmarks.serve.figures import THROUGHPUT, TURN, median
 
@@ -176,6 +177,32 @@ def test_the_manual_has_the_spread_of_each_family_and_names_every_lost_case():
     assert f"[{every.draws} simulated draws" in readme
     assert f"computes {every.median:.2f} times as many" in readme
     assert f"{every.high:.2f} times at the 95th percentile" in readme
+
+
+def test_the_manual_has_every_run_of_the_clock_and_no_backend_loses():
+    runs = clock.read(ROOT / "benchmarks/results/hits_clock.json")
+    rows = {}
+    for (load, contender, _), one in runs.items():
+        by_agents = rows.setdefault((load.family, load.engines, contender), {})
+        by_agents.setdefault(load.agents, []).append(one.figures)
+
+    def cell(seeds):
+        assert len(seeds) == 3
+        turns = statistics.fmean(one.turns_a_minute for one in seeds)
+        return f"{turns:.1f} / {statistics.fmean(one.ttft_p90_s for one in seeds):.0f}"
+
+    for (family, engines, contender), found in rows.items():
+        columns = (16, 24, 32, 48) if engines == 1 else (16, 32)
+        cells = (cell(found[agents]) if agents in found else "" for agents in columns)
+        assert row(*cells) in page("docs/speed.md"), (family, engines, str(contender))
+    assert min(one.ratio for one in clock.pairs(runs.values())) >= clock.LEAST_RATIO
+    ours, *peers = (
+        statistics.fmean(one.turns_a_minute for one in rows["llama", 1, clock.Contender(name)][32])
+        for name in ("umbp", *clock.PEERS)
+    )
+    for theirs in peers:
+        said = f"serves {ours:.0f} turns a minute, and those connectors serve {theirs:.0f} "
+        assert said in page("README.md")
 
 
 def test_the_page_of_benchmarks_has_the_medians_beside_copies():
