@@ -26,6 +26,7 @@ from vllm.v1.structured_output import StructuredOutputManager
 from benchmarks.control_plane.engine import Shape
 from benchmarks.hits.connectors import Counted
 from benchmarks.hits.families import Plan
+from benchmarks.hits.reports import Report, take_due
 from benchmarks.hits.traffic import Query
 from umbp.backends.host import buffer, options, pool
 from umbp.connector.identity import settings
@@ -58,13 +59,6 @@ class Counts(NamedTuple):
     prompt: int
     computed: int
     stored_bytes: int
-
-
-class _Report(NamedTuple):
-    due_s: float
-    answers: list[Any]
-    received: set[str]
-    failed: frozenset[str]
 
 
 def _untouched(size_bytes: int, **_: Any) -> torch.Tensor:
@@ -147,7 +141,7 @@ class FamilyEngine:
         # How far each request has once had KV, but at least the length of its prompt.
         self._reached: dict[str, int] = {}
         self._steps: deque[tuple[Any, set[str], KVConnectorOutput]] = deque()
-        self._reports: deque[_Report] = deque()
+        self._reports: deque[Report] = deque()
         self._now_s = self._link_free_s = 0.0
         self._computed = 0
         self._drafts = plan.vllm_config.speculative_config is not None
@@ -239,19 +233,9 @@ class FamilyEngine:
         if answers or received:
             took_s = (connector.stored + connector.loaded - before) * self._block_s
             self._link_free_s = max(self._link_free_s, self._now_s) + took_s
-            reports.append(_Report(self._link_free_s, answers, received, connector.failed))
+            reports.append(Report(self._link_free_s, answers, received, connector.failed))
         self._now_s += _STEP_S + tokens * _TOKEN_S
-        due = []
-        while reports and reports[0].due_s <= self._now_s:
-            due.append(reports.popleft())
-        answers = [answer for one in due for answer in one.answers]
-        return KVConnectorOutput(
-            kv_connector_worker_meta=functools.reduce(
-                lambda one, other: one.aggregate(other), answers or [None]
-            ),
-            finished_recving={name for one in due for name in one.received} or None,
-            failed_recving={name for one in due for name in one.failed},
-        )
+        return take_due(reports, self._now_s)
 
     def _stride(self, query: Query, at: int) -> int:
         """Returns by how many tokens an answer may grow in this step."""

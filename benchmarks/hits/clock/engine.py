@@ -10,17 +10,17 @@ import hashlib
 import math
 from collections import deque
 from collections.abc import Callable
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 import attrs
 import numpy as np
 from vllm.sampling_params import SamplingParams
-from vllm.v1.outputs import KVConnectorOutput
 from vllm.v1.request import Request, RequestStatus
 
 from benchmarks.hits.clock.jobs import Blocks, Job
 from benchmarks.hits.clock.times import Times
 from benchmarks.hits.connectors import Counted
+from benchmarks.hits.reports import Report, take_due
 from umbp.sim.releases import vllm_is_before
 from umbp.sim.workers import runner_output
 
@@ -31,13 +31,6 @@ _TIMERS_S: Final = 2.0
 """While an engine has requests, it runs a step at least this often, for a connector's timers."""
 _ROUNDING: Final = 1e-6
 _TAKES_ARRAYS: Final = not vllm_is_before(0, 36)
-
-
-class _Report(NamedTuple):
-    due_s: float
-    answers: list[Any]
-    received: set[str]
-    failed: frozenset[str]
 
 
 @attrs.frozen
@@ -72,7 +65,7 @@ class TimedEngine:
         self.jobs: dict[str, Job] = {}
         self._scheduler, self._connector, self._on_end = scheduler, connector, on_end
         self._times, self._blocks = times, blocks
-        self._reports: deque[_Report] = deque()
+        self._reports: deque[Report] = deque()
         self._step: _Step | None = None
         self._loads_end_s = self._stores_end_s = 0.0
         self._has_arrival = False
@@ -127,20 +120,13 @@ class TimedEngine:
         """Hands vLLM the results of a step. Returns whether a transfer has ended."""
         for job in step.decoding:
             job.reached += (now_s - step.begun_s) / step.decode_s if step.decode_s else 1
-        reports = []
-        while self._reports and self._reports[0].due_s <= now_s:
-            reports.append(self._reports.popleft())
-        answers = [answer for one in reports for answer in one.answers] or [None]
-        result = KVConnectorOutput(
-            kv_connector_worker_meta=functools.reduce(lambda a, b: a.aggregate(b), answers),
-            finished_recving={name for one in reports for name in one.received} or None,
-            failed_recving={name for one in reports for name in one.failed},
-        )
+        open_count = len(self._reports)
+        result = take_due(self._reports, now_s)
         self.failed_loads += len(result.failed_recving)
         ids = list(step.output.num_scheduled_tokens)
         sampled: list[list[int]] = [[] for _ in ids]
         self._scheduler.update_from_output(step.output, runner_output(ids, sampled, result))
-        return bool(reports)
+        return len(self._reports) < open_count
 
     def _decode(self, request: Request, now_s: float) -> Job | None:
         """Lets a running request go on with its answer. Returns its job if it still decodes."""
@@ -182,5 +168,5 @@ class TimedEngine:
         if count := connector.stored - stored:
             self._stores_end_s = max(self._stores_end_s, now_s) + count * block_s
             due_s = max(due_s, self._stores_end_s)
-        self._reports.append(_Report(due_s, answers, received, connector.failed))
+        self._reports.append(Report(due_s, answers, received, connector.failed))
         return True
