@@ -114,7 +114,7 @@ def _promise_section() -> Iterator[str]:
         "* With `load_async` off, stores wait for a step without a load, and may be lost.\n"
         "* A preempted or aborted request may lose a recurrent state that ends inside a block.\n"
         "* With EAGLE or MTP, a prompt may lose "
-        "[its last state](../docs/models.md#the-size-of-a-models-kv).\n"
+        "[its last state](../docs/models.md#where-a-hit-can-end).\n"
     )
     yield (
         "Running stores pin at most `max_pinned_percent` of KV memory. Further stores keep their "

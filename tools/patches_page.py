@@ -51,7 +51,7 @@ Plain data that umbp creates itself needs no row, such as an event or a simulate
 
 These give wrong tokens without umbp, too. But umbp would store the wrong KV, so that it outlives a
 reset and reaches other engines. `tests/cases/test_vllm_faults.py` shows the first three on
-vLLM's scheduler, without a connector. If a release mends one, its test fails in `make next`,
+vLLM's scheduler, without a connector. If a release fixes one, its test fails in `make next`,
 and names the patch that is needless.
 
 1. **Before 0.36, vLLM copies a block before it is filled.** A hit ends inside a block of the same
@@ -77,7 +77,7 @@ and names the patch that is needless.
 vLLM can also hang beside any connector that loads. With asynchronous scheduling, it keeps the
 blocks of its copies until a step has computed, also if that step needs them. umbp frees them.
 `tests/cases/test_model_families.py` shows the hang without umbp.
-umbp does not mend the hang of another connector's loads with sliding windows, which
+umbp does not fix the hang of another connector's loads with sliding windows, which
 [A second connector](second-connector.md#with-sliding-windows) describes.
 `tests/property/test_soak_findings.py` shows it without umbp.
 
