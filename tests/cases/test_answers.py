@@ -94,6 +94,25 @@ def has_all_sent(engine):
     return all(held.issuperset(part.block_hashes) for one in sent for part in one.parts)
 
 
+def in_lock_step(engine):
+    """Lets each step wait for the pool's threads, which simulated steps outrun by chance."""
+    pool, step = engine.workers.connectors[0].worker_side._pool, engine.step
+
+    def is_at_rest():
+        jobs = engine.connector.scheduler_side.core.leases
+        runners = pool._runner._lanes
+        is_copying = any(one.is_open(job_id) for one in runners for job_id in jobs)
+        return not is_copying and pool._upkeep._last_task() is None
+
+    def waiting_step():
+        worked = step()
+        until(is_at_rest)
+        return worked
+
+    engine.step = waiting_step
+    return engine
+
+
 def stored_bytes(engine):
     return engine.counters()["bytes_stored"]
 
@@ -182,7 +201,7 @@ def test_answers_that_nobody_brings_back_evict_no_document(start, kind, policy, 
 
 @pytest.mark.parametrize("documents", [4, 9])
 def test_documents_that_have_ended_evict_no_new_chat(start, documents):
-    engine = start(blocks=100, total_capacity_bytes=340 * PAGE_BYTES)
+    engine = in_lock_step(start(blocks=100, total_capacity_bytes=340 * PAGE_BYTES))
     readers = Users(engine, 0, seed=1)
     for _ in range(documents):
         readers.prompts = [readers.words(20 * QUESTION + 1)]

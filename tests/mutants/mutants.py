@@ -3433,8 +3433,8 @@ MUTANTS: Final = (
     Mutant(
         "a waiting request refreshes all its earlier states",
         "umbp/backends/cache/manager.py",
-        "marks[at] = left[row] >= 0",
-        "pass",
+        "marks[at] = left[row] >= 0 and",
+        "marks[at] = True and",
         (MANAGER,),
     ),
     Mutant(
