@@ -30,7 +30,7 @@ _LAST: Final = (
 """These are rarely needed."""
 
 _INTRODUCTION: Final = f"""\
-# Options
+# Configuration options
 
 All options go into `{DEFAULT_WHERE}`, as in [this configuration](quickstart.md#configure).
 You need the table of [your backend](sizing.md#choose-a-backend), and that of
@@ -47,6 +47,7 @@ _SPELLINGS: Final = """\
 | --- | --- |
 | 32 times 1024³ bytes | `"32GiB"`, `"32Gi"`, and `"32G"` as in vLLM (not as in Kubernetes) |
 | 32 times 1000³ bytes | `"32GB"`, `32e9`, and `"32g"` as in vLLM |
+| a rate, in an option whose name ends in `_per_s` | `"4GiB/s"`, `"4GiB"` |
 | a time in ms | `30000`, `"30s"` |
 | a number | `1000000`, `"1,000,000"` |
 | true | `true`, `"true"`, `"yes"`, `"on"`, `1` |

@@ -27,7 +27,14 @@ import attrs
 from umbp.compat.imports import keep_old_names
 from umbp.compat.options import drop_retired
 from umbp.errors import ConfigError, UsageError
-from umbp.values import AmbiguousValue, parse_bool, parse_count, parse_milliseconds, parse_number
+from umbp.values import (
+    AmbiguousValue,
+    parse_bool,
+    parse_count,
+    parse_milliseconds,
+    parse_number,
+    without_per_second,
+)
 from umbp.values import parse_size as parse_size
 
 DEFAULT_WHERE: Final = "kv_connector_extra_config"
@@ -64,7 +71,8 @@ def option(  # noqa: PLR0913 - one keyword for each column of the table
 
     Set ``default`` to ``REQUIRED`` if users must choose a value. ``help`` has one or two sentences.
     If ``unit`` is "bytes", users can also write a size such as "32GiB". If it is "ms", they can
-    write a time such as "30s". If it is "path", ``~`` means their home.
+    write a time such as "30s". If it is "path", ``~`` means their home. An option whose name
+    ends in ``_per_s`` is a rate, so its value may end in "/s".
     """
     metadata = {
         "help": help,
@@ -210,8 +218,10 @@ def _typed(
     value: Any, attribute: "attrs.Attribute[Any]", kinds: tuple[type, ...], where: str
 ) -> Any:
     """Converts a value to the option's type. For example, the size "1KiB" becomes 1024."""
+    is_rate = type(value) is str and attribute.name.endswith("_per_s") and str not in kinds
     try:
-        value = _converted(value, attribute.metadata, kinds)
+        plain = without_per_second(value) if is_rate else value
+        value = _converted(plain, attribute.metadata, kinds)
     except AmbiguousValue as error:
         raise ConfigError(f"{where}: option {attribute.name}: {error}") from None
     except (ValueError, OverflowError):

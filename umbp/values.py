@@ -17,6 +17,7 @@ _GROUPED: Final = re.compile(
 )
 _POINT_OR_GROUP: Final = re.compile(r"[1-9]\d{0,2}\.\d{3}")
 _SIZE_UNIT: Final = re.compile(rf"([{_PREFIXES}])(i?)(b?)", re.IGNORECASE)
+_PER_SECOND: Final = re.compile(r"/ ?s(ec)?$", re.IGNORECASE)
 _MILLISECONDS: Final = {"ms": 1, "s": 1000, "sec": 1000, "min": 60_000, "h": 3_600_000}
 _TRUTHS: Final = {
     **dict.fromkeys(("true", "yes", "on", "1"), True),
@@ -74,6 +75,16 @@ def parse_size(text: str) -> int:
     if prefix.isupper() and not binary and byte == "b":
         raise AmbiguousValue(f"{text!r} can mean bits or bytes; write {prefix}B or {prefix}iB")
     return int(number * _factor(prefix, is_binary=bool(binary) or (prefix.isupper() and not byte)))
+
+
+def parse_rate(text: str) -> int:
+    """Converts a rate such as "4GiB/s" or "4GiB" to bytes per second."""
+    return parse_size(without_per_second(text))
+
+
+def without_per_second(text: str) -> str:
+    """Removes the "/s" with which the value of a rate may end."""
+    return _PER_SECOND.sub("", text.strip()).rstrip()
 
 
 def parse_milliseconds(text: str) -> Fraction:

@@ -211,7 +211,7 @@ def test_a_new_master_learns_what_the_nodes_hold(peer: PeerProcess, master: Mast
     peer.run(peer_calls.until_done, "store", B)
     peer.run(peer_calls.until_found, {**A, **B})
     lines = peer.run(peer_calls.log_lines, "umbp.backends.mori.master.link")
-    assert f"{gone}; vLLM computes all prompts until it is back" in lines
+    assert f"{gone}; vLLM prefills all prompts until it is back" in lines
     assert f"the master at {master.address} answers again" in lines
 
 

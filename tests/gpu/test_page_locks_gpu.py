@@ -85,8 +85,8 @@ def test_an_engine_without_page_locks_restores_the_same_tokens(engines):
                 assert restored.external_tokens == hit.local_tokens > 0
                 assert restored.tokens == hit.tokens
             assert len(set(hit.tokens)) > 5, "output does not vary, so it proves nothing"
-            assert engine.log().count("refuses to page-lock") == 1
-            assert "cannot overlap with computing here" not in engine.log()
+            assert engine.log().count("refuses to pin") == 1
+            assert "cannot overlap with compute here" not in engine.log()
         finally:
             engines.close()
 

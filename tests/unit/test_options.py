@@ -113,6 +113,42 @@ def test_a_value_with_one_meaning_is_accepted(name, typed, value):
     assert (found, type(found)) == (value, type(value))
 
 
+@attrs.frozen
+class Rates:
+    write_bytes_per_s: int = option(1, help="Writes.", unit="bytes", minimum=1)
+    calls_per_s: float = option(1.0, help="Calls.")
+    label_per_s: str = option("", help="Any text.")
+
+
+@pytest.mark.parametrize(
+    ("name", "typed", "value"),
+    [
+        ("write_bytes_per_s", "4GiB/s", 4 << 30),
+        ("write_bytes_per_s", " 500 MB / sec ", 500_000_000),
+        ("write_bytes_per_s", "4GiB", 4 << 30),
+        ("calls_per_s", "2.5/s", 2.5),
+        ("label_per_s", "a/s", "a/s"),
+    ],
+)
+def test_a_rate_may_end_in_per_second(name, typed, value):
+    (rates,) = parse_options({name: typed}, Rates)
+    assert getattr(rates, name) == value
+
+
+@pytest.mark.parametrize(
+    ("name", "typed"),
+    [
+        ("capacity_bytes", "7/s"),
+        ("lookup_timeout_ms", "7/s"),
+        ("write_bytes_per_s", "4GiB/h"),
+        ("write_bytes_per_s", "4GiB/s/s"),
+        ("write_bytes_per_s", "/s"),
+    ],
+)
+def test_only_a_rate_may_end_in_per_second_and_only_once(name, typed):
+    assert f"option {name} is {typed!r}, expected" in refusal({name: typed}, Engine, Pool, Rates)
+
+
 def test_a_value_with_two_meanings_is_refused_with_both():
     assert "'1Kb' can mean bits or bytes; write KB or KiB" in refusal({"capacity_bytes": "1Kb"})
     assert "'5.000' can mean 5 or 5000" in refusal({"lookup_timeout_ms": "5.000"})

@@ -167,7 +167,7 @@ class DistributedPool(ClientPool):
                 open_spare, self._library, self._options, self._site, plan, master
             )
             self._detour = Detour(client, self._identity, self._link, master, opener)
-            self._watch.start(self._detour.check, "mend a broken RDMA connection")
+            self._watch.start(self._detour.check, "fix a broken RDMA connection")
 
     def _client_for_jobs(self, client: MoriClient) -> ObjectClient:
         return CheckedClient(self._detour or client, self._wrong)

@@ -58,14 +58,14 @@ class MemoryOptions(PoolOptions):
     dedup_tp_replicated_kv: bool | None = option(
         None,
         help="Keep one copy of each block for tensor-parallel ranks that hold the same KV, as "
-        "with MLA or more ranks than KV heads. Each then page-locks their whole pool. Default: "
+        "with MLA or more ranks than KV heads. Each then pins their whole pool. Default: "
         "true, but false on ROCm, where this may fail for large pools.",
     )
     eviction_policy: str = option(
         "prefix",
-        help="What a full pool evicts first. `prefix` evicts prompts that are unlikely to come "
-        "back. While the pool is too small, it also evicts blocks that the GPU still has. `lru` "
-        "evicts the least recently used prompt, which causes fewer copies and fewer hits.",
+        help="What a full pool evicts first. `prefix` evicts prefixes that are unlikely to be "
+        "reused. While the pool is too small, it also evicts blocks that the GPU still has. `lru` "
+        "evicts the least recently used prefix, which causes fewer copies and fewer hits.",
         choices=("prefix", "lru"),
     )
     use_hugepages: bool | None = huge_pages.huge_pages_option()

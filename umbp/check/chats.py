@@ -50,7 +50,7 @@ class Chats:
         if self._counts.restored - self._counts.foreign <= first_tokens:
             return None
         prompts = self._second_turns()
-        computed = await self._compute("computing chats", prompts)
+        computed = await self._compute("prefilling chats", prompts)
         cut = [_longer(prompt, answer.tokens[:-ANSWER_TOKENS]) for prompt, answer in self._first]
         ends = computed and await self._compute("measuring the rounding of answers", cut)
         if not ends:

@@ -185,7 +185,7 @@ class Engine:
         """Says what a verdict of right covers. Without a long restore, that is too little."""
         longest, long = self._longest(), self._plan.retries[-1]
         if longest >= self._plan.enough_of(long):
-            chats = "and in second turns" if self._chats else "but no KV of answers was checked"
+            chats = "and in second turns" if self._chats else "but no decode KV was checked"
             cause = f"{right.cause}, in restores of up to {longest:,} tokens, {chats}"
             return attrs.evolve(right, cause=cause)
         needle = self._needles.get(long + len(self._writer.ending))

@@ -21,7 +21,7 @@ COLUMNS: Final = (
     "equal\nrestored",
     "distance\n2 hits",
     "distance\nrestored",
-    "ms\ncomputed",
+    "ms\nprefill",
     "ms\nhit",
     "ms\nrestored",
 )
@@ -125,7 +125,7 @@ def notes(outcome: Outcome) -> Iterator[str]:
     trials = outcome.conversations.trials
     limits, groups = limits_of(trials), [outcome.conversations, *outcome.needles]
     rows = [_row(group) for group in groups]
-    yield "equal: same tokens; distance: change in log-probabilities; ms: first token (medians)"
+    yield "equal: same tokens; distance: change in log-probabilities; ms: TTFT (medians)"
     yield (
         f"A restore moved the answer to a conversation by {rows[0].restored_distance_max:.4f} at"
         f" most. Noise alone moved one by {limits.worst:.4f}."
@@ -139,7 +139,7 @@ def notes(outcome: Outcome) -> Iterator[str]:
         yield "So on this server it finds a fault of many loads, but may miss a fault of a few."
     if outcome.chats:
         rounding = statistics.median(trial.rounding for trial in outcome.chats.trials)
-        yield f"Chats are compared with computed answers. Rounding moves those by {rounding:.4f}."
+        yield f"Chats are compared with a full prefill. Rounding moves answers by {rounding:.4f}."
     yield (
         f"Of {sum(row.prompts for row in rows)} codes, the model found"
         f" {sum(row.codes_hit for row in rows)} after a hit, and"

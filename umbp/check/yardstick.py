@@ -55,7 +55,7 @@ class Yardstick:
         self, what: str, prompts: Sequence[CheckPrompt]
     ) -> tuple[PromptGroup | None, Counts]:
         """Computes prompts, and hits them twice. Returns no group if the hits are no yardstick."""
-        computed, counts = await ask(self._sender, f"computing {what}", prompts)
+        computed, counts = await ask(self._sender, f"prefilling {what}", prompts)
         if not is_computed(counts, prompts):
             return None, counts
         hits, hit_tokens = [], 0
@@ -78,7 +78,7 @@ class Yardstick:
         for group in groups:
             prompts = group.prompts[::-1]
             at_once = math.ceil(len(prompts) / parts)
-            answers, counts = await ask(sender, "computing again", prompts, at_once)
+            answers, counts = await ask(sender, "prefilling again", prompts, at_once)
             if is_computed(counts, prompts):
                 for trial, answer in zip(group.trials, answers[::-1], strict=True):
                     trial.computed.append(answer)

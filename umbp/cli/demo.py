@@ -193,7 +193,7 @@ def failed_condition(runs: Sequence[Run]) -> str | None:
 def _print_runs(console: "Console", runs: Sequence[Run], backend: str) -> None:
     table = new_table(gap=1)  # so that it fits a terminal of 80 columns
     table.add_column("run")
-    for heading in ("prompt\ntokens", "GPU\ncache", "restored\nby umbp", "first\ntoken"):
+    for heading in ("prompt\ntokens", "GPU\ncache", "restored\nby umbp", "TTFT"):
         table.add_column(heading, justify="right")
     for heading in ("bytes moved", "hit source", "same\nanswer"):
         table.add_column(heading)

@@ -64,7 +64,7 @@ def doctor(
     nnodes: Annotated[int | None, typer.Option(min=1, metavar="N", help="As for vLLM.")] = None,
     prefill_tokens_per_second: Annotated[
         str | None,
-        typer.Option(metavar="N", help="How fast the GPUs compute prompts, to judge a disk."),
+        typer.Option(metavar="N", help="The GPUs' prefill throughput, to judge a disk."),
     ] = None,
     data_parallel_size: Annotated[
         int | None, typer.Option(min=1, metavar="N", help="As for vLLM.")

@@ -84,7 +84,7 @@ def demo(
         int, typer.Option(min=1, metavar="N", help="Longest prompt, in tokens.")
     ] = 3000,
     max_tokens: Annotated[
-        int, typer.Option(min=1, metavar="N", help="Longest answer, in tokens.")
+        int, typer.Option(min=1, metavar="N", help="Longest output, in tokens.")
     ] = 48,
     model: Annotated[
         str,

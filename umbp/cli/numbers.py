@@ -4,7 +4,7 @@
 from collections.abc import Callable
 
 from umbp.errors import ConfigError
-from umbp.values import parse_count, parse_number
+from umbp.values import parse_count, parse_number, without_per_second
 
 
 def number_flag(name: str, given: object, parse: Callable[[str], float], least: int = 1) -> float:
@@ -22,4 +22,5 @@ def prefill_speed(given: str | None) -> float | None:
 
 
 def _speed(text: str) -> float:
+    text = without_per_second(text)
     return parse_count(text) if text[-1:].isalpha() else float(parse_number(text))

@@ -21,6 +21,7 @@ from umbp.cli.console import progress_line
 from umbp.cli.foreground import run_in_foreground, stop_on_signals
 from umbp.errors import BackendUnavailable, ConfigError, UmbpError
 from umbp.options import format_size, parse_options, parse_size
+from umbp.values import parse_rate
 
 if TYPE_CHECKING:
     from umbp.backends.host.servers import UnixAddress
@@ -107,9 +108,9 @@ def shared(
     disk_write_bytes_per_s: Annotated[
         int | None,
         typer.Option(
-            parser=parse_size,
-            metavar="SIZE",
-            help="Write at most this much to disk per second. Default: 1GiB.",
+            parser=parse_rate,
+            metavar="RATE",
+            help="Write at most this much to disk per second. Default: 1GiB/s.",
         ),
     ] = None,
     use_hugepages: _HugePages = False,

@@ -11,6 +11,7 @@ import typer
 
 from umbp.cli.arguments import check_output, key_value
 from umbp.errors import ConfigError
+from umbp.values import without_per_second
 
 _RANKS: Final = (1, 2, 4)
 
@@ -47,15 +48,16 @@ def sim(
         list[str] | None, _named("KEY=VALUE", "An option of the connector. Can be repeated.")
     ] = None,
     conversations: Annotated[int, _count("Number of conversations.")] = 40,
-    rate: Annotated[float, _named("N", "New conversations per second, on average.")] = 8.0,
-    turns: Annotated[str, _named("N..N", "Questions in a conversation.")] = "1..4",
-    question_tokens: Annotated[str, _named("N..N", "Length of a question.")] = "8..24",
-    answer_tokens: Annotated[str, _named("N..N", "Length of an answer.")] = "4..16",
-    think: Annotated[float, _named("S", "Average seconds before the next question.")] = 0.5,
+    rate: Annotated[str, _named("N", "New conversations per second, on average.")] = "8.0",
+    turns: Annotated[str, _named("N..N", "Turns in a conversation.")] = "1..4",
+    question_tokens: Annotated[str, _named("N..N", "New prompt tokens of a turn.")] = "8..24",
+    answer_tokens: Annotated[str, _named("N..N", "Output tokens of a turn.")] = "4..16",
+    think: Annotated[float, _named("S", "Average seconds before the next turn.")] = 0.5,
     systems: Annotated[int, _count("Number of different system prompts.")] = 3,
     system_tokens: Annotated[int, _count("Length of a system prompt.")] = 48,
     routing: Annotated[
-        Literal["any", "sticky"], typer.Option(help="Sticky keeps a conversation on one engine.")
+        Literal["any", "sticky"],
+        typer.Option(help="Sticky routing keeps a conversation on one engine."),
     ] = "any",
     steps: Annotated[int | None, _count("Send no requests after this many steps.")] = None,
     seconds: Annotated[
@@ -95,7 +97,7 @@ def sim(
     options = dict(map(key_value, option or ()))
     traffic = Traffic(
         conversations=conversations,
-        rate_per_s=_at_least("--rate", rate, 0.001),
+        rate_per_s=_at_least("--rate", _rate("--rate", rate), 0.001),
         turns=_span("--turns", turns),
         think_s=_at_least("--think", think, 0),
         systems=systems,
@@ -144,6 +146,13 @@ def _at_least(flag: str, value: float, least: float) -> float:
     if not least <= value < math.inf:
         raise ConfigError(f"{flag} is {value:g}, expected at least {least:g}")
     return value
+
+
+def _rate(flag: str, text: str) -> float:
+    try:
+        return float(without_per_second(text))
+    except ValueError:
+        raise ConfigError(f"{flag} is {text!r}, expected a number") from None
 
 
 def _span(flag: str, text: str) -> tuple[int, int]:

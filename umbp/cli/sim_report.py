@@ -45,14 +45,14 @@ def print_run(console: "Console", run: SimRun, request_id: str | None) -> None:
 _TOKEN_COLUMNS = (
     "engine",
     "requests",
-    "answered",
+    "finished",
     "prompt\ntokens",
     "local\nhit",
     "restored",
-    "computed",
-    "computed\nagain",
+    "prefill",
+    "recomputed",
     "hit\nrate",
-    "first\ntoken",
+    "TTFT",
 )
 _TRANSFER_COLUMNS = (
     "engine",
@@ -108,7 +108,7 @@ def _title(run: SimRun, request_id: str) -> str:
             return (
                 f"{request_id} on engine {index}: {account.request.prompt_tokens} tokens,"
                 f" {account.local_tokens} local, {account.restored_tokens} restored,"
-                f" {account.computed_tokens} computed"
+                f" {account.computed_tokens} prefilled"
             )
     return request_id
 

@@ -92,9 +92,9 @@ def _space_and_speed(host: Host, plan: EnginePlan, place: Path, pays: PayingRate
     if not is_direct:
         what += " through the page cache, because the volume refuses direct I/O"
     what += (
-        f"; reading pays from {pays}"
+        f"; reading beats prefill from {pays}"
         if pays
-        else f"; without a GPU, only {SPEED_FLAG} can tell whether reading pays"
+        else f"; without a GPU, only {SPEED_FLAG} can tell whether reading beats prefill"
     )
     if pays and plan.hosts > 1:
         what += f", or {format_size(pays.bytes_per_s // plan.hosts)}/s on each host"
@@ -110,9 +110,9 @@ def _space_and_speed(host: Host, plan: EnginePlan, place: Path, pays: PayingRate
         fixes.append("make option disk_capacity_bytes several times the pool, or the pool smaller")
     if pays and read_speed * plan.hosts < pays.bytes_per_s:
         what += (
-            ", so with disk_restore always, this disk delays the first token"
+            ", so with disk_restore always, this disk raises TTFT"
             if plan.restores_slow_disk
-            else ", so this disk saves little: the engine computes most of what only the disk has"
+            else ", so this disk saves little: the engine recomputes most of what only the disk has"
         )
         fixes.append("use a faster disk, such as local NVMe drives, or a larger pool")
         if pays.assumed:

@@ -39,7 +39,7 @@ def page_locking(host: Host, plan: EnginePlan) -> Finding:
     tables = f"page tables take up to {format_size(pool.gpu_table_bytes)} on each GPU"
     if plan.is_shared:
         return warn(f"{usual.what}; {tables}", usual.advice)
-    return ok(f"up to {pool.counted.processes} ranks page-lock each pool; {tables}")
+    return ok(f"up to {pool.counted.processes} ranks pin each pool; {tables}")
 
 
 def _on_nvidia(host: Host, plan: EnginePlan, usual: Finding) -> Finding:

@@ -2,6 +2,8 @@
 """Finds what a model takes in the pool: from vLLM if it can say, and otherwise from config.json."""
 
 import json
+import os
+import re
 import sys
 import tempfile
 from collections.abc import Mapping
@@ -29,6 +31,7 @@ _ALL_FULL: Final = ("disable-hybrid-kv-cache-manager", "disable-sliding-window")
 _INTERVAL: Final = "prefix-cache-retention-interval"
 _BLOCK_TOKENS: Final = 16
 """The length of vLLM's usual blocks."""
+_HUB_NAME: Final = re.compile(r"(\w[\w.-]*/)?\w[\w.-]*", re.ASCII)
 
 
 class UnsupportedModel(UnknownSize):
@@ -47,8 +50,21 @@ def model_sizes(host: Host, plan: EnginePlan) -> tuple[PoolSizes, list[str]]:
     return found
 
 
+def _download_advice(model: str) -> str:
+    is_name = _HUB_NAME.fullmatch(model) and not (model.endswith(".json") or os.path.exists(model))
+    if is_name:
+        return f"for a model on Hugging Face, first run: hf download {model} config.json"
+    return "give a model's folder, or its name after: hf download NAME config.json"
+
+
 def _find(host: Host, plan: EnginePlan) -> tuple[PoolSizes, list[str]]:
-    config, text = read_model(config_path(plan.model))
+    path = config_path(plan.model)
+    try:
+        config, text = read_model(path)
+    except UnknownSize as error:
+        if os.path.exists(path):
+            raise
+        raise UnknownSize(f"{error}; {_download_advice(plan.model)}") from error
     installed, warnings = host.version_of(*VLLM_DISTRIBUTIONS), []
     if installed is None:
         why = "install vLLM, which umbp can ask without weights or a GPU: pip install vllm"

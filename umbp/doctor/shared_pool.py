@@ -35,7 +35,7 @@ def server(options: SharedOptions) -> Finding:
         return fail(f"{silent}, so engines get no hits", _IF_SILENT)
     what = f"{who} serves {describe(found)} at {address}"
     if found.disk_path and not found.disk_inode:
-        return warn(f"{what}, so resets fail", "mend what its log names, and restart the server")
+        return warn(f"{what}, so resets fail", "fix what its log names, and restart the server")
     if own not in (None, found):
         advice = "remove option capacity_bytes and those of the disk, or end that server first"
         return warn(f"{what}, and the options ask for {own}", advice)
@@ -45,8 +45,8 @@ def server(options: SharedOptions) -> Finding:
 def page_locking(host: Host, plan: EnginePlan) -> Finding:
     """Says how much of the pool each rank registers with its GPU's driver."""
     if not isinstance(plan.works.backend_options, SharedOptions):
-        return skip("only backend shared has a pool that several engines page-lock")
-    what = "on a GPU, each rank of each engine page-locks the whole pool"
+        return skip("only backend shared has a pool that several engines pin")
+    what = "on a GPU, each rank of each engine pins the whole pool"
     if plan.rank_count > 1:
         what += " if all ranks hold the same KV, as with MLA, and otherwise its own share of it"
     what += "; no host with several GPUs has tried that, and it has failed for others on ROCm"

@@ -56,7 +56,7 @@ def _why(line: dict[str, Any]) -> str:
     if "failure" in line:
         return str(line["failure"])
     if left := line.get("left_on_disk_tokens"):
-        return f"the disk has {left:,} more tokens, but computing them is faster"
+        return f"the disk has {left:,} more tokens, but recomputing them is faster"
     missing = line["first_missing"]
     counts = ", ".join(
         f"{one['present']} of {one['asked']}"

@@ -60,7 +60,7 @@ MEANINGS: Final = {
     "ranks.tensor": Meaning("tensor parallelism", "give both the same --tensor-parallel-size"),
     "ranks.pipeline": Meaning("pipeline parallelism", "use the same --pipeline-parallel-size"),
     "ranks.decode_context": Meaning(
-        "context parallelism of decoding", "give both the same --decode-context-parallel-size"
+        "context parallelism of decode", "give both the same --decode-context-parallel-size"
     ),
     "ranks.prefill_context": Meaning(
         "context parallelism of prefill", "give both the same --prefill-context-parallel-size"

@@ -170,7 +170,7 @@ def test_spoiled_kv_of_answers_is_wrong(check, kind):
 def test_right_says_if_it_covers_no_answers(check, settings):
     found = check(FakeVllm(rounding=lambda _: 0.3, **settings))
     assert said(found).startswith("right")
-    assert found["cause"].endswith("but no KV of answers was checked")
+    assert found["cause"].endswith("but no decode KV was checked")
     assert found["engines"][0]["chats"] is None
 
 

@@ -40,6 +40,8 @@ def _loggers(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
         (["--turns", "4..2"], "--turns is '4..2', expected a positive number or a range"),
         (["--turns", "0..2"], "--turns is '0..2'"),
         (["--rate", "nan"], "--rate is nan, expected at least 0.001"),
+        (["--rate", "0/s"], "--rate is 0, expected at least 0.001"),
+        (["--rate", "8/min"], "--rate is '8/min', expected a number"),
         (["--think", "-1"], "--think is -1, expected at least 0"),
         (["--ranks", "3"], "--ranks is 3, expected 1, 2 or 4"),
         (["--option", "lookup_async"], "'lookup_async' is not of the form KEY=VALUE"),

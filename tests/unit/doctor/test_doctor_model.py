@@ -9,6 +9,10 @@ import pytest
 from doctor_findings import assert_found, found
 from fake_host import FakeHost, healthy_host
 
+from umbp.doctor.model_sizes import model_sizes
+from umbp.doctor.plan import read_plan
+from umbp.model_config import UnknownSize
+
 
 @pytest.fixture
 def host(tmp_path: Path) -> FakeHost:
@@ -102,6 +106,29 @@ def test_a_pool_that_holds_no_block_of_the_model_is_found(host: FakeHost, tmp_pa
     (tmp_path / "config.json").write_text(json.dumps(QWEN3_8B))
     outcome = found("model", host, {"capacity_bytes": "2MiB"}, model=str(tmp_path))
     assert_found(outcome, "fail", "a block of 16 tokens needs 2.2 MiB, and the pool has 2 MiB")
+
+
+@pytest.mark.parametrize(
+    ("model", "advice"),
+    [
+        ("nobody/Model-8B", "hf download nobody/Model-8B config.json"),
+        ("missing/config.json", "hf download NAME config.json"),
+        ("/no/such/folder", "hf download NAME config.json"),
+        ("empty", "hf download NAME config.json"),
+        ("broken", ""),
+    ],
+)
+def test_only_a_missing_model_has_the_advice_to_download_it(
+    host: FakeHost, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, model: str, advice: str
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("empty").mkdir()
+    Path("broken").mkdir()
+    Path("broken/config.json").write_text("{")
+    with pytest.raises(UnknownSize) as caught:
+        model_sizes(host, read_plan({}, model=model))
+    _, command, arguments = str(caught.value).partition("hf download")
+    assert command + arguments == advice
 
 
 def test_the_name_of_a_model_asks_for_its_folder(host: FakeHost) -> None:

@@ -8,6 +8,7 @@ import pytest
 from fake_host import NO_GPU, FakeHost
 
 from umbp.cli.main import EXIT_USAGE, main
+from umbp.cli.numbers import prefill_speed
 from umbp.connector.kv.pool_sizes import PoolSizes
 from umbp.doctor import disk, model_sizes
 from umbp.doctor.host import Probed
@@ -89,7 +90,7 @@ def test_without_a_gpu_only_the_users_speed_judges_the_disk(plan, examine):
 
 def test_only_disk_restore_always_delays_the_first_token(plan, examine):
     always = attrs.evolve(plan(QWEN3_8B), raw={"disk_restore": "always"})
-    assert "delays the first token" in examine(always, 600 * MIB).what
+    assert "raises TTFT" in examine(always, 600 * MIB).what
 
 
 def test_a_restore_also_reads_a_recurrent_state(plan):
@@ -106,3 +107,8 @@ def test_two_checks_ask_for_the_size_once(plan, examine, monkeypatch):
 def test_a_wrong_speed_is_refused(capsys):
     assert main(["doctor", "--prefill-tokens-per-second", "0"]) == EXIT_USAGE
     assert "--prefill-tokens-per-second is 0" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("typed", ["35000", "35,000/s", "35k/s"])
+def test_the_speed_of_prefill_may_end_in_per_second(typed):
+    assert prefill_speed(typed) == 35_000

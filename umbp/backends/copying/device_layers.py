@@ -123,9 +123,7 @@ class DeviceLayerCopier:
             with unmonitored(), torch.cuda.device(self._device), beside_captures():
                 other._use(pool)
         except BackendError as error:
-            logger.warning(
-                "loads cannot overlap with computing (%s); they run between steps", error
-            )
+            logger.warning("loads cannot overlap with compute (%s); they run between steps", error)
             return None
         return other
 

@@ -66,7 +66,7 @@ def open_layer_copier(
         return DeviceLayerCopier(memory, pool, piece_bytes, open_sample)
     except Exception as error:  # A compiler for a device may raise anything.
         logger.warning(
-            "loads cannot overlap with computing here (%s: %s); they run between steps",
+            "loads cannot overlap with compute here (%s: %s); they run between steps",
             type(error).__name__,
             error,
         )

@@ -151,8 +151,8 @@ class PageLocks:
         self._unlock_all()
         is_known = bool(refusal())
         self.refusal = (
-            f"the GPU driver refuses to page-lock host memory of any size ({cause(status)}); "
-            "copies are slower and delay steps, and loads do not overlap with computing"
+            f"the GPU driver refuses to pin host memory of any size ({cause(status)}); "
+            "copies are slower and delay steps, and loads do not overlap with compute"
         )
         if not is_known:
             logger.warning("%s", self.refusal)

@@ -325,7 +325,7 @@ class MoriClient:
             elapsed_s = self._clock() - begun_s
         if self._read_lease_s is not None and elapsed_s >= self._read_lease_s:
             logger.warning(
-                "a load took %.1f s, and MORI protects its objects for %.1f s; KV is computed",
+                "a load took %.1f s, and MORI protects its objects for %.1f s; KV is recomputed",
                 elapsed_s,
                 self._read_lease_s,
             )

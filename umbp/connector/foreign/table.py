@@ -72,7 +72,7 @@ def _if_true(meaning: Meaning) -> ByValue:
 _HUGE_PAGES: Final = Same("use_hugepages", lambda _: True, tunes=True)
 _LARGER_PAGES: Final = Lacking("huge pages of another size than 2 MiB")
 _PRIVATE: Final = Tuning("the pool is in private memory")
-_LAYERS: Final = Tuning("option load_overlap decides whether loads overlap with computing")
+_LAYERS: Final = Tuning("option load_overlap decides whether loads overlap with compute")
 _CHUNKS: Final = Tuning("umbp stores vLLM's blocks one by one")
 _ADMISSION: Final = Tuning("option eviction_policy decides which KV stays")
 _ONLY_PREEMPTED: Final = Tuning("umbp stores all requests, and option lazy_offload does so later")

@@ -260,7 +260,7 @@ class GroupRules:
             self._has_warned = True
             logger.warning(
                 "vLLM allocates other blocks for a load than its hit has, so such prompts are "
-                "computed; report this with the name of the model"
+                "recomputed; report this with the name of the model"
             )
 
     def filled_parts(  # noqa: PLR0913 - keyword-only

@@ -55,8 +55,8 @@ class ConnectorOptions:
     )
     load_overlap: bool | None = option(
         None,
-        help="Let a request compute while its KV is still being copied, in the load modes "
-        "`in_step` and `head_start`. The default is true on a GPU, and false on a CPU.",
+        help="Let a request run while its KV is still being copied, in the load modes "
+        "`in_step` and `head_start` (prefetch). The default is true on a GPU, and false on a CPU.",
     )
     lookup_async: bool = option(
         False,
@@ -77,8 +77,8 @@ class ConnectorOptions:
     )
     save_decode_cache: bool = option(
         True,
-        help="Store the KV of answers that are likely to come back in the next turn of a "
-        "conversation. If false, umbp stores only the KV of prompts.",
+        help="Store decode KV, the KV of output tokens, if the next turn of a conversation is "
+        "likely to reuse it. If false, umbp stores only the KV of prompts.",
     )
     lazy_offload: bool = option(
         False,
@@ -88,7 +88,7 @@ class ConnectorOptions:
     )
     timeout_ms: int = option(
         30_000,
-        help="umbp gives up a store or a load that takes longer, and vLLM computes the prompt. The "
+        help="umbp gives up a store or a load that takes longer, and vLLM recomputes the KV. The "
         "time that it waits for slow steps does not count. A copy that has begun keeps its blocks "
         "until it ends. If a copy inside the engine hangs, the engine stops: after ten minutes, "
         "or after this time if you set it.",
@@ -160,8 +160,8 @@ class ConnectorOptions:
     )
     disk_restore: str = option(
         "auto",
-        help="With `auto`, vLLM computes a prompt if reading its KV from disk would delay its "
-        "first token. With `always`, umbp restores all KV that the disk has, to save GPU time.",
+        help="With `auto`, vLLM prefills a prompt if reading its KV from disk would raise its "
+        "TTFT. With `always`, umbp restores all KV that the disk has, to save GPU time.",
         choices=("auto", "always"),
     )
 

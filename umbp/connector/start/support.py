@@ -196,7 +196,7 @@ def why_load_async(vllm_config: Any, kv_cache_config: Any) -> str | None:
     if preempts_failed_loads():
         return None
     if any(map(drops_blocks, groups)):
-        return "with a sliding window, vLLM would compute a failed load without the KV before it"
+        return "with a sliding window, vLLM would recompute a failed load without the KV before it"
     if vllm_config.parallel_config.pipeline_parallel_size > 1:
         return "with pipeline stages, vLLM cannot undo a step that has read a failed load"
     if not runner_rewinds(vllm_config):

@@ -72,7 +72,7 @@ def test_without_a_master_the_client_is_refused_until_there_is_one(
     rig.now_s += LOOK_INTERVAL_S
     assert link.client().generation == used.generation + 1
     assert [record.getMessage() for record in caplog.records] == [
-        f"the master at m:1 {state.value}; vLLM computes all prompts until it is back",
+        f"the master at m:1 {state.value}; vLLM prefills all prompts until it is back",
         "the master at m:1 answers again",
     ]
     assert {record.levelno for record in caplog.records} == {logging.WARNING}

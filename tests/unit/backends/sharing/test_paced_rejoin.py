@@ -196,4 +196,4 @@ def test_no_kernel_reads_a_new_pool_that(host, gpu, driver, caplog, fault):
     objects = rank.store()
     assert rank.load() == objects is not None
     assert rank.pin([(0, KEYS)]) is None
-    assert caplog.text.count("overlap with computing") == 1
+    assert caplog.text.count("overlap with compute") == 1

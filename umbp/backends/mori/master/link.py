@@ -89,7 +89,7 @@ class MasterLink:
             logger.warning("the master at %s answers again", self._address)
         elif before is Presence.ANSWERS:
             logger.warning(
-                "the master at %s %s; vLLM computes all prompts until it is back",
+                "the master at %s %s; vLLM prefills all prompts until it is back",
                 self._address,
                 self._presence.value,
             )

@@ -61,8 +61,8 @@ class WrongCopies:
     def add(self, names: Sequence[str]) -> None:
         """Notes objects whose checksum was wrong, and removes this node's new copies of them."""
         self._log.note(
-            f"{len(names)} objects do not match their checksums; vLLM computes this KV, and umbp "
-            "removes the objects"
+            f"{len(names)} objects do not match their checksums; vLLM recomputes this KV, and "
+            "umbp removes the objects"
         )
         gone = _evict(self.own_address, names)
         now_s = self._clock()

@@ -109,7 +109,7 @@ class MoriLink:
         if identity is None or self._address.listener() is None:
             if self._client is not None:
                 logger.warning(
-                    "the server at %s is gone; vLLM computes all prompts until it is back",
+                    "the server at %s is gone; vLLM prefills all prompts until it is back",
                     self._address,
                 )
             self._drop()
