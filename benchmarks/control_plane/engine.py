@@ -101,7 +101,7 @@ class Connector(Protocol):
     Attributes:
         name: Its name in results.
         module: The module of its class.
-        type_name: The name of its class.
+        type_name: The name of its class. It is empty for vLLM alone.
         finds_any: Whether simulated lookups can find a prompt that was never stored.
     """
 
@@ -336,6 +336,19 @@ class PlaneEngine:
         setattr(self.connector, hook, timed)
 
 
+def transfer_config(peer: Connector, shape: Shape) -> KVTransferConfig | None:
+    """Returns vLLM's ``KVTransferConfig``, or None for vLLM alone."""
+    if not peer.type_name:
+        return None
+    return KVTransferConfig(
+        kv_connector=peer.type_name,
+        kv_connector_module_path=peer.module,
+        kv_role="kv_both",
+        kv_load_failure_policy="recompute",
+        kv_connector_extra_config=peer.options(shape),
+    )
+
+
 def _vllm_config(peer: Connector, shape: Shape) -> VllmConfig:
     config = VllmConfig(
         model_config=_model_config(shape.model_tokens),
@@ -355,13 +368,7 @@ def _vllm_config(peer: Connector, shape: Shape) -> VllmConfig:
             distributed_executor_backend="mp" if shape.ranks > 1 else "uni",
         ),
         device_config=DeviceConfig("cpu"),
-        kv_transfer_config=KVTransferConfig(
-            kv_connector=peer.type_name,
-            kv_connector_module_path=peer.module,
-            kv_role="kv_both",
-            kv_load_failure_policy="recompute",
-            kv_connector_extra_config=peer.options(shape),
-        ),
+        kv_transfer_config=transfer_config(peer, shape),
     )
     config.cache_config.num_gpu_blocks = shape.block_count
     return config

@@ -16,7 +16,7 @@ from unittest import mock
 
 from benchmarks.control_plane.engine import BLOCK_TOKENS, Connector, PlaneEngine, Shape
 from benchmarks.control_plane.ours import UmbpInProcess
-from benchmarks.control_plane.peers import CHUNK_BYTES, Offloading, SimpleCpu
+from benchmarks.control_plane.peers import CHUNK_BYTES, Offloading, Played, SimpleCpu
 from benchmarks.hits import plain_pool
 from umbp.backends.cache.disk import tier
 from umbp.backends.cache.disk.writer import Writer
@@ -157,6 +157,17 @@ class _Simple(SimpleCpu):
         return super().execute(metadata)
 
 
+class _Alone(Played):
+    """vLLM without a connector, and so without a pool."""
+
+    name, module, type_name = "none", "", ""
+    stored = loaded = 0.0
+    failed: frozenset[str] = frozenset()
+
+    def execute(self, metadata: Any) -> tuple[list[Any], set[str]]:
+        return [], set()
+
+
 CONNECTORS: Final[dict[str, Callable[..., Counted]]] = {
     "umbp": _Umbp,
     "umbp-lru": partial(_Umbp, eviction_policy="lru"),
@@ -169,6 +180,7 @@ CONNECTORS: Final[dict[str, Callable[..., Counted]]] = {
     "offloading-arc": partial(_Offloading, offload_prompt_only=False, eviction_policy="arc"),
     "simple": partial(_Simple, is_lazy=False),
     "simple-lazy": partial(_Simple, is_lazy=True),
+    "none": lambda *_: _Alone(),
 }
 """The connectors whose engines each have a pool of their own. Each takes its number of blocks."""
 

@@ -205,6 +205,17 @@ def test_a_miss_lengthens_the_queue(tmp_path):
     assert 60 / turn_s < large["simple"].turns_a_minute < 2 * 60 / turn_s
 
 
+@pytest.mark.slow
+@pytest.mark.shared
+def test_vllm_alone_has_only_the_hits_of_its_gpu(tmp_path):
+    """The GPU holds two agents, and a pool would hold all."""
+    trace = write_trace(tmp_path, 20_480, 0, 20)
+    options = "--gpu-tokens 49152 --pools 8 --warm-up 10 --seconds 15 --connectors none --agents"
+    few, many = (run(tmp_path, trace, f"{options} {agents}")[1]["none"] for agents in (2, 8))
+    assert few.computed_share < 0.15
+    assert many.computed_share > 0.9
+
+
 @pytest.mark.xslow
 @pytest.mark.shared
 def test_a_shared_pool_needs_no_router(tmp_path):

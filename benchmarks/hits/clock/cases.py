@@ -12,6 +12,7 @@ OURS: Final = ("umbp", "umbp-shared", "umbp-plain", "umbp-embedded", "umbp-lru",
 PEERS: Final = ("simple", "offloading")
 """vLLM's connectors with their defaults."""
 _TUNED: Final = ("simple-lazy", "offloading-answers", "offloading-arc")
+ALONE: Final = "none"
 
 STEP_TOKENS: Final = 8192
 SEQS: Final = 1024
@@ -48,7 +49,7 @@ class Contender:
     def parse(cls, text: str) -> "Contender":
         """Raises ``ConfigError`` if the text has an unknown part."""
         name, *flags = text.split("+")
-        if name not in (names := (*OURS, *PEERS, *_TUNED)):
+        if name not in (names := (*OURS, *PEERS, *_TUNED, ALONE)):
             raise ConfigError(f"--connectors has {name!r}; give one of {', '.join(names)}")
         switches, numbers = {}, {}
         for flag in flags:

@@ -7,11 +7,10 @@ from pathlib import Path
 from typing import Any, Final, Protocol
 
 import attrs
-from vllm.config import KVTransferConfig
 from vllm.v1.core.kv_cache_utils import resolve_kv_cache_block_sizes
 from vllm.v1.structured_output import StructuredOutputManager
 
-from benchmarks.control_plane.engine import PlaneEngine, Shape
+from benchmarks.control_plane.engine import PlaneEngine, Shape, transfer_config
 from benchmarks.hits.clock.cases import Contender
 from benchmarks.hits.clock.jobs import Blocks
 from benchmarks.hits.connectors import Counted
@@ -101,13 +100,7 @@ class Planned:
         flags = {"max_num_seqs": contender.seqs, "max_num_batched_tokens": contender.step}
         for name, value in (*flags.items(), *contender.scheduling):
             setattr(config.scheduler_config, name, value)
-        config.kv_transfer_config = KVTransferConfig(
-            kv_connector=connector.type_name,
-            kv_connector_module_path=connector.module,
-            kv_role="kv_both",
-            kv_load_failure_policy="recompute",
-            kv_connector_extra_config=connector.options(Shape()),
-        )
+        config.kv_transfer_config = transfer_config(connector, Shape())
         made = attrs.evolve(self._plan, vllm_config=config)
         connector.open(FamilyEngine(made, connector, Hashes(made, ())))  # type: ignore[arg-type]
         scheduler = config.scheduler_config.get_scheduler_cls()(
