@@ -47,7 +47,7 @@ def _parser() -> argparse.ArgumentParser:
     )
     add("--requests", type=int, default=400)
     add("--agents", type=int, default=24, help="conversations at a time, with several streams")
-    add("--answers-back", type=float, default=1.0, help="share of conversations that keep answers")
+    add("--answers-back", type=float, default=1.0, help="share of conversations that keep outputs")
     add("--seed", type=int, default=0)
     add("--json", type=Path, help="write the results to this file")
     return parser

@@ -59,11 +59,11 @@ def _parser() -> argparse.ArgumentParser:
         nargs="+",
         type=float,
         default=(1,),
-        help="share of the conversations whose next prompt contains the answer (default: 1)",
+        help="share of the conversations whose next prompt contains the output (default: 1)",
     )
-    add("--thinking-tokens", type=int, default=2048, help="added to the answers of the others")
+    add("--thinking-tokens", type=int, default=2048, help="added to the outputs of the others")
     add("--system-tokens", type=int, default=0, help="a system prompt in front of all prompts")
-    add("--samples", type=int, default=1, help="answers to each request, as with n")
+    add("--samples", type=int, default=1, help="outputs for each request, as with n")
     add(
         "--agents",
         type=int,

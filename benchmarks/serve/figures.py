@@ -12,10 +12,10 @@ from benchmarks.serve.cases import GAPS, NO_HITS, RESTORE, SMALL_POOL, UNDER_LOA
 Rounds = Sequence[Mapping[str, Any]]
 _Figures = dict[str, Callable[[Mapping[str, Any]], float]]
 
-TURN: Final = "whole turn"
+TURN: Final = "end-to-end latency"
 THROUGHPUT: Final = "tokens/s"
 TURNS: Final = "turns/min"
-COMPUTED: Final = "computed tokens"
+COMPUTED: Final = "prefill tokens"
 QUARTILE_ROUNDS: Final = 5
 
 

@@ -95,8 +95,8 @@ def print_tables(results: Mapping[str, Any]) -> None:
     """Prints a table for each case, with a row for each engine, and then their origin."""
     console = Console(width=240, emoji=False, markup=False)
     print(
-        "Medians of the rounds (spread). Whole turn: mean ms to the last token. "
-        "TTFT: ms to the first token. ITL: ms between tokens. "
+        "Medians of the rounds (spread). End-to-end latency: mean ms to the last token. "
+        "TTFT: time to first token in ms. ITL: inter-token latency in ms. "
         "A ratio is the median of the ratios of the rounds."
     )
     for label, entry in results["cases"].items():

@@ -144,7 +144,7 @@ def main() -> int:
         "--speeds",
         type=lambda text: [float(one) for one in text.split(",")],
         default=[0.1, 1.0, 10.0],
-        help="the disk's rates, as multiples of the rate at which the engine computes KV",
+        help="the disk's rates, as multiples of the rate at which the engine prefills KV",
     )
     parser.add_argument("--tokens", type=int, default=1024, help="of a prompt")
     parser.add_argument("--rounds", type=int, default=3, help="with a full queue")
@@ -165,7 +165,7 @@ def main() -> int:
         computed_per_s = contest.fill()
         record: dict[str, Any] = {"computed_bytes_per_s": computed_per_s, "speeds": {}}
         print(
-            f"The engine computes {computed_per_s / 1e6:.1f} MB of KV a second. Times are seconds."
+            f"The engine prefills {computed_per_s / 1e6:.1f} MB of KV a second. Times are seconds."
         )
         print("speed  engine        first token  restored   queue")
         for speed in arguments.speeds:

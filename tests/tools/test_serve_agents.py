@@ -127,7 +127,7 @@ def test_a_round_counts_answers_on_the_clock_and_every_wait_that_reaches_into_it
             "TTFT p90": 40e3,
             "TTFT longest": 40e3,
             "computed %": 100 * 3 / 11,
-            "whole turn": 1e3 * (10 + 4 + 41) / 3,
+            "end-to-end latency": 1e3 * (10 + 4 + 41) / 3,
             "ITL mean": 1e3,
             "lone step": 1e3,
             "preempted": 0,

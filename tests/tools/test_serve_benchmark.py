@@ -47,7 +47,7 @@ def test_engines_take_turns_and_a_failure_loses_only_its_own_rounds(run, capsys)
     flags = f"--connectors=umbp memory,{refused},{crashing},{idle}", "--cases=full", "--rounds=2"
     status, results = run(*flags, "--check")
     full, printed = results["cases"]["full"], capsys.readouterr()
-    turns = re.findall(r"full \d/2, (.*): whole turn", printed.err)
+    turns = re.findall(r"full \d/2, (.*): end-to-end latency", printed.err)
     assert turns == ["umbp memory", crashing, idle, idle, "umbp memory"]
     assert (status, list(full["failed"])) == (1, [refused, crashing])
     assert "ValueError: wrong option" in printed.out
@@ -57,7 +57,7 @@ def test_engines_take_turns_and_a_failure_loses_only_its_own_rounds(run, capsys)
     assert first["restored_tokens"] == first["cached_tokens"] > 0.9 * first["prompt_tokens"]
 
     resumed = run(*flags, "--resume")[1]["cases"]["full"]
-    assert re.findall(r"full (\d)/2, (.*): whole", capsys.readouterr().err) == [("2", crashing)]
+    assert re.findall(r"full (\d)/2, (.*): end-to", capsys.readouterr().err) == [("2", crashing)]
     assert resumed["samples"]["umbp memory"] == full["samples"]["umbp memory"]
     assert list(resumed["failed"]) == [refused]
 
@@ -242,7 +242,7 @@ def test_one_round_with_lost_hits_misses_the_target():
     }
     for last, expected in ((102, (1.02, "met")), (136, (1.36, "missed"))):
         samples["umbp memory"] = computing(90, 90, 90, last)
-        assert judged("windows documents", "computed tokens", samples) == expected
+        assert judged("windows documents", "prefill tokens", samples) == expected
 
 
 def restores(restored_s, hit_s=1.0, rate=1.0, **more):
