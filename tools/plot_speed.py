@@ -3,6 +3,7 @@
 
 python tools/plot_speed.py [--into docs] [--summary FILE]
 
+With --summary, it also draws the TTFT of all requests, the throughput and the restores of that run.
 Only this script needs matplotlib: pip install matplotlib.
 """
 
@@ -11,7 +12,8 @@ import json
 import math
 import statistics
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
+from operator import attrgetter
 from pathlib import Path
 from typing import Any, Final
 
@@ -25,6 +27,7 @@ except ImportError:
 ROOT: Final = Path(__file__).resolve().parents[1]
 sys.path.append(str(ROOT))
 
+from benchmarks.hits.clock import results as clock  # noqa: E402
 from benchmarks.serve.engines import OURS, TRACED, kind_of  # noqa: E402
 from benchmarks.serve.figures import THROUGHPUT, median, values  # noqa: E402
 from benchmarks.serve.limit import limits_of  # noqa: E402
@@ -69,14 +72,26 @@ COLOURS: Final = {
 }
 BAR_HEIGHT: Final = 0.26
 GAINS: Final = (
-    ("chat", "TTFT p50", "Time to the first token\n(lower is better)", "{:,.0f} ms"),
-    ("chat", "ITL mean", "Time between tokens\n(lower is better)", "{:,.1f} ms"),
-    ("full", THROUGHPUT, "Answer tokens a second at full load\n(higher is better)", "{:,.0f}"),
+    ("chat", "TTFT p50", "Time to first token, median\n(lower is better)", "{:,.0f} ms"),
+    ("chat", "ITL mean", "Inter-token latency, mean\n(lower is better)", "{:,.1f} ms"),
+    ("full", THROUGHPUT, "Output tokens/s at full load\n(higher is better)", "{:,.0f}"),
 )
 GAINERS: Final = {
     "none": "vLLM alone",
     "SimpleCPUOffload": NAMES["SimpleCPUOffload"],
     OURS: "umbp",
+}
+UNDER_LOAD: Final = {
+    "umbp": ("umbp, memory", COLOURS[OURS], "o-"),
+    "umbp-shared": ("umbp, shared", "#9c4a1a", "D-"),
+    "umbp-plain": ("umbp, stand-in for MORI", "#e8b07f", "^--"),
+    "simple": (NAMES["SimpleCPUOffload"], COLOURS["SimpleCPUOffload"], "s-"),
+    "offloading": (NAMES["Offloading"], COLOURS["Offloading"], "v--"),
+    "none": (GAINERS["none"], "#7d8594", "x-"),
+}
+LOAD_PANELS: Final = {
+    "turns_a_minute": "Turns a minute (higher is better)",
+    "ttft_p90_s": "TTFT in seconds, 90th percentile (lower is better)",
 }
 
 
@@ -141,6 +156,31 @@ def draw_gains(cases: Mapping[str, Any]) -> Figure:
     return figure
 
 
+def draw_load(runs: Iterable[clock.Result]) -> Figure:
+    """Draws the means of the clock's seeds against the number of agents, for one Llama engine."""
+    seeds: dict[str, dict[int, list[Any]]] = {}
+    for one in runs:
+        load, contender, _ = one.key
+        if (load.family, load.engines) == ("llama", 1):
+            seeds.setdefault(str(contender), {}).setdefault(load.agents, []).append(one.figures)
+    figure = new_figure(3.7)
+    panels = figure.subplots(1, len(LOAD_PANELS))
+    for (field, title), axes in zip(LOAD_PANELS.items(), panels, strict=True):
+        for name, (label, colour, style) in UNDER_LOAD.items():
+            agents = sorted(seeds[name])
+            means = [statistics.fmean(map(attrgetter(field), seeds[name][one])) for one in agents]
+            axes.plot(agents, means, style, label=label, color=colour, markersize=5)
+        axes.set_title(title, fontsize=10, loc="left")
+        axes.set_xticks(sorted(seeds["umbp"]))
+        axes.set_xlabel("coding agents on one engine")
+        axes.set_ylim(bottom=0)
+        axes.grid(alpha=0.3)
+        axes.spines[["top", "right"]].set_visible(False)
+    figure.suptitle("Simulation: Llama-3.1-8B, with the modelled times of an H200", weight="bold")
+    figure.legend(handles=panels[0].lines, loc="outside right center", fontsize=9, frameon=False)
+    return figure
+
+
 def draw_conversations(cases: Mapping[str, Any]) -> Figure:
     """Draws a panel for each case that has follow-up questions."""
     shown, colours = [case for case in TITLES if case in cases], colours_of(cases)
@@ -181,7 +221,7 @@ def draw_waits(axes: Axes, record: Mapping[str, Any], colours: Mapping[str, str]
     axes.set_xticks(ticks, [f"{tick:,}" for tick in ticks])
     axes.set_xticks([], minor=True)
     axes.set_xlim(limits)
-    axes.set_xlabel("milliseconds to the first token")
+    axes.set_xlabel("TTFT in milliseconds")
     axes.grid(alpha=0.3)
 
 
@@ -214,7 +254,7 @@ def draw_restores(record: Mapping[str, Any]) -> Figure:
     names = NAMES | {"floor": "no connector, large KV memory"}  # This case empties its cache, too.
     axes.set_yticks(range(len(engines)), [names.get(engine, engine) for engine in engines])
     axes.invert_yaxis()
-    axes.set_xlabel("milliseconds to the first token: median, with quartiles")
+    axes.set_xlabel("TTFT in milliseconds: median, with quartiles")
     axes.set_title(f"A prompt of {record['load']['first_tokens'][0]:,} tokens")
     figure.legend(loc="outside lower center", ncols=len(STAGES) + bool(limits))
     return figure
@@ -237,7 +277,7 @@ def draw_throughput(cases: Mapping[str, Any]) -> Figure:
         axes.invert_yaxis()
         chats = cases[case]["load"]["conversations"]
         axes.set_title(f"{chats} chats without pauses: {FULL_LOADS[case]}")
-    panels[-1].set_xlabel("answer tokens a second at full load: median, with quartiles")
+    panels[-1].set_xlabel("output tokens/s at full load: median, with quartiles")
     return figure
 
 
@@ -270,37 +310,44 @@ def draw_hits(record: Mapping[str, Any]) -> Figure:
     axes.set_xticks(pools, [f"{pool:g}" for pool in pools])
     axes.set_ylim(bottom=0)
     axes.set_xlabel("size of the pool, in multiples of the GPU's KV cache")
-    axes.set_ylabel("% of prompt tokens that vLLM computes")
-    axes.set_title(f"{record['agents']} coding agents (lower is better)")
+    axes.set_ylabel("prefill tokens, in % of all prompt tokens")
+    axes.set_title(f"Replay of {record['agents']} coding agents (lower is better)")
     axes.grid(alpha=0.3)
     axes.legend()
     return figure
 
 
-def main() -> int:
-    """Draws all charts."""
-    parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
-    parser.add_argument("--into", type=Path, default=ROOT / "docs", help="a folder")
-    parser.add_argument(
-        "--summary",
-        type=Path,
-        default=RESULTS / "serve_h200.json",
-        help="the samples of benchmarks/serve --summary",
-    )
-    arguments = parser.parse_args()
-    record = json.loads(arguments.summary.read_text(encoding="utf-8"))
-    cases = compared(record.get("cases", {"chat": record}))
-    # With a fixed salt, equal samples give equal files.
-    mpl.rcParams["svg.hashsalt"] = "umbp"
-    figures = {"speed_hits": draw_hits(read("hits_agents"))}
-    if has_gains(cases):
-        figures["speed_gains"] = draw_gains(cases)
+def draw_details(cases: Mapping[str, Any]) -> dict[str, Figure]:
+    """Draws the charts of a run that no page shows."""
+    figures = {}
     if cases.keys() & TITLES.keys():
         figures["speed_conversations"] = draw_conversations(cases)
     if cases.keys() & FULL_LOADS.keys():
         figures["speed_throughput"] = draw_throughput(cases)
     if "restore" in cases:
         figures["speed_restore"] = draw_restores(cases["restore"])
+    return figures
+
+
+def main() -> int:
+    """Draws all charts."""
+    parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
+    parser.add_argument("--into", type=Path, default=ROOT / "docs", help="a folder")
+    parser.add_argument("--summary", type=Path, help="the samples of benchmarks/serve --summary")
+    arguments = parser.parse_args()
+    samples = arguments.summary or RESULTS / "serve_h200.json"
+    record = json.loads(samples.read_text(encoding="utf-8"))
+    cases = compared(record.get("cases", {"chat": record}))
+    # With a fixed salt, equal samples give equal files.
+    mpl.rcParams["svg.hashsalt"] = "umbp"
+    figures = {
+        "speed_hits": draw_hits(read("hits_agents")),
+        "speed_load": draw_load(clock.read(RESULTS / "hits_clock.json").values()),
+    }
+    if has_gains(cases):
+        figures["speed_gains"] = draw_gains(cases)
+    if arguments.summary:
+        figures |= draw_details(cases)
     for name, figure in figures.items():
         path = arguments.into / f"{name}.svg"
         figure.savefig(path, metadata={"Date": None})
