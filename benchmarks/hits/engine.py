@@ -5,6 +5,7 @@ Steps and copies take simulated time, in the proportions of an 8B model on an H2
 """
 
 import contextlib
+import copy
 import ctypes
 import functools
 import importlib.metadata
@@ -134,6 +135,7 @@ class FamilyEngine:
         self._leaps = leaps and step_tokens >= CLIENTS * _LEAP
         self._is_hybrid = len(plan.scheduler_cache.kv_cache_groups) > 1
         self._plan, self._connector, self._hashes = plan, connector, hashes
+        self._config = copy.copy(plan.vllm_config)
         self.kv_cache_config = plan.worker_cache
         context_copy_s = plan.scale.typical_tokens * _TOKEN_S / 10
         self._block_s = context_copy_s * plan.contexts / plan.scheduler_cache.num_blocks
@@ -143,12 +145,12 @@ class FamilyEngine:
         self._steps: deque[tuple[Any, set[str], KVConnectorOutput]] = deque()
         self._reports: deque[Report] = deque()
         self._now_s = self._link_free_s = 0.0
-        self._computed = 0
+        self.computed = 0
         self._drafts = plan.vllm_config.speculative_config is not None
 
     def rank_config(self, _: int) -> Any:
         """Returns vLLM's configuration as the worker sees it."""
-        return self._plan.vllm_config
+        return self._config
 
     def kv_caches(self) -> dict[str, torch.Tensor]:
         """Returns vLLM's own views of KV memory, on memory that nothing touches."""
@@ -164,7 +166,15 @@ class FamilyEngine:
 
     def run(self, queries: Sequence[Query]) -> Counts:
         """Starts the engine, answers all queries, and closes it."""
-        connector, config = self._connector, self._plan.vllm_config
+        with self.started():
+            self._play(deque(queries))
+        prompt = sum(len(one.prompt) for one in queries)
+        return Counts(prompt, self.computed, round(self._connector.stored * self._plan.block_bytes))
+
+    @contextlib.contextmanager
+    def started(self) -> Iterator[None]:
+        """Starts the engine, and closes it in the end."""
+        connector, config = self._connector, self._config
         config.kv_transfer_config = KVTransferConfig(
             kv_connector=connector.type_name,
             kv_connector_module_path=connector.module,
@@ -185,37 +195,30 @@ class FamilyEngine:
             )
             stack.callback(self.scheduler.shutdown)
             stack.callback(connector.close)
-            self._play(deque(queries))
-        prompt = sum(len(one.prompt) for one in queries)
-        return Counts(prompt, self._computed, round(connector.stored * self._plan.block_bytes))
+            yield
+
+    @property
+    def queries(self) -> list[Query]:
+        """Those that it has not answered yet."""
+        return [query for _, query in self._running.values()]
+
+    def send(self, request_id: str, query: Query) -> None:
+        """Puts a query into vLLM's queue."""
+        request = self._hashes.request(request_id, query)
+        self._running[request_id], self._reached[request_id] = (request, query), len(query.prompt)
+        self.scheduler.add_request(request)
 
     def _play(self, waiting: deque[Query]) -> None:
-        idle_steps = 0
-        while waiting or self._running:
-            while waiting and self._may_send(waiting[0]):
-                query = waiting.popleft()
-                request = self._hashes.request(f"request-{len(waiting)}", query)
-                self._running[request.request_id] = request, query
-                self._reached[request.request_id] = len(query.prompt)
-                self.scheduler.add_request(request)
-            idle_steps = 0 if self._step() else idle_steps + 1
-            if idle_steps > _IDLE_STEPS_MAX:
-                raise Hung(f"{len(self._running)} requests never end")
+        play([self], waiting, lambda _: self)
 
-    def _may_send(self, query: Query) -> bool:
-        return (query.is_rushed or len(self._running) < CLIENTS) and all(
-            one.conversation != query.conversation or one.prompt is query.prompt
-            for _, one in self._running.values()
-        )
-
-    def _step(self) -> bool:
+    def step(self) -> bool:
         """Plans a step, and takes the result of the oldest one. Returns whether it computes."""
         output, sampling = self.scheduler.schedule(), set()
         for request_id, count in output.num_scheduled_tokens.items():
             request, _ = self._running[request_id]
             # After a preemption, vLLM computes the answer so far again.
             known, end = self._reached[request_id], request.num_computed_tokens
-            self._computed += max(0, count - max(0, end - known))
+            self.computed += max(0, count - max(0, end - known))
             self._reached[request_id] = max(known, end - request.num_output_placeholders)
             if not request.is_prefill_chunk:
                 sampling.add(request_id)
@@ -267,3 +270,24 @@ class FamilyEngine:
         for request_id in ids:
             if request_id in self._running and self._running[request_id][0].is_finished():
                 del self._running[request_id]
+
+
+def play(
+    engines: Sequence[FamilyEngine], waiting: deque[Query], route: Callable[[Query], FamilyEngine]
+) -> None:
+    """Answers all queries on engines that have started. They take their steps in turn."""
+
+    def may_send(query: Query) -> bool:
+        running = [one for engine in engines for one in engine.queries]
+        return (query.is_rushed or len(running) < CLIENTS * len(engines)) and all(
+            one.conversation != query.conversation or one.prompt is query.prompt for one in running
+        )
+
+    idle_steps = 0
+    while waiting or any(one.queries for one in engines):
+        while waiting and may_send(waiting[0]):
+            query = waiting.popleft()
+            route(query).send(f"request-{len(waiting)}", query)
+        idle_steps = 0 if sum(one.step() for one in engines) else idle_steps + 1
+        if idle_steps > _IDLE_STEPS_MAX:
+            raise Hung(f"{sum(len(one.queries) for one in engines)} requests never end")

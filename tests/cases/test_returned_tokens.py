@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""The count of tokens that come back misses only what a larger pool would have had."""
+"""Reused tokens count as missed only if a larger pool would have had them."""
 
 import contextlib
 import mmap
@@ -8,13 +8,19 @@ from collections import Counter
 from pathlib import Path
 
 import pytest
+from families import FAMILIES, MORE_HYBRIDS
 from partial_restores import serve
+from sim_families import family_model
 from sim_resets import checked_reset
-from soak.scenario import has_one_group
+from soak.models import plan_of
+from soak.scenario import ROOMY, has_one_group
 
-from umbp.connector.reporting.metric_table import COUNTED
+from umbp.connector.reporting.metric_table import CAUSES, COUNTED, prefilled
+from umbp.connector.vllm_compat import state_modes
 from umbp.sim.engine import SimEngine
+from umbp.sim.faults import FaultPlan, LookupFault, TransferFault
 from umbp.sim.models import EngineOptions, ModelKind, sim_model
+from umbp.sim.releases import vllm_is_before
 from umbp.sim.site import SimWorld
 
 pytestmark = pytest.mark.usefixtures("quiet_simulation")
@@ -71,14 +77,107 @@ def test_a_prompt_is_found_until_gpu_and_pool_have_lost_it(start, kind, load_asy
     assert returned(engine, prompt(1)) == (0, 0, 0)
 
 
+def causes(engine):
+    return [engine.counters()[prefilled(cause)] for cause in CAUSES]
+
+
+def prefill_of_chats(engine, seed, between, unit):
+    """Plays chats behind two system prompts. Returns their prefill tokens."""
+    dice, chats = random.Random(seed), []
+    systems = [prompt(f"system {n}", dice.randrange(2 * unit, 8 * unit)) for n in range(2)]
+    for turn in range(24):
+        history = dice.choice(systems + [one for one in chats[-3:] if len(one) < 16 * unit])
+        tokens = history + prompt(turn, dice.randrange(5, 3 * unit))
+        between(engine)
+        request = engine.add(tokens, dice.randrange(1, 30))
+        engine.drain(2000)
+        chats.append(tokens + list(request.source.output_token_ids) * (dice.random() < 0.7))
+    return sum(causes(engine))
+
+
+def check_against_twin(model, seed, unit):
+    """One engine's pool keeps everything, and that of its twin loses everything at once."""
+    with contextlib.ExitStack() as stack:
+        engines = (
+            contextlib.closing(SimEngine(SimWorld(model, capacity_objects=ROOMY))) for _ in range(2)
+        )
+        unlimited, empty = map(stack.enter_context, engines)
+        least = prefill_of_chats(unlimited, seed, SimEngine.forget, unit)
+        most = prefill_of_chats(empty, seed, lose_all, unit)
+        assert causes(unlimited)[0] == 0
+        assert causes(empty)[0] == pytest.approx(most - least, rel=0.05)
+
+
 @each_kind
-def test_a_prompt_that_leaves_an_earlier_one_misses_only_without_full_attention(start, kind):
-    engine = start(kind=kind)
+@pytest.mark.parametrize("seed", range(2))
+def test_capacity_misses_are_what_a_pool_without_a_limit_restores(kind, seed):
+    sizes = {"num_blocks": 400, "step_tokens": 96, "max_tokens": 1024}
+    check_against_twin(
+        sim_model(EngineOptions(kind=kind, save_decode_cache=True, **sizes)), seed, 12
+    )
+
+
+@pytest.mark.xslow
+@pytest.mark.skipif(vllm_is_before(0, 35), reason="these models need vLLM 0.35")
+@pytest.mark.parametrize("variant", ["plain", "drafter", "match unit"])
+@pytest.mark.parametrize("family", [*FAMILIES, *MORE_HYBRIDS])
+def test_they_are_so_with_the_cache_groups_of_real_models(family, variant):
+    groups = plan_of(family)["groups"][0].kv_cache_config
+    unit = max(64, groups.cache_hit_alignment_tokens)
+    options = {"max_tokens": 21 * unit, "step_tokens": 4 * unit, "save_decode_cache": True}
+    if variant == "drafter":
+        options |= {
+            "drafter": plan_of("Kimi K3 on two stages")["drafter"],
+            "hash_lookahead_tokens": 1,
+        }
+    elif variant == "match unit" and any(map(state_modes, groups.kv_cache_groups)):
+        options["match_unit"] = 16
+    check_against_twin(family_model(groups, requests=2, **options), variant, unit)
+
+
+def test_a_short_question_behind_a_long_system_prompt_counts(start):
+    engine, system = start(), prompt(0, 960)
+    serve(engine, system + prompt(1, 13))
+    lose_all(engine)
+    serve(engine, system + prompt(2, 13))
+    assert returned(engine, system + prompt(1, 13)) == (960, 960, 12)
+
+
+def test_a_new_prompt_is_no_miss_only_if_the_engine_sees_all_requests(start, monkeypatch):
+    alone = start()
+    monkeypatch.delattr("umbp.backends.memory.MemoryBackend.open_history")
+    for engine, expected in ((alone, [0, 81, 0]), (start(), [0, 0, 81])):
+        serve(engine, prompt(0))
+        assert causes(engine) == expected
+
+
+def test_decode_kv_for_which_a_pool_has_no_room_is_a_capacity_miss(start, monkeypatch):
+    monkeypatch.setattr("umbp.reuse.ReuseModel.keeps_answer", lambda _: False)
+    engine = start(save_decode_cache=True)
+    request = engine.add(prompt(0, 80), 41)
+    engine.drain()
+    engine.forget()
+    tokens = prompt(0, 80) + list(request.source.output_token_ids)
+    assert returned(engine, tokens) == (80, 80, 40)
+    assert causes(engine) == [40, 81, 0]
+
+
+@pytest.mark.parametrize(
+    "plan",
+    [
+        FaultPlan(lookups=[LookupFault.UNKNOWN]),
+        FaultPlan(lookups=[LookupFault.SILENT]),
+        FaultPlan(loads=[TransferFault.LOST]),
+    ],
+    ids=["failed lookup", "late lookup", "failed load"],
+)
+def test_a_fault_is_no_capacity_miss(start, plan):
+    engine = start()
     serve(engine, prompt(0))
     engine.forget()
-    assert returned(engine, prompt(0)[:40] + prompt(1, 41))[1:] == (
-        (0, 40) if kind is ModelKind.SLIDING else (40, 0)
-    )
+    engine.world.faults.plan = plan
+    assert returned(engine, prompt(0)) == (0, 0, 80)
+    assert causes(engine)[0] == 0
 
 
 @pytest.mark.parametrize("lengths", [(81, 700), (700, 81), (700, 701), (255, 258)], ids=str)

@@ -45,7 +45,7 @@ def test_an_engine_reads_its_disk_only_while_that_pays(engines, tmp_path):
     assert restored() == full_blocks(205), "the disk's rate is not known yet"
     assert restored() == 0
     assert engine.counters()["tokens_left_on_disk"] == full_blocks(205)
-    assert "loading from disk is slower than computing" in engine.log()
+    assert "loading from disk is slower than prefill" in engine.log()
 
     engine.run(slow_down_reads, 0.0)
     until(lambda: restored() == full_blocks(205))

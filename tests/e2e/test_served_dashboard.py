@@ -19,7 +19,7 @@ pytestmark = [pytest.mark.xslow, needs_prometheus, pytest.mark.timeout(1200)]
 
 PROMPT_TOKENS = 650
 STAY = "How long the pool keeps KV"
-TOO_LATE = "Tokens that came back too late"
+LARGE_ENOUGH = {"size": "Large enough", "of prefill tokens": 0}
 
 
 @contextlib.contextmanager
@@ -53,7 +53,7 @@ def test_the_default_options_leave_no_panel_empty(tmp_path):
         (hit_rate,) = prometheus.panel("Hit rate").values()
         assert hit_rate == pytest.approx(restored / (3 * PROMPT_TOKENS - on_gpu), abs=0.005)
         assert prometheus.panel(STAY) == {"on average": "Hardly any evictions"}
-        assert prometheus.panel(TOO_LATE) == {"size": "Large enough", "of all tokens": 0}
+        assert prometheus.panel("Capacity misses") == LARGE_ENOUGH
         assert 0 < prometheus.panel("Pool in use")["pool"] < 0.01
         assert prometheus.panel("State") == HEALTHY | {"disk": "No disk"}
         assert not any(prometheus.panel("Failures").values())
@@ -79,7 +79,7 @@ def test_two_engines_with_a_shared_pool_and_a_disk(tmp_path, tmp_path_factory):
         has_shares(prometheus, 17, GPU=on_gpu, pool=from_pool, disk=from_disk)
         eventually(lambda: prometheus.empty_panels(FIRST_SCREEN), [])
         assert prometheus.panel(STAY) == {"on average": "Hardly any evictions"}
-        assert prometheus.panel(TOO_LATE) == {"size": "Large enough", "of all tokens": 0}
+        assert prometheus.panel("Capacity misses") == LARGE_ENOUGH
         in_use = prometheus.panel("Pool in use")
         assert 0 < in_use["disk"] < 0.7 < in_use["pool"] <= 1
         assert prometheus.panel("State") == HEALTHY

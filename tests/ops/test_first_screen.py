@@ -1,13 +1,16 @@
 # SPDX-License-Identifier: Apache-2.0
 """What the dashboard's first screen and the alerts show for given series with Ray's names."""
 
+import json
 import re
 import subprocess
 from pathlib import Path
 
 import pytest
 import yaml
-from prometheus_rig import ALERTS, FIRST_SCREEN, PROGRAM, expanded, needs_prometheus, words_of
+from prometheus_rig import ALERTS, FIRST_SCREEN, PROGRAM, ROOT, expanded, needs_prometheus, words_of
+
+from benchmarks.hits.size_oracle import Judged
 
 PREFIX = "ray_vllm_"
 
@@ -32,6 +35,11 @@ def disk(state, rank=0):
 
 def returned(result, pause="seconds"):
     return f'umbp_returned_tokens_total{{result="{result}",pause="{pause}"}}'
+
+
+def prefill(capacity, other, unknown=0):
+    counts = {"capacity": capacity, "other": other, "unknown": unknown}
+    return {f'umbp_prefill_tokens_total{{cause="{name}"}}': one for name, one in counts.items()}
 
 
 def shares(*values):
@@ -63,6 +71,40 @@ SHARES = {
     ),
     "no requests": (dict.fromkeys(USUAL, 0), shares(None, None, None, None)),
 }
+REUSE = {returned("found"): 900}
+FULL = POOL | REUSE | {EVICTED: 600}
+BLIND = {"umbp_disk_has_unseen_misses": 1}
+UNKNOWN = "Unknown: run umbp size"
+SIZES = {
+    "few misses": (FULL | prefill(4, 96), "Large enough", 0.04),
+    "misses behind a system prompt": (FULL | prefill(20, 80), "Too small", 0.2),
+    "a slow disk": (FULL | prefill(20, 80) | {LEFT_ON_DISK: 20}, "Too small", 0.2),
+    "a pool that is shorter than one prompt": (
+        FULL | prefill(20, 80) | {EVICTED: 0, "umbp_pool_used_bytes": 79},
+        "Too small",
+        0.2,
+    ),
+    "misses of a pool with room": (FULL | prefill(20, 80) | {EVICTED: 0}, UNKNOWN, 0.2),
+    "failed lookups": (FULL | prefill(1, 79, 20), UNKNOWN, 0.01),
+    "failed lookups and misses": (FULL | prefill(20, 60, 20), "Too small", 0.2),
+    "a broken disk": (FULL | prefill(20, 80) | {disk("failing"): 1}, UNKNOWN, 0.2),
+    "a damaged disk": (
+        FULL | prefill(20, 80) | {"umbp_disk_damaged_objects_total": 1},
+        UNKNOWN,
+        0.2,
+    ),
+    "a restart": (FULL | prefill(0, 100) | BLIND, UNKNOWN, 0),
+    "misses after a restart": (FULL | prefill(20, 80) | BLIND, "Too small", 0.2),
+    "MORI": (REUSE | prefill(20, 0, 80) | {EVICTED: 0}, UNKNOWN, 0.2),
+    "the engine that reports the pool is not selected": (REUSE | prefill(0, 100), UNKNOWN, 0),
+    "an engine of 0.12 beside": (
+        FULL | prefill(0, 100) | {'umbp_lookups_started_total{instance="old"}': 1},
+        UNKNOWN,
+        0,
+    ),
+    "no reuse": (FULL | prefill(0, 100) | {returned("found"): 0}, "No prefix reuse", 0),
+    "no requests": (POOL | prefill(0, 0) | {"umbp_lookups_started_total": 0}, None, None),
+}
 STATES = [
     ("lookups", "OK", {'umbp_lookups_total{result="miss"}': 9, "umbp_lookup_breaker_open": 0}),
     ("lookups", "Too slow", {'umbp_lookups_total{result="expired"}': 1}),
@@ -75,6 +117,8 @@ STATES = [
     ("disk", "No disk", {restored("host"): 1}),
     ("disk", "OK", {disk("ok"): 1, disk("full"): 0, restored("disk"): 0}),
     ("disk", "Slow", {disk("ok"): 1, disk("slow", 1): 1}),
+    ("disk", "Slow", {disk("ok"): 1, LEFT_ON_DISK: 20} | prefill(20, 80)),
+    ("disk", "OK", {disk("ok"): 1, LEFT_ON_DISK: 2} | prefill(2, 98)),
     ("disk", "Damaged", {disk("slow"): 1, "umbp_disk_damaged_objects_total": 1}),
     ("disk", "Not in use", {disk("held"): 1}),
     ("disk", "Fault", {disk("held"): 1, disk("read_only", 1): 1}),
@@ -186,32 +230,34 @@ def test_the_tier_that_keeps_kv_longest_counts(check, series, stay, in_use):
     check("Pool in use", series, {"pool": 0.25, "disk": in_use})
 
 
-@pytest.mark.parametrize(
-    ("found", "missed", "left_on_disk", "size", "share"),
-    [
-        (74, 1, 0, "Large enough", 0.01),
-        (0, 20, 0, "Too small", 0.2),
-        (60, 20, 20, "Large enough", 0),
-        (0, 0, 0, None, None),
-    ],
-)
-def test_the_pool_is_too_small_if_many_tokens_come_back_too_late(
-    check, found, missed, left_on_disk, size, share
-):
-    series = {returned("found"): found, returned("missed"): missed, LEFT_ON_DISK: left_on_disk}
-    check("Tokens that came back too late", USUAL | series, {"size": size, "of all tokens": share})
+@pytest.mark.parametrize("case", SIZES)
+def test_the_verdict_on_the_size_needs_evidence(check, case):
+    series, size, share = SIZES[case]
+    check("Capacity misses", series, {"size": size, "of prefill tokens": share})
+
+
+def test_the_oracle_has_judged_the_panel_s_verdict(check):
+    rows = json.loads((ROOT / "benchmarks" / "results" / "size_oracle.json").read_text())
+    judged = sorted((Judged(**row) for row in rows), key=lambda one: one.share)
+    assert len(judged) == 200
+    assert not any(one.is_wrong for one in judged)
+    at = next(at for at, one in enumerate(judged) if one.verdict == "Too small")
+    for one in (judged[0], *judged[at - 2 : at + 2], judged[-1]):
+        series = FULL | prefill(one.capacity, one.other, one.unknown)
+        size = UNKNOWN if one.verdict == "Unknown" else one.verdict
+        check("Capacity misses", series | {EVICTED: int(one.has_evicted)}, {"size": size})
 
 
 @pytest.mark.parametrize(("minutes", "size"), [(6, "Too small"), (50, "Too small"), (65, None)])
 def test_idle_minutes_make_no_pool_large_enough(check, minutes, size):
-    series = USUAL | BOTH | {DISK_EVICTED: 600, returned("missed"): 20, LEFT_ON_DISK: 0}
-    check("Tokens that came back too late", series, {"size": size}, minutes)
+    series = BOTH | REUSE | prefill(20, 80) | {DISK_EVICTED: 600}
+    check("Capacity misses", series, {"size": size}, minutes)
     check("How long the pool keeps KV", series, {"on average": None}, minutes)
 
 
-def test_hits_and_misses_both_say_when_prompts_come_back(check):
+def test_hits_and_misses_both_have_a_reuse_interval(check):
     series = {returned("found"): 50, returned("found", "hours"): 5, returned("missed", "hours"): 15}
-    check("When prompts come back", USUAL | series, {"within 1 min": 0.5, "later": 0.2})
+    check("Reuse intervals", USUAL | series, {"within 1 min": 0.5, "later": 0.2})
 
 
 @pytest.mark.parametrize(("part", "state", "series"), STATES)

@@ -576,7 +576,8 @@ class AdmissionSpace:
         self._first = world = World(scene)
         self._table = {at: _Noted(rows, at, self.rows) for at, rows in world.core._table.items()}
         # No decision depends on what these remember, and they are slow to copy.
-        shared = one_group_rules(), world.side._prefixes._mode, world.side._returns
+        side = world.side
+        shared = one_group_rules(), side._prefixes._mode, side._returns, side._returns._history
         _SHARED.update((type(one), one) for one in shared)
 
     def first(self):

@@ -68,7 +68,7 @@ def _is_installed(hook: Hook) -> bool:
 _PUT_BACK: Final = Probe(block_pool, "insert_free_blocks")
 PROBES: Final = {
     # By the purposes in ``HOOKS``.
-    "compute a failed load, and not fail its request": Probe(
+    "recompute a failed load, and not fail its request": Probe(
         Scheduler, "_update_waiting_for_remote_kv", changes=_has_failed
     ),
     "reach the scheduler that binds the connector": Probe(VllmScheduler, "__init__"),
@@ -123,7 +123,7 @@ PROBES: Final = {
         LocalHits, "attention", lambda blocks, *_: any(blocks.values())
     ),
     "leave the GPU's attention blocks out of a load": Probe(LocalHit, "lengthen"),
-    "keep a state or a window where a prompt parts from a stored one": Probe(
+    "keep a state or a window where prefixes diverge": Probe(
         side, "share_prefix", changes=lambda request, _: request.shared_prefix_boundary
     ),
     "keep its pins from counting as reuse in --kv-cache-metrics": Probe(
@@ -144,7 +144,7 @@ PROBES: Final = {
         SchedulerSide, "cache_was_reset"
     ),
     "restart a request whose adapter has changed": Probe(VllmScheduler, "restart"),
-    "store the state at the end of an answer, with a copy of this object": Probe(
+    "store the state at the end of decode, with a copy of this object": Probe(
         manager.KeptState, "find", lambda found, *_: found is not None
     ),
     "name an adapter by its content": Probe(lora, "hash_with_adapter"),

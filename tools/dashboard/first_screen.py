@@ -7,17 +7,15 @@ Under Ray, a counter of vLLM has no series before it rises, so queries put 0 in 
 from typing import Final
 
 from dashboard.grafana import Panel, Rows
-from dashboard.queries import STEP, by_replica, of_replica, rate, series, vllm_rate
+from dashboard.pool_size import VERDICTS, capacity_misses
+from dashboard.queries import STEP, by_replica, in_use, of_replica, rate, series, vllm_rate
+from umbp.connector.reporting.metric_table import CAPACITY_SHARE_MAX
 
 _DAY_S: Final = 24 * 3600
 _LATELY: Final = "5m"
 _NO_REQUESTS: Final = "No requests"
 _NO_POOL: Final = "No selected engine reports a pool"
 _COLORS: Final = {"GPU": "blue", "pool": "green", "disk": "purple", "computed": "orange"}
-
-_TOO_LATE_SHARE_MAX: Final = 0.05
-_LARGE_ENOUGH: Final = 2
-"""The number behind these words. No share can reach it."""
 
 _PAUSES: Final = {
     "seconds": "within 1 min",
@@ -80,21 +78,6 @@ def _of_prompt_tokens(part: str, window: str) -> str:
     return f"clamp_max({part} / (sum({tokens}) > 0), 1)"
 
 
-def _too_late() -> dict[str, str]:
-    """A share of tokens does not change while the engines are idle."""
-
-    def total(name: str, *labels: str) -> str:
-        return f"sum({rate(name, *labels, window='$__range')})"
-
-    missed = total("returned_tokens_total", 'result="missed"')
-    lost = f"clamp_min({missed} - {total('disk_skipped_tokens_total')}, 0)"
-    share = f"{_of_prompt_tokens(lost, '$__range')} and {total('returned_tokens_total')} > 0"
-    return {
-        "size": f"{_LARGE_ENOUGH} + (({share}) > bool {_TOO_LATE_SHARE_MAX})",
-        "of all tokens": share,
-    }
-
-
 def _pauses() -> dict[str, str]:
     rates = {
         legend: rate("returned_tokens_total", f'pause="{pause}"')
@@ -116,11 +99,6 @@ def _stay() -> str:
     disk = of_tier("disk", "disk_evicted_objects_total", "disk_skipped_objects_total")
     is_busy = f"sum({rate('lookups_started_total', window=_LATELY)}) > 0"
     return f"({disk} > {pool} or {pool}) and {is_busy}"
-
-
-def _in_use(tier: str) -> str:
-    used, capacity = (series(f"{tier}_{name}_bytes") for name in ("used", "capacity"))
-    return f"sum({used} and {capacity}) / (sum({capacity} and {used}) > 0)"
 
 
 def _state(conditions: dict[str, str]) -> str:
@@ -148,6 +126,11 @@ def _states() -> dict[str, str]:
     runs = series("epoch")  # Ray keeps the counters of a replica that has ended.
     has_disk = series("restored_tokens_total", 'source="disk"')
     is_silent = rose("lookup_faults_total", 'fault="failed"')
+    unread, prefill = (
+        f"sum({rate(name, window=_LATELY)})"
+        for name in ("disk_skipped_tokens_total", "prefill_tokens_total")
+    )
+    reads_slowly = f"{unread} > {CAPACITY_SHARE_MAX} * {prefill}"
     lookups = {
         "Pool does not respond": f"{is_silent} or {series('lookup_breaker_open')} > 0",
         "Too slow": rose("lookups_total", 'result="expired"'),
@@ -163,7 +146,7 @@ def _states() -> dict[str, str]:
         "Fault": disk("stalled|failing|read_only|full|off"),
         "Damaged": rose("disk_damaged_objects_total"),
         "Not in use": disk("held|opening"),
-        "Slow": disk("slow"),
+        "Slow": f"{disk('slow')} or {reads_slowly}",
         "OK": disk("ok"),
         "Not reported": f"{series('disk_state')} or ({has_disk} and on () {runs})",
         "No disk": runs,
@@ -194,7 +177,7 @@ FIRST_SCREEN: Final[Rows] = {
             "Prompt tokens by source",
             "percentunit",
             "Where the KV of all prompt tokens in the selected time came from. Without umbp, vLLM "
-            "would have computed the shares of the pool and the disk, too. If the sum stays below "
+            "would have prefilled the shares of the pool and the disk, too. If the sum stays below "
             "100 %, another connector has loaded the rest.",
             _shares("$__range"),
             _NO_REQUESTS,
@@ -205,8 +188,8 @@ FIRST_SCREEN: Final[Rows] = {
             "Prompt tokens over time",
             "percentunit",
             "The same shares at each moment. If the pool's share stays near 0, either the GPU "
-            "alone holds all prompts that come back, or they come back after the pool has evicted "
-            "them, or they reach an engine with another pool.",
+            "alone holds the working set, or the pool evicts prefixes before they are reused, or "
+            "requests reach an engine with another pool.",
             _shares(STEP),
             _NO_REQUESTS,
             width=6,
@@ -225,8 +208,8 @@ FIRST_SCREEN: Final[Rows] = {
         Panel(
             "Time to first token",
             "s",
-            "As vLLM measures it, with the time in the queue. It should fall when the hit rate "
-            "rises. If it does not, look at the times of lookups and loads in the rows below.",
+            "TTFT as vLLM measures it, with the time in the queue. It should fall when the hit "
+            "rate rises. If it does not, look at the times of lookups and loads in the rows below.",
             {"median": _time_to_first_token(0.5), "99th percentile": _time_to_first_token(0.99)},
             _NO_REQUESTS,
             width=5,
@@ -234,26 +217,24 @@ FIRST_SCREEN: Final[Rows] = {
     ),
     "Is the pool large enough?": (
         Panel(
-            "Tokens that came back too late",
+            "Capacity misses",
             "percentunit",
-            "The share of all prompt tokens in the selected time that an engine had served before, "
-            "but that neither the GPU, the pool nor the disk still had. Above 5 %, enlarge the "
-            "disk, or the pool if you have no disk. `umbp size` says by how much. Look at "
-            '"State" first, because a fault or a slow disk loses KV, too.',
-            _too_late(),
-            "No engine has seen a prompt twice",
+            "The share of prefill tokens in the selected time that a larger pool would have "
+            f"restored. Above {100 * CAPACITY_SHARE_MAX:.0f} %, enlarge the disk, or the pool if "
+            "you have no disk or a slow one. `umbp size` says by how much. The verdict is unknown "
+            "with MORI's backends, after faults, and for up to a day after a restart with a full "
+            "disk. With `shared`, select all instances and engines.",
+            capacity_misses(),
+            _NO_REQUESTS,
             width=6,
             is_stat=True,
-            words={
-                _LARGE_ENOUGH: ("Large enough", "green"),
-                _LARGE_ENOUGH + 1: ("Too small", "orange"),
-            },
+            words=VERDICTS,
         ),
         Panel(
-            "When prompts come back",
+            "Reuse intervals",
             "percentunit",
-            "The share of prompt tokens that an engine had served before, by the pause since "
-            "then. Hits and misses both count. KV must be kept for longer than these pauses.",
+            "The share of prompt tokens that reuse an earlier prefix, by the time since its last "
+            "use. Hits and misses both count. The pool must keep KV for longer than that.",
             _pauses(),
             _NO_REQUESTS,
             is_stacked=True,
@@ -276,7 +257,7 @@ FIRST_SCREEN: Final[Rows] = {
             "A full pool or disk is normal, because it evicts KV only to make room. One that never "
             "fills could be smaller. Only the backends `memory` and `shared` report this. With "
             "`shared`, one engine reports for all, so select all instances and engines.",
-            {tier: _in_use(tier) for tier in ("pool", "disk")},
+            {tier: in_use(tier) for tier in ("pool", "disk")},
             _NO_POOL,
             width=5,
             colors=_COLORS,
@@ -298,7 +279,7 @@ FIRST_SCREEN: Final[Rows] = {
         Panel(
             "Failures",
             "count:/min",
-            "A failure costs a hit, and vLLM then computes the KV. A few loads fail in any full "
+            "A failure costs a hit, and vLLM then recomputes the KV. A few loads fail in any full "
             "pool. All other lines should stay at 0.",
             _failures(),
             "No engine reports",

@@ -37,6 +37,7 @@ from umbp.backends.cache.policies.lru import LruPolicy
 from umbp.backends.cache.policies.priority import PriorityPolicy
 from umbp.backends.cache.server import CacheServer
 from umbp.backends.cache.tiered import TieredManager
+from umbp.backends.history import History
 from umbp.backends.host import disk, huge_pages, limits
 from umbp.backends.host.amd_driver import Registrations
 from umbp.backends.host.memory_volume import danger_of_disk, growth_bytes
@@ -270,6 +271,11 @@ class MemoryBackend(Backend):
     @classmethod
     def restorable_bytes(cls, options: MemoryOptions, rank_count: int) -> int:
         return max(options.share_bytes(rank_count) * rank_count, options.disk_capacity_bytes or 0)
+
+    @classmethod
+    def open_history(cls, options: MemoryOptions, namespace: bytes) -> History:
+        """See ``HasHistory``."""
+        return History(is_only_user=True)
 
     @classmethod
     def has_disk(cls, options: MemoryOptions) -> bool:

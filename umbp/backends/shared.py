@@ -18,11 +18,13 @@ from typing import Any, Final
 
 from umbp.backends.base import BACKEND_API, Backend, HostSite, WorkerSite
 from umbp.backends.cache.disk.survey import StoredKV
+from umbp.backends.history import History
 from umbp.backends.host import limits
 from umbp.backends.host.amd_driver import amd_driver
 from umbp.backends.host.pool import require_torch
 from umbp.backends.shared_epoch import SharedEpoch
 from umbp.backends.sharing.address import Address, default_servers
+from umbp.backends.sharing.history import ServerHistory
 from umbp.backends.sharing.messages import Label
 from umbp.backends.sharing.options import SharedOptions
 from umbp.backends.sharing.pool import SharedPool
@@ -114,6 +116,11 @@ class SharedPoolBackend(Backend):
         source = SharedEpoch(options.epoch_path)
         source.after_reset = disk.save_reset
         return source
+
+    @classmethod
+    def open_history(cls, options: SharedOptions, namespace: bytes) -> History:
+        """See ``HasHistory``."""
+        return ServerHistory(options.address_for(namespace), namespace)
 
     @classmethod
     def list_kv_on_disk(cls, options: SharedOptions, dp_index: int) -> list[StoredKV] | None:

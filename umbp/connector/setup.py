@@ -22,6 +22,7 @@ from umbp.backends.base import (
 )
 from umbp.backends.compat.api1 import starts_in_epoch_zero
 from umbp.backends.compat.pools import OldPool, adapt_pool, is_of_api_1
+from umbp.backends.history import HasHistory, History
 from umbp.backends.host.rocm import index_on_host
 from umbp.backends.lookup.client import SocketLookupClient
 from umbp.backends.lookup.pins import PinClient, Pinner
@@ -154,7 +155,16 @@ def open_scheduler_side(  # noqa: PLR0913 - keyword-only
         steps_under_way=vllm_config.max_concurrent_batches,
         overlap=_open_overlap(config, vllm_config, kv_cache_config, pinner, clock),
         clock=clock,
+        history=_open_history(config, keyspace, is_lazy=bool(spare)),
     )
+
+
+def _open_history(config: ConnectorConfig, keyspace: KeySpace, *, is_lazy: bool) -> History | None:
+    """Other engines miss what a lazy one keeps on its GPU, however large their pool is."""
+    backend = config.backend
+    if not isinstance(backend, HasHistory) or (is_lazy and backend.pool_in_server):
+        return None
+    return backend.open_history(config.backend_options, keyspace.namespace)
 
 
 def _open_adapters(

@@ -5,6 +5,7 @@ The code of these releases comes from the history. Without one, these tests are 
 """
 
 import ast
+import contextlib
 import os
 import shutil
 import subprocess
@@ -19,6 +20,7 @@ from shared_rig import Host, clean, end, epoch_of, stopped
 from waiting import until
 
 from umbp.backends.base import Prefix, PrefixUse
+from umbp.backends.shared import SharedPoolBackend
 from umbp.backends.sharing import probe
 from umbp.doctor import shared_pool
 from umbp.doctor.finding import Level
@@ -166,3 +168,12 @@ def test_a_new_server_holds_the_waiting_prompt_of_an_old_engine(host, old):
     for number in range(1, 12):
         rank.store(prompt(number))
     assert (rank.hit(prompt(0)), rank.hit(prompt(1))) == (16, 0)
+
+
+def test_an_old_server_has_no_history_and_the_next_one_has(host, old):
+    server = host.serve(release=old, **host.disk())
+    with contextlib.closing(SharedPoolBackend.open_history(host.options(None), b"")) as history:
+        assert not history.is_complete
+        end(server)
+        host.serve()
+        until(lambda: history.is_complete)

@@ -134,7 +134,7 @@ class Prefetcher:
                 while not self._loads and (request := self._next()):
                     self._serve(request)
             except BackendError as error:
-                logger.debug("a prefix was not read ahead: %s", error)
+                logger.debug("a prefix was not prefetched: %s", error)
                 self._is_closed.wait(_RETRY_S)
 
     def _waits(self, request: _WaitingRequest) -> bool:

@@ -159,11 +159,15 @@ class Channel:
         data = _ENCODER.encode(message)
         self._unsent += _LENGTH.pack(len(data)) + data
 
-    def exchange(self, deadline_s: float | None = None) -> bytearray:
-        """Sends what is queued, and returns the next message. Raises ``OSError`` if it cannot."""
+    def send(self, deadline_s: float | None = None) -> None:
+        """Sends what is queued. Raises ``OSError`` if it cannot."""
         while self._unsent:
             self._limit(deadline_s)
             del self._unsent[: self.socket.send(self._unsent, socket.MSG_NOSIGNAL)]
+
+    def exchange(self, deadline_s: float | None = None) -> bytearray:
+        """Sends what is queued, and returns the next message. Raises ``OSError`` if it cannot."""
+        self.send(deadline_s)
         begin = self._skipped_bytes + _LENGTH.size
         self._receive(begin, deadline_s)
         end = begin + _LENGTH.unpack_from(self._received, self._skipped_bytes)[0]

@@ -15,7 +15,16 @@ import msgspec
 
 from umbp.backends.cache.protocol import Channel
 from umbp.backends.sharing.address import Address
-from umbp.backends.sharing.messages import SILENT_S, Errand, Join, Place, Poll, Status, Welcome
+from umbp.backends.sharing.messages import (
+    SILENT_S,
+    VERSION,
+    Errand,
+    Join,
+    Place,
+    Poll,
+    Status,
+    Welcome,
+)
 from umbp.errors import BackendUnavailable, ConfigError
 
 logger = logging.getLogger(__name__)
@@ -68,6 +77,25 @@ class ServerLink:
     ) -> Status:
         """Calls ``when_silent`` again and again while the answer is overdue."""
         return self._ask(poll, Status, patience_s, when_silent)
+
+    def take_history(self) -> int:
+        """Returns a descriptor of the server's ``History``, which the caller must close."""
+        self._channel.put(Errand(VERSION, is_errand=True, wants_history=True))
+        self._channel.send(time.monotonic() + SILENT_S)
+        _, files, _, _ = socket.recv_fds(self._channel.socket, 1, 1)
+        if not files:
+            raise BackendUnavailable(f"the server at {self._address} has no history")
+        return files[0]
+
+    def wait_for_end(self) -> None:
+        """Returns when the server has closed the connection, or after ``hang_up``."""
+        self._channel.socket.settimeout(None)
+        self._channel.socket.recv(1)
+
+    def hang_up(self) -> None:
+        """Ends the connection. Any thread may call this."""
+        with contextlib.suppress(OSError):
+            self._channel.socket.shutdown(socket.SHUT_RDWR)
 
     def close(self, timeout_s: float = 0.0) -> None:
         """Leaves the server. If this rank was its last, waits up to ``timeout_s`` for its end."""

@@ -35,7 +35,7 @@ START_S: Final = 10.0
 _LOOK_S: Final = 0.05
 _RETRY_S_MAX: Final = 5.0
 _NOTICES_MAX: Final = 64
-_MEANWHILE: Final = "this engine computes all KV meanwhile"
+_MEANWHILE: Final = "this engine recomputes KV meanwhile"
 
 
 class Member:
@@ -170,7 +170,7 @@ class Member:
         self.session = None
         if not self._is_closed.is_set():
             then = "starts another" if self._start_server else "waits for the next one"
-            self._log(logging.WARNING, f"has ended; this engine computes all KV while it {then}")
+            self._log(logging.WARNING, f"has ended; this engine recomputes KV while it {then}")
         while not session.end(_LOOK_S, self._is_closed.wait):
             if self._is_closed.is_set() and time.monotonic() > self._close_by_s:
                 logger.warning("a transfer still runs; its pool memory stays allocated")

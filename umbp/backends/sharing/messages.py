@@ -71,10 +71,16 @@ class Label(msgspec.Struct, frozen=True):
 
 
 class Errand(Versioned, frozen=True, kw_only=True):
-    """Asks to save a label on the disk, or else the last reset. A ``Join`` reads as no errand."""
+    """Asks to save a label on the disk, or else the last reset. A ``Join`` reads as no errand.
+
+    Attributes:
+        wants_history: Asks instead for one byte with the file of the server's ``History``. The
+            connection then stays open, so that the engine sees the server end.
+    """
 
     is_errand: bool = False
     label: Label | None = None
+    wants_history: bool = False
 
 
 class Join(Versioned, frozen=True, kw_only=True):

@@ -248,7 +248,7 @@ class SharedPool(WorkerPool):
         if place.has_disk and not (self._expects_disk or site.rank):
             logger.warning(
                 "the server at %s has got a disk; this engine uses it, but until it restarts, it "
-                "reads from it even what it would compute sooner",
+                "reads from it even if prefill would be faster",
                 address,
             )
         session = Session(path, place, lanes, site, self._tally, pause=pause)

@@ -29,12 +29,14 @@ from umbp.backends.cache.disk.leftovers import describe_leftovers
 from umbp.backends.cache.disk.mounts import missing_mount
 from umbp.backends.cache.disk.volume import TIMEOUT_S, unless_stalled
 from umbp.backends.cache.protocol import Channel
+from umbp.backends.history import HISTORY_BYTES
 from umbp.backends.lookup.stream import StreamListener
 from umbp.backends.shared_epoch import EpochStart
 from umbp.backends.sharing import messages
 from umbp.backends.sharing.address import Address
 from umbp.backends.sharing.attendee import Attendee
 from umbp.backends.sharing.epochs import DISK_ERRORS, EpochKeeper, mount_note
+from umbp.backends.sharing.history import create_history_file
 from umbp.backends.sharing.messages import Errand, Join, Poll, Welcome
 from umbp.backends.sharing.pools import ServedPools
 from umbp.backends.sharing.served import CLOSE_S, use_whole_process
@@ -114,8 +116,10 @@ class PoolServer:
             on_error.callback(self._pools.close, 0.0)
             self._epochs = EpochKeeper(epoch_path, self._folder, settings.disk_path)
             on_error.callback(self._epochs.close)
+            self._history = create_history_file()
+            on_error.callback(os.close, self._history)
             inode = self._folder.path.stat().st_ino if self._folder else 0
-            self._settings = attrs.evolve(settings, disk_inode=inode)
+            self._settings = attrs.evolve(settings, disk_inode=inode, history_bytes=HISTORY_BYTES)
             self._settings.write(address)
             self._listener.start(self._greet, "umbp-join")
             on_error.pop_all()
@@ -166,6 +170,7 @@ class PoolServer:
             _hang_up(connection)
         self._pools.close(CLOSE_S)
         self._epochs.close()
+        os.close(self._history)
         logging.getLogger("umbp").removeHandler(self._lines)
         suffixes = ("json", "log") if self._last_connection is not None else ()
         self._listener.release(*map(self._address.beside, suffixes))
@@ -209,7 +214,10 @@ class PoolServer:
             has_asked = not errand.is_errand
             try:
                 _require_version(errand.version, self._address)
-                if errand.is_errand:
+                if errand.wants_history:
+                    socket.send_fds(connection, [b"h"], [self._history])
+                    channel.exchange()
+                elif errand.is_errand:
                     channel.put(self._run_errand(errand))
                     channel.exchange()
                 else:

@@ -40,6 +40,7 @@ class PoolSettings:
         use_hugepages: None: if enough are free.
         disk_path: Absolute, or empty.
         disk_inode: Tells the server's disk from another one that an engine has at the same path.
+        history_bytes: The size of the server's ``History``. 0: it has none.
     """
 
     capacity_bytes: int
@@ -47,6 +48,7 @@ class PoolSettings:
     disk_capacity_bytes: int | None = None
     disk_write_bytes_per_s: int = disk.DEFAULT_WRITE_BYTES_PER_S
     disk_inode: int = attrs.field(default=0, eq=False)
+    history_bytes: int = attrs.field(default=0, eq=False)
     use_hugepages: bool | None = attrs.field(default=False, eq=lambda wish: wish is not False)
 
     def require_plausible(self) -> None:

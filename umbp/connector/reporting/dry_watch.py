@@ -30,8 +30,8 @@ class DryWatch:
         elif not counters.lookup_hits and missed >= LOOKUPS and counters.stores_settled:
             self._is_over = True
             logger.warning(
-                "%d lookups have found nothing, although %d stores succeeded; if prompts do come "
-                "back, set options explain_lookups and report_dir, and run `umbp explain`",
+                "%d lookups have found nothing, although %d stores succeeded; if prefixes are "
+                "reused, set options explain_lookups and report_dir, and run `umbp explain`",
                 missed,
                 counters.stores_settled,
             )

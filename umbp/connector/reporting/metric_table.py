@@ -44,6 +44,16 @@ RESULTS: Final = ("found", "missed")
 PAUSES_S: Final = {"seconds": 60, "minutes": 600, "tens_of_minutes": 3600, "hours": math.inf}
 """The pauses after which a prompt can come back, each with its upper bound."""
 
+CAUSES: Final = ("capacity", "other", "unknown")
+
+CAPACITY_SHARE_MAX: Final = 0.05
+"""A pool is too small if more of the prefill has the cause ``capacity``."""
+
+
+def prefilled(cause: str) -> str:
+    """Returns the name of a reported value of the metric ``prefill_tokens_total``."""
+    return f"tokens_prefilled_{cause}"
+
 
 def returned(result: str, pause: str) -> str:
     """Returns the name of a reported value of the metric ``returned_tokens_total``."""
@@ -126,10 +136,19 @@ METRICS: Final = (
     _counter(
         "returned_tokens_total",
         {returned(result, pause): f"{result} {pause}" for result in RESULTS for pause in PAUSES_S},
-        "An estimate of the prompt tokens that an earlier request of this engine had, too. Their "
-        "KV came from the GPU or from umbp (`found`), or vLLM has computed it again (`missed`). "
-        "The pauses since that request end at 1, 10 and 60 minutes.",
+        "An estimate of the prompt tokens that reuse the prefix of an earlier request. Their KV "
+        "came from the GPU or from umbp (`found`), or vLLM has recomputed it although a pool could "
+        "have had it (`missed`). The label `pause` is the reuse interval, whose ranges end at 1, "
+        "10 and 60 minutes.",
         labels="result pause",
+    ),
+    _counter(
+        "prefill_tokens_total",
+        {prefilled(cause): cause for cause in CAUSES},
+        "Prompt tokens that vLLM has computed, by an estimate of the cause. A pool without a limit "
+        "would have restored them (`capacity`), or would not (`other`). The cause is `unknown` if "
+        "a lookup or a load has failed, or if umbp does not see all requests that use the pool.",
+        labels="cause",
     ),
     _counter(
         "stored_tokens_total",
@@ -313,7 +332,7 @@ METRICS: Final = (
     _counter(
         "disk_skipped_tokens_total",
         "tokens_left_on_disk",
-        "Prompt tokens that the disk had, but that were faster to compute than to read.",
+        "Prompt tokens that the disk had, but that were faster to prefill than to read.",
     ),
     _counter(
         "kv_event_blocks_total",
@@ -417,6 +436,13 @@ METRICS: Final = (
         "disk_objects",
         "disk_objects",
         "Objects that umbp can restore from the disk.",
+        has_rank=True,
+    ),
+    _gauge(
+        "disk_has_unseen_misses",
+        "disk_has_unseen_misses",
+        "1 while the disk may have evicted KV from before its last start. `prefill_tokens_total` "
+        "counts the misses of that KV as `other`.",
         has_rank=True,
     ),
     _gauge(

@@ -154,12 +154,12 @@ class DiskHits:
         if not self._has_warned and is_slow(read_s, compute_s):
             self._has_warned = True
             logger.warning(
-                "loading from disk is slower than computing: %.2f s against %.2f s for %d tokens, "
+                "loading from disk is slower than prefill: %.2f s against %.2f s for %d tokens, "
                 "so %s; use a faster disk or more host memory",
                 read_s,
                 compute_s,
                 whole.end_tokens - best.end_tokens,
-                "option disk_restore delays first tokens"
+                "option disk_restore raises TTFT"
                 if self._restores_all
-                else "umbp computes what it has not read ahead",
+                else "vLLM recomputes what umbp has not prefetched",
             )

@@ -114,8 +114,8 @@ class Prefixes:
         if not (keeps or self.has_left_answers):
             self.has_left_answers = True
             logger.info(
-                "answers do not pay for their room in the pool, as with reasoning models or "
-                "documents, so umbp stores them only while they do"
+                "decode KV is reused too rarely for its room in the pool, as with reasoning models "
+                "or documents, so umbp stores it only while it is reused enough"
             )
         return keeps
 

@@ -1,103 +1,192 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Counts the tokens that come back in a later prompt: after which pause, and whether they hit.
+"""Counts reused prefixes, and the prefill that a pool without a limit would have saved.
 
-The count comes from requests alone, so it covers every tier of every backend. It decides nothing.
+Each request that ends leaves marks in a ``History``, and a later prompt looks for them. So the
+count covers every tier, and also KV that umbp has not stored for lack of room. It decides nothing.
 """
 
 import bisect
-import itertools
-import mmap
-import sys
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Set
 from typing import Final
 
+from umbp.backends.history import History, Marks
 from umbp.connector.kv.groups import GroupRules
-from umbp.connector.reporting.metric_table import PAUSES_S, RESULTS, returned
+from umbp.connector.reporting.metric_table import CAUSES, PAUSES_S, RESULTS, prefilled, returned
 from umbp.connector.scheduler import facts
-from umbp.connector.scheduler.views import Request
+from umbp.connector.scheduler.admission import AdmissionOptions
+from umbp.connector.scheduler.views import BlockTable, Request, StateOffer
 from umbp.fsm import RequestContext
 
-_SAMPLES_MAX: Final = 32
-"""A request's work does not grow with its length. The count is too low by at most a 16th of it."""
+_EVEN_MARKS: Final = 32
+"""What a request has computed gets so many marks, so a miss is too short by at most one gap."""
 
-_SLOTS: Final = 1 << 20
-"""They take up to 8 MiB. A sample is overwritten after some 50,000 requests, on average."""
-
-_HALF: Final = 32
-_LOW: Final = (1 << _HALF) - 1
+_NEAR_HASHES: Final = 64
+"""A search begins with so many hashes before a hit's end, so that a long hit costs little."""
 
 _LIMITS_S: Final = tuple(PAUSES_S.values())
 
 
-def _numbers(samples: Iterable[bytes], context: RequestContext) -> Iterator[int]:
-    """A prompt from before a reset has not come back too late."""
-    # Unlike that of bytes, the hash of a number is the same in every run.
-    numbers = map(hash, map(int.from_bytes, samples, itertools.repeat(sys.byteorder)))
-    return map(hash(context.epoch).__xor__, numbers)
-
-
 class Returns:
-    """Remembers some block hashes of each request that has ended.
+    """All positions are in tokens. Without ``looks_up``, the engine only leaves marks.
 
-    A slot has the upper half of a sample's number, and the second at which its request ended.
+    With a drafter, a hit needs the block after its end, too. So its mark lies that much further.
     """
 
     def __init__(
         self,
         rules: GroupRules,
-        may_load: Callable[[Request], bool],
+        options: AdmissionOptions,
+        history: History,
+        *,
+        looks_up: bool,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self.counters = {returned(result, pause): 0 for result in RESULTS for pause in PAUSES_S}
-        self._rules = rules
-        self._may_load = may_load
+        self.counters |= {prefilled(cause): 0 for cause in CAUSES}
+        self._rules, self._options, self._history = rules, options, history
+        self._looks_up = looks_up
         self._clock = clock
-        # NumPy would ask for huge pages, so the first request would take all of the memory.
-        self._slots = memoryview(mmap.mmap(-1, 8 * _SLOTS, mmap.MAP_PRIVATE)).cast("q")
-        # Samples lie where a hit can end in all groups.
         self._block_tokens = max(group.block_tokens for group in rules.groups)
         self._draft_tokens = self._block_tokens * any(one.drops_unit for one in rules.groups)
+        # Whether a hit can end after any block.
+        self._is_dense = not rules.has_state and rules.points is None
+        self._has_full = any(group.is_full for group in rules.groups)
+        self._window_tokens = max(group.reach_tokens for group in rules.groups)
+        # Where each running request diverges from an earlier one. It stores a point there.
+        self._forks: dict[RequestContext, int] = {}
 
-    def finished(self, context: RequestContext) -> None:
-        """Remembers the tokens of a request that umbp was meant to store."""
-        request, now_s = context.source, int(self._clock()) & _LOW
-        end = 0 if context.skips_stores else context.store_end_tokens
-        _, samples = self._samples(request, min(end, request.num_computed_tokens))
-        for number in _numbers(samples, context):
-            self._slots[number % _SLOTS] = (number & ~_LOW) | now_s
+    # ------------------------------------------------------------ what a pool could have
 
-    def admitted(self, context: RequestContext) -> None:
-        """Counts a prompt that begins to compute. Call it once vLLM has set the request's hit."""
+    def offered(self, context: RequestContext, offers: Iterable[StateOffer]) -> None:
+        """Notes the recurrent states that vLLM lets umbp store."""
+        ends = {one.index: one.step * self._rules.hash_tokens for one in self._rules.groups}
+        points = {at + self._draft_tokens for index, _, at in offers if at % ends[index] == 0}
+        self._mark(context, self._storable_tokens(context), (), points)
+
+    def finished(self, context: RequestContext, table: BlockTable) -> None:
+        """Notes the prefixes of a request that has ended."""
+        request = context.source
+        # A step that is under way may compute the last token, but umbp does not wait for it.
+        computed = min(request.num_computed_tokens, request.num_tokens - 1)
+        hashed = len(request.block_hashes) * self._rules.hash_tokens
+        end = min(self._storable_tokens(context), computed, hashed)
+        prompt = min(end, request.num_prompt_tokens)
+        resumed = max(context.local_tokens, context.hit_end_tokens)
+        seen = set(map(self._floor, self._samples(resumed, prompt, end)))
+        if not (self._has_full or self._is_dense):
+            # The pool has only the blocks of windows, so it cannot see other prefixes diverge.
+            seen = {at for at in seen if prompt - self._window_tokens < at <= prompt}
+        points = {resumed and resumed + self._draft_tokens, self._forks.pop(context, 0)}
+        points.update(seen if self._is_dense else self._points(request, table, resumed, end))
+        self._mark(context, end, seen, points)
+
+    def _storable_tokens(self, context: RequestContext) -> int:
+        """A larger pool would also take the decode KV for which this one has no room."""
+        request, end = context.source, context.store_end_tokens
+        if context.skips_stores:
+            return 0
+        is_limited = "max_offload_tokens" in (request.kv_transfer_params or ())
+        if self._options.save_decode_cache and end >= request.num_prompt_tokens and not is_limited:
+            return int(request.num_tokens)
+        return end
+
+    def _samples(self, begin: int, prompt: int, end: int) -> Iterator[int]:
+        """They are densest at the prompt's end, where questions on one document diverge."""
+        yield from range(end, begin, -max(self._block_tokens, (end - begin) // _EVEN_MARKS))
+        back = 0
+        while back < prompt:
+            yield prompt - back
+            back += max(self._block_tokens, back // 2)
+
+    def _points(self, request: Request, table: BlockTable, begin: int, end: int) -> Iterator[int]:
+        """Yields the marks of a request's windows, and of its last state."""
+        rules, points, own = self._rules, self._rules.points, set()
+        if points is not None:
+            own = points.of_prompt(request.num_prompt_tokens)
+        if points is not None and not rules.has_state:
+            ends = *own, *points.regular(begin, end)
+            yield from (at + self._draft_tokens for at in ends if at > begin)
+        if rules.has_last_point and end > begin:
+            yield rules.last_point_parts(request, table, end, own)[0] + self._draft_tokens
+        elif points is not None and points.is_dense_in_answers:
+            yield self._floor(end)
+
+    def _mark(
+        self, context: RequestContext, end: int, seen: Iterable[int], points: Set[int]
+    ) -> None:
+        hashes, unit = context.source.block_hashes, self._rules.hash_tokens
+        end = min(end, len(hashes) * unit)
+        if marked := [at for at in {*seen, *points} if 0 < at <= end and at % unit == 0]:
+            are_points = [at in points for at in marked]
+            chosen = [hashes[at // unit - 1] for at in marked]
+            self._history.mark(chosen, are_points, context.epoch, self._clock())
+
+    # ------------------------------------------------------------ what a prompt has missed
+
+    def admitted(self, context: RequestContext, *, was_answered: bool) -> None:
+        """Counts a prompt that begins to compute. Call it once vLLM has set the request's hit.
+
+        ``was_answered`` is false if its lookup or its load has failed, or if it had no lookup.
+        """
         request = context.source
         # A request that has ended meanwhile has left only a small copy.
         if not context.is_admitted or facts.is_loading(request):
             return
-        if request.num_tokens > request.num_prompt_tokens or not self._may_load(request):
+        if request.num_tokens > request.num_prompt_tokens:
             return
-        if facts.limits_loads(request):
-            return
-        limit = self._rules.hit_limit(request.num_tokens, len(request.block_hashes))
-        gap_tokens, samples = self._samples(request, limit)
-        for unknown, number in enumerate(_numbers(reversed(samples), context)):
-            if (slot := self._slots[number % _SLOTS]) >> _HALF == number >> _HALF:
-                tokens = (len(samples) - unknown) * gap_tokens - self._draft_tokens
-                self._count(request, tokens, (int(self._clock()) - slot) & _LOW)
-                return
+        prefill = request.num_tokens - request.num_computed_tokens
+        capacity = unknown = 0
+        if self._may_load(request):
+            reach = self._count_reuse(context)
+            # A hit that the request has left unused needs no larger pool.
+            missed = max(0, reach - max(request.num_computed_tokens, context.hit_end_tokens))
+            capacity = missed if was_answered else 0
+            unknown = (missed if self._history.is_complete else prefill) - capacity
+        counts = capacity, prefill - capacity - unknown, unknown
+        for cause, count in zip(CAUSES, counts, strict=True):
+            self.counters[prefilled(cause)] += count
 
-    def _samples(self, request: Request, end_tokens: int) -> tuple[int, Sequence[bytes]]:
-        """Returns the tokens between two samples, and their hashes.
+    def _may_load(self, request: Request) -> bool:
+        is_free = not facts.limits_loads(request)
+        return self._looks_up and is_free and self._options.may_load(request)
 
-        The gaps double with the length, so prompts of any two lengths have samples in common.
-        """
-        doublings = (max(0, end_tokens - 1) // (_SAMPLES_MAX * self._block_tokens)).bit_length()
-        gap_tokens, unit = self._block_tokens << doublings, self._rules.hash_tokens
-        step = gap_tokens // unit
-        return gap_tokens, request.block_hashes[step - 1 : end_tokens // unit : step]
-
-    def _count(self, request: Request, tokens: int, pause_s: int) -> None:
-        # No pool has a state or a window at the place where a prompt first leaves an earlier one.
-        found = min(tokens, max(request.num_computed_tokens, request.shared_prefix_boundary))
+    def _count_reuse(self, context: RequestContext) -> int:
+        """Returns where the request's hit would end, if the pool had no limit."""
+        request, rules = context.source, self._rules
+        found: int = request.num_computed_tokens
+        near = max(0, found - _NEAR_HASHES * rules.hash_tokens)
+        marks = self._find(context, near, request.num_tokens)
+        if near and not marks.indexes.size:
+            marks = self._find(context, 0, near)
+        if not marks.indexes.size:
+            return found
+        self._forks[context] = self._floor(self._tokens(marks.indexes.item(-1)))
+        limit = rules.hit_limit(request.num_tokens, len(request.block_hashes))
+        reach = max(found, self._last_point(marks, limit))
+        pause_s = self._clock() - marks.used_s.item(-1)
         pause = list(PAUSES_S)[bisect.bisect(_LIMITS_S, pause_s)]
-        for result, count in zip(RESULTS, (found, tokens - found), strict=True):
+        for result, count in zip(RESULTS, (found, reach - found), strict=True):
             self.counters[returned(result, pause)] += count
+        return reach
+
+    def _last_point(self, marks: Marks, limit: int) -> int:
+        """Returns the last point up to a limit, or 0."""
+        for index in reversed(marks.indexes[marks.are_points].tolist()):
+            if (tokens := self._tokens(index) - self._draft_tokens) <= limit:
+                return tokens
+            if self._is_dense:
+                return self._floor(limit)
+        return 0
+
+    def _find(self, context: RequestContext, begin: int, end: int) -> Marks:
+        """Returns the marks between two positions, with their indexes in ``block_hashes``."""
+        first, last = begin // self._rules.hash_tokens, end // self._rules.hash_tokens
+        marks = self._history.find(context.source.block_hashes[first:last], context.epoch)
+        return marks._replace(indexes=marks.indexes + first)
+
+    def _tokens(self, index: int) -> int:
+        return (index + 1) * self._rules.hash_tokens
+
+    def _floor(self, tokens: int) -> int:
+        return tokens - tokens % self._block_tokens

@@ -13,6 +13,7 @@ from collections.abc import Callable, Sequence, Set
 import attrs
 
 from umbp.backends.base import EpochSource, LookupClient
+from umbp.backends.history import History
 from umbp.connector.identity.adapters import AdapterHashes
 from umbp.connector.identity.epoch_watch import EpochWatch
 from umbp.connector.kv.groups import GroupRules
@@ -72,6 +73,7 @@ class SchedulerSide:
     the pool if it can be exclusive, else 0. ``frees_wait`` is from ``frees_wait_for_steps``.
     ``is_watched`` says whether the workers have a model, and report on it. ``disk_restore`` is
     that option, or None without a disk. ``capacity_blocks`` is that of any pool, if it is known.
+    ``history`` is None if the engine cannot know all requests that use its pool.
     """
 
     core: Core
@@ -92,6 +94,7 @@ class SchedulerSide:
     _is_watched: bool = False
     _disk_restore: str | None = None
     _capacity_blocks: int = 0
+    _history: History | None = None
 
     def __attrs_post_init__(self) -> None:
         self.lookup_meter = LookupMeter(self._clock)
@@ -189,8 +192,8 @@ class SchedulerSide:
             steps=self._steps,
             overlap=self._overlap,
         )
-        if lookups is not None:
-            self._returns = Returns(rules, self._options.may_load, self._clock)
+        history, looks_up = self._history or History(), lookups is not None
+        self._returns = Returns(rules, self._options, history, looks_up=looks_up, clock=self._clock)
         self._admission = Admission(self._driver, rules, self._options, self._overlap)
         reads = self._disk.reads if self._disk is not None else None
         self._finder = HitFinder(self._driver, rules, lookups, self._options, reads)
@@ -312,8 +315,19 @@ class SchedulerSide:
         """Implements ``register_finished_partial_tail``, which vLLM calls before ``finished``."""
         context = self.core.requests.get(request.request_id)
         if context is not None:
-            for event in self._planner.boundaries(context, offers, block_ids, 0):
-                self._driver.give(event)
+            self._store_boundaries(context, offers, block_ids, 0)
+
+    def _store_boundaries(
+        self,
+        context: RequestContext,
+        offers: Sequence[StateOffer],
+        table: BlockTable | None,
+        scheduled: int,
+    ) -> None:
+        for event in self._planner.boundaries(context, offers, table, scheduled):
+            self._driver.give(event)
+        if self._returns is not None:
+            self._returns.offered(context, offers)
 
     def finished(self, request: Request, block_ids: BlockTable) -> None:
         """Implements ``request_finished_all_groups``."""
@@ -328,7 +342,7 @@ class SchedulerSide:
         self._prefixes.finished(context, block_ids, is_reusable=is_reusable)
         self._driver.give(self._prefixes.store_again(context))
         if self._returns is not None:
-            self._returns.finished(context)
+            self._returns.finished(context, block_ids)
         sizes = {self._rules.hash_tokens, *(group.block_tokens for group in self._rules.groups)}
         ended = ended_copy(context.source, self._block_pool, sizes)
         self._pins.hand_over(context.source, ended)
@@ -361,12 +375,14 @@ class SchedulerSide:
         self._questions.end_step(self._admitted)
         admitted, self._admitted = self._admitted, []
         handed_over: Sequence[RequestContext] = ()
+        # Before ``start``, which drops the answers.
+        answered = {one for one in admitted if one.hit or one.hit_end_tokens > one.local_tokens}
         if admitted:
             handed_over = self._admission.start(has_sync_loads=output.has_sync_kv_loads)
         for started in admitted:
             self._planner.watch(started.request_id)  # So ``_plan_stores`` sees it in this step.
             if self._returns is not None:
-                self._returns.admitted(started)
+                self._returns.admitted(started, was_answered=started in answered)
         # After ``start``, because those requests have hits from before a reset elsewhere. Before
         # the message, which must have the new epoch and no store of the old one.
         self._resets.follow_others()
@@ -478,9 +494,7 @@ class SchedulerSide:
             context = self.core.requests.get(request_id)
             if context is not None and request_id not in gone:
                 scheduled = output.num_scheduled_tokens.get(request_id, 0)
-                table = state.get_block_ids(request_id)
-                for event in self._planner.boundaries(context, offers, table, scheduled):
-                    self._driver.give(event)
+                self._store_boundaries(context, offers, state.get_block_ids(request_id), scheduled)
 
     def take_worker_answers(self, metadata: WorkerMetadata) -> None:
         """Implements ``update_connector_output``."""
@@ -597,5 +611,7 @@ class SchedulerSide:
             self.adapters.close()
         if self._lookups is not None:
             self._lookups.close()
+        if self._history is not None:
+            self._history.close()
         if self._overlap is not None:
             self._overlap.close()

@@ -47,7 +47,7 @@ def test_engines_start_their_server_again_and_find_what_its_disk_has(host, caplo
     first, second = (host.rank(host.options(**host.disk())) for _ in range(2))
     first.write(prompt(1))
     restart(host, first, second)
-    assert "has ended; this engine computes all KV while it starts another" in caplog.text
+    assert "has ended; this engine recomputes KV while it starts another" in caplog.text
     assert second.restore(prompt(1)) == 16
     second.store(prompt(2))
     assert first.restore(prompt(2)) == 16
@@ -185,7 +185,7 @@ def test_a_hung_server_costs_one_wait_and_keeps_its_objects(host, caplog):
         assert not rank._run(rank.pool.store, TransferPart(0, prompt(2), range(16)))
     until(lambda: rank.has_server)
     assert rank.restore(prompt(1)) == 16
-    assert caplog.text.count("does not answer; this engine computes all KV meanwhile") == 1
+    assert caplog.text.count("does not answer; this engine recomputes KV meanwhile") == 1
     # The load that came too late has left no pin.
     until(lambda: rank._run(rank.pool.store, TransferPart(0, prompt(3, 64), range(64))))
 

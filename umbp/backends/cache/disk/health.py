@@ -27,6 +27,12 @@ _STALL_S: Final = 3.0
 _SLOW_S: Final = 15.0
 """A disk is slow for this long after a prompt has waited for it in vain."""
 
+_FULL_SHARE: Final = 0.8
+"""A disk that is this full when it opens may have evicted before."""
+
+_TURNOVERS, _DAY_S = 4, 24 * 3600
+"""KV from before a start stops to matter after so many times the disk's size, or after a day."""
+
 _READ_ONLY: Final = (errno.EROFS, errno.EACCES, errno.EPERM)
 
 _GAUGES: Final = {state: {one.gauge: int(one is state) for one in DiskState} for state in DiskState}
@@ -66,8 +72,18 @@ class Health:
             "disk_capacity_bytes": writer.store.capacity_bytes if serves else 0,
             "disk_used_bytes": writer.store.used_bytes if serves else 0,
             "disk_objects": max(0, object_count) if serves else 0,
+            "disk_has_unseen_misses": int(self._has_unseen_misses()),
             **_GAUGES[state],
         }
+
+    def _has_unseen_misses(self) -> bool:
+        """The history of requests begins with the process, but the disk's KV is older."""
+        store, opening = self._writer.store, self._writer.opening
+        written_bytes = self._writer.written_bytes - opening.written_bytes
+        has_evicted = store.evicted_count or opening.used_bytes > _FULL_SHARE * store.capacity_bytes
+        is_young = time.monotonic() < opening.at_s + _DAY_S
+        is_recent = is_young and written_bytes < _TURNOVERS * store.capacity_bytes
+        return bool(opening.used_bytes and has_evicted and is_recent)
 
     def close(self) -> None:
         self._is_closed.set()

@@ -11,7 +11,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
-from typing import Final
+from typing import Final, NamedTuple
 
 from umbp.backends.cache.base import Chain
 from umbp.backends.cache.disk.backlog import NEW, Backlog
@@ -59,6 +59,14 @@ _TOUCHED_KEYS_MAX: Final = 1 << 20
 """While the disk hangs, the oldest uses beyond this are forgotten."""
 
 
+class Opening(NamedTuple):
+    """When a disk was opened, what it had then, and what its writer had written before."""
+
+    at_s: float
+    used_bytes: int
+    written_bytes: int
+
+
 class Writer:
     """Owns a ``SegmentStore``. ``run`` does the work; the other methods only queue it.
 
@@ -83,6 +91,7 @@ class Writer:
         self.probe = Probe(folder, self.store, self.checker, self.errors)
         self.space = Space(self.store)
         self.written_bytes = 0
+        self.opening = Opening(0.0, 0, 0)
         self.catalog = Catalog(self.store.index, self.checker.unverified)
         self.backlog = Backlog(host, self.catalog.has, draws_lots=share.needs_lots)
         host_bytes = host.stats().capacity_bytes
@@ -197,6 +206,7 @@ class Writer:
         self.ranks.join()
         self._set_capacity()
         self.store.open()
+        self.opening = Opening(time.monotonic(), self.store.used_bytes, self.written_bytes)
         self.is_open, self._next_round_s = True, time.monotonic() + ROUND_S
         if self._has_waited:
             logger.info("no other engine uses option disk_path any more; this one does now")

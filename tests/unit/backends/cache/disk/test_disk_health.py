@@ -71,6 +71,35 @@ def test_a_disk_that_refuses_writes_says_why_and_still_serves(rig, code, state, 
     until(lambda: shown(rig) == ("ok", 16 if is_idle else 32, True))
 
 
+def overfill(rig, first, turnovers):
+    for number in range(first, first + 8 * turnovers):
+        written = rig.count("bytes_written_to_disk")
+        rig.store(prompt(number))
+        until(lambda written=written: rig.count("bytes_written_to_disk") >= written + 16 * BLOCK)
+
+
+def test_a_disk_has_unseen_misses_only_while_it_may_have_evicted_kv_from_before_its_start(
+    tmp_path, monkeypatch
+):
+    def is_blind(rig):
+        return rig.count("disk_has_unseen_misses")
+
+    with DiskRig(tmp_path, disk=128) as new:
+        overfill(new, 0, 2)
+        assert new.count("objects_evicted_from_disk")
+        assert not is_blind(new)
+    with DiskRig(tmp_path, disk=1024) as roomy:
+        assert not is_blind(roomy)
+    with DiskRig(tmp_path, disk=128) as full:
+        overfill(full, 100, 3)
+        assert is_blind(full)
+        with monkeypatch.context() as later:
+            later.setattr(health, "_DAY_S", 0)
+            assert not is_blind(full)
+        overfill(full, 200, 2)
+        assert not is_blind(full)
+
+
 def test_a_disk_that_refuses_reads_counts_nothing(rig):
     with failing("preadv", errno.EIO):
         until(lambda: shown(rig) == ("failing", 0, False))

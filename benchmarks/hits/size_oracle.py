@@ -1,0 +1,215 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Judges the dashboard's verdict on a pool's size by a second run with a larger pool.
+
+python -m benchmarks.hits.size_oracle [--first 0] [--draws 200] [--json FILE]
+
+Each draw has random traffic, a family of models, and one or several engines on vLLM's scheduler.
+"""
+
+import argparse
+import contextlib
+import gc
+import itertools
+import json
+import multiprocessing
+import os
+import random
+import sys
+import tempfile
+from collections import Counter, deque
+from collections.abc import Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from benchmarks.hits import family_draws, table
+from benchmarks.hits.families import FAMILIES, Plan, plan
+from benchmarks.hits.random_traffic import Bounds, draw
+from benchmarks.hits.result_files import replace_text
+from benchmarks.hits.traffic import Query
+from umbp.connector.reporting.metric_table import CAPACITY_SHARE_MAX, CAUSES, prefilled
+
+if TYPE_CHECKING:
+    from benchmarks.hits.engine import Hashes
+
+TIMES: Final = 4
+"""The larger pool has this many times the size."""
+
+TOO_SMALL, LARGE_ENOUGH, UNKNOWN = "Too small", "Large enough", "Unknown"
+SAVED_MIN, SAVED_MAX = 0.02, 0.2
+"""If the larger pool saves less, the pool is not too small. If it saves more, it is."""
+
+_BOUNDS: Final = Bounds(wave=100, half=(80, 160), spans=2, longest=family_draws.BOUNDS.longest)
+_POOL_SHARES: Final = 0.4, 1.5
+"""The pool is a share of the draw's, so that both verdicts are common."""
+
+
+class Deployment(NamedTuple):
+    """The engines of a draw. ``connector`` is a name of ``open_connectors``."""
+
+    family: str
+    connector: str
+    engines: int
+    is_sticky: bool
+
+    @classmethod
+    def of(cls, seed: int) -> "Deployment":
+        """Returns that of a seed. Only some families have pages that are small enough to copy."""
+        dice = random.Random(f"deployment {seed}")
+        (connector,) = dice.choices(["umbp", "umbp-shared", "umbp-disk"], [5, 4, 1])
+        able = [name for name, one in FAMILIES.items() if one.narrow or connector == "umbp"]
+        engines = dice.choice([1, 2, 3, 4] if connector == "umbp-shared" else [1, 1, 1, 2])
+        return cls(dice.choice(able), connector, engines, dice.random() < 1 / 3)
+
+    @property
+    def has_bytes(self) -> bool:
+        """Whether its pool needs real memory or files."""
+        return self.connector != "umbp"
+
+
+class Judged(NamedTuple):
+    """The first run's prefill tokens by their cause, and the tokens that each run has computed."""
+
+    seed: int
+    capacity: int
+    other: int
+    unknown: int
+    has_evicted: bool
+    computed: int
+    computed_by_larger: int
+
+    @property
+    def share(self) -> float:
+        """What the panel shows."""
+        return self.capacity / (self.capacity + self.other + self.unknown)
+
+    @property
+    def saved(self) -> float:
+        """The share of the prefill that the larger pool has saved."""
+        return 1 - self.computed_by_larger / self.computed
+
+    @property
+    def verdict(self) -> str:
+        """A test holds this against the dashboard's own query."""
+        if self.share > CAPACITY_SHARE_MAX and self.has_evicted:
+            return TOO_SMALL
+        doubtful = self.capacity + self.unknown
+        return LARGE_ENOUGH if doubtful <= CAPACITY_SHARE_MAX * (doubtful + self.other) else UNKNOWN
+
+    @property
+    def is_wrong(self) -> bool:
+        """Whether the verdict is wrong by a wide margin."""
+        if self.verdict == TOO_SMALL:
+            return self.saved < SAVED_MIN
+        return self.verdict == LARGE_ENOUGH and self.saved >= SAVED_MAX
+
+    def __str__(self) -> str:
+        family, connector, engines, is_sticky = Deployment.of(self.seed)
+        routing = "" if engines == 1 else "sticky" if is_sticky else "random"
+        figures = f"{self.share:>8.1%} {self.saved:>6.1%}  {self.verdict}"
+        head = f"{self.seed:>5} {family:<12} {connector:<12} {engines} {routing:<6}"
+        return f"{head} {figures}{'  WRONG' * self.is_wrong}"
+
+
+def _run(
+    made: Plan, where: Deployment, blocks: int, load: Sequence[Query], hashes: "Hashes"
+) -> Counter[str]:
+    """Returns the counters of all engines, each of which has a pool of ``blocks``."""
+    from benchmarks.hits.connectors import open_connectors
+    from benchmarks.hits.engine import FamilyEngine, play
+
+    counts, dice = Counter[str](), random.Random(0)
+    with contextlib.ExitStack() as stack:
+        opened = open_connectors(where.connector, blocks, where.engines, made.block_bytes)
+        connectors = stack.enter_context(opened)
+        engines = [FamilyEngine(made, one, hashes, leaps=True) for one in connectors]
+        for engine in engines:
+            stack.enter_context(engine.started())
+
+        def route(query: Query) -> FamilyEngine:
+            is_sticky, count = where.is_sticky, len(engines)
+            return engines[hash(query.conversation) % count if is_sticky else dice.randrange(count)]
+
+        play(engines, deque(load), route)
+        for engine, connector in zip(engines, connectors, strict=True):
+            counts.update(engine.scheduler.connector.scheduler_side.counters())
+            (worker,) = connector.workers  # type: ignore[attr-defined]
+            evicted = worker.worker_side.pool_stats().evicted_count
+            counts.update(computed=engine.computed, evicted=evicted or 0)
+    return counts
+
+
+def _judge(first: Plan, seed: int) -> Judged:
+    from benchmarks.hits.engine import Hashes
+
+    where = Deployment.of(seed)
+    drawn, tokens = draw(seed, _BOUNDS, "size oracle"), FAMILIES[where.family].drawn_tokens
+    gpu, pool = family_draws.sizes(drawn, first, tokens)
+    made = first.with_gpu(max(first.least_blocks, gpu // where.engines))
+    blocks = round(pool * random.Random(seed).uniform(*_POOL_SHARES) / where.engines)
+    load = family_draws.queries(drawn, tokens)
+    hashes = Hashes(made, load)
+    gc.freeze()  # Or each collection would walk all these tokens.
+    own, larger = (_run(made, where, one, load, hashes) for one in (blocks, TIMES * blocks))
+    capacity, other, unknown = (own[prefilled(cause)] for cause in CAUSES)
+    has_evicted = own["evicted"] > 0
+    return Judged(seed, capacity, other, unknown, has_evicted, own["computed"], larger["computed"])
+
+
+def _model_of(seed: int) -> tuple[str, bool]:
+    where = Deployment.of(seed)
+    return where.family, where.has_bytes
+
+
+def _judge_model(seeds: Sequence[int]) -> list[Judged]:
+    """Judges draws that have one model. It needs a new process."""
+    name, has_bytes = _model_of(seeds[0])
+    family, judged = FAMILIES[name], []
+    with tempfile.TemporaryDirectory(prefix="umbp-hits-") as folder:
+        os.environ["VLLM_CACHE_ROOT"] = folder
+        scale = family_draws.scale_of(family)
+        first = plan(family, Path(folder), is_narrow=has_bytes, drafts=False, scale=scale)
+        for seed in seeds:
+            judged.append(_judge(first, seed))
+            print(judged[-1], flush=True)
+    return judged
+
+
+def summary(judged: Sequence[Judged]) -> str:
+    """Says how often each verdict was given, and what the larger pool has saved there."""
+    lines = []
+    for verdict in (TOO_SMALL, LARGE_ENOUGH, UNKNOWN):
+        if saved := [one.saved for one in judged if one.verdict == verdict]:
+            span = f"{min(saved):.1%} to {max(saved):.1%}"
+            lines.append(f"{verdict}: {len(saved)} draws, in which the larger pool saves {span}")
+    wrong = sum(one.is_wrong for one in judged)
+    return "\n".join([*lines, f"{wrong} of {len(judged)} verdicts are wrong by a wide margin"])
+
+
+def main(arguments: Sequence[str]) -> int:
+    """Prints a row for each draw. Returns 1 for a wrong verdict. vLLM must not be imported yet."""
+    parser = argparse.ArgumentParser(prog=__spec__.name, description=__doc__.split("\n")[0])
+    parser.add_argument("--first", type=int, default=0, help="the first seed")
+    parser.add_argument("--draws", type=int, default=200)
+    parser.add_argument("--jobs", type=int, default=2, help="how many models run at a time")
+    parser.add_argument("--json", type=Path, help="write the results to this file")
+    given = parser.parse_args(arguments)
+    for name, least in (("first", 0), ("draws", 1), ("jobs", 1)):
+        if (value := getattr(given, name)) < least:
+            parser.exit(2, f"--{name} is {value}; give at least {least}\n")
+    if given.json and not given.json.parent.is_dir():
+        parser.exit(2, f"--json is {given.json}; name a file in a folder that exists\n")
+    table._pretend_gpu()
+    seeds = sorted(range(given.first, given.first + given.draws), key=_model_of)
+    models = [list(group) for _, group in itertools.groupby(seeds, _model_of)]
+    print(f"{'seed':>5} {'family':<12} {'connector':<12} engines  capacity  saved  verdict")
+    with multiprocessing.get_context("fork").Pool(given.jobs, maxtasksperchild=1) as pool:
+        judged = sorted(itertools.chain(*pool.imap(_judge_model, models)))
+    if given.json:
+        rows = ",\n".join(json.dumps(one._asdict()) for one in judged)
+        replace_text(given.json, f"[\n{rows}\n]\n")
+    print(summary(judged))
+    return int(any(one.is_wrong for one in judged))
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

@@ -1,0 +1,105 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Remembers which prefixes the engines of a pool have served, also after the pool has lost them.
+
+The history only feeds metrics, so it needs no lock, and a lost or wrong mark costs no hit.
+Engines of several releases share it: to change its layout, give it another size.
+"""
+
+import contextlib
+import mmap
+from collections.abc import Sequence
+from typing import Any, Final, NamedTuple, Protocol, runtime_checkable
+
+import numpy as np
+import numpy.typing as npt
+
+from umbp.backends.base import Int64Array
+
+_SLOTS: Final = 1 << 22
+"""A new prompt takes up to 50 of them. After 200,000 such prompts, a tenth of its marks is left."""
+
+HISTORY_BYTES: Final = 8 * _SLOTS
+
+# A slot has the upper half of a hash, a flag, and the second of its last use.
+_TAG: Final = -1 << 32
+_POINT: Final = 1 << 31
+_SECOND: Final = _POINT - 1
+_SPREAD: Final = 0x9E3779B97F4A7C15
+"""Makes epochs that differ in their last bits differ in all of them."""
+
+
+class Marks(NamedTuple):
+    """The hashes that a history knows, in ascending order of their index in the question."""
+
+    indexes: Int64Array
+    are_points: npt.NDArray[np.bool_]
+    used_s: Int64Array
+
+
+class History:
+    """A hash table of block hashes, in which a new mark overwrites an old one.
+
+    A *point* is a mark at which a hit could end.
+
+    Args:
+        is_only_user: No other engine uses this engine's pool.
+    """
+
+    def __init__(self, namespace: bytes = b"", *, is_only_user: bool = False) -> None:
+        self._namespace = int.from_bytes(namespace[:8], "little")
+        self._is_only_user = is_only_user
+        self._own = _mapped(-1, mmap.MAP_PRIVATE)
+        self._shared: Int64Array | None = None
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether all engines that use the pool write to this history."""
+        return self._is_only_user or self._shared is not None
+
+    def share(self, file: int | None) -> None:
+        """Goes on in the history in a file, or without one in its own. Any thread may call this."""
+        self._shared = None if file is None else _mapped(file, mmap.MAP_SHARED)
+
+    def mark(
+        self, hashes: Sequence[bytes], are_points: Sequence[bool], epoch: int, now_s: float
+    ) -> None:
+        """Notes a use of distinct hashes. A point stays one."""
+        table, places, tags = self._locate(hashes, epoch)
+        old = table[places]
+        flags = np.where(old & _TAG == tags, old & _POINT, 0) | np.multiply(are_points, _POINT)
+        table[places] = tags | flags | (int(now_s) & _SECOND)
+
+    def find(self, hashes: Sequence[bytes], epoch: int) -> Marks:
+        """Returns the marks of an epoch. A prefix from before a reset is not missed."""
+        table, places, tags = self._locate(hashes, epoch)
+        slots = table[places]
+        (indexes,) = (slots & _TAG == tags).nonzero()
+        known = slots[indexes]
+        return Marks(indexes, known & _POINT != 0, known & _SECOND)
+
+    def close(self) -> None:
+        """Ends the use of a shared history."""
+
+    def _locate(
+        self, hashes: Sequence[bytes], epoch: int
+    ) -> tuple[Int64Array, Int64Array, Int64Array]:
+        salt = np.uint64((epoch * _SPREAD ^ self._namespace) % (1 << 64))
+        numbers = (np.array(hashes, "S8").view(np.uint64) ^ salt).view(np.int64)
+        shared = self._shared
+        return self._own if shared is None else shared, numbers & (_SLOTS - 1), numbers & _TAG
+
+
+@runtime_checkable
+class HasHistory(Protocol):
+    """A ``Backend`` whose engines can know all requests that use their pool."""
+
+    def open_history(self, options: Any, namespace: bytes) -> History:
+        """Opens the history for an engine's scheduler."""
+
+
+def _mapped(file: int, flags: int) -> Int64Array:
+    memory = mmap.mmap(file, HISTORY_BYTES, flags)
+    # With huge pages, the first request would take all of the memory.
+    with contextlib.suppress(OSError):
+        memory.madvise(mmap.MADV_NOHUGEPAGE)
+    return np.frombuffer(memory, np.int64)
