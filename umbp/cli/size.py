@@ -17,7 +17,7 @@ from umbp.cli.console import progress_line
 from umbp.cli.numbers import number_flag, prefill_speed
 from umbp.errors import ConfigError
 from umbp.options import format_size
-from umbp.values import parse_count, parse_size
+from umbp.values import parse_count, parse_rate, parse_size
 
 if TYPE_CHECKING:
     from umbp.connector.kv.pool_sizes import PoolSizes
@@ -132,8 +132,8 @@ def size(
     """Find out how large a pool your traffic needs.
 
     Replays a log of requests with several pool sizes. For each size, shows how many prompt tokens
-    are still on the GPU, how many umbp restores, and how many vLLM computes. Also sizes a disk,
-    and compares the ways to route requests to several replicas.
+    are still on the GPU, how many umbp restores, and how many vLLM prefills. Also sizes a disk,
+    and compares sticky routing, random routing and a shared pool for several replicas.
     """
     from umbp import sizing
     from umbp.cli.size_disk import READ_FLAG
@@ -171,7 +171,7 @@ def size(
     plan = attrs.evolve(plan, prefill_tokens_per_s=prefill_speed(prefill_tokens_per_second))
     read_rate = None
     if disk_read_bytes_per_second is not None:
-        read_rate = int(number_flag(READ_FLAG, disk_read_bytes_per_second, _parse_rate))
+        read_rate = int(number_flag(READ_FLAG, disk_read_bytes_per_second, parse_rate))
     sizes = _parse_sizes("--pool", pool)
     disks = [] if disk in (_AUTO, "none") else list(filter(None, _parse_sizes("--disk", disk)))
     disk_bytes = 0 if disk else pool_option(plan, "disk_capacity_bytes")
@@ -270,10 +270,6 @@ def _parse_tokens(text: str) -> int:
     return parse_count(text.strip().removesuffix("tokens"))
 
 
-def _parse_rate(text: str) -> int:
-    return parse_size(text.strip().removesuffix("/s"))
-
-
 def _parse_sizes(flag: str, text: str) -> Sequence[int]:
     # In 1,000,000 and in 1,024GiB, the commas separate no sizes.
     is_one = re.fullmatch(r"\d{1,3}(,\d{3})+|\d,\d{3} ?[a-zA-Z]+", text.strip())
@@ -314,7 +310,8 @@ def _kv_sizes(
         sizes = PoolSizes(int(token_bytes), state_bytes, block_tokens=unit, unit_tokens=unit)
         warning = (
             "--bytes-per-state assumes that a hit can end anywhere, so with long blocks the result "
-            "is too high; give --model, or the start line's block length as --prefix-match-unit"
+            "is too high; give --model, or the block length of umbp's startup log line as "
+            "--prefix-match-unit"
         )
         return sizes, [warning] if state_bytes and unit == 1 else []
     if state is not None:
@@ -328,5 +325,5 @@ def _kv_sizes(
     except UnknownSize as error:
         raise ConfigError(
             f"--model {plan.model}: cannot tell the KV size ({error}); you can also take "
-            "--bytes-per-token and --bytes-per-state from umbp's line in an engine's log"
+            "--bytes-per-token and --bytes-per-state from umbp's startup log line"
         ) from error

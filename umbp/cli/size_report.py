@@ -12,6 +12,7 @@ from umbp.cli.console import open_console, print_rows
 from umbp.cli.size_disk import (
     WRITE_OPTION,
     DiskRates,
+    Wear,
     doubt_about_time,
     higher_write_limit,
     note_about_time,
@@ -36,15 +37,15 @@ _WORTH_A_POOL: Final = 0.05
 _BAR_COLUMNS: Final = 25
 
 _TITLES: Final = {
-    STICKY: "stay (router)",
-    SPREAD: "spread",
+    STICKY: "sticky routing",
+    SPREAD: "random routing",
     SHARED: "shared",
     DISTRIBUTED: "distributed",
     LOGGED: "as logged",
 }
 _ROUTED: Final = {
-    STICKY: "conversations stay on their engine",
-    SPREAD: "conversations are spread over the engines",
+    STICKY: "sticky routing keeps each conversation on its engine",
+    SPREAD: "random routing sends each request to any engine",
     SHARED: "the engines share one pool",
     DISTRIBUTED: "the engines load from each other's pools",
     LOGGED: "requests go where the log says",
@@ -100,16 +101,18 @@ class SizeReport:
             for name in forecast.routings
         }
         self._finer = self._with_finer_unit()
+        self._disk_pool = own or self._enough or max(sizes, default=1)
+        self._disks = {size: forecast.disk_hits(size, self._disk_pool) for size in self._disks}
         self._rates = None
         if question.pays and forecast.disk_bytes and self._best.restored:
-            size = own or self._enough or max(sizes, default=1)
-            self._rates = DiskRates(forecast, question.pays, size)
+            self._rates = DiskRates(forecast, question.pays, self._disk_pool)
         for warning in self._disk_warnings():
             self._log.notes.warn(warning)
         self._is_misread = self._log.notes.may_be_misread
-        self._write_limit = None
-        if self._rates:
+        self._write_limit = self._wear = None
+        if self._rates and self._log.span_s:
             self._write_limit = higher_write_limit(forecast, self._pools_to_speed_up(sizes))
+            self._wear = Wear.of(forecast, self._disk_pool, self._write_limit)
         self._advice = [*self._doubt(), *self._advise(self._enough or max(sizes, default=own))]
 
     def _pools_to_speed_up(self, sizes: Sequence[int]) -> list[int]:
@@ -122,9 +125,11 @@ class SizeReport:
         disk, notes = max([self._forecast.disk_bytes, *self._disks]), self._log.notes
         if not disk:
             return
-        if note := note_about_time(self._forecast, disk):
+        # The smallest pool depends most on the times.
+        pool = min([self._disk_pool, *filter(None, self._pools)])
+        if note := note_about_time(self._forecast, disk, pool):
             notes.warn(note)
-        if doubt := doubt_about_time(self._forecast, disk):
+        if doubt := doubt_about_time(self._forecast, disk, pool):
             notes.warn_of_misreading(doubt)
             if not self._is_misread:
                 yield f"Do not rely on this result: {doubt}."
@@ -134,7 +139,7 @@ class SizeReport:
         steps = forecast.disk_sizes()
         is_read = steps and not self._deployment.disk_limits.is_skipped
         self._enough_disk = steps[-1] if is_read else None
-        self._disks = {size: forecast.disk_hits(size) for size in question.disks or steps}
+        self._disks = {size: forecast.disk_hits(size, span_s=0) for size in question.disks or steps}
         least = ENOUGH * forecast.hits(None, disk_bytes=sys.maxsize).restored
         enough = (size for size, hits in self._disks.items() if hits.held >= least)
         forecast.disk_bytes = question.disk_bytes or next(enough, max(self._disks, default=0))
@@ -231,7 +236,7 @@ class SizeReport:
                 f"instead of {self._saved_share(now.restored):.1%}."
             )
         if self._enough_disk:
-            hits = self._forecast.disk_hits(self._enough_disk)
+            hits = self._forecast.disk_hits(self._enough_disk, self._disk_pool)
             disk = f"For this log, a disk of {format_size(self._enough_disk)}{self._each}"
             share = f"{hits.held / self._best.restored:.0%} of what an unlimited one would"
             yield (
@@ -239,6 +244,8 @@ class SizeReport:
                 if hits.left_on_disk
                 else f"{disk} is enough: it restores {share}, and saves {self._saving(hits.held)}."
             )
+        if self._wear:
+            yield from self._wear.advice(self._forecast.disk_bytes, self._enough_disk)
         if self._rates:
             yield from self._rates.advice()
 
@@ -337,8 +344,8 @@ class SizeReport:
         found = {name: rows[size].found for name, rows in self._routings.items()}
         total = format_size(self._forecast.total_bytes(size))
         yield (
-            f"With {total} in all pools, {self._share(found[STICKY])} of the prompt tokens hit if "
-            f"conversations stay on their engine, {self._share(found[SPREAD])} if they are spread, "
+            f"With {total} in all pools, {self._share(found[STICKY])} of the prompt tokens hit "
+            f"with sticky routing, {self._share(found[SPREAD])} with random routing, "
             f"and {self._share(found[SHARED])} if the engines share one pool."
         )
         if moved := self._forecast.moved_share:
@@ -349,7 +356,7 @@ class SizeReport:
             gain = found[name] - found[other]
             return gain > _WORTH_A_CHANGE * (self._prompt_tokens - found[other])
 
-        router = "a router that keeps each conversation on its engine"
+        router = "a router with sticky routing"
         disk = self._forecast.disk_bytes
         shared = "backend shared on one host"
         if disk and not self._is_shared:
@@ -378,14 +385,14 @@ class SizeReport:
                 yield "At this size, backends shared and distributed cannot replace it."
             if self._question.is_data_parallel:
                 yield (
-                    "vLLM spreads requests over its data-parallel engines, unless the router sets "
-                    "the header X-data-parallel-rank."
+                    "vLLM sends a request to any of its data-parallel engines, unless the router "
+                    "sets the header X-data-parallel-rank."
                 )
 
     def as_json(self) -> dict[str, Any]:
         forecast, kv, notes = self._forecast, self._deployment.kv, self._log.notes
         pays = self._question.pays if self._question.has_disk else None
-        limit = self._write_limit
+        limit, wear = self._write_limit, self._wear
         own = self._configured and self._row(self._deployment.pool_bytes, self._configured)
         return {
             "recommended_pool_bytes": self._enough,
@@ -407,6 +414,8 @@ class SizeReport:
             "disk_bytes": forecast.disk_bytes,
             "recommended_disk_bytes": self._enough_disk,
             "recommended_disk_write_bytes_per_s": limit.bytes_per_s if limit else None,
+            "disk_drive_writes_per_day": wear and wear.daily_bytes / forecast.disk_bytes,
+            "recommended_disk_drive_writes_per_day": self._advised_drive_writes,
             "disk_pays_from_bytes_per_s": pays.bytes_per_s if pays else None,
             "disks": [self._row(*pair, key="disk_bytes") for pair in self._disks.items()],
             "replicas": self._deployment.engines,
@@ -416,6 +425,13 @@ class SizeReport:
                 for name, rows in self._routings.items()
             },
         }
+
+    @property
+    def _advised_drive_writes(self) -> float | None:
+        """Those of the recommended disk, with the recommended limit if there is one."""
+        if not (self._wear and self._enough_disk):
+            return None
+        return (self._wear.advised_daily_bytes or self._wear.daily_bytes) / self._enough_disk
 
     def _row(self, size: int | None, hits: Hits, key: str = "pool_bytes") -> dict[str, Any]:
         return {
@@ -476,9 +492,9 @@ class SizeReport:
         has_disk: bool,
     ) -> None:
         gpu, restored, computed = "#+." if console.options.ascii_only else "█▒·"
-        legend = f"{gpu} GPU {restored} restored {computed} computed"
+        legend = f"{gpu} GPU {restored} restored {computed} prefill"
         speed, total = self._question.tokens_per_s, self._prompt_tokens
-        columns = [title, "on GPU", "restored", *["from disk"] * has_disk, "computed", legend]
+        columns = [title, "on GPU", "restored", *["from disk"] * has_disk, "prefill", legend]
         cells = []
         for size, hits in rows.items():
             gpu_end, end = (round(one / total * _BAR_COLUMNS) for one in (hits.on_gpu, hits.found))
@@ -490,7 +506,7 @@ class SizeReport:
                 is_open = hits.from_disk and not self._deployment.disk_limits.read_bytes_per_s
                 least = f"{(hits.restored - hits.from_disk) / speed:,.0f} to " * bool(is_open)
                 cells[-1].append(f"{least}{hits.restored / speed:,.0f} s")
-        print_rows(console, columns + ["prefill saved"] * bool(speed), cells, numbers=True)
+        print_rows(console, columns + ["time saved"] * bool(speed), cells, numbers=True)
 
     def _share(self, tokens: int) -> str:
         return f"{tokens / self._prompt_tokens:.1%}"

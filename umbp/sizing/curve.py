@@ -26,13 +26,17 @@ from umbp.sizing.log import Log, PackedKeys, Progress, quiet, tracked
 
 
 class _Pass(NamedTuple):
-    """The runs of known blocks in all prompts, as columns, and how many blocks were stored."""
+    """The runs of known blocks in all prompts, as columns, and how many blocks were stored.
+
+    ``stored`` has the number of blocks that the pool gets of each request.
+    """
 
     requests: Int64Array
     lengths: Int64Array
     inclusive: Int64Array
     exclusive: Int64Array
     block_count: int
+    stored: Sequence[int]
 
 
 class _Counts:
@@ -105,9 +109,10 @@ class HitCurve:
                     runs.extend((at, *run))
                 self._use(stack, at, blocks[at], ranks[at], stored[at])
             columns = np.array(runs, dtype=np.int64).reshape(-1, 4).T
-            self._passes.append(_Pass._make((*columns, self._end_pass(stack))))
+            self._passes.append(_Pass._make((*columns, self._end_pass(stack), stored)))
         best = max(self._passes, key=lambda one: (one.lengths.sum(), -one.block_count))
         self.block_count, self._unlimited = best.block_count, int(best.lengths.sum())
+        self._best, self.stored_blocks = best, best.stored
 
     @property
     def unlimited_tokens(self) -> int:
@@ -126,6 +131,13 @@ class HitCurve:
             spare_blocks = (pool_blocks - distances) // self.pool_count  # A run lies in one pool.
             most = max(most, int(self._part_in_pool(spare_blocks, one.lengths).sum()))
         return most * self._block_tokens
+
+    def lru_blocks(self, pool_blocks: int) -> Int64Array:
+        """Returns the blocks that each request gets from one pool that is never exclusive."""
+        best = self._best
+        spare_blocks = min(pool_blocks, self.block_count) - best.inclusive
+        found = self._part_in_pool(spare_blocks, best.lengths)
+        return np.bincount(best.requests, found, len(best.stored)).astype(np.int64)
 
     def _state_sizes(self, log: Log) -> Sequence[float]:
         return [0] * len(log.requests)

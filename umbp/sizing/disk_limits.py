@@ -1,7 +1,26 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Limits the restores from a disk to what it can deliver in time."""
+"""Limits the restores from a disk to what it can deliver in time.
+
+Writes and reads each pass through a queue, at the times of the log. A queue drains at the disk's
+rate, and holds as much as the pool. What does not fit is lost. So an idle disk saves up no time.
+"""
+
+import functools
+import math
+from collections import deque
+from collections.abc import Iterator, Sequence
+from typing import Final, NamedTuple
 
 import attrs
+import numpy as np
+
+from umbp.backends.base import Int64Array
+from umbp.sizing.curve import HitCurve, numbered_blocks
+from umbp.sizing.log import Log
+from umbp.sizing.states import States
+
+_TICK_MAX_S: Final = 60
+"""Some logs round their times to minutes."""
 
 
 @attrs.frozen(kw_only=True)
@@ -22,16 +41,118 @@ class DiskLimits:
     def is_skipped(self) -> bool:
         return self.read_bytes_per_s is not None and self.read_bytes_per_s < self.least_bytes_per_s
 
-    def delivered(self, tokens: int, share: float, written_bytes: int, span_s: float) -> int:
-        """Returns how many of the tokens that all disks hold are restored.
 
-        The busiest disk has ``share`` of them, and must write ``written_bytes``. A ``span_s`` of 0
-        stands for a log without times.
-        """
-        if self.is_skipped:
-            return 0
-        if span_s and self.write_bytes_per_s and written_bytes:
-            tokens = int(tokens * min(self.write_bytes_per_s * span_s / written_bytes, 1))
-        if span_s and self.read_bytes_per_s:
-            tokens = int(min(tokens, self.read_bytes_per_s * span_s / self.token_bytes / share))
-        return tokens
+class Pace(NamedTuple):
+    """A queue: how many bytes may wait, how fast they drain, and how long the whole log takes."""
+
+    room_bytes: float
+    bytes_per_s: float
+    span_s: float
+
+
+class _Writes(NamedTuple):
+    """For each request, its first blocks that the disk has or will get; and all bytes written."""
+
+    leading_blocks: Int64Array
+    size_bytes: float
+
+
+@attrs.define
+class _Waiting:
+    """The blocks that one request adds to the disk, and how many of its bytes still wait."""
+
+    blocks: Int64Array
+    block_bytes: float
+    waiting_bytes: float
+    lost_bytes: float = 0
+
+
+class BusyDisk:
+    """One disk, and the requests that it gets. ``curve`` is that of the pool in front of it."""
+
+    def __init__(
+        self,
+        log: Log,
+        hits: Sequence[int],
+        states: Sequence[States],
+        curve: HitCurve,
+        block_bytes: int,
+    ) -> None:
+        self._log, self._hits, self._states, self._curve = log, np.array(hits), states, curve
+        self._block_bytes = block_bytes
+        blocks, self._block_count = numbered_blocks(log)
+        self._blocks = [own[:end] for own, end in zip(blocks, curve.stored_blocks, strict=True)]
+        self.writes = functools.lru_cache(maxsize=4)(self._write)
+
+    def restored(
+        self, pool_bytes: int, disk_bytes: int, write: Pace, read: Pace, token_bytes: int
+    ) -> tuple[int, int]:
+        """Returns the tokens that only the disk has room for, and those that it delivers."""
+        in_pool, on_disk = (
+            self._curve.lru_blocks(size // self._block_bytes) for size in (pool_bytes, disk_bytes)
+        )
+        held = (on_disk - in_pool).clip(0)
+        written = (self.writes(write).leading_blocks - self._hits - in_pool).clip(0, held)
+        size = self._log.block_tokens
+        lost_bytes = self._unread((written * size * token_bytes).tolist(), read)
+        return int(held.sum()) * size, int(written.sum()) * size - round(lost_bytes / token_bytes)
+
+    def _unread(self, sizes: Sequence[int], pace: Pace) -> float:
+        waiting = lost = 0.0
+        for size, drained in zip(sizes, self._drained(pace), strict=True):
+            waiting = max(waiting - drained, 0) + size
+            if size and (excess := waiting - max(pace.room_bytes, size)) > 0:
+                waiting, lost = waiting - excess, lost + excess
+        return lost
+
+    def _write(self, pace: Pace) -> _Writes:
+        """The pool evicts the oldest prompt from its end. A later use writes what was lost."""
+        is_kept = np.zeros(self._block_count, bool)
+        queue: deque[_Waiting] = deque()
+        leading, waiting, total = [], 0.0, 0.0
+        for blocks, states, drained in zip(
+            self._blocks, self._states, self._drained(pace), strict=True
+        ):
+            waiting -= sum(size for _, size in _take_oldest(queue, drained))
+            has = is_kept[blocks]
+            missing = blocks[~has]
+            leading.append(int(has.argmin()) if len(missing) else len(blocks))
+            if not len(missing):
+                continue
+            parts = (size for end, size in states.items() if end <= len(has) and not has[end - 1])
+            size_bytes = (len(missing) + sum(parts)) * self._block_bytes
+            is_kept[missing] = True
+            # The KV of one request arrives bit by bit, so it pushes out only that of others.
+            for oldest, lost in _take_oldest(queue, waiting + size_bytes - pace.room_bytes):
+                oldest.lost_bytes += lost
+                lost_blocks = round(oldest.lost_bytes / oldest.block_bytes)
+                is_kept[oldest.blocks[len(oldest.blocks) - lost_blocks :]] = False
+                waiting, total = waiting - lost, total - lost
+            queue.append(_Waiting(missing, size_bytes / len(missing), size_bytes))
+            waiting, total = waiting + size_bytes, total + size_bytes
+        return _Writes(np.array(leading), total)
+
+    def _drained(self, pace: Pace) -> list[float]:
+        """Returns the bytes that the disk can move between each request and the one before."""
+        if not pace.span_s or pace.bytes_per_s == math.inf:
+            return [math.inf] * len(self._blocks)
+        times = np.array([request.moment for request in self._log.requests]) * pace.span_s
+        # Requests with equal times have come one after the other, until the next time.
+        ticks, firsts, counts = np.unique(times, return_index=True, return_counts=True)
+        lengths = np.diff(ticks, append=math.inf).clip(max=_TICK_MAX_S)
+        places = np.arange(len(times)) - firsts.repeat(counts)
+        times += places * (lengths / counts).repeat(counts)
+        drained: list[float] = (np.diff(times, prepend=times[0]) * pace.bytes_per_s).tolist()
+        return drained
+
+
+def _take_oldest(queue: deque[_Waiting], size_bytes: float) -> Iterator[tuple[_Waiting, float]]:
+    """Removes up to this many bytes, and yields how many each request gives."""
+    while queue and size_bytes > 0:
+        oldest = queue[0]
+        taken = min(oldest.waiting_bytes, size_bytes)
+        oldest.waiting_bytes -= taken
+        size_bytes -= taken
+        if not oldest.waiting_bytes:
+            queue.popleft()
+        yield oldest, taken

@@ -173,7 +173,7 @@ class Record:
         prompt += sum(self._length(one, "prompt") for one in cached if one and not _is_nothing(one))
         if not prompt:
             raise BadLine("the prompt has no tokens")
-        answer = self._length(self._value("output"), "answer") if columns.positions["output"] else 0
+        answer = self._length(self._value("output"), "output") if columns.positions["output"] else 0
         time = self._value("time")
         if columns.date and isinstance(time, str) and re.match(r"\d\d?:", time):
             time = f"{values[columns.date[0]]} {time}"

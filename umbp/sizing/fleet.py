@@ -12,6 +12,7 @@ import attrs
 from umbp.connector.kv.pool_sizes import PoolSizes
 from umbp.options import format_size
 from umbp.sizing.curve import HitCurve
+from umbp.sizing.disk_limits import BusyDisk
 from umbp.sizing.gpu import gpu_hits
 from umbp.sizing.log import Log, Progress
 from umbp.sizing.replay import restored_tokens
@@ -77,6 +78,7 @@ class Pools:
     Attributes:
         unlimited_bytes: What the busiest pool would hold if it evicted nothing.
         all_bytes: The same for all pools together.
+        draws: How often the parts hold each request.
         busiest_share: The largest share that one pool has of ``unlimited_tokens``.
     """
 
@@ -88,7 +90,7 @@ class Pools:
         progress: Progress,
         draws: int = 1,
     ) -> None:
-        self._parts, self._eviction, self._progress, self._draws = parts, eviction, progress, draws
+        self._parts, self._eviction, self._progress, self.draws = parts, eviction, progress, draws
         block_tokens = parts[0].log.block_tokens
         self._block_bytes = block_bytes(kv, block_tokens)
         self._curves = [self._curve(part, kv) for part in parts]
@@ -119,6 +121,13 @@ class Pools:
             last -= 1
         return steps[: last + 1]
 
+    def disks(self) -> list[BusyDisk]:
+        """Returns the disk behind each pool. They take much memory."""
+        return [
+            BusyDisk(part.log, part.hits, part.states, curve, self._block_bytes)
+            for part, curve in zip(self._parts, self._curves, strict=True)
+        ]
+
     def _curve(self, part: Served, kv: PoolSizes) -> HitCurve:
         rest = self._eviction.beside_tokens, self._progress
         is_lru, engines = self._eviction.is_lru, part.copying_engines
@@ -131,7 +140,7 @@ class Pools:
     def _estimate(self, size: int) -> int:
         self._progress(f"comparing sizes: {format_size(size)}")
         blocks = size // self._block_bytes
-        return sum(curve.restored_tokens(blocks) for curve in self._curves) // self._draws
+        return sum(curve.restored_tokens(blocks) for curve in self._curves) // self.draws
 
     def _replay(self, size: int) -> int:
         def show(text: str) -> None:
@@ -142,4 +151,4 @@ class Pools:
             restored_tokens(one.log, one.hits, size, one_block, gpu_tokens=beside, progress=show)
             for one in self._parts
         )
-        return sum(tokens) // self._draws
+        return sum(tokens) // self.draws

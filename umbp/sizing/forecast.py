@@ -2,6 +2,7 @@
 """Predicts the hits of a deployment: for each size of its pools and disks, and for each routing."""
 
 import functools
+import math
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
@@ -9,7 +10,7 @@ import attrs
 
 from umbp.connector.kv.pool_sizes import PoolSizes
 from umbp.sizing import routing
-from umbp.sizing.disk_limits import DiskLimits
+from umbp.sizing.disk_limits import DiskLimits, Pace
 from umbp.sizing.fleet import Eviction, Pools, Served, joined, serve
 from umbp.sizing.gpu import gpu_hits
 from umbp.sizing.log import Lives, Log, Progress
@@ -20,6 +21,8 @@ SHARED: Final = "shared"
 DISTRIBUTED: Final = "distributed"
 LOGGED: Final = "logged"
 """The routings. With ``SHARED`` and ``DISTRIBUTED``, conversations are spread, too."""
+
+DAY_S: Final = 86_400
 
 _ROWS: Final = 8
 _DISK_FILL: Final = 0.99
@@ -101,6 +104,8 @@ class Forecast:
         self.is_routed = False
         self._served = functools.cache(self._serve)
         self._pools = functools.cache(self._new_pools)
+        self._disks = functools.lru_cache(maxsize=1)(Pools.disks)
+        self._delivered = functools.cache(self._deliver)
         # For each routing, the engine of each request. Random routing has several such draws.
         self._draws = {STICKY: [[0] * len(log.requests)]}
         self.routing = self._placement = STICKY
@@ -140,7 +145,7 @@ class Forecast:
             self.routings = [STICKY, SPREAD, SHARED, DISTRIBUTED]
             self.routings += [LOGGED] * (self.routing == LOGGED)
 
-    def hits(
+    def hits(  # noqa: PLR0913 - keyword-only
         self,
         size: int | None,
         name: str = "",
@@ -148,10 +153,12 @@ class Forecast:
         disk_bytes: int | None = None,
         limits: DiskLimits | None = None,
         span_s: float | None = None,
+        room_bytes: int = 0,
     ) -> Hits:
         """Returns the hits with pools of this size, under the routing of this name.
 
-        The other arguments replace what the deployment and the log have.
+        The other arguments replace what the deployment and the log have. ``room_bytes`` of KV may
+        wait for the disk, in place of the pool's size.
         """
         disk_bytes = self.disk_bytes if disk_bytes is None else disk_bytes
         if self._sharing(name) == DISTRIBUTED:
@@ -163,29 +170,47 @@ class Forecast:
         scale = self._scale(name)
         in_memory = pools.restored(int(size * scale))
         on_disk = max(pools.restored(int(disk_bytes * scale * _DISK_FILL)) - in_memory, 0)
-        # One disk for all engines has the size and the rates of their own disks together.
-        share, written = self._busiest_share(pools) / scale, int(self._written_bytes(pools) / scale)
-        read = on_disk and (limits or self.deployment.disk_limits).delivered(
-            on_disk, share, written, self.log.span_s if span_s is None else span_s
-        )
+        limits, read = limits or self.deployment.disk_limits, 0
+        if on_disk and not limits.is_skipped:
+            sizes = int(size * scale), int(disk_bytes * scale * _DISK_FILL)
+            paces = self._paces(room_bytes or size, scale, limits, span_s)
+            read = round(on_disk * self._delivered(pools, *sizes, *paces))
         return Hits(pools.gpu_tokens, in_memory + read, read, on_disk - read)
+
+    def _paces(
+        self, room_bytes: int, scale: float, limits: DiskLimits, span_s: float | None = None
+    ) -> list[Pace]:
+        """One disk for all engines has the size and the rates of their own disks together."""
+        span_s = self.log.span_s if span_s is None else span_s
+        rates = limits.write_bytes_per_s, limits.read_bytes_per_s
+        return [Pace(room_bytes * scale, (rate or math.inf) * scale, span_s) for rate in rates]
+
+    def _deliver(self, pools: Pools, size: int, disk_bytes: int, write: Pace, read: Pace) -> float:
+        """Returns the share of their tokens that the disks write and read in time."""
+        self._progress("replaying the disks")
+        rest = size, disk_bytes, write, read, self.deployment.disk_limits.token_bytes
+        tokens = [disk.restored(*rest) for disk in self._disks(pools)]
+        held, delivered = map(sum, zip(*tokens, strict=True))
+        return delivered / held if held else 1
+
+    def daily_writes(self, size: int, limits: DiskLimits) -> float:
+        """Returns the bytes that the busiest disk writes in a day, at the log's mean rate."""
+        pools, (pace, _) = self._pools_of("", has_disk=True), self._paces(size, 1, limits)
+        sizes = [disk.writes(pace).size_bytes for disk in self._disks(pools)]
+        most = max(*sizes, sum(sizes) / pools.draws / self.deployment.engines)
+        return min(most / pace.span_s, pace.bytes_per_s) * DAY_S
 
     @property
     def written_bytes(self) -> int:
         """What the busiest disk has to write in the time of the log."""
-        return self._written_bytes(self._pools_of("", has_disk=True))
+        pools = self._pools_of("", has_disk=True)
+        # An engine that replaces another has a pool of its own, but only a part of the log's time.
+        return max(pools.unlimited_bytes, pools.all_bytes // self.deployment.engines)
 
     def read_bytes(self, tokens: int) -> int:
         """Returns what the busiest disk has to read, if all disks together restore this much."""
-        share = self._busiest_share(self._pools_of("", has_disk=True))
+        share = max(self._pools_of("", has_disk=True).busiest_share, 1 / self.deployment.engines)
         return int(tokens * share * self.deployment.disk_limits.token_bytes)
-
-    # An engine that replaces another has a pool of its own, but only a part of the log's time.
-    def _written_bytes(self, pools: Pools) -> int:
-        return max(pools.unlimited_bytes, pools.all_bytes // self.deployment.engines)
-
-    def _busiest_share(self, pools: Pools) -> float:
-        return max(pools.busiest_share, 1 / self.deployment.engines)
 
     def total_bytes(self, size: int) -> int:
         """Returns the memory of all pools together. It is the same under each routing."""
@@ -220,11 +245,11 @@ class Forecast:
     def disk_sizes(self) -> list[int]:
         """Returns sizes of a disk to compare. Only the last one is large enough."""
         steps = self._pools_of("", has_disk=True).steps(_DISK_FILL)[-_ROWS:]
-        return [size for size in steps if self.disk_hits(size).held]
+        return [size for size in steps if self.disk_hits(size, span_s=0).held]
 
-    def disk_hits(self, size: int) -> Hits:
-        """Returns the hits with a disk of this size, behind a pool that adds nothing."""
-        return self.hits(1, disk_bytes=size)
+    def disk_hits(self, size: int, room_bytes: int = 0, span_s: float | None = None) -> Hits:
+        """Returns the hits with a disk of this size, behind a pool in which KV only waits."""
+        return self.hits(1, disk_bytes=size, span_s=span_s, room_bytes=room_bytes)
 
     def with_finer_unit(self) -> int:
         """Returns the tokens that GPUs and unlimited pools have with ``--prefix-match-unit``."""
@@ -241,18 +266,17 @@ class Forecast:
             shared = gpu_hits(log, 1 << 62, self._progress)
             if any(shared) and max(shared) * size < kv.unit_tokens:
                 return (
-                    "the prefixes that come back are shorter than this model's blocks, and a hit "
+                    "the reused prefixes are shorter than this model's blocks, and a hit "
                     f"ends only at a multiple of {kv.unit_tokens:,} tokens"
                 )
             if sum(shared) * size > on_gpu:
-                return (
-                    f"what comes back is still on the GPU, or has no {kv.state_name} to resume from"
-                )
+                state = kv.state_name
+                return f"each reused prefix is still on the GPU, or has no {state} to resume from"
         short = sum(request.prompt_tokens <= size for request in log.requests)
         if not on_gpu and 2 * short > len(log.requests):
             return f"most prompts do not fill a block of {size:,} tokens; see --block-tokens"
-        where = " to its engine" if self.routings or self.deployment.lives else ""
-        return f"no prefix comes back{where} after it has left the GPU"
+        where = " on its engine" if self.routings or self.deployment.lives else ""
+        return f"no prefix is reused{where} after it has left the GPU"
 
     def _sharing(self, name: str) -> str:
         if name in (SHARED, DISTRIBUTED):

@@ -51,6 +51,7 @@ class LogEntry(msgspec.Struct, gc=False):
     file: int = 0
     line_times: tuple[str, ...] = ()  # In front of the line, as is the pod.
     pod: str = ""
+    moment: float = 0  # As in ``LoggedRequest``.
 
 
 @attrs.frozen
@@ -82,6 +83,7 @@ class LoggedRequest:
     kv_tokens: int  # Tokens with KV when the request ends: all but the last of the answer.
     keys: Sequence[bytes]  # One key for each full block of KV. Equal keys mean equal prefixes.
     session: int | str | None = None
+    moment: float = attrs.field(default=0, eq=False)  # Its time, as a share of the log's span.
 
 
 @attrs.frozen(kw_only=True)

@@ -135,7 +135,10 @@ def _in_order(
         streams.sort(key=lambda one: (min(map(values.__getitem__, one)), values[one[-1]]))
         _check_ties(streams, values, notes)
     order = sorted(itertools.chain(*streams), key=values.__getitem__)
-    seconds = (values[order[-1]] - values[order[0]]) * (times.unit_s or 1)
+    first, length = values[order[0]], values[order[-1]] - values[order[0]]
+    for at in order if length else ():
+        entries[at].moment = (values[at] - first) / length
+    seconds = length * (times.unit_s or 1)
     return [entries[at] for at in order], Timespan(seconds, is_guessed=times.unit_s is None)
 
 

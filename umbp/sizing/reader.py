@@ -280,12 +280,12 @@ def _complete(
     if "output" in known.seen:
         for entry in entries:
             if entry.output_length is None:
-                notes.skip(entry.number, no_length("answer"))
+                notes.skip(entry.number, no_length("output"))
         entries = [entry for entry in entries if entry.output_length is not None]
     if not entries:
         raise BadLog("; ".join(["has no requests", *notes.lines()]))
     if "output" not in known.seen:
-        notes.warn("found no output_length, so answers are not counted; see --output-field")
+        notes.warn("found no output_length, so decode KV is not counted; see --output-field")
     return entries
 
 
@@ -383,7 +383,8 @@ class _Builder:
         self._new_keys += kv_tokens // self.block_tokens - len(keys) // 8
         keys += np.arange(first, self._new_keys, dtype=np.int64).tobytes()
         turns.append(_LastTurn(entry, keys, is_first=before is None))
-        return LoggedRequest(entry.input_length, kv_tokens, PackedKeys(keys), entry.session)
+        packed = PackedKeys(keys)
+        return LoggedRequest(entry.input_length, kv_tokens, packed, entry.session, entry.moment)
 
     def _take_turn_before(self, entry: LogEntry, turns: list[_LastTurn]) -> _LastTurn | None:
         """Removes the turns that a prompt could continue, and returns the most likely one."""

@@ -52,4 +52,4 @@ def with_usual_unit(span: Timespan, entries: Sequence[LogEntry], hash_tokens: in
 
 
 def _is_whole(time: float | str) -> bool:
-    return re.fullmatch(r"\d+(\.0*)?", str(time).strip()) is not None
+    return re.fullmatch(r"-?\d+(\.0*)?", str(time).strip()) is not None

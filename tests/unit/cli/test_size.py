@@ -167,7 +167,7 @@ def test_a_piped_table_with_its_own_names_in_an_ascii_locale(capsys, monkeypatch
     monkeypatch.setattr(sys, "stdout", io.TextIOWrapper(output, "ascii"))
     flags = "--time-field wann --session-field wer --input-field frage --output-field antwort"
     assert main(f"size - --gpu-tokens 0 --bytes-per-token 144KiB {flags}".split()) == 0
-    assert b"57.2% |   42.8% |  ++++" in output.getvalue()
+    assert b"57.2% |  42.8% | ++++" in output.getvalue()
     assert capsys.readouterr().err.startswith("warning: skipped 1 line (line 11)")
 
 

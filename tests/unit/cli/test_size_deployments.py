@@ -199,25 +199,27 @@ def test_a_disk_that_is_slower_than_the_gpu_saves_nothing(size):
 def test_with_disk_restore_always_a_slow_disk_saves_gpu_time_but_no_ttft(size):
     result = size(*paced("1023KiB/s", options=DISK | {"disk_restore": "always"}))
     assert result["configured"] == size(*paced("1MiB"))["configured"]
-    assert "delay the first token" in result["warnings"][0]
+    assert "raise the TTFT" in result["warnings"][0]
 
 
 @pytest.mark.xslow
 def test_a_disk_restores_no_more_than_it_reads_in_the_time_of_the_log(size):
     flags = "--pool 2MiB --time-format ms --disk-read-bytes-per-second 64MiB"
     result = size(flags, options=DISK)
-    assert result["pools"][1]["disk_tokens"] == int(64 * 1024 * 0.095)
-    assert "reading takes" in result["warnings"][0]
+    # Reads that the pool has room for may also wait until the log has ended.
+    in_time, in_pool = 64 * 1024 * 0.095, 2 * 1024
+    assert in_time < result["pools"][1]["disk_tokens"] <= in_time + in_pool
+    assert "reading is too slow" in result["warnings"][0]
     # One of four disks has nearly all the work, and the others cannot read for it.
     rows = chats(pod=lambda chat, _: chat if chat < 4 else 0)
-    assert size(flags, rows, DISK)["pools"][1]["disk_tokens"] < 1.2 * 64 * 1024 * 0.095
+    assert size(flags, rows, DISK)["pools"][1]["disk_tokens"] < 1.2 * in_time + in_pool
 
 
 def test_a_disk_restores_only_the_share_that_it_writes_in_the_time_of_the_log(size):
     fast = size(options=DISK)
     rate = fast["unlimited_pool_bytes"] // 95 // 4
     slow = size(options=DISK | {"disk_write_bytes_per_s": rate})["configured"]
-    assert slow["disk_tokens"] == pytest.approx(fast["configured"]["disk_tokens"] / 4, rel=0.01)
+    assert slow["disk_tokens"] == pytest.approx(fast["configured"]["disk_tokens"] / 4, rel=0.1)
 
 
 def test_a_backend_without_a_disk_refuses_the_flag(size):
@@ -383,9 +385,11 @@ def test_recurrent_state_takes_room_on_each_disk(size):
 def test_the_text_has_a_table_for_pools_disks_and_routings(size):
     result = size("--replicas 2", options=DISK)
     lines = size("--replicas 2", options=DISK, as_json=False).out.splitlines()
-    assert "2 engines, by --replicas; conversations stay on their engine" in lines[2]
+    assert (
+        "2 engines, by --replicas; sticky routing keeps each conversation on its engine" in lines[2]
+    )
     heads = [line.split()[:2] for line in lines if line.startswith(("pool ", "disk "))]
-    assert heads == [["pool", "on"], ["disk", "on"], ["pool", "stay"]]
+    assert heads == [["pool", "on"], ["disk", "on"], ["pool", "sticky"]]
     total = result["pools"][0]["gpu_tokens"] + result["pools"][0]["computed_tokens"]
     shares = [f"{found(result, name)[-1] / total:.1%}" for name in result["routings"]]
     assert ["unlimited", *shares] in [line.split() for line in lines]

@@ -188,7 +188,7 @@ def test_no_prefix_comes_back_only_if_that_is_the_cause(size):
         log = [{"input_length": 64 * len(ids) + 1, "hash_ids": ids} for ids in prompts]
         return size(json_lines(log), *flags)[0]["advice"]
 
-    assert "no prefix comes back" in advice([[1, 2], [3, 4]])
+    assert "no prefix is reused" in advice([[1, 2], [3, 4]])
     assert "no recurrent state" in advice([[1, 2, 3], [1, 4, 5]], "--bytes-per-state", "1MiB")
     short = json_lines({"input_length": length, "session_id": 1} for length in (30, 50))
     assert "do not fill a block of 64 tokens" in size(short)[0]["advice"]

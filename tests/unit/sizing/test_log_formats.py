@@ -239,7 +239,7 @@ REFUSED = {
     "line 2: the length '1.000' can mean 1 or 1000": table().replace("1000", "1.000"),
     "1.23457E.17 was rounded": table(changed("session_id", lambda _: "1.23457E+17")),
     "choose one with --input-field": '{"prompt_tokens": 5, "input_tokens": 6}',
-    "line 1: the answer has 1000000000000 tokens": json.dumps(ROWS[0] | {"output_length": 1e12}),
+    "line 1: the output has 1000000000000 tokens": json.dumps(ROWS[0] | {"output_length": 1e12}),
     "Parquet": b"PAR1\0\0",
     "workbook": zipped("", ["[Content_Types].xml"]),
     "cannot be read: CRC": gzip.compress(table().encode())[:-8] + bytes(8),
