@@ -11,6 +11,7 @@ from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorRole
 import umbp
 from umbp.connector import plugin
 from umbp.connector.connector import UMBPConnector
+from umbp.options import format_size
 
 
 def test_one_line_says_what_umbp_does_for_this_engine(
@@ -51,6 +52,56 @@ def test_a_pool_that_only_mirrors_kv_memory_gets_a_warning(
     connector.register_kv_caches({"layer": cache})
     connector.shutdown()
     assert ("the pool will restore little" in caplog.text) is warns
+
+
+def lasting_warnings(folder, caplog, options, *, engines=1, role="kv_both"):
+    """Each size in the options is a multiple of the engine's KV cache."""
+    cache = Engine(folder, blocks=8192).kv_cache()
+    options = {
+        name: int(value * cache.nbytes) if name.endswith("_bytes") else value
+        for name, value in options.items()
+    }
+    if "disk_capacity_bytes" in options:
+        options["disk_path"] = str(folder / "disk")
+    engine = Engine(folder, blocks=8192, role=role, options=options)
+    config = engine.vllm_config()
+    config.parallel_config.data_parallel_size_local = engines
+    connector = UMBPConnector(config, KVConnectorRole.WORKER, engine.kv_cache_config())
+    connector.register_kv_caches({"layer": cache})
+    connector.shutdown()
+    return [one for one in caplog.messages if "will restore little" in one], cache.nbytes
+
+
+SHARED = {"backend": "shared"}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("options", "engines", "fix"),
+    [
+        (SHARED | {"capacity_bytes": 1}, 1, "capacity_bytes"),
+        (SHARED | {"capacity_bytes": 1.5}, 1, ""),
+        (SHARED | {"capacity_bytes": 1.5}, 2, "capacity_bytes"),
+        (SHARED | {"capacity_bytes": 1, "disk_capacity_bytes": 8}, 2, ""),
+        (SHARED | {"capacity_bytes": 1, "lazy_offload": True}, 1, ""),
+        ({"total_capacity_bytes": 0.5, "disk_capacity_bytes": 1}, 1, "disk_capacity_bytes"),
+        ({"total_capacity_bytes": 0.5, "disk_capacity_bytes": 1.5}, 2, ""),
+    ],
+)
+def test_a_shared_pool_or_a_disk_below_the_kv_caches_gets_a_warning(
+    rig_folder, caplog, options, engines, fix
+):
+    warnings, cache_bytes = lasting_warnings(rig_folder, caplog, options, engines=engines)
+    assert len(warnings) == bool(fix)
+    for warning in warnings:
+        assert f", {format_size(engines * cache_bytes)}, so" in warning
+        assert f"; raise {fix} " in warning
+
+
+@pytest.mark.slow
+def test_a_shared_pool_that_serves_only_other_engines_gets_no_warning(rig_folder, caplog):
+    options = SHARED | {"capacity_bytes": 1}
+    assert not lasting_warnings(rig_folder, caplog, options, role="kv_producer")[0]
 
 
 def test_an_integrated_gpu_is_not_advised_a_larger_pool(rig_folder, caplog, monkeypatch):

@@ -207,8 +207,8 @@ def _answers(launch: Launch) -> Advice | None:
         return None
     return Advice(
         "option save_decode_cache is true and is ignored: with a drafter and more than two "
-        "pipeline stages, vLLM may not write the last recurrent state of an answer",
-        "to store answers, use two pipeline stages at most, or no drafter",
+        "pipeline stages, vLLM may not write the last recurrent state of a request's output",
+        "to store decode KV, use two pipeline stages at most, or no drafter",
     )
 
 
@@ -228,7 +228,7 @@ def _data_parallelism(launch: Launch) -> Advice | None:
     return Advice(
         f"each of the {count} data-parallel engines on this host has a pool of its own, and vLLM's "
         f"balancer ignores KV: only about 1 turn in {count} reaches the engine that has the turn "
-        "before it, and the others compute that KV again",
+        "before it, and the others recompute that KV",
         fix,
     )
 

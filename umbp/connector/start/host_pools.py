@@ -16,6 +16,7 @@ from umbp.backends.mori.server.options import StandaloneOptions
 from umbp.backends.sharing.address import has_default_server
 from umbp.backends.sharing.options import SharedOptions
 from umbp.connector.advice import Advice
+from umbp.connector.kv.kinds import keeps_blocks
 from umbp.connector.start.config import ConnectorConfig, planned_pools
 from umbp.connector.vllm_compat import gpu_memory
 from umbp.connector.vllm_compat.heads import planned_copies
@@ -170,6 +171,37 @@ def warn_of_gpu_tables(options: Any, vllm_config: Any) -> None:
         )
     if danger:
         logger.warning("%s", danger)
+
+
+def small_lasting_pool(
+    config: ConnectorConfig, vllm_config: Any, kv_cache_config: Any, gpu_bytes: int
+) -> Advice | None:
+    """Compares a shared pool or a disk with ``gpu_bytes``, one engine's KV cache as a pool has it.
+
+    It is silent if the GPU also keeps states or windows, because a pool gets only some of them.
+    """
+    backend, options = config.backend, config.backend_options
+    if vllm_config.kv_transfer_config.kv_role != "kv_both" or not all(
+        map(keeps_blocks, kv_cache_config.kv_cache_groups)
+    ):
+        return None
+    size_bytes = backend.restorable_bytes(options, config.rank_count)
+    if isinstance(options, StandaloneOptions):
+        size_bytes = _of_standalone(options).size_bytes
+    engines = host_engines(vllm_config) if backend.pool_in_server else 1
+    if not 0 < size_bytes <= engines * gpu_bytes or gpu_memory.is_integrated(vllm_config):
+        return None
+    what, name = "the pool holds", "capacity_bytes"
+    if backend.has_disk(options):
+        what, name = "the pool and its disk hold", "disk_capacity_bytes"
+    caches = f"the KV caches of {engines} engines" if engines > 1 else "this engine's KV cache"
+    return Advice(
+        f"{what} {format_size(size_bytes)}, which is no more than {caches}, "
+        f"{format_size(engines * gpu_bytes)}, so umbp will restore little, except after a restart"
+        + " or what another engine has just stored"
+        * backend.pool_in_server,
+        f"raise {name} to several times the KV caches of all engines that use it, or see umbp size",
+    )
 
 
 def start_line_advice(config: ConnectorConfig, vllm_config: Any) -> str:

@@ -37,7 +37,7 @@ from umbp.connector.overlap.engine import (
     why_unhooked,
 )
 from umbp.connector.start.config import ConnectorConfig, wants_kv_events
-from umbp.connector.start.host_pools import start_line_advice
+from umbp.connector.start.host_pools import small_lasting_pool, start_line_advice
 from umbp.connector.start.hosts import this_host
 from umbp.connector.start.support import (
     fails_requests,
@@ -208,7 +208,7 @@ class WorkerParts:
                 summary += f" ({sizes})"
             if on_host := self._describe_host():
                 summary += f", {on_host}"
-            self._warn_of_small_pool(capacity_bytes, kv_cache_config)
+        self._warn_of_small_pool(capacity_bytes, kv_cache_config)
         if sizes.has_recurrent_state:
             summary += f", blocks of {sizes.block_tokens:,} tokens"
         if unit := sizes.finer_unit_tokens:
@@ -235,12 +235,15 @@ class WorkerParts:
         may_be_exclusive = (
             backend.exclusive_bytes(options, config.rank_count) and config.options.load_async
         )
-        if may_be_exclusive or config.options.lazy_offload or backend.is_lasting(options):
+        if may_be_exclusive or config.options.lazy_offload:
             return
         kv_bytes = kv_cache_config.num_blocks * min(
-            block_bytes(self._layouts, config.topology).values()
+            block_bytes(self._layouts, config.topology).values(), default=0
         )
-        if capacity_bytes < 1.25 * kv_bytes and not is_integrated(self._vllm_config):
+        if backend.is_lasting(options):
+            if advice := small_lasting_pool(config, self._vllm_config, kv_cache_config, kv_bytes):
+                logger.warning("%s", advice)
+        elif 0 < capacity_bytes < 1.25 * kv_bytes and not is_integrated(self._vllm_config):
             logger.warning(
                 "the pool will restore little: it has %s, and copies of vLLM's own KV cache take "
                 "up to %s; raise total_capacity_bytes",
