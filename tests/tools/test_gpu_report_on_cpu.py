@@ -41,6 +41,6 @@ def test_the_page_is_whole_after_two_stops(tmp_path):
     assert re.search(r"^umbp memory +plain load +[1-9]", tables, re.M)
     assert re.search(r"^\* versions: Python 3.*, vllm 0\.", page, re.M)
     assert re.search(r"^ +8 at once +[\d,]+ +100% +8/8 +8/8", page, re.M)
-    assert re.search(r"^\| a prompt of 520 tokens comes back \|( [\d,]+ ms \|)+$", page, re.M)
+    assert re.search(r"^\| a prompt of 520 tokens is reused \|( [\d,]+ ms \|)+$", page, re.M)
     for link in re.findall(r"\]\((.*?)\)", page):
         assert (tmp_path / link).stat().st_size

@@ -173,7 +173,7 @@ def test_the_samples_of_the_h200_give_their_table_and_name_what_has_not_worked(p
     results["cases"]["restore"]["failed"] = {"Offloading": "the server has ended"}
     folder.samples.write_text(json.dumps(results))
     table = "\n".join(speed_lines(folder))
-    assert "| a prompt of 8,200 tokens comes back | 234 ms | 64 ms | failed | 42 ms |" in table
+    assert "| a prompt of 8,200 tokens is reused | 234 ms | 64 ms | failed | 42 ms |" in table
     assert "| later turns of 8 agents | not measured | 217 ms (1 of 3 rounds) |" in table
     word, details = judge(plan()["speed-chats"], folder, 0)
     assert word == "failed"

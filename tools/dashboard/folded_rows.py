@@ -94,7 +94,7 @@ _TRANSFERS: Final = (
     Panel(
         "Time of a load",
         "s",
-        "A load helps only if it takes less time than computing its tokens would.",
+        "A load helps only if it takes less time than the prefill of its tokens would.",
         _quantiles("load"),
     ),
     Panel(
@@ -126,7 +126,7 @@ _TRANSFERS: Final = (
         "Stores put off or given up",
         "count:/s",
         "A store counts again in each step that puts it off. If stores occupy too many GPU "
-        "blocks, the engine computes prompts faster than umbp stores them: raise "
+        "blocks, prefill is faster than umbp's stores: raise "
         "`transfer_threads`.",
         _rate("too many GPU blocks", "stores_declined_total", 'reason="pin_limit"')
         | _rate("too many transfers", "stores_declined_total", 'reason="lease_limit"')
@@ -138,7 +138,8 @@ _TRANSFERS: Final = (
     Panel(
         "Tokens restored and stored",
         "count:tokens/s",
-        "If umbp stores much and restores little, prompts do not come back, or come back too late.",
+        "If umbp stores much and restores little, there is little prefix reuse, or the pool is "
+        "too small.",
         _rate("restored from the pool", "restored_tokens_total", 'source!="disk"')
         | _rate("restored from the disk", "restored_tokens_total", 'source="disk"')
         | _rate("stored", "stored_tokens_total"),
@@ -252,9 +253,9 @@ _DISK: Final = (
         | _rate("damaged", "disk_damaged_objects_total"),
     ),
     Panel(
-        "Tokens computed although the disk had them",
+        "Tokens recomputed although the disk had them",
         "count:tokens/s",
-        "vLLM computed these tokens because that was faster than reading them.",
+        "vLLM recomputed these tokens because prefill was faster than reading them.",
         _rate("", "disk_skipped_tokens_total"),
     ),
 )
@@ -306,7 +307,7 @@ _FAULTS: Final = (
     Panel(
         "Failed internal checks",
         "count:/min",
-        "vLLM has computed the prompt, so the answer is correct. Please report the bug.",
+        "vLLM has recomputed the prompt, so the output is correct. Please report the bug.",
         _per_minute("unexpected event", "faults_total", 'fault="event_refused"')
         | _per_minute("result of an ended transfer", "faults_total", 'fault="answer_unknown"')
         | _per_minute("request that vLLM forgot", "faults_total", 'fault="request_forgotten"'),

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""The README's table and a sentence for each target, from the benchmark's samples."""
+"""A table of speeds and a sentence for each target, from the benchmark's samples."""
 
 import contextlib
 from collections.abc import Iterator, Mapping
@@ -16,18 +16,18 @@ from benchmarks.serve.targets import MET, MIN_ROUNDS, TARGETS, Ratio, faults, ra
 from gpu_run.folder import Folder
 
 _ROWS: Final = (
-    (RESTORE, "restored", "a prompt of {first_tokens[0]:,} tokens comes back"),
-    ("chat", TURN, "a whole turn in {conversations} chats, up to the last token"),
+    (RESTORE, "restored", "a prompt of {first_tokens[0]:,} tokens is reused"),
+    ("chat", TURN, "end-to-end latency in {conversations} chats"),
     ("chat", "TTFT p50", "follow-up questions in {conversations} chats"),
     ("agent", "TTFT p50", "later turns of {conversations} agents"),
     ("hybrid agent_shared", "TTFT p50", "{conversations} agents, a model with recurrent state"),
     ("hybrid documents", "TTFT p50", "questions on {conversations} documents, the same model"),
     ("windows documents", "TTFT p50", "questions on {conversations} documents, sliding windows"),
-    ("full", THROUGHPUT, "answer tokens a second, {conversations} chats without pauses"),
+    ("full", THROUGHPUT, "output tokens/s, {conversations} chats without pauses"),
 )
 _CASES: Final = {
-    RESTORE: "For a prompt that comes back",
-    NO_HITS: "If no prompt ever comes back",
+    RESTORE: "For a prompt that is reused",
+    NO_HITS: "Without prefix reuse",
     "chat": "In chats",
     "agent": "For agents",
     "agent_shared": "For agents with one system prompt",
@@ -43,14 +43,14 @@ _MODELS: Final = {
     WINDOWS: ", on a model with sliding windows",
 }
 _FIGURES: Final = {
-    TURN: "the time of a whole turn",
-    "TTFT p90": "the 90th percentile of the time to the first token",
-    COMPUTED: "the number of prompt tokens computed in the worst round",
-    "TTFT p50": "the time to the first token",
-    "restored": "the time to the first token",
-    "GPU hit": "the time to the first token of a hit on the GPU",
-    "ITL mean": "the time between tokens",
-    THROUGHPUT: "the number of answer tokens a second",
+    TURN: "the end-to-end latency",
+    "TTFT p90": "the 90th percentile of the time to first token",
+    COMPUTED: "the number of prefill tokens in the worst round",
+    "TTFT p50": "the time to first token",
+    "restored": "the time to first token",
+    "GPU hit": "the time to first token of a hit on the GPU",
+    "ITL mean": "the inter-token latency",
+    THROUGHPUT: "the number of output tokens a second",
     TURNS: "the number of turns a minute",
 }
 _ENGINES: Final = {
