@@ -50,10 +50,11 @@ spec:
           command: [umbp, serve, shared]
           args:
             - --address=unix:///run/umbp/qwen3-8b/pool.sock
+            # This size is for two H100s. The pool must be larger than the KV caches of all its GPUs.
             # AMD's driver counts the pool once for each process that maps all of it. Eight can have
             # 343 GiB of a node's 3 TB, unless the node boots with amdgpu.no_system_mem_limit=1.
-            - --capacity-bytes=256GiB
-            # For huge pages, boot the node with "hugepagesz=2M hugepages=131072", turn on the three
+            - --capacity-bytes=320GiB
+            # For huge pages, boot the node with "hugepagesz=2M hugepages=163840", turn on the three
             # lines that name them, and lower memory by the pool's size. Engines' pods need none.
             #- --use-hugepages
           securityContext:
@@ -62,14 +63,14 @@ spec:
           resources:
             # The server keeps one core busy for each rank whose KV differs.
             # With a disk, the server maps the pool, and its page tables take 1/512 of that.
-            # 256Gi pool + 1Gi tables + 8Gi server = 265Gi
+            # 320Gi pool + 1Gi tables + 8Gi server = 329Gi
             requests:
               cpu: "2"
-              memory: 265Gi
-              #hugepages-2Mi: 256Gi
+              memory: 329Gi
+              #hugepages-2Mi: 320Gi
             limits:
-              memory: 265Gi
-              #hugepages-2Mi: 256Gi
+              memory: 329Gi
+              #hugepages-2Mi: 320Gi
           readinessProbe:
             # Connects, because a server that was killed leaves its socket's file behind.
             exec:

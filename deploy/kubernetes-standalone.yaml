@@ -46,6 +46,7 @@ spec:
           command: [umbp, serve, standalone]
           args:
             - --address=unix:///run/umbp/pool/server.grpc.sock
+            # This size is for one MI300X. The pool must be larger than the KV caches of all its GPUs.
             - --capacity-bytes=512GiB
             - --log-file=-
           env:

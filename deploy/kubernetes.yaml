@@ -3,6 +3,7 @@
 # vLLM with umbp's backend memory, and its Services. docs/recipes.md has the steps, and adds a disk.
 # If you have applied this file from umbp 0.8 or earlier, read docs/upgrade.md first.
 # Replace the image with your own build of deploy/Dockerfile. Needs Kubernetes 1.30 or later.
+# The pool's size is for an H100. `umbp size` finds the one for your traffic.
 # For another model, replace qwen3-8b and Qwen/Qwen3-8B everywhere.
 # For AMD GPUs, replace nvidia.com/gpu with amd.com/gpu, and see supplementalGroups below.
 apiVersion: apps/v1
@@ -63,7 +64,7 @@ spec:
                 "kv_connector": "UMBPConnector",
                 "kv_role": "kv_both",
                 "kv_connector_extra_config": {
-                  "total_capacity_bytes": "64GiB"
+                  "total_capacity_bytes": "128GiB"
                 }
               }
           env:
@@ -79,11 +80,11 @@ spec:
           ports:
             - {name: http, containerPort: 8000}
           resources:
-            # 16Gi vLLM + 64Gi pool + 8Gi shm = 88Gi
+            # 16Gi vLLM + 128Gi pool + 8Gi shm = 152Gi
             # Request and limit are equal, because the engine takes the whole pool when it starts
             # and never gives it back. Files in /dev/shm count as the container's memory.
-            requests: {cpu: "8", memory: 88Gi, nvidia.com/gpu: "1"}
-            limits: {memory: 88Gi, nvidia.com/gpu: "1"}
+            requests: {cpu: "8", memory: 152Gi, nvidia.com/gpu: "1"}
+            limits: {memory: 152Gi, nvidia.com/gpu: "1"}
           volumeMounts:
             - {name: shm, mountPath: /dev/shm}
             - {name: home, mountPath: /home/vllm}

@@ -40,7 +40,7 @@ def own_cgroup():
 
 
 def shipped_unit(kind):
-    return (ROOT / f"deploy/umbp-{kind}.service").read_text().replace("64GiB", "64MiB")
+    return re.sub(r"\d+GiB", "64MiB", (ROOT / f"deploy/umbp-{kind}.service").read_text())
 
 
 def with_disk(unit):

@@ -168,11 +168,11 @@ class Forecast:
             return Hits(pools.gpu_tokens, pools.unlimited_tokens if size is None else 0)
         # Both tiers get each block, and evict by age. So the larger holds all of the other.
         scale = self._scale(name)
-        in_memory = pools.restored(int(size * scale))
-        on_disk = max(pools.restored(int(disk_bytes * scale * _DISK_FILL)) - in_memory, 0)
+        sizes = int(size * scale), int(disk_bytes * scale * _DISK_FILL)
+        in_memory, in_larger = map(pools.restored, sizes)
+        on_disk = max(in_larger - in_memory, 0)
         limits, read = limits or self.deployment.disk_limits, 0
         if on_disk and not limits.is_skipped:
-            sizes = int(size * scale), int(disk_bytes * scale * _DISK_FILL)
             paces = self._paces(room_bytes or size, scale, limits, span_s)
             read = round(on_disk * self._delivered(pools, *sizes, *paces))
         return Hits(pools.gpu_tokens, in_memory + read, read, on_disk - read)
