@@ -135,6 +135,19 @@ def test_they_are_so_with_the_cache_groups_of_real_models(family, variant):
     check_against_twin(family_model(groups, requests=2, **options), variant, unit)
 
 
+def test_a_next_turn_that_overtakes_the_stores_is_no_capacity_miss(start):
+    engine = start()
+    history = engine.connector.scheduler_side._history
+    engine.world.faults.plan = FaultPlan(latency_s=(0.2, 0.2))
+    request = engine.add(prompt(0), 1)
+    while not request.finished:
+        engine.step()
+    hashes, epoch = request.source.block_hashes, engine.connector.scheduler_side.core.epoch
+    assert not history.find(hashes, epoch).indexes.size
+    engine.drain()
+    assert history.find(hashes, epoch).indexes[-1] == 19
+
+
 def test_a_short_question_behind_a_long_system_prompt_counts(start):
     engine, system = start(), prompt(0, 960)
     serve(engine, system + prompt(1, 13))

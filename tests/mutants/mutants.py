@@ -2011,17 +2011,40 @@ MUTANTS: Final = (
     Mutant(
         "sizing's times: the advised limit on writes is too low",
         "umbp/cli/size_disk.py",
-        "-(-needed // unit) * unit",
-        "needed // unit * unit",
+        "key=keeps_up)]",
+        "key=keeps_up) - 1]",
         (
             "tests/unit/cli/test_size_times.py::test_the_advised_limit_on_writes_saves_what_the_advice_says",
         ),
     ),
     Mutant(
-        "sizing counts restores from a disk that the engine would skip",
+        "a disk saves up its idle time for later writes",
         "umbp/sizing/disk_limits.py",
-        "if self.is_skipped:",
-        "if False:",
+        "waiting = max(waiting - drained, 0) + size",
+        "waiting = waiting - drained + size",
+        ("tests/unit/cli/test_size_busy_hours.py::test_quiet_times_change_nothing",),
+    ),
+    Mutant(
+        "a shared pool is held against the KV cache of only one engine",
+        "umbp/connector/start/host_pools.py",
+        "size_bytes <= engines * gpu_bytes",
+        "size_bytes <= gpu_bytes",
+        (
+            "tests/cases/test_start_line.py::test_a_shared_pool_or_a_disk_below_the_kv_caches_gets_a_warning",
+        ),
+    ),
+    Mutant(
+        "a next turn that overtakes the stores counts as a capacity miss",
+        "umbp/connector/scheduler/returns.py",
+        "if not (context.open_leases or context.postponed_stores):",
+        "if True:",
+        ("tests/cases/test_returned_tokens.py",),
+    ),
+    Mutant(
+        "sizing counts restores from a disk that the engine would skip",
+        "umbp/sizing/forecast.py",
+        "if on_disk and not limits.is_skipped:",
+        "if on_disk:",
         (
             "tests/unit/cli/test_size_deployments.py::test_a_disk_that_is_slower_than_the_gpu_saves_nothing",
         ),

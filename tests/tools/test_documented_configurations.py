@@ -47,7 +47,7 @@ def test_every_configuration_that_a_page_shows_is_taken(place: str, config: dict
 
 
 def test_the_recipe_for_amd_reserves_its_pool_and_stays_within_the_drivers_limit():
-    page = (ROOT / "docs/recipes.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs/deploy.md").read_text(encoding="utf-8")
     recipe = page.partition("## Kimi K3 on eight MI355X")[2].partition("\n## ")[0]
     assert "**This recipe has not run,**" in recipe
     (command,) = re.findall(r"vllm serve (.*?}')", recipe.replace("\\\n", ""), re.S)

@@ -7,8 +7,9 @@ count covers every tier, and also KV that umbp has not stored for lack of room. 
 
 import bisect
 import time
-from collections.abc import Callable, Iterable, Iterator, Set
-from typing import Final
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator
+from typing import Final, NamedTuple
 
 from umbp.backends.history import History, Marks
 from umbp.connector.kv.groups import GroupRules
@@ -25,6 +26,14 @@ _NEAR_HASHES: Final = 64
 """A search begins with so many hashes before a hit's end, so that a long hit costs little."""
 
 _LIMITS_S: Final = tuple(PAUSES_S.values())
+
+
+class _Ended(NamedTuple):
+    """The marks of a request that has ended."""
+
+    hashes: list[bytes]
+    are_points: list[bool]
+    epoch: int
 
 
 class Returns:
@@ -53,16 +62,17 @@ class Returns:
         self._is_dense = not rules.has_state and rules.points is None
         self._has_full = any(group.is_full for group in rules.groups)
         self._window_tokens = max(group.reach_tokens for group in rules.groups)
-        # Where each running request diverges from an earlier one. It stores a point there.
-        self._forks: dict[RequestContext, int] = {}
+        # The points that each running request has passed so far.
+        self._passed: defaultdict[RequestContext, set[int]] = defaultdict(set)
+        self._storing: dict[RequestContext, _Ended] = {}
 
     # ------------------------------------------------------------ what a pool could have
 
     def offered(self, context: RequestContext, offers: Iterable[StateOffer]) -> None:
         """Notes the recurrent states that vLLM lets umbp store."""
         ends = {one.index: one.step * self._rules.hash_tokens for one in self._rules.groups}
-        points = {at + self._draft_tokens for index, _, at in offers if at % ends[index] == 0}
-        self._mark(context, self._storable_tokens(context), (), points)
+        stored = (at for index, _, at in offers if at % ends[index] == 0)
+        self._passed[context].update(at + self._draft_tokens for at in stored)
 
     def finished(self, context: RequestContext, table: BlockTable) -> None:
         """Notes the prefixes of a request that has ended."""
@@ -77,9 +87,23 @@ class Returns:
         if not (self._has_full or self._is_dense):
             # The pool has only the blocks of windows, so it cannot see other prefixes diverge.
             seen = {at for at in seen if prompt - self._window_tokens < at <= prompt}
-        points = {resumed and resumed + self._draft_tokens, self._forks.pop(context, 0)}
+        points = {resumed and resumed + self._draft_tokens, *self._passed.pop(context, ())}
         points.update(seen if self._is_dense else self._points(request, table, resumed, end))
-        self._mark(context, end, seen, points)
+        unit = self._rules.hash_tokens
+        if marked := [at for at in seen | points if 0 < at <= end and at % unit == 0]:
+            hashes = [request.block_hashes[at // unit - 1] for at in marked]
+            self._storing[context] = _Ended(hashes, [at in points for at in marked], context.epoch)
+            self._publish(context)
+
+    def transfers_ended(self) -> None:
+        """Publishes the marks of the requests whose last stores have ended."""
+        for context in list(self._storing):
+            self._publish(context)
+
+    def _publish(self, context: RequestContext) -> None:
+        """A next turn that overtakes these stores on another engine needs no larger pool."""
+        if not (context.open_leases or context.postponed_stores):
+            self._history.mark(*self._storing.pop(context), self._clock())
 
     def _storable_tokens(self, context: RequestContext) -> int:
         """A larger pool would also take the decode KV for which this one has no room."""
@@ -111,16 +135,6 @@ class Returns:
             yield rules.last_point_parts(request, table, end, own)[0] + self._draft_tokens
         elif points is not None and points.is_dense_in_answers:
             yield self._floor(end)
-
-    def _mark(
-        self, context: RequestContext, end: int, seen: Iterable[int], points: Set[int]
-    ) -> None:
-        hashes, unit = context.source.block_hashes, self._rules.hash_tokens
-        end = min(end, len(hashes) * unit)
-        if marked := [at for at in {*seen, *points} if 0 < at <= end and at % unit == 0]:
-            are_points = [at in points for at in marked]
-            chosen = [hashes[at // unit - 1] for at in marked]
-            self._history.mark(chosen, are_points, context.epoch, self._clock())
 
     # ------------------------------------------------------------ what a prompt has missed
 
@@ -161,7 +175,8 @@ class Returns:
             marks = self._find(context, 0, near)
         if not marks.indexes.size:
             return found
-        self._forks[context] = self._floor(self._tokens(marks.indexes.item(-1)))
+        # Where two prefixes diverge, the second request stores what the third needs.
+        self._passed[context].add(self._floor(self._tokens(marks.indexes.item(-1))))
         limit = rules.hit_limit(request.num_tokens, len(request.block_hashes))
         reach = max(found, self._last_point(marks, limit))
         pause_s = self._clock() - marks.used_s.item(-1)

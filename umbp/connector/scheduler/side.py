@@ -509,6 +509,8 @@ class SchedulerSide:
                 if answer.seconds and self._overlap is not None:
                     self._overlap.note_answer(lease, answer)
             self._driver.give(event_of(answer))
+        if metadata.answers and self._returns is not None:
+            self._returns.transfers_ended()
         if self._disk is not None:
             for speed in metadata.disks:
                 self._disk.note_speed(speed)
