@@ -138,6 +138,11 @@ def _run(
     return counts
 
 
+def _pool_blocks(where: Deployment, drawn_blocks: float, gpu_blocks: int) -> int:
+    """Returns an engine's share. Only an exclusive pool may be smaller than the GPU's KV cache."""
+    return max(round(drawn_blocks / where.engines), gpu_blocks * where.has_bytes)
+
+
 def _judge(first: Plan, seed: int) -> Judged:
     from benchmarks.hits.engine import Hashes
 
@@ -145,7 +150,8 @@ def _judge(first: Plan, seed: int) -> Judged:
     drawn, tokens = draw(seed, _BOUNDS, "size oracle"), FAMILIES[where.family].drawn_tokens
     gpu, pool = family_draws.sizes(drawn, first, tokens)
     made = first.with_gpu(max(first.least_blocks, gpu // where.engines))
-    blocks = round(pool * random.Random(seed).uniform(*_POOL_SHARES) / where.engines)
+    share = random.Random(seed).uniform(*_POOL_SHARES)
+    blocks = _pool_blocks(where, pool * share, made.scheduler_cache.num_blocks)
     load = family_draws.queries(drawn, tokens)
     hashes = Hashes(made, load)
     gc.freeze()  # Or each collection would walk all these tokens.

@@ -2,6 +2,7 @@
 """What the dashboard's first screen and the alerts show for given series with Ray's names."""
 
 import json
+import math
 import re
 import subprocess
 from pathlib import Path
@@ -103,6 +104,11 @@ SIZES = {
         0,
     ),
     "no reuse": (FULL | prefill(0, 100) | {returned("found"): 0}, "No prefix reuse", 0),
+    "reuse of KV from before a restart": (
+        FULL | prefill(0, 100) | {returned("found"): 0, restored("disk"): 900},
+        "Large enough",
+        0,
+    ),
     "no requests": (POOL | prefill(0, 0) | {"umbp_lookups_started_total": 0}, None, None),
 }
 STATES = [
@@ -241,6 +247,13 @@ def test_the_oracle_has_judged_the_panel_s_verdict(check):
     judged = sorted((Judged(**row) for row in rows), key=lambda one: one.share)
     assert len(judged) == 200
     assert not any(one.is_wrong for one in judged)
+    saved = {
+        verdict: [100 * one.saved for one in judged if one.verdict == verdict]
+        for verdict in ("Large enough", "Too small")
+    }
+    page = (ROOT / "docs" / "metrics.md").read_text()
+    assert f"saved at most {math.ceil(max(saved['Large enough']))} % of the prefill" in page
+    assert f"and at least {math.floor(min(saved['Too small']))} % where" in page
     at = next(at for at, one in enumerate(judged) if one.verdict == "Too small")
     for one in (judged[0], *judged[at - 2 : at + 2], judged[-1]):
         series = FULL | prefill(one.capacity, one.other, one.unknown)

@@ -51,9 +51,11 @@ def capacity_misses() -> dict[str, str]:
     misses_little = _with(
         f"{_share('capacity|unknown')} <= {CAPACITY_SHARE_MAX}", in_use("pool"), unless=blind_spots
     )
+    # After a restart, a disk restores prefixes that the history lacks.
+    has_reuse = f"{_total('returned_tokens_total')} > 0 or {_total('restored_tokens_total')} > 0"
     conditions = (
         _with(f"{_share('capacity')} > {CAPACITY_SHARE_MAX}", is_full, unless=disk_faults),
-        _with(misses_little, f"{_total('returned_tokens_total')} > 0"),
+        _with(misses_little, has_reuse),
         misses_little,
         f"{_total('lookups_started_total')} > 0",
     )
