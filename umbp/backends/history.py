@@ -93,7 +93,8 @@ class History:
 class HasHistory(Protocol):
     """A ``Backend`` whose engines can know all requests that use their pool."""
 
-    def open_history(self, options: Any, namespace: bytes) -> History:
+    @classmethod
+    def open_history(cls, options: Any, namespace: bytes) -> History:
         """Opens the history for an engine's scheduler."""
 
 

@@ -162,7 +162,7 @@ def open_scheduler_side(  # noqa: PLR0913 - keyword-only
 def _open_history(config: ConnectorConfig, keyspace: KeySpace, *, is_lazy: bool) -> History | None:
     """Other engines miss what a lazy one keeps on its GPU, however large their pool is."""
     backend = config.backend
-    if not isinstance(backend, HasHistory) or (is_lazy and backend.pool_in_server):
+    if not issubclass(backend, HasHistory) or (is_lazy and backend.pool_in_server):
         return None
     return backend.open_history(config.backend_options, keyspace.namespace)
 
