@@ -84,7 +84,7 @@ class History:
         self, hashes: Sequence[bytes], epoch: int
     ) -> tuple[Int64Array, Int64Array, Int64Array]:
         salt = np.uint64((epoch * _SPREAD ^ self._namespace) % (1 << 64))
-        numbers = (np.array(hashes, "S8").view(np.uint64) ^ salt).view(np.int64)
+        numbers = (_first_words(hashes) ^ salt).view(np.int64)
         shared = self._shared
         return self._own if shared is None else shared, numbers & (_SLOTS - 1), numbers & _TAG
 
@@ -96,6 +96,14 @@ class HasHistory(Protocol):
     @classmethod
     def open_history(cls, options: Any, namespace: bytes) -> History:
         """Opens the history for an engine's scheduler."""
+
+
+def _first_words(hashes: Sequence[bytes]) -> npt.NDArray[np.uint64]:
+    """vLLM's hashes have one length, and joining them is three times as fast as cutting each."""
+    joined, size = b"".join(hashes), len(hashes[0]) if hashes else 0
+    if size >= 8 and len(joined) == size * len(hashes):
+        return np.ndarray(len(hashes), np.uint64, joined, strides=(size,))
+    return np.array(hashes, "S8").view(np.uint64)
 
 
 def _mapped(file: int, flags: int) -> Int64Array:
