@@ -158,7 +158,7 @@ def test_a_short_question_behind_a_long_system_prompt_counts(start):
 
 def test_a_new_prompt_is_no_miss_only_if_the_engine_sees_all_requests(start, monkeypatch):
     alone = start()
-    monkeypatch.delattr("umbp.backends.memory.MemoryBackend.open_history")
+    monkeypatch.setattr("umbp.connector.setup._open_history", lambda *_, **__: None)
     for engine, expected in ((alone, [0, 81, 0]), (start(), [0, 0, 81])):
         serve(engine, prompt(0))
         assert causes(engine) == expected

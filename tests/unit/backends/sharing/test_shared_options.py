@@ -82,7 +82,7 @@ def test_a_relative_disk_path_means_the_engines_working_directory(host, monkeypa
 def test_the_command_takes_its_memory_at_once_and_outlives_its_engines(host):
     server = host.serve(64 << 20)
     files = Path(f"/proc/{server.pid}/fd").iterdir()
-    (memory,) = (one for one in files if os.readlink(one).startswith("/memfd:umbp"))
+    (memory,) = (one for one in files if os.readlink(one).startswith("/memfd:umbp "))
     assert memory.stat().st_blocks * 512 == 64 << 20
     assert "libtorch" not in Path(f"/proc/{server.pid}/maps").read_text()
     first = host.rank(host.options(None))
