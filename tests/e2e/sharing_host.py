@@ -34,6 +34,10 @@ def shared(settings=None, **options):
     return attrs.evolve(settings, backend="shared", options=settings.options | own | options)
 
 
+def _is_pool(name, size_bytes):
+    return "memfd:umbp" in name and "umbp-history" not in name and size_bytes >= _POOL_BYTES_MIN
+
+
 def footprint(process_id):
     """Returns what a process holds. ``pools`` are the inodes of those that it maps or has open.
 
@@ -44,13 +48,13 @@ def footprint(process_id):
     maps = [
         one.split() for one in (folder / "maps").read_text().splitlines() if "memfd:umbp" in one
     ]
-    for span, _, _, _, inode, *_ in maps:
+    for span, _, _, _, inode, name, *_ in maps:
         begin, end = (int(one, 16) for one in span.split("-"))
-        if end - begin >= _POOL_BYTES_MIN:
+        if _is_pool(name, end - begin):
             pools.add(int(inode))
     for file in (files := list((folder / "fd").iterdir())):
         with contextlib.suppress(FileNotFoundError):
-            if "memfd:umbp" in os.readlink(file) and file.stat().st_size >= _POOL_BYTES_MIN:
+            if _is_pool(os.readlink(file), file.stat().st_size):
                 pools.add(file.stat().st_ino)
     return {
         "pools": pools,

@@ -79,7 +79,7 @@ def mapped_pools(capacity_bytes):
     """Returns each file in memory of about this size that this process maps."""
     found = {}
     for row in map(str.split, Path("/proc/self/maps").read_text().splitlines()):
-        if row[5:] and "memfd:" in row[5]:
+        if row[5:] and "memfd:" in row[5] and "umbp-history" not in row[5]:
             begin, end = (int(one, 16) for one in row[0].split("-"))
             first = found.setdefault(int(row[4]), Mapping(int(row[4]), begin, 0))
             found[first.inode] = attrs.evolve(first, size_bytes=first.size_bytes + end - begin)
