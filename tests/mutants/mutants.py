@@ -1450,14 +1450,18 @@ MUTANTS: Final = (
         "umbp/connector/scheduler/returns.py",
         "not rules.has_state and rules.points is None",
         "True",
-        ("tests/cases/test_returned_tokens.py",),
+        (
+            "tests/cases/test_returned_tokens.py::test_capacity_misses_are_what_a_pool_without_a_limit_restores",
+        ),
     ),
     Mutant(
         "decode KV that a pool has refused is no capacity miss",
         "umbp/connector/scheduler/returns.py",
         "return int(request.num_tokens)",
         "return end",
-        ("tests/cases/test_returned_tokens.py",),
+        (
+            "tests/cases/test_returned_tokens.py::test_decode_kv_for_which_a_pool_has_no_room_is_a_capacity_miss",
+        ),
     ),
     Mutant(
         "a failed lookup counts as a capacity miss",
@@ -2038,7 +2042,9 @@ MUTANTS: Final = (
         "umbp/connector/scheduler/returns.py",
         "if not (context.open_leases or context.postponed_stores):",
         "if True:",
-        ("tests/cases/test_returned_tokens.py",),
+        (
+            "tests/cases/test_returned_tokens.py::test_a_next_turn_that_overtakes_the_stores_is_no_capacity_miss",
+        ),
     ),
     Mutant(
         "sizing counts restores from a disk that the engine would skip",
