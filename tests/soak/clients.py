@@ -12,7 +12,7 @@ from soak.scenario import Feature
 from soak.watcher import Watcher
 from umbp.sim.adapters import adapter_request
 from umbp.sim.requests import SimRequest
-from umbp.sim.text import VIDEO_TOKEN
+from umbp.sim.text import IMAGE_TOKEN, VIDEO_TOKEN
 from umbp.sim.workers import SimBatch
 
 _FAMILIES: Final = 2
@@ -40,10 +40,10 @@ def new_prompt(engine: ScenarioEngine, number: int) -> tuple[list[int], int]:
         prompt[length * 3 // 4] += 50
     if engine.has(Feature.MANY_TOPICS):
         prompt[0] = 200 + topic
-    if engine.options.prunes_videos and topic % 2:
+    if engine.options.prunes_videos and topic % 4:
         begin = length * topic // _TOPICS
         end = min(length, begin + model.prompt_unit + 1)
-        prompt[begin:end] = [VIDEO_TOKEN] * (end - begin)
+        prompt[begin:end] = [VIDEO_TOKEN if topic % 2 else IMAGE_TOKEN] * (end - begin)
     return prompt, 1 + answer
 
 

@@ -14,7 +14,7 @@ from soak.alone import reserving_requests
 from umbp.connector import connector, vllm_compat
 from umbp.connector.kv.groups import GroupRules
 from umbp.connector.reporting import gpu_events
-from umbp.connector.scheduler import block_pool, lazy, side
+from umbp.connector.scheduler import block_pool, lazy, reusable, side
 from umbp.connector.scheduler.side import SchedulerSide
 from umbp.connector.vllm_compat import lora, manager, scheduler, unfilled
 from umbp.connector.vllm_compat.hooks import HOOKS, Hook, Need
@@ -106,6 +106,9 @@ PROBES: Final = {
     ),
     "keep KV from before a reset away from later requests": Probe(
         VllmScheduler, "isolate", changes=lambda _, request: request.cache_salt
+    ),
+    "keep a lone image apart under --video-pruning-rate": Probe(
+        reusable, "hash_image_apart", changes=lambda request: tuple(request.block_hashes)
     ),
     "see which steps begin, and which results come": Probe(SchedulerSide, "step_received"),
     "hear of a failed step": Probe(VllmScheduler, "recover"),

@@ -18,7 +18,8 @@ def store_limit(request: Request) -> int | None:
     """Returns how many tokens a request may store. The soak's only hint is an invalidation."""
     if request.kv_hints is not None:
         return 0
-    limits = [max(0, video.mm_position.offset - 1) for video in request.mm_features]
+    videos = (item for item in request.mm_features if item.modality == "video")
+    limits = [max(0, video.mm_position.offset - 1) for video in videos]
     if "max_offload_tokens" in (request.kv_transfer_params or {}):
         limits.append(request.kv_transfer_params["max_offload_tokens"])
     return min(limits, default=None)

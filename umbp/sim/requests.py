@@ -1,15 +1,17 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Requests as their clients see them, their videos, and ids that hash alike in every process."""
+"""Requests as their clients see them, their media, and ids that hash alike in every process."""
 
 import itertools
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, Final
 
 import attrs
 from vllm.multimodal.inputs import MultiModalFeatureSpec, PlaceholderRange
 from vllm.v1.request import Request
 
-from umbp.sim.text import VIDEO_TOKEN, Text
+from umbp.sim.text import IMAGE_TOKEN, VIDEO_TOKEN, Text
+
+_MODALITIES: Final = {VIDEO_TOKEN: "video", IMAGE_TOKEN: "image"}
 
 
 @attrs.define(eq=False)
@@ -41,17 +43,16 @@ class EncodedRequest(Request):
     has_encoder_inputs = False
 
 
-def videos_in(prompt: Sequence[int]) -> list[MultiModalFeatureSpec]:
+def media_in(prompt: Sequence[int]) -> list[MultiModalFeatureSpec]:
     """Returns the ``mm_features`` of a prompt."""
-    videos, offset = [], 0
+    items, offset = [], 0
     for token, run in itertools.groupby(prompt):
         length = len(list(run))
-        if token == VIDEO_TOKEN:
-            videos.append(
-                MultiModalFeatureSpec(None, "video", "video", PlaceholderRange(offset, length))
-            )
+        if modality := _MODALITIES.get(token):
+            place = PlaceholderRange(offset, length)
+            items.append(MultiModalFeatureSpec(None, modality, modality, place))
         offset += length
-    return videos
+    return items
 
 
 class RequestId(str):

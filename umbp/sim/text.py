@@ -11,6 +11,8 @@ _VOCABULARY: Final = 500
 
 VIDEO_TOKEN: Final = 510
 """With ``EngineOptions.prunes_videos``, a run of these is a video. No answer has one."""
+IMAGE_TOKEN: Final = 509
+"""The same for an image."""
 
 
 class Text:
