@@ -3467,6 +3467,13 @@ MUTANTS: Final = (
         ("tests/unit/sizing/test_hit_curve.py",),
     ),
     Mutant(
+        "umbp size makes a pool exclusive for answers that it does not store",
+        "umbp/sizing/curve.py",
+        "keeps_answers=stored is wholes",
+        "keeps_answers=True",
+        ("tests/unit/sizing/test_hit_curve.py",),
+    ),
+    Mutant(
         "a pause takes the last points of running requests",
         "umbp/connector/scheduler/side.py",
         "if is_at_rest and self._has_unstored_points():",

@@ -28,7 +28,8 @@ from umbp.sizing.log import Log, PackedKeys, Progress, quiet, tracked
 class _Pass(NamedTuple):
     """The runs of known blocks in all prompts, as columns, and how many blocks were stored.
 
-    ``stored`` has the number of blocks that the pool gets of each request.
+    ``stored`` has the number of blocks that the pool gets of each request, and ``reuses`` what each
+    has reused. Stored answers lengthen the distances, so they change when a pool is exclusive.
     """
 
     requests: Int64Array
@@ -37,6 +38,7 @@ class _Pass(NamedTuple):
     exclusive: Int64Array
     block_count: int
     stored: Sequence[int]
+    reuses: Sequence[Reuse]
 
 
 class _Counts:
@@ -84,11 +86,6 @@ class HitCurve:
         blocks, self.block_count = numbered_blocks(log)
         state_sizes = self._state_sizes(log)
         self._stores_twice = any(state_sizes)
-        priorities, self._reuses = [0.0] * len(blocks), [Reuse()] * len(blocks)
-        if not is_lru:
-            priorities, self._reuses = _learn(log, blocks, state_sizes, self._gpu_blocks, progress)
-        order = np.argsort(priorities, kind="stable")
-        ranks = (len(order) - np.argsort(order)).tolist()
         originals, original_count = blocks, self.block_count
         self.pool_count = max(engines, default=0) + 1
         if engines:
@@ -101,6 +98,13 @@ class HitCurve:
         ]
         self._passes = []
         for stored in [wholes] if prompts == wholes else [wholes, prompts]:
+            priorities, reuses = [0.0] * len(blocks), [Reuse()] * len(blocks)
+            if not is_lru:
+                priorities, reuses = self._learn(
+                    log, originals, state_sizes, progress, keeps_answers=stored is wholes
+                )
+            order = np.argsort(priorities, kind="stable")
+            ranks = (len(order) - np.argsort(order)).tolist()
             found = _newest_copies(originals, original_count, blocks) if engines else iter(blocks)
             stack = Stack(self.block_count, len(ranks), unshared_blocks(log, gpu_tokens))
             runs = array("q")
@@ -109,7 +113,7 @@ class HitCurve:
                     runs.extend((at, *run))
                 self._use(stack, at, blocks[at], ranks[at], stored[at])
             columns = np.array(runs, dtype=np.int64).reshape(-1, 4).T
-            self._passes.append(_Pass._make((*columns, self._end_pass(stack), stored)))
+            self._passes.append(_Pass._make((*columns, self._end_pass(stack), stored, reuses)))
         best = max(self._passes, key=lambda one: (one.lengths.sum(), -one.block_count))
         self.block_count, self._unlimited = best.block_count, int(best.lengths.sum())
         self._best, self.stored_blocks = best, best.stored
@@ -121,12 +125,12 @@ class HitCurve:
 
     def restored_tokens(self, pool_blocks: int) -> int:
         pool_blocks = min(pool_blocks, self.block_count * self.pool_count)
-        judge, modes = SizeJudge(self._gpu_blocks, pool_blocks, self._stores_twice), []
-        for reuse in self._reuses:
-            modes.append(judge.is_exclusive)
-            judge.observe(reuse)
         most = 0
         for one in self._passes:
+            judge, modes = SizeJudge(self._gpu_blocks, pool_blocks, self._stores_twice), []
+            for reuse in one.reuses:
+                modes.append(judge.is_exclusive)
+                judge.observe(reuse)
             distances = np.where(np.array(modes)[one.requests], one.exclusive, one.inclusive)
             spare_blocks = (pool_blocks - distances) // self.pool_count  # A run lies in one pool.
             most = max(most, int(self._part_in_pool(spare_blocks, one.lengths).sum()))
@@ -138,6 +142,28 @@ class HitCurve:
         spare_blocks = min(pool_blocks, self.block_count) - best.inclusive
         found = self._part_in_pool(spare_blocks, best.lengths)
         return np.bincount(best.requests, found, len(best.stored)).astype(np.int64)
+
+    def _learn(
+        self,
+        log: Log,
+        blocks: Sequence[Int64Array],
+        state_sizes: Sequence[float],
+        progress: Progress,
+        *,
+        keeps_answers: bool,
+    ) -> tuple[list[float], list[Reuse]]:
+        """Returns the priority of each request, and what it has reused."""
+        model, priorities, reuses = ReuseModel(self._gpu_blocks, math.inf), [], []
+        for request, own, size in zip(
+            tracked(log.requests, "ranking prompts", progress), blocks, state_sizes, strict=True
+        ):
+            tokens, end = request.prompt_tokens, request.prompt_tokens // log.block_tokens
+            prompt, answer = own[:end].tolist(), own[end:].tolist()
+            priorities.append(
+                model.observe(prompt, answer, is_kept=keeps_answers, tokens=tokens, other_size=size)
+            )
+            reuses.append(model.reuse)
+        return priorities, reuses
 
     def _state_sizes(self, log: Log) -> Sequence[float]:
         return [0] * len(log.requests)
@@ -232,22 +258,3 @@ def _newest_copies(
     for original, own in zip(originals, copies, strict=True):
         yield np.where(newest[original] < 0, own, newest[original])
         newest[original] = own
-
-
-def _learn(
-    log: Log,
-    blocks: Sequence[Int64Array],
-    state_sizes: Sequence[float],
-    gpu_blocks: int,
-    progress: Progress,
-) -> tuple[list[float], list[Reuse]]:
-    """Returns the priority of each request, and what it has reused."""
-    model, priorities, reuses = ReuseModel(gpu_blocks, math.inf), [], []
-    for request, own, state_size in zip(
-        tracked(log.requests, "ranking prompts", progress), blocks, state_sizes, strict=True
-    ):
-        tokens, end = request.prompt_tokens, request.prompt_tokens // log.block_tokens
-        prompt, answer = own[:end].tolist(), own[end:].tolist()
-        priorities.append(model.observe(prompt, answer, tokens=tokens, other_size=state_size))
-        reuses.append(model.reuse)
-    return priorities, reuses

@@ -60,7 +60,8 @@ class _Pool:
     def __init__(self, room: int, pool_blocks: int, gpu_blocks: int, unshared: int) -> None:
         self._manager = LocalManager(room * _OBJECT_BYTES, PriorityPolicy)
         self._manager.register([_OBJECT_BYTES])
-        self._model = ReuseModel(gpu_blocks, pool_blocks)
+        # As in an engine, only a pool that can be exclusive gives up answers.
+        self._model = ReuseModel(gpu_blocks, gpu_blocks and pool_blocks, capacity=pool_blocks)
         self._gpu: PrefixCache[bytes] = PrefixCache(unshared)
         # Blocks to store before the GPU drops them, with their priorities.
         self._deferred: dict[bytes, float] = {}

@@ -59,3 +59,20 @@ def test_answers_about_documents_take_no_room_in_a_pool_that_is_too_small():
         replayed = sizing.restored_tokens(log, hits, room, 1, gpu_tokens=1600)
         assert curve.restored_tokens(room) == pytest.approx(replayed, abs=log.prompt_tokens / 50)
     assert replayed > 0.98 * curve.unlimited_tokens > 0
+
+
+def test_answers_that_are_not_stored_make_no_pool_exclusive():
+    """The prompts alone nearly fit into the pool, and with their answers they do not."""
+    ids, chance, latest, requests = itertools.count(), random.Random(1), {}, []
+    for user in chance.choices(range(40), k=500):
+        before = latest.get(user, [])
+        prompt = latest[user] = [*(before if len(before) < 40 else []), *itertools.islice(ids, 3)]
+        (request,) = log_of([[*prompt, *itertools.islice(ids, 12)]]).requests
+        requests.append(attrs.evolve(request, prompt_tokens=len(prompt) * 16 + 1))
+    log, gpu_tokens = attrs.evolve(log_of([]), requests=requests), 300 * 16
+    hits = sizing.gpu_hits(log, gpu_tokens)
+    curve = HitCurve(log, hits, gpu_tokens)
+    for room in (900, 1000):
+        replayed = sizing.restored_tokens(log, hits, room, 1, gpu_tokens=gpu_tokens)
+        assert replayed < curve.unlimited_tokens
+        assert curve.restored_tokens(room) == pytest.approx(replayed, abs=log.prompt_tokens / 50)
