@@ -61,6 +61,7 @@ def test_exact_values_after_a_store_and_a_restore(engines: Engines) -> None:
         'store_seconds_count{backend="memory"}': STORES,
         'transferred_bytes_total{backend="memory",kind="store"}': BLOCKS * OBJECT_BYTES,
         'stored_tokens_total{backend="memory"}': COVERED,
+        'prefill_tokens_total{backend="memory",cause="other"}': len(TOKENS),
     }
     assert stored['umbp_pool_objects{backend="memory",rank="0"}'] == BLOCKS
     assert stored['umbp_pool_used_bytes{backend="memory",rank="0"}'] >= BLOCKS * OBJECT_BYTES
@@ -80,6 +81,7 @@ def test_exact_values_after_a_store_and_a_restore(engines: Engines) -> None:
         'transferred_bytes_total{backend="memory",kind="load"}': BLOCKS * OBJECT_BYTES,
         'restored_tokens_total{backend="memory",source="host"}': COVERED,
         'returned_tokens_total{backend="memory",pause="seconds",result="found"}': COVERED,
+        'prefill_tokens_total{backend="memory",cause="other"}': 2 * len(TOKENS) - COVERED,
     }
     assert restored['umbp_load_seconds_sum{backend="memory"}'] > 0
     by_source = 'prompt_tokens_cached_by_source_total{source="host"}'
