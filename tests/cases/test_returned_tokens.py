@@ -4,6 +4,7 @@
 import contextlib
 import mmap
 import random
+import resource
 from collections import Counter
 from pathlib import Path
 
@@ -16,6 +17,7 @@ from soak.models import plan_of
 from soak.scenario import ROOMY, has_one_group
 
 from umbp.connector.reporting.metric_table import CAUSES, COUNTED, prefilled
+from umbp.connector.setup import open_scheduler_side
 from umbp.connector.vllm_compat import state_modes
 from umbp.sim.engine import SimEngine
 from umbp.sim.faults import FaultPlan, LookupFault, TransferFault
@@ -257,10 +259,23 @@ def test_the_pause_counts_from_the_last_use(start, pause_s, name):
 @pytest.mark.skipif(
     THP.exists() and "[always]" in THP.read_text(), reason="all memory has huge pages here"
 )
-def test_an_engine_with_few_requests_takes_little_memory_for_them(start):
+def test_a_simulated_engine_with_few_requests_takes_little_memory_for_them(start):
     def resident_mib():
         serve(start(), prompt(0))
         return int(Path("/proc/self/statm").read_text().split()[1]) * mmap.PAGESIZE / 2**20
 
     sizes = [resident_mib() for _ in range(17)]
     assert (sizes[-1] - sizes[0]) / 16 < 3
+
+
+def test_a_real_engine_faults_its_history_in_before_its_first_request(start, monkeypatch):
+    def open_with_default(*given, **named):
+        del named["prefaults"]
+        return open_scheduler_side(*given, **named)
+
+    monkeypatch.setattr("umbp.sim.connector.open_scheduler_side", open_with_default)
+    history = start().connector.scheduler_side._history
+    hashes = [random.Random(seed).randbytes(32) for seed in range(2000)]
+    before = resource.getrusage(resource.RUSAGE_THREAD).ru_minflt
+    history.mark(hashes, [True] * len(hashes), 0, 0.0)
+    assert resource.getrusage(resource.RUSAGE_THREAD).ru_minflt - before < len(hashes) / 10

@@ -1446,6 +1446,23 @@ MUTANTS: Final = (
         ("tests/cases/test_returned_tokens.py::test_a_reset_is_no_miss",),
     ),
     Mutant(
+        "an engine's first requests fault its history in",
+        "umbp/connector/setup.py",
+        "prefaults: bool = True",
+        "prefaults: bool = False",
+        (
+            "tests/cases/test_returned_tokens.py"
+            "::test_a_real_engine_faults_its_history_in_before_its_first_request",
+        ),
+    ),
+    Mutant(
+        "an engine's first requests fault the server's history in",
+        "umbp/backends/history.py",
+        "_fault_in(_mapped(file, mmap.MAP_SHARED))",
+        "_mapped(file, mmap.MAP_SHARED)",
+        ("tests/unit/backends/sharing/test_shared_history.py",),
+    ),
+    Mutant(
         "a miss counts where no pool has a state or a window",
         "umbp/connector/scheduler/returns.py",
         "not rules.has_state and rules.points is None",

@@ -58,7 +58,12 @@ class History:
 
     def share(self, file: int | None) -> None:
         """Goes on in the history in a file, or without one in its own. Any thread may call this."""
-        self._shared = None if file is None else _mapped(file, mmap.MAP_SHARED)
+        self._shared = None if file is None else _fault_in(_mapped(file, mmap.MAP_SHARED))
+
+    def prefault(self) -> None:
+        """Takes its memory now, or each of the first requests would fault hundreds of pages in."""
+        if self._shared is None:
+            _fault_in(self._own)
 
     def mark(
         self, hashes: Sequence[bytes], are_points: Sequence[bool], epoch: int, now_s: float
@@ -108,7 +113,12 @@ def _first_words(hashes: Sequence[bytes]) -> npt.NDArray[np.uint64]:
 
 def _mapped(file: int, flags: int) -> Int64Array:
     memory = mmap.mmap(file, HISTORY_BYTES, flags)
-    # With huge pages, the first request would take all of the memory.
+    # A fault of a huge page may have to compact memory.
     with contextlib.suppress(OSError):
         memory.madvise(mmap.MADV_NOHUGEPAGE)
     return np.frombuffer(memory, np.int64)
+
+
+def _fault_in(table: Int64Array) -> Int64Array:
+    table[:: mmap.PAGESIZE // table.itemsize] |= 0
+    return table

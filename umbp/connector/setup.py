@@ -86,11 +86,12 @@ def open_scheduler_side(  # noqa: PLR0913 - keyword-only
     clock: Callable[[], float] = time.monotonic,
     make_core: Callable[[CoreLimits, int], Core] | None = None,
     pinner: Pinner | None = None,
+    prefaults: bool = True,
 ) -> SchedulerSide:
     """Opens the scheduler's side, with a client for lookups if this engine loads KV.
 
-    ``strict``, ``open_lookup``, ``clock``, ``make_core`` and ``pinner`` are for tests. With
-    ``strict``, umbp raises errors that it would otherwise log and count.
+    ``strict``, ``open_lookup``, ``clock``, ``make_core``, ``pinner`` and ``prefaults`` are for
+    tests. With ``strict``, umbp raises errors that it would otherwise log and count.
     """
     from vllm.v1.core.kv_cache_utils import resolve_kv_cache_block_sizes
 
@@ -125,6 +126,9 @@ def open_scheduler_side(  # noqa: PLR0913 - keyword-only
     has_disk = config.backend.has_disk(config.backend_options)
     positions = Positions.of(vllm_config)
     warn_of_pruning(positions)
+    history = _open_history(config, keyspace, is_lazy=bool(spare)) or History()
+    if prefaults:
+        history.prefault()
     return SchedulerSide(
         make_core(limits, epoch)
         if make_core
@@ -155,7 +159,7 @@ def open_scheduler_side(  # noqa: PLR0913 - keyword-only
         steps_under_way=vllm_config.max_concurrent_batches,
         overlap=_open_overlap(config, vllm_config, kv_cache_config, pinner, clock),
         clock=clock,
-        history=_open_history(config, keyspace, is_lazy=bool(spare)),
+        history=history,
     )
 
 

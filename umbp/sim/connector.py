@@ -106,6 +106,7 @@ class SimStoreConnector(SiteConnector):
             open_lookup=functools.partial(_open_lookup, self._site),
             clock=self._site.world.clock.now,
             make_core=None if is_observed else self._site.world.make_core,
+            prefaults=False,
         )
 
     def _open_worker_parts(self, config: ConnectorConfig, keyspace: KeySpace) -> WorkerParts:

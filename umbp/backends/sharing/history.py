@@ -16,7 +16,7 @@ from umbp.threads import Thread
 
 
 def create_history_file() -> int:
-    """Returns the descriptor of an empty history. Its pages take memory only once they are used."""
+    """Returns the descriptor of an empty history. Its pages take memory once an engine maps it."""
     file = create_memory_file("umbp-history")
     os.ftruncate(file, HISTORY_BYTES)
     return file

@@ -63,8 +63,9 @@ class BlockPins:
         """
         blocks = self._blocks(lease)
         self._pool.free_blocks(reversed(blocks))
-        freed = {block.block_id for block in blocks if is_idle(block)}
-        if freed and self._tables and lease.source and (table := self._tables.get(lease.source)):
+        if not (self._tables and lease.source and (table := self._tables.get(lease.source))):
+            return
+        if freed := {block.block_id for block in blocks if is_idle(block)}:
             for part in lease.parts:
                 self._put_in_order(table[part.group_index], freed.intersection(part.block_ids))
 

@@ -4,6 +4,7 @@
 import contextlib
 import hashlib
 import os
+import resource
 import threading
 import time
 
@@ -40,6 +41,15 @@ def test_an_engine_finds_the_marks_of_its_namespace_and_epoch_also_after_its_res
     assert known(restarted) == {1: True, 2: False}
     assert restarted.find(HASHES, 0).used_s.tolist() == [9, 7]
     assert known(foreign) == known(second, epoch=1) == {}
+
+
+def test_the_first_requests_of_an_engine_fault_no_pages_of_the_history_in(host):
+    host.serve()
+    history = open_history(host)
+    hashes = [hashlib.sha256(b"%d" % number).digest() for number in range(2000)]
+    before = resource.getrusage(resource.RUSAGE_THREAD).ru_minflt
+    history.mark(hashes, [True] * len(hashes), 0, 0.0)
+    assert resource.getrusage(resource.RUSAGE_THREAD).ru_minflt - before < len(hashes) / 10
 
 
 def test_a_new_server_has_a_new_history(host):
