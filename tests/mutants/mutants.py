@@ -2764,6 +2764,20 @@ MUTANTS: Final = (
         (f"{FINDINGS}::test_a_failed_load_from_before_a_reset_withdraws_no_block",),
     ),
     Mutant(
+        "soak: events leave out the stores of every request that has ended",
+        "umbp/connector/reporting/kv_events.py",
+        "if not lease.failed:",
+        "if not (lease.failed or (lease.source and lease.source.is_finished())):",
+        _pasted("events_need_not_name_the_blocks_of_a_request_that_has_got_a_salt_after_its_end"),
+    ),
+    Mutant(
+        "soak: a long image without a grid is reusable",
+        "umbp/connector/vllm_compat/positions.py",
+        " and item.mm_position.length <= _EXACT_SIDE",
+        "",
+        _pasted("a_long_image_without_a_grid_is_not_stored_under_video_pruning"),
+    ),
+    Mutant(
         "soak: events forget the tokens of a block that is being stored",
         "umbp/connector/reporting/kv_events.py",
         "GpuEvents(self._pool, self._moving_free_blocks)",

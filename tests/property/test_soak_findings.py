@@ -573,3 +573,39 @@ def test_events_need_not_repeat_a_load_that_has_stalled():
         actions="add:12 step:3 step:3 loads:17 restore:6 wait:4 wait:4 step:3 wait:4 step:3 revive",
     )
     assert check(scenario).counters["loads_stalled"]
+
+
+def test_events_need_not_name_the_blocks_of_a_request_that_has_got_a_salt_after_its_end():
+    scenario = Scenario(
+        options=EngineOptions(
+            pp_size=2,
+            num_blocks=22,
+            load_async=False,
+            stall_limit_ms=8000,
+            max_pinned_percent=25,
+            max_tokens=64,
+            max_requests=4,
+            sibling=Sibling(load_async=False, failure_policy="fail", load_policy="range_aware"),
+            has_priorities=True,
+            has_kv_events=True,
+        ),
+        features="forgetting short_memory rising_priorities long_answers some_uncached gpu_pauses",
+        seed=23188000698,
+        actions=(
+            "pause_gpu:387155 add:352557 forget:710475 wait:193835 step:704049 pause_gpu:38993 "
+            "pause_gpu:149146 step:687292 step:844285 forget:341287 forget:998181 add:115456 "
+            "pause_gpu:63085 forget:498397"
+        ),
+    )
+    check(scenario)
+
+
+@pytest.mark.skipif(vllm_is_before(0, 35), reason="real families need the plans of vLLM 0.35")
+def test_a_long_image_without_a_grid_is_not_stored_under_video_pruning():
+    scenario = Scenario(
+        options=EngineOptions(max_tokens=2048, match_unit=16, prunes_videos=True),
+        family="GLM 5",
+        seed=23188000889,
+        actions="add:79256",
+    )
+    check(scenario)

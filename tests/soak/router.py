@@ -48,6 +48,7 @@ class _Transfer:
     blocks: set[Block]
     ranks_left: set[int]
     source: Any
+    first_hash: bytes | None
     has_stalled: bool = False
 
     @property
@@ -56,7 +57,11 @@ class _Transfer:
         if self.has_stalled:  # It then counts as failed, and vLLM has computed the prompt.
             return False
         # After a failure, umbp may give a request a salt. It then no longer knows these blocks.
-        return self.source is None or not self.source.cache_salt
+        if self.source is None or self.source.cache_salt:
+            return self.source is None
+        # If the request has ended by then, only its hashes show the salt.
+        has_own_hashes = self.first_hash is None or self.first_hash in self.source.block_hashes[:1]
+        return has_own_hashes or not self.source.is_finished()
 
 
 class RouterKnowsPool(Watcher):
@@ -85,6 +90,7 @@ class RouterKnowsPool(Watcher):
         self._lost: set[Held] = set()
         self._due: set[Held] = set()
         self._transfers: dict[int, _Transfer] = {}
+        self._first_hashes: dict[Any, bytes] = {}
         self._listen()
 
     def _listen(self) -> None:
@@ -130,13 +136,17 @@ class RouterKnowsPool(Watcher):
 
     def after_schedule(self, batch: SimBatch) -> None:
         if self.applies:
+            for one in self.engine.live():
+                if hashes := one.source.block_hashes:
+                    self._first_hashes.setdefault(one.source, hashes[0])
             for is_load, plans in ((True, batch.metadata.loads), (False, batch.metadata.stores)):
                 for plan in plans:
                     ranks = set(range(self.engine.options.rank_count))
                     blocks = set(self._blocks(plan))
                     known = (one.source for one in reversed(self.engine.requests))
                     source = next((one for one in known if one.request_id == plan.request_id), None)
-                    transfer = _Transfer(is_load, plan.epoch, blocks, ranks, source)
+                    first = self._first_hashes.get(source)
+                    transfer = _Transfer(is_load, plan.epoch, blocks, ranks, source, first)
                     self._transfers[plan.job_id] = transfer
 
     def _blocks(self, plan: TransferPlan) -> Iterator[Block]:

@@ -1,6 +1,8 @@
 # SPDX-License-Identifier: Apache-2.0
 """What a client or a pruned video keeps from the pool stays out of it."""
 
+from typing import Final
+
 from vllm.v1.request import Request
 
 from soak.engine import ScenarioEngine
@@ -8,6 +10,9 @@ from soak.watcher import Watcher
 from umbp.fsm import LeaseKind
 from umbp.sim.memory import OracleError
 from umbp.sim.workers import SimBatch
+
+_IMAGE_TOKENS_MAX: Final = 256
+"""A simulated image has no grid, so a longer one might have a side that bfloat16 rounds."""
 
 
 class StoredTooMuch(OracleError):
@@ -18,8 +23,11 @@ def store_limit(request: Request) -> int | None:
     """Returns how many tokens a request may store. The soak's only hint is an invalidation."""
     if request.kv_hints is not None:
         return 0
-    videos = (item for item in request.mm_features if item.modality == "video")
-    limits = [max(0, video.mm_position.offset - 1) for video in videos]
+    limits = [
+        max(0, item.mm_position.offset - 1)
+        for item in request.mm_features
+        if item.modality == "video" or item.mm_position.length > _IMAGE_TOKENS_MAX
+    ]
     if "max_offload_tokens" in (request.kv_transfer_params or {}):
         limits.append(request.kv_transfer_params["max_offload_tokens"])
     return min(limits, default=None)
