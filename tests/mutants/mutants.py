@@ -2796,7 +2796,7 @@ MUTANTS: Final = (
     Mutant(
         "soak: a router expects events of a request that has got a salt",
         "tests/soak/router.py",
-        "return self.source is None or not self.source.cache_salt",
+        "return self.source is None or not self._has_salt()",
         "return True",
         (f"{FINDINGS}::test_events_need_not_repeat_the_load_of_a_request_that_has_got_a_salt",),
     ),

@@ -57,11 +57,12 @@ class _Transfer:
         if self.has_stalled:  # It then counts as failed, and vLLM has computed the prompt.
             return False
         # After a failure, umbp may give a request a salt. It then no longer knows these blocks.
-        if self.source is None or self.source.cache_salt:
-            return self.source is None
-        # If the request has ended by then, only its hashes show the salt.
+        return self.source is None or not self._has_salt()
+
+    def _has_salt(self) -> bool:
+        """If the request has ended before it got the salt, only its hashes show that."""
         has_own_hashes = self.first_hash is None or self.first_hash in self.source.block_hashes[:1]
-        return has_own_hashes or not self.source.is_finished()
+        return bool(self.source.cache_salt) or (self.source.is_finished() and not has_own_hashes)
 
 
 class RouterKnowsPool(Watcher):
