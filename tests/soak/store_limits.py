@@ -20,8 +20,11 @@ class StoredTooMuch(OracleError):
 
 
 def store_limit(request: Request) -> int | None:
-    """Returns how many tokens a request may store. The soak's only hint is an invalidation."""
-    if request.kv_hints is not None:
+    """Returns how many tokens a request may store.
+
+    The soak's only hint is an invalidation, and it has images and videos only under pruning.
+    """
+    if request.kv_hints is not None or len(request.mm_features) > 1:
         return 0
     limits = [
         max(0, item.mm_position.offset - 1)
