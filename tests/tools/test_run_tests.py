@@ -100,6 +100,14 @@ def test_test_all_runs_every_test(markers, profiles):
     assert ran == {test for test in markers if "mori" in profiles or "mori" not in markers[test]}
 
 
+def test_test_all_runs_each_hybrid_on_mori_with_the_newest_vllm(markers):
+    # The vLLM of MORI's profile skips the newer families, and the summary counts no parameters.
+    (part,) = (one for one in parts.of_all(FOLDERS) if one.name == "mori-new")
+    hybrids = {test for test in markers if "e2e/test_hybrid_" in test and "mori" in markers[test]}
+    assert hybrids
+    assert hybrids - selected(markers, part) == set()
+
+
 def test_ci_imports_each_module_whose_markers_it_selects(markers):
     for part in parts.of_ci(FOLDERS):
         if part.release is None:

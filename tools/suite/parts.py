@@ -69,6 +69,9 @@ MORI_ON_NEWEST: Final = (
     "tests/e2e/test_engine_distributed.py",
     ONE_RESTORE,
     "tests/e2e/test_engine_standalone.py",
+    # The oldest vLLM lacks some of their families.
+    "tests/e2e/test_hybrid_restore.py",
+    "tests/e2e/test_hybrid_scheduling.py",
 )
 _FINDINGS: Final = "tests/property/test_soak_findings.py"
 _NO_TESTS: Final = ("tests/releases/", "tests/third_party/umbp_example_backend/")
