@@ -243,9 +243,10 @@ def test_the_verdict_on_the_size_needs_evidence(check, case):
 
 
 def test_the_oracle_has_judged_the_panel_s_verdict(check):
-    rows = json.loads((ROOT / "benchmarks" / "results" / "size_oracle.json").read_text())
+    files = (ROOT / "benchmarks" / "results").glob("size_oracle*.json")
+    rows = [row for file in files for row in json.loads(file.read_text())]
     judged = sorted((Judged(**row) for row in rows), key=lambda one: one.share)
-    assert len(judged) == 200
+    assert len({one.seed for one in judged}) == 400
     assert not any(one.is_wrong for one in judged)
     saved = {
         verdict: [100 * one.saved for one in judged if one.verdict == verdict]
