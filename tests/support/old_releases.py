@@ -8,6 +8,21 @@ from types import ModuleType
 RELEASES = Path(__file__).resolve().parents[1] / "releases"
 
 
+def since(first: str) -> list[str]:
+    """Returns this release and all later ones, the last release last."""
+    names = sorted((one.name for one in RELEASES.glob("*.*.*")), key=_numbers)
+    return names[names.index(first) :]
+
+
+def commit_of(release: str) -> str:
+    """Returns the commit of a release since 0.11.0."""
+    return (RELEASES / release / "commit").read_text().strip()
+
+
+def _numbers(release: str) -> list[int]:
+    return [int(part) for part in release.split(".")]
+
+
 def computed_kv(path: str) -> Path:
     """Returns an archive with KV, from this kind of CPU if there is one. Other KV is a miss."""
     import torch

@@ -5,7 +5,7 @@ import json
 import shutil
 
 import pytest
-from old_releases import RELEASES
+from old_releases import RELEASES, since
 
 from umbp.backends.memory import MemoryBackend, MemoryOptions
 from umbp.backends.shared import SharedPoolBackend
@@ -14,7 +14,7 @@ from umbp.cli.main import main
 from umbp.connector.identity.namespace import digest
 
 
-@pytest.fixture(params=["0.6.0", "0.7.1", "0.8.0", "0.9.0", "0.10.0", "0.11.0", "0.12.0"])
+@pytest.fixture(params=since("0.6.0"))
 def release(request):
     return RELEASES / request.param
 

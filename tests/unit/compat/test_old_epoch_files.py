@@ -9,13 +9,13 @@ import json
 import shutil
 
 import pytest
-from old_releases import RELEASES
+from old_releases import RELEASES, since
 
 from umbp.backends.shared_epoch import SharedEpoch
 
 EPOCHS = {
     f"{release}/epoch_files/{sample}": epochs
-    for release in ("0.8.0", "0.9.0", "0.10.0", "0.11.0", "0.12.0")
+    for release in since("0.8.0")
     for sample, epochs in json.loads(
         (RELEASES / release / "epoch_files" / "epochs.json").read_text()
     ).items()
@@ -65,8 +65,7 @@ def test_a_new_reset_spares_the_other_namespaces(sample, folder, namespace):
         ("0.10.0/epoch_files/one_reset", ["aa" * 16]),
         ("0.10.0/epoch_files/two_namespaces", ["aa" * 16, "bb" * 16]),
         ("0.10.0/epoch_files/unfinished_reset", ["aa" * 16, "bb" * 16]),
-        ("0.11.0/epoch_files/two_namespaces", ["aa" * 16, "bb" * 16]),
-        ("0.12.0/epoch_files/two_namespaces", ["aa" * 16, "bb" * 16]),
+        *((f"{one}/epoch_files/two_namespaces", ["aa" * 16, "bb" * 16]) for one in since("0.11.0")),
     ],
 )
 def test_a_reset_since_0_10_has_also_ended_the_earlier_namespaces(sample, folder, ended):

@@ -1,7 +1,8 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Engines and servers of backend ``shared`` work with those of 0.11 and 0.12, in both directions.
+"""Engines and servers of backend ``shared`` work with those of each release since 0.11, both ways.
 
 The code of these releases comes from the history. Without one, these tests are skipped.
+CI runs them with the last release.
 """
 
 import ast
@@ -14,7 +15,7 @@ import sys
 import psutil
 import pytest
 from disk_rig import prompt
-from old_releases import RELEASES
+from old_releases import RELEASES, commit_of, since
 from selection import xslow_but
 from shared_rig import Host, clean, end, epoch_of, stopped
 from waiting import until
@@ -28,7 +29,7 @@ from umbp.errors import BackendError
 
 pytestmark = pytest.mark.slow
 
-COMMITS = {"0.11.0": "b10bb8e7", "0.12.0": "9082cb0e"}
+MIXED = since("0.11.0")
 
 ENGINE = """
 import os, sys, umbp
@@ -49,10 +50,10 @@ for line in sys.stdin:
 """
 
 
-@pytest.fixture(scope="module", params=xslow_but(COMMITS, "0.11.0"))
+@pytest.fixture(scope="module", params=xslow_but(MIXED, MIXED[-1]))
 def old(request, tmp_path_factory):
     """A folder with the package of a release, and with the rigs of its tests."""
-    folder, commit = tmp_path_factory.mktemp("release") / request.param, COMMITS[request.param]
+    folder, commit = tmp_path_factory.mktemp("release") / request.param, commit_of(request.param)
     folder.mkdir()
     command = ["git", "archive", f"--output={folder}/all.zip", commit, "umbp", "tests/support"]
     root = RELEASES.parents[1]
@@ -147,8 +148,7 @@ def test_the_doctor_judges_an_old_server(host, old, monkeypatch):
             assert shared_pool.server(options).level is Level.FAIL
 
 
-@pytest.mark.xslow
-def test_an_old_server_takes_a_renewal_as_a_use(host, old):
+def test_an_old_server_keeps_the_waiting_prompt_that_a_new_engine_renews(host, old):
     host.serve(release=old)
     rank = host.rank(host.options(None))
     for number in range(12):
@@ -158,7 +158,6 @@ def test_an_old_server_takes_a_renewal_as_a_use(host, old):
     assert not rank.hit(prompt(1))
 
 
-@pytest.mark.xslow
 def test_a_new_server_holds_the_waiting_prompt_of_an_old_engine(host, old):
     host.serve()
     ask, rank = start_old_engine(host, old), host.rank(host.options(None), rank=0, rank_count=2)
@@ -170,10 +169,10 @@ def test_a_new_server_holds_the_waiting_prompt_of_an_old_engine(host, old):
     assert (rank.hit(prompt(0)), rank.hit(prompt(1))) == (16, 0)
 
 
-def test_an_old_server_has_no_history_and_the_next_one_has(host, old):
+def test_a_server_has_a_history_since_0_13(host, old):
     server = host.serve(release=old, **host.disk())
     with contextlib.closing(SharedPoolBackend.open_history(host.options(None), b"")) as history:
-        assert not history.is_complete
+        assert history.is_complete == (old.name in since("0.13.0"))
         end(server)
         host.serve()
         until(lambda: history.is_complete)
