@@ -24,6 +24,7 @@ from umbp.connector.vllm_compat.patching import (
     intercept_class,
 )
 from umbp.connector.vllm_compat.running import calling_executor
+from umbp.connector.vllm_compat.window import window_over_both_queues
 
 _ISOLATED: Final = ":umbp-isolated"
 
@@ -49,6 +50,10 @@ class _AnyScheduler:
         self._stop: contextlib.ExitStack | None = None
         self._hidden_failures: list[Any] = []
         self._loaded_again: weakref.WeakSet[Any] = weakref.WeakSet()
+
+    def extend_window(self) -> contextlib.AbstractContextManager[None]:
+        """Returns a context in which the admission window also sorts the requests that may load."""
+        return window_over_both_queues(self._scheduler)
 
     def stop_admitting(self) -> bool:
         """Makes vLLM find no room for waiting requests, for the rest of its step. Returns True.
