@@ -111,7 +111,7 @@ class Dice(random.Random):
         return self.exactly(max(1, round(mean * self.uniform(1 - _SPREAD, 1 + _SPREAD))))
 
 
-class _Stream(abc.ABC):
+class Stream(abc.ABC):
     """Yields requests without end. Those of one list arrive together.
 
     ``span`` is the number of its requests between two uses of a text.
@@ -141,13 +141,13 @@ class _Stream(abc.ABC):
     def __iter__(self) -> Iterator[list[Request]]: ...
 
 
-class _OneOffs(_Stream):
+class _OneOffs(Stream):
     def __iter__(self) -> Iterator[list[Request]]:
         while True:
             yield self._alone(next(self._dice.sessions), self._opening())
 
 
-class _Documents(_Stream):
+class _Documents(Stream):
     """Asks questions on documents. No answer comes back."""
 
     def __init__(self, dice: Dice, bounds: Bounds) -> None:
@@ -171,7 +171,7 @@ class _Documents(_Stream):
                 yield self._alone(session, (*text, dice.about(self._question)))
 
 
-class _Turns(_Stream):
+class _Turns(Stream):
     """A stream whose prompts go on from earlier ones."""
 
     def __init__(self, dice: Dice, bounds: Bounds) -> None:
@@ -307,11 +307,18 @@ class _Chats(_Turns):
                 heapq.heappush(due, (now + pause, now, talk))
 
 
+_ODDS: Final[dict[type[Stream], int]] = {_Chats: 4, _Waves: 3, _Documents: 2, _OneOffs: 1}
+
+
+def draw_stream(dice: Dice, bounds: Bounds) -> Stream:
+    """Returns a stream of any kind."""
+    return dice.choices(list(_ODDS), list(_ODDS.values()))[0](dice, bounds)
+
+
 class _Mix:
     def __init__(self, dice: Dice, bounds: Bounds) -> None:
         count = dice.choice([1, 1, 2, 2, 3])
-        known: list[type[_Stream]] = [_Chats, _Waves, _Documents, _OneOffs]
-        kinds = dice.choices(known, [4, 3, 2, 1], k=count)
+        kinds = dice.choices(list(_ODDS), list(_ODDS.values()), k=count)
         if set(kinds) == {_OneOffs}:
             kinds.insert(0, _Chats)
         streams = [kind(dice, bounds) for kind in kinds]

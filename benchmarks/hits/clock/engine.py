@@ -69,6 +69,8 @@ class TimedEngine:
         self._step: _Step | None = None
         self._loads_end_s = self._stores_end_s = 0.0
         self._has_arrival = False
+        self._prefill_interval = getattr(scheduler.scheduler_config, "prefill_schedule_interval", 1)
+        self._step_count = 0
 
     def add(self, request_id: str, job: Job) -> None:
         """Puts a job into vLLM's queue."""
@@ -82,13 +84,23 @@ class TimedEngine:
             SamplingParams(max_tokens=room, temperature=0.0),
             None,
             arrival_time=job.arrived_s,
+            priority=job.priority,
             block_hasher=lambda one: hashes[len(one.block_hashes) : one.num_tokens // unit],
         )
         self._scheduler.add_request(request)
         self.jobs[request_id] = job
+        self._wake(job.arrived_s)
+
+    def abort(self, request_id: str, now_s: float) -> None:
+        """Ends a job whose client has given up."""
+        self._scheduler.finish_requests(request_id, RequestStatus.FINISHED_ABORTED)
+        del self.jobs[request_id]
+        self._wake(now_s)
+
+    def _wake(self, now_s: float) -> None:
         self._has_arrival = True
         if self._step is None or self._step.decode_s is not None:
-            self.next_s = min(self.next_s, job.arrived_s + _ARRIVAL_S)
+            self.next_s = min(self.next_s, now_s + _ARRIVAL_S)
 
     def act(self, now_s: float) -> None:
         """Ends the last step, and begins the next."""
@@ -96,7 +108,11 @@ class TimedEngine:
         count = len(self.jobs)
         running = list(self._scheduler.running)
         decoding = {one.request_id: job for one in running if (job := self._decode(one, now_s))}
-        output = self._scheduler.schedule()
+        self._step_count += 1
+        if self._step_count % self._prefill_interval:
+            output, has_news = self._scheduler.schedule(throttle_prefills=True), True
+        else:
+            output = self._scheduler.schedule()
         for request_id in output.preempted_req_ids or ():
             decoding.pop(request_id, None)
         prefill_s = sum(map(self._prefill_s, output.num_scheduled_tokens.items()))

@@ -19,12 +19,14 @@ class Blocks:
         hash_tokens: Of a hash. Hits end at multiples of it.
         stand_for_small: Whether a real engine would have much smaller blocks.
         context_tokens: The KV of a longer answer is left out.
+        leap: The scheduler hears of this many blocks of an answer at once.
     """
 
     tokens: int
     hash_tokens: int
     stand_for_small: bool
     context_tokens: int
+    leap: int = 1
 
 
 @attrs.define(eq=False)
@@ -36,6 +38,7 @@ class Job:
         stops: The lengths that the scheduler has yet to see.
         had_tokens: The longest prefix that has had KV, at first in an earlier turn.
         computed: Tokens of its prompt that vLLM has computed, and any that it has computed again.
+        priority: As in vLLM, the lowest is the most urgent.
     """
 
     agent: int
@@ -47,6 +50,7 @@ class Job:
     stops: deque[int] = attrs.field(factory=deque)
     had_tokens: int = attrs.field(init=False)
     computed: int = 0
+    priority: int = 0
     _position: int = attrs.field(default=-1, init=False)
     _hit_tokens: int = attrs.field(default=0, init=False)
 
@@ -62,13 +66,14 @@ class Job:
     def begin_answer(self, now_s: float, blocks: Blocks) -> None:
         """Notes the first token, and plans the stops.
 
-        They are the end of each block and the last hash. One token follows the prompt and each
-        block, because a connector may store a block only in its request's next step.
+        They are the end of each leap and the last hash. One token follows the prompt and each
+        leap, because a connector may store a block only in its request's next step.
         """
         prompt = self.turn.tokens
         self.first_s, self.reached = now_s, prompt + 1
         end = min(prompt + self.turn.answer_tokens, blocks.context_tokens)
         ends = range(prompt - prompt % blocks.tokens + blocks.tokens, end + 1, blocks.tokens)
+        ends = ends[:: -blocks.leap]
         stops = {prompt + 1, *ends, *(one + 1 for one in ends), end - end % blocks.hash_tokens}
         self.stops = deque(sorted(one for one in stops if prompt < one <= end))
 

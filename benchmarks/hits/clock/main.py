@@ -152,13 +152,13 @@ def _model(load: Load) -> Iterator["Model"]:
 
 
 def _measure(key: Key, model: "Model", streams: Sequence[Sequence[Row]]) -> Result:
-    from benchmarks.hits.clock.run import Run
+    from benchmarks.hits.clock.run import AgentRun
 
     (load, contender, seed), blocks = key, model.blocks
     begun_s, end_s = sum(os.times()[:4]), load.warm_up_s + load.seconds
     agents = load.agents * load.engines
     traffic = Traffic(streams, blocks.hash_tokens, blocks.context_tokens, agents, seed)
-    run = Run(traffic.clients(), load.warm_up_s / 2, seed)
+    run = AgentRun(traffic.clients(), load.warm_up_s / 2, seed)
     with run.started(model, TIMES[load.family], contender, load.pool, load.engines):
         run.play(end_s)
     notes = {

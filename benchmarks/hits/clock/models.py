@@ -18,11 +18,15 @@ from benchmarks.hits.engine import FamilyEngine, Hashes
 from benchmarks.hits.families import FAMILIES, Config, Family, Scale, plan
 from umbp.sim.cache_groups import Layer
 
+ROOM_TOKENS: Final = 2048
+"""vLLM's ``max_model_len`` is this much longer than the longest context."""
+
 _CONTEXTS: Final = 10
 """The GPU's KV cache has the room that its tokens take as this many contexts at rest."""
 
 _QWEN, _KIMI = (FAMILIES[name].config for name in ("qwen3.5", "kimi-linear"))
 _NARROW: Final[dict[str, Config]] = {
+    "llama": {"num_hidden_layers": 1, "num_key_value_heads": 1, "head_dim": 32},
     "qwen3.5": {
         "num_key_value_heads": 1,
         "head_dim": 64,
@@ -77,15 +81,27 @@ class Dense:
 
 
 class Planned:
-    """The cache groups that vLLM plans for a family. A process can plan only one."""
+    """The cache groups that vLLM plans for a family. A process can plan only one.
 
-    def __init__(
-        self, name: str, folder: Path, gpu_tokens: int, block_tokens: int, context_tokens: int
+    ``arguments`` are further ones of vLLM. Its GPU holds ``gpu_tokens`` in this many ``contexts``.
+    """
+
+    def __init__(  # noqa: PLR0913 - keyword-only
+        self,
+        name: str,
+        folder: Path,
+        gpu_tokens: int,
+        block_tokens: int,
+        context_tokens: int,
+        *,
+        contexts: int = _CONTEXTS,
+        arguments: Config | None = None,
     ) -> None:
-        longest = context_tokens + 2048
+        longest = context_tokens + ROOM_TOKENS
         config = {**FAMILIES[name].config, **_NARROW[name], "max_position_embeddings": longest}
-        family = Family(config, {"async_scheduling": False, "block_size": block_tokens})
-        scale = Scale(longest, gpu_tokens // _CONTEXTS, _CONTEXTS)
+        fixed = {"async_scheduling": False, "block_size": block_tokens}
+        family = Family(config, {**(arguments or {}), **fixed})
+        scale = Scale(longest, gpu_tokens // contexts, contexts)
         self._plan = made = plan(family, folder, is_narrow=False, drafts=False, scale=scale)
         tokens, unit = resolve_kv_cache_block_sizes(made.scheduler_cache, made.vllm_config)
         # vLLM makes the blocks of a model with recurrent state as large as a state.

@@ -1,12 +1,12 @@
 # SPDX-License-Identifier: Apache-2.0
-"""One run: each agent sends its next turn after the answer to the last one, and a pause."""
+"""One run: lets the steps of engines and the actions of clients happen in the order of time."""
 
 import contextlib
 import functools
 import heapq
 import itertools
 import random
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from unittest import mock
 
 from benchmarks.control_plane.cases import settled_heap
@@ -24,17 +24,15 @@ from umbp.connector.setup import open_scheduler_side
 
 
 class Run:
-    """The agents send their first turns at random times within ``spread_s``."""
+    """Engines on a simulated clock. ``on_end`` gets each job whose answer has ended."""
 
-    def __init__(self, agents: Sequence[Iterator[Turn]], spread_s: float, seed: int) -> None:
+    def __init__(self, on_end: Callable[[Job], None]) -> None:
         self.now_s = 0.0
         self.jobs: list[Job] = []
         self.engines: list[TimedEngine] = []
-        self._agents, rng = agents, random.Random(seed)
+        self._on_end = on_end
         self._order = itertools.count()
-        self._arrivals: list[tuple[float, int, int, Turn]] = []
-        for agent in range(len(agents)):
-            self._expect(agent, rng.uniform(0, spread_s))
+        self._actions: list[tuple[float, int, Callable[[], object]]] = []
 
     @contextlib.contextmanager
     def started(
@@ -52,31 +50,54 @@ class Run:
         ):
             for connector in opened:
                 scheduler = model.start(connector, contender, stack)
-                engine = TimedEngine(scheduler, connector, times, model.blocks, self._ended)
+                engine = TimedEngine(scheduler, connector, times, model.blocks, self._on_end)
                 self.engines.append(engine)
             with settled_heap():
                 yield
 
+    def after(self, pause_s: float, action: Callable[[], object]) -> None:
+        """Plans an action of a client."""
+        heapq.heappush(self._actions, (self.now_s + pause_s, next(self._order), action))
+
+    def send(self, job: Job) -> Callable[[], None]:
+        """Gives a job to the balancer's engine. Returns a function that aborts it."""
+        self.jobs.append(job)
+        engine = self.engines[self._balancer(job.turn, [len(one.jobs) for one in self.engines])]
+        engine.add(request_id := f"turn-{len(self.jobs)}", job)
+        return lambda: engine.abort(request_id, self.now_s)
+
+    def advance(self, until_s: float) -> bool:
+        """Runs the next step or action. Returns False if none comes before this time."""
+        engine = min(self.engines, key=lambda one: one.next_s)
+        action_s = self._actions[0][0] if self._actions else until_s
+        if min(action_s, engine.next_s) >= until_s:
+            return False
+        self.now_s = min(action_s, engine.next_s)
+        if engine.next_s <= action_s:
+            engine.act(self.now_s)
+        else:
+            heapq.heappop(self._actions)[-1]()
+        return True
+
+
+class AgentRun(Run):
+    """Each agent sends its next turn after the answer to the last one, and a pause.
+
+    The agents send their first turns at random times within ``spread_s``.
+    """
+
+    def __init__(self, agents: Sequence[Iterator[Turn]], spread_s: float, seed: int) -> None:
+        super().__init__(lambda job: self._expect(job.agent))
+        self._agents, rng = agents, random.Random(seed)
+        for agent in range(len(agents)):
+            self._expect(agent, rng.uniform(0, spread_s))
+
     def play(self, until_s: float) -> None:
         """Lets the time pass."""
-        while True:
-            engine = min(self.engines, key=lambda one: one.next_s)
-            arrival_s = self._arrivals[0][0] if self._arrivals else until_s
-            if min(arrival_s, engine.next_s) >= until_s:
-                return
-            self.now_s = min(arrival_s, engine.next_s)
-            if engine.next_s <= arrival_s:
-                engine.act(self.now_s)
-                continue
-            *_, agent, turn = heapq.heappop(self._arrivals)
-            self.jobs.append(Job(agent, turn, self.now_s))
-            chosen = self._balancer(turn, [len(one.jobs) for one in self.engines])
-            self.engines[chosen].add(f"turn-{len(self.jobs)}", self.jobs[-1])
-
-    def _ended(self, job: Job) -> None:
-        self._expect(job.agent)
+        while self.advance(until_s):
+            pass
 
     def _expect(self, agent: int, pause_s: float | None = None) -> None:
         if (turn := next(self._agents[agent], None)) is not None:
-            due_s = self.now_s + (turn.pause_s if pause_s is None else pause_s)
-            heapq.heappush(self._arrivals, (due_s, next(self._order), agent, turn))
+            pause_s = turn.pause_s if pause_s is None else pause_s
+            self.after(pause_s, lambda: self.send(Job(agent, turn, self.now_s)))

@@ -1,0 +1,193 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Draws a set-up from a number: a family, a backend, sizes, vLLM's flags and classes of clients."""
+
+import itertools
+import math
+from collections.abc import Iterator
+from statistics import fmean
+from typing import Final
+
+import attrs
+
+from benchmarks.hits.clock.times import TIMES
+from benchmarks.hits.judge.flags import FAMILIES, Flags, draw_flags
+from benchmarks.hits.random_traffic import (
+    Bounds,
+    Dice,
+    Request,
+    Stream,
+    draw_stream,
+    length,
+    working_set,
+)
+
+BACKENDS: Final = {"memory": "umbp", "shared": "umbp-shared", "plain": "umbp-plain"}
+"""The clock's connector for each. ``plain`` stands for MORI's pools."""
+
+TURNS: Final = 600
+WARM_UP_TURNS: Final = 200
+"""A run ends after ``TURNS`` answers, of which these first ones do not count."""
+
+BOUNDS: Final = Bounds(wave=120, longest=240)
+_ODD_NUMBER: Final = 2654435761
+_SAMPLE: Final = 300
+"""The sizes of GPU and pool follow from this many requests of each class."""
+_CONTEXTS_MIN: Final = 4
+"""A GPU holds at least this many requests of the mean length."""
+
+
+@attrs.frozen
+class ClientClass:
+    """Clients that take their requests from one stream of random traffic.
+
+    Attributes:
+        name: Chooses the stream's shape.
+        count: How many there are. Each waits for its answer, and then pauses.
+        block_tokens: The tokens for which a block of the stream stands.
+        answer_tokens: The same for a block of an answer. Long answers would hide all prefill.
+        load: What they would ask of the engines, in times their capacity without any hit.
+        begin_turns: They begin when the others have had this many answers.
+        patience_s: They give up after this time without a first token.
+        waits_for_end: Whether only the whole answer ends their wait. They allow for its length.
+        retries: Whether they send a request once more after they have given up.
+    """
+
+    name: str
+    count: int
+    block_tokens: int
+    answer_tokens: int
+    load: float
+    begin_turns: int = 0
+    patience_s: float = math.inf
+    waits_for_end: bool = False
+    retries: bool = False
+
+    def stream(self, seed: int) -> Stream:
+        """Returns their requests. A seed changes these, and not their shape."""
+        dice = Dice(self.name)
+        stream = draw_stream(dice, BOUNDS)
+        dice.seed(f"{self.name} {seed}")
+        return stream
+
+    def requests(self, seed: int) -> Iterator[Request]:
+        """Yields the stream's requests, with a number for each token in place of each block."""
+        answers: set[int] = set()
+
+        def spelled(piece: range) -> range:
+            size = self.answer_tokens if piece.start in answers else self.block_tokens
+            first = piece.start * self.block_tokens
+            # A text ends anywhere within its last block.
+            return range(first, first + size * len(piece) - _ODD_NUMBER * piece.stop % size)
+
+        for one in itertools.chain.from_iterable(self.stream(seed)):
+            answers.add(one.answer.start)
+            yield one._replace(prompt=tuple(map(spelled, one.prompt)), answer=spelled(one.answer))
+
+    def sample(self) -> list[Request]:
+        """Returns the first requests of the seed 0."""
+        return list(itertools.islice(self.requests(0), _SAMPLE))
+
+    def __str__(self) -> str:
+        words = [f"{self.count} clients, load {self.load:.2g}"]
+        words += [f"blocks of {self.block_tokens} and {self.answer_tokens} tokens"]
+        words += [f"from turn {self.begin_turns}"] * bool(self.begin_turns)
+        if self.patience_s < math.inf:
+            what = "the end" if self.waits_for_end else "the first token"
+            words += [f"wait {self.patience_s:.0f} s for {what}" + " and retry" * self.retries]
+        shape = " ".join(f"{key}={value}" for key, value in self.stream(0).shape.items())
+        return f"{', '.join(words)}: {shape}"
+
+
+@attrs.frozen
+class Setup:
+    """All that the contenders of a draw have in common.
+
+    Attributes:
+        contexts: How many requests of ``typical_tokens`` each engine's GPU holds.
+        pool: Each engine's share of the pool, in times the GPU's KV cache.
+        priorities: ``classes``: one for each class. ``spread``: random ones within each class's
+            range. ``deadlines``: the time of arrival plus a slack. Without the policy ``priority``,
+            vLLM ignores them.
+        classes: The most urgent comes first.
+    """
+
+    number: int
+    family: str
+    backend: str
+    engines: int
+    contexts: int
+    typical_tokens: int
+    pool: float
+    flags: Flags
+    priorities: str
+    classes: tuple[ClientClass, ...]
+
+    @property
+    def urgent_count(self) -> int:
+        """How many of the first classes vLLM serves first."""
+        return 1 if "policy" in self.flags else len(self.classes)
+
+    @property
+    def longest_tokens(self) -> int:
+        """No request is longer with its answer."""
+        return BOUNDS.longest * max(one.block_tokens for one in self.classes)
+
+    def pause_s(self, clients: ClientClass) -> float:
+        """Returns the mean pause with which a class causes its load."""
+        times = TIMES[self.family]
+        batch = min(self.contexts, int(self.flags.get("max_num_seqs") or self.contexts))
+        token_s = times.decode_s(batch, batch * self.typical_tokens) / batch
+        work_s = fmean(
+            times.prefill_s(0, length(one.prompt)) + len(one.answer) * token_s
+            for one in clients.sample()
+        )
+        return clients.count * work_s / (clients.load * self.engines)
+
+    def __str__(self) -> str:
+        sizes = f"{self.engines} x {self.contexts} contexts of {self.typical_tokens:,} tokens"
+        head = f"draw {self.number}: {self.family}, {self.backend}, {sizes}, pool {self.pool:g}x"
+        flags = " ".join(f"{name}={value}" for name, value in self.flags.items()) or "none"
+        classes = (f"  class {at}: {one}" for at, one in enumerate(self.classes))
+        return "\n".join((head, f"  flags: {flags}; priorities: {self.priorities}", *classes))
+
+
+def _draw_class(name: str, *, is_first_to_begin: bool) -> ClientClass:
+    dice = Dice(f"clients {name}")
+    block_tokens = dice.choice([32, 128, 128, 256, 256])
+    clients = ClientClass(
+        name,
+        count=round(dice.between(6, 160)),
+        block_tokens=block_tokens,
+        answer_tokens=max(1, block_tokens // dice.choice([2, 8, 16, 32, 64])),
+        load=dice.between(0.15, 20),
+    )
+    if dice.random() < 0.4 and not is_first_to_begin:
+        clients = attrs.evolve(clients, begin_turns=dice.randrange(WARM_UP_TURNS))
+    if dice.random() < 0.25:
+        waits_for_end, retries = dice.choices([False, True], k=2)
+        patience_s = dice.between(10, 200)
+        clients = attrs.evolve(
+            clients, patience_s=patience_s, waits_for_end=waits_for_end, retries=retries
+        )
+    return clients
+
+
+def draw_setup(number: int) -> Setup:
+    """Returns the set-up of a draw. Its pool is around the size that its traffic needs."""
+    dice = Dice(f"set-up {number}")
+    family = dice.choices(FAMILIES, [3, 2, 2, 1])[0]
+    backend = dice.choices(list(BACKENDS), [2, 1, 1])[0]
+    engines = dice.choices([1, 2], [2 if backend == "shared" else 1, backend == "shared"])[0]
+    count = dice.choice([1, 2, 2, 3])
+    classes = tuple(
+        _draw_class(f"{number}.{at}", is_first_to_begin=at == count - 1) for at in range(count)
+    )
+    samples = [one.sample() for one in classes]
+    typical = fmean(length(one.prompt) + len(one.answer) for some in samples for one in some)
+    needed = sum(map(working_set, samples)) / typical / engines
+    pool = round(dice.between(0.7, 8), 1)
+    contexts = max(_CONTEXTS_MIN, round(dice.between(0.3, 3) * needed / (1 + pool)))
+    priorities = dice.choice(["classes", "classes", "spread", "deadlines"])
+    flags = draw_flags(family, number)
+    sizes = engines, contexts, round(typical), pool
+    return Setup(number, family, backend, *sizes, flags, priorities, classes)

@@ -1,0 +1,147 @@
+# SPDX-License-Identifier: Apache-2.0
+"""The figures of a run, the file that keeps them, and the comparison of two contenders."""
+
+import json
+import math
+import zlib
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+import attrs
+
+from benchmarks.hits.judge.setups import Setup
+from benchmarks.hits.result_files import locked
+from umbp.errors import ConfigError
+
+OURS: Final = "umbp"
+BEHIND: Final = 1.2
+"""umbp is behind if a rival serves this many times its turns, or if it has this many times the
+rival's prefill in the most urgent class."""
+
+_ROW: Final = "  {:<15}{:>10}{:>7}{:>7}{:>9}{:>10}{:>9}{:>9}"
+
+
+@attrs.frozen
+class ClassFigures:
+    """What a class of clients has seen after the warm-up. The tokens are those of served turns."""
+
+    turns: int
+    gave_up: int
+    prompt_tokens: int
+    prefill_tokens: int
+    ttft_p50_s: float
+    ttft_p90_s: float
+
+
+@attrs.frozen
+class Figures:
+    """The simulated seconds after the warm-up, and the figures of each class."""
+
+    seconds: float
+    classes: tuple[ClassFigures, ...]
+
+
+@attrs.frozen
+class Outcome:
+    """The figures of a run, or the error that has ended it."""
+
+    figures: Figures | None
+    error: str = ""
+    cpu_s: float = 0.0
+
+    @classmethod
+    def parse(cls, fields: Mapping[str, Any]) -> "Outcome":
+        """Reads what ``attrs.asdict`` has made."""
+        if figures := fields["figures"]:
+            classes = tuple(ClassFigures(**one) for one in figures["classes"])
+            figures = Figures(figures["seconds"], classes)
+        return cls(figures, fields["error"], fields["cpu_s"])
+
+
+class Key(NamedTuple):
+    """Tells one run from all others. ``checksum`` changes with what a number draws."""
+
+    number: int
+    checksum: int
+    seed: int
+    contender: str
+
+    @classmethod
+    def of(cls, setup: Setup, seed: int, contender: str) -> "Key":
+        """Returns the key of a contender's run."""
+        return cls(setup.number, zlib.crc32(str(setup).encode()), seed, contender)
+
+
+def read(path: Path) -> dict[Key, Outcome]:
+    """Returns the runs in a file, which need not exist yet. A later line replaces an earlier."""
+    try:
+        lines = path.read_text(encoding="utf-8").splitlines() if path.exists() else []
+        return {Key(*one["key"]): Outcome.parse(one) for one in map(json.loads, lines)}
+    except (OSError, ValueError, LookupError, TypeError) as error:
+        raise ConfigError(
+            f"--json is {path} ({error!r}); name a new file, or one that the judge wrote"
+        ) from error
+
+
+def add(path: Path, key: Key, outcome: Outcome) -> None:
+    """Adds a run to a file. Several processes may fill one file."""
+    with locked(path), path.open("a", encoding="utf-8") as file:
+        print(json.dumps({"key": key, **attrs.asdict(outcome)}), file=file)
+
+
+def _turns_a_minute(runs: Sequence[Figures]) -> float:
+    turns = sum(one.turns for run in runs for one in run.classes)
+    return 60 * turns / sum(run.seconds for run in runs)
+
+
+def _prefill_share(runs: Sequence[Figures], class_count: int) -> float:
+    classes = [one for run in runs for one in run.classes[:class_count]]
+    prompt = sum(one.prompt_tokens for one in classes)
+    return sum(one.prefill_tokens for one in classes) / prompt if prompt else math.nan
+
+
+class Gap(NamedTuple):
+    """How far umbp is behind a rival. Below 1, it is ahead."""
+
+    rival: str
+    turns: float
+    prefill: float
+
+    @classmethod
+    def of(
+        cls, setup: Setup, rival: str, ours: Sequence[Figures], theirs: Sequence[Figures]
+    ) -> "Gap":
+        """Compares the sums of runs with the same seeds."""
+        mine, other = _turns_a_minute(ours), _turns_a_minute(theirs)
+        shares = [_prefill_share(one, setup.urgent_count) for one in (ours, theirs)]
+        # A class that one of them has not served says nothing about prefill.
+        prefill = 1.0 if any(map(math.isnan, shares)) else shares[0] / shares[1]
+        return cls(rival, other / mine if mine else math.inf if other else 1.0, prefill)
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether it is behind by a fifth."""
+        return max(self.turns, self.prefill) >= BEHIND
+
+    def __str__(self) -> str:
+        return (
+            f"{self.rival} serves {self.turns:.2f} times umbp's turns, and umbp has "
+            f"{self.prefill:.2f} times its urgent prefill"
+        )
+
+
+def rows(outcomes: Mapping[str, Outcome]) -> Iterator[str]:
+    """Yields a table with each contender's turns, and with each class's prefill and TTFT."""
+    yield _ROW.format("", "turns/min", "class", "turns", "gave up", "prefill", "p50 s", "p90 s")
+    for name, outcome in outcomes.items():
+        if (figures := outcome.figures) is None:
+            yield f"  {name:<15} failed: {outcome.error}"
+            continue
+        head = name, f"{_turns_a_minute([figures]):.1f}"
+        for at, one in enumerate(figures.classes):
+            share = f"{one.prefill_tokens / one.prompt_tokens:.1%}" if one.prompt_tokens else ""
+            waits = f"{one.ttft_p50_s:.2f}", f"{one.ttft_p90_s:.2f}"
+            yield _ROW.format(
+                *(("", "") if at else head), at, one.turns, one.gave_up, share, *waits
+            )

@@ -1,0 +1,147 @@
+# SPDX-License-Identifier: Apache-2.0
+"""The judge of set-ups: what it draws, how it compares, and a few draws that umbp must not lose."""
+
+import itertools
+from pathlib import Path
+
+import attrs
+import old_releases
+import pytest
+
+from benchmarks.hits.judge import verdict
+from benchmarks.hits.judge.flags import DRAWN, FAMILIES
+from benchmarks.hits.judge.main import Judge, main
+from benchmarks.hits.judge.setups import BACKENDS, draw_setup
+from benchmarks.hits.judge.verdict import ClassFigures, Figures, Gap, Key, Outcome
+from benchmarks.hits.judge.versions import last_release
+from benchmarks.hits.random_traffic import length
+from umbp.sim.releases import vllm_is_before
+
+ROOT = Path(__file__).parents[2]
+needs_newest = pytest.mark.skipif(vllm_is_before(0, 36), reason="the judge needs vLLM 0.36")
+
+
+@pytest.fixture(scope="module")
+def setups():
+    return [draw_setup(number) for number in range(60)]
+
+
+def figures(*classes, seconds=60):
+    """Each class is its turns, and its prefill of 1,000 prompt tokens."""
+    made = (ClassFigures(turns, 0, 1000 * bool(turns), part, 1, 2) for turns, part in classes)
+    return Figures(seconds, tuple(made))
+
+
+class Played:
+    """Stands for the workers. ``turns`` gives the turns of a connector with a seed, or None."""
+
+    def __init__(self, turns):
+        self._turns, self.runs = turns, []
+
+    def run(self, version, number, seed, names):
+        self.runs += [(version, seed, name) for name in names]
+        counts = (self._turns(version, seed, name) for name in names)
+        return [Outcome(figures((one, 100))) if one else Outcome(None, "Hung()") for one in counts]
+
+
+def test_the_draws_have_each_flag_family_backend_and_kind_of_client(setups):
+    assert {name for one in setups for name in one.flags} == set(DRAWN)
+    assert {one.family for one in setups} == set(FAMILIES)
+    assert {one.backend for one in setups} == set(BACKENDS)
+    urgent = [one for one in setups if one.urgent_count < len(one.classes)]
+    assert {one.priorities for one in urgent} == {"classes", "spread", "deadlines"}
+    classes = [one for setup in setups for one in setup.classes]
+    assert min(one.load for one in classes) < 0.3 < 10 < max(one.load for one in classes)
+    assert len({(one.waits_for_end, one.retries) for one in classes}) == 4
+
+
+def test_a_seed_changes_the_requests_and_not_their_shape(setups):
+    for clients in setups[0].classes:
+        first, again, other = (list(itertools.islice(clients.requests(n), 50)) for n in (0, 0, 1))
+        assert first == again != other
+        assert clients.stream(0).shape == clients.stream(1).shape
+
+
+def test_each_request_fits_its_engine(setups):
+    for setup in setups[:20]:
+        requests = (one for clients in setup.classes for one in clients.sample())
+        assert max(length(one.prompt) + len(one.answer) for one in requests) <= setup.longest_tokens
+
+
+@needs_newest
+def test_equal_hashes_follow_equal_beginnings_and_later_turns_have_them(setups):
+    from benchmarks.hits.judge.clients import as_turn
+
+    before, reused = {}, 0
+    for at, clients in enumerate(one for setup in setups[:4] for one in setup.classes):
+        for turn in (as_turn(one, 64, at << 48) for one in clients.sample()[:100]):
+            ids = turn.blocks + turn.answer
+            assert (len(turn.blocks), len(ids)) == (
+                turn.tokens // 64,
+                (turn.tokens + turn.answer_tokens) // 64,
+            )
+            reused += sum(one in before for one in ids)
+            assert all(before.setdefault(b, a) == a for a, b in itertools.pairwise([None, *ids]))
+    assert reused > len(before) / 4
+
+
+@pytest.mark.parametrize(
+    ("flags", "ours", "is_behind"),
+    [
+        ({"policy": "priority"}, figures((10, 115), (10, 900)), False),
+        ({"policy": "priority"}, figures((10, 125), (10, 100)), True),
+        ({}, figures((10, 125), (10, 500)), False),
+        ({}, figures((10, 100), (10, 900)), True),
+        ({}, figures((10, 100), (10, 500), seconds=75), True),
+        ({"policy": "priority"}, figures((0, 0), (20, 500)), False),
+    ],
+)
+def test_only_turns_and_the_prefill_of_those_served_first_count(setups, flags, ours, is_behind):
+    two = next(one for one in setups if len(one.classes) == 2)
+    gap = Gap.of(attrs.evolve(two, flags=flags), "simple", [ours], [figures((10, 100), (10, 500))])
+    assert gap.is_behind == is_behind
+
+
+@pytest.mark.parametrize(("later_turns", "is_lost"), [(100, False), (80, True), (None, True)])
+def test_a_draw_is_lost_only_if_three_more_seeds_confirm_it(later_turns, is_lost):
+    def turns(version, seed, name):
+        if name == "umbp" and not version:
+            return later_turns if seed else 50
+        return 100 if version else {"simple": 55, "offloading": None}[name]
+
+    workers = Played(turns)
+    finding = Judge("umbp", ["simple", "offloading", "umbp@1234"], {}).judge(workers, 0)
+    assert finding.is_lost == is_lost
+    repeats = [one for one in workers.runs if one[1]]
+    assert repeats == [(version, seed, "umbp") for seed in (1, 2, 3) for version in ("", "1234")]
+
+
+def test_runs_in_the_file_are_not_repeated_unless_the_draw_has_changed(tmp_path):
+    path, workers = tmp_path / "runs.jsonl", Played(lambda *_: 100)
+    for _ in range(2):
+        Judge("umbp", ["simple"], verdict.read(path), path).judge(workers, 0)
+    assert len(workers.runs) == 2
+    changed = attrs.evolve(draw_setup(0), contexts=999)
+    assert Key.of(changed, 0, "umbp") not in verdict.read(path)
+
+
+def test_the_rival_is_the_last_frozen_release():
+    assert last_release() == old_releases.commit_of(old_releases.since("0.13.0")[-1])
+
+
+@needs_newest
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ("--count 0", "--count is 0"),
+        ("--release no-such-commit", "--release is no-such-commit"),
+        ("--release none --json {file}", "name a new file"),
+        ("--json {file}/runs.jsonl", "a folder that exists"),
+    ],
+)
+def test_bad_input_gets_one_line(tmp_path, capsys, options, message):
+    (file := tmp_path / "other.json").write_text("{}")
+    with pytest.raises(SystemExit):
+        main(options.format(file=file).split())
+    (line,) = capsys.readouterr().err.splitlines()
+    assert message in line
