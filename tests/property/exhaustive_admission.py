@@ -207,6 +207,7 @@ class World:
     # ------------------------------------------------------------ what ``VllmBatch`` reads
 
     num_waiting_for_streaming_input, max_num_scheduled_tokens = 0, 1000
+    vllm_config = SimpleNamespace(kv_transfer_config=None)
 
     @property
     def max_num_active_reqs(self):

@@ -16,7 +16,7 @@ from umbp.connector.kv.groups import GroupRules
 from umbp.connector.reporting import gpu_events
 from umbp.connector.scheduler import block_pool, lazy, reusable, side
 from umbp.connector.scheduler.side import SchedulerSide
-from umbp.connector.vllm_compat import lora, manager, scheduler, unfilled
+from umbp.connector.vllm_compat import lora, manager, scheduler, unfilled, window
 from umbp.connector.vllm_compat.hooks import HOOKS, Hook, Need
 from umbp.connector.vllm_compat.local_hits import LocalHit, LocalHits
 from umbp.connector.vllm_compat.scheduler import VllmScheduler
@@ -72,6 +72,9 @@ PROBES: Final = {
         Scheduler, "_update_waiting_for_remote_kv", changes=_has_failed
     ),
     "reach the scheduler that binds the connector": Probe(VllmScheduler, "__init__"),
+    "keep the admission window working under a limit on loads": Probe(
+        window._Window, "sort_both", changes=lambda ours, _: list(ours._scheduler.async_kv_waiting)
+    ),
     "keep later requests behind one that waits": Probe(
         scheduler, "_no_room", lambda blocks, *_: blocks is None
     ),

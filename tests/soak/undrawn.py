@@ -188,6 +188,11 @@ SETTINGS: Final = (
         only_in="plugin.py advice.py vllm_compat/engine.py",
     ),
     Undrawn(
+        "cache_aware_admission_window",
+        "The promises of the soak take the order of vLLM's queue from arrivals and priorities.",
+        tests="cases/test_queue_order.py::test_other_engines_keep_the_window_under_a_limit_on_loads",
+    ),
+    Undrawn(
         "block_size type",
         "These are the scheduler's block and a device's type. Each family has its own blocks.",
         only_in="vllm_compat/local_hits.py setup.py",

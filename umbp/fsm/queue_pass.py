@@ -31,6 +31,7 @@ from umbp.fsm.waits import TESTED_ROWS, WAITS, Fact, reserve_of, wait_of
 # Before Python 3.12, access to the members of an enum is slow.
 _ROOM: Final = Wait.ROOM
 _FOR_LOAD: Final = (Wait.LOAD, Wait.OTHER_LOAD)
+_LEFT_A_PLACE: Final = (Wait.LOOKUP, Wait.SHARED_LOAD, Wait.GPU_HIT)
 _HIT: Final = Fact.HIT
 _GPU_BLOCKS: Final = Fact.GPU_BLOCKS
 _UNSTORED: Final = Fact.UNSTORED
@@ -72,6 +73,8 @@ class QueuePass:
     Attributes:
         is_closed: No request may start in this step.
         delayed: The requests that the core has made wait in the last step.
+        passed: Those that the engine has passed over in this step for a lookup or for another
+            request's load. They need a place as soon as that ends.
         slots: Who may use the engine's LoRA slots.
     """
 
@@ -90,6 +93,7 @@ class QueuePass:
         self.is_closed = False
         self.delayed: set[RequestContext] = set()
         self._delaying: set[RequestContext] = set()
+        self.passed: list[RequestContext] = []
         # The request that no later one may pass.
         self._first: RequestContext | None = None
         self._looks_ahead = False
@@ -119,7 +123,7 @@ class QueuePass:
                     break
         if core.parked_loads:
             after = _PARKED_LOADS
-        elif core.other_loads or request.adapter is not None or self.slots.closed:
+        elif core.other_loads or request.adapter is not None or self.slots.closed or self.passed:
             after = _OTHER_LOADS
         if core.reserved_blocks or core.other_loads or request.is_parked:
             after += _RESERVE
@@ -215,6 +219,8 @@ class QueuePass:
         request = delay.request
         self._delaying.add(request)
         self._skipped += request.question_id in (None, self._question_id)
+        if delay.wait in _LEFT_A_PLACE:
+            self.passed.append(request)
         if not delay.may_pass and self._first is None:
             self._first, self._looks_ahead = request, WAITS[delay.wait].looks_ahead
 
@@ -222,7 +228,7 @@ class QueuePass:
         """Notes that the engine asks about no more requests in this step."""
         self._first, self._looks_ahead, self._skipped, self.is_closed = None, False, 0, False
         if self.delayed or self._delaying:
-            self.delayed, self._delaying = self._delaying, set()
+            self.delayed, self._delaying, self.passed = self._delaying, set(), []
 
     def watch_loads(self, heard_s: float, now_s: float, *, runs_requests: bool) -> None:
         """Finds out how the next step treats loads. Call this after ``end``.

@@ -83,7 +83,7 @@ class BatchShare:
         places: How many requests may run at a time.
         has_priorities: A later request may be more urgent than these.
         free_places: How many more may run now.
-        loading: The number of these requests.
+        loading: The number of these requests, with the more urgent ones in ``QueuePass.passed``.
         urgent: Those among them that are more urgent.
         backlog_steps: With priorities, the steps that their prompts will fill, without the longest.
         lacks_lora_slot: All loading and running requests leave no slot for the request's adapter,

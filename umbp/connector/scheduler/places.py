@@ -17,12 +17,28 @@ WANTING: Final = frozenset({"WAITING", "WAITING_FOR_REMOTE_KVS", "PREEMPTED"})
 """A request in another status waits for its client or its grammar, and not for a slot."""
 
 
-def batch_share(
-    batch: Batch, request: Request, own: list[Request], others: list[Request], closed: Set[int]
+def count_urgent(batch: Batch, context: RequestContext, passed: Sequence[RequestContext]) -> int:
+    """Returns how many of these requests vLLM prefers to this one, apart from their arrival."""
+    if batch.has_priorities:
+        return sum(one.source.priority < context.source.priority for one in passed)
+    if batch.prefers_hits:
+        return sum(one.local_tokens > context.local_tokens for one in passed)
+    return 0
+
+
+def batch_share(  # noqa: PLR0913 - keyword-only
+    batch: Batch,
+    request: Request,
+    own: list[Request],
+    others: list[Request],
+    *,
+    closed: Set[int],
+    passed: int,
 ) -> BatchShare:
     """Returns what the loading requests leave for a request. ``LoraSlots`` has ``closed``.
 
-    umbp loads for ``own``, and another connector for ``others``.
+    umbp loads for ``own``, and another connector for ``others``. ``passed`` more urgent requests
+    have no blocks yet, and count as if they loaded.
     """
     loading, lacks_slot = own + others, False
     if slots := batch.lora_slots:
@@ -44,8 +60,8 @@ def batch_share(
         batch.places,
         has_priorities,
         batch.free_places,
-        len(loading),
-        urgent,
+        len(loading) + passed,
+        urgent + passed,
         backlog_tokens // batch.step_tokens,
         lacks_slot,
     )
@@ -65,11 +81,14 @@ def deal_slots(
     loaded = _loras(one.source for one in parked if one.wait is Wait.ROOM)
 
     def queue() -> Iterator[int]:
-        waiting = [
-            one.source
+        contexts = [
+            one
             for one in core.requests.values()
             if one.source in new or one.source.status.name in WANTING
         ]
+        if batch.prefers_hits:
+            contexts.sort(key=lambda one: -one.local_tokens)
+        waiting = [one.source for one in contexts]
         if batch.has_priorities:
             waiting.sort(key=lambda one: (one.priority, one.arrival_time))
         else:

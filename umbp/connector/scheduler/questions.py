@@ -28,7 +28,7 @@ from umbp.connector.scheduler.gpu_blocks import GpuReuse
 from umbp.connector.scheduler.hit_finder import HitFinder
 from umbp.connector.scheduler.lazy import LazyStores
 from umbp.connector.scheduler.overlap import OverlapPlanner
-from umbp.connector.scheduler.places import WANTING, batch_share, deal_slots
+from umbp.connector.scheduler.places import WANTING, batch_share, count_urgent, deal_slots
 from umbp.connector.scheduler.views import BlockPool, Request
 from umbp.connector.vllm_compat.scheduler import Scheduler
 from umbp.fsm import AdmissionAsked, Delay, Load, LoadMode, RequestContext, RequestState
@@ -172,6 +172,8 @@ class Questions:
             if one.source.num_computed_tokens:
                 if one.load is not None:
                     own.append(one.source)
+                    if not counts_others and self._may_take_reserve(context, one):
+                        inquiry.facts.lapsed_blocks += one.reserved_blocks
                 elif counts_others:
                     others.append(one.source)
             elif not facts.is_loading(one.source):
@@ -183,11 +185,22 @@ class Questions:
             inquiry.facts.others_blocks += core.other_loads.get(one, 0)
         # Before 0.33, vLLM forgets the slot of a running request that waits for a store's blocks.
         lora, slots = context.source.lora_request, self.queue.slots
-        if own or others or lora is not None:
-            share = batch_share(scheduler.batch, context.source, own, others, slots.closed)
-            inquiry.facts.batch = share if own or others or share.lacks_lora_slot else None
+        passed = count_urgent(scheduler.batch, context, self.queue.passed)
+        if own or others or passed or lora is not None:
+            share = batch_share(
+                scheduler.batch, context.source, own, others, closed=slots.closed, passed=passed
+            )
+            inquiry.facts.batch = (
+                share if own or others or passed or share.lacks_lora_slot else None
+            )
             if share.lacks_lora_slot and inquiry.facts.is_idle and not inquiry.hit:
                 slots.lend(lora.lora_int_id)
+
+    def _may_take_reserve(self, context: RequestContext, loading: RequestContext) -> bool:
+        """A more urgent request may if nothing parks it, because it will give the blocks back."""
+        batch = self._scheduler.batch
+        is_more_urgent = batch.has_priorities and context.source.priority < loading.source.priority
+        return is_more_urgent and not batch.has_other_connector
 
     def _blocks(self, inquiry: Inquiry) -> None:
         inquiry.facts.needed_blocks = facts.missing_blocks(self._rules, inquiry.source)

@@ -1,8 +1,11 @@
 # SPDX-License-Identifier: Apache-2.0
 """Reads the limits of vLLM's batch, and how much of them the running requests take."""
 
+import functools
 from collections.abc import Sequence
 from typing import Any
+
+from umbp.connector.vllm_compat.listed import listed_connectors
 
 
 class VllmBatch:
@@ -30,6 +33,19 @@ class VllmBatch:
     @property
     def has_priorities(self) -> bool:
         return bool(self._scheduler.policy.value == "priority")
+
+    @property
+    def prefers_hits(self) -> bool:
+        """Whether the admission window now puts the longest hits in vLLM's own cache first."""
+        scheduler = self._scheduler
+        if not getattr(scheduler, "cache_aware_window", 0):  # Since vLLM 0.34.
+            return False
+        return bool(scheduler.kv_cache_manager.usage >= scheduler.cache_aware_threshold)
+
+    @functools.cached_property
+    def has_other_connector(self) -> bool:
+        """Whether vLLM may park a request for which umbp has nothing."""
+        return len(listed_connectors(self._scheduler.vllm_config.kv_transfer_config)) > 1
 
     @property
     def lora_slots(self) -> int:
