@@ -172,12 +172,19 @@ def _wait_section() -> Iterator[str]:
         f"longest, have {LEAD_STEPS} steps of prompts to compute.\n"
     )
     yield (
+        "A request also leaves a place to each more urgent one that waits for `lookup`, "
+        "`shared_load` or `gpu_hit`. With vLLM's admission window, that is one with a longer hit "
+        "on the GPU. A request that can start at once may take the blocks that are `reserved` "
+        "for loads of a lower priority, unless the engine has a second connector.\n"
+    )
+    yield (
         f"So with priorities and fewer than {PLACES_PER_LEAD_BY_PRIORITY} places, a place stays "
         "empty during each load. If a restore saves less time than that, the engine is slower with "
         "it.\n"
     )
     yield (
-        "**LoRA slots go in the order of the queue.** If later requests have a slot only because "
+        "**LoRA slots go in the order of the queue,** as priorities or the admission window make "
+        "it. If later requests have a slot only because "
         "they loaded, it is *owed* to the first request that lacks one. Further requests of their "
         "adapter wait until that request has started, even if places are free. An idle "
         "engine lends the slot of a slow load to requests that have nothing to load. The loaded "

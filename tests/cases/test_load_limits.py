@@ -62,3 +62,16 @@ def test_a_limit_does_not_hold_back_requests_that_cannot_load(
     rig.run()
     assert all(one.is_finished() for one in warm)
     rig.check_at_rest()
+
+
+@pytest.mark.parametrize("limit", [*LIMITS, {}], ids=str)
+@pytest.mark.parametrize("load_async", [False, True])
+def test_an_engine_says_if_a_limit_cannot_work(make_rig, caplog, limit, load_async):
+    make_rig(scheduler=limit, load_async=load_async)
+    said = [one.getMessage() for one in caplog.records if one.name == "umbp.connector.advice"]
+    assert said == [
+        f"option load_async is false, so --{name.replace('_', '-')} cannot limit umbp's loads; "
+        "remove the option"
+        for name in limit
+        if not load_async
+    ]

@@ -17,6 +17,7 @@ SECOND: Final = "tests/property/test_second_connector.py"
 SLOW_STEPS: Final = "tests/cases/test_slow_steps.py"
 SLOW_DISK: Final = "tests/cases/test_slow_disk.py"
 OVERLOAD: Final = "tests/cases/test_overload.py"
+QUEUE_ORDER: Final = "tests/cases/test_queue_order.py"
 FILLS: Final = "tests/unit/connector/test_load_fills.py"
 GPU_BLOCKS: Final = "tests/cases/test_gpu_blocks.py"
 UNFILLED: Final = "tests/cases/test_unfilled_blocks.py"
@@ -734,6 +735,83 @@ MUTANTS: Final = (
         (
             f"{ADMISSION}::test_the_rules_hold_in_every_state_and_the_search_takes_every_row_and_wait",
         ),
+    ),
+    Mutant(
+        "order: the window leaves the queue of loads unsorted",
+        "umbp/connector/vllm_compat/window.py",
+        "self._sort(self._scheduler.async_kv_waiting)",
+        "pass",
+        (f"{QUEUE_ORDER}::test_the_window_admits_chats_first_under_a_limit_on_loads",),
+    ),
+    Mutant(
+        "order: the older of two queues goes first despite the window",
+        "umbp/connector/vllm_compat/window.py",
+        "self._sort(heads)",
+        "pass",
+        (f"{QUEUE_ORDER}::test_the_window_admits_chats_first_under_a_limit_on_loads",),
+    ),
+    Mutant(
+        "order: an older prompt passes a preempted chat",
+        "umbp/connector/vllm_compat/window.py",
+        "if plain.peek_request().num_preemptions:",
+        "if False:",
+        (f"{QUEUE_ORDER}::test_a_preempted_chat_stays_ahead_of_the_prompts_that_it_has_passed",),
+    ),
+    Mutant(
+        "order: a lookup costs an urgent request its place",
+        "umbp/connector/scheduler/places.py",
+        "urgent + passed,",
+        "urgent,",
+        (f"{QUEUE_ORDER}::test_a_lookup_does_not_cost_an_urgent_request_its_place",),
+    ),
+    Mutant(
+        "order: a lookup costs a chat of the window its place",
+        "umbp/connector/scheduler/places.py",
+        "one.local_tokens > context.local_tokens",
+        "False",
+        (f"{QUEUE_ORDER}::test_a_lookup_does_not_cost_an_urgent_request_its_place",),
+    ),
+    Mutant(
+        "order: a lookup keeps a place from an equal request",
+        "umbp/connector/scheduler/places.py",
+        "one.source.priority < context.source.priority",
+        "True",
+        (f"{QUEUE_ORDER}::test_a_request_that_is_as_urgent_passes_a_lookup",),
+    ),
+    Mutant(
+        "order: later loads pass an urgent request that shares one",
+        "umbp/connector/scheduler/places.py",
+        "len(loading) + passed,",
+        "len(loading),",
+        (f"{QUEUE_ORDER}::test_an_urgent_request_that_shares_a_load_is_not_passed_by_later_loads",),
+    ),
+    Mutant(
+        "order: LoRA slots are owed by arrival despite the window",
+        "umbp/connector/scheduler/places.py",
+        "contexts.sort(key=lambda one: -one.local_tokens)",
+        "pass",
+        (f"{QUEUE_ORDER}::test_no_lora_slot_is_owed_to_a_prompt_that_the_window_puts_last",),
+    ),
+    Mutant(
+        "order: an urgent request waits for the reserve of a job",
+        "umbp/connector/scheduler/questions.py",
+        "return is_more_urgent and",
+        "return False and",
+        (f"{QUEUE_ORDER}::test_an_urgent_request_may_use_the_reserve_of_a_less_urgent_load",),
+    ),
+    Mutant(
+        "order: an urgent load takes the reserve of a job",
+        "umbp/connector/scheduler/questions.py",
+        "if not counts_others and self._may",
+        "if self._may",
+        (f"{QUEUE_ORDER}::test_an_urgent_load_leaves_the_reserve_of_a_less_urgent_one",),
+    ),
+    Mutant(
+        "order: a request that another connector may park takes a reserve",
+        "umbp/connector/scheduler/questions.py",
+        " and not batch.has_other_connector",
+        "",
+        (f"{QUEUE_ORDER}::test_a_second_connector_keeps_urgent_requests_from_the_reserve",),
     ),
     Mutant(
         "a request keeps its place while it lacks a LoRA slot",

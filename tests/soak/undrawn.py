@@ -188,6 +188,11 @@ SETTINGS: Final = (
         only_in="plugin.py advice.py vllm_compat/engine.py",
     ),
     Undrawn(
+        "max_num_inflight_kv_loads max_async_kv_loads_per_step",
+        "umbp reads them only for a warning, and vLLM applies them.",
+        only_in="start/support.py",
+    ),
+    Undrawn(
         "cache_aware_admission_window",
         "The promises of the soak take the order of vLLM's queue from arrivals and priorities.",
         tests="cases/test_queue_order.py::test_other_engines_keep_the_window_under_a_limit_on_loads",

@@ -50,6 +50,7 @@ class Launch:
         has_foreign_scheduler: Whether ``--scheduler-cls`` is not derived from vLLM's class.
         has_other_connector: Whether a ``MultiConnector`` has another connector beside this one.
         why_load_async: Why the engine ignores that option ``load_async`` is false.
+        load_limits: vLLM's flags that limit asynchronous loads, if ``load_async`` is false.
         drops_answers: Whether the engine ignores that option ``save_decode_cache`` is true.
         private_pools: Set if several engines of this host could share a pool, and do not.
     """
@@ -72,6 +73,7 @@ class Launch:
     has_fault_tolerance: bool = False
     has_other_connector: bool = False
     why_load_async: str | None = None
+    load_limits: Sequence[str] = ()
     drops_answers: bool = False
     private_pools: PrivatePools | None = None
 
@@ -196,10 +198,17 @@ def _scheduler(launch: Launch) -> Advice | None:
 
 
 def _load_mode(launch: Launch) -> Advice | None:
-    if launch.why_load_async is None:
+    if launch.why_load_async is not None:
+        why, _, fix = launch.why_load_async.partition("; ")
+        what = f"option load_async is false and is ignored: {why}"
+        return Advice(what, fix or "remove the option")
+    if not launch.load_limits:
         return None
-    why, _, fix = launch.why_load_async.partition("; ")
-    return Advice(f"option load_async is false and is ignored: {why}", fix or "remove the option")
+    return Advice(
+        f"option load_async is false, so {' and '.join(launch.load_limits)} cannot limit umbp's "
+        "loads",
+        "remove the option",
+    )
 
 
 def _answers(launch: Launch) -> Advice | None:

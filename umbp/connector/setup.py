@@ -47,6 +47,7 @@ from umbp.connector.scheduler.side import SchedulerSide
 from umbp.connector.start.config import ConnectorConfig
 from umbp.connector.start.support import (
     frees_wait_for_steps,
+    load_limits,
     warn_of_pruning,
     why_load_async,
 )
@@ -282,11 +283,11 @@ def open_reports(
 
 def load_async(wanted: bool, vllm_config: Any, kv_cache_config: Any) -> bool:
     """Returns True if this engine requires asynchronous loads. Otherwise returns ``wanted``."""
-    reason = None if wanted else why_load_async(vllm_config, kv_cache_config)
-    if reason is None:
-        return wanted
-    log_advice(Launch(why_load_async=reason))
-    return True
+    if wanted:
+        return True
+    reason = why_load_async(vllm_config, kv_cache_config)
+    log_advice(Launch(why_load_async=reason, load_limits=load_limits(vllm_config)))
+    return reason is not None
 
 
 def blocks_per_unit(vllm_config: Any, kv_cache_config: Any, hash_tokens: int) -> float:

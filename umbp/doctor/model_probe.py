@@ -17,7 +17,12 @@ from umbp.connector.kv.layout import kv_memory
 from umbp.connector.kv.pool_sizes import PoolSizes
 from umbp.connector.kv.topology import RankKV, Topology
 from umbp.connector.start.config import read_options
-from umbp.connector.start.support import check_supported, why_load_async, why_states_are_wrong
+from umbp.connector.start.support import (
+    check_supported,
+    load_limits,
+    why_load_async,
+    why_states_are_wrong,
+)
 from umbp.connector.vllm_compat import blocks_of_longest_request, dry_run
 from umbp.connector.vllm_compat.pipeline import writes_states_late
 from umbp.connector.vllm_compat.pretend_gpu import pretend_gpu
@@ -120,6 +125,7 @@ def _launch(vllm_config: Any, caches: Any, raw_options: Mapping[str, Any]) -> La
     options = read_options(raw_options)[0]
     return Launch(
         why_load_async=None if options.load_async else why_load_async(vllm_config, caches),
+        load_limits=() if options.load_async else load_limits(vllm_config),
         drops_answers=options.save_decode_cache and writes_states_late(vllm_config, caches),
     )
 

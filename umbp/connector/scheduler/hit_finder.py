@@ -33,7 +33,8 @@ class HitFinder:
     def may_load(self, request: Request) -> bool:
         """Implements ``may_load_async``: returns whether umbp might find KV for this request.
 
-        If vLLM limits the number of loads, such requests wait in a separate queue.
+        If vLLM limits the number of loads, such requests wait in a separate queue, and may load
+        while the batch is full. ``vllm_compat/window.py`` extends the admission window to it.
         """
         return (
             self._options.load_async

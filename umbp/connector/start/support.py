@@ -181,6 +181,16 @@ def refuse_weight_updates(vllm_config: Any, backend_name: str, *, is_shared: boo
         )
 
 
+def load_limits(vllm_config: Any) -> list[str]:
+    """Returns the flags with which this engine limits asynchronous loads. vLLM 0.34 began them."""
+    config = vllm_config.scheduler_config
+    limits = {
+        "--max-num-inflight-kv-loads": getattr(config, "max_num_inflight_kv_loads", None),
+        "--max-async-kv-loads-per-step": getattr(config, "max_async_kv_loads_per_step", None),
+    }
+    return [flag for flag, limit in limits.items() if limit]
+
+
 def why_load_async(vllm_config: Any, kv_cache_config: Any) -> str | None:
     """Returns why this engine must load KV between steps. None: it may also load KV within a step.
 
