@@ -50,9 +50,9 @@ Plain data that umbp creates itself needs no row, such as an event or a simulate
 ## Faults of vLLM's own cache
 
 These give wrong tokens without umbp, too. But umbp would store the wrong KV, so that it outlives a
-reset and reaches other engines. `tests/cases/test_vllm_faults.py` shows the first three on
-vLLM's scheduler, without a connector. If a release fixes one, its test fails in `make next`,
-and names the patch that is needless.
+reset and reaches other engines. `tests/cases/test_vllm_faults.py` shows all but the fourth
+and the fifth on vLLM's scheduler, without a connector. If a release fixes one, its test fails in
+`make next`, and names the patch that is needless.
 
 1. **Before 0.36, vLLM copies a block before it is filled.** A hit ends inside a block of the same
    step, and the copy runs before the forward pass. On CUDA, one form fails the assertion "Chained
@@ -71,8 +71,18 @@ and names the patch that is needless.
    and never if the request has ended by then. umbp drops the hash of a state from an answer's
    latest step. `tests/cases/test_unfilled_blocks.py` shows the fault in the simulator, whose stages
    follow vLLM's source; no real engine has shown it.
+6. **Before 0.33, streaming input leaves KV under the hash of other tokens.** vLLM drops an answer's
+   last token, and puts the prompt's next piece there. 0.31 keeps the hash that covers the dropped
+   token. 0.31 and 0.32 also keep the KV of accepted drafts after the answer's end, and skip as many
+   tokens of the piece. umbp deletes that hash, and lets vLLM compute those tokens.
+7. **Streaming input goes on from a wrong recurrent state.** With asynchronous scheduling, a step
+   under way has already added the dropped token to the state. With a drafter, the model runner
+   forgets which state was accepted; only its source shows this. umbp gives the prompt's later
+   blocks hashes that no other request has, and stores none of them. The prompt's own answers stay
+   wrong.
 
-`connector/vllm_compat/unfilled.py` has the rule for all but the third.
+In `connector/vllm_compat`, `streaming.py` has the rules for the last two, and `unfilled.py` has
+those for the others that umbp does not refuse.
 
 vLLM can also hang beside any connector that loads. With asynchronous scheduling, it keeps the
 blocks of its copies until a step has computed, also if that step needs them. umbp frees them.

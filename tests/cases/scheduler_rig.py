@@ -215,7 +215,8 @@ class Rig:
 
     def add(
         self, name: str, tokens: Sequence[int], *, outputs: int = 1, salt: str | None = None,
-        headers: dict[str, str] | None = None, priority: int = 0, lora: int = 0, **sampling: Any,
+        headers: dict[str, str] | None = None, priority: int = 0, lora: int = 0,
+        resumable: bool = False, **sampling: Any,
     ) -> Request:  # fmt: skip
         """Adds a request that generates ``outputs`` tokens."""
         parameters = SamplingParams(
@@ -231,6 +232,7 @@ class Rig:
             priority=priority,
             lora_request=LoRARequest(f"tenant {lora}", lora, f"tenant {lora}") if lora else None,
             block_hasher=self._hasher,
+            resumable=resumable,
         )
         self.scheduler.add_request(request)
         self.requests[name] = request

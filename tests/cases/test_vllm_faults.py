@@ -14,6 +14,7 @@ from vllm.v1.outputs import KVConnectorOutput
 from umbp.connector.vllm_compat.engine import preempts_failed_loads
 from umbp.sim.models import EngineOptions, ModelKind, sim_model
 from umbp.sim.releases import vllm_is_before
+from umbp.sim.workers import runner_output
 
 pytestmark = pytest.mark.oldest
 
@@ -114,3 +115,41 @@ def test_vllm_never_starts_a_prompt_whose_own_hit_ends_just_before_a_state_block
     vllm.add("again", range(41))
     steps = [vllm.step().num_scheduled_tokens for _ in range(4)]
     assert not any(steps), "vLLM has mended this: GroupRules.hit_limit need not leave out a state"
+
+
+def test_only_vllm_0_31_keeps_the_hash_of_a_token_that_streaming_input_replaces():
+    vllm = bare()
+    vllm.add("stream", range(100, 107), resumable=True)
+    vllm.step()
+    vllm.add("stream", range(200, 204), resumable=True)
+    vllm.step()
+    hit = vllm.cache.get_computed_blocks(vllm.add("whole", [*range(100, 107), 9, 1]))[1]
+    assert (hit == 8) == vllm_is_before(0, 32), "streaming.py names the wrong releases"
+
+
+def test_only_an_older_vllm_takes_the_kv_of_drafts_for_that_of_the_next_piece():
+    vllm = bare()
+    stream = vllm.add("stream", range(100, 107), answer=9, stop=[7], resumable=True)
+    vllm.step()
+    stream.spec_token_ids = [7, 8, 8]
+    vllm.scheduler.update_from_output(
+        vllm.plan()[0], runner_output(["stream"], [[7, 8, 8, 8]], None)
+    )
+    vllm.add("stream", range(200, 208), resumable=True)
+    skips_tokens = stream.num_computed_tokens > stream.all_token_ids.index(200)
+    assert skips_tokens == vllm_is_before(0, 33), "streaming.py names the wrong releases"
+
+
+def test_vllm_goes_on_with_a_streaming_prompt_from_a_state_that_has_the_dropped_token():
+    vllm = bare(kind=ModelKind.HYBRID, num_blocks=40, async_scheduling=True, match_unit=None)
+    stream = vllm.add("stream", range(100, 105), answer=9, stop=[9], resumable=True)
+    planned = [vllm.plan(), vllm.plan()]
+    assert stream.num_computed_tokens == 6
+    (state,) = vllm.cache.get_blocks("stream").blocks[0]
+    for step in planned:
+        vllm.scheduler.update_from_output(*step)
+    vllm.add("stream", range(200, 202), resumable=True)
+    (resumed,) = vllm.plan()[0].scheduled_new_reqs
+    assert (resumed.num_computed_tokens, resumed.block_ids[0]) == (5, [state.block_id]), (
+        "vLLM has mended this: streaming.py need not hide such prompts"
+    )

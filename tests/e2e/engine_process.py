@@ -234,6 +234,19 @@ def load_mori(_: Engine | None) -> None:
     mori_library.load_mori(default_read_lease_ms=1)
 
 
+def schedule_asynchronously(_: Engine | None) -> None:
+    """As on a GPU. vLLM's platform for CPUs turns this off."""
+    from vllm.platforms import current_platform
+
+    kind, check = type(current_platform), current_platform.check_and_update_config
+
+    def check_and_turn_on(config):
+        check(config)
+        config.scheduler_config.async_scheduling = True
+
+    kind.check_and_update_config = staticmethod(check_and_turn_on)
+
+
 def _come_to_rest(engine: Engine) -> tuple[list[str], dict[str, int]]:
     engine.set_faults()
     engine.abort_all()

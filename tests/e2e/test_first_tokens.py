@@ -3,6 +3,7 @@
 
 import pytest
 from engine import EngineSettings, full_blocks, prompt
+from engine_process import schedule_asynchronously
 from model_changes import write_adapter
 
 from umbp.sim.releases import vllm_is_before
@@ -17,19 +18,6 @@ SAMPLINGS = [
     # In chunks. On a CPU, vLLM's first runner cannot do that with a seed.
     (300, {"temperature": 0, "prompt_logprobs": 1}),
 ]
-
-
-def schedule_asynchronously(_):
-    """As on a GPU. vLLM's platform for CPUs turns this off."""
-    from vllm.platforms import current_platform
-
-    kind, check = type(current_platform), current_platform.check_and_update_config
-
-    def check_and_turn_on(config):
-        check(config)
-        config.scheduler_config.async_scheduling = True
-
-    kind.check_and_update_config = staticmethod(check_and_turn_on)
 
 
 def steps_under_way(engine):

@@ -21,6 +21,7 @@ QUEUE_ORDER: Final = "tests/cases/test_queue_order.py"
 FILLS: Final = "tests/unit/connector/test_load_fills.py"
 GPU_BLOCKS: Final = "tests/cases/test_gpu_blocks.py"
 UNFILLED: Final = "tests/cases/test_unfilled_blocks.py"
+STREAMING: Final = "tests/cases/test_streaming_input.py"
 PROMISES: Final = "tests/cases/test_promises.py"
 FINDINGS: Final = "tests/property/test_soak_findings.py"
 NO_HARM: Final = "tests/property/test_no_harm.py"
@@ -887,15 +888,15 @@ MUTANTS: Final = (
     ),
     Mutant(
         "a pool never counts as short",
-        "umbp/connector/scheduler/prefixes.py",
-        "self._short_until = self._mode.now + _SHORT_REQUESTS",
+        "umbp/connector/scheduler/short_pool.py",
+        "self._end_number = self._mode.now + SHORT_REQUESTS",
         "pass",
         (f"{OVERLOAD}::test_a_queue_gets_the_room_of_running_prompts",),
     ),
     Mutant(
         "every pool counts as short",
-        "umbp/connector/scheduler/prefixes.py",
-        "self._mode.now < self._short_until and ",
+        "umbp/connector/scheduler/short_pool.py",
+        "self._mode.now < self._end_number and ",
         "",
         (f"{OVERLOAD}::test_a_pool_with_room_gets_each_block_once_under_a_queue",),
     ),
@@ -3427,6 +3428,48 @@ MUTANTS: Final = (
         "if event.reusable_tokens is not None:",
         "if False:",
         (f"{REUSABLE}::test_a_later_piece_of_a_streaming_prompt_may_bring_the_video",),
+    ),
+    Mutant(
+        "streaming input: the hash of a replaced token stays",
+        "umbp/connector/vllm_compat/streaming.py",
+        "del request.block_hashes[request.num_computed_tokens // unit_tokens :]",
+        "pass",
+        (f"{STREAMING}::test_both_ways_to_go_on_from_an_answer_get_right_kv",),
+    ),
+    Mutant(
+        "streaming input: the KV of drafts counts for the next piece",
+        "umbp/connector/vllm_compat/streaming.py",
+        "min(request.num_computed_tokens, request.num_tokens - 1)",
+        "request.num_computed_tokens",
+        (f"{STREAMING}::test_drafts_after_the_end_of_an_answer_leave_no_kv",),
+    ),
+    Mutant(
+        "streaming input: a step under way spoils no state",
+        "umbp/connector/vllm_compat/streaming.py",
+        "is_wrong = request.num_in_flight_tokens or (",
+        "is_wrong = (",
+        (f"{STREAMING}::test_only_blocks_after_a_wrong_state_are_kept_from_other_requests",),
+    ),
+    Mutant(
+        "streaming input: drafts spoil no state",
+        "umbp/connector/vllm_compat/streaming.py",
+        "has_drafter and request.num_output_tokens > 1",
+        "False",
+        (f"{STREAMING}::test_only_blocks_after_a_wrong_state_are_kept_from_other_requests",),
+    ),
+    Mutant(
+        "streaming input: the blocks after a wrong state keep their hashes",
+        "umbp/connector/vllm_compat/streaming.py",
+        "return [*new[:first], *private]",
+        "return new",
+        (f"{STREAMING}::test_only_blocks_after_a_wrong_state_are_kept_from_other_requests",),
+    ),
+    Mutant(
+        "streaming input: the blocks after a wrong state are stored",
+        "umbp/connector/scheduler/reusable.py",
+        "return min(end, private)",
+        "return end",
+        (f"{STREAMING}::test_only_blocks_after_a_wrong_state_are_kept_from_other_requests",),
     ),
     Mutant(
         "reusable KV: a video's start token is restored",

@@ -52,11 +52,11 @@ class BareScheduler:
             )
         self.cache, self._hasher = self.scheduler.kv_cache_manager, model.hasher
 
-    def add(self, name, prompt, answer=1, priority=0):
-        sampling = SamplingParams(max_tokens=answer, ignore_eos=True)
-        request = Request(
-            name, list(prompt), sampling, None, priority=priority, block_hasher=self._hasher
-        )
+    def add(self, name, prompt, answer=1, priority=0, *, stop=(), **fields):
+        """Every sampled token is 9. ``fields`` has further arguments of vLLM's ``Request``."""
+        sampling = SamplingParams(max_tokens=answer, ignore_eos=True, stop_token_ids=list(stop))
+        fields |= {"priority": priority, "block_hasher": self._hasher}
+        request = Request(name, list(prompt), sampling, None, **fields)
         self.scheduler.add_request(request)
         return request
 

@@ -63,6 +63,7 @@ ON_EVERY_RELEASE: Final = (
     "tests/e2e/test_first_tokens.py",
     "tests/e2e/test_engine_points.py",
     "tests/e2e/test_engine_drafter.py",
+    "tests/e2e/test_engine_streaming.py",
 )
 """The exceptions: they show that umbp works with a release's model runner and KV layouts."""
 MORI_ON_NEWEST: Final = (

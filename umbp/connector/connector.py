@@ -75,6 +75,7 @@ from umbp.connector.vllm_compat.running import (
 )
 from umbp.connector.vllm_compat.scheduler import VllmScheduler
 from umbp.connector.vllm_compat.step_watch import watch_steps
+from umbp.connector.vllm_compat.streaming import guard_streaming_prompts
 from umbp.connector.vllm_compat.unfilled import UnfilledBlocks
 from umbp.connector.worker.changes import ModelWatch
 from umbp.connector.worker.disk_speed import DiskSpeedWatch
@@ -287,7 +288,9 @@ class UMBPConnector(KVConnectorBase_V1, SupportsHMA):
         late_tokens = late_state_tokens(self._vllm_config, self._kv_cache_config)
         self._unfilled = UnfilledBlocks(kv_cache_manager, late_tokens)
         self._patches.callback(self._unfilled.close)
+        self._patches.enter_context(guard_streaming_prompts(kv_cache_manager, self._vllm_config))
         scheduler = VllmScheduler.calling(kv_cache_manager, self._vllm_config)
+        self._patches.enter_context(scheduler.extend_window())
         full_groups = {one.index for one in rules.groups if one.is_full}
         local_hits = scheduler.local_hits(self, full_groups)
         pause = self._patches.enter_context(contextlib.closing(VllmPause()))

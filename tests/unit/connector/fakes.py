@@ -62,6 +62,7 @@ class FakeRequest:
     num_output_placeholders: int = 0
     max_tokens: int = 64
     kv_transfer_params: dict[str, Any] | None = None
+    resumable: bool = False
     kv_hints: object = None
     lora_request: Any = None
     cache_salt: str | None = None

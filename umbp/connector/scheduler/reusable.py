@@ -13,6 +13,7 @@ import attrs
 
 from umbp.connector.scheduler.views import Request
 from umbp.connector.vllm_compat.positions import Positions, hash_image_apart, is_hashed_apart
+from umbp.connector.vllm_compat.streaming import private_from_tokens
 
 ALL: Final = sys.maxsize
 
@@ -36,6 +37,12 @@ class ReusableKv:
 
     def end_tokens(self, request: Request) -> int:
         """Returns where a request's reusable KV ends. Call this before the request computes."""
+        end = self._end_by_positions(request)
+        if request.resumable and (private := private_from_tokens(request)) is not None:
+            return min(end, private)
+        return end
+
+    def _end_by_positions(self, request: Request) -> int:
         items = request.mm_features
         if self.is_shifted(request):
             return 0

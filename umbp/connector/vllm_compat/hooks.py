@@ -92,6 +92,7 @@ _LAZY: Final = "cases/test_lazy_offload.py"
 _SEARCH: Final = "unit/connector/test_groups.py"
 _FILLS: Final = "unit/connector/test_load_fills.py"
 _UNFILLED: Final = "cases/test_unfilled_blocks.py"
+_STREAMING: Final = "cases/test_streaming_input.py"
 _IDENTITY: Final = "e2e/test_engine_identity.py"
 _ADAPTERS: Final = "cases/test_adapter_changes.py"
 _WRITERS: Final = "unit/connector/identity/test_weight_writers.py"
@@ -104,6 +105,7 @@ _IN_LORA: Final = f"{_HERE}lora.py"
 _IN_GROUPS: Final = "connector/kv/groups.py"
 _IN_MANAGER: Final = f"{_HERE}manager.py"
 _IN_UNFILLED: Final = f"{_HERE}unfilled.py"
+_IN_STREAMING: Final = f"{_HERE}streaming.py"
 _IN_DRY_RUN: Final = f"{_HERE}dry_run.py"
 _IN_PRETEND: Final = f"{_HERE}pretend_gpu.py"
 
@@ -115,8 +117,12 @@ _ASK_SEARCH: Final = "a search for hits that takes a pool and groups, and counts
 _ASK_WEIGHTS: Final = "a call of the connector before any weight changes"
 _ASK_RESTART: Final = "a way for a connector to reject a request's step, before its token counts"
 _ASK_FILLED: Final = "a cache that takes a block only after something has filled it"
+_ASK_PIECE: Final = "nothing: vLLM 0.33 takes back all that follows the kept tokens"
+_ASK_STATE: Final = "a streaming prompt that goes on from the state of its kept tokens"
 _ASK_QUEUE: Final = "a way to free blocks at their former place in the queue"
 
+_APPEND_PIECE: Final = "append the next piece of a streaming prompt where its answer ends"
+_HIDE_STATE: Final = "keep a streaming prompt's wrong recurrent state from other requests"
 _DROP_LATE: Final = "drop the hash of a state that earlier pipeline stages may not write"
 
 # fmt: off
@@ -168,6 +174,14 @@ HOOKS: Final = (
          "cases/test_places.py", Stake.HITS,
          fields="running num_waiting_for_streaming_input max_num_active_reqs "
                 "max_num_scheduled_tokens policy lora_config"),
+    Hook(_SCHEDULER, "keep the admission window working under a limit on loads",
+         "cases/test_queue_order.py", Stake.HITS,
+         replaces="_reorder_waiting_by_cached_prefix _next_waiting_queue", writes="waiting",
+         fields="async_kv_waiting scheduler_config", since=(0, 34), where=f"{_HERE}window.py",
+         ask="a window that also sorts the requests that may load"),
+    Hook(_SCHEDULER, "leave places and LoRA slots to those whom the window prefers",
+         "cases/test_queue_order.py", Stake.HITS, fields="cache_aware_window cache_aware_threshold",
+         since=(0, 34)),
     Hook(_CORE, "store the last blocks before a shutdown",
          "e2e/test_last_stores.py", Stake.HITS, replaces="shutdown", finds="EngineCore",
          calls="is_sleeping", fields="scheduler step_fn batch_queue", where=f"{_HERE}last_steps.py",
@@ -212,6 +226,14 @@ HOOKS: Final = (
          since=(0, 35), need=Need.OPTIONAL, where=_IN_UNFILLED, ask=_ASK_FILLED),
     Hook("v1.core.kv_cache_utils.KVCacheBlock", "see how many tokens a block's hash covers",
          _UNFILLED, Stake.TOKENS, fields="block_hash_num_tokens"),
+    Hook(_SCHEDULER, _APPEND_PIECE, _STREAMING, Stake.TOKENS, replaces="_update_request_as_session",
+         until=(0, 32), where=_IN_STREAMING, ask=_ASK_PIECE),
+    Hook(_REQUEST, _APPEND_PIECE, _STREAMING, Stake.TOKENS, until=(0, 32), where=_IN_STREAMING,
+         writes="block_hashes num_computed_tokens", ask=_ASK_PIECE),
+    Hook(_SCHEDULER, _HIDE_STATE, _STREAMING, Stake.TOKENS, replaces="_handle_stopped_request",
+         finds="_update_request_as_session", where=_IN_STREAMING, ask=_ASK_STATE),
+    Hook(_REQUEST, _HIDE_STATE, _STREAMING, Stake.TOKENS, writes="_block_hasher",
+         fields="resumable num_in_flight_tokens", where=_IN_STREAMING, ask=_ASK_STATE),
     # ---------------------------------------------------------------- resets and failed steps
     Hook(_SCHEDULER, "reset the cache during transfers",
          _RESETS, Stake.TOKENS, replaces="reset_prefix_cache", fields="requests deferred_frees",

@@ -1,0 +1,185 @@
+# SPDX-License-Identifier: Apache-2.0
+"""A prompt that arrives in pieces leaves no wrong KV, neither in the pool nor in vLLM's cache.
+
+The rig checks every number that a step reads. ``test_vllm_faults.py`` has the faults without umbp.
+"""
+
+import contextlib
+from types import SimpleNamespace
+from unittest import mock
+
+import pytest
+from bare_scheduler import BareScheduler
+from scheduler_rig import BLOCK_TOKENS
+
+from umbp.connector.scheduler.reusable import ALL, ReusableKv
+from umbp.connector.vllm_compat import streaming
+from umbp.sim.models import EngineOptions, ModelKind, sim_model
+from umbp.sim.releases import vllm_is_before
+
+pytestmark = pytest.mark.oldest
+
+FIRST, SECOND = list(range(100, 140)), list(range(200, 240))
+
+
+def hit(rig, tokens):
+    """Serves a prompt, and returns how many of its tokens it did not compute."""
+    request = rig.add(f"request {len(rig.requests)}", tokens)
+    computed = 0
+    while not request.is_finished():
+        computed += rig.step().total_num_scheduled_tokens
+    rig.run()
+    return len(tokens) - computed
+
+
+def whole_blocks(tokens):
+    return len(tokens) // BLOCK_TOKENS * BLOCK_TOKENS
+
+
+def end_stream(rig):
+    rig.run()
+    rig.abort("stream")
+    rig.run()
+
+
+def evict_local(rig):
+    """Other prompts take all blocks, so that deferred stores happen, too."""
+    for first in range(2):
+        rig.serve(f"other {len(rig.requests)}", [first, *range(300)])
+    rig.forget_local()
+
+
+@pytest.mark.parametrize("options", [{}, {"lazy_offload": True}, {"asynchronous": True}], ids=str)
+@pytest.mark.parametrize("is_early", [False, True], ids=["late piece", "early piece"])
+@pytest.mark.parametrize("outputs", [7, 8, 9])
+def test_both_ways_to_go_on_from_an_answer_get_right_kv(make_rig, outputs, is_early, options):
+    """Eight tokens fill the third block, and vLLM then replaces its last token."""
+    rig = make_rig(blocks=24, save_decode_cache=True, **options)
+    answer = first_answer(rig, outputs)
+    rig.add("stream", FIRST, outputs=outputs, resumable=True)
+    if not is_early:
+        rig.run()
+    rig.add("stream", SECOND, resumable=True)
+    end_stream(rig)
+    whole, streamed = [*FIRST, *answer, 1, 2], [*FIRST, *answer[:-1], *SECOND]
+    evict_local(rig)
+    assert hit(rig, streamed) == whole_blocks(streamed)
+    rig.forget_local()
+    assert hit(rig, whole) == whole_blocks([*FIRST, *answer[:-1]])
+    rig.check_at_rest()
+
+
+def first_answer(rig, outputs):
+    """Returns the answer to the first piece. The salt keeps its KV from the other requests."""
+    return rig.serve("alone", FIRST, outputs=outputs, salt="alone")
+
+
+def test_a_hit_in_vllms_cache_stores_nothing_that_builds_on_a_replaced_token(make_rig):
+    rig = make_rig()
+    whole = [*FIRST, *first_answer(rig, 8), *range(40)]
+    rig.add("stream", FIRST, outputs=8, resumable=True)
+    rig.add("stream", SECOND, resumable=True)
+    end_stream(rig)
+    assert hit(rig, whole) == 2 * BLOCK_TOKENS
+    rig.forget_local()
+    assert hit(rig, whole) == whole_blocks(whole)
+    rig.check_at_rest()
+
+
+def test_a_preempted_prompt_restores_nothing_under_the_hash_of_a_replaced_token(make_rig):
+    rig = make_rig()
+    answer = first_answer(rig, 8)
+    rig.serve("whole", [*FIRST, *answer, *SECOND[1:], 1])
+    stream = rig.add("stream", FIRST, outputs=8, resumable=True)
+    rig.run()
+    rig.add("stream", SECOND, outputs=4, resumable=True)
+    rig.step()
+    assert rig.scheduler.reset_prefix_cache(reset_running_requests=True)
+    end_stream(rig)
+    assert stream.num_preemptions
+    rig.check_at_rest()
+
+
+def test_drafts_after_the_end_of_an_answer_leave_no_kv(make_rig):
+    rig, drafts = make_rig(), [7, 8, 9]
+    stream = rig.add("stream", FIRST, outputs=9, resumable=True, stop_token_ids=drafts[:1])
+    rig.step()
+    kept, stream.spec_token_ids = list(stream.all_token_ids), list(drafts)
+
+    def accept_all(_, begin, end, table, samples, forward=rig._forward):
+        drafted = SimpleNamespace(request_id="stream", num_tokens=end, all_token_ids=kept + drafts)
+        return drafts + forward(drafted, begin, end, table, samples)
+
+    with mock.patch.object(rig, "_forward", accept_all):
+        assert rig.step().num_scheduled_tokens == {"stream": 4}
+    rig.add("stream", SECOND, resumable=True)
+    end_stream(rig)
+    rig.forget_local()
+    assert hit(rig, [*kept, *SECOND]) == whole_blocks([*kept, *SECOND])
+    rig.check_at_rest()
+
+
+@contextlib.contextmanager
+def guarded(*, has_drafter=False, **options):
+    """vLLM's scheduler with only these patches. A hybrid has blocks of 8, and a match unit of 2."""
+    vllm = BareScheduler(sim_model(EngineOptions(num_blocks=80, step_tokens=96, **options)))
+    config = SimpleNamespace(speculative_config=object() if has_drafter else None)
+    with (
+        mock.patch.object(streaming, "calling_owner", return_value=vllm.scheduler),
+        streaming.guard_streaming_prompts(vllm.cache, config),
+    ):
+        yield vllm
+
+
+def answer_piece(vllm, piece, *, stops):
+    """Plans each step before the last one's result. An answer that ``stops`` has one token."""
+    vllm.add("stream", piece, answer=4, stop=[9] if stops else [], resumable=True)
+    stream, planned = vllm.scheduler.requests["stream"], []
+    while planned or stream.status.name != "WAITING_FOR_STREAMING_REQ":
+        if stream.status.name != "WAITING_FOR_STREAMING_REQ":
+            planned.append(vllm.plan())
+        depth = 2 if vllm.scheduler.scheduler_config.async_scheduling else 1
+        if len(planned) == depth or stream.status.name == "WAITING_FOR_STREAMING_REQ":
+            vllm.scheduler.update_from_output(*planned.pop(0))
+    return stream
+
+
+@pytest.mark.parametrize(
+    ("kind", "runs_ahead", "stops", "has_drafter", "end_tokens"),
+    [
+        (ModelKind.HYBRID, True, True, False, 21),
+        (ModelKind.HYBRID, False, False, True, 24),
+        # vLLM plans no step beyond ``max_tokens``, and the first token follows no draft.
+        (ModelKind.HYBRID, True, False, False, ALL),
+        (ModelKind.HYBRID, False, True, True, ALL),
+        (ModelKind.HYBRID, False, False, False, ALL),
+        # The next piece overwrites the KV of attention.
+        (ModelKind.DENSE, True, True, True, ALL),
+        (ModelKind.WINDOW, True, True, True, ALL),
+    ],
+)
+def test_only_blocks_after_a_wrong_state_are_kept_from_other_requests(
+    kind, runs_ahead, stops, has_drafter, end_tokens
+):
+    with guarded(kind=kind, async_scheduling=runs_ahead, has_drafter=has_drafter) as vllm:
+        for piece in (range(100, 121), range(200, 230), range(300, 320)):
+            stream = answer_piece(vllm, piece, stops=stops)
+        same = vllm.add("same", stream.all_token_ids)
+        unit = vllm.cache.block_pool.hash_block_size
+        shared = min(end_tokens, stream.num_tokens) // unit
+        assert len(stream.block_hashes) == len(same.block_hashes)
+        assert stream.block_hashes[:shared] == same.block_hashes[:shared]
+        assert set(stream.block_hashes[shared:]).isdisjoint(same.block_hashes)
+        assert vllm.cache.get_computed_blocks(same)[1] <= end_tokens
+        assert ReusableKv().end_tokens(stream) == end_tokens
+
+
+@pytest.mark.skipif(vllm_is_before(0, 35), reason="hashes cover no tokens after their block")
+@pytest.mark.parametrize("length", range(20, 24))
+def test_a_hash_that_looks_ahead_to_a_replaced_token_gives_no_hit_on_that_token(length):
+    """vLLM keeps such a hash, but all blocks after it name the new token, so umbp needs no rule."""
+    with guarded(hash_lookahead_tokens=2) as vllm:
+        whole = list(answer_piece(vllm, range(100, 100 + length), stops=False).all_token_ids)
+        answer_piece(vllm, range(200, 230), stops=False)
+        other = vllm.add("whole", [*whole, *range(201, 230)])
+        assert 0 < vllm.cache.get_computed_blocks(other)[1] < len(whole)
