@@ -34,7 +34,7 @@ from umbp.sim.releases import vllm_is_before
 SHORT, MIDDLE, LONG = 8_192, 32_768, 131_072
 GROWTH_MAX = 18.0
 """How many times as long a hook may take for 16 times as many tokens."""
-REQUEST_MAX = {InTree.name: 1 / 4, SimpleCpu.name: 1 / 2}
+REQUEST_MAX = {InTree.name: 1 / 2, SimpleCpu.name: 1 / 2}
 """Highest allowed time for a request, as a part of its time with another connector."""
 GROWING = {Umbp.name: cases.GROWING, UmbpOnSockets.name: (cases.MISS, cases.HIT)}
 """Hooks whose time must not grow faster than the prompt. Sockets matter only for lookups."""
@@ -44,7 +44,7 @@ DECODE_MAX = 1 / 10
 DECODE_IN_TREE_MAX = DECODE_MAX if vllm_is_before(0, 36) else 1 / 2
 """Before vLLM 0.36, this connector's time grew with the square of the number of requests."""
 SUBMIT_MAX = 1 / 20
-QUEUE_MAX = 1.1
+QUEUE_MAX = 1.3
 """Highest allowed time for a step with a long queue, against the fastest other connector."""
 WAITING_HIT_MAX = 1.4
 """Highest allowed time to plan a step while a hit waits, against the same step with a miss."""

@@ -87,7 +87,7 @@ def made_up(plane: ModuleType, cases: ModuleType, long_us: float = 170.0) -> Any
         name: {part: [part_us] for part in cases.REQUEST_PARTS} | {cases.AGAIN: [again_us]}
         for name, part_us, again_us in (
             ("SimpleCPUOffload", 20.0, 600.0),
-            ("v1/umbp", 40.0, 700.0),
+            ("v1/umbp", 20.0, 700.0),
             ("Offloading", 1.0, 500.0),
         )
     }
@@ -123,7 +123,7 @@ def test_a_waiting_hit_is_judged_against_a_miss(plane, cases, hit_us, count):
 
 def test_every_target_can_be_missed(plane: ModuleType, cases: ModuleType) -> None:
     results = made_up(plane, cases, long_us=181.0)
-    results.requests[1, 1, plane.SHORT]["v1/umbp"][cases.HIT] = [39.0]
+    results.requests[1, 1, plane.SHORT]["v1/umbp"][cases.HIT] = [19.0]
     results.requests[1, 1, plane.SHORT]["SimpleCPUOffload"][cases.STORE] = [19.0]
     results.decode["umbp"][cases.DECODE] = [11.0]
     results.requests[1, 1, plane.SHORT]["umbp"][cases.AGAIN] = [5.1]
@@ -131,7 +131,7 @@ def test_every_target_can_be_missed(plane: ModuleType, cases: ModuleType) -> Non
     assert len(missed(plane, results)) == 5 + len(cases.GROWING) + 2
 
 
-@pytest.mark.parametrize(("step_us", "count"), [(109.0, 0), (111.0, 1)])
+@pytest.mark.parametrize(("step_us", "count"), [(129.0, 0), (131.0, 1)])
 def test_a_long_queue_is_judged_against_the_fastest_other_connector(plane, cases, step_us, count):
     results = made_up(plane, cases)
     results.queue.update({"umbp": [step_us], "umbp, in process": [1.0], "a": [500.0], "b": [100.0]})
