@@ -5,16 +5,21 @@ on:
   push:
     branches: [main]
   pull_request:
+  schedule:
+    - cron: "17 2 * * 0"  # On Sundays.
+  workflow_dispatch:
 
 permissions:
   contents: read
 
 concurrency:
-  group: ${{ github.workflow }}-${{ github.ref }}
+  # With the event in its name, no push waits for the weekly run or replaces it.
+  group: ${{ github.workflow }}-${{ github.event_name }}-${{ github.ref }}
   cancel-in-progress: ${{ github.event_name == 'pull_request' }}
 
 jobs:
   ci:
+    if: github.event_name == 'push' || github.event_name == 'pull_request'
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     steps:
@@ -34,6 +39,41 @@ jobs:
       # Tests between hosts make network namespaces, which only root may do.
       - name: Run .ci/run
         run: sudo env "PATH=$PATH" "LD_LIBRARY_PATH=$LD_LIBRARY_PATH" .ci/run
+      - uses: actions/upload-artifact@v5
+        if: failure()
+        with:
+          name: logs
+          path: .envs/logs
+          include-hidden-files: true
+
+  test-all:
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    runs-on: ubuntu-24.04
+    timeout-minutes: 350  # It takes up to three hours on two cores. GitHub allows six.
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0
+          persist-credentials: false
+      # vLLM's images have Python 3.14. The last one becomes `python3`.
+      - uses: actions/setup-python@v6
+        with:
+          python-version: |
+            3.10
+            3.14
+            3.12
+      - name: Make room for three environments and all releases of vLLM
+        run: >-
+          sudo rm -rf /usr/local/lib/android /usr/share/dotnet /usr/local/.ghcup
+          /opt/hostedtoolcache/CodeQL
+      - name: Install Prometheus for tests/ops
+        run: |
+          sudo apt-get update
+          sudo apt-get install --yes --no-install-recommends prometheus
+      - name: Run make test-all
+        run: >-
+          sudo env "PATH=$PATH" "LD_LIBRARY_PATH=$LD_LIBRARY_PATH" UMBP_REQUIRE_HOSTS=1
+          PIP_NO_CACHE_DIR=1 make test-all REQUIRE="mori plain newest image"
       - uses: actions/upload-artifact@v5
         if: failure()
         with:

@@ -20,11 +20,13 @@ from masters import Master
 
 from umbp.backends.mori.server.address import parse_address
 
-pytestmark = pytest.mark.xslow
+pytestmark = pytest.mark.slow
 
 AGENTS, TURNS, FIRST_TOKENS, ADDED_TOKENS = 16, 4, 800, 32
 POOL_SHARE = 10 / AGENTS
 COMPUTED_MAX = 0.65
+IN_CI = "llama", "memory, lru"
+"""An LRU pool needs both the holds and their renewals."""
 
 _STEPS = {"max_num_seqs": AGENTS, "max_model_len": 1024}
 MODELS = {
@@ -126,13 +128,16 @@ def pool(request, tmp_path):
 
 def _cases():
     own = ("memory, lru", "memory, disk", "shared", "shared, disk")
-    yield from (("llama", name) for name in own)
-    yield from ((hybrid.name, name) for hybrid in (QWEN, GEMMA) for name in own[::2])
+    for case in (
+        *(("llama", name) for name in own),
+        *((hybrid.name, name) for hybrid in (QWEN, GEMMA) for name in own[::2]),
+    ):
+        yield pytest.param(*case, marks=() if case == IN_CI else pytest.mark.xslow)
     for case in (
         *(("llama", name) for name in ("embedded", "standalone", "distributed")),
         *((hybrid.name, "embedded") for hybrid in (QWEN, GEMMA)),
     ):
-        yield pytest.param(*case, marks=pytest.mark.mori)
+        yield pytest.param(*case, marks=(pytest.mark.mori, pytest.mark.xslow))
 
 
 @pytest.mark.parametrize(("model", "name"), list(_cases()))

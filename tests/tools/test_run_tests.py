@@ -3,6 +3,7 @@
 
 import json
 import os
+import re
 import runpy
 import shutil
 import subprocess
@@ -12,6 +13,7 @@ from pathlib import Path
 import pytest
 import yaml
 from _pytest.mark.expression import Expression
+from old_releases import since
 from selection import NOT_BY_DEFAULT, ONLY_BY_NAME, asks_for
 from setup_env import layout, vllm_release
 from setup_env.runner import IMAGE, PROFILES
@@ -139,6 +141,21 @@ def test_real_engines_restore_in_each_part_of_ci(markers, name, backends):
     tests = (found | {"make test": by_default(markers)})[name]
     restores = [test for test in tests if "e2e" in markers[test] and "restore" in test]
     assert [one for one in backends if not any(one in test for test in restores)] == []
+
+
+@pytest.mark.parametrize(
+    ("name", "words"),
+    [
+        ("slow", ["test_engine_queue.py::"]),
+        ("slow", ["test_shared_holds.py::test_an_engine_whose_worker_polls_but_renews_nothing"]),
+        ("slow", ["test_old_shared.py::", f"[{since('0.11.0')[-1]}"]),
+        ("oldest", ["test_streaming_input.py::"]),
+    ],
+    ids=["a queue", "a hung engine", "the last release", "streaming input"],
+)
+def test_ci_guards(markers, name, words):
+    (part,) = (one for one in parts.of_ci(FOLDERS) if one.name == name)
+    assert any(all(word in test for word in words) for test in selected(markers, part))
 
 
 @pytest.mark.parametrize(
@@ -294,6 +311,16 @@ def test_the_hooks_of_git_use_the_same_ruff():
     pins = {pin for hook in repository["hooks"] for pin in hook["additional_dependencies"]}
     lines = (layout.REQUIREMENTS / "dev.txt").read_text().splitlines()
     assert pins == {line for line in lines if line.startswith("ruff==")}
+
+
+def test_the_weekly_job_runs_all_tests_as_a_release_needs_them():
+    workflow = yaml.safe_load((ROOT / ".github/workflows/ci.yml").read_text())
+    (schedule,) = workflow[True]["schedule"]  # YAML reads the key "on" as a boolean.
+    assert re.fullmatch(r"\d+ \d+ \* \* \d", schedule["cron"])
+    (job,) = (one for one in workflow["jobs"].values() if "'schedule'" in one["if"])
+    command = re.search(r'make test-all REQUIRE="[^"]+"', (ROOT / "CONTRIBUTING.md").read_text())[0]
+    assert any(command in step.get("run", "") for step in job["steps"])
+    assert job["steps"][0]["with"]["fetch-depth"] == 0, "tests would skip the earlier releases"
 
 
 @pytest.mark.skipif(not shutil.which("actionlint"), reason="install conda-forge's actionlint")

@@ -90,7 +90,7 @@ def test_an_engine_that_dies_or_is_stopped_keeps_no_room(host, fate, rank_count)
         until(lambda: has_room(other))
 
 
-@pytest.mark.xslow
+@pytest.mark.slow
 def test_an_engine_whose_worker_polls_but_renews_nothing_keeps_no_room(host):
     short = "from umbp.backends.sharing import holds; holds.LIFETIME_S = 3.0"
     host.serve(64 * BLOCK, program=("-c", f"{short}; import umbp.__main__"))
