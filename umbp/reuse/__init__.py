@@ -5,9 +5,10 @@
 * ``stack.py`` measures how far back each reuse lies, with all answers and with none.
 * ``shadows.py`` decides from these distances whether to store answers.
 * ``answers.py`` knows the answers that have not come back, so that a pool can give them up.
+* ``remnants.py`` keeps a random few of the prompts and answers that the model has forgotten.
 * ``size_judge.py`` decides when the pool is exclusive.
 
-Sizes are numbers of hashes, and the clock counts requests.
+Sizes are numbers of hashes. Requests have numbers, but the evidence on answers ages with blocks.
 """
 
 from umbp.reuse.answers import Dropped

@@ -8,8 +8,10 @@ from typing import Final, NamedTuple
 
 import attrs
 
+from umbp.reuse.remnants import Remnant, Remnants
+
 _HASHES_MAX: Final = 1 << 19
-"""Limits the memory for the hashes of answers, whatever the pool's size."""
+"""How many hashes of answers are known, whatever the pool's size. Older answers leave remnants."""
 
 _CHANGES_MAX: Final = 32
 """Limits the work of one step after the other shadow has taken the lead."""
@@ -17,16 +19,30 @@ _CHANGES_MAX: Final = 32
 
 @attrs.frozen(eq=False)
 class AnswerRecord:
-    """The answer to the request ``number``, up to the last place where a hit can end."""
+    """The answer to the request ``number``, up to the last place where a hit can end.
+
+    Its prompt has ``begin`` hashes. The pool has got the first ``stored`` hashes of both.
+    """
 
     number: int
     hashes: Sequence[Hashable]
     priority: float = 0
+    begin: int = 0
+    stored: float = 0
 
     @property
     def keys(self) -> tuple[Hashable, ...]:
         """Its first block has few of its tokens, so samples may share that one."""
         return self.hashes[0], self.hashes[len(self.hashes) // 4]
+
+    @property
+    def nearly_all(self) -> int:
+        """How many of its hashes must come back, if a hit can end only at its end."""
+        return len(self.hashes) - len(self.hashes) // 8
+
+    def remnant(self, size: int, shared: int) -> Remnant:
+        """Returns ``size`` of its hashes, for a prompt that has the first ``shared`` of them."""
+        return Remnant(self.number, size, min(self.stored, self.begin + shared), self.begin)
 
 
 class Dropped(NamedTuple):
@@ -41,15 +57,18 @@ class Dropped(NamedTuple):
 
 
 class Answers:
-    """It also has answers that were not stored. With ``needs_whole``, no hit ends inside one."""
+    """Has the last ``count_max`` of them, stored or not.
 
-    def __init__(self, *, needs_whole: bool = False) -> None:
-        self._needs_whole = needs_whole
+    With ``needs_whole``, no hit ends inside an answer.
+    """
+
+    def __init__(self, count_max: int, remnants: Remnants, *, needs_whole: bool = False) -> None:
+        self._count_max, self._remnants, self._needs_whole = count_max, remnants, needs_whole
         self._open: OrderedDict[AnswerRecord, None] = OrderedDict()
         self._by_key: dict[Hashable, AnswerRecord] = {}
         self._size = 0
-        # A key of each answer that has come back, with the number of its request.
-        self._back: OrderedDict[Hashable, int] = OrderedDict()
+        # A key of each answer that has come back, for half as many.
+        self._back: OrderedDict[Hashable, None] = OrderedDict()
         # Those that the pool has got, by whether it evicts them first.
         self._stored: tuple[dict[AnswerRecord, None], ...] = {}, {}
 
@@ -65,19 +84,16 @@ class Answers:
         if is_stored:
             self._stored[False][answer] = None
 
-    def take_back(self, new: Sequence[Hashable]) -> tuple[int, int, int]:
-        """Returns the request whose answer is among the ``new`` hashes of a prompt.
-
-        Also returns how many hashes have come back, and how many of these a hit could use.
-        """
+    def take_back(self, new: Sequence[Hashable]) -> tuple[Remnant, int] | None:
+        """Returns what the ``new`` hashes of a prompt have of an answer, and what a hit can use."""
         answer = self._by_key.get(next(filter(self._by_key.__contains__, reversed(new)), None))
         if answer is None:
-            return 0, 0, 0
+            return None
         self._remove(answer)
-        self._back[answer.keys[-1]] = answer.number
+        self._back[answer.keys[-1]] = None
         size = len(set(answer.hashes).intersection(new))
-        is_usable = size >= len(answer.hashes) - len(answer.hashes) // 8 or not self._needs_whole
-        return answer.number, size, size * is_usable
+        is_usable = size >= answer.nearly_all or not self._needs_whole
+        return answer.remnant(size, size), size * is_usable
 
     def take_changes(self, *, drops: bool) -> list[Dropped]:
         """Returns some of the stored answers that the pool should give up, or keep after all."""
@@ -88,15 +104,20 @@ class Answers:
             self._stored[drops][answer] = due.pop(answer)
         return [Dropped(one.number, one.hashes, None if drops else one.priority) for one in answers]
 
-    def forget(self, number: int, room: float) -> None:
-        """Forgets the answers up to a request, and those that a pool of this size cannot have."""
-        while self._back and next(iter(self._back.values())) <= number:
+    def forget(self, room: float) -> None:
+        """Leaves only remnants of the answers beyond its limits, or beyond a pool of this size."""
+        while 2 * len(self._back) > self._count_max:
             self._back.popitem(last=False)
-        while self._open:
-            oldest = next(iter(self._open))
-            if oldest.number > number and self._size <= min(room, _HASHES_MAX):
-                return
-            self._remove(oldest)
+        while len(self._open) > self._count_max or self._size > min(room, _HASHES_MAX):
+            self._remove(oldest := next(iter(self._open)))
+            size = len(oldest.hashes)
+            shared = oldest.nearly_all if self._needs_whole else self._remnants.pick(0, size)
+            self._remnants.add(oldest.hashes[shared - 1], oldest.remnant(size, shared))
+
+    def clear(self) -> None:
+        for outdated in (self._open, self._by_key, self._back, *self._stored):
+            outdated.clear()
+        self._size = 0
 
     def _remove(self, answer: AnswerRecord) -> None:
         del self._open[answer]

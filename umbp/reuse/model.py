@@ -1,8 +1,11 @@
 # SPDX-License-Identifier: Apache-2.0
 """Learns from the requests of an engine which prompts come back, how late, and with which answers.
 
-The model reads only block hashes, and its clock counts requests. It runs once, in the scheduler, so
-all ranks get the same priorities and evict the same blocks. Sizes are numbers of hashes.
+The model reads only block hashes. It runs once, in the scheduler, so all ranks get the same
+priorities and evict the same blocks. Sizes are numbers of hashes.
+
+It remembers the last prompts and answers whole. Remnants of older ones still teach the shadows and
+the horizon. Priorities need whole prompts, so they become those of LRU in a pool that holds more.
 """
 
 import math
@@ -14,12 +17,13 @@ import attrs
 import numpy as np
 
 from umbp.reuse.answers import AnswerRecord, Answers, Dropped
+from umbp.reuse.remnants import Remnant, Remnants
 from umbp.reuse.shadows import Horizon, Shadows
 from umbp.reuse.size_judge import NEARLY, Reuse, SizeJudge
 from umbp.reuse.stack import Queued, TwoStacks
 
 _HISTORY: Final = 8192
-"""How many requests the model remembers."""
+"""How many prompts the model remembers, how many answers, and how many remnants of both."""
 
 _KINDS: Final = 5
 """The kinds of prompts: with 0, 1, 2 to 3, 4 to 7, or more turns before them."""
@@ -43,7 +47,7 @@ _SAMPLE_GAP: Final = 4
 """An equal prompt is another sample if it begins before this many later requests have ended."""
 
 _USUAL_POOL: Final = 16
-"""A pool of unknown size counts as this many times KV memory, until hits or misses show more."""
+"""A pool of unknown size counts as this many times KV memory, until requests show more."""
 
 
 class HitEnds(NamedTuple):
@@ -133,8 +137,6 @@ class _Penalties:
         if not is_sample:
             self._seen[prompt.kind] += prompt.length - prompt.base
             self._requests += 1
-        if prompt.number % _FIT_EVERY == 0:
-            self._fit()
 
     def count_reuse(self, prompt: _Prompt, size: int, pause: int) -> None:
         self._reused[prompt.kind] += size
@@ -152,7 +154,7 @@ class _Penalties:
             self._seen, self._reused = [0.0] * _KINDS, [0.0] * _KINDS
             self._pauses = self._requests = 0.0
 
-    def _fit(self) -> None:
+    def fit(self) -> None:
         seen, reused = np.array(self._seen), np.array(self._reused)
         if reused.any() and seen.any() and self._requests:
             prior = _PRIOR_REQUESTS / self._requests
@@ -180,7 +182,8 @@ class ReuseModel:
         stores_twice: Whether the exclusive mode stores new blocks at once, and again later.
 
     Attributes:
-        now: Number of requests so far. No priority is higher.
+        now: The number of the last request. No priority is higher. Requests without a hash that
+            follow each other share one number.
         reuse: What the last request has reused, at its distance in the real pool.
     """
 
@@ -195,7 +198,8 @@ class ReuseModel:
     ) -> None:
         self._judge = SizeJudge(gpu_size, pool_size, stores_twice)
         self._gpu_size, self._ends = gpu_size, ends or HitEnds()
-        self._horizon = Horizon(pool_size or capacity or _USUAL_POOL * gpu_size, _HISTORY)
+        size = pool_size or capacity
+        self._horizon = Horizon(size or _USUAL_POOL * gpu_size, _HISTORY, is_guess=not size)
         self._shadows = Shadows(self._horizon, pool_size and gpu_size, _HISTORY)
         self._is_own = pool_size > 0
         # Which of the two stacks stands for the real pool.
@@ -203,7 +207,9 @@ class ReuseModel:
         self.now = self._gpu_reset_at = 0
         self.reuse = Reuse()
         self._penalties = _Penalties()
-        self._answers = Answers(needs_whole=self._ends.point_size > 0 or self._ends.has_windows)
+        self._remnants = Remnants(_HISTORY)
+        needs_whole = self._ends.point_size > 0 or self._ends.has_windows
+        self._answers = Answers(_HISTORY, self._remnants, needs_whole=needs_whole)
         self._prompts: deque[_Prompt] = deque()
         self._by_sample: dict[Hashable, _Prompt] = {}
         self._forks: Counter[Hashable] = Counter()
@@ -211,6 +217,8 @@ class ReuseModel:
         self._stack = TwoStacks(_HISTORY)
         # No priority is lower. See ``SizeJudge.spare_size``.
         self._floor = -math.inf
+        # The last request whose prompt has left a remnant, and the share of a penalty that counts.
+        self._forgotten, self._trust = 0, 1.0
 
     @property
     def wants_exclusive(self) -> bool:
@@ -264,10 +272,14 @@ class ReuseModel:
             other_size: The room of states and windows, which no later prompt takes over.
         """
         queued = queued or Queued(self.now, self.now)
-        self.now += 1
+        if not (hashes or answer or other_size):
+            if self._prompts and self._prompts[-1].number == self.now:
+                self._tick()
+            self.reuse = Reuse(footprint=self.reuse.footprint)
+            return self.now
+        self._tick()
         if len(self._prompts) == _HISTORY:
             self._forget(self._prompts.popleft())
-        self._stack.begin(self.now)
         if answer:
             self._has_answers = is_kept
         earlier, known = self._match(hashes)
@@ -279,7 +291,7 @@ class ReuseModel:
         prompt.stored = stored
         if earlier and earlier.is_like(prompt) and queued.began - earlier.number < _SAMPLE_GAP:
             prompt.known, prompt.turn, is_sample = earlier.known, earlier.turn, True
-        self._take_answer(hashes[known:], queued, is_on_gpu=on_gpu > known)
+        self._take_back(hashes[known:], queued, known=known, found=found, on_gpu=on_gpu)
         reuse = self._take_over(prompt, earlier, known, queued, is_sample=is_sample)
         # No pool can have what had not ended when the request arrived.
         if earlier and earlier.number <= queued.arrived and known <= earlier.stored:
@@ -293,6 +305,10 @@ class ReuseModel:
         self._stack.add_answer(self.now, answer_size)
         new = prompt.length - known + other_size
         added = new + answer_size * self._has_answers
+        goes_on = prompt.has_come_back and new + answer_size > 0
+        if reuse.distance <= NEARLY * self._gpu_size and not goes_on:
+            # A flood of requests with one system prompt says nothing about the pauses of others.
+            reuse = Reuse()
         self.reuse = reuse._replace(footprint=self.reuse.footprint + added)
         self._penalties.count_prompt(prompt, is_sample=is_sample)
         self._judge.observe(self.reuse)
@@ -305,16 +321,19 @@ class ReuseModel:
         priority = self._rank(prompt)
         self._shadows.add(new + answer_size, len(answer), was_resumed=was_resumed)
         if answer:
-            record = AnswerRecord(self.now, answer, priority)
+            stored = min(stored, prompt.length + len(answer) * is_kept)
+            record = AnswerRecord(self.now, answer, priority, prompt.length, stored)
             self._answers.add(record, is_stored=is_kept and self._is_own)
-        self._answers.forget(self.now - _HISTORY + 1, self._horizon.size / NEARLY + self._gpu_size)
+        self._answers.forget(self._horizon.size / NEARLY + self._gpu_size)
         return priority
 
     def reset(self) -> None:
         """Forgets all prompts after the pool was emptied. Priorities keep rising."""
         for outdated in (self._prompts, self._by_sample, self._forks, self._commons, self._stack):
             outdated.clear()
-        self._answers.forget(self.now, 0)
+        self._answers.clear()
+        self._remnants.clear()
+        self._forgotten, self._trust = 0, 1.0
         self._shadows.reset()
         self._floor = -math.inf
         self.reuse = Reuse()
@@ -324,6 +343,20 @@ class ReuseModel:
         """Notes that KV memory was emptied, and the pool was not."""
         self._gpu_reset_at = self.now
         self._judge = self._judge.after_gpu_reset(was_exclusive=was_exclusive)
+
+    def _tick(self) -> None:
+        self.now += 1
+        self._stack.begin(self.now)
+        if self.now % _FIT_EVERY:
+            return
+        self._penalties.fit()
+        self._horizon.expire(self.now)
+        # ``umbp size`` ranks prompts for pools of all sizes at once, as if for one without a limit.
+        if self._forgotten and self._horizon.size < math.inf:
+            # Prompts may come back unseen, so a pool of twice the remembered room is plain LRU.
+            distance = self._stack.distance(self._forgotten, self.now, Queued(0, 0))
+            seen = distance[self._has_answers] / self._horizon.size
+            self._trust = min(max(2 * seen - 1, 0.0), 1.0)
 
     def _match(self, hashes: Sequence[Hashable]) -> tuple[_Prompt | None, int]:
         """Returns the past prompt that shares the most hashes with a prompt, and about how many."""
@@ -374,16 +407,28 @@ class ReuseModel:
         if is_telling and lacking > -math.inf and not self._is_own:
             self._horizon.note(self.now, reuse.distance, is_hit=lacking <= self._ends.rounding)
 
-    def _take_answer(self, new: Sequence[Hashable], queued: Queued, *, is_on_gpu: bool) -> None:
-        """Takes an answer that the ``new`` hashes of a prompt bring back out of the stack."""
-        number, size, usable = self._answers.take_back(new)
-        if not size:
-            return
-        if is_on_gpu:
-            self._shadows.insure(usable)
-        else:
-            self._shadows.score(0, usable, self._stack.distance(number, self.now, queued))
-        self._stack.add_answer(number, -size)
+    def _take_back(
+        self, new: Sequence[Hashable], queued: Queued, *, known: int, found: float, on_gpu: float
+    ) -> None:
+        """Takes what the ``new`` hashes of a prompt bring back out of the stack."""
+        parts = [(one, one.size) for one in self._remnants.take_back(new)]
+        if answer := self._answers.take_back(new):
+            parts.append(answer)
+        for part, usable in parts:
+            distance = self._stack.distance(part.number, self.now, queued)
+            # The pool may have what the model has forgotten. ``observe`` knows of all else.
+            if part.number <= min(self._forgotten, queued.arrived):
+                reuse = Reuse(int(part.end - max(known, on_gpu)), distance[self._has_answers])
+                self._note_outcome(reuse, part.end - found)
+            if part.answer_begin is None:
+                self._lift(part.number, part.size, queued)
+                continue
+            if on_gpu > part.answer_begin:
+                self._shadows.insure(usable)
+            else:
+                self._horizon.stretch(distance.with_answers)
+                self._shadows.score(0, usable, distance)
+            self._stack.add_answer(part.number, -part.size)
 
     def _take_over(
         self,
@@ -421,7 +466,7 @@ class ReuseModel:
             self._stack.add_prompt(self.now, common.size)
         return Reuse() if is_sample else reuse
 
-    def _lift(self, number: int, size: int, queued: Queued) -> Reuse:
+    def _lift(self, number: int, size: float, queued: Queued) -> Reuse:
         """Takes hashes from the request that was the last to use them."""
         distance = self._stack.distance(number, self.now, queued)
         self._stack.add_prompt(number, -size)
@@ -429,10 +474,10 @@ class ReuseModel:
         if was_reset or distance.with_answers > NEARLY * self._gpu_size:
             self._shadows.score(size, 0, distance)
         # KV memory keeps nothing across a reset, so such a reuse says nothing about the mode.
-        return Reuse() if was_reset else Reuse(size, distance[self._has_answers])
+        return Reuse() if was_reset else Reuse(int(size), distance[self._has_answers])
 
     def _rank(self, prompt: _Prompt) -> float:
-        priority = max(self.now - self._penalties.by_kind[prompt.kind], self._floor)
+        priority = max(self.now - self._trust * self._penalties.by_kind[prompt.kind], self._floor)
         if (common := prompt.common) is not None:
             # A prefix has the best priority of its prompts. Now and then, one of them carries it.
             is_sinking = max(common.priority, priority) < self.now - self._penalties.pause
@@ -448,3 +493,13 @@ class ReuseModel:
                 self._forks.pop(sample, None)
         if prompt.common is not None and prompt.common.number == prompt.number:
             del self._commons[prompt.common.end]
+            self._leave(prompt, prompt.common.end, prompt.base, prompt.common.size)
+        if (begin := max(prompt.taken, prompt.base)) < prompt.length:
+            wanted = self._remnants.pick(begin, prompt.length)
+            by_end = {end: sample for sample, end in prompt.samples.items() if end >= wanted}
+            self._leave(prompt, by_end[min(by_end)], min(by_end), prompt.length - begin)
+
+    def _leave(self, prompt: _Prompt, key: Hashable, end: int, size: int) -> None:
+        """Leaves a remnant of ``size`` hashes that a prompt was the last to use."""
+        self._forgotten = prompt.number
+        self._remnants.add(key, Remnant(prompt.number, size, min(end, prompt.stored)))

@@ -32,27 +32,51 @@ class Horizon:
     """The stack distance up to which a pool restores, as this engine sees it.
 
     It begins as the pool's capacity. Other engines take a share of that, and other hosts may add to
-    it, so the engine's own hits and misses correct it.
+    it, so the engine's own hits and misses correct it. A capacity that ``is_guess`` also stretches
+    to answers that come back from beyond it, because only stored answers can show a larger pool.
     """
 
-    def __init__(self, capacity: float, memory: int) -> None:
+    def __init__(self, capacity: float, memory: int, *, is_guess: bool = False) -> None:
         self.size = self._capacity = capacity or math.inf
         self._memory = memory
         # The shortest misses that no hit has contradicted, each with the number of its request.
         self._misses: list[tuple[float, int]] = []
+        # How far a guess is stretched, and how far misses still let it be.
+        self._stretch, self._stretch_max = 0.0, math.inf if is_guess else 0.0
+
+    @property
+    def _shown(self) -> float:
+        return self._misses[_MISSES_MIN - 1][0] if len(self._misses) >= _MISSES_MIN else math.inf
 
     def note(self, number: int, distance: float, *, is_hit: bool) -> None:
         """Notes whether the pool has restored what a request has reused."""
-        misses = self._misses = [one for one in self._misses if one[1] > number - self._memory]
+        self.expire(number)
+        misses = self._misses
         if not is_hit:
             bisect.insort(misses, (distance, number))
             del misses[_MISSES_MAX:]
+            if self._capacity < self._shown <= self._stretch:
+                self._stretch_max = min(self._stretch_max, NEARLY * self._shown)
         elif misses and misses[0][0] < distance:
             del misses[0]
-        elif NEARLY * distance > self._capacity:
-            self._capacity *= 2
-        shown = misses[_MISSES_MIN - 1][0] if len(misses) >= _MISSES_MIN else math.inf
-        self.size = min(self._capacity, shown)
+        else:
+            while NEARLY * distance > self._capacity:
+                self._capacity *= 2
+        self._resize()
+
+    def stretch(self, distance: float) -> None:
+        """Notes an answer that has come back, whether the pool had it or not."""
+        self._stretch = max(self._stretch, distance / NEARLY)
+        self._resize()
+
+    def expire(self, number: int) -> None:
+        """Forgets old misses. They may have stopped the answers whose hits would cancel them."""
+        self._misses = [one for one in self._misses if one[1] > number - self._memory]
+        self._resize()
+
+    def _resize(self) -> None:
+        stretch = min(self._stretch, self._stretch_max)
+        self.size = min(max(self._capacity, stretch), self._shown)
 
 
 class Shadows:
@@ -64,7 +88,8 @@ class Shadows:
     Args:
         horizon: The size of the shadows.
         gpu_size: What the GPU can add to a pool that may become exclusive, else 0.
-        memory: Scores fade within so many requests, or sooner if these fill the pool.
+        memory: Scores fade while new blocks fill the pool. A debt also fades within so many
+            answers, so that it ends soon after they begin to come back, even in a huge pool.
 
     Attributes:
         is_exclusive: Whether the real pool is. It then holds more.
@@ -83,7 +108,7 @@ class Shadows:
 
     @property
     def stores_answers(self) -> bool:
-        return self._lead + self._credit > 0 or self._forced > 0
+        return self._lead + self._credit >= 0 or self._forced > 0
 
     @property
     def _credit_max(self) -> float:
@@ -101,9 +126,12 @@ class Shadows:
     def add(self, new: float, answer: float, *, was_resumed: bool) -> None:
         """Notes a request that has ended. ``new`` is the room that it needs, with its answer."""
         self._forced = _AFTER_PREEMPTION if was_resumed else self._forced - bool(answer)
-        kept = math.exp(-max(new / self._horizon.size, 1 / self._memory))
+        kept = math.exp(-new / self._horizon.size)
         self._lead = kept * self._lead - _STORE_COST * answer
-        self._credit = min(kept * self._credit, self._credit_max)
+        # What fades of a debt is paid from the credit, which useless answers thus still use up.
+        paid = max(0.0, -self._lead) / self._memory if answer else 0
+        self._lead += paid
+        self._credit = min(max(0.0, kept * self._credit - paid), self._credit_max)
 
     def reset(self) -> None:
         """Notes that the pool is empty again."""

@@ -23,7 +23,7 @@ _GAIN_MIN: Final = 0.05
 block takes about this share of the time to compute it."""
 
 _RECENT: Final = 256
-"""About this many requests decide whether the pool is too small."""
+"""About this many requests that store or reuse blocks decide whether the pool is too small."""
 
 _PRIOR_PROMPTS: Final = 8
 """So many prompts of the mean size count as in time, so that one or two late ones cannot decide."""
@@ -85,9 +85,10 @@ class SizeJudge:
             self._distances.append(reuse.distance)
         if reuse.distance > NEARLY * gpu:
             self._count(reuse)
-        self._new += max(0.0, reuse.footprint - self._footprint)
-        self._footprint = reuse.footprint
-        self._decay()
+        new, self._footprint = max(0.0, reuse.footprint - self._footprint), reuse.footprint
+        self._new += new
+        if new or reuse.size:
+            self._decay()
         prior = _PRIOR_PROMPTS * (self._in_time + self._late) / max(1.0, self._prompts)
         gain_min = _GAIN_MIN * (self._in_time + prior)
         self.is_ample = pool > 0 and self._far_late <= gain_min * (2 if self.is_ample else 1)

@@ -5,10 +5,17 @@ A block's *stack distance* is the size of all that was used since its last use, 
 the pool is at least that large (Mattson et al., 1970).
 """
 
+import bisect
 import math
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 import numpy as np
+
+_PRECISION: Final = 1 / 64
+"""Old requests share a cell if their stack distances differ by about this share."""
+
+_OLD_CELLS: Final = 2048
+"""How many cells all old requests take. These tell distances of up to e ** 32 hashes apart."""
 
 
 class Queued(NamedTuple):
@@ -26,31 +33,40 @@ class Distance(NamedTuple):
 
 
 class TwoStacks:
-    """A ring with the room of what each of the last ``length`` requests was the last to use."""
+    """Has the room of what each request was the last to use.
+
+    Each of the last ``length`` requests has a *cell* of its own. Older ones share cells by their
+    distance, so no number of requests pushes a block out.
+    """
 
     def __init__(self, length: int) -> None:
         self._length = length
-        self._rooms = np.zeros((2, length))
+        self._rooms = np.zeros((2, length + 2 * _OLD_CELLS))
         self._prompts, self._answers = self._rooms
+        # The number of each cell's first request.
+        self._firsts = [0]
 
     def clear(self) -> None:
         self._rooms[:] = 0
 
     def begin(self, number: int) -> None:
-        """Gives the place of the oldest request to a new one."""
-        self._prompts[number % self._length] = self._answers[number % self._length] = 0
+        """Gives a new request a cell."""
+        if len(self._firsts) == len(self._prompts):
+            self._merge_old_cells()
+        self._firsts.append(number)
 
     def add_prompt(self, number: int, size: float) -> None:
-        self._prompts[number % self._length] += size
+        self._prompts[self._cell(number)] += size
 
     def add_answer(self, number: int, size: float) -> None:
-        self._answers[number % self._length] += size
+        self._answers[self._cell(number)] += size
 
     def distance(self, number: int, now: int, queued: Queued) -> Distance:
         """Returns how far the request ``now`` reaches back for what an earlier one has used."""
-        prompts, answers = self._room_of(number, now)
+        prompts, answers = self._room_of(self._cell(number), self._cell(now))
         # The pool holds the prompt of a waiting request, so that it does not age.
-        held = self._room_of(max(queued.arrived, number) + 1, queued.began + 1)
+        arrived, began = max(queued.arrived, number), queued.began
+        held = self._room_of(self._cell(arrived) + 1, self._cell(began) + 1)
         return Distance(prompts - held[0], prompts + answers - sum(held))
 
     def number_at(self, distance: float, now: int, *, with_answers: bool) -> float:
@@ -59,14 +75,28 @@ class TwoStacks:
             return now
         if distance == math.inf:
             return -math.inf
-        rooms = self._prompts + self._answers if with_answers else self._prompts
-        return now - int(np.roll(rooms, -1 - now)[::-1].cumsum().searchsorted(distance))
+        count = len(self._firsts)
+        rooms = self._prompts[:count]
+        rooms = rooms + self._answers[:count] if with_answers else rooms
+        back = int(rooms[::-1].cumsum().searchsorted(distance))
+        return self._firsts[-1 - back] if back < count else -math.inf
 
-    def _room_of(self, first: int, stop: int) -> list[float]:
-        if stop <= first:
+    def _cell(self, number: int) -> int:
+        return bisect.bisect(self._firsts, number) - 1
+
+    def _room_of(self, begin: int, end: int) -> list[float]:
+        if end <= begin:
             return [0, 0]
-        begin, end, rooms = first % self._length, stop % self._length, self._rooms
-        room = (
-            rooms[:, begin:end].sum(1) if begin < end else rooms.sum(1) - rooms[:, end:begin].sum(1)
-        )
+        room = self._rooms[:, begin:end].sum(1)
         return [room.item(0), room.item(1)]
+
+    def _merge_old_cells(self) -> None:
+        rooms, old = self._rooms, len(self._firsts) - self._length
+        # A remnant that comes back takes more from its cell than it had there.
+        distances = np.maximum.accumulate(rooms.sum(0)[::-1].cumsum().clip(0))[::-1][:old]
+        steps = np.minimum(np.log1p(distances) // _PRECISION, _OLD_CELLS - 1)
+        begins = np.flatnonzero(np.diff(steps, prepend=-1))
+        merged = np.hstack([np.add.reduceat(rooms[:, :old], begins, axis=1), rooms[:, old:]])
+        rooms[:] = 0
+        rooms[:, : merged.shape[1]] = merged
+        self._firsts[:old] = [self._firsts[begin] for begin in begins.tolist()]
