@@ -58,7 +58,7 @@ class ScenarioEngine(OfferingEngine):
             self.connector._kv_events._announced_max = scenario.announced_max
         prefixes = self.connector.scheduler_side._prefixes
         if self.has(Feature.REFRESHES) and scenario.seed % 2:
-            prefixes._short_until = 1 << 30  # Few scenarios lose a running prompt under a queue.
+            prefixes._short._end_number = 1 << 30  # Few lose a running prompt under a queue.
         if self.has(Feature.EXCLUSIVE_POOL):
             prefixes._choose_mode = functools.partial(_start_exclusive, prefixes)
         elif scenario.is_fault_free or scenario.loses_nothing:

@@ -77,7 +77,7 @@ class Agents:
         # A simulated worker's pages are larger than those that its model declares.
         with mock.patch.object(setup, "_block_bytes", return_value=PAGE_BYTES):
             self.engine = SimEngine(SimWorld(sim_model(engine_options)))
-        self._stores = _SlowStores(self.engine.workers.connectors[0], machine, lambda: self._now_s)
+        self._stores = SlowStores(self.engine.workers.connectors[0], machine, lambda: self._now_s)
 
     def play(self, wave):
         system, stored = self._words(wave.system_tokens), self._stores.stored
@@ -142,7 +142,7 @@ class Agents:
         return (chance or self._random).choices(range(3, 500), k=count)
 
 
-class _SlowStores:
+class SlowStores:
     """Waits for a worker's real copies, and reports each store only when a link would be done."""
 
     def __init__(self, worker, machine, clock):

@@ -115,6 +115,8 @@ class RefreshPlan:
     check_id: int = 0  # Unless 0, workers report missing blocks under this id.
     tail_counts: dict[int, int] | None = None
     is_renewal: bool = False
+    # If given, the packed index of each hash in its request. Workers then report ``RankFinds``.
+    places: bytes = b""
 
     @classmethod
     def of(
@@ -208,6 +210,16 @@ class RankLoss:
 
 
 @attrs.define
+class RankFinds:
+    """What a rank has of a waiting request's prefix, by the indexes of the request's hashes."""
+
+    rank: int
+    request_id: str
+    places: list[int]  # Those with a state or a window.
+    end: int  # The one after the last with any object.
+
+
+@attrs.define
 class ModelChange:
     """A worker's weights have changed. ``version`` counts such changes."""
 
@@ -245,6 +257,7 @@ class WorkerMetadata(KVConnectorWorkerMetadata):
     changes: tuple[ModelChange, ...] = ()
     adapters: tuple[LoadedAdapter, ...] = ()
     disks: tuple[DiskSpeed, ...] = ()
+    finds: tuple[RankFinds, ...] = ()
 
     def aggregate(self, other: KVConnectorWorkerMetadata) -> "WorkerMetadata":
         """Appends the metadata of another worker, or of a later step."""
@@ -258,6 +271,7 @@ class WorkerMetadata(KVConnectorWorkerMetadata):
             changes=self.changes + other.changes,
             adapters=self.adapters + other.adapters,
             disks=self.disks + other.disks,
+            finds=self.finds + other.finds,
         )
 
     def _evictions_after(self, earlier: int) -> list[RankEvictions]:

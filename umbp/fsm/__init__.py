@@ -30,6 +30,7 @@ from umbp.fsm.events import BoundaryOffered as BoundaryOffered
 from umbp.fsm.events import ComputeAdmitted as ComputeAdmitted
 from umbp.fsm.events import EpochRaised as EpochRaised
 from umbp.fsm.events import Event as Event
+from umbp.fsm.events import HoldNarrowed as HoldNarrowed
 from umbp.fsm.events import KvRejected as KvRejected
 from umbp.fsm.events import LeaseExtended as LeaseExtended
 from umbp.fsm.events import LeaseSent as LeaseSent

@@ -141,6 +141,7 @@ class Core(StoreRules):
             events.BlocksGranted: self._on_request_event,
             events.OtherLoadAdmitted: self._on_request_event,
             events.StepPlanned: self._on_step_planned,
+            events.HoldNarrowed: self._on_hold_narrowed,
             events.StorePostponed: self._on_request_event,
             events.StoreResumed: self._on_store_resumed,
             events.LookupAsked: self._on_lookup_asked,
@@ -345,8 +346,14 @@ class Core(StoreRules):
         self._fire(lease, event)
         self.leases[lease.job_id] = lease
 
-    def _on_step_planned(self, _: events.StepPlanned) -> None:
-        self.refreshes.give_due(self.now_s, has_transfers=bool(self.leases))
+    def _on_step_planned(self, event: events.StepPlanned) -> None:
+        self.refreshes.give_due(self.now_s, event.keys_per_unit, has_transfers=bool(self.leases))
+
+    def _on_hold_narrowed(self, event: events.HoldNarrowed) -> None:
+        request = self.requests.get(event.request_id)
+        if request is None or request not in self.refreshes.held:
+            raise UsageError(f"request {event.request_id} has no hold")
+        self.refreshes.count_keys(request, event.keys)
 
     def _on_store_resumed(self, event: events.StoreResumed) -> None:
         if not self.postponed:

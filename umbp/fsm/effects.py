@@ -336,11 +336,12 @@ def fail_sync_load(_core: "Core", request: RequestContext, _: events.SyncLoadFai
     request.open_leases -= 1
 
 
-def preempt(core: "Core", request: RequestContext, _: Any) -> None:
+def preempt(core: "Core", request: RequestContext, event: Any) -> None:
     """Ends the current life of a request. Open transfers continue."""
     request.load_job_id = None
     request.wait = Wait.TURN
-    core.refreshes.enqueue(request, request.planned_tokens)
+    tokens = event.tokens if isinstance(event, events.Preempted) else 0
+    core.refreshes.enqueue(request, tokens or request.planned_tokens)
     core.filling.pop(request.request_id, None)
     core.counters.preemptions += 1
 

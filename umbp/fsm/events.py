@@ -42,8 +42,9 @@ class AdmissionAsked:
         hides_in_step: Its load would take no longer than the step.
         is_behind_lookup: It may not pass an earlier request, but its lookup may begin.
         joined_is_gone: The last load that it waited for has come, and may be evicted again.
-        lapsed_blocks: The reserve of requests that have gone back into the queue after a failure.
-        batch: None if no request loads, and its adapter has a slot.
+        lapsed_blocks: The reserve that it may take: of requests that have gone back into the queue
+            after a failure, and of less urgent ones if it can start without being parked.
+        batch: None if no request loads, no more urgent one was passed, and its adapter has a slot.
         has_slow_load: A parked request's load has outlasted ``PATIENCE_S`` and a step.
         is_idle: Besides, no request runs. So any with nothing to load may start.
         others_blocks: The free blocks that another connector's loading requests need to start.
@@ -104,7 +105,21 @@ class OtherLoadAdmitted:
 
 @value(eq=False)
 class StepPlanned:
-    """The engine has planned a step. The core needs to know only if ``Refreshes.are_due``."""
+    """The engine has planned a step. The core needs to know only if ``Refreshes.are_due``.
+
+    Attributes:
+        keys_per_unit: How many keys a refresh names for each unit. 0: the trace is older than 0.14.
+    """
+
+    keys_per_unit: float = 0.0
+
+
+@value(eq=False)
+class HoldNarrowed:
+    """The next renewal of a hold will name this many keys, because workers have searched for it."""
+
+    request_id: str
+    keys: int
 
 
 @value(eq=False)
@@ -265,9 +280,10 @@ class StoreResumed:
 
 @value(eq=False)
 class Preempted:
-    """The engine took a request's blocks back."""
+    """The engine took a request's blocks back. With its answer, it has ``tokens`` by now."""
 
     request_id: str
+    tokens: int = 0
 
 
 @value(eq=False)
@@ -466,6 +482,7 @@ Event: TypeAlias = (
     | BlocksGranted
     | OtherLoadAdmitted
     | StepPlanned
+    | HoldNarrowed
     | LookupAsked
     | LookupAnswered
     | LoadAdmitted

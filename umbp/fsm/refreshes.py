@@ -1,9 +1,12 @@
 # SPDX-License-Identifier: Apache-2.0
 """Decides when the pool hears that a request needs its prefix."""
 
+import math
 from collections import OrderedDict
 from collections.abc import Callable
 from typing import Final
+
+import attrs
 
 from umbp.fsm.commands import Command, Occasion, RefreshPrefix
 from umbp.fsm.limits import CoreLimits
@@ -15,21 +18,29 @@ HELD_MAX: Final = 64
 PER_STEP: Final = 4
 """Limits the holds, and the refreshes of running requests, that a burst adds to one step."""
 
-RENEWED_BLOCKS_PER_STEP: Final = 32768
-"""A step renews at most this, or one hold. A round must be short, because until it has ended, an
-LRU pool evicts from the middle of the queue."""
+KEYS_PER_STEP: Final = 32768
+"""A step has one hold, one refresh of a running request and one renewal if they are due, and more
+only while all of them together name fewer keys than this. A round must be short, because until it
+has ended, an LRU pool evicts from the middle of the queue."""
 
 ROUNDS_PER_TURNOVER: Final = 16
-"""The holds are renewed this often while the engine stores as many blocks as they have. So each
-stored block costs at most this many keys, and an LRU pool of this part of the queue has hits."""
+"""The holds are due this often while the engine stores as many blocks as they have, so an LRU pool
+of this part of the queue has hits. A pool ages by blocks. The limits on the cost count keys."""
 
-RENEWED_BLOCKS_PER_S: Final = 16384
+KEYS_PER_S: Final = 16384, 65536
+"""The least and the most that an engine renews. Other engines may fill the pool, so time alone
+leads to rounds. At the most, eight engines leave over half of a server's time to transfers."""
+
 ROUND_GAP_S: Final = 1.0
-"""Other engines may fill the pool. So time alone leads to renewals at this rate, in rounds that
-are between this time and ``CoreLimits.refresh_s`` apart."""
+"""Without stores, rounds are between this time and ``CoreLimits.refresh_s`` apart."""
 
-RENEWED_BLOCKS_PER_S_MAX: Final = 65536
-"""However fast the engines store, eight of them leave most of a server's time to transfers."""
+
+@attrs.define
+class Hold:
+    """About how many blocks a held prefix has, and how many keys its next renewal names."""
+
+    blocks: int
+    keys: int
 
 
 class Refreshes:
@@ -40,16 +51,17 @@ class Refreshes:
     learns from a renewal that the engine lives, and which objects have come since.
 
     Attributes:
-        held: The requests whose prefixes the pool holds, and about how many blocks these have.
+        held: The requests whose prefixes the pool holds.
         moved_blocks: Blocks of all transfers but refills. Each makes the other objects older.
     """
 
     def __init__(self, limits: CoreLimits, emit: Callable[[Command], None]) -> None:
         self._limits = limits
         self._emit = emit
+        # The tokens of each request that waits without a hold.
         self._unheld: OrderedDict[RequestContext, int] = OrderedDict()
-        self.held: dict[RequestContext, int] = {}
-        self._held_blocks = 0
+        self.held: dict[RequestContext, Hold] = {}
+        self._held_blocks = self._held_keys = 0
         # What is left of the present round, and what has happened since it began.
         self._round: list[RequestContext] = []
         self._stored_blocks = 0
@@ -61,8 +73,7 @@ class Refreshes:
     def enqueue(self, request: RequestContext, tokens: int) -> None:
         self._running.pop(request, None)
         if self._limits.refreshes:
-            units = tokens // self._limits.hash_tokens
-            self._unheld[request] = int(units * self._limits.blocks_per_unit)
+            self._unheld[request] = tokens
 
     def dequeue(self, request: RequestContext) -> None:
         """Notes that a request has blocks. Its hold lasts until its load has ended."""
@@ -72,7 +83,8 @@ class Refreshes:
         """Ends the hold and the refreshes of a request."""
         self._running.pop(request, None)
         if request in self.held:
-            self._held_blocks -= self.held.pop(request)
+            self._resize(request, Hold(0, 0))
+            del self.held[request]
             if request in self._round:
                 self._round.remove(request)
             self._emit(RefreshPrefix(request, Occasion.RELEASED))
@@ -82,6 +94,10 @@ class Refreshes:
         limits = self._limits
         self._running[request] = self.moved_blocks + limits.refresh_blocks, now_s + limits.refresh_s
         self._emit(RefreshPrefix(request, occasion))
+
+    def count_keys(self, request: RequestContext, keys: int) -> None:
+        """Notes how many keys the next renewal of a hold names."""
+        self._resize(request, Hold(self.held[request].blocks, keys))
 
     def count_store(self, block_count: int) -> None:
         """Notes a store that has ended. Only stores evict."""
@@ -95,29 +111,52 @@ class Refreshes:
             return True
         return self._has_aged(now_s)
 
-    def give_due(self, now_s: float, *, has_transfers: bool = True) -> None:
+    def give_due(self, now_s: float, keys_per_unit: float, *, has_transfers: bool = True) -> None:
         """Without transfers, this engine evicts nothing, so one request of a kind is enough."""
         if not self.held:
             self._stored_blocks, self._round_s = 0, now_s
         elif not self._round and self._may_renew(now_s):
             self._stored_blocks, self._round_s, self._round = 0, now_s, list(self.held)
+        room_keys = KEYS_PER_STEP
         for turn in range(PER_STEP):
             if self._may_hold():
-                request, blocks = self._unheld.popitem(last=False)
-                self._held_blocks += blocks - self.held.get(request, 0)
-                self.held[request] = blocks
-                self._emit(RefreshPrefix(request, Occasion.WAITING))
+                request, tokens = next(iter(self._unheld.items()))
+                keys = self._keys(tokens, keys_per_unit)
+                if not turn or keys < room_keys:
+                    room_keys -= keys
+                    del self._unheld[request]
+                    self._hold(request, tokens, keys)
             if (has_transfers or not turn) and self._has_aged(now_s):
-                self.refresh(self._running.popitem(last=False)[0], Occasion.RUNNING, now_s)
+                request = next(iter(self._running))
+                keys = self._keys(request.planned_tokens, keys_per_unit)
+                if not turn or keys < room_keys:
+                    room_keys -= keys
+                    del self._running[request]
+                    self.refresh(request, Occasion.RUNNING, now_s)
         if self._round:
-            self._renew(RENEWED_BLOCKS_PER_STEP if has_transfers else 0)
+            self._renew(room_keys if has_transfers else 0)
 
-    def _renew(self, room_blocks: int) -> None:
+    def _keys(self, tokens: int, keys_per_unit: float) -> int:
+        return math.ceil(tokens // self._limits.hash_tokens * keys_per_unit)
+
+    def _hold(self, request: RequestContext, tokens: int, keys: int) -> None:
+        blocks = int(tokens // self._limits.hash_tokens * self._limits.blocks_per_unit)
+        # Traces before 0.14 count no keys, and their renewals count blocks instead.
+        self._resize(request, Hold(blocks, keys or blocks))
+        self._emit(RefreshPrefix(request, Occasion.WAITING))
+
+    def _resize(self, request: RequestContext, hold: Hold) -> None:
+        before = self.held.get(request, Hold(0, 0))
+        self._held_blocks += hold.blocks - before.blocks
+        self._held_keys += hold.keys - before.keys
+        self.held[request] = hold
+
+    def _renew(self, room_keys: int) -> None:
         while True:
             request = self._round.pop()
             self._emit(RefreshPrefix(request, Occasion.RENEWED))
-            room_blocks -= self.held[request]
-            if not self._round or self.held[self._round[-1]] >= room_blocks:
+            room_keys -= self.held[request].keys
+            if not self._round or self.held[self._round[-1]].keys >= room_keys:
                 return
 
     def _may_hold(self) -> bool:
@@ -126,11 +165,13 @@ class Refreshes:
     def _may_renew(self, now_s: float) -> bool:
         if not (self.held and self._limits.renews_holds):
             return False
-        limits, blocks = self._limits, self._held_blocks
-        gap_s = min(limits.refresh_s, max(ROUND_GAP_S, blocks / RENEWED_BLOCKS_PER_S))
+        limits, keys, (least, most) = self._limits, self._held_keys, KEYS_PER_S
+        gap_s = min(limits.refresh_s, max(ROUND_GAP_S, keys / least))
         # A request that only waits for its lookup or its load needs no renewal.
-        if ROUNDS_PER_TURNOVER * self._stored_blocks >= max(blocks, limits.refresh_blocks):
-            gap_s = min(gap_s, blocks / RENEWED_BLOCKS_PER_S_MAX)
+        if ROUNDS_PER_TURNOVER * self._stored_blocks >= max(
+            self._held_blocks, limits.refresh_blocks
+        ):
+            gap_s = min(gap_s, keys / most)
         return bool(self._round) or now_s >= self._round_s + gap_s
 
     def _has_aged(self, now_s: float) -> bool:

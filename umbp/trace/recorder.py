@@ -27,7 +27,7 @@ logger = logging.getLogger(__name__)
 
 Observer: TypeAlias = Callable[[Any, Any, Any, float], None]
 
-FORMAT: Final = 7
+FORMAT: Final = 8
 """Rises when a release adds events or limits that earlier releases cannot replay."""
 _MODE: Final = 0o600
 _FLAGS: Final = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW | os.O_CLOEXEC

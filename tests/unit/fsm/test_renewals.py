@@ -1,16 +1,18 @@
 # SPDX-License-Identifier: Apache-2.0
 """When the holds of waiting requests are renewed, in which order, and at what cost."""
 
+import attrs
 import pytest
 
 from umbp.fsm import CoreLimits, Occasion
-from umbp.fsm.refreshes import HELD_MAX, RENEWED_BLOCKS_PER_S, Refreshes
+from umbp.fsm.refreshes import HELD_MAX, KEYS_PER_S, KEYS_PER_STEP, PER_STEP, Refreshes
 
 
 class Queue:
     """Requests are numbers here, and a block has one token."""
 
-    def __init__(self, count, blocks=80, **limits):
+    def __init__(self, count, blocks=80, keys_per_unit=1.0, **limits):
+        self.keys_per_unit = keys_per_unit
         limits = {"renews_holds": True, "refresh_blocks": 16} | limits
         self._out, self.now_s = [], 100.0
         self.refreshes = Refreshes(
@@ -27,8 +29,12 @@ class Queue:
     def step(self, *, has_transfers=True):
         self._out.clear()
         if self.refreshes.are_due(self.now_s):
-            self.refreshes.give_due(self.now_s, has_transfers=has_transfers)
+            self.refreshes.give_due(self.now_s, self.keys_per_unit, has_transfers=has_transfers)
         return [one.request for one in self._out if one.occasion is Occasion.RENEWED]
+
+    def count(self, occasion):
+        """Returns how many commands of a kind the last step had."""
+        return sum(one.occasion is occasion for one in self._out)
 
     def steps(self):
         return [number for _ in range(HELD_MAX) for number in self.step()]
@@ -74,7 +80,7 @@ def test_a_short_wait_of_a_short_prompt_needs_no_renewal():
 
 
 @pytest.mark.parametrize(
-    ("blocks", "gap_s"), [(1, 1), (RENEWED_BLOCKS_PER_S, 2), (100 * RENEWED_BLOCKS_PER_S, 30)]
+    ("blocks", "gap_s"), [(1, 1), (KEYS_PER_S[0], 2), (100 * KEYS_PER_S[0], 30)]
 )
 def test_an_engine_that_stores_nothing_renews_in_time(blocks, gap_s):
     queue = Queue(2, blocks)
@@ -107,3 +113,45 @@ def test_the_core_of_an_old_trace_renews_nothing():
     queue.store(1000)
     queue.now_s += 1000
     assert queue.steps() == []
+
+
+def test_stores_make_a_round_due_by_its_blocks_and_its_keys_limit_the_rate():
+    queue = Queue(6, 128, keys_per_unit=128)
+    queue.store(48, 1.25)
+    assert queue.steps() == []
+    queue.store(0, 0.25)
+    assert queue.steps() == [5, 4, 3, 2, 1, 0]
+    for number in range(6):
+        queue.refreshes.count_keys(number, 512)
+    queue.store(47)
+    assert queue.steps() == []
+    queue.store(1, 0)
+    assert queue.step() == [5, 4, 3, 2, 1, 0]
+
+
+@attrs.frozen(eq=False)
+class Running:
+    planned_tokens: int
+
+
+@pytest.mark.parametrize(
+    ("keys_per_unit", "counts"),
+    [(1, [PER_STEP, PER_STEP, 8]), (5, [3, 3, 1]), (20, [1, 1, 1]), (0, [PER_STEP, PER_STEP, 8])],
+    ids=["few keys", "more keys", "most keys", "an old trace"],
+)
+def test_all_refreshes_share_the_keys_of_a_step_and_no_kind_starves(keys_per_unit, counts):
+    tokens = KEYS_PER_STEP // 32
+    queue = Queue(8, tokens, keys_per_unit)
+    for number in range(8):
+        queue.refreshes.enqueue(8 + number, tokens)
+        queue.refreshes.refresh(Running(tokens), Occasion.STARTED, queue.now_s)
+    queue.now_s += 30
+    queue.step()
+    kinds = Occasion.WAITING, Occasion.RUNNING, Occasion.RENEWED
+    assert list(map(queue.count, kinds)) == counts
+
+
+def test_the_core_of_an_old_trace_counts_blocks():
+    queue = Queue(6, KEYS_PER_STEP, keys_per_unit=0, blocks_per_unit=0.25)
+    queue.now_s += 3
+    assert queue.step() == [5, 4, 3]

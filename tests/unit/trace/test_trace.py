@@ -22,6 +22,7 @@ from umbp.fsm import (
     BoundaryOffered,
     ComputeAdmitted,
     EpochRaised,
+    HoldNarrowed,
     KvRejected,
     LeaseExtended,
     LeasePart,
@@ -131,7 +132,8 @@ EXAMPLES = (
     ObjectsPinned("a", 2, 0.5, 0.25),
     BlocksGranted("a"),
     OtherLoadAdmitted("a"),
-    StepPlanned(),
+    StepPlanned(4.0),
+    HoldNarrowed("a", 300),
     StorePostponed("a", 0, 64, PARTS),
     StoreResumed(PARTS, PARTS),
     LoadRefused("a"),
@@ -332,7 +334,7 @@ def of_format(path: Path) -> None:
         (lambda path: path.write_text(""), "is empty"),
         (lambda path: path.write_text("{"), "is empty"),
         (lambda path: path.write_text("[1]\n{}"), "line 1: not a line of a trace"),
-        (of_format, "the trace has format 9, and this umbp plays 1 to 7; use umbp 7.0"),
+        (of_format, "the trace has format 9, and this umbp plays 1 to 8; use umbp 7.0"),
     ],
 )
 def test_wrong_files_are_one_line(

@@ -97,6 +97,9 @@ class GroupRules:
         # Whether a hit is always a run of blocks without gaps, in one group.
         self.is_simple = names == ["FullAttentionManager"] and not self.groups[0].drops_unit
         self.has_state = any(group.is_state for group in self.groups)
+        self.is_fine = any(group.is_fine for group in self.groups)
+        # How many keys a refresh of a whole prefix names for each unit.
+        self.keys_per_unit = sum(1 / group.step for group in self.groups)
         sizes = {group.index: group.block_tokens for group in self.groups}
         drops = any(group.drops_unit for group in self.groups)
         self.points = ResumePoints.of(

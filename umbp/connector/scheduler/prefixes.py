@@ -6,19 +6,23 @@ contributing/internals.md explains the refreshes of a request, and the exclusive
 
 import itertools
 import logging
-from collections.abc import Callable, Iterator, Sequence
-from typing import Any, Final
+import math
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any, Final, TypeAlias
 
 import attrs
 
 from umbp.backends.base import PrefixUse
 from umbp.connector.kv.groups import GroupRules
-from umbp.connector.metadata import HashRange, RankLoss, RefreshPlan
+from umbp.connector.metadata import HashRange, RankFinds, RankLoss, RefreshPlan, pack_ids
 from umbp.connector.scheduler.exclusive import ExclusiveMode, PoolBlocks
 from umbp.connector.scheduler.lazy import LazyStores
+from umbp.connector.scheduler.renewals import HeldPrefix
+from umbp.connector.scheduler.short_pool import ShortPool
 from umbp.connector.scheduler.views import BlockTable, Request
 from umbp.fsm import (
     Core,
+    HoldNarrowed,
     LeaseKind,
     LeasePart,
     LossFound,
@@ -27,7 +31,7 @@ from umbp.fsm import (
     RequestContext,
     TransferLease,
 )
-from umbp.fsm.refreshes import PER_STEP
+from umbp.fsm.refreshes import KEYS_PER_STEP, PER_STEP
 from umbp.reuse import Queued
 
 logger = logging.getLogger(__name__)
@@ -35,15 +39,15 @@ logger = logging.getLogger(__name__)
 _CHECK_LIFETIME_S: Final = 5.0
 """How long after a hit in KV memory the workers may report that the pool lacks its blocks."""
 
-_SHORT_REQUESTS: Final = 64
-"""For how many ends of requests a pool counts as *short* after it has evicted a running prompt."""
+_Blocks: TypeAlias = Sequence[Sequence[Any]]
+"""A request's ``KVCacheBlock`` objects, for each group."""
 
 
 @attrs.define(eq=False)
 class _Admitted:
     """A request that began to compute at ``resumed_tokens``. It gets its priority when it ends.
 
-    It ``is_unkept`` once a short pool was left to evict its blocks of full attention.
+    It ``is_spare`` if it has ended in the exclusive mode, and the GPU keeps its blocks.
     """
 
     resumed_tokens: int
@@ -51,23 +55,21 @@ class _Admitted:
     priority: float | None = None
     number: int = 0
     is_spare: bool = False
-    is_unkept: bool = False
 
 
 @attrs.define(eq=False)
 class _CheckedHit:
     """A hit in KV memory. Workers may report losses among its first ``end_tokens`` tokens.
 
-    With ``was_stored``, the pool has had these blocks since the request began.
+    umbp refills them from ``blocks``, if it has any.
     """
 
     context: RequestContext
     admitted: _Admitted
     plan: RefreshPlan
-    blocks: Sequence[Sequence[Any]]
+    blocks: _Blocks | None
     end_tokens: int
     deadline_s: float
-    was_stored: bool = False
 
 
 class Prefixes:
@@ -103,7 +105,11 @@ class Prefixes:
         self._released = -1, 0
         self._checks: dict[int, _CheckedHit] = {}
         self._new_checks: list[_CheckedHit] = []
-        self._short_until = 0
+        self._short = ShortPool(core, rules, self._mode, self._defers)
+        # Only if hits may end inside blocks.
+        self._held: dict[RequestContext, HeldPrefix] = {}
+        # The holds that lack objects which were stored since the last step.
+        self._outdated: dict[RequestContext, None] = {}
 
     # ------------------------------------------------------------ the life of a request
 
@@ -151,16 +157,23 @@ class Prefixes:
             case Occasion.STARTED:
                 self._start(context)
             case Occasion.ENDED if context in self._admitted:
-                admitted = self._admitted.pop(context)
+                admitted, was_given_up = self._admitted.pop(context), self._short.forget(context)
                 plan = self._end(context, admitted)
-                if plan and self._competes_with_holds() and not admitted.is_unkept:
-                    self._watch(context, admitted, plan, context.planned_tokens)
+                if plan and self._short.competes_with_holds() and not was_given_up:
+                    blocks = self._rules.blocks_of(context.request_id)
+                    self._watch(context, admitted, plan, context.planned_tokens, blocks)
             case Occasion.WAITING:
                 self._arrivals[context] = self._mode.now
+                if self._rules.is_fine:
+                    others = (one.source.block_hashes for one in self._admitted)
+                    hashes = context.source.block_hashes
+                    self._held[context] = HeldPrefix(self._rules, hashes, others)
                 self._hold(context.source)
             case Occasion.RENEWED:
-                self._hold(context.source).is_renewal = True
+                self._renew_hold(context).is_renewal = True
             case Occasion.RELEASED:
+                self._held.pop(context, None)
+                self._outdated.pop(context, None)
                 self._released = context.generation, self._arrivals.pop(context, self._mode.now)
                 self._plan(context.source, PrefixUse.RUNNING, [])
             case Occasion.RUNNING:
@@ -171,6 +184,8 @@ class Prefixes:
         self._follow_epoch()
         while self._new_checks:
             self._skip_open_stores(self._new_checks.pop())
+        if self._outdated:
+            self._hold_outdated()
         plans, self._plans = self._plans, []
         return plans + self._mode.take_plans(self._ending)
 
@@ -178,10 +193,21 @@ class Prefixes:
         """Notes a store that begins."""
         self._mode.count_store(lease.parts)
 
+    def found(self, finds: RankFinds) -> HoldNarrowed | None:
+        """Takes a worker's report on a hold."""
+        context = self._core.requests.get(finds.request_id)
+        if context is None or (held := self._held.get(context)) is None:
+            return None
+        held.note(finds)
+        if (keys := held.key_count()) == self._core.refreshes.held[context].keys:
+            return None
+        return HoldNarrowed(finds.request_id, keys)
+
     def _admit(self, context: RequestContext) -> _Admitted:
         now, (generation, arrived) = self._mode.now, self._released
         queued = Queued(arrived if generation == context.generation else now, now)
         admitted = self._admitted[context] = _Admitted(context.planned_tokens, queued)
+        self._short.forget(context)
         return admitted
 
     def _start(self, context: RequestContext) -> None:
@@ -202,20 +228,18 @@ class Prefixes:
         if end:
             ranges = self._rules.used_ranges(end, end)
             plan = self._plan(context.source, PrefixUse.RUNNING, ranges)
-            self._check(context, admitted, plan, on_gpu)
+            self._check(context, admitted, plan, on_gpu, self._rules.blocks_of(context.request_id))
 
     def _renew(self, context: RequestContext, admitted: _Admitted) -> None:
         hashed = len(context.source.block_hashes) * self._rules.hash_tokens
         end = min(context.planned_tokens, hashed)
         ranges = self._rules.used_ranges(min(admitted.resumed_tokens, end), end)
-        admitted.is_unkept |= self._is_short() and self._core.may_store_again(context)
-        if self.is_exclusive or admitted.is_unkept:
+        if self._short.gives_up(context) or self.is_exclusive:
             # Blocks of full attention are stored again after the request's end.
             ranges = [one for one in ranges if all(one[0] != full.index for full in self._full)]
         if end and ranges:
-            self._watch(
-                context, admitted, self._plan(context.source, PrefixUse.RUNNING, ranges), end
-            )
+            plan = self._plan(context.source, PrefixUse.RUNNING, ranges)
+            self._watch(context, admitted, plan, end, self._rules.blocks_of(context.request_id))
 
     def _end(self, context: RequestContext, admitted: _Admitted) -> RefreshPlan | None:
         if admitted.priority is None:
@@ -233,7 +257,31 @@ class Prefixes:
 
     def _hold(self, request: Request) -> RefreshPlan:
         end = len(request.block_hashes) * self._rules.hash_tokens
-        return self._plan(request, PrefixUse.WAITING, self._rules.used_ranges(0, end))
+        plan = self._plan(request, PrefixUse.WAITING, self._rules.used_ranges(0, end))
+        if self._rules.is_fine:
+            plan.places = pack_ids(range(len(request.block_hashes)))
+        return plan
+
+    def _renew_hold(self, context: RequestContext) -> RefreshPlan:
+        held, hashes = self._held.get(context), context.source.block_hashes
+        if held is None or not held.is_known(len(hashes)):
+            return self._hold(context.source)
+        places, ranges = held.renew()
+        named = [hashes[at] for at in places]
+        plan = RefreshPlan.of(context.request_id, PrefixUse.WAITING, named, ranges)
+        plan.tail_counts, plan.places = self._tail_counts, pack_ids(places)
+        self._plans.append(plan)
+        return plan
+
+    def _hold_outdated(self) -> None:
+        """Holds the first requests again, as far as the step has room. Renewals do the rest."""
+        ranges = (one for plan in self._plans for one in plan.ranges)
+        room_keys = KEYS_PER_STEP - sum(len(range(*bounds)) for _, *bounds in ranges)
+        for turn, context in enumerate(itertools.islice(self._outdated, PER_STEP)):
+            room_keys -= math.ceil(len(context.source.block_hashes) * self._rules.keys_per_unit)
+            if not turn or room_keys > 0:
+                self._hold(context.source)
+        self._outdated.clear()
 
     def _plan(self, request: Request, use: PrefixUse, ranges: list[HashRange]) -> RefreshPlan:
         hashes = request.block_hashes[: max((stop for _, _, stop, _ in ranges), default=0)]
@@ -246,8 +294,9 @@ class Prefixes:
         if self._epoch == self._core.epoch:
             return
         self._epoch = self._core.epoch
-        for outdated in (self._admitted, self._checks, self._ending):
+        for outdated in (self._admitted, self._checks, self._ending, self._outdated):
             outdated.clear()
+        self._short.end_epoch()
         # Plans without keys end a hold.
         self._plans = [plan for plan in self._plans if not plan.ranges]
         self._mode.reset()
@@ -256,17 +305,22 @@ class Prefixes:
     # ------------------------------------------------------------ blocks that the pool has lost
 
     def _check(
-        self, context: RequestContext, admitted: _Admitted, plan: RefreshPlan, end_tokens: int
+        self,
+        context: RequestContext,
+        admitted: _Admitted,
+        plan: RefreshPlan,
+        end_tokens: int,
+        blocks: _Blocks | None,
     ) -> None:
         """Asks the workers to report which blocks of a refresh the pool lacks."""
         now_s = self._clock()
         late = itertools.takewhile(lambda one: one.deadline_s < now_s, self._checks.values())
         for check in list(late):
             del self._checks[check.plan.check_id]
+            self._short.unwatch(check.plan.check_id)
         end = min(end_tokens, context.store_end_tokens)
         if end and not context.skips_stores:
             plan.check_id = context.generation
-            blocks = self._rules.blocks_of(context.request_id)
             check = _CheckedHit(context, admitted, plan, blocks, end, now_s + _CHECK_LIFETIME_S)
             self._checks.pop(plan.check_id, None)  # The earliest deadline comes first.
             self._checks[plan.check_id] = check
@@ -284,7 +338,7 @@ class Prefixes:
         """Leaves out blocks that another request is storing. They are missing, but not lost."""
         hashes = check.context.source.block_hashes
         for lease in self._core.leases.values():
-            # A refill has no range of tokens. ``_lost_parts`` leaves out its blocks.
+            # A refill has no range of tokens. ``_refill_parts`` leaves out its blocks.
             if lease.kind is LeaseKind.STORE and lease.request is not None:
                 begin = lease.begin_tokens
                 at = slice(begin // self._rules.hash_tokens, begin // self._rules.hash_tokens + 1)
@@ -297,14 +351,20 @@ class Prefixes:
         check = self._checks.get(loss.check_id)
         if check is None or check.context.skips_stores:
             return None
-        self._note_shortage(check, loss)
-        if self._lazy is not None and self._lazy.defers:
-            self._lazy.note(self._lost_parts(check, loss, self._pool.num_gpu_blocks))
+        self._short.note_loss(loss, check.end_tokens)
+        if check.blocks is None:
             return None
-        parts = tuple(self._lost_parts(check, loss, self._core.refill_room()))
+        if self._lazy is not None and self._lazy.defers:
+            room = self._pool.num_gpu_blocks
+            self._lazy.note(self._refill_parts(check, check.blocks, loss.places, room))
+            return None
+        room = self._core.refill_room()
+        parts = tuple(self._refill_parts(check, check.blocks, loss.places, room))
         return LossFound(parts, check.context.source) if parts else None
 
-    def _lost_parts(self, check: _CheckedHit, loss: RankLoss, room: int) -> Iterator[LeasePart]:
+    def _refill_parts(
+        self, check: _CheckedHit, blocks: _Blocks, wanted: Mapping[int, Sequence[int]], room: int
+    ) -> Iterator[LeasePart]:
         # Several ranks and requests may report the same loss.
         storing = {
             block_id
@@ -315,8 +375,8 @@ class Prefixes:
         }
         hashes, end = check.context.source.block_hashes, check.end_tokens // self._rules.hash_tokens
         for group in self._rules.groups:
-            places = [at for at in loss.places.get(group.index, ()) if at < end]
-            cached = [*self._rules.cached_blocks(group, hashes, check.blocks[group.index], places)]
+            places = [at for at in wanted.get(group.index, ()) if at < end]
+            cached = [*self._rules.cached_blocks(group, hashes, blocks[group.index], places)]
             if end - 1 in places and (tail := self._rules.cached_tail(group, hashes, end - 1)):
                 cached.append((end - 1, tail))
             found = [(at, block_id) for at, block_id in cached if block_id not in storing][:room]
@@ -344,53 +404,42 @@ class Prefixes:
         Call this after ``finished``. The pool copies only the blocks that it lacks.
         """
         admitted = self._admitted.get(context)
-        if admitted is None or admitted.is_spare or not (admitted.is_unkept or self._is_short()):
+        if admitted is None or admitted.is_spare or not self._short.gives_up(context):
             return None
         if not self._core.may_store_again(context):
             return None
-        admitted.is_unkept, end = True, context.planned_tokens
+        end = context.planned_tokens
         ranges = [self._rules.block_ends(group, end) for group in self._full]
         # The last window may begin in an earlier turn, and then no other store has all of it.
         last = end - end % max(group.block_tokens for group in self._rules.groups)
         windows = {one.index for one in self._rules.groups if not (one.is_full or one.is_state)}
         ranges += (one for one in self._rules.used_ranges(last, last) if one[0] in windows)
         plan = self._plan(context.source, PrefixUse.RUNNING, ranges)
-        if (check := self._watch(context, admitted, plan, end)) is None:
+        # All blocks are stored now, so this check only says whether the pool is still short.
+        if (check := self._watch(context, admitted, plan, end, None)) is None:
             return None
-        places = {index: list(range(*bounds)) for index, *bounds in ranges}
-        loss = RankLoss(plan.check_id, places)
-        parts = tuple(self._lost_parts(check, loss, self._core.refill_room()))
-        # What the workers report now only says whether the pool is still short.
-        check.blocks = [()] * len(check.blocks)
+        places = {index: range(*bounds) for index, *bounds in ranges}
+        blocks = self._rules.blocks_of(context.request_id)
+        parts = tuple(self._refill_parts(check, blocks, places, self._core.refill_room()))
         return LossFound(parts, context.source) if parts else None
 
-    def _competes_with_holds(self) -> bool:
-        """Returns whether requests wait, and the pool is meant to have the running prompts, too."""
-        defers = self.is_exclusive or (self._lazy is not None and self._lazy.defers)
-        return bool(self._core.refreshes.held) and not defers
-
-    def _is_short(self) -> bool:
-        return self._mode.now < self._short_until and self._competes_with_holds()
-
     def _watch(
-        self, context: RequestContext, admitted: _Admitted, plan: RefreshPlan, end_tokens: int
+        self,
+        context: RequestContext,
+        admitted: _Admitted,
+        plan: RefreshPlan,
+        end_tokens: int,
+        blocks: _Blocks | None,
     ) -> _CheckedHit | None:
         """Acts like ``_check``, for blocks whose loss shows that the pool is short."""
-        self._check(context, admitted, plan, end_tokens)
+        self._check(context, admitted, plan, end_tokens, blocks)
         if not plan.check_id:
             return None
-        self._checks[plan.check_id].was_stored = True
+        self._short.watch(plan.check_id)
         return self._checks[plan.check_id]
 
-    def _note_shortage(self, check: _CheckedHit, loss: RankLoss) -> None:
-        end = check.end_tokens // self._rules.hash_tokens
-        if not (check.was_stored and self._competes_with_holds()):
-            return
-        for group in self._full:
-            # The pool never had most of the hashes inside blocks.
-            step = group.block_tokens // self._rules.hash_tokens
-            if any(at < end and (at + 1) % step == 0 for at in loss.places.get(group.index, ())):
-                self._short_until = self._mode.now + _SHORT_REQUESTS
+    def _defers(self) -> bool:
+        return self.is_exclusive or (self._lazy is not None and self._lazy.defers)
 
     # ------------------------------------------------------------ the exclusive mode
 
@@ -433,13 +482,10 @@ class Prefixes:
         self._follow_epoch()
         if lease.epoch != self._epoch or not self._core.limits.refreshes:
             return
-        wanted: dict[RequestContext, None] = {}
         for part in lease.parts:
             for plan, first_hash, place in self._mode.refreshes(part):
                 self._plans.append(plan)
                 for context in self._core.refreshes.held:
                     if first_hash in context.source.block_hashes[place : place + 1]:
-                        wanted[context] = None
-        # A hold covers only the objects that the pool had at the time.
-        for context in itertools.islice(wanted, PER_STEP):
-            self._hold(context.source)
+                        # A hold covers only the objects that the pool had at the time.
+                        self._outdated[context] = None

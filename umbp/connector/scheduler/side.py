@@ -284,7 +284,8 @@ class SchedulerSide:
         if context.is_parked:
             self._scheduler.drop_reservation(request)
         if context.state in ADMITTED:
-            self._driver.give(Preempted(context.request_id))  # By a reset between two steps.
+            # A reset between two steps has preempted it.
+            self._driver.give(Preempted(context.request_id, request.num_tokens))
         if self._admission.starting:
             self._admission.follow_other_load()
         return self._questions.answer(context, request, local_tokens)
@@ -392,11 +393,11 @@ class SchedulerSide:
             context = core.requests.get(request_id)
             # A reset preempts requests between steps. vLLM may have admitted this one again.
             if context and context.is_admitted and context.source.status.name == "PREEMPTED":
-                self._driver.give(Preempted(request_id))
+                self._driver.give(Preempted(request_id, context.source.num_tokens))
         self._plan_stores(output, handed_over)
         # After the stores, because more prefixes are refreshed while a transfer is open.
         if core.refreshes.are_due(core.now_s):
-            self._driver.give(StepPlanned())
+            self._driver.give(StepPlanned(self._rules.keys_per_unit))
         computes = bool(output.num_scheduled_tokens)
         metadata, sent = self._driver.take_metadata(
             computes=computes,
@@ -516,6 +517,8 @@ class SchedulerSide:
                 self._disk.note_speed(speed)
         for loss in metadata.losses:
             self._driver.give(self._prefixes.lost(loss))
+        for finds in metadata.finds:
+            self._driver.give(self._prefixes.found(finds))
 
     @property
     def steps_under_way(self) -> int:

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""The worker's part of refreshes: gives them to the backend, and reports what it lacks."""
+"""The worker's part of refreshes: gives them to the backend, and reports what it has or lacks."""
 
 import logging
 from collections import deque
@@ -12,7 +12,7 @@ import numpy as np
 
 from umbp.backends.base import Int64Array, Prefix, PrefixUse, WorkerPool
 from umbp.connector.kv.topology import Topology
-from umbp.connector.metadata import PlanPart, RankLoss, RefreshPlan
+from umbp.connector.metadata import PlanPart, RankFinds, RankLoss, RefreshPlan, unpack_ids
 from umbp.errors import BackendError
 from umbp.failure_log import FailureLog
 from umbp.keys import with_rank
@@ -27,10 +27,25 @@ _CHECKS_MAX: Final = 1024
 class _Check:
     """A refresh whose result umbp needs, with the group and the hash's index of each key."""
 
-    check_id: int
+    plan: RefreshPlan
     groups: Int64Array
     places: Int64Array
     present: Future[Sequence[bool]]
+
+    def loss(self) -> RankLoss:
+        missing = ~np.asarray(self.present.result(), dtype=bool)
+        groups, places = self.groups[missing], self.places[missing]
+        by_group = {
+            int(one): np.unique(places[groups == one]).tolist() for one in np.unique(groups)
+        }
+        return RankLoss(self.plan.check_id, by_group)
+
+    def finds(self, rank: int) -> RankFinds:
+        found = np.asarray(self.present.result(), dtype=bool)
+        groups, places = self.groups[found].tolist(), self.places[found].tolist()
+        tails = self.plan.tail_counts or ()
+        in_tails = {at for group, at in zip(groups, places, strict=True) if group in tails}
+        return RankFinds(rank, self.plan.request_id, list(in_tails), max(places, default=-1) + 1)
 
 
 class Refresher:
@@ -77,12 +92,12 @@ class Refresher:
         except BackendError as error:
             self._failures.note(error)
             return
-        if plan.check_id and present is not None:
-            self._checks.append(_Check(plan.check_id, groups, places, present))
+        if (plan.check_id or plan.places) and present is not None:
+            self._checks.append(_Check(plan, groups, places, present))
 
-    def take_losses(self) -> list[RankLoss]:
-        """Returns the blocks that refreshes have found missing since the last call."""
-        losses = []
+    def take_reports(self) -> tuple[list[RankLoss], list[RankFinds]]:
+        """Returns what refreshes have found missing, and holds present, since the last call."""
+        losses, finds = [], []
         while self._checks and self._checks[0].present.done():
             check = self._checks.popleft()
             if check.present.cancelled():
@@ -90,15 +105,11 @@ class Refresher:
             if (error := check.present.exception()) is not None:
                 self._failures.note(error)
                 continue
-            present = check.present.result()
-            if not all(present):
-                missing = ~np.asarray(present, dtype=bool)
-                groups, places = check.groups[missing], check.places[missing]
-                by_group = {
-                    int(one): np.unique(places[groups == one]).tolist() for one in np.unique(groups)
-                }
-                losses.append(RankLoss(check.check_id, by_group))
-        return losses
+            if check.plan.places:
+                finds.append(check.finds(self._rank))
+            elif not all(check.present.result()):
+                losses.append(check.loss())
+        return losses, finds
 
     def _with_other_shards(
         self, keys: list[bytes], groups: Int64Array, others: Mapping[int, list[int]]
@@ -130,7 +141,9 @@ class Refresher:
             rows.append(row)
         groups = np.repeat([one[0] for one in ranges], [len(row) for row in rows])
         places = np.concatenate(rows)
-        if len(rows) == 1:
+        if plan.places:
+            places = unpack_ids(plan.places)[places]
+        elif len(rows) == 1:
             return keys, groups, places
         order = np.argsort(places, kind="stable")
         return [keys[at] for at in order.tolist()], groups[order], places[order]

@@ -266,10 +266,11 @@ class WorkerSide:
         """Implements ``build_connector_worker_meta``."""
         answers = self._outbox.take_answers()
         gone = self._evictions.take() if self._evictions is not None else []
-        losses = self._refresher.take_losses()
-        if not answers and not gone and not losses:
+        losses, finds = self._refresher.take_reports()
+        if not (answers or gone or losses or finds):
             return None
-        return WorkerMetadata(answers, [RankEvictions(self.rank, gone)] if gone else [], losses)
+        evictions = [RankEvictions(self.rank, gone)] if gone else []
+        return WorkerMetadata(answers, evictions, losses, finds=tuple(finds))
 
     # ------------------------------------------------------------ their parts
 

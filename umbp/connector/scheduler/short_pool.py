@@ -1,0 +1,76 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Finds out whether a pool is too short for both the waiting and the running prompts.
+
+contributing/internals.md explains why such a pool should keep only the waiting ones.
+"""
+
+from collections.abc import Callable
+from typing import Final
+
+import attrs
+
+from umbp.connector.kv.groups import GroupRules
+from umbp.connector.metadata import RankLoss
+from umbp.connector.scheduler.exclusive import ExclusiveMode
+from umbp.fsm import Core, RequestContext
+
+SHORT_REQUESTS: Final = 64
+"""For how many ends of requests a pool counts as *short* after it has evicted a running prompt."""
+
+
+@attrs.define(eq=False)
+class ShortPool:
+    """Chooses the running requests whose full attention the pool may evict until they end.
+
+    ``defers`` says whether running prompts are stored late anyway, as in the exclusive mode.
+    """
+
+    _core: Core
+    _rules: GroupRules
+    _mode: ExclusiveMode
+    _defers: Callable[[], bool]
+    _end_number: int = attrs.field(default=0, init=False)
+    _watched: set[int] = attrs.field(factory=set, init=False)
+    _unkept: set[RequestContext] = attrs.field(factory=set, init=False)
+
+    def competes_with_holds(self) -> bool:
+        """Returns whether requests wait, and the pool is meant to have the running prompts, too."""
+        return bool(self._core.refreshes.held) and not self._defers()
+
+    def watch(self, check_id: int) -> None:
+        """Notes that the pool has had the blocks of a check since their request began."""
+        self._watched.add(check_id)
+
+    def unwatch(self, check_id: int) -> None:
+        self._watched.discard(check_id)
+
+    def note_loss(self, loss: RankLoss, end_tokens: int) -> None:
+        """Counts the pool as short if it lacks full attention of a watched check under a queue."""
+        if loss.check_id not in self._watched or not self.competes_with_holds():
+            return
+        end = end_tokens // self._rules.hash_tokens
+        for group in self._rules.groups:
+            # The pool never had most of the hashes inside blocks.
+            step = group.block_tokens // self._rules.hash_tokens
+            lost = loss.places.get(group.index, ()) if group.is_full else ()
+            if any(at < end and (at + 1) % step == 0 for at in lost):
+                self._end_number = self._mode.now + SHORT_REQUESTS
+
+    def gives_up(self, context: RequestContext) -> bool:
+        """Returns whether the pool may evict a request's prompt. A yes lasts until ``forget``."""
+        if self._is_short() and self._core.may_store_again(context):
+            self._unkept.add(context)
+        return context in self._unkept
+
+    def forget(self, context: RequestContext) -> bool:
+        """Ends what ``gives_up`` has decided about a request. Returns whether that was a yes."""
+        was_given_up = context in self._unkept
+        self._unkept.discard(context)
+        return was_given_up
+
+    def end_epoch(self) -> None:
+        self._watched.clear()
+        self._unkept.clear()
+
+    def _is_short(self) -> bool:
+        return self._mode.now < self._end_number and self.competes_with_holds()
