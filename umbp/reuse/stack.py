@@ -17,6 +17,9 @@ _PRECISION: Final = 1 / 64
 _OLD_CELLS: Final = 2048
 """How many cells all old requests take. These tell distances of up to e ** 32 hashes apart."""
 
+_SEARCH_CELLS: Final = 2048
+"""A search adds up so many cells at a time, so that a short distance costs little."""
+
 
 class Queued(NamedTuple):
     """The values of ``ReuseModel.now`` when a request came into the queue, and when it left."""
@@ -75,11 +78,14 @@ class TwoStacks:
             return now
         if distance == math.inf:
             return -math.inf
-        count = len(self._firsts)
-        rooms = self._prompts[:count]
-        rooms = rooms + self._answers[:count] if with_answers else rooms
-        back = int(rooms[::-1].cumsum().searchsorted(distance))
-        return self._firsts[-1 - back] if back < count else -math.inf
+        for end in range(len(self._firsts), 0, -_SEARCH_CELLS):
+            cells = slice(max(0, end - _SEARCH_CELLS), end)
+            rooms = self._prompts[cells]
+            sums = (rooms + self._answers[cells] if with_answers else rooms)[::-1].cumsum()
+            if sums.item(-1) >= distance:
+                return self._firsts[end - 1 - int(sums.searchsorted(distance))]
+            distance -= sums.item(-1)
+        return -math.inf
 
     def _cell(self, number: int) -> int:
         return bisect.bisect(self._firsts, number) - 1
