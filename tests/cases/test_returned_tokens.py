@@ -17,6 +17,7 @@ from soak.models import plan_of
 from soak.scenario import ROOMY, has_one_group
 
 from umbp.connector.reporting.metric_table import CAUSES, COUNTED, prefilled
+from umbp.connector.scheduler.exclusive import PoolBlocks
 from umbp.connector.setup import open_scheduler_side
 from umbp.connector.vllm_compat import state_modes
 from umbp.sim.engine import SimEngine
@@ -164,6 +165,34 @@ def test_a_new_prompt_is_no_miss_only_if_the_engine_sees_all_requests(start, mon
     for engine, expected in ((alone, [0, 81, 0]), (start(), [0, 0, 81])):
         serve(engine, prompt(0))
         assert causes(engine) == expected
+
+
+@pytest.mark.parametrize(("pool_blocks", "unknown"), [(100, 0), (1000, 81)])
+def test_a_history_that_fades_sooner_than_its_pool_calls_no_prompt_new(
+    start, monkeypatch, pool_blocks, unknown
+):
+    monkeypatch.setattr("umbp.backends.history._SLOTS", 256)
+    monkeypatch.setattr("umbp.connector.setup._pool_blocks", lambda *_: PoolBlocks(pool_blocks))
+    engine = start()
+    for seed in range(2):
+        serve(engine, prompt(seed))
+    assert causes(engine) == [0, 2 * 81, 0]
+    # These leave ten times as many marks as the history has slots.
+    for seed in range(2, 130):
+        serve(engine, prompt(seed))
+    lose_all(engine)
+    capacity, _, before = causes(engine)
+    assert capacity == 0
+    assert returned(engine, prompt(0)) == (0, 0, 0)
+    assert causes(engine)[2] - before == unknown
+
+
+def test_a_hit_far_beyond_the_last_mark_still_counts(start, monkeypatch):
+    monkeypatch.setattr("umbp.connector.scheduler.returns._NEAR_HASHES", 1)
+    monkeypatch.setattr("umbp.connector.scheduler.returns._EVEN_MARKS", 2)
+    engine = start()
+    serve(engine, prompt(0, 960))
+    assert returned(engine, prompt(0, 600) + prompt(1, 9)) == (600, 600, 0)
 
 
 def test_decode_kv_for_which_a_pool_has_no_room_is_a_capacity_miss(start, monkeypatch):

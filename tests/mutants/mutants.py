@@ -3458,6 +3458,13 @@ MUTANTS: Final = (
         ("tests/unit/test_reuse_limits.py::test_requests_without_a_block_change_no_decision",),
     ),
     Mutant(
+        "reuse: a history that fades sooner than its pool calls prompts new",
+        "umbp/connector/scheduler/returns.py",
+        " and self._history.spans(marks)",
+        "",
+        ("tests/cases/test_returned_tokens.py",),
+    ),
+    Mutant(
         "answers: a limit on stores makes the pool short",
         "umbp/connector/scheduler/exclusive.py",
         "stored=min(store_end_tokens, request.num_computed_tokens) /",

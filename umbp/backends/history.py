@@ -20,6 +20,9 @@ _SLOTS: Final = 1 << 22
 
 HISTORY_BYTES: Final = 8 * _SLOTS
 
+_PROBED_SLOTS: Final = 256
+"""So many slots show how full the history is."""
+
 # A slot has the upper half of a hash, a flag, and the second of its last use.
 _TAG: Final = -1 << 32
 _POINT: Final = 1 << 31
@@ -55,6 +58,14 @@ class History:
     def is_complete(self) -> bool:
         """Whether all engines that use the pool write to this history."""
         return self._is_only_user or self._shared is not None
+
+    def spans(self, marks: float) -> bool:
+        """Returns whether it has lost little so far, or still has a third of so many last marks."""
+        if marks <= _SLOTS:
+            return True
+        shared = self._shared
+        first = (self._own if shared is None else shared)[:_PROBED_SLOTS]
+        return 2 * np.count_nonzero(first) < len(first)
 
     def share(self, file: int | None) -> None:
         """Goes on in the history in a file, or without one in its own. Any thread may call this."""

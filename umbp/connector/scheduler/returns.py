@@ -25,6 +25,12 @@ _EVEN_MARKS: Final = 32
 _NEAR_HASHES: Final = 64
 """A search begins with so many hashes before a hit's end, so that a long hit costs little."""
 
+_POOLS_SPANNED: Final = 2
+"""A history must span what so many pools hold, or it could overlook what a larger pool restores."""
+
+_RECENT_REQUESTS: Final = 4096
+"""About so many requests show how many marks a token leaves."""
+
 _LIMITS_S: Final = tuple(PAUSES_S.values())
 
 
@@ -40,15 +46,17 @@ class Returns:
     """All positions are in tokens. Without ``looks_up``, the engine only leaves marks.
 
     With a drafter, a hit needs the block after its end, too. So its mark lies that much further.
+    ``pool_blocks`` is the pool's capacity, or 0 if it is unknown.
     """
 
-    def __init__(
+    def __init__(  # noqa: PLR0913 - keyword-only
         self,
         rules: GroupRules,
         options: AdmissionOptions,
         history: History,
         *,
         looks_up: bool,
+        pool_blocks: int = 0,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self.counters = {returned(result, pause): 0 for result in RESULTS for pause in PAUSES_S}
@@ -65,6 +73,11 @@ class Returns:
         # The points that each running request has passed so far.
         self._passed: defaultdict[RequestContext, set[int]] = defaultdict(set)
         self._storing: dict[RequestContext, _Ended] = {}
+        # Only full attention takes room for each token.
+        full_count = sum(group.is_full for group in rules.groups)
+        self._pool_tokens = pool_blocks * self._block_tokens / max(1, full_count)
+        # What the last requests have computed, and the marks among these tokens.
+        self._new_tokens = self._new_marks = 0.0
 
     # ------------------------------------------------------------ what a pool could have
 
@@ -94,6 +107,9 @@ class Returns:
             hashes = [request.block_hashes[at // unit - 1] for at in marked]
             self._storing[context] = _Ended(hashes, [at in points for at in marked], context.epoch)
             self._publish(context)
+            kept = 1 - 1 / _RECENT_REQUESTS
+            self._new_tokens = kept * self._new_tokens + max(0, end - resumed)
+            self._new_marks = kept * self._new_marks + sum(at > resumed for at in marked)
 
     def transfers_ended(self) -> None:
         """Publishes the marks of the requests whose last stores have ended."""
@@ -156,10 +172,15 @@ class Returns:
             # A hit that the request has left unused needs no larger pool.
             missed = max(0, reach - max(request.num_computed_tokens, context.hit_end_tokens))
             capacity = missed if was_answered else 0
-            unknown = (missed if self._history.is_complete else prefill) - capacity
+            unknown = (missed if self._sees_all() else prefill) - capacity
         counts = capacity, prefill - capacity - unknown, unknown
         for cause, count in zip(CAUSES, counts, strict=True):
             self.counters[prefilled(cause)] += count
+
+    def _sees_all(self) -> bool:
+        """Returns whether a prompt without a mark is new, as far as a larger pool could tell."""
+        marks = _POOLS_SPANNED * self._pool_tokens * self._new_marks / max(1.0, self._new_tokens)
+        return self._history.is_complete and self._history.spans(marks)
 
     def _may_load(self, request: Request) -> bool:
         is_free = not facts.limits_loads(request)

@@ -193,7 +193,14 @@ class SchedulerSide:
             overlap=self._overlap,
         )
         history, looks_up = self._history or History(), lookups is not None
-        self._returns = Returns(rules, self._options, history, looks_up=looks_up, clock=self._clock)
+        self._returns = Returns(
+            rules,
+            self._options,
+            history,
+            looks_up=looks_up,
+            pool_blocks=self._capacity_blocks,
+            clock=self._clock,
+        )
         self._admission = Admission(self._driver, rules, self._options, self._overlap)
         reads = self._disk.reads if self._disk is not None else None
         self._finder = HitFinder(self._driver, rules, lookups, self._options, reads)
