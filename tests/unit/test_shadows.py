@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""The two shadows decide whether to store answers. test_answer_rule.py judges random traffic."""
+"""The two shadows decide whether to store answers. answer_judge.py judges random traffic."""
 
 import importlib
 
