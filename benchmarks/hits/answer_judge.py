@@ -21,7 +21,7 @@ import attrs
 import numpy as np
 import numpy.typing as npt
 
-from benchmarks.hits.random_traffic import Draw, draw
+from benchmarks.hits.random_traffic import Bounds, Draw, Request, draw
 from umbp.reuse import ReuseModel
 
 Blocks: TypeAlias = npt.NDArray[np.int64]
@@ -31,6 +31,7 @@ LIMITS: Final = {"median": 1.005, "95th percentile": 1.04}
 LATE_LIMITS: Final = {"95th percentile": 1.10}
 """For second halves."""
 
+_FLOODS: Final = 4
 _WORST_SHOWN: Final = 5
 _PROGRESS_EVERY: Final = 25
 
@@ -183,6 +184,19 @@ class _Load:
         return Result(early, late, stored / sum(len(one.answer) for one in drawn.requests))
 
 
+def flooded(drawn: Draw, count: int) -> Draw:
+    """Returns a draw with floods of ``count`` tiny requests, which take next to no room.
+
+    Every other one has no block, and the rest only a system prompt.
+    """
+    system = range(drawn.blocks, drawn.blocks + 1)
+    flood = [Request(at, -1, (system,) * (at % 2), range(0)) for at in range(count)]
+    requests, gap = list(drawn.requests), len(drawn.requests) // (_FLOODS + 1)
+    for at in range(_FLOODS * gap, 0, -gap):
+        requests[at:at] = flood
+    return attrs.evolve(drawn, requests=requests, blocks=system.stop)
+
+
 def judge(drawn: Draw, setup: Setup) -> Judged:
     """Runs a draw with both fixed policies, and with umbp's choice."""
     load = _Load(drawn, setup)
@@ -225,16 +239,28 @@ def _parser() -> argparse.ArgumentParser:
     add("--no-drops", action="store_true", help="the pool cannot give up an answer")
     add("--engines", type=int, default=1, help="on one pool, behind a balancer that ignores KV")
     add("--sticky", action="store_true", help="a router keeps each conversation on one engine")
+    add("--flood", type=int, default=0, help=f"add {_FLOODS} floods of so many tiny requests")
+    add("--wave", type=int, help="let a wave have up to so many requests")
     add("--json", type=Path, help="write the results of each draw to this file")
     return parser
+
+
+def _draw(seed: int, wave: int | None, flood: int) -> Draw:
+    usual = Bounds()
+    if wave is None:
+        drawn = draw(seed)
+    else:
+        drawn = draw(seed, Bounds(wave=wave, half=(usual.half[0], usual.spans * wave)))
+    return flooded(drawn, flood) if flood else drawn
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Prints the figures of many draws. Returns 1 if one of them is above its limit."""
     parser = _parser()
     given = parser.parse_args(arguments)
-    for name, least in {"first": 0, "draws": 1, "gpu": 0, "told": 0, "engines": 1}.items():
-        if not (value := getattr(given, name)) >= least:
+    leasts = {"first": 0, "draws": 1, "gpu": 0, "told": 0, "engines": 1, "flood": 0, "wave": 100}
+    for name, least in leasts.items():
+        if (value := getattr(given, name)) is not None and not value >= least:
             parser.exit(2, f"--{name} is {value:g}; give at least {least}\n")
     if given.json and not given.json.parent.is_dir():
         parser.exit(2, f"--json is {given.json}; name a file in a folder that exists\n")
@@ -242,7 +268,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     setup = Setup(**sizes, drops=not given.no_drops, is_sticky=given.sticky)
     seeds, rows = given.seeds or range(given.first, given.first + given.draws), []
     for seed in seeds:
-        rows.append(row := judge(drawn := draw(seed), setup))
+        rows.append(row := judge(drawn := _draw(seed, given.wave, given.flood), setup))
         if given.seeds:
             print(f"{drawn}\n  a pool of {drawn.pool} blocks; computed in each half:")
             for name, one in (("all", row.every), ("none", row.none), ("umbp", row.rule)):

@@ -159,7 +159,22 @@ def test_one_draw_runs_alone_and_shows_its_traffic(capsys, monkeypatch):
     assert str(draw(2, SMALL)) in capsys.readouterr().out
 
 
-@pytest.mark.parametrize("flag", ["--draws=0", "--engines=0", "--gpu=-1", "--json=missing/a.json"])
+def test_floods_of_tiny_requests_change_no_result(monkeypatch):
+    monkeypatch.setattr("umbp.reuse.model._HISTORY", 64)
+    drawn = Draw(0, laps(20, brings_answers=True), 1, 2000, 800, [])
+    row = judge(answer_judge.flooded(drawn, 640), Setup())
+    assert row.rule == row.every
+    assert row.rule.early + row.rule.late == 1 + 20 * (10 + 10)
+
+
+def test_waves_can_be_larger():
+    sizes = [len(answer_judge._draw(2, wave, 0).requests) for wave in (None, 20_000)]
+    assert sizes[1] > 2 * sizes[0]
+
+
+@pytest.mark.parametrize(
+    "flag", ["--draws=0", "--wave=1", "--engines=0", "--gpu=-1", "--json=missing/a.json"]
+)
 def test_a_bad_flag_gets_one_line(capsys, flag):
     with pytest.raises(SystemExit):
         main([flag])
