@@ -50,12 +50,14 @@ class Bounds:
         half: The least and the most requests of half a draw.
         spans: Within these, a half is this many times as long as its longest wave or pause.
         longest: The blocks of the longest request. A conversation is compacted before it has more.
+        wave_turns: The rollouts of a wave have one of these numbers of turns.
     """
 
     wave: int = 500
     half: tuple[int, int] = 400, 2500
     spans: int = 6
     longest: int = 1000
+    wave_turns: tuple[int, ...] = 2, 2, 3, 5
 
 
 @attrs.frozen(eq=False)
@@ -211,7 +213,7 @@ class _Waves(_Turns):
     def __init__(self, dice: Dice, bounds: Bounds) -> None:
         super().__init__(dice, bounds)
         self.span = round(dice.between(10, bounds.wave))
-        self._samples, self._turns = dice.choice([1, 1, 4, 8]), dice.choice([2, 2, 3, 5])
+        self._samples, self._turns = dice.choice([1, 1, 4, 8]), dice.choice(bounds.wave_turns)
         self._share = dice.choice([1, 1, dice.uniform(0.2, 1)])
         self._is_shuffled = dice.choice([False, True])
         self.shape |= {"size": self.span, "samples": self._samples, "turns": self._turns}
@@ -310,9 +312,9 @@ class _Chats(_Turns):
 _ODDS: Final[dict[type[Stream], int]] = {_Chats: 4, _Waves: 3, _Documents: 2, _OneOffs: 1}
 
 
-def draw_stream(dice: Dice, bounds: Bounds) -> Stream:
-    """Returns a stream of any kind."""
-    return dice.choices(list(_ODDS), list(_ODDS.values()))[0](dice, bounds)
+def draw_stream(dice: Dice, bounds: Bounds, odds: Sequence[int]) -> Stream:
+    """Returns a stream. The odds are those of chats, waves, documents and one-off requests."""
+    return dice.choices(list(_ODDS), odds)[0](dice, bounds)
 
 
 class _Mix:

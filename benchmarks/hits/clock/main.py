@@ -152,6 +152,7 @@ def _model(load: Load) -> Iterator["Model"]:
 
 
 def _measure(key: Key, model: "Model", streams: Sequence[Sequence[Row]]) -> Result:
+    from benchmarks.control_plane.cases import settled_heap
     from benchmarks.hits.clock.run import AgentRun
 
     (load, contender, seed), blocks = key, model.blocks
@@ -159,7 +160,7 @@ def _measure(key: Key, model: "Model", streams: Sequence[Sequence[Row]]) -> Resu
     agents = load.agents * load.engines
     traffic = Traffic(streams, blocks.hash_tokens, blocks.context_tokens, agents, seed)
     run = AgentRun(traffic.clients(), load.warm_up_s / 2, seed)
-    with run.started(model, TIMES[load.family], contender, load.pool, load.engines):
+    with run.started(model, TIMES[load.family], contender, load.pool, load.engines), settled_heap():
         run.play(end_s)
     notes = {
         "vllm": importlib.metadata.version("vllm"),

@@ -9,7 +9,6 @@ import random
 from collections.abc import Callable, Iterator, Sequence
 from unittest import mock
 
-from benchmarks.control_plane.cases import settled_heap
 from benchmarks.hits.balancers import BALANCERS
 from benchmarks.hits.clock.cases import Contender
 from benchmarks.hits.clock.engine import TimedEngine
@@ -52,8 +51,7 @@ class Run:
                 scheduler = model.start(connector, contender, stack)
                 engine = TimedEngine(scheduler, connector, times, model.blocks, self._on_end)
                 self.engines.append(engine)
-            with settled_heap():
-                yield
+            yield
 
     def after(self, pause_s: float, action: Callable[[], object]) -> None:
         """Plans an action of a client."""

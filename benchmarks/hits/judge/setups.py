@@ -28,7 +28,9 @@ TURNS: Final = 600
 WARM_UP_TURNS: Final = 200
 """A run ends after ``TURNS`` answers, of which these first ones do not count."""
 
-BOUNDS: Final = Bounds(wave=120, longest=240)
+BOUNDS: Final = Bounds(wave=120, longest=240, wave_turns=(2, 5, 30, 30))
+_ODDS: Final = 4, 6, 3, 1
+"""Waves are the most common streams, because those with many turns stand for agents."""
 _ODD_NUMBER: Final = 2654435761
 _SAMPLE: Final = 300
 """The sizes of GPU and pool follow from this many requests of each class."""
@@ -65,7 +67,7 @@ class ClientClass:
     def stream(self, seed: int) -> Stream:
         """Returns their requests. A seed changes these, and not their shape."""
         dice = Dice(self.name)
-        stream = draw_stream(dice, BOUNDS)
+        stream = draw_stream(dice, BOUNDS, _ODDS)
         dice.seed(f"{self.name} {seed}")
         return stream
 
@@ -151,7 +153,7 @@ class Setup:
         return "\n".join((head, f"  flags: {flags}; priorities: {self.priorities}", *classes))
 
 
-def _draw_class(name: str, *, is_first_to_begin: bool) -> ClientClass:
+def _draw_class(name: str, load: float, *, is_first_to_begin: bool) -> ClientClass:
     dice = Dice(f"clients {name}")
     block_tokens = dice.choice([32, 128, 128, 256, 256])
     clients = ClientClass(
@@ -159,7 +161,7 @@ def _draw_class(name: str, *, is_first_to_begin: bool) -> ClientClass:
         count=round(dice.between(6, 160)),
         block_tokens=block_tokens,
         answer_tokens=max(1, block_tokens // dice.choice([2, 8, 16, 32, 64])),
-        load=dice.between(0.15, 20),
+        load=load,
     )
     if dice.random() < 0.4 and not is_first_to_begin:
         clients = attrs.evolve(clients, begin_turns=dice.randrange(WARM_UP_TURNS))
@@ -178,15 +180,18 @@ def draw_setup(number: int) -> Setup:
     family = dice.choices(FAMILIES, [3, 2, 2, 1])[0]
     backend = dice.choices(list(BACKENDS), [2, 1, 1])[0]
     engines = dice.choices([1, 2], [2 if backend == "shared" else 1, backend == "shared"])[0]
-    count = dice.choice([1, 2, 2, 3])
+    loads = [dice.between(0.2, 20) for _ in range(dice.choice([1, 2, 2, 3]))]
+    if dice.random() < 0.75:  # Urgent clients that overload the engine leave no turn to others.
+        loads.sort()
     classes = tuple(
-        _draw_class(f"{number}.{at}", is_first_to_begin=at == count - 1) for at in range(count)
+        _draw_class(f"{number}.{at}", load, is_first_to_begin=at == len(loads) - 1)
+        for at, load in enumerate(loads)
     )
     samples = [one.sample() for one in classes]
     typical = fmean(length(one.prompt) + len(one.answer) for some in samples for one in some)
     needed = sum(map(working_set, samples)) / typical / engines
-    pool = round(dice.between(0.7, 8), 1)
-    contexts = max(_CONTEXTS_MIN, round(dice.between(0.3, 3) * needed / (1 + pool)))
+    pool = round(dice.between(1, 8), 1)
+    contexts = max(_CONTEXTS_MIN, round(dice.between(0.3, 2) * needed / (1 + pool)))
     priorities = dice.choice(["classes", "classes", "spread", "deadlines"])
     flags = draw_flags(family, number)
     sizes = engines, contexts, round(typical), pool

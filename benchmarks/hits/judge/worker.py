@@ -4,6 +4,7 @@
 It reads a task from each line of its input, and writes a line with the task's results.
 """
 
+import gc
 import importlib
 import json
 import multiprocessing
@@ -78,6 +79,7 @@ def run_task(number: int, seed: int, names: Sequence[str]) -> list[dict[str, obj
     with tempfile.TemporaryDirectory(prefix="umbp-hits-") as folder:
         os.environ["VLLM_CACHE_ROOT"] = folder
         model, limits = plan(setup, Path(folder))
+        gc.freeze()  # Or each collection would walk the plan.
         connectors = (BACKENDS[setup.backend] if name == OURS else name for name in names)
         contenders = (attrs.evolve(limits, connector=one) for one in connectors)
         return [attrs.asdict(_run(setup, seed, model, one)) for one in contenders]
