@@ -216,7 +216,8 @@ class Prefix:
             key first. Many keys may have no object, and the list may be empty.
         prefix_id: The same in all refreshes for one request.
         priority: For ``IDLE``: the pool should evict lower priorities first. Priorities rise with
-            time, and are higher for prompts that are likely to come back.
+            time, and are higher for prompts that are likely to come back. For ``WAITING``, it is 1
+            if the request will start before all that the pool holds so far, and otherwise 0.
         tail_counts: Lists the groups with a window or a recurrent state. For ``WAITING``, the load
             needs so many objects of each, counted back from the last that exists. It cannot use
             the other groups' objects after that one.

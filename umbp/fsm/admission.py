@@ -28,7 +28,7 @@ _FOR_BLOCKS: Final = (Wait.RESERVED, Wait.STORE)
 def enqueue(core: "Core", request: RequestContext, event: events.RequestArrived) -> None:
     """Lets the request wait for its turn."""
     request.is_new, request.adapter = True, event.adapter
-    core.refreshes.enqueue(request, event.tokens)
+    core.refreshes.enqueue(request, event.tokens, event.priority)
 
 
 def decide(core: "Core", request: RequestContext, facts: events.AdmissionAsked) -> None:

@@ -125,6 +125,8 @@ class Occasion(enum.Enum):
     """It is near the front of the queue. The pool should hold the prefix until ``RELEASED``."""
     RENEWED = "renewed"
     """It still waits. Without this, an LRU pool would age its prefix, and a server end its hold."""
+    ADVANCED = "advanced"
+    """Like either of the two above, but it will start before the requests held so far."""
     RELEASED = "released"
     STARTED = "started"
     RUNNING = "running"

@@ -341,6 +341,8 @@ def preempt(core: "Core", request: RequestContext, event: Any) -> None:
     request.load_job_id = None
     request.wait = Wait.TURN
     tokens = event.tokens if isinstance(event, events.Preempted) else 0
+    if not core.limits.orders_holds:
+        core.refreshes.forget(request, has_run=False)
     core.refreshes.enqueue(request, tokens or request.planned_tokens)
     core.filling.pop(request.request_id, None)
     core.counters.preemptions += 1
@@ -366,6 +368,7 @@ def _drop_request(core: "Core", request: RequestContext) -> None:
     if request.load is not None:
         request.load.is_orphan = True
     admission.leave_queue(core, request)
+    core.refreshes.forget(request, has_run=request.is_admitted)
     core.refreshes.release(request)
     core.filling.pop(request.request_id, None)
     del core.requests[request.request_id]

@@ -15,12 +15,17 @@ from umbp.fsm.values import value
 
 @value(eq=False)
 class RequestArrived:
-    """A request has entered the engine's queue. See ``RequestContext`` for the fields."""
+    """A request has entered the engine's queue. See ``RequestContext`` for the other fields.
+
+    Attributes:
+        priority: The lowest starts first. It is 0 if the engine ignores priorities.
+    """
 
     request_id: str
     source: Any
     adapter: Any = None
     tokens: int = 0
+    priority: int = 0
 
 
 @attrs.define(eq=False)

@@ -38,6 +38,7 @@ class CoreLimits:
         refresh_blocks: A running request is refreshed when transfers have moved this many blocks.
         refresh_s: It is also refreshed after this time, because other engines may fill the pool.
         renews_holds: Whether waiting requests are refreshed again. Old traces lack these commands.
+        orders_holds: Whether a preempted request keeps its position. In old traces, it comes last.
         store_wait_s: How long a request waits for the store of blocks that it would overwrite.
     """
 
@@ -58,3 +59,4 @@ class CoreLimits:
     refresh_s: float = attrs.field(default=30.0, validator=_positive)
     store_wait_s: float = attrs.field(default=1.0, validator=_positive)
     renews_holds: bool = False
+    orders_holds: bool = False

@@ -5,7 +5,8 @@ import attrs
 import pytest
 
 from umbp.fsm import CoreLimits, Occasion
-from umbp.fsm.refreshes import HELD_MAX, KEYS_PER_S, KEYS_PER_STEP, PER_STEP, Refreshes
+from umbp.fsm.hold_queue import HELD_MAX
+from umbp.fsm.refreshes import KEYS_PER_S, KEYS_PER_STEP, PER_STEP, Refreshes
 
 
 class Queue:

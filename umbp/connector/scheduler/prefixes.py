@@ -163,14 +163,12 @@ class Prefixes:
                     blocks = self._rules.blocks_of(context.request_id)
                     self._watch(context, admitted, plan, context.planned_tokens, blocks)
             case Occasion.WAITING:
-                self._arrivals[context] = self._mode.now
-                if self._rules.is_fine:
-                    others = (one.source.block_hashes for one in self._admitted)
-                    hashes = context.source.block_hashes
-                    self._held[context] = HeldPrefix(self._rules, hashes, others)
-                self._hold(context.source)
+                self._begin_hold(context)
             case Occasion.RENEWED:
-                self._renew_hold(context).is_renewal = True
+                self._renew_hold(context)
+            case Occasion.ADVANCED:
+                hold = self._renew_hold if context in self._arrivals else self._begin_hold
+                hold(context).priority = 1
             case Occasion.RELEASED:
                 self._held.pop(context, None)
                 self._outdated.pop(context, None)
@@ -262,15 +260,24 @@ class Prefixes:
             plan.places = pack_ids(range(len(request.block_hashes)))
         return plan
 
+    def _begin_hold(self, context: RequestContext) -> RefreshPlan:
+        self._arrivals[context] = self._mode.now
+        if self._rules.is_fine:
+            others = (one.source.block_hashes for one in self._admitted)
+            self._held[context] = HeldPrefix(self._rules, context.source.block_hashes, others)
+        return self._hold(context.source)
+
     def _renew_hold(self, context: RequestContext) -> RefreshPlan:
         held, hashes = self._held.get(context), context.source.block_hashes
         if held is None or not held.is_known(len(hashes)):
-            return self._hold(context.source)
-        places, ranges = held.renew()
-        named = [hashes[at] for at in places]
-        plan = RefreshPlan.of(context.request_id, PrefixUse.WAITING, named, ranges)
-        plan.tail_counts, plan.places = self._tail_counts, pack_ids(places)
-        self._plans.append(plan)
+            plan = self._hold(context.source)
+        else:
+            places, ranges = held.renew()
+            named = [hashes[at] for at in places]
+            plan = RefreshPlan.of(context.request_id, PrefixUse.WAITING, named, ranges)
+            plan.tail_counts, plan.places = self._tail_counts, pack_ids(places)
+            self._plans.append(plan)
+        plan.is_renewal = True
         return plan
 
     def _hold_outdated(self) -> None:

@@ -258,7 +258,10 @@ class SchedulerSide:
         adapter = None
         if self.adapters is not None and request.lora_request is not None:
             adapter = self.adapters.add(request, is_idle=not self._scheduler.batch.running)
-        self._driver.give(RequestArrived(request.request_id, request, adapter, request.num_tokens))
+        priority = request.priority if self._scheduler.batch.has_priorities else 0
+        self._driver.give(
+            RequestArrived(request.request_id, request, adapter, request.num_tokens, priority)
+        )
         self._resets.arrived(request.request_id)
         return self.core.requests[request.request_id]
 

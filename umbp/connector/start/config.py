@@ -426,6 +426,7 @@ class ConnectorConfig:
             lazy_blocks_max=spare_blocks,
             refreshes=True,
             renews_holds=True,
+            orders_holds=True,
             # A prefix lasts longer in a larger pool. A refresh also finds losses, hence the cap.
             refresh_blocks=max(1, block_count // 2, min(pool_blocks // 4, 2 * block_count)),
         )

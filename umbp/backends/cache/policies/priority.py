@@ -2,8 +2,8 @@
 """Evicts prompts by the priority that refreshes give them, each from its end.
 
 From first to last, the order is: spare copies, idle and running prompts by priority, and the
-prompts of waiting requests, the newest first. A block has the highest priority of all prompts that
-contain it, so it outlives the blocks after it. Without refreshes, the policy is LRU.
+prompts of waiting requests, the last to start first. A block has the highest priority of all
+prompts that contain it, so it outlives the blocks after it. Without refreshes, the policy is LRU.
 """
 
 import bisect
@@ -125,7 +125,10 @@ class PriorityPolicy(EvictionPolicy):
 
     def _hold(self, prefix: Prefix, nodes: Int64Array) -> None:
         prefix_id = prefix.prefix_id
-        if prefix_id in self._holds:
+        if prefix.priority > 0:
+            self._release(prefix_id)
+            level = next(self._renewed_levels)
+        elif prefix_id in self._holds:
             level, before = self._holds[prefix_id]
             levels = self._level[nodes]
             had = np.count_nonzero(self._level[before] == level)

@@ -1,0 +1,147 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Keeps the waiting requests in the order in which they will start, and chooses those to hold.
+
+A hold puts a prompt above all idle ones. That is right if its request starts before their next
+turns, as every request does in a queue without priorities. It is wrong for a request that more
+urgent ones keep passing.
+"""
+
+import bisect
+import itertools
+import operator
+from collections import deque
+from typing import Final, NamedTuple, TypeAlias
+
+import attrs
+
+from umbp.fsm.request import RequestContext
+
+HELD_MAX: Final = 64
+"""The pool keeps the prefixes of at most this many waiting requests, the first ones."""
+
+Order: TypeAlias = tuple[int, int]
+"""A request's priority, and the number of its arrival. The lowest starts first."""
+
+_order_of: Final = operator.attrgetter("order")
+
+
+@attrs.define(eq=False)
+class Ticket:
+    """A request's position in the queue. It lasts through preemptions.
+
+    Attributes:
+        is_urgent: When it arrived, a less urgent request had already ended.
+    """
+
+    request: RequestContext
+    order: Order
+    is_urgent: bool
+    tokens: int = 0
+    is_waiting: bool = False
+
+
+class _Arrival(NamedTuple):
+    """A request of this priority has arrived after ``ends`` others had ended.
+
+    The last of those to arrive had the number ``ended_number``, and the least urgent of the recent
+    ones had ``ended_priority``.
+    """
+
+    priority: int
+    ends: int
+    ended_number: int
+    ended_priority: int
+
+    def passes(self, order: Order) -> bool:
+        """Returns whether such arrivals are likely to keep passing a request.
+
+        Being more urgent is not enough. With deadlines as priorities, a request is passed for a
+        while, and then starts before all that come. So the request must also have outwaited a later
+        one, or be as urgent as one that has ended, which shows that priorities do not rise.
+        """
+        priority, number = order
+        is_stuck = number < self.ended_number or priority <= self.ended_priority
+        return self.priority < priority and is_stuck
+
+
+class HoldQueue:
+    """The requests that wait for blocks. Those with fewer than ``unit_tokens`` pass nobody.
+
+    Say that jobs have the priority 10, and chats 0. Once a job has ended, each chat that arrives or
+    ends takes the holds from all jobs. They get them back when no chat has done so for as many ends
+    as requests wait. By then, LRU would have dropped the chats, or the pool has room for both.
+    """
+
+    def __init__(self, unit_tokens: int) -> None:
+        self._unit_tokens = unit_tokens
+        self._numbers = itertools.count()
+        self._tickets: dict[RequestContext, Ticket] = {}
+        self._waiting: list[Ticket] = []
+        self._wanted: dict[RequestContext, Ticket] | None = {}
+        self._ends, self._ended_number = 0, -1
+        # The last different priorities of requests that have ended, and the highest of them.
+        self._ended_priorities: dict[int, None] = {}
+        self._ended_priority: int | None = None
+        # Each is less urgent than the one before it, because it would replace that otherwise.
+        self._arrivals: deque[_Arrival] = deque()
+
+    def __contains__(self, request: RequestContext) -> bool:
+        return request in self._tickets and self._tickets[request].is_waiting
+
+    def add(self, request: RequestContext, tokens: int, priority: int = 0) -> None:
+        """Adds a request that arrives, or one that was preempted and has kept its ticket."""
+        self.remove(request)
+        if (ticket := self._tickets.get(request)) is None:
+            is_urgent = self._ended_priority is not None and priority < self._ended_priority
+            order = priority, next(self._numbers)
+            ticket = self._tickets[request] = Ticket(request, order, is_urgent)
+            if tokens >= self._unit_tokens:
+                self._arrive(priority)
+        ticket.tokens, ticket.is_waiting, self._wanted = tokens, True, None
+        bisect.insort(self._waiting, ticket, key=_order_of)
+
+    def remove(self, request: RequestContext) -> None:
+        """Takes a request out of the queue, if it is there."""
+        ticket = self._tickets.get(request)
+        if ticket is not None and ticket.is_waiting:
+            ticket.is_waiting, self._wanted = False, None
+            del self._waiting[bisect.bisect_left(self._waiting, ticket.order, key=_order_of)]
+
+    def forget(self, request: RequestContext, *, has_run: bool) -> None:
+        """Drops the ticket of a request that ends."""
+        self.remove(request)
+        ticket = self._tickets.pop(request, None)
+        if ticket is None or not has_run or ticket.tokens < self._unit_tokens:
+            return
+        priority, number = ticket.order
+        self._ends += 1
+        self._ended_number, self._wanted = max(self._ended_number, number), None
+        ended = self._ended_priorities
+        if priority not in ended:
+            ended[priority] = None
+            if len(ended) > HELD_MAX:
+                del ended[next(iter(ended))]
+            self._ended_priority = max(ended)
+        if ticket.is_urgent:  # Its next turn is still to come, however long it has run.
+            self._arrive(priority)
+
+    def wanted(self) -> dict[RequestContext, Ticket]:
+        """Returns the requests to hold, in their order. The result is new only after a change."""
+        if self._wanted is None:
+            first = self._waiting[:HELD_MAX]
+            for arrival in self._arrivals:
+                is_recent = self._ends - arrival.ends <= len(self._waiting)
+                if is_recent and first and arrival.priority < first[-1].order[0]:
+                    first = [one for one in first if not arrival.passes(one.order)]
+            self._wanted = {one.request: one for one in first}
+        return self._wanted
+
+    def _arrive(self, priority: int) -> None:
+        if self._ended_priority is None:
+            return
+        arrivals = self._arrivals
+        while arrivals and arrivals[-1].priority >= priority:
+            arrivals.pop()
+        arrivals.append(_Arrival(priority, self._ends, self._ended_number, self._ended_priority))
+        while self._ends - arrivals[0].ends > HELD_MAX:
+            arrivals.popleft()
