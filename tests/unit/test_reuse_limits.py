@@ -308,7 +308,7 @@ def test_the_stack_measures_any_distance_in_bounded_room():
         sizes.append(dice.choice([0, 0, 1, 2, 300]))
         stack.begin(number)
         stack.add_prompt(number, sizes[-1])
-    assert len(stack._firsts) < 5000
+    assert stack._count <= len(stack._firsts) < 5000
     for back in (10, HISTORY - 1, 3000, 20_000, 49_999):
         real = sum(sizes[-1 - back : -1])
         measured = stack.distance(50_000 - back, 50_000, Queued(0, 0)).without_answers

@@ -47,16 +47,18 @@ class TwoStacks:
         self._rooms = np.zeros((2, length + 2 * _OLD_CELLS))
         self._prompts, self._answers = self._rooms
         # The number of each cell's first request.
-        self._firsts = [0]
+        self._firsts = [0] * len(self._prompts)
+        self._count = 1
 
     def clear(self) -> None:
         self._rooms[:] = 0
 
     def begin(self, number: int) -> None:
         """Gives a new request a cell."""
-        if len(self._firsts) == len(self._prompts):
+        if self._count == len(self._firsts):
             self._merge_old_cells()
-        self._firsts.append(number)
+        self._firsts[self._count] = number
+        self._count += 1
 
     def add_prompt(self, number: int, size: float) -> None:
         self._prompts[self._cell(number)] += size
@@ -78,7 +80,7 @@ class TwoStacks:
             return now
         if distance == math.inf:
             return -math.inf
-        for end in range(len(self._firsts), 0, -_SEARCH_CELLS):
+        for end in range(self._count, 0, -_SEARCH_CELLS):
             cells = slice(max(0, end - _SEARCH_CELLS), end)
             rooms = self._prompts[cells]
             sums = (rooms + self._answers[cells] if with_answers else rooms)[::-1].cumsum()
@@ -88,7 +90,7 @@ class TwoStacks:
         return -math.inf
 
     def _cell(self, number: int) -> int:
-        return bisect.bisect(self._firsts, number) - 1
+        return bisect.bisect(self._firsts, number, hi=self._count) - 1
 
     def _room_of(self, begin: int, end: int) -> list[float]:
         if end <= begin:
@@ -97,12 +99,14 @@ class TwoStacks:
         return [room.item(0), room.item(1)]
 
     def _merge_old_cells(self) -> None:
-        rooms, old = self._rooms, len(self._firsts) - self._length
+        rooms, old = self._rooms, self._count - self._length
         # A remnant that comes back takes more from its cell than it had there.
         distances = np.maximum.accumulate(rooms.sum(0)[::-1].cumsum().clip(0))[::-1][:old]
         steps = np.minimum(np.log1p(distances) // _PRECISION, _OLD_CELLS - 1)
         begins = np.flatnonzero(np.diff(steps, prepend=-1))
         merged = np.hstack([np.add.reduceat(rooms[:, :old], begins, axis=1), rooms[:, old:]])
+        self._count = merged.shape[1]
         rooms[:] = 0
-        rooms[:, : merged.shape[1]] = merged
-        self._firsts[:old] = [self._firsts[begin] for begin in begins.tolist()]
+        rooms[:, : self._count] = merged
+        firsts = [self._firsts[begin] for begin in begins.tolist()] + self._firsts[old:]
+        self._firsts[: self._count] = firsts
