@@ -2,6 +2,7 @@
 """Chats of a hybrid that queue for vLLM's scheduler, with hits inside blocks and the real pool."""
 
 import contextlib
+import functools
 import random
 from unittest import mock
 
@@ -9,7 +10,7 @@ import attrs
 import numpy as np
 from agent_waves import Machine, SlowStores
 
-from umbp.connector import setup
+from umbp.connector import connector, setup
 from umbp.connector.metadata import PlanPart
 from umbp.sim import models
 from umbp.sim.engine import SimEngine
@@ -22,6 +23,7 @@ BLOCK_TOKENS = 32
 
 _PATIENCE_MS = 60_000
 _STEP_S = 0.02
+_STEPS_MAX = 5000
 
 
 @attrs.frozen(kw_only=True)
@@ -62,12 +64,15 @@ def open_engine(pool_blocks, folder, policy, **changes):
         real_pool=(*pool.items(), ("socket_dir", str(folder))),
         **(fields | changes),
     )
+    with mock.patch.object(models, "_HYBRID_BLOCK", BLOCK_TOKENS):
+        world = SimWorld(models.sim_model.__wrapped__(options))
+    # Time is simulated, and each step waits for its copies, so that all runs are equal.
+    open_side = functools.partial(setup.open_scheduler_side, clock=world.clock.now)
     with (
-        mock.patch.object(models, "_HYBRID_BLOCK", BLOCK_TOKENS),
+        mock.patch.object(connector, "open_scheduler_side", open_side),
         mock.patch.object(setup, "_block_bytes", return_value=PAGE_BYTES),
     ):
-        engine = SimEngine(SimWorld(models.sim_model.__wrapped__(options)))
-    # Each step waits for its copies, so that all runs are equal.
+        engine = SimEngine(world)
     SlowStores(engine.workers.connectors[0], Machine(block_s=0), lambda: 0)
     return engine
 
@@ -87,6 +92,7 @@ def play(chats, pool_blocks, folder, policy, **changes):
         for chance in chances:
             send(chance, shared + _words(chance, chance.randint(*chats.first_tokens)), 0)
         while engine.has_work():
+            assert engine.steps < _STEPS_MAX, "the chats do not end"
             while engine.may_schedule():
                 batch = engine.schedule()
                 for plan in batch.metadata.refreshes:

@@ -10,9 +10,14 @@ ends. Beyond that block, they name only full attention, which shows whether more
 import bisect
 import math
 from collections.abc import Iterable, Sequence
+from typing import Final
 
 from umbp.connector.kv.groups import GroupRules
 from umbp.connector.metadata import HashRange, RankFinds
+
+_AWAITING_RENEWALS: Final = 4
+"""So many renewals search all that a running or ending request shares, because its stores may
+still come. A state that comes later is named a round after the attention blocks before it."""
 
 
 class HeldPrefix:
@@ -38,7 +43,7 @@ class HeldPrefix:
         # Where the stored part ends on each rank, and the least of its ends since the last renewal.
         self._ends: dict[int, int] = {}
         self._least_end = self._count
-        self._coming = 0
+        self._coming = self._renewals = 0
         for other in others:
             self._coming = _shared_count(hashes, other, self._coming)
 
@@ -64,7 +69,10 @@ class HeldPrefix:
         before, search, after = self._spans()
         in_all = self._found.union(before, search)
         ends = [at for at in after if at not in in_all]
-        self._least_end, self._coming = max(self._ends.values()), 0
+        self._least_end = max(self._ends.values())
+        self._renewals += 1
+        if self._renewals == _AWAITING_RENEWALS:
+            self._coming = 0
         ranges = [
             (index, 0, len(in_all) + (index in self._leading) * len(ends), 1)
             for index in self._groups
