@@ -302,6 +302,13 @@ def test_a_request_without_a_block_never_has_the_number_of_one_with_an_answer():
 # ------------------------------------------------------------ the bounded parts
 
 
+def test_prompts_that_repeat_a_hash_are_forgotten_like_others():
+    model = own(400)
+    for _ in range(2 * HISTORY):
+        model.observe(text(1) * 5)
+    assert len(model._prompts) == len(model._by_sample) == HISTORY
+
+
 def test_the_stack_measures_any_distance_in_bounded_room():
     stack, dice, sizes = TwoStacks(HISTORY), random.Random(0), [0]
     for number in range(1, 50_001):

@@ -204,7 +204,7 @@ class ReuseModel:
         self._is_own = pool_size > 0
         # Which of the two stacks stands for the real pool.
         self._has_answers = False
-        self.now = self._gpu_reset_at = 0
+        self.now = self._gpu_reset_at = self._reviewed_at = 0
         self.reuse = Reuse()
         self._penalties = _Penalties()
         self._remnants = Remnants(_HISTORY)
@@ -311,6 +311,8 @@ class ReuseModel:
             reuse = Reuse()
         self.reuse = reuse._replace(footprint=self.reuse.footprint + added)
         self._penalties.count_prompt(prompt, is_sample=is_sample)
+        if self.now - self._reviewed_at >= _FIT_EVERY:
+            self._review()
         self._judge.observe(self.reuse)
         self._shadows.is_exclusive = self._judge.is_exclusive
         if reuse.size and prompt.has_come_back:
@@ -347,8 +349,10 @@ class ReuseModel:
     def _tick(self) -> None:
         self.now += 1
         self._stack.begin(self.now)
-        if self.now % _FIT_EVERY:
-            return
+
+    def _review(self) -> None:
+        """Updates what changes too slowly to be worth a look at each request."""
+        self._reviewed_at = self.now
         self._penalties.fit()
         self._horizon.expire(self.now)
         # ``umbp size`` ranks prompts for pools of all sizes at once, as if for one without a limit.
@@ -496,8 +500,9 @@ class ReuseModel:
             self._leave(prompt, prompt.common.end, prompt.base, prompt.common.size)
         if (begin := max(prompt.taken, prompt.base)) < prompt.length:
             wanted = self._remnants.pick(begin, prompt.length)
-            by_end = {end: sample for sample, end in prompt.samples.items() if end >= wanted}
-            self._leave(prompt, by_end[min(by_end)], min(by_end), prompt.length - begin)
+            # A prompt of a log may repeat a hash, and then lack the sample at its end.
+            if by_end := {end: sample for sample, end in prompt.samples.items() if end >= wanted}:
+                self._leave(prompt, by_end[min(by_end)], min(by_end), prompt.length - begin)
 
     def _leave(self, prompt: _Prompt, key: Hashable, end: int, size: int) -> None:
         """Leaves a remnant of ``size`` hashes that a prompt was the last to use."""
