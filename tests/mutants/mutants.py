@@ -3462,7 +3462,9 @@ MUTANTS: Final = (
         "umbp/connector/scheduler/returns.py",
         " and self._history.spans(marks)",
         "",
-        ("tests/cases/test_returned_tokens.py",),
+        (
+            "tests/cases/test_returned_tokens.py::test_a_history_that_fades_sooner_than_its_pool_calls_no_prompt_new",
+        ),
     ),
     Mutant(
         "answers: a limit on stores makes the pool short",
