@@ -186,12 +186,13 @@ def test_a_pool_that_misses_by_far_ranks_only_by_the_chance_to_come_back():
     assert penalty_of_strangers(model, strangers=5) > 20
 
 
+@pytest.mark.parametrize("gpu", [10, 100])
 @pytest.mark.parametrize("documents", [20, 50])
 @pytest.mark.parametrize(("system", "instruction"), [(0, 0), (4, 0), (0, 4), (4, 4), (20, 0)])
 def test_a_batch_that_is_larger_than_an_ample_pool_ranks_below_its_talks(
-    documents, system, instruction
+    documents, system, instruction, gpu
 ):
-    model, talks, start = ReuseModel(100, 500), {}, prompt("system", system)
+    model, talks, start = ReuseModel(gpu, 500), {}, prompt("system", system)
     for number in range(400):
         talks[number % 10] = model.observe(start + prompt(number % 10))
         model.observe(start + prompt(object(), 7 + number % 7))

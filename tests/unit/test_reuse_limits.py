@@ -161,22 +161,25 @@ def test_forgotten_documents_count_against_their_answers(size, stored):
 
 
 def test_a_huge_pool_pays_for_useless_answers_only_for_a_while():
-    lru = Lru(0, own(1_000_000))
-    while lru.stored == 0 or lru._model.keeps_answer():
-        lru.ask(text(1), text(200))
-    assert 0.9 < 200 * lru.stored / 1_000_000 < 1.5
-    for _ in range(4):
-        lru.ask(lru.ask(text(1), text(50)) + text(1), [])
-    assert lru._model.keeps_answer()
+    model, stored = own(1_000_000), 0
+    for begin in range(0, 3_000_000, 500):
+        stored += 500 * model.keeps_answer()
+        model.observe(text(1), range(begin, begin + 500))
+    assert 900_000 < stored < 1_500_000
+    model.observe(prompt := text(1), answer := text(400))
+    model.observe(prompt + answer)
+    assert model.keeps_answer()
 
 
 @pytest.mark.parametrize("pool", [shared, unknown])
 def test_failed_lookups_stop_answers_only_until_they_expire(pool):
-    """Without answers, all prompts fit into KV memory, so no hit can cancel these misses."""
+    """The later prompts are too short to show a hit, so none cancels these misses."""
     lru = Lru(9000, pool(9000))
-    shares = [lru.wave(5, 50, question=3, fails=5 * (at < 32)) for at in range(64)]
-    assert shares[30:] != [1] * 34
-    assert shares[-3:] == [1, 1, 1]
+    for _ in range(20):
+        lru.wave(2, 50, question=3, fails=2)
+    shares = [lru.wave(8, 50) for _ in range(20)]
+    assert shares[5:10] == [0] * 5
+    assert shares[-1] == 1
 
 
 # ------------------------------------------------------------ priorities and the exclusive mode
@@ -272,7 +275,7 @@ def test_a_flood_with_one_system_prompt_does_not_shorten_the_usual_pause(monkeyp
     monkeypatch.setattr("umbp.reuse.model._HISTORY", 8192)
     size = 600 if tiny == "a system prompt" else 2800
     model = own(size)
-    for prompt, answer in flooded(chats(200, 50, first=0.3), tiny, 25, 640):
+    for prompt, answer in flooded(chats(201, 50, first=0.3), tiny, 25, 640):
         model.observe(prompt, answer)
     assert model._judge.is_ample
     assert model._judge.spare_size < size / 2
