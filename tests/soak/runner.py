@@ -28,6 +28,7 @@ from soak.promises import NoIdling, StoreWaitsEnd, WaitsEnd
 from soak.records import RecordsAgree
 from soak.router import RouterKnowsPool
 from soak.scenario import Feature, Scenario
+from soak.step_keys import StepKeysBounded, with_step_keys
 from soak.store_limits import StoreLimitsHold
 from soak.watcher import Watcher
 from umbp.sim.engine import NoProgress
@@ -39,7 +40,7 @@ Watch = Callable[[ScenarioEngine], Watcher]
 
 WATCHERS: Final[list[type[Watcher]]] = [
     *(WaitsEnd, StoreWaitsEnd, NoIdling, NothingLost, StoreLimitsHold),
-    *(RouterKnowsPool, RecordsAgree, RenewalsEnd),
+    *(RouterKnowsPool, RecordsAgree, RenewalsEnd, StepKeysBounded),
 ]
 """The checks of every scenario, beside those of the simulator itself."""
 
@@ -100,7 +101,11 @@ def run(
         Exception: vLLM or umbp raised an error, which is a bug, too.
     """
     variables = {"VLLM_KV_EVENTS_USE_INT_BLOCK_HASHES": "0"} if scenario.has_whole_hashes else {}
-    with with_folders(scenario) as placed, mock.patch.dict(os.environ, variables):
+    with (
+        with_folders(scenario) as placed,
+        with_step_keys(scenario),
+        mock.patch.dict(os.environ, variables),
+    ):
         engine = ScenarioEngine(scenario, open_world(scenario, model or model_of(placed)))
         try:
             engine.watchers += [watch(engine) for watch in (*watchers, *WATCHERS)]

@@ -97,6 +97,8 @@ HARMLESS: Final = frozenset(
 """These faults make no transfer fail, and take nothing from the pool."""
 ROOMY: Final = 1 << 20
 """No scenario fills a pool for this many objects."""
+STEP_KEYS: Final = 32768
+"""The limit on the keys of a step's refreshes, as contributing/internals.md states it."""
 
 
 class ActionKind(enum.Enum):
@@ -208,6 +210,7 @@ class Scenario:
         arrival_s: The last bytes of a load come at most this long after it can no longer fail.
         lookup_s: How long a lookup takes at most, without a fault.
         announced_max: Takes the place of umbp's limit on the blocks that KV events announce.
+        step_keys: Takes the place of umbp's limit on the keys of a step's refreshes.
         has_whole_hashes: KV events name blocks by their hashes, and not by 64 bits of them.
         features: Also as a text, such as ``"aborts resets"``.
         seed: Decides which transfers and lookups fail, and how long each takes.
@@ -226,6 +229,7 @@ class Scenario:
     arrival_s: float = 0.01
     lookup_s: float = 0.005
     announced_max: int = ANNOUNCED_MAX
+    step_keys: int = STEP_KEYS
     has_whole_hashes: bool = False
     features: frozenset[Feature] = attrs.field(default=frozenset(), converter=_features)
     seed: int = 0

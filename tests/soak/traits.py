@@ -247,4 +247,5 @@ TRAITS: Final = (
         applies=lambda one: has_only_windows(cache_config_of(one)),
     ),
     _trait("pruned videos", "multimodal_config uses_mrope", 0.08, prunes_videos=True),
+    _trait("few keys in a step", "", 0.3, step_keys=48),
 )
