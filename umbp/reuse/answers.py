@@ -115,9 +115,9 @@ class Answers:
             self._remnants.add(oldest.hashes[shared - 1], oldest.remnant(size, shared))
 
     def clear(self) -> None:
-        for outdated in (self._open, self._by_key, self._back, *self._stored):
-            outdated.clear()
-        self._size = 0
+        while self._open:
+            self._remove(next(iter(self._open)))
+        self._back.clear()
 
     def _remove(self, answer: AnswerRecord) -> None:
         del self._open[answer]
