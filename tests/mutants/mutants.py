@@ -18,6 +18,8 @@ SLOW_STEPS: Final = "tests/cases/test_slow_steps.py"
 SLOW_DISK: Final = "tests/cases/test_slow_disk.py"
 OVERLOAD: Final = "tests/cases/test_overload.py"
 QUEUE_ORDER: Final = "tests/cases/test_queue_order.py"
+HOLD_ORDER: Final = "tests/cases/test_hold_order.py"
+HOLD_QUEUE: Final = "tests/unit/fsm/test_hold_queue.py"
 FILLS: Final = "tests/unit/connector/test_load_fills.py"
 GPU_BLOCKS: Final = "tests/cases/test_gpu_blocks.py"
 UNFILLED: Final = "tests/cases/test_unfilled_blocks.py"
@@ -869,6 +871,55 @@ MUTANTS: Final = (
         "core.refreshes.count_store(lease.block_count)",
         "pass",
         (f"{OVERLOAD}::test_a_queue_keeps_hits_in_a_pool_without_holds",),
+    ),
+    Mutant(
+        "a backlog keeps its holds",
+        "umbp/fsm/hold_queue.py",
+        "return self.priority < priority and is_stuck",
+        "return False",
+        (f"{HOLD_ORDER}::test_a_backlog_takes_no_hit_from_urgent_chats",),
+    ),
+    Mutant(
+        "a request loses its hold to any that is more urgent",
+        "umbp/fsm/hold_queue.py",
+        "return self.priority < priority and is_stuck",
+        "return self.priority < priority",
+        (f"{HOLD_ORDER}::test_a_queue_with_deadlines_keeps_the_gain_of_holds",),
+    ),
+    Mutant(
+        "a late deadline keeps its hold however often it is passed",
+        "umbp/fsm/hold_queue.py",
+        "number < self.ended_number or ",
+        "",
+        (f"{HOLD_ORDER}::test_a_backlog_with_late_deadlines_loses_its_holds_once_it_is_passed",),
+    ),
+    Mutant(
+        "a backlog never gets its holds back",
+        "umbp/fsm/hold_queue.py",
+        "self._ends - arrival.ends <= len(self._waiting)",
+        "True",
+        (HOLD_QUEUE,),
+    ),
+    Mutant(
+        "holds follow priorities that vLLM ignores",
+        "umbp/connector/scheduler/side.py",
+        "request.priority if self._scheduler.batch.has_priorities else 0",
+        "request.priority",
+        (f"{HOLD_ORDER}::test_priorities_change_nothing_without_their_policy",),
+    ),
+    Mutant(
+        "the pool never hears that a hold is urgent",
+        "umbp/connector/scheduler/prefixes.py",
+        "hold(context).priority = 1",
+        "hold(context)",
+        (f"{HOLD_ORDER}::test_the_pool_keeps_the_prompts_that_start_first_though_they_came_last",),
+    ),
+    Mutant(
+        "a round leaves holds in the wrong order",
+        "umbp/fsm/refreshes.py",
+        "if behind and ahead:",
+        "if False:",
+        (HOLD_QUEUE,),
     ),
     Mutant(
         "lost holds come back in the wrong order",

@@ -131,6 +131,16 @@ def test_a_renewal_keeps_the_place_of_a_hold_and_follows_its_objects():
     assert list(policy.victims()) == [3, 5, 1, 4, 2, 0]
 
 
+def test_a_hold_with_a_priority_goes_ahead_of_the_others_whether_it_is_new_or_not():
+    policy = filled(4)
+    touch(policy, [0, 1], WAITING, "old")
+    touch(policy, [0, 2], WAITING, "newer")
+    touch(policy, [3], WAITING, "urgent", rank=1)
+    assert list(policy.victims()) == [2, 1, 0, 3]
+    touch(policy, [0, 2], WAITING, "newer", rank=1)
+    assert list(policy.victims()) == [1, 3, 2, 0]
+
+
 def test_a_round_of_renewals_brings_lost_holds_back_in_the_order_of_the_queue():
     policy = filled(4)
     touch(policy, [3], WAITING, "newest")

@@ -56,6 +56,16 @@ def test_a_lease_ends_unless_it_is_renewed():
 
 
 @pytest.mark.slow
+def test_a_server_keeps_an_urgent_hold_longer_than_older_ones(host):
+    rank = host.rank(host.options(64))
+    for number in range(4):
+        rank.store(prompt(number))
+        hold(rank, number, priority=float(number == 3))
+    rank.store(prompt(4))
+    assert [rank.hit(prompt(number)) == 16 for number in (0, 2, 3)] == [True, False, True]
+
+
+@pytest.mark.slow
 def test_512_holds_last_until_their_engine_ends(host):
     first, second, other = (host.rank(host.options(512 + 16)) for _ in range(3))
     for rank, numbers in ((first, range(64)), (second, range(64, 512))):

@@ -1,0 +1,139 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Which waiting requests are held, and in which order the pool hears of them."""
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from umbp.fsm import CoreLimits, Occasion
+from umbp.fsm.hold_queue import HELD_MAX
+from umbp.fsm.refreshes import PER_STEP, Refreshes
+
+TOKENS = 64
+
+
+class Engine:
+    """Requests are names. ``pool`` has the holds as a pool ranks them, the last to evict first."""
+
+    def __init__(self):
+        self._out, self._now_s, self.pool = [], 0.0, []
+        limits = CoreLimits(hash_tokens=16, refreshes=True, renews_holds=True)
+        self.refreshes = Refreshes(limits, self._out.append)
+
+    def arrive(self, name, priority, tokens=TOKENS):
+        self.refreshes.enqueue(name, tokens, priority)
+
+    def start(self, name):
+        self.refreshes.dequeue(name)
+        self.refreshes.release(name)
+
+    def end(self, name, *, has_run=True):
+        self.start(name)
+        self.refreshes.forget(name, has_run=has_run)
+
+    def serve(self, name, priority, tokens=TOKENS):
+        self.arrive(name, priority, tokens)
+        self.end(name)
+
+    def step(self):
+        if self.refreshes.are_due(self._now_s):
+            self.refreshes.give_due(self._now_s, 1.0)
+        commands, self._out[:] = [*self._out], []
+        for one in commands:
+            if one.occasion in (Occasion.RELEASED, Occasion.ADVANCED) and one.request in self.pool:
+                self.pool.remove(one.request)
+            if one.occasion in (Occasion.WAITING, Occasion.ADVANCED):
+                self.pool.insert(len(self.pool) * (one.occasion is Occasion.WAITING), one.request)
+        return commands
+
+    def held(self, *, after_round=False):
+        while self.step():
+            pass
+        if after_round:
+            self._now_s += 30
+            return self.held()
+        return self.pool
+
+
+def with_backlog(count=4):
+    engine = Engine()
+    engine.serve("first job", 10)
+    for number in range(count):
+        engine.arrive(number, 10)
+    return engine
+
+
+@given(st.lists(st.tuples(st.integers(0, 5), st.booleans()), max_size=2 * HELD_MAX))
+def test_after_a_round_the_pool_has_the_first_requests_in_the_order_of_their_start(arrivals):
+    engine = Engine()
+    for number, (priority, has_step) in enumerate(arrivals):
+        engine.arrive(number, priority)
+        if has_step:
+            engine.step()
+    order = sorted(range(len(arrivals)), key=lambda at: arrivals[at][0])
+    assert engine.held(after_round=True) == order[:HELD_MAX]
+
+
+def test_a_preempted_request_is_held_before_all_that_came_later():
+    engine = Engine()
+    for name in "abc":
+        engine.arrive(name, 0)
+    engine.start("a")
+    assert engine.held() == ["b", "c"]
+    engine.refreshes.enqueue("a", TOKENS)
+    assert engine.held() == ["a", "b", "c"]
+
+
+def test_an_urgent_request_takes_the_holds_from_a_backlog_until_a_queue_of_jobs_has_ended():
+    engine = with_backlog()
+    assert engine.held() == [0, 1, 2, 3]
+    engine.arrive("chat", 0)
+    assert engine.held() == ["chat"]
+    engine.end("chat")
+    for number in range(5):
+        assert engine.held() == []
+        engine.end(number)
+        engine.arrive(number + 4, 10)
+    assert engine.held() == [5, 6, 7, 8]
+
+
+def test_the_end_of_a_long_chat_counts_like_its_arrival():
+    engine = with_backlog(2)
+    engine.arrive("chat", 0)
+    engine.start("chat")
+    for number in range(3):
+        engine.end(number)
+        engine.arrive(number + 2, 10)
+    assert engine.held() == [3, 4]
+    engine.end("chat")
+    assert engine.held() == []
+
+
+def test_urgent_requests_without_a_block_take_no_hold():
+    engine = with_backlog()
+    for number in range(3):
+        engine.serve(f"probe {number}", 0, tokens=15)
+    assert engine.held() == [0, 1, 2, 3]
+
+
+def test_a_request_with_a_late_deadline_keeps_its_hold_until_a_later_one_has_ended():
+    engine = Engine()
+    engine.serve("earlier", 90)
+    engine.arrive("late", 500)
+    engine.arrive("gives up", 101)
+    engine.end("gives up", has_run=False)
+    engine.arrive("soon", 102)
+    assert engine.held() == ["soon", "late"]
+    engine.end("soon")
+    engine.arrive("later still", 501)
+    assert engine.held() == ["late", "later still"]
+    engine.arrive("next", 103)
+    assert engine.held() == ["next", "later still"]
+
+
+def test_a_step_ends_only_a_few_holds_and_renews_none_of_the_others():
+    engine = with_backlog(HELD_MAX)
+    engine.held()
+    engine.serve("chat", 0)
+    engine._now_s += 30
+    ended = [(one.request, one.occasion) for one in engine.step()]
+    assert ended == [(HELD_MAX - 1 - at, Occasion.RELEASED) for at in range(PER_STEP)]
