@@ -26,9 +26,12 @@ def setups():
     return [draw_setup(number) for number in range(60)]
 
 
-def figures(*classes, seconds=60):
+def figures(*classes, seconds=60, new=50, work_s=1):
     """Each class is its turns, and its prefill of 1,000 prompt tokens."""
-    made = (ClassFigures(turns, 0, 1000 * bool(turns), part, 1, 2) for turns, part in classes)
+    made = (
+        ClassFigures(turns, 0, turns * work_s, 1000 * bool(turns), new * bool(turns), part, 1, 2)
+        for turns, part in classes
+    )
     return Figures(seconds, tuple(made))
 
 
@@ -94,6 +97,8 @@ def test_equal_hashes_follow_equal_beginnings_and_later_turns_have_them(setups):
         ({}, figures((10, 100), (10, 900)), True),
         ({}, figures((10, 100), (10, 500), seconds=75), True),
         ({"policy": "priority"}, figures((0, 0), (20, 500)), False),
+        # It has got further in its stream, where prompts are new.
+        ({}, figures((5, 400), (5, 800), new=350, work_s=2), False),
     ],
 )
 def test_only_turns_and_the_prefill_of_those_served_first_count(setups, flags, ours, is_behind):

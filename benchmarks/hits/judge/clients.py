@@ -2,13 +2,13 @@
 """Plays the classes of clients of a set-up on the clock's engines, and sums up what they saw."""
 
 import functools
-import itertools
 import math
 import random
 from collections import deque
 from collections.abc import Callable
 from typing import Final
 
+import attrs
 import numpy as np
 
 from benchmarks.hits.clock.jobs import Job
@@ -59,6 +59,8 @@ class _Clients:
         self._pause_s = setup.pause_s(self.spec)
         self._open: dict[Job, Request] = {}
         self._next_turns: dict[int, deque[Request]] = {}
+        # The tokens of each piece of text that an earlier request has had.
+        self._known: dict[int, int] = {}
         self.gave_up: dict[Job, float] = {}
 
     def begin(self) -> None:
@@ -89,6 +91,10 @@ class _Clients:
     def _send(self, request: Request, *, may_retry: bool) -> None:
         run = self._run
         turn = as_turn(request, self._hash_tokens, self._at << 48)
+        known = sum(min(len(one), self._known.get(one.start, 0)) for one in request.prompt)
+        for one in (*request.prompt, request.answer):
+            self._known[one.start] = max(len(one), self._known.get(one.start, 0))
+        turn = attrs.evolve(turn, shared_tokens=known)
         job = Job(self._at, turn, run.now_s, priority=self._priority(request))
         self._open[job] = request
         # An engine's step may be ending another job, and must not get a request meanwhile.
@@ -126,6 +132,7 @@ class ClassRun(Run):
 
     def __init__(self, setup: Setup, seed: int, hash_tokens: int) -> None:
         super().__init__(self._ended)
+        self._setup = setup
         self._classes = [
             _Clients(self, setup, at, seed, hash_tokens) for at in range(len(setup.classes))
         ]
@@ -165,6 +172,16 @@ class ClassRun(Run):
         firsts = ((one.first_s or gave_up.get(one, self.now_s), one.arrived_s) for one in jobs)
         waits = [first_s - arrived_s for first_s, arrived_s in firsts if first_s > begin_s]
         p50, p90 = map(float, np.percentile(waits or [0.0], [50, 90]))
-        served = list(itertools.chain(done, (one for one in lost if one.first_s is not None)))
-        prompt, computed = sum(one.turn.tokens for one in served), sum(o.computed for o in served)
-        return ClassFigures(len(done), len(lost), prompt, computed, round(p50, 3), round(p90, 3))
+        served = done + [one for one in lost if one.first_s is not None]
+        turns = [one.turn for one in done]
+        work_s = sum(self._setup.work_s(t.shared_tokens, t.tokens, t.answer_tokens) for t in turns)
+        return ClassFigures(
+            turns=len(done),
+            gave_up=len(lost),
+            work_s=round(work_s, 3),
+            prompt_tokens=sum(one.turn.tokens for one in served),
+            new_tokens=sum(one.turn.tokens - one.turn.shared_tokens for one in served),
+            prefill_tokens=sum(one.computed for one in served),
+            ttft_p50_s=round(p50, 3),
+            ttft_p90_s=round(p90, 3),
+        )

@@ -134,15 +134,16 @@ class Setup:
         """No request is longer with its answer."""
         return BOUNDS.longest * max(one.block_tokens for one in self.classes)
 
-    def pause_s(self, clients: ClientClass) -> float:
-        """Returns the mean pause with which a class causes its load."""
+    def work_s(self, known_tokens: int, prompt_tokens: int, answer_tokens: int) -> float:
+        """Returns what a turn takes of a full engine's time, if its hit has ``known_tokens``."""
         times = TIMES[self.family]
         batch = min(self.contexts, int(self.flags.get("max_num_seqs") or self.contexts))
         token_s = times.decode_s(batch, batch * self.typical_tokens) / batch
-        work_s = fmean(
-            times.prefill_s(0, length(one.prompt)) + len(one.answer) * token_s
-            for one in clients.sample()
-        )
+        return times.prefill_s(known_tokens, prompt_tokens) + answer_tokens * token_s
+
+    def pause_s(self, clients: ClientClass) -> float:
+        """Returns the mean pause with which a class causes its load."""
+        work_s = fmean(self.work_s(0, length(r.prompt), len(r.answer)) for r in clients.sample())
         return clients.count * work_s / (clients.load * self.engines)
 
     def __str__(self) -> str:

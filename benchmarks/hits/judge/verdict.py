@@ -24,11 +24,19 @@ _ROW: Final = "  {:<15}{:>10}{:>7}{:>7}{:>9}{:>10}{:>9}{:>9}"
 
 @attrs.frozen
 class ClassFigures:
-    """What a class of clients has seen after the warm-up. The tokens are those of served turns."""
+    """What a class of clients has seen after the warm-up.
+
+    Attributes:
+        work_s: The time that its turns would take of an engine that never misses.
+        prompt_tokens: Those of all requests that got a first token.
+        new_tokens: Those among them that no earlier request had.
+    """
 
     turns: int
     gave_up: int
+    work_s: float
     prompt_tokens: int
+    new_tokens: int
     prefill_tokens: int
     ttft_p50_s: float
     ttft_p90_s: float
@@ -90,19 +98,25 @@ def add(path: Path, key: Key, outcome: Outcome) -> None:
         print(json.dumps({"key": key, **attrs.asdict(outcome)}), file=file)
 
 
-def _turns_a_minute(runs: Sequence[Figures]) -> float:
-    turns = sum(one.turns for run in runs for one in run.classes)
-    return 60 * turns / sum(run.seconds for run in runs)
+def _work_rate(runs: Sequence[Figures]) -> float:
+    work_s = sum(one.work_s for run in runs for one in run.classes)
+    return work_s / sum(run.seconds for run in runs)
 
 
-def _prefill_share(runs: Sequence[Figures], class_count: int) -> float:
+def _shares(runs: Sequence[Figures], class_count: int) -> tuple[float, float]:
+    """Returns the shares of the first classes' prompt tokens that are new, and that have missed."""
     classes = [one for run in runs for one in run.classes[:class_count]]
-    prompt = sum(one.prompt_tokens for one in classes)
-    return sum(one.prefill_tokens for one in classes) / prompt if prompt else math.nan
+    prompt = sum(one.prompt_tokens for one in classes) or math.nan
+    new = sum(one.new_tokens for one in classes)
+    return new / prompt, (sum(one.prefill_tokens for one in classes) - new) / prompt
 
 
 class Gap(NamedTuple):
-    """How far umbp is behind a rival. Below 1, it is ahead."""
+    """How far umbp is behind a rival. Below 1, it is ahead.
+
+    A faster contender gets further in a stream, so two never serve the same requests. Turns
+    therefore count by their work, and both get the same share of new tokens.
+    """
 
     rival: str
     turns: float
@@ -113,8 +127,9 @@ class Gap(NamedTuple):
         cls, setup: Setup, rival: str, ours: Sequence[Figures], theirs: Sequence[Figures]
     ) -> "Gap":
         """Compares the sums of runs with the same seeds."""
-        mine, other = _turns_a_minute(ours), _turns_a_minute(theirs)
-        shares = [_prefill_share(one, setup.urgent_count) for one in (ours, theirs)]
+        mine, other = _work_rate(ours), _work_rate(theirs)
+        new, _ = _shares([*ours, *theirs], setup.urgent_count)
+        shares = [new + _shares(one, setup.urgent_count)[1] for one in (ours, theirs)]
         # A class that one of them has not served says nothing about prefill.
         prefill = 1.0 if any(map(math.isnan, shares)) else shares[0] / shares[1]
         return cls(rival, other / mine if mine else math.inf if other else 1.0, prefill)
@@ -138,7 +153,7 @@ def rows(outcomes: Mapping[str, Outcome]) -> Iterator[str]:
         if (figures := outcome.figures) is None:
             yield f"  {name:<15} failed: {outcome.error}"
             continue
-        head = name, f"{_turns_a_minute([figures]):.1f}"
+        head = name, f"{60 * sum(one.turns for one in figures.classes) / figures.seconds:.1f}"
         for at, one in enumerate(figures.classes):
             share = f"{one.prefill_tokens / one.prompt_tokens:.1%}" if one.prompt_tokens else ""
             waits = f"{one.ttft_p50_s:.2f}", f"{one.ttft_p90_s:.2f}"
