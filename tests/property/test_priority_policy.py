@@ -115,6 +115,16 @@ def test_every_slot_is_a_victim_exactly_once(calls):
         assert sorted(itertools.islice(policy.victims(), 99)) == sorted(present)
 
 
+def test_a_prompt_is_not_evicted_before_older_ones_whose_levels_were_merged():
+    with mock.patch.object(priority, "MARKS", 4):
+        policy = filled(12)
+    for slot in range(11):
+        touch(policy, [slot], IDLE, rank=1 + slot)
+    touch(policy, [11], IDLE, rank=5.5)
+    victims = list(policy.victims())
+    assert victims.index(4) < victims.index(11) < victims.index(10)
+
+
 def renew(policy, slots, name):
     policy.on_touch(slots, Prefix((), WAITING, name, is_renewal=True))
 

@@ -52,6 +52,8 @@ class PriorityPolicy(EvictionPolicy):
         self._free_marks = list(range(root + MARKS, root + 1, -1))
         self._marks = {_SPARE: root + 1}
         self._levels = [_SPARE]
+        # The level that has taken in the lower ones, for lack of marks.
+        self._merged = _SPARE
         self._list.insert_before(root, np.array([root + 1]))
         self._holds: dict[str, tuple[float, Int64Array]] = {}
         self._hold_levels = itertools.count(2 * _HELD, -1.0)
@@ -179,7 +181,7 @@ class PriorityPolicy(EvictionPolicy):
         levels = self._earned[nodes] = np.maximum.accumulate(self._earned[nodes])
         cuts = (np.flatnonzero(levels[1:] != levels[:-1]) + 1).tolist()
         for begin, end in itertools.pairwise([0, *cuts, len(nodes)]):
-            self._move(nodes[begin:end], float(levels[begin]))
+            self._move(nodes[begin:end], max(float(levels[begin]), self._merged))
 
     def _move(self, nodes: Int64Array, level: float, before: int | None = None) -> None:
         """Puts nodes at the end of a level, or before one of its nodes."""
@@ -196,6 +198,7 @@ class PriorityPolicy(EvictionPolicy):
         if level not in self._marks:
             if not self._free_marks:
                 self._drop_mark(self._levels[1])
+                self._merged = min(self._levels[1], self._now)
             at = bisect.bisect(self._levels, level)
             mark = self._marks[level] = self._free_marks.pop()
             below = self._marks[self._levels[at - 1]]
