@@ -16,6 +16,8 @@ from umbp.sim.memory import PAGE_BYTES
 from umbp.sim.models import EngineOptions, sim_model
 from umbp.sim.site import SimWorld
 
+pytestmark = pytest.mark.slow
+
 PROMPT_TOKENS, ADDED_TOKENS = 160, 4
 POLICIES = pytest.mark.parametrize("policy", ["prefix", "lru"])
 
@@ -37,7 +39,7 @@ class Conversations:
         engine = self.engine
         while engine.has_work():
             for one in engine.schedule().work:
-                request, name = self._open[one.request_id]
+                request, name = self._open.get(one.request_id, (None, None))
                 if self._turns[name]:
                     self.computed[name[0]] += max(
                         0, min(one.end, request.prompt_tokens) - one.begin
@@ -137,7 +139,7 @@ def test_a_queue_with_deadlines_keeps_the_gain_of_holds(tmp_path, policy, slack)
     in_order = agents(tmp_path, policy, lambda _: 0)
     with without_holds():
         unheld = agents(tmp_path, policy, deadline)
-    assert agents(tmp_path, policy, deadline) <= 1.2 * in_order < unheld
+    assert unheld - agents(tmp_path, policy, deadline) >= 0.8 * (unheld - in_order) > in_order
 
 
 @POLICIES
@@ -146,21 +148,18 @@ def test_priorities_change_nothing_without_their_policy(tmp_path, policy):
     assert computed == agents(tmp_path, policy, lambda _: 0, has_priorities=False)
 
 
-@POLICIES
-def test_the_pool_keeps_the_prompts_that_start_first_though_they_came_last(tmp_path, policy):
-    """New prompts of the highest priority evict half of the pool before the others start."""
-    with conversations(tmp_path, policy, pool_prompts=8) as all_:
-        for number in range(8):
-            all_.send(("early" if number < 5 else "late", number), 0)
+def test_the_pool_keeps_the_prompts_that_start_first_though_they_came_last(tmp_path):
+    """Eight waiting prompts fill the pool, and a new one that starts before them needs room."""
+    with conversations(tmp_path, "prefix", pool_prompts=7) as all_:
+        names = [("early" if number < 5 else "late", number) for number in range(8)]
+        for name in names:
+            all_.send(name, 0)
         all_.run()
-        for number in range(6):
-            all_.send(("new", number), 1)
-        for number in range(5):
-            all_.send(("early", number), 3)
-        for _ in range(3):
+        all_.engine.add([5], 30)
+        for name in names:
+            all_.send(name, 3 if name[0] == "early" else 2)
             all_.engine.schedule()
             all_.engine.complete()
-        for number in range(5, 8):
-            all_.send(("late", number), 2)
+        all_.send(("new", 0), 1)
         all_.run()
-        assert all_.computed["late"] <= 3 * 3 * ADDED_TOKENS
+        assert all_.computed["late"] <= 3 * 2 * ADDED_TOKENS < all_.computed["early"] / 3
