@@ -35,7 +35,7 @@ def computed(make_rig, policy, waiting, pool_prompts, *, outputs=1, **fields):
     steps = []
     opened = functools.partial(open_scheduler_side, clock=lambda: TICK_S * len(steps))
     with (
-        mock.patch.object(scheduler_rig, "HeldPool", lambda: pool),
+        mock.patch.object(scheduler_rig, "HeldPool", return_value=pool),
         mock.patch("umbp.connector.connector.open_scheduler_side", opened),
     ):
         rig = make_rig(eviction_policy=policy, **{"blocks": 12, **fields})
