@@ -7,6 +7,8 @@ import attrs
 import pytest
 from hybrid_queue import BLOCK_TOKENS, Chats, open_engine, play
 
+from umbp.sim.releases import hybrid_may_run_ahead
+
 pytestmark = pytest.mark.usefixtures("quiet_simulation")
 
 GROUPS = 3
@@ -17,6 +19,8 @@ WHOLE_KEYS = GROUPS * 200
 @pytest.mark.parametrize("policy", ["prefix", "lru"])
 @pytest.mark.parametrize("asynchronous", [False, True])
 def test_a_tight_pool_keeps_the_hits_of_waiting_chats(tmp_path, policy, asynchronous):
+    if asynchronous and not hybrid_may_run_ahead():
+        pytest.skip("umbp refuses this set-up on this vLLM")
     outcome = play(FEW, 90, tmp_path, policy, async_scheduling=asynchronous)
     assert outcome.left_out == []
     assert sum(outcome.renewed) / len(outcome.renewed) < WHOLE_KEYS / 4
