@@ -54,20 +54,20 @@ def test_the_draws_have_each_flag_family_backend_and_kind_of_client(setups):
     urgent = [one for one in setups if one.urgent_count < len(one.classes)]
     assert {one.priorities for one in urgent} == {"classes", "spread", "deadlines"}
     classes = [one for setup in setups for one in setup.classes]
-    assert min(one.load for one in classes) < 0.3 < 10 < max(one.load for one in classes)
+    assert min(one.load for one in classes) < 0.5 < 20 < max(one.load for one in classes)
     assert len({(one.waits_for_end, one.retries) for one in classes}) == 4
 
 
 def test_a_seed_changes_the_requests_and_not_their_shape(setups):
     for clients in setups[0].classes:
-        first, again, other = (list(itertools.islice(clients.requests(n), 50)) for n in (0, 0, 1))
+        first, again, other = (list(next(clients.conversations(seed))) for seed in (0, 0, 1))
         assert first == again != other
         assert clients.stream(0).shape == clients.stream(1).shape
 
 
 def test_each_request_fits_its_engine(setups):
     for setup in setups[:20]:
-        requests = (one for clients in setup.classes for one in clients.sample())
+        requests = (one for clients in setup.classes for one in clients.sample)
         assert max(length(one.prompt) + len(one.answer) for one in requests) <= setup.longest_tokens
 
 
@@ -77,7 +77,7 @@ def test_equal_hashes_follow_equal_beginnings_and_later_turns_have_them(setups):
 
     before, reused = {}, 0
     for at, clients in enumerate(one for setup in setups[:4] for one in setup.classes):
-        for turn in (as_turn(one, 64, at << 48) for one in clients.sample()[:100]):
+        for turn in (as_turn(one, 64, at << 48) for one in clients.sample[:100]):
             ids = turn.blocks + turn.answer
             assert (len(turn.blocks), len(ids)) == (
                 turn.tokens // 64,

@@ -2,11 +2,11 @@
 """Plays the classes of clients of a set-up on the clock's engines, and sums up what they saw."""
 
 import functools
+import itertools
 import math
 import random
-from collections import deque
-from collections.abc import Callable
-from typing import Final
+from collections.abc import Callable, Iterator
+from typing import Final, TypeAlias
 
 import attrs
 import numpy as np
@@ -19,6 +19,9 @@ from benchmarks.hits.judge.setups import TURNS, WARM_UP_TURNS, ClientClass, Setu
 from benchmarks.hits.judge.verdict import ClassFigures, Figures
 from benchmarks.hits.random_traffic import Request, length
 from benchmarks.hits.trace import Turn
+
+_Client: TypeAlias = Iterator[list[Request]]
+"""Yields the requests of each turn."""
 
 _TEMPLATE_TOKENS: Final = 5
 _PRIORITY_RANGE: Final = 100
@@ -49,63 +52,49 @@ def as_turn(request: Request, hash_tokens: int, origin: int) -> Turn:
 
 
 class _Clients:
-    """The clients of one class. One whose conversation is still open waits for that to end."""
+    """The clients of one class. None waits for another, so vLLM decides who gets ahead."""
 
     def __init__(self, run: Run, setup: Setup, at: int, seed: int, hash_tokens: int) -> None:
         self._run, self._setup, self._at, self._hash_tokens = run, setup, at, hash_tokens
         self.spec: ClientClass = setup.classes[at]
-        self._requests = self.spec.requests(seed)
+        self._conversations = self.spec.conversations(seed)
         self._dice = random.Random(f"pauses {self.spec.name} {seed}")
         self._pause_s = setup.pause_s(self.spec)
-        self._open: dict[Job, Request] = {}
-        self._next_turns: dict[int, deque[Request]] = {}
+        self._open: dict[Job, tuple[_Client, Request]] = {}
         # The tokens of each piece of text that an earlier request has had.
         self._known: dict[int, int] = {}
         self.gave_up: dict[Job, float] = {}
 
     def begin(self) -> None:
         for _ in range(self.spec.count):
-            self._pause()
+            self._pause(itertools.chain.from_iterable(self._conversations))
 
     def ended(self, job: Job) -> None:
-        conversation = self._open.pop(job).conversation
-        self._pause()
-        if all(one.conversation != conversation for one in self._open.values()):
-            waiting = self._next_turns.pop(conversation)
-            for request in waiting:
-                self._ask(request)
+        client, _ = self._open.pop(job)
+        if all(other is not client for other, _ in self._open.values()):
+            self._pause(client)
 
-    def _pause(self) -> None:
-        pause_s = self._dice.expovariate(1 / self._pause_s)
-        self._run.after(pause_s, lambda: self._ask(next(self._requests)))
+    def _pause(self, client: _Client) -> None:
+        def ask() -> None:
+            for request in next(client):
+                self._send(client, request, may_retry=self.spec.retries)
 
-    def _ask(self, request: Request) -> None:
-        waiting = self._next_turns.setdefault(request.conversation, deque())
-        others = (one for one in self._open.values() if one.conversation == request.conversation)
-        # Samples of one prompt go together.
-        if waiting or any(one.prompt != request.prompt for one in others):
-            waiting.append(request)
-        else:
-            self._send(request, may_retry=self.spec.retries)
+        self._run.after(self._dice.expovariate(1 / self._pause_s), ask)
 
-    def _send(self, request: Request, *, may_retry: bool) -> None:
-        run = self._run
+    def _send(self, client: _Client, request: Request, *, may_retry: bool) -> None:
+        run, spec = self._run, self.spec
         turn = as_turn(request, self._hash_tokens, self._at << 48)
         known = sum(min(len(one), self._known.get(one.start, 0)) for one in request.prompt)
         for one in (*request.prompt, request.answer):
             self._known[one.start] = max(len(one), self._known.get(one.start, 0))
         turn = attrs.evolve(turn, shared_tokens=known)
         job = Job(self._at, turn, run.now_s, priority=self._priority(request))
-        self._open[job] = request
-        # An engine's step may be ending another job, and must not get a request meanwhile.
-        run.after(0, functools.partial(self._deliver, job, may_retry=may_retry))
-
-    def _deliver(self, job: Job, *, may_retry: bool) -> None:
-        abort, spec = self._run.send(job), self.spec
+        self._open[job] = client, request
+        abort = run.send(job)
         if spec.patience_s < math.inf:
             answer_s = 2 * job.turn.answer_tokens * TIMES[self._setup.family].step_s
             give_up = functools.partial(self._give_up, job, abort, may_retry=may_retry)
-            self._run.after(spec.patience_s + spec.waits_for_end * answer_s, give_up)
+            run.after(spec.patience_s + spec.waits_for_end * answer_s, give_up)
 
     def _give_up(self, job: Job, abort: Callable[[], None], *, may_retry: bool) -> None:
         if job not in self._open or not (job.first_s is None or self.spec.waits_for_end):
@@ -113,7 +102,7 @@ class _Clients:
         abort()
         self.gave_up[job] = self._run.now_s
         if may_retry:
-            self._send(self._open.pop(job), may_retry=False)
+            self._send(*self._open.pop(job), may_retry=False)
         else:
             self.ended(job)
 

@@ -1,6 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
 """Draws a set-up from a number: a family, a backend, sizes, vLLM's flags and classes of clients."""
 
+import functools
 import itertools
 import math
 from collections.abc import Iterator
@@ -32,19 +33,21 @@ BOUNDS: Final = Bounds(wave=120, longest=240, wave_turns=(2, 5, 30, 30))
 _ODDS: Final = 4, 6, 3, 1
 """Waves are the most common streams, because those with many turns stand for agents."""
 _ODD_NUMBER: Final = 2654435761
+_READ_AHEAD: Final = 2000
+"""The conversations in this many requests of a stream are handed out together."""
 _SAMPLE: Final = 300
 """The sizes of GPU and pool follow from this many requests of each class."""
 _CONTEXTS_MIN: Final = 4
 """A GPU holds at least this many requests of the mean length."""
 
 
-@attrs.frozen
+@attrs.frozen(slots=False)
 class ClientClass:
-    """Clients that take their requests from one stream of random traffic.
+    """Clients that take their conversations from one stream of random traffic.
 
     Attributes:
         name: Chooses the stream's shape.
-        count: How many there are. Each waits for its answer, and then pauses.
+        count: How many there are. Each has one conversation at a time, and pauses after a turn.
         block_tokens: The tokens for which a block of the stream stands.
         answer_tokens: The same for a block of an answer. Long answers would hide all prefill.
         load: What they would ask of the engines, in times their capacity without any hit.
@@ -71,8 +74,12 @@ class ClientClass:
         dice.seed(f"{self.name} {seed}")
         return stream
 
-    def requests(self, seed: int) -> Iterator[Request]:
-        """Yields the stream's requests, with a number for each token in place of each block."""
+    def conversations(self, seed: int) -> Iterator[Iterator[list[Request]]]:
+        """Yields the turns of each conversation. A turn has a request for each sample.
+
+        The texts have a number for each token, and not for each block.
+        """
+        requests = itertools.chain.from_iterable(self.stream(seed))
         answers: set[int] = set()
 
         def spelled(piece: range) -> range:
@@ -81,13 +88,25 @@ class ClientClass:
             # A text ends anywhere within its last block.
             return range(first, first + size * len(piece) - _ODD_NUMBER * piece.stop % size)
 
-        for one in itertools.chain.from_iterable(self.stream(seed)):
-            answers.add(one.answer.start)
-            yield one._replace(prompt=tuple(map(spelled, one.prompt)), answer=spelled(one.answer))
+        def turns(own: list[Request]) -> Iterator[list[Request]]:
+            for prompt, samples in itertools.groupby(own, lambda one: one.prompt):
+                text = tuple(map(spelled, prompt))
+                yield [one._replace(prompt=text, answer=spelled(one.answer)) for one in samples]
 
+        while True:
+            found: dict[int, list[Request]] = {}
+            for one in itertools.islice(requests, _READ_AHEAD):
+                answers.add(one.answer.start)
+                found.setdefault(one.conversation, []).append(one)
+            yield from map(turns, found.values())
+
+    @functools.cached_property
     def sample(self) -> list[Request]:
-        """Returns the first requests of the seed 0."""
-        return list(itertools.islice(self.requests(0), _SAMPLE))
+        """The first requests of the seed 0, if the clients take turns."""
+        conversations = self.conversations(0)
+        clients = [itertools.chain.from_iterable(conversations) for _ in range(self.count)]
+        turns = (next(one) for one in itertools.cycle(clients))
+        return list(itertools.islice(itertools.chain.from_iterable(turns), _SAMPLE))
 
     def __str__(self) -> str:
         words = [f"{self.count} clients, load {self.load:.2g}"]
@@ -143,7 +162,7 @@ class Setup:
 
     def pause_s(self, clients: ClientClass) -> float:
         """Returns the mean pause with which a class causes its load."""
-        work_s = fmean(self.work_s(0, length(r.prompt), len(r.answer)) for r in clients.sample())
+        work_s = fmean(self.work_s(0, length(r.prompt), len(r.answer)) for r in clients.sample)
         return clients.count * work_s / (clients.load * self.engines)
 
     def __str__(self) -> str:
@@ -159,7 +178,7 @@ def _draw_class(name: str, load: float, *, is_first_to_begin: bool) -> ClientCla
     block_tokens = dice.choice([32, 128, 128, 256, 256])
     clients = ClientClass(
         name,
-        count=round(dice.between(6, 160)),
+        count=round(dice.between(6, 100)),
         block_tokens=block_tokens,
         answer_tokens=max(1, block_tokens // dice.choice([2, 8, 16, 32, 64])),
         load=load,
@@ -181,19 +200,20 @@ def draw_setup(number: int) -> Setup:
     family = dice.choices(FAMILIES, [3, 2, 2, 1])[0]
     backend = dice.choices(list(BACKENDS), [2, 1, 1])[0]
     engines = dice.choices([1, 2], [2 if backend == "shared" else 1, backend == "shared"])[0]
-    loads = [dice.between(0.2, 20) for _ in range(dice.choice([1, 2, 2, 3]))]
+    flags = draw_flags(family, number)
+    count = dice.choice([1, 2, 2, 2, 2, 3] if "policy" in flags else [1, 1, 2, 3])
+    loads = [dice.between(0.3, 30) for _ in range(count)]
     if dice.random() < 0.75:  # Urgent clients that overload the engine leave no turn to others.
         loads.sort()
     classes = tuple(
         _draw_class(f"{number}.{at}", load, is_first_to_begin=at == len(loads) - 1)
         for at, load in enumerate(loads)
     )
-    samples = [one.sample() for one in classes]
+    samples = [one.sample for one in classes]
     typical = fmean(length(one.prompt) + len(one.answer) for some in samples for one in some)
     needed = sum(map(working_set, samples)) / typical / engines
     pool = round(dice.between(1, 8), 1)
-    contexts = max(_CONTEXTS_MIN, round(dice.between(0.3, 2) * needed / (1 + pool)))
+    contexts = max(_CONTEXTS_MIN, round(dice.between(0.2, 1.6) * needed / (1 + pool)))
     priorities = dice.choice(["classes", "classes", "spread", "deadlines"])
-    flags = draw_flags(family, number)
     sizes = engines, contexts, round(typical), pool
     return Setup(number, family, backend, *sizes, flags, priorities, classes)
