@@ -22,6 +22,10 @@ HELD_MAX: Final = 64
 Order: TypeAlias = tuple[int, int]
 """A request's priority, and the number of its arrival. The lowest starts first."""
 
+History: TypeAlias = tuple[list[int], list[tuple[int, int, int]]]
+"""The priorities of ended requests, and for each arrival: its priority, its age in ends, and the
+highest of those priorities at its time."""
+
 _order_of: Final = operator.attrgetter("order")
 
 
@@ -135,6 +139,20 @@ class HoldQueue:
                     first = [one for one in first if not arrival.passes(one.order)]
             self._wanted = {one.request: one for one in first}
         return self._wanted
+
+    def history(self) -> History:
+        """Returns all that an empty queue remembers, for the beginning of a trace."""
+        ages = [(one.priority, self._ends - one.ends, one.ended_priority) for one in self._arrivals]
+        return list(self._ended_priorities), ages
+
+    def restore(self, history: History) -> None:
+        """Lets a new queue go on from the history of an empty one."""
+        ended, ages = history
+        self._ended_priorities, self._ended_priority = (
+            dict.fromkeys(ended),
+            max(ended, default=None),
+        )
+        self._arrivals = deque(_Arrival(one, -age, -1, highest) for one, age, highest in ages)
 
     def _arrive(self, priority: int) -> None:
         if self._ended_priority is None:

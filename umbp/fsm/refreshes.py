@@ -52,6 +52,7 @@ class Refreshes:
     evicts the newest hold first, so a request that will start before older ones is *advanced*.
 
     Attributes:
+        queue: The requests that wait for blocks.
         held: The requests whose prefixes the pool holds, in the order in which they will start.
         moved_blocks: Blocks of all transfers but refills. Each makes the other objects older.
     """
@@ -59,9 +60,9 @@ class Refreshes:
     def __init__(self, limits: CoreLimits, emit: Callable[[Command], None]) -> None:
         self._limits = limits
         self._emit = emit
-        self._queue = HoldQueue(limits.hash_tokens)
+        self.queue = HoldQueue(limits.hash_tokens)
         # Holds to begin and to end. They follow from this result of ``HoldQueue.wanted``.
-        self._wanted = self._queue.wanted()
+        self._wanted = self.queue.wanted()
         self._unheld: list[Ticket] = []
         self._unwanted: list[RequestContext] = []
         self.held: dict[RequestContext, Hold] = {}
@@ -80,15 +81,15 @@ class Refreshes:
     def enqueue(self, request: RequestContext, tokens: int, priority: int = 0) -> None:
         self._running.pop(request, None)
         if self._limits.refreshes:
-            self._queue.add(request, tokens, priority)
+            self.queue.add(request, tokens, priority)
 
     def dequeue(self, request: RequestContext) -> None:
         """Notes that a request has blocks. Its hold lasts until its load has ended."""
-        self._queue.remove(request)
+        self.queue.remove(request)
 
     def forget(self, request: RequestContext, *, has_run: bool) -> None:
         """Drops a request's position in the queue."""
-        self._queue.forget(request, has_run=has_run)
+        self.queue.forget(request, has_run=has_run)
 
     def release(self, request: RequestContext) -> None:
         """Ends the hold and the refreshes of a request."""
@@ -155,7 +156,7 @@ class Refreshes:
         return math.ceil(tokens // self._limits.hash_tokens * keys_per_unit)
 
     def _follow_queue(self) -> None:
-        wanted, held = self._queue.wanted(), self.held
+        wanted, held = self.queue.wanted(), self.held
         if wanted is self._wanted:
             return
         self._wanted = wanted
@@ -164,7 +165,7 @@ class Refreshes:
             for request, ticket in reversed(wanted.items())
             if request not in held or held[request].order != ticket.order
         ]
-        self._unwanted = [one for one in held if one not in wanted and one in self._queue]
+        self._unwanted = [one for one in held if one not in wanted and one in self.queue]
 
     def _hold(self, ticket: Ticket, keys: int) -> None:
         request, order, held = ticket.request, ticket.order, self.held

@@ -202,5 +202,6 @@ class ObservedCore(Core):
                 "epoch": self.epoch,
                 "last_id": self._last_id,
                 "local_cache_tainted": self.local_cache_is_stale,
+                "priorities": self.refreshes.queue.history(),
             }
         )

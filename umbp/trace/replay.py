@@ -95,6 +95,7 @@ def _new_core(header: Mapping[str, Any], observer: Observer) -> Core:
     limits = CoreLimits(**current_limits(header["limits"]))
     core = ObservedCore(limits, header["epoch"], observer=observer)
     core.local_cache_is_stale = header["local_cache_tainted"]
+    core.refreshes.queue.restore(header.get("priorities", ([], [])))
     core.next_id = itertools.count(header["last_id"] + 1).__next__
     return core
 

@@ -1,6 +1,8 @@
 # SPDX-License-Identifier: Apache-2.0
 """Which waiting requests are held, and in which order the pool hears of them."""
 
+import json
+
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -128,6 +130,18 @@ def test_a_request_with_a_late_deadline_keeps_its_hold_until_a_later_one_has_end
     assert engine.held() == ["late", "later still"]
     engine.arrive("next", 103)
     assert engine.held() == ["next", "later still"]
+
+
+@given(st.lists(st.integers(0, 3), max_size=20), st.lists(st.integers(0, 3), max_size=6))
+def test_a_new_queue_goes_on_from_the_history_of_an_empty_one(served, waiting):
+    old, new = Engine(), Engine()
+    for number, priority in enumerate(served):
+        old.serve(f"served {number}", priority)
+    new.refreshes.queue.restore(json.loads(json.dumps(old.refreshes.queue.history())))
+    for engine in (old, new):
+        for number, priority in enumerate(waiting):
+            engine.arrive(number, priority)
+    assert new.held() == old.held()
 
 
 def test_a_step_ends_only_a_few_holds_and_renews_none_of_the_others():

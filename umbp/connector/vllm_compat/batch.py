@@ -32,7 +32,8 @@ class VllmBatch:
 
     @property
     def has_priorities(self) -> bool:
-        return bool(self._scheduler.policy.value == "priority")
+        policy = self._scheduler.policy
+        return policy is not None and bool(policy.value == "priority")
 
     @property
     def prefers_hits(self) -> bool:

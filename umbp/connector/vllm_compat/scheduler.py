@@ -120,7 +120,9 @@ class ForeignScheduler(_AnyScheduler):
     """
 
     can_evict = can_restart = sees_queue = False
-    batch = VllmBatch(SimpleNamespace(running=(), max_num_active_reqs=0, lora_config=None))
+    batch = VllmBatch(
+        SimpleNamespace(running=(), max_num_active_reqs=0, lora_config=None, policy=None)
+    )
 
     def __init__(
         self, scheduler: Any = None, manager: Any = None, *, may_transfer: bool = True
