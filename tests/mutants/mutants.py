@@ -873,6 +873,13 @@ MUTANTS: Final = (
         (f"{OVERLOAD}::test_a_queue_keeps_hits_in_a_pool_without_holds",),
     ),
     Mutant(
+        "slabs follow each swing of the mix of sizes",
+        "umbp/backends/cache/slabs.py",
+        "if takes_turns else 0.0",
+        "if False else 0.0",
+        (MANAGER,),
+    ),
+    Mutant(
         "a backlog keeps its holds",
         "umbp/fsm/hold_queue.py",
         "return self.priority < priority and is_stuck",

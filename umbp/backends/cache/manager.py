@@ -442,7 +442,7 @@ class LocalManager(CacheManager):
         slabs, needy = self._slabs, self._slabs.classes[object_bytes]
         futile_rounds = 0
         while (free_count := needy.free_count) < count:
-            share = _STRANDED_SHARE_MAX if futile_rounds < _ROUNDS_MAX else 0
+            share = max(_STRANDED_SHARE_MAX, slabs.swing) if futile_rounds < _ROUNDS_MAX else 0
             if slabs.stranded_bytes(needy) > share * self._capacity_bytes and self._vacate_slab(
                 needy, ancestors
             ):

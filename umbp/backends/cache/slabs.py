@@ -10,6 +10,7 @@ An object's *slot* is its offset divided by the smallest size. No two objects ha
 import heapq
 import itertools
 import math
+from collections import deque
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import Final
 
@@ -27,6 +28,9 @@ _SLAB_COUNT_MAX: Final = 8192
 """A pool has at most about this many slabs, so that a pass over them takes a few milliseconds."""
 
 _SLAB_CHOICES: Final = 64
+
+_SWING: Final = 0.6
+"""The share of a class swings by about this over the root of the number of slabs."""
 
 _SHORT_RUN: Final = 16
 _HOLE_SHARE_MAX: Final = 0.01
@@ -109,6 +113,20 @@ class Slabs:
         self._holes: dict[int, list[int]] = {}  # By slab, in which they count as used.
         self._hole_bytes = 0
         self._hole_bytes_max = _HOLE_SHARE_MAX * capacity_bytes
+        # How many slabs' worth was allocated so far, and the same when the class last changed.
+        self._allocated = 0.0
+        self._last_class: SizeClass | None = None
+        self._changes: deque[float] = deque([-math.inf] * 3, maxlen=3)
+
+    @property
+    def swing(self) -> float:
+        """The share of the pool that classes free and fill again by chance, if they take turns.
+
+        A slab that followed each swing would leave gaps in recent prompts.
+        """
+        count = len(self._slabs)
+        takes_turns = self._allocated - self._changes[0] < count / 4
+        return _SWING / math.sqrt(count) if takes_turns else 0.0
 
     def allocate(self, object_bytes: int, count: int) -> list[int]:
         """Returns ``count`` slots, or as many as are free, in the order of their offsets."""
@@ -131,6 +149,10 @@ class Slabs:
         size_class.spare_count -= count
         self.used_bytes += count * size_class.stride
         if len(self._sizes) > 1:
+            if size_class is not self._last_class:
+                self._last_class = size_class
+                self._changes.append(self._allocated)
+            self._allocated += count * size_class.stride / self.slab_bytes
             size_id_of, size_id = self._size_id_of, self._size_ids[object_bytes]
             for slot in slots:
                 size_id_of[slot] = size_id

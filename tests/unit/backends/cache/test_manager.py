@@ -187,6 +187,23 @@ def test_slabs_move_when_the_mix_of_sizes_changes():
         assert manager.stats().used_bytes >= 0.95 * 4000 * SIZE
 
 
+def test_a_small_pool_keeps_a_hybrids_prompts_whole_while_its_mix_of_sizes_swings():
+    """The pool has about 500 objects. Slabs that follow each swing break over 50 prompts."""
+    block, state, chance = 11 * SIZE, 10 * SIZE, random.Random(1)
+    manager, talks, broken = open_manager(5500, sizes=(state, block)), [[]] * 15, 0
+    for _ in range(600):
+        keys = talks[0] if chance.random() < 0.75 else []
+        if found(manager, *keys) != keys:
+            keys, broken = [], broken + 1
+        manager.touch(Prefix(keys))
+        blocks = new_keys(1 if keys else chance.randint(10, 25))
+        states = new_keys(chance.choice([3, 6]))
+        store(manager, *blocks, size=block)
+        store(manager, *states, size=state)
+        talks = [*talks[1:], keys[:-3] + blocks + states[-3:]]
+    assert broken < 15
+
+
 def test_waves_of_a_hybrid_lose_no_live_object_to_a_slab_that_moves():
     """First turns bring attention blocks, and later turns mostly states, which are smaller."""
     block, state, chance = 72 * SIZE, 66 * SIZE, random.Random(0)
