@@ -163,3 +163,19 @@ def test_the_pool_keeps_the_prompts_that_start_first_though_they_came_last(tmp_p
         all_.send(("new", 0), 1)
         all_.run()
         assert all_.computed["late"] <= 3 * 2 * ADDED_TOKENS < all_.computed["early"] / 3
+
+
+def test_an_urgent_prompt_lasts_as_long_as_with_lru_whatever_the_others_teach(tmp_path):
+    """First prompts of jobs never come back, and their long conversations come back late."""
+    with conversations(tmp_path, "prefix", pool_prompts=12) as all_:
+
+        def serve(name, priority):
+            all_.send(name, priority)
+            all_.run()
+
+        for number in range(160):
+            serve(("long", number % 10 + number // 100 * 10), 10)
+            serve(("once", number), 10)
+            if number >= 140 and number % 5 in (0, 3):
+                serve(("chat", number // 5), 0)
+        assert all_.computed["chat"] <= 4 * 2 * ADDED_TOKENS

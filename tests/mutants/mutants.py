@@ -880,6 +880,15 @@ MUTANTS: Final = (
         (MANAGER,),
     ),
     Mutant(
+        "what jobs teach shortens the life of urgent prompts",
+        "umbp/connector/scheduler/prefixes.py",
+        "if self._core.refreshes.queue.is_urgent(context):",
+        "if False:",
+        (
+            f"{HOLD_ORDER}::test_an_urgent_prompt_lasts_as_long_as_with_lru_whatever_the_others_teach",
+        ),
+    ),
+    Mutant(
         "a backlog keeps its holds",
         "umbp/fsm/hold_queue.py",
         "return self.priority < priority and is_stuck",
@@ -3499,21 +3508,27 @@ MUTANTS: Final = (
         "umbp/reuse/shadows.py",
         "math.exp(-new / self._horizon.size)",
         "math.exp(-max(new / self._horizon.size, 1 / self._memory))",
-        ("tests/unit/test_reuse_limits.py::test_chats_keep_their_answers_in_a_flood_of_tiny_requests",),
+        (
+            "tests/unit/test_reuse_limits.py::test_chats_keep_their_answers_in_a_flood_of_tiny_requests",
+        ),
     ),
     Mutant(
         "reuse: a huge pool keeps a huge debt",
         "umbp/reuse/shadows.py",
         "max(0.0, -self._lead) / self._memory if answer else 0",
         "0",
-        ("tests/unit/test_reuse_limits.py::test_a_huge_pool_pays_for_useless_answers_only_for_a_while",),
+        (
+            "tests/unit/test_reuse_limits.py::test_a_huge_pool_pays_for_useless_answers_only_for_a_while",
+        ),
     ),
     Mutant(
         "reuse: a guessed size never lets answers prove it wrong",
         "umbp/reuse/model.py",
         "self._horizon.stretch(distance.with_answers)",
         "pass",
-        ("tests/unit/test_reuse_limits.py::test_a_guessed_size_stretches_to_answers_that_were_not_stored",),
+        (
+            "tests/unit/test_reuse_limits.py::test_a_guessed_size_stretches_to_answers_that_were_not_stored",
+        ),
     ),
     Mutant(
         "reuse: a guessed size stretches although the pool misses",
@@ -3527,21 +3542,27 @@ MUTANTS: Final = (
         "umbp/reuse/model.py",
         "self._horizon.expire(self.now)",
         "pass",
-        ("tests/unit/test_reuse_limits.py::test_failed_lookups_stop_answers_only_until_they_expire",),
+        (
+            "tests/unit/test_reuse_limits.py::test_failed_lookups_stop_answers_only_until_they_expire",
+        ),
     ),
     Mutant(
         "reuse: priorities count in a pool that outlasts the memory",
         "umbp/reuse/model.py",
         "self._trust * self._penalties",
         "self._penalties",
-        ("tests/unit/test_reuse_limits.py::test_priorities_are_those_of_lru_in_a_pool_that_outlasts_the_memory",),
+        (
+            "tests/unit/test_reuse_limits.py::test_priorities_are_those_of_lru_in_a_pool_that_outlasts_the_memory",
+        ),
     ),
     Mutant(
         "reuse: a flood with one system prompt shortens the usual pause",
         "umbp/reuse/model.py",
         " and not goes_on:",
         " and False:",
-        ("tests/unit/test_reuse_limits.py::test_a_flood_with_one_system_prompt_does_not_shorten_the_usual_pause",),
+        (
+            "tests/unit/test_reuse_limits.py::test_a_flood_with_one_system_prompt_does_not_shorten_the_usual_pause",
+        ),
     ),
     Mutant(
         "reuse: requests without a block age the model",

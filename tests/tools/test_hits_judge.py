@@ -2,6 +2,8 @@
 """The judge of set-ups: what it draws, how it compares, and a few draws that umbp must not lose."""
 
 import itertools
+import subprocess
+import sys
 from pathlib import Path
 
 import attrs
@@ -13,8 +15,9 @@ from benchmarks.hits.judge.flags import DRAWN, FAMILIES
 from benchmarks.hits.judge.main import Judge, main
 from benchmarks.hits.judge.setups import BACKENDS, draw_setup
 from benchmarks.hits.judge.verdict import ClassFigures, Figures, Gap, Key, Outcome
-from benchmarks.hits.judge.versions import last_release
+from benchmarks.hits.judge.versions import commit_of, last_release
 from benchmarks.hits.random_traffic import length
+from umbp.errors import ConfigError
 from umbp.sim.releases import vllm_is_before
 
 ROOT = Path(__file__).parents[2]
@@ -150,3 +153,22 @@ def test_bad_input_gets_one_line(tmp_path, capsys, options, message):
         main(options.format(file=file).split())
     (line,) = capsys.readouterr().err.splitlines()
     assert message in line
+
+
+@needs_newest
+@pytest.mark.slow
+@pytest.mark.shared
+def test_umbp_loses_none_of_some_draws_that_0_13_has_lost(tmp_path):
+    backlog, window = draw_setup(85), draw_setup(125)
+    assert backlog.urgent_count < len(backlog.classes)
+    assert {"cache_aware_admission_window", "max_num_inflight_kv_loads"} <= set(window.flags)
+    try:
+        release = commit_of(last_release(), "--release")
+    except ConfigError:
+        release = "none"
+    path = tmp_path / "runs.jsonl"
+    options = f"--draws 85 125 --jobs 1 --release {release} --json {path}"
+    command = [sys.executable, "-m", "benchmarks.hits.judge", *options.split()]
+    subprocess.run(command, cwd=ROOT, check=True)
+    runs = [one for key, one in verdict.read(path).items() if not key.seed]
+    assert [one.error for one in runs] == [""] * 2 * (4 + (release != "none"))

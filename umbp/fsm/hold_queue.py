@@ -92,6 +92,10 @@ class HoldQueue:
     def __contains__(self, request: RequestContext) -> bool:
         return request in self._tickets and self._tickets[request].is_waiting
 
+    def is_urgent(self, request: RequestContext) -> bool:
+        """See ``Ticket.is_urgent``."""
+        return request in self._tickets and self._tickets[request].is_urgent
+
     def add(self, request: RequestContext, tokens: int, priority: int = 0) -> None:
         """Adds a request that arrives, or one that was preempted and has kept its ticket."""
         self.remove(request)

@@ -142,6 +142,9 @@ class Prefixes:
         admitted = self._admitted.get(context) or self._admit(context)
         found = admitted.resumed_tokens if is_reusable else request.num_tokens
         admitted.priority = self._mode.observe(context, table, admitted.queued, found)
+        if self._core.refreshes.queue.is_urgent(context):
+            # However much the others reuse, LRU would keep this prompt longer than theirs.
+            admitted.priority = self._mode.now
         self._ending.discard(admitted.number)
         admitted.number = self._mode.now
         self._ending.add(admitted.number)
