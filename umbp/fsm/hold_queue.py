@@ -7,7 +7,6 @@ urgent ones keep passing.
 """
 
 import bisect
-import itertools
 import operator
 from collections import deque
 from typing import Final, NamedTuple, TypeAlias
@@ -18,6 +17,10 @@ from umbp.fsm.request import RequestContext
 
 HELD_MAX: Final = 64
 """The pool keeps the prefixes of at most this many waiting requests, the first ones."""
+
+_STUCK_RATIO: Final = 4
+"""A request is *stuck* once it has waited this many times as long as another took from its arrival
+to its end. Times count arrivals. With less, holding it costs others less than it saves."""
 
 Order: TypeAlias = tuple[int, int]
 """A request's priority, and the number of its arrival. The lowest starts first."""
@@ -47,25 +50,25 @@ class Ticket:
 class _Arrival(NamedTuple):
     """A request of this priority has arrived after ``ends`` others had ended.
 
-    The last of those to arrive had the number ``ended_number``, and the least urgent of the recent
-    ones had ``ended_priority``.
+    The requests with numbers below ``stuck_number`` were stuck by then. The least urgent of those
+    that had ended lately had ``ended_priority``.
     """
 
     priority: int
     ends: int
-    ended_number: int
+    stuck_number: int
     ended_priority: int
 
     def passes(self, order: Order) -> bool:
         """Returns whether such arrivals are likely to keep passing a request.
 
         Being more urgent is not enough. With deadlines as priorities, a request is passed for a
-        while, and then starts before all that come. So the request must also have outwaited a later
-        one, or be as urgent as one that has ended, which shows that priorities do not rise.
+        while, and then starts before all that come. So the request must also be stuck, or be as
+        urgent as one that has ended, which shows that priorities do not rise.
         """
         priority, number = order
-        is_stuck = number < self.ended_number or priority <= self.ended_priority
-        return self.priority < priority and is_stuck
+        will_last = number < self.stuck_number or priority <= self.ended_priority
+        return self.priority < priority and will_last
 
 
 class HoldQueue:
@@ -78,11 +81,11 @@ class HoldQueue:
 
     def __init__(self, unit_tokens: int) -> None:
         self._unit_tokens = unit_tokens
-        self._numbers = itertools.count()
+        self._count = 0
         self._tickets: dict[RequestContext, Ticket] = {}
         self._waiting: list[Ticket] = []
         self._wanted: dict[RequestContext, Ticket] | None = {}
-        self._ends, self._ended_number = 0, -1
+        self._ends, self._stuck_number = 0, -1
         # The last different priorities of requests that have ended, and the highest of them.
         self._ended_priorities: dict[int, None] = {}
         self._ended_priority: int | None = None
@@ -101,7 +104,7 @@ class HoldQueue:
         self.remove(request)
         if (ticket := self._tickets.get(request)) is None:
             is_urgent = self._ended_priority is not None and priority < self._ended_priority
-            order = priority, next(self._numbers)
+            order, self._count = (priority, self._count), self._count + 1
             ticket = self._tickets[request] = Ticket(request, order, is_urgent)
             if tokens >= self._unit_tokens:
                 self._arrive(priority)
@@ -123,7 +126,8 @@ class HoldQueue:
             return
         priority, number = ticket.order
         self._ends += 1
-        self._ended_number, self._wanted = max(self._ended_number, number), None
+        stuck_number = self._count - _STUCK_RATIO * (self._count - number)
+        self._stuck_number, self._wanted = max(self._stuck_number, stuck_number), None
         ended = self._ended_priorities
         if priority not in ended:
             ended[priority] = None
@@ -164,6 +168,6 @@ class HoldQueue:
         arrivals = self._arrivals
         while arrivals and arrivals[-1].priority >= priority:
             arrivals.pop()
-        arrivals.append(_Arrival(priority, self._ends, self._ended_number, self._ended_priority))
+        arrivals.append(_Arrival(priority, self._ends, self._stuck_number, self._ended_priority))
         while self._ends - arrivals[0].ends > HELD_MAX:
             arrivals.popleft()

@@ -117,18 +117,20 @@ def test_urgent_requests_without_a_block_take_no_hold():
     assert engine.held() == [0, 1, 2, 3]
 
 
-def test_a_request_with_a_late_deadline_keeps_its_hold_until_a_later_one_has_ended():
+def test_a_late_deadline_keeps_its_hold_until_it_has_waited_four_times_as_long_as_others():
     engine = Engine()
     engine.serve("earlier", 90)
     engine.arrive("late", 500)
-    engine.arrive("gives up", 101)
+    for number in range(3):
+        engine.serve(number, 100 + number)
+    engine.arrive("gives up", 103)
     engine.end("gives up", has_run=False)
-    engine.arrive("soon", 102)
+    engine.arrive("soon", 104)
     assert engine.held() == ["soon", "late"]
     engine.end("soon")
     engine.arrive("later still", 501)
     assert engine.held() == ["late", "later still"]
-    engine.arrive("next", 103)
+    engine.arrive("next", 105)
     assert engine.held() == ["next", "later still"]
 
 
