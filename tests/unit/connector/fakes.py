@@ -169,6 +169,7 @@ class FakeScheduler:
     """vLLM's ``Scheduler``, with a batch that is never full."""
 
     max_num_active_reqs = 256
+    cache_aware_window = 0
     max_num_scheduled_tokens = 8192
     num_waiting_for_streaming_input = 0
     policy = types.SimpleNamespace(value="fcfs")
