@@ -112,7 +112,7 @@ class _Clients:
             case "spread":
                 return int(_PRIORITY_RANGE * (self._at + share))
             case "deadlines":
-                return round(1000 * (self._run.now_s + share * _SLACK_S * 10**self._at))
+                return round(1000 * (self._run.now_s + share * _SLACK_S * math.pow(10, self._at)))
         return self._at
 
 
