@@ -102,8 +102,9 @@ def chats_beside_jobs(folder, policy, job_priority, chat_priority):
 
 
 @POLICIES
-def test_a_backlog_takes_no_hit_from_urgent_chats(tmp_path, policy):
-    computed = chats_beside_jobs(tmp_path, policy, lambda _: 10, lambda _: 0)
+@pytest.mark.parametrize("first", [10, 0])
+def test_a_backlog_takes_no_hit_from_urgent_chats(tmp_path, policy, first):
+    computed = chats_beside_jobs(tmp_path, policy, lambda turn: 10 if turn else first, lambda _: 0)
     assert computed <= 30 * 3 * ADDED_TOKENS
 
 

@@ -910,6 +910,13 @@ MUTANTS: Final = (
         (f"{HOLD_ORDER}::test_a_backlog_with_late_deadlines_loses_its_holds_once_it_is_passed",),
     ),
     Mutant(
+        "the first backlog ever keeps its holds",
+        "umbp/fsm/hold_queue.py",
+        "or self.is_class or",
+        "or",
+        (HOLD_QUEUE,),
+    ),
+    Mutant(
         "a backlog never gets its holds back",
         "umbp/fsm/hold_queue.py",
         "self._ends - arrival.ends <= len(self._waiting)",

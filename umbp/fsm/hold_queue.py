@@ -22,12 +22,14 @@ _STUCK_RATIO: Final = 4
 """A request is *stuck* once it has waited this many times as long as another took from its arrival
 to its end. Times count arrivals. With less, holding it costs others less than it saves."""
 
+_CLASS_ENDS: Final = 4
+"""A priority stands for a *class* of requests once this many have ended with it."""
+
 Order: TypeAlias = tuple[int, int]
 """A request's priority, and the number of its arrival. The lowest starts first."""
 
-History: TypeAlias = tuple[list[int], list[tuple[int, int, int]]]
-"""The priorities of ended requests, and for each arrival: its priority, its age in ends, and the
-highest of those priorities at its time."""
+History: TypeAlias = tuple[list[tuple[int, int]], list[tuple[int, int, int, bool]]]
+"""The ends of each priority, and the arrivals with their ages in ends."""
 
 _order_of: Final = operator.attrgetter("order")
 
@@ -51,23 +53,24 @@ class _Arrival(NamedTuple):
     """A request of this priority has arrived after ``ends`` others had ended.
 
     The requests with numbers below ``stuck_number`` were stuck by then. The least urgent of those
-    that had ended lately had ``ended_priority``.
+    that had ended lately had ``ended_priority``. With ``is_class``, its own priority is a class.
     """
 
     priority: int
     ends: int
     stuck_number: int
     ended_priority: int
+    is_class: bool
 
     def passes(self, order: Order) -> bool:
         """Returns whether such arrivals are likely to keep passing a request.
 
         Being more urgent is not enough. With deadlines as priorities, a request is passed for a
-        while, and then starts before all that come. So the request must also be stuck, or be as
-        urgent as one that has ended, which shows that priorities do not rise.
+        while, and then starts before all that come. So the request must also be stuck, or the
+        priorities must not rise: the arrival's is a class, or one like the request's has ended.
         """
         priority, number = order
-        will_last = number < self.stuck_number or priority <= self.ended_priority
+        will_last = number < self.stuck_number or self.is_class or priority <= self.ended_priority
         return self.priority < priority and will_last
 
 
@@ -86,8 +89,8 @@ class HoldQueue:
         self._waiting: list[Ticket] = []
         self._wanted: dict[RequestContext, Ticket] | None = {}
         self._ends, self._stuck_number = 0, -1
-        # The last different priorities of requests that have ended, and the highest of them.
-        self._ended_priorities: dict[int, None] = {}
+        # How many requests have ended with each of the last priorities, and the highest of these.
+        self._ended_priorities: dict[int, int] = {}
         self._ended_priority: int | None = None
         # Each is less urgent than the one before it, because it would replace that otherwise.
         self._arrivals: deque[_Arrival] = deque()
@@ -129,8 +132,8 @@ class HoldQueue:
         stuck_number = self._count - _STUCK_RATIO * (self._count - number)
         self._stuck_number, self._wanted = max(self._stuck_number, stuck_number), None
         ended = self._ended_priorities
-        if priority not in ended:
-            ended[priority] = None
+        ended[priority] = ended.get(priority, 0) + 1
+        if ended[priority] == 1:
             if len(ended) > HELD_MAX:
                 del ended[next(iter(ended))]
             self._ended_priority = max(ended)
@@ -150,17 +153,21 @@ class HoldQueue:
 
     def history(self) -> History:
         """Returns all that an empty queue remembers, for the beginning of a trace."""
-        ages = [(one.priority, self._ends - one.ends, one.ended_priority) for one in self._arrivals]
-        return list(self._ended_priorities), ages
+        ages = [
+            (one.priority, self._ends - one.ends, one.ended_priority, one.is_class)
+            for one in self._arrivals
+        ]
+        return list(self._ended_priorities.items()), ages
 
     def restore(self, history: History) -> None:
         """Lets a new queue go on from the history of an empty one."""
         ended, ages = history
-        self._ended_priorities, self._ended_priority = (
-            dict.fromkeys(ended),
-            max(ended, default=None),
+        self._ended_priorities = dict(ended)
+        self._ended_priority = max(self._ended_priorities, default=None)
+        self._arrivals = deque(
+            _Arrival(priority, -age, -1, highest, is_class)
+            for priority, age, highest, is_class in ages
         )
-        self._arrivals = deque(_Arrival(one, -age, -1, highest) for one, age, highest in ages)
 
     def _arrive(self, priority: int) -> None:
         if self._ended_priority is None:
@@ -168,6 +175,9 @@ class HoldQueue:
         arrivals = self._arrivals
         while arrivals and arrivals[-1].priority >= priority:
             arrivals.pop()
-        arrivals.append(_Arrival(priority, self._ends, self._stuck_number, self._ended_priority))
+        is_class = self._ended_priorities.get(priority, 0) >= _CLASS_ENDS
+        arrivals.append(
+            _Arrival(priority, self._ends, self._stuck_number, self._ended_priority, is_class)
+        )
         while self._ends - arrivals[0].ends > HELD_MAX:
             arrivals.popleft()

@@ -98,6 +98,16 @@ def test_an_urgent_request_takes_the_holds_from_a_backlog_until_a_queue_of_jobs_
     assert engine.held() == [5, 6, 7, 8]
 
 
+def test_a_class_of_chats_takes_the_holds_from_the_first_jobs_ever():
+    engine = Engine()
+    for number in range(4):
+        engine.serve(f"chat {number}", 0)
+    engine.arrive("job", 10)
+    assert engine.held() == ["job"]
+    engine.arrive("chat", 0)
+    assert engine.held() == ["chat"]
+
+
 def test_the_end_of_a_long_chat_counts_like_its_arrival():
     engine = with_backlog(2)
     engine.arrive("chat", 0)
