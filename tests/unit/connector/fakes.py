@@ -169,7 +169,6 @@ class FakeScheduler:
     """vLLM's ``Scheduler``, with a batch that is never full."""
 
     max_num_active_reqs = 256
-    cache_aware_window = 0
     max_num_scheduled_tokens = 8192
     num_waiting_for_streaming_input = 0
     policy = types.SimpleNamespace(value="fcfs")
@@ -191,6 +190,7 @@ class FakeScheduler:
         raise NotImplementedError("the fake defers no free")
 
     if not vllm_is_before(0, 34):
+        cache_aware_window = 0
 
         def _unreserve_parked(self, request: FakeRequest) -> None:
             """Has reserved nothing."""
