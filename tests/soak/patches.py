@@ -16,7 +16,7 @@ from umbp.connector.kv.groups import GroupRules
 from umbp.connector.reporting import gpu_events
 from umbp.connector.scheduler import block_pool, lazy, reusable, side
 from umbp.connector.scheduler.side import SchedulerSide
-from umbp.connector.vllm_compat import lora, manager, scheduler, unfilled, window
+from umbp.connector.vllm_compat import lora, manager, scheduler, streaming, unfilled, window
 from umbp.connector.vllm_compat.hooks import HOOKS, Hook, Need
 from umbp.connector.vllm_compat.local_hits import LocalHit, LocalHits
 from umbp.connector.vllm_compat.scheduler import VllmScheduler
@@ -74,6 +74,12 @@ PROBES: Final = {
     "reach the scheduler that binds the connector": Probe(VllmScheduler, "__init__"),
     "keep the admission window working under a limit on loads": Probe(
         window._Window, "sort_both", changes=lambda ours, _: list(ours._scheduler.async_kv_waiting)
+    ),
+    "append the next piece of a streaming prompt where its answer ends": Probe(
+        streaming, "_append_piece"
+    ),
+    "keep a streaming prompt's wrong recurrent state from other requests": Probe(
+        streaming, "_warn_of_state"
     ),
     "keep later requests behind one that waits": Probe(
         scheduler, "_no_room", lambda blocks, *_: blocks is None
