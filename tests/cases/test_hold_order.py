@@ -7,11 +7,9 @@ from collections import Counter
 from unittest import mock
 
 import pytest
-from agent_waves import Machine, SlowStores
+from hybrid_queue import steady_engine
 
-from umbp.connector import setup
 from umbp.fsm.hold_queue import HoldQueue
-from umbp.sim.engine import SimEngine
 from umbp.sim.memory import PAGE_BYTES
 from umbp.sim.models import EngineOptions, sim_model
 from umbp.sim.site import SimWorld
@@ -69,10 +67,7 @@ def conversations(folder, policy, pool_prompts, *, has_priorities=True):
         timeout_ms=60_000,
         real_pool=(*pool.items(), ("socket_dir", str(folder))),
     )
-    with mock.patch.object(setup, "_block_bytes", return_value=PAGE_BYTES):
-        engine = SimEngine(SimWorld(sim_model(options)))
-    SlowStores(engine.workers.connectors[0], Machine(block_s=0), lambda: 0)
-    with contextlib.closing(engine):
+    with contextlib.closing(steady_engine(SimWorld(sim_model(options)))) as engine:
         yield Conversations(engine)
 
 
@@ -143,10 +138,10 @@ def test_a_queue_with_deadlines_keeps_the_gain_of_holds(tmp_path, policy, slack)
     assert unheld - agents(tmp_path, policy, deadline) >= 0.8 * (unheld - in_order) > in_order
 
 
-def test_priorities_change_nothing_without_their_policy(tmp_path):
-    """The results of `lru` depend on whether a store or a round of renewals comes first."""
-    computed = agents(tmp_path, "prefix", lambda now: now % 3, has_priorities=False)
-    assert computed == agents(tmp_path, "prefix", lambda _: 0, has_priorities=False)
+@POLICIES
+def test_priorities_change_nothing_without_their_policy(tmp_path, policy):
+    computed = agents(tmp_path, policy, lambda now: now % 3, has_priorities=False)
+    assert computed == agents(tmp_path, policy, lambda _: 0, has_priorities=False)
 
 
 def test_the_pool_keeps_the_prompts_that_start_first_though_they_came_last(tmp_path):

@@ -66,7 +66,11 @@ def open_engine(pool_blocks, folder, policy, **changes):
     )
     with mock.patch.object(models, "_HYBRID_BLOCK", BLOCK_TOKENS):
         world = SimWorld(models.sim_model.__wrapped__(options))
-    # Time is simulated, and each step waits for its copies, so that all runs are equal.
+    return steady_engine(world)
+
+
+def steady_engine(world):
+    """Returns an engine on simulated time whose steps wait for their copies, so runs are equal."""
     open_side = functools.partial(setup.open_scheduler_side, clock=world.clock.now)
     with (
         mock.patch.object(connector, "open_scheduler_side", open_side),
