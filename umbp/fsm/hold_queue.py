@@ -75,8 +75,9 @@ class _Arrival(NamedTuple):
 
 
 class HoldQueue:
-    """The requests that wait for blocks. Those with fewer than ``unit_tokens`` pass nobody.
+    """The requests that wait for blocks.
 
+    A request with fewer than ``unit_tokens`` has no block, so it costs no other request its hold.
     Say that jobs have the priority 10, and chats 0. Once a job has ended, each chat that arrives or
     ends takes the holds from all jobs. They get them back when no chat has done so for as many ends
     as requests wait. By then, LRU would have dropped the chats, or the pool has room for both.
