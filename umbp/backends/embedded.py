@@ -10,6 +10,7 @@ from typing import Final
 import attrs
 
 from umbp.backends.base import BACKEND_API, JobResult, Prefix, TransferJob, WorkerSite
+from umbp.backends.history import History
 from umbp.backends.host.options import PoolOptions
 from umbp.backends.job_runner import JobLanes, TransferKind
 from umbp.backends.mori.client import MoriClient, pool_config
@@ -173,6 +174,11 @@ class EmbeddedBackend(MoriBackend):
     @classmethod
     def restorable_bytes(cls, options: EmbeddedOptions, rank_count: int) -> int:
         return options.share_bytes(rank_count) * rank_count
+
+    @classmethod
+    def open_history(cls, options: EmbeddedOptions, namespace: bytes) -> History:
+        """See ``HasHistory``."""
+        return History(is_only_user=True)
 
     @classmethod
     def open_worker(cls, options: EmbeddedOptions, site: WorkerSite) -> EmbeddedPool:
