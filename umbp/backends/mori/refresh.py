@@ -13,7 +13,7 @@ import struct
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
-from concurrent.futures import Future, InvalidStateError, wait
+from concurrent.futures import Future, InvalidStateError
 from typing import Final
 
 from umbp.backends.base import Prefix, PrefixUse, WorkerSite
@@ -26,13 +26,16 @@ from umbp.threads import DaemonExecutor
 logger = logging.getLogger(__name__)
 
 QUEUE_KEYS: Final = 1 << 18
-"""If more keys than this wait, umbp drops the oldest refreshes. That is about a second of work."""
+"""If more keys than this wait, umbp drops refreshes. That is about a second of work."""
 
 LEASED_SHARE: Final = 0.25
 """How much of a pool an engine's refreshes may keep under the read lease."""
 
 _CLOSE_S: Final = 1.0
 _CATCH_UP_S: Final = 0.1
+_TIMED_REFRESHES: Final = 8
+
+_Queued = tuple[Prefix, Future[Sequence[bool]]]
 
 
 def names_to_refresh(prefix: Prefix, names: Sequence[str], present: Sequence[bool]) -> list[str]:
@@ -46,51 +49,73 @@ def names_to_refresh(prefix: Prefix, names: Sequence[str], present: Sequence[boo
 
 
 class RefreshQueue:
-    """Runs refreshes in order on a daemon thread, because calls to MORI may block.
+    """Runs refreshes on a daemon thread, because calls to MORI may block.
 
+    Renewals come again with the next round, so they run last, and a full queue drops them first.
     ``run`` refreshes objects, and returns which of them exist.
     """
 
-    def __init__(self, run: Callable[[Prefix], Sequence[bool]]) -> None:
+    def __init__(
+        self, run: Callable[[Prefix], Sequence[bool]], clock: Callable[[], float] = time.monotonic
+    ) -> None:
         self._run = run
+        self._clock = clock
         self._thread = DaemonExecutor(1, "umbp-refresh")
-        self._lock = threading.RLock()  # The callbacks of futures run under it.
+        self._changed = threading.Condition()  # Reentrant, for the callbacks of futures.
         # Not in the executor's queue, where a dropped refresh would stay while a call hangs.
-        self._waiting = collections.deque[tuple[Prefix, Future[Sequence[bool]]]]()
+        self._renewals = collections.deque[_Queued]()
+        self._others = collections.deque[_Queued]()
         self._key_count = 0
-        self._last_renewal: Future[Sequence[bool]] | None = None
+        self._running: Prefix | None = None
+        self._begun_s = 0.0
+        self._seconds_per_key = collections.deque[float](maxlen=_TIMED_REFRESHES)
         self._is_working = self._is_closed = False
         self._failures = FailureLog(logger, "KV in use cannot be refreshed, and may be evicted")
 
     def submit(self, prefix: Prefix) -> Future[Sequence[bool]]:
         """Queues a refresh. Its future is cancelled if the refresh is dropped or fails."""
         future: Future[Sequence[bool]] = Future()
-        with self._lock:
+        with self._changed:
             if not prefix.keys:
                 future.set_result([])
             elif self._is_closed or not self._start_working():
                 future.cancel()
             else:
-                while self._key_count > QUEUE_KEYS:
-                    self._take()[1].cancel()
-                self._waiting.append((prefix, future))
+                own = self._renewals if prefix.is_renewal else self._others
+                while self._key_count > QUEUE_KEYS and (first := self._renewals or own):
+                    self._take(first)[1].cancel()
+                own.append((prefix, future))
                 self._key_count += len(prefix.keys)
-                if prefix.is_renewal:
-                    self._last_renewal = future
+                self._changed.notify_all()
         return future
 
     def catch_up(self) -> None:
-        """Waits briefly for a round of renewals. A store in its middle evicts the wrong prompts."""
-        if (last := self._last_renewal) is not None and not last.done():
-            wait([last], _CATCH_UP_S)
+        """Waits for a round of renewals while it is likely to end within ``_CATCH_UP_S``.
+
+        A store in the middle of a round evicts the wrong prompts.
+        """
+        give_up_s = self._clock() + _CATCH_UP_S
+        with self._changed:
+            self._changed.wait_for(lambda: not self._round_ends_by(give_up_s), _CATCH_UP_S)
 
     def close(self, timeout_s: float) -> bool:
         """Drops the refreshes that wait. Returns whether the thread has ended."""
-        with self._lock:
+        with self._changed:
             self._is_closed = True
-            while self._waiting:
-                self._take()[1].cancel()
+            while first := self._renewals or self._others:
+                self._take(first)[1].cancel()
         return self._thread.close(min(timeout_s, _CLOSE_S))
+
+    def _round_ends_by(self, end_s: float) -> bool:
+        """Returns whether renewals are left, and will probably be done by this time."""
+        running, now_s = self._running, self._clock()
+        if not (self._renewals or (running and running.is_renewal)):
+            return False
+        # The best pace, because a short prefix or a pause says little about a round.
+        key_s = min(self._seconds_per_key, default=0.0)
+        # A call that is overdue may take as long again.
+        running_s = abs(self._begun_s + len(running.keys) * key_s - now_s) if running else 0.0
+        return now_s + running_s + self._key_count * key_s <= end_s
 
     def _start_working(self) -> bool:
         if not self._is_working:
@@ -99,18 +124,23 @@ class RefreshQueue:
                 self._is_working = True
         return self._is_working
 
-    def _take(self) -> tuple[Prefix, Future[Sequence[bool]]]:
-        prefix, future = self._waiting.popleft()
+    def _take(self, queue: collections.deque[_Queued]) -> _Queued:
+        prefix, future = queue.popleft()
         self._key_count -= len(prefix.keys)
         return prefix, future
 
+    def _begin_next(self) -> _Queued | None:
+        with self._changed:
+            self._changed.notify_all()
+            if not (first := self._others or self._renewals):
+                self._running, self._is_working = None, False
+                return None
+            queued = self._take(first)
+            self._running, self._begun_s = queued[0], self._clock()
+            return queued
+
     def _work(self) -> None:
-        while True:
-            with self._lock:
-                if not self._waiting:
-                    self._is_working = False
-                    return
-                prefix, future = self._take()
+        for prefix, future in iter(self._begin_next, None):
             try:
                 found = self._run(prefix)
             except Exception as error:  # Native code may raise anything.
@@ -118,6 +148,8 @@ class RefreshQueue:
                     self._failures.note(error)
                 future.cancel()
             else:
+                with self._changed:
+                    self._seconds_per_key.append((self._clock() - self._begun_s) / len(prefix.keys))
                 with contextlib.suppress(InvalidStateError):  # The caller has cancelled it.
                     future.set_result(found)
 

@@ -1,9 +1,12 @@
 # SPDX-License-Identifier: Apache-2.0
 """The queue of refreshes, and their limit under a read lease."""
 
+import queue
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 
+import pytest
 from waiting import until
 
 from umbp.backends.base import Prefix, PrefixUse
@@ -109,3 +112,123 @@ def test_a_store_waits_for_renewals_but_not_for_ever(monkeypatch):
     refresher.catch_up()
     assert renewal.done()
     refresher.close(PATIENCE_S)
+
+
+class Stepped:
+    """A queue whose calls end when the test says so, on a clock that the test sets."""
+
+    def __init__(self):
+        self.now_s, self.begun, self._ends = 0.0, queue.Queue(), queue.Queue()
+        self.refresher = RefreshQueue(self._run, lambda: self.now_s)
+
+    def _run(self, prefix):
+        self.begun.put(prefix.prefix_id)
+        if error := self._ends.get(timeout=PATIENCE_S):
+            raise error
+        return [True] * len(prefix.keys)
+
+    def submit(self, name, key_count=1):
+        """A name in capitals is a renewal."""
+        prefix = Prefix([b"k"] * key_count, PrefixUse.WAITING, name, is_renewal=name.isupper())
+        return self.refresher.submit(prefix)
+
+    def next(self):
+        return self.begun.get(timeout=PATIENCE_S)
+
+    def end(self, after_s=0.0, error=None):
+        self.now_s += after_s
+        self._ends.put(error)
+
+
+@pytest.fixture
+def stepped(monkeypatch):
+    """Stores wait for up to 1,000 s, and the queue has seen a key take one second."""
+    monkeypatch.setattr(refresh, "_CATCH_UP_S", 1000)
+    made = Stepped()
+    first = made.submit("first", 10)
+    made.next()
+    made.end(10)
+    first.result(PATIENCE_S)
+    yield made
+    made.end()
+    assert made.refresher.close(PATIENCE_S)
+
+
+@pytest.fixture
+def begin_store(stepped):
+    with ThreadPoolExecutor(1) as thread:
+        yield lambda: thread.submit(stepped.refresher.catch_up)
+        stepped.now_s += 1e6  # After a failure, this ends the wait.
+        stepped.submit("last")
+
+
+def still_waits(store):
+    until(lambda: store.running() or store.done())
+    threading.Event().wait(0.05)
+    return not store.done()
+
+
+@pytest.mark.parametrize(
+    ("submitted", "run"),
+    [("aBCDE", "aDE"), ("ABcdEf", "cdf"), ("abcDE", "abcE"), ("abcDe", "bce"), ("ABc", "cAB")],
+)
+def test_renewals_run_last_and_never_displace_another_refresh(stepped, monkeypatch, submitted, run):
+    monkeypatch.setattr(refresh, "QUEUE_KEYS", 2)
+    stepped.submit("hangs")
+    stepped.next()
+    futures = {name: stepped.submit(name) for name in submitted}
+    assert {name for name, one in futures.items() if not one.cancelled()} == set(run)
+    for name in run:
+        stepped.end()
+        assert stepped.next() == name
+
+
+@pytest.mark.parametrize(
+    ("running", "waiting", "run_s", "waits"),
+    [
+        (400, 500, 0, True),
+        (400, 700, 0, False),
+        (400, 700, 200, True),
+        (2000, 0, 0, False),
+        (1, 0, 5000, False),
+    ],
+)
+def test_a_store_waits_only_for_a_round_that_ends_in_time(
+    stepped, begin_store, running, waiting, run_s, waits
+):
+    stepped.submit("A", running)
+    stepped.next()
+    stepped.submit("B", waiting)
+    stepped.now_s += run_s
+    store = begin_store()
+    if waits:
+        assert still_waits(store)
+        stepped.end(running - run_s)
+        stepped.next()
+        assert still_waits(store)
+        stepped.end(waiting)
+    store.result(PATIENCE_S)
+
+
+@pytest.mark.parametrize("what", ["grows", "fails"])
+def test_a_store_stops_waiting_once_that_is_of_no_use(stepped, begin_store, what):
+    stepped.submit("A", 100)
+    stepped.next()
+    assert still_waits(store := begin_store())
+    if what == "grows":
+        stepped.submit("B", 5000)
+    else:
+        stepped.end(error=BackendUnavailable("no server listens"))
+    store.result(PATIENCE_S)
+    stepped.end()
+
+
+def test_one_pause_does_not_make_later_rounds_look_long(stepped, begin_store):
+    stepped.submit("paused")
+    stepped.next()
+    stepped.submit("A", 100)
+    stepped.end(5000)
+    stepped.next()
+    assert still_waits(store := begin_store())
+    stepped.end(100)
+    store.result(PATIENCE_S)
