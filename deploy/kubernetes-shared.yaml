@@ -54,8 +54,10 @@ spec:
             # AMD's driver counts the pool once for each process that maps all of it. Eight can have
             # 343 GiB of a node's 3 TB, unless the node boots with amdgpu.no_system_mem_limit=1.
             - --capacity-bytes=320GiB
-            # For huge pages, boot the node with "hugepagesz=2M hugepages=163840", turn on the three
-            # lines that name them, and lower memory by the pool's size. Engines' pods need none.
+            # For huge pages, boot the node with "hugepagesz=2M hugepages=163840", and turn on the
+            # three lines that name them. Engines' pods need none. If the node's /proc/mounts shows
+            # memory_hugetlb_accounting, as with systemd 259, the limit of memory must stay as it is.
+            # Otherwise, you can lower it by the pool's size. Lower the request in either case.
             #- --use-hugepages
           securityContext:
             allowPrivilegeEscalation: false

@@ -4326,4 +4326,32 @@ MUTANTS: Final = (
         "queued.popleft()",
         (STREAMS,),
     ),
+    Mutant(
+        "Linux: a preferred node limits a pool as a binding does",
+        "umbp/backends/host/numa.py",
+        'chosen if mode == "bind" else None',
+        "chosen or None",
+        ("tests/unit/backends/host/test_memory_ceilings.py",),
+    ),
+    Mutant(
+        "Linux: huge pages count against every memory limit",
+        "umbp/backends/host/huge_pages.py",
+        " if cgroups.counts_huge_pages(root) else None",
+        "",
+        ("tests/unit/backends/host/test_memory_ceilings.py",),
+    ),
+    Mutant(
+        "Linux: a server's memory limit stops an engine that joins it",
+        "umbp/backends/host/huge_pages.py",
+        '"" if may_have_them else shortage_of_memory',
+        "shortage_of_memory",
+        ("tests/unit/backends/host/test_memory_ceilings.py",),
+    ),
+    Mutant(
+        "Linux: the engines of a shared pool each take only a part of it",
+        "umbp/connector/start/bound_pools.py",
+        "takers = ranks  #",
+        "takers = len(nodes)  #",
+        ("tests/cases/test_bound_workers.py",),
+    ),
 )

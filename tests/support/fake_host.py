@@ -24,6 +24,7 @@ class FakeHost(Host):
     torch: Probed = attrs.field(factory=lambda: Probed(dict(NO_GPU)))
     library: Probed = attrs.field(factory=lambda: Probed({}))
     rdma: Probed = attrs.field(factory=lambda: Probed({"devices": []}))
+    numa_refusal: tuple[str, str] | None = None
     master: Presence = Presence.ANSWERS
     taken: dict[tuple[str, int], str] = attrs.field(factory=dict)
 
@@ -47,6 +48,9 @@ class FakeHost(Host):
 
     def why_not_bound(self, address: str, port: int) -> str | None:
         return self.taken.get((address, port))
+
+    def why_no_numa_policy(self) -> tuple[str, str] | None:
+        return self.numa_refusal
 
     def presence(self, address: Any) -> Presence:
         return self.master

@@ -21,6 +21,7 @@ def use(host, monkeypatch):
     for module in ("huge_pages", "options", "amd_driver"):
         monkeypatch.setattr(f"umbp.backends.host.{module}._ROOT", host.root)
     monkeypatch.setattr("umbp.backends.host.rocm.is_rocm", bool)
+    monkeypatch.setattr("umbp.backends.host.numa_policy.refusal", host.why_no_numa_policy)
     for module in ("backends.shared", "backends.sharing.address"):
         monkeypatch.setattr(f"umbp.{module}.default_servers", list)
     return host

@@ -77,8 +77,8 @@ class SharedPoolBackend(Backend):
             ):
                 logger.warning("%s", line)
             if memory and not running:
-                new_bytes = 0 if own.gets_huge_pages() else own.capacity_bytes
-                for place in memory.dangers_of_place(new_bytes):
+                is_huge = own.gets_huge_pages()
+                for place in memory.dangers_of_place(own.capacity_bytes, is_huge=is_huge):
                     logger.warning("%s; %s", *place)
         if (used := options.server_settings()) is None:
             return

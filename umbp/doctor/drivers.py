@@ -7,7 +7,7 @@ from umbp.connector.start.host_pools import PoolOnHost, pool_on_host
 from umbp.connector.vllm_compat import VLLM_DISTRIBUTIONS
 from umbp.connector.vllm_compat.gpu_memory import default_utilization
 from umbp.doctor import shared_pool
-from umbp.doctor.finding import Finding, Level, ok, warn
+from umbp.doctor.finding import Finding, Level, ok, skip, warn
 from umbp.doctor.host import Host
 from umbp.doctor.plan import EnginePlan
 from umbp.options import format_size
@@ -40,6 +40,18 @@ def page_locking(host: Host, plan: EnginePlan) -> Finding:
     if plan.is_shared:
         return warn(f"{usual.what}; {tables}", usual.advice)
     return ok(f"up to {pool.counted.processes} ranks pin each pool; {tables}")
+
+
+def numa_balancing(host: Host, _plan: EnginePlan) -> Finding:
+    """Checks that Linux does not unmap pages to sample their use, which pauses AMD's GPUs."""
+    if not has_rocm(host):
+        return skip("matters only on ROCm")
+    if not host.read_number("proc/sys/kernel/numa_balancing"):
+        return ok("off")
+    return warn(
+        "automatic NUMA balancing is on, and AMD's driver may pause a GPU when Linux moves pages",
+        "run sysctl kernel.numa_balancing=0 on the host, as AMD advises",
+    )
 
 
 def _on_nvidia(host: Host, plan: EnginePlan, usual: Finding) -> Finding:

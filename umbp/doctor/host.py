@@ -15,6 +15,7 @@ from typing import Any, Final
 
 import attrs
 
+from umbp.backends.host import numa_policy
 from umbp.backends.host.limits import is_in_memory, memory_limits
 from umbp.backends.mori.master.address import MasterAddress, Presence
 from umbp.doctor.probe import RESULT_MARK
@@ -108,6 +109,10 @@ class Host:
         except OSError as error:
             return error.strerror or str(error)
         return None
+
+    def why_no_numa_policy(self) -> tuple[str, str] | None:
+        """Returns (reason, cure) if neither ``numa_node`` nor ``numactl`` can place memory."""
+        return numa_policy.refusal()
 
     def presence(self, address: MasterAddress) -> Presence:
         return address.presence(_PRESENCE_TIMEOUT_S)

@@ -2,24 +2,30 @@
 """Checks of host memory: its size, its limits and its NUMA nodes."""
 
 import re
+from types import SimpleNamespace
 from typing import Final
 
 from umbp.backends.host.huge_pages import (
     free_huge_pages,
     how_to_add_huge_pages,
     huge_pages_of,
+    memory_limit,
     shortage,
+    shortage_of_memory,
     shortage_on_node,
     whole_pages,
 )
-from umbp.backends.host.limits import memory_limits
+from umbp.backends.host.limits import MemoryLimits, memory_limits
 from umbp.backends.host.numa import listed, read_nodes
+from umbp.backends.host.numa_policy import ignored_option
 from umbp.backends.host.options import PoolOptions
 from umbp.backends.mori.master.options import DistributedOptions
 from umbp.backends.mori.master.small_pages import danger_of_small_pages
 from umbp.backends.mori.server.options import StandaloneOptions
 from umbp.backends.sharing.address import has_default_server
 from umbp.backends.sharing.options import SharedOptions
+from umbp.connector.start.bound_pools import danger_of_bound_workers
+from umbp.connector.vllm_compat.numa_bind import binds_workers
 from umbp.doctor import drivers, integrated_gpu
 from umbp.doctor.finding import Finding, fail, ok, skip, warn
 from umbp.doctor.host import Host
@@ -73,13 +79,13 @@ def _pools_in_memory(host: Host, plan: EnginePlan) -> Finding:
         return _beside_server(host, plan, pools)
     total = ""
     if isinstance(options, SharedOptions) and plan.pool_settings.gets_huge_pages(host.root):
-        return ok("the pool takes huge pages")
+        return _in_huge_pages(host, plan, pools, "the pool takes huge pages")
     if isinstance(options, PoolOptions):
         on_host = options.describe_host(pools // plan.hosts, plan.local_ranks, plan.local_engines)
         total = on_host and f"; the pools are {on_host}"
-        if options.gets_huge_pages(_local_pools(plan), host.root):
-            return ok(f"the pools take huge pages{total}")
         pools = pools * plan.local_engines // plan.hosts
+        if options.gets_huge_pages(_local_pools(plan), host.root):
+            return _in_huge_pages(host, plan, pools, f"the pools take huge pages{total}")
     buffers = _transfer_bytes(plan) * plan.local_ranks * plan.local_engines
     beside = f" and buffers {format_size(buffers)}" if buffers else ""
     if tables := _page_table_bytes(plan, pools):
@@ -97,7 +103,7 @@ def _pools_in_memory(host: Host, plan: EnginePlan) -> Finding:
     what += limits.outside_gpus + total
     if danger := danger_of_disk(needed, growth, limits):
         return (fail if needed > available else warn)(*danger)
-    if needed <= available and (danger := limits.danger_of_cpuset(pools)):
+    if needed <= available and (danger := _danger_of_place(host, plan, pools, limits)):
         return warn(*danger)
     if not limits.is_tight_after(needed):
         return ok(what)
@@ -111,17 +117,61 @@ def _pools_in_memory(host: Host, plan: EnginePlan) -> Finding:
         most = driver.capped(pools, drivers.pool_of(plan, driver).counted)
         room = min(room, given * most // max(pools, 1))
     advice = f"set option {name} to at most {format_size(room)}"
-    if (
-        isinstance(options, SharedOptions)
-        and needed <= limits.total_bytes
-        and not options.address
-        and has_default_server()
-    ):
+    if needed <= limits.total_bytes and _may_have_server(plan):
         what += "; a server runs already, and an engine of its model takes no more memory"
         return warn(what, f"for another model, {advice}")
     if needed > available:
         return fail(what, advice)
     return warn(what, f"{advice}, to leave more for vLLM and the page cache")
+
+
+def _in_huge_pages(host: Host, plan: EnginePlan, size_bytes: int, what: str) -> Finding:
+    """Checks the container's limits of memory, which count huge pages on some hosts."""
+    if _may_have_server(plan) or (limits := memory_limits(host.root)) is None:
+        return ok(what)
+    if problem := shortage_of_memory(whole_pages(size_bytes), host.root):
+        return fail(*problem.split("; ", 1))
+    if danger := limits.danger_of_ceilings(size_bytes, is_huge=True):
+        return warn(*danger)
+    if (limit := memory_limit(host.root)) and MemoryLimits(*limit).is_tight_after(size_bytes):
+        return warn(
+            f"{what}; this host counts their {format_size(size_bytes)} against the container's "
+            f"memory limit, which leaves {format_size(limit.available_bytes)}",
+            "raise that limit, to leave more for vLLM and the page cache",
+        )
+    return ok(what)
+
+
+def _may_have_server(plan: EnginePlan) -> bool:
+    """Returns whether a server runs that the engine joins if it has the same model."""
+    options = plan.works.backend_options
+    return isinstance(options, SharedOptions) and not options.address and has_default_server()
+
+
+def _danger_of_place(
+    host: Host, plan: EnginePlan, size_bytes: int, limits: MemoryLimits
+) -> tuple[str, str] | None:
+    danger = limits.danger_of_ceilings(size_bytes, plan.option("numa_node"))
+    if danger or not (nodes := _worker_nodes(host, plan)) or host.why_no_numa_policy():
+        return danger
+    return danger_of_bound_workers(plan.works.backend_options, plan.site, nodes, limits)
+
+
+def _worker_nodes(host: Host, plan: EnginePlan) -> list[int]:
+    """Returns the NUMA node to which ``--numa-bind`` confines each worker, or []."""
+    flags = plan.file.flags
+    given = flags.get("numa-bind-nodes")
+    parallel = SimpleNamespace(
+        numa_bind=flags.get("numa-bind") is True or given is not None or "numa-bind-cpus" in flags,
+        distributed_executor_backend=flags.get("distributed-executor-backend"),
+        data_parallel_backend=flags.get("data-parallel-backend"),
+    )
+    if not binds_workers(parallel):
+        return []
+    if given is not None:
+        return [int(one) for one in re.findall(r"\d{1,9}", str(given))]
+    # A container sees GPUs on the bus that it cannot use, so this guesses that it has the first.
+    return [node for node in gpu_nodes(host) if node is not None]
 
 
 def _page_table_bytes(plan: EnginePlan, pool_size: int) -> int:
@@ -197,8 +247,7 @@ def _own_huge_pages(host: Host, plan: EnginePlan) -> Finding:
     if size_bytes is None:
         return skip("the server decides")
     needed = whole_pages(size_bytes) if is_shared else options.huge_pages_at(plan.site)
-    may_run = is_shared and not options.address and has_default_server()
-    if problem := shortage(needed, host.root, may_have_them=may_run):
+    if problem := shortage(needed, host.root, may_have_them=_may_have_server(plan)):
         return (fail if options.use_hugepages else warn)(*problem.split("; ", 1))
     node = plan.option("numa_node")
     if node is not None and (problem := shortage_on_node(needed, node, host.root)):
@@ -254,6 +303,10 @@ def numa(host: Host, plan: EnginePlan) -> Finding:
         return fail(f"option numa_node is {wanted}; nodes here: {there}", advice)
     if danger := nodes.danger_of_place(wanted, host.root):
         return warn(*danger)
+    refusal = host.why_no_numa_policy()
+    if refusal and wanted is not None:
+        return warn(*ignored_option(wanted, *refusal))
+    first = f"; for that, {refusal[1]}" if refusal else ""
     others = f", and node {listed(nodes.of_gpus)} is the memory of GPUs" * bool(nodes.of_gpus)
     if len(nodes.of_host) <= 1:
         return ok(f"one node{others}")
@@ -269,8 +322,8 @@ def numa(host: Host, plan: EnginePlan) -> Finding:
         place = (
             f"--preferred={gpus[0]}" if len(gpus) == 1 else f"--interleave={nodes.for_interleaving}"
         )
-        return ok(f"{near}; numactl {place} umbp serve shared puts the pool there")
+        return ok(f"{near}; numactl {place} umbp serve shared puts the pool there{first}")
     if wanted is None and len(gpus) == 1 and pool_bytes(plan):
-        advice = f"set option numa_node to {gpus[0]}, or start vLLM under numactl"
+        advice = f"set option numa_node to {gpus[0]}, or start vLLM under numactl{first}"
         return warn(f"{near}, the pools on the node that first writes to them", advice)
     return ok(near)

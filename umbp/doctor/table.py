@@ -50,6 +50,7 @@ CHECKS: Final = (
     Check("page locking", drivers.page_locking),
     Check("/dev/shm", memory.shared_memory, needs_options=False),
     Check("NUMA", memory.numa),
+    Check("NUMA balancing", drivers.numa_balancing, needs_options=False),
     Check("disk", disk.disk),
     Check("RDMA", network.rdma),
     Check("ports", network.node_ports),

@@ -27,3 +27,8 @@ def populate(address: int, size_bytes: int) -> bool:
     """Allocates pages as a write would, but keeps their content. Fails before Linux 5.14."""
     madvise = ctypes.CDLL(None).madvise  # ``mmap.madvise`` would hold the GIL.
     return not madvise(ctypes.c_void_p(address), ctypes.c_size_t(size_bytes), _POPULATE_WRITE)
+
+
+def can_populate() -> bool:
+    """Returns whether the kernel knows ``populate``. If so, a failure means a lack of memory."""
+    return populate(0, 0)

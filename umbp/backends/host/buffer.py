@@ -33,7 +33,7 @@ import torch
 from umbp.backends.cache.memory_file import create_memory_file, populate
 from umbp.backends.copying import page_locks
 from umbp.backends.copying.page_locks import PageLocks, Pause
-from umbp.backends.host import huge_file, huge_pages, limits
+from umbp.backends.host import huge_file, huge_pages, limits, numa_policy
 from umbp.backends.host.amd_driver import LIFT_LIMIT
 from umbp.backends.host.prefault import THREADS, Prefault, advise
 from umbp.backends.host.rocm import is_rocm
@@ -45,7 +45,6 @@ logger = logging.getLogger(__name__)
 
 _PROGRESS_S: Final = 5.0
 
-_MPOL_PREFERRED: Final = 1
 _WIPE_ON_FORK: Final = 18  # Module mmap does not name it. It is equal on x86 and Arm.
 _HIP_NUMA_USER: Final = 0x20000000  # Without this flag, HIP takes the node nearest to the GPU.
 _NODES: Final = Path("/sys/devices/system/node")
@@ -195,8 +194,7 @@ def _open_with_hip(size_bytes: int, numa_node: int | None, device_index: int | N
     Returns None if the driver refuses every size.
     """
     hip, address, flags = _hip(), ctypes.c_void_p(), page_locks.FLAGS
-    if numa_node is not None:
-        _prefer_node(numa_node)
+    if numa_node is not None and _prefer_node(numa_node):
         flags |= _HIP_NUMA_USER
 
     def allocate(size: int) -> int:
@@ -303,35 +301,15 @@ def _when_freed(memory: Any, release: Callable[[], object], device_index: int | 
     weakref.finalize(memory, call).atexit = False
 
 
-def _prefer_node(node: int, tensor: torch.Tensor | None = None) -> None:
+def _prefer_node(node: int, tensor: torch.Tensor | None = None) -> bool:
     """Asks the kernel to take a tensor's pages, or else this thread's, from one NUMA node.
 
-    If the node is full, the kernel takes pages from other nodes. The pool is then slower, but the
-    process does not run out of memory.
+    Warns and returns False if the kernel refuses.
     """
     if not (_NODES / f"node{node}").is_dir():
         nodes = sorted(int(path.name[4:]) for path in _NODES.glob("node[0-9]*"))
         raise ConfigError(f"option numa_node is {node}, but this machine has {nodes}; name one")
-    try:
-        numa = ctypes.CDLL("libnuma.so.1", use_errno=True)
-    except OSError as error:
-        raise ConfigError(
-            f"option numa_node is {node}, but libnuma cannot be loaded; install libnuma1 or leave "
-            "the option out"
-        ) from error
-    word_bits = 8 * ctypes.sizeof(ctypes.c_ulong)
-    word_index, bit_index = divmod(node, word_bits)
-    mask = (ctypes.c_ulong * (word_index + 1))()
-    mask[word_index] = 1 << bit_index
-    # The kernel reads one bit less than this count (mbind(2), BUGS).
-    bit_count = ctypes.c_ulong(len(mask) * word_bits + 1)
-    if tensor is None:
-        status = numa.set_mempolicy(_MPOL_PREFERRED, mask, bit_count)
-    else:
-        address, size = ctypes.c_void_p(tensor.data_ptr()), ctypes.c_ulong(len(tensor))
-        status = numa.mbind(address, size, _MPOL_PREFERRED, mask, bit_count, 0)
-    if status != 0:
-        raise ConfigError(
-            f"option numa_node is {node}, but the system refuses it (errno {ctypes.get_errno()}); "
-            "a container may need the capability SYS_NICE; leave the option out"
-        )
+    span = None if tensor is None else (tensor.data_ptr(), len(tensor))
+    if refusal := numa_policy.prefer(node, span):
+        logger.warning("%s; %s", *numa_policy.ignored_option(node, *refusal))
+    return refusal is None

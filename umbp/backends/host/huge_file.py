@@ -17,7 +17,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from umbp.backends.cache.memory_file import create_memory_file, populate
-from umbp.backends.host.huge_pages import PAGE_BYTES, shortage
+from umbp.backends.host.huge_pages import PAGE_BYTES, memory_limit, shortage, shortage_of_memory
 from umbp.errors import ConfigError
 from umbp.options import format_size
 from umbp.threads import DaemonExecutor
@@ -33,6 +33,8 @@ _PROGRESS_S: Final = 5.0
 
 def reserve(page_count: int) -> int:
     """Returns the descriptor of a file whose pages no other can take. Raises ``ConfigError``."""
+    if problem := shortage_of_memory(page_count):
+        raise ConfigError(problem)
     try:
         with contextlib.ExitStack() as on_error:
             file = create_memory_file("umbp", _FLAGS)
@@ -82,4 +84,4 @@ def _refusal(page_count: int, error: Exception) -> str:
         f"option use_hugepages asks for {page_count} huge pages of 2 MiB, but Linux refuses them "
         f"({error}); reserve more, also on this process's NUMA nodes, or raise the container's "
         "limit hugepages-2Mi"
-    )
+    ) + " and its memory limit, which counts them on this host" * bool(memory_limit())

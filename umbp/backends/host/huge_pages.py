@@ -8,8 +8,8 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any, Final
 
-from umbp.backends.host import numa
-from umbp.backends.host.limits import group_folders, memory_limits
+from umbp.backends.host import cgroups, numa
+from umbp.backends.host.limits import memory_limits
 from umbp.errors import ConfigError
 from umbp.options import format_size, option
 from umbp.shell import shell_word
@@ -42,7 +42,7 @@ def shortage(needed: int, root: Path | None = None, *, may_have_them: bool = Fal
     ``may_have_them``: the pages may be in use by the very pool that they are meant for.
     """
     root = root or _ROOT
-    begin = f"option use_hugepages asks for {needed} huge pages of 2 MiB, but"
+    begin = _request(needed)
     reserved = all_huge_pages(None, root)
     free = reserved if may_have_them else max(free_huge_pages(None, root), 0)
     if free < needed:
@@ -63,7 +63,31 @@ def shortage(needed: int, root: Path | None = None, *, may_have_them: bool = Fal
             f"{begin} the container may take {room}; raise its limit by {more}: hugepages-2Mi in "
             "Kubernetes, or hugetlb.2MB.max of its control group"
         )
-    return ""
+    # A server that runs already may be in another container.
+    return "" if may_have_them else shortage_of_memory(needed, root)
+
+
+def memory_limit(root: Path | None = None) -> cgroups.GroupLimit | None:
+    """Returns the container's limit of memory, if it has one that counts huge pages."""
+    root = root or _ROOT
+    return cgroups.hard_limit(root) if cgroups.counts_huge_pages(root) else None
+
+
+def shortage_of_memory(
+    needed: int, root: Path | None = None, *, may_have_them: bool = False
+) -> str:
+    """Like ``shortage``, but only for ``memory_limit``. Normal pages would not fit there either."""
+    if (limit := memory_limit(root)) is None:
+        return ""
+    room = limit.total_bytes if may_have_them else limit.available_bytes
+    if needed * PAGE_BYTES <= room:
+        return ""
+    return (
+        f"{_request(needed)} this host counts them against the container's memory limit "
+        f"(memory_hugetlb_accounting), which leaves {format_size(room)}; raise that limit by at "
+        f"least {format_size(needed * PAGE_BYTES - room, round_up=True)}: memory in Kubernetes, "
+        "MemoryMax in systemd, or memory.max of its control group"
+    )
 
 
 def shortage_on_node(needed: int, node: int, root: Path | None = None) -> str:
@@ -121,16 +145,19 @@ def how_to_add_huge_pages(count: int, numa_node: int | None, root: Path) -> str:
     return f"run echo {total:d} > {shell_word('/' / _file('nr', numa_node))} soon after boot"
 
 
+def _request(needed: int) -> str:
+    return f"option use_hugepages asks for {needed} huge pages of 2 MiB, but"
+
+
 def _usable_nodes(root: Path) -> list[int]:
     """Returns the nodes that a cpuset and ``numactl --membind`` allow, or [] if they allow all."""
-    nodes, (mode, bound) = numa.read_nodes(root), numa.memory_policy(root)
-    allowed = nodes.usable & bound if mode == "bind" else nodes.usable
-    return [] if allowed == nodes.of_host else sorted(allowed)
+    nodes = numa.read_nodes(root)
+    return [] if nodes.allowed == nodes.of_host else sorted(nodes.allowed)
 
 
 def _group_limits(root: Path) -> Iterator[tuple[int, int]]:
     """Yields (limit, used) in pages, of each limit on the pages that are touched or reserved."""
-    for folder, is_v2 in group_folders(root, "hugetlb"):
+    for folder, is_v2 in cgroups.group_folders(root, "hugetlb"):
         names = ("max", "current") if is_v2 else ("limit_in_bytes", "usage_in_bytes")
         for stem in ("hugetlb.2MB", "hugetlb.2MB.rsvd"):
             with contextlib.suppress(OSError, ValueError):  # No such file, or "max".

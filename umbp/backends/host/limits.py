@@ -4,19 +4,17 @@
 The engine, the servers, ``umbp doctor`` and ``umbp size`` all ask ``memory_limits``. It leaves out
 the memory of GPUs, which Linux counts on some hosts.
 
-Source: ``/proc/meminfo`` and ``mountinfo`` (proc(5)); ``memory.max``, ``memory.current`` and
-``memory.stat`` of control groups v2, and ``memory.limit_in_bytes`` and ``memory.usage_in_bytes``
-of v1.
+Source: ``/proc/meminfo`` and ``mountinfo`` (proc(5)).
 """
 
 import os
 from collections.abc import Iterable, Iterator
-from pathlib import Path, PurePosixPath
-from typing import Final
+from pathlib import Path
+from typing import Final, NamedTuple
 
 import attrs
 
-from umbp.backends.host import numa, pci
+from umbp.backends.host import cgroups, numa, pci
 from umbp.options import format_size
 
 PIECE_BYTES: Final = 16 << 30
@@ -37,6 +35,21 @@ _FREEABLE: Final = ("MemFree:", "Active(file):", "Inactive(file):", "SReclaimabl
 _IN_MEMORY: Final = ("tmpfs", "ramfs", "devtmpfs", "rootfs")
 
 
+class Ceiling(NamedTuple):
+    """A limit that gets only a warning, because swap or a pool that never fills may do with it.
+
+    Attributes:
+        what: Names the limit, and has ``{}`` for the available size.
+        binding: The nodes, if the limit is a NUMA policy, which a pool's own policy replaces.
+    """
+
+    available_bytes: int
+    what: str
+    cure: str
+    counts_huge_pages: bool = False
+    binding: frozenset[int] | None = None
+
+
 @attrs.frozen
 class MemoryLimits:
     """Memory that this process may use, and how much of it is available without swapping.
@@ -44,7 +57,7 @@ class MemoryLimits:
     Attributes:
         host_bytes: All memory of the host, whatever the container's limit is.
         host_available_bytes: What is available of that.
-        cpuset_bytes: What is available on the NUMA nodes of a cpuset. None: it allows all.
+        ceilings: What a cpuset, ``numactl --membind`` and ``memory.high`` allow.
         root: The folder that has ``proc`` and ``sys``, for facts that few callers need.
     """
 
@@ -56,7 +69,7 @@ class MemoryLimits:
     host_available_bytes: int = attrs.field(
         default=attrs.Factory(lambda self: self.available_bytes, takes_self=True), eq=False
     )
-    cpuset_bytes: int | None = attrs.field(default=None, eq=False)
+    ceilings: tuple[Ceiling, ...] = attrs.field(default=(), eq=False)
     nodes: numa.Nodes = attrs.field(factory=numa.Nodes, eq=False)
     root: Path | None = attrs.field(default=None, eq=False)
 
@@ -73,8 +86,8 @@ class MemoryLimits:
     @property
     def advised_bytes(self) -> int:
         """A size for the pools that passes all checks, even if a little less is free next time."""
-        room = min(self.available_bytes, self.total_bytes)
-        most = (room if self.cpuset_bytes is None else min(room, self.cpuset_bytes)) * 3 // 4
+        rooms = (one.available_bytes for one in self.ceilings)
+        most = advised(min(self.available_bytes, self.total_bytes, *rooms))
         return min(most, self.host_bytes // _INTEGRATED_PARTS) if self.has_integrated_gpu else most
 
     def after_gpu_takes(self, size_bytes: int) -> "MemoryLimits":
@@ -84,22 +97,43 @@ class MemoryLimits:
             self, host_available_bytes=left, available_bytes=min(self.available_bytes, left)
         )
 
-    def dangers_of_place(self, new_bytes: int, node: int | None = None) -> list[tuple[str, str]]:
+    def available_on(self, node: int) -> int | None:
+        """Returns the available bytes of one NUMA node, or None if it does not say it."""
+        found = self.root and _of_nodes(self.root, [node])
+        return found[1] if found else None
+
+    def dangers_of_place(
+        self, new_bytes: int, node: int | None = None, *, is_huge: bool = False
+    ) -> list[tuple[str, str]]:
         """Returns (problem, advice) for each reason why a pool may not get the memory it expects.
 
-        ``new_bytes`` is the normal memory that it has yet to take, and ``node`` is ``numa_node``.
+        ``new_bytes`` is the memory that it has yet to take, and ``node`` is ``numa_node``.
+        ``is_huge`` says that it takes reserved huge pages.
         """
         of_nodes = self.root and self.nodes.danger_of_place(node, self.root)
-        return [one for one in (of_nodes, self.danger_of_cpuset(new_bytes)) if one]
+        of_size = self.danger_of_ceilings(new_bytes, node, is_huge=is_huge)
+        return [one for one in (of_nodes, of_size) if one]
 
-    def danger_of_cpuset(self, new_bytes: int) -> tuple[str, str] | None:
-        if self.cpuset_bytes is None or new_bytes <= self.cpuset_bytes:
+    def danger_of_ceilings(
+        self, new_bytes: int, node: int | None = None, *, is_huge: bool = False
+    ) -> tuple[str, str] | None:
+        """Like ``dangers_of_place``, but only for the lowest ceiling that the pools exceed."""
+        exceeded = [
+            one
+            for one in self.ceilings
+            if new_bytes > one.available_bytes
+            and (one.counts_huge_pages or not is_huge)
+            # A pool that prefers a bound node still fills it, and leaves nothing for vLLM.
+            and (one.binding is None or node is None or node in one.binding)
+        ]
+        if not exceeded:
             return None
+        lowest = min(exceeded, key=lambda one: one.available_bytes)
+        most = advised(lowest.available_bytes) if is_huge else self.advised_bytes
         return (
-            f"the pools take {format_size(new_bytes)}, but the cpuset of this process allows only "
-            f"NUMA node {numa.listed(self.nodes.usable)}, where {format_size(self.cpuset_bytes)} "
-            "are available",
-            f"allow more nodes, or give the pools at most {format_size(self.advised_bytes)} in all",
+            f"the pools take {format_size(new_bytes)}, but "
+            + lowest.what.format(format_size(lowest.available_bytes)),
+            f"{lowest.cure}, or give the pools at most {format_size(most)} in all",
         )
 
     def is_tight_after(self, taken_bytes: int) -> bool:
@@ -119,13 +153,18 @@ class MemoryLimits:
         )
 
 
+def advised(available_bytes: int) -> int:
+    """Returns the part of some available memory that umbp advises for the pools."""
+    return available_bytes * 3 // 4
+
+
 def memory_limits(root: Path = Path("/")) -> MemoryLimits | None:
     """Returns how much memory this process may use, or None if this is unknown.
 
     Limits of containers count, too. ``root`` is the folder that contains ``proc`` and ``sys``.
     """
     try:
-        meminfo = _fields(root / "proc/meminfo")
+        meminfo = cgroups.read_counts(root / "proc/meminfo")
         host, host_available = meminfo["MemTotal:"] * 1024, meminfo["MemAvailable:"] * 1024
     except (OSError, KeyError):
         return None
@@ -137,26 +176,44 @@ def memory_limits(root: Path = Path("/")) -> MemoryLimits | None:
         # Without sysfs, it is unknown how much of the available memory the GPUs have.
         host -= nodes.reported_gpu_bytes
         host_available = min(host_available, host)
-    allowed = _of_nodes(root, nodes.usable) if nodes.usable != nodes.of_host else None
     total, available = host, host_available
-    for limit, used in _group_limits(root):
-        total = min(total, limit)
-        available = min(available, max(0, limit - used))
+    if group := cgroups.hard_limit(root):
+        total, available = min(total, group.total_bytes), min(available, group.available_bytes)
     return MemoryLimits(
         total_bytes=total,
         available_bytes=available,
         host_bytes=host,
         host_available_bytes=host_available,
-        cpuset_bytes=allowed[1] if allowed and allowed[1] < available else None,
+        ceilings=tuple(_ceilings(root, nodes, available)),
         nodes=nodes,
         root=root,
     )
 
 
+def _ceilings(root: Path, nodes: numa.Nodes, available_bytes: int) -> Iterator[Ceiling]:
+    if high := cgroups.high_limit(root):
+        yield Ceiling(
+            high.available_bytes,
+            "Linux throttles this process after {} more, because of memory.high of its control "
+            "group",
+            "raise that limit, which is MemoryHigh in systemd",
+            counts_huge_pages=cgroups.counts_huge_pages(root),
+        )
+    who, cure, binding = "the cpuset of this process", "allow more nodes", None
+    if nodes.allowed != nodes.usable:
+        who, binding = "the memory policy of this process (numactl --membind)", nodes.bound
+        cure = "use --preferred or --interleave, since Linux kills a bound process on a full node"
+    own = _of_nodes(root, nodes.allowed) if nodes.allowed != nodes.of_host else None
+    if own and own[1] < available_bytes:
+        where = f"NUMA node {numa.listed(nodes.allowed)}, where {{}} are available"
+        yield Ceiling(own[1], f"{who} allows only {where}", cure, binding=binding)
+
+
 def _of_nodes(root: Path, nodes: Iterable[int]) -> tuple[int, int] | None:
     """Returns (total, available) bytes of some NUMA nodes, or None if they do not say it."""
     try:
-        each = [_fields(root / numa.FOLDER / f"node{node}/meminfo", skip=2) for node in nodes]
+        files = (root / numa.FOLDER / f"node{node}/meminfo" for node in nodes)
+        each = [cgroups.read_counts(file, skip=2) for file in files]
         total = sum(one["MemTotal:"] for one in each)
     except (OSError, KeyError):
         return None
@@ -177,50 +234,3 @@ def is_in_memory(path: Path, root: Path = Path("/")) -> bool:
         line.split(" ")[2] == number and line.partition(" - ")[2].split(" ")[0] in _IN_MEMORY
         for line in filter(None, mounts)
     )
-
-
-def group_folders(root: Path, controller: str) -> Iterator[tuple[Path, bool]]:
-    """Yields the folder of each control group that may limit this process, and whether it is v2."""
-    try:
-        lines = (root / "proc/self/cgroup").read_text().splitlines()
-    except OSError:
-        return
-    for line in lines:
-        _, controllers, path = line.split(":", 2)
-        if controllers and controller not in controllers.split(","):
-            continue
-        # Parent groups have limits, too. In a container, maybe only the root of the path exists.
-        inner = PurePosixPath(path.lstrip("/"))
-        for mount in (controller,) if controllers else ("", "unified"):
-            for folder in (inner, *inner.parents):
-                yield root / "sys/fs/cgroup" / mount / folder, not controllers
-
-
-def _group_limits(root: Path) -> Iterator[tuple[int, int]]:
-    """Yields (limit, used bytes) of each control group that limits the memory of this process."""
-    for folder, is_v2 in group_folders(root, "memory"):
-        if is_v2:
-            yield from _group_limit(folder, "memory.max", "memory.current", "")
-        else:
-            names = "memory.limit_in_bytes", "memory.usage_in_bytes", "total_"
-            yield from _group_limit(folder, *names)
-
-
-def _group_limit(
-    folder: Path, limit_name: str, used_name: str, stat_prefix: str
-) -> Iterator[tuple[int, int]]:
-    try:
-        limit = int((folder / limit_name).read_text())
-        used = int((folder / used_name).read_text())
-        stat = _fields(folder / "memory.stat")
-    except (OSError, ValueError):
-        return  # No such file, or "max": no limit.
-    # The page cache counts as used, but the kernel frees it when memory is needed.
-    cached = sum(stat.get(stat_prefix + name, 0) for name in ("active_file", "inactive_file"))
-    yield limit, used - cached
-
-
-def _fields(path: Path, skip: int = 0) -> dict[str, int]:
-    """Reads a file with ``skip`` words, a name and a number in each line. Returns the numbers."""
-    fields = (line.split()[skip:] for line in path.read_text().splitlines())
-    return {words[0]: int(words[1]) for words in fields if len(words) > 1 and words[1].isdigit()}

@@ -30,6 +30,7 @@ class Nodes:
     Attributes:
         empty: Those with neither CPUs nor memory. Each GPU has seven or eight, for MIG.
         in_cpuset: Those from which this process may take memory. None: it is unknown.
+        bound: Those to which ``numactl --membind`` confines this process. None: it is not bound.
         reported_gpu_bytes: What the driver says that the nodes of the visible GPUs have.
     """
 
@@ -37,6 +38,7 @@ class Nodes:
     of_gpus: frozenset[int] = _NONE
     empty: frozenset[int] = _NONE
     in_cpuset: frozenset[int] | None = None
+    bound: frozenset[int] | None = None
     reported_gpu_bytes: int = 0
 
     @property
@@ -47,6 +49,11 @@ class Nodes:
     def usable(self) -> frozenset[int]:
         """The nodes of the host that the cpuset allows."""
         return self.of_host if self.in_cpuset is None else self.of_host & self.in_cpuset
+
+    @property
+    def allowed(self) -> frozenset[int]:
+        """The usable nodes that the binding allows, too."""
+        return self.usable if self.bound is None else self.usable & self.bound
 
     @property
     def for_interleaving(self) -> str:
@@ -61,11 +68,13 @@ class Nodes:
             what = "is the memory of a GPU, so the pool takes memory that vLLM needs there"
         elif node in self.empty:
             what = "has no memory"
+        elif node in self.of_host - self.usable:
+            what = "the cpuset of this process does not allow, so the option has no effect"
         else:
             return None
         return (
             f"option numa_node is {node}, which {what}",
-            f"remove the option, or name a node with host memory: {listed(self.of_host)}",
+            f"remove the option, or name a node with host memory: {listed(self.usable)}",
         )
 
     def _danger_of_policy(self, root: Path) -> tuple[str, str] | None:
@@ -87,11 +96,13 @@ def read_nodes(root: Path) -> Nodes:
     statuses = [_text(path) for path in root.glob(_STATUS_FILES)]
     sizes = (re.search(r"Status:\s*online\s.*Size:\s*([\da-f]+)", one, re.S) for one in statuses)
     cpuset = re.search(r"Mems_allowed_list:\s*([\d,-]+)", _text(root / "proc/self/status"))
+    mode, chosen = memory_policy(root) if len(ids) > 1 else ("", _NONE)
     return Nodes(
         ids=ids,
         of_gpus=_gpu_nodes(root, statuses, with_memory - with_cpus),
         empty=ids - with_cpus - with_memory,
         in_cpuset=_parse(cpuset[1]) if cpuset else None,
+        bound=chosen if mode == "bind" else None,
         reported_gpu_bytes=sum(int(size[1], 16) for size in sizes if size),
     )
 

@@ -9,9 +9,14 @@ from typing import Any, Final
 
 import attrs
 
-from umbp.backends.host import numa
+from umbp.backends.host import numa, numa_policy
 from umbp.backends.host.amd_driver import Registrations, amd_driver
-from umbp.backends.host.huge_pages import free_huge_pages, huge_pages_of
+from umbp.backends.host.huge_pages import (
+    free_huge_pages,
+    huge_pages_of,
+    shortage_of_memory,
+    whole_pages,
+)
 from umbp.backends.host.limits import MemoryLimits, memory_limits
 from umbp.backends.records import HostSite, PoolSite, WorkerSite
 from umbp.errors import ConfigError
@@ -110,9 +115,15 @@ class PoolOptions:
             size_bytes = self.bytes_of(pools) * site.engine_count
             if danger := amd_driver(limits).danger(size_bytes, counted, name, given):
                 logger.warning("%s; %s", *danger)
-            new_bytes = self.normal_bytes(pools * site.engine_count, _ROOT)
-            for danger in limits.dangers_of_place(new_bytes, self.numa_node) if limits else ():
-                logger.warning("%s; %s", *danger)
+            self._warn_of_place(pools * site.engine_count, limits)
+
+    def _warn_of_place(self, pools: Sequence[PoolSite], limits: MemoryLimits | None) -> None:
+        node, is_huge = self.numa_node, not self.normal_bytes(pools, _ROOT)
+        dangers = limits and limits.dangers_of_place(self.bytes_of(pools), node, is_huge=is_huge)
+        for danger in dangers or ():
+            logger.warning("%s; %s", *danger)
+        if node is not None and (refusal := numa_policy.refusal()):
+            logger.warning("%s; %s", *numa_policy.ignored_option(node, *refusal))
 
     def registrations(self, site: HostSite) -> Registrations:
         """Returns how many processes register each byte of the pools with the GPU's driver."""
@@ -203,6 +214,10 @@ class PoolOptions:
         counted: Registrations | None = None,
     ) -> None:
         """Checks this host's pools against the whole memory, and ``new`` against what is free."""
+        if getattr(self, "use_hugepages", False) is not False and (
+            problem := shortage_of_memory(whole_pages(self.bytes_of(new)), _ROOT)
+        ):
+            raise ConfigError(problem)
         if limits is None or not self.normal_bytes(new, _ROOT):
             return
         if self.bytes_of(pools) * engine_count > limits.total_bytes:

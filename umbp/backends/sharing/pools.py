@@ -5,18 +5,16 @@ Each pool is what one of backend ``memory`` would be, so the two can use the sam
 engines must have the same ranks, and objects of the same sizes.
 """
 
-import errno
 import os
 import secrets
 from collections.abc import Iterator
 from functools import partial
-from typing import Final
 
 from umbp.backends.base import PoolSite
 from umbp.backends.cache.disk.folder import DiskFolder
 from umbp.backends.cache.memory_file import create_memory_file
 from umbp.backends.cache.slabs import DEFAULT_ALIGNMENT_BYTES, rounded
-from umbp.backends.host import disk, huge_file, huge_pages
+from umbp.backends.host import disk, huge_file, huge_pages, pool_file
 from umbp.backends.sharing.address import Address
 from umbp.backends.sharing.messages import Join, Place
 from umbp.backends.sharing.pool_process import PoolProcess
@@ -25,8 +23,6 @@ from umbp.backends.sharing.settings import PoolSettings
 from umbp.errors import ConfigError
 from umbp.options import format_size
 from umbp.threads import DaemonExecutor
-
-_ALLOCATION_BYTES: Final = 1 << 30
 
 
 class ServedPools:
@@ -60,17 +56,13 @@ class ServedPools:
             self._is_allocated = True
             return
         total = self._settings.capacity_bytes
-        for begin in range(0, total, _ALLOCATION_BYTES):
-            yield begin
-            try:
-                os.posix_fallocate(self._memory, begin, min(_ALLOCATION_BYTES, total - begin))
-            except OSError as error:
-                if error.errno == errno.EOPNOTSUPP:
-                    return
-                raise ConfigError(
-                    f"a pool of {format_size(total)} cannot be allocated ({error.strerror}); lower "
-                    "option capacity_bytes"
-                ) from error
+        try:
+            yield from pool_file.allocate(self._memory, total)
+        except OSError as error:
+            raise ConfigError(
+                f"a pool of {format_size(total)} cannot be allocated ({error.strerror}); lower "
+                "option capacity_bytes"
+            ) from error
 
     def check(self, join: Join) -> None:
         """Raises ``ConfigError`` if the server cannot hold this rank's KV."""

@@ -166,8 +166,9 @@ class PoolSettings:
     def _shortage(self) -> str:
         """Says what the host lacks now. Raises ``ConfigError`` if no engine can free that much."""
         if self.use_hugepages:
-            lasting = huge_pages.shortage(self.huge_page_count, may_have_them=True)
-            huge_pages.refuse_or_warn(lasting, is_required=True)
+            for check in (huge_pages.shortage, huge_pages.shortage_of_memory):
+                lasting = check(self.huge_page_count, may_have_them=True)
+                huge_pages.refuse_or_warn(lasting, is_required=True)
             return huge_pages.shortage(self.huge_page_count)
         memory = limits.memory_limits()
         return memory.shortage(self.capacity_bytes) if memory else ""

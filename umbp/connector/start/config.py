@@ -24,6 +24,7 @@ from umbp.connector.foreign.translation import (
 )
 from umbp.connector.kv.topology import Topology
 from umbp.connector.vllm_compat.engine import is_one_of_several_servers
+from umbp.connector.vllm_compat.numa_bind import binds_workers
 from umbp.errors import ConfigError
 from umbp.fsm import CoreLimits
 from umbp.keys import NAMESPACE_BYTES, KeySpace
@@ -351,8 +352,8 @@ class ConnectorConfig:
 
     def check_host(
         self, parallel: Any, *, has_started: bool = False, kv_copies: int | None = None
-    ) -> None:
-        """Raises an error if this host cannot run umbp, for example for lack of memory.
+    ) -> HostSite:
+        """Returns this host's part of the engines, or raises an error if it cannot run umbp.
 
         Checks only values if the workers may run on other hosts, or may have started.
         """
@@ -374,12 +375,13 @@ class ConnectorConfig:
         )
         self.backend.check_host(self.backend_options, site)
         if not has_workers:
-            return
+            return site
         if self.backend.pool_in_worker:
             self.socket_paths(KeySpace(bytes(NAMESPACE_BYTES)))  # They may be too long.
             check_private_directory(private_directory_of(self.socket_directory))
         if options.report_dir:
             check_private_directory(Path(options.report_dir), REPORTS)
+        return site
 
     def check_host_of_worker(self, parallel: Any) -> None:
         """Checks a host of an engine that spans several, now that its pools are known."""
@@ -388,6 +390,8 @@ class ConnectorConfig:
             return
         if self.needs_one_host:
             raise self.refusal_of_hosts(f"this engine runs on {topology.host_count} hosts")
+        if binds_workers(parallel):
+            return  # This worker has one NUMA node. Its host's own command has checked them all.
         if self.backend.pool_in_worker and topology.is_first_on_host(rank):
             host = topology.pool_of(rank).host
             pools = tuple(one for one in topology.pools if one.host == host)

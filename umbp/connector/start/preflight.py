@@ -14,6 +14,7 @@ from umbp.backends.base import Backend
 from umbp.backends.compat.api1 import for_changing_weights
 from umbp.backends.registry import find_backend
 from umbp.connector import vllm_compat
+from umbp.connector.start.bound_pools import warn_of_bound_workers
 from umbp.connector.start.config import ConnectorConfig
 from umbp.connector.start.support import (
     check_supported,
@@ -43,11 +44,13 @@ def check_engine(
     config = ConnectorConfig.from_vllm(vllm_config, find)
     if vllm_config.model_config.enable_sleep_mode or vllm_compat.may_change_weights(vllm_config):
         config = attrs.evolve(config, backend=for_changing_weights(config.backend))
-    config.check_host(
+    site = config.check_host(
         vllm_config.parallel_config,
         has_started=kv_cache_config is not None,
         kv_copies=kv_copies or planned_copies(vllm_config),
     )
+    if site.has_workers:
+        warn_of_bound_workers(config.backend_options, site, vllm_config.parallel_config)
     name, is_lasting = config.options.backend, config.backend.is_lasting(config.backend_options)
     refuse_sleep_mode(vllm_config, name, config.backend, is_lasting=is_lasting)
     refuse_random_hashes(vllm_config, is_shared=config.backend.pool_in_server)

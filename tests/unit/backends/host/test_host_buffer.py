@@ -3,6 +3,7 @@
 
 import contextlib
 import ctypes
+import errno
 import gc
 import mmap
 import os
@@ -179,13 +180,13 @@ def test_a_numa_node_that_is_not_there_is_refused_by_name():
         open_buffer(SIZE, numa_node=4093)
 
 
-def test_missing_libnuma_is_named(monkeypatch):
+def test_missing_libnuma_is_named(monkeypatch, caplog):
     def refuse(name, use_errno):
         raise OSError(f"{name}: cannot open shared object file")
 
     monkeypatch.setattr(ctypes, "CDLL", refuse)
-    with pytest.raises(ConfigError, match="install libnuma1"):
-        open_buffer(SIZE, numa_node=0)
+    assert len(open_buffer(SIZE, numa_node=0)) == SIZE
+    assert "install libnuma1" in caplog.text
 
 
 class FakeLibnuma:
@@ -209,10 +210,15 @@ def test_the_whole_pool_is_given_the_node_as_preferred(monkeypatch):
     assert (mode, list(mask), flags) == (1, [1], 0)
 
 
-def test_a_node_that_the_system_refuses_is_named(monkeypatch):
+@pytest.mark.parametrize(
+    ("number", "cure"), [(errno.EPERM, "SYS_NICE"), (errno.EINVAL, "name another one")]
+)
+def test_a_node_that_the_system_refuses_is_named(monkeypatch, caplog, number, cure):
     monkeypatch.setattr(ctypes, "CDLL", lambda name, use_errno: FakeLibnuma(-1))
-    with pytest.raises(ConfigError, match="option numa_node is 0, but the system refuses it"):
-        open_buffer(SIZE, numa_node=0)
+    monkeypatch.setattr(ctypes, "get_errno", lambda: number)
+    assert len(open_buffer(SIZE, numa_node=0)) == SIZE
+    assert "option numa_node is 0, but has no effect" in caplog.text
+    assert cure in caplog.text
 
 
 @pytest.mark.skipif(not os.path.exists("/proc/self/numa_maps"), reason="the kernel has no NUMA")

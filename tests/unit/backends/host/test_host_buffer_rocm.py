@@ -135,3 +135,14 @@ def test_only_the_allocation_prefers_the_chosen_node(node):
     buffer.open_buffer(SIZE, numa_node=node, **ON_A_GPU)
     assert seen == [(before, 3) if node is None else ("prefer:0", 0x20000003)]
     assert numa_policy() == before
+
+
+@pytest.mark.usefixtures("calls")
+def test_the_driver_chooses_the_node_if_linux_refuses_the_option(monkeypatch, caplog):
+    monkeypatch.setattr(buffer.numa_policy, "prefer", lambda *_: ("it is refused", "allow it"))
+    flags, hip = [], buffer._hip()
+    allocate = hip.hipHostMalloc
+    hip.hipHostMalloc = lambda *given: flags.append(given[2]) or allocate(*given)
+    assert len(buffer.open_buffer(SIZE, numa_node=0, **ON_A_GPU)) == SIZE
+    assert flags == [3]
+    assert "has no effect, because it is refused" in caplog.text
