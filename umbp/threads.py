@@ -28,14 +28,14 @@ class Thread(threading.Thread):
 
 
 class DaemonExecutor(Executor):
-    """Begins calls in order, on up to ``thread_count`` threads. Thread-safe.
+    """Begins calls in order, on up to ``thread_count`` threads, which may be raised. Thread-safe.
 
     Python waits at its exit for the threads of ``ThreadPoolExecutor``, even if a call hangs. It
     does not wait for these. They end after ``shutdown``, or when this object is deleted.
     """
 
     def __init__(self, thread_count: int, name: str) -> None:
-        self._thread_count = thread_count
+        self.thread_count = thread_count
         self._name = name
         self._calls: _Calls = queue.SimpleQueue()
         self._serve = on_this_gpu(partial(_serve, self._calls))
@@ -50,7 +50,7 @@ class DaemonExecutor(Executor):
         with self._lock:
             if self._is_shut_down:
                 raise RuntimeError(f"{self._name} is shut down")
-            if len(self._threads) < self._thread_count:
+            if len(self._threads) < self.thread_count:
                 thread = Thread(self._serve, f"{self._name}-{len(self._threads)}")
                 with suppress(RuntimeError):  # The system allows no more threads.
                     thread.start()

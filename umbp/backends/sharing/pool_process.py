@@ -53,6 +53,10 @@ class _Admit(msgspec.Struct, frozen=True, tag=True):
     earlier: Sequence[bytes]
 
 
+class _Engines(msgspec.Struct, frozen=True, tag=True):
+    count: int
+
+
 class _Follow(msgspec.Struct, frozen=True, tag=True):
     namespace: bytes
     entered: Sequence[EpochStart]
@@ -71,7 +75,7 @@ class _Done(msgspec.Struct, frozen=True):
     pass
 
 
-_CALLS: Final = msgspec.msgpack.Decoder(_Admit | _Follow | _Forget | _Ping)
+_CALLS: Final = msgspec.msgpack.Decoder(_Admit | _Engines | _Follow | _Forget | _Ping)
 
 
 class PoolProcess(Pool):
@@ -103,6 +107,9 @@ class PoolProcess(Pool):
 
     def admit(self, sizes: Sequence[int], own: bytes, earlier: Sequence[bytes]) -> Place:
         return self._call(_Admit(sizes, own, earlier), Place)
+
+    def note_engines(self, count: int) -> None:
+        self._calls.submit(self._exchange, _Engines(count), _Done)
 
     def follow(self, namespace: bytes, entered: Sequence[EpochStart], left: Sequence[int]) -> News:
         return self._call(_Follow(namespace, entered, left), News)
@@ -165,10 +172,15 @@ class PoolProcess(Pool):
         return self._process.wait()
 
 
-def _answer(pool: ServedPool, call: _Admit | _Follow | _Forget | _Ping) -> msgspec.Struct:
+def _answer(
+    pool: ServedPool, call: _Admit | _Engines | _Follow | _Forget | _Ping
+) -> msgspec.Struct:
     match call:
         case _Admit(sizes, own, earlier):
             return pool.admit(sizes, own, earlier)
+        case _Engines(count):
+            pool.note_engines(count)
+            return _Done()
         case _Follow(namespace, entered, left):
             return pool.follow(namespace, entered, left)
         case _Forget(name):

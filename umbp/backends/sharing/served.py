@@ -112,6 +112,9 @@ class Pool(Protocol):
     def admit(self, sizes: Sequence[int], own: bytes, earlier: Sequence[bytes]) -> Place:
         """Prepares the pool for a rank. See ``WorkerPool.adopt_namespaces``."""
 
+    def note_engines(self, count: int) -> None:
+        """Notes how many engines use the pool now. Does not wait."""
+
     def follow(self, namespace: bytes, entered: Sequence[EpochStart], left: Sequence[int]) -> News:
         """Follows one engine's resets. Other namespaces may stay in an epoch that it has left."""
 
@@ -146,6 +149,10 @@ class ServedPool(Pool):
             if earlier:
                 self._manager.adopt_namespaces(own, earlier)
         return self._place
+
+    def note_engines(self, count: int) -> None:
+        if self._disk is not None:
+            self._disk.note_engines(count)
 
     def follow(self, namespace: bytes, entered: Sequence[EpochStart], left: Sequence[int]) -> News:
         self._end_holds(self._leases.take_expired())

@@ -271,6 +271,8 @@ class PoolServer:
             channel.exchange()
         pool, place = found
         member.pool = pool
+        with self._lock:
+            pool.note_engines(sum(one.join.rank == member.join.rank for one in self._members))
         channel.put(Welcome(place))
         while not self._is_ending:
             poll = msgspec.msgpack.decode(channel.exchange(), type=Poll)

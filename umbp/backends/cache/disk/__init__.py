@@ -10,4 +10,5 @@ volume is missing.
 The writer has helpers: ``backlog`` and ``ranks`` (what to write next), ``checker`` (damage),
 ``retries`` (other errors), ``space`` (a full volume), ``epochs`` (resets), ``catalog`` (what
 lookups may find), ``claim`` (other engines), and ``probe`` (an idle disk). ``health`` sums them up.
+``depth`` gives a pool of several engines more calls at once, and ``writes`` runs their writes.
 """

@@ -26,6 +26,8 @@ _WINDOW_S: Final = 0.5
 class ReadRate:
     """Times reads. Those that overlap count their time only once. Thread-safe.
 
+    It can time writes in the same way.
+
     Attributes:
         begun_s: When each of the running reads began, the oldest first.
         bytes_per_s: 0 until a read has shown it.
@@ -39,7 +41,7 @@ class ReadRate:
         self.total_s = 0.0
         self._clock = clock
         self._lock = threading.Lock()
-        self._counted_s = self._measured_s = -math.inf
+        self._counted_s = self._measured_s = self._oldest_ended_s = -math.inf
         # The reads in the rate, and those since.
         self._bytes = self._seconds = self._new_bytes = self._new_s = 0.0
         self._new_count = 0
@@ -47,6 +49,11 @@ class ReadRate:
     @property
     def is_stale(self) -> bool:
         return not self.begun_s and self._clock() > self._measured_s + STALE_S
+
+    @property
+    def waiting_since_s(self) -> float:
+        """Since when the oldest running read has had no other before it. Infinite if none runs."""
+        return max(min(self.begun_s, default=math.inf), self._oldest_ended_s)
 
     def begin_sample(self) -> None:
         """Lets the next reads outweigh the rate."""
@@ -79,6 +86,8 @@ class ReadRate:
     def _end(self, begun_s: float, read_bytes: int) -> None:
         now_s, running = self._clock(), list(self.begun_s)
         seconds = now_s - max(running[0], self._counted_s)
+        if begun_s == running[0]:
+            self._oldest_ended_s = now_s
         running.remove(begun_s)
         self.begun_s, self._counted_s = tuple(running), now_s
         self.total_s += seconds

@@ -83,6 +83,7 @@ class Segment:
         number: Tells the segments of one index apart.
         slot_count: Length of the files, in slots. They may grow to ``len(records)``.
         child_counts: For each slot, how many objects have its object as their parent.
+        reserved: The slots of writes under way. They have no record yet, but are not free.
         is_writable: False for other formats, and after ``freeze``. These only go as a whole.
     """
 
@@ -99,6 +100,7 @@ class Segment:
         self.parents = self.records["parent"]
         self.used_ns = self.records["used_ns"]
         self.child_counts = np.zeros(len(self.records), np.int32)
+        self.reserved: set[int] = set()
         self._extents = table.extents
         self._slot_bytes = padded(table.shape.object_bytes)
         self._disk_bytes = table.shape.disk_bytes
@@ -163,12 +165,13 @@ class Segment:
             offset, size_bytes = self._extents[slot].tolist()
         return Entry(self, offset, size_bytes, key[:key_bytes], checksum, used_ns)
 
-    def write(
-        self, io: DataIO, slots: Sequence[int], records: Records, objects: Sequence[memoryview]
-    ) -> None:
-        """Fills free slots, given in ascending order. After an ``OSError``, they are still free."""
+    def fill(self, io: DataIO, slots: Sequence[int], objects: Sequence[memoryview]) -> None:
+        """Writes objects into free slots, given in ascending order. Any thread may do this."""
         for run in _runs(slots):
             io.write(self.data_path, objects[run], slots[run.start] * self._slot_bytes)
+
+    def record(self, slots: Sequence[int], records: Records) -> None:
+        """Gives filled slots their records. After an ``OSError``, they are still free."""
         self._write_records(slots, records)
         self.records[slots] = records
 

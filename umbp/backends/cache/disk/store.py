@@ -5,13 +5,13 @@ A new object takes the slot of an evicted one, so eviction copies nothing. Objec
 mix of sizes changes or the capacity shrinks: a segment then fills its gaps from its end.
 """
 
-import contextlib
 import math
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
+import attrs
 import numpy as np
 import numpy.typing as npt
 
@@ -51,6 +51,27 @@ class Damaged(BackendError):
         self.segment = segment
 
 
+@attrs.define(eq=False)
+class Reservation:
+    """The slots of one write.
+
+    Attributes:
+        parts: For each run of slots, its segment, the slots, and which of the objects they get.
+        filled_count: How many of these runs have their objects.
+    """
+
+    keys: Sequence[bytes]
+    records: formats.Records
+    parent_id: int
+    parts: list[tuple[Segment, list[int], slice]] = attrs.field(factory=list)
+    filled_count: int = 0
+
+    @property
+    def count(self) -> int:
+        """How many of the objects have a slot."""
+        return self.parts[-1][2].stop if self.parts else 0
+
+
 class _FreeSlots:
     """The free slots of all segments, by shape, in ascending order."""
 
@@ -60,7 +81,9 @@ class _FreeSlots:
 
     def update(self, segment: Segment) -> None:
         self.forget(segment)
-        if len(free := np.flatnonzero(segment.ids[: segment.slot_count] == 0)):
+        is_free = segment.ids[: segment.slot_count] == 0
+        is_free[list(segment.reserved)] = False
+        if len(free := np.flatnonzero(is_free)):
             self.slots[segment.shape][segment] = free
             self.counts[segment.shape] += len(free)
 
@@ -79,7 +102,7 @@ class _FreeSlots:
 
 
 class SegmentStore:
-    """The objects of one pool. Any thread may call ``read``; one thread does everything else.
+    """The objects of one pool. Any thread may call ``read`` and ``fill``; one does all else.
 
     Buffers must begin on a page, and be padded to whole pages. Long work calls ``on_progress``.
     A call that raises ``OSError`` loses no object by it, and may be repeated.
@@ -113,7 +136,7 @@ class SegmentStore:
         self._on_progress = on_progress
         self._io = DataIO()
         self._free = _FreeSlots()
-        self._growing: dict[Shape, Segment] = {}
+        self._growing: dict[Shape, list[Segment]] = {}
         # Segments of other formats go before anything else, the last of this list first.
         self._read_only: list[Segment] = []
         self._times = UseTimes(self.index, on_progress)
@@ -208,31 +231,73 @@ class SegmentStore:
         use, by default now. They displace nothing that was used later. If they ``are_linked``,
         each keeps the one before it from eviction.
         """
+        reservation = self.reserve(keys, object_bytes, parent, used_ns, are_linked)
+        try:
+            self.fill(reservation, objects)
+        finally:
+            self.finish(reservation)
+        return reservation.count
+
+    def reserve(
+        self,
+        keys: Sequence[bytes],
+        object_bytes: int,
+        parent: bytes | None,
+        used_ns: int,
+        are_linked: bool,
+    ) -> Reservation:
+        """Begins a ``write``: finds slots for the objects that fit. ``finish`` must follow."""
         shape = Shape.of(object_bytes, max(map(len, keys)))
         parent_id = NO_PARENT if parent is None else id_of(parent)
         ids = list(map(id_of, keys))
         parents = [parent_id, *ids] if are_linked else [NO_PARENT] * len(ids)
         used_ns = self._times.stamp(used_ns)
         rows = [
-            (used_ns, 0, id_, before, formats.checksum(key, pages), len(key), key)
-            for id_, before, key, pages in zip(ids, parents, keys, objects, strict=False)
+            (used_ns, 0, id_, before, b"", len(key), key)
+            for id_, before, key in zip(ids, parents, keys, strict=False)
         ]
-        records = np.array(rows, shape.record_type)
-        records["crc"] = formats.crcs(records)
+        reservation = Reservation(keys, np.array(rows, shape.record_type), parent_id)
         self.index.retain(parent_id)  # A prompt must not displace its own beginning.
         try:
             count_before = self.index.object_count
-            count, first = self._make_room(shape, len(keys), used_ns), 0
+            count = self._make_room(shape, len(keys), used_ns)
             self.evicted_count += count_before - self.index.object_count
-            while first < count:
-                with self._allocated(shape, count - first) as (segment, slots):
-                    part = slice(first, first + len(slots))
-                    segment.write(self._io, slots, records[part], objects[part])
+            while (first := reservation.count) < count:
+                segment, slots = self._allocate(shape, count - first)
+                segment.reserved.update(slots)
+                reservation.parts.append((segment, slots, slice(first, first + len(slots))))
+        except OSError:
+            self.finish(reservation)
+            raise
+        return reservation
+
+    def fill(self, reservation: Reservation, objects: Sequence[memoryview]) -> None:
+        """Writes the objects into their slots. Nothing finds them before ``finish``."""
+        for segment, slots, part in reservation.parts:
+            checksums = map(formats.checksum, reservation.keys[part], objects[part])
+            reservation.records["checksum"][part] = list(checksums)
+            segment.fill(self._io, slots, objects[part])
+            reservation.filled_count += 1
+
+    def finish(self, reservation: Reservation) -> None:
+        """Adds the objects that ``fill`` has written, and takes the other slots back."""
+        records, left = reservation.records, deque(reservation.parts)
+        records["crc"] = formats.crcs(records)
+        for segment, slots, _ in left:
+            segment.reserved.difference_update(slots)
+        try:
+            for segment, slots, part in reservation.parts[: reservation.filled_count]:
+                segment.record(slots, records[part])
                 self.index.add(segment, slots)
-                first = part.stop
+                left.popleft()
         finally:
-            self.index.release(parent_id)
-        return count
+            self.index.release(reservation.parent_id)
+            unused = dict.fromkeys(segment for segment, _, _ in left)
+            for segment in unused:
+                self._free.update(segment)  # A call below may fail.
+            for segment in unused:
+                if not segment.reserved:
+                    self._trim(segment)
 
     def read(self, keys: Sequence[bytes], targets: Sequence[memoryview], object_bytes: int) -> None:
         """Reads objects. Raises ``Damaged``, ``OSError``, or ``BackendError`` if one is gone."""
@@ -338,13 +403,18 @@ class SegmentStore:
             self._on_progress()
             is_over = self.used_bytes > self.capacity_bytes
             donors = [one for one in +self._free.counts if is_over or one != shape]
-            stranded_bytes = sum(self._free.counts[one] * one.disk_bytes for one in donors)
+            gaps = [
+                (segment, slots)
+                for one in donors
+                for segment, slots in self._free.slots[one].items()
+                if not segment.reserved
+            ]
+            stranded_bytes = sum(len(slots) * one.shape.disk_bytes for one, slots in gaps)
             leaf = self.index.oldest_leaf()
             can_evict = leaf is not None and (is_over or leaf[0].used_ns.item(leaf[1]) <= used_ns)
             if self._read_only:
                 self._drop(self._read_only[-1])
             elif stranded_bytes > can_evict * _STRANDED_SHARE_MAX * self.capacity_bytes:
-                gaps = (item for one in donors for item in self._free.slots[one].items())
                 self._shrink(max(gaps, key=lambda item: len(item[1]) / item[0].slot_count)[0])
             elif can_evict:
                 self._remove(self._victims())
@@ -392,7 +462,8 @@ class SegmentStore:
             entry, pages = segment.entry(last), [new_pages(segment.shape.object_bytes)]
             try:
                 self._read_entries([entry], pages)
-                segment.write(self._io, [slot], segment.records[[last]], pages)
+                segment.fill(self._io, [slot], pages)
+                segment.record([slot], segment.records[[last]])
                 self.index.move((segment, last), (segment, slot))
             except (Damaged, OSError) as error:
                 if isinstance(error, OSError) and not (self.is_volume_full and error.errno in FULL):
@@ -428,8 +499,8 @@ class SegmentStore:
         self._delete(segment)
 
     def _delete(self, segment: Segment) -> None:
-        """Deletes a segment that has no objects. May be called again."""
-        if segment.number not in self.index.segments:
+        """Deletes a segment that has no objects, unless it has reserved slots. May be repeated."""
+        if segment.number not in self.index.segments or segment.reserved:
             return
         segments.delete(segment.data_path)
         del self.index.segments[segment.number]
@@ -439,37 +510,34 @@ class SegmentStore:
         if not segment.is_writable:
             self._read_only.remove(segment)
 
-    @contextlib.contextmanager
-    def _allocated(self, shape: Shape, count: int) -> Iterator[tuple[Segment, list[int]]]:
-        """Yields up to ``count`` slots of one segment, and takes them back if the write fails."""
+    def _allocate(self, shape: Shape, count: int) -> tuple[Segment, list[int]]:
+        """Returns up to ``count`` slots of one segment."""
         if self._free.slots[shape]:
             segment = next(iter(self._free.slots[shape]))
-            slots = self._free.take(segment, count)
-        else:
-            segment = self._segment_to_grow(shape)
-            slots = list(range(segment.slot_count, len(segment.records))[:count])
-            segment.slot_count += len(slots)
-            self.used_bytes += len(slots) * shape.disk_bytes
-        try:
-            yield segment, slots
-        except OSError:
-            self._trim(segment)
-            raise
+            return segment, self._free.take(segment, count)
+        segment = self._segment_to_grow(shape)
+        slots = list(range(segment.slot_count, len(segment.records))[:count])
+        segment.slot_count += len(slots)
+        self.used_bytes += len(slots) * shape.disk_bytes
+        return segment, slots
 
     def _segment_to_grow(self, shape: Shape) -> Segment:
-        def can_grow(one: Segment) -> bool:
+        def has_room(one: Segment) -> bool:
             return one.is_writable and one.shape == shape and one.slot_count < len(one.records)
 
-        segment = self._growing.get(shape)
-        if segment is None or not can_grow(segment):
-            segment = next(filter(can_grow, self.index.segments.values()), None)
-        if segment is None:
+        def can_grow(one: Segment) -> bool:
+            # File systems let only one write at a time extend a file.
+            return has_room(one) and one.slot_count - 1 not in one.reserved
+
+        if not any(map(can_grow, self._growing.get(shape, ()))):
+            self._growing[shape] = list(filter(has_room, self.index.segments.values()))
+        if (segment := next(filter(can_grow, self._growing[shape]), None)) is None:
             self._last_number += 1
             stem = self._emptiest_folder() / str(self._last_number)
             segment = self._numbered(Segment.create(stem, shape, self._slots_max(shape)))
             self.index.segments[segment.number] = segment
             self.used_bytes += segment.size_bytes
-        self._growing[shape] = segment
+            self._growing[shape].append(segment)
         return segment
 
     def _emptiest_folder(self) -> Path:

@@ -23,7 +23,8 @@ from typing import Final
 
 from umbp.backends.base import DISK_READ_RATE
 from umbp.backends.cache.base import Chain, Tier
-from umbp.backends.cache.disk.bounce import BounceBuffer, objects_per_call
+from umbp.backends.cache.disk.bounce import CALL_BYTES, BounceBuffer, objects_per_call
+from umbp.backends.cache.disk.depth import QueueDepth
 from umbp.backends.cache.disk.formats import padded
 from umbp.backends.cache.disk.health import Health
 from umbp.backends.cache.disk.ranks import DiskShare
@@ -39,10 +40,10 @@ from umbp.threads import DaemonExecutor, Thread
 logger = logging.getLogger(__name__)
 
 LATE_S: Final = 2.0
-"""How long one read or write may take. A working disk needs far less time."""
+"""How long one read or write may take after those before it. A working disk needs far less time."""
 
 READERS: Final = 4
-"""One thread alone does not reach the rate of an NVMe disk."""
+"""The reads under way for each engine. One alone does not reach the rate of an NVMe disk."""
 
 _LOOK_S: Final = 0.1
 """How often a waiting load checks whether the disk is late."""
@@ -59,12 +60,14 @@ class DiskTier(Tier):
         self.promoted = set()
         self._host = host
         self._rate = ReadRate()
+        self._depth = QueueDepth(READERS, self._rate)
         self._writer = Writer(share, host, lambda: bool(self._rate.begun_s))
         self._store = self._writer.store
         self._catalog = self._writer.catalog
         self._is_read_only = False
         self._top_priority = 0.0
         self._being_read: set[bytes] = set()
+        self._read_sizes: list[int] = []
         self._read_ended = threading.Condition()
         self._readers = DaemonExecutor(READERS, "umbp-disk-read")
         self._read_bytes = 0
@@ -83,7 +86,15 @@ class DiskTier(Tier):
     @property
     def is_late(self) -> bool:
         """Whether a read or write has been running for too long."""
-        return time.monotonic() - min((self._writer.begun_s, *self._rate.begun_s)) > LATE_S
+        reads, writes = self._rate, self._writer.writes.rate
+        since_s = min(self._writer.begun_s, reads.waiting_since_s, writes.waiting_since_s)
+        return time.monotonic() - since_s > LATE_S
+
+    def note_engines(self, count: int) -> None:
+        """Notes how many engines use the pool now. The calls under way grow with them."""
+        if count > self._depth.engine_count:
+            self._depth.engine_count = self._writer.writes.depth.engine_count = count
+            self._readers.thread_count = self._depth.calls_max
 
     def contains(self, keys: Sequence[bytes]) -> list[bool]:
         return [False] * len(keys) if self.is_late else self.has(keys)
@@ -123,8 +134,7 @@ class DiskTier(Tier):
     def promote(self, chain: Chain, deadline_s: float) -> None:
         if self.is_late or time.monotonic() > deadline_s:
             raise BackendError("the disk is late")
-        # The readers share the disk, and a slow disk must not seem to stall.
-        step = objects_per_call(chain.object_bytes, self.bytes_within(_CALL_S / READERS))
+        step = objects_per_call(chain.object_bytes, self._call_bytes(chain))
         pending: set[Future[None]] = set()
         try:
             for first in range(0, len(chain.keys), step):
@@ -167,7 +177,7 @@ class DiskTier(Tier):
             end_s = time.monotonic() + _SAMPLE_S
             # A fault only ends the sample. The probe and the next load report it.
             with contextlib.suppress(RuntimeError):
-                for _ in range(READERS):
+                for _ in range(self._depth.calls_max):
                     self._readers.submit(self._read_sample, left, size, end_s)
         return not size  # The sample itself may meet a stall.
 
@@ -215,6 +225,15 @@ class DiskTier(Tier):
             time.sleep(0.005)
         return True
 
+    def _call_bytes(self, chain: Chain) -> int:
+        depth = self._depth
+        # A chain also gets the readers of engines that read nothing.
+        idle_count = max(READERS, depth.calls_max - len(self._read_sizes))
+        part_bytes = len(chain.keys) * chain.object_bytes // idle_count
+        spread_bytes = max(part_bytes, CALL_BYTES // depth.engine_count)
+        # The readers share the disk, and a slow disk must not seem to stall.
+        return min(spread_bytes, depth.call_bytes, self.bytes_within(_CALL_S / depth.calls_max))
+
     def _start_read(self, chain: Chain) -> Future[None]:
         if (bounce := self._bounce) is None:
             raise BackendError("the disk is closed")
@@ -224,21 +243,29 @@ class DiskTier(Tier):
             raise BackendError(f"the disk cannot be read: {error}") from error
 
     @contextlib.contextmanager
-    def _alone_with(self, keys: Sequence[bytes]) -> Iterator[None]:
-        """Waits for other reads of these objects: all ranks of a pool ask for them at once."""
+    def _turn_to_read(self, keys: Sequence[bytes], object_bytes: int) -> Iterator[None]:
+        """Waits for room, and for other reads of these objects: all ranks ask for them at once."""
+        sizes, size_bytes = self._read_sizes, len(keys) * object_bytes
+
+        def may_begin() -> bool:
+            has_room = self._depth.has_room(len(sizes), sum(sizes))
+            return has_room and self._being_read.isdisjoint(keys)
+
         with self._read_ended:
-            self._read_ended.wait_for(lambda: self._being_read.isdisjoint(keys))
+            self._read_ended.wait_for(may_begin)
             self._being_read.update(keys)
+            sizes.append(size_bytes)
         try:
             yield
         finally:
             with self._read_ended:
                 self._being_read.difference_update(keys)
+                sizes.remove(size_bytes)
                 self._read_ended.notify_all()
 
     def _read(self, chain: Chain, bounce: BounceBuffer) -> None:
         size, is_written = chain.object_bytes, False
-        with self._alone_with(chain.keys):
+        with self._turn_to_read(chain.keys, size):
             placement = self._host.prepare_store([chain])
             try:
                 if keys := [chain.keys[at] for at in placement.positions[0].tolist()]:
@@ -257,13 +284,13 @@ class DiskTier(Tier):
 
     def _read_sample(self, keys: deque[bytes], size: int, end_s: float) -> None:
         pages, step = memoryview(b""), padded(size)
-        count = objects_per_call(size, self.bytes_within(_SAMPLE_S / READERS))
+        count = objects_per_call(size, self.bytes_within(_SAMPLE_S / self._depth.calls_max))
         while keys and time.monotonic() < end_s and self._bounce is not None:
             with self._read_ended:
                 some = [keys.popleft() for _ in range(min(count, len(keys)))]
             if len(pages) < step * len(some):
                 pages = new_pages(step * len(some))
             targets = [pages[at * step : (at + 1) * step] for at in range(len(some))]
-            with self._rate.reading(size * len(some)):
+            with self._turn_to_read(some, size), self._rate.reading(size * len(some)):
                 self._store.read(self._catalog.as_stored(some), targets, size)
             count = min(2 * count, objects_per_call(size))

@@ -1,9 +1,11 @@
 # SPDX-License-Identifier: Apache-2.0
 """The one thread that changes a disk: it writes behind the pool, refreshes, and checks for damage.
 
-``backlog`` says what to write next, and ``ranks`` makes all ranks agree on it.
+``backlog`` says what to write next, and ``ranks`` makes all ranks agree on it. If several engines
+use the pool, ``writes`` moves the bytes on other threads.
 """
 
+import contextlib
 import itertools
 import logging
 import math
@@ -11,11 +13,12 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Final, NamedTuple
 
 from umbp.backends.cache.base import Chain
 from umbp.backends.cache.disk.backlog import NEW, Backlog
-from umbp.backends.cache.disk.bounce import CALL_BYTES, BounceBuffer, objects_per_call
+from umbp.backends.cache.disk.bounce import BounceBuffer, objects_per_call
 from umbp.backends.cache.disk.catalog import Catalog
 from umbp.backends.cache.disk.checker import Checker
 from umbp.backends.cache.disk.claim import Claim
@@ -28,6 +31,7 @@ from umbp.backends.cache.disk.retries import Backoff, ErrorLog
 from umbp.backends.cache.disk.segments import Segment
 from umbp.backends.cache.disk.space import Space
 from umbp.backends.cache.disk.store import SegmentStore
+from umbp.backends.cache.disk.writes import Write, Writes
 from umbp.backends.cache.manager import LocalManager
 from umbp.backends.shared_epoch import EpochStart
 from umbp.errors import BackendError
@@ -54,6 +58,9 @@ _OPENING_S: Final = 8.0
 _BATCH_BYTES_MAX: Final = 32 << 20
 _BATCHES_MIN: Final = 64
 """A batch is a small part of host memory, so that it is still there for the slowest rank."""
+
+_UNDER_WAY_SHARE: Final = 1 / 8
+"""Writes under way can be evicted neither from host memory nor from the disk, so they are few."""
 
 _TOUCHED_KEYS_MAX: Final = 1 << 20
 """While the disk hangs, the oldest uses beyond this are forgotten."""
@@ -99,6 +106,7 @@ class Writer:
         self._batch_bytes = min(
             _BATCH_BYTES_MAX, host_bytes / _BATCHES_MIN, share.write_bytes_per_s * _LOOK_S
         )
+        self._under_way_bytes = int(_UNDER_WAY_SHARE * min(host_bytes, share.capacity_bytes))
         self._share = share
         self._host = host
         self._is_reading = is_reading
@@ -107,6 +115,7 @@ class Writer:
         self._epochs = Epochs(share, self.store, self.backlog, self.catalog)
         self._lock = threading.Lock()
         self._has_news = threading.Event()
+        self.writes = Writes(self._has_news.set)
         self._is_closing = threading.Event()
         self._has_waited = False
         self._next_round_s = math.inf
@@ -161,6 +170,9 @@ class Writer:
             logger.warning("the disk is off: %s", error)
         finally:
             self.is_off = True
+            with contextlib.suppress(OSError):
+                self._finish_writes(waits=True)
+            self.writes.close()
             self.begun_s = math.inf
             self.has_started.set()
             self.ranks.leave()
@@ -185,7 +197,9 @@ class Writer:
                 continue
             self.begun_s = math.inf
             if (pause_s := due_s - time.monotonic()) > 0:
-                if is_closing and not (self.is_open and self.backlog.has_work):
+                if is_closing and not (
+                    self.is_open and (self.backlog.has_work or self.writes.keys)
+                ):
                     return
                 round_s = ROUND_S if is_closing else self._next_round_s - time.monotonic()
                 self._has_news.wait(min(pause_s, round_s))
@@ -229,6 +243,8 @@ class Writer:
         return not self.claim.must_yield()
 
     def _let_go(self) -> None:
+        with contextlib.suppress(OSError):
+            self._finish_writes(waits=True)
         self.is_open = False
         self.store.forget()
         self.ranks.leave()
@@ -240,12 +256,15 @@ class Writer:
         if not self._keeps_folders(is_closing):
             self._let_go()
             return 0.0
+        self._finish_writes(waits=False)
         self._apply_touches()
         if self.checker.due_s <= time.monotonic():
+            self._finish_writes(waits=True)  # It may find their objects in a file that was away.
             self.checker.check()
         elif self._epochs.has_work:
+            self._finish_writes(waits=True)  # They may be of an epoch that has ended.
             self._epochs.catch_up()
-        elif not (self.backlog.has_work or self.ranks.is_busy):
+        elif not ((self.backlog.has_work or self.ranks.is_busy) and self._has_room()):
             return self.checker.due_s
         elif self._next_write_s > time.monotonic() and not is_closing:
             return min(self.checker.due_s, self._next_write_s)
@@ -284,20 +303,28 @@ class Writer:
                 raise
             return True
 
+    def _has_room(self) -> bool:
+        """Returns whether a write may begin. A disk that fails, or is full, gets one at a time."""
+        is_sound = not (self._backoff.due_s or self.space.is_cut)
+        return self.writes.has_room(self._under_way_bytes if is_sound else 0)
+
     def _write_next(self, bounce: BounceBuffer) -> None:
         """Writes the beginning of the first chain, as much as one call takes."""
         chain, used_ns = self.backlog.queue[0]
-        step = objects_per_call(chain.object_bytes, self.store.segment_bytes)
-        present = self.store.index.contains(map(id_of, chain.keys[:step]))
+        call_bytes = min(self.store.segment_bytes, self.writes.depth.call_bytes)
+        keys = chain.keys[: objects_per_call(chain.object_bytes, call_bytes)]
+        present = self.store.index.contains(map(id_of, keys))
+        if under_way := self.writes.keys:
+            present = [
+                is_here or key in under_way for key, is_here in zip(keys, present, strict=True)
+            ]
         first = [*present, False].index(False)
         end = [*present, True].index(True, first)
+        piece = chain.cut(slice(first, end))
         try:
-            done = first + self._write(chain.cut(slice(first, end)), used_ns, bounce)
+            done = first + self._write(piece, used_ns, bounce)
         except OSError as error:
-            if error.errno in FULL:
-                advice = "if this lasts, umbp evicts older KV; lower option disk_capacity_bytes"
-                self.errors.note(error, advice)
-                self.space.note_full((end - first) * Shape.of(chain.object_bytes).disk_bytes)
+            self._note_failure(piece, error)
             raise
         self.backlog.queue.popleft()
         rest = chain.cut(slice(done, None))
@@ -307,7 +334,10 @@ class Writer:
             self.backlog.queue.appendleft((rest, used_ns))
 
     def _write(self, chain: Chain, used_ns: int, bounce: BounceBuffer) -> int:
-        """Writes objects up to the first one that host memory has lost. Returns how many."""
+        """Writes objects up to the first one that host memory has lost. Returns how many.
+
+        With several engines, it only begins the write.
+        """
         if not chain.keys or self.backlog.is_useless(chain):
             return 0
         size, parent = (
@@ -315,7 +345,8 @@ class Writer:
             chain.parent and self.catalog.as_stored([chain.parent])[0],
         )
         pinned = self._host.pin_present([chain])
-        try:
+        with contextlib.ExitStack() as unpin:
+            unpin.callback(self._host.complete_load, pinned.ticket, is_use=False)
             positions = pinned.positions[0].tolist()
             count = sum(at == position for at, position in enumerate(positions))
             self.backlog.overdue_count += count < len(chain.keys)
@@ -323,26 +354,60 @@ class Writer:
                 return 0
             begun_s = self.begun_s = time.monotonic()
             self._set_capacity()
-            objects = bounce.collect(pinned.offsets[0][:count].tolist(), size)
+            collect = partial(bounce.collect, pinned.offsets[0][:count].tolist(), size)
             # A window slides on, and its earlier blocks must then be free to go.
             keys, tails = chain.keys[:count], self._host.tail_groups
             are_linked = not (tails and split_prefix(keys[0])[1] in tails)
-            written = self.store.write(keys, objects, size, parent, used_ns, are_linked)
-        finally:
-            self._host.complete_load(pinned.ticket, is_use=False)
-        self.written_bytes += written * size
-        turn_s = written * size / (self._share.write_bytes_per_s * self.ranks.scale)
+            if self.writes.depth.calls_max == 1:
+                count = self.store.write(keys, collect(), size, parent, used_ns, are_linked)
+                self._note_written(count * size, begun_s)
+            else:
+                slots = self.store.reserve(keys, size, parent, used_ns, are_linked)
+                count = slots.count
+                write = Write(chain.cut(slice(count)), used_ns, pinned.ticket, begun_s, slots)
+                self.writes.start(write, lambda: self.store.fill(slots, collect()))
+                unpin.pop_all()
+        turn_s = count * size / (self._share.write_bytes_per_s * self.ranks.scale)
+        self._next_write_s = max(self._next_write_s, begun_s + turn_s)
+        return count
+
+    def _finish_writes(self, *, waits: bool) -> None:
+        """Finishes the writes that have ended. After an error, it waits for all, and raises it."""
+        failed: list[tuple[Write, OSError]] = []
+        while ended := self.writes.take_ended(waits=waits or bool(failed)):
+            write, future = ended
+            self._note_progress()
+            try:
+                self.store.finish(write.reservation)
+                future.result()
+                self._note_written(write.size_bytes, write.begun_s)
+            except OSError as error:
+                failed.append((write, error))
+            finally:
+                self._host.complete_load(write.ticket, is_use=False)
+        if failed:
+            failed.sort(key=lambda one: one[0].begun_s)
+            self.backlog.queue.extendleft((one.chain, one.used_ns) for one, _ in reversed(failed))
+            self._next_write_s = 0.0
+            self._note_failure(failed[0][0].chain, failed[0][1])
+            raise failed[0][1]
+
+    def _note_written(self, size_bytes: int, begun_s: float) -> None:
+        self.written_bytes += size_bytes
         if self._is_reading():
             # Reads get the disk for as long as a full write has had it. A small one mostly waits.
-            took_s = time.monotonic() - begun_s
-            turn_s = max(
-                turn_s, took_s + min(took_s, RETRY_S) * min(1, written * size / CALL_BYTES)
-            )
-        self._next_write_s = begun_s + turn_s
-        if written:
+            now_s, share = time.monotonic(), min(1, size_bytes / self.writes.depth.call_bytes)
+            rested_s = now_s + min(now_s - begun_s, RETRY_S) * share
+            self._next_write_s = max(self._next_write_s, rested_s)
+        if size_bytes:
             self.space.note_written()
             self._backoff.reset()
-        return written
+
+    def _note_failure(self, chain: Chain, error: OSError) -> None:
+        if error.errno in FULL:
+            advice = "if this lasts, umbp evicts older KV; lower option disk_capacity_bytes"
+            self.errors.note(error, advice)
+            self.space.note_full(len(chain.keys) * Shape.of(chain.object_bytes).disk_bytes)
 
     def _set_capacity(self) -> None:
         self.space.allow(int(self._share.capacity_bytes * self.ranks.scale))

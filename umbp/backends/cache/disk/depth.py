@@ -1,0 +1,46 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Says how many reads, or how many writes, a pool may have under way."""
+
+from typing import Final
+
+from umbp.backends.cache.disk.bounce import CALL_BYTES
+from umbp.backends.cache.disk.read_rate import ReadRate
+
+_UNDER_WAY_S: Final = 0.5
+"""The disk should need no longer for all calls under way, or a slow one would seem to stall."""
+
+_FIRST_BYTES: Final = 32 << 20
+"""This much may be under way until the disk's rate is known."""
+
+
+class QueueDepth:
+    """Gives each engine the calls that a pool of its own would have, if the disk can serve them.
+
+    Attributes:
+        engine_count: The most engines that have used the pool at the same time.
+    """
+
+    def __init__(self, calls_per_engine: int, rate: ReadRate) -> None:
+        self.engine_count = 1
+        self._calls_per_engine = calls_per_engine
+        self._rate = rate
+
+    @property
+    def calls_max(self) -> int:
+        return self._calls_per_engine * self.engine_count
+
+    @property
+    def call_bytes(self) -> int:
+        """The size at which all calls fit side by side."""
+        return min(CALL_BYTES, self._bytes_max // self.calls_max)
+
+    def has_room(self, call_count: int, size_bytes: int) -> bool:
+        """Returns whether a call may begin beside so many others, which have this size together."""
+        if call_count < self._calls_per_engine:
+            return True
+        return call_count < self.calls_max and size_bytes < self._bytes_max
+
+    @property
+    def _bytes_max(self) -> int:
+        size_bytes = int(self._rate.bytes_per_s * _UNDER_WAY_S) or _FIRST_BYTES
+        return max(size_bytes, self._calls_per_engine * CALL_BYTES)

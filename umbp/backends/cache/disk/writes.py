@@ -1,0 +1,78 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Moves the bytes of several writes at once, for a pool that several engines use."""
+
+import errno
+from collections.abc import Callable
+from concurrent.futures import FIRST_COMPLETED, Future, wait
+from typing import NamedTuple
+
+from umbp.backends.cache.base import Chain
+from umbp.backends.cache.disk.depth import QueueDepth
+from umbp.backends.cache.disk.read_rate import ReadRate
+from umbp.backends.cache.disk.store import Reservation
+from umbp.threads import DaemonExecutor
+
+
+class Write(NamedTuple):
+    """Objects that have slots on the disk. ``ticket`` pins them in host memory."""
+
+    chain: Chain
+    used_ns: int
+    ticket: int
+    begun_s: float
+    reservation: Reservation
+
+    @property
+    def size_bytes(self) -> int:
+        return len(self.chain.keys) * self.chain.object_bytes
+
+
+class Writes:
+    """The writes under way. Only the writer's thread may call its methods.
+
+    Attributes:
+        keys: The objects of these writes.
+    """
+
+    def __init__(self, on_end: Callable[[], None]) -> None:
+        self.keys: set[bytes] = set()
+        self.rate = ReadRate()
+        self.depth = QueueDepth(1, self.rate)
+        self._on_end = on_end
+        self._threads = DaemonExecutor(1, "umbp-disk-fill")
+        self._running: dict[Future[None], Write] = {}
+
+    def has_room(self, bytes_max: int) -> bool:
+        """Returns whether a write may begin. Those under way must not exceed ``bytes_max``."""
+        size_bytes = sum(one.size_bytes for one in self._running.values())
+        return size_bytes <= bytes_max and self.depth.has_room(len(self._running), size_bytes)
+
+    def start(self, write: Write, fill: Callable[[], None]) -> None:
+        """Calls ``fill`` on another thread. The write fails if the system allows none."""
+
+        def timed() -> None:
+            with self.rate.reading(write.size_bytes):
+                fill()
+
+        self._threads.thread_count = self.depth.calls_max
+        try:
+            future = self._threads.submit(timed)
+        except RuntimeError as error:
+            future = Future()
+            future.set_exception(OSError(errno.EAGAIN, str(error)))
+        self._running[future] = write
+        self.keys.update(write.chain.keys)
+        future.add_done_callback(lambda _: self._on_end())
+
+    def take_ended(self, *, waits: bool) -> tuple[Write, Future[None]] | None:
+        """Returns the oldest write that has ended. If it ``waits``, None says that none is left."""
+        if waits and self._running:
+            wait(self._running, None, FIRST_COMPLETED)
+        if (future := next(filter(Future.done, self._running), None)) is None:
+            return None
+        write = self._running.pop(future)
+        self.keys.difference_update(write.chain.keys)
+        return write, future
+
+    def close(self) -> None:
+        self._threads.shutdown(wait=False)
