@@ -6,7 +6,6 @@ contract in ``umbp.backends.base``.
 """
 
 import contextlib
-import functools
 import logging
 import os
 from collections.abc import Callable, Mapping, Sequence
@@ -171,7 +170,7 @@ def _open_cache(options: PoolOptions, site: WorkerSite, open_tier: _OpenTier | N
 def _policy(options: PoolOptions) -> PolicyFactory:
     if not isinstance(options, MemoryOptions) or options.eviction_policy == "lru":
         return LruPolicy
-    return functools.partial(PriorityPolicy, keeps_new=bool(options.disk_path))
+    return PriorityPolicy
 
 
 def _open_manager(
@@ -264,7 +263,7 @@ class MemoryBackend(Backend):
 
     @classmethod
     def exclusive_bytes(cls, options: MemoryOptions, rank_count: int) -> int:
-        if options.disk_path or options.eviction_policy == "lru":
+        if options.eviction_policy == "lru":
             return 0
         return options.share_bytes(rank_count) * rank_count
 

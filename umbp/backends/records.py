@@ -21,6 +21,10 @@ FROM_DISK: Final = 2
 DISK_READ_RATE: Final = "disk_read_bytes_per_s"
 """The name in ``PoolStats.disk`` of the rate of the last reads. 0: it is unknown."""
 
+DISK_RELIABLE_BYTES: Final = "disk_reliable_bytes"
+"""The name in ``PoolStats.disk`` of the disk's capacity, which is 0 while it fails or is behind
+with its writes. A pool that such a disk backs need not be exclusive."""
+
 
 def _int64(value: Any) -> Int64Array:
     return np.ascontiguousarray(value, dtype=np.int64)

@@ -241,10 +241,16 @@ class LoadedAdapter:
 
 @attrs.define
 class DiskSpeed:
-    """How many seconds a rank's disk takes for a block, by group."""
+    """What a rank's disk can do.
+
+    Attributes:
+        block_s: The seconds to read a block, by group. Empty until a read has shown them.
+        size_ratio: Its capacity in times that of host memory. 0 while it fails or is behind.
+    """
 
     rank: int
     block_s: dict[int, float]
+    size_ratio: float = 0.0
 
 
 @attrs.define

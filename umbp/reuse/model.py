@@ -19,7 +19,7 @@ import numpy as np
 from umbp.reuse.answers import AnswerRecord, Answers, Dropped
 from umbp.reuse.remnants import Remnant, Remnants
 from umbp.reuse.shadows import Horizon, Shadows
-from umbp.reuse.size_judge import NEARLY, Reuse, SizeJudge
+from umbp.reuse.size_judge import NEARLY, NO_DISK, DiskTerms, Reuse, SizeJudge
 from umbp.reuse.stack import Queued, TwoStacks
 
 _HISTORY: Final = 8192
@@ -177,7 +177,7 @@ class ReuseModel:
     Args:
         gpu_size: Capacity of KV memory.
         pool_size: Capacity of the pool, or 0 if it cannot be exclusive.
-        capacity: Capacity of a pool that cannot be exclusive, or 0 if it is unknown.
+        capacity: Capacity of the pool's largest tier, or 0 if it is unknown.
         ends: Where hits can end. None: after any hash.
         stores_twice: Whether the exclusive mode stores new blocks at once, and again later.
 
@@ -198,10 +198,14 @@ class ReuseModel:
     ) -> None:
         self._judge = SizeJudge(gpu_size, pool_size, stores_twice)
         self._gpu_size, self._ends = gpu_size, ends or HitEnds()
-        size = pool_size or capacity
-        self._horizon = Horizon(size or _USUAL_POOL * gpu_size, _HISTORY, is_guess=not size)
+        size = max(pool_size, capacity)
+        self._horizon = Horizon(
+            size or _USUAL_POOL * gpu_size, _HISTORY, is_guess=not size, least=pool_size
+        )
         self._shadows = Shadows(self._horizon, pool_size and gpu_size, _HISTORY)
         self._is_own = pool_size > 0
+        # Other engines take a share of a pool, and a slow disk restores less than it could hold.
+        self._learns_horizon = size > pool_size or not size
         # Which of the two stacks stands for the real pool.
         self._has_answers = False
         self.now = self._gpu_reset_at = self._reviewed_at = 0
@@ -256,6 +260,7 @@ class ReuseModel:
         stored: float = math.inf,
         queued: Queued | None = None,
         other_size: float = 0,
+        disk: DiskTerms = NO_DISK,
     ) -> float:
         """Notes a request that has ended, and returns the priority of its prompt.
 
@@ -270,6 +275,7 @@ class ReuseModel:
             stored: How many of its hashes the pool may have got. It cannot lose the others.
             queued: Its time in the queue. None: no request has ended since it arrived.
             other_size: The room of states and windows, which no later prompt takes over.
+            disk: What a disk below the pool restores now.
         """
         queued = queued or Queued(self.now, self.now)
         if not (hashes or answer or other_size):
@@ -313,7 +319,7 @@ class ReuseModel:
         self._penalties.count_prompt(prompt, is_sample=is_sample)
         if self.now - self._reviewed_at >= _FIT_EVERY:
             self._review()
-        self._judge.observe(self.reuse)
+        self._judge.observe(self.reuse, disk)
         self._shadows.is_exclusive = self._judge.is_exclusive
         if reuse.size and prompt.has_come_back:
             # So a batch of prompts that never come back cannot raise the floor.
@@ -406,9 +412,9 @@ class ReuseModel:
         return self._commons[end]
 
     def _note_outcome(self, reuse: Reuse, lacking: float) -> None:
-        """Learns the horizon of a pool that others may use, from a reuse beyond KV memory."""
+        """Learns the horizon from a reuse beyond KV memory."""
         is_telling = reuse.distance > NEARLY * self._gpu_size and reuse.size > self._ends.rounding
-        if is_telling and lacking > -math.inf and not self._is_own:
+        if is_telling and lacking > -math.inf and self._learns_horizon:
             self._horizon.note(self.now, reuse.distance, is_hit=lacking <= self._ends.rounding)
 
     def _take_back(

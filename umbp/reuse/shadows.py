@@ -34,11 +34,14 @@ class Horizon:
     It begins as the pool's capacity. Other engines take a share of that, and other hosts may add to
     it, so the engine's own hits and misses correct it. A capacity that ``is_guess`` also stretches
     to answers that come back from beyond it, because only stored answers can show a larger pool.
+    No miss shortens it below ``least``, the size of an engine's own host memory above a disk.
     """
 
-    def __init__(self, capacity: float, memory: int, *, is_guess: bool = False) -> None:
+    def __init__(
+        self, capacity: float, memory: int, *, is_guess: bool = False, least: float = 0
+    ) -> None:
         self.size = self._capacity = capacity or math.inf
-        self._memory = memory
+        self._memory, self._least = memory, least
         # The shortest misses that no hit has contradicted, each with the number of its request.
         self._misses: list[tuple[float, int]] = []
         # How far a guess is stretched, and how far misses still let it be.
@@ -76,7 +79,7 @@ class Horizon:
 
     def _resize(self) -> None:
         stretch = min(self._stretch, self._stretch_max)
-        self.size = min(max(self._capacity, stretch), self._shown)
+        self.size = min(max(self._capacity, stretch), max(self._shown, self._least))
 
 
 class Shadows:

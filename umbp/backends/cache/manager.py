@@ -256,6 +256,16 @@ class LocalManager(CacheManager):
             self._lineage.note_touched(prefix)
         return present
 
+    def note_unwritten(self, keys: Sequence[bytes]) -> None:
+        """Lets new objects outlive those of higher priority, so that a tier can write them."""
+        with self._lock:
+            self._policy.note_unwritten(self._index.find(keys))
+
+    def forget_unwritten(self, keys: Sequence[bytes] | None = None) -> None:
+        """Undoes ``note_unwritten`` for these objects, or for all."""
+        with self._lock:
+            self._policy.forget_unwritten(None if keys is None else self._index.find(keys))
+
     def drop_epoch(self, epoch: int, namespace: bytes = b"") -> None:
         """See ``CacheManager.drop_epoch``. With a namespace, the others keep their objects."""
 

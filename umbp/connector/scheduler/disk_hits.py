@@ -83,8 +83,17 @@ class DiskHits:
                 self._prefill.note(step.tokens, position, step.seconds)
 
     def note_speed(self, speed: DiskSpeed) -> None:
-        self._block_s[speed.rank] = speed.block_s
-        self.reads.note_read(self._clock())
+        if speed.block_s and speed.block_s != self._block_s.get(speed.rank):
+            self._block_s[speed.rank] = speed.block_s
+            self.reads.note_read(self._clock())
+
+    def read_share(self, tokens: int) -> float:
+        """Returns the time to read a prompt, over that to compute it. 0: umbp reads it anyway."""
+        if self._restores_all or not (self._block_s and self._prefill.is_known and tokens):
+            return 0.0
+        full = [group for group in self._rules.groups if group.is_full]
+        counts = {one.index: tokens / one.block_tokens for one in full} | self._rules.tail_counts()
+        return self._slowest_s(counts) / self._prefill.predict_s(0, tokens)
 
     def paying(self, context: RequestContext, whole: Hit, found: DiskAnswer, search: Search) -> Hit:
         """Returns the part of a hit that the request should restore."""
@@ -140,6 +149,10 @@ class DiskHits:
             index = part.group_index
             kept = max(0, found.on_gpu.get(index, 0) - begin // sizes[index])
             counts[index] = len(unread[index].intersection(part.hashes[kept:]))
+        return self._slowest_s(counts)
+
+    def _slowest_s(self, counts: Mapping[int, float]) -> float:
+        """Returns how long the slowest rank reads so many blocks of each group."""
         return max(
             sum(count * block_s.get(index, 0.0) for index, count in counts.items())
             for block_s in self._block_s.values()

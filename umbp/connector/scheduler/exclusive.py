@@ -2,7 +2,8 @@
 """Decides when the pool is exclusive, and keeps the priorities of blocks whose store is deferred.
 
 ``umbp.reuse`` judges the traffic. This module adds what only the engine knows: whether vLLM has had
-to evict a block, and whether its cache was reset. contributing/internals.md has the rules.
+to evict a block, whether its cache was reset, and what a disk below the pool can do.
+contributing/internals.md has the rules.
 
 An *exclusive* pool evicts its copies of blocks in vLLM's prefix cache first, and stores a block
 when it nears the front of vLLM's ``free_block_queue``. Eviction is decided in this order:
@@ -28,12 +29,12 @@ import numpy as np
 
 from umbp.backends.base import PrefixUse
 from umbp.connector.kv.groups import GroupRules
-from umbp.connector.metadata import RefreshPlan
+from umbp.connector.metadata import DiskSpeed, RefreshPlan
 from umbp.connector.scheduler.facts import limits_loads
 from umbp.connector.scheduler.lazy import LazyStores
 from umbp.connector.scheduler.views import BlockTable, Request
 from umbp.fsm import LeasePart, RequestContext
-from umbp.reuse import Dropped, HitEnds, Queued, ReuseModel
+from umbp.reuse import DiskTerms, Dropped, HitEnds, Queued, ReuseModel
 
 if TYPE_CHECKING:
     from vllm.v1.core.block_pool import BlockPool
@@ -124,6 +125,8 @@ class ExclusiveMode:
         # Without its last block of full attention, a hybrid loses its whole prompt.
         self._may_start = rules.is_simple or (lazy is not None and lazy.sees_ahead)
         self._is_on = self._has_spares = False
+        self._pool_size = pool.exclusive / self._unit
+        self._disk_ratios: dict[int, float] = {}  # By rank.
         self._plans: list[RefreshPlan] = []
         self._dropped: list[Dropped] = []
         # For each block of KV memory: its priority, and the index of its hash in its prompt.
@@ -134,6 +137,14 @@ class ExclusiveMode:
     def now(self) -> int:
         """The number of requests that have ended."""
         return self._model.now
+
+    @property
+    def _disk_size(self) -> float:
+        """How many hashes the disks of all ranks keep. 0 while one fails or is behind."""
+        return self._pool_size * min(self._disk_ratios.values(), default=0.0)
+
+    def note_disk(self, speed: DiskSpeed) -> None:
+        self._disk_ratios[speed.rank] = speed.size_ratio
 
     def count_store(self, parts: Sequence[LeasePart]) -> None:
         """Notes the room that a store's states and windows take in the pool."""
@@ -163,6 +174,7 @@ class ExclusiveMode:
         table: BlockTable,
         queued: Queued,
         resumed_tokens: int,
+        read_share: float = 0.0,
     ) -> float:
         """Notes a request that ends, and returns its priority."""
         request: Request = context.source
@@ -187,6 +199,7 @@ class ExclusiveMode:
             stored=min(store_end_tokens, request.num_computed_tokens) / unit,
             queued=queued,
             other_size=others / self._unit,
+            disk=DiskTerms(self._disk_size, read_share),
         )
         if self._gpu is None or self._gpu.has_evicted():
             return priority
@@ -276,7 +289,9 @@ class ExclusiveMode:
         self._is_on = is_on
         self._has_spares |= is_on
         if self._lazy is not None:
-            self._lazy.is_pool_short = is_on and self._model.is_too_small and self._rules.is_simple
+            # A disk that keeps up gets each new block at once, so that a restart finds it.
+            may_defer = is_on and self._rules.is_simple and not self._disk_size
+            self._lazy.is_pool_short = may_defer and self._model.is_too_small
 
     def _last_first(self, part: LeasePart) -> LeasePart:
         ids = np.array(part.block_ids)

@@ -14,7 +14,14 @@ import attrs
 
 from umbp.backends.base import PrefixUse
 from umbp.connector.kv.groups import GroupRules
-from umbp.connector.metadata import HashRange, RankFinds, RankLoss, RefreshPlan, pack_ids
+from umbp.connector.metadata import (
+    DiskSpeed,
+    HashRange,
+    RankFinds,
+    RankLoss,
+    RefreshPlan,
+    pack_ids,
+)
 from umbp.connector.scheduler.exclusive import ExclusiveMode, PoolBlocks
 from umbp.connector.scheduler.lazy import LazyStores
 from umbp.connector.scheduler.renewals import HeldPrefix
@@ -126,11 +133,17 @@ class Prefixes:
         return keeps
 
     def finished(
-        self, context: RequestContext, table: BlockTable, *, is_reusable: bool = True
+        self,
+        context: RequestContext,
+        table: BlockTable,
+        *,
+        is_reusable: bool = True,
+        read_share: float = 0.0,
     ) -> None:
         """Ranks a request that ends. Call this after its last store is planned.
 
-        If none of its KV is reusable, its miss says nothing about the pool.
+        If none of its KV is reusable, its miss says nothing about the pool. See ``DiskTerms`` for
+        ``read_share``.
         """
         self._follow_epoch()
         request = context.source
@@ -141,7 +154,7 @@ class Prefixes:
         # A request with a synchronous load may end before the core hears of the load's end.
         admitted = self._admitted.get(context) or self._admit(context)
         found = admitted.resumed_tokens if is_reusable else request.num_tokens
-        admitted.priority = self._mode.observe(context, table, admitted.queued, found)
+        admitted.priority = self._mode.observe(context, table, admitted.queued, found, read_share)
         if self._core.refreshes.queue.is_urgent(context):
             # However much the others reuse, LRU would keep this prompt longer than theirs.
             admitted.priority = self._mode.now
@@ -460,6 +473,10 @@ class Prefixes:
         self._choose_mode()
         for admitted in self._admitted.values():
             admitted.is_spare = False
+
+    def note_disk(self, speed: DiskSpeed) -> None:
+        """Takes a worker's report on the disk below its pool."""
+        self._mode.note_disk(speed)
 
     def _choose_mode(self) -> None:
         self.is_exclusive = self._mode.choose()

@@ -350,7 +350,8 @@ class SchedulerSide:
         for event in self._planner.filled_at_end(context, block_ids):
             self._driver.give(event)
         is_reusable = self._options.reusable.end_tokens(request) > 0
-        self._prefixes.finished(context, block_ids, is_reusable=is_reusable)
+        read_share = self._disk.read_share(request.num_tokens) if self._disk is not None else 0.0
+        self._prefixes.finished(context, block_ids, is_reusable=is_reusable, read_share=read_share)
         self._driver.give(self._prefixes.store_again(context))
         if self._returns is not None:
             self._returns.finished(context, block_ids)
@@ -522,8 +523,9 @@ class SchedulerSide:
             self._driver.give(event_of(answer))
         if metadata.answers and self._returns is not None:
             self._returns.transfers_ended()
-        if self._disk is not None:
-            for speed in metadata.disks:
+        for speed in metadata.disks:
+            self._prefixes.note_disk(speed)
+            if self._disk is not None:
                 self._disk.note_speed(speed)
         for loss in metadata.losses:
             self._driver.give(self._prefixes.lost(loss))

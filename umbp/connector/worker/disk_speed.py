@@ -1,11 +1,11 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Tells the scheduler how long this rank's disk takes for a block."""
+"""Tells the scheduler how long this rank's disk takes for a block, and whether it keeps up."""
 
 from collections.abc import Callable, Mapping
 
 import attrs
 
-from umbp.backends.base import DISK_READ_RATE, PoolStats
+from umbp.backends.base import DISK_READ_RATE, DISK_RELIABLE_BYTES, PoolStats
 from umbp.connector.metadata import DiskSpeed, WorkerMetadata
 
 
@@ -16,13 +16,17 @@ class DiskSpeedWatch:
     _rank: int
     _block_bytes: Mapping[int, int]
     _stats: Callable[[], PoolStats]
-    _told: int = attrs.field(default=0, init=False)
+    _told: tuple[int, int] = attrs.field(default=(0, 0), init=False)
 
     def completed(self, answers: WorkerMetadata | None) -> WorkerMetadata | None:
-        """Adds the disk's speed to a step's answers, if a read has measured it again."""
-        bytes_per_s = self._stats().disk.get(DISK_READ_RATE, 0)
-        if bytes_per_s in (0, self._told):
+        """Adds the disk's figures to a step's answers, if they have changed."""
+        stats = self._stats()
+        bytes_per_s = stats.disk.get(DISK_READ_RATE) or self._told[0]
+        reliable_bytes = stats.disk.get(DISK_RELIABLE_BYTES, 0)
+        if (bytes_per_s, reliable_bytes) == self._told:
             return answers
-        self._told = bytes_per_s
-        block_s = {group: size / bytes_per_s for group, size in self._block_bytes.items()}
-        return attrs.evolve(answers or WorkerMetadata([]), disks=(DiskSpeed(self._rank, block_s),))
+        self._told = bytes_per_s, reliable_bytes
+        sizes = self._block_bytes if bytes_per_s else {}
+        block_s = {group: size / bytes_per_s for group, size in sizes.items()}
+        speed = DiskSpeed(self._rank, block_s, reliable_bytes / max(1, stats.capacity_bytes))
+        return attrs.evolve(answers or WorkerMetadata([]), disks=(speed,))

@@ -4,6 +4,9 @@
 The backlog keeps only the *end* of each prompt, and finds the other blocks through their parents.
 So it needs no limit of its own: a prompt waits for as long as host memory has it.
 
+A disk is *behind* from the moment when it loses an object until it has nothing left to write.
+Unless it is behind, host memory keeps new objects until they are written, whatever their priority.
+
 Hosts with their own disks cannot agree on each choice. If each took the newest prompt, its timing
 would decide which. So they draw the same *lot* for each prompt, and all skip those with bad lots.
 """
@@ -95,14 +98,22 @@ class Backlog:
         self._lost: Recent[None] = Recent(_REMEMBERED_MAX)
         self._chosen_blocks: Recent[None] = Recent(_REMEMBERED_MAX)
         self._latecomers: dict[bytes, int] = {}
+        self._has_lost = False
 
     @property
     def has_work(self) -> bool:
         return bool(self.queue or self._ends or self._latecomers)
 
+    @property
+    def is_behind(self) -> bool:
+        return self._has_lost and self.has_work
+
     def add(self, keys: Sequence[bytes], priority: float, used_ns: int) -> None:
         """Notes a use of one prompt. The keys of each group are in the order of the prompt."""
-        self.add_missing(self._missing(keys), priority, used_ns, keys[:1])
+        missing = self._missing(keys)
+        if priority == NEW:
+            self._ask_for_time(missing)
+        self.add_missing(missing, priority, used_ns, keys[:1])
 
     def add_missing(
         self, missing: Sequence[bytes], priority: float, used_ns: int, first: Sequence[bytes] = ()
@@ -157,6 +168,7 @@ class Backlog:
         """Notes objects that will not be written. Neither will those after them, until a use."""
         missing = self._missing(keys)
         with self._lock:
+            self._has_lost |= bool(missing)
             for key in missing:
                 self.skipped_count += key not in self._lost
                 self._lost.put(key, None)
@@ -191,6 +203,14 @@ class Backlog:
         for choice in (*map(Choice._make, latecomers.items()), *choices):
             self._queue(choice, queued)
 
+    def _ask_for_time(self, missing: Sequence[bytes]) -> None:
+        """Tells host memory to keep the objects of a store, unless the disk is behind."""
+        self._has_lost = self.is_behind
+        if self._has_lost or not self.has_work:
+            self._host.forget_unwritten()
+        if not self._has_lost:
+            self._host.note_unwritten(missing)
+
     def _missing(self, keys: Sequence[bytes]) -> list[bytes]:
         return [
             key for key, is_there in zip(keys, self._on_disk(keys), strict=True) if not is_there
@@ -224,6 +244,7 @@ class Backlog:
                         choices.append(Choice(key, -turn.minus_used_ns))
                     else:
                         self.overdue_count += 1
+                        self._has_lost = True
         return choices
 
     def _oldest_if_keeping_up(self) -> _Turn | None:

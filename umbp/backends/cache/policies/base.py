@@ -43,6 +43,12 @@ class EvictionPolicy(Protocol):
         """Returns whether an object may go before the blocks after it: KV memory has it, too."""
         return False
 
+    def note_unwritten(self, slots: Sequence[int]) -> None:
+        """Notes new objects that a lower tier is about to write. They should stay until then."""
+
+    def forget_unwritten(self, slots: Sequence[int] | None = None) -> None:
+        """Undoes ``note_unwritten`` for these objects, or for all."""
+
     def victims(self) -> Iterator[int]:
         """Yields every slot once, the least valuable first. Removes none.
 

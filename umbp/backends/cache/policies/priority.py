@@ -4,6 +4,8 @@
 From first to last, the order is: spare copies, idle and running prompts by priority, and the
 prompts of waiting requests, the last to start first. A block has the highest priority of all
 prompts that contain it, so it outlives the blocks after it. Without refreshes, the policy is LRU.
+
+Objects that a disk is about to write outlive all other spare copies and idle prompts.
 """
 
 import bisect
@@ -29,11 +31,14 @@ MARKS: Final = 1 << 14
 HOLDS_MAX: Final = 256
 """Four times the holds of one engine."""
 
+UNWRITTEN_MAX: Final = 1 << 16
+"""How many unwritten objects a search for victims passes. That takes it about 5 ms."""
+
 
 class PriorityPolicy(EvictionPolicy):
     """One list of slots, sorted by level. A *mark* is a node that ends the slots of one level.
 
-    With ``keeps_new``, no prompt counts as older than it is. A disk needs the time to write it.
+    With ``keeps_new``, no prompt counts as older than it is, so idle prompts go in LRU order.
     Beyond ``holds_max``, the hold that was refreshed longest ago ends. Its end was probably lost.
     """
 
@@ -49,6 +54,8 @@ class PriorityPolicy(EvictionPolicy):
         # The highest priority that each slot has had. NaN: none yet.
         self._earned = np.zeros(slot_count)
         self._now = 0.0
+        self._is_unwritten = np.zeros(slot_count, bool)
+        self._unwritten_count = 0
         self._free_marks = list(range(root + MARKS, root + 1, -1))
         self._marks = {_SPARE: root + 1}
         self._levels = [_SPARE]
@@ -105,17 +112,48 @@ class PriorityPolicy(EvictionPolicy):
     def is_spare(self, slot: int) -> bool:
         return self._level.item(slot) == _SPARE
 
+    def note_unwritten(self, slots: Sequence[int]) -> None:
+        if not self._keeps_new:
+            self._set_unwritten(slots, is_unwritten=True)
+
+    def forget_unwritten(self, slots: Sequence[int] | None = None) -> None:
+        if self._unwritten_count and slots is None:
+            self._is_unwritten[:], self._unwritten_count = False, 0
+        elif self._unwritten_count and slots:
+            self._set_unwritten(slots, is_unwritten=False)
+
     def victims(self) -> Iterator[int]:
         # Otherwise, every call would walk past the marks of all evicted prompts.
         while len(self._levels) > 1 and self._is_empty(self._levels[1]):
             self._drop_mark(self._levels[1])
-        return self._list.below_root()
+        order = self._list.below_root()
+        return self._written_first(order) if self._unwritten_count else order
 
     def remove(self, slots: Sequence[int], keys: Sequence[bytes], *, is_eviction: bool) -> None:
         for piece in pieces(slots):
             nodes = as_array(piece)
             self._list.remove(nodes)
             self._level[nodes] = _SPARE
+        self.forget_unwritten(slots)
+
+    def _set_unwritten(self, slots: Sequence[int], *, is_unwritten: bool) -> None:
+        nodes = self._nodes(slots)
+        before = int(np.count_nonzero(self._is_unwritten[nodes]))
+        self._is_unwritten[nodes] = is_unwritten
+        self._unwritten_count += len(nodes) * is_unwritten - before
+
+    def _written_first(self, order: Iterator[int]) -> Iterator[int]:
+        """Yields the victims, but unwritten objects only just before the prompts in use."""
+        is_unwritten, levels, now = self._is_unwritten.data, self._level.data, self._now
+        passed: list[int] = []
+        for slot in order:
+            if levels[slot] < now and not is_unwritten[slot]:
+                yield slot
+                continue
+            passed.append(slot)
+            if levels[slot] >= now or len(passed) == UNWRITTEN_MAX:
+                break
+        yield from itertools.chain(passed, order)
 
     def _nodes(self, slots: Sequence[int]) -> Int64Array:
         """Returns the nodes of a prompt's slots, the last first, and each only once."""
