@@ -41,7 +41,9 @@ class Counted(Connector, Protocol):
     failed: frozenset[str]
 
 
-class _Umbp(UmbpInProcess):
+class Umbp(UmbpInProcess):
+    """umbp with a pool of so many blocks. It is ``Counted``."""
+
     def __init__(self, blocks: int, block_bytes: int | None = None, **options: Any) -> None:
         self._block_bytes = block_bytes or _BLOCK_BYTES
         super().__init__(total_capacity_bytes=blocks * self._block_bytes, **options)
@@ -70,7 +72,7 @@ class _Umbp(UmbpInProcess):
         return messages, received
 
 
-class _Plain(_Umbp):
+class _Plain(Umbp):
     module = plain_pool.__name__
     type_name = plain_pool.PlainConnector.__name__
     worker_type = plain_pool.PlainConnector
@@ -79,7 +81,7 @@ class _Plain(_Umbp):
         super().__init__(round(blocks * plain_pool.USED_SHARE), block_bytes)
 
 
-class _Shared(_Umbp):
+class _Shared(Umbp):
     def __init__(self, blocks: int, block_bytes: int, address: str) -> None:
         # The engines have no weights from which umbp could tell that they are the same.
         options = {"backend": "shared", "address": address, "key_namespace": "hits"}
@@ -91,7 +93,7 @@ class _Shared(_Umbp):
         return options
 
 
-class _Disk(_Umbp):
+class _Disk(Umbp):
     """The disk has the size of the other connectors' pools, and host memory half of it.
 
     Its thread writes in real time, so each step waits for it. Simulated steps would outrun it.
@@ -169,12 +171,12 @@ class _Alone(Played):
 
 
 CONNECTORS: Final[dict[str, Callable[..., Counted]]] = {
-    "umbp": _Umbp,
-    "umbp-lru": partial(_Umbp, eviction_policy="lru"),
-    "umbp-lazy": partial(_Umbp, lazy_offload=True),
+    "umbp": Umbp,
+    "umbp-lru": partial(Umbp, eviction_policy="lru"),
+    "umbp-lazy": partial(Umbp, lazy_offload=True),
     "umbp-plain": _Plain,
     # With the watermarks that a pool of real size has.
-    "umbp-embedded": partial(_Umbp, backend="embedded", high_watermark=0.99, low_watermark=0.98),
+    "umbp-embedded": partial(Umbp, backend="embedded", high_watermark=0.99, low_watermark=0.98),
     "offloading": _Offloading,
     "offloading-answers": partial(_Offloading, offload_prompt_only=False),
     "offloading-arc": partial(_Offloading, offload_prompt_only=False, eviction_policy="arc"),
@@ -183,6 +185,11 @@ CONNECTORS: Final[dict[str, Callable[..., Counted]]] = {
     "none": lambda *_: _Alone(),
 }
 """The connectors whose engines each have a pool of their own. Each takes its number of blocks."""
+
+
+def epoch_at_once() -> contextlib.AbstractContextManager[object]:
+    """Makes a new request's wait for the epoch file take no simulated time, like a transfer."""
+    return mock.patch.object(resets, "_WAIT_S", _PATIENCE_S)
 
 
 @contextlib.contextmanager
@@ -196,8 +203,7 @@ def open_connectors(
     with (
         # Each run has a server or a disk of its own, so that it finds no KV of the run before.
         tempfile.TemporaryDirectory(prefix="umbp-hits-") as folder,
-        # A new request waits for a read of the epoch. That must take no time, like a transfer.
-        mock.patch.object(resets, "_WAIT_S", _PATIENCE_S),
+        epoch_at_once(),
     ):
         if name == "umbp-disk":
             yield [_Disk(blocks, block_bytes, f"{folder}/{n}") for n in range(engine_count)]

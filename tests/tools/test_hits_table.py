@@ -23,12 +23,12 @@ WITH_FAILING_LOADS = """
 import sys
 from benchmarks.hits import table
 table._pretend_gpu()
-from benchmarks.hits.connectors import _Umbp
-def execute(self, metadata, real=_Umbp.execute):
+from benchmarks.hits.connectors import Umbp
+def execute(self, metadata, real=Umbp.execute):
     answers, received = real(self, metadata)
     self.failed = frozenset(received)
     return answers, received
-_Umbp.execute = execute
+Umbp.execute = execute
 sys.exit(table.main(sys.argv[1:]))
 """
 

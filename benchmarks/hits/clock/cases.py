@@ -1,9 +1,11 @@
 # SPDX-License-Identifier: Apache-2.0
 """What a run is: its load, and its contender."""
 
+import math
 from typing import Final
 
 import attrs
+import numpy as np
 
 from benchmarks.hits.balancers import BLIND, STICKY
 from umbp.errors import ConfigError
@@ -13,6 +15,8 @@ PEERS: Final = ("simple", "offloading")
 """vLLM's connectors with their defaults."""
 _TUNED: Final = ("simple-lazy", "offloading-answers", "offloading-arc")
 ALONE: Final = "none"
+WITH_DISK: Final = "umbp"
+"""The connector that can have a disk. The server of ``shared`` does not follow the clock."""
 
 STEP_TOKENS: Final = 8192
 SEQS: Final = 1024
@@ -36,6 +40,39 @@ class Load:
 
 
 @attrs.frozen
+class Disk:
+    """A disk behind each engine's pool. Its text is like ``disk=8:0.5:5``.
+
+    Attributes:
+        size: In times the GPU's KV cache.
+        write_gb_per_s: umbp's limit on writes, which the disk can sustain.
+        read_gb_per_s: The disk's rate.
+    """
+
+    size: float
+    write_gb_per_s: float
+    read_gb_per_s: float
+
+    @classmethod
+    def parse(cls, text: str) -> "Disk":
+        """Reads what follows ``disk=``. Raises ``ConfigError`` unless that is three numbers."""
+        try:
+            numbers = [float(one) for one in text.split(":")]
+        except ValueError:
+            numbers = []
+        if len(numbers) != 3 or not all(0 < one < math.inf for one in numbers):
+            raise ConfigError(
+                f"--connectors has +disk={text}; give its size in times the GPU's KV cache, and "
+                "its GB/s of writes and of reads, such as +disk=8:1:5"
+            )
+        return cls(*numbers)
+
+    def __str__(self) -> str:
+        numbers = (np.format_float_positional(one, trim="-") for one in attrs.astuple(self))
+        return "disk=" + ":".join(numbers)
+
+
+@attrs.frozen
 class Contender:
     """A connector, with vLLM's flags and a balancer. Its text is like ``simple+window+seqs=4``."""
 
@@ -44,6 +81,7 @@ class Contender:
     seqs: int = SEQS
     step: int = STEP_TOKENS
     sticky: bool = False
+    disk: Disk | None = None
 
     @classmethod
     def parse(cls, text: str) -> "Contender":
@@ -51,18 +89,21 @@ class Contender:
         name, *flags = text.split("+")
         if name not in (names := (*OURS, *PEERS, *_TUNED, ALONE)):
             raise ConfigError(f"--connectors has {name!r}; give one of {', '.join(names)}")
-        switches, numbers = {}, {}
+        switches, numbers, disk = {}, {}, None
         for flag in flags:
             key, _, value = flag.partition("=")
             if flag in ("window", STICKY):
                 switches[flag] = True
             elif key in ("seqs", "step") and value.isdecimal() and int(value) > 0:
                 numbers[key] = int(value)
+            elif key == "disk" and name == WITH_DISK:
+                disk = Disk.parse(value)
             else:
                 raise ConfigError(
-                    f"--connectors has +{flag} in {text}; give +window, +seqs=N, +step=N or +sticky"
+                    f"--connectors has +{flag} in {text}; give +window, +seqs=N, +step=N or "
+                    f"+sticky, or +disk=SIZE:WRITE:READ with {WITH_DISK}"
                 )
-        return cls(name, **switches, **numbers)  # type: ignore[arg-type]
+        return cls(name, **switches, **numbers, disk=disk)  # type: ignore[arg-type]
 
     def __str__(self) -> str:
         parts = {
@@ -70,6 +111,7 @@ class Contender:
             f"seqs={self.seqs}": self.seqs != SEQS,
             f"step={self.step}": self.step != STEP_TOKENS,
             STICKY: self.sticky,
+            str(self.disk): self.disk is not None,
         }
         return "+".join([self.connector, *filter(parts.get, parts)])
 
@@ -81,7 +123,7 @@ class Contender:
     @property
     def has_default_flags(self) -> bool:
         """Whether vLLM runs with its own defaults."""
-        return self == Contender(self.connector, sticky=self.sticky)
+        return self == Contender(self.connector, sticky=self.sticky, disk=self.disk)
 
     @property
     def scheduling(self) -> tuple[tuple[str, float], ...]:

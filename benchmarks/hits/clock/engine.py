@@ -17,6 +17,7 @@ import numpy as np
 from vllm.sampling_params import SamplingParams
 from vllm.v1.request import Request, RequestStatus
 
+from benchmarks.hits.clock.disk import TimedDisk
 from benchmarks.hits.clock.jobs import Blocks, Job
 from benchmarks.hits.clock.times import Times
 from benchmarks.hits.connectors import Counted
@@ -63,9 +64,12 @@ class TimedEngine:
         self.next_s = math.inf
         self.failed_loads = 0
         self.jobs: dict[str, Job] = {}
-        self._scheduler, self._connector, self._on_end = scheduler, connector, on_end
+        self._scheduler, self.connector, self._on_end = scheduler, connector, on_end
         self._times, self._blocks = times, blocks
         self._reports: deque[Report] = deque()
+        self.disk = connector if isinstance(connector, TimedDisk) else None
+        # A load from the disk delays no other transfer.
+        self._disk_reports: deque[Report] = deque()
         self._step: _Step | None = None
         self._loads_end_s = self._stores_end_s = 0.0
         self._has_arrival = False
@@ -104,6 +108,8 @@ class TimedEngine:
 
     def act(self, now_s: float) -> None:
         """Ends the last step, and begins the next."""
+        if self.disk is not None:
+            self.disk.pass_time(now_s)
         has_news = self._step is not None and self._complete(self._step, now_s)
         count = len(self.jobs)
         running = list(self._scheduler.running)
@@ -128,7 +134,7 @@ class TimedEngine:
             self.next_s = now_s + (decode_s if jobs else _EMPTY_STEP_S)
         else:
             events = [now_s + max(1, one.tokens_to_event) * decode_s for one in jobs]
-            events += [self._reports[0].due_s] if self._reports else []
+            events += [one[0].due_s for one in (self._reports, self._disk_reports) if one]
             events += [now_s + _TIMERS_S] if self.jobs else []
             self.next_s = max(now_s + _EMPTY_STEP_S, min(events, default=math.inf))
 
@@ -136,6 +142,8 @@ class TimedEngine:
         """Hands vLLM the results of a step. Returns whether a transfer has ended."""
         for job in step.decoding:
             job.reached += (now_s - step.begun_s) / step.decode_s if step.decode_s else 1
+        while self._disk_reports and self._disk_reports[0].due_s <= now_s:
+            self._reports.appendleft(self._disk_reports.popleft())
         open_count = len(self._reports)
         result = take_due(self._reports, now_s)
         self.failed_loads += len(result.failed_recving)
@@ -172,7 +180,7 @@ class TimedEngine:
 
         Returns whether the connector had any work.
         """
-        connector, due_s = self._connector, now_s
+        connector, due_s = self.connector, now_s
         stored, loaded = connector.stored, connector.loaded
         answers, received = connector.execute(output.kv_connector_metadata)
         if not (answers or received):
@@ -184,5 +192,9 @@ class TimedEngine:
         if count := connector.stored - stored:
             self._stores_end_s = max(self._stores_end_s, now_s) + count * block_s
             due_s = max(due_s, self._stores_end_s)
-        self._reports.append(Report(due_s, answers, received, connector.failed))
+        report = Report(due_s, answers, received, connector.failed)
+        if self.disk is not None:
+            report, late = self.disk.split(report)
+            self._disk_reports += late
+        self._reports.append(report)
         return True

@@ -56,7 +56,7 @@ def _parser() -> argparse.ArgumentParser:
     add(
         "--connectors",
         nargs="+",
-        metavar="NAME[+window][+seqs=N][+step=N][+sticky]",
+        metavar="NAME[+window][+seqs=N][+step=N][+sticky][+disk=SIZE:WRITE:READ]",
         help=f"default: {' '.join(_ONE_ENGINE)}; several engines: {' '.join(_SEVERAL_ENGINES)}",
     )
     add("--pools", nargs="+", type=float, default=(2,), help="times the GPU's KV cache")
@@ -161,12 +161,19 @@ def _measure(key: Key, model: "Model", streams: Sequence[Sequence[Row]]) -> Resu
     traffic = Traffic(streams, blocks.hash_tokens, blocks.context_tokens, agents, seed)
     run = AgentRun(traffic.clients(), load.warm_up_s / 2, seed)
     with run.started(model, TIMES[load.family], contender, load.pool, load.engines), settled_heap():
+        disks = [one.disk for one in run.engines if one.disk is not None]
+        run.play(load.warm_up_s)
+        written_bytes = -sum(one.written_bytes for one in disks)
         run.play(end_s)
+        written_bytes += sum(one.written_bytes for one in disks)
     notes = {
         "vllm": importlib.metadata.version("vllm"),
         "cpu_s": round(sum(os.times()[:4]) - begun_s, 1),
         "failed_loads": sum(one.failed_loads for one in run.engines),
+        "stored_blocks": round(sum(one.connector.stored for one in run.engines)),
     }
+    if disks:
+        notes["written_gb_per_s"] = round(written_bytes / 1e9 / load.seconds / load.engines, 4)
     return Result(key, Figures.of(run.jobs, load.warm_up_s, end_s, load.engines), notes)
 
 

@@ -11,11 +11,12 @@ from unittest import mock
 
 from benchmarks.hits.balancers import BALANCERS
 from benchmarks.hits.clock.cases import Contender
+from benchmarks.hits.clock.disk import open_disks
 from benchmarks.hits.clock.engine import TimedEngine
 from benchmarks.hits.clock.jobs import Job
 from benchmarks.hits.clock.models import Model
 from benchmarks.hits.clock.times import Times
-from benchmarks.hits.connectors import open_connectors
+from benchmarks.hits.connectors import Counted, open_connectors
 from benchmarks.hits.engine import _without_bytes
 from benchmarks.hits.trace import Turn
 from umbp.connector import connector as umbp_connector
@@ -40,11 +41,16 @@ class Run:
         """Starts the engines, and closes them in the end."""
         self._balancer = BALANCERS[contender.balancer]()
         on_our_time = functools.partial(open_scheduler_side, clock=lambda: self.now_s)
-        blocks = int(pool * model.block_count)
+        connectors: contextlib.AbstractContextManager[Sequence[Counted]]
+        if contender.disk is None:
+            name, blocks = contender.connector, int(pool * model.block_count)
+            connectors = open_connectors(name, blocks, engine_count, model.block_bytes)
+        else:
+            connectors = open_disks(contender.disk, pool, model, times, engine_count)
         with (
             mock.patch.object(umbp_connector, "open_scheduler_side", on_our_time),
             _without_bytes(),
-            open_connectors(contender.connector, blocks, engine_count, model.block_bytes) as opened,
+            connectors as opened,
             contextlib.ExitStack() as stack,
         ):
             for connector in opened:
