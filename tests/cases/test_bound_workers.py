@@ -7,7 +7,7 @@ import attrs
 import pytest
 from doctor_findings import look
 from fake_host import GIB, healthy_host
-from numa_hosts import H200, add_gpu, add_nodes, use
+from numa_hosts import H200, NODES, add_gpu, add_nodes, use
 from scheduler_rig import model_config
 from vllm.config import KVTransferConfig
 from vllm.engine.arg_utils import EngineArgs
@@ -86,6 +86,25 @@ def test_pools_must_fit_on_the_nodes_of_their_workers(host, configure, caplog, r
     for said in (caplog.text, doctor_says(host, raw, flags)):
         assert ("--numa-bind puts" in said) == (node is not None)
         assert node is None or all(one in said for one in words)
+
+
+@pytest.mark.parametrize(
+    ("raw", "flags", "warns"),
+    [
+        (LARGE, BIND, True),
+        (LARGE, BIND | TP2, False),
+        (LARGE | {"numa_node": 0}, BIND, False),
+        (SHARED, BIND | TP2, True),
+        (SHARED, TP2, False),
+    ],
+)
+def test_huge_pages_must_be_free_on_those_nodes(host, configure, caplog, raw, flags, warns):
+    for place, gib in (("sys/kernel/mm", 600), (f"{NODES}/node0", 300), (f"{NODES}/node1", 300)):
+        for kind in ("nr", "free"):
+            host.write(f"{place}/hugepages/hugepages-2048kB/{kind}_hugepages", 512 * gib)
+    configure(raw := raw | {"use_hugepages": True}, flags)
+    for said in (caplog.text, doctor_says(host, raw, flags)):
+        assert ("node 0, where 300 GiB of huge pages are free" in said) == warns
 
 
 def test_vllm_binds_no_worker_where_numa_policies_are_refused(host, configure, caplog):

@@ -131,7 +131,7 @@ def _in_huge_pages(host: Host, plan: EnginePlan, size_bytes: int, what: str) -> 
         return ok(what)
     if problem := shortage_of_memory(whole_pages(size_bytes), host.root):
         return fail(*problem.split("; ", 1))
-    if danger := limits.danger_of_ceilings(size_bytes, is_huge=True):
+    if danger := _danger_of_place(host, plan, size_bytes, limits, is_huge=True):
         return warn(*danger)
     if (limit := memory_limit(host.root)) and MemoryLimits(*limit).is_tight_after(size_bytes):
         return warn(
@@ -149,9 +149,9 @@ def _may_have_server(plan: EnginePlan) -> bool:
 
 
 def _danger_of_place(
-    host: Host, plan: EnginePlan, size_bytes: int, limits: MemoryLimits
+    host: Host, plan: EnginePlan, size_bytes: int, limits: MemoryLimits, *, is_huge: bool = False
 ) -> tuple[str, str] | None:
-    danger = limits.danger_of_ceilings(size_bytes, plan.option("numa_node"))
+    danger = limits.danger_of_ceilings(size_bytes, plan.option("numa_node"), is_huge=is_huge)
     if danger or not (nodes := _worker_nodes(host, plan)) or host.why_no_numa_policy():
         return danger
     return danger_of_bound_workers(plan.works.backend_options, plan.site, nodes, limits)

@@ -17,6 +17,7 @@ from umbp.backends.sharing.address import (
     Address,
     default_address,
     default_epoch_path,
+    has_default_server,
     parse_address,
 )
 from umbp.backends.sharing.settings import PoolSettings
@@ -109,6 +110,10 @@ class SharedOptions:
         if not self.address or (address := parse_address(self.address)).listener() is None:
             return None
         return PoolSettings.read(address)
+
+    def may_join_server(self) -> bool:
+        """Returns whether a server runs that may be the engine's, and has its memory already."""
+        return self.find_server() is not None if self.address else has_default_server()
 
     @property
     def _absolute_disk_path(self) -> str:

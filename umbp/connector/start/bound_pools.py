@@ -12,11 +12,12 @@ from pathlib import Path
 from typing import Any
 
 from umbp.backends.base import HostSite
-from umbp.backends.host import limits, numa_policy
+from umbp.backends.host import huge_pages, limits, numa_policy
+from umbp.backends.host.amd_driver import AmdDriver
 from umbp.backends.host.options import PoolOptions
 from umbp.backends.sharing.options import SharedOptions
 from umbp.connector.advice import Advice
-from umbp.connector.start.host_pools import new_pool_bytes
+from umbp.connector.start.host_pools import new_pool_bytes, pool_on_host
 from umbp.connector.vllm_compat.numa_bind import worker_nodes
 from umbp.options import format_size
 
@@ -38,23 +39,45 @@ def danger_of_bound_workers(
     options: Any, site: HostSite, nodes: Sequence[int], memory: limits.MemoryLimits
 ) -> Advice | None:
     """Takes the options of any backend, and the node of each worker of this host, in order."""
-    size_bytes = new_pool_bytes(options, site, memory.root or Path("/"))
+    root = memory.root or Path("/")
+    normal_bytes = new_pool_bytes(options, site, root)
+    size_bytes = normal_bytes or _huge_bytes(options, site)
+
+    def room_on(node: int) -> int | None:
+        if normal_bytes:
+            return memory.available_on(node)
+        return huge_pages.free_huge_pages(node, root) * huge_pages.PAGE_BYTES
+
     places = [
         (int(room / share), node, share, room)
-        for node, share in _shares(options, site, nodes).items()
-        if (room := memory.available_on(node)) is not None and size_bytes * share > room
+        for node, share in _shares(options, site, nodes, is_huge=not normal_bytes).items()
+        if (room := room_on(node)) is not None and size_bytes * share > room
     ]
     if not places:
         return None
     most, node, share, room = min(places)
+    there = "of huge pages are free, so the start may fail"
+    if normal_bytes:
+        there, most = "are available, so Linux may kill a worker", limits.advised(most)
     return Advice(
         f"--numa-bind puts up to {format_size(int(size_bytes * share))} of the pools on NUMA node "
-        f"{node}, where {format_size(room)} are available, so Linux may kill a worker",
-        f"remove that flag, or give the pools at most {format_size(limits.advised(most))} in all",
+        f"{node}, where {format_size(room)} {there}",
+        f"remove that flag, or give the pools at most {format_size(most)} in all",
     )
 
 
-def _shares(options: Any, site: HostSite, nodes: Sequence[int]) -> dict[int, Fraction]:
+def _huge_bytes(options: Any, site: HostSite) -> int:
+    """Returns what pools that take no normal memory have yet to take on their workers' nodes."""
+    if isinstance(options, SharedOptions):
+        is_new = options.starts_server and not options.may_join_server()
+    else:
+        is_new = isinstance(options, PoolOptions) and options.numa_node is None
+    return pool_on_host(options, site, AmdDriver()).size_bytes if is_new else 0
+
+
+def _shares(
+    options: Any, site: HostSite, nodes: Sequence[int], *, is_huge: bool
+) -> dict[int, Fraction]:
     """Returns the largest part of this host's pools that each node may get."""
     ranks = sum(len(one.ranks) for one in site.pools) or site.rank_count
     nodes = nodes[: ranks * site.engine_count]
@@ -63,10 +86,10 @@ def _shares(options: Any, site: HostSite, nodes: Sequence[int]) -> dict[int, Fra
         if options.numa_node is not None:
             return {node: Fraction(1) for node in nodes if node == options.numa_node}
         takers = ranks * site.engine_count
-    elif isinstance(options, SharedOptions):
+    elif isinstance(options, SharedOptions) and not is_huge:
         takers = ranks  # The first engine's workers take all pages.
     else:
-        takers = 1  # The server inherits the binding of the worker that starts it.
+        takers = 1  # A server takes all pages, and has the binding of the worker that starts it.
     counts: Counter[int] = Counter()
     for begin in range(0, len(nodes), takers):
         counts |= Counter(nodes[begin : begin + takers])
