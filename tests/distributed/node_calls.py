@@ -6,15 +6,17 @@ import time
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import numpy as np
 from masters import Master
-from peer_calls import NAMESPACE, keep_lookup, keep_pool, lookup, pool, site
+from peer_calls import NAMESPACE, keep_lookup, keep_pool, lookup, pool, site, store
 from peer_process import PATIENCE_S
 from waiting import until
 
 from umbp.backends.base import LookupAnswer, LookupQuestion, SchedulerSite
 from umbp.backends.distributed import DistributedBackend, DistributedPool
+from umbp.backends.mori.client import MoriClient
 from umbp.backends.mori.library import load_mori
 from umbp.backends.mori.lookup import MoriLookup
 from umbp.backends.mori.master.node import READ_LEASE_MS
@@ -71,6 +73,16 @@ def capacity_bytes() -> int:
     """Returns how large the pool is."""
     size: int = pool().stats().capacity_bytes
     return size
+
+
+def reports_after_a_refused_store() -> int:
+    """Returns how often the node reports to the master if MORI refuses all puts of a store."""
+    with (
+        mock.patch.object(MoriClient, "_put", side_effect=lambda *given: given[-1]),
+        mock.patch.object(MoriClient, "publish") as publish,
+    ):
+        assert store({"a": 0}).failed_keys
+    return publish.call_count
 
 
 def until_marked() -> None:

@@ -224,13 +224,19 @@ def test_a_full_pool_refuses_stores_until_the_master_s_next_sweep(
     content = peer.run(peer_calls.fill, {0: 1})
     names = [f"n{index}" for index in range(13)]
     outcomes = [peer.run(peer_calls.store, {name: 0}).outcome for name in names]
-    # From MORI 1.2.5 on, a node evicts by itself.
-    is_refused = peer.run(node_calls.mori_version) == "1.2.4"
-    assert outcomes == [DONE] * 12 + [FAILED if is_refused else DONE]
+    assert outcomes[:12] == [DONE] * 12
+    # From MORI 1.2.5 on, a node evicts by itself, which the master may not have heard yet.
+    assert outcomes[12] is FAILED or peer.run(node_calls.mori_version) != "1.2.4"
     peer.run(peer_calls.until_done, "store", {names[-1]: 0})
     peer.run(peer_calls.wipe)
     assert peer.run(peer_calls.load, {names[-1]: 5}).outcome is DONE
     assert peer.run(peer_calls.read, 5) == content[0]
+
+
+def test_a_refused_store_makes_the_node_report_at_once(peer: PeerProcess, master: Master) -> None:
+    """Otherwise, a master that has last seen the node full refuses until the next heartbeat."""
+    peer.run(node_calls.open_pool, master.options)
+    assert peer.run(node_calls.reports_after_a_refused_store) == 1
 
 
 def test_an_engine_does_not_start_without_a_master(peer: PeerProcess, master: Master) -> None:

@@ -199,10 +199,10 @@ class DistributedPool(ClientPool):
         except BackendUnavailable as error:
             return JobResult(job.job_id, TransferOutcome.NOT_ATTEMPTED, reason=str(error))
         result = super()._run(kind, job)
+        # Also after a failure: the master refuses all puts until it hears that this node has room.
+        linked.client.publish()
         if len(result.failed_keys) == job.object_count:
             self._link.check_server(linked)
-        else:
-            linked.client.publish()
         return result
 
 
