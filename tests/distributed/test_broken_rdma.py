@@ -13,6 +13,7 @@ from bad_wire import bad_wire
 from masters import Master, free_port
 from network import RDMA_PORT, Network, rdma_environment, require_hosts
 from peer_process import PeerProcess
+from ports import EVERYWHERE, open_ports
 from waiting import until
 
 from umbp.backends.base import TransferOutcome
@@ -80,6 +81,17 @@ def test_both_nodes_recover_from_each_break_and_keep_their_pools(pair):
     reader.run(spare_calls.register_again)
     assert loads_right(pair, reader, THEIRS)
     assert loads_right(pair, keeper, {"more10": 10})
+
+
+def test_a_node_and_its_spare_open_only_the_ports_that_the_manual_lists(pair):
+    def hosts():
+        found = open_ports(pair.reader.process_id)
+        return sorted(host for host, port in found if port != RDMA_PORT)
+
+    io_engine_host = pair.network.hosts[0].address
+    assert hosts() == [io_engine_host, EVERYWHERE]
+    pair.reader.run(spare_calls.replace_spare)
+    assert hosts() == [io_engine_host, io_engine_host, EVERYWHERE]
 
 
 @pytest.mark.parametrize("fault", [None, signal.SIGKILL])

@@ -16,6 +16,7 @@ import pytest
 from lookup_ranks import wait_until
 from masters import CAPACITY_BYTES, Master, free_port
 from peer_process import PATIENCE_S, PeerProcess
+from ports import EVERYWHERE, open_ports
 
 from umbp.backends.base import TransferOutcome
 from umbp.backends.mori.master.address import MasterAddress, Presence
@@ -52,7 +53,7 @@ def test_it_lists_objects_until_it_is_told_to_stop(
     for line in process.stdout:
         if "Ctrl-C ends it" in line:
             break
-    found = re.search(rf"process (\d+) lists objects at {address}, metrics at port \d+", line)
+    found = re.search(rf"process (\d+) lists objects at {address}, metrics at port (\d+)", line)
     assert found is not None, line
     environment = Path(f"/proc/{found[1]}/environ").read_bytes().split(b"\0")
     assert b"UMBP_ROUTE_PUT_NODE_AFFINITY=local" in environment
@@ -60,10 +61,16 @@ def test_it_lists_objects_until_it_is_told_to_stop(
         "master_address": str(address),
         "trust_network": True,
         "capacity_bytes": CAPACITY_BYTES,
+        "peer_service_port": free_port(),
     }
     peer.run(node_calls.open_pool, options)
     peer.run(peer_calls.fill, {0: 1})
     assert peer.run(peer_calls.store, {"a": 0}).outcome is TransferOutcome.DONE
+    peer.run(node_calls.open_lookup, options)
+    # docs/security.md lists these.
+    assert not open_ports(process.pid)
+    assert open_ports(int(found[1])) == {(address.host, address.port), (EVERYWHERE, int(found[2]))}
+    assert open_ports(peer.process_id) == {(EVERYWHERE, options["peer_service_port"])}
 
     process.send_signal(signal.SIGTERM)
     process.communicate(timeout=PATIENCE_S)

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from umbp.backends.mori import install
+from umbp.backends.mori.library import load_mori
 from umbp.cli.main import main
 
 pytestmark = pytest.mark.mori
@@ -48,7 +49,8 @@ def test_everything_that_is_missing_is_listed_at_once(other_libraries, monkeypat
     command = capsys.readouterr().out.splitlines()[1]
     assert "apt-get install gcc libc6-dev" in command
     assert "hip" not in command
-    for stem in ("libgrpc++", "libprotobuf", "libpci"):
+    # MORI 1.2.5 needs no libpci, which the environment may have fetched for an earlier release.
+    for stem in ("libgrpc++", "libprotobuf", *["libpci"] * (load_mori().version == "1.2.4")):
         is_fetched = any(list(Path(one).glob(f"{stem}.so.*")) for one in other_libraries)
         assert (stem in command) == is_fetched
 

@@ -18,9 +18,11 @@ import pytest
 from lookup_ranks import wait_until
 from mapped_memory import shared_memory
 from peers import PATIENCE_S, SHARING, Peer, Server
+from ports import EVERYWHERE, free_port, open_ports
 from reserved_pages import PAGE, count, huge_mappings, reserved_pages
 
 from umbp.backends.base import TransferOutcome
+from umbp.backends.mori.library import load_mori
 from umbp.backends.mori.server.address import ServerAddress, parse_address
 from umbp.backends.mori.server.facts import ServerFacts
 
@@ -91,6 +93,9 @@ def test_umbp_serve_serves_until_it_is_told_to_stop(
     peer.run(peer_pool.open_pool, options)
     assert peer.run(peer_calls.store, {"a": 0}).outcome is DONE
     assert shared_memory(server_id)
+    assert ServerFacts.read(address).socket_ns == address.path.stat().st_mtime_ns
+    peer.run(peer_pool.open_lookup, options)
+    assert not any(map(open_ports, (process.pid, server_id, peer.process_id)))
     peer.kill()
     wait_until(lambda: not shared_memory(server_id))
 
@@ -104,6 +109,13 @@ def test_umbp_serve_serves_until_it_is_told_to_stop(
     assert process.returncode == 0
     wait_until_gone(server_id)
     assert not any(path.exists() for path in address.socket_files)
+
+
+def test_the_server_opens_the_metrics_port_that_its_user_names(start_server, monkeypatch):
+    monkeypatch.setenv("UMBP_STANDALONE_METRICS_PORT", str(port := free_port()))
+    process_id = start_server().address.listener()
+    expected = set() if load_mori().version == "1.2.4" else {(EVERYWHERE, port)}
+    wait_until(lambda: open_ports(process_id) == expected)
 
 
 @pytest.mark.privileged
@@ -173,6 +185,8 @@ def test_the_first_engine_starts_the_server_and_it_outlives_all(
     assert server_id
     environment = Path(f"/proc/{server_id}/environ").read_bytes().split(b"\0")
     assert b"UMBP_DRAM_READ_LEASE_MS=2000" in environment
+    assert ServerFacts.read(address).socket_ns == address.path.stat().st_mtime_ns
+    assert not open_ports(server_id)
     engines[0].run(peer_calls.fill, {0: 1})
     assert engines[0].run(peer_calls.store, {"a": 0}).outcome is DONE
     engines[0].end()

@@ -13,6 +13,7 @@ umbp handles these faults:
   worker then registers KV memory again (``umbp.backends.mori.server.link``).
 * If a worker dies, another process frees its memory (``umbp.backends.mori.server.client_ids``).
 * If a read takes ``read_lease_ms`` or longer, MORI may return wrong bytes. The load then fails.
+* If a put stalls in MORI 1.2.5, umbp ends the server (``umbp.backends.mori.server.stalled_puts``).
 """
 
 import contextlib
@@ -43,13 +44,14 @@ from umbp.backends.mori.columns import GroupColumns, group_columns
 from umbp.backends.mori.library import MoriLibrary, hip_device_count, load_mori
 from umbp.backends.mori.link import LinkedClient
 from umbp.backends.mori.lookup import MoriLookup
+from umbp.backends.mori.master.watch import Watch
 from umbp.backends.mori.options import DEVICE_TYPES, MoriBackend, require_device
 from umbp.backends.mori.pool import RefreshingPool
 from umbp.backends.mori.probe import prove_server_transfers
 from umbp.backends.mori.refresh import LeaseBudget
 from umbp.backends.mori.server.address import ServerAddress
 from umbp.backends.mori.server.client_ids import ClientId, release_dead_clients
-from umbp.backends.mori.server.facts import ServerFacts
+from umbp.backends.mori.server.facts import DEFAULT_CAPACITY_BYTES, ServerFacts
 from umbp.backends.mori.server.link import MoriLink
 from umbp.backends.mori.server.options import StandaloneOptions
 from umbp.backends.mori.server.process import (
@@ -59,6 +61,7 @@ from umbp.backends.mori.server.process import (
     server_read_lease_ms,
     wait_until_listening,
 )
+from umbp.backends.mori.server.stalled_puts import StalledPuts, runs_puts_alone
 from umbp.backends.mori.transfers import Transfers, move_job, open_transfers
 from umbp.backends.shared_epoch import SharedEpoch
 from umbp.errors import BackendError, BackendUnavailable, ConfigError
@@ -98,7 +101,10 @@ class StandalonePool(RefreshingPool):
         self._client_id = ClientId(self._address)
         self._facts = ServerFacts()
         self._budget = LeaseBudget(0, 0, site)
+        self._size_problem: tuple[str, str] | None = None
         self._link = MoriLink(self._address, self._connect, self._share)
+        self._stalled_puts = StalledPuts(self._address, self._harmful_put_begun_s)
+        self._watch = Watch()
 
     def register(self, memory: KVMemory) -> None:
         """Gives the server access to KV memory. The first call also tests a transfer."""
@@ -119,6 +125,7 @@ class StandalonePool(RefreshingPool):
             # The next job gives the server access, so an engine can wake up without its server.
             self._link.prepare_again()
             return
+        self._watch.start(self._stalled_puts.check, "keep a stalled store from damaging other KV")
         try:
             release_dead_clients(self._address)
         except BackendUnavailable as error:
@@ -163,8 +170,13 @@ class StandalonePool(RefreshingPool):
         return self._link.client().client.contains(shared_names(keys))
 
     def stats(self) -> PoolStats:
-        """Returns this rank's share of option ``capacity_bytes``. Does not ask the server."""
-        return PoolStats((self._options.capacity_bytes or 0) // self._site.rank_count)
+        """Returns this rank's share of the last server's pool, or 0. Does not ask the server."""
+        # The shares of all ranks add up to the whole.
+        return PoolStats((self._pool_bytes + self._site.rank) // self._site.rank_count)
+
+    @property
+    def _pool_bytes(self) -> int:
+        return self._facts.capacity_bytes or self._options.capacity_bytes or 0
 
     def close(self, timeout_s: float) -> None:
         """Ends the server's access to memory, and the connection. Objects stay in the server."""
@@ -176,6 +188,9 @@ class StandalonePool(RefreshingPool):
             is_clean = self._take_back(min(left_s, _RECONNECT_TIMEOUT_MS / 1000))
         else:
             logger.warning("a transfer still runs; its KV memory stays allocated")
+            with contextlib.suppress(OSError):
+                self._stalled_puts.check_last()
+        self._watch.close()
         self._link.close()
         self._client_id.give_up(is_clean=is_clean)
 
@@ -189,10 +204,16 @@ class StandalonePool(RefreshingPool):
     def _connect(self, address: str) -> MoriClient:
         # A new server may have other settings.
         self._facts = facts = ServerFacts.read(self._address)
+        problem = self._options.size_problem(facts)
+        if problem and problem != self._size_problem and self._site.rank == 0:
+            logger.warning("%s; %s", *problem)
+        self._size_problem = problem
         own_ms = self._options.read_lease_ms
         server_ms = server_read_lease_ms(self._address)
         self._budget = LeaseBudget(
-            facts.capacity_bytes, server_ms or facts.read_lease_ms or own_ms, self._site
+            self._pool_bytes or DEFAULT_CAPACITY_BYTES,
+            server_ms or facts.read_lease_ms or own_ms,
+            self._site,
         )
         return self._client_id.claim(
             lambda: MoriClient(
@@ -203,6 +224,13 @@ class StandalonePool(RefreshingPool):
                 read_lease_ms=min(own_ms, server_ms or own_ms),
             )
         )
+
+    def _harmful_put_begun_s(self) -> float | None:
+        """A server that umbp has not started counts as one of this worker's release of MORI."""
+        client = self._link.current
+        if client is None or runs_puts_alone(self._facts.mori_version or self._library.version):
+            return None
+        return client.put_begun_s
 
     def _share(self, client: MoriClient) -> None:
         """Gives the server access to all memory that transfers and refreshes use."""
@@ -320,7 +348,7 @@ class StandaloneBackend(MoriBackend, SharedBackend):
 
     @classmethod
     def restorable_bytes(cls, options: StandaloneOptions, rank_count: int) -> int:
-        return options.capacity_bytes or 0
+        return options.pool_bytes()
 
     @classmethod
     def open_worker(cls, options: StandaloneOptions, site: WorkerSite) -> StandalonePool:

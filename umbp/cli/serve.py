@@ -285,10 +285,12 @@ def _run_server(settings: "ServerSettings", log_path: Path | None, startup_timeo
     from umbp.backends.mori.library import load_mori
     from umbp.backends.mori.server import process
     from umbp.backends.mori.server.client_ids import release_dead_clients
+    from umbp.backends.mori.server.facts import ServerFacts
 
     def await_ready(server: "ChildProcess") -> None:
         give_up_s = time.monotonic() + startup_timeout_ms / 1000
         process.wait_until_listening(settings.address, give_up_s, server.require_running)
+        ServerFacts.bind(settings.address)
         remaining_ms = max(1000, int((give_up_s - time.monotonic()) * 1000))
         process.shake_hands(load_mori(), settings.address, remaining_ms)
 

@@ -25,7 +25,7 @@ from umbp.backends.copying.torch_rows import TorchRows
 from umbp.backends.host.options import PoolOptions
 from umbp.backends.layered import Cut, PinObjects
 from umbp.backends.mori.options import MoriBackend
-from umbp.backends.mori.server.facts import ServerFacts
+from umbp.backends.mori.server.facts import DEFAULT_CAPACITY_BYTES
 from umbp.backends.mori.server.options import StandaloneOptions
 from umbp.backends.mori.server.process import ServerProcess, ServerSettings
 from umbp.backends.sharing.options import SharedOptions
@@ -183,7 +183,7 @@ def _block_count(options: Any, device: torch.device) -> int:
     """Returns how many blocks to copy. They take at most a quarter of a running server's pool."""
     count = _BLOCKS[device.type]
     if isinstance(options, StandaloneOptions):
-        room_bytes = ServerFacts.read(options.server_address()).capacity_bytes // 4
+        room_bytes = (options.pool_bytes() or DEFAULT_CAPACITY_BYTES) // 4
         count = min(count, room_bytes // (2 * _ROUNDS * BLOCK_BYTES))
     return max(1, count)
 
@@ -197,19 +197,22 @@ def _with_small_pool(options: Any, kv: RandomKV, stack: contextlib.ExitStack) ->
         # A running server would keep the sizes of these blocks, and then refuse every model.
         folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="umbp-"))
         return attrs.evolve(options, address=f"unix://{folder}/s.sock", capacity_bytes=size_bytes)
-    if not (isinstance(options, StandaloneOptions) and options.auto_start):
+    if not isinstance(options, StandaloneOptions):
         return options
-    options = attrs.evolve(options, auto_start=False, capacity_bytes=None)
-    if options.server_address().listener() is None:
+    if options.auto_start and options.server_address().listener() is None:
         folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="umbp-"))
-        options = attrs.evolve(options, address=f"unix://{folder}/s.grpc.sock")
+        options = attrs.evolve(
+            options, address=f"unix://{folder}/s.grpc.sock", capacity_bytes=size_bytes
+        )
         settings = ServerSettings(
             address=options.server_address(),
             capacity_bytes=size_bytes,
             read_lease_ms=options.read_lease_ms,
         )
         stack.callback(ServerProcess(settings, Path(folder, "log")).stop)
-    return options
+    # The check of the server says what is wrong with its size.
+    known_bytes = options.pool_bytes() or DEFAULT_CAPACITY_BYTES
+    return attrs.evolve(options, auto_start=False, capacity_bytes=known_bytes)
 
 
 def _print(finding: Finding) -> None:

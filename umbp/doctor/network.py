@@ -6,7 +6,14 @@ from typing import Final
 from umbp.backends.lookup.sockets import socket_path
 from umbp.backends.mori.master.address import PORT_MAX, Presence
 from umbp.backends.mori.master.options import DistributedOptions
+from umbp.backends.mori.pages import SERVER_ROOM
 from umbp.backends.mori.server.address import how_to_start
+from umbp.backends.mori.server.facts import (
+    CAPACITY_VARIABLE,
+    LOW_WATERMARK_VARIABLE,
+    ServerFacts,
+    server_variables,
+)
 from umbp.backends.mori.server.options import StandaloneOptions
 from umbp.backends.sharing.options import SharedOptions
 from umbp.connector.start.config import ENGINE_DIGITS
@@ -17,6 +24,7 @@ from umbp.doctor.plan import EnginePlan
 from umbp.doctor.probe import RDMA
 from umbp.errors import BackendUnavailable, ConfigError
 from umbp.keys import NAMESPACE_BYTES
+from umbp.options import format_size
 from umbp.private_files import check_private_directory
 from umbp.shell import shell_word
 
@@ -116,11 +124,27 @@ def server(_: Host, plan: EnginePlan) -> Finding:
     else:
         listener = address.listener()
     if listener is not None:
-        who = f"process {listener}" if listener else "a process"
-        return ok(f"{who} listens at {address}")
+        return _running_server(options, f"process {listener}" if listener else "a process")
     if options.auto_start:
         return ok(f"none at {address}: the engine starts one")
     return fail(f"no server listens at {address}", how_to_start(address))
+
+
+def _running_server(options: StandaloneOptions, who: str) -> Finding:
+    address = options.server_address()
+    if problem := options.size_problem(ServerFacts.read(address)):
+        return warn(*problem)
+    size_bytes = options.pool_bytes()
+    what = f"{who} listens at {address}, with a pool of {format_size(size_bytes)}"
+    variables = server_variables(address) or {}
+    if CAPACITY_VARIABLE in variables and LOW_WATERMARK_VARIABLE not in variables:
+        high, low = SERVER_ROOM.watermarks(size_bytes)
+        return warn(
+            f"{what}, of which MORI's default watermarks leave up to 30 % empty",
+            f"start it with UMBP_DRAM_HIGH_WM={high} {LOW_WATERMARK_VARIABLE}={low}, or with "
+            "`umbp serve standalone`",
+        )
+    return ok(what)
 
 
 def lookup_sockets(host: Host, plan: EnginePlan) -> Finding:

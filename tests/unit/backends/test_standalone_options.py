@@ -29,10 +29,6 @@ def test_it_is_a_backend_whose_pool_is_elsewhere() -> None:
     ("raw", "words"),
     [
         ({"total_capacity_bytes": 1}, "no option 'total_capacity_bytes'; did you mean"),
-        (
-            {"capacity_bytes": 5},
-            "option capacity_bytes is 5 bytes, but the server's pool has the size",
-        ),
         ({"auto_start": True}, "auto_start is true and needs option capacity_bytes"),
         ({"address": "tcp://host:1"}, "option address is 'tcp://host:1', expected unix:///"),
         ({"prefault": True}, "no option 'prefault'"),
@@ -87,7 +83,17 @@ def test_a_server_s_environment_is_made_of_its_settings() -> None:
         "UMBP_DRAM_READ_LEASE_MS": "5000",
         "UMBP_EMBEDDED_DRAM_PAGE_SIZE": "4096",
         "UMBP_SSD_ENABLED": "0",
+        "UMBP_STANDALONE_METRICS_PORT": "0",
     }
     plain = server_environment(SETTINGS, {}, [])
     assert "UMBP_EMBEDDED_DRAM_PAGE_SIZE" not in plain
     assert plain["LD_LIBRARY_PATH"] == ""
+
+
+@pytest.mark.parametrize(
+    ("given", "port"), [("9100", "9100"), ("0", "0"), ("", "0"), ("on", "0"), ("70000", "0")]
+)
+def test_a_server_has_a_metrics_port_only_if_the_user_names_one(given, port, caplog):
+    name = "UMBP_STANDALONE_METRICS_PORT"
+    assert server_environment(SETTINGS, {name: given}, [])[name] == port
+    assert (name in caplog.text) == (given != port)

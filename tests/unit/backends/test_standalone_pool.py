@@ -21,6 +21,7 @@ from umbp.backends.base import (
 from umbp.backends.job_runner import TransferKind
 from umbp.backends.mori.client import Moved
 from umbp.backends.mori.columns import group_columns
+from umbp.backends.mori.server import facts
 from umbp.backends.mori.server import process as mori_server
 from umbp.backends.mori.server.address import ServerAddress
 from umbp.backends.mori.server.options import StandaloneOptions
@@ -176,7 +177,32 @@ def test_the_lease_of_a_server_is_read_from_its_environment(
     answers = []
     for process in ("lease", "zero", "none", 0, None):
         (tmp_path / "environ").write_bytes(content.get(str(process), b"B=2\0"))
+        (tmp_path / "comm").write_text("another program")
         monkeypatch.setattr(ServerAddress, "listener", lambda _, process=process: process)
-        monkeypatch.setattr(mori_server, "Path", lambda _: tmp_path / "environ")
+        monkeypatch.setattr(facts, "Path", lambda *_: tmp_path)
         answers.append(mori_server.server_read_lease_ms(address))
     assert answers == [70, 500, 500, None, None]
+
+
+def test_the_shares_of_the_ranks_add_up_to_the_pool() -> None:
+    options = StandaloneOptions(address=ADDRESS, capacity_bytes=1 << 30)
+    sites = [attrs.evolve(site(), rank=rank, rank_count=6) for rank in range(6)]
+    pools = [StandalonePool(options, one, library=None) for one in sites]  # type: ignore[arg-type]
+    assert sum(pool.stats().capacity_bytes for pool in pools) == 1 << 30
+
+
+@pytest.mark.parametrize(
+    ("variables", "size"),
+    [
+        ({}, 1000),
+        ({"UMBP_DISTRIBUTED_MEDIUM": "DRAM"}, 1000),
+        ({"UMBP_DISTRIBUTED_MEDIUM": "SSD"}, 0),
+        ({"UMBP_BACKEND_POLICY": "tiers.json"}, 0),
+        ({"UMBP_DRAM_CAPACITY": "8GiB"}, 0),
+    ],
+)
+def test_only_a_plain_pool_has_a_known_size(monkeypatch, variables, size):
+    found = {"UMBP_DRAM_CAPACITY": "1000"} | variables
+    monkeypatch.setattr(facts, "server_variables", lambda _: found)
+    address = ServerAddress(Path("/run/umbp/s.grpc.sock"))
+    assert facts.ServerFacts.read(address).capacity_bytes == size

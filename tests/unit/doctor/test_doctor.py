@@ -394,7 +394,9 @@ def test_server(host: FakeHost, tmp_path: Path) -> None:
         listener.bind(str(path))
         assert_found(found("server", host, config), "fail", "no server listens")
         listener.listen()
-        assert_found(found("server", host, config), "ok", f"process {os.getpid()} listens")
+        assert_found(found("server", host, config), "warn", "is unknown", "option capacity_bytes")
+        sized = found("server", host, config | {"capacity_bytes": GIB})
+        assert_found(sized, "ok", f"process {os.getpid()} listens", "a pool of 1 GiB")
     folder.chmod(0o755)
     assert_found(found("server", host, config), "fail", "has mode 0755 and must have 0700")
 

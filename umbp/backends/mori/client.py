@@ -20,6 +20,7 @@ We found these problems by running MORI's wheel:
   objects. So in a private pool, umbp never runs puts and gets at the same time. In a shared pool,
   other processes may put at any time, so umbp makes small gets, and counts slow gets as failed.
   Between nodes, that is not enough, and checksums decide (``umbp.backends.mori.master.checksums``).
+* A put that stalls in a server can damage other objects (``mori.server.stalled_puts``).
 * If a client uses a standalone server, the client's destructor calls the server without a timeout,
   and holds the GIL. So umbp never destroys such a client, and leaks about 16 KiB for each.
 * If a process with a client forks, the child process hangs in the client's destructor when it
@@ -147,6 +148,9 @@ class MoriClient:
             client, check that the master answers. MORI's constructor and destructor wait for the
             master without a timeout, and hold the GIL. ``abandon`` runs no destructor.
         owner: See ``shared_names``.
+
+    Attributes:
+        put_begun_s: When the running put began, or None.
     """
 
     def __init__(  # noqa: PLR0913 - keyword-only
@@ -169,6 +173,7 @@ class MoriClient:
         self._clock = clock
         self._turns = SharedLock()
         self._sink: MemoryRegion | None = None
+        self.put_begun_s: float | None = None
         try:
             self._native: Any = library.client_type(config)
         except RuntimeError as error:
@@ -349,13 +354,17 @@ class MoriClient:
             # longer before each later retry, because MORI 1.2.5 evicts on its own thread.
             if attempt > 1:
                 time.sleep(EVICTION_WAIT_S * 2 ** (attempt - 2))
-            answers = self._client().batch_put_ranges_from_ptr(
-                [names[index] for index in indices],
-                [columns.object_bytes] * len(indices),
-                columns.pointers(block_ids[list(indices)]),
-                columns.lengths(len(indices)),
-                columns.offsets(len(indices)),
-            )
+            self.put_begun_s = self._clock()
+            try:
+                answers = self._client().batch_put_ranges_from_ptr(
+                    [names[index] for index in indices],
+                    [columns.object_bytes] * len(indices),
+                    columns.pointers(block_ids[list(indices)]),
+                    columns.lengths(len(indices)),
+                    columns.offsets(len(indices)),
+                )
+            finally:
+                self.put_begun_s = None
             indices = _refused(indices, answers)
         if indices and self._read_lease_s is not None:
             indices = self._absent(names, indices)

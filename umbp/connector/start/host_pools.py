@@ -130,10 +130,11 @@ def _of_standalone(options: StandaloneOptions) -> PoolOnHost:
     from umbp.backends.mori.server.process import inherits_huge_pages  # Few engines need MORI.
 
     address, how = options.server_address(), "run `umbp serve standalone` with --use-hugepages"
-    if options.capacity_bytes and address.listener() is None:
-        return PoolOnHost(options.capacity_bytes, "" if inherits_huge_pages() else how)
-    facts = ServerFacts.read(address)
-    return PoolOnHost(facts.capacity_bytes, "" if facts.use_hugepages else how)
+    if options.auto_start and address.listener() is None:
+        is_huge = inherits_huge_pages()
+    else:
+        is_huge = ServerFacts.read(address).use_hugepages
+    return PoolOnHost(options.pool_bytes(), "" if is_huge else how)
 
 
 def new_pool_bytes(options: Any, site: HostSite, root: Path = Path("/")) -> int:
@@ -147,7 +148,7 @@ def new_pool_bytes(options: Any, site: HostSite, root: Path = Path("/")) -> int:
         may_run = options.find_server() is not None if options.address else has_default_server()
         return 0 if may_run or own.gets_huge_pages(root) else own.capacity_bytes
     if isinstance(options, StandaloneOptions) and options.server_address().listener() is None:
-        return 0 if inherits_huge_pages() else options.capacity_bytes or 0
+        return 0 if inherits_huge_pages() or not options.auto_start else options.capacity_bytes or 0
     return 0
 
 
@@ -186,8 +187,6 @@ def small_lasting_pool(
     ):
         return None
     size_bytes = backend.restorable_bytes(options, config.rank_count)
-    if isinstance(options, StandaloneOptions):
-        size_bytes = _of_standalone(options).size_bytes
     engines = host_engines(vllm_config) if backend.pool_in_server else 1
     if not 0 < size_bytes <= engines * gpu_bytes or gpu_memory.is_integrated(vllm_config):
         return None

@@ -214,7 +214,8 @@ def test_a_store_waits_only_for_a_round_that_ends_in_time(
 def test_a_store_stops_waiting_once_that_is_of_no_use(stepped, begin_store, what):
     stepped.submit("A", 100)
     stepped.next()
-    assert still_waits(store := begin_store())
+    store = begin_store()
+    assert still_waits(store)
     if what == "grows":
         stepped.submit("B", 5000)
     else:
@@ -229,6 +230,7 @@ def test_one_pause_does_not_make_later_rounds_look_long(stepped, begin_store):
     stepped.submit("A", 100)
     stepped.end(5000)
     stepped.next()
-    assert still_waits(store := begin_store())
+    store = begin_store()
+    assert still_waits(store)
     stepped.end(100)
     store.result(PATIENCE_S)

@@ -1,7 +1,14 @@
 # SPDX-License-Identifier: Apache-2.0
-"""What workers need to know about a server, but cannot ask it. A file beside the socket has it."""
+"""What workers need to know about a server, but cannot ask it.
+
+If umbp starts the server, a file beside the socket has these facts. The environment of any other
+server has some of them, but only processes of the same container can read it.
+"""
 
 import contextlib
+import os
+from collections.abc import Mapping
+from pathlib import Path
 from typing import Final
 
 import attrs
@@ -9,22 +16,34 @@ import msgspec
 
 from umbp.backends.mori.library import hip_bus_ids
 from umbp.backends.mori.server.address import ServerAddress
+from umbp.private_files import replace_file
 
 SUFFIX: Final = ".json"
+PROGRAM: Final = "umbp_standalone_server"
+CAPACITY_VARIABLE: Final = "UMBP_DRAM_CAPACITY"
+HUGE_PAGES_VARIABLE: Final = "UMBP_DRAM_USE_HUGEPAGES"
+LOW_WATERMARK_VARIABLE: Final = "UMBP_DRAM_LOW_WM"
+
+DEFAULT_CAPACITY_BYTES: Final = 4 << 30
+"""MORI's default. umbp also limits its use of a pool of unknown size as if it were this large."""
 
 
 @attrs.frozen
 class ServerFacts:
-    """The defaults stand for a server that umbp has not started.
+    """The defaults stand for a server of which nothing is known.
 
     Attributes:
+        capacity_bytes: The size of the pool. 0 if unknown.
         gpus: PCI addresses of the server's GPUs, in the order of their numbers. None if unknown.
+        socket_ns: When the server created its socket. None until it has, and before umbp 0.14.
     """
 
-    capacity_bytes: int = 4 << 30
+    capacity_bytes: int = 0
     read_lease_ms: int | None = None
     gpus: tuple[str, ...] | None = None
     use_hugepages: bool = False
+    mori_version: str = ""
+    socket_ns: int | None = None
 
     def has_gpu(self, index: int) -> bool:
         """Returns whether the server is known to have this process's GPU under the same number.
@@ -37,11 +56,66 @@ class ServerFacts:
     def write(self, address: ServerAddress) -> None:
         """Call this before the server listens. Workers can do without the file."""
         with contextlib.suppress(OSError):
-            address.beside(SUFFIX).write_bytes(msgspec.json.encode(self))
+            replace_file(address.beside(SUFFIX), msgspec.json.encode(self).decode())
+
+    @classmethod
+    def bind(cls, address: ServerAddress) -> None:
+        """Ties the file to the server that now listens, because a crash leaves the file behind."""
+        attrs.evolve(cls._from_file(address), socket_ns=_socket_ns(address)).write(address)
 
     @classmethod
     def read(cls, address: ServerAddress) -> "ServerFacts":
+        """Returns what is known of the server at this address."""
+        written, variables = cls._from_file(address), server_variables(address) or {}
+        size = _capacity_bytes(variables)
+        if CAPACITY_VARIABLE not in variables or size == written.capacity_bytes:
+            return written
+        return cls(size, use_hugepages=asks_for_huge_pages(variables))
+
+    @classmethod
+    def _from_file(cls, address: ServerAddress) -> "ServerFacts":
         try:
-            return msgspec.json.decode(address.beside(SUFFIX).read_bytes(), type=cls)
+            found = msgspec.json.decode(address.beside(SUFFIX).read_bytes(), type=cls)
         except (OSError, msgspec.DecodeError):
             return cls()
+        return found if found.socket_ns in (None, _socket_ns(address)) else cls()
+
+
+def server_variables(address: ServerAddress) -> dict[str, str] | None:
+    """Returns the environment of the process that listens, or None if it is not visible here.
+
+    If that is MORI's program, the result always has ``CAPACITY_VARIABLE``.
+    """
+    if not (process_id := address.listener()):
+        return None
+    process = Path("/proc", str(process_id))
+    try:
+        name, content = (process / "comm").read_bytes(), (process / "environ").read_bytes()
+    except OSError:
+        return None
+    entries = [entry.partition("=") for entry in os.fsdecode(content).split("\0")]
+    variables = {variable: value for variable, _, value in entries}
+    if os.fsdecode(name).strip() == PROGRAM[:15]:  # Linux keeps so much of a program's name.
+        variables.setdefault(CAPACITY_VARIABLE, str(DEFAULT_CAPACITY_BYTES))
+    return variables
+
+
+def asks_for_huge_pages(variables: Mapping[str, str]) -> bool:
+    """Returns whether a server with this environment tries to get huge pages."""
+    return variables.get(HUGE_PAGES_VARIABLE, "").lower() in ("1", "true", "yes", "on")
+
+
+def _capacity_bytes(variables: Mapping[str, str]) -> int:
+    """Returns 0 unless the variables give the server one pool in host memory, of a clear size."""
+    medium = variables.get("UMBP_DISTRIBUTED_MEDIUM") or "DRAM"
+    if variables.get("UMBP_BACKEND_POLICY") or medium.upper() != "DRAM":
+        return 0
+    text = variables.get(CAPACITY_VARIABLE, "")
+    return int(text) if text.isascii() and text.isdecimal() else 0
+
+
+def _socket_ns(address: ServerAddress) -> int | None:
+    try:
+        return address.path.stat().st_mtime_ns
+    except OSError:
+        return None

@@ -7,6 +7,7 @@ from umbp.backends.host.options import dedup_option, queue_limit_option, transfe
 from umbp.backends.mori.library import DEFAULT_READ_LEASE_MS
 from umbp.backends.mori.options import device_staging_option, log_level_option, put_retries_option
 from umbp.backends.mori.server.address import ServerAddress, parse_address
+from umbp.backends.mori.server.facts import ServerFacts
 from umbp.errors import ConfigError
 from umbp.options import format_size, option
 
@@ -26,7 +27,9 @@ class StandaloneOptions:
     )
     capacity_bytes: int | None = option(
         None,
-        help="The size of the pool that all engines share. It applies only with auto_start.",
+        help="The size of the pool that all engines share. With auto_start, a new server gets "
+        "this size. Otherwise, set it only if umbp cannot find out the size, as for a server that "
+        "you have started without `umbp serve` in another container.",
         unit="bytes",
         minimum=1,
     )
@@ -56,13 +59,31 @@ class StandaloneOptions:
         self.server_address()
         if self.auto_start and self.capacity_bytes is None:
             raise ConfigError("option auto_start is true and needs option capacity_bytes; set it")
-        if self.capacity_bytes is not None and not self.auto_start:
-            raise ConfigError(
-                f"option capacity_bytes is {format_size(self.capacity_bytes)}, but the "
-                "server's pool has the size that it was started with; remove it, or set option "
-                "auto_start"
-            )
 
     def server_address(self) -> ServerAddress:
         """Returns the server's address."""
         return parse_address(self.address)
+
+    def pool_bytes(self) -> int:
+        """Returns the size of the running server's pool, or else the option's. 0 if unknown."""
+        address = self.server_address()
+        found = 0 if address.listener() is None else ServerFacts.read(address).capacity_bytes
+        return found or self.capacity_bytes or 0
+
+    def size_problem(self, facts: ServerFacts) -> tuple[str, str] | None:
+        """Returns what is wrong with the size that umbp takes for this server, and the fix."""
+        found, given = facts.capacity_bytes, self.capacity_bytes
+        server = f"the server at {self.server_address()}"
+        if not (found or given):
+            return (
+                f"the size of the pool of {server} is unknown, so long prompts may lose their KV",
+                "set option capacity_bytes to that size, or start the server with `umbp serve "
+                "standalone`",
+            )
+        if found and given and format_size(found) != format_size(given):
+            return (
+                f"option capacity_bytes is {format_size(given)}, but {server} has "
+                f"{format_size(found)}, and umbp goes by the server",
+                "correct the option, or restart the server with that size",
+            )
+        return None

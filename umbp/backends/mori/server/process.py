@@ -8,6 +8,8 @@ How umbp works around problems of MORI 1.2.4:
 * A server leaves its socket files when it ends. umbp removes these files before it starts a server,
   and after it stops a server.
 * Environment variables change a server, even against its settings. umbp passes on only a few.
+
+From MORI 1.2.5 on, a server offers metrics on all interfaces. umbp turns that off by default.
 """
 
 import contextlib
@@ -32,7 +34,6 @@ from umbp.backends.mori.child_process import (
 )
 from umbp.backends.mori.client import MoriClient, server_config
 from umbp.backends.mori.library import (
-    DEFAULT_READ_LEASE_MS,
     READ_LEASE_VARIABLE,
     MoriLibrary,
     hip_bus_ids,
@@ -41,6 +42,7 @@ from umbp.backends.mori.library import (
     runtime_directories,
     server_binary,
 )
+from umbp.backends.mori.master.address import PORT_MAX
 from umbp.backends.mori.pages import SERVER_ROOM
 from umbp.backends.mori.server import facts, watch
 from umbp.backends.mori.server.address import ServerAddress, how_to_start
@@ -49,8 +51,7 @@ from umbp.errors import BackendUnavailable, ConfigError
 from umbp.options import format_size
 from umbp.timeouts import wait_until_solved
 
-_HUGE_PAGES_VARIABLE: Final = "UMBP_DRAM_USE_HUGEPAGES"
-_BINARY: Final = "umbp_standalone_server"
+_METRICS_PORT_VARIABLE: Final = "UMBP_STANDALONE_METRICS_PORT"
 _WATCH: Final = (sys.executable, "-I", "-S", watch.__file__)
 _CAPACITY_BYTES_MIN: Final = 64 << 10
 
@@ -99,7 +100,7 @@ class ServerSettings:
 
 def inherits_huge_pages() -> bool:
     """Returns whether MORI's variable asks for them, which a new server would inherit."""
-    return os.environ.get(_HUGE_PAGES_VARIABLE, "").lower() in ("1", "true", "yes", "on")
+    return facts.asks_for_huge_pages(os.environ)
 
 
 def require_plausible(settings: ServerSettings) -> None:
@@ -133,14 +134,17 @@ def server_environment(
     settings: ServerSettings, inherited: Mapping[str, str], library_directories: list[str]
 ) -> dict[str, str]:
     """Returns the environment for a server: its settings, and the safe part of ``inherited``."""
-    result = {"UMBP_DRAM_CAPACITY": str(settings.capacity_bytes)}
+    result = {facts.CAPACITY_VARIABLE: str(settings.capacity_bytes)}
     result["UMBP_DRAM_HIGH_WM"] = str(settings.high_watermark)
-    result["UMBP_DRAM_LOW_WM"] = str(settings.low_watermark)
+    result[facts.LOW_WATERMARK_VARIABLE] = str(settings.low_watermark)
     result["UMBP_DRAM_PREFAULT"] = "1" if settings.prefault else "0"
     result[READ_LEASE_VARIABLE] = str(settings.read_lease_ms)
     result["UMBP_SSD_ENABLED"] = "0"
+    port = inherited.get(_METRICS_PORT_VARIABLE, "")
+    is_port = port.isascii() and port.isdecimal() and int(port) <= PORT_MAX
+    result[_METRICS_PORT_VARIABLE] = port if is_port else "0"
     if settings.use_hugepages:
-        result[_HUGE_PAGES_VARIABLE] = "1"
+        result[facts.HUGE_PAGES_VARIABLE] = "1"
         result["UMBP_DRAM_HUGEPAGE_SIZE"] = str(huge_pages.PAGE_BYTES)
         result["UMBP_DRAM_PREFAULT"] = "1"  # A page that Linux refuses later would kill the server.
     if settings.page_size_bytes is not None:
@@ -246,6 +250,7 @@ def ensure_started(settings: ServerSettings, give_up_s: float) -> None:
             wait_until_listening(settings.address, give_up_s)
         except BackendUnavailable as error:
             raise BackendUnavailable(f"{error}{log_tail(log_path)}") from error
+        facts.ServerFacts.bind(settings.address)
 
 
 def wait_until_listening(
@@ -266,18 +271,10 @@ def server_read_lease_ms(address: ServerAddress) -> int | None:
 
     Returns None if the server's process is not visible, for example in another container.
     """
-    process_id = address.listener()
-    if not process_id:
+    variables = facts.server_variables(address)
+    if variables is None:
         return None
-    try:
-        content = Path(f"/proc/{process_id}/environ").read_bytes()
-    except OSError:
-        return None
-    prefix = f"{READ_LEASE_VARIABLE}=".encode()
-    for entry in content.split(b"\0"):
-        if entry.startswith(prefix):
-            return parse_read_lease_ms(entry[len(prefix) :].decode(errors="replace"))
-    return DEFAULT_READ_LEASE_MS
+    return parse_read_lease_ms(variables.get(READ_LEASE_VARIABLE, ""))
 
 
 def shake_hands(library: MoriLibrary, address: ServerAddress, timeout_ms: int) -> None:
@@ -290,7 +287,11 @@ def _clear_address(settings: ServerSettings) -> None:
     """Replaces the files of the last server. The new server will see this process's GPUs."""
     remove_sockets(settings.address)
     known = facts.ServerFacts(
-        settings.capacity_bytes, settings.read_lease_ms, hip_bus_ids(), settings.gets_huge_pages
+        settings.capacity_bytes,
+        settings.read_lease_ms,
+        hip_bus_ids(),
+        settings.gets_huge_pages,
+        load_mori().version,
     )
     known.write(settings.address)
 
@@ -300,4 +301,4 @@ def _command(settings: ServerSettings) -> tuple[list[str], dict[str, str]]:
     load_mori(settings.log_level)
     directories = runtime_directories()
     environment = server_environment(settings, os.environ, directories)
-    return [str(server_binary(_BINARY)), str(settings.address)], environment
+    return [str(server_binary(facts.PROGRAM)), str(settings.address)], environment
