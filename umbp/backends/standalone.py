@@ -331,8 +331,8 @@ class StandaloneBackend(MoriBackend, SharedBackend):
             address.check_private()
             check_settings(settings := _settings(options))
             if memory := limits.memory_limits():
-                new_bytes = 0 if settings.gets_huge_pages else settings.capacity_bytes
-                for place in memory.dangers_of_place(new_bytes):
+                is_huge = settings.gets_huge_pages
+                for place in memory.dangers_of_place(settings.capacity_bytes, is_huge=is_huge):
                     logger.warning("%s; %s", *place)
         elif address.path.parent.exists():
             address.require_private()

@@ -179,7 +179,7 @@ def _require_possible(
     if memory := limits.memory_limits():
         driver = amd_driver(memory)
         counted = driver.on_each_gpu() if is_mapped else Registrations()
-        # A container's limit of memory leaves huge pages out.
+        # If a container's limit of memory counts huge pages, their own check names it.
         total = memory.host_bytes if is_huge else memory.total_bytes
         if capacity_bytes > total:
             most = driver.capped(total * 3 // 4 if is_huge else memory.advised_bytes, counted)
@@ -188,7 +188,7 @@ def _require_possible(
                 f"{format_size(total)} in all{memory.outside_gpus}; set it to at most "
                 f"{format_size(most)}"
             )
-        dangers = memory.dangers_of_place(0 if is_huge else capacity_bytes)
+        dangers = memory.dangers_of_place(capacity_bytes, is_huge=is_huge)
         if danger := driver.danger(capacity_bytes, counted, "--capacity-bytes"):
             dangers.append(danger)
         if memory.has_integrated_gpu and not has_disk:

@@ -120,7 +120,7 @@ def test_the_cache_does_not_count_against_a_container_s_limit(host, start):
 
 def test_memory_that_is_taken_already_does_not_count_again(start, monkeypatch, caplog):
     start(pool(32, use_hugepages=True))
-    monkeypatch.setattr("umbp.connector.start.host_pools.has_default_server", lambda: True)
+    monkeypatch.setattr("umbp.backends.sharing.options.has_default_server", lambda: True)
     start(pool(32, **SHARED))
     assert caplog.text.count(NO_ROOM) == len(caplog.records) == 2
 

@@ -13,7 +13,6 @@ from umbp.backends.host.amd_driver import AmdDriver, Registrations, amd_driver, 
 from umbp.backends.host.options import PoolOptions
 from umbp.backends.mori.server.facts import ServerFacts
 from umbp.backends.mori.server.options import StandaloneOptions
-from umbp.backends.sharing.address import has_default_server
 from umbp.backends.sharing.options import SharedOptions
 from umbp.connector.advice import Advice
 from umbp.connector.kv.kinds import keeps_blocks
@@ -145,8 +144,7 @@ def new_pool_bytes(options: Any, site: HostSite, root: Path = Path("/")) -> int:
         pools = (site.pools or PoolSite.equal(site.rank_count)) * site.engine_count
         return options.normal_bytes(pools, root)
     if isinstance(options, SharedOptions) and (own := options.own_settings()):
-        may_run = options.find_server() is not None if options.address else has_default_server()
-        return 0 if may_run or own.gets_huge_pages(root) else own.capacity_bytes
+        return 0 if options.may_join_server() or own.gets_huge_pages(root) else own.capacity_bytes
     if isinstance(options, StandaloneOptions) and options.server_address().listener() is None:
         return 0 if inherits_huge_pages() or not options.auto_start else options.capacity_bytes or 0
     return 0

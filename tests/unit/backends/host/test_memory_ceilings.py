@@ -10,6 +10,7 @@ from umbp.backends.host import huge_file, huge_pages
 from umbp.backends.host.limits import memory_limits
 from umbp.backends.sharing.address import Address
 from umbp.backends.sharing.settings import PoolSettings
+from umbp.cli.main import main
 from umbp.doctor.host import Probed
 from umbp.errors import ConfigError
 
@@ -120,6 +121,17 @@ def test_memory_high_may_count_huge_pages(host, pool, caplog, is_counted):
     check(pool(320) | HUGE)
     assert bool(caplog.text) == ("memory.high" in caplog.text) == is_counted
     assert_found(found("host memory", host, pool(320) | HUGE), "warn" if is_counted else "ok")
+
+
+@pytest.mark.parametrize("command", ["shared", "standalone"])
+@pytest.mark.parametrize("is_counted", [True, False])
+def test_a_server_knows_that_too(host, capsys, monkeypatch, command, is_counted):
+    add_huge_pages(host, 320, is_counted=is_counted)
+    set_high(host, 68)
+    monkeypatch.setattr("umbp.cli.serve._status_of", lambda *_, **__: 0)
+    flags = [f"--address=unix://{host.root}/run/a.grpc.sock", "--capacity-bytes=320GiB"]
+    assert main(["serve", command, *flags, "--use-hugepages"]) == 0
+    assert ("memory.high" in capsys.readouterr().err) == is_counted
 
 
 @WITH_OWN_PAGES
