@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""The commands of docs/quickstart.md and docs/recipes.md restore a prompt, as the pages say.
+"""The commands of docs/quickstart.md, recipes.md and mori.md restore a prompt, as the pages say.
 
 Only the model, the sizes, the ports and the home folder differ from the pages.
 """
@@ -24,9 +24,9 @@ hub = pytest.importorskip("huggingface_hub.constants")
 
 pytestmark = [pytest.mark.network, pytest.mark.xslow, pytest.mark.e2e]
 
-PAGE, RECIPES = (
+PAGE, RECIPES, MORI = (
     (Path(__file__).parents[2] / "docs" / name).read_text(encoding="utf-8")
-    for name in ("quickstart.md", "recipes.md")
+    for name in ("quickstart.md", "recipes.md", "mori.md")
 )
 COPIED = r"^vllm:umbp_(re)?stored_tokens_total\S* [1-9]"
 ON_A_CPU = {
@@ -98,6 +98,26 @@ def test_the_second_engine_restores_what_the_first_has_stored(tmp_path):
             found.append(int(shell(f"{ask}    ask {port}", tmp_path).partition(":")[2]))
             until(lambda port=port: re.search(COPIED, request(port, "/metrics"), re.M))
     shown = [int(one) for one in re.findall(r'^    "cached_tokens":(\d+)', RECIPES, re.M)]
+    assert shown[0] == 0 < shown[1]
+    assert found == pytest.approx(shown, rel=0.1)
+
+
+@pytest.mark.mori
+@pytest.mark.usefixtures("needs_mori")
+def test_embedded_restores_what_the_gpu_has_lost(tmp_path, monkeypatch):
+    monkeypatch.setenv("VLLM_SERVER_DEV_MODE", "1")
+    ask, port = example(r"^(    ask\(\) .*?^    }\n)", RECIPES), free_port()
+    proof = example(r"^(    \$ ask .*?\n)\n", MORI).replace("8000", str(port))
+    commands = "".join(re.findall(r"^    \$ (.*\n)", proof, re.M))
+    serve = example(r"^    VLLM_SERVER_DEV_MODE=1 vllm (serve .*?)\n\n", MORI)
+    server = start(serve, port, tmp_path)
+    try:
+        wait_until_ready(server, port)
+        printed = shell(ask + commands, tmp_path)
+        until(lambda: re.search(COPIED.replace("(re)?", "re"), request(port, "/metrics"), re.M))
+    finally:
+        stop(server)
+    found, shown = (list(map(int, re.findall(r'":(\d+)', one))) for one in (printed, proof))
     assert shown[0] == 0 < shown[1]
     assert found == pytest.approx(shown, rel=0.1)
 
