@@ -165,15 +165,14 @@ class Segment:
             offset, size_bytes = self._extents[slot].tolist()
         return Entry(self, offset, size_bytes, key[:key_bytes], checksum, used_ns)
 
-    def fill(self, io: DataIO, slots: Sequence[int], objects: Sequence[memoryview]) -> None:
-        """Writes objects into free slots, given in ascending order. Any thread may do this."""
-        for run in _runs(slots):
-            io.write(self.data_path, objects[run], slots[run.start] * self._slot_bytes)
+    def fill(self, io: DataIO, slot: int, objects: Sequence[memoryview]) -> None:
+        """Writes objects into the free slots that begin at ``slot``. Any thread may do this."""
+        io.write(self.data_path, objects, slot * self._slot_bytes)
 
-    def record(self, slots: Sequence[int], records: Records) -> None:
-        """Gives filled slots their records. After an ``OSError``, they are still free."""
-        self._write_records(slots, records)
-        self.records[slots] = records
+    def record(self, slot: int, records: Records) -> None:
+        """Gives these slots their records. After an ``OSError``, they are still free."""
+        self._write_records(range(slot, slot + len(records)), records)
+        self.records[slot : slot + len(records)] = records
 
     def save(self, slots: Sequence[int]) -> None:
         """Writes changed records. A failure is harmless, because checksums expose stale records."""

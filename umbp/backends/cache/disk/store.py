@@ -6,7 +6,7 @@ mix of sizes changes or the capacity shrinks: a segment then fills its gaps from
 """
 
 import math
-from collections import Counter, defaultdict, deque
+from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Final
@@ -19,6 +19,7 @@ from umbp.backends.cache.base import EVICTIONS_KEPT_MAX
 from umbp.backends.cache.disk import formats, segments
 from umbp.backends.cache.disk.folder import FULL
 from umbp.backends.cache.disk.formats import HEADER_BYTES, NO_PARENT, Shape, id_of, padded
+from umbp.backends.cache.disk.gaps import Gaps
 from umbp.backends.cache.disk.index import DiskIndex, Place
 from umbp.backends.cache.disk.segments import DataIO, Entry, Segment, new_pages
 from umbp.backends.cache.disk.survey import are_in, epochs
@@ -35,7 +36,7 @@ _EVICTIONS_PER_SEGMENT: Final = 4
 """One eviction frees a quarter of a segment's size, so that later writes find adjacent slots."""
 
 _STRANDED_SHARE_MAX: Final = 0.03
-"""If this share of the capacity is free in slots of other sizes, their segments shrink."""
+"""If this share of the capacity is free in other sizes, beyond their spare slots, these shrink."""
 
 _MOVED_AT_START_BYTES_MAX: Final = 4 << 30
 """If a folder is further above its capacity than this, whole segments go instead of ends."""
@@ -63,42 +64,13 @@ class Reservation:
     keys: Sequence[bytes]
     records: formats.Records
     parent_id: int
-    parts: list[tuple[Segment, list[int], slice]] = attrs.field(factory=list)
+    parts: list[tuple[Segment, range, slice]] = attrs.field(factory=list)
     filled_count: int = 0
 
     @property
     def count(self) -> int:
         """How many of the objects have a slot."""
         return self.parts[-1][2].stop if self.parts else 0
-
-
-class _FreeSlots:
-    """The free slots of all segments, by shape, in ascending order."""
-
-    def __init__(self) -> None:
-        self.slots: defaultdict[Shape, dict[Segment, npt.NDArray[np.intp]]] = defaultdict(dict)
-        self.counts: Counter[Shape] = Counter()
-
-    def update(self, segment: Segment) -> None:
-        self.forget(segment)
-        is_free = segment.ids[: segment.slot_count] == 0
-        is_free[list(segment.reserved)] = False
-        if len(free := np.flatnonzero(is_free)):
-            self.slots[segment.shape][segment] = free
-            self.counts[segment.shape] += len(free)
-
-    def forget(self, segment: Segment) -> None:
-        self.counts[segment.shape] -= len(self.slots[segment.shape].pop(segment, ()))
-
-    def take(self, segment: Segment, count: int) -> list[int]:
-        free = self.slots[segment.shape][segment]
-        if len(free) > count:
-            self.slots[segment.shape][segment] = free[count:]
-            self.counts[segment.shape] -= count
-        else:
-            self.forget(segment)
-        taken: list[int] = free[:count].tolist()
-        return taken
 
 
 class SegmentStore:
@@ -135,7 +107,7 @@ class SegmentStore:
         self._folders = [folder, *other_folders]
         self._on_progress = on_progress
         self._io = DataIO()
-        self._free = _FreeSlots()
+        self._gaps: defaultdict[Shape, Gaps] = defaultdict(Gaps)
         self._growing: dict[Shape, list[Segment]] = {}
         # Segments of other formats go before anything else, the last of this list first.
         self._read_only: list[Segment] = []
@@ -155,7 +127,7 @@ class SegmentStore:
         """Forgets all files, because another engine may change them. ``open`` may follow."""
         self.index.clear()
         self.used_bytes, self.unread = 0, {}
-        self._free, self._growing, self._read_only = _FreeSlots(), {}, []
+        self._gaps, self._growing, self._read_only = defaultdict(Gaps), {}, []
 
     def open(self) -> None:
         """Finds what earlier processes have left. Evicts only if that exceeds the capacity."""
@@ -200,7 +172,7 @@ class SegmentStore:
         self.used_bytes += segment.size_bytes
         self._times.note(segment)
         if segment.is_writable:
-            self._free.update(segment)
+            self._gaps[segment.shape].update(segment)
         else:
             self._read_only.append(segment)
 
@@ -263,8 +235,9 @@ class SegmentStore:
             count = self._make_room(shape, len(keys), used_ns)
             self.evicted_count += count_before - self.index.object_count
             while (first := reservation.count) < count:
-                segment, slots = self._allocate(shape, count - first)
-                segment.reserved.update(slots)
+                segment, run = self._find_slots(shape, count - first, self.index.find(parent_id))
+                segment.reserved.update(slots := run[: count - first])
+                self._gaps[shape].update(segment)
                 reservation.parts.append((segment, slots, slice(first, first + len(slots))))
         except OSError:
             self.finish(reservation)
@@ -276,7 +249,7 @@ class SegmentStore:
         for segment, slots, part in reservation.parts:
             checksums = map(formats.checksum, reservation.keys[part], objects[part])
             reservation.records["checksum"][part] = list(checksums)
-            segment.fill(self._io, slots, objects[part])
+            segment.fill(self._io, slots.start, objects[part])
             reservation.filled_count += 1
 
     def finish(self, reservation: Reservation) -> None:
@@ -287,14 +260,14 @@ class SegmentStore:
             segment.reserved.difference_update(slots)
         try:
             for segment, slots, part in reservation.parts[: reservation.filled_count]:
-                segment.record(slots, records[part])
-                self.index.add(segment, slots)
+                segment.record(slots.start, records[part])
+                self.index.add(segment, list(slots))
                 left.popleft()
         finally:
             self.index.release(reservation.parent_id)
             unused = dict.fromkeys(segment for segment, _, _ in left)
             for segment in unused:
-                self._free.update(segment)  # A call below may fail.
+                self._gaps[segment.shape].update(segment)  # A call below may fail.
             for segment in unused:
                 if not segment.reserved:
                     self._trim(segment)
@@ -398,36 +371,62 @@ class SegmentStore:
                 raise Damaged(entry.segment, "wrong checksum")
 
     def _make_room(self, shape: Shape, count: int, used_ns: float = math.inf) -> int:
-        """Makes room for ``count`` objects within the capacity. Returns for how many it has."""
-        while self.used_bytes + self._growth_bytes(shape, count) > self.capacity_bytes:
+        """Makes room for ``count`` objects within the capacity. Returns for how many it has.
+
+        If that room is scattered, it also evicts once more, so that gaps can merge.
+        """
+        gaps, has_evicted = self._gaps[shape], False
+        while True:
+            has_room = self._can_grow(shape, count - gaps.free_count)
+            if has_room and (has_evicted or not self._is_scattered(shape, count)):
+                return count
             self._on_progress()
             is_over = self.used_bytes > self.capacity_bytes
-            donors = [one for one in +self._free.counts if is_over or one != shape]
-            gaps = [
-                (segment, slots)
-                for one in donors
-                for segment, slots in self._free.slots[one].items()
-                if not segment.reserved
-            ]
-            stranded_bytes = sum(len(slots) * one.shape.disk_bytes for one, slots in gaps)
             leaf = self.index.oldest_leaf()
             can_evict = leaf is not None and (is_over or leaf[0].used_ns.item(leaf[1]) <= used_ns)
+            if has_room and (self._read_only or not can_evict):
+                return count
             if self._read_only:
                 self._drop(self._read_only[-1])
-            elif stranded_bytes > can_evict * _STRANDED_SHARE_MAX * self.capacity_bytes:
-                self._shrink(max(gaps, key=lambda item: len(item[1]) / item[0].slot_count)[0])
+            elif donor := self._donor(None if is_over else shape, can_evict=can_evict):
+                self._shrink(donor)
             elif can_evict:
                 self._remove(self._victims())
+                has_evicted = has_room
             elif count:
                 count -= 1
             else:
-                break
-        return count
+                return 0
 
-    def _growth_bytes(self, shape: Shape, count: int) -> int:
-        """Returns by how much the files may grow if ``count`` objects are written now."""
-        new = max(0, count - self._free.counts[shape])
-        return new * shape.disk_bytes + -(-new // self._slots_max(shape)) * HEADER_BYTES
+    def _can_grow(self, shape: Shape, count: int) -> bool:
+        """Returns whether the capacity allows the files so many more slots."""
+        new = max(0, count)
+        size_bytes = new * shape.disk_bytes + -(-new // self._slots_max(shape)) * HEADER_BYTES
+        return self.used_bytes + size_bytes <= self.capacity_bytes
+
+    def _is_scattered(self, shape: Shape, count: int) -> bool:
+        """Returns whether these objects would have to fill gaps that may stay free."""
+        gaps = self._gaps[shape]
+        is_whole = gaps.has_run(count) or self._can_grow(shape, count)
+        return not is_whole and gaps.free_count < gaps.spare_count
+
+    def _donor(self, needy: Shape | None, *, can_evict: bool) -> Segment | None:
+        """Returns a segment of another shape that should shrink, if there is one."""
+        others = {shape: gaps for shape, gaps in self._gaps.items() if shape != needy}
+        keeps_spare = can_evict and needy is not None
+        stranded_bytes = sum(
+            max(0, gaps.free_count - keeps_spare * gaps.spare_count) * shape.disk_bytes
+            for shape, gaps in others.items()
+        )
+        if stranded_bytes <= can_evict * _STRANDED_SHARE_MAX * self.capacity_bytes:
+            return None
+        shares = {
+            segment: count / segment.slot_count
+            for gaps in others.values()
+            for segment, count in gaps.free_counts.items()
+            if not segment.reserved
+        }
+        return max(shares, key=shares.__getitem__, default=None)
 
     def _victims(self) -> Iterator[Place]:
         """Yields the objects of one eviction. The caller removes each before it takes the next."""
@@ -447,7 +446,7 @@ class SegmentStore:
         for segment, slots in changed.items():
             if segment.is_writable:
                 segment.save(slots)
-                self._free.update(segment)
+                self._gaps[segment.shape].update(segment)
             self._on_progress()
         for segment in changed:
             if not segment.ids.any():
@@ -458,12 +457,12 @@ class SegmentStore:
         """Shortens a segment that has a free slot."""
         last = segment.slot_count - 1
         if segment.ids[last]:
-            slot = self._free.slots[segment.shape][segment].item(0)
+            slot = self._gaps[segment.shape].first_slot(segment)
             entry, pages = segment.entry(last), [new_pages(segment.shape.object_bytes)]
             try:
                 self._read_entries([entry], pages)
-                segment.fill(self._io, [slot], pages)
-                segment.record([slot], segment.records[[last]])
+                segment.fill(self._io, slot, pages)
+                segment.record(slot, segment.records[[last]])
                 self.index.move((segment, last), (segment, slot))
             except (Damaged, OSError) as error:
                 if isinstance(error, OSError) and not (self.is_volume_full and error.errno in FULL):
@@ -476,7 +475,7 @@ class SegmentStore:
 
     def _trim(self, segment: Segment) -> None:
         """Cuts the free slots off a segment's end, and lists the others again."""
-        self._free.update(segment)  # The calls below may fail.
+        self._gaps[segment.shape].update(segment)  # The calls below may fail.
         used = np.flatnonzero(segment.ids)
         if not len(used):
             self._delete(segment)
@@ -484,13 +483,13 @@ class SegmentStore:
             before = segment.size_bytes
             segment.truncate(int(used[-1]) + 1)
             self.used_bytes -= before - segment.size_bytes
-            self._free.update(segment)
+            self._gaps[segment.shape].update(segment)
 
     def _set_aside_if_protected(self, segment: Segment) -> bool:
         """Makes a segment read-only if it would fail every later write. Returns whether it has."""
         if segment.refuses_writes():
             segment.freeze()
-            self._free.forget(segment)
+            self._gaps[segment.shape].forget(segment)
             self._read_only.insert(0, segment)
         return not segment.is_writable
 
@@ -505,33 +504,35 @@ class SegmentStore:
         segments.delete(segment.data_path)
         del self.index.segments[segment.number]
         self.used_bytes -= segment.size_bytes
-        self._free.forget(segment)
+        self._gaps[segment.shape].forget(segment)
         self._growing.pop(segment.shape, None)
         if not segment.is_writable:
             self._read_only.remove(segment)
 
-    def _allocate(self, shape: Shape, count: int) -> tuple[Segment, list[int]]:
-        """Returns up to ``count`` slots of one segment."""
-        if self._free.slots[shape]:
-            segment = next(iter(self._free.slots[shape]))
-            return segment, self._free.take(segment, count)
+    def _find_slots(self, shape: Shape, count: int, parent: Place | None) -> tuple[Segment, range]:
+        """Returns the next run of free slots for ``count`` objects. It may be longer or shorter."""
+        gaps = self._gaps[shape]
+        if parent and (run := gaps.behind(*parent)):
+            return parent[0], run
+        if gaps.has_run(count) or (gaps.free_count and not self._can_grow(shape, count)):
+            return gaps.best(count)
         segment = self._segment_to_grow(shape)
-        slots = list(range(segment.slot_count, len(segment.records))[:count])
-        segment.slot_count += len(slots)
-        self.used_bytes += len(slots) * shape.disk_bytes
-        return segment, slots
+        run = range(segment.slot_count, len(segment.records))[:count]
+        segment.slot_count += len(run)
+        self.used_bytes += len(run) * shape.disk_bytes
+        return segment, run
 
     def _segment_to_grow(self, shape: Shape) -> Segment:
         def has_room(one: Segment) -> bool:
             return one.is_writable and one.shape == shape and one.slot_count < len(one.records)
 
-        def can_grow(one: Segment) -> bool:
+        def is_ready(one: Segment) -> bool:
             # File systems let only one write at a time extend a file.
             return has_room(one) and one.slot_count - 1 not in one.reserved
 
-        if not any(map(can_grow, self._growing.get(shape, ()))):
+        if not any(map(is_ready, self._growing.get(shape, ()))):
             self._growing[shape] = list(filter(has_room, self.index.segments.values()))
-        if (segment := next(filter(can_grow, self._growing[shape]), None)) is None:
+        if (segment := next(filter(is_ready, self._growing[shape]), None)) is None:
             self._last_number += 1
             stem = self._emptiest_folder() / str(self._last_number)
             segment = self._numbered(Segment.create(stem, shape, self._slots_max(shape)))
