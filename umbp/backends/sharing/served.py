@@ -2,7 +2,6 @@
 """One pool in a server: the cache and the disk of ``memory``, for one rank of all engines."""
 
 import itertools
-import mmap
 import resource
 import sys
 import threading
@@ -28,6 +27,7 @@ from umbp.backends.cache.tiered import TieredManager
 from umbp.backends.host import limits
 from umbp.backends.shared_epoch import EpochStart
 from umbp.backends.sharing.holds import HOLDS_MAX, HoldLeases
+from umbp.backends.sharing.mapping import PoolMapping
 from umbp.backends.sharing.messages import Layout, Place
 from umbp.backends.sharing.settings import PoolSettings
 from umbp.errors import ConfigError
@@ -38,6 +38,9 @@ GPU_GRACE_S: Final = 10.0
 
 CLOSE_S: Final = 10.0
 """How long a server that ends may write to its disk."""
+
+_MAPPING_S: Final = 2.0
+"""How long a pool waits for its page tables before it opens. A large one gets the rest later."""
 
 _RETRY_S: Final = 0.05
 _SWITCH_S: Final = 0.001
@@ -133,7 +136,12 @@ class ServedPool(Pool):
         self._server = _listen(plan, memory)
         policy = partial(PriorityPolicy, keeps_new=True, holds_max=HOLDS_MAX)
         self._host = LocalManager(len(span), policy, piece_bytes=limits.PIECE_BYTES)
-        self._disk = DiskTier(disk, self._host, _mapped(memory, span)) if disk else None
+        self._mapping: PoolMapping | None = None
+        self._disk: DiskTier | None = None
+        if disk:
+            self._mapping = PoolMapping(memory, span, ranks_allocate=plan.has_gpu)
+            self._disk = DiskTier(disk, self._host, self._mapping.memory)
+            self._mapping.wait(_MAPPING_S)
         self._manager = _TiersOfEngines(self._host, self._disk) if self._disk else self._host
         self._sweeper = DaemonExecutor(1, "umbp-sweep")
         self._ended: set[tuple[int, bytes]] = set()
@@ -180,7 +188,8 @@ class ServedPool(Pool):
         self._server.close()
         for threads in (self._sweeper, self._releaser):
             threads.shutdown(wait=False, cancel_futures=True)
-        if self._disk is not None:
+        if self._mapping is not None:
+            self._mapping.close()
             self._manager.close(timeout_s)
 
     def _end_holds(self, prefix_ids: Sequence[str]) -> None:
@@ -212,12 +221,3 @@ def use_whole_process() -> None:
     with suppress(OSError, ValueError):
         most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
         resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
-
-
-def _mapped(memory: int, span: range) -> memoryview:
-    mapping = mmap.mmap(memory, len(span), offset=span.start)
-    # A core dump with the pool would take hours, and reveal prompts.
-    for advice in (mmap.MADV_HUGEPAGE, mmap.MADV_DONTDUMP):
-        with suppress(OSError):
-            mapping.madvise(advice)
-    return memoryview(mapping)

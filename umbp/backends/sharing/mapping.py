@@ -1,0 +1,68 @@
+# SPDX-License-Identifier: Apache-2.0
+"""Maps a pool into its server, which needs the bytes only for the disk."""
+
+import ctypes
+import mmap
+import os
+import threading
+from contextlib import suppress
+from typing import Final
+
+from umbp.backends.cache.memory_file import populate
+from umbp.threads import Thread
+
+_CHUNK_BYTES: Final = 8 << 20
+"""A call locks the process's address space, so a lookup may have to wait for it."""
+
+_ALLOCATED_SHARE: Final = 0.99
+"""A file with this share of its pages counts as allocated. The rest lies between its pools."""
+
+_STAT_BLOCK_BYTES: Final = 512
+_LOOK_S: Final = 0.25
+
+
+class PoolMapping:
+    """Maps a part of ``file``. A thread fills the page tables, so that reads take no page faults.
+
+    Args:
+        ranks_allocate: The ranks page-lock the file. The thread then waits for their pages, because
+            a page comes from the NUMA node of the first process that touches it.
+    """
+
+    def __init__(self, file: int, span: range, *, ranks_allocate: bool) -> None:
+        mapping = mmap.mmap(file, len(span), offset=span.start)
+        # A core dump with the pool would take hours, and reveal prompts.
+        for advice in (mmap.MADV_HUGEPAGE, mmap.MADV_DONTDUMP):
+            with suppress(OSError):
+                mapping.madvise(advice)
+        self.memory = memoryview(mapping)
+        self._file = file
+        self._awaits_ranks = ranks_allocate and not self._is_allocated()
+        self._is_closed = threading.Event()
+        self._thread = Thread(self._populate, "umbp-prefault")
+        self._thread.start()
+
+    def wait(self, timeout_s: float) -> None:
+        """Waits for the page tables, unless the ranks must come first."""
+        if not self._awaits_ranks:
+            self._thread.join(timeout_s)
+
+    def close(self) -> None:
+        """Ends the thread. ``memory`` stays valid."""
+        self._is_closed.set()
+
+    def _is_allocated(self) -> bool:
+        found = os.fstat(self._file)
+        return found.st_blocks * _STAT_BLOCK_BYTES >= _ALLOCATED_SHARE * found.st_size
+
+    def _populate(self) -> None:
+        while self._awaits_ranks and not self._is_closed.wait(_LOOK_S):
+            self._awaits_ranks = not self._is_allocated()
+        address, size_bytes = (
+            ctypes.addressof(ctypes.c_uint8.from_buffer(self.memory)),
+            len(self.memory),
+        )
+        for begin in range(0, size_bytes, _CHUNK_BYTES):
+            chunk_bytes = min(_CHUNK_BYTES, size_bytes - begin)
+            if self._is_closed.is_set() or not populate(address + begin, chunk_bytes):
+                return
