@@ -36,6 +36,7 @@ WORKER: Final = "tests/property/test_exhaustive_worker.py"
 DISK: Final = "tests/unit/backends/cache/disk/test_disk_faults.py"
 DISK_EVICTION: Final = "tests/unit/backends/cache/disk/test_disk_eviction.py"
 DISK_EPOCHS: Final = "tests/cases/test_disk_epochs.py"
+DISK_DEPTH: Final = "tests/unit/backends/cache/disk/test_disk_depth.py"
 DISK_OVERLOAD: Final = "tests/unit/backends/cache/disk/test_disk_overload.py"
 DISK_SHARES: Final = "tests/unit/backends/cache/disk/test_disk_shares.py"
 SEGMENTS: Final = "tests/unit/backends/cache/disk/test_segment_store.py"
@@ -1578,10 +1579,10 @@ MUTANTS: Final = (
     Mutant(
         "an object on disk is found before its bytes are written",
         "umbp/backends/cache/disk/store.py",
-        "                    part = slice(first, first + len(slots))\n",
-        "                    part = slice(first, first + len(slots))\n"
-        "                    segment.records[slots] = records[part]\n"
-        "                    self.index.add(segment, slots)\n",
+        "            segment.fill(self._io, slots.start, objects[part])\n",
+        "            segment.records[slots] = reservation.records[part]\n"
+        "            self.index.add(segment, list(slots))\n"
+        "            segment.fill(self._io, slots.start, objects[part])\n",
         (f"{DISK}::test_an_object_is_found_on_disk_only_after_it_was_written",),
     ),
     Mutant(
@@ -1780,6 +1781,48 @@ MUTANTS: Final = (
         "self.ranks.step_aside()",
         "pass",
         (f"{DISK_OVERLOAD}::test_a_rank_whose_writes_fail_stops_no_other_rank_and_catches_up",),
+    ),
+    Mutant(
+        "disk: all engines of a pool have four reads together",
+        "umbp/backends/cache/disk/depth.py",
+        "self._calls_per_engine * self.engine_count",
+        "self._calls_per_engine",
+        (f"{DISK_DEPTH}::test_each_engine_adds_four_reads",),
+    ),
+    Mutant(
+        "disk: a slow disk gets the calls of all engines",
+        "umbp/backends/cache/disk/depth.py",
+        " and size_bytes < self._bytes_max",
+        "",
+        (f"{DISK_DEPTH}::test_a_slow_disk_gets_no_more_bytes_at_once_than_from_one_engine",),
+    ),
+    Mutant(
+        "disk: two writes extend one file",
+        "umbp/backends/cache/disk/store.py",
+        " and one.slot_count - 1 not in one.reserved",
+        "",
+        (f"{DISK_DEPTH}::test_each_engine_adds_a_write_that_extends_a_file_of_its_own",),
+    ),
+    Mutant(
+        "disk: the slots of a write under way count as free",
+        "umbp/backends/cache/disk/gaps.py",
+        "is_free[1:][list(segment.reserved)] = False",
+        "pass",
+        (f"{DISK_DEPTH}::test_writes_that_fail_or_overtake_each_other_lose_nothing",),
+    ),
+    Mutant(
+        "disk: writes fill every short gap",
+        "umbp/backends/cache/disk/gaps.py",
+        "_SPARE_SHARE: Final = 0.03",
+        "_SPARE_SHARE: Final = 0.0",
+        ("tests/unit/backends/cache/disk/test_disk_gaps.py",),
+    ),
+    Mutant(
+        "shared: the server's reads take page faults",
+        "umbp/backends/sharing/mapping.py",
+        "not populate(address + begin, chunk_bytes)",
+        "True",
+        ("tests/unit/backends/sharing/test_shared_array.py",),
     ),
     Mutant(
         "each rank of a pool reads the same object",
@@ -2219,11 +2262,36 @@ MUTANTS: Final = (
     ),
     Mutant(
         "sizing's times: the advised limit on writes is too low",
-        "umbp/cli/size_disk.py",
+        "umbp/cli/size_writes.py",
         "key=keeps_up)]",
         "key=keeps_up) - 1]",
         (
             "tests/unit/cli/test_size_times.py::test_the_advised_limit_on_writes_saves_what_the_advice_says",
+        ),
+    ),
+    Mutant(
+        "sizing's writes: a limit is raised beyond the one that was advised against wear",
+        "umbp/cli/size_writes.py",
+        "self._least_with_hits_of(self._most)",
+        "self._least_with_hits_of(self._free)",
+        (
+            "tests/unit/cli/test_size_writes.py::test_a_limit_is_raised_only_as_far_as_the_drive_lasts",
+        ),
+    ),
+    Mutant(
+        "sizing's writes: a disk restores what still waits for its write",
+        "umbp/sizing/disk_limits.py",
+        "own == _WRITTEN",
+        "own != _MISSING",
+        ("tests/unit/cli/test_size_writes.py::test_a_disk_only_adds_to_the_hits_of_its_pool",),
+    ),
+    Mutant(
+        "sizing's writes: a disk that gains little within its rating gets a lower limit",
+        "umbp/cli/size_writes.py",
+        "self.rated and self._is_worth(self.rated)",
+        "self.rated",
+        (
+            "tests/unit/cli/test_size_writes.py::test_a_disk_that_gains_little_within_its_rating_is_not_worth_having",
         ),
     ),
     Mutant(
