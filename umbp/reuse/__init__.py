@@ -13,7 +13,6 @@ Sizes are numbers of hashes. Requests have numbers, but the evidence on answers 
 
 from umbp.reuse.answers import Dropped
 from umbp.reuse.model import HitEnds, ReuseModel
-from umbp.reuse.size_judge import DiskTerms
 from umbp.reuse.stack import Queued
 
-__all__ = ["DiskTerms", "Dropped", "HitEnds", "Queued", "ReuseModel"]
+__all__ = ["Dropped", "HitEnds", "Queued", "ReuseModel"]

@@ -19,7 +19,7 @@ import numpy as np
 from umbp.reuse.answers import AnswerRecord, Answers, Dropped
 from umbp.reuse.remnants import Remnant, Remnants
 from umbp.reuse.shadows import Horizon, Shadows
-from umbp.reuse.size_judge import NEARLY, NO_DISK, DiskTerms, Reuse, SizeJudge
+from umbp.reuse.size_judge import NEARLY, Reuse, SizeJudge
 from umbp.reuse.stack import Queued, TwoStacks
 
 _HISTORY: Final = 8192
@@ -260,7 +260,7 @@ class ReuseModel:
         stored: float = math.inf,
         queued: Queued | None = None,
         other_size: float = 0,
-        disk: DiskTerms = NO_DISK,
+        disk_size: float = 0,
     ) -> float:
         """Notes a request that has ended, and returns the priority of its prompt.
 
@@ -275,7 +275,7 @@ class ReuseModel:
             stored: How many of its hashes the pool may have got. It cannot lose the others.
             queued: Its time in the queue. None: no request has ended since it arrived.
             other_size: The room of states and windows, which no later prompt takes over.
-            disk: What a disk below the pool restores now.
+            disk_size: Capacity of a disk below the pool, or 0 if that is behind or slow to read.
         """
         queued = queued or Queued(self.now, self.now)
         if not (hashes or answer or other_size):
@@ -319,7 +319,7 @@ class ReuseModel:
         self._penalties.count_prompt(prompt, is_sample=is_sample)
         if self.now - self._reviewed_at >= _FIT_EVERY:
             self._review()
-        self._judge.observe(self.reuse, disk)
+        self._judge.observe(self.reuse, disk_size)
         self._shadows.is_exclusive = self._judge.is_exclusive
         if reuse.size and prompt.has_come_back:
             # So a batch of prompts that never come back cannot raise the floor.

@@ -40,25 +40,6 @@ class Reuse(NamedTuple):
     footprint: float = 0
 
 
-class DiskTerms(NamedTuple):
-    """What a disk below the pool restores.
-
-    Attributes:
-        size: Its capacity. 0 without a disk, and while it does not get all new blocks.
-        read_share: The time to read a prompt, over the time to compute it.
-    """
-
-    size: float = 0
-    read_share: float = 0
-
-    def miss_cost(self, distance: float) -> float:
-        """Returns what a miss in the pool costs at a stack distance, as a share of its prefill."""
-        return min(1.0, self.read_share) if distance <= NEARLY * self.size else 1.0
-
-
-NO_DISK: Final = DiskTerms()
-
-
 @attrs.define(eq=False)
 class SizeJudge:
     """Decides how a pool of one size evicts. See ``ReuseModel`` for the names.
@@ -98,12 +79,13 @@ class SizeJudge:
         usual = sorted(self._distances)[int(_USUAL_SHARE * len(self._distances))]
         return self._pool_size - usual / NEARLY
 
-    def observe(self, reuse: Reuse, disk: DiskTerms = NO_DISK) -> None:
+    def observe(self, reuse: Reuse, disk_size: float = 0) -> None:
+        """Notes a request. The exclusive mode gains nothing that a disk of this size restores."""
         pool, gpu = self._pool_size, self._gpu_size
         if reuse.size and reuse.distance <= pool:
             self._distances.append(reuse.distance)
         if reuse.distance > NEARLY * gpu:
-            self._count(reuse, disk.miss_cost(reuse.distance))
+            self._count(reuse, disk_size)
         new, self._footprint = max(0.0, reuse.footprint - self._footprint), reuse.footprint
         self._new += new
         if new or reuse.size:
@@ -119,13 +101,13 @@ class SizeJudge:
         # Copies of the GPU's blocks would fill such a pool, so it has next to nothing to lose.
         # It tries the mode as it first fills, unless ``reset_prefix_cache`` has cost it blocks.
         is_filling = NEARLY * pool < reuse.footprint < 2 * (pool + gpu)
-        is_small = 0 < NEARLY * pool < gpu and disk.size < pool + gpu
+        is_small = 0 < NEARLY * pool < gpu and disk_size < pool + gpu
         is_on_trial = is_small and is_filling and not self._reset_cost
         has_passed = self.is_ample and self._in_time_total > pool
         self.wants_exclusive = self.is_too_small or (is_on_trial and not has_passed)
         self.is_exclusive = self.wants_exclusive and reuse.footprint > gpu
 
-    def _count(self, reuse: Reuse, miss_cost: float) -> None:
+    def _count(self, reuse: Reuse, disk_size: float) -> None:
         beyond = reuse.distance - self._pool_size
         self._prompts += 1
         if beyond <= 0:
@@ -133,9 +115,9 @@ class SizeJudge:
             self._in_time_total += reuse.size
             return
         self._late += reuse.size
-        if beyond <= 2 * self._gpu_size:
+        if beyond <= 2 * self._gpu_size and reuse.distance > NEARLY * disk_size:
             self._late_total += reuse.size
-            self._just_late += miss_cost * reuse.size
+            self._just_late += reuse.size
         # Running requests, and the blocks that are being stored, take the other half.
         if beyond > self._gpu_size / 2:
             self._far_late += reuse.size

@@ -27,6 +27,9 @@ logger = logging.getLogger(__name__)
 _DECODE_TOKENS: Final = 16
 """A request with no more tokens in a step may be generating, with a drafter."""
 
+_QUICK_SHARE: Final = 0.75
+"""Host memory need not keep a prompt that the disk reads in this share of its prefill time."""
+
 Search: TypeAlias = Callable[[Sequence[BoolArray], int], Hit]
 """Returns the hit that these blocks give, up to a position."""
 
@@ -87,13 +90,13 @@ class DiskHits:
             self._block_s[speed.rank] = speed.block_s
             self.reads.note_read(self._clock())
 
-    def read_share(self, tokens: int) -> float:
-        """Returns the time to read a prompt, over that to compute it. 0: umbp reads it anyway."""
-        if self._restores_all or not (self._block_s and self._prefill.is_known and tokens):
-            return 0.0
+    def is_slow_for(self, tokens: int) -> bool:
+        """Returns whether reading a prompt of this length saves little time over computing it."""
+        if self._restores_all or not (self._block_s and self._prefill.is_known):
+            return False
         full = [group for group in self._rules.groups if group.is_full]
         counts = {one.index: tokens / one.block_tokens for one in full} | self._rules.tail_counts()
-        return self._slowest_s(counts) / self._prefill.predict_s(0, tokens)
+        return self._slowest_s(counts) > _QUICK_SHARE * self._prefill.predict_s(0, tokens)
 
     def paying(self, context: RequestContext, whole: Hit, found: DiskAnswer, search: Search) -> Hit:
         """Returns the part of a hit that the request should restore."""

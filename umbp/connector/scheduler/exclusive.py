@@ -34,7 +34,7 @@ from umbp.connector.scheduler.facts import limits_loads
 from umbp.connector.scheduler.lazy import LazyStores
 from umbp.connector.scheduler.views import BlockTable, Request
 from umbp.fsm import LeasePart, RequestContext
-from umbp.reuse import DiskTerms, Dropped, HitEnds, Queued, ReuseModel
+from umbp.reuse import Dropped, HitEnds, Queued, ReuseModel
 
 if TYPE_CHECKING:
     from vllm.v1.core.block_pool import BlockPool
@@ -174,7 +174,8 @@ class ExclusiveMode:
         table: BlockTable,
         queued: Queued,
         resumed_tokens: int,
-        read_share: float = 0.0,
+        *,
+        is_slow_to_read: bool = False,
     ) -> float:
         """Notes a request that ends, and returns its priority."""
         request: Request = context.source
@@ -199,7 +200,7 @@ class ExclusiveMode:
             stored=min(store_end_tokens, request.num_computed_tokens) / unit,
             queued=queued,
             other_size=others / self._unit,
-            disk=DiskTerms(self._disk_size, read_share),
+            disk_size=0 if is_slow_to_read else self._disk_size,
         )
         if self._gpu is None or self._gpu.has_evicted():
             return priority

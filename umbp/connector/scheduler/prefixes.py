@@ -138,12 +138,12 @@ class Prefixes:
         table: BlockTable,
         *,
         is_reusable: bool = True,
-        read_share: float = 0.0,
+        is_slow_to_read: bool = False,
     ) -> None:
         """Ranks a request that ends. Call this after its last store is planned.
 
-        If none of its KV is reusable, its miss says nothing about the pool. See ``DiskTerms`` for
-        ``read_share``.
+        If none of its KV is reusable, its miss says nothing about the pool. If it
+        ``is_slow_to_read`` from a disk, host memory should keep it.
         """
         self._follow_epoch()
         request = context.source
@@ -154,7 +154,9 @@ class Prefixes:
         # A request with a synchronous load may end before the core hears of the load's end.
         admitted = self._admitted.get(context) or self._admit(context)
         found = admitted.resumed_tokens if is_reusable else request.num_tokens
-        admitted.priority = self._mode.observe(context, table, admitted.queued, found, read_share)
+        admitted.priority = self._mode.observe(
+            context, table, admitted.queued, found, is_slow_to_read=is_slow_to_read
+        )
         if self._core.refreshes.queue.is_urgent(context):
             # However much the others reuse, LRU would keep this prompt longer than theirs.
             admitted.priority = self._mode.now

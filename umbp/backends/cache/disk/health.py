@@ -9,7 +9,6 @@ import time
 from collections.abc import Callable
 from typing import Final
 
-from umbp.backends.base import DISK_RELIABLE_BYTES
 from umbp.backends.cache.disk.folder import FULL
 from umbp.backends.cache.disk.writer import Writer
 from umbp.backends.disk_state import DiskState
@@ -69,10 +68,8 @@ class Health:
         is_away = state in (DiskState.OFF, DiskState.STALLED)
         serves = writer.is_open and writer.probe.can_read and not is_away
         object_count = writer.store.index.object_count - len(writer.checker.unverified)
-        capacity_bytes = writer.store.capacity_bytes if serves else 0
         return {
-            "disk_capacity_bytes": capacity_bytes,
-            DISK_RELIABLE_BYTES: 0 if writer.backlog.is_behind else capacity_bytes,
+            "disk_capacity_bytes": writer.store.capacity_bytes if serves else 0,
             "disk_used_bytes": writer.store.used_bytes if serves else 0,
             "disk_objects": max(0, object_count) if serves else 0,
             "disk_has_unseen_misses": int(self._has_unseen_misses()),

@@ -21,7 +21,7 @@ from concurrent.futures import FIRST_EXCEPTION, Future, wait
 from functools import partial
 from typing import Final
 
-from umbp.backends.base import DISK_READ_RATE
+from umbp.backends.base import DISK_READ_RATE, DISK_RELIABLE_BYTES
 from umbp.backends.cache.base import Chain, Tier
 from umbp.backends.cache.disk.bounce import CALL_BYTES, BounceBuffer, objects_per_call
 from umbp.backends.cache.disk.depth import QueueDepth
@@ -193,6 +193,8 @@ class DiskTier(Tier):
         return [self._catalog.as_own(gone.popleft()) for _ in range(len(gone))]
 
     def counts(self) -> dict[str, int]:
+        gauges = self._health.gauges()
+        is_reliable = not (self._is_read_only or self._writer.backlog.is_behind)
         return {
             "bytes_written_to_disk": self._writer.written_bytes,
             "objects_not_written": self._writer.backlog.skipped_count,
@@ -202,7 +204,8 @@ class DiskTier(Tier):
             # umbp no longer reads this count, but programs may.
             "disk_reading_us": math.ceil(self._rate.total_s * 1e6),
             DISK_READ_RATE: self._rate.bytes_per_s,
-            **self._health.gauges(),
+            DISK_RELIABLE_BYTES: gauges["disk_capacity_bytes"] if is_reliable else 0,
+            **gauges,
         }
 
     def stop_writing(self) -> None:

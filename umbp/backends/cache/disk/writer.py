@@ -327,6 +327,7 @@ class Writer:
             self._note_failure(piece, error)
             raise
         self.backlog.queue.popleft()
+        self._host.forget_unwritten(chain.keys[:done])
         rest = chain.cut(slice(done, None))
         if done < end:
             self.backlog.give_up(rest.keys)
