@@ -7,7 +7,6 @@ they begin. Writes take the rate that ``disk_write_bytes_per_s`` allows, and do 
 """
 
 import contextlib
-import math
 import tempfile
 import threading
 import time
@@ -33,7 +32,7 @@ from umbp.connector.metadata import WorkerMetadata
 from umbp.errors import BackendError
 
 _CALL_BYTES: Final = 64 << 20
-"""The real bytes of one simulated write, unless a block is larger. They appear all at once."""
+"""The real bytes of one simulated read or write, unless a block is larger."""
 
 _LOAD_S: Final = 15.0
 """A load from the disk fails after this time, which is half of the default ``timeout_ms``."""
@@ -102,7 +101,7 @@ class TimedDisk(Umbp):
         def load(pool: HostPool, kind: Any, job: Any) -> Any:
             with one_at_a_time:
                 result = plain(pool, kind, job)
-                self._load_ends_s[job.job_id] = self._reads.end_s
+                self._load_ends_s[job.job_id] = min(self._reads.end_s, self._reads.now_s + _LOAD_S)
             return result
 
         plain = HostPool._run_from_tier
@@ -163,17 +162,14 @@ class TimedDisk(Umbp):
 
     @contextlib.contextmanager
     def _on_writer_time(self) -> Iterator[None]:
-        def count(object_bytes: int, *_: int) -> int:
-            return max(1, int(_CALL_BYTES / self._scale / object_bytes))
-
-        clock = SimpleNamespace(monotonic=lambda: self._write_s, time_ns=time.time_ns)
-        plain = writer.time, writer.objects_per_call  # type: ignore[attr-defined]
-        vars(writer).update(time=clock, objects_per_call=count)
+        # ``mock.patch`` would take too long for each step.
+        vars(writer)["time"] = SimpleNamespace(
+            monotonic=lambda: self._write_s, time_ns=time.time_ns
+        )
         try:
             yield
         finally:
-            vars(writer).update(time=plain[0], objects_per_call=plain[1])
-            self._writer.begun_s = math.inf
+            vars(writer)["time"] = time
 
 
 @contextlib.contextmanager
@@ -183,11 +179,19 @@ def open_disks(
     """Gives each engine a disk, and a pool of this many times its GPU's KV cache."""
     blocks, block_bytes = model.block_count, model.block_bytes
     scale = model.blocks.tokens * times.token_bytes / block_bytes
+
+    def objects_per_call(object_bytes: int, *_: int) -> int:
+        return max(1, int(_CALL_BYTES / scale / object_bytes))
+
     with contextlib.ExitStack() as stack:
         folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="umbp-hits-"))
         for patch in (
             epoch_at_once(),
             *(mock.patch.object(one, "Thread", _NoThread) for one in (tier, prefetch, health)),
+            *(
+                mock.patch.object(one, "objects_per_call", objects_per_call)
+                for one in (tier, writer)
+            ),
             mock.patch.object(tier, "_START_S", 0.0),
             mock.patch.object(tier.logger, "disabled", True),
             mock.patch.object(tier.DiskTier, "is_late", False),

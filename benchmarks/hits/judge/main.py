@@ -1,7 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
 """Runs random set-ups with umbp, vLLM's connectors, vLLM alone and the last release of umbp.
 
-python -m benchmarks.hits.judge [--count 150] [--draws 7 12] [--json FILE]
+python -m benchmarks.hits.judge [--count 150] [--draws 7 12] [--disk] [--json FILE]
 """
 
 import argparse
@@ -17,10 +17,10 @@ from typing import Final
 import attrs
 import numpy as np
 
-from benchmarks.hits.clock.cases import ALONE, PEERS
+from benchmarks.hits.clock.cases import ALONE, PEERS, WITH_DISK
 from benchmarks.hits.judge import verdict
-from benchmarks.hits.judge.setups import Setup, draw_setup
-from benchmarks.hits.judge.verdict import OURS, Figures, Gap, Key, Outcome
+from benchmarks.hits.judge.setups import BACKENDS, Setup, draw_setup
+from benchmarks.hits.judge.verdict import OURS, OURS_WITH_DISK, Figures, Gap, Key, Outcome
 from benchmarks.hits.judge.versions import TREE, Workers, commit_of, last_release
 from umbp.errors import ConfigError
 
@@ -45,14 +45,22 @@ class Finding:
         return bool(self.error) or any(one.is_behind for one in self.repeated)
 
     def __str__(self) -> str:
-        lines = [str(self.setup), *verdict.rows(self.outcomes)]
+        has_disk = any(one.startswith(OURS_WITH_DISK) for one in self.outcomes)
+        lines = [
+            str(self.setup),
+            *[f"  {self.setup.disk}"] * has_disk,
+            *verdict.rows(self.outcomes),
+        ]
         lines += (f"  with {len(_REPEATS)} more seeds, {one}" for one in self.repeated)
         return "\n".join(lines)
 
 
 @attrs.frozen
 class Judge:
-    """Runs draws. A contender is a connector of vLLM, ``umbp``, or ``umbp@COMMIT``."""
+    """Runs draws. A contender is a connector of vLLM, ``umbp`` or ``umbp+disk``.
+
+    With ``@COMMIT`` behind it, umbp has that version.
+    """
 
     ours: str
     rivals: Sequence[str]
@@ -107,6 +115,7 @@ def _parser() -> argparse.ArgumentParser:
     add("--count", type=int, default=150, help="run the draws from --first on")
     add("--first", type=int, default=0)
     add("--draws", type=int, nargs="+", help="run only these")
+    add("--disk", action="store_true", help="run only the draws of `memory`, each with a disk")
     add("--ours", metavar="COMMIT", help="judge a commit, and not the working tree")
     add("--release", metavar="COMMIT", default=last_release(), help="the rival umbp, or none")
     add("--jobs", type=int, default=2, help="how many draws run at a time")
@@ -121,16 +130,27 @@ def _judge_of(given: argparse.Namespace) -> Judge:
             raise ConfigError(f"--{name} is {value}; give at least 1")
     if given.json and not given.json.parent.is_dir():
         raise ConfigError(f"--json is {given.json}; name a file in a folder that exists")
-    version = importlib.metadata.version("vllm")
-    if tuple(map(int, version.split(".")[:2])) < (0, 36):
-        raise ConfigError(f"vLLM is {version}, which lacks some drawn flags; install 0.36")
-    ours = f"{OURS}@{commit_of(given.ours, '--ours')}" if given.ours else OURS
-    rivals = [*PEERS, ALONE]
+    vllm = importlib.metadata.version("vllm")
+    if tuple(map(int, vllm.split(".")[:2])) < (0, 36):
+        raise ConfigError(f"vLLM is {vllm}, which lacks some drawn flags; install 0.36")
+    name = OURS_WITH_DISK if given.disk else OURS
+    version = f"@{commit_of(given.ours, '--ours')}" if given.ours else ""
+    ours, rivals = name + version, [OURS + version, *PEERS, ALONE]
     if given.release != _NO_RELEASE:
-        rivals.append(f"{OURS}@{commit_of(given.release, '--release')}")
+        rivals.append(f"{name}@{commit_of(given.release, '--release')}")
     runs = verdict.read(given.json) if given.json else {}
-    known = {key: one for key, one in runs.items() if not (given.again and key.contender == OURS)}
+    outdated = (OURS, OURS_WITH_DISK) if given.again else ()
+    known = {key: one for key, one in runs.items() if key.contender not in outdated}
     return Judge(ours, [one for one in rivals if one != ours], known, given.json)
+
+
+def _numbers_of(given: argparse.Namespace) -> list[int]:
+    numbers = list(given.draws or range(given.first, given.first + given.count))
+    if given.disk:
+        numbers = [one for one in numbers if BACKENDS[draw_setup(one).backend] == WITH_DISK]
+    if not numbers:
+        raise ConfigError("--disk needs a draw with the backend memory; name other draws")
+    return numbers
 
 
 def _findings(judge: Judge, numbers: Sequence[int], jobs: int) -> Iterable[Finding]:
@@ -160,7 +180,7 @@ def _sum_up(findings: Sequence[Finding], rivals: Sequence[str]) -> None:
                 " ".join(f"{one:.2f}" for one in np.percentile(some, [5, 50, 95]))
                 for some in ratios
             )
-            print(f"  {rival:<15}{len(gaps):>4} draws   turns {turns}   urgent prefill {prefill}")
+            print(f"  {rival:<20}{len(gaps):>4} draws   turns {turns}   urgent prefill {prefill}")
     lost = [one for one in findings if one.is_lost]
     repeated = sum(bool(one.repeated) for one in findings)
     print(f"umbp loses {len(lost)} of {len(findings)} draws; {repeated} were repeated")
@@ -174,10 +194,9 @@ def main(arguments: Sequence[str]) -> int:
     parser = _parser()
     given = parser.parse_args(arguments)
     try:
-        judge = _judge_of(given)
+        judge, numbers = _judge_of(given), _numbers_of(given)
     except ConfigError as error:
         parser.exit(2, f"{error}\n")
-    numbers = given.draws or range(given.first, given.first + given.count)
     findings = []
     for finding in _findings(judge, numbers, given.jobs):
         findings.append(finding)

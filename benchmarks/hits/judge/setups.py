@@ -10,6 +10,7 @@ from typing import Final
 
 import attrs
 
+from benchmarks.hits.clock.cases import Disk
 from benchmarks.hits.clock.times import TIMES
 from benchmarks.hits.judge.flags import FAMILIES, Flags, draw_flags
 from benchmarks.hits.random_traffic import (
@@ -152,6 +153,20 @@ class Setup:
     def longest_tokens(self) -> int:
         """No request is longer with its answer."""
         return BOUNDS.longest * max(one.block_tokens for one in self.classes)
+
+    @property
+    def disk(self) -> Disk:
+        """A disk for its pool. It may be smaller than the pool, and far slower than prefill."""
+        dice, times = Dice(f"disk {self.number}"), TIMES[self.family]
+        tokens = self.typical_tokens
+        prefill_gb_per_s = tokens * times.token_bytes / times.prefill_s(0, tokens) / 1e9
+        write, read = dice.between(0.01, 3), dice.between(0.1, 30)
+        numbers = (
+            self.pool * dice.between(0.7, 16),
+            write * prefill_gb_per_s,
+            read * prefill_gb_per_s,
+        )
+        return Disk(*(float(f"{one:.2g}") for one in numbers))
 
     def work_s(self, known_tokens: int, prompt_tokens: int, answer_tokens: int) -> float:
         """Returns what a turn takes of a full engine's time, if its hit has ``known_tokens``."""

@@ -15,11 +15,12 @@ from benchmarks.hits.result_files import locked
 from umbp.errors import ConfigError
 
 OURS: Final = "umbp"
+OURS_WITH_DISK: Final = "umbp+disk"
 BEHIND: Final = 1.2
 """umbp is behind if a rival serves this many times its turns, or if it has this many times the
 rival's prefill in the most urgent class."""
 
-_ROW: Final = "  {:<15}{:>10}{:>7}{:>7}{:>9}{:>10}{:>9}{:>9}"
+_ROW: Final = "  {:<20}{:>10}{:>7}{:>7}{:>9}{:>10}{:>9}{:>9}"
 
 
 @attrs.frozen
@@ -78,7 +79,8 @@ class Key(NamedTuple):
     @classmethod
     def of(cls, setup: Setup, seed: int, contender: str) -> "Key":
         """Returns the key of a contender's run."""
-        return cls(setup.number, zlib.crc32(str(setup).encode()), seed, contender)
+        text = str(setup) + str(setup.disk) * contender.startswith(OURS_WITH_DISK)
+        return cls(setup.number, zlib.crc32(text.encode()), seed, contender)
 
 
 def read(path: Path) -> dict[Key, Outcome]:
@@ -151,7 +153,7 @@ def rows(outcomes: Mapping[str, Outcome]) -> Iterator[str]:
     yield _ROW.format("", "turns/min", "class", "turns", "gave up", "prefill", "p50 s", "p90 s")
     for name, outcome in outcomes.items():
         if (figures := outcome.figures) is None:
-            yield f"  {name:<15} failed: {outcome.error}"
+            yield f"  {name:<20} failed: {outcome.error}"
             continue
         head = name, f"{60 * sum(one.turns for one in figures.classes) / figures.seconds:.1f}"
         for at, one in enumerate(figures.classes):

@@ -25,7 +25,7 @@ from benchmarks.hits.clock.cases import SEQS, STEP_TOKENS, Contender
 from benchmarks.hits.clock.times import TIMES
 from benchmarks.hits.judge.flags import as_arguments
 from benchmarks.hits.judge.setups import BACKENDS, Setup, draw_setup
-from benchmarks.hits.judge.verdict import OURS, Outcome
+from benchmarks.hits.judge.verdict import OURS, OURS_WITH_DISK, Outcome
 
 if TYPE_CHECKING:
     from benchmarks.hits.clock.models import Planned
@@ -80,8 +80,9 @@ def run_task(number: int, seed: int, names: Sequence[str]) -> list[dict[str, obj
         os.environ["VLLM_CACHE_ROOT"] = folder
         model, limits = plan(setup, Path(folder))
         gc.freeze()  # Or each collection would walk the plan.
-        connectors = (BACKENDS[setup.backend] if name == OURS else name for name in names)
-        contenders = (attrs.evolve(limits, connector=one) for one in connectors)
+        ours = attrs.evolve(limits, connector=BACKENDS[setup.backend])
+        own = {OURS: ours, OURS_WITH_DISK: attrs.evolve(ours, disk=setup.disk)}
+        contenders = (own.get(name) or attrs.evolve(limits, connector=name) for name in names)
         return [attrs.asdict(_run(setup, seed, model, one)) for one in contenders]
 
 
