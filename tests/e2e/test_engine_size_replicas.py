@@ -49,7 +49,7 @@ def test_the_restored_tokens_are_within_a_tenth(replicas, routing, tmp_path, cap
     sys.stderr.write(f"restored {restored}, predicted {own}\n")  # Shown if the test fails.
     assert restored == pytest.approx(own["restored_tokens"], rel=0.1)
     # A prediction would fail if it left out the disk, or its limit.
-    assert own["disk_tokens"] > restored / 2
+    assert own["disk_tokens"] > restored / 3
     assert restored != pytest.approx(unlimited["restored_tokens"], rel=0.1)
     # Without the column, umbp routes by itself. Chance alone moves a spread log of this length by
     # a tenth, so tests/unit/sizing/test_forecast.py compares that case with many such logs.

@@ -66,7 +66,7 @@ def size(
         str, typer.Option(metavar="TYPE", help="As for vLLM; used with --model.")
     ] = "",
     config: Annotated[
-        str, typer.Option(metavar="JSON|FILE", help="The engine's options, as for umbp doctor.")
+        str, typer.Option(metavar="JSON|FILE", help="The engine's options, with its backend.")
     ] = "{}",
     block_tokens: Annotated[
         int | None,
@@ -225,7 +225,8 @@ def size(
         disks=disks,
         has_disk=has_disk,
         disk_bytes=disk_bytes,
-        write_bytes_per_s=write_rate,
+        backend=plan.backend_name,
+        names_backend="backend" in plan.raw,
         tokens_per_s=plan.prefill_tokens_per_s,
         joins_server=joins_server(plan),
         pays=pays,

@@ -8,7 +8,6 @@ import attrs
 from umbp.backends.host import limits
 from umbp.backends.host.amd_driver import Registrations, amd_driver
 from umbp.backends.host.options import PoolOptions
-from umbp.backends.memory import MemoryOptions
 from umbp.backends.sharing.options import SharedOptions
 from umbp.connector.kv.pool_sizes import PoolSizes
 from umbp.doctor.plan import EnginePlan
@@ -176,7 +175,7 @@ def read_deployment(
         # Without RDMA, each engine restores only its own KV.
         sharing = DISTRIBUTED if plan.option("io_engine_host") else ""
     # The alternative to a shared pool is backend memory, with its defaults.
-    is_exclusive = bool(sharing) or _without_disk(plan).may_be_exclusive
+    is_exclusive = bool(sharing) or plan.may_be_exclusive
     is_lru = not is_exclusive and plan.option("eviction_policy") != "prefix"
     gpu_tokens = int(gpu_tokens * kv.gpu_scale)
     return Deployment(
@@ -189,11 +188,3 @@ def read_deployment(
         sharing=sharing,
         eviction=Eviction(is_lru=is_lru, beside_tokens=gpu_tokens if is_exclusive else 0),
     )
-
-
-def _without_disk(plan: EnginePlan) -> EnginePlan:
-    options = plan.works.backend_options
-    if not isinstance(options, MemoryOptions):
-        return plan
-    options = attrs.evolve(options, disk_path="", disk_capacity_bytes=None)
-    return attrs.evolve(plan, checked=attrs.evolve(plan.works, backend_options=options))

@@ -9,17 +9,9 @@ import attrs
 
 from umbp.backends.host.amd_driver import LIFT_LIMIT
 from umbp.cli.console import open_console, print_rows
-from umbp.cli.size_disk import (
-    WRITE_OPTION,
-    DiskRates,
-    Wear,
-    doubt_about_time,
-    higher_write_limit,
-    note_about_time,
-    shared_write_limit,
-    write_setting,
-)
+from umbp.cli.size_disk import WRITE_OPTION, DiskRates, doubt_about_time, matters, note_about_time
 from umbp.cli.size_plan import DriverLimit
+from umbp.cli.size_writes import WORTH_HAVING, WriteAdvice, shared_write_limit, write_setting
 from umbp.doctor.paying_rate import PayingRate
 from umbp.options import format_size
 from umbp.sizing.fleet import ENOUGH
@@ -32,8 +24,6 @@ _WORTH_A_FLAG: Final = 0.05
 """``--prefix-match-unit`` is advised if it saves this share of the computed tokens."""
 _WORTH_A_CHANGE: Final = 0.02
 """Another routing or backend is advised if it saves this share of the computed tokens."""
-_WORTH_A_POOL: Final = 0.05
-"""umbp hardly helps if an unlimited pool saves less than this share of the prefill."""
 _BAR_COLUMNS: Final = 25
 
 _TITLES: Final = {
@@ -60,7 +50,8 @@ class SizeQuestion:
     disks: Sequence[int]
     has_disk: bool
     disk_bytes: int  # 0: the first of ``disks`` that is large enough, or the last.
-    write_bytes_per_s: int
+    backend: str
+    names_backend: bool  # Whether the configuration does.
     tokens_per_s: float | None
     engines_from: str
     is_data_parallel: bool
@@ -109,16 +100,14 @@ class SizeReport:
         for warning in self._disk_warnings():
             self._log.notes.warn(warning)
         self._is_misread = self._log.notes.may_be_misread
-        self._write_limit = self._wear = None
-        if self._rates and self._log.span_s:
-            self._write_limit = higher_write_limit(forecast, self._pools_to_speed_up(sizes))
-            self._wear = Wear.of(forecast, self._disk_pool, self._write_limit)
+        self._writes = WriteAdvice(forecast, self._writing_pool(sizes)) if self._rates else None
         self._advice = [*self._doubt(), *self._advise(self._enough or max(sizes, default=own))]
 
-    def _pools_to_speed_up(self, sizes: Sequence[int]) -> list[int]:
-        own = [self._deployment.pool_bytes] * (not self._question.pools)
-        fitting = [size for size in (*own, *sizes) if size and not self._starves_disk(size)]
-        return fitting or self._forecast.pool_sizes()[:1]
+    def _writing_pool(self, sizes: Sequence[int]) -> int:
+        """Returns the pool for the advice on writes. No limit on writes may change this choice."""
+        own, forecast = [self._deployment.pool_bytes] * (not self._question.pools), self._forecast
+        fitting = [size for size in (*own, *sizes) if size >= forecast.longest_bytes]
+        return (fitting or forecast.pool_sizes())[0]
 
     def _doubt(self) -> Iterator[str]:
         """Unlike a misread log, a doubtful length of time leaves the advice worth reading."""
@@ -166,22 +155,12 @@ class SizeReport:
         sizes = self._question.pools or [self._deployment.pool_bytes or self._enough or 0]
         for size in filter(None, sizes):
             hits, without = forecast.hits(size), forecast.hits(size, disk_bytes=0)
-            if without.restored > hits.held or disk <= size:
-                fewer = (
-                    f", which restores {self._share(without.restored)} of the prompt tokens "
-                    f"without a disk, and {self._share(hits.restored)} with it"
-                ) * (without.restored > hits.restored)
+            adds_little = not matters(forecast, hits.held - without.restored)
+            if disk <= size or (adds_little and hits.held < ENOUGH * self._best.restored):
                 yield (
                     f"a disk of {format_size(disk)} is too small to help a pool of "
-                    f"{format_size(size)}{fewer}; enlarge the disk, or keep it only if KV must "
-                    "survive a restart"
-                )
-                break
-            if without.restored > hits.restored and self._deployment.disk_limits.is_skipped:
-                yield (
-                    f"a pool of {format_size(size)} restores {self._share(without.restored)} of "
-                    f"the prompt tokens without a disk, and {self._share(hits.restored)} with "
-                    "this slow one; remove the disk"
+                    f"{format_size(size)}; enlarge the disk, or keep it only if KV must survive "
+                    "a restart"
                 )
                 break
         if small := max(filter(self._starves_disk, filter(None, sizes)), default=0):
@@ -225,16 +204,8 @@ class SizeReport:
             yield from self._routing_advice(size if self._question.pools else own or size)
 
     def _disk_advice(self) -> Iterator[str]:
-        if limit := self._write_limit:
-            now = self._forecast.hits(limit.pool_bytes)
-            setting = write_setting(limit.bytes_per_s, is_of_server=self._question.joins_server)
-            yield (
-                f"umbp's own limit on writes, {WRITE_OPTION}, is "
-                f"{format_size(self._question.write_bytes_per_s)}/s, and costs hits. If the disk "
-                f"can write {format_size(limit.bytes_per_s)}/s, {setting}: a pool of "
-                f"{format_size(limit.pool_bytes)} then saves {self._saving(limit.hits.restored)}, "
-                f"instead of {self._saved_share(now.restored):.1%}."
-            )
+        if self._writes:
+            yield from self._writes.on_higher_limit(is_of_server=self._question.joins_server)
         if self._enough_disk:
             hits = self._forecast.disk_hits(self._enough_disk, self._disk_pool)
             disk = f"For this log, a disk of {format_size(self._enough_disk)}{self._each}"
@@ -244,14 +215,14 @@ class SizeReport:
                 if hits.left_on_disk
                 else f"{disk} is enough: it restores {share}, and saves {self._saving(hits.held)}."
             )
-        if self._wear:
-            yield from self._wear.advice(self._forecast.disk_bytes, self._enough_disk)
+        if self._writes:
+            yield from self._writes.on_wear(self._enough_disk)
         if self._rates:
             yield from self._rates.advice()
 
     @property
     def _hardly_helps(self) -> bool:
-        return self._saved_share(self._best.restored) < _WORTH_A_POOL
+        return self._saved_share(self._best.restored) < WORTH_HAVING
 
     def _saved_share(self, restored_tokens: int) -> float:
         return restored_tokens / max(self._prefill_tokens, 1)
@@ -297,7 +268,8 @@ class SizeReport:
         size = max(filter(None, self._pools), default=0)
         hits = self._pools[size]
         least, is_skipped = ENOUGH * self._best.restored, self._deployment.disk_limits.is_skipped
-        if hits.restored < least and (self._write_limit or (hits.held >= least and not is_skipped)):
+        is_limited = self._writes and self._writes.costs_hits
+        if hits.restored < least and (is_limited or (hits.held >= least and not is_skipped)):
             return (
                 f"The disk falls behind: with a disk of {format_size(self._forecast.disk_bytes)}, "
                 f"a pool of {format_size(size)}{self._each} restores only "
@@ -327,7 +299,7 @@ class SizeReport:
         # The later lines of the advice say how a flag or another routing would gain more.
         others = (rows[None].found for rows in self._routings.values())
         gain = max([self._finer, *others]) - self._best.on_gpu
-        when = "as configured" if self._saved_share(gain) >= _WORTH_A_POOL else "with this traffic"
+        when = "as configured" if self._saved_share(gain) >= WORTH_HAVING else "with this traffic"
         advice = (
             f"umbp hardly helps {when}: even an unlimited pool saves "
             f"{self._saving(self._best.restored, is_little=True)}"
@@ -360,7 +332,9 @@ class SizeReport:
         disk = self._forecast.disk_bytes
         shared = "backend shared on one host"
         if disk and not self._is_shared:
-            rate = shared_write_limit(self._forecast, size)
+            lower = self._writes and self._writes.lower
+            each = lower.bytes_per_s if lower else self._deployment.disk_limits.write_bytes_per_s
+            rate = shared_write_limit(self._forecast, size, each or 0)
             limit = f"; {write_setting(rate)}" if rate else ""
             shared += f" (with a disk of {format_size(self._forecast.total_bytes(disk))}{limit})"
         most = self._question.driver.shared_bytes
@@ -392,9 +366,9 @@ class SizeReport:
     def as_json(self) -> dict[str, Any]:
         forecast, kv, notes = self._forecast, self._deployment.kv, self._log.notes
         pays = self._question.pays if self._question.has_disk else None
-        limit, wear = self._write_limit, self._wear
         own = self._configured and self._row(self._deployment.pool_bytes, self._configured)
         return {
+            "backend": self._question.backend,
             "recommended_pool_bytes": self._enough,
             "pools": [self._row(*pair) for pair in self._pools.items()],
             "bytes_per_token": kv.token_bytes,
@@ -413,9 +387,7 @@ class SizeReport:
             "configured": own,
             "disk_bytes": forecast.disk_bytes,
             "recommended_disk_bytes": self._enough_disk,
-            "recommended_disk_write_bytes_per_s": limit.bytes_per_s if limit else None,
-            "disk_drive_writes_per_day": wear and wear.daily_bytes / forecast.disk_bytes,
-            "recommended_disk_drive_writes_per_day": self._advised_drive_writes,
+            **self._writes_as_json(),
             "disk_pays_from_bytes_per_s": pays.bytes_per_s if pays else None,
             "disks": [self._row(*pair, key="disk_bytes") for pair in self._disks.items()],
             "replicas": self._deployment.engines,
@@ -426,12 +398,26 @@ class SizeReport:
             },
         }
 
-    @property
-    def _advised_drive_writes(self) -> float | None:
-        """Those of the recommended disk, with the recommended limit if there is one."""
-        if not (self._wear and self._enough_disk):
-            return None
-        return (self._wear.advised_daily_bytes or self._wear.daily_bytes) / self._enough_disk
+    def _writes_as_json(self) -> dict[str, Any]:
+        """The recommended drive writes are those of the recommended disk, with the higher limit."""
+        writes, higher, now, advised, without, rated = self._writes, None, None, None, None, None
+        if writes:
+            higher = writes.higher and writes.higher.bytes_per_s
+            without = self._row(writes.pool_bytes, writes.without)
+            if writes.rated:
+                rated = self._row(writes.pool_bytes, writes.rated.hits)
+                rated[WRITE_OPTION] = writes.rated.bytes_per_s
+            if self._log.span_s:
+                now = writes.now.daily_bytes / self._forecast.disk_bytes
+                daily_bytes = (writes.higher or writes.now).daily_bytes
+                advised = self._enough_disk and daily_bytes / self._enough_disk
+        return {
+            "recommended_disk_write_bytes_per_s": higher,
+            "disk_drive_writes_per_day": now,
+            "recommended_disk_drive_writes_per_day": advised,
+            "without_disk": without,
+            "within_drive_rating": rated,
+        }
 
     def _row(self, size: int | None, hits: Hits, key: str = "pool_bytes") -> dict[str, Any]:
         return {
@@ -461,6 +447,8 @@ class SizeReport:
                 f"{self._deployment.engines:,} engines, by {self._question.engines_from}; "
                 f"{_ROUTED[forecast.routing]}; sizes are{self._each}"
             )
+        assumed = ", the default; for another, give the engine's options as --config"
+        print(f"backend {self._question.backend}{assumed * (not self._question.names_backend)}")
         if forecast.disk_bytes:
             which = "the" if self._is_shared else "each"
             print(f"a disk of {format_size(forecast.disk_bytes)} behind {which} pool")
@@ -469,7 +457,7 @@ class SizeReport:
         pools = {size: forecast.hits(size) for size in (*sizes, None)}
         self._print_sizes(console, "pool", pools, has_disk=forecast.disk_bytes > 0)
         if self._disks:
-            print()
+            print(f"\nEach disk is behind a pool of {format_size(self._disk_pool)}.\n")
             self._print_sizes(console, "disk", self._disks, has_disk=False)
         if self._routings:
             disks = " and disks. Backend distributed has no disk" * (forecast.disk_bytes > 0)

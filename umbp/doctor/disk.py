@@ -28,6 +28,8 @@ from umbp.threads import DaemonExecutor
 _OBJECT_BYTES: Final = 8 << 20
 _OBJECTS: Final = 16
 _MEASURE_S: Final = 60.0
+_LEAST_WRITE_BYTES_PER_S: Final = 1 << 20
+"""A GPU computes several GiB of KV a second, so a lower limit is hardly meant."""
 
 
 def disk(host: Host, plan: EnginePlan) -> Finding:
@@ -47,11 +49,22 @@ def disk(host: Host, plan: EnginePlan) -> Finding:
     except ConfigError as error:
         what, _, advice = str(error).rpartition("; ")
         return fail(what, advice)
+    flaws += _doubts_about_limit(plan)
     if not flaws or found.level is Level.FAIL:
         return found
     whats, _, advices = zip(*(flaw.rpartition("; ") for flaw in flaws), strict=True)
     advice = "; ".join(filter(None, dict.fromkeys((found.advice, *advices))))
     return warn("; ".join((found.what, *whats)), advice)
+
+
+def _doubts_about_limit(plan: EnginePlan) -> tuple[str, ...]:
+    rate = getattr(plan.pool_settings, "disk_write_bytes_per_s", None)
+    if rate is None or rate >= _LEAST_WRITE_BYTES_PER_S:
+        return ()
+    return (
+        f"option disk_write_bytes_per_s is only {format_size(rate)}/s, so the disk gets next to no "
+        'KV; write the limit with its unit, such as "500MiB", or let umbp size find one',
+    )
 
 
 def _sees_folder(disk_path: str) -> bool:

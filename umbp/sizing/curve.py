@@ -116,7 +116,7 @@ class HitCurve:
             self._passes.append(_Pass._make((*columns, self._end_pass(stack), stored, reuses)))
         best = max(self._passes, key=lambda one: (one.lengths.sum(), -one.block_count))
         self.block_count, self._unlimited = best.block_count, int(best.lengths.sum())
-        self._best, self.stored_blocks = best, best.stored
+        self.stored_blocks = best.stored
 
     @property
     def unlimited_tokens(self) -> int:
@@ -124,8 +124,12 @@ class HitCurve:
         return self._unlimited * self._block_tokens
 
     def restored_tokens(self, pool_blocks: int) -> int:
+        return int(self.restored_blocks(pool_blocks).sum()) * self._block_tokens
+
+    def restored_blocks(self, pool_blocks: int) -> Int64Array:
+        """Returns the blocks that each request gets from the pool."""
         pool_blocks = min(pool_blocks, self.block_count * self.pool_count)
-        most = 0
+        results = []
         for one in self._passes:
             judge, modes = SizeJudge(self._gpu_blocks, pool_blocks, self._stores_twice), []
             for reuse in one.reuses:
@@ -133,15 +137,9 @@ class HitCurve:
                 judge.observe(reuse)
             distances = np.where(np.array(modes)[one.requests], one.exclusive, one.inclusive)
             spare_blocks = (pool_blocks - distances) // self.pool_count  # A run lies in one pool.
-            most = max(most, int(self._part_in_pool(spare_blocks, one.lengths).sum()))
-        return most * self._block_tokens
-
-    def lru_blocks(self, pool_blocks: int) -> Int64Array:
-        """Returns the blocks that each request gets from one pool that is never exclusive."""
-        best = self._best
-        spare_blocks = min(pool_blocks, self.block_count) - best.inclusive
-        found = self._part_in_pool(spare_blocks, best.lengths)
-        return np.bincount(best.requests, found, len(best.stored)).astype(np.int64)
+            found = self._part_in_pool(spare_blocks, one.lengths)
+            results.append(np.bincount(one.requests, found, len(one.stored)).astype(np.int64))
+        return max(results, key=np.sum)
 
     def _learn(
         self,

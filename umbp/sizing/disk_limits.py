@@ -15,12 +15,15 @@ import attrs
 import numpy as np
 
 from umbp.backends.base import Int64Array
-from umbp.sizing.curve import HitCurve, numbered_blocks
+from umbp.sizing.curve import numbered_blocks
 from umbp.sizing.log import Log
 from umbp.sizing.states import States
 
 _TICK_MAX_S: Final = 60
 """Some logs round their times to minutes."""
+
+_MISSING, _WAITING, _WRITTEN = range(3)
+"""What a disk has of a block."""
 
 
 @attrs.frozen(kw_only=True)
@@ -51,7 +54,7 @@ class Pace(NamedTuple):
 
 
 class _Writes(NamedTuple):
-    """For each request, its first blocks that the disk has or will get; and all bytes written."""
+    """For each request, its first blocks that the disk has; and all bytes written."""
 
     leading_blocks: Int64Array
     size_bytes: float
@@ -66,36 +69,39 @@ class _Waiting:
     waiting_bytes: float
     lost_bytes: float = 0
 
+    def blocks_before(self, last_bytes: float) -> int:
+        """Returns how many of its blocks come before so many last bytes."""
+        return len(self.blocks) - round(last_bytes / self.block_bytes)
+
 
 class BusyDisk:
-    """One disk, and the requests that it gets. ``curve`` is that of the pool in front of it."""
+    """One disk, and the requests that it gets. Of each, it gets the first ``stored`` blocks."""
 
     def __init__(
         self,
         log: Log,
         hits: Sequence[int],
         states: Sequence[States],
-        curve: HitCurve,
+        stored: Sequence[int],
         block_bytes: int,
     ) -> None:
-        self._log, self._hits, self._states, self._curve = log, np.array(hits), states, curve
+        self._log, self._hits, self._states = log, np.array(hits), states
         self._block_bytes = block_bytes
         blocks, self._block_count = numbered_blocks(log)
-        self._blocks = [own[:end] for own, end in zip(blocks, curve.stored_blocks, strict=True)]
+        self._blocks = [own[:end] for own, end in zip(blocks, stored, strict=True)]
         self.writes = functools.lru_cache(maxsize=4)(self._write)
 
     def restored(
-        self, pool_bytes: int, disk_bytes: int, write: Pace, read: Pace, token_bytes: int
-    ) -> tuple[int, int]:
-        """Returns the tokens that only the disk has room for, and those that it delivers."""
-        in_pool, on_disk = (
-            self._curve.lru_blocks(size // self._block_bytes) for size in (pool_bytes, disk_bytes)
-        )
-        held = (on_disk - in_pool).clip(0)
+        self, in_pool: Int64Array, held: Int64Array, write: Pace, read: Pace, token_bytes: int
+    ) -> int:
+        """Returns the tokens that it delivers.
+
+        Each request gets ``in_pool`` blocks from the pool, and the disk has room for ``held`` more.
+        """
         written = (self.writes(write).leading_blocks - self._hits - in_pool).clip(0, held)
         size = self._log.block_tokens
         lost_bytes = self._unread((written * size * token_bytes).tolist(), read)
-        return int(held.sum()) * size, int(written.sum()) * size - round(lost_bytes / token_bytes)
+        return int(written.sum()) * size - round(lost_bytes / token_bytes)
 
     def _unread(self, sizes: Sequence[int], pace: Pace) -> float:
         waiting = lost = 0.0
@@ -107,26 +113,29 @@ class BusyDisk:
 
     def _write(self, pace: Pace) -> _Writes:
         """The pool evicts the oldest prompt from its end. A later use writes what was lost."""
-        is_kept = np.zeros(self._block_count, bool)
+        status = np.full(self._block_count, _MISSING, np.int8)
         queue: deque[_Waiting] = deque()
         leading, waiting, total = [], 0.0, 0.0
         for blocks, states, drained in zip(
             self._blocks, self._states, self._drained(pace), strict=True
         ):
-            waiting -= sum(size for _, size in _take_oldest(queue, drained))
-            has = is_kept[blocks]
+            for oldest, written in _take_oldest(queue, drained):
+                end = oldest.blocks_before(oldest.waiting_bytes + oldest.lost_bytes)
+                status[oldest.blocks[:end]] = _WRITTEN
+                waiting -= written
+            own = status[blocks]
+            leading.append(int(np.append(own == _WRITTEN, False).argmin()))
+            has = own != _MISSING
             missing = blocks[~has]
-            leading.append(int(has.argmin()) if len(missing) else len(blocks))
             if not len(missing):
                 continue
             parts = (size for end, size in states.items() if end <= len(has) and not has[end - 1])
             size_bytes = (len(missing) + sum(parts)) * self._block_bytes
-            is_kept[missing] = True
+            status[missing] = _WAITING
             # The KV of one request arrives bit by bit, so it pushes out only that of others.
             for oldest, lost in _take_oldest(queue, waiting + size_bytes - pace.room_bytes):
                 oldest.lost_bytes += lost
-                lost_blocks = round(oldest.lost_bytes / oldest.block_bytes)
-                is_kept[oldest.blocks[len(oldest.blocks) - lost_blocks :]] = False
+                status[oldest.blocks[oldest.blocks_before(oldest.lost_bytes) :]] = _MISSING
                 waiting, total = waiting - lost, total - lost
             queue.append(_Waiting(missing, size_bytes / len(missing), size_bytes))
             waiting, total = waiting + size_bytes, total + size_bytes

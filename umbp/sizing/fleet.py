@@ -4,18 +4,20 @@
 import functools
 from bisect import bisect_left
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Final
 
 import attrs
+import numpy as np
 
+from umbp.backends.base import Int64Array
 from umbp.connector.kv.pool_sizes import PoolSizes
 from umbp.options import format_size
 from umbp.sizing.curve import HitCurve
 from umbp.sizing.disk_limits import BusyDisk
 from umbp.sizing.gpu import gpu_hits
 from umbp.sizing.log import Log, Progress
-from umbp.sizing.replay import restored_tokens
+from umbp.sizing.replay import restored_blocks
 from umbp.sizing.states import StateCurve, States, block_bytes, keep_states
 
 ENOUGH: Final = 0.95
@@ -91,7 +93,7 @@ class Pools:
         draws: int = 1,
     ) -> None:
         self._parts, self._eviction, self._progress, self.draws = parts, eviction, progress, draws
-        block_tokens = parts[0].log.block_tokens
+        self._block_tokens = block_tokens = parts[0].log.block_tokens
         self._block_bytes = block_bytes(kv, block_tokens)
         self._curves = [self._curve(part, kv) for part in parts]
         self.gpu_tokens = sum(sum(part.hits) for part in parts) * block_tokens // draws
@@ -101,7 +103,19 @@ class Pools:
         most = max(curve.unlimited_tokens for curve in self._curves)
         self.busiest_share = min(most / max(self.unlimited_tokens, 1), 1)
         self._estimated = functools.cache(self._estimate)
-        self.restored = functools.cache(self._replay) if eviction.is_replayed else self._estimated
+        self._found = functools.cache(self._replay) if eviction.is_replayed else self._estimated
+
+    def restored_blocks(self, size: int) -> list[Int64Array]:
+        """Returns, for each pool, the blocks that each of its requests gets."""
+        return self._found(size)
+
+    def restored(self, size: int) -> int:
+        """Returns the tokens that all pools restore."""
+        return self.tokens(self._found(size))
+
+    def tokens(self, blocks: Iterable[Int64Array]) -> int:
+        """Adds up the blocks of all pools' requests."""
+        return sum(int(one.sum()) for one in blocks) * self._block_tokens // self.draws
 
     def steps(self, share: float = 1) -> list[int]:
         """Returns sizes such as 8, 12, 16 and 24 GiB. Only the last one is large enough.
@@ -114,7 +128,9 @@ class Pools:
         powers = range(int(most / share).bit_length() + 1)
         steps = [half << power for power in powers for half in (2, 3)]
         least = ENOUGH * self.unlimited_tokens
-        last = bisect_left(steps, least, key=lambda size: self._estimated(int(size * share)))
+        last = bisect_left(
+            steps, least, key=lambda size: self.tokens(self._estimated(int(size * share)))
+        )
         while last + 1 < len(steps) and self.restored(int(steps[last] * share)) < least:
             last += 1
         while last and self.restored(int(steps[last - 1] * share)) >= least:
@@ -124,7 +140,7 @@ class Pools:
     def disks(self) -> list[BusyDisk]:
         """Returns the disk behind each pool. They take much memory."""
         return [
-            BusyDisk(part.log, part.hits, part.states, curve, self._block_bytes)
+            BusyDisk(part.log, part.hits, part.states, curve.stored_blocks, self._block_bytes)
             for part, curve in zip(self._parts, self._curves, strict=True)
         ]
 
@@ -137,18 +153,14 @@ class Pools:
             )
         return HitCurve(part.log, part.hits, *rest, is_lru=is_lru, engines=engines)
 
-    def _estimate(self, size: int) -> int:
+    def _estimate(self, size: int) -> list[Int64Array]:
         self._progress(f"comparing sizes: {format_size(size)}")
         blocks = size // self._block_bytes
-        return sum(curve.restored_tokens(blocks) for curve in self._curves) // self.draws
+        return [curve.restored_blocks(blocks) for curve in self._curves]
 
-    def _replay(self, size: int) -> int:
+    def _replay(self, size: int) -> list[Int64Array]:
         def show(text: str) -> None:
             self._progress(f"{format_size(size)}, {text}")
 
-        beside, one_block = self._eviction.beside_tokens, self._block_bytes
-        tokens = (
-            restored_tokens(one.log, one.hits, size, one_block, gpu_tokens=beside, progress=show)
-            for one in self._parts
-        )
-        return sum(tokens) // self.draws
+        rest = size // self._block_bytes, self._eviction.beside_tokens, show
+        return [np.array(restored_blocks(one.log, one.hits, *rest)) for one in self._parts]

@@ -8,6 +8,7 @@ from typing import Final, NamedTuple
 
 import attrs
 
+from umbp.backends.base import Int64Array
 from umbp.connector.kv.pool_sizes import PoolSizes
 from umbp.sizing import routing
 from umbp.sizing.disk_limits import DiskLimits, Pace
@@ -46,7 +47,7 @@ class Deployment:
         pool_bytes: The size that the configuration sets, or 0.
         sharing: Empty, ``DISTRIBUTED``, or ``SHARED``, which makes a size that of the one pool,
             and a disk that of all engines.
-        eviction: That of an engine's own pool, if it has no disk.
+        eviction: That of an engine's own pool.
     """
 
     kv: PoolSizes
@@ -145,7 +146,7 @@ class Forecast:
             self.routings = [STICKY, SPREAD, SHARED, DISTRIBUTED]
             self.routings += [LOGGED] * (self.routing == LOGGED)
 
-    def hits(  # noqa: PLR0913 - keyword-only
+    def hits(
         self,
         size: int | None,
         name: str = "",
@@ -153,29 +154,30 @@ class Forecast:
         disk_bytes: int | None = None,
         limits: DiskLimits | None = None,
         span_s: float | None = None,
-        room_bytes: int = 0,
     ) -> Hits:
         """Returns the hits with pools of this size, under the routing of this name.
 
-        The other arguments replace what the deployment and the log have. ``room_bytes`` of KV may
-        wait for the disk, in place of the pool's size.
+        The other arguments replace what the deployment and the log have.
         """
         disk_bytes = self.disk_bytes if disk_bytes is None else disk_bytes
         if self._sharing(name) == DISTRIBUTED:
             disk_bytes = 0  # That backend has none.
-        pools = self._pools_of(name, has_disk=disk_bytes > 0)
+        pools = self._pools_of(name)
         if not size:
             return Hits(pools.gpu_tokens, pools.unlimited_tokens if size is None else 0)
-        # Both tiers get each block, and evict by age. So the larger holds all of the other.
         scale = self._scale(name)
         sizes = int(size * scale), int(disk_bytes * scale * _DISK_FILL)
-        in_memory, in_larger = map(pools.restored, sizes)
-        on_disk = max(in_larger - in_memory, 0)
+        on_disk = pools.tokens(self._only_on_disk(name, *sizes)) if disk_bytes else 0
         limits, read = limits or self.deployment.disk_limits, 0
         if on_disk and not limits.is_skipped:
-            paces = self._paces(room_bytes or size, scale, limits, span_s)
-            read = round(on_disk * self._delivered(pools, *sizes, *paces))
-        return Hits(pools.gpu_tokens, in_memory + read, read, on_disk - read)
+            read = self._delivered(name, *sizes, *self._paces(size, scale, limits, span_s))
+        return Hits(pools.gpu_tokens, pools.restored(sizes[0]) + read, read, on_disk - read)
+
+    def _only_on_disk(self, name: str, size: int, disk_bytes: int) -> list[Int64Array]:
+        """A pool evicts as it would without its disk, which gets each block and evicts by age."""
+        in_pools = self._pools_of(name).restored_blocks(size)
+        on_disks = self._pools_of(name, is_disk=True).restored_blocks(disk_bytes)
+        return [(disk - pool).clip(0) for pool, disk in zip(in_pools, on_disks, strict=True)]
 
     def _paces(
         self, room_bytes: int, scale: float, limits: DiskLimits, span_s: float | None = None
@@ -185,17 +187,21 @@ class Forecast:
         rates = limits.write_bytes_per_s, limits.read_bytes_per_s
         return [Pace(room_bytes * scale, (rate or math.inf) * scale, span_s) for rate in rates]
 
-    def _deliver(self, pools: Pools, size: int, disk_bytes: int, write: Pace, read: Pace) -> float:
-        """Returns the share of their tokens that the disks write and read in time."""
+    def _deliver(self, name: str, size: int, disk_bytes: int, write: Pace, read: Pace) -> int:
+        """Returns the tokens that the pools lack, and that the disks write and read in time."""
         self._progress("replaying the disks")
-        rest = size, disk_bytes, write, read, self.deployment.disk_limits.token_bytes
-        tokens = [disk.restored(*rest) for disk in self._disks(pools)]
-        held, delivered = map(sum, zip(*tokens, strict=True))
-        return delivered / held if held else 1
+        pools, disks = self._pools_of(name), self._disks(self._pools_of(name, is_disk=True))
+        blocks = pools.restored_blocks(size), self._only_on_disk(name, size, disk_bytes)
+        rest = write, read, self.deployment.disk_limits.token_bytes
+        tokens = (
+            disk.restored(in_pool, held, *rest)
+            for disk, in_pool, held in zip(disks, *blocks, strict=True)
+        )
+        return sum(tokens) // pools.draws
 
     def daily_writes(self, size: int, limits: DiskLimits) -> float:
         """Returns the bytes that the busiest disk writes in a day, at the log's mean rate."""
-        pools, (pace, _) = self._pools_of("", has_disk=True), self._paces(size, 1, limits)
+        pools, (pace, _) = self._pools_of("", is_disk=True), self._paces(size, 1, limits)
         sizes = [disk.writes(pace).size_bytes for disk in self._disks(pools)]
         most = max(*sizes, sum(sizes) / pools.draws / self.deployment.engines)
         return min(most / pace.span_s, pace.bytes_per_s) * DAY_S
@@ -203,13 +209,13 @@ class Forecast:
     @property
     def written_bytes(self) -> int:
         """What the busiest disk has to write in the time of the log."""
-        pools = self._pools_of("", has_disk=True)
+        pools = self._pools_of("", is_disk=True)
         # An engine that replaces another has a pool of its own, but only a part of the log's time.
         return max(pools.unlimited_bytes, pools.all_bytes // self.deployment.engines)
 
     def read_bytes(self, tokens: int) -> int:
         """Returns what the busiest disk has to read, if all disks together restore this much."""
-        share = max(self._pools_of("", has_disk=True).busiest_share, 1 / self.deployment.engines)
+        share = max(self._pools_of("", is_disk=True).busiest_share, 1 / self.deployment.engines)
         return int(tokens * share * self.deployment.disk_limits.token_bytes)
 
     def total_bytes(self, size: int) -> int:
@@ -219,8 +225,7 @@ class Forecast:
     @property
     def unlimited_bytes(self) -> int:
         """The size at which the busiest pool evicts nothing."""
-        pools = self._pools_of("", has_disk=self.disk_bytes > 0)
-        return int(pools.unlimited_bytes / self._scale(""))
+        return int(self._pools_of("").unlimited_bytes / self._scale(""))
 
     @property
     def longest_bytes(self) -> int:
@@ -233,8 +238,7 @@ class Forecast:
 
     def pool_sizes(self, name: str = "") -> list[int]:
         """Returns sizes to compare. The last one is large enough without the help of a disk."""
-        pools = self._pools_of(name, has_disk=self.disk_bytes > 0)
-        steps = pools.steps(self._scale(name))
+        steps = self._pools_of(name).steps(self._scale(name))
         if not steps or not self.disk_bytes or name:
             return steps[-_ROWS:]
         # Below the disk's size, all pools restore the same. So the list begins with the least.
@@ -244,12 +248,12 @@ class Forecast:
 
     def disk_sizes(self) -> list[int]:
         """Returns sizes of a disk to compare. Only the last one is large enough."""
-        steps = self._pools_of("", has_disk=True).steps(_DISK_FILL)[-_ROWS:]
+        steps = self._pools_of("", is_disk=True).steps(_DISK_FILL)[-_ROWS:]
         return [size for size in steps if self.disk_hits(size, span_s=0).held]
 
-    def disk_hits(self, size: int, room_bytes: int = 0, span_s: float | None = None) -> Hits:
-        """Returns the hits with a disk of this size, behind a pool in which KV only waits."""
-        return self.hits(1, disk_bytes=size, span_s=span_s, room_bytes=room_bytes)
+    def disk_hits(self, size: int, pool_bytes: int = 0, span_s: float | None = None) -> Hits:
+        """Returns the hits with a disk of this size. By default, its pool holds nothing."""
+        return self.hits(pool_bytes or 1, disk_bytes=size, span_s=span_s)
 
     def with_finer_unit(self) -> int:
         """Returns the tokens that GPUs and unlimited pools have with ``--prefix-match-unit``."""
@@ -291,12 +295,12 @@ class Forecast:
     def _engines_per_size(self) -> int:
         return self.deployment.engines if self.deployment.sharing == SHARED else 1
 
-    def _pools_of(self, name: str, *, has_disk: bool) -> Pools:
+    def _pools_of(self, name: str, *, is_disk: bool = False) -> Pools:
         placement = (
             self._placement if name in ("", LOGGED) else STICKY if name == STICKY else SPREAD
         )
         sharing = self._sharing(name)
-        is_lru = bool(sharing) or has_disk or self.deployment.eviction.is_lru
+        is_lru = bool(sharing) or is_disk or self.deployment.eviction.is_lru
         return self._pools(placement, sharing, is_lru)
 
     def _serve(self, placement: str) -> Sequence[list[Served]]:

@@ -35,20 +35,26 @@ def restored_tokens(  # noqa: PLR0913 - keyword-only
 
     With ``gpu_tokens``, a pool that is too small keeps no copies of what the GPU has.
     """
+    blocks = restored_blocks(log, hits, pool_bytes // block_bytes, gpu_tokens, progress)
+    return sum(blocks) * log.block_tokens
+
+
+def restored_blocks(
+    log: Log, hits: Sequence[int], pool_blocks: int, gpu_tokens: int, progress: Progress
+) -> list[int]:
+    """Returns the blocks that each request gets from the pool."""
     size = log.block_tokens
-    room = min(pool_bytes // block_bytes, sum(len(request.keys) for request in log.requests))
+    room = min(pool_blocks, sum(len(request.keys) for request in log.requests))
     if not room:
-        return 0
-    pool = _Pool(
-        room, pool_bytes // block_bytes, gpu_tokens // size, unshared_blocks(log, gpu_tokens)
-    )
-    blocks = 0
+        return [0] * len(hits)
+    pool = _Pool(room, pool_blocks, gpu_tokens // size, unshared_blocks(log, gpu_tokens))
+    blocks = []
     for request, hit in zip(tracked(log.requests, "replaying", progress), hits, strict=True):
         keys = request.keys[:]
         found = pool.load(keys[hit : log.reusable_blocks(request)])
         pool.run(keys, hit, hit + found, request.prompt_tokens // size, request.prompt_tokens)
-        blocks += found
-    return blocks * size
+        blocks.append(found)
+    return blocks
 
 
 class _Pool:

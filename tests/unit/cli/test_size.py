@@ -208,8 +208,8 @@ def test_the_engines_options_decide_how_many_copies_the_pool_keeps(capsys, tmp_p
     assert result("--nnodes 2 --pipeline-parallel-size 2")[0] == 1152
     assert result("--nnodes 2")[0] == 2 * 1152
     assert result(disk_path="kv", disk_capacity_bytes="1TiB")[1] > restored
-    # With a disk, the pool keeps copies of what the GPU has.
-    assert result(disk_path="kv", disk_capacity_bytes="1MiB")[1] < restored
+    assert result(disk_path="kv", disk_capacity_bytes="1MiB")[1] == restored
+    assert result(eviction_policy="lru")[1] < restored
 
 
 def test_states_take_room_beside_the_tokens(capsys, log_file):

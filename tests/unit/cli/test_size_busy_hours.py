@@ -16,8 +16,9 @@ pytestmark = pytest.mark.slow
 MIB, HOUR_S, DAY_S = 1 << 20, 3600, 86_400
 EPOCH_S = 1_798_588_800
 OPTION = "disk_write_bytes_per_s"
-SLOW_WRITES = "", {OPTION: "1MiB"}
-SLOW_READS = "--prefill-tokens-per-second 1 --disk-read-bytes-per-second 1MiB", {}
+LRU = {"eviction_policy": "lru"}  # It learns nothing, so equal bursts have equal hits.
+SLOW_WRITES = "", LRU | {OPTION: "1MiB"}
+SLOW_READS = "--prefill-tokens-per-second 1 --disk-read-bytes-per-second 1MiB", LRU
 
 
 def line(time_s, session, tokens):
@@ -67,7 +68,7 @@ QUIET = {
 @pytest.mark.parametrize("name", QUIET)
 def test_quiet_times_change_nothing(size, name, limits):
     busy, day = size(burst(0), *limits), size(burst(0) + QUIET[name], *limits)
-    assert 0 < restored(day) == restored(busy) < restored(size(burst(0))) / 2
+    assert 0 < restored(day) == restored(busy) < restored(size(burst(0), options=LRU)) / 2
     assert "the disk falls behind" in day["warnings"][-1]
     advised = "recommended_disk_write_bytes_per_s"
     assert day[advised] == busy[advised] or "cannot hold the longest" in day["warnings"][0]
@@ -89,7 +90,8 @@ def test_requests_that_share_nothing_never_add_restores_in_quiet_times(size, see
     flags, options = dice.choice([SLOW_WRITES, SLOW_READS])
     flags += dice.choice(["", " --bytes-per-state 256KiB --prefix-match-unit 64"])
     flags += " --replica-field pod"
-    options = options | dice.choice([{}, {"backend": "shared"}])
+    shared = {"backend": "shared"} | {name: options[name] for name in options.keys() - LRU.keys()}
+    options = dice.choice([options, shared])
     pods = dice.choice([1, 2])
     busy = [row | {"pod": at % pods} for at, row in enumerate(busy)]
     quiet = [row | {"pod": at % pods} for at, row in enumerate(alone(sorted(times)))]
@@ -125,7 +127,7 @@ def test_a_prompt_that_a_burst_has_lost_is_written_at_its_next_use(size):
 def test_times_that_are_rounded_to_minutes_make_no_bursts(size):
     steady = burst(0, gap_s=2)
     rounded = [row | {"timestamp": row["timestamp"] // 60 * 60} for row in steady]
-    assert restored(size(rounded, *SLOW_WRITES)) == restored(size(steady))
+    assert restored(size(rounded, *SLOW_WRITES)) == restored(size(steady, options=LRU))
 
 
 def test_the_advice_names_the_drive_writes_of_the_present_and_of_the_advised_limit(size):
@@ -143,7 +145,9 @@ def test_the_advice_names_the_drive_writes_of_the_present_and_of_the_advised_lim
 
 def test_the_advised_remedies_bring_the_wear_down_to_the_rating(size):
     advice = size(burst(0, gap_s=2))["advice"]
-    drives, rate = re.search(r"drives of (.+?) in all, .* writes to (.+?)/s", advice).groups()
+    drives, rate = re.search(
+        r"drives of (.+?) in all.* (?:to|at) (.+?)/s[:,] a pool", advice
+    ).groups()
     larger = size(burst(0, gap_s=2), f"--disk {drives.replace(' ', '')}")
     slower = size(burst(0, gap_s=2), options={OPTION: rate})
     for result in (larger, slower):

@@ -88,6 +88,7 @@ def test_the_advice_names_the_share_of_what_vllm_would_compute_without_umbp(size
     sizes = {row["pool_bytes"]: row for row in result["pools"]}
     advised = sizes[result["recommended_pool_bytes"]], result["configured"], result["disks"][-1]
     shares = re.findall(r"saves (\S+) of the prefill", result["advice"])
+    advised += (result["within_drive_rating"],)
     assert shares == [f"{row['prefill_share_saved']:.1%}" for row in advised]
     assert not result["hardly_helps"]
 
@@ -148,12 +149,13 @@ def test_it_recommends_the_smallest_disk_that_is_nearly_as_good_as_any(size):
     assert listed["disk_bytes"] == 1 << 30
 
 
-def test_a_disk_below_the_pool_only_ends_the_exclusive_mode(size):
+def test_a_disk_below_the_pool_changes_nothing(size):
     result = size("--pool 4MiB", options=DISK | {"disk_capacity_bytes": "1MiB"})
     lru = size("--pool 4MiB", options=LRU)
-    assert restored(result) == restored(lru) < restored(size("--pool 4MiB"))
+    assert restored(result) == restored(size("--pool 4MiB")) > restored(lru)
     (warning,) = result["warnings"]
-    assert "a disk of 1 MiB is too small to help a pool of 4 MiB, which restores" in warning
+    assert "a disk of 1 MiB is too small to help a pool of 4 MiB; enlarge" in warning
+    assert "A disk of 1 MiB is not worth having" in result["advice"]
     assert result["recommended_disk_bytes"] > 4 * MIB
 
 
@@ -187,13 +189,13 @@ def test_it_names_the_rate_from_which_a_disk_pays_and_what_it_has_assumed(size):
 
 def test_a_disk_that_is_slower_than_the_gpu_saves_nothing(size):
     slow, fast = size(*paced("1023KiB/s")), size(*paced("1MiB"))
-    in_memory = restored(size("--pool 4MiB", options=LRU))
+    in_memory = restored(size("--pool 4MiB"))
     assert slow["configured"]["prefill_seconds_saved"] == in_memory / 1024
     assert slow["configured"]["disk_skipped_tokens"] == fast["configured"]["disk_tokens"] > 0
     assert (slow["recommended_disk_bytes"], fast["warnings"]) == (None, [])
-    assert slow["recommended_pool_bytes"] == size(options=LRU)["recommended_pool_bytes"]
-    assert "remove the disk" in slow["warnings"][0]
-    assert "the result counts no restore from it" in slow["warnings"][1]
+    assert slow["recommended_pool_bytes"] == size()["recommended_pool_bytes"]
+    assert "Remove the disk" in slow["advice"]
+    assert "the result counts no restore from it" in slow["warnings"][0]
 
 
 def test_with_disk_restore_always_a_slow_disk_saves_gpu_time_but_no_ttft(size):
@@ -216,10 +218,19 @@ def test_a_disk_restores_no_more_than_it_reads_in_the_time_of_the_log(size):
 
 
 def test_a_disk_restores_only_the_share_that_it_writes_in_the_time_of_the_log(size):
-    fast = size(options=DISK)
+    fast = size(options=DISK | LRU)
     rate = fast["unlimited_pool_bytes"] // 95 // 4
-    slow = size(options=DISK | {"disk_write_bytes_per_s": rate})["configured"]
-    assert slow["disk_tokens"] == pytest.approx(fast["configured"]["disk_tokens"] / 4, rel=0.1)
+    slow = size(options=DISK | LRU | {"disk_write_bytes_per_s": rate})["configured"]
+    # What still waits for its write cannot be read.
+    assert 0.2 < slow["disk_tokens"] / fast["configured"]["disk_tokens"] < 0.25
+
+
+@pytest.mark.parametrize("options", [{}, {"backend": "memory"}, {"backend": "embedded"}])
+def test_it_names_its_backend_and_says_if_it_has_assumed_that(size, options):
+    backend, printed = options.get("backend", "memory"), size(options=options, as_json=False).out
+    (line,) = (one for one in printed.splitlines() if one.startswith(f"backend {backend}"))
+    assert ("--config" in line) == (not options)
+    assert size(options=options)["backend"] == backend
 
 
 def test_a_backend_without_a_disk_refuses_the_flag(size):
@@ -303,7 +314,7 @@ def test_backend_shared_is_sized_like_standalone(size):
     serve, options = {"data-parallel-size": 4}, {"backend": "shared", "capacity_bytes": "12MiB"}
     shared = size("", None, options, serve)
     standalone = size("", None, options | {"backend": "standalone", "auto_start": True}, serve)
-    assert shared == standalone
+    assert shared == standalone | {"backend": "shared"} != standalone
     assert (shared["routing"], shared["configured"]["pool_bytes"]) == ("shared", 12 * MIB)
     assert "for all engines" in shared["advice"]
     large = size("", None, options | {"capacity_bytes": "1GiB"}, serve)
@@ -340,8 +351,15 @@ def test_a_shared_disk_has_the_size_and_the_rates_of_the_engines_disks(size, wri
 
 
 def test_with_disks_it_advises_backend_shared_and_the_size_of_its_disk(size):
-    advice = size(options=DISK, serve={"data-parallel-size": 4})["advice"]
-    assert "Without a router, use backend shared on one host (with a disk of 4 GiB)" in advice
+    serve, shared = {"data-parallel-size": 4}, "Without a router, use backend shared on one host"
+    advice = size(options=DISK | {"disk_capacity_bytes": "2GiB"}, serve=serve)["advice"]
+    assert f"{shared} (with a disk of 8 GiB)" in advice
+    worn = size(options=DISK, serve=serve)["advice"]
+    each_kib = int(re.search(r"lower the limit on writes to (\d+) KiB/s", worn)[1])
+    assert (
+        f'{shared} (with a disk of 4 GiB; set "disk_write_bytes_per_s": "{4 * each_kib}KiB")'
+        in worn
+    )
 
 
 def test_a_shared_pool_before_a_disk_needs_room_for_a_request_of_each_engine(size):

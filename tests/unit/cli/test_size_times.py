@@ -186,7 +186,8 @@ def test_the_advice_begins_with_what_the_present_limit_saves(size):
     first = result["advice"].partition(". ")[0]
     assert first.startswith("The disk falls behind")
     assert first.endswith(f"saves {saved(result):.1%} of the prefill")
-    assert len(re.findall(r"saves \d", result["advice"])) == 2
+    # The others are for the higher limit, and for one within the drive's rating.
+    assert len(re.findall(r"saves \d", result["advice"])) == 3
 
 
 def test_the_limit_on_writes_is_not_blamed_for_slow_reads(size):

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""Paths with a shell's variables, and a disk that is smaller than its pool."""
+"""Paths with a shell's variables, and a disk whose size or limit on writes is too small."""
 
 import pytest
 from doctor_findings import assert_found, found
@@ -51,3 +51,14 @@ def test_a_folder_with_such_a_name_still_works(host):
 def test_a_disk_that_is_smaller_than_the_pool_gets_a_warning(host, pool):
     options = pool | {"disk_path": "kv", "disk_capacity_bytes": "64MiB"}
     assert_found(found("disk", host, options), "warn", "smaller than the pool, 256 MiB")
+
+
+@pytest.mark.parametrize("backend", ["memory", "shared"])
+@pytest.mark.parametrize(
+    ("limit", "said"), [(500, "only 500 bytes/s"), ("500KiB", "only 500 KiB/s"), ("18MiB", "")]
+)
+def test_an_implausible_limit_on_writes_gets_a_warning(host, backend, limit, said):
+    pool = "capacity_bytes" if backend == "shared" else "total_capacity_bytes"
+    options = {"backend": backend, pool: "64MiB", "disk_path": "kv", "disk_capacity_bytes": "64MiB"}
+    outcome = found("disk", host, options | {"disk_write_bytes_per_s": limit})
+    assert_found(outcome, "warn" if said else "ok", said)
