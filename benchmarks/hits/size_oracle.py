@@ -1,7 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
 """Judges the dashboard's verdict on a pool's size by a second run with a larger pool.
 
-python -m benchmarks.hits.size_oracle [--first 0] [--draws 200] [--json FILE]
+python -m benchmarks.hits.size_oracle [--first 0] [--draws 200] [--only NAME] [--json FILE]
 
 Each draw has random traffic, a family of models, and one or several engines on vLLM's scheduler.
 """
@@ -9,6 +9,7 @@ Each draw has random traffic, a family of models, and one or several engines on 
 import argparse
 import contextlib
 import gc
+import importlib.util
 import itertools
 import json
 import multiprocessing
@@ -26,7 +27,7 @@ from benchmarks.hits.families import FAMILIES, Plan, plan
 from benchmarks.hits.random_traffic import Bounds, draw
 from benchmarks.hits.result_files import replace_text
 from benchmarks.hits.traffic import Query
-from umbp.connector.reporting.metric_table import CAPACITY_SHARE_MAX, CAUSES, prefilled
+from umbp.connector.reporting.metric_table import CAPACITY_SHARE_MAX, CAUSES, FULL_SHARE, prefilled
 
 if TYPE_CHECKING:
     from benchmarks.hits.engine import Hashes
@@ -42,6 +43,11 @@ _BOUNDS: Final = Bounds(wave=100, half=(80, 160), spans=2, longest=family_draws.
 _POOL_SHARES: Final = 0.4, 1.5
 """The pool is a share of the draw's, so that both verdicts are common."""
 
+_WEIGHTS: Final = {"umbp": 5, "umbp-shared": 4, "umbp-disk": 1}
+_EMBEDDED: Final = "umbp-embedded"
+_EMBEDDED_SHARE: Final = 0.1
+"""So many draws use MORI's real pool."""
+
 
 class Deployment(NamedTuple):
     """The engines of a draw. ``connector`` is a name of ``open_connectors``."""
@@ -55,7 +61,9 @@ class Deployment(NamedTuple):
     def of(cls, seed: int) -> "Deployment":
         """Returns that of a seed. Only some families have pages that are small enough to copy."""
         dice = random.Random(f"deployment {seed}")
-        (connector,) = dice.choices(["umbp", "umbp-shared", "umbp-disk"], [5, 4, 1])
+        (connector,) = dice.choices(list(_WEIGHTS), list(_WEIGHTS.values()))
+        if random.Random(f"embedded {seed}").random() < _EMBEDDED_SHARE:
+            connector = _EMBEDDED
         able = [name for name, one in FAMILIES.items() if one.narrow or connector == "umbp"]
         engines = dice.choice([1, 2, 3, 4] if connector == "umbp-shared" else [1, 1, 1, 2])
         return cls(dice.choice(able), connector, engines, dice.random() < 1 / 3)
@@ -76,6 +84,7 @@ class Judged(NamedTuple):
     has_evicted: bool
     computed: int
     computed_by_larger: int
+    times: int = TIMES
 
     @property
     def share(self) -> float:
@@ -106,8 +115,9 @@ class Judged(NamedTuple):
         family, connector, engines, is_sticky = Deployment.of(self.seed)
         routing = "" if engines == 1 else "sticky" if is_sticky else "random"
         figures = f"{self.share:>8.1%} {self.saved:>6.1%}  {self.verdict}"
-        head = f"{self.seed:>5} {family:<12} {connector:<12} {engines} {routing:<6}"
-        return f"{head} {figures}{'  WRONG' * self.is_wrong}"
+        head = f"{self.seed:>5} {family:<12} {connector:<13} {engines} {routing:<6}"
+        larger = f"  (with {self.times} times the pool)" * (self.times != TIMES)
+        return f"{head} {figures}{larger}{'  WRONG' * self.is_wrong}"
 
 
 def _run(
@@ -134,7 +144,9 @@ def _run(
             counts.update(engine.scheduler.connector.scheduler_side.counters())
             (worker,) = connector.workers  # type: ignore[attr-defined]
             evicted = worker.worker_side.pool_stats().evicted_count
-            counts.update(computed=engine.computed, evicted=evicted or 0)
+            if evicted is None:  # The dashboard then goes by the stored bytes, too.
+                evicted = connector.stored > FULL_SHARE * blocks
+            counts.update(computed=engine.computed, evicted=evicted)
     return counts
 
 
@@ -158,7 +170,14 @@ def _judge(first: Plan, seed: int) -> Judged:
     own, larger = (_run(made, where, one, load, hashes) for one in (blocks, TIMES * blocks))
     capacity, other, unknown = (own[prefilled(cause)] for cause in CAUSES)
     has_evicted = own["evicted"] > 0
-    return Judged(seed, capacity, other, unknown, has_evicted, own["computed"], larger["computed"])
+    judged = Judged(
+        seed, capacity, other, unknown, has_evicted, own["computed"], larger["computed"]
+    )
+    if where.connector == _EMBEDDED and judged.is_wrong and judged.verdict == TOO_SMALL:
+        # LRU gains nothing until the pool spans the reuse, so a far too small one needs more.
+        largest = _run(made, where, TIMES**2 * blocks, load, hashes)
+        return judged._replace(computed_by_larger=largest["computed"], times=TIMES**2)
+    return judged
 
 
 def _model_of(seed: int) -> tuple[str, bool]:
@@ -196,6 +215,7 @@ def main(arguments: Sequence[str]) -> int:
     parser = argparse.ArgumentParser(prog=__spec__.name, description=__doc__.split("\n")[0])
     parser.add_argument("--first", type=int, default=0, help="the first seed")
     parser.add_argument("--draws", type=int, default=200)
+    parser.add_argument("--only", choices=[*_WEIGHTS, _EMBEDDED], help="leave out other draws")
     parser.add_argument("--jobs", type=int, default=2, help="how many models run at a time")
     parser.add_argument("--json", type=Path, help="write the results to this file")
     given = parser.parse_args(arguments)
@@ -204,10 +224,17 @@ def main(arguments: Sequence[str]) -> int:
             parser.exit(2, f"--{name} is {value}; give at least {least}\n")
     if given.json and not given.json.parent.is_dir():
         parser.exit(2, f"--json is {given.json}; name a file in a folder that exists\n")
+    names = {given.only} if given.only else {*_WEIGHTS, _EMBEDDED}
+    if _EMBEDDED in names and not importlib.util.find_spec("mori"):
+        if given.only:
+            parser.exit(2, f"--only is {given.only}, which needs MORI; install it\n")
+        print(f"MORI is not installed, so the draws of {_EMBEDDED} are left out")
+        names.remove(_EMBEDDED)
     table._pretend_gpu()
-    seeds = sorted(range(given.first, given.first + given.draws), key=_model_of)
+    drawn = range(given.first, given.first + given.draws)
+    seeds = sorted((one for one in drawn if Deployment.of(one).connector in names), key=_model_of)
     models = [list(group) for _, group in itertools.groupby(seeds, _model_of)]
-    print(f"{'seed':>5} {'family':<12} {'connector':<12} engines  capacity  saved  verdict")
+    print(f"{'seed':>5} {'family':<12} {'connector':<13} engines  capacity  saved  verdict")
     with multiprocessing.get_context("fork").Pool(given.jobs, maxtasksperchild=1) as pool:
         judged = sorted(itertools.chain(*pool.imap(_judge_model, models)))
     if given.json:

@@ -23,12 +23,13 @@ from prometheus_rig import (
 )
 from vllm.v1.metrics.prometheus import unregister_vllm_metrics
 
-from umbp.connector.reporting.metric_table import COUNTED, MEASURED
+from umbp.connector.reporting.metric_table import COUNTED, MEASURED, prefilled
 from umbp.connector.reporting.prom import UMBPPromMetrics
 from umbp.connector.reporting.stats import DURATIONS, report
 
 LABELS: dict[int, list[object]] = {0: ["a-model", "0"]}
 PAUSE_S = 0.2
+BLIND_SPOTS = {prefilled("unknown"), "disk_has_unseen_misses"}
 
 pytestmark = [pytest.mark.slow, needs_prometheus]
 
@@ -45,15 +46,16 @@ def queries() -> list[tuple[str, set[str | None]]]:
 
 
 def observe(metrics: UMBPPromMetrics) -> None:
-    """Has both sides report that everything has risen."""
+    """Has both sides report that everything has risen, except what would hide a figure."""
+    gauges = MEASURED - BLIND_SPOTS
     for rank in (None, 0):
         stats = report(
             "memory",
             f"side {rank}",
             source="host",
             rank=rank,
-            counters=dict.fromkeys(COUNTED, 1),
-            gauges={name: 1 for name in MEASURED if _is_of_workers(name) == (rank is not None)},
+            counters=dict.fromkeys(COUNTED - BLIND_SPOTS, 1),
+            gauges={name: 1 for name in gauges if _is_of_workers(name) == (rank is not None)},
             seconds={name: [0.001, 0.2] for name in DURATIONS},
         )
         metrics.observe(stats.to_dict(), 0)

@@ -9,7 +9,16 @@ from pathlib import Path
 
 import pytest
 import yaml
-from prometheus_rig import ALERTS, FIRST_SCREEN, PROGRAM, ROOT, expanded, needs_prometheus, words_of
+from prometheus_rig import (
+    ALERTS,
+    FIRST_SCREEN,
+    FOLDED,
+    PROGRAM,
+    ROOT,
+    expanded,
+    needs_prometheus,
+    words_of,
+)
 
 from benchmarks.hits.size_oracle import Judged
 
@@ -75,33 +84,73 @@ SHARES = {
 REUSE = {returned("found"): 900}
 FULL = POOL | REUSE | {EVICTED: 600}
 BLIND = {"umbp_disk_has_unseen_misses": 1}
-UNKNOWN = "Unknown: run umbp size"
+UNKNOWN = "Unknown: run umbp size --config"
+WRITES = "Disk falls behind: see disk_write_bytes_per_s"
+MISSES = BOTH | REUSE | prefill(20, 80) | {restored("disk"): 20}
+WAS_SLOW = {disk("slow"): 1}
+
+
+def mori(backend, stored):
+    return {
+        f'umbp_pool_capacity_bytes{{backend="{backend}"}}': 8000,
+        f'umbp_transferred_bytes_total{{backend="{backend}",kind="store"}}': stored,
+    } | REUSE
+
+
 SIZES = {
     "few misses": (FULL | prefill(4, 96), "Large enough", 0.04),
     "misses behind a system prompt": (FULL | prefill(20, 80), "Too small", 0.2),
-    "a slow disk": (FULL | prefill(20, 80) | {LEFT_ON_DISK: 20}, "Too small", 0.2),
+    "slow reads": (MISSES | {LEFT_ON_DISK: 20, DISK_EVICTED: 9}, "Disk reads too slowly", 0.2),
+    "a few slow reads": (MISSES | {LEFT_ON_DISK: 2, DISK_EVICTED: 9}, "Too small", 0.2),
+    "skipped writes": (MISSES | {UNWRITTEN: 9}, WRITES, 0.2),
+    "skipped writes that cost little": (
+        MISSES | prefill(4, 96) | {UNWRITTEN: 9},
+        "Large enough",
+        0.04,
+    ),
+    "skipped writes of a full disk": (
+        MISSES | WAS_SLOW | {UNWRITTEN: 40, DISK_EVICTED: 60},
+        WRITES,
+        0.2,
+    ),
+    "too few skipped writes to explain the misses": (
+        MISSES | WAS_SLOW | {UNWRITTEN: 10, DISK_EVICTED: 90},
+        "Too small",
+        0.2,
+    ),
+    "a disk that evicts before host memory": (
+        MISSES | {UNWRITTEN: 90, DISK_EVICTED: 90},
+        "Too small",
+        0.2,
+    ),
+    "misses of a disk with room": (MISSES, UNKNOWN, 0.2),
     "a pool that is shorter than one prompt": (
         FULL | prefill(20, 80) | {EVICTED: 0, "umbp_pool_used_bytes": 79},
         "Too small",
         0.2,
     ),
     "misses of a pool with room": (FULL | prefill(20, 80) | {EVICTED: 0}, UNKNOWN, 0.2),
-    "failed lookups": (FULL | prefill(1, 79, 20), UNKNOWN, 0.01),
-    "failed lookups and misses": (FULL | prefill(20, 60, 20), "Too small", 0.2),
+    "failed lookups": (FULL | prefill(1, 79, 20), UNKNOWN, None),
+    "failed lookups and misses": (FULL | prefill(20, 60, 20), "Too small", None),
     "a broken disk": (FULL | prefill(20, 80) | {disk("failing"): 1}, UNKNOWN, 0.2),
     "a damaged disk": (
         FULL | prefill(20, 80) | {"umbp_disk_damaged_objects_total": 1},
         UNKNOWN,
         0.2,
     ),
-    "a restart": (FULL | prefill(0, 100) | BLIND, UNKNOWN, 0),
-    "misses after a restart": (FULL | prefill(20, 80) | BLIND, "Too small", 0.2),
-    "MORI": (REUSE | prefill(20, 0, 80) | {EVICTED: 0}, UNKNOWN, 0.2),
-    "the engine that reports the pool is not selected": (REUSE | prefill(0, 100), UNKNOWN, 0),
+    "a restart": (FULL | prefill(0, 100) | BLIND, UNKNOWN, None),
+    "misses after a restart": (FULL | prefill(20, 80) | BLIND, "Too small", None),
+    "standalone": (mori("standalone", 999) | prefill(0, 0, 100), UNKNOWN, None),
+    "distributed, with some misses": (mori("distributed", 999) | prefill(20, 0, 80), UNKNOWN, None),
+    "embedded, with few misses": (mori("embedded", 999) | prefill(4, 96), "Large enough", 0.04),
+    "embedded, with many": (mori("embedded", 999) | prefill(20, 80), "Too small", 0.2),
+    "embedded, with room": (mori("embedded", 9) | prefill(20, 80), UNKNOWN, 0.2),
+    "embedded of 0.13": (mori("embedded", 999) | prefill(0, 0, 100), UNKNOWN, None),
+    "the engine that reports the pool is not selected": (REUSE | prefill(0, 100), UNKNOWN, None),
     "an engine of 0.12 beside": (
         FULL | prefill(0, 100) | {'umbp_lookups_started_total{instance="old"}': 1},
         UNKNOWN,
-        0,
+        None,
     ),
     "no reuse": (FULL | prefill(0, 100) | {returned("found"): 0}, "No prefix reuse", 0),
     "reuse of KV from before a restart": (
@@ -147,7 +196,7 @@ def check(tmp_path):
     """Takes the value of each gauge and the rise of each counter in a minute. None is no line."""
 
     def check(title, series, expected, idle_minutes=0):
-        (panel,) = (one for one in FIRST_SCREEN if one["title"] == title)
+        (panel,) = (one for one in FIRST_SCREEN + FOLDED if one["title"] == title)
         queries = {one["legendFormat"]: one["expr"] for one in panel["targets"]}
         numbers = {text: number for number, text in words_of(panel).items()}
         steps = 4 * (70 - idle_minutes)
@@ -267,6 +316,26 @@ def test_idle_minutes_make_no_pool_large_enough(check, minutes, size):
     series = BOTH | REUSE | prefill(20, 80) | {DISK_EVICTED: 600}
     check("Capacity misses", series, {"size": size}, minutes)
     check("How long the pool keeps KV", series, {"on average": None}, minutes)
+
+
+@pytest.mark.parametrize(("minutes", "size"), [(6, WRITES), (50, WRITES), (65, None)])
+def test_the_limit_on_writes_is_named_for_as_long_as_the_misses_count(check, minutes, size):
+    check("Capacity misses", MISSES | {UNWRITTEN: 9, disk("ok"): 1}, {"size": size}, minutes)
+
+
+@pytest.mark.parametrize(("unknown", "share"), [(1, 0), (99, None)])
+def test_reuse_that_an_engine_cannot_see_gets_no_figure(check, unknown, share):
+    series = USUAL | {returned("found"): 0} | prefill(0, 100 - unknown, unknown)
+    check("Reuse intervals", series, {"within 1 min": share})
+
+
+@pytest.mark.parametrize("capacity", [80, 0])
+def test_an_engine_that_has_handed_its_pool_over_shows_no_zeros(check, capacity):
+    series = dict.fromkeys([*POOL, EVICTED], 0) | {"umbp_pool_capacity_bytes": capacity}
+    replica, zero = "{{instance}} {{ReplicaId}}", 0 if capacity else None
+    check("Size of the pool", series, {f"{replica} in use": zero})
+    check("Blocks in the pool", series, {replica: zero})
+    check("Evictions", series, {replica: zero})
 
 
 def test_hits_and_misses_both_have_a_reuse_interval(check):

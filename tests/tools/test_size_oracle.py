@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-"""The oracle of the pool's size: its limits, and a draw with two engines on one pool."""
+"""The oracle of the pool's size: its limits, and draws on a shared pool and on MORI's."""
 
 import json
 import subprocess
@@ -12,6 +12,8 @@ from benchmarks.hits.size_oracle import Deployment, Judged, main
 from umbp.sim.releases import vllm_is_before
 
 ROOT = Path(__file__).parents[2]
+
+needs_planner = pytest.mark.skipif(vllm_is_before(0, 36), reason="the oracle plans with vLLM 0.36")
 
 
 @pytest.mark.parametrize(
@@ -36,15 +38,31 @@ def test_a_bad_flag_is_refused_with_its_value(flags, capsys):
     assert " is ".join(flags.split()) in capsys.readouterr().err
 
 
+def judge(seed, folder):
+    flags = f"--first {seed} --draws 1 --json {folder / 'draws'}".split()
+    command = [sys.executable, "-m", "benchmarks.hits.size_oracle", *flags]
+    subprocess.run(command, check=True, cwd=ROOT)
+    (row,) = json.loads((folder / "draws").read_text())
+    return Judged(**row)
+
+
 @pytest.mark.slow
 @pytest.mark.shared
-@pytest.mark.skipif(vllm_is_before(0, 36), reason="the oracle plans with vLLM 0.36")
+@needs_planner
 def test_engines_on_one_pool_count_what_a_larger_one_saves(tmp_path):
     assert Deployment.of(5) == ("llama", "umbp-shared", 2, False)
-    command = [sys.executable, "-m", "benchmarks.hits.size_oracle", "--first", "5", "--draws", "1"]
-    subprocess.run([*command, "--json", tmp_path / "draws"], check=True, cwd=ROOT)
-    (row,) = json.loads((tmp_path / "draws").read_text())
-    judged = Judged(**row)
+    judged = judge(5, tmp_path)
     assert judged.saved > 0.3
     assert judged.share == pytest.approx(judged.saved, abs=0.05)
     assert not judged.unknown
+
+
+@pytest.mark.xslow
+@pytest.mark.mori
+@needs_planner
+@pytest.mark.parametrize(("seed", "verdict"), [(61, "Too small"), (11, "Large enough")])
+def test_the_embedded_pool_gets_the_verdict_that_a_larger_one_confirms(tmp_path, seed, verdict):
+    assert Deployment.of(seed).connector == "umbp-embedded"
+    judged = judge(seed, tmp_path)
+    assert judged.verdict == verdict
+    assert judged.share == pytest.approx(judged.saved, abs=0.05)

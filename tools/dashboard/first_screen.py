@@ -83,7 +83,14 @@ def _pauses() -> dict[str, str]:
         legend: rate("returned_tokens_total", f'pause="{pause}"')
         for pause, legend in _PAUSES.items()
     }
-    return {legend: _of_prompt_tokens(f"sum({one})", STEP) for legend, one in rates.items()}
+    # An engine that does not see all requests of its pool takes much reuse for new text.
+    unknown = rate("prefill_tokens_total", 'cause="unknown"')
+    other = rate("prefill_tokens_total", 'cause="other"')
+    is_blind = f"sum({unknown}) > sum({other})"
+    return {
+        legend: f"{_of_prompt_tokens(f'sum({one})', STEP)} unless ({is_blind})"
+        for legend, one in rates.items()
+    }
 
 
 def _stay() -> str:
@@ -131,6 +138,7 @@ def _states() -> dict[str, str]:
         for name in ("disk_skipped_tokens_total", "prefill_tokens_total")
     )
     reads_slowly = f"{unread} > {CAPACITY_SHARE_MAX} * {prefill}"
+    slow = series("disk_state", 'state="slow"')
     lookups = {
         "Pool does not respond": f"{is_silent} or {series('lookup_breaker_open')} > 0",
         "Too slow": rose("lookups_total", 'result="expired"'),
@@ -146,7 +154,7 @@ def _states() -> dict[str, str]:
         "Fault": disk("stalled|failing|read_only|full|off"),
         "Damaged": rose("disk_damaged_objects_total"),
         "Not in use": disk("held|opening"),
-        "Slow": f"{disk('slow')} or {reads_slowly}",
+        "Slow": f"max_over_time({slow}[{_LATELY}]) > 0 or {reads_slowly}",
         "OK": disk("ok"),
         "Not reported": f"{series('disk_state')} or ({has_disk} and on () {runs})",
         "No disk": runs,
@@ -220,10 +228,12 @@ FIRST_SCREEN: Final[Rows] = {
             "Capacity misses",
             "percentunit",
             "The share of prefill tokens in the selected time that a larger pool would have "
-            f"restored. Above {100 * CAPACITY_SHARE_MAX:.0f} %, enlarge the disk, or the pool if "
-            "you have no disk or a slow one. `umbp size` says by how much. The verdict is unknown "
-            "with MORI's backends, after faults, and for up to a day after a restart with a full "
-            "disk. With `shared`, select all instances and engines.",
+            f"restored. Above {100 * CAPACITY_SHARE_MAX:.0f} %, the verdict names the cause. If "
+            'it is "Too small", enlarge the disk, or the pool if you have no disk. `umbp size` '
+            "says by how much, and which limit on writes a disk needs. Give it the engine's "
+            "options as `--config`, so that it sizes your backend. umbp cannot tell with "
+            "`standalone` and `distributed`, after faults, and for up to a day after a restart "
+            "with a full disk. With `shared`, select all instances and engines.",
             capacity_misses(),
             _NO_REQUESTS,
             width=6,
@@ -234,9 +244,11 @@ FIRST_SCREEN: Final[Rows] = {
             "Reuse intervals",
             "percentunit",
             "The share of prompt tokens that reuse an earlier prefix, by the time since its last "
-            "use. Hits and misses both count. The pool must keep KV for longer than that.",
+            "use. Hits and misses both count. The pool must keep KV for longer than that. The "
+            "panel is empty with `standalone` and `distributed`, because an engine does not see "
+            "the requests of the others.",
             _pauses(),
-            _NO_REQUESTS,
+            "No requests, or not known",
             is_stacked=True,
         ),
         Panel(
@@ -267,10 +279,11 @@ FIRST_SCREEN: Final[Rows] = {
         Panel(
             "State",
             "none",
-            "The worst state of any selected engine in the last 5 minutes, or the disk's present "
-            'one. The disk is "Not in use" while it opens or another engine has it, and "Not '
-            'reported" while the server of `shared` is down or the engine that reports for all is '
-            "not selected. This panel does not notice an engine that has exited.",
+            "The worst state of any selected engine in the last 5 minutes. A disk's fault shows "
+            'only while it lasts. The disk is "Not in use" while it opens or another engine has '
+            'it, and "Not reported" while the server of `shared` is down or the engine that '
+            "reports for all is not selected. This panel does not notice an engine that has "
+            "exited.",
             _states(),
             "No engine reports",
             is_stat=True,

@@ -21,6 +21,12 @@ def _gauge(legend: str, name: str, *labels: str) -> dict[str, str]:
     return {of_replica(legend): by_replica(series(name, *labels))}
 
 
+def _if_reported(gauge: str, queries: dict[str, str]) -> dict[str, str]:
+    """Leaves out the replicas in which a gauge is 0, as with `shared` while its server is down."""
+    reports = f"{by_replica(series(gauge))} > 0"
+    return {legend: f"{query} and {reports}" for legend, query in queries.items()}
+
+
 def _quantiles(name: str) -> dict[str, str]:
     buckets = by_replica(rate(f"{name}_seconds_bucket"), "le")
     return {
@@ -177,19 +183,23 @@ _POOL: Final = (
         "bytes",
         "Only `memory` and `shared` report what is in use. With `shared`, one engine reports for "
         "all.",
-        _gauge("size", "pool_capacity_bytes") | _gauge("in use", "pool_used_bytes"),
+        _if_reported(
+            "pool_capacity_bytes",
+            _gauge("size", "pool_capacity_bytes") | _gauge("in use", "pool_used_bytes"),
+        ),
     ),
     Panel(
         "Blocks in the pool",
         "count:blocks",
         "A block counts once for each rank that has its own part of the KV.",
-        _gauge("", "pool_objects"),
+        _if_reported("pool_capacity_bytes", _gauge("", "pool_objects")),
     ),
     Panel(
         "Evictions",
         "count:blocks/s",
-        "Blocks that have left host memory. A disk may still have them.",
-        _rate("", "evicted_objects_total"),
+        "Blocks that have left host memory. A disk may still have them. MORI's backends do not "
+        "report this.",
+        _if_reported("pool_capacity_bytes", _rate("", "evicted_objects_total")),
     ),
     Panel(
         "Blocks that count as missing",
@@ -245,7 +255,7 @@ _DISK: Final = (
         "Blocks loaded or lost",
         "count:blocks/s",
         "If most blocks come from the disk, a larger pool makes loads faster. If many are not "
-        "written, the disk is too slow or full.",
+        "written, `disk_write_bytes_per_s` is too low, or the disk is too slow or too small.",
         _rate("loaded from the pool", "loaded_objects_total", 'source="host"')
         | _rate("loaded from the disk", "loaded_objects_total", 'source="disk"')
         | _rate("not written", "disk_skipped_objects_total")

@@ -1,6 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
 """Metrics in Prometheus' registry: exact text, several engines, connectors beside each other."""
 
+import re
 import types
 from collections.abc import Iterator
 from typing import Any
@@ -122,11 +123,32 @@ def test_all_counters_are_there_before_the_first_report() -> None:
     for metric in METRICS:
         assert f"# TYPE {metric.name} {metric.kind.value}\n" in text
     for metric in METRICS:
-        if metric.kind.value != "gauge":
+        if metric.kind.value != "gauge" and not metric.begins_with:
             for values in metric.samples.values():
                 wanted = [f'{name}="{v}"' for name, v in zip(metric.labels, values, strict=True)]
                 lines = [line for line in text.splitlines() if line.startswith(metric.series[0])]
                 assert any(all(want in line for want in wanted) for line in lines), metric.name
+
+
+@pytest.mark.parametrize(
+    ("gauges", "counters", "expected"),
+    [
+        ({"pool_capacity_bytes": 9}, {}, {}),
+        ({"pool_objects": 0}, {}, {"evicted": [0]}),
+        ({}, {"objects_evicted": 3}, {"evicted": [3]}),
+        ({"pool_objects": 0, "disk_objects": 0}, {}, {"evicted": [0], "loaded": [0, 0]}),
+    ],
+)
+def test_a_counter_that_the_pool_cannot_count_is_left_out(gauges, counters, expected):
+    stats = report(
+        "memory", "a", source="host", rank=0, counters=counters, gauges=gauges, seconds={}
+    )
+    prom(config()).observe(stats.to_dict(), 0)
+    found = {}
+    for line in generate_latest(REGISTRY).decode().splitlines():
+        if named := re.match(r"vllm:umbp_(evicted|loaded)_objects_total", line):
+            found.setdefault(named[1], []).append(float(line.split()[-1]))
+    assert found == expected
 
 
 @pytest.mark.parametrize("is_wrapped", [False, True])

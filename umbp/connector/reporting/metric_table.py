@@ -49,6 +49,9 @@ CAUSES: Final = ("capacity", "other", "unknown")
 CAPACITY_SHARE_MAX: Final = 0.05
 """A pool is too small if more of the prefill has the cause ``capacity``."""
 
+FULL_SHARE: Final = 0.5
+"""A pool that holds only a part of one prompt evicts nothing, but is at least this full."""
+
 
 def prefilled(cause: str) -> str:
     """Returns the name of a reported value of the metric ``prefill_tokens_total``."""
@@ -72,6 +75,8 @@ class Metric:
 
     ``samples`` maps the name of each reported value to its label values.
     The label ``source`` says where the backend keeps KV. Only gauges have the label ``rank``.
+    Some pools cannot count what a counter counts, so it must not show 0 for them. Such a counter
+    ``begins_with`` the first report of the gauge of that name, or with its own first rise.
     """
 
     name: str
@@ -81,6 +86,7 @@ class Metric:
     labels: tuple[str, ...]
     has_source: bool
     has_rank: bool
+    begins_with: str = ""
 
     @property
     def own_labels(self) -> tuple[str, ...]:
@@ -106,11 +112,13 @@ def _metric(  # noqa: PLR0913 - one for each column of the table
     labels: str = "",
     has_source: bool = False,
     has_rank: bool = False,
+    begins_with: str = "",
 ) -> Metric:
     """Declares a metric. ``labels`` has one or more names, with spaces between them."""
     named = {samples: ""} if isinstance(samples, str) else samples
     split = {raw: tuple(values.split()) for raw, values in named.items()}
-    return Metric(PREFIX + name, kind, help, split, tuple(labels.split()), has_source, has_rank)
+    own_labels = tuple(labels.split())
+    return Metric(PREFIX + name, kind, help, split, own_labels, has_source, has_rank, begins_with)
 
 
 _counter = functools.partial(_metric, Kind.COUNTER)
@@ -139,7 +147,8 @@ METRICS: Final = (
         "An estimate of the prompt tokens that reuse the prefix of an earlier request. Their KV "
         "came from the GPU or from umbp (`found`), or vLLM has recomputed it although a pool could "
         "have had it (`missed`). The label `pause` is the reuse interval, whose ranges end at 1, "
-        "10 and 60 minutes.",
+        "10 and 60 minutes. With `standalone` and `distributed`, an engine counts only the reuse "
+        "of its own requests.",
         labels="result pause",
     ),
     _counter(
@@ -295,6 +304,7 @@ METRICS: Final = (
         "evicted_objects_total",
         "objects_evicted",
         "Objects that the pools of all ranks have evicted. Only for `memory` and `shared`.",
+        begins_with="pool_objects",
     ),
     _counter(
         "checksum_failures_total",
@@ -308,6 +318,7 @@ METRICS: Final = (
         "Objects that the loads of all ranks took from host memory or from the disk. Only engines "
         "with a disk report this.",
         labels="source",
+        begins_with="disk_objects",
     ),
     _counter(
         "disk_written_bytes_total", "bytes_written_to_disk", "Bytes written to disk by all ranks."

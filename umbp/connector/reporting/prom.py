@@ -59,6 +59,7 @@ class _Registered:
                 counters["tokens_restored"] = max(0, counters.get("tokens_restored", 0) - on_disk)
                 restored = self._metrics[f"{PREFIX}restored_tokens_total"]
                 restored.labels(*labels, backend, "disk").inc(on_disk)
+            self._begin_known(series, one, [*labels, backend])
             for raw, count in counters.items():
                 series[raw].inc(count)
             for raw, seconds in one["seconds"].items():
@@ -73,7 +74,19 @@ class _Registered:
             )
             for kind in (Kind.COUNTER, Kind.HISTOGRAM)
             for raw, metric, values in samples_of(kind)
+            if not metric.begins_with
         }
+
+    def _begin_known(
+        self, series: dict[str, Any], report: Mapping[str, Any], labels: list[Any]
+    ) -> None:
+        """Adds the counters that only some pools have, once a report shows that this is one."""
+        gauges = [side["values"] for side in report["gauges"].values()]
+        for raw, metric, values in samples_of(Kind.COUNTER):
+            if raw not in series and (
+                raw in report["counters"] or any(metric.begins_with in one for one in gauges)
+            ):
+                series[raw] = self._metrics[metric.name].labels(*labels, *values)
 
     def _set_gauges(
         self, place: tuple[int, str], reports: Mapping[str, Any], labels: list[Any]
