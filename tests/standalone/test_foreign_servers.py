@@ -24,6 +24,12 @@ from umbp.backends.standalone import StandaloneBackend
 from umbp.doctor import network
 
 MIB, GIB = 1 << 20, 1 << 30
+USUAL = {
+    "DRAM_PREFAULT": 0,
+    "DRAM_READ_LEASE_MS": 500,
+    "SSD_ENABLED": 0,
+    "STANDALONE_METRICS_PORT": 0,
+}
 
 
 @pytest.fixture
@@ -46,8 +52,7 @@ def by_hand(address):
         load_mori()
         address.make_private()
         remove_sockets(address)
-        variables = {"DRAM_PREFAULT": 0, "SSD_ENABLED": 0, "STANDALONE_METRICS_PORT": 0} | variables
-        own = {f"UMBP_{name}": str(value) for name, value in variables.items()}
+        own = {f"UMBP_{name}": str(value) for name, value in (USUAL | variables).items()}
         command = [server_binary(facts.PROGRAM), str(address)]
         started.append(subprocess.Popen(command, env=os.environ | SHARING | own))
         wait_until_listening(address, time.monotonic() + PATIENCE_S)
