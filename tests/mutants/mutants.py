@@ -3129,6 +3129,56 @@ MUTANTS: Final = (
         ("tests/distributed/test_proxy.py::test_nodes_reach_each_other",),
     ),
     Mutant(
+        "mori: a renewal displaces another refresh",
+        "umbp/backends/mori/refresh.py",
+        "(first := self._renewals or own)",
+        "(first := self._others or own)",
+        ("tests/unit/backends/mori/test_refresh.py",),
+    ),
+    Mutant(
+        "mori: a store waits for a round that cannot end in time",
+        "umbp/backends/mori/refresh.py",
+        " + self._key_count * key_s <= end_s",
+        " <= end_s",
+        (
+            "tests/unit/backends/mori/test_refresh.py::test_a_store_waits_only_for_a_round_that_ends_in_time",
+        ),
+    ),
+    Mutant(
+        "mori: a server opens MORI's default port for metrics",
+        "umbp/backends/mori/server/process.py",
+        'port if is_port else "0"',
+        "port",
+        ("tests/unit/backends/test_standalone_options.py",),
+    ),
+    Mutant(
+        "mori: refreshes take every server for one of 4 GiB",
+        "umbp/backends/standalone.py",
+        "self._pool_bytes or DEFAULT_CAPACITY_BYTES,",
+        "DEFAULT_CAPACITY_BYTES,",
+        (
+            "tests/standalone/test_foreign_servers.py::test_refreshes_keep_the_end_of_a_prompt_of_several_gib",
+        ),
+    ),
+    Mutant(
+        "mori: the facts of a crashed server count for the next",
+        "umbp/backends/mori/server/facts.py",
+        "found if found.socket_ns in (None, _socket_ns(address)) else cls()",
+        "found",
+        (
+            "tests/standalone/test_foreign_servers.py::test_the_size_follows_a_server_that_replaces_one_of_umbp",
+        ),
+    ),
+    Mutant(
+        "mori: no thread watches for a stalled put",
+        "umbp/backends/standalone.py",
+        "self._watch.start(self._stalled_puts.check,",
+        "self._watch.start(lambda: None,",
+        (
+            "tests/standalone/test_standalone_stalls.py::test_only_a_put_that_could_do_harm_ends_the_server",
+        ),
+    ),
+    Mutant(
         "a master inherits the proxy",
         "umbp/backends/mori/variables.py",
         " or name in PROXY_VARIABLES",
