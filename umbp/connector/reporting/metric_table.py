@@ -416,7 +416,9 @@ METRICS: Final = (
     _gauge(
         "pool_capacity_bytes",
         "pool_capacity_bytes",
-        "Size of the worker's pool. With `shared`, only one engine reports the pool and its disk.",
+        "Size of the worker's pool. With `shared`, only one engine reports the pool and its disk. "
+        "With `standalone`, the ranks of each engine add up to the server's whole pool, and report "
+        "nothing if umbp does not know its size.",
         has_rank=True,
     ),
     _gauge(
