@@ -6,7 +6,6 @@ python benchmarks/disk.py /nvme --object-kib 128 --check
 """
 
 import argparse
-import functools
 import mmap
 import os
 import random
@@ -15,8 +14,10 @@ import sys
 import tempfile
 import time
 from pathlib import Path
+from unittest import mock
 
 from umbp.backends.cache.base import Chain
+from umbp.backends.cache.disk.bounce import objects_per_call
 from umbp.backends.cache.disk.folder import open_folder
 from umbp.backends.cache.disk.ranks import DiskShare
 from umbp.backends.cache.disk.store import SegmentStore
@@ -25,6 +26,12 @@ from umbp.backends.cache.manager import LocalManager
 
 SHARE_MIN = 0.8
 """Lowest allowed speed, as a share of the plain copy's speed."""
+
+FILLS_A_WEEK = 7 * 28
+"""The example in docs/sizing.md overwrites its drive 28 times a day."""
+
+TURNS, TURN_BLOCKS = 8, 16
+"""The mean length of a conversation, and of each of its turns."""
 
 
 def plain(folder: Path, memory: memoryview, object_bytes: int) -> tuple[float, float]:
@@ -42,38 +49,45 @@ def plain(folder: Path, memory: memoryview, object_bytes: int) -> tuple[float, f
     return times[1] - times[0], times[2] - times[1]
 
 
-def age(share: DiskShare, pages: memoryview) -> None:
-    """Fills a disk three times with 16 prompts at a time, which grow by a few blocks in turn."""
+def age(share: DiskShare, memory: memoryview, object_bytes: int) -> None:
+    """Leaves a disk as a week of conversations would. Only the last step moves any bytes."""
     folder = share.folder.rank_folder(0, 0)
     folder.mkdir()
     store, chance = SegmentStore(folder, share.capacity_bytes), random.Random(1)
-    ends: dict[int, bytes | None] = {}
-    for _ in range(3 * share.capacity_bytes // (4 * len(pages))):
-        keys = [chance.randbytes(60) for _ in range(chance.randint(1, 7))]
-        prompt = chance.randrange(16)
-        store.write(keys, [pages] * len(keys), len(pages), ends.get(prompt))
-        ends[prompt] = keys[-1] if chance.randrange(16) else None
+    slot_count, step = share.capacity_bytes // object_bytes, objects_per_call(object_bytes)
+    # The conversations that go on at the same time fill about an eighth of the disk.
+    ends: list[bytes | None] = [None] * max(2, slot_count // (8 * TURNS * TURN_BLOCKS))
+    with mock.patch.object(store.io, "write", lambda *_: None):  # noqa: PT008 - a Mock keeps calls
+        for _ in range(FILLS_A_WEEK * slot_count // TURN_BLOCKS):
+            at = chance.randrange(len(ends))
+            keys = [chance.randbytes(60) for _ in range(chance.randrange(1, 2 * TURN_BLOCKS))]
+            for first in range(0, len(keys), step):
+                some = keys[first : first + step]
+                store.write(some, [memory[:0]] * len(some), object_bytes, ends[at])
+                ends[at] = some[-1]
+            if not chance.randrange(TURNS):
+                ends[at] = None
+    # A file system writes faster over old bytes than into a hole.
+    for segment in store.index.segments.values():
+        store.io.write(segment.data_path, [memory[: segment.slot_count * object_bytes]], 0)
 
 
-def tier(
-    folder: Path, memory: memoryview, object_bytes: int, *, is_aged: bool = False
-) -> tuple[float, float]:
+def share_in(folder: Path, memory: memoryview) -> DiskShare:
+    return DiskShare(folder=open_folder(folder), capacity_bytes=8 * len(memory))
+
+
+def tier(share: DiskShare, memory: memoryview, object_bytes: int) -> tuple[float, float]:
     """Writes objects with umbp's disk tier, then reads them. Returns both times in seconds."""
-    share = DiskShare(
-        folder=open_folder(folder), capacity_bytes=(2 if is_aged else 8) * len(memory)
-    )
-    if is_aged:
-        age(share, memory[:object_bytes])
     host = LocalManager(len(memory))
     host.register([object_bytes])
     disk = DiskTier(share, host, memory)
-    chain = Chain([b"%060d" % one for one in range(len(memory) // object_bytes)], object_bytes)
+    chain = Chain([os.urandom(60) for _ in range(len(memory) // object_bytes)], object_bytes)
     host.complete_store(host.prepare_store([chain]).ticket)
     times = [time.perf_counter()]
     disk.write_behind([chain])
     while not disk.contains(chain.keys[-1:])[0]:
         if disk.counts()["objects_not_written"] or time.perf_counter() > times[0] + 600:
-            sys.exit(f"{folder} did not take all objects; lower --total-mib")
+            sys.exit(f"{share.folder.path} did not take all objects; lower --total-mib")
         time.sleep(0.001)
     times.append(time.perf_counter())
     host.close(0)
@@ -92,20 +106,27 @@ def main() -> int:
     parser.add_argument("--total-mib", type=int, default=256)
     parser.add_argument("--rounds", type=int, default=9)
     parser.add_argument("--check", action="store_true", help="fail if umbp is too slow")
-    parser.add_argument("--aged", action="store_true", help="begin with a full, fragmented disk")
+    parser.add_argument("--aged", action="store_true", help="begin with a disk that is a week old")
     given = parser.parse_args()
-    with_tier = functools.partial(tier, is_aged=given.aged)
+    object_bytes = given.object_kib << 10
     memory = memoryview(mmap.mmap(-1, given.total_mib << 20))
     for offset in range(0, len(memory), 1 << 20):
         memory[offset : offset + (1 << 20)] = os.urandom(1 << 20)
     rounds = []
-    for number in range(given.rounds + 1):
-        # The order alternates, because a disk may be faster or slower right after other work.
-        seconds = {}
-        for copy in (plain, with_tier)[:: 1 if number % 2 else -1]:
-            with tempfile.TemporaryDirectory(dir=given.folder) as folder:
-                seconds[copy] = copy(Path(folder), memory, given.object_kib << 10)
-        rounds.append((*seconds[plain], *seconds[with_tier]))
+    with tempfile.TemporaryDirectory(dir=given.folder) as lasting:
+        if aged := share_in(Path(lasting), memory) if given.aged else None:
+            age(aged, memory, object_bytes)
+        copies = {
+            "plain": lambda folder: plain(folder, memory, object_bytes),
+            "tier": lambda folder: tier(aged or share_in(folder, memory), memory, object_bytes),
+        }
+        for number in range(given.rounds + 1):
+            # The order alternates, because a disk may be faster or slower right after other work.
+            seconds = {}
+            for name in list(copies)[:: 1 if number % 2 else -1]:
+                with tempfile.TemporaryDirectory(dir=given.folder) as folder:
+                    seconds[name] = copies[name](Path(folder))
+            rounds.append((*seconds["plain"], *seconds["tier"]))
     medians = [statistics.median(column) for column in zip(*rounds[1:], strict=True)]
     shares = []
     for name, ours, other in (("write", medians[2], medians[0]), ("read", medians[3], medians[1])):
