@@ -126,6 +126,9 @@ class ExclusiveMode:
         self._may_start = rules.is_simple or (lazy is not None and lazy.sees_ahead)
         self._is_on = self._has_spares = False
         self._pool_size = pool.exclusive / self._unit
+        self._both_size = self._pool_size + blocks / self._unit
+        # How many hashes the disks of all ranks keep. 0 if one is behind, or slow to read.
+        self._disk_size = 0.0
         self._disk_ratios: dict[int, float] = {}  # By rank.
         self._plans: list[RefreshPlan] = []
         self._dropped: list[Dropped] = []
@@ -137,11 +140,6 @@ class ExclusiveMode:
     def now(self) -> int:
         """The number of requests that have ended."""
         return self._model.now
-
-    @property
-    def _disk_size(self) -> float:
-        """How many hashes the disks of all ranks keep. 0 while one fails or is behind."""
-        return self._pool_size * min(self._disk_ratios.values(), default=0.0)
 
     def note_disk(self, speed: DiskSpeed) -> None:
         self._disk_ratios[speed.rank] = speed.size_ratio
@@ -189,6 +187,8 @@ class ExclusiveMode:
         if limits_loads(request):
             found = math.inf
         others, self._other_blocks = self._other_blocks, 0
+        ratio = 0.0 if is_slow_to_read else min(self._disk_ratios.values(), default=0.0)
+        self._disk_size = ratio * self._pool_size
         priority = self._model.observe(
             prompt,
             answer,
@@ -200,7 +200,7 @@ class ExclusiveMode:
             stored=min(store_end_tokens, request.num_computed_tokens) / unit,
             queued=queued,
             other_size=others / self._unit,
-            disk_size=0 if is_slow_to_read else self._disk_size,
+            disk_size=self._disk_size,
         )
         if self._gpu is None or self._gpu.has_evicted():
             return priority
@@ -290,8 +290,8 @@ class ExclusiveMode:
         self._is_on = is_on
         self._has_spares |= is_on
         if self._lazy is not None:
-            # A disk that keeps up gets each new block at once, so that a restart finds it.
-            may_defer = is_on and self._rules.is_simple and not self._disk_size
+            # The mode ends late. A disk that has caught up gets each new block at once.
+            may_defer = is_on and self._rules.is_simple and self._disk_size < 2 * self._both_size
             self._lazy.is_pool_short = may_defer and self._model.is_too_small
 
     def _last_first(self, part: LeasePart) -> LeasePart:
