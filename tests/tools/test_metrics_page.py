@@ -24,9 +24,12 @@ COMMON_LABELS = {"model_name", "engine", "le", "instance", "ReplicaId"}
 
 
 def selectors(query):
-    """Returns the name and the other matchers of each selector, and whether it is a rate."""
+    """Returns the name and the other matchers of each selector, and whether it is a rate.
+
+    Of two matchers for one label, the first counts. The second only narrows it.
+    """
     return [
-        (name, dict(re.findall(r'(\w+)(?:=~?|!=)"([^"]*)"', matchers)), bool(is_rate))
+        (name, dict(re.findall(r'(\w+)(?:=~?|!=)"([^"]*)"', matchers)[::-1]), bool(is_rate))
         for is_rate, name, matchers in re.findall(rf"(rate\(|increase\()?{{{NAME}([^}}]*)}}", query)
     ]
 

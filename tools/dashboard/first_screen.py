@@ -138,7 +138,7 @@ def _states() -> dict[str, str]:
         for name in ("disk_skipped_tokens_total", "prefill_tokens_total")
     )
     reads_slowly = f"{unread} > {CAPACITY_SHARE_MAX} * {prefill}"
-    slow = series("disk_state", 'state="slow"')
+    slow = series("disk_state", 'state=~"slow"')
     lookups = {
         "Pool does not respond": f"{is_silent} or {series('lookup_breaker_open')} > 0",
         "Too slow": rose("lookups_total", 'result="expired"'),
