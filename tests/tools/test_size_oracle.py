@@ -1,6 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
 """The oracle of the pool's size: its limits, and draws on a shared pool and on MORI's."""
 
+import importlib.util
 import json
 import subprocess
 import sys
@@ -59,6 +60,7 @@ def test_engines_on_one_pool_count_what_a_larger_one_saves(tmp_path):
 
 @pytest.mark.xslow
 @pytest.mark.mori
+@pytest.mark.skipif(not importlib.util.find_spec("mori"), reason="MORI is not installed")
 @needs_planner
 @pytest.mark.parametrize(("seed", "verdict"), [(61, "Too small"), (11, "Large enough")])
 def test_the_embedded_pool_gets_the_verdict_that_a_larger_one_confirms(tmp_path, seed, verdict):
