@@ -41,11 +41,45 @@ def test_spares_go_first_then_low_priorities_then_the_newest_waiting_request():
     assert list(policy.victims()) == list(range(9, -1, -1))
 
 
-def test_above_a_disk_new_prompts_go_last():
+def test_with_keeps_new_the_last_prompt_goes_last():
     policy = filled(2, keeps_new=True)
     touch(policy, [0], IDLE, rank=9)
     touch(policy, [1], IDLE, rank=3)
     assert list(policy.victims()) == [0, 1]
+
+
+def with_unwritten():
+    policy = filled(8)
+    policy.note_unwritten([0, 1, ABSENT, 2])
+    touch(policy, [7], WAITING, "held")
+    touch(policy, [6], IDLE, rank=9)
+    touch(policy, [5], IDLE, rank=5)
+    touch(policy, [3, 4], IDLE, rank=4)
+    touch(policy, [1, 2], IDLE, rank=3)
+    touch(policy, [0], SPARE)
+    return policy
+
+
+def test_unwritten_objects_outlast_idle_prompts_until_the_disk_has_them():
+    policy = with_unwritten()
+    assert list(policy.victims()) == [4, 3, 5, 0, 2, 1, 6, 7]
+    policy.forget_unwritten([0])
+    assert list(policy.victims()) == [0, 4, 3, 5, 2, 1, 6, 7]
+    policy.forget_unwritten()
+    assert list(policy.victims()) == [0, 2, 1, 4, 3, 5, 6, 7]
+
+
+def test_the_next_object_in_a_slot_is_not_unwritten():
+    policy = with_unwritten()
+    policy.remove([0], [b""], is_eviction=True)
+    store(policy, [0])
+    touch(policy, [0], SPARE)
+    assert next(policy.victims()) == 0
+
+
+def test_a_search_for_victims_passes_only_so_many_unwritten_objects():
+    with mock.patch.object(priority, "UNWRITTEN_MAX", 2):
+        assert list(with_unwritten().victims()) == [0, 2, 1, 4, 3, 5, 6, 7]
 
 
 def test_a_shared_beginning_is_held_until_its_last_request_starts():

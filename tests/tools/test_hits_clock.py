@@ -163,6 +163,8 @@ def test_runs_in_the_file_are_not_repeated(tmp_path, capsys):
         ("--block-tokens 100", "multiple of 16"),
         ("--connectors lmcache", "'lmcache'"),
         ("--connectors simple+seqs=0", "+seqs=0"),
+        ("--connectors umbp+disk=8:0:5", "+disk=8:1:5"),
+        ("--connectors umbp-shared+disk=8:1:5", "+disk=SIZE:WRITE:READ with umbp"),
         ("--connectors umbp-embedded --family gemma3", "give umbp-plain"),
         ("--connectors umbp --gpu-tokens 20000", "raise --gpu-tokens"),
         ("--json {trace}", "name a new file"),
@@ -214,6 +216,25 @@ def test_vllm_alone_has_only_the_hits_of_its_gpu(tmp_path):
     few, many = (run(tmp_path, trace, f"{options} {agents}")[1]["none"] for agents in (2, 8))
     assert few.computed_share < 0.15
     assert many.computed_share > 0.9
+
+
+@pytest.mark.slow
+@pytest.mark.shared
+def test_a_disk_keeps_to_its_rates_and_never_costs_turns(tmp_path):
+    """The GPU holds two of eight agents, and the pool three."""
+    trace = write_trace(tmp_path, 20_480, 0, 20, pause_s=8)
+    names = ["umbp", *(f"umbp+disk=16:{rates}" for rates in ("0.001:50", "5:0.01", "5:8", "5:50"))]
+    options = "--agents 8 --gpu-tokens 49152 --pools 1.25 --warm-up 20 --seconds 40 --connectors "
+    _, figures = run(tmp_path, trace, options + " ".join(names))
+    none, starved, unreadable, slow, fast = (figures[name] for name in names)
+    for useless in (starved, unreadable):
+        assert useless.computed_share == pytest.approx(none.computed_share, rel=0.15)
+        assert useless.turns_a_minute >= 0.97 * none.turns_a_minute
+    assert fast.computed_share < 0.01 < 0.2 < none.computed_share
+    read_s = 18_432 * LLAMA.token_bytes / 8e9
+    assert fast.ttft_p90_s < read_s < slow.ttft_p90_s
+    notes = {str(k.contender): one.notes for k, one in results.read(tmp_path / "runs.json").items()}
+    assert notes[names[1]]["written_gb_per_s"] == 0
 
 
 @pytest.mark.xslow

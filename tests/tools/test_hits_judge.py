@@ -61,6 +61,15 @@ def test_the_draws_have_each_flag_family_backend_and_kind_of_client(setups):
     assert len({(one.waits_for_end, one.retries) for one in classes}) == 4
 
 
+def test_the_disks_range_from_starved_to_fast_and_from_small_to_large(setups):
+    dense = [one for one in setups if one.family == "llama"]
+    sizes = [one.disk.size / one.pool for one in dense]
+    writes, reads = zip(*(attrs.astuple(one.disk)[1:] for one in dense), strict=True)
+    assert min(sizes) < 1 < 8 < max(sizes)
+    assert min(writes) < 0.1 < 5 < max(writes)
+    assert min(reads) < 1 < 20 < max(reads)
+
+
 def test_a_seed_changes_the_requests_and_not_their_shape(setups):
     for clients in setups[0].classes:
         first, again, other = (list(next(clients.conversations(seed))) for seed in (0, 0, 1))
@@ -142,6 +151,7 @@ def test_the_rival_is_the_last_frozen_release():
     ("options", "message"),
     [
         ("--count 0", "--count is 0"),
+        ("--disk --release none --draws 2", "--disk needs a draw"),
         ("--release no-such-commit", "--release is no-such-commit"),
         ("--release none --json {file}", "name a new file"),
         ("--json {file}/runs.jsonl", "a folder that exists"),
@@ -172,3 +182,16 @@ def test_umbp_loses_none_of_some_draws_that_0_13_has_lost(tmp_path):
     subprocess.run(command, cwd=ROOT, check=True)
     runs = [one for key, one in verdict.read(path).items() if not key.seed]
     assert [one.error for one in runs] == [""] * 2 * (4 + (release != "none"))
+
+
+@needs_newest
+@pytest.mark.slow
+@pytest.mark.shared
+def test_a_draw_with_a_disk_has_the_same_pool_without_one_as_a_rival(tmp_path):
+    options = f"--disk --draws 0 --jobs 1 --release none --json {tmp_path}/runs.jsonl"
+    command = [sys.executable, "-m", "benchmarks.hits.judge", *options.split()]
+    subprocess.run(command, cwd=ROOT, check=True)
+    runs = {key.contender: one for key, one in verdict.read(tmp_path / "runs.jsonl").items()}
+    assert (
+        Gap.of(draw_setup(0), "", [runs["umbp+disk"].figures], [runs["umbp"].figures]).turns < 1.03
+    )

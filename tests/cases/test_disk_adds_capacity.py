@@ -1,0 +1,130 @@
+# SPDX-License-Identifier: Apache-2.0
+"""A disk never costs the pool above it a hit, and one that keeps up costs no copy.
+
+Prompts come back in a cycle that GPU and pool hold only together, so the pool must be exclusive
+unless the disk restores them.
+"""
+
+import contextlib
+import math
+import random
+
+import attrs
+import pytest
+from hybrid_queue import steady_engine
+from partial_restores import serve
+from waiting import until
+
+from umbp.backends.base import DISK_READ_RATE
+from umbp.backends.cache.disk.tier import DiskTier
+from umbp.connector.scheduler import resets
+from umbp.connector.scheduler.rates import PrefillTimes
+from umbp.sim.memory import PAGE_BYTES
+from umbp.sim.models import EngineOptions, sim_model
+from umbp.sim.site import SimWorld
+
+pytestmark = pytest.mark.usefixtures("quiet_simulation")
+
+BLOCKS = 200
+PROMPTS = [random.Random(seed).choices(range(3, 500), k=65) for seed in range(17)]
+ALL = 64 * len(PROMPTS)
+STARVED = {"disk_write_bytes_per_s": 500}
+
+
+class Site:
+    """An engine whose pool has the GPU's size. ``disk`` is in times that size."""
+
+    def __init__(self, folder, disk=0, **extra):
+        pool = {"total_capacity_bytes": BLOCKS * PAGE_BYTES, "socket_dir": str(folder), **extra}
+        if disk:
+            size_bytes = int(disk * BLOCKS * PAGE_BYTES)
+            pool |= {"disk_path": str(folder / "disk"), "disk_capacity_bytes": size_bytes}
+        options = EngineOptions(
+            num_blocks=BLOCKS,
+            step_tokens=32,
+            lookup_timeout_ms=30_000,
+            timeout_ms=30_000,
+            real_pool=tuple(pool.items()),
+        )
+        self.engine = steady_engine(SimWorld(sim_model(options)))
+        self.side = self.engine.connector.scheduler_side
+        manager = self.engine.workers.connectors[0].worker_side._pool._manager
+        self.writer = manager.tier._writer if disk else None
+        self.waits_for_disk = disk and not extra.get("disk_write_bytes_per_s")
+
+    def cycle(self, rounds=3):
+        """Returns the tokens that the last round has restored, and the blocks it has stored."""
+        for _ in range(rounds):
+            restored, before = 0, self.side.counters()["bytes_stored"]
+            for prompt in PROMPTS:
+                restored += serve(self.engine, prompt)[0]
+                if self.waits_for_disk:
+                    until(lambda: not self.writer.backlog.has_work)
+                    until(lambda: self.writer.begun_s == math.inf)
+        return restored, (self.side.counters()["bytes_stored"] - before) // PAGE_BYTES
+
+    def close(self):
+        self.engine.close()
+
+
+@pytest.fixture
+def open_site(tmp_path_factory, monkeypatch):
+    monkeypatch.setattr(resets, "_WAIT_S", 30)
+    folder = tmp_path_factory.mktemp("site")
+    return lambda *disk, **options: contextlib.closing(Site(folder, *disk, **options))
+
+
+@pytest.fixture
+def slow_reads(monkeypatch):
+    counts = DiskTier.counts
+    monkeypatch.setattr(DiskTier, "counts", lambda tier: counts(tier) | {DISK_READ_RATE: 1})
+    monkeypatch.setattr(PrefillTimes, "is_known", True)
+    monkeypatch.setattr(PrefillTimes, "predict_s", lambda _, begin, end: 0.01 * (end - begin))
+
+
+def test_without_a_disk_only_an_exclusive_pool_holds_the_cycle(open_site):
+    with open_site() as site:
+        assert site.cycle()[0] == ALL
+    with open_site(eviction_policy="lru") as site:
+        assert site.cycle()[0] == 0
+
+
+@pytest.mark.parametrize(("disk", "options"), [(8, STARVED), (0.5, {})], ids=["starved", "small"])
+def test_a_useless_disk_costs_no_hit(open_site, disk, options):
+    with open_site(disk, **options) as site:
+        assert site.cycle()[0] == ALL
+
+
+@pytest.mark.usefixtures("slow_reads")
+def test_a_disk_that_is_slow_to_read_costs_no_hit(open_site):
+    with open_site(8) as site:
+        assert site.cycle()[0] == ALL
+
+
+def test_a_disk_that_keeps_up_costs_no_copy_and_has_every_prompt_after_a_restart(open_site):
+    with open_site(8) as site:
+        assert site.cycle() == (ALL, 0)
+    with open_site(8) as site:
+        assert site.cycle(1) == (ALL, 0)
+
+
+def test_a_disk_that_has_caught_up_gets_new_prompts_at_once(open_site):
+    with open_site(8, **STARVED) as site:
+        site.cycle()
+        assert site.side._lazy.defers
+        site.writer._share = attrs.evolve(site.writer._share, write_bytes_per_s=math.inf)
+        site.writer._next_write_s, site.waits_for_disk = 0.0, True
+        site.cycle(1)
+        assert not site.side._lazy.defers
+
+
+@pytest.mark.usefixtures("slow_reads")
+def test_an_orderly_shutdown_writes_what_only_the_gpu_has(open_site):
+    with open_site(8) as site:
+        site.cycle(2)
+        assert site.side._lazy.defers
+        serve(site.engine, last := [7] * 65)
+        site.side.store_deferred()
+        serve(site.engine, [1, 2])
+    with open_site(8, disk_restore="always") as site:
+        assert serve(site.engine, last)[0] == 64
