@@ -50,7 +50,7 @@ def pool_bytes(plan: EnginePlan) -> int | None:
         return options.share_bytes(plan.rank_count) * plan.rank_count
     if isinstance(options, StandaloneOptions):
         # The engine starts a server, which has one pool of this size for all ranks.
-        return options.capacity_bytes
+        return options.capacity_bytes if options.auto_start else None
     if isinstance(options, SharedOptions) and (settings := plan.pool_settings) is not None:
         return int(settings.capacity_bytes)
     return None
