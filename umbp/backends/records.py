@@ -218,7 +218,7 @@ class Prefix:
     Attributes:
         keys: Keys of all cache groups, in the order of the prompt. The pool should evict the last
             key first. Many keys may have no object, and the list may be empty.
-        prefix_id: The same in all refreshes for one request.
+        prefix_id: The same in all refreshes for one request. Empty if no request is concerned.
         priority: For ``IDLE``: the pool should evict lower priorities first. Priorities rise with
             time, and are higher for prompts that are likely to come back. For ``WAITING``, it is 1
             if the request will start before all that the pool holds so far, and otherwise 0.

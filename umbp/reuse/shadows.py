@@ -41,7 +41,7 @@ class Horizon:
         self, capacity: float, memory: int, *, is_guess: bool = False, least: float = 0
     ) -> None:
         self.size = self._capacity = capacity or math.inf
-        self._memory, self._least = memory, least
+        self._memory, self.least = memory, least
         # The shortest misses that no hit has contradicted, each with the number of its request.
         self._misses: list[tuple[float, int]] = []
         # How far a guess is stretched, and how far misses still let it be.
@@ -79,7 +79,7 @@ class Horizon:
 
     def _resize(self) -> None:
         stretch = min(self._stretch, self._stretch_max)
-        self.size = min(max(self._capacity, stretch), max(self._shown, self._least))
+        self.size = min(max(self._capacity, stretch), max(self._shown, self.least))
 
 
 class Shadows:
@@ -142,10 +142,11 @@ class Shadows:
 
     def _chance(self, distance: float) -> float:
         """Hits fade out around the pool's edge, because the distances are not exact."""
-        size = self._horizon.size
+        # The GPU adds to host memory, and not to a disk below it.
+        size, in_memory = self._horizon.size, self._horizon.least
         # Running requests, and the blocks that are being stored, take half of the GPU.
-        begin = NEARLY * (size + self.is_exclusive * self._gpu_size / 2)
+        begin = NEARLY * max(size, in_memory + self.is_exclusive * self._gpu_size / 2)
         if distance <= begin:
             return 1
-        end = max(size / NEARLY, size + self._gpu_size)
+        end = max(size / NEARLY, in_memory + self._gpu_size)
         return max(0, end - distance) / (end - begin)

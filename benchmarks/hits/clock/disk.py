@@ -112,7 +112,8 @@ class TimedDisk(Umbp):
             super().open(engine)
         manager: TieredManager = self.workers[0].worker_side._pool._manager
         self._tier: Any = manager.tier
-        self._prefetcher, self._writer = manager._prefetcher, self._tier._writer
+        self._prefetcher = manager._prefetcher
+        self._writer: Any = self._tier._writer
         self._writer.store._io = self._reads
         with self._on_writer_time():
             self._writer._open()

@@ -126,6 +126,8 @@ class TieredManager(CacheManager):
             if not needs_tier:
                 return in_host  # The tier hears of this use at the load, or at the request's end.
         present = self._in_any_tier(keys, in_host)
+        if prefix.use is PrefixUse.SPARE and not prefix.prefix_id:
+            return present  # No request has used these objects: umbp gives them up.
         if prefix.tail_counts and prefix.use is PrefixUse.WAITING:
             keys = list(itertools.compress(keys, needed(prefix, present)))
         self.tier.touch(keys, prefix.priority if prefix.use is PrefixUse.IDLE else None)
