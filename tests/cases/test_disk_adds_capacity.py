@@ -10,6 +10,7 @@ import math
 import random
 
 import attrs
+import managers
 import pytest
 from hybrid_queue import steady_engine
 from partial_restores import serve
@@ -49,7 +50,7 @@ class Site:
         self.engine = steady_engine(SimWorld(sim_model(options)))
         self.side = self.engine.connector.scheduler_side
         manager = self.engine.workers.connectors[0].worker_side._pool._manager
-        self.writer = manager.tier._writer if disk else None
+        self.host, self.writer = (manager.host, manager.tier._writer) if disk else (manager, None)
         self.waits_for_disk = disk and not extra.get("disk_write_bytes_per_s")
 
     def cycle(self, rounds=3):
@@ -128,3 +129,15 @@ def test_an_orderly_shutdown_writes_what_only_the_gpu_has(open_site):
         serve(site.engine, [1, 2])
     with open_site(8, disk_restore="always") as site:
         assert serve(site.engine, last)[0] == 64
+
+
+@pytest.mark.parametrize("is_slow", [False, True])
+def test_a_hit_on_the_gpu_refills_host_memory_only_if_the_disk_is_slow(open_site, request, is_slow):
+    if is_slow:
+        request.getfixturevalue("slow_reads")
+    with open_site(8) as site:
+        serve(site.engine, PROMPTS[0])
+        until(lambda: not site.writer.backlog.has_work and site.writer.begun_s == math.inf)
+        managers.evict(site.host, keys := managers.held_keys(site.host))
+        serve(site.engine, PROMPTS[0])
+        assert any(site.host.lookup(keys[:16])) == is_slow

@@ -3596,7 +3596,7 @@ MUTANTS: Final = (
     Mutant(
         "an engine takes a shared pool for its own",
         "umbp/reuse/shadows.py",
-        "min(max(self._capacity, stretch), max(self._shown, self.least))",
+        "min(max(self._capacity, stretch), self._shown)",
         "max(self._capacity, stretch)",
         ("tests/unit/test_shadows.py",),
     ),
@@ -4475,7 +4475,7 @@ MUTANTS: Final = (
     Mutant(
         "tiers: a disk that is slow to read keeps the pool from being exclusive",
         "umbp/connector/scheduler/exclusive.py",
-        "ratio = 0.0 if is_slow_to_read else min(",
+        "ratio = 0.0 if self.is_disk_slow else min(",
         "ratio = min(",
         ("tests/cases/test_disk_adds_capacity.py",),
     ),
@@ -4534,5 +4534,33 @@ MUTANTS: Final = (
         "prefix.use is PrefixUse.SPARE and not prefix.prefix_id",
         "False",
         ("tests/unit/backends/cache/disk/test_disk_priorities.py",),
+    ),
+    Mutant(
+        "tiers: a disk that is slow to read hides what host memory has lost",
+        "umbp/connector/scheduler/prefixes.py",
+        "context.generation, self._mode.is_disk_slow",
+        "context.generation, False",
+        ("tests/cases/test_disk_adds_capacity.py",),
+    ),
+    Mutant(
+        "tiers: a hybrid's useless beginning stays held above any disk",
+        "umbp/backends/cache/tiered.py",
+        "is_all=not needs_tier",
+        "is_all=False",
+        ("tests/unit/backends/cache/disk/test_disk_priorities.py",),
+    ),
+    Mutant(
+        "tiers: a hybrid's beginning is not held although the disk has its end",
+        "umbp/backends/cache/tiered.py",
+        "is_all=not needs_tier",
+        "is_all=True",
+        ("tests/unit/backends/cache/disk/test_disk_priorities.py",),
+    ),
+    Mutant(
+        "tiers: a disk that is behind counts as room for decode KV",
+        "umbp/reuse/model.py",
+        "self._horizon.set_capacity(max(self._pool_size, disk_size))",
+        "pass",
+        ("tests/unit/test_shadows.py",),
     ),
 )

@@ -338,6 +338,16 @@ def test_an_engine_that_has_handed_its_pool_over_shows_no_zeros(check, capacity)
     check("Evictions", series, {replica: zero})
 
 
+@pytest.mark.parametrize(("backend", "size"), [("memory", 160), ("standalone", 80)])
+def test_the_engines_of_one_server_count_its_pool_once(check, backend, size):
+    series = {
+        f'umbp_pool_capacity_bytes{{backend="{backend}",engine="{engine}",rank="{rank}"}}': 40
+        for engine in (0, 1)
+        for rank in (0, 1)
+    }
+    check("Size of the pool", series, {"{{instance}} {{ReplicaId}} size": size})
+
+
 def test_hits_and_misses_both_have_a_reuse_interval(check):
     series = {returned("found"): 50, returned("found", "hours"): 5, returned("missed", "hours"): 15}
     check("Reuse intervals", USUAL | series, {"within 1 min": 0.5, "later": 0.2})

@@ -78,6 +78,15 @@ def test_answers_go_if_they_cost_documents_more_than_they_bring_to_chats(pool, s
     assert about_documents == stored
 
 
+@pytest.mark.parametrize(("disk_size", "stored"), [(0, 0), (4 * TIGHT, 12)])
+def test_a_disk_is_room_for_answers_only_while_it_keeps_up(disk_size, stored):
+    model, documents = own(TIGHT, capacity=4 * TIGHT), [text(20) for _ in range(12)]
+    for _ in range(6):
+        about_documents = lap(model, documents, length=20, disk_size=disk_size)
+        talks(model, 6, 2, first=2, length=4, disk_size=disk_size)
+    assert about_documents == stored
+
+
 @POOLS
 def test_the_shadows_learn_from_answers_that_were_not_stored(pool):
     model = pool(TIGHT)

@@ -21,6 +21,13 @@ def _gauge(legend: str, name: str, *labels: str) -> dict[str, str]:
     return {of_replica(legend): by_replica(series(name, *labels))}
 
 
+def _pool_size() -> dict[str, str]:
+    """Each engine of ``standalone`` reports the whole pool of its server, so only one counts."""
+    own, whole = (series("pool_capacity_bytes", f'backend{is_}"standalone"') for is_ in ("!=", "="))
+    of_engines = by_replica(whole, "engine")
+    return {of_replica("size"): f"({by_replica(own)} or max without (engine) ({of_engines}))"}
+
+
 def _if_reported(gauge: str, queries: dict[str, str]) -> dict[str, str]:
     """Leaves out the replicas in which a gauge is 0, as with `shared` while its server is down."""
     reports = f"{by_replica(series(gauge))} > 0"
@@ -185,7 +192,7 @@ _POOL: Final = (
         "all.",
         _if_reported(
             "pool_capacity_bytes",
-            _gauge("size", "pool_capacity_bytes") | _gauge("in use", "pool_used_bytes"),
+            _pool_size() | _gauge("in use", "pool_used_bytes"),
         ),
     ),
     Panel(

@@ -227,6 +227,8 @@ class Prefix:
             the other groups' objects after that one.
         is_renewal: It repeats a ``WAITING`` refresh. The renewals of an engine come in rounds, and
             the request that starts next comes last in its round.
+        ignores_disk: The result should count an object as missing if only a disk has it. That disk
+            is slow to read, so umbp then stores the object in host memory again.
     """
 
     keys: Sequence[bytes]
@@ -235,6 +237,7 @@ class Prefix:
     priority: float = 0.0
     tail_counts: Mapping[int, int] = attrs.field(factory=dict)
     is_renewal: bool = False
+    ignores_disk: bool = False
 
 
 @attrs.frozen

@@ -117,6 +117,7 @@ class RefreshPlan:
     is_renewal: bool = False
     # If given, the packed index of each hash in its request. Workers then report ``RankFinds``.
     places: bytes = b""
+    ignores_disk: bool = False
 
     @classmethod
     def of(

@@ -199,13 +199,9 @@ class ReuseModel:
         self._judge = SizeJudge(gpu_size, pool_size, stores_twice)
         self._gpu_size, self._ends = gpu_size, ends or HitEnds()
         size = max(pool_size, capacity)
-        self._horizon = Horizon(
-            size or _USUAL_POOL * gpu_size, _HISTORY, is_guess=not size, least=pool_size
-        )
-        self._shadows = Shadows(self._horizon, pool_size and gpu_size, _HISTORY)
-        self._is_own = pool_size > 0
-        # Other engines take a share of a pool, and a slow disk restores less than it could hold.
-        self._learns_horizon = size > pool_size or not size
+        self._horizon = Horizon(size or _USUAL_POOL * gpu_size, _HISTORY, is_guess=not size)
+        self._shadows = Shadows(self._horizon, pool_size and gpu_size, _HISTORY, pool_size)
+        self._pool_size, self._is_own = pool_size, pool_size > 0
         # Which of the two stacks stands for the real pool.
         self._has_answers = False
         self.now = self._gpu_reset_at = self._reviewed_at = 0
@@ -284,6 +280,8 @@ class ReuseModel:
             self.reuse = Reuse(footprint=self.reuse.footprint)
             return self.now
         self._tick()
+        if self._is_own:
+            self._horizon.set_capacity(max(self._pool_size, disk_size))
         if len(self._prompts) == _HISTORY:
             self._forget(self._prompts.popleft())
         if answer:
@@ -412,9 +410,9 @@ class ReuseModel:
         return self._commons[end]
 
     def _note_outcome(self, reuse: Reuse, lacking: float) -> None:
-        """Learns the horizon from a reuse beyond KV memory."""
+        """Learns the horizon of a pool that others may use, from a reuse beyond KV memory."""
         is_telling = reuse.distance > NEARLY * self._gpu_size and reuse.size > self._ends.rounding
-        if is_telling and lacking > -math.inf and self._learns_horizon:
+        if is_telling and lacking > -math.inf and not self._is_own:
             self._horizon.note(self.now, reuse.distance, is_hit=lacking <= self._ends.rounding)
 
     def _take_back(

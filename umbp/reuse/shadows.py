@@ -34,14 +34,11 @@ class Horizon:
     It begins as the pool's capacity. Other engines take a share of that, and other hosts may add to
     it, so the engine's own hits and misses correct it. A capacity that ``is_guess`` also stretches
     to answers that come back from beyond it, because only stored answers can show a larger pool.
-    No miss shortens it below ``least``, the size of an engine's own host memory above a disk.
     """
 
-    def __init__(
-        self, capacity: float, memory: int, *, is_guess: bool = False, least: float = 0
-    ) -> None:
+    def __init__(self, capacity: float, memory: int, *, is_guess: bool = False) -> None:
         self.size = self._capacity = capacity or math.inf
-        self._memory, self.least = memory, least
+        self._memory = memory
         # The shortest misses that no hit has contradicted, each with the number of its request.
         self._misses: list[tuple[float, int]] = []
         # How far a guess is stretched, and how far misses still let it be.
@@ -67,6 +64,11 @@ class Horizon:
                 self._capacity *= 2
         self._resize()
 
+    def set_capacity(self, capacity: float) -> None:
+        """Follows an engine's own pool, to which a disk adds only while it keeps up."""
+        self._capacity = capacity
+        self._resize()
+
     def stretch(self, distance: float) -> None:
         """Notes an answer that has come back, whether the pool had it or not."""
         self._stretch = max(self._stretch, distance / NEARLY)
@@ -79,7 +81,7 @@ class Horizon:
 
     def _resize(self) -> None:
         stretch = min(self._stretch, self._stretch_max)
-        self.size = min(max(self._capacity, stretch), max(self._shown, self.least))
+        self.size = min(max(self._capacity, stretch), self._shown)
 
 
 class Shadows:
@@ -93,13 +95,17 @@ class Shadows:
         gpu_size: What the GPU can add to a pool that may become exclusive, else 0.
         memory: Scores fade while new blocks fill the pool. A debt also fades within so many
             answers, so that it ends soon after they begin to come back, even in a huge pool.
+        pool_size: The host memory of such a pool. The GPU adds nothing to a disk below it.
 
     Attributes:
         is_exclusive: Whether the real pool is. It then holds more.
     """
 
-    def __init__(self, horizon: Horizon, gpu_size: float, memory: int) -> None:
+    def __init__(
+        self, horizon: Horizon, gpu_size: float, memory: int, pool_size: float = math.inf
+    ) -> None:
         self._horizon, self._gpu_size, self._memory = horizon, gpu_size, memory
+        self._pool_size = pool_size
         self.is_exclusive = False
         self._lead, self._forced = 0.0, 0
         self._credit = self._credit_max
@@ -142,8 +148,8 @@ class Shadows:
 
     def _chance(self, distance: float) -> float:
         """Hits fade out around the pool's edge, because the distances are not exact."""
-        # The GPU adds to host memory, and not to a disk below it.
-        size, in_memory = self._horizon.size, self._horizon.least
+        size = self._horizon.size
+        in_memory = min(size, self._pool_size)
         # Running requests, and the blocks that are being stored, take half of the GPU.
         begin = NEARLY * max(size, in_memory + self.is_exclusive * self._gpu_size / 2)
         if distance <= begin:

@@ -243,13 +243,16 @@ class LocalManager(CacheManager):
                 if self._awaited.pop(keeper, None):
                     self._unpin(keeper)
 
-    def touch(self, prefix: Prefix, timeout_s: float | None = None) -> list[bool]:
+    def touch(
+        self, prefix: Prefix, timeout_s: float | None = None, *, is_all: bool = True
+    ) -> list[bool]:
+        """See ``CacheManager.touch``. Unless it ``is_all``, a tier has more of the prefix."""
         with self._locked_within(timeout_s):
             slots = self._index.find(prefix.keys)
             present = [slot != ABSENT for slot in slots]
             self.tail_groups.update(prefix.tail_counts)
             if prefix.tail_counts and prefix.use is PrefixUse.WAITING:
-                marks = needed(prefix, present, is_all=self.copies is None)
+                marks = needed(prefix, present, is_all=is_all)
                 marked = zip(slots, marks, strict=True)
                 slots = [slot if is_needed else ABSENT for slot, is_needed in marked]
             self._policy.on_touch(slots, prefix)

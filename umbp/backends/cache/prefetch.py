@@ -84,6 +84,11 @@ class Prefetcher:
         request = self._waiting.get(prefix.prefix_id) if prefix.is_renewal else None
         return request is not None and request.prefix.keys[-1:] == prefix.keys[-1:]
 
+    def needs_tier(self, prefix: Prefix) -> bool:
+        """Returns whether the tier has objects of a prefix that host memory lacks."""
+        lacks = map(operator.not_, self._host.lookup(prefix.keys))
+        return any(self._tier.has(list(itertools.compress(prefix.keys, lacks))))
+
     def note(self, prefix: Prefix) -> None:
         """Call this with each other refresh, before host memory gets it."""
         if prefix.use is PrefixUse.WAITING:
@@ -222,6 +227,6 @@ class Prefetcher:
     def _hold(self, request: _WaitingRequest) -> None:
         """Extends the hold of a waiting request to the objects that were read."""
         if self._waits(request):
-            self._host.touch(request.prefix)
+            self._host.touch(request.prefix, is_all=not self.needs_tier(request.prefix))
             if request.prefix.prefix_id not in self._waiting:  # It has just left the queue.
                 self._host.touch(Prefix((), PrefixUse.RUNNING, request.prefix.prefix_id))

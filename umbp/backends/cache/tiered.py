@@ -117,10 +117,10 @@ class TieredManager(CacheManager):
     def touch(self, prefix: Prefix, timeout_s: float | None = None) -> list[bool]:
         if is_news := not self._prefetcher.knows(prefix):
             self._prefetcher.note(prefix)
-        keys = prefix.keys
-        in_host = self.host.touch(prefix, timeout_s)
-        if prefix.use is PrefixUse.WAITING:
-            needs_tier = bool(_found_below(keys, in_host, self.tier.has))
+        keys, is_waiting = prefix.keys, prefix.use is PrefixUse.WAITING
+        needs_tier = is_waiting and self._prefetcher.needs_tier(prefix)
+        in_host = self.host.touch(prefix, timeout_s, is_all=not needs_tier)
+        if is_waiting:
             if is_news:
                 self._prefetcher.plan(prefix, needs_tier=needs_tier)
             if not needs_tier:
@@ -128,10 +128,10 @@ class TieredManager(CacheManager):
         present = self._in_any_tier(keys, in_host)
         if prefix.use is PrefixUse.SPARE and not prefix.prefix_id:
             return present  # No request has used these objects: umbp gives them up.
-        if prefix.tail_counts and prefix.use is PrefixUse.WAITING:
+        if prefix.tail_counts and is_waiting:
             keys = list(itertools.compress(keys, needed(prefix, present)))
         self.tier.touch(keys, prefix.priority if prefix.use is PrefixUse.IDLE else None)
-        return present
+        return in_host if prefix.ignores_disk else present
 
     def drop_epoch(self, epoch: int) -> None:
         self.host.drop_epoch(epoch)

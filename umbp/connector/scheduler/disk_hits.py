@@ -30,6 +30,9 @@ _DECODE_TOKENS: Final = 16
 _QUICK_SHARE: Final = 0.75
 """Host memory need not keep a prompt that the disk reads in this share of its prefill time."""
 
+_RECENT_REQUESTS: Final = 64
+"""So many requests give the length of the prompt for which umbp compares the two times."""
+
 Search: TypeAlias = Callable[[Sequence[BoolArray], int], Hit]
 """Returns the hit that these blocks give, up to a position."""
 
@@ -63,6 +66,7 @@ class DiskHits:
         self._block_s: dict[int, Mapping[int, float]] = {}  # By rank, then by group.
         # Steps with prompts, each with the mean position of its tokens, until they are received.
         self._timed: deque[tuple[PlannedStep[StepRecord], float]] = deque()
+        self._lengths: deque[int] = deque(maxlen=_RECENT_REQUESTS)
         self._has_warned = False
 
     def planned(self, output: Step) -> None:
@@ -90,10 +94,13 @@ class DiskHits:
             self._block_s[speed.rank] = speed.block_s
             self.reads.note_read(self._clock())
 
-    def is_slow_for(self, tokens: int) -> bool:
-        """Returns whether reading a prompt of this length saves little time over computing it."""
+    def judge_reads(self, tokens: int) -> bool:
+        """Notes the length of a request. Returns whether the disk is slow for recent requests."""
+        self._lengths.append(tokens)
         if self._restores_all or not (self._block_s and self._prefill.is_known):
             return False
+        # A long prompt weighs more, and the disk reads it faster in proportion to its prefill.
+        tokens = sum(one * one for one in self._lengths) // max(1, sum(self._lengths))
         full = [group for group in self._rules.groups if group.is_full]
         counts = {one.index: tokens / one.block_tokens for one in full} | self._rules.tail_counts()
         return self._slowest_s(counts) > _QUICK_SHARE * self._prefill.predict_s(0, tokens)

@@ -88,7 +88,11 @@ class _GpuWatch:
 
 
 class ExclusiveMode:
-    """Chooses the mode."""
+    """Chooses the mode.
+
+    Attributes:
+        is_disk_slow: Whether a disk below the pool reads too slowly to replace host memory.
+    """
 
     def __init__(
         self,
@@ -130,6 +134,8 @@ class ExclusiveMode:
         # How many hashes the disks of all ranks keep. 0 if one is behind, or slow to read.
         self._disk_size = 0.0
         self._disk_ratios: dict[int, float] = {}  # By rank.
+        self._first_ratio = pool.capacity / max(1, pool.exclusive)  # Until a rank has reported.
+        self.is_disk_slow = False
         self._plans: list[RefreshPlan] = []
         self._dropped: list[Dropped] = []
         # For each block of KV memory: its priority, and the index of its hash in its prompt.
@@ -172,8 +178,6 @@ class ExclusiveMode:
         table: BlockTable,
         queued: Queued,
         resumed_tokens: int,
-        *,
-        is_slow_to_read: bool = False,
     ) -> float:
         """Notes a request that ends, and returns its priority."""
         request: Request = context.source
@@ -187,7 +191,8 @@ class ExclusiveMode:
         if limits_loads(request):
             found = math.inf
         others, self._other_blocks = self._other_blocks, 0
-        ratio = 0.0 if is_slow_to_read else min(self._disk_ratios.values(), default=0.0)
+        ratios = self._disk_ratios.values()
+        ratio = 0.0 if self.is_disk_slow else min(ratios, default=self._first_ratio)
         self._disk_size = ratio * self._pool_size
         priority = self._model.observe(
             prompt,

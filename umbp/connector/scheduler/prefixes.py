@@ -133,17 +133,11 @@ class Prefixes:
         return keeps
 
     def finished(
-        self,
-        context: RequestContext,
-        table: BlockTable,
-        *,
-        is_reusable: bool = True,
-        is_slow_to_read: bool = False,
+        self, context: RequestContext, table: BlockTable, *, is_reusable: bool = True
     ) -> None:
         """Ranks a request that ends. Call this after its last store is planned.
 
-        If none of its KV is reusable, its miss says nothing about the pool. If it
-        ``is_slow_to_read`` from a disk, host memory should keep it.
+        If none of its KV is reusable, its miss says nothing about the pool.
         """
         self._follow_epoch()
         request = context.source
@@ -154,9 +148,7 @@ class Prefixes:
         # A request with a synchronous load may end before the core hears of the load's end.
         admitted = self._admitted.get(context) or self._admit(context)
         found = admitted.resumed_tokens if is_reusable else request.num_tokens
-        admitted.priority = self._mode.observe(
-            context, table, admitted.queued, found, is_slow_to_read=is_slow_to_read
-        )
+        admitted.priority = self._mode.observe(context, table, admitted.queued, found)
         if self._core.refreshes.queue.is_urgent(context):
             # However much the others reuse, LRU would keep this prompt longer than theirs.
             admitted.priority = self._mode.now
@@ -345,7 +337,7 @@ class Prefixes:
             self._short.unwatch(check.plan.check_id)
         end = min(end_tokens, context.store_end_tokens)
         if end and not context.skips_stores:
-            plan.check_id = context.generation
+            plan.check_id, plan.ignores_disk = context.generation, self._mode.is_disk_slow
             check = _CheckedHit(context, admitted, plan, blocks, end, now_s + _CHECK_LIFETIME_S)
             self._checks.pop(plan.check_id, None)  # The earliest deadline comes first.
             self._checks[plan.check_id] = check
@@ -479,6 +471,10 @@ class Prefixes:
     def note_disk(self, speed: DiskSpeed) -> None:
         """Takes a worker's report on the disk below its pool."""
         self._mode.note_disk(speed)
+
+    def note_disk_reads(self, *, are_slow: bool) -> None:
+        """Notes whether host memory should keep prompts although the disk has them."""
+        self._mode.is_disk_slow = are_slow
 
     def _choose_mode(self) -> None:
         self.is_exclusive = self._mode.choose()

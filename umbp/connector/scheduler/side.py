@@ -350,10 +350,9 @@ class SchedulerSide:
         for event in self._planner.filled_at_end(context, block_ids):
             self._driver.give(event)
         is_reusable = self._options.reusable.end_tokens(request) > 0
-        is_slow = self._disk is not None and self._disk.is_slow_for(request.num_tokens)
-        self._prefixes.finished(
-            context, block_ids, is_reusable=is_reusable, is_slow_to_read=is_slow
-        )
+        if self._disk is not None:
+            self._prefixes.note_disk_reads(are_slow=self._disk.judge_reads(request.num_tokens))
+        self._prefixes.finished(context, block_ids, is_reusable=is_reusable)
         self._driver.give(self._prefixes.store_again(context))
         if self._returns is not None:
             self._returns.finished(context, block_ids)

@@ -16,7 +16,7 @@ class DiskSpeedWatch:
     _rank: int
     _block_bytes: Mapping[int, int]
     _stats: Callable[[], PoolStats]
-    _told: tuple[int, int] = attrs.field(default=(0, 0), init=False)
+    _told: tuple[int, int] = attrs.field(default=(0, -1), init=False)
 
     def completed(self, answers: WorkerMetadata | None) -> WorkerMetadata | None:
         """Adds the disk's figures to a step's answers, if they have changed."""

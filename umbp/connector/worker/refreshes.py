@@ -87,6 +87,7 @@ class Refresher:
                     plan.priority,
                     plan.tail_counts or {},
                     plan.is_renewal,
+                    plan.ignores_disk,
                 )
             )
         except BackendError as error:

@@ -1,6 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
 """Host memory evicts by priority above a disk, but gives a disk that keeps up the time to write."""
 
+import managers
 import pytest
 from disk_rig import BLOCK, DiskRig, prompt
 from test_disk_overload import SteppedDisk, end
@@ -84,3 +85,19 @@ def test_objects_that_umbp_gives_up_do_not_count_as_used_on_the_disk(site):
         site.serve(number, HIGH + number)
         site.write_all()
     assert [all(site.rig.tier.has(prompt(number))) for number in (0, 2)] == [False, True]
+
+
+@pytest.mark.parametrize("is_on_disk", [False, True])
+def test_a_hybrids_beginning_is_held_only_if_the_disk_has_its_state(tmp_path, is_on_disk):
+    with DiskRig(tmp_path, host=256, sizes=(BLOCK, BLOCK)) as rig:
+        host, blocks, state = rig.pool._manager.host, prompt(0), prompt(0, group=1)[-1:]
+        rig.pool._manager._prefetcher.close()
+        rig.write(blocks)
+        if is_on_disk:
+            rig.write(state)
+            managers.evict(host, state)
+        waiting = Prefix(blocks + state, PrefixUse.WAITING, "request", tail_counts={1: 1})
+        rig.pool.refresh(waiting).result(PATIENCE_S)
+        for number in range(1, 20):
+            rig.store(prompt(number))
+        assert all(host.lookup(blocks)) == is_on_disk
