@@ -129,7 +129,7 @@ def _run_engine(given: argparse.Namespace, kept: Sequence[Run], cases: list[Case
     name, setup, *_ = cases[0]
     family, has_bytes, runs = FAMILIES[name], setup in _WITH_BYTES, []
     scale = None if cases[0].seed is None else family_draws.scale_of(family)
-    # These two keep their host memory in the order of LRU anyway.
+    # That connector has neither a server nor a disk.
     names = [one for one in given.connectors if not (has_bytes and one == "umbp-lru")]
     with tempfile.TemporaryDirectory(prefix="umbp-hits-") as folder:
         os.environ["VLLM_CACHE_ROOT"] = folder
