@@ -4482,7 +4482,7 @@ MUTANTS: Final = (
     Mutant(
         "tiers: a disk that has caught up gets new prompts late",
         "umbp/connector/scheduler/exclusive.py",
-        " and self._disk_size < 2 * self._both_size",
+        " and not self._model.is_covered",
         "",
         ("tests/cases/test_disk_adds_capacity.py",),
     ),
@@ -4496,14 +4496,14 @@ MUTANTS: Final = (
     Mutant(
         "tiers: the pool is exclusive above a disk that keeps up",
         "umbp/reuse/size_judge.py",
-        " and reuse.distance > NEARLY * disk_size",
+        " and needs_mode",
         "",
         ("tests/cases/test_disk_adds_capacity.py",),
     ),
     Mutant(
         "tiers: a small pool tries the exclusive mode above a disk that keeps up",
         "umbp/reuse/size_judge.py",
-        " and disk_size < pool + gpu",
+        " and not self.is_covered",
         "",
         ("tests/cases/test_disk_adds_capacity.py",),
     ),

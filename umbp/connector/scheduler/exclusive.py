@@ -130,9 +130,6 @@ class ExclusiveMode:
         self._may_start = rules.is_simple or (lazy is not None and lazy.sees_ahead)
         self._is_on = self._has_spares = False
         self._pool_size = pool.exclusive / self._unit
-        self._both_size = self._pool_size + blocks / self._unit
-        # How many hashes the disks of all ranks keep. 0 if one is behind, or slow to read.
-        self._disk_size = 0.0
         self._disk_ratios: dict[int, float] = {}  # By rank.
         self._first_ratio = pool.capacity / max(1, pool.exclusive)  # Until a rank has reported.
         self.is_disk_slow = False
@@ -193,7 +190,6 @@ class ExclusiveMode:
         others, self._other_blocks = self._other_blocks, 0
         ratios = self._disk_ratios.values()
         ratio = 0.0 if self.is_disk_slow else min(ratios, default=self._first_ratio)
-        self._disk_size = ratio * self._pool_size
         priority = self._model.observe(
             prompt,
             answer,
@@ -205,7 +201,7 @@ class ExclusiveMode:
             stored=min(store_end_tokens, request.num_computed_tokens) / unit,
             queued=queued,
             other_size=others / self._unit,
-            disk_size=self._disk_size,
+            disk_size=ratio * self._pool_size,
         )
         if self._gpu is None or self._gpu.has_evicted():
             return priority
@@ -296,7 +292,7 @@ class ExclusiveMode:
         self._has_spares |= is_on
         if self._lazy is not None:
             # The mode ends late. A disk that has caught up gets each new block at once.
-            may_defer = is_on and self._rules.is_simple and self._disk_size < 2 * self._both_size
+            may_defer = is_on and self._rules.is_simple and not self._model.is_covered
             self._lazy.is_pool_short = may_defer and self._model.is_too_small
 
     def _last_first(self, part: LeasePart) -> LeasePart:
