@@ -4480,13 +4480,6 @@ MUTANTS: Final = (
         ("tests/cases/test_disk_adds_capacity.py",),
     ),
     Mutant(
-        "tiers: a disk that has caught up gets new prompts late",
-        "umbp/connector/scheduler/exclusive.py",
-        " and not self._model.is_covered",
-        "",
-        ("tests/cases/test_disk_adds_capacity.py",),
-    ),
-    Mutant(
         "tiers: a disk that is behind counts as reliable",
         "umbp/backends/cache/disk/tier.py",
         "self._is_read_only or self._writer.backlog.is_behind",
@@ -4496,14 +4489,7 @@ MUTANTS: Final = (
     Mutant(
         "tiers: the pool is exclusive above a disk that keeps up",
         "umbp/reuse/size_judge.py",
-        " and needs_mode",
-        "",
-        ("tests/cases/test_disk_adds_capacity.py",),
-    ),
-    Mutant(
-        "tiers: a small pool tries the exclusive mode above a disk that keeps up",
-        "umbp/reuse/size_judge.py",
-        " and not self.is_covered",
+        " and NEARLY * disk_size < pool + gpu",
         "",
         ("tests/cases/test_disk_adds_capacity.py",),
     ),

@@ -235,11 +235,6 @@ class ReuseModel:
         """Whether enough prompts have come back just too late for the pool."""
         return self._judge.is_too_small
 
-    @property
-    def is_covered(self) -> bool:
-        """Whether a disk restores more than pool and GPU could hold together."""
-        return self._judge.is_covered
-
     def keeps_answer(self, hashes: Sequence[Hashable] = (), *, tokens: int = 0) -> bool:
         """Returns whether to store answers now. The arguments remain for older callers."""
         return self._shadows.stores_answers

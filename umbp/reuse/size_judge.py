@@ -46,14 +46,12 @@ class SizeJudge:
 
     A pool is *ample* while few prompts come back so late that the exclusive mode would miss them.
     With ``stores_twice``, that mode also copies each new block once more, as it does in a hybrid.
-    A pool *is covered* while a disk below it restores more than pool and GPU could hold together.
     """
 
     _gpu_size: float
     _pool_size: float
     _stores_twice: bool = False
     is_ample: bool = attrs.field(default=True, init=False)
-    is_covered: bool = attrs.field(default=False, init=False)
     is_too_small: bool = attrs.field(default=False, init=False)
     wants_exclusive: bool = attrs.field(default=False, init=False)
     is_exclusive: bool = attrs.field(default=False, init=False)
@@ -84,7 +82,6 @@ class SizeJudge:
     def observe(self, reuse: Reuse, disk_size: float = 0) -> None:
         """Notes a request. The exclusive mode gains nothing that a disk of this size restores."""
         pool, gpu = self._pool_size, self._gpu_size
-        self.is_covered = NEARLY * disk_size >= pool + gpu
         if reuse.size and reuse.distance <= pool:
             self._distances.append(reuse.distance)
         if reuse.distance > NEARLY * gpu:
@@ -104,10 +101,10 @@ class SizeJudge:
         # Copies of the GPU's blocks would fill such a pool, so it has next to nothing to lose.
         # It tries the mode as it first fills, unless ``reset_prefix_cache`` has cost it blocks.
         is_filling = NEARLY * pool < reuse.footprint < 2 * (pool + gpu)
-        is_small = 0 < NEARLY * pool < gpu and not self.is_covered
-        is_on_trial = is_small and is_filling and not self._reset_cost
+        is_on_trial = 0 < NEARLY * pool < gpu and is_filling and not self._reset_cost
         has_passed = self.is_ample and self._in_time_total > pool
-        self.wants_exclusive = self.is_too_small or (is_on_trial and not has_passed)
+        may_gain = self.is_too_small or (is_on_trial and not has_passed)
+        self.wants_exclusive = may_gain and NEARLY * disk_size < pool + gpu
         self.is_exclusive = self.wants_exclusive and reuse.footprint > gpu
 
     def _count(self, reuse: Reuse, disk_size: float) -> None:
@@ -118,8 +115,7 @@ class SizeJudge:
             self._in_time_total += reuse.size
             return
         self._late += reuse.size
-        needs_mode = not self.is_covered and reuse.distance > NEARLY * disk_size
-        if beyond <= 2 * self._gpu_size and needs_mode:
+        if beyond <= 2 * self._gpu_size and reuse.distance > NEARLY * disk_size:
             self._late_total += reuse.size
             self._just_late += reuse.size
         # Running requests, and the blocks that are being stored, take the other half.

@@ -291,9 +291,7 @@ class ExclusiveMode:
         self._is_on = is_on
         self._has_spares |= is_on
         if self._lazy is not None:
-            # The mode ends late. A disk that has caught up gets each new block at once.
-            may_defer = is_on and self._rules.is_simple and not self._model.is_covered
-            self._lazy.is_pool_short = may_defer and self._model.is_too_small
+            self._lazy.is_pool_short = is_on and self._model.is_too_small and self._rules.is_simple
 
     def _last_first(self, part: LeasePart) -> LeasePart:
         ids = np.array(part.block_ids)
